@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use nix::libc;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
+use rustix::net::{Shutdown, shutdown};
 use rustix::process::{Signal, pidfd_send_signal};
 
 use crate::{
@@ -32,7 +33,7 @@ pub struct SandboxedProcess {
     /// What decides how the sandbox is built.
     pub(crate) key: SandboxKey,
     pidfd: OwnedFd,
-    /// When it is closed, an init without an action ends.
+    /// When it is shut down, an init without an action ends.
     command_socket: Option<OwnedFd>,
     report_socket: OwnedFd,
     usage: Option<ResourceUsage>,
@@ -138,9 +139,18 @@ impl SandboxedProcess {
         cancel: Option<BorrowedFd<'_>>,
     ) -> Result<WaitOutcome, SpawnError> {
         let outcome = self.wait_for_action(deadline, cancel)?;
-        self.command_socket = None;
+        self.end_commands();
         messages::wait_readable(self.pidfd.as_fd(), None).map_err(SpawnError::Socket)?;
         Ok(outcome)
+    }
+
+    /// Tells the init that no further action comes. To close the socket would not do: the spawner
+    /// has a copy until it runs again after the handover, and so has each child that is forked.
+    fn end_commands(&mut self) {
+        if let Some(command_socket) = self.command_socket.take() {
+            // An error means that the init has ended.
+            let _ = shutdown(command_socket, Shutdown::Both);
+        }
     }
 
     /// Whether the action still runs after `time` and was not cancelled. Returns early if it ends
@@ -276,5 +286,25 @@ impl AsFd for SandboxedProcess {
 impl Drop for SandboxedProcess {
     fn drop(&mut self) {
         self.kill();
+        self.end_commands();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::messages::CgroupJoin;
+
+    #[test]
+    fn an_idle_init_hears_of_the_end_while_the_spawner_has_a_copy_of_its_socket() {
+        let (command_socket, init_end) = messages::socket_pair().unwrap();
+        let _spawners_copy = command_socket.try_clone().unwrap();
+        let (no_pidfd, report_socket) = messages::socket_pair().unwrap();
+        let (cgroup, template) = (CgroupJoin::NoCgroup, Vec::new());
+        let key = SandboxKey { uid: 1, gid: 1, network: false, cgroup, template, time_factor: 1 };
+        drop(
+            SandboxedProcess::from_parts(key, no_pidfd, command_socket, report_socket).into_idle(),
+        );
+        assert!(messages::wait_readable(init_end.as_fd(), Some(Duration::ZERO)).unwrap());
     }
 }
