@@ -1,6 +1,6 @@
 //! Hashes bytes that arrive in pieces, by any digest function.
 
-use crate::digest::{Digest, DigestFunction, EMPTY_SHA256};
+use crate::digest::{Digest, DigestFunction, EMPTY_SHA256, aligned_blake3::AlignedBlake3};
 use sha256::Sha256;
 
 /// Computes a digest from bytes that arrive in pieces.
@@ -14,7 +14,7 @@ pub struct Hasher {
 enum HashState {
     Sha256(Sha256),
     /// In a box, because it has two kilobytes.
-    Blake3(Box<blake3::Hasher>),
+    Blake3(Box<AlignedBlake3>),
 }
 
 impl Hasher {
@@ -32,9 +32,7 @@ impl Hasher {
     pub fn update(&mut self, bytes: &[u8]) {
         match &mut self.state {
             HashState::Sha256(state) => state.update(bytes),
-            HashState::Blake3(state) => {
-                state.update(bytes);
-            }
+            HashState::Blake3(state) => state.update(bytes),
         }
     }
 
@@ -45,9 +43,7 @@ impl Hasher {
         for (hasher, piece) in pieces {
             match &mut hasher.state {
                 HashState::Sha256(state) => side_by_side.push((state, piece)),
-                HashState::Blake3(state) => {
-                    state.update(piece);
-                }
+                HashState::Blake3(state) => state.update(piece),
             }
         }
         Sha256::update_each(&mut side_by_side);
@@ -58,7 +54,7 @@ impl Hasher {
     pub fn size(&self) -> u64 {
         match &self.state {
             HashState::Sha256(state) => state.length(),
-            HashState::Blake3(state) => state.count(),
+            HashState::Blake3(state) => state.length(),
         }
     }
 
@@ -68,7 +64,7 @@ impl Hasher {
         let size = self.size();
         let (function, hash) = match self.state {
             HashState::Sha256(state) => (DigestFunction::Sha256, state.finish()),
-            HashState::Blake3(state) => (DigestFunction::Blake3, *state.finalize().as_bytes()),
+            HashState::Blake3(mut state) => (DigestFunction::Blake3, state.finish().into()),
         };
         Digest { function, hash, size }
     }

@@ -1,6 +1,7 @@
 //! Digests, and which shard owns them. Only the canonical spelling of a digest is accepted, because
 //! another one would name a second blob with the same content.
 
+mod aligned_blake3;
 mod hasher;
 
 pub use crate::digest::hasher::Hasher;
