@@ -121,7 +121,9 @@ fn a_header_names_the_digest_function() {
     ] {
         let path = format!("/{kind}/{}", named.hash);
         if kind == "cas" {
-            assert_eq!(fixture.put(&path, body).status, 400, "it is no SHA-256");
+            let refused = fixture.put(&path, body);
+            assert_eq!(refused.status, 400, "it is no SHA-256");
+            assert!(refused.body.ends_with(b"X-Digest-Function: blake3\n"), "{path}");
         }
         assert_eq!(request("PUT", &path, "blake3", body).status, 200, "{path}");
         assert_eq!(fixture.get(&path).status, 404, "{path}");

@@ -6,7 +6,7 @@
 
 use crate::{auth::AccessDenied, http::path::PathError, protocol::error_status::shorten_message};
 use bytes::Bytes;
-use engine::store::blob::BlobError;
+use engine::{digest::DigestFunction, store::blob::BlobError};
 use http::{
     HeaderValue, Response, StatusCode,
     header::{ALLOW, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE},
@@ -96,6 +96,13 @@ impl HttpCacheError {
                 (StatusCode::RANGE_NOT_SATISFIABLE, format!("the blob has {size} bytes"))
             }
             Self::AccessDenied(denied, _) => (denied.http_status(), denied.to_string()),
+            // Bazel does not say by itself which function it uses.
+            Self::Blob(error @ BlobError::Mismatch(digest))
+                if digest.function() == DigestFunction::Sha256 =>
+            {
+                let hint = "if that is a BLAKE3, send the header X-Digest-Function: blake3";
+                (blob_error_status(error), format!("{error}; {hint}"))
+            }
             Self::Blob(error) => (blob_error_status(error), error.to_string()),
             Self::Status(status) => (http_status_of(status), status.message().to_owned()),
         }
