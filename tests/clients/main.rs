@@ -1,7 +1,8 @@
 //! Build tools as clients of a node, with the settings that the docs give to copy. No test needs a
-//! network or the user's home directory. Bazel's tests are in tests/bazel.
+//! network or the user's home directory. Most of Bazel's tests are in tests/bazel.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on ends there")]
 
+mod bazel_9;
 mod caches;
 mod executors;
 

@@ -123,11 +123,17 @@ impl Drop for CacheServer {
 
 /// The path of a program that `scripts/install-NAME` installed, or that is in PATH.
 pub fn installed_program(script: &str, program: &str) -> PathBuf {
-    let home = PathBuf::from(std::env::var_os("HOME").unwrap_or_default());
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let installed = home.join(".local/share/ringforge").join(script).join("bin");
-    let directories = std::iter::once(installed).chain(std::env::split_paths(&path));
-    let mut candidates = directories.map(|directory| directory.join(program));
-    let found = candidates.find(|candidate| candidate.is_file());
+    let mut in_path = std::env::split_paths(&path).map(|directory| directory.join(program));
+    let found = find_installed_program(script, program);
+    let found = found.or_else(|| in_path.find(|candidate| candidate.is_file()));
     found.unwrap_or_else(|| panic!("no {program}: run scripts/install-{script}"))
+}
+
+/// The program if `scripts/install-SCRIPT` has installed it.
+#[must_use]
+pub fn find_installed_program(script: &str, program: &str) -> Option<PathBuf> {
+    let home = PathBuf::from(std::env::var_os("HOME")?);
+    let installed = home.join(".local/share/ringforge").join(script).join("bin").join(program);
+    installed.is_file().then_some(installed)
 }
