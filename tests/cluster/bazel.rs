@@ -34,8 +34,9 @@ fn bazel(directory: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-/// Creates a workspace with the settings of tests/bazel/workspace and a package of many actions.
-fn create_workspace(workspace: &Path) {
+/// Creates a workspace with the settings of tests/bazel/workspace and a package of many actions,
+/// which keep so many nodes busy for some seconds.
+fn create_workspace(workspace: &Path, nodes: u8) {
     let checked_in = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/bazel/workspace");
     fs::create_dir_all(workspace.join("many")).unwrap();
     for name in ["WORKSPACE", ".bazelrc", "BUILD"] {
@@ -45,7 +46,7 @@ fn create_workspace(workspace: &Path) {
     assert!(copied.unwrap().success());
     let mut rules = String::new();
     for number in 0..ACTIONS {
-        let command = format!("sleep 0.3; cat $< > $@; echo {number} >> $@");
+        let command = format!("sleep 0.{nodes}; cat $< > $@; echo {number} >> $@");
         let (name, out) = (format!("rule-{number}"), format!("out-{number}"));
         writeln!(
             rules,
@@ -146,20 +147,26 @@ fn replace(network: &Network, cluster: &mut Cluster, i: usize) {
 
 #[test]
 fn a_build_survives_the_loss_of_each_node_and_stays_a_hit_at_the_others() {
-    if !has_bazel("a_build_survives_the_loss_of_each_node_and_stays_a_hit_at_the_others") {
-        return;
+    if has_bazel("a_build_survives_the_loss_of_each_node_and_stays_a_hit_at_the_others") {
+        build_and_lose_each_node(3, &[(1, 2), (3, 1)]);
+        build_and_lose_each_node(5, &[(1, 2), (3, 4), (4, 5), (5, 1)]);
     }
-    let network = Network::new(3);
+}
+
+/// Node 2 is lost during the build. Each of `losses` is a node that is lost after it, and the one
+/// through which Bazel builds meanwhile.
+fn build_and_lose_each_node(nodes: u8, losses: &[(usize, usize)]) {
+    let network = Network::new(nodes);
     let share = [("CLUSTER__SHARE", "true")];
-    let mut cluster = Cluster::start_on_network_with(&network, 3, None, &share);
+    let mut cluster = Cluster::start_on_network_with(&network, nodes, None, &share);
     let bazel = Bazel { directory: tempfile::tempdir().unwrap(), host: network.client() };
-    create_workspace(&bazel.directory.path().join("workspace"));
-    network.client().run(async || wait_for_workers(&cluster.client(1), 3).await);
+    create_workspace(&bazel.directory.path().join("workspace"), nodes);
+    network.client().run(async || wait_for_workers(&cluster.client(1), nodes.into()).await);
     let mut build = bazel.build_through(&cluster, 1);
     build.stdout(Stdio::null()).stderr(Stdio::piped());
     let mut build = bazel.host.enter(|| build.spawn().unwrap());
     network.client().run(async || {
-        for i in 1..=3 {
+        for i in 1..=nodes.into() {
             cluster.wait_until_runs_action(i).await;
         }
     });
@@ -168,7 +175,7 @@ fn a_build_survives_the_loss_of_each_node_and_stays_a_hit_at_the_others() {
     let output = build.wait_with_output().unwrap();
     assert_built(bazel.directory.path(), &output, "remote", cluster.node(1));
     replace(&network, &mut cluster, 2);
-    for (lost, other) in [(1, 2), (3, 1)] {
+    for &(lost, other) in losses {
         cluster.kill(lost);
         bazel.assert_hits_through(&cluster, other);
         replace(&network, &mut cluster, lost);
