@@ -13,7 +13,9 @@ pub(super) struct RecentItems {
     hasher: RandomState,
     recent: HashSet<u64>,
     earlier: HashSet<u64>,
+    /// When `recent` was begun, and when it got its last item.
     since: Instant,
+    last_insert: Instant,
     count_max: usize,
     age: Duration,
 }
@@ -22,7 +24,15 @@ impl RecentItems {
     /// Remembers `count_max` items of each age, of 8 bytes each.
     pub(super) fn new(count_max: usize, age: Duration) -> Self {
         let (recent, earlier, since) = (HashSet::new(), HashSet::new(), Instant::now());
-        Self { hasher: RandomState::new(), recent, earlier, since, count_max, age }
+        Self {
+            hasher: RandomState::new(),
+            recent,
+            earlier,
+            since,
+            last_insert: since,
+            count_max,
+            age,
+        }
     }
 
     pub(super) fn insert(&mut self, item: impl Hash) {
@@ -34,14 +44,15 @@ impl RecentItems {
             }
             self.since = Instant::now();
         }
+        self.last_insert = Instant::now();
         self.recent.insert(self.hasher.hash_one(item));
     }
 
     pub(super) fn contains(&self, item: impl Hash) -> bool {
         // After two ages nothing is recent, even if no insert has come since.
         let hash = self.hasher.hash_one(item);
-        self.since.elapsed() < self.age
-            && (self.recent.contains(&hash) || self.earlier.contains(&hash))
+        let sets = [(&self.recent, self.last_insert), (&self.earlier, self.since)];
+        sets.iter().any(|(set, until)| set.contains(&hash) && until.elapsed() < self.age)
     }
 }
 
@@ -67,5 +78,14 @@ mod tests {
         assert!(!items.contains("z"), "an insert does not bring back what was forgotten");
         ["1", "2", "3"].into_iter().for_each(|item| items.insert(item));
         assert!(!items.contains("y") && items.contains("later") && items.contains("3"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_item_that_comes_late_in_an_age_is_remembered_for_a_whole_one() {
+        let mut items = RecentItems::new(2, Duration::from_secs(60));
+        tokio::time::advance(Duration::from_secs(59)).await;
+        items.insert("x");
+        tokio::time::advance(Duration::from_secs(59)).await;
+        assert!(items.contains("x"));
     }
 }

@@ -6,8 +6,8 @@
 //! 2. Of a result that is to be copied, the loop first reads which blobs it names: they go to their
 //!    homes as well.
 //! 3. Each node has a queue. What waits there is sent together, one call at a time.
-//! 4. A node that does not answer gets a pause. When nodes join or leave, all that waits is queued
-//!    again for its new homes.
+//! 4. A node that does not answer gets a pause, and then half as many items. When nodes join or
+//!    leave, all that waits is queued again for its new homes.
 //! 5. A large blob goes to a home while a client uploads it. When it is complete, steps 1 and 3
 //!    wait for the rest, and find it there. If that home is slow, step 1 tries the next one.
 
@@ -128,6 +128,9 @@ struct NodeQueue {
     is_sending: bool,
     retry_at: Option<Instant>,
     pause: Duration,
+    /// Items that are sent together after a call was lost. Many take several calls, and are all
+    /// sent again if one fails: on a bad link they would never arrive.
+    sent_max: Option<usize>,
     /// When the log last said that the node has no room.
     no_room_reported_at: Option<Instant>,
 }
@@ -333,7 +336,7 @@ impl CopyLoop {
             if queue.is_sending || pauses || queue.items.is_empty() {
                 continue;
             }
-            let count = queue.items.len().min(SENT_MAX);
+            let count = queue.items.len().min(queue.sent_max.unwrap_or(SENT_MAX));
             let items: Vec<CacheItem> = queue.items.drain(..count).collect();
             (queue.is_sending, queue.retry_at) = (true, None);
             self.in_flight += count;
@@ -358,6 +361,7 @@ impl CopyLoop {
         match outcome {
             Ok(()) => {
                 queue.pause = Duration::ZERO;
+                queue.sent_max = queue.sent_max.map(|max| 2 * max).filter(|max| *max < SENT_MAX);
                 items.iter().for_each(|item| self.known.insert(&node, item));
                 self.mark_spare(items.iter());
             }
@@ -368,15 +372,19 @@ impl CopyLoop {
                 if matches!(error, UpstreamError::Full(_)) {
                     queue.report_lack_of_room(&node);
                 }
-                let (placement, known) = (&self.placement.0, &self.known);
-                // A node that leaves can't wait for room where another home has a copy.
-                let is_left_out = |item: &CacheItem| {
-                    let mut others =
-                        placement.other_homes(item.hash()).filter(|home| **home != node);
-                    !placement.is_own_home() && others.any(|home| known.contains(home, item))
-                };
+                let is_lost =
+                    matches!(error, UpstreamError::Unreachable(_) | UpstreamError::TimedOut);
+                queue.sent_max = is_lost.then(|| items.len().div_ceil(2));
                 // Behind the others, so that a node without room hears of all new results.
-                queue.items.extend(items.into_iter().filter(|item| !is_left_out(item)));
+                queue.items.extend(items);
+                let (placement, known) = (&self.placement.0, &self.known);
+                if !placement.is_own_home() {
+                    // A node that leaves can't wait for room where another home has a copy.
+                    queue.items.retain(|item| {
+                        let mut homes = placement.other_homes(item.hash());
+                        !homes.any(|home| *home != node && known.contains(home, item))
+                    });
+                }
             }
         }
     }
