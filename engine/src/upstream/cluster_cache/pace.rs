@@ -12,6 +12,11 @@ use tokio::time::Instant;
 /// Bytes of the shortest pieces into which blobs are cut. Fewer would cost more than they smooth.
 const PIECE_BYTES_MIN: usize = 4 << 10;
 
+/// Batches of small blobs in a second, about. Clients of both nodes wait while one is read or stored.
+const BATCHES_PER_SECOND: u64 = 250;
+/// Smaller batches would cost more than they smooth.
+const BATCH_BYTES_MIN: u64 = 64 << 10;
+
 /// What a late timer has lost is made up for, and no longer pause.
 const LATENESS_MAX: Duration = Duration::from_millis(100);
 
@@ -27,6 +32,11 @@ impl Pace {
     pub(super) fn new(bytes_per_second: u64) -> Arc<Self> {
         let bytes_per_second = bytes_per_second.max(1);
         Arc::new(Self { bytes_per_second, free_at: Mutex::new(Instant::now()) })
+    }
+
+    /// Bytes of small blobs that are sent together.
+    pub(super) fn batch_bytes(&self) -> u64 {
+        (self.bytes_per_second / BATCHES_PER_SECOND).max(BATCH_BYTES_MIN)
     }
 
     /// Waits until these bytes may be sent.

@@ -15,7 +15,7 @@ use crate::{
         write::stream_stored_blob,
     },
 };
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use std::sync::Arc;
 
 /// Bytes of results in one call.
@@ -23,6 +23,10 @@ const RESULT_BYTES_MAX: u64 = 1 << 20;
 
 /// Results that are read at the same time.
 const READS_MAX: usize = 32;
+
+/// Batches at a pace that are on their way together. They are small, and one alone would leave most
+/// of the bandwidth to a distant node unused.
+const PACED_BATCHES_MAX: usize = 4;
 
 /// What copying needs, and how it is done.
 #[derive(Clone)]
@@ -56,9 +60,14 @@ impl Transfer {
         let small_bytes_max = STREAMED_BLOB_BYTES_MIN.min(node.batch_bytes_max());
         let (small, large): (Vec<_>, Vec<_>) =
             missing.into_iter().partition(|digest| digest.size() <= small_bytes_max);
-        for batch in split_into_batches(small, Digest::size, node.batch_bytes_max()) {
-            self.send_small_blobs(node, batch).await?;
-        }
+        let (batch_bytes, together) = match &self.pace {
+            Some(pace) => (pace.batch_bytes().min(node.batch_bytes_max()), PACED_BATCHES_MAX),
+            None => (node.batch_bytes_max(), 1),
+        };
+        let batches = stream::iter(split_into_batches(small, Digest::size, batch_bytes)).map(Ok);
+        batches
+            .try_for_each_concurrent(together, |batch| self.send_small_blobs(node, batch))
+            .await?;
         for digest in large {
             let bytes = match stream_stored_blob(&self.store, digest).await {
                 Ok(bytes) => bytes,
