@@ -232,6 +232,12 @@ impl CopyContext {
         to_all: bool,
     ) -> bool {
         let placement = self.placement();
+        // The one that it replaces may not have come to its homes yet.
+        if placement.pending().results
+            && let Some(newest) = self.find_newest_result(key).await
+        {
+            result = action_cache::newer_than(result, &newest);
+        }
         let homes: Vec<_> =
             placement.other_homes(&key).filter_map(|home| self.nodes.find(home)).collect();
         for _ in 0..RESULT_TRIES {

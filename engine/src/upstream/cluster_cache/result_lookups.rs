@@ -133,7 +133,7 @@ impl CopyContext {
     }
 
     /// The newest result that any of its homes has, while nodes still bring each other newer ones.
-    async fn find_newest_result(&self, key: ResultKey) -> Option<Bytes> {
+    pub(super) async fn find_newest_result(&self, key: ResultKey) -> Option<Bytes> {
         let placement = self.placement();
         let nodes = placement.nodes_to_ask(&key).filter_map(|node| self.nodes.find(node));
         let get = |node: Arc<dyn NodeCache>| async move { node.get_result(key).await };
