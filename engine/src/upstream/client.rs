@@ -127,6 +127,11 @@ pub trait UpstreamClient: Send + Sync + 'static {
         false
     }
 
+    /// Whether a read that has just found nothing may have failed instead.
+    fn may_have_overlooked_blobs(&self) -> bool {
+        false
+    }
+
     /// The server to ask for a blob, where small questions to one server are better asked together
     /// than each at once.
     fn server_of(&self, _: &Digest) -> Option<ServerNumber> {

@@ -480,6 +480,9 @@ impl UpstreamLoop {
         let now = self.clock.now();
         for (digest, result) in results {
             self.fetches.remove(&digest);
+            if result == FetchResult::Absent && self.context.client.may_have_overlooked_blobs() {
+                continue;
+            }
             if matches!(result, FetchResult::Absent | FetchResult::Corrupt) {
                 self.history.note_failure();
             }

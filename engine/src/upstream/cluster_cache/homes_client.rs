@@ -10,6 +10,7 @@ use crate::{
     upstream::{
         ServerNumber, UnverifiedBlobStream, UpstreamClient, UpstreamError, UpstreamResult,
         cluster_cache::{
+            failed_reads::FailedReads,
             nodes::{ClusterNodes, NodeCache},
             placement::Placement,
             questions::{AskedNode, Questions, SecondQuestions},
@@ -40,13 +41,15 @@ pub struct HomesClient {
     placement: watch::Receiver<Arc<Placement>>,
     nodes: Arc<dyn ClusterNodes>,
     second_questions: SecondQuestions,
+    failed_reads: FailedReads,
 }
 
 impl HomesClient {
     /// Makes the client. `placement` says who has what.
     #[must_use]
     pub fn new(placement: watch::Receiver<Arc<Placement>>, nodes: Arc<dyn ClusterNodes>) -> Self {
-        Self { placement, nodes, second_questions: SecondQuestions::default() }
+        let (second_questions, failed_reads) = Default::default();
+        Self { placement, nodes, second_questions, failed_reads }
     }
 
     fn placement(&self) -> Arc<Placement> {
@@ -76,7 +79,7 @@ impl HomesClient {
         let others = others.filter_map(|node| self.nodes.find(node)).take(NODES_ASKED_MAX);
         let calls = others.map(|node| async move {
             let missing = node.blobs().find_missing(digests.to_vec()).await;
-            (node, missing.unwrap_or_else(|_| digests.to_vec()))
+            (node, self.failed_reads.check(missing).unwrap_or_else(|| digests.to_vec()))
         });
         let answers = join_all(calls).await;
         let holder = |digest: &Digest| {
@@ -93,15 +96,20 @@ impl HomesClient {
         // A stream has answered with its first piece.
         let digests = [digest];
         let read = move |node: AskedNode, _| -> BoxFuture<'static, _> {
-            Box::pin(async move { vec![node.cache.blobs().read(digest, offset).await.ok()] })
+            let failed = self.failed_reads.clone();
+            Box::pin(
+                async move { vec![failed.check(node.cache.blobs().read(digest, offset).await)] },
+            )
         };
         let questions = self.questions(&digests, &node_after, (no_bytes, Duration::MAX));
         if let Some(Some(bytes)) = questions.ask(read).await.pop() {
             return Ok(bytes);
         }
-        match self.find_elsewhere(&[digest]).await.pop().flatten() {
-            Some(node) => node.blobs().read(digest, offset).await.map_err(outage_as_not_found),
-            None => Err(UpstreamError::NotFound),
+        let node = self.find_elsewhere(&[digest]).await.pop().flatten();
+        match node.ok_or(UpstreamError::NotFound)?.blobs().read(digest, offset).await {
+            Err(error) if !may_be_elsewhere(&error) => Err(error),
+            // A blob whose node does not answer counts as missing: the upstream cache is asked next.
+            read => self.failed_reads.check(read).ok_or(UpstreamError::NotFound),
         }
     }
 
@@ -110,8 +118,9 @@ impl HomesClient {
         let node_after =
             |digest: &Digest, asked: usize| placement.nodes_to_ask(digest.hash()).nth(asked);
         let questions = self.questions(&digests, &node_after, (Digest::size, Duration::MAX));
-        let read = questions.ask_for_some(read_from_home).await.into_iter();
-        read.map(|answer| answer.ok_or(UpstreamError::NotFound)).collect()
+        let read =
+            questions.ask_for_some(|home, digests| self.read_from(home.cache, digests)).await;
+        read.into_iter().map(|answer| answer.ok_or(UpstreamError::NotFound)).collect()
     }
 
     /// Reads what the first home lacks.
@@ -120,18 +129,34 @@ impl HomesClient {
         let node_after =
             |digest: &Digest, asked: usize| placement.nodes_to_ask(digest.hash()).nth(asked + 1);
         let questions = self.questions(&digests, &node_after, (Digest::size, Duration::MAX));
-        let mut read = questions.ask(read_from_home).await;
+        let mut read = questions.ask(|home, digests| self.read_from(home.cache, digests)).await;
         let missing: Vec<usize> = (0..read.len()).filter(|&at| read[at].is_none()).collect();
         if !missing.is_empty() {
             let digests: Vec<Digest> = missing.iter().map(|&at| digests[at]).collect();
             let nodes = self.find_elsewhere(&digests).await;
-            let reads =
-                nodes.into_iter().zip(digests).map(|(node, digest)| read_from(node, digest));
+            let reads = nodes.into_iter().zip(digests).map(|(node, digest)| async move {
+                self.read_from(node?, vec![digest]).await.pop()?
+            });
             let reads: Vec<_> = reads.collect();
             let answers: Vec<_> = stream::iter(reads).buffered(READS_ELSEWHERE_MAX).collect().await;
             missing.into_iter().zip(answers).for_each(|(at, answer)| read[at] = answer);
         }
         read.into_iter().map(|answer| answer.ok_or(UpstreamError::NotFound)).collect()
+    }
+
+    /// Reads small blobs from one node.
+    fn read_from(
+        &self,
+        node: Arc<dyn NodeCache>,
+        digests: Vec<Digest>,
+    ) -> BoxFuture<'static, Vec<Option<Bytes>>> {
+        let (failed, count) = (self.failed_reads.clone(), digests.len());
+        Box::pin(async move {
+            match failed.check(node.blobs().read_many(digests).await) {
+                Some(read) => read.into_iter().map(|blob| failed.check(blob)).collect(),
+                None => vec![None; count],
+            }
+        })
     }
 
     /// Passes the position of each blob that a home has to `found`.
@@ -165,30 +190,9 @@ const fn may_be_elsewhere(error: &UpstreamError) -> bool {
     error.is_outage() || matches!(error, UpstreamError::NotFound | UpstreamError::Refused(_))
 }
 
-/// Blobs whose homes don't answer count as missing: the upstream cache is asked next.
-fn outage_as_not_found(error: UpstreamError) -> UpstreamError {
-    if may_be_elsewhere(&error) { UpstreamError::NotFound } else { error }
-}
-
 /// For questions that bring no bytes at once.
 const fn no_bytes(_: &Digest) -> u64 {
     0
-}
-
-/// Reads small blobs from one of their homes.
-fn read_from_home(home: AskedNode, digests: Vec<Digest>) -> BoxFuture<'static, Vec<Option<Bytes>>> {
-    Box::pin(async move {
-        let count = digests.len();
-        match home.cache.blobs().read_many(digests).await {
-            Ok(read) => read.into_iter().map(Result::ok).collect(),
-            Err(_) => vec![None; count],
-        }
-    })
-}
-
-/// Reads a small blob from a node, if there is one that has it.
-async fn read_from(node: Option<Arc<dyn NodeCache>>, digest: Digest) -> Option<Bytes> {
-    node?.blobs().read_many(vec![digest]).await.ok()?.pop()?.ok()
 }
 
 impl UpstreamClient for HomesClient {
@@ -202,6 +206,10 @@ impl UpstreamClient for HomesClient {
 
     fn keeps(&self, digest: &Digest) -> bool {
         !self.placement.borrow().is_own(digest.hash())
+    }
+
+    fn may_have_overlooked_blobs(&self) -> bool {
+        self.failed_reads.has_recent()
     }
 
     fn server_of(&self, digest: &Digest) -> Option<ServerNumber> {

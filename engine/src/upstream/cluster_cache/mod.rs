@@ -18,6 +18,7 @@ mod copy_counters;
 mod copy_jobs;
 mod copy_loop;
 mod core_questions;
+mod failed_reads;
 mod handover;
 mod homes_client;
 mod known_copies;

@@ -1,8 +1,10 @@
 //! Single cases in a simulated cluster.
 
 use super::{
-    ACTIONS, Cluster, NO_FAULTS, NODES, Node, TREE_LIMITS, action, memory_store::MemoryDisk,
-    network::Network, placement_of,
+    ACTIONS, Cluster, NO_FAULTS, NODES, Node, TREE_LIMITS, action,
+    memory_store::MemoryDisk,
+    network::{Network, NetworkFaults},
+    placement_of,
 };
 use crate::{
     digest::Digest,
@@ -52,6 +54,26 @@ async fn what_is_in_use_comes_back_to_homes_that_have_evicted_it() {
     }
     tokio::time::sleep(2 * RENEWAL_INTERVAL).await;
     cluster.check().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blob_whose_reads_were_lost_does_not_count_as_corrupt() {
+    let mut cluster = three_nodes(CopyMode::Sync);
+    let digest = cluster.put_blob_at("a").await.unwrap();
+    cluster.settle().await;
+    let placement = cluster.placement(false);
+    let is_home = |name: &&str| {
+        placement.homes(placement.partition_of(digest.hash())).any(|at| **at == **name)
+    };
+    let reader = &cluster.nodes[NODES.into_iter().find(|name| !is_home(name)).unwrap()];
+    reader.disk.lock().evict(digest.hash());
+    for _ in 0..2 {
+        cluster.network.set_faults(NetworkFaults { lost: 1000, ..NO_FAULTS });
+        reader.blobs.read(digest, u64::MAX).await.unwrap_err();
+        cluster.network.set_faults(NO_FAULTS);
+        assert_eq!(reader.blobs.find_missing(vec![digest]).await.unwrap(), []);
+    }
+    reader.blobs.read(digest, u64::MAX).await.unwrap();
 }
 
 /// Three nodes without faults.
