@@ -41,10 +41,15 @@ use futures_util::future::join_all;
 use proto::reapi::{ActionResult, OutputFile};
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
+    fmt,
     sync::{Arc, Mutex},
     time::Duration,
 };
-use tokio::{sync::watch, task::JoinSet, time::timeout};
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{Instant, timeout},
+};
 
 const STEPS: usize = 50;
 const NODES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -127,6 +132,8 @@ struct Cluster {
     /// The disks of dead nodes.
     disks: BTreeMap<&'static str, MemoryDisk>,
     model: Model,
+    /// When the history began, if it is printed.
+    printed_since: Option<Instant>,
 }
 
 impl Cluster {
@@ -154,11 +161,27 @@ impl Cluster {
             had_full_node,
             disks,
             model,
+            printed_since: None,
         }
+    }
+
+    /// Prints an event, and what the nodes have left to copy.
+    fn note(&self, event: fmt::Arguments<'_>) {
+        let Some(since) = self.printed_since else { return };
+        let node = |(name, node): (&&str, &Node)| {
+            let counters = node.cache.counters();
+            let handover = if counters.pending_handover().borrow().any { "+" } else { "" };
+            format!("{name}:{}{handover}", counters.uncopied())
+        };
+        let nodes: Vec<String> = self.nodes.iter().map(node).collect();
+        println!("{:10.3} s  {:30} {event}", since.elapsed().as_secs_f64(), nodes.join(" "));
     }
 
     fn start_node(&mut self, name: &'static str) {
         let disk = self.disks.remove(name).unwrap_or_default();
+        if self.has_skew {
+            self.model.node_has_returned_with_skew(&disk);
+        }
         let (store, serve) = disk.open();
         let mut tasks = JoinSet::new();
         tasks.spawn(serve);
@@ -193,11 +216,13 @@ impl Cluster {
             stays: true,
             _tasks: tasks,
         };
+        self.note(format_args!("{name} starts, with a clock that is {:?} ahead", node.ahead));
         self.nodes.insert(name, node);
     }
 
     /// Ends a node, whose disk may be lost, too. The others do not know it yet.
     fn end_node(&mut self, name: &'static str, loses_disk: bool) {
+        self.note(format_args!("{name} ends; it loses its disk: {loses_disk}"));
         // This ends its tasks.
         let Node { disk, stays, .. } = self.nodes.remove(name).expect("it runs");
         self.network.disconnect(name);
@@ -284,6 +309,7 @@ impl Cluster {
         let digest = Digest::of(&bytes);
         let answers = self.nodes[node].blobs.put_many(vec![(digest, bytes.clone())]).await;
         let is_acknowledged = answers.expect("the store answers")[0].is_ok();
+        self.note(format_args!("{node} writes {digest}: {is_acknowledged}"));
         if is_acknowledged {
             self.model.blob_was_written(digest, bytes, &self.alive_disks());
         }
@@ -322,8 +348,11 @@ impl Cluster {
         self.model.result_is_sent(action, number);
         let written =
             action_cache::put(&self.nodes[node].blobs, "", action, &result, TREE_LIMITS).await;
-        // With different clocks, a result is newer only than what its node has seen.
-        let is_newest = !self.has_skew || self.model.is_surely(&action, found);
+        self.note(format_args!("{node} replaces {found:?} of {action} by {number}: {written:?}"));
+        // With different clocks, a result is newer only than what its node has seen. A full one
+        // does not remember that, and has to ask again.
+        let may_not_know = self.nodes[node].disk.lock().is_full && self.network.loses_messages();
+        let is_newest = !self.has_skew || (self.model.is_surely(&action, found) && !may_not_know);
         self.model.result_was_written(action, Some(number), written.is_ok() && is_newest);
     }
 
@@ -351,6 +380,7 @@ impl Cluster {
                 Err(error) => panic!("{name}: {error}"),
             }
         }
+        self.note(format_args!("{first} deletes the result of {action}, at all: {reaches_all}"));
         let is_newest = is_deleted && (reaches_all || !self.has_skew);
         self.model.result_was_written(action, None, is_newest);
     }
@@ -362,6 +392,7 @@ impl Cluster {
     }
 
     async fn read_blob_at(&self, node: &str, digest: Digest) {
+        self.note(format_args!("{node} reads {digest}"));
         // A message may be lost, and the client tries again.
         for _ in 0..TRIES {
             if let Ok(bytes) = self.nodes[node].blobs.read(digest, u64::MAX).await {
@@ -379,6 +410,7 @@ impl Cluster {
         if cut_off.is_empty() || cut_off.len() == names.len() {
             return;
         }
+        self.note(format_args!("{cut_off:?} are cut off"));
         self.network.cut_off(cut_off.clone());
         self.cut_off = cut_off;
         // The nodes have not noticed it yet.
@@ -398,6 +430,7 @@ impl Cluster {
                 }
             }
         }
+        self.note(format_args!("the network heals"));
         self.cut_off.clear();
         self.network.cut_off(BTreeSet::new());
         self.publish_members();
@@ -410,6 +443,7 @@ impl Cluster {
     /// Some of them go away.
     async fn read_together(&mut self) {
         let name = self.random_node();
+        self.note(format_args!("{name} has many requests"));
         let blobs = &self.nodes[name].blobs;
         let mut requests = Vec::new();
         for _ in 0..=self.random.index(30) {
@@ -465,6 +499,7 @@ impl Cluster {
 
     /// Stops a node, which hands over what no other has, and loses its disk.
     async fn stop_node(&mut self, name: &'static str) {
+        self.note(format_args!("{name} hands over"));
         self.nodes.get_mut(name).expect("it runs").stays = false;
         self.publish_members();
         self.nodes[name].cache.wait_until_handed_over().await;
@@ -477,6 +512,7 @@ impl Cluster {
     async fn fill_node(&mut self) {
         let name = self.random_node();
         let disk = self.nodes[name].disk.clone();
+        self.note(format_args!("{name} is full"));
         disk.lock().is_full = true;
         self.had_full_node = true;
         for _ in 0..=self.random.index(6) {
@@ -494,6 +530,7 @@ impl Cluster {
             let other = self.random.choose(&others);
             self.stop_node(other).await;
         }
+        self.note(format_args!("{name} has room"));
         disk.lock().is_full = false;
         if stops {
             self.settle().await;
@@ -563,17 +600,20 @@ impl Cluster {
         }
     }
 
-    async fn play(seed: u64) {
+    async fn play(seed: u64, is_printed: bool) {
         let mut cluster = Self::new(seed);
+        cluster.printed_since = is_printed.then(Instant::now);
         for &name in &NODES[..2 + cluster.random.index(3)] {
             cluster.start_node(name);
         }
         cluster.publish_members();
         for step in 0..STEPS {
             let ended = timeout(STEP_TIME_MAX, cluster.step()).await;
+            cluster.note(format_args!("that was step {step}"));
             assert!(ended.is_ok(), "step {step} does not end");
         }
         let ended = timeout(STEP_TIME_MAX, cluster.settle()).await;
+        cluster.note(format_args!("the end"));
         assert!(ended.is_ok(), "copying does not end");
         if cluster.had_full_node {
             cluster.network.set_faults(NO_FAULTS);

@@ -29,6 +29,8 @@ struct ModelResult {
     written: BTreeSet<i32>,
     /// Those that may be the newest; `None` for a deletion, and where there is none.
     newest: BTreeSet<Option<i32>>,
+    /// What a node alone had when it went, as it is stored.
+    unseen: BTreeSet<Bytes>,
 }
 
 impl Model {
@@ -89,6 +91,9 @@ impl Model {
         for (action, result) in &mut self.results {
             let key = action_cache::result_key("", *action);
             let newest_at = |disk: &MemoryDisk| disk.lock().result(&key).cloned();
+            let is_unseen =
+                |stored: &Bytes| others.iter().all(|disk| newest_at(disk).as_ref() != Some(stored));
+            result.unseen.extend(newest_at(lost).filter(is_unseen));
             let newest = newest_at(lost).filter(|stored| {
                 let number = decode_stored(stored).map(|result| result.exit_code);
                 result.newest.contains(&number)
@@ -96,6 +101,17 @@ impl Model {
             let is_left = others.iter().any(|disk| newest_at(disk) == newest);
             if newest.is_some() && !is_left {
                 result.newest.extend(result.written.iter().copied().map(Some).chain([None]));
+            }
+        }
+    }
+
+    /// A node returns with its disk, and clocks differ. What no other node has seen may have a later
+    /// time than all that was written since.
+    pub(super) fn node_has_returned_with_skew(&mut self, disk: &MemoryDisk) {
+        for (action, result) in &mut self.results {
+            let stored = disk.lock().result(&action_cache::result_key("", *action)).cloned();
+            if let Some(unseen) = stored.filter(|stored| result.unseen.contains(stored)) {
+                result.newest.insert(decode_stored(&unseen).map(|result| result.exit_code));
             }
         }
     }

@@ -84,6 +84,10 @@ impl Network {
         self.state(|state| state.faults = faults);
     }
 
+    pub(super) fn loses_messages(&self) -> bool {
+        self.state(|state| state.faults.lost > 0)
+    }
+
     fn state<T>(&self, change: impl FnOnce(&mut NetworkState) -> T) -> T {
         change(&mut self.state.lock().expect("nobody panics with it"))
     }

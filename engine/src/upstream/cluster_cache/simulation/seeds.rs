@@ -13,13 +13,14 @@ const SEEDS: u64 = 200;
 const FAILURES_MAX: u64 = 10;
 
 /// Returns whether all went well. Otherwise the panic and the seed are printed.
-fn play(seed: u64) -> bool {
+fn play(seed: u64, is_printed: bool) -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
         .expect("a runtime");
-    let played = catch_unwind(AssertUnwindSafe(|| runtime.block_on(Cluster::play(seed))));
+    let played =
+        catch_unwind(AssertUnwindSafe(|| runtime.block_on(Cluster::play(seed, is_printed))));
     if played.is_err() {
         eprintln!("seed {seed} fails; scripts/sim-cluster --seed {seed} plays it again");
     }
@@ -42,7 +43,7 @@ fn what_was_acknowledged_survives_the_loss_of_a_node() {
             if seed >= end {
                 break;
             }
-            failures.fetch_add(u64::from(!play(seed)), Relaxed);
+            failures.fetch_add(u64::from(!play(seed, count == Some(1))), Relaxed);
         }
     };
     thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(play_next))));
