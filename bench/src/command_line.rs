@@ -1,5 +1,5 @@
 //! The command line of `reapi-load`, and its table of rows. Only the commands `cluster`,
-//! `shared-cache` and `tiers` use a call of ringforge's own, for the list of nodes.
+//! `shared-cache`, `lost-node` and `tiers` use a call of ringforge's own, for the list of nodes.
 
 use std::{fs, path::PathBuf, process::ExitCode, rc::Rc};
 
@@ -12,7 +12,7 @@ use crate::{
     comparison::{ComparisonPlan, NamedServer, compare, options::ComparisonOptions, split_name},
     fairness,
     grpc_client::plain_endpoint,
-    outputs,
+    large_blobs, outputs,
     rows::{ROWS, unit_name},
     single_measurement::Server,
     upstream,
@@ -38,6 +38,10 @@ enum BenchCommand {
     Cluster(cluster::ClusterOptions),
     /// Measures what the common cache of several servers costs beside that of one.
     SharedCache(cluster::shared_cache::SharedCacheOptions),
+    /// Kills a node of a common cache, and measures how the others make up for it.
+    LostNode(cluster::lost_node::LostNodeOptions),
+    /// Measures what BLAKE3 and chunks cost a server, and what chunks save.
+    LargeBlobs(large_blobs::LargeBlobsOptions),
     /// Measures how long a server takes to store the outputs of an action.
     Outputs(outputs::OutputsOptions),
     /// Compares small reads from an idle server with those beside large uploads and many actions.
@@ -81,6 +85,12 @@ pub fn run() -> ExitCode {
         }
         BenchCommand::SharedCache(options) => {
             run_single_threaded(cluster::shared_cache::run(&options)).map(|()| true)
+        }
+        BenchCommand::LostNode(options) => {
+            run_single_threaded(cluster::lost_node::run(&options)).map(|()| true)
+        }
+        BenchCommand::LargeBlobs(options) => {
+            run_single_threaded(large_blobs::run(&options)).map(|()| true)
         }
         BenchCommand::Outputs(options) => {
             run_single_threaded(outputs::run(&options)).map(|()| true)

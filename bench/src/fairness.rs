@@ -33,7 +33,8 @@ use crate::{
     payload::{Blob, BlobGenerator, PayloadSequence, Seed},
     request_loop::{LoopLimit, LoopOptions, LoopResult, run_requests},
     round::OVERTIME_MAX,
-    rows::{CpuUnit, InputRootChange, OperationKind, Row},
+    rows::{InputRootChange, OperationKind, Row},
+    sequential_reader::{HANGS, SLICE, SequentialReader, VERIFY_EVERY},
     setup::ServerSetup,
 };
 
@@ -43,11 +44,6 @@ const UPLOADS: u64 = 8;
 const ACTIONS: u32 = 8;
 /// Actions that are stored at a time before they are executed.
 const PREPARED_ACTIONS: u64 = 500;
-/// How often the two threads look at each other.
-const SLICE: Duration = Duration::from_millis(250);
-/// The content of one in this many replies is hashed.
-const VERIFY_EVERY: u64 = 64;
-const HANGS: &str = "the server hangs";
 
 /// Small reads.
 const READ: OperationKind = OperationKind::StreamRead { len: 1024, blobs: 1_000 };
@@ -79,16 +75,17 @@ struct LoadResult {
 
 /// Measures and prints a Markdown table.
 pub(crate) async fn run(options: &FairnessOptions) -> Result<()> {
-    let seed = Seed(uuid::Uuid::new_v4().as_u64_pair().0);
+    let seed = Seed::random();
     let client = GrpcClient::connect(&options.server).await?;
     let setup = ServerSetup::new(client.clone(), seed);
-    let mut reader = Reader { client, supply: RequestSupply::prepare(row(READ, 1), setup).await? };
+    let supply = RequestSupply::prepare(Row::unlisted(READ, 1), setup).await?;
+    let mut reader = SequentialReader { client, supply };
     let upload_len = usize::from(options.upload_mib) << 20;
     let blobs = BlobGenerator::new(seed, PayloadSequence::Fresh(upload_len), upload_len);
     let blobs: Vec<Blob> = (0..UPLOADS).map(|number| blobs.blob(number)).collect();
 
     let time = Duration::from_secs(options.seconds.into());
-    let idle = reader.read(time, || false).await?;
+    let idle = reader.read(time, async || Ok(false)).await?;
     let (begun, has_begun) = channel();
     let is_over = Arc::new(AtomicBool::new(false));
     let load = thread::spawn({
@@ -96,7 +93,7 @@ pub(crate) async fn run(options: &FairnessOptions) -> Result<()> {
         move || run_load(&server, (seed, blobs), &begun, &is_over)
     });
     let busy = match has_begun.recv_timeout(OVERTIME_MAX) {
-        Ok(()) => reader.read(time, || load.is_finished()).await,
+        Ok(()) => reader.read(time, async || Ok(load.is_finished())).await,
         // The load has failed, or hangs; then nothing is measured.
         Err(_) => LoopResult::empty(),
     };
@@ -106,37 +103,6 @@ pub(crate) async fn run(options: &FairnessOptions) -> Result<()> {
     ensure!(busy.ops > 0, "an upload ended before anything was measured: give a larger size");
     print!("{}", table(options.upload_mib, &idle, &busy, &load));
     Ok(())
-}
-
-const fn row(kind: OperationKind, streams: u32) -> Row {
-    let unit = CpuUnit::Micros { items: 1, name: "op" };
-    Row { name: "fairness", kind, streams, connections: 1, ops_max: u64::MAX, unit }
-}
-
-/// Reads one blob after the other.
-struct Reader {
-    client: GrpcClient,
-    supply: RequestSupply,
-}
-
-impl Reader {
-    /// Reads for `time`, or until `is_over`. What was measured since it was asked last does not
-    /// count then.
-    async fn read(&mut self, time: Duration, is_over: impl Fn() -> bool) -> Result<LoopResult> {
-        let clients = [self.client.clone()];
-        let options = LoopOptions::closed(1, VERIFY_EVERY);
-        let limit = LoopLimit { time: SLICE, ops: u64::MAX };
-        let mut total = LoopResult::empty()?;
-        while total.wall < time {
-            let slice = run_requests(&clients, options, limit, &mut self.supply);
-            let slice = timeout(OVERTIME_MAX, slice).await.context(HANGS)??;
-            if is_over() {
-                break;
-            }
-            total.add(&slice)?;
-        }
-        Ok(total)
-    }
 }
 
 /// Uploads and executes until one upload has ended, or `is_over` is set.
@@ -185,7 +151,8 @@ async fn execute_actions(
 ) -> Result<()> {
     let client = GrpcClient::connect(server).await?;
     let clients = [client.clone()];
-    let supply = RequestSupply::prepare(row(ACTION, ACTIONS), ServerSetup::new(client, seed));
+    let supply =
+        RequestSupply::prepare(Row::unlisted(ACTION, ACTIONS), ServerSetup::new(client, seed));
     let mut supply = timeout(OVERTIME_MAX, supply).await.context(HANGS)??;
     let options = LoopOptions::closed(ACTIONS, VERIFY_EVERY);
     let limit = LoopLimit { time: SLICE, ops: PREPARED_ACTIONS };

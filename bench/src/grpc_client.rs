@@ -35,6 +35,7 @@ pub(crate) enum RpcMethod {
     FindMissingBlobs,
     BatchUpdateBlobs,
     BatchReadBlobs,
+    SplitBlob,
     Read,
     Write,
     GetActionResult,
@@ -58,6 +59,9 @@ impl RpcMethod {
             }
             Self::BatchReadBlobs => {
                 "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchReadBlobs"
+            }
+            Self::SplitBlob => {
+                "/build.bazel.remote.execution.v2.ContentAddressableStorage/SplitBlob"
             }
             Self::Read => "/google.bytestream.ByteStream/Read",
             Self::Write => "/google.bytestream.ByteStream/Write",

@@ -47,7 +47,7 @@ pub(crate) struct OutputsOptions {
 
 /// Measures and prints a Markdown table.
 pub(crate) async fn run(options: &OutputsOptions) -> Result<()> {
-    let seed = Seed(uuid::Uuid::new_v4().as_u64_pair().0);
+    let seed = Seed::random();
     let client = GrpcClient::connect(&options.server).await?;
     let setup = ServerSetup::new(client, seed);
     let (mut baselines, mut server_times, mut ratios) = (Vec::new(), Vec::new(), Vec::new());

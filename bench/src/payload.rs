@@ -36,6 +36,11 @@ pub(crate) enum PayloadSequence {
 pub(crate) struct Seed(pub u64);
 
 impl Seed {
+    /// One that no earlier run had.
+    pub(crate) fn random() -> Self {
+        Self(uuid::Uuid::new_v4().as_u64_pair().0)
+    }
+
     /// Payload number `index` of a sequence, not compressible.
     pub(crate) fn bytes(self, lane: PayloadSequence, index: u64, len: usize) -> Bytes {
         let mut state = self.initial_state(lane, index);

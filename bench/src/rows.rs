@@ -134,6 +134,13 @@ pub struct Row {
     pub unit: CpuUnit,
 }
 
+impl Row {
+    /// A load on one connection that is in no table, and has no limit.
+    pub(crate) const fn unlisted(kind: OperationKind, streams: u32) -> Self {
+        row("unlisted", kind, (streams, 1), UNLIMITED, micros_per(1, "op"))
+    }
+}
+
 const UNLIMITED: u64 = u64::MAX;
 
 const fn micros_per(items: u32, name: &'static str) -> CpuUnit {

@@ -121,9 +121,19 @@ impl ServerSetup {
 
     /// The messages of a ByteStream.Write.
     pub(crate) fn write_messages(&self, blob: &Blob) -> Vec<UploadFrame> {
-        let tail = format!("blobs/{}/{}", blob.digest.hash, blob.digest.size_bytes);
+        self.write_messages_of("blobs", &blob.digest, &blob.pieces)
+    }
+
+    /// The same where `kind` stands before the hash in the resource name.
+    pub(crate) fn write_messages_of(
+        &self,
+        kind: &str,
+        digest: &reapi::Digest,
+        pieces: &[Bytes],
+    ) -> Vec<UploadFrame> {
+        let tail = format!("{kind}/{}/{}", digest.hash, digest.size_bytes);
         let name = format!("{}uploads/{}/{tail}", self.prefix(), Uuid::new_v4());
-        write_frames(&name, &blob.pieces, self.chunk_len)
+        write_frames(&name, pieces, self.chunk_len)
     }
 
     /// Stores a blob that is compressed with zstd.
@@ -132,9 +142,7 @@ impl ServerSetup {
         digest: &reapi::Digest,
         compressed: Bytes,
     ) -> Result<()> {
-        let tail = format!("compressed-blobs/zstd/{}/{}", digest.hash, digest.size_bytes);
-        let name = format!("{}uploads/{}/{tail}", self.prefix(), Uuid::new_v4());
-        let messages = write_frames(&name, &[compressed], self.chunk_len);
+        let messages = self.write_messages_of("compressed-blobs/zstd", digest, &[compressed]);
         RpcCall::Write(messages).run(&self.client, false).await?;
         self.count_uploads(Uploaded { blobs: 1, bytes: digest.size_bytes.unsigned_abs() });
         Ok(())

@@ -97,7 +97,7 @@ pub async fn measure(server: &Server, row: &Row, time: Duration) -> Result<Measu
 }
 
 async fn run_loops(server: &Server, row: &Row, time: Duration) -> Result<LoopResult> {
-    let seed = Seed(uuid::Uuid::new_v4().as_u64_pair().0);
+    let seed = Seed::random();
     let setup = ServerSetup { chunk_len: CHUNK_LEN, ..server.setup(seed).await? };
     let mut supply = RequestSupply::prepare(*row, setup).await?;
     let mut clients = Vec::new();

@@ -2,20 +2,18 @@
 //! are, and how soon a killed server is noticed. [`shared_cache`] measures a common cache.
 
 pub(crate) mod actions;
+pub(crate) mod lost_node;
 pub(crate) mod shared_cache;
 pub(crate) mod utilization;
 
-use std::{
-    fmt::Write as _,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
 use futures_util::future::{Either, join_all, select, try_join_all};
 use prost::Message;
-use proto::node::{ViewRequest, ViewResponse};
+use proto::node::{Member, ViewRequest, ViewResponse};
 use tokio::time::sleep;
 
 use crate::{
@@ -23,8 +21,9 @@ use crate::{
         actions::{ActionRequests, ActionRun, run_action},
         utilization::worker_utilization,
     },
+    figures::Figures,
     grpc_client::{GrpcClient, RpcMethod},
-    numbers::{median, three_digits},
+    numbers::median,
     payload::Seed,
     process_stats,
     setup::{ServerSetup, encode_message},
@@ -80,45 +79,15 @@ pub(crate) struct ClusterOptions {
     seed: Option<u64>,
 }
 
-/// The values of each figure.
-#[derive(Default)]
-struct ClusterFigures(Vec<(String, Vec<f64>)>);
-
-impl ClusterFigures {
-    fn add(&mut self, name: &str, value: f64) {
-        match self.0.iter_mut().find(|(known, _)| known == name) {
-            Some((_, values)) => values.push(value),
-            None => self.0.push((name.to_owned(), vec![value])),
-        }
-    }
-
-    fn table(&self) -> String {
-        let mut out = "| figure | median | min–max |\n|---|---:|---:|\n".to_owned();
-        for (name, values) in &self.0 {
-            let low = values.iter().copied().fold(f64::INFINITY, f64::min);
-            let high = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
-            let median = median(values.iter().copied()).map_or_else(String::new, three_digits);
-            // Writing to a string can't fail.
-            let _ = writeln!(
-                out,
-                "| {name} | {median} | {}–{} |",
-                three_digits(low),
-                three_digits(high)
-            );
-        }
-        out
-    }
-}
-
 /// Runs the selected rows and prints a table.
 pub(crate) async fn run_rows(options: &ClusterOptions) -> Result<()> {
     let (servers, pids) = (options.servers.len(), options.pid.len());
     ensure!(servers == pids, "{pids} process ids for {servers} servers");
     let is_selected =
         |name: &str| options.rows.is_empty() || options.rows.iter().any(|row| row == name);
-    let mut figures = ClusterFigures::default();
+    let mut figures = Figures::default();
     if is_selected("offload") || is_selected("spread") {
-        let seed = Seed(options.seed.unwrap_or_else(|| uuid::Uuid::new_v4().as_u64_pair().0));
+        let seed = options.seed.map_or_else(Seed::random, Seed);
         let client = GrpcClient::connect(&options.servers[0]).await?;
         let setup = ServerSetup::new(client, seed);
         let mut actions = ActionRequests::prepare(setup).await?;
@@ -141,7 +110,7 @@ pub(crate) async fn run_rows(options: &ClusterOptions) -> Result<()> {
 async fn measure_forwarding(
     options: &ClusterOptions,
     actions: &mut ActionRequests,
-    figures: &mut ClusterFigures,
+    figures: &mut Figures,
 ) -> Result<()> {
     let client = actions.client();
     let mut origin = None;
@@ -186,7 +155,7 @@ async fn measure_forwarding(
             ensure!(misplaced == 0, "{misplaced} actions did not run where they should");
             add_forwarding_figures(figures, is_forwarded, &runs);
         }
-        let last = |figures: &ClusterFigures, name: &str| {
+        let last = |figures: &Figures, name: &str| {
             figures.0.iter().find(|line| line.0 == name).and_then(|line| line.1.last().copied())
         };
         let both = last(figures, &forwarding_figure(true, "p50"))
@@ -201,7 +170,7 @@ fn forwarding_figure(is_forwarded: bool, what: &str) -> String {
     format!("offload: {} {what}, ms", if is_forwarded { "on another" } else { "on the one asked" })
 }
 
-fn add_forwarding_figures(figures: &mut ClusterFigures, is_forwarded: bool, runs: &[ActionRun]) {
+fn add_forwarding_figures(figures: &mut Figures, is_forwarded: bool, runs: &[ActionRun]) {
     let mut times: Vec<f64> = runs.iter().map(|one| one.duration.as_secs_f64() * 1e3).collect();
     times.sort_by(f64::total_cmp);
     let median = median(times.iter().copied()).unwrap_or_default();
@@ -215,7 +184,7 @@ fn add_forwarding_figures(figures: &mut ClusterFigures, is_forwarded: bool, runs
 async fn measure_spread(
     options: &ClusterOptions,
     actions: &mut ActionRequests,
-    figures: &mut ClusterFigures,
+    figures: &mut Figures,
 ) -> Result<()> {
     let client = actions.client();
     let mut ready = actions.true_requests(options.count).await?.into_iter();
@@ -252,7 +221,7 @@ fn servers_cpu_time(pids: &[u32]) -> Result<Duration> {
 }
 
 /// Kills the last server and measures until no other counts it as a member.
-async fn measure_kill(options: &ClusterOptions, figures: &mut ClusterFigures) -> Result<()> {
+async fn measure_kill(options: &ClusterOptions, figures: &mut Figures) -> Result<()> {
     ensure!(!options.restart.is_empty(), "kill wants --restart");
     let clients = try_join_all(options.servers.iter().map(|one| GrpcClient::connect(one))).await?;
     let (_, others) = clients.split_last().context("no servers")?;
@@ -276,7 +245,7 @@ async fn measure_kill(options: &ClusterOptions, figures: &mut ClusterFigures) ->
 async fn wait_for_members(clients: &[GrpcClient], count: usize) -> Result<()> {
     let started = Instant::now();
     for client in clients {
-        while member_count(client).await? != count {
+        while members(client).await?.len() != count {
             ensure!(started.elapsed() < MEMBERSHIP_TIMEOUT, "{count} servers are never seen");
             sleep(POLL_INTERVAL).await;
         }
@@ -284,7 +253,8 @@ async fn wait_for_members(clients: &[GrpcClient], count: usize) -> Result<()> {
     Ok(())
 }
 
-async fn member_count(client: &GrpcClient) -> Result<usize> {
+/// The members that a server sees, itself first.
+async fn members(client: &GrpcClient) -> Result<Vec<Member>> {
     let reply: Bytes = client.unary(RpcMethod::View, encode_message(&ViewRequest {})).await?;
-    Ok(ViewResponse::decode(reply)?.members.len())
+    Ok(ViewResponse::decode(reply)?.members)
 }

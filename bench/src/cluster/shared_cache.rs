@@ -26,7 +26,8 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::{
     call::{ExpectedReply, RpcCall, RpcReply},
-    cluster::{ClusterFigures, servers_cpu_time, wait_for_members},
+    cluster::{servers_cpu_time, wait_for_members},
+    figures::Figures,
     grpc_client::{GrpcClient, RpcMethod, plain_endpoint},
     machine::listening_process,
     numbers::{median, three_digits},
@@ -47,8 +48,8 @@ const REST_TIMEOUT: Duration = Duration::from_secs(60);
 const ROUNDS_TIME_MAX: Duration = Duration::from_secs(140);
 /// Small requests in flight.
 const IN_FLIGHT: usize = 32;
-/// FindMissingBlobs of each kind in a round.
-const QUESTIONS: usize = 20;
+/// FindMissingBlobs of each kind in a round. Fewer would cost no more than servers that rest.
+const QUESTIONS: usize = 100;
 /// Results in a round.
 const RESULTS: u64 = 500;
 
@@ -88,7 +89,7 @@ struct CacheCluster {
     pids: Vec<u32>,
     /// The CPU time of all servers when they rested last.
     cpu_time: Duration,
-    figures: ClusterFigures,
+    figures: Figures,
 }
 
 /// The row of a table, and how a cost in seconds for each item is shown there.
@@ -96,7 +97,7 @@ type RowUnit = (&'static str, f64);
 
 /// Measures all clusters in turn, round after round, and prints a table.
 pub(crate) async fn run(options: &SharedCacheOptions) -> Result<()> {
-    let seed = Seed(options.seed.unwrap_or_else(|| uuid::Uuid::new_v4().as_u64_pair().0));
+    let seed = options.seed.map_or_else(Seed::random, Seed);
     let mut clusters = Vec::new();
     for addresses in &options.clusters {
         clusters.push(CacheCluster::connect(addresses, seed).await?);
@@ -136,14 +137,13 @@ impl CacheCluster {
             let as_node = GrpcClient::connect_with_headers(&endpoint, headers).await?;
             let setup = ServerSetup::new(GrpcClient::connect(address).await?, seed);
             servers.push(CacheServer { setup, as_node });
-            let pid = listening_process::find(address);
-            pids.push(pid.with_context(|| format!("no process here listens on {address}"))?);
+            pids.push(listening_process::require(address)?);
         }
         if servers.len() > 1 {
             let clients = servers.iter().map(|server| server.setup.client.clone());
             wait_for_members(&clients.collect::<Vec<_>>(), servers.len()).await?;
         }
-        Ok(Self { servers, pids, cpu_time: Duration::ZERO, figures: ClusterFigures::default() })
+        Ok(Self { servers, pids, cpu_time: Duration::ZERO, figures: Figures::default() })
     }
 
     fn name(&self) -> String {
@@ -294,7 +294,7 @@ async fn ask_missing(client: &GrpcClient, digests: &[reapi::Digest]) -> Result<H
 }
 
 /// The medians: a column for each cluster, with the ratio to the first one.
-fn table(columns: &[(String, &ClusterFigures)]) -> String {
+fn table(columns: &[(String, &Figures)]) -> String {
     let names: Vec<&str> = columns.iter().map(|(name, _)| name.as_str()).collect();
     let mut out = format!("| CPU time of all nodes | {} |\n|---|", names.join(" | "));
     out.push_str(&"---:|".repeat(names.len()));
@@ -321,7 +321,7 @@ mod tests {
     #[test]
     fn the_table_compares_medians_with_those_of_the_first_cluster() {
         let figures = |values: [f64; 3]| {
-            let mut figures = ClusterFigures::default();
+            let mut figures = Figures::default();
             values.into_iter().for_each(|value| figures.add("read, µs", value));
             figures
         };

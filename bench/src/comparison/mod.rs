@@ -161,7 +161,7 @@ impl<'a> Run<'a> {
         Ok(Self {
             options,
             seconds,
-            seed: Seed(options.seed.unwrap_or_else(|| uuid::Uuid::new_v4().as_u64_pair().0)),
+            seed: options.seed.map_or_else(Seed::random, Seed),
             deadline: plan.time_max.map(|time| Instant::now() + time),
             rows,
             targets,

@@ -8,10 +8,17 @@ use std::{
     path::Path,
 };
 
+use anyhow::{Context, Result};
+
 use crate::process_stats::parse_stat;
 
 /// State of a listening socket in /proc/net/tcp.
 const LISTENING: &str = "0A";
+
+/// As [`find`], for a measurement that can't do without the process.
+pub(crate) fn require(address: &str) -> Result<u32> {
+    find(address).with_context(|| format!("no process here listens on {address}"))
+}
 
 /// The process that listens on `address`, HOST:PORT; `None` if it is on another machine, or belongs
 /// to a user whose processes this one may not see.

@@ -99,7 +99,7 @@ struct SideTimes {
 
 /// Measures all rows and prints their ratios.
 pub(crate) async fn run(options: &UpstreamOptions) -> Result<()> {
-    let seed = Seed(options.seed.unwrap_or_else(|| uuid::Uuid::new_v4().as_u64_pair().0));
+    let seed = options.seed.map_or_else(Seed::random, Seed);
     let (back, front) = (&options.back, &options.front);
     let pair = ServerPair {
         options,
