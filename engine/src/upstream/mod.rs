@@ -15,6 +15,7 @@ pub mod action_cache;
 mod backlog;
 mod batches;
 mod blob_access;
+mod blob_writes;
 pub mod chunked_blobs;
 mod client;
 mod cluster_cache;
