@@ -31,9 +31,9 @@ pub(crate) trait TableEntry: Copy {
 pub(crate) struct HashTable<T> {
     tags: Box<[u8]>,
     slots: Box<[T]>,
-    /// A bit for each group that has overflowed. A search ends at a group without it, which is much
-    /// sooner than at an unused slot.
-    overflowed_groups: Box<[u64]>,
+    /// For each group the [`overflow_bit`]s of the entries that have passed it. A search ends at a
+    /// group without its bit, which is much sooner than at an unused slot.
+    overflowed_groups: Box<[u16]>,
     len: usize,
     /// Slots that can be used before the table has to grow.
     free_slots: usize,
@@ -71,7 +71,7 @@ impl<T: TableEntry> HashTable<T> {
                 }
                 same &= same - 1;
             }
-            if !self.is_overflowed(group) {
+            if self.overflowed_groups[group] & overflow_bit(hash) == 0 {
                 return None;
             }
             group = self.next_group(group);
@@ -143,7 +143,7 @@ impl<T: TableEntry> HashTable<T> {
         let free = loop {
             match self.group_tags(group) & TOP_BITS {
                 0 => {
-                    self.overflowed_groups[group / 64] |= 1 << (group % 64);
+                    self.overflowed_groups[group] |= overflow_bit(hash);
                     group = self.next_group(group);
                 }
                 free => break lowest_byte(free),
@@ -163,7 +163,7 @@ impl<T: TableEntry> HashTable<T> {
         let new = Self {
             tags: vec![EMPTY; slots].into(),
             slots: vec![T::BLANK; slots].into(),
-            overflowed_groups: vec![0; (slots / GROUP_SLOTS).div_ceil(64)].into(),
+            overflowed_groups: vec![0; slots / GROUP_SLOTS].into(),
             len: 0,
             free_slots: slots - slots.div_ceil(FREE_ONE_OF),
         };
@@ -171,10 +171,6 @@ impl<T: TableEntry> HashTable<T> {
         for entry in old.iter() {
             self.insert_into_free_slot(*entry);
         }
-    }
-
-    fn is_overflowed(&self, group: usize) -> bool {
-        self.overflowed_groups[group / 64] >> (group % 64) & 1 != 0
     }
 
     fn group_count(&self) -> usize {
@@ -195,6 +191,12 @@ impl<T: TableEntry> HashTable<T> {
         let (tags, _) = self.tags[group * GROUP_SLOTS..].as_chunks::<GROUP_SLOTS>();
         u128::from_le_bytes(tags[0])
     }
+}
+
+/// One of sixteen, by other bits than those of tag and group. In so full a table most groups have
+/// overflowed, but few for a given bit.
+const fn overflow_bit(hash: u64) -> u16 {
+    1 << (hash >> 8 & 15)
 }
 
 /// The tag of a hash. Other bits choose the group.
@@ -220,7 +222,11 @@ const fn lowest_byte(bits: u128) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeMap;
+    use std::{
+        cell::Cell,
+        collections::BTreeMap,
+        hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    };
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     struct Pair(u64, u64);
@@ -274,6 +280,18 @@ mod tests {
             table.iter_mut().for_each(|pair| pair.1 = 7);
             assert!(table.iter().all(|pair| pair.1 == 7));
         }
+    }
+
+    #[test]
+    fn a_search_for_what_is_absent_reads_few_entries() {
+        let key = |number: u64| BuildHasherDefault::<DefaultHasher>::default().hash_one(number);
+        let (mut table, reads) = (HashTable::default(), Cell::new(0));
+        for number in 0..50_000 {
+            table.insert(Pair(key(number), 0));
+            let is_never = |_: &Pair| reads.replace(reads.get() + 1) < 0;
+            assert_eq!(table.find(key(!number), is_never), None);
+        }
+        assert!(reads.get() < 50_000 * 3 / 4, "{}", reads.get());
     }
 
     #[test]
