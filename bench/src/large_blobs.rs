@@ -4,7 +4,7 @@
 //! 2. Have new blobs split, by each chunking function.
 //! 3. Have a file split before and after a small change, and count the chunks that are new.
 
-use std::{collections::HashSet, fs, hint::black_box, path::PathBuf};
+use std::{collections::HashSet, fs, path::PathBuf};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use crate::{
     grpc_client::{GrpcClient, RpcMethod},
     machine::listening_process,
     payload::{Blob, BlobGenerator, PayloadSequence, Seed},
-    process_stats::process_tree_time,
+    process_stats::{process_tree_time, user_time},
     rows::LARGE_LEN,
     setup::{ServerSetup, encode_message},
 };
@@ -56,11 +56,9 @@ pub(crate) async fn run(options: &LargeBlobsOptions) -> Result<()> {
     for round in 0..*rounds {
         let numbers = round * WRITTEN_BLOBS..(round + 1) * WRITTEN_BLOBS;
         let blobs: Vec<Blob> = numbers.map(|number| written.blob(number)).collect();
-        let sha256 = cpu_per_gigabyte(pid, WRITTEN_BLOBS, setup.store(blobs.clone())).await?;
-        let blake3 = cpu_per_gigabyte(pid, WRITTEN_BLOBS, store_by_blake3(&setup, &blobs)).await?;
-        figures.add("write 32 MiB by SHA-256, s/GB", sha256);
-        figures.add("write 32 MiB by BLAKE3, s/GB", blake3);
-        figures.add("SHA-256 ÷ BLAKE3", sha256 / blake3);
+        let (sha256, blake3) = (setup.store(blobs.clone()), store_by_blake3(&setup, &blobs));
+        measure((&mut figures, pid), "write by SHA-256", WRITTEN_BLOBS, sha256).await?;
+        measure((&mut figures, pid), "write by BLAKE3", WRITTEN_BLOBS, blake3).await?;
         for (turn, (name, function)) in (2 * round..).zip(CHUNKING_FUNCTIONS) {
             // These share no bytes, so that all their chunks are new.
             let numbers = turn * SPLIT_BLOBS..(turn + 1) * SPLIT_BLOBS;
@@ -74,8 +72,7 @@ pub(crate) async fn run(options: &LargeBlobsOptions) -> Result<()> {
                 }
                 Ok(())
             };
-            let cpu = cpu_per_gigabyte(pid, SPLIT_BLOBS, splits).await?;
-            figures.add(&format!("split by {name}, hash and store the chunks, s/GB"), cpu);
+            measure((&mut figures, pid), &format!("split by {name}"), SPLIT_BLOBS, splits).await?;
         }
     }
     measure_change(&setup, content.into(), &mut figures).await?;
@@ -83,18 +80,24 @@ pub(crate) async fn run(options: &LargeBlobsOptions) -> Result<()> {
     Ok(())
 }
 
-/// The server's CPU time during `work` on so many large blobs, in seconds for 10^9 bytes.
-async fn cpu_per_gigabyte(
-    pid: u32,
+/// Adds the server's CPU time during `work` on so many large blobs, in seconds for 10^9 bytes. The
+/// part outside the kernel stands apart: on a virtual machine the rest may be mostly the first touch
+/// of free memory.
+async fn measure(
+    (figures, pid): (&mut Figures, u32),
+    name: &str,
     blobs: u64,
     work: impl Future<Output = Result<()>>,
-) -> Result<f64> {
-    // A virtual machine pays more for the first touch of free memory than a server for its work.
-    drop(black_box(vec![1_u8; 2 * blobs as usize * LARGE_LEN]));
-    let before = process_tree_time(pid)?;
+) -> Result<()> {
+    let times = || anyhow::Ok([process_tree_time(pid)?, user_time(pid)?]);
+    let before = times()?;
     work.await?;
-    let used = process_tree_time(pid)?.saturating_sub(before);
-    Ok(used.as_secs_f64() * 1e9 / (blobs as f64 * LARGE_LEN as f64))
+    let rows = [format!("{name}, s/GB"), format!("{name}, outside the kernel, s/GB")];
+    for ((row, before), after) in rows.iter().zip(before).zip(times()?) {
+        let seconds = after.saturating_sub(before).as_secs_f64();
+        figures.add(row, seconds * 1e9 / (blobs as f64 * LARGE_LEN as f64));
+    }
+    Ok(())
 }
 
 async fn store_by_blake3(setup: &ServerSetup, blobs: &[Blob]) -> Result<()> {

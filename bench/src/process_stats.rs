@@ -7,6 +7,8 @@ use anyhow::{Context, Result, bail};
 /// Clock ticks a second in /proc/PID/stat. The kernel fixes USER_HZ at 100 on every architecture
 /// that a node runs on, whatever its own tick is.
 const TICKS_PER_SECOND: u64 = 100;
+/// The position of `utime` among the fields behind the name.
+const USER_TIME_FIELD: usize = 11;
 
 /// The fields of /proc/PID/stat that are used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,15 +19,18 @@ pub(crate) struct ProcessStat {
     pub ticks: u64,
 }
 
-/// Parses /proc/PID/stat. The name in parentheses may itself hold spaces and parentheses, so the
-/// fields are counted from the last `)`.
+/// The fields of /proc/PID/stat behind the name, which may itself hold spaces and parentheses.
+fn stat_fields(line: &str) -> Option<Vec<&str>> {
+    Some(line.rsplit_once(')')?.1.split_ascii_whitespace().collect())
+}
+
+/// Parses /proc/PID/stat.
 pub(crate) fn parse_stat(line: &str) -> Option<ProcessStat> {
-    let (_, rest) = line.rsplit_once(')')?;
-    let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
+    let fields = stat_fields(line)?;
     let parent = fields.get(1)?.parse().ok()?;
     // utime, stime, cutime, cstime; the last two are signed in the manual and never below zero.
     let mut ticks = 0_u64;
-    for field in fields.get(11..15)? {
+    for field in fields.get(USER_TIME_FIELD..USER_TIME_FIELD + 4)? {
         ticks = ticks.checked_add(field.parse().ok()?)?;
     }
     Some(ProcessStat { parent, ticks })
@@ -68,6 +73,14 @@ pub(crate) fn process_tree_time(pid: u32) -> Result<Duration> {
         Some(ticks) => Ok(from_ticks(ticks)),
         None => bail!("the server's process {pid} is gone"),
     }
+}
+
+/// CPU time of the process `pid` outside the kernel, to 10 ms.
+pub(crate) fn user_time(pid: u32) -> Result<Duration> {
+    let line = fs::read_to_string(format!("/proc/{pid}/stat"))
+        .with_context(|| format!("the server's process {pid} is gone"))?;
+    let ticks = stat_fields(&line).and_then(|fields| fields.get(USER_TIME_FIELD)?.parse().ok());
+    ticks.map(from_ticks).context("/proc/PID/stat has an unknown form")
 }
 
 /// CPU time of this program, to 10 ms.
@@ -160,7 +173,7 @@ mod tests {
 
     #[test]
     fn this_program_has_a_stat_of_its_own() {
-        assert!(own_cpu_time().is_ok());
+        assert!(user_time(std::process::id()).unwrap() <= own_cpu_time().unwrap());
         assert!(process_tree_time(std::process::id()).is_ok());
         assert!(resident_bytes(std::process::id()).unwrap() > 0);
     }
