@@ -81,8 +81,8 @@ pub(crate) async fn run(options: &LargeBlobsOptions) -> Result<()> {
 }
 
 /// Adds the server's CPU time during `work` on so many large blobs, in seconds for 10^9 bytes. The
-/// part outside the kernel stands apart: on a virtual machine the rest may be mostly the first touch
-/// of free memory.
+/// part outside the kernel stands apart: on a virtual machine the rest may be mostly the first
+/// touch of free memory.
 async fn measure(
     (figures, pid): (&mut Figures, u32),
     name: &str,

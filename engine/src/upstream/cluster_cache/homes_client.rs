@@ -108,7 +108,7 @@ impl HomesClient {
         let node = self.find_elsewhere(&[digest]).await.pop().flatten();
         match node.ok_or(UpstreamError::NotFound)?.blobs().read(digest, offset).await {
             Err(error) if !may_be_elsewhere(&error) => Err(error),
-            // A blob whose node does not answer counts as missing: the upstream cache is asked next.
+            // A blob whose node does not answer counts as missing: the upstream is asked next.
             read => self.failed_reads.check(read).ok_or(UpstreamError::NotFound),
         }
     }

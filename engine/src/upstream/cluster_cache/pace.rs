@@ -12,7 +12,7 @@ use tokio::time::Instant;
 /// Bytes of the shortest pieces into which blobs are cut. Fewer would cost more than they smooth.
 const PIECE_BYTES_MIN: usize = 4 << 10;
 
-/// Batches of small blobs in a second, about. Clients of both nodes wait while one is read or stored.
+/// Batches of small blobs in a second. Clients of both nodes wait while one is read or stored.
 const BATCHES_PER_SECOND: u64 = 250;
 /// Smaller batches would cost more than they smooth.
 const BATCH_BYTES_MIN: u64 = 64 << 10;

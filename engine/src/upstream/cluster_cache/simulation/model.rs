@@ -105,8 +105,8 @@ impl Model {
         }
     }
 
-    /// A node returns with its disk, and clocks differ. What no other node has seen may have a later
-    /// time than all that was written since.
+    /// A node returns with its disk, and clocks differ. What no other node has seen may have a
+    /// later time than all that was written since.
     pub(super) fn node_has_returned_with_skew(&mut self, disk: &MemoryDisk) {
         for (action, result) in &mut self.results {
             let stored = disk.lock().result(&action_cache::result_key("", *action)).cloned();
