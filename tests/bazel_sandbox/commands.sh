@@ -471,7 +471,7 @@ System.out.println(Files.createTempFile("a", "b").getParent() + " " + java.time.
 System.out.println(javax.net.ssl.SSLContext.getDefault().getProtocol() + new java.security.SecureRandom().generateSeed(3).length);
 System.out.println(java.net.InetAddress.getLoopbackAddress()); } }' >A.java; java A.java
 ## [java] memory that a JVM takes for its heap
-java -XX:+PrintFlagsFinal -version 2>/dev/null | grep -w MaxHeapSize
+java -XX:+UseSerialGC -XX:+PrintFlagsFinal -version 2>/dev/null | grep -w MaxHeapSize
 ## [keytool openssl] keytool
 keytool -genkeypair -alias a -keyalg EC -dname CN=a -keystore a.p12 -storepass secret 2>/dev/null; openssl pkcs12 -in a.p12 -passin pass:secret -nokeys | grep friendly; rm a.p12
 ## [jcmd java] a JVM asked from outside
