@@ -1,9 +1,7 @@
-//! Rules about scripts and addresses: scripts are short and run on any machine.
+//! Rules about scripts and addresses: scripts stop at errors and run on any machine.
 
 use crate::files::File;
 use crate::source::{is_word, lines_where};
-
-const LINES_MAX: usize = 40;
 
 /// Where a script may point: what every Linux has.
 const DIRECTORIES: [&str; 9] = ["bin", "dev", "etc", "lib", "proc", "sys", "tmp", "usr", "var"];
@@ -15,7 +13,7 @@ fn scripts(files: &[File]) -> impl Iterator<Item = &File> {
     files.iter().filter(|file| file.path.starts_with("scripts/") || file.path.starts_with(".ci/"))
 }
 
-/// Scripts that are long, do not stop at an error, or do not say what they do.
+/// Scripts that do not stop at an error, or do not say what they do.
 pub(crate) fn form(files: &[File]) -> Vec<String> {
     let mut broken = Vec::new();
     for script in scripts(files) {
@@ -27,7 +25,6 @@ pub(crate) fn form(files: &[File]) -> Vec<String> {
                 broken.push(format!("{}: {what}", script.path));
             }
         };
-        require(lines.len() <= LINES_MAX, "more than 40 lines");
         require(script.executable, "can't be executed");
         require(shell, "is no shell script");
         require(line(1).starts_with("# "), "must start with what it does");
@@ -82,7 +79,6 @@ mod tests {
             assert_eq!(form(&[made_up(path, text)]), expect);
         };
         check("scripts/a", WHOLE, &[]);
-        check("scripts/a", &WHOLE.repeat(11), &["scripts/a: more than 40 lines"]);
         check("scripts/a", &WHOLE.replace("# ", ""), &["scripts/a: must start with what it does"]);
         check(".ci/run", &WHOLE.replace("set -eu", ""), &[".ci/run: lacks `set -eu`"]);
         check("tests/a.sh", "", &[]);
