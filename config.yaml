@@ -18,6 +18,9 @@ server:
   unix: ""
   # Mode of that socket, in octal. Whoever may write to it may connect.
   unix_mode: "0660"
+  # How data cores do network and disk I/O: auto = io_uring if the node may use it, otherwise epoll;
+  # io_uring = the node refuses to start without it; epoll = epoll and blocking file threads.
+  io_backend: auto
   # Connections open at once on the whole node, including those of http.listen.
   connections_max: 4096
   # Requests running at once on one connection (HTTP/2 streams).

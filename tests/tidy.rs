@@ -104,7 +104,7 @@ fn every_threat_to_the_sandbox_is_tried_by_a_test() {
 }
 
 #[test]
-fn scripts_are_short_and_at_home_anywhere() {
+fn scripts_are_well_formed_and_run_anywhere() {
     none(&scripts::form(&REPOSITORY));
     none(&scripts::machine_paths(&REPOSITORY));
 }

@@ -2,6 +2,7 @@
 
 use super::{Outcome, thread_cpu};
 use engine::{
+    env::executor::IoBackend,
     limits::Limits,
     store::{
         self, RunningCores, Store,
@@ -37,8 +38,15 @@ impl BenchStore {
         let cores = store::prepare_cores(1, INBOX_LEN_MAX);
         let store = cores.store();
         let frontend: store::CoreFrontend = Arc::new(|_| Box::pin(async {}));
-        let cores =
-            store::start_cores(cores, &[CORE_CPU], &context, &limits(), recovered, &frontend)?;
+        let cores = store::start_cores(
+            cores,
+            IoBackend::IoUring,
+            &[CORE_CPU],
+            &context,
+            &limits(),
+            recovered,
+            &frontend,
+        )?;
         Ok(Self { store, cores, _lock: lock })
     }
 

@@ -6,6 +6,7 @@ use ringforge_tests::{
     client::digest,
     is_root,
     origin::{Origin, OriginResponse},
+    seccomp::{IO_URING_CALLS, REFUSE, with_filter},
 };
 use std::{fmt::Write as _, fs};
 
@@ -122,4 +123,29 @@ fn bazel_builds_with_blake3_compression_and_downloads() {
     let by_sha256 = digest(format!("1000000\n{PAGE}").as_bytes()).hash;
     let head = format!("curl -sI http://127.0.0.1:{}/cas/{by_sha256}", fixture.http_port);
     assert!(fixture.run(BAZEL, &head).starts_with("HTTP/1.1 404"), "Bazel has used SHA-256");
+}
+
+/// The default seccomp profiles of Docker and containerd refuse io_uring.
+#[test]
+fn bazel_builds_with_a_node_that_may_not_use_io_uring() {
+    const TEST: &str = "bazel_builds_with_a_node_that_may_not_use_io_uring";
+    if find_installed_program(BAZEL.0, "bazel").is_none() {
+        return println!("SKIPPED {TEST}: run scripts/install-bazel-9");
+    }
+    if !is_root(TEST) {
+        return;
+    }
+    let origin = Origin::start(|_| OriginResponse::new(200, PAGE));
+    let fixture = with_filter(&IO_URING_CALLS, REFUSE, Fixture::new);
+    assert!(fixture.node.log().contains("uses epoll"), "{}", fixture.node.log());
+    create_workspace(&fixture, &origin);
+    let node = format!("grpc://{}", fixture.node.address());
+    for (flags, first_runner) in [
+        (format!("--remote_executor={node}"), "remote"),
+        (format!("--remote_cache={node} --remote_instance_name=own"), "local"),
+    ] {
+        for runner in [first_runner, "remote cache hit"] {
+            assert_built(&fixture, &format!("bazel clean; bazel build {flags}"), runner);
+        }
+    }
 }

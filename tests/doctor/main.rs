@@ -5,21 +5,22 @@
 mod running_node;
 
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
-use ringforge_tests::{Node, binary, certificates::Certificates, client::Client, is_root};
-use seccompiler::{SeccompAction, SeccompFilter};
+use ringforge_tests::{
+    Node, binary,
+    certificates::Certificates,
+    client::Client,
+    is_root,
+    seccomp::{IO_URING_CALLS, REFUSE, with_filter},
+};
 use serde_json::Value;
 use std::{
-    collections::BTreeMap,
     fs,
     net::TcpListener,
     path::Path,
     process::{Command, Output},
-    thread,
     time::{Duration, SystemTime},
 };
 
-/// The number of the system call, which is the same on every architecture.
-const IO_URING_SETUP: i64 = 425;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// `ringforge doctor` for a node with its data in `directory`, with these settings and no others.
@@ -136,31 +137,27 @@ fn low_limits_of_locked_memory_and_open_files_are_errors() {
         ("--memlock=0:0", "memlock", ["limited to 0", "ulimit -l 8192"]),
         ("--nofile=200:200", "nofile", ["limited to 200", "ulimit -n 65536"]),
     ] {
-        let plain = doctor(parent.path(), &[("EXECUTION__ENABLED", "false")]);
+        let settings = [("EXECUTION__ENABLED", "false"), ("SERVER__IO_BACKEND", "io_uring")];
+        let plain = doctor(parent.path(), &settings);
         Report::run(&mut start_by("prlimit", &[limit], &plain))
             .assert_finding(topic, "error", &words);
     }
 }
 
 #[test]
-fn a_seccomp_filter_that_forbids_io_uring_is_an_error() {
+fn a_seccomp_filter_that_forbids_io_uring_is_an_error_only_without_the_fallback() {
     let parent = tempfile::tempdir().unwrap();
-    let mut command = doctor(parent.path(), &[("EXECUTION__ENABLED", "false")]);
-    let filter = SeccompFilter::new(
-        BTreeMap::from([(IO_URING_SETUP, Vec::new())]),
-        SeccompAction::Allow,
-        SeccompAction::Errno(1),
-        std::env::consts::ARCH.try_into().unwrap(),
-    );
-    let filter: seccompiler::BpfProgram = filter.unwrap().try_into().unwrap();
-    // The filter holds for this thread and its children only.
-    let output = thread::spawn(move || {
-        seccompiler::apply_filter(&filter).unwrap();
-        command.arg("--json").output().unwrap()
-    });
-    let report = Report::from_output(&output.join().unwrap());
-    let words = ["not permitted", "a seccomp filter is on", "allow io_uring_setup"];
-    report.assert_finding("io_uring", "error", &words);
+    let cause = ["not permitted", "a seccomp filter is on", "allow io_uring_setup"];
+    for (backend, state, words) in [
+        ("io_uring", "error", [&cause[..], &["server.io_backend"]].concat()),
+        ("auto", "warning", [&cause[..], &["uses epoll"]].concat()),
+        ("epoll", "ok", vec!["not used"]),
+    ] {
+        let settings = [("EXECUTION__ENABLED", "false"), ("SERVER__IO_BACKEND", backend)];
+        let mut command = doctor(parent.path(), &settings);
+        let report = with_filter(&IO_URING_CALLS, REFUSE, || Report::run(&mut command));
+        report.assert_finding("io_uring", state, &words);
+    }
 }
 
 #[test]

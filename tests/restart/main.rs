@@ -5,6 +5,7 @@
 mod damage;
 mod drain;
 mod input_cache;
+mod io_backends;
 mod kill;
 mod kill_loop;
 mod power_failure;

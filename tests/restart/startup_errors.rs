@@ -13,7 +13,7 @@ use std::{
 };
 
 /// Runs a command that has to fail with one line on stderr, and returns that line.
-fn expect_error(mut command: Command) -> String {
+pub(crate) fn expect_error(mut command: Command) -> String {
     let Output { status, stdout, stderr } = command.output().expect("it can be started");
     let stderr = String::from_utf8(stderr).unwrap();
     assert_eq!(status.code(), Some(1), "{status} {stderr}");
@@ -24,7 +24,7 @@ fn expect_error(mut command: Command) -> String {
 }
 
 /// The command that starts a node under a limit of prlimit(1).
-fn command_with_limit(limit: &str, directory: &Path) -> Command {
+pub(crate) fn command_with_limit(limit: &str, directory: &Path) -> Command {
     let plain = command(directory, 0, &[]);
     let mut prlimit = Command::new("prlimit");
     prlimit.arg(limit).arg(plain.get_program()).args(plain.get_args());
@@ -37,7 +37,7 @@ fn command_with_limit(limit: &str, directory: &Path) -> Command {
     prlimit
 }
 
-fn assert_contains(text: &str, words: &[&str]) {
+pub(crate) fn assert_contains(text: &str, words: &[&str]) {
     for word in words {
         assert!(text.contains(word), "{word:?} is not in: {text}");
     }
@@ -67,13 +67,6 @@ fn the_startup_log_describes_the_machine() {
         &address,
     ];
     assert_contains(&node.log(), &words);
-}
-
-#[test]
-fn too_little_locked_memory_is_reported_with_the_remedy() {
-    let parent = tempfile::tempdir().unwrap();
-    let error = expect_error(command_with_limit("--memlock=65536:65536", parent.path()));
-    assert_contains(&error, &["locked memory", "65536", "ulimit -l"]);
 }
 
 #[test]

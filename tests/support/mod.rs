@@ -35,6 +35,7 @@ pub mod proxy;
 pub mod raw_codec;
 pub mod raw_http2;
 pub mod registry;
+pub mod seccomp;
 pub mod watchdog;
 
 pub use process_share::free_port;

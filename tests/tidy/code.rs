@@ -12,16 +12,11 @@ const UNSAFE_HOMES: [(&str, &str); 2] = [
 ];
 
 /// Where glommio may be named.
-const GLOMMIO_HOMES: [&str; 4] = [
-    "engine/src/env/",
-    "engine/src/store/core_loop.rs",
-    "engine/src/store/start.rs",
-    "grpc/src/transport/",
+const GLOMMIO_HOMES: [&str; 3] = [
+    "engine/src/env/executor/",
+    "engine/src/env/ring_file.rs",
+    "grpc/src/transport/core_stream.rs",
 ];
-
-/// Files elsewhere that name glommio, and why.
-const GLOMMIO_EXCEPTIONS: &[(&str, &str)] =
-    &[("engine/src/store/shard/tests.rs", "a shard on a real disk needs an executor of its own")];
 
 /// What a person leaves behind for later; in two parts, so that this file has none.
 const REMINDERS: [&str; 4] =
@@ -34,12 +29,6 @@ fn rust(files: &[File]) -> impl Iterator<Item = &File> {
 /// `path:line: what` for every such line.
 fn at_lines(file: &File, lines: &[usize], what: &str) -> Vec<String> {
     lines.iter().map(|line| format!("{}:{line}: {what}", file.path)).collect()
-}
-
-/// Exceptions that nothing needs.
-fn stale(exceptions: &[(&str, &str)], needed: impl Fn(&str) -> bool) -> Vec<String> {
-    let stale = exceptions.iter().filter(|(path, _)| !needed(path));
-    stale.map(|(path, _)| format!("{path}: needs no exception any more")).collect()
 }
 
 /// Lines of more than [`COLUMNS_MAX`]: rustfmt breaks neither comments nor literals.
@@ -71,21 +60,13 @@ pub(crate) fn unsafe_home(files: &[File]) -> Vec<String> {
 /// Files that name glommio without being its home.
 pub(crate) fn glommio_homes(files: &[File]) -> Vec<String> {
     let word = |line: &str| has_word(line, "glommio");
-    let named = |path: &str| {
-        rust(files).any(|file| file.path == path && has_word(&code(&file.text), "glommio"))
-    };
-    let excepted = |path: &str| GLOMMIO_EXCEPTIONS.iter().any(|(known, _)| *known == path);
-    let mut broken = stale(GLOMMIO_EXCEPTIONS, named);
-    broken.extend(
-        rust(files)
-            .filter(|file| !GLOMMIO_HOMES.iter().any(|home| file.path.starts_with(home)))
-            .filter(|file| !excepted(&file.path))
-            .flat_map(|file| {
-                let lines = lines_where(&code(&file.text), word);
-                at_lines(file, &lines, "glommio is not named here")
-            }),
-    );
-    broken
+    rust(files)
+        .filter(|file| !GLOMMIO_HOMES.iter().any(|home| file.path.starts_with(home)))
+        .flat_map(|file| {
+            let lines = lines_where(&code(&file.text), word);
+            at_lines(file, &lines, "glommio is not named here")
+        })
+        .collect()
 }
 
 /// Lints switched off: an expectation ends when it is met, an allowance never.
@@ -159,15 +140,9 @@ mod tests {
     #[test]
     fn glommio_away_from_home_is_found() {
         let text = "//! On glommio.\nuse glommio::io;\n";
-        check(glommio_homes, "engine/src/env/disk.rs", text, &[]);
+        check(glommio_homes, "engine/src/env/ring_file.rs", text, &[]);
         let expect = "engine/src/store/blob/mod.rs:2: glommio is not named here";
         check(glommio_homes, "engine/src/store/blob/mod.rs", text, &[expect]);
-    }
-
-    #[test]
-    fn an_exception_without_need_is_found() {
-        let expect = ["engine/src/store/shard/tests.rs: needs no exception any more"];
-        assert_eq!(glommio_homes(&[made_up("engine/src/store/shard/tests.rs", "")]), expect);
     }
 
     #[test]

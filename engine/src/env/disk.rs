@@ -6,18 +6,21 @@
 //! - Large blobs are written, and names created and removed, by plain system calls on the
 //!   executor's blocking threads. The kernel would hand their io_uring versions to worker threads
 //!   anyway, and a plain write can start at a page.
+//! - What io_uring cancels is repeated on a blocking thread. The epoll backend uses those threads
+//!   in place of io_uring.
 
 use crate::{
     checksums::{BlockChecksummer, BlockChecksums, CHECKSUM_BLOCK_BYTES, blocks_around},
     digest::{Digest, Hasher},
     env::{
         buffer_pool::{BufferPool, PooledBuffer},
+        executor,
         file_system::{File, FileSystem, FileSystemKind, FreeSpace},
+        ring_file::{RingFile, RingWrite},
     },
     limits::{BLOB_READ_BYTES, BLOB_WRITE_BYTES},
 };
 use bytes::Bytes;
-use glommio::io::{BufferedFile, OpenOptions};
 use rustix::{
     fs::{CWD, Mode, OFlags, ResolveFlags},
     io::Errno,
@@ -25,7 +28,6 @@ use rustix::{
 use std::{
     io,
     ops::Range,
-    os::fd::AsRawFd,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -46,12 +48,9 @@ pub struct Disk {
 }
 
 /// A file to which records are appended.
-pub struct AppendFile(AppendFileKind);
-
-enum AppendFileKind {
-    Ring(BufferedFile),
-    #[cfg(test)]
-    Simulated(Arc<File>),
+pub struct AppendFile {
+    file: Arc<File>,
+    ring: Option<RingFile>,
 }
 
 /// A file without a name, to which a large blob is written.
@@ -80,17 +79,9 @@ impl Disk {
     /// # Errors
     /// As open(2).
     pub async fn create_append_file(&self, path: &Path) -> io::Result<AppendFile> {
-        #[cfg(test)]
-        if let FileSystemKind::Simulated(world) = &self.files.0 {
-            let (kernel, path) = (world.clone(), path.to_owned());
-            let file =
-                world.run_in_background(move || kernel.create(&path).map(File::simulated)).await?;
-            return Ok(AppendFile(AppendFileKind::Simulated(Arc::new(file))));
-        }
-        let mut options = OpenOptions::new();
-        options.write(true).create_new(true).mode(0o600);
-        let file = options.buffered_open(path).await.map_err(io::Error::from)?;
-        Ok(AppendFile(AppendFileKind::Ring(file)))
+        let path = path.to_owned();
+        let file = self.run_blocking_with_files(move |files| files.create(&path)).await?;
+        Ok(AppendFile { ring: RingFile::writer(&file).await, file: Arc::new(file) })
     }
 
     /// Creates a file without a name in `directory` (O_TMPFILE). If the process ends, the file
@@ -155,13 +146,14 @@ impl Disk {
     /// As write(2). A short write of a regular file means that the disk is full.
     pub async fn append(&self, file: &AppendFile, bytes: Vec<u8>, position: u64) -> io::Result<()> {
         let length = bytes.len();
-        let written = match &file.0 {
-            AppendFileKind::Ring(file) => {
-                file.write_at(bytes, position).await.map_err(io::Error::from)?
-            }
-            #[cfg(test)]
-            AppendFileKind::Simulated(file) => {
-                let file = file.clone();
+        let attempt = match &file.ring {
+            Some(ring) => ring.write_at(bytes, position).await,
+            None => RingWrite::NotStarted(bytes),
+        };
+        let written = match attempt {
+            RingWrite::Done(written) => written?,
+            RingWrite::NotStarted(bytes) => {
+                let file = file.file.clone();
                 self.run_blocking_with_files(move |_| file.write_some_at(&bytes, position)).await?
             }
         };
@@ -174,14 +166,13 @@ impl Disk {
     /// As fdatasync(2). After an error nothing written to the file can be trusted. Do not repeat
     /// the call: the kernel has marked the pages clean and would report success.
     pub async fn sync_append_file(&self, file: &AppendFile) -> io::Result<()> {
-        match &file.0 {
-            AppendFileKind::Ring(file) => file.fdatasync().await.map_err(io::Error::from),
-            #[cfg(test)]
-            AppendFileKind::Simulated(file) => {
-                let file = file.clone();
-                self.run_blocking_with_files(move |_| file.fdatasync()).await
-            }
+        if let Some(ring) = &file.ring
+            && let Some(synced) = ring.fdatasync().await
+        {
+            return synced;
         }
+        let file = file.file.clone();
+        self.run_blocking_with_files(move |_| file.fdatasync()).await
     }
 
     /// Gives a file its final mode and reopens it for reading only.
@@ -228,7 +219,8 @@ impl Disk {
         let cached = ResolveFlags::CACHED;
         match rustix::fs::openat2(CWD, path, flags, Mode::empty(), cached) {
             Ok(file) => Ok(Some(Arc::new(std::fs::File::from(file).into()))),
-            Err(Errno::AGAIN) => Ok(None),
+            // Besides EAGAIN: a kernel before 5.12, or a seccomp filter that refuses the call.
+            Err(Errno::AGAIN | Errno::INVAL | Errno::NOSYS | Errno::PERM) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
@@ -409,7 +401,7 @@ impl Disk {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Ok(count) => filled += count,
                 Err(Errno::INTR) => {}
-                Err(Errno::AGAIN | Errno::OPNOTSUPP) => {
+                Err(Errno::AGAIN | Errno::OPNOTSUPP | Errno::NOSYS) => {
                     let waited = self.read_uncached(file, at, into.len() - filled).await?;
                     into[filled..filled + waited.len()].copy_from_slice(&waited);
                     filled += waited.len();
@@ -420,37 +412,30 @@ impl Disk {
         Ok(())
     }
 
-    /// Reads through io_uring, which may wait for the device.
+    /// Reads some bytes, and may wait for the device.
     async fn read_uncached(
         &self,
         file: &Arc<File>,
         position: u64,
         length: usize,
     ) -> io::Result<Vec<u8>> {
-        let ring = match file.real() {
-            Some(real) => {
-                let path = PathBuf::from(format!("/proc/self/fd/{}", real.as_raw_fd()));
-                BufferedFile::open(path).await.ok()
-            }
-            None => None,
-        };
-        let Some(ring) = ring else {
-            // There is no descriptor left: read with the open one, on a blocking thread.
-            let file = file.clone();
-            let read = move |_: &FileSystem| {
-                let mut bytes = vec![0; length];
-                file.read_exact_at(&mut bytes, position)?;
-                Ok(bytes)
+        if let Some(ring) = RingFile::reader(file).await
+            && let Some(read) = ring.read_once(position, length).await
+        {
+            let read = read?;
+            return if read.is_empty() {
+                Err(io::ErrorKind::UnexpectedEof.into())
+            } else {
+                Ok(read)
             };
-            return self.run_blocking_with_files(read).await;
-        };
-        let read = ring.read_at(position, length).await.map_err(io::Error::from);
-        ring.close().await.map_err(io::Error::from)?;
-        let read = read?;
-        if read.is_empty() {
-            return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        Ok(read.to_vec())
+        let file = file.clone();
+        let read = move |_: &FileSystem| {
+            let mut bytes = vec![0; length];
+            file.read_exact_at(&mut bytes, position)?;
+            Ok(bytes)
+        };
+        self.run_blocking_with_files(read).await
     }
 
     /// Runs `work` on a blocking thread of the executor.
@@ -459,9 +444,7 @@ impl Disk {
         work: impl FnOnce(&FileSystem) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         match &self.files.0 {
-            FileSystemKind::Real => {
-                glommio::executor().spawn_blocking(|| work(&FileSystem::real())).await
-            }
+            FileSystemKind::Real => executor::run_blocking(|| work(&FileSystem::real())).await,
             #[cfg(test)]
             FileSystemKind::Simulated(world) => {
                 let files = self.files.clone();

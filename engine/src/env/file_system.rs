@@ -116,6 +116,19 @@ impl FileSystem {
         }
     }
 
+    /// open(2) of a new file for writing, with mode 0600.
+    pub(crate) fn create(&self, path: &Path) -> io::Result<File> {
+        match &self.0 {
+            FileSystemKind::Real => {
+                let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+                let file = rustix::fs::open(path, flags, Mode::from_raw_mode(0o600))?;
+                Ok(fs::File::from(file).into())
+            }
+            #[cfg(test)]
+            FileSystemKind::Simulated(world) => world.create(path).map(File::simulated),
+        }
+    }
+
     /// open(2) with O_TMPFILE: a file without a name, with mode 0600.
     pub(crate) fn create_unnamed(&self, directory: &Path) -> io::Result<File> {
         match &self.0 {
@@ -284,10 +297,10 @@ impl File {
     }
 
     /// pwrite(2), at most as much as one call writes.
-    #[cfg(test)]
     pub(crate) fn write_some_at(&self, bytes: &[u8], position: u64) -> io::Result<usize> {
         match &self.kind {
             FileKind::Real(file) => file.write_at(bytes, position),
+            #[cfg(test)]
             FileKind::Simulated(handle) => handle.write_some_at(bytes, position),
         }
     }
@@ -518,7 +531,7 @@ impl File {
     }
 }
 
-fn proc_path(file: &fs::File) -> PathBuf {
+pub(crate) fn proc_path(file: &fs::File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 

@@ -6,9 +6,10 @@ pub mod clock;
 pub(crate) mod compressed_file;
 pub(crate) mod compressed_stream;
 pub mod disk;
-pub mod executor_thread;
+pub mod executor;
 pub(crate) mod file_names;
 pub mod file_system;
+pub mod ring_file;
 #[cfg(test)]
 pub(crate) mod simulated;
 pub mod time_slices;

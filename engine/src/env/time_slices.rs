@@ -9,19 +9,8 @@
 //! 3. After `SLICE`, every task that was polled waits until the executor has looked again, and so
 //!    does every long one whose turn comes. None waits for more than a few slices.
 
-use crate::env::clock::Clock;
-use futures_util::{FutureExt, task::AtomicWaker};
-use glommio::{TaskQueueHandle, timer::Timer};
-use std::{
-    cell::Cell,
-    future::poll_fn,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::{Context, Poll, Wake, Waker},
-    time::Duration,
-};
+use crate::env::{clock::Clock, executor};
+use std::{cell::Cell, future::poll_fn, task::Poll, time::Duration};
 
 /// A look costs several system calls, a hundredth of this.
 const SLICE: Duration = Duration::from_micros(400);
@@ -29,8 +18,6 @@ const SLICE: Duration = Duration::from_micros(400);
 const LONG_POLL: Duration = Duration::from_micros(50);
 /// A long task is polled at least once in so many slices.
 const SLICES_WAITED_MAX: u64 = 4;
-/// A timer that has expired when the executor next looks, but not before it is registered.
-const SHORTEST_TIMER: Duration = Duration::from_nanos(100);
 
 thread_local! {
     static CURRENT: Cell<TimeSlice> = const { Cell::new(TimeSlice::new(0)) };
@@ -52,9 +39,7 @@ impl TimeSlice {
     /// The slice that the tasks of this thread share.
     fn current() -> Self {
         let current = CURRENT.get();
-        // Counts since the last call. The executor looks before it runs the tasks again.
-        let runs = glommio::executor().task_queue_stats(TaskQueueHandle::default());
-        match runs.is_ok_and(|runs| runs.queue_selected() > 0) {
+        match executor::has_polled_events() {
             true => Self::new(current.number + 1),
             false => current,
         }
@@ -139,58 +124,17 @@ pub fn in_time_slices<T>(task: impl Future<Output = T>) -> impl Future<Output = 
             if let Some(output) = polled.await {
                 return output;
             }
-            wait_for_executor().await;
+            executor::wait_for_event_poll().await;
         }
-    }
-}
-
-/// Whether the executor has looked at its timers. The time alone would not tell.
-#[derive(Default)]
-struct ExecutorLook {
-    has_happened: AtomicBool,
-    task: AtomicWaker,
-}
-
-impl Wake for ExecutorLook {
-    fn wake(self: Arc<Self>) {
-        self.has_happened.store(true, Ordering::Release);
-        self.task.wake();
-    }
-}
-
-/// Ends when the executor has looked at its sockets, timers and other threads.
-async fn wait_for_executor() {
-    let look = Arc::new(ExecutorLook::default());
-    let _timer = register_timer(&Waker::from(look.clone()));
-    poll_fn(|cx| {
-        look.task.register(cx.waker());
-        match look.has_happened.load(Ordering::Acquire) {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
-        }
-    })
-    .await;
-}
-
-fn register_timer(waker: &Waker) -> Timer {
-    let mut delay = SHORTEST_TIMER;
-    loop {
-        let mut timer = Timer::new(delay);
-        if timer.poll_unpin(&mut Context::from_waker(waker)).is_pending() {
-            return timer;
-        }
-        // The thread has lost its CPU meanwhile.
-        delay *= 2;
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
-    use crate::env::{executor_thread::spawn_executor, timers::Timers};
+    use crate::env::timers::Timers;
     use futures_lite::future::yield_now;
     use futures_util::future::select;
-    use glommio::{LocalExecutorBuilder, Placement};
     use std::pin::pin;
 
     async fn always_have_more_to_do() {
@@ -215,19 +159,21 @@ mod tests {
         assert_eq!(last.next_turn(TimeSlice { number: 7, used: SLICE }), Turn::Work);
     }
 
+    /// Ends only if the executor polls its timers although a task is always ready.
+    pub(crate) fn sleep_beside_a_busy_task() -> impl Future<Output = ()> {
+        in_time_slices(async {
+            let timers = Timers::new(Clock::start());
+            let sleep = pin!(timers.sleep(Duration::from_millis(1)));
+            let (run, greedy) = (pin!(timers.run()), pin!(always_have_more_to_do()));
+            select(sleep, select(run, greedy)).await;
+        })
+    }
+
     #[test]
-    fn the_executor_looks_at_its_timers_while_a_task_has_more_to_do() {
-        let executor = LocalExecutorBuilder::new(Placement::Unbound)
-            .io_memory(512 << 10)
-            .preempt_timer(Duration::from_secs(3600));
-        let thread = spawn_executor("core", executor, || {
-            in_time_slices(async {
-                let timers = Timers::new(Clock::start());
-                let sleep = pin!(timers.sleep(Duration::from_millis(1)));
-                let (run, greedy) = (pin!(timers.run()), pin!(always_have_more_to_do()));
-                select(sleep, select(run, greedy)).await;
-            })
-        });
-        thread.unwrap().join().unwrap();
+    fn the_executor_polls_its_timers_while_a_task_has_more_to_do() {
+        for backend in executor::IoBackend::ALL {
+            let thread = executor::spawn_executor("core", backend, None, sleep_beside_a_busy_task);
+            thread.unwrap().join().unwrap();
+        }
     }
 }

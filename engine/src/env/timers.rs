@@ -5,8 +5,7 @@
 //! it is polled early. With a thousand deadlines, or one sleep beside a busy stream, a core would
 //! spend its time there.
 
-use crate::env::{clock::Clock, executor_thread};
-use futures_util::FutureExt;
+use crate::env::{clock::Clock, executor};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
@@ -76,7 +75,7 @@ impl Timers {
     /// Wakes the tasks whose time has come; never returns.
     pub async fn run(&self) {
         loop {
-            executor_thread::postpone_wake_signal();
+            executor::postpone_wake_signal();
             let due = self.0.clock.now() + TIMER_TICK;
             self.executor_timer(TIMER_TICK).await;
             self.0
@@ -93,7 +92,7 @@ impl Timers {
     }
 
     fn executor_timer(&self, duration: Duration) -> ExecutorTimer {
-        let timer = glommio::timer::Timer::new(duration);
+        let timer = executor::Timer::new(duration);
         let near = self.0.clock.now().saturating_add(duration.saturating_sub(TIMER_EARLY_MAX));
         ExecutorTimer { timer, clock: self.0.clock, not_before: near, polled_by: None }
     }
@@ -139,7 +138,7 @@ impl Drop for Sleep {
 
 /// A timer of the executor that is polled only once for each waker until its time is near.
 struct ExecutorTimer {
-    timer: glommio::timer::Timer,
+    timer: executor::Timer,
     clock: Clock,
     not_before: Duration,
     polled_by: Option<Waker>,
@@ -155,7 +154,7 @@ impl Future for ExecutorTimer {
             return Poll::Pending;
         }
         self.polled_by = Some(cx.waker().clone());
-        self.timer.poll_unpin(cx).map(|_| ())
+        self.timer.poll_expired(cx)
     }
 }
 
@@ -163,20 +162,20 @@ impl Future for ExecutorTimer {
 mod tests {
     use super::*;
     use futures_util::future::{Either, select};
-    use glommio::{LocalExecutorBuilder, Placement};
     use std::pin::pin;
 
     const SOON: Duration = Duration::from_millis(30);
     const NEVER: Duration = Duration::from_secs(3600);
 
-    fn on_a_core(test: impl AsyncFnOnce(Timers) + Send + 'static) {
-        let executor = LocalExecutorBuilder::new(Placement::Unbound).io_memory(512 << 10);
-        let thread = executor_thread::spawn_executor("core", executor, async move || {
-            let timers = Timers::new(Clock::start());
-            let beating = timers.clone();
-            select(pin!(beating.run()), pin!(test(timers))).await;
-        });
-        thread.unwrap().join().unwrap();
+    fn on_a_core(test: impl AsyncFnOnce(Timers) + Copy + Send + 'static) {
+        for backend in executor::IoBackend::ALL {
+            let thread = executor::spawn_executor("core", backend, None, async move || {
+                let timers = Timers::new(Clock::start());
+                let beating = timers.clone();
+                select(pin!(beating.run()), pin!(test(timers))).await;
+            });
+            thread.unwrap().join().unwrap();
+        }
     }
 
     #[test]

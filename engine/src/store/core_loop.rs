@@ -4,7 +4,7 @@
 
 use crate::{
     digest::{Digest, HASH_BYTES},
-    env::Env,
+    env::{Env, executor},
     limits::{Limits, UPLOAD_QUEUE_CHUNKS_MAX},
     store::{
         blob::{
@@ -202,7 +202,7 @@ impl CoreLoop {
 
     fn core_counts(&self, in_flight: usize, uploads: usize) -> CoreCounts {
         CoreCounts {
-            busy_time: glommio::executor().executor_stats().total_runtime(),
+            busy_time: executor::busy_time(),
             stalls: self.env.timers.stalls(),
             requests: self.requests.get(),
             in_flight,

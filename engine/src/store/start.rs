@@ -1,10 +1,10 @@
-//! Starts the data cores: one thread with an io_uring executor for each, which runs the core's
+//! Starts the data cores: one thread with an executor for each, which runs the core's
 //! shard and its connections. A core whose thread panics ends the process.
 
 use crate::{
     env::{
         Env,
-        executor_thread::{self, ExecutorThread},
+        executor::{self, ExecutorThread, IoBackend},
         time_slices::in_time_slices,
     },
     limits::Limits,
@@ -16,16 +16,7 @@ use crate::{
     },
 };
 use futures_util::future::{LocalBoxFuture, join, join5, select};
-use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
 use std::{pin::pin, rc::Rc, sync::Arc};
-
-/// Locked memory that one executor registers for its rings, in bytes.
-const RING_MEMORY_BYTES: usize = 512 * 1024;
-/// Operations that fit into one executor's ring.
-const RING_DEPTH: usize = 256;
-/// Threads of one executor that may block on the disk. With one, a long sync would delay the
-/// opening of files.
-const BLOCKING_THREADS: usize = 4;
 
 /// What the connections of one core are given.
 #[derive(Clone)]
@@ -51,7 +42,7 @@ pub enum StartError {
         core: usize,
         /// Its CPU.
         cpu: usize,
-        /// The error of glommio.
+        /// The error of the executor.
         cause: String,
     },
     /// The store could not be opened.
@@ -107,6 +98,7 @@ pub fn prepare_cores(shards: u16, inbox_len_max: usize) -> UnstartedCores {
 #[expect(clippy::too_many_arguments, reason = "each belongs to another part of the node")]
 pub fn start_cores(
     cores: UnstartedCores,
+    backend: IoBackend,
     cpus: &[usize],
     context: &StoreContext,
     limits: &Limits,
@@ -126,12 +118,8 @@ pub fn start_cores(
             inbox,
             frontend: frontend.clone(),
         };
-        let executor = LocalExecutorBuilder::new(Placement::Fixed(cpu))
-            .io_memory(RING_MEMORY_BYTES)
-            .ring_depth(RING_DEPTH)
-            .blocking_thread_pool_placement(PoolPlacement::Unbound(BLOCKING_THREADS));
         let name = format!("core-{id}");
-        let thread = executor_thread::spawn_executor(&name, executor, move || core.run());
+        let thread = executor::spawn_executor(&name, backend, Some(cpu), move || core.run());
         let failed = |cause: std::io::Error| StartError::Executor {
             core: id,
             cpu,

@@ -16,7 +16,7 @@ use crate::{
         reapi::{digest_function_to_proto, digest_to_proto},
     },
     transport::{
-        socket::{ConnectionSocket, GlommioSocket, PooledSocket, RECEIVE_BUFFER_BYTES},
+        socket::{ConnectionSocket, CoreSocket, PooledSocket, RECEIVE_BUFFER_BYTES},
         tls_socket::TlsSocket,
     },
 };
@@ -201,7 +201,7 @@ impl CoreCalls {
             stream.set_nodelay(true)?;
             stream.into_std()
         });
-        let socket = GlommioSocket::from_connected(connecting.await.map_err(io::Error::other)??);
+        let socket = CoreSocket::from_connected(connecting.await.map_err(io::Error::other)??)?;
         let Some(tls) = &self.network.config.tls else {
             return Ok(ConnectionSocket::Plaintext(socket));
         };

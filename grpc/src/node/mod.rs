@@ -54,6 +54,7 @@ use crate::{
 };
 use anyhow::Context;
 use engine::{
+    env::executor::IoBackend,
     exec::{self, Executions, LeftoverRemover, Sandboxes},
     limits::Limits,
     store::{
@@ -120,7 +121,7 @@ fn serve_with(
     cpu_placement::bind_thread(&placement.control).context("binding to the control CPUs")?;
     sandbox::request_short_time_slices();
     let (authenticator, auth_tasks) = check::auth::open_identities(&settings).context("auth")?;
-    machine::check_machine(&mut report)?;
+    let io_backend = machine::check_machine(&mut report, settings.server.io_backend)?;
 
     let shard_count = engine_config::shard_count(&settings.cpus, &placement);
     machine::report_placement(&mut report, &placement, shard_count);
@@ -177,6 +178,7 @@ fn serve_with(
         background_tasks,
         store,
         placement,
+        io_backend,
         shards,
         sandboxes,
         offers,
@@ -222,6 +224,7 @@ struct PreparedNode {
     background_tasks: BackgroundTasks,
     store: StoreContext,
     placement: CpuPlacement,
+    io_backend: IoBackend,
     shards: Vec<RecoveredShard>,
     sandboxes: Option<Sandboxes>,
     offers: ActionOffers,
@@ -323,8 +326,15 @@ impl PreparedNode {
             config: engine_config::serve_config(&settings.server, listeners.ports()),
             draining: draining.clone(),
         });
-        let running_cores =
-            store::start_cores(cores, &placement.data, &store_context, &limits, shards, &server)?;
+        let running_cores = store::start_cores(
+            cores,
+            self.io_backend,
+            &placement.data,
+            &store_context,
+            &limits,
+            shards,
+            &server,
+        )?;
         self.report.publish(settings.log.format);
 
         let workers =

@@ -41,7 +41,7 @@ pub(crate) use crate::settings::{
             LogFormat, LogLevel, LogSettings, MetricsSettings, MetricsTls, StatusPageAccess,
             TraceSettings,
         },
-        server::{HttpSettings, ServerSettings},
+        server::{HttpSettings, IoBackendSetting, ServerSettings},
         store::{CpuSettings, LimitSettings},
         tls::{ClientAuth, TlsSettings},
         upstream::UpstreamSettings,

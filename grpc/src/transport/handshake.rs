@@ -5,9 +5,10 @@ use crate::{
     tls::{ALPN_GRPC, ClientCertificate, Tls, TlsConfigs},
     transport::{
         accept::ConnectionBalancer,
+        core_stream::CoreStream,
         failure_log::ConnectionFailure,
         listener::{AcceptedSocket, ListenerProtocol},
-        socket::{ConnectionSocket, FirstByte, GlommioSocket},
+        socket::{ConnectionSocket, CoreSocket, FirstByte},
         tls_socket::{HandshakeError, TlsSocket},
     },
 };
@@ -72,13 +73,13 @@ impl CoreHandshakes {
     ) -> Option<EstablishedConnection> {
         let client = socket.peer_address();
         let AcceptedSocket { socket, protocol, is_unix } = socket;
-        // glommio has no type for any stream socket. Reads and writes are the same for TCP and Unix
-        // sockets.
-        let stream = glommio::net::TcpStream::from(socket);
+        let stream = CoreStream::new(socket)
+            .inspect_err(|error| tracing::warn!(%error, "a connection could not be registered"))
+            .ok()?;
         let first = Rc::new(FirstByte::default());
         let Some(tls) = self.config.tls.as_ref().filter(|_| !is_unix) else {
             let wire =
-                ConnectionSocket::Plaintext(GlommioSocket::for_plaintext(stream, first.clone()));
+                ConnectionSocket::Plaintext(CoreSocket::for_plaintext(stream, first.clone()));
             return Some(EstablishedConnection {
                 socket: wire,
                 certificate: None,
@@ -91,7 +92,7 @@ impl CoreHandshakes {
             ListenerProtocol::Grpc => &tls_configs.grpc,
             ListenerProtocol::Http => &tls_configs.http,
         };
-        let tls_socket = TlsSocket::new(GlommioSocket::new(stream), server.clone());
+        let tls_socket = TlsSocket::new(CoreSocket::new(stream), server.clone());
         let mut tls_socket = Box::new(tls_socket.ok()?);
         let refusal = match self.run_handshake(&mut tls_socket, timeout).await? {
             Ok(()) => match check_client_certificate(&tls_socket, &tls_configs, protocol) {
@@ -196,27 +197,28 @@ fn check_client_certificate(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use engine::env::{Env, executor_thread};
-    use glommio::LocalExecutorBuilder;
+    use engine::env::{
+        Env,
+        executor::{IoBackend, spawn_executor},
+    };
     use tokio::sync::oneshot::error::TryRecvError;
 
     #[test]
     fn a_new_handshake_ends_the_oldest() {
-        let core =
-            executor_thread::spawn_executor("core", LocalExecutorBuilder::default(), || async {
-                let (balancer, _queues) = ConnectionBalancer::new(1, 10);
-                let config = HandshakeConfig { tls: None, handshakes_max: 2 };
-                let handshakes = CoreHandshakes::new(config, balancer, Env::real().timers.clone());
-                let mut begun: Vec<_> = (0..3).map(|_| handshakes.register_handshake()).collect();
-                let mut state = |at: usize| begun[at].1.try_recv();
-                assert_eq!(state(0), Err(TryRecvError::Closed));
-                assert_eq!(state(1), Err(TryRecvError::Empty));
-                assert_eq!(state(2), Err(TryRecvError::Empty));
-                // A finished handshake makes room as well.
-                handshakes.open.borrow_mut().remove(&1);
-                begun.push(handshakes.register_handshake());
-                assert_eq!(begun[2].1.try_recv(), Err(TryRecvError::Empty));
-            });
+        let core = spawn_executor("core", IoBackend::IoUring, None, || async {
+            let (balancer, _queues) = ConnectionBalancer::new(1, 10);
+            let config = HandshakeConfig { tls: None, handshakes_max: 2 };
+            let handshakes = CoreHandshakes::new(config, balancer, Env::real().timers.clone());
+            let mut begun: Vec<_> = (0..3).map(|_| handshakes.register_handshake()).collect();
+            let mut state = |at: usize| begun[at].1.try_recv();
+            assert_eq!(state(0), Err(TryRecvError::Closed));
+            assert_eq!(state(1), Err(TryRecvError::Empty));
+            assert_eq!(state(2), Err(TryRecvError::Empty));
+            // A finished handshake makes room as well.
+            handshakes.open.borrow_mut().remove(&1);
+            begun.push(handshakes.register_handshake());
+            assert_eq!(begun[2].1.try_recv(), Err(TryRecvError::Empty));
+        });
         core.unwrap().join().unwrap();
     }
 }

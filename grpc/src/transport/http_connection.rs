@@ -12,7 +12,7 @@ use crate::{
         wrong_port::GrpcRefusal,
     },
 };
-use engine::env::{time_slices::in_time_slices, timers::Timers};
+use engine::env::{executor, time_slices::in_time_slices, timers::Timers};
 use futures_util::future::{Either, LocalBoxFuture, select};
 use http_body::Body;
 use hyper::{
@@ -66,7 +66,7 @@ where
     F::Output: 'static,
 {
     fn execute(&self, future: F) {
-        glommio::spawn_local(in_time_slices(future)).detach();
+        executor::spawn_task(in_time_slices(future));
     }
 }
 

@@ -8,6 +8,7 @@ pub(crate) mod accept;
 pub(crate) mod client;
 pub(crate) mod connection_config;
 pub(crate) mod control_timer;
+mod core_stream;
 pub(crate) mod failure_log;
 pub(crate) mod grpc_connection;
 pub(crate) mod handshake;

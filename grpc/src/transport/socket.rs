@@ -1,10 +1,8 @@
-//! Connects glommio's sockets to our HTTP/2 server and to hyper, with and without TLS.
+//! Connects a data core's sockets to our HTTP/2 server and to hyper, with and without TLS.
 
-use crate::transport::tls_socket::TlsSocket;
+use crate::transport::{core_stream::CoreStream, tls_socket::TlsSocket};
 use bytes::Bytes;
 use engine::env::buffer_pool::BufferPool;
-use futures_lite::{AsyncRead, AsyncWrite};
-use glommio::net::TcpStream;
 use std::{
     cell::Cell,
     io::{self, IoSlice},
@@ -21,7 +19,7 @@ pub(crate) const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
 pub(crate) const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
 pub(crate) enum ConnectionSocket {
-    Plaintext(GlommioSocket),
+    Plaintext(CoreSocket),
     Tls(Box<TlsSocket>),
 }
 
@@ -32,8 +30,8 @@ pub(crate) struct FirstByte {
 }
 
 /// A socket with a receive buffer.
-pub(crate) struct GlommioSocket {
-    stream: TcpStream,
+pub(crate) struct CoreSocket {
+    stream: CoreStream,
     received: Box<[u8]>,
     start: usize,
     end: usize,
@@ -41,26 +39,26 @@ pub(crate) struct GlommioSocket {
     first_byte: Option<Rc<FirstByte>>,
 }
 
-impl GlommioSocket {
-    pub(crate) fn new(stream: TcpStream) -> Self {
+impl CoreSocket {
+    pub(crate) fn new(stream: CoreStream) -> Self {
         let received = vec![0; RECEIVE_BUFFER_BYTES].into_boxed_slice();
         Self { stream, received, start: 0, end: 0, first_byte: None }
     }
 
     /// From a connection to another node, which another thread has opened.
-    pub(crate) fn from_connected(stream: std::net::TcpStream) -> Self {
-        Self::new(TcpStream::from(socket2::Socket::from(stream)))
+    pub(crate) fn from_connected(stream: std::net::TcpStream) -> io::Result<Self> {
+        CoreStream::new(stream.into()).map(Self::new)
     }
 
     /// Fails if the first byte belongs to a TLS handshake.
-    pub(crate) fn for_plaintext(stream: TcpStream, first_byte: Rc<FirstByte>) -> Self {
+    pub(crate) fn for_plaintext(stream: CoreStream, first_byte: Rc<FirstByte>) -> Self {
         Self { first_byte: Some(first_byte), ..Self::new(stream) }
     }
 
     /// Received bytes; empty if the client has closed the connection.
     pub(crate) fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<&[u8]>> {
         if self.start == self.end {
-            let count = ready!(Pin::new(&mut self.stream).poll_read(cx, &mut self.received))?;
+            let count = ready!(self.stream.poll_read(cx, &mut self.received))?;
             (self.start, self.end) = (0, count);
             if let Some(first_byte) = self.first_byte.take()
                 && self.received[..count].first() == Some(&TLS_HANDSHAKE_RECORD)
@@ -87,7 +85,7 @@ impl GlommioSocket {
             self.consume(count);
         } else {
             self.received = Box::default();
-            let received = Pin::new(&mut self.stream).poll_read(cx, buffer.spare_capacity());
+            let received = self.stream.poll_read(cx, buffer.spare_capacity());
             buffer.add_filled(ready!(received)?);
         }
         Poll::Ready(Ok(buffer.into_bytes()))
@@ -109,11 +107,11 @@ impl GlommioSocket {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
+        self.stream.poll_write(cx, slices)
     }
 
     pub(crate) fn poll_close_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_close(cx)
+        self.stream.poll_close_write(cx)
     }
 
     fn poll_read(
@@ -193,7 +191,7 @@ impl hyper::rt::Write for ConnectionSocket {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Self::Plaintext(socket) => Pin::new(&mut socket.stream).poll_write(cx, bytes),
+            Self::Plaintext(socket) => socket.poll_send(cx, &[IoSlice::new(bytes)]),
             Self::Tls(secured) => secured.poll_write(cx, &[IoSlice::new(bytes)]),
         }
     }
@@ -215,7 +213,7 @@ impl hyper::rt::Write for ConnectionSocket {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Self::Plaintext(socket) => Pin::new(&mut socket.stream).poll_flush(cx),
+            Self::Plaintext(_) => Poll::Ready(Ok(())),
             Self::Tls(secured) => secured.poll_flush(cx),
         }
     }

@@ -1,7 +1,7 @@
 //! TLS over a socket. Bytes are encrypted from hyper's buffers and decrypted in the receive buffer,
 //! without further copies.
 
-use crate::transport::socket::{GlommioSocket, TLS_HANDSHAKE_RECORD};
+use crate::transport::socket::{CoreSocket, TLS_HANDSHAKE_RECORD};
 use bytes::Bytes;
 use engine::env::buffer_pool::BufferPool;
 use rustls::{
@@ -18,7 +18,7 @@ use std::{
 const SEND_QUEUE_BYTES_MAX: usize = 320 << 10;
 
 pub(crate) struct TlsSocket {
-    socket: GlommioSocket,
+    socket: CoreSocket,
     tls: Connection,
     has_first_byte: bool,
     /// Whether the closing alert was sent.
@@ -38,7 +38,7 @@ pub(crate) enum HandshakeError {
 
 impl TlsSocket {
     pub(crate) fn new(
-        socket: GlommioSocket,
+        socket: CoreSocket,
         config: Arc<ServerConfig>,
     ) -> Result<Self, rustls::Error> {
         Ok(Self::with_session(socket, Connection::Server(ServerConnection::new(config)?)))
@@ -46,14 +46,14 @@ impl TlsSocket {
 
     /// A connection to another node, whose certificate has to be valid for this name.
     pub(crate) fn to_node(
-        socket: GlommioSocket,
+        socket: CoreSocket,
         config: Arc<ClientConfig>,
         name: ServerName<'static>,
     ) -> Result<Self, rustls::Error> {
         Ok(Self::with_session(socket, Connection::Client(ClientConnection::new(config, name)?)))
     }
 
-    fn with_session(socket: GlommioSocket, mut tls: Connection) -> Self {
+    fn with_session(socket: CoreSocket, mut tls: Connection) -> Self {
         tls.set_buffer_limit(Some(SEND_QUEUE_BYTES_MAX));
         Self { socket, tls, has_first_byte: false, is_closed: false }
     }
@@ -232,7 +232,7 @@ fn no_bytes<'a>(error: io::Error) -> io::Result<&'a [u8]> {
 
 /// A socket for rustls, which wants `WouldBlock` instead of `Pending`.
 struct NonBlockingWriter<'a, 'b> {
-    socket: &'a mut GlommioSocket,
+    socket: &'a mut CoreSocket,
     cx: &'a mut Context<'b>,
 }
 

@@ -6,7 +6,7 @@ use crate::{
     transport::{
         accept::ConnectionBalancer,
         failure_log::ConnectionFailure,
-        socket::{GlommioSocket, TLS_HANDSHAKE_RECORD},
+        socket::{CoreSocket, TLS_HANDSHAKE_RECORD},
     },
 };
 use engine::env::timers::Timers;
@@ -65,7 +65,7 @@ fn is_http1(received: &[u8]) -> bool {
 /// Waits for the first bytes of a connection to the port of gRPC. Answers a client of HTTP/1 or of
 /// TLS, and returns true if there is nothing left to serve.
 pub(crate) async fn refuse_http1(
-    socket: &mut GlommioSocket,
+    socket: &mut CoreSocket,
     ports: ServedPorts,
     timers: &Timers,
     log: impl FnOnce(ConnectionFailure),
@@ -98,7 +98,7 @@ pub(crate) async fn refuse_http1(
 }
 
 /// The hint is also the reason in the first line, because many clients show no body.
-async fn send_answer(socket: &mut GlommioSocket, hint: &str) -> io::Result<()> {
+async fn send_answer(socket: &mut CoreSocket, hint: &str) -> io::Result<()> {
     let answer = format!(
         "HTTP/1.1 400 {hint}\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {}\r\n\
          Connection: close\r\n\r\n{hint}\n",

@@ -1,4 +1,4 @@
-//! Runs a glommio executor on a thread of its own, and wakes it if it sleeps although it has work.
+//! The default executor: glommio, with a timer that wakes it if it sleeps although it has work.
 //!
 //! That happens when glommio's preemption timer fires before any task ran, for which a short wait
 //! for the CPU is enough: glommio takes the round for an empty one and parks. The wakers of the
@@ -8,7 +8,8 @@
 //! A signal ends such a sleep, because io_uring_enter(2) returns for it. So a kernel timer sends
 //! one to each executor thread that has not reset the timer for `WAKE_AFTER`.
 
-use glommio::LocalExecutorBuilder;
+use futures_util::{FutureExt, task::AtomicWaker};
+use glommio::{LocalExecutorBuilder, Placement, PoolPlacement, TaskQueueHandle};
 use nix::{
     sys::{
         signal::{SigEvent, SigevNotify, Signal},
@@ -19,12 +20,25 @@ use nix::{
 };
 use std::{
     cell::RefCell,
+    future::poll_fn,
     io,
-    sync::{Arc, LazyLock, atomic::AtomicBool, mpsc},
-    thread::{self, Builder, JoinHandle},
+    sync::{
+        Arc, LazyLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll, Wake, Waker},
     time::Duration,
 };
 
+/// Locked memory that one executor registers for its rings, in bytes.
+const RING_MEMORY_BYTES: usize = 512 * 1024;
+/// Operations that fit into one executor's ring.
+const RING_DEPTH: usize = 256;
+/// Threads of one executor that may block on the disk. With one, a long sync would delay the
+/// opening of files.
+const BLOCKING_THREADS: usize = 4;
+/// A timer that has expired when the executor next polls, but not before it is registered.
+const SHORTEST_TIMER: Duration = Duration::from_nanos(100);
 /// Time without a sign of life after which a thread gets a signal, and the time between signals. It
 /// is longer than two timer ticks, so that a healthy thread gets none.
 const WAKE_AFTER: Duration = Duration::from_millis(50);
@@ -43,44 +57,69 @@ thread_local! {
     static WAKE_TIMER: RefCell<Option<Timer>> = const { RefCell::new(None) };
 }
 
-/// A thread that runs an executor.
-pub struct ExecutorThread<T>(JoinHandle<io::Result<T>>);
+pub(super) fn builder(cpu: Option<usize>) -> LocalExecutorBuilder {
+    LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, Placement::Fixed))
+        .io_memory(RING_MEMORY_BYTES)
+        .ring_depth(RING_DEPTH)
+        .blocking_thread_pool_placement(PoolPlacement::Unbound(BLOCKING_THREADS))
+}
 
-impl<T> ExecutorThread<T> {
-    /// Waits for its end.
-    ///
-    /// # Errors
-    /// The panic of the thread.
-    pub fn join(self) -> thread::Result<T> {
-        self.0.join().map(|ended| ended.expect("an executor that was not made was not given out"))
+/// Runs `main` on the calling thread.
+pub(super) fn run<T>(
+    builder: LocalExecutorBuilder,
+    main: impl Future<Output = T>,
+) -> io::Result<T> {
+    let executor = builder.make()?;
+    WAKE_TIMER.set(Some(start_wake_timer()?));
+    Ok(executor.run(main))
+}
+
+pub(super) fn spawn_task(task: impl Future + 'static) {
+    glommio::spawn_local(task).detach();
+}
+
+pub(super) fn has_polled_events() -> bool {
+    // Reading the statistics resets them. The executor polls before it selects the queue again.
+    let runs = glommio::executor().task_queue_stats(TaskQueueHandle::default());
+    runs.is_ok_and(|runs| runs.queue_selected() > 0)
+}
+
+/// Records that the executor has fired a timer. The time alone would not show that it has polled.
+#[derive(Default)]
+struct TimerFired {
+    has_fired: AtomicBool,
+    task: AtomicWaker,
+}
+
+impl Wake for TimerFired {
+    fn wake(self: Arc<Self>) {
+        self.has_fired.store(true, Ordering::Release);
+        self.task.wake();
     }
 }
 
-/// Starts a thread called `name` that runs `main` on an executor of its own.
-///
-/// # Errors
-/// If the thread or the executor can't be created: io_uring, locked memory, the CPU.
-pub fn spawn_executor<T: Send + 'static, F: Future<Output = T>>(
-    name: &str,
-    executor: LocalExecutorBuilder,
-    main: impl FnOnce() -> F + Send + 'static,
-) -> io::Result<ExecutorThread<T>> {
-    let (ready, made) = mpsc::sync_channel(1);
-    let thread = Builder::new().name(name.to_owned()).spawn(move || {
-        let executor = executor.make()?;
-        // After the executor has created its own threads, which need longer time slices.
-        sandbox::request_short_time_slices();
-        WAKE_TIMER.set(Some(start_wake_timer()?));
-        // The caller waits for this message.
-        let _ = ready.send(());
-        Ok(executor.run(async { main().await }))
-    })?;
-    match made.recv() {
-        Ok(()) => Ok(ExecutorThread(thread)),
-        Err(_) => match thread.join() {
-            Ok(ended) => Err(ended.err().unwrap_or_else(|| io::ErrorKind::Other.into())),
-            Err(panic) => std::panic::resume_unwind(panic),
-        },
+pub(super) async fn wait_for_event_poll() {
+    let fired = Arc::new(TimerFired::default());
+    let _timer = register_timer(&Waker::from(fired.clone()));
+    poll_fn(|cx| {
+        fired.task.register(cx.waker());
+        match fired.has_fired.load(Ordering::Acquire) {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        }
+    })
+    .await;
+}
+
+fn register_timer(waker: &Waker) -> glommio::timer::Timer {
+    let mut delay = SHORTEST_TIMER;
+    loop {
+        let mut timer = glommio::timer::Timer::new(delay);
+        if timer.poll_unpin(&mut Context::from_waker(waker)).is_pending() {
+            return timer;
+        }
+        // The thread has lost its CPU meanwhile.
+        delay *= 2;
     }
 }
 
@@ -116,8 +155,13 @@ fn reset_wake_timer(timer: &mut Timer) -> nix::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::clock::Clock;
-    use glommio::Placement;
+    use crate::env::{clock::Clock, time_slices::tests::sleep_beside_a_busy_task};
+
+    #[test]
+    fn time_slices_do_not_rely_on_the_preemption_timer() {
+        let never_preempts = builder(None).preempt_timer(Duration::from_secs(3600));
+        run(never_preempts, sleep_beside_a_busy_task()).unwrap();
+    }
 
     #[test]
     fn an_executor_does_not_sleep_while_it_has_work() {
@@ -127,20 +171,12 @@ mod tests {
         while took < WAKE_AFTER {
             preempt = preempt.mul_f64(0.97);
             let clock = Clock::start();
-            let hasty = LocalExecutorBuilder::new(Placement::Unbound)
-                .io_memory(512 << 10)
-                .preempt_timer(preempt);
-            let ended = spawn_executor("hasty", hasty, || async {
-                glommio::spawn_local(async { 42 }).await
-            });
-            assert_eq!(ended.unwrap().join().unwrap(), 42);
+            let hasty = move || {
+                let main = async { glommio::spawn_local(async { 42 }).await };
+                run(builder(None).preempt_timer(preempt), main)
+            };
+            assert_eq!(std::thread::spawn(hasty).join().unwrap().unwrap(), 42);
             took = clock.now();
         }
-    }
-
-    #[test]
-    fn an_executor_that_cannot_be_made_is_an_error() {
-        let nowhere = LocalExecutorBuilder::new(Placement::Fixed(100_000));
-        assert!(spawn_executor("nowhere", nowhere, || async {}).is_err());
     }
 }

@@ -1,18 +1,20 @@
 //! Tests of a shard on a real directory and a real executor.
 
-use crate::store::{
-    blob::{
-        BlobContent, BlobLocation, BlobSource,
-        source::{UploadChunk, UploadPieces, UploadReceiver},
-    },
-    shard::{
-        contract_tests::{self, content_bytes, test_blob},
-        *,
+use crate::{
+    env::executor::{IoBackend, spawn_executor},
+    store::{
+        blob::{
+            BlobContent, BlobLocation, BlobSource,
+            source::{UploadChunk, UploadPieces, UploadReceiver},
+        },
+        shard::{
+            contract_tests::{self, content_bytes, test_blob},
+            *,
+        },
     },
 };
 use bytes::Bytes;
 use futures_util::future::{Either, join, select};
-use glommio::{LocalExecutorBuilder, Placement};
 use std::{
     fs::{self, OpenOptions},
     io::Write,
@@ -51,7 +53,7 @@ pub(crate) fn config_with(root: &Path, change: impl FnOnce(&mut StoreSettings)) 
 }
 
 /// Runs `test` with the shards of a store, and closes them afterwards if `close` is set.
-pub(crate) fn with_shards<T: Send + 'static, F: Future<Output = T>>(
+pub(crate) fn with_shards<T: Send + 'static, F: Future<Output = T> + 'static>(
     config: StoreContext,
     count: u16,
     close: bool,
@@ -59,31 +61,29 @@ pub(crate) fn with_shards<T: Send + 'static, F: Future<Output = T>>(
 ) -> T {
     let _lock = config.layout.lock().unwrap();
     let recovered = recover_shards(&config, count).unwrap();
-    let executor = LocalExecutorBuilder::new(Placement::Unbound).io_memory(512 << 10);
-    let thread =
-        crate::env::executor_thread::spawn_executor("core", executor, move || async move {
-            let env = Env::real();
-            let opened: Vec<_> = recovered
-                .into_iter()
-                .map(|recovered| {
-                    let lost_blobs = LostBlobs::new(1).counter(0);
-                    Shard::open(env.clone(), config.clone(), recovered, lost_blobs)
-                })
-                .collect();
-            let work = async {
-                let result = test(opened.clone()).await;
-                if close {
-                    for shard in opened {
-                        shard.close().await;
-                    }
+    let thread = spawn_executor("core", IoBackend::IoUring, None, move || async move {
+        let env = Env::real();
+        let opened: Vec<_> = recovered
+            .into_iter()
+            .map(|recovered| {
+                let lost_blobs = LostBlobs::new(1).counter(0);
+                Shard::open(env.clone(), config.clone(), recovered, lost_blobs)
+            })
+            .collect();
+        let work = async {
+            let result = test(opened.clone()).await;
+            if close {
+                for shard in opened {
+                    shard.close().await;
                 }
-                result
-            };
-            match select(pin!(work), pin!(env.timers.run())).await {
-                Either::Left((result, _)) => result,
-                Either::Right(_) => unreachable!("a beat never ends"),
             }
-        });
+            result
+        };
+        match select(pin!(work), pin!(env.timers.run())).await {
+            Either::Left((result, _)) => result,
+            Either::Right(_) => unreachable!("a beat never ends"),
+        }
+    });
     thread.unwrap().join().unwrap()
 }
 

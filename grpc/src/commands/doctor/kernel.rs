@@ -1,9 +1,12 @@
-//! Checks the kernel: version, clock, TCP congestion control and huge pages.
+//! Checks the kernel: version, io_uring, clock, TCP congestion control and huge pages.
 
-use crate::commands::doctor::findings::Findings;
+use crate::{
+    commands::doctor::findings::Findings, node::check::io_backend, settings::IoBackendSetting,
+};
+use engine::env::ring_file::kernel_version;
 use std::{fs, time::SystemTime};
 
-/// The first Linux whose io_uring has what the data cores use.
+/// The first Linux that has the system calls that the store and io_uring backend use.
 const LINUX_MIN: (u32, u32) = (5, 8);
 /// A clock before 2025 was never set; in seconds since 1970.
 const CLOCK_MIN: u64 = 1_735_689_600;
@@ -19,7 +22,7 @@ fn check_version(findings: &mut Findings) {
     let uname = rustix::system::uname();
     let release = uname.release().to_string_lossy().into_owned();
     let text = format!("Linux {release} on {}", uname.machine().to_string_lossy());
-    match release_numbers(&release) {
+    match kernel_version(&release) {
         Some(numbers) if numbers < LINUX_MIN => {
             let (major, minor) = LINUX_MIN;
             findings.error("kernel", text, &format!("run on Linux {major}.{minor} or newer"));
@@ -28,10 +31,21 @@ fn check_version(findings: &mut Findings) {
     }
 }
 
-/// The first two numbers of a release.
-fn release_numbers(release: &str) -> Option<(u32, u32)> {
-    let mut parts = release.split(|c: char| !c.is_ascii_digit());
-    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+/// An obstacle to io_uring is an error only if the node may not fall back to epoll.
+pub(crate) fn check_io_backend(findings: &mut Findings, setting: IoBackendSetting) {
+    if setting == IoBackendSetting::Epoll {
+        return findings.ok("io_uring", io_backend::EPOLL_CONFIGURED);
+    }
+    let memlock = io_backend::raise_memlock_limit();
+    for (topic, result) in [("io_uring", io_backend::check_io_uring()), ("memlock", memlock)] {
+        match result {
+            Err(problem) if setting == IoBackendSetting::Auto => {
+                let problem = io_backend::with_fallback(problem);
+                findings.warning(topic, problem.what, &problem.remedy);
+            }
+            result => findings.add_result(topic, result.map_err(io_backend::without_fallback)),
+        }
+    }
 }
 
 /// Certificates and the times that nodes exchange depend on the clock.
@@ -78,25 +92,5 @@ fn report_huge_pages(findings: &mut Findings) {
     if let Ok(modes) = fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled") {
         let chosen = modes.split(['[', ']']).nth(1).unwrap_or("unknown").to_owned();
         findings.ok("thp", format!("transparent huge pages: {chosen}"));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn releases_are_told_apart() {
-        for (release, expect) in [
-            ("6.1.0-18-amd64", Some((6, 1))),
-            ("5.15.0-1053-aws", Some((5, 15))),
-            ("4.18.0-513.el8.x86_64", Some((4, 18))),
-            ("6.10-rc1", Some((6, 10))),
-            ("unknown", None),
-            ("", None),
-        ] {
-            assert_eq!(release_numbers(release), expect, "{release}");
-        }
-        assert!((4, 18) < LINUX_MIN && (6, 1) > LINUX_MIN);
     }
 }

@@ -19,7 +19,7 @@ use crate::{
         node_client::{self, ClientTlsArguments, NodeArguments},
     },
     node::{self, check::machine},
-    settings::{NodeSettings, SettingsArguments},
+    settings::{IoBackendSetting, NodeSettings, SettingsArguments},
 };
 use ::sandbox::Spawner;
 use anyhow::Context;
@@ -79,7 +79,7 @@ fn check_this_machine(findings: &mut Findings, arguments: SettingsArguments) {
             // Started before any thread exists, because it forks.
             let spawner = start_spawner(&settings);
             report_settings(findings, &settings);
-            check_kernel_and_limits(findings);
+            check_kernel_and_limits(findings, settings.server.io_backend);
             check_node_needs(findings, &settings, spawner);
         }
         Err(errors) => {
@@ -87,7 +87,7 @@ fn check_this_machine(findings: &mut Findings, arguments: SettingsArguments) {
                 let remedy = "correct it; `ringforge config reference` describes every setting";
                 findings.error("settings", error.to_string(), remedy);
             }
-            check_kernel_and_limits(findings);
+            check_kernel_and_limits(findings, IoBackendSetting::Auto);
         }
     }
 }
@@ -105,12 +105,11 @@ fn report_settings(findings: &mut Findings, settings: &NodeSettings) {
     }
 }
 
-/// Checks that need no settings.
-fn check_kernel_and_limits(findings: &mut Findings) {
+/// Checks that also run if the settings are invalid.
+fn check_kernel_and_limits(findings: &mut Findings, backend: IoBackendSetting) {
     kernel::check(findings);
     findings.add_result("sysfs", machine::check_sysfs());
-    findings.add_result("io_uring", machine::check_io_uring());
-    findings.add_result("memlock", machine::raise_memlock_limit());
+    kernel::check_io_backend(findings, backend);
     findings.add_result("nofile", machine::raise_open_files_limit());
 }
 

@@ -1,21 +1,17 @@
 //! Checks this machine at start: io_uring, limits, Landlock, namespaces, links. What would fail
 //! later is reported now, with the remedy.
 
-use crate::node::startup_report::StartupReport;
-use anyhow::Context;
-use engine::store::cpu_placement::CpuPlacement;
-use rustix::{
-    io::Errno,
-    process::{Resource, Rlimit, getrlimit, setrlimit},
+use crate::{
+    node::{check::io_backend::select_io_backend, startup_report::StartupReport},
+    settings::IoBackendSetting,
 };
+use anyhow::Context;
+use engine::{env::executor::IoBackend, store::cpu_placement::CpuPlacement};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::{fmt, fs, io, path::Path};
 
-/// Locked memory for the io_uring rings of one core, in bytes.
-const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
 /// A busy node needs more open files than this.
 const NOFILE_MIN: u64 = 1024;
-/// Entries of the ring that is created only as a test.
-const PROBE_ENTRIES: u32 = 8;
 
 /// A problem of this machine and its remedy, in one line.
 #[derive(Debug, thiserror::Error)]
@@ -31,16 +27,19 @@ impl MachineProblem {
     }
 }
 
-/// Raises the limits of this process and checks that they suffice.
+/// Raises the limits of this process, checks that they suffice, and selects the I/O backend.
 ///
 /// # Errors
 /// One line with the cause and the remedy.
-pub(crate) fn check_machine(report: &mut StartupReport) -> anyhow::Result<()> {
+pub(crate) fn check_machine(
+    report: &mut StartupReport,
+    backend: IoBackendSetting,
+) -> anyhow::Result<IoBackend> {
     check_sysfs()?;
-    report.add("io_uring", check_io_uring()?);
-    let (memlock, nofile) = (raise_memlock_limit()?, raise_open_files_limit()?);
-    report.add("memlock", memlock);
-    report.add("nofile", nofile);
+    let (backend, explanation) = select_io_backend(backend)?;
+    report.add("io_uring", explanation);
+    report.add("memlock", limit_text(raise_limit(Resource::Memlock)));
+    report.add("nofile", raise_open_files_limit()?);
     report.add("landlock", landlock_status().unwrap_or_else(|| "absent".to_owned()));
     let namespaces = sandbox::user_namespaces_max();
     report.add(
@@ -51,7 +50,7 @@ pub(crate) fn check_machine(report: &mut StartupReport) -> anyhow::Result<()> {
             None => "no limit is known".to_owned(),
         },
     );
-    Ok(())
+    Ok(backend)
 }
 
 /// The Landlock version that applies to actions; `None` if the kernel has no Landlock.
@@ -73,50 +72,6 @@ pub(crate) fn check_sysfs() -> Result<String, MachineProblem> {
     }
     let what = "/sys is not mounted, and it describes the CPUs";
     Err(MachineProblem::new(what, "mount sysfs there"))
-}
-
-/// Whether this process may use io_uring, and if not, what forbids it.
-pub(crate) fn check_io_uring() -> Result<String, MachineProblem> {
-    let Err(error) = io_uring::IoUring::new(PROBE_ENTRIES) else { return Ok("usable".to_owned()) };
-    let disabled = fs::read_to_string("/proc/sys/kernel/io_uring_disabled");
-    let remedy = match disabled.as_deref().map(str::trim) {
-        Ok("2") => "set kernel.io_uring_disabled = 0 (sysctl)",
-        Ok("1")
-            if error.raw_os_error() == Some(Errno::PERM.raw_os_error())
-                && !has_seccomp_filter() =>
-        {
-            "set kernel.io_uring_disabled = 0 (sysctl), or put the node's group into \
-             kernel.io_uring_group"
-        }
-        _ => {
-            "allow io_uring_setup, io_uring_enter and io_uring_register in the container's \
-             seccomp profile, or run on Linux 5.8 or newer"
-        }
-    };
-    let filtered = if has_seccomp_filter() { "; a seccomp filter is on this process" } else { "" };
-    Err(MachineProblem::new(format!("io_uring can't be used ({error}{filtered})"), remedy))
-}
-
-/// Whether this process runs under a seccomp filter.
-fn has_seccomp_filter() -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mode = status.lines().find_map(|line| line.strip_prefix("Seccomp:"));
-    mode.is_some_and(|mode| mode.trim() == "2")
-}
-
-/// Raises the limit on locked memory and checks it.
-pub(crate) fn raise_memlock_limit() -> Result<String, MachineProblem> {
-    let memlock = raise_limit(Resource::Memlock);
-    if memlock >= MEMLOCK_BYTES_MIN {
-        return Ok(limit_text(memlock));
-    }
-    let what = format!(
-        "locked memory is limited to {memlock} bytes and each data core needs {MEMLOCK_BYTES_MIN}"
-    );
-    Err(MachineProblem::new(
-        what,
-        "raise it (ulimit -l 8192, LimitMEMLOCK=8M, or --ulimit memlock)",
-    ))
 }
 
 /// Raises the limit on open files and checks it.
@@ -187,7 +142,7 @@ pub(crate) fn probe_link_support(directory: &Path) -> io::Result<LinkSupport> {
 }
 
 /// Raises the soft limit to the hard limit and returns it.
-fn raise_limit(resource: Resource) -> u64 {
+pub(crate) fn raise_limit(resource: Resource) -> u64 {
     let Rlimit { current, maximum } = getrlimit(resource);
     if current != maximum {
         // If this fails, the limit stays as it was and is checked as such.
@@ -196,6 +151,6 @@ fn raise_limit(resource: Resource) -> u64 {
     getrlimit(resource).current.unwrap_or(u64::MAX)
 }
 
-fn limit_text(limit: u64) -> String {
+pub(crate) fn limit_text(limit: u64) -> String {
     if limit == u64::MAX { "unlimited".to_owned() } else { limit.to_string() }
 }

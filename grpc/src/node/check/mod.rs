@@ -2,6 +2,7 @@
 //! would. It opens no store and no socket, and asks no other machine.
 
 pub(crate) mod auth;
+pub(crate) mod io_backend;
 pub(crate) mod machine;
 pub(crate) mod sandbox;
 

@@ -34,6 +34,8 @@ pub(crate) struct ServerSettings {
     /// Mode of that socket's file.
     #[serde(deserialize_with = "file_mode")]
     pub(crate) unix_mode: u32,
+    /// How the data cores wait for sockets and files.
+    pub(crate) io_backend: IoBackendSetting,
     /// Open connections of the whole node.
     pub(crate) connections_max: usize,
     /// Open HTTP/2 streams of one connection.
@@ -50,6 +52,18 @@ pub(crate) struct ServerSettings {
     pub(crate) instances: Vec<String>,
     /// How long a stopping node waits for running work.
     pub(crate) grace: Duration,
+}
+
+/// Values of `server.io_backend`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum IoBackendSetting {
+    /// io_uring if the process may use it, otherwise epoll.
+    Auto,
+    /// The node refuses to start without io_uring.
+    IoUring,
+    /// The node makes no io_uring call.
+    Epoll,
 }
 
 impl ServerSettings {

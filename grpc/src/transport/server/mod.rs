@@ -16,7 +16,7 @@ use crate::transport::{
     socket::{ConnectionSocket, RECEIVE_BUFFER_BYTES},
     wrong_port::{GrpcRefusal, refuse_http1},
 };
-use engine::env::{buffer_pool::BufferPool, time_slices::in_time_slices, timers::Timers};
+use engine::env::{buffer_pool::BufferPool, executor, time_slices::in_time_slices, timers::Timers};
 use futures_util::future::{Either, select};
 use hyper_util::server::conn::auto;
 use std::{cell::Cell, pin::pin, rc::Rc};
@@ -111,7 +111,7 @@ pub(crate) async fn serve_connections<G: http2::Service + Clone, H: RequestServi
 
 /// Runs a task beside the connections of the calling core.
 pub(crate) fn spawn_on_core(task: impl Future<Output = ()> + 'static) {
-    glommio::spawn_local(in_time_slices(task)).detach();
+    executor::spawn_task(in_time_slices(task));
 }
 
 /// `None` if the handshake fails, or if the node drains before it ends.

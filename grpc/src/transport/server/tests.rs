@@ -6,8 +6,8 @@ use crate::{
 };
 use bytes::Bytes;
 use engine::env::Env;
+use engine::env::executor::{IoBackend, spawn_executor};
 use futures_util::future::{LocalBoxFuture, pending};
-use glommio::LocalExecutorBuilder;
 use http_body_util::Empty;
 use hyper::{body::Incoming, service::Service};
 use std::{
@@ -96,29 +96,25 @@ fn is_hung_up_on(
         ports: ServedPorts::default(),
     };
     let (draining, drain) = watch::channel(false);
-    let core = engine::env::executor_thread::spawn_executor(
-        "core",
-        LocalExecutorBuilder::default(),
-        move || async move {
-            let queue = accepted.balancer.clone();
-            let timers = Env::real().timers.clone();
-            let timer = ConnectionTimers { hyper: control, alarms: timers.clone() };
-            let served = async {
-                serve_connections(
-                    accepted,
-                    config,
-                    drain,
-                    timer,
-                    ProtocolServices { grpc: SilentService, http: SilentService },
-                )
-                .await;
-                while queue.open_count() > 0 {
-                    timers.sleep(SHORT).await;
-                }
-            };
-            select(pin!(served), pin!(timers.run())).await;
-        },
-    )
+    let core = spawn_executor("core", IoBackend::IoUring, None, move || async move {
+        let queue = accepted.balancer.clone();
+        let timers = Env::real().timers.clone();
+        let timer = ConnectionTimers { hyper: control, alarms: timers.clone() };
+        let served = async {
+            serve_connections(
+                accepted,
+                config,
+                drain,
+                timer,
+                ProtocolServices { grpc: SilentService, http: SilentService },
+            )
+            .await;
+            while queue.open_count() > 0 {
+                timers.sleep(SHORT).await;
+            }
+        };
+        select(pin!(served), pin!(timers.run())).await;
+    })
     .unwrap();
     peer.set_read_timeout(Some(LONG)).unwrap();
     let closed = peer.read_to_end(&mut Vec::new()).is_ok();
