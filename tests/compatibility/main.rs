@@ -1,9 +1,9 @@
-//! What an earlier version stored, was told and offered still works. The folder that is named after
-//! its commit holds the examples.
+//! The stores, settings, commands and metrics of each released version still work. The folder that
+//! is named after the version's commit holds the examples.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on ends there")]
 
-use ringforge_tests::{Node, binary, is_root};
+use ringforge_tests::{Node, binary, free_port, is_root};
 use std::{
     collections::BTreeSet,
     fs,
@@ -13,11 +13,55 @@ use std::{
     process::{Command, Output},
 };
 
-/// The action whose result both stores hold. It wrote `out.txt` and `dir/a`, and said `said`.
-const ACTION: &str = "592b7f753ff3f84cbd530a17a280b9c0a71e95c21b393c5b4919c2251f1909ff/158";
+const VERSIONS: [&str; 2] = ["7d8217f", "b26ff12a"];
+
+/// The data directory that a node of a released version left.
+struct ExampleStore {
+    archive: &'static str,
+    /// Actions with a cached result. Each wrote `out.txt` and `dir/a`, and printed `said`.
+    actions: &'static [&'static str],
+    blobs: Vec<Vec<u8>>,
+    /// Whether it has the raw entry `key`.
+    has_raw_entry: bool,
+}
+
+fn example_stores() -> [ExampleStore; 4] {
+    let (small, late) = (b"a small blob".to_vec(), b"written before a kill".to_vec());
+    let first = |archive, blobs| ExampleStore {
+        archive,
+        actions: &["592b7f753ff3f84cbd530a17a280b9c0a71e95c21b393c5b4919c2251f1909ff/158"],
+        blobs,
+        has_raw_entry: false,
+    };
+    let second = |archive, blobs| ExampleStore {
+        archive,
+        actions: &[
+            "8f55193286f27e1632f9950c9d343d665a227eff04e2a3076a1c8c67ea715914/141",
+            "blake3/6a5392b6d122e11318719837a207a3e920358140c65996fc5750b161e71a95a6/141",
+        ],
+        blobs,
+        has_raw_entry: true,
+    };
+    let (late_file, large) = (text(7000, b'y'), text(200_000, b'z'));
+    [
+        first("7d8217f/stopped.tar.gz", vec![small.clone()]),
+        first("7d8217f/killed.tar.gz", vec![late.clone(), late_file.clone()]),
+        second("b26ff12a/killed.tar.gz", vec![small.clone(), large.clone(), late, late_file]),
+        second("b26ff12a/compressed.tar.gz", vec![small, large]),
+    ]
+}
 
 fn example(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility/7d8217f").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility").join(name)
+}
+
+/// The body of the response to a GET.
+fn http_get(address: &str, path: &str) -> String {
+    let mut connection = TcpStream::connect(address).unwrap();
+    write!(connection, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
+    let mut response = String::new();
+    connection.read_to_string(&mut response).unwrap();
+    response.split_once("\r\n\r\n").unwrap().1.to_owned()
 }
 
 fn run(arguments: &[&str]) -> Output {
@@ -36,8 +80,8 @@ fn text(length: usize, letter: u8) -> Vec<u8> {
     vec![letter; length]
 }
 
-/// Takes the result of [`ACTION`] from the cache of `node`, with its outputs.
-fn download_result(node: &Node, into: &Path) {
+/// Takes the result of `action` from the cache of `node`, with its outputs.
+fn download_result(node: &Node, action: &str, into: &Path) {
     let address = node.address();
     let download = into.to_str().unwrap();
     let arguments = [
@@ -47,7 +91,7 @@ fn download_result(node: &Node, into: &Path) {
         "--instance",
         "main",
         "--action",
-        ACTION,
+        action,
         "--download",
         download,
     ];
@@ -66,20 +110,21 @@ fn a_store_of_an_earlier_version_opens_whole() {
     if !is_root("a_store_of_an_earlier_version_opens_whole") {
         return;
     }
-    let small = (&b"a small blob"[..], "stopped.tar.gz");
-    let late = (&b"written before a kill"[..], "killed.tar.gz");
-    let late_file = (&text(7000, b'y')[..], "killed.tar.gz");
-    for name in ["stopped.tar.gz", "killed.tar.gz"] {
+    for ExampleStore { archive: name, actions, blobs, has_raw_entry } in example_stores() {
         let place = tempfile::tempdir().unwrap();
         let store = place.path().join("store");
         unpack(name, &store);
-        let node = Node::start_with(&store, &[]);
-        download_result(&node, &place.path().join("outputs"));
+        let http = format!("127.0.0.1:{}", free_port());
+        let node = Node::start_with(&store, &[("HTTP__LISTEN", &http)]);
+        for (number, action) in actions.iter().enumerate() {
+            download_result(&node, action, &place.path().join(format!("outputs-{number}")));
+        }
+        assert_eq!(http_get(&http, "/raw/key") == "a raw entry", has_raw_entry, "{name}");
         drop(node);
         let directory = store.to_str().unwrap();
         let verified = run(&["store", "--data", directory, "verify"]);
         assert!(verified.status.success(), "{name}: {}", String::from_utf8_lossy(&verified.stdout));
-        for (bytes, _) in [small, late, late_file].iter().filter(|(_, at)| *at == name) {
+        for bytes in &blobs {
             let digest = format!("{}/{}", sha256(bytes), bytes.len());
             let got = run(&["store", "--data", directory, "get", &digest]);
             assert_eq!(got.stdout, *bytes, "{name}: {digest}");
@@ -94,8 +139,11 @@ fn sha256(bytes: &[u8]) -> String {
 
 #[test]
 fn every_setting_of_an_earlier_version_is_accepted() {
-    let checked = run(&["check", "--config", example("settings.yaml").to_str().unwrap()]);
-    assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
+    for version in VERSIONS {
+        let file = example(&format!("{version}/settings.yaml"));
+        let checked = run(&["check", "--config", file.to_str().unwrap()]);
+        assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
+    }
 }
 
 #[test]
@@ -121,13 +169,10 @@ fn every_command_and_flag_of_an_earlier_version_is_known() {
 #[test]
 fn every_metric_of_an_earlier_version_is_shown() {
     let place = tempfile::tempdir().unwrap();
-    let port = ringforge_tests::free_port();
-    let listen = format!("127.0.0.1:{port}");
-    let _node = Node::start_with(&place.path().join("data"), &[("METRICS__LISTEN", &listen)]);
-    let mut connection = TcpStream::connect(&listen).unwrap();
-    connection.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
-    let mut page = String::new();
-    connection.read_to_string(&mut page).unwrap();
+    let [listen, http] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+    let settings = [("METRICS__LISTEN", &*listen), ("HTTP__LISTEN", &*http)];
+    let _node = Node::start_with(&place.path().join("data"), &settings);
+    let page = http_get(&listen, "/metrics");
     let shown: BTreeSet<String> =
         page.lines().filter_map(|line| line.strip_prefix("# TYPE ")).map(str::to_owned).collect();
     let lost: Vec<_> =
@@ -135,9 +180,13 @@ fn every_metric_of_an_earlier_version_is_shown() {
     assert!(lost.is_empty(), "no longer shown: {lost:#?}");
 }
 
-fn lines(name: &str) -> Vec<String> {
-    let text = fs::read_to_string(example(name)).unwrap();
-    let lines: Vec<String> = text.lines().map(str::to_owned).collect();
-    assert!(!lines.is_empty(), "{name} is empty");
+/// The lines of this file in all versions.
+fn lines(name: &str) -> BTreeSet<String> {
+    let mut lines = BTreeSet::new();
+    for version in VERSIONS {
+        let text = fs::read_to_string(example(&format!("{version}/{name}"))).unwrap();
+        assert!(!text.is_empty(), "{version}/{name} is empty");
+        lines.extend(text.lines().map(str::to_owned));
+    }
     lines
 }
