@@ -11,7 +11,7 @@ use crate::{
         DownloadCounts,
         asset_records::{AssetRecord, AssetRecords},
         git::{self, Repository, Revision},
-        origin::{OriginClient, OriginError, OriginRequest, connection_error},
+        origin::{OriginClient, OriginError, OriginRequest},
         received_content::ReceivedContent,
         request::{AssetKind, AssetRequest, DownloadUrl},
     },
@@ -174,7 +174,7 @@ impl Downloader {
         let mut response = self.client.get(&request).await?;
         let is_rest = start > 0 && continues_at(&response, start);
         if !is_rest && response.status() != StatusCode::OK {
-            return Err(OriginError::Status(response.status()));
+            return Err(self.client.status_error(&response));
         }
         let mut received = match content.take().filter(|_| is_rest) {
             Some(received) => received,
@@ -195,7 +195,7 @@ impl Downloader {
                     received.add(piece).await?;
                 }
                 Ok(None) => break Ok(()),
-                Err(error) => break Err(connection_error(error)),
+                Err(error) => break Err(error.into()),
             }
         };
         *content = Some(received);

@@ -5,22 +5,28 @@
 //! 1. [`HostPolicy::check_url`] judges host and port before each request, also after a redirect.
 //! 2. [`CheckedResolver`] resolves the name, and gives the connection only addresses that this host
 //!    may have. Nothing resolves it a second time.
+//! 3. A proxy resolves the name itself. [`HostPolicy::check_proxied_url`] replaces step 2 with what
+//!    the node can find out beforehand.
 
-use crate::settings::{HostPattern, HostRule};
+use crate::{
+    assets::http_client::client_builder,
+    settings::{HostPattern, HostRule},
+};
 use reqwest::{
     Client, Url,
     dns::{Addrs, Name, Resolve, Resolving},
-    redirect::Policy,
 };
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
+use tokio::{net::lookup_host, time::timeout};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a server may send nothing.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Behind a proxy, DNS queries for public names may go unanswered.
+const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Domains that are reserved for private networks.
+const LOCAL_DOMAINS: [&str; 5] = [".localhost", ".localdomain", ".local", ".internal", ".arpa"];
 
 /// What a setting allows. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -54,23 +60,13 @@ impl HostPolicy {
         Self { setting, rules: rules.into() }
     }
 
-    /// Makes an HTTP client that connects only to addresses that this allows. It follows no
-    /// redirects: whoever does has to check each URL.
+    /// Makes the client for direct connections, which resolves names only to allowed addresses.
+    /// Requests go through [`HttpClient`](crate::assets::http_client::HttpClient).
     ///
     /// # Errors
     /// TLS can't be set up.
     pub(crate) fn client(&self) -> reqwest::Result<Client> {
-        // An error means that a provider is installed already.
-        let _already = rustls::crypto::ring::default_provider().install_default();
-        Client::builder()
-            .user_agent(concat!("ringforge/", env!("CARGO_PKG_VERSION")))
-            .redirect(Policy::none())
-            // A proxy would resolve the name again.
-            .no_proxy()
-            .dns_resolver(Arc::new(CheckedResolver(self.clone())))
-            .connect_timeout(CONNECT_TIMEOUT)
-            .read_timeout(SILENCE_MAX)
-            .build()
+        client_builder().dns_resolver(Arc::new(CheckedResolver(self.clone()))).build()
     }
 
     /// Whether the node may send a request to the host of a URL. If rules name the host, they alone
@@ -79,8 +75,7 @@ impl HostPolicy {
     /// # Errors
     /// It may not.
     pub(crate) fn check_url(&self, url: &Url) -> Result<(), RefusedHost> {
-        let (host, port) =
-            (bare_host(url.host_str().unwrap_or_default()), url.port_or_known_default());
+        let (host, port) = (host_of(url), url.port_or_known_default());
         let naming: Vec<_> = self.rules.iter().filter(|rule| names_host(rule, host)).collect();
         let is_allowed = match naming.is_empty() {
             true => self.allows_internet(),
@@ -91,6 +86,31 @@ impl HostPolicy {
             is_allowed && host.parse().map_or(true, |address| self.allows_address(host, address));
         let refused = || self.refuse(host, "");
         is_allowed.then_some(()).ok_or_else(refused)
+    }
+
+    /// Checks the addresses of a URL's host before the request goes to a proxy.
+    ///
+    /// # Errors
+    /// The proxy could reach an address that the rules do not allow.
+    pub(super) async fn check_proxied_url(&self, url: &Url) -> Result<(), RefusedHost> {
+        let host = host_of(url);
+        let found = timeout(PROXIED_LOOKUP_TIMEOUT, lookup_host((host, 0))).await;
+        let found = found.into_iter().flatten().flatten().map(|address| address.ip());
+        self.check_proxied_host(host, &found.collect::<Vec<_>>())
+    }
+
+    /// The proxy may pick any of the addresses, so all must be allowed. Often only the proxy can
+    /// resolve public names, so a name without addresses passes unless it is local by its form.
+    fn check_proxied_host(&self, host: &str, addresses: &[IpAddr]) -> Result<(), RefusedHost> {
+        if !addresses.iter().all(|address| self.allows_address(host, *address)) {
+            return Err(self.refuse(host, ", which has a private address"));
+        }
+        let is_local =
+            !host.contains(['.', ':']) || LOCAL_DOMAINS.iter().any(|domain| host.ends_with(domain));
+        if is_local && !self.rules.iter().any(|rule| names_host(rule, host)) {
+            return Err(self.refuse(host, ", which is a name in a private network"));
+        }
+        Ok(())
     }
 
     /// Whether the node may connect to an address that it found for a host, or that is the host.
@@ -123,6 +143,11 @@ fn names_host(rule: &HostRule, host: &str) -> bool {
         HostPattern::Name(name) => host == name,
         HostPattern::Address(address) => host.parse() == Ok(*address),
     }
+}
+
+/// The host of a URL in the form that rules use.
+pub(super) fn host_of(url: &Url) -> &str {
+    bare_host(url.host_str().unwrap_or_default())
 }
 
 /// A host of a URL as the rules have it: without brackets, and without the dot at its end.
@@ -207,7 +232,7 @@ impl Resolve for CheckedResolver {
         let policy = self.0.clone();
         Box::pin(async move {
             let host = bare_host(name.as_str());
-            let found: Vec<SocketAddr> = tokio::net::lookup_host((host, 0)).await?.collect();
+            let found: Vec<SocketAddr> = lookup_host((host, 0)).await?.collect();
             let is_allowed = |address: &SocketAddr| policy.allows_address(host, address.ip());
             let allowed: Vec<SocketAddr> = found.iter().copied().filter(is_allowed).collect();
             if allowed.is_empty() && !found.is_empty() {
@@ -308,6 +333,31 @@ mod tests {
             let allowed =
                 [&named, &all].map(|policy| policy.allows_address(host, address.parse().unwrap()));
             assert_eq!(allowed, [by_name, by_all], "{host} at {address}");
+        }
+    }
+
+    /// Resolves nothing and connects nowhere.
+    #[test]
+    fn a_proxy_gets_no_request_for_a_private_host() {
+        let all = policy(&["*", "named", "*.corp.internal"]);
+        let (public, private, cloud) = ("1.1.1.1", "10.0.0.9", "169.254.169.254");
+        for (host, addresses, is_allowed) in [
+            ("a.example", vec![], true),
+            ("a.example", vec![public], true),
+            ("a.example", vec![public, private], false),
+            ("a.example", vec![cloud], false),
+            ("2606:4700::1111", vec!["2606:4700::1111"], true),
+            ("intranet", vec![], false),
+            ("a.localhost", vec![], false),
+            ("a.cloud.internal", vec![], false),
+            ("a.corp.internal", vec![], true),
+            ("named", vec![], true),
+            ("named", vec![private], true),
+            ("named", vec![cloud], false),
+        ] {
+            let parsed: Vec<IpAddr> = addresses.iter().map(|one| one.parse().unwrap()).collect();
+            let checked = all.check_proxied_host(host, &parsed);
+            assert_eq!(checked.is_ok(), is_allowed, "{host} at {addresses:?}");
         }
     }
 

@@ -5,15 +5,17 @@
 //!    answer in [`asset_records`].
 //! 2. [`Downloads`] takes what is not known yet to the upstream thread. Requests for the same
 //!    content share a download. If its clients leave, it goes on, but does not start any more.
-//! 3. [`download`] brings the content into the store. [`origin`] speaks HTTP, and [`hosts`] decides
-//!    whom it may reach. [`git`] reads repositories.
+//! 3. [`download`] brings the content into the store. [`origin`] follows redirects, [`http_client`]
+//!    sends each request, and [`hosts`] decides where it may go. [`git`] reads repositories.
 
 pub(crate) mod asset_records;
 pub(crate) mod checksum;
 pub(crate) mod download;
 pub(crate) mod git;
 pub(crate) mod hosts;
+pub(crate) mod http_client;
 pub(crate) mod origin;
+pub(crate) mod proxy;
 pub(crate) mod qualifiers;
 pub(crate) mod received_content;
 pub(crate) mod request;

@@ -1,11 +1,13 @@
 //! The HTTP client for the servers that have the content. It follows redirects by itself, because
 //! each step has to be checked, and because headers of a client are for one server only.
 
-use crate::assets::hosts::{HostPolicy, RefusedHost};
+use crate::assets::{
+    hosts::HostPolicy,
+    http_client::{HttpClient, HttpError},
+};
 use engine::store::blob::BlobError;
 use http::{HeaderMap, StatusCode, header::LOCATION};
-use reqwest::{Client, Response, Url};
-use std::{error::Error, iter};
+use reqwest::{Method, RequestBuilder, Response, Url};
 use tonic::Code;
 
 const REDIRECTS_MAX: usize = 10;
@@ -14,14 +16,11 @@ const REDIRECTS_MAX: usize = 10;
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum OriginError {
     #[error(transparent)]
-    Host(#[from] RefusedHost),
-    #[error("the server answers {0}")]
-    Status(StatusCode),
+    Http(#[from] HttpError),
+    #[error("the server answers {status}{}", via_proxy(.proxy.as_deref()))]
+    Status { status: StatusCode, proxy: Option<String> },
     #[error("{0}")]
     Redirect(&'static str),
-    /// There was no connection, or it broke.
-    #[error("{0}")]
-    Connection(String),
     #[error("the content does not match checksum.sri: it is {0}")]
     Checksum(String),
     /// Git can't use what the server answers.
@@ -35,12 +34,22 @@ pub(crate) enum OriginError {
     Store(#[from] BlobError),
 }
 
+fn via_proxy(proxy: Option<&str>) -> String {
+    proxy.map(|proxy| format!(", through the proxy {proxy}")).unwrap_or_default()
+}
+
+impl From<reqwest::Error> for OriginError {
+    fn from(error: reqwest::Error) -> Self {
+        Self::Http(error.into())
+    }
+}
+
 impl OriginError {
     /// Whether the same server may give the content soon.
     pub(crate) fn is_transient(&self) -> bool {
         match self {
-            Self::Connection(_) => true,
-            Self::Status(status) => {
+            Self::Http(HttpError::Connection(_)) => true,
+            Self::Status { status, .. } => {
                 matches!(status.as_u16(), 408 | 425 | 429 | 500 | 502 | 503 | 504)
             }
             _ => false,
@@ -50,15 +59,15 @@ impl OriginError {
     /// The code for the client (remote-apis, FetchBlobResponse.status).
     pub(crate) fn code(&self) -> Code {
         match self {
-            Self::Host(_) => Code::PermissionDenied,
-            Self::Status(status) => match status.as_u16() {
+            Self::Http(HttpError::Host(_) | HttpError::Proxy(_)) => Code::PermissionDenied,
+            Self::Status { status, .. } => match status.as_u16() {
                 401 | 403 | 407 => Code::PermissionDenied,
                 404 | 410 => Code::NotFound,
                 429 => Code::ResourceExhausted,
                 _ => Code::Unavailable,
             },
             Self::NoRevision(_) => Code::NotFound,
-            Self::Connection(_) => Code::Unavailable,
+            Self::Http(HttpError::Connection(_)) => Code::Unavailable,
             Self::Redirect(_) | Self::Checksum(_) | Self::Repository(_) | Self::Store(_) => {
                 Code::Aborted
             }
@@ -80,28 +89,27 @@ pub(crate) struct OriginRequest<'a> {
 /// Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct OriginClient {
-    client: Client,
-    hosts: HostPolicy,
+    client: HttpClient,
 }
 
 impl OriginClient {
     /// # Errors
     /// TLS can't be set up.
     pub(crate) fn new(hosts: HostPolicy) -> reqwest::Result<Self> {
-        Ok(Self { client: hosts.client()?, hosts })
+        Ok(Self { client: HttpClient::new(hosts)? })
     }
 
     /// Requests content, and returns when the answer begins, whatever its status.
     ///
     /// # Errors
-    /// `Host`, `Redirect`, `Connection`.
+    /// `Http`, `Redirect`.
     pub(crate) async fn get(&self, request: &OriginRequest<'_>) -> Result<Response, OriginError> {
         let (mut url, mut client_headers) = (request.url.clone(), request.client_headers.clone());
         for _ in 0..=REDIRECTS_MAX {
-            self.hosts.check_url(&url)?;
-            let sent = self.client.get(url.clone()).headers(client_headers.clone());
-            let response = sent.headers(request.headers.clone()).send().await;
-            let response = response.map_err(connection_error)?;
+            let add_headers = |sent: RequestBuilder| {
+                sent.headers(client_headers.clone()).headers(request.headers.clone())
+            };
+            let response = self.client.send(Method::GET, url.clone(), add_headers).await?;
             if !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
                 return Ok(response);
             }
@@ -121,16 +129,22 @@ impl OriginClient {
     /// Sends a body, and returns when the answer begins. Follows no redirect.
     ///
     /// # Errors
-    /// `Host`, `Connection`.
+    /// `Http`.
     pub(crate) async fn post(
         &self,
         request: &OriginRequest<'_>,
         body: String,
     ) -> Result<Response, OriginError> {
-        self.hosts.check_url(request.url)?;
-        let sent = self.client.post(request.url.clone()).headers(request.client_headers.clone());
-        let sent = sent.headers(request.headers.clone()).body(body);
-        sent.send().await.map_err(connection_error)
+        let complete = |sent: RequestBuilder| {
+            sent.headers(request.client_headers.clone()).headers(request.headers.clone()).body(body)
+        };
+        Ok(self.client.send(Method::POST, request.url.clone(), complete).await?)
+    }
+
+    /// The error for a response with an unexpected status.
+    pub(crate) fn status_error(&self, response: &Response) -> OriginError {
+        let proxy = self.client.proxy_description(response.url()).map(str::to_owned);
+        OriginError::Status { status: response.status(), proxy }
     }
 }
 
@@ -139,18 +153,4 @@ fn redirect_target(url: &Url, headers: &HeaderMap) -> Result<Url, OriginError> {
     let next = location.and_then(|location| url.join(location).ok());
     next.filter(|next| matches!(next.scheme(), "http" | "https"))
         .ok_or(OriginError::Redirect("a redirect leads to no http or https URL"))
-}
-
-/// The innermost cause alone: the errors around it show the URL, which may have a signature.
-pub(crate) fn connection_error(error: reqwest::Error) -> OriginError {
-    if error.is_timeout() {
-        return OriginError::Connection("the server does not answer in time".to_owned());
-    }
-    let error = error.without_url();
-    let outermost: &(dyn Error + 'static) = &error;
-    let causes = || iter::successors(Some(outermost), |&error| error.source());
-    match causes().find_map(|cause| cause.downcast_ref::<RefusedHost>()) {
-        Some(refused) => refused.clone().into(),
-        None => OriginError::Connection(causes().last().unwrap_or(outermost).to_string()),
-    }
 }

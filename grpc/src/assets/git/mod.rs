@@ -70,7 +70,7 @@ impl<'a> Repository<'a> {
         let response = client.get(&request).await?;
         let mut found = response.url().clone();
         let path = found.path().strip_suffix("/info/refs").map(str::to_owned);
-        let mut packets = PacketReader::new(expect_ok(response)?);
+        let mut packets = PacketReader::new(expect_ok(client, response)?);
         for _ in 0..4 {
             match packets.next().await? {
                 Packet::Line(line) if line.trim_ascii() == b"version 2" => {
@@ -107,7 +107,7 @@ impl<'a> Repository<'a> {
         let (client_headers, is_verified) = (&self.client_headers, self.is_verified);
         let request = OriginRequest { url: &url, client_headers, headers, is_verified };
         let response = self.client.post(&request, command.to_owned()).await?;
-        Ok(PacketReader::new(expect_ok(response)?))
+        Ok(PacketReader::new(expect_ok(self.client, response)?))
     }
 
     /// # Errors
@@ -202,9 +202,9 @@ fn protocol_headers() -> HeaderMap {
     HeaderMap::from_iter([(http::HeaderName::from_static("git-protocol"), version)])
 }
 
-fn expect_ok(response: Response) -> Result<Response, OriginError> {
+fn expect_ok(client: &OriginClient, response: Response) -> Result<Response, OriginError> {
     match response.status() {
         StatusCode::OK => Ok(response),
-        other => Err(OriginError::Status(other)),
+        _ => Err(client.status_error(&response)),
     }
 }

@@ -1,7 +1,7 @@
 //! The packets of which git's requests and answers consist (gitprotocol-common): a length in four
 //! hex digits, which counts itself, and the bytes. Lengths below four are marks.
 
-use crate::assets::origin::{OriginError, connection_error};
+use crate::assets::{http_client::HttpError, origin::OriginError};
 use bytes::{Bytes, BytesMut};
 use reqwest::Response;
 
@@ -35,7 +35,7 @@ impl PacketReader {
     }
 
     /// # Errors
-    /// `Connection`; `Repository` for an answer that is not git's, and for an error of the server.
+    /// `Http`; `Repository` for an answer that is not git's, and for an error of the server.
     pub(super) async fn next(&mut self) -> Result<Packet, OriginError> {
         let length = self.take(4).await?;
         let length = std::str::from_utf8(&length).ok();
@@ -56,8 +56,8 @@ impl PacketReader {
 
     async fn take(&mut self, length: usize) -> Result<Bytes, OriginError> {
         while self.received.len() < length {
-            let piece = self.response.chunk().await.map_err(connection_error)?;
-            let ended = || OriginError::Connection("the answer ended early".to_owned());
+            let piece = self.response.chunk().await?;
+            let ended = || HttpError::Connection("the answer ended early".to_owned());
             self.received.extend_from_slice(&piece.ok_or_else(ended)?);
         }
         Ok(self.received.split_to(length).freeze())
