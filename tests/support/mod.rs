@@ -292,6 +292,12 @@ fn add_serve_arguments(
             command.env_remove(&*name);
         }
     }
+    // The servers of a test are not behind the proxy of the machine. A test may set its own.
+    for name in ["http_proxy", "https_proxy", "no_proxy", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"] {
+        if command.get_envs().all(|(set, _)| set != name) {
+            command.env_remove(name);
+        }
+    }
     command.arg("--data").arg(directory).stdin(Stdio::null());
     // The file system of a test may be small.
     command.env("RINGFORGE__STORE__FREE_BYTES_MIN", "0");
