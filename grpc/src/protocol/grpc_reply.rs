@@ -1,7 +1,7 @@
 //! Replies of gRPC calls that carry blobs, made frame by frame without tonic's codec. Each reply
 //! ends with a status.
 
-use crate::protocol::reply_message::ReplyMessage;
+use crate::protocol::{reply_message::ReplyMessage, status_headers::fit_status};
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt};
 use http::{HeaderMap, HeaderValue, Response, header::CONTENT_TYPE};
@@ -115,6 +115,9 @@ pub(crate) fn status_trailers(status: &Status) -> HeaderMap {
         // No header can hold the message. The code is enough.
         headers.clear();
         headers.insert("grpc-status", HeaderValue::from(status.code() as i32));
+    }
+    if !status.message().is_empty() || !status.details().is_empty() {
+        fit_status(&mut headers);
     }
     headers
 }

@@ -12,5 +12,6 @@ pub(crate) mod packed_digests;
 pub(crate) mod reapi;
 pub(crate) mod reply_message;
 pub(crate) mod resource_name;
+pub(crate) mod status_headers;
 pub(crate) mod zstd_frame_start;
 pub(crate) mod zstd_stream;

@@ -21,6 +21,7 @@ use crate::{
         grpc_compression::{ENCODING_HEADER, MessageEncoding, decompress_messages},
         grpc_reply::{GrpcReplyBody, reply_response, status_reply},
         held_bytes::{HeldBody, HeldBytes},
+        status_headers::fit_reply_status,
     },
     services::{
         RequestMessages, ServiceContext,
@@ -294,7 +295,7 @@ impl GrpcRouter {
         let control = self.byte_stream.context.control_runtime.clone();
         let mut reply = Box::pin(async {
             match reply.await {
-                Ok(reply) => reply.map(Either::Right),
+                Ok(reply) => fit_reply_status(reply).map(Either::Right),
                 Err(never) => match never {},
             }
         });
