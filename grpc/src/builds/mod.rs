@@ -176,11 +176,14 @@ impl Builds {
         if !std::mem::replace(&mut self.is_loaded, true) {
             self.load();
         }
-        let mut ended = Vec::new();
+        let (mut ended, mut failed_downloads) = (Vec::new(), Vec::new());
         for event in self.calls.take() {
             match event {
                 BuildEvent::Calls(calls) => self.growing.push((calls, BuildCallTotals::default())),
                 BuildEvent::ActionEnded(calls, end) => ended.push((calls, end)),
+                BuildEvent::DownloadFailed { calls, instance, download } => {
+                    failed_downloads.push((calls, instance, *download));
+                }
             }
         }
         let mut growing = std::mem::take(&mut self.growing);
@@ -197,6 +200,9 @@ impl Builds {
         self.growing = growing;
         for (calls, end) in ended {
             self.change_build(&calls, |build, metadata| build.add_action_end(metadata, &end));
+        }
+        for (calls, instance, download) in failed_downloads {
+            self.change_build(&calls, |build, _| build.add_failed_download(&instance, download));
         }
         let lost = self.calls.take_lost();
         if lost > 0 {

@@ -2,16 +2,18 @@
 
 use crate::{
     builds::metadata::{BuildMetadata, clean_text},
-    metrics::{ActionEnd, BuildCallTotals, BuildCalls},
+    metrics::{ActionEnd, BuildCallTotals, BuildCalls, unix_ms},
     protocol::reapi::digest_function_to_proto,
 };
 use engine::digest::{Digest, HASH_BYTES};
 use proto::node::{
-    BuildAction, BuildSummary, RefusedCalls, StoredBuild, StoredTarget, build_action::Lookup,
+    BuildAction, BuildSummary, FailedDownload, RefusedCalls, StoredBuild, StoredTarget,
+    build_action::Lookup,
 };
 use std::{
     collections::HashMap,
     hash::{BuildHasher, RandomState},
+    time::SystemTime,
 };
 
 /// Targets that are told apart, each kind of their actions for itself.
@@ -28,6 +30,8 @@ const TARGET_BYTES: usize = 300;
 const ACTION_BYTES: usize = 150;
 /// Different refusals that are remembered.
 const REFUSALS_MAX: usize = 20;
+/// URLs of failed downloads that are remembered.
+const FAILED_DOWNLOADS_MAX: usize = 50;
 
 /// A build whose calls are counted.
 #[derive(Default)]
@@ -83,7 +87,9 @@ impl BuildRecord {
             let list = target.actions.capacity() * size_of::<BuildAction>();
             TARGET_BYTES + target.target.capacity() + target.mnemonic.capacity() + list + actions
         };
-        self.stored.targets.iter().map(bytes_of_target).sum()
+        let downloads = self.stored.failed_downloads.iter();
+        let downloads = downloads.map(|one| one.url.capacity() + one.reason.capacity());
+        self.stored.targets.iter().map(bytes_of_target).chain(downloads).sum()
     }
 
     /// Adds what calls with the same headers did since they were last added.
@@ -157,6 +163,19 @@ impl BuildRecord {
             };
             let run_ms = if run_ms > 0 { run_ms } else { since_lookup };
             action.run_ms = u64::try_from(run_ms).unwrap_or_default();
+        }
+    }
+
+    /// The texts of `download` are short and printable.
+    pub(crate) fn add_failed_download(&mut self, instance: &str, download: FailedDownload) {
+        self.extend_to(unix_ms(SystemTime::now()));
+        self.set_instance(instance);
+        self.summary_mut().failed_download_count += download.count;
+        let failed = &mut self.stored.failed_downloads;
+        if let Some(known) = failed.iter_mut().find(|known| known.url == download.url) {
+            known.count += download.count;
+        } else if failed.len() < FAILED_DOWNLOADS_MAX {
+            failed.push(download);
         }
     }
 

@@ -79,6 +79,7 @@ pub(crate) fn report(build: &StoredBuild) -> BuildReport {
         slowest: first_actions(|action| action.run_ms > 0, run_ms),
         failed: first_actions(has_failed, looked_up_ms),
         refused: build.refused.clone(),
+        failed_downloads: build.failed_downloads.clone(),
     };
     sort_and_cut(&mut report);
     report
@@ -200,6 +201,7 @@ fn merge_summary(known: &mut BuildSummary, other: &BuildSummary) {
     known.ended_ms = known.ended_ms.max(other.ended_ms);
     known.failed += other.failed;
     known.refused += other.refused;
+    known.failed_download_count += other.failed_download_count;
     // A node that got only blobs of the build does not know it.
     if known.instance_name.is_empty() {
         known.instance_name.clone_from(&other.instance_name);
@@ -223,6 +225,7 @@ pub(crate) fn merge_reports(reports: Vec<BuildReport>) -> Option<BuildReport> {
         merged.slowest.extend(report.slowest);
         merged.failed.extend(report.failed);
         merged.refused.extend(report.refused);
+        merged.failed_downloads.extend(report.failed_downloads);
     }
     sort_and_cut(&mut merged);
     Some(merged)

@@ -12,8 +12,8 @@ use crate::{
 use anyhow::{Context, anyhow};
 use clap::ValueHint;
 use proto::node::{
-    BuildAction, BuildCounts, BuildReport, BuildSummary, GetBuildRequest, ListBuildsRequest,
-    TargetAction, builds_client::BuildsClient,
+    BuildAction, BuildCounts, BuildReport, BuildSummary, FailedDownload, GetBuildRequest,
+    ListBuildsRequest, TargetAction, builds_client::BuildsClient,
 };
 use serde_json::{Value, json};
 use std::{
@@ -107,6 +107,7 @@ fn summary_json(build: &BuildSummary) -> Value {
         "sent_bytes": counts.sent_bytes,
         "failed": build.failed,
         "refused": build.refused,
+        "failed_download_count": build.failed_download_count,
     })
 }
 
@@ -152,6 +153,9 @@ fn report_json(report: &BuildReport) -> Value {
     value["failed_actions"] = actions(&report.failed).into();
     value["slowest_actions"] = actions(&report.slowest).into();
     value["refused_calls"] = refused.collect::<Vec<_>>().into();
+    let download =
+        |one: &FailedDownload| json!({ "url": one.url, "reason": one.reason, "count": one.count });
+    value["failed_downloads"] = report.failed_downloads.iter().map(download).collect();
     value
 }
 
@@ -208,6 +212,7 @@ fn report_text(report: &BuildReport) -> String {
         "" => format!("exit {}", action.exit_code),
         error => printable(error),
     });
+    add_failed_downloads(&mut text, &report.failed_downloads);
     if !report.refused.is_empty() {
         let rows = report.refused.iter().map(|refused| {
             let [method, status, message] =
@@ -236,6 +241,19 @@ fn add_table(text: &mut String, titles: [&str; 5], rows: &[BuildCounts]) {
         [printable(name), hits, misses, received, sent]
     };
     let rows = [titles.map(str::to_owned)].into_iter().chain(rows.iter().map(row));
+    text.push('\n');
+    text.push_str(&align_columns(&rows.collect::<Vec<_>>()));
+}
+
+fn add_failed_downloads(text: &mut String, downloads: &[FailedDownload]) {
+    if downloads.is_empty() {
+        return;
+    }
+    let row = |one: &FailedDownload| {
+        [printable(&one.url), format_count(one.count), printable(&one.reason)]
+    };
+    let titles = ["FAILED DOWNLOAD", "TIMES", "FIRST REASON"].map(str::to_owned);
+    let rows = [titles].into_iter().chain(downloads.iter().map(row));
     text.push('\n');
     text.push_str(&align_columns(&rows.collect::<Vec<_>>()));
 }

@@ -12,7 +12,7 @@ use engine::{digest::Digest, env::clock::unix_millis, exec::Timestamps};
 use http::HeaderValue;
 use http2::Head;
 use proto::{
-    node::{RefusedCalls, build_action::Lookup},
+    node::{FailedDownload, RefusedCalls, build_action::Lookup},
     reapi::ActionResult,
 };
 use std::{
@@ -51,6 +51,11 @@ pub(crate) enum BuildEvent {
     /// New headers. Their counters may grow as long as others refer to them.
     Calls(Arc<BuildCalls>),
     ActionEnded(Arc<BuildCalls>, Box<ActionEnd>),
+    DownloadFailed {
+        calls: Arc<BuildCalls>,
+        instance: String,
+        download: Box<FailedDownload>,
+    },
 }
 
 /// How an action of a build ended.
@@ -246,6 +251,12 @@ impl BuildCalls {
     /// Records the end of an action that was executed, or whose result the client has stored.
     pub(crate) fn end_action(self: &Arc<Self>, end: ActionEnd) {
         self.core.send(BuildEvent::ActionEnded(self.clone(), Box::new(end)));
+    }
+
+    /// Records a Fetch request whose content the node could not download.
+    pub(crate) fn fail_download(self: &Arc<Self>, instance: &str, download: FailedDownload) {
+        let (calls, instance) = (self.clone(), instance.to_owned());
+        self.core.send(BuildEvent::DownloadFailed { calls, instance, download: download.into() });
     }
 
     pub(crate) fn totals(&self) -> BuildCallTotals {

@@ -94,6 +94,7 @@ pub(crate) async fn page(pages: &StatusPages, id: String) -> PageResponse {
         "" => _ = page.cell(format_args!("exit {}", action.exit_code)),
         error => _ = page.cell(error),
     });
+    write_failed_downloads(&mut page, &report);
     write_refused(&mut page, &report);
     write_actions(&mut page, "Ran longest", &report.slowest, |page, action| {
         page.number(format_duration(Duration::from_millis(action.run_ms)));
@@ -112,6 +113,9 @@ fn write_summary(page: &mut Html, build: &BuildSummary) {
     page.fact("misses", format_count(counts.misses));
     page.fact("failed", format_count(build.failed));
     page.fact("refused calls", format_count(build.refused));
+    if build.failed_download_count > 0 {
+        page.fact("failed downloads", format_count(build.failed_download_count));
+    }
     page.raw("</dl><dl class=facts>").fact("tool", &build.tool).fact("client", &build.client);
     page.fact("from the client", format_size(counts.received_bytes));
     page.fact("to the client", format_size(counts.sent_bytes));
@@ -175,6 +179,20 @@ fn write_actions(
         page.raw("<b>").text(&one.mnemonic).raw("</b> ").text(&one.target).raw("</td>");
         write_cell(page, &action);
         page.raw("</tr>");
+    }
+    page.raw("</tbody></table></div></section>");
+}
+
+fn write_failed_downloads(page: &mut Html, report: &BuildReport) {
+    if report.failed_downloads.is_empty() {
+        return;
+    }
+    page.raw("<section><h2>Failed downloads</h2><div class=scroll><table><thead><tr>");
+    page.raw("<th scope=col>URL</th><th scope=col class=n>times</th></tr></thead><tbody>");
+    for download in &report.failed_downloads {
+        page.raw("<tr><td class=name>").text(&download.url).raw("<br><span class=quiet>");
+        page.text(&download.reason).raw("</span></td>");
+        page.number(format_count(download.count)).raw("</tr>");
     }
     page.raw("</tbody></table></div></section>");
 }
