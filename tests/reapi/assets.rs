@@ -41,7 +41,11 @@ pub(crate) fn qualifiers(all: &[(&str, &str)]) -> Vec<Qualifier> {
     all.iter().map(owned).collect()
 }
 
-fn sri(name: &str, algorithm: &'static ring::digest::Algorithm, content: &[u8]) -> String {
+pub(crate) fn sri(
+    name: &str,
+    algorithm: &'static ring::digest::Algorithm,
+    content: &[u8],
+) -> String {
     format!("{name}-{}", STANDARD.encode(ring::digest::digest(algorithm, content)))
 }
 
@@ -54,7 +58,7 @@ async fn send(client: &Client, request: FetchBlobRequest) -> Result<FetchBlobRes
     Ok(assets.fetch_blob(request).await?.into_inner())
 }
 
-async fn fetch(
+pub(crate) async fn fetch(
     client: &Client,
     uris: &[&str],
     with: &[(&str, &str)],
@@ -64,7 +68,7 @@ async fn fetch(
         .await
 }
 
-fn code(response: &FetchBlobResponse) -> Code {
+pub(crate) fn code(response: &FetchBlobResponse) -> Code {
     Code::from(response.status.clone().unwrap_or_default().code)
 }
 
@@ -86,6 +90,7 @@ fn answer(request: &OriginRequest, file: &Bytes) -> OriginResponse {
         "/elsewhere" => OriginResponse::redirect("ftp://localhost/file"),
         "/circle" => OriginResponse::redirect("/circle"),
         "/busy" => OriginResponse::new(503, ""),
+        "/unable" => OriginResponse::new(501, ""),
         _ => OriginResponse::new(404, ""),
     }
 }
@@ -115,7 +120,7 @@ async fn downloads_follow_their_qualifiers() {
         ("/elsewhere", vec![], Code::Aborted),
         ("/circle", vec![], Code::Aborted),
         ("/absent", vec![], Code::NotFound),
-        ("/busy", vec![], Code::Unavailable),
+        ("/unable", vec![], Code::Unavailable),
         ("/secret", vec![], Code::PermissionDenied),
         ("/secret", vec![("http_header:Authorization", me)], Code::Ok),
         ("/secret", vec![("http_header_url:0:Authorization", me)], Code::Ok),

@@ -15,6 +15,8 @@ mod compression;
 mod devices;
 mod digest_functions;
 mod digests;
+mod download_proxy;
+mod downloads;
 mod execution;
 mod find_missing;
 mod get_tree;

@@ -5,7 +5,7 @@ use futures_util::future::{BoxFuture, FutureExt};
 use prost::Message;
 use proto::reapi::{Digest, Directory};
 use ringforge_tests::{
-    client::Client,
+    client::{Client, digest},
     origin::{Origin, OriginRequest, OriginResponse},
     random_bytes,
 };
@@ -55,7 +55,11 @@ fn make_repository(repository: &Path) -> String {
 
 /// Answers as git's HTTP server does.
 fn serve(repository: &Path, request: &OriginRequest) -> OriginResponse {
-    let mut command = git(repository);
+    serve_as(git(repository), request.headers.get("git-protocol").map_or("", |one| one), request)
+}
+
+/// `command` is git with its configuration, and `protocol` the version that it speaks.
+fn serve_as(mut command: Command, protocol: &str, request: &OriginRequest) -> OriginResponse {
     command.args(["upload-pack", "--stateless-rpc"]);
     match (request.path.as_str(), request.query.as_str()) {
         ("/a.git/info/refs", "service=git-upload-pack") => {
@@ -67,7 +71,7 @@ fn serve(repository: &Path, request: &OriginRequest) -> OriginResponse {
         }
         _ => return OriginResponse::new(404, ""),
     }
-    command.env("GIT_PROTOCOL", &request.headers["git-protocol"]).arg(".");
+    command.env("GIT_PROTOCOL", protocol).arg(".");
     let pipes = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = pipes.spawn().unwrap();
     // Git reads all of a request before it answers.
@@ -76,9 +80,9 @@ fn serve(repository: &Path, request: &OriginRequest) -> OriginResponse {
 }
 
 /// All files below a directory, with `*` for executable ones and the targets of links.
-fn list<'a>(client: &'a Client, digest: Digest, path: &'a str) -> BoxFuture<'a, Vec<String>> {
+fn list<'a>(client: &'a Client, root: Digest, path: &'a str) -> BoxFuture<'a, Vec<String>> {
     let list = async move {
-        let directory = Directory::decode(client.read(&digest).await.unwrap()).unwrap();
+        let directory = Directory::decode(client.read(&root).await.unwrap()).unwrap();
         let mut names = Vec::new();
         for file in directory.files {
             let content = client.read(&file.digest.unwrap()).await.unwrap();
@@ -140,4 +144,92 @@ async fn directories_come_from_git_repositories() {
     let other_url = url("/elsewhere");
     let found = fetch_directory(&node, &other_url, &[("vcs.commit", &*first)]).await.unwrap();
     assert_eq!((found.root_directory_digest.is_some(), origin.requests().len()), (true, asked));
+}
+
+/// Adds a side branch, its merge, a tag of a tag, a ref outside of branches and tags, and a branch
+/// with the name of a tag. The file `name` tells the commits apart.
+fn add_history(repository: &Path) {
+    let commit = |name: &str| {
+        fs::write(repository.join("name"), name).unwrap();
+        run_git(repository, &["add", "--all"]);
+        run_git(repository, &["commit", "--quiet", "--message", name]);
+    };
+    let run = |line: &str| run_git(repository, &line.split(' ').collect::<Vec<_>>());
+    commit("1");
+    run("tag --annotate --message=2 v2");
+    run("-c advice.nestedTag=false tag --annotate --message=2 nested v2");
+    run("checkout --quiet -b review");
+    commit("22");
+    run("update-ref refs/changes/1 HEAD");
+    run("checkout --quiet -b side main");
+    run("branch --quiet -D review");
+    commit("333");
+    commit("4444");
+    run("checkout --quiet main");
+    commit("55555");
+    run("merge --quiet --strategy=ours --message=merge side");
+    commit("666666");
+    run("branch v2 side");
+}
+
+/// Serves as one kind of server. `tips-only` refuses commits that it has not advertised, and `bare`
+/// has no optional capabilities.
+fn serve_kind(repository: &Path, kind: &str, request: &OriginRequest) -> OriginResponse {
+    let mut command = git(repository);
+    if kind.ends_with("filter") {
+        command.args(["-c", "uploadpack.allowFilter=true"]);
+        command.args(["-c", "uploadpack.allowReachableSHA1InWant=true"]);
+    }
+    let body = String::from_utf8_lossy(&request.body);
+    let is_advertised = |id: &str| run_git(repository, &["show-ref"]).contains(&id[..40]);
+    if kind == "tips-only" && !body.split("want ").skip(1).all(is_advertised) {
+        return OriginResponse::new(500, "");
+    }
+    let version = kind.strip_prefix('v').map(|rest| format!("version={}", &rest[..1]));
+    let mut response = serve_as(command, &version.unwrap_or_default(), request);
+    if request.body.is_empty() && !kind.starts_with("v2") {
+        let mut refs = String::from_utf8(response.body.to_vec()).unwrap();
+        for capability in ["shallow", "side-band-64k"].iter().filter(|_| kind == "bare") {
+            refs = refs.replace(capability, &capability.to_uppercase());
+        }
+        response.body = format!("001e# service=git-upload-pack\n0000{refs}").into();
+    }
+    response
+}
+
+#[tokio::test]
+async fn any_commit_ish_is_found_on_any_kind_of_server() {
+    let directory = tempfile::tempdir().unwrap();
+    let repository = directory.path();
+    make_repository(repository);
+    add_history(repository);
+    let [inner, tag] =
+        ["side~", "refs/tags/v2"].map(|one| run_git(repository, &["rev-parse", one]));
+    let (upper, described) = (inner.to_uppercase(), run_git(repository, &["describe", &inner]));
+    let after_short = format!("{}^", &inner[..8]);
+    let mut names = vec!["HEAD", "side", "v2", "heads/v2", "refs/tags/v2", "refs/changes/1"];
+    names.extend(["nested", "v2^{}", "main~2", "HEAD^^2~1", &inner, &upper, &tag, &described]);
+    names.extend([&inner[..8], &tag[..8], &after_short]);
+    for kind in ["v2", "v2-filter", "v1", "v0", "v0-filter", "tips-only", "bare"] {
+        let served = repository.to_owned();
+        let origin = Origin::start(move |request| serve_kind(&served, kind, request));
+        let node = node_with(&origin, &[]).await;
+        let url = format!("http://{}/a.git", origin.address());
+        for name in &names {
+            let response = fetch_directory(&node, &url, &[("vcs.commit", name)]).await.unwrap();
+            let root = response.root_directory_digest.as_ref();
+            let root = root.unwrap_or_else(|| panic!("{kind} {name}: {response:?}"));
+            let files = Directory::decode(node.read(root).await.unwrap()).unwrap().files;
+            let found = files.into_iter().find(|file| file.name == "name").unwrap().digest;
+            let expected = run_git(repository, &["show", &format!("{name}:name")]);
+            assert_eq!(found, Some(digest(expected.as_bytes())), "{kind} {name}");
+        }
+        for name in ["absent", "0123abcd", &"1".repeat(40), "main~99", "main^3", "v2^{tree}"] {
+            let response = fetch_directory(&node, &url, &[("vcs.commit", name)]).await.unwrap();
+            let status = response.status.unwrap_or_default();
+            assert_eq!(Code::from(status.code), Code::NotFound, "{kind} {name}: {status:?}");
+        }
+        let filters = |one: &OriginRequest| String::from_utf8_lossy(&one.body).contains("tree:0");
+        assert_eq!(origin.requests().iter().any(filters), kind.ends_with("filter"), "{kind}");
+    }
 }

@@ -10,6 +10,7 @@
 
 pub(crate) mod asset_records;
 pub(crate) mod checksum;
+pub(crate) mod content_encoding;
 pub(crate) mod download;
 pub(crate) mod git;
 pub(crate) mod hosts;
@@ -29,6 +30,7 @@ pub(crate) use crate::assets::{
 use crate::{
     assets::{download::Downloader, hosts::HostPolicy, origin::OriginClient},
     settings::AssetSettings,
+    text::printable,
 };
 use engine::{digest::Digest, limits::Limits, upstream::Counter};
 use futures_util::{
@@ -167,9 +169,7 @@ impl DownloadLoop {
                 Some((key, result)) = running.next() => {
                     let counter = if result.is_ok() { &counts.succeeded } else { &counts.failed };
                     counter.add(1);
-                    for client in clients.remove(&key).unwrap_or_default() {
-                        drop(client.send(result.clone()));
-                    }
+                    deliver(&result, clients.remove(&key).unwrap_or_default());
                 }
             }
         }
@@ -177,17 +177,31 @@ impl DownloadLoop {
 
     async fn download(&self, key: Digest, job: DownloadJob) -> (Digest, DownloadResult) {
         let downloaded = timeout(self.time_max, self.downloader.download(&job)).await;
-        let too_slow = |_| Err(DownloadError::timed_out(&job.request, self.time_max));
+        let too_slow =
+            |_| Err(DownloadError::timed_out(&job.request, self.time_max, "assets.timeout"));
         (key, downloaded.unwrap_or_else(too_slow))
     }
 }
 
+/// Sends the result of a download to its clients. Their requests log a failure, with their builds.
+fn deliver(result: &DownloadResult, clients: Vec<oneshot::Sender<DownloadResult>>) {
+    let delivered = clients.into_iter().filter_map(|client| client.send(result.clone()).ok());
+    if let (0, Err(error)) = (delivered.count(), result) {
+        let reason = match error {
+            DownloadError::Origins { message, .. } => printable(message),
+            DownloadError::Store(error) => error.to_string(),
+            DownloadError::Busy => return,
+        };
+        tracing::warn!(reason, "a download failed after its clients had left");
+    }
+}
+
 impl DownloadError {
-    /// The error where a download takes longer than a client or the settings allow.
-    pub(crate) fn timed_out(request: &AssetRequest, time: Duration) -> Self {
+    /// The error where a download takes longer than `time`. `limit` names where that was set.
+    pub(crate) fn timed_out(request: &AssetRequest, time: Duration, limit: &str) -> Self {
         let uri = request.uris.first().cloned().unwrap_or_default();
-        let message =
-            format!("the download takes longer than {}", humantime::format_duration(time));
+        let (url, time) = (request.shown_url(), humantime::format_duration(time));
+        let message = format!("{url}: the download takes longer than {time} ({limit})");
         Self::Origins { uri, code: Code::DeadlineExceeded, message }
     }
 }

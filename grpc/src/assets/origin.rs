@@ -1,5 +1,5 @@
 //! The HTTP client for the servers that have the content. It follows redirects by itself, because
-//! each step has to be checked, and because headers of a client are for one server only.
+//! each step has to be checked, and because each step has its own headers.
 
 use crate::assets::{
     hosts::HostPolicy,
@@ -10,19 +10,26 @@ use http::{HeaderMap, StatusCode, header::LOCATION};
 use reqwest::{Method, RequestBuilder, Response, Url};
 use tonic::Code;
 
-const REDIRECTS_MAX: usize = 10;
+/// As in Bazel.
+const REDIRECTS_MAX: usize = 40;
+/// Attempts at a server that reports a temporary failure, as in Bazel.
+pub(crate) const ATTEMPTS_MAX: usize = 8;
+/// Attempts after errors that are slow to occur or rarely temporary.
+const FEW_ATTEMPTS_MAX: usize = 3;
 
 /// Why a server did not give the content.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum OriginError {
     #[error(transparent)]
     Http(#[from] HttpError),
-    #[error("the server answers {status}{}", via_proxy(.proxy.as_deref()))]
+    #[error("the server answers {status}{}", status_remarks(*.status, .proxy.as_deref()))]
     Status { status: StatusCode, proxy: Option<String> },
     #[error("{0}")]
     Redirect(&'static str),
     #[error("the content does not match checksum.sri: it is {0}")]
     Checksum(String),
+    #[error("the server declares Content-Encoding: gzip, but the content is no gzip: {0}")]
+    Encoding(String),
     /// Git can't use what the server answers.
     #[error("{0}")]
     Repository(String),
@@ -34,8 +41,15 @@ pub(crate) enum OriginError {
     Store(#[from] BlobError),
 }
 
-fn via_proxy(proxy: Option<&str>) -> String {
-    proxy.map(|proxy| format!(", through the proxy {proxy}")).unwrap_or_default()
+fn status_remarks(status: StatusCode, proxy: Option<&str>) -> String {
+    let mut text = proxy.map(|proxy| format!(", through the proxy {proxy}")).unwrap_or_default();
+    if status == StatusCode::UNAUTHORIZED {
+        text.push_str(
+            " (Bazel passes credentials to the node only with \
+             --experimental_remote_downloader_propagate_credentials)",
+        );
+    }
+    text
 }
 
 impl From<reqwest::Error> for OriginError {
@@ -45,14 +59,18 @@ impl From<reqwest::Error> for OriginError {
 }
 
 impl OriginError {
-    /// Whether the same server may give the content soon.
-    pub(crate) fn is_transient(&self) -> bool {
+    /// How often a server that fails in this way is tried in all.
+    pub(crate) fn attempts_max(&self) -> usize {
         match self {
-            Self::Http(HttpError::Connection(_)) => true,
-            Self::Status { status, .. } => {
-                matches!(status.as_u16(), 408 | 425 | 429 | 500 | 502 | 503 | 504)
-            }
-            _ => false,
+            Self::Http(HttpError::Connection(_)) => FEW_ATTEMPTS_MAX,
+            Self::Status { status, .. } => match status.as_u16() {
+                // Some CDNs answer 403 sporadically, so Bazel retries it too.
+                403 => FEW_ATTEMPTS_MAX,
+                501 | 505 => 1,
+                408 | 425 | 429 | 500..=599 => ATTEMPTS_MAX,
+                _ => 1,
+            },
+            _ => 1,
         }
     }
 
@@ -68,19 +86,23 @@ impl OriginError {
             },
             Self::NoRevision(_) => Code::NotFound,
             Self::Http(HttpError::Connection(_)) => Code::Unavailable,
-            Self::Redirect(_) | Self::Checksum(_) | Self::Repository(_) | Self::Store(_) => {
-                Code::Aborted
-            }
+            Self::Redirect(_)
+            | Self::Checksum(_)
+            | Self::Encoding(_)
+            | Self::Repository(_)
+            | Self::Store(_) => Code::Aborted,
         }
     }
 }
 
+pub(crate) type HeadersByUrl<'a> = &'a (dyn Fn(&Url) -> HeaderMap + Sync);
+
 /// What goes to a server.
 pub(crate) struct OriginRequest<'a> {
     pub(crate) url: &'a Url,
-    /// Headers of a client, for the host of the URL and no other.
-    pub(crate) client_headers: &'a HeaderMap,
-    /// Headers for every host.
+    /// Returns the headers for the URL, and for the target of each redirect.
+    pub(crate) headers_for: HeadersByUrl<'a>,
+    /// Headers for every host. They replace others of the same name.
     pub(crate) headers: HeaderMap,
     /// Whether a hash protects the content.
     pub(crate) is_verified: bool,
@@ -104,10 +126,10 @@ impl OriginClient {
     /// # Errors
     /// `Http`, `Redirect`.
     pub(crate) async fn get(&self, request: &OriginRequest<'_>) -> Result<Response, OriginError> {
-        let (mut url, mut client_headers) = (request.url.clone(), request.client_headers.clone());
+        let mut url = request.url.clone();
         for _ in 0..=REDIRECTS_MAX {
             let add_headers = |sent: RequestBuilder| {
-                sent.headers(client_headers.clone()).headers(request.headers.clone())
+                sent.headers((request.headers_for)(&url)).headers(request.headers.clone())
             };
             let response = self.client.send(Method::GET, url.clone(), add_headers).await?;
             if !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
@@ -118,10 +140,7 @@ impl OriginClient {
                 let why = "without a checksum a redirect from https to http is not followed";
                 return Err(OriginError::Redirect(why));
             }
-            if next.origin() != url.origin() {
-                client_headers.clear();
-            }
-            url = next;
+            url = with_login_of(request.url, next);
         }
         Err(OriginError::Redirect("there are too many redirects"))
     }
@@ -136,7 +155,8 @@ impl OriginClient {
         body: String,
     ) -> Result<Response, OriginError> {
         let complete = |sent: RequestBuilder| {
-            sent.headers(request.client_headers.clone()).headers(request.headers.clone()).body(body)
+            let sent = sent.headers((request.headers_for)(request.url));
+            sent.headers(request.headers.clone()).body(body)
         };
         Ok(self.client.send(Method::POST, request.url.clone(), complete).await?)
     }
@@ -148,8 +168,28 @@ impl OriginClient {
     }
 }
 
+/// Whether credentials for `url` may be sent to `target`: it has the same origin, or upgrades the
+/// same host from http to https on the default ports.
+pub(crate) fn shares_credentials(url: &Url, target: &Url) -> bool {
+    let is_upgrade = (url.scheme(), target.scheme()) == ("http", "https")
+        && (url.port(), target.port()) == (None, None)
+        && url.host() == target.host();
+    is_upgrade || url.origin() == target.origin()
+}
+
+/// Adds the user and password of `url` to `target`, if they are valid there and it has none.
+pub(crate) fn with_login_of(url: &Url, mut target: Url) -> Url {
+    if shares_credentials(url, &target) && target.username().is_empty() {
+        // Every URL with a host accepts them.
+        let _ = target.set_username(url.username());
+        let _ = target.set_password(url.password());
+    }
+    target
+}
+
 fn redirect_target(url: &Url, headers: &HeaderMap) -> Result<Url, OriginError> {
-    let location = headers.get(LOCATION).and_then(|location| location.to_str().ok());
+    let location =
+        headers.get(LOCATION).and_then(|location| str::from_utf8(location.as_bytes()).ok());
     let next = location.and_then(|location| url.join(location).ok());
     next.filter(|next| matches!(next.scheme(), "http" | "https"))
         .ok_or(OriginError::Redirect("a redirect leads to no http or https URL"))

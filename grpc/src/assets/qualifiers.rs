@@ -4,7 +4,8 @@
 use crate::{
     assets::{
         checksum::Checksum,
-        git::{Revision, parse_id},
+        git::Revision,
+        origin::shares_credentials,
         request::{AssetKind, DownloadUrl},
     },
     protocol::error_status::detailed_status,
@@ -15,6 +16,7 @@ use proto::{
     asset::Qualifier,
     rpc::{BadRequest, bad_request::FieldViolation},
 };
+use reqwest::Url;
 use std::collections::BTreeMap;
 use tonic::{Code, Status};
 
@@ -30,7 +32,7 @@ const URI_HEADER_PREFIX: &str = "http_header_url:";
 const RESOURCE_TYPE: &str = "resource_type";
 const GIT_REPOSITORY: &str = "application/x-git";
 const BRANCH: &str = "vcs.branch";
-/// A commit, or the name of a tag or branch.
+/// Any commit-ish.
 const COMMIT: &str = "vcs.commit";
 /// The path of a directory within a repository.
 const DIRECTORY: &str = "directory";
@@ -39,8 +41,11 @@ const REVISION_NAME_MAX: usize = 1000;
 /// Headers of one request. A `HeaderMap` panics above 24,576.
 const HEADERS_MAX: usize = 1000;
 
-/// Headers with which a client could reach another server or get a part of the content.
-const REFUSED_HEADERS: [&str; 16] = [
+/// Headers that never follow a redirect to another origin, as in curl and Go.
+const CREDENTIAL_HEADERS: [&str; 2] = ["authorization", "cookie"];
+
+/// Headers that control the connection, or make the request conditional.
+const REFUSED_HEADERS: [&str; 15] = [
     "connection",
     "content-length",
     "expect",
@@ -52,7 +57,6 @@ const REFUSED_HEADERS: [&str; 16] = [
     "if-unmodified-since",
     "keep-alive",
     "proxy-authorization",
-    "range",
     "te",
     "trailer",
     "transfer-encoding",
@@ -172,21 +176,15 @@ impl Qualifiers {
 
     /// Whether whoever has the content can tell that it is what the client wants.
     pub(super) fn are_verifiable(&self) -> bool {
-        self.checksum.is_some() || matches!(self.revision(), Revision::Commit(_))
+        self.checksum.is_some() || self.revision().full_id().is_some()
     }
 
     /// The commit that is wanted of a repository. It says more than a branch.
     pub(crate) fn revision(&self) -> Revision {
         match (self.identifying.get(COMMIT), self.identifying.get(BRANCH)) {
-            (Some(commit), _) => match parse_id(commit) {
-                Some(id) => Revision::Commit(id),
-                None => Revision::Named(vec![
-                    format!("refs/tags/{commit}"),
-                    format!("refs/heads/{commit}"),
-                ]),
-            },
-            (None, Some(branch)) => Revision::Named(vec![format!("refs/heads/{branch}")]),
-            (None, None) => Revision::Named(vec!["HEAD".to_owned()]),
+            (Some(commit), _) => Revision::parse(commit),
+            (None, Some(branch)) => Revision::of_branch(branch),
+            (None, None) => Revision::parse("HEAD"),
         }
     }
 
@@ -195,17 +193,29 @@ impl Qualifiers {
         self.identifying.get(DIRECTORY).map_or("", String::as_str)
     }
 
-    /// The headers for one URI. Those for it alone replace those for all.
-    pub(crate) fn headers_for(&self, target: &DownloadUrl<'_>) -> HeaderMap {
-        let origin = target.url.origin().ascii_serialization();
+    /// The headers for a request to `hop`, which is `target` or a URL that it redirects to.
+    /// `sources` are all URIs of the request. As in Bazel, general headers follow every redirect,
+    /// and the headers of one URI go only to its server, where they replace general ones.
+    pub(crate) fn headers_for(
+        &self,
+        target: &DownloadUrl<'_>,
+        hop: &Url,
+        sources: &[DownloadUrl<'_>],
+    ) -> HeaderMap {
+        let serves_hop = |source: &&DownloadUrl<'_>| shares_credentials(&source.url, hop);
+        let source = std::iter::once(target).chain(sources).find(serves_hop);
+        let origin = source.map_or(hop, |source| &source.url).origin().ascii_serialization();
+        let uri = source.map_or(hop.as_str(), |source| source.uri);
         let is_own = |header: &&Header| match &header.scope {
             HeaderScope::All => false,
-            HeaderScope::Index(index) => *index == target.index,
-            HeaderScope::Url(url) => url == target.uri || url.trim_end_matches('/') == origin,
+            HeaderScope::Index(index) => source.is_some_and(|source| source.index == *index),
+            HeaderScope::Url(url) => url == uri || url.trim_end_matches('/') == origin,
         };
         let own: Vec<&Header> = self.headers.iter().filter(is_own).collect();
         let is_for_all = |header: &&Header| {
-            header.scope == HeaderScope::All && own.iter().all(|one| one.name != header.name)
+            header.scope == HeaderScope::All
+                && own.iter().all(|one| one.name != header.name)
+                && (serves_hop(&target) || !CREDENTIAL_HEADERS.contains(&header.name.as_str()))
         };
         let mut headers = HeaderMap::new();
         for header in self.headers.iter().filter(is_for_all).chain(own.iter().copied()) {
@@ -275,7 +285,7 @@ mod tests {
             let targets = [(0, "http://a/1"), (2, "https://b:8/2")];
             let headers = targets.map(|(index, uri)| {
                 let target = DownloadUrl { index, uri, url: uri.parse().unwrap() };
-                let headers = parsed.headers_for(&target);
+                let headers = parsed.headers_for(&target, &target.url, &[]);
                 let shown = |(name, value): (&HeaderName, &HeaderValue)| {
                     format!("{name}={}", value.to_str().unwrap())
                 };
@@ -284,6 +294,38 @@ mod tests {
                 all.join(" ")
             });
             assert_eq!(headers, expected, "{qualifiers:?}");
+        }
+    }
+
+    #[test]
+    fn credentials_do_not_follow_a_redirect_to_another_origin() {
+        let qualifiers = [
+            ("http_header:Accept", "1"),
+            ("http_header:Authorization", "1"),
+            ("http_header:Cookie", "1"),
+            ("http_header_url:0:Token-A", "1"),
+            ("http_header_url:1:Token-B", "1"),
+            ("bazel.auth_headers", r#"{"http://c/":{"Token-C":"1"}}"#),
+        ];
+        let parsed = parse(AssetKind::Blob, &qualifiers).unwrap();
+        let sources = [(0, "http://a/1"), (1, "http://b/1")].map(|(index, uri)| DownloadUrl {
+            index,
+            uri,
+            url: uri.parse().unwrap(),
+        });
+        for (hop, expected) in [
+            ("http://a/2", "accept authorization cookie token-a"),
+            ("https://a/2", "accept authorization cookie token-a"),
+            ("http://a:81/2", "accept"),
+            ("https://a:444/2", "accept"),
+            ("http://aa/2", "accept"),
+            ("http://b/2", "accept token-b"),
+            ("http://c/2", "accept token-c"),
+        ] {
+            let headers = parsed.headers_for(&sources[0], &hop.parse().unwrap(), &sources);
+            let mut names: Vec<_> = headers.keys().map(HeaderName::as_str).collect();
+            names.sort_unstable();
+            assert_eq!(names.join(" "), expected, "{hop}");
         }
     }
 
@@ -330,7 +372,8 @@ mod tests {
             (Blob, ("bazel.canonical_id", "any"), true),
             (Blob, ("http_header:Accept", "text/plain"), true),
             (Blob, ("checksum.sri", "md5-AAAA"), false),
-            (Blob, ("http_header:Range", "bytes=0-1"), false),
+            (Blob, ("http_header:Range", "bytes=0-1"), true),
+            (Blob, ("http_header:If-None-Match", "a"), false),
             (Blob, ("http_header_url:0:HOST", "other"), false),
             (Blob, ("vcs.branch", "main"), false),
             (Blob, ("resource_type", "application/x-git"), false),
@@ -358,13 +401,11 @@ mod tests {
     #[test]
     fn the_id_of_a_commit_says_more_than_names() {
         let id = "0a".repeat(20);
-        let named =
-            |names: &[&str]| Revision::Named(names.iter().map(|name| (*name).to_owned()).collect());
         for (qualifiers, expected) in [
-            (vec![], named(&["HEAD"])),
-            (vec![("vcs.branch", "main")], named(&["refs/heads/main"])),
-            (vec![("vcs.commit", "v1")], named(&["refs/tags/v1", "refs/heads/v1"])),
-            (vec![("vcs.commit", &*id), ("vcs.branch", "main")], Revision::Commit([10; 20])),
+            (vec![], Revision::parse("HEAD")),
+            (vec![("vcs.branch", "main")], Revision::of_branch("main")),
+            (vec![("vcs.commit", "v1")], Revision::parse("v1")),
+            (vec![("vcs.commit", &*id), ("vcs.branch", "main")], Revision::parse(&id)),
         ] {
             let parsed = parse(AssetKind::Directory, &qualifiers).unwrap();
             assert_eq!(parsed.revision(), expected);

@@ -1,15 +1,13 @@
 //! Content on its way to the store. Another thread writes it to a file without a name, and hashes
 //! it.
 
-use crate::assets::{checksum::Checksum, origin::OriginError};
+use crate::assets::checksum::{Checksum, ChecksumHasher};
 use bytes::Bytes;
 use engine::{
-    digest::{DigestFunction, hex},
+    digest::DigestFunction,
     limits::BLOB_WRITE_BYTES,
     store::{BlockingUpload, blob::BlobError},
 };
-use http::HeaderValue;
-use ring::digest::Context;
 use std::{mem, path::Path};
 use tokio::task::spawn_blocking;
 
@@ -21,14 +19,19 @@ pub(crate) struct ReceivedContent {
     /// What is written next.
     pieces: Vec<Bytes>,
     pieces_bytes: usize,
-    /// An ETag or a date, by which its server knows whether it still has the same content.
-    pub(crate) validator: Option<HeaderValue>,
+}
+
+/// Content that has arrived completely.
+pub(crate) struct CompleteContent {
+    pub(crate) upload: BlockingUpload,
+    /// The hash of the content, if it does not match the checksum.
+    pub(crate) mismatch: Option<String>,
 }
 
 struct ReceivedFile {
     upload: BlockingUpload,
     /// Where the digest does not have the hash of the checksum.
-    checksum_hasher: Option<Context>,
+    checksum_hasher: Option<ChecksumHasher>,
 }
 
 impl ReceivedContent {
@@ -47,8 +50,7 @@ impl ReceivedContent {
         let create = move || BlockingUpload::create(&directory, function, size_max);
         let upload = spawn_blocking(create).await.map_err(|_| BlobError::Stopped)??;
         let file = Some(ReceivedFile { upload, checksum_hasher });
-        let (pieces, validator) = (Vec::new(), None);
-        Ok(Self { file, written_bytes: 0, pieces, pieces_bytes: 0, validator })
+        Ok(Self { file, written_bytes: 0, pieces: Vec::new(), pieces_bytes: 0 })
     }
 
     pub(crate) const fn length(&self) -> u64 {
@@ -59,7 +61,7 @@ impl ReceivedContent {
     /// `TooLarge`, `Disk`, `Full`.
     pub(crate) async fn add(&mut self, piece: Bytes) -> Result<(), BlobError> {
         self.pieces_bytes += piece.len();
-        self.pieces.push(piece);
+        self.pieces.extend(Some(piece).filter(|piece| !piece.is_empty()));
         if self.pieces_bytes >= BLOB_WRITE_BYTES { self.write_pieces().await } else { Ok(()) }
     }
 
@@ -72,22 +74,22 @@ impl ReceivedContent {
         Ok(())
     }
 
-    /// The complete content, if it has the checksum.
+    /// Writes the rest, and compares the content with the checksum that it was begun with.
     ///
     /// # Errors
-    /// `Checksum`, `Store`.
+    /// `TooLarge`, `Disk`, `Full`.
     pub(crate) async fn finish(
         mut self,
         checksum: Option<&Checksum>,
-    ) -> Result<BlockingUpload, OriginError> {
+    ) -> Result<CompleteContent, BlobError> {
         self.write_pieces().await?;
         let ReceivedFile { upload, checksum_hasher } = self.file.ok_or(BlobError::Stopped)?;
-        let Some(checksum) = checksum else { return Ok(upload) };
-        let hash = match checksum_hasher {
-            Some(hasher) => hasher.finish().as_ref().to_vec(),
+        let hash = || match checksum_hasher {
+            Some(hasher) => hasher.finish(),
             None => upload.digest().hash().to_vec(),
         };
-        if checksum.matches(&hash) { Ok(upload) } else { Err(OriginError::Checksum(hex(&hash))) }
+        let mismatch = checksum.and_then(|checksum| checksum.verify(&hash()).err());
+        Ok(CompleteContent { upload, mismatch })
     }
 }
 

@@ -65,6 +65,13 @@ pub(crate) struct DownloadUrl<'a> {
     pub(crate) url: Url,
 }
 
+impl DownloadUrl<'_> {
+    /// The URL without user and query, which may be secrets.
+    pub(crate) fn shown(&self) -> String {
+        format!("{}{}", self.url.origin().ascii_serialization(), self.url.path())
+    }
+}
+
 impl AssetRequest {
     /// # Errors
     /// INVALID_ARGUMENT.
@@ -97,6 +104,11 @@ impl AssetRequest {
             let url = Url::parse(uri).ok()?;
             matches!(url.scheme(), "http" | "https").then_some(DownloadUrl { index, uri, url })
         })
+    }
+
+    /// Names the request in logs and pages; empty without an http or https URL.
+    pub(crate) fn shown_url(&self) -> String {
+        self.download_urls().next().map(|first| first.shown()).unwrap_or_default()
     }
 
     /// Under which keys there may be an answer.

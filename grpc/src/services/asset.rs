@@ -6,13 +6,18 @@ use crate::{
         AssetKey, AssetKind, AssetRecord, AssetRecords, AssetRequest, DownloadError, DownloadJob,
     },
     auth::{AuditEntry, Permission, RequestHead},
+    metrics::BuildCalls,
     protocol::{
         error_status::{
             blob_status, exec_status, retryable_status, shorten_message, status_to_proto,
         },
-        reapi::{digest_function_to_proto, digest_to_proto, parse_digest, parse_digest_function},
+        reapi::{
+            decode_request_metadata, digest_function_to_proto, digest_to_proto, parse_digest,
+            parse_digest_function,
+        },
     },
     services::ServiceContext,
+    text::printable,
 };
 use engine::{
     digest::{Digest, DigestFunction},
@@ -20,16 +25,20 @@ use engine::{
     upstream::BlobAccess,
 };
 use futures_util::future::{Either, select};
+use prost::Message;
 use proto::{
     asset::{
         FetchBlobRequest, FetchBlobResponse, FetchDirectoryRequest, FetchDirectoryResponse,
         PushBlobRequest, PushBlobResponse, PushDirectoryRequest, PushDirectoryResponse,
         fetch_server::Fetch, push_server::Push,
     },
+    node::FailedDownload,
     reapi, rpc,
 };
 use std::{
+    borrow::Cow,
     pin::pin,
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 use tonic::{Code, Request, Response, Status};
@@ -54,6 +63,41 @@ impl FetchResult {
     fn failed(code: Code, message: impl Into<String>, uri: impl Into<String>) -> Self {
         let status = status_to_proto(&Status::new(code, message));
         Self { status, uri: uri.into(), content: None }
+    }
+}
+
+/// Logs a failed download and adds it to its build. It does so when dropped, which also covers a
+/// client that cancels the call. With a local fallback the client shows nothing of a failure.
+struct FailureReport<'a> {
+    build: Option<&'a Arc<BuildCalls>>,
+    instance: &'a str,
+    url: String,
+    /// `None` after a success.
+    reason: Option<Cow<'static, str>>,
+}
+
+impl<'a> FailureReport<'a> {
+    fn new(head: RequestHead<'a>, instance: &'a str, request: &AssetRequest) -> Self {
+        let reason = "the client stopped waiting before the download ended (Bazel: raise \
+                      --remote_timeout)";
+        let (build, url) = (head.extension(), request.shown_url());
+        Self { build, instance, url, reason: Some(reason.into()) }
+    }
+}
+
+impl Drop for FailureReport<'_> {
+    fn drop(&mut self) {
+        let Some(reason) = self.reason.take() else { return };
+        let reason = reason.strip_prefix(&format!("{}: ", self.url)).unwrap_or(&reason);
+        let shown = |text: &str| printable(&shorten_message(text));
+        let (url, reason) = (shown(&self.url), shown(reason));
+        let metadata = self.build.and_then(|build| decode_request_metadata(&build.metadata));
+        let metadata = metadata.and_then(|bytes| reapi::RequestMetadata::decode(&*bytes).ok());
+        let build = metadata.map(|metadata| shown(&metadata.tool_invocation_id));
+        tracing::warn!(url, reason, build, "a download failed");
+        if let Some(build) = self.build {
+            build.fail_download(self.instance, FailedDownload { url, reason, count: 1 });
+        }
     }
 }
 
@@ -120,7 +164,22 @@ impl AssetService {
         let request = AssetRequest { oldest_accepted, ..request };
         let result = match self.find(&blobs, &sent.instance_name, &request).await? {
             Some(found) => found,
-            None => self.download(head, &sent.instance_name, request, sent.timeout).await?,
+            // BuildStream looks up names that are no URLs. A miss of those is no failure.
+            None if request.download_urls().next().is_none() => {
+                let why = "the node has nothing for these URIs and qualifiers, and could download \
+                           it from http and https URLs only";
+                FetchResult::failed(Code::NotFound, why, first_uri(&request))
+            }
+            None => {
+                let mut report = FailureReport::new(head, &sent.instance_name, &request);
+                let result = self.download(head, &sent.instance_name, request, sent.timeout).await;
+                report.reason = match &result {
+                    Ok(fetched) if fetched.content.is_some() => None,
+                    Ok(fetched) => Some(fetched.status.message.clone().into()),
+                    Err(status) => Some(status.message().to_owned().into()),
+                };
+                result?
+            }
         };
         Ok((function, result))
     }
@@ -136,15 +195,13 @@ impl AssetService {
         // does not learn for which id a blob is.
         let is_enough = self.context.downloads.is_none()
             || request.oldest_accepted.is_none() && request.qualifiers.are_a_checksum_alone();
-        let checksum = request.qualifiers.checksum.as_ref().filter(|_| {
-            request.kind == AssetKind::Blob
-                && request.function == DigestFunction::Sha256
-                && is_enough
-        });
-        let hashes: Vec<_> = checksum.into_iter().flat_map(|one| one.sha256_hashes()).collect();
+        let checksum = request.qualifiers.checksum.as_ref();
+        let checksum = checksum.filter(|_| request.kind == AssetKind::Blob && is_enough);
+        let hashes = checksum.into_iter().flat_map(|one| one.digest_hashes(request.function));
+        let hashes: Vec<_> = hashes.collect();
         for hash in hashes {
             // The size is not known.
-            let named = Digest::from_parts(DigestFunction::Sha256, hash, 1);
+            let named = Digest::from_parts(request.function, hash, 1);
             let found = blobs.find_by_hash(named).await.map_err(blob_status)?;
             if let Some(content) = found {
                 return Ok(Some(FetchResult::found(content, first_uri(request))));
@@ -165,11 +222,6 @@ impl AssetService {
         client_timeout: Option<prost_types::Duration>,
     ) -> Result<FetchResult, Status> {
         let uri = first_uri(&request).to_owned();
-        if request.download_urls().next().is_none() {
-            let why = "the node has nothing for these URIs and qualifiers, and could download it \
-                       from http and https URLs only";
-            return Ok(FetchResult::failed(Code::NotFound, why, uri));
-        }
         request.qualifiers.check_supported()?;
         let Some(downloads) = &self.context.downloads else {
             let why = "the node has nothing for these URIs and qualifiers, and downloads nothing: \
@@ -179,7 +231,8 @@ impl AssetService {
         let time = client_timeout.map(Duration::try_from).transpose();
         let time = time.map_err(|_| Status::invalid_argument("the timeout is negative"))?;
         let blobs = self.context.blobs_for(head, instance, Permission::WriteCas)?;
-        let timed_out = time.map(|time| DownloadError::timed_out(&request, time));
+        let timed_out =
+            time.map(|time| DownloadError::timed_out(&request, time, "the timeout of the request"));
         let job = DownloadJob {
             request,
             instance: instance.to_owned(),
@@ -205,7 +258,8 @@ impl AssetService {
             }
             Err(DownloadError::Store(error)) => Err(blob_status(error)),
             Err(DownloadError::Busy) => {
-                let message = "too many downloads wait".to_owned();
+                let message = "too many downloads are queued: retry, or raise assets.downloads_max"
+                    .to_owned();
                 Err(retryable_status(Code::ResourceExhausted, message))
             }
         }

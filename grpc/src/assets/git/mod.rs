@@ -1,210 +1,177 @@
-//! Downloads a directory of a git repository over HTTP (gitprotocol-v2):
+//! Downloads a directory of a git repository over HTTP:
 //!
-//! 1. Ask the server whether it speaks this protocol, and follow it to where the repository is.
-//! 2. Find the commit of a branch or tag.
-//! 3. Receive a pack with this commit alone, without those before it.
-//! 4. Store its files and directories.
+//! 1. Connect to the server ([`remote`]), and look up the ref that the [`revision`] names.
+//! 2. Fetch a shallow pack, as deep as the revision reaches back from there.
+//! 3. Servers do not expand abbreviated ids, and older ones serve only the tips of refs. Then fetch
+//!    the history of all branches and tags instead, without files if the server can filter.
+//! 4. Find the commit in the pack ([`history`]), and store its files and directories ([`tree`]).
 
+mod history;
 mod pack;
 mod packet;
+mod remote;
+mod revision;
 mod tree;
 
-pub(crate) use crate::assets::git::{pack::ObjectId, tree::parse_id};
+pub(crate) use crate::assets::git::revision::Revision;
 
 use crate::assets::{
     git::{
-        packet::{DELIMITER, FLUSH, Packet, PacketReader, packet, server_error},
+        history::find_commit,
+        pack::{ObjectId, Pack},
+        remote::{Extent, Remote},
         tree::{StoredTree, TreeError, store_tree},
     },
-    origin::{OriginClient, OriginError, OriginRequest},
+    origin::{HeadersByUrl, OriginClient, OriginError},
     received_content::ReceivedContent,
 };
-use bytes::Buf;
 use engine::{
     digest::DigestFunction,
+    env::file_system::File,
     store::{Store, blob::BlobError},
+    upstream::Counter,
 };
-use http::{
-    HeaderMap, HeaderValue, StatusCode,
-    header::{ACCEPT, CONTENT_TYPE},
-};
-use reqwest::{Response, Url};
+use reqwest::Url;
+use std::path::Path;
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
-/// Lines of an answer before what was asked for.
-const LINES_MAX: usize = 10_000;
-/// One commit is unpacked at a time, for its largest files are in memory.
+/// One pack is read at a time, because its index and its largest files are in memory.
 static UNPACKING: Semaphore = Semaphore::const_new(1);
 
-/// The commit whose files are wanted.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Revision {
-    Commit(ObjectId),
-    /// The first of these names that there is.
-    Named(Vec<String>),
+/// Where packs are written while they arrive.
+pub(crate) struct PackSpool<'a> {
+    pub(crate) directory: &'a Path,
+    pub(crate) bytes_max: u64,
+    pub(crate) received_bytes: &'a Counter,
 }
 
-/// A repository, as far as it is found.
+/// A repository, and the revision that is wanted of it.
 pub(crate) struct Repository<'a> {
-    client: &'a OriginClient,
-    url: Url,
-    /// Headers of the client, for this host only.
-    client_headers: HeaderMap,
-    /// The content is verified by the id of its commit.
-    is_verified: bool,
+    remote: Remote<'a>,
+    revision: Revision,
+}
+
+/// A pack, and how to find the wanted commit in it.
+pub(crate) struct FetchedCommit {
+    pack: File,
+    /// The object where the revision starts; `None` for an abbreviated id.
+    start: Option<ObjectId>,
+    revision: Revision,
 }
 
 impl<'a> Repository<'a> {
     /// # Errors
-    /// There is no repository, or its server speaks an older protocol.
+    /// There is no repository at the URL.
     pub(crate) async fn find(
         client: &'a OriginClient,
-        (url, client_headers): (&Url, &HeaderMap),
-        is_verified: bool,
+        url: &Url,
+        headers_for: HeadersByUrl<'a>,
+        revision: Revision,
     ) -> Result<Self, OriginError> {
-        let mut service = url.clone();
-        service.set_path(&format!("{}/info/refs", url.path().trim_end_matches('/')));
-        service.set_query(Some("service=git-upload-pack"));
-        let headers = protocol_headers();
-        let request = OriginRequest { url: &service, client_headers, headers, is_verified };
-        let response = client.get(&request).await?;
-        let mut found = response.url().clone();
-        let path = found.path().strip_suffix("/info/refs").map(str::to_owned);
-        let mut packets = PacketReader::new(expect_ok(client, response)?);
-        for _ in 0..4 {
-            match packets.next().await? {
-                Packet::Line(line) if line.trim_ascii() == b"version 2" => {
-                    let Some(path) = path else { break };
-                    found.set_path(&path);
-                    found.set_query(None);
-                    let is_same = found.origin() == url.origin();
-                    let client_headers =
-                        if is_same { client_headers.clone() } else { HeaderMap::new() };
-                    if is_same {
-                        // The response has its URL without them. Every URL with a host takes them.
-                        let _ = found.set_username(url.username());
-                        let _ = found.set_password(url.password());
-                    }
-                    return Ok(Self { client, url: found, client_headers, is_verified });
-                }
-                // Some servers name the service first.
-                Packet::Line(line) if !line.starts_with(b"# service=") => break,
-                _ => {}
-            }
-        }
-        Err(OriginError::Repository("the server does not speak version 2 of git's protocol".into()))
+        let is_verified = revision.full_id().is_some();
+        let remote = Remote::connect(client, url, headers_for, &revision.refs, is_verified).await?;
+        Ok(Self { remote, revision })
     }
 
-    /// Sends a command, and returns its answer.
-    async fn call(&self, command: &str) -> Result<PacketReader, OriginError> {
-        let mut url = self.url.clone();
-        url.set_path(&format!("{}/git-upload-pack", self.url.path()));
-        let mut headers = protocol_headers();
-        let [sent, wanted] =
-            ["application/x-git-upload-pack-request", "application/x-git-upload-pack-result"];
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static(sent));
-        headers.insert(ACCEPT, HeaderValue::from_static(wanted));
-        let (client_headers, is_verified) = (&self.client_headers, self.is_verified);
-        let request = OriginRequest { url: &url, client_headers, headers, is_verified };
-        let response = self.client.post(&request, command.to_owned()).await?;
-        Ok(PacketReader::new(expect_ok(self.client, response)?))
-    }
-
-    /// # Errors
-    /// `NoRevision`, `Repository`, `Connection`.
-    pub(crate) async fn commit(&self, revision: &Revision) -> Result<ObjectId, OriginError> {
-        let names = match revision {
-            Revision::Commit(id) => return Ok(*id),
-            Revision::Named(names) => names,
-        };
-        let prefixes = names.iter().map(|name| packet(&format!("ref-prefix {name}")));
-        let prefixes: String = prefixes.collect();
-        let command = [&*packet("command=ls-refs"), DELIMITER, &packet("peel"), &prefixes, FLUSH];
-        let mut packets = self.call(&command.concat()).await?;
-        let mut found: Option<(usize, ObjectId)> = None;
-        for _ in 0..LINES_MAX {
-            let Packet::Line(line) = packets.next().await? else { break };
-            let line = String::from_utf8_lossy(&line);
-            let mut words = line.split_whitespace();
-            let (Some(id), Some(name)) = (words.next(), words.next()) else { continue };
-            let Some(at) = names.iter().position(|wanted| wanted == name) else { continue };
-            // The commit of a tag that has a message.
-            let commit = words.find_map(|word| word.strip_prefix("peeled:")).unwrap_or(id);
-            if let Some(commit) = parse_id(commit)
-                && found.is_none_or(|(best, _)| at < best)
-            {
-                found = Some((at, commit));
-            }
-        }
-        let absent = || OriginError::NoRevision(format!("there is no {}", names.join(" and no ")));
-        found.map(|(_, commit)| commit).ok_or_else(absent)
-    }
-
-    /// Receives a pack with the files of a commit.
+    /// Fetches a pack that contains the files of the revision.
     ///
     /// # Errors
-    /// `Repository`, `Connection`, `Store`.
-    pub(crate) async fn receive_pack(
+    /// `NoRevision`, `Repository`, `Store`, and those of a request.
+    pub(crate) async fn fetch_commit(
         &self,
-        commit: &ObjectId,
-        content: &mut ReceivedContent,
-    ) -> Result<(), OriginError> {
-        let want = packet(&format!("want {}", engine::digest::hex(commit)));
-        let command = [&*packet("command=fetch"), DELIMITER, &packet("no-progress")];
-        let rest = [&*packet("ofs-delta"), &packet("deepen 1"), &want, &packet("done"), FLUSH];
-        let mut packets = self.call(&[command.concat(), rest.concat()].concat()).await?;
-        let mut lines = 0;
-        while packets.next().await? != Packet::Line("packfile\n".into()) {
-            lines += 1;
-            if lines > LINES_MAX {
-                return Err(OriginError::Repository("the server sends no pack".to_owned()));
+        spool: &PackSpool<'_>,
+    ) -> Result<FetchedCommit, OriginError> {
+        let Self { remote, revision } = self;
+        let start = match revision.full_id() {
+            Some(id) => Some(id),
+            None => remote.find_ref(&revision.refs).await?,
+        };
+        let fetched = |pack| FetchedCommit { pack, start, revision: revision.clone() };
+        let absent = || TreeError::NoCommit(revision.text.clone()).into();
+        if let Some(id) = start {
+            let may_be_refused = revision.full_id().is_some() && !remote.serves_any_commit();
+            match self.fetch(&[id], Extent::Depth(revision.parents.len() + 1), spool).await {
+                // Servers refuse in many ways, some by closing the connection.
+                Err(error) if may_be_refused && !matches!(error, OriginError::Store(_)) => {}
+                result => return result.map(fetched),
             }
+        } else if revision.id_prefix.is_none() {
+            return Err(absent());
         }
-        while let Packet::Line(mut line) = packets.next().await? {
-            // The first byte says what the others are: the pack, how far the server is, an error.
-            match line.try_get_u8() {
-                Ok(1) => content.add(line).await?,
-                Ok(3) => return Err(server_error(&line)),
-                _ => {}
-            }
+        let tips = remote.tips().await?;
+        if tips.is_empty() {
+            return Err(absent());
         }
-        Ok(())
+        // A server may support filters, but not this one.
+        if remote.can_filter()
+            && remote.serves_any_commit()
+            && let Ok(commits) = self.fetch(&tips, Extent::CommitsOnly, spool).await
+        {
+            let id = fetched(commits).unpack(|_, commit| Ok(commit)).await?;
+            let pack = self.fetch(&[id], Extent::Depth(1), spool).await?;
+            let revision = Revision { parents: Vec::new(), ..revision.clone() };
+            return Ok(FetchedCommit { pack, start: Some(id), revision });
+        }
+        self.fetch(&tips, Extent::Everything, spool).await.map(fetched)
+    }
+
+    async fn fetch(
+        &self,
+        wants: &[ObjectId],
+        extent: Extent,
+        spool: &PackSpool<'_>,
+    ) -> Result<File, OriginError> {
+        // The digest of a pack is not used.
+        let function = DigestFunction::Blake3;
+        let mut pack =
+            ReceivedContent::begin(spool.directory, function, spool.bytes_max, None).await?;
+        let received = self.remote.fetch(wants, extent, &mut pack).await;
+        spool.received_bytes.add(pack.length());
+        received?;
+        Ok(pack.finish(None).await?.upload.into_file()?)
     }
 }
 
-/// Stores a directory of a commit whose pack has arrived.
-///
-/// # Errors
-/// `Repository`, `NoRevision`, `Store`.
-pub(crate) async fn unpack(
-    pack: ReceivedContent,
-    store: &Store,
-    function: DigestFunction,
-    (commit, directory): (ObjectId, String),
-) -> Result<StoredTree, OriginError> {
-    let pack = pack.finish(None).await?.into_file()?;
-    let (store, turn) = (store.clone(), UNPACKING.acquire().await);
-    let unpack = move || {
-        // The thread goes on if nobody waits any more.
-        let _turn = turn;
-        store_tree(pack, &store, function, (&commit, &directory))
-    };
-    let stored = spawn_blocking(unpack).await;
-    stored.map_err(|_| BlobError::Stopped)?.map_err(|error| match error {
-        TreeError::Store(error) => error.into(),
-        absent @ TreeError::NoDirectory(_) => OriginError::NoRevision(absent.to_string()),
-        other => OriginError::Repository(other.to_string()),
-    })
+impl FetchedCommit {
+    /// Stores a directory of the commit.
+    ///
+    /// # Errors
+    /// `Repository`, `NoRevision`, `Store`.
+    pub(crate) async fn store(
+        self,
+        store: &Store,
+        function: DigestFunction,
+        directory: String,
+    ) -> Result<StoredTree, OriginError> {
+        let store = store.clone();
+        self.unpack(move |pack, id| store_tree(pack, &store, function, (&id, &directory))).await
+    }
+
+    /// Opens the pack and finds the commit, on a thread that may block.
+    async fn unpack<T: Send + 'static>(
+        self,
+        read: impl FnOnce(Pack, ObjectId) -> Result<T, TreeError> + Send + 'static,
+    ) -> Result<T, OriginError> {
+        let turn = UNPACKING.acquire().await;
+        let unpack = move || {
+            // The thread goes on if the download times out.
+            let _turn = turn;
+            let mut pack = Pack::open(self.pack)?;
+            let commit = find_commit(&mut pack, self.start, &self.revision)?;
+            read(pack, commit)
+        };
+        Ok(spawn_blocking(unpack).await.map_err(|_| BlobError::Stopped)??)
+    }
 }
 
-fn protocol_headers() -> HeaderMap {
-    let version = HeaderValue::from_static("version=2");
-    HeaderMap::from_iter([(http::HeaderName::from_static("git-protocol"), version)])
-}
-
-fn expect_ok(client: &OriginClient, response: Response) -> Result<Response, OriginError> {
-    match response.status() {
-        StatusCode::OK => Ok(response),
-        _ => Err(client.status_error(&response)),
+impl From<TreeError> for OriginError {
+    fn from(error: TreeError) -> Self {
+        match error {
+            TreeError::Store(error) => error.into(),
+            TreeError::NoCommit(_) | TreeError::NoDirectory(_) => {
+                Self::NoRevision(error.to_string())
+            }
+            other => Self::Repository(other.to_string()),
+        }
     }
 }

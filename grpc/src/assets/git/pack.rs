@@ -72,12 +72,9 @@ pub(super) struct Pack {
 }
 
 impl Pack {
-    /// Reads all objects once, and passes each to `visit`.
-    pub(super) fn open<E: From<PackError>>(
-        file: File,
-        mut visit: impl FnMut(ObjectKind, ObjectId, &[u8]) -> std::result::Result<(), E>,
-    ) -> std::result::Result<Self, E> {
-        let file_bytes = file.length().map_err(PackError::from)?;
+    /// Reads all objects once, to compute their ids.
+    pub(super) fn open(file: File) -> Result<Self> {
+        let file_bytes = file.length()?;
         let mut pack = Self {
             file,
             file_bytes,
@@ -90,22 +87,30 @@ impl Pack {
         let (start, count) = header.split_at_checked(8).ok_or(PackError::Malformed)?;
         let count = count.try_into().map(u32::from_be_bytes).map_err(|_| PackError::Malformed)?;
         if start != b"PACK\0\0\0\x02" {
-            return Err(PackError::Malformed.into());
+            return Err(PackError::Malformed);
         }
         if count > OBJECTS_MAX {
-            return Err(PackError::TooLarge.into());
+            return Err(PackError::TooLarge);
         }
         let (mut position, mut by_position) = (12, HashMap::new());
         for index in 0..count as usize {
             by_position.insert(position, index);
             let (entry, object, end) = pack.read_entry(position, &by_position)?;
             let id = object_id(entry.kind, &object);
-            visit(entry.kind, id, &object)?;
             pack.entries.push(entry);
             pack.by_id.insert(id, index);
             position = end;
         }
         Ok(pack)
+    }
+
+    pub(super) fn ids(&self) -> impl Iterator<Item = &ObjectId> {
+        self.by_id.keys()
+    }
+
+    /// `None` if the pack lacks the object.
+    pub(super) fn kind_of(&self, id: &ObjectId) -> Option<ObjectKind> {
+        self.by_id.get(id).map(|index| self.entries[*index].kind)
     }
 
     /// A whole object of this kind.
@@ -327,12 +332,8 @@ mod tests {
     }
 
     fn objects(file: File) -> Result<Vec<(ObjectKind, Vec<u8>)>> {
-        let mut ids = Vec::new();
-        let mut pack = Pack::open(file, |kind, id, _| {
-            ids.push((kind, id));
-            Ok::<_, PackError>(())
-        })?;
-        ids.into_iter().map(|(kind, id)| Ok((kind, pack.object(&id, kind)?))).collect()
+        let mut pack = Pack::open(file)?;
+        (0..pack.entries.len()).map(|at| Ok((pack.entries[at].kind, pack.make(at)?))).collect()
     }
 
     #[test]

@@ -10,6 +10,8 @@ pub(super) const FLUSH: &str = "0000";
 /// Stands between the parts of a request or of an answer.
 pub(super) const DELIMITER: &str = "0001";
 
+const NOT_GIT: &str = "the server does not speak git's smart HTTP protocol";
+
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Packet {
     Line(Bytes),
@@ -50,8 +52,16 @@ impl PacketReader {
                     None => Ok(Packet::Line(line)),
                 }
             }
-            _ => Err(OriginError::Repository("it does not answer as a git server".to_owned())),
+            _ => Err(OriginError::Repository(NOT_GIT.to_owned())),
         }
+    }
+
+    /// The next bytes of a response that goes on without packets; `None` at its end.
+    pub(super) async fn next_raw(&mut self) -> Result<Option<Bytes>, OriginError> {
+        if self.received.is_empty() {
+            return Ok(self.response.chunk().await?);
+        }
+        Ok(Some(self.received.split().freeze()))
     }
 
     async fn take(&mut self, length: usize) -> Result<Bytes, OriginError> {

@@ -7,7 +7,6 @@ use crate::{
 };
 use engine::{
     digest::{Digest, DigestFunction},
-    env::file_system::File,
     store::{Store, blob::BlobError},
 };
 use futures_lite::future::block_on;
@@ -25,6 +24,10 @@ const OPEN_BYTES_MAX: usize = 16 << 20;
 pub(super) enum TreeError {
     #[error(transparent)]
     Pack(#[from] PackError),
+    #[error("the repository has no commit {0:?}")]
+    NoCommit(String),
+    #[error("the ids of several commits begin with {0}: give more digits")]
+    Ambiguous(String),
     #[error("the commit has no directory {0:?}")]
     NoDirectory(String),
     #[error("the name {0:?} can't be that of a file")]
@@ -60,20 +63,15 @@ struct TreeEntry<'a> {
 
 /// Stores a directory of a commit from a pack. Each segment of `directory` is a name.
 pub(super) fn store_tree(
-    pack: File,
+    pack: Pack,
     store: &Store,
     function: DigestFunction,
     (commit, directory): (&ObjectId, &str),
 ) -> Result<StoredTree> {
-    let mut files = HashMap::new();
-    let pack = Pack::open(pack, |kind, id, object| {
-        if kind == ObjectKind::Blob {
-            files.insert(id, put(store, function, object)?);
-        }
-        Ok::<_, TreeError>(())
-    })?;
-    let mut writer = TreeWriter { pack, store, function, files, directories: HashMap::new() };
-    let mut tree = root_of(&writer.pack.object(commit, ObjectKind::Commit)?)?;
+    let (files, directories) = (HashMap::new(), HashMap::new());
+    let mut writer = TreeWriter { pack, store, function, files, directories };
+    let commit = writer.pack.object(commit, ObjectKind::Commit)?;
+    let mut tree = header_ids(&commit, "tree").next().ok_or(PackError::Malformed)?;
     for segment in directory.split('/').filter(|_| !directory.is_empty()) {
         let object = writer.pack.object(&tree, ObjectKind::Tree)?;
         let is_directory =
@@ -93,6 +91,16 @@ impl TreeEntry<'_> {
 }
 
 impl TreeWriter<'_> {
+    /// Only the files of the wanted directory are stored: the pack may hold all of history.
+    fn store_file(&mut self, id: &ObjectId) -> Result<Digest> {
+        if let Some(stored) = self.files.get(id) {
+            return Ok(*stored);
+        }
+        let stored = put(self.store, self.function, &self.pack.object(id, ObjectKind::Blob)?)?;
+        self.files.insert(*id, stored);
+        Ok(stored)
+    }
+
     /// `open_bytes` are those of the trees around this one.
     fn store_directory(
         &mut self,
@@ -132,9 +140,9 @@ impl TreeWriter<'_> {
                     directory.symlinks.push(SymlinkNode { name, target, ..Default::default() });
                 }
                 mode => {
-                    let digest = self.files.get(&entry.id).ok_or(PackError::Absent)?;
+                    let digest = self.store_file(&entry.id)?;
                     let is_executable = mode == b"100755";
-                    let digest = Some(digest_to_proto(digest));
+                    let digest = Some(digest_to_proto(&digest));
                     let file = FileNode { name, digest, is_executable, ..Default::default() };
                     directory.files.push(file);
                 }
@@ -161,15 +169,16 @@ fn put(store: &Store, function: DigestFunction, bytes: &[u8]) -> Result<Digest> 
     Ok(digest)
 }
 
-/// The tree of a commit: its first line.
-fn root_of(commit: &[u8]) -> Result<ObjectId> {
-    let id = commit.strip_prefix(b"tree ").and_then(|rest| rest.get(..40));
-    let id = id.and_then(|id| parse_id(std::str::from_utf8(id).ok()?));
-    Ok(id.ok_or(PackError::Malformed)?)
+/// The ids in the header lines of a commit or tag that have this name.
+pub(super) fn header_ids(object: &[u8], name: &str) -> impl Iterator<Item = ObjectId> {
+    let lines = object.split(|byte| *byte == b'\n').take_while(|line| !line.is_empty());
+    lines.filter_map(move |line| {
+        parse_id(str::from_utf8(line).ok()?.strip_prefix(name)?.strip_prefix(' ')?)
+    })
 }
 
 /// An id in lowercase hex.
-pub(crate) fn parse_id(text: &str) -> Option<ObjectId> {
+pub(super) fn parse_id(text: &str) -> Option<ObjectId> {
     let is_hex = |byte: &u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     let bytes = text.as_bytes();
     let pairs = (bytes.len() == 40 && bytes.iter().all(is_hex)).then(|| bytes.chunks_exact(2))?;
