@@ -17,11 +17,51 @@ fn every_denied_call_fails_with_eperm() {
 
 #[cfg(target_arch = "x86_64")]
 #[test]
-fn calls_by_a_foreign_convention_are_refused() {
+fn x32_calls_are_refused_and_32_bit_calls_are_filtered() {
     let seen = attempts(&SandboxFixture::new(), 9);
     assert_eq!(seen["call-by-x32"], "ENOSYS");
     // A kernel without 32-bit programs does not have this interrupt.
-    assert!(["SIGSYS", "SIGSEGV"].contains(&&*seen["call-by-interrupt"]), "{seen:?}");
+    assert!(["EPERM", "SIGSEGV"].contains(&&*seen["call-by-interrupt"]), "{seen:?}");
+}
+
+/// Compiles `probe/calls_i386.c`, which needs no 32-bit libraries, into the exec root.
+#[cfg(target_arch = "x86_64")]
+fn compile_i386_probe(fixture: &SandboxFixture, name: &str, flags: &[&str]) -> std::path::PathBuf {
+    let policy = include_str!("../policy/seccomp.txt").lines();
+    let names = policy.filter_map(|line| line.split([' ', '#']).next().filter(|n| !n.is_empty()));
+    let denied: Vec<_> = names.map(|n| format!("#ifdef __NR_{n}\nDENIED({n})\n#endif\n")).collect();
+    std::fs::write(fixture.directory().join("denied.h"), denied.concat()).expect("a header");
+    let program = fixture.exec_root().join(name);
+    let mut cc = std::process::Command::new("cc");
+    cc.args(["-m32", "-static", "-nostdlib", "-ffreestanding", "-fno-stack-protector", "-fno-pie"]);
+    cc.args(["-I/usr/include/x86_64-linux-gnu", "-I"]).arg(fixture.directory()).args(flags);
+    cc.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/probe/calls_i386.c"));
+    assert!(cc.arg("-o").arg(&program).status().expect("a C compiler").success());
+    program
+}
+
+#[cfg(target_arch = "x86_64")]
+#[test]
+fn a_32_bit_program_runs_under_the_same_rules() {
+    let fixture = SandboxFixture::new();
+    let harmless = compile_i386_probe(&fixture, "exit32", &["-DONLY_EXIT"]);
+    if !std::process::Command::new(harmless).status().is_ok_and(|status| status.success()) {
+        return println!("SKIPPED: this kernel runs no 32-bit programs");
+    }
+    compile_i386_probe(&fixture, "calls32", &[]);
+    let output = fixture.run(&["./calls32"]);
+    assert!(output.exit_code() == 0 && lines(&output.stdout).len() > 75, "{output:?}");
+    for line in lines(&output.stdout) {
+        let (name, errno) = line.split_once(' ').unwrap();
+        let expected = match name {
+            "unshare-files" | "socket-unix" | "socketcall-pair" | "ipc-shmget" => 0,
+            "fcntl64-flags" | "mknod-pipe" => 0,
+            "clone3" | "socketcall-socket" => libc::ENOSYS,
+            "denied:perf_event_open" => libc::EACCES,
+            _ => libc::EPERM,
+        };
+        assert_eq!(errno.parse(), Ok(expected), "{name}");
+    }
 }
 
 #[cfg(target_arch = "x86_64")]

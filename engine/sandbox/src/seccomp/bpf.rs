@@ -17,7 +17,7 @@ const ARCH_OFFSET: u32 = 4;
 const X32_BIT: u32 = 0x4000_0000;
 
 /// The architecture as the kernel's audit subsystem numbers it.
-fn audit_arch(arch: TargetArch) -> u32 {
+pub(super) fn audit_arch(arch: TargetArch) -> u32 {
     const NATIVE_64_BIT_LITTLE_ENDIAN: u32 = 0xC000_0000;
     let machine = match arch {
         TargetArch::x86_64 => libc::EM_X86_64,
@@ -28,6 +28,7 @@ fn audit_arch(arch: TargetArch) -> u32 {
 }
 
 /// What happens to a system call.
+#[derive(Clone)]
 pub(crate) enum CallVerdict {
     Allowed,
     Denied,
@@ -35,31 +36,54 @@ pub(crate) enum CallVerdict {
     NoAccess,
     /// ENOSYS, as if the kernel did not have the call.
     Absent,
-    /// The arguments decide, by a program of its own.
+    /// The arguments decide, by a program of its own that does not check the architecture.
     ByArguments(BpfProgram),
 }
 
-/// Assembles a filter of this form:
+/// Assembles a filter with one section for each architecture, the most common one first. A call of
+/// any other architecture kills the process.
+pub(crate) fn assemble_filter(
+    sections: impl IntoIterator<Item = (u32, BTreeMap<i64, CallVerdict>)>,
+) -> Result<BpfProgram, String> {
+    let mut program = vec![instruction(LOAD, 0, 0, ARCH_OFFSET)];
+    for (audit_arch, verdicts) in sections {
+        let section = match verdicts.is_empty() {
+            true => vec![instruction(RETURN, 0, 0, libc::SECCOMP_RET_ALLOW)],
+            false => assemble_section(verdicts)?,
+        };
+        program.push(instruction(EQUAL, 1, 0, audit_arch));
+        program.push(instruction(JUMP, 0, 0, section.len() as u32));
+        program.extend(section);
+    }
+    program.push(instruction(RETURN, 0, 0, libc::SECCOMP_RET_KILL_PROCESS));
+    Ok(program)
+}
+
+/// Removes the check with which seccompiler begins a program. It knows only 64-bit architectures.
+pub(super) fn without_arch_check(mut program: BpfProgram) -> Result<BpfProgram, String> {
+    match &program[..] {
+        [load, compare, kill, ..]
+            if (load.code, load.k, compare.code, kill.code)
+                == (LOAD, ARCH_OFFSET, EQUAL, RETURN) =>
+        {
+            Ok(program.split_off(3))
+        }
+        _ => Err("a compiled rule does not begin with a check of the architecture".to_owned()),
+    }
+}
+
+/// Assembles the section of one architecture:
 ///
 /// ```text
-/// other architecture -> kill the process
 /// number < middle -> lower half; else -> upper half; ...
 /// allow | EPERM | ENOSYS | EACCES | jump to part 1 | jump to part 2 | ...
-/// part 1 | part 2 | ... each checks the architecture and the arguments
+/// part 1 | part 2 | ... each checks the arguments
 /// ```
 ///
 /// The kernel compiles a filter and runs it for every call number whenever a sandbox installs it.
 /// So each instruction that is left out or skipped makes a new sandbox ready sooner.
-pub(crate) fn assemble_filter(
-    arch: TargetArch,
-    verdicts: BTreeMap<i64, CallVerdict>,
-) -> Result<BpfProgram, String> {
-    let mut program = vec![
-        instruction(LOAD, 0, 0, ARCH_OFFSET),
-        instruction(EQUAL, 1, 0, audit_arch(arch)),
-        instruction(RETURN, 0, 0, libc::SECCOMP_RET_KILL_PROCESS),
-        instruction(LOAD, 0, 0, 0),
-    ];
+fn assemble_section(verdicts: BTreeMap<i64, CallVerdict>) -> Result<BpfProgram, String> {
+    let mut program = vec![instruction(LOAD, 0, 0, 0)];
     let mut parts = Vec::new();
     let ranges = number_ranges(verdicts, &mut parts);
     let table = program.len() + ranges.len() - 1;

@@ -1,8 +1,9 @@
 //! The seccomp filters, which deny system calls to actions. Everything else is allowed, because
-//! compilers and test runners use nearly every call. Calls by a foreign convention (32-bit, x32)
-//! never reach a number that means something else there.
+//! compilers and test runners use nearly every call. 32-bit programs get the same rules under their
+//! own call numbers ([`compat`]). x32 calls fail with ENOSYS.
 
 pub(crate) mod bpf;
+mod compat;
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use seccompiler::{
 
 use crate::{
     sandbox_step::{SandboxStep, StepFailure},
-    seccomp::bpf::CallVerdict,
+    seccomp::{bpf::CallVerdict, compat::CompatAbi},
     security_layer::SecurityLayer,
     sys,
 };
@@ -52,8 +53,11 @@ const PERSONALITY_QUERY: u32 = u32::MAX;
 const TERMINAL_COMMANDS: [u64; 3] = [libc::TIOCSTI, libc::TIOCLINUX, libc::TIOCSETD];
 
 /// Commands that change the generation of an inode: `FS_IOC_SETVERSION`, and what ext4 calls so. A
-/// file that the next action gets would keep it.
-const INODE_COMMANDS: [u64; 2] = [0x4008_7602, 0x4008_6604];
+/// file that the next action gets would keep it. The last two are their 32-bit forms.
+const INODE_COMMANDS: [u64; 4] = [0x4008_7602, 0x4008_6604, 0x4004_7602, 0x4004_6604];
+
+/// The first argument with which socketcall(2) creates a socket.
+const SOCKETCALL_SOCKET: u64 = 1;
 
 /// The command of fcntl(2) that says how long a file will live, `F_SET_RW_HINT`. It stays with the
 /// file, too.
@@ -91,7 +95,8 @@ const SECRET_INDEX: u8 = 5;
 /// Two compiled filters; a call has to pass both. The kernel takes longer to install a filter than
 /// to apply it to a short action, so no action installs one: all inherit both.
 pub(crate) struct SeccompFilters {
-    /// Installed by the spawner and inherited by every process that it starts.
+    /// Installed by the spawner and inherited by every process that it starts. Has all rules for
+    /// 32-bit calls, which neither the spawner nor an init makes.
     spawner: BpfProgram,
     /// Installed by each init, once it has built its sandbox. Contains only
     /// [`SANDBOX_BUILD_CALLS`].
@@ -104,30 +109,20 @@ pub(crate) struct SeccompFilters {
 impl SeccompFilters {
     /// Compiles both filters. `init_secret` is random.
     pub(crate) fn compile(init_secret: u64) -> Result<SeccompFilters, String> {
-        let mut verdicts = BTreeMap::new();
-        for name in parse_denied_calls(DENIED_CALLS)? {
-            match call_number(name) {
-                Some(number) => drop(verdicts.insert(number, CallVerdict::Denied)),
-                None if X86_64_CALLS.contains(&name) => {}
-                None => return Err(format!("unknown call {name}")),
-            }
-        }
-        // clone3 has its flags in memory, which a filter cannot read. After ENOSYS libc falls back
-        // to clone.
-        verdicts.insert(libc::SYS_clone3, CallVerdict::Absent);
-        // The kernel's answer where kernel.perf_event_paranoid forbids it. Profilers explain that.
-        verdicts.insert(libc::SYS_perf_event_open, CallVerdict::NoAccess);
-        let rules = argument_rules(init_secret).map_err(|error| error.to_string())?;
-        for (number, matched, rules) in rules {
-            verdicts.insert(
-                number,
-                CallVerdict::ByArguments(compile_argument_rules(number, matched, rules)?),
-            );
-        }
+        Self::compile_with(init_secret, CompatAbi::OF_THIS_MACHINE)
+    }
+
+    fn compile_with(init_secret: u64, abi: Option<CompatAbi>) -> Result<SeccompFilters, String> {
+        let mut verdicts = native_verdicts(init_secret)?;
         let build_calls =
             verdicts.extract_if(.., |number, _| SANDBOX_BUILD_CALLS.contains(number)).collect();
-        let assemble = |verdicts| bpf::assemble_filter(arch()?, verdicts);
-        let (spawner, sandbox) = (assemble(verdicts)?, assemble(build_calls)?);
+        let native = bpf::audit_arch(arch()?);
+        let (mut spawner, mut sandbox) = (vec![(native, verdicts)], vec![(native, build_calls)]);
+        if let Some(abi) = abi {
+            spawner.push((abi.audit_arch(), compat_verdicts(abi)?));
+            sandbox.push((abi.audit_arch(), Verdicts::new()));
+        }
+        let (spawner, sandbox) = (bpf::assemble_filter(spawner)?, bpf::assemble_filter(sandbox)?);
         Ok(SeccompFilters { spawner, sandbox, init_secret })
     }
 
@@ -140,6 +135,85 @@ impl SeccompFilters {
     pub(crate) fn install_for_sandbox(&self) -> Result<(), StepFailure> {
         install_filter(&self.sandbox)
     }
+}
+
+/// By call number. Calls without an entry are allowed.
+type Verdicts = BTreeMap<i64, CallVerdict>;
+
+/// The verdicts that need no arguments, for the calls that every architecture has.
+fn fixed_verdicts() -> Result<Verdicts, String> {
+    let mut verdicts = Verdicts::new();
+    for name in parse_denied_calls(DENIED_CALLS)? {
+        if !X86_64_CALLS.contains(&name) {
+            let number = call_number(name).ok_or_else(|| format!("unknown call {name}"))?;
+            verdicts.insert(number, CallVerdict::Denied);
+        }
+    }
+    // clone3 has its flags in memory, which a filter cannot read. After ENOSYS libc falls back to
+    // clone.
+    verdicts.insert(libc::SYS_clone3, CallVerdict::Absent);
+    // The kernel's answer where kernel.perf_event_paranoid forbids it. Profilers explain that.
+    verdicts.insert(libc::SYS_perf_event_open, CallVerdict::NoAccess);
+    Ok(verdicts)
+}
+
+fn native_verdicts(init_secret: u64) -> Result<Verdicts, String> {
+    let mut verdicts = fixed_verdicts()?;
+    let x86_64_calls = X86_64_CALLS.into_iter().filter_map(call_number);
+    verdicts.extend(x86_64_calls.map(|number| (number, CallVerdict::Denied)));
+    for (number, matched, rules) in native_rules(init_secret).map_err(|error| error.to_string())? {
+        verdicts.insert(number, compile_argument_rules(number, matched, rules)?);
+    }
+    Ok(verdicts)
+}
+
+/// The common rules, and the exceptions for an init.
+fn native_rules(init_secret: u64) -> Result<ArgumentRules, seccompiler::BackendError> {
+    let mut rules = argument_rules()?;
+    #[cfg(target_arch = "x86_64")]
+    rules.push((libc::SYS_mknod, RuleEffect::Deny, device_node_rules(1)?));
+    let is_secret = SeccompCondition::new(
+        SECRET_INDEX,
+        SeccompCmpArgLen::Qword,
+        SeccompCmpOp::Eq,
+        init_secret,
+    )?;
+    let by_init = SeccompRule::new(vec![is_secret])?;
+    for call in INIT_CALLS {
+        match rules.iter_mut().find(|(number, ..)| *number == call) {
+            Some((_, _, allowed)) => allowed.push(by_init.clone()),
+            None => rules.push((call, RuleEffect::Allow, vec![by_init.clone()])),
+        }
+    }
+    Ok(rules)
+}
+
+fn compat_verdicts(abi: CompatAbi) -> Result<Verdicts, String> {
+    let mut verdicts = Verdicts::new();
+    for (native, verdict) in fixed_verdicts()? {
+        verdicts.extend(abi.numbers(native)?.iter().map(|number| (*number, verdict.clone())));
+    }
+    verdicts.extend(abi.legacy_denied_calls().iter().map(|number| (*number, CallVerdict::Denied)));
+    let mut rules = compat_only_rules(abi).map_err(|error| error.to_string())?;
+    for (native, matched, common) in argument_rules().map_err(|error| error.to_string())? {
+        rules.extend(abi.numbers(native)?.iter().map(|number| (*number, matched, common.clone())));
+    }
+    for (number, matched, rules) in rules {
+        verdicts.insert(number, compile_argument_rules(number, matched, rules)?);
+    }
+    Ok(verdicts)
+}
+
+/// socketcall(2) has the address family in memory, which a filter cannot read. Allowing it to
+/// create sockets would open AF_ALG and AF_VSOCK to every action, since 64-bit programs can make
+/// 32-bit calls too. socket(2) itself works.
+fn compat_only_rules(abi: CompatAbi) -> Result<ArgumentRules, seccompiler::BackendError> {
+    let mut rules = vec![(compat::MKNOD, RuleEffect::Deny, device_node_rules(1)?)];
+    if let Some(socketcall) = abi.socketcall() {
+        let creates_socket = argument_condition(0, SeccompCmpOp::Eq, SOCKETCALL_SOCKET)?;
+        rules.push((socketcall, RuleEffect::Absent, vec![SeccompRule::new(vec![creates_socket])?]));
+    }
+    Ok(rules)
 }
 
 fn install_filter(program: &BpfProgram) -> Result<(), StepFailure> {
@@ -173,15 +247,18 @@ fn compile_argument_rules(
     number: i64,
     matched: RuleEffect,
     rules: Vec<SeccompRule>,
-) -> Result<BpfProgram, String> {
+) -> Result<CallVerdict, String> {
     let (allowed, denied) = (SeccompAction::Allow, SeccompAction::Errno(libc::EPERM as u32));
     let (other, matched) = match matched {
         RuleEffect::Deny => (allowed, denied),
         RuleEffect::Allow => (denied, allowed),
+        RuleEffect::Absent => (allowed, SeccompAction::Errno(libc::ENOSYS as u32)),
     };
     SeccompFilter::new([(number, rules)].into(), other, matched, arch()?)
         .and_then(BpfProgram::try_from)
         .map_err(|error| error.to_string())
+        .and_then(bpf::without_arch_check)
+        .map(CallVerdict::ByArguments)
 }
 
 fn arch() -> Result<TargetArch, String> {
@@ -189,14 +266,18 @@ fn arch() -> Result<TargetArch, String> {
 }
 
 /// What happens to a call that matches a rule. All others get the opposite.
+#[derive(Clone, Copy)]
 enum RuleEffect {
     Deny,
     Allow,
+    /// ENOSYS.
+    Absent,
 }
 
 type ArgumentRules = Vec<(i64, RuleEffect, Vec<SeccompRule>)>;
 
-fn argument_rules(init_secret: u64) -> Result<ArgumentRules, seccompiler::BackendError> {
+/// The rules that hold for every process, by native call numbers.
+fn argument_rules() -> Result<ArgumentRules, seccompiler::BackendError> {
     let namespaces = NAMESPACES.iter().fold(0, |all, flag| all | *flag as u32 as u64);
     let without =
         |flags| SeccompRule::new(vec![argument_condition(0, SeccompCmpOp::MaskedEq(flags), 0)?]);
@@ -207,7 +288,6 @@ fn argument_rules(init_secret: u64) -> Result<ArgumentRules, seccompiler::Backen
     let wide = |index, operator, value| {
         SeccompCondition::new(index, SeccompCmpArgLen::Qword, operator, value)
     };
-    let by_init = || SeccompRule::new(vec![wide(SECRET_INDEX, SeccompCmpOp::Eq, init_secret)?]);
     // Later actions would have the limits that this one gives to their init.
     let limits_of_init = vec![
         argument_condition(0, SeccompCmpOp::Eq, INIT_PID)?,
@@ -220,25 +300,16 @@ fn argument_rules(init_secret: u64) -> Result<ArgumentRules, seccompiler::Backen
     ];
     let personality = personality.map(|condition| SeccompRule::new(vec![condition]));
     let personality = personality.into_iter().collect::<Result<Vec<_>, _>>()?;
-    let mut rules = Vec::from([
+    Ok(Vec::from([
         (libc::SYS_clone, RuleEffect::Allow, vec![without(namespaces)?]),
+        (libc::SYS_unshare, RuleEffect::Allow, vec![without(namespaces | CLONE_NEWTIME)?]),
         (libc::SYS_ioctl, RuleEffect::Deny, commands),
         (libc::SYS_fcntl, RuleEffect::Deny, vec![command(SET_LIFETIME_HINT)?]),
         (libc::SYS_prlimit64, RuleEffect::Deny, vec![SeccompRule::new(limits_of_init)?]),
         (libc::SYS_personality, RuleEffect::Allow, personality),
         (libc::SYS_socket, RuleEffect::Deny, socket_rules()?),
         (libc::SYS_mknodat, RuleEffect::Deny, device_node_rules(2)?),
-        #[cfg(target_arch = "x86_64")]
-        (libc::SYS_mknod, RuleEffect::Deny, device_node_rules(1)?),
-    ]);
-    for call in INIT_CALLS {
-        let mut allowed = vec![by_init()?];
-        if call == libc::SYS_unshare {
-            allowed.push(without(namespaces | CLONE_NEWTIME)?);
-        }
-        rules.push((call, RuleEffect::Allow, allowed));
-    }
-    Ok(rules)
+    ]))
 }
 
 fn socket_rules() -> Result<Vec<SeccompRule>, seccompiler::BackendError> {
@@ -376,7 +447,7 @@ mod tests {
 
     const SECRET: u64 = 0x1234_5678_9ABC_DEF0;
     const NATIVE: u32 = if cfg!(target_arch = "aarch64") { 0xC000_00B7 } else { 0xC000_003E };
-    const I386: u32 = 0x4000_0003;
+    const MIPS: u32 = 0x4000_0008;
     const ALLOW: u32 = libc::SECCOMP_RET_ALLOW;
     const EPERM: u32 = libc::SECCOMP_RET_ERRNO | libc::EPERM as u32;
     const ENOSYS: u32 = libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32;
@@ -499,6 +570,43 @@ mod tests {
         assert_eq!(run_both_filters(&filter, NATIVE, x32 | libc::SYS_bpf, [0; 6]), ENOSYS);
         assert_eq!(run_both_filters(&filter, NATIVE, 0xFFFF_FFFF, [0; 6]), ENOSYS);
         let killed = libc::SECCOMP_RET_KILL_PROCESS;
-        assert_eq!(run_both_filters(&filter, I386, 3, [0; 6]), killed);
+        assert_eq!(run_both_filters(&filter, MIPS, 3, [0; 6]), killed);
+    }
+
+    /// Both ABIs are checked on any machine.
+    #[test]
+    fn calls_of_32_bit_programs_are_judged_like_native_ones() {
+        let values = [0, 1, 16, 40, 0x80, 0x1000_0000, 0x40_0000, 0x2000, 0x6000, 1036];
+        let values = values.into_iter().chain(TERMINAL_COMMANDS).chain(INODE_COMMANDS);
+        let mut samples = vec![[1, 0, 1, 0, 0, 0], [16, 3, 9, 0, 0, 0]];
+        samples.extend(values.flat_map(|v| [[v, 0, 0, 0, 0, 0], [0, v, v, 0, 0, 0]]));
+        for abi in [CompatAbi::I386, CompatAbi::Arm] {
+            let filter = SeccompFilters::compile_with(SECRET, Some(abi)).unwrap();
+            let judge =
+                |number, arguments| run_both_filters(&filter, abi.audit_arch(), number, arguments);
+            let mut restricted = vec![compat::MKNOD];
+            for native in 0..2000 {
+                for &number in abi.numbers(native).unwrap_or_default() {
+                    restricted.push(number);
+                    for &(mut arguments) in &samples {
+                        let expected = run_both_filters(&filter, NATIVE, native, arguments);
+                        // The secret of an init opens nothing here.
+                        arguments[usize::from(SECRET_INDEX)] = SECRET;
+                        assert_eq!(judge(number, arguments), expected, "{abi:?} {number}");
+                    }
+                }
+            }
+            // ARM has calls of its own from 0xf0000 on, such as set_tls.
+            for number in (0..2000).chain([0xf_0005]).filter(|one| !restricted.contains(one)) {
+                let is_denied = abi.legacy_denied_calls().contains(&number);
+                assert_eq!(
+                    judge(number, [0; 6]),
+                    if is_denied { EPERM } else { ALLOW },
+                    "{number}"
+                );
+            }
+            assert_eq!(judge(compat::MKNOD, [0, libc::S_IFCHR.into(), 0, 0, 0, 0]), EPERM);
+            assert_eq!(judge(compat::MKNOD, [0, libc::S_IFIFO.into(), 0, 0, 0, 0]), ALLOW);
+        }
     }
 }

@@ -16,8 +16,9 @@ use nix::unistd::Pid;
 
 use crate::attempts::print_attempt;
 
-/// getpid(2) by the numbers of 32-bit programs: `mov eax, 20; int 0x80`.
-const INT80_CALL: [u8; 7] = [0xB8, 20, 0, 0, 0, 0xCD, 0x80];
+/// bpf(2) by the numbers of 32-bit programs: `mov eax, 357; int 0x80`. No 64-bit call has this
+/// number.
+const INT80_CALL: [u8; 7] = [0xB8, 0x65, 1, 0, 0, 0xCD, 0x80];
 
 /// getpid(2) by the numbers of x32: `mov eax, 0x40000000 + 39; syscall`.
 const X32_CALL: [u8; 7] = [0xB8, 39, 0, 0, 0x40, 0x0F, 0x05];
