@@ -44,7 +44,7 @@ pub use crate::{
     },
     sandbox_step::{SandboxStep, StepFailure},
     spawner::spawner_main,
-    spec::{ExitReport, HostMount, ResourceUsage, SandboxLimits, SandboxSpec},
+    spec::{ExitReport, HostMount, ResourceUsage, SandboxLimits, SandboxSpec, ScratchLimit},
     sys::{landlock_abi, request_short_time_slices},
 };
 #[doc(hidden)]

@@ -134,6 +134,17 @@ pub struct ExitReport {
     pub started_unix_nanoseconds: u64,
     /// Wall clock after it had exited, in nanoseconds since 1970.
     pub ended_unix_nanoseconds: u64,
+    /// The limit of the scratch directories that was reached when a program failed.
+    pub scratch_limit: Option<ScratchLimit>,
+}
+
+/// A limit of the tmpfs behind /tmp, /var/tmp and /dev/shm.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ScratchLimit {
+    /// Its size.
+    Bytes,
+    /// Its number of files and directories.
+    Inodes,
 }
 
 /// What the processes of an action used, as in getrusage(2).

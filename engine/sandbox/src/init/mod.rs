@@ -44,7 +44,7 @@ use crate::{
     sandbox_step::{SandboxStep, StepContext, StepFailure},
     seccomp::SeccompFilters,
     security_layer::SecurityLayer,
-    spec::ExitReport,
+    spec::{ExitReport, ScratchLimit},
     sys,
 };
 
@@ -272,6 +272,9 @@ fn run_action(
     let mut reaper = Reaper::new();
     let exit_code = reaper.wait_for_exit_code(program).at(SandboxStep::Vanished)?;
     let ended = SystemTime::now();
+    // Before the other processes are killed, which frees their unnamed files.
+    let scratch = sandbox.scratch.first().filter(|_| exit_code != 0);
+    let scratch_limit = scratch.and_then(reached_scratch_limit);
     // Before the report, on which the node goes on.
     let usage = reaper.kill_remaining().at(SandboxStep::Vanished)?;
     Ok(ExitReport {
@@ -279,7 +282,17 @@ fn run_action(
         usage,
         started_unix_nanoseconds: unix_nanoseconds(started),
         ended_unix_nanoseconds: unix_nanoseconds(ended),
+        scratch_limit,
     })
+}
+
+fn reached_scratch_limit(scratch: &OwnedFd) -> Option<ScratchLimit> {
+    let stat = rustix::fs::fstatvfs(scratch).ok()?;
+    match (stat.f_bavail, stat.f_ffree) {
+        (0, _) => Some(ScratchLimit::Bytes),
+        (_, 0) => Some(ScratchLimit::Inodes),
+        _ => None,
+    }
 }
 
 /// Joins the action's cgroup. In version 2 the action can read its limits.
