@@ -36,6 +36,7 @@ mod outputs;
 mod persistent_workers;
 mod programs;
 mod queue;
+mod refusals;
 mod repositories;
 mod resource_limits;
 mod rootless;

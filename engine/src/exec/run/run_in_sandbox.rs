@@ -25,7 +25,7 @@ use crate::{
             live_output::{
                 LiveOutput, OUTPUT_POLL_INTERVAL, OutputFiles, node_line, truncation_note,
             },
-            refusals::note_refusal,
+            refusals::{CommandEnd, note_refusal},
             usage::{KILLED_EXIT_CODE, MeasuredUsage, TERMINATED_EXIT_CODE, end_to_result},
         },
         stages::{INPUTS_STAGE, OUTPUTS_STAGE, Timestamps},
@@ -83,7 +83,9 @@ impl ActionRun<'_> {
         self.times.execution_start = self.now();
         let ended = self.run_command(slot, &root, output);
         self.times.execution_completed = self.now();
+        let mut scratch_limit = None;
         if let Ok(WaitOutcome::Exited(report)) = &ended {
+            scratch_limit = report.scratch_limit;
             let time = |nanoseconds| SystemTime::UNIX_EPOCH + Duration::from_nanos(nanoseconds);
             self.times.execution_start = Some(time(report.started_unix_nanoseconds));
             self.times.execution_completed = Some(time(report.ended_unix_nanoseconds));
@@ -94,7 +96,9 @@ impl ActionRun<'_> {
         let is_whole = !matches!(ended, Err(ExecError::WorkerFailed(_) | ExecError::Sandbox(_)));
         if is_whole {
             // Without the note the result is as good.
-            let _ = note_refusal(&output.stderr, self.result.exit_code, action.network);
+            let (exit_code, has_network) = (self.result.exit_code, action.network);
+            let end = CommandEnd { exit_code, has_network, scratch_limit };
+            let _ = note_refusal(&output.stdout, &output.stderr, end);
         }
         output.end(is_whole);
         self.times.output_upload_start = self.now();
@@ -246,8 +250,7 @@ impl ActionRun<'_> {
         let verdict = self.usage.check_limits(&ended)?;
         self.note = verdict.note;
         if ended == WaitOutcome::TimedOut {
-            let timeout = self.attempt().action.timeout;
-            self.add_note(&format!("the action had {timeout:?}; its outputs until then are kept"));
+            self.note_timeout();
         }
         match verdict.exit_code {
             Some(exit_code) => {
@@ -256,6 +259,11 @@ impl ActionRun<'_> {
             }
             None => end_to_result(ended),
         }
+    }
+
+    pub(crate) fn note_timeout(&mut self) {
+        let timeout = self.attempt().action.timeout;
+        self.add_note(&format!("the action had {timeout:?}; its outputs until then are kept"));
     }
 
     /// Adds a sentence for people.
