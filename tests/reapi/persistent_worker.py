@@ -59,6 +59,8 @@ def read_request():
         line = sys.stdin.buffer.readline()
         if not line:
             sys.exit(0)
+        if "--lenient" in sys.argv and not line.startswith(b"{"):
+            return read_request()
         message = json.loads(line)
         for file in message.get("inputs", []):
             request["inputs"][file["path"]] = base64.b64decode(file["digest"]).decode()
@@ -156,6 +158,7 @@ def run(request):
         elif IS_WORKER and verb == "stray":
             respond(99, 0, "")
         elif IS_WORKER and verb == "hang":
+            print("the worker hangs now", file=sys.stderr, flush=True)
             CANCELLED.setdefault(request["id"], threading.Event()).wait()
             return None, ""
     return 0, "\n".join(output)
@@ -171,6 +174,9 @@ if not IS_WORKER:
     code, output = run({"arguments": [line.strip("\n") for line in lines], "directory": ""})
     sys.stderr.write(output)
     sys.exit(code)
+
+if "--deaf" in sys.argv:
+    sys.stdin.buffer.read()
 
 while True:
     request = read_request()

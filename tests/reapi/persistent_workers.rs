@@ -14,7 +14,7 @@ use ringforge_tests::{
     client::digest,
     with_more_time,
 };
-use std::time::Duration;
+use tonic::Code;
 
 const TOOL: &str = include_str!("persistent_worker.py");
 
@@ -122,21 +122,69 @@ async fn an_action_that_a_worker_fails_runs_without_it_and_the_worker_is_replace
         return;
     }
     let node = node("1").await;
-    let check = async |line: &str, timeout: Duration| {
+    let check = async |line: &str| {
         assert!(run_successfully(&node, &worker_job(&["say before"])).await.is_some(), "{line}");
         let job = worker_job(&[line, "say alone", "write o x"]).outputs(&["o"]);
-        let response = node.run(&job.timeout(timeout)).await;
+        let response = node.run(&job).await;
         assert_eq!(actions_before(&response), None, "{line}");
         assert_eq!(stderr_and_code(&node, &response).await, ("alone".to_owned(), 0), "{line}");
         assert_eq!(response.result.unwrap().output_files.len(), 1, "{line}");
         assert_eq!(run_successfully(&node, &worker_job(&["say after"])).await, Some(0), "{line}");
     };
     for line in ["fail-here", "end", "babble", "stray"] {
-        check(line, Duration::from_secs(600)).await;
+        check(line).await;
     }
-    // It is given up at the timeout, and the action gets as much again.
-    with_more_time(async |time| check("hang", 3 * time).await).await;
     assert!(node.running.node.log().contains("the worker exits now"));
+}
+
+#[tokio::test]
+async fn a_timeout_in_a_worker_is_final() {
+    if !can_execute() {
+        return;
+    }
+    let node = node("1").await;
+    with_more_time(async |time| {
+        assert!(run_successfully(&node, &worker_job(&["say before"])).await.is_some());
+        // Without a worker this action would succeed.
+        let job = worker_job(&["write o x", "hang"]).outputs(&["o"]).timeout(time);
+        let response = node.run(&job).await;
+        let status = response.status.clone().unwrap_or_default();
+        assert_eq!(Code::from(status.code), Code::DeadlineExceeded, "{response:?}");
+        let expected = ("the worker hangs now\n".to_owned(), 137);
+        assert_eq!(stderr_and_code(&node, &response).await, expected);
+        assert_eq!(response.result.unwrap().output_files.len(), 1);
+        assert_eq!(run_successfully(&node, &worker_job(&["say after"])).await, Some(0));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_tool_that_fails_as_a_worker_is_not_started_for_each_action() {
+    if !can_execute() {
+        return;
+    }
+    let node = node("1").await;
+    let count = |text: &str| node.running.node.log().matches(text).count();
+    let job = |flags: &[&str], line: &str| {
+        let command = [&["./tool"], flags, &["@args"]].concat();
+        with_worker_key(Job::new(&command).inputs(inputs(TOOL, &[line])), &[])
+    };
+    // The actions do not say that the first two speak JSON. One exits, the other reads on.
+    for (at, flags) in [&["--json"][..], &["--json", "--lenient"]].into_iter().enumerate() {
+        for _ in 0..5 {
+            assert_eq!(run_successfully(&node, &job(flags, "say x")).await, None, "{flags:?}");
+        }
+        assert_eq!(count("a persistent worker failed"), 2 * (at + 1), "{flags:?}");
+    }
+    assert_eq!((count("it looks like JSON"), count("does not work as a persistent")), (2, 2));
+    for _ in 0..2 {
+        assert_eq!(run_successfully(&node, &job(&["-x"], "fail-here")).await, None);
+    }
+    assert_eq!(run_successfully(&node, &job(&["-x"], "say x")).await, None);
+    assert_eq!(run_successfully(&node, &job(&["--deaf"], "say x")).await, None);
+    assert_eq!(count("without responding to its first request"), 1);
+    let json = with_worker_key(job(&["--json"], "say x"), &[("persistentWorkerProtocol", "json")]);
+    assert_eq!(run_successfully(&node, &json).await, Some(0));
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 //! An action never depends on one: it can always run in its own sandbox instead.
 
 pub(crate) mod command_line;
+pub(crate) mod failed_starts;
 pub(crate) mod manifest;
 pub(crate) mod pipe;
 pub(crate) mod pool;

@@ -19,6 +19,12 @@ use std::{
 
 /// How long a worker may take to confirm a cancellation.
 const CANCEL_TIME_MAX: Duration = Duration::from_secs(1);
+/// A worker that has never responded is given up if it uses less than [`BUSY_CPU_TIME_MIN`] in this
+/// time: it waits for input in another format. An idle JVM stays well below that.
+const IDLE_PERIOD: Duration = Duration::from_secs(10);
+const BUSY_CPU_TIME_MIN: Duration = Duration::from_millis(100);
+/// How often its CPU time is read.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Size of one read.
 const RESPONSE_PIECE_BYTES: usize = 64 << 10;
 
@@ -43,6 +49,9 @@ pub(crate) struct WaitLimits<'a> {
     pub(crate) supports_cancellation: bool,
 }
 
+/// Returns the CPU time that the worker has used, if that is known.
+pub(crate) type CpuTime<'a> = &'a dyn Fn() -> Option<Duration>;
+
 /// Why there is no response.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum RequestError {
@@ -50,7 +59,7 @@ pub(crate) enum RequestError {
     Cancelled { idle: bool },
     /// The timeout has passed.
     TimedOut,
-    /// The worker has ended, or has written something that is no response.
+    /// The worker has ended, has written something that is no response, or ignores requests.
     Broken(String),
 }
 
@@ -63,6 +72,8 @@ struct PendingState {
     by_id: HashMap<i32, PendingRequest>,
     /// Set when there will be no further responses: the reason.
     closed: Option<String>,
+    /// Whether the worker has shown that it speaks the protocol.
+    has_responded: bool,
 }
 
 #[derive(Debug)]
@@ -116,12 +127,13 @@ impl WorkerPipe {
         &self,
         request: &WorkRequest,
         limits: WaitLimits<'_>,
+        cpu_time: CpuTime<'_>,
     ) -> Result<WorkResponse, RequestError> {
         let ready = rustix::event::eventfd(0, EventfdFlags::CLOEXEC).map_err(broken_pipe)?;
         let ready = Arc::new(ready);
         let pending_request = PendingRequest { ready: ready.clone(), response: None };
         self.pending.add(request.request_id, pending_request)?;
-        let response = self.exchange(request, &ready, limits);
+        let response = self.exchange(request, &ready, limits, cpu_time);
         self.pending.lock().by_id.remove(&request.request_id);
         response
     }
@@ -131,16 +143,25 @@ impl WorkerPipe {
         request: &WorkRequest,
         ready: &OwnedFd,
         limits: WaitLimits<'_>,
+        cpu_time: CpuTime<'_>,
     ) -> Result<WorkResponse, RequestError> {
         let until = self.clock.now() + limits.timeout;
         let id = request.request_id;
-        match self.write_all(&self.protocol.encode(request), until, Some(limits.cancel))? {
+        let has_responded = self.pending.lock().has_responded;
+        let encoded = match has_responded {
+            true => self.protocol.encode(request),
+            false => self.protocol.encode_first(request),
+        };
+        let wait = |watched: (BorrowedFd<'_>, PollFlags)| {
+            self.wait_unless_idle(watched, limits.cancel, until, cpu_time)
+        };
+        match self.write_all(&encoded, wait)? {
             WaitResult::Ready => {}
             // The worker may have got half a request.
             WaitResult::Cancelled => return Err(RequestError::Cancelled { idle: false }),
             WaitResult::TimedOut => return Err(RequestError::TimedOut),
         }
-        match self.wait_ready((ready.as_fd(), PollFlags::IN), Some(limits.cancel), until)? {
+        match wait((ready.as_fd(), PollFlags::IN))? {
             WaitResult::Ready => self.pending.take_response(id),
             WaitResult::TimedOut => Err(RequestError::TimedOut),
             WaitResult::Cancelled if limits.supports_cancellation => {
@@ -156,8 +177,9 @@ impl WorkerPipe {
     fn cancel_request(&self, request_id: i32, ready: &OwnedFd) -> Result<bool, RequestError> {
         let until = self.clock.now() + CANCEL_TIME_MAX;
         let request = WorkRequest { request_id, cancel: true, ..WorkRequest::default() };
-        let sent = self.write_all(&self.protocol.encode(&request), until, None)?;
-        let confirmed = self.wait_ready((ready.as_fd(), PollFlags::IN), None, until)?;
+        let wait = |watched: (BorrowedFd<'_>, PollFlags)| self.wait_ready(watched, None, until);
+        let sent = self.write_all(&self.protocol.encode(&request), wait)?;
+        let confirmed = wait((ready.as_fd(), PollFlags::IN))?;
         Ok((sent, confirmed) == (WaitResult::Ready, WaitResult::Ready)
             && self.pending.take_response(request_id).is_ok())
     }
@@ -165,24 +187,49 @@ impl WorkerPipe {
     fn write_all(
         &self,
         mut bytes: &[u8],
-        until: Duration,
-        cancel: Option<&OwnedFd>,
+        wait: impl Fn((BorrowedFd<'_>, PollFlags)) -> Result<WaitResult, RequestError>,
     ) -> Result<WaitResult, RequestError> {
         let stdin = self.stdin.lock().unwrap_or_else(PoisonError::into_inner);
         while !bytes.is_empty() {
             match rustix::io::write(&*stdin, bytes) {
                 Ok(written) => bytes = &bytes[written..],
                 Err(Errno::INTR) => {}
-                Err(Errno::AGAIN) => {
-                    match self.wait_ready((stdin.as_fd(), PollFlags::OUT), cancel, until)? {
-                        WaitResult::Ready => {}
-                        other => return Ok(other),
-                    }
-                }
+                Err(Errno::AGAIN) => match wait((stdin.as_fd(), PollFlags::OUT))? {
+                    WaitResult::Ready => {}
+                    other => return Ok(other),
+                },
                 Err(error) => return Err(broken_pipe(error)),
             }
         }
         Ok(WaitResult::Ready)
+    }
+
+    /// Like [`Self::wait_ready`], but gives up on an idle worker that has never responded.
+    fn wait_unless_idle(
+        &self,
+        watched: (BorrowedFd<'_>, PollFlags),
+        cancel: &OwnedFd,
+        until: Duration,
+        cpu_time: CpuTime<'_>,
+    ) -> Result<WaitResult, RequestError> {
+        // When the worker was last seen busy, and its CPU time then.
+        let (mut busy_at, mut used_then) = (self.clock.now(), Duration::ZERO);
+        while !self.pending.lock().has_responded {
+            let next_check = until.min(self.clock.now() + IDLE_CHECK_INTERVAL);
+            match self.wait_ready(watched, Some(cancel), next_check)? {
+                WaitResult::TimedOut if next_check < until => {}
+                other => return Ok(other),
+            }
+            let Some(used) = cpu_time() else { break };
+            if used.abs_diff(used_then) >= BUSY_CPU_TIME_MIN {
+                (busy_at, used_then) = (self.clock.now(), used);
+            } else if self.clock.now() >= busy_at + IDLE_PERIOD {
+                return Err(RequestError::Broken(format!(
+                    "it has been idle for {IDLE_PERIOD:?} without responding to its first request"
+                )));
+            }
+        }
+        self.wait_ready(watched, Some(cancel), until)
     }
 
     fn wait_ready(
@@ -250,6 +297,7 @@ impl PendingRequests {
             Some(pending_request) if pending_request.response.is_none() => {
                 pending_request.response = Some(response);
                 signal(&pending_request.ready);
+                state.has_responded = true;
                 Ok(())
             }
             _ => Err(format!(

@@ -7,6 +7,7 @@ use crate::{
     exec::{
         inputs::directory_remover::DirectoryRemover,
         persistent_worker::{
+            failed_starts::{FailedStarts, SUSPENSION},
             process::{ProcessSlot, WorkerProcess},
             workdir::WorkdirTrash,
         },
@@ -63,6 +64,7 @@ pub(crate) struct PersistentWorkerPool {
     clock: Clock,
     slot_numbers: Arc<SlotNumbers>,
     processes: Mutex<Vec<PooledProcess>>,
+    failed_starts: Mutex<FailedStarts>,
     pub(crate) counters: PersistentWorkerCounters,
     pub(crate) trash: Arc<WorkdirTrash>,
 }
@@ -105,6 +107,8 @@ pub(crate) enum WorkerClaim {
     NewProcess(SlotNumber),
     /// All workers are busy.
     AllBusy,
+    /// Recent workers with this key failed before their first success, so none is started.
+    Suspended,
 }
 
 impl PersistentWorkerPool {
@@ -127,6 +131,7 @@ impl PersistentWorkerPool {
             clock,
             slot_numbers: Arc::new(slot_numbers),
             processes: Mutex::default(),
+            failed_starts: Mutex::default(),
             counters: PersistentWorkerCounters::default(),
             trash: Arc::new(trash),
         }))
@@ -136,9 +141,39 @@ impl PersistentWorkerPool {
         self.processes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn failed_starts(&self) -> MutexGuard<'_, FailedStarts> {
+        self.failed_starts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts a successful action of a worker, and returns how many it had run before.
+    pub(crate) fn record_success(&self, process: &WorkerProcess) -> u64 {
+        let before = process.actions_done.fetch_add(1, Ordering::Relaxed);
+        if before == 0 {
+            self.failed_starts().clear(&process.key);
+        }
+        before
+    }
+
+    /// Counts the failure of a worker as a failed start, once, unless it has had a success.
+    pub(crate) fn record_failure(&self, process: &WorkerProcess) {
+        if process.actions_done.load(Ordering::Relaxed) == 0
+            && !process.has_failed.swap(true, Ordering::Relaxed)
+            && self.failed_starts().record(process.key, self.clock.now())
+        {
+            tracing::warn!(
+                program = ?process.program,
+                protocol = ?process.requested.protocol,
+                "a tool does not work as a persistent worker, so its actions run without one for \
+                 {SUSPENSION:?}. If it speaks JSON, set the platform property \
+                 persistentWorkerProtocol=json"
+            );
+        }
+    }
+
     /// Finds a worker with this key, the last used one first. If the pool is full, an idle worker
     /// with another key is ended.
     pub(crate) fn claim(&self, key: &Digest, is_multiplex: bool, generation: u64) -> WorkerClaim {
+        let is_suspended = self.failed_starts().is_suspended(key, self.clock.now());
         loop {
             let removed;
             {
@@ -156,6 +191,9 @@ impl PersistentWorkerPool {
                     worker.busy_slots += 1;
                     let shared = || WorkerClaim::SharedProcess(worker.process.clone());
                     return worker.free_slots.pop().map_or_else(shared, WorkerClaim::FreeSlot);
+                }
+                if is_suspended {
+                    return WorkerClaim::Suspended;
                 }
                 if let Some(number) = self.take_slot_number() {
                     return WorkerClaim::NewProcess(number);

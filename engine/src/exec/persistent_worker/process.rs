@@ -9,17 +9,17 @@ use crate::{
             pool::SlotNumber,
             workdir::{Workdir, WorkdirTrash},
         },
-        run::disk_watch::WatchGuard,
+        run::disk_watch::{WatchGuard, measure::cpu_time},
     },
 };
 use proto::worker::{WorkRequest, WorkResponse};
 use sandbox::{SandboxedProcess, SlotCgroup};
 use std::{
     fs::File,
-    os::unix::fs::FileExt,
+    os::{fd::AsFd, unix::fs::FileExt},
     sync::{
         Arc,
-        atomic::{AtomicI32, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -35,6 +35,8 @@ pub(crate) struct WorkerProcess {
     /// How often the store had lost a blob when the worker was started. Later losses may concern
     /// its files.
     pub(crate) generation: u64,
+    /// The first word of its command line, for the log.
+    pub(crate) program: String,
     pub(crate) requested: PersistentWorkerRequest,
     pub(crate) child: SandboxedProcess,
     pub(crate) pipe: WorkerPipe,
@@ -42,6 +44,8 @@ pub(crate) struct WorkerProcess {
     pub(crate) stderr: File,
     /// Actions that it has run.
     pub(crate) actions_done: AtomicU64,
+    /// Whether its failure has been counted.
+    pub(crate) has_failed: AtomicBool,
     /// The ID of its last request.
     pub(crate) last_request: AtomicI32,
     /// Slots that it was given, for a multiplex worker.
@@ -112,7 +116,8 @@ impl ProcessSlot {
             sandbox_dir: self.directory.clone(),
             ..WorkRequest::default()
         };
-        let response = self.process.pipe.request(&request, limits)?;
+        let cpu_time = || cpu_time(self.process.child.as_fd()).ok();
+        let response = self.process.pipe.request(&request, limits, &cpu_time)?;
         // Its stderr output so far belongs to ended actions.
         let _ = self.process.stderr.set_len(0);
         Ok(response)

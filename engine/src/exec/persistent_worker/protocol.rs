@@ -2,7 +2,10 @@
 
 use crate::exec::action::persistent_worker_request::WorkerProtocol;
 use base64::{Engine, prelude::BASE64_STANDARD};
-use prost::{Message, encoding::decode_varint};
+use prost::{
+    Message,
+    encoding::{decode_varint, encode_varint, string},
+};
 use proto::worker::{Input, WorkRequest, WorkResponse};
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +16,11 @@ const LENGTH_BYTES_MAX: usize = 10;
 
 /// The tags of the four fields of a WorkResponse.
 const RESPONSE_TAGS: [u8; 4] = [0x08, 0x12, 0x18, 0x20];
+
+/// The field number of `sandbox_dir` in a WorkRequest.
+const SANDBOX_DIR_FIELD: u32 = 6;
+/// An empty request in JSON, on a line of its own.
+const JSON_PROBE: &str = "\n{}\n";
 
 /// A WorkRequest in protobuf's JSON encoding: names in camel case, bytes in base64, no default
 /// values.
@@ -84,6 +92,24 @@ impl WorkerProtocol {
         }
     }
 
+    /// Encodes a request for a worker that has not responded yet. Bazel before 9.1 does not say
+    /// that a worker speaks JSON, and some such workers skip lines that they cannot parse. So a
+    /// protobuf request gets a line of JSON, to which they react, in a value of `sandbox_dir`. The
+    /// real value follows it, and protobuf keeps the last one.
+    pub(crate) fn encode_first(self, request: &WorkRequest) -> Vec<u8> {
+        if self == Self::Json {
+            return self.encode(request);
+        }
+        let mut message = request.encode_to_vec();
+        for value in [JSON_PROBE, &request.sandbox_dir] {
+            string::encode(SANDBOX_DIR_FIELD, &value.to_owned(), &mut message);
+        }
+        let mut encoded = Vec::new();
+        encode_varint(message.len() as u64, &mut encoded);
+        encoded.append(&mut message);
+        encoded
+    }
+
     /// Takes the first response out of the received bytes; `None` where it is not complete.
     ///
     /// # Errors
@@ -122,7 +148,10 @@ fn decode_delimited(received: &[u8]) -> Result<DecodedResponse, String> {
     if let (true, Some(tag)) = (length > 0, rest.first())
         && !RESPONSE_TAGS.contains(tag)
     {
-        return Err(format!("it has no field {tag:#x}"));
+        return Err(match received[0] {
+            b'{' => "it looks like JSON, which needs persistentWorkerProtocol=json".to_owned(),
+            _ => format!("it has no field {tag:#x}"),
+        });
     }
     let Some(encoded) = rest.get(..length) else { return Ok(None) };
     let response = WorkResponse::decode(encoded).map_err(|error| error.to_string())?;
@@ -186,6 +215,16 @@ mod tests {
                 let expected: Vec<_> = expected.iter().cloned().chain(last).collect();
                 assert_eq!(found, expected, "{protocol:?} by {piece}");
             }
+        }
+    }
+
+    #[test]
+    fn the_first_request_means_the_same_and_has_a_line_of_json() {
+        for sandbox_dir in ["", "sandbox/1"].map(str::to_owned) {
+            let request = WorkRequest { request_id: 2, sandbox_dir, ..WorkRequest::default() };
+            let encoded = WorkerProtocol::Proto.encode_first(&request);
+            assert_eq!(WorkRequest::decode_length_delimited(&*encoded).unwrap(), request);
+            assert!(encoded.split(|byte| *byte == b'\n').any(|line| line == b"{}"));
         }
     }
 

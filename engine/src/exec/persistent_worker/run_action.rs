@@ -6,7 +6,8 @@
 //! 4. Send the request, and wait for the response.
 //! 5. Store copies of the outputs: the worker lives on, and could still change the files.
 //!
-//! Only a success counts. Whatever else happens, the action runs again in its own sandbox.
+//! A success, a timeout and a cancellation are final. After anything else the action runs again in
+//! its own sandbox.
 
 use crate::{
     digest::digest_message,
@@ -26,6 +27,7 @@ use crate::{
             context::{WorkerContext, WorkerSlot},
             live_output::{LiveOutput, OutputFiles, truncation_note},
             run_in_sandbox::ActionRun,
+            usage::KILLED_EXIT_CODE,
         },
         stages::{INPUTS_STAGE, OUTPUTS_STAGE},
     },
@@ -39,7 +41,7 @@ use std::{
     os::fd::AsFd,
     sync::{
         Arc,
-        atomic::{AtomicI32, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering},
     },
 };
 
@@ -69,6 +71,7 @@ impl BorrowedWorker {
     /// Ends the worker when it is given back: the action failed in it, and succeeded without it.
     pub(crate) fn retire(&mut self) {
         self.reusable = false;
+        self.pool.record_failure(&self.process);
     }
 
     fn slot(&mut self) -> Result<&mut ProcessSlot, ExecError> {
@@ -100,12 +103,17 @@ impl BorrowedWorker {
                 self.process.child.kill();
                 return Err(ExecError::Cancelled);
             }
-            Err(RequestError::TimedOut) => "the action's timeout has passed".to_owned(),
+            Err(RequestError::TimedOut) => {
+                self.process.child.kill();
+                self.retire();
+                return Err(ExecError::TimedOut);
+            }
             Err(RequestError::Broken(why)) => why,
         };
         self.process.child.kill();
         let stderr = self.process.stderr_tail();
         tracing::info!(%why, stderr, "a persistent worker failed and is replaced");
+        self.retire();
         Err(ExecError::NoWorker(why))
     }
 }
@@ -135,9 +143,9 @@ pub(crate) fn run_in_persistent_worker(
             run.result = result;
             Some(Ok(()))
         }
-        Err(ExecError::Cancelled) => {
+        Err(error @ (ExecError::Cancelled | ExecError::TimedOut)) => {
             output.end(true);
-            Some(Err(ExecError::Cancelled))
+            Some(Err(error))
         }
         Err(why) => {
             pool.counters.fallbacks.fetch_add(1, Ordering::Relaxed);
@@ -172,16 +180,37 @@ fn try_worker(
     };
     let response = slot.run_action(action.arguments, wait_limits);
     run.times.execution_completed = run.now();
-    let response = worker.check_response(response)?;
+    let response = match worker.check_response(response) {
+        Err(ExecError::TimedOut) => return Err(end_after_timeout(run, worker, output)),
+        response => response?,
+    };
     run.times.output_upload_start = run.now();
     let _span = job.attempt.enter_stage_span(OUTPUTS_STAGE);
     let result = store_outputs(run, worker.slot()?.workdir.root(), response, output)?;
     run.times.output_upload_completed = run.now();
     let process = &worker.process;
     run.usage.resource_limits = process.cgroup.as_ref().map(SlotCgroup::limits).unwrap_or_default();
-    run.usage.persistent_worker_actions =
-        Some(process.actions_done.fetch_add(1, Ordering::Relaxed));
+    run.usage.persistent_worker_actions = Some(pool.record_success(process));
     Ok(result)
+}
+
+/// Keeps the outputs so far and the end of the killed worker's stderr, which may show why it hung.
+fn end_after_timeout(
+    run: &mut ActionRun<'_>,
+    worker: &BorrowedWorker,
+    output: &OutputFiles,
+) -> ExecError {
+    let process = &worker.process;
+    // The stderr of a multiplex worker may be that of other actions, but of the same caller.
+    let response = WorkResponse { output: process.stderr_tail(), ..WorkResponse::default() };
+    let slot = worker.slot.as_ref();
+    let stored = slot.map(|slot| store_outputs(run, slot.workdir.root(), response, output));
+    // Without the outputs the action has timed out all the same.
+    let result = stored.and_then(Result::ok).unwrap_or_default();
+    run.result = ActionResult { exit_code: KILLED_EXIT_CODE, ..result };
+    run.usage.persistent_worker_actions = Some(process.actions_done.load(Ordering::Relaxed));
+    run.note_timeout();
+    ExecError::TimedOut
 }
 
 /// Stores the declared outputs, and what the worker says of the action as its stderr.
@@ -236,6 +265,9 @@ fn borrow_worker(
         }
         WorkerClaim::AllBusy => {
             Err(ExecError::NoWorker("all persistent workers are busy".to_owned()))
+        }
+        WorkerClaim::Suspended => {
+            Err(ExecError::NoWorker("its last workers failed at their first action".to_owned()))
         }
         WorkerClaim::NewProcess(number) => {
             let root = pool.trash.next_name();
@@ -303,12 +335,14 @@ fn start_process(
     drop((child_stdin, child_stdout));
     let process = WorkerProcess {
         key: action.key,
+        program: action.program.first().cloned().unwrap_or_default(),
         generation: context.store.loss_generation(),
         requested: action.requested.clone(),
         pipe: WorkerPipe::new(action.requested.protocol, context.clock, stdin, stdout)?,
         child,
         stderr,
         actions_done: AtomicU64::new(0),
+        has_failed: AtomicBool::new(false),
         last_request: AtomicI32::new(0),
         slots_created: AtomicU64::new(0),
         trash: pool.trash.clone(),

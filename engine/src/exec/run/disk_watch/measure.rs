@@ -15,6 +15,7 @@ use std::{
     fs, io,
     os::unix::fs::MetadataExt,
     path::Path,
+    time::Duration,
 };
 
 /// Levels of directories; each takes a file descriptor.
@@ -135,6 +136,24 @@ pub(crate) fn unnamed_files(init: BorrowedFd<'_>, root: &Path) -> io::Result<Dis
         }
     }
     Ok(disk_use)
+}
+
+/// The CPU time that the running processes of a sandbox and their reaped children have used.
+///
+/// # Errors
+/// Where /proc can't be read, or the sandbox has ended.
+pub(crate) fn cpu_time(init: BorrowedFd<'_>) -> io::Result<Duration> {
+    /// The unit of times in /proc on every architecture (`USER_HZ`).
+    const TICK_MILLIS: u64 = 10;
+    let mut ticks = 0;
+    for process in descendants(pid_of(init)?)? {
+        // Empty where the process has ended.
+        let stat = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
+        let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields).split(' ');
+        // utime, stime, cutime and cstime.
+        ticks += fields.skip(11).take(4).filter_map(|time| time.parse::<u64>().ok()).sum::<u64>();
+    }
+    Ok(Duration::from_millis(ticks * TICK_MILLIS))
 }
 
 /// All processes below `ancestor`. Below the init process of a sandbox, these are all in it.
