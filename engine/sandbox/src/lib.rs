@@ -32,7 +32,9 @@ pub use crate::{
         CgroupError, CgroupLimits, CgroupUsage, EnforcedLimits, NodeCgroups, OomKillCounter,
         SlotCgroup, own_memory_limit,
     },
-    init::mounts::is_grantable_device,
+    init::{
+        etc_files::read_account_file, mounts::is_grantable_device, writable_image::can_be_home,
+    },
     node::{
         file_lease::ensure_no_writer,
         overlay::{OverlayMounter, PendingOverlay, probe_overlay, redirect_of, set_redirect},
@@ -44,7 +46,10 @@ pub use crate::{
     },
     sandbox_step::{SandboxStep, StepFailure},
     spawner::spawner_main,
-    spec::{ExitReport, HostMount, ResourceUsage, SandboxLimits, SandboxSpec, ScratchLimit},
+    spec::{
+        ExitReport, HostMount, InsideIds, InsideUser, ResourceUsage, SandboxLimits, SandboxSpec,
+        ScratchLimit,
+    },
     sys::{landlock_abi, request_short_time_slices},
 };
 #[doc(hidden)]
@@ -66,7 +71,7 @@ pub const OVERLAY_UPPER: &str = "upper/root";
 /// Layers of input directories in an overlay. One in layer 0 shows no others.
 pub const OVERLAY_LAYERS: usize = 8;
 
-/// User and group of every action as it sees them itself.
+/// User and group of an action as it sees them itself, unless its image names others.
 pub const INSIDE_ID: u32 = 1000;
 
 /// PATH of a command that sets none, as in a login shell.

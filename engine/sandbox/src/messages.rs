@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     sandbox_step::StepFailure,
-    spec::{ExitReport, ResourceUsage, SandboxSpec, SandboxTemplate},
+    spec::{ExitReport, InsideIds, ResourceUsage, SandboxSpec, SandboxTemplate},
 };
 
 /// Largest spec, in bytes. execve(2) accepts at most 6 MiB of arguments and environment.
@@ -66,6 +66,8 @@ const SHORT_MESSAGE_BYTES_MAX: usize = 2048;
 pub(crate) struct SandboxKey {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
+    /// What `uid` and `gid` are mapped to in the sandbox.
+    pub(crate) inside: InsideIds,
     pub(crate) network: bool,
     /// How to use the descriptors after the first [`ACTION_DESCRIPTORS`].
     pub(crate) cgroup: CgroupJoin,

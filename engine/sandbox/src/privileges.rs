@@ -8,9 +8,9 @@ use rustix::process::DumpableBehavior;
 use rustix::thread::{CapabilitiesSecureBits, CapabilitySet, CapabilitySets};
 
 use crate::{
-    INSIDE_ID,
     sandbox_step::{SandboxStep, StepContext, StepFailure},
     security_layer::SecurityLayer,
+    spec::InsideIds,
 };
 
 /// Bits of a capability set. The kernel knows fewer capabilities and says which one is unknown.
@@ -26,8 +26,8 @@ const SPAWNER_CAPABILITIES: CapabilitySet = CapabilitySet::SETUID
 
 /// Becomes the action's user and group. The process keeps its capabilities in the sandbox's user
 /// namespace: user 0 does not exist there, so the kernel does not drop them.
-pub(crate) fn become_action_user() -> Result<(), StepFailure> {
-    let (user, group) = (Uid::from_raw(INSIDE_ID), Gid::from_raw(INSIDE_ID));
+pub(crate) fn become_action_user(ids: InsideIds) -> Result<(), StepFailure> {
+    let (user, group) = (Uid::from_raw(ids.uid), Gid::from_raw(ids.gid));
     setresgid(group, group, group).at(SandboxStep::BecomeUser)?;
     setresuid(user, user, user).at(SandboxStep::BecomeUser)?;
     // Until the exec no process of this user may look into this one. The exec resets it.

@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use nix::libc;
 use serde::{Deserialize, Serialize};
 
+use crate::INSIDE_ID;
+
 /// getrusage(2) counts in blocks of this many bytes on every disk.
 const BLOCK_BYTES: u64 = 512;
 
@@ -28,9 +30,13 @@ pub struct SandboxSpec {
     /// The action's group on the host.
     pub gid: u32,
     /// A directory on the host whose entries become the action's root, read-only, except for
-    /// entries that the sandbox has itself. None: the root contains only `mounts`.
+    /// entries that the sandbox has itself. The action gets a writable copy of its /run. None: the
+    /// root contains only `mounts`.
     #[serde(skip)] // the init has it in its template
     pub image: Option<PathBuf>,
+    /// The user as the action sees it.
+    #[serde(skip)] // as `image`
+    pub user: InsideUser,
     /// Toolchains, read-only, mounted in this order: a later one may lie inside an earlier one.
     #[serde(skip)] // as `image`
     pub mounts: Vec<HostMount>,
@@ -49,6 +55,7 @@ pub struct SandboxSpec {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SandboxTemplate {
     pub(crate) image: Option<PathBuf>,
+    pub(crate) user: InsideUser,
     pub(crate) mounts: Vec<HostMount>,
     pub(crate) devices: Vec<PathBuf>,
     pub(crate) host_network: bool,
@@ -70,6 +77,7 @@ impl SandboxSpec {
             uid: user,
             gid: group,
             image: None,
+            user: InsideUser::default(),
             mounts: Vec::new(),
             devices: Vec::new(),
             host_network: false,
@@ -81,6 +89,7 @@ impl SandboxSpec {
     pub(crate) fn template(&self) -> Option<SandboxTemplate> {
         Some(SandboxTemplate {
             image: self.image.clone(),
+            user: self.user.clone(),
             mounts: self.mounts.clone(),
             devices: self.devices.clone(),
             host_network: self.host_network,
@@ -88,6 +97,46 @@ impl SandboxSpec {
             tmp_inodes_max: self.limits.tmp_inodes_max,
             exec_roots: self.exec_root.parent().filter(|parent| parent.is_absolute())?.to_owned(),
         })
+    }
+}
+
+/// The user of an action inside its user namespace. It has no effect on what the action may do on
+/// the host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InsideUser {
+    /// Its name in /etc/passwd.
+    pub name: String,
+    /// Its user and group ID.
+    pub ids: InsideIds,
+    /// A directory of the image of which the action gets a writable copy. None: its home directory
+    /// is [`crate::DEFAULT_HOME`].
+    pub home: Option<PathBuf>,
+}
+
+impl Default for InsideUser {
+    fn default() -> InsideUser {
+        InsideUser { name: "action".to_owned(), ids: InsideIds::default(), home: None }
+    }
+}
+
+/// The only user and group that exist in a sandbox. The user is never root.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InsideIds {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+}
+
+impl InsideIds {
+    /// None for root, and for IDs that programs would read as negative numbers.
+    #[must_use]
+    pub fn new(uid: u32, gid: u32) -> Option<InsideIds> {
+        (uid != 0 && i32::try_from(uid.max(gid)).is_ok()).then_some(InsideIds { uid, gid })
+    }
+}
+
+impl Default for InsideIds {
+    fn default() -> InsideIds {
+        InsideIds { uid: INSIDE_ID, gid: INSIDE_ID }
     }
 }
 

@@ -29,7 +29,7 @@ fn run_shell(fixture: &SandboxFixture, script: &str) -> String {
 #[test]
 fn an_action_sees_its_image_and_nothing_of_the_host() {
     let (fixture, image) = fixture_with_image("one");
-    for directory in ["opt/tool", "var/lib/of-image", "var/tmp/not-seen", "run/not-seen"] {
+    for directory in ["opt/tool", "var/lib/of-image", "var/tmp/not-seen", "run/of-image"] {
         fs::create_dir_all(image.join(directory)).unwrap();
     }
     for file in ["etc/passwd", "tmp/not-seen", "file"] {
@@ -38,7 +38,7 @@ fn an_action_sees_its_image_and_nothing_of_the_host() {
     assert_eq!(run_shell(&fixture, "cat /etc/image /file"), "oneof the image");
     assert_eq!(
         run_shell(&fixture, "ls /"),
-        "bin\ndev\netc\nexec\nfile\nlib\nlib64\nopt\nproc\nsys\ntmp\nusr\nvar\n"
+        "bin\ndev\netc\nexec\nfile\nlib\nlib64\nopt\nproc\nrun\nsys\ntmp\nusr\nvar\n"
     );
     assert_eq!(run_shell(&fixture, "ls /opt /var/lib /tmp /var/tmp | cat"), ONLY_IMAGE_ENTRIES);
     assert_eq!(
@@ -46,7 +46,7 @@ fn an_action_sees_its_image_and_nothing_of_the_host() {
         "action\ncat\nenv\nid\nls\nsh\ntouch\n"
     );
     assert_eq!(
-        run_shell(&fixture, "cat input; touch made /tmp/made /var/tmp/made"),
+        run_shell(&fixture, "cat input; touch made /run/of-image/made /tmp/made /var/tmp/made"),
         "never to be changed\n"
     );
 }
@@ -58,6 +58,7 @@ fn files_of_an_image_do_not_use_scratch_space() {
     let (mut fixture, image) = fixture_with_image("one");
     for number in 0..500 {
         fs::write(image.join(format!("etc/{number}")), "").unwrap();
+        fs::create_dir_all(image.join(format!("run/{number}"))).unwrap();
     }
     fixture.spec.limits.tmp_inodes_max = 20;
     let script = "for n in 1 2 3 4 5 6 7 8 9; do touch /tmp/$n; done; ls /tmp | cat";
@@ -86,6 +87,17 @@ fn a_symlink_in_an_image_does_not_lead_to_the_host() {
         symlink(&secret, image.join(link)).unwrap();
         let output = fixture.run(&["ls", &format!("/{link}/")]);
         assert!(output.stderr.contains("No such file"), "{link}: {output:?}");
+    }
+}
+
+#[test]
+fn a_home_directory_that_leads_into_the_sandbox_is_not_copied() {
+    let (mut fixture, image) = fixture_with_image("one");
+    for (name, target) in [("a", "/exec"), ("b", "/proc/1"), ("c", "/"), ("d", "/absent")] {
+        symlink(target, image.join(name)).unwrap();
+        fixture.spec.user.home = Some(format!("/{name}").into());
+        let mounts = run_shell(&fixture, "cat /proc/self/mountinfo");
+        assert_eq!(mounts.matches(" /image-").count(), 1, "only /run is a copy: {mounts}");
     }
 }
 

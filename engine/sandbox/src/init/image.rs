@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Entries of the root that always come from the sandbox.
-const SANDBOX_DIRECTORIES: [&str; 6] = ["dev", "exec", "proc", "run", "sys", "tmp"];
+const SANDBOX_DIRECTORIES: [&str; 5] = ["dev", "exec", "proc", "sys", "tmp"];
 
 /// Directories that hold entries of both the image and the sandbox, with the names that belong to
 /// the sandbox. The other entries are mounted one by one.

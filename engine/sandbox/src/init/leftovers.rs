@@ -2,15 +2,19 @@
 //! be affected by. What cannot be checked counts as left over.
 
 use std::fs::{self, File};
-use std::io;
+use std::hash::{BuildHasher, Hash, Hasher, RandomState};
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::time::SystemTime;
 
-use rustix::fs::{IFlags, Timespec, Timestamps, UTIME_NOW};
+use rustix::fs::{CWD, IFlags, Mode, OFlags, ResolveFlags, Timespec, Timestamps, UTIME_NOW};
 use rustix::io::Errno;
 
 use crate::init::{
     mounts::{SCRATCH_DIRECTORIES, TERMINAL_DEVICE},
     network::SocketCounts,
+    writable_image::FILE_BYTES_MAX,
 };
 
 /// Buffer for the names of extended attributes, in bytes. There should be none.
@@ -28,10 +32,14 @@ pub(crate) struct CleanState {
     terminal_times: [SystemTime; 2],
     /// None if the sandbox uses the host's network.
     sockets: Option<SocketCounts>,
+    /// The writable copies of the image's files, and their hash. Its key is secret.
+    copies: Vec<PathBuf>,
+    hash_key: RandomState,
+    copies_hash: u64,
 }
 
 /// Everything that the owner of a directory can change, except timestamps.
-#[derive(PartialEq, Eq)]
+#[derive(PartialEq, Eq, Hash)]
 struct DirectoryState {
     mode: u32,
     owner: (u32, u32),
@@ -40,7 +48,8 @@ struct DirectoryState {
 
 impl CleanState {
     /// Records the state of this process's sandbox. /proc and the scratch space must be mounted.
-    pub(crate) fn record(has_own_network: bool) -> io::Result<CleanState> {
+    pub(crate) fn record(has_own_network: bool, copies: Vec<PathBuf>) -> io::Result<CleanState> {
+        let hash_key = RandomState::new();
         let scratch = SCRATCH_DIRECTORIES.iter().map(File::open).collect::<io::Result<Vec<_>>>()?;
         Ok(CleanState {
             directories: scratch.iter().map(directory_state).collect::<io::Result<_>>()?,
@@ -48,6 +57,9 @@ impl CleanState {
             terminal_times: terminal_times()?,
             sockets: has_own_network.then(SocketCounts::open).transpose()?,
             scratch,
+            copies_hash: hash_copies(&copies, &hash_key)?,
+            copies,
+            hash_key,
         })
     }
 
@@ -60,6 +72,7 @@ impl CleanState {
             && free_space(&self.scratch).is_ok_and(|free| free == self.free_space)
             && self.scratch.iter().zip(&self.directories).all(is_unchanged)
             && terminal_times().is_ok_and(|now| now == self.terminal_times)
+            && hash_copies(&self.copies, &self.hash_key).is_ok_and(|now| now == self.copies_hash)
     }
 
     /// Whether no socket is left in the network namespace. The init itself has none there.
@@ -73,6 +86,30 @@ impl CleanState {
         let times = Timestamps { last_access: NOW, last_modification: NOW };
         self.scratch.iter().try_for_each(|directory| Ok(rustix::fs::futimens(directory, &times)?))
     }
+}
+
+/// Hashes everything about these files but their access times. Contents are included, because a
+/// write through a shared mapping changes no timestamp in a tmpfs.
+fn hash_copies(paths: &[PathBuf], key: &RandomState) -> io::Result<u64> {
+    let (mut hasher, mut content) = (key.build_hasher(), Vec::new());
+    for path in paths {
+        let stat = fs::symlink_metadata(path)?;
+        (stat.ino(), stat.nlink(), stat.len(), stat.modified()?).hash(&mut hasher);
+        (stat.ctime(), stat.ctime_nsec()).hash(&mut hasher);
+        if stat.is_symlink() {
+            continue;
+        }
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let resolve = ResolveFlags::NO_SYMLINKS;
+        let file = File::from(rustix::fs::openat2(CWD, path, flags, Mode::empty(), resolve)?);
+        directory_state(&file)?.hash(&mut hasher);
+        if stat.is_file() {
+            content.clear();
+            file.take(FILE_BYTES_MAX).read_to_end(&mut content)?;
+            content.hash(&mut hasher);
+        }
+    }
+    Ok(hasher.finish())
 }
 
 fn free_space(scratch: &[File]) -> io::Result<(u64, u64)> {

@@ -22,6 +22,7 @@ pub(crate) mod mounts;
 pub(crate) mod network;
 pub(crate) mod proc;
 pub(crate) mod reaper;
+pub(crate) mod writable_image;
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -38,7 +39,10 @@ use rustix::io::Errno;
 use crate::{
     action::preforked_action::{self, PreforkedAction},
     cgroup,
-    init::{etc_files::EtcFiles, leftovers::CleanState, mounts::HostMounts, reaper::Reaper},
+    init::{
+        etc_files::EtcFiles, leftovers::CleanState, mounts::HostMounts, reaper::Reaper,
+        writable_image::WritableDirectories,
+    },
     messages::{self, CgroupJoin, InitCommand, MonotonicInstant, SandboxNotice},
     privileges,
     sandbox_step::{SandboxStep, StepContext, StepFailure},
@@ -180,13 +184,10 @@ fn build_sandbox(context: &InitContext<'_>) -> Result<BuiltSandbox, StepFailure>
     let new_root = match context.root {
         RootSource::UseShared => None,
         // While the host's paths are still visible.
-        _ => Some((
-            mounts::open_host_mounts(&template)?,
-            EtcFiles::read_host_names(template.host_network),
-        )),
+        _ => Some((mounts::open_host_mounts(&template)?, EtcFiles::read(&template))),
     };
     // Before the mounts, so that their files belong to the action.
-    privileges::become_action_user()?;
+    privileges::become_action_user(template.user.ids)?;
     die_with_spawner(context.spawner_pidfd)?; // after the change of user, which resets the signal
     if let Some((host_mounts, etc_files)) = new_root {
         build_root(&host_mounts, &etc_files)?;
@@ -196,13 +197,15 @@ fn build_sandbox(context: &InitContext<'_>) -> Result<BuiltSandbox, StepFailure>
         // Mounts from here on belong to this sandbox alone, not to the shared root.
         nix::sched::unshare(CloneFlags::CLONE_NEWNS).at(SandboxStep::NewRoot)?;
     }
-    let scratch = mounts::mount_scratch(&template)?;
-    mounts::place_scratch(&scratch)?;
+    let writable = WritableDirectories::plan(&template);
+    let scratch = mounts::mount_scratch(&template, &writable)?;
     mounts::mount_terminals()?;
     let last_pid_file = proc::open_last_pid_file();
     proc::mount_proc()?;
     privileges::restrict_to_mounting()?; // from here on only CAP_SYS_ADMIN is needed
-    let clean_state = CleanState::record(!network::uses_host_network(template.host_network)).ok();
+    let has_own_network = !network::uses_host_network(template.host_network);
+    let clean_state = CleanState::record(has_own_network, writable.copied_paths()).ok();
+    drop(writable);
     let mut stack = vec![0; STACK_BYTES];
     let has_cgroup = !matches!(context.cgroup, CgroupJoin::V1 { .. });
     if has_cgroup {

@@ -18,7 +18,10 @@ use rustix::mount::{
 
 use crate::{
     EXEC_ROOT, OVERLAY_ROOT,
-    init::image,
+    init::{
+        image,
+        writable_image::{RUN_DIRECTORIES, WritableDirectories},
+    },
     sandbox_step::{SandboxStep, StepContext, StepFailure},
     security_layer::{self, SecurityLayer},
     spec::{HostMount, SandboxSpec, SandboxTemplate},
@@ -82,6 +85,7 @@ pub(crate) struct HostMounts {
     exec_roots: OwnedFd,
     toolchains: Vec<(PathBuf, HostEntry)>,
     devices: Vec<(PathBuf, OwnedFd)>,
+    has_image: bool,
 }
 
 /// A file, directory or symlink of the host that gets a place in the new root.
@@ -117,7 +121,7 @@ pub(crate) fn open_host_mounts(template: &SandboxTemplate) -> Result<HostMounts,
     for path in &template.devices {
         devices.push((path.clone(), open_device(path)?));
     }
-    Ok(HostMounts { exec_roots, toolchains, devices })
+    Ok(HostMounts { exec_roots, toolchains, devices, has_image: template.image.is_some() })
 }
 
 /// Creates the tmpfs that becomes the root.
@@ -192,6 +196,10 @@ pub(crate) fn place_host_mounts(host_mounts: &HostMounts) -> Result<(), StepFail
     for directory in SCRATCH_DIRECTORIES.into_iter().chain([EMPTY_DIRECTORY, TERMINALS, CGROUP]) {
         fs::create_dir_all(directory).at_path(STEP, directory.as_ref())?;
     }
+    let run = Path::new(RUN_DIRECTORIES[0]);
+    if host_mounts.has_image && run.symlink_metadata().is_err() {
+        fs::create_dir(run).at_path(STEP, run)?;
+    }
     // The action's own exec root will cover it. Unmounting it would be slower: the kernel waits for
     // every CPU.
     place_directory(EXEC_ROOT.as_ref(), host_mounts.exec_roots.as_fd())
@@ -209,22 +217,36 @@ fn make_root_read_only() -> rustix::io::Result<()> {
     rustix::mount::mount_remount("/", MountFlags::RDONLY | flags, "")
 }
 
-/// Mounts the action's scratch space, one tmpfs with one size limit. Gives a detached mount of each
-/// of [`SCRATCH_DIRECTORIES`] for [`place_scratch`].
-pub(crate) fn mount_scratch(template: &SandboxTemplate) -> Result<Vec<OwnedFd>, StepFailure> {
+/// Mounts the action's scratch space, one tmpfs with one size limit: [`SCRATCH_DIRECTORIES`] and
+/// the writable directories of its image. Returns the mount of each.
+pub(crate) fn mount_scratch(
+    template: &SandboxTemplate,
+    writable: &WritableDirectories,
+) -> Result<Vec<OwnedFd>, StepFailure> {
     const STEP: SandboxStep = SandboxStep::PlaceMounts;
     // For tmpfs 0 means no limit.
-    let inodes = template.tmp_inodes_max.saturating_add(1 + SCRATCH_DIRECTORIES.len() as u64);
-    let options = format!("size={},nr_inodes={inodes},mode=755", template.tmp_bytes_max.max(1));
+    let own_inodes = 1 + SCRATCH_DIRECTORIES.len() as u64 + writable.inodes();
+    let inodes = template.tmp_inodes_max.saturating_add(own_inodes);
+    let bytes = template.tmp_bytes_max.max(1).saturating_add(writable.bytes());
+    let options = format!("size={bytes},nr_inodes={inodes},mode=755");
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
     mount_filesystem("tmpfs", SCRATCH_TMPFS, flags, &options).at(STEP)?;
     rustix::process::umask(Mode::empty());
-    let create = |name: &&str| {
-        let path = format!("{SCRATCH_TMPFS}/{name}");
-        rustix::fs::mkdir(&path, Mode::from_raw_mode(0o1777))?;
-        rustix::mount::open_tree(CWD, &path, CLONE_TREE)
-    };
-    SCRATCH_NAMES.iter().map(create).collect::<rustix::io::Result<_>>().at(STEP)
+    let mut directories = writable.copy_to(SCRATCH_TMPFS.as_ref()).at(STEP)?;
+    // The last one covers the tmpfs itself.
+    for (name, target) in SCRATCH_NAMES.into_iter().zip(SCRATCH_DIRECTORIES) {
+        let source = Path::new(SCRATCH_TMPFS).join(name);
+        rustix::fs::mkdir(&source, Mode::from_raw_mode(0o1777)).at(STEP)?;
+        directories.push((source, target.into()));
+    }
+    let mut mounts = Vec::new();
+    for (source, target) in directories {
+        let mount = rustix::mount::open_tree(CWD, &source, CLONE_TREE).at(STEP)?;
+        attach_mount(mount.as_fd(), &target).at_path(STEP, &target)?;
+        mounts.push(mount);
+    }
+    writable.mount_originals().at(STEP)?;
+    Ok(mounts)
 }
 
 /// Mounts the sandbox's own pseudo-terminals. They have the mode and the group for which old
@@ -277,15 +299,6 @@ fn c_path(path: &Path) -> rustix::io::Result<CString> {
     CString::new(path.as_os_str().as_bytes()).map_err(|_| Errno::INVAL)
 }
 
-/// Puts the mounts of [`mount_scratch`] at their places.
-pub(crate) fn place_scratch(mounts: &[OwnedFd]) -> Result<(), StepFailure> {
-    for (directory, mount) in SCRATCH_DIRECTORIES.iter().zip(mounts) {
-        attach_mount(mount.as_fd(), directory.as_ref())
-            .at_path(SandboxStep::PlaceMounts, directory.as_ref())?;
-    }
-    Ok(())
-}
-
 /// Adds attributes to a mount, and to all mounts below it if `recursive`.
 pub(crate) fn add_mount_attributes(
     mount: BorrowedFd<'_>,
@@ -323,7 +336,7 @@ pub(crate) fn attach_mount(mount: BorrowedFd<'_>, target: &Path) -> rustix::io::
     rustix::mount::move_mount(mount, "", CWD, target, flags)
 }
 
-const CLONE_TREE: OpenTreeFlags = OpenTreeFlags::OPEN_TREE_CLONE
+pub(crate) const CLONE_TREE: OpenTreeFlags = OpenTreeFlags::OPEN_TREE_CLONE
     .union(OpenTreeFlags::OPEN_TREE_CLOEXEC)
     .union(OpenTreeFlags::AT_RECURSIVE);
 

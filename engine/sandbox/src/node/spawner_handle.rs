@@ -145,6 +145,7 @@ impl Spawner {
         let key = &SandboxKey {
             uid: spec.uid,
             gid: spec.gid,
+            inside: spec.user.ids,
             network: spec.host_network,
             cgroup,
             template: encode_template(spec)?,

@@ -25,6 +25,7 @@ use crate::{
     sandbox_step::{SandboxStep, StepContext, StepFailure},
     seccomp::SeccompFilters,
     security_layer::SecurityLayer,
+    spec::InsideIds,
     sys::{self, CloneSide},
 };
 
@@ -69,6 +70,7 @@ pub(crate) struct KeptNamespaces {
     /// None if the action uses the host's network.
     network: Option<File>,
     gid: u32,
+    inside: InsideIds,
     shared_root: Option<SharedRoot>,
 }
 
@@ -132,13 +134,16 @@ impl KeptNamespaces {
             uts,
             network,
             gid: key.gid,
+            inside: key.inside,
             shared_root: Some(SharedRoot::open(pid, key)?),
         })
     }
 
     /// Whether another action of the same user can use these namespaces.
     pub(crate) fn matches(&self, key: &SandboxKey) -> bool {
-        self.gid == key.gid && self.network.is_none() == network::uses_host_network(key.network)
+        self.gid == key.gid
+            && self.inside == key.inside
+            && self.network.is_none() == network::uses_host_network(key.network)
     }
 
     /// Removes the shared root if it is too old.
@@ -327,7 +332,7 @@ fn private_namespaces() -> u64 {
 
 /// Maps exactly one user and one group. The owner of the store does not exist in the sandbox.
 fn map_user(pid: Pid, key: &SandboxKey) -> Result<(), StepFailure> {
-    write_id_maps(pid, crate::INSIDE_ID, (key.uid, key.gid))?;
+    write_id_maps(pid, key.inside, (key.uid, key.gid))?;
     // When memory runs out, the kernel kills actions first, whatever score the node has.
     write_process_file(pid, "oom_score_adj", OOM_SCORE)
 }
@@ -338,7 +343,7 @@ pub(crate) fn map_root_to(uid: u32) -> Result<File, StepFailure> {
     const STEP: SandboxStep = SandboxStep::CloneNamespaces;
     match sys::clone_process(libc::CLONE_NEWUSER as u64, None).at(STEP)? {
         CloneSide::Parent { pid, pidfd } => {
-            let namespace = write_id_maps(pid, 0, (uid, uid))
+            let namespace = write_id_maps(pid, InsideIds { uid: 0, gid: 0 }, (uid, uid))
                 .and_then(|()| File::open(process_file(pid, "ns/user")).at(STEP));
             // The namespace lives on with its file. The spawner reaps the process like any other.
             rustix::process::pidfd_send_signal(&pidfd, Signal::KILL).at(STEP)?;
@@ -353,12 +358,12 @@ pub(crate) fn map_root_to(uid: u32) -> Result<File, StepFailure> {
 
 /// Maps the user and the group `inside` of a process's user namespace to a user and a group of the
 /// host.
-fn write_id_maps(pid: Pid, inside: u32, (uid, gid): (u32, u32)) -> Result<(), StepFailure> {
+fn write_id_maps(pid: Pid, inside: InsideIds, (uid, gid): (u32, u32)) -> Result<(), StepFailure> {
     // An unprivileged node may write gid_map only after this. It also keeps the action from
     // dropping a group that a file's mode shuts out.
     write_process_file(pid, "setgroups", "deny")?;
-    write_process_file(pid, "uid_map", &format!("{inside} {uid} 1"))?;
-    write_process_file(pid, "gid_map", &format!("{inside} {gid} 1"))
+    write_process_file(pid, "uid_map", &format!("{} {uid} 1", inside.uid))?;
+    write_process_file(pid, "gid_map", &format!("{} {gid} 1", inside.gid))
 }
 
 fn write_process_file(pid: Pid, file: &str, text: &str) -> Result<(), StepFailure> {
