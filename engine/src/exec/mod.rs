@@ -26,7 +26,7 @@ pub(crate) mod worker;
 pub use crate::exec::{
     action::{
         ExecLimits,
-        container_images::{ContainerImages, ImageRequest, ImageSource, LocalImage},
+        container_images::{ContainerImages, ImageProcess, ImageRequest, ImageSource, LocalImage},
         devices::{DeviceCounts, DeviceSettings, OfferedDevices},
         message::{check_message_size, decode_message},
         platform_properties::{

@@ -219,7 +219,8 @@ mod tests {
             user_microseconds: 3,
             ..sandbox::ResourceUsage::default()
         });
-        let image = LocalImage { root: "/x".into(), digest: "sha256:ab".to_owned() };
+        let process = crate::exec::ImageProcess::default();
+        let image = LocalImage { root: "/x".into(), digest: "sha256:ab".to_owned(), process };
         used.add_to_metadata(Some(&image), &mut metadata);
         let found = usage_from_metadata(&metadata).unwrap();
         assert_eq!((found.user_microseconds, found.inputs.unwrap().linked_bytes), (3, 7));
