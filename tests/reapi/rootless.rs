@@ -23,7 +23,7 @@ use tempfile::TempDir;
 const NOBODY: u32 = 65534;
 
 /// A directory of that user with a copy of the program, which the user could not read elsewhere.
-fn create_home() -> (TempDir, PathBuf) {
+pub(crate) fn create_home() -> (TempDir, PathBuf) {
     let home = tempfile::tempdir().unwrap();
     chown(home.path(), Some(NOBODY), Some(NOBODY)).unwrap();
     let program = home.path().join("ringforge");
@@ -39,7 +39,7 @@ fn as_nobody(program: &Path) -> Command {
     command
 }
 
-fn start(home: &Path, program: &Path, settings: &[(&str, &str)]) -> Node {
+pub(crate) fn start(home: &Path, program: &Path, settings: &[(&str, &str)]) -> Node {
     let at = SocketAddr::from(([127, 0, 0, 1], free_port()));
     Node::start_with_command(as_nobody(program), &home.join("store"), at, settings)
 }
