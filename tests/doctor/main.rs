@@ -341,11 +341,7 @@ fn missing_toolchains_and_incomplete_images_are_reported() {
         "error",
         &["`true` was not found in sandbox.toolchain", "/usr"],
     );
-    report.assert_finding(
-        "images",
-        "warning",
-        &["a has neither bin nor usr", "docs/execution.md#images"],
-    );
+    report.assert_finding("images", "warning", &["a has neither bin nor usr", "docs/images.md"]);
 }
 
 /// As where root tries the node in the home directory of another user.

@@ -8,6 +8,7 @@ use crate::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use proto::rpc;
 use ringforge_tests::{Node, action::Job, client::Client, image, registry::Registry};
+use serde_json::{Value, json};
 use std::{
     fs,
     path::Path,
@@ -17,7 +18,7 @@ use tempfile::TempDir;
 use tonic::Code;
 
 /// The output of tar(1) in a directory.
-fn tar(directory: &Path, arguments: &[&str]) -> Vec<u8> {
+pub(crate) fn tar(directory: &Path, arguments: &[&str]) -> Vec<u8> {
     let mut tar = Command::new("tar");
     tar.arg("-C").arg(directory).args(["-c", "-f", "-"]).args(arguments);
     let output = tar.stderr(Stdio::inherit()).output().unwrap();
@@ -26,7 +27,7 @@ fn tar(directory: &Path, arguments: &[&str]) -> Vec<u8> {
 }
 
 /// A layer with a few programs, and one that changes it: gzip and zstd.
-fn layers() -> [Vec<u8>; 2] {
+pub(crate) fn layers() -> [Vec<u8>; 2] {
     let directory = TempDir::new().unwrap();
     let [lower, upper] = ["lower", "upper"].map(|name| directory.path().join(name));
     image::create(&lower);
@@ -42,14 +43,58 @@ fn layers() -> [Vec<u8>; 2] {
     [tar(&lower, &["-z", "."]), zstd::encode_all(&*tar(&upper, &["."]), 1).unwrap()]
 }
 
-fn with_image(name: &str) -> Job {
+pub(crate) fn with_image(name: &str) -> Job {
     Job::shell("cat /etc/image; ls /etc/gone 2>/dev/null || true")
         .platform(&[("container-image", name)])
 }
 
 /// The setting that lets actions use this registry without TLS.
-fn allow(registry: &Registry) -> String {
+pub(crate) fn allow(registry: &Registry) -> String {
     format!("{0}/team=http://{0}", registry.host())
+}
+
+/// Adds a blob or a manifest, and returns its descriptor.
+pub(crate) fn describe(registry: &Registry, content: &[u8]) -> Value {
+    json!({"digest": registry.add(content), "size": content.len()})
+}
+
+/// Adds a manifest or an index under a tag, and returns its descriptor.
+pub(crate) fn publish(registry: &Registry, tag: &str, manifest: &Value) -> Value {
+    let descriptor = describe(registry, manifest.to_string().as_bytes());
+    registry.tag(tag, descriptor["digest"].as_str().unwrap());
+    descriptor
+}
+
+/// Adds an image with a configuration, and returns the descriptor of its manifest.
+pub(crate) fn publish_image(
+    registry: &Registry,
+    tag: &str,
+    layers: &[&[u8]],
+    config: &Value,
+) -> Value {
+    let layers: Vec<_> = layers.iter().map(|layer| describe(registry, layer)).collect();
+    let config = describe(registry, config.to_string().as_bytes());
+    publish(registry, tag, &json!({"schemaVersion": 2, "config": config, "layers": layers}))
+}
+
+/// An uncompressed layer with what a shell script creates in an empty directory.
+pub(crate) fn layer_of(script: &str) -> Vec<u8> {
+    let directory = TempDir::new().unwrap();
+    let status = Command::new("sh").args(["-ec", script]).current_dir(&directory).status();
+    assert!(status.unwrap().success(), "{script}");
+    tar(directory.path(), &["--sort=name", "."])
+}
+
+/// A layer with a shell and a few programs.
+pub(crate) fn base_layer() -> Vec<u8> {
+    let directory = TempDir::new().unwrap();
+    image::create(directory.path());
+    tar(directory.path(), &["."])
+}
+
+/// The name of the image with this tag.
+pub(crate) fn tagged(registry: &Registry, tag: &str) -> String {
+    format!("{}/team/tools:{tag}", registry.host())
 }
 
 #[tokio::test]
@@ -170,10 +215,11 @@ async fn an_image_that_can_not_be_fetched_is_an_error_of_its_actions() {
         assert_eq!(status.code, Code::FailedPrecondition as i32, "{status:?}");
         assert!(status.message.ends_with(said), "{status:?}");
     }
-    assert_eq!(
-        fs::read_dir(node.running.directory.path().join("store/images")).unwrap().count(),
-        0
-    );
+    // Only complete layers stay, for the next attempt.
+    let images = node.running.directory.path().join("store/images");
+    let is_layer = |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with("layer-");
+    let only_layers = async || fs::read_dir(&images).unwrap().flatten().all(is_layer);
+    eventually("nothing of the failed images is left", only_layers).await;
     // As often as the node tries.
     registry.fail(4);
     let status = refusal(&node, &format!("{host}/team/tools:later")).await;

@@ -19,7 +19,8 @@ async fn node(directory: &TempDir) -> ConnectedNode {
     let path = |name: &str| directory.path().join(name);
     create_image(&path("plain"), "plain");
     create_image(&path("bundle/rootfs"), "bundle");
-    fs::write(path("bundle/config.json"), "{}").unwrap();
+    let config = r#"{"process": {"env": ["TOOL=7"], "user": {"uid": 1234, "gid": 55}}}"#;
+    fs::write(path("bundle/config.json"), config).unwrap();
     let images = format!(
         "plain={}, registry.example/tools:1@sha256:abc={}, the/nodes:own=toolchain",
         path("plain").display(),
@@ -50,6 +51,12 @@ async fn an_action_runs_in_the_requested_image() {
         let job =
             with_image(Job::shell("cat /etc/image; ls /usr/bin > out").outputs(&["out"]), name);
         assert_eq!(node.stdout(&job).await, root, "{name}");
+    }
+    let process = Job::shell("echo $TOOL $(id -u) $(id -g) $HOME; touch /run/lock");
+    for (name, expected) in
+        [("plain", "1000 1000 /tmp\n"), ("registry.example/tools:1@sha256:abc", "7 1234 55 /tmp\n")]
+    {
+        assert_eq!(node.stdout(&with_image(process.clone(), name)).await, expected);
     }
     // Without an image, or with one that the settings map to `toolchain`, an action has the node's
     // own programs.

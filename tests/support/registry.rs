@@ -20,13 +20,21 @@ const CUT_BYTES: usize = 1000;
 /// A request that the registry got.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegistryRequest {
+    /// `GET`, `HEAD` or `POST`.
+    pub method: String,
     /// With the query.
     pub path: String,
     /// The header with the token or the login; may be empty.
     pub authorization: String,
     /// Whether it went to the port that has the layers.
     pub to_storage: bool,
+    /// The body of a POST.
+    pub body: String,
 }
+
+/// The status with further header lines, and the body.
+pub type RegistryResponse = (String, Vec<u8>);
+type Interceptor = Box<dyn Fn(&RegistryRequest) -> Option<RegistryResponse> + Send>;
 
 #[derive(Default)]
 struct State {
@@ -39,6 +47,7 @@ struct State {
     is_silent: bool,
     /// Whether only layers are never answered.
     has_silent_storage: bool,
+    interceptor: Option<Interceptor>,
     requests: Vec<RegistryRequest>,
 }
 
@@ -108,6 +117,28 @@ impl Registry {
         name
     }
 
+    /// Adds a blob or a manifest, and returns its digest.
+    pub fn add(&self, content: &[u8]) -> String {
+        let name = format!("sha256:{}", digest(content).hash);
+        self.state().contents.insert(name.clone(), content.to_vec());
+        name
+    }
+
+    /// Lets a tag name the manifest with this digest.
+    pub fn tag(&self, tag: &str, digest: &str) {
+        let mut state = self.state();
+        let manifest = state.contents[digest].clone();
+        state.contents.insert(tag.to_owned(), manifest);
+    }
+
+    /// From now on `respond` sees each request first. The registry answers if it returns `None`.
+    pub fn intercept(
+        &self,
+        respond: impl Fn(&RegistryRequest) -> Option<RegistryResponse> + Send + 'static,
+    ) {
+        self.state().interceptor = Some(Box::new(respond));
+    }
+
     /// From now on clients need a token, and get it with this header.
     pub fn require_login(&self, authorization: String) {
         self.state().login = Some(authorization);
@@ -164,34 +195,23 @@ fn answer(
     state: &Mutex<State>,
     (own, storage): (SocketAddr, SocketAddr),
 ) -> std::io::Result<()> {
-    let to_storage = connection.local_addr()? == storage;
-    let mut lines = BufReader::new(&connection).lines();
-    let line = lines.next().transpose()?.unwrap_or_default();
-    let path = line.split(' ').nth(1).unwrap_or_default().to_owned();
-    let (mut authorization, mut from) = (String::new(), 0);
-    for header in lines {
-        let header = header?;
-        let Some((name, value)) = header.split_once(": ") else { break };
-        match &*name.to_ascii_lowercase() {
-            "authorization" => value.clone_into(&mut authorization),
-            "range" => {
-                let start = value.trim_start_matches("bytes=").trim_end_matches('-');
-                from = start.parse().expect("the start of a range");
-            }
-            _ => {}
-        }
-    }
+    let (request, from) = read_request(&connection, connection.local_addr()? == storage)?;
+    let to_storage = request.to_storage;
     let mut state = lock(state);
-    let request = RegistryRequest { path, authorization, to_storage };
     state.requests.push(request.clone());
     if state.is_silent || to_storage && state.has_silent_storage {
         drop(state);
         // Until the client gives up.
         return (&connection).read(&mut [0]).map(drop);
     }
-    let (head, mut body) = respond(&mut state, &request, (own, storage), from);
+    let intercepted = state.interceptor.as_ref().and_then(|respond| respond(&request));
+    let (head, mut body) =
+        intercepted.unwrap_or_else(|| respond(&mut state, &request, (own, storage), from));
     let length = body.len();
-    if to_storage && state.cuts > 0 {
+    if request.method == "HEAD" {
+        body.clear();
+    }
+    if to_storage && state.cuts > 0 && length > CUT_BYTES {
         state.cuts -= 1;
         body.truncate(CUT_BYTES);
     }
@@ -201,14 +221,40 @@ fn answer(
     (&connection).write_all(&body)
 }
 
-/// The status with headers, and the body.
+/// Reads a request, and the first byte that it asks for.
+fn read_request(
+    connection: &TcpStream,
+    to_storage: bool,
+) -> std::io::Result<(RegistryRequest, usize)> {
+    let mut reader = BufReader::new(connection);
+    let mut lines = reader.by_ref().lines();
+    let line = lines.next().transpose()?.unwrap_or_default();
+    let [method, path] = [0, 1].map(|at| line.split(' ').nth(at).unwrap_or_default().to_owned());
+    let (mut authorization, mut from, mut length) = (String::new(), 0, 0);
+    for header in lines {
+        let header = header?;
+        let Some((name, value)) = header.split_once(": ") else { break };
+        match &*name.to_ascii_lowercase() {
+            "authorization" => value.clone_into(&mut authorization),
+            "content-length" => length = value.parse().expect("a length"),
+            "range" => {
+                let start = value.trim_start_matches("bytes=").trim_end_matches('-');
+                from = start.parse().expect("the start of a range");
+            }
+            _ => {}
+        }
+    }
+    let body = std::io::read_to_string(reader.take(length))?;
+    Ok((RegistryRequest { method, path, authorization, to_storage, body }, from))
+}
+
 fn respond(
     state: &mut State,
     request: &RegistryRequest,
     (own, storage): (SocketAddr, SocketAddr),
     from: usize,
-) -> (String, Vec<u8>) {
-    let RegistryRequest { path, authorization, to_storage } = request;
+) -> RegistryResponse {
+    let RegistryRequest { path, authorization, to_storage, .. } = request;
     if state.failures > 0 {
         state.failures -= 1;
         return ("503 Service Unavailable".to_owned(), Vec::new());
@@ -233,7 +279,10 @@ fn respond(
     let name = path.split('?').next().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
     match state.contents.get(name) {
         Some(content) if from > 0 => ("206 Partial Content".to_owned(), content[from..].to_vec()),
-        Some(content) => ("200 OK".to_owned(), content.clone()),
+        Some(content) => {
+            let head = format!("200 OK\r\ndocker-content-digest: sha256:{}", digest(content).hash);
+            (head, content.clone())
+        }
         None => ("404 Not Found".to_owned(), Vec::new()),
     }
 }

@@ -1,18 +1,26 @@
-//! Names and passwords for registries, from the file in which Docker keeps them (`config.json`).
+//! Finds the credentials for a repository in Docker's `config.json` or podman's `auth.json`.
+//!
+//! The most specific key that has credentials is used:
+//!
+//! 1. `HOST/PATH`, for that repository and those below it (podman). The longest path wins.
+//! 2. `HOST`.
+//! 3. `https://HOST/v1/` or any other URL of the host (Docker), except the two under which
+//!    `docker login` keeps the tokens of a browser login. Those are not for the registry.
 
-use crate::text_file::read_text_file;
+use crate::{images::reference::canonical_registry, text_file::read_text_file};
 use anyhow::Context;
-use base64::{Engine, engine::general_purpose::STANDARD};
+use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD};
 use serde::Deserialize;
-use std::{collections::HashMap, path::Path};
+use std::{collections::BTreeMap, path::Path};
 
-/// Docker Hub's address, and its name in that file.
-const DOCKER_HUB: (&str, &str) = ("registry-1.docker.io", "index.docker.io");
+/// With this user name, the password is an identity token.
+const TOKEN_USER: &str = "<token>";
 
 #[derive(Deserialize)]
 struct ConfigFile {
-    #[serde(default)]
-    auths: HashMap<String, Entry>,
+    auths: Option<BTreeMap<String, Entry>>,
+    #[serde(rename = "credHelpers")]
+    helpers: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -22,98 +30,181 @@ struct Entry {
     auth: String,
     username: String,
     password: String,
+    identitytoken: String,
+    registrytoken: String,
 }
 
-/// A name and a password.
+/// What the file has for a registry. It has no `Debug`, so that it cannot reach a log.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Login {
-    pub(crate) name: String,
-    pub(crate) password: String,
+pub(crate) enum Login {
+    Anonymous,
+    /// The file leaves the credentials to a helper program, which the node does not run.
+    InHelper,
+    Password {
+        name: String,
+        password: String,
+    },
+    /// An OAuth2 refresh token, as `az acr login` writes it.
+    IdentityToken {
+        name: String,
+        token: String,
+    },
+    /// A bearer token that the registry accepts directly.
+    RegistryToken(String),
 }
 
-/// Reads the login for the registry at `host`; `None` if the file has none. To be called each time,
-/// so that a changed password needs no restart.
+/// Reads the login for a repository at `host`. The file is read each time, so that a changed
+/// password needs no restart.
 ///
 /// # Errors
-/// The file can't be read, or is not Docker's.
-pub(crate) fn find_login(file: &Path, host: &str) -> anyhow::Result<Option<Login>> {
+/// The file can't be read or is malformed.
+pub(crate) fn find_login(file: &Path, host: &str, repository: &str) -> anyhow::Result<Login> {
     let path = file.display();
     let text = read_text_file(file).with_context(|| format!("can't read {path}"))?;
     // The parser's own message could show a password.
     let config: ConfigFile = serde_json::from_str(&text)
         .map_err(|error| anyhow::anyhow!("{path}:{} is not as Docker writes it", error.line()))?;
-    let host = if host == DOCKER_HUB.0 { DOCKER_HUB.1 } else { host };
-    let found = config.auths.into_iter().find(|(address, _)| host_of(address) == host);
-    let login = found.map(|(_, entry)| entry.login());
-    login.transpose().with_context(|| format!("{path}: the login for {host}"))
+    let rank = |key: &str| rank_key(key, host, repository);
+    let entries = config.auths.into_iter().flatten();
+    let entries =
+        entries.filter_map(|(key, entry)| Some(((!entry.is_empty(), rank(&key)?), entry)));
+    match entries.max_by_key(|(rank, _)| *rank) {
+        Some((_, entry)) => entry.login().with_context(|| format!("{path}: the login for {host}")),
+        None if config.helpers.iter().flatten().any(|(key, _)| rank(key).is_some()) => {
+            Ok(Login::InHelper)
+        }
+        None => Ok(Login::Anonymous),
+    }
 }
 
-/// The host in `https://HOST/v1/` and in `HOST`.
-fn host_of(address: &str) -> &str {
-    let address = address.split_once("://").map_or(address, |(_, address)| address);
-    address.split('/').next().unwrap_or_default()
+/// How specific a key is for a repository; `None` if it does not apply.
+fn rank_key(key: &str, host: &str, repository: &str) -> Option<usize> {
+    let url = key.split_once("://").map(|(_, rest)| rest);
+    let place = url.unwrap_or(key).trim_end_matches('/');
+    let (key_host, path) = place.split_once('/').unwrap_or((place, ""));
+    let normalize = |host: &str| canonical_registry(host.strip_suffix(":443").unwrap_or(host));
+    if normalize(key_host) != normalize(host) {
+        return None;
+    }
+    match path {
+        "" if url.is_none() => Some(2),
+        "" | "v1" | "v2" => Some(1),
+        "v1/access-token" | "v1/refresh-token" => None,
+        _ if Path::new(repository).starts_with(path) => Some(2 + path.len()),
+        _ => url.map(|_| 0),
+    }
 }
 
 impl Entry {
-    fn login(self) -> anyhow::Result<Login> {
-        if self.auth.is_empty() {
-            anyhow::ensure!(
-                !self.username.is_empty(),
-                "it has no password; programs that keep passwords (credsStore) are not asked"
-            );
-            return Ok(Login { name: self.username, password: self.password });
-        }
-        let text = STANDARD.decode(self.auth).ok().and_then(|text| String::from_utf8(text).ok());
-        let pair = text.as_deref().and_then(|text| text.split_once(':'));
-        let (name, password) = pair.context("auth is not NAME:PASSWORD in base64")?;
-        Ok(Login { name: name.to_owned(), password: password.to_owned() })
+    fn is_empty(&self) -> bool {
+        let secrets = [&self.auth, &self.password, &self.identitytoken, &self.registrytoken];
+        secrets.iter().all(|secret| secret.is_empty())
     }
+
+    fn login(self) -> anyhow::Result<Login> {
+        if self.is_empty() {
+            return Ok(Login::InHelper);
+        }
+        if !self.registrytoken.is_empty() {
+            return Ok(Login::RegistryToken(self.registrytoken));
+        }
+        let (name, password) = match self.auth.is_empty() {
+            true => (self.username, self.password),
+            false => decode_auth(&self.auth).context("auth is not NAME:PASSWORD in base64")?,
+        };
+        Ok(if !self.identitytoken.is_empty() {
+            Login::IdentityToken { name, token: self.identitytoken }
+        } else if name == TOKEN_USER {
+            Login::IdentityToken { name, token: password }
+        } else {
+            Login::Password { name, password }
+        })
+    }
+}
+
+/// Accepts the line breaks of base64(1), and missing padding.
+fn decode_auth(auth: &str) -> Option<(String, String)> {
+    let bytes = STANDARD_NO_PAD.decode(auth.replace(['\r', '\n', '='], "")).ok()?;
+    let (name, password) = std::str::from_utf8(&bytes).ok()?.split_once(':')?;
+    Some((name.to_owned(), password.trim_end_matches(['\0', '\n']).to_owned()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base64::engine::general_purpose::STANDARD;
+    use serde_json::{Value, json};
+
+    fn find(config: &Value, image: &str) -> String {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, format!("\u{feff}{config}")).unwrap();
+        let (host, repository) = image.split_once('/').unwrap();
+        match find_login(file.path(), host, repository) {
+            Ok(Login::Anonymous) => "anonymous".to_owned(),
+            Ok(Login::InHelper) => "helper".to_owned(),
+            Ok(Login::Password { name, password }) => format!("{name} {password}"),
+            Ok(Login::IdentityToken { token, .. }) => format!("identity {token}"),
+            Ok(Login::RegistryToken(token)) => format!("bearer {token}"),
+            Err(error) => error.root_cause().to_string(),
+        }
+    }
 
     #[test]
-    fn a_login_is_found_by_its_host() {
-        let place = tempfile::tempdir().unwrap();
-        let file = place.path().join("config.json");
-        let auth = STANDARD.encode("me:pass:word");
-        let hub = format!("https://{}/v1/", DOCKER_HUB.1);
-        let text = format!(
-            r#"{{"credsStore": "desktop", "auths": {{
-                "r.example:5000": {{"auth": "{auth}"}},
-                "{hub}": {{"username": "hub", "password": "p"}},
-                "empty.example": {{}},
-                "wrong.example": {{"auth": "???"}}
-            }}}}"#
-        );
-        std::fs::write(&file, text).unwrap();
-        for (host, expected) in [
-            ("r.example:5000", Ok(Some(("me", "pass:word")))),
-            ("registry-1.docker.io", Ok(Some(("hub", "p")))),
-            ("r.example", Ok(None)),
-            ("empty.example", Err("it has no password")),
-            ("wrong.example", Err("auth is not NAME:PASSWORD")),
-        ] {
-            let found = find_login(&file, host);
-            let pair = |login: &'_ Option<Login>| {
-                login.as_ref().map(|login| (login.name.clone(), login.password.clone()))
-            };
-            let found = found.as_ref().map(pair);
-            let expected = expected.map(|pair: Option<(&str, &str)>| {
-                pair.map(|(name, password)| (name.to_owned(), password.to_owned()))
-            });
-            match (found, expected) {
-                (Ok(found), Ok(expected)) => assert_eq!(found, expected, "{host}"),
-                (Err(error), Err(expected)) => {
-                    assert!(format!("{error:#}").contains(expected), "{error:#}");
-                }
-                _ => panic!("{host}"),
-            }
+    fn the_most_specific_key_is_used() {
+        let url = |place: &str| format!("https://{place}");
+        let keys = [
+            "r.example",
+            "r.example/team",
+            "r.example/team/tools",
+            "r.example:5000/team",
+            &url("r.example/v2/"),
+            &url("url.example/artifactory/docker"),
+            "Secure.example:443",
+            &url("index.docker.io/v1/"),
+            &url("index.docker.io/v1/access-token"),
+            &url("index.docker.io/v1/refresh-token"),
+            "docker.io/team",
+            &url("browser.example/v1/access-token"),
+        ];
+        let mut config = json!({"auths": {"docker.io": {}}});
+        for key in keys {
+            config["auths"][key] = json!({"username": "key", "password": key});
         }
-        std::fs::write(&file, "{\"auths\": {\"a\": \"secret\"}}").unwrap();
-        let error = format!("{:#}", find_login(&file, "a").err().unwrap());
-        assert!(error.ends_with("config.json:1 is not as Docker writes it"), "{error}");
+        for (image, key) in [
+            ("r.example/a", Some(0)),
+            ("r.example/teams/a", Some(0)),
+            ("r.example/team/a", Some(1)),
+            ("r.example/team/tools", Some(2)),
+            ("r.example:5000/team/a", Some(3)),
+            ("r.example:5000/a", None),
+            ("url.example/a", Some(5)),
+            ("secure.example/a", Some(6)),
+            ("registry-1.docker.io/library/debian", Some(7)),
+            ("registry-1.docker.io/team/a", Some(10)),
+            ("browser.example/a", None),
+        ] {
+            let expected = key.map_or("anonymous".to_owned(), |key| format!("key {}", keys[key]));
+            assert_eq!(find(&config, image), expected, "{image}");
+        }
+    }
+
+    #[test]
+    fn all_forms_of_an_entry_are_read() {
+        let auth = |text: &str| STANDARD.encode(text);
+        for (entry, expected) in [
+            (json!({"auth": auth("me:pass:word"), "email": "x"}), "me pass:word"),
+            (json!({"auth": "bWU6\ncA"}), "me p"),
+            (json!({"auth": auth("0000:"), "identitytoken": "t"}), "identity t"),
+            (json!({"identitytoken": "t"}), "identity t"),
+            (json!({"username": "<token>", "password": "t"}), "identity t"),
+            (json!({"registrytoken": "t"}), "bearer t"),
+            (json!({}), "helper"),
+            (json!({"auth": "???"}), "auth is not NAME:PASSWORD in base64"),
+            (json!("secret"), ":1 is not as Docker writes it"),
+        ] {
+            let found = find(&json!({"auths": {"r.example": entry}}), "r.example/a");
+            assert!(found.ends_with(expected) && !found.contains("secret"), "{entry}: {found}");
+        }
+        assert_eq!(find(&json!({"credHelpers": {"r.example": "x"}}), "r.example/a"), "helper");
     }
 }

@@ -1,54 +1,60 @@
 //! Fetches container images from registries, on a thread of its own.
 //!
-//! 1. An action names an image that the settings allow. If its digest is here, the action gets it.
-//! 2. Otherwise the first action starts to fetch it, and all that ask for it meanwhile wait.
-//! 3. `registry` reads the manifest, which gives a tag its digest.
-//! 4. The download waits for a place at its registry. One of the same image waits for the first.
-//! 5. `registry` reads one layer after the other, and `unpack` adds each to the image meanwhile.
-//! 6. `store` keeps the image until others need the room.
+//! 1. An action names an image that the settings allow. If its digest is stored, or its tag was
+//!    resolved within [`TAG_KEPT`], the action gets the image without a request.
+//! 2. Otherwise the first action starts a fetch, and all others that need the image wait for it.
+//! 3. `registry` resolves the tag to a digest. If that image is not stored, `pull` downloads it.
+//! 4. If the registry is unavailable, or does not respond within [`RESOLVE_WAIT`], the actions get
+//!    the image that the tag named last.
+//! 5. `store` keeps images and layers until others need the space.
 
+pub(crate) mod archive;
+pub(crate) mod challenge;
 pub(crate) mod credentials;
-pub(crate) mod gzip;
+pub(crate) mod layer;
 pub(crate) mod manifest;
+pub(crate) mod platform;
+pub(crate) mod process;
+pub(crate) mod pull;
 pub(crate) mod reference;
 pub(crate) mod registry;
+pub(crate) mod session;
 pub(crate) mod store;
-pub(crate) mod tar;
 pub(crate) mod unpack;
 
 use crate::{
+    assets::http_client::HttpClient,
     images::{
-        manifest::{Descriptor, Manifest},
-        reference::{ImageReference, RepositoryAddress, digest_text},
-        registry::{FetchError, RegistryClient, Repository},
-        store::{ImageStore, NewImage},
-        unpack::{UnpackError, unpack_layer},
+        pull::{ImageError, Puller, RemoteImage, read_image, run_blocking},
+        reference::{ImageReference, RepositoryAddress},
+        registry::{ATTEMPTS_MAX, Repository, allowed_hosts},
+        session::{FetchError, Session},
+        store::{FoundImage, ImageStore},
     },
     settings::{ImageRegistry, SandboxSettings},
     text::format_duration,
 };
 use anyhow::Context;
 use engine::{
-    digest::Digest,
     exec::{ExecError, ImageRequest, ImageSource, LocalImage},
     store::cpu_placement,
 };
-use futures_util::future::join;
 use std::{
     cell::RefCell,
     collections::HashMap,
-    fs::File,
     io,
     path::PathBuf,
-    rc::{Rc, Weak},
+    pin::pin,
+    rc::Rc,
     sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 use tokio::{
     runtime,
-    sync::{Mutex, Semaphore, oneshot},
+    sync::oneshot,
     task::{self, LocalSet},
+    time::timeout,
 };
 
 /// Requests that the thread has not seen yet.
@@ -56,9 +62,8 @@ const REQUESTS_MAX: usize = 1024;
 /// Images of one registry that are fetched or wait for that, and actions that wait for one of them.
 const FETCHES_MAX: usize = 100;
 const WAITING_MAX: usize = 10_000;
-/// Images that arrive from one registry at once. Each has places of its own, so that a slow one
-/// holds up no other.
-const DOWNLOADS_MAX: usize = 3;
+/// How long actions wait for a registry's metadata if the node has an earlier image of that name.
+const RESOLVE_WAIT: Duration = Duration::from_secs(5);
 /// How long a tag stands for the same digest.
 const TAG_KEPT: Duration = Duration::from_secs(60);
 /// How long an image that could not be fetched is not asked for again.
@@ -84,7 +89,7 @@ pub(crate) fn start_fetcher(
     let (requests, inbox) = async_channel::bounded(REQUESTS_MAX);
     let names = settings.image_registries.iter().map(|registry| registry.name.clone());
     let source = ImageSource { registries: names.collect(), requests };
-    let client = RegistryClient::new(&settings.image_registries);
+    let client = HttpClient::new(allowed_hosts(&settings.image_registries));
     let client = client.context("the client for registries")?;
     let (registries, credentials) =
         (settings.image_registries.clone(), settings.image_credentials.clone());
@@ -106,11 +111,10 @@ pub(crate) fn start_fetcher(
             client,
             registries,
             credentials,
+            puller: Puller::new(store.clone()),
             store,
             answers: RefCell::default(),
             awaited: RefCell::default(),
-            downloads: RefCell::default(),
-            places: RefCell::default(),
         };
         LocalSet::new().block_on(&runtime, Rc::new(fetcher).run(inbox));
     })?;
@@ -141,18 +145,21 @@ struct AwaitedImage {
 }
 
 struct Fetcher {
-    client: RegistryClient,
+    client: HttpClient,
     registries: Vec<ImageRegistry>,
     credentials: Option<PathBuf>,
     store: Arc<ImageStore>,
-    /// What became of each name a moment ago.
+    puller: Puller,
+    /// Recent outcomes, by canonical name.
     answers: RefCell<HashMap<String, KnownAnswer>>,
-    /// By name: the images that are being fetched.
+    /// By canonical name: the images that are being fetched.
     awaited: RefCell<HashMap<String, AwaitedImage>>,
-    /// By digest: locks of the images that arrive. Two names may have the same image.
-    downloads: RefCell<HashMap<String, Weak<Mutex<()>>>>,
-    /// By host. The settings name all of them.
-    places: RefCell<HashMap<String, Rc<Semaphore>>>,
+}
+
+/// What a name stands for.
+enum Resolved {
+    Stored(Arc<LocalImage>),
+    Remote(RemoteImage),
 }
 
 impl Fetcher {
@@ -166,6 +173,7 @@ impl Fetcher {
                 drop(reply.send(Ok(None)));
                 continue;
             };
+            let name = reference.to_string();
             if let Some(answer) = self.known_answer(&name, &reference) {
                 drop(reply.send(answer.map(Some)));
                 continue;
@@ -177,7 +185,7 @@ impl Fetcher {
                 None if fetches < FETCHES_MAX => {
                     let image = AwaitedImage { host: address.host.clone(), replies: vec![reply] };
                     awaited.insert(name.clone(), image);
-                    task::spawn_local(self.clone().fetch_for_all(name, reference, address));
+                    task::spawn_local(self.clone().fetch_for_all(reference, address));
                 }
                 _ => drop(reply.send(Err(ExecError::Overloaded))),
             }
@@ -194,8 +202,11 @@ impl Fetcher {
         let known = answers.get(name).filter(|known| Instant::now() < known.until);
         match known.map(|known| &known.digest) {
             Some(Err(error)) => Some(Err(error.clone())),
-            Some(Ok(digest)) => self.store.find(digest).map(Ok),
-            None if reference.has_digest() => self.store.find(&reference.version).map(Ok),
+            Some(Ok(digest)) => self.store.find(digest).map(|found| Ok(found.image)),
+            None if reference.has_digest() => {
+                let found = self.store.find(&reference.version);
+                found.filter(|found| found.has_config).map(|found| Ok(found.image))
+            }
             None => None,
         }
     }
@@ -210,164 +221,125 @@ impl Fetcher {
         }
     }
 
-    async fn fetch_for_all(
-        self: Rc<Self>,
-        name: String,
-        reference: ImageReference,
-        address: RepositoryAddress,
-    ) {
-        let started = Instant::now();
-        let fetched = self.fetch(&reference, address).await;
-        let fetched = fetched.map_err(|error| error.for_action(&name));
-        match &fetched {
+    async fn fetch_for_all(self: Rc<Self>, reference: ImageReference, address: RepositoryAddress) {
+        let (name, started) = (reference.to_string(), Instant::now());
+        let session = Session::new(&self.client, self.credentials.as_deref());
+        let fetched = match self.fetch(&reference, &Repository::new(session, address)).await {
             Ok(image) => {
                 let (digest, took) = (&image.digest, format_duration(started.elapsed()));
                 tracing::info!(image = name, digest, took, "an image is here");
-                self.remember(&name, TAG_KEPT, Ok(image.digest.clone()));
+                Ok(image)
             }
             Err(error) => {
+                let is_outage = matches!(error, ImageError::Fetch(FetchError::Unavailable(_)));
+                let error = error.for_action(&name);
                 tracing::warn!(%error, "an image can't be fetched");
-                self.remember(&name, FAILURE_KEPT, Err(error.clone()));
+                is_outage.then(|| self.fall_back(&reference)).flatten().ok_or(error)
+            }
+        };
+        self.reply_to_all(&name, &fetched);
+        self.awaited.borrow_mut().remove(&name);
+    }
+
+    fn reply_to_all(&self, name: &str, outcome: &Result<Arc<LocalImage>, ExecError>) {
+        match outcome {
+            Ok(image) => self.remember(name, TAG_KEPT, Ok(image.digest.clone())),
+            Err(error) => self.remember(name, FAILURE_KEPT, Err(error.clone())),
+        }
+        if let Some(awaited) = self.awaited.borrow_mut().get_mut(name) {
+            for reply in awaited.replies.drain(..) {
+                drop(reply.send(outcome.clone().map(Some)));
             }
         }
-        let awaited = self.awaited.borrow_mut().remove(&name);
-        for reply in awaited.into_iter().flat_map(|image| image.replies) {
-            drop(reply.send(fetched.clone().map(Some)));
+    }
+
+    /// The stored image that a name stood for last. A fetch must not hold it while it pulls the
+    /// successor, which may need its space.
+    fn last_known(&self, reference: &ImageReference) -> Option<FoundImage> {
+        match reference.has_digest() {
+            true => self.store.find(&reference.version),
+            false => self.store.find_by_tag(&reference.to_string()),
         }
+    }
+
+    fn fall_back(&self, reference: &ImageReference) -> Option<Arc<LocalImage>> {
+        let FoundImage { image, .. } = self.last_known(reference)?;
+        let (name, digest) = (reference.to_string(), &image.digest);
+        tracing::warn!(image = name, digest, "the registry is unavailable; using the cached image");
+        Some(image)
     }
 
     async fn fetch(
         &self,
         reference: &ImageReference,
-        address: RepositoryAddress,
+        repository: &Repository<'_>,
     ) -> Result<Arc<LocalImage>, ImageError> {
-        let login = match &self.credentials {
-            Some(file) => credentials::find_login(file, &address.host),
-            None => Ok(None),
+        let mut resolving = pin!(self.resolve(reference, repository));
+        let resolved = match timeout(RESOLVE_WAIT, &mut resolving).await {
+            Ok(resolved) => resolved,
+            Err(_) => {
+                // The request goes on, so that a slow registry can still move the tag.
+                if let Some(image) = self.fall_back(reference) {
+                    self.reply_to_all(&reference.to_string(), &Ok(image));
+                }
+                resolving.await
+            }
         };
-        let login = login.map_err(|error| FetchError::Refused(format!("{error:#}")))?;
-        let places = self.places(&address.host);
-        let mut repository = Repository::new(&self.client, address, login);
-        let text = repository.read_manifest(&reference.version).await?;
-        let digest = digest_text(&Digest::of(&text));
-        if reference.has_digest() && digest != reference.version {
-            let message = format!("the registry answers with the manifest of {digest}");
-            return Err(FetchError::Refused(message).into());
-        }
-        let lock = self.download_lock(&digest);
-        let _lock = lock.lock().await;
-        if let Some(image) = self.store.find(&digest) {
-            return Ok(image);
-        }
-        // It fails only for a closed semaphore, which this one never is.
-        let _place = places.acquire().await.map_err(io::Error::other)?;
-        let layers = read_layers(&mut repository, &text).await?;
-        let image = NewImage::create(&self.store)?;
-        let image = self.unpack_layers(&mut repository, layers, image).await?;
-        let image = task::spawn_blocking(move || image.complete(&digest)).await;
-        Ok(image.map_err(io::Error::other)??)
-    }
-
-    fn download_lock(&self, digest: &str) -> Rc<Mutex<()>> {
-        let mut downloads = self.downloads.borrow_mut();
-        if let Some(lock) = downloads.get(digest).and_then(Weak::upgrade) {
-            return lock;
-        }
-        downloads.retain(|_, lock| lock.strong_count() > 0);
-        let lock = Rc::default();
-        downloads.insert(digest.to_owned(), Rc::downgrade(&lock));
-        lock
-    }
-
-    fn places(&self, host: &str) -> Rc<Semaphore> {
-        let mut places = self.places.borrow_mut();
-        let places = places.entry(host.to_owned());
-        places.or_insert_with(|| Rc::new(Semaphore::new(DOWNLOADS_MAX))).clone()
-    }
-
-    /// Unpacks each layer while the next one arrives.
-    async fn unpack_layers(
-        &self,
-        repository: &mut Repository<'_>,
-        layers: Vec<Descriptor>,
-        mut image: NewImage,
-    ) -> Result<NewImage, ImageError> {
-        let mut layers = layers.iter();
-        let mut arrived = self.download_next(repository, layers.next()).await?;
-        while let Some(layer) = arrived {
-            let unpacking = task::spawn_blocking(move || {
-                let unpacked = add_layer(layer, &mut image);
-                unpacked.map(|()| image)
-            });
-            let next = self.download_next(repository, layers.next());
-            let (unpacked, next) = join(unpacking, next).await;
-            image = unpacked.map_err(io::Error::other)??;
-            arrived = next?;
-        }
+        let image = match resolved? {
+            Resolved::Stored(image) => image,
+            Resolved::Remote(image) => self.puller.pull(repository, image).await?,
+        };
+        self.save_tag(reference, &image).await?;
         Ok(image)
     }
 
-    async fn download_next(
+    /// Does everything but download layers.
+    async fn resolve(
         &self,
-        repository: &mut Repository<'_>,
-        layer: Option<&Descriptor>,
-    ) -> Result<Option<File>, ImageError> {
-        let Some(layer) = layer else { return Ok(None) };
-        if !self.store.can_hold(layer.size) {
-            let message = "it has a layer that is larger than sandbox.image_bytes_max".to_owned();
-            return Err(UnpackError::NoRoom(message).into());
-        }
-        let file = self.store.temporary_file()?;
-        Ok(Some(repository.download(layer, file).await?))
+        reference: &ImageReference,
+        repository: &Repository<'_>,
+    ) -> Result<Resolved, ImageError> {
+        let attempts = if self.last_known(reference).is_some() { 1 } else { ATTEMPTS_MAX };
+        let (digest, manifest) = match reference.has_digest() {
+            true => (reference.version.clone(), None),
+            false => repository.resolve_tag(&reference.version, attempts).await?,
+        };
+        let image = match self.store.find(&digest) {
+            None => return Ok(Resolved::Remote(read_image(repository, digest, manifest).await?)),
+            Some(FoundImage { image, has_config: true }) => return Ok(Resolved::Stored(image)),
+            Some(FoundImage { image, has_config: false }) => image,
+        };
+        // An earlier version fetched the files. They work as before until the registry delivers the
+        // configuration.
+        self.save_tag(reference, &image).await?;
+        let configured = async {
+            let config = read_image(repository, digest, manifest).await?.config;
+            let (store, image) = (self.store.clone(), image.clone());
+            run_blocking(move || Ok(store.add_config(&image, config)?)).await
+        };
+        let configured = configured.await.unwrap_or_else(|error| {
+            let error = error.for_action(&reference.to_string());
+            tracing::warn!(%error, "an image runs without its environment and user");
+            image
+        });
+        Ok(Resolved::Stored(configured))
     }
-}
 
-fn add_layer(layer: File, image: &mut NewImage) -> Result<(), UnpackError> {
-    let root = image.root()?;
-    unpack_layer(layer, &root, &mut |bytes| image.reserve(bytes))
-}
-
-/// The layers of the image for this machine.
-async fn read_layers(
-    repository: &mut Repository<'_>,
-    manifest: &[u8],
-) -> Result<Vec<Descriptor>, FetchError> {
-    let image = match Manifest::parse(manifest).map_err(FetchError::Refused)? {
-        Manifest::Layers(layers) => return Ok(layers),
-        Manifest::Index(image) => image,
-    };
-    let manifest = repository.read_manifest(&image.digest).await?;
-    let digest = digest_text(&Digest::of(&manifest));
-    match Manifest::parse(&manifest).map_err(FetchError::Refused)? {
-        Manifest::Layers(layers) if digest == image.digest => Ok(layers),
-        _ => Err(FetchError::Refused(format!("{} is not the manifest of an image", image.digest))),
-    }
-}
-
-/// Why an image can't be used.
-#[derive(Debug, thiserror::Error)]
-enum ImageError {
-    #[error(transparent)]
-    Fetch(#[from] FetchError),
-    #[error(transparent)]
-    Unpack(#[from] UnpackError),
-    #[error("disk: {0}")]
-    Disk(#[from] io::Error),
-}
-
-impl ImageError {
-    /// What the client of an action is told.
-    fn for_action(self, name: &str) -> ExecError {
-        let message = format!("the image {name:?} can't be used: {self}");
-        match self {
-            Self::Fetch(FetchError::Refused(_))
-            | Self::Unpack(UnpackError::Archive(_) | UnpackError::NoRoom(_)) => {
-                ExecError::NoWorker(message)
-            }
-            Self::Fetch(_) | Self::Unpack(_) | Self::Disk(_) => {
-                ExecError::ImageUnavailable(message)
-            }
+    async fn save_tag(
+        &self,
+        reference: &ImageReference,
+        image: &LocalImage,
+    ) -> Result<(), ImageError> {
+        if reference.has_digest() {
+            return Ok(());
         }
+        let (store, name, digest) =
+            (self.store.clone(), reference.to_string(), image.digest.clone());
+        run_blocking(move || {
+            store.set_tag(&name, &digest);
+            Ok(())
+        })
+        .await
     }
 }
 

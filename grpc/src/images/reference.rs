@@ -3,10 +3,14 @@
 
 use crate::settings::ImageRegistry;
 use engine::digest::Digest;
+use std::fmt;
 
 /// The registry of names that have none.
 const DEFAULT_REGISTRY: &str = "docker.io";
-/// Its repositories without a slash lie there.
+/// Other names of Docker Hub. Only the first one serves the registry API for certain.
+const DOCKER_HUB_HOSTS: [&str; 3] =
+    ["registry-1.docker.io", "index.docker.io", "registry.hub.docker.com"];
+/// The namespace of Docker Hub's repositories without a slash.
 const DEFAULT_NAMESPACE: &str = "library/";
 const DEFAULT_TAG: &str = "latest";
 const NAME_BYTES_MAX: usize = 500;
@@ -35,15 +39,16 @@ impl ImageReference {
             _ => (path, DEFAULT_TAG),
         };
         let host = path.split_once('/').filter(|(host, _)| is_host(host));
-        let (registry, repository) = match host {
-            Some((host, repository)) => (host, repository.to_owned()),
-            None if path.contains('/') => (DEFAULT_REGISTRY, path.to_owned()),
-            None => (DEFAULT_REGISTRY, format!("{DEFAULT_NAMESPACE}{path}")),
+        let (registry, repository) = host.unwrap_or((DEFAULT_REGISTRY, path));
+        let registry = canonical_registry(registry);
+        let repository = match registry == DEFAULT_REGISTRY && !repository.contains('/') {
+            true => format!("{DEFAULT_NAMESPACE}{repository}"),
+            false => repository.to_owned(),
         };
         let is_known =
             name.len() <= NAME_BYTES_MAX && is_repository(&repository) && is_path_segment(tag);
         (is_known && digest.is_none_or(is_digest)).then(|| Self {
-            registry: registry.to_owned(),
+            registry,
             repository,
             version: digest.unwrap_or(tag).to_owned(),
         })
@@ -60,18 +65,45 @@ impl ImageReference {
         &self,
         registries: &[ImageRegistry],
     ) -> Option<RepositoryAddress> {
-        let name = format!("{}/{}", self.registry, self.repository);
-        let is_within = |allowed: &str| {
-            name.strip_prefix(allowed).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        };
-        let allowed = registries.iter().filter(|registry| is_within(&registry.name));
-        let ImageRegistry { url, .. } = allowed.max_by_key(|registry| registry.name.len())?;
+        let allowed =
+            registries.iter().filter_map(|one| Some((self.match_length(&one.name)?, one)));
+        let (_, ImageRegistry { url, .. }) = allowed.max_by_key(|(length, _)| *length)?;
         let (scheme, place) = url.split_once("://")?;
         let (host, path) = place.split_once('/').unwrap_or((place, ""));
+        let is_hub = canonical_registry(host) == DEFAULT_REGISTRY;
+        let host = if is_hub { DOCKER_HUB_HOSTS[0] } else { host };
         let separator = if path.is_empty() { "" } else { "/" };
         let repository = format!("{path}{separator}{}", self.repository);
         Some(RepositoryAddress { scheme: scheme.to_owned(), host: host.to_owned(), repository })
     }
+
+    /// The length of the path in `HOST[/PATH]`, if the image lies within it.
+    fn match_length(&self, allowed: &str) -> Option<usize> {
+        let (host, path) = allowed.split_once('/').unwrap_or((allowed, ""));
+        if canonical_registry(host) != self.registry {
+            return None;
+        }
+        let official = self.repository.strip_prefix(DEFAULT_NAMESPACE);
+        if self.registry == DEFAULT_REGISTRY && official == Some(path) {
+            return Some(self.repository.len());
+        }
+        let rest = self.repository.strip_prefix(path)?;
+        (path.is_empty() || rest.is_empty() || rest.starts_with('/')).then_some(path.len())
+    }
+}
+
+/// The canonical name, which is the same for all spellings.
+impl fmt::Display for ImageReference {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let separator = if self.has_digest() { '@' } else { ':' };
+        write!(formatter, "{}/{}{separator}{}", self.registry, self.repository, self.version)
+    }
+}
+
+/// A registry's host in lower case, and `docker.io` for all names of Docker Hub.
+pub(crate) fn canonical_registry(host: &str) -> String {
+    let host = host.to_ascii_lowercase();
+    if DOCKER_HUB_HOSTS.contains(&&*host) { DEFAULT_REGISTRY.to_owned() } else { host }
 }
 
 /// Where the images of one repository lie.
@@ -146,6 +178,38 @@ mod tests {
             assert_eq!(found, expected, "{name}");
         }
         assert_eq!(ImageReference::parse(&"a".repeat(501)), None);
+    }
+
+    #[test]
+    fn all_spellings_of_docker_hub_are_one_registry() {
+        let hosts = [
+            "docker.io",
+            "Docker.IO",
+            DOCKER_HUB_HOSTS[0],
+            DOCKER_HUB_HOSTS[1],
+            DOCKER_HUB_HOSTS[2],
+        ];
+        let prefixes = hosts.map(|host| format!("{host}/")).into_iter().chain([String::new()]);
+        let names =
+            prefixes.flat_map(|at| [format!("{at}debian"), format!("{at}library/debian:latest")]);
+        for name in names {
+            let reference = ImageReference::parse(&name).unwrap();
+            assert_eq!(reference.to_string(), "docker.io/library/debian:latest");
+            for host in hosts {
+                for (path, is_allowed) in
+                    [("", true), ("/library", true), ("/debian", true), ("/deb", false)]
+                {
+                    let registry = ImageRegistry {
+                        name: format!("{host}{path}"),
+                        url: format!("https://{host}"),
+                    };
+                    let found = reference.find_repository(&[registry]);
+                    let found = found.map(|at| format!("{}/{}", at.host, at.repository));
+                    let expected = is_allowed.then_some("registry-1.docker.io/library/debian");
+                    assert_eq!(found.as_deref(), expected, "{name} in {host}{path}");
+                }
+            }
+        }
     }
 
     #[test]

@@ -1,23 +1,25 @@
-//! Unpacks the layers of an image on top of one another. An archive may be hostile: whatever it
-//! says, nothing outside of the image's directory is read, written or removed.
+//! Builds the root file system of an image by applying its extracted layers in order. A layer may
+//! be hostile: whatever it says, nothing outside of the image's directory is read, written or
+//! removed.
 //!
 //! 1. The kernel resolves each path as if the image were the root (`RESOLVE_IN_ROOT`), symlinks of
 //!    the image included. A path or a hard link with `..` is refused.
-//! 2. `.wh.NAME` removes what earlier layers have as NAME, and `.wh..wh..opq` all that they have in
-//!    its directory. What the same layer brings stays, whether it comes before or after.
-//! 3. Owners and rights are not kept: every action may read all of its image, and change nothing.
+//! 2. Files are hard links to the layer's files, so images share their content.
+//! 3. `.wh.NAME` removes what lower layers have as NAME, and `.wh..wh..opq` all that they have in
+//!    its directory. Entries of the same layer stay, whether they come before or after. Removal
+//!    never follows a symlink in that directory.
+//! 4. Owners and modes are not kept: every action may read all of its image.
+//! 5. Devices are left out. Named pipes get mode 0, because an open one would connect actions.
 
-use crate::{
-    images::{
-        gzip::{GZIP_MAGIC, GzipReader},
-        tar::{Entry, EntryKind, TarReader},
-    },
-    protocol::zstd_stream::UPSTREAM_WINDOW_LOG_MAX,
+use crate::images::{
+    archive::{Entry, EntryKind},
+    layer::{file_path, read_index},
 };
 use rustix::{
     fs::{
         AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, Timespec, Timestamps, chmodat, fchmod,
-        linkat, mkdirat, openat, openat2, statat, symlinkat, unlinkat, utimensat,
+        futimens, linkat, mkdirat, mknodat, openat, openat2, readlinkat, statat, symlinkat,
+        unlinkat, utimensat,
     },
     io::Errno,
 };
@@ -25,23 +27,23 @@ use std::{
     collections::BTreeSet,
     ffi::{OsStr, OsString},
     fs::{self, File},
-    io::{self, BufRead, BufReader, Read, Write},
+    io,
     ops::Bound,
     os::{
-        fd::{AsRawFd, OwnedFd},
+        fd::{AsFd, AsRawFd, OwnedFd},
         unix::ffi::OsStrExt,
     },
     path::{Component, Path, PathBuf},
     rc::Rc,
 };
 
-const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
-const BUFFER_BYTES: usize = 128 << 10;
-/// Files, directories and links of one layer.
-const ENTRIES_MAX: usize = 1_000_000;
-/// What each of them takes on the disk besides its content.
-const ENTRY_BYTES: u64 = 4096;
-/// Bytes of the paths of all entries, which are in memory until the layer is unpacked.
+/// Disk space of a file, directory or symlink besides its content.
+pub(crate) const ENTRY_BYTES: u64 = 4096;
+/// Disk space of one more name for a file.
+const LINK_BYTES: u64 = 256;
+/// Dangling symlinks that the path of one entry may lead through, as in the kernel.
+const SYMLINKS_MAX: u32 = 40;
+/// Bytes of the resolved paths of a layer's entries, which are held in memory.
 const PATH_BYTES_MAX: usize = 256 << 20;
 /// Directories inside one another, those around the image included. Whoever removes the image goes
 /// down into all of them at once.
@@ -49,8 +51,6 @@ const DEPTH_MAX: usize = 256;
 /// What marks the name of a file of earlier layers as removed, and all that a directory had.
 const WHITEOUT_PREFIX: &[u8] = b".wh.";
 const OPAQUE_MARK: &[u8] = b".wh..opq";
-/// Directories that actions do not see of an image. Old images have devices there.
-const HIDDEN_DIRECTORIES: [&str; 4] = ["dev", "proc", "run", "sys"];
 /// The kernel gives up on a path with `..` while anybody renames or mounts anything.
 const RESOLVE_ATTEMPTS_MAX: u32 = 1000;
 
@@ -100,70 +100,74 @@ impl From<Errno> for UnpackError {
 /// Asks for room on the disk before it is used.
 pub(crate) type ReserveSpace<'a> = &'a mut dyn FnMut(u64) -> Result<(), UnpackError>;
 
-/// Unpacks a layer into `root`, which holds the layers below it.
+/// Applies the extracted layer in the directory `layer` to `root`, which holds the lower layers.
 ///
 /// # Errors
-/// [`UnpackError`]. The directory is of no use then.
-pub(crate) fn unpack_layer(
-    layer: File,
+/// [`UnpackError`]. The root file system is unusable then.
+pub(crate) fn apply_layer(
+    layer: &Path,
     root: &OwnedFd,
     reserve: ReserveSpace<'_>,
 ) -> Result<(), UnpackError> {
-    let mut archive = TarReader::new(decompress(layer)?);
-    let mut target = LayerTarget {
-        root,
-        created: BTreeSet::new(),
-        parents: 0,
-        directory_times: Vec::new(),
-        last_directory: None,
-    };
-    let (mut entries, mut path_bytes) = (0, 0);
-    while let Some(entry) = archive.next_entry()? {
-        entries += 1;
-        path_bytes += entry.path.len();
-        if entries > ENTRIES_MAX || path_bytes > PATH_BYTES_MAX {
-            let message = format!("a layer has more than {ENTRIES_MAX} files, or too long names");
-            return Err(UnpackError::NoRoom(message));
-        }
-        reserve(entry.size.saturating_add(ENTRY_BYTES))?;
-        target.add(&entry, &mut archive)?;
-        reserve(std::mem::take(&mut target.parents) * ENTRY_BYTES)?;
+    let mut target = LayerTarget::new(root, reserve)?;
+    for (number, entry) in read_index(layer).map_err(UnpackError::Disk)?.iter().enumerate() {
+        target.add(entry, &file_path(layer, number))?;
     }
     target.set_directory_times();
     Ok(())
 }
 
-/// Decompresses a layer by what it begins with. Names of formats are not always right.
-fn decompress(layer: File) -> io::Result<Box<dyn Read>> {
-    let mut layer = BufReader::with_capacity(BUFFER_BYTES, layer);
-    let start = layer.fill_buf()?;
-    let (is_gzip, is_zstd) = (start.starts_with(&GZIP_MAGIC), start.starts_with(&ZSTD_MAGIC));
-    if is_gzip {
-        return Ok(Box::new(GzipReader::new(layer)));
-    }
-    if is_zstd {
-        let mut decoder = zstd::stream::read::Decoder::with_buffer(layer)?;
-        decoder.window_log_max(UPSTREAM_WINDOW_LOG_MAX)?;
-        return Ok(Box::new(decoder));
-    }
-    Ok(Box::new(layer))
+/// Creates a directory with its parents in the image at `root`, unless it exists.
+///
+/// # Errors
+/// [`UnpackError`]
+pub(crate) fn ensure_directory(root: &Path, path: &Path) -> Result<(), UnpackError> {
+    let path = inner_path(path.as_os_str().as_bytes())?;
+    LayerTarget::new(&open_root(root)?, &mut |_| Ok(()))?.open_directory(&path).map(drop)
 }
 
-/// The image while one layer is added to it.
+/// An open directory of the image.
+struct Directory {
+    descriptor: OwnedFd,
+    /// From the image's root, without symlinks.
+    path: PathBuf,
+}
+
+/// The image while one layer is applied to it. All paths in it are free of symlinks, so that two
+/// names of one entry are equal.
 struct LayerTarget<'a> {
     root: &'a OwnedFd,
-    /// What this layer has brought, by path from the root.
+    /// Where the root is on the host.
+    root_path: PathBuf,
+    reserve: ReserveSpace<'a>,
+    /// The entries of this layer so far, and the bytes of their paths.
     created: BTreeSet<PathBuf>,
-    /// Directories that it needs for its last entry, and does not name itself.
-    parents: u64,
+    path_bytes: usize,
+    /// The devices that were left out. So are hard links to them.
+    devices: BTreeSet<PathBuf>,
     /// Set at the end: each new entry changes the time of its directory.
     directory_times: Vec<(PathBuf, i64)>,
-    /// Most entries lie in the directory of the one before.
-    last_directory: Option<(PathBuf, Rc<OwnedFd>)>,
+    /// By its path in the archive. Most entries lie in the directory of the one before.
+    last_directory: Option<(PathBuf, Rc<Directory>)>,
 }
 
-impl LayerTarget<'_> {
-    fn add(&mut self, entry: &Entry, content: &mut impl Read) -> Result<(), UnpackError> {
+impl<'a> LayerTarget<'a> {
+    fn new(root: &'a OwnedFd, reserve: ReserveSpace<'a>) -> Result<Self, UnpackError> {
+        Ok(Self {
+            root,
+            root_path: real_path(root)?,
+            reserve,
+            created: BTreeSet::new(),
+            path_bytes: 0,
+            devices: BTreeSet::new(),
+            directory_times: Vec::new(),
+            last_directory: None,
+        })
+    }
+
+    /// `content` is the layer's file for the entry, if it is a file.
+    fn add(&mut self, entry: &Entry, content: &Path) -> Result<(), UnpackError> {
+        (self.reserve)(LINK_BYTES)?;
         let path = inner_path(&entry.path)?;
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Ok(()); // the root itself
@@ -171,79 +175,91 @@ impl LayerTarget<'_> {
         if let Some(hidden) = name.as_bytes().strip_prefix(WHITEOUT_PREFIX) {
             return self.apply_whiteout(parent, hidden);
         }
-        let directory = self.open_directory(parent)?;
-        let place = (&*directory, name);
+        let parent = self.open_directory(parent)?;
+        let (directory, path) = (&parent.descriptor, parent.path.join(name));
+        self.path_bytes += path.as_os_str().len();
+        if self.path_bytes > PATH_BYTES_MAX {
+            return Err(UnpackError::NoRoom("a layer has too many long paths".to_owned()));
+        }
         match entry.kind {
             EntryKind::Directory => {
-                if !is_directory(&directory, name) {
-                    self.replace(&path, || make_directory(&directory, name))?;
+                if !is_directory(directory, name) {
+                    (self.reserve)(ENTRY_BYTES)?;
+                    self.replace(&path, || make_directory(directory, name))?;
                 }
                 self.directory_times.push((path.clone(), entry.modified));
             }
-            EntryKind::File => self.add_file(&path, place, entry, content)?,
+            EntryKind::File => self.link((CWD, content.as_os_str()), &parent, name)?,
             EntryKind::Symlink => {
+                (self.reserve)(ENTRY_BYTES)?;
                 let target = OsStr::from_bytes(&entry.link);
-                self.replace(&path, || symlinkat(target, &directory, name))?;
+                self.replace(&path, || symlinkat(target, directory, name))?;
+                utimensat(directory, name, &times(entry.modified), AtFlags::SYMLINK_NOFOLLOW)?;
             }
-            EntryKind::HardLink => self.add_hard_link(&path, place, entry)?,
-            EntryKind::Special => {
-                let is_hidden = HIDDEN_DIRECTORIES.iter().any(|hidden| path.starts_with(hidden));
-                let message = format!("{} is a device or a pipe", path.display());
-                return if is_hidden { Ok(()) } else { Err(UnpackError::Archive(message)) };
+            EntryKind::HardLink => self.add_hard_link(entry, &parent, name)?,
+            EntryKind::Pipe => {
+                self.replace(&path, || mknodat(directory, name, FileType::Fifo, Mode::empty(), 0))?;
             }
+            EntryKind::Device => self.leave_out(&path)?,
         }
         self.created.insert(path);
         Ok(())
     }
 
-    fn add_file(
-        &mut self,
-        path: &Path,
-        (directory, name): (&OwnedFd, &OsStr),
-        entry: &Entry,
-        content: &mut impl Read,
-    ) -> Result<(), UnpackError> {
-        let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
-        let mode = Mode::from_raw_mode(if entry.is_executable { 0o755 } else { 0o644 });
-        let mut file = File::from(self.replace(path, || openat(directory, name, flags, mode))?);
-        // The node's umask may have taken a part of it.
-        fchmod(&file, mode)?;
-        let mut buffer =
-            vec![0; BUFFER_BYTES.min(usize::try_from(entry.size).unwrap_or(usize::MAX))];
-        let mut left = entry.size;
-        while left > 0 {
-            let read = content.read(&mut buffer)?;
-            file.write_all(&buffer[..read])?;
-            left = left.saturating_sub(read as u64);
-        }
-        Ok(rustix::fs::futimens(&file, &times(entry.modified))?)
+    /// A device still hides what lower layers have under its name.
+    fn leave_out(&mut self, path: &Path) -> Result<(), UnpackError> {
+        self.devices.insert(path.to_owned());
+        Ok(self.remove(path)?)
     }
 
     fn add_hard_link(
         &mut self,
-        path: &Path,
-        (directory, name): (&OwnedFd, &OsStr),
         entry: &Entry,
+        parent: &Directory,
+        name: &OsStr,
     ) -> Result<(), UnpackError> {
-        let target = inner_path(&entry.link)?;
-        if target == path {
-            return Ok(());
-        }
+        let (path, target) = (parent.path.join(name), inner_path(&entry.link)?);
         let absent = || {
             let (path, target) = (path.display(), target.display());
             UnpackError::Archive(format!("{path} is a hard link to {target}, which is no file"))
         };
         let target_name = target.file_name().ok_or_else(absent)?;
-        let parent = resolve(self.root, target.parent().unwrap_or(Path::new("")));
-        let parent = parent.map_err(|_| absent())?;
-        if is_directory(&parent, target_name) {
-            return Err(absent());
+        let source = self.find_directory(target.parent().unwrap_or(Path::new("")));
+        let source = source.map_err(|_| absent())?;
+        let source_path = source.path.join(target_name);
+        match file_type(&source.descriptor, target_name) {
+            None if self.devices.contains(&source_path) => self.leave_out(&path),
+            None | Some(FileType::Directory) => Err(absent()),
+            Some(_) if source_path == path => Ok(()),
+            Some(_) => self.link((&source.descriptor, target_name), parent, name),
         }
-        let link = || linkat(&parent, target_name, directory, name, AtFlags::empty());
-        match self.replace(path, link) {
-            Err(Errno::NOENT) => Err(absent()),
-            linked => Ok(linked?),
+    }
+
+    /// Creates a hard link. A file is copied if it has reached the limit of links, as it may with
+    /// many images, or if the kernel refuses to link it, as it may for another user's file.
+    fn link(
+        &mut self,
+        (source_directory, source): (impl AsFd, &OsStr),
+        parent: &Directory,
+        name: &OsStr,
+    ) -> Result<(), UnpackError> {
+        let (path, directory) = (parent.path.join(name), &parent.descriptor);
+        let link = || linkat(&source_directory, source, directory, name, AtFlags::empty());
+        match self.replace(&path, link) {
+            Err(Errno::MLINK | Errno::PERM)
+                if file_type(&source_directory, source) == Some(FileType::RegularFile) => {}
+            linked => return Ok(linked?),
         }
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let mut original = File::from(openat(&source_directory, source, flags, Mode::empty())?);
+        let stat = rustix::fs::fstat(&original)?;
+        (self.reserve)(stat.st_size.unsigned_abs() + ENTRY_BYTES)?;
+        let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+        let mode = Mode::from_raw_mode(stat.st_mode);
+        let mut copy = File::from(self.replace(&path, || openat(directory, name, flags, mode))?);
+        io::copy(&mut original, &mut copy)?;
+        fchmod(&copy, mode)?;
+        Ok(futimens(&copy, &times(stat.st_mtime))?)
     }
 
     /// Creates an entry, instead of what has its name.
@@ -261,30 +277,34 @@ impl LayerTarget<'_> {
         }
     }
 
-    /// Removes what earlier layers have as `hidden`, or all that they have in its directory.
+    /// Removes what lower layers have as `hidden`, or all that they have in its directory.
     fn apply_whiteout(&mut self, parent: &Path, hidden: &[u8]) -> Result<(), UnpackError> {
-        if hidden == OPAQUE_MARK {
-            return Ok(self.remove_earlier_in(parent)?);
-        }
-        if hidden.starts_with(WHITEOUT_PREFIX) {
-            return Ok(()); // notes of the file system on which the layer was made
-        }
         if matches!(hidden, b"" | b"." | b"..") {
             return Err(UnpackError::Archive("it removes a directory of its own".to_owned()));
         }
-        Ok(self.remove_earlier(&parent.join(OsStr::from_bytes(hidden)))?)
+        let parent = match self.find_directory(parent) {
+            Err(Errno::NOENT | Errno::NOTDIR) => return Ok(()),
+            parent => parent?.path,
+        };
+        if hidden == OPAQUE_MARK {
+            return Ok(self.remove_lower_in(&parent)?);
+        }
+        if hidden.starts_with(WHITEOUT_PREFIX) {
+            return Ok(()); // metadata of the file system on which the layer was made
+        }
+        Ok(self.remove_lower(&parent.join(OsStr::from_bytes(hidden)))?)
     }
 
-    /// Removes an entry, except for what this layer has brought.
-    fn remove_earlier(&mut self, path: &Path) -> rustix::io::Result<()> {
+    /// Removes an entry, except for what this layer has created.
+    fn remove_lower(&mut self, path: &Path) -> rustix::io::Result<()> {
         let mut created = self.created.range::<Path, _>((Bound::Included(path), Bound::Unbounded));
         let has_created = created.next().is_some_and(|created| created.starts_with(path));
-        if has_created { self.remove_earlier_in(path) } else { self.remove(path) }
+        if has_created { self.remove_lower_in(path) } else { self.remove(path) }
     }
 
-    fn remove_earlier_in(&mut self, directory: &Path) -> rustix::io::Result<()> {
+    fn remove_lower_in(&mut self, directory: &Path) -> rustix::io::Result<()> {
         for name in list(self.root, directory)? {
-            self.remove_earlier(&directory.join(name))?;
+            self.remove_lower(&directory.join(name))?;
         }
         Ok(())
     }
@@ -309,36 +329,61 @@ impl LayerTarget<'_> {
         }
     }
 
+    /// Opens an existing directory of the image.
+    fn find_directory(&self, path: &Path) -> rustix::io::Result<Directory> {
+        let descriptor = resolve(self.root, path)?;
+        let path = real_path(&descriptor)?;
+        let path = path.strip_prefix(&self.root_path).map_err(|_| Errno::XDEV)?.to_owned();
+        Ok(Directory { descriptor, path })
+    }
+
     /// Opens a directory of the image, and creates it if it is missing.
-    fn open_directory(&mut self, path: &Path) -> Result<Rc<OwnedFd>, UnpackError> {
+    fn open_directory(&mut self, path: &Path) -> Result<Rc<Directory>, UnpackError> {
         if let Some((known, directory)) = &self.last_directory
             && known == path
         {
             return Ok(directory.clone());
         }
-        let opened = match (resolve(self.root, path), path.parent(), path.file_name()) {
-            (Err(Errno::NOENT), Some(parent), Some(name)) => {
-                let parent = self.open_directory(parent)?;
-                self.parents += 1;
-                match make_directory(&parent, name) {
-                    // A symlink that leads nowhere.
-                    Ok(()) | Err(Errno::EXIST) => resolve(self.root, path),
-                    Err(error) => return Err(error.into()),
-                }
-            }
-            (opened, _, _) => opened,
-        };
-        let directory = match opened {
-            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {
-                let message = format!("{} is no directory, and has files", path.display());
-                return Err(UnpackError::Archive(message));
-            }
-            opened => Rc::new(opened?),
-        };
+        let directory = Rc::new(match self.find_directory(path) {
+            Ok(directory) => directory,
+            Err(_) => self.create_directories(path)?,
+        });
         // Symlinks may have led deeper than the path says.
-        check_depth(&real_path(&directory)?)?;
+        check_depth(&self.root_path.join(&directory.path))?;
         self.last_directory = Some((path.to_owned(), directory.clone()));
         Ok(directory)
+    }
+
+    /// Creates the missing directories of a path. As in containerd, that includes the target of a
+    /// dangling symlink.
+    fn create_directories(&mut self, path: &Path) -> Result<Directory, UnpackError> {
+        let no_directory =
+            || UnpackError::Archive(format!("{} is no directory, and has files", path.display()));
+        // The names that are left, the next one last.
+        let mut names: Vec<_> = path.iter().rev().map(OsStr::to_owned).collect();
+        let (mut current, mut symlinks) = (self.find_directory(Path::new(""))?, 0);
+        while let Some(name) = names.pop() {
+            let next = current.path.join(&name);
+            match self.find_directory(&next) {
+                Ok(directory) => current = directory,
+                Err(Errno::NOENT) if file_type(&current.descriptor, &name).is_none() => {
+                    check_depth(&self.root_path.join(&next))?;
+                    (self.reserve)(ENTRY_BYTES)?;
+                    make_directory(&current.descriptor, &name)?;
+                    current = self.find_directory(&next)?;
+                }
+                Err(Errno::NOENT) if symlinks < SYMLINKS_MAX => {
+                    // The first name of an absolute target is `/`, which resolves to the root.
+                    let target = readlinkat(&current.descriptor, &*name, Vec::new())?;
+                    let target = Path::new(OsStr::from_bytes(target.as_bytes()));
+                    names.extend(target.iter().rev().map(OsStr::to_owned));
+                    symlinks += 1;
+                }
+                Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Err(no_directory()),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(current)
     }
 
     /// Some tools compare the times of directories. The image works without them.
@@ -354,7 +399,7 @@ impl LayerTarget<'_> {
 }
 
 /// A path of the archive from the image's root, without `.` and leading slashes.
-fn inner_path(path: &[u8]) -> Result<PathBuf, UnpackError> {
+pub(crate) fn inner_path(path: &[u8]) -> Result<PathBuf, UnpackError> {
     let path = Path::new(OsStr::from_bytes(path));
     let mut inner = PathBuf::new();
     for part in path.components() {
@@ -386,9 +431,13 @@ fn real_path(directory: &OwnedFd) -> rustix::io::Result<PathBuf> {
 
 /// Opens a directory of the image, as a process would that has the image as its root.
 fn resolve(root: &OwnedFd, path: &Path) -> rustix::io::Result<OwnedFd> {
+    resolve_with(root, path, ResolveFlags::NO_MAGICLINKS)
+}
+
+fn resolve_with(root: &OwnedFd, path: &Path, links: ResolveFlags) -> rustix::io::Result<OwnedFd> {
     let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+    let resolve = ResolveFlags::IN_ROOT | links;
     let mut attempts = 0;
     loop {
         attempts += 1;
@@ -399,10 +448,10 @@ fn resolve(root: &OwnedFd, path: &Path) -> rustix::io::Result<OwnedFd> {
     }
 }
 
-/// The names in a directory of the image; none if it is no directory.
+/// The names in a directory of the image; none if it is a symlink or no directory.
 fn list(root: &OwnedFd, path: &Path) -> rustix::io::Result<Vec<OsString>> {
-    let directory = match resolve(root, path) {
-        Err(Errno::NOENT | Errno::NOTDIR) => return Ok(Vec::new()),
+    let directory = match resolve_with(root, path, ResolveFlags::NO_SYMLINKS) {
+        Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(Vec::new()),
         directory => directory?,
     };
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -425,11 +474,16 @@ fn make_directory(parent: &OwnedFd, name: &OsStr) -> rustix::io::Result<()> {
 }
 
 fn is_directory(parent: &OwnedFd, name: &OsStr) -> bool {
-    let found = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW);
-    found.is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::Directory)
+    file_type(parent, name) == Some(FileType::Directory)
 }
 
-const fn times(modified: i64) -> Timestamps {
+/// The type of an entry itself, not of a symlink's target; `None` if it does not exist.
+fn file_type(parent: impl AsFd, name: &OsStr) -> Option<FileType> {
+    let found = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
+    Some(FileType::from_raw_mode(found.st_mode))
+}
+
+pub(crate) const fn times(modified: i64) -> Timestamps {
     let time = Timespec { tv_sec: modified, tv_nsec: 0 };
     Timestamps { last_access: time, last_modification: time }
 }

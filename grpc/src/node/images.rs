@@ -2,12 +2,14 @@
 //! from which registries others come.
 
 use crate::{
-    images,
+    images::{self, process::ProcessConfig},
     node::startup_report::StartupReport,
     settings::{ImageRoot, SandboxSettings},
+    text_file::read_text_file,
 };
 use anyhow::{Context, bail};
-use engine::exec::ContainerImages;
+use engine::exec::{ContainerImages, ImageProcess, LocalImage};
+use serde::Deserialize;
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -18,6 +20,25 @@ use std::{
 const OCI_BUNDLE: (&str, &str) = ("rootfs", "config.json");
 /// Only an OCI image layout has this file; its layers are archives.
 const OCI_LAYOUT_FILE: &str = "oci-layout";
+
+/// The part of a bundle's `config.json` that applies to actions.
+#[derive(Deserialize)]
+struct BundleConfig {
+    process: Option<BundleProcess>,
+}
+
+#[derive(Deserialize)]
+struct BundleProcess {
+    env: Option<Vec<String>>,
+    user: Option<BundleUser>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct BundleUser {
+    uid: u32,
+    gid: u32,
+}
 
 /// The images that actions may ask for. Reports their names, if there are any. `directory` is for
 /// those that are fetched, and `cpus` for the thread that does it.
@@ -35,11 +56,14 @@ pub(crate) fn open_images(
         report.add("images", names);
     }
     let source = images::start_fetcher(settings, directory, cpus)?;
-    let root = |of: &ImageRoot| match of {
-        ImageRoot::Directory(directory) => Some(image_root(directory)),
-        ImageRoot::Toolchain => None,
-    };
-    let named = settings.images.iter().map(|(name, of)| (name.clone(), root(of)));
+    let mut named = Vec::new();
+    for (name, root) in &settings.images {
+        let image = match root {
+            ImageRoot::Directory(directory) => Some(open_image(directory)?),
+            ImageRoot::Toolchain => None,
+        };
+        named.push((name.clone(), image));
+    }
     Ok(ContainerImages::new(named, source))
 }
 
@@ -50,11 +74,11 @@ pub(crate) fn open_images(
 pub(crate) fn check_images(settings: &SandboxSettings) -> anyhow::Result<String> {
     for (name, root) in &settings.images {
         if let ImageRoot::Directory(directory) = root {
-            check_image(directory).with_context(|| format!("sandbox.images: {name}"))?;
+            open_image(directory).with_context(|| format!("sandbox.images: {name}"))?;
         }
     }
     if let Some(file) = &settings.image_credentials {
-        images::credentials::find_login(file, "").context("sandbox.image_credentials")?;
+        images::credentials::find_login(file, "", "").context("sandbox.image_credentials")?;
     }
     let names = settings.images.iter().map(|(name, _)| name.clone());
     let registries = settings.image_registries.iter();
@@ -80,7 +104,7 @@ fn image_root(directory: &Path) -> PathBuf {
     if is_bundle { inner } else { directory.to_owned() }
 }
 
-fn check_image(directory: &Path) -> anyhow::Result<()> {
+fn open_image(directory: &Path) -> anyhow::Result<LocalImage> {
     let path = directory.display();
     let root = image_root(directory);
     let mut entries = fs::read_dir(&root).with_context(|| root.display().to_string())?;
@@ -93,7 +117,23 @@ fn check_image(directory: &Path) -> anyhow::Result<()> {
     if entries.next().is_none() {
         bail!("{path} is empty");
     }
-    Ok(())
+    let process = match root == directory {
+        true => ImageProcess::default(),
+        false => {
+            let file = directory.join(OCI_BUNDLE.1);
+            read_bundle_process(&file, &root).with_context(|| file.display().to_string())?
+        }
+    };
+    Ok(LocalImage { root, digest: String::new(), process })
+}
+
+/// The environment and the user in the `config.json` of a bundle.
+fn read_bundle_process(file: &Path, root: &Path) -> anyhow::Result<ImageProcess> {
+    let BundleConfig { process } = serde_json::from_str(&read_text_file(file)?)?;
+    let Some(BundleProcess { env, user }) = process else { return Ok(ImageProcess::default()) };
+    let user = user.map(|BundleUser { uid, gid }| format!("{uid}:{gid}"));
+    let has_directory = |home: &Path| root.join(home.strip_prefix("/").unwrap_or(home)).is_dir();
+    Ok(ProcessConfig { env, user }.resolve(root, has_directory))
 }
 
 #[cfg(test)]
@@ -121,7 +161,7 @@ mod tests {
             ("file", Some("Not a directory")),
             ("absent", Some("No such file")),
         ] {
-            let error = check_image(&at(image)).err().map(|error| format!("{error:#}"));
+            let error = open_image(&at(image)).err().map(|error| format!("{error:#}"));
             assert_eq!(error.is_some(), wrong.is_some(), "{image}: {error:?}");
             assert!(error.unwrap_or_default().contains(wrong.unwrap_or_default()), "{image}");
         }

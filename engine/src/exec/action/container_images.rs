@@ -3,7 +3,12 @@
 
 use crate::exec::{ExecError, action::platform_properties::fingerprint_names};
 use proto::reapi::Platform;
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+use sandbox::InsideUser;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::Arc,
+};
 use tokio::sync::oneshot;
 
 /// Platform property: the name of an image.
@@ -22,6 +27,27 @@ pub struct LocalImage {
     pub root: PathBuf,
     /// `sha256:…` of a fetched image; empty for a directory of the settings.
     pub digest: String,
+    /// What its configuration says about the processes that run in it.
+    pub process: ImageProcess,
+}
+
+/// The environment and the user that an image gives its actions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ImageProcess {
+    /// Variables with distinct names. Those of a command take precedence.
+    pub environment: Vec<(String, String)>,
+    /// The user as the action sees it.
+    pub user: InsideUser,
+}
+
+impl ImageProcess {
+    /// Adds the variables that the command does not set.
+    pub(crate) fn add_variables(&self, command: &mut Vec<(String, String)>) {
+        let declared: BTreeSet<_> = command.iter().map(|(name, _)| name).collect();
+        let missing = self.environment.iter().filter(|(name, _)| !declared.contains(name));
+        let missing: Vec<_> = missing.cloned().collect();
+        command.extend(missing);
+    }
 }
 
 /// Asks for an image of a registry.
@@ -52,15 +78,15 @@ pub struct ContainerImages {
 }
 
 impl ContainerImages {
-    /// Takes names and directories, and where other images are fetched.
+    /// Takes the images of the settings by name, and where other images are fetched.
     #[must_use]
     pub fn new(
-        images: impl IntoIterator<Item = (String, Option<PathBuf>)>,
+        images: impl IntoIterator<Item = (String, Option<LocalImage>)>,
         source: Option<ImageSource>,
     ) -> Self {
-        let local = |root| Arc::new(LocalImage { root, digest: String::new() });
         let named = images.into_iter();
-        let named = named.map(|(name, root)| (strip_scheme(&name).to_owned(), root.map(local)));
+        let named =
+            named.map(|(name, image)| (strip_scheme(&name).to_owned(), image.map(Arc::new)));
         Self { named: Arc::new(named.collect()), source }
     }
 
@@ -156,8 +182,12 @@ mod tests {
         images_and(names, None)
     }
 
+    fn local(root: PathBuf) -> LocalImage {
+        LocalImage { root, digest: String::new(), process: ImageProcess::default() }
+    }
+
     fn images_and(names: &[&str], source: Option<ImageSource>) -> ContainerImages {
-        let root = |name: &&str| (name.to_string(), Some(Path::new("/images").join(name)));
+        let root = |name: &&str| (name.to_string(), Some(local(Path::new("/images").join(name))));
         ContainerImages::new(names.iter().map(root), source)
     }
 
@@ -223,7 +253,7 @@ mod tests {
             let both = futures_util::future::join(images.find(Some(&platform)), answer(given));
             block_on(both).0
         };
-        let image = Arc::new(LocalImage { root: "/x".into(), digest: "sha256:ab".to_owned() });
+        let image = Arc::new(local("/x".into()));
         assert_eq!(found(&some, Ok(Some(image.clone()))).unwrap(), Some(image));
         for (images, said) in
             [(&some, "; offered: a, r.example/…"), (&none, "; offered: r.example/…")]

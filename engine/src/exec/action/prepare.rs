@@ -220,12 +220,17 @@ pub async fn prepare_action(
         return Err(ExecError::Invalid("the command has no arguments".to_owned()));
     }
     let variables = command.environment_variables.iter();
-    let environment: Vec<_> = variables.map(|one| (one.name.clone(), one.value.clone())).collect();
+    let mut environment: Vec<_> =
+        variables.map(|one| (one.name.clone(), one.value.clone())).collect();
     check_arguments(&command.arguments, &environment)?;
     check_path(&command.working_directory, "working_directory")?;
     let outputs = output_spec(&command, limits)?;
     // Last, because it may take minutes. What was looked up before is too old then.
     let image = limits.images.find(platform).await?;
+    if let Some(image) = &image {
+        image.process.add_variables(&mut environment);
+        check_arguments(&command.arguments, &environment)?;
+    }
     let is_fetched = image.as_ref().is_some_and(|image| !image.digest.is_empty());
     let root = if is_fetched { prefetch_root(blobs, input_root).await } else { root };
     Ok(PreparedAction {

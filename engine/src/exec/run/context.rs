@@ -143,6 +143,7 @@ impl WorkerContext {
             uid: owner.uid,
             gid: if owner.is_other_user() { owner.uid } else { own_gid() },
             image: action.image.as_ref().map(|image| image.root.clone()),
+            user: action.image.as_ref().map(|image| image.process.user.clone()).unwrap_or_default(),
             // An image replaces the node's toolchain as a whole.
             mounts: match action.image {
                 Some(_) => Vec::new(),

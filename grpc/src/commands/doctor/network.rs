@@ -18,7 +18,7 @@ pub(crate) fn check(findings: &mut Findings, settings: &NodeSettings) {
     for (part, result) in node::checked_parts(settings) {
         if let Err(error) = result {
             let remedy = match part {
-                "images" => "name directories with an unpacked image (docs/execution.md#images)",
+                "images" => "name directories with an unpacked image (docs/images.md)",
                 "devices" => "load their drivers, or name others (docs/execution.md#devices)",
                 _ => "correct the settings and files that are named (docs/security.md)",
             };
@@ -28,7 +28,7 @@ pub(crate) fn check(findings: &mut Findings, settings: &NodeSettings) {
     if settings.execution.enabled {
         for name in node::images_without_programs(&settings.sandbox) {
             let text = format!("sandbox.images: {name} has neither bin nor usr");
-            let remedy = "name the root file system of an image (docs/execution.md#images)";
+            let remedy = "name the root file system of an image (docs/images.md)";
             findings.warning("images", text, remedy);
         }
     }

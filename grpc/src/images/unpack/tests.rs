@@ -1,8 +1,11 @@
 //! Layers as registries have them, and as an attacker would make them.
 
 use super::*;
-use crate::images::tar::tests::entry;
-use std::os::unix::fs::{MetadataExt, symlink};
+use crate::images::{
+    archive::tests::{entry, gzip},
+    layer::extract_layer,
+};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, symlink};
 
 /// A directory with an image, and beside it a file that no layer may change.
 struct TestImage {
@@ -29,15 +32,18 @@ impl TestImage {
 
     /// Adds a layer with room for a megabyte.
     fn add(&self, archive: &[u8]) -> Result<(), UnpackError> {
-        let file = self.place.path().join("layer");
-        fs::write(&file, archive).unwrap();
-        let mut left = 1_u64 << 20;
+        self.add_within(archive, 1 << 20)
+    }
+
+    fn add_within(&self, archive: &[u8], mut left: u64) -> Result<(), UnpackError> {
+        let layer = tempfile::tempdir_in(self.place.path()).unwrap();
         let mut reserve = |bytes: u64| -> Result<(), UnpackError> {
             left = left.checked_sub(bytes).ok_or(UnpackError::NoRoom("full".to_owned()))?;
             Ok(())
         };
         let root = open_root(&self.path("")).unwrap();
-        unpack_layer(File::open(&file).unwrap(), &root, &mut reserve)
+        extract_layer(archive, layer.path(), &mut reserve)?;
+        apply_layer(layer.path(), &root, &mut reserve)
     }
 
     fn add_entries(&self, entries: &[(&str, u8, &str)]) -> Result<(), UnpackError> {
@@ -60,6 +66,8 @@ impl TestImage {
                 } else if path.is_dir() {
                     found.push(format!("{name}/"));
                     directories.push(path);
+                } else if !path.is_file() {
+                    found.push(format!("{name}|"));
                 } else {
                     found.push(format!("{name}: {}", fs::read_to_string(&path).unwrap()));
                 }
@@ -139,12 +147,9 @@ fn no_archive_reaches_anything_outside() {
         (&[("x", b'1', "../outside/secret")], "leads out of the image"),
         (&[("x", b'1', "OUTSIDE/secret")], "which is no file"),
         (&[("a", b'2', "OUTSIDE"), ("x", b'1', "a/secret")], "which is no file"),
-        (&[("a", b'2', "OUTSIDE"), ("a/x", b'0', "x")], "is no directory, and has files"),
-        (&[("a", b'2', "../outside"), ("a/x", b'0', "x")], "is no directory, and has files"),
-        (&[("a", b'2', "/proc/self/cwd"), ("a/x", b'0', "x")], "is no directory, and has files"),
+        (&[("a", b'0', "a"), ("a/x", b'0', "x")], "is no directory, and has files"),
         (&[("a/.wh...", b'0', "")], "it removes a directory of its own"),
         (&[("a", b'2', "a"), ("a/x", b'0', "x")], "is no directory, and has files"),
-        (&[("disk", b'4', "")], "disk is a device or a pipe"),
         (&[("usr", b'5', ""), ("x", b'1', "usr")], "which is no file"),
     ] {
         let image = TestImage::new();
@@ -162,6 +167,69 @@ fn no_archive_reaches_anything_outside() {
     }
 }
 
+#[test]
+fn the_target_of_a_dangling_symlink_is_created_inside_the_image() {
+    let image = TestImage::new();
+    let outside = image.outside();
+    for (link, target, inside) in [
+        ("a", &*outside, &outside[1..]),
+        ("b", "../outside", "outside"),
+        ("c", "/proc/self/cwd", "proc/self/cwd"),
+        ("var/run", "../b/../run", "run"),
+    ] {
+        image.add_entries(&[(link, b'2', target), (&format!("{link}/x"), b'0', link)]).unwrap();
+        assert_eq!(fs::read_to_string(image.path(inside).join("x")).unwrap(), link);
+    }
+}
+
+#[test]
+fn whiteouts_remove_the_same_in_any_order_and_never_through_a_symlink() {
+    let opaque = ("etc/.wh..wh..opq", b'0', "");
+    for (first, second, removed, added) in [
+        (("etc/link", b'2', "/opt"), opaque, "etc/conf", "etc/link -> /opt"),
+        (("etc/conf", b'2', "../opt"), opaque, "etc/conf", "etc/conf -> ../opt"),
+        (("etc/conf", b'2', "/opt"), ("etc/.wh.conf", b'0', ""), "etc/conf", "etc/conf -> /opt"),
+        // `lib` is a symlink to `usr/lib`.
+        (("lib/new", b'0', "n"), ("usr/lib/.wh..wh..opq", b'0', ""), "usr/lib/", "usr/lib/new: n"),
+    ] {
+        for upper in [[first, second], [second, first]] {
+            let image = TestImage::new();
+            image.add_entries(&LOWER).unwrap();
+            let mut expected = image.list();
+            expected.retain(|path| !path.starts_with(removed) || path == removed);
+            expected.push(added.to_owned());
+            expected.sort();
+            image.add_entries(&upper).unwrap();
+            assert_eq!(image.list(), expected, "{upper:?}");
+        }
+    }
+}
+
+#[test]
+fn pipes_can_not_be_opened_and_devices_are_left_out() {
+    let image = TestImage::new();
+    image.add_entries(&[("disk", b'0', "lower"), ("pipe", b'0', "lower")]).unwrap();
+    let upper = [
+        ("disk", b'4', ""),
+        ("disk-again", b'1', "disk"),
+        ("opt/null", b'3', ""),
+        ("pipe", b'6', ""),
+        ("pipe-again", b'1', "pipe"),
+    ];
+    image.add_entries(&upper).unwrap();
+    assert_eq!(image.list(), ["opt/", "pipe-again|", "pipe|"]);
+    let pipe = fs::metadata(image.path("pipe")).unwrap();
+    assert!(pipe.file_type().is_fifo() && pipe.mode() & 0o777 == 0);
+}
+
+#[test]
+fn a_hard_link_keeps_its_content_when_its_target_is_replaced() {
+    let image = TestImage::new();
+    image.add_entries(&[("a", b'0', "old"), ("s", b'2', "a"), ("t", b'1', "/s")]).unwrap();
+    image.add_entries(&[("b", b'1', "./a"), ("b", b'1', "b"), ("a", b'0', "new")]).unwrap();
+    assert_eq!(image.list(), ["a: new", "b: old", "s -> a", "t -> a"]);
+}
+
 /// Each symlink leads 40 directories deeper than the one before.
 #[test]
 fn directories_do_not_get_deeper_by_symlinks() {
@@ -170,7 +238,7 @@ fn directories_do_not_get_deeper_by_symlinks() {
         [entry(&deeper, b'5', "", b""), entry(&n.to_string(), b'2', &deeper, b"")]
     });
     let archive = [entry("0", b'5', "", b"")].into_iter().chain(steps).collect::<Vec<_>>();
-    let error = TestImage::new().add(&archive.concat()).unwrap_err();
+    let error = TestImage::new().add_within(&archive.concat(), u64::MAX).unwrap_err();
     assert!(error.to_string().ends_with("directories in one another"), "{error}");
 }
 
@@ -210,10 +278,6 @@ fn links_that_lead_out_are_followed_within_the_image() {
 fn layers_of_all_formats_are_unpacked_and_bombs_refused() {
     let small = entry("file", b'0', "", b"content");
     let bomb = entry("file", b'0', "", &vec![0; 2 << 20]);
-    let gzip = |content: &[u8]| {
-        let packed = miniz_oxide::deflate::compress_to_vec(content, 6);
-        [&[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 3][..], &packed, &[0; 8]].concat()
-    };
     let zstd = |content: &[u8]| zstd::encode_all(content, 1).unwrap();
     let plain = |content: &[u8]| content.to_vec();
     type Pack<'a> = &'a dyn Fn(&[u8]) -> Vec<u8>;
@@ -226,6 +290,6 @@ fn layers_of_all_formats_are_unpacked_and_bombs_refused() {
         let cut = image.add(&cut[..cut.len() / 3]);
         assert!(matches!(cut, Err(UnpackError::Archive(_))), "{cut:?}");
     }
-    let many = entry("a", b'5', "", b"").repeat(300);
+    let many = entry("a", b'5', "", b"").repeat(5000);
     assert!(matches!(TestImage::new().add(&many), Err(UnpackError::NoRoom(_))));
 }
