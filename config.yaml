@@ -275,14 +275,14 @@ sandbox:
   # as Java's settings, if every user of the host may read it.
   toolchain_links: true
   # Images for the platform property container-image: IMAGE=DIRECTORY, or IMAGE=toolchain for the
-  # toolchain itself. See docs/execution.md.
+  # toolchain itself. See docs/images.md.
   images: []
   # Registries from which the node fetches other images: HOST, HOST/PATH for a part of one, or
-  # HOST=URL for a mirror. See docs/execution.md.
+  # HOST=URL for a mirror. See docs/images.md.
   image_registries: []
-  # File with names and passwords for these registries, as Docker's config.json; empty = none.
+  # Credentials for these registries: Docker's config.json or podman's auth.json; empty = none.
   image_credentials: ""
-  # Bytes that fetched images may take on the store's disk. The least recently used one goes first.
+  # Disk space for fetched images and their layers. The least recently used image is evicted first.
   image_bytes_max: 20GiB
   # Devices for platform properties: with NAME=/dev/DEVICE each has one owner at a time, with
   # NAME+=/dev/DEVICE all actions with the property share it. The last name may be a pattern, as in
