@@ -46,6 +46,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut builder = tonic_prost_build::configure().build_transport(false).include_file("wire.rs");
     // A server has only the methods that it serves; the others are UNIMPLEMENTED.
     builder = builder.generate_default_stubs(true);
+    builder = builder.codec_path("crate::bounded::BoundedCodec");
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names().bytes(PAYLOADS);
     // Maps in a fixed order, so that equal messages have equal bytes.

@@ -15,5 +15,5 @@ pub fn any<M: Message + Name>(message: &M) -> Any {
 #[must_use]
 pub fn of_any<M: Message + Name + Default>(any: &Any) -> Option<M> {
     let is_one = any.type_url.rsplit('/').next() == Some(&*M::full_name());
-    is_one.then(|| M::decode(&*any.value).ok()).flatten()
+    is_one.then(|| crate::bounded::decode(&*any.value).ok()).flatten()
 }

@@ -2,11 +2,12 @@
 //! until the response of the action.
 
 use crate::{
+    bounded::{self, BoundedDecodeError},
     longrunning::{Operation, operation},
     reapi::{ExecuteOperationMetadata, ExecuteResponse},
     rpc,
 };
-use prost::{DecodeError, Message};
+use prost::Message;
 use std::fmt;
 use tonic::{Status, Streaming};
 
@@ -31,7 +32,7 @@ pub enum ExecutionError {
     /// The operation failed and has no response.
     Operation(rpc::Status),
     /// The response is no `ExecuteResponse`.
-    Response(DecodeError),
+    Response(BoundedDecodeError),
 }
 
 impl fmt::Display for ExecutionError {
@@ -56,7 +57,7 @@ impl ExecutionUpdate {
         let metadata = operation.metadata.unwrap_or_default();
         let response = match operation.result {
             Some(operation::Result::Response(any)) => {
-                Some(ExecuteResponse::decode(&*any.value).map_err(ExecutionError::Response)?)
+                Some(bounded::decode(&*any.value).map_err(ExecutionError::Response)?)
             }
             Some(operation::Result::Error(status)) => {
                 return Err(ExecutionError::Operation(status));

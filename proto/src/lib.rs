@@ -7,6 +7,7 @@ mod wire {
 }
 
 pub mod any;
+pub mod bounded;
 pub mod execution;
 
 pub use wire::{

@@ -32,7 +32,7 @@ const HOMES: &[(&str, &[&str])] = &[
 ];
 
 /// Dependencies that no source file names, and why.
-const UNNAMED: &[(&str, &str, &str)] = &[("proto", "tonic-prost", "generated code")];
+const UNNAMED: &[(&str, &str, &str)] = &[];
 
 /// A manifest of the workspace.
 struct Manifest {
