@@ -225,11 +225,12 @@ impl Membership {
             GossipEvent::MemberLeft(id) => {
                 self.update_peer_table(MembershipEvent::Left(id)).changed
             }
-            GossipEvent::NodeState(bytes) => match NodeState::decode(bytes) {
+            GossipEvent::NodeState(bytes) => match proto::bounded::decode::<NodeState>(bytes) {
                 Ok(state) => self.accept_states(vec![state], relays),
                 Err(_) => self.count_malformed(),
             },
-            GossipEvent::ClusterState(bytes) => match ClusterState::decode(bytes) {
+            GossipEvent::ClusterState(bytes) => match proto::bounded::decode::<ClusterState>(bytes)
+            {
                 Ok(cluster) if cluster.states.len() <= NODES_MAX => {
                     self.accept_states(cluster.states, relays)
                 }

@@ -34,8 +34,8 @@ use futures_util::{
     stream::{FuturesUnordered, Stream, StreamExt},
 };
 use http2::{CallReply, Client};
-use prost::{DecodeError, Message};
 use proto::{
+    bounded::{self, BoundedDecodeError},
     node::{FindBlobsRequest, FindBlobsResponse, GetResultCopiesRequest, GetResultCopiesResponse},
     reapi::{BatchReadBlobsRequest, BatchReadBlobsResponse},
 };
@@ -340,11 +340,11 @@ fn encode_call(instance: &str, questions: &[NodeQuestion]) -> (&'static str, Byt
 }
 
 /// Answers the questions of a call, in their order.
-fn answer_call(questions: Vec<NodeQuestion>, message: Bytes) -> Result<(), DecodeError> {
+fn answer_call(questions: Vec<NodeQuestion>, message: Bytes) -> Result<(), BoundedDecodeError> {
     // Whoever has asked may be gone.
     match questions.first() {
         Some(NodeQuestion::Blob(first, _)) => {
-            let blobs = BatchReadBlobsResponse::decode(message)?.responses;
+            let blobs = bounded::decode::<BatchReadBlobsResponse>(message)?.responses;
             let found = first.function().digest_each(blobs.iter().map(|blob| &blob.data[..]));
             for ((question, blob), found) in questions.into_iter().zip(blobs).zip(found) {
                 // What the node lacks has no bytes.
@@ -356,7 +356,7 @@ fn answer_call(questions: Vec<NodeQuestion>, message: Bytes) -> Result<(), Decod
             }
         }
         Some(NodeQuestion::Presence(..)) => {
-            let found = FindBlobsResponse::decode(message)?.found;
+            let found = bounded::decode::<FindBlobsResponse>(message)?.found;
             let mut rest = &found[..];
             for question in questions {
                 let NodeQuestion::Presence(digests, reply) = question else { continue };
@@ -368,7 +368,7 @@ fn answer_call(questions: Vec<NodeQuestion>, message: Bytes) -> Result<(), Decod
         }
         _ => {
             // There may be fewer answers than questions.
-            let results = GetResultCopiesResponse::decode(message)?.results;
+            let results = bounded::decode::<GetResultCopiesResponse>(message)?.results;
             for (question, copy) in questions.into_iter().zip(results) {
                 if let NodeQuestion::Result(_, reply) = question {
                     drop(reply.send(copy.result));
@@ -383,6 +383,7 @@ fn answer_call(questions: Vec<NodeQuestion>, message: Bytes) -> Result<(), Decod
 mod tests {
     use super::*;
     use engine::digest::{Digest, DigestFunction};
+    use prost::Message;
     use proto::{node::GetResultCopyResponse, reapi::batch_read_blobs_response::Response};
     use tokio::sync::oneshot;
 

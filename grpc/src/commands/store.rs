@@ -390,7 +390,8 @@ fn has_output(
         if let Some(digest) = digest_from_proto(function, directory.tree_digest.as_ref())
             && store.copy_blob(&digest, &mut tree).is_ok()
         {
-            action_cache::add_tree((function, tree.into()), usize::MAX, &mut outputs);
+            // A malformed tree names no further outputs.
+            let _ = action_cache::add_tree((digest, tree.into()), usize::MAX, &mut outputs);
         }
     }
     outputs.iter().any(is_same)

@@ -85,7 +85,7 @@ pub(crate) async fn page(pages: &StatusPages, digest: Digest, instance: &str) ->
 }
 
 /// `None` if the node does not have the message, or if it is too large.
-pub(crate) async fn read_message<M: Message + Default>(
+pub(crate) async fn read_message<M: Message + prost::Name + Default>(
     pages: &StatusPages,
     digest: Digest,
 ) -> Option<M> {

@@ -1,12 +1,9 @@
-//! Decodes messages that clients store as blobs, within limits. An empty entry takes two bytes on
-//! the wire and a hundred in memory, so entries are counted before a message is decoded.
+//! Decodes messages that clients store as blobs, within limits that several messages can share.
 
 use crate::{digest::Digest, exec::ExecError};
 use bytes::Bytes;
-use prost::{
-    Message,
-    encoding::{WireType, decode_key, decode_varint},
-};
+use prost::{Message, Name};
+use proto::bounded;
 
 /// Size of one Action, Command or Directory: enough for a directory of some hundred thousand files.
 pub(crate) const MESSAGE_BYTES_MAX: u64 = 8 << 20;
@@ -23,78 +20,36 @@ pub fn check_message_size(digest: &Digest) -> Result<(), ExecError> {
     Ok(())
 }
 
-/// Decodes a blob. `fields_left` is the number of fields that it may have, repetitions included; it
-/// is reduced by what the message has.
+/// Decodes a blob. `fields_left` is the number of fields that it may have, repetitions included, or
+/// of nested list elements if those are more; it is reduced by what the message has.
 ///
 /// # Errors
 /// `Invalid` for another message or a malformed one, `TooLarge` for too many fields.
-pub fn decode_message<M: Message + Default>(
+pub fn decode_message<M: Message + Name + Default>(
     digest: Digest,
     encoded: Bytes,
     fields_left: &mut u64,
 ) -> Result<M, ExecError> {
     check_message_size(&digest)?;
-    match fields_left.checked_sub(count_fields(&encoded)) {
+    let size = bounded::measure::<M>(&encoded);
+    match fields_left.checked_sub(size.fields.max(size.elements)) {
         Some(left) => *fields_left = left,
         None => {
             let message = format!("blob {digest}: it, or what it belongs to, has too many entries");
             return Err(ExecError::TooLarge(message));
         }
     }
+    size.check().map_err(|error| ExecError::Invalid(format!("blob {digest}: {error}")))?;
     M::decode(encoded).map_err(|error| {
         let kind = std::any::type_name::<M>().rsplit(':').next().unwrap_or_default();
         ExecError::Invalid(format!("blob {digest} is no {kind}: {error}"))
     })
 }
 
-/// Counts the fields of the outermost message, up to the first malformed one: decoding ends there
-/// too.
-fn count_fields(mut rest: &[u8]) -> u64 {
-    let mut count = 0;
-    while !rest.is_empty() {
-        let Ok((_, wire_type)) = decode_key(&mut rest) else { break };
-        count += 1;
-        let length = match wire_type {
-            WireType::Varint => decode_varint(&mut rest).map(|_| 0),
-            WireType::SixtyFourBit => Ok(8),
-            WireType::ThirtyTwoBit => Ok(4),
-            WireType::LengthDelimited => decode_varint(&mut rest),
-            // The fields inside of a group are counted one by one.
-            WireType::StartGroup | WireType::EndGroup => Ok(0),
-        };
-        let Some(next) = length.ok().and_then(|length| rest.get(usize::try_from(length).ok()?..))
-        else {
-            break;
-        };
-        rest = next;
-    }
-    count
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::reapi::{Directory, FileNode, SymlinkNode};
-
-    #[test]
-    fn entries_are_counted_before_they_are_decoded() {
-        let full = Directory {
-            files: vec![FileNode { name: "f".to_owned(), ..Default::default() }; 3],
-            symlinks: vec![SymlinkNode { target: "t".to_owned(), ..Default::default() }; 2],
-            ..Default::default()
-        };
-        for (encoded, count) in [
-            (Vec::new(), 0),
-            (full.encode_to_vec(), 5),
-            (b"\x0a\x00\x0a\x00".to_vec(), 2),
-            (b"\x08\x01\x09\x00\x00\x00\x00\x00\x00\x00\x00\x0d\x00\x00\x00\x00".to_vec(), 3),
-            (b"\x0a\x05\x00".to_vec(), 1),
-            (b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01".to_vec(), 1),
-            (b"\x0f".to_vec(), 0),
-        ] {
-            assert_eq!(count_fields(&encoded), count, "{encoded:?}");
-        }
-    }
+    use proto::reapi::Directory;
 
     #[test]
     fn an_error_names_the_expected_message() {

@@ -8,7 +8,7 @@ use crate::{
         action::{
             container_images::LocalImage,
             devices::RequestedDevices,
-            message::{MESSAGE_BYTES_MAX, decode_message},
+            message::{MESSAGE_BYTES_MAX, check_message_size, decode_message},
             persistent_worker_request::{PersistentWorkerRequest, requested_worker},
             platform_properties::{NodeFeatures, is_network_allowed, wants_writable_inputs},
             prefetched_root::PrefetchedRoot,
@@ -289,13 +289,17 @@ async fn prefetch_root(blobs: &BlobAccess, root: Digest) -> Option<PrefetchedRoo
     Some(PrefetchedRoot::fetch(blobs.store(), root, encoded).await)
 }
 
-async fn read_message<M: Message + Default>(
+async fn read_message<M: Message + prost::Name + Default>(
     blobs: &BlobAccess,
     digest: Digest,
     limits: &ExecLimits,
 ) -> Result<M, ExecError> {
-    let bound = limits.tree_bytes_max.min(MESSAGE_BYTES_MAX);
-    let encoded: Bytes = match blobs.read(digest, bound).await {
+    check_message_size(&digest)?;
+    if digest.size() > limits.tree_bytes_max {
+        let message = format!("blob {digest} is larger than limits.tree_bytes_max");
+        return Err(ExecError::Invalid(message));
+    }
+    let encoded: Bytes = match blobs.read(digest, digest.size()).await {
         Ok(encoded) => encoded,
         Err(BlobError::NotFound(digest)) => return Err(ExecError::MissingBlobs(vec![digest])),
         Err(other) => return Err(ExecError::Store(other)),
@@ -331,7 +335,9 @@ fn action_timeout(action: &Action, limits: &ExecLimits) -> Result<Duration, Exec
     let timeout = Duration::new(seconds, nanos);
     if timeout > limits.timeout_max {
         let bound = limits.timeout_max;
-        return Err(ExecError::Invalid(format!("timeout {timeout:?} is above {bound:?}")));
+        return Err(ExecError::Invalid(format!(
+            "timeout {timeout:?} is above {bound:?} (execution.timeout_max)"
+        )));
     }
     // Zero means the same as no timeout.
     Ok(if timeout.is_zero() { limits.timeout_default } else { timeout })
@@ -378,7 +384,9 @@ fn output_spec(command: &Command, limits: &ExecLimits) -> Result<OutputSpec, Exe
     };
     if declared.len() > limits.output_files_max {
         let bound = limits.output_files_max;
-        return Err(ExecError::Invalid(format!("more than {bound} outputs are named")));
+        return Err(ExecError::Invalid(format!(
+            "more than {bound} outputs are named (execution.output_files_max)"
+        )));
     }
     let mut seen = BTreeSet::new();
     let mut paths = Vec::with_capacity(declared.len());
@@ -427,7 +435,10 @@ pub fn resolve_output_path(working_directory: &str, path: &str) -> Result<String
 
 /// The working directory of an action; empty where this node does not know the action.
 pub async fn find_working_directory(blobs: &BlobAccess, action: Digest) -> String {
-    async fn read<M: Message + Default>(blobs: &BlobAccess, digest: Digest) -> Option<M> {
+    async fn read<M: Message + prost::Name + Default>(
+        blobs: &BlobAccess,
+        digest: Digest,
+    ) -> Option<M> {
         let encoded = blobs.read(digest, MESSAGE_BYTES_MAX).await.ok()?;
         decode_message(digest, encoded, &mut { MESSAGE_FIELDS_MAX }).ok()
     }

@@ -111,7 +111,7 @@ impl NodeClient {
     ///
     /// # Errors
     /// As [`Self::read_messages`], and if the blob is no such message.
-    pub(crate) async fn read_message<M: Message + Default>(
+    pub(crate) async fn read_message<M: Message + prost::Name + Default>(
         &self,
         digest: Digest,
         budget: &mut FieldBudget,
@@ -126,7 +126,7 @@ impl FieldBudget {
     ///
     /// # Errors
     /// The blob is no such message, or the budget is used up.
-    pub(crate) fn decode<M: Message + Default>(
+    pub(crate) fn decode<M: Message + prost::Name + Default>(
         &mut self,
         digest: Digest,
         bytes: Bytes,

@@ -331,7 +331,8 @@ impl HttpCacheClient {
         };
         let whole = timeout(self.request_timeout, whole).await;
         let whole = whole.unwrap_or(Err(UpstreamError::TimedOut))?;
-        let result = ActionResult::decode(&*whole).ok().filter(|_| !whole.is_empty());
+        let result =
+            proto::bounded::decode::<ActionResult>(&*whole).ok().filter(|_| !whole.is_empty());
         if result.is_none() {
             tracing::warn!(tier = %self.name, path, "a stored action result is corrupt");
         }

@@ -74,5 +74,5 @@ pub(crate) fn decode_result(sealed: &[u8]) -> Option<ActionResult> {
     if Digest::of(encoded).hash().as_slice() != hash {
         return None;
     }
-    ActionResult::decode(encoded).ok()
+    proto::bounded::decode(encoded).ok()
 }
