@@ -29,8 +29,8 @@ pub(crate) enum HttpCacheError {
     /// The cache stores bodies as they are sent, so that an encoded body would be stored encoded.
     ContentEncoding,
     InvalidBody(String),
-    /// The largest body allowed, in bytes.
-    BodyTooLarge(u64),
+    /// The largest body allowed, in bytes, and the setting for it.
+    BodyTooLarge(u64, &'static str),
     /// The client stopped sending.
     BodyTimeout,
     /// The connection ended within the body.
@@ -82,11 +82,12 @@ impl HttpCacheError {
             Self::ContentEncoding => {
                 fixed(StatusCode::UNSUPPORTED_MEDIA_TYPE, "send the body without Content-Encoding")
             }
-            Self::BodyTooLarge(limit) => {
-                (StatusCode::PAYLOAD_TOO_LARGE, format!("the body is larger than {limit} bytes"))
+            Self::BodyTooLarge(limit, setting) => {
+                let text = format!("the body is larger than {limit} bytes ({setting})");
+                (StatusCode::PAYLOAD_TOO_LARGE, text)
             }
             Self::BodyTimeout => {
-                fixed(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time")
+                fixed(StatusCode::REQUEST_TIMEOUT, "the body stalled for limits.upload_idle")
             }
             Self::BodyInterrupted => {
                 fixed(StatusCode::BAD_REQUEST, "the connection ended within the body")
@@ -146,7 +147,7 @@ impl HttpCacheError {
             | Self::HeadersTooLarge
             | Self::ContentEncoding
             | Self::InvalidBody(_)
-            | Self::BodyTooLarge(_)
+            | Self::BodyTooLarge(..)
             | Self::BodyTimeout
             | Self::BodyInterrupted
             | Self::NotFound
@@ -206,7 +207,7 @@ mod tests {
             (HttpCacheError::HeadersTooLarge, 431, false),
             (HttpCacheError::ContentEncoding, 415, false),
             (HttpCacheError::InvalidBody("why".to_owned()), 400, false),
-            (HttpCacheError::BodyTooLarge(1), 413, false),
+            (HttpCacheError::BodyTooLarge(1, "a.setting"), 413, false),
             (HttpCacheError::BodyTimeout, 408, false),
             (HttpCacheError::BodyInterrupted, 400, false),
             (HttpCacheError::NotFound, 404, false),

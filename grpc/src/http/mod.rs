@@ -42,10 +42,6 @@ use hyper::{body::Incoming, service::Service};
 use std::{cell::Cell, convert::Infallible, path::Path, rc::Rc, sync::Arc};
 use tokio::sync::Semaphore;
 
-/// Large bodies of unknown digest that one core writes to disk at the same time. The node refuses
-/// more.
-const SPOOLS_MAX: usize = 64;
-
 /// An authorized caller, and the blobs that it can read and write.
 pub(crate) struct CacheAccess {
     blobs: BlobAccess,
@@ -62,6 +58,7 @@ pub(crate) struct HttpCacheService {
     header_bytes_max: usize,
     /// For temporary files; on the file system of the store.
     directory: Arc<Path>,
+    /// Limits the large bodies of unknown digest that are written to disk concurrently.
     spools: Rc<Semaphore>,
     uploads: Rc<Cell<u64>>,
 }
@@ -82,7 +79,8 @@ impl HttpCacheService {
         config: HttpCacheConfig,
     ) -> Self {
         let HttpCacheConfig { directory, header_bytes_max } = config;
-        let (spools, uploads) = (Rc::new(Semaphore::new(SPOOLS_MAX)), Rc::new(Cell::new(0)));
+        let (spools, uploads) =
+            (Rc::new(Semaphore::new(context.limits.uploads_max)), Rc::default());
         let (context, tracer) = (Arc::new(context), None);
         Self { context, core, metrics, tracer, header_bytes_max, directory, spools, uploads }
     }
