@@ -68,7 +68,7 @@ pub enum UpstreamError {
     #[error("can't be reached: {0}")]
     Unreachable(String),
     /// The upstream did not answer, or stopped sending, within its time.
-    #[error("timed out")]
+    #[error("timed out (backing.timeout, backing.idle_timeout)")]
     TimedOut,
     /// The upstream refused, and would again: permissions, an unknown instance, a limit.
     #[error("refused: {0}")]

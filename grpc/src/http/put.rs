@@ -21,8 +21,10 @@ use engine::{
     upstream::{BlobAccess, action_cache},
 };
 use http::{HeaderMap, header::CONTENT_TYPE};
-use prost::Message;
-use proto::reapi::{ActionResult, OutputFile};
+use proto::{
+    bounded,
+    reapi::{ActionResult, OutputFile},
+};
 
 /// The path of a raw entry's content in the ActionResult that represents it.
 const RAW_OUTPUT_PATH: &str = "raw";
@@ -38,7 +40,7 @@ impl HttpCacheService {
         let bytes_max = self.context.limits.blob_bytes_max;
         if let Some(length) = body.length() {
             if length > bytes_max {
-                return Err(HttpCacheError::BodyTooLarge(bytes_max));
+                return Err(HttpCacheError::BodyTooLarge(bytes_max, "store.blob_bytes_max"));
             }
             self.charge_bytes(&access.caller, length)?;
         }
@@ -47,7 +49,7 @@ impl HttpCacheService {
             HttpCacheEntry::ActionResult(named) => {
                 let action = self.action_digest(*named).await?;
                 let result = self.read_result(headers, body).await?;
-                check_uploaded_result(blobs, action, &result).await?;
+                check_uploaded_result(&self.context, blobs, action, &result).await?;
                 self.store_result(path, blobs, action, &result).await
             }
             HttpCacheEntry::Raw(key) => {
@@ -145,6 +147,8 @@ impl HttpCacheService {
         first: BytesMut,
         body: &mut RequestBody,
     ) -> Result<UploadWithoutDigest, HttpCacheError> {
+        // Waiting would save no memory: `first` is as large as the buffer of a spool. And it would
+        // leave the request's bytes in the window of its connection.
         let _permit = self.spools.try_acquire().map_err(|_| BlobError::Overloaded)?;
         let (cores, env) = (self.context.store.clone(), self.core.env.clone());
         let (directory, bytes_max) =
@@ -166,11 +170,11 @@ impl HttpCacheService {
     ) -> Result<ActionResult, HttpCacheError> {
         let bytes_max = self.context.request_limits.message_bytes_max;
         let BufferedBody::Whole(body) = body.read_up_to(bytes_max).await? else {
-            return Err(HttpCacheError::BodyTooLarge(bytes_max as u64));
+            return Err(HttpCacheError::BodyTooLarge(bytes_max as u64, "server.message_bytes_max"));
         };
         let result = match json::is_named(headers, CONTENT_TYPE) {
-            true => json::decode(&body),
-            false => ActionResult::decode(body).map_err(|error| error.to_string()),
+            true => check_json_values(&body).and_then(|()| json::decode(&body)),
+            false => bounded::decode(body).map_err(|error| error.to_string()),
         };
         result.map_err(|error| {
             HttpCacheError::InvalidBody(format!(
@@ -196,6 +200,20 @@ impl HttpCacheService {
         self.uploads.set(next);
         *Digest::of(format!("http/{}/{next}", self.core.id).as_bytes()).hash()
     }
+}
+
+/// Applies the memory limit of [`bounded`] to a message in JSON, before it is parsed. Punctuation
+/// inside of strings counts too, which errs on the safe side.
+fn check_json_values(text: &[u8]) -> Result<(), String> {
+    // About what an object takes in the dynamic and in the generated message, and any other value.
+    const OBJECT_BYTES: usize = 384;
+    const VALUE_BYTES: usize = 64;
+    let count = |wanted: u8| text.iter().filter(|byte| **byte == wanted).count();
+    let (objects, values) = (count(b'{'), count(b','));
+    if objects * OBJECT_BYTES + values * VALUE_BYTES > bounded::memory_limit(text.len()) {
+        return Err(format!("it has {values} values in {} bytes, most of them empty", text.len()));
+    }
+    Ok(())
 }
 
 async fn store_blob(

@@ -5,7 +5,7 @@ use crate::{
     auth::{AuditEntry, Permission, RequestHead},
     metrics::{ActionEnd, BuildCalls, LookupKind},
     protocol::{
-        error_status::{blob_status, exec_status, shorten_message},
+        error_status::{blob_status, exec_status, shorten_message, too_large_status},
         reapi::{SentDigest, digest_from_proto, parse_digest, parse_digest_function},
     },
     services::ServiceContext,
@@ -23,6 +23,7 @@ use prost::Message;
 use proto::reapi::{ActionResult, UpdateActionResultRequest, action_cache_server::ActionCache};
 use std::{
     collections::{BTreeSet, HashSet},
+    fmt::Display,
     sync::Arc,
 };
 use tonic::{Request, Response, Status};
@@ -117,7 +118,7 @@ impl ActionCacheService {
             .ok_or_else(|| Status::invalid_argument("action_result is missing"))?;
         let action = request.action_digest.as_ref().map(SentDigest::from);
         let action = self.action_to_update(action, &result, function).await?;
-        check_uploaded_result(&blobs, action, &result).await?;
+        check_uploaded_result(&self.context, &blobs, action, &result).await?;
         let (instance, bounds) = (&request.instance_name, (&*self.context.limits).into());
         let stored = action_cache::put(&blobs, instance, action, &result, bounds).await;
         stored.map_err(blob_status)?;
@@ -170,6 +171,7 @@ pub(crate) async fn find_complete_result(
 /// Refuses results that could never be returned, and results that would harm the client that reads
 /// them.
 pub(crate) async fn check_uploaded_result(
+    context: &ServiceContext,
     blobs: &BlobAccess,
     action: Digest,
     result: &ActionResult,
@@ -180,7 +182,27 @@ pub(crate) async fn check_uploaded_result(
         true => find_working_directory(blobs, action).await,
         false => String::new(),
     };
-    check_result(result, action.function(), &directory)
+    check_result(result, action.function(), &directory)?;
+    let never_a_hit = |why: &dyn Display| {
+        Status::invalid_argument(format!("the result could never be a cache hit: {why}"))
+    };
+    let (function, limits) = (action.function(), (&*context.limits).into());
+    let unusable = action_cache::find_unusable_trees(blobs.store(), function, result, limits).await;
+    if let Some(unusable) = unusable.map_err(blob_status)? {
+        return Err(never_a_hit(&unusable));
+    }
+    // A blob above the limit may still be upstream, or stored since the limit was higher.
+    let size_max = context.blob_bytes_max();
+    let files = result.output_files.iter().map(|file| &file.digest);
+    let digests = files.chain([&result.stdout_digest, &result.stderr_digest]).flatten();
+    let large = digests.filter(|digest| digest.size_bytes.cast_unsigned() > size_max);
+    let large: Vec<_> = large.filter_map(|one| digest_from_proto(function, Some(one))).collect();
+    if !large.is_empty()
+        && let Some(missing) = blobs.find_missing(large).await.map_err(blob_status)?.first()
+    {
+        return Err(never_a_hit(&too_large_status(missing.size(), size_max).message()));
+    }
+    Ok(())
 }
 
 /// The same for an action with this digest function and working directory.

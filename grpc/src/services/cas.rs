@@ -14,7 +14,7 @@ use engine::{
     exec::{check_message_size, decode_message},
     limits::Limits,
     store::blob::BlobError,
-    upstream::BlobAccess,
+    upstream::{BlobAccess, action_cache::TreeLimits},
 };
 use futures_util::stream::{self, Stream, StreamExt};
 use prost::Message;
@@ -122,14 +122,12 @@ async fn read_tree(
     function: DigestFunction,
 ) -> Result<Vec<Directory>, Status> {
     let mut seen = HashSet::from([root]);
-    let mut level = vec![root];
+    let (mut level, limits_of_tree) = (vec![root], TreeLimits::from(limits));
     let (mut directories, mut bytes, mut room) = (Vec::new(), 0_u64, TREE_ENTRIES_MAX);
     while !level.is_empty() {
         let mut next = Vec::new();
         bytes = level.iter().fold(bytes, |sum, digest| sum.saturating_add(digest.size()));
-        if bytes > limits.tree_bytes_max || seen.len() > limits.tree_directories_max {
-            return Err(Status::invalid_argument("the tree is larger than this node reads"));
-        }
+        limits_of_tree.check(bytes, seen.len()).map_err(Status::invalid_argument)?;
         let sizes = level.iter().try_for_each(check_message_size);
         sizes.map_err(exec_status)?;
         let read = blobs.get_many(level.clone()).await;

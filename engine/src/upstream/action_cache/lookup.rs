@@ -12,7 +12,6 @@ use crate::{
     upstream::BlobAccess,
 };
 use bytes::Bytes;
-use prost::Message;
 use proto::reapi::ActionResult;
 
 /// A result whose blobs are all available.
@@ -29,7 +28,7 @@ impl CompleteResult {
     #[must_use]
     pub fn into_message(self) -> Option<ActionResult> {
         match self {
-            Self::Encoded(bytes) => ActionResult::decode(bytes).ok(),
+            Self::Encoded(bytes) => proto::bounded::decode(bytes).ok(),
             Self::Decoded(result) => Some(*result),
         }
     }

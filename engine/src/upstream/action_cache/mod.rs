@@ -16,7 +16,10 @@ pub(super) use self::{
 };
 pub use self::{
     lookup::{CompleteResult, get},
-    referenced_blobs::{TreeLimits, add_tree, collect_referenced_blobs, directly_referenced_blobs},
+    referenced_blobs::{
+        TreeLimits, UnusableResult, add_tree, collect_referenced_blobs, directly_referenced_blobs,
+        find_unusable_trees,
+    },
     stored_result::{
         ACTION_SIZE_UNKNOWN, decode_stored, is_copy_for, result_key, store_copy, stored_function,
         stored_origin,

@@ -3,12 +3,17 @@
 use crate::{
     digest::{Digest, DigestFunction},
     limits::Limits,
-    store::blob::{BlobError, Result},
+    store::{
+        Store,
+        blob::{BlobError, Result},
+    },
     upstream::BlobAccess,
 };
 use bytes::Bytes;
-use prost::Message;
-use proto::reapi::{ActionResult, Digest as WireDigest, Directory, Tree};
+use proto::{
+    bounded,
+    reapi::{ActionResult, Digest as WireDigest, Directory, Tree},
+};
 use std::collections::BTreeSet;
 
 /// The limits for the trees that a result refers to.
@@ -20,9 +25,57 @@ pub struct TreeLimits {
     pub directories_max: usize,
 }
 
+impl TreeLimits {
+    /// Checks a tree of so many bytes and directories.
+    ///
+    /// # Errors
+    /// A message that names the setting.
+    pub fn check(self, bytes: u64, directories: usize) -> std::result::Result<(), String> {
+        let Self { bytes_max, directories_max } = self;
+        let exceeded = if bytes > bytes_max {
+            format!("{bytes_max} bytes of Directory messages (limits.tree_bytes_max)")
+        } else if directories > directories_max {
+            format!("{directories_max} directories (limits.tree_directories_max)")
+        } else {
+            return Ok(());
+        };
+        Err(format!("the directory tree has more than {exceeded}"))
+    }
+}
+
 impl From<&Limits> for TreeLimits {
     fn from(limits: &Limits) -> Self {
         Self { bytes_max: limits.tree_bytes_max, directories_max: limits.tree_directories_max }
+    }
+}
+
+/// Why a result can never be a hit, whatever is uploaded later.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnusableResult {
+    /// One of its own digests is invalid.
+    #[error("it has a malformed digest")]
+    MalformedDigest,
+    /// This blob is no valid Tree or Directory.
+    #[error("blob {0} is not a valid description of an output directory")]
+    MalformedTree(Digest),
+    /// Has the limit, in bytes.
+    #[error("its output directories are described in more than {0} bytes (limits.tree_bytes_max)")]
+    TreesTooLarge(u64),
+    /// Has the limit.
+    #[error("an output has more than {0} directories (limits.tree_directories_max)")]
+    TooManyDirectories(usize),
+}
+
+/// Why the blobs of a result can't be listed.
+enum ListingError {
+    MissingTree,
+    Unusable(UnusableResult),
+    Store(BlobError),
+}
+
+impl From<UnusableResult> for ListingError {
+    fn from(unusable: UnusableResult) -> Self {
+        Self::Unusable(unusable)
     }
 }
 
@@ -37,81 +90,112 @@ pub async fn collect_referenced_blobs(
     result: &ActionResult,
     tree_limits: TreeLimits,
 ) -> Result<Option<BTreeSet<Digest>>> {
-    let Some(mut referenced) = directly_referenced_blobs(function, result) else {
+    match list_blobs(blobs, function, result, tree_limits).await {
+        Ok(referenced) => Ok(Some(referenced)),
+        Err(ListingError::MissingTree | ListingError::Unusable(_)) => Ok(None),
+        Err(ListingError::Store(error)) => Err(error),
+    }
+}
+
+/// Finds out whether the output directories of a result prevent every hit, as far as their digests
+/// and this node's own store tell. A tree that is missing may still be uploaded.
+///
+/// # Errors
+/// `Overloaded`, `Stopped`, `Disk`.
+pub async fn find_unusable_trees(
+    store: &Store,
+    function: DigestFunction,
+    result: &ActionResult,
+    tree_limits: TreeLimits,
+) -> Result<Option<UnusableResult>> {
+    if result.output_directories.is_empty() {
         return Ok(None);
-    };
+    }
+    match list_blobs(&store.clone().into(), function, result, tree_limits).await {
+        Ok(_) | Err(ListingError::MissingTree) => Ok(None),
+        Err(ListingError::Unusable(unusable)) => Ok(Some(unusable)),
+        Err(ListingError::Store(error)) => Err(error),
+    }
+}
+
+async fn list_blobs(
+    blobs: &BlobAccess,
+    function: DigestFunction,
+    result: &ActionResult,
+    tree_limits: TreeLimits,
+) -> std::result::Result<BTreeSet<Digest>, ListingError> {
+    let referenced = directly_referenced_blobs(function, result);
+    let mut referenced = referenced.ok_or(UnusableResult::MalformedDigest)?;
     let parse = |digest| parse_digest(function, digest);
-    let mut free_bytes = tree_limits.bytes_max;
+    // Several outputs may be the same tree, which is read once.
     let mut trees = BTreeSet::new();
     let mut roots = BTreeSet::new();
     for directory in &result.output_directories {
         trees.extend(directory.tree_digest.as_ref().and_then(parse));
         roots.extend(directory.root_directory_digest.as_ref().and_then(parse));
     }
-    // Several outputs may be the same tree, which is read once.
+    let bytes = trees.iter().chain(&roots).map(Digest::size).fold(0, u64::saturating_add);
+    if bytes > tree_limits.bytes_max {
+        return Err(UnusableResult::TreesTooLarge(tree_limits.bytes_max).into());
+    }
     for tree in trees {
-        let Some(encoded) = read_bounded(blobs, tree, &mut free_bytes).await? else {
-            return Ok(None);
-        };
-        if !add_tree((function, encoded), tree_limits.directories_max, &mut referenced) {
-            return Ok(None);
-        }
+        let encoded = read_whole(blobs, tree).await?;
+        add_tree((tree, encoded), tree_limits.directories_max, &mut referenced)?;
     }
-    if !add_directories(blobs, roots, (tree_limits, free_bytes), &mut referenced).await? {
-        return Ok(None);
-    }
-    Ok(Some(referenced))
+    add_directories(blobs, roots, (tree_limits, bytes), &mut referenced).await?;
+    Ok(referenced)
 }
 
-/// Adds the subdirectories of directories that are stored one by one, and the files of all. Returns
-/// false where a directory is missing or malformed, or where there are too many.
+/// Adds the subdirectories of directories that are stored one by one, and the files of all. `bytes`
+/// of the limit are used already, by the roots and by trees.
 async fn add_directories(
     blobs: &BlobAccess,
     roots: BTreeSet<Digest>,
-    (tree_limits, mut free_bytes): (TreeLimits, u64),
+    (tree_limits, mut bytes): (TreeLimits, u64),
     referenced: &mut BTreeSet<Digest>,
-) -> Result<bool> {
+) -> std::result::Result<(), ListingError> {
     let mut to_read: Vec<Digest> = roots.iter().copied().collect();
     let directories_max = roots.len().saturating_add(tree_limits.directories_max);
     let mut seen = roots;
     while let Some(next) = to_read.pop() {
         if seen.len() > directories_max {
-            return Ok(false);
+            return Err(UnusableResult::TooManyDirectories(tree_limits.directories_max).into());
         }
-        let Some(encoded) = read_bounded(blobs, next, &mut free_bytes).await? else {
-            return Ok(false);
-        };
-        let Ok(directory) = Directory::decode(encoded) else { return Ok(false) };
+        if bytes > tree_limits.bytes_max {
+            return Err(UnusableResult::TreesTooLarge(tree_limits.bytes_max).into());
+        }
+        let malformed = UnusableResult::MalformedTree(next);
+        let encoded = read_whole(blobs, next).await?;
+        let directory: Directory = bounded::decode(encoded).map_err(|_| malformed)?;
         if !add_files(next.function(), &directory, referenced) {
-            return Ok(false);
+            return Err(malformed.into());
         }
         for child in &directory.directories {
             let child = child.digest.as_ref();
-            let Some(child) = child.and_then(|child| parse_digest(next.function(), child)) else {
-                return Ok(false);
-            };
+            let child = child.and_then(|child| parse_digest(next.function(), child));
+            let child = child.ok_or(malformed)?;
             referenced.insert(child);
-            to_read.extend(seen.insert(child).then_some(child));
+            if seen.insert(child) {
+                bytes = bytes.saturating_add(child.size());
+                to_read.push(child);
+            }
         }
     }
-    Ok(true)
+    Ok(())
 }
 
-/// Reads a whole blob of up to `free_bytes`. `None` where it is missing or larger.
-async fn read_bounded(
+/// Reads a blob whose size was checked.
+async fn read_whole(
     blobs: &BlobAccess,
     digest: Digest,
-    free_bytes: &mut u64,
-) -> Result<Option<Bytes>> {
-    let encoded = match blobs.read(digest, *free_bytes).await {
-        Ok(encoded) => encoded,
+) -> std::result::Result<Bytes, ListingError> {
+    match blobs.read(digest, digest.size()).await {
+        Ok(encoded) => Ok(encoded),
         Err(BlobError::NotFound(_) | BlobError::TooLarge { .. } | BlobError::Upstream(_)) => {
-            return Ok(None);
+            Err(ListingError::MissingTree)
         }
-        Err(other) => return Err(other),
-    };
-    *free_bytes = free_bytes.saturating_sub(digest.size());
-    Ok(Some(encoded))
+        Err(other) => Err(ListingError::Store(other)),
+    }
 }
 
 /// The blobs that the result itself lists. `None` where a digest is malformed.
@@ -141,16 +225,23 @@ pub fn directly_referenced_blobs(
     Some(referenced)
 }
 
-/// Adds the files of a tree. Returns false where it is malformed or has too many directories.
+/// Adds the files of a tree.
+///
+/// # Errors
+/// `MalformedTree`, `TooManyDirectories`.
 pub fn add_tree(
-    (function, encoded): (DigestFunction, Bytes),
+    (digest, encoded): (Digest, Bytes),
     directories_max: usize,
     referenced: &mut BTreeSet<Digest>,
-) -> bool {
-    let Ok(tree) = Tree::decode(encoded) else { return false };
+) -> std::result::Result<(), UnusableResult> {
+    let malformed = UnusableResult::MalformedTree(digest);
+    let tree: Tree = bounded::decode(encoded).map_err(|_| malformed)?;
+    if tree.children.len() > directories_max {
+        return Err(UnusableResult::TooManyDirectories(directories_max));
+    }
     let mut directories = tree.root.iter().chain(&tree.children);
-    tree.children.len() <= directories_max
-        && directories.all(|directory| add_files(function, directory, referenced))
+    let is_valid = directories.all(|directory| add_files(digest.function(), directory, referenced));
+    if is_valid { Ok(()) } else { Err(malformed) }
 }
 
 /// Adds the files of a directory. Returns false where a digest is malformed.

@@ -16,6 +16,7 @@ use crate::{
 use bytes::Bytes;
 use prost::Message;
 use proto::{
+    bounded,
     node::{ResultOrigin, StoredResult},
     reapi::{ActionResult, Digest as WireDigest, OutputFile},
 };
@@ -88,7 +89,7 @@ pub(crate) fn unavailable_result() -> ActionResult {
 /// The message of a stored result; `None` if the result was deleted or is damaged.
 #[must_use]
 pub fn decode_stored(stored: &Bytes) -> Option<ActionResult> {
-    let result = ActionResult::decode(stored.clone()).ok()?;
+    let result = bounded::decode::<ActionResult>(stored.clone()).ok()?;
     let is_deleted = result.output_files.len() == 1 && result == unavailable_result();
     (!is_deleted).then_some(result)
 }
@@ -253,7 +254,7 @@ pub(crate) fn is_newer(result: &Bytes, other: &Bytes) -> bool {
 #[must_use]
 pub fn is_copy_for(copy: &Bytes, key: &[u8; HASH_BYTES]) -> bool {
     let origin = stored_origin(copy);
-    ActionResult::decode(copy.clone()).is_ok()
+    bounded::decode::<ActionResult>(copy.clone()).is_ok()
         && origin.is_none_or(|(instance, action)| result_key(&instance, action) == *key)
 }
 

@@ -147,7 +147,7 @@ impl CallGate {
         // Created before the first await, so that it misses no opening.
         let opened = pin!(self.circuit_opened.notified());
         let Some(_waiter) = WaitingCall::new(&self.waiting, self.config.waiting_max) else {
-            return Err(self.busy_error("too many calls are waiting"));
+            return Err(self.busy_error("too many calls are waiting (backing.waiting_max)"));
         };
         let acquire = pin!(self.free_slots.clone().acquire_owned());
         match select(acquire, select(opened, pin!(sleep_until(deadline)))).await {

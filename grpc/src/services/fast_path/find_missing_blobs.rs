@@ -33,7 +33,10 @@ pub(super) async fn serve(
     }
     let RequestedDigests { instance, count, digests, .. } = request;
     if count > digests_max {
-        return Err(Status::invalid_argument(format!("more than {digests_max} digests")));
+        return Err(Status::invalid_argument(format!(
+            "the request has {count} digests, and the limit is {digests_max}: raise \
+             server.find_missing_digests_max, or send smaller requests"
+        )));
     }
     let missing = blobs.find_missing(digests?).await.map_err(blob_status)?;
     let (absent, found) = (missing.len(), count.saturating_sub(missing.len()));

@@ -40,6 +40,7 @@ pub(super) async fn serve(
     head: RequestHead<'_>,
     message: &[u8],
 ) -> Result<ReplyMessage, Status> {
+    proto::bounded::check::<proto::reapi::GetActionResultRequest>(message)?;
     let request = ResultRequest::decode(message)?;
     let blobs = context.blobs_for(head, request.instance, Permission::Read)?;
     let action = find_action(context, &request).await?;
