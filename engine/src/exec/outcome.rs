@@ -35,10 +35,10 @@ pub enum ExecError {
     #[error("the execution was cancelled")]
     Cancelled,
     /// No client was left that waited for the execution.
-    #[error("the execution was cancelled: nobody waited for it any more")]
+    #[error("the execution was cancelled: no client waited for it (execution.abandon_after)")]
     Abandoned,
     /// The queue is full. The client may retry.
-    #[error("too many actions are queued")]
+    #[error("too many actions are queued (execution.queue_max, execution.operations_max)")]
     Overloaded,
     /// The node shuts down. The client may retry at another node.
     #[error("the node is draining")]

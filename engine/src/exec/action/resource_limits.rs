@@ -89,8 +89,14 @@ pub(crate) fn requested_limits(
         })?;
         if *limit > max {
             let max = format_limit(name, max);
+            let setting = match name {
+                MEMORY_PROPERTY => "execution.memory_bytes_max",
+                CPUS_PROPERTY => "execution.cpus_max",
+                _ => "sandbox.processes_max",
+            };
             let message = format!(
-                "no worker here has the platform property {name:?} = {shown:?}; {max} is the most"
+                "no worker here has the platform property {name:?} = {shown:?}; {max} is the most \
+                 ({setting})"
             );
             return Err(ExecError::NoWorker(message));
         }

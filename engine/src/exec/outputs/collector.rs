@@ -130,12 +130,16 @@ impl<'a> OutputCollector<'a> {
     /// Checks the size of a file before it is read.
     pub(crate) fn add_file_size(&mut self, name: &str, size: u64) -> Result<(), ExecError> {
         if size > self.limits.output_bytes_max {
-            return Err(ExecError::TooLarge(format!("output {name:?} has {size} bytes")));
+            let message = format!("output {name:?} has {size} bytes (execution.output_bytes_max)");
+            return Err(ExecError::TooLarge(message));
         }
         self.file_bytes = self.file_bytes.saturating_add(size);
         let bytes_max = self.bytes_max();
         if self.file_bytes > bytes_max {
-            let message = format!("the outputs have more than {bytes_max} bytes");
+            let message = format!(
+                "the outputs have more than {bytes_max} bytes (the larger one of \
+                 execution.input_bytes_max and execution.output_bytes_max)"
+            );
             return Err(ExecError::TooLarge(message));
         }
         Ok(())

@@ -68,7 +68,8 @@ impl OutputCollector<'_> {
         let tree = Tree { root: Some(root.directory), children };
         let encoded = Bytes::from(tree.encode_to_vec());
         if encoded.len() as u64 > self.limits.tree_bytes_max {
-            let message = format!("output directory {:?} is too large a tree", output.path);
+            let message =
+                format!("output directory {:?} is too large (limits.tree_bytes_max)", output.path);
             return Err(ExecError::TooLarge(message));
         }
         // Stored for every format: the action cache finds the outputs of a result by its trees, and
@@ -167,7 +168,9 @@ impl OutputCollector<'_> {
             self.entries += 1;
             let files_max = self.limits.output_files_max;
             if self.entries > files_max {
-                return Err(ExecError::TooLarge(format!("more than {files_max} output files")));
+                return Err(ExecError::TooLarge(format!(
+                    "more than {files_max} output files (execution.output_files_max)"
+                )));
             }
             let stat = rustix::fs::statat(fd, name, AtFlags::SYMLINK_NOFOLLOW)?;
             let kind = FileType::from_raw_mode(stat.st_mode);

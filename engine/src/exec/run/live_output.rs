@@ -111,7 +111,12 @@ impl OutputFiles {
 
 /// The note at the end of a stream that is too long to be stored.
 pub(crate) fn truncation_note(length: u64, bytes_max: u64) -> Option<String> {
-    let note = || format!("\n[cut here: {length} bytes were written, {bytes_max} are kept]\n");
+    let note = || {
+        format!(
+            "\n[cut here: {length} bytes were written, {bytes_max} are kept \
+             (execution.stream_bytes_max)]\n"
+        )
+    };
     (length > bytes_max).then(note)
 }
 
@@ -467,7 +472,8 @@ mod tests {
         rig.files.end(true);
         let whole =
             String::from_utf8(rest(rig.read(OutputStream::Stdout, 0, None)).unwrap()).unwrap();
-        let note = "\n[cut here: 13 bytes were written, 10 are kept]\n";
+        let note =
+            "\n[cut here: 13 bytes were written, 10 are kept (execution.stream_bytes_max)]\n";
         assert_eq!(whole, format!("0123456789{note}"));
         assert_eq!(rest(rig.read(OutputStream::Stdout, 100, None)).unwrap(), b"");
         rig.stop();

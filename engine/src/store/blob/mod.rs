@@ -23,10 +23,10 @@ pub enum BlobError {
     #[error("the bytes sent do not match digest {0}")]
     Mismatch(Digest),
     /// The sender left before the last byte.
-    #[error("the upload of {0} ended before its last byte")]
+    #[error("the upload of {0} ended before its last byte, or stalled for limits.upload_idle")]
     Incomplete(Digest),
     /// The blob is larger than a bound allows; a retry will not help.
-    #[error("{size} bytes are more than the {size_max} allowed")]
+    #[error("{size} bytes are more than the {size_max} allowed (store.blob_bytes_max)")]
     TooLarge {
         /// Size of the blob in bytes.
         size: u64,
@@ -34,7 +34,10 @@ pub enum BlobError {
         size_max: u64,
     },
     /// Too many requests or uploads are in flight; the caller may retry.
-    #[error("the store is overloaded: too many requests in flight")]
+    #[error(
+        "the store is overloaded: too many requests (limits.inbox_len_max, limits.in_flight_max), \
+         uploads (limits.uploads_max) or writes to the upstream (backing.backlog_max); retry later"
+    )]
     Overloaded,
     /// The disk, or the part of it that the store may use, is full.
     #[error(

@@ -21,7 +21,7 @@ use crate::{
         inputs::input_cache::{CachedDirectory, DirectoryCost, DirectorySize, InputCache},
     },
     store::blob::BlobError,
-    upstream::BlobAccess,
+    upstream::{BlobAccess, action_cache::TreeLimits},
 };
 use bytes::Bytes;
 use futures_lite::future::block_on;
@@ -201,7 +201,8 @@ fn check_size(size: &DirectorySize, limits: &ExecLimits) -> Result<(), ExecError
     }
     if size.entries > limits.input_files_max || size.bytes > limits.input_bytes_max {
         let message = format!(
-            "the inputs are {} entries of {} bytes; the bounds are {} and {}",
+            "the inputs are {} entries of {} bytes; the limits are {} entries \
+             (execution.input_files_max) and {} bytes (execution.input_bytes_max)",
             size.entries, size.bytes, limits.input_files_max, limits.input_bytes_max
         );
         return Err(ExecError::TooLarge(message));
@@ -284,7 +285,13 @@ impl<'a> DirectoryReader<'a> {
     }
 
     fn decode(&mut self, digest: Digest, encoded: Bytes) -> Result<(), ExecError> {
-        let directory = decode_directory(digest, encoded, &mut self.entries_left)?;
+        let directory = decode_directory(digest, encoded, &mut self.entries_left);
+        let directory = directory.map_err(|error| match error {
+            ExecError::TooLarge(why) => {
+                ExecError::TooLarge(format!("{why} (execution.input_files_max)"))
+            }
+            other => other,
+        })?;
         self.directories.insert(digest, directory);
         Ok(())
     }
@@ -294,10 +301,11 @@ impl<'a> DirectoryReader<'a> {
         let new: Vec<Digest> = digests.filter(|digest| self.requested.insert(*digest)).collect();
         for batch in new.chunks(DIRECTORY_BATCH_MAX) {
             self.bytes = batch.iter().map(Digest::size).fold(self.bytes, u64::saturating_add);
-            let too_many = self.requested.len() > self.limits.tree_directories_max;
-            if self.bytes > self.limits.tree_bytes_max || too_many {
-                return Err(ExecError::Invalid("the input tree is too large".to_owned()));
-            }
+            let limits = TreeLimits {
+                bytes_max: self.limits.tree_bytes_max,
+                directories_max: self.limits.tree_directories_max,
+            };
+            limits.check(self.bytes, self.requested.len()).map_err(ExecError::Invalid)?;
             batch.iter().try_for_each(check_message_size)?;
             let messages = block_on(self.blobs.get_many(batch.to_vec()))?;
             for (&digest, message) in batch.iter().zip(messages) {
