@@ -38,5 +38,5 @@ pub const BLOB_WRITE_BYTES: usize = 256 * 1024;
 /// Of an upload so much is hashed and written together, if it has arrived.
 pub const UPLOAD_PIECE_BYTES: usize = 1024 * 1024;
 
-/// Bytes of records that wait for one write of a segment; further ones are refused.
+/// Bytes of records that wait for one write of a segment; further requests wait for room.
 pub const SEGMENT_BATCH_BYTES_MAX: usize = 64 * 1024 * 1024;

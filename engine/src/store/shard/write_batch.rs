@@ -167,6 +167,27 @@ mod tests {
         });
     }
 
+    #[test]
+    fn batches_wait_while_too_many_records_wait_for_a_write() {
+        const BLOB_BYTES: usize = 60_000;
+        const BLOBS: usize = 100;
+        let directory = tempfile::tempdir().unwrap();
+        with_shards(config_with(directory.path(), |_| ()), 1, true, async |shards| {
+            let (shard, filler) = (&shards[0], test_blob(BLOB_BYTES));
+            let blob = |number: usize| {
+                let bytes = Bytes::from([&number.to_be_bytes()[..], &filler].concat());
+                (Digest::of(&bytes), bytes)
+            };
+            let count = 2 + crate::limits::SEGMENT_BATCH_BYTES_MAX / (BLOBS * BLOB_BYTES);
+            let batches = (0..count).map(|at| (at * BLOBS..(at + 1) * BLOBS).map(blob).collect());
+            let batches: Vec<Vec<_>> = batches.collect();
+            let all: Vec<usize> = (0..BLOBS).collect();
+            let written =
+                join_all(batches.iter().map(|blobs| shard.put_records(blobs, &all))).await;
+            assert!(written.iter().all(Result::is_ok), "{written:?}");
+        });
+    }
+
     fn answer_name(answer: Result<()>) -> &'static str {
         match answer {
             Ok(()) => "stored",

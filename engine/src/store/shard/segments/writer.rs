@@ -36,7 +36,7 @@ use std::{
         atomic::{AtomicU32, Ordering},
     },
 };
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 /// Writes the segments of one shard.
 pub(crate) struct SegmentWriter {
@@ -48,6 +48,8 @@ pub(crate) struct SegmentWriter {
     active: RefCell<Option<ActiveSegment>>,
     pending: RefCell<RecordBatch>,
     writing: Cell<bool>,
+    /// Notified when `pending` was emptied, or nobody writes any more.
+    has_room: Notify,
     /// How often an active segment was abandoned after a failed sync.
     abandoned: Cell<u64>,
     /// The nonce of all segments that this process creates.
@@ -128,6 +130,7 @@ impl SegmentWriter {
             active: RefCell::default(),
             pending: RefCell::default(),
             writing: Cell::new(false),
+            has_room: Notify::new(),
             abandoned: Cell::new(0),
             nonce: SegmentNonce::new(),
         }
@@ -138,9 +141,18 @@ impl SegmentWriter {
         self.set.reader(segment)
     }
 
-    /// Appends one record behind the other.
+    /// Appends one record behind the other. Waits while the next batch is full.
     pub(crate) async fn append(&self, records: &[Record<'_>]) -> Result<AppendedRecords<'_>> {
-        let (offset, turn) = self.enqueue(records)?;
+        let length: usize = records.iter().map(Record::encoded_len).sum();
+        if length > SEGMENT_BATCH_BYTES_MAX {
+            return Err(BlobError::Overloaded);
+        }
+        let is_full = || self.pending.borrow().bytes.len() + length > SEGMENT_BATCH_BYTES_MAX;
+        // Without a writer, the batch has only records of cancelled requests: this one writes them.
+        while is_full() && self.writing.get() {
+            self.has_room.notified().await;
+        }
+        let (offset, turn) = self.enqueue(records, length);
         let (segment, start) = match turn {
             None => self.write_batch().await?,
             Some(turn) => match turn.await.map_err(|_| BlobError::Stopped)? {
@@ -152,27 +164,24 @@ impl SegmentWriter {
         Ok(AppendedRecords { location, count: records.len(), segments: &self.set })
     }
 
-    /// Adds records to the next batch. Returns where the payload of the first one lies there.
-    /// Without a receiver, the caller has to write the batch.
+    /// Adds records of `length` bytes to the next batch. Returns where the payload of the first one
+    /// lies there. Without a receiver, the caller has to write the batch.
     fn enqueue(
         &self,
         records: &[Record<'_>],
-    ) -> Result<(u32, Option<oneshot::Receiver<WriteTurn>>)> {
+        length: usize,
+    ) -> (u32, Option<oneshot::Receiver<WriteTurn>>) {
         let mut pending = self.pending.borrow_mut();
         let RecordBatch { bytes, entries, waiters } = &mut *pending;
-        let length: usize = records.iter().map(Record::encoded_len).sum();
-        if bytes.len() + length > SEGMENT_BATCH_BYTES_MAX {
-            return Err(BlobError::Overloaded);
-        }
         let offset = u32::try_from(bytes.len() + RECORD_HEADER_BYTES).expect("a batch is bounded");
         bytes.reserve(length);
         entries.extend(records.iter().map(|record| record.encode(self.nonce, bytes)));
         if !self.writing.replace(true) {
-            return Ok((offset, None));
+            return (offset, None);
         }
         let (turn, receiver) = oneshot::channel();
         waiters.push(Waiter { turn, records: records.len() });
-        Ok((offset, Some(receiver)))
+        (offset, Some(receiver))
     }
 
     /// Writes the gathered records, tells the requests that waited, and lets the next one write.
@@ -180,6 +189,7 @@ impl SegmentWriter {
         // Lets the other requests of a batch add their records first.
         futures_lite::future::yield_now().await;
         let batch = self.pending.take();
+        self.has_room.notify_waiters();
         let written = self.write_records(batch.bytes, batch.entries).await;
         for Waiter { turn, records } in batch.waiters {
             if turn.send(WriteTurn::Written(written.clone())).is_err()
@@ -201,6 +211,7 @@ impl SegmentWriter {
             }
         }
         self.writing.set(false);
+        self.has_room.notify_waiters();
     }
 
     async fn write_records(&self, bytes: Vec<u8>, entries: Vec<RecordEntry>) -> Result<(u32, u32)> {
