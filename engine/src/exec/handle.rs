@@ -11,7 +11,7 @@ use crate::exec::{
     queue::{
         forwarded_action::{NodeLoad, PeerCapacity},
         history::{Activity, RefusedAction},
-        operation::{OperationState, OperationWatch},
+        operation::{OperationName, OperationState, OperationWatch},
         request::{ExecutionCounts, OutputRequest, REQUESTS_MAX, SchedulerRequest},
     },
     run::{
@@ -53,8 +53,14 @@ impl Executions {
         &self.limits
     }
 
-    /// Queues an action, or joins an execution of the same action. An action that a peer has
-    /// `forwarded` runs on this node or is refused.
+    /// The name for a new operation. Its client may be told it before the action is queued.
+    #[must_use]
+    pub fn new_operation_name(&self) -> OperationName {
+        format!("{}:{}", self.node_id, uuid::Uuid::new_v4()).into()
+    }
+
+    /// Queues an action as the operation `name`, or joins an execution of the same action. An
+    /// action that a peer has `forwarded` runs on this node or is refused.
     ///
     /// Returns once the action waits for a worker, has run for a moment, or has ended; at once for
     /// an action with [`PreparedAction::immediate_updates`].
@@ -63,12 +69,14 @@ impl Executions {
     /// `Overloaded`, `Draining`.
     pub async fn execute(
         &self,
+        name: OperationName,
         action: PreparedAction,
         priority: i32,
         forwarded: bool,
     ) -> Result<OperationWatch, ExecError> {
         let action = Arc::new(action);
-        let request = |reply| SchedulerRequest::Execute { action, priority, forwarded, reply };
+        let request =
+            |reply| SchedulerRequest::Execute { name, action, priority, forwarded, reply };
         self.send_request(request).await?
     }
 

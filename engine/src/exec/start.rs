@@ -185,8 +185,7 @@ pub fn start_executions(
     let (forwarded_sender, forwarded_actions) = async_channel::bounded(FORWARDED_ACTIONS_MAX);
     let peers = PeerDispatch::new(forwarded_sender, requests.clone(), load_sender);
     let channels = SchedulerChannels { jobs: jobs_sender, peers, followers };
-    let scheduler_loop =
-        SchedulerLoop::new(scheduler_config(&config), config.node_id.clone(), channels, clock);
+    let scheduler_loop = SchedulerLoop::new(scheduler_config(&config), channels, clock);
     let executions = Executions {
         requests,
         node_id: config.node_id,

@@ -6,7 +6,7 @@ use crate::exec::{
     queue::{
         forwarded_action::PeerCapacity,
         history::{Activity, EndedActionCounts, RefusedAction},
-        operation::{OperationState, OperationWatch},
+        operation::{OperationName, OperationState, OperationWatch},
         scheduler::SchedulerCounts,
     },
     run::{
@@ -40,6 +40,7 @@ pub(crate) struct OutputRequest {
 
 pub(crate) enum SchedulerRequest {
     Execute {
+        name: OperationName,
         action: Arc<PreparedAction>,
         priority: i32,
         /// Whether a peer forwards it.

@@ -155,6 +155,7 @@ impl ExecutionStream<'_> {
         &mut self,
         operations: &mut Streaming<Operation>,
     ) -> anyhow::Result<Result<ExecuteResponse, Status>> {
+        let mut previous = None;
         loop {
             let update = tokio::select! {
                 update = next_update(operations) => update,
@@ -177,6 +178,10 @@ impl ExecutionStream<'_> {
             };
             if let Some(response) = response {
                 return Ok(Ok(response));
+            }
+            if previous.replace(metadata.clone()).is_some_and(|previous| previous == metadata) {
+                // A heartbeat.
+                continue;
             }
             self.operation.0.send_replace(OperationState::Named(operation));
             self.queued_notice.abort_all();

@@ -100,7 +100,6 @@ pub(crate) struct SchedulerChannels {
 pub(crate) struct SchedulerLoop {
     scheduler: Scheduler,
     clock: Clock,
-    node_id: Arc<str>,
     slots: usize,
     channels: SchedulerChannels,
     operations: BTreeMap<OperationId, OperationEntry>,
@@ -118,17 +117,11 @@ pub(crate) struct SchedulerLoop {
 }
 
 impl SchedulerLoop {
-    pub(crate) fn new(
-        config: SchedulerConfig,
-        node_id: Arc<str>,
-        channels: SchedulerChannels,
-        clock: Clock,
-    ) -> Self {
+    pub(crate) fn new(config: SchedulerConfig, channels: SchedulerChannels, clock: Clock) -> Self {
         Self {
             slots: config.slots,
             scheduler: Scheduler::new(config),
             clock,
-            node_id,
             channels,
             operations: BTreeMap::new(),
             names: HashMap::new(),
@@ -157,8 +150,8 @@ impl SchedulerLoop {
 
     fn handle_request(&mut self, request: SchedulerRequest) {
         match request {
-            SchedulerRequest::Execute { action, priority, forwarded, reply } => {
-                self.submit(action, priority, forwarded, reply);
+            SchedulerRequest::Execute { name, action, priority, forwarded, reply } => {
+                self.submit(name, action, priority, forwarded, reply);
             }
             SchedulerRequest::Refused(refused) => self.record_refusal(*refused),
             SchedulerRequest::UpdatePeers { peers } => self.update_peers(peers),
@@ -229,8 +222,10 @@ impl SchedulerLoop {
         self.history.record_refusal(refused, at, now);
     }
 
+    #[expect(clippy::too_many_arguments, reason = "the fields of one request")]
     fn submit(
         &mut self,
+        name: OperationName,
         action: Arc<PreparedAction>,
         priority: i32,
         forwarded: bool,
@@ -255,7 +250,6 @@ impl SchedulerLoop {
             ),
             features: action.features,
         };
-        let name: OperationName = format!("{}:{}", self.node_id, uuid::Uuid::new_v4()).into();
         let queued = self.clock.wall_time();
         let state = OperationState::new_queued(name.clone(), &action, queued);
         let (state, operation_watch) = watch::channel(state);

@@ -47,8 +47,7 @@ impl Rig {
             peers: PeerDispatch::new(forwarded_sender, requests_sender, load_sender),
             followers: OutputFollowers::new().0,
         };
-        let schedule =
-            SchedulerLoop::new(config(queue_max), "node".into(), channels, Clock::start());
+        let schedule = SchedulerLoop::new(config(queue_max), channels, Clock::start());
         Self { schedule, jobs, forwarded, requests, load }
     }
 
@@ -84,6 +83,7 @@ impl Rig {
         });
         let (reply, answer) = oneshot::channel();
         let request = SchedulerRequest::Execute {
+            name: uuid::Uuid::new_v4().to_string().into(),
             action: prepared.clone(),
             priority: 0,
             forwarded: false,
@@ -289,6 +289,7 @@ fn a_node_with_a_full_store_refuses_peers_and_reports_no_slots() {
         let (reply, mut answer) = oneshot::channel();
         let prepared = Arc::new(PreparedAction { immediate_updates: true, ..(*prepared).clone() });
         rig.schedule.handle_request(SchedulerRequest::Execute {
+            name: uuid::Uuid::new_v4().to_string().into(),
             action: prepared,
             priority: 0,
             forwarded,
