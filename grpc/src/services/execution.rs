@@ -19,17 +19,19 @@ use crate::{
     services::{
         ServiceContext,
         action_cache::{InlineOutputs, get_complete_result, inline_outputs},
+        operation_heartbeat::{OperationStream, start_with_heartbeat, with_heartbeat},
     },
 };
 use engine::{
     digest::{Digest, DigestFunction},
     exec::{
-        self, ExecError, ExecuteOutcome, Executions, OperationStage, OperationState,
+        self, ExecError, ExecuteOutcome, Executions, OperationName, OperationStage, OperationState,
         OperationWatch, PreparedAction, RefusedAction, Requester,
     },
+    trace,
     upstream::BlobAccess,
 };
-use futures_util::stream::{self, Stream, StreamExt};
+use futures_util::stream::{self, StreamExt};
 use proto::{
     any::any,
     longrunning::{Operation, operation},
@@ -39,15 +41,13 @@ use proto::{
         WaitExecutionRequest, execution_server::Execution, execution_stage,
     },
 };
-use std::{pin::Pin, sync::Arc};
+use std::{sync::Arc, time::Duration};
 use tonic::{Code, Request, Response, Status};
 
 #[derive(Clone)]
 pub(crate) struct ExecutionService {
     pub(crate) context: ServiceContext,
 }
-
-type OperationStream = Pin<Box<dyn Stream<Item = Result<Operation, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Execution for ExecutionService {
@@ -56,12 +56,37 @@ impl Execution for ExecutionService {
         request: Request<ExecuteRequest>,
     ) -> Result<Response<OperationStream>, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        let head = RequestHead::of(&metadata, &extensions);
-        let started = self.start(head, &request).await;
-        if let Err(status) = &started {
-            self.record_refusal(head, &request, status);
+        let is_peer = RequestHead::of(&metadata, &extensions).claims_to_be_peer();
+        // `start` refuses the call on a node without executions.
+        let executions = self.context.executions.as_ref();
+        let name = executions.map(Executions::new_operation_name).unwrap_or_default();
+        let (action_digest, function) = (request.action_digest.clone(), request.digest_function);
+        let (service, operation) = (self.clone(), name.clone());
+        let start = async move {
+            let head = RequestHead::of(&metadata, &extensions);
+            let started = service.start(head, &request, operation).await;
+            started.inspect_err(|status| service.record_refusal(head, &request, status))
+        };
+        if is_peer {
+            // A forwarding node takes the first operation to mean that the action is accepted. It
+            // sends heartbeats to its client itself.
+            return start.await.map(Response::new);
         }
-        started.map(Response::new)
+        let start = trace::in_context(trace::current_context(), start);
+        let placeholder = || {
+            let metadata = ExecuteOperationMetadata {
+                stage: execution_stage::Value::Queued as i32,
+                action_digest,
+                digest_function: function,
+                ..ExecuteOperationMetadata::default()
+            };
+            Operation {
+                name: name.to_string(),
+                metadata: Some(any(&metadata)),
+                ..Default::default()
+            }
+        };
+        start_with_heartbeat(start, placeholder, self.timer()).await.map(Response::new)
     }
 
     async fn wait_execution(
@@ -71,7 +96,8 @@ impl Execution for ExecutionService {
         let (metadata, extensions, WaitExecutionRequest { name }) = request.into_parts();
         let head = RequestHead::of(&metadata, &extensions);
         if let Some((peers, connection)) = self.context.operation_node(&name, head)? {
-            return Ok(Response::new(peers.wait_execution_on_peer(&connection, name)));
+            let operations = peers.wait_execution_on_peer(&connection, name);
+            return Ok(Response::new(with_heartbeat(operations, self.timer())));
         }
         let watch = self.context.executions()?.watch_operation(&name).await;
         let watch = watch.map_err(exec_status)?;
@@ -84,16 +110,27 @@ impl Execution for ExecutionService {
         let build = WaitingBuild::of(head, None);
         let client = StreamClient { is_peer, permit: None, build };
         let inline = InlineOutputs::default();
-        Ok(Response::new(stream_operation(self.context.clone(), watch, inline, client)))
+        let operations = stream_operation(self.context.clone(), watch, inline, client);
+        Ok(Response::new(with_heartbeat(operations, self.timer())))
     }
 }
 
 impl ExecutionService {
-    /// Answers from the action cache, or queues the action.
+    /// Timers of the control runtime: those of a data core are not `Send`.
+    fn timer(&self) -> impl Fn(Duration) -> tokio::time::Sleep + Send + use<> {
+        let control = self.context.control_runtime.clone();
+        move |duration| {
+            let _control = control.enter();
+            tokio::time::sleep(duration)
+        }
+    }
+
+    /// Answers from the action cache, or queues the action, as the operation `name`.
     async fn start(
         &self,
         head: RequestHead<'_>,
         request: &ExecuteRequest,
+        name: OperationName,
     ) -> Result<OperationStream, Status> {
         let blobs = self.context.blobs_for(head, &request.instance_name, Permission::Execute)?;
         let function = parse_digest_function(request.digest_function)?;
@@ -116,7 +153,7 @@ impl ExecutionService {
         .without_absence_cache();
         if !request.skip_cache_lookup
             && let Some(state) =
-                self.cached_operation(executions, &blobs, &request.instance_name, action).await?
+                self.cached_operation(&name, &blobs, &request.instance_name, action).await?
         {
             let operation = make_operation(&self.context, &state, &inline).await;
             if let Some(build) = WaitingBuild::of(head, Some(Lookup::Hit)) {
@@ -144,7 +181,7 @@ impl ExecutionService {
         let build = WaitingBuild::of(head, Some(lookup)).map(|build| build.for_action(&prepared));
         let policy = request.execution_policy.as_ref();
         let priority = policy.map_or(0, |ExecutionPolicy { priority }| *priority);
-        let watch = match executions.execute(prepared, priority, peer.is_some()).await {
+        let watch = match executions.execute(name, prepared, priority, peer.is_some()).await {
             Err(error) => return Err(self.refusal_status(error, peer.is_some()).await),
             Ok(watch) => watch,
         };
@@ -199,14 +236,14 @@ impl ExecutionService {
     /// A finished operation with the cached result, if there is one.
     async fn cached_operation(
         &self,
-        executions: &Executions,
+        name: &OperationName,
         blobs: &BlobAccess,
         instance: &str,
         action: Digest,
     ) -> Result<Option<OperationState>, Status> {
         let found = get_complete_result(&self.context, blobs, instance, action).await?;
         Ok(found.map(|result| OperationState {
-            name: format!("{}:{}", executions.node_id(), uuid::Uuid::new_v4()).into(),
+            name: name.clone(),
             action,
             stage: OperationStage::Completed,
             times: Default::default(),
