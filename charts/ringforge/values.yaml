@@ -241,12 +241,15 @@ config:
     unix_mode: "0660"
     # Connections open at once on the whole node, including those of http.listen.
     connections_max: 4096
+    # Age at which a client is asked to reconnect, so that a load balancer can move it to another
+    # node. Running requests finish. 0s = never.
+    connection_age_max: 0s
     # Requests running at once on one connection (HTTP/2 streams).
     streams_max: 1024
     # Headers of one request.
     header_bytes_max: 16KiB
-    # One request message; more than batch_bytes_max. One connection may have 32 times as much in
-    # unfinished messages.
+    # One request message; more than batch_bytes_max. One connection buffers 16 times as much in large
+    # messages; further ones wait.
     message_bytes_max: 8MiB
     # Sum of the blobs in one batch; clients are told. gRPC clients accept messages of 4 MiB, digests
     # included.

@@ -38,10 +38,6 @@ use std::{
 /// TLS handshakes at the same time on one core. Each takes about 70 KiB and a few round trips.
 const HANDSHAKES_MAX: usize = 256;
 
-/// The unfinished requests of one connection may have as many bytes as so many of the largest
-/// messages.
-const UNFINISHED_MESSAGES_MAX: usize = 32;
-
 /// The shortest time for which the input cache trusts a lookup in the store, even if leases are
 /// shorter.
 const INPUT_CACHE_TRUST_MIN: Duration = Duration::from_secs(60);
@@ -307,7 +303,8 @@ pub(crate) fn serve_config(server: &ServerSettings, ports: ServedPorts) -> Conne
     ConnectionConfig {
         streams_max: server.streams_max,
         header_bytes_max: server.header_bytes_max,
-        unfinished_bytes_max: server.message_bytes_max.saturating_mul(UNFINISHED_MESSAGES_MAX),
+        message_bytes_max: server.message_bytes_max,
+        age_max: server.connection_age_max,
         drain_grace: server.grace,
         timeouts: PeerTimeouts::DEFAULT,
         ports,
