@@ -5,8 +5,10 @@
 mod auth;
 mod blobs_and_results;
 mod ccache;
+mod connection_reuse;
 mod connections;
 mod deletion;
+mod limits;
 mod nginx;
 mod status_codes;
 mod upstream;

@@ -3,15 +3,18 @@
 //! served, and the node's memory stays bounded.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on ends there")]
 
+mod backpressure;
 mod broken_connections;
 mod calls;
 mod clients;
+mod connection_age;
 mod drain;
 mod floods;
 mod framing;
 mod h2spec;
 mod invalid_frames;
 mod many_connections;
+mod protocol_errors;
 mod random_calls;
 mod windows;
 

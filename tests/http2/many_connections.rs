@@ -2,14 +2,14 @@
 
 use crate::{
     Fixture,
-    calls::{FIND, READ, UPDATE, blob_of_reply, find_absent_blob, read_request, write_messages},
+    calls::{FIND, READ, blob_of_reply, find_absent_blob, read_request, write_messages},
 };
 use ringforge_tests::{
     client::{Client, digest},
     random_bytes,
     raw_http2::{
-        DATA, END_STREAM, End, FRAME_BYTES, INITIAL_WINDOW_SIZE, RawConnection, WINDOW_AT_START,
-        WINDOW_MAX, window_update,
+        DATA, FRAME_BYTES, INITIAL_WINDOW_SIZE, RawConnection, WINDOW_AT_START, WINDOW_MAX,
+        window_update,
     },
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -117,37 +117,4 @@ async fn unfinished_uploads_are_bounded_by_the_nodes_windows() {
     fixture.assert_serves("beside unfinished uploads").await;
     let growth = fixture.peak_memory() - before;
     assert!(growth < GROWTH_MAX, "{sent} bytes took {} MiB", growth >> 20);
-}
-
-/// A message has to be kept until its end has come, and the windows open again meanwhile.
-#[tokio::test]
-async fn unfinished_messages_share_a_bound_for_each_connection() {
-    const MESSAGE_BYTES: u32 = 1 << 20;
-    const EXHAUSTED: &[u8] = b"grpc-status\x018";
-    let fixture = Fixture::with_settings(&[
-        ("SERVER__MESSAGE_BYTES_MAX", "1MiB"),
-        ("SERVER__BATCH_BYTES_MAX", "512KiB"),
-    ]);
-    let mut connection = RawConnection::http2(fixture.port());
-    // With its prefix, a message then lacks five bytes.
-    let begin = |connection: &mut RawConnection, stream| {
-        connection.send_headers(stream, UPDATE, &[]);
-        connection.send_message(stream, 0, MESSAGE_BYTES, &[0; FRAME_BYTES - 5]);
-        for _ in 1..MESSAGE_BYTES as usize / FRAME_BYTES {
-            connection.send_frame(DATA, 0, stream, &[0; FRAME_BYTES]);
-        }
-        connection.synchronize();
-    };
-    let kept = (1..64).step_by(2);
-    kept.clone().for_each(|stream| begin(&mut connection, stream));
-    assert!(kept.clone().all(|stream| connection.received(stream).end.is_none()));
-    begin(&mut connection, 65);
-    let refused = connection.reply(65).headers;
-    assert!(refused.windows(EXHAUSTED.len()).any(|part| part == EXHAUSTED), "{refused:?}");
-    fixture.assert_serves("beside unfinished messages").await;
-    // One that ends makes room for another.
-    connection.send_frame(DATA, END_STREAM, 1, &[0; 5]);
-    assert_eq!(connection.reply(1).end, Some(End::Complete));
-    begin(&mut connection, 67);
-    assert!(kept.skip(1).chain([67]).all(|stream| connection.received(stream).end.is_none()));
 }

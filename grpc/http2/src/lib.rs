@@ -19,7 +19,10 @@ mod wire;
 
 pub use crate::{
     client::{CallReply, Client, REQUEST_BYTES_MAX},
-    connection::{Activity, ClientState, Config, Connection, ConnectionError, Socket},
+    connection::{
+        Activity, ClientState, Config, Connection, ConnectionError, Socket, StreamError,
+        flow_control::CONNECTION_CREDIT_BYTES,
+    },
     frame::ErrorCode,
     hpack::{Decoder, InvalidBlock, encode::HeaderBlock},
     request::Head,

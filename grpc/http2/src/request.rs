@@ -20,7 +20,7 @@ const KNOWN_HEADS_MAX: usize = 16;
 pub struct Head {
     /// The method; POST for gRPC.
     pub method: Method,
-    /// The path, with scheme and authority where the client sent them.
+    /// The path, with scheme and authority if the client sent an authority that is valid in a URI.
     pub uri: Uri,
     /// All other headers.
     pub headers: HeaderMap,
@@ -40,9 +40,10 @@ impl Head {
     }
 }
 
-/// A request that breaks the rules for headers (RFC 9113, 8.1.1). Only its stream ends.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Malformed;
+/// A request that breaks the rules for headers (RFC 9113, 8.1.1), with the reason for the log. Only
+/// its stream ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Malformed(pub(crate) &'static str);
 
 /// The headers of the last requests.
 pub(crate) struct KnownHeads {
@@ -119,16 +120,18 @@ fn build_head(
                 }
                 continue;
             }
-            FieldName::Malformed => return Err(Malformed),
+            FieldName::Malformed => {
+                return Err(Malformed("a header is invalid, or not allowed in HTTP/2"));
+            }
         };
         if has_headers || pseudo.replace(field.value.as_bytes()).is_some() {
-            return Err(Malformed);
+            return Err(Malformed("a pseudo-header is repeated, or follows a regular header"));
         }
     }
     let (Some(method), Some(scheme), Some(path)) = (method, scheme, path) else {
-        return Err(Malformed);
+        return Err(Malformed(":method, :scheme or :path is missing"));
     };
-    let method = Method::from_bytes(method).map_err(|_| Malformed)?;
+    let method = Method::from_bytes(method).map_err(|_| Malformed(":method is invalid"))?;
     let uri = build_uri(scheme, authority, path)?;
     let content_length = content_length(&headers)?;
     let takes_whole = WholeRequests::Never;
@@ -137,24 +140,26 @@ fn build_head(
 
 fn build_uri(scheme: &[u8], authority: Option<&[u8]>, path: &[u8]) -> Result<Uri, Malformed> {
     let mut parts = http::uri::Parts::default();
-    let scheme = Scheme::try_from(scheme).map_err(|_| Malformed)?;
-    parts.path_and_query = Some(PathAndQuery::try_from(path).map_err(|_| Malformed)?);
-    // A URI has both or none.
-    if let Some(authority) = authority.filter(|authority| !authority.is_empty()) {
-        parts.authority = Some(Authority::try_from(authority).map_err(|_| Malformed)?);
+    let invalid_path = Malformed(":path is invalid");
+    let scheme = Scheme::try_from(scheme).map_err(|_| Malformed(":scheme is invalid"))?;
+    parts.path_and_query = Some(PathAndQuery::try_from(path).map_err(|_| invalid_path)?);
+    // Clients of a Unix socket send its path, which is not a valid authority. Nothing is routed by
+    // the authority, so an invalid one is ignored. A URI has both parts or neither.
+    if let Some(authority) = authority.and_then(|authority| Authority::try_from(authority).ok()) {
+        parts.authority = Some(authority);
         parts.scheme = Some(scheme);
     }
-    Uri::from_parts(parts).map_err(|_| Malformed)
+    Uri::from_parts(parts).map_err(|_| invalid_path)
 }
 
 fn content_length(headers: &HeaderMap) -> Result<Option<u64>, Malformed> {
     let mut lengths = headers.get_all(CONTENT_LENGTH).iter();
     let Some(length) = lengths.next() else { return Ok(None) };
     if lengths.any(|other| other != length) {
-        return Err(Malformed);
+        return Err(Malformed("content-length has several values"));
     }
     let length = length.to_str().ok().and_then(|digits| digits.parse().ok());
-    length.map(Some).ok_or(Malformed)
+    length.map(Some).ok_or(Malformed("content-length is not a number"))
 }
 
 #[cfg(test)]
@@ -192,7 +197,9 @@ mod tests {
             (&[("a", "b"), (":path", "/a")], false),
             (&[(":path", "/a"), (":method", "GET")], false),
             (&[(":path", "/a"), ("connection", "close")], false),
-            (&[(":path", "/a"), (":authority", "a b")], false),
+            (&[(":path", "/a"), (":authority", "a b")], true),
+            (&[(":path", "/a"), (":authority", "/run/node.sock")], true),
+            (&[(":path", "/a"), (":authority", "run%2Fnode.sock")], true),
             (&[(":path", "/a"), ("content-length", "-1")], false),
             (&[(":path", "/a"), ("content-length", "1"), ("content-length", "2")], false),
         ] {

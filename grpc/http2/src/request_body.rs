@@ -28,6 +28,8 @@ pub struct RequestBody {
     stream: u32,
     /// The first bytes, which were credited when they arrived.
     prepaid: usize,
+    /// Bytes that the reader has to take before the window grows; `None` once it was asked to.
+    until_growth: Option<usize>,
 }
 
 /// The connection's end of a body.
@@ -45,15 +47,25 @@ struct BodyState {
 
 /// Bytes that the client may send again, by stream. Shared by the bodies of a connection.
 #[derive(Clone)]
-pub(crate) struct Credits(Arc<Mutex<CreditState>>);
+pub(crate) struct Credits {
+    state: Arc<Mutex<CreditState>>,
+    /// The window of a new stream, in bytes.
+    window: usize,
+}
 
+/// What the bodies of a connection have reported.
+#[derive(Default)]
+pub(crate) struct TakenCredits {
+    pub(crate) by_stream: Vec<(u32, usize)>,
+    /// Streams whose window should grow. Each is reported once.
+    pub(crate) growing: Vec<u32>,
+}
+
+#[derive(Default)]
 struct CreditState {
-    by_stream: Vec<(u32, usize)>,
+    reported: TakenCredits,
     /// Of all streams.
     total: usize,
-    /// The connection is woken for so many together. Less may never be credited, so this has to be
-    /// a small part of each window.
-    wake_bytes: usize,
     connection: Option<Waker>,
 }
 
@@ -63,35 +75,50 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Credits {
-    pub(crate) fn new(wake_bytes: usize) -> Self {
-        let (by_stream, total, connection) = (Vec::new(), 0, None);
-        Self(Arc::new(Mutex::new(CreditState { by_stream, total, wake_bytes, connection })))
+    pub(crate) fn new(window: usize) -> Self {
+        Self { state: Arc::default(), window }
     }
 
     fn add(&self, stream: u32, bytes: usize) {
         if bytes == 0 {
             return;
         }
-        let mut state = lock(&self.0);
-        match state.by_stream.iter_mut().find(|(known, _)| *known == stream) {
+        let mut state = lock(&self.state);
+        match state.reported.by_stream.iter_mut().find(|(known, _)| *known == stream) {
             Some((_, credit)) => *credit += bytes,
-            None => state.by_stream.push((stream, bytes)),
+            None => state.reported.by_stream.push((stream, bytes)),
         }
         state.total += bytes;
-        if state.total >= state.wake_bytes
-            && let Some(connection) = state.connection.take()
-        {
-            connection.wake();
+        // Less may never be credited, so this has to be a small part of each window.
+        if state.total >= self.window / 4 {
+            state.wake_connection();
         }
     }
 
-    /// Moves the credits to `by_stream`. The connection is woken when there are enough new ones.
-    pub(crate) fn take(&self, by_stream: &mut Vec<(u32, usize)>, cx: &Context<'_>) {
-        let mut state = lock(&self.0);
-        by_stream.append(&mut state.by_stream);
+    fn ask_for_growth(&self, stream: u32) {
+        let mut state = lock(&self.state);
+        state.reported.growing.push(stream);
+        state.wake_connection();
+    }
+
+    /// Spares the connection a wake-up for what is read while it runs, until [`Self::take`].
+    pub(crate) fn suspend_wakes(&self) {
+        lock(&self.state).connection = None;
+    }
+
+    /// The credits since the last call. The connection is woken when there are enough new ones.
+    pub(crate) fn take(&self, cx: &Context<'_>) -> TakenCredits {
+        let mut state = lock(&self.state);
         state.total = 0;
-        if state.connection.is_none() {
-            state.connection = Some(cx.waker().clone());
+        state.connection = Some(cx.waker().clone());
+        std::mem::take(&mut state.reported)
+    }
+}
+
+impl CreditState {
+    fn wake_connection(&mut self) {
+        if let Some(connection) = self.connection.take() {
+            connection.wake();
         }
     }
 }
@@ -108,6 +135,7 @@ pub(crate) fn request_body(
         credits: credits.clone(),
         stream,
         prepaid: received.len(),
+        until_growth: Some(credits.window / 4 * 3),
     };
     let sender = BodySender(state);
     if !received.is_empty() {
@@ -182,6 +210,10 @@ impl Body for RequestBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, RequestCancelled>>> {
         let this = &mut *self;
+        // A reader that only looks at the start of a body and then waits does not get here.
+        if this.until_growth.take_if(|left| *left == 0).is_some() {
+            this.credits.ask_for_growth(this.stream);
+        }
         let mut state = lock(&this.state);
         if state.pieces.is_empty() {
             state.seal_joined();
@@ -197,6 +229,7 @@ impl Body for RequestBody {
         };
         drop(state);
         this.credit(piece.len());
+        this.until_growth = this.until_growth.map(|left| left.saturating_sub(piece.len()));
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 
@@ -229,9 +262,8 @@ mod tests {
     use std::task::Waker;
 
     fn credited(credits: &Credits) -> usize {
-        let mut by_stream = Vec::new();
-        credits.take(&mut by_stream, &Context::from_waker(Waker::noop()));
-        by_stream.iter().map(|(_, bytes)| bytes).sum()
+        let taken = credits.take(&Context::from_waker(Waker::noop()));
+        taken.by_stream.iter().map(|(_, bytes)| bytes).sum()
     }
 
     #[tokio::test(flavor = "current_thread")]

@@ -19,8 +19,16 @@ pub(crate) struct Stream {
     pub(crate) window: i64,
     /// Bytes that it may send again, and was not told yet.
     pub(crate) credit: usize,
+    /// Bytes by which its window has grown; `None` until the service has asked for a larger one.
+    pub(crate) growth: Option<usize>,
     /// What `content-length` still promises.
     pub(crate) promised_bytes: Option<u64>,
+}
+
+impl Stream {
+    pub(crate) const fn is_answered(&self) -> bool {
+        matches!(self.receiving, Receiving::Answered { .. })
+    }
 }
 
 /// Where the body of a request goes.
@@ -30,6 +38,13 @@ pub(crate) enum Receiving {
     Body(BodySender),
     /// Nobody reads it.
     Ignored,
+    /// The reply has ended, and the rest of the request is dropped.
+    Answered {
+        /// The stream is reset if the client sends more.
+        bytes_left: usize,
+        /// Set by a periodic check. The next one resets the stream.
+        is_overdue: bool,
+    },
     /// The request is complete.
     Ended,
 }
@@ -99,14 +114,46 @@ pub(crate) struct Streams {
     pub(crate) open: HashMap<u32, Stream, BuildHasherDefault<StreamHasher>>,
     /// The highest that the client has opened.
     pub(crate) last: u32,
+    /// The open streams that have a [`Stream::growth`], and its sum.
+    pub(crate) growing: usize,
+    pub(crate) growth: usize,
+    /// The open streams that are [`Receiving::Answered`].
+    answered: usize,
     closed: VecDeque<(u32, Closed)>,
 }
 
 impl Streams {
     pub(crate) fn remove(&mut self, stream: u32, closed: Closed) -> Option<Stream> {
         let removed = self.open.remove(&stream)?;
+        if let Some(growth) = removed.growth {
+            self.growing -= 1;
+            self.growth -= growth;
+        }
+        self.answered -= usize::from(removed.is_answered());
         self.remember(stream, closed);
         Some(removed)
+    }
+
+    /// Drops up to `bytes_max` that the client still sends on a stream whose reply has ended.
+    pub(crate) fn discard_rest(&mut self, stream: u32, bytes_max: usize) {
+        if let Some(open) = self.open.get_mut(&stream) {
+            open.receiving = Receiving::Answered { bytes_left: bytes_max, is_overdue: false };
+            self.answered += 1;
+        }
+    }
+
+    /// The answered streams that were already open when this was last called.
+    pub(crate) fn overdue_answered(&mut self) -> Vec<u32> {
+        let overdue = self.open.iter_mut().filter_map(|(stream, open)| {
+            let Receiving::Answered { is_overdue, .. } = &mut open.receiving else { return None };
+            std::mem::replace(is_overdue, true).then_some(*stream)
+        });
+        overdue.collect()
+    }
+
+    /// Counts the streams whose reply has not ended.
+    pub(crate) fn unanswered(&self) -> usize {
+        self.open.len() - self.answered
     }
 
     pub(crate) fn remember(&mut self, stream: u32, closed: Closed) {

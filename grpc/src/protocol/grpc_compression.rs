@@ -2,17 +2,11 @@
 //! name the compressor once in the headers (gRPC over HTTP2, Message-Encoding). Blobs have another
 //! compression, inside of messages: see `zstd_stream`.
 
-use crate::protocol::grpc_messages::{GrpcMessageReader, message_prefix};
 use bytes::{Buf, Bytes};
-use futures_util::stream::{self, Stream};
-use http::{Extensions, HeaderMap, HeaderValue};
-use http_body::Body;
-use http_body_util::StreamBody;
-use hyper::body::Frame;
+use http::{HeaderMap, HeaderValue};
 use miniz_oxide::inflate::{
     DecompressError, TINFLStatus, decompress_to_vec_with_limit, decompress_to_vec_zlib_with_limit,
 };
-use std::{error::Error, pin::Pin};
 use tonic::{Status, metadata::MetadataValue};
 
 pub(crate) const ENCODING_HEADER: &str = "grpc-encoding";
@@ -27,17 +21,13 @@ pub(crate) const GZIP_HAS_NAME: u8 = 8;
 pub(crate) const GZIP_HAS_COMMENT: u8 = 16;
 pub(crate) const GZIP_HEADER_BYTES: usize = 10;
 
-/// How the messages of a request are compressed.
+/// How the messages of a request are compressed. The router adds it to the extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MessageEncoding {
     Gzip,
     /// With the header and checksum of zlib, in spite of its name.
     Deflate,
 }
-
-/// The messages of a request, decompressed.
-pub(crate) type DecompressedBody =
-    StreamBody<Pin<Box<dyn Stream<Item = Result<Frame<Bytes>, Status>> + Send>>>;
 
 impl MessageEncoding {
     /// `None` for messages that are not compressed.
@@ -59,9 +49,15 @@ impl MessageEncoding {
         }
     }
 
+    /// `None` if the message has more than `bytes_max` without its compression.
+    ///
     /// # Errors
-    /// RESOURCE_EXHAUSTED above the size limit, INTERNAL for damaged messages.
-    fn decompress(self, message: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
+    /// INTERNAL for a damaged message.
+    pub(crate) fn decompress(
+        self,
+        message: &[u8],
+        bytes_max: usize,
+    ) -> Result<Option<Bytes>, Status> {
         let damaged = || Status::internal("a compressed message is damaged");
         let result = match self {
             Self::Deflate => decompress_to_vec_zlib_with_limit(message, bytes_max),
@@ -71,44 +67,12 @@ impl MessageEncoding {
                 decompress_to_vec_with_limit(packed, bytes_max)
             }
         };
-        result.map(Bytes::from).map_err(|error| match error {
-            DecompressError { status: TINFLStatus::HasMoreOutput, .. } => {
-                Status::resource_exhausted(format!(
-                    "a message has more than {bytes_max} bytes without its compression"
-                ))
-            }
-            _ => damaged(),
-        })
+        match result {
+            Ok(message) => Ok(Some(message.into())),
+            Err(DecompressError { status: TINFLStatus::HasMoreOutput, .. }) => Ok(None),
+            Err(_) => Err(damaged()),
+        }
     }
-}
-
-/// Decompresses each message of `body`. No message may have more than `message_bytes_max`, neither
-/// before nor after. `extensions` are those of the request.
-pub(crate) fn decompress_messages<B>(
-    encoding: MessageEncoding,
-    body: B,
-    message_bytes_max: usize,
-    extensions: &Extensions,
-) -> DecompressedBody
-where
-    B: Body<Data = Bytes> + Unpin + Send + 'static,
-    B::Error: Into<Box<dyn Error + Send + Sync>>,
-{
-    let reader = GrpcMessageReader::new(body, message_bytes_max, extensions);
-    let start = (reader, None::<Bytes>);
-    let frames = stream::try_unfold(start, move |(mut reader, ready)| async move {
-        if let Some(message) = ready {
-            return Ok::<_, Status>(Some((Frame::data(message), (reader, None))));
-        }
-        let Some((is_compressed, message)) = reader.next_encoded().await? else { return Ok(None) };
-        let mut message = message.into_bytes();
-        if is_compressed {
-            message = encoding.decompress(&message, message_bytes_max)?;
-        }
-        let prefix = message_prefix(message.len());
-        Ok(Some((Frame::data(prefix), (reader, Some(message)))))
-    });
-    StreamBody::new(Box::pin(frames))
 }
 
 /// What follows the header. `None` where it is none.
@@ -138,7 +102,9 @@ fn skip_gzip_header(mut bytes: &[u8]) -> Option<&[u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::protocol::grpc_messages::{GrpcMessageReader, MessageLimit, message_prefix};
     use futures_lite::future::block_on;
+    use http::Extensions;
     use http_body_util::{BodyExt, Full};
     use miniz_oxide::deflate::{compress_to_vec, compress_to_vec_zlib};
 
@@ -159,14 +125,17 @@ mod tests {
     /// Decompresses a request; the error is the code of its status.
     fn decompress(encoding: MessageEncoding, request: Vec<u8>) -> Result<Vec<u8>, tonic::Code> {
         let body = Full::new(Bytes::from(request));
-        let body = decompress_messages(encoding, body, 10_000, &Extensions::new());
+        let mut extensions = Extensions::new();
+        extensions.insert(encoding);
+        let limit = MessageLimit::Configured(100_000);
+        let body = GrpcMessageReader::new(body, limit, &extensions).into_body();
         let whole = block_on(body.collect()).map_err(|status| status.code())?;
         Ok(whole.to_bytes().to_vec())
     }
 
     #[test]
     fn each_message_is_decompressed_by_itself() {
-        let messages = [&b"text text text text"[..], b"", &[7; 9000]];
+        let messages = [&b"text text text text"[..], b"", &[7; 9000], &[7; 90_000]];
         let plain = messages.map(|message| with_prefix(false, message)).concat();
         let compressors: [(MessageEncoding, Compress); 3] = [
             (MessageEncoding::Deflate, |m| compress_to_vec_zlib(m, 1)),
@@ -182,7 +151,7 @@ mod tests {
 
     #[test]
     fn damaged_and_huge_messages_are_refused() {
-        let bomb = gzip(&[0; 10_001], 0, &[]);
+        let bomb = gzip(&[0; 100_001], 0, &[]);
         for (message, code) in [
             (&bomb[..], tonic::Code::ResourceExhausted),
             (b"", tonic::Code::Internal),

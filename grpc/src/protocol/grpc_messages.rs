@@ -6,14 +6,16 @@
 //! on before its end has arrived.
 
 use crate::protocol::{
-    held_bytes::HeldBytes,
+    connection_memory::MessageMemory,
+    grpc_compression::MessageEncoding,
     message_fields::{InvalidMessage, MessageFields},
 };
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use futures_util::stream::{self, TryStreamExt};
 use http::Extensions;
-use http_body::Body;
-use http_body_util::BodyExt;
-use std::{collections::VecDeque, error::Error};
+use http_body::{Body, Frame};
+use http_body_util::{BodyExt, StreamBody};
+use std::{collections::VecDeque, error::Error, iter};
 use tonic::Status;
 
 /// gRPC's prefix of a message: a compression flag and four bytes of length.
@@ -26,6 +28,8 @@ const JOINED_BYTES_MAX: usize = 64 << 10;
 const TEXT_BYTES_MAX: usize = 8192;
 /// A payload is passed on in parts of at least this size, in bytes.
 const PAYLOAD_PART_BYTES: usize = 256 << 10;
+/// A message of up to this size, in bytes, reserves no memory: the limit on streams bounds these.
+const UNRESERVED_BYTES_MAX: usize = 64 << 10;
 /// The key of a WriteRequest's payload: field 10, with a length.
 const PAYLOAD_KEY: u64 = 10 << 3 | 2;
 
@@ -62,16 +66,51 @@ impl RawWriteRequest {
     }
 }
 
-/// Reads messages from the body of a request.
+/// The size of the largest message of a call, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum MessageLimit {
+    /// By `server.message_bytes_max`.
+    Configured(usize),
+    /// Far above what any valid request of the method needs.
+    Fixed(usize),
+}
+
+impl MessageLimit {
+    pub(crate) const fn bytes(self) -> usize {
+        match self {
+            Self::Configured(bytes) | Self::Fixed(bytes) => bytes,
+        }
+    }
+
+    /// `what` says how large the message is.
+    fn exceeded(self, what: &str) -> Status {
+        Status::resource_exhausted(match self {
+            Self::Configured(bytes) => format!(
+                "{what}, and the limit is {bytes} bytes: raise server.message_bytes_max, or send \
+                 smaller requests"
+            ),
+            Self::Fixed(bytes) => format!("{what}, and the limit of this method is {bytes} bytes"),
+        })
+    }
+}
+
+/// What precedes a message.
+#[derive(Clone, Copy)]
+struct MessagePrefix {
+    /// `None` for a message that is not compressed.
+    encoding: Option<MessageEncoding>,
+    length: usize,
+}
+
+/// Reads messages from the body of a request, and decompresses them.
 pub(crate) struct GrpcMessageReader<B> {
     body: B,
     buffer: MessageBytes,
-    message_bytes_max: usize,
+    limit: MessageLimit,
+    encoding: Option<MessageEncoding>,
     /// Bytes that the payload of the last WriteRequest still lacks.
     payload_left: usize,
-    /// Counts what is buffered, and the messages that [`Self::next`] has returned: those are served
-    /// while the reader lives.
-    held: HeldBytes,
+    memory: MessageMemory,
 }
 
 impl<B> GrpcMessageReader<B>
@@ -80,31 +119,31 @@ where
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     /// `extensions` are those of the request.
-    pub(crate) fn new(body: B, message_bytes_max: usize, extensions: &Extensions) -> Self {
-        let (buffer, held) = (MessageBytes::default(), HeldBytes::new(extensions));
-        Self { body, buffer, message_bytes_max, payload_left: 0, held }
+    pub(crate) fn new(body: B, limit: MessageLimit, extensions: &Extensions) -> Self {
+        let (buffer, memory) = (MessageBytes::default(), MessageMemory::new(extensions));
+        Self { body, buffer, limit, encoding: extensions.get().copied(), payload_left: 0, memory }
     }
 
-    /// The next message. `None` where the sender closed the stream between two messages.
+    /// The next message. `None` where the sender closed the stream between two messages. Waits
+    /// while the connection has no memory for it; that of the first one stays reserved while the
+    /// reader lives.
     ///
     /// # Errors
     /// CANCELLED where the stream ends within a message, RESOURCE_EXHAUSTED above the size limit,
-    /// INTERNAL for a compressed message without `grpc-encoding`.
+    /// INTERNAL for a compressed message that is damaged or has no `grpc-encoding`.
     pub(crate) async fn next(&mut self) -> Result<Option<MessageBytes>, Status> {
-        let Some((is_compressed, length)) = self.next_prefix().await? else { return Ok(None) };
-        refuse_compressed(is_compressed)?;
-        self.take_message(length).await.map(Some)
+        let Some(prefix) = self.next_prefix().await? else { return Ok(None) };
+        self.take_message(prefix, UNRESERVED_BYTES_MAX).await.map(Some)
     }
 
-    /// The next message as it was sent, and whether it is compressed. The caller has none of the
-    /// earlier ones.
-    ///
-    /// # Errors
-    /// As [`Self::next`].
-    pub(crate) async fn next_encoded(&mut self) -> Result<Option<(bool, MessageBytes)>, Status> {
-        self.held.keep(self.buffer.len);
-        let Some((is_compressed, length)) = self.next_prefix().await? else { return Ok(None) };
-        Ok(Some((is_compressed, self.take_message(length).await?)))
+    /// The messages as a body for tonic: each is complete, within the limit, and not compressed.
+    pub(crate) fn into_body(self) -> impl Body<Data = Bytes, Error = Status> {
+        let messages = stream::try_unfold(self, |mut reader| async move {
+            let Some(message) = reader.next().await? else { return Ok::<_, Status>(None) };
+            let pieces = iter::once(message_prefix(message.len)).chain(message.pieces);
+            Ok(Some((stream::iter(pieces.map(Frame::data).map(Ok::<_, Status>)), reader)))
+        });
+        StreamBody::new(messages.try_flatten())
     }
 
     /// The next message, which is a WriteRequest. A long one is returned without its payload, which
@@ -114,17 +153,16 @@ where
     /// As [`Self::next`]; INVALID_ARGUMENT for another message.
     pub(crate) async fn next_write_request(&mut self) -> Result<Option<RawWriteRequest>, Status> {
         // The store has a bound of its own for what it was given.
-        self.held.keep(self.buffer.len);
-        let Some((is_compressed, length)) = self.next_prefix().await? else { return Ok(None) };
-        refuse_compressed(is_compressed)?;
-        if length > PAYLOAD_PART_BYTES {
+        self.memory.release_first();
+        let Some(prefix) = self.next_prefix().await? else { return Ok(None) };
+        if prefix.encoding.is_none() && prefix.length > PAYLOAD_PART_BYTES {
             self.fill(JOINED_BYTES_MAX).await?;
-            if let Some(request) = self.buffer.take_write_head(length) {
+            if let Some(request) = self.buffer.take_write_head(prefix.length) {
                 self.payload_left = request.later_bytes;
                 return Ok(Some(request));
             }
         }
-        let request = self.take_message(length).await?.parse_write_request();
+        let request = self.take_message(prefix, PAYLOAD_PART_BYTES).await?.parse_write_request();
         request.map(Some).ok_or_else(|| Status::invalid_argument(InvalidMessage.to_string()))
     }
 
@@ -136,16 +174,15 @@ where
         if self.payload_left == 0 {
             return Ok(None);
         }
-        self.held.keep(self.buffer.len);
         self.fill(self.payload_left.min(PAYLOAD_PART_BYTES)).await?;
         let length = self.payload_left.min(self.buffer.len);
         self.payload_left -= length;
         Ok(Some(self.buffer.split_to(length).pieces.into()))
     }
 
-    /// Whether the next message is compressed, and its length. `None` where the sender closed the
-    /// stream.
-    async fn next_prefix(&mut self) -> Result<Option<(bool, usize)>, Status> {
+    /// `None` where the sender closed the stream.
+    async fn next_prefix(&mut self) -> Result<Option<MessagePrefix>, Status> {
+        self.memory.begin_message();
         while self.buffer.len == 0 {
             if !self.receive().await? {
                 return Ok(None);
@@ -154,17 +191,41 @@ where
         self.fill(MESSAGE_PREFIX_BYTES).await?;
         let is_compressed = self.buffer.read_byte().unwrap_or_default() != 0;
         let length = self.buffer.take_joined(4).map_or(0, |mut bytes| bytes.get_u32()) as usize;
-        if length > self.message_bytes_max {
-            let bound = self.message_bytes_max;
-            let message = format!("the message has {length} bytes; at most {bound} are allowed");
-            return Err(Status::resource_exhausted(message));
+        if length > self.limit.bytes() {
+            return Err(self.limit.exceeded(&format!("the request message has {length} bytes")));
         }
-        Ok(Some((is_compressed, length)))
+        if is_compressed && self.encoding.is_none() {
+            // As gRPC specifies it (Compression, test case 6).
+            return Err(Status::internal("a compressed message without grpc-encoding"));
+        }
+        Ok(Some(MessagePrefix { encoding: self.encoding.filter(|_| is_compressed), length }))
     }
 
-    async fn take_message(&mut self, length: usize) -> Result<MessageBytes, Status> {
+    /// Receives a message. Reserves its memory first if it has more than `unreserved_max` bytes.
+    async fn take_message(
+        &mut self,
+        MessagePrefix { encoding, length }: MessagePrefix,
+        unreserved_max: usize,
+    ) -> Result<MessageBytes, Status> {
+        let (bytes_max, is_small) = (self.limit.bytes(), length <= unreserved_max);
+        if !is_small {
+            // Nothing tells beforehand how large a compressed message really is.
+            self.memory.reserve(if encoding.is_some() { bytes_max } else { length }).await;
+        }
         self.fill(length).await?;
-        Ok(self.buffer.split_to(length))
+        let message = self.buffer.split_to(length);
+        let Some(encoding) = encoding else { return Ok(message) };
+        let compressed = message.into_bytes();
+        if is_small {
+            if let Some(small) = encoding.decompress(&compressed, unreserved_max.min(bytes_max))? {
+                return Ok(small.into());
+            }
+            self.memory.reserve(bytes_max).await;
+        }
+        let too_large = || self.limit.exceeded("the decompressed request message is too large");
+        let message = encoding.decompress(&compressed, bytes_max)?.ok_or_else(too_large)?;
+        self.memory.shrink_to(message.len());
+        Ok(message.into())
     }
 
     /// Receives until `length` bytes are buffered.
@@ -186,7 +247,6 @@ where
         match self.body.frame().await {
             Some(Ok(frame)) => {
                 if let Ok(bytes) = frame.into_data() {
-                    self.held.add(bytes.len())?;
                     self.buffer.append(bytes);
                 }
                 Ok(true)
@@ -204,6 +264,14 @@ pub(crate) struct MessageBytes {
     /// Small pieces that follow `pieces`. Empty except while a message is received.
     small_pieces: BytesMut,
     len: usize,
+}
+
+impl From<Bytes> for MessageBytes {
+    fn from(bytes: Bytes) -> Self {
+        let mut message = Self::default();
+        message.push_piece(bytes);
+        message
+    }
 }
 
 impl MessageBytes {
@@ -385,14 +453,6 @@ fn body_status(error: Box<dyn Error + Send + Sync>) -> Status {
     }
 }
 
-fn refuse_compressed(is_compressed: bool) -> Result<(), Status> {
-    match is_compressed {
-        // As gRPC specifies it (Compression, test case 6).
-        true => Err(Status::internal("a compressed message without grpc-encoding")),
-        false => Ok(()),
-    }
-}
-
 /// The prefix of a message that is not compressed.
 pub(crate) fn message_prefix(length: usize) -> Bytes {
     let mut prefix = BytesMut::with_capacity(MESSAGE_PREFIX_BYTES);
@@ -424,14 +484,18 @@ pub(crate) fn single_message(body: &Bytes) -> Option<Bytes> {
 mod tests {
     use super::*;
     use futures_lite::future::block_on;
-    use http_body_util::StreamBody;
-    use hyper::body::Frame;
     use proto::bytestream::WriteRequest;
 
-    fn body(bytes: &[u8], cut: usize) -> impl Body<Data = Bytes, Error = Status> + Unpin + use<> {
+    /// Reads `bytes`, which arrive in pieces of `cut`.
+    fn reader(
+        bytes: &[u8],
+        cut: usize,
+        bytes_max: usize,
+    ) -> GrpcMessageReader<impl Body<Data = Bytes, Error = Status> + Unpin + use<>> {
         let frames: Vec<_> =
             bytes.chunks(cut).map(|piece| Ok(Frame::data(Bytes::copy_from_slice(piece)))).collect();
-        StreamBody::new(futures_util::stream::iter(frames))
+        let body = StreamBody::new(stream::iter(frames));
+        GrpcMessageReader::new(body, MessageLimit::Fixed(bytes_max), &Extensions::new())
     }
 
     #[test]
@@ -449,7 +513,7 @@ mod tests {
         ];
         let bytes: Vec<u8> = requests.iter().flat_map(|one| encode_message(one).to_vec()).collect();
         for cut in 1..bytes.len() {
-            let mut reader = GrpcMessageReader::new(body(&bytes, cut), 1000, &Extensions::new());
+            let mut reader = reader(&bytes, cut, 1000);
             for request in &requests {
                 let pieces = block_on(reader.next()).unwrap().unwrap();
                 let message = pieces.parse_write_request().unwrap();
@@ -480,8 +544,7 @@ mod tests {
         unusual[1..MESSAGE_PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
         let messages = [encode_message(&long).to_vec(), unusual, encode_message(&short).to_vec()];
         for cut in [1000, 16 << 10, 100_000, 2_000_000] {
-            let mut reader =
-                GrpcMessageReader::new(body(&messages.concat(), cut), 1 << 20, &Extensions::new());
+            let mut reader = reader(&messages.concat(), cut, 1 << 20);
             for (expected, is_passed_on) in [(&long, true), (&long, false), (&short, false)] {
                 let request = block_on(reader.next_write_request()).unwrap().unwrap();
                 assert_eq!(request.resource_name, expected.resource_name);
@@ -498,7 +561,7 @@ mod tests {
             assert_eq!(block_on(reader.next_write_request()).unwrap(), None);
         }
         let cut_off = &messages[0][..500_000];
-        let mut reader = GrpcMessageReader::new(body(cut_off, 10_000), 1 << 20, &Extensions::new());
+        let mut reader = reader(cut_off, 10_000, 1 << 20);
         assert!(block_on(reader.next_write_request()).unwrap().is_some());
         assert!(block_on(reader.next_payload_part()).unwrap().is_some());
         let code = block_on(reader.next_payload_part()).unwrap_err().code();
@@ -511,7 +574,7 @@ mod tests {
         let request = WriteRequest { data: data.clone(), ..Default::default() };
         let bytes = encode_message(&request);
         for (cut, pieces_max) in [(1, 10), (100, 10), (SMALL_PIECE_BYTES - 1, 10), (5000, 70)] {
-            let mut reader = GrpcMessageReader::new(body(&bytes, cut), 1 << 20, &Extensions::new());
+            let mut reader = reader(&bytes, cut, 1 << 20);
             let pieces = block_on(reader.next()).unwrap().unwrap();
             let message = pieces.parse_write_request().unwrap();
             assert_eq!(message.data.concat(), data);
@@ -537,7 +600,7 @@ mod tests {
             (vec![0, 0, 0, 0, 9, 1], tonic::Code::Cancelled),
             (vec![0, 0], tonic::Code::Cancelled),
         ] {
-            let mut reader = GrpcMessageReader::new(body(&bytes, 64), 1000, &Extensions::new());
+            let mut reader = reader(&bytes, 64, 1000);
             assert_eq!(block_on(reader.next()).unwrap_err().code(), code, "{bytes:?}");
         }
         for bytes in [

@@ -20,6 +20,9 @@ pub(crate) const UPSTREAM_WINDOW_LOG_MAX: u32 = 25;
 /// Largest window for streams of clients, of which there are many: 8 MiB, which every decoder
 /// should support (RFC 8878, 3.1.1.1.2).
 pub(crate) const CLIENT_WINDOW_LOG_MAX: u32 = 23;
+/// Memory for the decompressors of all uploads of one core, in bytes. Each takes as much as its
+/// window, or as its blob where that is smaller.
+pub(crate) const DECOMPRESSION_BYTES_MAX: usize = 512 << 20;
 /// Largest piece of output: one block of the format.
 const OUTPUT_PIECE_BYTES: usize = 128 << 10;
 /// Uncompressed bytes of one frame. One frame keeps the core busy for as long as it takes to read

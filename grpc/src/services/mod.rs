@@ -13,6 +13,7 @@ pub(crate) mod execution;
 pub(crate) mod fast_path;
 pub(crate) mod health;
 pub(crate) mod node_cache;
+mod operation_heartbeat;
 pub(crate) mod operations;
 pub(crate) mod request_limits;
 pub(crate) mod results;
@@ -34,10 +35,10 @@ use crate::{
     metrics::{CoreCacheLookups, GrpcRequestBody},
     protocol::{
         error_status::{retryable_status, shorten_message},
-        grpc_compression::DecompressedBody,
         resource_name::RESERVED_SEGMENTS,
     },
 };
+use bytes::Bytes;
 use engine::{
     exec::Executions,
     limits::Limits,
@@ -47,15 +48,15 @@ use engine::{
     },
     upstream::{BlobAccess, ClusterCache, NodeUpstream, Upstream},
 };
-use http_body_util::Either;
+use http_body_util::{Either, Full};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tonic::Status;
 
 const INSTANCE_BYTES_MAX: usize = 1024;
 
-/// The messages of a request, counted and without their compression.
-pub(crate) type RequestMessages = Either<GrpcRequestBody, DecompressedBody>;
+/// The messages of a request: counted while they arrive, or already complete.
+pub(crate) type RequestMessages = Either<GrpcRequestBody, Full<Bytes>>;
 
 /// What every service needs. Cheap to clone.
 #[derive(Clone)]
@@ -113,7 +114,7 @@ impl ServiceContext {
         if self.request_limits.serves_instance(instance) {
             return Ok(());
         }
-        let message = format!("instance {instance:?} is not served here");
+        let message = format!("instance {instance:?} is not served here (server.instances)");
         Err(Status::invalid_argument(shorten_message(message)))
     }
 

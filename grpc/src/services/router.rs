@@ -3,8 +3,8 @@
 //! 1. read the deadline,
 //! 2. authenticate the caller,
 //! 3. check that the caller has the method's permission in some instance,
-//! 4. decompress the messages, and call the service, which checks the instance: `fast_path` for the
-//!    calls that are sent most often,
+//! 4. call the service, which checks the instance: `fast_path` for the calls that are sent most
+//!    often,
 //! 5. end the reply at the deadline.
 
 use crate::{
@@ -14,17 +14,17 @@ use crate::{
         methods::{GRPC_SERVICES, METHODS, method_index},
     },
     cluster::node_caches,
-    metrics::{CoreBuildCalls, CoreGrpcCallMetrics, GrpcCall, GrpcReplyCounter, GrpcRequestBody},
+    metrics::{CoreBuildCalls, CoreGrpcCallMetrics, GrpcCall, GrpcReplyCounter},
     protocol::{
         deadline::{Deadline, DeadlineBody, grpc_timeout, within_deadline},
         error_status::shorten_message,
-        grpc_compression::{ENCODING_HEADER, MessageEncoding, decompress_messages},
+        grpc_compression::{ENCODING_HEADER, MessageEncoding},
+        grpc_messages::{GrpcMessageReader, MessageLimit},
         grpc_reply::{GrpcReplyBody, reply_response, status_reply},
-        held_bytes::{HeldBody, HeldBytes},
         status_headers::fit_reply_status,
     },
     services::{
-        RequestMessages, ServiceContext,
+        ServiceContext,
         action_cache::ActionCacheService,
         asset::AssetService,
         builds::BuildsService,
@@ -39,6 +39,7 @@ use crate::{
         whole_calls::{self, OkBlocks},
     },
     traces,
+    transport::grpc_connection::PeerMark,
 };
 use engine::{
     store::CoreContext,
@@ -67,14 +68,16 @@ use std::{future::poll_fn, rc::Rc, time::Duration};
 use tonic::{Status, body::Body, service::Routes};
 use tonic_health::pb::health_server::{Health, HealthServer};
 
+/// The path of every method with which nodes copy results.
+const NODE_CACHE_PATH: &str = "/ringforge.v1.NodeCache/";
+/// The router checks the size of a message before tonic does, with an error that names the limit.
+const ANY_SIZE: usize = usize::MAX;
+
 /// The services that use tonic's codec. ByteStream and the calls of [`fast_path`] do not.
 fn tonic_routes<H: Health>(
     context: &ServiceContext,
     health: HealthServer<H>,
 ) -> Result<Routes, tonic_reflection::server::Error> {
-    let message_bytes_max = context.request_limits.message_bytes_max;
-    // A result is larger as a copy than in the message of the client who stored it.
-    let node_message_bytes_max = message_bytes_max.max(node_caches::MESSAGE_BYTES_MAX);
     let descriptors = [proto::FILE_DESCRIPTOR_SET, tonic_health::pb::FILE_DESCRIPTOR_SET];
     let reflection = |builder: tonic_reflection::server::Builder<'static>| {
         let builder = descriptors
@@ -93,16 +96,16 @@ fn tonic_routes<H: Health>(
     let cluster = ClusterServer::new(ClusterService { context: context.clone() });
     let node_cache = NodeCacheServer::new(NodeCacheService { context: context.clone() });
     let results = ResultsServer::new(ResultsService { context: context.clone() });
-    let routes = Routes::new(cas.max_decoding_message_size(message_bytes_max))
-        .add_service(actions.max_decoding_message_size(message_bytes_max))
-        .add_service(execution.max_decoding_message_size(message_bytes_max))
+    let routes = Routes::new(cas.max_decoding_message_size(ANY_SIZE))
+        .add_service(actions.max_decoding_message_size(ANY_SIZE))
+        .add_service(execution.max_decoding_message_size(ANY_SIZE))
         .add_service(operations)
-        .add_service(FetchServer::new(assets.clone()))
-        .add_service(PushServer::new(assets))
+        .add_service(FetchServer::new(assets.clone()).max_decoding_message_size(ANY_SIZE))
+        .add_service(PushServer::new(assets).max_decoding_message_size(ANY_SIZE))
         .add_service(builds)
         .add_service(cluster)
         .add_service(results)
-        .add_service(node_cache.max_decoding_message_size(node_message_bytes_max))
+        .add_service(node_cache.max_decoding_message_size(ANY_SIZE))
         .add_service(health)
         .add_service(v1)
         .add_service(v1alpha);
@@ -139,6 +142,11 @@ impl http2::Service for GrpcService {
 
     fn prepare(&self, head: &mut Head) -> WholeRequests {
         self.0.builds.prepare(head);
+        if RequestHead::new(&head.headers, &head.extensions).claims_to_be_peer()
+            && let Some(mark) = head.extensions.get::<PeerMark>()
+        {
+            mark.set();
+        }
         // Spans begin with the headers.
         if self.0.tracer.is_some() { WholeRequests::Never } else { whole_calls::prepare(head) }
     }
@@ -270,10 +278,16 @@ impl GrpcRouter {
         deadline: Option<Deadline>,
         call: GrpcCall,
     ) -> LocalBoxFuture<'static, RouterReply> {
-        let request = match self.decompress(request.map(|body| call.count_request_body(body))) {
-            Ok(request) => request,
+        let mut request = request.map(|body| Either::Left(call.count_request_body(body)));
+        match MessageEncoding::of_request(request.headers()) {
+            Ok(None) => {}
+            Ok(Some(encoding)) => {
+                // The message reader decompresses, so tonic must not try it.
+                request.headers_mut().remove(ENCODING_HEADER);
+                request.extensions_mut().insert(encoding);
+            }
             Err(status) => return Box::pin(async move { refused_reply(&status, call) }),
-        };
+        }
         let byte_stream = self.byte_stream.clone();
         if let Some(method) = FastPathCall::of_path(request.uri().path()) {
             let reply = async move {
@@ -290,8 +304,10 @@ impl GrpcRouter {
         if let Some(status) = unknown_method_status(request.uri().path()) {
             return Box::pin(async move { refused_reply(&status, call) });
         }
-        let held = HeldBytes::new(request.extensions());
-        let reply = self.routes.call(request.map(|body| HeldBody::new(body, held)));
+        let (parts, body) = request.into_parts();
+        let limit = self.message_limit(parts.uri.path());
+        let body = GrpcMessageReader::new(body, limit, &parts.extensions).into_body();
+        let reply = self.routes.call(Request::from_parts(parts, body));
         let control = self.byte_stream.context.control_runtime.clone();
         let mut reply = Box::pin(async {
             match reply.await {
@@ -307,19 +323,14 @@ impl GrpcRouter {
         reply_within_deadline(reply, deadline, call)
     }
 
-    /// Services see no compressed messages.
-    fn decompress(
-        &self,
-        mut request: Request<GrpcRequestBody>,
-    ) -> Result<Request<RequestMessages>, Status> {
-        let Some(encoding) = MessageEncoding::of_request(request.headers())? else {
-            return Ok(request.map(Either::Left));
-        };
-        request.headers_mut().remove(ENCODING_HEADER);
-        let bytes_max = self.byte_stream.context.request_limits.message_bytes_max;
-        let (parts, body) = request.into_parts();
-        let body = decompress_messages(encoding, body, bytes_max, &parts.extensions);
-        Ok(Request::from_parts(parts, Either::Right(body)))
+    /// The largest message of a method that tonic serves.
+    fn message_limit(&self, path: &str) -> MessageLimit {
+        let configured = self.byte_stream.context.request_limits.message_bytes_max;
+        // A result is larger as a copy than in the message of the client who stored it.
+        if path.starts_with(NODE_CACHE_PATH) && configured < node_caches::MESSAGE_BYTES_MAX {
+            return MessageLimit::Fixed(node_caches::MESSAGE_BYTES_MAX);
+        }
+        MessageLimit::Configured(configured)
     }
 
     pub(super) fn start_deadline(&self, wait: Duration) -> Deadline {

@@ -4,7 +4,7 @@
 //! SO_REUSEPORT, some cores would stay idle.
 
 use crate::transport::{
-    failure_log::FailureLog,
+    failure_log::{ConnectionFailure, FailureLog},
     listener::{AcceptedSocket, ListenSocket, ListenerProtocol},
 };
 use crossbeam_utils::CachePadded;
@@ -90,7 +90,8 @@ impl ConnectionBalancer {
         let limit = self.totals.connections_max.load(Ordering::Relaxed);
         if loads.sum::<usize>() >= limit {
             self.totals.refused.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(limit, "connection refused: too many");
+            let (client, why) = (socket.peer_address(), format!("the limit is {limit}"));
+            self.failure_log().log(ConnectionFailure::TooManyConnections, client, &why);
             return;
         }
         self.open_by_core[core].fetch_add(1, Ordering::Relaxed);
@@ -107,7 +108,7 @@ impl ConnectionBalancer {
             open_max: self.totals.connections_max.load(Ordering::Relaxed),
             accepted: self.totals.accepted.load(Ordering::Relaxed),
             refused: self.totals.refused.load(Ordering::Relaxed),
-            handshake_failures: self.totals.failures.total(),
+            handshake_failures: self.totals.failures.failed_handshakes(),
         }
     }
 

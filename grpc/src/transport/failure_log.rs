@@ -22,10 +22,25 @@ pub(crate) enum ConnectionFailure {
     Http1OnGrpc,
     /// A gRPC client uses the port of the HTTP cache.
     GrpcOnHttp,
+    /// The node has closed a connection that violates HTTP.
+    InvalidConnection,
+    /// The node has reset a stream that violates HTTP/2.
+    InvalidRequest,
+    TooManyConnections,
+    TooManyStreams,
+    HeadersTooLarge,
 }
 
 impl ConnectionFailure {
-    const COUNT: usize = 5;
+    const COUNT: usize = 10;
+    /// The kinds with which a connection fails before it speaks the protocol of its port.
+    const OF_HANDSHAKES: [Self; 5] = [
+        Self::PlaintextOnTls,
+        Self::TlsOnPlaintext,
+        Self::HandshakeFailed,
+        Self::Http1OnGrpc,
+        Self::GrpcOnHttp,
+    ];
 
     const fn log_message(self) -> &'static str {
         match self {
@@ -44,6 +59,17 @@ impl ConnectionFailure {
             Self::GrpcOnHttp => {
                 "a client speaks gRPC to the port of the HTTP cache: give it the one of \
                  server.listen"
+            }
+            Self::InvalidConnection => "a connection was closed after a protocol error",
+            Self::InvalidRequest => "a request was reset after a protocol error",
+            Self::TooManyConnections => {
+                "a connection was refused: too many are open (server.connections_max)"
+            }
+            Self::TooManyStreams => {
+                "a request was refused: its connection has too many (server.streams_max)"
+            }
+            Self::HeadersTooLarge => {
+                "a request was refused: its headers are larger than server.header_bytes_max"
             }
         }
     }
@@ -82,8 +108,9 @@ impl FailureLog {
         tracing::warn!(%client, why, untold, "{}", failure.log_message());
     }
 
-    pub(crate) fn total(&self) -> u64 {
-        self.by_kind.iter().map(|line| line.total.load(Ordering::Relaxed)).sum()
+    pub(crate) fn failed_handshakes(&self) -> u64 {
+        let counts = ConnectionFailure::OF_HANDSHAKES.map(|kind| &self.by_kind[kind as usize]);
+        counts.iter().map(|count| count.total.load(Ordering::Relaxed)).sum()
     }
 
     /// Failures since the last line, if a line may be logged now.
@@ -121,12 +148,13 @@ mod tests {
             (59, ConnectionFailure::HandshakeFailed, None),
             (60, ConnectionFailure::HandshakeFailed, Some(2)),
             (61, ConnectionFailure::TlsOnPlaintext, Some(0)),
+            (62, ConnectionFailure::InvalidRequest, Some(0)),
             (119, ConnectionFailure::HandshakeFailed, None),
             (500, ConnectionFailure::HandshakeFailed, Some(1)),
         ] {
             let told = complaints.unlogged_if_due(failure, Duration::from_secs(seconds));
             assert_eq!(told, expect, "{failure:?} at {seconds} s");
         }
-        assert_eq!(complaints.total(), 8);
+        assert_eq!(complaints.failed_handshakes(), 8);
     }
 }

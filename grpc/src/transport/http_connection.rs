@@ -1,12 +1,13 @@
 //! Runs one connection of the HTTP cache to its end: closes it if no request comes, and lets its
-//! requests finish when the node drains.
+//! requests finish when the node drains or the connection is too old.
 
 use crate::{
     auth,
     tls::ClientCertificate,
     transport::{
+        connection_config::ConnectionConfig,
         handshake::EstablishedConnection,
-        idle::wait_until_idle,
+        idle::{DRAIN_CLOSE_DELAY, wait_until_idle},
         socket::ConnectionSocket,
         write_buffer::{BufferedSocket, FlushedConnection},
         wrong_port::GrpcRefusal,
@@ -14,6 +15,7 @@ use crate::{
 };
 use engine::env::{executor, time_slices::in_time_slices, timers::Timers};
 use futures_util::future::{Either, LocalBoxFuture, select};
+use http::{HeaderValue, Version, header::CONNECTION};
 use http_body::Body;
 use hyper::{
     body::{Frame, Incoming, SizeHint},
@@ -29,7 +31,7 @@ use std::{
     task::{Context, Poll},
     time::Duration,
 };
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 type AnyError = Box<dyn Error + Send + Sync>;
 
@@ -75,32 +77,62 @@ type HttpConnection<'a, S> =
     auto::Connection<'a, BufferedSocket<ConnectionSocket>, StreamCountingService<S>, LocalExecutor>;
 
 /// Runs a connection until it ends. Closes it if the first request takes too long.
+///
+/// # Errors
+/// Those of the socket, and protocol errors.
 pub(crate) async fn run_connection<S: RequestService>(
     (connection, socket): (HttpConnection<'_, S>, BufferedSocket<ConnectionSocket>),
     mut draining: watch::Receiver<bool>,
     streams: &StreamCount,
-    (timers, first_request): (&Timers, Duration),
-) {
+    timers: &Timers,
+    config: ConnectionConfig,
+) -> Result<(), AnyError> {
     let mut flushed = FlushedConnection { connection: pin!(connection), socket };
     let drain = pin!(draining.wait_for(|draining| *draining));
+    let first_request = config.timeouts.first_request;
     let timeout = pin!(wait_for_first_request_timeout(streams, timers, first_request));
-    let result = match select(&mut flushed, select(drain, timeout)).await {
-        Either::Left((result, _)) => result,
+    let mut stop = select(drain, timeout);
+    let aged = pin!(wait_until_goaway_is_due(streams, timers, config.jittered_age()));
+    let stopped = match select(&mut flushed, select(&mut stop, aged)).await {
+        Either::Left((result, _)) => return result,
+        Either::Right((Either::Left((stopped, _)), _)) => stopped,
         Either::Right((Either::Right(_), _)) => {
-            tracing::debug!("closed a connection without a request");
-            return;
-        }
-        Either::Right((Either::Left(_), _)) => {
             flushed.connection.as_mut().graceful_shutdown();
-            match select(flushed, pin!(wait_until_idle(|| streams.open.get(), timers))).await {
-                Either::Left((result, _)) => result,
-                Either::Right(_) => Ok(()),
+            match select(&mut flushed, stop).await {
+                Either::Left((result, _)) => return result,
+                Either::Right((stopped, _)) => stopped,
             }
         }
     };
-    if let Err(error) = result {
-        // Clients may close connections at any time.
-        tracing::debug!(%error, "connection ended");
+    if let Either::Right(_) = stopped {
+        tracing::debug!("closed a connection without a request");
+        return Ok(());
+    }
+    drop(stopped);
+    flushed.connection.as_mut().graceful_shutdown();
+    let idle = pin!(wait_until_idle(|| streams.open.get(), timers, DRAIN_CLOSE_DELAY));
+    match select(flushed, idle).await {
+        Either::Left((result, _)) => result,
+        Either::Right(_) => Ok(()),
+    }
+}
+
+/// Returns when a connection of HTTP/2 has reached `age`. One of HTTP/1 ends with its next reply
+/// instead: closing it between two requests would race with the client.
+async fn wait_until_goaway_is_due(streams: &StreamCount, timers: &Timers, age: Option<Duration>) {
+    let Some(age) = age else { return std::future::pending().await };
+    timers.sleep(age).await;
+    streams.is_aged.set(true);
+    streams.speaks_http2.notified().await;
+}
+
+/// Why a connection has ended, if the client has violated HTTP. Clients may close their connections
+/// at any time, which is no violation.
+pub(crate) fn protocol_violation(error: &AnyError) -> Option<String> {
+    let error = error.downcast_ref::<hyper::Error>()?;
+    match error.source().and_then(|source| source.downcast_ref::<h2::Error>()) {
+        Some(http2) => http2.is_library().then(|| http2.to_string()),
+        None => error.is_parse().then(|| error.to_string()),
     }
 }
 
@@ -122,6 +154,10 @@ pub(crate) struct StreamCount {
     /// Streams whose reply has not ended.
     open: Cell<usize>,
     had_stream: Cell<bool>,
+    /// Notified by the first request, if that is HTTP/2.
+    speaks_http2: Notify,
+    /// Whether the connection has reached its maximum age.
+    is_aged: Cell<bool>,
 }
 
 /// Counts streams, and adds connection and certificate to the extensions of each request.
@@ -213,6 +249,9 @@ where
     type Future = LocalBoxFuture<'static, Result<Self::Response, S::Error>>;
 
     fn call(&self, mut request: http::Request<Incoming>) -> Self::Future {
+        if request.version() == Version::HTTP_2 && !self.streams.had_stream.get() {
+            self.streams.speaks_http2.notify_one();
+        }
         let stream = OpenStream::begin(&self.streams);
         let refusal = self.grpc_refusal.as_ref();
         if let Some(headers) = refusal.and_then(|refusal| refusal.reply_headers(request.headers()))
@@ -228,9 +267,14 @@ where
         if let Some(certificate) = &self.certificate {
             request.extensions_mut().insert(certificate.clone());
         }
+        let is_http2 = request.version() == Version::HTTP_2;
         let reply = self.service.call(request);
         Box::pin(async move {
-            Ok(reply.await?.map(|body| StreamCountingBody { body: Some(body), _stream: stream }))
+            let mut reply = reply.await?;
+            if !is_http2 && stream.0.is_aged.get() {
+                reply.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            Ok(reply.map(|body| StreamCountingBody { body: Some(body), _stream: stream }))
         })
     }
 }

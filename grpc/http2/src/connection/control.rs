@@ -1,6 +1,8 @@
 //! Frames about the connection itself, and limits for clients that send nothing else.
 
-use super::{ClientState, Config, Connection, ConnectionError, Shutdown, Socket, refused};
+use super::{
+    ClientState, Config, Connection, ConnectionError, Shutdown, Socket, StreamError, refused,
+};
 use crate::{
     frame::{
         ACK, ErrorCode, FrameHead, GOAWAY, PING, PRIORITY, PUSH_PROMISE, RST_STREAM, SETTINGS,
@@ -173,7 +175,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
     fn receive_ping(&mut self, head: FrameHead, data: [u8; 8]) {
         if !head.has(ACK) {
             self.wire.borrow_mut().write_frame(FrameHead::new(8, PING, ACK, 0), &data);
-        } else if data == SHUTDOWN_PING && self.shutdown == Shutdown::Announced {
+        } else if data == SHUTDOWN_PING && self.shutdown == Shutdown::Pinged {
             self.shutdown = Shutdown::Final;
             self.write_goaway(self.streams.last, ErrorCode::NoError);
         }
@@ -199,9 +201,9 @@ impl<T: Socket, S: Service> Connection<T, S> {
         };
         let window = open.sending.widen(more);
         if more == 0 {
-            self.reset_stream(stream, ErrorCode::ProtocolError)
+            self.reset_invalid(stream, ErrorCode::ProtocolError, "an empty WINDOW_UPDATE")
         } else if window > WINDOW_MAX {
-            self.reset_stream(stream, ErrorCode::FlowControlError)
+            self.reset_invalid(stream, ErrorCode::FlowControlError, "a window is too large")
         } else {
             Ok(())
         }
@@ -211,11 +213,24 @@ impl<T: Socket, S: Service> Connection<T, S> {
         if self.streams.is_idle(stream) {
             return Err(refused(ErrorCode::ProtocolError, "RST_STREAM for an idle stream"));
         }
-        if let Some(cancelled) = self.streams.remove(stream, Closed::ByClient) {
+        if let Some(cancelled) = self.streams.remove(stream, Closed::ByClient)
+            && !cancelled.is_answered()
+        {
             cancelled.sending.cancel();
             self.count_cancelled()?;
         }
         Ok(())
+    }
+
+    /// Ends a stream on which the client has violated the protocol.
+    pub(super) fn reset_invalid(
+        &mut self,
+        stream: u32,
+        code: ErrorCode,
+        reason: &'static str,
+    ) -> Result<(), ConnectionError> {
+        self.stream_error = Some(StreamError::Protocol(reason));
+        self.reset_stream(stream, code)
     }
 
     /// Ends a stream for an error of the client. That costs the node as much as a request which the
@@ -243,11 +258,20 @@ impl<T: Socket, S: Service> Connection<T, S> {
         self.wire.borrow_mut().write_frame(head, &payload);
     }
 
-    /// Asks the client to open no more streams. [`Self::poll`] ends after the last reply.
-    pub fn begin_shutdown(&mut self) {
+    /// Asks the client to open no more streams, but still serves those that it does open.
+    pub fn announce_shutdown(&mut self) {
         if self.shutdown == Shutdown::No {
             self.shutdown = Shutdown::Announced;
             self.write_goaway(ANY_STREAM, ErrorCode::NoError);
+        }
+    }
+
+    /// Asks the client to open no more streams, and serves none that arrives later than a round
+    /// trip. [`Self::poll`] ends after the last reply.
+    pub fn begin_shutdown(&mut self) {
+        self.announce_shutdown();
+        if self.shutdown == Shutdown::Announced {
+            self.shutdown = Shutdown::Pinged;
             self.wire.borrow_mut().write_frame(FrameHead::new(8, PING, 0, 0), &SHUTDOWN_PING);
         }
     }
@@ -256,11 +280,14 @@ impl<T: Socket, S: Service> Connection<T, S> {
     /// after it has returned [`ClientState::Asked`]; then poll the connection.
     pub fn check_client(&mut self) -> ClientState {
         self.budget = Budget::default();
+        for stream in self.streams.overdue_answered() {
+            self.stop_answered_request(stream);
+        }
         if self.is_asked {
             return ClientState::Lost;
         }
         let was_heard = std::mem::take(&mut self.was_heard);
-        if was_heard || self.streams.open.is_empty() {
+        if was_heard || self.streams.unanswered() == 0 {
             return ClientState::Alive;
         }
         self.is_asked = true;

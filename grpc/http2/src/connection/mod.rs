@@ -5,6 +5,7 @@
 //! 3. send all that they have written, with one system call if it fits.
 
 pub(crate) mod control;
+pub(crate) mod flow_control;
 mod requests;
 
 use crate::{
@@ -20,7 +21,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use http::{Extensions, HeaderName};
+use http::{Extensions, HeaderMap, HeaderName};
 use std::{
     cell::{Cell, RefCell},
     io::{self, IoSlice},
@@ -32,6 +33,10 @@ use std::{
 const CHUNKS_PER_POLL_MAX: usize = 4;
 /// Nothing is received while so much waits for a client that does not read, in bytes.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
+
+/// Bytes of a request that are read and dropped after its reply has ended, before the stream is
+/// reset. The reset is allowed at once (RFC 9113, 8.1), but HAProxy 2.6 then drops the reply.
+const DISCARDED_BYTES_MAX: usize = 4 << 20;
 
 /// The transport below a connection.
 pub trait Socket {
@@ -56,9 +61,15 @@ pub struct Config {
     pub streams_max: usize,
     /// Headers of one request, in bytes.
     pub header_bytes_max: usize,
-    /// Bytes that a client may send on one stream before they are read.
+    /// Headers of the reply to a request whose headers are larger.
+    pub long_headers_reply: HeaderMap,
+    /// Bytes that a client may send on a new stream before they are read.
     pub stream_window: u32,
-    /// The same for all streams together.
+    /// The window of a stream grows to this size while the service reads its body.
+    pub stream_window_max: u32,
+    /// Bytes by which the windows of all streams together may grow.
+    pub window_growth_max: u32,
+    /// Bytes that a client may send on all streams together before they are read.
     pub connection_window: u32,
     /// The largest frame that clients may send.
     pub frame_bytes_max: u32,
@@ -83,6 +94,17 @@ pub enum ConnectionError {
         /// For the log.
         reason: &'static str,
     },
+}
+
+/// Why a request was ended before the service answered it. The connection goes on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StreamError {
+    /// It violates the protocol, for this reason.
+    Protocol(&'static str),
+    /// It exceeds [`Config::streams_max`].
+    TooManyStreams,
+    /// It exceeds [`Config::header_bytes_max`].
+    HeadersTooLarge,
 }
 
 pub(crate) const fn refused(code: ErrorCode, reason: &'static str) -> ConnectionError {
@@ -134,6 +156,8 @@ enum Shutdown {
     No,
     /// The client knows it; requests that are on their way are still served.
     Announced,
+    /// The same, until the client answers the ping that it was sent.
+    Pinged,
     /// Requests after the last one are not served any more.
     Final,
 }
@@ -171,6 +195,7 @@ pub struct Connection<T, S: Service> {
     is_blocked: bool,
     was_heard: bool,
     is_asked: bool,
+    stream_error: Option<StreamError>,
 }
 
 impl<T: Socket, S: Service> Connection<T, S> {
@@ -194,7 +219,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
             streams: Streams::default(),
             at_once: Vec::new(),
             calls: FuturesUnordered::new(),
-            credits: Credits::new(config.stream_window.min(config.connection_window) as usize / 4),
+            credits: Credits::new(config.stream_window.min(config.connection_window) as usize),
             has_bodies: false,
             window: i64::from(config.connection_window),
             credit: 0,
@@ -204,6 +229,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
             is_blocked: false,
             was_heard: false,
             is_asked: false,
+            stream_error: None,
             config,
         }
     }
@@ -212,6 +238,11 @@ impl<T: Socket, S: Service> Connection<T, S> {
     #[must_use]
     pub fn activity(&self) -> Activity {
         self.activity.clone()
+    }
+
+    /// The last request that was refused since this was last called, for the log.
+    pub const fn take_stream_error(&mut self) -> Option<StreamError> {
+        self.stream_error.take()
     }
 
     /// The transport, after the connection.
@@ -237,6 +268,9 @@ impl<T: Socket, S: Service> Connection<T, S> {
     fn poll_chunks(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ConnectionError>> {
         for _ in 0..CHUNKS_PER_POLL_MAX {
             let mut is_idle = true;
+            if self.has_bodies {
+                self.credits.suspend_wakes();
+            }
             let may_receive = self.wire.borrow().output.len() < OUTPUT_BYTES_MAX;
             if may_receive && let Poll::Ready(chunk) = self.socket.poll_receive(cx) {
                 let chunk = chunk?;
@@ -250,7 +284,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
             self.close_answered();
             self.take_credits(cx);
             let is_sent = self.poll_output(cx)?.is_ready();
-            if is_sent && self.shutdown == Shutdown::Final && self.streams.open.is_empty() {
+            if is_sent && self.shutdown == Shutdown::Final && self.streams.unanswered() == 0 {
                 return Poll::Ready(Ok(()));
             }
             {
@@ -306,7 +340,8 @@ impl<T: Socket, S: Service> Connection<T, S> {
         }
     }
 
-    /// Forgets streams whose reply has ended.
+    /// Closes streams whose reply has ended. One whose request has not ended stays open for the
+    /// rest of that.
     fn close_answered(&mut self) {
         let mut ended = std::mem::take(&mut self.wire.borrow_mut().ended);
         for stream in ended.drain(..) {
@@ -316,15 +351,20 @@ impl<T: Socket, S: Service> Connection<T, S> {
                 Receiving::Ended => Closed::ByClient,
                 _ if open.sending.is_cancelled.get() => Closed::ByNode,
                 _ => {
-                    // The client need not send the rest (RFC 9113, 8.1).
-                    self.wire.borrow_mut().write_reset(stream, ErrorCode::NoError);
-                    Closed::ByNode
+                    self.streams.discard_rest(stream, DISCARDED_BYTES_MAX);
+                    continue;
                 }
             };
             self.streams.remove(stream, closed);
         }
         self.wire.borrow_mut().ended = ended;
-        self.activity.set(self.streams.open.len(), self.streams.last > 0);
+        self.activity.set(self.streams.unanswered(), self.streams.last > 0);
+    }
+
+    /// Tells the client not to send the rest of a request that was answered (RFC 9113, 8.1).
+    fn stop_answered_request(&mut self, stream: u32) {
+        self.wire.borrow_mut().write_reset(stream, ErrorCode::NoError);
+        self.streams.remove(stream, Closed::ByNode);
     }
 
     /// Sends what waits. Pending if the kernel takes no more.

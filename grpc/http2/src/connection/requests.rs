@@ -1,11 +1,12 @@
 //! Requests: their headers and their bodies.
 
-use super::{Connection, ConnectionError, Shutdown, Socket, control::check_dependency, refused};
+use super::{
+    Connection, ConnectionError, Shutdown, Socket, StreamError, control::check_dependency, refused,
+};
 use crate::{
     call::Call,
     frame::{
-        CONTINUATION, DataPart, END_HEADERS, END_STREAM, ErrorCode, FrameHead, HAS_PRIORITY,
-        PADDED, WINDOW_UPDATE,
+        CONTINUATION, DataPart, END_HEADERS, END_STREAM, ErrorCode, FrameHead, HAS_PRIORITY, PADDED,
     },
     hpack::{
         encode,
@@ -18,11 +19,13 @@ use crate::{
     wire::SendState,
 };
 use bytes::{Buf, Bytes};
-use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, Version};
+use http::{HeaderName, HeaderValue, Request, StatusCode, Version};
 use std::{pin::Pin, rc::Rc, task::Context};
 
 /// What a frame of headers costs beside its bytes: many small ones are refused like long headers.
 const FRAME_COST_BYTES: usize = 256;
+
+const WRONG_LENGTH: &str = "the length of the body differs from content-length";
 
 /// Headers that arrive in several frames.
 pub(super) struct OpenBlock {
@@ -138,6 +141,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
             return Ok(());
         }
         if self.streams.open.len() >= self.config.streams_max {
+            self.stream_error = Some(StreamError::TooManyStreams);
             return self.reset_stream(stream, ErrorCode::RefusedStream);
         }
         let Some(fields) = fields else {
@@ -147,21 +151,22 @@ impl<T: Socket, S: Service> Connection<T, S> {
         let found = self.heads.head_of(fields, |head| self.service.prepare(head));
         let head = found.and_then(|(head, varying)| {
             let is_short = ends_request && head.content_length.unwrap_or(0) > 0;
-            if is_short { Err(Malformed) } else { Ok((head, varying)) }
+            if is_short { Err(Malformed(WRONG_LENGTH)) } else { Ok((head, varying)) }
         });
         match head {
             Ok((head, varying)) => {
                 self.begin_request(stream, ends_request, (head, varying), cx);
                 Ok(())
             }
-            Err(Malformed) => self.reset_stream(stream, ErrorCode::ProtocolError),
+            Err(Malformed(reason)) => self.reset_invalid(stream, ErrorCode::ProtocolError, reason),
         }
     }
 
     fn refuse_headers(&mut self, stream: u32, ends_request: bool) {
         let mut block = Vec::new();
         let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
-        encode::encode_headers(status, &HeaderMap::new(), &mut block);
+        encode::encode_headers(status, &self.config.long_headers_reply, &mut block);
+        self.stream_error = Some(StreamError::HeadersTooLarge);
         let mut wire = self.wire.borrow_mut();
         wire.write_headers(stream, &block, true);
         if !ends_request {
@@ -185,6 +190,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
             receiving: Receiving::Whole(gathered),
             window: i64::from(self.config.stream_window),
             credit: 0,
+            growth: None,
             promised_bytes,
         };
         self.streams.open.insert(stream, open);
@@ -214,7 +220,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
             self.end_request(stream, cx);
             Ok(())
         } else {
-            self.reset_stream(stream, ErrorCode::ProtocolError)
+            self.reset_invalid(stream, ErrorCode::ProtocolError, "invalid trailers")
         }
     }
 
@@ -258,11 +264,19 @@ impl<T: Socket, S: Service> Connection<T, S> {
             None => true,
         };
         open.promised_bytes = promised.flatten();
-        if open.window < 0 || !keeps_promise {
-            let is_over = open.window < 0;
+        // The connection's window limits the memory, so a client that overruns the small window of
+        // a new stream stalls only itself.
+        let tolerated = self.config.stream_window_max.saturating_sub(self.config.stream_window);
+        let is_over = open.window < -i64::from(tolerated);
+        if is_over || !keeps_promise {
             self.credit(stream, padding_bytes + length);
-            let code = if is_over { ErrorCode::FlowControlError } else { ErrorCode::ProtocolError };
-            return self.reset_stream(stream, code);
+            return match is_over {
+                true => {
+                    let reason = "more data than the stream's window allows";
+                    self.reset_invalid(stream, ErrorCode::FlowControlError, reason)
+                }
+                false => self.reset_invalid(stream, ErrorCode::ProtocolError, WRONG_LENGTH),
+            };
         }
         self.pass_on(stream, bytes, cx);
         self.credit(stream, padding_bytes);
@@ -290,6 +304,13 @@ impl<T: Socket, S: Service> Connection<T, S> {
                     open.receiving = Receiving::Ignored;
                     self.credit(stream, length);
                 }
+            }
+            Receiving::Answered { bytes_left, .. } => {
+                match bytes_left.checked_sub(length) {
+                    Some(left) => *bytes_left = left,
+                    None => self.stop_answered_request(stream),
+                }
+                self.credit(stream, length);
             }
             Receiving::Ignored | Receiving::Ended => self.credit(stream, length),
         }
@@ -324,6 +345,10 @@ impl<T: Socket, S: Service> Connection<T, S> {
 
     fn end_request(&mut self, stream: u32, cx: &mut Context<'_>) {
         let Some(open) = self.streams.open.get_mut(&stream) else { return };
+        if open.is_answered() {
+            self.streams.remove(stream, Closed::ByClient);
+            return;
+        }
         match std::mem::replace(&mut open.receiving, Receiving::Ended) {
             Receiving::Whole(GatheredRequest { head, varying, body, .. }) => {
                 let request = WholeRequest { head, varying, body: body.into_bytes() };
@@ -332,7 +357,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
                 self.begin_call(call, cx);
             }
             Receiving::Body(body) => body.end(Ok(())),
-            Receiving::Ignored | Receiving::Ended => {}
+            Receiving::Ignored | Receiving::Answered { .. } | Receiving::Ended => {}
         }
     }
 
@@ -340,42 +365,6 @@ impl<T: Socket, S: Service> Connection<T, S> {
     fn begin_call(&self, mut call: Call<S>, cx: &mut Context<'_>) {
         if Pin::new(&mut call).poll(cx).is_pending() {
             self.calls.push(call);
-        }
-    }
-
-    /// Lets the client send so many bytes again.
-    fn credit(&mut self, stream: u32, bytes: usize) {
-        if bytes == 0 {
-            return;
-        }
-        let mut wire = self.wire.borrow_mut();
-        let mut announce = |stream: u32, credit: &mut usize, window: &mut i64, window_max: u32| {
-            if *credit >= window_max as usize / 4 {
-                let more = std::mem::take(credit);
-                *window += more as i64;
-                let more = u32::try_from(more).unwrap_or(u32::MAX >> 1);
-                wire.write_frame(FrameHead::new(4, WINDOW_UPDATE, 0, stream), &more.to_be_bytes());
-            }
-        };
-        self.credit += bytes;
-        announce(0, &mut self.credit, &mut self.window, self.config.connection_window);
-        if let Some(open) = self.streams.open.get_mut(&stream)
-            && !matches!(open.receiving, Receiving::Ended)
-        {
-            open.credit += bytes;
-            announce(stream, &mut open.credit, &mut open.window, self.config.stream_window);
-        }
-    }
-
-    /// Credits what services have read.
-    pub(super) fn take_credits(&mut self, cx: &Context<'_>) {
-        if !self.has_bodies {
-            return;
-        }
-        let mut credits = Vec::new();
-        self.credits.take(&mut credits, cx);
-        for (stream, bytes) in credits {
-            self.credit(stream, bytes);
         }
     }
 }

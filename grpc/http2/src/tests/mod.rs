@@ -132,7 +132,10 @@ fn config() -> Config {
     Config {
         streams_max: 100,
         header_bytes_max: 8_000,
+        long_headers_reply: HeaderMap::new(),
         stream_window: 100_000,
+        stream_window_max: 160_000,
+        window_growth_max: 100_000,
         connection_window: 300_000,
         frame_bytes_max: 32 << 10,
         cancelled_max: 200,

@@ -4,6 +4,7 @@
 //! the blob is stored. `fast_path` receives the first message of a read or a write.
 
 pub(crate) mod action_output;
+mod committed_size;
 pub(crate) mod compressed_read;
 pub(crate) mod upload;
 
@@ -11,22 +12,25 @@ use crate::{
     auth::{Permission, RESOURCE_NAME_HEADER, RequestHead},
     metrics::LookupKind,
     protocol::{
+        connection_memory::{ConnectionMemory, MemoryBudget},
         error_status::{
-            blob_status, read_status, resource_name_status, shorten_message, too_large_status,
+            blob_status, read_status, resource_name_status, retryable_status, shorten_message,
+            too_large_status,
         },
-        grpc_messages::{GrpcMessageReader, RawWriteRequest},
+        grpc_messages::{GrpcMessageReader, MessageLimit, RawWriteRequest},
         grpc_reply::{Reply, read_response_frames},
         message_fields::{InvalidMessage, MessageFields},
         reply_message::ReplyMessage,
         resource_name::{ResourceName, parse_output_name, parse_read_name, parse_write_name},
         zstd_frame_start::with_window_for,
-        zstd_stream::decompress_blob,
+        zstd_stream::{DECOMPRESSION_BYTES_MAX, decompress_blob},
     },
     services::{
         RequestMessages, ServiceContext,
         byte_stream::{
+            committed_size::{WriteOutcome, write_response},
             compressed_read::{SharedCompressor, compress_stream, stream_frames},
-            upload::{ClientUpload, DecompressionMemory, start_offset, wrong_offset},
+            upload::{ClientUpload, DecompressionPermit, start_offset, wrong_offset},
         },
     },
 };
@@ -53,8 +57,8 @@ const CLOSE_WAIT: Duration = Duration::from_secs(1);
 /// How long a write waits for an earlier call that has the same upload, before each new try.
 const EARLIER_CALL_WAITS: [Duration; 3] =
     [Duration::from_millis(2), Duration::from_millis(20), Duration::from_millis(200)];
-/// Largest request of the methods that send no blob, in bytes.
-pub(crate) const PLAIN_MESSAGE_BYTES_MAX: usize = 16 << 10;
+/// Largest request of the methods that send no blob.
+pub(crate) const PLAIN_MESSAGE_LIMIT: MessageLimit = MessageLimit::Fixed(16 << 10);
 /// Blobs up to this size are sent in one message, in bytes.
 const SMALL_BLOB_BYTES_MAX: u64 = 64 << 10;
 /// What a client is told that sends no message.
@@ -89,12 +93,19 @@ impl<'a> SentReadRequest<'a> {
     }
 }
 
+/// The messages of a write.
+struct WriteRequests {
+    first: RawWriteRequest,
+    /// Has the others.
+    reader: GrpcMessageReader<RequestMessages>,
+}
+
 /// The service on one core.
 pub(crate) struct ByteStreamService {
     pub(crate) context: Arc<ServiceContext>,
     pub(crate) core: CoreContext,
     compressor: SharedCompressor,
-    decompression_memory: DecompressionMemory,
+    decompression_memory: MemoryBudget,
 }
 
 impl ByteStreamService {
@@ -103,7 +114,7 @@ impl ByteStreamService {
             context: Arc::new(context),
             core,
             compressor: SharedCompressor::default(),
-            decompression_memory: DecompressionMemory::new(),
+            decompression_memory: MemoryBudget::new(DECOMPRESSION_BYTES_MAX),
         }
     }
 
@@ -113,8 +124,7 @@ impl ByteStreamService {
         let head = RequestHead::new(&parts.headers, &parts.extensions);
         match parts.uri.path().strip_prefix(BYTE_STREAM_PATH).unwrap_or_default() {
             "QueryWriteStatus" => {
-                let reader =
-                    GrpcMessageReader::new(body, PLAIN_MESSAGE_BYTES_MAX, &parts.extensions);
+                let reader = GrpcMessageReader::new(body, PLAIN_MESSAGE_LIMIT, &parts.extensions);
                 let written = self.query_write_status(head, reader).await?;
                 Ok(Reply::Message(ReplyMessage::encode(&written)))
             }
@@ -209,19 +219,23 @@ impl ByteStreamService {
             return Err(too_large_status(name.digest.size(), size_max));
         }
         if is_stored(&blobs, name.digest).await? {
-            return Ok(already_stored_response(&name));
+            return Ok(write_response(head, &name, WriteOutcome::AlreadyStored));
         }
         self.context.charge_bytes(head, name.digest.size())?;
         let at_once = first.later_bytes == 0
             && (!name.compressed || name.digest.size() <= DECOMPRESS_WHOLE_BYTES_MAX);
-        if first.finish_write && first.write_offset == 0 && at_once {
-            return self.write_single_message(&blobs, &name, first, reader).await;
-        }
-        let committed = match self.write_messages(&blobs, &name, first, reader).await? {
-            WriteOutcome::Written(committed) => committed,
-            WriteOutcome::AlreadyStored => return Ok(already_stored_response(&name)),
+        let outcome = if first.finish_write && first.write_offset == 0 && at_once {
+            self.write_single_message(&blobs, &name, first, reader).await?
+        } else {
+            let connection = head.extension::<Arc<ConnectionMemory>>().map(Arc::as_ref);
+            let (core, size) = (&self.decompression_memory, name.digest.size());
+            let permit = match name.compressed {
+                true => Some(DecompressionPermit::reserve(core, connection, size).await),
+                false => None,
+            };
+            self.write_messages(&blobs, &name, permit, WriteRequests { first, reader }).await?
         };
-        Ok(WriteResponse { committed_size: i64::try_from(committed).unwrap_or(i64::MAX) })
+        Ok(write_response(head, &name, outcome))
     }
 
     /// Stores a blob that arrives in one message.
@@ -231,7 +245,7 @@ impl ByteStreamService {
         name: &ResourceName<'_>,
         message: RawWriteRequest,
         mut reader: GrpcMessageReader<RequestMessages>,
-    ) -> Result<WriteResponse, Status> {
+    ) -> Result<WriteOutcome, Status> {
         let (digest, sent) = (name.digest, message.data_len());
         if !name.compressed && sent != digest.size() {
             return Err(blob_status(BlobError::Mismatch(digest)));
@@ -248,7 +262,7 @@ impl ByteStreamService {
         if let Some(stream) = stream {
             blobs.keep_whole_compressed(&self.core.env, digest, &stream).await;
         }
-        Ok(WriteResponse { committed_size: i64::try_from(sent).unwrap_or(i64::MAX) })
+        Ok(WriteOutcome::Written(sent))
     }
 
     /// Stores a blob that arrives in several messages, perhaps of several calls.
@@ -256,11 +270,11 @@ impl ByteStreamService {
         &self,
         blobs: &BlobAccess,
         name: &ResourceName<'_>,
-        mut first: RawWriteRequest,
-        mut reader: GrpcMessageReader<RequestMessages>,
+        permit: Option<DecompressionPermit>,
+        WriteRequests { mut first, mut reader }: WriteRequests,
     ) -> Result<WriteOutcome, Status> {
         let (digest, resource_name) = (name.digest, first.resource_name.clone());
-        let (mut upload, start) = self.start_client_upload(blobs, name, &mut first).await?;
+        let (mut upload, start) = self.start_client_upload(blobs, name, permit, &mut first).await?;
         // The first offset of a compressed write counts bytes of the blob; later ones add
         // compressed bytes (REAPI, ByteStream).
         let (mut position, mut checked_at) = (start, start);
@@ -274,7 +288,7 @@ impl ByteStreamService {
             }
             position += message.data_len();
             upload.write(message.data).await?;
-            while let Some(part) = reader.next_payload_part().await? {
+            while let Some(part) = self.unless_idle(name, reader.next_payload_part()).await? {
                 upload.write(part).await?;
             }
             if message.finish_write {
@@ -291,14 +305,34 @@ impl ByteStreamService {
             }
             next = match upload.has_all_bytes() {
                 true => self.message_after_all_bytes(&mut reader).await?,
-                false => reader.next_write_request().await?,
+                false => self.unless_idle(name, reader.next_write_request()).await?,
             };
         }
         if upload.has_all_bytes() {
             upload.finish(blobs).await?;
             return Ok(WriteOutcome::Written(position));
         }
-        Ok(WriteOutcome::Written(upload.committed()))
+        Ok(WriteOutcome::Incomplete(upload.committed()))
+    }
+
+    /// Waits for more of a write. A compressed one holds memory for which other uploads may wait,
+    /// so its client gets no more time than the store gives an upload.
+    async fn unless_idle<T>(
+        &self,
+        name: &ResourceName<'_>,
+        receive: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        if !name.compressed {
+            return receive.await;
+        }
+        let idle_max = self.context.limits.upload_idle;
+        match select(pin!(receive), pin!(self.core.env.timers.sleep(idle_max))).await {
+            Either::Left((received, _)) => received,
+            Either::Right(_) => {
+                let message = BlobError::Incomplete(name.digest).to_string();
+                Err(retryable_status(Code::Aborted, message))
+            }
+        }
     }
 
     /// Starts or resumes the upload of a write with this first message. Also returns where in the
@@ -307,13 +341,10 @@ impl ByteStreamService {
         &self,
         blobs: &BlobAccess,
         name: &ResourceName<'_>,
+        permit: Option<DecompressionPermit>,
         first: &mut RawWriteRequest,
     ) -> Result<(ClientUpload, u64), Status> {
         let (digest, env) = (name.digest, &self.core.env);
-        let permit = match name.compressed {
-            true => Some(self.decompression_memory.reserve(&env.timers, digest.size()).await?),
-            false => None,
-        };
         let stored = self.open_upload(upload_key(&first.resource_name), digest).await;
         let stored = stored.map_err(blob_status)?;
         let stored = blobs.copy_while_arriving(stored).await.map_err(blob_status)?;
@@ -430,19 +461,6 @@ impl ByteStreamService {
             Either::Left((Ok(None) | Err(_), _)) | Either::Right(_) => Ok(()),
         }
     }
-}
-
-enum WriteOutcome {
-    /// The offset after the last message if the whole blob is stored. If the stream ended early,
-    /// the bytes after which the client may continue.
-    Written(u64),
-    /// Another client has stored the blob.
-    AlreadyStored,
-}
-
-/// REAPI: -1 for a compressed write, otherwise the size of the blob.
-fn already_stored_response(name: &ResourceName<'_>) -> WriteResponse {
-    WriteResponse { committed_size: if name.compressed { -1 } else { name.digest.size_i64() } }
 }
 
 async fn is_stored(blobs: &BlobAccess, digest: Digest) -> Result<bool, Status> {

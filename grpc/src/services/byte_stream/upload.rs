@@ -1,64 +1,43 @@
 //! Receives a blob that a client uploads in several messages, and decompresses it where needed.
 
 use crate::protocol::{
+    connection_memory::{ConnectionMemory, MemoryBudget},
     error_status::{blob_status, retryable_status},
     zstd_stream::{CLIENT_WINDOW_LOG_MAX, ZstdDecompressor},
 };
 use bytes::{Buf, Bytes};
 use engine::{
     digest::Digest,
-    env::timers::Timers,
     store::{BlobUpload, CompressedUpload, blob::BlobError},
     upstream::BlobAccess,
 };
-use futures_util::future::{Either, select};
-use std::{pin::pin, sync::Arc, time::Duration};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Code, Status};
 
-/// Memory for all decompressors of one core, in bytes. Each takes as much as its window, or as its
-/// blob where that is smaller.
-const DECOMPRESSION_BYTES_MAX: usize = 512 << 20;
 /// Memory of one decompressor besides its window, in bytes: tables, and input that was not decoded
 /// yet.
-const DECOMPRESSOR_BYTES: u64 = 256 << 10;
-/// How long an upload waits for this memory before the client has to try again.
-const DECOMPRESSION_WAIT_MAX: Duration = Duration::from_secs(10);
+const DECOMPRESSOR_BYTES: usize = 256 << 10;
 
-/// Limits the memory of all decompressors of a core. Clones share the limit.
-#[derive(Clone)]
-pub(crate) struct DecompressionMemory {
-    bytes: Arc<Semaphore>,
-}
-
+/// The memory of one decompressor.
 pub(crate) struct DecompressionPermit {
-    _bytes: OwnedSemaphorePermit,
+    _of_connection: Option<OwnedSemaphorePermit>,
+    _of_core: OwnedSemaphorePermit,
 }
 
-impl DecompressionMemory {
-    pub(crate) fn new() -> Self {
-        Self { bytes: Arc::new(Semaphore::new(DECOMPRESSION_BYTES_MAX)) }
-    }
-
-    /// Waits until there is memory for a blob of `size` bytes.
-    ///
-    /// # Errors
-    /// RESOURCE_EXHAUSTED after [`DECOMPRESSION_WAIT_MAX`].
+impl DecompressionPermit {
+    /// Waits until the connection and the core have memory for a blob of `size` bytes. The uploads
+    /// that hold it either advance or end after `limits.upload_idle`.
     pub(crate) async fn reserve(
-        &self,
-        alarms: &Timers,
+        core: &MemoryBudget,
+        connection: Option<&ConnectionMemory>,
         size: u64,
-    ) -> Result<DecompressionPermit, Status> {
-        let bytes = size.min(1 << CLIENT_WINDOW_LOG_MAX) + DECOMPRESSOR_BYTES;
-        let bytes = u32::try_from(bytes).expect("a window is far below 4 GiB");
-        let permit = pin!(self.bytes.clone().acquire_many_owned(bytes));
-        match select(permit, pin!(alarms.sleep(DECOMPRESSION_WAIT_MAX))).await {
-            Either::Left((Ok(bytes), _)) => Ok(DecompressionPermit { _bytes: bytes }),
-            _ => {
-                let message = "too many compressed uploads at the same time".to_owned();
-                Err(retryable_status(Code::ResourceExhausted, message))
-            }
-        }
+    ) -> Self {
+        let bytes = size.min(1 << CLIENT_WINDOW_LOG_MAX) as usize + DECOMPRESSOR_BYTES;
+        let of_connection = match connection {
+            Some(connection) => Some(connection.decompressors.reserve(bytes).await),
+            None => None,
+        };
+        Self { _of_connection: of_connection, _of_core: core.reserve(bytes).await }
     }
 }
 
@@ -175,13 +154,14 @@ impl ClientUpload {
     /// INVALID_ARGUMENT where bytes are missing; otherwise errors of the store.
     pub(crate) async fn finish(self, blobs: &BlobAccess) -> Result<(), Status> {
         let Self { target, decompressor, stream } = self;
-        let unpacker = decompressor.map(|(unpacker, _)| unpacker);
-        if unpacker.as_ref().is_some_and(|unpacker| !unpacker.is_complete()) {
+        if decompressor.as_ref().is_some_and(|(unpacker, _)| !unpacker.is_complete()) {
             return Err(blob_status(BlobError::Mismatch(target.digest)));
         }
+        // Frees the decompressor before the wait for the disk and the upstream.
+        let is_for_others = decompressor.is_some_and(|(unpacker, _)| unpacker.is_for_others());
         blobs.finish_upload(target.upload).await.map_err(blob_status)?;
         if let Some(stream) = stream
-            && unpacker.is_some_and(|unpacker| unpacker.is_for_others())
+            && is_for_others
         {
             // The blob is stored. If this fails, it only takes more space.
             drop(stream.finish().await);

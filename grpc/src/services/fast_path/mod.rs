@@ -5,7 +5,7 @@
 //! 2. [`serve`] passes its message to the file of the call,
 //! 3. which checks it, asks the store, and encodes the reply.
 //!
-//! The router has authenticated the caller before, and has decompressed the message.
+//! The router has authenticated the caller before.
 
 mod batch_read_blobs;
 mod batch_update_blobs;
@@ -19,24 +19,19 @@ mod tests;
 use crate::{
     auth::RequestHead,
     protocol::{
-        grpc_compression::DecompressedBody,
-        grpc_messages::{GrpcMessageReader, RawWriteRequest, single_message},
+        grpc_messages::{GrpcMessageReader, MessageLimit, RawWriteRequest, single_message},
         grpc_reply::Reply,
         reply_message::ReplyMessage,
     },
     services::{
         RequestMessages, ServiceContext,
-        byte_stream::{
-            ByteStreamService, NO_MESSAGE, PLAIN_MESSAGE_BYTES_MAX, invalid_message_status,
-        },
+        byte_stream::{ByteStreamService, NO_MESSAGE, PLAIN_MESSAGE_LIMIT, invalid_message_status},
         node_cache::{self, NODE_REQUEST_BYTES_MAX},
     },
 };
 use bytes::Bytes;
-use futures_util::stream;
 use http::{Extensions, Request};
-use http_body_util::{Either, StreamBody};
-use hyper::body::Frame;
+use http_body_util::{Either, Full};
 use tonic::Status;
 
 /// A call with one request message.
@@ -82,12 +77,12 @@ impl FastPathCall {
         })
     }
 
-    /// Largest request message, in bytes.
-    pub(crate) const fn message_bytes_max(self, context: &ServiceContext) -> usize {
+    /// Largest request message.
+    const fn message_limit(self, context: &ServiceContext) -> MessageLimit {
         match self {
-            Self::Read => PLAIN_MESSAGE_BYTES_MAX,
-            Self::FindBlobs | Self::GetResults => NODE_REQUEST_BYTES_MAX,
-            _ => context.request_limits.message_bytes_max,
+            Self::Read => PLAIN_MESSAGE_LIMIT,
+            Self::FindBlobs | Self::GetResults => MessageLimit::Fixed(NODE_REQUEST_BYTES_MAX),
+            _ => MessageLimit::Configured(context.request_limits.message_bytes_max),
         }
     }
 }
@@ -140,12 +135,11 @@ pub(crate) async fn serve_received(
     body: Bytes,
 ) -> Result<Reply, Status> {
     if let Some(message) = single_message(&body)
-        && message.len() <= call.message_bytes_max(&byte_stream.context)
+        && message.len() <= call.message_limit(&byte_stream.context).bytes()
     {
         return serve(byte_stream, head, call, &[message]).await;
     }
-    let whole: DecompressedBody = StreamBody::new(Box::pin(stream::iter([Ok(Frame::data(body))])));
-    Box::pin(serve_messages(byte_stream, head, call, Either::Right(whole))).await
+    Box::pin(serve_messages(byte_stream, head, call, Either::Right(Full::new(body)))).await
 }
 
 /// Receives the messages of a call and serves it.
@@ -165,8 +159,8 @@ async fn serve_messages(
     call: FastPathCall,
     body: RequestMessages,
 ) -> Result<Reply, Status> {
-    let bytes_max = call.message_bytes_max(&byte_stream.context);
-    let mut reader = GrpcMessageReader::new(body, bytes_max, head.extensions());
+    let limit = call.message_limit(&byte_stream.context);
+    let mut reader = GrpcMessageReader::new(body, limit, head.extensions());
     let no_message = || Status::invalid_argument(NO_MESSAGE);
     if call == FastPathCall::Write {
         let first = reader.next_write_request().await?.ok_or_else(no_message)?;
@@ -181,6 +175,9 @@ async fn serve_messages(
 
 /// The rest of a request that has arrived.
 fn no_further_messages() -> GrpcMessageReader<RequestMessages> {
-    let end: DecompressedBody = StreamBody::new(Box::pin(stream::empty()));
-    GrpcMessageReader::new(Either::Right(end), 0, &Extensions::new())
+    GrpcMessageReader::new(
+        Either::Right(Full::default()),
+        MessageLimit::Fixed(0),
+        &Extensions::new(),
+    )
 }

@@ -38,6 +38,8 @@ pub(crate) struct ServerSettings {
     pub(crate) io_backend: IoBackendSetting,
     /// Open connections of the whole node.
     pub(crate) connections_max: usize,
+    /// After this time clients are asked to reconnect; zero = never.
+    pub(crate) connection_age_max: Duration,
     /// Open HTTP/2 streams of one connection.
     pub(crate) streams_max: u32,
     /// Bytes of the headers of one request.
@@ -85,6 +87,10 @@ impl ServerSettings {
             ("find_missing_digests_max", self.find_missing_digests_max as u64, 1..=10 * MILLION),
         ])?;
         check_periods(&[("grace", self.grace, Duration::ZERO..=DAY)])?;
+        let age = self.connection_age_max;
+        if !age.is_zero() && !(Duration::from_secs(1)..=30 * DAY).contains(&age) {
+            return Err(invalid_setting("connection_age_max", "1s to 30d, or 0s for no limit"));
+        }
         let path = self.unix.as_deref().map_or(&[][..], |path| path.as_os_str().as_encoded_bytes());
         if path.len() > SOCKET_PATH_BYTES_MAX || path.contains(&0) {
             let expected = format!("a path of at most {SOCKET_PATH_BYTES_MAX} bytes (unix(7))");

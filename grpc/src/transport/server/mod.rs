@@ -7,10 +7,12 @@ use crate::transport::{
         STREAM_WINDOW_BYTES,
     },
     control_timer::ControlTimer,
-    grpc_connection::serve_grpc_connection,
+    failure_log::ConnectionFailure,
+    grpc_connection::{CoreResources, serve_grpc_connection},
     handshake::{CoreHandshakes, EstablishedConnection, HandshakeConfig},
     http_connection::{
-        LocalExecutor, RequestService, StreamCount, StreamCountingService, run_connection,
+        LocalExecutor, RequestService, StreamCount, StreamCountingService, protocol_violation,
+        run_connection,
     },
     listener::{AcceptedSocket, ListenerProtocol},
     socket::{ConnectionSocket, RECEIVE_BUFFER_BYTES},
@@ -141,9 +143,24 @@ async fn serve_grpc<S: http2::Service>(
     service: S,
 ) {
     if !is_refused(&mut connection, &terms).await {
-        let ConnectionTerms { config, draining, timers, buffers, .. } = terms;
-        let resources = (timers.alarms, buffers);
+        let ConnectionTerms { config, draining, timers, buffers, balancer } = terms;
+        let log_failure = failure_logger(&connection, balancer);
+        let resources = CoreResources { timers: timers.alarms, buffers, log_failure };
         serve_grpc_connection(connection, service, config, draining, resources).await;
+    }
+}
+
+/// Logs the protocol errors of a connection.
+fn failure_logger(
+    connection: &EstablishedConnection,
+    balancer: ConnectionBalancer,
+) -> impl Fn(ConnectionFailure, &str) + use<> {
+    let (client, first_byte) = (connection.client_address, connection.first_byte.clone());
+    move |failure, why| {
+        // TLS on a plaintext port gets a line of its own, which names the fix.
+        if !first_byte.is_tls.get() {
+            balancer.failure_log().log(failure, client, why);
+        }
     }
 }
 
@@ -173,6 +190,7 @@ async fn serve_http<S: RequestService>(
 ) {
     let ConnectionTerms { config, draining, timers, balancer, .. } = terms;
     let streams = Rc::new(StreamCount::default());
+    let log_failure = failure_logger(&connection, balancer.clone());
     let refusal = GrpcRefusal { ports: config.ports, balancer, client: connection.client_address };
     let (socket, counted) = StreamCountingService::from_established(connection, service, &streams);
     let counted = counted.with_grpc_refusal(refusal);
@@ -198,8 +216,13 @@ async fn serve_http<S: RequestService>(
         .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
         .max_local_error_reset_streams(RESET_STREAMS_MAX);
     let connection = builder.serve_connection(socket.clone(), counted);
-    let first_request = config.timeouts.first_request;
-    run_connection((connection, socket), draining, &streams, (&timers.alarms, first_request)).await;
+    let ended = run_connection((connection, socket), draining, &streams, &timers.alarms, config);
+    if let Err(error) = ended.await {
+        match protocol_violation(&error) {
+            Some(why) => log_failure(ConnectionFailure::InvalidConnection, &why),
+            None => tracing::debug!(%error, "connection ended"),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -90,7 +90,8 @@ fn is_hung_up_on(
     let config = ConnectionConfig {
         streams_max: 10,
         header_bytes_max: 10_000,
-        unfinished_bytes_max: 1 << 20,
+        message_bytes_max: 1 << 20,
+        age_max: Duration::ZERO,
         drain_grace: grace,
         timeouts,
         ports: ServedPorts::default(),
