@@ -1,5 +1,7 @@
 //! A recent Bazel, with what Debian's lacks: BLAKE3, compression and modules.
 
+mod proxies;
+
 use crate::Fixture;
 use ringforge_tests::{
     cache_servers::find_installed_program,
