@@ -20,12 +20,19 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 pub(crate) fn remove_dead_nodes(parent: &Path) {
     let Ok(entries) = fs::read_dir(parent) else { return };
     for entry in entries.filter_map(Result::ok) {
-        let is_node = entry.file_name().to_string_lossy().starts_with(NODE_PREFIX);
+        let is_node = is_node_name(&entry.file_name().to_string_lossy());
         if is_node && let Ok(_locked) = lock_directory(&entry.path()) {
             // What cannot be removed stays for the next start and does no harm.
             let _ = remove_tree(&entry.path());
         }
     }
+}
+
+/// Whether a node gives its cgroup this name, `ringforge-PID-N`. An operator's cgroup may have the
+/// same prefix, and no lock protects its processes.
+fn is_node_name(name: &str) -> bool {
+    let numbers = name.strip_prefix(NODE_PREFIX).and_then(|rest| rest.split_once('-'));
+    numbers.is_some_and(|(pid, attempt)| [pid, attempt].iter().all(|n| n.parse::<u32>().is_ok()))
 }
 
 /// Kills every process in a cgroup and in its children, and removes them.
@@ -60,6 +67,19 @@ fn kill_processes(directory: &Path) {
         // process's own group.
         if pid > 0 {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_cgroups_of_nodes_are_removed() {
+        assert!(is_node_name("ringforge-4711-0"));
+        for other in ["ringforge-cache.service", "ringforge-ci-1", "ringforge-1", "node"] {
+            assert!(!is_node_name(other), "{other}");
         }
     }
 }
