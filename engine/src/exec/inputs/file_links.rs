@@ -7,7 +7,11 @@ use crate::{
         action::prefetched_root::{InputFile, PrefetchedRoot},
         inputs::{counts::ActionInputCounts, directories::DirectoryOwner},
     },
-    store::{Store, blob::LinkSource},
+    store::{
+        Store,
+        blob::LinkSource,
+        shard::disk_layout::{MODE_EXECUTABLE, MODE_PLAIN},
+    },
 };
 use futures_lite::future::block_on;
 use rustix::{
@@ -29,8 +33,8 @@ const LINK_BATCH_MAX: usize = 1000;
 const LINKED_BYTES_MIN: u64 = 1 << 20;
 /// Files up to this size are copied by way of this process's memory.
 const READ_WHOLE_BYTES_MAX: usize = 64 << 10;
-/// The permission by which an action that owns a file writes to it.
-const WRITE_MODE: u32 = 0o200;
+/// The permission by which the owner of a file executes it.
+const EXECUTE_MODE: u32 = 0o100;
 
 /// How files are placed.
 #[derive(Clone, Copy, Debug)]
@@ -202,17 +206,16 @@ fn create_empty_file(
 
 /// Gives a linked file the mode and owner that new files of the store have. An action expects that
 /// it may write to its inputs. Files of older stores are read-only, and belong to somebody else if
-/// the node had another user.
+/// the node had another user. Kubernetes gives them the pod's `fsGroup`, with write access.
 fn repair_stored_file(directory: &OwnedFd, name: &str) -> rustix::io::Result<()> {
     let stat = rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
-    let own = rustix::process::geteuid();
-    if stat.st_uid != own.as_raw() {
-        let group = Some(rustix::process::getegid());
-        rustix::fs::chownat(directory, name, Some(own), group, AtFlags::SYMLINK_NOFOLLOW)?;
+    let (user, group) = (rustix::process::geteuid(), rustix::process::getegid());
+    if (stat.st_uid, stat.st_gid) != (user.as_raw(), group.as_raw()) {
+        rustix::fs::chownat(directory, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?;
     }
-    if stat.st_mode & WRITE_MODE == 0 {
-        let mode = Mode::from_raw_mode(stat.st_mode | WRITE_MODE);
-        rustix::fs::chmodat(directory, name, mode, AtFlags::empty())?;
+    let mode = if stat.st_mode & EXECUTE_MODE == 0 { MODE_PLAIN } else { MODE_EXECUTABLE };
+    if stat.st_mode & 0o7777 != mode {
+        rustix::fs::chmodat(directory, name, Mode::from_raw_mode(mode), AtFlags::empty())?;
     }
     Ok(())
 }
@@ -231,7 +234,7 @@ mod tests {
         let (path, open) = (directory.path().join("f"), File::open(directory.path()).unwrap());
         fs::write(&path, "x").unwrap();
         let open = OwnedFd::from(open);
-        for (old, new) in [(0o444, 0o644), (0o555, 0o755), (0o644, 0o644)] {
+        for (old, new) in [(0o444, 0o644), (0o555, 0o755), (0o644, 0o644), (0o664, 0o644)] {
             fs::set_permissions(&path, Permissions::from_mode(old)).unwrap();
             repair_stored_file(&open, "f").unwrap();
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o7777, new);
