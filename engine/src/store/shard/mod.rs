@@ -8,6 +8,7 @@
 //!   uses a shard.
 
 pub(crate) mod action_results;
+pub(crate) mod directory_access;
 pub(crate) mod disk_layout;
 pub(crate) mod durability;
 pub(crate) mod eviction;
