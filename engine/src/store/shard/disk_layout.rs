@@ -20,13 +20,13 @@
 
 use crate::{
     digest::{Digest, DigestFunction},
-    store::blob::BlobLocation,
+    store::{blob::BlobLocation, shard::directory_access::create_private_directory},
 };
-use rustix::fs::FlockOperation;
+use rustix::fs::{FlockOperation, Mode, OFlags};
 use std::{
     fs::{self, File},
     io::{self, Write},
-    os::unix::fs::{FileExt, PermissionsExt},
+    os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
 
@@ -39,6 +39,9 @@ const COMPRESSED_STORE_FORMAT: &str = "ringforge store 4\n";
 const FRAMES_STORE_FORMAT: &str = "ringforge store 3\n";
 /// All formats that can be opened.
 const STORE_FORMATS: [&str; 3] = [STORE_FORMAT, FRAMES_STORE_FORMAT, COMPRESSED_STORE_FORMAT];
+/// What a directory without a store may hold: the remains of a start that was killed before it wrote
+/// FORMAT, and what file systems put into a new volume.
+const HARMLESS_ENTRIES: [&str; 5] = ["LOCK", "FORMAT.new", "lost+found", ".snapshot", ".zfs"];
 /// File sizes are rounded up to this on the disk.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 /// Mode of a blob's plain file. Actions see it on their inputs, which they may change: an overlay
@@ -92,13 +95,18 @@ impl StoreLayout {
     /// Locks the store for this process, and creates it if the directory is empty.
     ///
     /// # Errors
-    /// `WouldBlock` if another process has the lock, `InvalidData` if the store has another format.
+    /// `WouldBlock` if another process has the lock, `InvalidData` if the store has another format;
+    /// or as [`Self::check_access`].
     pub fn lock(&self) -> io::Result<StoreLock> {
+        self.check_access()?;
         fs::create_dir_all(&self.root)?;
         self.check_is_store()?;
         // Actions see only what is mounted for them, and no other user needs access.
-        fs::set_permissions(&self.root, fs::Permissions::from_mode(0o700))?;
-        let file = File::create(self.root.join("LOCK"))?;
+        self.close_own_root()?;
+        // Any user who can open the file can hold the lock.
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let mode = Mode::RUSR | Mode::WUSR;
+        let file = File::from(rustix::fs::open(self.root.join("LOCK"), flags, mode)?);
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         self.create_directories()?;
         Ok(StoreLock { _file: file })
@@ -106,14 +114,16 @@ impl StoreLayout {
 
     /// Refuses a directory with other content, because a start removes files that do not belong to
     /// a store.
-    fn check_is_store(&self) -> io::Result<()> {
+    ///
+    /// # Errors
+    /// `InvalidData` for such a directory; as readdir(3).
+    pub fn check_is_store(&self) -> io::Result<()> {
         if self.root.join("FORMAT").exists() {
             return Ok(());
         }
         for entry in fs::read_dir(&self.root)? {
             let name = entry?.file_name();
-            // A start that was killed before it wrote FORMAT leaves LOCK.
-            if name != "LOCK" && name != "FORMAT.new" && name != "lost+found" {
+            if !HARMLESS_ENTRIES.iter().any(|harmless| name == *harmless) {
                 let message = format!("it is no store and not empty (it has {name:?})");
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
@@ -134,11 +144,12 @@ impl StoreLayout {
             }
             Err(error) => return Err(error),
         }
-        fs::create_dir_all(self.segments_directory())?;
+        create_private_directory(&self.segments_directory())?;
+        create_private_directory(&self.blobs_directory())?;
         for prefix in 0..=u8::MAX {
             fs::create_dir_all(self.blob_directory(prefix))?;
         }
-        fs::create_dir_all(self.exec_directory())
+        create_private_directory(&self.exec_directory())
     }
 
     /// Whether the store was ever opened to compress blobs.
