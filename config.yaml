@@ -170,8 +170,9 @@ limits:
 
 # Running actions.
 execution:
-  # false = a cache only; Execute is refused.
-  enabled: true
+  # auto = if the sandbox works on this machine, otherwise the node is only a cache; true = the node
+  # refuses to start without a sandbox; false = a cache only.
+  enabled: auto
   # Actions running at once: auto (or 0) = one for each CPU of cpus.actions.
   slots: auto
   # Memory that running actions may ask for together (platform property memory); others wait. 0 =

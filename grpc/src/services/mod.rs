@@ -83,6 +83,8 @@ pub(crate) struct ServiceContext {
     pub(crate) builds: BuildHistory,
     /// `None` where this node executes no actions.
     pub(crate) executions: Option<Executions>,
+    /// Why `executions` is `None`.
+    pub(crate) cache_only_reason: Arc<str>,
     /// True once the last action of a draining node has ended, and its connections close.
     pub(crate) closing: watch::Receiver<bool>,
     /// Runs futures that have to be `Send`, which those of data cores are not.
@@ -255,8 +257,10 @@ impl ServiceContext {
     }
 
     pub(crate) fn executions(&self) -> Result<&Executions, Status> {
-        let executions = self.executions.as_ref();
-        executions.ok_or_else(|| Status::unimplemented("this node executes no actions"))
+        self.executions.as_ref().ok_or_else(|| {
+            let reason = &self.cache_only_reason;
+            Status::unimplemented(format!("this node executes no actions: {reason}"))
+        })
     }
 
     /// Waits on the timer of the control runtime.

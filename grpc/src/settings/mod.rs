@@ -34,8 +34,8 @@ pub(crate) use crate::settings::{
         auth::{AuditTarget, AuthMode, AuthSettings, CallerLimits},
         cluster::ClusterSettings,
         execution::{
-            AbandonedActions, ActionUserMode, CgroupMode, ExecutionSettings, ImageRegistry,
-            ImageRoot, SandboxSettings,
+            AbandonedActions, ActionUserMode, CgroupMode, ExecutionMode, ExecutionSettings,
+            ImageRegistry, ImageRoot, SandboxSettings,
         },
         monitoring::{
             LogFormat, LogLevel, LogSettings, MetricsSettings, MetricsTls, StatusPageAccess,

@@ -150,6 +150,7 @@ fn kind_schema(kind: &ValueKind) -> Json {
         ValueKind::Any => json!({}),
         ValueKind::Text => json!({"type": "string"}),
         ValueKind::Bool => json!({"type": "boolean"}),
+        ValueKind::AutoBool => json!({"enum": ["auto", true, false]}),
         ValueKind::OneOf(words) => json!({"enum": words}),
         ValueKind::Size => written(r"^\s*[0-9]+(\.[0-9]+)?\s*[A-Za-z]*\s*$"),
         ValueKind::Count => written(r"^\s*[0-9]+\s*$"),

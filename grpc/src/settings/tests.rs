@@ -206,7 +206,7 @@ fn a_bad_value_is_named_with_its_place_and_what_was_expected() {
         ("cpus: {data: 3-1}", "node.yaml:1: `cpus.data`: expected auto or a list of CPUs, like 0,"),
         ("cpus: {data: 0-64}", "node.yaml:1: `cpus.data`: expected at most 64 CPUs, the most sh"),
         ("cpus: {data: 99999999999-1}", "node.yaml:1: `cpus.data`: expected auto or a list of CP"),
-        ("execution: {enabled: yes}", "node.yaml:1: `execution.enabled`: expected true or false, "),
+        ("execution: {enabled: yes}", "node.yaml:1: `execution.enabled`: expected auto, true or f"),
         ("execution: {slots: many}", "node.yaml:1: `execution.slots`: expected auto or a whole n"),
         ("execution: {node_id: 'a:b'}", "node.yaml:1: `execution.node_id`: expected 1 to 128 let"),
         ("execution: {node_id: 12}", "node.yaml:1: `execution.node_id`: expected a string, found"),

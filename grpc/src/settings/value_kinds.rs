@@ -12,7 +12,9 @@ use crate::settings::{
     tree::{
         DURATION, KeyedValue, SettingValue,
         error::InvalidSetting,
-        units::{AutoCount, Count, CpuChoice, ParseSetting, Period, Ratio, Size, parse_value},
+        units::{
+            AutoBool, AutoCount, Count, CpuChoice, ParseSetting, Period, Ratio, Size, parse_value,
+        },
     },
 };
 
@@ -23,6 +25,8 @@ pub(crate) enum ValueKind {
     Any,
     Text,
     Bool,
+    /// `true`, `false` or `auto`.
+    AutoBool,
     Size,
     Period,
     Count,
@@ -62,25 +66,28 @@ impl ValueKind {
     /// The normal form of a value: 64MiB and 65536KiB are equal in it.
     pub(crate) fn normalize(&self, value: &SettingValue) -> SettingValue {
         let number = |number: u64| SettingValue::Integer(number.into());
-        let normal = match self {
-            Self::Size => parse_value(value).map(|Size(size)| number(size)),
-            Self::Count => parse_value(value).map(|Count(count)| number(count)),
-            Self::AutoCount => parse_value(value).map(|AutoCount(count)| number(count)),
-            Self::Ratio => parse_value(value).map(|Ratio(ratio)| SettingValue::Float(ratio)),
-            Self::Period => {
-                parse_value(value).map(|time: Period| SettingValue::Text(time.to_string()))
-            }
-            Self::Cpus => {
-                parse_value(value).map(|cpus: CpuChoice| SettingValue::Text(format!("{cpus:?}")))
-            }
-            _ => return value.clone(),
-        };
+        let normal =
+            match self {
+                Self::Size => parse_value(value).map(|Size(size)| number(size)),
+                Self::Count => parse_value(value).map(|Count(count)| number(count)),
+                Self::AutoCount => parse_value(value).map(|AutoCount(count)| number(count)),
+                Self::AutoBool => parse_value(value)
+                    .map(|choice: AutoBool| SettingValue::Text(format!("{choice:?}"))),
+                Self::Ratio => parse_value(value).map(|Ratio(ratio)| SettingValue::Float(ratio)),
+                Self::Period => {
+                    parse_value(value).map(|time: Period| SettingValue::Text(time.to_string()))
+                }
+                Self::Cpus => parse_value(value)
+                    .map(|cpus: CpuChoice| SettingValue::Text(format!("{cpus:?}"))),
+                _ => return value.clone(),
+            };
         normal.unwrap_or_else(|_| value.clone())
     }
 
     /// The kind whose parser has this description.
     fn from_expected(expected: &str) -> Self {
         match expected {
+            AutoBool::EXPECTED => Self::AutoBool,
             AutoCount::EXPECTED => Self::AutoCount,
             CpuChoice::EXPECTED => Self::Cpus,
             _ => Self::Any,

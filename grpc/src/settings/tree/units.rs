@@ -29,6 +29,10 @@ pub(crate) struct Count(pub(crate) u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AutoCount(pub(crate) u64);
 
+/// `true`, `false`, or `auto`, which is `None`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct AutoBool(pub(crate) Option<bool>);
+
 /// A number from 0 to 1.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Ratio(pub(crate) f64);
@@ -65,6 +69,9 @@ pub(crate) trait ParseSetting: Sized {
     fn from_text(text: &str) -> Option<Self>;
     fn from_number(number: u64) -> Option<Self>;
     fn from_fraction(_: f64) -> Option<Self> {
+        None
+    }
+    fn from_bool(_: bool) -> Option<Self> {
         None
     }
 }
@@ -115,6 +122,23 @@ impl ParseSetting for AutoCount {
 
     fn from_number(number: u64) -> Option<Self> {
         Some(Self(number))
+    }
+}
+
+impl ParseSetting for AutoBool {
+    const EXPECTED: &'static str = "auto, true or false";
+
+    fn from_text(text: &str) -> Option<Self> {
+        let text = text.trim().to_ascii_lowercase();
+        if text == "auto" { Some(Self(None)) } else { text.parse().ok().and_then(Self::from_bool) }
+    }
+
+    fn from_number(_: u64) -> Option<Self> {
+        None
+    }
+
+    fn from_bool(value: bool) -> Option<Self> {
+        Some(Self(Some(value)))
     }
 }
 
@@ -172,6 +196,7 @@ pub(crate) fn parse_value<T: ParseSetting>(value: &SettingValue) -> Result<T, In
         SettingValue::Text(text) => T::from_text(text),
         SettingValue::Integer(number) => u64::try_from(*number).ok().and_then(T::from_number),
         SettingValue::Float(number) => T::from_fraction(*number),
+        SettingValue::Bool(value) => T::from_bool(*value),
         _ => None,
     };
     parsed.ok_or_else(|| InvalidSetting::new(T::EXPECTED))
@@ -190,6 +215,10 @@ impl<T: ParseSetting> Visitor<'_> for SettingVisitor<T> {
         T::from_text(text).ok_or_else(|| E::invalid_value(de::Unexpected::Str(text), &self))
     }
 
+    fn visit_bool<E: de::Error>(self, value: bool) -> Result<T, E> {
+        T::from_bool(value).ok_or_else(|| E::invalid_type(de::Unexpected::Bool(value), &self))
+    }
+
     fn visit_u64<E: de::Error>(self, number: u64) -> Result<T, E> {
         T::from_number(number)
             .ok_or_else(|| E::invalid_value(de::Unexpected::Unsigned(number), &self))
@@ -197,6 +226,12 @@ impl<T: ParseSetting> Visitor<'_> for SettingVisitor<T> {
 }
 
 impl<'de> Deserialize<'de> for CpuChoice {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(SettingVisitor(PhantomData))
+    }
+}
+
+impl<'de> Deserialize<'de> for AutoBool {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(SettingVisitor(PhantomData))
     }
