@@ -29,10 +29,8 @@ fn keys(config: &Value, pointer: &str) -> Vec<String> {
 
 /// The only default that differs, in config.yaml and in the chart: the chart's image has no
 /// programs that an action could run.
-const EXECUTION_ENABLED: [&str; 2] = [
-    "    # false = a cache only; Execute is refused.\n    enabled: true\n",
-    "    # false = a cache only; Execute is refused.\n    enabled: false\n",
-];
+const EXECUTION_ENABLED: [&str; 2] =
+    ["a cache only.\n    enabled: auto\n", "a cache only.\n    enabled: false\n"];
 
 #[test]
 fn the_chart_has_the_defaults_of_config_yaml() {

@@ -168,8 +168,9 @@ fn forbidden_user_namespaces_are_an_error_only_with_execution() {
     let parent = tempfile::tempdir().unwrap();
     // Sets the limit of a new user namespace: the limit of the machine stays.
     let script = "echo 0 > /proc/sys/user/max_user_namespaces && exec \"$@\"";
-    let arguments = ["--user", "--map-root-user", "--mount", "sh", "-c", script, "sh"];
-    let report = Report::run(&mut start_by("unshare", &arguments, &doctor(parent.path(), &[])));
+    let arguments = ["--map-user=1", "--map-group=1", "--keep-caps", "sh", "-c", script, "sh"];
+    let executor = doctor(parent.path(), &[("EXECUTION__ENABLED", "true")]);
+    let report = Report::run(&mut start_by("unshare", &arguments, &executor));
     report.assert_finding(
         "namespaces",
         "error",
@@ -334,13 +335,15 @@ fn missing_toolchains_and_incomplete_images_are_reported() {
     fs::create_dir_all(parent.path().join("image/blobs")).unwrap();
     let images = format!("a={}", parent.path().join("image").display());
     let store = parent.path().join("store");
-    let settings = [("SANDBOX__TOOLCHAIN", "/lib,/lib64"), ("SANDBOX__IMAGES", &*images)];
+    let settings = [("SANDBOX__TOOLCHAIN", "/lib,/lib64"), ("EXECUTION__ENABLED", "true")];
     let report = Report::run(&mut doctor(&store, &settings));
     report.assert_finding(
         "sandbox",
         "error",
         &["`true` was not found in sandbox.toolchain", "/usr"],
     );
+    let report = Report::run(&mut doctor(&store, &[settings[0], ("SANDBOX__IMAGES", &images)]));
+    report.assert_finding("toolchain", "ok", &["container-image"]);
     report.assert_finding("images", "warning", &["a has neither bin nor usr", "docs/images.md"]);
 }
 
@@ -353,7 +356,8 @@ fn a_parent_directory_closed_to_actions_is_an_error() {
     let home = tempfile::tempdir().unwrap();
     std::os::unix::fs::chown(home.path(), Some(65534), Some(65534)).unwrap();
     fs::set_permissions(home.path(), std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
-    let report = Report::run(&mut doctor(&home.path().join("a/store"), &[]));
+    let report =
+        Report::run(&mut doctor(&home.path().join("a/store"), &[("EXECUTION__ENABLED", "true")]));
     let remedy = format!("chmod o+x {}", home.path().display());
     report.assert_finding("sandbox", "error", &["Permission denied", &remedy]);
 }

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on ends there")]
 
 mod damage;
+mod data_directory;
 mod drain;
 mod input_cache;
 mod io_backends;
@@ -12,6 +13,7 @@ mod power_failure;
 mod processes;
 mod shards;
 mod startup_errors;
+mod without_sandbox;
 
 use bytes::Bytes;
 use proto::reapi::{

@@ -1,16 +1,13 @@
 //! Limits of the actions on this machine: memory, CPUs and processes, and the cgroups that enforce
 //! them.
 
-use crate::{
-    node::{engine_config, startup_report::StartupReport},
-    settings::{CgroupMode, ExecutionSettings, NodeSettings, SandboxSettings},
-};
+use crate::settings::{CgroupMode, ExecutionSettings, NodeSettings, SandboxSettings};
 use anyhow::{Context, bail};
 use engine::{
-    exec::{ComputeResources, ResourceLimitSettings, Sandboxes},
+    exec::{ComputeResources, ResourceLimitSettings},
     store::cpu_placement::CpuPlacement,
 };
-use sandbox::{CgroupLimits, EnforcedLimits, NodeCgroups, Spawner};
+use sandbox::{CgroupLimits, EnforcedLimits, NodeCgroups};
 use std::fs;
 
 /// The node and the system keep one part in this many of the machine's memory.
@@ -60,19 +57,14 @@ pub(crate) fn open_cgroups(settings: &SandboxSettings) -> anyhow::Result<Cgroups
     Ok((cgroups, cgroups_summary(settings, enforced, &reason)))
 }
 
-/// If this node executes actions: opens their cgroups, and starts the process that starts them,
-/// bound to the CPUs of actions. Call it before any thread or other process exists, which would
-/// escape the division of CPUs and memory.
+/// As [`open_cgroups`], and the description also names default limits that exceed this machine.
 ///
 /// # Errors
-/// As [`open_cgroups`]; or the process can't be started.
-pub(crate) fn open_cgroups_and_spawner(
+/// As [`open_cgroups`].
+pub(crate) fn open_node_cgroups(
     settings: &NodeSettings,
     placement: &CpuPlacement,
-) -> anyhow::Result<(CgroupsAndSummary, Option<Spawner>)> {
-    if !settings.execution.enabled {
-        return Ok(((None, String::new()), None));
-    }
+) -> anyhow::Result<CgroupsAndSummary> {
     let (cgroups, mut summary) = open_cgroups(&settings.sandbox)?;
     let defaults = default_action_limits(&settings.sandbox);
     let exceeding =
@@ -81,7 +73,7 @@ pub(crate) fn open_cgroups_and_spawner(
         summary.push_str("; ONE ACTION AT A TIME: the default limits exceed this machine, see ");
         summary.push_str(&exceeding.join(" and "));
     }
-    Ok(((cgroups, summary), Some(engine_config::start_spawner(&placement.actions)?)))
+    Ok((cgroups, summary))
 }
 
 /// The settings that give an action more than this node has.
@@ -136,18 +128,6 @@ fn machine_memory() -> Option<u64> {
     let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     let machine = kibibytes.saturating_mul(1024);
     Some(sandbox::own_memory_limit().map_or(machine, |bound| bound.min(machine)))
-}
-
-/// The spawner and the cgroups together; `None` if this node executes no actions.
-pub(crate) fn sandbox_launcher(
-    report: &mut StartupReport,
-    spawner: Option<Spawner>,
-    (cgroups, summary): CgroupsAndSummary,
-    overlays: bool,
-) -> Option<Sandboxes> {
-    let spawner = spawner?;
-    report.add("cgroups", summary);
-    Some(Sandboxes { spawner, cgroups, overlays })
 }
 
 #[cfg(test)]

@@ -24,13 +24,12 @@ use engine::{
     },
     limits::Limits,
     store::{
-        cpu_placement::{self, CpuPlacement, CpuPlacementRequest},
+        cpu_placement::{CpuPlacement, CpuPlacementRequest},
         shard::{RecoveredShard, StoreContext},
     },
 };
-use sandbox::{Spawner, ToolchainMounts};
+use sandbox::ToolchainMounts;
 use std::{
-    io,
     net::{SocketAddr, TcpListener},
     time::Duration,
 };
@@ -57,20 +56,6 @@ pub(crate) fn placement_request(cpus: &CpuSettings) -> CpuPlacementRequest {
 pub(crate) fn shard_count(cpus: &CpuSettings, placement: &CpuPlacement) -> u16 {
     let shards = if cpus.shards == 0 { placement.data.len() } else { cpus.shards };
     u16::try_from(shards.min(64)).expect("at most 64")
-}
-
-pub(crate) fn start_spawner(cpus: &[usize]) -> anyhow::Result<Spawner> {
-    cpu_placement::bind_thread(cpus).context("binding to the CPUs of actions")?;
-    Spawner::start().context("the spawner of sandboxes can't be started")
-}
-
-pub(crate) fn store_error(store: &StoreContext, error: &io::Error) -> anyhow::Error {
-    let root = store.layout.root().display();
-    match error.kind() {
-        io::ErrorKind::WouldBlock => anyhow::anyhow!("{root} is in use by another process"),
-        _ if store.layout.root().is_file() => anyhow::anyhow!("{root} is a file, not a directory"),
-        _ => anyhow::anyhow!("{root} can't be used: {error}"),
-    }
 }
 
 pub(crate) fn engine_limits(config: &NodeSettings) -> Limits {
@@ -109,7 +94,6 @@ const fn network_access(settings: &SandboxSettings) -> NetworkAccess {
 }
 
 /// What actions may ask for, besides memory and CPUs.
-#[derive(Default)]
 pub(crate) struct ActionOffers {
     pub(crate) devices: OfferedDevices,
     pub(crate) images: ContainerImages,

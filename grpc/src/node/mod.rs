@@ -11,8 +11,10 @@ pub(crate) mod action_limits;
 pub(crate) mod check;
 pub(crate) mod cluster;
 pub(crate) mod core_server;
+pub(crate) mod data_directory;
 pub(crate) mod devices;
 pub(crate) mod engine_config;
+pub(crate) mod execution;
 pub(crate) mod images;
 pub(crate) mod listeners;
 pub(crate) mod log;
@@ -25,7 +27,7 @@ pub(crate) mod upstream;
 pub(crate) use crate::node::{
     action_limits::open_cgroups,
     check::{all_errors, check_parts as checked_parts, check_settings, sandbox::probe_sandbox},
-    engine_config::{placement_request, start_spawner},
+    engine_config::placement_request,
     images::images_without_programs,
 };
 
@@ -37,7 +39,9 @@ use crate::{
         check::machine,
         cluster::{JoinContext, JoinedCluster},
         core_server::{CoreServerParts, core_server},
-        engine_config::{ActionOffers, serving_line},
+        data_directory::DataDirectory,
+        engine_config::serving_line,
+        execution::Execution,
         listeners::Listeners,
         log::LogControl,
         reload::{ReloadSources, ReloadTargets},
@@ -55,7 +59,7 @@ use crate::{
 use anyhow::Context;
 use engine::{
     env::executor::IoBackend,
-    exec::{self, Executions, LeftoverRemover, Sandboxes},
+    exec::{self, Executions},
     limits::Limits,
     store::{
         self,
@@ -117,7 +121,7 @@ fn serve_with(
     let allowed_cpus = cpu_placement::allowed_cpus().context("the CPUs of this process")?;
     let request = engine_config::placement_request(&settings.cpus);
     let placement = cpu_placement::plan_cpu_placement(&request, &allowed_cpus)?;
-    let (cgroups, spawner) = action_limits::open_cgroups_and_spawner(&settings, &placement)?;
+    let pending_execution = execution::prepare(&settings, &placement)?;
     cpu_placement::bind_thread(&placement.control).context("binding to the control CPUs")?;
     sandbox::request_short_time_slices();
     let (authenticator, auth_tasks) = check::auth::open_identities(&settings).context("auth")?;
@@ -126,17 +130,8 @@ fn serve_with(
     let shard_count = engine_config::shard_count(&settings.cpus, &placement);
     machine::report_placement(&mut report, &placement, shard_count);
     let store = StoreContext::new(settings.store.clone());
-    let _lock = store.layout.lock().map_err(|error| engine_config::store_error(&store, &error))?;
+    let _data_directory = DataDirectory::open(&store.layout, &settings.sandbox)?;
     machine::report_links(&mut report, store.layout.root())?;
-    let exec_directory = store.layout.exec_directory();
-    let images_directory = store.layout.images_directory();
-    let mut leftovers = vec![exec_directory.clone(), store.layout.input_cache_directory()];
-    if settings.sandbox.image_registries.is_empty() {
-        leftovers.push(images_directory.clone());
-    }
-    let _leftover_remover = LeftoverRemover::start(&leftovers, &store.layout.trash_directory())
-        .context("moving the directories of an earlier process aside")?;
-    exec::create_execution_roots(&exec_directory).context("the directory of actions")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (mut stop_signals, hangups) = register_signals(&runtime)?;
     let mut addresses = StartupReport::default();
@@ -152,14 +147,8 @@ fn serve_with(
     let recovery = recover_shards(&store, shard_count, &mut stop_signals, &notifier);
     let shards = runtime.block_on(recovery)?;
     engine_config::report_store_contents(&mut report, &store, &shards);
-    let (mut overlays, mut offers) = (false, ActionOffers::default());
-    if let Some(spawner) = &spawner {
-        overlays = probe_sandbox(&mut report, &settings.sandbox, spawner, &exec_directory)?;
-        let (report, sandbox, cpus) = (&mut report, &settings.sandbox, &placement.control);
-        offers.images = images::open_images(report, sandbox, images_directory, cpus)?;
-        offers.devices = devices::report_devices(report, sandbox)?;
-    }
-    let sandboxes = action_limits::sandbox_launcher(&mut report, spawner, cgroups, overlays);
+    let execution =
+        execution::open(pending_execution, &mut report, &settings, &store.layout, &placement)?;
 
     let [certificate_hangup, auth_hangup, notifier_hangup, hangup_signal] = hangups;
     report.add("callers", auth_tasks.summary.to_string());
@@ -180,8 +169,7 @@ fn serve_with(
         placement,
         io_backend,
         shards,
-        sandboxes,
-        offers,
+        execution,
         listeners,
         status_listener,
         report,
@@ -226,8 +214,7 @@ struct PreparedNode {
     placement: CpuPlacement,
     io_backend: IoBackend,
     shards: Vec<RecoveredShard>,
-    sandboxes: Option<Sandboxes>,
-    offers: ActionOffers,
+    execution: Execution,
     listeners: Listeners,
     status_listener: Option<StatusListener>,
     report: StartupReport,
@@ -251,12 +238,18 @@ impl PreparedNode {
         let limits = Arc::new(engine_config::engine_limits(&settings));
         let cores = store::prepare_cores(shard_count, limits.inbox_len_max);
         let store = cores.store();
-        let machine = (&placement, self.offers);
-        let config = engine_config::executions_config(&settings, &store_context, machine, &limits);
-        let start = |sandboxes| {
-            exec::start_executions(config, store.clone(), sandboxes, store_usage.clone())
+        let (started, cache_only_reason) = match self.execution {
+            Execution::Available(parts) => {
+                let (sandboxes, offers) = *parts;
+                let machine = (&placement, offers);
+                let config =
+                    engine_config::executions_config(&settings, &store_context, machine, &limits);
+                let usage = store_usage.clone();
+                let started = exec::start_executions(config, store.clone(), sandboxes, usage)?;
+                (Some(started), String::new())
+            }
+            Execution::Unavailable(reason) => (None, reason),
         };
-        let started = self.sandboxes.map(start).transpose()?;
         let executions = started.as_ref().map(|started| started.executions.clone());
         let backlog = store_context.layout.backlog_directory();
         let upstream =
@@ -306,6 +299,7 @@ impl PreparedNode {
             downloads: upstream.start_downloads(&settings.assets, &limits, &store_context)?,
             builds: builds.clone(),
             executions: executions.clone(),
+            cache_only_reason: cache_only_reason.into(),
             closing: draining.clone(),
             control_runtime: runtime.handle().clone(),
         };

@@ -12,7 +12,7 @@ use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, StatVfs};
 use std::{
     fs::{self, File},
     io,
-    os::fd::AsRawFd,
+    os::{fd::AsRawFd, unix::fs::MetadataExt},
     path::{Path, PathBuf},
 };
 
@@ -29,8 +29,13 @@ pub(crate) struct StoreDisk {
     /// The store's directory, or the first directory above it that exists.
     existing_path: PathBuf,
     in_use: bool,
+    /// Why a node would refuse the directory.
+    refusal: Option<io::Error>,
     /// The directory for tests, or why it can't be created.
     scratch: io::Result<ScratchDirectory>,
+    /// One beside the store, if that belongs to another user. Root's sandboxes can't enter the store
+    /// until a node has taken it over.
+    outer_scratch: Option<ScratchDirectory>,
 }
 
 /// A directory that is removed when this value is dropped.
@@ -61,7 +66,19 @@ impl StoreDisk {
         let root = root.unwrap_or_else(|_| store.layout.root().to_owned());
         let existing_path = root.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
         let (existing_path, in_use) = (existing_path.to_owned(), is_store_locked(&root));
-        Self { scratch: ScratchDirectory::create_in(&existing_path), store, existing_path, in_use }
+        let refusal = store.layout.check_access().and_then(|()| match root.exists() {
+            true => store.layout.check_is_store(),
+            false => Ok(()),
+        });
+        let is_foreign = rustix::process::geteuid().is_root()
+            && root.metadata().is_ok_and(|metadata| metadata.uid() != 0);
+        let parent = root.parent().filter(|_| is_foreign);
+        let outer_scratch = parent.and_then(|parent| {
+            let scratch = ScratchDirectory::create_in(parent);
+            scratch.or_else(|_| ScratchDirectory::create_in(&std::env::temp_dir())).ok()
+        });
+        let scratch = ScratchDirectory::create_in(&existing_path);
+        Self { store, existing_path, in_use, refusal: refusal.err(), scratch, outer_scratch }
     }
 
     /// Whether a node uses the store now.
@@ -69,19 +86,26 @@ impl StoreDisk {
         self.in_use
     }
 
-    /// The directory for tests, if there is one.
-    pub(crate) fn scratch(&self) -> Option<&Path> {
-        self.scratch.as_ref().ok().map(|trial| trial.path.as_path())
+    /// The directory in which a sandbox can be tried, if there is one.
+    pub(crate) fn sandbox_scratch(&self) -> Option<&Path> {
+        let scratch = self.outer_scratch.as_ref().or(self.scratch.as_ref().ok());
+        scratch.map(|scratch| scratch.path.as_path())
     }
 
     pub(crate) fn check(&self, findings: &mut Findings) {
         let root = self.store.layout.root().display();
-        if self.in_use {
+        if let Some(error) = &self.refusal {
+            let error = error.to_string();
+            let (cause, remedy) = error
+                .split_once("; ")
+                .unwrap_or((&error, "name an empty directory by store.directory"));
+            findings.error("data", format!("{root} can't be used: {cause}"), remedy);
+        } else if self.in_use {
             findings.ok("data", format!("{root}, in use by a node"));
         } else if self.store.layout.exists() {
             findings.ok("data", format!("{root}, a store that no node uses"));
         } else if self.existing_path.ends_with(self.store.layout.root()) {
-            self.check_empty(findings);
+            findings.ok("data", format!("{root}, empty; the first start formats it"));
         } else {
             findings.ok("data", format!("{root} does not exist; the first start creates it"));
         }
@@ -122,24 +146,6 @@ impl StoreDisk {
                 findings.ok("lease", format!("unused blobs stay for {time}"));
             }
             None => findings.ok("lease", "blobs stay: nothing had to be evicted"),
-        }
-    }
-
-    /// Checks a directory that has no store yet.
-    fn check_empty(&self, findings: &mut Findings) {
-        let root = self.store.layout.root().display();
-        let scratch_name = self.scratch().and_then(Path::file_name);
-        let other_file =
-            fs::read_dir(&self.existing_path).into_iter().flatten().flatten().find(|entry| {
-                let name = entry.file_name();
-                Some(name.as_os_str()) != scratch_name && name != "LOCK" && name != "lost+found"
-            });
-        match other_file {
-            None => findings.ok("data", format!("{root}, empty; the first start formats it")),
-            Some(entry) => {
-                let text = format!("{root} is no store and not empty: it has {entry:?}");
-                findings.error("data", text, "name an empty directory by store.directory");
-            }
         }
     }
 

@@ -21,7 +21,7 @@ use crate::{
     node::{self, check::machine},
     settings::{IoBackendSetting, NodeSettings, SettingsArguments},
 };
-use ::sandbox::Spawner;
+use ::sandbox::{SpawnError, Spawner};
 use anyhow::Context;
 use engine::store::cpu_placement;
 use std::{
@@ -117,27 +117,28 @@ fn check_kernel_and_limits(findings: &mut Findings, backend: IoBackendSetting) {
 fn check_node_needs(
     findings: &mut Findings,
     settings: &NodeSettings,
-    spawner: Option<anyhow::Result<Spawner>>,
+    spawner: Option<Result<Spawner, SpawnError>>,
 ) {
     cpus::check(findings, &settings.cpus);
     let disk = StoreDisk::open(settings);
     disk.check(findings);
-    sandbox::check(findings, settings, spawner, disk.scratch());
+    sandbox::check(findings, settings, spawner, disk.sandbox_scratch());
     ports::check(findings, settings, disk.is_in_use());
     certificates::check(findings, settings);
     network::check(findings, settings);
 }
 
 /// Starts the spawner of sandboxes as a node does; `None` if the node executes no actions.
-fn start_spawner(settings: &NodeSettings) -> Option<anyhow::Result<Spawner>> {
-    if !settings.execution.enabled {
+fn start_spawner(settings: &NodeSettings) -> Option<Result<Spawner, SpawnError>> {
+    if settings.execution.enabled.is_off() {
         return None;
     }
     let allowed = cpu_placement::allowed_cpus().ok()?;
     let plan =
         cpu_placement::plan_cpu_placement(&node::placement_request(&settings.cpus), &allowed)
             .ok()?;
-    let spawner = node::start_spawner(&plan.actions);
+    cpu_placement::bind_thread(&plan.actions).ok()?;
+    let spawner = Spawner::start();
     // This process may use all its CPUs again; binding to the same CPUs as at its start can't fail.
     let _ = cpu_placement::bind_thread(&allowed);
     Some(spawner)

@@ -25,7 +25,7 @@ pub(crate) fn check(findings: &mut Findings, settings: &NodeSettings) {
             findings.error(part, format!("{error:#}"), remedy);
         }
     }
-    if settings.execution.enabled {
+    if !settings.execution.enabled.is_off() {
         for name in node::images_without_programs(&settings.sandbox) {
             let text = format!("sandbox.images: {name} has neither bin nor usr");
             let remedy = "name the root file system of an image (docs/images.md)";

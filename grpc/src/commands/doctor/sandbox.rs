@@ -3,10 +3,17 @@
 
 use crate::{
     commands::doctor::findings::Findings,
-    node::{self, check::machine, startup_report::StartupReport},
-    settings::{CgroupMode, NodeSettings},
+    node::{
+        self,
+        check::{
+            machine::{self, MachineProblem},
+            sandbox::{LANDLOCK_FIX, check_action_users, explain_spawner_error},
+        },
+        startup_report::StartupReport,
+    },
+    settings::{CgroupMode, ExecutionMode, NodeSettings},
 };
-use sandbox::Spawner;
+use sandbox::{SpawnError, Spawner};
 use std::{fs, path::Path};
 
 /// Kernel settings that forbid user namespaces: file, forbidding value, and the remedy.
@@ -21,7 +28,6 @@ static NAMESPACE_SYSCTLS: [(&str, &str, &str); 3] = [
 ];
 const CGROUP_REMEDY: &str =
     "start the node by a unit with Delegate=yes, or by root where cgroups can be written";
-const CACHE_ONLY_REMEDY: &str = "or set execution.enabled: false";
 const OVERLAY_REMEDY: &str = "run the node as root with CAP_SYS_ADMIN on the host, not only in a \
                               container, and keep its data on ext4, XFS or btrfs";
 
@@ -29,10 +35,10 @@ const OVERLAY_REMEDY: &str = "run the node as root with CAP_SYS_ADMIN on the hos
 pub(crate) fn check(
     findings: &mut Findings,
     settings: &NodeSettings,
-    spawner: Option<anyhow::Result<Spawner>>,
+    spawner: Option<Result<Spawner, SpawnError>>,
     scratch: Option<&Path>,
 ) {
-    if !settings.execution.enabled {
+    if settings.execution.enabled.is_off() {
         findings.ok("sandbox", "not needed: execution.enabled is false");
         return;
     }
@@ -44,45 +50,63 @@ pub(crate) fn check(
         Ok((None, text)) => findings.warning("cgroups", text, CGROUP_REMEDY),
         Err(error) => findings.error("cgroups", format!("{error:#}"), CGROUP_REMEDY),
     }
+    if let Err(MachineProblem { what, remedy }) = check_action_users(&settings.sandbox) {
+        findings.error("users", what, &remedy);
+    }
     match machine::landlock_status() {
         Some(text) => findings.ok("landlock", text),
         None => {
-            let remedy =
-                format!("boot with landlock among lsm=, on Linux 5.19, {CACHE_ONLY_REMEDY}");
-            findings.error("landlock", "the kernel has no Landlock, or it is disabled", &remedy);
+            let what = "the kernel has no Landlock, or it is disabled";
+            add_obstacle(findings, settings, "landlock", MachineProblem::new(what, LANDLOCK_FIX));
         }
     }
-    check_namespaces(findings);
+    match check_namespaces() {
+        Ok(text) => findings.ok("namespaces", text),
+        Err(problem) => add_obstacle(findings, settings, "namespaces", problem),
+    }
     match (spawner, scratch) {
         (Some(Ok(spawner)), Some(scratch)) => run_in_sandbox(findings, settings, &spawner, scratch),
         (Some(Err(error)), _) => {
-            let remedy = format!("allow user namespaces and another process, {CACHE_ONLY_REMEDY}");
-            findings.error("sandbox", format!("{error:#}"), &remedy);
+            add_obstacle(findings, settings, "sandbox", explain_spawner_error(error));
         }
         // The reason is already reported, with the CPUs or the directory.
         (None, _) | (_, None) => {}
     }
 }
 
-fn check_namespaces(findings: &mut Findings) {
+/// Adds a problem that prevents execution. It is an error only if it also prevents the start.
+fn add_obstacle(
+    findings: &mut Findings,
+    settings: &NodeSettings,
+    topic: &'static str,
+    MachineProblem { what, remedy }: MachineProblem,
+) {
+    let remedy = format!("{remedy}; or set execution.enabled: false");
+    match settings.execution.enabled {
+        ExecutionMode::Required => findings.error(topic, what, &remedy),
+        _ => findings.warning(topic, format!("{what}, so the node is only a cache"), &remedy),
+    }
+}
+
+fn check_namespaces() -> Result<String, MachineProblem> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let value_of = |path: &str| fs::read_to_string(path).ok();
     match (forbidding_sysctl(may_administer(&status), value_of), sandbox::user_namespaces_max()) {
         (Some((path, ..)), _) if !Path::new("/proc/self/ns/user").exists() => {
-            findings.error("namespaces", format!("there are none ({path})"), CACHE_ONLY_REMEDY);
+            let what = format!("there are none ({path})");
+            Err(MachineProblem::new(what, "run a kernel with CONFIG_USER_NS"))
         }
         (Some((_, off, on)), _) => {
             let name = on.split(' ').next().unwrap_or_default();
-            let text = format!("user namespaces are forbidden ({name} = {off})");
-            let remedy = format!("set {on} (sysctl), {CACHE_ONLY_REMEDY}");
+            let what = format!("user namespaces are forbidden ({name} = {off})");
             let remedy = match rustix::process::geteuid().is_root() && *off == "1" {
-                true => format!("give the node CAP_SYS_ADMIN, {remedy}"),
-                false => remedy,
+                true => format!("give the node CAP_SYS_ADMIN, or set {on} (sysctl)"),
+                false => format!("set {on} (sysctl)"),
             };
-            findings.error("namespaces", text, &remedy);
+            Err(MachineProblem::new(what, remedy))
         }
-        (None, Some(limit)) => findings.ok("namespaces", format!("up to {limit} user namespaces")),
-        (None, None) => findings.ok("namespaces", "no limit is known"),
+        (None, Some(limit)) => Ok(format!("up to {limit} user namespaces")),
+        (None, None) => Ok("no limit is known".to_owned()),
     }
 }
 
@@ -115,18 +139,17 @@ fn run_in_sandbox(
     match node::probe_sandbox(&mut report, &settings.sandbox, spawner, scratch) {
         Ok(overlays) => {
             findings.ok("sandbox", report.value_of("sandbox"));
+            match report.value_of("toolchain") {
+                "" => {}
+                text => findings.ok("toolchain", text),
+            }
             match report.value_of("inputs") {
                 "" => {} // not as root
                 text if overlays => findings.ok("inputs", text),
                 text => findings.warning("inputs", text, OVERLAY_REMEDY),
             }
         }
-        Err(error) => {
-            let mut causes = error.chain().skip(1).map(ToString::to_string);
-            let first = causes.next().unwrap_or_else(|| error.to_string());
-            let text = causes.fold(first, |all, cause| format!("{all}: {cause}"));
-            findings.error("sandbox", text, &error.to_string());
-        }
+        Err(problem) => add_obstacle(findings, settings, "sandbox", problem),
     }
 }
 

@@ -1,28 +1,44 @@
-//! Runs a program in a sandbox at start. A node that can't sandbox actions refuses to start, and
-//! says what to do.
+//! Runs a program in a sandbox at start, and explains a failure by the step that failed.
 
 use crate::{
-    node::startup_report::StartupReport,
-    settings::{ActionUserMode, SandboxSettings},
+    node::{check::machine::MachineProblem, startup_report::StartupReport},
+    settings::{ActionUserMode, ImageRoot, SandboxSettings},
 };
-use sandbox::{HostMount, ProbeError, SandboxStep, Spawner};
-use std::{os::unix::fs::MetadataExt, path::Path};
+use rustix::io::Errno;
+use sandbox::{HostMount, ProbeError, SandboxStep, SpawnError, Spawner, StepFailure};
+use std::{fs, os::unix::fs::MetadataExt, path::Path};
+
+pub(crate) const LANDLOCK_FIX: &str = "run Linux 6.1 or later with landlock in the boot option lsm=, \
+    and allow the landlock_* system calls in a container's seccomp profile";
+const NAMESPACES_FIX: &str = "allow user namespaces (sysctl user.max_user_namespaces, \
+    kernel.apparmor_restrict_unprivileged_userns = 0; with CAP_SYS_ADMIN the second is not needed)";
+const CONTAINER_FIX: &str = "a seccomp filter is on this process: allow namespaces and mounts in \
+    the container's seccomp and AppArmor profiles (the chart's access: userns, or --privileged)";
+
+/// Refuses `sandbox.users: required` without root, whatever `execution.enabled` is.
+pub(crate) fn check_action_users(settings: &SandboxSettings) -> Result<(), MachineProblem> {
+    if rustix::process::geteuid().is_root() || settings.users == ActionUserMode::Auto {
+        return Ok(());
+    }
+    Err(MachineProblem::new(
+        "each action needs a user of its own, and only root can provide that",
+        "run the node as root, or set sandbox.users: auto to run actions as the node's user",
+    ))
+}
 
 /// Runs `true` in a full sandbox, as an action would run. Returns whether actions can have
 /// overlays.
+///
+/// # Errors
+/// No action can run on this machine.
 pub(crate) fn probe_sandbox(
     report: &mut StartupReport,
     settings: &SandboxSettings,
     spawner: &Spawner,
     scratch: &Path,
-) -> anyhow::Result<bool> {
+) -> Result<bool, MachineProblem> {
     let mounts = settings.toolchain.iter().cloned().map(HostMount::of_toolchain).collect();
     let user = rustix::process::geteuid();
-    anyhow::ensure!(
-        user.is_root() || settings.users == ActionUserMode::Auto,
-        "each action needs a user of its own, and only root can provide that; run the node as \
-         root, or set sandbox.users: auto to run actions as the node's user"
-    );
     let (uid, gid, summary) = match user.is_root() {
         true => {
             (settings.uid_first, settings.uid_first, "all layers hold; actions run as another user")
@@ -34,8 +50,15 @@ pub(crate) fn probe_sandbox(
             (user.as_raw(), group, summary)
         }
     };
-    let result = sandbox::probe_sandbox(spawner, scratch, uid, gid, mounts);
-    result.map_err(|error| sandbox_error(error, settings, scratch))?;
+    match sandbox::probe_sandbox(spawner, scratch, uid, gid, mounts) {
+        Ok(()) => {}
+        // The lookup of the program is the last step, so the sandbox is complete.
+        Err(ProbeError::NotFound) if offers_images(settings) => report.add(
+            "toolchain",
+            "has no programs: actions need the platform property container-image",
+        ),
+        Err(error) => return Err(explain(error, settings, scratch)),
+    }
     report.add("sandbox", summary);
     if !user.is_root() {
         return Ok(false);
@@ -53,40 +76,118 @@ pub(crate) fn probe_sandbox(
     Ok(overlays.is_ok())
 }
 
-/// The remedy as the message, and the failure as its cause.
-fn sandbox_error(error: ProbeError, settings: &SandboxSettings, scratch: &Path) -> anyhow::Error {
-    match (error, closed_ancestor(scratch)) {
-        (ProbeError::NotFound, _) => {
-            let toolchain = &settings.toolchain;
-            anyhow::anyhow!("`true` was not found in sandbox.toolchain ({toolchain:?})").context(
-                "actions find no programs; name the directories of programs and libraries in \
-                 sandbox.toolchain, such as /usr, /bin, /lib and /lib64, or set \
-                 execution.enabled: false",
-            )
-        }
-        (ProbeError::Step(failure), Some(closed)) if failure.step == SandboxStep::OpenSources => {
-            let directory = closed.display();
-            anyhow::Error::new(failure).context(format!(
-                "actions can't reach the data directory, because only its owner may pass \
-                 {directory}; let others pass (chmod o+x {directory}), or use another data \
-                 directory (store.directory, --data)"
-            ))
-        }
-        (error, _) => anyhow::Error::new(error).context(
-            "actions can't be sandboxed here; allow user namespaces (sysctl \
-             user.max_user_namespaces, kernel.apparmor_restrict_unprivileged_userns = 0; with \
-             CAP_SYS_ADMIN the second is not needed) or set execution.enabled: false",
+/// Whether actions can get their programs from elsewhere than the toolchain.
+fn offers_images(settings: &SandboxSettings) -> bool {
+    let mut roots = settings.images.iter().map(|(_, root)| root);
+    !settings.image_registries.is_empty() || roots.any(|root| *root != ImageRoot::Toolchain)
+}
+
+/// Explains why the spawner of sandboxes did not start.
+pub(crate) fn explain_spawner_error(error: SpawnError) -> MachineProblem {
+    let fix = "let the node start another process (TasksMax=, ulimit -u), and give a node that is \
+               root CAP_SETUID, CAP_SETGID and further user ids, or run it as an ordinary user";
+    cannot_sandbox(error, fix)
+}
+
+fn cannot_sandbox(cause: impl Into<anyhow::Error>, fix: impl Into<String>) -> MachineProblem {
+    MachineProblem::new(format!("actions can't be sandboxed here ({:#})", cause.into()), fix)
+}
+
+fn explain(error: ProbeError, settings: &SandboxSettings, scratch: &Path) -> MachineProblem {
+    match error {
+        ProbeError::NotFound => MachineProblem::new(
+            "actions find no programs (`true` was not found in sandbox.toolchain)",
+            "name the directories of programs and libraries in sandbox.toolchain, such as /usr, \
+             /bin, /lib and /lib64, or container images in sandbox.images or \
+             sandbox.image_registries",
         ),
+        ProbeError::Step(failure) | ProbeError::Spawn(SpawnError::Refused(failure)) => {
+            explain_step(failure, settings, scratch)
+        }
+        ProbeError::Spawn(error) => explain_spawner_error(error),
+        ProbeError::Scratch(error) => {
+            let fix = match Errno::from_io_error(&error) {
+                Some(Errno::INVAL | Errno::PERM) => action_user_fix(settings),
+                _ => format!("make {} writable, on a disk with free space", scratch.display()),
+            };
+            cannot_sandbox(ProbeError::Scratch(error), fix)
+        }
+        ProbeError::Program(_) => {
+            cannot_sandbox(error, "check that `true` of sandbox.toolchain runs on this machine")
+        }
     }
+}
+
+fn explain_step(
+    failure: StepFailure,
+    settings: &SandboxSettings,
+    scratch: &Path,
+) -> MachineProblem {
+    let errno = Errno::from_raw_os_error(failure.errno);
+    if let (SandboxStep::OpenSources, Errno::ACCESS, Some(closed)) =
+        (failure.step, errno, closed_ancestor(scratch))
+    {
+        let directory = closed.display();
+        return MachineProblem::new(
+            format!(
+                "actions can't reach the data directory, because only its owner may pass \
+                 {directory} ({failure})"
+            ),
+            format!(
+                "let others pass (chmod o+x {directory}), or use another data directory \
+                 (store.directory, --data)"
+            ),
+        );
+    }
+    let is_root = rustix::process::geteuid().is_root();
+    let fix = match (failure.step, errno) {
+        (SandboxStep::Landlock, _) => LANDLOCK_FIX.to_owned(),
+        (SandboxStep::Seccomp, _) => {
+            "run a kernel with CONFIG_SECCOMP_FILTER, and allow the seccomp system call".to_owned()
+        }
+        (SandboxStep::Proc, Errno::PERM | Errno::ACCESS) => {
+            "show the node all of /proc (Docker's --security-opt systempaths=unconfined, the \
+             chart's access: userns, no ProtectProc= or ProtectKernel…= in a systemd unit)"
+                .to_owned()
+        }
+        (SandboxStep::MapUser, Errno::PERM | Errno::INVAL) if is_root => action_user_fix(settings),
+        (_, Errno::AGAIN | Errno::NOMEM) => {
+            "raise the node's limits on processes and memory (TasksMax=, ulimit -u)".to_owned()
+        }
+        (_, Errno::PERM | Errno::ACCESS | Errno::NOSYS) if has_seccomp_filter() => {
+            format!("{CONTAINER_FIX}, and {NAMESPACES_FIX}")
+        }
+        // Ubuntu allows a user namespace, and then refuses each privileged step in it.
+        (SandboxStep::CloneNamespaces, _) | (_, Errno::PERM | Errno::ACCESS) => {
+            NAMESPACES_FIX.to_owned()
+        }
+        _ => "run Linux 6.1 or later, and check the machine with `ringforge doctor`".to_owned(),
+    };
+    cannot_sandbox(failure, fix)
+}
+
+/// For a root that may not act for the users of actions, as in a rootless container.
+fn action_user_fix(settings: &SandboxSettings) -> String {
+    format!(
+        "set sandbox.uid_first, now {}, to a user id in /proc/self/uid_map, and give the node \
+         CAP_CHOWN, CAP_SETUID and CAP_SETGID",
+        settings.uid_first
+    )
+}
+
+fn has_seccomp_filter() -> bool {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    status.lines().any(|line| line.strip_prefix("Seccomp:").is_some_and(|mode| mode.trim() == "2"))
 }
 
 /// The first directory above this one that only its owner may pass, unless that is root. In a
 /// sandbox not even root may pass a directory of another user.
 fn closed_ancestor(directory: &Path) -> Option<&Path> {
     const OTHERS_PASS: u32 = 0o001;
+    let own = rustix::process::geteuid().as_raw();
     let is_closed = |ancestor: &&Path| {
         let metadata = ancestor.metadata();
-        metadata.is_ok_and(|metadata| metadata.uid() != 0 && metadata.mode() & OTHERS_PASS == 0)
+        metadata.is_ok_and(|metadata| metadata.uid() != own && metadata.mode() & OTHERS_PASS == 0)
     };
     directory.ancestors().find(is_closed)
 }

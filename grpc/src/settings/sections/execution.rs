@@ -16,7 +16,7 @@ use crate::settings::{
         DAY, GIB, KIB, MIB, MILLION, SECOND, SettingResult, TIB, check_counts, check_periods,
         check_sizes, invalid_setting,
     },
-    tree::units::{Period, Size, auto_count},
+    tree::units::{AutoBool, Period, Size, auto_count},
 };
 
 /// Paths in one toolchain.
@@ -26,8 +26,8 @@ const TOOLCHAIN_PATHS_MAX: usize = 1000;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ExecutionSettings {
-    /// False = this node is only a cache.
-    pub(crate) enabled: bool,
+    /// Whether this node executes actions.
+    pub(crate) enabled: ExecutionMode,
     /// Actions at the same time; 0 = one for each CPU of actions.
     #[serde(deserialize_with = "auto_count")]
     pub(crate) slots: usize,
@@ -74,6 +74,34 @@ pub(crate) struct ExecutionSettings {
     /// The name of this node, part of operation names; that of the host if the text is empty.
     #[serde(deserialize_with = "node_id")]
     pub(crate) node_id: String,
+}
+
+/// Whether a node executes actions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(from = "AutoBool")]
+pub(crate) enum ExecutionMode {
+    /// If the sandbox works; otherwise the node is only a cache.
+    Auto,
+    /// Always; without a sandbox the node does not start.
+    Required,
+    /// Never.
+    Off,
+}
+
+impl ExecutionMode {
+    pub(crate) fn is_off(self) -> bool {
+        self == Self::Off
+    }
+}
+
+impl From<AutoBool> for ExecutionMode {
+    fn from(AutoBool(enabled): AutoBool) -> Self {
+        match enabled {
+            None => Self::Auto,
+            Some(true) => Self::Required,
+            Some(false) => Self::Off,
+        }
+    }
 }
 
 /// What happens to a running action when its last client is gone.

@@ -1,0 +1,101 @@
+//! Decides at start whether the node executes actions. If the sandbox is unavailable,
+//! `execution.enabled: auto` serves as a cache and `true` refuses to start. No action ever runs
+//! without a sandbox.
+
+use crate::{
+    node::{
+        action_limits,
+        check::{machine::MachineProblem, sandbox as sandbox_check},
+        devices,
+        engine_config::ActionOffers,
+        images,
+        startup_report::StartupReport,
+    },
+    settings::{ExecutionMode, NodeSettings},
+};
+use anyhow::{Context, bail};
+use engine::{
+    exec::Sandboxes,
+    store::{
+        cpu_placement::{self, CpuPlacement},
+        shard::StoreLayout,
+    },
+};
+use sandbox::{NodeCgroups, Spawner};
+
+/// The cgroups of actions and the spawner of sandboxes, before the sandbox was tried.
+pub(crate) struct PendingExecution {
+    cgroups: Option<NodeCgroups>,
+    cgroups_summary: String,
+    spawner: Result<Spawner, MachineProblem>,
+}
+
+/// What a node needs to execute actions, or why it executes none.
+pub(crate) enum Execution {
+    Available(Box<(Sandboxes, ActionOffers)>),
+    /// The reason, for clients that call Execute.
+    Unavailable(String),
+}
+
+/// Opens the cgroups of actions and starts the spawner; `None` if execution is switched off. Call
+/// it before any thread or other process exists, which would escape the division of CPUs and
+/// memory.
+///
+/// # Errors
+/// The settings require cgroups or separate users, and the machine has none.
+pub(crate) fn prepare(
+    settings: &NodeSettings,
+    placement: &CpuPlacement,
+) -> anyhow::Result<Option<PendingExecution>> {
+    if settings.execution.enabled.is_off() {
+        return Ok(None);
+    }
+    sandbox_check::check_action_users(&settings.sandbox)?;
+    let (cgroups, cgroups_summary) = action_limits::open_node_cgroups(settings, placement)?;
+    cpu_placement::bind_thread(&placement.actions).context("binding to the CPUs of actions")?;
+    let spawner = Spawner::start().map_err(sandbox_check::explain_spawner_error);
+    Ok(Some(PendingExecution { cgroups, cgroups_summary, spawner }))
+}
+
+/// Tries the sandbox, and opens what actions may ask for.
+///
+/// # Errors
+/// The sandbox is required and unavailable; or an image or a device in the settings is unusable.
+pub(crate) fn open(
+    pending: Option<PendingExecution>,
+    report: &mut StartupReport,
+    settings: &NodeSettings,
+    layout: &StoreLayout,
+    placement: &CpuPlacement,
+) -> anyhow::Result<Execution> {
+    let Some(PendingExecution { cgroups, cgroups_summary, spawner }) = pending else {
+        return Ok(Execution::Unavailable("execution.enabled is false".to_owned()));
+    };
+    let sandbox = &settings.sandbox;
+    let probed = spawner.and_then(|spawner| {
+        let scratch = layout.exec_directory();
+        Ok((sandbox_check::probe_sandbox(report, sandbox, &spawner, &scratch)?, spawner))
+    });
+    let (overlays, spawner) = match probed {
+        Ok(probed) => probed,
+        Err(problem) if settings.execution.enabled == ExecutionMode::Required => {
+            bail!("{problem}; or set execution.enabled: false")
+        }
+        Err(problem) => {
+            tracing::warn!("this node is only a cache: {problem}");
+            report.add("sandbox", "unavailable: this node is only a cache");
+            return Ok(Execution::Unavailable(problem.to_string()));
+        }
+    };
+    let offers = ActionOffers {
+        images: images::open_images(
+            report,
+            sandbox,
+            layout.images_directory(),
+            &placement.control,
+        )?,
+        devices: devices::report_devices(report, sandbox)?,
+    };
+    report.add("cgroups", cgroups_summary);
+    Ok(Execution::Available(Box::new((Sandboxes { spawner, cgroups, overlays }, offers))))
+}
