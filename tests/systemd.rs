@@ -81,6 +81,12 @@ async fn a_node_started_as_in_the_unit_runs_an_action_and_notifies_systemd() {
     assert!(node.wait().success());
 }
 
+/// One action may have 4096 processes, which is nearly all of systemd's default for a whole unit.
+#[test]
+fn the_unit_leaves_the_limit_on_processes_to_the_node() {
+    assert_eq!(value(&unit(), "TasksMax"), "infinity");
+}
+
 #[test]
 fn systemd_analyze_accepts_the_unit() {
     if Command::new("systemd-analyze").arg("--version").output().is_err() {
