@@ -9,9 +9,10 @@ fullnameOverride: ""
 replicas: 1
 
 image:
-  # The image that scripts/build-image builds. It is a cache only: it has no programs that an action
-  # could run. To execute actions, use your own image, of a distribution with glibc, with ringforge
-  # in PATH and with the compilers that actions call, and set config.execution.enabled: true.
+  # The image that scripts/build-image builds. It has no programs that an action could run. To execute
+  # actions, set config.execution.enabled: true, and either give them container images
+  # (config.sandbox.image_registries) or use your own image, of a distribution with glibc, with
+  # ringforge in PATH and with the compilers that actions call.
   repository: ringforge
   # Empty = the chart's appVersion. A repository with a digest (NAME@sha256:…) needs none.
   tag: ""
@@ -34,12 +35,12 @@ resources:
 # false = `cpu` may be a fraction, and the node shares its CPUs with other pods.
 pinned: true
 
-# What the container may do. The sandbox of an action creates namespaces and mounts, and the node
-# uses io_uring, which the default seccomp profiles of container runtimes forbid.
+# What the container may do. The sandbox of an action creates namespaces and mounts, which the
+# default seccomp profiles of container runtimes forbid.
 #   auto       = cache, or privileged if config.execution.enabled is true or storage.kind is
 #                hostPath. An installed release that is privileged stays so.
-#   cache      = no actions: an ordinary user without capabilities, and the profile for io_uring.
-#                Passes the Pod Security Standard "restricted".
+#   cache      = no actions: an ordinary user without capabilities. Passes the Pod Security Standard
+#                "restricted".
 #   userns     = a user namespace, six capabilities inside it, this chart's seccomp profile, and no
 #                further privileges. Needs Kubernetes 1.33 and the profile on each machine (see
 #                seccomp). Prefer this one for actions, unless they have thousands of inputs: the
@@ -50,11 +51,12 @@ access: auto
 # the pod's user namespace.
 capabilities: []
 
-# The seccomp profile for `userns` and `cache`, files/seccomp.json. Its path is relative to
-# /var/lib/kubelet/seccomp on each machine.
+# The chart's seccomp profile, files/seccomp.json. `userns` needs it. For `cache` it is optional: it
+# allows io_uring, without which the node uses epoll.
 seccomp:
-  # Empty = the runtime's default profile, if it allows io_uring.
-  localhostProfile: ringforge/seccomp.json
+  # Its path below /var/lib/kubelet/seccomp on each machine. auto = ringforge/seccomp.json for `userns`
+  # and with `install`, otherwise none. Empty = none: the runtime's default profile.
+  localhostProfile: auto
   # true = a DaemonSet installs it on the machines that match nodeSelector and tolerations.
   install: false
   # Namespace of that DaemonSet, which writes to the machine and so needs one that admits privileged
@@ -71,7 +73,8 @@ storage:
   #   hostPath = `path` on the machine, with at most one node on each machine.
   #   emptyDir = deleted with the pod. For executors with an upstream cache (config.backing).
   kind: claim
-  # Empty = 20Gi, or what an installed release has.
+  # The size of each claim, and the space that a node uses at most unless config.store.bytes_max is
+  # set. Empty = 20Gi, or what an installed release has; for hostPath the whole disk.
   size: ""
   # Empty = the cluster's default class.
   className: ""
@@ -108,10 +111,12 @@ openToAll: auto
 authSecret: ""
 
 # `helm test` runs `ringforge doctor` as a client of the nodes. If callers need a token, set the
-# name of a secret that has one in its entry `token`. With tlsSecret the client uses that
-# certificate.
+# name of a secret that has one in its entry `token`. With tlsSecret the client trusts that
+# secret's ca.crt, or else the chain in its certificate, and presents the certificate if nodes ask.
 test:
   tokenSecret: ""
+  # HOST:PORT, for a certificate that does not name the service; empty = NAME.NAMESPACE.svc.
+  address: ""
 
 # The service for clients, which has the full name of the release. The headless service beside it,
 # NAME-nodes, gives the addresses of all nodes to clients that balance by themselves.
@@ -122,6 +127,9 @@ service:
   loadBalancerClass: ""
   # Local keeps the client's address and saves a hop, but only machines with a node answer.
   externalTrafficPolicy: ""
+  # The gRPC port's protocol for gateways and service meshes; empty = kubernetes.io/h2c, or https if
+  # the nodes have a certificate.
+  appProtocol: ""
 
 # Lets clients outside the cluster in by a host name. gRPC needs HTTP/2 up to the node: ingress-nginx
 # wants the annotation nginx.ingress.kubernetes.io/backend-protocol: GRPC, and TLS for clients.
@@ -388,7 +396,8 @@ config:
 
   # Running actions.
   execution:
-    # false = a cache only; Execute is refused.
+    # auto = if the sandbox works on this machine, otherwise the node is only a cache; true = the node
+    # refuses to start without a sandbox; false = a cache only.
     enabled: false
     # Actions running at once: auto (or 0) = one for each CPU of cpus.actions.
     slots: auto

@@ -97,12 +97,17 @@ cache
 {{- end -}}
 {{- end -}}
 
-{{- /* The size of new claims. Kubernetes refuses to change the one of a StatefulSet. */ -}}
-{{- define "ringforge.claimSize" -}}
-{{- $installed := include "ringforge.installed" . | fromYaml -}}
-{{- $size := "20Gi" -}}
-{{- range dig "spec" "volumeClaimTemplates" list $installed -}}
-{{- $size = .spec.resources.requests.storage -}}
+{{- /* The path of the nodes' seccomp profile with `auto` resolved; empty = the runtime's default. */ -}}
+{{- define "ringforge.localhostProfile" -}}
+{{- if ne (toString .Values.seccomp.localhostProfile) "auto" -}}
+{{- .Values.seccomp.localhostProfile | default "" -}}
+{{- else if or .Values.seccomp.install (eq (include "ringforge.access" .) "userns") -}}
+ringforge/seccomp.json
 {{- end -}}
-{{- .Values.storage.size | default $size -}}
+{{- end -}}
+
+{{- /* The Gateway API defines kubernetes.io/h2c for HTTP/2 without TLS. Traefik accepts only that
+and https for a GRPCRoute. */ -}}
+{{- define "ringforge.appProtocol" -}}
+{{- .Values.service.appProtocol | default (ternary "kubernetes.io/h2c" "https" (empty .Values.config.tls.certificate)) -}}
 {{- end -}}

@@ -74,15 +74,6 @@ grpc:
 {{- end }}
 {{- end -}}
 
-{{- /* Four fifths of an emptyDir for blobs; the rest is for actions. Empty = no such limit is needed. */ -}}
-{{- define "ringforge.bytesMax" -}}
-{{- $size := .Values.storage.size | default "20Gi" -}}
-{{- if and (eq .Values.storage.kind "emptyDir") (not .Values.config.store.bytes_max) (regexMatch "^[0-9]+[GT]i$" $size) -}}
-{{- $number := regexFind "^[0-9]+" $size | int -}}
-{{- printf "%d%s" (div (mul $number 1024 4) 5) (ternary "MiB" "GiB" (hasSuffix "Gi" $size)) -}}
-{{- end -}}
-{{- end -}}
-
 {{- /* Settings that follow from the pod and from other values. */ -}}
 {{- define "ringforge.env" -}}
 - name: TMPDIR
@@ -90,10 +81,6 @@ grpc:
 {{- if .Values.metrics.enabled }}
 - name: RINGFORGE__METRICS__LISTEN
   value: "{{ .Values.listenAddress }}:{{ .Values.metrics.port }}"
-{{- end }}
-{{- with include "ringforge.bytesMax" . }}
-# Kubernetes ends a pod whose emptyDir grows beyond its limit.
-- {name: RINGFORGE__STORE__BYTES_MAX, value: {{ . }}}
 {{- end }}
 {{- if eq (include "ringforge.access" .) "userns" }}
 # Has to be one of the 65536 users in the pod's user namespace.
@@ -138,7 +125,7 @@ imagePullSecrets:
 
 {{- define "ringforge.seccompProfile" -}}
 seccompProfile:
-  {{- with .Values.seccomp.localhostProfile }}
+  {{- with include "ringforge.localhostProfile" . }}
   type: Localhost
   localhostProfile: {{ . }}
   {{- else }}

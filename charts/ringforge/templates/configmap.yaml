@@ -8,4 +8,4 @@ metadata:
     {{- include "ringforge.labels" . | nindent 4 }}
 data:
   config.yaml: |
-    {{- toYaml .Values.config | nindent 4 }}
+    {{- include "ringforge.config" . | nindent 4 }}

@@ -1,6 +1,6 @@
 # Installs the seccomp profile on the machines: a DaemonSet copies it from a ConfigMap to the
 # kubelet's directory. A node's pod starts once its machine has the profile.
-{{- if and .Values.seccomp.install .Values.seccomp.localhostProfile (ne (include "ringforge.access" .) "privileged") }}
+{{- if and .Values.seccomp.install (include "ringforge.localhostProfile" .) (ne (include "ringforge.access" .) "privileged") }}
 {{- $name := printf "%s-seccomp" (include "ringforge.fullname" .) }}
 apiVersion: v1
 kind: ConfigMap
@@ -49,7 +49,7 @@ spec:
               trap 'exit 0' TERM
               while :; do sleep 3600 & wait $!; done
           env:
-            - {name: PROFILE, value: {{ .Values.seccomp.localhostProfile | quote }}}
+            - {name: PROFILE, value: {{ include "ringforge.localhostProfile" . | quote }}}
           resources:
             requests: {cpu: 10m, memory: 16Mi}
             limits: {cpu: 10m, memory: 16Mi}

@@ -26,7 +26,7 @@ spec:
     - name: grpc
       port: {{ .Values.port }}
       targetPort: grpc
-      appProtocol: grpc
+      appProtocol: {{ include "ringforge.appProtocol" . }}
     {{- with .Values.config.http.listen }}
     - name: http
       port: {{ regexFind "[0-9]+$" . }}
@@ -51,7 +51,7 @@ spec:
     - name: grpc
       port: {{ .Values.port }}
       targetPort: grpc
-      appProtocol: grpc
+      appProtocol: {{ include "ringforge.appProtocol" . }}
     {{- if .Values.metrics.enabled }}
     - name: metrics
       port: {{ .Values.metrics.port }}

@@ -32,7 +32,7 @@ spec:
         {{- end }}
       annotations:
         # Restarts the pods after a change: some settings have effect only at start.
-        checksum/config: {{ toYaml .Values.config | sha256sum }}
+        checksum/config: {{ include "ringforge.config" . | sha256sum }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

@@ -1,4 +1,16 @@
 # `helm test NAME`: a pod that runs `ringforge doctor` against the nodes, as a client of theirs.
+{{- $tls := .Values.config.tls }}
+{{- /* The pod trusts client_ca or ca.crt of the nodes' secret, or else their certificate's chain. */}}
+{{- $authority := "/etc/ringforge-tls/ca.crt" }}
+{{- if .Values.tlsSecret }}
+{{- $secret := lookup "v1" "Secret" .Release.Namespace .Values.tlsSecret }}
+{{- if hasPrefix "/etc/ringforge-tls/" $tls.client_ca }}
+{{- $authority = $tls.client_ca }}
+{{- else if and $secret (not (dig "data" "ca.crt" "" $secret)) }}
+{{- $authority = $tls.certificate }}
+{{- end }}
+{{- end }}
+{{- $service := printf "%s.%s.svc:%v" (include "ringforge.fullname" .) .Release.Namespace .Values.port }}
 apiVersion: v1
 kind: Pod
 metadata:
@@ -26,15 +38,17 @@ spec:
       command: [ringforge]
       args:
         - doctor
-        - --node={{ include "ringforge.scheme" . }}://{{ include "ringforge.fullname" . }}.{{ .Release.Namespace }}.svc:{{ .Values.port }}
+        - --node={{ include "ringforge.scheme" . }}://{{ .Values.test.address | default $service }}
         {{- if .Values.test.tokenSecret }}
         - --token-file=/etc/ringforge-test/token
         {{- end }}
-        {{- if and .Values.tlsSecret .Values.config.tls.client_ca }}
+        {{- if and .Values.tlsSecret $tls.certificate }}
+        - --ca={{ $authority }}
+        {{- if ne $tls.client_auth "none" }}
         # Assumes that one authority has signed the certificates of clients and of nodes.
-        - --ca={{ .Values.config.tls.client_ca }}
-        - --cert={{ .Values.config.tls.certificate }}
-        - --key={{ .Values.config.tls.key }}
+        - --cert={{ $tls.certificate }}
+        - --key={{ $tls.key }}
+        {{- end }}
         {{- end }}
       resources:
         requests: {cpu: 100m, memory: 64Mi}
