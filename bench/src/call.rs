@@ -248,14 +248,26 @@ fn check_execution(message: Bytes) -> Result<()> {
     ensure!(status.code == 0, "Execute ended with code {}: {}", status.code, status.message);
     ensure!(!response.cached_result, "Execute answered from the cache, and ran nothing");
     let result = response.result.context("Execute gave no action result")?;
-    let code = result.exit_code;
-    ensure!(
-        code == 0,
-        "the program ended with {code}: {}",
-        String::from_utf8_lossy(&result.stderr_raw)
-    );
+    let stderr = String::from_utf8_lossy(&result.stderr_raw).into_owned();
+    ensure!(result.exit_code == 0, ActionFailure { exit_code: result.exit_code, stderr });
     Ok(())
 }
+
+/// An action ran, and its exit code was not 0.
+#[derive(Debug)]
+pub struct ActionFailure {
+    /// The exit code.
+    pub exit_code: i32,
+    stderr: String,
+}
+
+impl std::fmt::Display for ActionFailure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the program ended with {}: {}", self.exit_code, self.stderr)
+    }
+}
+
+impl std::error::Error for ActionFailure {}
 
 #[cfg(test)]
 pub(crate) mod tests;

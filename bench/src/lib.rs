@@ -31,6 +31,7 @@ mod upstream;
 mod wrong_bytes;
 
 pub use crate::{
+    call::ActionFailure,
     command_line::run as run_command_line,
     comparison::{ComparisonPlan, NamedServer, compare, options::ComparisonOptions, split_name},
     report::Comparison,

@@ -242,8 +242,19 @@ async fn check_action_cache(
 }
 
 async fn check_execution(findings: &mut Findings, arguments: &NodeArguments) {
+    /// The exit code of an action whose program does not exist.
+    const NOT_FOUND: i32 = 127;
+    let exit_code = |error: &anyhow::Error| {
+        error.downcast_ref::<::bench::ActionFailure>().map(|failure| failure.exit_code)
+    };
     match bench::measure_action(arguments).await {
         Ok(duration) => findings.ok("actions", format!("/bin/true ran, in {duration:.1?}")),
+        Err(error) if exit_code(&error) == Some(NOT_FOUND) => {
+            let text = "an action started, but found no /bin/true without a container image";
+            let remedy = "set the platform property container-image in clients, or give the node \
+                          a sandbox.toolchain";
+            findings.warning("actions", text, remedy);
+        }
         Err(error) => {
             let remedy = "run ringforge doctor on that machine: it looks at its sandbox";
             findings.error("actions", format!("{error:#}"), remedy);
