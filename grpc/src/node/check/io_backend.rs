@@ -79,7 +79,7 @@ fn try_io_uring() -> io::Result<()> {
     ring.submit().map(drop)
 }
 
-fn has_seccomp_filter() -> bool {
+pub(super) fn has_seccomp_filter() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mode = status.lines().find_map(|line| line.strip_prefix("Seccomp:"));
     mode.is_some_and(|mode| mode.trim() == "2")
