@@ -14,7 +14,7 @@ use std::{
     ffi::OsStr,
     fs,
     net::SocketAddr,
-    os::unix::fs::{MetadataExt, PermissionsExt, chown},
+    os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink},
     path::{Path, PathBuf},
     process::Command,
 };
@@ -193,7 +193,8 @@ async fn root_takes_over_a_store_and_the_user_is_told_how_to_get_it_back() {
     assert!(node.stop().success());
     assert_private(&data);
 
-    machine.follow_advice(POD_USER, &data);
+    symlink(&data, machine.path("link")).unwrap();
+    machine.follow_advice(POD_USER, &machine.path("link"));
     use_node(&machine.start(POD_USER, &data), &mut stored).await;
     // Each of these would otherwise fail much later, or leave the store open.
     for damage in [

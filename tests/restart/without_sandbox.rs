@@ -3,10 +3,13 @@
 
 use crate::blob;
 use proto::reapi::GetCapabilitiesRequest;
-use ringforge_tests::{Node, action::Job, binary, client::Client, free_port, image, is_root};
-use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
+use ringforge_tests::{
+    Node, action::Job, binary, client::Client, free_port, image, is_root, seccomp,
+};
+use rustix::io::Errno;
+use seccompiler::SeccompAction;
 use serde_json::Value;
-use std::{collections::BTreeMap, net::SocketAddr, process::Command, thread};
+use std::{net::SocketAddr, process::Command};
 use tonic::Code;
 
 /// Numbers of system calls, which are the same on every architecture.
@@ -36,25 +39,14 @@ impl Obstacle {
             }
             Self::Setting(name, value) => drop(command.env(name, value)),
         }
-        // A filter applies only to its thread and that thread's children.
-        let filtered = || {
-            if let Self::MissingCall(call) = *self {
-                refuse_call(call);
+        match *self {
+            Self::MissingCall(call) => {
+                let missing = SeccompAction::Errno(Errno::NOSYS.raw_os_error().unsigned_abs());
+                seccomp::with_filter(&[call], missing, || run(command))
             }
-            run(command)
-        };
-        thread::scope(|scope| scope.spawn(filtered).join().unwrap())
+            _ => run(command),
+        }
     }
-}
-
-fn refuse_call(call: i64) {
-    let filter = SeccompFilter::new(
-        BTreeMap::from([(call, Vec::new())]),
-        SeccompAction::Allow,
-        SeccompAction::Errno(rustix::io::Errno::NOSYS.raw_os_error().unsigned_abs()),
-        std::env::consts::ARCH.try_into().unwrap(),
-    );
-    seccompiler::apply_filter(&BpfProgram::try_from(filter.unwrap()).unwrap()).unwrap();
 }
 
 #[tokio::test]
@@ -138,4 +130,10 @@ async fn an_executor_without_a_toolchain_runs_actions_in_images() {
     let client = Client::connect(&node.address()).await;
     let job = Job::shell("echo from the image").platform(&[("container-image", "tools")]);
     assert_eq!(client.stdout(&job).await, "from the image\n");
+
+    // `helm test` runs this.
+    let doctor =
+        Command::new(binary()).args(["doctor", "--node", &node.address()]).output().unwrap();
+    let report = String::from_utf8(doctor.stdout).unwrap();
+    assert!(doctor.status.success() && report.contains("container-image"), "{report}");
 }

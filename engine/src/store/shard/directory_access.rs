@@ -219,9 +219,9 @@ fn own_ids() -> String {
     format!("{}:{}", geteuid().as_raw(), getegid().as_raw())
 }
 
-/// An absolute path as one word of a shell command.
+/// A path as one word of a shell command. Symlinks are resolved: `chown -R` does not follow them.
 fn shell_word(path: &Path) -> String {
-    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let text = path.to_string_lossy();
     match text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-+".contains(c)) {
         true => text.into_owned(),

@@ -39,8 +39,8 @@ const COMPRESSED_STORE_FORMAT: &str = "ringforge store 4\n";
 const FRAMES_STORE_FORMAT: &str = "ringforge store 3\n";
 /// All formats that can be opened.
 const STORE_FORMATS: [&str; 3] = [STORE_FORMAT, FRAMES_STORE_FORMAT, COMPRESSED_STORE_FORMAT];
-/// What a directory without a store may hold: the remains of a start that was killed before it wrote
-/// FORMAT, and what file systems put into a new volume.
+/// What a directory without a store may hold: the remains of a start that was killed before it
+/// wrote FORMAT, and what file systems put into a new volume.
 const HARMLESS_ENTRIES: [&str; 5] = ["LOCK", "FORMAT.new", "lost+found", ".snapshot", ".zfs"];
 /// File sizes are rounded up to this on the disk.
 pub(crate) const BLOCK_BYTES: u64 = 4096;

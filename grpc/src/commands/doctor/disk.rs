@@ -33,8 +33,8 @@ pub(crate) struct StoreDisk {
     refusal: Option<io::Error>,
     /// The directory for tests, or why it can't be created.
     scratch: io::Result<ScratchDirectory>,
-    /// One beside the store, if that belongs to another user. Root's sandboxes can't enter the store
-    /// until a node has taken it over.
+    /// One beside the store, if that belongs to another user. Root's sandboxes can't enter the
+    /// store until a node has taken it over.
     outer_scratch: Option<ScratchDirectory>,
 }
 

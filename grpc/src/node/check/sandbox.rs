@@ -1,15 +1,18 @@
 //! Runs a program in a sandbox at start, and explains a failure by the step that failed.
 
 use crate::{
-    node::{check::machine::MachineProblem, startup_report::StartupReport},
+    node::{
+        check::{io_backend::has_seccomp_filter, machine::MachineProblem},
+        startup_report::StartupReport,
+    },
     settings::{ActionUserMode, ImageRoot, SandboxSettings},
 };
 use rustix::io::Errno;
 use sandbox::{HostMount, ProbeError, SandboxStep, SpawnError, Spawner, StepFailure};
-use std::{fs, os::unix::fs::MetadataExt, path::Path};
+use std::{os::unix::fs::MetadataExt, path::Path};
 
-pub(crate) const LANDLOCK_FIX: &str = "run Linux 6.1 or later with landlock in the boot option lsm=, \
-    and allow the landlock_* system calls in a container's seccomp profile";
+pub(crate) const LANDLOCK_FIX: &str = "run Linux 6.1 or later with landlock in the boot option \
+    lsm=, and allow the landlock_* system calls in a container's seccomp profile";
 const NAMESPACES_FIX: &str = "allow user namespaces (sysctl user.max_user_namespaces, \
     kernel.apparmor_restrict_unprivileged_userns = 0; with CAP_SYS_ADMIN the second is not needed)";
 const CONTAINER_FIX: &str = "a seccomp filter is on this process: allow namespaces and mounts in \
@@ -173,11 +176,6 @@ fn action_user_fix(settings: &SandboxSettings) -> String {
          CAP_CHOWN, CAP_SETUID and CAP_SETGID",
         settings.uid_first
     )
-}
-
-fn has_seccomp_filter() -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    status.lines().any(|line| line.strip_prefix("Seccomp:").is_some_and(|mode| mode.trim() == "2"))
 }
 
 /// The first directory above this one that only its owner may pass, unless that is root. In a
