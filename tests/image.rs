@@ -89,9 +89,14 @@ impl Image {
         let texts = |key: &str| config[key].as_array().unwrap().clone();
         let mut arguments = [texts("Entrypoint"), texts("Cmd")].concat();
         arguments.extend(more_arguments.iter().map(|text| json!(text)));
-        // A cache needs no sandbox. The file system of a test may be small.
-        let settings = ["EXECUTION__ENABLED=false", "STORE__FREE_BYTES_MIN=0"];
-        let settings = settings.iter().map(|text| json!(format!("RINGFORGE__{text}")));
+        // The file system of a test may be small.
+        let settings = [json!("RINGFORGE__STORE__FREE_BYTES_MIN=0")];
+        // The calls of the node that Docker's default profile refuses, with EPERM and with ENOSYS.
+        let refused = ["io_uring_setup", "io_uring_enter", "io_uring_register", "mount", "unshare"];
+        let seccomp = json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [
+            {"action": "SCMP_ACT_ERRNO", "names": refused},
+            {"action": "SCMP_ACT_ERRNO", "errnoRet": 38, "names": ["clone3"]},
+        ]});
         let kinds = ["pid", "ipc", "uts", "mount"].iter().map(|kind| json!({"type": kind}));
         json!({
             "ociVersion": "1.0.2",
@@ -110,7 +115,7 @@ impl Image {
                 {"source": "/sys", "destination": "/sys", "type": "bind",
                  "options": ["rbind", "ro"]},
             ],
-            "linux": {"namespaces": kinds.collect::<Vec<_>>()},
+            "linux": {"namespaces": kinds.collect::<Vec<_>>(), "seccomp": seccomp},
         })
     }
 }
@@ -176,8 +181,11 @@ async fn the_image_is_reproducible_and_its_node_stores_blobs() {
     let mut container = Container::start(image.directory);
     until("the node of the image serves", || {
         assert!(!container.has_exited(), "the container has ended");
-        TcpStream::connect(("127.0.0.1", port)).is_ok()
+        container.log().contains("serving ") && TcpStream::connect(("127.0.0.1", port)).is_ok()
     });
+    for fallback in ["uses epoll", "only a cache"] {
+        assert!(container.log().contains(fallback), "{}", container.log());
+    }
     let client = Client::connect(&format!("127.0.0.1:{port}")).await;
     let blob = random_bytes("image", 100_000);
     let digest = client.put([blob.clone()]).await;

@@ -4,12 +4,13 @@
 
 mod notes;
 mod pod;
+mod release_test;
 mod render;
+mod storage;
 
 use render::{RenderedChart, VALUES, helm, template};
-use ringforge_tests::{Node, binary};
-use serde_json::Value;
-use std::{collections::BTreeSet, process::Command};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
 #[test]
 fn every_example_of_values_passes_lint_and_the_schemas_of_kubernetes() {
@@ -84,7 +85,7 @@ fn an_unprivileged_pod_drops_all_capabilities_that_it_does_not_need() {
     let context = &pod["containers"][0]["securityContext"];
     assert_eq!(pod["hostUsers"], false);
     assert_eq!(context["allowPrivilegeEscalation"], false);
-    assert_eq!(context["capabilities"]["drop"], serde_json::json!(["ALL"]));
+    assert_eq!(context["capabilities"]["drop"], json!(["ALL"]));
     assert_eq!(context["seccompProfile"]["type"], "Localhost");
 }
 
@@ -121,7 +122,7 @@ fn restricted_violations(pod: &Value) -> Vec<String> {
         check(context["runAsNonRoot"] == true && context["runAsUser"] != 0, "runAsNonRoot");
         let profile = context["seccompProfile"]["type"].as_str();
         check(matches!(profile, Some("RuntimeDefault" | "Localhost")), "seccompProfile");
-        check(context["capabilities"] == serde_json::json!({"drop": ["ALL"]}), "capabilities");
+        check(context["capabilities"] == json!({"drop": ["ALL"]}), "capabilities");
         check(context.get("procMount").is_none(), "procMount");
     }
     violations
@@ -146,15 +147,13 @@ fn a_cache_passes_the_pod_security_standard_restricted() {
 fn an_installed_release_keeps_its_access_and_the_size_of_its_claims() {
     let old = template("", &["access=privileged", "storage.size=200Gi"]).unwrap();
     let old = RenderedChart::from_text(old).find("StatefulSet");
-    let api = render::KubernetesApi::start(&old);
-    let server = format!("--kube-apiserver={}", api.url());
-    let arguments = ["template", "--kube-version", render::KUBERNETES, "--dry-run=server", &server];
+    let api = render::KubernetesApi::start(&[old]);
     for (set, privileged, size) in [
         (&[][..], true, "200Gi"),
         (&["access=cache"], false, "200Gi"),
         (&["fullnameOverride=other"], false, "20Gi"),
     ] {
-        let rendered = RenderedChart::from_text(helm(&arguments, "", set).unwrap());
+        let rendered = api.render(set);
         let context = &rendered.pod()["containers"][0]["securityContext"];
         assert_eq!(context["privileged"], privileged, "{set:?}");
         let claim = &rendered.find("StatefulSet")["spec"]["volumeClaimTemplates"][0];
@@ -176,11 +175,8 @@ fn several_nodes_are_one_cluster_whose_secret_stays() {
     let reference = &variable("RINGFORGE__CLUSTER__SECRET")["valueFrom"]["secretKeyRef"];
     assert_eq!(reference["name"], secret["metadata"]["name"]);
     assert_eq!(variable("RINGFORGE__CLUSTER__SHARE")["value"], "true");
-    let api = render::KubernetesApi::start(&secret);
-    let server = format!("--kube-apiserver={}", api.url());
-    let arguments = ["template", "--kube-version", render::KUBERNETES, "--dry-run=server", &server];
-    let upgraded = helm(&arguments, "", &["replicas=4"]).unwrap();
-    assert_eq!(RenderedChart::from_text(upgraded).find("Secret")["data"], secret["data"]);
+    let api = render::KubernetesApi::start(std::slice::from_ref(&secret));
+    assert_eq!(api.render(&["replicas=4"]).find("Secret")["data"], secret["data"]);
     assert!(!template("", &[]).unwrap().contains("kind: Secret"), "one node has no peers");
     let apart = template("", &["replicas=3", "config.cluster.share=false"]).unwrap();
     assert!(apart.contains("{name: RINGFORGE__CLUSTER__SHARE, value: \"false\"}"), "{apart}");
@@ -216,21 +212,71 @@ fn the_seccomp_profile_of_the_pod_allows_only_what_the_node_needs_beyond_its_act
     );
 }
 
-/// Runs the arguments of the pod of `helm test` against a node without Kubernetes.
+/// A profile that a machine lacks keeps the pod from starting.
 #[test]
-fn the_test_of_a_release_succeeds_for_a_node_without_faults() {
-    let parent = tempfile::tempdir().unwrap();
-    let settings = [("EXECUTION__ENABLED", "false")];
-    let node = Node::start_with(&parent.path().join("store"), &settings);
-    let pod = RenderedChart::of("").find("Pod");
-    assert_eq!(pod["metadata"]["annotations"]["helm.sh/hook"], "test");
-    let arguments = pod["spec"]["containers"][0]["args"].as_array().unwrap().iter();
-    let arguments = arguments.map(|argument| match argument.as_str().unwrap().split_once("://") {
-        Some((scheme, _)) => format!("{scheme}://{}", node.address()),
-        None => argument.as_str().unwrap().to_owned(),
+fn a_cache_gets_the_seccomp_profile_of_the_chart_only_on_request() {
+    for (set, profile) in [
+        (&[][..], None),
+        (&["seccomp.localhostProfile=", "seccomp.install=true"], None),
+        (&["seccomp.install=true"], Some("ringforge/seccomp.json")),
+        (&["seccomp.localhostProfile=own/profile.json"], Some("own/profile.json")),
+        (&["access=userns"], Some("ringforge/seccomp.json")),
+    ] {
+        let text = template("", set).unwrap();
+        let is_installed = profile.is_some() && set.contains(&"seccomp.install=true");
+        assert_eq!(text.contains("kind: DaemonSet"), is_installed, "{set:?}");
+        let expected = profile.map_or_else(
+            || json!({"type": "RuntimeDefault"}),
+            |path| json!({"type": "Localhost", "localhostProfile": path}),
+        );
+        let pod = RenderedChart::from_text(text).pod();
+        assert_eq!(pod["containers"][0]["securityContext"]["seccompProfile"], expected, "{set:?}");
+    }
+}
+
+#[test]
+fn services_name_a_protocol_that_gateways_accept() {
+    for (values, set, protocol) in [
+        ("gateway", &[][..], "kubernetes.io/h2c"),
+        ("team", &[], "https"),
+        ("", &["service.appProtocol=grpc"], "grpc"),
+    ] {
+        let text = template(values, set).unwrap();
+        assert_eq!(text.matches(&format!("appProtocol: {protocol}\n")).count(), 2, "{values}");
+    }
+}
+
+/// Kubernetes refuses an upgrade that changes one of these fields. The expected values are those of
+/// the released chart, and so are the values of the second round (`helm upgrade --reuse-values`).
+#[test]
+fn an_upgrade_changes_no_immutable_field() {
+    let labels = json!({"app.kubernetes.io/name": "ringforge",
+        "app.kubernetes.io/instance": "release-name", "app.kubernetes.io/component": "node"});
+    let released = json!({
+        "serviceName": "release-name-ringforge-nodes",
+        "podManagementPolicy": "Parallel",
+        "selector": {"matchLabels": labels},
+        "volumeClaimTemplates": [{
+            "metadata": {"name": "data", "labels": labels},
+            "spec": {"accessModes": ["ReadWriteOnce"],
+                     "resources": {"requests": {"storage": "20Gi"}}},
+        }],
     });
-    let output = Command::new(binary()).args(arguments).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    let released_values = [
+        "seccomp.localhostProfile=ringforge/seccomp.json",
+        "service.appProtocol=null",
+        "test.address=null",
+    ];
+    for set in [&[][..], &released_values] {
+        let mut stateful_set =
+            RenderedChart::from_text(template("", set).unwrap()).find("StatefulSet");
+        assert_eq!(stateful_set["metadata"]["name"], "release-name-ringforge");
+        let fields = stateful_set["spec"].as_object_mut().unwrap();
+        for mutable in ["replicas", "template", "persistentVolumeClaimRetentionPolicy"] {
+            fields.remove(mutable);
+        }
+        assert_eq!(stateful_set["spec"], released, "{set:?}");
+    }
 }
 
 /// Kubernetes' own schemas do not have these kinds.

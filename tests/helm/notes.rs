@@ -47,11 +47,12 @@ fn the_notes_have_the_address_and_warn_of_missing_settings() {
         assert_eq!(is_cache, option == "remote_cache", "{values}: {notes}");
         assert!(!notes.contains("<no value>"), "{values}: {notes}");
         assert!(!notes.contains("WARNING"), "{values}: {notes}");
-        let has_profile = ["actions", "cluster", "executors", "host", "ingress"].contains(&values);
-        assert_eq!(notes.contains("CreateContainerError"), !has_profile, "{values}: {notes}");
+        assert!(!notes.contains("CreateContainerError"), "{values}: {notes}");
         let asks_for_rights = ["executors", "host"].contains(&values);
         assert_eq!(notes.contains("enforce=privileged"), asks_for_rights, "{values}: {notes}");
     }
+    let without_profile = render_notes("", &["access=userns"]);
+    assert!(without_profile.contains("CreateContainerError"), "{without_profile}");
     let tls = ["replicas=2", "config.tls.certificate=c", "config.tls.key=k"];
     let without_secret = render_notes("", &tls);
     assert!(without_secret.contains("WARNING: clusterSecret is empty"), "{without_secret}");

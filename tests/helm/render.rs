@@ -95,16 +95,17 @@ pub(crate) fn helm(arguments: &[&str], values: &str, set: &[&str]) -> Result<Str
     if output.status.success() { Ok(stdout) } else { Err(stderr + &stdout) }
 }
 
-/// Kubernetes' API with a single object, for `lookup` in templates.
+/// Kubernetes' API with a few objects, for `lookup` in templates.
 pub(crate) struct KubernetesApi {
     process: Child,
     port: String,
 }
 
 impl KubernetesApi {
-    pub(crate) fn start(object: &Value) -> Self {
+    pub(crate) fn start(objects: &[Value]) -> Self {
         let mut command = Command::new(installed_path("helm/python/bin/python"));
-        command.arg(repository_path("tests/helm/kubernetes_api.py")).arg(object.to_string());
+        command.arg(repository_path("tests/helm/kubernetes_api.py"));
+        command.arg(Value::from(objects).to_string());
         let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
         let _watchdog = Watchdog::of_reads("the Kubernetes API", &process);
         let mut port = String::new();
@@ -112,8 +113,11 @@ impl KubernetesApi {
         Self { process, port: port.trim().to_owned() }
     }
 
-    pub(crate) fn url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.port)
+    /// Renders the chart as an upgrade does, with access to these objects.
+    pub(crate) fn render(&self, set: &[&str]) -> RenderedChart {
+        let server = format!("--kube-apiserver=http://127.0.0.1:{}", self.port);
+        let arguments = ["template", "--kube-version", KUBERNETES, "--dry-run=server", &server];
+        RenderedChart::from_text(helm(&arguments, "", set).unwrap())
     }
 }
 
