@@ -1,0 +1,6 @@
+load(":rules.bzl", "chain")
+
+[chain(
+    name = name,
+    length = 60,
+) for name in ["a", "b", "c"]]
