@@ -236,7 +236,7 @@ scenario_executor() {
   if output=$(run_action --platform memory=32MiB -- /bin/dd if=/dev/zero of=/dev/null bs=200M count=1 2>&1); then
     fail "the action succeeded: $output"
   fi
-  grep -i memory <<<"$output"
+  grep 'out of memory: the action was killed' <<<"$output"
   step "executor: it becomes an unprivileged cache again, on the same volume"
   upgrade_release "${values[@]}" --set access=cache
   test_release
