@@ -165,12 +165,12 @@ start_cluster() { # BINARY
   start_runtime
   load_images "$1"
   eventually kubectl get --raw /readyz
-  start_node
   kubectl create -f - <<END
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata: {name: local, annotations: {storageclass.kubernetes.io/is-default-class: "true"}}
 provisioner: kubernetes.io/no-provisioner
 END
+  start_node
   eventually kubectl wait --for condition=Ready node/test-node
 }

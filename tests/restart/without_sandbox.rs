@@ -49,6 +49,19 @@ impl Obstacle {
     }
 }
 
+/// Asserts that the node is a cache and nothing more. Returns the error message of Execute.
+async fn use_as_cache(node: &Node) -> String {
+    let client = Client::connect(&node.address()).await;
+    let stored = client.put([blob("cached", 1000)]).await.remove(0);
+    assert_eq!(client.read(&stored).await.unwrap(), blob("cached", 1000));
+    let request = GetCapabilitiesRequest::default();
+    let offered = client.capabilities.clone().get_capabilities(request).await.unwrap();
+    assert!(!offered.into_inner().execution_capabilities.is_some_and(|all| all.exec_enabled));
+    let refusal = client.execute_status(Job::new(&["true"]).request()).await;
+    assert_eq!(refusal.code, Code::Unimplemented as i32);
+    refusal.message
+}
+
 #[tokio::test]
 async fn a_node_without_a_sandbox_is_a_cache_unless_execution_is_required() {
     if !is_root("a_node_without_a_sandbox_is_a_cache_unless_execution_is_required") {
@@ -84,15 +97,7 @@ async fn a_node_without_a_sandbox_is_a_cache_unless_execution_is_required() {
             .with_command(|command| Node::start_with_command(command, &store, address, &[]));
         assert!(node.log().contains("only a cache"), "{}", node.log());
         assert_explains(&node.log());
-        let client = Client::connect(&node.address()).await;
-        let stored = client.put([blob("cached", 1000)]).await.remove(0);
-        assert_eq!(client.read(&stored).await.unwrap(), blob("cached", 1000));
-        let request = GetCapabilitiesRequest::default();
-        let offered = client.capabilities.clone().get_capabilities(request).await.unwrap();
-        assert!(!offered.into_inner().execution_capabilities.is_some_and(|all| all.exec_enabled));
-        let refusal = client.execute_status(Job::new(&["true"]).request()).await;
-        assert_eq!(refusal.code, Code::Unimplemented as i32);
-        assert_explains(&refusal.message);
+        assert_explains(&use_as_cache(&node).await);
         assert!(node.stop().success());
 
         let run = |arguments: &[&str], enabled: &str| {
