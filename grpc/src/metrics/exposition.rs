@@ -1,5 +1,6 @@
 //! Collects the values of all metrics, and writes them in the text format of Prometheus.
 
+use crate::text::escape_controls;
 use prometheus::{
     TextEncoder,
     proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType},
@@ -108,7 +109,7 @@ impl MetricsPage {
         let pairs = labels.iter().map(|(name, value)| {
             let mut pair = LabelPair::default();
             pair.set_name((*name).to_owned());
-            pair.set_value((*value).to_owned());
+            pair.set_value(escape_controls(value).into_owned());
             pair
         });
         let mut metric = Metric::from_label(pairs.collect());

@@ -3,7 +3,10 @@
 //! No `match` here has a wildcard arm: whoever adds an error has to choose its status.
 #![deny(clippy::wildcard_enum_match_arm)]
 
-use crate::protocol::{resource_name::ResourceNameError, zstd_stream::ZstdError};
+use crate::{
+    protocol::{resource_name::ResourceNameError, zstd_stream::ZstdError},
+    text::escape_controls,
+};
 use engine::{digest::Digest, exec::ExecError, store::blob::BlobError};
 use prost::Message;
 use proto::{
@@ -30,9 +33,10 @@ pub(crate) const MESSAGE_SEPARATOR: &str = "; ";
 
 /// Shortens a text to what fits into a status or a log line. The middle is left out: an error
 /// begins with what failed, may repeat long text of the client, and ends with what to do.
+/// Control characters are escaped, because clients print the text.
 pub(crate) fn shorten_message(text: impl Into<String>) -> String {
     const GAP: &str = " … ";
-    let text = text.into();
+    let text = escape_controls(&text.into()).into_owned();
     if text.len() <= MESSAGE_BYTES_MAX {
         return text;
     }
