@@ -23,10 +23,7 @@ mod upstream;
 
 use crate::commands::Cli;
 use clap::Parser;
-use std::{
-    io::{self, Write},
-    process::ExitCode,
-};
+use std::process::ExitCode;
 
 /// Requests allocate many small, short-lived values: half of glibc's cost.
 #[global_allocator]
@@ -43,10 +40,7 @@ pub fn main() -> ExitCode {
     match commands::run(Cli::parse_from(arguments)) {
         Ok(code) => code,
         Err(error) => {
-            for line in format!("{error:#}").lines() {
-                // Whoever reads them may be gone: `ringforge check 2>&1 | head -1`.
-                let _ = writeln!(io::stderr(), "ringforge: {line}");
-            }
+            commands::output::print_message(&format!("{error:#}"));
             ExitCode::FAILURE
         }
     }

@@ -2,7 +2,7 @@
 //! commands.
 
 use engine::store::retention::Retention;
-use std::time::Duration;
+use std::{borrow::Cow, time::Duration};
 
 /// A size with the unit that fits: `1.5 MiB`.
 pub(crate) fn format_size(bytes: u64) -> String {
@@ -96,13 +96,44 @@ pub(crate) fn shell_word(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
-/// Replaces control characters by spaces: text from another machine must stay on one line, and must
-/// not send commands to the terminal, nor change the order in which it shows letters.
+/// Whether a character can send a command to a terminal, end a line, or change the order in which
+/// text is shown.
+pub(crate) fn is_control(letter: char) -> bool {
+    letter.is_control()
+        || matches!(
+            letter,
+            '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
+        )
+}
+
+/// Replaces control characters by spaces, for text from another machine that must stay on one line.
 pub(crate) fn printable(text: &str) -> String {
-    let is_command = |letter: char| {
-        letter.is_control() || matches!(letter, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-    };
-    text.chars().map(|letter| if is_command(letter) { ' ' } else { letter }).collect()
+    text.chars().map(|letter| if is_control(letter) { ' ' } else { letter }).collect()
+}
+
+/// Writes control characters other than newline and tab as `\u001b`. That is also the escape of
+/// JSON, so serialized JSON keeps its value; its serializer leaves those above U+001F unescaped.
+pub(crate) fn escape_controls(text: &str) -> Cow<'_, str> {
+    let needs_escape = |letter: char| is_control(letter) && !matches!(letter, '\n' | '\t');
+    if !text.contains(needs_escape) {
+        return Cow::Borrowed(text);
+    }
+    let mut escaped = String::with_capacity(text.len());
+    for letter in text.chars() {
+        match needs_escape(letter) {
+            true => escaped.push_str(&format!("\\u{:04x}", u32::from(letter))),
+            false => escaped.push(letter),
+        }
+    }
+    Cow::Owned(escaped)
+}
+
+/// The decoded value of the parameter `name` in the query string of a URL.
+pub(crate) fn query_value(query: &str, name: &str) -> Option<String> {
+    let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+    let (_, value) = pairs.find(|(key, _)| *key == name)?;
+    let bytes = decode_percent(&value.replace('+', " "));
+    Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// Replaces `%XX` by the byte with this code, as in URLs.
@@ -135,6 +166,15 @@ mod tests {
     #[test]
     fn foreign_text_has_no_commands_to_the_terminal() {
         assert_eq!(printable("a\u{1b}b\nc\u{202e}d\u{2066}e ü"), "a b c d e ü");
+    }
+
+    #[test]
+    fn escaped_json_has_the_same_value_and_no_control_characters() {
+        let value = serde_json::json!({"name": "a\u{1b}\u{7f}\u{9b}\u{202e}\u{2028}\\\u{85}\n ü"});
+        let escaped = escape_controls(&value.to_string()).into_owned();
+        assert!(!escaped.contains(is_control), "{escaped}");
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&escaped).unwrap(), value);
+        assert_eq!(escape_controls("a\r\n\tb\u{1b}"), "a\\u000d\n\tb\\u001b");
     }
 
     #[test]

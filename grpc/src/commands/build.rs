@@ -3,23 +3,23 @@
 
 use crate::{
     builds::report::{action_digest, times},
-    commands::node_client::{self, ClientTlsArguments},
+    commands::{
+        node_client::{self, ClientTlsArguments},
+        output,
+    },
     text::{
         align_columns, format_count, format_duration, format_percent, format_size, hide_user,
         printable, shell_word,
     },
 };
-use anyhow::{Context, anyhow};
+use anyhow::anyhow;
 use clap::ValueHint;
 use proto::node::{
     BuildAction, BuildCounts, BuildReport, BuildSummary, FailedDownload, GetBuildRequest,
     ListBuildsRequest, TargetAction, builds_client::BuildsClient,
 };
 use serde_json::{Value, json};
-use std::{
-    io::{self, Write},
-    time::Duration,
-};
+use std::time::Duration;
 
 /// The arguments of `ringforge build`.
 #[derive(Debug, clap::Args)]
@@ -40,7 +40,7 @@ pub(crate) struct BuildArguments {
     #[arg(
         long,
         value_name = "ADDRESS",
-        default_value = "127.0.0.1:8980",
+        default_value = node_client::DEFAULT_NODE,
         value_hint = ValueHint::Hostname
     )]
     node: String,
@@ -66,7 +66,7 @@ pub(crate) fn run(arguments: &BuildArguments) -> anyhow::Result<()> {
         let late = |_| anyhow!("{} does not answer", hide_user(&arguments.node));
         answer.map_err(late)?
     })?;
-    io::stdout().write_all(text.as_bytes()).context("printing")
+    output::print_text(&text)
 }
 
 async fn answer_text(arguments: &BuildArguments) -> anyhow::Result<String> {
@@ -85,7 +85,14 @@ async fn answer_text(arguments: &BuildArguments) -> anyhow::Result<String> {
         });
     };
     let report = node.get_build(GetBuildRequest { id }).await.map_err(refused)?.into_inner();
-    Ok(if arguments.json { json_text(&report_json(&report)) } else { report_text(&report) })
+    if arguments.json {
+        return Ok(json_text(&report_json(&report)));
+    }
+    let node_flag = match arguments.node.as_str() {
+        node_client::DEFAULT_NODE => String::new(),
+        node => format!(" --node {}", shell_word(&hide_user(node))),
+    };
+    Ok(report_text(&report, &(node_flag + &arguments.tls.to_flags())))
 }
 
 fn json_text(value: &Value) -> String {
@@ -183,7 +190,8 @@ fn list_text(builds: &[BuildSummary]) -> String {
     align_columns(&rows)
 }
 
-fn report_text(report: &BuildReport) -> String {
+/// `node_flags`: how another command reaches the same node.
+fn report_text(report: &BuildReport, node_flags: &str) -> String {
     let build = report.summary.clone().unwrap_or_default();
     let counts = build.counts.clone().unwrap_or_default();
     let [took, ago] = times(&build).map(format_duration);
@@ -228,7 +236,8 @@ fn report_text(report: &BuildReport) -> String {
     });
     if let Some(missed) = missed {
         let name = shell_word(&printable(&missed.name));
-        text.push_str(&format!("\nWhy was it not cached? ringforge explain --target {name}\n"));
+        let command = format!("ringforge explain --target {name}{node_flags}");
+        text.push_str(&format!("\nWhy was it not cached? {command}\n"));
     }
     text
 }
@@ -311,7 +320,7 @@ mod tests {
             refused: vec![RefusedCalls { message: hostile, count: 2, ..RefusedCalls::default() }],
             ..BuildReport::default()
         };
-        let text = report_text(&report);
+        let text = report_text(&report, "");
         for part in [
             "hits 1 (25.0 %), misses 3",
             "\n//a:b      0     3 ",

@@ -1,13 +1,15 @@
 //! `ringforge cluster`: prints the nodes of a cluster as one of them sees it.
 
 use crate::{
-    commands::node_client::{self, CONNECT_TIMEOUT, ClientTlsArguments},
+    commands::{
+        node_client::{self, CONNECT_TIMEOUT, ClientTlsArguments},
+        output,
+    },
     text::{align_columns, format_size, hide_user, printable},
 };
-use anyhow::{Context, anyhow};
+use anyhow::anyhow;
 use proto::node::{Member, ViewRequest, ViewResponse, cluster_client::ClusterClient};
 use serde_json::{Value, json};
-use std::io::{self, Write};
 use tonic::{Code, Status};
 
 /// The arguments of `ringforge cluster`.
@@ -38,7 +40,7 @@ pub(crate) fn run(arguments: ClusterArguments) -> anyhow::Result<()> {
     let ClusterArguments { address, tls, json } = arguments;
     let view = node_client::new_runtime()?.block_on(fetch_view(&address, &tls))?;
     let text = if json { format!("{:#}\n", view_json(&view)) } else { view_table(&view) };
-    io::stdout().write_all(text.as_bytes()).context("printing")
+    output::print_text(&text)
 }
 
 async fn fetch_view(address: &str, tls: &ClientTlsArguments) -> anyhow::Result<ViewResponse> {

@@ -1,7 +1,7 @@
 //! `ringforge store`: inspects or changes the store of a stopped node. It never creates a store.
 
 use crate::{
-    commands::{node_client::digest_function_parser, progress::Progress},
+    commands::{node_client::digest_function_parser, output, progress::Progress},
     protocol::reapi::digest_from_proto,
     settings::{NodeSettings, SettingsArguments, SettingsErrors, SettingsFlags},
     text::format_size,
@@ -138,7 +138,7 @@ pub(crate) fn run(arguments: StoreArguments) -> anyhow::Result<ExitCode> {
 }
 
 fn print_text(text: &str) -> anyhow::Result<ExitCode> {
-    io::stdout().write_all(text.as_bytes()).context("printing")?;
+    output::print_text(text)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -231,7 +231,7 @@ fn verify_store(store: &OfflineStore, json: bool) -> anyhow::Result<ExitCode> {
     });
     drop(progress);
     let text = if json { verified_json(&verified) } else { verified_text(&verified) };
-    io::stdout().write_all(text.as_bytes()).context("printing")?;
+    output::print_text(&text)?;
     let is_whole = verified.damaged.is_empty();
     Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -2,11 +2,14 @@
 //! event format of Perfetto and Chrome.
 
 use crate::{
-    commands::node_client::{self, MESSAGE_BYTES_MAX, NodeArguments, NodeClient},
+    commands::{
+        node_client::{self, MESSAGE_BYTES_MAX, NodeArguments, NodeClient},
+        output,
+    },
     protocol::reapi::{
         digest_from_proto, digest_function_to_proto, digest_to_proto, parse_digest_function,
     },
-    text::{hide_user, printable},
+    text::{escape_controls, hide_user, printable},
 };
 use anyhow::{Context, bail};
 use engine::{
@@ -25,7 +28,6 @@ use proto::{
 };
 use serde_json::{Map, Value, json};
 use std::{
-    io::Write as _,
     path::PathBuf,
     process::ExitCode,
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -87,10 +89,9 @@ pub(crate) fn run(arguments: TraceArguments) -> anyhow::Result<ExitCode> {
     };
     let text = format!("{:#}\n", trace_events(&history)?);
     match &arguments.output {
-        None => std::io::stdout().write_all(text.as_bytes()).context("printing")?,
-        Some(file) => {
-            std::fs::write(file, text).with_context(|| format!("can't write {}", file.display()))?
-        }
+        None => output::print_text(&text)?,
+        Some(file) => std::fs::write(file, &*escape_controls(&text))
+            .with_context(|| format!("can't write {}", file.display()))?,
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,6 +1,6 @@
 //! Writes HTML. Markup has to be a constant of this program; everything else is escaped.
 
-use crate::text::decode_percent;
+use crate::text::is_control;
 use engine::digest::Digest;
 use std::fmt::{self, Display, Write};
 
@@ -88,9 +88,7 @@ impl Write for Escaped<'_> {
                 '"' => self.0.push_str("&quot;"),
                 '\'' => self.0.push_str("&#39;"),
                 '\n' | '\t' => self.0.push(letter),
-                // These characters change the order in which text is shown.
-                '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => self.0.push(REPLACEMENT),
-                letter if letter.is_control() => self.0.push(REPLACEMENT),
+                letter if is_control(letter) => self.0.push(REPLACEMENT),
                 letter => self.0.push(letter),
             }
         }
@@ -112,18 +110,10 @@ impl Display for UrlEncoded<'_> {
     }
 }
 
-/// The decoded value of the parameter `name`.
-pub(crate) fn query_value(query: &str, name: &str) -> Option<String> {
-    let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-    let (_, value) = pairs.find(|(key, _)| *key == name)?;
-    let bytes = decode_percent(&value.replace('+', " "));
-    Some(String::from_utf8_lossy(&bytes).into_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status_page::parse_digest_path;
+    use crate::{status_page::parse_digest_path, text::query_value};
     use engine::digest::DigestFunction;
 
     #[test]

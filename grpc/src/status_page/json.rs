@@ -1,12 +1,16 @@
 //! The content of the status pages as JSON.
 
-use crate::status_page::{JSON_TYPE, NodeSnapshot, PageResponse, StatusPages, action_usage};
+use crate::{
+    status_page::{JSON_TYPE, NodeSnapshot, PageResponse, StatusPages, action_usage},
+    text::escape_controls,
+};
 use engine::exec::{Requester, STAGES, Timestamps};
 use serde_json::{Map, Value, json};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 fn json_response(value: &Value) -> PageResponse {
-    PageResponse { status: 200, content_type: JSON_TYPE, body: format!("{value:#}\n") }
+    let body = escape_controls(&format!("{value:#}\n")).into_owned();
+    PageResponse { status: 200, content_type: JSON_TYPE, body }
 }
 
 pub(crate) fn cores(pages: &StatusPages, snapshot: &NodeSnapshot) -> PageResponse {

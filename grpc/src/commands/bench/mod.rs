@@ -7,17 +7,14 @@ mod report;
 pub(crate) use crate::commands::bench::quick_look::measure_action;
 
 use crate::{
-    commands::node_client::{self, NodeArguments, node_target},
+    commands::{
+        node_client::{self, NodeArguments, node_target},
+        output,
+    },
     text::hide_user,
 };
 use ::bench::{ComparisonOptions, ComparisonPlan, NamedServer, Server, compare, split_name};
-use anyhow::Context;
-use std::{
-    io::{self, Write},
-    process::ExitCode,
-    rc::Rc,
-    time::Duration,
-};
+use std::{process::ExitCode, rc::Rc, time::Duration};
 
 /// The rows of a comparison. Those with thousands of inputs are left to `--rows`: they take minutes
 /// on some servers.
@@ -90,7 +87,7 @@ async fn compare_servers(arguments: &BenchArguments) -> anyhow::Result<bool> {
     };
     let comparison = compare(&arguments.comparison, plan).await?;
     let text = if arguments.json { comparison.json()? + "\n" } else { comparison.table() };
-    io::stdout().write_all(text.as_bytes()).context("printing")?;
+    output::print_text(&text)?;
     Ok(comparison.is_complete())
 }
 

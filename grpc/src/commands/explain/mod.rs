@@ -18,16 +18,13 @@ use crate::commands::{
         report::Explanation,
     },
     node_client::{self, FieldBudget, NodeArguments, NodeClient, parse_digest},
+    output,
 };
 use anyhow::{Context, anyhow, ensure};
 use clap::ValueHint;
 use engine::digest::Digest;
 use proto::reapi::{self, Action, Command};
-use std::{
-    io::{self, Write},
-    path::PathBuf,
-    process::ExitCode,
-};
+use std::{path::PathBuf, process::ExitCode};
 
 /// The arguments of `ringforge explain`.
 #[derive(Debug, clap::Args)]
@@ -90,13 +87,13 @@ pub(crate) fn run(arguments: &ExplainArguments) -> ExitCode {
         _ => in_runtime(compare_named_actions(arguments)),
     };
     let printed = explained.and_then(|(text, status)| {
-        io::stdout().write_all(text.as_bytes()).context("printing")?;
+        output::print_text(&text)?;
         Ok(status)
     });
     match printed {
         Ok(status) => ExitCode::from(status),
         Err(error) => {
-            eprintln!("ringforge: {error:#}");
+            output::print_message(&format!("{error:#}"));
             ExitCode::from(EXIT_ERROR)
         }
     }

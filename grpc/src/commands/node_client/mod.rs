@@ -9,7 +9,7 @@ pub(crate) use crate::commands::node_client::messages::{
 
 use crate::{
     protocol::error_status,
-    text::{hide_user, printable},
+    text::{hide_user, printable, shell_word},
     text_file::read_text_file,
     transport::client::{ConnectSettings, GrpcConnection, GrpcTarget, error_chain},
     upstream::reapi::{ReapiClient, ReapiClientSettings},
@@ -31,7 +31,7 @@ pub(crate) struct NodeArguments {
     #[arg(
         long,
         value_name = "ADDRESS",
-        default_value = "127.0.0.1:8980",
+        default_value = DEFAULT_NODE,
         value_hint = ValueHint::Hostname
     )]
     pub(crate) node: String,
@@ -59,6 +59,20 @@ pub(crate) struct ClientTlsArguments {
     pub(crate) token_file: Option<PathBuf>,
 }
 
+impl ClientTlsArguments {
+    /// These arguments again, each with a space before it, for a command that the user is to run.
+    pub(crate) fn to_flags(&self) -> String {
+        let Self { ca, cert, key, token_file } = self;
+        let files = [("ca", ca), ("cert", cert), ("key", key), ("token-file", token_file)];
+        let flag = |(name, file): (&str, &Option<PathBuf>)| {
+            Some(format!(" --{name} {}", shell_word(&file.as_ref()?.to_string_lossy())))
+        };
+        files.into_iter().filter_map(flag).collect()
+    }
+}
+
+/// The default of `--node`.
+pub(crate) const DEFAULT_NODE: &str = "127.0.0.1:8980";
 /// Timeout of a connection attempt.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a call: the largest reply is a batch of blobs over a slow line.

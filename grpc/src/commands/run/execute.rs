@@ -10,7 +10,8 @@
 use crate::{
     commands::{
         node_client::{MESSAGE_BYTES_MAX, NodeClient},
-        run::{output_stream::StreamPrinter, print_message},
+        output::print_message,
+        run::output_stream::StreamPrinter,
     },
     text::printable,
 };

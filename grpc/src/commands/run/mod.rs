@@ -14,6 +14,7 @@ pub(crate) mod upload;
 use crate::{
     commands::{
         node_client::{self, NodeClient},
+        output::print_message,
         run::{
             action::NewAction, arguments::RunArguments, execute::RunningOperation,
             output_stream::PrintError, timing::LocalTimes, upload::UploadSummary,
@@ -29,13 +30,7 @@ use proto::{
     reapi::{ActionResult, ExecuteRequest, ExecuteResponse, ExecutionPolicy},
     rpc::{self, PreconditionFailure},
 };
-use std::{
-    future::ready,
-    io::{self, Write},
-    pin::pin,
-    process::ExitCode,
-    time::Instant,
-};
+use std::{future::ready, pin::pin, process::ExitCode, time::Instant};
 use tonic::Code;
 
 /// The command line is wrong.
@@ -62,11 +57,6 @@ pub(crate) fn run(arguments: &RunArguments) -> ExitCode {
         status
     });
     ExitCode::from(exit_status.unwrap_or_else(|error| error_status(&error)))
-}
-
-/// Prints a line on standard error and ignores a failure.
-fn print_message(line: &str) {
-    let _ = writeln!(io::stderr(), "ringforge: {line}");
 }
 
 /// Reports an error and returns its exit status.

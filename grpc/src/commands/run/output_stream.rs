@@ -1,7 +1,7 @@
 //! Prints one output stream of an action, stdout or stderr: while the action runs, and the rest
 //! from its result. Each byte is printed once.
 
-use crate::commands::{node_client::NodeClient, run::print_message};
+use crate::commands::{node_client::NodeClient, output::print_message};
 use anyhow::Context;
 use bytes::Bytes;
 use engine::{

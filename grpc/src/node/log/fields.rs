@@ -1,7 +1,7 @@
 //! The fields of an event without those that are empty, on one line for text and as an object for
 //! JSON.
 
-use crate::text::printable;
+use crate::text::{escape_controls, printable};
 use serde_json::{Map, Value, json};
 use std::fmt::{self, Write as _};
 use tracing::{
@@ -46,7 +46,7 @@ struct TextVisitor {
 impl Visit for TextVisitor {
     fn record_str(&mut self, field: &Field, text: &str) {
         match field.name() {
-            MESSAGE => text.clone_into(&mut self.message),
+            MESSAGE => self.message = printable(text),
             _ if text.is_empty() => {}
             name => drop(write!(self.fields, " {name}={text:?}")),
         }
@@ -81,7 +81,8 @@ where
         SystemTime.format_time(&mut Writer::new(&mut time))?;
         event.record(&mut fields);
         let (level, target) = (event.metadata().level().as_str(), event.metadata().target());
-        let (fields, target) = (Value::Object(fields.0), json!(target));
+        let (fields, target) = (Value::Object(fields.0).to_string(), json!(target));
+        let fields = escape_controls(&fields);
         writeln!(
             writer,
             r#"{{"timestamp":"{time}","level":"{level}","fields":{fields},"target":{target}}}"#
