@@ -149,9 +149,12 @@ impl ServiceContext {
     ) -> Result<&'a Caller, Status> {
         engine::trace::set_instance(instance);
         let caller = head.caller()?;
-        caller
-            .check_permission(permission, instance)
-            .map_err(|denied| self.denial_status(&denied))?;
+        caller.check_permission(permission, instance).map_err(|denied| {
+            if permission == Permission::WriteCas {
+                self.authenticator.record_refused_upload(head, instance, &denied);
+            }
+            self.denial_status(&denied)
+        })?;
         Ok(caller)
     }
 
@@ -170,9 +173,7 @@ impl ServiceContext {
     }
 
     pub(crate) fn record_audit(&self, head: RequestHead<'_>, entry: AuditEntry<'_>) {
-        if let Ok(caller) = head.caller() {
-            self.authenticator.record_audit(caller, head.connection(), entry);
-        }
+        self.authenticator.record_audit(head.caller().ok(), head.connection(), entry);
     }
 
     /// The blobs that an instance can read and write, for a caller with a permission there.

@@ -3,7 +3,7 @@
 //! clients use, too.
 
 use crate::{
-    auth::{Permission, RequestHead},
+    auth::{AuditEntry, Permission, RequestHead},
     metrics::LookupKind,
     protocol::{
         error_status::blob_status, message_fields::InvalidMessage, packed_digests::unpack_digests,
@@ -102,7 +102,12 @@ impl NodeCache for NodeCacheService {
         request: Request<PutResultCopiesRequest>,
     ) -> Result<Response<PutResultCopiesResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        self.context.check_is_peer(RequestHead::of(&metadata, &extensions))?;
+        let head = RequestHead::of(&metadata, &extensions);
+        self.context.check_is_peer(head).inspect_err(|status| {
+            let (method, outcome) = ("PutResults", status.message());
+            self.context
+                .record_audit(head, AuditEntry { method, instance: None, digest: None, outcome });
+        })?;
         let mut copies = Vec::with_capacity(request.results.len());
         for copy in request.results {
             let key = parse_key(&copy.key)?;

@@ -9,8 +9,7 @@
 
 use crate::{
     auth::{
-        self, AccessDenied, AuditEntry, Authentication, Caller, CallerPermit, RequestHead,
-        RequiredPermission,
+        self, AccessDenied, Authentication, Caller, RequestHead, RequiredPermission,
         methods::{GRPC_SERVICES, METHODS, method_index},
     },
     cluster::node_caches,
@@ -236,12 +235,15 @@ impl GrpcRouter {
         required: RequiredPermission,
         call: UnauthenticatedCall,
     ) -> LocalBoxFuture<'static, RouterReply> {
-        let UnauthenticatedCall { mut request, deadline, mut call } = call;
+        let UnauthenticatedCall { request, deadline, mut call } = call;
         let (head, path) =
             (RequestHead::new(request.headers(), request.extensions()), request.uri().path());
-        match caller.and_then(|caller| self.authorize_call(caller, required, (head, path))) {
+        match self.byte_stream.context.authenticator.authorize_call(caller, required, head, path) {
             Ok((caller, permit)) => {
-                request.extensions_mut().insert(caller);
+                let (mut parts, body) = request.into_parts();
+                auth::mark_upload(&mut parts.extensions, required, &parts.uri);
+                parts.extensions.insert(caller);
+                let request = Request::from_parts(parts, body);
                 call.hold_permit(permit);
                 self.serve_call(request, deadline, call)
             }
@@ -250,26 +252,6 @@ impl GrpcRouter {
                 Box::pin(async move { refused_reply(&status, call) })
             }
         }
-    }
-
-    /// Checks limits and permission of the caller, and returns its permit to run a request.
-    pub(super) fn authorize_call(
-        &self,
-        caller: Caller,
-        required: RequiredPermission,
-        (head, path): (RequestHead<'_>, &str),
-    ) -> Result<(Caller, Option<CallerPermit>), AccessDenied> {
-        let connection = head.connection();
-        let within_limits =
-            caller.register_connection(connection).and_then(|()| caller.begin_request());
-        let authorized = required.check(&caller).and(within_limits);
-        if required.is_audited() {
-            let outcome = authorized.as_ref().map_or_else(ToString::to_string, |_| "ok".to_owned());
-            let method = path.rsplit('/').next().unwrap_or_default();
-            let entry = AuditEntry { method, instance: None, digest: None, outcome: &outcome };
-            self.byte_stream.context.authenticator.record_audit(&caller, connection, entry);
-        }
-        authorized.map(|permit| (caller, permit))
     }
 
     fn serve_call(

@@ -64,6 +64,7 @@ pub(super) fn prepare(head: &mut Head) -> WholeRequests {
     let build = head.extensions.get().cloned();
     let has_rare_headers = auth::has_rare_headers(&head.headers);
     head.extensions.insert(KnownCall { call, method, required, has_rare_headers, build });
+    auth::mark_upload(&mut head.extensions, required, &head.uri);
     if let Some(authorization) = auth::authorization_of_authority(&head.uri) {
         head.headers.entry(AUTHORIZATION).or_insert(authorization);
     }
@@ -113,10 +114,9 @@ async fn serve(
         Authentication::Done(caller) => caller,
         Authentication::Pending(pending) => pending.verdict().await,
     };
-    let authorize =
-        |caller| router.authorize_call(caller, known.required, (request, head.uri.path()));
-    let (caller, permit) =
-        caller.and_then(authorize).map_err(|denied| context.denial_status(&denied))?;
+    let authorized =
+        context.authenticator.authorize_call(caller, known.required, request, head.uri.path());
+    let (caller, permit) = authorized.map_err(|denied| context.denial_status(&denied))?;
     call.hold_permit(permit);
     let request = request.with_caller(&caller);
     fast_path::serve_received(&router.byte_stream, request, known.call, body).await
