@@ -1,8 +1,10 @@
 //! The audit log of written results and of calls by admins, and the counter of refused calls.
 
 use crate::{Fixture, bearer, connect};
+use prost::Message;
 use proto::{
-    node::ViewRequest,
+    bytestream::WriteRequest,
+    node::{DeleteResultsRequest, ViewRequest},
     reapi::{ActionResult, UpdateActionResultRequest},
 };
 use ringforge_tests::{client::digest, eventually, free_port};
@@ -16,6 +18,9 @@ use std::{
 use tonic::Code;
 
 const UPDATE: &str = "/build.bazel.remote.execution.v2.ActionCache/UpdateActionResult";
+const BATCH_UPDATE: &str =
+    "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchUpdateBlobs";
+const SPLICE: &str = "/build.bazel.remote.execution.v2.ContentAddressableStorage/SpliceBlob";
 const VIEW: &str = "/ringforge.v1.Cluster/View";
 
 fn update_request() -> UpdateActionResultRequest {
@@ -89,6 +94,58 @@ async fn the_audit_log_has_granted_and_denied_calls() {
     })
     .await;
     assert!(node.stop().success());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_refused_write_has_one_line_in_the_audit_log() {
+    let fixture = Fixture::new();
+    let tokens = fixture.write_tokens(&["reader", "elsewhere"]);
+    let audit = fixture.path("audit.log");
+    let node = fixture.start_node(&[
+        ("AUTH__TOKENS", &tokens),
+        ("AUTH__GRANTS", "reader * read, elsewhere other all"),
+        ("AUTH__AUDIT", audit.to_str().unwrap()),
+    ]);
+    let blob = digest(b"x");
+    let resource_name =
+        format!("uploads/{}/blobs/{}/1", "d8a1a6a5-6d5c-4bd0-a6d5-1d2f0c9b7e11", blob.hash);
+    let write = WriteRequest { resource_name, ..Default::default() }.encode_to_vec();
+    let delete = DeleteResultsRequest { action_digest: Some(blob), ..Default::default() };
+    let calls = [
+        ("UpdateActionResult", UPDATE, update_request().encode_to_vec()),
+        ("PushBlob", "/build.bazel.remote.asset.v1.Push/PushBlob", Vec::new()),
+        ("PushDirectory", "/build.bazel.remote.asset.v1.Push/PushDirectory", Vec::new()),
+        ("DeleteResult", "/ringforge.v1.Results/Delete", delete.encode_to_vec()),
+        ("PutResults", "/ringforge.v1.NodeCache/PutResults", Vec::new()),
+        ("Write", "/google.bytestream.ByteStream/Write", write),
+        ("BatchUpdateBlobs", BATCH_UPDATE, Vec::new()),
+        ("SpliceBlob", SPLICE, Vec::new()),
+    ];
+    let anonymous = connect(&node, None).await;
+    let mut expected = Vec::new();
+    for (who, authorization) in [
+        ("token:reader", Some(bearer("reader"))),
+        ("token:elsewhere", Some(bearer("elsewhere"))),
+        ("unknown", Some(bearer("stranger"))),
+        ("anonymous", None),
+    ] {
+        let caller = anonymous.with_authorization(authorization.as_deref());
+        for (method, path, message) in &calls {
+            let code = caller.call(path, message.clone().into()).await.unwrap_err().code();
+            assert!(matches!(code, Code::PermissionDenied | Code::Unauthenticated), "{path}");
+            expected.push([who, method].map(str::to_owned));
+        }
+        // Refused reads are not recorded.
+        caller.capabilities_status("main").await;
+    }
+    let read_log = || fs::read_to_string(&audit).unwrap_or_default();
+    eventually("all are recorded", async || read_log().matches('\n').count() >= expected.len())
+        .await;
+    let entries = parse_entries(&read_log());
+    assert!(entries.iter().all(|[.., outcome]| outcome != "ok"), "{entries:?}");
+    assert!(entries[0][2] == "main" && !entries[0][3].is_empty(), "{entries:?}");
+    let found: Vec<_> = entries.into_iter().map(|[who, method, ..]| [who, method]).collect();
+    assert_eq!(found, expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,7 +1,10 @@
 //! JSON Web Tokens (JWT) of an identity provider, whose keys (JWKS) are in a file or at an address.
 
 use crate::{Fixture, connect};
-use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use base64::{
+    Engine,
+    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
+};
 use ring::{
     rand::SystemRandom,
     signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair},
@@ -154,6 +157,12 @@ async fn signed_tokens_of_each_algorithm_are_accepted_and_invalid_ones_rejected(
         let alice = anonymous.with_authorization(Some(&key.token(id, &claims("alice"))));
         let capabilities = alice.capabilities("main").await.unwrap();
         assert!(capabilities.execution_capabilities.unwrap().exec_enabled, "{id}");
+        let as_password = key.token(id, &claims("alice")).replace("Bearer ", "any:");
+        let basic = format!("Basic {}", STANDARD.encode(as_password));
+        assert_eq!(
+            anonymous.with_authorization(Some(&basic)).capabilities_status("main").await,
+            "ok"
+        );
         let mallory = anonymous.with_authorization(Some(&key.token(id, &claims("mallory"))));
         assert!(
             mallory.capabilities("main").await.is_ok(),

@@ -26,7 +26,7 @@ async fn a_token_made_by_ringforge_token_is_accepted_and_others_are_not() {
         (Some(&*line), "Unauthenticated: authorization is neither Bearer nor Basic"),
         (
             Some("Basic Y2k6eA=="),
-            "Unauthenticated: this node accepts no passwords (auth.htpasswd is not set)",
+            "Unauthenticated: the password is not a known token, and auth.htpasswd is not set",
         ),
     ] {
         let header = header.map(str::trim);

@@ -54,6 +54,10 @@ impl Caller {
         Self::new(CallerKind::ClusterNode, name, PermissionsByInstance::all(), None)
     }
 
+    pub(crate) fn is_anonymous(&self) -> bool {
+        self.0.kind == CallerKind::Anonymous
+    }
+
     pub(crate) fn has_permission(&self, permission: Permission, instance: &str) -> bool {
         self.0.permissions.in_instance(instance).contains(permission)
     }

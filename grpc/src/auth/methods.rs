@@ -12,6 +12,8 @@ pub(crate) enum RequiredPermission {
     Public,
     /// Any permission in any instance.
     AnyPermission,
+    /// Any permission in any instance, for a write that the service allows to nodes only.
+    NodeWrite,
     /// The permission in any instance: the request names none.
     InAnyInstance(Permission),
     /// To read in any instance, or to administer one. The service shows what belongs to instances
@@ -22,18 +24,38 @@ pub(crate) enum RequiredPermission {
     /// The permission in the instance of the request. The router checks that the caller has it in
     /// any instance, and the service checks the instance.
     InNamedInstance(Permission),
+    /// The permission in the instance of the request, for a change of the action cache. A caller
+    /// with any permission reaches the service, so that the audit log has the instance and digest
+    /// of a refused call.
+    AuditedInNamedInstance(Permission),
 }
 
 impl RequiredPermission {
+    /// Whether the router records every call in the audit log.
     pub(crate) fn is_audited(self) -> bool {
         self == Self::InAnyInstance(Permission::Admin)
+    }
+
+    /// Whether the method writes or deletes. The router records refused calls in the audit log.
+    pub(crate) const fn is_write(self) -> bool {
+        matches!(
+            self,
+            Self::InNamedInstance(Permission::WriteCas)
+                | Self::AuditedInNamedInstance(_)
+                | Self::NodeWrite
+        )
     }
 
     /// Fails if the caller has the permission in no instance.
     pub(crate) fn check(self, caller: &Caller) -> Result<(), AccessDenied> {
         match self {
             Self::Public => Ok(()),
-            Self::AnyPermission | Self::AnyInNamedInstance => caller.check_any_permission(None),
+            Self::AnyPermission | Self::NodeWrite | Self::AnyInNamedInstance => {
+                caller.check_any_permission(None)
+            }
+            Self::AuditedInNamedInstance(permission) => caller
+                .check_any_permission(None)
+                .or_else(|_| caller.check_permission_anywhere(permission)),
             Self::InAnyInstance(permission) | Self::InNamedInstance(permission) => {
                 caller.check_permission_anywhere(permission)
             }
@@ -68,7 +90,8 @@ pub(crate) const GRPC_SERVICES: [&str; 15] = [
 pub(crate) const METHODS: [(&str, RequiredPermission); 39] = {
     use Permission::{Admin, Execute, Read, WriteAc, WriteCas};
     use RequiredPermission::{
-        AnyInNamedInstance, AnyPermission, InAnyInstance, InNamedInstance, Public, ReadOrAdmin,
+        AnyInNamedInstance, AnyPermission, AuditedInNamedInstance, InAnyInstance, InNamedInstance,
+        NodeWrite, Public, ReadOrAdmin,
     };
     [
         ("/google.bytestream.ByteStream/Read", InNamedInstance(Read)),
@@ -90,7 +113,7 @@ pub(crate) const METHODS: [(&str, RequiredPermission); 39] = {
         ("/build.bazel.remote.execution.v2.Execution/Execute", AnyInNamedInstance),
         (
             "/build.bazel.remote.execution.v2.ActionCache/UpdateActionResult",
-            InNamedInstance(WriteAc),
+            AuditedInNamedInstance(WriteAc),
         ),
         ("/build.bazel.remote.execution.v2.Capabilities/GetCapabilities", AnyInNamedInstance),
         (
@@ -117,8 +140,8 @@ pub(crate) const METHODS: [(&str, RequiredPermission); 39] = {
         ("/build.bazel.remote.asset.v1.Fetch/FetchBlob", InNamedInstance(Read)),
         ("/build.bazel.remote.asset.v1.Fetch/FetchDirectory", InNamedInstance(Read)),
         // It decides what others get, as a result of an action does.
-        ("/build.bazel.remote.asset.v1.Push/PushBlob", InNamedInstance(WriteAc)),
-        ("/build.bazel.remote.asset.v1.Push/PushDirectory", InNamedInstance(WriteAc)),
+        ("/build.bazel.remote.asset.v1.Push/PushBlob", AuditedInNamedInstance(WriteAc)),
+        ("/build.bazel.remote.asset.v1.Push/PushDirectory", AuditedInNamedInstance(WriteAc)),
         // Names of operations can't be guessed: whoever knows one has started the operation or may
         // list all.
         ("/build.bazel.remote.execution.v2.Execution/WaitExecution", InAnyInstance(Execute)),
@@ -138,12 +161,12 @@ pub(crate) const METHODS: [(&str, RequiredPermission); 39] = {
         ("/ringforge.v1.Builds/FindActions", ReadOrAdmin),
         ("/ringforge.v1.Cluster/View", InAnyInstance(Admin)),
         ("/ringforge.v1.Cluster/Check", InAnyInstance(Admin)),
-        ("/ringforge.v1.Results/Delete", InNamedInstance(Admin)),
+        ("/ringforge.v1.Results/Delete", AuditedInNamedInstance(Admin)),
         // The service refuses everybody but nodes.
         ("/ringforge.v1.NodeCache/FindBlobs", AnyPermission),
         ("/ringforge.v1.NodeCache/GetResult", AnyPermission),
         ("/ringforge.v1.NodeCache/GetResults", AnyPermission),
-        ("/ringforge.v1.NodeCache/PutResults", AnyPermission),
+        ("/ringforge.v1.NodeCache/PutResults", NodeWrite),
     ]
 };
 
@@ -160,6 +183,14 @@ pub(crate) fn method_index(path: &str) -> usize {
 pub(crate) fn method_names(index: usize) -> (&'static str, &'static str) {
     let names = METHODS.get(index).and_then(|(path, _)| path[1..].split_once('/'));
     names.unwrap_or(("other", "other"))
+}
+
+/// The name of a method in the audit log.
+pub(crate) fn audited_method_name(path: &str) -> &'static str {
+    match method_names(method_index(path)) {
+        ("ringforge.v1.Results", "Delete") => "DeleteResult",
+        (_, method) => method,
+    }
 }
 
 /// Methods that are not served need any permission, so that only known callers are told what is

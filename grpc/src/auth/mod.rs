@@ -5,9 +5,8 @@
 //!   Caller ── check_permission, charge_bytes, … ──► served, or AccessDenied
 //! ```
 //!
-//! gRPC requests call [`Authenticator::authenticate`] and then check permissions on the [`Caller`].
-//! Other servers call [`Authenticator::authorize`]. Both count what they refuse with
-//! [`Authenticator::count_denial`].
+//! Servers call [`Authenticator::authenticate`] or [`Authenticator::identify`], check permissions
+//! on the [`Caller`], and count what they refuse with [`Authenticator::count_denial`].
 
 pub(crate) mod access_denied;
 pub(crate) mod audit_log;
@@ -37,7 +36,7 @@ pub(crate) use crate::auth::{
 
 use crate::{
     auth::{
-        audit_log::AuditLog,
+        audit_log::{AuditLog, AuditedMethod},
         caller_limits::CallerUsages,
         credentials::{
             cache::{CachedVerdict, CredentialCache, CredentialKey},
@@ -47,6 +46,7 @@ use crate::{
         },
         recent_clients::RecentClients,
     },
+    protocol::error_status::shorten_message,
     settings::{
         AuthSettings,
         grants::{CallerKind, Grant, PermissionsByInstance, ProvenIdentity},
@@ -55,7 +55,7 @@ use crate::{
     tls::ClientCertificate,
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
-use http::{HeaderValue, Request, Uri, header::AUTHORIZATION};
+use http::{Extensions, HeaderValue, Request, Uri, header::AUTHORIZATION};
 use std::{
     fmt,
     net::IpAddr,
@@ -161,23 +161,51 @@ impl Authenticator {
         self.state.enforced
     }
 
-    /// Authenticates a request and checks a permission. Counts refusals. A password check runs on
-    /// its own thread, so that this works on any runtime.
-    pub(crate) async fn authorize(
-        &self,
-        request: RequestHead<'_>,
-        instance: &str,
-        permission: Permission,
-    ) -> Result<Caller, AccessDenied> {
-        let authentication = match self.authenticate(request) {
+    /// Authenticates a request, and waits for the check of a password. That runs on its own thread,
+    /// so this works on any runtime.
+    pub(crate) async fn identify(&self, request: RequestHead<'_>) -> Result<Caller, AccessDenied> {
+        match self.authenticate(request) {
             Authentication::Done(authentication) => authentication,
             Authentication::Pending(pending) => pending.verdict().await,
-        };
-        let authorized = authentication.and_then(|caller| {
-            caller.register_connection(request.connection())?;
-            caller.check_permission(permission, instance).map(|()| caller)
+        }
+    }
+
+    /// Checks the limits and the permission of a gRPC call, and returns the caller with its permit
+    /// to run a request. Records refused writes and calls of administrators in the audit log.
+    pub(crate) fn authorize_call(
+        &self,
+        caller: Result<Caller, AccessDenied>,
+        required: RequiredPermission,
+        head: RequestHead<'_>,
+        path: &str,
+    ) -> Result<(Caller, Option<CallerPermit>), AccessDenied> {
+        let connection = head.connection();
+        let permit = caller.as_ref().map_err(Clone::clone).and_then(|caller| {
+            let within_limits =
+                caller.register_connection(connection).and_then(|()| caller.begin_request());
+            required.check(caller).and(within_limits)
         });
-        authorized.inspect_err(|denied| self.count_denial(denied))
+        if required.is_audited() || (permit.is_err() && required.is_write()) {
+            let outcome = permit.as_ref().map_or_else(ToString::to_string, |_| "ok".to_owned());
+            let method = methods::audited_method_name(path);
+            let entry = AuditEntry { method, instance: None, digest: None, outcome: &outcome };
+            self.record_audit(caller.as_ref().ok(), connection, entry);
+        }
+        Ok((caller?, permit?))
+    }
+
+    /// Records that a gRPC call may not upload blobs to an instance.
+    pub(crate) fn record_refused_upload(
+        &self,
+        head: RequestHead<'_>,
+        instance: &str,
+        denied: &AccessDenied,
+    ) {
+        let Some(&AuditedMethod(method)) = head.extension() else { return };
+        let (instance, outcome) = (shorten_message(instance), shorten_message(denied.to_string()));
+        let entry =
+            AuditEntry { method, instance: Some(&instance), digest: None, outcome: &outcome };
+        self.record_audit(head.caller().ok(), head.connection(), entry);
     }
 
     /// Finds out who sends a request. For known credentials this costs one hash.
@@ -192,9 +220,12 @@ impl Authenticator {
             });
         }
         let mut headers = request.headers().get_all(AUTHORIZATION).iter();
-        match (headers.next(), headers.next(), request.certificate()) {
+        let first = headers.next();
+        // Some versions of reclient repeat the header, as does Bazel if two flags give a token.
+        let different = headers.find(|other| Some(*other) != first);
+        match (first, different, request.certificate()) {
             (Some(_), Some(_), _) => Authentication::Done(Err(bad_credentials(
-                "the request has two authorization headers",
+                "the request has two different authorization headers: send one",
             ))),
             (Some(header), None, _) => state.authenticate_header(header),
             (None, _, Some(certificate)) if certificate.is_signed_by_client_ca() => {
@@ -209,16 +240,9 @@ impl Authenticator {
         self.state.denial_counts[denied.reason_index()].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The header `WWW-Authenticate` for HTTP 401.
-    pub(crate) fn challenge(&self) -> HeaderValue {
-        let scheme = if self.state.passwords.is_some() { "Basic" } else { "Bearer" };
-        let value = HeaderValue::from_str(&format!("{scheme} realm=\"ringforge\""));
-        value.unwrap_or_else(|_| HeaderValue::from_static("Bearer"))
-    }
-
     pub(crate) fn record_audit(
         &self,
-        caller: &Caller,
+        caller: Option<&Caller>,
         connection: Option<&ClientConnection>,
         entry: AuditEntry<'_>,
     ) {
@@ -235,6 +259,11 @@ impl Authenticator {
         let callers = self.state.caller_usages.len();
         AuthCounts { denied, callers, audit_lines_lost: self.state.audit_log.lost_lines() }
     }
+}
+
+/// Whether a password has the form of a JWT: three parts, of which the first is JSON in base64.
+fn looks_like_jwt(password: &str) -> bool {
+    password.starts_with("eyJ") && password.split('.').count() == 3
 }
 
 fn bad_credentials(why: &str) -> AccessDenied {
@@ -324,10 +353,18 @@ impl AuthenticatorState {
                 "authorization is neither Bearer nor Basic",
             )));
         }
-        let check = match (&self.passwords, parse_basic_credentials(credential)) {
-            (None, _) => {
-                Err(bad_credentials("this node accepts no passwords (auth.htpasswd is not set)"))
-            }
+        let basic = parse_basic_credentials(credential);
+        // Gradle and others can only send a name and a password. The token alone names the caller.
+        if let Some(token) = basic.as_ref().and_then(|basic| str::from_utf8(&basic.password).ok())
+            && (credentials.tokens.find_name(token.as_bytes()).is_some()
+                || (self.jwt_validator.is_some() && looks_like_jwt(token)))
+        {
+            return Authentication::Done(self.authenticate_token(key, token, &credentials));
+        }
+        let check = match (&self.passwords, basic) {
+            (None, _) => Err(bad_credentials(
+                "the password is not a known token, and auth.htpasswd is not set",
+            )),
             (_, None) => {
                 Err(bad_credentials("authorization: Basic is not base64 of NAME:PASSWORD"))
             }
@@ -411,6 +448,13 @@ impl AuthenticatorState {
     ) {
         let verdict = Ok(caller.clone());
         self.credential_cache.put(key, CachedVerdict { verdict, valid_until, generation });
+    }
+}
+
+/// Marks a gRPC call that may upload blobs, for [`Authenticator::record_refused_upload`].
+pub(crate) fn mark_upload(extensions: &mut Extensions, required: RequiredPermission, uri: &Uri) {
+    if required.is_write() || uri.path().starts_with("/build.bazel.remote.asset.v1.Fetch/") {
+        extensions.insert(AuditedMethod(methods::audited_method_name(uri.path())));
     }
 }
 

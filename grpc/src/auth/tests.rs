@@ -49,7 +49,12 @@ fn authorize(
     }
     let extensions = http::Extensions::new();
     let request = RequestHead::new(&headers, &extensions);
-    block_on(authenticator.authorize(request, INSTANCE, permission))
+    let caller = block_on(authenticator.identify(request));
+    let authorized = caller.and_then(|caller| {
+        caller.register_connection(request.connection())?;
+        caller.check_permission(permission, INSTANCE).map(|()| caller)
+    });
+    authorized.inspect_err(|denied| authenticator.count_denial(denied))
 }
 
 fn basic_header(claim: &str) -> String {
@@ -73,7 +78,13 @@ fn headers_lead_to_a_caller_or_a_reason() {
         (vec!["Bearer a.b.c".to_owned()], Permission::Read, "bad_credentials"),
         (vec!["Bearer".to_owned()], Permission::Read, "bad_credentials"),
         (vec!["Digest x".to_owned()], Permission::Read, "bad_credentials"),
-        (vec!["Bearer s3cret".to_owned(); 2], Permission::Read, "bad_credentials"),
+        (vec!["Bearer s3cret".to_owned(); 2], Permission::Read, "token:ci"),
+        (
+            vec!["Bearer s3cret".to_owned(), "Bearer other".to_owned()],
+            Permission::Read,
+            "bad_credentials",
+        ),
+        (vec![basic_header("anyone:s3cret")], Permission::Read, "token:ci"),
         (vec![], Permission::Read, "no_credentials"),
     ] {
         let authorization: Vec<&str> = authorization.iter().map(String::as_str).collect();
