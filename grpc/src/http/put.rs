@@ -9,6 +9,7 @@ use crate::{
         get::raw_entry_action,
         json,
         path::{CachePath, HttpCacheEntry},
+        turborepo,
     },
     protocol::reapi::digest_to_proto,
     services::action_cache::check_uploaded_result,
@@ -57,6 +58,7 @@ impl HttpCacheService {
                 let file = OutputFile {
                     path: RAW_OUTPUT_PATH.to_owned(),
                     digest: Some(digest_to_proto(&content)),
+                    node_properties: turborepo::headers_to_properties(headers),
                     ..OutputFile::default()
                 };
                 let result = ActionResult { output_files: vec![file], ..ActionResult::default() };

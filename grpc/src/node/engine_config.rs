@@ -9,7 +9,7 @@ use crate::{
         AbandonedActions, ClientAuth, ClusterSettings, CpuChoice, CpuSettings, MetricsSettings,
         MetricsTls, NodeSettings, SandboxSettings, ServerSettings,
     },
-    status_page::{ClientAccess, server::StatusListener},
+    status_page::server::StatusListener,
     text::format_size,
     tls::Tls,
     transport::{ConnectionConfig, HandshakeConfig, PeerTimeouts, ServedPorts},
@@ -235,9 +235,13 @@ pub(crate) fn open_metrics_port(
 }
 
 /// The configuration of the HTTP cache.
-pub(crate) fn http_cache_parts(server: &ServerSettings, store: &StoreContext) -> HttpCacheConfig {
+pub(crate) fn http_cache_parts(
+    server: &ServerSettings,
+    store: &StoreContext,
+    draining: tokio::sync::watch::Receiver<bool>,
+) -> HttpCacheConfig {
     let directory = store.layout.root().into();
-    HttpCacheConfig { directory, header_bytes_max: server.header_bytes_max as usize }
+    HttpCacheConfig { directory, header_bytes_max: server.header_bytes_max as usize, draining }
 }
 
 /// How new connections are accepted.
@@ -250,20 +254,6 @@ pub(crate) fn connection_opening(
     // Handshakes that hang must leave room for connections that work.
     let handshakes_max = (each / 4).clamp(1, HANDSHAKES_MAX);
     HandshakeConfig { tls, handshakes_max }
-}
-
-/// How clients reach the node, for its status page.
-pub(crate) fn client_access(settings: &NodeSettings, address: SocketAddr) -> ClientAccess {
-    let scheme = if settings.tls.is_some() { "grpcs" } else { "grpc" };
-    let url = match address.ip().is_unspecified() {
-        // Each address of this machine: other machines know it by its name.
-        true => {
-            let system = rustix::system::uname();
-            format!("{scheme}://{}:{}", system.nodename().to_string_lossy(), address.port())
-        }
-        false => format!("{scheme}://{address}"),
-    };
-    ClientAccess { url, needs_credentials: settings.requires_known_callers() }
 }
 
 /// The address for clients, and what TLS asks of them.

@@ -51,7 +51,10 @@ use crate::{
     },
     services::{ServiceContext, health::health_service},
     settings::{self, LogFormat, LogLevel, LogSettings, NodeSettings, SettingsArguments},
-    status_page::server::{StatusListener, StatusSources, serve_status},
+    status_page::{
+        ClientAccess,
+        server::{StatusListener, StatusSources, serve_status},
+    },
     tls::{CertificateReload, Tls},
     traces::Traces,
     transport::ConnectionBalancer,
@@ -304,12 +307,17 @@ impl PreparedNode {
             control_runtime: runtime.handle().clone(),
         };
         let (health_reporter, health) = health_service();
+        let (stopping, node_stopping) = watch::channel(false);
         let server = core_server(CoreServerParts {
             context: context.clone(),
             health,
             balancer: balancer.clone(),
             request_metrics: request_metrics.clone(),
-            http_cache: engine_config::http_cache_parts(&settings.server, &store_context),
+            http_cache: engine_config::http_cache_parts(
+                &settings.server,
+                &store_context,
+                node_stopping.clone(),
+            ),
             tracer: traces.as_ref().map(|traces| traces.tracer.clone()),
             socket_queues,
             handshake: engine_config::connection_opening(
@@ -339,11 +347,10 @@ impl PreparedNode {
         Traces::start_export(traces.as_ref(), &local);
         local.spawn_local(builds.clone().run());
         let homes = cluster.as_ref().and_then(JoinedCluster::upstream_metrics);
-        let (stopping, node_stopping) = watch::channel(false);
         let status = StatusSources {
             context: context.clone(),
             store_config: engine_config::store_metrics_config(&store_context),
-            access: engine_config::client_access(&settings, listeners.serving_address(&settings)),
+            access: ClientAccess::new(&settings, listeners.serving_address(&settings), tls.clone()),
             settings: settings.printed_yaml.clone(),
             pages_for: settings.metrics.pages,
             balancer: balancer.clone(),

@@ -151,11 +151,8 @@ fn write_counts(page: &mut Html, caption: &'static str, rows: &[BuildCounts], mo
 fn write_explanation(page: &mut Html, pages: &StatusPages, report: &BuildReport) {
     let missed = report.targets.iter().find(|one| one.misses > 0 && !one.name.is_empty());
     let Some(missed) = missed else { return };
-    page.raw("<section><h2>Why was it not cached?</h2><pre class=copy>ringforge explain --node ");
-    page.text(&pages.access.url).raw(" --target ").text(shell_word(&missed.name));
-    if pages.access.needs_credentials {
-        page.raw(" --token-file FILE");
-    }
+    page.raw("<section><h2>Why was it not cached?</h2><pre class=copy>ringforge explain ");
+    page.text(pages.access.command_flags("")).raw(" --target ").text(shell_word(&missed.name));
     page.raw("</pre></section>");
 }
 
