@@ -1,7 +1,7 @@
 //! Authentication and authorisation over HTTP.
 
 use crate::{Connection, Fixture, HttpResponse, ac_path, cas_path, encoded_result};
-use ringforge_tests::{client::digest, random_bytes};
+use ringforge_tests::{client::digest, random_bytes, until};
 use std::fs;
 
 /// A request with credentials: `NAME:PASSWORD`, a bearer token, or none if `credentials` is empty.
@@ -66,6 +66,11 @@ fn each_caller_may_do_only_what_is_granted() {
         (WRITER, "PUT", "/main/raw/key".to_owned(), 403),
         (READER, "GET", "/main/raw/key".to_owned(), 200),
         ("", "GET", "/main/raw/key".to_owned(), 401),
+        ("no token of anybody's", "PUT", "/main/raw/key".to_owned(), 401),
+        (OWNER, "DELETE", result.clone(), 403),
+        (READER, "DELETE", "/main/raw/key".to_owned(), 403),
+        (READER, "MKCOL", "/main/raw/directory".to_owned(), 403),
+        (&format!("any name:{READER}"), "GET", "/main/raw/key".to_owned(), 200),
     ] {
         let body = match method {
             "PUT" if path.contains("/ac/") => encoded_result(&blob),
@@ -77,15 +82,48 @@ fn each_caller_may_do_only_what_is_granted() {
         let challenge = response.header("www-authenticate");
         assert_eq!(challenge.is_some(), status == 401, "{credentials:?} {method} {path}");
     }
+    until("all is audited", || fs::read_to_string(&audit).unwrap().contains("MKCOL"));
     assert!(fixture.node.stop().success());
     let audit_log = fs::read_to_string(&audit).unwrap();
-    let writes = audit_log.lines().filter(|line| line.contains("PUT /"));
-    assert_eq!(writes.count(), 2, "{audit_log}");
-    assert!(
-        audit_log.contains(&digest(b"granted").hash) && audit_log.contains("owner"),
-        "{audit_log}"
-    );
+    assert_writes_are_audited(&audit_log);
+    assert!(audit_log.contains(&digest(b"granted").hash), "{audit_log}");
     assert!(!audit_log.contains(OWNER), "{audit_log}");
+}
+
+/// The lines for the requests of the test above.
+fn assert_writes_are_audited(audit_log: &str) {
+    let summary = |line: &str| {
+        let line: serde_json::Value = serde_json::from_str(line).unwrap();
+        let [who, method, outcome] =
+            ["who", "method", "outcome"].map(|key| line[key].as_str().unwrap());
+        format!("{who} {method} {}", outcome.split(':').next().unwrap())
+    };
+    let expected = [
+        "token:reader PUT /cas 403",
+        "anonymous PUT /cas 401",
+        "token:writer PUT /ac 403",
+        "token:owner PUT /ac ok",
+        "token:owner PUT /ac 403",
+        "token:owner PUT /raw ok",
+        "token:writer PUT /raw 403",
+        "unknown PUT /raw 401",
+        "token:owner DELETE /ac 403",
+        "token:reader DELETE /raw 403",
+        "token:reader MKCOL /raw 403",
+    ];
+    assert_eq!(audit_log.lines().map(summary).collect::<Vec<_>>(), expected);
+}
+
+#[test]
+fn a_repeated_authorization_header_is_accepted_only_with_the_same_value() {
+    let tokens = tempfile::NamedTempFile::new().unwrap();
+    let line = |name: &str| format!("{name} {}\n", digest(name.as_bytes()).hash);
+    fs::write(&tokens, line("one") + &line("two")).unwrap();
+    let fixture = Fixture::start(&[("AUTH__TOKENS", tokens.path().to_str().unwrap())]);
+    for (names, status) in [(["one", "one", "one"], 404), (["one", "one", "two"], 401)] {
+        let headers = names.map(|name| format!("\r\nAuthorization: Bearer {name}")).concat();
+        assert_eq!(fixture.request(&format!("GET /raw/x HTTP/1.1{headers}"), b"").status, status);
+    }
 }
 
 #[test]

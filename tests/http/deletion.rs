@@ -94,8 +94,9 @@ fn results_are_deleted_by_admins_only_and_entries_by_those_who_may_write_them() 
     assert!(fixture.node.stop().success());
     let audit_log = fs::read_to_string(&audit).unwrap();
     for (method, who) in [("DELETE /ac", "token:admin"), ("DELETE /raw", "token:builder")] {
-        let mut lines = audit_log.lines().filter(|line| line.contains(method));
+        let mut lines =
+            audit_log.lines().filter(|line| line.contains(method) && line.contains("\"ok\""));
         let line = lines.next().unwrap();
-        assert!(line.contains(who) && line.contains("\"ok\"") && lines.next().is_none(), "{line}");
+        assert!(line.contains(who) && lines.next().is_none(), "{line}");
     }
 }

@@ -9,8 +9,10 @@ mod connection_reuse;
 mod connections;
 mod deletion;
 mod limits;
+mod health;
 mod nginx;
 mod status_codes;
+mod turborepo;
 mod upstream;
 mod webdav;
 

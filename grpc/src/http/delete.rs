@@ -6,23 +6,41 @@ use crate::{
         error::HttpCacheError,
         get::raw_entry_action,
         path::{CachePath, HttpCacheEntry},
+        turborepo,
     },
     protocol::reapi::{digest_function_to_proto, digest_to_proto},
     services::results,
 };
+use engine::digest::Digest;
 use proto::node::DeleteResultsRequest;
 use tonic::Status;
 
 impl HttpCacheService {
     /// Deletes an entry here, upstream and on the other nodes of the cluster.
     pub(crate) async fn delete_entry(&self, path: &CachePath) -> Result<(), HttpCacheError> {
-        let (action, may_be_absent) = match &path.entry {
-            HttpCacheEntry::Blob(_) => return Err(HttpCacheError::BlobMethod),
-            HttpCacheEntry::ActionResult(named) => (self.action_digest(*named).await?, false),
-            // ccache stores nothing more at a server where it could not delete an entry, and
-            // another client may have been faster.
-            HttpCacheEntry::Raw(key) => (raw_entry_action(key), true),
-        };
+        match &path.entry {
+            HttpCacheEntry::Blob(_) => Err(HttpCacheError::BlobMethod),
+            HttpCacheEntry::ActionResult(named) => {
+                let existed = self.delete_result(path, self.action_digest(*named).await?).await?;
+                if existed { Ok(()) } else { Err(HttpCacheError::NotFound) }
+            }
+            // An absent entry is no error: ccache stores nothing more at a server where it could
+            // not delete an entry, and another client may have been faster.
+            HttpCacheEntry::Raw(key) => {
+                for key in turborepo::candidate_keys(key) {
+                    self.delete_result(path, raw_entry_action(key)).await?;
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Returns whether the action had a result.
+    async fn delete_result(
+        &self,
+        path: &CachePath,
+        action: Digest,
+    ) -> Result<bool, HttpCacheError> {
         let request = DeleteResultsRequest {
             instance_name: path.instance.clone(),
             action_digest: Some(digest_to_proto(&action)),
@@ -34,9 +52,6 @@ impl HttpCacheService {
             let message = format!("may be left: {}", deletion.failures.join("; "));
             return Err(Status::unavailable(message).into());
         }
-        if deletion.deleted == 0 && !may_be_absent {
-            return Err(HttpCacheError::NotFound);
-        }
-        Ok(())
+        Ok(deletion.deleted > 0)
     }
 }

@@ -4,7 +4,10 @@
 //! status.
 #![deny(clippy::wildcard_enum_match_arm)]
 
-use crate::{auth::AccessDenied, http::path::PathError, protocol::error_status::shorten_message};
+use crate::{
+    auth::AccessDenied, http::path::PathError, protocol::error_status::shorten_message,
+    text::printable,
+};
 use bytes::Bytes;
 use engine::{digest::DigestFunction, store::blob::BlobError};
 use http::{
@@ -17,6 +20,8 @@ use tonic::{Code, Status};
 const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("1");
 const BLOB_METHODS: HeaderValue = HeaderValue::from_static("GET, HEAD, PUT");
 const RESULT_METHODS: HeaderValue = HeaderValue::from_static("GET, HEAD, PUT, DELETE");
+/// Maven sends its credentials only after a Basic challenge. A token may be the password.
+const CHALLENGES: [&str; 2] = ["Basic realm=\"ringforge\"", "Bearer realm=\"ringforge\""];
 
 #[derive(Debug)]
 pub(crate) enum HttpCacheError {
@@ -39,8 +44,7 @@ pub(crate) enum HttpCacheError {
     /// The size of the blob.
     RangeNotSatisfiable(u64),
     Blob(BlobError),
-    /// The header says how the client can authenticate.
-    AccessDenied(AccessDenied, HeaderValue),
+    AccessDenied(AccessDenied),
     /// From code that the cache shares with the gRPC services.
     Status(Status),
 }
@@ -96,7 +100,7 @@ impl HttpCacheError {
             Self::RangeNotSatisfiable(size) => {
                 (StatusCode::RANGE_NOT_SATISFIABLE, format!("the blob has {size} bytes"))
             }
-            Self::AccessDenied(denied, _) => (denied.http_status(), denied.to_string()),
+            Self::AccessDenied(denied) => (denied.http_status(), denied.to_string()),
             // Bazel does not say by itself which function it uses.
             Self::Blob(error @ BlobError::Mismatch(digest))
                 if digest.function() == DigestFunction::Sha256 =>
@@ -116,26 +120,24 @@ impl HttpCacheError {
 
     pub(crate) fn to_response(&self) -> Response<Bytes> {
         let (status, text) = self.status_and_text();
-        let text = shorten_message(text) + "\n";
-        // HEAD gets the length too, but no text.
-        let length = HeaderValue::from(text.len());
-        let mut reply = Response::new(Bytes::from(text));
-        *reply.status_mut() = status;
+        let mut reply = text_response(status, printable(&shorten_message(text)) + "\n");
         let headers = reply.headers_mut();
-        headers.insert(CONTENT_LENGTH, length);
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
         if matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::INSUFFICIENT_STORAGE) {
             headers.insert(RETRY_AFTER, RETRY_SECONDS);
         }
         match self {
             Self::Method => drop(headers.insert(ALLOW, RESULT_METHODS)),
             Self::BlobMethod => drop(headers.insert(ALLOW, BLOB_METHODS)),
-            Self::AccessDenied(denied, challenge) => {
+            Self::AccessDenied(denied) => {
                 if let Some(after) = denied.retry_after() {
                     headers.insert(RETRY_AFTER, after);
                 }
                 if status == StatusCode::UNAUTHORIZED {
-                    headers.insert(WWW_AUTHENTICATE, challenge.clone());
+                    for challenge in CHALLENGES {
+                        headers.append(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
+                    }
+                    // Nx shows the text only if the type has no parameter.
+                    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
                 }
             }
             Self::RangeNotSatisfiable(size) => {
@@ -156,6 +158,17 @@ impl HttpCacheError {
         }
         reply
     }
+}
+
+pub(crate) fn text_response(status: StatusCode, text: String) -> Response<Bytes> {
+    // HEAD gets the length too, but no text.
+    let length = HeaderValue::from(text.len());
+    let mut reply = Response::new(Bytes::from(text));
+    *reply.status_mut() = status;
+    let headers = reply.headers_mut();
+    headers.insert(CONTENT_LENGTH, length);
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    reply
 }
 
 fn blob_error_status(error: &BlobError) -> StatusCode {

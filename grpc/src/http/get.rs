@@ -11,7 +11,9 @@ use crate::{
         json,
         path::{CachePath, HttpCacheEntry},
         range::{self, RequestedRange},
+        turborepo,
     },
+    metrics::LookupKind,
     protocol::reapi::digest_from_proto,
     services::action_cache::get_complete_result,
 };
@@ -20,7 +22,7 @@ use engine::{
     digest::{Digest, DigestFunction},
     upstream::{
         BlobAccess,
-        action_cache::{self, ACTION_SIZE_UNKNOWN},
+        action_cache::{self, ACTION_SIZE_UNKNOWN, CompleteResult},
     },
 };
 use http::{
@@ -31,12 +33,27 @@ use http::{
     },
 };
 use prost::Message;
-use proto::reapi::ActionResult;
+use proto::reapi::{ActionResult, NodeProperty};
 use tonic::Status;
 
 pub(crate) struct HttpGetRequest<'a> {
     pub(crate) headers: &'a HeaderMap,
     pub(crate) with_body: bool,
+}
+
+/// A stored raw entry.
+pub(crate) struct RawEntry {
+    pub(crate) content: Digest,
+    /// The headers that were stored with it.
+    pub(crate) properties: Vec<NodeProperty>,
+}
+
+impl RawEntry {
+    fn of(result: ActionResult) -> Option<Self> {
+        let content = raw_entry_content(&result)?;
+        let properties = result.output_files.into_iter().next()?.node_properties;
+        Some(Self { content, properties: properties.unwrap_or_default().properties })
+    }
 }
 
 impl HttpCacheService {
@@ -71,9 +88,11 @@ impl HttpCacheService {
                 }
                 Ok(reply)
             }
-            HttpCacheEntry::Raw(key) => {
-                let digest = self.raw_entry_digest(path, blobs, key).await?;
-                self.get_blob(access, digest, request).await
+            HttpCacheEntry::Raw(_) => {
+                let entry = self.find_raw_entry(path, blobs).await?;
+                let mut reply = self.get_blob(access, entry.content, request).await?;
+                turborepo::add_stored_headers(&entry.properties, reply.headers_mut());
+                Ok(reply)
             }
         }
     }
@@ -129,17 +148,26 @@ impl HttpCacheService {
         Ok(reply)
     }
 
-    /// The blob that a raw entry consists of.
-    pub(crate) async fn raw_entry_digest(
+    /// Looks up the raw entry at a path. Counts as one action cache lookup.
+    pub(crate) async fn find_raw_entry(
         &self,
         path: &CachePath,
         blobs: &BlobAccess,
-        key: &str,
-    ) -> Result<Digest, HttpCacheError> {
-        let result =
-            get_complete_result(&self.context, blobs, &path.instance, raw_entry_action(key))
-                .await?;
-        result.as_ref().and_then(raw_entry_content).ok_or(HttpCacheError::NotFound)
+    ) -> Result<RawEntry, HttpCacheError> {
+        let HttpCacheEntry::Raw(key) = &path.entry else { return Err(HttpCacheError::NotFound) };
+        let is_valid = |result: &ActionResult, _| raw_entry_content(result).is_some();
+        let mut found = None;
+        for key in turborepo::candidate_keys(key) {
+            let (action, limits) = (raw_entry_action(key), (&*self.context.limits).into());
+            let result = action_cache::get(blobs, &path.instance, action, limits, is_valid).await?;
+            found = result.and_then(CompleteResult::into_message).and_then(RawEntry::of);
+            if found.is_some() {
+                break;
+            }
+        }
+        let hits = usize::from(found.is_some());
+        self.context.lookups.add(LookupKind::Result, &path.instance, hits, 1 - hits);
+        found.ok_or(HttpCacheError::NotFound)
     }
 
     /// The result, after all blobs that it names were fetched to this node: the client asks for

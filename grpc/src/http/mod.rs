@@ -1,15 +1,17 @@
-//! The cache over plain HTTP, as Bazel, ccache and sccache use it: blobs at `/cas/HASH`, results of
-//! actions at `/ac/HASH`, any bytes at `/raw/KEY`. It stores, finds and deletes everything as the
-//! gRPC services do.
+//! The cache over plain HTTP, as Bazel, ccache, Gradle and others use it: blobs at `/cas/HASH`,
+//! action results at `/ac/HASH`, any bytes at `/raw/KEY`. It stores, finds and deletes everything
+//! as the gRPC services do.
 
 pub(crate) mod body;
 pub(crate) mod delete;
 pub(crate) mod error;
 pub(crate) mod get;
+pub(crate) mod health;
 pub(crate) mod json;
 pub(crate) mod path;
 pub(crate) mod put;
 pub(crate) mod range;
+pub(crate) mod turborepo;
 pub(crate) mod webdav;
 
 use crate::{
@@ -40,7 +42,7 @@ use http::{
 };
 use hyper::{body::Incoming, service::Service};
 use std::{cell::Cell, convert::Infallible, path::Path, rc::Rc, sync::Arc};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 /// An authorized caller, and the blobs that it can read and write.
 pub(crate) struct CacheAccess {
@@ -56,6 +58,7 @@ pub(crate) struct HttpCacheService {
     metrics: CoreHttpRequestMetrics,
     tracer: Option<CoreTracer>,
     header_bytes_max: usize,
+    draining: watch::Receiver<bool>,
     /// For temporary files; on the file system of the store.
     directory: Arc<Path>,
     /// Limits the large bodies of unknown digest that are written to disk concurrently.
@@ -69,6 +72,8 @@ pub(crate) struct HttpCacheConfig {
     pub(crate) directory: Arc<Path>,
     /// Size limit for the headers of one request.
     pub(crate) header_bytes_max: usize,
+    /// True from the signal that stops the node.
+    pub(crate) draining: watch::Receiver<bool>,
 }
 
 impl HttpCacheService {
@@ -78,11 +83,21 @@ impl HttpCacheService {
         metrics: CoreHttpRequestMetrics,
         config: HttpCacheConfig,
     ) -> Self {
-        let HttpCacheConfig { directory, header_bytes_max } = config;
+        let HttpCacheConfig { directory, header_bytes_max, draining } = config;
         let (spools, uploads) =
             (Rc::new(Semaphore::new(context.limits.uploads_max)), Rc::default());
         let (context, tracer) = (Arc::new(context), None);
-        Self { context, core, metrics, tracer, header_bytes_max, directory, spools, uploads }
+        Self {
+            context,
+            core,
+            metrics,
+            tracer,
+            header_bytes_max,
+            draining,
+            directory,
+            spools,
+            uploads,
+        }
     }
 
     pub(crate) fn with_tracer(self, tracer: Option<CoreTracer>) -> Self {
@@ -98,28 +113,54 @@ impl HttpCacheService {
         permission: Permission,
         permit: &mut Option<CallerPermit>,
     ) -> Result<CacheAccess, HttpCacheError> {
-        let authenticator = &self.context.authenticator;
-        let credentials = RequestHead::new(&parts.headers, &parts.extensions);
-        let access = authenticator.authorize(credentials, &path.instance, permission).await;
-        let caller = access
-            .map_err(|denied| HttpCacheError::AccessDenied(denied, authenticator.challenge()))?;
-        *permit = caller.begin_request().map_err(|denied| self.denial(denied))?;
+        let head = RequestHead::new(&parts.headers, &parts.extensions);
+        let caller = self.context.authenticator.identify(head).await;
+        let caller = caller.map_err(|denied| self.denial(denied))?;
+        let admitted = caller
+            .register_connection(head.connection())
+            .and_then(|()| caller.check_permission(permission, &path.instance))
+            .and_then(|()| caller.begin_request());
+        // The audit log also names callers that are refused.
         parts.extensions.insert(caller.clone());
+        *permit = admitted.map_err(|denied| self.denial(denied))?;
         let head = RequestHead::new(&parts.headers, &parts.extensions);
         let blobs = self.context.blobs_for(head, &path.instance, permission)?;
         Ok(CacheAccess { blobs, caller })
     }
 
+    /// Authorizes a write or a deletion, and records a refusal in the audit log.
+    async fn authorize_write(
+        &self,
+        parts: &mut Parts,
+        path: &CachePath,
+        permission: Permission,
+        permit: &mut Option<CallerPermit>,
+    ) -> Result<CacheAccess, HttpCacheError> {
+        let access = self.authorize(parts, path, permission, permit).await;
+        access.inspect_err(|refusal| self.record_audit(parts, path, Some(refusal)))
+    }
+
     /// The error for a refused caller. Counts the refusal.
     fn denial(&self, denied: AccessDenied) -> HttpCacheError {
-        let authenticator = &self.context.authenticator;
-        authenticator.count_denial(&denied);
-        HttpCacheError::AccessDenied(denied, authenticator.challenge())
+        self.context.authenticator.count_denial(&denied);
+        HttpCacheError::AccessDenied(denied)
     }
 
     /// Counts body bytes against the caller's limit.
     fn charge_bytes(&self, caller: &Caller, bytes: u64) -> Result<(), HttpCacheError> {
         caller.charge_bytes(bytes).map_err(|denied| self.denial(denied))
+    }
+
+    /// `None` if the request is not a health check.
+    fn answer_health_check(&self, parts: &Parts) -> Option<Response<HttpReplyBody>> {
+        let (status, text) = health::health_response(parts.uri.path(), || *self.draining.borrow())?;
+        let with_body = match parts.method {
+            Method::GET => true,
+            Method::HEAD => false,
+            _ => return None,
+        };
+        let reply = error::text_response(status, text.to_owned());
+        Some(reply.map(|text| HttpReplyBody::Whole(with_body.then_some(text))))
     }
 
     async fn answer_request(
@@ -131,12 +172,19 @@ impl HttpCacheService {
         if header_bytes(&parts.headers) > self.header_bytes_max {
             return Err(HttpCacheError::HeadersTooLarge);
         }
+        if let Some(reply) = self.answer_health_check(parts) {
+            return Ok(reply);
+        }
         if let Some(permission) = WebDavMethod::from_name(parts.method.as_str()) {
             return self.answer_webdav(permission, parts, permit).await;
         }
         let path = path::requested_function(&parts.headers)
             .and_then(|function| path::parse_path(parts.uri.path(), function))
             .map_err(HttpCacheError::Path)?;
+        if let Some(reply) = self.answer_turborepo(&path, parts, body, permit).await? {
+            return Ok(reply);
+        }
+        let path = turborepo::with_team(path, parts.uri.query()).map_err(HttpCacheError::Path)?;
         match parts.method {
             Method::GET | Method::HEAD => {
                 let access = self.authorize(parts, &path, Permission::Read, permit).await?;
@@ -152,7 +200,7 @@ impl HttpCacheService {
                     HttpCacheEntry::Blob(_) => Permission::WriteCas,
                     HttpCacheEntry::ActionResult(_) | HttpCacheEntry::Raw(_) => Permission::WriteAc,
                 };
-                let access = self.authorize(parts, &path, permission, permit).await?;
+                let access = self.authorize_write(parts, &path, permission, permit).await?;
                 let stored = self.store_body(parts, &path, &access, body).await;
                 if permission == Permission::WriteAc {
                     self.record_audit(parts, &path, stored.as_ref().err());
@@ -166,7 +214,7 @@ impl HttpCacheService {
                     // Whoever may write an entry may also replace it.
                     HttpCacheEntry::Raw(_) => Permission::WriteAc,
                 };
-                self.authorize(parts, &path, permission, permit).await?;
+                self.authorize_write(parts, &path, permission, permit).await?;
                 let deleted = self.delete_entry(&path).await;
                 self.record_audit(parts, &path, deleted.as_ref().err());
                 let mut reply = Response::new(HttpReplyBody::Empty);
@@ -193,13 +241,13 @@ impl HttpCacheService {
         self.store_entry(path, access, (&parts.headers, body)).await
     }
 
-    /// Changes of the action cache are audited, because other clients trust what is there.
+    /// Records a change of the action cache, which other clients trust, or a refused write.
     fn record_audit(&self, parts: &Parts, path: &CachePath, failed: Option<&HttpCacheError>) {
         let outcome = failed.map_or_else(|| "ok".to_owned(), HttpCacheError::audit_text);
         let (kind, name) = match &path.entry {
             HttpCacheEntry::ActionResult(named) => ("/ac", named.hex()),
             HttpCacheEntry::Raw(key) => ("/raw", shorten_message(key.as_str())),
-            HttpCacheEntry::Blob(_) => return,
+            HttpCacheEntry::Blob(named) => ("/cas", named.hex()),
         };
         let instance = shorten_message(path.instance.as_str());
         let entry = AuditEntry {
@@ -242,7 +290,8 @@ impl Service<Request<Incoming>> for HttpCacheService {
                 let path = parts.uri.path();
                 let why = refusal.audit_text();
                 tracing::debug!(method = %parts.method, path, why, "an HTTP request was refused");
-                refusal.to_response().map(|text| HttpReplyBody::Whole(with_body.then_some(text)))
+                let reply = turborepo::adapt_refusal(path, refusal.to_response());
+                reply.map(|text| HttpReplyBody::Whole(with_body.then_some(text)))
             });
             Ok(call.count_reply(reply))
         };

@@ -6,6 +6,9 @@
 //! [/INSTANCE]/ac/HASH     the result of an action
 //! [/INSTANCE]/raw/KEY     any bytes; KEY may have several segments
 //! ```
+//! Turborepo and Nx are usually given the address of a server alone, so their paths
+//! (`[/INSTANCE]/v8/artifacts…`, `[/INSTANCE]/v1/cache/HASH`) are keys of raw entries too.
+//!
 //! A path does not say the digest function of the hash: see [`requested_function`].
 
 use engine::digest::{Digest, DigestFunction};
@@ -65,9 +68,21 @@ pub(crate) fn parse_path(path: &str, function: DigestFunction) -> Result<CachePa
     let target = match kind.as_str() {
         "cas" => HttpCacheEntry::Blob(parse_hash(hash, function)?),
         "ac" => HttpCacheEntry::ActionResult(parse_hash(hash, function)?),
-        _ => return Err(PathError::NoSuchPath),
+        _ => return parse_client_path(&segments),
     };
     Ok(CachePath { instance: instances.join("/"), entry: target })
+}
+
+/// A path of Turborepo or Nx without `raw`.
+fn parse_client_path(segments: &[String]) -> Result<CachePath, PathError> {
+    let names: Vec<&str> = segments.iter().map(String::as_str).collect();
+    let (instance, key) = match names[..] {
+        [.., "v8", "artifacts"] => names.split_at(names.len() - 2),
+        [.., "v8", "artifacts", _] | [.., "v1", "cache", _] => names.split_at(names.len() - 3),
+        _ => return Err(PathError::NoSuchPath),
+    };
+    let entry = HttpCacheEntry::Raw(check_key(key.join("/"))?);
+    Ok(CachePath { instance: instance.join("/"), entry })
 }
 
 fn check_key(key: String) -> Result<String, PathError> {
@@ -132,6 +147,10 @@ mod tests {
             ("/raw/ab/cd-1.x".to_owned(), Some(("", raw("ab/cd-1.x")))),
             ("/team/raw/k".to_owned(), Some(("team", raw("k")))),
             ("/raw/raw/k".to_owned(), Some(("", raw("raw/k")))),
+            ("/v8/artifacts".to_owned(), Some(("", raw("v8/artifacts")))),
+            ("/web/v8/artifacts/1f".to_owned(), Some(("web", raw("v8/artifacts/1f")))),
+            ("//v1/cache/17".to_owned(), Some(("", raw("v1/cache/17")))),
+            ("/v1/cache/".to_owned(), malformed.clone()),
             (format!("/cas/{upper}"), malformed.clone()),
             (format!("/cas/{}", &hash[1..]), malformed.clone()),
             (format!("/cas/{hash}0"), malformed.clone()),

@@ -45,20 +45,17 @@ impl HttpCacheService {
         let uri_path = parts.uri.path().to_owned();
         let is_directory = uri_path.ends_with('/') || method == WebDavMethod::MkCol;
         let path = raw_entry_path(&uri_path, is_directory).map_err(HttpCacheError::Path)?;
-        let HttpCacheEntry::Raw(key) = &path.entry else { return Err(HttpCacheError::Method) };
-        let permission = match method {
-            WebDavMethod::PropFind => Permission::Read,
-            WebDavMethod::MkCol => Permission::WriteAc,
-        };
-        let access = self.authorize(parts, &path, permission, permit).await?;
+        let HttpCacheEntry::Raw(_) = &path.entry else { return Err(HttpCacheError::Method) };
         if method == WebDavMethod::MkCol {
+            self.authorize_write(parts, &path, Permission::WriteAc, permit).await?;
             let mut reply = Response::new(HttpReplyBody::Empty);
             *reply.status_mut() = StatusCode::CREATED;
             return Ok(reply);
         }
+        let access = self.authorize(parts, &path, Permission::Read, permit).await?;
         let size = match is_directory {
             true => None,
-            false => Some(self.raw_entry_digest(&path, &access.blobs, key).await?.size()),
+            false => Some(self.find_raw_entry(&path, &access.blobs).await?.content.size()),
         };
         let mut reply = Response::new(HttpReplyBody::Whole(Some(multistatus_xml(&uri_path, size))));
         *reply.status_mut() = StatusCode::MULTI_STATUS;

@@ -2,6 +2,7 @@
 //! the port can read the metrics; the setting `metrics.pages` decides who sees the pages.
 
 use crate::{
+    http::health::health_response,
     metrics::{
         ClusterCollector, Collector, CopyCollector, ExecutionCollector, MetricsPage,
         MonitoredUpstream, ProcessCollector, RequestMetrics, StoreCollector, StoreMetricsConfig,
@@ -276,12 +277,10 @@ impl StatusServer {
                 "requests to this port have no body\n",
             );
         }
+        if let Some((status, text)) = health_response(path, || *self.draining.borrow()) {
+            return text_reply(status, text);
+        }
         match path {
-            "/healthz" => text_reply(StatusCode::OK, "alive\n"),
-            "/readyz" if *self.draining.borrow() => {
-                text_reply(StatusCode::SERVICE_UNAVAILABLE, "draining\n")
-            }
-            "/readyz" => text_reply(StatusCode::OK, "serving\n"),
             "/metrics" => self.metrics_page().await,
             "/debug/profile" if request.method() == Method::GET => {
                 self.take_profile(query, client_state).await
