@@ -6,7 +6,7 @@ use crate::{
         PageResponse, StatusPages, action_lists, action_usage, directory, html::Html, time_since,
         write_foot, write_head,
     },
-    text::{format_duration, format_size, shell_word},
+    text::{format_duration, format_size},
 };
 use bytes::Bytes;
 use engine::{
@@ -121,14 +121,8 @@ impl ActionDetails {
         if pages.executions.is_none() || self.command.is_none() {
             return;
         }
-        page.raw("<section><h2>Run it again</h2><pre class=copy>ringforge run --node ");
-        page.text(&pages.access.url);
-        if !self.instance.is_empty() {
-            page.raw(" --instance ").text(shell_word(&self.instance));
-        }
-        if pages.access.needs_credentials {
-            page.raw(" --token-file FILE");
-        }
+        page.raw("<section><h2>Run it again</h2><pre class=copy>ringforge run ");
+        page.text(pages.access.command_flags(&self.instance));
         page.raw(" --again --action ").text(self.digest).raw("</pre></section>");
     }
 

@@ -8,6 +8,7 @@ pub(crate) mod action;
 pub(crate) mod action_lists;
 pub(crate) mod action_usage;
 pub(crate) mod builds;
+pub(crate) mod client_access;
 pub(crate) mod directory;
 pub(crate) mod html;
 pub(crate) mod json;
@@ -15,6 +16,8 @@ pub(crate) mod overview;
 pub(crate) mod rates;
 pub(crate) mod refusals;
 pub(crate) mod server;
+
+pub(crate) use crate::status_page::client_access::ClientAccess;
 
 use crate::{
     auth::Authenticator,
@@ -28,7 +31,7 @@ use crate::{
         html::Html,
         rates::{RateHistory, SAMPLE_INTERVAL},
     },
-    text::decode_percent,
+    text::{decode_percent, query_value},
     transport::ConnectionBalancer,
 };
 use engine::{
@@ -64,15 +67,6 @@ pub(crate) struct StatusPages {
     pub(crate) settings: String,
     pub(crate) started: SystemTime,
     pub(crate) core_load: RefCell<CoreLoad>,
-}
-
-/// How clients reach the node.
-#[derive(Clone, Debug)]
-pub(crate) struct ClientAccess {
-    /// `grpc://HOST:PORT`, or `grpcs://` with TLS.
-    pub(crate) url: String,
-    /// Whether they have to prove who they are.
-    pub(crate) needs_credentials: bool,
 }
 
 /// The load of each core between the last two measurements.
@@ -181,7 +175,7 @@ impl StatusPages {
     /// A page for an action, a directory or a tree.
     async fn digest_page(&self, path: &str, query: &str) -> Option<PageResponse> {
         let (kind, digest) = path.strip_prefix('/')?.split_once('/')?;
-        let instance = html::query_value(query, "instance").unwrap_or_default();
+        let instance = query_value(query, "instance").unwrap_or_default();
         if !matches!(kind, "action" | "directory" | "tree") {
             return None;
         }

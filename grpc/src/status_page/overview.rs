@@ -4,8 +4,8 @@ use crate::{
     auth::RecentClient,
     metrics::LOOKUP_KINDS,
     status_page::{
-        NodeSnapshot, StatusPages, action_lists, builds, html::Html, refusals, time_since,
-        write_foot, write_head,
+        ClientAccess, NodeSnapshot, StatusPages, action_lists, builds, html::Html, refusals,
+        time_since, write_foot, write_head,
     },
     text::{format_count, format_duration, format_percent, format_size, retention_problem},
 };
@@ -31,7 +31,7 @@ pub(crate) fn overview_page(
               <a href=/debug/actions>actions</a> as JSON</p></header>",
     );
     write_tiles(&mut page, pages, snapshot);
-    write_access(&mut page, pages, snapshot.counts.is_some());
+    pages.access.write_bazelrc(&mut page, snapshot.counts.is_some());
     pages.rates.borrow().write(&mut page, &pages.requests);
     page.raw("<section><h2><a href=/builds>Builds</a></h2>");
     builds::write_builds(&mut page, latest_builds);
@@ -42,7 +42,7 @@ pub(crate) fn overview_page(
     page.raw("</div>");
     write_lookups(&mut page, pages);
     refusals::write_refusals(&mut page, &pages.requests);
-    write_clients(&mut page, &pages.authenticator.recent_clients());
+    write_clients(&mut page, &pages.authenticator.recent_clients(), &pages.access);
     write_actions(&mut page, snapshot);
     write_cluster(&mut page, pages);
     write_upstreams(&mut page, pages);
@@ -51,16 +51,6 @@ pub(crate) fn overview_page(
     page.raw("<script src=/status.js></script>");
     write_foot(&mut page);
     page
-}
-
-/// What a person copies into `.bazelrc` to use the node.
-fn write_access(page: &mut Html, pages: &StatusPages, executes: bool) {
-    page.raw("<section><h2>For <code>.bazelrc</code></h2><pre class=copy>build --remote_");
-    page.raw(if executes { "executor=" } else { "cache=" }).text(&pages.access.url);
-    if pages.access.needs_credentials {
-        page.raw("\nbuild --remote_header=authorization=&quot;Bearer TOKEN&quot;");
-    }
-    page.raw("</pre></section>");
 }
 
 /// The most important numbers.
@@ -278,13 +268,11 @@ fn write_upstreams(page: &mut Html, pages: &StatusPages) {
 
 const CLIENTS_LISTED_MAX: usize = 12;
 
-pub(crate) fn write_clients(page: &mut Html, clients: &[RecentClient]) {
+pub(crate) fn write_clients(page: &mut Html, clients: &[RecentClient], access: &ClientAccess) {
     page.raw("<section><h2>Clients <span class=count>").text(clients.len()).raw("</span></h2>");
     if clients.is_empty() {
-        page.raw(
-            "<p class=quiet>No client has called yet. On its machine, <code>ringforge doctor \
-             --node HOST:PORT</code> finds out why.</p></section>",
-        );
+        page.raw("<p class=quiet>No client has called yet. On its machine, <code>");
+        page.text(access.doctor_command()).raw("</code> finds out why.</p></section>");
         return;
     }
     page.raw(

@@ -6,6 +6,7 @@ use crate::{
     tls::{
         ALPN_GRPC, ALPN_HTTP, ALPN_METRICS, NodeTls, TlsConfigs,
         client_certificates::{self, ClientCertificateChecker, HandshakeVerifier},
+        server_identity::ServerIdentity,
     },
 };
 use rustls::{
@@ -104,6 +105,7 @@ impl CertificateFiles {
         let TlsSettings { certificate, key, client_ca, client_auth, node_ca } = &self.0;
         let chain = read_chain(certificate)?;
         let expires = own_certificate_expiry(certificate, &chain, now)?;
+        let identity = ServerIdentity::of(&parse_first(certificate, &chain)?);
         let certificate_of_node =
             OwnCertificate { file: certificate, key_file: key, key: read_private_key(key)?, chain };
         let roots = |file: &Option<PathBuf>| file.as_deref().map(read_authorities).transpose();
@@ -126,6 +128,7 @@ impl CertificateFiles {
             client_checker: judge,
             node_tls: nodes,
             expires,
+            identity,
         })
     }
 }

@@ -11,6 +11,7 @@ pub(crate) mod certificate_names;
 pub(crate) mod client_certificates;
 pub(crate) mod file_changes;
 pub(crate) mod reload;
+pub(crate) mod server_identity;
 
 pub(crate) use crate::tls::{
     certificate_files::{CertificateFileError, certificate_expiry},
@@ -20,7 +21,10 @@ pub(crate) use crate::tls::{
 
 use crate::{
     settings::{ClientAuth, TlsSettings},
-    tls::{certificate_files::CertificateFiles, file_changes::FileWatcher},
+    tls::{
+        certificate_files::CertificateFiles, file_changes::FileWatcher,
+        server_identity::ServerIdentity,
+    },
 };
 use rustls::{ClientConfig, ServerConfig};
 use std::{fmt, sync::Arc, time::SystemTime};
@@ -57,6 +61,7 @@ pub(crate) struct TlsConfigs {
     pub(crate) node_tls: Option<NodeTls>,
     /// When the node's own certificate expires.
     pub(crate) expires: SystemTime,
+    pub(crate) identity: ServerIdentity,
 }
 
 pub(crate) struct NodeTls {
