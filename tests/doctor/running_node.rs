@@ -116,3 +116,13 @@ fn a_cache_of_another_make_passes_too() {
         report.assert_finding(topic, "ok", &[]);
     }
 }
+
+/// REAPI lets a server replace inline data by digests, as bazel-remote does.
+#[test]
+fn the_check_of_the_action_cache_relies_on_no_inline_data() {
+    let cache = ringforge_tests::fake_cache::FakeCache::start();
+    Report::run(&mut doctor(&cache.address().to_string())).assert_finding("results", "ok", &[]);
+    let (_, result) = cache.results().pop_first().unwrap();
+    assert!(result.stdout_raw.is_empty() && result.stderr_raw.is_empty(), "{result:?}");
+    assert!(matches!(&result.output_files[..], [file] if file.contents.is_empty()), "{result:?}");
+}

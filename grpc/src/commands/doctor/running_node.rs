@@ -6,10 +6,12 @@ use crate::{
     commands::{
         bench,
         doctor::{cluster, connection, findings::Findings},
-        node_client::{CONNECT_TIMEOUT, NodeArguments, NodeClient, status_text},
+        node_client::{
+            CONNECT_TIMEOUT, ClientTlsArguments, NodeArguments, NodeClient, status_text,
+        },
     },
     protocol::reapi::digest_to_proto,
-    text::hide_user,
+    text::{hide_user, shell_word},
 };
 use anyhow::{Context, ensure};
 use bytes::Bytes;
@@ -17,12 +19,15 @@ use engine::{digest::Digest, upstream::UpstreamClient};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use proto::reapi::{
     ActionResult, BatchUpdateBlobsRequest, Digest as WireDigest, FindMissingBlobsRequest,
-    GetActionResultRequest, GetCapabilitiesRequest, ServerCapabilities, UpdateActionResultRequest,
-    action_cache_client::ActionCacheClient, batch_update_blobs_request,
+    GetActionResultRequest, GetCapabilitiesRequest, OutputFile, ServerCapabilities,
+    UpdateActionResultRequest, action_cache_client::ActionCacheClient, batch_update_blobs_request,
     capabilities_client::CapabilitiesClient,
     content_addressable_storage_client::ContentAddressableStorageClient,
 };
-use std::time::Instant;
+use std::{
+    path::{self, PathBuf},
+    time::Instant,
+};
 use tokio::time::timeout;
 use tonic::{Code, Status};
 use uuid::Uuid;
@@ -83,7 +88,19 @@ fn bazel_flags(arguments: &NodeArguments, executes: bool) -> String {
         "" => String::new(),
         name => format!(" --remote_instance_name={name}"),
     };
-    format!("{flag}={scheme}{}{instance}", hide_user(&arguments.node))
+    let mut flags = format!("{flag}={scheme}{}{instance}", hide_user(&arguments.node));
+    let ClientTlsArguments { ca, cert, key, token_file } = &arguments.tls;
+    // Bazel resolves relative paths from the workspace root.
+    let absolute = |file: &PathBuf| {
+        shell_word(&path::absolute(file).unwrap_or_else(|_| file.clone()).to_string_lossy())
+    };
+    for (name, file) in [("certificate", ca), ("client_certificate", cert), ("client_key", key)] {
+        flags.extend(file.as_ref().map(|file| format!(" --tls_{name}={}", absolute(file))));
+    }
+    let header =
+        |file| format!(" --remote_header=authorization=\"Bearer $(cat {})\"", absolute(file));
+    flags.extend(token_file.as_ref().map(header));
+    flags
 }
 
 /// Reports a refused call with a remedy.
@@ -215,13 +232,20 @@ async fn check_action_cache(
         return findings.warning("results", "this caller may not store any", remedy);
     }
     let action = digest_to_proto(&Digest::of(Uuid::new_v4().as_bytes()));
-    let stdout_raw = Bytes::from_static(b"ringforge");
-    let result = ActionResult { stdout_raw, ..ActionResult::default() };
+    // Servers may add metadata to a result and move inline data to the CAS, so the result is
+    // recognized by its output. Every server has the empty blob.
+    let output = OutputFile {
+        path: format!("ringforge-{}", Uuid::new_v4()),
+        digest: Some(digest_to_proto(&Digest::of(b""))),
+        ..OutputFile::default()
+    };
+    let result = ActionResult { output_files: vec![output.clone()], ..ActionResult::default() };
+    let is_same = |file: &OutputFile| file.path == output.path && file.digest == output.digest;
     let mut client = ActionCacheClient::new(node.connection.clone());
     let stored = client.update_action_result(UpdateActionResultRequest {
         instance_name: node.instance.clone(),
         action_digest: Some(action.clone()),
-        action_result: Some(result.clone()),
+        action_result: Some(result),
         ..UpdateActionResultRequest::default()
     });
     if let Err(status) = stored.await {
@@ -233,7 +257,7 @@ async fn check_action_cache(
         ..GetActionResultRequest::default()
     });
     match read_back.await {
-        Ok(read) if read.get_ref().stdout_raw == result.stdout_raw => {
+        Ok(read) if matches!(&read.get_ref().output_files[..], [file] if is_same(file)) => {
             findings.ok("results", "a result was stored and read back");
         }
         Ok(_) => findings.error("results", "a different result came back", "look for a proxy"),
