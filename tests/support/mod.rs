@@ -24,6 +24,7 @@ pub mod client;
 pub mod cluster;
 pub mod container;
 pub mod dns;
+pub mod docs;
 pub mod ext4_mount;
 pub mod fake_cache;
 pub mod image;
