@@ -6,6 +6,7 @@ use crate::Fixture;
 use ringforge_tests::{
     cache_servers::find_installed_program,
     client::digest,
+    docs::Page,
     is_root,
     origin::{Origin, OriginResponse},
     seccomp::{IO_URING_CALLS, REFUSE, with_filter},
@@ -20,7 +21,6 @@ const MODULES: &str = "apple_support buildozer platforms protobuf rules_cc rules
 
 /// Bazel's helper for local actions needs the libraries of its package.
 const BAZELRC: &str = "\
-startup --digest_function=blake3
 startup --host_jvm_args=-Xmx700m --host_jvm_args=-XX:+UseSerialGC
 startup --host_jvm_args=-XX:TieredStopAtLevel=1
 common --lockfile_mode=off --repository_cache= --registry=file://%workspace%/modules
@@ -57,23 +57,51 @@ shell(name = "end", src = ":tree", command = "cat $2/* | tail -n 2 >$1")
 
 const PAGE: &str = "a page\n";
 
-fn create_workspace(fixture: &Fixture, origin: &Origin) {
+/// Writes `.bazelrc`, `rules.bzl` and the modules with which Bazel needs no network.
+pub(crate) fn write_offline_workspace(write: impl Fn(&str, &str)) {
     let mut bazelrc = BAZELRC.to_owned();
     for name in MODULES.split(' ') {
-        fixture.write(&format!("modules/{name}/MODULE.bazel"), &format!("module(name = {name:?})"));
+        write(&format!("modules/{name}/MODULE.bazel"), &format!("module(name = {name:?})"));
         writeln!(bazelrc, "common --override_module={name}=%workspace%/modules/{name}").unwrap();
     }
     let host = "platform(name = 'host', visibility = ['//visibility:public'])";
-    fixture.write("modules/platforms/host/BUILD", host);
-    fixture.write("modules/platforms/host/constraints.bzl", "HOST_CONSTRAINTS = []");
+    write("modules/platforms/host/BUILD", host);
+    write("modules/platforms/host/constraints.bzl", "HOST_CONSTRAINTS = []");
+    write(".bazelrc", &bazelrc);
+    write("rules.bzl", RULES);
+}
+
+/// Every flag with an underscore that a sentence or table names for Bazel is one of Bazel's.
+fn assert_flags_in_docs_exist(fixture: &Fixture) {
+    // The docs name the versions that have the first three. The last is a flag of workers.
+    const EXCEPTIONS: [&str; 4] = [
+        "--experimental_remote_cache_chunking",
+        "--experimental_remote_cache_compression",
+        "--experimental_remote_grpc_log",
+        "--persistent_worker",
+    ];
+    let help = fixture.run(BAZEL, "bazel help completion");
+    let known: Vec<&str> = help.split(['\n', '=', '"']).chain(EXCEPTIONS).collect();
+    for page in ["clients", "security", "team", "troubleshooting", "migration", "execution"] {
+        let spans = Page::read(&format!("docs/{page}.md")).spans.join(" ");
+        let flags =
+            spans.split([' ', '=']).filter(|word| word.starts_with("--") && word.contains('_'));
+        let unknown: Vec<_> = flags.filter(|flag| !known.contains(flag)).collect();
+        assert!(unknown.is_empty(), "docs/{page}.md: {unknown:?}");
+    }
+}
+
+fn create_workspace(fixture: &Fixture, origin: &Origin) {
+    write_offline_workspace(|name, text| match name {
+        ".bazelrc" => fixture.write(name, &format!("startup --digest_function=blake3\n{text}")),
+        _ => fixture.write(name, text),
+    });
     let (address, sha256) = (origin.address(), digest(PAGE.as_bytes()).hash);
     let module = format!(
         "http_file = use_repo_rule('@bazel_tools//tools/build_defs/repo:http.bzl', 'http_file')\n\
          http_file(name = 'page', url = 'http://{address}/page', sha256 = '{sha256}')\n"
     );
     fixture.write("MODULE.bazel", &module);
-    fixture.write(".bazelrc", &bazelrc);
-    fixture.write("rules.bzl", RULES);
     fixture.write("BUILD", BUILD);
 }
 
@@ -112,6 +140,7 @@ fn bazel_builds_with_blake3_compression_and_downloads() {
     assert_built(&fixture, &format!("bazel {execute}"), "remote");
     assert_eq!(origin.requests().len(), 1);
     drop(origin);
+    assert_flags_in_docs_exist(&fixture);
     assert_built(&fixture, &format!("bazel clean --expunge; bazel {execute}"), "remote cache hit");
     let http = format!("--remote_cache=http://127.0.0.1:{}/other", fixture.http_port);
     for cache in [

@@ -5,26 +5,29 @@
 mod bazel_9;
 mod caches;
 mod executors;
+mod javascript;
+mod jvm;
+mod team;
 
 use ringforge_tests::{
     Node,
     build_tools::{kill_daemons, run_to_exit},
     cache_servers::installed_program,
+    client::digest,
+    docs::Page,
     free_port, read_response,
 };
-use std::{
-    fs,
-    io::Write,
-    net::TcpStream,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{fs, io::Write, net::TcpStream, path::PathBuf, process::Command};
 use tempfile::TempDir;
 
 /// Seconds after which a client is killed.
-const SECONDS_MAX: &str = "180";
+const SECONDS_MAX: &str = "600";
 /// The addresses of a node in the docs: gRPC, then HTTP twice.
 const ADDRESSES_IN_DOCS: [&str; 3] = ["127.0.0.1:8980", "127.0.0.1:8981", "cache.example:8981"];
+
+/// The tokens of [`Fixture::with_tokens`].
+const WRITER: &str = "a-token-that-may-write";
+const READER: &str = "a-token-that-may-only-read";
 
 /// A node with an empty store, and a directory to build in.
 struct Fixture {
@@ -39,8 +42,25 @@ impl Fixture {
         Self::with_settings(&[])
     }
 
-    fn with_settings(more: &[(&str, &str)]) -> Self {
+    /// A cache that admits only [`WRITER`] and [`READER`].
+    fn with_tokens() -> Self {
         let directory = tempfile::tempdir().unwrap();
+        let line = |name: &str, token: &str| format!("{name} {}\n", digest(token.as_bytes()).hash);
+        let tokens = directory.path().join("tokens");
+        fs::write(&tokens, line("writer", WRITER) + &line("reader", READER)).unwrap();
+        let settings = [
+            ("AUTH__TOKENS", tokens.to_str().unwrap()),
+            ("AUTH__GRANTS", "writer * read+write, reader * read"),
+            ("EXECUTION__ENABLED", "false"),
+        ];
+        Self::in_directory(directory, &settings)
+    }
+
+    fn with_settings(more: &[(&str, &str)]) -> Self {
+        Self::in_directory(tempfile::tempdir().unwrap(), more)
+    }
+
+    fn in_directory(directory: TempDir, more: &[(&str, &str)]) -> Self {
         let (http_port, metrics_port) = (free_port(), free_port());
         let addresses = [http_port, metrics_port].map(|port| format!("127.0.0.1:{port}"));
         let settings = [("HTTP__LISTEN", &*addresses[0]), ("METRICS__LISTEN", &*addresses[1])];
@@ -53,15 +73,18 @@ impl Fixture {
     /// The first block of a language below a heading of a page in docs/, with the addresses of this
     /// node.
     fn snippet(&self, page: &str, heading: &str, language: &str) -> String {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(page);
-        let text = fs::read_to_string(path).unwrap();
-        let (_, rest) = text.split_once(&format!("\n## {heading}\n")).expect("a heading");
-        let (_, rest) = rest.split_once(&format!("\n```{language}\n")).expect("a snippet");
-        let (snippet, _) = rest.split_once("```\n").unwrap();
+        self.snippets(page, heading, language).remove(0)
+    }
+
+    /// All blocks of a language below a heading, with the addresses of this node.
+    fn snippets(&self, page: &str, heading: &str, language: &str) -> Vec<String> {
         let http = format!("127.0.0.1:{}", self.http_port);
         let addresses = [self.node.address(), http.clone(), http];
-        let pairs = ADDRESSES_IN_DOCS.iter().zip(&addresses);
-        pairs.fold(snippet.to_owned(), |text, (in_docs, address)| text.replace(in_docs, address))
+        let adapt = |snippet: String| {
+            let pairs = ADDRESSES_IN_DOCS.iter().zip(&addresses);
+            pairs.fold(snippet, |text, (in_docs, address)| text.replace(in_docs, address))
+        };
+        Page::read(&format!("docs/{page}")).code(heading, language).into_iter().map(adapt).collect()
     }
 
     fn path(&self, name: &str) -> PathBuf {

@@ -5,6 +5,7 @@
 mod bench;
 mod build;
 mod cluster;
+mod control_characters;
 mod delete;
 mod digest_function;
 mod explain;

@@ -8,7 +8,6 @@ mod cluster;
 mod commands;
 mod connections;
 mod grpcio;
-mod team;
 
 use ringforge_tests::{Node, certificates::Certificates};
 use tempfile::TempDir;

@@ -1,0 +1,49 @@
+//! The configurations in the docs are accepted by the programs that they are for.
+
+use crate::{is_node_configuration, pages, repository};
+use ringforge_tests::{
+    cache_servers::installed_program,
+    docs::{Page, Shell},
+};
+
+#[test]
+fn ringforge_check_accepts_every_configuration_in_the_docs() {
+    let (shell, mut count) = (Shell::default(), 0);
+    for page in pages() {
+        for block in page.blocks.iter().filter(|block| is_node_configuration(&page, block)) {
+            shell.write("node.yaml", &block.text);
+            shell
+                .run(&format!("ringforge check --config node.yaml # {}:{}", page.path, block.line));
+            count += 1;
+        }
+    }
+    assert!(count > 0, "the docs have no block tagged yaml");
+}
+
+#[test]
+fn yaml_toml_and_variables_give_the_same_settings() {
+    let (shell, page) = (Shell::default(), Page::read("docs/configuration.md"));
+    let first = |language: &str| {
+        let block = page.blocks.iter().find(|block| block.language == language);
+        block.expect("an example").text.as_str()
+    };
+    shell.write("node.yaml", first("yaml"));
+    shell.write("node.toml", first("toml"));
+    let print = |before: &str, flags: &str| {
+        shell.run(&format!("set -a\n{before}ringforge config print {flags} | sed 's/ *#.*//'"))
+    };
+    let from_yaml = print("", "--config node.yaml");
+    assert!(from_yaml.contains("127.0.0.1:9000"), "{from_yaml}");
+    assert_eq!(print("", "--config node.toml"), from_yaml);
+    assert_eq!(print(first("sh"), ""), from_yaml);
+}
+
+#[test]
+fn promtool_accepts_the_configuration_for_prometheus() {
+    let shell = Shell::with_programs(&[installed_program("prometheus", "promtool")]);
+    let chart = repository().join("charts/ringforge").display().to_string();
+    let config = Page::read("docs/dashboards.md").code("Prometheus", "yml").concat();
+    shell.write("prometheus.yml", &config.replace("/usr/share/ringforge", &chart));
+    let output = shell.run("promtool check config prometheus.yml");
+    assert!(output.contains("1 rule files found"), "{output}");
+}
