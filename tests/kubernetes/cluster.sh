@@ -151,7 +151,8 @@ cluster.local {
 END
   local controller=(--kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port 0)
   daemon kube-controller-manager "${controller[@]}" --root-ca-file "$state/pki/apiserver.crt" \
-    --service-account-private-key-file "$state/service-accounts.key" --pvclaimbinder-sync-period 2s
+    --service-account-private-key-file "$state/service-accounts.key" --pvclaimbinder-sync-period 2s \
+    --flex-volume-plugin-dir "$state/volume-plugins"
   daemon kube-scheduler "${controller[@]}"
   daemon kubelet --kubeconfig "$KUBECONFIG" --config "$state/kubelet.yaml" --node-ip $node_address
   # With 0 it leaves the machine's conntrack sysctls alone.
