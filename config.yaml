@@ -103,8 +103,8 @@ auth:
   bytes_per_second: 0
   # Actions of one caller that wait for a slot; 0 = no limit.
   queued_max: 0
-  # Log of written action results and of what admins did: empty = none, log = the node's log,
-  # anything else = a file of its own.
+  # Log of written action results, refused writes and admin requests: empty = none, log = the node's
+  # log, anything else = a file of its own.
   audit: ""
 
 # Blobs and action results on disk.
@@ -381,7 +381,7 @@ backing:
   backlog_max: 1000000
 
 # Files that the node downloads for clients (Remote Asset API), as for Bazel's
-# --experimental_remote_downloader; see docs/clients.md.
+# --experimental_remote_downloader; see docs/downloads.md.
 assets:
   # Hosts from which the node downloads: HOST, HOST:PORT, *.DOMAIN, or * for all of the Internet.
   # Private addresses have to be named. Empty = none.

@@ -247,6 +247,9 @@ config:
     unix: ""
     # Mode of that socket, in octal. Whoever may write to it may connect.
     unix_mode: "0660"
+    # How data cores do network and disk I/O: auto = io_uring if the node may use it, otherwise epoll;
+    # io_uring = the node refuses to start without it; epoll = epoll and blocking file threads.
+    io_backend: auto
     # Connections open at once on the whole node, including those of http.listen.
     connections_max: 4096
     # Age at which a client is asked to reconnect, so that a load balancer can move it to another
@@ -329,8 +332,8 @@ config:
     bytes_per_second: 0
     # Actions of one caller that wait for a slot; 0 = no limit.
     queued_max: 0
-    # Log of written action results and of what admins did: empty = none, log = the node's log,
-    # anything else = a file of its own.
+    # Log of written action results, refused writes and admin requests: empty = none, log = the node's
+    # log, anything else = a file of its own.
     audit: ""
 
   # Blobs and action results on disk.
@@ -505,14 +508,14 @@ config:
     # as Java's settings, if every user of the host may read it.
     toolchain_links: true
     # Images for the platform property container-image: IMAGE=DIRECTORY, or IMAGE=toolchain for the
-    # toolchain itself. See docs/execution.md.
+    # toolchain itself. See docs/images.md.
     images: []
     # Registries from which the node fetches other images: HOST, HOST/PATH for a part of one, or
-    # HOST=URL for a mirror. See docs/execution.md.
+    # HOST=URL for a mirror. See docs/images.md.
     image_registries: []
-    # File with names and passwords for these registries, as Docker's config.json; empty = none.
+    # Credentials for these registries: Docker's config.json or podman's auth.json; empty = none.
     image_credentials: ""
-    # Bytes that fetched images may take on the store's disk. The least recently used one goes first.
+    # Disk space for fetched images and their layers. The least recently used image is evicted first.
     image_bytes_max: 20GiB
     # Devices for platform properties: with NAME=/dev/DEVICE each has one owner at a time, with
     # NAME+=/dev/DEVICE all actions with the property share it. The last name may be a pattern, as in
@@ -607,7 +610,7 @@ config:
     backlog_max: 1000000
 
   # Files that the node downloads for clients (Remote Asset API), as for Bazel's
-  # --experimental_remote_downloader; see docs/clients.md.
+  # --experimental_remote_downloader; see docs/downloads.md.
   assets:
     # Hosts from which the node downloads: HOST, HOST:PORT, *.DOMAIN, or * for all of the Internet.
     # Private addresses have to be named. Empty = none.
