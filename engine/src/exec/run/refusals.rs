@@ -47,6 +47,16 @@ const TMP_PERHAPS: &str = "if /tmp was full: /tmp, /var/tmp and /dev/shm togethe
                            sandbox.tmp_bytes_max and sandbox.tmp_inodes_max; raise them, or write \
                            to the working directory";
 
+/// EMFILE, in lowercase. ENFILE, the limit of the machine, continues with "in system".
+const OPEN_FILES_ERROR: &str = "too many open files";
+const OPEN_FILES: &str = "a process may have at most sandbox.open_files_max files open; raise it";
+
+/// A refused fork as dash, bash and Java report it, in lowercase.
+const FORK_ERRORS: [&str; 3] =
+    ["cannot fork", "fork: retry: resource temporarily", "unable to create native thread"];
+const PROCESSES: &str = "the processes and threads of an action are limited by the platform \
+                         property \"processes\", and by sandbox.processes_max";
+
 /// What gzip, bzip2 and xz say of an input, because it is a link to the store.
 const LINK_ERRORS: [&str; 3] =
     ["other link -- file ignored", "other links", "more than one hard link"];
@@ -107,6 +117,8 @@ fn find_refusal(output: &str, end: CommandEnd) -> Option<&'static str> {
     let lowercase = output.to_ascii_lowercase();
     let is_out_of_space =
         |line| contains_any(line, &NO_SPACE_ERRORS) && !line.contains("/dev/full");
+    let is_out_of_files =
+        |line: &str| line.contains(OPEN_FILES_ERROR) && !line.contains("in system");
     let lacks_socketcall = |line: &str| {
         cfg!(target_arch = "x86_64")
             && line.contains("socket")
@@ -119,6 +131,8 @@ fn find_refusal(output: &str, end: CommandEnd) -> Option<&'static str> {
         _ if lacks_namespace(&lowercase) => Some(NO_NAMESPACES),
         _ if lowercase.lines().any(is_out_of_space) => Some(TMP_PERHAPS),
         _ if lowercase.lines().any(lacks_socketcall) => Some(NO_32_BIT_SOCKETS),
+        _ if lowercase.lines().any(is_out_of_files) => Some(OPEN_FILES),
+        _ if contains_any(&lowercase, &FORK_ERRORS) => Some(PROCESSES),
         _ if contains_any(output, &LINK_ERRORS) => Some(LINKS),
         _ if !end.has_network && contains_any(output, &NETWORK_ERRORS) => Some(NO_NETWORK),
         _ if output.lines().any(lacks_file_of_machine) => Some(FILE_OF_MACHINE),
@@ -176,6 +190,9 @@ mod tests {
             ("a.cc:1: error: expected namespace name", 1, true, ""),
             ("as: can't write 8 bytes: No space left on device", 1, true, TMP_PERHAPS),
             ("cp: error writing '/dev/full': No space left on device", 1, true, ""),
+            ("ld: cannot open a.o: Too many open files", 1, true, OPEN_FILES),
+            ("ld: cannot open a.o: Too many open files in system", 1, true, ""),
+            ("/bin/sh: 1: Cannot fork", 2, true, PROCESSES),
             ("cat: /opt/sdk/a: No such file or directory\n", 1, false, FILE_OF_MACHINE),
             ("Error: ENOENT: no such file or directory, open '/home/a'", 1, true, FILE_OF_MACHINE),
             ("cat: src/opt/a: No such file or directory\n", 1, false, ""),
