@@ -1,6 +1,6 @@
 //! Tests of invalid digests and digest functions in every RPC that takes a digest.
 
-use crate::nodes::{assert_refused, shared_node};
+use crate::nodes::{assert_refused, own_node, shared_node};
 use proto::reapi::{
     ActionResult, BatchReadBlobsRequest, BatchUpdateBlobsRequest, Digest, ExecuteRequest,
     FindMissingBlobsRequest, GetActionResultRequest, GetTreeRequest, UpdateActionResultRequest,
@@ -86,7 +86,8 @@ async fn call(
 
 #[tokio::test]
 async fn every_rpc_refuses_a_malformed_digest() {
-    let node = shared_node().await;
+    // Another test stores a result for this digest on the shared node.
+    let node = own_node(&[]).await;
     let good = digest(b"a");
     let with = |hash: String, size_bytes: i64| Some(Digest { hash, size_bytes });
     let hash = &good.hash;
