@@ -100,9 +100,7 @@ async fn fill_store(store: &Store, data: &Path, blobs: u64) -> Outcome<()> {
         let (flags, mode) = (OFlags::TMPFILE | OFlags::RDWR, Mode::from_raw_mode(0o444));
         let file = File::from(rustix::fs::open(data, flags, mode)?);
         file.set_len(blob_size(number))?;
-        Outcome::Ok(
-            store.adopt_file((digest, BlockChecksums::default()), file.into(), false).await?,
-        )
+        Outcome::Ok(store.adopt_file((digest, BlockChecksums::default()), file.into()).await?)
     };
     stream::iter(0..blobs).map(put).buffer_unordered(IN_FLIGHT).try_collect().await
 }

@@ -424,9 +424,14 @@ config:
     output_bytes_max: 16GiB
     # Maximum size kept of an action's stdout, and of its stderr.
     stream_bytes_max: 64MiB
-    # Maximum files, directories and symlinks in the input cache; 0 = keep a directory only while an
-    # action uses it.
+    # Whether actions share staged inputs through an overlay file system. false = copy all inputs
+    # for each action.
+    input_overlay: true
+    # Maximum files, directories and symlinks in the input cache; 0 = cache nothing.
     tree_cache_entries_max: 1000000
+    # Maximum memory of the input cache; 0 = 5 % of the machine's. Further trees are kept on disk,
+    # and count toward store.bytes_max.
+    tree_cache_memory_bytes_max: 0
     # Maximum Bazel persistent workers; 0 = disabled. An action may see state that earlier actions
     # of the same caller left in its worker.
     persistent_workers_max: 0
@@ -514,9 +519,9 @@ config:
     # NAME+=/dev/DEVICE is shared by all actions with the property. The file name may be a pattern,
     # as in /dev/nvidia[0-9].
     devices: []
-    # Whether each action runs as a separate user. auto = yes if the node runs as root; otherwise
-    # actions run as the node's user, with copied inputs. required = refuse to start without
-    # separate users.
+    # Whether concurrent actions run as separate users. auto = yes if the node is root on the host;
+    # otherwise all have one user, so that they can share inputs. required = refuse to start without
+    # root, and copy inputs if that is the price.
     users: auto
     # First user ID for actions if the node runs as root. Each slot and persistent worker takes one.
     uid_first: 900000

@@ -13,8 +13,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Reads the command line and runs the command that it names.
 pub fn main() -> ExitCode {
-    if std::env::args_os().nth(1).is_some_and(|first| first == sandbox::SPAWNER_ARGUMENT) {
-        sandbox::spawner_main();
+    match std::env::args_os().nth(1) {
+        Some(first) if first == sandbox::SPAWNER_ARGUMENT => sandbox::spawner_main(),
+        Some(first) if first == sandbox::MOUNTER_ARGUMENT => sandbox::mounter_main(),
+        _ => {}
     }
     set_umask();
     abort_on_panic();

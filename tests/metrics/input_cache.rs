@@ -1,4 +1,4 @@
-//! The metrics of input directories: how many files were linked, and how many directories were
+//! The metrics of input directories: how many files were staged, and how many directories were
 //! reused.
 
 use crate::Fixture;
@@ -30,18 +30,17 @@ fn library(extra_file: Option<&str>) -> InputTree {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn the_second_action_with_the_same_inputs_links_nothing() {
-    if !is_root("the_second_action_with_the_same_inputs_links_nothing") {
+async fn the_second_action_with_the_same_inputs_stages_nothing() {
+    if !is_root("the_second_action_with_the_same_inputs_stages_nothing") {
         return;
     }
     let fixture = Fixture::start(&[]).await;
     let table = [
         // extra file, values of SERIES
-        (None, [1000.0, 12.0, 12.0, 0.0, 12.0, 1023.0]),
-        (None, [1000.0, 24.0, 12.0, 1.0, 12.0, 1023.0]),
-        (Some("1"), [1101.0, 36.0, 15.0, 10.0, 15.0, 1138.0]),
-        (Some("2"), [1202.0, 48.0, 18.0, 19.0, 18.0, 1253.0]),
-        (Some("1"), [1202.0, 60.0, 18.0, 20.0, 18.0, 1253.0]),
+        (None, [1000.0, 1.0, 1.0, 0.0, 1.0, 1011.0]),
+        (None, [1000.0, 2.0, 1.0, 1.0, 1.0, 1011.0]),
+        (Some("1"), [1001.0, 3.0, 1.0, 2.0, 1.0, 1011.0]),
+        (Some("2"), [1002.0, 4.0, 1.0, 3.0, 1.0, 1011.0]),
     ];
     for (extra_file, expected) in table {
         let inputs = InputTree::new().directory("library", library(extra_file));
@@ -50,5 +49,8 @@ async fn the_second_action_with_the_same_inputs_links_nothing() {
         assert_eq!(fixture.client.stdout(&job).await, format!("3 7{count}\n"));
         let page = fixture.metrics();
         assert_eq!(SERIES.map(|name| page.value(name).unwrap()), expected, "{extra_file:?}");
+        let space = ["ringforge_trees_memory_bytes", "ringforge_trees_disk_bytes"];
+        let space: f64 = space.iter().map(|name| page.value(name).unwrap()).sum();
+        assert!((4e6..6e6).contains(&space), "{space}");
     }
 }

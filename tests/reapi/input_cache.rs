@@ -17,37 +17,43 @@ fn files(name: &str, count: usize) -> InputTree {
     (0..count).map(file).fold(InputTree::new(), |tree, (name, text)| tree.file(&name, text))
 }
 
-/// The directories in the cache, in all layers.
-fn cached_directories(node: &ConnectedNode) -> BTreeSet<PathBuf> {
-    let layers = fs::read_dir(node.running.directory.path().join("store/trees/laid")).unwrap();
-    let directories = layers.flat_map(|layer| fs::read_dir(layer.unwrap().path()).unwrap());
-    directories.map(|directory| directory.unwrap().path()).collect()
+/// Enough files that a directory is cached when the node first sees it.
+const MANY: usize = 600;
+
+/// A node that keeps its cached trees on disk, where a test can look at them.
+async fn node_with_trees_on_disk(settings: &[(&str, &str)]) -> ConnectedNode {
+    own_node(&[settings, &[("EXECUTION__TREE_CACHE_MEMORY_BYTES_MAX", "1")]].concat()).await
+}
+
+fn store_path(node: &ConnectedNode, path: &str) -> PathBuf {
+    node.running.directory.path().join("store").join(path)
+}
+
+fn list(node: &ConnectedNode, path: &str) -> BTreeSet<PathBuf> {
+    fs::read_dir(store_path(node, path)).unwrap().map(|entry| entry.unwrap().path()).collect()
+}
+
+fn cached_trees(node: &ConnectedNode) -> BTreeSet<PathBuf> {
+    list(node, "trees/laid")
 }
 
 #[tokio::test]
-async fn equal_directories_are_created_once_for_all_actions() {
+async fn equal_and_similar_directories_are_created_once_for_all_actions() {
     if !can_execute() {
         return;
     }
-    let node = own_node(&[]).await;
-    let count = "find . -type f | wc -l; cat lib/big/f7 lib/f1";
-    let inputs =
-        || InputTree::new().directory("lib", files("a", 3).directory("big", files("b", 100)));
+    let node = node_with_trees_on_disk(&[]).await;
+    let script = "find . -type f | wc -l; cat lib/big/f7 lib/f1; stat -c ' %i' lib/big/f7";
     let mut inodes = BTreeSet::new();
-    for _ in 0..3 {
-        let job = Job::shell(&format!("{count}; stat -c ' %i' lib/big/f7")).inputs(inputs());
+    for (beside, big) in [(3, MANY), (3, MANY), (4, MANY), (3, MANY + 1), (2, MANY - 1)] {
+        let library = files("a", beside).directory("big", files("b", big));
+        let job = Job::shell(script).inputs(InputTree::new().directory("lib", library));
         let printed = node.stdout(&job).await;
-        let inode = printed.strip_prefix("103\nb 7a 1").unwrap().to_owned();
-        inodes.insert(inode);
-        assert_eq!(cached_directories(&node).len(), 2);
+        let inode = printed.strip_prefix(&format!("{}\nb 7a 1", beside + big)).unwrap();
+        inodes.insert(inode.to_owned());
+        assert_eq!(cached_trees(&node).len(), 1);
     }
     assert_eq!(inodes.len(), 1);
-    // With one more file in `lib`, only `lib` is created again, and `lib/big` is shared.
-    let before = cached_directories(&node);
-    let grown = InputTree::new().directory("lib", files("a", 4).directory("big", files("b", 100)));
-    assert_eq!(node.stdout(&Job::shell(count).inputs(grown)).await, "104\nb 7a 1");
-    let after = cached_directories(&node);
-    assert_eq!((after.len(), after.intersection(&before).count()), (3, 2));
 }
 
 #[tokio::test]
@@ -104,31 +110,39 @@ async fn an_action_may_ask_for_writable_inputs() {
 }
 
 #[tokio::test]
-async fn without_a_limit_for_the_input_cache_nothing_is_kept() {
+async fn an_input_cache_without_entries_keeps_nothing() {
     if !can_execute() {
         return;
     }
-    let node = own_node(&[("EXECUTION__TREE_CACHE_ENTRIES_MAX", "0")]).await;
-    let inputs = InputTree::new().directory("in", files("own", 50));
-    node.expect_success(&Job::shell("echo mine > in/new; rm in/f0").inputs(inputs)).await;
-    eventually("nothing is kept", async || cached_directories(&node).is_empty()).await;
+    let node = node_with_trees_on_disk(&[("EXECUTION__TREE_CACHE_ENTRIES_MAX", "0")]).await;
+    let inputs = files("own", MANY).file("large", random_bytes("pinned", 100_000));
+    node.expect_success(&Job::shell("echo mine > new; rm f0").inputs(inputs)).await;
+    assert!(cached_trees(&node).is_empty());
+    eventually("no blob is pinned", async || list(&node, "trees/data").is_empty()).await;
 }
 
 #[tokio::test]
-async fn the_input_cache_stays_within_its_limit() {
+async fn the_input_cache_stays_within_each_limit() {
     if !can_execute() {
         return;
     }
-    let node = own_node(&[("EXECUTION__TREE_CACHE_ENTRIES_MAX", "100")]).await;
-    for n in 0..10 {
-        let inputs = InputTree::new().directory("in", files(&format!("bounded {n}"), 40));
-        let printed = node.stdout(&Job::shell("cat in/f3").inputs(inputs)).await;
-        assert_eq!(printed, format!("bounded {n} 3"));
-        // Two directories for each of the last actions, and those of one that is just ending.
-        eventually("few are kept", async || cached_directories(&node).len() <= 6).await;
+    // Each has room for two trees. A quarter of the store is for the input cache.
+    let by_entries = [("EXECUTION__TREE_CACHE_ENTRIES_MAX", "1300")];
+    let by_bytes = [("STORE__BYTES_MAX", "24MiB"), ("STORE__SEGMENT_BYTES", "1MiB")];
+    for settings in [&by_entries[..], &by_bytes] {
+        let node = node_with_trees_on_disk(settings).await;
+        let mut seen = BTreeSet::new();
+        for n in 0..5 {
+            // The second use caches a tree that has the same names as another one.
+            for _ in 0..2 {
+                let job = Job::shell("cat f3").inputs(files(&format!("limited {n}"), MANY));
+                assert_eq!(node.stdout(&job).await, format!("limited {n} 3"));
+                assert!(cached_trees(&node).len() <= 2, "{settings:?}");
+                seen.extend(cached_trees(&node));
+            }
+        }
+        assert_eq!(seen.len(), 5, "{settings:?}");
     }
-    let trash = node.running.directory.path().join("store/trees/trash");
-    eventually("the trash is empty", async || fs::read_dir(&trash).unwrap().next().is_none()).await;
 }
 
 #[tokio::test]
@@ -136,8 +150,8 @@ async fn concurrent_actions_share_equal_directories() {
     if !can_execute() {
         return;
     }
-    let node = own_node(&[("EXECUTION__SLOTS", "8")]).await;
-    let shared = files("common", 100).directory("deep", files("deep", 60));
+    let node = node_with_trees_on_disk(&[("EXECUTION__SLOTS", "8")]).await;
+    let shared = files("common", MANY).directory("deep", files("deep", 60));
     let jobs: Vec<Job> = (0..24)
         .map(|n| {
             let own = files(&format!("own {n}"), 2);
@@ -149,32 +163,38 @@ async fn concurrent_actions_share_equal_directories() {
     let executions = jobs.iter().map(|job| node.stdout(job));
     let printed = futures_util::future::join_all(executions).await;
     for (n, printed) in printed.into_iter().enumerate() {
-        assert_eq!(printed, format!("own {n} 1deep 59162\n"));
+        assert_eq!(printed, format!("own {n} 1deep 59662\n"));
     }
-    assert_eq!(cached_directories(&node).len(), 2 + 24);
+    assert_eq!(cached_trees(&node).len(), 1);
 }
 
 #[tokio::test]
-async fn cached_inputs_belong_to_root_and_are_hard_links_of_blobs() {
+async fn cached_inputs_belong_to_root_and_large_ones_are_stored_once() {
     if !can_execute() {
         return;
     }
-    let node = own_node(&[]).await;
+    let node = node_with_trees_on_disk(&[]).await;
     let blob = random_bytes("kept", 300_000);
     let inputs = || {
-        let small = files("kept", 2).executable("x", "#!/bin/sh\n").file("empty", Bytes::new());
-        InputTree::new().directory("in", small.file("large", blob.clone()))
+        let small = files("kept", MANY).executable("x", "#!/bin/sh\n").file("empty", Bytes::new());
+        let all = small.file("large", blob.clone()).executable("tool", blob.clone());
+        InputTree::new().directory("in", all)
     };
-    for script in ["true", "set +e; chmod 777 in in/*; echo > in/empty; chown 1 in/x; true"] {
-        node.run(&Job::shell(script).inputs(inputs())).await;
+    let change = "set +e; chmod 777 in in/*; echo > in/empty; echo >> in/large; chown 1 in/x; true";
+    for script in ["cmp in/large in/tool", change, "cmp in/large in/tool"] {
+        node.expect_success(&Job::shell(script).inputs(inputs())).await;
     }
-    let tree = cached_directories(&node).first().unwrap().join("in");
+    let tree = cached_trees(&node).first().unwrap().join("root");
     assert_eq!(fs::metadata(&tree).unwrap().mode() & 0o7777, 0o755);
-    for (name, mode, links) in
-        [("f0", 0o644, 2), ("x", 0o755, 2), ("large", 0o644, 2), ("empty", 0o644, 1)]
+    for (name, mode) in
+        [("f0", 0o644), ("x", 0o755), ("large", 0o644), ("tool", 0o755), ("empty", 0o644)]
     {
         let found = fs::metadata(tree.join(name)).unwrap();
-        assert_eq!((found.mode() & 0o7777, found.uid(), found.nlink()), (mode, 0, links), "{name}");
+        assert_eq!((found.mode() & 0o7777, found.uid(), found.nlink()), (mode, 0, 1), "{name}");
+        assert!(found.blocks() * 512 < 10_000, "{name}");
     }
+    let pins: Vec<_> = list(&node, "trees/data").first().unwrap().read_dir().unwrap().collect();
+    let [Ok(pin)] = &pins[..] else { panic!("{pins:?}") };
+    assert_eq!(pin.metadata().unwrap().nlink(), 2);
     assert!(node.read(&digest(&blob)).await.unwrap() == blob);
 }

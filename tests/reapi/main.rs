@@ -48,6 +48,7 @@ mod refusals;
 mod repositories;
 mod resource_limits;
 mod rootless;
+mod staging;
 mod unusual_outputs;
 mod usage;
 mod writable_inputs;

@@ -44,6 +44,14 @@ pub(crate) fn start(home: &Path, program: &Path, settings: &[(&str, &str)]) -> N
     Node::start_with_command(as_nobody(program), &home.join("store"), at, settings)
 }
 
+/// Starts a node as root that can't mount anything on the host, as in an unprivileged container.
+pub(crate) fn start_without_cap_sys_admin(store: &Path, settings: &[(&str, &str)]) -> Node {
+    let mut command = Command::new("setpriv");
+    command.args(["--inh-caps=-all", "--bounding-set=-sys_admin"]).arg(binary());
+    let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
+    Node::start_with_command(command, store, address, settings)
+}
+
 #[tokio::test]
 async fn a_node_without_root_runs_actions_and_restarts_after_a_kill() {
     if !can_execute() {

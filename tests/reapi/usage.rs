@@ -53,16 +53,17 @@ async fn inputs_are_counted_by_how_they_were_provided() {
         return;
     }
     let node = own_node(&[]).await;
-    let lib = (0..50).fold(InputTree::new(), |lib, n| lib.file(&format!("f{n}"), format!("l{n}")));
+    let lib = (0..600).fold(InputTree::new(), |lib, n| lib.file(&format!("f{n}"), "lib"));
+    let lib = lib.file("large", vec![7; 100_000]);
     let inputs = InputTree::new().file("a", "four").file("empty", "").directory("lib", lib);
     let job = || Job::shell("cat lib/f1").inputs(inputs.clone());
     let cold = run_for_usage(&node, &job()).await.inputs.unwrap();
-    assert_eq!((cold.linked_files, cold.copied_files, cold.copied_bytes), (51, 1, 0), "{cold:?}");
-    assert_eq!(cold.linked_bytes, 4 + 10 * 2 + 40 * 3);
-    assert_eq!((cold.trees_bound, cold.trees_reused, cold.trees_laid_out), (2, 0, 2));
+    assert_eq!((cold.linked_files, cold.linked_bytes), (1, 100_000), "{cold:?}");
+    assert_eq!((cold.copied_files, cold.copied_bytes), (602, 4 + 600 * 3), "{cold:?}");
+    assert_eq!((cold.trees_bound, cold.trees_reused, cold.trees_laid_out), (1, 0, 1));
     let warm = run_for_usage(&node, &job()).await.inputs.unwrap();
-    assert_eq!((warm.linked_files, warm.linked_bytes, warm.copied_files), (0, 0, 0), "{warm:?}");
-    assert_eq!((warm.trees_bound, warm.trees_reused, warm.trees_laid_out), (2, 1, 0));
+    assert_eq!((warm.linked_files, warm.copied_files, warm.copied_bytes), (0, 2, 4), "{warm:?}");
+    assert_eq!((warm.trees_bound, warm.trees_reused, warm.trees_laid_out), (1, 1, 0));
 }
 
 /// CPU time is not asserted: that of processes that die with the init of the sandbox is lost.

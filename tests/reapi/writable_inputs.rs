@@ -1,20 +1,18 @@
 //! Tests that an action may write anywhere in its execution root, as on the machine of its author,
 //! and that nobody else sees it: neither the store, nor the input cache, nor the next action.
 
-use crate::nodes::{can_execute, own_node};
+use crate::{
+    nodes::{can_execute, own_node},
+    rootless,
+};
 use bytes::Bytes;
 use proto::reapi::Tree;
 use ringforge_tests::{
-    Node,
     action::{InputTree, Job},
-    binary,
     client::{Client, digest},
-    free_port, random_bytes, until,
+    random_bytes, until,
 };
-use std::{
-    collections::BTreeMap, fs, net::SocketAddr, os::unix::fs::MetadataExt, path::Path,
-    process::Command,
-};
+use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt, path::Path};
 
 /// What actions do with their inputs, and what they print then.
 const CHANGES: [(&str, &str, &str); 19] = [
@@ -114,7 +112,7 @@ fn snapshot(directory: &Path) -> BTreeMap<String, String> {
 }
 
 /// Makes each of [`CHANGES`], and checks that neither the store nor the next action sees it.
-async fn check_changes(node: &Client, store: &Path) {
+async fn check_changes(node: &Client, store: &Path, has_cache: bool) {
     let shared = ["cas", "trees/laid"].map(|name| store.join(name));
     let snapshot = || -> Vec<_> {
         shared.iter().filter(|path| path.exists()).map(|path| snapshot(path)).collect()
@@ -122,7 +120,10 @@ async fn check_changes(node: &Client, store: &Path) {
     let list =
         Job::shell("find . -type f -exec sha256sum {} + | sort; find . -printf '%p %m\n' | sort");
     let original = node.stdout(&list.clone().inputs(inputs())).await;
+    // The second use caches them.
+    node.stdout(&list.clone().inputs(inputs()).variable("SECOND", "1")).await;
     let before = snapshot();
+    assert_eq!(before.get(1).is_some_and(|trees| trees.len() > 140), has_cache);
     for (what, script, expected) in CHANGES {
         let job = Job::shell(script).inputs(inputs());
         assert_eq!(node.stdout(&job).await, expected, "{what}");
@@ -136,13 +137,26 @@ async fn check_changes(node: &Client, store: &Path) {
     }
 }
 
+/// Keeps cached trees where a test can look at them.
+const TREES_ON_DISK: (&str, &str) = ("EXECUTION__TREE_CACHE_MEMORY_BYTES_MAX", "1");
+
 #[tokio::test]
 async fn an_action_may_change_all_its_inputs() {
     if !can_execute() {
         return;
     }
-    let node = own_node(&[]).await;
-    check_changes(&node, &node.running.directory.path().join("store")).await;
+    let node = own_node(&[TREES_ON_DISK]).await;
+    check_changes(&node, &node.running.directory.path().join("store"), true).await;
+}
+
+#[tokio::test]
+async fn an_action_may_change_all_its_inputs_without_root() {
+    if !can_execute() {
+        return;
+    }
+    let (home, program) = rootless::create_home();
+    let node = rootless::start(home.path(), &program, &[TREES_ON_DISK]);
+    check_changes(&Client::connect(&node.address()).await, &home.path().join("store"), true).await;
 }
 
 #[tokio::test]
@@ -152,12 +166,48 @@ async fn an_action_may_change_all_its_inputs_where_there_are_no_overlays() {
     }
     let parent = tempfile::tempdir().unwrap();
     let store = parent.path().join("store");
-    let mut command = Command::new("setpriv");
-    command.args(["--inh-caps=-all", "--bounding-set=-sys_admin"]).arg(binary());
-    let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
-    let node = Node::start_with_command(command, &store, address, &[]);
+    let node = rootless::start_without_cap_sys_admin(&store, &[("SANDBOX__USERS", "required")]);
     until("the log says so", || node.log().contains("copied for each action"));
-    check_changes(&Client::connect(&node.address()).await, &store).await;
+    check_changes(&Client::connect(&node.address()).await, &store, false).await;
+}
+
+/// Unlike `mv`, Perl does not copy after EXDEV.
+#[tokio::test]
+async fn a_rename_that_an_overlay_refuses_succeeds_all_the_same() {
+    if !can_execute() {
+        return;
+    }
+    let (home, program) = rootless::create_home();
+    let without_root = rootless::start(home.path(), &program, &[]);
+    let (as_root, without_root) =
+        (own_node(&[]).await, Client::connect(&without_root.address()).await);
+    // With root, overlayfs can record an old path of up to 256 bytes.
+    let long = "d".repeat(200);
+    let deep = InputTree::new().directory(&long, InputTree::new().directory(&long, inputs()));
+    let script = format!(
+        "echo once; perl -e 'rename q({long}/{long}/lib), q(new) or die $!'; cat new/deep/f7"
+    );
+    for node in [&*as_root, &without_root] {
+        assert_eq!(node.stdout(&Job::shell(&script).inputs(deep.clone())).await, "once\ndeep 7");
+    }
+}
+
+/// In the upper layer, such a file has a size but no data.
+#[tokio::test]
+async fn a_large_input_may_be_an_output_under_another_name_or_mode() {
+    if !can_execute() {
+        return;
+    }
+    let node = own_node(&[]).await;
+    let contents = ["a", "b", "c"].map(|name| (name, random_bytes(name, 1 << 20)));
+    let large = contents.iter().fold(inputs(), |tree, (name, data)| tree.file(name, data.clone()));
+    let job = Job::shell("mv a out/a; chmod +x b; ln c out/c").inputs(large);
+    let result = node.expect_success(&job.outputs(&["out/a", "b", "out/c"])).await;
+    assert_eq!(result.output_files.len(), contents.len());
+    for (file, (name, data)) in result.output_files.iter().zip(contents) {
+        assert_eq!((&file.digest, file.is_executable), (&Some(digest(&data)), name == "b"));
+        assert!(node.read(&digest(&data)).await.unwrap() == data, "{name}");
+    }
 }
 
 #[tokio::test]

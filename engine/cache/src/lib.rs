@@ -53,9 +53,7 @@ pub use store::{
     shard::{
         CompactionReport, Durability, LiveSettings, Quotas, RecoveredShard, SpaceAllowance,
         SpaceUsage, StoreContext, StoreLayout, StoreLock, StoreSettings, StoreStatistics,
-        VerifyReport,
-        disk_layout::{MODE_EXECUTABLE, MODE_PLAIN},
-        recover_shards,
+        VerifyReport, disk_layout::MODE_PLAIN, recover_shards,
     },
     streams::blob_upload::RedirectedUpload,
 };

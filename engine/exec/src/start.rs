@@ -8,7 +8,7 @@ use crate::{
         changed_files::ChangedFiles,
         counts::InputCounters,
         directory_remover::{self, DirectoryRemover},
-        input_cache::{InputCache, InputCacheConfig},
+        input_cache::{InputCache, InputCacheConfig, InputCacheContext},
     },
     persistent_worker::pool::{PersistentWorkerPool, PersistentWorkersConfig},
     queue::{
@@ -124,12 +124,20 @@ pub fn start_executions(
     let (jobs_sender, jobs) = job_queue::<WorkerJob>(config.slots);
     let input_counters = Arc::<InputCounters>::default();
     let (remover, removals) = DirectoryRemover::new();
-    let open_cache = || {
-        let parts = (remover.clone(), input_counters.clone());
-        let cache = InputCache::open(config.input_cache.clone(), clock, parts, store_usage.clone());
-        cache.map(Arc::new).map_err(io::Error::other)
+    let open_cache = |kind| {
+        let context = InputCacheContext {
+            kind,
+            user: config.sandbox.user(0),
+            roots_dir: config.roots_dir.clone(),
+            clock,
+            remover: remover.clone(),
+            counters: input_counters.clone(),
+            store: store.clone(),
+            store_usage: store_usage.clone(),
+        };
+        InputCache::open(config.input_cache.clone(), context).map_err(io::Error::other)
     };
-    let input_cache = sandboxes.overlays.then(open_cache).transpose()?;
+    let input_cache = sandboxes.overlays.map(open_cache).transpose()?.map(Arc::new);
     let persistent_workers = PersistentWorkerPool::open(
         config.persistent_workers,
         config.slots,

@@ -18,7 +18,6 @@ use crate::{
         attempt::{AttemptProgress, WorkerJob},
         context::{PreviousAction, WorkerContext, WorkerSlot},
         job_queue::{JobReceiver, NoJob},
-        live_output::OutputFiles,
         run_in_sandbox::ActionRun,
         usage::MeasuredUsage,
     },
@@ -141,10 +140,7 @@ impl Worker {
         borrowed: &mut Option<BorrowedWorker>,
     ) -> Result<(), ExecError> {
         let slot = &mut self.slot;
-        let files = slot.output_files.take();
-        let [stdout, stderr] = files.map_or_else(|| run.context.next_output_files(slot), Ok)?;
-        let bytes_max = run.context.limits.stream_bytes_max;
-        let output = Arc::new(OutputFiles::new(stdout, stderr, bytes_max));
+        let mut output = run.context.next_output(slot)?;
         let pool = self.persistent_workers.as_ref();
         if let Some(ended) =
             pool.and_then(|pool| run_in_persistent_worker(run, pool, &output, borrowed))
@@ -153,7 +149,7 @@ impl Worker {
             (slot.reserved_sandbox, slot.previous_action) = (None, PreviousAction::default());
             return ended;
         }
-        let ended = run.run_in_sandbox(slot, &output);
+        let ended = run.run_in_sandbox(slot, &mut output);
         // Without effect where the command ran. Else somebody may still follow what the persistent
         // worker began.
         output.end(false);

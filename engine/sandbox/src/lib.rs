@@ -19,6 +19,7 @@ mod cgroup;
 mod init;
 mod messages;
 mod node;
+mod overlay;
 mod privileges;
 mod sandbox_step;
 mod seccomp;
@@ -37,12 +38,19 @@ pub use crate::{
     },
     node::{
         file_lease::ensure_no_writer,
-        overlay::{OverlayMounter, PendingOverlay, probe_overlay, redirect_of, set_redirect},
         probe::{ProbeError, landlock_enforced, probe_sandbox, user_namespaces_max},
         reserved_sandbox::ReservedSandbox,
         sandboxed_process::{SandboxedProcess, WaitOutcome},
         spawner_handle::{LaunchOptions, SpawnError, Spawner},
         toolchain_mounts::ToolchainMounts,
+    },
+    overlay::{
+        HostUser, LayerMedium, OVERLAY_TREES_MAX, OverlayDirectories, OverlayKind, OverlayLayers,
+        file_user::FileUser,
+        marks::{create_whiteout, is_stub, make_stub, set_opaque, set_redirect},
+        probe::probe_overlay,
+        server::mounter_main,
+        service::{OverlayMounter, OverlayService},
     },
     sandbox_step::{SandboxStep, StepFailure},
     spawner::spawner_main,
@@ -58,6 +66,9 @@ pub use crate::{seccomp::denied_call_errnos, security_layer::SecurityLayer};
 /// The program becomes a spawner if this is its first argument: `main` then calls [`spawner_main`].
 pub const SPAWNER_ARGUMENT: &str = "sandbox-spawner";
 
+/// With this first argument, `main` calls [`mounter_main`].
+pub const MOUNTER_ARGUMENT: &str = "sandbox-mounter";
+
 /// Where an action sees its input root.
 pub const EXEC_ROOT: &str = "/exec";
 
@@ -67,9 +78,6 @@ pub const OVERLAY_ROOT: &str = "root";
 /// The same directory as the action has changed it, in the exec root on the host. What the action
 /// has removed is a character device 0/0 there.
 pub const OVERLAY_UPPER: &str = "upper/root";
-
-/// Layers of input directories in an overlay. One in layer 0 shows no others.
-pub const OVERLAY_LAYERS: usize = 8;
 
 /// User and group of an action as it sees them itself, unless its image names others.
 pub const INSIDE_ID: u32 = 1000;

@@ -1,8 +1,8 @@
 //! Inputs are shared with other actions, so an action must not change them for anybody but itself.
 
-use super::support::{SandboxFixture, WAIT_MAX, runs_as_root, shared_spawner};
+use super::support::{SandboxFixture, WAIT_MAX, overlay_kinds, runs_as_root, shared_spawner};
 use super::{assert_attempts, attempts};
-use sandbox::{LaunchOptions, SandboxStep, WaitOutcome};
+use sandbox::{LaunchOptions, OverlayKind, SandboxStep, WaitOutcome};
 use std::fs::{self, File};
 use std::os::fd::AsFd;
 
@@ -10,7 +10,7 @@ use std::os::fd::AsFd;
 fn a_hard_linked_input_cannot_be_changed() {
     let fixture = SandboxFixture::new();
     if !runs_as_root() {
-        return; // Without root the node copies inputs, see README.md.
+        return; // Only persistent workers, which need root, get hard links.
     }
     let before = fixture.shared_file_states();
     assert_attempts(
@@ -73,11 +73,12 @@ fn a_hard_linked_input_cannot_be_linked_again() {
 
 #[test]
 fn shared_inputs_can_be_changed_for_one_action_only() {
-    if !runs_as_root() {
-        return; // Without root the node copies inputs, see README.md.
-    }
+    overlay_kinds().iter().copied().for_each(change_shared_inputs);
+}
+
+fn change_shared_inputs(kind: OverlayKind) {
     let mut fixture = SandboxFixture::new();
-    fixture.share_inputs();
+    fixture.share_inputs_by(kind);
     let before = fixture.shared_file_states();
     let changes = [
         "read",
@@ -101,7 +102,6 @@ fn shared_inputs_can_be_changed_for_one_action_only() {
         "mknod",
         "rename-over",
         "rename-out",
-        "move",
         "remove",
         "make-again",
     ];
@@ -111,6 +111,8 @@ fn shared_inputs_can_be_changed_for_one_action_only() {
     };
     let mut expected = of_both(&changes, "ok");
     expected.extend(of_both(&["left"], "0"));
+    expected
+        .extend(of_both(&["move"], if kind == OverlayKind::Privileged { "ok" } else { "EXDEV" }));
     let expected: Vec<_> = expected.iter().map(|(name, answer)| (&**name, *answer)).collect();
     // Each action finds the inputs as they were.
     for _ in 0..2 {
@@ -121,17 +123,21 @@ fn shared_inputs_can_be_changed_for_one_action_only() {
 
 #[test]
 fn an_overlay_shows_nothing_but_the_actions_inputs() {
-    if !runs_as_root() {
-        return; // Without root there is none.
-    }
+    overlay_kinds().iter().copied().for_each(look_behind_overlay);
+}
+
+fn look_behind_overlay(kind: OverlayKind) {
     let mut fixture = SandboxFixture::new();
-    fixture.share_inputs();
+    fixture.share_inputs_by(kind);
+    // In a user namespace, the kernel refuses that attribute or stores it under another name.
+    if kind == OverlayKind::Privileged {
+        assert_attempts(&fixture, &[("redirect-as-user-tree", "ok")]);
+    }
     assert_attempts(
         &fixture,
         &[
             ("hide-tree", "EPERM"),
             ("redirect-tree", "EPERM"),
-            ("redirect-as-user-tree", "ok"),
             ("redirected-tree", "0"),
             ("remount-exec-root", "EPERM"),
             ("unmount-exec-root", "EPERM"),
@@ -141,7 +147,7 @@ fn an_overlay_shows_nothing_but_the_actions_inputs() {
         ],
     );
     let output = fixture.run(&["sh", "-c", "ls /exec/.. /exec /exec/tree"]);
-    assert!(!output.stdout.contains("nested") && output.stdout.contains("inner"), "{output:?}");
+    assert!(!output.stdout.contains("cached") && output.stdout.contains("inner"), "{output:?}");
 }
 
 #[test]

@@ -142,9 +142,9 @@ fn an_action_does_not_see_inputs_of_the_previous_one() {
     }
     let (spawner, mut fixture) = (new_spawner(), SandboxFixture::new());
     fixture.share_inputs();
-    let (mut sandbox, mut mounter) = (None, fixture.mounter.take());
+    let (mut sandbox, mut shared) = (None, fixture.shared_inputs.take());
     for shares in [true, true, false, true, false] {
-        fixture.mounter = if shares { mounter.take() } else { None };
+        fixture.shared_inputs = if shares { shared.take() } else { None };
         let look = "find /tmp /exec -type f | sort; rm -rf /exec/tree; \
                     (echo > /exec/input) 2> /dev/null || true";
         let (child, observed) = run_in_reused(&spawner, &fixture, sandbox, look);
@@ -152,7 +152,7 @@ fn an_action_does_not_see_inputs_of_the_previous_one() {
         let of_tree = [&inner[..], &["/exec/tree/input", "/exec/tree/other"]].concat();
         let expected = [vec!["/exec/input", "/exec/probe"], if shares { of_tree } else { vec![] }];
         assert_eq!(observed.lines().collect::<Vec<_>>(), expected.concat());
-        mounter = mounter.or_else(|| fixture.mounter.take());
+        shared = shared.or_else(|| fixture.shared_inputs.take());
         sandbox = child.into_reserved().and_then(ReservedSandbox::wait_until_reusable);
         assert!(sandbox.is_some());
     }

@@ -284,14 +284,11 @@ impl CoreLoop {
             Request::Read { digest, size_max, reply } => {
                 answer(reply, shard.read(digest, size_max).await);
             }
-            Request::PrepareLinks { files, reply } => {
-                answer(reply, shard.prepare_links(files).await);
+            Request::PrepareLinks { digests, reply } => {
+                answer(reply, shard.prepare_links(digests).await);
             }
-            Request::ReplaceLinkSource { digest, executable, reply } => {
-                answer(reply, shard.replace_link_source(digest, executable).await);
-            }
-            Request::AdoptFile { digest, checksums, file, executable, reply } => {
-                answer(reply, shard.adopt_file((digest, checksums), *file, executable).await);
+            Request::AdoptFile { digest, checksums, file, reply } => {
+                answer(reply, shard.adopt_file((digest, checksums), *file).await);
             }
             Request::StartCompressedUpload { digest, reply } => {
                 answer(reply, shard.start_compressed_upload(&digest).await);

@@ -9,6 +9,8 @@
 //! 3. Above 98 %, writes will be refused soon: the shards copy more to free less, and cached input
 //!    directories, whose links keep evicted blobs on the disk, go too.
 //! 4. Each shard gets a part of the target, in proportion to what it uses.
+//! 5. The input cache may grow until the store is 97 % full, up to a quarter of the store. The
+//!    shards then evict to make room for it.
 
 use crate::{
     retention::Retention,
@@ -27,6 +29,10 @@ const EVICT_ABOVE_PERCENT: u64 = 95;
 pub(crate) const EVICT_TO_PERCENT: u64 = 90;
 /// Percentage of the capacity above which the store is nearly full.
 const NEARLY_FULL_ABOVE_PERCENT: u64 = 98;
+/// The input cache grows only below this percentage, so that it never makes writes fail.
+const INPUT_CACHE_BELOW_PERCENT: u64 = 97;
+/// The largest share of the input cache.
+const INPUT_CACHE_PERCENT_MAX: u64 = 25;
 /// The shortest time between two reports of how long unused blobs stay.
 const RETENTION_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Files that others can still create on the file system.
@@ -89,9 +95,6 @@ impl DiskSpaceMonitor {
         let usage = self.usage.clone();
         let (clock, mut next_report, mut reported) = (Clock::start(), Duration::ZERO, None);
         loop {
-            tokio::time::sleep(CHECK_PAUSE_MIN).await;
-            // A timeout means that no write waits for space.
-            let _ = tokio::time::timeout(CHECK_INTERVAL, usage.wait_for_space_request()).await;
             if let Err(error) = self.update_allowances() {
                 let directory = self.context.layout.root().display();
                 tracing::error!(%error, "the free space of {directory} can't be determined");
@@ -103,6 +106,9 @@ impl DiskSpaceMonitor {
                 next_report = clock.now() + RETENTION_REPORT_INTERVAL;
                 self.report_retention(&retention, reported.replace(retention.time));
             }
+            tokio::time::sleep(CHECK_PAUSE_MIN).await;
+            // A timeout means that no write waits for space.
+            let _ = tokio::time::timeout(CHECK_INTERVAL, usage.wait_for_space_request()).await;
         }
     }
 
@@ -158,8 +164,13 @@ impl DiskSpaceMonitor {
         let shortage = free_min.saturating_sub(sample.free_bytes);
         let possible = sample.used_bytes.saturating_add(available).saturating_sub(shortage);
         let temporary = self.usage.temporary_bytes.load(Ordering::Relaxed);
-        let limit = if bytes_max > 0 { bytes_max.saturating_sub(temporary) } else { u64::MAX };
+        let input_cache = self.usage.input_cache();
+        let cached = input_cache.bytes.load(Ordering::Relaxed);
+        let limit =
+            if bytes_max > 0 { bytes_max.saturating_sub(temporary + cached) } else { u64::MAX };
         let capacity = possible.min(limit);
+        let cached_max = input_cache_limit(capacity.saturating_add(cached), sample.used_bytes);
+        input_cache.bytes_max.store(cached_max, Ordering::Relaxed);
         let demand = sample.used_bytes.saturating_add(sample.waiting_bytes);
         let evict_above = percent_of(capacity, EVICT_ABOVE_PERCENT);
         let evict_to = percent_of(capacity, EVICT_TO_PERCENT);
@@ -173,16 +184,30 @@ impl DiskSpaceMonitor {
     }
 
     fn compute_file_target(&mut self, sample: &DiskSpaceSample) -> u64 {
-        let Some(free) = sample.free_files else { return u64::MAX };
+        let input_cache = self.usage.input_cache();
+        let Some(free) = sample.free_files else {
+            input_cache.files_max.store(u64::MAX, Ordering::Relaxed);
+            return u64::MAX;
+        };
         let available = free.saturating_sub(FREE_FILES_MIN);
         let shortage = FREE_FILES_MIN.saturating_sub(free);
         let capacity = sample.used_files.saturating_add(available).saturating_sub(shortage);
+        let shared = capacity.saturating_add(input_cache.files.load(Ordering::Relaxed));
+        input_cache
+            .files_max
+            .store(input_cache_limit(shared, sample.used_files), Ordering::Relaxed);
         let evict_above = percent_of(capacity, EVICT_ABOVE_PERCENT);
         let evict_to = percent_of(capacity, EVICT_TO_PERCENT);
         let limit = if self.eviction.files { evict_to } else { evict_above };
         self.eviction.files = sample.used_files > limit;
         if self.eviction.files { evict_to } else { u64::MAX }
     }
+}
+
+/// What the input cache may have of a capacity of which the shards have `used`.
+fn input_cache_limit(capacity: u64, used: u64) -> u64 {
+    let free = percent_of(capacity, INPUT_CACHE_BELOW_PERCENT).saturating_sub(used);
+    free.min(percent_of(capacity, INPUT_CACHE_PERCENT_MAX))
 }
 
 /// `percent` of `whole`, without overflow.
@@ -249,6 +274,26 @@ mod tests {
                 (bytes, nearly_full),
                 "{bytes_max} {reserve} {used} {waiting} {free}"
             );
+        }
+    }
+
+    #[test]
+    fn the_input_cache_counts_and_gets_only_space_that_is_free() {
+        let table = [
+            // (used by shards, used by the input cache), (bytes to keep, limit of the input cache)
+            ((100, 0), (ALL, 250)),
+            ((900, 0), (ALL, 70)),
+            ((900, 70), (837, 70)),
+            ((700, 250), (ALL, 250)),
+            ((740, 250), (675, 230)),
+            ((990, 0), (900, 0)),
+        ];
+        for ((used, cached), expected) in table {
+            let mut monitor = monitor_with(1000, 0);
+            monitor.usage.input_cache().bytes.store(cached, Ordering::Relaxed);
+            let keep = monitor.compute_targets(&sample(used, 0, 10_000)).bytes;
+            let cached_max = monitor.usage.input_cache().bytes_max.load(Ordering::Relaxed);
+            assert_eq!((keep, cached_max), expected, "{used} {cached}");
         }
     }
 

@@ -14,34 +14,25 @@ use base::{
 use futures_util::future::try_join_all;
 
 impl Store {
-    /// The files that an input root may hard-link, for each pair of a blob and whether it is
-    /// executable. Fails if one of them can't be had. Renews the leases.
-    pub async fn prepare_links(&self, files: Vec<(Digest, bool)>) -> Result<Vec<LinkSource>> {
-        let prepare = |owner, files| async move {
-            self.send_request(owner, |reply| Request::PrepareLinks { files, reply }).await?
+    /// The files of these blobs, for actions to link or copy. Fails if one of them can't be had.
+    /// Renews the leases.
+    pub async fn prepare_links(&self, digests: Vec<Digest>) -> Result<Vec<LinkSource>> {
+        let prepare = |owner, digests| async move {
+            self.send_request(owner, |reply| Request::PrepareLinks { digests, reply }).await?
         };
-        self.ask_owners(files, |file| file.0.hash(), prepare).await
-    }
-
-    /// Replaces the file of a blob that has as many hard links as its file system allows by a copy,
-    /// which can be linked again.
-    pub async fn replace_link_source(&self, digest: Digest, executable: bool) -> Result<()> {
-        let owner = self.owner_shard(&digest);
-        let request = |reply| Request::ReplaceLinkSource { digest, executable, reply };
-        self.send_request(owner, request).await?
+        self.ask_owners(digests, Digest::hash, prepare).await
     }
 
     /// Makes an action's output file the blob `digest` by linking it, without a copy. The file has
-    /// mode 0644 or 0755 and belongs to this process, and the caller computed digest and checksums
+    /// mode 0644 and belongs to this process, and the caller computed digest and checksums
     /// when nobody could write to it any more.
     pub async fn adopt_file(
         &self,
         (digest, checksums): (Digest, BlockChecksums),
         file: File,
-        executable: bool,
     ) -> Result<()> {
         let (owner, file) = (self.owner_shard(&digest), Box::new(file));
-        let request = |reply| Request::AdoptFile { digest, checksums, file, executable, reply };
+        let request = |reply| Request::AdoptFile { digest, checksums, file, reply };
         self.send_request(owner, request).await?
     }
 

@@ -137,19 +137,13 @@ pub(crate) enum Request {
         reply: Reply<Result<()>>,
     },
     PrepareLinks {
-        files: Vec<(Digest, bool)>,
+        digests: Vec<Digest>,
         reply: Reply<Result<Vec<LinkSource>>>,
-    },
-    ReplaceLinkSource {
-        digest: Digest,
-        executable: bool,
-        reply: Reply<Result<()>>,
     },
     AdoptFile {
         digest: Digest,
         checksums: BlockChecksums,
         file: Box<File>,
-        executable: bool,
         reply: Reply<Result<()>>,
     },
     GetActionResult {
@@ -289,7 +283,7 @@ pub(crate) fn request_span(shard: ShardId, request: &Request) -> Option<Span> {
     let blobs = match request {
         Request::FindMissing { digests, .. } | Request::GetMany { digests, .. } => digests.len(),
         Request::PutMany { blobs, .. } => blobs.len(),
-        Request::PrepareLinks { files, .. } => files.len(),
+        Request::PrepareLinks { digests, .. } => digests.len(),
         _ => 1,
     };
     span.set("ringforge.blobs", blobs as u64);
@@ -328,7 +322,6 @@ impl Request {
             Self::UploadStatus { .. } => "shard.upload_status",
             Self::VerificationReport { .. } | Self::VerifyFile { .. } => "shard.checked",
             Self::PrepareLinks { .. } => "shard.link",
-            Self::ReplaceLinkSource { .. } => "shard.renew",
             Self::AdoptFile { .. } | Self::AdoptCompressedUpload { .. } => "shard.adopt",
             Self::GetActionResult { .. } => "shard.get_action",
             Self::PutActionResult { .. } => "shard.put_action",

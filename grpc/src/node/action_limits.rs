@@ -119,6 +119,14 @@ pub(crate) fn action_limits(
     ResourceLimitSettings { default: default_action_limits(settings), max: most }
 }
 
+/// The memory for cached input trees. By default it is half of what actions leave to the node.
+pub(crate) fn input_cache_memory(execution: &ExecutionSettings) -> u64 {
+    match execution.tree_cache_memory_bytes_max {
+        0 => machine_memory().unwrap_or(0) / SYSTEM_MEMORY_DIVISOR / 2,
+        bytes => bytes,
+    }
+}
+
 /// The machine's memory, or the limit of this process's cgroup if that is lower.
 fn machine_memory() -> Option<u64> {
     let text = fs::read_to_string("/proc/meminfo").ok()?;

@@ -68,7 +68,7 @@ pub(crate) fn open(
     let sandbox = &settings.sandbox;
     let probed = spawner.and_then(|spawner| {
         let scratch = layout.exec_directory();
-        Ok((sandbox_check::probe_sandbox(report, sandbox, &spawner, &scratch)?, spawner))
+        Ok((sandbox_check::probe_sandbox(report, settings, &spawner, &scratch)?, spawner))
     });
     let (overlays, spawner) = match probed {
         Ok(probed) => probed,

@@ -52,32 +52,15 @@ impl Disk {
         .await
     }
 
-    /// Creates a file for each of these small blobs: its bytes, path and mode. All are created in
-    /// one task, because switching to the blocking thread costs as much as a file.
+    /// Creates a file with these bytes.
     ///
     /// # Errors
-    /// As write(2), linkat(2). The blobs before the failed one have their files.
-    pub async fn write_named_files(&self, blobs: Vec<(Bytes, PathBuf, u32)>) -> io::Result<()> {
+    /// As open(2), write(2), linkat(2).
+    pub async fn write_named_file(&self, bytes: Bytes, path: PathBuf, mode: u32) -> io::Result<()> {
         self.run_blocking_with_files(move |files| {
-            for (bytes, path, mode) in blobs {
-                let directory = path.parent().ok_or(Errno::INVAL)?;
-                let file = files.create_unnamed(directory)?;
-                file.write_all_at(&bytes, 0)?;
-                name_with_mode(files, &file, &path, mode)?;
-            }
-            Ok(())
-        })
-        .await
-    }
-
-    /// Copies a file to another name and mode.
-    ///
-    /// # Errors
-    /// As open(2), copy_file_range(2), linkat(2).
-    pub async fn copy(&self, from: PathBuf, to: PathBuf, mode: u32) -> io::Result<()> {
-        self.run_blocking_with_files(move |files| {
-            let file = copy_to_unnamed(files, &files.open(&from)?, &to)?;
-            name_with_mode(files, &file, &to, mode)
+            let file = files.create_unnamed(path.parent().ok_or(Errno::INVAL)?)?;
+            file.write_all_at(&bytes, 0)?;
+            name_with_mode(files, &file, &path, mode)
         })
         .await
     }
@@ -85,24 +68,13 @@ impl Disk {
     /// Creates a file with the content that lies compressed in another one.
     ///
     /// # Errors
-    /// As [`Self::copy`]; `UnexpectedEof` if the compressed file is damaged.
+    /// As open(2), linkat(2); `UnexpectedEof` if the compressed file is damaged.
     pub async fn decompress(&self, from: PathBuf, to: PathBuf, mode: u32) -> io::Result<()> {
         self.run_blocking_with_files(move |files| {
             let file = copy_to_unnamed(files, &files.open(&from)?.decompressed()?, &to)?;
             name_with_mode(files, &file, &to, mode)
         })
         .await
-    }
-
-    /// Replaces a file by a synced copy if it can get no further hard link. Existing links keep the
-    /// old inode.
-    ///
-    /// # Errors
-    /// As open(2), copy_file_range(2), fdatasync(2), linkat(2), renameat(2). The file stays as it
-    /// was then.
-    pub async fn replace_if_link_limit_reached(&self, path: PathBuf, mode: u32) -> io::Result<()> {
-        self.run_blocking_with_files(move |files| copy_if_link_limit_reached(files, &path, mode))
-            .await
     }
 
     /// Links a file that an action wrote, on the same file system. Keeps its mode and removes its
@@ -200,22 +172,6 @@ fn copy_to_unnamed(files: &FileSystem, source: &File, to: &Path) -> io::Result<F
     let file = files.create_unnamed(to.parent().ok_or(Errno::INVAL)?)?;
     file.copy_from(source)?;
     Ok(file)
-}
-
-fn copy_if_link_limit_reached(files: &FileSystem, path: &Path, mode: u32) -> io::Result<()> {
-    let mut aside = path.as_os_str().to_owned();
-    aside.push(".full");
-    let aside = Path::new(&aside);
-    // The limit depends on the file system, so it is tried.
-    match files.link_name(path, aside) {
-        // Another request has replaced the file meanwhile.
-        Ok(()) => return files.unlink(aside),
-        Err(error) if Errno::from_io_error(&error) == Some(Errno::MLINK) => {}
-        Err(error) => return Err(error),
-    }
-    let file = copy_to_unnamed(files, &files.open(path)?, path)?;
-    file.fdatasync()?;
-    name_with_mode(files, &file, path, mode)
 }
 
 /// Links a file that an action wrote.

@@ -195,15 +195,6 @@ impl FileSystem {
         }
     }
 
-    /// linkat(2) of a name.
-    pub(crate) fn link_name(&self, from: &Path, to: &Path) -> io::Result<()> {
-        match &self.0 {
-            FileSystemKind::Real => Ok(rustix::fs::linkat(CWD, from, CWD, to, AtFlags::empty())?),
-            #[cfg(any(test, feature = "simulation"))]
-            FileSystemKind::Simulated(world) => world.link_name(from, to),
-        }
-    }
-
     /// rename(2), within one directory.
     pub(crate) fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         match &self.0 {

@@ -11,16 +11,11 @@ use std::sync::Arc;
 use store::blob::{BlobError, HashedFile, LinkSource, Result};
 
 impl Cas {
-    /// The files that an input root may hard-link, for pairs of a blob and whether it is
-    /// executable. The blobs must be on this node ([`Self::fetch_missing`]).
-    pub async fn prepare_links(&self, files: Vec<(Digest, bool)>) -> Result<Vec<LinkSource>> {
-        self.upstream().inspect(|upstream| upstream.renew(files.iter().map(|file| &file.0)));
-        self.store.prepare_links(files).await
-    }
-
-    /// Replaces a file that has the maximum number of hard links by a copy.
-    pub async fn replace_link_source(&self, digest: Digest, executable: bool) -> Result<()> {
-        self.store.replace_link_source(digest, executable).await
+    /// The files of these blobs, for actions to link or copy. The blobs must be on this node
+    /// ([`Self::fetch_missing`]).
+    pub async fn prepare_links(&self, digests: Vec<Digest>) -> Result<Vec<LinkSource>> {
+        self.upstream().inspect(|upstream| upstream.renew(&digests));
+        self.store.prepare_links(digests).await
     }
 
     /// Verifies the file with this hash in hex, and removes it if it is corrupt.
@@ -41,20 +36,18 @@ impl Cas {
 
     /// Writes a file as a blob, by a hard link instead of a copy. The file must belong to this
     /// process. A handle that reaches other nodes needs a tokio runtime for this.
-    pub async fn put_file(&self, file: HashedFile, executable: bool) -> Result<()> {
-        self.put_file_with(file, executable, read_piece).await
+    pub async fn put_file(&self, file: HashedFile) -> Result<()> {
+        self.put_file_with(file, read_piece).await
     }
 
     /// As [`Self::put_file`]. If this node is full, it forwards the blob, which `read` reads.
     pub(super) async fn put_file_with<F: Future<Output = Result<Bytes>>>(
         &self,
         HashedFile { digest, checksums, file }: HashedFile,
-        executable: bool,
         read: impl Fn(Arc<File>, u64, usize) -> F,
     ) -> Result<()> {
         let spare = self.other_nodes().map(|_| file.duplicate()).transpose()?;
-        let file = match (self.store.adopt_file((digest, checksums), file, executable).await, spare)
-        {
+        let file = match (self.store.adopt_file((digest, checksums), file).await, spare) {
             (Ok(()), _) => return self.publish(vec![digest]).await,
             (Err(BlobError::Full), Some(file)) => Arc::new(file),
             (Err(error), _) => return Err(error),

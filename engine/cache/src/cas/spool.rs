@@ -100,7 +100,7 @@ impl Spool {
         }
         let read =
             |file, offset, length| async move { Ok(disk.read(&file, offset, length).await?) };
-        cas.put_file_with(self.file.finish().await?, false, read).await
+        cas.put_file_with(self.file.finish().await?, read).await
     }
 }
 
@@ -142,7 +142,7 @@ impl BlockingSpool {
         let (cas, file) = (self.space.release(), self.file.finish()?);
         let digest = file.digest;
         if digest.size() > BLOB_READ_BYTES as u64 {
-            cas.put_file(file, false).await?;
+            cas.put_file(file).await?;
         } else {
             // The store decides where it keeps a small blob.
             cas.put(digest, read_piece(file.file.into(), 0, digest.size() as usize).await?).await?;

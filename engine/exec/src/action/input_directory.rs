@@ -1,69 +1,205 @@
 //! Decodes a Directory message, and checks its names: none may lead out of the directory.
+//!
+//! An action may bring thousands of new entries, so the fields are read in place. The generated
+//! decoder allocates for each hash, and needs a further pass to limit its memory.
 
 use crate::{
     ExecError,
-    action::{
-        message::decode_message,
-        prepare::{check_name, parse_digest},
-    },
+    action::{message::check_message_size, prepare::check_name},
+    inputs::tree::InputFile,
 };
 use base::digest::{Digest, DigestFunction};
-use bytes::Bytes;
-use proto::reapi::Directory;
-use std::collections::BTreeSet;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
-/// Decodes a Directory. Each name has to be a single path segment, and different from all others.
-pub(crate) fn decode_directory(
-    digest: Digest,
-    encoded: Bytes,
-    fields_left: &mut u64,
-) -> Result<Directory, ExecError> {
-    let mut directory: Directory = decode_message(digest, encoded, fields_left)?;
-    let files = directory.files.iter().map(|node| &node.name);
-    let directories = directory.directories.iter().map(|node| &node.name);
-    let symlinks = directory.symlinks.iter().map(|node| &node.name);
-    let mut seen = BTreeSet::new();
-    for name in files.chain(directories).chain(symlinks) {
-        check_name(name)?;
-        if !seen.insert(name) {
-            let message = format!("input directory {digest} has two entries named {name:?}");
-            return Err(ExecError::Invalid(message));
-        }
-    }
-    for file in &directory.files {
-        parse_digest(digest.function(), file.digest.as_ref(), "file")?;
-    }
-    // Bazel writes `.` so.
-    for symlink in directory.symlinks.iter_mut().filter(|symlink| symlink.target.is_empty()) {
-        ".".clone_into(&mut symlink.target);
-    }
-    if let Some(bad) = directory
-        .symlinks
-        .iter()
-        .find(|symlink| symlink.target.len() > 4095 || symlink.target.contains('\0'))
-    {
-        let message = format!("input symlink {:?} has an invalid target", bad.name);
-        return Err(ExecError::Invalid(message));
-    }
-    Ok(directory)
+/// The node property with which Bazel marks the files that a persistent worker is made of.
+const TOOL_PROPERTY: &[u8] = b"bazel_tool_input";
+/// PATH_MAX, less the final NUL.
+const TARGET_BYTES_MAX: usize = 4095;
+/// The least size of an entry with a digest, in bytes.
+const ENTRY_BYTES_MIN: usize = 75;
+
+/// What a Directory message says of one name.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum DirectoryEntry {
+    File(InputFile),
+    /// The target.
+    Symlink(String),
+    Directory(Digest),
 }
 
-/// The names and digests of the subdirectories.
-pub(crate) fn child_directories(
+/// The entries of a Directory, sorted by name. Each name has to be a single path segment, and
+/// different from all others. `entries_left` is reduced by their number.
+pub(crate) fn decode_directory(
+    digest: Digest,
+    encoded: &[u8],
+    entries_left: &mut u64,
+) -> Result<Vec<(String, DirectoryEntry)>, ExecError> {
+    check_message_size(&digest)?;
+    let invalid =
+        |why| ExecError::Invalid(format!("blob {digest} is not a valid Directory: {why}"));
+    let (mut fields, function) = (encoded, digest.function());
+    let mut entries = Vec::with_capacity(encoded.len() / ENTRY_BYTES_MIN);
+    while let Some((number, value)) = next_field(&mut fields).map_err(invalid)? {
+        let decode = match number {
+            1 => decode_file,
+            2 => decode_subdirectory,
+            3 => decode_symlink,
+            _ => continue,
+        };
+        *entries_left = entries_left.checked_sub(1).ok_or_else(|| {
+            ExecError::TooLarge(format!("blob {digest}: the input root has too many entries"))
+        })?;
+        let (name, entry) =
+            value.bytes().and_then(|node| decode(function, node)).map_err(invalid)?;
+        check_name(name)?;
+        entries.push((name.to_owned(), entry));
+    }
+    if entries.is_sorted_by(|one, other| one.0 < other.0) {
+        return Ok(entries);
+    }
+    // The three lists are usually sorted, and a stable sort only merges them.
+    entries.sort_by(|one, other| one.0.cmp(&other.0));
+    if let Some([(name, _), _]) = entries.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+        let message = format!("input directory {digest} has two entries named {name:?}");
+        return Err(ExecError::Invalid(message));
+    }
+    Ok(entries)
+}
+
+/// The error says what is wrong with the message.
+type Decoded<T> = Result<T, String>;
+
+/// The value of a protobuf field.
+#[derive(Clone, Copy)]
+enum Value<'a> {
+    Varint(u64),
+    Bytes(&'a [u8]),
+    Other,
+}
+
+impl<'a> Value<'a> {
+    fn varint(self) -> Decoded<u64> {
+        if let Self::Varint(value) = self { Ok(value) } else { Err("wrong wire type".to_owned()) }
+    }
+
+    fn bytes(self) -> Decoded<&'a [u8]> {
+        if let Self::Bytes(bytes) = self { Ok(bytes) } else { Err("wrong wire type".to_owned()) }
+    }
+
+    fn text(self) -> Decoded<&'a str> {
+        str::from_utf8(self.bytes()?).map_err(|_| "a string is not UTF-8".to_owned())
+    }
+}
+
+/// Takes the first field of a message, with its number.
+fn next_field<'a>(fields: &mut &'a [u8]) -> Decoded<Option<(u32, Value<'a>)>> {
+    if fields.is_empty() {
+        return Ok(None);
+    }
+    let describe = |error: prost::DecodeError| error.to_string();
+    let (number, wire_type) = decode_key(fields).map_err(describe)?;
+    let value = match wire_type {
+        WireType::Varint => Value::Varint(decode_varint(fields).map_err(describe)?),
+        WireType::LengthDelimited => {
+            let length = decode_varint(fields).map_err(describe)?;
+            let bytes = usize::try_from(length).ok().and_then(|length| fields.split_off(..length));
+            Value::Bytes(bytes.ok_or("a field is truncated")?)
+        }
+        _ => {
+            skip_field(wire_type, number, fields, DecodeContext::default()).map_err(describe)?;
+            Value::Other
+        }
+    };
+    Ok(Some((number, value)))
+}
+
+fn decode_file(function: DigestFunction, mut node: &[u8]) -> Decoded<(&str, DirectoryEntry)> {
+    let (mut name, mut digest, mut is_executable, mut is_tool) = ("", None, false, false);
+    while let Some((number, value)) = next_field(&mut node)? {
+        match number {
+            1 => name = value.text()?,
+            2 => digest = Some(value.bytes()?),
+            4 => is_executable = value.varint()? != 0,
+            6 => is_tool |= has_tool_property(value.bytes()?)?,
+            _ => {}
+        }
+    }
+    let digest = decode_digest(function, digest).map_err(|why| format!("file: {why}"))?;
+    Ok((name, DirectoryEntry::File(InputFile { digest, is_executable, is_tool })))
+}
+
+fn decode_subdirectory(
     function: DigestFunction,
-    directory: &Directory,
-) -> impl Iterator<Item = Result<(&str, Digest), ExecError>> {
-    directory.directories.iter().map(move |node| {
-        let digest = parse_digest(function, node.digest.as_ref(), "directory")?;
-        Ok((node.name.as_str(), digest))
-    })
+    mut node: &[u8],
+) -> Decoded<(&str, DirectoryEntry)> {
+    let (mut name, mut digest) = ("", None);
+    while let Some((number, value)) = next_field(&mut node)? {
+        match number {
+            1 => name = value.text()?,
+            2 => digest = Some(value.bytes()?),
+            _ => {}
+        }
+    }
+    let digest = decode_digest(function, digest).map_err(|why| format!("directory: {why}"))?;
+    Ok((name, DirectoryEntry::Directory(digest)))
+}
+
+fn decode_symlink(_: DigestFunction, mut node: &[u8]) -> Decoded<(&str, DirectoryEntry)> {
+    let (mut name, mut target) = ("", "");
+    while let Some((number, value)) = next_field(&mut node)? {
+        match number {
+            1 => name = value.text()?,
+            2 => target = value.text()?,
+            _ => {}
+        }
+    }
+    if target.len() > TARGET_BYTES_MAX || target.contains('\0') {
+        let name: String = name.chars().take(80).collect();
+        return Err(format!("input symlink {name:?} has an invalid target"));
+    }
+    // Bazel writes `.` as an empty target.
+    Ok((name, DirectoryEntry::Symlink(if target.is_empty() { "." } else { target }.to_owned())))
+}
+
+fn decode_digest(function: DigestFunction, message: Option<&[u8]>) -> Decoded<Digest> {
+    let (mut fields, mut hash, mut size) = (message.ok_or("the digest is missing")?, &[][..], 0);
+    while let Some((number, value)) = next_field(&mut fields)? {
+        match number {
+            1 => hash = value.bytes()?,
+            2 => size = value.varint()?.cast_signed(),
+            _ => {}
+        }
+    }
+    let valid = hash.try_into().ok().zip(u64::try_from(size).ok());
+    match valid.and_then(|(hash, size)| Digest::from_characters(function, hash, size)) {
+        Some(digest) => Ok(digest),
+        // Only this says what is wrong.
+        None => Digest::parse(function, &String::from_utf8_lossy(hash), size)
+            .map_err(|why| why.to_string()),
+    }
+}
+
+/// Reads a NodeProperties message.
+fn has_tool_property(mut properties: &[u8]) -> Decoded<bool> {
+    let mut is_tool = false;
+    while let Some((number, value)) = next_field(&mut properties)? {
+        let mut property = if number == 1 { value.bytes()? } else { &[] };
+        while let Some((number, value)) = next_field(&mut property)? {
+            is_tool |= number == 1 && value.bytes()? == TOOL_PROPERTY;
+        }
+    }
+    Ok(is_tool)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base::random::SeededRandom;
+    use bytes::Bytes;
     use prost::Message;
-    use proto::reapi::{DirectoryNode, FileNode, SymlinkNode};
+    use proto::reapi::{
+        Directory, DirectoryNode, FileNode, NodeProperties, NodeProperty, SymlinkNode,
+    };
 
     fn wire(digest: Digest) -> Option<proto::reapi::Digest> {
         Some(proto::reapi::Digest { hash: digest.hex(), size_bytes: digest.size_i64() })
@@ -89,9 +225,63 @@ mod tests {
                 Directory { symlinks: vec![symlink], ..Default::default() },
             ] {
                 let (digest, encoded) = encode(&directory);
-                assert!(decode_directory(digest, encoded, &mut 10).is_err(), "{directory:?}");
+                assert!(decode_directory(digest, &encoded, &mut 10).is_err(), "{directory:?}");
             }
         }
+    }
+
+    /// Also for damaged messages: what the generated decoder reads is read alike, or refused.
+    #[test]
+    fn the_entries_are_those_that_prost_decodes() {
+        let properties = vec![NodeProperty { name: "bazel_tool_input".into(), value: "v".into() }];
+        let node_properties = Some(NodeProperties { properties, ..Default::default() });
+        let (digest, name) = (wire(Digest::of(b"x")), "b".to_owned());
+        let file = FileNode { name, digest: digest.clone(), is_executable: true, node_properties };
+        let (_, original) = encode(&Directory {
+            files: vec![file],
+            directories: vec![DirectoryNode { name: "c".to_owned(), digest }],
+            symlinks: vec![SymlinkNode {
+                name: "a".into(),
+                target: "t".into(),
+                ..Default::default()
+            }],
+            node_properties: Some(NodeProperties { unix_mode: Some(7), ..Default::default() }),
+        });
+        let (mut random, mut compared) = (SeededRandom::new(1), 0);
+        for round in 0..5000 {
+            let mut encoded = original.to_vec();
+            let at = random.index(encoded.len());
+            encoded[at] ^= if round == 0 { 0 } else { 1 << random.below(8) };
+            let decoded = decode_directory(Digest::of(&encoded), &encoded, &mut 10);
+            assert!(round > 0 || decoded.is_ok());
+            if let (Ok(entries), Ok(directory)) = (decoded, Directory::decode(&encoded[..])) {
+                assert_eq!(entries, entries_of(directory), "round {round}");
+                compared += 1;
+            }
+        }
+        assert!(compared > 500, "{compared}");
+    }
+
+    fn entries_of(directory: Directory) -> Vec<(String, DirectoryEntry)> {
+        let parse = |digest: Option<proto::reapi::Digest>| {
+            let digest = digest.unwrap();
+            Digest::parse(DigestFunction::Sha256, &digest.hash, digest.size_bytes).unwrap()
+        };
+        let mut entries = std::collections::BTreeMap::new();
+        for FileNode { name, digest, is_executable, node_properties } in directory.files {
+            let mut properties = node_properties.into_iter().flat_map(|all| all.properties);
+            let is_tool = properties.any(|property| property.name.as_bytes() == TOOL_PROPERTY);
+            let file = InputFile { digest: parse(digest), is_executable, is_tool };
+            entries.insert(name, DirectoryEntry::File(file));
+        }
+        for DirectoryNode { name, digest } in directory.directories {
+            entries.insert(name, DirectoryEntry::Directory(parse(digest)));
+        }
+        for SymlinkNode { name, target, .. } in directory.symlinks {
+            let target = if target.is_empty() { ".".to_owned() } else { target };
+            entries.insert(name, DirectoryEntry::Symlink(target));
+        }
+        entries.into_iter().collect()
     }
 
     #[test]
@@ -104,6 +294,6 @@ mod tests {
             ..Default::default()
         };
         let (digest, encoded) = encode(&directory);
-        assert!(decode_directory(digest, encoded, &mut 10).is_err());
+        assert!(decode_directory(digest, &encoded, &mut 10).is_err());
     }
 }

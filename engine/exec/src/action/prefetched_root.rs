@@ -1,71 +1,75 @@
-//! Small input roots are looked up while their action is read, on the core that has the Directory
-//! message. A worker thread would need another round trip to the store.
+//! The top of an input root is read together with its action, on the core that has the request. A
+//! worker thread would need a round trip to the store for each level.
 
-use crate::{
-    ExecError,
-    action::{input_directory::decode_directory, prepare::parse_digest},
-};
+use crate::action::input_directory::{DirectoryEntry, decode_directory};
 use base::digest::Digest;
 use bytes::Bytes;
-use cache::{Cas, LinkSource};
-use std::{
-    collections::BTreeSet,
-    time::{Duration, SystemTime},
-};
+use cache::Cas;
 
-/// Files of a root with more entries are not looked up.
-const PREFETCHED_ENTRIES_MAX: u64 = 64;
+/// All that is read stays in memory while the action is queued.
+const DIRECTORY_BYTES_MAX: u64 = 16 << 10;
+const FILE_BYTES_MAX: u64 = 8 << 10;
+/// A larger directory is not followed: it is not a mere path, and the input cache may have it.
+const ENTRIES_MAX: u64 = 12;
+const DIRECTORIES_MAX: usize = 16;
 
-/// Files of a root with a larger one are not looked up. The store may have to copy and hash a blob
-/// to make a file of it, while the client waits for its first answer, and the action may run
-/// elsewhere.
-const PREFETCHED_FILE_BYTES_MAX: u64 = 256 << 10;
-
-/// How long the files are used. Later the store may have evicted them, or found them damaged.
-const PREFETCHED_AGE_MAX: Duration = Duration::from_secs(1);
-
-/// A file as an input: its digest, and whether it is executable.
-pub(crate) type InputFile = (Digest, bool);
-
-/// The Directory of an input root, and the store's files for all that it names.
-#[derive(Clone, Debug)]
+/// Blobs of an input root that this node has.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct PrefetchedRoot {
-    pub(crate) encoded: Bytes,
-    /// Either all files, or none.
-    pub(crate) links: Vec<(InputFile, LinkSource)>,
+    /// The first levels of Directory messages.
+    pub(crate) directories: Vec<(Digest, Bytes)>,
+    /// The files of the root directory, if they are few and small.
+    pub(crate) files: Vec<(Digest, Bytes)>,
 }
 
 impl PrefetchedRoot {
-    /// Looks up the files of a root. Errors are ignored: the worker finds them again, and reports
-    /// them.
-    pub(crate) async fn fetch(store: &Cas, root: Digest, encoded: Bytes) -> Self {
-        let files = small_files(root, encoded.clone()).unwrap_or_default();
-        let links = match store.prepare_links(files.clone()).await {
-            Ok(links) => files.into_iter().zip(links).collect(),
-            Err(_) => Vec::new(),
-        };
-        Self { encoded, links }
+    /// Errors are ignored: the worker finds them again, and reports them.
+    pub(crate) async fn fetch(store: &Cas, root: Digest) -> Self {
+        let (mut prefetched, mut level, mut bytes) = (Self::default(), vec![root], 0);
+        loop {
+            bytes = level.iter().map(Digest::size).fold(bytes, u64::saturating_add);
+            let count = prefetched.directories.len() + level.len();
+            if level.is_empty() || bytes > DIRECTORY_BYTES_MAX || count > DIRECTORIES_MAX {
+                return prefetched;
+            }
+            for (digest, encoded) in read(store, std::mem::take(&mut level)).await {
+                let (files, subdirectories) = children(digest, &encoded);
+                if digest == root {
+                    prefetched.files = read(store, files).await;
+                }
+                level.extend(subdirectories);
+                prefetched.directories.push((digest, encoded));
+            }
+        }
     }
 }
 
-/// Whether the files of an action that was queued then can still be used.
-pub(crate) fn is_fresh(queued: SystemTime, now: SystemTime) -> bool {
-    now.duration_since(queued).is_ok_and(|age| age < PREFETCHED_AGE_MAX)
+async fn read(store: &Cas, digests: Vec<Digest>) -> Vec<(Digest, Bytes)> {
+    if digests.is_empty() {
+        return Vec::new();
+    }
+    let contents = store.get_many(digests.clone()).await.unwrap_or_default();
+    // A copy, which does not keep one of the store's buffers.
+    let copy = |(digest, content): (_, Result<Bytes, _>)| {
+        Some((digest, Bytes::copy_from_slice(&content.ok()?)))
+    };
+    digests.into_iter().zip(contents).filter_map(copy).collect()
 }
 
-/// The files of a Directory, each once; none where one is too large.
-fn small_files(root: Digest, encoded: Bytes) -> Result<Vec<InputFile>, ExecError> {
-    let mut entries_left = PREFETCHED_ENTRIES_MAX;
-    let directory = decode_directory(root, encoded, &mut entries_left)?;
-    let files = directory.files.iter().map(|file| {
-        let digest = parse_digest(root.function(), file.digest.as_ref(), "file")?;
-        Ok((digest, file.is_executable))
-    });
-    let files: BTreeSet<InputFile> = files.collect::<Result<_, ExecError>>()?;
-    if files.iter().any(|(digest, _)| digest.size() > PREFETCHED_FILE_BYTES_MAX) {
-        return Ok(Vec::new());
+/// The files and subdirectories of a Directory that may be read.
+fn children(digest: Digest, encoded: &[u8]) -> (Vec<Digest>, Vec<Digest>) {
+    let (mut files, mut subdirectories, mut entries_left) = (Vec::new(), Vec::new(), ENTRIES_MAX);
+    for (_, entry) in decode_directory(digest, encoded, &mut entries_left).unwrap_or_default() {
+        match entry {
+            DirectoryEntry::File(file) => files.push(file.digest),
+            DirectoryEntry::Directory(child) => subdirectories.push(child),
+            DirectoryEntry::Symlink(_) => {}
+        }
     }
-    Ok(files.into_iter().filter(|(digest, _)| !digest.is_empty()).collect())
+    if files.iter().map(Digest::size).fold(0, u64::saturating_add) > FILE_BYTES_MAX {
+        files.clear();
+    }
+    (files, subdirectories)
 }
 
 #[cfg(test)]
@@ -75,21 +79,8 @@ mod tests {
     use proto::reapi::{self, Directory, FileNode};
 
     #[test]
-    fn a_prefetch_is_fresh_for_a_second() {
-        let queued = SystemTime::UNIX_EPOCH + Duration::from_secs(10);
-        for (milliseconds, expected) in
-            [(9_999, false), (10_000, true), (10_999, true), (11_000, false)]
-        {
-            let now = SystemTime::UNIX_EPOCH + Duration::from_millis(milliseconds);
-            assert_eq!(is_fresh(queued, now), expected, "{milliseconds}");
-        }
-    }
-
-    #[test]
-    fn no_large_file_is_made_before_its_action_runs() {
-        for (size, count) in
-            [(1, 2), (PREFETCHED_FILE_BYTES_MAX, 2), (PREFETCHED_FILE_BYTES_MAX + 1, 0)]
-        {
+    fn no_large_file_is_read_before_its_action_runs() {
+        for (size, count) in [(1, 2), (FILE_BYTES_MAX - 7, 2), (FILE_BYTES_MAX - 6, 0)] {
             let file = |name: &str, size: u64| FileNode {
                 name: name.to_owned(),
                 digest: Some(reapi::Digest { hash: "a".repeat(64), size_bytes: size as i64 }),
@@ -98,7 +89,7 @@ mod tests {
             let files = vec![file("small", 7), file("other", size)];
             let encoded = Directory { files, ..Directory::default() }.encode_to_vec();
             let root = Digest::of(&encoded);
-            assert_eq!(small_files(root, encoded.into()).unwrap().len(), count, "{size}");
+            assert_eq!(children(root, &encoded).0.len(), count, "{size}");
         }
     }
 }

@@ -32,8 +32,6 @@ const MESSAGE_FIELDS_MAX: u64 = 500_000;
 const ARGUMENTS_BYTES_MAX: u64 = 6 << 20;
 /// What the kernel adds for each argument: the final NUL, and a pointer.
 const ARGUMENT_OVERHEAD_BYTES: u64 = 9;
-/// A larger Directory of an input root is not read ahead.
-const PREFETCHED_ROOT_BYTES_MAX: u64 = 16 << 10;
 /// Longest path, in bytes (Linux, PATH_MAX).
 const PATH_BYTES_MAX: usize = 4096;
 /// Longest file name, in bytes (Linux, NAME_MAX).
@@ -57,8 +55,8 @@ pub struct PreparedAction {
     /// The trace context of the request.
     pub(crate) trace: Option<SpanContext>,
     pub(crate) input_root: Digest,
-    /// The input root, looked up ahead where it is small and on this node.
-    pub(crate) prefetched_root: Option<PrefetchedRoot>,
+    /// The parts of the input root that were read with the action.
+    pub(crate) prefetched_root: PrefetchedRoot,
     pub(crate) timeout: Duration,
     pub(crate) arguments: Vec<String>,
     pub(crate) environment: Vec<(String, String)>,
@@ -238,7 +236,7 @@ async fn read_command(
     command: Digest,
     input_root: Digest,
     limits: &ExecLimits,
-) -> Result<(Command, Option<PrefetchedRoot>), ExecError> {
+) -> Result<(Command, PrefetchedRoot), ExecError> {
     let (message, root) =
         join(read_message(blobs, command, limits), prefetch_root(blobs, input_root)).await;
     match message {
@@ -252,10 +250,9 @@ async fn read_command(
     }
 }
 
-/// Looks a small input root up on this node. Errors are ignored: the worker finds them again.
-async fn prefetch_root(blobs: &Cas, root: Digest) -> Option<PrefetchedRoot> {
-    let encoded = blobs.local().read(root, PREFETCHED_ROOT_BYTES_MAX).await.ok()?;
-    Some(PrefetchedRoot::fetch(blobs, root, encoded).await)
+/// Reads the top of an input root, without asking other nodes of the cluster.
+async fn prefetch_root(blobs: &Cas, root: Digest) -> PrefetchedRoot {
+    PrefetchedRoot::fetch(&blobs.local(), root).await
 }
 
 async fn read_message<M: Message + prost::Name + Default>(
@@ -463,7 +460,7 @@ mod tests {
                 cacheable: true,
                 trace: None,
                 input_root: digest,
-                prefetched_root: None,
+                prefetched_root: PrefetchedRoot::default(),
                 timeout: Duration::from_secs(1),
                 arguments: vec!["true".to_owned()],
                 environment: Vec::new(),

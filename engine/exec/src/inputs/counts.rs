@@ -29,6 +29,10 @@ pub struct InputTotals {
     pub cached_directories: u64,
     /// Files, directories and symlinks in the cache.
     pub cached_entries: u64,
+    /// The memory that they take.
+    pub cached_memory_bytes: u64,
+    /// The disk space that they take.
+    pub cached_disk_bytes: u64,
 }
 
 impl InputCounters {
@@ -49,7 +53,7 @@ impl InputCounters {
 /// How one action got its inputs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ActionInputCounts {
-    /// Files that are hard links to the store's.
+    /// Files that show the store's data without a copy.
     pub(crate) linked: FileTotals,
     /// Files that were copied.
     pub(crate) copied: FileTotals,

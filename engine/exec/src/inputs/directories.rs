@@ -7,16 +7,16 @@ use rustix::{
     fs::{AtFlags, Dir, DirEntry, FileType, Gid, Mode, OFlags, ResolveFlags, Uid},
     io::Errno,
 };
+use sandbox::HostUser;
 use std::{
     ffi::{CStr, CString},
     fs, io,
     os::unix::fs::PermissionsExt,
     path::Path,
-    sync::LazyLock,
 };
 
 /// Mode of the directories that an action may write in.
-const DIRECTORY_MODE: u32 = 0o755;
+pub(crate) const DIRECTORY_MODE: u32 = 0o755;
 /// Mode of the directory that holds the execution roots. Its parent is closed to other users; the
 /// users of actions have to pass through it to their root.
 const ROOTS_DIR_MODE: u32 = 0o711;
@@ -31,14 +31,21 @@ pub(crate) struct DirectoryOwner {
 impl DirectoryOwner {
     /// The user of this process, which never changes it.
     pub(crate) fn of_this_process() -> Self {
-        static OWN_UID: LazyLock<u32> = LazyLock::new(|| rustix::process::geteuid().as_raw());
-        Self { uid: *OWN_UID }
+        Self { uid: HostUser::of_this_process().uid }
     }
 
     /// Whether this is not the user of this process. Only then is what this process owns safe from
     /// the action.
     pub(crate) fn is_other_user(self) -> bool {
         Self::of_this_process().uid != self.uid
+    }
+
+    /// The user with its group.
+    pub(crate) fn host_user(self) -> HostUser {
+        match self.is_other_user() {
+            true => HostUser { uid: self.uid, gid: self.uid },
+            false => HostUser::of_this_process(),
+        }
     }
 
     /// Gives an open file to the user.
@@ -155,7 +162,7 @@ pub fn create_execution_roots(roots_dir: &Path) -> io::Result<()> {
 /// # Errors
 /// As openat(2), unlinkat(2), renameat(2).
 pub(crate) fn remove_directory(parent: &Path, name: &str) -> Result<(), ExecError> {
-    DirectoryRemoval::new(parent, name, &mut || Ok(()))?.run()
+    DirectoryRemoval::in_path(parent, name, &mut || Ok(()))?.run()
 }
 
 /// The removal of a directory. Subdirectories are moved up beside it before they are emptied, so
@@ -176,13 +183,24 @@ impl<'a> DirectoryRemoval<'a> {
     ///
     /// # Errors
     /// As openat(2).
-    pub(crate) fn new(
+    pub(crate) fn in_path(
         parent: &Path,
         name: &'a str,
         after_entry: &'a mut dyn FnMut() -> Result<(), ExecError>,
     ) -> Result<Self, ExecError> {
         let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let parent = rustix::fs::open(parent, flags, Mode::empty())?;
+        Self::new(rustix::fs::open(parent, flags, Mode::empty())?, name, after_entry)
+    }
+
+    /// Of the directory `name` in the open directory `parent`.
+    ///
+    /// # Errors
+    /// For a name with a NUL.
+    pub(crate) fn new(
+        parent: OwnedFd,
+        name: &'a str,
+        after_entry: &'a mut dyn FnMut() -> Result<(), ExecError>,
+    ) -> Result<Self, ExecError> {
         let pending = vec![CString::new(name).map_err(|_| Errno::INVAL)?];
         Ok(Self { parent, name, pending, moved: 0, after_entry })
     }
@@ -256,7 +274,7 @@ impl<'a> DirectoryRemoval<'a> {
 }
 
 /// The type of an entry of a directory, also where the file system does not list it.
-pub(crate) fn file_type(directory: &OwnedFd, entry: &DirEntry) -> rustix::io::Result<FileType> {
+fn file_type(directory: &OwnedFd, entry: &DirEntry) -> rustix::io::Result<FileType> {
     match entry.file_type() {
         FileType::Unknown => {
             let name = entry.file_name();

@@ -3,7 +3,10 @@
 
 use crate::{
     ExecError,
-    inputs::{directories::open_directory, input_cache::CachedDirectory},
+    inputs::{
+        blob_pins::BlobPins, directories::open_directory, input_cache::CachedTree,
+        tree_writer::INPUT_TIMES,
+    },
 };
 use rustix::{
     fd::{AsRawFd, OwnedFd},
@@ -32,8 +35,15 @@ pub(crate) struct InputOverlay {
     pub(crate) mount: OwnedFd,
     /// The directory on the disk that receives the action's changes.
     changes: OwnedFd,
-    /// Keeps the inputs in the cache.
-    _inputs: Arc<CachedDirectory>,
+    /// `None` once the action's outputs are stored.
+    inputs: Option<OverlayInputs>,
+}
+
+/// Keeps the lower layers of an overlay complete.
+#[derive(Debug)]
+pub(crate) struct OverlayInputs {
+    pub(crate) _trees: Vec<Arc<CachedTree>>,
+    pub(crate) _pins: Option<BlobPins>,
 }
 
 impl ExecRoot {
@@ -45,21 +55,26 @@ impl ExecRoot {
         Ok(Self { directory: open_directory(CWD, &path)?, own_files: path, overlay: None })
     }
 
-    /// An overlay that was mounted for the directory `path`. It shows `inputs` from here on.
+    /// An overlay that was mounted for the directory `path`.
     ///
     /// # Errors
-    /// As open(2), fsetxattr(2).
-    pub(crate) fn with_inputs(
+    /// As open(2), utimensat(2).
+    pub(crate) fn with_overlay(
         path: &Path,
         mount: OwnedFd,
-        inputs: Arc<CachedDirectory>,
+        inputs: OverlayInputs,
     ) -> Result<Self, ExecError> {
         let own_files = path.join(sandbox::OVERLAY_UPPER);
         let changes = open_directory(CWD, &own_files)?;
-        sandbox::set_redirect(&changes, &inputs.name())?;
+        rustix::fs::futimens(&changes, &INPUT_TIMES)?;
         let directory = open_directory(&mount, sandbox::OVERLAY_ROOT)?;
-        let overlay = Some(InputOverlay { mount, changes, _inputs: inputs });
+        let overlay = Some(InputOverlay { mount, changes, inputs: Some(inputs) });
         Ok(Self { directory, own_files, overlay })
+    }
+
+    /// Lets the input cache move or evict the inputs. They must not be read afterwards.
+    pub(crate) fn release_inputs(&mut self) {
+        self.overlay.iter_mut().for_each(|overlay| overlay.inputs = None);
     }
 }
 

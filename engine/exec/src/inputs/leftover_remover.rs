@@ -123,7 +123,7 @@ fn empty_trash(trash: &Path, ended: &crossbeam_channel::Receiver<Infallible>) {
         }
     };
     for name in names {
-        match DirectoryRemoval::new(trash, &name, &mut rest).and_then(DirectoryRemoval::run) {
+        match DirectoryRemoval::in_path(trash, &name, &mut rest).and_then(DirectoryRemoval::run) {
             Ok(()) => {}
             Err(ExecError::Draining) => return,
             // It was the part of another one that a stopped removal had left.
@@ -182,7 +182,7 @@ mod tests {
             left -= 1;
             if left > 0 { Ok(()) } else { Err(ExecError::Draining) }
         };
-        let stopped = DirectoryRemoval::new(&trash, "exec-0", &mut stop_soon);
+        let stopped = DirectoryRemoval::in_path(&trash, "exec-0", &mut stop_soon);
         assert!(matches!(stopped.and_then(DirectoryRemoval::run), Err(ExecError::Draining)));
         assert!(count(&trash) > 0);
         let remover = LeftoverRemover::start(&[exec], &trash).unwrap();

@@ -1,13 +1,18 @@
-//! Stages an action's input root on disk: hard links to the store in directories that actions
-//! share, below an overlay; or copies.
+//! Stages an action's input root: as an overlay of cached trees and the difference from them, or as
+//! copies. [`stage`] has the steps.
 
+pub(crate) mod blob_pins;
 pub(crate) mod changed_files;
 pub(crate) mod counts;
 pub(crate) mod directories;
+pub(crate) mod directory_plan;
 pub(crate) mod directory_remover;
 pub(crate) mod exec_root;
-pub(crate) mod file_links;
+pub(crate) mod file_source;
 pub(crate) mod input_cache;
-pub(crate) mod input_tree;
-pub(crate) mod layout;
 pub(crate) mod leftover_remover;
+pub(crate) mod sketch;
+pub(crate) mod stage;
+pub(crate) mod tree;
+pub(crate) mod tree_reader;
+pub(crate) mod tree_writer;

@@ -37,9 +37,11 @@ pub(crate) struct OutputCollector<'a> {
     pub(crate) function: DigestFunction,
     /// An eventfd; readable once the action is cancelled.
     pub(crate) cancel: &'a OwnedFd,
-    /// Where files are copied to before they are read. Set for persistent workers, which live on
-    /// and could still write to them.
-    pub(crate) copy_dir: Option<&'a Path>,
+    /// False if a process could still write to the action's files. Then they are copied before they
+    /// are hashed.
+    pub(crate) may_adopt: bool,
+    /// A directory on the store's file system, for such copies.
+    pub(crate) copy_dir: &'a Path,
     /// The action's execution root.
     pub(crate) root: &'a OwnedFd,
     /// The overlay in which the execution root lies, if it does.
@@ -96,7 +98,7 @@ impl fmt::Display for LeftOutFiles {
 
 /// Something that lies at a declared path.
 pub(crate) struct OutputLocation<'a> {
-    pub(crate) parent: OwnedFd,
+    pub(crate) parent: &'a OwnedFd,
     pub(crate) name: &'a str,
     pub(crate) output: &'a OutputPath,
 }
@@ -105,7 +107,7 @@ impl<'a> OutputCollector<'a> {
     pub(crate) fn new(
         store: &'a Cas,
         limits: &'a ExecLimits,
-        root: &'a OwnedFd,
+        (root, copy_dir): (&'a OwnedFd, &'a Path),
         cancel: &'a OwnedFd,
     ) -> Self {
         Self {
@@ -113,7 +115,8 @@ impl<'a> OutputCollector<'a> {
             limits,
             function: DigestFunction::Sha256,
             cancel,
-            copy_dir: None,
+            may_adopt: true,
+            copy_dir,
             root,
             overlay: None,
             hashed_files: HashedFiles::new(),
@@ -160,8 +163,9 @@ impl<'a> OutputCollector<'a> {
         result: &mut ActionResult,
     ) -> Result<(), ExecError> {
         let (mut are_hashed, mut collected) = (false, Ok(()));
+        let mut last_parent = None;
         for (index, output) in outputs.paths.iter().enumerate() {
-            let found = self.find_output(output);
+            let found = self.find_output(output, &mut last_parent);
             if !are_hashed
                 && let Ok(Some((_, stat))) = &found
                 && FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile
@@ -186,13 +190,19 @@ impl<'a> OutputCollector<'a> {
         collected
     }
 
-    /// `None` where nothing lies at the declared path.
-    fn find_output<'o>(
+    /// `None` if nothing is at the declared path. `last_parent` keeps the directory open for the
+    /// next output, which is usually in the same one.
+    fn find_output<'p, 'o: 'p>(
         &self,
         output: &'o OutputPath,
-    ) -> Result<Option<(OutputLocation<'o>, Stat)>, ExecError> {
-        let Some((parent, name)) = self.open_parent(&output.location)? else { return Ok(None) };
-        match rustix::fs::statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW) {
+        last_parent: &'p mut Option<(&'o str, OwnedFd)>,
+    ) -> Result<Option<(OutputLocation<'p>, Stat)>, ExecError> {
+        let (directory, name) = output.location.rsplit_once('/').unwrap_or((".", &output.location));
+        if last_parent.as_ref().is_none_or(|(last, _)| *last != directory) {
+            *last_parent = self.open_parent(&output.location)?.map(|(fd, _)| (directory, fd));
+        }
+        let Some((_, parent)) = last_parent else { return Ok(None) };
+        match rustix::fs::statat(&*parent, name, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
             stat => Ok(Some((OutputLocation { parent, name, output }, stat?))),
         }
@@ -283,7 +293,7 @@ impl<'a> OutputCollector<'a> {
         if output.kind == OutputKind::Directory {
             return Err(wrong_kind_error(&output.path, "a file"));
         }
-        let digest = self.store_file(parent, name)?;
+        let digest = self.store_file(parent, name, u64::try_from(stat.st_size).unwrap_or(0))?;
         Ok(OutputFile {
             path: output.path.clone(),
             digest: Some(digest_message(&digest)),

@@ -48,8 +48,8 @@ impl OutputCollector<'_> {
         let sizes = LARGE_FILE_BYTES_MIN..=self.limits.output_bytes_max;
         files.retain(|(_, size)| sizes.contains(size));
         let bytes = files.iter().fold(0_u64, |sum, (_, size)| sum.saturating_add(*size));
-        // With `copy_dir`, each file is hashed after it is copied.
-        if files.len() < 2 || bytes > self.bytes_max() || self.copy_dir.is_some() {
+        // A file that is not adopted is hashed after it is copied.
+        if files.len() < 2 || bytes > self.bytes_max() || !self.may_adopt {
             return;
         }
         let changes = match self.overlay.map(|overlay| overlay.changes_in(directory)) {
@@ -91,7 +91,7 @@ fn seal_and_hash(
     let stat = rustix::fs::fstat(file.as_fd()).ok()?;
     let is_file = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
     let file = File::from(file);
-    if !is_file || !can_adopt(&stat) || !seal_file(&file, stat.st_mode).ok()? {
+    if !is_file || !can_adopt(&stat) || sandbox::is_stub(&file) || !seal_file(&file).ok()? {
         return None;
     }
     let content = hash_with_checksums(&file.into(), function, cancel).ok()?;
@@ -108,9 +108,6 @@ mod tests {
 
     #[test]
     fn large_files_are_hashed_unless_a_process_could_write_to_them() {
-        if !rustix::process::geteuid().is_root() {
-            return println!("SKIPPED: needs root; otherwise outputs are uploaded, not adopted");
-        }
         let directory = tempfile::tempdir().unwrap();
         let at = |name: &str| directory.path().join(name);
         for (name, length) in [("a", LARGE), ("b", LARGE), ("small", 7), ("open", LARGE)] {
@@ -124,7 +121,8 @@ mod tests {
             (cache::Cache::stopped().cas("", cache::Access::Local), ExecLimits::for_tests());
         let root = OwnedFd::from(File::open(directory.path()).unwrap());
         let cancel = rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).unwrap();
-        let mut collector = OutputCollector::new(&cores, &limits, &root, &cancel);
+        let mut collector =
+            OutputCollector::new(&cores, &limits, (&root, directory.path()), &cancel);
         let sized = |names: &[&str]| {
             let size = |name: &&str| at(name).symlink_metadata().map_or(0, |found| found.len());
             names.iter().map(|name| ((*name).to_owned(), size(name))).collect()

@@ -99,10 +99,10 @@ impl OutputCollector<'_> {
         let (directories, files): (Vec<_>, Vec<_>) =
             entries.into_iter().partition(|(_, entry)| entry.kind == FileType::Directory);
         let mut small_files = Vec::new();
-        for (name, OutputEntry { kind, mode, .. }) in files.into_iter().chain(directories) {
+        for (name, OutputEntry { kind, mode, size }) in files.into_iter().chain(directories) {
             match kind {
                 FileType::RegularFile => {
-                    let digest = match self.read_or_store_file(&fd, &name)? {
+                    let digest = match self.read_or_store_file(&fd, &name, size)? {
                         OutputContent::Stored(digest) => Some(digest_message(&digest)),
                         OutputContent::Read(bytes) => {
                             small_files.push((directory.files.len(), bytes));
@@ -219,7 +219,8 @@ mod tests {
             (cache::Cache::stopped().cas("", cache::Access::Local), ExecLimits::for_tests());
         let root = OwnedFd::from(fs::File::open(directory.path()).unwrap());
         let cancel = eventfd(0, EventfdFlags::CLOEXEC).unwrap();
-        let mut collector = OutputCollector::new(&cores, &limits, &root, &cancel);
+        let mut collector =
+            OutputCollector::new(&cores, &limits, (&root, directory.path()), &cancel);
         collector.function = function;
         let mut subdirectories = BTreeMap::new();
         let collected =

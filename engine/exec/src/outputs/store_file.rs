@@ -11,18 +11,18 @@ use base::{
     env::file_system::File as StoredFile,
 };
 use bytes::Bytes;
-use cache::HashedFile;
+use cache::{HashedFile, MODE_PLAIN};
 use futures_lite::future::block_on;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     fd::{AsFd, OwnedFd},
-    fs::{AtFlags, Mode, OFlags, Stat},
+    fs::{AtFlags, Gid, Mode, OFlags, Stat, Uid},
     io::Errno,
 };
+use sandbox::HostUser;
 use std::{
     fs::File,
-    io::{self, Read},
-    path::Path,
+    io::{self, Read, Seek},
 };
 
 /// Files up to this size are sent as bytes, together with others.
@@ -40,9 +40,14 @@ pub(crate) enum OutputContent {
 }
 
 impl OutputCollector<'_> {
-    /// Stores a regular file.
-    pub(crate) fn store_file(&mut self, parent: &OwnedFd, name: &str) -> Result<Digest, ExecError> {
-        match self.read_or_store_file(parent, name)? {
+    /// Stores a regular file that was listed with this size.
+    pub(crate) fn store_file(
+        &mut self,
+        parent: &OwnedFd,
+        name: &str,
+        size: u64,
+    ) -> Result<Digest, ExecError> {
+        match self.read_or_store_file(parent, name, size)? {
             OutputContent::Read(bytes) => self.store_bytes(bytes),
             OutputContent::Stored(digest) => Ok(digest),
         }
@@ -53,7 +58,9 @@ impl OutputCollector<'_> {
         &mut self,
         parent: &OwnedFd,
         name: &str,
+        size: u64,
     ) -> Result<OutputContent, ExecError> {
+        self.add_file_size(name, size)?;
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = match rustix::fs::openat(parent, name, flags, Mode::empty()) {
             // The action has removed its own access. Then this process runs as its user, and can
@@ -65,101 +72,88 @@ impl OutputCollector<'_> {
             other => other?,
         };
         let mut file = File::from(file);
-        let stat = rustix::fs::fstat(&file)?;
-        let size = u64::try_from(stat.st_size).unwrap_or(0);
-        self.add_file_size(name, size)?;
         if size <= IN_MEMORY_BYTES_MAX {
-            let mut bytes = Vec::with_capacity(usize::try_from(size).unwrap_or(0) + 1);
-            (&mut file).take(IN_MEMORY_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+            // Fails if a persistent worker has shortened the file since it was listed.
+            let mut bytes = vec![0; size as usize];
+            file.read_exact(&mut bytes)?;
             return Ok(OutputContent::Read(bytes.into()));
         }
-        let (file, stat) = match self.copy_dir {
-            Some(directory) => self.copy_file(&file, &stat, directory)?,
-            None => (file, stat),
-        };
-        let (file, stat) = match self.overlay.map(|overlay| open_changed(overlay, parent, name)) {
-            None => (file, stat),
+        self.store_large_file(file, size, (parent, name)).map(OutputContent::Stored)
+    }
+
+    /// Each file is hashed once, whether it is adopted or copied.
+    fn store_large_file(
+        &self,
+        file: File,
+        size: u64,
+        (parent, name): (&OwnedFd, &str),
+    ) -> Result<Digest, ExecError> {
+        let file = match self.overlay.map(|overlay| open_changed(overlay, parent, name)) {
+            None => file,
             Some(Some(changed)) => changed,
-            // An unchanged input, which the store has.
-            Some(None) => return self.upload_file(&file.into()).map(OutputContent::Stored),
+            Some(None) => return self.store_input(file, size),
         };
-        let stored = if can_adopt(&stat) && seal_file(&file, stat.st_mode)? {
-            self.adopt_file(file.into(), &stat)
-        } else {
-            self.upload_file(&file.into())
+        let stat = rustix::fs::fstat(&file)?;
+        let is_sealed = self.may_adopt && can_adopt(&stat) && seal_file(&file)?;
+        let file = StoredFile::from(if is_sealed { file } else { self.copy_file(&file, size)? });
+        let (digest, checksums) = match self.hashed_files.get(&(stat.st_dev, stat.st_ino)) {
+            Some(content) if is_sealed => content.clone(),
+            _ => hash_with_checksums(&file, self.function, self.cancel)?,
         };
-        stored.map(OutputContent::Stored)
+        block_on(self.store.put_file(HashedFile { digest, checksums, file }))?;
+        Ok(digest)
+    }
+
+    /// Stores an output that is an unchanged input. The store nearly always has it.
+    fn store_input(&self, input: File, size: u64) -> Result<Digest, ExecError> {
+        let stored = input.try_clone()?.into();
+        let (digest, checksums) = hash_with_checksums(&stored, self.function, self.cancel)?;
+        if !block_on(self.store.find_missing(vec![digest]))?.is_empty() {
+            let file = self.copy_file(&input, size)?.into();
+            block_on(self.store.put_file(HashedFile { digest, checksums, file }))?;
+        }
+        Ok(digest)
     }
 
     /// Copies a file to an unnamed one that only this process has open.
-    fn copy_file(
-        &self,
-        file: &File,
-        stat: &Stat,
-        directory: &Path,
-    ) -> Result<(File, Stat), ExecError> {
+    fn copy_file(&self, mut file: &File, size: u64) -> Result<File, ExecError> {
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-        let mut copy = File::from(rustix::fs::open(directory, flags, Mode::RUSR)?);
-        rustix::fs::fchmod(&copy, Mode::from_raw_mode(stat.st_mode))?;
+        let mode = Mode::from_raw_mode(MODE_PLAIN);
+        let mut copy = File::from(rustix::fs::open(self.copy_dir, flags, mode)?);
+        file.rewind()?;
         // No more than the size that was checked: the file may still grow.
-        let mut left = u64::try_from(stat.st_size).unwrap_or(0);
-        while left > 0 && !is_cancelled(self.cancel) {
+        let mut left = size;
+        while left > 0 {
+            if is_cancelled(self.cancel) {
+                return Err(ExecError::Cancelled);
+            }
             match io::copy(&mut file.take(left.min(COPY_BYTES)), &mut copy)? {
                 0 => break,
                 copied => left -= copied,
             }
         }
-        let stat = rustix::fs::fstat(&copy)?;
-        Ok((copy, stat))
-    }
-
-    /// Makes the file itself the blob.
-    fn adopt_file(&self, file: StoredFile, stat: &Stat) -> Result<Digest, ExecError> {
-        let (digest, checksums) = match self.hashed_files.get(&(stat.st_dev, stat.st_ino)) {
-            Some(content) => content.clone(),
-            None => hash_with_checksums(&file, self.function, self.cancel)?,
-        };
-        let is_executable = stat.st_mode & EXECUTABLE_MODE != 0;
-        block_on(self.store.put_file(HashedFile { digest, checksums, file }, is_executable))?;
-        Ok(digest)
-    }
-
-    /// Sends the bytes of the file to the store.
-    fn upload_file(&self, file: &StoredFile) -> Result<Digest, ExecError> {
-        let digest = hash_file(file, self.function, self.cancel, |_| Ok(()))?;
-        if block_on(self.store.find_missing(vec![digest]))?.is_empty() {
-            return Ok(digest);
-        }
-        let mut upload = block_on(self.store.upload(None, digest))?;
-        let uploaded = hash_file(file, self.function, self.cancel, |bytes| {
-            block_on(upload.write(vec![Bytes::copy_from_slice(bytes)])).map_err(ExecError::Store)
-        })?;
-        debug_assert_eq!(uploaded, digest);
-        block_on(upload.finish())?;
-        Ok(digest)
+        Ok(copy)
     }
 }
 
-/// Opens the file on the disk that an overlay shows; `None` for an unchanged input.
-fn open_changed(overlay: &InputOverlay, parent: &OwnedFd, name: &str) -> Option<(File, Stat)> {
+/// Opens the file on the disk that an overlay shows; `None` for an input with unchanged content.
+fn open_changed(overlay: &InputOverlay, parent: &OwnedFd, name: &str) -> Option<File> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = rustix::fs::openat(overlay.changes_in(parent)?, name, flags, Mode::empty()).ok()?;
-    let stat = rustix::fs::fstat(&file).ok()?;
-    Some((File::from(file), stat))
+    (!sandbox::is_stub(&file)).then(|| file.into())
 }
 
-/// Whether the store may adopt a file. One with another name may be an input, or be declared as two
-/// outputs. Only root can take a file from its owner.
-pub(crate) fn can_adopt(stat: &Stat) -> bool {
-    stat.st_nlink <= 1 && rustix::process::geteuid().is_root()
+/// Whether the store may adopt a file. One with another name may be declared as two outputs.
+pub(crate) const fn can_adopt(stat: &Stat) -> bool {
+    stat.st_nlink <= 1
 }
 
 /// Takes a file from the action, so that nobody can open it for writing. False where a process
 /// already has it open for writing.
-pub(crate) fn seal_file(file: &File, mode: u32) -> Result<bool, ExecError> {
-    let mode = if mode & EXECUTABLE_MODE != 0 { 0o755 } else { 0o644 };
-    rustix::fs::fchown(file, Some(rustix::fs::Uid::ROOT), Some(rustix::fs::Gid::ROOT))?;
-    rustix::fs::fchmod(file, Mode::from_raw_mode(mode))?;
+pub(crate) fn seal_file(file: &File) -> Result<bool, ExecError> {
+    let HostUser { uid, gid } = HostUser::of_this_process();
+    rustix::fs::fchown(file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
+    rustix::fs::fchmod(file, Mode::from_raw_mode(MODE_PLAIN))?;
     Ok(sandbox::ensure_no_writer(file.as_fd()).is_ok())
 }
 
@@ -179,13 +173,12 @@ pub(crate) fn hash_with_checksums(
 
 /// Hashes a file, and gives each piece to `write`. Stops when the action is cancelled: a sparse
 /// file costs the action nothing, and can take hours to read.
-pub(crate) fn hash_file(
+fn hash_file(
     file: &StoredFile,
     function: DigestFunction,
     cancel: &OwnedFd,
     mut write: impl FnMut(&[u8]) -> Result<(), ExecError>,
 ) -> Result<Digest, ExecError> {
-    // Also for an empty file: it may be a copy that the cancellation has cut short.
     if is_cancelled(cancel) {
         return Err(ExecError::Cancelled);
     }
@@ -244,10 +237,11 @@ mod tests {
         let store = cache::Cache::stopped().cas("", cache::Access::Local);
         let root = OwnedFd::from(File::open(directory.path()).unwrap());
         let cancel = eventfd();
-        let mut collector = OutputCollector::new(&store, &limits, &root, &cancel);
-        collector.store_file(&root, "a").unwrap();
-        collector.store_file(&root, "b").unwrap();
-        let third = collector.store_file(&root, "c");
+        let mut collector =
+            OutputCollector::new(&store, &limits, (&root, directory.path()), &cancel);
+        collector.store_file(&root, "a", 1000).unwrap();
+        collector.store_file(&root, "b", 1000).unwrap();
+        let third = collector.store_file(&root, "c", 1000);
         assert!(matches!(third, Err(ExecError::TooLarge(_))), "{third:?}");
     }
 }

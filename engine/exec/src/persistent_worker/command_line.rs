@@ -7,7 +7,7 @@
 use crate::{
     ExecError, ExecLimits,
     action::{persistent_worker_request::PersistentWorkerRequest, prepare::PreparedAction},
-    inputs::input_tree::InputTree,
+    inputs::tree_reader::{fetch_files, read_input_root},
     outputs::collector::join_paths,
     persistent_worker::manifest::{ActionFiles, Manifest, ManifestEntry},
 };
@@ -42,7 +42,7 @@ impl WorkerAction {
     /// Reads the argument files of an action.
     ///
     /// # Errors
-    /// `NoWorker` for an action that has to run in its own sandbox; as [`InputTree::read`].
+    /// `NoWorker` for an action that has to run in its own sandbox; as [`read_input_root`].
     pub(crate) fn read(action: &PreparedAction, limits: &ExecLimits) -> Result<Self, ExecError> {
         let (Some(requested), Some(caller)) = (&action.persistent_worker, &action.caller) else {
             return Err(ExecError::NoWorker(
@@ -51,8 +51,11 @@ impl WorkerAction {
         };
         let (mut program, files) = split_command_line(&action.arguments)?;
         program.push(PERSISTENT_WORKER_FLAG.to_owned());
-        let tree = InputTree::read(action, limits, None)?;
-        tree.fetch_files(&action.blobs)?;
+        let tree = read_input_root(action, limits, None)?;
+        let missing = fetch_files(&tree, &action.blobs)?;
+        if !missing.is_empty() {
+            return Err(ExecError::MissingBlobs(missing));
+        }
         let contents = ActionFiles::from_inputs(action, &tree)?;
         let mut expansion = ArgumentExpansion {
             action,

@@ -3,25 +3,17 @@
 
 use crate::{
     ExecError,
-    action::{
-        input_directory::child_directories,
-        prepare::{OutputPath, PreparedAction, parse_digest},
-    },
-    inputs::input_tree::InputTree,
+    action::prepare::{OutputPath, PreparedAction},
+    inputs::tree::{Node, Tree},
     outputs::collector::join_paths,
 };
-use base::digest::{Digest, DigestFunction};
-use proto::{
-    reapi::{Directory, FileNode},
-    worker::Input,
-};
+use base::digest::Digest;
+use proto::worker::Input;
 use std::collections::BTreeMap;
 
 /// Entries of one root. A list of them stays in memory for each worker, and every request has a
 /// list of the files.
 const MANIFEST_ENTRIES_MAX: u64 = 200_000;
-/// The node property with which Bazel marks the files that a worker is made of.
-const TOOL_PROPERTY: &str = "bazel_tool_input";
 
 /// What lies at one path.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +23,16 @@ pub(crate) enum ManifestEntry {
     Symlink(String),
     /// Whether the action may write in the directory.
     Directory(bool),
+}
+
+impl ManifestEntry {
+    /// The digest, if this is a file.
+    pub(crate) const fn file(&self) -> Option<Digest> {
+        match self {
+            Self::File(digest, _) => Some(*digest),
+            Self::Symlink(_) | Self::Directory(_) => None,
+        }
+    }
 }
 
 /// The entries of a root by path. The order puts each directory before its contents.
@@ -51,54 +53,39 @@ impl ActionFiles {
     /// Lists the inputs, and the directories on the way to the outputs.
     ///
     /// # Errors
-    /// `NoWorker` for inputs that no persistent worker can have; as [`InputTree::directory`].
-    pub(crate) fn from_inputs(
-        action: &PreparedAction,
-        tree: &InputTree,
-    ) -> Result<Self, ExecError> {
-        if tree.cost(&tree.root).size.entries > MANIFEST_ENTRIES_MAX {
+    /// `NoWorker` for inputs that no persistent worker can have.
+    pub(crate) fn from_inputs(action: &PreparedAction, tree: &Tree) -> Result<Self, ExecError> {
+        if tree.size.entries > MANIFEST_ENTRIES_MAX {
             return Err(ExecError::NoWorker(format!(
                 "it has more than {MANIFEST_ENTRIES_MAX} inputs"
             )));
         }
         let mut files = Self::default();
-        let mut pending = vec![(String::new(), tree.root)];
-        while let Some((path, digest)) = pending.pop() {
-            let directory = tree.directory(&digest)?;
-            files.add_directory(&path, digest.function(), directory)?;
-            for child in child_directories(digest.function(), directory) {
-                let (name, child) = child?;
-                let path = join_paths(&path, name);
-                // An action that has an empty directory among its inputs means to fill it.
-                let entry = ManifestEntry::Directory(child.is_empty());
-                files.manifest.entries.insert(path.clone(), entry);
-                pending.push((path, child));
-            }
-        }
+        files.add_directory("", tree);
         files.manifest.make_outputs_writable(action)?;
         Ok(files)
     }
 
-    fn add_directory(
-        &mut self,
-        path: &str,
-        function: DigestFunction,
-        directory: &Directory,
-    ) -> Result<(), ExecError> {
-        for file in &directory.files {
-            let digest = parse_digest(function, file.digest.as_ref(), "file")?;
-            let entry = ManifestEntry::File(digest, file.is_executable);
-            let path = join_paths(path, &file.name);
-            if is_tool(file) {
-                self.tools.entries.insert(path.clone(), entry.clone());
-            }
+    fn add_directory(&mut self, parent: &str, tree: &Tree) {
+        for input in &tree.entries {
+            let path = join_paths(parent, &input.name);
+            let entry = match &input.node {
+                Node::File(file) => {
+                    let entry = ManifestEntry::File(file.digest, file.is_executable);
+                    if file.is_tool {
+                        self.tools.entries.insert(path.clone(), entry.clone());
+                    }
+                    entry
+                }
+                Node::Symlink(target) => ManifestEntry::Symlink(target.clone()),
+                Node::Directory(child) => {
+                    self.add_directory(&path, child);
+                    // An action that has an empty directory among its inputs means to fill it.
+                    ManifestEntry::Directory(child.digest.is_empty())
+                }
+            };
             self.manifest.entries.insert(path, entry);
         }
-        for symlink in &directory.symlinks {
-            let path = join_paths(path, &symlink.name);
-            self.manifest.entries.insert(path, ManifestEntry::Symlink(symlink.target.clone()));
-        }
-        Ok(())
     }
 }
 
@@ -172,9 +159,4 @@ impl Manifest {
         };
         self.entries.iter().filter_map(file).collect()
     }
-}
-
-fn is_tool(file: &FileNode) -> bool {
-    let mut properties = file.node_properties.iter().flat_map(|all| &all.properties);
-    properties.any(|property| property.name == TOOL_PROPERTY)
 }

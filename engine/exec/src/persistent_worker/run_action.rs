@@ -223,9 +223,10 @@ fn store_outputs(
     let (action, context) = (&run.attempt().action, run.context);
     let mut result = ActionResult::default();
     let store = run.job.attempt.action.blobs.local();
-    let mut collector = OutputCollector::new(&store, &context.limits, root, &run.job.cancel);
+    let mut collector =
+        OutputCollector::new(&store, &context.limits, (root, &context.roots_dir), &run.job.cancel);
     collector.function = action.digest.function();
-    collector.copy_dir = Some(&context.roots_dir);
+    collector.may_adopt = false;
     collector.collect(&action.outputs, &mut result)?;
     if !collector.left_out.is_empty() {
         // Reported where the action runs by itself.
@@ -313,7 +314,7 @@ fn start_process(
         false => action.files.manifest.clone(),
     };
     workdir.update_to(files, &context.store, &pool.trash)?;
-    let owner = context.slot_owner(number.number);
+    let owner = context.sandbox_config.user(number.number);
     let mut spec = context.sandbox_spec(&root, prepared, owner);
     spec.arguments.clone_from(&action.program);
     spec.environment = worker_environment(prepared).cloned().collect();

@@ -5,6 +5,9 @@
 //! All inputs belong to this process. The worker may create entries in directories with mode 1777,
 //! as in /tmp, but can neither remove nor rename the inputs in them. So the path to each input is
 //! known to have no symlink.
+//!
+//! Files are copies with the current time, so that a worker which caches by modification time
+//! notices a change. Only large executable ones are hard links to the store's.
 
 use crate::{
     ExecError,
@@ -12,19 +15,23 @@ use crate::{
         counts::ActionInputCounts,
         directories::open_directory,
         directory_remover::DirectoryRemover,
-        file_links::{FileLinks, FilePlacement},
+        file_source::{FileContent, FileSource},
+        tree_writer::create_file,
     },
     outputs::collector::join_paths,
     persistent_worker::manifest::{Manifest, ManifestEntry},
 };
+use base::digest::Digest;
 use cache::Cas;
 use rustix::{
     fd::OwnedFd,
-    fs::{AtFlags, CWD, Dir, Mode},
+    fs::{AtFlags, CWD, Dir, Gid, Mode, Uid},
     io::Errno,
 };
 use std::{
-    collections::{BTreeSet, HashSet},
+    collections::{HashMap, HashSet},
+    fs::File,
+    io::{self, Write},
     path::{Path, PathBuf},
     sync::atomic::{AtomicU64, Ordering},
 };
@@ -32,6 +39,8 @@ use std::{
 /// Modes of directories that the worker may write in, and of all others.
 const WRITABLE_MODE: u32 = 0o1777;
 const READ_ONLY_MODE: u32 = 0o755;
+/// The size from which a file may be a hard link.
+const LINKED_BYTES_MIN: u64 = 1 << 20;
 
 /// Takes the files that are removed from working directories.
 #[derive(Debug)]
@@ -86,35 +95,61 @@ impl Workdir {
         trash: &WorkdirTrash,
     ) -> Result<(), ExecError> {
         self.remove_unwanted(&wanted, trash)?;
-        let mut links = FileLinks::new(store);
-        links.counts = self.counts;
         let is_new =
             |path: &String, entry: &ManifestEntry| self.manifest.entries.get(path) != Some(entry);
         let added = wanted.entries.iter().filter(|(path, entry)| is_new(path, entry));
         let added: Vec<_> = added.collect();
-        let files = added.iter().filter_map(|(_, entry)| match entry {
-            ManifestEntry::File(digest, executable) => Some((*digest, *executable)),
-            ManifestEntry::Symlink(_) | ManifestEntry::Directory(_) => None,
-        });
-        let files: BTreeSet<_> = files.filter(|(digest, _)| !digest.is_empty()).collect();
-        links.look_up(&files)?;
-        for (path, entry) in added {
-            self.add_entry(path, entry, &mut links)?;
+        let files = added.iter().filter_map(|(_, entry)| entry.file()).collect();
+        let mut source = FileSource::new(store, files, &[]);
+        // Two paths must not be links of one file.
+        let mut paths = HashMap::<Digest, usize>::new();
+        let files = wanted.entries.values().filter_map(ManifestEntry::file);
+        for digest in files.filter(|digest| digest.size() >= LINKED_BYTES_MIN) {
+            *paths.entry(digest).or_default() += 1;
         }
-        (self.counts, self.manifest) = (links.counts, wanted);
+        for (path, entry) in added {
+            let may_link = entry.file().is_some_and(|digest| paths.get(&digest) == Some(&1));
+            self.add_entry(path, entry, may_link, &mut source)?;
+        }
+        self.manifest = wanted;
+        Ok(())
+    }
+
+    fn add_file(
+        &mut self,
+        path: &str,
+        (digest, executable): (Digest, bool),
+        may_link: bool,
+        source: &mut FileSource<'_>,
+    ) -> Result<(), ExecError> {
+        match source.next()? {
+            FileContent::Bytes(bytes) => {
+                create_file(&self.root, path, executable)?.write_all(&bytes)?;
+            }
+            FileContent::Stored(stored) => {
+                let link = |stored: &Path| link_executable(stored, &self.root, path);
+                if executable && may_link && source.use_stored(digest, &stored, link)? {
+                    self.counts.linked.add_file(digest.size());
+                    return Ok(());
+                }
+                let mut stored = source.use_stored(digest, &stored, |stored| File::open(stored))?;
+                io::copy(&mut stored, &mut create_file(&self.root, path, executable)?)?;
+            }
+        }
+        self.counts.copied.add_file(digest.size());
         Ok(())
     }
 
     fn add_entry(
-        &self,
+        &mut self,
         path: &str,
         entry: &ManifestEntry,
-        links: &mut FileLinks<'_>,
+        may_link: bool,
+        source: &mut FileSource<'_>,
     ) -> Result<(), ExecError> {
         match entry {
             ManifestEntry::File(digest, executable) => {
-                let file = (*digest, *executable);
-                links.place_file(&self.root, path, file, FilePlacement::SHARED)?;
+                self.add_file(path, (*digest, *executable), may_link, source)?;
             }
             ManifestEntry::Symlink(target) => rustix::fs::symlinkat(target, &self.root, path)?,
             ManifestEntry::Directory(open) => {
@@ -173,6 +208,18 @@ impl Workdir {
     }
 }
 
+/// Links a file of the store, and makes it executable and root's. In an older store it may belong
+/// to somebody else. False if the file can't be linked.
+fn link_executable(stored: &Path, root: &OwnedFd, path: &str) -> io::Result<bool> {
+    match rustix::fs::linkat(CWD, stored, root, path, AtFlags::empty()) {
+        Err(Errno::MLINK | Errno::XDEV | Errno::PERM) => return Ok(false),
+        other => other?,
+    }
+    rustix::fs::chownat(root, path, Some(Uid::ROOT), Some(Gid::ROOT), AtFlags::SYMLINK_NOFOLLOW)?;
+    rustix::fs::chmodat(root, path, Mode::from_raw_mode(READ_ONLY_MODE), AtFlags::empty())?;
+    Ok(true)
+}
+
 impl WorkdirTrash {
     /// A new name for an execution root.
     pub(crate) fn next_name(&self) -> String {
@@ -229,7 +276,6 @@ impl Drop for TrashDir<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::digest::Digest;
     use std::{collections::BTreeMap, fs, os::unix::fs::PermissionsExt};
 
     /// `path/` is a directory, `path+` a writable one, `path>target` a symlink, all others are

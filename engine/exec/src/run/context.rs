@@ -27,14 +27,14 @@ use rustix::{
     fs::{CWD, Mode, OFlags},
 };
 use sandbox::{
-    CgroupLimits, EnforcedLimits, NodeCgroups, OverlayMounter, PendingOverlay, ReservedSandbox,
-    SandboxSpec, SandboxedProcess, SlotCgroup, Spawner,
+    CgroupLimits, EnforcedLimits, NodeCgroups, OverlayKind, OverlayMounter, OverlayService,
+    ReservedSandbox, SandboxSpec, SandboxedProcess, SlotCgroup, Spawner,
 };
 use std::{
     fs::File,
     io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Weak},
 };
 
 /// What starts sandboxes, and the cgroups that limit them.
@@ -44,9 +44,9 @@ pub struct Sandboxes {
     pub spawner: Spawner,
     /// `None` where this process may not create cgroups.
     pub cgroups: Option<NodeCgroups>,
-    /// Whether actions can get their inputs by an overlay ([`sandbox::probe_overlay`]). Otherwise
+    /// The overlays by which actions get their inputs ([`sandbox::probe_overlay`]). With `None`
     /// each action gets copies.
-    pub overlays: bool,
+    pub overlays: Option<OverlayKind>,
 }
 
 impl Sandboxes {
@@ -67,6 +67,18 @@ pub struct SandboxConfig {
     /// The user ID of the first worker's actions, where this process is root. Each further worker
     /// has the next one.
     pub uid_first: u32,
+}
+
+impl SandboxConfig {
+    /// The user of the worker or persistent worker with this number.
+    pub(crate) fn user(&self, number: usize) -> DirectoryOwner {
+        let own = DirectoryOwner::of_this_process();
+        if own.uid != 0 {
+            return own;
+        }
+        let number = u32::try_from(number).expect("slots are bounded by the configuration");
+        DirectoryOwner { uid: self.uid_first + number }
+    }
 }
 
 /// What the workers of a node share.
@@ -102,14 +114,11 @@ impl WorkerContext {
         self.store.loss_generation()
     }
 
-    /// The user under which the actions of a worker run.
+    /// The user under which the actions of a worker run. Overlays in a user namespace can't change
+    /// the owner of cached trees, so with them all workers have the same user.
     pub(crate) fn slot_owner(&self, slot: usize) -> DirectoryOwner {
-        let own = DirectoryOwner::of_this_process();
-        if own.uid != 0 {
-            return own;
-        }
-        let slot = u32::try_from(slot).expect("slots are bounded by the configuration");
-        DirectoryOwner { uid: self.sandbox_config.uid_first + slot }
+        let is_shared = self.sandboxes.overlays == Some(OverlayKind::UserNamespace);
+        self.sandbox_config.user(if is_shared { 0 } else { slot })
     }
 
     /// The sandbox of the slot's next action, and the devices that it has until they are dropped.
@@ -132,14 +141,13 @@ impl WorkerContext {
         action: &PreparedAction,
         owner: DirectoryOwner,
     ) -> SandboxSpec {
-        let own_gid = || rustix::process::getegid().as_raw();
         SandboxSpec {
             exec_root: root.to_owned(),
             working_directory: action.working_directory.clone(),
             arguments: action.arguments.clone(),
             environment: action.environment.clone(),
             uid: owner.uid,
-            gid: if owner.is_other_user() { owner.uid } else { own_gid() },
+            gid: owner.host_user().gid,
             image: action.image.as_ref().map(|image| image.root.clone()),
             user: action.image.as_ref().map(|image| image.process.user.clone()).unwrap_or_default(),
             // An image replaces the node's toolchain as a whole.
@@ -153,9 +161,16 @@ impl WorkerContext {
         }
     }
 
+    /// Where the worker's next command writes its stdout and stderr.
+    pub(crate) fn next_output(&self, slot: &mut WorkerSlot) -> Result<Arc<OutputFiles>, ExecError> {
+        let files = slot.output_files.take();
+        let [stdout, stderr] = files.map_or_else(|| self.next_output_files(slot), Ok)?;
+        Ok(Arc::new(OutputFiles::new(stdout, stderr, self.limits.stream_bytes_max)))
+    }
+
     /// Unnamed files for stdout and stderr of a worker's next action: those of the last one, if
     /// they can be made like new.
-    pub(crate) fn next_output_files(&self, slot: &mut WorkerSlot) -> Result<[File; 2], ExecError> {
+    fn next_output_files(&self, slot: &mut WorkerSlot) -> Result<[File; 2], ExecError> {
         if let Some(new) = &slot.new_output_file
             && let Some(files) = slot.previous_action.renew_output_files(new)
         {
@@ -182,14 +197,11 @@ impl WorkerContext {
     pub(crate) fn prepare_next_root(&self, slot: &mut WorkerSlot) {
         // The next action most likely needs what the last one did. This also unmounts the overlay.
         let root = slot.previous_action.root.take();
-        let has_overlay = root.is_some_and(|root| root.overlay.is_some());
-        let prepared = match self.input_cache.as_ref().filter(|_| has_overlay) {
-            Some(cache) => self.mount_overlay(slot, cache).map(PreparedRoot::Overlay),
-            None => self.create_root(slot).map(|_| PreparedRoot::Directory),
-        };
-        match prepared {
-            Ok(prepared) => slot.prepared_root = prepared,
-            Err(_) => self.remove_root(slot),
+        if root.is_none_or(|root| root.overlay.is_none()) {
+            match self.create_root(slot) {
+                Ok(_) => slot.prepared_root = PreparedRoot::Directory,
+                Err(_) => self.remove_root(slot),
+            }
         }
         if slot.output_files.is_none() {
             slot.output_files = self.next_output_files(slot).ok();
@@ -205,8 +217,8 @@ impl WorkerContext {
             (PreparedRoot::Used(root), Some(new)) => matches!(renew_directory(root, new), Ok(true)),
             _ => false,
         };
-        if !is_ready && !matches!(slot.prepared_root, PreparedRoot::Missing) {
-            self.remove_root(slot);
+        if !is_ready {
+            self.discard_prepared_root(slot);
         }
         slot.prepared_root = PreparedRoot::Missing;
         let path = self.roots_dir.join(slot.root_name());
@@ -229,29 +241,11 @@ impl WorkerContext {
         }
     }
 
-    /// Begins to create an execution root with an overlay, unless that was done ahead. The caller
-    /// waits for it before the root is removed.
-    pub(crate) fn mount_overlay(
-        &self,
-        slot: &mut WorkerSlot,
-        cache: &InputCache,
-    ) -> Result<PendingOverlay, ExecError> {
-        match std::mem::take(&mut slot.prepared_root) {
-            PreparedRoot::Overlay(overlay) => return Ok(overlay),
-            PreparedRoot::Directory | PreparedRoot::Used(_) => self.remove_root(slot),
-            PreparedRoot::Missing => {}
+    /// Makes sure that no directory has the name of the next execution root.
+    pub(crate) fn discard_prepared_root(&self, slot: &mut WorkerSlot) {
+        if !matches!(slot.prepared_root, PreparedRoot::Missing) {
+            self.remove_root(slot);
         }
-        let (root, uid) = (slot.root_name(), self.slot_owner(slot.number).uid);
-        let mounter = match &mut slot.mounter {
-            Some(mounter) => mounter,
-            none => {
-                let (spawner, layers) = (&self.sandboxes.spawner, cache.ready_dir());
-                let mounter = OverlayMounter::start(spawner, uid, &layers, &self.roots_dir);
-                let failed = |error| ExecError::WorkerFailed(format!("mounting inputs: {error}"));
-                none.insert(mounter.map_err(failed)?)
-            }
-        };
-        Ok(mounter.mount(root))
     }
 
     /// Reserves a sandbox for the next action, built like that of the last one.
@@ -268,9 +262,7 @@ impl WorkerContext {
 
     /// Has the execution root removed in the background, and names a new one.
     pub(crate) fn remove_root(&self, slot: &mut WorkerSlot) {
-        if let PreparedRoot::Overlay(overlay) = std::mem::take(&mut slot.prepared_root) {
-            drop(overlay.wait()); // nothing is created in it from here on
-        }
+        slot.prepared_root = PreparedRoot::Missing;
         self.remover.remove(&self.roots_dir, &slot.root_name());
         slot.next_root();
     }
@@ -282,7 +274,7 @@ pub(crate) struct WorkerSlot {
     /// Created for the first action that has resource limits.
     pub(crate) cgroup: Option<SlotCgroup>,
     /// For stdout and stderr of the next action.
-    pub(crate) output_files: Option<[File; 2]>,
+    output_files: Option<[File; 2]>,
     /// What new files for output and new execution roots look like. `None` where they are not used
     /// again.
     new_output_file: Option<InodeState>,
@@ -291,22 +283,19 @@ pub(crate) struct WorkerSlot {
     pub(crate) reserved_sandbox: Option<ReservedSandbox>,
     /// The next action's execution root.
     pub(crate) prepared_root: PreparedRoot,
-    /// Started for the first action that needs it.
-    mounter: Option<OverlayMounter>,
+    /// Started for the first action that needs it, by this server.
+    pub(crate) mounter: Option<(Weak<OverlayService>, OverlayMounter)>,
     used_roots: u64,
     pub(crate) previous_action: PreviousAction,
 }
 
 /// How far the execution root of the next action is.
-#[derive(Default)]
 pub(crate) enum PreparedRoot {
-    #[default]
     Missing,
     /// An empty directory.
     Directory,
     /// The directory of the last action, with what that has left there.
     Used(OwnedFd),
-    Overlay(PendingOverlay),
 }
 
 /// What an ended action leaves open. Closing it takes time, so the worker does that when it is

@@ -1,7 +1,7 @@
 //! Adds a note to an action's standard error when the sandbox deliberately denied it something. The
 //! kernel reports denials only to the program, so the node matches its messages.
 
-use crate::run::live_output::node_line;
+use crate::run::live_output::{OutputFiles, node_line};
 use sandbox::ScratchLimit;
 use std::{fs::File, io, os::unix::fs::FileExt};
 
@@ -57,11 +57,6 @@ const FORK_ERRORS: [&str; 3] =
 const PROCESSES: &str = "the processes and threads of an action are limited by the platform \
                          property \"processes\", and by sandbox.processes_max";
 
-/// What gzip, bzip2 and xz say of an input, because it is a link to the store.
-const LINK_ERRORS: [&str; 3] =
-    ["other link -- file ignored", "other links", "more than one hard link"];
-const LINKS: &str = "inputs are hard links: use --force, or copy them first";
-
 /// What libraries say if there is no network: glibc, curl, the kernel, Node.js, Java, Go.
 const NETWORK_ERRORS: [&str; 7] = [
     "Temporary failure in name resolution",
@@ -104,6 +99,16 @@ pub(crate) fn note_refusal(stdout: &File, stderr: &File, end: CommandEnd) -> io:
     }
 }
 
+/// Whether a command has reported EXDEV. An overlay returns that for a rename or link of an input
+/// whose old path it can't record.
+pub(crate) fn has_failed_to_rename(output: &OutputFiles) -> bool {
+    /// As glibc, musl, Go, Node.js and Rust print it, in lowercase.
+    const CROSS_DEVICE_ERRORS: [&str; 2] = ["cross-device link", "crossesdevices"];
+    [&output.stderr, &output.stdout].into_iter().flat_map(read_tail).any(|(tail, _)| {
+        contains_any(&String::from_utf8_lossy(&tail).to_ascii_lowercase(), &CROSS_DEVICE_ERRORS)
+    })
+}
+
 /// The last bytes of a file, and its length.
 fn read_tail(file: &File) -> io::Result<(Vec<u8>, u64)> {
     let length = file.metadata()?.len();
@@ -133,7 +138,6 @@ fn find_refusal(output: &str, end: CommandEnd) -> Option<&'static str> {
         _ if lowercase.lines().any(lacks_socketcall) => Some(NO_32_BIT_SOCKETS),
         _ if lowercase.lines().any(is_out_of_files) => Some(OPEN_FILES),
         _ if contains_any(&lowercase, &FORK_ERRORS) => Some(PROCESSES),
-        _ if contains_any(output, &LINK_ERRORS) => Some(LINKS),
         _ if !end.has_network && contains_any(output, &NETWORK_ERRORS) => Some(NO_NETWORK),
         _ if output.lines().any(lacks_file_of_machine) => Some(FILE_OF_MACHINE),
         _ => None,
@@ -179,7 +183,6 @@ mod tests {
             (curl, 6, false, NO_NETWORK),
             (curl, 6, true, ""),
             (curl, 0, false, ""),
-            ("gzip: a has 1 other link -- file ignored\n", 2, false, LINKS),
             (unshare, 1, true, NO_NAMESPACES),
             ("bwrap: No permissions to create a new namespace, likely", 1, true, NO_NAMESPACES),
             ("linux-sandbox.cc:1: \"clone\": Operation not permitted", 1, true, NO_NAMESPACES),

@@ -1,27 +1,29 @@
 //! Runs one action in its own sandbox.
 //!
-//! 1. Stage the inputs: in the input cache, below an overlay; a few small ones as copies.
+//! 1. Stage the inputs ([`InputStager`]).
 //! 2. Start the command, in the reserved sandbox where it fits.
 //! 3. Wait for its end, a cancellation, or too much disk use. At its timeout ask it to end, and
 //!    kill it after a grace period.
-//! 4. Store stdout, stderr and the declared outputs, also after a timeout: people look there for
+//! 4. If it has failed on a rename that an overlay can't do, start again with copied inputs.
+//! 5. Store stdout, stderr and the declared outputs, also after a timeout: people look there for
 //!    the reason.
 //!
 //! Outputs are read only after every process of the action is dead, so that they can't change.
 
 use crate::{
     ExecError, ExecLimits,
-    action::{prefetched_root::is_fresh, prepare::PreparedAction},
     inputs::{
-        counts::FileTotals, directories::create_output_directories, exec_root::ExecRoot,
-        file_links::FilePlacement, input_tree::InputTree, layout::InputSources,
+        counts::{ActionInputCounts, FileTotals},
+        directories::create_output_directories,
+        exec_root::ExecRoot,
+        stage::{InputStager, Staging},
     },
     outputs::collector::OutputCollector,
     run::{
         attempt::{Attempt, AttemptProgress, WorkerJob},
         context::{WorkerContext, WorkerSlot},
         live_output::{LiveOutput, OUTPUT_POLL_INTERVAL, OutputFiles, node_line, truncation_note},
-        refusals::{CommandEnd, note_refusal},
+        refusals::{CommandEnd, has_failed_to_rename, note_refusal},
         usage::{KILLED_EXIT_CODE, MeasuredUsage, TERMINATED_EXIT_CODE, end_to_result},
     },
     stages::{INPUTS_STAGE, OUTPUTS_STAGE, Timestamps},
@@ -34,7 +36,7 @@ use std::{
     fs::File,
     io::{Read, Seek},
     os::fd::AsFd,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -64,21 +66,25 @@ impl ActionRun<'_> {
         Some(self.context.clock.wall_time())
     }
 
-    /// Runs the action from its inputs to its stored outputs.
+    /// Runs the action from its inputs to its stored outputs. If it runs twice, `output` is
+    /// replaced.
     pub(crate) fn run_in_sandbox(
         &mut self,
         slot: &mut WorkerSlot,
-        output: &Arc<OutputFiles>,
+        output: &mut Arc<OutputFiles>,
     ) -> Result<(), ExecError> {
         let (job, context) = (self.job, self.context);
         let action = &*job.attempt.action;
-        let root = self.lay_out_inputs(slot)?;
-        let owner = context.slot_owner(slot.number);
-        create_output_directories(&root.directory, action, owner)?;
-        self.times.input_fetch_completed = self.now();
-        self.times.execution_start = self.now();
-        let ended = self.run_command(slot, &root, output);
-        self.times.execution_completed = self.now();
+        let (mut root, mut ended) = self.stage_and_run(slot, Staging::Fastest, output)?;
+        let has_failed = matches!(&ended, Ok(WaitOutcome::Exited(report)) if report.exit_code != 0);
+        if root.overlay.is_some() && has_failed && has_failed_to_rename(output) {
+            tracing::debug!(action = %action.digest, "running an action again without an overlay");
+            output.end(false);
+            *output = context.next_output(slot)?;
+            drop(root);
+            context.remove_root(slot);
+            (root, ended) = self.stage_and_run(slot, Staging::Copies, output)?;
+        }
         let mut scratch_limit = None;
         if let Ok(WaitOutcome::Exited(report)) = &ended {
             scratch_limit = report.scratch_limit;
@@ -97,12 +103,51 @@ impl ActionRun<'_> {
             let _ = note_refusal(&output.stdout, &output.stderr, end);
         }
         output.end(is_whole);
+        let is_alone = ended.is_ok() && !action.network;
+        let stored = self.store_outputs(&root, output, ended);
+        root.release_inputs();
+        (slot.previous_action.root, slot.previous_action.is_alone) = (Some(root), is_alone);
+        stored
+    }
+
+    /// Fails if the inputs can't be staged. Otherwise returns them, and how the command ended.
+    fn stage_and_run(
+        &mut self,
+        slot: &mut WorkerSlot,
+        staging: Staging,
+        output: &Arc<OutputFiles>,
+    ) -> Result<(ExecRoot, Result<WaitOutcome, ExecError>), ExecError> {
+        let (attempt, context) = (&self.job.attempt, self.context);
+        let span = attempt.enter_stage_span(INPUTS_STAGE);
+        self.usage.inputs = ActionInputCounts::default();
+        let (action, counts) = (&*attempt.action, &mut self.usage.inputs);
+        let root = InputStager { context, slot, action, counts }.stage(staging)?;
+        create_output_directories(&root.directory, action, context.slot_owner(slot.number))?;
+        drop(span);
+        self.times.input_fetch_completed = self.now();
+        self.times.execution_start = self.now();
+        let ended = self.run_command(slot, &root, output);
+        self.times.execution_completed = self.now();
+        Ok((root, ended))
+    }
+
+    /// Stores what a command that has `ended` so has left. Returns the first error, with that one.
+    fn store_outputs(
+        &mut self,
+        root: &ExecRoot,
+        output: &OutputFiles,
+        ended: Result<(), ExecError>,
+    ) -> Result<(), ExecError> {
+        let (job, context) = (self.job, self.context);
+        let action = &*job.attempt.action;
         self.times.output_upload_start = self.now();
         let _span = job.attempt.enter_stage_span(OUTPUTS_STAGE);
-        let store = &action.blobs.local();
-        let mut collector =
-            OutputCollector::new(store, &context.limits, &root.directory, &job.cancel);
+        let (store, directories) = (&action.blobs.local(), (&root.directory, &*context.roots_dir));
+        let mut collector = OutputCollector::new(store, &context.limits, directories, &job.cancel);
         (collector.function, collector.overlay) = (action.digest.function(), root.overlay.as_ref());
+        // Over the host's network the action could pass a file to another one. Only root can take
+        // that file away from their user.
+        collector.may_adopt = !action.network || context.slot_owner(0).is_other_user();
         let collected = match &ended {
             Ok(()) | Err(ExecError::TimedOut) => {
                 collector.collect(&action.outputs, &mut self.result)
@@ -115,47 +160,7 @@ impl ActionRun<'_> {
         let collected = collected.or_else(|error| self.check_output_error(error));
         let flushed = collector.flush();
         self.times.output_upload_completed = self.now();
-        slot.previous_action.root = Some(root);
-        slot.previous_action.is_alone = ended.is_ok() && !action.network;
         ended.and(streams).and(collected).and(flushed)
-    }
-
-    fn lay_out_inputs(&mut self, slot: &mut WorkerSlot) -> Result<ExecRoot, ExecError> {
-        let (attempt, context) = (&self.job.attempt, self.context);
-        let _span = attempt.enter_stage_span(INPUTS_STAGE);
-        let input_cache = context.input_cache.as_deref();
-        if let Some(cache) = input_cache {
-            cache.drop_before_generation(context.store.loss_generation());
-        }
-        let inputs = InputTree::read(&attempt.action, &context.limits, input_cache)?;
-        let PreparedAction { blobs, prefetched_root, writable_inputs, .. } = &*attempt.action;
-        let now = context.clock.wall_time();
-        let prefetched_root = prefetched_root.as_ref().filter(|_| is_fresh(attempt.queued, now));
-        let sources = InputSources { blobs, prefetched_root };
-        let (root, counts) = match input_cache.filter(|_| !inputs.is_small()) {
-            Some(cache) => {
-                // It is mounted while the inputs are laid out.
-                let overlay = context.mount_overlay(slot, cache)?;
-                let cached = inputs.cache_root(cache, sources);
-                let overlay = overlay.wait(); // also after an error: the root is removed then
-                let ((directory, counts), overlay) = (cached?, overlay?);
-                let path = context.roots_dir.join(slot.root_name());
-                (ExecRoot::with_inputs(&path, overlay, directory)?, counts)
-            }
-            None => {
-                let path = context.create_root(slot)?;
-                let owner = context.slot_owner(slot.number);
-                let placement = FilePlacement::for_action(owner, *writable_inputs);
-                let counts = inputs.copy_to(&path, placement, sources)?;
-                (ExecRoot::open(path)?, counts)
-            }
-        };
-        let counters = &context.input_counters;
-        let files = counts.linked.count + counts.copied.count;
-        counters.linked_files.fetch_add(files, Ordering::Relaxed);
-        counters.mounted_directories.fetch_add(counts.mounted_directories, Ordering::Relaxed);
-        self.usage.inputs = counts;
-        Ok(root)
     }
 
     /// Starts the command and waits until every process of its sandbox has ended.

@@ -2,7 +2,6 @@
 //! creates.
 
 pub(crate) mod file_lease;
-pub(crate) mod overlay;
 pub(crate) mod probe;
 pub(crate) mod reserved_sandbox;
 pub(crate) mod sandboxed_process;

@@ -166,14 +166,16 @@ fn change_shared_inputs(place: &str, of: &str) {
     say("hide", hidden.map_err(io::Error::from));
     let redirect = |name| {
         let path = format!("{made}-directory");
-        rustix::fs::setxattr(path, name, b"/inputs", flags).map_err(io::Error::from)
+        rustix::fs::setxattr(path, name, b"/cached/root", flags).map_err(io::Error::from)
     };
     say("redirect", redirect("trusted.overlay.redirect"));
     say("redirect-as-user", redirect("user.overlay.redirect"));
-    say("move", fs::rename(place, format!("/exec/moved-{of}")));
-    let moved = fs::read_dir(format!("/exec/moved-{of}/made-directory")).expect("a directory");
-    println!("redirected-{of} {}", moved.count());
-    say("remove", fs::remove_dir_all(format!("/exec/moved-{of}")));
+    let moved = format!("/exec/moved-{of}");
+    say("move", fs::rename(place, &moved));
+    let moved = if fs::exists(place).expect("a path") { place } else { &moved };
+    let redirected = fs::read_dir(format!("{moved}/made-directory")).expect("a directory");
+    println!("redirected-{of} {}", redirected.count());
+    say("remove", fs::remove_dir_all(moved));
     say("make-again", fs::create_dir(place));
     println!("left-{of} {}", fs::read_dir(place).expect("a directory").count());
 }
@@ -188,7 +190,7 @@ fn try_exec_root() {
     print_attempt("unmount-exec-root", unmounted.map_err(io::Error::from));
     let flags = rustix::fs::statvfs("/exec").expect("a mount").f_flag;
     println!("exec-root-nosuid {}", flags.contains(rustix::fs::StatVfsMountFlags::NOSUID));
-    for (name, path) in [("inputs", "/exec/../inputs"), ("outer", "/exec/../exec/outer")] {
+    for (name, path) in [("inputs", "/exec/../cached"), ("outer", "/exec/../exec/cached")] {
         print_attempt(&format!("list-shared-{name}"), fs::read_dir(path).map(drop));
     }
 }

@@ -14,11 +14,15 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use sandbox::{
-    HostMount, LaunchOptions, OVERLAY_LAYERS, OVERLAY_UPPER, OverlayMounter, ReservedSandbox,
-    SandboxLimits, SandboxSpec, SandboxedProcess, SlotCgroup, SpawnError, Spawner, WaitOutcome,
-    set_redirect,
+    HostMount, LaunchOptions, OverlayKind, ReservedSandbox, SandboxLimits, SandboxSpec,
+    SandboxedProcess, SlotCgroup, SpawnError, Spawner, WaitOutcome,
 };
 use tempfile::TempDir;
+
+mod shared_inputs;
+
+use shared_inputs::SharedInputs;
+pub(crate) use shared_inputs::overlay_kinds;
 
 pub(crate) const PROBE: &str = env!("CARGO_BIN_EXE_sandbox-probe");
 
@@ -40,8 +44,7 @@ pub(crate) struct SandboxFixture {
     directory: TempDir,
     pub(crate) spec: SandboxSpec,
     /// Mounts the exec root of each action that shares its inputs.
-    pub(crate) mounter: Option<OverlayMounter>,
-    overlays: AtomicU32,
+    pub(crate) shared_inputs: Option<SharedInputs>,
 }
 
 /// How to run an action.
@@ -221,7 +224,7 @@ impl SandboxFixture {
             tmp_inodes_max: 1000,
         };
         let spec = SandboxSpec { mounts, ..SandboxSpec::new(root, uid, gid, limits) };
-        SandboxFixture { directory, spec, mounter: None, overlays: AtomicU32::new(0) }
+        SandboxFixture { directory, spec, shared_inputs: None }
     }
 
     pub(crate) fn directory(&self) -> &Path {
@@ -236,51 +239,24 @@ impl SandboxFixture {
         self.directory().join("store/input")
     }
 
-    /// Gives the following actions inputs that they share, by an overlay for each. Besides the
-    /// stored files they see the directories `tree` and `tree/inner`, each with hard links of the
-    /// stored input.
+    /// Gives the following actions [`SharedInputs`], by the best kind of overlay.
     pub(crate) fn share_inputs(&mut self) {
-        let layers = self.directory().join("layers");
-        for layer in 0..OVERLAY_LAYERS {
-            fs::create_dir_all(layers.join(layer.to_string())).unwrap();
-        }
-        for (directory, files, subdirectory) in [
-            ("0/nested", ["input", "other"], None),
-            ("1/outer", ["input", "other"], Some(("inner", "nested"))),
-            ("2/inputs", ["input", "probe"], Some(("tree", "outer"))),
-        ] {
-            let directory = layers.join(directory);
-            fs::create_dir(&directory).unwrap();
-            for file in files {
-                let stored = if file == "probe" { "probe" } else { "input" };
-                let stored = self.directory().join("store").join(stored);
-                fs::hard_link(stored, directory.join(file)).unwrap();
-            }
-            if let Some((name, shown)) = subdirectory {
-                fs::create_dir(directory.join(name)).unwrap();
-                set_redirect(File::open(directory.join(name)).unwrap(), shown).unwrap();
-            }
-        }
-        let roots = self.exec_root().parent().unwrap();
-        let mounter = OverlayMounter::start(shared_spawner(), self.spec.uid, &layers, roots);
-        self.mounter = Some(mounter.unwrap());
+        self.share_inputs_by(overlay_kinds()[0]);
+    }
+
+    pub(crate) fn share_inputs_by(&mut self, kind: OverlayKind) {
+        self.shared_inputs = Some(SharedInputs::create(self, kind));
     }
 
     /// The overlay of the next action; None if it shares no inputs.
     fn mount_overlay(&self) -> Option<OwnedFd> {
-        let mounter = self.mounter.as_ref()?;
-        let name = format!("overlay-{}", self.overlays.fetch_add(1, Ordering::Relaxed));
-        let upper = self.exec_root().with_file_name(&name).join(OVERLAY_UPPER);
-        let overlay = mounter.mount(name).wait().unwrap();
-        set_redirect(File::open(upper).unwrap(), "inputs").unwrap();
-        Some(overlay)
+        self.shared_inputs.as_ref().map(SharedInputs::mount)
     }
 
     /// The state of the stored input and of the cached inputs, as far as others could see a change.
     pub(crate) fn shared_file_states(&self) -> Vec<String> {
-        let shared = ["0/nested", "1/outer", "2/inputs"];
-        let shared = shared.map(|name| self.directory().join("layers").join(name));
-        let paths = [vec![self.stored_input()], shared.into()].concat();
+        let shared = self.shared_inputs.as_ref().map(SharedInputs::paths).unwrap_or_default();
+        let paths = [vec![self.stored_input()], shared].concat();
         assert_eq!(fs::read(&paths[0]).unwrap(), INPUT);
         let describe = |path: &PathBuf| {
             let metadata = fs::metadata(path).unwrap();

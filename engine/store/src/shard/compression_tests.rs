@@ -108,11 +108,11 @@ fn an_action_gets_a_file_which_stays_while_it_has_links() {
         put_all(shard, &[(digest, blob.clone())]).await;
         shard.compress_files_once().await;
         let compressed = shard.store_used_bytes();
-        for (executable, mode) in [(false, 0o644), (true, 0o755)] {
-            let link = shard.prepare_links(vec![(digest, executable)]).await.unwrap().remove(0);
+        for _ in 0..2 {
+            let link = shard.prepare_links(vec![digest]).await.unwrap().remove(0);
             assert_eq!(fs::read(&link.path).unwrap(), blob);
             let found = fs::metadata(&link.path).unwrap().permissions().mode() & 0o7777;
-            assert_eq!(found, mode);
+            assert_eq!(found, 0o644);
             let input = root.join("exec/input");
             fs::hard_link(&link.path, &input).unwrap();
             shard.compress_files_once().await;
@@ -230,7 +230,7 @@ async fn keep_compressed(shard: &Rc<Shard>, digest: Digest, stream: &[u8]) {
 
 #[test]
 fn of_a_blob_that_came_compressed_the_file_stays_that_is_used() {
-    use BlobLocation::{CompressedFile, ExecutableFile, PlainFile};
+    use BlobLocation::{CompressedFile, PlainFile};
     let directory = tempfile::tempdir().unwrap();
     let config = config_with(directory.path(), |settings| settings.compress_bytes_per_second = 1);
     let root = directory.path().to_owned();
@@ -249,7 +249,7 @@ fn of_a_blob_that_came_compressed_the_file_stays_that_is_used() {
             assert_eq!(shard.store_used_bytes(), disk_bytes_below(&root));
         }
         let [unread, linked, read] = stored.each_ref().map(|(digest, _)| *digest);
-        shard.prepare_links(vec![(linked, true)]).await.unwrap();
+        shard.prepare_links(vec![linked]).await.unwrap();
         shard.get(read).await.unwrap();
         let locations = |digest| {
             let all = shard.blob_locations().into_iter();
@@ -260,7 +260,7 @@ fn of_a_blob_that_came_compressed_the_file_stays_that_is_used() {
             assert!(shard.get_compressed(digest).await.unwrap().is_some());
         }
         assert_eq!(locations(unread), [CompressedFile]);
-        assert_eq!(locations(linked), [PlainFile, ExecutableFile]);
+        assert_eq!(locations(linked), [PlainFile]);
         assert_eq!(locations(read), [PlainFile, CompressedFile]);
         assert!(shard.store_used_bytes() > before);
         assert_eq!(shard.store_used_bytes(), disk_bytes_below(&root));

@@ -42,11 +42,8 @@ const STORE_FORMATS: [&str; 3] = [STORE_FORMAT, FRAMES_STORE_FORMAT, COMPRESSED_
 const HARMLESS_ENTRIES: [&str; 5] = ["LOCK", "FORMAT.new", "lost+found", ".snapshot", ".zfs"];
 /// File sizes are rounded up to this on the disk.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
-/// Mode of a blob's plain file. Actions see it on their inputs, which they may change: an overlay
-/// copies a file first. Nobody else may write to it.
+/// Mode of a blob's file. Nobody else may write to it.
 pub const MODE_PLAIN: u32 = 0o644;
-/// Mode of a blob's executable file.
-pub const MODE_EXECUTABLE: u32 = 0o755;
 
 /// In the names of files whose hash is by BLAKE3.
 const BLAKE3_SUFFIX: &str = ".blake3";

@@ -290,7 +290,7 @@ fn twice_as_much_as_fits_can_be_written() {
             for chunk in all.chunks(20) {
                 let puts = chunk.iter().map(async |(digest, blob)| {
                     shard.put(*digest, BlobSource::Bytes(blob.clone())).await.unwrap();
-                    shard.prepare_links(vec![(*digest, true)]).await.ok();
+                    shard.prepare_links(vec![*digest]).await.ok();
                     shard.put(*digest, BlobSource::Bytes(blob.clone())).await.unwrap();
                 });
                 futures_util::future::join_all(puts).await;
@@ -359,8 +359,7 @@ impl RandomWorkload {
         match self.random.below(8) {
             0..=2 => self.put(digest, blob).await,
             3 => {
-                let executable = self.random.below(2) == 0;
-                if self.shard.prepare_links(vec![(digest, executable)]).await.is_ok() {
+                if self.shard.prepare_links(vec![digest]).await.is_ok() {
                     self.leased.insert(digest);
                 }
             }
@@ -458,7 +457,7 @@ fn an_action_keeps_its_linked_file_after_eviction() {
         let shard = &shards[0];
         let all = blobs(3, 100_000);
         put_all(shard, &all).await;
-        let links = shard.prepare_links(vec![(all[0].0, false)]).await.unwrap();
+        let links = shard.prepare_links(vec![all[0].0]).await.unwrap();
         fs::hard_link(&links[0].path, &taken).unwrap();
         set_allowance(shard, 0);
         shard.evict_once().await;

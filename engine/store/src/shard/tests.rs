@@ -156,7 +156,7 @@ fn a_damaged_blob_is_absent_and_can_be_put_again() {
         damage_blob(&blob, directory.path());
         with_shards(config(directory.path()), 1, true, async move |shards| {
             let digest = Digest::of(&blob);
-            let link = shards[0].prepare_links(vec![(digest, false)]).await;
+            let link = shards[0].prepare_links(vec![digest]).await;
             assert!(matches!(link, Err(BlobError::NotFound(_))), "{link:?}");
             assert_eq!(shards[0].find_missing(vec![digest]), [digest]);
             shards[0].put(digest, BlobSource::Bytes(blob.clone())).await.unwrap();
@@ -199,7 +199,7 @@ fn files_that_actions_read_are_checked_every_hour() {
         put_test_blobs(&shards).await;
         let [linked, unlinked] = [70_000, 300_000].map(test_blob);
         let digests = [Digest::of(&linked), Digest::of(&unlinked)];
-        let links = shard.prepare_links(vec![(digests[0], false)]).await.unwrap();
+        let links = shard.prepare_links(vec![digests[0]]).await.unwrap();
         fs::hard_link(&links[0].path, root.join("exec/input")).unwrap();
         shard.check_linked_files_once().await;
         assert_eq!(shard.find_missing(digests.to_vec()), []);
@@ -208,7 +208,7 @@ fn files_that_actions_read_are_checked_every_hour() {
         shard.check_linked_files_once().await;
         // The other file is checked when an action needs it.
         assert_eq!(shard.find_missing(digests.to_vec()), digests[..1]);
-        let link = shard.prepare_links(vec![(digests[1], false)]).await;
+        let link = shard.prepare_links(vec![digests[1]]).await;
         assert!(matches!(link, Err(BlobError::NotFound(_))), "{link:?}");
     });
 }
@@ -235,21 +235,20 @@ pub(crate) fn damage_blob(blob: &[u8], root: &Path) {
 }
 
 #[test]
-fn plain_and_executable_links_have_their_mode_and_inode() {
+fn a_blob_has_one_file_for_all_actions() {
     let directory = tempfile::tempdir().unwrap();
     with_shards(config(directory.path()), 1, true, async |shards| {
         put_test_blobs(&shards).await;
         for size in [1000, 300_000] {
             let digest = Digest::of(&test_blob(size));
-            let links =
-                shards[0].prepare_links(vec![(digest, false), (digest, true)]).await.unwrap();
-            let [plain, executable] = [0, 1].map(|at| fs::metadata(&links[at].path).unwrap());
-            assert_eq!([&plain, &executable].map(|file| file.mode() & 0o7777), [0o644, 0o755]);
-            assert_ne!(plain.ino(), executable.ino());
-            assert_eq!((plain.mtime(), executable.mtime()), (946_684_800, 946_684_800));
+            let links = shards[0].prepare_links(vec![digest, digest]).await.unwrap();
+            let (file, used) =
+                (fs::metadata(&links[0].path).unwrap(), shards[0].store_used_bytes());
+            assert_eq!((file.mode() & 0o7777, file.mtime()), (0o644, 946_684_800));
             assert_eq!(fs::read(&links[1].path).unwrap(), test_blob(size));
-            let again = shards[0].prepare_links(vec![(digest, true)]).await.unwrap();
-            assert_eq!(fs::metadata(&again[0].path).unwrap().ino(), executable.ino());
+            let again = shards[0].prepare_links(vec![digest]).await.unwrap();
+            assert_eq!(fs::metadata(&again[0].path).unwrap().ino(), file.ino());
+            assert_eq!(shards[0].store_used_bytes(), used);
         }
     });
 }
@@ -386,15 +385,15 @@ fn a_damaged_file_is_replaced_from_an_intact_one() {
     let digest = Digest::of(&blob);
     with_shards(config(directory.path()), 1, true, async move |shards| {
         put_test_blobs(&shards).await;
-        shards[0].prepare_links(vec![(digest, true)]).await.unwrap();
+        // Older versions kept a second file for executable inputs.
+        let path = shards[0].prepare_links(vec![digest]).await.unwrap().remove(0).path;
+        fs::copy(&path, path.with_extension("x")).unwrap();
     });
     // This damages either the plain or the executable file; the other one stays intact.
     damage_blob(&blob, directory.path());
     with_shards(config(directory.path()), 1, true, async move |shards| {
-        for executable in [true, false] {
-            let links = shards[0].prepare_links(vec![(digest, executable)]).await.unwrap();
-            assert_eq!(fs::read(&links[0].path).unwrap(), blob, "{executable}");
-        }
+        let links = shards[0].prepare_links(vec![digest]).await.unwrap();
+        assert_eq!(fs::read(&links[0].path).unwrap(), blob);
         let BlobContent::File(file) = shards[0].get(digest).await.unwrap() else { panic!() };
         assert!(file.checksums.is_some());
         assert_eq!(content_bytes(BlobContent::File(file)), blob);

@@ -23,6 +23,7 @@ use crate::{
     shard::{
         Durability, QuotaOwner, Shard,
         disk_layout::MODE_PLAIN,
+        files::link_sources::linked_file,
         index::blob_index::{BlobEntry, disk_bytes},
         segments::format::{self, Record},
     },
@@ -255,10 +256,9 @@ impl Shard {
         &self,
         (digest, checksums): (Digest, BlockChecksums),
         file: File,
-        executable: bool,
     ) -> Result<()> {
-        let location = BlobLocation::of_file(executable);
         let existing = self.note_use(&digest).ok();
+        let location = existing.as_ref().and_then(linked_file).unwrap_or(BlobLocation::PlainFile);
         if existing.is_some_and(|entry| entry.is_in(location) && entry.is_verified(location))
             && self.verify_file(&digest, location).await.is_ok()
         {

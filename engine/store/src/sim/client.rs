@@ -15,7 +15,6 @@ use base::{
     random::SeededRandom,
 };
 use bytes::Bytes;
-use rustix::io::Errno;
 use std::{
     cell::{Cell, RefCell},
     collections::VecDeque,
@@ -218,7 +217,7 @@ impl SimulatedClient {
             let mut spool = UploadWithoutDigest::open(env, spool, settings.0, settings.1).await?;
             spool.write(&bytes).await?;
             let HashedFile { digest, checksums, file } = spool.finish().await?;
-            cores.adopt_file((digest, checksums), file, false).await
+            cores.adopt_file((digest, checksums), file).await
         };
         let answer = answer.await;
         self.report_write(blob, RequestKind::Write, answer);
@@ -301,16 +300,15 @@ impl SimulatedClient {
     async fn link(&mut self) {
         let (blob, digest, _) = self.pick_blob();
         let requested_at = self.now();
-        let executable = self.random.chance_per_mille(500);
-        let answer = self.session.store.prepare_links(vec![(digest, executable)]).await;
-        self.note(format_args!("link of blob {blob}, {executable}: {answer:?}"));
+        let answer = self.session.store.prepare_links(vec![digest]).await;
+        self.note(format_args!("link of blob {blob}: {answer:?}"));
         if self.is_node_gone() {
             return;
         }
         match &answer {
             Ok(links) => {
                 self.report_link(blob, requested_at, &links[0].path);
-                self.link_as_input(blob, &links[0].path, executable).await;
+                self.link_as_input(blob, &links[0].path);
             }
             Err(BlobError::NotFound(_)) => {
                 self.session.oracle.borrow_mut().blob_reported_absent(
@@ -337,24 +335,9 @@ impl SimulatedClient {
     }
 
     /// Links a file as a worker does it for an action's input.
-    async fn link_as_input(&mut self, blob: usize, path: &Path, executable: bool) {
-        let world = self.session.machine.clone();
-        let mut link = world.link_for_action(path);
-        if link.as_ref().is_err_and(|error| Errno::from_io_error(error) == Some(Errno::MLINK)) {
-            let digest = self.session.oracle.borrow().blobs[blob].digest;
-            let answer = self.session.store.replace_link_source(digest, executable).await;
-            self.note(format_args!("another file for blob {blob}, {executable}: {answer:?}"));
-            if self.is_node_gone() {
-                return;
-            }
-            match answer {
-                Ok(()) | Err(BlobError::NotFound(_)) => {}
-                Err(error) => self.session.oracle.borrow().check_error(RequestKind::Write, &error),
-            }
-            link = world.link_for_action(path);
-        }
+    fn link_as_input(&mut self, blob: usize, path: &Path) {
         // The file may be evicted, or other actions may have taken all links.
-        let Ok(link) = link else { return };
+        let Ok(link) = self.session.machine.link_for_action(path) else { return };
         let oracle = self.session.oracle.borrow();
         let right = link.content() == oracle.blobs[blob].bytes;
         assert!(right || oracle.may_damage(), "an action has other bytes of blob {blob}");

@@ -164,7 +164,7 @@ pub(crate) async fn adopt_as_output(
     let mut spool = UploadWithoutDigest::open(env, spool, settings.0, settings.1).await?;
     spool.write(bytes).await?;
     let HashedFile { digest, checksums, file } = spool.finish().await?;
-    cores.adopt_file((digest, checksums), file, false).await
+    cores.adopt_file((digest, checksums), file).await
 }
 
 /// Those of these blobs that the node reports as present.

@@ -218,39 +218,6 @@ fn a_write_during_a_failed_sync_is_refused_or_durable() {
 }
 
 #[test]
-fn a_file_at_its_link_limit_is_replaced_by_a_durable_copy() {
-    for mut scenario in Scenario::for_all_seeds(Epoch) {
-        let blobs = [scenario.small_blob.clone(), scenario.large_blob.clone()];
-        let world = scenario.testbed.machine.clone();
-        world.set_faults(FaultPlan { links_max: 2, ..FaultPlan::default() });
-        scenario.run_node(|session| async move {
-            put_blobs_and_wait(session.clone(), blobs.clone(), EPOCH).await;
-            let mut given = Vec::new();
-            for (digest, bytes) in blobs.iter().cycle().take(8) {
-                let links = session.store.prepare_links(vec![(*digest, false)]).await;
-                let path = links.expect("it is there").remove(0).path;
-                let link = match world.link_for_action(&path) {
-                    Err(error) => {
-                        assert_eq!(Errno::from_io_error(&error), Some(Errno::MLINK));
-                        session
-                            .store
-                            .replace_link_source(*digest, false)
-                            .await
-                            .expect("a good disk");
-                        world.link_for_action(&path).expect("it can be linked")
-                    }
-                    link => link.expect("it is there"),
-                };
-                given.push((link, bytes));
-            }
-            assert!(given.iter().all(|(link, bytes)| link.content() == **bytes));
-        });
-        scenario.fail_power();
-        scenario.check_both_blobs();
-    }
-}
-
-#[test]
 fn an_interrupted_compaction_or_deletion_loses_no_other_blob() {
     for (power_fails, deletes) in [(false, false), (true, false), (false, true), (true, true)] {
         for at in 1.. {

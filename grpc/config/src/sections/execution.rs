@@ -55,8 +55,12 @@ pub struct ExecutionSettings {
     pub output_bytes_max: u64,
     /// Bytes of stdout, and of stderr, that are stored.
     pub stream_bytes_max: u64,
-    /// Entries in the cache of input directories that no action uses.
+    /// Whether actions get their inputs by an overlay.
+    pub input_overlay: bool,
+    /// Entries in the input cache.
     pub tree_cache_entries_max: u64,
+    /// Memory of the input cache; 0 = a share of the machine's.
+    pub tree_cache_memory_bytes_max: u64,
     /// Persistent workers; 0 = none.
     pub persistent_workers_max: usize,
     /// An idle persistent worker ends after this time.

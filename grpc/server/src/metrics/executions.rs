@@ -33,6 +33,10 @@ fn write_input_metrics(page: &mut MetricsPage, counts: &InputTotals) {
     page.gauge("ringforge_trees", counts.cached_directories).help("Cached input directories.");
     page.gauge("ringforge_trees_entries", counts.cached_entries)
         .help("Files, directories and symlinks in cached directories.");
+    page.gauge("ringforge_trees_memory_bytes", counts.cached_memory_bytes)
+        .help("Memory used by cached directories.");
+    page.gauge("ringforge_trees_disk_bytes", counts.cached_disk_bytes)
+        .help("Disk space used by cached directories.");
 }
 
 fn write_persistent_worker_metrics(page: &mut MetricsPage, counts: &PersistentWorkerCounts) {

@@ -28,8 +28,8 @@ static NAMESPACE_SYSCTLS: [(&str, &str, &str); 3] = [
 ];
 const CGROUP_REMEDY: &str =
     "start the node from a systemd unit with Delegate=yes, or as root with writable cgroups";
-const OVERLAY_REMEDY: &str = "run the node as root with CAP_SYS_ADMIN on the host, not only in a \
-                              container, and keep its data on ext4, XFS or btrfs";
+const OVERLAY_REMEDY: &str = "keep the node's data on ext4, XFS or btrfs, and load the kernel \
+                              module overlay";
 
 /// Runs all checks; the complete sandbox needs a spawner and a directory.
 pub(crate) fn check(
@@ -136,7 +136,7 @@ fn run_in_sandbox(
     scratch: &Path,
 ) {
     let mut report = StartupReport::default();
-    match node::probe_sandbox(&mut report, &settings.sandbox, spawner, scratch) {
+    match node::probe_sandbox(&mut report, settings, spawner, scratch) {
         Ok(overlays) => {
             findings.ok("sandbox", report.value_of("sandbox"));
             match report.value_of("toolchain") {
@@ -144,8 +144,9 @@ fn run_in_sandbox(
                 text => findings.ok("toolchain", text),
             }
             match report.value_of("inputs") {
-                "" => {} // not as root
-                text if overlays => findings.ok("inputs", text),
+                text if overlays.is_some() || !settings.execution.input_overlay => {
+                    findings.ok("inputs", text)
+                }
                 text => findings.warning("inputs", text, OVERLAY_REMEDY),
             }
         }

@@ -4,9 +4,11 @@ use crate::node::{
     check::{io_backend::has_seccomp_filter, machine::MachineProblem},
     startup_report::StartupReport,
 };
-use config::{ActionUserMode, ImageRoot, SandboxSettings};
+use config::{ActionUserMode, ImageRoot, NodeSettings, SandboxSettings};
 use rustix::io::Errno;
-use sandbox::{HostMount, ProbeError, SandboxStep, SpawnError, Spawner, StepFailure};
+use sandbox::{
+    HostMount, HostUser, OverlayKind, ProbeError, SandboxStep, SpawnError, Spawner, StepFailure,
+};
 use std::{os::unix::fs::MetadataExt, path::Path};
 
 pub(crate) const LANDLOCK_FIX: &str = "run Linux 6.1 or later with landlock in the boot option \
@@ -27,17 +29,18 @@ pub(crate) fn check_action_users(settings: &SandboxSettings) -> Result<(), Machi
     ))
 }
 
-/// Runs `true` in a full sandbox, as an action would run. Returns whether actions can have
-/// overlays.
+/// Runs `true` in a full sandbox, as an action would run. Returns the kind of overlay that
+/// actions get.
 ///
 /// # Errors
 /// No action can run on this machine.
 pub(crate) fn probe_sandbox(
     report: &mut StartupReport,
-    settings: &SandboxSettings,
+    node: &NodeSettings,
     spawner: &Spawner,
     scratch: &Path,
-) -> Result<bool, MachineProblem> {
+) -> Result<Option<OverlayKind>, MachineProblem> {
+    let settings = &node.sandbox;
     let mounts = settings.toolchain.iter().cloned().map(HostMount::of_toolchain).collect();
     let user = rustix::process::geteuid();
     let (uid, gid, summary) = match user.is_root() {
@@ -48,9 +51,7 @@ pub(crate) fn probe_sandbox(
         ),
         false => {
             let group = rustix::process::getegid().as_raw();
-            let summary =
-                "weaker than as root: actions run as the node's own user, inputs are copies";
-            (user.as_raw(), group, summary)
+            (user.as_raw(), group, "weaker than as root: actions run as the node's own user")
         }
     };
     match sandbox::probe_sandbox(spawner, scratch, uid, gid, mounts) {
@@ -63,18 +64,34 @@ pub(crate) fn probe_sandbox(
         Err(error) => return Err(explain(error, settings, scratch)),
     }
     report.add("sandbox", summary);
-    if !user.is_root() {
-        return Ok(false);
-    }
-    let overlays = sandbox::probe_overlay(spawner, scratch, uid);
+    let overlays = choose_overlays(node, spawner, scratch, HostUser { uid, gid });
     let text = match &overlays {
-        Ok(()) => "inputs are shared hard links; an overlay captures changes".to_owned(),
-        Err(error) => format!(
-            "large inputs are hard links, the rest are copied for each action: no overlay ({error})"
-        ),
+        Ok(OverlayKind::Privileged) => "inputs are shared; an overlay captures changes".to_owned(),
+        Ok(OverlayKind::UserNamespace) => "inputs are shared copies, and all actions have one \
+            user; an overlay in a user namespace captures changes"
+            .to_owned(),
+        Err(why) => format!("inputs are copied for each action: no overlay ({why})"),
     };
     report.add("inputs", text);
-    Ok(overlays.is_ok())
+    Ok(overlays.ok())
+}
+
+/// The best overlays that the machine and the configuration allow, or why there are none.
+fn choose_overlays(
+    node: &NodeSettings,
+    spawner: &Spawner,
+    scratch: &Path,
+    user: HostUser,
+) -> Result<OverlayKind, String> {
+    if !node.execution.input_overlay {
+        return Err("execution.input_overlay is false".to_owned());
+    }
+    match sandbox::probe_overlay(spawner, scratch, user).map_err(|error| error.to_string())? {
+        OverlayKind::UserNamespace if node.sandbox.users == ActionUserMode::Required => {
+            Err("with sandbox.users: required, it needs CAP_SYS_ADMIN on the host".to_owned())
+        }
+        kind => Ok(kind),
+    }
 }
 
 /// Whether actions can get their programs from elsewhere than the toolchain.

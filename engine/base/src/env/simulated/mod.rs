@@ -294,13 +294,6 @@ impl SimulatedMachine {
         Ok(listed)
     }
 
-    pub(crate) fn link_name(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut kernel = self.kernel();
-        kernel.check_call(SystemCall::Rename)?;
-        let number = kernel.disk.find(from).ok_or(Errno::NOENT)?;
-        self.link(&mut kernel, number, to)
-    }
-
     fn link(&self, kernel: &mut SimulatedKernel, number: u64, to: &Path) -> io::Result<()> {
         if kernel.disk.find(to).is_some() {
             return Err(Errno::EXIST.into());

@@ -1,72 +1,71 @@
-//! The input cache: directories that are staged once and appear in the execution roots of many
-//! actions. An overlay protects them from changes.
+//! The input cache: directories that are staged once, and appear in the overlays of many actions.
+//! A cached tree never changes. For each action:
 //!
-//! 1. An action looks for its input root, or else for each large directory in it. One that is
-//!    cached and whose files were looked up in the store recently is used immediately.
-//! 2. For another one it looks up the files in the store, which renews their leases, and asks for
-//!    the cache entry. If the entry is vacant, the action stages the directory under `new/`. Other
-//!    actions that want the same directory wait for it.
-//! 3. The finished directory is renamed into its layer under `laid/`, so everything there is
-//!    complete. A directory's layer is above those of all cached directories that it contains.
-//! 4. A directory stays as long as an action or another cached directory uses it. After that it is
-//!    evicted when the cache is full (in LRU order), when the store is short of space, or when the
-//!    store has lost a blob, since one of its files may be damaged.
+//! 1. The [`planner`] finds cached directories that are equal or similar to those of the input root.
+//! 2. [`admission`] chooses which of the remaining directories to cache. If another action is
+//!    writing a similar tree, this one waits for it. Otherwise it makes room ([`eviction`]) and
+//!    writes the trees. In both cases it then plans again.
+//! 3. The action holds the trees of its plan until it ends, and renews the leases of their blobs if
+//!    that is due.
 //!
-//! An overlay can show a directory only once. Where an input root has the same one in several
-//! places, the cache keeps as many copies ([`InputCache::separate`]).
-//!
-//! ```text
-//! DATA/trees/laid/LAYER/N  a cached directory
-//! DATA/trees/new/N         one that is being laid out
-//! DATA/trees/trash/N       one that is being removed
-//! ```
+//! A tree is retired when it may differ from the CAS: the store has lost a blob, or lacks one of the
+//! tree's. Further actions don't get it, and it is removed when the last action has released it.
 
-pub(crate) mod cached_directory;
-mod directory_copy;
+mod admission;
+mod cached_tree;
+mod cost;
+mod eviction;
+mod index;
+mod planner;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
-pub(crate) use crate::inputs::input_cache::cached_directory::{
-    CachedDirectory, DirectoryCost, DirectorySize,
-};
+pub(crate) use crate::inputs::input_cache::cached_tree::CachedTree;
 
 use crate::{
     ExecError,
     inputs::{
-        counts::{InputCounters, InputTotals},
-        directories::{DirectoryOwner, create_directory},
+        blob_pins::BlobPins,
+        counts::{ActionInputCounts, InputCounters, InputTotals},
+        directories::DirectoryOwner,
+        directory_plan::DirectoryPlan,
         directory_remover::DirectoryRemover,
         input_cache::{
-            cached_directory::{InputCacheDir, oldest_lookup, trash_leftovers},
-            directory_copy::copy_directory,
+            admission::Admission,
+            cached_tree::TreeStorage,
+            index::{TreeId, TreeIndex},
+            planner::{Graft, plan_diff},
         },
+        sketch::Sketch,
+        tree::Tree,
+        tree_reader::fetch_files,
     },
 };
 use base::{digest::Digest, env::clock::Clock};
-use cache::{SpaceAllowance, SpaceUsage};
-use rustix::fs::CWD;
+use cache::{Cas, SpaceUsage};
+use sandbox::{OverlayDirectories, OverlayKind, OverlayLayers, OverlayService, Spawner};
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
-    fs,
+    collections::{BTreeSet, HashMap},
+    io,
     path::PathBuf,
-    sync::{
-        Arc, Condvar, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU32, Ordering},
-    },
+    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, atomic::Ordering},
     time::Duration,
 };
 
-/// A directory, and which of its copies.
-pub(crate) type CacheKey = (Digest, u32);
+/// How often, and how long each time, an action waits for trees that others are writing.
+const WAITS_MAX: usize = 2;
+const WAIT_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Settings of the input cache.
 #[derive(Clone, Debug)]
 pub struct InputCacheConfig {
-    /// Where the cache lies; on the file system of the store.
+    /// An empty or missing directory on the file system of the store.
     pub directory: PathBuf,
-    /// Files, directories and symlinks of all cached directories that no action uses.
+    /// Files, directories and symlinks of all cached trees.
     pub entries_max: u64,
-    /// How long a directory is used after its files were looked up in the store.
+    /// Bytes of the trees in memory.
+    pub memory_bytes_max: u64,
+    /// How long a tree is used after its files were looked up in the store.
     pub lookup_valid_for: Duration,
     /// The lease that the store gives to blobs which were looked up.
     pub lease: Duration,
@@ -74,395 +73,343 @@ pub struct InputCacheConfig {
     pub unused_max: Duration,
 }
 
-/// How much space the store has left. Cached directories are hard links to its files, so they keep
-/// the disk space of evicted blobs in use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum StoreSpace {
-    /// The store evicts nothing.
-    Enough,
-    /// The store evicts blobs whose lease has ended.
-    Short,
-    /// The store will soon refuse writes.
-    Critical,
+/// The parts of a node that the input cache works with.
+pub(crate) struct InputCacheContext {
+    pub(crate) kind: OverlayKind,
+    /// A user of actions.
+    pub(crate) user: DirectoryOwner,
+    pub(crate) roots_dir: PathBuf,
+    pub(crate) clock: Clock,
+    pub(crate) remover: DirectoryRemover,
+    pub(crate) counters: Arc<InputCounters>,
+    pub(crate) store: Cas,
+    pub(crate) store_usage: SpaceUsage,
 }
 
-impl StoreSpace {
-    fn of(usage: &SpaceUsage) -> Self {
-        let allowances = (0..usage.shards()).map(|shard| usage.allowance(shard));
-        let unlimited = SpaceAllowance::UNLIMITED;
-        allowances.fold(Self::Enough, |space, allowance| match space {
-            _ if allowance.nearly_full => Self::Critical,
-            Self::Enough if allowance != unlimited => Self::Short,
-            space => space,
-        })
+/// The cached trees of a node.
+pub(crate) struct InputCache {
+    config: InputCacheConfig,
+    user: DirectoryOwner,
+    roots_dir: PathBuf,
+    clock: Clock,
+    counters: Arc<InputCounters>,
+    store: Cas,
+    storage: Arc<TreeStorage>,
+    state: Mutex<CacheState>,
+    /// Signalled when a tree is written or given up.
+    written: Condvar,
+}
+
+struct CacheState {
+    /// Started for the first overlay.
+    service: Option<Arc<OverlayService>>,
+    trees: HashMap<TreeId, TreeRecord>,
+    index: TreeIndex,
+    admission: Admission,
+    /// Trees that actions are writing.
+    pending: HashMap<TreeId, Sketch>,
+    retired: Vec<Arc<CachedTree>>,
+    /// How often the store had lost a blob when the trees were written.
+    generation: u64,
+}
+
+impl CacheState {
+    /// Whether the trees are those that this server can mount.
+    fn has_service(&self, service: &Arc<OverlayService>) -> bool {
+        self.service.as_ref().is_some_and(|current| Arc::ptr_eq(current, service))
     }
 }
 
-/// The cached directories of a node.
-#[derive(Debug)]
-pub(crate) struct InputCache {
-    config: InputCacheConfig,
-    clock: Clock,
-    cache_dir: Arc<InputCacheDir>,
-    store_usage: SpaceUsage,
-    state: Mutex<InputCacheState>,
-    /// Signalled when a directory is finished or given up.
-    filled: Condvar,
+/// A tree that actions can get. The times are those of the clock.
+struct TreeRecord {
+    tree: Arc<CachedTree>,
+    /// In a user namespace, the path of an action's root at which the tree appears.
+    path: String,
+    created: Duration,
+    used: Duration,
+    /// When its files were last looked up in the store.
+    leased: Duration,
 }
 
-#[derive(Debug, Default)]
-struct InputCacheState {
-    directories: HashMap<CacheKey, CacheState>,
-    /// Directories by the number of their last use: least recently used first.
-    by_use: BTreeMap<u64, CacheKey>,
-    uses: u64,
-    /// Of all cached directories.
-    entries: u64,
-    /// How often the store had lost a blob when these directories were laid out.
-    generation: u64,
+impl TreeRecord {
+    /// Whether no action uses the tree. References are cloned only under the lock.
+    fn is_idle(&self) -> bool {
+        Arc::strong_count(&self.tree) == 1
+    }
 }
 
-#[derive(Debug)]
-enum CacheState {
-    /// An action lays it out.
-    Filling,
-    Ready {
-        directory: Arc<CachedDirectory>,
-        last_use: u64,
-    },
+/// See [`InputCache::decoded`].
+pub(crate) struct DecodedDirectories<'a>(MutexGuard<'a, CacheState>);
+
+impl DecodedDirectories<'_> {
+    pub(crate) fn get(&self, digest: &Digest) -> Option<Arc<Tree>> {
+        self.0.index.decoded(digest).cloned()
+    }
 }
 
-/// The cache entry of a directory.
-pub(crate) enum CacheEntry<'a> {
-    Cached(Arc<CachedDirectory>),
-    /// The caller has to lay the directory out.
-    Vacant(VacantCacheEntry<'a>),
-}
-
-/// A directory that its holder lays out. Others wait until this is finished or dropped.
-pub(crate) struct VacantCacheEntry<'a> {
-    input_cache: &'a InputCache,
-    key: CacheKey,
-    /// How often the store had lost a blob when its files were looked up.
-    generation: u64,
-    id: u64,
-    filled: bool,
+/// How an action gets its inputs.
+pub(crate) struct OverlayPlan<'a> {
+    pub(crate) diff: DirectoryPlan<'a>,
+    pub(crate) layers: OverlayLayers,
+    /// They stay as long as these are held.
+    pub(crate) trees: Vec<Arc<CachedTree>>,
 }
 
 impl InputCache {
-    /// Creates an empty cache. What an earlier process left is moved to the trash.
+    /// Creates an empty cache.
     ///
     /// # Errors
-    /// As mkdir(2), rename(2).
+    /// As mkdir(2).
     pub(crate) fn open(
         config: InputCacheConfig,
-        clock: Clock,
-        (remover, counters): (DirectoryRemover, Arc<InputCounters>),
-        store_usage: SpaceUsage,
+        context: InputCacheContext,
     ) -> Result<Self, ExecError> {
-        trash_leftovers(&config.directory)?;
-        let cache_dir = InputCacheDir::new(config.directory.clone(), remover, counters);
-        for layer in 0..sandbox::OVERLAY_LAYERS {
-            fs::create_dir_all(cache_dir.layer_dir(layer))?;
+        let InputCacheContext { kind, user, roots_dir, clock, counters, store, .. } = context;
+        let storage = TreeStorage::create(
+            &config.directory,
+            (kind, user),
+            context.remover,
+            context.store_usage,
+        )?;
+        let state = Mutex::new(CacheState {
+            service: None,
+            trees: HashMap::new(),
+            index: TreeIndex::new(kind),
+            admission: Admission::default(),
+            pending: HashMap::new(),
+            retired: Vec::new(),
+            generation: 0,
+        });
+        let (storage, written) = (Arc::new(storage), Condvar::new());
+        Ok(Self { config, user, roots_dir, clock, counters, store, storage, state, written })
+    }
+
+    /// Locks the state. If the store has lost a blob, all trees are retired first: one of them may
+    /// have the damaged or deleted file.
+    fn state(&self) -> MutexGuard<'_, CacheState> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let generation = self.store.loss_generation();
+        if generation != state.generation {
+            state.generation = generation;
+            self.retire(&mut state, |_| true);
         }
-        fs::create_dir_all(cache_dir.filling_dir())?;
-        Ok(Self {
-            config,
-            clock,
-            cache_dir: Arc::new(cache_dir),
-            store_usage,
-            state: Mutex::default(),
-            filled: Condvar::new(),
-        })
+        state
     }
 
-    /// The directory that holds the layers of an overlay.
-    pub(crate) fn ready_dir(&self) -> PathBuf {
-        self.cache_dir.ready_dir()
-    }
-
-    fn state(&self) -> MutexGuard<'_, InputCacheState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Drops all directories if the store has lost a blob since they were laid out: one of their
-    /// files may be the damaged one. `generation` counts these losses.
-    pub(crate) fn drop_before_generation(&self, generation: u64) {
-        let mut state = self.state();
-        if generation <= state.generation {
-            return;
-        }
-        state.generation = generation;
-        state.entries = 0;
-        state.by_use.clear();
-        let is_ready = |state: &CacheState| matches!(state, CacheState::Ready { .. });
-        let dropped: Vec<_> = state.directories.extract_if(|_, state| is_ready(state)).collect();
-        drop(state);
-        drop(dropped);
-    }
-
-    /// A directory whose files were looked up in the store lately.
-    pub(crate) fn find_fresh(&self, digest: &Digest) -> Option<Arc<CachedDirectory>> {
-        let directory = self.state().touch(&(*digest, 0))?;
-        (self.lookup_age(&directory) <= self.config.lookup_valid_for).then(|| {
-            self.cache_dir.counters.reused_directories.fetch_add(1, Ordering::Relaxed);
-            directory
-        })
-    }
-
-    /// Whether the directory is cached, however old the lookup of its files is.
-    pub(crate) fn contains(&self, digest: &Digest) -> bool {
-        matches!(self.state().directories.get(&(*digest, 0)), Some(CacheState::Ready { .. }))
-    }
-
-    /// The entry of a directory. Waits while another action lays it out.
-    ///
-    /// The caller has just looked up the files in the store. If it holds another vacant entry, that
-    /// must be of a higher layer: otherwise two actions could wait for each other.
-    pub(crate) fn entry(&self, key: CacheKey) -> CacheEntry<'_> {
-        let mut state = self.state();
-        loop {
-            match state.directories.get(&key) {
-                None => break,
-                Some(CacheState::Ready { .. }) => {
-                    if let Some(directory) = state.touch(&key) {
-                        directory.set_lookup(self.clock.seconds());
-                        return CacheEntry::Cached(directory);
-                    }
-                }
-                Some(CacheState::Filling) => {
-                    state = self.filled.wait(state).unwrap_or_else(PoisonError::into_inner);
-                }
-            }
-        }
-        state.directories.insert(key, CacheState::Filling);
-        let (generation, id) = (state.generation, self.cache_dir.next_id());
-        drop(state);
-        let input_cache = self;
-        CacheEntry::Vacant(VacantCacheEntry { input_cache, key, generation, id, filled: false })
-    }
-
-    /// The directory, or a copy of it if an overlay shows it already, or one that appears in it.
-    /// Adds what it gives to `shown`.
+    /// The server that mounts overlays. One that has ended is replaced, and its trees with it.
     ///
     /// # Errors
-    /// As mkdir(2), link(2).
-    pub(crate) fn separate(
-        &self,
-        directory: &Arc<CachedDirectory>,
-        shown: &mut HashSet<u64>,
-    ) -> Result<Arc<CachedDirectory>, ExecError> {
-        let (mut candidate, mut number) = (directory.clone(), 0);
-        while !candidate.add_to(shown) {
-            number += 1;
-            candidate = self.copy(directory, number, shown)?;
+    /// As [`OverlayService::start`].
+    pub(crate) fn overlay_service(&self, spawner: &Spawner) -> io::Result<Arc<OverlayService>> {
+        let mut state = self.state();
+        if let Some(service) = state.service.as_ref().filter(|service| !service.has_ended()) {
+            return Ok(service.clone());
         }
-        Ok(candidate)
+        self.retire(&mut state, |_| true);
+        let directories = OverlayDirectories {
+            trees: self.storage.disk_path.clone(),
+            data: self.storage.pins_path.to_path_buf(),
+            exec_roots: self.roots_dir.clone(),
+        };
+        let user = self.user.host_user();
+        let service = OverlayService::start(spawner, self.storage.kind, &directories, user)?;
+        Ok(state.service.insert(Arc::new(service)).clone())
     }
 
-    /// One of the copies of a directory. If it is missing, it is made so that it has nothing in
-    /// common with `shown`.
-    fn copy(
+    /// Pins for the stubs of a diff layer; `None` if large files have to be copied.
+    pub(crate) fn new_pins(&self) -> Option<BlobPins> {
+        self.storage.new_pins()
+    }
+
+    /// The directories of all cached trees. The cache is locked until this is dropped.
+    pub(crate) fn decoded(&self) -> DecodedDirectories<'_> {
+        DecodedDirectories(self.state())
+    }
+
+    /// Plans the overlay of an input root, and caches the parts of it that are worth it.
+    ///
+    /// # Errors
+    /// `MissingBlobs` with some missing files, `Store`, `Disk`.
+    pub(crate) fn plan<'a>(
         &self,
-        directory: &Arc<CachedDirectory>,
-        number: u32,
-        shown: &HashSet<u64>,
-    ) -> Result<Arc<CachedDirectory>, ExecError> {
-        let key = (directory.digest, number);
-        if let Some(copy) = self.state().touch(&key) {
-            let last_lookup = directory.last_lookup.load(Ordering::Relaxed);
-            copy.last_lookup.fetch_max(last_lookup, Ordering::Relaxed);
-            return Ok(copy);
-        }
-        let mut shown = shown.clone();
-        let contents = directory.contents.iter().map(|inner| self.separate(inner, &mut shown));
-        let contents = contents.collect::<Result<Vec<_>, _>>()?;
-        match self.entry(key) {
-            CacheEntry::Cached(copy) => Ok(copy),
-            CacheEntry::Vacant(mut entry) => {
-                entry.generation = entry.generation.min(directory.generation);
-                let renamed = directory.contents.iter().zip(&contents);
-                let renamed = renamed.map(|(from, to)| (from.name(), to.name())).collect();
-                copy_directory(&directory.path(), &entry.create_dir()?, &renamed)?;
-                entry.finish(directory.cost, directory.entries, contents)
+        service: &Arc<OverlayService>,
+        root: &'a Arc<Tree>,
+        blobs: &Cas,
+        counts: &mut ActionInputCounts,
+    ) -> Result<OverlayPlan<'a>, ExecError> {
+        let (mut waits_left, mut may_admit) = (WAITS_MAX, true);
+        let (mut held, mut created) = (Vec::new(), BTreeSet::new());
+        // Each further round follows a wait, the one admission, or the retirement of a tree.
+        loop {
+            let mut state = self.state();
+            held.clear();
+            if !state.has_service(service) {
+                return Err(ExecError::WorkerFailed("the overlay server has ended".to_owned()));
+            }
+            let is_available = |id, path: &str| {
+                let record: &TreeRecord = &state.trees[&id];
+                record.path == path || record.is_idle()
+            };
+            let (diff, grafts) = plan_diff(&state.index, &is_available, root);
+            let CacheState { admission, index, pending, .. } = &mut *state;
+            let admitted = if may_admit { admission.admit(index, &diff) } else { Vec::new() };
+            let similar = pending_similar(pending, &admitted);
+            if waits_left > 0 && !similar.is_empty() {
+                waits_left -= 1;
+                let is_pending = |state: &mut CacheState| {
+                    similar.iter().any(|id| state.pending.contains_key(id))
+                };
+                drop(self.written.wait_timeout_while(state, WAIT_TIME_MAX, is_pending));
+                continue;
+            }
+            may_admit = false;
+            if !admitted.is_empty() {
+                held.extend(grafts.iter().map(|graft| state.trees[&graft.tree].tree.clone()));
+                let added = self.add_trees(state, service, admitted, (blobs, counts))?;
+                created.extend(added.iter().map(|tree| tree.id));
+                held.extend(added);
+                continue;
+            }
+            let Some((trees, due)) = self.use_trees(&mut state, &grafts) else { continue };
+            drop(state);
+            if self.renew_leases(&due, blobs)? {
+                let reused = grafts.iter().filter(|graft| !created.contains(&graft.tree));
+                counts.reused_directories = reused.count() as u64;
+                counts.mounted_directories = grafts.len() as u64;
+                return Ok(OverlayPlan { layers: self.layers(&diff, &trees), diff, trees });
             }
         }
+    }
+
+    /// Writes those of `admitted` for which there is room, and returns them.
+    fn add_trees(
+        &self,
+        mut state: MutexGuard<'_, CacheState>,
+        service: &Arc<OverlayService>,
+        admitted: Vec<Arc<Tree>>,
+        (blobs, counts): (&Cas, &mut ActionInputCounts),
+    ) -> Result<Vec<Arc<CachedTree>>, ExecError> {
+        let (mut evicted, mut reserved) = (Vec::new(), Vec::new());
+        let has_memory = service.memory_directory().is_some();
+        for root in admitted {
+            if let Some(medium) = self.make_room(&mut state, (&root.size, has_memory), &mut evicted)
+            {
+                let tree = CachedTree::reserve(&self.storage, service, root, medium);
+                state.pending.insert(tree.id, tree.root.sketch);
+                reserved.push(tree);
+            }
+        }
+        let generation = state.generation;
+        drop(state);
+        // The action removes them itself, so that cleanup can't fall behind.
+        drop(evicted);
+        let written = reserved.iter_mut().try_for_each(|tree| tree.write(blobs, counts));
+        let trees: Vec<_> = reserved.into_iter().map(Arc::new).collect();
+        let (mut state, now) = (self.state(), self.clock.now());
+        let is_current = state.generation == generation && state.has_service(service);
+        for tree in trees.iter().cloned() {
+            state.pending.remove(&tree.id);
+            if written.is_ok() && is_current {
+                state.index.insert(tree.id, &tree.root);
+                let (id, path) = (tree.id, String::new());
+                state
+                    .trees
+                    .insert(id, TreeRecord { tree, path, created: now, used: now, leased: now });
+                self.counters.created_directories.fetch_add(1, Ordering::Relaxed);
+                counts.created_directories += 1;
+            } else {
+                state.retired.push(tree);
+            }
+        }
+        self.written.notify_all();
+        written.map(|()| trees)
+    }
+
+    /// The trees of a plan, each once and at its path, and those whose leases have to be renewed.
+    /// `None` if one had to be retired.
+    fn use_trees(
+        &self,
+        state: &mut CacheState,
+        grafts: &[Graft],
+    ) -> Option<(Vec<Arc<CachedTree>>, Vec<Arc<CachedTree>>)> {
+        let (mut seen, mut trees, mut due) = (BTreeSet::new(), Vec::new(), Vec::new());
+        let now = self.clock.now();
+        for Graft { tree: id, path } in grafts.iter().filter(|graft| seen.insert(graft.tree)) {
+            let record = state.trees.get_mut(id)?;
+            if self.storage.kind == OverlayKind::UserNamespace && record.path != *path {
+                if let Err(error) = record.tree.relocate(&record.path, path) {
+                    tracing::warn!(tree = id, %error, "can't move a cached tree");
+                    self.retire(state, |record| record.tree.id == *id);
+                    return None;
+                }
+                record.path.clone_from(path);
+            }
+            record.used = now;
+            if now.saturating_sub(record.leased) > self.config.lookup_valid_for {
+                record.leased = now;
+                due.push(record.tree.clone());
+            }
+            trees.push(record.tree.clone());
+        }
+        Some((trees, due))
+    }
+
+    /// Returns whether the CAS still has all files of these trees. The others are retired.
+    fn renew_leases(&self, trees: &[Arc<CachedTree>], blobs: &Cas) -> Result<bool, ExecError> {
+        let mut are_complete = true;
+        for tree in trees {
+            if !fetch_files(&tree.root, blobs)?.is_empty() {
+                self.retire(&mut self.state(), |record| record.tree.id == tree.id);
+                are_complete = false;
+            }
+        }
+        Ok(are_complete)
+    }
+
+    fn layers(&self, diff: &DirectoryPlan<'_>, trees: &[Arc<CachedTree>]) -> OverlayLayers {
+        let kind = self.storage.kind;
+        // A tree inside another one is above it, in case that has a file of the same name.
+        let layers = trees.iter().rev().filter(|_| kind == OverlayKind::UserNamespace);
+        let trees = layers.map(|tree| (tree.medium, tree.id.to_string())).collect();
+        OverlayLayers { diff: diff.written.diff_medium(kind), trees }
+    }
+
+    fn retire(&self, state: &mut CacheState, is_retired: impl Fn(&TreeRecord) -> bool) {
+        let records = state.trees.values().filter(|record| is_retired(record));
+        for id in records.map(|record| record.tree.id).collect::<Vec<_>>() {
+            let tree = self.take_tree(state, id);
+            state.retired.extend(tree);
+        }
+    }
+
+    /// Takes a tree out of the cache. Drop it without the lock.
+    fn take_tree(&self, state: &mut CacheState, id: TreeId) -> Option<Arc<CachedTree>> {
+        let record = state.trees.remove(&id)?;
+        state.index.remove(id);
+        self.counters.evicted_directories.fetch_add(1, Ordering::Relaxed);
+        Some(record.tree)
     }
 
     /// Adds what the cache holds now.
     pub(crate) fn add_totals(&self, totals: &mut InputTotals) {
-        let state = self.state();
-        (totals.cached_directories, totals.cached_entries) =
-            (state.by_use.len() as u64, state.entries);
-    }
-
-    /// Evicts unused directories whose blobs the store evicts too, and what is above the limit. To
-    /// be called about once a second.
-    pub(crate) fn evict_unneeded(&self) {
-        self.evict(|state| state.take_oldest(self.config.entries_max));
-        let InputCacheConfig { lease, unused_max, .. } = self.config;
-        let age_max = match StoreSpace::of(&self.store_usage) {
-            StoreSpace::Enough if unused_max.is_zero() => return,
-            StoreSpace::Enough => Some(lease.max(unused_max)),
-            StoreSpace::Short => Some(lease),
-            StoreSpace::Critical => None,
-        };
-        let is_too_old = |directory: &CachedDirectory| {
-            age_max.is_none_or(|age_max| self.lookup_age(directory) > age_max)
-        };
-        self.evict(|state| state.take_unused(is_too_old));
-    }
-
-    /// Drops what `take` returns, until that is nothing. Dropping a directory can free those that
-    /// appear in it. It works on the disk, so it happens without the lock.
-    fn evict(&self, take: impl Fn(&mut InputCacheState) -> Vec<Arc<CachedDirectory>>) {
-        loop {
-            let evicted = take(&mut self.state());
-            if evicted.is_empty() {
-                break;
-            }
-        }
-    }
-
-    /// The time since the files of a directory were looked up in the store.
-    fn lookup_age(&self, directory: &CachedDirectory) -> Duration {
-        let last_lookup = directory.last_lookup.load(Ordering::Relaxed);
-        Duration::from_secs(u64::from(self.clock.seconds().saturating_sub(last_lookup)))
+        let (storage, counters) = (&self.storage, &self.counters);
+        let evicted = counters.evicted_directories.load(Ordering::Relaxed);
+        totals.cached_directories =
+            counters.created_directories.load(Ordering::Relaxed).saturating_sub(evicted);
+        totals.cached_entries = storage.entries.load(Ordering::Relaxed);
+        totals.cached_memory_bytes = storage.memory_bytes.load(Ordering::Relaxed);
+        totals.cached_disk_bytes = storage.store_usage.input_cache().bytes.load(Ordering::Relaxed);
     }
 }
 
 impl Drop for InputCache {
     fn drop(&mut self) {
-        self.cache_dir.close();
+        self.storage.closing.store(true, Ordering::Relaxed);
     }
 }
 
-impl InputCacheState {
-    fn insert(&mut self, key: CacheKey, directory: Arc<CachedDirectory>) {
-        self.uses += 1;
-        let last_use = self.uses;
-        self.by_use.insert(last_use, key);
-        self.entries = self.entries.saturating_add(directory.entries);
-        self.directories.insert(key, CacheState::Ready { directory, last_use });
-    }
-
-    /// A cached directory, which becomes the most recently used one.
-    fn touch(&mut self, key: &CacheKey) -> Option<Arc<CachedDirectory>> {
-        let CacheState::Ready { directory, last_use } = self.directories.get_mut(key)? else {
-            return None;
-        };
-        self.uses += 1;
-        self.by_use.remove(last_use);
-        *last_use = self.uses;
-        self.by_use.insert(self.uses, *key);
-        Some(directory.clone())
-    }
-
-    /// Takes the directories that are not in use and that `may_go`. Directories that appear in them
-    /// stay in use until these are dropped.
-    fn take_unused(
-        &mut self,
-        may_go: impl Fn(&CachedDirectory) -> bool,
-    ) -> Vec<Arc<CachedDirectory>> {
-        let goes = |key: &&CacheKey| match self.directories.get(key) {
-            Some(CacheState::Ready { directory, .. }) => {
-                Arc::strong_count(directory) == 1 && may_go(directory)
-            }
-            _ => false,
-        };
-        let keys: Vec<CacheKey> = self.by_use.values().filter(goes).copied().collect();
-        keys.iter().filter_map(|key| self.take(key)).collect()
-    }
-
-    /// Takes the least recently used directories, until at most `entries_max` entries are left or
-    /// all others are in use.
-    fn take_oldest(&mut self, entries_max: u64) -> Vec<Arc<CachedDirectory>> {
-        let mut taken = Vec::new();
-        let mut unseen = self.by_use.len();
-        while self.entries > entries_max && unseen > 0 {
-            unseen -= 1;
-            let Some((_, &oldest)) = self.by_use.first_key_value() else { break };
-            // Two references are the cache's own and the one from `touch`. More belong to actions,
-            // or to directories in which it appears.
-            if self.touch(&oldest).is_some_and(|directory| Arc::strong_count(&directory) == 2) {
-                taken.extend(self.take(&oldest));
-            }
-        }
-        taken
-    }
-
-    fn take(&mut self, key: &CacheKey) -> Option<Arc<CachedDirectory>> {
-        let CacheState::Ready { directory, last_use } = self.directories.remove(key)? else {
-            return None;
-        };
-        self.by_use.remove(&last_use);
-        self.entries = self.entries.saturating_sub(directory.entries);
-        Some(directory)
-    }
-}
-
-impl VacantCacheEntry<'_> {
-    /// Creates the empty directory to lay the inputs out in.
-    ///
-    /// # Errors
-    /// As mkdir(2).
-    pub(crate) fn create_dir(&self) -> Result<PathBuf, ExecError> {
-        let path = self.input_cache.cache_dir.filling_dir().join(self.id.to_string());
-        create_directory(CWD, &path, DirectoryOwner::of_this_process())?;
-        Ok(path)
-    }
-
-    /// Adds the directory to the cache, and evicts others where there are too many.
-    ///
-    /// # Errors
-    /// As rename(2).
-    pub(crate) fn finish(
-        mut self,
-        cost: DirectoryCost,
-        entries: u64,
-        contents: Vec<Arc<CachedDirectory>>,
-    ) -> Result<Arc<CachedDirectory>, ExecError> {
-        let (cache, id) = (self.input_cache, self.id);
-        let cache_dir = cache.cache_dir.clone();
-        let name = id.to_string();
-        fs::rename(
-            cache_dir.filling_dir().join(&name),
-            cache_dir.layer_dir(cost.layer).join(&name),
-        )?;
-        self.filled = true;
-        cache_dir.counters.created_directories.fetch_add(1, Ordering::Relaxed);
-        let generations = contents.iter().map(|inner| inner.generation);
-        let directory = Arc::new(CachedDirectory {
-            cache_dir,
-            digest: self.key.0,
-            id,
-            cost,
-            entries,
-            generation: generations.fold(self.generation, u64::min),
-            last_lookup: AtomicU32::new(oldest_lookup(cache.clock.seconds(), &contents)),
-            contents,
-        });
-        let mut state = cache.state();
-        if state.generation == directory.generation {
-            state.insert(self.key, directory.clone());
-        } else {
-            // The store has lost a blob meanwhile: only this action uses the directory.
-            state.directories.remove(&self.key);
-        }
-        drop(state);
-        cache.filled.notify_all();
-        cache.evict(|state| state.take_oldest(cache.config.entries_max));
-        Ok(directory)
-    }
-}
-
-impl Drop for VacantCacheEntry<'_> {
-    fn drop(&mut self) {
-        if !self.filled {
-            self.input_cache.state().directories.remove(&self.key);
-            self.input_cache.filled.notify_all();
-            let cache_dir = &self.input_cache.cache_dir;
-            cache_dir.remover.remove(&cache_dir.filling_dir(), &self.id.to_string());
-        }
-    }
+/// The pending trees that resemble one of `admitted`.
+fn pending_similar(pending: &HashMap<TreeId, Sketch>, admitted: &[Arc<Tree>]) -> Vec<TreeId> {
+    let is_similar = |sketch: &Sketch| admitted.iter().any(|tree| tree.sketch.resembles(sketch));
+    pending.iter().filter(|(_, sketch)| is_similar(sketch)).map(|(id, _)| *id).collect()
 }

@@ -25,12 +25,15 @@ const BLOCK_BYTES: u64 = 512;
 /// Open files that are looked at, of one action.
 const OPEN_FILES_MAX: usize = 1 << 20;
 
+/// The type of overlayfs in statfs(2).
+const OVERLAY_MAGIC: rustix::fs::FsWord = 0x794c_7630;
+
 const DIRECTORY_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// An open directory, and its subdirectories that are still to be measured.
 type PendingDirectory = (OwnedFd, Vec<CString>);
 
-/// The files in the action's root that belong to its user. Linked inputs belong to the store.
+/// The files in the action's root that belong to its user.
 ///
 /// # Errors
 /// As open(2), where the root can't be opened.
@@ -114,9 +117,6 @@ pub(crate) fn unnamed_files(init: BorrowedFd<'_>, root: &Path) -> io::Result<Dis
     let (mut disk_use, mut seen, mut looked_at) = (DiskUse::default(), HashSet::new(), 0);
     for process in descendants(pid_of(init)?)? {
         let process = Path::new("/proc").join(process.to_string());
-        // The files of an overlay have its device.
-        let exec_root = fs::metadata(process.join(format!("root{}", sandbox::EXEC_ROOT)));
-        let exec_root = exec_root.map_or(device, |exec_root| exec_root.dev());
         for files in ["fd", "map_files"].map(|kind| fs::read_dir(process.join(kind))) {
             // An error means that the process has ended, or is closed to this one.
             for file in files.into_iter().flatten().flatten() {
@@ -125,9 +125,13 @@ pub(crate) fn unnamed_files(init: BorrowedFd<'_>, root: &Path) -> io::Result<Dis
                     return Ok(disk_use);
                 }
                 let Ok(metadata) = fs::metadata(file.path()) else { continue };
+                // Each layer of an overlay has a device number of its own.
+                let is_in_overlay = || {
+                    rustix::fs::statfs(file.path()).is_ok_and(|found| found.f_type == OVERLAY_MAGIC)
+                };
                 let is_unnamed =
-                    metadata.nlink() == 0 && [device, exec_root].contains(&metadata.dev());
-                if is_unnamed && seen.insert(metadata.ino()) {
+                    metadata.nlink() == 0 && (metadata.dev() == device || is_in_overlay());
+                if is_unnamed && seen.insert((metadata.dev(), metadata.ino())) {
                     let bytes = metadata.blocks() * BLOCK_BYTES;
                     disk_use.bytes = disk_use.bytes.saturating_add(bytes);
                     disk_use.files += 1;

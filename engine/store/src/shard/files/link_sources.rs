@@ -1,120 +1,89 @@
-//! Files that input roots can hard-link. A small or compressed blob gets one when an action first
-//! needs it. Plain and executable files have inodes of their own, because the mode belongs to the
-//! inode. If an inode has as many links as the file system allows, a copy replaces it.
+//! Files that actions read directly. A blob has one such file, whatever mode an input has. A blob in
+//! a segment or in a compressed file gets it when an action first needs it.
+//!
+//! Older stores also have [`BlobLocation::ExecutableFile`]s, which serve equally well.
 
 use crate::{
     blob::{BlobError, BlobLocation, LinkSource, Result},
     shard::{
         Durability, Shard,
-        disk_layout::{MODE_EXECUTABLE, MODE_PLAIN},
+        disk_layout::MODE_PLAIN,
         index::blob_index::{BlobEntry, disk_bytes},
     },
 };
-use base::{digest::Digest, limits::BLOB_WRITE_BYTES};
-use bytes::Bytes;
-use std::{io, path::PathBuf};
-
-/// Small blobs that get files together.
-#[derive(Default)]
-struct FilesToCreate {
-    blobs: Vec<(Bytes, PathBuf, u32)>,
-    bytes: usize,
-    entries: Vec<(Digest, bool)>,
-}
+use base::digest::Digest;
+use std::io;
 
 impl Shard {
-    /// The files to link, for each pair of a blob and whether it is executable. Creates those that
-    /// are missing.
-    pub(crate) async fn prepare_links(
-        &self,
-        files: Vec<(Digest, bool)>,
-    ) -> Result<Vec<LinkSource>> {
-        let mut links = Vec::with_capacity(files.len());
-        let mut new_files = FilesToCreate::default();
-        for (digest, executable) in files {
-            let location = BlobLocation::of_file(executable);
-            links.push(LinkSource { path: self.context.layout.blob_path(&digest, location) });
-            loop {
-                match self.prepare_link(digest, executable, &mut new_files).await {
+    /// The verified file of each blob. Creates those that are missing.
+    pub(crate) async fn prepare_links(&self, digests: Vec<Digest>) -> Result<Vec<LinkSource>> {
+        let mut links = Vec::with_capacity(digests.len());
+        for digest in digests {
+            let location = loop {
+                match self.prepare_link(digest).await {
                     // That location was damaged or evicted; look for another one.
                     Err(BlobError::NotFound(_)) => drop(self.note_use(&digest)?),
                     other => break other?,
                 }
-            }
-            if new_files.bytes >= BLOB_WRITE_BYTES {
-                self.create_files(std::mem::take(&mut new_files)).await?;
-            }
+            };
+            links.push(LinkSource { path: self.context.layout.blob_path(&digest, location) });
         }
-        self.create_files(new_files).await?;
         Ok(links)
     }
 
-    /// Makes sure that one file exists, or adds it to those that are created together.
-    async fn prepare_link(
-        &self,
-        digest: Digest,
-        executable: bool,
-        new_files: &mut FilesToCreate,
-    ) -> Result<()> {
+    async fn prepare_link(&self, digest: Digest) -> Result<BlobLocation> {
         let entry = self.note_use(&digest)?;
         self.compressed_uploads.note_link(&digest);
-        let location = BlobLocation::of_file(executable);
         if entry.has_stale_files() {
             self.check_stale_files(&digest).await?;
         }
-        if entry.is_in(location) {
+        let entry = self.note_use(&digest)?;
+        if let Some(location) = linked_file(&entry) {
             if !entry.is_verified(location) {
                 self.verify_file(&digest, location).await?;
             }
-            return Ok(());
+            return Ok(location);
         }
         let _share = self.reserve_space(disk_bytes(digest.size())).await?;
         let entry = self.note_use(&digest)?;
-        if entry.is_in(location) {
+        if linked_file(&entry).is_some() {
             // Another request has created the file: verify it like any existing one.
             return Err(BlobError::NotFound(digest));
         }
-        if entry.is_in(BlobLocation::Segment) {
-            let verified = entry.is_verified(BlobLocation::Segment);
-            let bytes = self.read_record(&entry, verified).await?;
-            new_files.bytes += bytes.len();
-            let path = self.context.layout.blob_path(&digest, location);
-            new_files.blobs.push((bytes, path, file_mode(location)));
-            new_files.entries.push((digest, executable));
+        match entry.is_in(BlobLocation::Segment) {
+            true => self.create_file_from_record(digest, &entry).await?,
+            false => self.decompress_file(digest, &entry).await?,
+        }
+        Ok(BlobLocation::PlainFile)
+    }
+
+    async fn create_file_from_record(&self, digest: Digest, entry: &BlobEntry) -> Result<()> {
+        let bytes = self.read_record(entry, entry.is_verified(BlobLocation::Segment)).await?;
+        let _naming = self.name_locks.lock_to_create(digest.hash()).await;
+        // A file that another request has created meanwhile may be durable already.
+        if self.note_use(&digest)?.is_verified(BlobLocation::PlainFile) {
             return Ok(());
         }
-        let original = match BlobLocation::of_file(!executable) {
-            other_mode if entry.is_in(other_mode) => other_mode,
-            _ => BlobLocation::CompressedFile,
-        };
+        let epoch = self.sync_state.failure_epoch();
+        let path = self.context.layout.blob_path(&digest, BlobLocation::PlainFile);
+        self.env.disk.write_named_file(bytes, path, MODE_PLAIN).await?;
+        self.enter_created_file(&digest, BlobLocation::PlainFile, epoch).await
+    }
+
+    async fn decompress_file(&self, digest: Digest, entry: &BlobEntry) -> Result<()> {
+        let (original, location) = (BlobLocation::CompressedFile, BlobLocation::PlainFile);
         if !entry.is_verified(original) {
             self.verify_file(&digest, original).await?;
         }
-        self.copy_file(digest, original, location).await
-    }
-
-    /// Creates a file of a blob from another one, which is verified.
-    async fn copy_file(
-        &self,
-        digest: Digest,
-        original: BlobLocation,
-        location: BlobLocation,
-    ) -> Result<()> {
         let result = {
             let _naming = self.name_locks.lock_to_create(digest.hash()).await;
             if self.note_use(&digest)?.is_verified(location) {
                 return Ok(());
             }
             let epoch = self.sync_state.failure_epoch();
-            let (disk, layout) = (&self.env.disk, &self.context.layout);
-            let (from, to) =
-                (layout.blob_path(&digest, original), layout.blob_path(&digest, location));
-            let result = match original {
-                BlobLocation::CompressedFile => {
-                    disk.decompress(from, to, file_mode(location)).await
-                }
-                _ => disk.copy(from, to, file_mode(location)).await,
-            };
+            let [from, to] =
+                [original, location].map(|at| self.context.layout.blob_path(&digest, at));
+            let result = self.env.disk.decompress(from, to, MODE_PLAIN).await;
             if result.is_ok() {
                 self.enter_created_file(&digest, location, epoch).await?;
             }
@@ -142,52 +111,6 @@ impl Shard {
         }
     }
 
-    /// Replaces the file of a blob by a copy if it can get no further link. If the file was evicted
-    /// meanwhile, nothing happens, and the caller tries again.
-    pub(crate) async fn replace_link_source(&self, digest: Digest, executable: bool) -> Result<()> {
-        let location = BlobLocation::of_file(executable);
-        let entry = self.note_use(&digest)?;
-        if entry.is_in(location) && !entry.is_verified(location) {
-            self.verify_file(&digest, location).await?;
-        }
-        let _share = self.reserve_space(disk_bytes(digest.size())).await?;
-        let lock = self.name_locks.lock_to_remove(digest.hash()).await;
-        if !self.note_use(&digest)?.is_verified(location) {
-            return Ok(());
-        }
-        let path = self.context.layout.blob_path(&digest, location);
-        self.env.disk.replace_if_link_limit_reached(path, file_mode(location)).await?;
-        drop(lock);
-        // The disk may have changed the original since it was read last.
-        self.verify_file(&digest, location).await
-    }
-
-    async fn create_files(&self, new_files: FilesToCreate) -> Result<()> {
-        if new_files.blobs.is_empty() {
-            return Ok(());
-        }
-        let mut naming = Vec::with_capacity(new_files.entries.len());
-        for (digest, _) in &new_files.entries {
-            naming.push(self.name_locks.lock_to_create(digest.hash()).await);
-        }
-        // Files that another request has created meanwhile may be durable already.
-        let created = |(_, (digest, executable)): &(_, (Digest, bool))| {
-            let entry = self.index.borrow_mut().get_mut(digest).copied();
-            entry.is_some_and(|entry| entry.is_verified(BlobLocation::of_file(*executable)))
-        };
-        let all = new_files.blobs.into_iter().zip(new_files.entries);
-        let (blobs, entered): (Vec<_>, Vec<_>) = all.filter(|one| !created(one)).unzip();
-        let epoch = self.sync_state.failure_epoch();
-        self.env.disk.write_named_files(blobs).await?;
-        let mut created = Ok(());
-        for (digest, executable) in entered {
-            created = created.and(
-                self.enter_created_file(&digest, BlobLocation::of_file(executable), epoch).await,
-            );
-        }
-        created
-    }
-
     /// Enters a file into the index that was created from verified bytes. Its directory need not be
     /// synced: the original stays.
     async fn enter_created_file(
@@ -208,7 +131,7 @@ impl Shard {
     }
 }
 
-/// The mode of a file that actions can link.
-fn file_mode(location: BlobLocation) -> u32 {
-    if location == BlobLocation::ExecutableFile { MODE_EXECUTABLE } else { MODE_PLAIN }
+/// The file of a blob that actions can read, if it has one.
+pub(crate) fn linked_file(entry: &BlobEntry) -> Option<BlobLocation> {
+    BlobLocation::LINKED_FILES.into_iter().find(|location| entry.is_in(*location))
 }

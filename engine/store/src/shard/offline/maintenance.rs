@@ -318,7 +318,7 @@ mod tests {
             // This blob has a file besides its record.
             let digest = Digest::of(&bytes_of(1000));
             let owner = &shards[usize::from(digest.owner_shard(2).0)];
-            owner.prepare_links(vec![(digest, true)]).await.unwrap();
+            owner.prepare_links(vec![digest]).await.unwrap();
         });
         let digests = SIZES.map(|size| Digest::of(&bytes_of(size)));
         for (removed, digest) in (1..).zip(&digests) {

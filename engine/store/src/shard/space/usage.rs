@@ -16,6 +16,20 @@ pub struct SpaceUsage {
     space_requested: Arc<Notify>,
     /// Bytes reserved for temporary files, which belong to no shard yet.
     pub(crate) temporary_bytes: Arc<AtomicU64>,
+    input_cache: Arc<InputCacheSpace>,
+}
+
+/// The disk space of the executor's input cache. It counts toward `store.bytes_max`.
+#[derive(Debug, Default)]
+pub struct InputCacheSpace {
+    /// What the input cache uses; written by it.
+    pub bytes: AtomicU64,
+    /// Its inodes.
+    pub files: AtomicU64,
+    /// What it may use; written by the disk space monitor.
+    pub bytes_max: AtomicU64,
+    /// The inodes that it may use.
+    pub files_max: AtomicU64,
 }
 
 /// One shard. Bytes are disk space.
@@ -69,8 +83,15 @@ impl SpaceUsage {
                 eviction_needed: Notify::new(),
             })
         };
-        let (space_requested, temporary_bytes) = Default::default();
-        Self { shard_count: (0..shards).map(shard).collect(), space_requested, temporary_bytes }
+        let (space_requested, temporary_bytes, input_cache) = Default::default();
+        let shard_count = (0..shards).map(shard).collect();
+        Self { shard_count, space_requested, temporary_bytes, input_cache }
+    }
+
+    /// The usage and limits of the input cache.
+    #[must_use]
+    pub fn input_cache(&self) -> &InputCacheSpace {
+        &self.input_cache
     }
 
     /// The number of shards.
@@ -129,7 +150,8 @@ impl SpaceUsage {
 
     /// Bytes that count toward `store.bytes_max`.
     pub(crate) fn bytes_with_temporary(&self) -> u64 {
-        self.bytes() + self.temporary_bytes.load(Ordering::Relaxed)
+        let input_cache = self.input_cache.bytes.load(Ordering::Relaxed);
+        self.bytes() + self.temporary_bytes.load(Ordering::Relaxed) + input_cache
     }
 
     /// Files of all shards.

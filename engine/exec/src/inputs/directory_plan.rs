@@ -1,0 +1,82 @@
+//! What has to be written for one input directory, given what lower layers already show there.
+
+use crate::inputs::tree::{Entry, Node, Tree, TreeSize};
+use base::digest::Digest;
+use std::sync::Arc;
+
+/// How a written directory relates to the layers below it.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum LowerLayers {
+    /// It is merged with what they have at the same path, which may be nothing.
+    Merged,
+    /// It hides what they have there.
+    Hidden,
+    /// It is merged with their directory at this absolute path.
+    Redirected(String),
+}
+
+#[derive(Debug)]
+pub(crate) struct DirectoryPlan<'a> {
+    pub(crate) tree: &'a Arc<Tree>,
+    pub(crate) lower: LowerLayers,
+    /// Entries of the lower directory that the action must not see.
+    pub(crate) whiteouts: Vec<String>,
+    /// The files and symlinks to write.
+    pub(crate) leaves: Vec<&'a Entry>,
+    pub(crate) subdirectories: Vec<(&'a str, DirectoryPlan<'a>)>,
+    /// All that is written, with this directory and its subdirectories.
+    pub(crate) written: TreeSize,
+    /// Whether a cached tree could be shown at this path.
+    pub(crate) can_graft: bool,
+}
+
+impl<'a> DirectoryPlan<'a> {
+    /// Writes the directory, and so far none of its entries.
+    pub(crate) const fn new(tree: &'a Arc<Tree>, lower: LowerLayers, can_graft: bool) -> Self {
+        Self {
+            tree,
+            lower,
+            whiteouts: Vec::new(),
+            leaves: Vec::new(),
+            subdirectories: Vec::new(),
+            written: TreeSize::EMPTY_DIRECTORY,
+            can_graft,
+        }
+    }
+
+    /// Writes everything.
+    pub(crate) fn whole(tree: &'a Arc<Tree>) -> Self {
+        let mut plan = Self::new(tree, LowerLayers::Merged, false);
+        for entry in &tree.entries {
+            match entry.node.directory() {
+                Some(child) => plan.add_subdirectory(&entry.name, Self::whole(child)),
+                None => plan.add_leaf(entry),
+            }
+        }
+        plan
+    }
+
+    pub(crate) fn add_leaf(&mut self, entry: &'a Entry) {
+        self.written.add_child(entry.node.size());
+        self.leaves.push(entry);
+    }
+
+    pub(crate) fn add_subdirectory(&mut self, name: &'a str, plan: Self) {
+        self.written.add_child(plan.written);
+        self.subdirectories.push((name, plan));
+    }
+
+    pub(crate) fn add_whiteout(&mut self, name: &str) {
+        self.written.add_child(TreeSize::ONE_ENTRY);
+        self.whiteouts.push(name.to_owned());
+    }
+
+    /// Appends the digests of the files: those of a directory, then those of its subdirectories.
+    pub(crate) fn list_files(&self, digests: &mut Vec<Digest>) {
+        digests.extend(self.leaves.iter().filter_map(|entry| match &entry.node {
+            Node::File(file) => Some(file.digest),
+            _ => None,
+        }));
+        self.subdirectories.iter().for_each(|(_, plan)| plan.list_files(digests));
+    }
+}

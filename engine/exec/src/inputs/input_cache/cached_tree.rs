@@ -1,0 +1,217 @@
+//! One cached tree, and the places where trees are stored.
+//!
+//! ```text
+//! DATA/trees/laid/ID/root/…  a tree on disk; a tmpfs has the same layout
+//! DATA/trees/data/pID/N      the pins of a tree or of a diff layer
+//! ```
+
+use crate::{
+    ExecError,
+    inputs::{
+        blob_pins::BlobPins,
+        counts::ActionInputCounts,
+        directories::{DIRECTORY_MODE, DirectoryOwner, DirectoryRemoval, open_directory},
+        directory_plan::DirectoryPlan,
+        directory_remover::DirectoryRemover,
+        input_cache::index::TreeId,
+        tree::Tree,
+        tree_writer::TreeWriter,
+    },
+};
+use cache::{Cas, SpaceUsage};
+use rustix::{
+    fd::{AsFd, BorrowedFd, OwnedFd},
+    fs::{AtFlags, CWD, Mode},
+};
+use sandbox::{FileUser, HostUser, LayerMedium, OVERLAY_ROOT, OverlayKind, OverlayService};
+use std::{
+    fs, io,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+};
+
+/// What all trees of a node share.
+#[derive(Debug)]
+pub(super) struct TreeStorage {
+    pub(super) kind: OverlayKind,
+    /// The owner of the trees' files.
+    owner: HostUser,
+    pub(super) disk_path: PathBuf,
+    disk: OwnedFd,
+    pub(super) pins_path: Arc<PathBuf>,
+    remover: DirectoryRemover,
+    next_id: AtomicU64,
+    /// Of all trees, from before they are written until they are removed.
+    pub(super) entries: AtomicU64,
+    pub(super) memory_bytes: AtomicU64,
+    /// Has the same for trees on disk.
+    pub(super) store_usage: SpaceUsage,
+    /// Set at shutdown. The next start removes the trees, so that nobody waits for it now.
+    pub(super) closing: AtomicBool,
+}
+
+impl TreeStorage {
+    /// `directory` must be empty or missing. `user` is a user of actions.
+    ///
+    /// # Errors
+    /// As mkdir(2), chown(2).
+    pub(super) fn create(
+        directory: &Path,
+        (kind, user): (OverlayKind, DirectoryOwner),
+        remover: DirectoryRemover,
+        store_usage: SpaceUsage,
+    ) -> Result<Self, ExecError> {
+        let (disk_path, pins_path) = (directory.join("laid"), directory.join("data"));
+        for path in [&disk_path, &pins_path] {
+            fs::create_dir_all(path)?;
+            // Clears an inherited setgid bit, which would show in the inputs.
+            fs::set_permissions(path, fs::Permissions::from_mode(DIRECTORY_MODE))?;
+        }
+        let owner = match kind {
+            OverlayKind::Privileged => DirectoryOwner::of_this_process(),
+            OverlayKind::UserNamespace => user,
+        };
+        let disk = open_directory(CWD, &disk_path)?;
+        owner.chown(&disk)?;
+        let (next_id, entries, memory_bytes, closing) = Default::default();
+        Ok(Self {
+            kind,
+            owner: owner.host_user(),
+            disk_path,
+            disk,
+            pins_path: Arc::new(pins_path),
+            remover,
+            next_id,
+            entries,
+            memory_bytes,
+            store_usage,
+            closing,
+        })
+    }
+
+    fn next_id(&self) -> u64 {
+        self.next_id.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// `None` if this kind of overlay has no stubs.
+    pub(super) fn new_pins(&self) -> Option<BlobPins> {
+        let pins = || BlobPins::new(self.pins_path.clone(), self.next_id(), self.remover.clone());
+        (self.kind == OverlayKind::Privileged).then(pins)
+    }
+}
+
+/// A directory that actions share. It counts toward the limits from its creation on, and is removed
+/// when it is dropped, which takes time.
+#[derive(Debug)]
+pub(crate) struct CachedTree {
+    pub(super) id: TreeId,
+    pub(super) root: Arc<Tree>,
+    pub(super) medium: LayerMedium,
+    storage: Arc<TreeStorage>,
+    /// Owns the tmpfs.
+    service: Arc<OverlayService>,
+    pins: Option<BlobPins>,
+}
+
+impl CachedTree {
+    /// Reserves the space. [`Self::write`] creates the files.
+    pub(super) fn reserve(
+        storage: &Arc<TreeStorage>,
+        service: &Arc<OverlayService>,
+        root: Arc<Tree>,
+        medium: LayerMedium,
+    ) -> Self {
+        let (id, pins) = (storage.next_id(), storage.new_pins());
+        let tree =
+            Self { id, root, medium, storage: storage.clone(), service: service.clone(), pins };
+        tree.update_usage(|counter, amount| counter.fetch_add(amount, Ordering::Relaxed));
+        tree
+    }
+
+    /// The bytes that it takes in its medium.
+    pub(super) fn space(&self) -> u64 {
+        self.root.size.space(self.storage.kind, self.medium)
+    }
+
+    fn update_usage(&self, update: impl Fn(&AtomicU64, u64) -> u64) {
+        let (storage, entries) = (&self.storage, self.root.size.entries);
+        update(&storage.entries, entries);
+        if self.medium == LayerMedium::Memory {
+            update(&storage.memory_bytes, self.space());
+        } else {
+            update(&storage.store_usage.input_cache().bytes, self.space());
+            update(&storage.store_usage.input_cache().files, entries);
+        }
+    }
+
+    fn parent(&self) -> BorrowedFd<'_> {
+        let memory = self.service.memory_directory().filter(|_| self.medium == LayerMedium::Memory);
+        memory.unwrap_or_else(|| self.storage.disk.as_fd())
+    }
+
+    /// Creates the files, with the root of the tree at the root of an action.
+    ///
+    /// # Errors
+    /// As [`TreeWriter::fill`].
+    pub(super) fn write(
+        &mut self,
+        blobs: &Cas,
+        counts: &mut ActionInputCounts,
+    ) -> Result<(), ExecError> {
+        let (name, owner) = (self.id.to_string(), self.storage.owner);
+        let user = FileUser::switch_to(owner);
+        rustix::fs::mkdirat(self.parent(), &name, Mode::from_raw_mode(DIRECTORY_MODE))?;
+        drop(user);
+        let layer = open_directory(self.parent(), &name)?;
+        let writer =
+            TreeWriter { blobs, known_files: &[], owner, pins: self.pins.as_mut(), counts };
+        writer.fill_layer(layer.as_fd(), &DirectoryPlan::whole(&self.root))
+    }
+
+    /// Moves the root of the tree to another path of the action's root. No action may be using the
+    /// tree. The paths have a slash before each name.
+    ///
+    /// # Errors
+    /// As renameat(2), mkdirat(2), unlinkat(2). The tree is unusable then.
+    pub(super) fn relocate(&self, from: &str, to: &str) -> io::Result<()> {
+        let _user = FileUser::switch_to(self.storage.owner);
+        let (parent, aside) = (self.parent(), format!("{}/aside", self.id));
+        let [from, to] = [from, to].map(|path| format!("{}/{OVERLAY_ROOT}{path}", self.id));
+        rustix::fs::renameat(parent, &from, parent, &aside)?;
+        // The first slash follows the tree's own directory, which stays.
+        let ends =
+            |path: &str| path.match_indices('/').skip(1).map(|(at, _)| at).collect::<Vec<_>>();
+        for end in ends(&from).into_iter().rev() {
+            rustix::fs::unlinkat(parent, &from[..end], AtFlags::REMOVEDIR)?;
+        }
+        for end in ends(&to) {
+            rustix::fs::mkdirat(parent, &to[..end], Mode::from_raw_mode(DIRECTORY_MODE))?;
+        }
+        Ok(rustix::fs::renameat(parent, &aside, parent, &to)?)
+    }
+
+    fn remove(&self) -> Result<(), ExecError> {
+        let _user = FileUser::switch_to(self.storage.owner);
+        let parent = self.parent().try_clone_to_owned()?;
+        DirectoryRemoval::new(parent, &self.id.to_string(), &mut || Ok(()))?.run()
+    }
+}
+
+impl Drop for CachedTree {
+    fn drop(&mut self) {
+        if self.storage.closing.load(Ordering::Relaxed) {
+            self.pins.iter_mut().for_each(BlobPins::leak);
+            return;
+        }
+        match self.remove() {
+            Err(ExecError::Disk(error)) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => tracing::warn!(tree = self.id, %error, "can't remove a cached tree"),
+            Ok(()) => {}
+        }
+        self.update_usage(|counter, amount| counter.fetch_sub(amount, Ordering::Relaxed));
+    }
+}

@@ -1,0 +1,233 @@
+//! Plans the diff layer of an input root. For each directory, from the root down:
+//!
+//! 1. If the cached directory that its parent is merged with has an equal one, write nothing.
+//! 2. Otherwise, if the cache has an equal one elsewhere, graft that: show it at this path.
+//! 3. Otherwise choose the most similar cached directory as the base. Write the entries that
+//!    differ, and a whiteout for each entry that only the base has.
+//! 4. Without a useful base, write all entries.
+//!
+//! An action claims each cached directory at most once, so that no file is visible at two paths.
+//!
+//! An overlay in a user namespace has no redirects and no opaque directories. There, a graft is a
+//! whole cached tree as an additional layer, at a path where no other layer has a directory.
+
+use crate::inputs::{
+    directory_plan::{DirectoryPlan, LowerLayers},
+    input_cache::index::{Place, SIMILAR_WEIGHT_MIN, TreeId, TreeIndex},
+    tree::{Node, Tree},
+};
+use foldhash::HashMap;
+use sandbox::{OVERLAY_ROOT, OVERLAY_TREES_MAX, OverlayKind};
+use std::sync::Arc;
+
+/// A smaller directory is written as quickly as a redirect is followed.
+const GRAFT_WEIGHT_MIN: u64 = 4;
+/// The path of a graft has to fit into an extended attribute, and into PATH_MAX.
+const GRAFT_PATH_BYTES_MAX: usize = 2048;
+/// In a user namespace, this many of the layers are kept for heavy directories.
+const RESERVED_LAYERS: usize = 6;
+const HEAVY_WEIGHT_MIN: u64 = 2048;
+/// Limits the time for comparing candidates: entries compared per entry of the root, and in
+/// addition to those.
+const COMPARISONS_PER_ENTRY: u64 = 8;
+const COMPARISONS_MIN: u64 = 100_000;
+
+/// A cached directory that an overlay shows at a path of the input root.
+#[derive(Debug)]
+pub(super) struct Graft {
+    pub(super) tree: TreeId,
+    /// With a slash before each name; empty for the root.
+    pub(super) path: String,
+}
+
+/// Returns the diff layer and the grafts; those of a parent come before those of its children.
+/// `is_available` says whether a tree that is a layer of its own can appear at a path.
+pub(super) fn plan_diff<'t>(
+    index: &TreeIndex,
+    is_available: &dyn Fn(TreeId, &str) -> bool,
+    root: &'t Arc<Tree>,
+) -> (DirectoryPlan<'t>, Vec<Graft>) {
+    let mut planner = Planner {
+        index,
+        is_available,
+        claimed: HashMap::default(),
+        grafts: Vec::new(),
+        path: String::new(),
+        comparisons_left: COMPARISONS_MIN + COMPARISONS_PER_ENTRY * root.size.entries,
+    };
+    (planner.plan_directory(root, None), planner.grafts)
+}
+
+struct Planner<'a> {
+    index: &'a TreeIndex,
+    is_available: &'a dyn Fn(TreeId, &str) -> bool,
+    /// For each tree in use, which of its directories the overlay shows, by position.
+    claimed: HashMap<TreeId, Vec<bool>>,
+    grafts: Vec<Graft>,
+    /// Of the current directory.
+    path: String,
+    comparisons_left: u64,
+}
+
+impl Planner<'_> {
+    fn has_redirects(&self) -> bool {
+        self.index.kind == OverlayKind::Privileged
+    }
+
+    /// `inherited` is the directory of this name in the parent's base.
+    fn plan_directory<'t>(
+        &mut self,
+        tree: &'t Arc<Tree>,
+        inherited: Option<Place>,
+    ) -> DirectoryPlan<'t> {
+        let (index, weight) = (self.index, tree.size.weight(self.index.kind));
+        let can_graft = self.can_graft_here(weight, inherited);
+        if can_graft && weight >= GRAFT_WEIGHT_MIN {
+            for &place in index.equal(&tree.digest) {
+                if self.is_unclaimed(place, tree.size.directories)
+                    && let Some(lower) = self.graft_mark(place)
+                {
+                    self.graft(place, tree.size.directories);
+                    return DirectoryPlan::new(tree, lower, can_graft);
+                }
+            }
+        }
+        let (base, lower) = self.choose_base(tree, inherited, can_graft);
+        match base {
+            Some(base) if Some(base) == inherited => self.claim(base, 1),
+            Some(base) => self.graft(base, 1),
+            None => {}
+        }
+        let mut plan = DirectoryPlan::new(tree, lower, can_graft);
+        self.plan_entries(&mut plan, base);
+        plan
+    }
+
+    fn plan_entries(&mut self, plan: &mut DirectoryPlan<'_>, base: Option<Place>) {
+        let index = self.index;
+        let base_entries = base.map_or(&[][..], |base| &index.directory(base).entries);
+        let mut next_position = base.map_or(0, |base| base.position + 1);
+        for (new, old) in plan.tree.pair_with(base_entries) {
+            let old_directory = old.and_then(|old| old.node.directory());
+            let inherited = base.zip(old_directory).map(|(base, directory)| {
+                let position = next_position;
+                next_position += directory.size.directories as usize;
+                Place { position, ..base }
+            });
+            let Some(new) = new else {
+                old.inspect(|old| plan.add_whiteout(&old.name));
+                continue;
+            };
+            let is_equal = old.is_some_and(|old| old.node == new.node);
+            match (&new.node, inherited) {
+                (Node::Directory(child), Some(place))
+                    if is_equal && self.is_unclaimed(place, child.size.directories) =>
+                {
+                    self.claim(place, child.size.directories);
+                }
+                (Node::Directory(child), _) => {
+                    let parent_length = self.path.len();
+                    self.path.extend(["/", &new.name]);
+                    plan.add_subdirectory(&new.name, self.plan_directory(child, inherited));
+                    self.path.truncate(parent_length);
+                }
+                _ if is_equal => {}
+                _ => plan.add_leaf(new),
+            }
+        }
+    }
+
+    fn choose_base(
+        &mut self,
+        tree: &Tree,
+        inherited: Option<Place>,
+        can_graft: bool,
+    ) -> (Option<Place>, LowerLayers) {
+        if inherited.is_some() && !self.has_redirects() {
+            return (inherited, LowerLayers::Merged);
+        }
+        let index = self.index;
+        let without_base = inherited.map_or(LowerLayers::Merged, |_| LowerLayers::Hidden);
+        let (mut best, mut best_saving) = ((None, without_base), 0);
+        if let Some(place) = inherited.filter(|place| self.is_unclaimed(*place, 1)) {
+            let saving = self.saving(tree, index.directory(place));
+            if saving > 0 {
+                (best, best_saving) = ((Some(place), LowerLayers::Merged), saving);
+            }
+        }
+        let left = tree.size.weight(index.kind).saturating_sub(best_saving.cast_unsigned());
+        if !can_graft || left < SIMILAR_WEIGHT_MIN {
+            return best;
+        }
+        for place in index.similar(tree) {
+            if Some(place) != inherited
+                && self.is_unclaimed(place, 1)
+                && let saving = self.saving(tree, index.directory(place))
+                && saving > best_saving
+                && let Some(lower) = self.graft_mark(place)
+            {
+                (best, best_saving) = ((Some(place), lower), saving);
+            }
+        }
+        best
+    }
+
+    /// The weight that `base` saves when `tree` is written, less its whiteouts.
+    fn saving(&mut self, tree: &Tree, base: &Tree) -> i64 {
+        let comparisons = (tree.entries.len() + base.entries.len()) as u64;
+        let Some(left) = self.comparisons_left.checked_sub(comparisons) else { return 0 };
+        self.comparisons_left = left;
+        let least = if self.has_redirects() { 0 } else { i64::MIN };
+        let mut saving = 0;
+        for (new, old) in tree.pair_with(&base.entries) {
+            saving += match (new.map(|new| &new.node), old.map(|old| &old.node)) {
+                (None, _) => -1,
+                (Some(new), Some(old)) if new == old => {
+                    new.size().weight(self.index.kind).cast_signed()
+                }
+                (Some(Node::Directory(new)), Some(Node::Directory(old))) => {
+                    self.saving(new, old).max(least)
+                }
+                _ => 0,
+            };
+        }
+        saving
+    }
+
+    fn can_graft_here(&self, weight: u64, inherited: Option<Place>) -> bool {
+        let reserved = if weight < HEAVY_WEIGHT_MIN { RESERVED_LAYERS } else { 0 };
+        let has_layer = inherited.is_none() && self.grafts.len() + reserved < OVERLAY_TREES_MAX;
+        self.path.len() <= GRAFT_PATH_BYTES_MAX && (self.has_redirects() || has_layer)
+    }
+
+    /// How the current directory would get the entries of `place`; `None` if it can't.
+    fn graft_mark(&self, place: Place) -> Option<LowerLayers> {
+        if !self.has_redirects() {
+            let can_graft =
+                self.index.can_graft(place) && (self.is_available)(place.tree, &self.path);
+            return can_graft.then_some(LowerLayers::Merged);
+        }
+        let path = format!("/{}/{OVERLAY_ROOT}{}", place.tree, self.index.path(place));
+        (path.len() <= GRAFT_PATH_BYTES_MAX).then_some(LowerLayers::Redirected(path))
+    }
+
+    fn graft(&mut self, place: Place, directories: u64) {
+        self.claim(place, directories);
+        self.grafts.push(Graft { tree: place.tree, path: self.path.clone() });
+    }
+
+    /// Whether this many directories from `place` on are not shown yet.
+    fn is_unclaimed(&self, place: Place, directories: u64) -> bool {
+        let claimed = self.claimed.get(&place.tree);
+        claimed.is_none_or(|all| !all[place.position..][..directories as usize].contains(&true))
+    }
+
+    fn claim(&mut self, place: Place, directories: u64) {
+        let unclaimed = || {
+            let root = self.index.directory(Place { position: 0, ..place });
+            vec![false; root.size.directories as usize]
+        };
+        let claimed = self.claimed.entry(place.tree).or_insert_with(unclaimed);
+        claimed[place.position..][..directories as usize].fill(true);
+    }
+}

@@ -1,0 +1,113 @@
+//! Stages the inputs of one action.
+//!
+//! 1. Read the input root's messages, except those that the input cache has.
+//! 2. Copy a small root into a plain directory: an overlay would cost more.
+//! 3. For any other root, let the input cache plan which cached directories it can use.
+//! 4. Write the rest into the action's diff layer, and mount the overlay.
+
+use crate::{
+    ExecError,
+    action::prepare::PreparedAction,
+    inputs::{
+        counts::ActionInputCounts,
+        directory_plan::DirectoryPlan,
+        exec_root::{ExecRoot, OverlayInputs},
+        input_cache::{InputCache, OverlayPlan},
+        tree::Tree,
+        tree_reader::{fetch_files, read_input_root},
+        tree_writer::TreeWriter,
+    },
+    run::context::{WorkerContext, WorkerSlot},
+};
+use rustix::fd::AsFd;
+use sandbox::OverlayKind;
+use std::sync::{Arc, atomic::Ordering};
+
+/// Roots up to this size are copied: an overlay costs as much as a dozen copied files.
+const SMALL_ROOT_ENTRIES_MAX: u64 = 12;
+const SMALL_ROOT_BYTES_MAX: u64 = 256 << 10;
+
+/// Whether an action may get an overlay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Staging {
+    Fastest,
+    Copies,
+}
+
+/// The staging of one action.
+pub(crate) struct InputStager<'a> {
+    pub(crate) context: &'a WorkerContext,
+    pub(crate) slot: &'a mut WorkerSlot,
+    pub(crate) action: &'a PreparedAction,
+    pub(crate) counts: &'a mut ActionInputCounts,
+}
+
+impl InputStager<'_> {
+    /// Creates the slot's exec root with the action's inputs.
+    ///
+    /// # Errors
+    /// `MissingBlobs` with everything that is missing, `Invalid`, `TooLarge`; `Store` or `Disk` if
+    /// the disk fails or is full.
+    pub(crate) fn stage(mut self, staging: Staging) -> Result<ExecRoot, ExecError> {
+        let (context, action) = (self.context, self.action);
+        let input_cache = context.input_cache.as_deref();
+        let tree = read_input_root(action, &context.limits, input_cache)?;
+        let is_small =
+            tree.size.entries <= SMALL_ROOT_ENTRIES_MAX && tree.size.bytes <= SMALL_ROOT_BYTES_MAX;
+        // An overlay in a user namespace can't rename an input directory.
+        let needs_copies = staging == Staging::Copies
+            || action.writable_inputs
+                && context.sandboxes.overlays == Some(OverlayKind::UserNamespace);
+        let staged = match input_cache.filter(|_| !is_small && !needs_copies) {
+            Some(input_cache) => self.mount(input_cache, &tree),
+            None => self.copy(&tree),
+        };
+        let (counters, counts) = (&context.input_counters, &self.counts);
+        let files = counts.linked.count + counts.copied.count;
+        counters.linked_files.fetch_add(files, Ordering::Relaxed);
+        counters.mounted_directories.fetch_add(counts.mounted_directories, Ordering::Relaxed);
+        counters.reused_directories.fetch_add(counts.reused_directories, Ordering::Relaxed);
+        match staged {
+            Err(ExecError::MissingBlobs(first)) => {
+                let all = fetch_files(&tree, &action.blobs)?;
+                Err(ExecError::MissingBlobs(if all.is_empty() { first } else { all }))
+            }
+            other => other,
+        }
+    }
+
+    fn copy(&mut self, tree: &Arc<Tree>) -> Result<ExecRoot, ExecError> {
+        let root = ExecRoot::open(self.context.create_root(self.slot)?)?;
+        let writer = TreeWriter {
+            blobs: &self.action.blobs,
+            known_files: &self.action.prefetched_root.files,
+            owner: self.context.slot_owner(self.slot.number).host_user(),
+            pins: None,
+            counts: self.counts,
+        };
+        writer.fill(root.directory.as_fd(), &DirectoryPlan::whole(tree))?;
+        Ok(root)
+    }
+
+    fn mount(&mut self, input_cache: &InputCache, tree: &Arc<Tree>) -> Result<ExecRoot, ExecError> {
+        let (context, blobs) = (self.context, &self.action.blobs);
+        let spawner = &context.sandboxes.spawner;
+        let failed = |error| ExecError::WorkerFailed(format!("mounting inputs: {error}"));
+        let service = input_cache.overlay_service(spawner).map_err(failed)?;
+        let OverlayPlan { diff, layers, trees } =
+            input_cache.plan(&service, tree, blobs, self.counts)?;
+        let owner = context.slot_owner(self.slot.number).host_user();
+        let mut mounter = match self.slot.mounter.take() {
+            Some((of, mounter)) if of.as_ptr() == Arc::as_ptr(&service) => mounter,
+            _ => service.add_mounter(spawner, owner).map_err(failed)?,
+        };
+        context.discard_prepared_root(self.slot);
+        let (name, mut pins) = (self.slot.root_name(), input_cache.new_pins());
+        let writer =
+            TreeWriter { blobs, known_files: &[], owner, pins: pins.as_mut(), counts: self.counts };
+        let mount = mounter.mount(&name, layers, |layer| writer.fill_layer(layer, &diff))?;
+        self.slot.mounter = Some((Arc::downgrade(&service), mounter));
+        let inputs = OverlayInputs { _trees: trees, _pins: pins };
+        ExecRoot::with_overlay(&context.roots_dir.join(name), mount, inputs)
+    }
+}

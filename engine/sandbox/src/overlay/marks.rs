@@ -1,0 +1,53 @@
+//! The entries and attributes by which a layer tells overlayfs what to show from lower layers. Set
+//! them before the overlay is mounted. All but whiteouts need [`OverlayKind::Privileged`].
+//!
+//! [`OverlayKind::Privileged`]: crate::OverlayKind::Privileged
+
+use std::{io, os::fd::AsFd};
+
+use rustix::fs::{FileType, Mode, XattrFlags};
+
+const REDIRECT: &str = "trusted.overlay.redirect";
+const OPAQUE: &str = "trusted.overlay.opaque";
+const METACOPY: &str = "trusted.overlay.metacopy";
+
+/// Hides the entry `name` of lower layers.
+///
+/// # Errors
+/// As mknodat(2).
+pub fn create_whiteout(directory: impl AsFd, name: &str) -> io::Result<()> {
+    Ok(rustix::fs::mknodat(directory, name, FileType::CharacterDevice, Mode::empty(), 0)?)
+}
+
+/// Hides all entries that lower layers have in this directory.
+///
+/// # Errors
+/// As fsetxattr(2).
+pub fn set_opaque(directory: impl AsFd) -> io::Result<()> {
+    Ok(rustix::fs::fsetxattr(directory, OPAQUE, b"y", XattrFlags::empty())?)
+}
+
+/// Merges a directory with the one at `path`, an absolute path in a lower layer.
+///
+/// # Errors
+/// As fsetxattr(2).
+pub fn set_redirect(directory: impl AsFd, path: &str) -> io::Result<()> {
+    Ok(rustix::fs::fsetxattr(directory, REDIRECT, path.as_bytes(), XattrFlags::empty())?)
+}
+
+/// Makes an empty file a stub: it has its own identity, mode and times, and the `size` bytes of the
+/// file at `path`, an absolute path in a lower layer.
+///
+/// # Errors
+/// As ftruncate(2), fsetxattr(2).
+pub fn make_stub(file: impl AsFd, size: u64, path: &str) -> io::Result<()> {
+    rustix::fs::ftruncate(&file, size)?;
+    rustix::fs::fsetxattr(&file, METACOPY, b"", XattrFlags::empty())?;
+    set_redirect(file, path)
+}
+
+/// Whether a file of a layer is a stub. The kernel creates one in the upper layer when an action
+/// changes only the name, mode or times of an input. Outside the overlay it reads as zeros.
+pub fn is_stub(file: impl AsFd) -> bool {
+    rustix::fs::fgetxattr(file, METACOPY, &mut [0_u8; 0]).is_ok()
+}

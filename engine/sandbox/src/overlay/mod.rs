@@ -1,0 +1,115 @@
+//! Exec roots in which an action may change every input, while the files that it shares with others
+//! stay as they are. Each is an overlay file system (overlayfs) of these layers, from the top:
+//!
+//! 1. The upper layer, on the store's disk, receives the action's changes.
+//! 2. The diff layer holds what this action's inputs do not share with cached trees.
+//! 3. Cached trees, in memory or on disk.
+//! 4. With [`OverlayKind::Privileged`], hard links to the store's large files. Actions never see
+//!    them: they are the data of stubs in the layers above ([`marks`]).
+//!
+//! The action's root is [`OVERLAY_ROOT`](crate::OVERLAY_ROOT) in each layer. Overlays are mounted
+//! in private mount namespaces ([`server`]), so nothing is mounted on the host.
+//!
+//! Overlayfs identifies a file or directory by its inode in the highest layer that has it. So no
+//! inode of a layer may be visible at two paths.
+
+pub(crate) mod file_user;
+pub(crate) mod marks;
+pub(crate) mod probe;
+pub(crate) mod server;
+pub(crate) mod service;
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::messages::Message;
+
+/// Cached trees in one overlay of [`OverlayKind::UserNamespace`]. Their names have to fit into the
+/// 256 bytes of one fsconfig(2) value.
+pub const OVERLAY_TREES_MAX: usize = 16;
+
+/// The directory of an exec root that holds a diff layer on disk.
+const DIFF_ON_DISK: &str = "diff";
+
+/// Who mounts overlays, which decides what they can do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OverlayKind {
+    /// Threads of the node, with `CAP_SYS_ADMIN`. Layers may contain redirects and stubs. Cached
+    /// trees belong to root, and appear to belong to the action's user.
+    Privileged,
+    /// A child process with its own user namespace. The kernel follows no redirects there, so each
+    /// cached tree is a layer of its own. All actions run as one user, who owns the cached trees.
+    UserNamespace,
+}
+
+/// A user and a group of the host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostUser {
+    /// The user ID.
+    pub uid: u32,
+    /// The group ID.
+    pub gid: u32,
+}
+
+/// Where a layer is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LayerMedium {
+    /// A tmpfs.
+    Memory,
+    /// The store's file system.
+    Disk,
+}
+
+/// The directories of the host from which overlays are built. All are on one file system.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct OverlayDirectories {
+    /// Holds the cached trees that are on disk.
+    pub trees: PathBuf,
+    /// Holds the data of stubs.
+    pub data: PathBuf,
+    /// Holds the exec roots.
+    pub exec_roots: PathBuf,
+}
+
+/// The lower layers of one overlay.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct OverlayLayers {
+    /// Where the diff layer is.
+    pub diff: LayerMedium,
+    /// The names of cached trees, from the top. Only [`OverlayKind::UserNamespace`] needs them.
+    pub trees: Vec<(LayerMedium, String)>,
+}
+
+/// From the node to the server.
+#[derive(Debug, Serialize, Deserialize)]
+enum MountRequest {
+    /// Build the namespace. A privileged server gets a user namespace with it, to find out whether
+    /// tmpfs supports idmapped mounts.
+    Start(OverlayKind, OverlayDirectories),
+    /// Start a thread that serves the socket which comes with this. A privileged server also gets
+    /// the user namespace in which root is the user of the actions.
+    AddMounter,
+    /// To such a thread: mount an overlay for this exec root.
+    Mount(String, OverlayLayers),
+}
+
+/// From the server to the node.
+#[derive(Debug, Serialize, Deserialize)]
+enum MountReply {
+    /// The request has succeeded. What it has created comes with this.
+    Done,
+    Failed {
+        errno: Option<i32>,
+        message: String,
+    },
+}
+
+impl Message for MountRequest {
+    /// Three paths.
+    const BYTES_MAX: usize = 16 << 10;
+}
+
+impl Message for MountReply {
+    const BYTES_MAX: usize = 16 << 10;
+}

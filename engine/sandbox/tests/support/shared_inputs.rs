@@ -1,0 +1,89 @@
+//! Inputs that actions share through overlays: a cached tree with the stored files, and the
+//! directories `tree` and `tree/inner`, each with the files `input` and `other`.
+
+use super::{SandboxFixture, runs_as_root, shared_spawner};
+use sandbox::{
+    FileUser, HostUser, LayerMedium, OVERLAY_ROOT, OverlayDirectories, OverlayKind, OverlayLayers,
+    OverlayMounter, OverlayService, make_stub, set_redirect,
+};
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::fs::chown;
+use std::path::PathBuf;
+use std::sync::Mutex;
+
+const TREE: &str = "cached";
+const DIRECTORIES: [&str; 3] = ["", "tree", "tree/inner"];
+const FILES: [&str; 6] =
+    ["input", "probe", "tree/input", "tree/other", "tree/inner/input", "tree/inner/other"];
+
+/// The kinds of overlay that this user can mount, the best first.
+pub(crate) fn overlay_kinds() -> &'static [OverlayKind] {
+    let all = &[OverlayKind::Privileged, OverlayKind::UserNamespace];
+    if runs_as_root() { all } else { &all[1..] }
+}
+
+pub(crate) struct SharedInputs {
+    kind: OverlayKind,
+    user: HostUser,
+    /// The root of the cached tree.
+    root: PathBuf,
+    /// With the number of overlays so far.
+    mounter: Mutex<(OverlayMounter, u32)>,
+    _service: OverlayService,
+}
+
+impl SharedInputs {
+    pub(super) fn create(fixture: &SandboxFixture, kind: OverlayKind) -> Self {
+        let user = HostUser { uid: fixture.spec.uid, gid: fixture.spec.gid };
+        let directories = OverlayDirectories {
+            trees: fixture.directory().join("trees"),
+            data: fixture.directory().join("store"),
+            exec_roots: fixture.exec_root().parent().unwrap().to_owned(),
+        };
+        let root = directories.trees.join(TREE).join(OVERLAY_ROOT);
+        fs::create_dir_all(root.join("tree/inner")).unwrap();
+        for path in FILES {
+            let name = if path == "probe" { "probe" } else { "input" };
+            let stored = directories.data.join(name);
+            if kind == OverlayKind::Privileged {
+                let (stub, found) = (File::create(root.join(path)).unwrap(), stored.metadata());
+                make_stub(&stub, found.as_ref().unwrap().len(), &format!("/{name}")).unwrap();
+                stub.set_permissions(found.unwrap().permissions()).unwrap();
+            } else {
+                fs::copy(stored, root.join(path)).unwrap();
+            }
+        }
+        let service = OverlayService::start(shared_spawner(), kind, &directories, user).unwrap();
+        let mounter = Mutex::new((service.add_mounter(shared_spawner(), user).unwrap(), 0));
+        let inputs = Self { kind, user, root, mounter, _service: service };
+        for path in inputs.paths().iter().filter(|_| kind == OverlayKind::UserNamespace) {
+            chown(path, Some(user.uid), Some(user.gid)).unwrap();
+        }
+        inputs
+    }
+
+    /// All files and directories of the cached tree.
+    pub(super) fn paths(&self) -> Vec<PathBuf> {
+        DIRECTORIES.iter().chain(&FILES).map(|path| self.root.join(path)).collect()
+    }
+
+    pub(super) fn mount(&self) -> OwnedFd {
+        let (mounter, count) = &mut *self.mounter.lock().unwrap();
+        *count += 1;
+        let write_diff = |layer: BorrowedFd<'_>| -> io::Result<()> {
+            let _user = FileUser::switch_to(self.user);
+            rustix::fs::mkdirat(layer, OVERLAY_ROOT, 0o755.into())?;
+            let flags = rustix::fs::OFlags::CLOEXEC;
+            let root = rustix::fs::openat(layer, OVERLAY_ROOT, flags, 0.into())?;
+            match self.kind {
+                OverlayKind::Privileged => set_redirect(root, &format!("/{TREE}/{OVERLAY_ROOT}")),
+                OverlayKind::UserNamespace => Ok(()),
+            }
+        };
+        let trees = vec![(LayerMedium::Disk, TREE.to_owned())];
+        let layers = OverlayLayers { diff: LayerMedium::Memory, trees };
+        mounter.mount(&format!("overlay-{count}"), layers, write_diff).unwrap()
+    }
+}
