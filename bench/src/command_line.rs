@@ -12,7 +12,7 @@ use crate::{
     comparison::{ComparisonPlan, NamedServer, compare, options::ComparisonOptions, split_name},
     fairness,
     grpc_client::plain_endpoint,
-    large_blobs, outputs,
+    inputs, large_blobs, outputs,
     rows::{ROWS, unit_name},
     single_measurement::Server,
     upstream,
@@ -42,6 +42,10 @@ enum BenchCommand {
     LostNode(cluster::lost_node::LostNodeOptions),
     /// Measures what BLAKE3 and chunks cost a server, and what chunks save.
     LargeBlobs(large_blobs::LargeBlobsOptions),
+    /// Measures a node's CPU time per action for the input roots of a monorepo.
+    Inputs(inputs::cost::CostOptions),
+    /// Shows a node's disk and memory use over many actions with different input roots.
+    InputsGrowth(inputs::growth::GrowthOptions),
     /// Measures how long a server takes to store the outputs of an action.
     Outputs(outputs::OutputsOptions),
     /// Compares small reads on an idle server with reads during large uploads and many actions.
@@ -91,6 +95,12 @@ pub fn run() -> ExitCode {
         }
         BenchCommand::LargeBlobs(options) => {
             run_single_threaded(large_blobs::run(&options)).map(|()| true)
+        }
+        BenchCommand::Inputs(options) => {
+            run_single_threaded(inputs::cost::run(&options)).map(|()| true)
+        }
+        BenchCommand::InputsGrowth(options) => {
+            run_single_threaded(inputs::growth::run(&options)).map(|()| true)
         }
         BenchCommand::Outputs(options) => {
             run_single_threaded(outputs::run(&options)).map(|()| true)

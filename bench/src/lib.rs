@@ -11,9 +11,11 @@ mod fairness;
 mod figures;
 mod grpc_client;
 mod http2;
-mod input_roots;
+mod inputs;
 mod large_blobs;
+mod layout;
 mod machine;
+mod node_cpu;
 mod numbers;
 mod operations;
 mod outputs;
@@ -35,7 +37,7 @@ pub use crate::{
     command_line::run as run_command_line,
     comparison::{ComparisonPlan, NamedServer, compare, options::ComparisonOptions, split_name},
     report::Comparison,
-    rows::{CpuUnit, InputRootChange, OperationKind, Row},
+    rows::{CpuUnit, OperationKind, Row},
     setup::Uploaded,
     single_measurement::{Measurement, Server, measure},
 };

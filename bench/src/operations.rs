@@ -10,7 +10,6 @@ use proto::reapi;
 use crate::{
     call::{ExpectedReply, RpcCall, RpcReply},
     grpc_client::RpcMethod,
-    input_roots::InputRoots,
     payload::{Blob, BlobGenerator, PayloadSequence, digest_of},
     rows::{BATCH_BLOB_LEN, BATCH_BLOBS, OperationKind, PROGRAM, Row},
     setup::{ServerSetup, Uploaded, encode_message, result_key, unique_key},
@@ -78,7 +77,7 @@ enum RequestSource {
     /// New blobs in streams.
     Writes(BlobGenerator),
     /// Stored actions that were not executed yet, and what the next ones are made of.
-    Actions { ready: VecDeque<Rc<PreparedRequest>>, command: reapi::Digest, root: InputRoots },
+    Actions { ready: VecDeque<Rc<PreparedRequest>>, command: reapi::Digest, root: reapi::Digest },
 }
 
 impl RequestSupply {
@@ -107,9 +106,8 @@ impl RequestSupply {
                 RequestSource::Writes(blob_generator(&setup, len))
             }
             OperationKind::LocalProgram => local_program_requests(),
-            OperationKind::Execute { inputs, .. } => {
-                let (command, root) = setup.store_true_command(inputs).await?;
-                let root = InputRoots::new(&setup, row.kind, root);
+            OperationKind::Execute { has_input } => {
+                let (command, root) = setup.store_true_command(has_input).await?;
                 RequestSource::Actions { ready: VecDeque::new(), command, root }
             }
         };
@@ -125,11 +123,7 @@ impl RequestSupply {
         while (ready.len() as u64) < count {
             let action = Blob::whole(encode_message(&reapi::Action {
                 command_digest: Some(command.clone()),
-                input_root_digest: Some(root.next_root(
-                    self.setup.seed,
-                    self.next_number,
-                    &mut blobs,
-                )),
+                input_root_digest: Some(root.clone()),
                 do_not_cache: true,
                 salt: unique_key(self.setup.seed, self.row.name, self.next_number),
                 ..Default::default()

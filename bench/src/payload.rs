@@ -23,10 +23,8 @@ pub(crate) enum PayloadSequence {
     Fresh(usize),
     /// Keys and salts of actions.
     Action,
-    /// Input files, by the number of inputs of the action.
-    Input(usize),
-    /// Changed input files, by the number of inputs of the action.
-    Changed(usize),
+    /// Input files of actions.
+    Input,
     /// Blobs that are sent compressed.
     Compressed,
 }
@@ -58,8 +56,7 @@ impl Seed {
             PayloadSequence::Absent => 2,
             PayloadSequence::Action => 3,
             PayloadSequence::Fresh(len) => 4 + ((len as u64) << 8),
-            PayloadSequence::Input(count) => 5 + ((count as u64) << 8),
-            PayloadSequence::Changed(count) => 6 + ((count as u64) << 8),
+            PayloadSequence::Input => 5,
             PayloadSequence::Compressed => 7,
         };
         // Each part is mixed separately, so that neighbours in one can't collide with neighbours in
@@ -72,7 +69,7 @@ impl Seed {
 }
 
 /// splitmix64: random enough, and one nanosecond for eight bytes.
-fn next_random(state: &mut u64) -> u64 {
+pub(crate) fn next_random(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut word = *state;
     word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -180,9 +177,7 @@ mod tests {
             PayloadSequence::Action,
             PayloadSequence::Fresh(1024),
             PayloadSequence::Fresh(4096),
-            PayloadSequence::Input(1),
-            PayloadSequence::Input(1000),
-            PayloadSequence::Changed(1000),
+            PayloadSequence::Input,
             PayloadSequence::Compressed,
         ];
         let mut seen = HashSet::new();

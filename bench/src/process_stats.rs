@@ -54,8 +54,8 @@ pub(crate) fn tree_ticks(root: u32, all: &HashMap<u32, ProcessStat>) -> Option<u
     Some(sum)
 }
 
-/// CPU time of the process tree under `pid` since it started, to 10 ms.
-pub(crate) fn process_tree_time(pid: u32) -> Result<Duration> {
+/// All processes, by their ids.
+pub(crate) fn all_processes() -> Result<HashMap<u32, ProcessStat>> {
     let mut all = HashMap::new();
     for entry in fs::read_dir("/proc").context("reading /proc")? {
         let name = entry.context("reading /proc")?.file_name();
@@ -69,7 +69,12 @@ pub(crate) fn process_tree_time(pid: u32) -> Result<Duration> {
             all.insert(pid, stat);
         }
     }
-    match tree_ticks(pid, &all) {
+    Ok(all)
+}
+
+/// CPU time of the process tree under `pid` since it started, to 10 ms.
+pub(crate) fn process_tree_time(pid: u32) -> Result<Duration> {
+    match tree_ticks(pid, &all_processes()?) {
         Some(ticks) => Ok(from_ticks(ticks)),
         None => bail!("the server's process {pid} is gone"),
     }

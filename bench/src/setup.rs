@@ -11,7 +11,6 @@ use uuid::Uuid;
 use crate::{
     call::{ExpectedReply, RpcCall, RpcReply},
     grpc_client::{GrpcClient, RpcMethod, UploadFrame},
-    input_roots::input_root,
     payload::{Blob, PayloadSequence, Seed, digest_of},
     rows::PROGRAM,
 };
@@ -20,6 +19,8 @@ use crate::{
 const BATCH_LEN_MAX: usize = 512 * 1024;
 /// Blobs of one BatchUpdateBlobs.
 const BATCH_COUNT_MAX: usize = 500;
+/// Length of the input file of `/bin/true`, in bytes.
+const INPUT_LEN: usize = 64;
 
 /// Blobs that a run has left on the server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -197,19 +198,27 @@ impl ServerSetup {
         Ok(())
     }
 
-    /// Stores the command `/bin/true` and an input root of `inputs` files; returns both digests.
+    /// Stores the command `/bin/true` and an input root with one file or none; returns both digests.
     pub(crate) async fn store_true_command(
         &self,
-        inputs: usize,
+        has_input: bool,
     ) -> Result<(reapi::Digest, reapi::Digest)> {
         let command = Blob::whole(encode_message(&reapi::Command {
             arguments: vec![PROGRAM.to_owned()],
             ..Default::default()
         }));
         let mut blobs = vec![command.clone()];
-        let root = input_root(self.seed, inputs, &|_| None, &mut blobs);
+        let mut root = reapi::Directory::default();
+        if has_input {
+            let input = Blob::whole(self.seed.bytes(PayloadSequence::Input, 0, INPUT_LEN));
+            let (name, digest) = ("input.h".to_owned(), Some(input.digest.clone()));
+            root.files.push(reapi::FileNode { name, digest, ..Default::default() });
+            blobs.push(input);
+        }
+        let root = Blob::whole(encode_message(&root));
+        blobs.push(root.clone());
         self.store(blobs).await.context("storing an input root")?;
-        Ok((command.digest, root))
+        Ok((command.digest, root.digest))
     }
 }
 

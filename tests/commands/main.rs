@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on ends there")]
 
 mod bench;
+mod bench_inputs;
 mod build;
 mod cluster;
 mod control_characters;

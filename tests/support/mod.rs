@@ -61,9 +61,15 @@ pub fn binary() -> PathBuf {
     if let Some(path) = std::env::var_os("RINGFORGE_BINARY") {
         return path.into();
     }
+    built_binary("ringforge")
+}
+
+/// A binary of the workspace, from the same build as this test.
+#[must_use]
+pub fn built_binary(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("a test knows its own path");
     let profile = test.ancestors().nth(2).expect("target/PROFILE/deps/test");
-    let binary = profile.join("ringforge");
+    let binary = profile.join(name);
     assert!(
         binary.exists(),
         "{} was not built: run cargo build --workspace first",
