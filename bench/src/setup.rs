@@ -198,7 +198,7 @@ impl ServerSetup {
         Ok(())
     }
 
-    /// Stores the command `/bin/true` and an input root with one file or none; returns both digests.
+    /// Stores the command `/bin/true` and an input root of at most one file; returns both digests.
     pub(crate) async fn store_true_command(
         &self,
         has_input: bool,

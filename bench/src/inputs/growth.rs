@@ -41,8 +41,8 @@ pub(crate) struct GrowthOptions {
     /// Number of actions.
     #[arg(long, default_value_t = 2_000, value_parser = value_parser!(u16).range(1..))]
     actions: u16,
-    /// Print a row after the first action, and after every N.
-    #[arg(long, value_name = "N", default_value_t = 200, value_parser = value_parser!(u16).range(1..))]
+    /// Print a row after the first action, and then at this interval.
+    #[arg(long, default_value_t = 200, value_parser = value_parser!(u16).range(1..))]
     every: u16,
     #[command(flatten)]
     scale: Scale,

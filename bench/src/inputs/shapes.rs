@@ -155,6 +155,8 @@ fn node_modules(files: &mut FileGenerator, scale: Scale) -> RootGenerator {
         let target = format!("../../{}/pkg{next}", home(next));
         shared.insert(&format!(".store/{}/pkg{next}", home(package)), Entry::Symlink(target));
     }
+    // Upload the package that the first action replaces now, and not with the second action.
+    shared.encode(&mut files.uploads);
     Box::new(move |files, _| {
         let (mut modules, package) = (shared.clone(), files.random.below(packages));
         replace(files, &mut modules, package, 12);
