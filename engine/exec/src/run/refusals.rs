@@ -76,6 +76,10 @@ const ABSENT_ERRORS: [&str; 2] = ["o such file or directory", "NoSuchFileExcepti
 const MACHINE_PLACES: [&str; 7] = ["/etc/", "/home/", "/mnt/", "/nix/", "/opt/", "/root/", "/srv/"];
 const FILE_OF_MACHINE: &str = "the sandbox hides most host files: declare the files that the \
     action needs as inputs, or add them to sandbox.toolchain";
+/// The dynamic loader names the library, but not the directories that it searched.
+const LIBRARY_ERROR: &str = "cannot open shared object file: No such file or directory";
+const HIDDEN_LIBRARY: &str = "a shared library is missing in the sandbox, which hides most host \
+    files: declare it as an input, or add its directory to sandbox.toolchain";
 
 /// What the node knows about a command that has ended.
 #[derive(Clone, Copy)]
@@ -140,6 +144,7 @@ fn find_refusal(output: &str, end: CommandEnd) -> Option<&'static str> {
         _ if contains_any(&lowercase, &FORK_ERRORS) => Some(PROCESSES),
         _ if !end.has_network && contains_any(output, &NETWORK_ERRORS) => Some(NO_NETWORK),
         _ if output.lines().any(lacks_file_of_machine) => Some(FILE_OF_MACHINE),
+        _ if output.contains(LIBRARY_ERROR) => Some(HIDDEN_LIBRARY),
         _ => None,
     }
 }
@@ -199,6 +204,13 @@ mod tests {
             ("cat: /opt/sdk/a: No such file or directory\n", 1, false, FILE_OF_MACHINE),
             ("Error: ENOENT: no such file or directory, open '/home/a'", 1, true, FILE_OF_MACHINE),
             ("cat: src/opt/a: No such file or directory\n", 1, false, ""),
+            (
+                "a: error while loading shared libraries: libb.so.1: cannot open shared object \
+                 file: No such file or directory\n",
+                127,
+                false,
+                HIDDEN_LIBRARY,
+            ),
             ("cat: /opt/a: Is a directory\nsh: a: No such file or directory\n", 1, true, ""),
             (&format!("{long}{unshare}\n"), 1, false, NO_NAMESPACES),
             (&format!("{unshare}{long}"), 1, false, ""),
