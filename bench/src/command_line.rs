@@ -12,7 +12,7 @@ use crate::{
     comparison::{ComparisonPlan, NamedServer, compare, options::ComparisonOptions, split_name},
     fairness,
     grpc_client::plain_endpoint,
-    inputs, large_blobs, outputs,
+    inputs, large_blobs, monorepo, outputs,
     rows::{ROWS, unit_name},
     single_measurement::Server,
     upstream,
@@ -46,6 +46,8 @@ enum BenchCommand {
     Inputs(inputs::cost::CostOptions),
     /// Shows a node's disk and memory use over many actions with different input roots.
     InputsGrowth(inputs::growth::GrowthOptions),
+    /// Generates a monorepo-like Bazel workspace, and optionally measures its build on a node.
+    Monorepo(monorepo::MonorepoOptions),
     /// Measures how long a server takes to store the outputs of an action.
     Outputs(outputs::OutputsOptions),
     /// Compares small reads on an idle server with reads during large uploads and many actions.
@@ -101,6 +103,9 @@ pub fn run() -> ExitCode {
         }
         BenchCommand::InputsGrowth(options) => {
             run_single_threaded(inputs::growth::run(&options)).map(|()| true)
+        }
+        BenchCommand::Monorepo(options) => {
+            run_single_threaded(monorepo::run(&options)).map(|()| true)
         }
         BenchCommand::Outputs(options) => {
             run_single_threaded(outputs::run(&options)).map(|()| true)

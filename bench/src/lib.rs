@@ -15,6 +15,7 @@ mod inputs;
 mod large_blobs;
 mod layout;
 mod machine;
+mod monorepo;
 mod node_cpu;
 mod numbers;
 mod operations;

@@ -1,5 +1,6 @@
 //! A recent Bazel, with what Debian's lacks: BLAKE3, compression and modules.
 
+mod monorepo;
 mod proxies;
 
 use crate::Fixture;
