@@ -26,6 +26,23 @@ async fn an_idle_worker_is_ended_and_actions_and_failures_are_counted() {
     }
     let page = fixture.metrics();
     let value = |name: &str| page.value(&format!("ringforge_persistent_workers_{name}_total"));
-    let counts = ["actions", "declined", "failed"].map(|name| value(name).unwrap());
-    assert_eq!(counts, [2.0, 1.0, 1.0]);
+    let counts = ["actions", "declined", "failed", "disabled"].map(|name| value(name).unwrap());
+    assert_eq!(counts, [2.0, 1.0, 1.0, 0.0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn requests_for_disabled_workers_are_counted_and_logged_once() {
+    if !is_root("requests_for_disabled_workers_are_counted_and_logged_once") {
+        return;
+    }
+    let fixture = Fixture::start(&[]).await;
+    let key = [("persistentWorkerKey", "key")];
+    for (properties, count) in [(&[][..], 0.0), (&key, 1.0), (&key, 2.0)] {
+        fixture.client.expect_success(&Job::shell("true").platform(properties)).await;
+        let page = fixture.metrics();
+        assert_eq!(page.value("ringforge_persistent_workers_disabled_total"), Some(count));
+    }
+    let warnings = || fixture.node.log().matches("execution.persistent_workers_max").count();
+    until("the log names the setting", || warnings() > 0);
+    assert_eq!(warnings(), 1, "{}", fixture.node.log());
 }

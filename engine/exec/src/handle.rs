@@ -20,7 +20,10 @@ use crate::{
     },
 };
 use sandbox::EnforcedLimits;
-use std::sync::{Arc, Weak};
+use std::sync::{
+    Arc, Weak,
+    atomic::{AtomicU64, Ordering},
+};
 use tokio::sync::{oneshot, watch};
 
 /// The executions of a node. Cheap to clone.
@@ -38,6 +41,8 @@ pub struct Executions {
     pub(crate) input_cache: Weak<InputCache>,
     pub(crate) sandboxes: Weak<Sandboxes>,
     pub(crate) persistent_workers: Weak<PersistentWorkerPool>,
+    /// Actions that asked for a persistent worker while there is no pool.
+    pub(crate) disabled_worker_requests: Arc<AtomicU64>,
 }
 
 impl Executions {
@@ -71,10 +76,30 @@ impl Executions {
         priority: i32,
         forwarded: bool,
     ) -> Result<OperationWatch, ExecError> {
+        if action.persistent_worker.is_some() && self.persistent_workers.strong_count() == 0 {
+            self.record_disabled_worker_request();
+        }
         let action = Arc::new(action);
         let request =
             |reply| SchedulerRequest::Execute { name, action, priority, forwarded, reply };
         self.send_request(request).await?
+    }
+
+    /// The client does not learn that its actions run without a worker, so tell the operator.
+    fn record_disabled_worker_request(&self) {
+        if self.disabled_worker_requests.fetch_add(1, Ordering::Relaxed) == 0 {
+            tracing::warn!(
+                "a client asks for persistent workers, but they are off, so each action starts \
+                 its tool again; they need execution.persistent_workers_max and a node that runs \
+                 as root"
+            );
+        }
+    }
+
+    /// How many actions asked for a persistent worker while persistent workers were off.
+    #[must_use]
+    pub fn disabled_worker_requests(&self) -> u64 {
+        self.disabled_worker_requests.load(Ordering::Relaxed)
     }
 
     /// Records an action that was refused, for the log and the status page.

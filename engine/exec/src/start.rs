@@ -201,6 +201,7 @@ pub fn start_executions(
         input_cache: cache_handle,
         sandboxes: Arc::downgrade(&sandboxes),
         persistent_workers: pool_handle,
+        disabled_worker_requests: Arc::default(),
     };
     Ok(StartedExecutions {
         executions,

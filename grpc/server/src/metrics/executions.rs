@@ -6,7 +6,7 @@ use crate::metrics::{
 };
 use exec::{
     ACTION_ENDS, DurationHistogram, EndedActionCounts, ExecutionCounts, Executions, InputTotals,
-    PersistentWorkerCounts, STAGE_BUCKETS, STAGES, SchedulerCounts,
+    STAGE_BUCKETS, STAGES, SchedulerCounts,
 };
 use sandbox::SandboxStep;
 use std::cell::RefCell;
@@ -39,7 +39,8 @@ fn write_input_metrics(page: &mut MetricsPage, counts: &InputTotals) {
         .help("Disk space used by cached directories.");
 }
 
-fn write_persistent_worker_metrics(page: &mut MetricsPage, counts: &PersistentWorkerCounts) {
+fn write_persistent_worker_metrics(page: &mut MetricsPage, executions: &Executions) {
+    let counts = executions.persistent_worker_counts();
     page.gauge("ringforge_persistent_workers", counts.running).help("Running persistent workers.");
     page.counter("ringforge_persistent_workers_started_total", counts.started)
         .help("Persistent workers started.");
@@ -49,6 +50,11 @@ fn write_persistent_worker_metrics(page: &mut MetricsPage, counts: &PersistentWo
         .help("Actions run by persistent workers.");
     page.counter("ringforge_persistent_workers_declined_total", counts.fallbacks)
         .help("Actions that requested a persistent worker but ran without one.");
+    page.counter(
+        "ringforge_persistent_workers_disabled_total",
+        executions.disabled_worker_requests(),
+    )
+    .help("Actions that requested a persistent worker while persistent workers were off.");
 }
 
 fn write_schedule_metrics(page: &mut MetricsPage, counts: &SchedulerCounts) {
@@ -114,7 +120,7 @@ impl ExecutionCollector {
     pub(crate) async fn collect(&self, page: &mut MetricsPage) {
         write_execution_inbox_metrics(page, self.executions.inbox_usage());
         write_input_metrics(page, &self.executions.input_totals());
-        write_persistent_worker_metrics(page, &self.executions.persistent_worker_counts());
+        write_persistent_worker_metrics(page, &self.executions);
         let (enforced, replaced) = self.executions.sandbox_status();
         for (bound, held) in enforced.by_name() {
             page.gauge("ringforge_sandbox_bounds", held)
