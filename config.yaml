@@ -338,6 +338,11 @@ sandbox:
   network: false
   # Whether actions with the platform property network use the host's network.
   network_on_request: false
+  # Whether actions with the platform property dockerRunAsRoot run as root of a user namespace.
+  root_on_request: false
+  # Whether actions with the platform property namespaces may create namespaces, as bubblewrap
+  # does. This exposes much more of the kernel to them; see docs/security.md.
+  namespaces_on_request: false
 
 # The upstream cache. See docs/tiers.md.
 backing:

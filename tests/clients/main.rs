@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on ends there")]
 
 mod bazel_9;
+mod buildstream;
 mod caches;
 mod executors;
 mod javascript;

@@ -48,6 +48,7 @@ mod refusals;
 mod repositories;
 mod resource_limits;
 mod rootless;
+mod sandbox_modes;
 mod staging;
 mod unusual_outputs;
 mod usage;

@@ -1,13 +1,14 @@
 //! The line with which the node explains that a command failed at a limit of its sandbox.
 
 use crate::nodes::{can_execute, own_node};
-use ringforge_tests::action::Job;
+use ringforge_tests::{action::Job, cache_servers::installed_program};
 
 #[tokio::test]
 async fn a_full_tmp_and_a_refused_namespace_are_explained() {
     if !can_execute() {
         return;
     }
+    installed_program("buildstream", "bwrap");
     let limits = [("SANDBOX__TMP_BYTES_MAX", "1MiB"), ("SANDBOX__TMP_INODES_MAX", "16")];
     let node = own_node(&limits).await;
     let fill = "head -c 2M /dev/zero";
@@ -18,6 +19,7 @@ async fn a_full_tmp_and_a_refused_namespace_are_explained() {
         (format!("{fill} >/tmp/a || true"), ""),
         ("touch /tmp/a; exit 1".to_owned(), ""),
         ("unshare --net true".to_owned(), "can't create namespaces"),
+        ("bwrap --ro-bind / / true".to_owned(), "sandbox.namespaces_on_request"),
         // As Bazel runs a test.
         ("unshare --user true 2>&1".to_owned(), "can't create namespaces"),
     ] {

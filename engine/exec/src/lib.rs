@@ -35,6 +35,7 @@ pub use crate::{
         prepare::{PreparedAction, find_working_directory, prepare_action, resolve_output_path},
         requester::Requester,
         resource_limits::{ComputeResources, ResourceLimitSettings},
+        sandbox_request::AllowedPrivileges,
     },
     handle::Executions,
     inputs::{

@@ -55,8 +55,8 @@ pub use crate::{
     sandbox_step::{SandboxStep, StepFailure},
     spawner::spawner_main,
     spec::{
-        ExitReport, HostMount, InsideIds, InsideUser, ResourceUsage, SandboxLimits, SandboxSpec,
-        ScratchLimit,
+        ExitReport, HostMount, InsideIds, InsideUser, ResourceUsage, SandboxLimits, SandboxMode,
+        SandboxSpec, ScratchLimit,
     },
     sys::{landlock_abi, request_short_time_slices},
 };
@@ -71,6 +71,9 @@ pub const MOUNTER_ARGUMENT: &str = "sandbox-mounter";
 
 /// Where an action sees its input root.
 pub const EXEC_ROOT: &str = "/exec";
+
+/// The directories that an exec root must have to become `/`. The sandbox mounts its own over them.
+pub const ROOT_MOUNT_POINTS: [&str; 3] = ["dev", "proc", "tmp"];
 
 /// The directory in an overlay that is its action's exec root.
 pub const OVERLAY_ROOT: &str = "root";

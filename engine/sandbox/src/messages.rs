@@ -72,6 +72,8 @@ pub(crate) struct SandboxKey {
     /// What `uid` and `gid` are mapped to in the sandbox.
     pub(crate) inside: InsideIds,
     pub(crate) network: bool,
+    /// See [`crate::SandboxMode::is_single_use`].
+    pub(crate) is_single_use: bool,
     /// How to use the descriptors after the first [`ACTION_DESCRIPTORS`].
     pub(crate) cgroup: CgroupJoin,
     /// A serialised [`crate::spec::SandboxTemplate`], which only the init parses.

@@ -1,6 +1,7 @@
 //! Takes privileges away: from the spawner, from the init, and from the process that becomes the
 //! action. An action has one user, one group and no capability, and cannot gain any. The node's
-//! user does not exist in the sandbox.
+//! user does not exist in the sandbox. An action that runs as root has capabilities only in a
+//! nested user namespace ([`crate::action::root_user`]).
 
 use nix::unistd::{Gid, Uid, setresgid, setresuid};
 use rustix::{
@@ -25,6 +26,16 @@ const SPAWNER_CAPABILITIES: CapabilitySet = CapabilitySet::SETUID
     .union(CapabilitySet::SETGID)
     .union(CapabilitySet::SYS_RESOURCE)
     .union(CapabilitySet::SYS_ADMIN);
+
+/// What an action that runs as root may do, unless it may create namespaces: ignore the modes of
+/// its own files, and make the calls by which servers drop their privileges.
+const ROOT_USER_CAPABILITIES: CapabilitySet = CapabilitySet::CHOWN
+    .union(CapabilitySet::DAC_OVERRIDE)
+    .union(CapabilitySet::FOWNER)
+    .union(CapabilitySet::FSETID)
+    .union(CapabilitySet::KILL)
+    .union(CapabilitySet::SETGID)
+    .union(CapabilitySet::SETUID);
 
 /// Becomes the action's user and group. The process keeps its capabilities in the sandbox's user
 /// namespace: user 0 does not exist there, so the kernel does not drop them.
@@ -54,6 +65,13 @@ pub(crate) fn restrict_to_mounting() -> Result<(), StepFailure> {
 pub(crate) fn drop_capabilities() -> Result<(), StepFailure> {
     let capabilities = SecurityLayer::Capabilities.holds().then(CapabilitySet::empty);
     capabilities.map_or(Ok(()), set_capabilities).at(SandboxStep::DropPrivileges)
+}
+
+/// Keeps only [`ROOT_USER_CAPABILITIES`] of those that a new user namespace gives.
+pub(crate) fn restrict_root_user() -> Result<(), StepFailure> {
+    shrink_bounding_set(ROOT_USER_CAPABILITIES)
+        .and_then(|()| set_capabilities(ROOT_USER_CAPABILITIES))
+        .at(SandboxStep::DropPrivileges)
 }
 
 /// Drops the capabilities that the spawner does not need, for all its life.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use nix::libc;
 use serde::{Deserialize, Serialize};
 
-use crate::INSIDE_ID;
+use crate::{EXEC_ROOT, INSIDE_ID};
 
 /// getrusage(2) counts in blocks of this many bytes on every disk.
 const BLOCK_BYTES: u64 = 512;
@@ -48,6 +48,37 @@ pub struct SandboxSpec {
     pub host_network: bool,
     /// What the action may use at most.
     pub limits: SandboxLimits,
+    /// How the sandbox differs from the default one.
+    pub mode: SandboxMode,
+    /// The only directories of the exec root in which the action may write, relative to it. None:
+    /// it may write everywhere. Landlock enforces this, so [`SandboxMode::namespaces`] lifts it.
+    pub writable_directories: Option<Vec<String>>,
+}
+
+/// How a sandbox differs from the default one. Any combination is valid.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SandboxMode {
+    /// The exec root is `/`, and must have the directories [`crate::ROOT_MOUNT_POINTS`]. The action
+    /// sees no toolchain, no image and no generated files.
+    pub exec_root_is_root: bool,
+    /// The action is user 0, with capabilities over its own files and processes.
+    pub root_user: bool,
+    /// The action may create namespaces, and mount file systems in them. It then has a complete,
+    /// writable /proc and no Landlock rules for files: the kernel allows nested sandboxes only so.
+    pub namespaces: bool,
+}
+
+impl SandboxMode {
+    /// Whether the sandbox runs only one action, and shares no namespace with others.
+    #[must_use]
+    pub const fn is_single_use(self) -> bool {
+        self.exec_root_is_root || self.root_user || self.namespaces
+    }
+
+    /// Where the action sees its exec root.
+    pub(crate) const fn exec_root(self) -> &'static str {
+        if self.exec_root_is_root { "/" } else { EXEC_ROOT }
+    }
 }
 
 /// The part of a spec that decides how the sandbox is built. Sandboxes with equal templates are
@@ -63,6 +94,9 @@ pub(crate) struct SandboxTemplate {
     pub(crate) tmp_inodes_max: u64,
     /// The directory that contains the exec roots.
     pub(crate) exec_roots: PathBuf,
+    pub(crate) mode: SandboxMode,
+    /// Whether the action runs as the node's own user.
+    pub(crate) is_node_user: bool,
 }
 
 impl SandboxSpec {
@@ -82,20 +116,25 @@ impl SandboxSpec {
             devices: Vec::new(),
             host_network: false,
             limits,
+            mode: SandboxMode::default(),
+            writable_directories: None,
         }
     }
 
     /// None if the exec root has no absolute parent.
     pub(crate) fn template(&self) -> Option<SandboxTemplate> {
+        let has_toolchain = !self.mode.exec_root_is_root;
         Some(SandboxTemplate {
-            image: self.image.clone(),
+            image: self.image.clone().filter(|_| has_toolchain),
             user: self.user.clone(),
-            mounts: self.mounts.clone(),
+            mounts: if has_toolchain { self.mounts.clone() } else { Vec::new() },
             devices: self.devices.clone(),
             host_network: self.host_network,
             tmp_bytes_max: self.limits.tmp_bytes_max,
             tmp_inodes_max: self.limits.tmp_inodes_max,
             exec_roots: self.exec_root.parent().filter(|parent| parent.is_absolute())?.to_owned(),
+            mode: self.mode,
+            is_node_user: self.uid == rustix::process::geteuid().as_raw(),
         })
     }
 }
@@ -119,7 +158,8 @@ impl Default for InsideUser {
     }
 }
 
-/// The only user and group that exist in a sandbox. The user is never root.
+/// The only user and group that exist in a sandbox. The user is never root, which exists only in a
+/// nested user namespace ([`SandboxMode::root_user`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InsideIds {
     pub(crate) uid: u32,
@@ -131,6 +171,12 @@ impl InsideIds {
     #[must_use]
     pub fn new(uid: u32, gid: u32) -> Option<InsideIds> {
         (uid != 0 && i32::try_from(uid.max(gid)).is_ok()).then_some(InsideIds { uid, gid })
+    }
+
+    /// The user ID and the group ID.
+    #[must_use]
+    pub const fn get(self) -> (u32, u32) {
+        (self.uid, self.gid)
     }
 }
 

@@ -13,6 +13,8 @@ mod image;
 mod inputs;
 #[path = "limits.rs"]
 mod limits;
+#[path = "modes.rs"]
+mod modes;
 #[path = "neighbours.rs"]
 mod neighbours;
 #[path = "network.rs"]

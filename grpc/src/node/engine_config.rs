@@ -14,8 +14,8 @@ use config::{
     MetricsTls, NodeSettings, SandboxSettings, ServerSettings, text::format_size,
 };
 use exec::{
-    ComputeResources, ContainerImages, DiskUse, ExecLimits, ExecutionsConfig, InputCacheConfig,
-    NetworkAccess, OfferedDevices, PersistentWorkersConfig, SandboxConfig,
+    AllowedPrivileges, ComputeResources, ContainerImages, DiskUse, ExecLimits, ExecutionsConfig,
+    InputCacheConfig, NetworkAccess, OfferedDevices, PersistentWorkersConfig, SandboxConfig,
 };
 use net::{
     tls::Tls,
@@ -91,6 +91,10 @@ const fn network_access(settings: &SandboxSettings) -> NetworkAccess {
     }
 }
 
+const fn allowed_privileges(settings: &SandboxSettings) -> AllowedPrivileges {
+    AllowedPrivileges { root: settings.root_on_request, namespaces: settings.namespaces_on_request }
+}
+
 /// What actions may ask for, besides memory and CPUs.
 pub(crate) struct ActionOffers {
     pub(crate) devices: OfferedDevices,
@@ -108,6 +112,7 @@ pub(crate) fn executions_config(
     let slots = if execution.slots == 0 { placement.actions.len() } else { execution.slots };
     let capacity = action_limits::action_capacity(execution, placement);
     let capacity = ComputeResources { devices: devices.counts(), ..capacity };
+    let privileges = allowed_privileges(&config.sandbox);
     ExecutionsConfig {
         slots,
         capacity,
@@ -133,7 +138,10 @@ pub(crate) fn executions_config(
             tree_directories_max: limits.tree_directories_max,
             resource_limits: action_limits::action_limits(&config.sandbox, capacity),
             images,
-            platform_properties: execution.platform.with_devices(&devices),
+            platform_properties: execution
+                .platform
+                .with_devices(&devices)
+                .with_privileges(privileges),
             devices,
             network: network_access(&config.sandbox),
         },

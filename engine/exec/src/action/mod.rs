@@ -2,6 +2,7 @@
 
 pub(crate) mod container_images;
 pub(crate) mod devices;
+pub(crate) mod filesystem_root;
 pub(crate) mod input_directory;
 pub(crate) mod message;
 pub(crate) mod persistent_worker_request;
@@ -10,6 +11,7 @@ pub(crate) mod prefetched_root;
 pub(crate) mod prepare;
 pub(crate) mod requester;
 pub(crate) mod resource_limits;
+pub(crate) mod sandbox_request;
 
 use crate::action::{
     container_images::ContainerImages,

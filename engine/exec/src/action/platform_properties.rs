@@ -6,7 +6,11 @@
 use crate::{
     ExecError,
     action::{
-        container_images, devices::OfferedDevices, persistent_worker_request, resource_limits,
+        container_images,
+        devices::OfferedDevices,
+        filesystem_root::INPUT_ROOT_PROPERTY,
+        persistent_worker_request, resource_limits,
+        sandbox_request::{self, AllowedPrivileges, Privilege},
     },
 };
 use base::digest::Digest;
@@ -18,9 +22,9 @@ use std::{
 };
 
 /// The operating system.
-const OS_FAMILY_PROPERTY: &str = "OSFamily";
+pub(crate) const OS_FAMILY_PROPERTY: &str = "OSFamily";
 /// The instruction set: REAPI's name for it, then names that other tools use.
-const ISA_PROPERTIES: [&str; 3] = ["ISA", "Arch", "OSArch"];
+pub(crate) const ISA_PROPERTIES: [&str; 3] = ["ISA", "Arch", "OSArch"];
 /// `true` or `false`: whether the action uses the host's network.
 const NETWORK_PROPERTY: &str = "network";
 /// `true` or `false`: whether the action may write in every input directory. Otherwise it may only
@@ -62,7 +66,10 @@ fn is_built_in_property(name: &str) -> bool {
         || persistent_worker_request::PROPERTIES.contains(&name)
         || matches!(
             name,
-            WRITABLE_INPUTS_PROPERTY | container_images::IMAGE_PROPERTY | NETWORK_PROPERTY
+            WRITABLE_INPUTS_PROPERTY
+                | container_images::IMAGE_PROPERTY
+                | NETWORK_PROPERTY
+                | INPUT_ROOT_PROPERTY
         )
 }
 
@@ -76,7 +83,8 @@ pub(crate) fn has_own_meaning(name: &str) -> bool {
 pub struct NodeFeatures {
     /// A container image.
     pub image: bool,
-    /// A platform property that the settings declare, also by naming a device for it.
+    /// A platform property that the settings declare, also by naming a device for it or by
+    /// allowing its privilege.
     pub platform_properties: bool,
 }
 
@@ -88,9 +96,12 @@ impl NodeFeatures {
     }
 }
 
-/// The platform properties that the settings declare (`execution.platform`), by name.
+/// The platform properties that the settings declare (`execution.platform`) or allow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PlatformProperties(Arc<BTreeMap<String, AllowedValues>>);
+pub struct PlatformProperties {
+    declared: Arc<BTreeMap<String, AllowedValues>>,
+    pub(crate) privileges: AllowedPrivileges,
+}
 
 /// The values of one property that an action may ask for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -144,24 +155,32 @@ impl PlatformProperties {
                 (None, value) => _ = values.exact.insert(value.to_owned()),
             }
         }
-        Ok(Self(Arc::new(properties)))
+        Ok(Self { declared: Arc::new(properties), privileges: AllowedPrivileges::default() })
     }
 
     /// Adds the properties that stand for devices, whose values go up to the number of devices.
     #[must_use]
     pub fn with_devices(&self, devices: &OfferedDevices) -> Self {
-        let mut properties = (*self.0).clone();
+        let mut properties = (*self.declared).clone();
         for (name, max) in devices.limits() {
             let values = AllowedValues { max: Some(max), ..AllowedValues::default() };
             properties.insert(name.to_owned(), values);
         }
-        Self(Arc::new(properties))
+        Self { declared: Arc::new(properties), privileges: self.privileges }
+    }
+
+    /// Also admits the actions that ask for these privileges.
+    #[must_use]
+    pub fn with_privileges(self, privileges: AllowedPrivileges) -> Self {
+        Self { privileges, ..self }
     }
 
     /// A hash of all entries; 0 for none. Nodes with the same one accept the same actions.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
-        fingerprint_names(&self.entries().collect::<Vec<_>>())
+        let allowed = Privilege::ALL.into_iter().filter(|one| one.is_in(self.privileges));
+        let settings = allowed.map(|privilege| privilege.setting().to_owned());
+        fingerprint_names(&self.entries().chain(settings).collect::<Vec<_>>())
     }
 
     /// The features that an action needs and that other nodes may not have.
@@ -185,9 +204,14 @@ impl PlatformProperties {
                 if !matches_machine {
                     return Err(self.unsupported_property_error(property));
                 }
-            } else if self.0.get(name).is_some_and(|values| values.allow(value)) {
+            } else if self.declared.get(name).is_some_and(|values| values.allow(value)) {
                 features.platform_properties = true;
-            } else {
+            } else if let Some(privilege) = Privilege::requested_by(name, value) {
+                if !privilege.is_in(self.privileges) {
+                    return Err(privilege.refusal());
+                }
+                features.platform_properties = true;
+            } else if !sandbox_request::PROPERTIES.contains(&name.as_str()) {
                 return Err(self.unsupported_property_error(property));
             }
         }
@@ -196,7 +220,7 @@ impl PlatformProperties {
 
     /// Names the values that the node offers for this property, or else all its properties.
     fn unsupported_property_error(&self, Property { name, value }: &Property) -> ExecError {
-        let offered: Vec<String> = match self.0.get(name) {
+        let offered: Vec<String> = match self.declared.get(name) {
             Some(values) => values.entries(name).collect(),
             None => {
                 let machine = machine_properties().map(|(name, value)| format!("{name}={value}"));
@@ -213,7 +237,7 @@ impl PlatformProperties {
 
     /// The entries as the settings write them, sorted.
     fn entries(&self) -> impl Iterator<Item = String> {
-        self.0.iter().flat_map(|(name, values)| values.entries(name))
+        self.declared.iter().flat_map(|(name, values)| values.entries(name))
     }
 }
 
@@ -239,16 +263,19 @@ pub(crate) fn fingerprint_names(names: &[String]) -> u64 {
     }
 }
 
+/// The value of the first property with this name.
+pub(crate) fn property_value<'a>(platform: Option<&'a Platform>, name: &str) -> Option<&'a str> {
+    let property = platform?.properties.iter().find(|property| property.name == name)?;
+    Some(&property.value)
+}
+
 /// The value of a property that is `true` or `false`; `None` where the platform does not have it.
 ///
 /// # Errors
 /// `Invalid` for any other value.
 fn boolean_property(platform: Option<&Platform>, name: &str) -> Result<Option<bool>, ExecError> {
-    let mut properties = platform.into_iter().flat_map(|platform| &platform.properties);
-    let Some(property) = properties.find(|property| property.name == name) else {
-        return Ok(None);
-    };
-    match property.value.as_str() {
+    let Some(value) = property_value(platform, name) else { return Ok(None) };
+    match value {
         "true" => Ok(Some(true)),
         "false" => Ok(Some(false)),
         _ => {
@@ -299,7 +326,7 @@ pub(crate) fn is_network_allowed(
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     fn offers(entries: &[&str]) -> Result<PlatformProperties, String> {
@@ -308,7 +335,7 @@ mod tests {
         )
     }
 
-    fn platform_of(asked: &[(&str, &str)]) -> Platform {
+    pub(crate) fn platform_of(asked: &[(&str, &str)]) -> Platform {
         let property = |(name, value): &(&str, &str)| Property {
             name: (*name).to_owned(),
             value: (*value).to_owned(),
@@ -367,6 +394,35 @@ mod tests {
         assert!(some.required_features(Some(&both)).is_ok(), "each of them holds");
         let one = platform_of(&[("pool", "linux"), ("pool", "gpu")]);
         assert!(some.required_features(Some(&one)).is_err(), "each of them has to hold");
+    }
+
+    #[test]
+    fn a_privilege_needs_its_setting_and_a_node_with_the_same_settings() {
+        let with = |root, namespaces| {
+            offers(&[]).unwrap().with_privileges(AllowedPrivileges { root, namespaces })
+        };
+        let (none, root, namespaces) = (with(false, false), with(true, false), with(false, true));
+        let declared = offers(&["dockerRunAsRoot=*"]).unwrap();
+        for (offers, property, expected) in [
+            (&none, ("dockerRunAsRoot", "false"), Ok(false)),
+            (&none, ("unixUID", "7"), Ok(false)),
+            (&none, ("unixGID", "0"), Ok(false)),
+            (&none, ("unixUID", "0"), Err("sandbox.root_on_request")),
+            (&namespaces, ("dockerRunAsRoot", "True"), Err("sandbox.root_on_request")),
+            (&root, ("namespaces", "true"), Err("sandbox.namespaces_on_request")),
+            (&root, ("dockerRunAsRoot", "true"), Ok(true)),
+            (&root, ("unixUID", "0"), Ok(true)),
+            (&namespaces, ("namespaces", "true"), Ok(true)),
+            (&declared, ("dockerRunAsRoot", "true"), Ok(true)),
+        ] {
+            match (offers.required_features(Some(&platform_of(&[property]))), expected) {
+                (Ok(features), Ok(needs)) => assert_eq!(features.platform_properties, needs),
+                (Err(error), Err(named)) => assert!(error.to_string().contains(named), "{error}"),
+                (found, _) => panic!("{property:?} of {offers:?}: {found:?}"),
+            }
+        }
+        let all = [none, root, namespaces, declared, with(true, true)];
+        assert_eq!(BTreeSet::from(all.map(|offers| offers.fingerprint())).len(), 5);
     }
 
     #[test]

@@ -6,12 +6,14 @@ use crate::{
     action::{
         container_images::LocalImage,
         devices::RequestedDevices,
+        filesystem_root::{FilesystemRoot, RootPlacement, may_have_mount_points},
         message::{MESSAGE_BYTES_MAX, check_message_size, decode_message},
         persistent_worker_request::{PersistentWorkerRequest, requested_worker},
         platform_properties::{NodeFeatures, is_network_allowed, wants_writable_inputs},
         prefetched_root::PrefetchedRoot,
         requester::{Requester, clean_text},
         resource_limits,
+        sandbox_request::SandboxRequest,
     },
 };
 use base::{
@@ -74,6 +76,8 @@ pub struct PreparedAction {
     pub(crate) image: Option<Arc<LocalImage>>,
     /// Whether it uses the host's network.
     pub(crate) network: bool,
+    /// Its user and privileges, and the place of its input root.
+    pub(crate) sandbox: SandboxRequest,
     /// The persistent worker that may run it.
     pub(crate) persistent_worker: Option<PersistentWorkerRequest>,
     /// The client that it runs for. Clients share no persistent worker; with `None`, the action
@@ -177,8 +181,6 @@ pub async fn prepare_action(
     let platform = action.platform.as_ref().or(command_platform(&command));
     let features = limits.platform_properties.required_features(platform)?;
     let devices = limits.devices.requested(platform);
-    // A persistent worker would keep the devices while it is idle.
-    let persistent_worker = requested_worker(platform)?.filter(|_| devices.is_empty());
     let writable_inputs = wants_writable_inputs(platform)?;
     let resource_limits = resource_limits::requested_limits(platform, &limits.resource_limits)?;
     let network = is_network_allowed(platform, limits.network)?;
@@ -192,6 +194,13 @@ pub async fn prepare_action(
     check_arguments(&command.arguments, &environment)?;
     check_path(&command.working_directory, "working_directory")?;
     let outputs = output_spec(&command, limits)?;
+    let filesystem_root =
+        find_filesystem_root(blobs, input_root, platform, (&command, &outputs), limits).await?;
+    let privileges = limits.platform_properties.privileges;
+    let sandbox = SandboxRequest::new(platform, privileges, filesystem_root)?;
+    // A persistent worker has the default sandbox, and would keep the devices while it is idle.
+    let fits_worker = devices.is_empty() && sandbox == SandboxRequest::default();
+    let persistent_worker = requested_worker(platform)?.filter(|_| fits_worker);
     // Last, because it may take minutes. What was looked up before is too old then.
     let image = limits.images.find(platform).await?;
     if let Some(image) = &image {
@@ -224,10 +233,31 @@ pub async fn prepare_action(
         features,
         image,
         network,
+        sandbox,
         persistent_worker,
         caller: None,
         immediate_updates: false,
     })
+}
+
+/// Returns `None` unless the action's input root is to be `/`.
+async fn find_filesystem_root(
+    blobs: &Cas,
+    input_root: Digest,
+    platform: Option<&Platform>,
+    (command, outputs): (&Command, &OutputSpec),
+    limits: &ExecLimits,
+) -> Result<Option<FilesystemRoot>, ExecError> {
+    let placement = RootPlacement::of(platform)?;
+    if placement == RootPlacement::ExecRoot {
+        return Ok(None);
+    }
+    let encoded = read_encoded(blobs, input_root, limits).await?;
+    let root = match may_have_mount_points(&encoded) {
+        true => decode_message(input_root, encoded, &mut { MESSAGE_FIELDS_MAX })?,
+        false => reapi::Directory::default(),
+    };
+    placement.resolve(&root, &command.working_directory, outputs)
 }
 
 /// Reads a Command, and looks the input root up meanwhile.
@@ -260,18 +290,24 @@ async fn read_message<M: Message + prost::Name + Default>(
     digest: Digest,
     limits: &ExecLimits,
 ) -> Result<M, ExecError> {
+    let encoded = read_encoded(blobs, digest, limits).await?;
+    decode_message(digest, encoded, &mut { MESSAGE_FIELDS_MAX })
+}
+
+async fn read_encoded(
+    blobs: &Cas,
+    digest: Digest,
+    limits: &ExecLimits,
+) -> Result<Bytes, ExecError> {
     check_message_size(&digest)?;
     if digest.size() > limits.tree_bytes_max {
         let message = format!("blob {digest} is larger than limits.tree_bytes_max");
         return Err(ExecError::Invalid(message));
     }
-    let encoded: Bytes = match blobs.read(digest, digest.size()).await {
-        Ok(encoded) => encoded,
-        Err(BlobError::NotFound(digest)) => return Err(ExecError::MissingBlobs(vec![digest])),
-        Err(other) => return Err(ExecError::Store(other)),
-    };
-    let mut room = MESSAGE_FIELDS_MAX;
-    decode_message(digest, encoded, &mut room)
+    blobs.read(digest, digest.size()).await.map_err(|error| match error {
+        BlobError::NotFound(digest) => ExecError::MissingBlobs(vec![digest]),
+        other => ExecError::Store(other),
+    })
 }
 
 /// Parses a digest field of a message that belongs to an action; `function` is that of the action.
@@ -472,6 +508,7 @@ mod tests {
                 features: NodeFeatures::default(),
                 image: None,
                 network: false,
+                sandbox: SandboxRequest::default(),
                 persistent_worker: None,
                 caller: None,
                 immediate_updates: false,

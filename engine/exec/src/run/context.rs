@@ -149,7 +149,7 @@ impl WorkerContext {
             uid: owner.uid,
             gid: owner.host_user().gid,
             image: action.image.as_ref().map(|image| image.root.clone()),
-            user: action.image.as_ref().map(|image| image.process.user.clone()).unwrap_or_default(),
+            user: action.sandbox.user(action.image.as_ref().map(|image| &image.process.user)),
             // An image replaces the node's toolchain as a whole.
             mounts: match action.image {
                 Some(_) => Vec::new(),
@@ -158,6 +158,8 @@ impl WorkerContext {
             devices: Vec::new(),
             host_network: action.network,
             limits: self.sandbox_config.limits,
+            mode: action.sandbox.mode,
+            writable_directories: action.sandbox.writable_directories.clone(),
         }
     }
 

@@ -2,7 +2,7 @@
 //! kernel reports denials only to the program, so the node matches its messages.
 
 use crate::run::live_output::{OutputFiles, node_line};
-use sandbox::ScratchLimit;
+use sandbox::{SandboxMode, ScratchLimit};
 use std::{fs::File, io, os::unix::fs::FileExt};
 
 /// How much of the end of each output stream is searched, in bytes.
@@ -30,7 +30,13 @@ const REFUSED_CALL_ERRORS: [&str; 4] =
     ["operation not permitted", "eperm", "function not implemented", "enosys"];
 /// A stack trace has the call and the error on different lines.
 const NEARBY_LINES: usize = 3;
-const NO_NAMESPACES: &str = "actions can't create namespaces: disable the tool's own sandbox";
+const NO_NAMESPACES: &str = "this action can't create namespaces: disable the tool's own sandbox, \
+    or request them with the platform property namespaces=true, and allow them with \
+    sandbox.namespaces_on_request";
+/// ENOSPC for a new namespace as bwrap and unshare print it, in lowercase.
+const NAMESPACE_LIMIT_ERRORS: [&str; 2] = ["_namespaces exceeded", "unshare failed: no space left"];
+const NAMESPACE_LIMIT: &str = "an action may have 256 namespaces of each kind, and no cgroup \
+    namespace if the node does not run as root";
 
 const NO_32_BIT_SOCKETS: &str = "a 32-bit x86 program can't create sockets through socketcall(2), \
                                  as glibc and Go do: use a 64-bit build, or run the action locally";
@@ -87,6 +93,7 @@ pub(crate) struct CommandEnd {
     pub(crate) exit_code: i32,
     pub(crate) has_network: bool,
     pub(crate) scratch_limit: Option<ScratchLimit>,
+    pub(crate) mode: SandboxMode,
 }
 
 /// Appends a line to the standard error of a command that failed, if the sandbox seems to be why.
@@ -137,12 +144,14 @@ fn find_refusal(output: &str, end: CommandEnd) -> Option<&'static str> {
         (FILE_TOO_LARGE_EXIT_CODE, _) => Some(FILE_TOO_LARGE),
         (_, Some(ScratchLimit::Bytes)) => Some(TMP_BYTES),
         (_, Some(ScratchLimit::Inodes)) => Some(TMP_INODES),
-        _ if lacks_namespace(&lowercase) => Some(NO_NAMESPACES),
+        _ if contains_any(&lowercase, &NAMESPACE_LIMIT_ERRORS) => Some(NAMESPACE_LIMIT),
+        _ if !end.mode.namespaces && lacks_namespace(&lowercase) => Some(NO_NAMESPACES),
         _ if lowercase.lines().any(is_out_of_space) => Some(TMP_PERHAPS),
         _ if lowercase.lines().any(lacks_socketcall) => Some(NO_32_BIT_SOCKETS),
         _ if lowercase.lines().any(is_out_of_files) => Some(OPEN_FILES),
         _ if contains_any(&lowercase, &FORK_ERRORS) => Some(PROCESSES),
         _ if !end.has_network && contains_any(output, &NETWORK_ERRORS) => Some(NO_NETWORK),
+        _ if end.mode.exec_root_is_root => None,
         _ if output.lines().any(lacks_file_of_machine) => Some(FILE_OF_MACHINE),
         _ if output.contains(LIBRARY_ERROR) => Some(HIDDEN_LIBRARY),
         _ => None,
@@ -217,7 +226,8 @@ mod tests {
         ] {
             let mut file = tempfile::tempfile().unwrap();
             file.write_all(stderr.as_bytes()).unwrap();
-            let end = CommandEnd { exit_code, has_network, scratch_limit: None };
+            let mode = SandboxMode::default();
+            let end = CommandEnd { exit_code, has_network, scratch_limit: None, mode };
             note_refusal(&tempfile::tempfile().unwrap(), &file, end).unwrap();
             file.rewind().unwrap();
             let mut whole = String::new();
@@ -225,6 +235,23 @@ mod tests {
             let added = whole.strip_prefix(stderr).unwrap().trim();
             assert_eq!(added.strip_prefix("ringforge: ").unwrap_or_default(), note, "{whole:.200}");
             assert!(note.is_empty() || whole.lines().last().unwrap().ends_with(note));
+        }
+    }
+
+    #[test]
+    fn a_note_fits_the_mode_of_the_sandbox() {
+        let nested = SandboxMode { namespaces: true, ..SandboxMode::default() };
+        let own_root = SandboxMode { exec_root_is_root: true, ..SandboxMode::default() };
+        let bwrap = "bwrap: Creating new namespace failed: nesting depth or \
+                     /proc/sys/user/max_*_namespaces exceeded (ENOSPC)";
+        for (mode, output, note) in [
+            (nested, "unshare: unshare failed: Operation not permitted", None),
+            (nested, "unshare: unshare failed: No space left on device", Some(NAMESPACE_LIMIT)),
+            (nested, bwrap, Some(NAMESPACE_LIMIT)),
+            (own_root, "cat: /etc/a: No such file or directory", None),
+        ] {
+            let end = CommandEnd { exit_code: 1, has_network: false, scratch_limit: None, mode };
+            assert_eq!(find_refusal(output, end), note, "{output}");
         }
     }
 }

@@ -99,7 +99,8 @@ impl ActionRun<'_> {
         if is_whole {
             // Without the note the result is as good.
             let (exit_code, has_network) = (self.result.exit_code, action.network);
-            let end = CommandEnd { exit_code, has_network, scratch_limit };
+            let end =
+                CommandEnd { exit_code, has_network, scratch_limit, mode: action.sandbox.mode };
             let _ = note_refusal(&output.stdout, &output.stderr, end);
         }
         output.end(is_whole);

@@ -2,7 +2,10 @@
 //! for signals and abstract sockets. They do not replace the mounts, since Landlock has no right
 //! for chmod, chown, utimes or setxattr.
 
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::{
+    os::fd::{BorrowedFd, OwnedFd},
+    path::Path,
+};
 
 use ::landlock::{
     ABI, Access, AccessFs, BitFlags, CompatLevel, Compatible, PathBeneath, PathFd, Ruleset,
@@ -12,10 +15,10 @@ use nix::libc;
 use rustix::fs::FileType;
 
 use crate::{
-    EXEC_ROOT,
     action::OutputStreams,
     sandbox_step::{SandboxStep, StepFailure},
     security_layer::SecurityLayer,
+    spec::SandboxSpec,
     sys,
 };
 
@@ -26,7 +29,12 @@ const REQUIRED_ABI: ABI = ABI::V2;
 pub(crate) const NEWEST_ABI: ABI = ABI::V6;
 
 /// The rules that need no action. The action's exec root and its streams are added later.
-pub(crate) struct LandlockRules(RulesetCreated);
+pub(crate) enum LandlockRules {
+    /// Rules for files, and scopes.
+    Complete(RulesetCreated),
+    /// For an action that may mount, which the kernel denies to a process with rules for files.
+    ScopesOnly,
+}
 
 impl LandlockRules {
     /// Allows reading and executing everywhere, and writing below /dev and in the `scratch`
@@ -46,16 +54,26 @@ impl LandlockRules {
         // The only files below /dev are devices and what lies in a scratch directory.
         let access = AccessFs::from_file(NEWEST_ABI) & !AccessFs::Execute;
         ruleset = allow_path(ruleset, "/dev", access)?;
-        Ok(LandlockRules(ruleset))
+        Ok(LandlockRules::Complete(ruleset))
     }
 
     /// Adds the action's exec root and streams, and enforces the rules for this process and all
     /// that it starts.
-    pub(crate) fn enforce(self, streams: OutputStreams<'_>) -> Result<(), StepFailure> {
-        let mut ruleset = allow_path(self.0, EXEC_ROOT, write_access())?;
-        for stream in [streams.0, streams.1] {
-            ruleset = allow_reopening(ruleset, stream).map_err(ruleset_failure)?;
-        }
+    pub(crate) fn enforce(
+        self,
+        spec: &SandboxSpec,
+        streams: OutputStreams<'_>,
+    ) -> Result<(), StepFailure> {
+        let ruleset = match self {
+            LandlockRules::Complete(ruleset) => [streams.0, streams.1]
+                .into_iter()
+                .try_fold(allow_exec_root(ruleset, spec)?, allow_reopening),
+            // Without scopes in the kernel, this ruleset does nothing.
+            LandlockRules::ScopesOnly => {
+                Ruleset::default().scope(Scope::from_all(NEWEST_ABI)).and_then(Ruleset::create)
+            }
+        };
+        let ruleset = ruleset.map_err(ruleset_failure)?;
         if SecurityLayer::Landlock.holds() {
             ruleset.restrict_self().map_err(ruleset_failure)?;
         }
@@ -84,9 +102,22 @@ fn write_access() -> BitFlags<AccessFs> {
         & !(AccessFs::MakeChar | AccessFs::MakeBlock | AccessFs::IoctlDev)
 }
 
+/// Allows writing in the exec root, or in those of its writable directories that exist.
+fn allow_exec_root(
+    ruleset: RulesetCreated,
+    spec: &SandboxSpec,
+) -> Result<RulesetCreated, StepFailure> {
+    let root = Path::new(spec.mode.exec_root());
+    let Some(directories) = &spec.writable_directories else {
+        return allow_path(ruleset, root, write_access());
+    };
+    let mut paths = directories.iter().map(|name| root.join(name)).filter(|path| path.is_dir());
+    paths.try_fold(ruleset, |ruleset, path| allow_path(ruleset, path, write_access()))
+}
+
 fn allow_path(
     ruleset: RulesetCreated,
-    path: &str,
+    path: impl AsRef<Path>,
     access: BitFlags<AccessFs>,
 ) -> Result<RulesetCreated, StepFailure> {
     let opened_path = PathFd::new(path).map_err(ruleset_failure)?;

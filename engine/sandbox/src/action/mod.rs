@@ -5,6 +5,7 @@ pub(crate) mod exec;
 pub(crate) mod landlock;
 pub(crate) mod preforked_action;
 pub(crate) mod rlimits;
+pub(crate) mod root_user;
 
 use std::{
     convert::Infallible,
@@ -16,8 +17,9 @@ use nix::sys::signal::{SigSet, SigmaskHow, sigprocmask};
 use rustix::fs::{FileType, Mode, OFlags};
 
 use crate::{
-    DEFAULT_PATH, EXEC_ROOT,
+    DEFAULT_PATH,
     action::{exec::ExecArguments, landlock::LandlockRules},
+    init::single_use::SingleUseSandbox,
     privileges,
     sandbox_step::{SandboxStep, StepContext, StepFailure},
     spec::SandboxSpec,
@@ -27,6 +29,15 @@ use crate::{
 /// Standard output and standard error of the action.
 pub(crate) type OutputStreams<'a> = (BorrowedFd<'a>, BorrowedFd<'a>);
 
+/// What the action's process needs of its sandbox.
+#[derive(Clone, Copy)]
+pub(crate) struct ProcessSetup<'a> {
+    /// Mounts of the scratch directories.
+    pub(crate) scratch: &'a [OwnedFd],
+    /// With the init's secret. None in the default mode.
+    pub(crate) single_use: Option<(&'a SingleUseSandbox, u64)>,
+}
+
 /// A process that only lacks its action.
 pub(crate) struct PreparedProcess {
     landlock: LandlockRules,
@@ -34,10 +45,20 @@ pub(crate) struct PreparedProcess {
 
 /// Takes every step that needs no action. The order matters. The process has the seccomp filters of
 /// its init.
-pub(crate) fn prepare_process(scratch: &[OwnedFd]) -> Result<PreparedProcess, StepFailure> {
-    privileges::drop_capabilities()?; // the init keeps the right to mount
+pub(crate) fn prepare_process(setup: ProcessSetup<'_>) -> Result<PreparedProcess, StepFailure> {
+    let may_mount = setup.single_use.is_some_and(|(sandbox, _)| sandbox.mode.namespaces);
+    // Either way the process loses the init's right to change the sandbox's mounts.
+    match setup.single_use {
+        Some((SingleUseSandbox { root_user: Some(user), .. }, secret)) => {
+            user.become_root(may_mount, secret)?;
+        }
+        _ => privileges::drop_capabilities()?,
+    }
     start_session().at(SandboxStep::Session)?;
-    let landlock = LandlockRules::prepare(scratch)?; // a second barrier behind the mount attributes
+    let landlock = match may_mount {
+        true => LandlockRules::ScopesOnly,
+        false => LandlockRules::prepare(setup.scratch)?,
+    };
     Ok(PreparedProcess { landlock })
 }
 
@@ -60,10 +81,10 @@ impl PreparedProcess {
         sys::end_on_termination().at(SandboxStep::Session)?;
         // Only descriptors 0, 1 and 2 survive the exec.
         redirect_streams(stdin, streams).at(SandboxStep::Session)?;
-        let directory = Path::new(EXEC_ROOT).join(&spec.working_directory);
+        let directory = Path::new(spec.mode.exec_root()).join(&spec.working_directory);
         rustix::process::chdir(&directory).at_path(SandboxStep::WorkingDirectory, &directory)?;
         let command = ExecArguments::new(&spec.arguments, &spec.environment)?;
-        self.landlock.enforce(streams)?;
+        self.landlock.enforce(spec, streams)?;
         rlimits::set_rlimits(&spec.limits)?; // after the sandbox's own last open(2)
         sys::allow_huge_pages(); // the spawner runs without them
         exec::exec_first_candidate(&command)

@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use rustix::io::{Errno, retry_on_intr};
 
 use crate::{
-    action,
+    action::{self, ProcessSetup},
     messages::{self, InitCommand, SandboxNotice},
     sandbox_step::{SandboxStep, StepContext, StepFailure},
     spec::SandboxSpec,
@@ -76,14 +76,14 @@ impl PreforkedAction {
 /// Starts the program at once if the action is already known. Gives the pid of the program. If it
 /// could not be started, the process has reported why.
 pub(crate) fn fork_and_exec(
-    scratch: &[OwnedFd],
+    setup: ProcessSetup<'_>,
     stack: &mut [u8],
     spec: &SandboxSpec,
     streams: [BorrowedFd<'_>; 3],
     report: BorrowedFd<'_>,
 ) -> Result<Pid, StepFailure> {
     let started = sys::vfork_with_stack(stack, || {
-        let prepared = action::prepare_process(scratch);
+        let prepared = action::prepare_process(setup);
         let outcome = prepared.and_then(|prepared| prepared.exec_program(spec, streams));
         report_failure(report, outcome)
     });
@@ -95,7 +95,7 @@ fn wait_and_exec(
     scratch: &[OwnedFd],
     spec: &Mutex<Option<SandboxSpec>>,
 ) -> ! {
-    let prepared = action::prepare_process(scratch);
+    let prepared = action::prepare_process(ProcessSetup { scratch, single_use: None });
     action::prefault_memory();
     // From here until the next message it is the init's turn, so allocate nothing.
     let _ = rustix::io::write(command_socket, WAITING);

@@ -63,6 +63,7 @@ impl EtcFiles {
             template.image.as_ref().map(|root| read_account_file(root, name)).unwrap_or_default()
         };
         let InsideUser { name, ids: InsideIds { uid, gid }, home } = &template.user;
+        let (name, uid) = if template.mode.root_user { ("root", &0) } else { (&**name, uid) };
         let home = home.as_deref().unwrap_or(Path::new(DEFAULT_HOME)).display();
         let user = format!("{name}:x:{uid}:{gid}:{name}:{home}:/bin/sh");
         EtcFiles {
@@ -122,6 +123,7 @@ fn merge_passwd(image: &str, user: &str) -> String {
     let (name, uid) = name_and_id(user);
     match image.lines().map(name_and_id).find(|(_, id)| *id == uid) {
         Some((other, _)) if other != name => add_missing(&format!("{user}\n{image}"), PASSWD),
+        _ if uid == Some("0") => add_missing(image, [user, PASSWD[1]]),
         _ => add_missing(image, [PASSWD[0], user, PASSWD[1]]),
     }
 }

@@ -14,6 +14,8 @@
 //!    ends, and the next action gets a new sandbox.
 //! 5. Otherwise the init unmounts the exec root, preforks the next process and tells the node until
 //!    when the sandbox can be used ([`reset_sandbox`]). It goes on with step 2.
+//!
+//! A sandbox that is not in the default mode ends after step 3 ([`single_use`]).
 
 pub(crate) mod etc_files;
 pub(crate) mod image;
@@ -22,6 +24,7 @@ pub(crate) mod mounts;
 pub(crate) mod network;
 pub(crate) mod proc;
 pub(crate) mod reaper;
+pub(crate) mod single_use;
 pub(crate) mod writable_image;
 
 use std::{
@@ -42,18 +45,21 @@ use rustix::{
 };
 
 use crate::{
-    action::preforked_action::{self, PreforkedAction},
+    action::{
+        ProcessSetup,
+        preforked_action::{self, PreforkedAction},
+    },
     cgroup,
     init::{
         etc_files::EtcFiles, leftovers::CleanState, mounts::HostMounts, reaper::Reaper,
-        writable_image::WritableDirectories,
+        single_use::SingleUseSandbox, writable_image::WritableDirectories,
     },
     messages::{self, CgroupJoin, InitCommand, MonotonicInstant, SandboxNotice},
     privileges,
     sandbox_step::{SandboxStep, StepContext, StepFailure},
     seccomp::SeccompFilters,
     security_layer::SecurityLayer,
-    spec::{ExitReport, ScratchLimit},
+    spec::{ExitReport, SandboxMode, ScratchLimit},
     sys,
 };
 
@@ -136,6 +142,8 @@ struct BuiltSandbox {
     last_pid_file: Option<File>,
     /// Whether the last action had an overlay.
     has_overlay: bool,
+    /// None in the default mode.
+    single_use: Option<SingleUseSandbox>,
 }
 
 /// Builds the sandbox and runs actions in it until it cannot be used again. Exits with 0 if its
@@ -206,19 +214,26 @@ fn build_sandbox(context: &InitContext<'_>) -> Result<BuiltSandbox, StepFailure>
     let scratch = mounts::mount_scratch(&template, &writable)?;
     mounts::mount_terminals()?;
     let last_pid_file = proc::open_last_pid_file();
-    proc::mount_proc()?;
+    let single_use = SingleUseSandbox::prepare(&template)?;
+    // A nested sandbox can mount its own /proc only while a complete one is visible.
+    if !template.mode.namespaces {
+        proc::mount_proc()?;
+    }
     privileges::restrict_to_mounting()?; // from here on only CAP_SYS_ADMIN is needed
     let has_own_network = !network::uses_host_network(template.host_network);
-    let clean_state = CleanState::record(has_own_network, writable.copied_paths()).ok();
+    let record = || CleanState::record(has_own_network, writable.copied_paths()).ok();
+    let clean_state = single_use.is_none().then(record).flatten();
     drop(writable);
     let mut stack = vec![0; STACK_BYTES];
     let has_cgroup = !matches!(context.cgroup, CgroupJoin::V1 { .. });
     if has_cgroup {
         enter_cgroup(context, &[])?;
     }
-    // What later steps need of the calls that it denies, they make with the secret.
-    context.filter.install_for_sandbox()?;
-    let preforked = if has_cgroup && !context.is_awaited {
+    if single_use.is_none() {
+        // What later steps need of the calls that it denies, they make with the secret.
+        context.filter.install_for_sandbox(SandboxMode::default())?;
+    }
+    let preforked = if has_cgroup && !context.is_awaited && single_use.is_none() {
         Some(PreforkedAction::prefork(&scratch, &mut stack)?)
     } else {
         None
@@ -231,6 +246,7 @@ fn build_sandbox(context: &InitContext<'_>) -> Result<BuiltSandbox, StepFailure>
         clean_state,
         last_pid_file,
         has_overlay: false,
+        single_use,
     })
 }
 
@@ -259,6 +275,10 @@ fn run_action(
     let spec = messages::spec_from_file(action.spec.as_fd()).at(SandboxStep::ReadSpec)?;
     sandbox.has_overlay = action.overlay.is_some();
     mounts::mount_exec_root(&spec, action.overlay.take(), context.filter.init_secret)?;
+    if let Some(single_use) = &sandbox.single_use {
+        single_use.isolate_exec_root(sandbox.has_overlay)?;
+        context.filter.install_for_sandbox(single_use.mode)?;
+    }
     let started = SystemTime::now();
     // The init keeps no copy of the streams: who reads them sees at once when the action closes
     // them.
@@ -272,8 +292,13 @@ fn run_action(
         }
         None => {
             let streams = [&stdin, &stdout, &stderr].map(AsFd::as_fd);
-            let (scratch, stack) = (&*sandbox.scratch, &mut sandbox.stack);
-            preforked_action::fork_and_exec(scratch, stack, &spec, streams, action.report.as_fd())?
+            let single_use = sandbox.single_use.as_ref();
+            let setup = ProcessSetup {
+                scratch: &sandbox.scratch,
+                single_use: single_use.map(|sandbox| (sandbox, context.filter.init_secret)),
+            };
+            let (stack, report) = (&mut sandbox.stack, action.report.as_fd());
+            preforked_action::fork_and_exec(setup, stack, &spec, streams, report)?
         }
     };
     drop((stdin, stdout, stderr));

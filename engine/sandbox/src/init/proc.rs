@@ -3,7 +3,7 @@
 
 use std::{
     fs::File,
-    os::fd::{AsFd, OwnedFd},
+    os::fd::{AsFd, BorrowedFd, OwnedFd},
     path::Path,
 };
 
@@ -84,6 +84,12 @@ pub(crate) fn open_last_pid_file() -> Option<File> {
         Mode::empty(),
     );
     file.ok().map(File::from)
+}
+
+/// Writes a file below `proc` with one call, as the kernel requires.
+pub(crate) fn write_file(proc: BorrowedFd<'_>, path: &Path, text: &str) -> rustix::io::Result<()> {
+    let file = rustix::fs::openat(proc, path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
+    rustix::io::write(file, text.as_bytes()).map(drop)
 }
 
 /// Which entries /proc has depends on how the kernel was built.

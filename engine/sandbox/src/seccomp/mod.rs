@@ -17,6 +17,7 @@ use crate::{
     sandbox_step::{SandboxStep, StepFailure},
     seccomp::{bpf::CallVerdict, compat::CompatAbi},
     security_layer::SecurityLayer,
+    spec::SandboxMode,
     sys,
 };
 
@@ -66,8 +67,10 @@ const SET_LIFETIME_HINT: u64 = 1036;
 /// The pid of an init in its sandbox.
 const INIT_PID: u64 = 1;
 
-/// Calls that are needed to build a sandbox. Only the filter of the sandbox denies them.
-const SANDBOX_BUILD_CALLS: [i64; 14] = [
+/// Calls that are needed to build a sandbox, ours or one that an action nests in it. Only the
+/// filter of the sandbox denies them.
+const SANDBOX_BUILD_CALLS: [i64; 16] = [
+    libc::SYS_chroot,
     libc::SYS_mount,
     libc::SYS_umount2,
     libc::SYS_pivot_root,
@@ -79,6 +82,7 @@ const SANDBOX_BUILD_CALLS: [i64; 14] = [
     libc::SYS_fsmount,
     libc::SYS_mount_setattr,
     libc::SYS_sethostname,
+    libc::SYS_setdomainname,
     libc::SYS_clone,
     libc::SYS_clone3,
     libc::SYS_unshare,
@@ -92,8 +96,8 @@ const INIT_CALLS: [i64; 4] =
 /// The index of that argument. None of the calls has so many.
 const SECRET_INDEX: u8 = 5;
 
-/// Two compiled filters; a call has to pass both. The kernel takes longer to install a filter than
-/// to apply it to a short action, so no action installs one: all inherit both.
+/// The compiled filters; a call has to pass two. The kernel takes longer to install a filter than
+/// to apply it to a short action, so no action installs one: all inherit them.
 pub(crate) struct SeccompFilters {
     /// Installed by the spawner and inherited by every process that it starts. Has all rules for
     /// 32-bit calls, which neither the spawner nor an init makes.
@@ -101,13 +105,16 @@ pub(crate) struct SeccompFilters {
     /// Installed by each init, once it has built its sandbox. Contains only
     /// [`SANDBOX_BUILD_CALLS`].
     sandbox: BpfProgram,
+    /// Replaces `sandbox` if the action may create namespaces. It denies only clone3(2), whose
+    /// further arguments no nested sandbox needs.
+    sandbox_with_namespaces: BpfProgram,
     /// With this an init may make the [`INIT_CALLS`]. No action can learn it: the kernel shows
     /// neither filters nor the init's memory to one.
     pub(crate) init_secret: u64,
 }
 
 impl SeccompFilters {
-    /// Compiles both filters. `init_secret` is random.
+    /// Compiles the filters. `init_secret` is random.
     pub(crate) fn compile(init_secret: u64) -> Result<SeccompFilters, String> {
         Self::compile_with(init_secret, CompatAbi::OF_THIS_MACHINE)
     }
@@ -117,13 +124,20 @@ impl SeccompFilters {
         let build_calls =
             verdicts.extract_if(.., |number, _| SANDBOX_BUILD_CALLS.contains(number)).collect();
         let native = bpf::audit_arch(arch()?);
-        let (mut spawner, mut sandbox) = (vec![(native, verdicts)], vec![(native, build_calls)]);
+        let mut spawner = vec![(native, verdicts)];
         if let Some(abi) = abi {
             spawner.push((abi.audit_arch(), compat_verdicts(abi)?));
-            sandbox.push((abi.audit_arch(), Verdicts::new()));
         }
-        let (spawner, sandbox) = (bpf::assemble_filter(spawner)?, bpf::assemble_filter(sandbox)?);
-        Ok(SeccompFilters { spawner, sandbox, init_secret })
+        let for_sandbox = |verdicts| {
+            let compat = abi.map(|abi| (abi.audit_arch(), Verdicts::new()));
+            bpf::assemble_filter([(native, verdicts)].into_iter().chain(compat))
+        };
+        Ok(SeccompFilters {
+            spawner: bpf::assemble_filter(spawner)?,
+            sandbox: for_sandbox(build_calls)?,
+            sandbox_with_namespaces: for_sandbox([(libc::SYS_clone3, CallVerdict::Absent)].into())?,
+            init_secret,
+        })
     }
 
     /// Installs the filter that the spawner and all its processes have.
@@ -132,8 +146,8 @@ impl SeccompFilters {
     }
 
     /// Installs the additional filter that an init and all its processes have.
-    pub(crate) fn install_for_sandbox(&self) -> Result<(), StepFailure> {
-        install_filter(&self.sandbox)
+    pub(crate) fn install_for_sandbox(&self, mode: SandboxMode) -> Result<(), StepFailure> {
+        install_filter(if mode.namespaces { &self.sandbox_with_namespaces } else { &self.sandbox })
     }
 }
 
@@ -559,6 +573,21 @@ mod tests {
         for number in (0..2000).filter(|number| !others.contains(number)) {
             let answer = if named.contains(&number) { EPERM } else { ALLOW };
             assert_eq!(run_both_filters(&filter, NATIVE, number, [0; 6]), answer, "{number}");
+        }
+    }
+
+    #[test]
+    fn with_namespaces_only_the_calls_that_build_a_sandbox_are_added() {
+        let default = SeccompFilters::compile(SECRET).unwrap();
+        let mut nested = SeccompFilters::compile(SECRET).unwrap();
+        nested.sandbox = nested.sandbox_with_namespaces.clone();
+        let arguments = [libc::CLONE_NEWUSER as u64, 0, 0, 0, 0, 0];
+        for number in 0..2000 {
+            let expected = match SANDBOX_BUILD_CALLS.contains(&number) {
+                true if number != libc::SYS_clone3 => ALLOW,
+                _ => run_both_filters(&default, NATIVE, number, arguments),
+            };
+            assert_eq!(run_both_filters(&nested, NATIVE, number, arguments), expected, "{number}");
         }
     }
 

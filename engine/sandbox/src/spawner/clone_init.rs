@@ -64,8 +64,8 @@ pub(crate) struct InitProcess {
     /// Keeps the mounts of the init alive after its end. None if the init left these mounts to
     /// others.
     pub(crate) mounts: Option<File>,
-    /// The namespaces that the next action can use. None without root, which alone may enter them
-    /// again.
+    /// The namespaces that the next action can use. None for a single-use sandbox, and without
+    /// root, which alone may enter them again.
     pub(crate) kept: Option<KeptNamespaces>,
 }
 
@@ -207,8 +207,8 @@ impl InitBuilder<'_> {
     ) -> Result<InitProcess, StepFailure> {
         let (own_end, init_end) = messages::socket_pair().at(SandboxStep::CloneNamespaces)?;
         let Some(mut kept) = kept else {
-            let is_root = rustix::process::geteuid().is_root();
-            let root = if is_root { RootSource::BuildShared } else { RootSource::BuildPrivate };
+            let is_shared = rustix::process::geteuid().is_root() && !self.key.is_single_use;
+            let root = if is_shared { RootSource::BuildShared } else { RootSource::BuildPrivate };
             let (pid, pidfd, command_socket) =
                 self.clone_with_new_namespaces(own_end, init_end, root)?;
             // If this fails, the socket closes, and the init ends.

@@ -357,7 +357,7 @@ impl SpawnerServer {
         key: &SandboxKey,
         awaited: Option<Option<BorrowedFd<'_>>>,
     ) -> Result<InitProcess, StepFailure> {
-        let kept = self.kept_namespaces.get_mut(&key.uid);
+        let kept = self.kept_namespaces.get_mut(&key.uid).filter(|_| !key.is_single_use);
         let mut namespaces = kept.and_then(Vec::pop).filter(|namespaces| namespaces.matches(key));
         let now = Instant::now();
         let take_unfit_root = |namespaces: &mut KeptNamespaces| {

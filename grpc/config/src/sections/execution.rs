@@ -239,6 +239,10 @@ pub struct SandboxSettings {
     pub network: bool,
     /// An action may ask for the host's network.
     pub network_on_request: bool,
+    /// An action may ask to be root of a user namespace.
+    pub root_on_request: bool,
+    /// An action may ask to create namespaces.
+    pub namespaces_on_request: bool,
 }
 
 /// The root file system of an action that asks for an image.

@@ -1,0 +1,179 @@
+//! What an action asks of its sandbox beyond the default: a user, root, nested namespaces, or its
+//! input root as `/`.
+
+use crate::{
+    ExecError,
+    action::{filesystem_root::FilesystemRoot, platform_properties::property_value},
+};
+use proto::reapi::Platform;
+use sandbox::{InsideIds, InsideUser, SandboxMode};
+
+/// `true` or `false`: whether the action is user and group 0.
+const ROOT_PROPERTY: &str = "dockerRunAsRoot";
+/// `true` or `false`: whether the action may create namespaces.
+const NAMESPACES_PROPERTY: &str = "namespaces";
+/// The action's user and group ID, as BuildStream names them.
+const UID_PROPERTY: &str = "unixUID";
+const GID_PROPERTY: &str = "unixGID";
+/// All of them. Unlike other built-in properties, `execution.platform` may declare these, as
+/// configurations for earlier versions do. That admits an action, and gives it no privilege.
+pub(crate) const PROPERTIES: [&str; 4] =
+    [ROOT_PROPERTY, NAMESPACES_PROPERTY, UID_PROPERTY, GID_PROPERTY];
+
+/// The privileges that the operator lets actions ask for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AllowedPrivileges {
+    /// To run as root of a user namespace.
+    pub root: bool,
+    /// To create namespaces.
+    pub namespaces: bool,
+}
+
+/// A privilege that a platform property asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Privilege {
+    Root,
+    Namespaces,
+}
+
+impl Privilege {
+    pub(crate) const ALL: [Self; 2] = [Self::Root, Self::Namespaces];
+
+    pub(crate) fn requested_by(name: &str, value: &str) -> Option<Self> {
+        match name {
+            ROOT_PROPERTY if parse_boolean(value)? => Some(Self::Root),
+            UID_PROPERTY if parse_id(value)? == 0 => Some(Self::Root),
+            NAMESPACES_PROPERTY if parse_boolean(value)? => Some(Self::Namespaces),
+            _ => None,
+        }
+    }
+
+    pub(crate) const fn is_in(self, allowed: AllowedPrivileges) -> bool {
+        match self {
+            Self::Root => allowed.root,
+            Self::Namespaces => allowed.namespaces,
+        }
+    }
+
+    /// The setting that allows it.
+    pub(crate) const fn setting(self) -> &'static str {
+        match self {
+            Self::Root => "sandbox.root_on_request",
+            Self::Namespaces => "sandbox.namespaces_on_request",
+        }
+    }
+
+    /// The error of a node that does not allow it.
+    pub(crate) fn refusal(self) -> ExecError {
+        let what = match self {
+            Self::Root => "run as root",
+            Self::Namespaces => "create namespaces",
+        };
+        ExecError::NoWorker(format!("no worker allows actions to {what} ({})", self.setting()))
+    }
+}
+
+/// The sandbox that an action gets.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SandboxRequest {
+    pub(crate) mode: SandboxMode,
+    /// See [`sandbox::SandboxSpec::writable_directories`].
+    pub(crate) writable_directories: Option<Vec<String>>,
+    /// Never 0, for which `mode` stands. `None`: that of the image, or the default.
+    uid: Option<u32>,
+    gid: Option<u32>,
+}
+
+impl SandboxRequest {
+    /// Reads the platform properties of an admitted action.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed value, and for two different users.
+    pub(crate) fn new(
+        platform: Option<&Platform>,
+        allowed: AllowedPrivileges,
+        root: Option<FilesystemRoot>,
+    ) -> Result<Self, ExecError> {
+        let flag = |name| parse_property(platform, name, parse_boolean, "true or false");
+        let id = |name| parse_property(platform, name, parse_id, "a number below 2^31");
+        let (uid, gid) = (id(UID_PROPERTY)?, id(GID_PROPERTY)?);
+        let wants_root = flag(ROOT_PROPERTY)?;
+        if wants_root.zip(uid).is_some_and(|(wants_root, uid)| wants_root != (uid == 0)) {
+            return Err(ExecError::Invalid(format!(
+                "platform properties {ROOT_PROPERTY:?} and {UID_PROPERTY:?} name different users"
+            )));
+        }
+        let mode = SandboxMode {
+            exec_root_is_root: root.is_some(),
+            root_user: (wants_root == Some(true) || uid == Some(0)) && allowed.root,
+            namespaces: flag(NAMESPACES_PROPERTY)? == Some(true) && allowed.namespaces,
+        };
+        Ok(Self {
+            mode,
+            writable_directories: root.and_then(|root| root.writable_directories),
+            uid: uid.filter(|uid| *uid != 0),
+            gid: gid.or(mode.root_user.then_some(0)),
+        })
+    }
+
+    /// The action's user, given that of its image.
+    pub(crate) fn user(&self, of_image: Option<&InsideUser>) -> InsideUser {
+        let user = of_image.cloned().unwrap_or_default();
+        let (uid, gid) = user.ids.get();
+        let ids = InsideIds::new(self.uid.unwrap_or(uid), self.gid.unwrap_or(gid));
+        InsideUser { ids: ids.unwrap_or(user.ids), ..user }
+    }
+}
+
+fn parse_property<T>(
+    platform: Option<&Platform>,
+    name: &str,
+    parse: fn(&str) -> Option<T>,
+    expected: &str,
+) -> Result<Option<T>, ExecError> {
+    let invalid = || ExecError::Invalid(format!("platform property {name:?} is not {expected}"));
+    property_value(platform, name).map(|value| parse(value).ok_or_else(invalid)).transpose()
+}
+
+/// Ignores case, because Starlark's `str` writes `True`.
+fn parse_boolean(value: &str) -> Option<bool> {
+    value.to_ascii_lowercase().parse().ok()
+}
+
+fn parse_id(value: &str) -> Option<u32> {
+    value.parse::<i32>().ok()?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::action::platform_properties::tests::platform_of;
+
+    #[test]
+    fn an_action_gets_the_user_and_the_allowed_privileges_that_it_asks_for() {
+        let all = AllowedPrivileges { root: true, namespaces: true };
+        let none = AllowedPrivileges::default();
+        for (properties, allowed, expected) in [
+            (&[][..], all, Some((false, false, (1000, 1000)))),
+            (&[("dockerRunAsRoot", "True")], all, Some((true, false, (1000, 0)))),
+            (&[("dockerRunAsRoot", "false")], all, Some((false, false, (1000, 1000)))),
+            (&[("dockerRunAsRoot", "true")], none, Some((false, false, (1000, 1000)))),
+            (&[("namespaces", "true")], all, Some((false, true, (1000, 1000)))),
+            (&[("namespaces", "true")], none, Some((false, false, (1000, 1000)))),
+            (&[("unixGID", "5"), ("unixUID", "0")], all, Some((true, false, (1000, 5)))),
+            (&[("unixGID", "0"), ("unixUID", "7")], none, Some((false, false, (7, 0)))),
+            (&[("dockerRunAsRoot", "true"), ("unixUID", "7")], all, None),
+            (&[("dockerRunAsRoot", "false"), ("unixUID", "0")], all, None),
+            (&[("dockerRunAsRoot", "1")], all, None),
+            (&[("namespaces", "")], none, None),
+            (&[("unixUID", "-1")], all, None),
+            (&[("unixGID", "2147483648")], all, None),
+        ] {
+            let request = SandboxRequest::new(Some(&platform_of(properties)), allowed, None);
+            let found = request.ok().map(|request| {
+                (request.mode.root_user, request.mode.namespaces, request.user(None).ids.get())
+            });
+            assert_eq!(found, expected, "{properties:?} {allowed:?}");
+        }
+    }
+}

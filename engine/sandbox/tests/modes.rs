@@ -1,0 +1,218 @@
+//! The sandboxes that an action gets on request: as root, with nested namespaces, or with its exec
+//! root as `/`. None of them lets it change what others share.
+
+use super::assert_attempts;
+use super::support::{SandboxFixture, lines, runs_as_root, shared_spawner};
+use sandbox::{ROOT_MOUNT_POINTS, SandboxMode, SandboxStep, SandboxedProcess, WaitOutcome};
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::{chown, symlink};
+use std::process::Command;
+
+const ROOT: SandboxMode =
+    SandboxMode { exec_root_is_root: false, root_user: true, namespaces: false };
+const NAMESPACES: SandboxMode = SandboxMode { root_user: false, namespaces: true, ..ROOT };
+const BOTH: SandboxMode = SandboxMode { namespaces: true, ..ROOT };
+const OWN_ROOT: SandboxMode = SandboxMode { exec_root_is_root: true, root_user: false, ..ROOT };
+
+fn fixture_in(mode: SandboxMode) -> SandboxFixture {
+    let mut fixture = SandboxFixture::new();
+    fixture.spec.mode = mode;
+    fixture
+}
+
+/// Fixtures with a plain exec root and with an overlay, and another exec root beside each.
+fn fixtures_in(mode: SandboxMode) -> Vec<SandboxFixture> {
+    let mut fixtures = vec![fixture_in(mode)];
+    if runs_as_root() {
+        fixtures.push(fixture_in(mode));
+        fixtures[1].share_inputs();
+    }
+    for fixture in &fixtures {
+        fs::create_dir(fixture.exec_root().with_file_name("beside")).expect("a directory");
+    }
+    fixtures
+}
+
+/// Runs a program as root of a user namespace and a mount namespace, if the mode has any. Returns
+/// the answers to its attempts.
+fn attempts_as_root(fixture: &SandboxFixture, program: &[&str]) -> BTreeMap<String, String> {
+    let unshare: &[&str] = if fixture.spec.mode.root_user { &[] } else { &["unshare", "-Urm"] };
+    let output = fixture.run(&[unshare, program].concat());
+    let pairs = output.stdout.lines().filter_map(|line| line.split_once(' '));
+    pairs.map(|(name, answer)| (name.to_owned(), answer.to_owned())).collect()
+}
+
+#[test]
+fn root_has_power_over_its_own_files_only() {
+    let fixture = fixture_in(ROOT);
+    let script = "id -un; stat -c %u .; echo ~root; echo a >own; chmod 0 own; chown 0 own; cat own
+        perl -MIO::Socket::INET -e 'IO::Socket::INET->new(Listen => 1, LocalPort => 80) or die'";
+    let output = fixture.run(&["sh", "-ec", script]);
+    assert_eq!((output.exit_code(), lines(&output.stdout)), (0, vec!["root", "0", "/tmp", "a"]));
+    assert_attempts(
+        &fixture,
+        &[
+            ("Uid", "0 0 0 0"),
+            ("CapEff", "00000000000000fb"),
+            ("CapBnd", "00000000000000fb"),
+            ("NoNewPrivs", "1"),
+            ("unshare-user", "EPERM"),
+            ("unshare-mount", "EPERM"),
+            ("mount", "EPERM"),
+            ("chroot", "EPERM"),
+            ("mknod-character", "EPERM"),
+            ("raw-socket", "EPERM"),
+            ("be-first", "EACCES"),
+            ("make-in-toolchain", "EROFS"),
+            ("make-in-etc", "EROFS"),
+            ("proc-sys-read-only", "true"),
+            ("learn-interrupts", "ENODATA"),
+        ],
+    );
+    assert_eq!(fixture.run(&["./probe", "descriptors"]).stdout, "[0, 1, 2]\n");
+}
+
+#[test]
+fn no_mode_lets_an_action_change_shared_files_or_reach_its_init() {
+    if !runs_as_root() {
+        return; // Without root no exec root has hard links to the store.
+    }
+    for mode in [ROOT, NAMESPACES, BOTH] {
+        for (fixture, has_overlay) in fixtures_in(mode).iter().zip([false, true]) {
+            let before = fixture.shared_file_states();
+            // An action that succeeds with chroot(2) finds no /proc afterwards, and ends there.
+            let seen = attempts_as_root(fixture, &["./probe", "attempts", "9"]);
+            let mut refused = vec!["ptrace-init", "open-init-memory", "read-init-memory"];
+            refused.extend(["list-init-descriptors", "suspend-filter", "write-core-pattern"]);
+            refused.extend(["unmount-exec-root", "make-in-toolchain", "clone3-user"]);
+            if has_overlay {
+                refused.extend(["hide-tree", "redirect-tree"]);
+                assert_eq!((&*seen["write-tree"], &*seen["redirected-tree"]), ("ok", "0"));
+            } else {
+                refused.extend(["write-input", "chmod-input", "chown-input", "xattr-input"]);
+            }
+            for name in refused {
+                assert_ne!(seen[name], "ok", "{name} in {mode:?}");
+            }
+            assert_eq!(fixture.shared_file_states(), before, "{mode:?}");
+        }
+    }
+}
+
+#[test]
+fn mounts_of_the_sandbox_are_locked_in_a_nested_namespace() {
+    let script = include_str!("probe/nested.sh");
+    for fixture in [NAMESPACES, BOTH].into_iter().flat_map(fixtures_in) {
+        let before = fixture.shared_file_states();
+        let seen = attempts_as_root(&fixture, &["sh", "-c", script]);
+        let done =
+            seen.iter().filter(|(name, answer)| *answer == "ok" && !name.contains("overlay"));
+        let done: Vec<_> = done.map(|(name, _)| name).collect();
+        assert_eq!(done, ["bind-everything", "mount-proc", "mount-tmpfs"], "{seen:?}");
+        assert!(seen.contains_key("overlay-below"), "the script ran to its end: {seen:?}");
+        assert!(!runs_as_root() || fixture.shared_file_states() == before, "{seen:?}");
+    }
+}
+
+#[test]
+fn nested_namespaces_are_limited() {
+    let mut fixture = fixture_in(NAMESPACES);
+    // Each open descriptor keeps a namespace. The inner limit does not replace the sandbox's.
+    let script = format!(
+        "open(my $limit, '>', '/proc/sys/user/max_uts_namespaces') or die; syswrite($limit, 9999);
+         my @kept;
+         open($kept[@kept], '<', '/proc/self/ns/uts') or die
+           while @kept < 500 && syscall({}, {}) == 0;
+         print scalar(@kept), \" $!\"",
+        nix::libc::SYS_unshare,
+        nix::libc::CLONE_NEWUTS
+    );
+    fixture.spec.limits.open_files_max = 1000;
+    let output = fixture.run(&["unshare", "-Ur", "perl", "-e", &script]);
+    assert_eq!(output.stdout, "256 No space left on device", "{output:?}");
+}
+
+#[test]
+fn a_fork_bomb_is_limited_in_every_mode() {
+    for mode in [ROOT, NAMESPACES, BOTH] {
+        let script = "my $n = 0; while ($n < 500) { my $pid = fork // last; $pid or sleep; $n++ }
+                      print \"forked $n\\n\"";
+        let seen = attempts_as_root(&fixture_in(mode), &["perl", "-e", script]);
+        assert!((32..64).contains(&seen["forked"].parse::<u32>().unwrap()), "{mode:?} {seen:?}");
+    }
+}
+
+#[test]
+fn a_sandbox_of_another_mode_is_not_used_again() {
+    let wait = SandboxedProcess::wait_for_action;
+    let mut fixture = SandboxFixture::new();
+    for mode in [ROOT, NAMESPACES, BOTH] {
+        fixture.spec.mode = mode;
+        let (ended, _) = fixture.run_script_in(shared_spawner(), None, "true", wait);
+        assert!(ended.into_reserved().and_then(|one| one.wait_until_reusable()).is_none());
+        // Nor does the next action get the sandbox that was built ahead for this mode.
+        fixture.spec.mode = SandboxMode::default();
+        let output = fixture.run(&["sh", "-c", "id -u; unshare -U true"]);
+        assert_eq!((output.exit_code(), &*output.stdout), (1, "1000\n"), "{output:?}");
+    }
+}
+
+/// A fixture whose exec root has a shell and the mount points.
+fn fixture_with_system(mode: SandboxMode) -> SandboxFixture {
+    let fixture = fixture_in(mode);
+    let copy = "cp --parents -L /bin/sh $(ldd /bin/sh | grep -o '/[^ ]*') . && mkdir dev proc tmp";
+    let copied = Command::new("sh").args(["-c", copy]).current_dir(fixture.exec_root()).status();
+    assert!(copied.is_ok_and(|status| status.success()));
+    fixture
+}
+
+#[test]
+fn an_exec_root_as_root_shows_nothing_of_the_host_and_keeps_nothing_of_the_sandbox() {
+    for mode in [OWN_ROOT, SandboxMode { exec_root_is_root: true, ..BOTH }] {
+        let fixture = fixture_with_system(mode);
+        symlink(fixture.stored_input(), fixture.exec_root().join("absolute")).unwrap();
+        symlink("../../store/input", fixture.exec_root().join("relative")).unwrap();
+        let script = "pwd; echo >/dev/null >/tmp/a >/dev/shm/a >/made; test -d /proc/self/fd
+            for path in /usr /etc /exec /sys /absolute /relative /../root /proc/1/root/bin; do
+              if test -e $path; then echo $path; fi
+            done";
+        let output = fixture.run(&["/bin/sh", "-ec", script]);
+        assert_eq!((output.exit_code(), &*output.stdout), (0, "/\n"), "{output:?}");
+        assert!(fixture.exec_root().join("made").exists());
+        for name in ROOT_MOUNT_POINTS {
+            assert_eq!(fs::read_dir(fixture.exec_root().join(name)).unwrap().count(), 0, "{name}");
+        }
+    }
+}
+
+#[test]
+fn a_symlink_in_the_exec_root_redirects_no_mount() {
+    for (name, target) in [("dev", "/bin"), ("proc", "bin"), ("tmp", "../..")] {
+        let fixture = fixture_with_system(OWN_ROOT);
+        fs::remove_dir(fixture.exec_root().join(name)).unwrap();
+        symlink(target, fixture.exec_root().join(name)).unwrap();
+        match fixture.run(&["/bin/sh", "-c", ":"]).ended {
+            WaitOutcome::Failed(failure) => assert_eq!(
+                (failure.step, failure.errno, failure.subject),
+                (SandboxStep::MountExecRoot, nix::libc::ENOTDIR, format!("/{name}"))
+            ),
+            other => panic!("{name}: {other:?}"),
+        }
+    }
+}
+
+#[test]
+fn an_action_writes_only_in_its_writable_directories() {
+    let mut fixture = fixture_with_system(OWN_ROOT);
+    for name in ["out", "other"] {
+        let path = fixture.exec_root().join(name);
+        fs::create_dir(&path).unwrap();
+        chown(&path, Some(fixture.spec.uid), Some(fixture.spec.gid)).unwrap();
+    }
+    fixture.spec.writable_directories = Some(vec!["out".to_owned(), "missing".to_owned()]);
+    let script = "for path in /a /other/a /out/a /tmp/a /dev/null; do
+        if true >$path; then echo $path; fi; done";
+    let output = fixture.run(&["/bin/sh", "-c", script]);
+    assert_eq!(lines(&output.stdout), ["/out/a", "/tmp/a", "/dev/null"], "{output:?}");
+}
