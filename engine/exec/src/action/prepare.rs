@@ -253,10 +253,10 @@ async fn find_filesystem_root(
         return Ok(None);
     }
     let encoded = read_encoded(blobs, input_root, limits).await?;
-    let root = match may_have_mount_points(&encoded) {
-        true => decode_message(input_root, encoded, &mut { MESSAGE_FIELDS_MAX })?,
-        false => reapi::Directory::default(),
-    };
+    if placement == RootPlacement::RootIfBuildStream && !may_have_mount_points(&encoded) {
+        return Ok(None);
+    }
+    let root = decode_message(input_root, encoded, &mut { MESSAGE_FIELDS_MAX })?;
     placement.resolve(&root, &command.working_directory, outputs)
 }
 
