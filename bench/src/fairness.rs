@@ -33,7 +33,7 @@ use crate::{
     payload::{Blob, BlobGenerator, PayloadSequence, Seed},
     request_loop::{LoopLimit, LoopOptions, LoopResult, run_requests},
     round::OVERTIME_MAX,
-    rows::{OperationKind, Row},
+    rows::{InputRootChange, OperationKind, Row},
     sequential_reader::{HANGS, SLICE, SequentialReader, VERIFY_EVERY},
     setup::ServerSetup,
 };
@@ -48,7 +48,8 @@ const PREPARED_ACTIONS: u64 = 500;
 /// Small reads.
 const READ: OperationKind = OperationKind::StreamRead { len: 1024, blobs: 1_000 };
 /// `/bin/true` with one input.
-const ACTION: OperationKind = OperationKind::Execute { has_input: true };
+const ACTION: OperationKind =
+    OperationKind::Execute { inputs: 1, tree: InputRootChange::Unchanged };
 
 /// The arguments of `reapi-load fairness`.
 #[derive(Args)]

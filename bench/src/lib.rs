@@ -11,6 +11,7 @@ mod fairness;
 mod figures;
 mod grpc_client;
 mod http2;
+mod input_roots;
 mod inputs;
 mod large_blobs;
 mod layout;
@@ -38,7 +39,7 @@ pub use crate::{
     command_line::run as run_command_line,
     comparison::{ComparisonPlan, NamedServer, compare, options::ComparisonOptions, split_name},
     report::Comparison,
-    rows::{CpuUnit, OperationKind, Row},
+    rows::{CpuUnit, InputRootChange, OperationKind, Row},
     setup::Uploaded,
     single_measurement::{Measurement, Server, measure},
 };

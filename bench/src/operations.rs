@@ -10,6 +10,7 @@ use proto::reapi;
 use crate::{
     call::{ExpectedReply, RpcCall, RpcReply},
     grpc_client::RpcMethod,
+    input_roots::InputRoots,
     payload::{Blob, BlobGenerator, PayloadSequence, digest_of},
     rows::{BATCH_BLOB_LEN, BATCH_BLOBS, OperationKind, PROGRAM, Row},
     setup::{ServerSetup, Uploaded, encode_message, result_key, unique_key},
@@ -77,7 +78,7 @@ enum RequestSource {
     /// New blobs in streams.
     Writes(BlobGenerator),
     /// Stored actions that were not executed yet, and what the next ones are made of.
-    Actions { ready: VecDeque<Rc<PreparedRequest>>, command: reapi::Digest, root: reapi::Digest },
+    Actions { ready: VecDeque<Rc<PreparedRequest>>, command: reapi::Digest, root: InputRoots },
 }
 
 impl RequestSupply {
@@ -106,8 +107,9 @@ impl RequestSupply {
                 RequestSource::Writes(blob_generator(&setup, len))
             }
             OperationKind::LocalProgram => local_program_requests(),
-            OperationKind::Execute { has_input } => {
-                let (command, root) = setup.store_true_command(has_input).await?;
+            OperationKind::Execute { inputs, .. } => {
+                let (command, root) = setup.store_true_command(inputs).await?;
+                let root = InputRoots::new(&setup, row.kind, root);
                 RequestSource::Actions { ready: VecDeque::new(), command, root }
             }
         };
@@ -123,7 +125,11 @@ impl RequestSupply {
         while (ready.len() as u64) < count {
             let action = Blob::whole(encode_message(&reapi::Action {
                 command_digest: Some(command.clone()),
-                input_root_digest: Some(root.clone()),
+                input_root_digest: Some(root.next_root(
+                    self.setup.seed,
+                    self.next_number,
+                    &mut blobs,
+                )),
                 do_not_cache: true,
                 salt: unique_key(self.setup.seed, self.row.name, self.next_number),
                 ..Default::default()

@@ -23,8 +23,10 @@ pub(crate) enum PayloadSequence {
     Fresh(usize),
     /// Keys and salts of actions.
     Action,
-    /// Input files of actions.
-    Input,
+    /// Input files, by the number of inputs of the action.
+    Input(usize),
+    /// Changed input files, by the number of inputs of the action.
+    Changed(usize),
     /// Blobs that are sent compressed.
     Compressed,
 }
@@ -56,7 +58,8 @@ impl Seed {
             PayloadSequence::Absent => 2,
             PayloadSequence::Action => 3,
             PayloadSequence::Fresh(len) => 4 + ((len as u64) << 8),
-            PayloadSequence::Input => 5,
+            PayloadSequence::Input(count) => 5 + ((count as u64) << 8),
+            PayloadSequence::Changed(count) => 6 + ((count as u64) << 8),
             PayloadSequence::Compressed => 7,
         };
         // Each part is mixed separately, so that neighbours in one can't collide with neighbours in
@@ -177,7 +180,9 @@ mod tests {
             PayloadSequence::Action,
             PayloadSequence::Fresh(1024),
             PayloadSequence::Fresh(4096),
-            PayloadSequence::Input,
+            PayloadSequence::Input(1),
+            PayloadSequence::Input(1000),
+            PayloadSequence::Changed(1000),
             PayloadSequence::Compressed,
         ];
         let mut seen = HashSet::new();

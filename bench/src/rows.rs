@@ -56,13 +56,26 @@ pub enum OperationKind {
         /// Output files of the result.
         outputs: usize,
     },
-    /// Execute of `/bin/true`, always with the same input root.
+    /// Execute of `/bin/true`.
     Execute {
-        /// Whether the action has one input file, or none.
-        has_input: bool,
+        /// Input files of the action.
+        inputs: usize,
+        /// The difference between two actions.
+        tree: InputRootChange,
     },
     /// No request: the client starts `/bin/true` itself.
     LocalProgram,
+}
+
+/// How the input roots of consecutive actions differ.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InputRootChange {
+    /// They are equal.
+    Unchanged,
+    /// In one file.
+    OneFile,
+    /// In one file of each directory, so that every directory differs.
+    EveryDirectory,
 }
 
 /// The unit of server CPU time.
@@ -134,6 +147,10 @@ const fn micros_per(items: u32, name: &'static str) -> CpuUnit {
     CpuUnit::Micros { items, name }
 }
 
+const fn execute_kind(inputs: usize, tree: InputRootChange) -> OperationKind {
+    OperationKind::Execute { inputs, tree }
+}
+
 const fn row(
     name: &'static str,
     kind: OperationKind,
@@ -146,7 +163,7 @@ const fn row(
 
 /// All rows. A load is (streams on each connection, connections). Rows that write come last,
 /// because the kernel still writes their data back afterwards.
-pub(crate) const ROWS: [Row; 15] = [
+pub(crate) const ROWS: [Row; 20] = [
     row("capabilities", OperationKind::Capabilities, (1, 1), UNLIMITED, micros_per(1, "op")),
     row(
         "find_missing_absent",
@@ -201,16 +218,51 @@ pub(crate) const ROWS: [Row; 15] = [
     row("true_bare", OperationKind::LocalProgram, (1, 1), UNLIMITED, micros_per(1, "launch")),
     row(
         "true_1_input",
-        OperationKind::Execute { has_input: true },
+        execute_kind(1, InputRootChange::Unchanged),
         (1, 1),
         1_000,
         micros_per(1, "action"),
     ),
     row(
         "true_1_input_x8",
-        OperationKind::Execute { has_input: true },
+        execute_kind(1, InputRootChange::Unchanged),
         (8, 1),
         4_000,
+        micros_per(1, "action"),
+    ),
+    row(
+        "true_1000_inputs",
+        execute_kind(1_000, InputRootChange::Unchanged),
+        (1, 1),
+        200,
+        micros_per(1, "action"),
+    ),
+    row(
+        "true_1000_inputs_x8",
+        execute_kind(1_000, InputRootChange::Unchanged),
+        (8, 1),
+        400,
+        micros_per(1, "action"),
+    ),
+    row(
+        "true_10000_inputs",
+        execute_kind(10_000, InputRootChange::Unchanged),
+        (1, 1),
+        200,
+        micros_per(1, "action"),
+    ),
+    row(
+        "true_10000_changed",
+        execute_kind(10_000, InputRootChange::OneFile),
+        (1, 1),
+        100,
+        micros_per(1, "action"),
+    ),
+    row(
+        "true_10000_new",
+        execute_kind(10_000, InputRootChange::EveryDirectory),
+        (1, 1),
+        20,
         micros_per(1, "action"),
     ),
     row("batch_update_100x1k", OperationKind::BatchUpdate, (4, 2), 2_000, micros_per(100, "blob")),

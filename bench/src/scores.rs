@@ -48,8 +48,9 @@ pub(crate) fn row_limit(kind: OperationKind, limits: &MachineLimits) -> RowLimit
         OperationKind::StreamWrite { len } => {
             vec![round_trip, ("SHA-256", bytes(len, limits.sha256_gb_per_s))]
         }
-        OperationKind::Execute { has_input } => {
-            let files = if has_input { limits.file_creation_us } else { 0.0 };
+        OperationKind::Execute { inputs, .. } => {
+            // Only one file: a directory that was an input before can be used again.
+            let files = if inputs == 0 { 0.0 } else { limits.file_creation_us };
             vec![round_trip, ("exec", limits.exec_us), ("file creation", files)]
         }
         OperationKind::LocalProgram => vec![("exec", limits.exec_us)],
@@ -95,7 +96,10 @@ pub(crate) fn cpu_limit(row: &Row, limits: &MachineLimits) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{machine::cpu_costs::CpuCosts, rows::CpuUnit};
+    use crate::{
+        machine::cpu_costs::CpuCosts,
+        rows::{CpuUnit, InputRootChange},
+    };
 
     const LIMITS: MachineLimits = MachineLimits {
         round_trip_us: 50.0,
@@ -135,6 +139,7 @@ mod tests {
 
     #[test]
     fn a_limit_is_the_sum_of_what_cannot_be_avoided() {
+        let tree = InputRootChange::Unchanged;
         let table = [
             (OperationKind::Capabilities, 50.0, "round trip"),
             (OperationKind::ActionHit { outputs: 10 }, 50.0, "round trip"),
@@ -143,8 +148,8 @@ mod tests {
             (OperationKind::StreamRead { len: 1_000_000, blobs: 4 }, 150.0, "page cache"),
             (OperationKind::BatchUpdate, 254.8, "SHA-256"),
             (OperationKind::StreamWrite { len: 1_000_000 }, 2_050.0, "SHA-256"),
-            (OperationKind::Execute { has_input: false }, 750.0, "exec"),
-            (OperationKind::Execute { has_input: true }, 790.0, "exec"),
+            (OperationKind::Execute { inputs: 0, tree }, 750.0, "exec"),
+            (OperationKind::Execute { inputs: 1_000, tree }, 790.0, "exec"),
             (OperationKind::LocalProgram, 700.0, "exec"),
         ];
         for (kind, time_us, bound_by) in table {

@@ -11,6 +11,7 @@ use uuid::Uuid;
 use crate::{
     call::{ExpectedReply, RpcCall, RpcReply},
     grpc_client::{GrpcClient, RpcMethod, UploadFrame},
+    input_roots::input_root,
     payload::{Blob, PayloadSequence, Seed, digest_of},
     rows::PROGRAM,
 };
@@ -19,8 +20,6 @@ use crate::{
 const BATCH_LEN_MAX: usize = 512 * 1024;
 /// Blobs of one BatchUpdateBlobs.
 const BATCH_COUNT_MAX: usize = 500;
-/// Length of the input file of `/bin/true`, in bytes.
-const INPUT_LEN: usize = 64;
 
 /// Blobs that a run has left on the server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -198,27 +197,19 @@ impl ServerSetup {
         Ok(())
     }
 
-    /// Stores the command `/bin/true` and an input root of at most one file; returns both digests.
+    /// Stores the command `/bin/true` and an input root of `inputs` files; returns both digests.
     pub(crate) async fn store_true_command(
         &self,
-        has_input: bool,
+        inputs: usize,
     ) -> Result<(reapi::Digest, reapi::Digest)> {
         let command = Blob::whole(encode_message(&reapi::Command {
             arguments: vec![PROGRAM.to_owned()],
             ..Default::default()
         }));
         let mut blobs = vec![command.clone()];
-        let mut root = reapi::Directory::default();
-        if has_input {
-            let input = Blob::whole(self.seed.bytes(PayloadSequence::Input, 0, INPUT_LEN));
-            let (name, digest) = ("input.h".to_owned(), Some(input.digest.clone()));
-            root.files.push(reapi::FileNode { name, digest, ..Default::default() });
-            blobs.push(input);
-        }
-        let root = Blob::whole(encode_message(&root));
-        blobs.push(root.clone());
+        let root = input_root(self.seed, inputs, &|_| None, &mut blobs);
         self.store(blobs).await.context("storing an input root")?;
-        Ok((command.digest, root.digest))
+        Ok((command.digest, root))
     }
 }
 

@@ -37,7 +37,7 @@ pub(crate) struct ActionRun {
 impl ActionRequests {
     /// Stores what all actions share.
     pub(crate) async fn prepare(setup: ServerSetup) -> Result<Self> {
-        let (_, root) = setup.store_true_command(true).await?;
+        let (_, root) = setup.store_true_command(1).await?;
         Ok(Self { setup, root, next: 0 })
     }
 

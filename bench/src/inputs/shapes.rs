@@ -77,7 +77,7 @@ impl FileGenerator {
 
     fn file(&mut self, len: usize) -> Entry {
         self.count += 1;
-        Entry::File(self.uploads.add(self.seed.bytes(PayloadSequence::Input, self.count, len)))
+        Entry::File(self.uploads.add(self.seed.bytes(PayloadSequence::Input(0), self.count, len)))
     }
 
     /// A file of 200 to 3,000 bytes.

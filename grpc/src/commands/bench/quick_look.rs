@@ -4,7 +4,7 @@ use crate::commands::{
     bench::{BenchArguments, report, server_to_measure},
     node_client::{CONNECT_TIMEOUT, NodeArguments, NodeClient},
 };
-use ::bench::{CpuUnit, Measurement, OperationKind, Row, Server, measure};
+use ::bench::{CpuUnit, InputRootChange, Measurement, OperationKind, Row, Server, measure};
 use anyhow::Context;
 use config::text::printable;
 use proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
@@ -92,7 +92,8 @@ fn rows(clients: u32) -> [Row; 6] {
 }
 
 /// An action without inputs that does nothing.
-const TRUE_ACTION: OperationKind = OperationKind::Execute { has_input: false };
+const TRUE_ACTION: OperationKind =
+    OperationKind::Execute { inputs: 0, tree: InputRootChange::Unchanged };
 
 async fn measure_row(server: &Server, row: &Row, time: Duration) -> RowResult {
     let started = Instant::now();
