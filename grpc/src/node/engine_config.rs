@@ -37,7 +37,7 @@ const HANDSHAKES_MAX: usize = 256;
 
 /// The shortest time for which the input cache trusts a lookup in the store, even if leases are
 /// shorter.
-const INPUT_CACHE_TRUST_MIN: Duration = Duration::from_secs(60);
+const INPUT_CACHE_TRUST_MIN: Duration = Duration::from_secs(1);
 
 pub(crate) fn placement_request(cpus: &CpuSettings) -> CpuPlacementRequest {
     let list = |choice: &CpuChoice| match choice {

@@ -72,20 +72,43 @@ pub(crate) fn read_input_root(
 /// # Errors
 /// `Store`.
 pub(crate) fn fetch_files(tree: &Tree, blobs: &Cas) -> Result<Vec<Digest>, ExecError> {
-    let (mut seen, mut pending, mut files) = (HashSet::default(), vec![tree], Vec::new());
+    fetch(list_blobs(tree).0, blobs)
+}
+
+/// As [`fetch_files`], and also renews the leases of the Directory messages. Actions don't read
+/// those of a cached tree, but their clients expect them to stay.
+///
+/// # Errors
+/// `Store`.
+pub(crate) fn renew_leases(tree: &Tree, blobs: &Cas) -> Result<Vec<Digest>, ExecError> {
+    let (files, directories) = list_blobs(tree);
+    fetch(directories, blobs)?;
+    fetch(files, blobs)
+}
+
+/// The files and the directories of a tree.
+fn list_blobs(tree: &Tree) -> (Vec<Digest>, Vec<Digest>) {
+    let mut directories = HashSet::from_iter([tree.digest]);
+    let (mut pending, mut files) = (vec![tree], Vec::new());
     while let Some(tree) = pending.pop() {
         for entry in &tree.entries {
             match &entry.node {
-                Node::File(file) if !file.digest.is_empty() => files.push(file.digest),
-                Node::Directory(child) if seen.insert(child.digest) => pending.push(child),
+                Node::File(file) => files.push(file.digest),
+                Node::Directory(child) if directories.insert(child.digest) => pending.push(child),
                 _ => {}
             }
         }
     }
-    files.sort_unstable();
-    files.dedup();
+    (files, directories.into_iter().collect())
+}
+
+/// Returns the blobs that no tier has.
+fn fetch(mut digests: Vec<Digest>, blobs: &Cas) -> Result<Vec<Digest>, ExecError> {
+    digests.retain(|digest| !digest.is_empty());
+    digests.sort_unstable();
+    digests.dedup();
     let mut missing = Vec::new();
-    for batch in files.chunks(FILE_BATCH_MAX) {
+    for batch in digests.chunks(FILE_BATCH_MAX) {
         missing.extend(block_on(blobs.fetch_missing(batch.to_vec()))?);
     }
     Ok(missing)

@@ -38,7 +38,7 @@ use crate::{
         },
         sketch::Sketch,
         tree::Tree,
-        tree_reader::fetch_files,
+        tree_reader::renew_leases,
     },
 };
 use base::{digest::Digest, env::clock::Clock};
@@ -272,7 +272,7 @@ impl InputCache {
             }
             let Some((trees, due)) = self.use_trees(&mut state, &grafts) else { continue };
             drop(state);
-            if self.renew_leases(&due, blobs)? {
+            if self.renew_trees(&due, blobs)? {
                 let reused = grafts.iter().filter(|graft| !created.contains(&graft.tree));
                 counts.reused_directories = reused.count() as u64;
                 counts.mounted_directories = grafts.len() as u64;
@@ -355,10 +355,10 @@ impl InputCache {
     }
 
     /// Returns whether the CAS still has all files of these trees. The others are retired.
-    fn renew_leases(&self, trees: &[Arc<CachedTree>], blobs: &Cas) -> Result<bool, ExecError> {
+    fn renew_trees(&self, trees: &[Arc<CachedTree>], blobs: &Cas) -> Result<bool, ExecError> {
         let mut are_complete = true;
         for tree in trees {
-            if !fetch_files(&tree.root, blobs)?.is_empty() {
+            if !renew_leases(&tree.root, blobs)?.is_empty() {
                 self.retire(&mut self.state(), |record| record.tree.id == tree.id);
                 are_complete = false;
             }
