@@ -6,7 +6,7 @@ use crate::{
     action::{
         container_images::LocalImage,
         devices::RequestedDevices,
-        filesystem_root::{FilesystemRoot, RootPlacement, may_have_mount_points},
+        filesystem_root::{RootPlacement, may_have_mount_points},
         message::{MESSAGE_BYTES_MAX, check_message_size, decode_message},
         persistent_worker_request::{PersistentWorkerRequest, requested_worker},
         platform_properties::{NodeFeatures, is_network_allowed, wants_writable_inputs},
@@ -185,19 +185,9 @@ pub async fn prepare_action(
     let resource_limits = resource_limits::requested_limits(platform, &limits.resource_limits)?;
     let network = is_network_allowed(platform, limits.network)?;
     let timeout = action_timeout(&action, limits)?;
-    if command.arguments.is_empty() || command.arguments[0].is_empty() {
-        return Err(ExecError::Invalid("the command has no arguments".to_owned()));
-    }
-    let variables = command.environment_variables.iter();
-    let mut environment: Vec<_> =
-        variables.map(|one| (one.name.clone(), one.value.clone())).collect();
-    check_arguments(&command.arguments, &environment)?;
-    check_path(&command.working_directory, "working_directory")?;
+    let mut environment = check_command(&command)?;
     let outputs = output_spec(&command, limits)?;
-    let filesystem_root =
-        find_filesystem_root(blobs, input_root, platform, (&command, &outputs), limits).await?;
-    let privileges = limits.platform_properties.privileges;
-    let sandbox = SandboxRequest::new(platform, privileges, filesystem_root)?;
+    let sandbox = read_sandbox(blobs, input_root, platform, &command, &outputs, limits).await?;
     // A persistent worker has the default sandbox, and would keep the devices while it is idle.
     let fits_worker = devices.is_empty() && sandbox == SandboxRequest::default();
     let persistent_worker = requested_worker(platform)?.filter(|_| fits_worker);
@@ -240,24 +230,37 @@ pub async fn prepare_action(
     })
 }
 
-/// Returns `None` unless the action's input root is to be `/`.
-async fn find_filesystem_root(
+/// Checks the arguments, variables and working directory. Returns the variables.
+fn check_command(command: &Command) -> Result<Vec<(String, String)>, ExecError> {
+    if command.arguments.is_empty() || command.arguments[0].is_empty() {
+        return Err(ExecError::Invalid("the command has no arguments".to_owned()));
+    }
+    let variables = command.environment_variables.iter();
+    let environment: Vec<_> = variables.map(|one| (one.name.clone(), one.value.clone())).collect();
+    check_arguments(&command.arguments, &environment)?;
+    check_path(&command.working_directory, "working_directory")?;
+    Ok(environment)
+}
+
+/// The sandbox that an action asks for. Reads the input root only if that may become `/`.
+async fn read_sandbox(
     blobs: &Cas,
     input_root: Digest,
     platform: Option<&Platform>,
-    (command, outputs): (&Command, &OutputSpec),
+    command: &Command,
+    outputs: &OutputSpec,
     limits: &ExecLimits,
-) -> Result<Option<FilesystemRoot>, ExecError> {
+) -> Result<SandboxRequest, ExecError> {
     let placement = RootPlacement::of(platform)?;
-    if placement == RootPlacement::ExecRoot {
-        return Ok(None);
+    let mut root = None;
+    if placement != RootPlacement::ExecRoot {
+        let encoded = read_encoded(blobs, input_root, limits).await?;
+        if placement == RootPlacement::Root || may_have_mount_points(&encoded) {
+            let directory = decode_message(input_root, encoded, &mut { MESSAGE_FIELDS_MAX })?;
+            root = placement.resolve(&directory, &command.working_directory, outputs)?;
+        }
     }
-    let encoded = read_encoded(blobs, input_root, limits).await?;
-    if placement == RootPlacement::RootIfBuildStream && !may_have_mount_points(&encoded) {
-        return Ok(None);
-    }
-    let root = decode_message(input_root, encoded, &mut { MESSAGE_FIELDS_MAX })?;
-    placement.resolve(&root, &command.working_directory, outputs)
+    SandboxRequest::new(platform, limits.platform_properties.privileges, root)
 }
 
 /// Reads a Command, and looks the input root up meanwhile.
