@@ -198,3 +198,30 @@ async fn cached_inputs_belong_to_root_and_large_ones_are_stored_once() {
     assert_eq!(pin.metadata().unwrap().nlink(), 2);
     assert!(node.read(&digest(&blob)).await.unwrap() == blob);
 }
+
+/// The node does not read the messages of a cached tree, and a client does not upload them again.
+#[tokio::test]
+async fn the_blobs_of_a_tree_in_use_do_not_expire() {
+    if !can_execute() {
+        return;
+    }
+    let expiry = [("STORE__LEASE", "1s"), ("STORE__UNUSED_MAX", "10s")];
+    let node = own_node(&[&expiry[..], &[("STORE__SMALL_BLOB_BYTES_MAX", "4KiB")]].concat()).await;
+    let has_file = |blob: &[u8]| {
+        let hash = digest(blob).hash;
+        let mut files = list(&node, "cas").into_iter().flat_map(|at| at.read_dir().unwrap());
+        files.any(|file| file.unwrap().file_name().to_string_lossy().starts_with(&hash))
+    };
+    let (file, unused) = (random_bytes("used", 5000), random_bytes("unused", 5000));
+    let library = files("leased", MANY).file("larger", file.clone());
+    let inputs = InputTree::new().directory("lib", library.clone());
+    node.expect_success(&Job::shell("true").inputs(inputs.clone())).await;
+    node.put([unused.clone()]).await;
+    let root_only = InputTree { blobs: Vec::new(), ..inputs };
+    eventually("an unused blob expires", async || {
+        node.expect_success(&Job::shell("true").inputs(root_only.clone())).await;
+        !has_file(&unused)
+    })
+    .await;
+    assert!(has_file(&file) && has_file(&library.encoded()));
+}

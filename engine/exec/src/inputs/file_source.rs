@@ -68,7 +68,7 @@ impl<'a> FileSource<'a> {
             batch.push(digest);
             match digest.size() {
                 0 => {}
-                size @ ..=SMALL_FILE_BYTES_MAX => {
+                size @ 1..=SMALL_FILE_BYTES_MAX => {
                     small.push(digest);
                     bytes += size;
                 }
@@ -79,7 +79,7 @@ impl<'a> FileSource<'a> {
         let mut large = self.look_up_large(large)?.into_iter().map(FileContent::Stored);
         self.ready.extend(batch.iter().filter_map(|digest| match digest.size() {
             0 => Some(FileContent::Bytes(Bytes::new())),
-            ..=SMALL_FILE_BYTES_MAX => small.next(),
+            1..=SMALL_FILE_BYTES_MAX => small.next(),
             _ => large.next(),
         }));
         Ok(())

@@ -25,7 +25,6 @@ use base::{
 };
 use bytes::Bytes;
 use futures_util::FutureExt;
-use rustix::io::Errno;
 use std::{collections::BTreeSet, time::Duration};
 
 #[test]

@@ -270,7 +270,7 @@ impl InputCache {
                 held.extend(added);
                 continue;
             }
-            let Some((trees, due)) = self.use_trees(&mut state, &grafts) else { continue };
+            let Some([trees, due]) = self.use_trees(&mut state, &grafts) else { continue };
             drop(state);
             if self.renew_trees(&due, blobs)? {
                 let reused = grafts.iter().filter(|graft| !created.contains(&graft.tree));
@@ -331,7 +331,7 @@ impl InputCache {
         &self,
         state: &mut CacheState,
         grafts: &[Graft],
-    ) -> Option<(Vec<Arc<CachedTree>>, Vec<Arc<CachedTree>>)> {
+    ) -> Option<[Vec<Arc<CachedTree>>; 2]> {
         let (mut seen, mut trees, mut due) = (BTreeSet::new(), Vec::new(), Vec::new());
         let now = self.clock.now();
         for Graft { tree: id, path } in grafts.iter().filter(|graft| seen.insert(graft.tree)) {
@@ -351,7 +351,7 @@ impl InputCache {
             }
             trees.push(record.tree.clone());
         }
-        Some((trees, due))
+        Some([trees, due])
     }
 
     /// Returns whether the CAS still has all files of these trees. The others are retired.

@@ -89,7 +89,9 @@ fn each_action_writes_about_what_it_does_not_share() {
 fn inputs_that_never_repeat_are_not_cached() {
     for kind in KINDS {
         let mut model = Model::new(kind);
-        (0..20).for_each(|n| drop(model.stage(&root([("headers", files(&n.to_string(), 600))]))));
+        for n in 0..20 {
+            model.stage(&root([("headers", files(&n.to_string(), 600))]));
+        }
         assert_eq!(model.trees, 1, "{kind:?}: only the first one is admitted unseen");
     }
 }
@@ -133,7 +135,9 @@ fn a_cached_directory_is_shown_once() {
 fn an_overlay_in_a_user_namespace_has_few_layers() {
     let mut model = Model::new(OverlayKind::UserNamespace);
     let library = |n: u64| directory((0..600).map(|f| (format!("{n} {f}"), file("x"))));
-    (0..30).for_each(|n| drop(model.stage(&root([("l", library(n))]))));
+    for n in 0..30 {
+        model.stage(&root([("l", library(n))]));
+    }
     assert_eq!(model.trees, 30);
     let all = root((0..30).map(|n| (n, library(n))));
     let written: Vec<u64> = (0..6).map(|_| model.stage(&all)).collect();
