@@ -306,8 +306,16 @@ mod tests {
         let (no_pidfd, report_socket) = messages::socket_pair().unwrap();
         let (cgroup, template) = (CgroupJoin::NoCgroup, Vec::new());
         let inside = crate::InsideIds::default();
-        let key =
-            SandboxKey { uid: 1, gid: 1, inside, network: false, cgroup, template, time_factor: 1 };
+        let key = SandboxKey {
+            uid: 1,
+            gid: 1,
+            inside,
+            network: false,
+            is_single_use: false,
+            cgroup,
+            template,
+            time_factor: 1,
+        };
         drop(
             SandboxedProcess::from_parts(key, no_pidfd, command_socket, report_socket).into_idle(),
         );
