@@ -359,18 +359,13 @@ async fn one_blob_may_be_more_inputs_than_a_file_has_links() {
         inputs = inputs.directory(&number.to_string(), InputTree { directory, blobs: Vec::new() });
     }
     inputs.blobs.clear();
-    let job = Job::shell("find . -type f -links +1 -printf '%i %s\n' | sort | uniq -c > o");
+    let job =
+        Job::shell("find . -mindepth 2 -printf '%n %s\n' | uniq -c > o; sha256sum < 7/7-7 >> o");
     let result = client.expect_success(&job.inputs(inputs).outputs(&["o"])).await;
     let output = client.read(result.output_files[0].digest.as_ref().unwrap()).await.unwrap();
     let output = String::from_utf8(output.to_vec()).unwrap();
-    let (mut links, mut files) = (0, 0);
-    for line in output.lines() {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        links += words[0].parse::<usize>().unwrap();
-        files += 1;
-        assert_eq!(words[2], shared.len().to_string());
-    }
-    assert_eq!((links, files), (DIRECTORIES * FILES, 4), "65,000 links each:\n{output}");
+    let expected = format!("{} 1 {}\n{}  -", DIRECTORIES * FILES, shared.len(), digest.hash);
+    assert_eq!(output.trim(), expected);
     assert!(client.read(&digest).await.unwrap() == shared);
     assert!(node.stop().success());
 }

@@ -11,8 +11,7 @@
 #
 # | Aspect | Bazel's sandbox | ringforge | Workaround |
 # |---|---|---|---|
-# | inputs | read-only symlinks | writable files | |
-# | links | one name per input | hard links to the store; equal inputs share an inode | `gzip --force`, or copy first |
+# | inputs | read-only symlinks | [writable files](inputs.md) with a fixed time | |
 # | pipes, sockets | kept as outputs | omitted, and named in stderr | |
 # | variables | adds `TMPDIR=/tmp` | adds `HOME=/tmp` | `--action_env` |
 # | host name | the machine's | `sandbox` | |
@@ -314,7 +313,7 @@ zip -qrX a.zip text; unzip -qo a.zip -d out; unzip -l a.zip | tail -1; rm a.zip
 ## [cpio] cpio
 find text | cpio -o --quiet -L | cpio -id --quiet -D out; ls out/text
 ## [gzip] gzip on an input
-# differs: links: --force
+# differs: inputs
 gzip -n text/table.csv; zcat text/table.csv.gz | sed -n 1p
 ## [gzip] gzip
 gzip -nc text/poem.txt >out/poem.gz; gunzip -k out/poem.gz; cmp out/poem text/poem.txt

@@ -49,8 +49,9 @@ fn count(variable: &str, default: usize) -> usize {
 }
 
 fn inputs() -> InputTree {
-    let kept = (0..20).fold(InputTree::new(), |tree, n| {
-        tree.file(&format!("f{n}"), random_bytes(&format!("kept {n}"), 50 + n * 5000))
+    // Enough files for the input cache.
+    let kept = (0..40).fold(InputTree::new(), |tree, n| {
+        tree.file(&format!("f{n}"), random_bytes(&format!("kept {n}"), 50 + n * 2500))
     });
     InputTree::new()
         .file("one", random_bytes("small", 100))
@@ -63,7 +64,7 @@ fn inputs() -> InputTree {
 /// out, because the node changes them when it adds a link.
 fn shared_files(store: &Path) -> BTreeMap<PathBuf, String> {
     let mut seen = BTreeMap::new();
-    let mut below = vec![store.join("cas"), store.join("trees")];
+    let mut below = vec![store.join("cas"), store.join("trees/laid")];
     while let Some(path) = below.pop() {
         let found = fs::symlink_metadata(&path).unwrap();
         let mut names = [0_u8; 4096];
@@ -99,7 +100,12 @@ fn leftovers(node: &ConnectedNode) -> Vec<String> {
     let objects = objects.into_iter().flat_map(|table| in_table(table, ""));
     let roots = fs::read_dir(node.running.directory.path().join("store/exec")).unwrap();
     let roots = roots.map(|root| root.unwrap().path().display().to_string());
-    processes.chain(objects).chain(roots).chain(leftover_cgroups(node)).collect()
+    // Each cached tree has one directory of links to large inputs, and so has a running action.
+    let trees = node.running.directory.path().join("store/trees");
+    let [cached, linked] =
+        ["laid", "data"].map(|name| trees.join(name).read_dir().unwrap().count());
+    let links = (linked > cached).then(|| format!("{linked} directories of links"));
+    processes.chain(objects).chain(roots).chain(links).chain(leftover_cgroups(node)).collect()
 }
 
 /// The cgroups of actions that have a process, and all of them if there are more than slots.
@@ -168,6 +174,8 @@ async fn start_node() -> ConnectedNode {
     own_node(&[
         ("SANDBOX__UID_FIRST", &uid_first),
         ("EXECUTION__SLOTS", &slots),
+        // Cached trees are on disk, where the test can look at them.
+        ("EXECUTION__TREE_CACHE_MEMORY_BYTES_MAX", "1"),
         ("EXECUTION__OUTPUT_BYTES_MAX", "4MiB"),
         ("EXECUTION__STREAM_BYTES_MAX", "64KiB"),
         ("SANDBOX__PROCESSES_MAX", "64"),
@@ -206,6 +214,7 @@ async fn hostile_actions_change_nothing_and_leave_nothing() {
     run_concurrently(&node, scripts.len() * HOSTILE_EVERY, &run_mixed).await;
     let store = node.running.directory.path().join("store");
     let (before, held_before) = (shared_files(&store), descriptors_and_mounts(&node));
+    assert!(before.keys().any(|path| path.ends_with("f39")), "the inputs are cached");
     let actions = count("HOSTILE_ACTIONS", ACTIONS);
     run_concurrently(&node, actions, &run_mixed).await;
     let after = shared_files(&store);

@@ -69,6 +69,7 @@ mod tests {
         let second = take_number(directory.path());
         assert_eq!([number(&first), number(&second)], [Some(0), Some(1)]);
         drop(first);
-        assert_eq!(number(&take_number(directory.path())), Some(0));
+        // A child that another test has forked holds the file until it executes its program.
+        crate::until("the number is free", || number(&take_number(directory.path())) == Some(0));
     }
 }

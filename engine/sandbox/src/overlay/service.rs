@@ -179,7 +179,7 @@ impl OverlayMounter {
         };
         create_directory(path, 0o700, server)?;
         create_directory(&path.join("work"), 0o700, server)?;
-        // The user passes through `upper`, the root of the overlay, on the way to the action's root.
+        // The user passes through `upper`, the root of the overlay, on the way to its own root.
         create_directory(&path.join("upper"), 0o711, server)?;
         create_directory(&path.join(OVERLAY_UPPER), 0o755, self.user)
     }

@@ -1,15 +1,15 @@
 //! The input cache: directories that are staged once, and appear in the overlays of many actions.
 //! A cached tree never changes. For each action:
 //!
-//! 1. The [`planner`] finds cached directories that are equal or similar to those of the input root.
+//! 1. The [`planner`] finds cached directories that are equal or similar to the input root's.
 //! 2. [`admission`] chooses which of the remaining directories to cache. If another action is
 //!    writing a similar tree, this one waits for it. Otherwise it makes room ([`eviction`]) and
 //!    writes the trees. In both cases it then plans again.
 //! 3. The action holds the trees of its plan until it ends, and renews the leases of their blobs if
 //!    that is due.
 //!
-//! A tree is retired when it may differ from the CAS: the store has lost a blob, or lacks one of the
-//! tree's. Further actions don't get it, and it is removed when the last action has released it.
+//! A tree is retired when it may differ from the CAS: the store has lost a blob, or lacks one of
+//! the tree's. Further actions don't get it, and it is removed when the last one has released it.
 
 mod admission;
 mod cached_tree;

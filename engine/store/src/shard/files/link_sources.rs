@@ -1,5 +1,5 @@
-//! Files that actions read directly. A blob has one such file, whatever mode an input has. A blob in
-//! a segment or in a compressed file gets it when an action first needs it.
+//! Files that actions read directly. A blob has one such file, whatever mode an input has. A blob
+//! in a segment or in a compressed file gets it when an action first needs it.
 //!
 //! Older stores also have [`BlobLocation::ExecutableFile`]s, which serve equally well.
 
