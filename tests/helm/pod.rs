@@ -3,7 +3,10 @@
 
 use crate::render::{self, RenderedChart};
 use ringforge_tests::{
-    action::Job, client::Client, container::Container, free_port, is_root, until,
+    action::{InputTree, Job},
+    client::Client,
+    container::Container,
+    free_port, is_root, until,
 };
 use serde_json::{Value, json};
 use std::{
@@ -133,6 +136,15 @@ async fn an_unprivileged_pod_runs_actions_with_every_sandbox_layer() {
     assert_eq!(client.stdout(&job).await, "built\n");
     let result = client.expect_success(&job).await;
     assert_eq!(result.output_directories.len(), 1);
+    // Actions with different input roots share a cached directory, and can't change it.
+    let library = (0..600).fold(InputTree::new(), |tree, n| tree.file(&format!("f{n}"), "kept"));
+    let mut printed = Vec::new();
+    for own in ["one", "other"] {
+        let inputs = InputTree::new().directory(own, library.clone());
+        let job = Job::shell("cd o*; stat -c %i f7; cat f7; echo changed >f7").inputs(inputs);
+        printed.push(client.stdout(&job).await);
+    }
+    assert!(printed[0] == printed[1] && printed[1].ends_with("\nkept"), "{printed:?}");
     // Each one leaves a file, so the next one gets a new sandbox, with the namespaces of the last.
     for number in 0..5 {
         let job = Job::shell(&format!("echo {number} | tee /tmp/left"));

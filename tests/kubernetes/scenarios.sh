@@ -1,7 +1,7 @@
 # The scenarios of scripts/test-kubernetes. Each runs in a Kubernetes namespace of its name, with a
 # release named ringforge, and uninstalls it at the end.
 
-scenarios=(defaults volumes io-uring tls gateway replicas executor userns stuck-upgrade build)
+scenarios=(defaults volumes io-uring tls gateway replicas executor stuck-upgrade build)
 
 # The last commit whose chart was released.
 previous_release=b26ff12a
@@ -241,26 +241,6 @@ scenario_executor() {
   upgrade_release "${values[@]}" --set access=cache
   test_release
   uninstall_release
-}
-
-scenario_userns() {
-  local inputs=$state/userns-inputs inodes=() n
-  step "userns: an executor in a user namespace mounts overlays"
-  install_release "${small[@]}" "${no_drain_delay[@]}" "${executor[@]}" --set access=userns \
-    --set storage.kind=emptyDir --set seccomp.install=true --set seccomp.image=localhost/busybox:test
-  pod_log_has ringforge-0 'an overlay in a user namespace'
-  step "userns: actions with different input roots share their files, and can't change them"
-  mkdir -p "$inputs/lib"
-  for n in {1..600}; do echo "$n" >"$inputs/lib/$n"; done
-  for n in 1 2; do
-    echo "$n" >"$inputs/own"
-    inodes+=("$(run_action --quiet --input "$inputs" -- /bin/sh -c \
-      'stat -c "%i %Y %h" lib/7; cat lib/7; echo changed >lib/7')")
-  done
-  expect "${inodes[1]}" "${inodes[0]}"
-  expect "${inodes[1]#* }" $'946684800 1\n7'
-  uninstall_release
-  rm -r /var/lib/kubelet/seccomp/ringforge
 }
 
 pod_is_stuck() {
