@@ -19,7 +19,7 @@
 # | `/proc` | own processes writable | read-only | |
 # | processors | all | `cpus.actions` | |
 # | limits | the machine's | on files, processes and `/tmp` | `sandbox` settings |
-# | sandboxes and containers | allowed | `EPERM` | `--spawn_strategy=local`, `--no-sandbox` |
+# | sandboxes and containers | allowed | `EPERM` | [`namespaces: true`](security.md#root-and-nested-namespaces), or `--no-sandbox` |
 # | rare system calls | allowed | `io_uring`, message queues, kernel keys and some `netlink` return `EPERM` or `EACCES` | |
 
 #### C and C++
