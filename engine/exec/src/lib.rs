@@ -19,6 +19,7 @@ pub(crate) mod outputs;
 pub(crate) mod persistent_worker;
 pub(crate) mod queue;
 pub(crate) mod run;
+pub(crate) mod sizes;
 pub(crate) mod stages;
 pub(crate) mod start;
 pub(crate) mod worker;
@@ -61,6 +62,7 @@ pub use crate::{
         live_output::{LiveReader, OperationOutput, OutputRange, OutputStream},
         usage::usage_from_metadata,
     },
+    sizes::{ActionSize, SizeFile, SizeKeys, SizeTable},
     stages::{DurationHistogram, STAGE_BUCKETS, STAGES, Timestamps},
     start::{ExecutionsConfig, StartedExecutions, Workers, start_executions},
 };

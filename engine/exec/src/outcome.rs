@@ -1,5 +1,6 @@
 //! How an execution ends: its result, or the error that a client is told.
 
+use crate::sizes::ActionSize;
 use base::digest::Digest;
 use cache::BlobError;
 use futures_util::future::Shared;
@@ -32,6 +33,15 @@ pub enum ExecError {
     /// starts the action again after any others.
     #[error("execution timeout exceeded")]
     TimedOut,
+    /// The kernel killed a process of the action because the machine ran out of memory. The action
+    /// was within its own limit, if it had one, and may succeed with a larger reservation.
+    #[error("{message}")]
+    OutOfMemory {
+        /// The most memory that the action was seen to use.
+        peak_bytes: u64,
+        /// For people.
+        message: String,
+    },
     /// A client cancelled the execution.
     #[error("the execution was cancelled")]
     Cancelled,
@@ -103,6 +113,8 @@ pub struct ExecuteOutcome {
     pub cached: bool,
     /// A message for people, such as which limit the action hit; may be empty.
     pub note: String,
+    /// What the command used, if a worker of this node ran it to its exit or its timeout.
+    pub measured: Option<ActionSize>,
     /// The write of the result to the action cache, to be awaited before the client is answered.
     pub cache_write: CacheWrite,
 }

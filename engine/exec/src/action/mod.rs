@@ -3,6 +3,7 @@
 pub(crate) mod container_images;
 pub(crate) mod devices;
 pub(crate) mod filesystem_root;
+pub(crate) mod foreign_properties;
 pub(crate) mod input_directory;
 pub(crate) mod message;
 pub(crate) mod persistent_worker_request;

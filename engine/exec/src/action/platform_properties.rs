@@ -26,7 +26,9 @@ pub(crate) const OS_FAMILY_PROPERTY: &str = "OSFamily";
 /// The instruction set: REAPI's name for it, then names that other tools use.
 pub(crate) const ISA_PROPERTIES: [&str; 3] = ["ISA", "Arch", "OSArch"];
 /// `true` or `false`: whether the action uses the host's network.
-const NETWORK_PROPERTY: &str = "network";
+pub(crate) const NETWORK_PROPERTY: &str = "network";
+/// A third value of `network`: the action uses it if the node allows that, and runs either way.
+pub(crate) const NETWORK_IF_ALLOWED: &str = "if-allowed";
 /// `true` or `false`: whether the action may write in every input directory. Otherwise it may only
 /// write in those that will hold a declared output.
 const WRITABLE_INPUTS_PROPERTY: &str = "writable-inputs";
@@ -175,6 +177,11 @@ impl PlatformProperties {
         Self { privileges, ..self }
     }
 
+    /// Whether the settings declare a property of this name, or name a device for it.
+    pub(crate) fn declares(&self, name: &str) -> bool {
+        self.declared.contains_key(name)
+    }
+
     /// A hash of all entries; 0 for none. Nodes with the same one accept the same actions.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
@@ -314,6 +321,9 @@ pub(crate) fn is_network_allowed(
     platform: Option<&Platform>,
     access: NetworkAccess,
 ) -> Result<bool, ExecError> {
+    if property_value(platform, NETWORK_PROPERTY) == Some(NETWORK_IF_ALLOWED) {
+        return Ok(access != NetworkAccess::Never);
+    }
     match (boolean_property(platform, NETWORK_PROPERTY)?, access) {
         (None, _) => Ok(access == NetworkAccess::Always),
         (Some(false), _) => Ok(false),
@@ -502,6 +512,8 @@ pub(crate) mod tests {
             (Some("true"), Always, Some(true)),
             (Some("false"), Never, Some(false)),
             (Some("false"), Always, Some(false)),
+            (Some(NETWORK_IF_ALLOWED), Never, Some(false)),
+            (Some(NETWORK_IF_ALLOWED), OnRequest, Some(true)),
             (Some("yes"), Always, None),
             (Some(""), Never, None),
         ] {

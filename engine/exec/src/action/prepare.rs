@@ -7,14 +7,16 @@ use crate::{
         container_images::LocalImage,
         devices::RequestedDevices,
         filesystem_root::{RootPlacement, may_have_mount_points},
+        foreign_properties,
         message::{MESSAGE_BYTES_MAX, check_message_size, decode_message},
         persistent_worker_request::{PersistentWorkerRequest, requested_worker},
         platform_properties::{NodeFeatures, is_network_allowed, wants_writable_inputs},
         prefetched_root::PrefetchedRoot,
         requester::{Requester, clean_text},
-        resource_limits,
+        resource_limits::{self, ComputeResources},
         sandbox_request::SandboxRequest,
     },
+    sizes::hash_platform,
 };
 use base::{
     digest::{Digest, DigestFunction},
@@ -66,8 +68,12 @@ pub struct PreparedAction {
     pub(crate) outputs: OutputSpec,
     /// Whether it may write in every input directory.
     pub(crate) writable_inputs: bool,
-    /// Memory, CPUs and processes that it may use. They are reserved while it runs.
+    /// Memory, CPUs and processes that it may use.
     pub(crate) resource_limits: sandbox::CgroupLimits,
+    /// Memory and CPUs that it declares; 0 where the learned size applies. Has no devices.
+    pub(crate) reservation: ComputeResources,
+    /// A hash of its platform properties, for the keys of its size.
+    pub(crate) platform_hash: u64,
     /// Devices that it may use.
     pub(crate) devices: RequestedDevices,
     /// The features that it needs and that other nodes may not have.
@@ -166,6 +172,7 @@ pub(crate) enum OutputKind {
 /// # Errors
 /// `MissingBlobs`, `Invalid` for what is malformed, `NoWorker` for what this node does not offer,
 /// `ImageUnavailable`.
+#[expect(clippy::too_many_lines, reason = "one list of all checks, in their order")]
 pub async fn prepare_action(
     blobs: &Cas,
     instance: &str,
@@ -179,10 +186,14 @@ pub async fn prepare_action(
     let input_root = parse_digest(function, input_root, "input_root_digest")?;
     let (command, root) = read_command(blobs, command_digest, input_root, limits).await?;
     let platform = action.platform.as_ref().or(command_platform(&command));
+    let is_declared = |name: &str| limits.platform_properties.declares(name);
+    let native = foreign_properties::translate(platform, is_declared)?;
+    let platform = Some(&native);
     let features = limits.platform_properties.required_features(platform)?;
     let devices = limits.devices.requested(platform);
     let writable_inputs = wants_writable_inputs(platform)?;
     let resource_limits = resource_limits::requested_limits(platform, &limits.resource_limits)?;
+    let reservation = resource_limits::declared_reservation(platform, &limits.resource_limits)?;
     let network = is_network_allowed(platform, limits.network)?;
     let timeout = action_timeout(&action, limits)?;
     let mut environment = check_command(&command)?;
@@ -219,6 +230,8 @@ pub async fn prepare_action(
         outputs,
         writable_inputs,
         resource_limits,
+        reservation,
+        platform_hash: hash_platform(&native),
         devices,
         features,
         image,
@@ -507,6 +520,8 @@ mod tests {
                 outputs: OutputSpec { paths: Vec::new(), format: OutputDirectoryFormat::TreeOnly },
                 writable_inputs: false,
                 resource_limits: sandbox::CgroupLimits::default(),
+                reservation: ComputeResources::default(),
+                platform_hash: 0,
                 devices: RequestedDevices::default(),
                 features: NodeFeatures::default(),
                 image: None,

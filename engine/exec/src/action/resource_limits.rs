@@ -1,17 +1,28 @@
-//! An action's memory, CPU and process limits: the requested values, or the defaults.
+//! An action's memory, CPU and process limits and reservations: the requested values, or the
+//! defaults.
 
 use crate::{ExecError, action::devices::DeviceCounts};
-use proto::reapi::Platform;
+use proto::reapi::{Platform, platform::Property};
 use sandbox::{CgroupLimits, EnforcedLimits};
+use std::ops::RangeInclusive;
 
 /// Platform property: bytes of memory, with or without a unit.
 pub(crate) const MEMORY_PROPERTY: &str = "memory";
 /// Platform property: CPUs, with up to three decimals.
-const CPUS_PROPERTY: &str = "cpus";
+pub(crate) const CPUS_PROPERTY: &str = "cpus";
 /// Platform property: processes and threads.
 pub(crate) const PROCESSES_PROPERTY: &str = "processes";
+/// Platform properties: memory and CPUs that are kept free for the action. They are no limits.
+pub(crate) const RESERVED_MEMORY_PROPERTY: &str = "reserved-memory";
+pub(crate) const RESERVED_CPUS_PROPERTY: &str = "reserved-cpus";
 /// All of them.
-pub(crate) const PROPERTIES: [&str; 3] = [MEMORY_PROPERTY, CPUS_PROPERTY, PROCESSES_PROPERTY];
+pub(crate) const PROPERTIES: [&str; 5] = [
+    MEMORY_PROPERTY,
+    CPUS_PROPERTY,
+    PROCESSES_PROPERTY,
+    RESERVED_MEMORY_PROPERTY,
+    RESERVED_CPUS_PROPERTY,
+];
 
 /// With less, a shell does not start in its sandbox.
 const MEMORY_BYTES_MIN: u64 = 4 << 20;
@@ -51,6 +62,20 @@ pub struct ComputeResources {
     pub devices: DeviceCounts,
 }
 
+/// A resource that platform properties limit or reserve.
+#[derive(Clone, Copy)]
+enum Resource {
+    Memory,
+    Cpus,
+    Processes,
+}
+
+/// The limit and the reservation of one resource; 0 = none.
+struct Amounts {
+    limit: u64,
+    reserved: u64,
+}
+
 /// The limits of an action of this platform.
 ///
 /// # Errors
@@ -59,57 +84,120 @@ pub(crate) fn requested_limits(
     platform: Option<&Platform>,
     settings: &ResourceLimitSettings,
 ) -> Result<CgroupLimits, ExecError> {
-    let mut limits = settings.default;
-    for property in platform.into_iter().flat_map(|platform| &platform.properties) {
-        let (name, value) = (property.name.as_str(), property.value.as_str());
-        let (limit, requested, min, max) = match name {
-            MEMORY_PROPERTY => {
-                let max = settings.max.memory_bytes;
-                (&mut limits.memory_bytes, parse_bytes(value), MEMORY_BYTES_MIN, max)
-            }
-            CPUS_PROPERTY => {
-                let max = settings.max.cpu_millis;
-                (&mut limits.cpu_millis, parse_thousandths(value), CPU_MILLIS_MIN, max)
-            }
-            PROCESSES_PROPERTY => {
-                let max = settings.max.processes;
-                (&mut limits.processes, value.parse().ok(), PROCESSES_MIN, max)
-            }
-            _ => continue,
-        };
-        let shown: String = value.chars().take(40).collect();
-        *limit = requested.filter(|requested| *requested >= min).ok_or_else(|| {
-            let why = match (requested, name) {
-                (Some(_), _) => format!("below the minimum of {}", format_limit(name, min)),
-                (None, MEMORY_PROPERTY) => "not a size, such as 512MiB, 4GiB or 5000000".to_owned(),
-                (None, CPUS_PROPERTY) => "not a number, such as 2 or 0.5".to_owned(),
-                (None, _) => "not a whole number".to_owned(),
-            };
-            ExecError::Invalid(format!("platform property {name:?} = {shown:?} is {why}"))
-        })?;
-        if *limit > max {
-            let max = format_limit(name, max);
-            let setting = match name {
-                MEMORY_PROPERTY => "execution.memory_bytes_max",
-                CPUS_PROPERTY => "execution.cpus_max",
-                _ => "sandbox.processes_max",
-            };
-            let message = format!(
-                "no worker has the platform property {name:?} = {shown:?}; the limit is {max} \
-                 ({setting})"
-            );
-            return Err(ExecError::NoWorker(message));
-        }
-    }
-    Ok(limits)
+    Ok(CgroupLimits {
+        memory_bytes: Resource::Memory.amounts(platform, settings)?.limit,
+        cpu_millis: Resource::Cpus.amounts(platform, settings)?.limit,
+        processes: Resource::Processes.amounts(platform, settings)?.limit,
+    })
 }
 
-/// What an action with these limits and devices reserves while it runs.
+/// The memory and CPUs that an action of this platform reserves: its reservation, or else its
+/// limit, which may be the node's default. With 0 nothing is declared, and the learned size applies.
+///
+/// # Errors
+/// As [`requested_limits`].
+pub(crate) fn declared_reservation(
+    platform: Option<&Platform>,
+    settings: &ResourceLimitSettings,
+) -> Result<ComputeResources, ExecError> {
+    Ok(ComputeResources {
+        memory_bytes: Resource::Memory.amounts(platform, settings)?.reserved,
+        cpu_millis: Resource::Cpus.amounts(platform, settings)?.reserved,
+        devices: DeviceCounts::NONE,
+    })
+}
+
+/// What an action with this reservation and these devices holds while it runs.
 pub(crate) const fn required_resources(
-    limits: &CgroupLimits,
+    reservation: ComputeResources,
     devices: DeviceCounts,
 ) -> ComputeResources {
-    ComputeResources { memory_bytes: limits.memory_bytes, cpu_millis: limits.cpu_millis, devices }
+    ComputeResources { devices, ..reservation }
+}
+
+impl Resource {
+    fn amounts(
+        self,
+        platform: Option<&Platform>,
+        settings: &ResourceLimitSettings,
+    ) -> Result<Amounts, ExecError> {
+        let (limit_name, reservation_name, limit_min) = match self {
+            Self::Memory => (MEMORY_PROPERTY, Some(RESERVED_MEMORY_PROPERTY), MEMORY_BYTES_MIN),
+            Self::Cpus => (CPUS_PROPERTY, Some(RESERVED_CPUS_PROPERTY), CPU_MILLIS_MIN),
+            Self::Processes => (PROCESSES_PROPERTY, None, PROCESSES_MIN),
+        };
+        let (default, max) = (self.of(&settings.default), self.of(&settings.max));
+        let reserved = reservation_name.map(|name| self.requested(platform, name, 1..=max));
+        let Some(reserved) = reserved.transpose()?.flatten() else {
+            let limit = self.requested(platform, limit_name, limit_min..=max)?.unwrap_or(default);
+            return Ok(Amounts { limit, reserved: limit });
+        };
+        // The reservation decides whether the node is large enough, so the limit may exceed it.
+        Ok(match self.requested(platform, limit_name, limit_min..=u64::MAX)? {
+            Some(limit) => Amounts { limit: limit.min(max), reserved: reserved.min(limit) },
+            None if default == 0 => Amounts { limit: 0, reserved },
+            None => Amounts { limit: default.max(reserved), reserved },
+        })
+    }
+
+    /// The value of the last property with this name.
+    fn requested(
+        self,
+        platform: Option<&Platform>,
+        name: &str,
+        allowed: RangeInclusive<u64>,
+    ) -> Result<Option<u64>, ExecError> {
+        let properties = platform.into_iter().flat_map(|platform| &platform.properties);
+        let mut named = properties.filter(|property| property.name == name);
+        named.try_fold(None, |_, property| self.parse(property, &allowed).map(Some))
+    }
+
+    fn parse(self, property: &Property, allowed: &RangeInclusive<u64>) -> Result<u64, ExecError> {
+        let Property { name, value } = property;
+        let (parsed, expected, setting) = match self {
+            Self::Memory => (
+                parse_bytes(value),
+                "a size, such as 512MiB, 4GiB or 5000000",
+                "execution.memory_bytes_max",
+            ),
+            Self::Cpus => {
+                (parse_thousandths(value), "a number, such as 2 or 0.5", "execution.cpus_max")
+            }
+            Self::Processes => (value.parse().ok(), "a whole number", "sandbox.processes_max"),
+        };
+        let shown: String = value.chars().take(40).collect();
+        let invalid =
+            |why| ExecError::Invalid(format!("platform property {name:?} = {shown:?} is {why}"));
+        match parsed {
+            None => Err(invalid(format!("not {expected}"))),
+            Some(amount) if amount < *allowed.start() => {
+                Err(invalid(format!("below the minimum of {}", self.format(*allowed.start()))))
+            }
+            Some(amount) if amount > *allowed.end() => Err(ExecError::NoWorker(format!(
+                "no worker has the platform property {name:?} = {shown:?}; the limit is {} \
+                 ({setting})",
+                self.format(*allowed.end())
+            ))),
+            Some(amount) => Ok(amount),
+        }
+    }
+
+    const fn of(self, limits: &CgroupLimits) -> u64 {
+        match self {
+            Self::Memory => limits.memory_bytes,
+            Self::Cpus => limits.cpu_millis,
+            Self::Processes => limits.processes,
+        }
+    }
+
+    /// An amount as its platform property writes it.
+    fn format(self, amount: u64) -> String {
+        match self {
+            Self::Memory => format_bytes(amount),
+            Self::Cpus => format!("{}", amount as f64 / 1000.0),
+            Self::Processes => amount.to_string(),
+        }
+    }
 }
 
 /// The limits without those that this node can't enforce.
@@ -144,15 +232,6 @@ fn parse_thousandths(value: &str) -> Option<u64> {
     whole.parse::<u64>().ok()?.checked_mul(1000)?.checked_add(decimals)
 }
 
-/// A limit as its platform property writes it.
-fn format_limit(name: &str, limit: u64) -> String {
-    match name {
-        MEMORY_PROPERTY => format_bytes(limit),
-        CPUS_PROPERTY => format!("{}", limit as f64 / 1000.0),
-        _ => limit.to_string(),
-    }
-}
-
 /// `64MiB` for 67108864.
 pub(crate) fn format_bytes(bytes: u64) -> String {
     let units = BYTE_UNITS[..4].iter().rev();
@@ -165,7 +244,7 @@ pub(crate) fn format_bytes(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::reapi::platform::Property;
+    use crate::action::platform_properties::tests::platform_of;
 
     fn limits() -> ResourceLimitSettings {
         ResourceLimitSettings {
@@ -198,6 +277,34 @@ mod tests {
             assert_eq!(request("cpus", value).unwrap(), CgroupLimits { cpu_millis, ..default });
         }
         assert_eq!(request("processes", "64").unwrap(), CgroupLimits { processes: 64, ..default });
+    }
+
+    #[test]
+    fn a_reservation_is_no_limit_and_a_limit_without_one_is_reserved() {
+        let no_default = ResourceLimitSettings { default: CgroupLimits::default(), ..limits() };
+        for (settings, properties, limit, reserved) in [
+            (no_default, &[][..], 0, 0),
+            (limits(), &[], 1, 1),
+            (no_default, &[("memory", "2GiB")], 2, 2),
+            (no_default, &[("reserved-memory", "2GiB")], 0, 2),
+            (limits(), &[("reserved-memory", "2GiB")], 2, 2),
+            (no_default, &[("memory", "4GiB"), ("reserved-memory", "2GiB")], 4, 2),
+            (no_default, &[("memory", "2GiB"), ("reserved-memory", "4GiB")], 2, 2),
+            (no_default, &[("memory", "64GiB"), ("reserved-memory", "2GiB")], 8, 2),
+        ] {
+            let platform = platform_of(properties);
+            let found = (
+                requested_limits(Some(&platform), &settings).unwrap().memory_bytes,
+                declared_reservation(Some(&platform), &settings).unwrap().memory_bytes,
+            );
+            assert_eq!(found, (limit << 30, reserved << 30), "{properties:?}");
+        }
+        let reserve = |cpus| {
+            declared_reservation(Some(&platform_of(&[("reserved-cpus", cpus)])), &no_default)
+        };
+        assert_eq!(reserve("1.5").unwrap().cpu_millis, 1500);
+        assert!(matches!(reserve("5"), Err(ExecError::NoWorker(_))));
+        assert!(matches!(reserve("0"), Err(ExecError::Invalid(_))));
     }
 
     #[test]

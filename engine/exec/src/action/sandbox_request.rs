@@ -13,8 +13,8 @@ const ROOT_PROPERTY: &str = "dockerRunAsRoot";
 /// `true` or `false`: whether the action may create namespaces.
 const NAMESPACES_PROPERTY: &str = "namespaces";
 /// The action's user and group ID, as BuildStream names them.
-const UID_PROPERTY: &str = "unixUID";
-const GID_PROPERTY: &str = "unixGID";
+pub(crate) const UID_PROPERTY: &str = "unixUID";
+pub(crate) const GID_PROPERTY: &str = "unixGID";
 /// All of them. Unlike other built-in properties, `execution.platform` may declare these, as
 /// configurations for earlier versions do. That admits an action, and gives it no privilege.
 pub(crate) const PROPERTIES: [&str; 4] =
@@ -136,7 +136,7 @@ fn parse_property<T>(
 }
 
 /// Ignores case, because Starlark's `str` writes `True`.
-fn parse_boolean(value: &str) -> Option<bool> {
+pub(crate) fn parse_boolean(value: &str) -> Option<bool> {
     value.to_ascii_lowercase().parse().ok()
 }
 

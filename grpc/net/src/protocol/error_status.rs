@@ -10,7 +10,7 @@ use config::text::escape_controls;
 use exec::ExecError;
 use prost::Message;
 use proto::{
-    any::any,
+    any::{any, of_any},
     rpc::{self, precondition_failure::Violation},
 };
 use std::{borrow::Borrow, time::Duration};
@@ -23,6 +23,10 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 const VIOLATIONS_MAX: usize = 10_000;
 /// Missing chunks that a status names. It travels in headers, of which clients take 8 KiB.
 const MISSING_CHUNKS_MAX: usize = 40;
+
+/// The ErrorInfo of an action that was killed for lack of memory, and the key of its peak memory.
+const OUT_OF_MEMORY_REASON: &str = "OUT_OF_MEMORY";
+const PEAK_BYTES_KEY: &str = "peak_bytes";
 
 /// Bytes of one message. A status travels in HTTP headers, twice: as text with escapes, and in its
 /// details as base64. grpc-java and gRPC's C library take 8 KiB of headers.
@@ -100,6 +104,7 @@ pub fn exec_status(error: impl Borrow<ExecError>) -> Status {
             Status::failed_precondition(message)
         }
         ExecError::TimedOut => Status::deadline_exceeded(message),
+        ExecError::OutOfMemory { peak_bytes, .. } => out_of_memory_status(message, *peak_bytes),
         ExecError::Cancelled | ExecError::Abandoned => Status::cancelled(message),
         ExecError::Overloaded => retryable_status(Code::ResourceExhausted, message),
         ExecError::Draining | ExecError::ImageUnavailable(_) => {
@@ -110,6 +115,24 @@ pub fn exec_status(error: impl Borrow<ExecError>) -> Status {
         ExecError::Store(error) => blob_status(error),
         ExecError::Disk(_) => retryable_status(Code::Unavailable, message),
     }
+}
+
+/// Has no RetryInfo: the scheduler has already retried the action with more memory.
+fn out_of_memory_status(message: String, peak_bytes: u64) -> Status {
+    let info = rpc::ErrorInfo {
+        reason: OUT_OF_MEMORY_REASON.to_owned(),
+        domain: "ringforge".to_owned(),
+        metadata: [(PEAK_BYTES_KEY.to_owned(), peak_bytes.to_string())].into(),
+    };
+    detailed_status(Code::ResourceExhausted, message, vec![any(&info)])
+}
+
+/// The [`ExecError::OutOfMemory`] that another node reported; `None` for any other status.
+pub fn out_of_memory_error(status: &rpc::Status) -> Option<ExecError> {
+    let mut infos = status.details.iter().filter_map(of_any::<rpc::ErrorInfo>);
+    let info = infos.find(|info| info.reason == OUT_OF_MEMORY_REASON)?;
+    let peak_bytes = info.metadata.get(PEAK_BYTES_KEY)?.parse().ok()?;
+    Some(ExecError::OutOfMemory { peak_bytes, message: shorten_message(status.message.clone()) })
 }
 
 /// FAILED_PRECONDITION with a violation `MISSING` for each blob that the client has to upload
@@ -213,6 +236,15 @@ pub fn detailed_status(code: Code, message: String, details: Vec<prost_types::An
 mod tests {
     use super::*;
     use base::digest::{Digest, DigestFunction};
+
+    #[test]
+    fn a_kill_for_memory_is_recognized_by_another_node() {
+        let error = ExecError::OutOfMemory { peak_bytes: 7, message: "out of memory".to_owned() };
+        let status = status_to_proto(&exec_status(&error));
+        assert_eq!(status.code, Code::ResourceExhausted as i32);
+        assert_eq!(format!("{:?}", out_of_memory_error(&status)), format!("{:?}", Some(error)));
+        assert!(out_of_memory_error(&status_to_proto(&blob_status(BlobError::Full))).is_none());
+    }
 
     #[test]
     fn errors_map_to_status_codes() {

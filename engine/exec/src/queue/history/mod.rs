@@ -175,6 +175,7 @@ const fn end_reason(error: Option<&ExecError>, exit_code: Option<i32>) -> &'stat
         (None, Some(_)) => "failure",
         (Some(error), _) => match error {
             ExecError::TimedOut => "timeout",
+            ExecError::OutOfMemory { .. } => "memory",
             ExecError::Cancelled | ExecError::Abandoned => "cancelled",
             ExecError::MissingBlobs(_) => "missing_inputs",
             ExecError::Invalid(_) | ExecError::TooLarge(_) | ExecError::NoWorker(_) => "invalid",

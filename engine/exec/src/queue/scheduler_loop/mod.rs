@@ -241,7 +241,7 @@ impl SchedulerLoop {
             locality: action.input_root.hash_prefix(),
             forwarded,
             resources: resource_limits::required_resources(
-                &action.resource_limits,
+                action.reservation,
                 action.devices.owned,
             ),
             features: action.features,
