@@ -434,6 +434,9 @@ cluster:
   # PEM file with the CAs that sign node certificates; empty = tls.client_ca. Nodes with
   # tls.certificate always use TLS between each other.
   ca: ""
+  # What this node does besides accepting requests: both = holds replicas and executes actions;
+  # storage = only holds replicas; executor = only executes actions; frontend = neither.
+  role: both
   # Whether queued actions are forwarded to peers with spare capacity.
   offload: true
   # Whether this node takes part in the replicated cache.

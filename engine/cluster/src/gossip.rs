@@ -206,7 +206,7 @@ impl NodeDelegate for GossipDelegate {
         let snapshot = self.snapshot.borrow().clone();
         let peers = snapshot.peers.values().filter_map(|peer| peer.state.as_deref());
         let states = [&*snapshot.own].into_iter().chain(peers).cloned().collect();
-        ClusterState { states }.encode_to_vec().into()
+        ClusterState { states, roster: None }.encode_to_vec().into()
     }
 
     async fn merge_remote_state(&self, states: &[u8], _join: bool) {

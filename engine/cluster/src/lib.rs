@@ -24,6 +24,7 @@ pub use crate::{
 };
 
 use memberlist::proto::SecretKey;
+use proto::node::NodeRole;
 use std::{fmt, net::SocketAddr, str::FromStr, sync::Arc, time::Duration};
 
 /// The version of everything that nodes send to each other: states, metadata and calls. Nodes
@@ -62,6 +63,10 @@ pub struct ClusterConfig {
     pub started: u64,
     /// The version of ringforge, for display.
     pub version: String,
+    /// What the node does besides accepting requests.
+    pub role: NodeRole,
+    /// Whether the node reads and writes the cluster's cache.
+    pub shares_cache: bool,
     /// [`CLUSTER_WIRE_VERSION`], except in tests.
     pub wire_version: u32,
 }

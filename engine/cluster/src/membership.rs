@@ -136,7 +136,11 @@ fn encode_own_state(config: &ClusterConfig, own: &OwnLoad, generation: u64) -> N
             uncopied: cache.uncopied,
             moving: cache.pending.any,
             moving_results: cache.pending.results,
+            ..CacheState::default()
         }),
+        role: config.role.into(),
+        shares_cache: config.shares_cache,
+        ..NodeState::default()
     }
 }
 

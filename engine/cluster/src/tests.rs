@@ -72,6 +72,8 @@ fn config(id: &str, listen: SocketAddr, seeds: &[SocketAddr]) -> ClusterConfig {
         keys: Vec::new(),
         started: 1000,
         version: "0".to_owned(),
+        role: NodeRole::Both,
+        shares_cache: false,
         wire_version: CLUSTER_WIRE_VERSION,
     }
 }

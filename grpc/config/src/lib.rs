@@ -38,7 +38,7 @@ pub use crate::{
     sections::{
         assets::{AssetSettings, HostPattern, HostRule},
         auth::{AuditTarget, AuthMode, AuthSettings, CallerLimits},
-        cluster::ClusterSettings,
+        cluster::{ClusterRole, ClusterSettings},
         execution::{
             AbandonedActions, ActionUserMode, CgroupMode, ExecutionMode, ExecutionSettings,
             ImageRegistry, ImageRoot, SandboxSettings,
@@ -127,6 +127,16 @@ impl NodeSettings {
     /// Whether TLS admits only clients with a valid certificate.
     pub fn requires_verified_certificates(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.client_auth == ClientAuth::Verify)
+    }
+
+    /// Why this node is configured to execute no actions itself; `None` if it may execute them.
+    pub fn execution_off_reason(&self) -> Option<&'static str> {
+        match self.cluster.role {
+            _ if self.execution.enabled.is_off() => Some("execution.enabled is false"),
+            ClusterRole::Storage => Some("cluster.role is storage"),
+            ClusterRole::Frontend => Some("cluster.role is frontend"),
+            ClusterRole::Both | ClusterRole::Executor => None,
+        }
     }
 
     /// Whether callers must be known.

@@ -175,6 +175,7 @@ mod tests {
             ..NodeState::default()
         };
         ViewResponse {
+            down: Vec::new(),
             node_id: "n1".to_owned(),
             clustered: true,
             members: vec![member("n1", Some(state)), member("a-\u{1b}[2Jlonger\n", None)],

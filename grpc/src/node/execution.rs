@@ -41,7 +41,7 @@ pub(crate) fn prepare(
     settings: &NodeSettings,
     placement: &CpuPlacement,
 ) -> anyhow::Result<Option<PendingExecution>> {
-    if settings.execution.enabled.is_off() {
+    if settings.execution_off_reason().is_some() {
         return Ok(None);
     }
     sandbox_check::check_action_users(&settings.sandbox)?;
@@ -63,7 +63,8 @@ pub(crate) fn open(
     placement: &CpuPlacement,
 ) -> anyhow::Result<Execution> {
     let Some(PendingExecution { cgroups, cgroups_summary, spawner }) = pending else {
-        return Ok(Execution::Unavailable("execution.enabled is false".to_owned()));
+        let reason = settings.execution_off_reason().unwrap_or_default();
+        return Ok(Execution::Unavailable(reason.to_owned()));
     };
     let sandbox = &settings.sandbox;
     let probed = spawner.and_then(|spawner| {

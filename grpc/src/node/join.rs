@@ -20,9 +20,10 @@ use cluster::{
     CLUSTER_WIRE_VERSION, ClusterConfig, ClusterPeers, ClusterSnapshot, GossipKey, Membership,
     OwnCache, OwnLoad,
 };
-use config::{ClusterSettings, NodeSettings};
+use config::{ClusterRole, ClusterSettings, NodeSettings};
 use exec::{Executions, ForwardedAction, NodeFeatures, PeerCapacity};
 use net::tls::Tls;
+use proto::node::NodeRole;
 use remote::ResilientClient;
 use replication::{ClusterCache, ClusterCacheConfig, Peers, ReplicaReader, ReplicationCounters};
 use server::metrics::MonitoredUpstream;
@@ -129,7 +130,7 @@ pub(crate) async fn join_cluster(
         // protect gossip as well as calls.
         keys.extend(secret.gossip_key().map(GossipKey::from));
     }
-    let own_cache = if settings.share {
+    let own_cache = if settings.holds_replicas() {
         Some(OwnCacheSource::new(config, context.store_context, context.store_usage)?)
     } else {
         None
@@ -152,6 +153,8 @@ pub(crate) async fn join_cluster(
         // others have noticed that the previous one is dead.
         started: unix_millis(SystemTime::now()),
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        role: node_role(settings.role),
+        shares_cache: settings.share,
         wire_version: CLUSTER_WIRE_VERSION,
     };
     let joined = cluster::start_membership(cluster, load_receiver).await;
@@ -174,6 +177,15 @@ pub(crate) async fn join_cluster(
     let membership = Rc::new(membership);
     let forwarding = settings.offload;
     Ok(Some(JoinedCluster { peers, cache, own_cache, membership, own_load, forwarding }))
+}
+
+const fn node_role(role: ClusterRole) -> NodeRole {
+    match role {
+        ClusterRole::Both => NodeRole::Both,
+        ClusterRole::Storage => NodeRole::Storage,
+        ClusterRole::Executor => NodeRole::Executor,
+        ClusterRole::Frontend => NodeRole::Frontend,
+    }
 }
 
 /// Opens the caches of all nodes as one.
@@ -366,7 +378,7 @@ async fn report_cache(
 
 fn peer_capacities(snapshot: &ClusterSnapshot) -> Vec<PeerCapacity> {
     let capacities = snapshot.peers.values().filter_map(|peer| {
-        let state = peer.state.as_ref()?;
+        let state = peer.state.as_ref().filter(|state| !state.stalled)?;
         Some(PeerCapacity {
             node_id: peer.node_id.clone(),
             slots: state.slots,

@@ -37,6 +37,8 @@ pub struct ClusterSettings {
     pub secret: String,
     /// The certificate authority of nodes; `None` = that of clients.
     pub ca: Option<PathBuf>,
+    /// What the node does besides accepting requests.
+    pub role: ClusterRole,
     /// Whether queued actions are forwarded to other nodes.
     pub offload: bool,
     /// Whether the caches of all nodes are one.
@@ -51,6 +53,16 @@ pub struct ClusterSettings {
     pub copy_bytes_per_second: u64,
 }
 
+/// What a node does besides accepting requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ClusterRole {
+    Both,
+    Storage,
+    Executor,
+    Frontend,
+}
+
 /// Without keys and secret.
 impl fmt::Debug for ClusterSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -59,6 +71,11 @@ impl fmt::Debug for ClusterSettings {
 }
 
 impl ClusterSettings {
+    /// Whether the cluster's cache places replicas on this node.
+    pub const fn holds_replicas(&self) -> bool {
+        self.share && matches!(self.role, ClusterRole::Both | ClusterRole::Storage)
+    }
+
     pub fn validate(&self) -> SettingResult<()> {
         let unreachable = |address: SocketAddr| address.ip().is_unspecified();
         if self.advertise.is_some_and(|address| unreachable(address) || address.port() == 0) {

@@ -85,7 +85,7 @@ pub const GRPC_SERVICES: [&str; 15] = [
 ];
 
 /// The methods by path. Those that are called most often come first.
-pub const METHODS: [(&str, RequiredPermission); 40] = {
+pub const METHODS: [(&str, RequiredPermission); 42] = {
     use Permission::{Admin, Execute, Read, WriteAc, WriteCas};
     use RequiredPermission::{
         AnyInNamedInstance, AnyPermission, AuditedInNamedInstance, InAnyInstance, InNamedInstance,
@@ -157,6 +157,7 @@ pub const METHODS: [(&str, RequiredPermission); 40] = {
         ("/ringforge.v1.Builds/ListBuilds", ReadOrAdmin),
         ("/ringforge.v1.Builds/GetBuild", ReadOrAdmin),
         ("/ringforge.v1.Builds/FindActions", ReadOrAdmin),
+        ("/ringforge.v1.Cluster/Decommission", InAnyInstance(Admin)),
         ("/ringforge.v1.Cluster/View", InAnyInstance(Admin)),
         ("/ringforge.v1.Cluster/Check", InAnyInstance(Admin)),
         ("/ringforge.v1.Results/Delete", AuditedInNamedInstance(Admin)),
@@ -166,6 +167,7 @@ pub const METHODS: [(&str, RequiredPermission); 40] = {
         ("/ringforge.v1.NodeCache/GetResult", AnyPermission),
         ("/ringforge.v1.NodeCache/GetResults", AnyPermission),
         ("/ringforge.v1.NodeCache/PutResults", NodeWrite),
+        ("/ringforge.v1.NodeCache/AssignSource", AnyPermission),
     ]
 };
 

@@ -22,6 +22,7 @@ impl Cluster for ClusterService {
             None => vec![self.single_member()],
         };
         Ok(Response::new(ViewResponse {
+            down: Vec::new(),
             node_id: self.context.node_id.to_string(),
             clustered: self.context.peering.is_some(),
             members,

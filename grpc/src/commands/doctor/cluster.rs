@@ -178,7 +178,7 @@ mod tests {
 
     fn found(members: Vec<Member>, check: &CheckResponse) -> String {
         let mut findings = Findings::default();
-        let view = ViewResponse { node_id: "n1".to_owned(), clustered: true, members };
+        let view = ViewResponse { node_id: "n1".to_owned(), members, ..ViewResponse::default() };
         report(&mut findings, &view, check);
         findings.to_string()
     }

@@ -130,7 +130,7 @@ fn check_node_needs(
 
 /// Starts the spawner of sandboxes as a node does; `None` if the node executes no actions.
 fn start_spawner(settings: &NodeSettings) -> Option<Result<Spawner, SpawnError>> {
-    if settings.execution.enabled.is_off() {
+    if settings.execution_off_reason().is_some() {
         return None;
     }
     let allowed = cpu_placement::allowed_cpus().ok()?;

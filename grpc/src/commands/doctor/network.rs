@@ -28,7 +28,7 @@ pub(crate) fn check(findings: &mut Findings, settings: &NodeSettings) {
             findings.error(part, format!("{error:#}"), remedy);
         }
     }
-    if !settings.execution.enabled.is_off() {
+    if settings.execution_off_reason().is_none() {
         for name in node::images_without_programs(&settings.sandbox) {
             let text = format!("sandbox.images: {name} has neither bin nor usr");
             let remedy = "use the root file system of an image (docs/images.md)";

@@ -38,8 +38,8 @@ pub(crate) fn check(
     spawner: Option<Result<Spawner, SpawnError>>,
     scratch: Option<&Path>,
 ) {
-    if settings.execution.enabled.is_off() {
-        findings.ok("sandbox", "not needed: execution.enabled is false");
+    if let Some(reason) = settings.execution_off_reason() {
+        findings.ok("sandbox", format!("not needed: {reason}"));
         return;
     }
     match node::open_cgroups(&settings.sandbox) {

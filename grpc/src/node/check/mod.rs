@@ -79,10 +79,10 @@ pub(crate) fn check_parts(settings: &NodeSettings) -> Vec<PartResult> {
     results.extend(check_callers(settings));
     let has_images =
         !settings.sandbox.images.is_empty() || !settings.sandbox.image_registries.is_empty();
-    if !settings.execution.enabled.is_off() && has_images {
+    if settings.execution_off_reason().is_none() && has_images {
         results.push(("images", images::check_images(&settings.sandbox)));
     }
-    if !settings.execution.enabled.is_off() && !settings.sandbox.devices.is_empty() {
+    if settings.execution_off_reason().is_none() && !settings.sandbox.devices.is_empty() {
         let found = devices::find_devices(&settings.sandbox);
         results.push(("devices", found.map(|found| found.summary())));
     }
