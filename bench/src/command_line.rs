@@ -1,5 +1,5 @@
 //! The command line of `reapi-load`, and its table of rows. Only the commands `cluster`,
-//! `shared-cache`, `lost-node` and `tiers` use a call of ringforge's own, for the list of nodes.
+//! `shared-cache`, `lost-node`, `farm` and `tiers` use ringforge's own call for the list of nodes.
 
 use std::{fs, path::PathBuf, process::ExitCode, rc::Rc};
 
@@ -10,7 +10,7 @@ use tonic::metadata::MetadataMap;
 use crate::{
     cluster,
     comparison::{ComparisonPlan, NamedServer, compare, options::ComparisonOptions, split_name},
-    fairness,
+    fairness, farm,
     grpc_client::plain_endpoint,
     inputs, large_blobs, monorepo, outputs,
     rows::{ROWS, unit_name},
@@ -40,6 +40,8 @@ enum BenchCommand {
     SharedCache(cluster::shared_cache::SharedCacheOptions),
     /// Kills a node of a shared cache, and measures the rebalancing.
     LostNode(cluster::lost_node::LostNodeOptions),
+    /// Starts build farms on loopback, and measures scheduling, traffic and membership changes.
+    Farm(farm::FarmOptions),
     /// Measures what BLAKE3 and chunks cost a server, and what chunks save.
     LargeBlobs(large_blobs::LargeBlobsOptions),
     /// Measures a node's CPU time per action for the input roots of a monorepo.
@@ -95,6 +97,7 @@ pub fn run() -> ExitCode {
         BenchCommand::LostNode(options) => {
             run_single_threaded(cluster::lost_node::run(&options)).map(|()| true)
         }
+        BenchCommand::Farm(options) => run_single_threaded(farm::run(&options)),
         BenchCommand::LargeBlobs(options) => {
             run_single_threaded(large_blobs::run(&options)).map(|()| true)
         }

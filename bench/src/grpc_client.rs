@@ -127,7 +127,10 @@ impl PlainClient {
             KeyAndValueRef::Ascii(name, value) => {
                 Some((name.as_str().to_owned(), value.to_str().ok()?.to_owned()))
             }
-            KeyAndValueRef::Binary(..) => None,
+            KeyAndValueRef::Binary(name, value) => {
+                let base64 = str::from_utf8(value.as_encoded_bytes()).ok()?;
+                Some((name.as_str().to_owned(), base64.to_owned()))
+            }
         };
         let headers: Vec<_> = metadata.iter().filter_map(header).collect();
         let connection = Http2Connection::open(authority, headers.clone()).await?;
@@ -298,6 +301,11 @@ fn call_error(method: RpcMethod, status: &Status) -> anyhow::Error {
 /// Whether a call failed because the server does not have its method.
 pub(crate) fn is_unimplemented(error: &anyhow::Error) -> bool {
     error.downcast_ref::<CallError>().is_some_and(|error| error.code == Code::Unimplemented)
+}
+
+/// Whether a call failed because the server does not have what it names.
+pub(crate) fn is_not_found(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<CallError>().is_some_and(|error| error.code == Code::NotFound)
 }
 
 /// A codec that leaves messages encoded.

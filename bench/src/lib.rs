@@ -8,6 +8,7 @@ mod command_line;
 mod comparison;
 mod cpu_binding;
 mod fairness;
+mod farm;
 mod figures;
 mod grpc_client;
 mod http2;

@@ -257,7 +257,7 @@ async fn wait_for_members(clients: &[GrpcClient], count: usize) -> Result<()> {
 }
 
 /// The members that a server sees, itself first.
-async fn members(client: &GrpcClient) -> Result<Vec<Member>> {
+pub(crate) async fn members(client: &GrpcClient) -> Result<Vec<Member>> {
     let reply: Bytes = client.unary(RpcMethod::View, encode_message(&ViewRequest {})).await?;
     Ok(ViewResponse::decode(reply)?.members)
 }

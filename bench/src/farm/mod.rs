@@ -1,0 +1,151 @@
+//! Measures a build farm as a black box: how well it schedules, how much data it moves, and what
+//! its clients notice when it changes. Each row starts its own nodes on loopback.
+
+mod actions;
+mod membership;
+mod nodes;
+mod relay;
+mod scheduling;
+mod traffic;
+
+use std::{fmt::Write as _, path::PathBuf, time::Duration};
+
+use anyhow::{Context, Result};
+use clap::{Args, ValueEnum};
+use tokio::time::timeout;
+
+use crate::payload::Seed;
+
+/// Timeout of one row, for each run that `--runs` asks for.
+const RUN_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The arguments of `reapi-load farm`.
+#[derive(Args)]
+pub(crate) struct FarmOptions {
+    /// The ringforge binary to measure.
+    #[arg(value_name = "BINARY")]
+    binary: PathBuf,
+    /// An existing directory for the nodes' data and logs.
+    #[arg(long, value_name = "DIRECTORY")]
+    data: PathBuf,
+    /// The first of 150 free ports on 127.0.0.1.
+    #[arg(long, default_value_t = 18_980, value_parser = clap::value_parser!(u16).range(1..65_000))]
+    port: u16,
+    /// Rows to run; all by default.
+    #[arg(long, value_delimiter = ',', value_name = "ROW,…")]
+    rows: Vec<FarmRow>,
+    /// Runs of the row makespan.
+    #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    runs: u32,
+    /// Seed of all payloads and of the order of actions; random if absent.
+    #[arg(long)]
+    seed: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum FarmRow {
+    /// Long actions among short ones.
+    Makespan,
+    /// A small build beside a large one.
+    FairShare,
+    /// Bytes between nodes for each output.
+    Outputs,
+    /// The load on the busiest source of a new toolchain.
+    Toolchain,
+    /// Cache misses while the cluster grows.
+    Growth,
+    /// Data moved by a rolling restart.
+    Restart,
+}
+
+/// A line of the table. Lower values are better.
+struct Line {
+    name: String,
+    value: f64,
+    target: f64,
+    unit: Unit,
+    /// The measurements behind the value.
+    details: String,
+}
+
+#[derive(Clone, Copy)]
+enum Unit {
+    Ratio,
+    Percent,
+}
+
+impl Unit {
+    fn format(self, value: f64) -> String {
+        match self {
+            Self::Ratio => format!("{value:.2} ×"),
+            Self::Percent => format!("{:.1} %", 100.0 * value),
+        }
+    }
+}
+
+/// Runs the selected rows and prints a table; false if a row could not be measured.
+pub(crate) async fn run(options: &FarmOptions) -> Result<bool> {
+    let seed = options.seed.map_or_else(Seed::random, Seed);
+    let rows = if options.rows.is_empty() { FarmRow::value_variants() } else { &options.rows };
+    let (mut lines, mut is_complete) = (Vec::new(), true);
+    for &row in rows {
+        eprintln!("measuring {row:?}, seed {}", seed.0);
+        let measured = timeout(RUN_TIMEOUT * options.runs, measure(row, options, seed)).await;
+        match measured.context("timed out").and_then(|lines| lines) {
+            Ok(more) => lines.extend(more),
+            Err(error) => {
+                eprintln!("reapi-load: {row:?} failed: {error:#}");
+                is_complete = false;
+            }
+        }
+    }
+    print!("{}", table(&lines));
+    Ok(is_complete)
+}
+
+async fn measure(row: FarmRow, options: &FarmOptions, seed: Seed) -> Result<Vec<Line>> {
+    Ok(match row {
+        FarmRow::Makespan => scheduling::makespan(options, seed).await?.into(),
+        FarmRow::FairShare => vec![scheduling::fair_share(options, seed).await?],
+        FarmRow::Outputs => vec![traffic::outputs(options, seed).await?],
+        FarmRow::Toolchain => vec![traffic::toolchain(options, seed).await?],
+        FarmRow::Growth => vec![membership::growth(options, seed).await?],
+        FarmRow::Restart => vec![membership::rolling_restart(options, seed).await?],
+    })
+}
+
+fn table(lines: &[Line]) -> String {
+    let mut out = "| figure | measured | target | details |\n|---|---:|---:|---|\n".to_owned();
+    for Line { name, value, target, unit, details } in lines {
+        let missed = if value > target { " (missed)" } else { "" };
+        let (value, target) = (unit.format(*value), unit.format(*target));
+        // Writing to a string can't fail.
+        let _ = writeln!(out, "| {name} | {value} | {target}{missed} | {details} |");
+    }
+    out
+}
+
+/// The lowest and the highest value.
+fn range(values: &[f64]) -> (f64, f64) {
+    let extend = |(low, high): (f64, f64), value: &f64| (low.min(*value), high.max(*value));
+    values.iter().fold((f64::INFINITY, f64::NEG_INFINITY), extend)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_marks_a_missed_target() {
+        let line = |value, target, unit| Line {
+            name: "a".to_owned(),
+            value,
+            target,
+            unit,
+            details: "b".to_owned(),
+        };
+        let table = table(&[line(1.7, 1.15, Unit::Ratio), line(0.0, 0.0, Unit::Percent)]);
+        let rows = "| a | 1.70 × | 1.15 × (missed) | b |\n| a | 0.0 % | 0.0 % | b |\n";
+        assert!(table.ends_with(rows), "{table}");
+    }
+}
