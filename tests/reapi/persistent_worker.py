@@ -125,6 +125,11 @@ def run(request):
                 file.flush()
         elif verb == "keep":
             MEMORY.append(b"x" * (int(words[0]) << 20))
+        elif verb == "child":
+            # The tool does not notice when this child is killed.
+            os.system(f"dd if=/dev/zero of=/dev/null bs={words[0]}M count=1 2>/dev/null")
+        elif verb == "cpus":
+            output.append(str(len(os.sched_getaffinity(0))))
         elif verb == "say":
             output.append(" ".join(words))
         elif verb == "list":

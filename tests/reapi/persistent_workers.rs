@@ -219,6 +219,21 @@ async fn a_worker_that_leaks_memory_is_replaced_and_no_action_fails() {
 }
 
 #[tokio::test]
+async fn a_worker_has_the_declared_cpus_and_does_not_hide_a_killed_child() {
+    if !can_execute() {
+        return;
+    }
+    let node = node("1").await;
+    let size = [("memory", "96MiB"), ("resources:cpu", "1")];
+    let response = node.run(&with_worker_key(worker_job(&["cpus"]), &size)).await;
+    assert_eq!(actions_before(&response), Some(0));
+    assert_eq!(stderr_and_code(&node, &response).await, ("1".to_owned(), 0));
+    let response = node.run(&with_worker_key(worker_job(&["child 256"]), &size)).await;
+    assert_eq!(response.result.as_ref().unwrap().exit_code, 137, "{response:?}");
+    assert!(response.message.contains("at its limit of 96MiB"), "{response:?}");
+}
+
+#[tokio::test]
 async fn cancelling_an_action_kills_its_worker_unless_it_supports_cancellation() {
     if !can_execute() {
         return;

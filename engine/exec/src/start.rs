@@ -20,12 +20,13 @@ use crate::{
     run::{
         attempt::WorkerJob,
         context::{SandboxConfig, Sandboxes, WorkerContext, WorkerSlot},
+        cpu_pool::CpuPool,
         device_pool::DevicePool,
         disk_watch::{DiskUse, DiskWatch},
         job_queue::{JobReceiver, job_queue},
         live_output::{self, OutputFollowers},
+        memory_watch::MachineOomKills,
         reused_inodes::can_reuse_inodes,
-        usage::MachineOomKills,
     },
     worker::Worker,
 };
@@ -178,6 +179,7 @@ pub fn start_executions(
         input_counters: input_counters.clone(),
         oom_kills,
         disk_watch,
+        cpus: CpuPool::new(&config.cpus, uuid::Uuid::new_v4().as_fields().0 as usize),
         devices: DevicePool::new(config.limits.devices.clone()),
     });
     for number in 0..config.slots {

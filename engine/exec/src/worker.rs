@@ -126,7 +126,11 @@ impl Worker {
         let mut metadata = run.times.metadata(&context.node_id);
         run.usage.add_to_metadata(job.attempt.action.image.as_deref(), &mut metadata);
         run.result.execution_metadata = Some(metadata);
+        let (start, end) = (run.times.execution_start, run.times.execution_completed);
+        let duration = start.zip(end).and_then(|(start, end)| end.duration_since(start).ok());
+        let has_run = matches!(ended, Ok(()) | Err(ExecError::TimedOut));
         ExecuteOutcome {
+            measured: duration.filter(|_| has_run).map(|duration| run.usage.size(duration)),
             result: Some(run.result),
             error: ended.err(),
             note: run.note,

@@ -30,8 +30,8 @@ mod sys;
 
 pub use crate::{
     cgroup::{
-        CgroupError, CgroupLimits, CgroupUsage, EnforcedLimits, NodeCgroups, OomKillCounter,
-        SlotCgroup, own_memory_limit,
+        CgroupError, CgroupLimits, CgroupMemory, CgroupUsage, EnforcedLimits, NodeCgroups,
+        OomKillCounter, SlotCgroup, own_memory_limit,
     },
     init::{
         etc_files::read_account_file, mounts::is_grantable_device, writable_image::can_be_home,

@@ -83,7 +83,17 @@ pub(crate) struct SandboxKey {
     pub(crate) time_factor: u32,
 }
 
+/// The user and the cgroup inode of a worker slot. Without root, all slots have the same user.
+pub(crate) type SlotId = (u32, u64);
+
 impl SandboxKey {
+    pub(crate) const fn slot(&self) -> SlotId {
+        match self.cgroup {
+            CgroupJoin::NoCgroup => (self.uid, 0),
+            CgroupJoin::V1 { inode, .. } | CgroupJoin::V2 { inode, .. } => (self.uid, inode),
+        }
+    }
+
     /// A time limit as it holds for this sandbox.
     pub(crate) const fn limit(&self, time: Duration) -> Duration {
         time.saturating_mul(self.time_factor)
@@ -95,17 +105,19 @@ impl SandboxKey {
 pub(crate) enum CgroupJoin {
     /// The action has no cgroup.
     NoCgroup,
-    /// Version 2: the init is cloned into the cgroup's directory.
-    V2 { inode: u64 },
-    /// Version 1: the init writes itself to a file in each hierarchy that limits something.
+    /// Version 2: the init is cloned into the cgroup's directory. With `builds_ahead`, the spawner
+    /// keeps the directory, and builds sandboxes in it before their actions come.
+    V2 { inode: u64, builds_ahead: bool },
+    /// Version 1: the init writes itself to a file in each hierarchy that it needs.
     /// `hierarchies` has a bit for each of them.
     V1 { inode: u64, hierarchies: u8 },
 }
 
 impl CgroupJoin {
-    /// Whether the cgroup must be known before the sandbox is built.
-    pub(crate) const fn is_at_clone(self) -> bool {
-        matches!(self, CgroupJoin::V2 { .. })
+    /// Whether a sandbox may be built before its action comes. In a cgroup with limits, it would
+    /// count against those of the running action.
+    pub(crate) const fn builds_ahead(self) -> bool {
+        !matches!(self, CgroupJoin::V2 { builds_ahead: false, .. })
     }
 }
 

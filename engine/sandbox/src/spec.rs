@@ -48,6 +48,8 @@ pub struct SandboxSpec {
     pub host_network: bool,
     /// What the action may use at most.
     pub limits: SandboxLimits,
+    /// The CPUs on which the action starts. Empty: those of the spawner.
+    pub cpus: Vec<usize>,
     /// How the sandbox differs from the default one.
     pub mode: SandboxMode,
     /// The only directories of the exec root in which the action may write, relative to it. None:
@@ -116,6 +118,7 @@ impl SandboxSpec {
             devices: Vec::new(),
             host_network: false,
             limits,
+            cpus: Vec::new(),
             mode: SandboxMode::default(),
             writable_directories: None,
         }

@@ -4,7 +4,7 @@
 
 use crate::support::{
     Output, RunOptions, SandboxFixture, WAIT_MAX, count_processes, new_spawner,
-    new_spawner_of_node, runs_as_root, shared_spawner, wait_until,
+    new_spawner_of_node, runs_as_root, shared_spawner, wait_for_ready_sandbox, wait_until,
 };
 use rustix::fs::FlockOperation;
 use sandbox::{
@@ -169,8 +169,8 @@ fn limits_apply_to_the_next_action_in_the_same_sandbox() {
     let forks = "for i in 1 2 3 4 5 6 7 8 9 10 11 12; do sleep 600 & done";
     let bomb = "dd if=/dev/zero of=/dev/null bs=128M count=1 iflag=fullblock";
     let mut sandbox = None;
-    // A change of the limited resources needs another sandbox, because this one has not joined
-    // their hierarchies.
+    // The first limit on processes needs another sandbox, because this one has not joined their
+    // hierarchy.
     let actions = [
         (memory_limit(64 * MIB), "true", false),
         (memory_limit(64 * MIB), bomb, true),
@@ -246,6 +246,28 @@ fn in_version_2_an_action_starts_in_its_cgroup() {
         fs::read_dir(&cgroup).unwrap().filter(|e| e.as_ref().unwrap().path().is_dir()).count(),
         0
     );
+    fs::remove_dir(&cgroup).unwrap();
+}
+
+#[test]
+fn in_version_2_a_sandbox_is_built_ahead_in_the_cgroup_without_limits() {
+    if open_cgroups().is_none() {
+        return;
+    }
+    let root = mount_point("cgroup2").expect("a mount of cgroup2");
+    let cgroup = root.join(format!("sandbox-ahead-{}", std::process::id()));
+    fs::create_dir(&cgroup).unwrap();
+    let unified = NodeCgroups::open_unified(&cgroup).unwrap();
+    let (slot, fixture) = (unified.create_unlimited_slot(3).unwrap(), SandboxFixture::new());
+    let members = unified.directories().next().unwrap().join("unlimited-3/cgroup.procs");
+    for _ in 0..3 {
+        let script = shell_command("ls /tmp; : > /tmp/left; grep ^0: /proc/self/cgroup");
+        assert_eq!(run_in_slot(&fixture, &slot, &script).stdout, "0::/\n");
+        let ready = wait_for_ready_sandbox(&fixture).as_raw_nonzero().to_string();
+        let members = fs::read_to_string(&members).unwrap();
+        assert!(members.lines().any(|pid| pid == ready), "{ready} is not among {members}");
+    }
+    drop((slot, unified));
     fs::remove_dir(&cgroup).unwrap();
 }
 

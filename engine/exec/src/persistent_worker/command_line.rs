@@ -169,7 +169,7 @@ fn worker_key(
     };
     add(action.instance.as_bytes());
     add(caller.as_bytes());
-    add(format!("{requested:?} {:?}", action.resource_limits).as_bytes());
+    add(format!("{requested:?} {:?} {:?}", action.resource_limits, action.reservation).as_bytes());
     add(format!("{:?} {}", action.image, action.network).as_bytes());
     add(action.working_directory.as_bytes());
     add(&(program.len() as u64).to_be_bytes());

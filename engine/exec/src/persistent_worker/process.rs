@@ -7,7 +7,7 @@ use crate::{
         pool::SlotNumber,
         workdir::{Workdir, WorkdirTrash},
     },
-    run::disk_watch::{WatchGuard, measure::cpu_time},
+    run::{disk_watch::WatchGuard, process_tree::cpu_time},
 };
 use base::digest::Digest;
 use proto::worker::{WorkRequest, WorkResponse};
@@ -52,6 +52,8 @@ pub(crate) struct WorkerProcess {
     /// The name of its execution root.
     pub(crate) root_name: String,
     pub(crate) cgroup: Option<SlotCgroup>,
+    /// The CPUs to which it is pinned; empty for all.
+    pub(crate) cpus: Vec<usize>,
     pub(crate) _watched: WatchGuard,
     /// The last field: the number may only be used again when all others are dropped.
     pub(crate) _number: SlotNumber,
@@ -61,6 +63,12 @@ impl WorkerProcess {
     /// Whether it can run another action.
     pub(crate) fn is_usable(&self, generation: u64) -> bool {
         self.generation == generation && self.pipe.is_open() && !self.child.has_ended()
+    }
+
+    /// Whether the kernel has ever killed one of its processes for lack of memory. Without a memory
+    /// cgroup, that is `None`.
+    pub(crate) fn has_lost_process(&self) -> Option<bool> {
+        Some(self.cgroup.as_ref()?.oom_kills()? > 0)
     }
 
     /// The end of its stderr output.

@@ -22,8 +22,9 @@ use crate::{
     },
     run::{
         attempt::AttemptProgress,
-        context::{WorkerContext, WorkerSlot},
+        context::WorkerContext,
         live_output::{LiveOutput, OutputFiles, truncation_note},
+        memory_watch::MemorySample,
         run_in_sandbox::ActionRun,
         usage::KILLED_EXIT_CODE,
     },
@@ -33,7 +34,7 @@ use base::digest::digest_message;
 use bytes::Bytes;
 use proto::{reapi::ActionResult, worker::WorkResponse};
 use rustix::fd::OwnedFd;
-use sandbox::{LaunchOptions, SlotCgroup};
+use sandbox::{LaunchOptions, NodeCgroups, SlotCgroup};
 use std::{
     io::{self, Write},
     os::fd::AsFd,
@@ -178,8 +179,10 @@ fn try_worker(
         cancel: &job.cancel,
         supports_cancellation: slot.process.requested.supports_cancellation,
     };
-    let response = slot.run_action(action.arguments, wait_limits);
-    run.times.execution_completed = run.now();
+    let cpus =
+        context.cpus.take_these(&slot.process.cpus, job.attempt.action.reservation.cpu_millis);
+    let response = run_and_measure(run, slot, action.arguments, wait_limits);
+    drop(cpus);
     let response = match worker.check_response(response) {
         Err(ExecError::TimedOut) => return Err(end_after_timeout(run, worker, output)),
         response => response?,
@@ -192,6 +195,31 @@ fn try_worker(
     run.usage.resource_limits = process.cgroup.as_ref().map(SlotCgroup::limits).unwrap_or_default();
     run.usage.persistent_worker_actions = Some(pool.record_success(process));
     Ok(result)
+}
+
+/// Sends the request and waits for the response. After a kill for lack of memory the response is
+/// void, and the run in the action's own sandbox shows which limit is to blame.
+fn run_and_measure(
+    run: &mut ActionRun<'_>,
+    slot: &ProcessSlot,
+    arguments: Vec<String>,
+    limits: WaitLimits<'_>,
+) -> Result<WorkResponse, RequestError> {
+    let (process, machine_kills) = (&slot.process, &run.context.oom_kills);
+    let kills_before = process.has_lost_process().is_none().then(|| machine_kills.refresh());
+    let response = slot.run_action(arguments, limits);
+    run.times.execution_completed = run.now();
+    let may_have_lost_process = process
+        .has_lost_process()
+        .unwrap_or_else(|| kills_before.is_some_and(|before| machine_kills.refresh() > before));
+    if may_have_lost_process && !matches!(response, Err(RequestError::Cancelled { .. })) {
+        return Err(RequestError::Broken("a process was killed for lack of memory".to_owned()));
+    }
+    // A multiplex worker's memory belongs to all of its actions.
+    let sharers = process.slots_created.load(Ordering::Relaxed).max(1);
+    let memory = MemorySample::take(process.child.as_fd(), process.cgroup.as_ref());
+    run.usage.peak_bytes = memory.bytes() / sharers;
+    response
 }
 
 /// Keeps the outputs so far and the end of the killed worker's stderr, which may show why it hung.
@@ -321,11 +349,17 @@ fn start_process(
     let stderr = context.create_output_file(owner)?;
     let (child_stdin, stdin) = io::pipe()?;
     let (stdout, child_stdout) = io::pipe()?;
-    let mut slot = WorkerSlot::new(number.number);
-    let cgroup = slot.apply_limits(&context.sandboxes, &prepared.resource_limits)?;
+    // The concurrent actions of a multiplex worker share its limit, but each has a reservation.
+    if !action.requested.supports_multiplex || prepared.resource_limits.cpu_millis > 0 {
+        spec.cpus.clone_from(&context.take_cpus(prepared).numbers);
+    }
+    let mut cgroup = None;
+    let create = |cgroups: &NodeCgroups| cgroups.create_slot(number.number);
+    let has_cgroup = context.sandboxes.prepare_cgroup(&mut cgroup, prepared, create)?.is_some();
+    let cgroup = cgroup.filter(|_| has_cgroup);
     let options = LaunchOptions {
         stdin: Some(child_stdin.as_fd()),
-        cgroup: cgroup.as_deref(),
+        cgroup: cgroup.as_ref(),
         ..LaunchOptions::default()
     };
     let streams = [child_stdout.as_fd(), stderr.as_fd()];
@@ -348,7 +382,8 @@ fn start_process(
         slots_created: AtomicU64::new(0),
         trash: pool.trash.clone(),
         root_name: root_name.to_owned(),
-        cgroup: slot.cgroup,
+        cgroup,
+        cpus: spec.cpus,
         _watched: watch,
         _number: number,
     };

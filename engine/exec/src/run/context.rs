@@ -13,11 +13,12 @@ use crate::{
         input_cache::InputCache,
     },
     run::{
+        cpu_pool::{ActionCpus, CpuPool},
         device_pool::{ActionDevices, DevicePool},
         disk_watch::DiskWatch,
         live_output::OutputFiles,
+        memory_watch::MachineOomKills,
         reused_inodes::{InodeState, renew_directory, renew_file},
-        usage::MachineOomKills,
     },
 };
 use base::env::clock::Clock;
@@ -54,6 +55,39 @@ impl Sandboxes {
     #[must_use]
     pub fn enforced(&self) -> EnforcedLimits {
         self.cgroups.as_ref().map(NodeCgroups::enforced).unwrap_or_default()
+    }
+
+    /// The action's limits, as far as this node enforces them.
+    fn limits_of(&self, action: &PreparedAction) -> CgroupLimits {
+        resource_limits::enforceable_limits(action.resource_limits, self.enforced())
+    }
+
+    /// Sets `cgroup` up for an action, after creating it if need be. `None` where this node has no
+    /// cgroups, or the kernel refuses one that would only measure the action.
+    ///
+    /// # Errors
+    /// `WorkerFailed` where the kernel refuses a cgroup for an action with limits.
+    pub(crate) fn prepare_cgroup<'a>(
+        &self,
+        cgroup: &'a mut Option<SlotCgroup>,
+        action: &PreparedAction,
+        create: impl FnOnce(&NodeCgroups) -> io::Result<SlotCgroup>,
+    ) -> Result<Option<&'a mut SlotCgroup>, ExecError> {
+        let Some(cgroups) = &self.cgroups else { return Ok(None) };
+        let limits = self.limits_of(action);
+        let prepared = cgroup.take().map_or_else(|| create(cgroups), Ok).and_then(|created| {
+            let created = cgroup.insert(created);
+            created.set_limits(&limits)?;
+            created.reserve_cpus(action.reservation.cpu_millis)
+        });
+        match prepared {
+            Ok(()) => Ok(cgroup.as_mut()),
+            Err(error) if limits.is_unlimited() => {
+                tracing::debug!(%error, "running an action without a cgroup");
+                Ok(None)
+            }
+            Err(error) => Err(ExecError::WorkerFailed(format!("cgroup: {error}"))),
+        }
     }
 }
 
@@ -101,6 +135,7 @@ pub(crate) struct WorkerContext {
     pub(crate) input_counters: Arc<InputCounters>,
     pub(crate) oom_kills: Arc<MachineOomKills>,
     pub(crate) disk_watch: Arc<DiskWatch>,
+    pub(crate) cpus: CpuPool,
     pub(crate) devices: DevicePool,
 }
 
@@ -134,7 +169,13 @@ impl WorkerContext {
         Ok((spec, devices))
     }
 
-    /// The sandbox of an action, without devices.
+    /// The CPUs that an action sees: as many as its limit, or else its reservation, allows.
+    pub(crate) fn take_cpus(&self, action: &PreparedAction) -> ActionCpus<'_> {
+        let reserved = action.reservation.cpu_millis;
+        self.cpus.take(action.resource_limits.cpu_millis.max(reserved), reserved)
+    }
+
+    /// The sandbox of an action, without devices and not pinned to CPUs.
     pub(crate) fn sandbox_spec(
         &self,
         root: &Path,
@@ -158,6 +199,7 @@ impl WorkerContext {
             devices: Vec::new(),
             host_network: action.network,
             limits: self.sandbox_config.limits,
+            cpus: Vec::new(),
             mode: action.sandbox.mode,
             writable_directories: action.sandbox.writable_directories.clone(),
         }
@@ -274,7 +316,9 @@ impl WorkerContext {
 pub(crate) struct WorkerSlot {
     pub(crate) number: usize,
     /// Created for the first action that has resource limits.
-    pub(crate) cgroup: Option<SlotCgroup>,
+    limited_cgroup: Option<SlotCgroup>,
+    /// Created for the first action that has none.
+    unlimited_cgroup: Option<SlotCgroup>,
     /// For stdout and stderr of the next action.
     output_files: Option<[File; 2]>,
     /// What new files for output and new execution roots look like. `None` where they are not used
@@ -328,7 +372,8 @@ impl WorkerSlot {
     pub(crate) fn new(number: usize) -> Self {
         Self {
             number,
-            cgroup: None,
+            limited_cgroup: None,
+            unlimited_cgroup: None,
             output_files: None,
             new_output_file: None,
             new_root: None,
@@ -349,27 +394,23 @@ impl WorkerSlot {
         self.used_roots += 1;
     }
 
-    /// The cgroup for an action, with its limits set. `None` for an action without limits, or where
-    /// this node enforces none.
+    /// The cgroup for an action, with its limits set; `None` where this node has no cgroups.
     ///
     /// # Errors
-    /// `WorkerFailed` where the kernel refuses.
-    pub(crate) fn apply_limits(
+    /// As [`Sandboxes::prepare_cgroup`].
+    pub(crate) fn prepare_cgroup(
         &mut self,
         sandboxes: &Sandboxes,
-        limits: &CgroupLimits,
+        action: &PreparedAction,
     ) -> Result<Option<&mut SlotCgroup>, ExecError> {
-        let limits = resource_limits::enforceable_limits(*limits, sandboxes.enforced());
-        let (Some(cgroups), false) = (&sandboxes.cgroups, limits.is_unlimited()) else {
-            return Ok(None);
-        };
-        let failed = |error: io::Error| ExecError::WorkerFailed(format!("cgroup: {error}"));
-        if self.cgroup.is_none() {
-            self.cgroup = Some(cgroups.create_slot(self.number).map_err(failed)?);
+        let number = self.number;
+        match sandboxes.limits_of(action).is_unlimited() {
+            true => sandboxes.prepare_cgroup(&mut self.unlimited_cgroup, action, |cgroups| {
+                cgroups.create_unlimited_slot(number)
+            }),
+            false => sandboxes.prepare_cgroup(&mut self.limited_cgroup, action, |cgroups| {
+                cgroups.create_slot(number)
+            }),
         }
-        if let Some(cgroup) = &mut self.cgroup {
-            cgroup.set_limits(&limits).map_err(failed)?;
-        }
-        Ok(self.cgroup.as_mut())
     }
 }

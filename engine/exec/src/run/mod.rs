@@ -2,10 +2,13 @@
 
 pub(crate) mod attempt;
 pub(crate) mod context;
+pub(crate) mod cpu_pool;
 pub(crate) mod device_pool;
 pub(crate) mod disk_watch;
 pub(crate) mod job_queue;
 pub(crate) mod live_output;
+pub(crate) mod memory_watch;
+pub(crate) mod process_tree;
 pub(crate) mod refusals;
 pub(crate) mod reused_inodes;
 pub(crate) mod run_in_sandbox;

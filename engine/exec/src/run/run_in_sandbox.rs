@@ -2,8 +2,8 @@
 //!
 //! 1. Stage the inputs ([`InputStager`]).
 //! 2. Start the command, in the reserved sandbox where it fits.
-//! 3. Wait for its end, a cancellation, or too much disk use. At its timeout ask it to end, and
-//!    kill it after a grace period.
+//! 3. Wait for its end, a cancellation, or too much disk use, and sample its memory meanwhile.
+//!    At its timeout ask it to end, and kill it after a grace period.
 //! 4. If it has failed on a rename that an overlay can't do, start again with copied inputs.
 //! 5. Store stdout, stderr and the declared outputs, also after a timeout: people look there for
 //!    the reason.
@@ -23,6 +23,7 @@ use crate::{
         attempt::{Attempt, AttemptProgress, WorkerJob},
         context::{WorkerContext, WorkerSlot},
         live_output::{LiveOutput, OUTPUT_POLL_INTERVAL, OutputFiles, node_line, truncation_note},
+        memory_watch::{MemorySample, MemoryWatch},
         refusals::{CommandEnd, has_failed_to_rename, note_refusal},
         usage::{KILLED_EXIT_CODE, MeasuredUsage, TERMINATED_EXIT_CODE, end_to_result},
     },
@@ -31,7 +32,9 @@ use crate::{
 use base::digest::digest_message;
 use bytes::Bytes;
 use proto::reapi::ActionResult;
-use sandbox::{CgroupLimits, LaunchOptions, SandboxedProcess, SlotCgroup, SpawnError, WaitOutcome};
+use sandbox::{
+    LaunchOptions, SandboxSpec, SandboxedProcess, SlotCgroup, SpawnError, Spawner, WaitOutcome,
+};
 use std::{
     fs::File,
     io::{Read, Seek},
@@ -95,7 +98,10 @@ impl ActionRun<'_> {
         }
         let ended = ended.and_then(|ended| self.check_limits(ended));
         // After a failure of the node the action may run again elsewhere: its output is not whole.
-        let is_whole = !matches!(ended, Err(ExecError::WorkerFailed(_) | ExecError::Sandbox(_)));
+        let is_whole = !matches!(
+            ended,
+            Err(ExecError::WorkerFailed(_) | ExecError::Sandbox(_) | ExecError::OutOfMemory { .. })
+        );
         if is_whole {
             // Without the note the result is as good.
             let (exit_code, has_network) = (self.result.exit_code, action.network);
@@ -175,25 +181,21 @@ impl ActionRun<'_> {
         let action = &*job.attempt.action;
         let owner = context.slot_owner(slot.number);
         // It has its devices until this returns: then none of its processes is alive.
-        let (spec, _devices) = context.sandbox_with_devices(slot, action)?;
+        let (mut spec, _devices) = context.sandbox_with_devices(slot, action)?;
+        let cpus = context.take_cpus(action);
+        spec.cpus.clone_from(&cpus.numbers);
         let mut previous = std::mem::take(&mut slot.previous_action);
         let reserved =
             slot.reserved_sandbox.take().or_else(|| previous.child.take()?.into_reserved());
-        let cgroup = slot.apply_limits(&context.sandboxes, &action.resource_limits)?;
-        let limits = cgroup.as_ref().map_or_else(CgroupLimits::default, |cgroup| cgroup.limits());
-        self.usage.resource_limits = limits;
-        let oom_kills_before = context.oom_kills.last_count();
+        let mut cgroup = slot.prepare_cgroup(&context.sandboxes, action)?;
+        let kills_before = context.oom_kills.last_count();
         let spawner = &context.sandboxes.spawner;
         let streams = output.open_for_action()?;
         let overlay = root.overlay.as_ref().map(|overlay| overlay.mount.as_fd());
-        let options = LaunchOptions {
-            cgroup: cgroup.as_deref(),
-            reserved,
-            overlay,
-            ..LaunchOptions::default()
-        };
-        let child = spawner.spawn(&spec, streams.each_ref().map(AsFd::as_fd), options);
-        let mut child = child.map_err(|error| ExecError::WorkerFailed(error.to_string()))?;
+        let options = LaunchOptions { reserved, overlay, ..LaunchOptions::default() };
+        let mut child = spawn(spawner, &spec, &streams, options, &mut cgroup)?;
+        let counts_kills = cgroup.as_ref().is_some_and(|cgroup| cgroup.counts_oom_kills());
+        let mut memory = MemoryWatch::new((!counts_kills).then_some(kills_before));
         drop(previous); // the worker had no idle time to do it in
         let (started, cancel) = (context.clock.now(), Some(job.cancel.as_fd()));
         let short_run = match action.immediate_updates {
@@ -213,8 +215,8 @@ impl ActionRun<'_> {
                 spawner.build_ahead(&child);
                 let live_output = LiveOutput::Local(output.clone());
                 (self.report)(AttemptProgress::Executing(self.times, live_output));
-                let elapsed = context.clock.now().saturating_sub(started);
-                is_late = child.is_running_after(action.timeout.saturating_sub(elapsed), cancel)?;
+                is_late =
+                    self.runs_until_timeout(&child, cgroup.as_deref(), started, &mut memory)?;
             }
             if is_late {
                 child.terminate();
@@ -224,16 +226,59 @@ impl ActionRun<'_> {
         let ended = if is_late { ended.map(|ended| self.end_late(ended)) } else { ended };
         self.usage.disk_excess = watch.and_then(|watch| watch.release());
         self.usage.processes = child.usage();
-        self.usage.cgroup = cgroup.map(SlotCgroup::usage).unwrap_or_default();
+        self.record_memory(cgroup, memory, ended.as_ref().ok());
         slot.previous_action.child = keep_or_end(child, ended.is_ok());
-        let is_killed = matches!(&ended, Ok(WaitOutcome::Exited(report))
-            if report.exit_code == KILLED_EXIT_CODE);
-        // A cgroup with a memory limit counts its own kills.
-        if limits.memory_bytes == 0 && is_killed {
-            let oom_kills = context.oom_kills.refresh();
-            self.usage.machine_oom_kills = oom_kills.saturating_sub(oom_kills_before);
-        }
         ended.map_err(|error| ExecError::WorkerFailed(error.to_string()))
+    }
+
+    /// Samples the action's memory until it ends or is cancelled, or until its timeout.
+    fn runs_until_timeout(
+        &self,
+        child: &SandboxedProcess,
+        cgroup: Option<&SlotCgroup>,
+        started: Duration,
+        memory: &mut MemoryWatch,
+    ) -> Result<bool, SpawnError> {
+        let (timeout, context) = (self.attempt().action.timeout, self.context);
+        let run_time = || context.clock.now().saturating_sub(started);
+        let mut sample_time = Duration::ZERO;
+        loop {
+            let pause = MemoryWatch::pause(run_time(), sample_time);
+            let pause = pause.min(timeout.saturating_sub(run_time()));
+            if !child.is_running_after(pause, Some(self.job.cancel.as_fd()))? {
+                return Ok(false);
+            }
+            let sample_start = run_time();
+            if sample_start >= timeout {
+                return Ok(true);
+            }
+            memory.add(&MemorySample::take(child.as_fd(), cgroup), || context.oom_kills.refresh());
+            sample_time = run_time().saturating_sub(sample_start);
+            // Cgroup v1 kills only one process. The result is void, so the others need not go on.
+            let without_limit = cgroup.filter(|cgroup| cgroup.limits().memory_bytes == 0);
+            if without_limit.and_then(SlotCgroup::oom_kills) > Some(0) {
+                child.kill();
+            }
+        }
+    }
+
+    /// Records the limits of an ended action, its peak memory, and whether it ran out of memory.
+    fn record_memory(
+        &mut self,
+        cgroup: Option<&mut SlotCgroup>,
+        memory: MemoryWatch,
+        ended: Option<&WaitOutcome>,
+    ) {
+        let (usage, context) = (&mut self.usage, self.context);
+        (usage.resource_limits, usage.cgroup) =
+            cgroup.map(|cgroup| (cgroup.limits(), cgroup.usage())).unwrap_or_default();
+        usage.peak_bytes = memory.peak_bytes(usage.processes.unwrap_or_default().memory_bytes_max);
+        let exit_code = match ended {
+            Some(WaitOutcome::Exited(report)) => Some(report.exit_code),
+            _ => None,
+        };
+        usage.seems_oom_killed =
+            memory.was_killed(exit_code, usage.peak_bytes, || context.oom_kills.refresh());
     }
 
     /// The end of an action that ran longer than its timeout, however it took the signal.
@@ -249,7 +294,8 @@ impl ActionRun<'_> {
 
     /// Turns the end of the command into a result, or an error, by the limits that it hit.
     fn check_limits(&mut self, ended: WaitOutcome) -> Result<(), ExecError> {
-        let verdict = self.usage.check_limits(&ended)?;
+        let verdict = self.usage.check_limits(&ended);
+        let verdict = verdict.inspect_err(|_| self.result.exit_code = KILLED_EXIT_CODE)?;
         self.note = verdict.note;
         if ended == WaitOutcome::TimedOut {
             self.note_timeout();
@@ -306,6 +352,26 @@ impl ActionRun<'_> {
             store_output_stream(collector, &output.stderr, left_out, limits)?;
         Ok(())
     }
+}
+
+/// Starts the command in `cgroup`. If the kernel refuses that and the action has no limits, starts
+/// it outside and sets `cgroup` to `None`.
+fn spawn(
+    spawner: &Spawner,
+    spec: &SandboxSpec,
+    streams: &[impl AsFd; 2],
+    options: LaunchOptions<'_>,
+    cgroup: &mut Option<&mut SlotCgroup>,
+) -> Result<SandboxedProcess, ExecError> {
+    let (streams, overlay) = (streams.each_ref().map(AsFd::as_fd), options.overlay);
+    let mut child =
+        spawner.spawn(spec, streams, LaunchOptions { cgroup: cgroup.as_deref(), ..options });
+    if matches!(child, Err(SpawnError::Refused(_)))
+        && cgroup.take_if(|cgroup| cgroup.limits().is_unlimited()).is_some()
+    {
+        child = spawner.spawn(spec, streams, LaunchOptions { overlay, ..LaunchOptions::default() });
+    }
+    child.map_err(|error| ExecError::WorkerFailed(error.to_string()))
 }
 
 /// The sandbox of an action, for the next one. If the action is not known to have ended, this kills

@@ -8,46 +8,20 @@ use crate::{
     },
     inputs::counts::ActionInputCounts,
     run::disk_watch::DiskExcess,
+    sizes::ActionSize,
 };
 use proto::{
     any,
     node::{ActionBounds, ActionInputs, ActionUsage, ActionWorker},
     reapi::ExecutedActionMetadata,
 };
-use sandbox::{CgroupLimits, CgroupUsage, ExitReport, OomKillCounter, SandboxStep, WaitOutcome};
-use std::sync::atomic::{AtomicU64, Ordering};
+use sandbox::{CgroupLimits, CgroupUsage, ExitReport, SandboxStep, WaitOutcome};
+use std::time::Duration;
 
 /// The exit code of a killed program: 128 + SIGKILL.
 pub(crate) const KILLED_EXIT_CODE: i32 = 137;
 /// The same for SIGTERM.
 pub(crate) const TERMINATED_EXIT_CODE: i32 = 143;
-
-/// Counts processes that the kernel killed because the machine, not a cgroup, ran out of memory.
-/// Asking the kernel is slower than most of what is done for an action, so the count is cached.
-#[derive(Debug)]
-pub(crate) struct MachineOomKills {
-    counter: OomKillCounter,
-    last: AtomicU64,
-}
-
-impl MachineOomKills {
-    pub(crate) fn new() -> Self {
-        let counter = OomKillCounter::of_this_process();
-        Self { last: AtomicU64::new(counter.count()), counter }
-    }
-
-    /// Asks the kernel. To be called about once a second.
-    pub(crate) fn refresh(&self) -> u64 {
-        let kills = self.counter.count();
-        self.last.store(kills, Ordering::Relaxed);
-        kills
-    }
-
-    /// The count of the last refresh.
-    pub(crate) fn last_count(&self) -> u64 {
-        self.last.load(Ordering::Relaxed)
-    }
-}
 
 /// What is known of one action's resource use so far.
 #[derive(Clone, Copy, Debug, Default)]
@@ -59,8 +33,10 @@ pub(crate) struct MeasuredUsage {
     pub(crate) resource_limits: CgroupLimits,
     /// As its cgroup counted.
     pub(crate) cgroup: CgroupUsage,
-    /// Kills by the machine, where the cgroup does not count them.
-    pub(crate) machine_oom_kills: u64,
+    /// Peak memory, without the page cache.
+    pub(crate) peak_bytes: u64,
+    /// Whether it seems to have lost a process for lack of memory, where no cgroup counts that.
+    pub(crate) seems_oom_killed: bool,
     /// Set where the action was killed because it used too much disk.
     pub(crate) disk_excess: Option<DiskExcess>,
     /// Set where a persistent worker ran the action: how many it had run before.
@@ -82,13 +58,17 @@ impl MeasuredUsage {
     /// is not.
     ///
     /// # Errors
-    /// `WorkerFailed` where the machine ran out of memory.
+    /// `OutOfMemory` where the machine ran out of memory.
     pub(crate) fn check_limits(&self, ended: &WaitOutcome) -> Result<LimitVerdict, ExecError> {
         let Self { resource_limits: limits, cgroup, .. } = self;
+        let is_machine_kill =
+            !cgroup.out_of_memory && (cgroup.oom_kills > 0 || self.seems_oom_killed);
         let exit_code = match ended {
             WaitOutcome::Exited(ExitReport { exit_code, .. }) => Some(*exit_code),
             // The sandbox's init process was killed with the action.
             WaitOutcome::Failed(failure) if failure.step == SandboxStep::Vanished => None,
+            // It may have waited for the process that it lost.
+            WaitOutcome::TimedOut if is_machine_kill => return Err(self.out_of_memory_error()),
             // The action was cancelled, timed out, or never started.
             _ => return Ok(LimitVerdict::default()),
         };
@@ -104,10 +84,8 @@ impl MeasuredUsage {
             );
             return Ok(LimitVerdict { note, exit_code: Some(KILLED_EXIT_CODE) });
         }
-        let is_killed = exit_code == Some(KILLED_EXIT_CODE);
-        if cgroup.oom_kills > 0 || (self.machine_oom_kills > 0 && is_killed) {
-            let why = "the action was killed because the machine ran out of memory";
-            return Err(ExecError::WorkerFailed(why.to_owned()));
+        if is_machine_kill {
+            return Err(self.out_of_memory_error());
         }
         let note = match cgroup.forks_refused {
             0 => String::new(),
@@ -118,6 +96,28 @@ impl MeasuredUsage {
             ),
         };
         Ok(LimitVerdict { note, exit_code: None })
+    }
+
+    fn out_of_memory_error(&self) -> ExecError {
+        let message = format!(
+            "out of memory: a process of the action was killed because the machine ran out of \
+             memory, when the action used at least {}MiB",
+            self.peak_bytes >> 20
+        );
+        ExecError::OutOfMemory { peak_bytes: self.peak_bytes, message }
+    }
+
+    /// The size of an action whose command ran for `duration`.
+    pub(crate) fn size(&self, duration: Duration) -> ActionSize {
+        let processes = self.processes.unwrap_or_default();
+        let cpu_microseconds =
+            u128::from(processes.user_microseconds) + u128::from(processes.system_microseconds);
+        let cpu_millis = cpu_microseconds * 1000 / duration.as_micros().max(1);
+        ActionSize {
+            memory_bytes: self.peak_bytes,
+            cpu_millis: cpu_millis.try_into().unwrap_or(u64::MAX),
+            duration,
+        }
     }
 
     /// Adds the usage to the metadata of a result, with the image in which the action ran.
@@ -240,10 +240,11 @@ mod tests {
     #[test]
     fn running_out_of_its_own_memory_fails_the_action_and_out_of_the_machines_does_not() {
         let bounds = CgroupLimits { memory_bytes: 64 << 20, processes: 10, cpu_millis: 0 };
-        let by = |counted, machine_oom_kills| MeasuredUsage {
+        let by = |counted, seems_oom_killed| MeasuredUsage {
             resource_limits: bounds,
             cgroup: counted,
-            machine_oom_kills,
+            peak_bytes: 7 << 20,
+            seems_oom_killed,
             ..MeasuredUsage::default()
         };
         let vanished = WaitOutcome::Failed(StepFailure {
@@ -253,22 +254,27 @@ mod tests {
         });
         let own = CgroupUsage { oom_kills: 1, out_of_memory: true, ..CgroupUsage::default() };
         for ended in [exited(0), exited(1), exited(137), vanished.clone()] {
-            let judged = by(own, 1).check_limits(&ended).unwrap();
+            let judged = by(own, true).check_limits(&ended).unwrap();
             assert_eq!(judged.exit_code, Some(137));
             assert!(judged.note.contains("64MiB"), "{}", judged.note);
         }
         let other = CgroupUsage { oom_kills: 1, ..CgroupUsage::default() };
-        for ended in [exited(1), vanished.clone()] {
-            assert!(matches!(by(other, 1).check_limits(&ended), Err(ExecError::WorkerFailed(_))));
-        }
         let none = CgroupUsage::default();
-        assert!(matches!(by(none, 1).check_limits(&exited(137)), Err(ExecError::WorkerFailed(_))));
-        for (ended, kills) in [(exited(137), 0), (exited(1), 1), (WaitOutcome::TimedOut, 1)] {
-            let judged = by(none, kills).check_limits(&ended).unwrap();
+        for ended in [exited(0), exited(1), exited(137), vanished.clone(), WaitOutcome::TimedOut] {
+            for usage in [by(other, false), by(none, true)] {
+                let Err(ExecError::OutOfMemory { peak_bytes, message }) =
+                    usage.check_limits(&ended)
+                else {
+                    panic!("{ended:?} {usage:?}")
+                };
+                assert!(peak_bytes == 7 << 20 && message.contains("7MiB"), "{message}");
+            }
+            let judged = by(none, false).check_limits(&ended).unwrap();
             assert_eq!((judged.note.as_str(), judged.exit_code), ("", None));
         }
+        assert!(by(other, false).check_limits(&WaitOutcome::Cancelled).is_ok());
         let refused = CgroupUsage { forks_refused: 3, ..CgroupUsage::default() };
-        let judged = by(refused, 0).check_limits(&exited(0)).unwrap();
+        let judged = by(refused, false).check_limits(&exited(0)).unwrap();
         assert!(judged.note.contains("3 forks") && judged.exit_code.is_none(), "{}", judged.note);
         let excess = DiskExcess {
             used: DiskUse { bytes: 3 << 20, files: 1 },

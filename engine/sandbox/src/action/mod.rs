@@ -14,7 +14,10 @@ use std::{
 };
 
 use nix::sys::signal::{SigSet, SigmaskHow, sigprocmask};
-use rustix::fs::{FileType, Mode, OFlags};
+use rustix::{
+    fs::{FileType, Mode, OFlags},
+    thread::{CpuSet, sched_setaffinity},
+};
 
 use crate::{
     DEFAULT_PATH,
@@ -86,9 +89,20 @@ impl PreparedProcess {
         let command = ExecArguments::new(&spec.arguments, &spec.environment)?;
         self.landlock.enforce(spec, streams)?;
         rlimits::set_rlimits(&spec.limits)?; // after the sandbox's own last open(2)
+        pin_to_cpus(&spec.cpus);
         sys::allow_huge_pages(); // the spawner runs without them
         exec::exec_first_candidate(&command)
     }
+}
+
+fn pin_to_cpus(cpus: &[usize]) {
+    if cpus.is_empty() {
+        return;
+    }
+    let mut set = CpuSet::new();
+    cpus.iter().filter(|cpu| **cpu < CpuSet::MAX_CPU).for_each(|cpu| set.set(*cpu));
+    // It fails if the node's cpuset has lost these CPUs. The action then runs on the others.
+    let _ = sched_setaffinity(None, &set);
 }
 
 fn start_session() -> std::io::Result<()> {

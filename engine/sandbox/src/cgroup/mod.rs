@@ -1,4 +1,4 @@
-//! The cgroups of a node: one for each worker slot.
+//! The cgroups of a node: up to two for each worker slot.
 //!
 //! The actions of a slot use its cgroup one after the other: to create a cgroup costs more than to
 //! join one, and the kernel keeps a removed cgroup as long as a page that was read in it.
@@ -6,7 +6,8 @@
 //! ```text
 //! OWN/node             version 2: the node itself, since a parent may hold no process
 //! OWN/ringforge-PID    locked while its node lives
-//!        /slot-N       the action of a slot
+//!        /slot-N       the action of a slot, if it has limits; or a persistent worker
+//!        /unlimited-N  the action of a slot, if it has none, and the sandbox for the next one
 //! ```
 
 pub(crate) mod cleanup;
@@ -123,6 +124,15 @@ pub struct CgroupUsage {
     pub forks_refused: u64,
     /// Time in which the action was ready to run but had used up its quota.
     pub throttled_microseconds: u64,
+}
+
+/// The memory of a cgroup that the kernel can't reclaim without swap.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CgroupMemory {
+    /// Heaps and stacks.
+    pub anonymous_bytes: u64,
+    /// Shared memory, and files in a tmpfs.
+    pub shared_bytes: u64,
 }
 
 /// Why actions have no cgroups on this machine.
@@ -243,9 +253,22 @@ impl NodeCgroups {
     /// # Errors
     /// As mkdir(2), open(2).
     pub fn create_slot(&self, number: usize) -> io::Result<SlotCgroup> {
+        self.create_cgroup(&format!("slot-{number}"), false)
+    }
+
+    /// Creates the cgroup for a slot's actions without limits, which is there to measure them. It
+    /// also holds the sandbox that is built ahead, and gathers page cache, so it gets no limits.
+    ///
+    /// # Errors
+    /// As mkdir(2), open(2).
+    pub fn create_unlimited_slot(&self, number: usize) -> io::Result<SlotCgroup> {
+        self.create_cgroup(&format!("unlimited-{number}"), true)
+    }
+
+    fn create_cgroup(&self, name: &str, builds_ahead: bool) -> io::Result<SlotCgroup> {
         let hierarchies =
             self.hierarchies.iter().map(|hierarchy| (&*hierarchy.path, &*hierarchy.controllers));
-        SlotCgroup::create(hierarchies, &format!("slot-{number}"), self.version)
+        SlotCgroup::create(hierarchies, name, self.version, builds_ahead)
     }
 }
 

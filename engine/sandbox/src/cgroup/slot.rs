@@ -4,14 +4,17 @@
 use std::{
     fs::{self, File},
     io::{self, Read, Seek, Write},
-    os::fd::{AsFd, BorrowedFd, OwnedFd},
+    os::{
+        fd::{AsFd, BorrowedFd, OwnedFd},
+        unix::fs::FileExt,
+    },
     path::{Path, PathBuf},
 };
 
 use rustix::fs::{Mode, OFlags};
 
 use crate::{
-    cgroup::{CgroupLimits, CgroupUsage, cleanup, mountinfo::Controller},
+    cgroup::{CgroupLimits, CgroupMemory, CgroupUsage, cleanup, mountinfo::Controller},
     messages::CgroupJoin,
 };
 
@@ -28,6 +31,18 @@ const COUNTS_BYTES_MAX: u64 = 64 << 10;
 /// be this much below the limit.
 const LIMIT_MARGIN_BYTES_MAX: u64 = 4 << 20;
 
+/// CPU weights as version 2 writes them: the default, the maximum, and the weight of each reserved
+/// thousandth of a CPU. A reserved CPU so outweighs 50 actions that reserved none.
+const WEIGHT_DEFAULT: u64 = 100;
+const WEIGHT_MAX: u64 = 10_000;
+const WEIGHT_PER_CPU_MILLI: u64 = 5;
+
+/// The default weight as version 1 writes it.
+const SHARES_DEFAULT: u64 = 1024;
+
+/// Larger than the files that count kills for lack of memory.
+const EVENTS_BYTES_MAX: usize = 512;
+
 /// The cgroup of a slot in each hierarchy. Dropping it removes the cgroup.
 #[derive(Debug)]
 pub struct SlotCgroup {
@@ -35,8 +50,11 @@ pub struct SlotCgroup {
     /// The inode of its directory, which identifies it.
     inode: u64,
     hierarchies: Vec<SlotHierarchy>,
+    /// Whether a sandbox for the next action may wait in it.
+    builds_ahead: bool,
     /// The limits that the kernel enforces now.
     limits: CgroupLimits,
+    cpu_weight: u64,
     /// The counters as they were before the action. The kernel never resets them.
     counters_before: CgroupCounters,
 }
@@ -51,6 +69,8 @@ struct SlotHierarchy {
     join_file: OwnedFd,
     /// Version 2 keeps a separate peak for each open descriptor that has reset it.
     peak_file: Option<File>,
+    /// Counts kills for lack of memory. It stays open, because every action reads it.
+    events_file: Option<File>,
 }
 
 /// What the kernel has counted since the cgroup was created.
@@ -68,6 +88,7 @@ impl SlotCgroup {
         hierarchies: impl Iterator<Item = (&'a Path, &'a [Controller])>,
         name: &str,
         version: u8,
+        builds_ahead: bool,
     ) -> io::Result<SlotCgroup> {
         let create_one = |(directory, controllers): (&Path, &[Controller])| {
             SlotHierarchy::create(directory.join(name), controllers, version)
@@ -78,7 +99,9 @@ impl SlotCgroup {
             version,
             inode: directory.transpose()?.map_or(0, |directory| directory.st_ino),
             hierarchies,
+            builds_ahead,
             limits: CgroupLimits::default(),
+            cpu_weight: WEIGHT_DEFAULT,
             counters_before: CgroupCounters::default(),
         })
     }
@@ -99,8 +122,58 @@ impl SlotCgroup {
         }
         self.limits = *limits;
         self.counters_before = self.read_counters();
-        self.hierarchies.iter_mut().for_each(SlotHierarchy::reset_peak);
+        if !limits.is_unlimited() {
+            self.hierarchies.iter_mut().for_each(SlotHierarchy::reset_peak);
+        }
         Ok(())
+    }
+
+    /// Gives the next action precedence over others on the CPUs that it has reserved.
+    ///
+    /// # Errors
+    /// If the kernel refuses the weight.
+    pub fn reserve_cpus(&mut self, cpu_millis: u64) -> io::Result<()> {
+        let weight =
+            cpu_millis.saturating_mul(WEIGHT_PER_CPU_MILLI).clamp(WEIGHT_DEFAULT, WEIGHT_MAX);
+        if let Some(hierarchy) =
+            self.hierarchy_of(Controller::Cpu).filter(|_| weight != self.cpu_weight)
+        {
+            match self.version {
+                1 => hierarchy
+                    .write("cpu.shares", &(weight * SHARES_DEFAULT / WEIGHT_DEFAULT).to_string())?,
+                _ => hierarchy.write("cpu.weight", &weight.to_string())?,
+            }
+            self.cpu_weight = weight;
+        }
+        Ok(())
+    }
+
+    /// The memory in use now; `None` without a memory controller.
+    #[must_use]
+    pub fn memory(&self) -> Option<CgroupMemory> {
+        let stat = self.hierarchy_of(Controller::Memory)?.read("memory.stat");
+        Some(CgroupMemory {
+            anonymous_bytes: find_count(&stat, if self.version == 1 { "rss" } else { "anon" }),
+            shared_bytes: find_count(&stat, "shmem"),
+        })
+    }
+
+    /// The processes that the kernel has killed for lack of memory since the limits were set,
+    /// whichever limit led to it. `None` if the cgroup does not count them.
+    #[must_use]
+    pub fn oom_kills(&self) -> Option<u64> {
+        let [_, kills] = self.hierarchy_of(Controller::Memory)?.read_oom_events()?;
+        Some(kills.saturating_sub(self.counters_before.oom_kills))
+    }
+
+    /// Whether [`SlotCgroup::oom_kills`] has a count.
+    #[must_use]
+    pub fn counts_oom_kills(&self) -> bool {
+        self.hierarchies.iter().any(|hierarchy| hierarchy.events_file.is_some())
+    }
+
+    fn hierarchy_of(&self, controller: Controller) -> Option<&SlotHierarchy> {
+        self.hierarchies.iter().find(|hierarchy| hierarchy.controllers.contains(&controller))
     }
 
     /// The limits of the current action.
@@ -109,8 +182,14 @@ impl SlotCgroup {
         self.limits
     }
 
-    /// What was measured since the limits were set.
+    /// What was measured since the limits were set. Without limits only kills are counted.
     pub fn usage(&mut self) -> CgroupUsage {
+        if self.limits.is_unlimited() {
+            return CgroupUsage {
+                oom_kills: self.oom_kills().unwrap_or(0),
+                ..CgroupUsage::default()
+            };
+        }
         let (after, before) = (self.read_counters(), self.counters_before);
         let peak = self.hierarchies.iter_mut().find_map(SlotHierarchy::read_peak).unwrap_or(0);
         let oom_kills = after.oom_kills.saturating_sub(before.oom_kills);
@@ -129,25 +208,33 @@ impl SlotCgroup {
         }
     }
 
-    /// How the sandbox joins this cgroup, and the files for it. In version 1 it joins only the
-    /// hierarchies that limit something.
+    /// How the sandbox joins this cgroup, and the files for it. In version 1 it joins the
+    /// hierarchy for processes only if they are limited.
     pub(crate) fn join_files(&self) -> (CgroupJoin, Vec<BorrowedFd<'_>>) {
         let inode = self.inode;
         if let ([hierarchy], 2) = (&*self.hierarchies, self.version) {
-            return (CgroupJoin::V2 { inode }, vec![hierarchy.join_file.as_fd()]);
+            return (
+                CgroupJoin::V2 { inode, builds_ahead: self.builds_ahead },
+                vec![hierarchy.join_file.as_fd()],
+            );
         }
-        let has_limit = |hierarchy: &SlotHierarchy| {
-            hierarchy.controllers.iter().any(|&one| self.limits.limit_of(one) > 0)
+        let is_needed = |hierarchy: &SlotHierarchy| {
+            hierarchy.controllers != [Controller::Pids] || self.limits.processes > 0
         };
-        let limited =
-            self.hierarchies.iter().enumerate().filter(|(_, hierarchy)| has_limit(hierarchy));
-        let bits = limited.clone().map(|(at, _)| 1 << at).sum();
-        let join_files = limited.map(|(_, hierarchy)| hierarchy.join_file.as_fd()).collect();
+        let joined =
+            self.hierarchies.iter().enumerate().filter(|(_, hierarchy)| is_needed(hierarchy));
+        let bits = joined.clone().map(|(at, _)| 1 << at).sum();
+        let join_files = joined.map(|(_, hierarchy)| hierarchy.join_file.as_fd()).collect();
         (CgroupJoin::V1 { inode, hierarchies: bits }, join_files)
     }
 
     fn read_counters(&self) -> CgroupCounters {
-        let mut counters = CgroupCounters::default();
+        let events = self.hierarchy_of(Controller::Memory).and_then(SlotHierarchy::read_oom_events);
+        let [oom, oom_kills] = events.unwrap_or_default();
+        let mut counters = CgroupCounters { oom, oom_kills, ..CgroupCounters::default() };
+        if self.limits.is_unlimited() {
+            return counters;
+        }
         for hierarchy in &self.hierarchies {
             for controller in &hierarchy.controllers {
                 hierarchy.read_counter(*controller, self.version, &mut counters);
@@ -177,7 +264,9 @@ impl SlotHierarchy {
             let peak_file = open(&directory, "memory.peak", OFlags::RDWR).ok();
             (rustix::fs::open(&path, flags, Mode::empty())?, peak_file)
         };
+        let events = if version == 1 { "memory.oom_control" } else { "memory.events" };
         let hierarchy = SlotHierarchy {
+            events_file: open(&directory, events, OFlags::RDONLY).ok(),
             path,
             directory,
             controllers: controllers.to_vec(),
@@ -223,15 +312,9 @@ impl SlotHierarchy {
 
     fn read_counter(&self, controller: Controller, version: u8, counters: &mut CgroupCounters) {
         match (controller, version) {
-            (Controller::Memory, 1) => {
-                counters.memory_bytes = parse_count(&self.read("memory.usage_in_bytes"));
-                counters.oom_kills = find_count(&self.read("memory.oom_control"), "oom_kill");
-            }
-            (Controller::Memory, _) => {
-                counters.memory_bytes = parse_count(&self.read("memory.current"));
-                let events = self.read("memory.events");
-                counters.oom = find_count(&events, "oom");
-                counters.oom_kills = find_count(&events, "oom_kill");
+            (Controller::Memory, version) => {
+                let file = if version == 1 { "memory.usage_in_bytes" } else { "memory.current" };
+                counters.memory_bytes = parse_count(&self.read(file));
             }
             (Controller::Pids, _) => {
                 counters.forks_refused = find_count(&self.read("pids.events"), "max")
@@ -244,6 +327,15 @@ impl SlotHierarchy {
                 };
             }
         }
+    }
+
+    /// How often the cgroup reached its own limit (version 2 only), and how many of its processes
+    /// were killed for lack of memory.
+    fn read_oom_events(&self) -> Option<[u64; 2]> {
+        let mut bytes = [0; EVENTS_BYTES_MAX];
+        let length = self.events_file.as_ref()?.read_at(&mut bytes, 0).ok()?;
+        let events = str::from_utf8(&bytes[..length]).ok()?;
+        Some(["oom", "oom_kill"].map(|name| find_count(events, name)))
     }
 
     /// Starts a new measurement of the peak memory.

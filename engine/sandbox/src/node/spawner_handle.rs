@@ -184,8 +184,7 @@ impl Spawner {
         {
             return Some(reserved);
         }
-        // A sandbox that is cloned into its cgroup cannot be built before the cgroup is known.
-        let key = Some(key).filter(|key| !key.cgroup.is_at_clone())?;
+        let key = Some(key).filter(|key| key.cgroup.builds_ahead())?;
         let process = self.current_process().clone();
         ReservedSandbox::request(process.control_socket(), key).ok()?
     }

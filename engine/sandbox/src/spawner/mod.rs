@@ -5,12 +5,12 @@
 //! and never parses a spec.
 //!
 //! As soon as an action has started, the spawner builds another sandbox of the same kind ahead of
-//! time. The next action of that user can use it if this one leaves something in its own sandbox.
+//! time. The next action of that slot can use it if this one leaves something in its own sandbox.
 
 pub(crate) mod clone_init;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, btree_map::Entry},
     fs::File,
     io::{self, Read, Write},
     num::NonZero,
@@ -38,7 +38,7 @@ use rustix::{
 use crate::{
     init,
     messages::{
-        self, ACTION_DESCRIPTORS, CgroupJoin, InitCommand, SandboxKey, SandboxNotice,
+        self, ACTION_DESCRIPTORS, CgroupJoin, InitCommand, SandboxKey, SandboxNotice, SlotId,
         SpawnerRequest,
     },
     privileges,
@@ -52,7 +52,7 @@ use crate::{
 /// Largest number of running actions, more than any node has worker slots.
 const LIVE_SANDBOXES_MAX: usize = 4096;
 
-/// Largest number of sandboxes that wait for an action. Each user has at most one.
+/// Largest number of sandboxes that wait for an action. Each slot has at most one.
 const READY_SANDBOXES_MAX: usize = 256;
 
 /// Pause before a sandbox is built ahead. The kernel wakes the process that was told about a start
@@ -107,10 +107,12 @@ struct SpawnerServer {
     live: BTreeMap<Pid, LiveSandbox>,
     /// Mount namespaces whose actions have ended.
     stale_mounts: Vec<File>,
-    /// Sandboxes without an action, by user.
-    ready: BTreeMap<u32, ReadySandbox>,
-    /// Sandboxes to build when there is nothing else to do, by user.
-    requested: BTreeMap<u32, SandboxKey>,
+    /// Sandboxes without an action, by slot.
+    ready: BTreeMap<SlotId, ReadySandbox>,
+    /// Sandboxes to build when there is nothing else to do, by slot.
+    requested: BTreeMap<SlotId, SandboxKey>,
+    /// The directories of the cgroups (version 2) in which sandboxes are built ahead, by inode.
+    cgroups: BTreeMap<u64, OwnedFd>,
     /// Namespaces without a process, by user.
     kept_namespaces: BTreeMap<u32, Vec<KeptNamespaces>>,
     /// When the last action was started or ended.
@@ -166,6 +168,7 @@ impl SpawnerServer {
             stale_mounts: Vec::new(),
             ready: BTreeMap::new(),
             requested: BTreeMap::new(),
+            cgroups: BTreeMap::new(),
             kept_namespaces: BTreeMap::new(),
             last_change: Instant::now(),
             cpus: std::thread::available_parallelism().map_or(1, NonZero::get),
@@ -243,7 +246,7 @@ impl SpawnerServer {
         if self.requested.is_empty() {
             self.stale_mounts.pop();
         }
-        if let Some((uid, key)) = self.requested.pop_first()
+        if let Some((slot, key)) = self.requested.pop_first()
             && self.ready.len() < READY_SANDBOXES_MAX
             // Ignore a failure here: if it persists, the next action that needs a sandbox reports
             // it.
@@ -255,7 +258,7 @@ impl SpawnerServer {
                 .and_then(KeptNamespaces::root_built_at)
                 .unwrap_or_else(Instant::now);
             let expires_at = built_at + key.limit(HOST_MOUNTS_TIME_MAX);
-            self.ready.insert(uid, ReadySandbox { init, key, expires_at });
+            self.ready.insert(slot, ReadySandbox { init, key, expires_at });
         }
     }
 
@@ -307,9 +310,8 @@ impl SpawnerServer {
 
     /// Remembers to build a sandbox for the next action of this kind, unless there is one.
     fn request_build(&mut self, key: SandboxKey) {
-        // A sandbox that is cloned into its cgroup cannot be built before the cgroup is known.
-        if !key.cgroup.is_at_clone() && !self.ready.contains_key(&key.uid) {
-            self.requested.insert(key.uid, key);
+        if key.cgroup.builds_ahead() && !self.ready.contains_key(&key.slot()) {
+            self.requested.insert(key.slot(), key);
         }
     }
 
@@ -326,6 +328,13 @@ impl SpawnerServer {
             (CgroupJoin::V2 { .. }, [cgroup, further @ ..]) => (Some(cgroup.as_fd()), further),
             _ => (None, further),
         };
+        if let (CgroupJoin::V2 { inode, builds_ahead: true }, Some(cgroup)) =
+            (key.cgroup, init_cgroup)
+            && self.cgroups.len() < LIVE_SANDBOXES_MAX
+            && let Entry::Vacant(entry) = self.cgroups.entry(inode)
+        {
+            entry.insert(cgroup.try_clone_to_owned().at(SandboxStep::JoinCgroup)?);
+        }
         let init = match self.take_ready(key) {
             Some(init) => init,
             None => self.clone_init(key, Some(init_cgroup))?,
@@ -345,7 +354,7 @@ impl SpawnerServer {
 
     /// Gives a live sandbox that was built for this kind of action.
     fn take_ready(&mut self, key: &SandboxKey) -> Option<InitProcess> {
-        let ready = self.ready.remove(&key.uid).filter(|ready| ready.key == *key)?;
+        let ready = self.ready.remove(&key.slot()).filter(|ready| ready.key == *key)?;
         let ended = messages::wait_readable(ready.init.pidfd.as_fd(), Some(Duration::ZERO));
         matches!(ended, Ok(false)).then_some(ready.init)
     }
@@ -357,6 +366,12 @@ impl SpawnerServer {
         key: &SandboxKey,
         awaited: Option<Option<BorrowedFd<'_>>>,
     ) -> Result<InitProcess, StepFailure> {
+        let cgroup = match (awaited, key.cgroup) {
+            (None, CgroupJoin::V2 { inode, .. }) => Some(
+                self.cgroups.get(&inode).ok_or(Errno::NOENT).at(SandboxStep::JoinCgroup)?.as_fd(),
+            ),
+            _ => awaited.flatten(),
+        };
         let kept = self.kept_namespaces.get_mut(&key.uid).filter(|_| !key.is_single_use);
         let mut namespaces = kept.and_then(Vec::pop).filter(|namespaces| namespaces.matches(key));
         let now = Instant::now();
@@ -372,7 +387,7 @@ impl SpawnerServer {
             filter: &self.filter,
             spawner_pidfd: self.spawner_pidfd.as_fd(),
             good_until: mounts_since.unwrap_or(now) + key.limit(HOST_MOUNTS_TIME_MAX),
-            cgroup: awaited.flatten(),
+            cgroup,
             is_awaited: awaited.is_some(),
         };
         let init = builder.clone_init(namespaces, &mut self.clone_resources)?;

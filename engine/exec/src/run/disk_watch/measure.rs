@@ -3,20 +3,16 @@
 
 use crate::{
     inputs::directories::DirectoryOwner,
-    run::disk_watch::{DiskUse, MeasureLimit, UNCOUNTED_FILES},
+    run::{
+        disk_watch::{DiskUse, MeasureLimit, UNCOUNTED_FILES},
+        process_tree::sandbox_processes,
+    },
 };
 use rustix::{
-    fd::{AsRawFd, BorrowedFd, OwnedFd},
+    fd::{BorrowedFd, OwnedFd},
     fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat},
 };
-use std::{
-    collections::{HashMap, HashSet},
-    ffi::CString,
-    fs, io,
-    os::unix::fs::MetadataExt,
-    path::Path,
-    time::Duration,
-};
+use std::{collections::HashSet, ffi::CString, fs, io, os::unix::fs::MetadataExt, path::Path};
 
 /// Levels of directories; each takes a file descriptor.
 const MEASURED_DEPTH_MAX: usize = 500;
@@ -115,7 +111,7 @@ fn bytes_of_name(stat: &Stat) -> u64 {
 pub(crate) fn unnamed_files(init: BorrowedFd<'_>, root: &Path) -> io::Result<DiskUse> {
     let device = fs::metadata(root)?.dev();
     let (mut disk_use, mut seen, mut looked_at) = (DiskUse::default(), HashSet::new(), 0);
-    for process in descendants(pid_of(init)?)? {
+    for process in sandbox_processes(init)? {
         let process = Path::new("/proc").join(process.to_string());
         for files in ["fd", "map_files"].map(|kind| fs::read_dir(process.join(kind))) {
             // An error means that the process has ended, or is closed to this one.
@@ -140,75 +136,4 @@ pub(crate) fn unnamed_files(init: BorrowedFd<'_>, root: &Path) -> io::Result<Dis
         }
     }
     Ok(disk_use)
-}
-
-/// The CPU time that the running processes of a sandbox and their reaped children have used.
-///
-/// # Errors
-/// Where /proc can't be read, or the sandbox has ended.
-pub(crate) fn cpu_time(init: BorrowedFd<'_>) -> io::Result<Duration> {
-    /// The unit of times in /proc on every architecture (`USER_HZ`).
-    const TICK_MILLIS: u64 = 10;
-    let mut ticks = 0;
-    for process in descendants(pid_of(init)?)? {
-        // Empty where the process has ended.
-        let stat = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
-        let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields).split(' ');
-        // utime, stime, cutime and cstime.
-        ticks += fields.skip(11).take(4).filter_map(|time| time.parse::<u64>().ok()).sum::<u64>();
-    }
-    Ok(Duration::from_millis(ticks * TICK_MILLIS))
-}
-
-/// All processes below `ancestor`. Below the init process of a sandbox, these are all in it.
-fn descendants(ancestor: u32) -> io::Result<Vec<u32>> {
-    let mut children = HashMap::<u32, Vec<u32>>::new();
-    for process in fs::read_dir("/proc")? {
-        let process = process?;
-        let Some(pid) = process.file_name().to_str().and_then(|name| name.parse().ok()) else {
-            continue;
-        };
-        // Empty where the process has ended.
-        let stat = fs::read_to_string(process.path().join("stat")).unwrap_or_default();
-        if let Some(parent) = parent_pid(&stat) {
-            children.entry(parent).or_default().push(pid);
-        }
-    }
-    let mut found = children.remove(&ancestor).unwrap_or_default();
-    let mut next = 0;
-    while let Some(process) = found.get(next) {
-        found.extend(children.remove(process).unwrap_or_default());
-        next += 1;
-    }
-    Ok(found)
-}
-
-/// The parent in the text of /proc/PID/stat. The program's name before it may hold anything.
-fn parent_pid(stat: &str) -> Option<u32> {
-    let (_, rest) = stat.rsplit_once(") ")?;
-    rest.split(' ').nth(1)?.parse().ok()
-}
-
-fn pid_of(pidfd: BorrowedFd<'_>) -> io::Result<u32> {
-    let text = fs::read_to_string(format!("/proc/self/fdinfo/{}", pidfd.as_raw_fd()))?;
-    let pid = text.lines().find_map(|line| line.strip_prefix("Pid:")).map(str::trim);
-    // -1 for a process that has ended.
-    pid.and_then(|pid| pid.parse().ok()).ok_or(io::ErrorKind::NotFound.into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_parent_is_found_after_any_program_name() {
-        for (stat, found) in [
-            ("7 (sh) S 3 7 7 0", Some(3)),
-            ("7 (a) S 9 (b) R 4 7 7 0", Some(4)),
-            ("7 (sh)", None),
-            ("", None),
-        ] {
-            assert_eq!(parent_pid(stat), found, "{stat}");
-        }
-    }
 }

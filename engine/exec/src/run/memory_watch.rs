@@ -1,0 +1,249 @@
+//! Measures the memory of a running action, and finds out whether the kernel killed one of its
+//! processes for lack of memory.
+//!
+//! The peaks that the kernel records include file pages, so the worker takes samples:
+//!
+//! 1. Each sample reads the anonymous and shared memory of the action's cgroup, or without one adds
+//!    up its processes. Actions of less than 40 ms are not sampled.
+//! 2. The peak of the largest process, less the file pages that the samples saw, covers spikes
+//!    between two samples.
+//!
+//! A memory cgroup counts the kills of its own processes. Without one there is only the count of
+//! the whole node, and a kill is attributed to an action in these cases:
+//!
+//! * Its largest process vanished just after the kill, whatever the exit code.
+//! * It was large and failed, and the kill happened while it ran.
+//! * It died of SIGKILL, and the kill happened while it ran or up to a second before.
+//!
+//! A wrong attribution costs one more run. A missed one could put a wrong result in the cache.
+
+use crate::run::{process_tree, usage::KILLED_EXIT_CODE};
+use rustix::fd::BorrowedFd;
+use sandbox::{OomKillCounter, SlotCgroup};
+use std::{
+    fs,
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+
+/// The pause between samples is a quarter of the run time so far, within these limits.
+const PAUSE_MIN: Duration = Duration::from_millis(40);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// The pause is also at least this many times as long as the last sample took.
+const PAUSE_FACTOR: u32 = 50;
+/// The kernel kills the largest process, so one that is smaller than this is no suspect.
+const VICTIM_BYTES_MIN: u64 = 16 << 20;
+
+/// Counts processes that the kernel killed because the machine, not a cgroup, ran out of memory.
+/// Asking the kernel is slower than most of what is done for an action, so the count is cached.
+#[derive(Debug)]
+pub(crate) struct MachineOomKills {
+    counter: OomKillCounter,
+    last: AtomicU64,
+}
+
+impl MachineOomKills {
+    pub(crate) fn new() -> Self {
+        let counter = OomKillCounter::of_this_process();
+        Self { last: AtomicU64::new(counter.count()), counter }
+    }
+
+    /// Asks the kernel. To be called about once a second.
+    pub(crate) fn refresh(&self) -> u64 {
+        let kills = self.counter.count();
+        self.last.store(kills, Ordering::Relaxed);
+        kills
+    }
+
+    /// The count of the last refresh.
+    pub(crate) fn last_count(&self) -> u64 {
+        self.last.load(Ordering::Relaxed)
+    }
+}
+
+/// The memory of an action at one moment, in bytes.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct MemorySample {
+    anonymous: u64,
+    /// Shared memory. A cgroup also counts the files in /tmp here.
+    shared: u64,
+    /// The most file pages that one process has mapped.
+    mapped_files: u64,
+    /// The IDs of the processes that the kernel might choose to kill, largest first.
+    suspects: Vec<u32>,
+}
+
+impl MemorySample {
+    /// Samples the sandbox whose init has this pidfd. It is empty once the sandbox has ended.
+    pub(crate) fn take(init: BorrowedFd<'_>, cgroup: Option<&SlotCgroup>) -> Self {
+        let (mut sample, mut suspects) = (Self::default(), Vec::new());
+        for pid in process_tree::sandbox_processes(init).unwrap_or_default() {
+            // Empty if the process has ended.
+            let status = fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
+            let status = String::from_utf8_lossy(&status);
+            let [anonymous, shared, files] =
+                ["RssAnon:", "RssShmem:", "RssFile:"].map(|name| status_bytes(&status, name));
+            sample.anonymous += anonymous;
+            sample.shared = sample.shared.max(shared);
+            sample.mapped_files = sample.mapped_files.max(files);
+            if anonymous + shared >= VICTIM_BYTES_MIN {
+                suspects.push((anonymous + shared, pid));
+            }
+        }
+        suspects.sort_unstable();
+        sample.suspects = suspects.into_iter().rev().map(|(_, pid)| pid).collect();
+        // The sum above counts pages that forked processes share once for each of them.
+        if let Some(memory) = cgroup.and_then(SlotCgroup::memory) {
+            (sample.anonymous, sample.shared) = (memory.anonymous_bytes, memory.shared_bytes);
+        }
+        sample
+    }
+
+    pub(crate) const fn bytes(&self) -> u64 {
+        self.anonymous + self.shared
+    }
+}
+
+/// A field of /proc/PID/status; 0 if it is absent.
+fn status_bytes(status: &str, name: &str) -> u64 {
+    let value = status.lines().find_map(|line| line.strip_prefix(name)?.strip_suffix("kB"));
+    value.and_then(|kibibytes| kibibytes.trim().parse::<u64>().ok()).unwrap_or(0) << 10
+}
+
+/// What the samples of one action have shown so far.
+#[derive(Debug, Default)]
+pub(crate) struct MemoryWatch {
+    peak_bytes: u64,
+    mapped_files_max: u64,
+    /// The /tmp of the slot's previous action may not have been freed yet. It is part of this.
+    shared_min: Option<u64>,
+    /// Set if no cgroup counts the action's kills.
+    kills: Option<KillEvidence>,
+}
+
+/// What relates the kills of the whole node to one action.
+#[derive(Debug, Default)]
+struct KillEvidence {
+    /// The cached count when the action started.
+    count_at_start: u64,
+    /// The count at the last sample.
+    count: Option<u64>,
+    /// Whether the count rose between any two samples, and between the last two.
+    has_risen: bool,
+    has_just_risen: bool,
+    largest_process: Option<u32>,
+    has_lost_process: bool,
+}
+
+impl MemoryWatch {
+    /// `machine_kills` is the node's count of kills, for an action without a memory cgroup.
+    pub(crate) fn new(machine_kills: Option<u64>) -> Self {
+        let evidence = |count_at_start| KillEvidence { count_at_start, ..KillEvidence::default() };
+        Self { kills: machine_kills.map(evidence), ..Self::default() }
+    }
+
+    /// The time until the next sample.
+    pub(crate) fn pause(run_time: Duration, last_sample_time: Duration) -> Duration {
+        (run_time / 4).clamp(PAUSE_MIN, PAUSE_MAX).max(last_sample_time * PAUSE_FACTOR)
+    }
+
+    /// `count_kills` returns the node's current count.
+    pub(crate) fn add(&mut self, sample: &MemorySample, count_kills: impl FnOnce() -> u64) {
+        let shared_min = self.shared_min.unwrap_or(u64::MAX).min(sample.shared);
+        self.shared_min = Some(shared_min);
+        self.peak_bytes = self.peak_bytes.max(sample.bytes() - shared_min);
+        self.mapped_files_max = self.mapped_files_max.max(sample.mapped_files);
+        if let Some(kills) = &mut self.kills {
+            kills.add(&sample.suspects, count_kills());
+        }
+    }
+
+    /// The action's peak, given the peak resident memory of its largest process.
+    pub(crate) fn peak_bytes(&self, resident_bytes_max: u64) -> u64 {
+        self.peak_bytes.max(resident_bytes_max.saturating_sub(self.mapped_files_max))
+    }
+
+    /// Whether an ended action without a memory cgroup seems to have lost a process to the kernel.
+    /// `exit_code` is `None` if it did not exit by itself.
+    pub(crate) fn was_killed(
+        self,
+        exit_code: Option<i32>,
+        peak_bytes: u64,
+        count_kills: impl FnOnce() -> u64,
+    ) -> bool {
+        let Some(mut kills) = self.kills else { return false };
+        let is_killed = exit_code == Some(KILLED_EXIT_CODE);
+        if kills.count.is_none() && !is_killed {
+            return false;
+        }
+        let count = count_kills();
+        kills.add(&[], count);
+        kills.has_lost_process
+            || (kills.has_risen && exit_code != Some(0) && peak_bytes >= VICTIM_BYTES_MIN)
+            || (is_killed && count > kills.count_at_start)
+    }
+}
+
+impl KillEvidence {
+    fn add(&mut self, suspects: &[u32], count: u64) {
+        let rises = self.count.replace(count).is_some_and(|before| count > before);
+        let has_vanished = self.largest_process.is_some_and(|pid| !suspects.contains(&pid));
+        // A victim takes a moment to free its memory, so one more sample may show it.
+        self.has_lost_process |= has_vanished && (rises || self.has_just_risen);
+        self.has_risen |= rises;
+        self.has_just_risen = rises;
+        self.largest_process = suspects.first().copied();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn the_peak_has_neither_file_pages_nor_what_an_earlier_action_left() {
+        for (samples, resident, expected) in [
+            (&[][..], 9, 9),
+            (&[(100, 0, 5), (300, 0, 5), (10, 0, 5)], 105, 300),
+            (&[(100, 0, 5)], 505, 500),
+            (&[(10, 0, 900)], 910, 10),
+            (&[(10, 700, 0), (10, 0, 0), (10, 50, 0)], 10, 60),
+        ] {
+            let mut watch = MemoryWatch::new(None);
+            for &(anonymous, shared, mapped_files) in samples {
+                watch
+                    .add(&MemorySample { anonymous, shared, mapped_files, suspects: vec![] }, || 0);
+            }
+            assert_eq!(watch.peak_bytes(resident), expected, "{samples:?}");
+        }
+    }
+
+    #[test]
+    fn without_a_cgroup_a_kill_is_attributed_by_its_circumstances() {
+        // Each sample has the large process, or 0, and the node's count of kills.
+        for (samples, (exit_code, mebibytes, count), expected) in [
+            (&[][..], (137, 1, 1), true),
+            (&[], (137, 1, 0), false),
+            (&[], (1, 1, 1), false),
+            (&[(7, 0), (0, 1), (0, 1), (0, 1)], (0, 300, 1), true),
+            (&[(7, 0), (7, 1), (0, 1), (0, 1)], (0, 300, 1), true),
+            (&[(7, 0)], (0, 300, 1), true),
+            (&[(7, 0), (7, 1), (7, 1)], (0, 300, 1), false),
+            (&[(7, 0), (0, 0), (0, 1)], (0, 300, 1), false),
+            (&[(0, 0), (0, 1)], (1, 300, 1), true),
+            (&[(0, 0), (0, 1)], (1, 2, 1), false),
+            (&[(7, 1), (7, 1)], (1, 300, 1), false),
+        ] {
+            let mut watch = MemoryWatch::new(Some(0));
+            for &(pid, count) in samples {
+                let suspects = Vec::from_iter((pid > 0).then_some(pid));
+                watch.add(&MemorySample { suspects, ..MemorySample::default() }, || count);
+            }
+            let found = watch.was_killed(Some(exit_code), mebibytes * MIB, || count);
+            assert_eq!(found, expected, "{samples:?} {exit_code} {mebibytes}");
+        }
+        assert!(!MemoryWatch::new(None).was_killed(Some(137), 300 * MIB, || 1));
+    }
+}
