@@ -58,10 +58,12 @@ async fn replies_that_nobody_waits_for_are_given_up() {
     let request = read_request(&digest);
     for _ in 0..5 {
         let mut connection = RawConnection::http2(fixture.port());
-        for stream in (1..10).step_by(2) {
+        let streams = [1, 3, 5, 7, 9];
+        for stream in streams {
             connection.send_call(stream, READ, &request);
         }
-        while connection.received(1).data.is_empty() {
+        // Whichever reply begins first may use up the connection's window.
+        while streams.iter().all(|&stream| connection.received(stream).data.is_empty()) {
             connection.receive();
         }
     }
