@@ -51,16 +51,19 @@ impl Cas {
     }
 
     async fn fetch_and_read(&self, tier: &TierHandle, digest: Digest) -> Result<Bytes> {
-        let read = async {
-            tier.fetch(digest, self.fetch_options()).await?.wait_until_stored(digest).await?;
-            self.store.read(digest, digest.size()).await
+        let stored = async {
+            tier.fetch(digest, self.fetch_options()).await?.wait_until_stored(digest).await
         };
-        match read.await {
-            Err(error) if does_not_fit(&error) => {
-                tier.read_unstored(digest).await?.read_all().await
-            }
-            read => read,
+        match stored.await {
+            Ok(()) => match self.store.read(digest, digest.size()).await {
+                // The store has evicted it already, but the tier still has it.
+                Err(BlobError::NotFound(_)) => {}
+                read => return read,
+            },
+            Err(error) if does_not_fit(&error) => {}
+            Err(error) => return Err(error),
         }
+        tier.read_unstored(digest).await?.read_all().await
     }
 
     /// Reads a whole blob of up to `size_max` bytes.
