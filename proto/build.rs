@@ -5,7 +5,7 @@ use prost::Message;
 use std::{env, error::Error, fs, path::PathBuf};
 
 /// Files that nothing else imports; the rest comes with them.
-const ROOTS: [&str; 15] = [
+const ROOTS: [&str; 16] = [
     "build/bazel/remote/execution/v2/remote_execution.proto",
     "build/bazel/remote/asset/v1/remote_asset.proto",
     "build/bazel/remote/logstream/v1/remote_logstream.proto",
@@ -18,6 +18,7 @@ const ROOTS: [&str; 15] = [
     "ringforge/v1/cluster.proto",
     "ringforge/v1/node_cache.proto",
     "ringforge/v1/node_state.proto",
+    "ringforge/v1/queue.proto",
     "ringforge/v1/results.proto",
     "ringforge/v1/stored_asset.proto",
     "worker_protocol.proto",

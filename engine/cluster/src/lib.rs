@@ -106,6 +106,8 @@ pub struct OwnLoad {
     pub queued: u32,
     /// Whether the node accepts no further actions.
     pub draining: bool,
+    /// Whether an operator has drained it.
+    pub drained: bool,
     /// The platform properties that actions can ask for.
     pub platform: Vec<(String, String)>,
     /// A hash of the container images.

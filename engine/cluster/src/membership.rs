@@ -124,6 +124,8 @@ fn encode_own_state(config: &ClusterConfig, own: &OwnLoad, generation: u64) -> N
         running: own.running,
         queued: own.queued,
         draining: own.draining,
+        drained: own.drained,
+        has_queue: true,
         platform: platform.collect(),
         version: config.version.clone(),
         started: config.started,

@@ -118,6 +118,7 @@ fn states_and_departures_reach_all_nodes() {
         for running in 1..50 {
             let platform = platform.clone();
             c.own.send_replace(OwnLoad {
+                drained: false,
                 slots: 8,
                 running,
                 queued: 3,

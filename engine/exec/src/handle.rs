@@ -2,23 +2,31 @@
 
 use crate::{
     ExecError, ExecLimits,
-    action::prepare::PreparedAction,
+    action::{
+        offer::Offer,
+        prepare::{Placement, PreparedAction, prepare_action},
+    },
     inputs::{
         counts::{InputCounters, InputTotals},
         input_cache::InputCache,
     },
     persistent_worker::pool::{PersistentWorkerCounts, PersistentWorkerPool},
     queue::{
-        forwarded_action::{NodeLoad, PeerCapacity},
+        forwarded_action::NodeLoad,
         history::{Activity, RefusedAction},
         operation::{OperationName, OperationState, OperationWatch},
+        peer::PeerInfo,
         request::{ExecutionCounts, OutputRequest, REQUESTS_MAX, SchedulerRequest},
+        scheduler::SchedulerCounts,
     },
     run::{
         context::Sandboxes,
         live_output::{OperationOutput, OutputRange, OutputStream},
     },
 };
+use base::digest::Digest;
+use cache::Cas;
+use proto::node::{ExecutorOffer, QueueSummary};
 use sandbox::EnforcedLimits;
 use std::sync::{
     Arc, Weak,
@@ -35,6 +43,10 @@ pub struct Executions {
     pub(crate) requests: async_channel::Sender<SchedulerRequest>,
     pub(crate) node_id: Arc<str>,
     pub(crate) limits: Arc<ExecLimits>,
+    /// What this node can run; `None` if it executes no actions.
+    pub(crate) offer: Option<Arc<(Offer, ExecutorOffer)>>,
+    /// Whether the actions of its clients may run on peers.
+    pub(crate) forwards: bool,
     pub(crate) load: watch::Receiver<NodeLoad>,
     pub(crate) input_counters: Arc<InputCounters>,
     // The workers own these, so that they end with the workers.
@@ -58,6 +70,34 @@ impl Executions {
         &self.limits
     }
 
+    /// What this node can run; `None` if it only passes actions on to other nodes.
+    #[must_use]
+    pub fn offer(&self) -> Option<&ExecutorOffer> {
+        self.offer.as_deref().map(|(_, encoded)| encoded)
+    }
+
+    /// Whether neither this node nor any other can run the actions of its clients.
+    #[must_use]
+    pub fn is_cache_only(&self) -> bool {
+        self.offer.is_none() && self.load.borrow().is_cache_only
+    }
+
+    /// Reads and checks an action. One that this node can't run is accepted if a peer may run it.
+    ///
+    /// # Errors
+    /// `MissingBlobs`, `Invalid`, `NoWorker`, `ImageUnavailable`.
+    pub async fn prepare(
+        &self,
+        blobs: &Cas,
+        instance: &str,
+        digest: Digest,
+        forwarded: bool,
+    ) -> Result<PreparedAction, ExecError> {
+        let offer = self.offer.as_deref().map(|(offer, _)| offer);
+        let placement = Placement { offer, may_forward: self.forwards && !forwarded };
+        prepare_action(blobs, instance, digest, &self.limits, placement).await
+    }
+
     /// The name for a new operation. Its client may be told it before the action is queued.
     #[must_use]
     pub fn new_operation_name(&self) -> OperationName {
@@ -65,7 +105,7 @@ impl Executions {
     }
 
     /// Queues an action as the operation `name`, or joins an execution of the same action. An
-    /// action that a peer has `forwarded` runs on this node or is refused.
+    /// action that a peer has `forwarded` starts on this node or is refused.
     ///
     /// Returns once the action waits for a worker, has run for a moment, or has ended; at once for
     /// an action with [`PreparedAction::immediate_updates`].
@@ -114,10 +154,21 @@ impl Executions {
         self.load.clone()
     }
 
-    /// Reports the load of all peers. To be called a few times a second.
-    pub fn update_peers(&self, peers: Vec<PeerCapacity>) {
+    /// Reports all peers, in the order in which they would own the queue, and whether this node's
+    /// disk hangs. To be called a few times a second.
+    pub fn update_peers(&self, peers: Vec<PeerInfo>, is_stalled: bool) {
         // A full inbox loses the report: the next one is newer.
-        drop(self.requests.try_send(SchedulerRequest::UpdatePeers { peers }));
+        drop(self.requests.try_send(SchedulerRequest::UpdatePeers { peers, is_stalled }));
+    }
+
+    /// Demand and capacity of the whole cluster, by pool.
+    pub async fn queue_summary(&self) -> Result<QueueSummary, ExecError> {
+        self.send_request(|reply| SchedulerRequest::Summary { reply }).await
+    }
+
+    /// Stops or resumes starting actions on this node. It still accepts them for other nodes.
+    pub async fn set_paused(&self, is_paused: bool) -> Result<SchedulerCounts, ExecError> {
+        self.send_request(|reply| SchedulerRequest::Pause { is_paused, reply }).await
     }
 
     /// Follows an operation by its name.
@@ -219,7 +270,7 @@ impl Executions {
         self.requests.close();
     }
 
-    async fn send_request<T>(
+    pub(crate) async fn send_request<T>(
         &self,
         request: impl FnOnce(oneshot::Sender<T>) -> SchedulerRequest,
     ) -> Result<T, ExecError> {

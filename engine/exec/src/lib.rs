@@ -29,11 +29,10 @@ pub use crate::{
         ExecLimits,
         container_images::{ContainerImages, ImageProcess, ImageRequest, ImageSource, LocalImage},
         devices::{DeviceCounts, DeviceSettings, OfferedDevices},
+        image_reference,
         message::{check_message_size, decode_message},
-        platform_properties::{
-            NetworkAccess, NodeFeatures, PlatformProperties, machine_properties,
-        },
-        prepare::{PreparedAction, find_working_directory, prepare_action, resolve_output_path},
+        platform_properties::{NetworkAccess, PlatformProperties, machine_properties},
+        prepare::{PreparedAction, find_working_directory, resolve_output_path},
         requester::Requester,
         resource_limits::{ComputeResources, ResourceLimitSettings},
         sandbox_request::AllowedPrivileges,
@@ -46,14 +45,17 @@ pub use crate::{
     outcome::{CacheWrite, ExecError, ExecuteOutcome},
     persistent_worker::pool::{PersistentWorkerCounts, PersistentWorkersConfig},
     queue::{
-        forwarded_action::{ForwardedAction, ForwardedActionEnd, NodeLoad, PeerCapacity},
+        dispatcher::QueueConfig,
+        forwarded_action::{ForwardedAction, ForwardedActionEnd, NodeLoad},
         history::{
             ACTION_ENDS, ActiveAction, Activity, EndedActionCounts, FinishedAction, RefusedAction,
             log_limit::{LogDecision, LogLimit},
         },
         operation::{OperationName, OperationStage, OperationState, OperationWatch},
+        peer::{LegacyExecutor, PeerInfo},
         request::ExecutionCounts,
         scheduler::{ForwardingCounts, SchedulerCounts},
+        session::{QueueSession, SessionInbox},
     },
     run::{
         attempt::Attempt,

@@ -51,6 +51,9 @@ pub enum ExecError {
     /// The queue is full. The client may retry.
     #[error("too many actions are queued (execution.queue_max, execution.operations_max)")]
     Overloaded,
+    /// No known node can run this action, but not all nodes were heard. The client may retry.
+    #[error("{0}")]
+    Unsettled(String),
     /// The node shuts down. The client may retry at another node.
     #[error("the node is draining")]
     Draining,

@@ -2,7 +2,7 @@
 
 use crate::{
     ExecLimits,
-    action::resource_limits::ComputeResources,
+    action::{offer::Offer, resource_limits::ComputeResources},
     handle::Executions,
     inputs::{
         changed_files::ChangedFiles,
@@ -12,8 +12,9 @@ use crate::{
     },
     persistent_worker::pool::{PersistentWorkerPool, PersistentWorkersConfig},
     queue::{
+        dispatcher::QueueConfig,
         forwarded_action::{FORWARDED_ACTIONS_MAX, ForwardedAction, NodeLoad},
-        request::REQUESTS_MAX,
+        request::{REQUESTS_MAX, SchedulerRequest},
         scheduler::SchedulerConfig,
         scheduler_loop::{SchedulerChannels, SchedulerLoop, forward::PeerDispatch},
     },
@@ -24,15 +25,17 @@ use crate::{
         device_pool::DevicePool,
         disk_watch::{DiskUse, DiskWatch},
         job_queue::{JobReceiver, job_queue},
-        live_output::{self, OutputFollowers},
+        live_output::{self, FollowerInbox, OutputFollowers},
         memory_watch::MachineOomKills,
         reused_inodes::can_reuse_inodes,
     },
+    sizes::SizeFile,
     worker::Worker,
 };
 use base::{cpu_placement, env::clock::Clock};
 use cache::{Cas, SpaceUsage};
 use futures_util::future::BoxFuture;
+use proto::node::ExecutorOffer;
 use std::{
     io,
     path::PathBuf,
@@ -49,6 +52,12 @@ pub struct ExecutionsConfig {
     pub slots: usize,
     /// Memory, CPUs and devices that running actions may reserve together.
     pub capacity: ComputeResources,
+    /// Whether the actions of this node's clients may run on peers.
+    pub forwards: bool,
+    /// The settings of the cluster's queue.
+    pub queue: QueueConfig,
+    /// Keeps the learned sizes.
+    pub size_file: SizeFile,
     /// Actions that may wait.
     pub queue_max: usize,
     /// Live operations, and ended operations that are remembered.
@@ -108,21 +117,86 @@ pub struct StartedExecutions {
     pub forwarded_actions: async_channel::Receiver<ForwardedAction>,
 }
 
-/// Starts the workers. `store_usage` says how much disk the store uses, and whether it is short of
-/// space: then cached inputs have to go.
+/// Starts the scheduler and the workers. Without `sandboxes` the node runs no actions itself.
+/// `store_usage` says how much disk the store uses, and whether it is short of space: then cached
+/// inputs have to go.
 ///
 /// # Errors
 /// Where a thread or a directory can't be created.
-#[expect(clippy::too_many_lines, reason = "one list of all that is started, in its order")]
 pub fn start_executions(
     config: ExecutionsConfig,
     store: Cas,
-    sandboxes: Sandboxes,
+    sandboxes: Option<Sandboxes>,
     store_usage: SpaceUsage,
 ) -> io::Result<StartedExecutions> {
     let clock = Clock::start();
     let (requests, inbox) = async_channel::bounded(REQUESTS_MAX);
     let (jobs_sender, jobs) = job_queue::<WorkerJob>(config.slots);
+    let (followers, follower_inbox) = OutputFollowers::new();
+    let offer = sandboxes.as_ref().map(|_| Offer::encode(&config.limits, config.capacity));
+    let scheduler_config = scheduler_config(&config, offer.clone());
+    let channels = WorkerChannels { requests: requests.clone(), jobs, follower_inbox, clock };
+    let start = |sandboxes| start_workers(&config, store, sandboxes, store_usage, channels);
+    let started = sandboxes.map(start).transpose()?.unwrap_or_default();
+    let (load_sender, load) =
+        watch::channel(NodeLoad { slots: scheduler_config.slots, ..NodeLoad::default() });
+    let (forwarded_sender, forwarded_actions) = async_channel::bounded(FORWARDED_ACTIONS_MAX);
+    let peers = PeerDispatch::new(forwarded_sender, requests.clone(), load_sender);
+    let channels = SchedulerChannels { jobs: jobs_sender, peers, followers };
+    let mut scheduler_loop = SchedulerLoop::new(scheduler_config, channels, clock);
+    scheduler_loop.keep_sizes_in(config.size_file);
+    let decode = |encoded| {
+        let offer = Offer::decode(&encoded).ok_or_else(|| io::Error::other("execution.platform"));
+        offer.map(|offer| Arc::new((offer, encoded)))
+    };
+    let executions = Executions {
+        requests,
+        node_id: config.node_id,
+        limits: Arc::new(config.limits),
+        offer: offer.map(decode).transpose()?,
+        forwards: config.forwards,
+        load,
+        input_counters: started.input_counters,
+        input_cache: started.input_cache,
+        sandboxes: started.sandboxes,
+        persistent_workers: started.persistent_workers,
+        disabled_worker_requests: Arc::default(),
+    };
+    Ok(StartedExecutions {
+        executions,
+        schedule: Box::pin(scheduler_loop.run(inbox)),
+        workers: Workers { threads: started.threads },
+        forwarded_actions,
+    })
+}
+
+/// What connects the workers to the scheduler loop.
+struct WorkerChannels {
+    requests: async_channel::Sender<SchedulerRequest>,
+    jobs: JobReceiver<WorkerJob>,
+    follower_inbox: FollowerInbox,
+    clock: Clock,
+}
+
+/// The threads that run actions, and what they share.
+#[derive(Default)]
+struct StartedWorkers {
+    threads: Vec<JoinHandle<()>>,
+    input_counters: Arc<InputCounters>,
+    input_cache: Weak<InputCache>,
+    sandboxes: Weak<Sandboxes>,
+    persistent_workers: Weak<PersistentWorkerPool>,
+}
+
+#[expect(clippy::too_many_lines, reason = "one list of all that is started, in its order")]
+fn start_workers(
+    config: &ExecutionsConfig,
+    store: Cas,
+    sandboxes: Sandboxes,
+    store_usage: SpaceUsage,
+    channels: WorkerChannels,
+) -> io::Result<StartedWorkers> {
+    let WorkerChannels { requests, jobs, follower_inbox, clock } = channels;
     let input_counters = Arc::<InputCounters>::default();
     let (remover, removals) = DirectoryRemover::new();
     let open_cache = |kind| {
@@ -148,7 +222,6 @@ pub fn start_executions(
     let oom_kills = Arc::new(MachineOomKills::new());
     let (disk_watch, disk_thread) =
         DiskWatch::start(config.disk_max, &config.roots_dir, clock, store_usage)?;
-    let (followers, follower_inbox) = OutputFollowers::new();
     let sandboxes = Arc::new(sandboxes);
     let (cache_handle, pool_handle) = (
         input_cache.as_ref().map(Arc::downgrade).unwrap_or_default(),
@@ -188,28 +261,12 @@ pub fn start_executions(
         let worker = Worker { context, persistent_workers, requests, slot };
         threads.push(start_worker(worker, config.cpus.clone(), jobs.clone())?);
     }
-    let (load_sender, load) =
-        watch::channel(NodeLoad { slots: config.slots, ..NodeLoad::default() });
-    let (forwarded_sender, forwarded_actions) = async_channel::bounded(FORWARDED_ACTIONS_MAX);
-    let peers = PeerDispatch::new(forwarded_sender, requests.clone(), load_sender);
-    let channels = SchedulerChannels { jobs: jobs_sender, peers, followers };
-    let scheduler_loop = SchedulerLoop::new(scheduler_config(&config), channels, clock);
-    let executions = Executions {
-        requests,
-        node_id: config.node_id,
-        limits: Arc::new(config.limits),
-        load,
+    Ok(StartedWorkers {
+        threads,
         input_counters,
         input_cache: cache_handle,
         sandboxes: Arc::downgrade(&sandboxes),
         persistent_workers: pool_handle,
-        disabled_worker_requests: Arc::default(),
-    };
-    Ok(StartedExecutions {
-        executions,
-        schedule: Box::pin(scheduler_loop.run(inbox)),
-        workers: Workers { threads },
-        forwarded_actions,
     })
 }
 
@@ -245,11 +302,14 @@ fn start_worker(
     })
 }
 
-fn scheduler_config(config: &ExecutionsConfig) -> SchedulerConfig {
+fn scheduler_config(config: &ExecutionsConfig, offer: Option<ExecutorOffer>) -> SchedulerConfig {
     SchedulerConfig {
-        slots: config.slots,
-        capacity: config.capacity,
-        accept_ahead: config.slots,
+        node_id: config.node_id.clone(),
+        slots: if offer.is_some() { config.slots } else { 0 },
+        capacity: if offer.is_some() { config.capacity } else { ComputeResources::default() },
+        offer,
+        forwards: config.forwards,
+        queue: config.queue.clone(),
         queue_max: config.queue_max,
         operations_max: config.operations_max,
         abandon_after: config.abandon_after,

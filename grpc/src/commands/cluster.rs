@@ -1,6 +1,7 @@
 //! `ringforge cluster`: prints the nodes of a cluster as one of them sees it.
 
 use crate::commands::{
+    cluster_queue::{queue_json, queue_table},
     node_client::{self, CONNECT_TIMEOUT, ClientTlsArguments},
     output,
 };
@@ -87,6 +88,7 @@ fn view_json(view: &ViewResponse) -> Value {
             "running": state.map(|state| state.running),
             "queued": state.map(|state| state.queued),
             "draining": state.map(|state| state.draining),
+            "drained": state.map(|state| state.drained),
             "version": state.map(|state| &state.version),
             "platform": platform,
             "started_ms": state.map(|state| state.started),
@@ -104,6 +106,7 @@ fn view_json(view: &ViewResponse) -> Value {
         "node_id": view.node_id,
         "clustered": view.clustered,
         "members": members.collect::<Vec<_>>(),
+        "queue": view.queue.as_ref().map(queue_json),
     })
 }
 
@@ -115,6 +118,7 @@ fn view_table(view: &ViewResponse) -> String {
     if !view.clustered {
         text.push_str("no cluster: this node is standalone (cluster.listen is empty)\n");
     }
+    text.extend(view.queue.as_ref().filter(|_| view.clustered).map(queue_table));
     text
 }
 
@@ -138,7 +142,7 @@ fn member_row(member: &Member, is_answering_node: bool) -> [String; COLUMNS] {
     };
     let cache = state.cache.as_ref();
     let sizes = cache.map(|cache| [cache.bytes, cache.bytes_max].map(format_size).join(" of "));
-    let draining = if state.draining { "yes" } else { "no" };
+    let draining = if state.draining || state.drained { "yes" } else { "no" };
     [
         node,
         text_or_dash(&state.endpoint),
@@ -176,6 +180,7 @@ mod tests {
         };
         ViewResponse {
             down: Vec::new(),
+            queue: None,
             node_id: "n1".to_owned(),
             clustered: true,
             members: vec![member("n1", Some(state)), member("a-\u{1b}[2Jlonger\n", None)],

@@ -3,10 +3,12 @@
 pub(crate) mod bench;
 pub(crate) mod build;
 pub(crate) mod cluster;
+mod cluster_queue;
 pub(crate) mod completions_man;
 pub(crate) mod configuration;
 pub(crate) mod delete;
 pub(crate) mod doctor;
+pub(crate) mod drain;
 pub(crate) mod explain;
 pub(crate) mod node_client;
 pub(crate) mod output;
@@ -25,6 +27,7 @@ use crate::{
         configuration::ConfigCommand,
         delete::DeleteArguments,
         doctor::DoctorArguments,
+        drain::DrainArguments,
         explain::ExplainArguments,
         run::arguments::RunArguments,
         store::StoreArguments,
@@ -70,8 +73,10 @@ pub(crate) enum Command {
     Check(SettingsArguments),
     /// Diagnose this machine and configuration, or a running node, and suggest fixes
     Doctor(DoctorArguments),
-    /// Show the cluster's members, as seen by one node
+    /// Show the cluster's members, pools and queued actions, as seen by one node
     Cluster(ClusterArguments),
+    /// Make a node start no further actions, or resume it
+    Drain(DrainArguments),
     /// Execute an action or a command on a running node and show its output
     Run(Box<RunArguments>),
     /// List recent builds, or show one build's cache hits and misses
@@ -113,6 +118,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         }
         Command::Doctor(arguments) => return doctor::run(arguments),
         Command::Cluster(arguments) => cluster::run(arguments)?,
+        Command::Drain(arguments) => drain::run(&arguments)?,
         Command::Run(arguments) => return Ok(run::run(&arguments)),
         Command::Build(arguments) => build::run(&arguments)?,
         Command::Explain(arguments) => return Ok(explain::run(&arguments)),

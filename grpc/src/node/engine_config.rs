@@ -15,7 +15,8 @@ use config::{
 };
 use exec::{
     AllowedPrivileges, ComputeResources, ContainerImages, DiskUse, ExecLimits, ExecutionsConfig,
-    InputCacheConfig, NetworkAccess, OfferedDevices, PersistentWorkersConfig, SandboxConfig,
+    InputCacheConfig, NetworkAccess, OfferedDevices, PersistentWorkersConfig, QueueConfig,
+    SandboxConfig, SizeFile,
 };
 use net::{
     tls::Tls,
@@ -96,9 +97,19 @@ const fn allowed_privileges(settings: &SandboxSettings) -> AllowedPrivileges {
 }
 
 /// What actions may ask for, besides memory and CPUs.
+#[derive(Default)]
 pub(crate) struct ActionOffers {
     pub(crate) devices: OfferedDevices,
     pub(crate) images: ContainerImages,
+}
+
+fn queue_config(cluster: &ClusterSettings) -> QueueConfig {
+    QueueConfig {
+        is_clustered: cluster.listen.is_some(),
+        pools: cluster.pools.clone(),
+        pool_wait: cluster.pool_wait,
+        default_isa: cluster.default_isa.clone(),
+    }
 }
 
 pub(crate) fn executions_config(
@@ -116,6 +127,9 @@ pub(crate) fn executions_config(
     ExecutionsConfig {
         slots,
         capacity,
+        forwards: config.cluster.listen.is_some() && config.cluster.offload,
+        queue: queue_config(&config.cluster),
+        size_file: SizeFile::new(store.layout.root()),
         queue_max: execution.queue_max,
         operations_max: execution.operations_max,
         abandon_after: execution.abandon_after,
@@ -144,6 +158,7 @@ pub(crate) fn executions_config(
                 .with_privileges(privileges),
             devices,
             network: network_access(&config.sandbox),
+            is_pool_only: execution.pool_only,
         },
         sandbox: sandbox_config(&config.sandbox, execution.output_bytes_max),
         disk_max: DiskUse {

@@ -2,7 +2,7 @@
 //! other nodes are. A node without `cluster.listen` needs none of this.
 
 use crate::node::{
-    engine_config,
+    engine_config, queue,
     upstream::{self, TierThread},
 };
 use anyhow::{Context, bail};
@@ -10,18 +10,16 @@ use backends::peers::{
     PeerNetwork, PeerNetworkConfig, forwarding,
     node_caches::PeerCaches,
     peer_auth::{self, ClusterSecret},
+    queue_session,
 };
 use base::env::{
     clock::{Clock, unix_millis},
     file_system::FileSystem,
 };
 use cache::{SpaceUsage, StoreContext, Tier, TierHandle, cluster::LocalReplica};
-use cluster::{
-    CLUSTER_WIRE_VERSION, ClusterConfig, ClusterPeers, ClusterSnapshot, GossipKey, Membership,
-    OwnCache, OwnLoad,
-};
+use cluster::{CLUSTER_WIRE_VERSION, ClusterConfig, GossipKey, Membership, OwnCache, OwnLoad};
 use config::{ClusterRole, ClusterSettings, NodeSettings};
-use exec::{Executions, ForwardedAction, NodeFeatures, PeerCapacity};
+use exec::{Executions, ForwardedAction};
 use net::tls::Tls;
 use proto::node::NodeRole;
 use remote::ResilientClient;
@@ -33,11 +31,8 @@ use std::{
     sync::Arc,
     time::{Duration, SystemTime},
 };
-use tokio::{sync::watch, time::MissedTickBehavior};
+use tokio::sync::watch;
 
-/// How often the scheduler gets the load of the other nodes, even where it has not changed. An
-/// action that a peer declined is offered again after that.
-const PEER_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the other nodes learn how full this node's cache is.
 const CACHE_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// The time for the other nodes to hear that this one leaves.
@@ -51,7 +46,6 @@ pub(crate) struct JoinedCluster {
     own_cache: Option<OwnCacheSource>,
     membership: Rc<Membership>,
     own_load: watch::Sender<OwnLoad>,
-    forwarding: bool,
 }
 
 /// The caches of all nodes as one.
@@ -137,7 +131,7 @@ pub(crate) async fn join_cluster(
     };
     let first_load = OwnLoad {
         cache: own_cache.as_ref().map(|source| source.read(None)),
-        ..own_load(&exec::NodeLoad::default())
+        ..queue::first_load()
     };
     let (own_load, load_receiver) = watch::channel(first_load);
     let node_id: Arc<str> = config.execution.node_id.as_str().into();
@@ -175,8 +169,7 @@ pub(crate) async fn join_cluster(
     });
     let cache = settings.share.then(|| open_shared_cache(config, store, upstreams, &peers));
     let membership = Rc::new(membership);
-    let forwarding = settings.offload;
-    Ok(Some(JoinedCluster { peers, cache, own_cache, membership, own_load, forwarding }))
+    Ok(Some(JoinedCluster { peers, cache, own_cache, membership, own_load }))
 }
 
 const fn node_role(role: ClusterRole) -> NodeRole {
@@ -225,22 +218,27 @@ impl JoinedCluster {
     pub(crate) fn run(&self, executions: Option<Executions>) -> impl Future<Output = ()> + use<> {
         let membership = self.membership.clone();
         let peers = self.peers.peers().clone();
-        let (own_load, forwarding) = (self.own_load.clone(), self.forwarding);
+        let own_load = self.own_load.clone();
         let counters = self.cache.as_ref().map(|shared| shared.cache.counters().clone());
         let own_cache = self.own_cache.clone().zip(counters);
         async move {
             tokio::select! {
                 () = membership.run() => {}
-                () = exchange_load(peers, own_load.clone(), executions, forwarding) => {}
+                () = queue::exchange_load(peers, own_load.clone(), executions) => {}
                 () = report_cache(own_cache, own_load) => {}
             }
         }
     }
 
-    /// Starts to run the actions that the scheduler forwards to other nodes.
-    pub(crate) fn run_forwarded_actions(&self, actions: async_channel::Receiver<ForwardedAction>) {
-        let run = forwarding::run_forwarded_actions(actions, self.peers.clone());
-        self.peers.runtime().spawn(run);
+    /// Starts to report to the owner of the queue, and to send actions to the nodes that it grants.
+    pub(crate) fn join_queue(
+        &self,
+        executions: Executions,
+        actions: async_channel::Receiver<ForwardedAction>,
+    ) {
+        let runtime = self.peers.runtime();
+        runtime.spawn(queue_session::report_to_owner(self.peers.clone(), executions));
+        runtime.spawn(forwarding::run_forwarded_actions(actions, self.peers.clone()));
     }
 
     /// The blobs of other nodes, for metrics.
@@ -278,43 +276,6 @@ impl CacheDeparture {
 /// Leaves the cluster.
 pub(crate) async fn leave_cluster(membership: &Membership) {
     membership.leave(LEAVE_TIMEOUT).await;
-}
-
-/// Sends this node's load to the others, and their load to the scheduler. Never ends.
-async fn exchange_load(
-    peers: ClusterPeers,
-    own_load_sender: watch::Sender<OwnLoad>,
-    executions: Option<Executions>,
-    forwarding: bool,
-) {
-    let Some(executions) = executions else { return std::future::pending().await };
-    let (mut load, mut snapshots) = (executions.load(), peers.subscribe());
-    let (images, offers) = (
-        executions.limits().images.fingerprint(),
-        executions.limits().platform_properties.fingerprint(),
-    );
-    load.mark_changed();
-    let mut interval = tokio::time::interval(PEER_UPDATE_INTERVAL);
-    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            alive = load.changed() => {
-                if alive.is_err() {
-                    return std::future::pending().await;
-                }
-                let state = own_load(&load.borrow_and_update());
-                own_load_sender.send_modify(|own| {
-                    *own = OwnLoad { images, offers, cache: own.cache.take(), ..state };
-                });
-                continue;
-            }
-            _ = snapshots.changed() => {}
-            _ = interval.tick() => {}
-        }
-        if forwarding {
-            executions.update_peers(peer_capacities(&snapshots.borrow_and_update()));
-        }
-    }
 }
 
 /// What this node's part of the cluster's cache is made of.
@@ -373,37 +334,6 @@ async fn report_cache(
         });
         // An error means that the interval is over.
         let _ = tokio::time::timeout(CACHE_REPORT_INTERVAL, pending.changed()).await;
-    }
-}
-
-fn peer_capacities(snapshot: &ClusterSnapshot) -> Vec<PeerCapacity> {
-    let capacities = snapshot.peers.values().filter_map(|peer| {
-        let state = peer.state.as_ref().filter(|state| !state.stalled)?;
-        Some(PeerCapacity {
-            node_id: peer.node_id.clone(),
-            slots: state.slots,
-            running: state.running,
-            queued: state.queued,
-            draining: state.draining,
-            compatible: state.platform == snapshot.own.platform,
-            features: NodeFeatures {
-                image: state.images == snapshot.own.images,
-                platform_properties: state.offers == snapshot.own.offers,
-            },
-        })
-    });
-    capacities.collect()
-}
-
-fn own_load(load: &exec::NodeLoad) -> OwnLoad {
-    let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-    OwnLoad {
-        slots: count(load.slots),
-        running: count(load.running),
-        queued: count(load.queued),
-        draining: load.draining,
-        platform: exec::machine_properties().into_iter().collect(),
-        ..OwnLoad::default()
     }
 }
 

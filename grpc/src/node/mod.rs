@@ -17,6 +17,7 @@ pub(crate) mod images;
 pub(crate) mod join;
 pub(crate) mod listeners;
 pub(crate) mod log;
+pub(crate) mod queue;
 pub(crate) mod reload;
 pub(crate) mod startup_report;
 pub(crate) mod stop;
@@ -33,7 +34,7 @@ pub(crate) use crate::node::{
 use crate::node::{
     check::machine,
     data_directory::DataDirectory,
-    engine_config::serving_line,
+    engine_config::{ActionOffers, serving_line},
     execution::Execution,
     join::{JoinContext, JoinedCluster},
     listeners::Listeners,
@@ -243,19 +244,19 @@ impl PreparedNode {
         let upstream = TierThread::start(&placement.control)?;
         let opened_upstream = upstream.open_upstream(&settings, &store_context)?;
         let mut cache = upstream.add_chunks(cache, &settings, &store_context)?;
-        let (started, cache_only_reason) = match self.execution {
-            Execution::Available(parts) => {
-                let (sandboxes, offers) = *parts;
-                let machine = (&placement, offers);
-                let config =
-                    engine_config::executions_config(&settings, &store_context, machine, &limits);
-                let usage = store_usage.clone();
-                let started =
-                    exec::start_executions(config, cache.cas("", Access::Local), sandboxes, usage)?;
-                (Some(started), String::new())
-            }
-            Execution::Unavailable(reason) => (None, reason),
+        let (sandboxes, offers, cache_only_reason) = match self.execution {
+            Execution::Available(parts) => (Some(parts.0), parts.1, String::new()),
+            Execution::Unavailable(reason) => (None, ActionOffers::default(), reason),
         };
+        // Any node of a cluster accepts actions, and can own the queue.
+        let started = (sandboxes.is_some() || settings.cluster.listen.is_some()).then(|| {
+            let machine = (&placement, offers);
+            let config =
+                engine_config::executions_config(&settings, &store_context, machine, &limits);
+            let store = cache.cas("", Access::Local);
+            exec::start_executions(config, store, sandboxes, store_usage.clone())
+        });
+        let started = started.transpose()?;
         let executions = started.as_ref().map(|started| started.executions.clone());
         let local = LocalSet::new();
         let join = JoinContext {
@@ -391,7 +392,7 @@ fn start_schedule(
 ) -> exec::Workers {
     local.spawn_local(started.schedule);
     match cluster {
-        Some(cluster) => cluster.run_forwarded_actions(started.forwarded_actions),
+        Some(cluster) => cluster.join_queue(started.executions, started.forwarded_actions),
         // Without a cluster there is no peer to forward to.
         None => drop(started.forwarded_actions),
     }

@@ -1,7 +1,13 @@
 //! Container images: root file systems that an action may request by name. Some are configured
 //! directories; others are fetched from registries before their first action is queued.
 
-use crate::{ExecError, action::platform_properties::fingerprint_names};
+use crate::{
+    ExecError,
+    action::{
+        image_reference::ImageReference,
+        platform_properties::{fingerprint_names, property_value},
+    },
+};
 use proto::reapi::Platform;
 use sandbox::InsideUser;
 use std::{
@@ -90,12 +96,19 @@ impl ContainerImages {
         Self { named: Arc::new(named.collect()), source }
     }
 
+    /// The names that this node accepts.
+    pub(crate) fn names(&self) -> ImageNames {
+        let registries = self.source.iter().flat_map(|source| source.registries.iter().cloned());
+        ImageNames { named: self.named.keys().cloned().collect(), registries: registries.collect() }
+    }
+
     /// A hash of all names and registries; 0 for none. Nodes with the same one accept the same
     /// actions.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
-        let registries = self.registries().iter().map(|registry| format!("{registry}/*"));
-        fingerprint_names(&self.named.keys().cloned().chain(registries).collect::<Vec<_>>())
+        let ImageNames { named, registries } = self.names();
+        let registries = registries.iter().map(|registry| format!("{registry}/*"));
+        fingerprint_names(&named.into_iter().chain(registries).collect::<Vec<_>>())
     }
 
     /// The image for an action of this platform; `None` for the node's toolchain. Waits until an
@@ -120,7 +133,7 @@ impl ContainerImages {
             Some(source) => source.fetch(name).await?,
             None => None,
         };
-        let unknown = || ExecError::NoWorker(self.unknown_image_message(&property.value));
+        let unknown = || self.names().unknown_image(&property.value);
         fetched.map(Some).ok_or_else(unknown)
     }
 
@@ -130,15 +143,33 @@ impl ContainerImages {
             source.requests.close();
         }
     }
+}
 
-    fn registries(&self) -> &[String] {
-        self.source.as_ref().map_or(&[], |source| &source.registries)
+/// The images of a node's settings, and the registries from which it fetches others.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ImageNames {
+    pub(crate) named: Vec<String>,
+    pub(crate) registries: Vec<String>,
+}
+
+impl ImageNames {
+    /// # Errors
+    /// `NoWorker` if the platform names an image that the settings do not allow.
+    pub(crate) fn check(&self, platform: &Platform) -> Result<(), ExecError> {
+        let Some(value) = property_value(Some(platform), IMAGE_PROPERTY) else { return Ok(()) };
+        let name = strip_scheme(value);
+        let is_fetched = |image: ImageReference| {
+            self.registries.iter().any(|registry| image.match_length(registry).is_some())
+        };
+        let is_allowed = self.named.iter().any(|known| known == name)
+            || ImageReference::parse(name).is_some_and(is_fetched);
+        if is_allowed { Ok(()) } else { Err(self.unknown_image(value)) }
     }
 
-    fn unknown_image_message(&self, name: &str) -> String {
+    fn unknown_image(&self, name: &str) -> ExecError {
         let shown: String = name.chars().take(SHOWN_CHARS_MAX).collect();
-        let known = self.named.keys().take(LISTED_IMAGES_MAX).cloned();
-        let registries = self.registries().iter().map(|registry| format!("{registry}/…"));
+        let known = self.named.iter().take(LISTED_IMAGES_MAX).cloned();
+        let registries = self.registries.iter().map(|registry| format!("{registry}/…"));
         let listed = known.chain(registries).collect::<Vec<_>>().join(", ");
         let offered = match self.named.len() {
             _ if listed.is_empty() => {
@@ -147,9 +178,9 @@ impl ContainerImages {
             all if all > LISTED_IMAGES_MAX => format!("{all} are offered, including {listed}"),
             _ => format!("offered: {listed}"),
         };
-        format!(
+        ExecError::NoWorker(format!(
             "no worker has the image {shown:?} (platform property {IMAGE_PROPERTY:?}); {offered}"
-        )
+        ))
     }
 }
 

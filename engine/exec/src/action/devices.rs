@@ -259,18 +259,8 @@ impl OfferedDevices {
     /// What an action of this platform asks for. Numbers were checked before, with all properties
     /// that a node offers.
     pub(crate) fn requested(&self, platform: Option<&Platform>) -> RequestedDevices {
-        let mut requested = RequestedDevices::default();
-        for Property { name, value } in platform.into_iter().flat_map(|all| &all.properties) {
-            let Some(at) = self.0.iter().position(|devices| devices.name == *name) else {
-                continue;
-            };
-            let count = value.parse::<u8>().unwrap_or(0);
-            requested.properties[at] |= count > 0;
-            if !self.0[at].owned.is_empty() {
-                requested.owned.0[at] = requested.owned.0[at].max(count);
-            }
-        }
-        requested
+        let names: Vec<&str> = self.0.iter().map(|devices| &*devices.name).collect();
+        RequestedDevices::of(platform, &names, self.counts())
     }
 
     /// For people: `gpu (2), kvm`.
@@ -285,6 +275,25 @@ impl OfferedDevices {
 }
 
 impl RequestedDevices {
+    /// What an action asks of a node with these device properties and exclusive devices.
+    pub(crate) fn of(
+        platform: Option<&Platform>,
+        names: &[impl AsRef<str>],
+        exclusive: DeviceCounts,
+    ) -> Self {
+        let mut requested = Self::default();
+        for Property { name, value } in platform.into_iter().flat_map(|all| &all.properties) {
+            let mut names = names.iter().take(PROPERTIES_MAX);
+            let Some(at) = names.position(|known| known.as_ref() == name) else { continue };
+            let count = value.parse::<u8>().unwrap_or(0);
+            requested.properties[at] |= count > 0;
+            if exclusive.0[at] > 0 {
+                requested.owned.0[at] = requested.owned.0[at].max(count);
+            }
+        }
+        requested
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -293,12 +302,6 @@ impl RequestedDevices {
 impl DeviceCounts {
     /// No devices.
     pub const NONE: Self = Self([0; PROPERTIES_MAX]);
-
-    /// Devices of one property.
-    #[cfg(test)]
-    pub(crate) fn of_one_property(property: usize, count: u8) -> Self {
-        Self(std::array::from_fn(|at| if at == property { count } else { 0 }))
-    }
 
     /// The number of devices of one property.
     pub(crate) fn of_property(self, at: usize) -> usize {
@@ -313,14 +316,19 @@ impl DeviceCounts {
         Self(std::array::from_fn(|at| self.0[at].saturating_sub(other.0[at])))
     }
 
-    /// Whether both have devices of the same property.
-    pub(crate) fn overlap(self, other: Self) -> bool {
-        self.0.iter().zip(other.0).any(|(count, others)| *count > 0 && others > 0)
+    /// Whether these fit into `total` beside `taken`. Properties that it has none of do not count.
+    pub(crate) fn fit_beside(self, taken: Self, total: Self) -> bool {
+        let sum = self.plus(taken);
+        (0..PROPERTIES_MAX).all(|at| self.0[at] == 0 || sum.0[at] <= total.0[at])
     }
 
-    /// Whether there are as many of each in `total`.
-    pub(crate) fn fit_into(self, total: Self) -> bool {
-        self.0.iter().zip(total.0).all(|(count, most)| *count <= most)
+    /// One byte for each property; none if there are no devices.
+    pub(crate) fn encode(self) -> Vec<u8> {
+        if self == Self::NONE { Vec::new() } else { self.0.to_vec() }
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Self {
+        Self(std::array::from_fn(|at| bytes.get(at).copied().unwrap_or(0)))
     }
 }
 
@@ -439,7 +447,7 @@ mod tests {
             assert_eq!(requested.properties[..2], has, "{properties:?}");
             assert_eq!(requested.owned.of_property(0), owned, "{properties:?}");
             assert_eq!(requested.is_empty(), has == [false, false], "{properties:?}");
-            assert!(requested.owned.fit_into(offered.counts()));
+            assert!(requested.owned.fit_beside(DeviceCounts::NONE, offered.counts()));
         }
     }
 }

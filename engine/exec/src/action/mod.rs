@@ -4,8 +4,10 @@ pub(crate) mod container_images;
 pub(crate) mod devices;
 pub(crate) mod filesystem_root;
 pub(crate) mod foreign_properties;
+pub mod image_reference;
 pub(crate) mod input_directory;
 pub(crate) mod message;
+pub(crate) mod offer;
 pub(crate) mod persistent_worker_request;
 pub(crate) mod platform_properties;
 pub(crate) mod prefetched_root;
@@ -55,6 +57,8 @@ pub struct ExecLimits {
     pub platform_properties: PlatformProperties,
     /// Which actions use the host's network.
     pub network: NetworkAccess,
+    /// Whether only actions that name one of the node's pools run here.
+    pub is_pool_only: bool,
 }
 
 impl ExecLimits {
@@ -76,6 +80,7 @@ impl ExecLimits {
             devices: OfferedDevices::default(),
             platform_properties: PlatformProperties::default(),
             network: NetworkAccess::default(),
+            is_pool_only: false,
         }
     }
 }

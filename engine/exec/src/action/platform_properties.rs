@@ -48,13 +48,18 @@ pub fn machine_properties() -> [(String, String); 2] {
 }
 
 /// REAPI's name for an instruction set, from any common name.
-fn normalize_isa(name: &str) -> String {
+pub(crate) fn normalize_isa(name: &str) -> String {
     let name = name.to_lowercase().replace('_', "-");
     match &*name {
         "amd64" | "x64" => "x86-64".to_owned(),
         "aarch64" | "arm64" => "arm-a64".to_owned(),
         _ => name,
     }
+}
+
+/// Whether an action names its instruction set.
+pub(crate) fn names_isa(platform: &Platform) -> bool {
+    platform.properties.iter().any(|property| ISA_PROPERTIES.contains(&&*property.name))
 }
 
 fn is_machine_property(name: &str) -> bool {
@@ -80,21 +85,18 @@ pub(crate) fn has_own_meaning(name: &str) -> bool {
     is_machine_property(name) || is_built_in_property(name)
 }
 
-/// What actions may ask for that not all nodes of a cluster have.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct NodeFeatures {
-    /// A container image.
-    pub image: bool,
-    /// A platform property that the settings declare, also by naming a device for it or by
-    /// allowing its privilege.
-    pub platform_properties: bool,
+/// The operating system and instruction set of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Machine {
+    pub(crate) os: String,
+    pub(crate) isa: String,
 }
 
-impl NodeFeatures {
-    /// Whether a node with these features has all that are `required`.
-    pub(crate) const fn covers(self, required: Self) -> bool {
-        (self.image || !required.image)
-            && (self.platform_properties || !required.platform_properties)
+impl Default for Machine {
+    /// This machine.
+    fn default() -> Self {
+        let [(_, os), (_, isa)] = machine_properties();
+        Self { os, isa }
     }
 }
 
@@ -103,6 +105,7 @@ impl NodeFeatures {
 pub struct PlatformProperties {
     declared: Arc<BTreeMap<String, AllowedValues>>,
     pub(crate) privileges: AllowedPrivileges,
+    pub(crate) machine: Machine,
 }
 
 /// The values of one property that an action may ask for.
@@ -125,6 +128,11 @@ impl PlatformProperties {
         if entries.len() > ENTRIES_MAX {
             return Err(format!("at most {ENTRIES_MAX} entries"));
         }
+        Self::parse(entries)
+    }
+
+    /// As [`Self::new`], for any number of entries.
+    pub(crate) fn parse(entries: &[String]) -> Result<Self, String> {
         let mut properties = BTreeMap::<String, AllowedValues>::new();
         for entry in entries {
             let malformed = || {
@@ -157,7 +165,7 @@ impl PlatformProperties {
                 (None, value) => _ = values.exact.insert(value.to_owned()),
             }
         }
-        Ok(Self { declared: Arc::new(properties), privileges: AllowedPrivileges::default() })
+        Ok(Self { declared: Arc::new(properties), ..Self::default() })
     }
 
     /// Adds the properties that stand for devices, whose values go up to the number of devices.
@@ -168,7 +176,7 @@ impl PlatformProperties {
             let values = AllowedValues { max: Some(max), ..AllowedValues::default() };
             properties.insert(name.to_owned(), values);
         }
-        Self { declared: Arc::new(properties), privileges: self.privileges }
+        Self { declared: Arc::new(properties), ..self.clone() }
     }
 
     /// Also admits the actions that ask for these privileges.
@@ -190,49 +198,57 @@ impl PlatformProperties {
         fingerprint_names(&self.entries().chain(settings).collect::<Vec<_>>())
     }
 
-    /// The features that an action needs and that other nodes may not have.
+    /// The exact values that the settings declare for a name.
+    pub(crate) fn values(&self, name: &str) -> impl Iterator<Item = &str> {
+        let values = self.declared.get(name).into_iter();
+        values.flat_map(|values| &values.exact).map(String::as_str)
+    }
+
+    /// Whether the settings declare this name and value.
+    pub(crate) fn allows(&self, name: &str, value: &str) -> bool {
+        self.declared.get(name).is_some_and(|values| values.allow(value))
+    }
+
+    /// Checks all properties but those whose values are checked where they are used.
     ///
     /// # Errors
-    /// `NoWorker` for a property that this node does not have.
-    pub(crate) fn required_features(
-        &self,
-        platform: Option<&Platform>,
-    ) -> Result<NodeFeatures, ExecError> {
-        let mut features = NodeFeatures::default();
-        for property in platform.into_iter().flat_map(|platform| &platform.properties) {
-            let Property { name, value } = property;
-            if is_built_in_property(name) {
-                features.image |= name == container_images::IMAGE_PROPERTY;
+    /// `NoWorker` for a property that the node does not have.
+    pub(crate) fn check(&self, platform: &Platform) -> Result<(), ExecError> {
+        for property @ Property { name, value } in &platform.properties {
+            let is_offered = if name == OS_FAMILY_PROPERTY {
+                value.eq_ignore_ascii_case(&self.machine.os)
             } else if is_machine_property(name) {
-                let matches_machine = match &**name {
-                    OS_FAMILY_PROPERTY => value.eq_ignore_ascii_case(OS),
-                    _ => normalize_isa(value) == normalize_isa(ARCH),
-                };
-                if !matches_machine {
-                    return Err(self.unsupported_property_error(property));
-                }
-            } else if self.declared.get(name).is_some_and(|values| values.allow(value)) {
-                features.platform_properties = true;
+                normalize_isa(value) == self.machine.isa
+            } else if is_built_in_property(name) || self.allows(name, value) {
+                true
             } else if let Some(privilege) = Privilege::requested_by(name, value) {
-                if !privilege.is_in(self.privileges) {
-                    return Err(privilege.refusal());
-                }
-                features.platform_properties = true;
-            } else if !sandbox_request::PROPERTIES.contains(&name.as_str()) {
+                privilege
+                    .is_in(self.privileges)
+                    .then_some(true)
+                    .ok_or_else(|| privilege.refusal())?
+            } else {
+                sandbox_request::PROPERTIES.contains(&name.as_str())
+            };
+            if !is_offered {
                 return Err(self.unsupported_property_error(property));
             }
         }
-        Ok(features)
+        Ok(())
+    }
+
+    /// The machine's properties and the declared ones, as the settings write them.
+    pub(crate) fn describe(&self) -> Vec<String> {
+        let Machine { os, isa } = &self.machine;
+        let machine =
+            [format!("{OS_FAMILY_PROPERTY}={os}"), format!("{}={isa}", ISA_PROPERTIES[0])];
+        machine.into_iter().chain(self.entries()).collect()
     }
 
     /// Names the values that the node offers for this property, or else all its properties.
     fn unsupported_property_error(&self, Property { name, value }: &Property) -> ExecError {
         let offered: Vec<String> = match self.declared.get(name) {
             Some(values) => values.entries(name).collect(),
-            None => {
-                let machine = machine_properties().map(|(name, value)| format!("{name}={value}"));
-                machine.into_iter().chain(self.entries()).collect()
-            }
+            None => self.describe(),
         };
         let shorten = |text: &str| text.chars().take(40).collect::<String>();
         let (name, value, offered) = (shorten(name), shorten(value), offered.join(", "));
@@ -243,7 +259,7 @@ impl PlatformProperties {
     }
 
     /// The entries as the settings write them, sorted.
-    fn entries(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = String> {
         self.declared.iter().flat_map(|(name, values)| values.entries(name))
     }
 }
@@ -359,51 +375,46 @@ pub(crate) mod tests {
         let some = ["pool=linux", "pool = small", "cores<=32", "cores=all", "user=*", "empty="];
         let some = offers(&some).unwrap();
         let own = normalize_isa(ARCH);
-        let (machine, offer) = (
-            Some(NodeFeatures::default()),
-            Some(NodeFeatures { platform_properties: true, image: false }),
-        );
-        let image = Some(NodeFeatures { image: true, platform_properties: false });
-        for (offers, name, value, asked) in [
-            (&none, "OSFamily", "linux", machine),
-            (&none, "OSFamily", "Linux", machine),
-            (&none, "OSFamily", "windows", None),
-            (&none, "osfamily", "linux", None),
-            (&none, "ISA", &*own, machine),
-            (&none, "ISA", ARCH, machine),
-            (&none, "Arch", ARCH, machine),
-            (&none, "ISA", "mips", None),
-            (&some, "OSArch", "mips", None),
-            (&none, WRITABLE_INPUTS_PROPERTY, "true", machine),
-            (&none, "persistentWorkerKey", "any", machine),
-            (&none, container_images::IMAGE_PROPERTY, "docker://any", image),
-            (&none, "pool", "linux", None),
-            (&some, "pool", "linux", offer),
-            (&some, "pool", "small", offer),
-            (&some, "pool", "Linux", None),
-            (&some, "pool", "", None),
-            (&some, "Pool", "linux", None),
-            (&some, "cores", "32", offer),
-            (&some, "cores", "0", offer),
-            (&some, "cores", "33", None),
-            (&some, "cores", "-1", None),
-            (&some, "cores", "1.5", None),
-            (&some, "cores", "99999999999999999999", None),
-            (&some, "cores", "all", offer),
-            (&some, "cores<", "32", None),
-            (&some, "user", "", offer),
-            (&some, "user", "root", offer),
-            (&some, "empty", "", offer),
-            (&some, "", "", None),
+        for (offers, name, value, is_offered) in [
+            (&none, "OSFamily", "linux", true),
+            (&none, "OSFamily", "Linux", true),
+            (&none, "OSFamily", "windows", false),
+            (&none, "osfamily", "linux", false),
+            (&none, "ISA", &*own, true),
+            (&none, "ISA", ARCH, true),
+            (&none, "Arch", ARCH, true),
+            (&none, "ISA", "mips", false),
+            (&some, "OSArch", "mips", false),
+            (&none, WRITABLE_INPUTS_PROPERTY, "true", true),
+            (&none, "persistentWorkerKey", "any", true),
+            (&none, container_images::IMAGE_PROPERTY, "docker://any", true),
+            (&none, "pool", "linux", false),
+            (&some, "pool", "linux", true),
+            (&some, "pool", "small", true),
+            (&some, "pool", "Linux", false),
+            (&some, "pool", "", false),
+            (&some, "Pool", "linux", false),
+            (&some, "cores", "32", true),
+            (&some, "cores", "0", true),
+            (&some, "cores", "33", false),
+            (&some, "cores", "-1", false),
+            (&some, "cores", "1.5", false),
+            (&some, "cores", "99999999999999999999", false),
+            (&some, "cores", "all", true),
+            (&some, "cores<", "32", false),
+            (&some, "user", "", true),
+            (&some, "user", "root", true),
+            (&some, "empty", "", true),
+            (&some, "", "", false),
         ] {
-            let found = offers.required_features(Some(&platform_of(&[(name, value)]))).ok();
-            assert_eq!(found, asked, "{name}={value} of {offers:?}");
+            let found = offers.check(&platform_of(&[(name, value)])).is_ok();
+            assert_eq!(found, is_offered, "{name}={value} of {offers:?}");
         }
-        assert_eq!(some.required_features(None).unwrap(), NodeFeatures::default());
+        assert!(some.check(&Platform::default()).is_ok());
         let both = platform_of(&[("cores", "8"), ("pool", "linux"), ("pool", "small")]);
-        assert!(some.required_features(Some(&both)).is_ok(), "each of them holds");
+        assert!(some.check(&both).is_ok(), "each of them holds");
         let one = platform_of(&[("pool", "linux"), ("pool", "gpu")]);
-        assert!(some.required_features(Some(&one)).is_err(), "each of them has to hold");
+        assert!(some.check(&one).is_err(), "each of them has to hold");
     }
 
     #[test]
@@ -414,19 +425,19 @@ pub(crate) mod tests {
         let (none, root, namespaces) = (with(false, false), with(true, false), with(false, true));
         let declared = offers(&["dockerRunAsRoot=*"]).unwrap();
         for (offers, property, expected) in [
-            (&none, ("dockerRunAsRoot", "false"), Ok(false)),
-            (&none, ("unixUID", "7"), Ok(false)),
-            (&none, ("unixGID", "0"), Ok(false)),
+            (&none, ("dockerRunAsRoot", "false"), Ok(())),
+            (&none, ("unixUID", "7"), Ok(())),
+            (&none, ("unixGID", "0"), Ok(())),
             (&none, ("unixUID", "0"), Err("sandbox.root_on_request")),
             (&namespaces, ("dockerRunAsRoot", "True"), Err("sandbox.root_on_request")),
             (&root, ("namespaces", "true"), Err("sandbox.namespaces_on_request")),
-            (&root, ("dockerRunAsRoot", "true"), Ok(true)),
-            (&root, ("unixUID", "0"), Ok(true)),
-            (&namespaces, ("namespaces", "true"), Ok(true)),
-            (&declared, ("dockerRunAsRoot", "true"), Ok(true)),
+            (&root, ("dockerRunAsRoot", "true"), Ok(())),
+            (&root, ("unixUID", "0"), Ok(())),
+            (&namespaces, ("namespaces", "true"), Ok(())),
+            (&declared, ("dockerRunAsRoot", "true"), Ok(())),
         ] {
-            match (offers.required_features(Some(&platform_of(&[property]))), expected) {
-                (Ok(features), Ok(needs)) => assert_eq!(features.platform_properties, needs),
+            match (offers.check(&platform_of(&[property])), expected) {
+                (Ok(()), Ok(())) => {}
                 (Err(error), Err(named)) => assert!(error.to_string().contains(named), "{error}"),
                 (found, _) => panic!("{property:?} of {offers:?}: {found:?}"),
             }
@@ -484,8 +495,7 @@ pub(crate) mod tests {
             (&some, "cores", ": cores<=8".to_owned()),
             (&some, "other", format!("{machine}, cores<=8, pool=a, pool=b")),
         ] {
-            let refused =
-                offers(entries).unwrap().required_features(Some(&platform_of(&[(name, "gpu")])));
+            let refused = offers(entries).unwrap().check(&platform_of(&[(name, "gpu")]));
             let refused = refused.unwrap_err().to_string();
             assert!(refused.ends_with(&said), "{refused}");
         }

@@ -7,10 +7,10 @@ use crate::{
         container_images::LocalImage,
         devices::RequestedDevices,
         filesystem_root::{RootPlacement, may_have_mount_points},
-        foreign_properties,
         message::{MESSAGE_BYTES_MAX, check_message_size, decode_message},
-        persistent_worker_request::{PersistentWorkerRequest, requested_worker},
-        platform_properties::{NodeFeatures, is_network_allowed, wants_writable_inputs},
+        offer::{Admitted, Offer},
+        persistent_worker_request::{self, PersistentWorkerRequest, requested_worker},
+        platform_properties::{is_network_allowed, wants_writable_inputs},
         prefetched_root::PrefetchedRoot,
         requester::{Requester, clean_text},
         resource_limits::{self, ComputeResources},
@@ -31,6 +31,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// Fields of an Action or a Command, repetitions included.
 const MESSAGE_FIELDS_MAX: u64 = 500_000;
+/// Size of the platform properties. The queue keeps a copy, and sends it between nodes.
+const PLATFORM_BYTES_MAX: usize = 256 << 10;
 /// Size of a command's arguments and environment, as the kernel counts them. Linux never accepts
 /// more (execve(2): three quarters of 8 MiB). The limit of the sandbox's spawner is higher.
 const ARGUMENTS_BYTES_MAX: u64 = 6 << 20;
@@ -70,14 +72,16 @@ pub struct PreparedAction {
     pub(crate) writable_inputs: bool,
     /// Memory, CPUs and processes that it may use.
     pub(crate) resource_limits: sandbox::CgroupLimits,
-    /// Memory and CPUs that it declares; 0 where the learned size applies. Has no devices.
+    /// Memory, CPUs and devices that it declares; 0 where the learned size applies.
     pub(crate) reservation: ComputeResources,
     /// A hash of its platform properties, for the keys of its size.
     pub(crate) platform_hash: u64,
     /// Devices that it may use.
     pub(crate) devices: RequestedDevices,
-    /// The features that it needs and that other nodes may not have.
-    pub(crate) features: NodeFeatures,
+    /// Its platform properties as the client sent them, without those for persistent workers.
+    pub(crate) platform: Arc<Platform>,
+    /// Whether this node can run it. If not, the fields that depend on the platform are defaults.
+    pub runs_here: bool,
     /// Its container image; `None` for the node's toolchain.
     pub(crate) image: Option<Arc<LocalImage>>,
     /// Whether it uses the host's network.
@@ -92,6 +96,34 @@ pub struct PreparedAction {
     /// Whether the client acts on each stage, and has to be told at once. Otherwise a short
     /// execution is reported once, with its end.
     pub immediate_updates: bool,
+    /// A hash of the authenticated caller, for fair share.
+    pub(crate) caller_hash: u64,
+    /// Whether the client accepts no cached result.
+    pub skips_cache: bool,
+}
+
+/// Where an action may run.
+#[derive(Clone, Copy)]
+pub(crate) struct Placement<'a> {
+    /// What this node can run; `None` if it executes no actions.
+    pub(crate) offer: Option<&'a Offer>,
+    /// Whether another node may run what this one can't.
+    pub(crate) may_forward: bool,
+}
+
+impl Placement<'_> {
+    /// `None` if the action has to run on another node.
+    fn admit(self, platform: &Platform) -> Result<Option<Admitted>, ExecError> {
+        if platform.encoded_len() > PLATFORM_BYTES_MAX {
+            let message = format!("the platform properties exceed {PLATFORM_BYTES_MAX} bytes");
+            return Err(ExecError::Invalid(message));
+        }
+        let none = || Err(ExecError::NoWorker("this node does not execute actions".to_owned()));
+        match self.offer.map_or_else(none, |offer| offer.admit(platform)) {
+            Err(ExecError::NoWorker(_)) if self.may_forward => Ok(None),
+            admitted => admitted.map(Some),
+        }
+    }
 }
 
 impl PreparedAction {
@@ -111,6 +143,11 @@ impl PreparedAction {
             requester.target = clean_text(&output.path);
         }
         self.requester = requester.into();
+    }
+
+    /// Sets the authenticated caller. Callers share the slots equally.
+    pub fn set_caller_name(&mut self, name: &str) {
+        self.caller_hash = Digest::of(name.as_bytes()).hash_prefix();
     }
 
     /// The digest under which a result is cached; `None` if it must not be.
@@ -173,11 +210,12 @@ pub(crate) enum OutputKind {
 /// `MissingBlobs`, `Invalid` for what is malformed, `NoWorker` for what this node does not offer,
 /// `ImageUnavailable`.
 #[expect(clippy::too_many_lines, reason = "one list of all checks, in their order")]
-pub async fn prepare_action(
+pub(crate) async fn prepare_action(
     blobs: &Cas,
     instance: &str,
     digest: Digest,
     limits: &ExecLimits,
+    placement: Placement<'_>,
 ) -> Result<PreparedAction, ExecError> {
     let action: Action = read_message(blobs, digest, limits).await?;
     let function = digest.function();
@@ -185,20 +223,24 @@ pub async fn prepare_action(
     let input_root = action.input_root_digest.as_ref();
     let input_root = parse_digest(function, input_root, "input_root_digest")?;
     let (command, root) = read_command(blobs, command_digest, input_root, limits).await?;
-    let platform = action.platform.as_ref().or(command_platform(&command));
-    let is_declared = |name: &str| limits.platform_properties.declares(name);
-    let native = foreign_properties::translate(platform, is_declared)?;
-    let platform = Some(&native);
-    let features = limits.platform_properties.required_features(platform)?;
+    let requested = action.platform.as_ref().or(command_platform(&command));
+    let mut requested = requested.cloned().unwrap_or_default();
+    let admitted = placement.admit(&requested)?;
+    let platform = admitted.as_ref().map(|admitted| &admitted.platform);
+    let platform_hash = hash_platform(&requested);
+    // Their values differ often, and decide nothing about the node.
+    requested.properties.retain(|one| !persistent_worker_request::PROPERTIES.contains(&&*one.name));
     let devices = limits.devices.requested(platform);
     let writable_inputs = wants_writable_inputs(platform)?;
     let resource_limits = resource_limits::requested_limits(platform, &limits.resource_limits)?;
-    let reservation = resource_limits::declared_reservation(platform, &limits.resource_limits)?;
     let network = is_network_allowed(platform, limits.network)?;
     let timeout = action_timeout(&action, limits)?;
     let mut environment = check_command(&command)?;
     let outputs = output_spec(&command, limits)?;
-    let sandbox = read_sandbox(blobs, input_root, platform, &command, &outputs, limits).await?;
+    let sandbox = match platform {
+        Some(_) => read_sandbox(blobs, input_root, platform, &command, &outputs, limits).await?,
+        None => SandboxRequest::default(),
+    };
     // A persistent worker has the default sandbox, and would keep the devices while it is idle.
     let fits_worker = devices.is_empty() && sandbox == SandboxRequest::default();
     let persistent_worker = requested_worker(platform)?.filter(|_| fits_worker);
@@ -230,16 +272,19 @@ pub async fn prepare_action(
         outputs,
         writable_inputs,
         resource_limits,
-        reservation,
-        platform_hash: hash_platform(&native),
+        reservation: admitted.as_ref().map(|admitted| admitted.declared).unwrap_or_default(),
+        platform_hash,
         devices,
-        features,
+        platform: Arc::new(requested),
+        runs_here: admitted.is_some(),
         image,
         network,
         sandbox,
         persistent_worker,
         caller: None,
         immediate_updates: false,
+        caller_hash: 0,
+        skips_cache: false,
     })
 }
 
@@ -523,13 +568,16 @@ mod tests {
                 reservation: ComputeResources::default(),
                 platform_hash: 0,
                 devices: RequestedDevices::default(),
-                features: NodeFeatures::default(),
+                platform: Arc::default(),
+                runs_here: true,
                 image: None,
                 network: false,
                 sandbox: SandboxRequest::default(),
                 persistent_worker: None,
                 caller: None,
                 immediate_updates: false,
+                caller_hash: 0,
+                skips_cache: false,
             }
         }
     }

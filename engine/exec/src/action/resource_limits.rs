@@ -1,8 +1,11 @@
 //! An action's memory, CPU and process limits and reservations: the requested values, or the
 //! defaults.
 
-use crate::{ExecError, action::devices::DeviceCounts};
-use proto::reapi::{Platform, platform::Property};
+use crate::{ExecError, action::devices::DeviceCounts, sizes::ActionSize};
+use proto::{
+    node::Resources,
+    reapi::{Platform, platform::Property},
+};
 use sandbox::{CgroupLimits, EnforcedLimits};
 use std::ops::RangeInclusive;
 
@@ -107,12 +110,59 @@ pub(crate) fn declared_reservation(
     })
 }
 
-/// What an action with this reservation and these devices holds while it runs.
-pub(crate) const fn required_resources(
-    reservation: ComputeResources,
-    devices: DeviceCounts,
-) -> ComputeResources {
-    ComputeResources { devices, ..reservation }
+impl ComputeResources {
+    pub(crate) fn plus(self, other: Self) -> Self {
+        Self {
+            memory_bytes: self.memory_bytes.saturating_add(other.memory_bytes),
+            cpu_millis: self.cpu_millis.saturating_add(other.cpu_millis),
+            devices: self.devices.plus(other.devices),
+        }
+    }
+
+    pub(crate) fn minus(self, other: Self) -> Self {
+        Self {
+            memory_bytes: self.memory_bytes.saturating_sub(other.memory_bytes),
+            cpu_millis: self.cpu_millis.saturating_sub(other.cpu_millis),
+            devices: self.devices.minus(other.devices),
+        }
+    }
+
+    /// With no more memory and CPUs than a node has.
+    pub(crate) fn at_most(self, capacity: Self) -> Self {
+        let memory_bytes = self.memory_bytes.min(capacity.memory_bytes);
+        Self { memory_bytes, cpu_millis: self.cpu_millis.min(capacity.cpu_millis), ..self }
+    }
+
+    /// With the learned size in the place of what is not declared.
+    pub(crate) const fn or_learned(mut self, learned: ActionSize) -> Self {
+        if self.memory_bytes == 0 {
+            self.memory_bytes = learned.memory_bytes;
+        }
+        if self.cpu_millis == 0 {
+            self.cpu_millis = learned.cpu_millis;
+        }
+        self
+    }
+
+    /// Whether these fit into `capacity` beside `taken`. What they need none of does not count.
+    pub(crate) fn fits(self, taken: Self, capacity: Self) -> bool {
+        let sum = self.plus(taken);
+        (self.memory_bytes == 0 || sum.memory_bytes <= capacity.memory_bytes)
+            && (self.cpu_millis == 0 || sum.cpu_millis <= capacity.cpu_millis)
+            && self.devices.fit_beside(taken.devices, capacity.devices)
+    }
+}
+
+impl From<ComputeResources> for Resources {
+    fn from(ComputeResources { memory_bytes, cpu_millis, devices }: ComputeResources) -> Self {
+        Self { memory_bytes, cpu_millis, devices: devices.encode() }
+    }
+}
+
+impl From<&Resources> for ComputeResources {
+    fn from(&Resources { memory_bytes, cpu_millis, ref devices }: &Resources) -> Self {
+        Self { memory_bytes, cpu_millis, devices: DeviceCounts::decode(devices) }
+    }
 }
 
 impl Resource {

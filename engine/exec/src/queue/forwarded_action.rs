@@ -1,8 +1,7 @@
-//! Actions that peers run for this node, and what nodes tell each other about their load.
+//! Actions that peers run for this node, and the load that this node announces.
 
 use crate::{
     ExecuteOutcome,
-    action::platform_properties::NodeFeatures,
     queue::request::SchedulerRequest,
     run::{
         attempt::{Attempt, AttemptProgress},
@@ -15,7 +14,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// Forwarded actions that may wait to be sent. Beyond that, actions stay here.
-pub(crate) const FORWARDED_ACTIONS_MAX: usize = 4096;
+pub(crate) const FORWARDED_ACTIONS_MAX: usize = 16_384;
 
 /// An action that a peer has to run. Whoever sends it reports its end, exactly once.
 pub struct ForwardedAction {
@@ -90,36 +89,21 @@ impl ForwardedAction {
     }
 }
 
-/// The load of a peer, as gossip reports it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerCapacity {
-    /// The peer's name.
-    pub node_id: Arc<str>,
-    /// Actions that it can run at the same time.
-    pub slots: u32,
-    /// Actions that it runs.
-    pub running: u32,
-    /// Actions that wait there for a slot.
-    pub queued: u32,
-    /// Whether it shuts down.
-    pub draining: bool,
-    /// Whether it runs the same actions as this node, by platform and version.
-    pub compatible: bool,
-    /// The features for which its settings are those of this node.
-    pub features: NodeFeatures,
-}
-
 /// The load of this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeLoad {
-    /// Actions that it can run at the same time; 0 while its store is full.
+    /// Actions that it can run at the same time; 0 while it is drained or its store is full.
     pub slots: usize,
     /// Actions that it runs.
     pub running: usize,
-    /// Actions that wait for a slot. Those that wait for a device leave the slots to others.
+    /// Actions of its clients that wait for a slot.
     pub queued: usize,
     /// Actions that peers run for it.
     pub forwarded: usize,
     /// Whether it shuts down.
     pub draining: bool,
+    /// Whether an operator has drained it.
+    pub paused: bool,
+    /// Whether neither this node nor any other can run the actions of its clients.
+    pub is_cache_only: bool,
 }

@@ -4,18 +4,20 @@ use crate::{
     ExecError, ExecuteOutcome,
     action::prepare::PreparedAction,
     queue::{
-        forwarded_action::PeerCapacity,
         history::{Activity, EndedActionCounts, RefusedAction},
         operation::{OperationName, OperationState, OperationWatch},
+        peer::PeerInfo,
         scheduler::SchedulerCounts,
+        session::SessionId,
     },
     run::{
         attempt::{AttemptId, AttemptProgress},
         live_output::{OperationOutput, OutputRange, OutputStream},
     },
 };
+use proto::node::{QueueEvent, QueueSummary, QueueUpdate};
 use std::sync::Arc;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 /// Requests that may wait for the scheduler loop.
 pub(crate) const REQUESTS_MAX: usize = 8192;
@@ -50,7 +52,37 @@ pub(crate) enum SchedulerRequest {
     /// An action was refused before it got here.
     Refused(Box<RefusedAction>),
     UpdatePeers {
-        peers: Vec<PeerCapacity>,
+        peers: Vec<PeerInfo>,
+        /// Whether this node's disk hangs.
+        is_stalled: bool,
+    },
+    AttachToOwner {
+        reports: mpsc::Sender<Vec<QueueEvent>>,
+        reply: oneshot::Sender<SessionId>,
+    },
+    AttachMember {
+        node_id: Arc<str>,
+        updates: mpsc::Sender<QueueUpdate>,
+        reply: oneshot::Sender<SessionId>,
+    },
+    OwnerUpdate {
+        session: SessionId,
+        update: Box<QueueUpdate>,
+    },
+    MemberReport {
+        session: SessionId,
+        events: Vec<QueueEvent>,
+    },
+    SessionEnded {
+        session: SessionId,
+    },
+    Summary {
+        reply: oneshot::Sender<QueueSummary>,
+    },
+    /// An operator drains or resumes the node.
+    Pause {
+        is_paused: bool,
+        reply: oneshot::Sender<SchedulerCounts>,
     },
     /// The peer failed an attempt.
     AttemptFailed {

@@ -25,6 +25,8 @@ pub struct Attempt {
     pub(crate) started: SystemTime,
     /// The peer that makes it; `None` for a worker of this node.
     pub peer: Option<Arc<str>>,
+    /// Whether that peer has the action already, and may have finished it.
+    pub joins: bool,
     /// Its trace span, where the caller sent a trace context.
     pub trace: Option<RemoteSpan>,
 }

@@ -69,7 +69,10 @@ async fn forward_action(peer: &PeerConnection, action: &mut ForwardedAction) -> 
     };
     let mut stream = match answer {
         Ok(response) => response.into_inner(),
-        Err(status) => return forwarding_result::end_of_refused_call(&status),
+        Err(status) => {
+            let runs_here = action.attempt.action.runs_here;
+            return forwarding_result::end_of_refused_call(&status, runs_here);
+        }
     };
     let response = match follow_execution(peer, action, &mut stream).await {
         Ok(response) => response,
@@ -93,8 +96,8 @@ fn execute_request(action: &ForwardedAction) -> ExecuteRequest {
     let prepared = &action.attempt.action;
     ExecuteRequest {
         instance_name: prepared.instance.clone(),
-        // This node has looked into the cache already.
-        skip_cache_lookup: true,
+        // This node has looked into the cache already, but a run that it joins may have ended since.
+        skip_cache_lookup: !action.attempt.joins || prepared.skips_cache,
         action_digest: Some(digest_to_proto(&prepared.digest)),
         execution_policy: Some(ExecutionPolicy { priority: action.attempt.priority }),
         digest_function: digest_function_to_proto(prepared.digest.function()),

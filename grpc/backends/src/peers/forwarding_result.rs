@@ -11,10 +11,21 @@ use proto::{
 };
 use tonic::{Code, Status};
 
-/// For a call that the peer refused, or that did not reach it.
-pub(crate) fn end_of_refused_call(status: &Status) -> ForwardedActionEnd {
+/// For a call that the peer refused, or that did not reach it. Unless the action `runs_here`, the
+/// peer is the first to check it fully, and its verdict is final.
+pub(crate) fn end_of_refused_call(status: &Status, runs_here: bool) -> ForwardedActionEnd {
     let wire = error_status::status_to_proto(status);
+    let verdict = |error: fn(String) -> ExecError| {
+        let error = Some(error(error_status::shorten_message(status.message())));
+        ForwardedActionEnd::Finished(Box::new(ExecuteOutcome { error, ..Default::default() }))
+    };
+    let is_unoffered = status.code() == Code::FailedPrecondition && missing_blobs(&wire).is_none();
     match status.code() {
+        Code::InvalidArgument if !runs_here => verdict(ExecError::Invalid),
+        _ if is_unoffered && !runs_here => verdict(ExecError::NoWorker),
+        _ if error_status::says_image_unavailable(&wire.details) && !runs_here => {
+            verdict(ExecError::ImageUnavailable)
+        }
         // The peer is full or stops, and has not accepted the action.
         Code::ResourceExhausted => ForwardedActionEnd::Declined,
         Code::Unavailable if has_detail::<RetryInfo>(&wire) => ForwardedActionEnd::Declined,
@@ -27,8 +38,8 @@ pub(crate) fn end_of_refused_call(status: &Status) -> ForwardedActionEnd {
         | Code::Unimplemented => {
             ForwardedActionEnd::Unreachable(error_status::shorten_message(status.to_string()))
         }
-        // The peer has less memory or fewer CPUs than the action needs.
-        Code::FailedPrecondition if missing_blobs(&wire).is_none() => ForwardedActionEnd::Declined,
+        // The peer has an earlier version, whose offer is not fully known.
+        _ if is_unoffered => ForwardedActionEnd::Declined,
         _ => ForwardedActionEnd::Failed(error_status::shorten_message(status.to_string())),
     }
 }
@@ -42,7 +53,7 @@ pub(crate) fn end_of_response(response: ExecuteResponse) -> ForwardedActionEnd {
         Code::InvalidArgument => Some(ExecError::Invalid(message)),
         Code::DeadlineExceeded => Some(ExecError::TimedOut),
         Code::ResourceExhausted if !has_detail::<RetryInfo>(&status) => {
-            Some(ExecError::TooLarge(message))
+            error_status::out_of_memory_error(&status).or(Some(ExecError::TooLarge(message)))
         }
         Code::FailedPrecondition => match missing_blobs(&status) {
             Some(missing) => Some(ExecError::MissingBlobs(missing)),
@@ -156,7 +167,25 @@ mod tests {
             (Status::unknown("connection reset"), "returned"),
             (exec_status(ExecError::MissingBlobs(vec![Digest::of(b"x")])), "returned"),
         ] {
-            assert_eq!(kind(&end_of_refused_call(&status)), expected, "{status}");
+            assert_eq!(kind(&end_of_refused_call(&status, true)), expected, "{status}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_of_an_action_that_can_not_run_here_is_final() {
+        for (error, expected) in [
+            (ExecError::Invalid("no".to_owned()), "finished"),
+            (ExecError::NoWorker("no such image".to_owned()), "finished"),
+            (ExecError::ImageUnavailable("later".to_owned()), "finished"),
+            (ExecError::Draining, "declined"),
+            (ExecError::Overloaded, "declined"),
+            (ExecError::MissingBlobs(vec![Digest::of(b"x")]), "returned"),
+        ] {
+            assert_eq!(
+                kind(&end_of_refused_call(&exec_status(&error), false)),
+                expected,
+                "{error}"
+            );
         }
     }
 }

@@ -12,6 +12,8 @@ use crate::sections::{
 
 /// Characters of a zone's name. Each node sends it to the others in every packet about itself.
 const ZONE_CHARS_MAX: usize = 64;
+/// Each pool is a series of metrics.
+const POOLS_MAX: usize = 64;
 /// A secret of this many characters can't be guessed.
 const SECRET_CHARS_MIN: usize = 16;
 
@@ -41,6 +43,12 @@ pub struct ClusterSettings {
     pub role: ClusterRole,
     /// Whether queued actions are forwarded to other nodes.
     pub offload: bool,
+    /// Pools whose actions wait for a node even if none was ever seen.
+    pub pools: Vec<String>,
+    /// How long an action waits while no node can take it.
+    pub pool_wait: Duration,
+    /// The instruction set of actions that name none; empty = x86-64 if any node has it.
+    pub default_isa: String,
     /// Whether the caches of all nodes are one.
     pub share: bool,
     /// Nodes that keep each blob and result.
@@ -105,6 +113,14 @@ impl ClusterSettings {
         if self.copy_bytes_per_second == 0 {
             return Err(invalid_setting("copy_bytes_per_second", "more than 0"));
         }
+        let is_name = |pool: &String| !pool.is_empty() && !pool.contains(['=', '*']);
+        if self.pools.len() > POOLS_MAX || !self.pools.iter().all(is_name) {
+            return Err(invalid_setting(
+                "pools",
+                format!("at most {POOLS_MAX} names, such as gpu"),
+            ));
+        }
+        check_periods(&[("pool_wait", self.pool_wait, SECOND..=DAY)])?;
         if self.keys.len() > GOSSIP_KEYS_MAX {
             return Err(invalid_setting("keys", format!("at most {GOSSIP_KEYS_MAX} entries")));
         }

@@ -37,6 +37,8 @@ pub struct ExecutionSettings {
     /// Platform properties that this node offers beside the built-in ones.
     #[serde(deserialize_with = "platform")]
     pub platform: PlatformProperties,
+    /// Whether only actions that name one of its pools run here.
+    pub pool_only: bool,
     /// Actions that wait for a slot.
     pub queue_max: usize,
     /// Time limit of an action that names none; at most `timeout_max`.
@@ -118,6 +120,10 @@ pub enum AbandonedActions {
 
 impl ExecutionSettings {
     pub fn validate(&self) -> SettingResult<()> {
+        if self.pool_only && !self.platform.declares_pool() {
+            let expected = "false, unless execution.platform has an entry pool=NAME";
+            return Err(invalid_setting("pool_only", expected).conflicts_with("execution.platform"));
+        }
         let queue_max = self.queue_max as u64;
         check_counts(&[
             ("queue_max", queue_max, 1..=10 * MILLION),

@@ -26,7 +26,7 @@ use crate::{
     assets::http_client::HttpClient,
     images::{
         pull::{ImageError, Puller, RemoteImage, read_image, run_blocking},
-        reference::{ImageReference, RepositoryAddress},
+        reference::{ImageReference, RepositoryAddress, find_repository},
         registry::{ATTEMPTS_MAX, Repository, allowed_hosts},
         session::{FetchError, Session},
         store::{FoundImage, ImageStore},
@@ -160,7 +160,7 @@ impl Fetcher {
     async fn run(self: Rc<Self>, inbox: async_channel::Receiver<ImageRequest>) {
         while let Ok(ImageRequest { name, reply }) = inbox.recv().await {
             let reference = ImageReference::parse(&name);
-            let address = reference.as_ref().and_then(|one| one.find_repository(&self.registries));
+            let address = reference.as_ref().and_then(|one| find_repository(one, &self.registries));
             let (Some(reference), Some(address)) = (reference, address) else {
                 // Whoever does not wait for the answer needs none. The same holds below.
                 drop(reply.send(Ok(None)));

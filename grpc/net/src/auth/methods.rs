@@ -66,7 +66,7 @@ impl RequiredPermission {
 }
 
 /// The services, for reflection and health checks.
-pub const GRPC_SERVICES: [&str; 15] = [
+pub const GRPC_SERVICES: [&str; 16] = [
     "build.bazel.remote.asset.v1.Fetch",
     "build.bazel.remote.asset.v1.Push",
     "build.bazel.remote.execution.v2.ActionCache",
@@ -81,11 +81,12 @@ pub const GRPC_SERVICES: [&str; 15] = [
     "ringforge.v1.Builds",
     "ringforge.v1.Cluster",
     "ringforge.v1.NodeCache",
+    "ringforge.v1.Queue",
     "ringforge.v1.Results",
 ];
 
 /// The methods by path. Those that are called most often come first.
-pub const METHODS: [(&str, RequiredPermission); 42] = {
+pub const METHODS: [(&str, RequiredPermission); 44] = {
     use Permission::{Admin, Execute, Read, WriteAc, WriteCas};
     use RequiredPermission::{
         AnyInNamedInstance, AnyPermission, AuditedInNamedInstance, InAnyInstance, InNamedInstance,
@@ -160,8 +161,10 @@ pub const METHODS: [(&str, RequiredPermission); 42] = {
         ("/ringforge.v1.Cluster/Decommission", InAnyInstance(Admin)),
         ("/ringforge.v1.Cluster/View", InAnyInstance(Admin)),
         ("/ringforge.v1.Cluster/Check", InAnyInstance(Admin)),
+        ("/ringforge.v1.Cluster/Drain", InAnyInstance(Admin)),
         ("/ringforge.v1.Results/Delete", AuditedInNamedInstance(Admin)),
         // The service refuses everybody but nodes.
+        ("/ringforge.v1.Queue/Attach", AnyPermission),
         ("/ringforge.v1.NodeCache/FindBlobs", AnyPermission),
         ("/ringforge.v1.NodeCache/FindBlobByHash", AnyPermission),
         ("/ringforge.v1.NodeCache/GetResult", AnyPermission),

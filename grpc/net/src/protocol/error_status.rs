@@ -107,8 +107,12 @@ pub fn exec_status(error: impl Borrow<ExecError>) -> Status {
         ExecError::OutOfMemory { peak_bytes, .. } => out_of_memory_status(message, *peak_bytes),
         ExecError::Cancelled | ExecError::Abandoned => Status::cancelled(message),
         ExecError::Overloaded => retryable_status(Code::ResourceExhausted, message),
-        ExecError::Draining | ExecError::ImageUnavailable(_) => {
+        ExecError::Draining | ExecError::Unsettled(_) => {
             retryable_status(Code::Unavailable, message)
+        }
+        ExecError::ImageUnavailable(_) => {
+            let details = vec![retry_info(RETRY_AFTER), image_unavailable_info()];
+            detailed_status(Code::Unavailable, message, details)
         }
         ExecError::UnknownOperation(_) => Status::not_found(message),
         ExecError::WorkerFailed(_) | ExecError::Sandbox(_) => Status::internal(message),
@@ -218,6 +222,16 @@ fn retry_info(after: Duration) -> prost_types::Any {
 fn no_room_info() -> prost_types::Any {
     let (reason, domain) = ("STORE_FULL".to_owned(), "ringforge".to_owned());
     any(&rpc::ErrorInfo { reason, domain, ..Default::default() })
+}
+
+fn image_unavailable_info() -> prost_types::Any {
+    let (reason, domain) = ("IMAGE_UNAVAILABLE".to_owned(), "ringforge".to_owned());
+    any(&rpc::ErrorInfo { reason, domain, ..Default::default() })
+}
+
+/// Whether a node has answered that it can't fetch an action's image now.
+pub fn says_image_unavailable(details: &[prost_types::Any]) -> bool {
+    details.contains(&image_unavailable_info())
 }
 
 /// Whether a node has answered that its store is full.

@@ -8,6 +8,7 @@ use exec::{
     ACTION_ENDS, DurationHistogram, EndedActionCounts, ExecutionCounts, Executions, InputTotals,
     STAGE_BUCKETS, STAGES, SchedulerCounts,
 };
+use proto::node::QueueSummary;
 use sandbox::SandboxStep;
 use std::cell::RefCell;
 use tokio::time::timeout;
@@ -64,11 +65,11 @@ fn write_schedule_metrics(page: &mut MetricsPage, counts: &SchedulerCounts) {
     page.gauge("ringforge_executions_queued_max", counts.queue_max)
         .help("Limit on queued actions.");
     page.gauge("ringforge_executions_memory_bytes", counts.used.memory_bytes)
-        .help("Memory reserved by running actions.");
+        .help("Memory that running actions declare.");
     page.gauge("ringforge_executions_memory_bytes_max", counts.capacity.memory_bytes)
         .help("Limit on reserved memory.");
     page.gauge("ringforge_executions_cpus", counts.used.cpu_millis as f64 / 1000.0)
-        .help("CPUs reserved by running actions.");
+        .help("CPUs that running actions declare.");
     page.gauge("ringforge_executions_cpus_max", counts.capacity.cpu_millis as f64 / 1000.0)
         .help("Limit on reserved CPUs.");
     page.gauge("ringforge_executions_away", counts.forwarded).help("Actions running on peers.");
@@ -80,6 +81,8 @@ fn write_schedule_metrics(page: &mut MetricsPage, counts: &SchedulerCounts) {
         .help("Finished operations that clients can still query.");
     page.gauge("ringforge_executions_draining", counts.draining)
         .help("1 while the node is draining.");
+    page.gauge("ringforge_executions_drained", counts.paused)
+        .help("1 while an operator has drained the node.");
     page.counter("ringforge_offload_sent_total", counts.forwarding.sent)
         .help("Actions forwarded to peers, counting repeats.");
     page.counter("ringforge_offload_taken_back_total", counts.forwarding.taken_back)
@@ -90,6 +93,33 @@ fn write_schedule_metrics(page: &mut MetricsPage, counts: &SchedulerCounts) {
         .help("Actions not forwarded because a peer was unreachable or refuses this node.");
     page.counter("ringforge_offload_received_total", counts.forwarding.received)
         .help("Operations accepted from peers.");
+}
+
+/// Every node has the same figures, up to a second old.
+fn write_pool_metrics(page: &mut MetricsPage, queue: &QueueSummary) {
+    page.gauge("ringforge_queue_settled", queue.settled)
+        .help("1 if all nodes report to the same owner of the queue.");
+    for pool in &queue.pools {
+        let labels = [("pool", &*pool.name)];
+        page.gauge("ringforge_pool_nodes", u64::from(pool.nodes))
+            .labels(&labels)
+            .help("Nodes in the cluster that take the pool's actions.");
+        page.gauge("ringforge_pool_slots", pool.slots)
+            .labels(&labels)
+            .help("Action slots of these nodes.");
+        page.gauge("ringforge_pool_running", pool.running)
+            .labels(&labels)
+            .help("The pool's running actions in the cluster.");
+        page.gauge("ringforge_pool_queued", pool.queued)
+            .labels(&labels)
+            .help("The pool's queued actions in the cluster.");
+        page.gauge("ringforge_pool_demand", pool.running + pool.queued)
+            .labels(&labels)
+            .help("Running plus queued actions: the slots that the pool needs.");
+        page.gauge("ringforge_pool_wait_seconds", pool.wait_millis as f64 / 1000.0)
+            .labels(&labels)
+            .help("How long the pool's oldest queued action has waited.");
+    }
 }
 
 /// Reads the numbers of the scheduler, and keeps the last ones.
@@ -117,6 +147,11 @@ impl ExecutionCollector {
         *last
     }
 
+    /// `None` if the scheduler does not answer in time.
+    pub(crate) async fn sample_queue(&self) -> Option<QueueSummary> {
+        timeout(ANSWER_WAIT, self.executions.queue_summary()).await.ok()?.ok()
+    }
+
     pub(crate) async fn collect(&self, page: &mut MetricsPage) {
         write_execution_inbox_metrics(page, self.executions.inbox_usage());
         write_input_metrics(page, &self.executions.input_totals());
@@ -132,6 +167,9 @@ impl ExecutionCollector {
         if let Some(counts) = self.sample_counts().await {
             write_schedule_metrics(page, &counts.schedule);
             write_ended(page, &counts.ended);
+        }
+        if let Some(queue) = self.sample_queue().await {
+            write_pool_metrics(page, &queue);
         }
     }
 }

@@ -1,13 +1,20 @@
-//! `ringforge.v1.Cluster`: the nodes of the cluster as this node knows them.
+//! `ringforge.v1.Cluster`: shows the nodes and the queue of the cluster, and drains nodes.
 
 use crate::services::ServiceContext;
 use backends::peers::PeerNetwork;
+use net::{
+    auth::RequestHead,
+    protocol::error_status::{exec_status, shorten_message},
+};
 use proto::node::{
-    CheckRequest, CheckResponse, Member, NodeState, PlatformProperty, ViewRequest, ViewResponse,
-    cluster_server::Cluster,
+    CheckRequest, CheckResponse, DrainRequest, DrainResponse, Member, NodeState, PlatformProperty,
+    ViewRequest, ViewResponse, cluster_client::ClusterClient, cluster_server::Cluster,
 };
 use std::time::{Duration, Instant};
 use tonic::{Request, Response, Status};
+
+/// The time for a peer to answer.
+const PEER_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone)]
 pub(crate) struct ClusterService {
@@ -21,12 +28,37 @@ impl Cluster for ClusterService {
             Some(network) => cluster_members(network, Instant::now()),
             None => vec![self.single_member()],
         };
+        let queue = match self.context.executions() {
+            Ok(executions) => Some(executions.queue_summary().await.map_err(exec_status)?),
+            Err(_) => None,
+        };
         Ok(Response::new(ViewResponse {
+            queue,
             down: Vec::new(),
             node_id: self.context.node_id.to_string(),
             clustered: self.context.peering.is_some(),
             members,
         }))
+    }
+
+    async fn drain(
+        &self,
+        request: Request<DrainRequest>,
+    ) -> Result<Response<DrainResponse>, Status> {
+        let (metadata, extensions, request) = request.into_parts();
+        let node_id = self.context.node_id.to_string();
+        if !request.node_id.is_empty() && request.node_id != node_id {
+            let is_peer = RequestHead::of(&metadata, &extensions).claims_to_be_peer();
+            return self.drain_peer(request, is_peer).await;
+        }
+        let executions = self.context.executions.as_ref().filter(|one| one.offer().is_some());
+        let executions = executions.ok_or_else(|| {
+            let reason = &self.context.cache_only_reason;
+            Status::failed_precondition(format!("{node_id} does not execute actions: {reason}"))
+        })?;
+        let counts = executions.set_paused(!request.resume).await.map_err(exec_status)?;
+        let running = u32::try_from(counts.executing).unwrap_or(u32::MAX);
+        Ok(Response::new(DrainResponse { node_id, running }))
     }
 
     async fn check(
@@ -41,6 +73,29 @@ impl Cluster for ClusterService {
 }
 
 impl ClusterService {
+    /// Passes the request on to the node that it names, unless a peer has passed it on already.
+    async fn drain_peer(
+        &self,
+        request: DrainRequest,
+        is_peer: bool,
+    ) -> Result<Response<DrainResponse>, Status> {
+        let network = self.context.peering.as_ref().filter(|_| !is_peer);
+        let found = network.and_then(|all| Some((all, all.connection_to(&request.node_id)?)));
+        let Some((network, peer)) = found else {
+            let message = format!("the cluster has no node {:?}", request.node_id);
+            return Err(Status::not_found(shorten_message(message)));
+        };
+        let call = async move {
+            let mut client = ClusterClient::new(peer.connection.clone());
+            let answer = tokio::time::timeout(PEER_TIMEOUT, client.drain(request)).await;
+            let answer = answer.map_err(|_| Status::unavailable("the node does not respond"))?;
+            answer.map_err(|status| Status::new(status.code(), status.message()))
+        };
+        let answer = network.runtime().spawn(call).await;
+        let answer = answer.map_err(|_| Status::unavailable("this node is stopping"))??;
+        Ok(Response::new(answer.into_inner()))
+    }
+
     /// This node, where it is in no cluster.
     fn single_member(&self) -> Member {
         let load = self.context.executions.as_ref().map(|executions| *executions.load().borrow());
@@ -53,6 +108,7 @@ impl ClusterService {
             running: count(load.running),
             queued: count(load.queued),
             draining: load.draining,
+            drained: load.paused,
             platform: platform.map(|(name, value)| PlatformProperty { name, value }).collect(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             ..NodeState::default()

@@ -167,13 +167,14 @@ impl ExecutionService {
             .reserve_queue_place()
             .map_err(|denied| self.context.denial_status(&denied))?;
         let instance = &request.instance_name;
-        let limits = executions.limits();
-        let prepared = exec::prepare_action(&blobs, instance, action, limits).await;
+        let prepared = executions.prepare(&blobs, instance, action, peer.is_some()).await;
         let mut prepared = match prepared {
             Err(error) => return Err(self.refusal_status(error, peer.is_some()).await),
             Ok(prepared) => prepared,
         };
         prepared.set_requester(requester(head));
+        prepared.set_caller_name(&head.caller()?.to_string());
+        prepared.skips_cache = request.skip_cache_lookup;
         prepared.caller = self.persistent_worker_owner(head.caller()?, instance, peer.is_some());
         // A forwarding node has to know quickly whether the action is accepted. A limited caller
         // gets its place in the queue back when the action starts.

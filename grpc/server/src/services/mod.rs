@@ -16,6 +16,7 @@ pub(crate) mod node_cache;
 mod operation_heartbeat;
 pub(crate) mod operations;
 mod pipeline;
+pub(crate) mod queue;
 pub(crate) mod request_limits;
 pub(crate) mod results;
 pub mod router;
@@ -67,9 +68,9 @@ pub struct ServiceContext {
     /// `None` where this node downloads nothing for clients.
     pub downloads: Option<Downloads>,
     pub builds: BuildHistory,
-    /// `None` where this node executes no actions.
+    /// `None` on a standalone node that executes no actions.
     pub executions: Option<Executions>,
-    /// Why `executions` is `None`.
+    /// Why this node executes no actions itself.
     pub cache_only_reason: Arc<str>,
     /// True once the last action of a draining node has ended, and its connections close.
     pub closing: watch::Receiver<bool>,
@@ -193,14 +194,14 @@ impl ServiceContext {
         Ok(if head.is_unleased() { cas.without_leases() } else { cas })
     }
 
-    /// Makes sure that a node of the cluster sends the request.
+    /// Makes sure that a node of the cluster sends the request, and returns its ID.
     ///
     /// # Errors
     /// PERMISSION_DENIED; UNAVAILABLE where this node does not know the other one yet.
-    pub(crate) fn check_is_peer(&self, head: RequestHead<'_>) -> Result<(), Status> {
+    pub(crate) fn check_is_peer(&self, head: RequestHead<'_>) -> Result<Arc<str>, Status> {
         let peer = self.peering.as_ref().map(|peers| peers.authenticate_peer(head));
         match peer.transpose()?.flatten() {
-            Some(_) => Ok(()),
+            Some(node_id) => Ok(node_id),
             None => {
                 Err(Status::permission_denied("only nodes of this cluster may call this method"))
             }
@@ -239,8 +240,10 @@ impl ServiceContext {
         Ok(connection.map(|connection| (peers, connection)))
     }
 
+    /// # Errors
+    /// UNIMPLEMENTED where neither this node nor its cluster executes actions.
     pub fn executions(&self) -> Result<&Executions, Status> {
-        self.executions.as_ref().ok_or_else(|| {
+        self.executions.as_ref().filter(|executions| !executions.is_cache_only()).ok_or_else(|| {
             let reason = &self.cache_only_reason;
             Status::unimplemented(format!("this node does not execute actions: {reason}"))
         })

@@ -17,6 +17,7 @@ use crate::{
         node_cache::NodeCacheService,
         operations::OperationsService,
         pipeline::{self, CallRequest, Route},
+        queue::QueueService,
         results::ResultsService,
         whole_calls::OkBlocks,
     },
@@ -49,7 +50,8 @@ use proto::{
     longrunning::operations_server::OperationsServer,
     node::{
         builds_server::BuildsServer, cluster_server::ClusterServer,
-        node_cache_server::NodeCacheServer, results_server::ResultsServer,
+        node_cache_server::NodeCacheServer, queue_server::QueueServer,
+        results_server::ResultsServer,
     },
     reapi::{
         action_cache_server::ActionCacheServer,
@@ -63,6 +65,8 @@ use tonic_health::pb::health_server::HealthServer;
 
 /// The path of every method with which nodes copy results.
 const NODE_CACHE_PATH: &str = "/ringforge.v1.NodeCache/";
+/// The path of the sessions of the queue.
+const QUEUE_PATH: &str = "/ringforge.v1.Queue/";
 /// The router checks the size of a message before tonic does, with an error that names the limit.
 const ANY_SIZE: usize = usize::MAX;
 
@@ -88,6 +92,7 @@ fn tonic_routes(
     let builds = BuildsServer::new(BuildsService { context: context.clone() });
     let cluster = ClusterServer::new(ClusterService { context: context.clone() });
     let node_cache = NodeCacheServer::new(NodeCacheService { context: context.clone() });
+    let queue = QueueServer::new(QueueService { context: context.clone() });
     let results = ResultsServer::new(ResultsService { context: context.clone() });
     let routes = Routes::new(cas.max_decoding_message_size(ANY_SIZE))
         .add_service(actions.max_decoding_message_size(ANY_SIZE))
@@ -98,6 +103,7 @@ fn tonic_routes(
         .add_service(builds)
         .add_service(cluster)
         .add_service(results)
+        .add_service(queue.max_decoding_message_size(ANY_SIZE))
         .add_service(node_cache.max_decoding_message_size(ANY_SIZE))
         .add_service(health)
         .add_service(v1)
@@ -228,7 +234,8 @@ impl GrpcRouter {
     fn message_limit(&self, path: &str) -> MessageLimit {
         let configured = self.byte_stream.context.request_limits.message_bytes_max;
         // A result is larger as a copy than in the message of the client who stored it.
-        if path.starts_with(NODE_CACHE_PATH) && configured < node_caches::MESSAGE_BYTES_MAX {
+        let is_between_nodes = path.starts_with(NODE_CACHE_PATH) || path.starts_with(QUEUE_PATH);
+        if is_between_nodes && configured < node_caches::MESSAGE_BYTES_MAX {
             return MessageLimit::Fixed(node_caches::MESSAGE_BYTES_MAX);
         }
         MessageLimit::Configured(configured)

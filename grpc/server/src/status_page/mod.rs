@@ -13,6 +13,7 @@ pub(crate) mod directory;
 pub(crate) mod html;
 pub(crate) mod json;
 pub(crate) mod overview;
+mod pools;
 pub(crate) mod rates;
 pub(crate) mod refusals;
 pub mod server;
@@ -36,6 +37,7 @@ use cache::Cache;
 use config::text::{decode_percent, query_value};
 use exec::{Activity, ExecutionCounts};
 use net::{auth::Authenticator, transport::ConnectionBalancer};
+use proto::node::QueueSummary;
 use std::{
     cell::RefCell,
     rc::Rc,
@@ -90,6 +92,7 @@ pub(crate) struct NodeSnapshot {
     store_space: StoreDiskUsage,
     counts: Option<ExecutionCounts>,
     activity: Activity,
+    queue: Option<QueueSummary>,
 }
 
 const HTML_TYPE: &str = "text/html; charset=utf-8";
@@ -190,9 +193,10 @@ impl StatusPages {
 
     async fn take_snapshot(&self) -> NodeSnapshot {
         let cores = self.store.sample_cores().await;
-        let counts = match &self.executions {
-            Some(executions) => executions.sample_counts().await,
-            None => None,
+        let executions = self.executions.as_ref().filter(|one| !one.executions().is_cache_only());
+        let (counts, queue) = match executions {
+            Some(executions) => (executions.sample_counts().await, executions.sample_queue().await),
+            None => (None, None),
         };
         let busy = self.core_load.borrow_mut().measure(&cores);
         NodeSnapshot {
@@ -201,6 +205,7 @@ impl StatusPages {
             store_space: self.store.store_space(&cores),
             cores,
             counts,
+            queue,
             activity: self.activity().await,
         }
     }

@@ -3,7 +3,7 @@
 use crate::{
     metrics::LOOKUP_KINDS,
     status_page::{
-        ClientAccess, NodeSnapshot, StatusPages, action_lists, builds, html::Html, refusals,
+        ClientAccess, NodeSnapshot, StatusPages, action_lists, builds, html::Html, pools, refusals,
         time_since, write_foot, write_head,
     },
 };
@@ -43,6 +43,9 @@ pub(crate) fn overview_page(
     write_lookups(&mut page, pages);
     refusals::write_refusals(&mut page, &pages.requests);
     write_clients(&mut page, &pages.authenticator.recent_clients(), &pages.access);
+    if let Some(queue) = &snapshot.queue {
+        pools::write_pools(&mut page, queue);
+    }
     write_actions(&mut page, snapshot);
     write_cluster(&mut page, pages);
     write_upstreams(&mut page, pages);
@@ -62,6 +65,8 @@ fn write_tiles(page: &mut Html, pages: &StatusPages, snapshot: &NodeSnapshot) {
         page.fact("queued", format_count(all.queued as u64));
         if all.draining {
             page.fact("state", "draining");
+        } else if all.paused {
+            page.fact("state", "drained");
         }
     }
     let sum = |kind: usize| {

@@ -15,6 +15,7 @@ use crate::{
     ExecError,
     action::{
         container_images::IMAGE_PROPERTY,
+        offer::{DEFAULT_POOL, POOL_PROPERTY},
         platform_properties::{NETWORK_IF_ALLOWED, NETWORK_PROPERTY},
         resource_limits::{
             CPUS_PROPERTY, MEMORY_PROPERTY, RESERVED_CPUS_PROPERTY, RESERVED_MEMORY_PROPERTY,
@@ -26,9 +27,6 @@ use names::{Meaning, meaning_of};
 use proto::reapi::{Platform, platform::Property};
 use std::collections::BTreeMap;
 
-const POOL_PROPERTY: &str = "pool";
-/// The pool of an action that names none.
-const DEFAULT_POOL: &str = "default";
 /// Bazel and BuildBuddy put this before the name of a countable resource, such as a GPU.
 const RESOURCE_PREFIX: &str = "resources:";
 /// The memory of one of BuildBuddy's compute units, which has one CPU.

@@ -178,7 +178,10 @@ const fn end_reason(error: Option<&ExecError>, exit_code: Option<i32>) -> &'stat
             ExecError::OutOfMemory { .. } => "memory",
             ExecError::Cancelled | ExecError::Abandoned => "cancelled",
             ExecError::MissingBlobs(_) => "missing_inputs",
-            ExecError::Invalid(_) | ExecError::TooLarge(_) | ExecError::NoWorker(_) => "invalid",
+            ExecError::Invalid(_)
+            | ExecError::TooLarge(_)
+            | ExecError::NoWorker(_)
+            | ExecError::Unsettled(_) => "invalid",
             ExecError::InvalidOutput(_) => "outputs",
             ExecError::Store(_) | ExecError::Disk(_) => "store",
             ExecError::Sandbox(_) => "sandbox",

@@ -15,7 +15,7 @@ pub struct SchedulerCounts {
     pub executing: usize,
     /// What running actions may reserve together.
     pub capacity: ComputeResources,
-    /// What running actions have reserved.
+    /// What running actions declare.
     pub used: ComputeResources,
     /// Runs at peers, including those that are being killed.
     pub forwarded: usize,
@@ -25,6 +25,8 @@ pub struct SchedulerCounts {
     pub remembered: usize,
     /// Whether the node shuts down.
     pub draining: bool,
+    /// Whether an operator has drained it.
+    pub paused: bool,
     /// Operations that joined the run of another since the start.
     pub joined: u64,
     /// Runs that were forwarded between this node and its peers.
@@ -52,14 +54,15 @@ impl Scheduler {
         SchedulerCounts {
             slots: self.config.slots,
             queue_max: self.config.queue_max,
-            queued: self.queue.len(),
-            executing: self.running.len(),
+            queued: self.queued.len(),
+            executing: self.slots.len(),
             capacity: self.config.capacity,
-            used: self.capacity.used(),
+            used: self.slots.reserved,
             forwarded: self.forwarded.len(),
             operations: self.operations.len(),
             remembered: self.ended.len(),
             draining: self.draining,
+            paused: self.slots.is_paused,
             joined: self.joined,
             forwarding: self.counters,
         }
@@ -67,6 +70,6 @@ impl Scheduler {
 
     /// Whether no operation is live, no worker is busy, and no peer has a run of this node.
     pub(crate) fn is_idle(&self) -> bool {
-        self.operations.is_empty() && self.running.is_empty() && self.forwarded.is_empty()
+        self.operations.is_empty() && self.slots.len() == 0 && self.forwarded.len() == 0
     }
 }

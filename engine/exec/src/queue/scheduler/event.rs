@@ -1,11 +1,20 @@
 //! The events that the scheduler takes, the effects that it returns, and the IDs in both.
 
-pub(crate) use crate::{
-    action::{platform_properties::NodeFeatures, resource_limits::ComputeResources},
-    run::attempt::AttemptId,
-};
+pub(crate) use crate::{action::resource_limits::ComputeResources, run::attempt::AttemptId};
 
+use crate::{
+    queue::{
+        peer::{PeerId, PeerInfo},
+        scheduler::retry::Failure,
+    },
+    sizes::{ActionSize, SizeKeys},
+};
 use base::digest::HASH_BYTES;
+use proto::{
+    node::{QueueEvent, QueueUpdate, TicketRefusal},
+    reapi::Platform,
+};
+use std::sync::Arc;
 
 /// Names an operation. The caller chooses each ID once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,33 +24,23 @@ pub(crate) struct OperationId(pub(crate) u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ActionKey(pub(crate) [u8; HASH_BYTES]);
 
-/// A hash of the build, or of the builds that belong together. Groups of the same priority share
-/// the slots equally.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct FairShareGroup(pub(crate) u64);
-
-/// A hash of a peer's name. Being the same on all nodes, it lets them choose the same peer for the
-/// same inputs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct PeerId(pub(crate) u64);
-
-/// The load of a peer, as gossip reports it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PeerLoad {
-    /// The peer.
-    pub(crate) peer: PeerId,
-    /// Actions that it can run at the same time; 0 for a node that runs none.
-    pub(crate) slots: u32,
-    /// Actions that it runs.
-    pub(crate) running: u32,
-    /// Actions that wait there for a slot.
-    pub(crate) queued: u32,
-    /// Whether it shuts down: it gets no more actions, but finishes those it has.
-    pub(crate) draining: bool,
-    /// Whether it runs the same actions as this node, by platform and version.
-    pub(crate) compatible: bool,
-    /// The features for which its settings are those of this node.
-    pub(crate) features: NodeFeatures,
+/// What an Execute call asks for.
+#[derive(Clone, Debug)]
+pub(crate) struct RunRequest {
+    pub(crate) action: ActionKey,
+    /// Lower runs sooner.
+    pub(crate) priority: i32,
+    /// Hashes of the caller and the build, which share the slots.
+    pub(crate) caller: u64,
+    pub(crate) build: u64,
+    /// Whether it may share a run; false for `do_not_cache`.
+    pub(crate) joinable: bool,
+    /// Whether a peer has forwarded it.
+    pub(crate) is_from_peer: bool,
+    pub(crate) platform: Arc<Platform>,
+    pub(crate) size_keys: SizeKeys,
+    /// What it reserves on this node, apart from learned sizes; `None` if it can't run here.
+    pub(crate) declared: Option<ComputeResources>,
 }
 
 /// The stage of a live operation, as REAPI names it.
@@ -61,26 +60,9 @@ pub(crate) enum Event {
     Submit {
         /// Its ID. A repeated `Submit` has no effect.
         operation: OperationId,
-        /// The action to run.
-        action: ActionKey,
-        /// Lower runs sooner.
-        priority: i32,
-        /// The group for which it runs.
-        group: FairShareGroup,
-        /// Whether it may share a run; false for `do_not_cache`.
-        joinable: bool,
-        /// A hash of the input root. Actions with the same inputs go to the same peers.
-        locality: u64,
-        /// Whether a peer has forwarded it. It is refused where it would wait for a device, or
-        /// behind more than `accept_ahead` runs, so that the peer looks elsewhere.
-        forwarded: bool,
-        /// Memory, CPUs and devices that it reserves on this node.
-        resources: ComputeResources,
-        /// The features that a peer needs to run it.
-        features: NodeFeatures,
+        request: RunRequest,
     },
-    /// An attempt has reached a stage. `Queued` from a peer means that it has accepted the run: it
-    /// works.
+    /// An attempt has reached a stage. `Queued` from a peer means that it has accepted the run.
     Stage {
         /// The attempt.
         attempt: AttemptId,
@@ -91,42 +73,18 @@ pub(crate) enum Event {
     Finished {
         /// The attempt.
         attempt: AttemptId,
+        /// What the command used, if a worker of this node ran it.
+        measured: Option<ActionSize>,
     },
-    /// A worker or a peer failed, not the action. This counts against the run, and against the
-    /// peer.
+    /// An attempt has ended without a result that the action is responsible for.
     Failed {
         /// The attempt.
         attempt: AttemptId,
+        failure: Failure,
     },
-    /// The store of this node had no room for an attempt of a worker. The run goes to a peer. If
-    /// there is none for it, it ends with the error.
-    NoRoom {
-        /// The attempt.
-        attempt: AttemptId,
-    },
-    /// A peer had no room for a run. This does not count as a failure.
-    Declined {
-        /// The attempt.
-        attempt: AttemptId,
-    },
-    /// A peer could not be called, or accepts nothing from this node. This counts against the peer
-    /// only.
-    Unreachable {
-        /// The attempt.
-        attempt: AttemptId,
-    },
-    /// The load of all peers. One that is not named is gone. To be sent a few times a second, even
-    /// without a change.
-    Peers {
-        /// Each peer once. At most [`PEERS_MAX`](super::peers::PEERS_MAX) are known.
-        peers: Vec<PeerLoad>,
-    },
-    /// A peer is gone: all its attempts have failed. It gets nothing until `Peers` names it again.
-    #[cfg_attr(not(test), expect(dead_code, reason = "Peers without the peer says the same"))]
-    PeerGone {
-        /// The peer.
-        peer: PeerId,
-    },
+    /// All peers, in the order in which they would own the queue. Attempts at any other have failed.
+    /// To be sent a few times a second, even without a change.
+    Peers { peers: Vec<PeerInfo> },
     /// A client has cancelled an operation.
     Cancel {
         /// The operation.
@@ -141,13 +99,27 @@ pub(crate) enum Event {
     },
     /// Has the scheduler check its time limits. To be sent about once a second.
     Tick,
-    /// The node shuts down: it accepts and starts nothing more. Queued runs go to peers that have
-    /// room; the others fail.
+    /// The node shuts down: it accepts and starts nothing more. Queued runs go to peers that have a
+    /// free slot; the others fail.
     Drain,
+    /// An operator has drained or resumed the node. While paused, it starts no run.
+    Pause { is_paused: bool },
+    /// The node's disk has stopped or resumed responding.
+    Stall { is_stalled: bool },
+    /// From now on this node reports to a peer, or to its own dispatcher.
+    OwnerChanged { is_remote: bool },
+    /// A message from that peer.
+    Update(QueueUpdate),
+    /// A peer has opened a session to this node's dispatcher.
+    MemberAttached { node: PeerId },
+    /// A message from that peer.
+    MemberReport { node: PeerId, events: Vec<QueueEvent> },
+    /// Its session has ended.
+    MemberDetached { node: PeerId },
 }
 
 /// What the caller has to do. The order of effects matters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     /// Answer the call with an error, and forget the operation.
     Refuse {
@@ -174,8 +146,7 @@ pub(crate) enum Effect {
     },
     /// Give a run to a peer.
     Forward {
-        /// The attempt. `Finished`, `Failed`, `Declined`, `Unreachable`, or `Peers` without the
-        /// peer has to follow.
+        /// The attempt. `Finished`, `Failed`, or `Peers` without the peer has to follow.
         attempt: AttemptId,
         /// An operation of the run; all have the same action.
         operation: OperationId,
@@ -183,6 +154,8 @@ pub(crate) enum Effect {
         action: ActionKey,
         /// The peer.
         peer: PeerId,
+        /// Whether the peer has the action already, and may have finished it.
+        joins: bool,
     },
     /// Have the worker or the peer end the attempt at once. Its end still has to be reported: until
     /// then it keeps its slot.
@@ -202,6 +175,10 @@ pub(crate) enum Effect {
         /// The reason.
         reason: FailReason,
     },
+    /// End the operation, because the queue has no node for it.
+    Reject { operation: OperationId, refusal: TicketRefusal },
+    /// The operation's action was killed for lack of memory, and runs again.
+    RetryWithMoreMemory { operation: OperationId },
     /// Drop the state of an ended operation.
     Forget {
         /// The operation.
@@ -225,7 +202,7 @@ pub(crate) enum FailReason {
     Cancelled,
     /// It was without listeners for too long.
     Abandoned,
-    /// It still waited when the node shut down. The client may retry elsewhere.
+    /// It still waited when the node shut down, or its disk hangs. The client may retry elsewhere.
     Draining,
     /// Too many attempts have failed.
     WorkerFailed,

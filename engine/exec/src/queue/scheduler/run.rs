@@ -1,38 +1,45 @@
-//! Runs and operations: what the scheduler knows of each, and how runs enter and leave the queue.
+//! Runs and operations: what the scheduler knows of each, and which runs others may join.
 
-use crate::queue::scheduler::{
-    Scheduler,
-    event::{
-        ActionKey, AttemptId, ComputeResources, ExecutionStage, FairShareGroup, NodeFeatures,
-        OperationId, PeerId,
+use crate::{
+    queue::scheduler::{
+        Scheduler,
+        event::{ActionKey, AttemptId, ComputeResources, ExecutionStage, OperationId, RunRequest},
+        retry::Retries,
     },
-    run_queue::{ForwardingRule, QueuePlace, RunId},
+    sizes::SizeKeys,
 };
-use std::{collections::BTreeSet, time::Duration};
+use proto::{node::ActionProfile, reapi::Platform};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-/// The parameters of [`Event::Submit`](super::event::Event::Submit).
-pub(crate) struct RunRequest {
-    pub(crate) action: ActionKey,
-    pub(crate) priority: i32,
-    pub(crate) group: FairShareGroup,
-    pub(crate) joinable: bool,
-    pub(crate) locality: u64,
-    pub(crate) forwarded: bool,
-    pub(crate) resources: ComputeResources,
-    pub(crate) features: NodeFeatures,
-}
+/// Names a run. The numbers rise in the order of arrival.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RunId(u64);
 
 /// A live operation.
 pub(crate) struct Operation {
     pub(crate) run: RunId,
     pub(crate) priority: i32,
+    caller: u64,
+    build: u64,
+    pub(crate) is_from_peer: bool,
+    pub(crate) arrived: Duration,
+    /// Set while its run is queued.
+    pub(crate) ticket: Option<u64>,
     pub(crate) unwatched_since: Option<Duration>,
+}
+
+impl Operation {
+    pub(crate) const fn new(run: RunId, request: &RunRequest, arrived: Duration) -> Self {
+        let &RunRequest { priority, caller, build, is_from_peer, .. } = request;
+        let (ticket, unwatched_since) = (None, None);
+        Self { run, priority, caller, build, is_from_peer, arrived, ticket, unwatched_since }
+    }
 }
 
 /// Where a run is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RunLocation {
-    /// In the queue, or about to enter it.
+    /// It waits for a grant.
     Queued,
     /// With a worker of this node.
     Local(AttemptId),
@@ -41,7 +48,7 @@ pub(crate) enum RunLocation {
 }
 
 impl RunLocation {
-    pub(crate) fn attempt(self) -> Option<AttemptId> {
+    pub(crate) const fn attempt(self) -> Option<AttemptId> {
         match self {
             Self::Queued => None,
             Self::Local(attempt) | Self::Forwarded(attempt) => Some(attempt),
@@ -51,49 +58,37 @@ impl RunLocation {
 
 /// An action that one or more operations wait for.
 pub(crate) struct Run {
-    pub(crate) id: RunId,
     pub(crate) action: ActionKey,
-    /// The group of the operation that opened it.
-    pub(crate) group: FairShareGroup,
-    /// Its place in the fair queue: the earliest of its operations.
-    pub(crate) turn: u64,
     pub(crate) joinable: bool,
-    /// Decides which peers are likely to have its inputs.
-    pub(crate) locality: u64,
+    platform: Arc<Platform>,
+    size_keys: SizeKeys,
+    /// What it reserves on this node; `None` if it can't run here.
+    pub(crate) declared: Option<ComputeResources>,
     /// Most urgent first. Never empty between events.
     pub(crate) operations: BTreeSet<(i32, OperationId)>,
     pub(crate) stage: ExecutionStage,
     pub(crate) location: RunLocation,
-    pub(crate) failed_attempts: u32,
-    pub(crate) resources: ComputeResources,
-    /// The features that a peer needs to run it.
-    pub(crate) features: NodeFeatures,
-    /// How often later runs were started before it.
-    pub(crate) overtaken: u32,
-    /// Set for good once a peer has asked for it: it is never forwarded. Two nodes that have
-    /// forwarded the same action to each other would wait for ever.
-    pub(crate) local_only: bool,
-    /// The peer that failed it last.
-    pub(crate) failed_peer: Option<PeerId>,
+    pub(crate) retries: Retries,
 }
 
 impl Run {
-    /// Its place in the queue, by its most urgent operation; `None` where it is not queued.
-    pub(crate) fn queue_place(&self) -> Option<QueuePlace> {
-        let &(priority, _) = self.operations.first()?;
-        let is_queued = self.location == RunLocation::Queued;
-        is_queued.then_some(QueuePlace { priority, turn: self.turn, run: self.id })
+    pub(crate) fn most_urgent(&self) -> OperationId {
+        self.operations.first().expect("a run has an operation").1
     }
 
-    /// Which peers it may be forwarded to.
-    pub(crate) fn forwarding_rule(&self) -> ForwardingRule {
-        match self.local_only {
-            true => ForwardingRule::Never,
-            false => ForwardingRule::Peers {
-                except: self.failed_peer,
-                features: self.features,
-                devices: self.resources.devices,
-            },
+    pub(crate) fn operation_ids(&self) -> Vec<OperationId> {
+        self.operations.iter().map(|&(_, operation)| operation).collect()
+    }
+
+    /// What the dispatcher knows of it, as the action of this operation.
+    pub(crate) fn profile(&self, operation: &Operation) -> ActionProfile {
+        ActionProfile {
+            key: self.action.0.to_vec(),
+            joinable: self.joinable,
+            caller: operation.caller,
+            build: operation.build,
+            size_keys: self.size_keys.0.to_vec(),
+            platform: Some((*self.platform).clone()),
         }
     }
 }
@@ -105,47 +100,48 @@ impl Scheduler {
         self.runs.get(&run)?.location.attempt()
     }
 
-    /// The queued runs in order, each by its most urgent operation.
+    /// The queued runs by priority and arrival, each by its most urgent operation.
     pub(crate) fn waiting_operations(&self) -> impl Iterator<Item = OperationId> {
-        let runs = self.queue.places().filter_map(|place| self.runs.get(&place.run));
-        runs.filter_map(|run| run.operations.first().map(|&(_, operation)| operation))
+        let firsts = self.queued.iter().filter_map(|run| self.runs[run].operations.first());
+        firsts.collect::<BTreeSet<_>>().into_iter().map(|&(_, operation)| operation)
     }
 
+    /// Opens a queued run, which has no operation yet.
     pub(crate) fn open_run(&mut self, request: &RunRequest) -> RunId {
         self.last_run += 1;
         let run_id = RunId(self.last_run);
         let run = Run {
-            id: run_id,
             action: request.action,
-            group: request.group,
-            turn: self.fair_queue.next_turn(request.group),
             joinable: request.joinable,
-            locality: request.locality,
+            platform: request.platform.clone(),
+            size_keys: request.size_keys,
+            declared: request.declared,
             operations: BTreeSet::new(),
             stage: ExecutionStage::Queued,
             location: RunLocation::Queued,
-            failed_attempts: 0,
-            resources: request.resources,
-            features: request.features,
-            overtaken: 0,
-            local_only: false,
-            failed_peer: None,
+            retries: Retries::default(),
         };
         self.runs.insert(run_id, run);
-        self.add_joinable(run_id);
+        self.list_run(run_id);
         run_id
     }
 
     /// Removes a run, so that no operation can join it.
     pub(crate) fn close_run(&mut self, run_id: RunId) -> Run {
-        self.leave_queue(run_id);
-        self.remove_joinable(run_id);
+        self.unlist_run(run_id);
         self.runs.remove(&run_id).expect("a run is closed once")
     }
 
+    pub(crate) fn move_run(&mut self, run_id: RunId, location: RunLocation) {
+        self.unlist_run(run_id);
+        self.runs.entry(run_id).and_modify(|run| run.location = location);
+        self.list_run(run_id);
+    }
+
     /// Lets operations join a run, depending on where it is.
-    pub(crate) fn add_joinable(&mut self, run_id: RunId) {
+    fn list_run(&mut self, run_id: RunId) {
         let run = &self.runs[&run_id];
+        self.queued.extend((run.location == RunLocation::Queued).then_some(run_id));
         match run.location {
             _ if !run.joinable => None,
             RunLocation::Forwarded(_) => self.joinable_forwarded.insert(run.action, run_id),
@@ -153,32 +149,15 @@ impl Scheduler {
         };
     }
 
-    /// Undoes [`Scheduler::add_joinable`]. To be called before the run moves.
-    pub(crate) fn remove_joinable(&mut self, run_id: RunId) {
+    fn unlist_run(&mut self, run_id: RunId) {
         let run = &self.runs[&run_id];
+        self.queued.remove(&run_id);
         let listed = match run.location {
             RunLocation::Forwarded(_) => &mut self.joinable_forwarded,
             _ => &mut self.joinable,
         };
         if listed.get(&run.action) == Some(&run_id) {
             listed.remove(&run.action);
-        }
-    }
-
-    pub(crate) fn enter_queue(&mut self, run_id: RunId) {
-        let run = &self.runs[&run_id];
-        if let Some(place) = run.queue_place() {
-            self.queue.insert(place, run.resources.devices, run.forwarding_rule());
-            self.fair_queue.add_run(run.group, run.turn);
-        }
-    }
-
-    /// Undoes [`Scheduler::enter_queue`]. To be called before the run changes.
-    pub(crate) fn leave_queue(&mut self, run_id: RunId) {
-        let run = &self.runs[&run_id];
-        if let Some(place) = run.queue_place() {
-            self.queue.remove(place, run.resources.devices, run.forwarding_rule());
-            self.fair_queue.remove_run(run.group);
         }
     }
 }

@@ -2,14 +2,17 @@
 
 use crate::{
     queue::{
-        forwarded_action::{ForwardedAction, NodeLoad, PeerCapacity},
+        forwarded_action::{ForwardedAction, NodeLoad},
+        peer::{PeerId, PeerInfo},
         request::SchedulerRequest,
-        scheduler::event::{Event, OperationId, PeerId, PeerLoad},
+        scheduler::{
+            event::{Event, OperationId},
+            retry::Failure,
+        },
         scheduler_loop::{AttemptCancel, RunningAttempt, SchedulerLoop},
     },
-    run::attempt::AttemptId,
+    run::attempt::{Attempt, AttemptId},
 };
-use base::digest::Digest;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::{oneshot, watch};
 
@@ -39,7 +42,7 @@ impl PeerDispatch {
 
     /// Whether to log that a peer accepts no actions: once per peer and interval.
     pub(crate) fn should_warn(&mut self, peer: &str, now: Duration) -> bool {
-        let peer = peer_id(peer);
+        let peer = PeerId::of(peer);
         let is_recent = |&at: &Duration| now.saturating_sub(at) < PEER_WARNING_INTERVAL;
         if self.warned_at.get(&peer).is_some_and(is_recent) {
             return false;
@@ -58,60 +61,63 @@ impl PeerDispatch {
 
 impl SchedulerLoop {
     /// Replaces the list of peers. Actions that were forwarded to missing ones are cancelled there.
-    pub(crate) fn update_peers(&mut self, peers: Vec<PeerCapacity>) {
+    pub(crate) fn update_peers(&mut self, peers: Vec<PeerInfo>) {
         let names: BTreeMap<PeerId, Arc<str>> =
-            peers.iter().map(|peer| (peer_id(&peer.node_id), peer.node_id.clone())).collect();
+            peers.iter().map(|peer| (peer.id, peer.node_id.clone())).collect();
         self.channels.peers.warned_at.retain(|peer, _| names.contains_key(peer));
-        self.attempts.retain(|_, running| {
-            let peer = running.attempt.peer.as_ref();
-            peer.is_none_or(|name| names.contains_key(&peer_id(name)))
+        self.attempts.retain(|_, running| match running.cancel {
+            AttemptCancel::Peer { peer, .. } => names.contains_key(&peer),
+            AttemptCancel::Worker(_) => true,
         });
         self.channels.peers.names = names;
-        let load = |peer: PeerCapacity| PeerLoad {
-            peer: peer_id(&peer.node_id),
-            slots: peer.slots,
-            running: peer.running,
-            queued: peer.queued,
-            draining: peer.draining,
-            compatible: peer.compatible,
-            features: peer.features,
-        };
-        self.apply_event(Event::Peers { peers: peers.into_iter().map(load).collect() }, None);
+        self.apply_event(Event::Peers { peers }, None);
     }
 
     pub(crate) fn publish_load(&self) {
         let counts = self.scheduler.counts();
+        let is_closed = counts.paused || self.scheduler.is_store_full();
         let load = NodeLoad {
-            slots: if self.is_store_full() { 0 } else { self.slots },
+            slots: if is_closed { 0 } else { counts.slots },
             running: counts.executing,
-            queued: self.scheduler.count_waiting_for_slot(),
+            queued: counts.queued,
             forwarded: counts.forwarded,
             draining: counts.draining,
+            paused: counts.paused,
+            is_cache_only: self.scheduler.is_cache_only(),
         };
         self.channels.peers.load.send_if_modified(|last| std::mem::replace(last, load) != load);
     }
 
-    pub(crate) fn forward_attempt(&mut self, id: AttemptId, operation: OperationId, peer: PeerId) {
-        if self.try_forward(id, operation, peer).is_none() {
-            self.pending_events.push_back((Event::Declined { attempt: id }, None));
+    pub(crate) fn forward_attempt(
+        &mut self,
+        attempt: AttemptId,
+        operation: OperationId,
+        peer: PeerId,
+        joins: bool,
+    ) {
+        if self.try_forward(attempt, operation, peer, joins).is_none() {
+            let failure = Failure::Declined;
+            self.pending_events.push_back((Event::Failed { attempt, failure }, None));
         }
     }
 
     /// `None` where the operation or the peer is gone, or too many actions wait to be sent.
-    fn try_forward(&mut self, id: AttemptId, operation: OperationId, peer: PeerId) -> Option<()> {
-        let peer = self.channels.peers.names.get(&peer)?.clone();
-        let attempt = self.new_attempt(id, operation, Some(peer.clone()))?;
+    fn try_forward(
+        &mut self,
+        id: AttemptId,
+        operation: OperationId,
+        peer_id: PeerId,
+        joins: bool,
+    ) -> Option<()> {
+        let peer = self.channels.peers.names.get(&peer_id)?.clone();
+        let attempt = self.new_attempt(id, operation)?;
+        let attempt = Arc::new(Attempt { peer: Some(peer.clone()), joins, ..attempt });
         let (sender, cancelled) = oneshot::channel();
         let requests = self.channels.peers.requests.clone();
         let forwarded = ForwardedAction { peer, attempt: attempt.clone(), requests, cancelled };
         self.channels.peers.forwarded_actions.try_send(forwarded).ok()?;
-        let cancel = AttemptCancel::Peer { _sender: sender };
+        let cancel = AttemptCancel::Peer { peer: peer_id, _sender: sender };
         self.attempts.insert(id, RunningAttempt::new(attempt, cancel));
         Some(())
     }
-}
-
-/// All nodes derive the same number from a peer's name, so that they rank the peers alike.
-fn peer_id(node_id: &str) -> PeerId {
-    PeerId(Digest::of(node_id.as_bytes()).hash_prefix())
 }

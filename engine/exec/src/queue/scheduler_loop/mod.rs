@@ -2,43 +2,45 @@
 //! effects. It holds the state of every operation, and waits for nothing but the next request.
 
 pub(crate) mod forward;
+mod sessions;
+pub(crate) mod size_saver;
 #[cfg(test)]
 pub(crate) mod tests;
 
 use crate::{
     ExecError, ExecuteOutcome,
-    action::{
-        prepare::{PreparedAction, parse_digest},
-        resource_limits,
-    },
+    action::prepare::{PreparedAction, parse_digest},
     queue::{
         history::{ActionHistory, ActiveAction, Activity, LISTED_ACTIONS_MAX, RefusedAction},
         operation::{OperationName, OperationStage, OperationState, OperationWatch},
+        peer::PeerId,
         request::{ExecutionCounts, OutputRequest, SchedulerRequest},
         scheduler::{
             Scheduler, SchedulerConfig,
             event::{
-                ActionKey, Effect, Event, ExecutionStage, FailReason, FairShareGroup, OperationId,
-                RefuseReason,
+                ActionKey, Effect, Event, ExecutionStage, FailReason, OperationId, RefuseReason,
+                RunRequest,
             },
-            forwarding::STORE_FULL_PAUSE,
+            retry::Failure,
         },
-        scheduler_loop::forward::PeerDispatch,
+        scheduler_loop::{forward::PeerDispatch, sessions::Sessions, size_saver::SizeSaver},
     },
     run::{
         attempt::{Attempt, AttemptId, AttemptProgress, WorkerJob},
         job_queue::JobSender,
         live_output::{LiveOutput, OperationOutput, OutputFollowers, OutputStream},
     },
+    sizes::SizeFile,
     stages::Timestamps,
 };
 use base::env::clock::Clock;
 use cache::{BlobError, action_cache};
+use proto::node::{TicketRefusal, ticket_refusal::Reason};
 use rustix::{event::EventfdFlags, fd::OwnedFd};
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::SystemTime,
 };
 use tokio::sync::{oneshot, watch};
 
@@ -49,6 +51,8 @@ struct OperationEntry {
     action: Option<Arc<PreparedAction>>,
     priority: i32,
     queued: SystemTime,
+    /// How often its action was killed for lack of memory, and ran again.
+    memory_retries: u32,
     /// The Execute call, until it is answered.
     reply: Option<(oneshot::Sender<Result<OperationWatch, ExecError>>, OperationWatch)>,
 }
@@ -67,7 +71,7 @@ enum AttemptCancel {
     /// By writing to this eventfd.
     Worker(Arc<OwnedFd>),
     /// By dropping this.
-    Peer { _sender: oneshot::Sender<()> },
+    Peer { peer: PeerId, _sender: oneshot::Sender<()> },
 }
 
 impl RunningAttempt {
@@ -97,14 +101,14 @@ pub(crate) struct SchedulerChannels {
 pub(crate) struct SchedulerLoop {
     scheduler: Scheduler,
     clock: Clock,
-    slots: usize,
     channels: SchedulerChannels,
+    sessions: Sessions,
+    size_saver: Option<SizeSaver>,
     operations: BTreeMap<OperationId, OperationEntry>,
     names: HashMap<OperationName, OperationId>,
     attempts: BTreeMap<AttemptId, RunningAttempt>,
     history: ActionHistory,
-    /// Until then the store counts as full, and peers are told to send nothing.
-    store_full_until: Option<Duration>,
+    is_stalled: bool,
     /// Events that follow from effects. A start that fails frees its slot for the next action; with
     /// a nested call for each, the stack would grow with the queue. Empty between requests; never
     /// longer than there are slots.
@@ -113,28 +117,44 @@ pub(crate) struct SchedulerLoop {
     idle_waiters: Vec<oneshot::Sender<()>>,
 }
 
+impl Drop for SchedulerLoop {
+    fn drop(&mut self) {
+        if let Some(saver) = self.size_saver.as_mut().filter(|_| !self.is_stalled) {
+            saver.finish(&self.scheduler.dispatcher.sizes);
+        }
+    }
+}
+
 impl SchedulerLoop {
     pub(crate) fn new(config: SchedulerConfig, channels: SchedulerChannels, clock: Clock) -> Self {
         Self {
-            slots: config.slots,
             scheduler: Scheduler::new(config),
             clock,
             channels,
+            sessions: Sessions::default(),
+            size_saver: None,
             operations: BTreeMap::new(),
             names: HashMap::new(),
             attempts: BTreeMap::new(),
             history: ActionHistory::new(),
-            store_full_until: None,
+            is_stalled: false,
             pending_events: VecDeque::new(),
             last_operation: 0,
             idle_waiters: Vec::new(),
         }
     }
 
+    /// Reads the learned sizes from a file, and keeps them there.
+    pub(crate) fn keep_sizes_in(&mut self, file: SizeFile) {
+        let (saver, sizes) = SizeSaver::open(file);
+        (self.size_saver, self.scheduler.dispatcher.sizes) = (Some(saver), sizes);
+    }
+
     /// Handles requests until the inbox is closed.
     pub(crate) async fn run(mut self, inbox: async_channel::Receiver<SchedulerRequest>) {
         while let Ok(request) = inbox.recv().await {
             self.handle_request(request);
+            self.send_messages();
             self.publish_load();
             if self.scheduler.is_idle() {
                 for waiter in self.idle_waiters.drain(..) {
@@ -145,28 +165,58 @@ impl SchedulerLoop {
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm for each request")]
     fn handle_request(&mut self, request: SchedulerRequest) {
         match request {
             SchedulerRequest::Execute { name, action, priority, forwarded, reply } => {
                 self.submit(name, action, priority, forwarded, reply);
             }
             SchedulerRequest::Refused(refused) => self.record_refusal(*refused),
-            SchedulerRequest::UpdatePeers { peers } => self.update_peers(peers),
+            SchedulerRequest::UpdatePeers { peers, is_stalled } => {
+                self.update_peers(peers);
+                if std::mem::replace(&mut self.is_stalled, is_stalled) != is_stalled {
+                    self.apply_event(Event::Stall { is_stalled }, None);
+                }
+            }
+            SchedulerRequest::AttachToOwner { reports, reply } => {
+                let _ = reply.send(self.attach_to_owner(reports));
+            }
+            SchedulerRequest::AttachMember { node_id, updates, reply } => {
+                let _ = reply.send(self.attach_member(PeerId::of(&node_id), updates));
+            }
+            SchedulerRequest::OwnerUpdate { session, update } => {
+                self.receive_update(session, *update);
+            }
+            SchedulerRequest::MemberReport { session, events } => {
+                self.receive_report(session, events);
+            }
+            SchedulerRequest::SessionEnded { session } => self.end_session(session),
+            SchedulerRequest::Summary { reply } => drop(reply.send(self.scheduler.summary())),
+            SchedulerRequest::Pause { is_paused, reply } => {
+                if self.scheduler.counts().paused != is_paused {
+                    tracing::info!(
+                        drained = is_paused,
+                        "an operator has drained or resumed this node"
+                    );
+                    self.apply_event(Event::Pause { is_paused }, None);
+                }
+                let _ = reply.send(self.scheduler.counts());
+            }
             SchedulerRequest::AttemptFailed { attempt, why, peer } => {
                 self.attempts.remove(&attempt);
                 tracing::info!(why, %peer, "a peer returned an action without running it");
-                self.apply_event(Event::Failed { attempt }, None);
+                self.apply_event(Event::Failed { attempt, failure: Failure::Worker }, None);
             }
             SchedulerRequest::PeerDeclined { attempt } => {
                 self.attempts.remove(&attempt);
-                self.apply_event(Event::Declined { attempt }, None);
+                self.apply_event(Event::Failed { attempt, failure: Failure::Declined }, None);
             }
             SchedulerRequest::PeerUnreachable { attempt, why, peer } => {
                 self.attempts.remove(&attempt);
                 if self.channels.peers.should_warn(&peer, self.clock.now()) {
                     tracing::warn!(why, %peer, "avoiding a peer that does not accept actions");
                 }
-                self.apply_event(Event::Unreachable { attempt }, None);
+                self.apply_event(Event::Failed { attempt, failure: Failure::Unreachable }, None);
             }
             SchedulerRequest::Wait { name, reply } => {
                 drop(reply.send(self.watch_operation(&name)));
@@ -227,34 +277,29 @@ impl SchedulerLoop {
         forwarded: bool,
         reply: oneshot::Sender<Result<OperationWatch, ExecError>>,
     ) {
-        if forwarded && self.is_store_full() {
-            return drop(reply.send(Err(ExecError::Overloaded)));
-        }
         self.last_operation += 1;
         let operation = OperationId(self.last_operation);
-        let submit = Event::Submit {
-            operation,
+        let request = RunRequest {
             action: ActionKey(action_cache::result_key(&action.instance, action.digest)),
             priority,
-            group: FairShareGroup(action.requester.fair_share_key()),
+            caller: action.caller_hash,
+            build: action.requester.fair_share_key(),
             joinable: action.cacheable,
-            locality: action.input_root.hash_prefix(),
-            forwarded,
-            resources: resource_limits::required_resources(
-                action.reservation,
-                action.devices.owned,
-            ),
-            features: action.features,
+            is_from_peer: forwarded,
+            platform: action.platform.clone(),
+            size_keys: action.size_keys(),
+            declared: action.runs_here.then_some(action.reservation),
         };
         let queued = self.clock.wall_time();
         let state = OperationState::new_queued(name.clone(), &action, queued);
         let (state, operation_watch) = watch::channel(state);
         let immediate_updates = action.immediate_updates;
         let reply = Some((reply, operation_watch));
-        let entry = OperationEntry { state, action: Some(action), priority, queued, reply };
+        let action = Some(action);
+        let entry = OperationEntry { state, action, priority, queued, memory_retries: 0, reply };
         self.names.insert(name, operation);
         self.operations.insert(operation, entry);
-        self.apply_event(submit, None);
+        self.apply_event(Event::Submit { operation, request }, None);
         // An action that starts at once on this node may end soon: one answer then says it all.
         let starts_here =
             self.current_attempt(operation).is_some_and(|running| running.attempt.peer.is_none());
@@ -266,11 +311,6 @@ impl SchedulerLoop {
     /// The attempt that an operation waits for.
     fn current_attempt(&self, operation: OperationId) -> Option<&RunningAttempt> {
         self.attempts.get(&self.scheduler.current_attempt(operation)?)
-    }
-
-    /// Whether the store was full for an action a moment ago.
-    fn is_store_full(&self) -> bool {
-        self.store_full_until.is_some_and(|until| self.clock.now() < until)
     }
 
     fn tick(&mut self) {
@@ -286,6 +326,10 @@ impl SchedulerLoop {
         }
         self.history.tick(self.clock.now());
         self.apply_event(Event::Tick, None);
+        self.end_silent_sessions();
+        if let Some(saver) = &mut self.size_saver {
+            saver.tick(&self.scheduler.dispatcher.sizes, self.clock.now());
+        }
     }
 
     fn update_attempt(&mut self, attempt: AttemptId, progress: AttemptProgress) {
@@ -305,26 +349,25 @@ impl SchedulerLoop {
     fn end_attempt(&mut self, attempt: AttemptId, outcome: ExecuteOutcome) {
         self.channels.followers.wake();
         let running = self.attempts.remove(&attempt);
-        if matches!(outcome.error, Some(ExecError::Store(BlobError::Full))) {
-            self.store_full_until = Some(self.clock.now() + STORE_FULL_PAUSE);
-        }
         let outcome = Arc::new(outcome);
-        // Otherwise the outputs of a peer would need room here, too.
-        let shares_cache =
-            |running: &RunningAttempt| running.attempt.action.blobs().other_nodes().is_some();
-        match &outcome.error {
+        let failure = match &outcome.error {
             // The node failed, not the action: another worker may succeed.
-            Some(ExecError::WorkerFailed(_) | ExecError::Sandbox(_)) => {
-                tracing::debug!("a worker returned an action to the queue");
-                self.apply_event(Event::Failed { attempt }, None);
+            Some(ExecError::WorkerFailed(_) | ExecError::Sandbox(_)) => Some(Failure::Worker),
+            Some(ExecError::Store(BlobError::Full)) => {
+                let blobs = running.as_ref().map(|running| running.attempt.action.blobs());
+                let shares_cache = blobs.is_some_and(|blobs| blobs.other_nodes().is_some());
+                Some(Failure::StoreFull { shares_cache })
             }
-            Some(ExecError::Store(BlobError::Full))
-                if running.as_ref().is_some_and(shares_cache) =>
-            {
-                self.apply_event(Event::NoRoom { attempt }, Some(outcome.clone()));
+            Some(ExecError::OutOfMemory { peak_bytes, .. }) => {
+                Some(Failure::OutOfMemory { peak_bytes: *peak_bytes })
             }
-            _ => self.apply_event(Event::Finished { attempt }, Some(outcome.clone())),
-        }
+            _ => None,
+        };
+        let event = match failure {
+            Some(failure) => Event::Failed { attempt, failure },
+            None => Event::Finished { attempt, measured: outcome.measured },
+        };
+        self.apply_event(event, Some(outcome.clone()));
         if let Some(RunningAttempt { attempt, .. }) = running {
             let (ended, now) = (self.clock.wall_time(), self.clock.now());
             self.history.record_attempt(&attempt, &outcome, ended, now);
@@ -345,14 +388,18 @@ impl SchedulerLoop {
                 Effect::Refuse { operation, reason } => self.refuse_operation(operation, reason),
                 Effect::Publish { operation, stage } => self.publish_stage(operation, stage),
                 Effect::Start { attempt, operation, .. } => self.start_attempt(attempt, operation),
-                Effect::Forward { attempt, operation, peer, .. } => {
-                    self.forward_attempt(attempt, operation, peer);
+                Effect::Forward { attempt, operation, peer, joins, .. } => {
+                    self.forward_attempt(attempt, operation, peer, joins);
                 }
                 Effect::Kill { attempt } => self.kill_attempt(attempt),
                 Effect::Complete { operation } => {
                     self.complete_operation(operation, outcome.cloned().unwrap_or_default());
                 }
                 Effect::Fail { operation, reason } => self.fail_operation(operation, reason),
+                Effect::Reject { operation, refusal } => self.reject_operation(operation, refusal),
+                Effect::RetryWithMoreMemory { operation } => {
+                    self.operations.entry(operation).and_modify(|entry| entry.memory_retries += 1);
+                }
                 Effect::Forget { operation } => self.forget_operation(operation),
             }
         }
@@ -400,8 +447,17 @@ impl SchedulerLoop {
         }
     }
 
-    fn complete_operation(&mut self, operation: OperationId, outcome: Arc<ExecuteOutcome>) {
+    fn complete_operation(&mut self, operation: OperationId, mut outcome: Arc<ExecuteOutcome>) {
         let Some(entry) = self.operations.get_mut(&operation) else { return };
+        if entry.memory_retries > 0 {
+            let note = &mut Arc::make_mut(&mut outcome).note;
+            let (count, separator) =
+                (entry.memory_retries, if note.is_empty() { "" } else { "; " });
+            *note = format!(
+                "{note}{separator}the machine ran out of memory in {count} earlier attempt(s), so \
+                 the action ran again with a larger reservation"
+            );
+        }
         entry.action = None;
         entry.state.send_modify(|state| {
             state.stage = OperationStage::Completed;
@@ -427,6 +483,26 @@ impl SchedulerLoop {
         self.complete_operation(operation, Arc::new(outcome));
     }
 
+    /// Ends an operation for which the queue has no node.
+    fn reject_operation(&mut self, operation: OperationId, refusal: TicketRefusal) {
+        let error = match refusal.reason() {
+            Reason::NoExecutor => ExecError::NoWorker(refusal.message),
+            Reason::Invalid => ExecError::Invalid(refusal.message),
+            Reason::Unsettled => ExecError::Unsettled(refusal.message),
+            Reason::Busy | Reason::Overloaded => ExecError::Overloaded,
+        };
+        if let Some(action) = self.operations.get(&operation).and_then(|one| one.action.as_ref()) {
+            self.record_refusal(RefusedAction {
+                action: action.digest,
+                instance: action.instance.clone(),
+                requester: action.requester.clone(),
+                why: error.to_string(),
+            });
+        }
+        let outcome = ExecuteOutcome { error: Some(error), ..ExecuteOutcome::default() };
+        self.complete_operation(operation, Arc::new(outcome));
+    }
+
     /// Logs an operation that ended without a worker.
     fn log_unstarted(&mut self, operation: OperationId, outcome: &ExecuteOutcome) {
         let Some(entry) = self.operations.get(&operation) else { return };
@@ -443,7 +519,7 @@ impl SchedulerLoop {
 
     /// Gives an attempt to a worker of this node.
     fn start_attempt(&mut self, id: AttemptId, operation: OperationId) {
-        let Some(attempt) = self.new_attempt(id, operation, None) else { return };
+        let Some(attempt) = self.new_attempt(id, operation).map(Arc::new) else { return };
         let cancel = match rustix::event::eventfd(0, EventfdFlags::CLOEXEC) {
             Ok(cancel) => Arc::new(cancel),
             Err(error) => return self.fail_start(id, operation, &error.to_string()),
@@ -456,23 +532,20 @@ impl SchedulerLoop {
         }
     }
 
-    fn new_attempt(
-        &self,
-        id: AttemptId,
-        operation: OperationId,
-        peer: Option<Arc<str>>,
-    ) -> Option<Arc<Attempt>> {
+    /// An attempt on this node.
+    fn new_attempt(&self, id: AttemptId, operation: OperationId) -> Option<Attempt> {
         let entry = self.operations.get(&operation)?;
         let action = entry.action.clone()?;
-        Some(Arc::new(Attempt {
+        Some(Attempt {
             id,
             trace: Attempt::start_span(&action),
             action,
             priority: entry.priority,
             queued: entry.queued,
             started: self.clock.wall_time(),
-            peer,
-        }))
+            peer: None,
+            joins: false,
+        })
     }
 
     /// An attempt that no worker got ends like one that failed there.
@@ -480,7 +553,8 @@ impl SchedulerLoop {
         let error = Some(ExecError::WorkerFailed(why.to_owned()));
         let outcome = ExecuteOutcome { error, ..ExecuteOutcome::default() };
         self.log_unstarted(operation, &outcome);
-        self.pending_events.push_back((Event::Finished { attempt }, Some(Arc::new(outcome))));
+        let finished = Event::Finished { attempt, measured: None };
+        self.pending_events.push_back((finished, Some(Arc::new(outcome))));
     }
 
     fn kill_attempt(&mut self, attempt: AttemptId) {

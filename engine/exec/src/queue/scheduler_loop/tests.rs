@@ -1,26 +1,23 @@
 //! Tests of the loop around the scheduler, without workers.
 use crate::{
-    action::{platform_properties::NodeFeatures, resource_limits::ComputeResources},
     queue::{
-        forwarded_action::{ForwardedAction, ForwardedActionEnd, NodeLoad, PeerCapacity},
+        forwarded_action::{ForwardedAction, ForwardedActionEnd, NodeLoad},
+        peer::{LegacyExecutor, PeerInfo},
+        scheduler::tests::{self as scheduler_tests, offer},
         scheduler_loop::*,
     },
     run::job_queue::{JobReceiver, job_queue},
 };
 use base::digest::Digest;
 use futures_lite::future::block_on;
+use std::time::Duration;
 
 fn config(queue_max: usize) -> SchedulerConfig {
     SchedulerConfig {
-        slots: 1,
-        capacity: ComputeResources::default(),
-        accept_ahead: 1,
         queue_max,
         operations_max: queue_max + 1,
-        abandon_after: Duration::from_secs(60),
-        finish_abandoned: true,
-        remember_ended: Duration::from_secs(60),
         ended_max: queue_max + 1,
+        ..scheduler_tests::config()
     }
 }
 
@@ -51,17 +48,11 @@ impl Rig {
 
     /// Reports peers with two free slots each.
     fn report_peers(&mut self, names: &[&str]) {
-        let peer = |name: &&str| PeerCapacity {
-            node_id: (*name).into(),
-            slots: 2,
-            running: 0,
-            queued: 0,
-            draining: false,
-            compatible: true,
-            features: NodeFeatures { image: true, platform_properties: true },
-        };
+        let executor = LegacyExecutor { offer: offer(&[]), slots: 2, busy: 0 };
+        let peer = |name: &&str| PeerInfo::legacy((*name).into(), executor.clone());
         self.schedule.handle_request(SchedulerRequest::UpdatePeers {
             peers: names.iter().map(peer).collect(),
+            is_stalled: false,
         });
         self.schedule.publish_load();
     }

@@ -82,7 +82,7 @@ fn server_capabilities(
             horizon_size_bytes: REP_MAX_CDC_HORIZON_BYTES as u64,
         }),
     };
-    let execution = context.executions.as_ref().map(|_| ExecutionCapabilities {
+    let execution = context.executions().ok().map(|_| ExecutionCapabilities {
         digest_function: digest_function_to_proto(DigestFunction::Sha256),
         // False makes clients say that their account may not execute.
         exec_enabled: caller.has_permission(Permission::Execute, instance),

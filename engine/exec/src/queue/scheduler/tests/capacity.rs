@@ -1,234 +1,179 @@
-//! Tests of reserved memory, CPUs and devices.
+//! Tests of reserved memory, CPUs and devices, declared and learned.
 
+use super::*;
 use crate::{
-    action::devices::DeviceCounts,
-    queue::scheduler::{
-        Scheduler, SchedulerConfig,
-        capacity::OVERTAKEN_MAX,
-        event::{ActionKey, AttemptId, ComputeResources, Effect, Event, NodeFeatures, OperationId},
-        tests::CONFIG,
-    },
+    queue::{dispatcher::matching::OVERTAKEN_MAX, scheduler::retry::MEMORY_RETRIES_MAX},
+    sizes::ActionSize,
 };
-use std::time::Duration;
 
 /// Of the operations that start.
 const NOBODY: [u64; 0] = [];
 
-struct Bench(Scheduler);
-
-fn resources(memory_bytes: u64, cpu_millis: u64) -> ComputeResources {
-    ComputeResources { memory_bytes, cpu_millis, ..ComputeResources::default() }
-}
-
-/// Devices of one property.
-fn devices(count: u8) -> DeviceCounts {
-    DeviceCounts::of_one_property(0, count)
-}
-
 impl Bench {
-    fn new(slots: usize, memory_bytes: u64, cpu_millis: u64) -> Self {
-        let capacity = resources(memory_bytes, cpu_millis);
-        Self(Scheduler::new(SchedulerConfig { slots, capacity, ..CONFIG }))
-    }
-
-    /// With two devices, and 100 bytes of memory.
+    /// With two devices of the property `gpu`, and one of `fpga`.
     fn with_devices(slots: usize) -> Self {
-        let capacity = ComputeResources { devices: devices(2), ..resources(100, 0) };
-        Self(Scheduler::new(SchedulerConfig { slots, capacity, ..CONFIG }))
+        let mut offer = offer(&["gpu<=2", "fpga<=1"]);
+        offer.devices = vec!["gpu".to_owned(), "fpga".to_owned()];
+        offer.capacity.as_mut().unwrap().devices = vec![2, 1];
+        Self::new(roomy(slots).offering(offer))
     }
 
-    fn tell(&mut self, event: Event) -> Vec<u64> {
-        let effects = self.0.handle(event, Duration::ZERO);
-        let started = effects.into_iter().filter_map(|effect| match effect {
-            Effect::Start { operation, .. } => Some(operation.0),
-            _ => None,
-        });
-        started.collect()
+    /// Returns the operations that start.
+    fn ask(&mut self, number: u64, name: &str, value: &str) -> Vec<u64> {
+        started(&self.submit_with(number, &[(name, value)]))
     }
 
-    /// The operations that start.
-    fn submit(&mut self, number: u64, memory_bytes: u64, cpu_millis: u64) -> Vec<u64> {
-        self.submit_with(number, resources(memory_bytes, cpu_millis))
+    fn finish(&mut self, attempt: u64) -> Vec<u64> {
+        started(&self.finished(attempt))
     }
 
-    fn submit_with(&mut self, number: u64, resources: ComputeResources) -> Vec<u64> {
-        self.submit_from(false, number, resources)
-    }
-
-    fn submit_from(&mut self, is_peer: bool, number: u64, resources: ComputeResources) -> Vec<u64> {
-        let mut action = ActionKey([0; _]);
-        action.0[..8].copy_from_slice(&number.to_be_bytes());
-        self.tell(Event::Submit {
-            operation: OperationId(number),
-            action,
-            priority: 0,
-            joinable: true,
-            locality: 0,
-            forwarded: is_peer,
-            group: crate::queue::scheduler::event::FairShareGroup::default(),
-            resources,
-            features: NodeFeatures::default(),
-        })
-    }
-
-    fn finish(&mut self, run: u64) -> Vec<u64> {
-        self.tell(Event::Finished { attempt: AttemptId(run) })
+    /// Submits an action that declares nothing, and whose size is learned under one key.
+    fn ask_learned(&mut self, number: u64) -> Vec<Effect> {
+        self.send(number, RunRequest { size_keys: SizeKeys([7, 0, 0]), ..request(number) })
     }
 }
 
 #[test]
 fn a_run_waits_until_enough_is_free() {
-    let mut bench = Bench::new(8, 100, 4000);
-    assert_eq!(bench.submit(1, 60, 0), [1]);
-    assert_eq!(bench.submit(2, 60, 0), NOBODY);
-    assert_eq!(bench.submit(3, 0, 4000), [3]);
-    assert_eq!(bench.submit(4, 0, 1), NOBODY);
-    assert_eq!(bench.submit(5, 0, 0), [5]);
-    assert_eq!(bench.0.counts().used, resources(60, 4000));
-    // The first run was that of the first operation, and so on.
+    let mut bench = Bench::new(roomy(8));
+    assert_eq!(bench.ask(1, "memory", "60GiB"), [1]);
+    assert_eq!(bench.ask(2, "memory", "60GiB"), NOBODY);
+    assert_eq!(bench.ask(3, "cpus", "4"), [3]);
+    assert_eq!(bench.ask(4, "cpus", "0.01"), NOBODY);
+    assert_eq!(started(&bench.submit_with(5, &[])), [5]);
+    let used = bench.scheduler.counts().used;
+    assert_eq!((used.memory_bytes, used.cpu_millis), (60 * GIB, 4000));
+    // The first attempt was that of the first operation, and so on.
     assert_eq!(bench.finish(1), [2]);
     assert_eq!(bench.finish(2), [4]);
     for run in [3, 4, 5] {
         bench.finish(run);
     }
-    assert_eq!(bench.0.counts().used, ComputeResources::default());
-    assert!(bench.0.is_idle());
+    assert_eq!(bench.scheduler.counts().used, ComputeResources::default());
+    assert!(bench.scheduler.is_idle());
 }
 
 #[test]
 fn a_large_run_is_overtaken_only_so_often() {
-    let mut bench = Bench::new(2, 100, 0);
-    assert_eq!(bench.submit(1, 10, 0), [1]);
-    assert_eq!(bench.submit(2, 100, 0), NOBODY);
-    let mut run = 1;
-    for number in 0..u64::from(OVERTAKEN_MAX) {
-        assert_eq!(bench.submit(10 + number, 10, 0), [10 + number]);
-        // The one before ends: something small always runs.
-        bench.finish(run);
-        run += 1;
+    for (name, small, large) in
+        [("memory", "10GiB", "100GiB"), ("cpus", "1", "4"), ("gpu", "1", "2")]
+    {
+        let mut bench = Bench::with_devices(100);
+        assert_eq!(bench.ask(1, name, small), [1]);
+        assert_eq!(bench.ask(2, name, large), NOBODY);
+        let mut run = 1;
+        for number in 0..u64::from(OVERTAKEN_MAX) {
+            assert_eq!(bench.ask(10 + number, name, small), [10 + number]);
+            // The one before ends: something small always runs.
+            bench.finish(run);
+            run += 1;
+        }
+        assert_eq!(bench.ask(200, name, small), NOBODY, "{name}");
+        assert_eq!(bench.finish(run), [2], "{name}");
+        assert_eq!(bench.finish(run + 1), [200], "{name}");
     }
-    assert_eq!(bench.submit(200, 10, 0), NOBODY);
-    assert_eq!(bench.finish(run), [2]);
-    assert_eq!(bench.finish(run + 1), [200]);
 }
 
 #[test]
 fn killed_and_failed_attempts_release_their_reservation() {
-    let mut bench = Bench::new(4, 100, 1000);
-    assert_eq!(bench.submit(1, 100, 1000), [1]);
-    assert_eq!(bench.submit(2, 1, 1), NOBODY);
+    let mut bench = Bench::new(roomy(4));
+    assert_eq!(bench.ask(1, "memory", "100GiB"), [1]);
+    assert_eq!(bench.ask(2, "memory", "1GiB"), NOBODY);
     // Killed, but its processes may live until the worker says otherwise.
-    assert_eq!(bench.tell(Event::Cancel { operation: OperationId(1) }), NOBODY);
+    assert_eq!(started(&bench.cancel(1)), NOBODY);
     assert_eq!(bench.finish(1), [2]);
-    assert_eq!(bench.tell(Event::Failed { attempt: AttemptId(2) }), [2]);
+    assert_eq!(started(&bench.failed(2)), [2]);
     bench.finish(3);
-    assert_eq!(bench.0.counts().used, ComputeResources::default());
+    assert_eq!(bench.scheduler.counts().used, ComputeResources::default());
 }
 
 #[test]
-fn a_run_that_needs_more_than_the_node_has_runs_alone() {
-    let mut bench = Bench::new(4, 100, 1000);
-    assert_eq!(bench.submit(1, 500, 0), [1]);
-    assert_eq!(bench.submit(2, 1, 0), NOBODY);
+fn a_run_whose_default_limit_exceeds_the_node_runs_alone() {
+    let default_limits = Some(Resources { memory_bytes: 500 * GIB, ..Resources::default() });
+    let mut bench = Bench::new(roomy(4).offering(ExecutorOffer { default_limits, ..offer(&[]) }));
+    assert_eq!(started(&bench.submit_with(1, &[])), [1]);
+    assert_eq!(bench.ask(2, "memory", "1GiB"), NOBODY);
     assert_eq!(bench.finish(1), [2]);
 }
 
 #[test]
 fn a_device_has_one_owner_and_who_waits_for_it_holds_up_nobody_else() {
-    let mut bench = Bench::with_devices(100);
-    let with = |count| ComputeResources { devices: devices(count), ..ComputeResources::default() };
-    assert_eq!(bench.submit_with(1, with(2)), [1]);
-    assert_eq!(bench.submit_with(2, with(1)), NOBODY);
-    assert_eq!(bench.submit_with(3, with(1)), NOBODY);
-    // More often than a run that waits for memory may be overtaken.
-    for number in 10..12 + u64::from(OVERTAKEN_MAX) {
-        assert_eq!(bench.submit(number, 1, 0), [number]);
-        assert_eq!(bench.finish(number - 8), NOBODY);
+    for (name, value) in [("memory", "1GiB"), ("fpga", "1")] {
+        let mut bench = Bench::with_devices(100);
+        assert_eq!(bench.ask(1, "gpu", "2"), [1]);
+        assert_eq!(bench.ask(2, "gpu", "1"), NOBODY);
+        assert_eq!(bench.ask(3, "gpu", "1"), NOBODY);
+        // More often than a run may be overtaken.
+        for number in 10..12 + 2 * u64::from(OVERTAKEN_MAX) {
+            assert_eq!(bench.ask(number, name, value), [number]);
+            assert_eq!(bench.finish(number - 8), NOBODY);
+        }
+        assert_eq!(bench.finish(1), [2, 3]);
     }
-    assert_eq!(bench.0.counts().used.devices, devices(2));
-    assert_eq!(bench.finish(1), [2, 3]);
 }
 
 #[test]
 fn a_free_slot_is_used_however_many_runs_wait_for_a_device() {
-    let with_device = ComputeResources { devices: devices(1), ..resources(0, 0) };
-    let capacity = ComputeResources { devices: devices(1), ..resources(100, 0) };
-    let (queue_max, operations_max) = (5000, 5000);
-    let config = SchedulerConfig { slots: 3, capacity, queue_max, operations_max, ..CONFIG };
-    let mut bench = Bench(Scheduler::new(config));
-    assert_eq!(bench.submit_with(1, with_device), [1]);
+    let mut bench = Bench::with_devices(3);
+    assert_eq!(bench.ask(1, "fpga", "1"), [1]);
     for number in 2..3000 {
-        assert_eq!(bench.submit_with(number, with_device), NOBODY);
+        assert_eq!(bench.ask(number, "fpga", "1"), NOBODY);
     }
-    assert_eq!(bench.submit(3000, 60, 0), [3000]);
-    assert_eq!(bench.submit(3001, 60, 0), NOBODY);
-    assert_eq!(bench.submit(3002, 40, 0), [3002], "it overtakes the one that lacks memory");
+    assert_eq!(bench.ask(3000, "memory", "60GiB"), [3000]);
+    assert_eq!(bench.ask(3001, "memory", "60GiB"), NOBODY);
+    assert_eq!(bench.ask(3002, "memory", "30GiB"), [3002], "it overtakes the larger one");
     assert_eq!(bench.finish(1), [2]);
 }
 
 #[test]
-fn peers_get_the_slots_that_runs_without_a_device_leave_free() {
-    let mut bench = Bench::with_devices(2);
-    let none = ComputeResources::default();
-    let both = ComputeResources { devices: devices(2), ..none };
-    assert_eq!(bench.submit_with(1, both), [1]);
-    for number in 2..7 {
-        assert_eq!(bench.submit_with(number, both), NOBODY);
-    }
-    assert_eq!(bench.0.count_waiting_for_slot(), 0);
-    assert_eq!(bench.submit_from(true, 10, none), [10]);
-    // One may wait for a slot. The others are refused.
-    for (number, resources) in [(11, none), (12, none), (13, both)] {
-        assert_eq!(bench.submit_from(true, number, resources), NOBODY);
-        assert_eq!((bench.0.counts().queued, bench.0.count_waiting_for_slot()), (6, 1));
-    }
+fn a_run_of_a_peer_is_refused_unless_it_can_start() {
+    let mut bench = Bench::with_devices(3);
+    let mut from_peer = |number, properties: &[(&str, &str)]| {
+        let request = RunRequest { is_from_peer: true, ..bench.request_with(number, properties) };
+        let effects = bench.send(number, request);
+        assert_eq!(bench.scheduler.counts().queued, 0);
+        effects != [refuse(number, RefuseReason::Overloaded)]
+    };
+    assert!(from_peer(1, &[("gpu", "1"), ("memory", "60GiB")]));
+    assert!(!from_peer(2, &[("gpu", "2")]) && !from_peer(3, &[("memory", "60GiB")]));
+    assert!(from_peer(4, &[("gpu", "1")]) && from_peer(5, &[]));
+    assert!(!from_peer(6, &[]), "no slot is free");
 }
 
 #[test]
-fn no_run_of_a_peer_waits_for_a_device_here() {
-    let mut bench = Bench::with_devices(4);
-    let with = |count| ComputeResources { devices: devices(count), ..resources(1, 0) };
-    assert_eq!(bench.submit_from(true, 1, with(1)), [1]);
-    assert_eq!(bench.submit_from(true, 2, with(2)), NOBODY);
-    assert_eq!(bench.0.counts().queued, 0, "it is refused");
-    assert_eq!(bench.submit_from(true, 3, with(1)), [3]);
-    // A client's run waits, and is the next to get a device.
-    assert_eq!(bench.submit_with(4, with(2)), NOBODY);
-    assert_eq!(bench.finish(1), NOBODY);
-    assert_eq!(bench.submit_from(true, 5, with(1)), NOBODY);
-    assert_eq!(bench.0.counts().queued, 1);
-    assert_eq!(bench.finish(2), [4]);
+fn a_measured_size_is_reserved_the_next_time() {
+    let mut bench = Bench::new(roomy(8));
+    bench.ask_learned(1);
+    let measured = Some(ActionSize { memory_bytes: 35 * GIB, ..ActionSize::default() });
+    bench.tell(Event::Finished { attempt: AttemptId(1), measured });
+    let starts: Vec<_> = (2..5).flat_map(|number| started(&bench.ask_learned(number))).collect();
+    assert_eq!(starts, [2, 3]);
+    let waiting = bench.scheduler.summary().waiting;
+    assert!(waiting[0].reason.ends_with("of memory free"), "{waiting:?}");
 }
 
 #[test]
-fn a_run_that_needs_many_devices_gets_them_in_the_end() {
-    let mut bench = Bench::with_devices(100);
-    let with = |count| ComputeResources { devices: devices(count), ..ComputeResources::default() };
-    assert_eq!(bench.submit_with(1, with(1)), [1]);
-    assert_eq!(bench.submit_with(2, with(2)), NOBODY);
-    let mut run = 1;
-    for number in 0..u64::from(OVERTAKEN_MAX) {
-        assert_eq!(bench.submit_with(10 + number, with(1)), [10 + number]);
-        // The one before ends: one device is always in use.
-        bench.finish(run);
-        run += 1;
-    }
-    assert_eq!(bench.submit_with(200, with(1)), NOBODY);
-    assert_eq!(bench.submit(201, 1, 0), [201]);
-    assert_eq!(bench.finish(run), [2]);
+fn a_run_that_is_killed_for_memory_gets_twice_as_much_until_it_has_the_node() {
+    let mut bench = Bench::new(roomy(8));
+    let killed = |gibibytes| Failure::OutOfMemory { peak_bytes: gibibytes * GIB };
+    let retried = Effect::RetryWithMoreMemory { operation: OperationId(1) };
+    bench.ask_learned(1);
+    assert_eq!(bench.ask(2, "memory", "30GiB"), [2]);
+    assert_eq!(bench.failed_by(1, killed(20)), [retried.clone(), run(3, 1, 1)]);
+    assert_eq!(bench.failed_by(3, killed(20)), [retried], "it does not fit beside the other");
+    assert_eq!(bench.finish(2), [1]);
+    assert_eq!(bench.failed_by(4, killed(99)), [complete(1)], "with the error of that attempt");
 }
 
 #[test]
-fn who_waits_for_one_kind_of_device_keeps_no_other_kind() {
-    let other = DeviceCounts::of_one_property(1, 1);
-    let with = |devices| ComputeResources { devices, ..ComputeResources::default() };
-    let capacity = with(devices(1).plus(other));
-    let mut bench = Bench(Scheduler::new(SchedulerConfig { slots: 100, capacity, ..CONFIG }));
-    assert_eq!(bench.submit_with(1, with(devices(1))), [1]);
-    assert_eq!(bench.submit_with(2, with(devices(1))), NOBODY);
-    for number in 0..=u64::from(OVERTAKEN_MAX) {
-        assert_eq!(bench.submit_with(10 + number, with(other)), [10 + number]);
-        assert_eq!(bench.finish(2 + number), NOBODY);
+fn retries_for_memory_have_a_limit() {
+    let mut offer = offer(&[]);
+    offer.capacity.as_mut().unwrap().memory_bytes = u64::MAX;
+    let mut bench = Bench::new(roomy(1).offering(offer));
+    bench.ask_learned(1);
+    let killed = Failure::OutOfMemory { peak_bytes: 1 };
+    for attempt in 1..=u64::from(MEMORY_RETRIES_MAX) {
+        assert_eq!(started(&bench.failed_by(attempt, killed)), [1]);
     }
-    assert_eq!(bench.finish(1), [2]);
+    assert_eq!(bench.failed_by(u64::from(MEMORY_RETRIES_MAX) + 1, killed), [complete(1)]);
 }

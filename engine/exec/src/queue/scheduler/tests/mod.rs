@@ -1,24 +1,32 @@
-//! Tests of single rules of the scheduler. `random_events` and `cluster` test them together.
+//! Tests of single rules of the scheduler and its dispatcher. `random_events` and the simulation of
+//! the queue test them together.
 
-pub(crate) mod capacity;
-pub(crate) mod cluster;
-pub(crate) mod forwarding;
-pub(crate) mod random_events;
+mod capacity;
+mod forwarding;
+mod order;
+mod pools;
+mod random_events;
 
 use crate::{
-    action::devices::DeviceCounts,
-    queue::scheduler::{
-        ComputeResources, FAILED_ATTEMPTS_MAX, Scheduler, SchedulerConfig,
-        event::{
-            ActionKey, AttemptId, Effect, Event,
-            ExecutionStage::{self, Executing, Queued},
-            FailReason::{self, Abandoned, Cancelled, WorkerFailed},
-            FairShareGroup, NodeFeatures, OperationId, RefuseReason,
+    action::{offer::Offer, platform_properties::tests::platform_of},
+    queue::{
+        dispatcher::QueueConfig,
+        scheduler::{
+            ComputeResources, Scheduler, SchedulerConfig,
+            event::{
+                ActionKey, AttemptId, Effect, Event,
+                ExecutionStage::{self, Executing, Queued},
+                FailReason::{self, Abandoned, Cancelled, WorkerFailed},
+                OperationId, RefuseReason, RunRequest,
+            },
+            retry::{FAILED_ATTEMPTS_MAX, Failure},
         },
     },
+    sizes::SizeKeys,
 };
 use base::digest::HASH_BYTES;
-use std::time::Duration;
+use proto::node::{ExecutorOffer, Resources};
+use std::{sync::Arc, time::Duration};
 
 const A: u8 = 1;
 const B: u8 = 2;
@@ -27,17 +35,77 @@ const D: u8 = 4;
 const SHARED: bool = true;
 const ALONE: bool = false;
 
-const CONFIG: SchedulerConfig = SchedulerConfig {
-    slots: 1,
-    capacity: ComputeResources { memory_bytes: 0, cpu_millis: 0, devices: DeviceCounts::NONE },
-    accept_ahead: 1,
-    queue_max: 8,
-    operations_max: 16,
-    abandon_after: Duration::from_secs(60),
-    finish_abandoned: true,
-    remember_ended: Duration::from_secs(600),
-    ended_max: 8,
-};
+const GIB: u64 = 1 << 30;
+const POOL_WAIT: Duration = Duration::from_secs(600);
+
+/// An x86-64 node with 100 GiB, 4 CPUs and these entries of `execution.platform`.
+pub(crate) fn offer(properties: &[&str]) -> ExecutorOffer {
+    let capacity = Resources { memory_bytes: 100 * GIB, cpu_millis: 4000, devices: Vec::new() };
+    ExecutorOffer {
+        os: "linux".to_owned(),
+        isa: "x86-64".to_owned(),
+        properties: properties.iter().map(ToString::to_string).collect(),
+        capacity: Some(capacity),
+        ..ExecutorOffer::default()
+    }
+}
+
+/// A node with one slot.
+pub(crate) fn config() -> SchedulerConfig {
+    SchedulerConfig {
+        node_id: "own".into(),
+        offer: None,
+        slots: 1,
+        capacity: ComputeResources::default(),
+        forwards: true,
+        queue: QueueConfig { pool_wait: POOL_WAIT, ..QueueConfig::default() },
+        queue_max: 8,
+        operations_max: 16,
+        abandon_after: Duration::from_secs(60),
+        finish_abandoned: true,
+        remember_ended: Duration::from_secs(600),
+        ended_max: 8,
+    }
+    .offering(offer(&[]))
+}
+
+/// With limits that no test reaches.
+fn roomy(slots: usize) -> SchedulerConfig {
+    SchedulerConfig { slots, queue_max: 5000, operations_max: 5000, ended_max: 5000, ..config() }
+}
+
+impl SchedulerConfig {
+    pub(crate) fn offering(self, offer: ExecutorOffer) -> Self {
+        let capacity = Offer::decode(&offer).unwrap().capacity();
+        Self { offer: Some(offer), capacity, ..self }
+    }
+}
+
+/// A client's request for the action with this number.
+pub(crate) fn request(action: u64) -> RunRequest {
+    let mut bytes = [0; HASH_BYTES];
+    bytes[..8].copy_from_slice(&action.to_le_bytes());
+    RunRequest {
+        action: ActionKey(bytes),
+        priority: 0,
+        caller: 0,
+        build: 0,
+        joinable: SHARED,
+        is_from_peer: false,
+        platform: Arc::default(),
+        size_keys: SizeKeys::default(),
+        declared: Some(ComputeResources::default()),
+    }
+}
+
+/// The operations that start.
+fn started(effects: &[Effect]) -> Vec<u64> {
+    let started = effects.iter().filter_map(|effect| match effect {
+        Effect::Start { operation, .. } => Some(operation.0),
+        _ => None,
+    });
+    started.collect()
+}
 
 /// A scheduler with a clock that the test controls.
 struct Bench {
@@ -60,29 +128,24 @@ impl Bench {
     }
 
     fn submit_as(&mut self, operation: u64, action: u8, prio: i32, joinable: bool) -> Vec<Effect> {
-        self.submit_for(FairShareGroup::default(), (operation, action), prio, joinable)
+        self.send(operation, RunRequest { priority: prio, joinable, ..request(action.into()) })
     }
 
-    fn submit_for(
-        &mut self,
-        group: FairShareGroup,
-        (operation, action): (u64, u8),
-        prio: i32,
-        joinable: bool,
-    ) -> Vec<Effect> {
-        let (operation, action) = (OperationId(operation), key(action));
-        let (locality, forwarded) = (0, false);
-        self.tell(Event::Submit {
-            operation,
-            action,
-            priority: prio,
-            joinable,
-            locality,
-            forwarded,
-            group,
-            resources: ComputeResources::default(),
-            features: NodeFeatures::default(),
-        })
+    fn send(&mut self, operation: u64, request: RunRequest) -> Vec<Effect> {
+        self.tell(Event::Submit { operation: OperationId(operation), request })
+    }
+
+    /// A request with these platform properties, as this node prepares it.
+    fn request_with(&self, action: u64, properties: &[(&str, &str)]) -> RunRequest {
+        let platform = platform_of(properties);
+        let offer = self.scheduler.config.offer.as_ref().and_then(Offer::decode);
+        let declared = offer.and_then(|offer| offer.admit(&platform).ok()).map(|one| one.declared);
+        RunRequest { platform: platform.into(), declared, ..request(action) }
+    }
+
+    /// Submits the action with the operation's number.
+    fn submit_with(&mut self, operation: u64, properties: &[(&str, &str)]) -> Vec<Effect> {
+        self.send(operation, self.request_with(operation, properties))
     }
 
     fn stage(&mut self, run: u64, stage: ExecutionStage) -> Vec<Effect> {
@@ -90,11 +153,15 @@ impl Bench {
     }
 
     fn finished(&mut self, run: u64) -> Vec<Effect> {
-        self.tell(Event::Finished { attempt: AttemptId(run) })
+        self.tell(Event::Finished { attempt: AttemptId(run), measured: None })
     }
 
     fn failed(&mut self, run: u64) -> Vec<Effect> {
-        self.tell(Event::Failed { attempt: AttemptId(run) })
+        self.failed_by(run, Failure::Worker)
+    }
+
+    fn failed_by(&mut self, run: u64, failure: Failure) -> Vec<Effect> {
+        self.tell(Event::Failed { attempt: AttemptId(run), failure })
     }
 
     fn cancel(&mut self, operation: u64) -> Vec<Effect> {
@@ -128,7 +195,7 @@ impl Bench {
 }
 
 fn key(action: u8) -> ActionKey {
-    ActionKey([action; HASH_BYTES])
+    request(action.into()).action
 }
 
 fn publish(operation: u64, stage: ExecutionStage) -> Effect {
@@ -165,7 +232,7 @@ fn forget(operation: u64) -> Effect {
 
 #[test]
 fn an_operation_is_queued_then_executing_then_complete() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     assert_eq!(bench.submit(1, A), [publish(1, Queued), run(1, 1, A)]);
     assert_eq!(bench.stage(1, Executing), [publish(1, Executing)]);
     assert!(!bench.scheduler.is_idle());
@@ -175,7 +242,7 @@ fn an_operation_is_queued_then_executing_then_complete() {
 
 #[test]
 fn a_stage_is_published_once() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     assert_eq!(bench.stage(1, Queued), []);
     bench.stage(1, Executing);
@@ -184,7 +251,7 @@ fn a_stage_is_published_once() {
 
 #[test]
 fn the_queue_goes_by_priority_then_arrival() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     for (operation, priority) in [(2, 5), (3, 0), (4, -7), (5, 0), (6, i32::MIN), (7, i32::MAX)] {
         bench.submit_as(operation, u8::try_from(operation).unwrap(), priority, SHARED);
@@ -193,55 +260,8 @@ fn the_queue_goes_by_priority_then_arrival() {
 }
 
 #[test]
-fn groups_get_slots_in_turn() {
-    let config = SchedulerConfig { queue_max: 100, operations_max: 100, ended_max: 100, ..CONFIG };
-    let mut bench = Bench::new(config);
-    let [large, small, late] = [1, 2, 3].map(FairShareGroup);
-    let ask = |bench: &mut Bench, group, operations: std::ops::Range<u8>| {
-        for operation in operations {
-            bench.submit_for(group, (operation.into(), operation), 0, SHARED);
-        }
-    };
-    ask(&mut bench, large, 0..20);
-    ask(&mut bench, small, 20..23);
-    assert_eq!(bench.completed(1..=8), [0, 1, 20, 2, 21, 3, 22, 4]);
-    ask(&mut bench, late, 23..25);
-    ask(&mut bench, large, 25..26);
-    assert_eq!(bench.completed(9..=13), [5, 23, 6, 24, 7]);
-    assert_eq!(bench.completed(14..=26), [8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 25]);
-}
-
-#[test]
-fn a_cancelled_run_costs_its_group_no_turn() {
-    let config = SchedulerConfig { queue_max: 100, operations_max: 100, ended_max: 100, ..CONFIG };
-    let mut bench = Bench::new(config);
-    let [first, second] = [1, 2].map(FairShareGroup);
-    for operation in 0..20 {
-        bench.submit_for(first, (operation.into(), operation), 0, SHARED);
-    }
-    (1..20).for_each(|operation| _ = bench.cancel(operation));
-    bench.submit_for(second, (20, 20), 0, SHARED);
-    bench.submit_for(second, (21, 21), 0, SHARED);
-    bench.submit_for(first, (22, 22), 0, SHARED);
-    assert_eq!(bench.completed_in_order(4), [0, 20, 22, 21]);
-}
-
-#[test]
-fn a_run_gets_the_earliest_turn_of_its_operations() {
-    let config = SchedulerConfig { queue_max: 100, operations_max: 100, ended_max: 100, ..CONFIG };
-    let mut bench = Bench::new(config);
-    for operation in 0..9 {
-        bench.submit_for(FairShareGroup(1), (operation.into(), operation), 0, SHARED);
-    }
-    bench.submit_for(FairShareGroup(2), (100, 8), 0, SHARED);
-    let order = bench.completed_in_order(3);
-    assert_eq!((order[0], order[1]), (0, 1));
-    assert!([8, 100].contains(&order[2]), "{order:?}");
-}
-
-#[test]
 fn no_more_runs_than_slots_are_started() {
-    let mut bench = Bench::new(SchedulerConfig { slots: 2, ..CONFIG });
+    let mut bench = Bench::new(SchedulerConfig { slots: 2, ..config() });
     assert_eq!(bench.submit(1, A), [publish(1, Queued), run(1, 1, A)]);
     assert_eq!(bench.submit(2, B), [publish(2, Queued), run(2, 2, B)]);
     assert_eq!(bench.submit(3, C), [publish(3, Queued)]);
@@ -250,7 +270,7 @@ fn no_more_runs_than_slots_are_started() {
 
 #[test]
 fn operations_of_the_same_action_share_a_run() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     assert_eq!(bench.submit(2, A), [publish(2, Queued)]);
     assert_eq!(bench.stage(1, Executing), [publish(1, Executing), publish(2, Executing)]);
@@ -260,7 +280,7 @@ fn operations_of_the_same_action_share_a_run() {
 
 #[test]
 fn a_finished_run_is_not_joined() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     bench.finished(1);
     assert_eq!(bench.submit(2, A), [publish(2, Queued), run(2, 2, A)]);
@@ -268,7 +288,7 @@ fn a_finished_run_is_not_joined() {
 
 #[test]
 fn an_uncacheable_operation_shares_no_run() {
-    let mut bench = Bench::new(SchedulerConfig { slots: 4, ..CONFIG });
+    let mut bench = Bench::new(SchedulerConfig { slots: 4, ..config() });
     assert_eq!(bench.submit_as(1, A, 0, ALONE), [publish(1, Queued), run(1, 1, A)]);
     assert_eq!(bench.submit_as(2, A, 0, SHARED), [publish(2, Queued), run(2, 2, A)]);
     assert_eq!(bench.submit_as(3, A, 0, ALONE), [publish(3, Queued), run(3, 3, A)]);
@@ -279,7 +299,7 @@ fn an_uncacheable_operation_shares_no_run() {
 
 #[test]
 fn a_waiting_run_is_as_urgent_as_its_most_urgent_operation() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     bench.submit_as(2, B, 5, SHARED);
     bench.submit_as(3, C, 1, SHARED);
@@ -290,7 +310,7 @@ fn a_waiting_run_is_as_urgent_as_its_most_urgent_operation() {
 
 #[test]
 fn a_cancelled_operation_takes_its_priority_with_it() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     bench.submit_as(2, B, 5, SHARED);
     bench.submit_as(3, C, 1, SHARED);
@@ -301,7 +321,7 @@ fn a_cancelled_operation_takes_its_priority_with_it() {
 
 #[test]
 fn a_full_queue_refuses_new_runs_but_not_joining_operations() {
-    let mut bench = Bench::new(SchedulerConfig { queue_max: 1, ..CONFIG });
+    let mut bench = Bench::new(SchedulerConfig { queue_max: 1, ..config() });
     bench.submit(1, A);
     bench.submit(2, B);
     assert_eq!(bench.submit(3, C), [refuse(3, RefuseReason::Overloaded)]);
@@ -313,14 +333,14 @@ fn a_full_queue_refuses_new_runs_but_not_joining_operations() {
 
 #[test]
 fn without_a_queue_a_free_slot_is_still_used() {
-    let mut bench = Bench::new(SchedulerConfig { queue_max: 0, ..CONFIG });
+    let mut bench = Bench::new(SchedulerConfig { queue_max: 0, ..config() });
     assert_eq!(bench.submit(1, A), [publish(1, Queued), run(1, 1, A)]);
     assert_eq!(bench.submit(2, B), [refuse(2, RefuseReason::Overloaded)]);
 }
 
 #[test]
 fn too_many_live_operations_are_refused_even_if_they_could_join() {
-    let mut bench = Bench::new(SchedulerConfig { operations_max: 2, ..CONFIG });
+    let mut bench = Bench::new(SchedulerConfig { operations_max: 2, ..config() });
     bench.submit(1, A);
     bench.submit(2, A);
     assert_eq!(bench.submit(3, A), [refuse(3, RefuseReason::Overloaded)]);
@@ -330,7 +350,7 @@ fn too_many_live_operations_are_refused_even_if_they_could_join() {
 
 #[test]
 fn a_repeated_submit_of_a_live_operation_has_no_effect() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     assert_eq!(bench.submit(1, A), []);
     assert_eq!(bench.submit(1, B), []);
@@ -339,7 +359,7 @@ fn a_repeated_submit_of_a_live_operation_has_no_effect() {
 
 #[test]
 fn a_run_that_is_handed_back_keeps_its_place_and_gets_a_new_attempt() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     bench.submit(2, B);
     bench.stage(1, Executing);
@@ -354,7 +374,7 @@ fn a_run_that_is_handed_back_keeps_its_place_and_gets_a_new_attempt() {
 
 #[test]
 fn a_run_that_is_handed_back_too_often_fails() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     bench.submit(2, A);
     bench.submit(3, B);
@@ -369,7 +389,7 @@ fn a_run_that_is_handed_back_too_often_fails() {
 
 #[test]
 fn a_queued_run_ends_with_its_last_operation() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     bench.submit(2, B);
     bench.submit(3, B);
@@ -383,7 +403,7 @@ fn a_queued_run_ends_with_its_last_operation() {
 #[test]
 fn a_run_is_killed_with_its_last_operation_and_keeps_its_slot_until_it_ends() {
     for let_go in [Bench::finished, Bench::failed] {
-        let mut bench = Bench::new(CONFIG);
+        let mut bench = Bench::new(config());
         bench.submit(1, A);
         bench.submit(2, A);
         assert_eq!(bench.cancel(1), [fail(1, Cancelled)]);
@@ -398,7 +418,7 @@ fn a_run_is_killed_with_its_last_operation_and_keeps_its_slot_until_it_ends() {
 
 #[test]
 fn a_node_with_a_dying_run_is_not_idle() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     bench.cancel(1);
     assert!(!bench.scheduler.is_idle());
@@ -408,7 +428,7 @@ fn a_node_with_a_dying_run_is_not_idle() {
 
 #[test]
 fn events_for_unknown_or_ended_ids_have_no_effect() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     bench.finished(1);
     for id in [0, 1, 2, u64::MAX] {
@@ -418,17 +438,17 @@ fn events_for_unknown_or_ended_ids_have_no_effect() {
         assert_eq!(bench.stage(id, Executing), []);
         bench.listeners(id, 0);
     }
-    assert_eq!(bench.tick_after(CONFIG.abandon_after), []);
+    assert_eq!(bench.tick_after(config().abandon_after), []);
 }
 
 #[test]
 fn a_queued_operation_without_listeners_is_cancelled() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     bench.submit(2, B);
     bench.submit(3, B);
     bench.listeners(2, 0);
-    let almost = CONFIG.abandon_after - Duration::from_nanos(1);
+    let almost = config().abandon_after - Duration::from_nanos(1);
     assert_eq!(bench.tick_after(almost), []);
     bench.listeners(2, 0);
     assert_eq!(bench.tick_after(Duration::from_nanos(1)), [fail(2, Abandoned)]);
@@ -437,15 +457,15 @@ fn a_queued_operation_without_listeners_is_cancelled() {
 
 #[test]
 fn a_listener_that_comes_back_in_time_keeps_its_operation() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     bench.submit(2, B);
     bench.listeners(2, 0);
-    bench.now += CONFIG.abandon_after;
+    bench.now += config().abandon_after;
     bench.listeners(2, 1);
     assert_eq!(bench.tick_after(Duration::ZERO), []);
     bench.listeners(2, 0);
-    assert_eq!(bench.tick_after(CONFIG.abandon_after), [fail(2, Abandoned)]);
+    assert_eq!(bench.tick_after(config().abandon_after), [fail(2, Abandoned)]);
 }
 
 #[test]
@@ -453,59 +473,59 @@ fn a_running_action_goes_on_without_listeners_only_if_its_result_can_be_cached()
     for (joinable, finish_abandoned, goes_on) in
         [(SHARED, true, true), (ALONE, true, false), (SHARED, false, false), (ALONE, false, false)]
     {
-        let mut bench = Bench::new(SchedulerConfig { finish_abandoned, ..CONFIG });
+        let mut bench = Bench::new(SchedulerConfig { finish_abandoned, ..config() });
         bench.submit_as(1, A, 0, joinable);
         bench.stage(1, Executing);
         bench.listeners(1, 0);
-        assert_eq!(bench.tick_after(CONFIG.abandon_after / 2), [], "the client may come back");
+        assert_eq!(bench.tick_after(config().abandon_after / 2), [], "the client may come back");
         let (then, ends) = match goes_on {
             true => (vec![], vec![complete(1)]),
             false => (vec![kill(1), fail(1, Abandoned)], vec![]),
         };
-        assert_eq!(bench.tick_after(CONFIG.abandon_after / 2), then);
+        assert_eq!(bench.tick_after(config().abandon_after / 2), then);
         assert_eq!(bench.finished(1), ends);
     }
 }
 
 #[test]
 fn a_run_with_one_listener_left_goes_on() {
-    let mut bench = Bench::new(SchedulerConfig { finish_abandoned: false, ..CONFIG });
+    let mut bench = Bench::new(SchedulerConfig { finish_abandoned: false, ..config() });
     bench.submit(1, A);
     bench.submit(2, A);
     bench.listeners(1, 0);
-    assert_eq!(bench.tick_after(CONFIG.abandon_after), [fail(1, Abandoned)]);
+    assert_eq!(bench.tick_after(config().abandon_after), [fail(1, Abandoned)]);
     assert_eq!(bench.finished(1), [complete(2)]);
 }
 
 #[test]
 fn an_ended_operation_is_forgotten_after_some_time() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     bench.finished(1);
-    assert_eq!(bench.tick_after(CONFIG.remember_ended / 2), []);
+    assert_eq!(bench.tick_after(config().remember_ended / 2), []);
     bench.submit(2, B);
     bench.cancel(2);
-    assert_eq!(bench.tick_after(CONFIG.remember_ended / 2), [forget(1)]);
-    assert_eq!(bench.tick_after(CONFIG.remember_ended / 2), [forget(2)]);
-    assert_eq!(bench.tick_after(CONFIG.remember_ended), []);
+    assert_eq!(bench.tick_after(config().remember_ended / 2), [forget(1)]);
+    assert_eq!(bench.tick_after(config().remember_ended / 2), [forget(2)]);
+    assert_eq!(bench.tick_after(config().remember_ended), []);
 }
 
 #[test]
 fn the_oldest_of_too_many_ended_operations_is_forgotten() {
-    let mut bench = Bench::new(SchedulerConfig { ended_max: 1, ..CONFIG });
+    let mut bench = Bench::new(SchedulerConfig { ended_max: 1, ..config() });
     bench.submit(1, A);
     assert_eq!(bench.finished(1), [complete(1)]);
     bench.submit(2, B);
     assert_eq!(bench.finished(2), [complete(2), forget(1)]);
 
-    let mut bench = Bench::new(SchedulerConfig { ended_max: 0, ..CONFIG });
+    let mut bench = Bench::new(SchedulerConfig { ended_max: 0, ..config() });
     bench.submit(1, A);
     assert_eq!(bench.finished(1), [complete(1), forget(1)]);
 }
 
 #[test]
 fn a_draining_node_ends_queued_runs_and_finishes_running_ones() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     bench.submit(2, B);
     bench.submit_as(3, C, -1, ALONE);
@@ -522,7 +542,7 @@ fn a_draining_node_ends_queued_runs_and_finishes_running_ones() {
 
 #[test]
 fn a_draining_node_does_not_restart_a_failed_run() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     bench.tell(Event::Drain);
     assert_eq!(bench.failed(1), [fail(1, FailReason::Draining)]);
@@ -531,7 +551,7 @@ fn a_draining_node_does_not_restart_a_failed_run() {
 
 #[test]
 fn a_clock_that_steps_back_does_no_harm() {
-    let mut bench = Bench::new(CONFIG);
+    let mut bench = Bench::new(config());
     bench.submit(1, A);
     bench.submit(2, B);
     bench.listeners(2, 0);

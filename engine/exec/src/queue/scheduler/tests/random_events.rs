@@ -2,15 +2,16 @@
 //! on purpose: it searches where the scheduler keeps order.
 
 use crate::queue::scheduler::{
-    ComputeResources, FAILED_ATTEMPTS_MAX, ForwardingCounts, Scheduler, SchedulerConfig,
-    SchedulerCounts,
+    ComputeResources, ForwardingCounts, Scheduler, SchedulerConfig, SchedulerCounts,
     event::{
         ActionKey, AttemptId, Effect, Event,
         ExecutionStage::{self, Executing, Queued},
-        FailReason, NodeFeatures, OperationId, RefuseReason,
+        FailReason, OperationId, RefuseReason, RunRequest,
     },
-    tests::{ALONE, CONFIG, SHARED, key},
+    retry::{FAILED_ATTEMPTS_MAX, Failure},
+    tests::{ALONE, SHARED, config, request},
 };
+use base::random::SeededRandom;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -18,18 +19,6 @@ use std::{
 
 const SEEDS: u64 = 50;
 const EVENTS: u64 = 2000;
-
-/// xorshift64: the same history for the same seed, everywhere.
-pub(crate) struct Rng(pub(crate) u64);
-
-impl Rng {
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % bound
-    }
-}
 
 /// What the model knows of a live operation.
 struct Known {
@@ -50,7 +39,7 @@ struct Group {
 struct Model {
     scheduler: Scheduler,
     config: SchedulerConfig,
-    rng: Rng,
+    rng: SeededRandom,
     now: Duration,
     draining: bool,
     submitted: u64,
@@ -67,13 +56,13 @@ struct Model {
 
 impl Model {
     fn new(seed: u64) -> Self {
-        let mut rng = Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+        let mut rng = SeededRandom::new(seed);
         let config = SchedulerConfig {
             slots: 1 + usize::try_from(rng.below(4)).unwrap(),
             queue_max: usize::try_from(rng.below(8)).unwrap(),
             operations_max: 1 + usize::try_from(rng.below(24)).unwrap(),
             ended_max: usize::try_from(rng.below(12)).unwrap(),
-            ..CONFIG
+            ..config()
         };
         Self {
             scheduler: Scheduler::new(config.clone()),
@@ -103,21 +92,10 @@ impl Model {
     fn submit(&mut self) -> Event {
         self.submitted += 1;
         let operation = OperationId(self.submitted);
-        let action = key(u8::try_from(self.rng.below(10)).unwrap());
+        let action = self.rng.below(10);
         let priority = i32::try_from(self.rng.below(5)).unwrap() - 2;
         let joinable = if self.rng.below(4) == 0 { ALONE } else { SHARED };
-        let (locality, forwarded) = (0, false);
-        Event::Submit {
-            operation,
-            action,
-            priority,
-            joinable,
-            locality,
-            forwarded,
-            group: crate::queue::scheduler::event::FairShareGroup::default(),
-            resources: ComputeResources::default(),
-            features: NodeFeatures::default(),
-        }
+        Event::Submit { operation, request: RunRequest { priority, joinable, ..request(action) } }
     }
 
     fn next_event(&mut self) -> Event {
@@ -126,8 +104,8 @@ impl Model {
             0..40 => self.submit(),
             40..50 => Event::Stage { attempt: self.some_run(), stage: Executing },
             50..52 => Event::Stage { attempt: self.some_run(), stage: Queued },
-            52..68 => Event::Finished { attempt: self.some_run() },
-            68..76 => Event::Failed { attempt: self.some_run() },
+            52..68 => Event::Finished { attempt: self.some_run(), measured: None },
+            68..76 => Event::Failed { attempt: self.some_run(), failure: Failure::Worker },
             76..83 => Event::Cancel { operation: self.some_operation() },
             83..93 => {
                 let count = usize::try_from(self.rng.below(2)).unwrap();
@@ -142,14 +120,16 @@ impl Model {
         self.draining |= matches!(event, Event::Drain);
         // A slot that is given up is free for what the same event starts.
         let ending = match event {
-            Event::Finished { attempt: run } | Event::Failed { attempt: run } => self.release(run),
+            Event::Finished { attempt, .. } | Event::Failed { attempt, .. } => {
+                self.release(attempt)
+            }
             _ => None,
         };
         if let (Event::Failed { .. }, Some(group)) = (&event, ending) {
             self.groups[group].returns += 1;
         }
         let effects = self.scheduler.handle(event.clone(), self.now);
-        for &effect in &effects {
+        for effect in effects.clone() {
             self.check(&event, effect, ending, before);
         }
         if let (Event::Finished { .. }, Some(group)) = (&event, ending) {
@@ -181,7 +161,9 @@ impl Model {
             Effect::Start { attempt: run, operation, action } => {
                 self.check_run(run, operation, action)
             }
-            Effect::Forward { .. } => panic!("there are no peers"),
+            Effect::Forward { .. } | Effect::Reject { .. } | Effect::RetryWithMoreMemory { .. } => {
+                panic!("{effect:?}")
+            }
             Effect::Kill { attempt: run } => {
                 let group = self.slots[&run];
                 assert!(!self.groups[group].killed, "killed twice");
@@ -203,7 +185,7 @@ impl Model {
     }
 
     fn check_refuse(&self, event: &Event, reason: RefuseReason, before: SchedulerCounts) {
-        let &Event::Submit { action, joinable, .. } = event else {
+        let &Event::Submit { request: RunRequest { action, joinable, .. }, .. } = event else {
             panic!("refused without being submitted");
         };
         let waits =
@@ -241,7 +223,11 @@ impl Model {
             known.stage = stage;
             return;
         }
-        let &Event::Submit { operation: submitted, action, priority, joinable, .. } = event else {
+        let &Event::Submit {
+            operation: submitted,
+            request: RunRequest { action, priority, joinable, .. },
+        } = event
+        else {
             panic!("{operation:?} is published though it is not live");
         };
         assert_eq!(submitted, operation);
@@ -260,7 +246,8 @@ impl Model {
         let mut operations = self.live.values().filter(|known| known.group == group);
         assert!(operations.all(|known| known.stage == Queued), "started from another stage");
         assert_eq!(self.groups[group].action, action);
-        let first = self.waiting().first().map(|&(_, first)| first);
+        let waiting = self.live.iter().filter(|(_, one)| self.groups[one.group].attempt.is_none());
+        let first = waiting.min_by_key(|(id, one)| (one.priority, **id)).map(|(_, one)| one.group);
         assert_eq!(first, Some(group), "started before one that is more urgent");
         assert!(run > self.newest, "an attempt's id is its own");
         self.newest = run;
@@ -295,12 +282,13 @@ impl Model {
             queue_max: self.config.queue_max,
             queued: self.waiting().len(),
             executing,
-            capacity: ComputeResources::default(),
+            capacity: self.config.capacity,
             used: ComputeResources::default(),
             forwarded: 0,
             operations: self.live.len(),
             remembered: self.ended.len() - self.forgotten.len(),
             draining: self.draining,
+            paused: false,
             joined: (self.live.len() + self.ended.len() - self.groups.len()) as u64,
             forwarding: ForwardingCounts::default(),
         };
@@ -324,7 +312,7 @@ impl Model {
             }
         }
         while let Some((&run, _)) = self.slots.first_key_value() {
-            self.step(Event::Finished { attempt: run });
+            self.step(Event::Finished { attempt: run, measured: None });
         }
         assert!(self.scheduler.is_idle());
         self.now += self.config.remember_ended;
@@ -335,9 +323,10 @@ impl Model {
         let answered = self.ended.len() + self.refused.len();
         assert_eq!(answered as u64, self.submitted, "every Submit is answered and ends");
         assert_eq!(self.forgotten, self.ended, "every operation is forgotten");
-        let Scheduler { operations, runs, joinable, queue, running, ended, .. } = &self.scheduler;
+        let Scheduler { operations, runs, joinable, queued, slots, ended, .. } = &self.scheduler;
         assert!(operations.is_empty() && runs.is_empty() && joinable.is_empty());
-        assert!(queue.is_empty() && running.is_empty() && ended.is_empty());
+        assert!(queued.is_empty() && slots.len() == 0 && ended.is_empty());
+        assert!(self.scheduler.dispatcher.is_empty());
     }
 }
 

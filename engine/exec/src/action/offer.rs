@@ -1,0 +1,171 @@
+//! A node's offer: the settings that decide which actions it can run. The node checks an action
+//! against its own offer, and the owner of the queue checks it against those of all nodes.
+
+use crate::{
+    ExecError, ExecLimits,
+    action::{
+        container_images::ImageNames,
+        devices::RequestedDevices,
+        foreign_properties,
+        platform_properties::{
+            Machine, NetworkAccess, PlatformProperties, is_network_allowed, property_value,
+        },
+        resource_limits::{self, ComputeResources, ResourceLimitSettings, format_bytes},
+        sandbox_request::AllowedPrivileges,
+    },
+};
+use proto::{
+    node::{ExecutorOffer, Resources},
+    reapi::Platform,
+};
+use sandbox::CgroupLimits;
+use std::fmt;
+
+/// The property that names a pool.
+pub(crate) const POOL_PROPERTY: &str = "pool";
+/// Its spellings. An operator may declare either.
+const POOL_PROPERTIES: [&str; 2] = [POOL_PROPERTY, "Pool"];
+/// The pool of an action that names none.
+pub(crate) const DEFAULT_POOL: &str = "default";
+/// Images that the description of an offer names.
+const DESCRIBED_IMAGES_MAX: usize = 3;
+
+/// The pool of an action.
+pub(crate) fn pool_of(platform: &Platform) -> &str {
+    let named = POOL_PROPERTIES.into_iter().find_map(|name| property_value(Some(platform), name));
+    named.filter(|pool| !pool.is_empty()).unwrap_or(DEFAULT_POOL)
+}
+
+impl PlatformProperties {
+    /// Whether the settings declare a pool.
+    #[must_use]
+    pub fn declares_pool(&self) -> bool {
+        POOL_PROPERTIES.into_iter().any(|name| self.declares(name))
+    }
+}
+
+/// What a node can run.
+#[derive(Clone, Debug)]
+pub(crate) struct Offer {
+    properties: PlatformProperties,
+    devices: Vec<String>,
+    images: ImageNames,
+    network: NetworkAccess,
+    capacity: ComputeResources,
+    limits: ResourceLimitSettings,
+    is_pool_only: bool,
+}
+
+/// An action that an offer admits.
+pub(crate) struct Admitted {
+    /// Its platform, with native names in the place of foreign ones.
+    pub(crate) platform: Platform,
+    /// What it reserves; 0 where the learned size applies.
+    pub(crate) declared: ComputeResources,
+}
+
+impl Offer {
+    /// The offer of this node, as it travels.
+    pub(crate) fn encode(limits: &ExecLimits, capacity: ComputeResources) -> ExecutorOffer {
+        let properties = &limits.platform_properties;
+        let ImageNames { named, registries } = limits.images.names();
+        let CgroupLimits { memory_bytes, cpu_millis, .. } = limits.resource_limits.default;
+        ExecutorOffer {
+            os: properties.machine.os.clone(),
+            isa: properties.machine.isa.clone(),
+            properties: properties.entries().collect(),
+            root: properties.privileges.root,
+            namespaces: properties.privileges.namespaces,
+            devices: limits.devices.limits().map(|(name, _)| name.to_owned()).collect(),
+            images: named,
+            image_registries: registries,
+            network: limits.network != NetworkAccess::Never,
+            capacity: Some(capacity.into()),
+            default_limits: Some(Resources { memory_bytes, cpu_millis, devices: Vec::new() }),
+            processes_max: limits.resource_limits.max.processes,
+            pool_only: limits.is_pool_only,
+        }
+    }
+
+    /// `None` if a property is invalid in this version.
+    pub(crate) fn decode(offer: &ExecutorOffer) -> Option<Self> {
+        let privileges = AllowedPrivileges { root: offer.root, namespaces: offer.namespaces };
+        let mut properties =
+            PlatformProperties::parse(&offer.properties).ok()?.with_privileges(privileges);
+        properties.machine = Machine { os: offer.os.clone(), isa: offer.isa.clone() };
+        let [capacity, default] = [&offer.capacity, &offer.default_limits]
+            .map(|resources| resources.as_ref().map(ComputeResources::from).unwrap_or_default());
+        let limits_of = |ComputeResources { memory_bytes, cpu_millis, .. }, processes| {
+            CgroupLimits { memory_bytes, cpu_millis, processes }
+        };
+        let (named, registries) = (offer.images.clone(), offer.image_registries.clone());
+        Some(Self {
+            properties,
+            devices: offer.devices.clone(),
+            images: ImageNames { named, registries },
+            network: if offer.network { NetworkAccess::OnRequest } else { NetworkAccess::Never },
+            capacity,
+            limits: ResourceLimitSettings {
+                default: limits_of(default, 0),
+                max: limits_of(capacity, offer.processes_max),
+            },
+            is_pool_only: offer.pool_only,
+        })
+    }
+
+    pub(crate) const fn capacity(&self) -> ComputeResources {
+        self.capacity
+    }
+
+    pub(crate) fn isa(&self) -> &str {
+        &self.properties.machine.isa
+    }
+
+    /// The pools that it names, and the default pool unless it is reserved.
+    pub(crate) fn pools(&self) -> impl Iterator<Item = &str> {
+        let named = POOL_PROPERTIES.into_iter().flat_map(|name| self.properties.values(name));
+        let default = (!self.is_pool_only).then_some(DEFAULT_POOL);
+        named.chain(default).collect::<std::collections::BTreeSet<_>>().into_iter()
+    }
+
+    pub(crate) fn serves_pool(&self, pool: &str) -> bool {
+        match pool {
+            DEFAULT_POOL => !self.is_pool_only || self.pools().any(|named| named == pool),
+            _ => POOL_PROPERTIES.into_iter().any(|name| self.properties.allows(name, pool)),
+        }
+    }
+
+    /// # Errors
+    /// `NoWorker` for what the node does not offer, `Invalid` for a malformed value.
+    pub(crate) fn admit(&self, platform: &Platform) -> Result<Admitted, ExecError> {
+        let pool = pool_of(platform);
+        let is_declared = |name: &str| self.properties.declares(name);
+        let platform = foreign_properties::translate(Some(platform), is_declared)?;
+        self.properties.check(&platform)?;
+        if !self.serves_pool(pool) {
+            let pools = self.pools().collect::<Vec<_>>().join(", ");
+            return Err(ExecError::NoWorker(format!(
+                "no worker runs actions without a pool (execution.pool_only); offered: {pools}"
+            )));
+        }
+        let native = Some(&platform);
+        resource_limits::requested_limits(native, &self.limits)?;
+        let reserved = resource_limits::declared_reservation(native, &self.limits)?;
+        is_network_allowed(native, self.network)?;
+        self.images.check(&platform)?;
+        let devices = RequestedDevices::of(native, &self.devices, self.capacity.devices).owned;
+        Ok(Admitted { platform, declared: ComputeResources { devices, ..reserved } })
+    }
+}
+
+/// For a client whose action no node admits.
+impl fmt::Display for Offer {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let memory = format_bytes(self.capacity.memory_bytes >> 20 << 20);
+        let cpus = self.capacity.cpu_millis as f64 / 1000.0;
+        write!(out, "{}, memory<={memory}, cpus<={cpus}", self.properties.describe().join(", "))?;
+        let registries = self.images.registries.iter().map(|registry| format!("{registry}/…"));
+        let images = self.images.named.iter().cloned().chain(registries);
+        images.take(DESCRIBED_IMAGES_MAX).try_for_each(|image| write!(out, ", image {image}"))
+    }
+}

@@ -1,0 +1,194 @@
+//! The executors, grouped by what they offer, and the offers of nodes that have left.
+
+use crate::{
+    action::{offer::Offer, resource_limits::ComputeResources},
+    queue::{dispatcher::tickets::TicketKey, peer::PeerId},
+};
+use base::digest::Digest;
+use prost::Message;
+use proto::node::{ExecutorOffer, SeenOffer};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+/// How long an offer is remembered after its last node has left: longer than a weekend.
+const OFFER_MEMORY: Duration = Duration::from_secs(4 * 24 * 3600);
+/// Remembered offers without a node. Beyond that, the oldest are forgotten.
+const ABSENT_OFFERS_MAX: usize = 64;
+
+/// A hash of an offer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct OfferId(u64);
+
+/// The nodes with the same offer.
+pub(super) struct OfferGroup {
+    pub(super) offer: Offer,
+    encoded: ExecutorOffer,
+    /// When it is forgotten if it has no node by then.
+    expires: Duration,
+    nodes: u32,
+    /// Nodes that take actions, and their slots.
+    pub(super) active: u32,
+    pub(super) slots: u64,
+    /// Nodes with a free slot, by their free memory and slots.
+    pub(super) free: BTreeSet<(u64, u32, PeerId)>,
+}
+
+/// Resources that are kept free for a ticket that smaller ones have overtaken too often.
+pub(super) struct Claim {
+    pub(super) ticket: TicketKey,
+    pub(super) priority: i32,
+    pub(super) needs: ComputeResources,
+}
+
+pub(super) struct Executor {
+    pub(super) offer: OfferId,
+    pub(super) slots: u32,
+    pub(super) is_store_full: bool,
+    pub(super) jobs: u32,
+    /// Set for a node of an earlier version: its actions that are no jobs here.
+    pub(super) unreported: Option<u32>,
+    pub(super) reserved: ComputeResources,
+    /// Oldest first.
+    pub(super) claims: Vec<Claim>,
+}
+
+impl Executor {
+    pub(super) const fn is_active(&self) -> bool {
+        self.slots > 0 && !self.is_store_full
+    }
+
+    pub(super) fn free_slots(&self) -> u32 {
+        self.slots.saturating_sub(self.jobs.saturating_add(self.unreported.unwrap_or(0)))
+    }
+}
+
+impl OfferGroup {
+    fn free_entry(&self, node: PeerId, executor: &Executor) -> (u64, u32, PeerId) {
+        let memory = self.offer.capacity().memory_bytes;
+        (memory.saturating_sub(executor.reserved.memory_bytes), executor.free_slots(), node)
+    }
+
+    fn count(&mut self, node: PeerId, executor: &Executor) {
+        if executor.is_active() {
+            self.active += 1;
+            self.slots += u64::from(executor.slots);
+        }
+        if executor.free_slots() > 0 {
+            self.free.insert(self.free_entry(node, executor));
+        }
+    }
+
+    fn uncount(&mut self, node: PeerId, executor: &Executor) {
+        if executor.is_active() {
+            self.active -= 1;
+            self.slots -= u64::from(executor.slots);
+        }
+        self.free.remove(&self.free_entry(node, executor));
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Executors {
+    nodes: BTreeMap<PeerId, Executor>,
+    pub(super) groups: BTreeMap<OfferId, OfferGroup>,
+    /// Changes whenever the set of offers does.
+    version: u64,
+}
+
+impl Executors {
+    pub(super) const fn version(&self) -> u64 {
+        self.version
+    }
+
+    pub(super) fn get(&self, node: PeerId) -> Option<&Executor> {
+        self.nodes.get(&node)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (PeerId, &Executor)> {
+        self.nodes.iter().map(|(node, executor)| (*node, executor))
+    }
+
+    /// The nodes of earlier versions.
+    pub(super) fn legacy(&self) -> impl Iterator<Item = PeerId> {
+        self.iter().filter_map(|(node, executor)| executor.unreported.map(|_| node))
+    }
+
+    /// Notes an offer that was last seen `absent` ago. `None` if this version can't read it.
+    pub(super) fn remember(
+        &mut self,
+        encoded: &ExecutorOffer,
+        now: Duration,
+        absent: Duration,
+    ) -> Option<OfferId> {
+        let id = OfferId(Digest::of(&encoded.encode_to_vec()).hash_prefix());
+        let expires = now + OFFER_MEMORY.saturating_sub(absent);
+        if let Some(group) = self.groups.get_mut(&id) {
+            group.expires = group.expires.max(expires);
+            return Some(id);
+        }
+        let (offer, encoded) = (Offer::decode(encoded)?, encoded.clone());
+        let free = BTreeSet::new();
+        let group = OfferGroup { offer, encoded, expires, nodes: 0, active: 0, slots: 0, free };
+        self.groups.insert(id, group);
+        self.version += 1;
+        Some(id)
+    }
+
+    /// Adds a node that has no slots yet.
+    pub(super) fn insert(&mut self, node: PeerId, offer: &ExecutorOffer, now: Duration) {
+        let Some(offer) = self.remember(offer, now, Duration::ZERO) else { return };
+        self.groups.entry(offer).and_modify(|group| group.nodes += 1);
+        let executor = Executor {
+            offer,
+            slots: 0,
+            is_store_full: false,
+            jobs: 0,
+            unreported: None,
+            reserved: ComputeResources::default(),
+            claims: Vec::new(),
+        };
+        self.nodes.insert(node, executor);
+    }
+
+    pub(super) fn remove(&mut self, node: PeerId, now: Duration) -> Option<Executor> {
+        let executor = self.nodes.remove(&node)?;
+        let group = self.groups.get_mut(&executor.offer)?;
+        group.uncount(node, &executor);
+        (group.nodes, group.expires) = (group.nodes - 1, now + OFFER_MEMORY);
+        Some(executor)
+    }
+
+    /// Changes an executor, if it exists.
+    pub(super) fn change(&mut self, node: PeerId, change: impl FnOnce(&mut Executor)) {
+        let Some(executor) = self.nodes.get_mut(&node) else { return };
+        let Some(group) = self.groups.get_mut(&executor.offer) else { return };
+        group.uncount(node, executor);
+        change(executor);
+        group.count(node, executor);
+    }
+
+    pub(super) fn expire_offers(&mut self, now: Duration) {
+        let absent = self.groups.iter().filter(|(_, group)| group.nodes == 0);
+        let mut absent: Vec<_> = absent.map(|(id, group)| (group.expires, *id)).collect();
+        absent.sort_unstable();
+        for (newer, (expires, id)) in absent.into_iter().rev().enumerate() {
+            if expires <= now || newer >= ABSENT_OFFERS_MAX {
+                self.groups.remove(&id);
+                self.version += 1;
+            }
+        }
+    }
+
+    pub(super) fn seen_offers(&self, now: Duration) -> Vec<SeenOffer> {
+        let seen = |group: &OfferGroup| SeenOffer {
+            offer: Some(group.encoded.clone()),
+            absent_seconds: match group.nodes {
+                0 => (now + OFFER_MEMORY).saturating_sub(group.expires).as_secs(),
+                _ => 0,
+            },
+        };
+        self.groups.values().map(seen).collect()
+    }
+}

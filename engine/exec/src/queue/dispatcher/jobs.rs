@@ -1,0 +1,204 @@
+//! Jobs: the slots that are granted or in use, and what is learned when they end.
+
+use crate::{
+    action::resource_limits::ComputeResources,
+    queue::{
+        dispatcher::{
+            Dispatcher,
+            classes::ClassId,
+            shares::{ShareChange, ShareKey},
+        },
+        peer::PeerId,
+        scheduler::{event::ActionKey, retry::MEMORY_GROWTH},
+    },
+    sizes::{ActionSize, SizeKeys},
+};
+use proto::node::{ActionProfile, ExecutorOffer, RunEnded, RunStarted};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct JobId(u64);
+
+/// What a ticket and a job know of their action.
+#[derive(Clone)]
+pub(super) struct Profile {
+    pub(super) key: ActionKey,
+    pub(super) is_joinable: bool,
+    pub(super) share: ShareKey,
+    pub(super) pool: Arc<str>,
+    pub(super) size_keys: SizeKeys,
+}
+
+pub(super) struct Job {
+    pub(super) action: Profile,
+    pub(super) executor: PeerId,
+    pub(super) reserved: ComputeResources,
+    /// Granted tickets that are not withdrawn.
+    pub(super) tickets: u32,
+    /// The executor's run, once it has reported the start.
+    run: Option<u64>,
+}
+
+#[derive(Default)]
+pub(super) struct Jobs {
+    all: BTreeMap<JobId, Job>,
+    by_action: BTreeSet<(ActionKey, JobId)>,
+    by_run: BTreeMap<(PeerId, u64), JobId>,
+    last_id: u64,
+}
+
+impl Jobs {
+    pub(super) fn get(&self, id: JobId) -> Option<&Job> {
+        self.all.get(&id)
+    }
+
+    pub(super) fn get_mut(&mut self, id: JobId) -> Option<&mut Job> {
+        self.all.get_mut(&id)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Job> {
+        self.all.values()
+    }
+
+    fn of_action(&self, action: ActionKey) -> impl Iterator<Item = (JobId, &Job)> {
+        let ids = self.by_action.range((action, JobId(0))..=(action, JobId(u64::MAX)));
+        ids.map(|(_, id)| (*id, &self.all[id]))
+    }
+
+    /// The jobs that a ticket of this action may join.
+    pub(super) fn joinable(&self, action: ActionKey) -> impl Iterator<Item = JobId> {
+        self.of_action(action).filter_map(|(id, job)| job.action.is_joinable.then_some(id))
+    }
+
+    /// Lets no further ticket join a run.
+    pub(super) fn close(&mut self, executor: PeerId, run: u64) {
+        if let Some(job) = self.by_run.get(&(executor, run)).and_then(|id| self.all.get_mut(id)) {
+            job.action.is_joinable = false;
+        }
+    }
+}
+
+impl Dispatcher {
+    pub(super) fn read_profile(
+        &mut self,
+        profile: ActionProfile,
+        only: Option<PeerId>,
+    ) -> (Profile, ClassId) {
+        let ActionProfile { key, joinable, caller, build, size_keys, platform } = profile;
+        let id = self.classes.find(platform.unwrap_or_default(), only);
+        let class = &self.classes.all[&id];
+        let key = key.try_into().ok().map(ActionKey);
+        let profile = Profile {
+            key: key.unwrap_or(ActionKey([0; _])),
+            is_joinable: joinable && key.is_some(),
+            share: ShareKey { pool: class.pool_hash, caller, build },
+            pool: class.pool.clone(),
+            size_keys: SizeKeys(size_keys.try_into().unwrap_or_default()),
+        };
+        (profile, id)
+    }
+
+    pub(super) fn add_executor(&mut self, node: PeerId, offer: &ExecutorOffer) {
+        self.remove_executor(node);
+        self.executors.insert(node, offer, self.now);
+    }
+
+    /// Forgets an executor and its jobs. Their tickets stay until they are withdrawn.
+    pub(super) fn remove_executor(&mut self, node: PeerId) {
+        let Some(executor) = self.executors.remove(node, self.now) else { return };
+        for claim in executor.claims {
+            self.tickets.entry(claim.ticket).and_modify(|ticket| ticket.claim = None);
+        }
+        let jobs = self.jobs.all.iter().filter(|(_, job)| job.executor == node);
+        for id in jobs.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.end_job(id);
+        }
+    }
+
+    /// Reserves a slot and resources of an executor.
+    pub(super) fn open_job(
+        &mut self,
+        action: Profile,
+        executor: PeerId,
+        reserved: ComputeResources,
+    ) -> JobId {
+        self.jobs.last_id += 1;
+        let id = JobId(self.jobs.last_id);
+        self.executors.change(executor, |executor| {
+            (executor.jobs, executor.reserved) =
+                (executor.jobs + 1, executor.reserved.plus(reserved));
+        });
+        self.shares.add(action.share, ShareChange::Started, self.now);
+        self.jobs.by_action.insert((action.key, id));
+        self.jobs.all.insert(id, Job { action, executor, reserved, tickets: 0, run: None });
+        id
+    }
+
+    /// Notes that a granted ticket is gone.
+    pub(super) fn leave_job(&mut self, id: JobId) {
+        let Some(job) = self.jobs.get_mut(id) else { return };
+        job.tickets -= 1;
+        if job.tickets == 0 && job.run.is_none() {
+            self.end_job(id);
+        }
+    }
+
+    fn end_job(&mut self, id: JobId) -> Option<Job> {
+        let job = self.jobs.all.remove(&id)?;
+        self.jobs.by_action.remove(&(job.action.key, id));
+        if let Some(run) = job.run {
+            self.jobs.by_run.remove(&(job.executor, run));
+        }
+        self.executors.change(job.executor, |executor| {
+            executor.jobs -= 1;
+            executor.reserved = executor.reserved.minus(job.reserved);
+        });
+        self.shares.add(job.action.share, ShareChange::Ended, self.now);
+        Some(job)
+    }
+
+    /// A run without a grant from this dispatcher was granted by an earlier owner, or sent by a
+    /// node of an earlier version.
+    pub(super) fn start_run(&mut self, node: PeerId, started: RunStarted) {
+        let Some(executor) = self.executors.get(node) else { return };
+        if self.jobs.by_run.contains_key(&(node, started.run)) {
+            return;
+        }
+        let capacity = self.executors.groups[&executor.offer].offer.capacity();
+        let (action, _) = self.read_profile(started.action.unwrap_or_default(), None);
+        let (key, is_joinable) = (action.key, action.is_joinable);
+        let is_awaited = |job: &Job| job.executor == node && job.run.is_none();
+        let granted = self.jobs.of_action(key).find(|(_, job)| is_awaited(job)).map(|(id, _)| id);
+        let id = granted.unwrap_or_else(|| {
+            let declared = ComputeResources::from(&started.declared.unwrap_or_default());
+            let learned = self.sizes.estimate(action.size_keys);
+            self.open_job(action, node, declared.or_learned(learned).at_most(capacity))
+        });
+        self.jobs.all.entry(id).and_modify(|job| job.run = Some(started.run));
+        self.jobs.by_run.insert((node, started.run), id);
+        if is_joinable {
+            self.join_waiting(key, id);
+        }
+    }
+
+    pub(super) fn end_run(&mut self, node: PeerId, ended: RunEnded) {
+        let id = self.jobs.by_run.get(&(node, ended.run)).copied();
+        let Some(job) = id.and_then(|id| self.end_job(id)) else { return };
+        let keys = job.action.size_keys;
+        if let Some(peak) = ended.out_of_memory_bytes {
+            let needed = peak.max(job.reserved.memory_bytes).saturating_mul(MEMORY_GROWTH);
+            self.sizes.record_out_of_memory(keys, needed);
+        } else if let Some(usage) = ended.usage {
+            let (memory_bytes, cpu_millis) = (usage.memory_bytes, usage.cpu_millis);
+            let duration = Duration::from_micros(usage.duration_micros);
+            self.sizes.record(keys, ActionSize { memory_bytes, cpu_millis, duration });
+            if self.config.is_clustered {
+                self.affinity.record(keys, node);
+            }
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Decides whether a run is queued again after a failed attempt, and with what changes.
+//!
+//! Only the node of the client retries. The operations of peers get the failure, and their nodes
+//! decide.
+
+use crate::queue::{
+    peer::PeerId,
+    scheduler::{
+        Scheduler,
+        event::{Effect, ExecutionStage, FailReason, OperationId},
+        run::{RunId, RunLocation},
+    },
+};
+use proto::node::Grant;
+
+/// Attempts that may fail before a run fails. An action that crashes its workers must not be tried
+/// for ever.
+pub(crate) const FAILED_ATTEMPTS_MAX: u32 = 3;
+/// After an out-of-memory kill, the reservation grows by this factor.
+pub(crate) const MEMORY_GROWTH: u64 = 2;
+/// Retries after such kills.
+pub(crate) const MEMORY_RETRIES_MAX: u32 = 8;
+
+/// Why an attempt has ended without a result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Failure {
+    /// The worker or the peer failed, not the action. This counts against the run and the node.
+    Worker,
+    /// The disk of this node hangs. This counts against the run.
+    Stalled,
+    /// The store of this node was full. A peer can help if the outputs need not come back here.
+    StoreFull { shares_cache: bool },
+    /// The machine ran out of memory when the action had this much.
+    OutOfMemory { peak_bytes: u64 },
+    /// The peer had no free slot. This counts against nobody.
+    Declined,
+    /// The peer could not be called, or accepts nothing from this node. This counts against the
+    /// peer only.
+    Unreachable,
+}
+
+/// What earlier attempts of a run mean for the next.
+#[derive(Default)]
+pub(crate) struct Retries {
+    failures: u32,
+    /// At most one node for each failure.
+    pub(crate) failed_at: Vec<PeerId>,
+    had_full_store: bool,
+    memory_kills: u32,
+    pub(crate) memory_bytes_min: u64,
+    /// The memory of the last grant, and whether no node has more.
+    granted_memory: (u64, bool),
+}
+
+impl Retries {
+    pub(crate) const fn note_grant(&mut self, grant: &Grant) {
+        self.granted_memory = (grant.memory_bytes, grant.is_all_memory);
+    }
+
+    /// The last attempt is made on the client's node, so that peers alone never fail an action.
+    pub(crate) const fn is_last_attempt(&self) -> bool {
+        self.failures >= FAILED_ATTEMPTS_MAX
+    }
+
+    /// Records a failure, and returns whether another attempt follows.
+    fn record(&mut self, node: PeerId, failure: Failure, has_peers: bool) -> bool {
+        match failure {
+            Failure::Declined | Failure::Unreachable => true,
+            Failure::Worker | Failure::Stalled => {
+                self.failures += 1;
+                self.failed_at.retain(|earlier| *earlier != node);
+                self.failed_at.push(node);
+                self.failures <= FAILED_ATTEMPTS_MAX
+            }
+            Failure::StoreFull { shares_cache } => {
+                !std::mem::replace(&mut self.had_full_store, true) && shares_cache && has_peers
+            }
+            Failure::OutOfMemory { peak_bytes } => {
+                let (granted, is_all) = self.granted_memory;
+                let had = peak_bytes.max(granted).max(self.memory_bytes_min);
+                self.memory_bytes_min = had.saturating_mul(MEMORY_GROWTH);
+                self.memory_kills += 1;
+                !is_all && self.memory_kills <= MEMORY_RETRIES_MAX
+            }
+        }
+    }
+}
+
+impl Scheduler {
+    /// Queues or ends a run whose attempt at `node` has failed.
+    pub(crate) fn retry(&mut self, run_id: RunId, node: PeerId, failure: Failure) {
+        let has_peers = self.has_executing_peers && self.config.forwards;
+        let run = self.runs.get_mut(&run_id).expect("a run with operations is in `runs`");
+        let is_retried = run.retries.record(node, failure, has_peers);
+        let of_peer = |operation: &OperationId| self.operations[operation].is_from_peer;
+        let (of_peers, own): (Vec<_>, Vec<_>) = run.operation_ids().into_iter().partition(of_peer);
+        run.operations.retain(|(_, operation)| !of_peer(operation));
+        for operation in of_peers {
+            let effect = match failure {
+                Failure::Stalled => Effect::Fail { operation, reason: FailReason::Draining },
+                _ => Effect::Complete { operation },
+            };
+            self.end_operation(operation, effect);
+        }
+        if own.is_empty() || !is_retried {
+            return self.end_run(run_id, |operation| match failure {
+                Failure::StoreFull { .. } | Failure::OutOfMemory { .. } => {
+                    Effect::Complete { operation }
+                }
+                _ => Effect::Fail { operation, reason: FailReason::WorkerFailed },
+            });
+        }
+        if matches!(failure, Failure::OutOfMemory { .. }) {
+            let notes = own.into_iter().map(|operation| Effect::RetryWithMoreMemory { operation });
+            self.effects.extend(notes);
+        }
+        self.requeue_run(run_id);
+    }
+
+    /// Queues a run again; its operations keep their places. If a peer has started the same action
+    /// here meanwhile, they join that run.
+    ///
+    /// The queue stays within its limit: a run on this node has freed a slot, and a run at a peer
+    /// has kept its place in the queue.
+    fn requeue_run(&mut self, run_id: RunId) {
+        let run = &self.runs[&run_id];
+        let other =
+            self.joinable.get(&run.action).filter(|other| run.joinable && **other != run_id);
+        if let Some(&other) = other {
+            return self.merge_runs(run_id, other);
+        }
+        self.move_run(run_id, RunLocation::Queued);
+        self.publish_stage(run_id, ExecutionStage::Queued);
+        self.submit_tickets(run_id);
+    }
+
+    /// Moves the operations of one run to another.
+    fn merge_runs(&mut self, source: RunId, target: RunId) {
+        let source = self.close_run(source);
+        let run = self.runs.get_mut(&target).expect("a joinable run is in `runs`");
+        run.retries.failures = run.retries.failures.max(source.retries.failures);
+        run.operations.extend(&source.operations);
+        let (stage, is_queued) = (run.stage, run.location == RunLocation::Queued);
+        for operation in source.operation_ids() {
+            self.operations.entry(operation).and_modify(|entry| entry.run = target);
+            if stage != source.stage {
+                self.effects.push(Effect::Publish { operation, stage });
+            }
+            if is_queued {
+                self.submit_ticket(operation);
+            }
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Carries the messages of the queue: this node's reports to the owner, and the updates of its own
+//! dispatcher to the members.
+
+use crate::queue::{
+    peer::PeerId, scheduler::event::Event, scheduler_loop::SchedulerLoop, session::SessionId,
+};
+use proto::node::{QueueEvent, QueueUpdate};
+use std::collections::BTreeMap;
+use tokio::sync::mpsc;
+
+#[derive(Default)]
+pub(super) struct Sessions {
+    /// `None` while this node reports to its own dispatcher.
+    owner: Option<(SessionId, mpsc::Sender<Vec<QueueEvent>>)>,
+    members: BTreeMap<PeerId, (SessionId, mpsc::Sender<QueueUpdate>)>,
+    nodes: BTreeMap<SessionId, PeerId>,
+    last_id: u64,
+}
+
+impl Sessions {
+    const fn new_id(&mut self) -> SessionId {
+        self.last_id += 1;
+        SessionId(self.last_id)
+    }
+
+    fn is_owner(&self, session: SessionId) -> bool {
+        self.owner.as_ref().is_some_and(|(id, _)| *id == session)
+    }
+}
+
+impl SchedulerLoop {
+    pub(super) fn attach_to_owner(&mut self, reports: mpsc::Sender<Vec<QueueEvent>>) -> SessionId {
+        let id = self.sessions.new_id();
+        self.sessions.owner = Some((id, reports));
+        self.apply_event(Event::OwnerChanged { is_remote: true }, None);
+        id
+    }
+
+    pub(super) fn attach_member(
+        &mut self,
+        node: PeerId,
+        updates: mpsc::Sender<QueueUpdate>,
+    ) -> SessionId {
+        let id = self.sessions.new_id();
+        if let Some((earlier, _)) = self.sessions.members.insert(node, (id, updates)) {
+            self.sessions.nodes.remove(&earlier);
+        }
+        self.sessions.nodes.insert(id, node);
+        self.apply_event(Event::MemberAttached { node }, None);
+        id
+    }
+
+    pub(super) fn receive_update(&mut self, session: SessionId, update: QueueUpdate) {
+        if self.sessions.is_owner(session) {
+            self.apply_event(Event::Update(update), None);
+        }
+    }
+
+    pub(super) fn receive_report(&mut self, session: SessionId, events: Vec<QueueEvent>) {
+        if let Some(&node) = self.sessions.nodes.get(&session) {
+            self.apply_event(Event::MemberReport { node, events }, None);
+        }
+    }
+
+    pub(super) fn end_session(&mut self, session: SessionId) {
+        if self.sessions.is_owner(session) {
+            self.sessions.owner = None;
+            self.apply_event(Event::OwnerChanged { is_remote: false }, None);
+        } else if let Some(node) = self.sessions.nodes.remove(&session) {
+            self.sessions.members.remove(&node);
+            self.apply_event(Event::MemberDetached { node }, None);
+        }
+    }
+
+    /// Ends the sessions of the members that the dispatcher has dropped.
+    pub(super) fn end_silent_sessions(&mut self) {
+        let Sessions { members, nodes, .. } = &mut self.sessions;
+        members.retain(|node, _| self.scheduler.dispatcher.is_attached(*node));
+        nodes.retain(|_, node| members.contains_key(node));
+    }
+
+    /// Sends what the last events have produced. A session that can't take a message ends.
+    pub(super) fn send_messages(&mut self) {
+        // Each further round has ended a session.
+        loop {
+            let mut broken = Vec::new();
+            if let Some((id, reports)) = &self.sessions.owner
+                && let Some(events) = self.scheduler.take_report()
+            {
+                broken.extend(reports.try_send(events).is_err().then_some(*id));
+            }
+            for (node, update) in self.scheduler.dispatcher.take_updates() {
+                let Some((id, updates)) = self.sessions.members.get(&node) else { continue };
+                broken.extend(updates.try_send(update).is_err().then_some(*id));
+            }
+            if broken.is_empty() {
+                return;
+            }
+            broken.into_iter().for_each(|session| self.end_session(session));
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! The part of `ringforge cluster` that shows the pools, and why actions wait.
+
+use config::text::{align_columns, format_duration, printable};
+use proto::node::{PoolSummary, QueueSummary, WaitingActions};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+const TITLES: [&str; 6] = ["POOL", "NODES", "SLOTS", "RUNNING", "QUEUED", "LONGEST WAIT"];
+
+fn wait_text(millis: u64) -> String {
+    format_duration(Duration::from_millis(millis))
+}
+
+pub(super) fn queue_table(queue: &QueueSummary) -> String {
+    let row = |pool: &PoolSummary| {
+        let numbers = [pool.nodes.into(), pool.slots, pool.running, pool.queued];
+        let [nodes, slots, running, queued] = numbers.map(|number: u64| number.to_string());
+        let wait = if pool.queued > 0 { wait_text(pool.wait_millis) } else { "-".to_owned() };
+        [printable(&pool.name), nodes, slots, running, queued, wait]
+    };
+    let rows: Vec<_> =
+        [TITLES.map(str::to_owned)].into_iter().chain(queue.pools.iter().map(row)).collect();
+    let line = |WaitingActions { pool, platform, count, wait_millis, reason }: &WaitingActions| {
+        let with = if platform.is_empty() { String::new() } else { format!(" with {platform}") };
+        let wait = wait_text(*wait_millis);
+        printable(&format!("{count} queued in {pool}{with} for up to {wait}: {reason}")) + "\n"
+    };
+    let waiting: String = queue.waiting.iter().map(line).collect();
+    format!("\n{}{waiting}", align_columns(&rows))
+}
+
+pub(super) fn queue_json(queue: &QueueSummary) -> Value {
+    let pools = queue.pools.iter().map(|pool| {
+        json!({
+            "name": pool.name,
+            "nodes": pool.nodes,
+            "slots": pool.slots,
+            "running": pool.running,
+            "queued": pool.queued,
+            "wait_ms": pool.wait_millis,
+        })
+    });
+    let waiting = queue.waiting.iter().map(|waiting| {
+        json!({
+            "pool": waiting.pool,
+            "platform": waiting.platform,
+            "count": waiting.count,
+            "wait_ms": waiting.wait_millis,
+            "reason": waiting.reason,
+        })
+    });
+    json!({
+        "owner": queue.owner,
+        "settled": queue.settled,
+        "pools": pools.collect::<Vec<_>>(),
+        "waiting": waiting.collect::<Vec<_>>(),
+    })
+}
