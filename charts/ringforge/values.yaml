@@ -269,6 +269,9 @@ config:
     instances: []
     # How long running requests and actions may continue after SIGTERM.
     grace: 30s
+    # How long the disk may leave a write unanswered before the node reports itself unready and peers
+    # avoid it; 0 = never.
+    stall_timeout: 10s
 
   # The HTTP cache, for Bazel's --remote_cache=http://, ccache and others. See docs/http.md.
   http:
@@ -663,6 +666,11 @@ config:
     zone: ""
     # Bandwidth limit for rebalancing after nodes join or leave.
     copy_bytes_per_second: 64MiB
+    # How long a storage node may be down before its replicas move to other nodes; 0 = no wait. Use
+    # the same value on all nodes.
+    out_after: 5m
+    # How long a starting storage node that finds no peer stays unready before it serves alone.
+    join_timeout: 20s
 
   # Prometheus metrics and status pages.
   metrics:

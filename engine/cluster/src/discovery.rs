@@ -1,7 +1,9 @@
 //! Finds the other nodes, at the start and after a partition: by the configured seeds, for as long
 //! as the node runs.
 
-use crate::{membership::Membership, snapshot::ClusterCounters, warnings::ClusterWarning};
+use crate::{
+    joining::Seeds, membership::Membership, snapshot::ClusterCounters, warnings::ClusterWarning,
+};
 use base::{backoff::Backoff, random::SeededRandom};
 use futures_util::future::join_all;
 use memberlist::proto::MaybeResolvedAddress;
@@ -10,6 +12,8 @@ use tokio::time::Instant;
 
 /// The pause before a seed that could not be reached is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The membership loop runs in the same task, and processes a seed's response during this pause.
+const RESPONSE_DELAY: Duration = Duration::from_millis(10);
 /// The time for a name server to answer.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Addresses tried in one round. Of more addresses a random choice is tried.
@@ -76,11 +80,16 @@ impl Membership {
             self.peer_table.borrow().peers().values().map(|peer| peer.address).collect();
         if self.name_conflict.is_active() {
             addresses.extend(&known);
-        } else {
+        } else if self.has_synchronized.get() {
             addresses.retain(|address| !known.contains(address));
         }
-        addresses.remove(members.advertise_address());
-        addresses.remove(&self.config.listen);
+        let own = [members.advertise_address(), &self.config.listen];
+        let is_seed = own.map(|address| addresses.remove(address)).contains(&true);
+        let seeds = match is_seed {
+            _ if addresses.is_empty() && !failed => Seeds::Alone,
+            true => Seeds::IncludeThisNode,
+            false => Seeds::Others,
+        };
         let mut addresses: Vec<_> = addresses.into_iter().collect();
         while addresses.len() > JOIN_ADDRESSES_MAX {
             addresses.swap_remove(SeededRandom::unseeded().index(addresses.len()));
@@ -96,6 +105,11 @@ impl Membership {
                 failed = true;
             }
         }
+        if self.found_seeds.get().is_none() {
+            tokio::time::sleep(RESPONSE_DELAY).await;
+        }
+        self.found_seeds.set(Some(seeds));
+        self.update_join_state();
         failed
     }
 

@@ -4,7 +4,7 @@
 
 use crate::{
     peer_table::{Member, NODES_MAX},
-    snapshot::{ClusterCounters, ClusterSnapshot},
+    snapshot::{ClusterCounters, ClusterSnapshot, SharedRoster, now},
     warnings::ClusterWarning,
 };
 use bytes::Bytes;
@@ -88,6 +88,7 @@ pub(crate) struct GossipDelegate {
     pub(crate) events: async_channel::Sender<GossipEvent>,
     pub(crate) counters: Arc<ClusterCounters>,
     pub(crate) snapshot: watch::Receiver<Arc<ClusterSnapshot>>,
+    pub(crate) storage: Arc<SharedRoster>,
     pub(crate) broadcasts: Arc<StateBroadcastQueue>,
     /// Members that are alive, with this node. `memberlist` would count dead ones too.
     pub(crate) alive_count: Arc<AtomicUsize>,
@@ -201,12 +202,13 @@ impl NodeDelegate for GossipDelegate {
         self.broadcasts.get_broadcasts(limit).await.into_iter()
     }
 
-    /// All known states, so that a new node learns them at once.
+    /// All known states and the roster, so that a new node learns them at once.
     async fn local_state(&self, _join: bool) -> Bytes {
         let snapshot = self.snapshot.borrow().clone();
         let peers = snapshot.peers.values().filter_map(|peer| peer.state.as_deref());
         let states = [&*snapshot.own].into_iter().chain(peers).cloned().collect();
-        ClusterState { states, roster: None }.encode_to_vec().into()
+        let roster = Some(self.storage.roster().for_peers(now()));
+        ClusterState { states, roster }.encode_to_vec().into()
     }
 
     async fn merge_remote_state(&self, states: &[u8], _join: bool) {

@@ -2,29 +2,36 @@
 //!
 //! `membership.rs` turns gossip into a snapshot ([`ClusterPeers`]) that any thread can read. The
 //! crate `memberlist` detects failures and carries packets. This crate handles node states,
-//! admission, discovery and recovery from partitions.
+//! admission, discovery and recovery from partitions. `roster/` tracks the nodes that hold
+//! replicas.
 
 mod discovery;
 mod gossip;
 mod gossip_transport;
+mod joining;
 mod member_list;
 mod membership;
 mod peer_table;
+mod roster;
 mod seeds;
 mod snapshot;
+mod storage_view;
 #[cfg(test)]
 mod tests;
 mod warnings;
 
 pub use crate::{
+    joining::JoinState,
     membership::{Membership, start_membership},
     peer_table::NODES_MAX,
+    roster::{DecommissionError, Roster},
     seeds::{Seed, SeedError},
     snapshot::{ClusterCounters, ClusterPeers, ClusterSnapshot, Peer},
+    storage_view::{Availability, Epoch, NodeWeight, StorageMember, StorageView},
 };
 
 use memberlist::proto::SecretKey;
-use proto::node::NodeRole;
+use proto::node::{CacheState, NodeRole};
 use std::{fmt, net::SocketAddr, str::FromStr, sync::Arc, time::Duration};
 
 /// The version of everything that nodes send to each other: states, metadata and calls. Nodes
@@ -67,17 +74,34 @@ pub struct ClusterConfig {
     pub role: NodeRole,
     /// Whether the node reads and writes the cluster's cache.
     pub shares_cache: bool,
+    /// How long a storage node may be down before its partitions are reassigned.
+    pub out_after: Duration,
+    /// How long the node looks for peers before it serves alone.
+    pub join_timeout: Duration,
+    /// The roster of the node's previous process.
+    pub saved_roster: proto::node::Roster,
     /// [`CLUSTER_WIRE_VERSION`], except in tests.
     pub wire_version: u32,
 }
 
-/// What nodes still bring to each other since some have joined or left.
+/// What is left to rebalance after a membership change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PendingRebalancing {
-    /// Blobs or results. Until then, who was a home before is asked for what its successor lacks.
+    /// Blobs or results.
     pub any: bool,
-    /// Results. Until then, a home may have an older one than the others.
+    /// Results. Until then, a replica may have an older one than the others.
     pub results: bool,
+}
+
+/// How far this node is with replication.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReplicationProgress {
+    /// The [`StorageView::id`] to which `pending` refers.
+    pub view: u64,
+    /// What the node still has to rebalance.
+    pub pending: PendingRebalancing,
+    /// The node is shutting down.
+    pub is_stopping: bool,
 }
 
 /// This node's part of the cluster's cache.
@@ -91,8 +115,26 @@ pub struct OwnCache {
     pub zone: String,
     /// Copies that other nodes may lack.
     pub uncopied: u64,
-    /// What the node still hands over to others.
-    pub pending: PendingRebalancing,
+    /// Changes when the store is lost. Never 0.
+    pub store_id: u64,
+    /// How far the node is with replication.
+    pub progress: ReplicationProgress,
+}
+
+impl From<&OwnCache> for CacheState {
+    fn from(cache: &OwnCache) -> Self {
+        Self {
+            bytes_max: cache.bytes_max,
+            bytes: cache.bytes,
+            zone: cache.zone.clone(),
+            uncopied: cache.uncopied,
+            moving: cache.progress.pending.any,
+            moving_results: cache.progress.pending.results,
+            store_id: cache.store_id,
+            view: cache.progress.view,
+            stopping: cache.progress.is_stopping,
+        }
+    }
 }
 
 /// What other nodes know about this one when they forward actions or look for blobs.
@@ -114,7 +156,7 @@ pub struct OwnLoad {
     pub images: u64,
     /// A hash of the platform properties in the settings.
     pub offers: u64,
-    /// `None` where this node takes no part in the cluster's cache.
+    /// `None` if this node holds no replicas.
     pub cache: Option<OwnCache>,
 }
 

@@ -4,7 +4,7 @@ use crate::{
     ClusterConfig, ClusterError,
     gossip::{GossipDelegate, StateBroadcastQueue},
     gossip_transport::{FilteredTransport, FilteredTransportOptions, GossipFilter},
-    snapshot::ClusterSnapshot,
+    snapshot::{ClusterSnapshot, SharedRoster},
 };
 use memberlist::{
     Memberlist, Options,
@@ -56,6 +56,7 @@ pub(crate) struct RunningGossip {
 pub(crate) struct GossipContext {
     pub(crate) filter: GossipFilter,
     pub(crate) snapshot: watch::Receiver<Arc<ClusterSnapshot>>,
+    pub(crate) storage: Arc<SharedRoster>,
 }
 
 fn memberlist_options(keys: &[SecretKey]) -> Options {
@@ -99,6 +100,7 @@ pub(crate) async fn open_gossip(
         events: context.filter.events.clone(),
         counters: context.filter.counters.clone(),
         snapshot: context.snapshot.clone(),
+        storage: context.storage.clone(),
         broadcasts: broadcasts.clone(),
         alive_count,
     };

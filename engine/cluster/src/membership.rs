@@ -2,24 +2,24 @@
 //! own state to them. Requests read the last snapshot, and never wait for this loop.
 
 use crate::{
-    ClusterConfig, ClusterError, OwnLoad, Seed,
+    ClusterConfig, ClusterError, OwnLoad, Roster, Seed, StorageView,
     discovery::NameConflictRetry,
     gossip::{GossipEvent, STATE_BYTES_MAX, StateBroadcast, parse_member},
     gossip_transport::GossipFilter,
+    joining::{JoinState, Seeds},
     member_list::{GossipContext, RunningGossip, open_gossip},
     peer_table::{MembershipEvent, NODES_MAX, PeerTable, PeerTableChange},
-    snapshot::{ClusterCounters, ClusterPeers, ClusterSnapshot},
+    snapshot::{ClusterCounters, ClusterPeers, ClusterSnapshot, SharedRoster, now},
     warnings::{ClusterWarning, WarningLimiter},
 };
 use bytes::Bytes;
-use futures_util::future::{join4, select};
+use futures_util::future::join4;
 use memberlist::proto::MaybeResolvedAddress;
 use prost::Message;
 use proto::node::{CacheState, ClusterState, NodeState, PlatformProperty};
 use std::{
     cell::{Cell, RefCell},
     net::SocketAddr,
-    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -30,8 +30,14 @@ use tokio::{
 
 /// The shortest time between two states of this node. The scheduler changes far more often.
 pub(crate) const BROADCAST_INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// The longest time between two states of this node.
-const BROADCAST_INTERVAL_MAX: Duration = Duration::from_secs(5);
+/// The time between two states of an unchanged node, in a cluster of up to 50 nodes.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// Every node relays every state, so intervals grow by this much for each member. All nodes
+/// together then send at most 10 heartbeats and about 20 changes of load per second.
+const HEARTBEAT_PER_MEMBER: Duration = Duration::from_millis(100);
+const LOAD_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(50);
+/// So many members announce every change of load immediately.
+const SMALL_CLUSTER: u32 = 8;
 
 /// The time between two comparisons with the complete list of members.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,6 +70,14 @@ pub struct Membership {
     /// The node has left: gossip must not start again.
     stopped: Cell<bool>,
     generation: Cell<u64>,
+    is_stalled: Cell<bool>,
+    pub(crate) storage: Arc<SharedRoster>,
+    pub(crate) join_state: watch::Sender<JoinState>,
+    pub(crate) started_at: Instant,
+    /// Whether another node has sent all its states.
+    pub(crate) has_synchronized: Cell<bool>,
+    /// `None` until the first attempt to join has ended.
+    pub(crate) found_seeds: Cell<Option<Seeds>>,
 }
 
 /// Opens the sockets and starts to answer other nodes. [`Membership::run`] then joins the seeds.
@@ -85,15 +99,26 @@ pub async fn start_membership(
         )));
     }
     let generation = Cell::new(first_state.generation);
+    let mut roster = Roster::new(config.node_id.clone(), config.out_after, now());
+    roster.merge(&config.saved_roster, now());
+    roster.update(&[&first_state], now());
+    let storage = Arc::new(SharedRoster::new(roster));
+    let (join_state, join_receiver) = watch::channel(JoinState::Starting);
     let first_snapshot = ClusterSnapshot { own: Arc::new(first_state), peers: Default::default() };
     let (snapshot, snapshot_receiver) = watch::channel(Arc::new(first_snapshot));
     let keys = config.keys.iter().map(|key| key.0).collect();
     let (event_sender, events) = async_channel::bounded(EVENTS_WAITING_MAX);
     let counters = Arc::new(ClusterCounters::default());
     let filter = GossipFilter { keys, events: event_sender, counters: counters.clone() };
-    let gossip_context = GossipContext { filter, snapshot: snapshot_receiver.clone() };
+    let gossip_context =
+        GossipContext { filter, snapshot: snapshot_receiver.clone(), storage: storage.clone() };
     let gossip = open_gossip(&config, &gossip_context).await?;
-    let peers = ClusterPeers { snapshot: snapshot_receiver, counters };
+    let peers = ClusterPeers {
+        snapshot: snapshot_receiver,
+        counters,
+        storage: storage.clone(),
+        join_state: join_receiver,
+    };
     let membership = Membership {
         peer_table: RefCell::new(PeerTable::new(config.node_id.clone())),
         warnings: RefCell::default(),
@@ -108,6 +133,12 @@ pub async fn start_membership(
         events,
         gossip_context,
         generation,
+        is_stalled: Cell::new(false),
+        storage,
+        join_state,
+        started_at: Instant::now(),
+        has_synchronized: Cell::new(false),
+        found_seeds: Cell::new(None),
     };
     Ok((peers, membership))
 }
@@ -131,18 +162,29 @@ fn encode_own_state(config: &ClusterConfig, own: &OwnLoad, generation: u64) -> N
         started: config.started,
         images: own.images,
         offers: own.offers,
-        cache: own.cache.as_ref().map(|cache| CacheState {
-            bytes_max: cache.bytes_max,
-            bytes: cache.bytes,
-            zone: cache.zone.clone(),
-            uncopied: cache.uncopied,
-            moving: cache.pending.any,
-            moving_results: cache.pending.results,
-            ..CacheState::default()
-        }),
+        cache: own.cache.as_ref().map(CacheState::from),
         role: config.role.into(),
         shares_cache: config.shares_cache,
         ..NodeState::default()
+    }
+}
+
+/// A state without the numbers that change all the time, and that peers only display.
+fn without_load(state: NodeState) -> NodeState {
+    let cache = state.cache.map(|cache| CacheState { bytes: 0, uncopied: 0, ..cache });
+    NodeState { generation: 0, running: 0, queued: 0, cache, ..state }
+}
+
+fn log_storage_changes(before: &StorageView, view: &StorageView) {
+    for member in before.members.iter().filter(|member| !member.is_out) {
+        let node = &member.weight.node_id;
+        match view.members.iter().find(|other| other.weight.node_id == *node) {
+            Some(now) if !now.is_out && member.is_readable() && !now.is_readable() => {
+                tracing::info!(%node, "a storage node is down; waiting for it (cluster.out_after)");
+            }
+            Some(now) if !now.is_out => {}
+            _ => tracing::info!(%node, "a storage node is out; its partitions are reassigned"),
+        }
     }
 }
 
@@ -189,6 +231,13 @@ impl Membership {
     pub fn set_seeds(&self, seeds: Vec<Seed>) {
         self.seeds.replace(seeds);
         self.seeds_changed.notify_one();
+    }
+
+    /// Announces whether this node's disk is stalled.
+    pub fn set_stalled(&self, is_stalled: bool) {
+        if self.is_stalled.replace(is_stalled) != is_stalled {
+            self.storage.own_state_changed.notify_one();
+        }
     }
 
     /// The address at which others reach this node's gossip.
@@ -238,7 +287,10 @@ impl Membership {
             GossipEvent::ClusterState(bytes) => match proto::bounded::decode::<ClusterState>(bytes)
             {
                 Ok(cluster) if cluster.states.len() <= NODES_MAX => {
-                    self.accept_states(cluster.states, relays)
+                    self.accept_states(cluster.states, relays);
+                    self.storage.roster().merge(&cluster.roster.unwrap_or_default(), now());
+                    self.has_synchronized.set(true);
+                    true
                 }
                 _ => self.count_malformed(),
             },
@@ -303,22 +355,50 @@ impl Membership {
             }
         }
         self.snapshot.send_replace(Arc::new(ClusterSnapshot { own: before.own.clone(), peers }));
+        self.update_roster();
     }
 
-    /// Sends this node's state to the others, when it has changed and every few seconds.
+    /// Applies the last snapshot and the time to the roster, and publishes its view if it is new.
+    fn update_roster(&self) {
+        let snapshot = self.snapshot.borrow().clone();
+        let peers = snapshot.peers.values().filter_map(|peer| peer.state.as_deref());
+        let states: Vec<&NodeState> = peers.chain([&*snapshot.own]).collect();
+        let view = {
+            let mut roster = self.storage.roster();
+            roster.update(&states, now());
+            roster.view().clone()
+        };
+        if !Arc::ptr_eq(&view, &self.storage.view.borrow()) {
+            let before = self.storage.view.send_replace(view.clone());
+            if before.id != view.id {
+                log_storage_changes(&before, &view);
+            }
+        }
+        self.update_join_state();
+    }
+
+    fn own_state(&self) -> NodeState {
+        NodeState {
+            stalled: self.is_stalled.get(),
+            decommissioned: self.storage.roster().decommissioned(),
+            ..encode_own_state(&self.config, &self.own_load.borrow(), self.generation.get())
+        }
+    }
+
+    /// Sends this node's state to the others, when it has changed and periodically.
     async fn broadcast_own_state(&self) {
         let mut own = self.own_load.clone();
         let mut too_long = false;
         loop {
             self.generation.set(self.generation.get() + 1);
-            let state =
-                encode_own_state(&self.config, &own.borrow_and_update(), self.generation.get());
+            own.mark_unchanged();
+            let state = self.own_state();
             let bytes = Bytes::from(state.encode_to_vec());
             if bytes.len() <= STATE_BYTES_MAX {
                 too_long = false;
-                let peers = self.snapshot.borrow().peers.clone();
-                self.snapshot
-                    .send_replace(Arc::new(ClusterSnapshot { own: Arc::new(state), peers }));
+                let (own, peers) = (Arc::new(state.clone()), self.snapshot.borrow().peers.clone());
+                self.snapshot.send_replace(Arc::new(ClusterSnapshot { own, peers }));
+                self.update_roster();
                 let id = self.config.node_id.clone();
                 self.gossip().broadcasts.queue_broadcast(StateBroadcast { id, bytes }).await;
             } else if !too_long {
@@ -330,18 +410,26 @@ impl Membership {
                      state"
                 );
             }
+            self.wait_for_next_broadcast(&mut own, without_load(state)).await;
+        }
+    }
+
+    /// In a large cluster, a change of load waits for its turn. Any other change is urgent.
+    async fn wait_for_next_broadcast(&self, own: &mut watch::Receiver<OwnLoad>, sent: NodeState) {
+        let peers = u32::try_from(self.snapshot.borrow().peers.len()).unwrap_or(u32::MAX);
+        let load_at =
+            Instant::now() + LOAD_INTERVAL_PER_MEMBER * peers.saturating_sub(SMALL_CLUSTER);
+        let mut next_at = Instant::now() + HEARTBEAT_INTERVAL.max(HEARTBEAT_PER_MEMBER * peers);
+        loop {
             tokio::time::sleep(BROADCAST_INTERVAL_MIN).await;
-            let changed = pin!(async {
-                if own.changed().await.is_err() {
-                    // The state will not change any more, and is still sent every few seconds.
-                    std::future::pending::<()>().await;
-                }
-            });
-            select(
-                changed,
-                pin!(tokio::time::sleep(BROADCAST_INTERVAL_MAX - BROADCAST_INTERVAL_MIN)),
-            )
-            .await;
+            tokio::select! {
+                Ok(()) = own.changed() => next_at = load_at,
+                () = self.storage.own_state_changed.notified() => {}
+                () = tokio::time::sleep_until(next_at) => return,
+            }
+            if next_at <= Instant::now() || without_load(self.own_state()) != sent {
+                return;
+            }
         }
     }
 
@@ -355,6 +443,8 @@ impl Membership {
             let alive = online.iter().filter_map(|known| parse_member(known)).collect();
             if self.update_peer_table(MembershipEvent::Members(alive)).changed {
                 self.publish_snapshot();
+            } else {
+                self.update_roster();
             }
             let dead = members.num_members().await.saturating_sub(online.len());
             if dead > DEAD_MEMBERS_MAX.max(online.len()) {

@@ -3,7 +3,12 @@
 
 use crate::snapshot::Peer;
 use proto::node::NodeState;
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Instant};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Instant,
+};
 
 /// Nodes in one cluster, with this one. That many states fit into one exchange.
 pub const NODES_MAX: usize = 1000;
@@ -69,8 +74,8 @@ impl PeerTable {
             MembershipEvent::Left(id) => PeerTableChange::changed(self.peers.remove(&id).is_some()),
             MembershipEvent::Members(members) => {
                 let before = self.peers.len();
-                let stays = |id: &Arc<str>| members.iter().any(|member| member.id == *id);
-                self.peers.retain(|id, _| stays(id));
+                let alive: BTreeSet<&Arc<str>> = members.iter().map(|member| &member.id).collect();
+                self.peers.retain(|id, _| alive.contains(id));
                 let mut changed = self.peers.len() != before;
                 for member in members {
                     changed |= self.add_member(member, now);
@@ -132,7 +137,6 @@ impl PeerTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeSet;
 
     fn now() -> Instant {
         tokio::time::Instant::now().into_std()

@@ -1,17 +1,18 @@
 //! The last snapshot of the cluster. Any thread can read it without waiting, including a data core,
 //! which has no tokio runtime.
 
+use crate::{DecommissionError, JoinState, Roster, StorageView};
 use proto::node::NodeState;
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Instant,
 };
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// Another node of the cluster that is alive.
 #[derive(Clone, Debug)]
@@ -62,11 +63,37 @@ impl ClusterCounters {
     }
 }
 
+/// The roster, which the membership loop shares with gossip and with requests.
+#[derive(Debug)]
+pub(crate) struct SharedRoster {
+    roster: Mutex<Roster>,
+    pub(crate) view: watch::Sender<Arc<StorageView>>,
+    /// Notified when this node has news that is not part of its load.
+    pub(crate) own_state_changed: Notify,
+}
+
+impl SharedRoster {
+    pub(crate) fn new(roster: Roster) -> Self {
+        let view = watch::Sender::new(roster.view().clone());
+        Self { roster: Mutex::new(roster), view, own_state_changed: Notify::new() }
+    }
+
+    pub(crate) fn roster(&self) -> MutexGuard<'_, Roster> {
+        self.roster.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(crate) fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
+}
+
 /// A handle to the snapshot. Cheap to clone; usable on any thread.
 #[derive(Clone, Debug)]
 pub struct ClusterPeers {
     pub(crate) snapshot: watch::Receiver<Arc<ClusterSnapshot>>,
     pub(crate) counters: Arc<ClusterCounters>,
+    pub(crate) storage: Arc<SharedRoster>,
+    pub(crate) join_state: watch::Receiver<JoinState>,
 }
 
 impl ClusterPeers {
@@ -86,6 +113,34 @@ impl ClusterPeers {
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Arc<ClusterSnapshot>> {
         self.snapshot.clone()
+    }
+
+    /// The storage nodes. They change far less often than the snapshot.
+    #[must_use]
+    pub fn storage(&self) -> watch::Receiver<Arc<StorageView>> {
+        self.storage.view.subscribe()
+    }
+
+    /// How far this node is with joining.
+    #[must_use]
+    pub fn join_state(&self) -> watch::Receiver<JoinState> {
+        self.join_state.clone()
+    }
+
+    /// The next process's [`crate::ClusterConfig::saved_roster`].
+    #[must_use]
+    pub fn roster_for_restart(&self) -> proto::node::Roster {
+        self.storage.roster().for_restart(now())
+    }
+
+    /// See [`Roster::decommission`].
+    ///
+    /// # Errors
+    /// The request can't be carried out.
+    pub fn decommission(&self, node_ids: &[String]) -> Result<bool, DecommissionError> {
+        let is_done = self.storage.roster().decommission(node_ids, now())?;
+        self.storage.own_state_changed.notify_one();
+        Ok(is_done)
     }
 
     /// The counters since the node started.

@@ -74,6 +74,9 @@ fn config(id: &str, listen: SocketAddr, seeds: &[SocketAddr]) -> ClusterConfig {
         version: "0".to_owned(),
         role: NodeRole::Both,
         shares_cache: false,
+        out_after: Duration::from_secs(300),
+        join_timeout: Duration::from_secs(20),
+        saved_roster: proto::node::Roster::default(),
         wire_version: CLUSTER_WIRE_VERSION,
     }
 }

@@ -1,14 +1,10 @@
 //! What this node has replicated since it started, and what is left.
 
-use crate::Placement;
 use cache::Counter;
-use cluster::PendingRebalancing;
-use std::sync::{
-    Arc,
-    atomic::{
-        AtomicUsize,
-        Ordering::{AcqRel, Acquire, Release},
-    },
+use cluster::{PendingRebalancing, ReplicationProgress};
+use std::sync::atomic::{
+    AtomicBool, AtomicU64, AtomicUsize,
+    Ordering::{AcqRel, Acquire, Release},
 };
 use tokio::sync::{Notify, watch};
 
@@ -51,11 +47,13 @@ pub struct ReplicationCounters {
     pub(super) queued: Gauge,
     /// Blobs that are still to be checked after nodes have joined or left. They may have one copy.
     pub(super) unchecked: Gauge,
-    /// Changes of the members for which the replicas are being computed.
-    changes: Gauge,
-    pub(super) pending: watch::Sender<PendingRebalancing>,
-    /// The last placement by which everything is at its replicas.
-    pub(super) in_place: watch::Sender<Option<Arc<Placement>>>,
+    /// The ID of the newest view, whose placement may not be computed yet.
+    pub(super) newest_view: AtomicU64,
+    pub(super) progress: watch::Sender<ReplicationProgress>,
+    /// Whether this node is stopping, and its data is readable without it.
+    pub(super) may_stop: watch::Sender<bool>,
+    /// Whether the next process must check the store, because copies were left out.
+    pub(super) has_skipped_copies: AtomicBool,
     pub(super) rebalancing_request: Notify,
 }
 
@@ -67,29 +65,24 @@ impl ReplicationCounters {
         self.requested.get() + self.queued.get() + self.unchecked.get()
     }
 
-    /// What this node still has to rebalance.
+    /// What the other nodes need to know of this one.
     #[must_use]
-    pub fn pending_rebalancing(&self) -> watch::Receiver<PendingRebalancing> {
-        self.pending.subscribe()
+    pub fn progress(&self) -> watch::Receiver<ReplicationProgress> {
+        self.progress.subscribe()
     }
 
-    /// Notes that the members have changed: from now on there may be something to rebalance. Until
-    /// [`Self::end_change`] the replicas are being computed.
-    pub fn begin_change(&self) {
-        self.changes.add(1);
-        self.pending.send_replace(PendingRebalancing { any: true, results: true });
+    /// Whether this node has something to rebalance, or has yet to find that out.
+    pub(super) fn is_rebalancing(&self) -> bool {
+        let progress = *self.progress.borrow();
+        progress.pending.any || progress.view != self.newest_view.load(Acquire)
     }
 
-    /// Call it before the new placement is published.
-    pub fn end_change(&self) {
-        self.changes.sub(1);
-    }
-
-    /// Notes whether rebalancing has work.
-    pub(super) fn set_pending(&self, is_due: bool) {
-        let any = is_due || self.changes.get() > 0;
-        let next = PendingRebalancing { any, results: any };
-        self.pending.send_if_modified(|pending| std::mem::replace(pending, next) != next);
+    /// Notes what is left to rebalance for a view.
+    pub(super) fn set_pending(&self, view: u64, pending: PendingRebalancing) {
+        self.progress.send_if_modified(|progress| {
+            let next = ReplicationProgress { view, pending, ..*progress };
+            std::mem::replace(progress, next) != next
+        });
     }
 
     /// Starts rebalancing of all partitions.

@@ -146,19 +146,11 @@ impl DirectCalls for DirectQueries {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::PlacementMember;
+    use crate::placement::tests::{members, small_placement};
 
     /// Asks which of some blobs are missing, where "b" has all and "c" none.
     async fn find_missing(does_c_answer: bool) -> (Option<Vec<Digest>>, Vec<Digest>) {
-        let member = |name: &str| PlacementMember {
-            node_id: name.into(),
-            zone: "".into(),
-            capacity: 1,
-            is_replica: true,
-            started: 1,
-        };
-        let members = ["a", "b", "c", "d"].map(member).into();
-        let placement = Placement::with_partitions(64, "a", members, 2);
+        let placement = small_placement("a", members(&["a", "b", "c", "d"]));
         let digests: Vec<Digest> = (0..60_u8).map(|number| Digest::of(&[number])).collect();
         let is_at_b =
             |digest: &&Digest| placement.nodes_to_query(digest.hash()).any(|node| &**node == "b");

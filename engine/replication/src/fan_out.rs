@@ -140,7 +140,7 @@ impl Progress {
     ) -> Option<&'a Arc<str>> {
         while self.active < self.wanted {
             let replica = match route.is_write() {
-                true => placement.other_replicas(hash).nth(self.tried.into()),
+                true => placement.nodes_to_write(hash).nth(self.tried.into()),
                 false => placement.nodes_to_query(hash).nth(self.tried.into()),
             };
             if replica.is_some() {
@@ -329,7 +329,7 @@ struct Round<'a, I> {
 impl<'a, I: Placed> Round<'a, I> {
     fn new(placement: &'a Placement, route: Route, items: &'a [I]) -> Self {
         let start = |item: &I| {
-            let replicas = || placement.other_replicas(item.hash_and_size().0).count() as u8;
+            let replicas = || placement.nodes_to_write(item.hash_and_size().0).count() as u8;
             let wanted = if route.is_to_all() { replicas() } else { 1 };
             Progress { wanted, tried: (route == Route::FurtherRead).into(), ..Progress::default() }
         };

@@ -1,6 +1,6 @@
 //! [`ClusterCache`]: the caches of all nodes of a cluster as one.
 //!
-//! Every blob and action result has replicas, chosen by its hash (`placement.rs`). A node
+//! Every blob and action result has replicas, chosen by its hash (`placement/`). A node
 //! replicates what it stores (`replication_loop.rs`), and queries the replicas for what it lacks
 //! (`reader.rs`, `result_lookups.rs`, `direct_queries.rs`). A full node forwards writes
 //! (`forwarding.rs`). When nodes join or leave, each sends its data to the new replicas
@@ -13,6 +13,7 @@
 
 mod counters;
 mod direct_queries;
+mod due;
 mod fan_out;
 mod forwarding;
 mod members;
@@ -27,13 +28,14 @@ mod result_lookups;
 mod sender;
 #[cfg(test)]
 mod simulation;
+mod sources;
 mod writer;
 
 pub use self::{
     counters::ReplicationCounters,
     fan_out::Peers,
-    members::{first_placement, follow_members},
-    placement::{Placement, PlacementMember},
+    members::follow_members,
+    placement::{Placement, PlacementConfig},
     reader::ReplicaReader,
 };
 
@@ -44,6 +46,7 @@ use self::{
     replication_loop::{ReplicationLoop, Request, Write},
     result_lookups::{ResultLookups, ResultQuery},
     sender::Sender,
+    sources::SourceTracker,
     writer::{Item, Key, Writer},
 };
 use base::{digest::Digest, env::clock::Clock, trace};
@@ -52,12 +55,16 @@ use cache::{
     BlobError, BlobUpload, Result, TierError, TierHandle,
     cluster::{
         CopyMode, DirectCalls, LocalReplica, NodeQueries, Replicas, ReplicationStatus, ResultKey,
-        with_leases,
+        SourceQuery, with_leases,
     },
 };
 use futures_util::future::{BoxFuture, join3};
-use std::{fmt, sync::Arc, time::Duration};
-use tokio::sync::{Semaphore, oneshot};
+use std::{
+    fmt,
+    sync::{Arc, atomic::Ordering::Acquire},
+    time::Duration,
+};
+use tokio::sync::{Semaphore, oneshot, watch};
 
 /// Requests that wait for the loop.
 const REQUESTS_MAX: usize = 4096;
@@ -79,6 +86,9 @@ pub struct ClusterCacheConfig {
     pub rebalancing_bytes_per_second: u64,
     /// The clock for the timestamps of results.
     pub clock: Clock,
+    /// [`ClusterCache::is_handed_off`] of the previous process. Otherwise the whole store is
+    /// checked.
+    pub was_handed_off: bool,
 }
 
 /// The caches of all nodes.
@@ -90,6 +100,7 @@ pub struct ClusterCache {
     requests: async_channel::Sender<Request>,
     lookups: async_channel::Sender<ResultQuery>,
     forwarded_uploads: Arc<Semaphore>,
+    sources: Arc<SourceTracker>,
     /// Set on a data core.
     direct: Option<DirectQueries>,
     /// The same cache for callers that take no leases. `None` if this is that cache.
@@ -118,13 +129,23 @@ impl ClusterCache {
         let writer = Writer::new(peers.clone(), sender);
         let work = join3(
             ReplicationLoop::new(writer.clone()).run(inbox),
-            Rebalancing::new(writer.clone(), config.rebalancing_bytes_per_second).run(),
+            Rebalancing::new(writer.clone(), config.rebalancing_bytes_per_second)
+                .run(config.was_handed_off),
             ResultLookups::new(peers).run(lookup_inbox),
         );
         let forwarded_uploads = Arc::new(Semaphore::new(FORWARDED_UPLOADS_MAX));
-        let (direct, unleased) = (None, None);
-        let cache =
-            Self { config, writer, tier, requests, lookups, forwarded_uploads, direct, unleased };
+        let (sources, direct, unleased) = Default::default();
+        let cache = Self {
+            config,
+            writer,
+            tier,
+            requests,
+            lookups,
+            forwarded_uploads,
+            sources,
+            direct,
+            unleased,
+        };
         (cache.with_direct_queries(None), async { work.await.0 })
     }
 
@@ -139,16 +160,32 @@ impl ClusterCache {
         variant(Some(Arc::new(variant(None))))
     }
 
-    /// Waits until other nodes have all data of this one. They must know that it is draining.
-    pub async fn wait_until_drained(&self) {
-        let has_left = |in_place: &Option<Arc<Placement>>| {
-            in_place.as_ref().is_some_and(|placement| !placement.accepts_replicas())
-        };
-        // An error means that the node has stopped.
-        let _ = self.counters().in_place.subscribe().wait_for(has_left).await;
-        while self.counters().uncopied() > 0 {
+    /// Announces that this node is stopping, and waits until its data is readable without it.
+    pub async fn hand_off(&self) {
+        let counters = self.counters();
+        counters.progress.send_modify(|progress| progress.is_stopping = true);
+        if self.writer.peers.placement().config().holds_replicas {
+            // The sender is part of the counters.
+            let _ = counters.may_stop.subscribe().wait_for(|may_stop| *may_stop).await;
+        }
+        while counters.uncopied() > 0 {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Whether, after [`Self::hand_off`], all owners have everything that this node was to send.
+    #[must_use]
+    pub fn is_handed_off(&self) -> bool {
+        let counters = self.counters();
+        *counters.may_stop.borrow()
+            && counters.uncopied() == 0
+            && !counters.has_skipped_copies.load(Acquire)
+    }
+
+    /// The placement that requests use.
+    #[must_use]
+    pub fn placement(&self) -> watch::Receiver<Arc<Placement>> {
+        self.writer.peers.placement.clone()
     }
 
     /// What was replicated, and what is left.
@@ -159,6 +196,42 @@ impl ClusterCache {
 
     const fn item(&self, key: Key) -> Item {
         Item { key, takes_leases: self.unleased.is_some() }
+    }
+
+    /// See [`Replicas::replicate`]. With `needs_other_node`, this node's own replica is not enough.
+    async fn write(
+        &self,
+        blobs: Vec<Digest>,
+        result: Option<ResultKey>,
+        needs_other_node: bool,
+    ) -> Result<()> {
+        let (placement, is_sync) =
+            (self.writer.peers.placement(), self.config.mode == CopyMode::Sync);
+        if !placement.has_other_replicas() {
+            return Ok(());
+        }
+        let result = result.map(|key| self.item(Key::Result(key)));
+        let outputs_of = result.filter(|_| blobs.is_empty());
+        let blobs = blobs.into_iter().filter(|digest| !digest.is_empty());
+        let items = blobs.map(|digest| self.item(Key::Blob(digest))).chain(result);
+        let is_awaited = |item: &Item| {
+            is_sync || needs_other_node || !placement.is_found_here(item.hash_and_size().0)
+        };
+        let (now, later): (Vec<_>, Vec<_>) = items.partition(is_awaited);
+        let route = if is_sync { Route::WriteAll } else { Route::WriteOne };
+        let ((reply, written), waits) = (oneshot::channel(), !now.is_empty());
+        let is_sent = self.submit(Write { now, later, outputs_of, route, reply });
+        if !waits {
+            return Ok(());
+        }
+        match written.await {
+            Ok(written) if is_sync => written.map_err(|error| replication_error(&error)),
+            Err(_) if is_sync => {
+                Err(if is_sent { BlobError::Stopped } else { BlobError::Overloaded })
+            }
+            // The copy on this node is enough.
+            _ => Ok(()),
+        }
     }
 
     /// Returns false if the loop is busy. Rebalancing then replicates the items.
@@ -227,13 +300,13 @@ impl Replicas for ClusterCache {
             results: counters.results.get(),
             refused: counters.refused.get(),
             uncopied: counters.uncopied(),
-            is_rebalancing: counters.pending.borrow().any,
+            is_rebalancing: counters.is_rebalancing(),
         }
     }
 
     fn has_newest_result(&self, key: &ResultKey) -> bool {
         let placement = self.writer.peers.placement.borrow();
-        placement.is_own(key) && !placement.pending().results
+        placement.is_owner(key) && !placement.pending().results
     }
 
     fn find_result(&self, key: ResultKey) -> BoxFuture<'_, Option<Bytes>> {
@@ -265,33 +338,19 @@ impl Replicas for ClusterCache {
         blobs: Vec<Digest>,
         result: Option<ResultKey>,
     ) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move {
-            let (placement, is_sync) =
-                (self.writer.peers.placement(), self.config.mode == CopyMode::Sync);
-            if !placement.has_other_replicas() {
-                return Ok(());
-            }
-            let result = result.map(|key| self.item(Key::Result(key)));
-            let outputs_of = result.filter(|_| blobs.is_empty());
-            let blobs = blobs.into_iter().filter(|digest| !digest.is_empty());
-            let items = blobs.map(|digest| self.item(Key::Blob(digest))).chain(result);
-            let (now, later): (Vec<_>, Vec<_>) =
-                items.partition(|item| is_sync || !placement.is_own(item.hash_and_size().0));
-            let route = if is_sync { Route::WriteAll } else { Route::WriteOne };
-            let ((reply, written), waits) = (oneshot::channel(), !now.is_empty());
-            let is_sent = self.submit(Write { now, later, outputs_of, route, reply });
-            if !waits {
-                return Ok(());
-            }
-            match written.await {
-                Ok(written) if is_sync => written.map_err(|error| replication_error(&error)),
-                Err(_) if is_sync => {
-                    Err(if is_sent { BlobError::Stopped } else { BlobError::Overloaded })
-                }
-                // The copy on this node is enough.
-                _ => Ok(()),
-            }
-        })
+        Box::pin(self.write(blobs, result, false))
+    }
+
+    fn replicate_elsewhere(
+        &self,
+        blobs: Vec<Digest>,
+        result: Option<ResultKey>,
+    ) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.write(blobs, result, true))
+    }
+
+    fn assign_source(&self, reader: Arc<str>, query: SourceQuery) -> Option<Arc<str>> {
+        self.sources.assign(reader, query)
     }
 
     fn replicate_later(&self, key: ResultKey) {

@@ -1,18 +1,23 @@
 //! [`ReplicaReader`]: the blobs of all other nodes as one read-only tier.
 //!
-//! 1. Query the replicas (`fan_out.rs`).
-//! 2. If they lack a blob, a read queries the other nodes too. Clients read only what they were
+//! 1. Read a large blob from the node that its owner assigns (`sources.rs`).
+//! 2. Otherwise query the replicas (`fan_out.rs`).
+//! 3. If they lack a blob, a read queries the other nodes too. Clients read only what they were
 //!    promised, so the blob may still be on its way to its replicas.
 
 use crate::fan_out::{Node, Peers, Route, inconclusive};
 use base::digest::Digest;
 use bytes::Bytes;
-use cache::{ServerNumber, ShardedTier, Tier, TierError, TierResult, UnverifiedBlobStream};
+use cache::{
+    ServerNumber, ShardedTier, Tier, TierError, TierResult, UnverifiedBlobStream,
+    cluster::SourceQuery,
+};
 use futures_util::{
     future::{BoxFuture, join_all},
-    stream::{self, StreamExt},
+    stream::{self, StreamExt, TryStreamExt},
 };
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
+use tokio::time::timeout;
 
 /// Bytes of blobs in one request, to all nodes together.
 const BATCH_BYTES_MAX: u64 = 3 << 20;
@@ -20,11 +25,33 @@ const BATCH_BYTES_MAX: u64 = 3 << 20;
 const OTHER_NODES_MAX: usize = 16;
 /// Concurrent reads from those nodes.
 const READS_ELSEWHERE_MAX: usize = 16;
+/// Smaller blobs are not worth a request for their source.
+const RELAYED_BYTES_MIN: u64 = 1 << 20;
+/// The time for an owner to assign a source, and for that source to send its first bytes.
+const ASSIGN_TIMEOUT: Duration = Duration::from_millis(500);
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reads blobs from other nodes.
 pub struct ReplicaReader(pub Peers);
 
 impl ReplicaReader {
+    /// Opens a blob at its assigned source. `None` leaves the read to the replicas.
+    async fn read_from_source(&self, digest: Digest) -> Option<UnverifiedBlobStream> {
+        let placement = self.0.placement();
+        let replicas = placement.nearest_owners(digest.hash());
+        let tracker = self.0.node(replicas.first()?).ok()?;
+        let query = SourceQuery { digest, zone: placement.config().zone.clone(), replicas };
+        let source = timeout(ASSIGN_TIMEOUT, tracker.cache.assign_source(query)).await.ok()??;
+        if placement.nodes_to_query(digest.hash()).next() == Some(&source) {
+            return None;
+        }
+        let node = self.0.node(&source).ok()?;
+        let bytes = timeout(SOURCE_TIMEOUT, node.cache.blobs().read(digest, 0)).await.ok()?.ok()?;
+        // After this error the caller resumes the read, at the replicas.
+        let interrupted = move |error| TierError::Unreachable(format!("{source}: {error}"));
+        Some(bytes.map_err(interrupted).boxed())
+    }
+
     /// For each digest, a node that has it although it is not a replica.
     async fn find_elsewhere(&self, digests: &[Digest]) -> Vec<Option<Node>> {
         let placement = self.0.placement();
@@ -87,6 +114,12 @@ impl Tier for ReplicaReader {
     fn read(&self, digest: Digest, offset: u64) -> BoxFuture<'_, TierResult<UnverifiedBlobStream>> {
         let open = move |node: Node| async move { node.cache.blobs().read(digest, offset).await };
         Box::pin(async move {
+            if offset == 0
+                && digest.size() >= RELAYED_BYTES_MIN
+                && let Some(bytes) = self.read_from_source(digest).await
+            {
+                return Ok(bytes);
+            }
             let send = |node, _| async move { Ok(vec![open(node).await]) };
             let read = self.0.query(Route::Stream, &[digest], send).await.remove(0);
             let Err(error) = read else { return read };

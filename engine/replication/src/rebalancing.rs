@@ -1,32 +1,48 @@
-//! Sends data to its replicas after nodes have joined or left.
+//! Sends data to its owners after nodes have joined or left.
 //!
-//! 1. Find the partitions whose replicas changed; at startup these are all. After the loss of a
-//!    node, recent data of the other partitions counts too: that node may not have replicated it.
+//! 1. Find what has to be checked in each partition (`due.rs`).
 //! 2. Send the results, so that the replicas converge quickly.
 //! 3. Send the blobs of which this node is a replica, most recently used first.
 //! 4. Send the other blobs. Most have reached their replicas by then.
 //!
-//! A draining node has little time. It sends blobs before results, and only those that no replica
-//! has. If another replica remains, it checks only what was used since the last renewal.
+//! A stopping node has little time. It sends blobs before results, and only those that no replica
+//! has. If another owner is up, it checks only the blobs that were used since the last renewal.
 //!
 //! Rebalancing affects neither leases nor LRU order. Each other node gets an equal share of the
 //! bandwidth, so that all nodes together do not exceed it when they fill a new one.
 
-use crate::{fan_out::Node, pace::Pace, placement::Placement, sender::Sender, writer::Writer};
+use crate::{
+    due::{Due, DueWork},
+    fan_out::Node,
+    pace::Pace,
+    placement::Placement,
+    sender::Sender,
+    writer::Writer,
+};
 use base::{
     backoff::Backoff,
     digest::{Digest, HASH_BYTES},
 };
 use cache::{ACTION_RESULT_PARTS, BLOB_PARTS, TierError, TierResult, cluster::ResultKey};
+use cluster::{Availability, PendingRebalancing};
 use futures_util::{
     future::{join_all, try_join_all},
     stream::{self, Stream, StreamExt, TryStreamExt},
 };
-use std::{collections::BTreeMap, ops::Range, pin::pin, sync::Arc, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    ops::Range,
+    pin::pin,
+    sync::{Arc, atomic::Ordering::Release},
+    time::Duration,
+};
 use tokio::{sync::watch, time::Instant};
 
 /// The time for further changes before the first copy: nodes often start together.
 const SETTLING: Duration = Duration::from_secs(1);
+/// How long a stopping node waits for the others to stop writing to it.
+const AGREEMENT_WAIT: Duration = Duration::from_secs(2);
 /// The pause before rebalancing makes up for an outbox that overflowed.
 const REQUEST_PAUSE: Duration = Duration::from_secs(30);
 /// The pauses before failed steps are retried.
@@ -39,15 +55,6 @@ const LISTED_MAX: usize = 4096;
 const AGE_GROUPS: [(u32, u32); 3] = [(0, RECENT_SECONDS), (RECENT_SECONDS, DAY), (DAY, u32::MAX)];
 const RECENT_SECONDS: u32 = 3600;
 const DAY: u32 = 24 * 3600;
-
-/// What of a partition has to be checked.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Due {
-    Nothing,
-    /// What was written or used since the last renewal.
-    Recent,
-    All,
-}
 
 /// A step of the work, for some parts of the store.
 #[derive(Clone, Debug)]
@@ -103,82 +110,96 @@ impl Rebalancing {
         Self { writer, bytes_per_second, renewed_at: watch::Sender::new(Instant::now()) }
     }
 
-    /// Runs until the last [`super::ClusterCache`] is dropped.
-    pub(super) async fn run(self) {
-        let counters = &self.writer.sender.counters;
+    /// Runs until the last [`super::ClusterCache`] is dropped. `is_handed_off`: the previous
+    /// process left nothing to replicate.
+    pub(super) fn run(self, is_handed_off: bool) -> impl Future<Output = ()> {
+        // The first placement has the members that the previous process knew.
         let mut placement = self.writer.peers.placement.clone();
         let mut current = placement.borrow_and_update().clone();
-        let mut due = vec![Due::All; current.partitions()];
-        // Whether copies were left to rebalancing since it began, and the pause before it begins.
-        let (mut is_requested, mut pause) = (false, SETTLING);
-        loop {
-            let is_due = due.iter().any(|due| *due > Due::Nothing) && current.has_other_replicas();
-            counters.set_pending(is_due);
-            if !is_due {
-                counters.in_place.send_replace(Some(current.clone()));
-            }
-            let work = async {
-                if !is_due {
-                    counters.unchecked.set(0);
-                    return self.renew_copies(&current).await;
-                }
-                // A draining node has no time to wait.
-                let pause = if current.accepts_replicas() { pause } else { Duration::ZERO };
-                tokio::time::sleep(pause).await;
-                Pass::new(&self, &current, &due).run().await;
-            };
-            let has_ended = {
-                let mut work = pin!(work);
-                loop {
-                    tokio::select! {
-                        () = &mut work => break true,
-                        changed = placement.changed() => match changed {
-                            Err(_) => return,
-                            Ok(()) if !placement.borrow().has_same_replicas(&current) => {
-                                break false;
-                            }
-                            // The members may have changed, and changed back.
-                            Ok(()) if !is_due => counters.set_pending(false),
-                            Ok(()) => {}
-                        },
-                        () = counters.rebalancing_request.notified(), if !is_requested => {
-                            is_requested = true;
-                            if !is_due {
-                                break false;
+        let mut due = DueWork::new(&current, is_handed_off);
+        async move {
+            let counters = &self.writer.sender.counters;
+            // Whether copies were left to rebalancing since it began, and the pause before it.
+            let (mut is_requested, mut pause) = (false, SETTLING);
+            loop {
+                let is_due = self.announce(&current, &due, is_requested);
+                let has_ended = {
+                    let mut work = pin!(self.work(&current, is_due.then_some(&due), pause));
+                    loop {
+                        tokio::select! {
+                            () = &mut work => break true,
+                            changed = placement.changed() => match changed {
+                                Err(_) => return,
+                                Ok(()) if placement.borrow().has_same_replicas(&current) => {}
+                                Ok(()) => break false,
+                            },
+                            () = counters.rebalancing_request.notified(), if !is_requested => {
+                                is_requested = true;
+                                if !is_due {
+                                    break false;
+                                }
                             }
                         }
                     }
+                };
+                pause = SETTLING;
+                if has_ended {
+                    due.finish(&current);
                 }
-            };
-            pause = SETTLING;
-            if has_ended {
-                due.fill(Due::Nothing);
+                if is_requested && (has_ended || !is_due) {
+                    due.add_everything(&current);
+                    (is_requested, pause) = (false, REQUEST_PAUSE);
+                }
+                let next = placement.borrow_and_update().clone();
+                if !next.has_same_replicas(&current) {
+                    due.add_change(&current, &next, self.recent_time());
+                    current = next;
+                }
             }
-            if is_requested && (has_ended || !is_due) {
-                due.fill(Due::All);
-                (is_requested, pause) = (false, REQUEST_PAUSE);
-            }
-            let next = placement.borrow_and_update().clone();
-            if next.has_same_replicas(&current) {
-                continue;
-            }
-            add_due(&mut due, &current, &next);
-            current = next;
         }
+    }
+
+    /// Tells the rest of the node whether there is work to do now, and returns that.
+    fn announce(&self, placement: &Placement, due: &DueWork, is_requested: bool) -> bool {
+        let counters = &self.writer.sender.counters;
+        let is_due = !due.is_empty() && can_send(placement);
+        let pending = PendingRebalancing { any: is_due, results: is_due };
+        counters.set_pending(placement.view().id, pending);
+        let may_stop = placement.is_stopping() && !is_due;
+        if may_stop && (is_requested || !due.is_handed_off()) {
+            counters.has_skipped_copies.store(true, Release);
+        }
+        counters.may_stop.send_replace(may_stop);
+        is_due
+    }
+
+    /// Makes one pass for what is due. Without that, it renews the copies and never returns.
+    async fn work(&self, placement: &Placement, due: Option<&DueWork>, pause: Duration) {
+        let Some(due) = due else {
+            self.writer.sender.counters.unchecked.set(0);
+            return self.renew_copies(placement).await;
+        };
+        if placement.is_stopping() {
+            let mut placements = self.writer.peers.placement.clone();
+            let agreed = placements.wait_for(|placement| placement.view().is_agreed);
+            // A node that is late writes to another replica too.
+            drop(tokio::time::timeout(AGREEMENT_WAIT, agreed).await);
+        } else if placement.config().holds_replicas || pause > SETTLING {
+            tokio::time::sleep(pause).await;
+        }
+        Pass::new(self, placement, due.partitions()).run().await;
+    }
+
+    /// The time since the last renewal. At most a day, because a replica may be full for long.
+    pub(super) fn recent_time(&self) -> Duration {
+        let [min, max] = [RECENT_SECONDS, DAY].map(|seconds| Duration::from_secs(seconds.into()));
+        self.renewed_at.borrow().elapsed().clamp(min, max)
     }
 }
 
-/// Notes what has to be checked after the members have changed.
-fn add_due(due: &mut [Due], before: &Placement, now: &Placement) {
-    let leaves = !now.accepts_replicas();
-    if leaves || now.has_lost_member(before) {
-        due.iter_mut().for_each(|due| *due = Due::Recent.max(*due));
-    }
-    if leaves {
-        now.orphaned_partitions(before).for_each(|partition| due[partition] = Due::All);
-    } else {
-        now.changed_partitions(before).for_each(|partition| due[partition] = Due::All);
-    }
+/// Whether this node can read its store, and another one accepts replicas.
+pub(super) fn can_send(placement: &Placement) -> bool {
+    placement.has_other_replicas() && placement.own_availability() != Some(Availability::Down)
 }
 
 /// One pass through the store, for one placement.
@@ -189,9 +210,8 @@ pub(super) struct Pass<'a> {
     /// By the name of the node that gets the copies.
     senders: BTreeMap<Arc<str>, Sender>,
     started_at: Instant,
-    /// The time since the last renewal, in seconds. At most a day, because a replica may be full
-    /// for long.
-    recent_seconds: u32,
+    /// The blobs that are checked in every partition.
+    blobs_due: Due,
 }
 
 impl<'a> Pass<'a> {
@@ -208,9 +228,11 @@ impl<'a> Pass<'a> {
             (node.clone(), Sender { pace, checked_bytes_min: 0, ..writer.sender.clone() })
         };
         let senders = placement.other_members().map(sender_to).collect();
-        let recent = rebalancing.renewed_at.borrow().elapsed().as_secs() + 1;
-        let recent_seconds = u32::try_from(recent).unwrap_or(DAY).clamp(RECENT_SECONDS, DAY);
-        Self { writer, placement, due, senders, started_at: Instant::now(), recent_seconds }
+        let blobs_due = match placement.is_stopping() {
+            true => Due::last(rebalancing.recent_time()),
+            false => Due::Nothing,
+        };
+        Self { writer, placement, due, senders, started_at: Instant::now(), blobs_due }
     }
 
     /// Takes all steps. Those that fail are repeated after the others, until they succeed.
@@ -220,7 +242,7 @@ impl<'a> Pass<'a> {
     async fn run(&self) {
         let counters = &self.writer.sender.counters;
         let blobs = self.count_blobs().await;
-        let steps = all_steps(&blobs, !self.placement.accepts_replicas());
+        let steps = all_steps(&blobs, self.placement.is_stopping());
         // Whether lookups wait for a step, and the step.
         let mut steps: Vec<(bool, Step)> =
             steps.into_iter().map(|step| (step.has_results(), step)).collect();
@@ -242,11 +264,8 @@ impl<'a> Pass<'a> {
                         failed.push((is_awaited && !is_refused, step));
                     }
                 }
-                counters.pending.send_if_modified(|pending| {
-                    let is_new = pending.results != (results_left > 0);
-                    pending.results = results_left > 0;
-                    is_new
-                });
+                let pending = PendingRebalancing { any: true, results: results_left > 0 };
+                counters.set_pending(self.placement.view().id, pending);
             }
             steps = failed;
             if steps.is_empty() {
@@ -270,10 +289,12 @@ impl<'a> Pass<'a> {
         AGE_GROUPS.into_iter().any(|(begin, _)| age.abs_diff(begin) <= 1)
     }
 
-    fn is_due(&self, hash: &[u8; HASH_BYTES], age: u32) -> bool {
-        match self.due[self.placement.partition_of(hash)] {
+    /// `at_least` applies to every partition.
+    fn is_due(&self, hash: &[u8; HASH_BYTES], age: u32, at_least: Due) -> bool {
+        match self.due[self.placement.partition_of(hash)].max(at_least) {
             Due::All => true,
-            Due::Recent => self.age_at_start(age) <= self.recent_seconds,
+            // Both times are whole seconds.
+            Due::Since(Reverse(since)) => u64::from(age) <= since.elapsed().as_secs() + 1,
             Due::Nothing => false,
         }
     }
@@ -291,7 +312,7 @@ impl<'a> Pass<'a> {
                 }
             }
             for (digest, age) in blobs.unwrap_or_default() {
-                if self.is_due(digest.hash(), age) {
+                if self.is_due(digest.hash(), age, self.blobs_due) {
                     *counts.entry(self.group_of(&digest, age)).or_default() += 1;
                 }
             }
@@ -314,7 +335,7 @@ impl<'a> Pass<'a> {
                 let mut lists = pin!(list_parts(parts.clone(), |parts| store.list_blobs(parts)));
                 while let Some(listed) = lists.try_next().await? {
                     for (digest, age) in listed {
-                        if !self.is_due(digest.hash(), age) {
+                        if !self.is_due(digest.hash(), age, self.blobs_due) {
                             continue;
                         }
                         let (is_own, group_ages) = self.group_of(&digest, age);
@@ -333,7 +354,9 @@ impl<'a> Pass<'a> {
                 let list = |parts| store.list_results(parts);
                 let mut lists = pin!(list_parts(parts.clone(), list));
                 while let Some(listed) = lists.try_next().await? {
-                    let due = listed.into_iter().filter(|(key, age)| self.is_due(key, *age));
+                    let due = listed
+                        .into_iter()
+                        .filter(|(key, age)| self.is_due(key, *age, Due::Nothing));
                     keys.extend(due.map(|(key, _)| key));
                 }
                 self.send_results(&keys).await?;
@@ -343,7 +366,7 @@ impl<'a> Pass<'a> {
     }
 
     async fn send_blobs(&self, mut blobs: Vec<Digest>) -> TierResult<()> {
-        let leaves = !self.placement.accepts_replicas();
+        let leaves = self.placement.is_stopping();
         if leaves {
             blobs = self.find_without_replica(blobs).await?;
         }
@@ -354,7 +377,7 @@ impl<'a> Pass<'a> {
             sent.into_iter().try_for_each(|sent| sent.map(drop))
         });
         let sent: TierResult<()> = join_all(sends).await.into_iter().collect();
-        // A full replica does not block a draining node if the other one has everything.
+        // A full replica does not block a stopping node if the other one has everything.
         if sent.is_err() && leaves && self.find_without_replica(blobs).await?.is_empty() {
             return Ok(());
         }
@@ -386,8 +409,8 @@ impl<'a> Pass<'a> {
         let errors = join_all(sends).await.into_iter().filter_map(Result::err);
         // An outage counts for more than a refusal: that replica may take the results soon.
         match errors.min_by_key(|error| matches!(error, TierError::Refused(_))) {
-            // A draining node cannot wait for free space.
-            Some(TierError::Refused(_)) if !self.placement.accepts_replicas() => Ok(()),
+            // A stopping node cannot wait for free space.
+            Some(TierError::Refused(_)) if self.placement.is_stopping() => Ok(()),
             error => error.map_or(Ok(()), Err),
         }
     }
@@ -422,7 +445,7 @@ fn list_parts<T, F: Future<Output = cache::Result<Vec<T>>>>(
     })
 }
 
-/// Groups items by those of their other replicas that have these ranks.
+/// Groups items by those of their targets that have these ranks.
 fn group_by_replica<T: Copy>(
     placement: &Placement,
     items: &[T],
@@ -431,7 +454,7 @@ fn group_by_replica<T: Copy>(
 ) -> BTreeMap<Arc<str>, Vec<T>> {
     let mut by_replica: BTreeMap<Arc<str>, Vec<T>> = BTreeMap::new();
     for item in items {
-        for replica in placement.other_replicas(hash(item)).take(ranks.end).skip(ranks.start) {
+        for replica in placement.rebalancing_targets(hash(item)).take(ranks.end).skip(ranks.start) {
             match by_replica.get_mut(replica) {
                 Some(items) => items.push(*item),
                 None => drop(by_replica.insert(replica.clone(), vec![*item])),
@@ -444,7 +467,6 @@ fn group_by_replica<T: Copy>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::PlacementMember;
 
     #[test]
     fn a_small_store_takes_few_steps_and_each_takes_every_part_once() {
@@ -458,26 +480,6 @@ mod tests {
             });
             assert!(results.flatten().eq(0..ACTION_RESULT_PARTS), "{blobs}");
         }
-    }
-
-    #[test]
-    fn a_node_that_leaves_checks_everything_only_where_no_other_replica_stays() {
-        let placement_without = |leave: &[&str]| {
-            let member = |name: &'static str| PlacementMember {
-                node_id: Arc::from(name),
-                zone: "".into(),
-                capacity: 1,
-                is_replica: !leave.contains(&name),
-                started: 1,
-            };
-            Placement::new("a", ["a", "b", "c"].map(member).to_vec(), 2)
-        };
-        let before = placement_without(&[]);
-        let mut due = vec![Due::Nothing; before.partitions()];
-        add_due(&mut due, &before, &placement_without(&["a"]));
-        assert!(due.iter().all(|due| *due == Due::Recent));
-        add_due(&mut due, &before, &placement_without(&["a", "b"]));
-        assert!(due.contains(&Due::Recent) && due.contains(&Due::All));
     }
 
     #[test]

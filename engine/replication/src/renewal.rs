@@ -5,8 +5,9 @@
 //! full.
 
 use crate::{
+    due::Due,
     placement::Placement,
-    rebalancing::{Due, Pass, Rebalancing, all_steps},
+    rebalancing::{Pass, Rebalancing, all_steps, can_send},
 };
 use std::time::Duration;
 use tokio::time::Instant;
@@ -17,14 +18,14 @@ pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
 impl Rebalancing {
     /// Renews the copies periodically. Never returns.
     pub(super) async fn renew_copies(&self, placement: &Placement) {
-        if !placement.has_other_replicas() {
+        if !can_send(placement) {
             return std::future::pending().await;
         }
-        let due = vec![Due::Recent; placement.partitions()];
         let mut next = *self.renewed_at.borrow() + RENEWAL_INTERVAL;
         loop {
             tokio::time::sleep_until(next).await;
             let (started_at, mut is_complete) = (Instant::now(), true);
+            let due = vec![Due::last(self.recent_time()); placement.partitions()];
             let pass = Pass::new(self, placement, &due);
             for step in all_steps(&pass.count_blobs().await, false) {
                 if let Err(error) = pass.take_step(&step).await {

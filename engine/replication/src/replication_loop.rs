@@ -20,7 +20,7 @@ use futures_util::{
 };
 use std::{
     collections::{BTreeMap, HashSet, VecDeque},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Release},
     time::Duration,
 };
 use tokio::{
@@ -89,7 +89,7 @@ pub(super) struct ReplicationLoop {
 impl ReplicationLoop {
     pub(super) fn new(writer: Arc<Writer>) -> Self {
         let (placement, started) = (writer.peers.placement(), Instant::now());
-        let random = SeededRandom::new(placement.members().first().map_or(0, |own| own.started));
+        let random = SeededRandom::new(placement.view().id);
         let (queues, jobs, in_jobs) = Default::default();
         Self { writer, queues, placement, jobs, in_jobs, started, random }
     }
@@ -223,8 +223,10 @@ impl ReplicationLoop {
         // Failed items go last, so that a full node learns of all new results.
         let failed = items.into_iter().zip(&results).filter(|(_, sent)| sent.is_err());
         queue.outbox.items.extend(failed.map(|(item, _)| item));
-        if !self.placement.accepts_replicas() {
-            // A draining node cannot wait for this replica if another one has the item.
+        let counters = &self.writer.sender.counters;
+        if counters.progress.borrow().is_stopping {
+            // A stopping node cannot wait for this replica if another one has the item.
+            counters.has_skipped_copies.store(true, Release);
             queue.outbox.items.retain(|item| {
                 let mut replicas = self.placement.other_replicas(item.hash_and_size().0);
                 !replicas.any(|other| other != node && self.writer.has_recent_copy(other, *item))

@@ -105,6 +105,7 @@ fn view_json(view: &ViewResponse) -> Value {
     json!({
         "node_id": view.node_id,
         "clustered": view.clustered,
+        "down": view.down,
         "members": members.collect::<Vec<_>>(),
         "queue": view.queue.as_ref().map(queue_json),
     })
@@ -115,6 +116,9 @@ fn view_table(view: &ViewResponse) -> String {
     let lines: Vec<[String; COLUMNS]> =
         [TITLES.map(str::to_owned)].into_iter().chain(rows).collect();
     let mut text = align_columns(&lines);
+    if !view.down.is_empty() {
+        text += &format!("storage nodes down or stalled: {}\n", printable(&view.down.join(", ")));
+    }
     if !view.clustered {
         text.push_str("no cluster: this node is standalone (cluster.listen is empty)\n");
     }

@@ -6,6 +6,7 @@ pub(crate) mod cluster;
 mod cluster_queue;
 pub(crate) mod completions_man;
 pub(crate) mod configuration;
+pub(crate) mod decommission;
 pub(crate) mod delete;
 pub(crate) mod doctor;
 pub(crate) mod drain;
@@ -25,6 +26,7 @@ use crate::{
         cluster::ClusterArguments,
         completions_man::{CompletionsArguments, ManArguments},
         configuration::ConfigCommand,
+        decommission::DecommissionArguments,
         delete::DeleteArguments,
         doctor::DoctorArguments,
         drain::DrainArguments,
@@ -77,6 +79,8 @@ pub(crate) enum Command {
     Cluster(ClusterArguments),
     /// Make a node start no further actions, or resume it
     Drain(DrainArguments),
+    /// Remove storage nodes for good, and wait until the other nodes have their data
+    Decommission(DecommissionArguments),
     /// Execute an action or a command on a running node and show its output
     Run(Box<RunArguments>),
     /// List recent builds, or show one build's cache hits and misses
@@ -122,6 +126,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Run(arguments) => return Ok(run::run(&arguments)),
         Command::Build(arguments) => build::run(&arguments)?,
         Command::Explain(arguments) => return Ok(explain::run(&arguments)),
+        Command::Decommission(arguments) => decommission::run(&arguments)?,
         Command::Delete(arguments) => delete::run(&arguments)?,
         Command::Bench(arguments) => return bench::run(&arguments),
         Command::Trace(arguments) => return trace::run(arguments),

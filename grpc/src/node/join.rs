@@ -2,7 +2,8 @@
 //! other nodes are. A node without `cluster.listen` needs none of this.
 
 use crate::node::{
-    engine_config, queue,
+    engine_config, introduction, queue,
+    roster_files::RosterFiles,
     upstream::{self, TierThread},
 };
 use anyhow::{Context, bail};
@@ -23,7 +24,10 @@ use exec::{Executions, ForwardedAction};
 use net::tls::Tls;
 use proto::node::NodeRole;
 use remote::ResilientClient;
-use replication::{ClusterCache, ClusterCacheConfig, Peers, ReplicaReader, ReplicationCounters};
+use replication::{
+    ClusterCache, ClusterCacheConfig, Peers, Placement, PlacementConfig, ReplicaReader,
+    ReplicationCounters,
+};
 use server::metrics::MonitoredUpstream;
 use std::{
     net::{IpAddr, SocketAddr},
@@ -31,7 +35,7 @@ use std::{
     sync::Arc,
     time::{Duration, SystemTime},
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, task::LocalSet};
 
 /// How often the other nodes learn how full this node's cache is.
 const CACHE_REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,6 +48,7 @@ pub(crate) struct JoinedCluster {
     /// The caches of all nodes as one, where `cluster.share` is set.
     pub(crate) cache: Option<SharedCache>,
     own_cache: Option<OwnCacheSource>,
+    roster_files: RosterFiles,
     membership: Rc<Membership>,
     own_load: watch::Sender<OwnLoad>,
 }
@@ -112,45 +117,25 @@ pub(crate) async fn join_cluster(
 ) -> anyhow::Result<Option<JoinedCluster>> {
     let JoinContext { config, serving_address, store, upstreams, .. } = context;
     let settings = &config.cluster;
+    let holds_replicas = settings.listen.is_some() && settings.holds_replicas();
+    let (roster_files, saved) =
+        RosterFiles::open(context.store_context.layout.root(), holds_replicas);
     let Some(listen) = settings.listen else { return Ok(None) };
     let ClusterIdentity { endpoint, by_certificate } =
         cluster_identity(config, listen, serving_address, tls)?;
-    let seeds = engine_config::cluster_seeds(settings)?;
-    let keys = settings.keys.iter().map(|key| key.parse::<GossipKey>());
-    let mut keys = keys.collect::<Result<Vec<_>, _>>().context("cluster.keys")?;
     let secret = ClusterSecret::new(&settings.secret);
-    if keys.is_empty() {
-        // A node that joins gossip gets actions, and its results are trusted. So the secret has to
-        // protect gossip as well as calls.
-        keys.extend(secret.gossip_key().map(GossipKey::from));
-    }
-    let own_cache = if settings.holds_replicas() {
-        Some(OwnCacheSource::new(config, context.store_context, context.store_usage)?)
-    } else {
-        None
-    };
+    let own_cache = holds_replicas.then(|| OwnCacheSource::new(&context, roster_files.store_id));
+    let own_cache = own_cache.transpose()?;
     let first_load = OwnLoad {
         cache: own_cache.as_ref().map(|source| source.read(None)),
         ..queue::first_load()
     };
     let (own_load, load_receiver) = watch::channel(first_load);
-    let node_id: Arc<str> = config.execution.node_id.as_str().into();
     let cluster = ClusterConfig {
-        node_id: node_id.clone(),
-        listen,
-        advertise: settings.advertise,
-        endpoint,
-        seeds: seeds.clone(),
-        resolve_every: settings.resolve_every,
-        keys,
-        // Where the clock was set back, this process looks older than the previous one, until the
-        // others have noticed that the previous one is dead.
-        started: unix_millis(SystemTime::now()),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        role: node_role(settings.role),
-        shares_cache: settings.share,
-        wire_version: CLUSTER_WIRE_VERSION,
+        saved_roster: saved.roster,
+        ..membership_config(config, listen, endpoint, &secret)?
     };
+    let (node_id, seeds) = (cluster.node_id.clone(), cluster.seeds.clone());
     let joined = cluster::start_membership(cluster, load_receiver).await;
     let (peers, membership) = joined.context("cluster")?;
     let peers = PeerNetwork::new(PeerNetworkConfig {
@@ -167,9 +152,51 @@ pub(crate) async fn join_cluster(
         resilience: upstream::resilience_config(&config.backing),
         runtime: upstreams.runtime().clone(),
     });
-    let cache = settings.share.then(|| open_shared_cache(config, store, upstreams, &peers));
+    let cache = settings.share.then(|| open_shared_cache(&context, &peers, saved.was_handed_off));
     let membership = Rc::new(membership);
-    Ok(Some(JoinedCluster { peers, cache, own_cache, membership, own_load }))
+    Ok(Some(JoinedCluster { peers, cache, own_cache, roster_files, membership, own_load }))
+}
+
+fn membership_config(
+    config: &NodeSettings,
+    listen: SocketAddr,
+    endpoint: String,
+    secret: &ClusterSecret,
+) -> anyhow::Result<ClusterConfig> {
+    let settings = &config.cluster;
+    Ok(ClusterConfig {
+        node_id: config.execution.node_id.as_str().into(),
+        listen,
+        advertise: settings.advertise,
+        endpoint,
+        seeds: engine_config::cluster_seeds(settings)?,
+        resolve_every: settings.resolve_every,
+        keys: gossip_keys(settings, secret)?,
+        // Where the clock was set back, this process looks older than the previous one, until the
+        // others have noticed that the previous one is dead.
+        started: unix_millis(SystemTime::now()),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        role: node_role(settings.role),
+        shares_cache: settings.share,
+        out_after: settings.out_after,
+        join_timeout: settings.join_timeout,
+        saved_roster: proto::node::Roster::default(),
+        wire_version: CLUSTER_WIRE_VERSION,
+    })
+}
+
+fn gossip_keys(
+    settings: &ClusterSettings,
+    secret: &ClusterSecret,
+) -> anyhow::Result<Vec<GossipKey>> {
+    let keys = settings.keys.iter().map(|key| key.parse::<GossipKey>());
+    let mut keys = keys.collect::<Result<Vec<_>, _>>().context("cluster.keys")?;
+    if keys.is_empty() {
+        // A node that joins gossip gets actions, and its results are trusted. So the secret has to
+        // protect gossip as well as calls.
+        keys.extend(secret.gossip_key().map(GossipKey::from));
+    }
+    Ok(keys)
 }
 
 const fn node_role(role: ClusterRole) -> NodeRole {
@@ -183,14 +210,21 @@ const fn node_role(role: ClusterRole) -> NodeRole {
 
 /// Opens the caches of all nodes as one.
 fn open_shared_cache(
-    config: &NodeSettings,
-    store: &LocalReplica,
-    upstreams: &TierThread,
+    context: &JoinContext<'_>,
     peers: &Arc<PeerNetwork>,
+    was_handed_off: bool,
 ) -> SharedCache {
+    let JoinContext { config, store, upstreams, .. } = *context;
     let _inside = upstreams.runtime().enter();
     let settings = &config.cluster;
-    let first = replication::first_placement(peers.peers(), settings.copies);
+    let placement_config = PlacementConfig {
+        node_id: peers.node_id().clone(),
+        zone: settings.zone.as_str().into(),
+        holds_replicas: settings.holds_replicas(),
+        copies: settings.copies,
+    };
+    let views = peers.peers().storage();
+    let first = Placement::new(placement_config, views.borrow().clone());
     let (placement_sender, placement) = watch::channel(Arc::new(first));
     let nodes = Peers::new(placement, Arc::new(PeerCaches::new(peers)));
     let reader = Arc::new(ReplicaReader(nodes.clone()));
@@ -204,12 +238,12 @@ fn open_shared_cache(
         mode: settings.write,
         rebalancing_bytes_per_second: settings.copy_bytes_per_second,
         clock: Clock::start(),
+        was_handed_off,
     };
     let (cache, copying) = ClusterCache::new(cache_config, store, replicas.clone(), nodes);
     tokio::spawn(copying);
     let counters = cache.counters().clone();
-    let members = peers.peers().clone();
-    tokio::spawn(replication::follow_members(members, settings.copies, placement_sender, counters));
+    tokio::spawn(replication::follow_members(views, placement_sender, counters));
     SharedCache { cache, replicas: (replicas, client) }
 }
 
@@ -228,6 +262,26 @@ impl JoinedCluster {
                 () = report_cache(own_cache, own_load) => {}
             }
         }
+    }
+
+    /// Completes the join, and sets `joined` then. Announces `stalled`, and keeps the roster saved.
+    pub(crate) fn start_storage_tasks(
+        &self,
+        local: &LocalSet,
+        joined: watch::Sender<bool>,
+        mut stalled: watch::Receiver<bool>,
+    ) {
+        let cache = self.cache.as_ref().map(|shared| shared.cache.clone());
+        local.spawn_local(introduction::introduce(self.peers.clone(), cache, joined));
+        if self.own_cache.is_some() {
+            local.spawn_local(self.roster_files.clone().keep_saved(self.peers.peers().clone()));
+        }
+        let membership = self.membership.clone();
+        local.spawn_local(async move {
+            while stalled.changed().await.is_ok() {
+                membership.set_stalled(*stalled.borrow_and_update());
+            }
+        });
     }
 
     /// Starts to report to the owner of the queue, and to send actions to the nodes that it grants.
@@ -250,7 +304,11 @@ impl JoinedCluster {
     /// The handle with which the node hands over its part of the cache.
     pub(crate) fn cache_departure(&self) -> Option<CacheDeparture> {
         let cache = self.cache.as_ref()?.cache.clone();
-        Some(CacheDeparture { own_load: self.own_load.clone(), cache })
+        Some(CacheDeparture {
+            own_load: self.own_load.clone(),
+            cache,
+            roster_files: self.roster_files.clone(),
+        })
     }
 
     /// The handle with which the node leaves the cluster.
@@ -263,13 +321,21 @@ impl JoinedCluster {
 pub(crate) struct CacheDeparture {
     own_load: watch::Sender<OwnLoad>,
     cache: ClusterCache,
+    roster_files: RosterFiles,
 }
 
 impl CacheDeparture {
     /// Tells the others that this node takes no more copies, and hands over what they lack.
     pub(crate) async fn hand_over(&self) {
         self.own_load.send_modify(|own| own.draining = true);
-        self.cache.wait_until_drained().await;
+        self.cache.hand_off().await;
+    }
+
+    /// Call it when no client can write any more.
+    pub(crate) fn finish(&self) {
+        if self.cache.is_handed_off() {
+            self.roster_files.mark_handed_off();
+        }
     }
 }
 
@@ -284,16 +350,14 @@ struct OwnCacheSource {
     usage: SpaceUsage,
     bytes_max: u64,
     zone: String,
+    store_id: u64,
 }
 
 impl OwnCacheSource {
     /// # Errors
     /// The size of the disk can't be read.
-    fn new(
-        config: &NodeSettings,
-        store: &StoreContext,
-        usage: &SpaceUsage,
-    ) -> anyhow::Result<Self> {
+    fn new(context: &JoinContext<'_>, store_id: u64) -> anyhow::Result<Self> {
+        let JoinContext { config, store_context: store, store_usage: usage, .. } = *context;
         let bytes_max = match store.live_settings.bytes_max() {
             0 => {
                 let disk = FileSystem::real().free_space(store.layout.root());
@@ -302,7 +366,7 @@ impl OwnCacheSource {
             bytes => bytes,
         };
         let zone = config.cluster.zone.clone();
-        Ok(Self { usage: usage.clone(), bytes_max: bytes_max.max(1), zone })
+        Ok(Self { usage: usage.clone(), bytes_max: bytes_max.max(1), zone, store_id })
     }
 
     fn read(&self, counters: Option<&ReplicationCounters>) -> OwnCache {
@@ -311,20 +375,20 @@ impl OwnCacheSource {
             bytes: self.usage.bytes(),
             zone: self.zone.clone(),
             uncopied: counters.map_or(0, |counters| counters.uncopied() as u64),
-            pending: counters
-                .map_or_else(Default::default, |counters| *counters.pending_rebalancing().borrow()),
+            store_id: self.store_id,
+            progress: counters.map(|counters| *counters.progress().borrow()).unwrap_or_default(),
         }
     }
 }
 
-/// Tells the other nodes how full this node's cache is, and at once when it begins or ends to hand
-/// over what belongs to others. Never ends.
+/// Tells the other nodes how full this node's cache is, and immediately of any progress of
+/// rebalancing. Never ends.
 async fn report_cache(
     source: Option<(OwnCacheSource, Arc<ReplicationCounters>)>,
     own_load: watch::Sender<OwnLoad>,
 ) {
     let Some((source, counters)) = source else { return std::future::pending().await };
-    let mut pending = counters.pending_rebalancing();
+    let mut progress = counters.progress();
     loop {
         let cache = Some(source.read(Some(&counters)));
         own_load.send_if_modified(|own| {
@@ -333,7 +397,7 @@ async fn report_cache(
             is_new
         });
         // An error means that the interval is over.
-        let _ = tokio::time::timeout(CACHE_REPORT_INTERVAL, pending.changed()).await;
+        let _ = tokio::time::timeout(CACHE_REPORT_INTERVAL, progress.changed()).await;
     }
 }
 

@@ -11,14 +11,18 @@ pub(crate) mod action_limits;
 pub(crate) mod check;
 pub(crate) mod data_directory;
 pub(crate) mod devices;
+pub(crate) mod disk_watchdog;
 pub(crate) mod engine_config;
 pub(crate) mod execution;
 pub(crate) mod images;
+pub(crate) mod introduction;
 pub(crate) mod join;
 pub(crate) mod listeners;
 pub(crate) mod log;
 pub(crate) mod queue;
+pub(crate) mod readiness;
 pub(crate) mod reload;
+pub(crate) mod roster_files;
 pub(crate) mod startup_report;
 pub(crate) mod stop;
 pub(crate) mod systemd;
@@ -39,6 +43,7 @@ use crate::node::{
     join::{JoinContext, JoinedCluster},
     listeners::Listeners,
     log::LogControl,
+    readiness::ReadinessSources,
     reload::{ReloadSources, ReloadTargets},
     startup_report::StartupReport,
     systemd::{Notifier, Supervisor},
@@ -55,7 +60,7 @@ use exec::Executions;
 use fetch::assets::Downloads;
 use futures_util::future::LocalBoxFuture;
 use net::{
-    auth::{Authenticator, methods::GRPC_SERVICES},
+    auth::Authenticator,
     tls::{CertificateReload, Tls},
     traces::Traces,
     transport::ConnectionBalancer,
@@ -78,7 +83,6 @@ use tokio::{
     sync::watch,
     task::LocalSet,
 };
-use tonic_health::{ServingStatus, server::HealthReporter};
 
 /// How often executions check their deadlines.
 const EXECUTIONS_TICK: Duration = Duration::from_secs(1);
@@ -238,7 +242,7 @@ impl PreparedNode {
             self;
         let shard_count = u16::try_from(shards.len()).context("shards")?;
         let store_usage = shards.first().context("shards")?.usage();
-        runtime.spawn(DiskSpaceMonitor::new(store_usage.clone(), store_context.clone()).run());
+        monitor_disk_space(DiskSpaceMonitor::new(store_usage.clone(), store_context.clone()))?;
         let limits = Arc::new(engine_config::engine_limits(&settings));
         let (cache, cores) = Cache::new(&store_context, shard_count, &limits);
         let upstream = TierThread::start(&placement.control)?;
@@ -302,7 +306,13 @@ impl PreparedNode {
             control_runtime: runtime.handle().clone(),
         };
         let (health_reporter, health) = health_service();
-        let (stopping, node_stopping) = watch::channel(false);
+        let [joined, stalled, stopping] = [cluster.is_none(), false, false].map(watch::Sender::new);
+        let mut sources = ReadinessSources {
+            joined: joined.subscribe(),
+            stalled: stalled.subscribe(),
+            stopping: stopping.subscribe(),
+        };
+        let (report_readiness, readiness) = watch::channel(sources.current());
         let server = core_server(CoreServerParts {
             context: context.clone(),
             health,
@@ -310,7 +320,7 @@ impl PreparedNode {
             request_metrics: request_metrics.clone(),
             http_cache: HttpCacheConfig {
                 header_bytes_max: settings.server.header_bytes_max as usize,
-                draining: node_stopping.clone(),
+                readiness: readiness.clone(),
             },
             tracer: traces.as_ref().map(|traces| traces.tracer.clone()),
             socket_queues,
@@ -328,8 +338,11 @@ impl PreparedNode {
 
         let workers = started.map(|started| start_schedule(&local, started, cluster.as_ref()));
         let tasks = self.background_tasks;
-        let reporter = health_reporter.clone();
-        spawn_background_tasks(&local, cluster.as_ref(), executions.as_ref(), reporter, tasks);
+        spawn_background_tasks(&local, cluster.as_ref(), executions.as_ref(), tasks);
+        local.spawn_local(sources.report(report_readiness, health_reporter));
+        let (directory, stall_timeout) =
+            (store_context.layout.root(), settings.server.stall_timeout);
+        local.spawn_local(disk_watchdog::watch_disk(directory, stall_timeout, stalled.clone())?);
         Traces::start_export(traces.as_ref(), &local);
         local.spawn_local(builds.clone().run());
         let homes = cluster.as_ref().and_then(JoinedCluster::upstream_metrics);
@@ -346,7 +359,12 @@ impl PreparedNode {
             tls,
             traces: traces.clone(),
         };
-        local.spawn_local(serve_status(self.status_listener, status.into_server(node_stopping)));
+        local.spawn_local(serve_status(self.status_listener, status.into_server(readiness)));
+        if let Some(cluster) = &cluster {
+            cluster.start_storage_tasks(&local, joined.clone(), stalled.subscribe());
+            let attempt = introduction::wait_for_first_attempt(&cluster.peers, joined.subscribe());
+            local.block_on(runtime, attempt);
+        }
         let sockets_to_keep = listeners.take_sockets_to_keep();
         listeners.accept_connections(&local, &balancer, &draining);
         self.notifier.ready("serving");
@@ -366,7 +384,6 @@ impl PreparedNode {
             drain,
             stopping,
             notifier: self.notifier,
-            health_reporter,
             executions,
             membership,
             cache_departure: cluster.as_ref().and_then(JoinedCluster::cache_departure),
@@ -404,13 +421,11 @@ fn spawn_background_tasks(
     local: &LocalSet,
     cluster: Option<&JoinedCluster>,
     executions: Option<&Executions>,
-    reporter: HealthReporter,
     tasks: BackgroundTasks,
 ) {
     if let Some(executions) = executions {
         local.spawn_local(tick_executions(executions.clone()));
     }
-    local.spawn_local(report_serving(reporter));
     tasks.into_iter().for_each(|task| drop(local.spawn_local(task)));
     if let Some(cluster) = cluster {
         local.spawn_local(cluster.run(executions.cloned()));
@@ -426,10 +441,11 @@ async fn renew_certificates(reload: Option<CertificateReload>, hangup: Signal) {
     }
 }
 
-async fn report_serving(reporter: HealthReporter) {
-    for service in GRPC_SERVICES {
-        reporter.set_service_status(service, ServingStatus::Serving).await;
-    }
+/// The monitor has its own thread because it blocks on a stalled disk, which gossip must outlive.
+fn monitor_disk_space(monitor: DiskSpaceMonitor) -> std::io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+    let thread = std::thread::Builder::new().name("disk-space".to_owned());
+    thread.spawn(move || runtime.block_on(monitor.run())).map(drop)
 }
 
 async fn tick_executions(executions: Executions) {

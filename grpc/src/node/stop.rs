@@ -22,7 +22,7 @@ use cache::{Cache, RunningCores};
 use cluster::Membership;
 use config::text::format_duration;
 use exec::{Executions, Workers};
-use net::{auth::methods::GRPC_SERVICES, transport::ConnectionBalancer};
+use net::transport::ConnectionBalancer;
 use std::{
     process::ExitCode,
     rc::Rc,
@@ -32,7 +32,6 @@ use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     sync::watch,
 };
-use tonic_health::{ServingStatus, server::HealthReporter};
 
 /// How long a peer may take to ask for the outputs of an action that has ended. It runs the action
 /// again if they are gone.
@@ -46,10 +45,9 @@ const SECOND_SIGNAL_EXIT_CODE: i32 = 130;
 pub(crate) struct NodeShutdown {
     /// Closes listeners and connections.
     pub(crate) drain: watch::Sender<bool>,
-    /// Makes the metrics port report that the node stops.
+    /// Makes the node report that it is not ready.
     pub(crate) stopping: watch::Sender<bool>,
     pub(crate) notifier: Notifier,
-    pub(crate) health_reporter: HealthReporter,
     pub(crate) executions: Option<Executions>,
     pub(crate) membership: Option<Rc<Membership>>,
     /// `None` where the node takes no part in a cluster's cache.
@@ -81,9 +79,6 @@ impl NodeShutdown {
 
     async fn drain_all(self, grace: Duration) -> bool {
         let deadline = tokio::time::Instant::now() + grace;
-        for service in GRPC_SERVICES.into_iter().chain([""]) {
-            self.health_reporter.set_service_status(service, ServingStatus::NotServing).await;
-        }
         self.stopping.send_replace(true);
         let mut in_time = true;
         if let Some(executions) = &self.executions {
@@ -115,6 +110,9 @@ impl NodeShutdown {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         in_time &= self.connections.open_count() == 0;
+        if let Some(departure) = self.cache_departure.as_ref().filter(|_| in_time) {
+            departure.finish();
+        }
         self.cache.close();
         in_time
     }

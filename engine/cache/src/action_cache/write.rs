@@ -71,9 +71,7 @@ impl<'a> ActionCache<'a> {
         let (cas, key) = (self.cas, result_key(&self.cas.instance, action));
         cas.upstream().inspect(|upstream| upstream.fresh.insert(&key));
         let is_stored = self.store(key, self.encode(action, result)).await?;
-        if let Some(replicas) = cas.other_nodes() {
-            replicas.replicate(blobs, is_stored.then_some(key)).await?;
-        }
+        cas.replicate(blobs, is_stored.then_some(key)).await?;
         let Some((upstream, mode)) = cas.written_upstream() else { return Ok(()) };
         // This also fetches the trees that only the upstream has, which the backlog reads.
         let outputs = self.outputs(action.function(), result).await?;

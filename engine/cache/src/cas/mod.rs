@@ -1,9 +1,10 @@
 //! [`Cas`]: the blobs that one caller can read and write, wherever they are stored.
 //!
-//! Reads (`read.rs`) try these in order, and writes (`write.rs`) go to the last three:
+//! Reads (`read.rs`) try these in order. Writes (`write.rs`) go to the store, the replicas and the
+//! upstream.
 //!
 //! ```text
-//! local store -> its chunks -> the peer that sent the action -> replicas -> upstream
+//! local store -> its chunks -> replicas -> the peer that sent the action -> upstream
 //! ```
 
 mod files;
@@ -22,6 +23,7 @@ use crate::{
     ActionCache, Cache, TierHandle, WriteMode, cluster::Replicas, node::Tiers,
     tier::handle::FetchOptions, upstream::Upstream,
 };
+use base::digest::Digest;
 use std::{fmt, sync::Arc};
 use store::Store;
 
@@ -41,6 +43,8 @@ pub enum Access {
         /// Whether to query the replicas of a blob that this node lacks.
         reads_replicas: bool,
     },
+    /// An action from a node that shares the cache. This node replicates its outputs.
+    ForwardedAction,
     /// This node alone, without a quota: for replicas that another node writes.
     Local,
     /// As `Local`, for rebalancing. It does not count as a use of anything.
@@ -53,6 +57,8 @@ enum ReplicaUse {
     None,
     Read,
     ReadWrite,
+    /// A write also waits for another node, so that the loss of this one does not fail the build.
+    WriteElsewhere,
 }
 
 /// The content-addressable storage, for one caller in one instance. Cheap to clone.
@@ -85,6 +91,7 @@ impl Cas {
             Access::Operator => (store.without_leases(), ReplicaUse::ReadWrite),
             Access::Peer { reads_replicas: true } => (with_quota(), ReplicaUse::Read),
             Access::Peer { reads_replicas: false } => (with_quota(), ReplicaUse::None),
+            Access::ForwardedAction => (with_quota(), ReplicaUse::WriteElsewhere),
             Access::Local => (store.clone(), ReplicaUse::None),
             Access::Background => (store.for_background(), ReplicaUse::None),
         };
@@ -113,10 +120,10 @@ impl Cas {
         &self.instance
     }
 
-    /// Adds a node that is queried before the replicas, or after them if it is far away.
+    /// Adds a node that is queried before the replicas if `is_first`, and otherwise after them.
     #[must_use]
-    pub fn with_peer(self, peer: TierHandle, is_near: bool) -> Self {
-        Self { peer: Some((peer, is_near)), ..self }
+    pub fn with_peer(self, peer: TierHandle, is_first: bool) -> Self {
+        Self { peer: Some((peer, is_first)), ..self }
     }
 
     /// The same handle for a thread that is not a data core.
@@ -185,9 +192,15 @@ impl Cas {
         self.other_nodes().is_none() && self.written_upstream().is_none()
     }
 
+    /// Whether a write through this handle reaches the upstream.
+    #[must_use]
+    pub fn writes_upstream(&self) -> bool {
+        self.written_upstream().is_some()
+    }
+
     /// The cluster, if this handle writes to it.
     pub(crate) fn replicas(&self) -> Option<&dyn Replicas> {
-        self.cluster().filter(|_| self.replica_use == ReplicaUse::ReadWrite)
+        self.cluster().filter(|_| self.replica_use >= ReplicaUse::ReadWrite)
     }
 
     fn cluster(&self) -> Option<&dyn Replicas> {
@@ -215,9 +228,16 @@ impl Cas {
         replicas.map(Replicas::tier)
     }
 
+    /// The tier whose running fetch of a blob another node may follow. A replica relays nothing:
+    /// two that both lack the blob would wait for each other.
+    fn relayed_tier(&self, digest: &Digest) -> Option<&TierHandle> {
+        let tier = self.cluster().filter(|_| self.replica_use == ReplicaUse::None)?.tier();
+        (tier.is_large(digest) && tier.client().sharded()?.keeps(digest)).then_some(tier)
+    }
+
     /// The tiers on other machines, in the order in which they are queried.
     fn remote_tiers(&self) -> impl Iterator<Item = &TierHandle> {
-        let peer = |near| self.peer.iter().filter(move |peer| peer.1 == near).map(|peer| &peer.0);
+        let peer = |first| self.peer.iter().filter(move |peer| peer.1 == first).map(|peer| &peer.0);
         let upstream = self.upstream().map(|upstream| &upstream.tier);
         peer(true).chain(self.replica_tier()).chain(peer(false)).chain(upstream)
     }

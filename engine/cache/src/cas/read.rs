@@ -1,6 +1,8 @@
 //! How a [`Cas`] finds and reads blobs. A local hit is a direct call to the store.
 
-use crate::{BlobStream, Cas, TierHandle, chunks, split_into_batches, stored_blob};
+use crate::{
+    BlobStream, Cas, TierHandle, chunks, split_into_batches, stored_blob, tier::handle::BlobFetch,
+};
 use base::{digest::Digest, env::Env};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -86,6 +88,13 @@ impl Cas {
     ) -> Result<BlobReader> {
         let store = self.store.clone();
         let mut answer = BlobReader::open(store, env.clone(), digest, range.clone()).await;
+        if answer.as_ref().is_err_and(is_unavailable)
+            && let Some(tier) = self.relayed_tier(&digest)
+            && let Some(fetch) = tier.join_fetch(digest).await
+            && let Ok(reader) = self.follow(fetch, env.clone(), digest, range.clone()).await
+        {
+            return Ok(reader);
+        }
         match self.upstream() {
             Some(upstream) if answer.is_ok() => upstream.renew([&digest]),
             Some(upstream) => upstream.note_fresh([&digest]),
@@ -117,13 +126,7 @@ impl Cas {
     ) -> Result<BlobReader> {
         let opened = async {
             let fetch = tier.fetch(digest, self.fetch_options()).await?;
-            let (store, partial_blob) = (self.store.clone(), fetch.partial_blob());
-            let range = (digest, range.clone());
-            // The reader holds the fetch, which would be cancelled without a subscriber.
-            let fetch = Box::new(fetch);
-            let reader =
-                BlobReader::from_partial_blob(store, env.clone(), range, partial_blob, fetch);
-            reader.read_first().await
+            self.follow(fetch, env.clone(), digest, range.clone()).await
         };
         match opened.await {
             Err(error) if does_not_fit(&error) => {
@@ -132,6 +135,22 @@ impl Cas {
             }
             opened => opened,
         }
+    }
+
+    /// Opens a blob that is being fetched.
+    async fn follow(
+        &self,
+        fetch: BlobFetch,
+        env: Rc<Env>,
+        digest: Digest,
+        range: Range<u64>,
+    ) -> Result<BlobReader> {
+        let (store, partial_blob) = (self.store.clone(), fetch.partial_blob());
+        // The reader holds the fetch, which would be cancelled without a subscriber.
+        let fetch = Box::new(fetch);
+        BlobReader::from_partial_blob(store, env, (digest, range), partial_blob, fetch)
+            .read_first()
+            .await
     }
 
     /// Opens the compressed file of a blob on this node, from `position` on. Returns `None` if

@@ -4,8 +4,8 @@
 //! 2. Replicate it, and wait for as many replicas as `cluster.write` requires.
 //! 3. Write it to the upstream, or add it to the backlog, as the instance's write mode says.
 
-use super::read::SEGMENT_BLOB_BYTES;
-use crate::{Cas, WriteMode, backlog::BacklogItem};
+use super::{ReplicaUse, read::SEGMENT_BLOB_BYTES};
+use crate::{Cas, WriteMode, backlog::BacklogItem, cluster::ResultKey};
 use base::{
     digest::{Digest, HASH_BYTES},
     env::Env,
@@ -154,13 +154,28 @@ impl Cas {
 
     /// Steps 2 and 3, for blobs that are stored on this node.
     pub(crate) async fn publish(&self, digests: Vec<Digest>) -> Result<()> {
-        if let Some(replicas) = self.other_nodes() {
-            replicas.replicate(digests.clone(), None).await?;
+        if self.other_nodes().is_some() {
+            self.replicate(digests.clone(), None).await?;
         }
         match self.written_upstream() {
             None => Ok(()),
             Some((_, WriteMode::Async)) => self.add_to_backlog(digests).await,
             Some(_) => self.write_upstream(digests).await,
+        }
+    }
+
+    /// Step 2, for blobs and a record that are stored on this node.
+    pub(crate) async fn replicate(
+        &self,
+        blobs: Vec<Digest>,
+        record: Option<ResultKey>,
+    ) -> Result<()> {
+        match self.other_nodes() {
+            Some(replicas) if self.replica_use == ReplicaUse::WriteElsewhere => {
+                replicas.replicate_elsewhere(blobs, record).await
+            }
+            Some(replicas) => replicas.replicate(blobs, record).await,
+            None => Ok(()),
         }
     }
 

@@ -9,7 +9,10 @@ mod nodes;
 pub use self::{
     leases::{requests_take_leases, with_leases},
     local_replica::LocalReplica,
-    nodes::{ClusterNodes, DirectQuery, NodeCache, NodeQueries, NodeQuery, ResultCopy, ResultKey},
+    nodes::{
+        ClusterNodes, DirectQuery, NodeCache, NodeQueries, NodeQuery, ResultCopy, ResultKey,
+        SourceQuery,
+    },
 };
 
 use crate::TierHandle;
@@ -51,7 +54,7 @@ pub struct ReplicationStatus {
 
 /// The other nodes of a cluster that shares its cache.
 pub trait Replicas: Send + Sync {
-    /// Whether this node is the only one.
+    /// Whether no other node serves replicas.
     fn is_alone(&self) -> bool;
 
     /// Whether another node accepts replicas.
@@ -85,6 +88,16 @@ pub trait Replicas: Send + Sync {
     /// `blobs`, those that the record names are replicated, unless that was done a moment ago.
     fn replicate(&self, blobs: Vec<Digest>, result: Option<ResultKey>)
     -> BoxFuture<'_, Result<()>>;
+
+    /// As [`Self::replicate`], but waits for another node even if this one is a replica.
+    fn replicate_elsewhere(
+        &self,
+        blobs: Vec<Digest>,
+        result: Option<ResultKey>,
+    ) -> BoxFuture<'_, Result<()>>;
+
+    /// The node from which the node `reader` should read a large blob.
+    fn assign_source(&self, reader: Arc<str>, query: SourceQuery) -> Option<Arc<str>>;
 
     /// Replicates a record in the background.
     fn replicate_later(&self, key: ResultKey);

@@ -22,9 +22,20 @@ pub struct ResultCopy {
     pub bytes: Bytes,
 }
 
+/// A request for the node from which to read a large blob.
+#[derive(Clone, Debug)]
+pub struct SourceQuery {
+    /// The blob.
+    pub digest: Digest,
+    /// The reader's zone; may be empty.
+    pub zone: Arc<str>,
+    /// The replicas that are nearest to the reader.
+    pub replicas: Vec<Arc<str>>,
+}
+
 /// The other nodes of the cluster, by name.
 pub trait ClusterNodes: Send + Sync + 'static {
-    /// `None` if the node has left, or has not announced its address yet.
+    /// `None` if the node has left, is stalled, or has not announced its address yet.
     fn find(&self, node_id: &str) -> Option<Arc<dyn NodeCache>>;
 }
 
@@ -41,6 +52,9 @@ pub trait NodeCache: Send + Sync + 'static {
 
     /// The blob with the function and hash of `named`. `NotFound` if the node has none.
     fn find_by_hash(&self, named: Digest) -> BoxFuture<'_, TierResult<Digest>>;
+
+    /// The node from which to read a large blob; `None` after any failure.
+    fn assign_source(&self, query: SourceQuery) -> BoxFuture<'_, Option<Arc<str>>>;
 
     /// Reads a result. Also `None` if the node's version lacks this RPC.
     fn get_result(&self, key: ResultKey) -> BoxFuture<'_, TierResult<Option<Bytes>>> {

@@ -66,6 +66,11 @@ pub(crate) enum TierRequest {
         options: FetchOptions,
         reply: Reply<FetchSubscription>,
     },
+    /// Subscribes to a running fetch, once its first bytes are here.
+    JoinFetch {
+        digest: Digest,
+        reply: Reply<FetchSubscription>,
+    },
     /// Streams a blob to a reader.
     ReadUnstored {
         digest: Digest,
@@ -259,6 +264,16 @@ impl TierHandle {
             FetchPhase::Failed(error) => Err(error),
             FetchPhase::Requested => Err(BlobError::Stopped),
         }
+    }
+
+    /// Joins the fetch of a large blob, if one is running and gets its first bytes soon.
+    pub(crate) async fn join_fetch(&self, digest: Digest) -> Option<BlobFetch> {
+        let request = |reply| TierRequest::JoinFetch { digest, reply };
+        let subscription = self.send_request(None, request).await.ok()?;
+        let FetchPhase::Receiving(partial_blob) = subscription.borrow().clone() else {
+            return None;
+        };
+        Some(BlobFetch { partial_blob, _subscription: subscription, _span: None })
     }
 
     /// Reads a large blob for which the store has no capacity.

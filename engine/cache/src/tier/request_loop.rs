@@ -45,6 +45,8 @@ use tokio::{
 const REQUESTS_TOGETHER_MAX: usize = 64;
 /// Batches and large blobs that one request writes concurrently.
 const WRITES_MAX: usize = 4;
+/// How long another node waits for the first bytes of a fetch, which may itself wait for that node.
+const JOIN_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The limits of one tier.
 #[derive(Clone, Debug)]
@@ -299,6 +301,7 @@ impl TierLoop {
             TierRequest::Fetch { digest, options, reply } => {
                 drop(reply.send(self.fetch(digest, options, jobs)));
             }
+            TierRequest::JoinFetch { digest, reply } => self.join_fetch(&digest, reply, jobs),
             TierRequest::ReadUnstored { digest, pieces, reply } => {
                 let _ = reply.send(());
                 jobs.push(async move {
@@ -424,6 +427,19 @@ impl TierLoop {
             JobResult::Fetch(vec![(digest, fetch::fetch_large(&context, digest, &phase).await)])
         });
         subscription
+    }
+
+    /// Drops `reply` if no fetch of the blob is running.
+    fn join_fetch(&self, digest: &Digest, reply: Reply<FetchSubscription>, jobs: &CallerJobs<'_>) {
+        let Some(SharedFetch::Large(phase)) = self.fetches.get(digest) else { return };
+        let mut subscription = phase.subscribe();
+        jobs.push(async move {
+            let started = subscription.wait_for(|phase| !matches!(phase, FetchPhase::Requested));
+            // The caller checks the phase.
+            drop(tokio::time::timeout(JOIN_WAIT_MAX, started).await);
+            drop(reply.send(subscription));
+            JobResult::Other
+        });
     }
 
     /// Joins the fetches of small blobs, and starts one for the others. With `is_read`, a blob is

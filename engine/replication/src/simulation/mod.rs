@@ -1,13 +1,14 @@
 //! Histories of whole clusters under a seed: clients write, read and delete through any node,
 //! messages are late, lost or repeated, clocks differ, nodes die, leave, return, are new or full,
-//! the network splits and heals. Real are the copying, rebalancing and the look-ups. Stores, links
-//! and time are simulated.
+//! the network splits and heals. The roster, placement, replication and lookups are real. Gossip,
+//! stores, links and time are simulated.
 //!
 //! [`Model`] knows what clients may expect. What was acknowledged with two copies survives the loss
 //! of any node. No client gets wrong bytes, a result that was never written, or one without its
 //! output. Every query ends. When nothing is left to copy, everything is at all its replicas, and
 //! all nodes have the same results.
 
+mod membership_changes;
 mod model;
 mod network;
 mod scenarios;
@@ -18,7 +19,7 @@ use self::{
     network::{Network, NetworkFaults},
 };
 use super::{
-    ClusterCache, ClusterCacheConfig, CopyMode, Peers, Placement, PlacementMember, ReplicaReader,
+    ClusterCache, ClusterCacheConfig, CopyMode, Peers, Placement, PlacementConfig, ReplicaReader,
     renewal::RENEWAL_INTERVAL,
 };
 use base::{
@@ -31,13 +32,16 @@ use cache::{
     Access, BlobError, Cache, Cas, MemoryDisk, TierConfig,
     action_cache::{self, CompleteResult},
 };
-use cluster::PendingRebalancing;
+use cluster::{OwnCache, Roster};
 use futures_util::future::join_all;
-use proto::reapi::{ActionResult, OutputFile};
+use proto::{
+    node::{self, CacheState, NodeState},
+    reapi::{ActionResult, OutputFile},
+};
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 use tokio::{
@@ -54,6 +58,10 @@ const PARTITIONS: usize = 64;
 const ACTIONS: usize = 5;
 /// How long the others take a dead node for alive.
 const FAILURE_DETECTION: Duration = Duration::from_secs(4);
+/// `cluster.out_after`.
+const OUT_AFTER: Duration = Duration::from_secs(300);
+/// The time between two rounds of gossip.
+const GOSSIP_INTERVAL: Duration = Duration::from_millis(500);
 /// How far the clocks of two nodes may differ.
 const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(120);
 /// The longest time of a step, in which nodes that are far behind have to copy everything.
@@ -63,25 +71,13 @@ const TRIES: usize = 100;
 
 const NO_FAULTS: NetworkFaults = NetworkFaults { lost: 0, late: 0, repeated: 0 };
 
-/// Placements by their members, each with its name and whether it stays.
-type KnownPlacements = HashMap<Vec<(&'static str, bool)>, Placement>;
+fn now() -> std::time::Instant {
+    Instant::now().into_std()
+}
 
-/// The placement of these members. There are few sets of them, and each takes long to compute.
-fn placement_of(members: &[(&'static str, bool)]) -> Placement {
-    static KNOWN: Mutex<Option<KnownPlacements>> = Mutex::new(None);
-    let mut known = KNOWN.lock().expect("nobody panics with it");
-    let compute = || {
-        let member = |(name, stays): &(&str, bool)| PlacementMember {
-            node_id: (*name).into(),
-            zone: "".into(),
-            capacity: 1,
-            is_replica: *stays,
-            started: 1,
-        };
-        Placement::with_partitions(PARTITIONS, "", members.iter().map(member).collect(), 2)
-    };
-    let known = known.get_or_insert_default().entry(members.to_vec()).or_insert_with(compute);
-    known.while_pending(PendingRebalancing::default())
+/// Nodes with such names hold no replicas.
+fn is_executor(name: &str) -> bool {
+    name.starts_with("executor")
 }
 
 fn action(number: usize) -> Digest {
@@ -93,8 +89,19 @@ async fn find_result(blobs: &Cas, action: Digest) -> Option<ActionResult> {
     result.expect("the store answers").and_then(CompleteResult::into_message)
 }
 
+/// What outlives a node's process.
+#[derive(Default)]
+struct DataDirectory {
+    disk: MemoryDisk,
+    roster: node::Roster,
+    is_handed_off: bool,
+}
+
 struct Node {
     disk: MemoryDisk,
+    store_id: u64,
+    roster: Roster,
+    is_stalled: bool,
     blobs: Cas,
     cache: ClusterCache,
     placement: watch::Sender<Arc<Placement>>,
@@ -103,10 +110,32 @@ struct Node {
     ahead: Duration,
     /// The number of the process, over all nodes.
     started: u64,
-    /// Whether it takes copies.
-    stays: bool,
     /// Ends with the node.
     _tasks: JoinSet<()>,
+}
+
+impl Node {
+    fn state(&self, name: &str) -> NodeState {
+        let progress = *self.cache.counters().progress().borrow();
+        NodeState {
+            stalled: self.is_stalled,
+            decommissioned: self.roster.decommissioned(),
+            ..node_state(name, self.started, OwnCache { progress, ..own_cache(self.store_id) })
+        }
+    }
+
+    fn placement(&self) -> Arc<Placement> {
+        self.placement.borrow().clone()
+    }
+}
+
+fn own_cache(store_id: u64) -> OwnCache {
+    OwnCache { bytes_max: 1, store_id, ..OwnCache::default() }
+}
+
+fn node_state(name: &str, started: u64, cache: OwnCache) -> NodeState {
+    let cache = (!is_executor(name)).then(|| CacheState::from(&cache));
+    NodeState { node_id: name.to_owned(), started, cache, ..NodeState::default() }
 }
 
 struct Cluster {
@@ -124,7 +153,11 @@ struct Cluster {
     /// Whether a node was full: a replica may lack what was written then until the next renewal.
     had_full_node: bool,
     /// The disks of dead nodes.
-    disks: BTreeMap<&'static str, MemoryDisk>,
+    disks: BTreeMap<&'static str, DataDirectory>,
+    /// Whether nodes have met that have not exchanged their rosters yet.
+    has_strangers: bool,
+    /// The bandwidths for rebalancing from which a node chooses.
+    bandwidths: &'static [u64],
     model: Model,
     /// When the history began, if it is printed.
     printed_since: Option<Instant>,
@@ -154,6 +187,8 @@ impl Cluster {
             cut_off,
             had_full_node,
             disks,
+            has_strangers: false,
+            bandwidths: &[1 << 10, 1 << 30],
             model,
             printed_since: None,
         }
@@ -164,7 +199,7 @@ impl Cluster {
         let Some(since) = self.printed_since else { return };
         let node = |(name, node): (&&str, &Node)| {
             let counters = node.cache.counters();
-            let rebalancing = if counters.pending_rebalancing().borrow().any { "+" } else { "" };
+            let rebalancing = if counters.progress().borrow().pending.any { "+" } else { "" };
             format!("{name}:{}{rebalancing}", counters.uncopied())
         };
         let nodes: Vec<String> = self.nodes.iter().map(node).collect();
@@ -172,7 +207,13 @@ impl Cluster {
     }
 
     fn start_node(&mut self, name: &'static str) {
-        let disk = self.disks.remove(name).unwrap_or_default();
+        let DataDirectory { disk, roster: saved, is_handed_off } =
+            self.disks.remove(name).unwrap_or_default();
+        (self.starts, self.has_strangers) = (self.starts + 1, true);
+        let store_id = if saved.store_id == 0 { self.starts } else { saved.store_id };
+        let mut roster = Roster::new(name.into(), OUT_AFTER, now());
+        roster.merge(&saved, now());
+        roster.update(&[&node_state(name, self.starts, own_cache(store_id))], now());
         if self.has_skew {
             self.model.node_has_returned_with_skew(&disk);
         }
@@ -180,7 +221,10 @@ impl Cluster {
         let (local, mut tasks) = (Cache::simulated(store), JoinSet::new());
         let store = local.replica();
         tasks.spawn(serve);
-        let alone = placement_of(&[(name, true)]).seen_by(name);
+        let holds_replicas = !is_executor(name);
+        let config =
+            PlacementConfig { node_id: name.into(), zone: "".into(), holds_replicas, copies: 2 };
+        let alone = Placement::with_partitions(PARTITIONS, config, roster.view().clone());
         let (placement, receiver) = watch::channel(Arc::new(alone));
         let peers = Peers::new(receiver, Arc::new(self.network.seen_by(name)));
         let reader = Arc::new(ReplicaReader(peers.clone()));
@@ -192,13 +236,13 @@ impl Cluster {
         let most = if self.has_skew { CLOCK_DIFFERENCE_MAX } else { Duration::ZERO };
         let config = ClusterCacheConfig {
             mode: self.mode,
-            rebalancing_bytes_per_second: self.random.choose(&[1 << 10, 1 << 30]),
+            rebalancing_bytes_per_second: self.random.choose(self.bandwidths),
+            was_handed_off: is_handed_off,
             clock: Clock::simulated(clock),
         };
         let (cache, copy) = ClusterCache::new(config, &store, replicas, peers);
         tasks.spawn(copy);
         self.network.connect(name, store.clone());
-        self.starts += 1;
         let node = Node {
             disk,
             blobs: local.with_replicas(Arc::new(cache.clone())).cas("", Access::Client),
@@ -207,7 +251,9 @@ impl Cluster {
             clock,
             ahead: self.random.duration_up_to(most),
             started: self.starts,
-            stays: true,
+            store_id,
+            roster,
+            is_stalled: false,
             _tasks: tasks,
         };
         self.note(format_args!("{name} starts, with a clock that is {:?} ahead", node.ahead));
@@ -218,11 +264,14 @@ impl Cluster {
     fn end_node(&mut self, name: &'static str, loses_disk: bool) {
         self.note(format_args!("{name} ends; it loses its disk: {loses_disk}"));
         // This ends its tasks.
-        let Node { disk, stays, .. } = self.nodes.remove(name).expect("it runs");
+        let Node { disk, store_id, roster, cache, .. } = self.nodes.remove(name).expect("it runs");
         self.network.disconnect(name);
-        self.model.node_has_gone(&disk, &self.alive_disks(), !stays);
+        let has_drained = cache.counters().progress().borrow().is_stopping;
+        self.model.node_has_gone(&disk, &self.alive_disks(), has_drained);
         if !loses_disk {
-            self.disks.insert(name, disk);
+            let roster = node::Roster { store_id, ..roster.for_restart(now()) };
+            let is_handed_off = cache.is_handed_off();
+            self.disks.insert(name, DataDirectory { disk, roster, is_handed_off });
         }
     }
 
@@ -230,11 +279,9 @@ impl Cluster {
         self.nodes.values().map(|node| node.disk.clone()).collect()
     }
 
-    /// The placement by the nodes that are on one side of a split.
-    fn placement(&self, is_cut_off: bool) -> Placement {
-        let members = self.side(is_cut_off).map(|(name, node)| (name, node.stays));
-        let members: Vec<_> = members.collect();
-        placement_of(&members).with_starts(|name| self.nodes[name].started)
+    /// The placement of the first node.
+    fn placement(&self) -> Arc<Placement> {
+        self.nodes.values().next().expect("a node").placement()
     }
 
     fn side(&self, is_cut_off: bool) -> impl Iterator<Item = (&'static str, &Node)> {
@@ -242,41 +289,46 @@ impl Cluster {
         nodes.filter(move |(name, _)| self.cut_off.contains(name) == is_cut_off)
     }
 
-    /// Tells all nodes who is there, and what is left to hand over.
-    fn publish_members(&self) {
+    /// One round of gossip on each side of a split.
+    fn publish_members(&mut self) {
         for is_cut_off in [false, true] {
-            if self.side(is_cut_off).next().is_none() {
-                continue;
-            }
-            let placement = self.placement(is_cut_off);
-            let mut all = PendingRebalancing::default();
-            for (_, node) in self.side(is_cut_off) {
-                let own = *node.cache.counters().pending_rebalancing().borrow();
-                let (any, results) = (all.any || own.any, all.results || own.results);
-                all = PendingRebalancing { any, results };
-            }
-            for (name, node) in self.side(is_cut_off) {
-                let known = node.placement.borrow().clone();
-                if !known.has_same_replicas(&placement) || known.pending() != all {
-                    let seen = placement.seen_by(name).while_pending(all);
-                    node.placement.send_replace(Arc::new(seen));
+            let (names, states): (Vec<_>, Vec<_>) =
+                self.side(is_cut_off).map(|(name, node)| (name, node.state(name))).unzip();
+            let senders = self.side(is_cut_off).filter(|_| self.has_strangers);
+            let rosters: Vec<_> = senders.map(|(_, node)| node.roster.for_peers(now())).collect();
+            for name in names {
+                let node = self.nodes.get_mut(name).expect("it runs");
+                rosters.iter().for_each(|roster| node.roster.merge(roster, now()));
+                node.roster.update(&states.iter().collect::<Vec<_>>(), now());
+                let (known, view) = (node.placement(), node.roster.view());
+                if known.view() != view {
+                    node.placement.send_replace(Arc::new(known.for_view(view.clone())));
                 }
+            }
+        }
+        self.has_strangers = false;
+    }
+
+    /// Waits until nothing is left to copy to the nodes that are up.
+    async fn wait_until_idle(&mut self) {
+        loop {
+            tokio::time::sleep(2 * GOSSIP_INTERVAL).await;
+            self.publish_members();
+            let is_busy = |node: &Node| {
+                node.cache.counters().uncopied() > 0 || node.roster.view().pending.any
+            };
+            if !self.nodes.values().filter(|node| !node.is_stalled).any(is_busy) {
+                return;
             }
         }
     }
 
-    /// Waits until nothing is left to copy.
-    async fn settle(&self) {
-        loop {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            self.publish_members();
-            let is_busy = |node: &Node| {
-                let counters = node.cache.counters();
-                counters.uncopied() > 0 || counters.pending_rebalancing().borrow().any
-            };
-            if !self.nodes.values().any(is_busy) {
-                return;
-            }
+    /// Waits until the nodes that are down are out, and nothing is left to copy.
+    async fn settle(&mut self) {
+        self.wait_until_idle().await;
+        while self.nodes.values().any(|node| node.roster.view().down().next().is_some()) {
+            tokio::time::sleep(OUT_AFTER).await;
+            self.wait_until_idle().await;
         }
     }
 
@@ -423,9 +475,14 @@ impl Cluster {
                 }
             }
         }
+        if self.random.chance_per_mille(300) {
+            // Each side takes the other one out.
+            self.settle().await;
+        }
         self.note(format_args!("the network heals"));
         self.cut_off.clear();
         self.network.cut_off(BTreeSet::new());
+        self.has_strangers = true;
         self.publish_members();
         if self.random.chance_per_mille(500) {
             self.settle().await;
@@ -488,18 +545,47 @@ impl Cluster {
             return;
         }
         let name = self.random_node();
-        self.stop_node(name).await;
+        self.stop_node(name, true).await;
         self.settle().await;
     }
 
-    /// Stops a node, which hands over what no other has, and loses its disk.
-    async fn stop_node(&mut self, name: &'static str) {
+    /// Stops a node, which hands over what no other has.
+    async fn stop_node(&mut self, name: &'static str, loses_disk: bool) {
         self.note(format_args!("{name} hands over"));
-        self.nodes.get_mut(name).expect("it runs").stays = false;
+        let cache = self.nodes[name].cache.clone();
+        let hand_off = tokio::spawn(async move { cache.hand_off().await });
+        while !hand_off.is_finished() {
+            tokio::time::sleep(GOSSIP_INTERVAL).await;
+            self.publish_members();
+        }
+        self.end_node(name, loses_disk);
         self.publish_members();
-        self.nodes[name].cache.wait_until_drained().await;
-        self.end_node(name, true);
+    }
+
+    /// Stops a node, and starts it with its disk before it is out. Clients go on meanwhile.
+    async fn restart_node(&mut self) {
+        if self.nodes.len() <= 2 {
+            return;
+        }
+        let name = self.random_node();
+        self.stop_node(name, false).await;
+        self.use_cache().await;
+        tokio::time::sleep(self.random.duration_up_to(OUT_AFTER / 2)).await;
+        self.start_node(name);
         self.publish_members();
+        self.settle().await;
+    }
+
+    /// A few requests of clients.
+    async fn use_cache(&mut self) {
+        for _ in 0..=self.random.index(6) {
+            match self.random.index(4) {
+                0 => self.put_blob().await,
+                1 => self.put_result().await,
+                2 => self.delete_result().await,
+                _ => self.read_blob().await,
+            }
+        }
     }
 
     /// Fills the disk of a node for a while. Clients write and read through it as before. Another
@@ -510,20 +596,13 @@ impl Cluster {
         self.note(format_args!("{name} is full"));
         disk.lock().is_full = true;
         self.had_full_node = true;
-        for _ in 0..=self.random.index(6) {
-            match self.random.index(4) {
-                0 => self.put_blob().await,
-                1 => self.put_result().await,
-                2 => self.delete_result().await,
-                _ => self.read_blob().await,
-            }
-        }
+        self.use_cache().await;
         let others = self.nodes.keys().copied().filter(|other| *other != name);
         let others: Vec<&'static str> = others.collect();
         let stops = others.len() > 1 && self.random.chance_per_mille(300);
         if stops {
             let other = self.random.choose(&others);
-            self.stop_node(other).await;
+            self.stop_node(other, true).await;
         }
         self.note(format_args!("{name} has capacity"));
         disk.lock().is_full = false;
@@ -544,7 +623,7 @@ impl Cluster {
 
     /// Everything that was acknowledged is at its replicas, and every node finds it.
     async fn check(&self) {
-        let placement = self.placement(false);
+        let placement = self.placement();
         let replicas_of = |hash: &[u8; 32]| {
             let replicas = placement.replicas(placement.partition_of(hash));
             replicas
@@ -583,7 +662,7 @@ impl Cluster {
     }
 
     async fn step(&mut self) {
-        match self.random.index(19) {
+        match self.random.index(20) {
             0..=4 => self.put_blob().await,
             5..=7 => self.put_result().await,
             8 => self.delete_result().await,
@@ -593,6 +672,7 @@ impl Cluster {
             15 => self.fill_node().await,
             16 => self.split_network().await,
             17 => self.read_together().await,
+            18 => self.restart_node().await,
             _ => self.add_node(),
         }
     }

@@ -6,7 +6,7 @@ use base::{digest::Digest, random::SeededRandom};
 use bytes::Bytes;
 use cache::{
     BlobError, BlobStream, Tier, TierError, TierResult, UnverifiedBlobStream, action_cache,
-    cluster::{ClusterNodes, LocalReplica, NodeCache, ResultCopy, ResultKey},
+    cluster::{ClusterNodes, LocalReplica, NodeCache, ResultCopy, ResultKey, SourceQuery},
 };
 use futures_util::{
     future::BoxFuture,
@@ -190,6 +190,11 @@ impl NodeCache for RemoteStore {
 
     fn find_by_hash(&self, _: Digest) -> BoxFuture<'_, TierResult<Digest>> {
         unreachable!("simulated clients know the sizes of their blobs")
+    }
+
+    fn assign_source(&self, _: SourceQuery) -> BoxFuture<'_, Option<Arc<str>>> {
+        // A simulated node can't relay a blob that is still arriving.
+        Box::pin(async { None })
     }
 
     fn get_results(&self, keys: Vec<ResultKey>) -> BoxFuture<'_, TierResult<Vec<Option<Bytes>>>> {

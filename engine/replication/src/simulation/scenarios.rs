@@ -3,10 +3,10 @@
 use super::{
     ACTIONS, Cluster, NO_FAULTS, NODES, Node, action,
     network::{Network, NetworkFaults},
-    placement_of,
 };
 use crate::{
     fan_out::{self, Peers, Route},
+    placement::tests::{members, small_placement},
     renewal::RENEWAL_INTERVAL,
     sender::Sender,
     writer::{Copies, Item, Key, Writer},
@@ -24,13 +24,13 @@ use tokio::sync::watch;
 
 #[tokio::test(start_paused = true)]
 async fn what_is_in_use_comes_back_to_replicas_that_have_evicted_it() {
-    let mut cluster = three_nodes(CopyMode::Async);
+    let mut cluster = three_nodes(CopyMode::Async).await;
     for _ in 0..20 {
         cluster.put_blob().await;
         cluster.put_result().await;
     }
     cluster.settle().await;
-    let placement = cluster.placement(false);
+    let placement = cluster.placement();
     let blobs = cluster.model.blobs().map(|(digest, _)| *digest.hash());
     let results = (0..ACTIONS).map(|number| action_cache::result_key("", action(number)));
     for hash in blobs.chain(results) {
@@ -43,10 +43,10 @@ async fn what_is_in_use_comes_back_to_replicas_that_have_evicted_it() {
 
 #[tokio::test(start_paused = true)]
 async fn a_blob_whose_reads_were_lost_does_not_count_as_corrupt() {
-    let mut cluster = three_nodes(CopyMode::Sync);
+    let mut cluster = three_nodes(CopyMode::Sync).await;
     let digest = cluster.put_blob_at("a").await.unwrap();
     cluster.settle().await;
-    let placement = cluster.placement(false);
+    let placement = cluster.placement();
     let is_replica = |name: &&str| {
         placement.replicas(placement.partition_of(digest.hash())).any(|at| **at == **name)
     };
@@ -62,22 +62,22 @@ async fn a_blob_whose_reads_were_lost_does_not_count_as_corrupt() {
 }
 
 /// Three nodes without faults.
-fn three_nodes(mode: CopyMode) -> Cluster {
+async fn three_nodes(mode: CopyMode) -> Cluster {
     let mut cluster = Cluster::new(1);
     cluster.network = Network::new(SeededRandom::new(1), NO_FAULTS);
     (cluster.mode, cluster.has_skew) = (mode, false);
     NODES[..3].iter().for_each(|name| cluster.start_node(name));
-    cluster.publish_members();
+    cluster.settle().await;
     cluster
 }
 
 #[tokio::test(start_paused = true)]
 async fn writes_that_wait_for_all_copies_do_not_wait_for_a_full_replica() {
-    let mut cluster = three_nodes(CopyMode::Sync);
+    let mut cluster = three_nodes(CopyMode::Sync).await;
     cluster.nodes["a"].disk.lock().is_full = true;
     for number in 0..20 {
         let digest = cluster.put_blob_at("b").await.expect("the others have capacity");
-        let placement = cluster.placement(false);
+        let placement = cluster.placement();
         for replica in placement.replicas(placement.partition_of(digest.hash())) {
             let is_stored = cluster.nodes[&**replica].disk.lock().blob(&digest).is_some();
             assert_eq!(is_stored, &**replica != "a", "{digest}");
@@ -89,7 +89,7 @@ async fn writes_that_wait_for_all_copies_do_not_wait_for_a_full_replica() {
     }
     // Nor does a full node wait for another one.
     cluster.nodes["b"].disk.lock().is_full = true;
-    let placement = cluster.placement(false);
+    let placement = cluster.placement();
     let mut forwarded = Vec::new();
     for _ in 0..60 {
         forwarded.extend(cluster.put_blob_at("b").await);
@@ -107,8 +107,8 @@ async fn writes_that_wait_for_all_copies_do_not_wait_for_a_full_replica() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_node_streams_large_blobs_from_the_others() {
-    let cluster = three_nodes(CopyMode::Async);
-    let placement = cluster.placement(false).seen_by("a");
+    let cluster = three_nodes(CopyMode::Async).await;
+    let placement = cluster.nodes["a"].placement();
     let blobs = (0..).map(|number| Bytes::from(vec![number; 300_000]));
     let mut blobs = blobs.map(|bytes| (Digest::of(&bytes), bytes));
     let (digest, bytes) = blobs.find(|(digest, _)| !placement.is_own(digest.hash())).unwrap();
@@ -122,7 +122,7 @@ async fn a_full_node_streams_large_blobs_from_the_others() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_node_does_not_answer_with_results_that_were_replaced() {
-    let mut cluster = three_nodes(CopyMode::Async);
+    let mut cluster = three_nodes(CopyMode::Async).await;
     // Enough that each node is a replica of some.
     let actions = || (0..30).map(action);
     for (number, writer) in [(1, "b"), (2, "b"), (3, "a")] {
@@ -155,7 +155,7 @@ fn first_of_three_nodes() -> (Arc<Writer>, [MemoryDisk; 2]) {
     });
     names.iter().zip(&stores).for_each(|(name, store)| network.connect(name, store.clone()));
     let ([store, ..], [_, second, third]) = (stores, disks);
-    let placement = placement_of(&names.map(|name| (name, true))).seen_by("a");
+    let placement = small_placement("a", members(&names));
     let sender = Sender { store, counters: Arc::default(), checked_bytes_min: 0, pace: None };
     let peers = Peers::new(watch::channel(Arc::new(placement)).1, Arc::new(network));
     (Writer::new(peers, sender), [second, third])
@@ -247,7 +247,7 @@ async fn a_slow_node_may_have_what_the_next_one_lacks() {
 
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_does_not_respond_is_not_an_absence() {
-    let cluster = three_nodes(CopyMode::Async);
+    let cluster = three_nodes(CopyMode::Async).await;
     let blobs = &cluster.nodes["a"].blobs;
     for digest in [Digest::of(b"small"), Digest::of(&vec![7; 2 << 20])] {
         cluster.network.set_faults(NetworkFaults { lost: 1000, ..NO_FAULTS });
@@ -265,7 +265,7 @@ async fn synchronous_writes_go_to_the_next_nodes_while_replicas_are_down() {
     for ((down, is_frozen), is_full) in
         cases.into_iter().flat_map(|case| [(case, false), (case, true)])
     {
-        let mut cluster = three_nodes(CopyMode::Sync);
+        let mut cluster = three_nodes(CopyMode::Sync).await;
         NODES[3..5].iter().for_each(|name| cluster.start_node(name));
         cluster.publish_members();
         cluster.settle().await;
@@ -280,7 +280,7 @@ async fn synchronous_writes_go_to_the_next_nodes_while_replicas_are_down() {
             let digest = cluster.put_blob_at("a").await.expect(&case);
             let has_blob = |node: &&Node| node.disk.lock().blob(&digest).is_some();
             // A full node is not replaced.
-            let is_own = cluster.placement(false).seen_by("a").is_own(digest.hash());
+            let is_own = cluster.nodes["a"].placement().is_own(digest.hash());
             let copies = cluster.nodes.values().filter(has_blob).count();
             assert!(copies >= if is_full && is_own { 1 } else { 2 }, "{case}");
             let (action, result) = (action(100 + number), ActionResult::default());

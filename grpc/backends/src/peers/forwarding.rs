@@ -96,7 +96,8 @@ fn execute_request(action: &ForwardedAction) -> ExecuteRequest {
     let prepared = &action.attempt.action;
     ExecuteRequest {
         instance_name: prepared.instance.clone(),
-        // This node has looked into the cache already, but a run that it joins may have ended since.
+        // This node has looked into the cache already, but a run that it joins may have ended
+        // since.
         skip_cache_lookup: !action.attempt.joins || prepared.skips_cache,
         action_digest: Some(digest_to_proto(&prepared.digest)),
         execution_policy: Some(ExecutionPolicy { priority: action.attempt.priority }),
@@ -164,7 +165,7 @@ async fn fetch_inputs(action: &mut ForwardedAction, missing: Vec<Digest>) -> boo
     }
 }
 
-/// Fetches the outputs of the result, and stores the result.
+/// Makes sure that clients can read the outputs of the result, and that the result is stored.
 async fn fetch_outputs(
     peer: &PeerConnection,
     action: &mut ForwardedAction,
@@ -175,16 +176,19 @@ async fn fetch_outputs(
     };
     let prepared = action.attempt.action.clone();
     let fetch = fetch_result_blobs(peer, &prepared, &result);
-    match select(pin!(fetch), pin!(action.wait_for_cancel())).await {
-        Either::Left((Ok(()), _)) => {}
+    let is_published = match select(pin!(fetch), pin!(action.wait_for_cancel())).await {
+        // The peer may have another upstream, or none.
+        Either::Left((Ok(is_replicated), _)) => {
+            is_replicated && !prepared.blobs().writes_upstream()
+        }
         Either::Left((Err(why), _)) if outcome.error.is_none() => {
             return ForwardedActionEnd::Failed(why);
         }
         // The outputs of an action that was stopped are only for people.
         Either::Left((Err(_), _)) => return ForwardedActionEnd::Finished(outcome),
         Either::Right(_) => return cancelled_end(),
-    }
-    if let Err(error) = prepared.publish(&result, outcome.error.is_none()).await {
+    };
+    if !is_published && let Err(error) = prepared.publish(&result, outcome.error.is_none()).await {
         let action = &prepared.digest;
         tracing::warn!(%action, %error, "can't store the result of a forwarded action");
     }
@@ -192,13 +196,20 @@ async fn fetch_outputs(
     ForwardedActionEnd::Finished(outcome)
 }
 
+/// Fetches the outputs from the peer, unless it has replicated them. Returns whether it has.
 async fn fetch_result_blobs(
     peer: &PeerConnection,
     prepared: &PreparedAction,
     result: &ActionResult,
-) -> Result<(), String> {
-    let blobs = prepared.blobs().clone().with_peer(peer.upstream.clone(), true);
-    let function = prepared.digest.function();
+) -> Result<bool, String> {
+    let (blobs, function) = (prepared.blobs(), prepared.digest.function());
+    if peer.shares_cache
+        && let Ok(Some(outputs)) = blobs.action_cache().outputs(function, result).await
+        && blobs.find_missing(outputs).await.is_ok_and(|missing| missing.is_empty())
+    {
+        return Ok(true);
+    }
+    let blobs = blobs.clone().with_peer(peer.upstream.clone(), true);
     let blobs_of_result = blobs.action_cache().outputs(function, result).await;
     let blobs_of_result = blobs_of_result.map_err(|error| error.to_string())?;
     let blobs_of_result =
@@ -206,7 +217,7 @@ async fn fetch_result_blobs(
     let missing = blobs.make_available(blobs_of_result).await;
     let missing = missing.map_err(|error| error.to_string())?;
     match missing.first() {
-        None => Ok(()),
+        None => Ok(false),
         Some(digest) => Err(format!("its result refers to {digest}, which is missing")),
     }
 }

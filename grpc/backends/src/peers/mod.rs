@@ -148,17 +148,14 @@ impl PeerNetwork {
     /// Whether a request is from a node that keeps its cache apart: it has an earlier version, or
     /// `cluster.share` is off.
     pub fn keeps_cache_apart(&self, head: RequestHead<'_>) -> bool {
-        self.sender(head).is_some_and(|sender| sender.cache.is_none())
+        self.sender(head).is_some_and(|sender| sender.cache.is_none() && !sender.shares_cache)
     }
 
-    /// Whether a request is from a node in another zone.
-    pub fn is_from_other_zone(&self, head: RequestHead<'_>) -> bool {
-        let own = self.config.peers.snapshot().own.clone();
-        let own_zone = own.cache.as_ref().map_or("", |cache| &cache.zone);
-        let is_other = |sender: Arc<NodeState>| {
-            sender.cache.as_ref().is_some_and(|cache| cache.zone != own_zone)
-        };
-        !own_zone.is_empty() && self.sender(head).is_some_and(is_other)
+    /// Whether this node replicates the outputs of an action that a peer sends. Otherwise that peer
+    /// fetches them: it has an older version, or one of the two keeps its cache apart.
+    pub fn replicates_outputs_for(&self, head: RequestHead<'_>) -> bool {
+        self.sender(head).is_some_and(|sender| sender.shares_cache)
+            && self.config.peers.snapshot().own.shares_cache
     }
 
     /// Returns the connection to another node. `None` where the node or its endpoint is not known.
@@ -172,7 +169,7 @@ impl PeerNetwork {
             return Some(connection.clone());
         }
         connections.retain(|known, _| self.config.peers.get(known).is_some());
-        match self.connect(node_id, &state.endpoint, peer.started) {
+        match self.connect(&state) {
             Ok(connection) => {
                 let connection = Arc::new(connection);
                 connections.insert(peer.node_id, connection.clone());
@@ -186,13 +183,8 @@ impl PeerNetwork {
         }
     }
 
-    fn connect(
-        &self,
-        node_id: &str,
-        endpoint: &str,
-        started: u64,
-    ) -> Result<PeerConnection, ConnectSettingsError> {
+    fn connect(&self, state: &NodeState) -> Result<PeerConnection, ConnectSettingsError> {
         let _inside = self.config.runtime.enter();
-        PeerConnection::open(&self.config, node_id, endpoint, started)
+        PeerConnection::open(&self.config, state)
     }
 }

@@ -6,7 +6,7 @@ use base::digest::Digest;
 use bytes::Bytes;
 use cache::{
     Tier, TierError, TierResult,
-    cluster::{ClusterNodes, NodeCache, ResultCopy, ResultKey},
+    cluster::{ClusterNodes, NodeCache, ResultCopy, ResultKey, SourceQuery},
 };
 use futures_util::{
     future::BoxFuture,
@@ -14,12 +14,13 @@ use futures_util::{
 };
 use net::protocol::packed_digests::{PACKED_DIGESTS_MAX, pack_digests};
 use proto::node::{
-    self, FindBlobByHashRequest, FindBlobsRequest, GetResultCopiesRequest, GetResultCopyRequest,
-    PutResultCopiesRequest, node_cache_client::NodeCacheClient,
+    self, AssignSourceRequest, FindBlobByHashRequest, FindBlobsRequest, GetResultCopiesRequest,
+    GetResultCopyRequest, PutResultCopiesRequest, node_cache_client::NodeCacheClient,
 };
 use remote::CallKind;
 use std::{
     collections::HashSet,
+    error::Error as _,
     sync::{Arc, Weak, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -50,8 +51,9 @@ impl PeerCaches {
 
 impl ClusterNodes for PeerCaches {
     fn find(&self, node_id: &str) -> Option<Arc<dyn NodeCache>> {
-        let connection = self.peers.upgrade()?.connection_to(node_id)?;
-        Some(connection)
+        let network = self.peers.upgrade()?;
+        network.peers().get(node_id)?.state.filter(|state| !state.stalled)?;
+        Some(network.connection_to(node_id)?)
     }
 }
 
@@ -159,6 +161,16 @@ impl PeerConnection {
         })
     }
 
+    /// Whether the node refuses calls because gossip has not told it of this node yet. The circuit
+    /// breaker does not count this.
+    pub async fn is_unaware_of_this_node(&self) -> bool {
+        let request = GetResultCopiesRequest::default();
+        let refusal = self.node_cache_client().get_results(request).await.err();
+        // A failure of the connection has a source.
+        refusal
+            .is_some_and(|status| status.code() == Code::Unavailable && status.source().is_none())
+    }
+
     fn node_cache_client(&self) -> NodeCacheClient<net::transport::client::GrpcConnection> {
         NodeCacheClient::new(self.connection.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
@@ -196,6 +208,20 @@ impl NodeCache for PeerConnection {
                 }
                 _ => Err(TierError::Inconclusive("the node's version is too old".to_owned())),
             }
+        })
+    }
+
+    fn assign_source(&self, query: SourceQuery) -> BoxFuture<'_, Option<Arc<str>>> {
+        Box::pin(async move {
+            // Older versions lack the call.
+            self.shares_cache.then_some(())?;
+            let request = AssignSourceRequest {
+                digest: pack_digests(&[query.digest]).into(),
+                zone: query.zone.to_string(),
+                replicas: query.replicas.iter().map(ToString::to_string).collect(),
+            };
+            let response = self.node_cache_client().assign_source(request).await.ok()?;
+            Some(response.into_inner().node_id.into())
         })
     }
 

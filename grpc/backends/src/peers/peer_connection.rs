@@ -6,6 +6,7 @@ use crate::{
 };
 use cache::TierHandle;
 use net::transport::client::{ConnectSettings, ConnectSettingsError, GrpcConnection, GrpcTarget};
+use proto::node::NodeState;
 use remote::ResilientClient;
 use std::{
     sync::{Arc, atomic::AtomicBool},
@@ -27,6 +28,9 @@ pub struct PeerConnection {
     pub connection: GrpcConnection,
     /// Set once the node has answered that it does not know the calls for many items.
     pub(super) is_older: AtomicBool,
+    /// Both nodes share the cache, and the other one's version replicates the outputs of forwarded
+    /// actions and assigns sources.
+    pub(super) shares_cache: bool,
     /// Reads its blobs, and writes copies.
     pub client: ResilientClient,
     /// The same for work that no client waits for.
@@ -40,10 +44,9 @@ impl PeerConnection {
     /// for calls to peers.
     pub fn open(
         config: &PeerNetworkConfig,
-        node_id: &str,
-        endpoint: &str,
-        started: u64,
+        state: &NodeState,
     ) -> Result<Self, ConnectSettingsError> {
+        let NodeState { node_id, endpoint, started, .. } = state;
         let connect = ConnectSettings {
             url: format!("grpc://{endpoint}"),
             ca: None,
@@ -78,8 +81,9 @@ impl PeerConnection {
             config.store.open_tier(Arc::new(client.clone()), config.upstream.clone());
         tokio::spawn(request_loop);
         Ok(Self {
-            endpoint: endpoint.to_owned(),
-            started,
+            endpoint: endpoint.clone(),
+            started: *started,
+            shares_cache: state.shares_cache && config.peers.snapshot().own.shares_cache,
             instance: config.instance.clone(),
             connection: target.open(),
             is_older: AtomicBool::new(false),

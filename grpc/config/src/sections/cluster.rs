@@ -59,6 +59,10 @@ pub struct ClusterSettings {
     pub zone: String,
     /// Bandwidth for copies after nodes have joined or left.
     pub copy_bytes_per_second: u64,
+    /// How long a storage node may be down before its partitions are reassigned.
+    pub out_after: Duration,
+    /// How long a starting node looks for peers before it serves alone.
+    pub join_timeout: Duration,
 }
 
 /// What a node does besides accepting requests.
@@ -124,6 +128,10 @@ impl ClusterSettings {
         if self.keys.len() > GOSSIP_KEYS_MAX {
             return Err(invalid_setting("keys", format!("at most {GOSSIP_KEYS_MAX} entries")));
         }
-        check_periods(&[("resolve_every", self.resolve_every, SECOND..=DAY)])
+        check_periods(&[
+            ("resolve_every", self.resolve_every, SECOND..=DAY),
+            ("out_after", self.out_after, Duration::ZERO..=DAY),
+            ("join_timeout", self.join_timeout, Duration::ZERO..=DAY),
+        ])
     }
 }

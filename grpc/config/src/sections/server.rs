@@ -61,6 +61,8 @@ pub struct ServerSettings {
     pub instances: Vec<String>,
     /// How long a stopping node waits for running work.
     pub grace: Duration,
+    /// How long the disk may take for a write; zero = any time.
+    pub stall_timeout: Duration,
 }
 
 /// Values of `server.io_backend`.
@@ -93,7 +95,10 @@ impl ServerSettings {
             ("streams_max", self.streams_max.into(), 1..=100_000),
             ("find_missing_digests_max", self.find_missing_digests_max as u64, 1..=10 * MILLION),
         ])?;
-        check_periods(&[("grace", self.grace, Duration::ZERO..=DAY)])?;
+        check_periods(&[
+            ("grace", self.grace, Duration::ZERO..=DAY),
+            ("stall_timeout", self.stall_timeout, Duration::ZERO..=DAY),
+        ])?;
         let age = self.connection_age_max;
         if !age.is_zero() && !(Duration::from_secs(1)..=30 * DAY).contains(&age) {
             return Err(invalid_setting("connection_age_max", "1s to 30d, or 0s for no limit"));

@@ -2,17 +2,32 @@
 //! serve the same ones, without credentials.
 
 use http::StatusCode;
+use tokio::sync::watch;
+
+/// Whether clients should use this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Readiness {
+    /// It has not found its cluster yet.
+    Joining,
+    Serving,
+    /// Its disk does not respond.
+    Stalled,
+    /// It has received the signal to stop.
+    Draining,
+}
 
 /// The status and body of a health endpoint; `None` for any other path.
 pub(crate) fn health_response(
     path: &str,
-    is_draining: impl FnOnce() -> bool,
+    readiness: &watch::Receiver<Readiness>,
 ) -> Option<(StatusCode, &'static str)> {
     match path {
         "/healthz" => Some((StatusCode::OK, "alive\n")),
-        "/readyz" => Some(match is_draining() {
-            true => (StatusCode::SERVICE_UNAVAILABLE, "draining\n"),
-            false => (StatusCode::OK, "serving\n"),
+        "/readyz" => Some(match *readiness.borrow() {
+            Readiness::Serving => (StatusCode::OK, "serving\n"),
+            Readiness::Joining => (StatusCode::SERVICE_UNAVAILABLE, "joining\n"),
+            Readiness::Stalled => (StatusCode::SERVICE_UNAVAILABLE, "stalled\n"),
+            Readiness::Draining => (StatusCode::SERVICE_UNAVAILABLE, "draining\n"),
         }),
         _ => None,
     }

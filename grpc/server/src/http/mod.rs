@@ -59,7 +59,7 @@ pub struct HttpCacheService {
     metrics: CoreHttpRequestMetrics,
     tracer: Option<CoreTracer>,
     header_bytes_max: usize,
-    draining: watch::Receiver<bool>,
+    readiness: watch::Receiver<health::Readiness>,
     /// Limits the large bodies of unknown digest that are written to disk concurrently.
     spools: Rc<Semaphore>,
 }
@@ -68,8 +68,7 @@ pub struct HttpCacheService {
 pub struct HttpCacheConfig {
     /// Size limit for the headers of one request.
     pub header_bytes_max: usize,
-    /// True from the signal that stops the node.
-    pub draining: watch::Receiver<bool>,
+    pub readiness: watch::Receiver<health::Readiness>,
 }
 
 impl HttpCacheService {
@@ -79,10 +78,10 @@ impl HttpCacheService {
         metrics: CoreHttpRequestMetrics,
         config: HttpCacheConfig,
     ) -> Self {
-        let HttpCacheConfig { header_bytes_max, draining } = config;
+        let HttpCacheConfig { header_bytes_max, readiness } = config;
         let spools = Rc::new(Semaphore::new(context.limits.uploads_max));
         let (context, tracer) = (Arc::new(context), None);
-        Self { context, core, metrics, tracer, header_bytes_max, draining, spools }
+        Self { context, core, metrics, tracer, header_bytes_max, readiness, spools }
     }
 
     pub fn with_tracer(self, tracer: Option<CoreTracer>) -> Self {
@@ -139,7 +138,7 @@ impl HttpCacheService {
 
     /// `None` if the request is not a health check.
     fn answer_health_check(&self, parts: &Parts) -> Option<Response<HttpReplyBody>> {
-        let (status, text) = health::health_response(parts.uri.path(), || *self.draining.borrow())?;
+        let (status, text) = health::health_response(parts.uri.path(), &self.readiness)?;
         let with_body = match parts.method {
             Method::GET => true,
             Method::HEAD => false,

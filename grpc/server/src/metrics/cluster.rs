@@ -3,7 +3,7 @@
 use crate::metrics::{Collector, exposition::MetricsPage, upstreams::breaker_state_value};
 use backends::peers::PeerNetwork;
 use cache::cluster::Replicas;
-use cluster::{ClusterCounters, ClusterSnapshot, NODES_MAX, Peer};
+use cluster::{ClusterCounters, ClusterSnapshot, NODES_MAX, Peer, StorageView};
 use remote::UpstreamHealth;
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
@@ -74,6 +74,7 @@ impl Collector for Arc<PeerNetwork> {
         let peers = self.peers();
         let snapshot = peers.snapshot();
         write_states(page, &snapshot);
+        write_storage(page, &peers.storage().borrow().clone());
         page.gauge("ringforge_cluster_nodes_max", NODES_MAX)
             .help("Node limit, including this one.");
         write_gossip_metrics(page, peers.counters());
@@ -98,4 +99,18 @@ fn write_states(page: &mut MetricsPage, snapshot: &ClusterSnapshot) {
             .labels(&[("state", state)])
             .help("Live peers by state; silent = no state received.");
     }
+}
+
+fn write_storage(page: &mut MetricsPage, view: &StorageView) {
+    let (down, out) = (view.down().count(), view.members.iter().filter(|one| one.is_out).count());
+    let up = view.members.len() - down - out;
+    for (state, count) in [("up", up), ("down", down), ("decommissioned", out)] {
+        page.gauge("ringforge_cluster_storage_nodes", count).labels(&[("state", state)]).help(
+            "Storage nodes by state, including this one; down = awaited (cluster.out_after).",
+        );
+    }
+    page.counter("ringforge_cluster_reassignments_total", view.reassignments)
+        .help("Changes of partition owners: a storage node joined, or went out.");
+    page.gauge("ringforge_cluster_previous_epochs", view.previous.len())
+        .help("Earlier placements that reads still query.");
 }

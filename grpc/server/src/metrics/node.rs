@@ -1,6 +1,9 @@
 //! Metrics of the node itself: process, connections, certificate, callers, settings, traces.
 
-use crate::metrics::{Collector, exposition::MetricsPage};
+use crate::{
+    http::health::Readiness,
+    metrics::{Collector, exposition::MetricsPage},
+};
 use base::trace::TraceCounts;
 use net::{
     auth::{Authenticator, DENIAL_REASONS},
@@ -51,6 +54,13 @@ impl Collector for ProcessCollector {
         if let Some(threads) = status_field(&status, "Threads:") {
             page.gauge("ringforge_process_threads", threads).help("Threads.");
         }
+    }
+}
+
+impl Collector for tokio::sync::watch::Receiver<Readiness> {
+    fn collect(&self, page: &mut MetricsPage) {
+        page.gauge("ringforge_disk_stalled", *self.borrow() == Readiness::Stalled)
+            .help("1 while the disk does not respond (server.stall_timeout).");
     }
 }
 

@@ -7,8 +7,9 @@ use net::{
     protocol::error_status::{exec_status, shorten_message},
 };
 use proto::node::{
-    CheckRequest, CheckResponse, DrainRequest, DrainResponse, Member, NodeState, PlatformProperty,
-    ViewRequest, ViewResponse, cluster_client::ClusterClient, cluster_server::Cluster,
+    CheckRequest, CheckResponse, DecommissionRequest, DecommissionResponse, DrainRequest,
+    DrainResponse, Member, NodeState, PlatformProperty, ViewRequest, ViewResponse,
+    cluster_client::ClusterClient, cluster_server::Cluster,
 };
 use std::time::{Duration, Instant};
 use tonic::{Request, Response, Status};
@@ -23,6 +24,19 @@ pub(crate) struct ClusterService {
 
 #[tonic::async_trait]
 impl Cluster for ClusterService {
+    async fn decommission(
+        &self,
+        request: Request<DecommissionRequest>,
+    ) -> Result<Response<DecommissionResponse>, Status> {
+        let standalone =
+            || Status::failed_precondition("this node is not in a cluster (cluster.listen)");
+        let network = self.context.peering.as_ref().ok_or_else(standalone)?;
+        let done = network.peers().decommission(&request.into_inner().node_ids);
+        let done =
+            done.map_err(|error| Status::failed_precondition(shorten_message(error.to_string())))?;
+        Ok(Response::new(DecommissionResponse { done }))
+    }
+
     async fn view(&self, _: Request<ViewRequest>) -> Result<Response<ViewResponse>, Status> {
         let members = match &self.context.peering {
             Some(network) => cluster_members(network, Instant::now()),
@@ -32,9 +46,11 @@ impl Cluster for ClusterService {
             Ok(executions) => Some(executions.queue_summary().await.map_err(exec_status)?),
             Err(_) => None,
         };
+        let storage =
+            self.context.peering.as_ref().map(|all| all.peers().storage().borrow().clone());
         Ok(Response::new(ViewResponse {
+            down: storage.iter().flat_map(|view| view.down()).map(ToString::to_string).collect(),
             queue,
-            down: Vec::new(),
             node_id: self.context.node_id.to_string(),
             clustered: self.context.peering.is_some(),
             members,

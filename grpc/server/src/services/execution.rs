@@ -143,12 +143,12 @@ impl ExecutionService {
             files: request.inline_output_files.clone(),
         };
         let executions = self.context.executions()?;
-        // A node that forwards an action has its inputs, or knows where they are. From another zone
-        // it is asked last.
+        // A node that forwards an action has its inputs, or knows where they are. If it shares the
+        // cache it is queried last, so that it does not carry its client's whole build.
         let peer = self.context.requesting_peer(head)?;
         let blobs = match (&peer, &self.context.peering) {
             (Some(peer), Some(peers)) => {
-                blobs.with_peer(peer.upstream.clone(), !peers.is_from_other_zone(head))
+                blobs.with_peer(peer.upstream.clone(), peers.keeps_cache_apart(head))
             }
             _ => blobs,
         }

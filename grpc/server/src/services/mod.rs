@@ -184,6 +184,10 @@ impl ServiceContext {
         } else if permission == Permission::WriteCas {
             // A replica of what a client wrote to the peer, which also writes it upstream.
             Access::Local
+        } else if permission == Permission::Execute
+            && self.peering.as_ref().is_some_and(|all| all.replicates_outputs_for(head))
+        {
+            Access::ForwardedAction
         } else {
             // The inputs of a peer's action may be anywhere, and a peer that keeps its cache apart
             // cannot query the replicas itself.

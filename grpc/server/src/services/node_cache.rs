@@ -7,7 +7,7 @@ use base::digest::{Digest, HASH_BYTES};
 use bytes::Bytes;
 use cache::{
     BlobError, action_cache,
-    cluster::{LocalReplica, ResultKey},
+    cluster::{LocalReplica, ResultKey, SourceQuery},
 };
 use futures_util::future::join_all;
 use net::{
@@ -19,9 +19,10 @@ use net::{
 };
 use prost::Message;
 use proto::node::{
-    FindBlobByHashRequest, FindBlobByHashResponse, FindBlobsRequest, FindBlobsResponse,
-    GetResultCopiesRequest, GetResultCopiesResponse, GetResultCopyRequest, GetResultCopyResponse,
-    PutResultCopiesRequest, PutResultCopiesResponse, node_cache_server::NodeCache,
+    AssignSourceRequest, AssignSourceResponse, FindBlobByHashRequest, FindBlobByHashResponse,
+    FindBlobsRequest, FindBlobsResponse, GetResultCopiesRequest, GetResultCopiesResponse,
+    GetResultCopyRequest, GetResultCopyResponse, PutResultCopiesRequest, PutResultCopiesResponse,
+    node_cache_server::NodeCache,
 };
 use std::collections::HashSet;
 use tonic::{Request, Response, Status};
@@ -31,6 +32,8 @@ use tonic::{Request, Response, Status};
 const RESULTS_TOGETHER_MAX: usize = 32;
 /// Bytes of results in one answer, unless the first one is larger.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
+/// Bytes of the longest name of a node or a zone.
+const NAME_BYTES_MAX: usize = 256;
 /// Bytes of a query from another node: all digests or keys that it may have, and the instance.
 pub(crate) const NODE_REQUEST_BYTES_MAX: usize = 1 << 20;
 
@@ -98,11 +101,27 @@ impl NodeCache for NodeCacheService {
     ) -> Result<Response<FindBlobByHashResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
         let replica = replica_for(&self.context, RequestHead::of(&metadata, &extensions))?;
-        let Some(&[named]) = unpack_digests(&request.digest).as_deref() else {
-            return Err(Status::invalid_argument("the request must have one valid digest"));
-        };
+        let named = parse_single_digest(&request.digest)?;
         let found = replica.cas().find_by_hash(named).await.map_err(blob_status)?;
         Ok(Response::new(FindBlobByHashResponse { size: found.as_ref().map(Digest::size) }))
+    }
+
+    async fn assign_source(
+        &self,
+        request: Request<AssignSourceRequest>,
+    ) -> Result<Response<AssignSourceResponse>, Status> {
+        let (metadata, extensions, AssignSourceRequest { digest, zone, replicas }) =
+            request.into_parts();
+        let reader = self.context.check_is_peer(RequestHead::of(&metadata, &extensions))?;
+        if replicas.iter().chain([&zone]).any(|name| name.len() > NAME_BYTES_MAX) {
+            return Err(Status::invalid_argument("the name of a node or zone is too long"));
+        }
+        let replicas = replicas.into_iter().map(Into::into).collect();
+        let query =
+            SourceQuery { digest: parse_single_digest(&digest)?, zone: zone.into(), replicas };
+        let source = self.context.cache.replicas().and_then(|all| all.assign_source(reader, query));
+        let source = source.ok_or_else(|| Status::not_found("no source is known"))?;
+        Ok(Response::new(AssignSourceResponse { node_id: source.to_string() }))
     }
 
     async fn get_result(
@@ -172,6 +191,13 @@ fn mark_found(digests: &[Digest], missing: &[Digest], is_of_store: bool) -> Vec<
     }
     let missing: HashSet<&Digest> = missing.iter().collect();
     digests.iter().map(|digest| u8::from(!missing.contains(digest))).collect()
+}
+
+fn parse_single_digest(packed: &[u8]) -> Result<Digest, Status> {
+    match unpack_digests(packed).as_deref() {
+        Some(&[digest]) => Ok(digest),
+        _ => Err(Status::invalid_argument("the request must have one valid digest")),
+    }
 }
 
 fn parse_key(key: &[u8]) -> Result<ResultKey, Status> {

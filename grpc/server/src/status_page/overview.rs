@@ -234,6 +234,7 @@ fn write_cluster(page: &mut Html, pages: &StatusPages) {
         page.wide_number(format_args!("{bytes} of {bytes_max}")).number(cache.uncopied);
         page.cell(match state {
             None => "silent",
+            Some(state) if state.stalled => "stalled",
             Some(state) if state.draining => "draining",
             Some(_) => "serving",
         });

@@ -2,7 +2,7 @@
 //! the port can read the metrics; the setting `metrics.pages` decides who sees the pages.
 
 use crate::{
-    http::health::health_response,
+    http::health::{Readiness, health_response},
     metrics::{
         Collector, ExecutionCollector, MetricsPage, MonitoredUpstream, ProcessCollector,
         RequestMetrics, StoreCollector, StoreMetricsConfig,
@@ -90,7 +90,7 @@ pub struct StatusSources {
 }
 
 impl StatusSources {
-    pub fn into_server(self, draining: watch::Receiver<bool>) -> StatusServer {
+    pub fn into_server(self, readiness: watch::Receiver<Readiness>) -> StatusServer {
         let ServiceContext { cache, executions, authenticator, peering, node_id, builds, .. } =
             self.context;
         let requests = self.requests.clone();
@@ -102,6 +102,7 @@ impl StatusSources {
         let upstreams: Rc<[MonitoredUpstream]> = self.upstreams.into();
         let collectors: Vec<Box<dyn Collector>> = vec![
             Box::new(ProcessCollector::started_now()),
+            Box::new(readiness.clone()),
             Box::new(reloads),
             Box::new(self.balancer.clone()),
             Box::new(grpc),
@@ -133,7 +134,7 @@ impl StatusSources {
             core_load: Default::default(),
         };
         let profiler = Profiler::default();
-        StatusServer { collectors, status_pages, pages_for: self.pages_for, profiler, draining }
+        StatusServer { collectors, status_pages, pages_for: self.pages_for, profiler, readiness }
     }
 }
 
@@ -142,7 +143,7 @@ pub struct StatusServer {
     pub(crate) status_pages: StatusPages,
     pub pages_for: StatusPageAccess,
     pub(crate) profiler: Profiler,
-    pub draining: watch::Receiver<bool>,
+    pub readiness: watch::Receiver<Readiness>,
 }
 
 /// A client, and when its connection is closed.
@@ -283,7 +284,7 @@ impl StatusServer {
                 "requests to this port must not have a body\n",
             );
         }
-        if let Some((status, text)) = health_response(path, || *self.draining.borrow()) {
+        if let Some((status, text)) = health_response(path, &self.readiness) {
             return text_reply(status, text);
         }
         match path {

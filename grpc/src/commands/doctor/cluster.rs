@@ -6,7 +6,7 @@ use crate::commands::{
     node_client::{CONNECT_TIMEOUT, NodeClient, status_text},
 };
 use proto::node::{
-    CheckRequest, CheckResponse, PeerCheck, ViewRequest, ViewResponse,
+    CheckRequest, CheckResponse, NodeState, PeerCheck, ViewRequest, ViewResponse,
     cluster_client::ClusterClient,
 };
 use std::{
@@ -141,11 +141,18 @@ fn report_versions(findings: &mut Findings, view: &ViewResponse) {
 
 fn report_copies(findings: &mut Findings, view: &ViewResponse) {
     let states = || view.members.iter().filter_map(|member| member.state.as_ref());
-    let sharing = states().filter(|state| state.cache.is_some()).count();
-    if sharing == 0 {
+    let shares = |state: &&NodeState| state.cache.is_some() || state.shares_cache;
+    if !states().any(|state| shares(&state)) {
         return findings.ok("copies", "each node has a separate cache (cluster.share)");
     }
-    for state in states().filter(|state| state.cache.is_none()).take(FAULTS_MAX) {
+    if !view.down.is_empty() {
+        let text = format!("storage nodes are down or stalled: {}", view.down.join(", "));
+        findings.warning("copies", text, "start them, or run `ringforge decommission`");
+    } else if states().all(|state| state.cache.is_none()) {
+        let remedy = "start a node whose cluster.role is storage or both";
+        findings.warning("copies", "no node holds replicas", remedy);
+    }
+    for state in states().filter(|state| !shares(state)).take(FAULTS_MAX) {
         let text = format!("{} does not share its cache", state.node_id);
         findings.warning("copies", text, "set cluster.share on all nodes, or on none");
     }
@@ -155,7 +162,10 @@ fn report_copies(findings: &mut Findings, view: &ViewResponse) {
     });
     let single: Vec<String> = single.take(FAULTS_MAX).collect();
     if single.is_empty() {
-        return findings.ok("copies", "no entry has only one replica");
+        if view.down.is_empty() {
+            findings.ok("copies", "no entry has only one replica");
+        }
+        return;
     }
     let text =
         format!("blobs and action results that may have only one replica: {}", single.join(", "));
@@ -167,7 +177,7 @@ fn report_copies(findings: &mut Findings, view: &ViewResponse) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::node::{CacheState, Member, NodeState};
+    use proto::node::{CacheState, Member};
 
     fn member(node_id: &str, version: &str, uncopied: Option<u64>) -> Member {
         let cache = uncopied.map(|uncopied| CacheState { uncopied, ..CacheState::default() });

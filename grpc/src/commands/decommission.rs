@@ -1,0 +1,66 @@
+//! `ringforge decommission`: removes storage nodes from a cluster for good.
+
+use crate::commands::{
+    node_client::{self, CONNECT_TIMEOUT, ClientTlsArguments},
+    output,
+};
+use anyhow::anyhow;
+use clap::ValueHint;
+use config::text::{hide_user, printable};
+use proto::node::{DecommissionRequest, cluster_client::ClusterClient};
+use std::time::Duration;
+use tonic::Code;
+
+/// The time between two requests.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The arguments of `ringforge decommission`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Returns when the remaining nodes have all the data; the named nodes can \
+    then be stopped. Rebalancing continues if the command is interrupted. A node that restarts \
+    joins again. Requires the admin permission.")]
+pub(crate) struct DecommissionArguments {
+    /// IDs of storage nodes, running or down
+    #[arg(value_name = "NODE_ID", required = true)]
+    node_ids: Vec<String>,
+    /// Address of any node: HOST:PORT, or grpcs://HOST:PORT for TLS; put NAME:PASSWORD@ before the
+    /// host for password authentication
+    #[arg(
+        long,
+        value_name = "ADDRESS",
+        default_value = node_client::DEFAULT_NODE,
+        value_hint = ValueHint::Hostname
+    )]
+    node: String,
+    #[command(flatten)]
+    tls: ClientTlsArguments,
+}
+
+/// Decommissions the nodes, and waits for rebalancing.
+///
+/// # Errors
+/// One line: the node can't be reached, or refuses.
+pub(crate) fn run(arguments: &DecommissionArguments) -> anyhow::Result<()> {
+    node_client::new_runtime()?.block_on(decommission(arguments))?;
+    output::print_text(&format!("decommissioned: {}\n", printable(&arguments.node_ids.join(", "))))
+}
+
+async fn decommission(arguments: &DecommissionArguments) -> anyhow::Result<()> {
+    let DecommissionArguments { node_ids, node, tls } = arguments;
+    let mut client = ClusterClient::new(node_client::node_target(node, tls)?.open());
+    let address = hide_user(node);
+    loop {
+        let call = client.decommission(DecommissionRequest { node_ids: node_ids.clone() });
+        let response = tokio::time::timeout(CONNECT_TIMEOUT, call).await;
+        let response = response
+            .map_err(|_| anyhow!("{address} did not respond within {CONNECT_TIMEOUT:?}"))?;
+        let response = response.map_err(|status| match status.code() {
+            Code::Unimplemented => anyhow!("{address} can't decommission nodes; update it"),
+            _ => anyhow!("can't decommission at {address}: {}", node_client::status_text(&status)),
+        })?;
+        if response.into_inner().done {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,66 @@
+//! The last steps of joining. When gossip has told a starting node of the cluster, that node must
+//! still compute the placement, and the storage nodes must learn of it: they refuse unknown peers,
+//! whose clients would then miss the cache.
+
+use backends::peers::PeerNetwork;
+use cluster::JoinState;
+use replication::ClusterCache;
+use std::{sync::Arc, time::Duration};
+use tokio::{sync::watch, task::JoinSet, time::timeout};
+
+/// How long connections wait for the first attempt to join.
+const FIRST_ATTEMPT_WAIT: Duration = Duration::from_secs(3);
+/// How long a node that has found its cluster waits for the storage nodes to acknowledge it.
+const INTRODUCTION_WAIT: Duration = Duration::from_secs(10);
+/// The time for one of them to respond. It may be starting too, and accept no connections yet.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+const PROBE_INTERVAL: Duration = Duration::from_millis(25);
+
+/// Sets `joined` when this node finds everything that the cluster has.
+pub(crate) async fn introduce(
+    network: Arc<PeerNetwork>,
+    cache: Option<ClusterCache>,
+    joined: watch::Sender<bool>,
+) {
+    // An error means that the node is stopping.
+    let _ = network.peers().join_state().wait_for(|state| *state == JoinState::Joined).await;
+    if let Some(cache) = cache
+        && timeout(INTRODUCTION_WAIT, meet_storage_nodes(&network, &cache)).await.is_err()
+    {
+        tracing::warn!("some storage nodes have not acknowledged this node yet");
+    }
+    joined.send_replace(true);
+}
+
+async fn meet_storage_nodes(network: &Arc<PeerNetwork>, cache: &ClusterCache) {
+    let views = network.peers().storage();
+    let view = views.borrow().clone();
+    let members = view.members.iter().filter(|member| member.is_readable());
+    let peers = members.filter_map(|member| network.connection_to(&member.weight.node_id));
+    let mut probes = JoinSet::new();
+    for peer in peers {
+        let probe = async move {
+            while timeout(PROBE_TIMEOUT, peer.is_unaware_of_this_node()).await == Ok(true) {
+                tokio::time::sleep(PROBE_INTERVAL).await;
+            }
+        };
+        probes.spawn_on(probe, network.runtime());
+    }
+    while probes.join_next().await.is_some() {}
+    let mut placements = cache.placement();
+    let _ = placements.wait_for(|placement| placement.view().id == views.borrow().id).await;
+}
+
+/// Returns when the node has joined, or has not found a peer at its first attempt. Clients wait in
+/// the listeners' queues until then, whether or not they check readiness.
+pub(crate) async fn wait_for_first_attempt(
+    network: &PeerNetwork,
+    mut joined: watch::Receiver<bool>,
+) {
+    let mut state = network.peers().join_state();
+    tokio::select! {
+        _ = joined.wait_for(|joined| *joined) => {}
+        _ = state.wait_for(|state| *state == JoinState::Searching) => {}
+        () = tokio::time::sleep(FIRST_ATTEMPT_WAIT) => {}
+    }
+}
