@@ -5,6 +5,7 @@
 mod bazel;
 mod builds;
 mod cache_faults;
+mod data_paths;
 mod deletion;
 mod discovery;
 mod forwarding;
@@ -14,6 +15,8 @@ mod one_cache;
 mod operations;
 mod output_streams;
 mod partitions;
+mod placement;
+mod readiness;
 mod rolling_update;
 mod secrets;
 mod shared_cache;

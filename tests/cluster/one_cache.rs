@@ -2,7 +2,8 @@
 //! the nodes, and stay available when a node is lost. Also of a common upstream.
 
 use crate::shared_cache::{
-    CACHE_ONLY, assert_all_found, find_result, put_result, result_with, texts, wait_until_shared,
+    CACHE_ONLY, OUT_IMMEDIATELY, assert_all_found, find_result, put_result, result_with, texts,
+    wait_until_shared,
 };
 use bytes::Bytes;
 use proto::{
@@ -70,7 +71,7 @@ async fn count_read_as_peer(client: &Client, digests: &[Digest]) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_node_costs_no_hit() {
     for write in ["async", "sync"] {
-        let settings = [&CACHE_ONLY[..], &[("CLUSTER__WRITE", write)]].concat();
+        let settings = [&CACHE_ONLY[..], &[("CLUSTER__WRITE", write), OUT_IMMEDIATELY]].concat();
         let mut cluster = Cluster::start(3, &settings);
         wait_until_shared(&cluster).await;
         let first = cluster.client(1);

@@ -8,7 +8,7 @@ use proto::reapi::{
 };
 use ringforge_tests::{
     client::{Client, digest},
-    cluster::Cluster,
+    cluster::{Cluster, Settings},
     eventually,
 };
 use tonic::{Code, Request};
@@ -18,6 +18,13 @@ pub(crate) const BLOBS: u32 = 60;
 /// Settings of nodes that share their caches and run no actions.
 pub(crate) const CACHE_ONLY: [(&str, &str); 2] =
     [("CLUSTER__SHARE", "true"), ("EXECUTION__ENABLED", "false")];
+/// Has the others replace a node as soon as they notice its loss.
+pub(crate) const OUT_IMMEDIATELY: (&str, &str) = ("CLUSTER__OUT_AFTER", "0s");
+
+/// Settings for [`Cluster::prepare`].
+pub(crate) fn settings(pairs: &[(&str, &str)]) -> Settings {
+    pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+}
 
 /// Different blobs for each name.
 pub(crate) fn texts(of: &str) -> Vec<Bytes> {

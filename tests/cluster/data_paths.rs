@@ -1,0 +1,71 @@
+//! Tests of the paths that inputs and outputs take between nodes.
+
+use crate::shared_cache::{count_own, find_result, settings};
+use bytes::Bytes;
+use ringforge_tests::{
+    action::{InputTree, Job},
+    client::digest,
+    cluster::{Cluster, OccupiedSlot, assert_succeeded, wait_for_workers, worker_of},
+    is_root, random_bytes,
+};
+
+/// The blob bytes that node `i` has read from node `source`.
+fn received(cluster: &Cluster, i: usize, source: usize) -> usize {
+    let name = format!("ringforge_peer_received_bytes_total{{peer=\"n{source}\"}} ");
+    cluster.metric(i, &name).unwrap_or(0)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_blob_spreads_from_node_to_node() {
+    const SIZE: usize = 3_000_000;
+    let role = |i| if i == 1 { "storage" } else { "frontend" };
+    let cluster = Cluster::start_each(5, |i| settings(&[("CLUSTER__ROLE", role(i))]));
+    cluster.wait_until_copied().await;
+    let blob = random_bytes("toolchain", SIZE);
+    let stored = cluster.client(1).put([blob.clone()]).await.remove(0);
+    let reads =
+        (2..=5).map(async |i| assert!(cluster.client(i).read(&stored).await.unwrap() == blob));
+    futures_util::future::join_all(reads).await;
+    let from_storage: usize = (2..=5).map(|i| received(&cluster, i, 1)).sum();
+    assert!((SIZE..4 * SIZE).contains(&from_storage), "{from_storage}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_blob_is_read_from_its_replica_if_the_assigned_source_is_gone() {
+    let role = |i| if i == 1 { "storage" } else { "frontend" };
+    let mut cluster = Cluster::start_each(3, |i| settings(&[("CLUSTER__ROLE", role(i))]));
+    cluster.wait_until_copied().await;
+    let blob = random_bytes("toolchain", 3_000_000);
+    let stored = cluster.client(1).put([blob.clone()]).await.remove(0);
+    assert!(cluster.client(2).read(&stored).await.unwrap() == blob);
+    cluster.kill(2);
+    assert!(cluster.client(3).read(&stored).await.unwrap() == blob);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn inputs_and_outputs_do_not_pass_through_the_node_of_the_client() {
+    if !is_root("inputs_and_outputs_do_not_pass_through_the_node_of_the_client") {
+        return;
+    }
+    const SIZE: usize = 500_000;
+    let role = |i| if i == 3 { "storage" } else { "executor" };
+    let cluster = Cluster::start_each(3, |i| settings(&[("CLUSTER__ROLE", role(i))]));
+    let client = cluster.client(1);
+    cluster.wait_until_copied().await;
+    wait_for_workers(&client, 2).await;
+    let input = random_bytes("input", SIZE);
+    let output = digest(&Bytes::from([&input[..], b"more\n"].concat()));
+    let inputs = InputTree::new().file("in", input);
+    let job = Job::shell("cat in > out; echo more >> out").inputs(inputs).outputs(&["out"]);
+    let local = OccupiedSlot::of(&client).await;
+    let response = client.run(&job).await;
+    assert_eq!(worker_of(assert_succeeded(&response)), "n2");
+    assert_eq!((received(&cluster, 2, 1), received(&cluster, 1, 2)), (0, 0));
+    for (i, expected) in [(1, 0), (3, 1)] {
+        let copies = count_own(&cluster.client(i), std::slice::from_ref(&output)).await;
+        assert_eq!(copies, expected, "n{i}");
+    }
+    assert_eq!(find_result(&cluster.client(3), "", &job.digest()).await, Some(0));
+    assert_eq!(client.read(&output).await.unwrap().len(), SIZE + 5);
+    local.release().await;
+}
