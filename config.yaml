@@ -187,10 +187,10 @@ execution:
   enabled: auto
   # Maximum concurrent actions; auto (or 0) = one per CPU in cpus.actions.
   slots: auto
-  # Total memory that running actions may reserve with the platform property memory; others wait.
+  # Total memory that running actions may reserve, by declared or learned sizes; others wait.
   # 0 = 90% of the machine's or cgroup's memory.
   memory_bytes_max: 0
-  # Total CPUs that running actions may reserve with the platform property cpus; auto (or 0) = the
+  # Total CPUs that running actions may reserve, by declared or learned sizes; auto (or 0) = the
   # number in cpus.actions.
   cpus_max: auto
   # Accepted platform properties besides OSFamily and ISA: NAME=VALUE, NAME<=NUMBER for an upper

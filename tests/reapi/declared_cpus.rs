@@ -54,3 +54,27 @@ async fn concurrent_actions_get_different_cpus() {
     let first = node.read(&stdout).await.unwrap();
     assert!(others.iter().all(|cpus| *cpus != first), "{first:?} {others:?}");
 }
+
+#[tokio::test]
+async fn no_action_starts_on_cpus_that_another_has_declared() {
+    if !can_execute() {
+        return;
+    }
+    let Some(node) = node_with_two_cpus().await else { return };
+    let pause = PausePoint::new();
+    let jobs = [pause.shell("true").platform(&[("resources:cpu", "2")]), Job::new(&["true"])];
+    node.put(jobs.iter().flat_map(Job::blobs)).await;
+    let declared = node.start(jobs[0].request()).await.unwrap();
+    let paused = pause.wait();
+    let undeclared = node.start(jobs[1].request()).await.unwrap();
+    assert!(!undeclared.operation.done);
+    drop(paused);
+    let mut times = Vec::new();
+    for execution in [declared, undeclared] {
+        let metadata =
+            execution.finish().await.unwrap().result.unwrap().execution_metadata.unwrap();
+        let both = [metadata.execution_start_timestamp, metadata.execution_completed_timestamp];
+        times.extend(both.map(|time| time.map(|time| (time.seconds, time.nanos))));
+    }
+    assert!(times.is_sorted(), "{times:?}");
+}

@@ -37,6 +37,7 @@ mod input_roots;
 mod instances;
 mod interrupted_writes;
 mod isolation;
+mod learned_sizes;
 mod limits;
 mod malformed_requests;
 mod nodes;

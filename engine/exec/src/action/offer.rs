@@ -23,8 +23,8 @@ use std::fmt;
 
 /// The property that names a pool.
 pub(crate) const POOL_PROPERTY: &str = "pool";
-/// Its spellings. An operator may declare either.
-const POOL_PROPERTIES: [&str; 2] = [POOL_PROPERTY, "Pool"];
+/// Its spellings. An operator may declare any of them.
+const POOL_PROPERTIES: [&str; 3] = [POOL_PROPERTY, "Pool", "choose-queue"];
 /// The pool of an action that names none.
 pub(crate) const DEFAULT_POOL: &str = "default";
 /// Images that the description of an offer names.

@@ -133,13 +133,14 @@ impl ComputeResources {
         Self { memory_bytes, cpu_millis: self.cpu_millis.min(capacity.cpu_millis), ..self }
     }
 
-    /// With the learned size in the place of what is not declared.
-    pub(crate) const fn or_learned(mut self, learned: ActionSize) -> Self {
+    /// With the learned size in the place of what is not declared. The learned CPUs come on top of
+    /// those that the action's slot stands for.
+    pub(crate) const fn or_learned(mut self, learned: ActionSize, slot_cpu_millis: u64) -> Self {
         if self.memory_bytes == 0 {
             self.memory_bytes = learned.memory_bytes;
         }
         if self.cpu_millis == 0 {
-            self.cpu_millis = learned.cpu_millis;
+            self.cpu_millis = slot_cpu_millis + learned.cpu_millis;
         }
         self
     }

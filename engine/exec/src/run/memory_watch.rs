@@ -11,7 +11,7 @@
 //! A memory cgroup counts the kills of its own processes. Without one there is only the count of
 //! the whole node, and a kill is attributed to an action in these cases:
 //!
-//! * Its largest process vanished just after the kill, whatever the exit code.
+//! * Its largest process vanished between the same two samples, whatever the exit code.
 //! * It was large and failed, and the kill happened while it ran.
 //! * It died of SIGKILL, and the kill happened while it ran or up to a second before.
 //!
@@ -33,6 +33,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 const PAUSE_FACTOR: u32 = 50;
 /// The kernel kills the largest process, so one that is smaller than this is no suspect.
 const VICTIM_BYTES_MIN: u64 = 16 << 20;
+/// Signal 9 in a mask of /proc/PID/status.
+const SIGKILL_MASK: u64 = 1 << 8;
 
 /// Counts processes that the kernel killed because the machine, not a cgroup, ran out of memory.
 /// Asking the kernel is slower than most of what is done for an action, so the count is cached.
@@ -86,7 +88,7 @@ impl MemorySample {
             sample.anonymous += anonymous;
             sample.shared = sample.shared.max(shared);
             sample.mapped_files = sample.mapped_files.max(files);
-            if anonymous + shared >= VICTIM_BYTES_MIN {
+            if anonymous + shared >= VICTIM_BYTES_MIN && !is_dying(&status) {
                 suspects.push((anonymous + shared, pid));
             }
         }
@@ -102,6 +104,13 @@ impl MemorySample {
     pub(crate) const fn bytes(&self) -> u64 {
         self.anonymous + self.shared
     }
+}
+
+/// Whether /proc/PID/status shows a pending SIGKILL.
+fn is_dying(status: &str) -> bool {
+    let mask = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & SIGKILL_MASK != 0)
 }
 
 /// A field of /proc/PID/status; 0 if it is absent.
@@ -126,11 +135,10 @@ pub(crate) struct MemoryWatch {
 struct KillEvidence {
     /// The cached count when the action started.
     count_at_start: u64,
-    /// The count at the last sample.
+    /// The count just before the last sample.
     count: Option<u64>,
-    /// Whether the count rose between any two samples, and between the last two.
+    /// Whether the count rose between any two samples.
     has_risen: bool,
-    has_just_risen: bool,
     largest_process: Option<u32>,
     has_lost_process: bool,
 }
@@ -147,14 +155,22 @@ impl MemoryWatch {
         (run_time / 4).clamp(PAUSE_MIN, PAUSE_MAX).max(last_sample_time * PAUSE_FACTOR)
     }
 
-    /// `count_kills` returns the node's current count.
-    pub(crate) fn add(&mut self, sample: &MemorySample, count_kills: impl FnOnce() -> u64) {
+    /// Takes a sample. `count_kills` returns the node's current count.
+    pub(crate) fn add(
+        &mut self,
+        take: impl FnOnce() -> MemorySample,
+        count_kills: impl Fn() -> u64,
+    ) {
+        let count_before = self.kills.is_some().then(&count_kills);
+        let sample = take();
         let shared_min = self.shared_min.unwrap_or(u64::MAX).min(sample.shared);
         self.shared_min = Some(shared_min);
         self.peak_bytes = self.peak_bytes.max(sample.bytes() - shared_min);
         self.mapped_files_max = self.mapped_files_max.max(sample.mapped_files);
         if let Some(kills) = &mut self.kills {
             kills.add(&sample.suspects, count_kills());
+            // A kill during this sample may show only in the next one.
+            kills.count = count_before;
         }
     }
 
@@ -186,12 +202,10 @@ impl MemoryWatch {
 
 impl KillEvidence {
     fn add(&mut self, suspects: &[u32], count: u64) {
-        let rises = self.count.replace(count).is_some_and(|before| count > before);
+        let rises = self.count.is_some_and(|before| count > before);
         let has_vanished = self.largest_process.is_some_and(|pid| !suspects.contains(&pid));
-        // A victim takes a moment to free its memory, so one more sample may show it.
-        self.has_lost_process |= has_vanished && (rises || self.has_just_risen);
+        self.has_lost_process |= has_vanished && rises;
         self.has_risen |= rises;
-        self.has_just_risen = rises;
         self.largest_process = suspects.first().copied();
     }
 }
@@ -213,8 +227,10 @@ mod tests {
         ] {
             let mut watch = MemoryWatch::new(None);
             for &(anonymous, shared, mapped_files) in samples {
-                watch
-                    .add(&MemorySample { anonymous, shared, mapped_files, suspects: vec![] }, || 0);
+                watch.add(
+                    || MemorySample { anonymous, shared, mapped_files, suspects: vec![] },
+                    || 0,
+                );
             }
             assert_eq!(watch.peak_bytes(resident), expected, "{samples:?}");
         }
@@ -228,7 +244,7 @@ mod tests {
             (&[], (137, 1, 0), false),
             (&[], (1, 1, 1), false),
             (&[(7, 0), (0, 1), (0, 1), (0, 1)], (0, 300, 1), true),
-            (&[(7, 0), (7, 1), (0, 1), (0, 1)], (0, 300, 1), true),
+            (&[(7, 0), (7, 1), (0, 1), (0, 1)], (0, 300, 1), false),
             (&[(7, 0)], (0, 300, 1), true),
             (&[(7, 0), (7, 1), (7, 1)], (0, 300, 1), false),
             (&[(7, 0), (0, 0), (0, 1)], (0, 300, 1), false),
@@ -239,11 +255,24 @@ mod tests {
             let mut watch = MemoryWatch::new(Some(0));
             for &(pid, count) in samples {
                 let suspects = Vec::from_iter((pid > 0).then_some(pid));
-                watch.add(&MemorySample { suspects, ..MemorySample::default() }, || count);
+                watch.add(|| MemorySample { suspects, ..MemorySample::default() }, || count);
             }
             let found = watch.was_killed(Some(exit_code), mebibytes * MIB, || count);
             assert_eq!(found, expected, "{samples:?} {exit_code} {mebibytes}");
         }
         assert!(!MemoryWatch::new(None).was_killed(Some(137), 300 * MIB, || 1));
+    }
+
+    #[test]
+    fn a_kill_during_a_sample_is_not_missed() {
+        let (mut watch, count) = (MemoryWatch::new(Some(0)), std::cell::Cell::new(0));
+        let take = || {
+            count.set(1);
+            MemorySample { suspects: vec![7], ..MemorySample::default() }
+        };
+        watch.add(take, || count.get());
+        assert!(watch.was_killed(Some(0), 300 * MIB, || 1));
+        assert!(is_dying("SigPnd:\t0000000000000000\nShdPnd:\t0000000000000100\n"));
+        assert!(!is_dying("ShdPnd:\t0000000000004000\n"));
     }
 }

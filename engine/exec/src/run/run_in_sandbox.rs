@@ -252,7 +252,8 @@ impl ActionRun<'_> {
             if sample_start >= timeout {
                 return Ok(true);
             }
-            memory.add(&MemorySample::take(child.as_fd(), cgroup), || context.oom_kills.refresh());
+            memory
+                .add(|| MemorySample::take(child.as_fd(), cgroup), || context.oom_kills.refresh());
             sample_time = run_time().saturating_sub(sample_start);
             // Cgroup v1 kills only one process. The result is void, so the others need not go on.
             let without_limit = cgroup.filter(|cgroup| cgroup.limits().memory_bytes == 0);

@@ -59,6 +59,12 @@ impl Executor {
         self.slots > 0 && !self.is_store_full
     }
 
+    /// The share of the node's CPUs that one slot stands for, at most a whole CPU. An action that
+    /// declares none reserves it, and so stays off declared CPUs. All slots together always fit.
+    pub(super) fn slot_cpu_millis(&self, capacity: ComputeResources) -> u64 {
+        (capacity.cpu_millis / u64::from(self.slots.max(1))).min(1000)
+    }
+
     pub(super) fn free_slots(&self) -> u32 {
         self.slots.saturating_sub(self.jobs.saturating_add(self.unreported.unwrap_or(0)))
     }

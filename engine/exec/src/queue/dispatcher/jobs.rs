@@ -169,6 +169,7 @@ impl Dispatcher {
             return;
         }
         let capacity = self.executors.groups[&executor.offer].offer.capacity();
+        let slot_cpu_millis = executor.slot_cpu_millis(capacity);
         let (action, _) = self.read_profile(started.action.unwrap_or_default(), None);
         let (key, is_joinable) = (action.key, action.is_joinable);
         let is_awaited = |job: &Job| job.executor == node && job.run.is_none();
@@ -176,7 +177,11 @@ impl Dispatcher {
         let id = granted.unwrap_or_else(|| {
             let declared = ComputeResources::from(&started.declared.unwrap_or_default());
             let learned = self.sizes.estimate(action.size_keys);
-            self.open_job(action, node, declared.or_learned(learned).at_most(capacity))
+            self.open_job(
+                action,
+                node,
+                declared.or_learned(learned, slot_cpu_millis).at_most(capacity),
+            )
         });
         self.jobs.all.entry(id).and_modify(|job| job.run = Some(started.run));
         self.jobs.by_run.insert((node, started.run), id);

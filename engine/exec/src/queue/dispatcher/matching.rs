@@ -174,7 +174,8 @@ impl Dispatcher {
         let class = &self.classes.all[&ticket.class];
         let declared = class.offers.get(&executor.offer)?;
         let capacity = self.executors.groups[&executor.offer].offer.capacity();
-        let wanted = declared.or_learned(self.sizes.estimate(ticket.action.size_keys));
+        let learned = self.sizes.estimate(ticket.action.size_keys);
+        let wanted = declared.or_learned(learned, executor.slot_cpu_millis(capacity));
         let memory_bytes = wanted.memory_bytes.max(ticket.memory_bytes_min);
         let memory_bytes = memory_bytes.min(self.all_memory(class).max(capacity.memory_bytes));
         Some(ComputeResources { memory_bytes, ..wanted.at_most(capacity) })

@@ -38,11 +38,11 @@ fn a_run_waits_until_enough_is_free() {
     let mut bench = Bench::new(roomy(8));
     assert_eq!(bench.ask(1, "memory", "60GiB"), [1]);
     assert_eq!(bench.ask(2, "memory", "60GiB"), NOBODY);
-    assert_eq!(bench.ask(3, "cpus", "4"), [3]);
-    assert_eq!(bench.ask(4, "cpus", "0.01"), NOBODY);
+    assert_eq!(bench.ask(3, "cpus", "3"), [3]);
+    assert_eq!(bench.ask(4, "cpus", "1.01"), NOBODY);
     assert_eq!(started(&bench.submit_with(5, &[])), [5]);
     let used = bench.scheduler.counts().used;
-    assert_eq!((used.memory_bytes, used.cpu_millis), (60 * GIB, 4000));
+    assert_eq!((used.memory_bytes, used.cpu_millis), (60 * GIB, 3000));
     // The first attempt was that of the first operation, and so on.
     assert_eq!(bench.finish(1), [2]);
     assert_eq!(bench.finish(2), [4]);
@@ -51,6 +51,19 @@ fn a_run_waits_until_enough_is_free() {
     }
     assert_eq!(bench.scheduler.counts().used, ComputeResources::default());
     assert!(bench.scheduler.is_idle());
+}
+
+#[test]
+fn runs_that_declare_no_cpus_fill_all_slots_but_stay_off_declared_cpus() {
+    for (slots, declared, beside) in
+        [(2, "3", 1), (4, "4", 0), (4, "2", 2), (16, "3", 4), (7, "4", 0)]
+    {
+        let mut bench = Bench::new(roomy(slots));
+        assert_eq!(bench.ask(1, "reserved-cpus", declared), [1]);
+        let starts = (2..40).flat_map(|number| started(&bench.submit_with(number, &[])));
+        assert_eq!(starts.count(), beside, "{slots} slots, {declared} CPUs");
+        assert_eq!(beside + bench.finish(1).len(), slots);
+    }
 }
 
 #[test]

@@ -38,6 +38,7 @@ fn an_action_goes_to_the_node_that_offers_what_it_asks_for() {
     for (special, property) in [
         (offer(&["pool=gpu"]), ("pool", "gpu")),
         (offer(&["pool=gpu"]), ("Pool", "gpu")),
+        (ExecutorOffer { pool_only: true, ..offer(&["pool=gpu"]) }, ("choose-queue", "gpu")),
         (with(|one| one.isa = "arm-a64".to_owned()), ("Arch", "arm64")),
         (with(|one| one.images = vec!["tools".to_owned()]), ("container-image", "docker://tools")),
         (
