@@ -1,10 +1,11 @@
 //! Persistent workers keep state between actions, so each serves one caller, and none serves
 //! callers who may not write results.
 
-use crate::{Fixture, bearer, cluster::execute, connect};
+use crate::{Fixture, bearer, caller::Caller, cluster::execute};
 use proto::{any, node::ActionUsage, reapi::ExecuteResponse};
 use ringforge_tests::{
     action::{InputTree, Job},
+    cluster::Cluster,
     is_root,
 };
 
@@ -21,7 +22,7 @@ fn actions_before(response: &ExecuteResponse) -> Option<u64> {
     usage.worker.map(|worker| worker.actions_before)
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_persistent_worker_serves_one_caller_who_may_write_results() {
     if !is_root("a_persistent_worker_serves_one_caller_who_may_write_results") {
         return;
@@ -29,15 +30,26 @@ async fn a_persistent_worker_serves_one_caller_who_may_write_results() {
     let fixture = Fixture::new();
     let grants = "ci * read+write_cas+write_ac+execute, dev * read+write_cas+write_ac+execute, \
                   guest * read+write_cas+execute";
-    let node = fixture.start_node(&[
-        ("AUTH__TOKENS", &fixture.write_tokens(&["ci", "dev", "guest"])),
+    let settings = [
+        ("AUTH__TOKENS", &*fixture.write_tokens(&["ci", "dev", "guest"])),
         ("AUTH__GRANTS", grants),
         ("EXECUTION__PERSISTENT_WORKERS_MAX", "4"),
-    ]);
-    for (name, expected) in
-        [("ci", Some(0)), ("dev", Some(0)), ("guest", None), ("ci", Some(1)), ("dev", Some(1))]
-    {
-        let caller = connect(&node, Some(&bearer(name))).await;
-        assert_eq!(actions_before(&execute(&caller, &worker_job(name)).await), expected, "{name}");
+    ];
+    let node = fixture.start_node(&settings);
+    let farm = Cluster::start_each(2, |i| {
+        let role = ("CLUSTER__ROLE", if i == 1 { "storage" } else { "executor" });
+        let cluster =
+            [role, ("CLUSTER__SECRET", "a secret that nodes share"), ("CLUSTER__POOLS", "default")];
+        let all = settings.iter().chain(&cluster);
+        all.map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+    });
+    for address in [node.address(), farm.node(1).address()] {
+        for (name, expected) in
+            [("ci", Some(0)), ("dev", Some(0)), ("guest", None), ("ci", Some(1)), ("dev", Some(1))]
+        {
+            let caller = Caller::connect(&address, Some(&bearer(name))).await;
+            let response = execute(&caller, &worker_job(name)).await;
+            assert_eq!(actions_before(&response), expected, "{name} at {address}");
+        }
     }
 }

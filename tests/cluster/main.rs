@@ -16,6 +16,7 @@ mod operations;
 mod output_streams;
 mod partitions;
 mod placement;
+mod queue;
 mod readiness;
 mod rolling_update;
 mod secrets;

@@ -17,7 +17,6 @@ use ringforge_tests::{
     pause_point::PausePoint,
 };
 use std::{collections::BTreeSet, time::Duration};
-use tonic::Code;
 
 fn setting(key: &str, value: &str) -> Settings {
     vec![(key.to_owned(), value.to_owned())]
@@ -51,8 +50,7 @@ async fn a_node_without_execution_gets_no_actions_but_owns_shared_blobs() {
     wait_for_workers(&client, 2).await;
     expect_workers(&client, &["n1", "n2"], job).await;
     let cache = cluster.client(3);
-    let refused = cache.execute_status(job().request()).await;
-    assert_eq!(refused.code, Code::Unimplemented as i32, "{refused:?}");
+    expect_workers(&cache, &["n1", "n2"], job).await;
     eventually("n3 owns one of the blobs", async || {
         let text = format!("{:?} in a cache", std::time::Instant::now());
         let blob = cache.put([text.into()]).await;
@@ -83,8 +81,7 @@ async fn an_action_with_an_image_goes_only_to_nodes_that_have_it() {
     let job = || Job::shell(count).outputs(&["out"]);
     let job = || with_property(job(), "container-image", "docker://tools");
     expect_workers(&client, &["n1", "n2"], job).await;
-    let refused = cluster.client(3).expect_failure(&job()).await;
-    assert_eq!(refused.code, Code::FailedPrecondition as i32, "{refused:?}");
+    expect_workers(&cluster.client(3), &["n1", "n2"], job).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -166,8 +163,7 @@ async fn an_action_runs_only_in_the_requested_pool() {
     wait_for_workers(&client, 3).await;
     let job = || with_property(job(), "pool", "small");
     expect_workers(&client, &["n1", "n2"], job).await;
-    let refused = cluster.client(3).expect_failure(&job()).await;
-    assert_eq!(refused.code, Code::FailedPrecondition as i32, "{refused:?}");
+    expect_workers(&cluster.client(3), &["n1", "n2"], job).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

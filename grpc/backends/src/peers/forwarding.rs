@@ -27,6 +27,8 @@ use proto::{
 use std::{pin::pin, sync::Arc, time::Duration};
 use tonic::{Streaming, metadata::MetadataValue};
 
+/// Names the caller whose persistent workers may run a forwarded action.
+pub const WORKER_OWNER_HEADER: &str = "ringforge-worker-owner-bin";
 /// The time for a peer to answer a cancellation.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bytes of the largest response: a result with all its outputs.
@@ -60,6 +62,10 @@ async fn forward_action(peer: &PeerConnection, action: &mut ForwardedAction) -> 
         request
             .metadata_mut()
             .insert_bin(REQUEST_METADATA_HEADER, MetadataValue::from_bytes(&metadata));
+    }
+    if let Some(owner) = action.attempt.action.caller.as_ref().filter(|owner| !owner.is_empty()) {
+        let owner = MetadataValue::from_bytes(owner.as_bytes());
+        request.metadata_mut().insert_bin(WORKER_OWNER_HEADER, owner);
     }
     let call = client.execute(request);
     let answer = match select(pin!(call), pin!(action.wait_for_cancel())).await {

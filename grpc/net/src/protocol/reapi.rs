@@ -28,7 +28,7 @@ const BINARY_HEADER: GeneralPurpose = GeneralPurpose::new(
 
 /// The encoded RequestMetadata message of a request.
 pub fn request_metadata_bytes(headers: &HeaderMap) -> Option<Bytes> {
-    decode_request_metadata(request_metadata_value(headers)?)
+    decode_binary_header(request_metadata_value(headers)?)
 }
 
 /// The header with the RequestMetadata of a request.
@@ -36,8 +36,8 @@ pub fn request_metadata_value(headers: &HeaderMap) -> Option<&HeaderValue> {
     headers.get(REQUEST_METADATA_HEADER).or_else(|| headers.get(OLD_REQUEST_METADATA_HEADER))
 }
 
-/// The message in that header.
-pub fn decode_request_metadata(value: &HeaderValue) -> Option<Bytes> {
+/// The bytes in a header whose name ends in `-bin`.
+pub fn decode_binary_header(value: &HeaderValue) -> Option<Bytes> {
     BINARY_HEADER.decode(value).ok().map(Bytes::from)
 }
 

@@ -17,7 +17,7 @@ use crate::{
     builds::{files::BuildFiles, metadata::BuildMetadata, record::BuildRecord},
     metrics::{BuildCallMetrics, BuildCallTotals, BuildCalls, BuildEvent},
 };
-use net::protocol::reapi::decode_request_metadata;
+use net::protocol::reapi::decode_binary_header;
 use proto::node::{BuildReport, BuildSummary, StoredBuild, TargetAction};
 use std::{
     path::PathBuf,
@@ -219,7 +219,7 @@ impl Builds {
         calls: &BuildCalls,
         change: impl FnOnce(&mut BuildRecord, &BuildMetadata<'_>),
     ) {
-        let encoded = decode_request_metadata(&calls.metadata);
+        let encoded = decode_binary_header(&calls.metadata);
         let Some(metadata) = encoded.as_deref().and_then(BuildMetadata::decode) else { return };
         let is_same = |build: &KnownBuild| build.summary.id == metadata.invocation;
         let at = self.known.iter().rposition(is_same).unwrap_or_else(|| {

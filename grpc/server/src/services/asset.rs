@@ -18,7 +18,7 @@ use net::{
             blob_status, exec_status, retryable_status, shorten_message, status_to_proto,
         },
         reapi::{
-            decode_request_metadata, digest_function_to_proto, digest_to_proto, parse_digest,
+            decode_binary_header, digest_function_to_proto, digest_to_proto, parse_digest,
             parse_digest_function,
         },
     },
@@ -89,7 +89,7 @@ impl Drop for FailureReport<'_> {
         let reason = reason.strip_prefix(&format!("{}: ", self.url)).unwrap_or(&reason);
         let shown = |text: &str| printable(&shorten_message(text));
         let (url, reason) = (shown(&self.url), shown(reason));
-        let metadata = self.build.and_then(|build| decode_request_metadata(&build.metadata));
+        let metadata = self.build.and_then(|build| decode_binary_header(&build.metadata));
         let metadata = metadata.and_then(|bytes| reapi::RequestMetadata::decode(&*bytes).ok());
         let build = metadata.map(|metadata| shown(&metadata.tool_invocation_id));
         tracing::warn!(url, reason, build, "a download failed");

@@ -11,6 +11,7 @@ use crate::{
         operation_heartbeat::{OperationStream, start_with_heartbeat, with_heartbeat},
     },
 };
+use backends::peers::forwarding::WORKER_OWNER_HEADER;
 use base::{
     digest::{Digest, DigestFunction},
     trace,
@@ -22,14 +23,14 @@ use exec::{
 };
 use futures_util::stream::{self, StreamExt};
 use net::{
-    auth::{Caller, CallerPermit, Permission, RequestHead},
+    auth::{CallerPermit, Permission, RequestHead},
     protocol::{
         error_status::{
             MESSAGE_SEPARATOR, exec_status, retryable_status, shorten_message, status_to_proto,
         },
         reapi::{
-            digest_from_proto, digest_function_to_proto, digest_to_proto, parse_digest,
-            parse_digest_function, request_metadata_bytes,
+            decode_binary_header, digest_from_proto, digest_function_to_proto, digest_to_proto,
+            parse_digest, parse_digest_function, request_metadata_bytes,
         },
         resource_name::ActionOutputName,
     },
@@ -175,7 +176,7 @@ impl ExecutionService {
         prepared.set_requester(requester(head));
         prepared.set_caller_name(&head.caller()?.to_string());
         prepared.skips_cache = request.skip_cache_lookup;
-        prepared.caller = self.persistent_worker_owner(head.caller()?, instance, peer.is_some());
+        prepared.caller = self.persistent_worker_owner(head, instance, peer.is_some());
         // A forwarding node has to know quickly whether the action is accepted. A limited caller
         // gets its place in the queue back when the action starts.
         prepared.immediate_updates = peer.is_some() || permit.is_some();
@@ -223,16 +224,20 @@ impl ExecutionService {
     /// worker.
     fn persistent_worker_owner(
         &self,
-        caller: &Caller,
+        head: RequestHead<'_>,
         instance: &str,
         is_peer: bool,
     ) -> Option<Arc<str>> {
         if !self.context.authenticator.is_enforced() {
             return Some("".into());
         }
-        // A peer forwards actions of callers that this node does not know.
-        let is_known = !is_peer && caller.has_permission(Permission::WriteAc, instance);
-        is_known.then(|| caller.to_string().into())
+        if is_peer {
+            // The peer has authenticated the caller. Earlier versions name none.
+            let owner = decode_binary_header(head.header(WORKER_OWNER_HEADER)?)?;
+            return str::from_utf8(&owner).ok().map(Arc::from);
+        }
+        let caller = head.caller().ok()?;
+        caller.has_permission(Permission::WriteAc, instance).then(|| caller.to_string().into())
     }
 
     /// A finished operation with the cached result, if there is one.

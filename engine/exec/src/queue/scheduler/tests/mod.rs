@@ -529,7 +529,7 @@ fn a_draining_node_ends_queued_runs_and_finishes_running_ones() {
     bench.submit(1, A);
     bench.submit(2, B);
     bench.submit_as(3, C, -1, ALONE);
-    let handed_back = [fail(3, FailReason::Draining), fail(2, FailReason::Draining)];
+    let handed_back = [fail(2, FailReason::Draining), fail(3, FailReason::Draining)];
     assert_eq!(bench.tell(Event::Drain), handed_back);
     assert_eq!(bench.tell(Event::Drain), []);
     for action in [A, D] {

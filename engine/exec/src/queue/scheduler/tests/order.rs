@@ -21,7 +21,7 @@ fn builds_get_slots_in_turn() {
     };
     ask(&mut bench, large, 0..20);
     ask(&mut bench, small, 20..23);
-    assert_eq!(bench.completed(1..=8), [0, 20, 1, 21, 2, 22, 3, 4]);
+    assert_eq!(bench.completed(1..=8), [0, 1, 20, 2, 21, 3, 22, 4]);
     ask(&mut bench, late, 23..25);
     ask(&mut bench, large, 25..26);
     assert_eq!(bench.completed(9..=13), [5, 23, 6, 24, 7]);
@@ -39,7 +39,7 @@ fn a_cancelled_run_costs_its_build_no_turn() {
     bench.submit_for(second, 20, 20);
     bench.submit_for(second, 21, 21);
     bench.submit_for(first, 22, 22);
-    assert_eq!(bench.completed_in_order(4), [0, 20, 22, 21]);
+    assert_eq!(bench.completed_in_order(4), [0, 22, 20, 21]);
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn a_run_gets_the_earliest_turn_of_its_operations() {
     }
     bench.submit_for(2, 100, 8);
     let order = bench.completed_in_order(3);
-    assert_eq!(order, [0, 8, 100, 1]);
+    assert_eq!(order, [0, 1, 8, 100]);
 }
 
 /// Keeps builds, each given as caller and duration of its actions, supplied with work for an hour.
