@@ -43,7 +43,7 @@ async fn nodes_with_different_secrets_forward_nothing_to_each_other() {
         ]
     });
     wait_for_workers(&cluster.client(1), 2).await;
-    eventually("both sides have refused an action of the other", async || {
+    eventually("both sides have logged the cause", async || {
         assert_eq!(workers_of(&cluster.client(3), &jobs()).await, set(&["n3"]));
         let workers = workers_of(&cluster.client(1), &jobs()).await;
         assert!(!workers.contains("n3"), "{workers:?}");
@@ -51,8 +51,8 @@ async fn nodes_with_different_secrets_forward_nothing_to_each_other() {
     })
     .await;
     for i in 1..=3 {
-        // The warning comes once a minute, and the refusals do not count as failures of an action.
-        let (warning, returned) = ("a peer that does not accept", "returned an action");
+        // Each warning comes once, and the refusals do not count as failures of an action.
+        let (warning, returned) = ("report to", "returned an action");
         let log = cluster.node(i).log();
         let minutes = 2 + started.elapsed().as_secs() / 60;
         let warnings = log.matches(warning).count() as u64;

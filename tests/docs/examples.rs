@@ -77,6 +77,16 @@ fn three_nodes_on_one_machine_form_a_cluster() {
 }
 
 #[test]
+fn one_node_grows_into_a_farm() {
+    if !is_root("one_node_grows_into_a_farm") {
+        return;
+    }
+    let script = commands("docs/cluster.md", "From one node to a farm");
+    let output = Shell::default().run_in_own_network(&script);
+    assert_contains(&output, &["ran on n3", "ran on n4", "n4 is drained"]);
+}
+
+#[test]
 fn an_action_is_traced_and_its_result_deleted() {
     if !is_root("an_action_is_traced_and_its_result_deleted") {
         return;

@@ -72,10 +72,13 @@ async fn a_refusal_of_an_unknown_image_lists_the_known_ones() {
     }
     let directory = TempDir::new().unwrap();
     let node = node(&directory).await;
-    for name in ["docker://registry.example/tools:1", "other", ""] {
+    for name in ["docker://registry.example/tools:1", "other"] {
         let status = node.expect_failure(&with_image(Job::new(&["true"]), name)).await;
         assert_eq!(status.code, Code::FailedPrecondition as i32, "{status:?}");
         let offered = "offered: plain, registry.example/tools:1@sha256:abc";
         assert!(status.message.contains(offered), "{status:?}");
     }
+    // For other servers, an empty name means that the action has no image.
+    let response = node.run(&with_image(Job::new(&["true"]), "")).await;
+    assert_eq!(response.result.unwrap().exit_code, 0);
 }

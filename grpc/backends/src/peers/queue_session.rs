@@ -9,6 +9,7 @@ use base::backoff::Backoff;
 use cluster::ClusterSnapshot;
 use exec::{Executions, QueueSession};
 use futures_util::stream;
+use net::protocol::error_status::shorten_message;
 use prost::Message;
 use proto::node::{
     NodeRole, NodeState, QueueEvent, QueueReport, QueueUpdate, queue_client::QueueClient,
@@ -25,6 +26,8 @@ use tonic::{Status, Streaming};
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// How long a node that did not answer is passed over.
 const RETRY_PAUSE: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(4));
+/// With these pauses, gossip has dropped a dead node by then.
+const FAILURES_UNTIL_WARNING: u32 = 8;
 /// How often the order of succession is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A report is sent when it has this size. One event may add 256 KiB.
@@ -90,8 +93,11 @@ pub async fn report_to_owner(network: Arc<PeerNetwork>, executions: Executions) 
                     break;
                 }
                 Err(status) => {
-                    tracing::debug!(owner = node_id, %status, "can't report to the queue's owner");
                     let count = failed.map_or(0, |(count, _)| count).saturating_add(1);
+                    if count == FAILURES_UNTIL_WARNING {
+                        let why = shorten_message(status.message());
+                        tracing::warn!(peer = node_id, why, "can't report to the queue's owner");
+                    }
                     failures.insert(
                         node_id.clone(),
                         (count, Instant::now() + RETRY_PAUSE.pause(count)),

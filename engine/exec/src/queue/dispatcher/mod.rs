@@ -256,7 +256,12 @@ impl Dispatcher {
     }
 
     fn have_all_attached(&self) -> bool {
-        self.expected.iter().all(|node| self.is_attached(*node))
+        self.missing_members().next().is_none()
+    }
+
+    /// The peers that do not report here.
+    pub(crate) fn missing_members(&self) -> impl Iterator<Item = PeerId> {
+        self.expected.iter().copied().filter(|node| !self.is_attached(*node))
     }
 
     fn is_taking_over(&self) -> bool {

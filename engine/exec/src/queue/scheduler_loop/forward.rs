@@ -40,6 +40,10 @@ impl PeerDispatch {
         Self { forwarded_actions, requests, load, names, warned_at }
     }
 
+    pub(crate) fn name(&self, peer: PeerId) -> Option<&str> {
+        self.names.get(&peer).map(|name| &**name)
+    }
+
     /// Whether to log that a peer accepts no actions: once per peer and interval.
     pub(crate) fn should_warn(&mut self, peer: &str, now: Duration) -> bool {
         let peer = PeerId::of(peer);

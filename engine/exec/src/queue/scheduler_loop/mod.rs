@@ -327,6 +327,7 @@ impl SchedulerLoop {
         self.history.tick(self.clock.now());
         self.apply_event(Event::Tick, None);
         self.end_silent_sessions();
+        self.warn_of_missing_members();
         if let Some(saver) = &mut self.size_saver {
             saver.tick(&self.scheduler.dispatcher.sizes, self.clock.now());
         }

@@ -8,6 +8,9 @@ use proto::node::{QueueEvent, QueueUpdate};
 use std::collections::BTreeMap;
 use tokio::sync::mpsc;
 
+/// Ticks after which the log names a peer that does not report. Gossip drops a dead one sooner.
+const MISSING_TICKS: u32 = 15;
+
 #[derive(Default)]
 pub(super) struct Sessions {
     /// `None` while this node reports to its own dispatcher.
@@ -15,6 +18,8 @@ pub(super) struct Sessions {
     members: BTreeMap<PeerId, (SessionId, mpsc::Sender<QueueUpdate>)>,
     nodes: BTreeMap<SessionId, PeerId>,
     last_id: u64,
+    /// For how many ticks each peer has not reported, while this node owned the queue.
+    missing: BTreeMap<PeerId, u32>,
 }
 
 impl Sessions {
@@ -77,6 +82,23 @@ impl SchedulerLoop {
         let Sessions { members, nodes, .. } = &mut self.sessions;
         members.retain(|node, _| self.scheduler.dispatcher.is_attached(*node));
         nodes.retain(|_, node| members.contains_key(node));
+    }
+
+    /// Logs once for each peer that has not reported for some time.
+    pub(super) fn warn_of_missing_members(&mut self) {
+        let earlier = std::mem::take(&mut self.sessions.missing);
+        let missing = self.scheduler.dispatcher.missing_members();
+        for node in missing.filter(|_| self.sessions.owner.is_none()) {
+            let ticks = earlier.get(&node).copied().unwrap_or(0).saturating_add(1);
+            self.sessions.missing.insert(node, ticks);
+            if let Some(peer) = self.channels.peers.name(node).filter(|_| ticks == MISSING_TICKS) {
+                tracing::warn!(
+                    peer,
+                    "a peer does not report to this node's queue, so they share no actions; check \
+                     cluster.secret, the clocks, and that each reaches the other's endpoint"
+                );
+            }
+        }
     }
 
     /// Sends what the last events have produced. A session that can't take a message ends.
