@@ -135,9 +135,8 @@ impl ReplicationLoop {
             if route == Route::WriteAll {
                 now.extend(writer.outputs_of(outputs_of.take()).await);
             }
-            let (copies, outcome) = writer.write(route, &now).await;
             // The client may be gone.
-            drop(reply.send(outcome));
+            let copies = writer.write(route, &now, |outcome| drop(reply.send(outcome))).await;
             JobResult::Written([writer.outputs_of(outputs_of).await, now, later].concat(), copies)
         });
     }

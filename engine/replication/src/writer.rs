@@ -10,7 +10,7 @@ use cache::{
     FillProgress, TierError, TierResult,
     cluster::{ResultKey, with_leases},
 };
-use futures_util::future::join_all;
+use futures_util::{FutureExt, future::join_all};
 use std::{
     collections::{HashMap, HashSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -24,6 +24,9 @@ const KNOWN_COPIES_MAX: usize = 200_000;
 const KNOWN_COPIES_PERIOD: Duration = Duration::from_secs(60);
 /// Blobs that are replicated while they arrive. Each takes as long as its client.
 const ARRIVING_MAX: usize = 64;
+/// A write of so many bytes gets this time to finish after its client has stopped waiting for it.
+const OVERTAKEN_BYTES_MIN: u64 = 256 << 10;
+const OVERTAKEN_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Key {
@@ -110,18 +113,36 @@ impl Writer {
         items.filter(is_due).collect()
     }
 
-    /// Writes items for a client that waits. Returns the copies, and the first error.
-    pub(super) async fn write(&self, route: Route, items: &[Item]) -> (Copies, TierResult<()>) {
-        let send = |node: Node, items: Vec<Item>| async move {
-            let results = self.send(&node, &items).await.into_iter();
-            Ok(results
-                .map(|sent| sent.map(|()| node.name.clone()).map_err(refusal_as_full))
-                .collect())
+    /// Writes items for a client that waits, and passes the first error to `reply`. Returns the
+    /// copies.
+    pub(super) async fn write(
+        &self,
+        route: Route,
+        items: &[Item],
+        reply: impl FnOnce(TierResult<()>),
+    ) -> Copies {
+        let large_sends = Mutex::new(Vec::new());
+        let send = |node: Node, items: Vec<Item>| {
+            let bytes: u64 = items.iter().map(|item| item.hash_and_size().1).sum();
+            let send = async move {
+                let results = self.send(&node, &items).await.into_iter();
+                Ok(results
+                    .map(|sent| sent.map(|()| node.name.clone()).map_err(refusal_as_full))
+                    .collect::<Vec<_>>())
+            };
+            let send = send.boxed().shared();
+            if bytes >= OVERTAKEN_BYTES_MIN {
+                large_sends.lock().unwrap_or_else(PoisonError::into_inner).push(send.clone());
+            }
+            send
         };
         let mut copies = Copies::new();
         let accept = |at: usize, node| _ = copies.insert((node, items[at]));
-        let outcomes = self.peers.fan_out(route, items, send, accept).await;
-        (copies, outcomes.into_iter().collect())
+        reply(self.peers.fan_out(route, items, send, accept).await.into_iter().collect());
+        // A write that a hedged one has overtaken goes on. The outbox would start it from zero.
+        let large_sends = large_sends.into_inner().unwrap_or_else(PoisonError::into_inner);
+        drop(tokio::time::timeout(OVERTAKEN_WAIT, join_all(large_sends)).await);
+        copies
     }
 
     /// Sends items to a node, and returns one result for each. An error is worth a retry.

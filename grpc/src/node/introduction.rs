@@ -3,7 +3,7 @@
 //! whose clients would then miss the cache.
 
 use backends::peers::PeerNetwork;
-use cluster::JoinState;
+use cluster::{JoinState, StorageView};
 use replication::ClusterCache;
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::watch, task::JoinSet, time::timeout};
@@ -35,8 +35,7 @@ pub(crate) async fn introduce(
 async fn meet_storage_nodes(network: &Arc<PeerNetwork>, cache: &ClusterCache) {
     let views = network.peers().storage();
     let view = views.borrow().clone();
-    let members = view.members.iter().filter(|member| member.is_readable());
-    let peers = members.filter_map(|member| network.connection_to(&member.weight.node_id));
+    let peers = readable_members(&view).filter_map(|node_id| network.connection_to(node_id));
     let mut probes = JoinSet::new();
     for peer in peers {
         let probe = async move {
@@ -47,8 +46,17 @@ async fn meet_storage_nodes(network: &Arc<PeerNetwork>, cache: &ClusterCache) {
         probes.spawn_on(probe, network.runtime());
     }
     while probes.join_next().await.is_some() {}
+    // If many nodes start together, the placement lags behind the newest view for a while.
+    let has_members = |known: &StorageView| {
+        readable_members(&view).all(|node_id| readable_members(known).any(|other| other == node_id))
+    };
     let mut placements = cache.placement();
-    let _ = placements.wait_for(|placement| placement.view().id == views.borrow().id).await;
+    let is_complete = |known: &StorageView| has_members(known) || known.id == views.borrow().id;
+    let _ = placements.wait_for(|placement| is_complete(placement.view())).await;
+}
+
+fn readable_members(view: &StorageView) -> impl Iterator<Item = &Arc<str>> {
+    view.members.iter().filter(|member| member.is_readable()).map(|member| &member.weight.node_id)
 }
 
 /// Returns when the node has joined, or has not found a peer at its first attempt. Clients wait in
@@ -58,9 +66,10 @@ pub(crate) async fn wait_for_first_attempt(
     mut joined: watch::Receiver<bool>,
 ) {
     let mut state = network.peers().join_state();
-    tokio::select! {
-        _ = joined.wait_for(|joined| *joined) => {}
-        _ = state.wait_for(|state| *state == JoinState::Searching) => {}
-        () = tokio::time::sleep(FIRST_ATTEMPT_WAIT) => {}
+    // The state is checked below.
+    drop(timeout(FIRST_ATTEMPT_WAIT, state.wait_for(|state| *state != JoinState::Starting)).await);
+    if *state.borrow() == JoinState::Joined {
+        // The introduction has its own time limit.
+        let _ = joined.wait_for(|joined| *joined).await;
     }
 }
