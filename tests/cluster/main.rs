@@ -9,6 +9,7 @@ mod data_paths;
 mod deletion;
 mod discovery;
 mod forwarding;
+mod history;
 mod mixed_nodes;
 mod node_failures;
 mod one_cache;

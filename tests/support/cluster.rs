@@ -106,6 +106,21 @@ impl Cluster {
         peers: Option<&str>,
         settings: &[(&str, &str)],
     ) -> Self {
+        let settings = |_| settings.iter().copied().map(owned).collect();
+        let mut cluster = Self::prepare_on_network(network, count, peers, settings);
+        (1..=cluster.len()).for_each(|i| cluster.restart_on_network(Some(network), i));
+        cluster
+    }
+
+    /// A cluster on a test network of which no node runs yet, with settings by the number of the
+    /// node. [`Self::restart_on_network`] starts them.
+    #[must_use]
+    pub fn prepare_on_network(
+        network: &Network,
+        count: u8,
+        peers: Option<&str>,
+        settings: impl Fn(u8) -> Settings,
+    ) -> Self {
         let gossip = |i| format!("{}:{GOSSIP_PORT}", network.host(i).v4());
         let all = (1..=count).map(gossip).collect::<Vec<_>>().join(",");
         let members = (1..=count).map(|i| {
@@ -116,11 +131,9 @@ impl Cluster {
                 ("CLUSTER__RESOLVE_EVERY", "1s"),
             ];
             let metrics = format!("{}:{METRICS_PORT}", network.host(i).v4());
-            Member::new(i, Some(i), metrics, &own, settings.iter().copied().map(owned).collect())
+            Member::new(i, Some(i), metrics, &own, settings(i))
         });
-        let mut cluster = Self::of_members(members.collect());
-        (1..=cluster.len()).for_each(|i| cluster.restart_on_network(Some(network), i));
-        cluster
+        Self::of_members(members.collect())
     }
 
     fn of_members(members: Vec<Member>) -> Self {
