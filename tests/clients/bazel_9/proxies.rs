@@ -21,9 +21,9 @@ use tonic::Code;
 const ADDRESS_IN_DOCS: &str = "127.0.0.1:8990";
 
 /// A running proxy. It is killed when this is dropped.
-struct Proxy {
+pub(super) struct Proxy {
     name: &'static str,
-    address: String,
+    pub(super) address: String,
     child: Child,
 }
 
@@ -43,14 +43,23 @@ impl Proxy {
     }
 
     fn haproxy(fixture: &Fixture) -> Self {
+        Self::haproxy_before(fixture, &[fixture.node.address()])
+    }
+
+    /// HAProxy with the `server` line of the docs for each of these addresses.
+    pub(super) fn haproxy_before(fixture: &Fixture, nodes: &[String]) -> Self {
+        let snippet = fixture.snippet("clients.md", "HAProxy", "haproxy");
+        let (config, server) = snippet.trim_end().rsplit_once('\n').unwrap();
+        let original = format!("node1 {}", fixture.node.address());
+        assert!(server.contains(&original), "{server}");
+        let mut config = format!("{config}\n");
+        for (number, address) in (1..).zip(nodes) {
+            config += &server.replace(&original, &format!("node{number} {address}"));
+            config.push('\n');
+        }
         let mut command = Command::new(installed_program("haproxy", "haproxy"));
         command.args(["-db", "-f"]);
-        Self::start(
-            "haproxy",
-            fixture,
-            command,
-            &fixture.snippet("clients.md", "HAProxy", "haproxy"),
-        )
+        Self::start("haproxy", fixture, command, &config)
     }
 
     /// `command` gets the file with `config` as its last argument.
