@@ -5,7 +5,8 @@
 # Name of all objects; empty = the release name combined with the chart name.
 fullnameOverride: ""
 
-# Number of nodes. Each has its own volume and address; together they form one cache.
+# Number of nodes that store the cache and serve clients. Each has its own volume and address.
+# executorGroups adds nodes that only execute.
 replicas: 1
 
 image:
@@ -185,18 +186,45 @@ networkPolicy:
   clients: []
   metrics: []
 
-# Scales the nodes by the length of the action queue. Only for executors with an upstream cache,
-# because a removed node's data is lost. `metrics` are those of a HorizontalPodAutoscaler
-# (autoscaling/v2). The default needs an adapter that exposes Prometheus pod metrics.
+# Scales the nodes by the running and queued actions of their pool (ringforge_pool_demand). At the
+# top level this needs an upstream cache, because a removed node's data is lost; prefer
+# executorGroups. The HorizontalPodAutoscaler needs an adapter that exposes Prometheus pod metrics.
 autoscaling:
   enabled: false
   minReplicas: 1
   maxReplicas: 8
-  metrics:
-    - type: Pods
-      pods:
-        metric: {name: ringforge_executions_queued}
-        target: {type: AverageValue, averageValue: "4"}
+  # Running and queued actions per node; 0 = config.execution.slots, or half of the pod's CPUs if
+  # that is auto.
+  actionsPerNode: 0
+  # How long demand must stay low before nodes are removed.
+  scaleDownSeconds: 600
+  # Other metrics for the HorizontalPodAutoscaler (autoscaling/v2), instead of the pool's demand.
+  metrics: []
+  # With the URL of a Prometheus that scrapes monitoring.serviceMonitor, the chart creates KEDA
+  # ScaledObjects instead, which can scale to zero. Executor groups inherit this. `metadata` and
+  # `authenticationRef` are added to the Prometheus trigger.
+  keda:
+    prometheus: ""
+    metadata: {}
+    authenticationRef: {}
+
+# Groups of nodes that only execute actions, by name. They hold no replicas and get no client
+# requests, so they can come and go. Each group has these values:
+#   pool          The pool that its nodes offer; empty = the group's name. Actions without the
+#                 property `pool` belong to the pool `default`.
+#   poolOnly      true = its nodes run only actions of that pool; false = also those of `default`.
+#   graceSeconds  How long a removed node may finish its running actions (600).
+#   replicas, autoscaling, storage
+#                 As at the top level, but not inherited. The default is one node on an emptyDir.
+#   config, image, seccomp
+#                 Override single keys of the top-level values. config.store.bytes_max is not
+#                 inherited.
+#   access, affinity, capabilities, env, envFrom, initContainers, nodeSelector, pinned,
+#   podAnnotations, podLabels, priorityClassName, resources, runtimeClassName, sidecars,
+#   tolerations, topologySpreadConstraints, volumeMounts, volumes
+#                 Replace the top-level values.
+# See ci/farm-values.yaml.
+executorGroups: {}
 
 # Must exceed config.server.grace plus drainDelaySeconds, or the kubelet kills a draining node.
 terminationGracePeriodSeconds: 60

@@ -2,6 +2,7 @@
 //! values, and its pod runs actions. No cluster is needed: crun runs the pod.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on ends there")]
 
+mod groups;
 mod notes;
 mod pod;
 mod release_test;

@@ -34,7 +34,7 @@ fn render_notes(values: &str, set: &[&str]) -> String {
 fn the_notes_have_the_address_and_warn_of_missing_settings() {
     for values in VALUES {
         let notes = render_notes(values, &[]);
-        let executes = ["actions", "cluster", "executors", "host"].contains(&values);
+        let executes = ["actions", "cluster", "executors", "farm", "host"].contains(&values);
         let option = if executes { "remote_executor" } else { "remote_cache" };
         let scheme = if ["cluster", "team"].contains(&values) { "grpcs" } else { "grpc" };
         let name = if values == "ingress" { "build-cache" } else { "demo-ringforge" };
@@ -48,7 +48,7 @@ fn the_notes_have_the_address_and_warn_of_missing_settings() {
         assert!(!notes.contains("<no value>"), "{values}: {notes}");
         assert!(!notes.contains("WARNING"), "{values}: {notes}");
         assert!(!notes.contains("CreateContainerError"), "{values}: {notes}");
-        let asks_for_rights = ["executors", "host"].contains(&values);
+        let asks_for_rights = ["executors", "farm", "host"].contains(&values);
         assert_eq!(notes.contains("enforce=privileged"), asks_for_rights, "{values}: {notes}");
     }
     let without_profile = render_notes("", &["access=userns"]);

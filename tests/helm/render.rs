@@ -10,8 +10,19 @@ use std::{
 };
 
 /// The examples of values in the chart's `ci`, by name. The empty name stands for the defaults.
-pub(crate) const VALUES: [&str; 10] =
-    ["", "actions", "cache", "claim", "cluster", "executors", "gateway", "host", "ingress", "team"];
+pub(crate) const VALUES: [&str; 11] = [
+    "",
+    "actions",
+    "cache",
+    "claim",
+    "cluster",
+    "executors",
+    "farm",
+    "gateway",
+    "host",
+    "ingress",
+    "team",
+];
 
 /// The version of Kubernetes for which the chart is rendered and checked.
 pub(crate) const KUBERNETES: &str = "1.34.0";
@@ -33,7 +44,8 @@ pub(crate) fn validate(charts: &[RenderedChart]) {
         + &String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{output_text}");
     let passed = output_text.matches("passed for resource statefulset/").count();
-    assert_eq!(passed, charts.len(), "{output_text}");
+    let groups = charts.iter().flat_map(|chart| chart.all("StatefulSet")).count();
+    assert!(passed == groups && groups >= charts.len(), "{output_text}");
 }
 
 /// The output of `helm template`.
@@ -53,12 +65,22 @@ impl RenderedChart {
         Self { values: "values of a test".to_owned(), text }
     }
 
-    /// The first object of a kind.
-    pub(crate) fn find(&self, kind: &str) -> Value {
+    /// All objects of a kind.
+    fn all(&self, kind: &str) -> impl Iterator<Item = Value> {
         let documents = self.text.split("\n---").map(|part| part.trim_start_matches('-'));
         let parsed = documents.filter_map(|text| serde_saphyr::from_str::<Value>(text).ok());
-        let mut of_kind = parsed.filter(|document| document["kind"] == kind);
-        of_kind.next().unwrap_or_else(|| panic!("{}: no {kind}", self.values))
+        parsed.filter(move |document| document["kind"] == kind)
+    }
+
+    /// The first object of a kind.
+    pub(crate) fn find(&self, kind: &str) -> Value {
+        self.all(kind).next().unwrap_or_else(|| panic!("{}: no {kind}", self.values))
+    }
+
+    /// The object of a kind with this name.
+    pub(crate) fn named(&self, kind: &str, name: &str) -> Value {
+        let found = self.all(kind).find(|object| object["metadata"]["name"] == name);
+        found.unwrap_or_else(|| panic!("{}: no {kind} {name}", self.values))
     }
 
     /// The specification of a node's pod.

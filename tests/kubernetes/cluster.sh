@@ -67,7 +67,7 @@ start_control_plane() {
     --cert-dir "$state/pki" --token-auth-file "$state/tokens.csv" --authorization-mode RBAC \
     --service-account-{key,signing-key}-file="$state/service-accounts.key" \
     --service-account-issuer test --service-cluster-ip-range $service_network \
-    --kubelet-preferred-address-types InternalIP --allow-privileged
+    --kubelet-preferred-address-types InternalIP --allow-privileged --feature-gates HPAScaleToZero=true
 }
 
 start_runtime() {
@@ -152,7 +152,7 @@ END
   local controller=(--kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port 0)
   daemon kube-controller-manager "${controller[@]}" --root-ca-file "$state/pki/apiserver.crt" \
     --service-account-private-key-file "$state/service-accounts.key" --pvclaimbinder-sync-period 2s \
-    --flex-volume-plugin-dir "$state/volume-plugins"
+    --flex-volume-plugin-dir "$state/volume-plugins" --horizontal-pod-autoscaler-sync-period 2s
   daemon kube-scheduler "${controller[@]}"
   daemon kubelet --kubeconfig "$KUBECONFIG" --config "$state/kubelet.yaml" --node-ip $node_address
   # With 0 it leaves the machine's conntrack sysctls alone.

@@ -1,7 +1,7 @@
 # The scenarios of scripts/test-kubernetes. Each runs in a Kubernetes namespace of its name, with a
 # release named ringforge, and uninstalls it at the end.
 
-scenarios=(defaults volumes io-uring tls gateway replicas executor stuck-upgrade build)
+scenarios=(defaults volumes io-uring tls gateway replicas executor farm stuck-upgrade build)
 
 # The last commit whose chart was released.
 previous_release=b26ff12a
@@ -26,7 +26,7 @@ test_release() {
   helm test ringforge --logs
 }
 
-no_pods() { [[ -z $(kubectl get pods -l app.kubernetes.io/component=node -o name) ]]; }
+no_pods() { [[ -z $(kubectl get pods -l 'app.kubernetes.io/component in (node, executor)' -o name) ]]; }
 
 uninstall_release() {
   helm uninstall ringforge
@@ -241,6 +241,91 @@ scenario_executor() {
   upgrade_release "${values[@]}" --set access=cache
   test_release
   uninstall_release
+}
+
+# Serves the pods' metrics to the HorizontalPodAutoscalers.
+start_custom_metrics() {
+  daemon python3 tests/kubernetes/custom_metrics.py "$node_address" 6444 "$state/pki/apiserver."{crt,key}
+  kubectl create -f - <<END
+apiVersion: v1
+kind: Service
+metadata: {name: custom-metrics}
+spec: {ports: [{port: 443, targetPort: 6444}]}
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: custom-metrics, labels: {kubernetes.io/service-name: custom-metrics}}
+addressType: IPv4
+ports: [{name: "", port: 6444}]
+endpoints: [{addresses: [$node_address]}]
+---
+apiVersion: apiregistration.k8s.io/v1
+kind: APIService
+metadata: {name: v1beta2.custom.metrics.k8s.io}
+spec:
+  {group: custom.metrics.k8s.io, version: v1beta2, groupPriorityMinimum: 100, versionPriority: 100,
+   insecureSkipTLSVerify: true, service: {namespace: $namespace, name: custom-metrics}}
+END
+  kubectl wait --for condition=Available apiservice/v1beta2.custom.metrics.k8s.io --timeout 5m
+}
+
+group_has_pods() { (($(kubectl get pods -l "ringforge/group=$1" -o name | wc -l) == $2)); } # GROUP COUNT
+
+pod_metric_is() { # POD SERIES VALUE
+  grep -qxF "ringforge_$2 $3" <<<"$(curl -sS -m 20 "http://$(pod_field "$1" .status.podIP):9980/metrics")"
+}
+
+# Starts an action that runs until the file NAME appears in the executors' toolchain.
+start_gated_action() { # NAME POOL
+  "$binary" run --node "$(service):8980" --quiet --platform "pool=$2" -- /gates/busybox sh -c \
+    "until [ -e /gates/$1 ]; do /gates/busybox sleep 1; done; echo $1" >"$state/logs/action-$1.log" &
+  actions[$1]=$!
+}
+
+finish_gated_action() { # NAME
+  touch "$state/gates/$1"
+  wait "${actions[$1]}" || fail "the action $1 failed"
+  expect "$(<"$state/logs/action-$1.log")" "$1"
+}
+
+scenario_farm() {
+  local -A actions
+  local values=("${small[@]}" "${no_drain_delay[@]}" --values tests/kubernetes/farm-values.yaml
+    --set "config.sandbox.image_registries={$registry=http://$registry}"
+    --set "volumes[0].name=gates,volumes[0].hostPath.path=$state/gates")
+  step "farm: two storage nodes and two executor groups start, and the idle group scales to zero"
+  mkdir -m 755 "$state/gates"
+  cp "$state/busybox/bin/busybox" "$state/gates"
+  start_custom_metrics
+  install_release "${values[@]}"
+  eventually group_has_pods large 0
+  test_release
+  expect "$(kubectl get endpointslices -l kubernetes.io/service-name=ringforge \
+    -o 'jsonpath={.items[*].endpoints[*].targetRef.name}' | xargs -n 1 | sort | xargs)" 'ringforge-0 ringforge-1'
+  step "farm: an action of the default pool runs, and is finished when its executor is removed"
+  start_gated_action plain default
+  eventually pod_metric_is ringforge-default-0 executions_running 1
+  kubectl scale statefulset ringforge-default --replicas 0
+  eventually pod_metric_is ringforge-default-0 executions_draining 1
+  finish_gated_action plain
+  eventually group_has_pods default 0
+  step "farm: two actions scale their pool from zero to two nodes"
+  start_gated_action one large
+  start_gated_action two large
+  eventually pod_metric_is ringforge-0 'pool_running{pool="large"}' 2
+  step "farm: a fully busy pool with an empty queue keeps its nodes"
+  eventually autoscaler_reports 2 1
+  finish_gated_action one
+  finish_gated_action two
+  step "farm: the idle pool scales to zero"
+  eventually group_has_pods large 0
+  uninstall_release
+  kubectl delete apiservice v1beta2.custom.metrics.k8s.io
+}
+
+autoscaler_reports() { # DESIRED_REPLICAS DEMAND_PER_NODE
+  [[ $(kubectl get hpa ringforge-large \
+    -o 'jsonpath={.status.desiredReplicas} {.status.currentMetrics[0].object.current.averageValue}') == "$1 $2" ]]
 }
 
 pod_is_stuck() {

@@ -26,7 +26,7 @@ with TLS, where the certificate must also name the nodes. */ -}}
 {{- end -}}
 
 {{- define "ringforge.hasSeveralNodes" -}}
-{{- if or (gt (int .Values.replicas) 1) .Values.autoscaling.enabled }}yes{{ end -}}
+{{- if or (gt (int .Values.replicas) 1) .Values.autoscaling.enabled .Values.executorGroups }}yes{{ end -}}
 {{- end -}}
 
 {{- /* An image that is named by its digest needs no tag. */ -}}
@@ -42,7 +42,7 @@ with TLS, where the certificate must also name the nodes. */ -}}
 {{- define "ringforge.selector" -}}
 app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name }}
-app.kubernetes.io/component: node
+{{ include "ringforge.groupLabels" . }}
 {{- end -}}
 
 {{- define "ringforge.labels" -}}
@@ -79,7 +79,7 @@ service.type: {{ .Values.service.type }}
 
 {{- /* The StatefulSet that an upgrade finds, as YAML. `helm template` finds none. */ -}}
 {{- define "ringforge.installed" -}}
-{{- lookup "apps/v1" "StatefulSet" .Release.Namespace (include "ringforge.fullname" .) | toYaml -}}
+{{- lookup "apps/v1" "StatefulSet" .Release.Namespace (include "ringforge.groupName" .) | toYaml -}}
 {{- end -}}
 
 {{- /* `access` with `auto` resolved. An installed node that runs as root keeps its access, because a

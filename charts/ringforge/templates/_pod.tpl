@@ -31,8 +31,25 @@
 {{- end -}}
 {{- end -}}
 {{- if .Values.autoscaling.enabled -}}
-{{- if not .Values.config.backing.url -}}
-{{- fail "autoscaling needs an upstream cache, because a removed node's blobs are lost: set config.backing.url" -}}
+{{- if not (or .Group .Values.config.backing.url) -}}
+{{- fail "autoscaling needs an upstream cache, because a removed node's blobs are lost: set config.backing.url, or scale executorGroups instead" -}}
+{{- end -}}
+{{- if gt (int .Values.autoscaling.minReplicas) (int .Values.autoscaling.maxReplicas) -}}
+{{- fail (printf "autoscaling of %s: minReplicas exceeds maxReplicas" (include "ringforge.groupName" .)) -}}
+{{- end -}}
+{{- if not (or .Values.metrics.enabled .Values.autoscaling.metrics) -}}
+{{- fail "autoscaling needs metrics.enabled" -}}
+{{- end -}}
+{{- end -}}
+{{- if .Group -}}
+{{- if not (or (include "ringforge.clusterSecret" .) .Values.config.cluster.listen) -}}
+{{- fail "executorGroups need a cluster, and with TLS the chart does not generate its secret: set clusterSecret" -}}
+{{- end -}}
+{{- if gt (len (include "ringforge.groupName" .)) 52 -}}
+{{- fail (printf "%s is longer than the 52 characters that a StatefulSet's name may have: shorten the group's name, or set fullnameOverride" (include "ringforge.groupName" .)) -}}
+{{- end -}}
+{{- if or (eq .Group "dashboards") (hasSuffix "seccomp" .Group) -}}
+{{- fail (printf "executorGroups.%s would share its name with another object of the chart: rename it" .Group) -}}
 {{- end -}}
 {{- end -}}
 {{- if and .Values.clusterSecret .Values.config.cluster.listen -}}
@@ -97,7 +114,7 @@ grpc:
 {{- if .Values.config.tls.certificate }}
 # A DNS name, since certificates are issued for names.
 - name: RINGFORGE__CLUSTER__ENDPOINT
-  value: "$(POD_NAME).{{ include "ringforge.nodes" . }}.{{ .Release.Namespace }}.svc:{{ .Values.port }}"
+  value: "$(POD_NAME).{{ include "ringforge.groupService" . }}.{{ .Release.Namespace }}.svc:{{ .Values.port }}"
 {{- end }}
 {{- if not (contains "RINGFORGE__CLUSTER__SHARE" (toJson .Values.env)) }}
 # clusterSecret always enables replication, even if the values were copied from older defaults.

@@ -35,7 +35,7 @@ claim decides. */ -}}
 {{- else -}}
 {{- $new := include "ringforge.claimSize" . -}}
 {{- range until (ternary .Values.autoscaling.maxReplicas .Values.replicas .Values.autoscaling.enabled | int) -}}
-{{- $claim := lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" (include "ringforge.fullname" $) .) -}}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" (include "ringforge.groupName" $) .) -}}
 {{- $sizes = append $sizes (dig "spec" "resources" "requests" "storage" $new $claim) -}}
 {{- end -}}
 {{- end -}}
@@ -48,7 +48,7 @@ claim decides. */ -}}
 {{- end -}}
 
 {{- /* The node's config.yaml: the values in `config`, with limits for the volume in place of those
-defaults that assume a whole disk. README.md has the shares. */ -}}
+defaults that assume a whole disk, and the pools of all groups. README.md has the shares. */ -}}
 {{- define "ringforge.config" -}}
 {{- $config := deepCopy .Values.config -}}
 {{- $volume := include "ringforge.volumeMebibytes" . | int64 -}}
@@ -79,6 +79,10 @@ defaults that assume a whole disk. README.md has the shares. */ -}}
 {{- if and (lt $volume 20480) (eq (toString $config.store.free_bytes_min) "1GiB") -}}
 {{- $_ := set $config.store "free_bytes_min" (printf "%dMiB" (div $volume 20)) -}}
 {{- end -}}
+{{- end -}}
+{{- range $name, $group := .Values.executorGroups -}}
+{{- $pool := dig "pool" "" ($group | default dict) | default $name -}}
+{{- $_ := set $config.cluster "pools" (append ($config.cluster.pools | default list) $pool | uniq) -}}
 {{- end -}}
 {{- toYaml $config -}}
 {{- end -}}

@@ -9,14 +9,12 @@ metadata:
     {{- include "ringforge.labels" . | nindent 4 }}
 spec:
   podSelector:
-    matchLabels:
-      {{- include "ringforge.selector" . | nindent 6 }}
+    {{- include "ringforge.allNodes" . | nindent 4 }}
   policyTypes: [Ingress]
   ingress:
     - from:
         - podSelector:
-            matchLabels:
-              {{- include "ringforge.selector" . | nindent 14 }}
+            {{- include "ringforge.allNodes" . | nindent 12 }}
       ports:
         - {port: grpc}
         {{- if include "ringforge.clusterSecret" . }}

@@ -1,7 +1,8 @@
-# Installs the seccomp profile on the machines: a DaemonSet copies it from a ConfigMap to the
-# kubelet's directory. A node's pod starts once its machine has the profile.
+# Installs the seccomp profile on the machines of each group: a DaemonSet copies it from a ConfigMap
+# to the kubelet's directory. A node's pod starts once its machine has the profile.
+{{- define "ringforge.seccompInstaller" }}
 {{- if and .Values.seccomp.install (include "ringforge.localhostProfile" .) (ne (include "ringforge.access" .) "privileged") }}
-{{- $name := printf "%s-seccomp" (include "ringforge.fullname" .) }}
+{{- $name := printf "%s-seccomp" (include "ringforge.groupName" .) }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -24,12 +25,12 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/instance: {{ .Release.Name }}
-      app.kubernetes.io/component: seccomp
+      app.kubernetes.io/component: seccomp{{ with .Group }}-{{ . }}{{ end }}
   template:
     metadata:
       labels:
         {{- include "ringforge.labels" . | nindent 8 }}
-        app.kubernetes.io/component: seccomp
+        app.kubernetes.io/component: seccomp{{ with .Group }}-{{ . }}{{ end }}
       annotations:
         checksum/profile: {{ .Files.Get "files/seccomp.json" | sha256sum }}
     spec:
@@ -44,8 +45,8 @@ spec:
             - |
               to="/seccomp/$PROFILE"
               mkdir -p "${to%/*}"
-              cp /profile/seccomp.json "$to.part"
-              mv "$to.part" "$to"
+              cp /profile/seccomp.json "$to.part{{ with .Group }}-{{ . }}{{ end }}"
+              mv "$to.part{{ with .Group }}-{{ . }}{{ end }}" "$to"
               trap 'exit 0' TERM
               while :; do sleep 3600 & wait $!; done
           env:
@@ -77,3 +78,5 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
 {{- end }}
+{{- end }}
+{{- include "ringforge.eachGroup" (list . "ringforge.seccompInstaller") }}

@@ -1,5 +1,5 @@
-# The service for clients, and a headless one with the addresses of all nodes: nodes use it for
-# discovery, and clients can use it for client-side load balancing.
+# The service for clients, and a headless one with the addresses of the same nodes: nodes use it for
+# discovery, and clients can use it for client-side load balancing. Neither includes executor groups.
 apiVersion: v1
 kind: Service
 metadata:
@@ -66,3 +66,33 @@ spec:
       targetPort: gossip-udp
       protocol: UDP
     {{- end }}
+{{- if .Values.executorGroups }}
+---
+# Gives executors the DNS names that their certificate lists, and lets Prometheus find them.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "ringforge.fullname" . }}-executors
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "ringforge.labels" . | nindent 4 }}
+    app.kubernetes.io/component: nodes
+spec:
+  clusterIP: None
+  # Peers must reach an executor that is joining or draining.
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: {{ .Chart.Name }}
+    app.kubernetes.io/instance: {{ .Release.Name }}
+    app.kubernetes.io/component: executor
+  ports:
+    - name: grpc
+      port: {{ .Values.port }}
+      targetPort: grpc
+      appProtocol: {{ include "ringforge.appProtocol" . }}
+    {{- if .Values.metrics.enabled }}
+    - name: metrics
+      port: {{ .Values.metrics.port }}
+      targetPort: metrics
+    {{- end }}
+{{- end }}

@@ -1,10 +1,11 @@
-# The nodes, one pod each. A new configuration restarts them one by one.
+# The nodes of each group, one pod each. A new configuration restarts them one by one.
+{{- define "ringforge.statefulSet" }}
 {{- include "ringforge.checkValues" . }}
 {{- $access := include "ringforge.access" . }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ include "ringforge.fullname" . }}
+  name: {{ include "ringforge.groupName" . }}
   namespace: {{ .Release.Namespace }}
   labels:
     {{- include "ringforge.labels" . | nindent 4 }}
@@ -12,7 +13,7 @@ spec:
   {{- if not .Values.autoscaling.enabled }}
   replicas: {{ .Values.replicas }}
   {{- end }}
-  serviceName: {{ include "ringforge.nodes" . }}
+  serviceName: {{ include "ringforge.groupService" . }}
   # The nodes start at the same time: none depends on another.
   podManagementPolicy: Parallel
   {{- if and (eq .Values.storage.kind "claim") (not .Values.storage.existingClaim) }}
@@ -26,7 +27,7 @@ spec:
     metadata:
       labels:
         {{- include "ringforge.labels" . | nindent 8 }}
-        app.kubernetes.io/component: node
+        {{- include "ringforge.groupLabels" . | nindent 8 }}
         {{- with .Values.podLabels }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -154,7 +155,7 @@ spec:
       volumes:
         - name: config
           configMap:
-            name: {{ include "ringforge.fullname" . }}
+            name: {{ include "ringforge.groupName" . }}
         # The samples of a CPU profile while it is taken: the root file system is read-only.
         - name: scratch
           emptyDir:
@@ -237,3 +238,5 @@ spec:
           requests:
             storage: {{ include "ringforge.claimSize" . }}
   {{- end }}
+{{- end }}
+{{- include "ringforge.eachGroup" (list . "ringforge.statefulSet") }}
