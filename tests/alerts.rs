@@ -169,9 +169,10 @@ async fn every_expression_uses_series_that_a_node_has() {
     let client = Client::connect(&node.address()).await;
     // The series of response times appear with the first call to the upstream.
     client.find_missing((0..100_u8).map(|seed| digest(&[seed])).collect()).await.unwrap();
-    until("the node has metrics of its peer and its upstream", || {
+    until("the node has metrics of its peer, its pool and its upstream", || {
         read_metrics(&metrics_address).is_some_and(|metrics| {
             metrics.contains_key("ringforge_peer_slots")
+                && metrics.contains_key("ringforge_pool_slots")
                 && metrics.contains_key("ringforge_tier_answer_p95_seconds")
         })
     });

@@ -111,7 +111,10 @@ groups:
           summary: "{{ $labels.instance }} has an action cache hit rate of {{ $value | humanizePercentage }}"
           runbook: docs/alerts.md#ringforgeeverymiss
       - alert: RingforgeQueueStands
-        expr: ringforge_executions_queued > 0 and ringforge_executions_running == 0
+        expr: |-
+          ringforge_executions_queued > 0
+          and on (instance) (ringforge_pool_queued > 0 and ringforge_pool_slots > 0)
+          and on (instance) sum by (instance) (ringforge_pool_running) == 0
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -124,6 +127,20 @@ groups:
         annotations:
           summary: "The action queue of {{ $labels.instance }} is nearly full"
           runbook: docs/alerts.md#ringforgequeuefull
+      - alert: RingforgePoolEmpty
+        expr: max by (pool) (ringforge_pool_queued > 0 and ringforge_pool_nodes == 0)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} actions wait for the pool {{ $labels.pool }}, which has no node"
+          runbook: docs/alerts.md#ringforgepoolempty
+      - alert: RingforgePoolSlow
+        expr: max by (pool) (ringforge_pool_wait_seconds) > 600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "An action has waited {{ $value | humanizeDuration }} for the pool {{ $labels.pool }}"
+          runbook: docs/alerts.md#ringforgepoolslow
       - alert: RingforgeTierDown
         expr: ringforge_tier_breaker_state == 2
         for: 5m

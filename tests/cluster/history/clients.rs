@@ -374,7 +374,7 @@ impl Clients {
             match (may_run && only_output(&result) == Some(&expected), response.cached_result) {
                 (true, true) => Event::Found(self.number(&expected)),
                 (true, false) => Event::Stored(self.number(&expected)),
-                (false, _) => Event::Wrong(format!("action {name}: {result:?}")),
+                (false, _) => Event::Wrong(format!("action {name}: {:?}", only_output(&result))),
             };
         self.record(&[target.node, worker], start, [event]);
     }

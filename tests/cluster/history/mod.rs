@@ -106,10 +106,10 @@ impl Farm<'_> {
         let (storing, others): (Vec<usize>, Vec<usize>) =
             self.nodes.iter().partition(|node| holds_replicas(**node));
         let both = [self.random.choose(&storing), self.random.choose(&others)];
-        match (fault, self.random.below(4)) {
+        match (fault, self.random.below(6)) {
             (Fault::Add, _) => (FIRST_NODES + 1..=NODES.len()).collect(),
             (_, 0) => both[1..].to_vec(),
-            (_, 1) => both.to_vec(),
+            (_, 1 | 2) => both.to_vec(),
             _ => both[..1].to_vec(),
         }
     }
