@@ -95,7 +95,8 @@ pub(crate) fn requested_limits(
 }
 
 /// The memory and CPUs that an action of this platform reserves: its reservation, or else its
-/// limit, which may be the node's default. With 0 nothing is declared, and the learned size applies.
+/// limit, which may be the node's default. With 0 nothing is declared, and the learned size
+/// applies.
 ///
 /// # Errors
 /// As [`requested_limits`].

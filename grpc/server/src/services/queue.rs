@@ -31,7 +31,9 @@ impl Queue for QueueService {
                     update = session.outgoing.recv() => {
                         return Some((Ok(update?), (session, reports)));
                     }
-                    report = reports.message() => session.incoming.report(report.ok()??.events).await,
+                    report = reports.message() => {
+                        session.incoming.report(report.ok()??.events).await;
+                    }
                 }
             }
         });

@@ -2,8 +2,8 @@
 //! that takes the reports of its members and answers them with grants and refusals. Every node has
 //! one; a node reports to that of the queue's owner, which may be its own.
 //!
-//! 1. A member submits a ticket for each operation that waits (`tickets.rs`). A ticket for an action
-//!    that already has a slot is granted that slot.
+//! 1. A member submits a ticket for each operation that waits (`tickets.rs`). A ticket for an
+//!    action that already has a slot is granted that slot.
 //! 2. While a free slot fits a ticket, the most urgent such ticket is granted (`matching.rs`). The
 //!    slot and its resources are reserved as a job (`jobs.rs`).
 //! 3. The executor reports the start of the run, and from then on holds the job until the run ends.
@@ -42,8 +42,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// After its start a node may not know all members yet, and refuses nothing for this long.
 const DISCOVERY_TIME: Duration = Duration::from_secs(5);
-/// A new owner grants no slot for this long, unless all nodes have reported. It could otherwise start
-/// an action that already runs.
+/// A new owner grants no slot for this long, unless all nodes have reported. It could otherwise
+/// start an action that already runs.
 const TAKEOVER_TIME: Duration = Duration::from_millis(500);
 /// How often members get the known offers, even without a change.
 const OFFERS_INTERVAL: Duration = Duration::from_secs(60);

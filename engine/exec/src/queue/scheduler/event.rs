@@ -82,8 +82,8 @@ pub(crate) enum Event {
         attempt: AttemptId,
         failure: Failure,
     },
-    /// All peers, in the order in which they would own the queue. Attempts at any other have failed.
-    /// To be sent a few times a second, even without a change.
+    /// All peers, in the order in which they would own the queue. Attempts at any other have
+    /// failed. To be sent a few times a second, even without a change.
     Peers { peers: Vec<PeerInfo> },
     /// A client has cancelled an operation.
     Cancel {

@@ -1,12 +1,13 @@
-//! The scheduler of one node: holds its operations, runs actions in its slots, and decides how every
-//! Execute call ends. It is a pure state machine that takes an [`Event`] and returns [`Effect`]s. It
-//! reads no clock and no random numbers, so the same events at the same times give the same effects.
+//! The scheduler of one node: holds its operations, runs actions in its slots, and decides how
+//! every Execute call ends. It is a pure state machine that takes an [`Event`] and returns
+//! [`Effect`]s. It reads no clock and no random numbers, so the same events at the same times give
+//! the same effects.
 //!
 //! An Execute call is an operation. Operations for the same action share a run. Each time a run is
 //! given to a worker or a peer is an attempt.
 //!
-//! 1. `Submit`: the operation joins a run of its action, or opens one. While the run is queued, each
-//!    of its operations has a ticket at the dispatcher of the queue's owner (`tickets.rs`).
+//! 1. `Submit`: the operation joins a run of its action, or opens one. While the run is queued,
+//!    each of its operations has a ticket at the dispatcher of the queue's owner (`tickets.rs`).
 //! 2. A grant names a node. The run starts here (`Start`), or is sent there (`Forward`).
 //! 3. `Finished`: all operations of the run get the result (`Complete`). After a failure the run
 //!    is queued again (`retry.rs`), and after too many its operations `Fail`.

@@ -114,9 +114,8 @@ fn measure(executors: usize, time: Duration) -> Figures {
 
 fn compare(executors: usize, time: Duration) {
     let [small, large] = [10, executors].map(|count| (count, measure(count, time)));
-    println!(
-        "| executors | slots | actions | slot use | messages per action |\n|---:|---:|---:|---:|---:|"
-    );
+    println!("| executors | slots | actions | slot use | messages per action |");
+    println!("|---:|---:|---:|---:|---:|");
     for (count, Figures { slot_use, messages_per_action, actions }) in [&small, &large] {
         let (slots, percent) = (count * SLOTS_PER_NODE, 100.0 * slot_use);
         println!("| {count} | {slots} | {actions} | {percent:.1} % | {messages_per_action:.2} |");
