@@ -437,7 +437,9 @@ config:
     # Accepted platform properties besides OSFamily and ISA: NAME=VALUE, NAME<=NUMBER for an upper
     # limit, or NAME=* for any value.
     platform: []
-    # Maximum queued actions.
+    # Whether this node runs only actions that name one of its pools (pool=NAME in platform).
+    pool_only: false
+    # Maximum actions of this node's clients that are queued or run on other nodes.
     queue_max: 10000
     # Timeout for actions that specify none.
     timeout_default: 1h
@@ -681,8 +683,16 @@ config:
     # What this node does besides accepting requests: both = holds replicas and executes actions;
     # storage = only holds replicas; executor = only executes actions; frontend = neither.
     role: both
-    # Whether queued actions are forwarded to peers with spare capacity.
+    # Whether the actions of this node's clients may run on other nodes.
     offload: true
+    # Pools that may have no node, so that their actions wait instead of being refused. `default` is
+    # the pool of actions that name none. Set it, and the next two, equally on all nodes.
+    pools: []
+    # How long an action waits while no node that can run it is available.
+    pool_wait: 10m
+    # Instruction set of actions that name none, such as x86-64 or arm-a64; empty = x86-64 if any
+    # node that can run the action has it.
+    default_isa: ""
     # Whether this node takes part in the replicated cache.
     share: true
     # Number of replicas of each blob and action result, 1 to 8. Must match on all nodes.
