@@ -7,11 +7,17 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::Arc,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 /// Nodes in one cluster, with this one. That many states fit into one exchange.
 pub const NODES_MAX: usize = 1000;
+
+/// When a partition heals, the other side spreads the news that the nodes of this side have failed,
+/// until each of them objects. Such a report is believed only after this time.
+const REFUTATION_TIME: Duration = Duration::from_secs(2);
+/// How long after the return of a failed peer such reports may still arrive.
+const HEALING_TIME: Duration = Duration::from_secs(10);
 
 /// A node as `memberlist` knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,11 +61,18 @@ impl PeerTableChange {
 pub(crate) struct PeerTable {
     own_id: Arc<str>,
     peers: BTreeMap<Arc<str>, Peer>,
+    /// Peers that failed and have not returned, at most `NODES_MAX`. They may be partitioned.
+    lost: BTreeSet<Arc<str>>,
+    /// When the last of them returned.
+    returned: Option<Instant>,
+    /// Peers that were reported as failed and may still object, with the time of the report.
+    doubted: BTreeMap<Arc<str>, Instant>,
 }
 
 impl PeerTable {
     pub(crate) fn new(own_id: Arc<str>) -> Self {
-        Self { own_id, peers: BTreeMap::new() }
+        let (peers, lost, doubted) = Default::default();
+        Self { own_id, peers, lost, returned: None, doubted }
     }
 
     pub(crate) fn peers(&self) -> &BTreeMap<Arc<str>, Peer> {
@@ -71,12 +84,15 @@ impl PeerTable {
             MembershipEvent::Joined(member) => {
                 PeerTableChange::changed(self.add_member(member, now))
             }
-            MembershipEvent::Left(id) => PeerTableChange::changed(self.peers.remove(&id).is_some()),
+            MembershipEvent::Left(id) => PeerTableChange::changed(self.remove_member(&id, now)),
             MembershipEvent::Members(members) => {
-                let before = self.peers.len();
                 let alive: BTreeSet<&Arc<str>> = members.iter().map(|member| &member.id).collect();
-                self.peers.retain(|id, _| alive.contains(id));
-                let mut changed = self.peers.len() != before;
+                let gone: Vec<_> =
+                    self.peers.keys().filter(|id| !alive.contains(id)).cloned().collect();
+                let mut changed = false;
+                for id in gone {
+                    changed |= self.remove_member(&id, now);
+                }
                 for member in members {
                     changed |= self.add_member(member, now);
                 }
@@ -86,9 +102,32 @@ impl PeerTable {
         }
     }
 
+    /// Removes a peer, unless the report may come from the other side of a partition. The next
+    /// complete list after `REFUTATION_TIME` then removes it.
+    fn remove_member(&mut self, id: &Arc<str>, now: Instant) -> bool {
+        let Some(peer) = self.peers.get(id) else { return false };
+        let has_failed = peer.state.as_ref().is_some_and(|state| !state.draining);
+        let is_healing = self.returned.is_some_and(|at| now.duration_since(at) < HEALING_TIME);
+        if has_failed && (is_healing || !self.lost.is_empty()) {
+            let reported = *self.doubted.entry(id.clone()).or_insert(now);
+            if now.duration_since(reported) < REFUTATION_TIME {
+                return false;
+            }
+        }
+        if has_failed && self.lost.len() < NODES_MAX {
+            self.lost.insert(id.clone());
+        }
+        self.doubted.remove(id);
+        self.peers.remove(id).is_some()
+    }
+
     fn add_member(&mut self, member: Member, now: Instant) -> bool {
         if member.id == self.own_id {
             return false;
+        }
+        self.doubted.remove(&member.id);
+        if self.lost.remove(&member.id) {
+            self.returned = Some(now);
         }
         let Some(peer) = self.peers.get_mut(&member.id) else {
             // This node counts too.
@@ -159,6 +198,25 @@ mod tests {
 
     fn generation(table: &PeerTable, id: &str) -> Option<u64> {
         Some(table.peers().get(id)?.state.as_ref()?.generation)
+    }
+
+    #[test]
+    fn while_a_peer_is_lost_another_has_time_to_refute_its_failure() {
+        for refutes in [true, false] {
+            let (mut table, now) = (PeerTable::new("a".into()), now());
+            for id in ["b", "c"] {
+                table.handle_event(MembershipEvent::Joined(member(id, 1)), now);
+                table.handle_event(MembershipEvent::State(state(id, 1, 1)), now);
+            }
+            assert!(table.handle_event(MembershipEvent::Left("b".into()), now).changed);
+            assert!(!table.handle_event(MembershipEvent::Left("c".into()), now).changed);
+            let list = |has_c: bool| {
+                MembershipEvent::Members(Vec::from_iter(has_c.then(|| member("c", 1))))
+            };
+            assert!(!table.handle_event(list(refutes), now + REFUTATION_TIME / 2).changed);
+            table.handle_event(list(false), now + REFUTATION_TIME);
+            assert_eq!(table.peers().contains_key("c"), refutes, "a new report starts a new wait");
+        }
     }
 
     #[test]

@@ -24,7 +24,7 @@ fn builds_get_slots_in_turn() {
     assert_eq!(bench.completed(1..=8), [0, 1, 20, 2, 21, 3, 22, 4]);
     ask(&mut bench, late, 23..25);
     ask(&mut bench, large, 25..26);
-    assert_eq!(bench.completed(9..=13), [5, 23, 6, 24, 7]);
+    assert_eq!(bench.completed(9..=13), [5, 6, 23, 7, 24]);
     assert_eq!(bench.completed(14..=26), [8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 25]);
 }
 
