@@ -32,6 +32,8 @@ pub(crate) fn watch_disk(
     let (probe, probes) = watch::channel(false);
     let path = directory.join("PROBE");
     if !timeout.is_zero() {
+        // Creates the file before clients can fill the disk.
+        write_probe(&path);
         thread::Builder::new()
             .name("disk-probe".to_owned())
             .spawn(move || run_probes(&path, &probe))?;
@@ -46,13 +48,16 @@ fn run_probes(path: &Path, probe: &watch::Sender<bool>) {
         if probe.send(true).is_err() {
             return;
         }
-        let file = File::options().create(true).write(true).truncate(false).open(path);
-        // An error is a response. A full disk, for one, still serves reads.
-        if let Err(error) = file.and_then(|file| file.write_all_at(b"\n", 0).and(file.sync_data()))
-        {
-            tracing::debug!(%error, "can't write the disk probe");
-        }
+        write_probe(path);
         probe.send_replace(false);
+    }
+}
+
+fn write_probe(path: &Path) {
+    let file = File::options().create(true).write(true).truncate(false).open(path);
+    // An error is a response. A full disk, for one, still serves reads.
+    if let Err(error) = file.and_then(|file| file.write_all_at(b"\n", 0).and(file.sync_data())) {
+        tracing::debug!(%error, "can't write the disk probe");
     }
 }
 
