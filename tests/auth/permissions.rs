@@ -35,7 +35,7 @@ use Requirement::{
     AnyAnywhere, AnyInInstance, Anywhere, InInstance, NodesOnly, Nothing, ReadOrAdmin,
 };
 
-const METHODS: [(&str, Requirement); 40] = [
+const METHODS: [(&str, Requirement); 44] = [
     ("/build.bazel.remote.asset.v1.Fetch/FetchBlob", InInstance("read")),
     ("/build.bazel.remote.asset.v1.Fetch/FetchDirectory", InInstance("read")),
     ("/build.bazel.remote.asset.v1.Push/PushBlob", InInstance("write_ac")),
@@ -87,12 +87,16 @@ const METHODS: [(&str, Requirement); 40] = [
     ("/ringforge.v1.Builds/GetBuild", ReadOrAdmin),
     ("/ringforge.v1.Builds/ListBuilds", ReadOrAdmin),
     ("/ringforge.v1.Cluster/Check", Anywhere("admin")),
+    ("/ringforge.v1.Cluster/Decommission", Anywhere("admin")),
+    ("/ringforge.v1.Cluster/Drain", Anywhere("admin")),
     ("/ringforge.v1.Cluster/View", Anywhere("admin")),
+    ("/ringforge.v1.NodeCache/AssignSource", NodesOnly),
     ("/ringforge.v1.NodeCache/FindBlobByHash", NodesOnly),
     ("/ringforge.v1.NodeCache/FindBlobs", NodesOnly),
     ("/ringforge.v1.NodeCache/GetResult", NodesOnly),
     ("/ringforge.v1.NodeCache/GetResults", NodesOnly),
     ("/ringforge.v1.NodeCache/PutResults", NodesOnly),
+    ("/ringforge.v1.Queue/Attach", NodesOnly),
     ("/ringforge.v1.Results/Delete", InInstance("admin")),
 ];
 

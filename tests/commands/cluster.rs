@@ -81,6 +81,8 @@ fn three_nodes_list_each_other_until_one_is_killed() {
             (Some(&*name), &*name)
         );
         let table = stdout_of(&["--address", &node.address()]);
+        let (table, pools) = table.split_once("\n\n").unwrap();
+        assert!(pools.starts_with("POOL "), "{pools}");
         assert_eq!(table.lines().count(), 4, "{table}");
         for (other, address) in nodes.iter().zip(&gossip_addresses) {
             let line = table.lines().find(|line| line.contains(address)).unwrap();

@@ -150,7 +150,8 @@ fn doctor_says_whether_the_old_cache_answers() {
         return;
     }
     let (shell, page) = (Shell::default(), Page::read("docs/migration.md"));
-    let config = page.code("", "yaml").concat().replace("old-cache.example:9092", "127.0.0.1:8980");
+    let config =
+        page.code("The cache", "yaml").concat().replace("old-cache.example:9092", "127.0.0.1:8980");
     shell.write("node.yaml", &config);
     let doctor = page.spans.iter().find(|span| span.starts_with("ringforge doctor"));
     // The old cache has the default port and directory. Other findings depend on the machine.
