@@ -325,7 +325,10 @@ mod tests {
             }
             let members: Vec<_> = alive.iter().map(|(id, at)| member(id, at.0)).collect();
             for table in &mut tables {
-                table.handle_event(MembershipEvent::Members(members.clone()), now);
+                // The second list removes the peers whose failure was doubted.
+                for at in [now, now + REFUTATION_TIME] {
+                    table.handle_event(MembershipEvent::Members(members.clone()), at);
+                }
                 let last = alive.iter().filter(|(_, at)| at.1 > 0);
                 for (id, (started, count)) in last {
                     table.handle_event(MembershipEvent::State(state(id, *started, *count)), now);
