@@ -2,7 +2,7 @@
 
 use crate::commands::{
     cluster_queue::{queue_json, queue_table},
-    node_client::{self, CONNECT_TIMEOUT, ClientTlsArguments},
+    node_client::{self, ClientTlsArguments},
     output,
 };
 use anyhow::anyhow;
@@ -52,10 +52,7 @@ pub(crate) fn run(arguments: ClusterArguments) -> anyhow::Result<()> {
 async fn fetch_view(address: &str, tls: &ClientTlsArguments) -> anyhow::Result<ViewResponse> {
     let mut client = ClusterClient::new(node_client::node_target(address, tls)?.open());
     let address = &hide_user(address);
-    // The timeout covers connection and call.
-    let answer = tokio::time::timeout(CONNECT_TIMEOUT, client.view(ViewRequest {})).await;
-    let answer =
-        answer.map_err(|_| anyhow!("{address} did not respond within {CONNECT_TIMEOUT:?}"))?;
+    let answer = node_client::call_with_timeout(address, client.view(ViewRequest {})).await?;
     let answer = answer.map_err(|status| request_error(address, &status))?;
     Ok(answer.into_inner())
 }

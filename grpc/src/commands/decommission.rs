@@ -1,7 +1,7 @@
 //! `ringforge decommission`: removes storage nodes from a cluster for good.
 
 use crate::commands::{
-    node_client::{self, CONNECT_TIMEOUT, ClientTlsArguments},
+    node_client::{self, ClientTlsArguments},
     output,
 };
 use anyhow::anyhow;
@@ -51,9 +51,7 @@ async fn decommission(arguments: &DecommissionArguments) -> anyhow::Result<()> {
     let address = hide_user(node);
     loop {
         let call = client.decommission(DecommissionRequest { node_ids: node_ids.clone() });
-        let response = tokio::time::timeout(CONNECT_TIMEOUT, call).await;
-        let response = response
-            .map_err(|_| anyhow!("{address} did not respond within {CONNECT_TIMEOUT:?}"))?;
+        let response = node_client::call_with_timeout(&address, call).await?;
         let response = response.map_err(|status| match status.code() {
             Code::Unimplemented => anyhow!("{address} can't decommission nodes; update it"),
             _ => anyhow!("can't decommission at {address}: {}", node_client::status_text(&status)),

@@ -1,7 +1,7 @@
 //! `ringforge drain`: makes a node start no further actions, or resumes it.
 
 use crate::commands::{
-    node_client::{self, CONNECT_TIMEOUT, ClientTlsArguments},
+    node_client::{self, ClientTlsArguments},
     output,
 };
 use anyhow::anyhow;
@@ -58,9 +58,7 @@ async fn drain(arguments: &DrainArguments) -> anyhow::Result<DrainResponse> {
     // Ends at the latest with the timeouts of the running actions.
     loop {
         let request = DrainRequest { node_id, resume: arguments.resume };
-        let answer = tokio::time::timeout(CONNECT_TIMEOUT, client.drain(request)).await;
-        let answer =
-            answer.map_err(|_| anyhow!("{address} did not respond within {CONNECT_TIMEOUT:?}"))?;
+        let answer = node_client::call_with_timeout(&address, client.drain(request)).await?;
         let response = answer.map_err(|status| match status.code() {
             Code::Unimplemented => anyhow!("{address}: the node's version can't be drained"),
             _ => anyhow!("{address}: {}", node_client::status_text(&status)),

@@ -2,11 +2,16 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+/// The whole milliseconds of a duration, at most `u64::MAX`.
+#[must_use]
+pub fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
 /// Milliseconds from 1970 to this time; 0 if it is earlier.
 #[must_use]
 pub fn unix_millis(time: SystemTime) -> u64 {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    millis(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
 }
 
 /// Seconds from 1970 to this time; 0 if it is earlier.

@@ -5,6 +5,7 @@ use crate::{
     NODES_MAX,
     storage_view::{Availability, Epoch, NodeWeight, StorageMember},
 };
+use base::env::clock::millis;
 use proto::node::{self, EpochMember, RosterEntry};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -64,7 +65,7 @@ fn encode<'a>(
             member: Some(encode_weight(&member.weight)),
             started: member.started,
             store_id: member.store_id,
-            down_millis: u64::try_from(down.as_millis()).unwrap_or(u64::MAX),
+            down_millis: millis(down),
             out: member.is_out,
         }
     });

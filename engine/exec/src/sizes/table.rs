@@ -65,6 +65,12 @@ impl SizeTable {
         }
     }
 
+    /// The cursor of a reader that is up to date.
+    #[must_use]
+    pub const fn cursor(&self) -> u64 {
+        self.last_change
+    }
+
     /// Encodes the entries that changed after `cursor`, oldest first, and returns the cursor for
     /// the next call. Cursor 0 yields all entries, and no bytes mean that the reader is up to date.
     /// Results may be concatenated. A cursor is valid only for the table that returned it.

@@ -123,12 +123,8 @@ pub fn exec_status(error: impl Borrow<ExecError>) -> Status {
 
 /// Has no RetryInfo: the scheduler has already retried the action with more memory.
 fn out_of_memory_status(message: String, peak_bytes: u64) -> Status {
-    let info = rpc::ErrorInfo {
-        reason: OUT_OF_MEMORY_REASON.to_owned(),
-        domain: "ringforge".to_owned(),
-        metadata: [(PEAK_BYTES_KEY.to_owned(), peak_bytes.to_string())].into(),
-    };
-    detailed_status(Code::ResourceExhausted, message, vec![any(&info)])
+    let info = error_info(OUT_OF_MEMORY_REASON, [(PEAK_BYTES_KEY, peak_bytes.to_string())]);
+    detailed_status(Code::ResourceExhausted, message, vec![info])
 }
 
 /// The [`ExecError::OutOfMemory`] that another node reported; `None` for any other status.
@@ -218,15 +214,24 @@ fn retry_info(after: Duration) -> prost_types::Any {
     any(&rpc::RetryInfo { retry_delay: Some(delay) })
 }
 
+fn error_info(
+    reason: &str,
+    metadata: impl IntoIterator<Item = (&'static str, String)>,
+) -> prost_types::Any {
+    any(&rpc::ErrorInfo {
+        reason: reason.to_owned(),
+        domain: "ringforge".to_owned(),
+        metadata: metadata.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
+    })
+}
+
 /// Says that the store is full. Other nodes wait for one that is only busy.
 fn no_room_info() -> prost_types::Any {
-    let (reason, domain) = ("STORE_FULL".to_owned(), "ringforge".to_owned());
-    any(&rpc::ErrorInfo { reason, domain, ..Default::default() })
+    error_info("STORE_FULL", [])
 }
 
 fn image_unavailable_info() -> prost_types::Any {
-    let (reason, domain) = ("IMAGE_UNAVAILABLE".to_owned(), "ringforge".to_owned());
-    any(&rpc::ErrorInfo { reason, domain, ..Default::default() })
+    error_info("IMAGE_UNAVAILABLE", [])
 }
 
 /// Whether a node has answered that it can't fetch an action's image now.

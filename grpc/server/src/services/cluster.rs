@@ -2,6 +2,7 @@
 
 use crate::services::ServiceContext;
 use backends::peers::PeerNetwork;
+use base::env::clock::millis;
 use net::{
     auth::RequestHead,
     protocol::error_status::{exec_status, shorten_message},
@@ -150,8 +151,4 @@ fn cluster_members(network: &PeerNetwork, now: Instant) -> Vec<Member> {
         heard_ms: millis(now.saturating_duration_since(peer.updated_at)),
     });
     [own].into_iter().chain(peers).collect()
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

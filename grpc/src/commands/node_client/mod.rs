@@ -153,6 +153,18 @@ pub(crate) fn node_target(address: &str, tls: &ClientTlsArguments) -> anyhow::Re
     Ok(GrpcTarget::new(&connect)?)
 }
 
+/// Awaits a short call. [`CONNECT_TIMEOUT`] covers the connection and the call.
+///
+/// # Errors
+/// One line: the node at `address` does not respond in time.
+pub(crate) async fn call_with_timeout<T>(
+    address: &str,
+    call: impl Future<Output = T>,
+) -> anyhow::Result<T> {
+    let answer = tokio::time::timeout(CONNECT_TIMEOUT, call).await;
+    answer.map_err(|_| anyhow!("{address} did not respond within {CONNECT_TIMEOUT:?}"))
+}
+
 /// The header with the bearer token.
 fn authorization_header(file: &Path) -> anyhow::Result<(String, String)> {
     let text = read_text_file(file);

@@ -4,6 +4,7 @@ use crate::{
     action::resource_limits::{ComputeResources, format_bytes},
     queue::dispatcher::{Dispatcher, classes::Class, tickets::TicketKey},
 };
+use base::env::clock::millis;
 use proto::node::{PoolSummary, QueueSummary, WaitingActions};
 use std::{
     cmp::Reverse,
@@ -14,10 +15,6 @@ use std::{
 /// Clients may choose the names of pools, and each pool is a series of metrics.
 const POOLS_MAX: usize = 64;
 const WAITING_MAX: usize = 32;
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
 
 impl Dispatcher {
     pub(crate) fn summary(&mut self) -> QueueSummary {

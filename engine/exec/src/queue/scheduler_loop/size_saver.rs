@@ -23,7 +23,7 @@ impl SizeSaver {
     /// Also returns the saved table.
     pub(crate) fn open(file: SizeFile) -> (Self, SizeTable) {
         let table = file.load();
-        let (_, saved) = table.changes_since(0, usize::MAX);
+        let saved = table.cursor();
         (Self { file, saved, next_save: INTERVAL_MIN, thread: None }, table)
     }
 
@@ -49,7 +49,7 @@ impl SizeSaver {
 
     /// Returns the size of the file; 0 if it is up to date.
     fn start_save(&mut self, table: &SizeTable) -> u64 {
-        if table.changes_since(self.saved, 1).0.is_empty() {
+        if table.cursor() == self.saved {
             return 0;
         }
         let (records, cursor) = table.changes_since(0, usize::MAX);
