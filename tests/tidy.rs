@@ -56,11 +56,6 @@ fn unsafe_code_has_one_address() {
 }
 
 #[test]
-fn glommio_can_be_replaced() {
-    none(&code::glommio_homes(&REPOSITORY));
-}
-
-#[test]
 fn lints_are_not_silenced() {
     none(&code::allows(&REPOSITORY));
 }

@@ -75,7 +75,7 @@ async fn folded_stacks_name_what_a_core_does() {
         let core: Vec<_> = text.lines().filter(|line| line.starts_with("core-0")).collect();
         let named = |function: &str| core.iter().any(|line| line.contains(function));
         assert!(named("store::start::"), "{text}");
-        assert!(named("glommio"), "{text}");
+        assert!(named("executor::event_loop"), "{text}");
         // The profiler's own frames are left out.
         assert!(!text.contains("perf_signal_handler"), "{text}");
     })

@@ -6,16 +6,10 @@ use crate::source::{code, has_word, is_word, lines_where};
 const COLUMNS_MAX: usize = 100;
 
 /// Where unsafe code lives, and what it does that safe code cannot.
-const UNSAFE_HOMES: [(&str, &str); 2] = [
+const UNSAFE_HOMES: [(&str, &str); 3] = [
     ("engine/sandbox/src/sys.rs", "system calls"),
     ("engine/sha256/src/cpu.rs", "calls of functions for instructions that not every CPU has"),
-];
-
-/// Where glommio may be named.
-const GLOMMIO_HOMES: [&str; 3] = [
-    "engine/base/src/env/executor/",
-    "engine/base/src/env/ring_file.rs",
-    "grpc/net/src/transport/core_stream.rs",
+    ("engine/uring/src/lib.rs", "lending buffers to the kernel"),
 ];
 
 /// What a person leaves behind for later; in two parts, so that this file has none.
@@ -54,18 +48,6 @@ pub(crate) fn unsafe_home(files: &[File]) -> Vec<String> {
     rust(files)
         .filter(|file| !homes.contains(&file.path.as_str()))
         .flat_map(|file| at_lines(file, &lines_where(&code(&file.text), word), &what))
-        .collect()
-}
-
-/// Files that name glommio without being its home.
-pub(crate) fn glommio_homes(files: &[File]) -> Vec<String> {
-    let word = |line: &str| has_word(line, "glommio");
-    rust(files)
-        .filter(|file| !GLOMMIO_HOMES.iter().any(|home| file.path.starts_with(home)))
-        .flat_map(|file| {
-            let lines = lines_where(&code(&file.text), word);
-            at_lines(file, &lines, "glommio is not named here")
-        })
         .collect()
 }
 
@@ -129,20 +111,12 @@ mod tests {
     #[test]
     fn unsafe_code_away_from_home_is_found() {
         let expect = "a.rs:2: unsafe code lives in engine/sandbox/src/sys.rs and \
-                      engine/sha256/src/cpu.rs alone";
+                      engine/sha256/src/cpu.rs and engine/uring/src/lib.rs alone";
         check(unsafe_home, "a.rs", "// unsafe\nunsafe { f() }\n", &[expect]);
         check(unsafe_home, "a.rs", "#![forbid(unsafe_code)]\n", &[]);
         for (home, _) in UNSAFE_HOMES {
             check(unsafe_home, home, "unsafe { f() }\n", &[]);
         }
-    }
-
-    #[test]
-    fn glommio_away_from_home_is_found() {
-        let text = "//! On glommio.\nuse glommio::io;\n";
-        check(glommio_homes, "engine/base/src/env/ring_file.rs", text, &[]);
-        let expect = "engine/store/src/blob/mod.rs:2: glommio is not named here";
-        check(glommio_homes, "engine/store/src/blob/mod.rs", text, &[expect]);
     }
 
     #[test]

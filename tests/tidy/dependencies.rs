@@ -11,7 +11,8 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     ("store", &["cache"]),
     // A change to replication rebuilds only the binary.
     ("replication", &["ringforge"]),
-    ("glommio", &["base", "net"]),
+    // Only the executor submits operations.
+    ("uring", &["base"]),
     ("landlock", &["sandbox"]),
     ("memberlist", &["cluster"]),
     ("object_store", &["backends"]),

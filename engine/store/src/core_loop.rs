@@ -19,9 +19,12 @@ use crate::{
 };
 use base::{
     digest::{Digest, HASH_BYTES},
-    env::{Env, executor},
+    env::{
+        Env,
+        executor::{self, SchedulingClass},
+    },
     limits::{Limits, UPLOAD_QUEUE_CHUNKS_MAX},
-    trace,
+    trace::{self, SpanContext},
 };
 use futures_util::{
     future::{Either, LocalBoxFuture},
@@ -136,13 +139,14 @@ impl CoreLoop {
     }
 
     /// Serves requests until the inbox is closed and nothing is in flight.
-    pub(crate) async fn run(&self, inbox: CoreInbox) {
+    pub(crate) async fn run(self: &Rc<Self>, inbox: CoreInbox) {
         let mut requests = Box::pin(inbox.requests);
         let mut in_flight = FuturesUnordered::new();
         let mut uploads: FuturesUnordered<LocalBoxFuture<'_, ()>> = FuturesUnordered::new();
         // `joining` counts requests that have joined the work in flight one after the other.
         let (mut closed, mut joining) = (false, 0);
         loop {
+            executor::yield_if_needed().await;
             let event = std::future::poll_fn(|cx| {
                 self.direct_work.set(0);
                 if closed && in_flight.is_empty() {
@@ -169,17 +173,15 @@ impl CoreLoop {
             match request {
                 Request::AttachUpload { name, digest, reply } => {
                     if let Some(upload) = self.attach_upload(name, digest, reply) {
-                        let upload = self.shard.with_user(origin.user, upload);
-                        uploads.push(Box::pin(trace::in_context(span, upload)));
+                        uploads.push(self.as_upload(origin, span, upload));
                     }
                 }
                 Request::Fill { observer, .. } if uploads.len() >= self.limits.uploads_max => {
                     finish_fill(&observer.progress, Err(BlobError::Overloaded));
                 }
                 Request::Fill { digest, chunks, observer } => {
-                    let fill = self.store_fill(digest, chunks, observer);
-                    let fill = self.shard.with_user(origin.user, fill);
-                    uploads.push(Box::pin(trace::in_context(span, fill)));
+                    let fill = self.clone().store_fill(digest, chunks, observer);
+                    uploads.push(self.as_upload(origin, span, fill));
                 }
                 Request::CoreCounts { reply } => {
                     answer(reply, self.core_counts(in_flight.len(), uploads.len()));
@@ -198,6 +200,18 @@ impl CoreLoop {
                 }
             }
         }
+    }
+
+    /// Runs `work` among the uploads, so that small requests do not wait for its hashing.
+    fn as_upload(
+        &self,
+        origin: RequestOrigin,
+        span: Option<SpanContext>,
+        work: impl Future<Output = ()> + 'static,
+    ) -> LocalBoxFuture<'static, ()> {
+        let shard = self.shard.clone();
+        let work = async move { trace::in_context(span, shard.with_user(origin.user, work)).await };
+        Box::pin(executor::in_class(SchedulingClass::Uploads, work))
     }
 
     fn core_counts(&self, in_flight: usize, uploads: usize) -> CoreCounts {
@@ -337,7 +351,7 @@ impl CoreLoop {
 
     /// Stores a blob that arrives from an upstream cache and that clients read meanwhile.
     async fn store_fill(
-        &self,
+        self: Rc<Self>,
         digest: Digest,
         chunks: async_channel::Receiver<UploadChunk>,
         observer: FillObserver,
@@ -351,11 +365,11 @@ impl CoreLoop {
     /// Replies with the connection of a new or parked upload. For a new one, returns the future
     /// that stores it.
     fn attach_upload(
-        &self,
+        self: &Rc<Self>,
         name: UploadName,
         digest: Digest,
         reply: Reply<Result<UploadConnection>>,
-    ) -> Option<impl Future<Output = ()>> {
+    ) -> Option<impl Future<Output = ()> + use<>> {
         let mut uploads = self.uploads.borrow_mut();
         if let Some(upload) = uploads.get_mut(&name) {
             let parked = upload.parked.take().map(|(connection, _)| connection);
@@ -383,9 +397,10 @@ impl CoreLoop {
         let (timers, idle_max) = (self.env.timers.clone(), self.limits.upload_idle);
         let receiver = UploadReceiver::new(digest, receiver, timers, idle_max);
         let receiver = receiver.with_observer(observer);
+        let core = self.clone();
         Some(async move {
-            let stored = self.shard.put(digest, BlobSource::Chunks(receiver)).await;
-            let mut uploads = self.uploads.borrow_mut();
+            let stored = core.shard.put(digest, BlobSource::Chunks(receiver)).await;
+            let mut uploads = core.uploads.borrow_mut();
             // If this upload was dropped, another one may have its name by now.
             let is_same =
                 |upload: &OpenUpload| Arc::ptr_eq(&upload.committed_bytes, &committed_bytes);

@@ -10,8 +10,7 @@ use crate::{
 use base::{
     env::{
         Env,
-        executor::{self, ExecutorThread, IoBackend},
-        time_slices::in_time_slices,
+        executor::{self, ExecutorThread, IoBackend, SchedulingClass},
     },
     limits::Limits,
 };
@@ -142,6 +141,7 @@ struct CoreStartup {
 
 impl CoreStartup {
     async fn run(self) {
+        use SchedulingClass::{Compression, Eviction, Requests, Scrubbing};
         let env = Env::real();
         let lost_blobs = self.inbox.lost_blobs.clone();
         let shard = Shard::open(env.clone(), self.context, self.recovered, lost_blobs);
@@ -151,16 +151,28 @@ impl CoreStartup {
         let connections = (self.frontend)(CoreContext { id: self.id, store, env: env.clone() });
         let serve = async {
             let _local_core = LocalCore::enter(core_loop.clone());
-            let (sync, evict) = (core_loop.sync_epochs(), shard.run_eviction());
-            let (scrub, check) = (shard.scrub(), shard.check_linked_files());
-            let compress = shard.run_compression();
-            let background = pin!(join5(sync, evict, scrub, check, compress));
-            select(pin!(core_loop.run(self.inbox)), background).await;
+            let background = join5(
+                core_loop.sync_epochs(),
+                in_background(Eviction, &shard, async |shard| shard.run_eviction().await),
+                in_background(Compression, &shard, async |shard| shard.run_compression().await),
+                in_background(Scrubbing, &shard, async |shard| shard.scrub().await),
+                in_background(Scrubbing, &shard, async |shard| shard.check_linked_files().await),
+            );
+            let (requests, inbox) = (core_loop.clone(), self.inbox);
+            let requests = executor::in_class(Requests, async move { requests.run(inbox).await });
+            select(pin!(requests), pin!(background)).await;
         };
-        let work = async {
-            select(pin!(join(connections, serve)), pin!(env.timers.run())).await;
-        };
-        in_time_slices(work).await;
+        select(pin!(join(connections, serve)), pin!(env.timers.run())).await;
         shard.close().await;
     }
+}
+
+/// Runs a job of the shard in its own scheduling class.
+async fn in_background(
+    class: SchedulingClass,
+    shard: &Rc<Shard>,
+    job: impl AsyncFnOnce(Rc<Shard>) + 'static,
+) {
+    let shard = shard.clone();
+    executor::in_class(class, async move { job(shard).await }).await;
 }

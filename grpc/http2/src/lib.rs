@@ -25,7 +25,7 @@ pub use crate::{
     },
     frame::ErrorCode,
     hpack::{Decoder, InvalidBlock, encode::HeaderBlock},
-    request::Head,
+    request::{Head, VaryingValues},
     request_body::{RequestBody, RequestCancelled},
     service::{Reply, Service, WholeReply, WholeRequest, WholeRequests},
 };

@@ -1,12 +1,12 @@
 //! Request headers. Most requests on a connection repeat an earlier request's headers, except for
-//! one that changes each time; they share the parsed form.
+//! the varying ones; they share the parsed form.
 
 use crate::{
     hpack::field::{FieldName, SharedField},
     service::WholeRequests,
 };
 use http::{
-    Extensions, HeaderMap, HeaderName, HeaderValue, Method, Uri,
+    Extensions, HeaderMap, HeaderValue, Method, Uri,
     header::CONTENT_LENGTH,
     uri::{Authority, PathAndQuery, Scheme},
 };
@@ -15,7 +15,11 @@ use std::rc::Rc;
 /// Different headers that are remembered for a connection.
 const KNOWN_HEADS_MAX: usize = 16;
 
-/// The headers of a request without the varying one.
+/// The values of the [varying headers](crate::Config::varying_headers), in their order. Of a
+/// repeated header, the first value counts.
+pub type VaryingValues = [Option<HeaderValue>; 2];
+
+/// The headers of a request without the varying ones.
 #[derive(Debug)]
 pub struct Head {
     /// The method; POST for gRPC.
@@ -45,6 +49,8 @@ impl Head {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Malformed(pub(crate) &'static str);
 
+const MISPLACED: Malformed = Malformed("a pseudo-header is repeated, or follows a regular header");
+
 /// The headers of the last requests.
 pub(crate) struct KnownHeads {
     /// With the ids of their fields.
@@ -52,39 +58,38 @@ pub(crate) struct KnownHeads {
     /// The place for the next one.
     next: usize,
     ids: Vec<u64>,
-    varying: HeaderName,
     extensions: Extensions,
 }
 
 impl KnownHeads {
-    pub(crate) fn new(varying: HeaderName, extensions: Extensions) -> Self {
-        Self { known: Vec::new(), next: 0, ids: Vec::new(), varying, extensions }
+    pub(crate) fn new(extensions: Extensions) -> Self {
+        Self { known: Vec::new(), next: 0, ids: Vec::new(), extensions }
     }
 
-    /// The head of a request with these fields, and the value of its varying header. `prepare` is
+    /// The head of a request with these fields, and its varying values. `prepare` is
     /// called for a new head.
     pub(crate) fn head_of(
         &mut self,
         fields: &[SharedField],
         prepare: impl FnOnce(&mut Head) -> WholeRequests,
-    ) -> Result<(Rc<Head>, Option<HeaderValue>), Malformed> {
-        let (mut value, mut may_return) = (None, true);
+    ) -> Result<(Rc<Head>, VaryingValues), Malformed> {
+        let (mut values, mut may_return) = (VaryingValues::default(), true);
         self.ids.clear();
         for field in fields {
-            match &field.name {
-                FieldName::Header(name) if *name == self.varying => {
-                    value.get_or_insert_with(|| field.value.clone());
+            match field.name {
+                FieldName::Varying(index) => {
+                    values[index].get_or_insert_with(|| field.value.clone());
                 }
-                _ => {
-                    self.ids.push(field.id);
-                    may_return &= field.in_table;
-                }
+                FieldName::Header(_) | FieldName::Malformed => self.ids.push(field.id),
+                _ if values.iter().any(Option::is_some) => return Err(MISPLACED),
+                _ => self.ids.push(field.id),
             }
+            may_return &= field.may_return || matches!(field.name, FieldName::Varying(_));
         }
         if let Some((_, head)) = self.known.iter().find(|(ids, _)| **ids == *self.ids) {
-            return Ok((head.clone(), value));
+            return Ok((head.clone(), values));
         }
-        let mut head = build_head(fields, &self.varying, self.extensions.clone())?;
+        let mut head = build_head(fields, self.extensions.clone())?;
         head.takes_whole = prepare(&mut head);
         let head = Rc::new(head);
         if may_return {
@@ -95,15 +100,11 @@ impl KnownHeads {
             }
             self.next = (self.next + 1) % KNOWN_HEADS_MAX;
         }
-        Ok((head, value))
+        Ok((head, values))
     }
 }
 
-fn build_head(
-    fields: &[SharedField],
-    varying: &HeaderName,
-    extensions: Extensions,
-) -> Result<Head, Malformed> {
+fn build_head(fields: &[SharedField], extensions: Extensions) -> Result<Head, Malformed> {
     let (mut method, mut scheme, mut authority, mut path) = (None, None, None, None);
     let mut headers = HeaderMap::with_capacity(fields.len());
     let mut has_headers = false;
@@ -115,17 +116,16 @@ fn build_head(
             FieldName::Path => &mut path,
             FieldName::Header(name) => {
                 has_headers = true;
-                if name != varying {
-                    headers.append(name, field.value.clone());
-                }
+                headers.append(name, field.value.clone());
                 continue;
             }
+            FieldName::Varying(_) => continue,
             FieldName::Malformed => {
                 return Err(Malformed("a header is invalid, or not allowed in HTTP/2"));
             }
         };
         if has_headers || pseudo.replace(field.value.as_bytes()).is_some() {
-            return Err(Malformed("a pseudo-header is repeated, or follows a regular header"));
+            return Err(MISPLACED);
         }
     }
     let (Some(method), Some(scheme), Some(path)) = (method, scheme, path) else {
@@ -167,7 +167,11 @@ mod tests {
     use super::*;
     use crate::hpack::Decoder;
 
-    const VARYING: HeaderName = HeaderName::from_static("grpc-timeout");
+    use http::HeaderName;
+
+    fn decoder() -> Decoder {
+        Decoder::with_varying(&["grpc-timeout", "metadata"].map(HeaderName::from_static))
+    }
 
     fn literal(name: &str, value: &str) -> Vec<u8> {
         let text = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
@@ -179,9 +183,8 @@ mod tests {
         let block = fields.iter().flat_map(|(name, value)| literal(name, value));
         let block: Vec<u8> = b"\x83\x86".iter().copied().chain(block).collect();
         let mut decoded = Vec::new();
-        Decoder::default().decode(&block, &mut decoded, usize::MAX).unwrap();
-        let heads =
-            KnownHeads::new(VARYING, Extensions::new()).head_of(&decoded, |_| WholeRequests::Never);
+        decoder().decode(&block, &mut decoded, usize::MAX).unwrap();
+        let heads = KnownHeads::new(Extensions::new()).head_of(&decoded, |_| WholeRequests::Never);
         heads.map(|(head, _)| head)
     }
 
@@ -195,6 +198,8 @@ mod tests {
             (&[], false),
             (&[(":path", "/a"), (":path", "/b")], false),
             (&[("a", "b"), (":path", "/a")], false),
+            (&[("grpc-timeout", "1S"), (":path", "/a")], false),
+            (&[(":path", "/a"), ("metadata", "a\nb")], false),
             (&[(":path", "/a"), (":method", "GET")], false),
             (&[(":path", "/a"), ("connection", "close")], false),
             (&[(":path", "/a"), (":authority", "a b")], true),
@@ -212,8 +217,7 @@ mod tests {
 
     #[test]
     fn requests_that_differ_in_the_varying_header_share_their_head() {
-        let (mut decoder, mut heads) =
-            (Decoder::default(), KnownHeads::new(VARYING, Extensions::new()));
+        let (mut decoder, mut heads) = (decoder(), KnownHeads::new(Extensions::new()));
         let mut ask = |block: &[u8]| {
             let mut fields = Vec::new();
             decoder.decode(block, &mut fields, usize::MAX).unwrap();
@@ -222,13 +226,36 @@ mod tests {
         let first =
             [b"\x83\x86", &*literal(":path", "/a"), &literal("grpc-timeout", "1S")].concat();
         let (first, value) = ask(&first);
-        assert_eq!(value.unwrap(), "1S");
-        assert!(!first.headers.contains_key(VARYING));
+        assert_eq!(value[0].as_ref().unwrap(), "1S");
+        assert!(!first.headers.contains_key("grpc-timeout"));
         // The path is now the second newest field of the table.
         let (second, value) = ask(&[b"\x83\x86\xbf", &*literal("grpc-timeout", "2S")].concat());
-        assert_eq!(value.unwrap(), "2S");
+        assert_eq!(value[0].as_ref().unwrap(), "2S");
         assert!(Rc::ptr_eq(&first, &second));
         let (third, value) = ask(&[b"\x83\x86\xc0", &*literal("a", "b")].concat());
-        assert_eq!((value, Rc::ptr_eq(&first, &third)), (None, false));
+        assert_eq!((value, Rc::ptr_eq(&first, &third)), ([None, None], false));
+    }
+
+    /// As Bazel does when its metadata has pushed the other headers out of the table.
+    #[test]
+    fn requests_that_repeat_their_literals_share_their_head() {
+        let (mut decoder, mut heads) = (decoder(), KnownHeads::new(Extensions::new()));
+        let mut prepared = 0;
+        for call in 0..1000 {
+            let (token, metadata) = (format!("token {}", call % 2), format!("{call:100}"));
+            let sent = [(":path", "/a"), ("metadata", &metadata), ("authorization", &token)];
+            let block = sent.iter().flat_map(|(name, value)| literal(name, value));
+            let block: Vec<u8> = b"\x83\x86".iter().copied().chain(block).collect();
+            let mut fields = Vec::new();
+            decoder.decode(&block, &mut fields, usize::MAX).unwrap();
+            let prepare = |_: &mut Head| {
+                prepared += 1;
+                WholeRequests::Never
+            };
+            let (head, [timeout, sent_metadata]) = heads.head_of(&fields, prepare).unwrap();
+            assert_eq!(head.headers["authorization"], token);
+            assert_eq!((timeout, sent_metadata), (None, Some(metadata.try_into().unwrap())));
+        }
+        assert_eq!(prepared, 2);
     }
 }

@@ -1,9 +1,12 @@
 //! The service that handles a connection's requests.
 
-use crate::{hpack::encode::HeaderBlock, request::Head, request_body::RequestBody};
+use crate::{
+    hpack::encode::HeaderBlock,
+    request::{Head, VaryingValues},
+    request_body::RequestBody,
+};
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
-use http::HeaderValue;
 use http_body::Body;
 use std::rc::Rc;
 
@@ -32,16 +35,17 @@ pub enum WholeRequests {
     /// None.
     #[default]
     Never,
-    /// Those whose body has at most so many bytes, and has arrived together with the headers.
+    /// Those whose body has at most so many bytes, and has arrived in one piece: with the
+    /// headers, or before [`stream_waiting`](crate::Connection::stream_waiting) is called.
     UpTo(usize),
 }
 
 /// A request with its whole body.
 pub struct WholeRequest {
-    /// The headers but for the varying one.
+    /// The headers but for the varying ones.
     pub head: Rc<Head>,
-    /// The header that differs between requests.
-    pub varying: Option<HeaderValue>,
+    /// The headers that differ between requests.
+    pub varying: VaryingValues,
     /// The body.
     pub body: Bytes,
 }

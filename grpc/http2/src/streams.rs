@@ -1,8 +1,11 @@
 //! The open streams of a connection, and what is still known of the last closed ones.
 
-use crate::{request::Head, request_body::BodySender, wire::SendState};
+use crate::{
+    request::{Head, VaryingValues},
+    request_body::BodySender,
+    wire::SendState,
+};
 use bytes::{Bytes, BytesMut};
-use http::HeaderValue;
 use std::{
     collections::{HashMap, VecDeque},
     hash::{BuildHasherDefault, Hasher},
@@ -51,7 +54,7 @@ pub(crate) enum Receiving {
 
 pub(crate) struct GatheredRequest {
     pub(crate) head: Rc<Head>,
-    pub(crate) varying: Option<HeaderValue>,
+    pub(crate) varying: VaryingValues,
     pub(crate) body: GatheredBody,
 }
 

@@ -50,7 +50,6 @@ pub struct Disk {
 /// A file to which records are appended.
 pub struct AppendFile {
     file: Arc<File>,
-    ring: Option<RingFile>,
 }
 
 /// A file without a name, to which a large blob is written.
@@ -82,7 +81,7 @@ impl Disk {
     pub async fn create_append_file(&self, path: &Path) -> io::Result<AppendFile> {
         let path = path.to_owned();
         let file = self.run_blocking_with_files(move |files| files.create(&path)).await?;
-        Ok(AppendFile { ring: RingFile::writer(&file).await, file: Arc::new(file) })
+        Ok(AppendFile { file: Arc::new(file) })
     }
 
     /// Creates a file without a name in `directory` (O_TMPFILE). If the process ends, the file
@@ -147,7 +146,7 @@ impl Disk {
     /// As write(2). A short write of a regular file means that the disk is full.
     pub async fn append(&self, file: &AppendFile, bytes: Vec<u8>, position: u64) -> io::Result<()> {
         let length = bytes.len();
-        let attempt = match &file.ring {
+        let attempt = match RingFile::of(&file.file) {
             Some(ring) => ring.write_at(bytes, position).await,
             None => RingWrite::NotStarted(bytes),
         };
@@ -167,7 +166,7 @@ impl Disk {
     /// As fdatasync(2). After an error nothing written to the file can be trusted. Do not repeat
     /// the call: the kernel has marked the pages clean and would report success.
     pub async fn sync_append_file(&self, file: &AppendFile) -> io::Result<()> {
-        if let Some(ring) = &file.ring
+        if let Some(ring) = RingFile::of(&file.file)
             && let Some(synced) = ring.fdatasync().await
         {
             return synced;
@@ -416,8 +415,8 @@ impl Disk {
         position: u64,
         length: usize,
     ) -> io::Result<Vec<u8>> {
-        if let Some(ring) = RingFile::reader(file).await
-            && let Some(read) = ring.read_once(position, length).await
+        if let Some(ring) = RingFile::of(file)
+            && let Some(read) = ring.read_at(position, length).await
         {
             let read = read?;
             return if read.is_empty() {

@@ -12,7 +12,6 @@ pub mod file_system;
 pub mod ring_file;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulated;
-pub mod time_slices;
 pub mod timers;
 
 use crate::env::{clock::Clock, disk::Disk, timers::Timers};

@@ -1,9 +1,5 @@
-//! Timers of one core, exact to 20 ms. All sleeping tasks are in one table, which a single timer of
-//! the executor checks at each tick.
-//!
-//! The executor goes through its own timers in every round of its loop, and adds one again whenever
-//! it is polled early. With a thousand deadlines, or one sleep beside a busy stream, a core would
-//! spend its time there.
+//! Timers of one core, exact to 20 ms. All sleeping tasks are in one table, which is checked at
+//! each tick of the executor. Starting and dropping a timer needs no system call.
 
 use crate::env::{clock::Clock, executor};
 use std::{
@@ -17,9 +13,6 @@ use std::{
 
 /// Time between two checks of the table: how late a sleep may end.
 pub const TIMER_TICK: Duration = Duration::from_millis(20);
-
-/// How much too early the executor may fire.
-const TIMER_EARLY_MAX: Duration = Duration::from_millis(5);
 
 /// A tick that is this late counts as a stall: one task kept the core for too long.
 pub const STALL_MIN: Duration = Duration::from_millis(50);
@@ -75,9 +68,8 @@ impl Timers {
     /// Wakes the tasks whose time has come; never returns.
     pub async fn run(&self) {
         loop {
-            executor::postpone_wake_signal();
             let due = self.0.clock.now() + TIMER_TICK;
-            self.executor_timer(TIMER_TICK).await;
+            executor::next_tick().await;
             self.0
                 .stalls
                 .set(self.0.stalls.get().add_delay(self.0.clock.now().saturating_sub(due)));
@@ -89,12 +81,6 @@ impl Timers {
     #[must_use]
     pub fn stalls(&self) -> StallCounts {
         self.0.stalls.get()
-    }
-
-    fn executor_timer(&self, duration: Duration) -> ExecutorTimer {
-        let timer = executor::Timer::new(duration);
-        let near = self.0.clock.now().saturating_add(duration.saturating_sub(TIMER_EARLY_MAX));
-        ExecutorTimer { timer, clock: self.0.clock, not_before: near, polled_by: None }
     }
 
     /// The deadline of the next sleep.
@@ -133,28 +119,6 @@ impl Future for Sleep {
 impl Drop for Sleep {
     fn drop(&mut self) {
         self.timers.0.sleepers.borrow_mut().remove(&self.key);
-    }
-}
-
-/// A timer of the executor that is polled only once for each waker until its time is near.
-struct ExecutorTimer {
-    timer: executor::Timer,
-    clock: Clock,
-    not_before: Duration,
-    polled_by: Option<Waker>,
-}
-
-impl Future for ExecutorTimer {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let same_waker = self.polled_by.as_ref().is_some_and(|waker| waker.will_wake(cx.waker()));
-        // Another event woke this task.
-        if same_waker && self.clock.now() < self.not_before {
-            return Poll::Pending;
-        }
-        self.polled_by = Some(cx.waker().clone());
-        self.timer.poll_expired(cx)
     }
 }
 

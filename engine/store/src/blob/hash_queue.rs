@@ -11,7 +11,7 @@
 
 use base::{
     digest::{Digest, DigestFunction, Hasher},
-    env::time_slices::current_poll,
+    env::executor::current_poll,
 };
 use bytes::Bytes;
 use futures_lite::future::yield_now;

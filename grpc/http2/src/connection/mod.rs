@@ -76,8 +76,8 @@ pub struct Config {
     /// Requests that a client may cancel before they are answered, beyond those that are answered
     /// meanwhile. More end the connection (CVE-2023-44487).
     pub cancelled_max: usize,
-    /// The header whose value differs between requests that are otherwise the same.
-    pub varying_header: HeaderName,
+    /// The headers whose values differ between requests that are otherwise the same.
+    pub varying_headers: [HeaderName; 2],
 }
 
 /// Why a connection has ended before the client closed it.
@@ -178,7 +178,7 @@ pub struct Connection<T, S: Service> {
     /// Headers of which a part has not arrived.
     open_block: Option<requests::OpenBlock>,
     streams: Streams,
-    /// Streams whose requests are gathered, until the end of the chunk.
+    /// Streams whose requests may still be gathered.
     at_once: Vec<u32>,
     calls: FuturesUnordered<Call<S>>,
     credits: Credits,
@@ -204,7 +204,6 @@ impl<T: Socket, S: Service> Connection<T, S> {
         let mut wire = Wire::new();
         let settings = control::settings_of(&config);
         control::write_settings(&mut wire, &settings, config.connection_window);
-        let varying = config.varying_header.clone();
         Self {
             socket,
             service,
@@ -212,8 +211,8 @@ impl<T: Socket, S: Service> Connection<T, S> {
             wire: Rc::new(RefCell::new(wire)),
             reader: FrameReader::new(config.frame_bytes_max as usize),
             is_first_frame: true,
-            decoder: Decoder::default(),
-            heads: KnownHeads::new(varying, extensions),
+            decoder: Decoder::with_varying(&config.varying_headers),
+            heads: KnownHeads::new(extensions),
             fields: Vec::new(),
             open_block: None,
             streams: Streams::default(),
@@ -243,6 +242,19 @@ impl<T: Socket, S: Service> Connection<T, S> {
     /// The last request that was refused since this was last called, for the log.
     pub const fn take_stream_error(&mut self) -> Option<StreamError> {
         self.stream_error.take()
+    }
+
+    /// Whether the service has yet to see a request of which only the headers have arrived. Bazel
+    /// sends the body of an upload right after them, in a separate write.
+    #[must_use]
+    pub const fn has_waiting_requests(&self) -> bool {
+        !self.at_once.is_empty()
+    }
+
+    /// Gives the service the requests that wait for their bodies, so that it can refuse them or
+    /// enforce their deadlines. To be called soon after there is one, and followed by a poll.
+    pub fn stream_waiting(&mut self, cx: &mut Context<'_>) {
+        self.stream_incomplete(true, cx);
     }
 
     /// The transport, after the connection.
@@ -319,7 +331,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
                 None => break,
             }
         }
-        self.stream_incomplete(cx);
+        self.stream_incomplete(false, cx);
         Ok(())
     }
 

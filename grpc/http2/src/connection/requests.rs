@@ -12,7 +12,7 @@ use crate::{
         encode,
         field::{FieldName, SharedField},
     },
-    request::{Head, Malformed},
+    request::{Head, Malformed, VaryingValues},
     request_body::{RequestBody, request_body},
     service::{Service, WholeRequest, WholeRequests},
     streams::{Closed, GatheredBody, GatheredRequest, Receiving, Stream},
@@ -182,7 +182,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
         &mut self,
         stream: u32,
         ends_request: bool,
-        (head, varying): (Rc<Head>, Option<HeaderValue>),
+        (head, varying): (Rc<Head>, VaryingValues),
         cx: &mut Context<'_>,
     ) {
         let promised_bytes = head.content_length;
@@ -217,7 +217,9 @@ impl<T: Socket, S: Service> Connection<T, S> {
         if open.is_some_and(|open| matches!(open.receiving, Receiving::Ended)) {
             return Err(refused(ErrorCode::StreamClosed, "headers after the end of a request"));
         }
-        let is_header = |field: &SharedField| matches!(field.name, FieldName::Header(_));
+        let is_header = |field: &SharedField| {
+            matches!(field.name, FieldName::Header(_) | FieldName::Varying(_))
+        };
         let has_all = open.is_some_and(|open| open.promised_bytes.unwrap_or(0) == 0);
         if ends_request && has_all && fields.iter().all(is_header) {
             self.end_request(stream, cx);
@@ -333,20 +335,26 @@ impl<T: Socket, S: Service> Connection<T, S> {
         let (sender, body) = request_body(stream, &self.credits, received);
         open.receiving = Receiving::Body(sender);
         self.has_bodies = true;
-        let varying = gathered.varying.map(|value| (self.config.varying_header.clone(), value));
+        let varying = self.config.varying_headers.iter().zip(gathered.varying);
+        let varying = varying.filter_map(|(name, value)| Some((name.clone(), value?)));
         let called = self.service.call(build_request(&gathered.head, varying, body));
         let call = Call::new(open.sending.clone(), self.wire.clone(), called);
         self.begin_call(call, cx);
     }
 
-    /// Streams the requests that are not complete at the end of a chunk, but had to be.
-    pub(super) fn stream_incomplete(&mut self, cx: &mut Context<'_>) {
-        while let Some(stream) = self.at_once.pop() {
-            let open = self.streams.open.get(&stream);
-            if open.is_some_and(|open| matches!(open.receiving, Receiving::Whole(_))) {
+    /// Streams the requests of which a part of the body has arrived, and with `all` the others too.
+    pub(super) fn stream_incomplete(&mut self, all: bool, cx: &mut Context<'_>) {
+        let mut at_once = std::mem::take(&mut self.at_once);
+        at_once.retain(|&stream| {
+            let receiving = self.streams.open.get(&stream).map(|open| &open.receiving);
+            let Some(Receiving::Whole(gathered)) = receiving else { return false };
+            let waits = !all && gathered.body.len() == 0;
+            if !waits {
                 self.begin_streaming(stream, cx);
             }
-        }
+            waits
+        });
+        self.at_once = at_once;
     }
 
     fn end_request(&mut self, stream: u32, cx: &mut Context<'_>) {
@@ -377,7 +385,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
 
 fn build_request(
     head: &Head,
-    varying: Option<(HeaderName, HeaderValue)>,
+    varying: impl Iterator<Item = (HeaderName, HeaderValue)>,
     body: RequestBody,
 ) -> Request<RequestBody> {
     let mut request = Request::new(body);

@@ -14,6 +14,8 @@ pub(crate) enum FieldName {
     Authority,
     Path,
     Header(HeaderName),
+    /// The varying header with this index.
+    Varying(usize),
     /// No request may have it (RFC 9113, 8.2 and 8.3).
     Malformed,
 }
@@ -24,29 +26,31 @@ pub(crate) struct Field {
     pub(crate) id: u64,
     pub(crate) name: FieldName,
     /// The name as it was sent, for fields that repeat it.
-    pub(super) name_text: Box<[u8]>,
+    pub(super) name_text: Rc<[u8]>,
     pub(crate) value: HeaderValue,
     /// What it takes of a table and of a list of headers.
     pub(crate) size: usize,
-    /// Whether later requests can name the field by a number.
-    pub(crate) in_table: bool,
+    /// Whether later requests can get this same field, by its number or as a literal.
+    pub(crate) may_return: bool,
 }
 
 /// Fields are shared between the table and the requests that name them.
 pub(crate) type SharedField = Rc<Field>;
 
 impl Field {
-    pub(super) fn new(id: u64, (name, value): (&[u8], &[u8]), in_table: bool) -> Self {
+    pub(super) fn new(id: u64, (name, value): (&[u8], &[u8]), may_return: bool) -> Self {
+        Self { may_return, ..Self::with_name(id, (parse_name(name, value), name.into()), value) }
+    }
+
+    /// A field whose name is parsed already.
+    pub(super) fn with_name(id: u64, (name, text): (FieldName, Rc<[u8]>), value: &[u8]) -> Self {
         // The client counts what it has sent, also of a malformed field.
-        let size = name.len() + value.len() + OVERHEAD_BYTES;
-        let checked = HeaderValue::from_bytes(value);
-        let name_text = name.into();
-        let name = match checked {
-            Ok(_) => parse_name(name, value),
-            Err(_) => FieldName::Malformed,
+        let size = text.len() + value.len() + OVERHEAD_BYTES;
+        let (name, value) = match HeaderValue::from_bytes(value) {
+            Ok(value) => (name, value),
+            Err(_) => (FieldName::Malformed, HeaderValue::from_static("")),
         };
-        let value = checked.unwrap_or_else(|_| HeaderValue::from_static(""));
-        Self { id, name, name_text, value, size, in_table }
+        Self { id, name, name_text: text, value, size, may_return: false }
     }
 }
 

@@ -27,7 +27,22 @@ const LENGTH_MAX: usize = 30;
 /// Codes up to this length are found with one look. All letters, digits and common signs have one.
 const SHORT_BITS: u32 = 8;
 
+/// So many bits are decoded with one look, which yields up to two symbols.
+const STEP_BITS: u32 = 12;
+/// Steps that the bits of one load suffice for.
+const STEPS_PER_LOAD: usize = 4;
+
 static CODES: Codes = Codes::new();
+static STEPS: [Step; 1 << STEP_BITS] = CODES.steps();
+
+/// The symbols whose codes are complete within [`STEP_BITS`] bits.
+#[derive(Clone, Copy)]
+#[repr(align(4))]
+struct Step {
+    symbols: [u8; 2],
+    count: u8,
+    bits: u8,
+}
 
 struct Codes {
     /// For each next [`SHORT_BITS`] bits the symbol and the length of its code; 0 if it is longer.
@@ -79,57 +94,84 @@ impl Codes {
         }
     }
 
+    const fn steps(&self) -> [Step; 1 << STEP_BITS] {
+        let mut steps = [Step { symbols: [0; 2], count: 0, bits: 0 }; 1 << STEP_BITS];
+        let mut at = 0;
+        while at < steps.len() {
+            let step = &mut steps[at];
+            while step.count < 2 {
+                let (symbol, length) = self.find((at as u32) << (32 - STEP_BITS) << step.bits);
+                if step.bits as u32 + length > STEP_BITS {
+                    break;
+                }
+                step.symbols[step.count as usize] = symbol as u8;
+                (step.count, step.bits) = (step.count + 1, step.bits + length as u8);
+            }
+            at += 1;
+        }
+        steps
+    }
+
     /// The symbol whose code begins `bits`, and the code's length.
-    fn find(&self, bits: u32) -> (u16, u32) {
+    const fn find(&self, bits: u32) -> (u16, u32) {
         let (symbol, length) = self.short[(bits >> (32 - SHORT_BITS)) as usize];
         if length > 0 {
-            return (u16::from(symbol), u32::from(length));
+            return (symbol as u16, length as u32);
         }
-        for length in SHORT_BITS as usize + 1..LENGTH_MAX {
+        // Every sequence of `LENGTH_MAX` bits begins with a code.
+        let mut length = SHORT_BITS as usize;
+        loop {
+            length += 1;
             let (first, place) = self.first[length];
             let above = (bits >> (32 - length)).wrapping_sub(first);
             if above < self.counts[length] {
                 return (self.symbols[(place + above) as usize], length as u32);
             }
         }
-        let (first, place) = self.first[LENGTH_MAX];
-        let above = (bits >> (32 - LENGTH_MAX)) - first;
-        (self.symbols[(place + above) as usize], LENGTH_MAX as u32)
     }
 }
 
-/// Appends the text to `text`. Returns false if it is not coded as the specification says.
-#[must_use]
-pub(super) fn decode(coded: &[u8], text: &mut Vec<u8>) -> bool {
-    let mut coded = coded.iter();
-    // The last `count` bits of `bits` are still to be decoded.
-    let (mut bits, mut count) = (0_u64, 0_u32);
-    loop {
-        while count <= 56
-            && let Some(&byte) = coded.next()
-        {
-            bits = bits << 8 | u64::from(byte);
-            count += 8;
+/// At least 57 bits from bit `position` on. Ones follow the last byte, as in the padding.
+fn load(coded: &[u8], position: usize) -> u64 {
+    let rest = &coded[position / 8..];
+    let bytes = rest.first_chunk().copied().unwrap_or_else(|| {
+        let mut padded = [u8::MAX; 8];
+        padded[..rest.len()].copy_from_slice(rest);
+        padded
+    });
+    u64::from_be_bytes(bytes) << (position % 8)
+}
+
+/// Decodes a text into `buffer`. `None` if it is not coded as the specification says.
+pub(super) fn decode<'a>(coded: &[u8], buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
+    let end = 8 * coded.len();
+    // The shortest code has five bits, and each step writes two symbols.
+    buffer.resize(buffer.len().max(end / 5 + 2), 0);
+    let (buffer, mut position, mut length) = (&mut buffer[..], 0, 0);
+    while position < end {
+        let (mut bits, before) = (load(coded, position), position);
+        if position + STEPS_PER_LOAD * STEP_BITS as usize <= end {
+            for _ in 0..STEPS_PER_LOAD {
+                let step = STEPS[(bits >> (64 - STEP_BITS)) as usize];
+                buffer[length..length + 2].copy_from_slice(&step.symbols);
+                length += usize::from(step.count);
+                position += usize::from(step.bits);
+                bits <<= step.bits;
+            }
+            if position > before {
+                continue;
+            }
         }
-        if count == 0 {
-            return true;
+        // A long code, or the end of the text.
+        let next = (bits >> 32) as u32;
+        let (symbol, code_bits) = CODES.find(next);
+        if position + code_bits as usize > end {
+            return (end - position < 8 && next == u32::MAX).then(|| &buffer[..length]);
         }
-        // Ones follow the last bit, as in the padding.
-        let next = if count >= 32 {
-            (bits >> (count - 32)) as u32
-        } else {
-            (bits << (32 - count)) as u32 | u32::MAX >> count
-        };
-        let (symbol, length) = CODES.find(next);
-        if length > count {
-            return count < 8 && next == u32::MAX;
-        }
-        if symbol == END_OF_TEXT {
-            return false;
-        }
-        text.push(symbol as u8);
-        count -= length;
+        buffer[length] = (symbol != END_OF_TEXT).then_some(symbol as u8)?;
+        (position, length) = (position + code_bits as usize, length + 1);
     }
+    Some(&buffer[..length])
 }
 
 #[cfg(test)]
@@ -146,9 +188,32 @@ mod tests {
             (b"\x64\x02", "302"),
             (b"", ""),
         ] {
-            let mut decoded = Vec::new();
-            assert!(decode(coded, &mut decoded));
-            assert_eq!(decoded, text.as_bytes());
+            assert_eq!(decode(coded, &mut Vec::new()), Some(text.as_bytes()));
+        }
+    }
+
+    fn encode(text: &[u8]) -> Vec<u8> {
+        let mut bits = Vec::new();
+        for &symbol in text {
+            let length = usize::from(LENGTHS[usize::from(symbol)]);
+            let (first, place) = CODES.first[length];
+            let at = CODES.symbols.iter().position(|known| *known == u16::from(symbol)).unwrap();
+            let code = first + at as u32 - place;
+            bits.extend((0..length).rev().map(|bit| (code >> bit) as u8 & 1));
+        }
+        bits.resize(bits.len().next_multiple_of(8), 1);
+        bits.chunks(8).map(|byte| byte.iter().fold(0, |all, bit| all << 1 | bit)).collect()
+    }
+
+    #[test]
+    fn each_symbol_is_decoded_at_each_place_among_short_and_long_codes() {
+        let mut buffer = Vec::new();
+        for (symbol, before) in (0..=u8::MAX).flat_map(|one| (0..14).map(move |at| (one, at))) {
+            for others in [&b"00000000000000"[..], b"ChoKBWJ+hemV/s", b"a\x00b\xffc{d\ne<f^g~"] {
+                let text = [&others[..before], &[symbol], &others[before / 2..]].concat();
+                assert_eq!(decode(&encode(&text), &mut buffer), Some(&text[..]));
+                assert_eq!(decode(&encode(&text), &mut Vec::new()), Some(&text[..]));
+            }
         }
     }
 
@@ -161,7 +226,7 @@ mod tests {
             (b"\xff\xff\xff\xff", false), // the end of a text
             (b"\xff", false),
         ] {
-            assert_eq!(decode(coded, &mut Vec::new()), good, "{coded:x?}");
+            assert_eq!(decode(coded, &mut Vec::new()).is_some(), good, "{coded:x?}");
         }
     }
 }

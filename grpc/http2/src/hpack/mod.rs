@@ -4,9 +4,12 @@
 pub(crate) mod encode;
 pub(crate) mod field;
 mod huffman;
+mod literals;
 mod table;
+mod text;
 
-use self::{field::SharedField, table::FieldTable};
+use self::{field::SharedField, literals::Literals, table::FieldTable, text::EncodedText};
+use http::HeaderName;
 
 /// The size of the table of one side. It is the default of the protocol.
 const TABLE_BYTES_MAX: usize = 4096;
@@ -22,18 +25,24 @@ pub struct InvalidBlock;
 /// Decodes the header blocks of one connection, in their order.
 pub struct Decoder {
     table: FieldTable,
-    /// Reused for texts.
+    literals: Literals,
+    /// Reused for names.
     name: Vec<u8>,
-    value: Vec<u8>,
 }
 
 impl Default for Decoder {
     fn default() -> Self {
-        Self { table: FieldTable::new(TABLE_BYTES_MAX), name: Vec::new(), value: Vec::new() }
+        Self::with_varying(&[])
     }
 }
 
 impl Decoder {
+    /// Fields of these headers get the name [`Varying`](field::FieldName::Varying).
+    pub(crate) fn with_varying(varying: &[HeaderName]) -> Self {
+        let literals = Literals::with_varying(varying);
+        Self { table: FieldTable::new(TABLE_BYTES_MAX), literals, name: Vec::new() }
+    }
+
     /// Adds the fields of a block to `fields` while they take at most `bytes_max`. Returns whether
     /// all of them did.
     pub(crate) fn decode(
@@ -86,18 +95,15 @@ impl Decoder {
         block: &mut &[u8],
         prefix_bits: u32,
     ) -> Result<SharedField, InvalidBlock> {
-        let number = read_integer(block, prefix_bits)?;
-        self.name.clear();
-        self.value.clear();
-        match number {
-            0 => read_text(block, &mut self.name)?,
-            _ => {
-                let named = self.table.get(number).ok_or(InvalidBlock)?;
-                self.name.extend_from_slice(&named.name_text);
+        let named;
+        let name = match read_integer(block, prefix_bits)? {
+            0 => EncodedText::read(block)?.decode(&mut self.name)?,
+            number => {
+                named = self.table.get(number).ok_or(InvalidBlock)?;
+                &*named.name_text
             }
-        }
-        read_text(block, &mut self.value)?;
-        Ok(self.table.new_field((&self.name, &self.value), prefix_bits == INDEXED_BITS))
+        };
+        self.literals.field(name, EncodedText::read(block)?)
     }
 }
 
@@ -125,19 +131,6 @@ fn take_byte(block: &mut &[u8]) -> Result<u8, InvalidBlock> {
     let (first, rest) = block.split_first().ok_or(InvalidBlock)?;
     *block = rest;
     Ok(*first)
-}
-
-fn read_text(block: &mut &[u8], text: &mut Vec<u8>) -> Result<(), InvalidBlock> {
-    let is_coded = block.first().is_some_and(|first| first & 0x80 != 0);
-    let length = read_integer(block, 7)?;
-    let (sent, rest) = block.split_at_checked(length).ok_or(InvalidBlock)?;
-    *block = rest;
-    if !is_coded {
-        text.extend_from_slice(sent);
-    } else if !huffman::decode(sent, text) {
-        return Err(InvalidBlock);
-    }
-    Ok(())
 }
 
 #[cfg(test)]

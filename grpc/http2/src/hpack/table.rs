@@ -24,6 +24,9 @@ const STATIC_FIELDS: [(&str, &str); 61] = [
     ("via", ""), ("www-authenticate", ""),
 ];
 
+/// The first ID that no static field has.
+pub(super) const FIRST_FREE_ID: u64 = STATIC_FIELDS.len() as u64;
+
 thread_local! {
     static SHARED_STATIC_FIELDS: Vec<SharedField> = (0_u64..)
         .zip(STATIC_FIELDS)
@@ -39,18 +42,11 @@ pub(super) struct FieldTable {
     /// Of all fields in `sent`, with their overhead.
     size: usize,
     size_max: usize,
-    next_id: u64,
 }
 
 impl FieldTable {
     pub(super) fn new(size_max: usize) -> Self {
-        Self { sent: VecDeque::new(), size: 0, size_max, next_id: STATIC_FIELDS.len() as u64 }
-    }
-
-    /// A field that has not been sent before.
-    pub(super) fn new_field(&mut self, texts: (&[u8], &[u8]), in_table: bool) -> SharedField {
-        self.next_id += 1;
-        Rc::new(Field::new(self.next_id, texts, in_table))
+        Self { sent: VecDeque::new(), size: 0, size_max }
     }
 
     pub(super) fn get(&self, number: usize) -> Option<SharedField> {

@@ -88,7 +88,7 @@ impl Service for Echo {
     }
 
     fn call_whole(&self, request: WholeRequest) -> LocalBoxFuture<'static, Reply<EchoBody>> {
-        let trailers = varying_trailers(request.varying.as_ref());
+        let trailers = varying_trailers(request.varying[0].as_ref());
         Box::pin(async move {
             let middle = request.body.len() / 3;
             Reply::Whole(WholeReply {
@@ -139,7 +139,7 @@ fn config() -> Config {
         connection_window: 300_000,
         frame_bytes_max: 32 << 10,
         cancelled_max: 200,
-        varying_header: VARYING,
+        varying_headers: [VARYING, HeaderName::from_static("metadata")],
     }
 }
 

@@ -306,3 +306,26 @@ async fn trailers_need_no_window() {
     let is_end = |frame: &FrameSeen| frame.kind == HEADERS && frame.flags & END_STREAM != 0;
     assert!(seen.iter().any(is_end), "{seen:?}");
 }
+
+#[test]
+fn headers_wait_for_their_body_until_the_owner_streams_them() {
+    let begin = |stream| frame(HEADERS, END_HEADERS, stream, &request_block("/whole"));
+    let (whole, part) = (frame(DATA, END_STREAM, 1, b"all"), frame(DATA, 0, 1, b"some"));
+    for (chunks, waits) in [
+        (vec![begin(1)], true),
+        (vec![begin(1), whole.clone()], false),
+        (vec![begin(1), part], false),
+        (vec![begin(1), frame(RST_STREAM, 0, 1, &[0; 4])], false),
+        (vec![begin(1), begin(3), whole], true),
+    ] {
+        let preface = [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat();
+        let sent = [preface].into_iter().chain(chunks.clone()).map(Bytes::from).collect();
+        let client = SlowClient { sent, reads: Rc::new(Cell::new(true)), was_asked: Rc::default() };
+        let mut connection = Connection::new(client, Echo, config(), Extensions::new());
+        let cx = &mut Context::from_waker(Waker::noop());
+        assert!(connection.poll(cx).is_pending());
+        assert_eq!(connection.has_waiting_requests(), waits, "{chunks:x?}");
+        connection.stream_waiting(cx);
+        assert!(!connection.has_waiting_requests());
+    }
+}

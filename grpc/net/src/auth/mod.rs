@@ -26,7 +26,7 @@ pub use crate::auth::{
     audit_log::AuditEntry,
     caller::Caller,
     caller_limits::CallerPermit,
-    credentials::tokens::make as make_token,
+    credentials::{cache::VerdictMemo, tokens::make as make_token},
     methods::{RequiredPermission, required_permission},
     recent_clients::RecentClient,
     reload::{AuthTasks, credential_file_errors},
@@ -208,7 +208,7 @@ impl Authenticator {
         self.record_audit(head.caller().ok(), head.connection(), entry);
     }
 
-    /// Finds out who sends a request. For known credentials this costs one hash.
+    /// Finds out who sends a request. For known credentials this costs at most one hash.
     pub fn authenticate(&self, request: RequestHead<'_>) -> Authentication {
         let state = &*self.state;
         state.recent_clients.count_call(request);
@@ -227,7 +227,7 @@ impl Authenticator {
             (Some(_), Some(_), _) => Authentication::Done(Err(bad_credentials(
                 "the request has two different authorization headers: send one",
             ))),
-            (Some(header), None, _) => state.authenticate_header(header),
+            (Some(header), None, _) => state.authenticate_header(header, request.extension()),
             (None, _, Some(certificate)) if certificate.is_signed_by_client_ca() => {
                 Authentication::Done(state.authenticate_certificate(certificate))
             }
@@ -329,10 +329,19 @@ impl AuthenticatorState {
         Ok(caller)
     }
 
-    fn authenticate_header(&self, header: &HeaderValue) -> Authentication {
+    fn authenticate_header(
+        &self,
+        header: &HeaderValue,
+        memo: Option<&VerdictMemo>,
+    ) -> Authentication {
+        if let Some(verdict) = memo.and_then(|memo| memo.get(self.credentials.borrow().generation))
+        {
+            return Authentication::Done(verdict);
+        }
         let (credentials, now) = (self.current_credentials(), SystemTime::now());
         let key = self.credential_cache.key(header.as_bytes());
         let cached = self.credential_cache.get(&key, credentials.generation, now);
+        memo.into_iter().for_each(|memo| memo.set(cached.clone()));
         if let Some(cached) =
             cached.or_else(|| self.wrong_password_cache.get(&key, credentials.generation, now))
         {

@@ -1,10 +1,7 @@
 //! Remembers which clients called last, for people who want to know whether a client reaches the
 //! node.
 
-use crate::{
-    auth::{RequestHead, caller_limits::ClientConnection},
-    protocol::reapi::request_metadata_bytes,
-};
+use crate::auth::{RequestHead, caller_limits::ClientConnection};
 use async_channel::{Receiver, Sender};
 use exec::Requester;
 use http::header::USER_AGENT;
@@ -120,9 +117,8 @@ impl RecentClients {
 /// The name of the build tool, or else of the HTTP library.
 fn program_name(request: RequestHead<'_>) -> String {
     let headers = request.headers();
-    let tool = request_metadata_bytes(headers)
-        .map(|said| Requester::decode(&said).tool)
-        .unwrap_or_default();
+    let tool =
+        request.request_metadata().map(|said| Requester::decode(&said).tool).unwrap_or_default();
     let user_agent =
         || headers.get(USER_AGENT)?.to_str().ok()?.split(' ').next().map(str::to_owned);
     let name = if tool.is_empty() { user_agent().unwrap_or_default() } else { tool };

@@ -2,8 +2,10 @@
 
 use crate::{
     auth::{caller::Caller, caller_limits::ClientConnection},
+    protocol::reapi::{decode_binary_header, request_metadata_value},
     tls::ClientCertificate,
 };
+use bytes::Bytes;
 use http::{Extensions, HeaderMap, HeaderValue};
 use std::{net::SocketAddr, sync::Arc};
 use tonic::{Status, metadata::MetadataMap};
@@ -36,12 +38,14 @@ pub struct RequestHead<'a> {
     headers: &'a HeaderMap,
     extensions: &'a Extensions,
     caller: Option<&'a Caller>,
+    /// The header with the RequestMetadata, if it is not among `headers`.
+    metadata: Option<&'a HeaderValue>,
     may_have_rare_headers: bool,
 }
 
 impl<'a> RequestHead<'a> {
     pub const fn new(headers: &'a HeaderMap, extensions: &'a Extensions) -> Self {
-        Self { headers, extensions, caller: None, may_have_rare_headers: true }
+        Self { headers, extensions, caller: None, metadata: None, may_have_rare_headers: true }
     }
 
     /// Passes on the result of [`has_rare_headers`], which saves the search where there are none.
@@ -52,6 +56,21 @@ impl<'a> RequestHead<'a> {
     /// The head of a request whose caller is not among its extensions.
     pub const fn with_caller(self, caller: Option<&'a Caller>) -> Self {
         Self { caller, ..self }
+    }
+
+    /// The head of a request whose RequestMetadata is not among its headers.
+    pub const fn with_request_metadata(self, metadata: Option<&'a HeaderValue>) -> Self {
+        Self { metadata, ..self }
+    }
+
+    /// The header with the RequestMetadata.
+    pub fn request_metadata_value(self) -> Option<&'a HeaderValue> {
+        self.metadata.or_else(|| request_metadata_value(self.headers))
+    }
+
+    /// The encoded RequestMetadata message.
+    pub fn request_metadata(self) -> Option<Bytes> {
+        decode_binary_header(self.request_metadata_value()?)
     }
 
     /// From the parts of a request that tonic has decoded.

@@ -1,6 +1,7 @@
 //! Parts of the protocols that services, HTTP cache, upstream and cluster share: resource names,
 //! error statuses, deadlines, message framing, compression.
 
+pub mod call_order;
 pub mod connection_memory;
 pub mod deadline;
 pub mod error_status;

@@ -26,13 +26,8 @@ const BINARY_HEADER: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// The encoded RequestMetadata message of a request.
-pub fn request_metadata_bytes(headers: &HeaderMap) -> Option<Bytes> {
-    decode_binary_header(request_metadata_value(headers)?)
-}
-
 /// The header with the RequestMetadata of a request.
-pub fn request_metadata_value(headers: &HeaderMap) -> Option<&HeaderValue> {
+pub(crate) fn request_metadata_value(headers: &HeaderMap) -> Option<&HeaderValue> {
     headers.get(REQUEST_METADATA_HEADER).or_else(|| headers.get(OLD_REQUEST_METADATA_HEADER))
 }
 

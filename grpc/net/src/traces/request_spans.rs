@@ -1,8 +1,8 @@
 //! Spans of requests to this node. Their names come from fixed lists, not from clients.
 
-use crate::{auth::RequestHead, protocol::reapi::request_metadata_bytes};
+use crate::auth::RequestHead;
 use base::trace::{CoreTracer, Span, TRACEPARENT, TRACESTATE, TraceParent};
-use http::{HeaderMap, Method, Request, StatusCode};
+use http::{Method, Request, StatusCode};
 use prost::Message;
 use proto::reapi::RequestMetadata;
 
@@ -26,7 +26,7 @@ pub fn begin_grpc_span(
     span.set("rpc.service", service);
     span.set("rpc.method", method);
     if span.context().is_sampled() {
-        set_request_metadata(&mut span, head.headers());
+        set_request_metadata(&mut span, head);
     }
     Some(span)
 }
@@ -99,9 +99,8 @@ fn begin_span(tracer: &CoreTracer, name: String, head: RequestHead<'_>) -> Span 
 }
 
 /// Adds what the build tool says about itself (REAPI, RequestMetadata).
-fn set_request_metadata(span: &mut Span, headers: &HeaderMap) {
-    let metadata =
-        request_metadata_bytes(headers).filter(|bytes| bytes.len() <= METADATA_BYTES_MAX);
+fn set_request_metadata(span: &mut Span, head: RequestHead<'_>) {
+    let metadata = head.request_metadata().filter(|bytes| bytes.len() <= METADATA_BYTES_MAX);
     let Some(metadata) = metadata else { return };
     let Ok(metadata) = RequestMetadata::decode(metadata) else { return };
     let tool = metadata.tool_details.unwrap_or_default();

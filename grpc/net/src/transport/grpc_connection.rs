@@ -4,9 +4,11 @@
 use crate::{
     auth,
     protocol::{
+        call_order::CallOrder,
         connection_memory::ConnectionMemory,
         deadline::TIMEOUT_HEADER,
         grpc_reply::{reply_headers, status_trailers},
+        reapi::REQUEST_METADATA_HEADER,
     },
     transport::{
         connection_config::{
@@ -25,7 +27,7 @@ use futures_util::{
     future::{LocalBoxFuture, select},
     stream::{FuturesUnordered, StreamExt},
 };
-use http::Extensions;
+use http::{Extensions, HeaderName};
 use http2::{ClientState, Connection, ConnectionError, Service, Socket, StreamError};
 use std::{
     future::poll_fn,
@@ -48,6 +50,9 @@ const CLOSE_WAIT: Duration = Duration::from_secs(1);
 /// enough: a busy client of gRPC's C library answers a ping ahead of calls that it has queued, and
 /// does not repeat large ones.
 const AGE_GRACE_MAX: Duration = Duration::from_secs(30);
+
+/// How long headers wait for their body before the service sees them; timers round it up to a tick.
+const BODY_WAIT: Duration = Duration::from_millis(1);
 
 /// Marks a connection from another node of the cluster, which has no maximum age: nodes do not
 /// reach each other through a load balancer. An extension of each request.
@@ -78,6 +83,8 @@ enum Event {
     Check,
     /// A connection that is shutting down had no open request for a while.
     Idle,
+    /// Requests have had time to send their bodies after their headers.
+    BodiesDue,
 }
 
 type Events = FuturesUnordered<LocalBoxFuture<'static, Event>>;
@@ -110,6 +117,7 @@ pub(crate) async fn serve_grpc_connection<S: Service>(
     let mut extensions = Extensions::new();
     extensions.insert(auth::ClientConnection::new(client_address));
     extensions.insert(ConnectionMemory::new(config.message_bytes_max));
+    extensions.insert(CallOrder::default());
     let peer_mark = PeerMark::default();
     extensions.insert(peer_mark.clone());
     if let Some(certificate) = certificate {
@@ -129,6 +137,7 @@ pub(crate) async fn serve_grpc_connection<S: Service>(
         events,
         timers: &timers,
         is_aged: false,
+        waits_for_bodies: false,
         peer_mark,
     };
     let ended = poll_fn(|cx| {
@@ -176,7 +185,7 @@ fn http2_config(config: ConnectionConfig) -> http2::Config {
         connection_window: config.grpc_connection_window(),
         frame_bytes_max: FRAME_BYTES_MAX,
         cancelled_max: RESET_STREAMS_MAX,
-        varying_header: TIMEOUT_HEADER,
+        varying_headers: [TIMEOUT_HEADER, HeaderName::from_static(REQUEST_METADATA_HEADER)],
     }
 }
 
@@ -193,6 +202,7 @@ struct GrpcConnection<'a, S: Service> {
     events: Events,
     timers: &'a Timers,
     is_aged: bool,
+    waits_for_bodies: bool,
     peer_mark: PeerMark,
 }
 
@@ -232,6 +242,11 @@ impl<S: Service> GrpcConnection<'_, S> {
                     self.begin_shutdown(AGED_CLOSE_DELAY);
                     None
                 }
+                Event::BodiesDue => {
+                    self.waits_for_bodies = false;
+                    self.connection.stream_waiting(cx);
+                    None
+                }
                 Event::Idle => return Poll::Ready(Ok(())),
                 Event::FirstRequest if activity.had_request() => None,
                 Event::FirstRequest => {
@@ -253,7 +268,14 @@ impl<S: Service> GrpcConnection<'_, S> {
                 self.events.push(event_after(self.timers, delay, event));
             }
         }
-        self.connection.poll(cx)
+        let polled = self.connection.poll(cx);
+        if self.connection.has_waiting_requests() && !self.waits_for_bodies {
+            self.waits_for_bodies = true;
+            self.events.push(event_after(self.timers, BODY_WAIT, Event::BodiesDue));
+            // The timer starts when it is polled.
+            cx.waker().wake_by_ref();
+        }
+        polled
     }
 }
 

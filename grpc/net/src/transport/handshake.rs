@@ -5,14 +5,13 @@ use crate::{
     tls::{ALPN_GRPC, ClientCertificate, Tls, TlsConfigs},
     transport::{
         accept::ConnectionBalancer,
-        core_stream::CoreStream,
         failure_log::ConnectionFailure,
         listener::{AcceptedSocket, ListenerProtocol},
         socket::{ConnectionSocket, CoreSocket, FirstByte},
         tls_socket::{HandshakeError, TlsSocket},
     },
 };
-use base::env::timers::Timers;
+use base::env::{executor::CoreStream, timers::Timers};
 use futures_util::future::{Either, select};
 use rustls::{Error, pki_types::UnixTime};
 use std::{
@@ -73,7 +72,7 @@ impl CoreHandshakes {
     ) -> Option<EstablishedConnection> {
         let client = socket.peer_address();
         let AcceptedSocket { socket, protocol, is_unix } = socket;
-        let stream = CoreStream::new(socket)
+        let stream = CoreStream::new(socket.into())
             .inspect_err(|error| tracing::warn!(%error, "a connection could not be registered"))
             .ok()?;
         let first = Rc::new(FirstByte::default());

@@ -13,7 +13,7 @@ use crate::{
         wrong_port::GrpcRefusal,
     },
 };
-use base::env::{executor, time_slices::in_time_slices, timers::Timers};
+use base::env::{executor, timers::Timers};
 use futures_util::future::{Either, LocalBoxFuture, select};
 use http::{HeaderValue, Version, header::CONNECTION};
 use http_body::Body;
@@ -68,7 +68,7 @@ where
     F::Output: 'static,
 {
     fn execute(&self, future: F) {
-        executor::spawn_task(in_time_slices(future));
+        executor::spawn_task(future);
     }
 }
 

@@ -8,7 +8,6 @@ pub(crate) mod accept;
 pub mod client;
 pub(crate) mod connection_config;
 pub(crate) mod control_timer;
-mod core_stream;
 pub(crate) mod failure_log;
 pub mod grpc_connection;
 pub(crate) mod handshake;

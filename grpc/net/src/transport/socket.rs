@@ -1,7 +1,7 @@
 //! Connects a data core's sockets to our HTTP/2 server and to hyper, with and without TLS.
 
-use crate::transport::{core_stream::CoreStream, tls_socket::TlsSocket};
-use base::env::buffer_pool::BufferPool;
+use crate::transport::tls_socket::TlsSocket;
+use base::env::{buffer_pool::BufferPool, executor::CoreStream};
 use bytes::Bytes;
 use hyper::rt::Write;
 use std::{
@@ -111,8 +111,8 @@ impl CoreSocket {
         self.stream.poll_write(cx, slices)
     }
 
-    pub(crate) fn poll_close_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream.poll_close_write(cx)
+    pub(crate) fn close_write(&mut self) -> io::Result<()> {
+        self.stream.close_write()
     }
 
     fn poll_read(
@@ -138,7 +138,7 @@ impl ConnectionSocket {
     /// Ends the sending side.
     pub(crate) fn poll_close_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
-            Self::Plaintext(socket) => socket.poll_close_write(cx),
+            Self::Plaintext(socket) => Poll::Ready(socket.close_write()),
             Self::Tls(secured) => secured.poll_shutdown(cx),
         }
     }

@@ -201,14 +201,14 @@ impl TlsSocket {
             self.tls.send_close_notify();
         }
         ready!(self.poll_flush(cx))?;
-        self.socket.poll_close_write(cx)
+        Poll::Ready(self.socket.close_write())
     }
 
     /// Sends the reason to the client and waits until it closes the connection. If the node closed
     /// it with unread bytes, the kernel would discard the reason.
     pub(crate) fn poll_reject(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_flush(cx))?;
-        ready!(self.socket.poll_close_write(cx))?;
+        self.socket.close_write()?;
         loop {
             let count = ready!(self.socket.poll_receive(cx))?.len();
             if count == 0 {

@@ -110,7 +110,7 @@ async fn send_answer(socket: &mut CoreSocket, hint: &str) -> io::Result<()> {
         }
         rest = &rest[sent..];
     }
-    poll_fn(|cx| socket.poll_close_write(cx)).await
+    socket.close_write()
 }
 
 /// Answers gRPC calls on the port of the HTTP cache.

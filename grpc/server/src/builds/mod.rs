@@ -1,7 +1,8 @@
 //! The history of builds: what each found in the cache, what was slow, failed or was refused.
 //!
 //! 1. `metrics/build_calls.rs` counts calls on the core that serves them.
-//! 2. [`BuildHistory`] collects the counts twice a second, and when somebody asks.
+//! 2. [`BuildHistory`] collects the counts twice a second, when a core has many, and when
+//!    somebody asks.
 //! 3. `record.rs` adds them to the build that the request metadata names.
 //! 4. `files.rs` keeps the build in the directory of the store.
 //! 5. `report.rs` answers questions.
@@ -50,6 +51,7 @@ const ACTIONS_MAX: usize = 2000;
 #[derive(Clone)]
 pub struct BuildHistory {
     builds: Arc<Mutex<Builds>>,
+    calls: BuildCallMetrics,
     runtime: Handle,
 }
 
@@ -82,14 +84,20 @@ impl BuildHistory {
     pub fn open(calls: BuildCallMetrics, directory: PathBuf, runtime: Handle) -> Self {
         let files = BuildFiles::new(directory);
         let (known, growing) = (Vec::new(), Vec::new());
-        let builds = Builds { calls, files, known, is_loaded: false, growing };
-        Self { builds: Arc::new(Mutex::new(builds)), runtime }
+        let builds = Builds { calls: calls.clone(), files, known, is_loaded: false, growing };
+        Self { builds: Arc::new(Mutex::new(builds)), calls, runtime }
     }
 
     /// Collects counts as long as it is polled.
     pub async fn run(self) {
         loop {
-            tokio::time::sleep(COLLECT_INTERVAL).await;
+            let collect_when_due = async {
+                loop {
+                    self.calls.wait_until_due().await;
+                    self.ask(|_| ()).await;
+                }
+            };
+            let _ = tokio::time::timeout(COLLECT_INTERVAL, collect_when_due).await;
             self.ask(|builds| builds.save(false)).await;
         }
     }

@@ -5,16 +5,13 @@ use crate::{
     metrics::{ActionEnd, BuildCallTotals, BuildCalls, unix_ms},
 };
 use base::digest::{Digest, HASH_BYTES};
+use foldhash::{HashMap, quality::RandomState};
 use net::protocol::reapi::digest_function_to_proto;
 use proto::node::{
     BuildAction, BuildSummary, FailedDownload, RefusedCalls, StoredBuild, StoredTarget,
     build_action::Lookup,
 };
-use std::{
-    collections::HashMap,
-    hash::{BuildHasher, RandomState},
-    time::SystemTime,
-};
+use std::{hash::BuildHasher, time::SystemTime};
 
 /// Targets that are told apart, each kind of their actions for itself.
 const TARGETS_MAX: usize = 10_000;
@@ -212,6 +209,9 @@ impl BuildRecord {
 
     /// The place for the actions of one kind of a target.
     fn place_of(&mut self, target: &str, mnemonic: &str) -> usize {
+        if let Some(&place) = self.places.get(&self.hasher.hash_one((target, mnemonic))) {
+            return place;
+        }
         let has_room = |target: &str, mnemonic: &str, targets_max: usize| {
             let is_known = || self.places.contains_key(&self.hasher.hash_one((target, mnemonic)));
             self.stored.targets.len() < targets_max || is_known()
@@ -233,8 +233,8 @@ impl BuildRecord {
 
     /// `None` for a new action beyond the limit.
     fn action_mut(&mut self, place: usize, digest: &Digest) -> Option<&mut BuildAction> {
-        let actions = &mut self.stored.targets[place].actions;
         let has_room = self.actions.len() < ACTIONS_MAX;
+        let actions = &mut self.stored.targets[place].actions;
         let at = match self.actions.get(&(place, *digest.hash())) {
             Some(&at) => at,
             None if !has_room => return None,

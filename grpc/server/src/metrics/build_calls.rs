@@ -1,6 +1,6 @@
-//! Counts the calls of builds, on the core that serves them. Calls with the same headers share
-//! their counters. Nobody decodes the headers here: `builds` does it, once for each header, when it
-//! collects the counts.
+//! Counts the calls of builds, on the core that serves them. Consecutive calls with the same
+//! headers share their counters. Nobody decodes the headers here: `builds` does it, once
+//! for each header, when it collects the counts.
 
 use crate::metrics::counters::SingleWriterCounter;
 use async_channel::{Receiver, Sender};
@@ -8,10 +8,7 @@ use base::{digest::Digest, env::clock::unix_millis};
 use exec::Timestamps;
 use http::HeaderValue;
 use http2::Head;
-use net::{
-    auth::{PEER_HEADER, RequestHead},
-    protocol::reapi::request_metadata_value,
-};
+use net::auth::{PEER_HEADER, RequestHead};
 use proto::{
     node::{FailedDownload, RefusedCalls, build_action::Lookup},
     reapi::ActionResult,
@@ -19,14 +16,17 @@ use proto::{
 use std::{
     net::IpAddr,
     sync::{
-        Arc, OnceLock,
+        Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant, SystemTime},
 };
+use tokio::sync::Notify;
 
 /// What one core has for `builds` at most. More is not counted.
 const WAITING_MAX: usize = 8192;
+/// With so many, `builds` collects them before its time.
+const WAITING_DUE: usize = WAITING_MAX / 16;
 /// Longer request metadata is that of no build tool.
 const METADATA_BYTES_MAX: usize = 4096;
 
@@ -34,6 +34,7 @@ const METADATA_BYTES_MAX: usize = 4096;
 #[derive(Clone)]
 pub struct BuildCallMetrics {
     cores: Arc<[Arc<WaitingCalls>]>,
+    due: Arc<Notify>,
 }
 
 /// For the calls of one core.
@@ -44,6 +45,7 @@ struct WaitingCalls {
     sender: Sender<BuildEvent>,
     receiver: Receiver<BuildEvent>,
     lost: AtomicU64,
+    due: Arc<Notify>,
     /// When the node started.
     started: Instant,
 }
@@ -145,12 +147,23 @@ pub(crate) struct BuildCallTotals {
 
 impl BuildCallMetrics {
     pub fn new(cores: u16) -> Self {
-        let started = Instant::now();
+        let (started, due) = (Instant::now(), Arc::new(Notify::new()));
         let core = |_| {
             let (sender, receiver) = async_channel::bounded(WAITING_MAX);
-            Arc::new(WaitingCalls { sender, receiver, lost: AtomicU64::new(0), started })
+            Arc::new(WaitingCalls {
+                sender,
+                receiver,
+                lost: AtomicU64::new(0),
+                due: due.clone(),
+                started,
+            })
         };
-        Self { cores: (0..cores).map(core).collect() }
+        Self { cores: (0..cores).map(core).collect(), due }
+    }
+
+    /// Returns when a core has gathered many events.
+    pub(crate) async fn wait_until_due(&self) {
+        self.due.notified().await;
     }
 
     pub fn on_core(&self, core: u16) -> CoreBuildCalls {
@@ -170,23 +183,44 @@ impl BuildCallMetrics {
     }
 }
 
+/// Finds the counters for the requests of one connection that share their headers, apart from the
+/// deadline and the RequestMetadata.
+pub(crate) struct HeadBuildCalls {
+    core: Arc<WaitingCalls>,
+    client: Option<IpAddr>,
+    /// Only the connection's thread uses it, but the extensions of a request have to be `Sync`.
+    last: Mutex<Option<Arc<BuildCalls>>>,
+}
+
 impl CoreBuildCalls {
-    /// Adds counters to the head of requests that name a build.
-    pub fn prepare(&self, head: &mut Head) {
+    /// `None` if requests with these headers count for no build.
+    pub(crate) fn for_head(&self, head: &Head) -> Option<HeadBuildCalls> {
         // The node that forwards a request has counted it. Health checks need no permission, and
         // strangers must not fill the history with them.
         if head.headers.contains_key(PEER_HEADER) || head.uri.path().starts_with("/grpc.") {
-            return;
+            return None;
         }
-        let metadata = request_metadata_value(&head.headers);
-        let Some(metadata) = metadata.filter(|value| value.len() <= METADATA_BYTES_MAX) else {
-            return;
-        };
         let client = RequestHead::new(&head.headers, &head.extensions).client_address();
-        let calls = BuildCalls {
-            core: self.0.clone(),
+        let client = client.map(|client| client.ip().to_canonical());
+        Some(HeadBuildCalls { core: self.0.clone(), client, last: Mutex::new(None) })
+    }
+}
+
+impl HeadBuildCalls {
+    /// `None` for a request without RequestMetadata.
+    pub(crate) fn of_request(&self, head: RequestHead<'_>) -> Option<Arc<BuildCalls>> {
+        let metadata = head.request_metadata_value();
+        let metadata = metadata.filter(|value| value.len() <= METADATA_BYTES_MAX)?;
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let same = last.take().filter(|calls| calls.metadata == metadata);
+        Some(last.insert(same.unwrap_or_else(|| self.new_calls(metadata))).clone())
+    }
+
+    fn new_calls(&self, metadata: &HeaderValue) -> Arc<BuildCalls> {
+        Arc::new(BuildCalls {
+            core: self.core.clone(),
             metadata: metadata.clone(),
-            client: client.map(|client| client.ip().to_canonical()),
+            client: self.client,
             is_announced: AtomicBool::new(false),
             accepted: SingleWriterCounter::default(),
             refused: SingleWriterCounter::default(),
@@ -197,8 +231,7 @@ impl CoreBuildCalls {
             ended_ms: AtomicU64::new(0),
             action: OnceLock::new(),
             refusal: OnceLock::new(),
-        };
-        head.extensions.insert(Arc::new(calls));
+        })
     }
 }
 
@@ -207,6 +240,8 @@ impl WaitingCalls {
         let is_sent = self.sender.try_send(event).is_ok();
         if !is_sent {
             self.lost.fetch_add(1, Ordering::Relaxed);
+        } else if self.sender.len() >= WAITING_DUE {
+            self.due.notify_one();
         }
         is_sent
     }

@@ -217,6 +217,11 @@ impl GrpcCall {
         methods::method_names(self.method)
     }
 
+    /// The counters of the call's build.
+    pub(crate) const fn build(&self) -> Option<&Arc<BuildCalls>> {
+        self.build.as_ref()
+    }
+
     pub(crate) fn count_request_body<B>(&self, body: B) -> GrpcRequestBody<B> {
         let (counters, build) = (self.counters.0.clone(), self.build.clone());
         GrpcRequestBody { body, counters, method: self.method, build }

@@ -23,6 +23,7 @@ pub use crate::metrics::{
 pub(crate) use crate::metrics::{
     build_calls::{
         ActionEnd, BuildCallMetrics, BuildCallTotals, BuildCalls, BuildEvent, CoreBuildCalls,
+        HeadBuildCalls,
     },
     cache_lookups::{CacheLookups, CoreCacheLookups, LOOKUP_KINDS, LookupKind},
     executions::ExecutionCollector,

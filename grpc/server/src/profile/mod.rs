@@ -2,7 +2,7 @@
 //!
 //! A timer of the process's CPU time sends SIGPROF to a running thread, and the signal handler
 //! records its stack. Idle threads are not interrupted. An interrupted system call returns EINTR;
-//! glommio, tokio and this program then try again.
+//! the executors and this program then try again.
 
 pub(crate) mod formats;
 pub(crate) mod symbols;

@@ -21,16 +21,20 @@ use exec::{
     ExecError, ExecuteOutcome, Executions, OperationName, OperationStage, OperationState,
     OperationWatch, PreparedAction, RefusedAction, Requester,
 };
-use futures_util::stream::{self, StreamExt};
+use futures_util::{
+    future::select,
+    stream::{self, StreamExt},
+};
 use net::{
     auth::{CallerPermit, Permission, RequestHead},
     protocol::{
+        call_order::{CallOrder, Turn},
         error_status::{
             MESSAGE_SEPARATOR, exec_status, retryable_status, shorten_message, status_to_proto,
         },
         reapi::{
             decode_binary_header, digest_from_proto, digest_function_to_proto, digest_to_proto,
-            parse_digest, parse_digest_function, request_metadata_bytes,
+            parse_digest, parse_digest_function,
         },
         resource_name::ActionOutputName,
     },
@@ -44,8 +48,11 @@ use proto::{
         WaitExecutionRequest, execution_server::Execution, execution_stage,
     },
 };
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 use tonic::{Code, Request, Response, Status};
+
+/// How long an action waits for the cache lookups of those that its client sent earlier.
+const ORDER_WAIT_MAX: Duration = Duration::from_millis(50);
 
 #[derive(Clone)]
 pub(crate) struct ExecutionService {
@@ -65,9 +72,11 @@ impl Execution for ExecutionService {
         let name = executions.map(Executions::new_operation_name).unwrap_or_default();
         let (action_digest, function) = (request.action_digest.clone(), request.digest_function);
         let (service, operation) = (self.clone(), name.clone());
+        // A peer's actions have passed the queue already.
+        let turn = extensions.get().filter(|_| !is_peer).map(CallOrder::take_turn);
         let start = async move {
             let head = RequestHead::of(&metadata, &extensions);
-            let started = service.start(head, &request, operation).await;
+            let started = service.start(head, &request, operation, turn).await;
             started.inspect_err(|status| service.record_refusal(head, &request, status))
         };
         if is_peer {
@@ -134,6 +143,7 @@ impl ExecutionService {
         head: RequestHead<'_>,
         request: &ExecuteRequest,
         name: OperationName,
+        turn: Option<Turn>,
     ) -> Result<OperationStream, Status> {
         let blobs = self.context.cas_for(head, &request.instance_name, Permission::Execute)?;
         let function = parse_digest_function(request.digest_function)?;
@@ -157,6 +167,7 @@ impl ExecutionService {
         if !request.skip_cache_lookup
             && let Some(state) = self.cached_operation(&name, &blobs, action).await?
         {
+            drop(turn);
             let operation = make_operation(&self.context, &state, &inline).await;
             if let Some(build) = WaitingBuild::of(head, Some(Lookup::Hit)) {
                 build.end_action(&state);
@@ -182,14 +193,22 @@ impl ExecutionService {
         prepared.immediate_updates = peer.is_some() || permit.is_some();
         let lookup = if request.skip_cache_lookup { Lookup::Skipped } else { Lookup::Miss };
         let build = WaitingBuild::of(head, Some(lookup)).map(|build| build.for_action(&prepared));
-        let policy = request.execution_policy.as_ref();
-        let priority = policy.map_or(0, |ExecutionPolicy { priority }| *priority);
+        let priority = request.execution_policy.map_or(0, |ExecutionPolicy { priority }| priority);
+        self.wait_for_turn(turn).await;
         let watch = match executions.execute(name, prepared, priority, peer.is_some()).await {
             Err(error) => return Err(self.refusal_status(error, peer.is_some()).await),
             Ok(watch) => watch,
         };
         let client = StreamClient { is_peer: peer.is_some(), permit, build };
         Ok(stream_operation(self.context.clone(), watch, inline, client))
+    }
+
+    /// Build tools send their most urgent actions first, so the queue has to see that order.
+    async fn wait_for_turn(&self, turn: Option<Turn>) {
+        if let Some(turn) = turn {
+            let limit = async { self.timer()(ORDER_WAIT_MAX).await };
+            select(pin!(turn.wait()), pin!(limit)).await;
+        }
     }
 
     /// The status for an action that was not queued.
@@ -273,7 +292,7 @@ fn is_abandoned(watch: &OperationWatch) -> bool {
 
 /// What the client says about itself.
 fn requester(head: RequestHead<'_>) -> Requester {
-    let metadata = request_metadata_bytes(head.headers());
+    let metadata = head.request_metadata();
     metadata.map(|bytes| Requester::decode(&bytes)).unwrap_or_default()
 }
 

@@ -11,7 +11,7 @@
 //! on the [`CallRequest`]: see `whole_calls` and `router`.
 
 use crate::{
-    metrics::{BuildCalls, GrpcCall},
+    metrics::{GrpcCall, HeadBuildCalls},
     services::{fast_path::FastPathCall, router::GrpcRouter},
 };
 use base::trace;
@@ -43,12 +43,11 @@ pub(super) struct Route {
 }
 
 /// What [`prepare`] adds to the extensions of the headers.
-#[derive(Clone)]
 struct PreparedCall {
     route: Route,
     /// The index of the method in metrics.
     method: usize,
-    build: Option<Arc<BuildCalls>>,
+    builds: Option<HeadBuildCalls>,
 }
 
 /// A request in one of the forms in which the HTTP/2 server delivers it.
@@ -88,7 +87,6 @@ pub(super) trait CallRequest: 'static {
 
 /// Evaluates new headers, and returns which of their requests are served as whole calls.
 pub(super) fn prepare(router: &GrpcRouter, head: &mut Head) -> WholeRequests {
-    router.builds.prepare(head);
     if RequestHead::new(&head.headers, &head.extensions).claims_to_be_peer()
         && let Some(mark) = head.extensions.get::<PeerMark>()
     {
@@ -100,8 +98,9 @@ pub(super) fn prepare(router: &GrpcRouter, head: &mut Head) -> WholeRequests {
         has_rare_headers: auth::has_rare_headers(&head.headers),
         required: auth::required_permission(path),
     };
-    let build = head.extensions.get().cloned();
-    head.extensions.insert(PreparedCall { route, method: method_index(path), build });
+    let builds = router.builds.for_head(head);
+    head.extensions.insert(Arc::new(PreparedCall { route, method: method_index(path), builds }));
+    head.extensions.insert(auth::VerdictMemo::default());
     auth::mark_upload(&mut head.extensions, route.required, &head.uri);
     if let Some(authorization) = auth::authorization_of_authority(&head.uri) {
         head.headers.entry(AUTHORIZATION).or_insert(authorization);
@@ -117,9 +116,10 @@ pub(super) fn serve_call<R: CallRequest>(
     router: Rc<GrpcRouter>,
     request: R,
 ) -> LocalBoxFuture<'static, R::Reply> {
-    let prepared = request.head().extension().cloned();
-    let PreparedCall { route, method, build } = prepared.expect("`prepare` has seen the headers");
-    let mut call = router.calls.begin(method, build);
+    let head = request.head();
+    let prepared: &Arc<PreparedCall> = head.extension().expect("`prepare` has seen the headers");
+    let build = prepared.builds.as_ref().and_then(|builds| builds.of_request(head));
+    let (route, mut call) = (prepared.route, router.calls.begin(prepared.method, build));
     request.count_received(&call);
     let span = router.tracer.as_ref().and_then(|tracer| {
         traces::begin_grpc_span(tracer, call.names(), request.path(), request.head())

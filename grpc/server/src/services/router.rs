@@ -19,7 +19,7 @@ use crate::{
         pipeline::{self, CallRequest, Route},
         queue::QueueService,
         results::ResultsService,
-        whole_calls::OkBlocks,
+        whole_calls::CommonBlocks,
     },
 };
 use backends::peers::node_caches;
@@ -122,7 +122,7 @@ pub(crate) struct GrpcRouter {
     pub(super) calls: CoreGrpcCallMetrics,
     pub(super) builds: CoreBuildCalls,
     pub(super) tracer: Option<CoreTracer>,
-    pub(super) ok_blocks: OkBlocks,
+    pub(super) blocks: CommonBlocks,
 }
 
 impl http2::Service for GrpcService {
@@ -157,7 +157,7 @@ impl GrpcService {
             calls,
             builds,
             tracer,
-            ok_blocks: OkBlocks::new(),
+            blocks: CommonBlocks::new(),
         })))
     }
 }
@@ -195,7 +195,9 @@ impl CallRequest for Request<RequestBody> {
         if let Some(method) = route.fast_path {
             let head =
                 RequestHead::new(&parts.headers, &parts.extensions).with_caller(caller.as_ref());
-            let reply = fast_path::serve_messages(&router.byte_stream, head, method, body).await?;
+            let reply =
+                fast_path::serve_messages(&router.byte_stream, head, method, call.build(), body)
+                    .await?;
             return Ok(reply_response(reply).map(Either::Left));
         }
         if let Some(status) = unknown_method_status(parts.uri.path()) {
@@ -203,6 +205,9 @@ impl CallRequest for Request<RequestBody> {
         }
         if let Some(caller) = caller {
             parts.extensions.insert(caller);
+        }
+        if let Some(build) = call.build() {
+            parts.extensions.insert(build.clone());
         }
         let limit = router.message_limit(parts.uri.path());
         let body = GrpcMessageReader::new(body, limit, &parts.extensions).into_body();

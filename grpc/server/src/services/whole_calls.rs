@@ -22,18 +22,23 @@ use net::{
 };
 use tonic::{Code, Status};
 
-/// The headers and trailers of replies that succeed.
-#[derive(Clone)]
-pub(super) struct OkBlocks {
+/// The headers and trailers of the most frequent replies.
+pub(super) struct CommonBlocks {
     headers: HeaderBlock,
     trailers: HeaderBlock,
+    miss: HeaderBlock,
 }
 
-impl OkBlocks {
+fn status_block(status: &Status) -> HeaderBlock {
+    HeaderBlock::headers(StatusCode::OK, &reply_headers(status_trailers(status)))
+}
+
+impl CommonBlocks {
     pub(super) fn new() -> Self {
         Self {
             headers: HeaderBlock::headers(StatusCode::OK, &reply_headers(HeaderMap::new())),
             trailers: HeaderBlock::trailers(&status_trailers(&Status::ok(""))),
+            miss: status_block(&Status::not_found(fast_path::NO_RESULT)),
         }
     }
 }
@@ -43,7 +48,9 @@ impl CallRequest for WholeRequest {
     type Reply = http2::Reply<RouterBody>;
 
     fn head(&self) -> RequestHead<'_> {
-        RequestHead::new(&self.head.headers, &self.head.extensions)
+        let [_, metadata] = &self.varying;
+        let head = RequestHead::new(&self.head.headers, &self.head.extensions);
+        head.with_request_metadata(metadata.as_ref())
     }
 
     fn path(&self) -> &str {
@@ -51,7 +58,8 @@ impl CallRequest for WholeRequest {
     }
 
     fn timeout(&self) -> Option<&HeaderValue> {
-        self.varying.as_ref()
+        let [timeout, _] = &self.varying;
+        timeout.as_ref()
     }
 
     fn count_received(&self, call: &GrpcCall) {
@@ -59,16 +67,17 @@ impl CallRequest for WholeRequest {
     }
 
     async fn serve(
-        self,
+        mut self,
         router: &GrpcRouter,
         route: Route,
         caller: Option<Caller>,
-        _: &GrpcCall,
+        call: &GrpcCall,
     ) -> Result<Reply, Status> {
         let method = route.fast_path.expect("only calls of the fast path arrive whole");
-        let head = RequestHead::new(&self.head.headers, &self.head.extensions);
-        let head = head.with_rare_headers(route.has_rare_headers).with_caller(caller.as_ref());
-        fast_path::serve_received(&router.byte_stream, head, method, self.body).await
+        let body = std::mem::take(&mut self.body);
+        let head =
+            self.head().with_rare_headers(route.has_rare_headers).with_caller(caller.as_ref());
+        fast_path::serve_received(&router.byte_stream, head, method, call.build(), body).await
     }
 
     fn reply(
@@ -81,8 +90,13 @@ impl CallRequest for WholeRequest {
             Ok(Reply::Message(message)) => {
                 let (first, rest) = message.into_parts();
                 call.end(Code::Ok, first.len() + rest.iter().map(Bytes::len).sum::<usize>());
-                let OkBlocks { headers, trailers } = router.ok_blocks.clone();
-                WholeReply { headers, first, rest, trailers: Some(trailers) }
+                let CommonBlocks { headers, trailers, .. } = &router.blocks;
+                WholeReply {
+                    headers: headers.clone(),
+                    first,
+                    rest,
+                    trailers: Some(trailers.clone()),
+                }
             }
             Ok(stream) => {
                 let reply = reply_response(stream).map(Either::Left);
@@ -90,8 +104,10 @@ impl CallRequest for WholeRequest {
             }
             Err(status) => {
                 call.end_with_status(&status);
-                let headers = reply_headers(status_trailers(&status));
-                let headers = HeaderBlock::headers(StatusCode::OK, &headers);
+                let headers = match (status.code(), status.message()) {
+                    (Code::NotFound, fast_path::NO_RESULT) => router.blocks.miss.clone(),
+                    _ => status_block(&status),
+                };
                 WholeReply { headers, first: Bytes::new(), rest: Vec::new(), trailers: None }
             }
         })

@@ -7,8 +7,8 @@ use io_uring::{IoUring, Probe};
 use rustix::{io::Errno, process::Resource};
 use std::{fs, io};
 
-/// Locked memory for the io_uring rings of one core, in bytes.
-const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
+/// Locked memory for the io_uring instance of one core, in bytes.
+const MEMLOCK_BYTES_MIN: u64 = 128 << 10;
 /// Entries of the ring that is created only as a test.
 const PROBE_ENTRIES: u32 = 8;
 /// Reported instead of a check: a seccomp filter may kill a process that merely tries io_uring.

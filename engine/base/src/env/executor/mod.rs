@@ -1,46 +1,62 @@
-//! The executor of a data core: one thread that runs the core's tasks on one of two I/O backends.
+//! The executor of a data core: one thread that runs the core's tasks, on io_uring or epoll.
 //!
-//! The functions here act on the executor of the calling thread. Code above this module is the same
-//! for both backends, except for the two wrappers of sockets and files.
+//! 1. Take the next task from the scheduling class that is furthest behind its share, and poll it.
+//! 2. Wake the other cores to which the task has sent something, once each.
+//! 3. Collect I/O events if that is due, or sleep for one if no task is ready. Both take at most
+//!    one system call, which also submits what the tasks have started.
+//!
+//! Tasks are never preempted: a long job yields when [`should_yield`] says so. The functions here
+//! act on the executor of the calling thread.
 
-mod epoll;
-mod io_uring;
+mod blocking;
+mod event_loop;
+mod reactor;
+mod run_queue;
+mod stream;
+mod tasks;
+#[cfg(test)]
+mod tests;
 
-use futures_util::{FutureExt, future::Either};
+pub use crate::env::executor::{run_queue::SchedulingClass, stream::CoreStream};
+
+use crate::{cpu_placement::bind_thread, env::executor::event_loop::EventLoop};
 use std::{
-    cell::Cell,
+    cell::RefCell,
     io,
-    pin::Pin,
+    os::fd::AsFd,
+    rc::Rc,
     sync::mpsc,
-    task::{Context, Poll},
     thread::{self, Builder, JoinHandle},
     time::Duration,
 };
-
-pub(crate) use io_uring::postpone_wake_signal;
+use uring::{Completion, FileOperation};
 
 /// How a data core waits for sockets and files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IoBackend {
-    /// io_uring, through glommio.
+    /// io_uring.
     IoUring,
-    /// epoll for sockets and blocking threads for files, through tokio.
+    /// epoll for sockets, and blocking threads for files.
     Epoll,
 }
 
 impl IoBackend {
     /// Both backends, for tests that run on each.
     pub const ALL: [Self; 2] = [Self::IoUring, Self::Epoll];
-
-    /// The backend of the calling thread's executor.
-    #[must_use]
-    pub fn current() -> Self {
-        BACKEND.get()
-    }
 }
 
 thread_local! {
-    static BACKEND: Cell<IoBackend> = const { Cell::new(IoBackend::IoUring) };
+    static CURRENT: RefCell<Option<Rc<EventLoop>>> = const { RefCell::new(None) };
+}
+
+/// `None` on a thread without an executor.
+fn with_current<T>(use_executor: impl FnOnce(&EventLoop) -> T) -> Option<T> {
+    // Wakers also run while a thread's locals are destroyed.
+    CURRENT.try_with(|current| current.borrow().as_deref().map(use_executor)).ok().flatten()
+}
+
+fn current() -> Rc<EventLoop> {
+    CURRENT.with_borrow(Clone::clone).expect("only tasks of an executor do I/O or spawn tasks")
 }
 
 /// A thread that runs an executor.
@@ -69,18 +85,16 @@ pub fn spawn_executor<T: Send + 'static, F: Future<Output = T> + 'static>(
 ) -> io::Result<ExecutorThread<T>> {
     let (started, has_started) = mpsc::sync_channel(1);
     let thread = Builder::new().name(name.to_owned()).spawn(move || {
-        BACKEND.set(backend);
-        let main = async move {
-            // Not before the executor has created its own threads, which need longer time slices.
-            sandbox::request_short_time_slices();
-            // The caller waits for this message.
-            let _ = started.send(());
-            main().await
-        };
-        match backend {
-            IoBackend::IoUring => io_uring::run(io_uring::builder(cpu), main),
-            IoBackend::Epoll => epoll::run(cpu, main),
-        }
+        let executor = Rc::new(EventLoop::new(backend)?);
+        // Not before the blocking threads exist, which would inherit both settings.
+        cpu.map_or(Ok(()), |cpu| bind_thread(&[cpu]))?;
+        sandbox::request_short_time_slices();
+        // The caller waits for this message.
+        let _ = started.send(());
+        CURRENT.set(Some(executor.clone()));
+        let output = executor.run(async move { main().await });
+        CURRENT.set(None);
+        Ok(output)
     })?;
     match has_started.recv() {
         Ok(()) => Ok(ExecutorThread(thread)),
@@ -91,125 +105,68 @@ pub fn spawn_executor<T: Send + 'static, F: Future<Output = T> + 'static>(
     }
 }
 
-/// Runs a task on this executor until it ends or the executor does.
+/// Runs a task that serves requests, until it ends or the executor does.
 pub fn spawn_task(task: impl Future + 'static) {
-    match IoBackend::current() {
-        IoBackend::IoUring => io_uring::spawn_task(task),
-        IoBackend::Epoll => epoll::spawn_task(task),
+    current().tasks.spawn(SchedulingClass::Requests, Box::pin(async { drop(task.await) }));
+}
+
+/// Runs a future as a task of this class. Dropping the result drops the future. Without an
+/// executor, as in a simulation, the caller polls the future itself.
+pub async fn in_class<T: 'static>(
+    class: SchedulingClass,
+    future: impl Future<Output = T> + 'static,
+) -> T {
+    let future = Box::pin(future);
+    match with_current(|executor| executor.tasks.clone()) {
+        Some(tasks) => tasks.spawn_child(class, future).await,
+        None => future.await,
     }
 }
 
-/// Runs `work` on one of this executor's blocking threads.
-pub(crate) fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> impl Future<Output = T> {
-    match IoBackend::current() {
-        IoBackend::IoUring => Either::Left(glommio::executor().spawn_blocking(work)),
-        IoBackend::Epoll => Either::Right(epoll::run_blocking(work)),
+/// Whether the calling task has used up its time slice. Never true without an executor.
+#[must_use]
+pub fn should_yield() -> bool {
+    with_current(EventLoop::is_slice_over).unwrap_or(false)
+}
+
+/// Lets other tasks run if the calling one has used up its time slice.
+pub async fn yield_if_needed() {
+    if should_yield() {
+        futures_lite::future::yield_now().await;
     }
+}
+
+/// A number that differs for each poll of a task; `None` without an executor.
+#[must_use]
+pub fn current_poll() -> Option<u64> {
+    with_current(EventLoop::polls)
 }
 
 /// The total time for which this executor has run tasks.
+#[must_use]
 pub fn busy_time() -> Duration {
-    match IoBackend::current() {
-        IoBackend::IoUring => glommio::executor().executor_stats().total_runtime(),
-        IoBackend::Epoll => epoll::busy_time(),
-    }
+    with_current(EventLoop::busy_time).unwrap_or_default()
 }
 
-/// Whether the executor has polled its sockets, timers and other threads since the last call.
-pub(crate) fn has_polled_events() -> bool {
-    match IoBackend::current() {
-        IoBackend::IoUring => io_uring::has_polled_events(),
-        IoBackend::Epoll => epoll::has_polled_events(),
-    }
+/// Ends at the executor's next [`TIMER_TICK`](crate::env::timers::TIMER_TICK).
+pub(crate) async fn next_tick() {
+    current().next_tick().await;
 }
 
-/// Ends after the executor has next polled its sockets, timers and other threads.
-pub(crate) async fn wait_for_event_poll() {
-    match IoBackend::current() {
-        IoBackend::IoUring => io_uring::wait_for_event_poll().await,
-        IoBackend::Epoll => epoll::wait_for_event_poll().await,
-    }
+/// Runs `work` on one of this executor's blocking threads.
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    current().blocking.run(work).await
 }
 
-/// A timer of the executor. Tasks use [`Timers`](crate::env::timers::Timers), which share one.
-pub(crate) enum Timer {
-    IoUring(glommio::timer::Timer),
-    Epoll(Pin<Box<tokio::time::Sleep>>),
+/// Whether [`run_on_ring`] can be used.
+pub(crate) fn has_ring() -> bool {
+    with_current(|executor| executor.reactor.has_ring()).unwrap_or(false)
 }
 
-impl Timer {
-    pub(crate) fn new(duration: Duration) -> Self {
-        match IoBackend::current() {
-            IoBackend::IoUring => Self::IoUring(glommio::timer::Timer::new(duration)),
-            IoBackend::Epoll => Self::Epoll(Box::pin(tokio::time::sleep(duration))),
-        }
-    }
-
-    pub(crate) fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        match self {
-            Self::IoUring(timer) => timer.poll_unpin(cx).map(drop),
-            Self::Epoll(sleep) => sleep.poll_unpin(cx),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use rustix::thread::sched_getaffinity;
-    use tokio::sync::{mpsc, oneshot};
-
-    #[test]
-    fn an_unavailable_cpu_is_an_error() {
-        for (backend, cpu) in IoBackend::ALL.into_iter().flat_map(|b| [(b, 1000), (b, 100_000)]) {
-            let started = spawn_executor("nowhere", backend, Some(cpu), || async {});
-            assert!(started.is_err(), "{backend:?} on CPU {cpu}");
-        }
-    }
-
-    #[test]
-    fn only_the_executor_is_pinned() {
-        let allowed = sched_getaffinity(None).unwrap();
-        let cpu = (0..).find(|&cpu| allowed.is_set(cpu));
-        for backend in IoBackend::ALL {
-            let thread = spawn_executor("core", backend, cpu, || async {
-                let count = || sched_getaffinity(None).unwrap().count();
-                (count(), run_blocking(count).await)
-            });
-            assert_eq!(thread.unwrap().join().unwrap(), (1, allowed.count()), "{backend:?}");
-        }
-    }
-
-    /// The data path polls channels once and takes `Pending` to mean that they are empty.
-    #[test]
-    #[expect(clippy::disallowed_methods, reason = "tests the function")]
-    fn a_ready_channel_is_never_pending() {
-        async fn receive_many() -> usize {
-            let (sender, mut receiver) = mpsc::channel(1000);
-            (0..1000).for_each(|number| sender.try_send(number).unwrap());
-            std::iter::from_fn(|| receiver.recv().now_or_never()).count()
-        }
-        for backend in IoBackend::ALL {
-            let thread = spawn_executor("core", backend, None, || async {
-                let (sender, in_task) = oneshot::channel();
-                spawn_task(async { sender.send(receive_many().await) });
-                (receive_many().await, in_task.await.unwrap())
-            });
-            assert_eq!(thread.unwrap().join().unwrap(), (1000, 1000), "{backend:?}");
-        }
-    }
-
-    #[test]
-    fn an_event_poll_is_reported_once_and_counts_busy_time() {
-        for backend in IoBackend::ALL {
-            let thread = spawn_executor("core", backend, None, || async {
-                has_polled_events();
-                wait_for_event_poll().await;
-                (has_polled_events(), has_polled_events(), busy_time() > Duration::ZERO)
-            });
-            assert_eq!(thread.unwrap().join().unwrap(), (true, false, true), "{backend:?}");
-        }
-    }
+/// Runs a file operation through io_uring. It goes on if the future is dropped.
+pub(crate) async fn run_on_ring(file: impl AsFd + 'static, operation: FileOperation) -> Completion {
+    let completion = current().reactor.start(Box::new(file), operation);
+    completion.await.expect("the ring outlives all tasks")
 }

@@ -178,16 +178,14 @@ const fn end_reason(error: Option<&ExecError>, exit_code: Option<i32>) -> &'stat
             ExecError::OutOfMemory { .. } => "memory",
             ExecError::Cancelled | ExecError::Abandoned => "cancelled",
             ExecError::MissingBlobs(_) => "missing_inputs",
-            ExecError::Invalid(_)
-            | ExecError::TooLarge(_)
-            | ExecError::NoWorker(_)
-            | ExecError::Unsettled(_) => "invalid",
+            ExecError::Invalid(_) | ExecError::TooLarge(_) | ExecError::NoWorker(_) => "invalid",
             ExecError::InvalidOutput(_) => "outputs",
             ExecError::Store(_) | ExecError::Disk(_) => "store",
             ExecError::Sandbox(_) => "sandbox",
             ExecError::WorkerFailed(_)
             | ExecError::ImageUnavailable(_)
             | ExecError::Overloaded
+            | ExecError::Unsettled(_)
             | ExecError::Draining
             | ExecError::UnknownOperation(_) => "worker",
         },

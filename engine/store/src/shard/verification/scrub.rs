@@ -5,11 +5,11 @@ use crate::{
     blob::{BlobError, BlobLocation, Result},
     shard::{Shard, index::blob_index::INDEX_PARTS},
 };
-use base::digest::Digest;
+use base::{digest::Digest, env::executor::yield_if_needed};
 use std::time::Duration;
 
-/// The pause between two passes, so that a small store is not read all the time.
-const SCRUB_PAUSE: Duration = Duration::from_secs(60);
+/// The shortest time between the starts of two passes, so that an idle node stays idle.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 /// How often the setting is checked while scrubbing is off.
 const SCRUB_ENABLED_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest pause while reading: timers are not more exact than their tick.
@@ -30,8 +30,9 @@ impl Shard {
     /// Reads everything, again and again; never returns.
     pub(crate) async fn scrub(&self) {
         loop {
+            let next_pass = self.env.timers.sleep(SCRUB_INTERVAL);
             if self.scrub_once().await {
-                self.env.timers.sleep(SCRUB_PAUSE).await;
+                next_pass.await;
             } else {
                 // The setting can change.
                 self.env.timers.sleep(SCRUB_ENABLED_CHECK_INTERVAL).await;
@@ -142,6 +143,7 @@ impl<'a> ReadPacer<'a> {
         if let Some(rate) = self.shard.scrub_rate() {
             self.pause(bytes, rate).await;
         }
+        yield_if_needed().await;
     }
 
     /// Pauses for as long as `bytes` take at `rate` bytes a second.

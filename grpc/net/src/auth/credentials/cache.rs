@@ -9,7 +9,7 @@ use ring::{
 };
 use std::{
     collections::{HashMap, VecDeque},
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::SystemTime,
 };
 
@@ -27,6 +27,29 @@ pub(crate) struct CachedVerdict {
     pub(crate) valid_until: Option<SystemTime>,
     /// The generation of credentials that the verdict is based on.
     pub(crate) generation: u64,
+}
+
+impl CachedVerdict {
+    fn is_valid(&self, generation: u64, now: impl FnOnce() -> SystemTime) -> bool {
+        self.generation == generation && self.valid_until.is_none_or(|until| now() < until)
+    }
+}
+
+/// The cached verdict for the requests of one connection that have the same headers. It is an
+/// extension of those requests, and saves them the hash and the lock that all cores share.
+#[derive(Clone, Default)]
+pub struct VerdictMemo(Arc<Mutex<Option<CachedVerdict>>>);
+
+impl VerdictMemo {
+    pub(crate) fn get(&self, generation: u64) -> Option<Result<Caller, AccessDenied>> {
+        let memo = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let valid = memo.as_ref().filter(|cached| cached.is_valid(generation, SystemTime::now));
+        valid.map(|cached| cached.verdict.clone())
+    }
+
+    pub(crate) fn set(&self, cached: Option<CachedVerdict>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = cached;
+    }
 }
 
 pub(crate) struct CredentialCache {
@@ -67,9 +90,7 @@ impl CredentialCache {
     ) -> Option<CachedVerdict> {
         let shard = self.shard(key).lock().unwrap_or_else(PoisonError::into_inner);
         let verdict = shard.verdicts.get(key)?;
-        let is_valid =
-            verdict.generation == generation && verdict.valid_until.is_none_or(|until| now < until);
-        is_valid.then(|| verdict.clone())
+        verdict.is_valid(generation, || now).then(|| verdict.clone())
     }
 
     pub(crate) fn put(&self, key: CredentialKey, verdict: CachedVerdict) {

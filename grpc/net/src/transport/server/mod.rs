@@ -18,7 +18,7 @@ use crate::transport::{
     socket::{ConnectionSocket, RECEIVE_BUFFER_BYTES},
     wrong_port::{GrpcRefusal, refuse_http1},
 };
-use base::env::{buffer_pool::BufferPool, executor, time_slices::in_time_slices, timers::Timers};
+use base::env::{buffer_pool::BufferPool, executor, timers::Timers};
 use futures_util::future::{Either, select};
 use hyper_util::server::conn::auto;
 use std::{cell::Cell, pin::pin, rc::Rc};
@@ -113,7 +113,7 @@ pub async fn serve_connections<G: http2::Service + Clone, H: RequestService>(
 
 /// Runs a task beside the connections of the calling core.
 pub fn spawn_on_core(task: impl Future<Output = ()> + 'static) {
-    executor::spawn_task(in_time_slices(task));
+    executor::spawn_task(task);
 }
 
 /// `None` if the handshake fails, or if the node drains before it ends.

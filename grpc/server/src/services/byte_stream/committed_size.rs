@@ -6,10 +6,7 @@
 //!   (`reapi/bytestreamio/bytestreamio.go`).
 
 use exec::Requester;
-use net::{
-    auth::RequestHead,
-    protocol::{reapi::request_metadata_bytes, resource_name::ResourceName},
-};
+use net::{auth::RequestHead, protocol::resource_name::ResourceName};
 use proto::bytestream::WriteResponse;
 
 /// How a write has ended without an error.
@@ -41,7 +38,7 @@ pub(super) fn write_response(
 /// siso names itself by its CIPD package (`build/siso/linux-amd64`), by its Go module
 /// (`siso go.chromium.org/build/siso`), or `siso` (`version/version.go`).
 fn is_from_siso(head: RequestHead<'_>) -> bool {
-    request_metadata_bytes(head.headers()).is_some_and(|metadata| {
+    head.request_metadata().is_some_and(|metadata| {
         Requester::decode(&metadata).tool.split(['/', ' ']).any(|word| word == "siso")
     })
 }

@@ -24,6 +24,9 @@ use tonic::Status;
 /// The size in an action's digest with which bazel-remote asks for a result by the hash alone.
 const SIZE_NOT_KNOWN: i64 = -1;
 
+/// The message of a miss. It is always the same, so that the reply can be encoded once.
+pub(crate) const NO_RESULT: &str = "no complete result is cached for this action";
+
 /// Fields of an ActionResult.
 const STDOUT_DIGEST: u32 = 6;
 const STDERR_DIGEST: u32 = 8;
@@ -40,6 +43,7 @@ pub(super) struct ResultRequest<'a> {
 pub(super) async fn serve(
     context: &ServiceContext,
     head: RequestHead<'_>,
+    build: Option<&Arc<BuildCalls>>,
     message: &[u8],
 ) -> Result<ReplyMessage, Status> {
     proto::bounded::check::<proto::reapi::GetActionResultRequest>(message)?;
@@ -47,11 +51,10 @@ pub(super) async fn serve(
     let blobs = context.cas_for(head, request.instance, Permission::Read)?;
     let action = find_action(&blobs, &request).await?;
     let found = find_complete_result(context, &blobs, action).await?;
-    if let Some(build) = head.extension::<Arc<BuildCalls>>() {
+    if let Some(build) = build {
         build.count_lookup(action, request.instance, found.is_some());
     }
-    let no_result =
-        || Status::not_found(format!("no complete result is cached for action {action}"));
+    let no_result = || Status::not_found(NO_RESULT);
     let mut result = match found.ok_or_else(no_result)? {
         CompleteResult::Encoded(result) if !has_outputs_to_inline(&result, &request.inline) => {
             return Ok(ReplyMessage::from_encoded(result));

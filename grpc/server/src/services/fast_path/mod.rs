@@ -16,10 +16,15 @@ mod get_capabilities;
 #[cfg(test)]
 mod tests;
 
-use crate::services::{
-    RequestMessages, ServiceContext,
-    byte_stream::{ByteStreamService, NO_MESSAGE, PLAIN_MESSAGE_LIMIT, invalid_message_status},
-    node_cache::{self, NODE_REQUEST_BYTES_MAX},
+pub(super) use get_action_result::NO_RESULT;
+
+use crate::{
+    metrics::BuildCalls,
+    services::{
+        RequestMessages, ServiceContext,
+        byte_stream::{ByteStreamService, NO_MESSAGE, PLAIN_MESSAGE_LIMIT, invalid_message_status},
+        node_cache::{self, NODE_REQUEST_BYTES_MAX},
+    },
 };
 use bytes::Bytes;
 use http::Extensions;
@@ -32,6 +37,7 @@ use net::{
         reply_message::ReplyMessage,
     },
 };
+use std::sync::Arc;
 use tonic::Status;
 
 /// A call with one request message.
@@ -96,6 +102,7 @@ pub(crate) async fn serve(
     byte_stream: &ByteStreamService,
     head: RequestHead<'_>,
     call: FastPathCall,
+    build: Option<&Arc<BuildCalls>>,
     message: &[Bytes],
 ) -> Result<Reply, Status> {
     let (context, env) = (&byte_stream.context, &byte_stream.core.env);
@@ -114,7 +121,7 @@ pub(crate) async fn serve(
             Box::pin(batch_update_blobs::serve(context, head, env, message)).await
         }
         FastPathCall::GetActionResult => {
-            Box::pin(get_action_result::serve(context, head, &whole())).await
+            Box::pin(get_action_result::serve(context, head, build, &whole())).await
         }
         FastPathCall::GetCapabilities => get_capabilities::serve(context, head, &whole()),
         FastPathCall::FindBlobs => Box::pin(node_cache::find_blobs(context, head, whole())).await,
@@ -138,14 +145,15 @@ pub(crate) async fn serve_received(
     byte_stream: &ByteStreamService,
     head: RequestHead<'_>,
     call: FastPathCall,
+    build: Option<&Arc<BuildCalls>>,
     body: Bytes,
 ) -> Result<Reply, Status> {
     if let Some(message) = single_message(&body)
         && message.len() <= call.message_limit(&byte_stream.context).bytes()
     {
-        return serve(byte_stream, head, call, &[message]).await;
+        return serve(byte_stream, head, call, build, &[message]).await;
     }
-    Box::pin(serve_messages(byte_stream, head, call, Either::Right(Full::new(body)))).await
+    Box::pin(serve_messages(byte_stream, head, call, build, Either::Right(Full::new(body)))).await
 }
 
 /// Receives the messages of a call and serves it.
@@ -153,6 +161,7 @@ pub(crate) async fn serve_messages(
     byte_stream: &ByteStreamService,
     head: RequestHead<'_>,
     call: FastPathCall,
+    build: Option<&Arc<BuildCalls>>,
     body: RequestMessages,
 ) -> Result<Reply, Status> {
     let limit = call.message_limit(&byte_stream.context);
@@ -166,7 +175,7 @@ pub(crate) async fn serve_messages(
     let first = reader.next().await?.ok_or_else(no_message)?;
     // A client that goes on sending is not answered before it stops.
     while reader.next().await?.is_some() {}
-    serve(byte_stream, head, call, &first.into_pieces()).await
+    serve(byte_stream, head, call, build, &first.into_pieces()).await
 }
 
 /// The rest of a request that has arrived.

@@ -1,0 +1,74 @@
+//! A connected TCP or Unix socket on a data core. It sends and receives with plain system calls,
+//! so an idle connection holds no buffer; the reactor only reports readiness.
+
+use crate::env::executor::{
+    current,
+    reactor::{Interest, Registration},
+};
+use rustix::{
+    io::Errno,
+    net::{RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown, recv, sendmsg, shutdown},
+};
+use std::{
+    io::{self, IoSlice},
+    os::fd::OwnedFd,
+    task::{Context, Poll, ready},
+};
+
+/// A stream socket of the calling thread's executor.
+pub struct CoreStream(Registration);
+
+impl CoreStream {
+    /// Registers a connected socket.
+    ///
+    /// # Errors
+    /// As epoll_ctl(2).
+    pub fn new(socket: OwnedFd) -> io::Result<Self> {
+        current().reactor.register(socket, Interest::Write).map(Self)
+    }
+
+    /// Receives bytes; none if the peer has closed its side.
+    pub fn poll_read(&mut self, cx: &Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
+        let receive = || recv(&self.0, &mut *into, RecvFlags::DONTWAIT).map(|(count, _)| count);
+        let count = ready!(self.poll_call(Interest::Read, cx, receive))?;
+        if 0 < count && count < into.len() {
+            self.0.note_short_read();
+        }
+        Poll::Ready(Ok(count))
+    }
+
+    /// Sends as many bytes as the kernel takes.
+    pub fn poll_write(
+        &mut self,
+        cx: &Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        let send = || sendmsg(&self.0, slices, &mut SendAncillaryBuffer::default(), flags);
+        self.poll_call(Interest::Write, cx, send)
+    }
+
+    /// Shuts down the sending side.
+    ///
+    /// # Errors
+    /// As shutdown(2).
+    pub fn close_write(&mut self) -> io::Result<()> {
+        Ok(shutdown(&self.0, Shutdown::Write)?)
+    }
+
+    fn poll_call(
+        &self,
+        interest: Interest,
+        cx: &Context<'_>,
+        mut call: impl FnMut() -> rustix::io::Result<usize>,
+    ) -> Poll<io::Result<usize>> {
+        loop {
+            ready!(self.0.poll_ready(interest, cx.waker()));
+            match call() {
+                Err(Errno::AGAIN) => self.0.clear_ready(interest),
+                Err(Errno::INTR) => {}
+                result => return Poll::Ready(Ok(result?)),
+            }
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Tests of the executor with real threads and sockets, on both backends.
+
+use super::*;
+use futures_lite::future::{poll_once, yield_now};
+use futures_util::future::{join, join_all, select};
+use rustix::thread::sched_getaffinity;
+use std::{
+    cell::Cell,
+    future::{pending, poll_fn},
+    io::{IoSlice, Read, Write},
+    os::unix::net::UnixStream,
+    pin::pin,
+};
+use tokio::sync::oneshot;
+
+fn on_each_backend(test: impl AsyncFnOnce() + Copy + Send + 'static) {
+    for backend in IoBackend::ALL {
+        spawn_executor("core", backend, None, async move || test().await).unwrap().join().unwrap();
+    }
+}
+
+fn socket_pair() -> (CoreStream, UnixStream) {
+    let (own, peer) = UnixStream::pair().unwrap();
+    (CoreStream::new(own.into()).unwrap(), peer)
+}
+
+async fn read(stream: &mut CoreStream) -> Vec<u8> {
+    let mut buffer = vec![0; 4096];
+    let count = poll_fn(|cx| stream.poll_read(cx, &mut buffer)).await.unwrap();
+    buffer[..count].to_vec()
+}
+
+async fn always_have_more_to_do() {
+    loop {
+        yield_now().await;
+    }
+}
+
+#[test]
+fn an_unavailable_cpu_is_an_error() {
+    for (backend, cpu) in IoBackend::ALL.into_iter().flat_map(|b| [(b, 1000), (b, 100_000)]) {
+        let started = spawn_executor("nowhere", backend, Some(cpu), || async {});
+        assert!(started.is_err(), "{backend:?} on CPU {cpu}");
+    }
+}
+
+#[test]
+fn only_the_executor_is_pinned() {
+    let allowed = sched_getaffinity(None).unwrap();
+    let cpu = (0..).find(|&cpu| allowed.is_set(cpu));
+    for backend in IoBackend::ALL {
+        let thread = spawn_executor("core", backend, cpu, || async {
+            let count = || sched_getaffinity(None).unwrap().count();
+            (count(), run_blocking(count).await)
+        });
+        assert_eq!(thread.unwrap().join().unwrap(), (1, allowed.count()), "{backend:?}");
+    }
+}
+
+#[test]
+fn ticks_sockets_and_threads_are_served_beside_a_task_that_is_always_ready() {
+    on_each_backend(async || {
+        let (mut stream, mut peer) = socket_pair();
+        let work = async {
+            next_tick().await;
+            let sent = run_blocking(move || peer.write_all(b"hello").unwrap());
+            assert_eq!(join(read(&mut stream), sent).await.0, b"hello");
+        };
+        let greedy = in_class(SchedulingClass::Requests, always_have_more_to_do());
+        select(pin!(work), pin!(greedy)).await;
+        assert!(busy_time() > Duration::ZERO);
+    });
+}
+
+#[test]
+fn a_time_slice_ends_and_the_next_poll_has_another_number() {
+    assert_eq!((should_yield(), current_poll()), (false, None));
+    on_each_backend(async || {
+        let poll = current_poll();
+        while !should_yield() {}
+        assert_eq!(current_poll(), poll);
+        yield_now().await;
+        assert!(current_poll() > poll);
+    });
+}
+
+#[test]
+fn a_child_task_returns_its_output_and_is_dropped_with_its_future() {
+    on_each_backend(async || {
+        assert_eq!(in_class(SchedulingClass::Scrubbing, async { 7 }).await, 7);
+        let (held, has_run) = (Rc::new(()), Rc::new(Cell::new(false)));
+        let (in_child, runs) = (held.clone(), has_run.clone());
+        let mut child = Box::pin(in_class(SchedulingClass::Eviction, async move {
+            runs.set(true);
+            pending::<()>().await;
+            drop(in_child);
+        }));
+        while !has_run.get() {
+            assert_eq!(poll_once(child.as_mut()).await, None);
+            yield_now().await;
+        }
+        drop(child);
+        assert_eq!(Rc::strong_count(&held), 1);
+    });
+    assert_eq!(futures_lite::future::block_on(in_class(SchedulingClass::Uploads, async { 7 })), 7);
+}
+
+#[test]
+#[expect(clippy::disallowed_methods, reason = "tests the function")]
+fn unfinished_tasks_are_dropped_with_the_executor() {
+    for backend in IoBackend::ALL {
+        let (sender, mut receiver) = oneshot::channel::<()>();
+        let main = async || spawn_task(async { (pending::<()>().await, drop(sender)) });
+        spawn_executor("core", backend, None, main).unwrap().join().unwrap();
+        assert_eq!(receiver.try_recv(), Err(oneshot::error::TryRecvError::Closed));
+    }
+}
+
+/// A lost wakeup would not hang this test, because each tick ends a sleep. But there are too many
+/// round trips for that to go unnoticed.
+#[test]
+fn executors_and_plain_threads_wake_each_other() {
+    const ROUND_TRIPS: u32 = 20_000;
+    for backend in IoBackend::ALL {
+        let (to_echo, echo_inbox) = async_channel::bounded::<(u32, oneshot::Sender<u32>)>(4);
+        let echo = spawn_executor("echo", backend, None, async move || {
+            while let Ok((number, reply)) = echo_inbox.recv().await {
+                reply.send(number).unwrap();
+            }
+        });
+        let call = async move |to_echo: async_channel::Sender<_>| {
+            for number in 0..ROUND_TRIPS {
+                let (reply, echoed) = oneshot::channel();
+                to_echo.send((number, reply)).await.unwrap();
+                assert_eq!(echoed.await, Ok(number));
+            }
+        };
+        let from_core = to_echo.clone();
+        let core = spawn_executor("core", backend, None, async move || call(from_core).await);
+        futures_lite::future::block_on(call(to_echo));
+        core.unwrap().join().unwrap();
+        echo.unwrap().join().unwrap();
+    }
+}
+
+#[test]
+fn a_large_stream_arrives_whole_with_backpressure() {
+    on_each_backend(async || {
+        let (mut sender, peer) = socket_pair();
+        let mut receiver = CoreStream::new(peer.into()).unwrap();
+        let sent: Vec<u8> = (0..3_000_000_u32).map(|at| (at % 251) as u8).collect();
+        let send = async {
+            let mut rest = &sent[..];
+            while !rest.is_empty() {
+                let slices = [IoSlice::new(rest)];
+                rest = &rest[poll_fn(|cx| sender.poll_write(cx, &slices)).await.unwrap()..];
+            }
+            sender.close_write().unwrap();
+        };
+        let receive = async {
+            let mut received = Vec::new();
+            while let piece = read(&mut receiver).await
+                && !piece.is_empty()
+            {
+                received.extend(piece);
+            }
+            received
+        };
+        assert!(join(send, receive).await.1 == sent);
+    });
+}
+
+#[test]
+fn an_end_that_arrives_with_the_last_bytes_is_seen() {
+    on_each_backend(async || {
+        let (mut stream, mut peer) = socket_pair();
+        assert_eq!(poll_once(read(&mut stream)).await, None);
+        peer.write_all(b"last").unwrap();
+        drop(peer);
+        assert_eq!(read(&mut stream).await, b"last");
+        assert_eq!(read(&mut stream).await, b"");
+    });
+}
+
+#[test]
+fn streams_that_are_dropped_while_they_wait_are_closed() {
+    on_each_backend(async || {
+        let closed = (0..20).map(async |round| {
+            let (mut stream, mut peer) = socket_pair();
+            assert_eq!(poll_once(read(&mut stream)).await, None);
+            // Some polls have reached the kernel by then, and some have not.
+            if round % 2 == 0 {
+                next_tick().await;
+            }
+            drop(stream);
+            run_blocking(move || peer.read(&mut [0]).unwrap()).await
+        });
+        assert_eq!(join_all(closed).await, [0; 20]);
+    });
+}

@@ -1,0 +1,206 @@
+//! A safe interface to one io_uring instance, for the thread that created it.
+//!
+//! The kernel uses an operation's buffer until it completes, even if the caller has lost interest.
+//! So the [`Ring`] owns the buffer and the file, and returns the buffer with the completion.
+
+#![expect(unsafe_code, reason = "the kernel gets pointers to buffers")]
+
+use io_uring::{EnterFlags, IoUring, opcode, squeue::Entry, types};
+use slab::Slab;
+use std::{
+    collections::VecDeque,
+    io::{self, ErrorKind},
+    marker::PhantomData,
+    os::fd::{AsFd, AsRawFd, BorrowedFd},
+};
+
+/// Entries of the submission queue. Both queues together lock 104 KiB of memory.
+const ENTRIES: u32 = 1024;
+/// The user data of cancellations, whose completions are ignored.
+const CANCELLATION: u64 = u64::MAX;
+
+/// What to do with a file.
+#[derive(Debug)]
+pub enum FileOperation {
+    /// pread(2) into the whole buffer.
+    Read {
+        /// Its length is that of the read.
+        buffer: Vec<u8>,
+        /// In the file.
+        position: u64,
+    },
+    /// pwrite(2).
+    Write {
+        /// The bytes to write.
+        buffer: Vec<u8>,
+        /// In the file.
+        position: u64,
+    },
+    /// fdatasync(2).
+    SyncData,
+}
+
+/// The end of an operation.
+#[derive(Debug)]
+pub struct Completion {
+    /// What the equivalent system call returns; for a poll, the events.
+    pub result: io::Result<usize>,
+    /// The buffer of a read or a write.
+    pub buffer: Vec<u8>,
+}
+
+/// Names a poll until it completes.
+#[derive(Clone, Copy, Debug)]
+pub struct PollId(u64);
+
+struct InFlight<T> {
+    token: T,
+    buffer: Vec<u8>,
+    /// Keeps the descriptor from being reused before the kernel has looked it up.
+    _file: Option<Box<dyn AsFd>>,
+}
+
+/// An io_uring instance. Each operation carries a token of type `T` to its completion.
+pub struct Ring<T> {
+    ring: IoUring,
+    in_flight: Slab<InFlight<T>>,
+    /// Entries that are not in the submission queue yet: at most two for each operation.
+    queued: VecDeque<Entry>,
+    /// The upper half of the user data. It keeps a late cancellation from hitting the next
+    /// operation with the same key.
+    sequence: u32,
+    /// Whether the kernel signals pending completions in the ring's flags.
+    has_work_flag: bool,
+    _single_thread: PhantomData<*const ()>,
+}
+
+impl<T> Ring<T> {
+    /// From Linux 6.1, the kernel posts completions only within [`Self::enter`], and does not
+    /// interrupt the thread for them.
+    ///
+    /// # Errors
+    /// As io_uring_setup(2).
+    pub fn new() -> io::Result<Self> {
+        let mut builder = IoUring::builder();
+        builder.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag();
+        match builder.build(ENTRIES) {
+            Err(error) if error.kind() == ErrorKind::InvalidInput => Self::for_old_kernels(),
+            ring => Ok(Self::with_ring(ring?, true)),
+        }
+    }
+
+    fn for_old_kernels() -> io::Result<Self> {
+        Ok(Self::with_ring(IoUring::new(ENTRIES)?, false))
+    }
+
+    fn with_ring(ring: IoUring, has_work_flag: bool) -> Self {
+        let (in_flight, queued) = Default::default();
+        Self { ring, in_flight, queued, sequence: 0, has_work_flag, _single_thread: PhantomData }
+    }
+
+    /// Waits once for the `events` of poll(2). The file stays open until then, so cancel the poll
+    /// when you close the descriptor.
+    pub fn poll(&mut self, descriptor: BorrowedFd<'_>, events: u32, token: T) -> PollId {
+        let entry = opcode::PollAdd::new(types::Fd(descriptor.as_raw_fd()), events).build();
+        PollId(self.queue(entry, InFlight { token, buffer: Vec::new(), _file: None }))
+    }
+
+    /// Makes a poll complete soon.
+    pub fn cancel(&mut self, poll: PollId) {
+        self.queued.push_back(opcode::PollRemove::new(poll.0).build().user_data(CANCELLATION));
+    }
+
+    /// Starts an operation on a file at the next [`Self::enter`].
+    pub fn start(&mut self, file: Box<dyn AsFd>, operation: FileOperation, token: T) {
+        let descriptor = types::Fd(file.as_fd().as_raw_fd());
+        let length = |buffer: &[u8]| u32::try_from(buffer.len()).unwrap_or(u32::MAX);
+        let (entry, buffer) = match operation {
+            FileOperation::Read { mut buffer, position } => {
+                let length = length(&buffer);
+                let read = opcode::Read::new(descriptor, buffer.as_mut_ptr(), length);
+                (read.offset(position).build(), buffer)
+            }
+            FileOperation::Write { buffer, position } => {
+                let length = length(&buffer);
+                let write = opcode::Write::new(descriptor, buffer.as_ptr(), length);
+                (write.offset(position).build(), buffer)
+            }
+            FileOperation::SyncData => {
+                let sync = opcode::Fsync::new(descriptor).flags(types::FsyncFlags::DATASYNC);
+                (sync.build(), Vec::new())
+            }
+        };
+        self.queue(entry, InFlight { token, buffer, _file: Some(file) });
+    }
+
+    /// Returns the user data of the operation.
+    fn queue(&mut self, entry: Entry, operation: InFlight<T>) -> u64 {
+        let key = u32::try_from(self.in_flight.insert(operation)).expect("memory limits them");
+        self.sequence = self.sequence.wrapping_add(1);
+        let user_data = u64::from(self.sequence) << 32 | u64::from(key);
+        self.queued.push_back(entry.user_data(user_data));
+        user_data
+    }
+
+    /// Submits the queued operations and passes all completions to `complete`, with at most one
+    /// system call. With `may_sleep` it waits for a completion or a signal.
+    ///
+    /// # Errors
+    /// As io_uring_enter(2), except for the errors after which the next call can succeed.
+    pub fn enter(
+        &mut self,
+        may_sleep: bool,
+        mut complete: impl FnMut(T, Completion),
+    ) -> io::Result<()> {
+        self.submit(may_sleep)?;
+        for entry in self.ring.completion().filter(|entry| entry.user_data() != CANCELLATION) {
+            let InFlight { token, buffer, .. } =
+                self.in_flight.remove(entry.user_data() as u32 as usize);
+            let result = usize::try_from(entry.result());
+            let result = result.map_err(|_| io::Error::from_raw_os_error(-entry.result()));
+            complete(token, Completion { result, buffer });
+        }
+        Ok(())
+    }
+
+    fn submit(&mut self, may_sleep: bool) -> io::Result<()> {
+        let mut submissions = self.ring.submission();
+        while let Some(entry) = self.queued.front() {
+            // SAFETY: an entry points only into the heap allocation of its operation's buffer.
+            // Nothing touches or frees that before the completion, and `drop` leaks it.
+            if unsafe { submissions.push(entry) }.is_err() {
+                break;
+            }
+            self.queued.pop_front();
+        }
+        let has_work = !self.has_work_flag || submissions.taskrun() || submissions.cq_overflow();
+        let (count, wanted) = (submissions.len() as u32, may_sleep && self.queued.is_empty());
+        drop(submissions);
+        if count == 0 && !wanted && !has_work {
+            return Ok(());
+        }
+        let flags = EnterFlags::GETEVENTS.bits();
+        // SAFETY: these flags take no argument, and the submission queue has `count` entries.
+        match unsafe { self.ring.submitter().enter::<()>(count, wanted.into(), flags, None) } {
+            Err(error) if !is_transient(&error) => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn is_transient(error: &io::Error) -> bool {
+    use ErrorKind::{Interrupted, OutOfMemory, ResourceBusy, WouldBlock};
+    matches!(error.kind(), Interrupted | OutOfMemory | ResourceBusy | WouldBlock)
+}
+
+impl<T> Drop for Ring<T> {
+    /// Does not wait for the disk, which may hang.
+    fn drop(&mut self) {
+        // Cancelled polls close their sockets now; the kernel tears the ring down only later.
+        drop(self.enter(false, |_, _| {}));
+        self.in_flight.drain().for_each(|operation| std::mem::forget(operation.buffer));
+    }
+}
+
+#[cfg(test)]
+mod tests;

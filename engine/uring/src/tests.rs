@@ -1,0 +1,86 @@
+//! Tests of the ring on real files and sockets, with and without the flags of Linux 6.1.
+
+use super::*;
+use std::{
+    fs::File,
+    io::{Read, Write},
+    os::unix::net::UnixStream,
+    sync::Arc,
+};
+
+const POLLIN: u32 = 1;
+
+fn rings() -> [Ring<usize>; 2] {
+    [Ring::new().unwrap(), Ring::for_old_kernels().unwrap()]
+}
+
+fn wait_for(ring: &mut Ring<usize>, count: usize) -> Vec<(usize, Completion)> {
+    let mut completed = Vec::new();
+    while completed.len() < count {
+        ring.enter(true, |token, completion| completed.push((token, completion))).unwrap();
+    }
+    completed
+}
+
+fn run(ring: &mut Ring<usize>, file: &Arc<File>, operation: FileOperation) -> Completion {
+    ring.start(Box::new(file.clone()), operation, 0);
+    wait_for(ring, 1).remove(0).1
+}
+
+#[test]
+fn written_bytes_are_read_back_and_errors_return_the_buffer() {
+    for mut ring in rings() {
+        let file = Arc::new(tempfile::tempfile().unwrap());
+        let write = FileOperation::Write { buffer: b"hello".to_vec(), position: 2 };
+        assert_eq!(run(&mut ring, &file, write).result.unwrap(), 5);
+        assert_eq!(run(&mut ring, &file, FileOperation::SyncData).result.unwrap(), 0);
+        let read = run(&mut ring, &file, FileOperation::Read { buffer: vec![9; 6], position: 3 });
+        assert_eq!((read.result.unwrap(), &read.buffer[..]), (4, &b"ello\x09\x09"[..]));
+        let read_only = Arc::new(File::open("/dev/null").unwrap());
+        let write = FileOperation::Write { buffer: b"kept".to_vec(), position: 0 };
+        let refused = run(&mut ring, &read_only, write);
+        assert!(refused.result.is_err() && refused.buffer == b"kept");
+    }
+}
+
+#[test]
+fn more_operations_than_the_queues_hold_complete_once_each() {
+    for mut ring in rings() {
+        let (socket, mut peer) = UnixStream::pair().unwrap();
+        let count = 5 * ENTRIES as usize;
+        (0..count).for_each(|token| _ = ring.poll(socket.as_fd(), POLLIN, token));
+        (0..5).for_each(|_| ring.enter(false, |_, _| panic!("nothing has arrived")).unwrap());
+        peer.write_all(b"x").unwrap();
+        let mut tokens: Vec<_> = wait_for(&mut ring, count).iter().map(|done| done.0).collect();
+        tokens.sort_unstable();
+        assert!(tokens.into_iter().eq(0..count));
+    }
+}
+
+#[test]
+fn a_cancelled_poll_releases_its_socket() {
+    for mut ring in rings() {
+        let (socket, mut peer) = UnixStream::pair().unwrap();
+        let poll = ring.poll(socket.as_fd(), POLLIN, 1);
+        ring.enter(false, |_, _| panic!("nothing has arrived")).unwrap();
+        ring.cancel(poll);
+        drop(socket);
+        assert!(wait_for(&mut ring, 1)[0].1.result.is_err());
+        assert_eq!(peer.read(&mut [0]).unwrap(), 0);
+    }
+}
+
+#[test]
+fn a_late_cancellation_does_not_hit_the_next_poll() {
+    for mut ring in rings() {
+        let (socket, mut peer) = UnixStream::pair().unwrap();
+        peer.write_all(b"x").unwrap();
+        let completed = ring.poll(socket.as_fd(), POLLIN, 1);
+        wait_for(&mut ring, 1);
+        ring.poll(peer.as_fd(), POLLIN, 2);
+        ring.cancel(completed);
+        ring.enter(false, |_, _| panic!("nothing has arrived")).unwrap();
+        (&socket).write_all(b"y").unwrap();
+        assert!(wait_for(&mut ring, 1)[0].1.result.is_ok());
+    }
+}
