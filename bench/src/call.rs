@@ -1,15 +1,20 @@
 //! One request and the check of its reply. The time of the request is measured, the time of the
 //! check is not.
 
-use std::process::{Command, ExitStatus};
+use std::{
+    process::{Command, ExitStatus},
+    rc::Rc,
+};
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use prost::Message;
 use proto::{bytestream, longrunning, reapi};
 
 use crate::{
-    grpc_client::{GrpcClient, RpcMethod, UploadFrame},
+    grpc_client::{GrpcClient, RpcMethod, UploadFrame, is_not_found},
+    operations::PreparedRequest,
     payload::{digest_of, digest_of_pieces},
 };
 
@@ -23,6 +28,10 @@ pub(crate) enum RpcCall {
     Write(Vec<UploadFrame>),
     /// Execution.Execute, until its operation is done.
     Execute(Bytes),
+    /// GetActionResult, which has to end with NOT_FOUND.
+    Miss(Bytes),
+    /// The requests of one action, in steps. Those of a step are sent concurrently.
+    Action(Vec<Vec<Rc<PreparedRequest>>>),
     /// No call: the program is started on this machine.
     LocalProgram(&'static str),
 }
@@ -33,6 +42,8 @@ pub(crate) enum RpcReply {
     Message(Bytes),
     /// The reply of ByteStream.Read: its length, and its bytes if they are to be checked.
     Stream { len: u64, pieces: Vec<Bytes> },
+    /// All replies were checked already, and had this many bytes of payload.
+    Checked(u64),
     /// The exit status of the program.
     ProgramExit(ExitStatus),
 }
@@ -52,11 +63,34 @@ impl RpcCall {
             Self::Execute(message) => {
                 Ok(RpcReply::Message(execute(client, message.clone()).await?))
             }
+            Self::Miss(message) => {
+                match client.unary(RpcMethod::GetActionResult, message.clone()).await {
+                    Err(error) if is_not_found(&error) => Ok(RpcReply::Checked(0)),
+                    Err(error) => Err(error),
+                    Ok(_) => bail!("GetActionResult returned a result for an unknown action"),
+                }
+            }
+            Self::Action(steps) => Box::pin(run_steps(&client.for_action(), steps, keep)).await,
             Self::LocalProgram(program) => {
                 Ok(RpcReply::ProgramExit(Command::new(program).status()?))
             }
         }
     }
+}
+
+async fn run_steps(
+    client: &GrpcClient,
+    steps: &[Vec<Rc<PreparedRequest>>],
+    deep: bool,
+) -> Result<RpcReply> {
+    let mut bytes = 0;
+    for step in steps {
+        let run = async |request: &Rc<PreparedRequest>| {
+            request.check(request.call.run(client, deep).await?, deep)
+        };
+        bytes += try_join_all(step.iter().map(run)).await?.into_iter().sum::<u64>();
+    }
+    Ok(RpcReply::Checked(bytes))
 }
 
 async fn read_stream(client: &GrpcClient, message: Bytes, keep: bool) -> Result<RpcReply> {
@@ -107,6 +141,8 @@ pub(crate) enum ExpectedReply {
     ExecutedRemotely,
     /// The program was started on this machine and exited with 0.
     ExecutedLocally,
+    /// The call checks its replies itself.
+    Checked,
 }
 
 impl ExpectedReply {
@@ -122,7 +158,8 @@ impl ExpectedReply {
             | Self::ExecutedRemotely
             | Self::Stream(_)
             | Self::CompressedStream(_)
-            | Self::ExecutedLocally => false,
+            | Self::ExecutedLocally
+            | Self::Checked => false,
         }
     }
 
@@ -140,15 +177,16 @@ impl ExpectedReply {
                 }
                 return Ok(len);
             }
+            (Self::Checked, RpcReply::Checked(bytes)) => return Ok(bytes),
             (Self::ExecutedLocally, RpcReply::ProgramExit(status)) => {
                 ensure!(status.success(), "the command exited with status {status}");
                 return Ok(0);
             }
             (
-                Self::Stream(_) | Self::CompressedStream(_) | Self::ExecutedLocally,
+                Self::Stream(_) | Self::CompressedStream(_) | Self::ExecutedLocally | Self::Checked,
                 RpcReply::Message(_),
             )
-            | (_, RpcReply::Stream { .. } | RpcReply::ProgramExit(_)) => {
+            | (_, RpcReply::Stream { .. } | RpcReply::ProgramExit(_) | RpcReply::Checked(_)) => {
                 bail!("unexpected response type")
             }
             (_, RpcReply::Message(message)) => message,
@@ -170,7 +208,8 @@ impl ExpectedReply {
                 ensure!(got == *count, "GetActionResult returned {got} of {count} output files");
             }
             Self::ExecutedRemotely => check_execution(message)?,
-            Self::Stream(_) | Self::CompressedStream(_) | Self::ExecutedLocally => {}
+            Self::Stream(_) | Self::CompressedStream(_) | Self::ExecutedLocally | Self::Checked => {
+            }
         }
         Ok(0)
     }

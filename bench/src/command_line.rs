@@ -5,14 +5,17 @@ use std::{fs, path::PathBuf, process::ExitCode, rc::Rc};
 
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand};
-use tonic::metadata::MetadataMap;
+use tonic::{
+    metadata::MetadataMap,
+    transport::{Certificate, ClientTlsConfig},
+};
 
 use crate::{
     cluster,
     comparison::{ComparisonPlan, NamedServer, compare, options::ComparisonOptions, split_name},
     fairness, farm,
-    grpc_client::plain_endpoint,
-    inputs, large_blobs, monorepo, outputs,
+    grpc_client::{endpoint, plain_endpoint},
+    inputs, large_blobs, latency, monorepo, outputs,
     rows::{ROWS, unit_name},
     single_measurement::Server,
     upstream,
@@ -30,6 +33,8 @@ struct CommandLine {
 enum BenchCommand {
     /// Runs the rows in turn, round after round, and prints a Markdown table of medians.
     Table(TableOptions),
+    /// Measures latency at 10, 50 and 80 % of each server's capacity.
+    Latency(LatencyOptions),
     /// Lists the rows and their loads.
     Rows,
     /// Compares reads through a node with reads from its upstream, and prints ratios.
@@ -56,17 +61,41 @@ enum BenchCommand {
     Fairness(fairness::FairnessOptions),
 }
 
+/// The servers of a comparison.
 #[derive(Args)]
-struct TableOptions {
+struct ServerOptions {
     /// Servers, as [NAME=]HOST:PORT; several are measured in turn, row by row.
     #[arg(required = true, value_name = "SERVER")]
     servers: Vec<String>,
-    /// Length of one round of one row, in seconds.
-    #[arg(long, default_value_t = 5.0)]
-    seconds: f64,
     /// Instance name.
     #[arg(long, default_value = "")]
     instance: String,
+    /// Use TLS, and trust the certificate authority in this PEM file.
+    #[arg(long, value_name = "FILE")]
+    tls_ca: Option<PathBuf>,
+    /// Send the bearer token in this file with each call.
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+}
+
+#[derive(Args)]
+struct LatencyOptions {
+    #[command(flatten)]
+    servers: ServerOptions,
+    /// Length of one round at one rate, in seconds.
+    #[arg(long, default_value_t = 1.0)]
+    seconds: f64,
+    #[command(flatten)]
+    comparison: ComparisonOptions,
+}
+
+#[derive(Args)]
+struct TableOptions {
+    #[command(flatten)]
+    servers: ServerOptions,
+    /// Length of one round of one row, in seconds.
+    #[arg(long, default_value_t = 5.0)]
+    seconds: f64,
     /// Print one line per row, with the servers' CPU times side by side and the lower bound.
     #[arg(long)]
     side_by_side: bool,
@@ -87,6 +116,10 @@ pub fn run() -> ExitCode {
             Ok(true)
         }
         BenchCommand::Table(options) => run_single_threaded(run_table(&options)),
+        BenchCommand::Latency(LatencyOptions { servers, seconds, comparison }) => {
+            let measure = async { latency::run(servers.named()?, &comparison, seconds).await };
+            run_single_threaded(measure).map(|()| true)
+        }
         BenchCommand::Tiers(options) => run_single_threaded(upstream::run(&options)).map(|()| true),
         BenchCommand::Cluster(options) => {
             run_single_threaded(cluster::run_rows(&options)).map(|()| true)
@@ -142,9 +175,8 @@ fn print_rows() {
 
 /// Runs the selected rows and prints the report; false if a row failed.
 async fn run_table(options: &TableOptions) -> Result<bool> {
-    let servers = options.servers.iter().map(|text| server(text, &options.instance));
     let plan = ComparisonPlan {
-        servers: servers.collect::<Result<_>>()?,
+        servers: options.servers.named()?,
         default_rows: &["all"],
         seconds: Some(options.seconds),
         time_max: None,
@@ -161,16 +193,30 @@ async fn run_table(options: &TableOptions) -> Result<bool> {
     Ok(comparison.is_complete())
 }
 
-/// A server without TLS and without headers.
-fn server(text: &str, instance: &str) -> Result<NamedServer> {
-    let (name, address) = split_name(text);
-    let server = Server {
-        endpoint: plain_endpoint(address)?,
-        headers: MetadataMap::new(),
-        instance: instance.to_owned(),
-        uploaded: Rc::default(),
-    };
-    Ok(NamedServer { name: name.unwrap_or(address).to_owned(), server })
+impl ServerOptions {
+    fn named(&self) -> Result<Vec<NamedServer>> {
+        let read = |path: &PathBuf| {
+            fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))
+        };
+        let authority = self.tls_ca.as_ref().map(read).transpose()?.map(Certificate::from_pem);
+        let mut headers = MetadataMap::new();
+        if let Some(token) = self.token_file.as_ref().map(read).transpose()? {
+            let value = format!("Bearer {}", token.trim()).parse();
+            headers.insert("authorization", value.context("the token is not one line of ASCII")?);
+        }
+        let named = |text: &String| {
+            let (name, address) = split_name(text);
+            let endpoint = match authority.clone() {
+                Some(authority) => endpoint("https", address)?
+                    .tls_config(ClientTlsConfig::new().ca_certificate(authority))?,
+                None => plain_endpoint(address)?,
+            };
+            let (headers, instance) = (headers.clone(), self.instance.clone());
+            let server = Server { endpoint, headers, instance, uploaded: Rc::default() };
+            Ok(NamedServer { name: name.unwrap_or(address).to_owned(), server })
+        };
+        self.servers.iter().map(named).collect()
+    }
 }
 
 #[cfg(test)]
@@ -187,9 +233,9 @@ mod tests {
         else {
             panic!("another command")
         };
-        assert_eq!((options.seconds, options.instance.as_str()), (0.5, "i"));
+        assert_eq!((options.seconds, options.servers.instance.as_str()), (0.5, "i"));
         assert_eq!(options.json, Some(PathBuf::from("file")));
-        let names = options.servers.iter().map(|text| server(text, "i").unwrap().name);
+        let names = options.servers.named().unwrap().into_iter().map(|server| server.name);
         assert_eq!(names.collect::<Vec<_>>(), ["a", "h:2"]);
         assert!(CommandLine::try_parse_from(["reapi-load", "table"]).is_err());
     }

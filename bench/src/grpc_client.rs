@@ -1,7 +1,7 @@
 //! A gRPC client that sends encoded messages and returns encoded replies, after a check of the
 //! status.
 
-use std::{cell::RefCell, collections::VecDeque, fmt, rc::Rc, time::Duration};
+use std::{cell::RefCell, collections::VecDeque, fmt, rc::Rc, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use bytes::{Buf, BufMut, Bytes};
@@ -9,12 +9,15 @@ use tonic::{
     Code, Extensions, Request, Status, Streaming,
     client::Grpc,
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
-    codegen::http::uri::PathAndQuery,
+    codegen::http::{HeaderValue, uri::PathAndQuery},
     metadata::{KeyAndValueRef, MetadataMap},
     transport::{Channel, Endpoint},
 };
 
-use crate::http2::{Call, Http2Connection};
+use crate::{
+    build_headers::{CallHeaders, Invocation, METADATA_HEADER, TIMEOUT_HEADER},
+    http2::{Call, CallSpacing, Http2Connection},
+};
 
 /// A message up to this length is copied behind its prefix, which is cheaper than a piece of its
 /// own.
@@ -27,6 +30,9 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 const MESSAGE_LEN_MAX: usize = 64 << 20;
 /// Timeout of a connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An upload with more messages has no deadline: on a busy server it may take minutes.
+const TIMED_MESSAGES_MAX: usize = 64;
 
 /// The RPC methods that are measured or needed to prepare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,7 +97,12 @@ impl From<Bytes> for UploadFrame {
 
 /// A server at `address`, HOST:PORT, without TLS.
 pub(crate) fn plain_endpoint(address: &str) -> Result<Endpoint> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+    endpoint("http", address)
+}
+
+/// A server at `address`, HOST:PORT. The scheme is `http` or `https`.
+pub(crate) fn endpoint(scheme: &str, address: &str) -> Result<Endpoint> {
+    let endpoint = Endpoint::from_shared(format!("{scheme}://{address}"))
         .with_context(|| format!("invalid address {address}: expected HOST:PORT"))?
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
@@ -100,13 +111,30 @@ pub(crate) fn plain_endpoint(address: &str) -> Result<Endpoint> {
     Ok(endpoint)
 }
 
+/// How a client makes its calls. By default it imitates Bazel, with this crate's HTTP/2 client.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ClientStyle {
+    /// Calls have no RequestMetadata and no deadline, and concurrent ones are written together.
+    pub bare_calls: bool,
+    /// Uses tonic also without TLS.
+    pub library_client: bool,
+}
+
 /// A connection. Clones share it.
 #[derive(Clone)]
-pub(crate) enum GrpcClient {
-    /// Without TLS, by the client of this crate, which costs little CPU time.
+pub(crate) struct GrpcClient {
+    transport: Transport,
+    /// `None` for bare calls.
+    invocation: Option<Rc<Invocation>>,
+    /// The metadata of all calls; without it, each call belongs to a new action.
+    action: Option<Arc<str>>,
+}
+
+#[derive(Clone)]
+enum Transport {
+    /// The client of this crate, which costs little CPU time and has no TLS.
     Plain(PlainClient),
-    /// With TLS.
-    Tls {
+    Library {
         grpc: Box<Grpc<Channel>>,
         /// Headers of each call.
         headers: MetadataMap,
@@ -115,14 +143,19 @@ pub(crate) enum GrpcClient {
 
 /// An address with its present connection. Servers may close one that is idle.
 #[derive(Clone)]
-pub(crate) struct PlainClient {
+struct PlainClient {
     authority: String,
     headers: Vec<(String, String)>,
+    spacing: CallSpacing,
     connection: Rc<RefCell<Http2Connection>>,
 }
 
 impl PlainClient {
-    async fn connect(authority: &str, metadata: &MetadataMap) -> Result<Self> {
+    async fn connect(
+        authority: &str,
+        metadata: &MetadataMap,
+        spacing: CallSpacing,
+    ) -> Result<Self> {
         let header = |header: KeyAndValueRef<'_>| match header {
             KeyAndValueRef::Ascii(name, value) => {
                 Some((name.as_str().to_owned(), value.to_str().ok()?.to_owned()))
@@ -133,14 +166,20 @@ impl PlainClient {
             }
         };
         let headers: Vec<_> = metadata.iter().filter_map(header).collect();
-        let connection = Http2Connection::open(authority, headers.clone()).await?;
+        let connection = Http2Connection::open(authority, headers.clone(), spacing).await?;
         let connection = Rc::new(RefCell::new(connection));
-        Ok(Self { authority: authority.to_owned(), headers, connection })
+        Ok(Self { authority: authority.to_owned(), headers, spacing, connection })
     }
 
-    async fn call(&self, method: RpcMethod, frames: Vec<UploadFrame>) -> Result<Call> {
+    async fn call(
+        &self,
+        method: RpcMethod,
+        headers: CallHeaders,
+        frames: Vec<UploadFrame>,
+    ) -> Result<Call> {
         if !self.connection.borrow().is_usable() {
-            let new = Http2Connection::open(&self.authority, self.headers.clone()).await;
+            let new =
+                Http2Connection::open(&self.authority, self.headers.clone(), self.spacing).await;
             self.connection.replace(new.with_context(|| format!("{method:?}"))?);
         }
         let mut body = VecDeque::new();
@@ -157,38 +196,64 @@ impl PlainClient {
             let pieces = [Bytes::from(prefixed), rest, payload];
             body.extend(pieces.into_iter().filter(|piece| !piece.is_empty()));
         }
-        Ok(self.connection.borrow().call(method.path(), body))
+        Ok(self.connection.borrow().call(method.path(), headers, body))
     }
 }
 
 impl GrpcClient {
     /// Opens a new connection to `address`, HOST:PORT, without TLS.
     pub(crate) async fn connect(address: &str) -> Result<Self> {
-        Self::connect_with_headers(&plain_endpoint(address)?, MetadataMap::new()).await
+        Self::connect_with_headers(
+            &plain_endpoint(address)?,
+            MetadataMap::new(),
+            ClientStyle::default(),
+        )
+        .await
     }
 
     /// Opens a new connection to `endpoint`, on which each call has `headers`.
     pub(crate) async fn connect_with_headers(
         endpoint: &Endpoint,
         headers: MetadataMap,
+        style: ClientStyle,
     ) -> Result<Self> {
         let uri = endpoint.uri();
         let authority = uri.authority().map_or("", |authority| authority.as_str());
         let error = || format!("cannot connect to {authority}");
-        if uri.scheme_str() == Some("http") {
-            let client = PlainClient::connect(authority, &headers).await.with_context(error)?;
-            return Ok(Self::Plain(client));
-        }
-        let channel = endpoint.connect().await.with_context(error)?;
-        let grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_LEN_MAX);
-        Ok(Self::Tls { grpc: Box::new(grpc), headers })
+        let transport = if uri.scheme_str() == Some("http") && !style.library_client {
+            let spacing = if style.bare_calls { CallSpacing::Together } else { CallSpacing::Apart };
+            let client = PlainClient::connect(authority, &headers, spacing).await;
+            Transport::Plain(client.with_context(error)?)
+        } else {
+            let channel = endpoint.connect().await.with_context(error)?;
+            let grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_LEN_MAX);
+            Transport::Library { grpc: Box::new(grpc), headers }
+        };
+        let invocation = (!style.bare_calls).then(|| Rc::new(Invocation::new()));
+        Ok(Self { transport, invocation, action: None })
     }
 
-    /// Bytes that were sent on the connection. With TLS nobody counts them.
+    /// The same connection, for the calls of one new action.
+    pub(crate) fn for_action(&self) -> Self {
+        let action = self.invocation.as_ref().map(|invocation| invocation.next_action());
+        Self { action, ..self.clone() }
+    }
+
+    fn call_headers(&self, method: RpcMethod, messages: usize) -> CallHeaders {
+        let Some(invocation) = &self.invocation else { return Vec::new() };
+        let action = self.action.clone().unwrap_or_else(|| invocation.next_action());
+        let mut headers = vec![(METADATA_HEADER, action)];
+        if method != RpcMethod::Execute && messages <= TIMED_MESSAGES_MAX {
+            headers.push((TIMEOUT_HEADER, invocation.next_timeout()));
+        }
+        headers
+    }
+
+    /// Bytes that were sent on the connection. The library does not count them.
     pub(crate) fn sent_bytes(&self) -> u64 {
-        match self {
-            Self::Plain(client) => client.connection.borrow().sent_bytes(),
-            Self::Tls { .. } => 0,
+        match &self.transport {
+            Transport::Plain(client) => client.connection.borrow().sent_bytes(),
+            Transport::Library { .. } => 0,
         }
     }
 
@@ -200,13 +265,14 @@ impl GrpcClient {
     /// A call with one request and a stream of replies.
     pub(crate) async fn download(&self, method: RpcMethod, message: Bytes) -> Result<Download> {
         let frames = vec![UploadFrame::from(message)];
-        let messages = match self {
-            Self::Plain(client) => Messages::Plain(client.call(method, frames).await?),
-            Self::Tls { grpc, headers } => {
+        let own = self.call_headers(method, frames.len());
+        let messages = match &self.transport {
+            Transport::Plain(client) => Messages::Plain(client.call(method, own, frames).await?),
+            Transport::Library { grpc, headers } => {
                 let (mut grpc, path) = ready(grpc, method).await?;
-                let reply = grpc.streaming(request(headers, frames), path, BytesCodec).await;
+                let reply = grpc.streaming(request(headers, own, frames), path, BytesCodec).await;
                 let reply = reply.map_err(|status| call_error(method, &status))?;
-                Messages::Tls(Box::new(reply.into_inner()))
+                Messages::Library(Box::new(reply.into_inner()))
             }
         };
         Ok(Download { method, messages })
@@ -218,18 +284,20 @@ impl GrpcClient {
         method: RpcMethod,
         frames: Vec<UploadFrame>,
     ) -> Result<Bytes> {
-        match self {
-            Self::Plain(client) => {
-                let messages = Messages::Plain(client.call(method, frames).await?);
+        let own = self.call_headers(method, frames.len());
+        match &self.transport {
+            Transport::Plain(client) => {
+                let messages = Messages::Plain(client.call(method, own, frames).await?);
                 let mut reply = Download { method, messages };
                 let message = reply.next().await?;
                 // The status comes after the message.
                 ensure!(reply.next().await?.is_none(), "{method:?} returned two responses");
                 message.with_context(|| format!("{method:?} returned no response"))
             }
-            Self::Tls { grpc, headers } => {
+            Transport::Library { grpc, headers } => {
                 let (mut grpc, path) = ready(grpc, method).await?;
-                let reply = grpc.client_streaming(request(headers, frames), path, BytesCodec).await;
+                let reply =
+                    grpc.client_streaming(request(headers, own, frames), path, BytesCodec).await;
                 Ok(reply.map_err(|status| call_error(method, &status))?.into_inner())
             }
         }
@@ -243,10 +311,19 @@ async fn ready(grpc: &Grpc<Channel>, method: RpcMethod) -> Result<(Grpc<Channel>
 }
 
 fn request(
-    headers: &MetadataMap,
+    common: &MetadataMap,
+    own: CallHeaders,
     frames: Vec<UploadFrame>,
 ) -> Request<tokio_stream::Iter<std::vec::IntoIter<UploadFrame>>> {
-    Request::from_parts(headers.clone(), Extensions::default(), tokio_stream::iter(frames))
+    let mut headers = common.clone().into_headers();
+    for (name, value) in own {
+        headers.insert(name, HeaderValue::from_str(&value).expect("base64 or digits"));
+    }
+    Request::from_parts(
+        MetadataMap::from_headers(headers),
+        Extensions::default(),
+        tokio_stream::iter(frames),
+    )
 }
 
 /// The messages of one streamed reply.
@@ -257,7 +334,7 @@ pub(crate) struct Download {
 
 enum Messages {
     Plain(Call),
-    Tls(Box<Streaming<Bytes>>),
+    Library(Box<Streaming<Bytes>>),
 }
 
 impl Download {
@@ -269,7 +346,7 @@ impl Download {
                 let (code, message) = (Code::from(failure.code), failure.message);
                 CallError { method, code, message }.into()
             }),
-            Messages::Tls(messages) => {
+            Messages::Library(messages) => {
                 messages.message().await.map_err(|status| call_error(method, &status))
             }
         }

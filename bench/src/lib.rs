@@ -2,6 +2,8 @@
 //! compare servers; `ringforge bench` without servers measures a few rows of one node once.
 
 mod arrivals;
+mod build_headers;
+mod build_mix;
 mod call;
 mod cluster;
 mod command_line;
@@ -15,6 +17,7 @@ mod http2;
 mod input_roots;
 mod inputs;
 mod large_blobs;
+mod latency;
 mod layout;
 mod machine;
 mod monorepo;

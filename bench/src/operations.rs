@@ -8,11 +8,12 @@ use prost::Message;
 use proto::reapi;
 
 use crate::{
+    build_mix,
     call::{ExpectedReply, RpcCall, RpcReply},
     grpc_client::RpcMethod,
     input_roots::InputRoots,
     payload::{Blob, BlobGenerator, PayloadSequence, digest_of},
-    rows::{BATCH_BLOB_LEN, BATCH_BLOBS, OperationKind, PROGRAM, Row},
+    rows::{BATCH_BLOB_LEN, BATCH_BLOBS, COLD_BLOBS, OperationKind, PROGRAM, Row, SMALL_LEN},
     setup::{ServerSetup, Uploaded, encode_message, result_key, unique_key},
 };
 
@@ -36,13 +37,53 @@ pub(crate) struct PreparedRequest {
 type RightReply = Rc<Cell<Option<(usize, u64)>>>;
 
 impl PreparedRequest {
-    fn new(call: RpcCall, expect: ExpectedReply) -> Rc<Self> {
-        Rc::new(Self {
-            call,
-            expect,
-            uploads: Uploaded::default(),
-            right_reply: RightReply::default(),
-        })
+    pub(crate) fn new(call: RpcCall, expect: ExpectedReply) -> Rc<Self> {
+        Self::uploading(call, expect, Uploaded::default())
+    }
+
+    /// A request that stores new blobs.
+    pub(crate) fn uploading(call: RpcCall, expect: ExpectedReply, uploads: Uploaded) -> Rc<Self> {
+        Rc::new(Self { call, expect, uploads, right_reply: RightReply::default() })
+    }
+
+    /// A FindMissingBlobs to which the server has to respond with `absent`.
+    pub(crate) fn find_missing(
+        setup: &ServerSetup,
+        present: &[reapi::Digest],
+        absent: Vec<reapi::Digest>,
+    ) -> Rc<Self> {
+        let request = reapi::FindMissingBlobsRequest {
+            instance_name: setup.instance.clone(),
+            blob_digests: [present, &absent].concat(),
+            ..Default::default()
+        };
+        let count = absent.len();
+        let reply = reapi::FindMissingBlobsResponse { missing_blob_digests: absent };
+        let call = RpcCall::Unary(RpcMethod::FindMissingBlobs, encode_message(&request));
+        Self::new(call, ExpectedReply::Missing { count, encoded_len: reply.encoded_len() })
+    }
+
+    /// A ByteStream.Read of a stored blob.
+    pub(crate) fn read(setup: &ServerSetup, digest: reapi::Digest) -> Rc<Self> {
+        Self::new(RpcCall::Read(setup.read_request(&digest)), ExpectedReply::Stream(digest))
+    }
+
+    /// A ByteStream.Write of a new blob.
+    pub(crate) fn write(setup: &ServerSetup, blob: &Blob) -> Rc<Self> {
+        let (size, call) = (blob.digest.size_bytes, RpcCall::Write(setup.write_messages(blob)));
+        let uploads = Uploaded { blobs: 1, bytes: size.unsigned_abs() };
+        Self::uploading(call, ExpectedReply::Committed(size), uploads)
+    }
+
+    /// A GetActionResult of a stored result.
+    pub(crate) fn hit(setup: &ServerSetup, key: reapi::Digest, outputs: usize) -> Rc<Self> {
+        let call = RpcCall::Unary(RpcMethod::GetActionResult, setup.result_lookup(key));
+        Self::new(call, ExpectedReply::Outputs(outputs))
+    }
+
+    /// A GetActionResult of an unknown action.
+    pub(crate) fn miss(setup: &ServerSetup, key: reapi::Digest) -> Rc<Self> {
+        Self::new(RpcCall::Miss(setup.result_lookup(key)), ExpectedReply::Checked)
     }
 
     /// Checks a reply, as [`ExpectedReply::check`] does.
@@ -77,13 +118,15 @@ enum RequestSource {
     Batches(BlobGenerator, RightReply),
     /// New blobs in streams.
     Writes(BlobGenerator),
+    /// New actions that ran on the client.
+    UploadedActions,
     /// Stored actions that were not executed yet, and what the next ones are made of.
     Actions { ready: VecDeque<Rc<PreparedRequest>>, command: reapi::Digest, root: InputRoots },
 }
 
 impl RequestSupply {
     /// Uploads what the row needs.
-    pub(crate) async fn prepare(row: Row, setup: ServerSetup) -> Result<Self> {
+    pub(crate) async fn prepare(row: Row, mut setup: ServerSetup) -> Result<Self> {
         let source = match row.kind {
             OperationKind::Capabilities => capabilities_requests(&setup),
             OperationKind::FindMissing { present, absent } => {
@@ -91,13 +134,32 @@ impl RequestSupply {
             }
             OperationKind::BatchRead => batch_read_requests(&setup).await?,
             OperationKind::StreamRead { len, blobs } => {
-                stream_read_requests(&setup, len, blobs).await?
+                read_requests(&setup, store_present_blobs(&setup, blobs, len).await?)
             }
             OperationKind::CompressedRead { len, blobs } => {
                 compressed_read_requests(&setup, len, blobs).await?
             }
             OperationKind::ActionHit { outputs } => {
                 action_hit_requests(&setup, row.name, outputs).await?
+            }
+            OperationKind::ActionMiss => {
+                let miss = |number| {
+                    PreparedRequest::miss(&setup, result_key(setup.seed, row.name, number))
+                };
+                RequestSource::Repeat((0..DISTINCT_REQUESTS).map(miss).collect())
+            }
+            OperationKind::ColdRead => {
+                let mut digests = store_present_blobs(&setup, COLD_BLOBS, SMALL_LEN).await?;
+                // A random order, so that read-ahead does not help.
+                digests.sort_unstable_by(|one, other| one.hash.cmp(&other.hash));
+                read_requests(&setup, digests)
+            }
+            OperationKind::CachedAction => {
+                RequestSource::Repeat(build_mix::cached_actions(&setup).await?)
+            }
+            OperationKind::UploadedAction => {
+                setup.chunk_len = build_mix::UPLOAD_MESSAGE_LEN;
+                RequestSource::UploadedActions
             }
             OperationKind::BatchUpdate => {
                 let blobs = blob_generator(&setup, BATCH_BLOB_LEN);
@@ -169,16 +231,9 @@ impl RequestSupply {
                 self.batch_update(source, number, right_reply)
             }
             RequestSource::Writes(source) => {
-                let blob = source.blob(number);
-                let size = blob.digest.size_bytes;
-                let call = RpcCall::Write(self.setup.write_messages(&blob));
-                Rc::new(PreparedRequest {
-                    call,
-                    expect: ExpectedReply::Committed(size),
-                    uploads: Uploaded { blobs: 1, bytes: size.unsigned_abs() },
-                    right_reply: RightReply::default(),
-                })
+                PreparedRequest::write(&self.setup, &source.blob(number))
             }
+            RequestSource::UploadedActions => build_mix::uploaded_action(&self.setup, number),
         })
     }
 
@@ -243,17 +298,8 @@ async fn find_missing_requests(
         let first = turn * absent as u64;
         let absent_digest =
             |index| digest_of(&setup.seed.bytes(PayloadSequence::Absent, index, 1_000));
-        let missing_blob_digests: Vec<_> =
-            (first..first + absent as u64).map(absent_digest).collect();
-        let blob_digests = [&present[..], &missing_blob_digests[..]].concat();
-        let encoded_len = reapi::FindMissingBlobsResponse { missing_blob_digests }.encoded_len();
-        let request = reapi::FindMissingBlobsRequest {
-            instance_name: setup.instance.clone(),
-            blob_digests,
-            ..Default::default()
-        };
-        let call = RpcCall::Unary(RpcMethod::FindMissingBlobs, encode_message(&request));
-        PreparedRequest::new(call, ExpectedReply::Missing { count: absent, encoded_len })
+        let absent = (first..first + absent as u64).map(absent_digest).collect();
+        PreparedRequest::find_missing(setup, &present, absent)
     };
     let turns = if absent == 0 { 1 } else { DISTINCT_FIND_REQUESTS };
     Ok(RequestSource::Repeat((0..turns).map(request).collect()))
@@ -274,17 +320,9 @@ async fn batch_read_requests(setup: &ServerSetup) -> Result<RequestSource> {
     Ok(RequestSource::Repeat(digests.chunks(BATCH_BLOBS).map(request).collect()))
 }
 
-async fn stream_read_requests(
-    setup: &ServerSetup,
-    len: usize,
-    count: u64,
-) -> Result<RequestSource> {
-    let digests = store_present_blobs(setup, count, len).await?;
-    let request = |digest: reapi::Digest| {
-        let call = RpcCall::Read(setup.read_request(&digest));
-        PreparedRequest::new(call, ExpectedReply::Stream(digest))
-    };
-    Ok(RequestSource::Repeat(digests.into_iter().map(request).collect()))
+fn read_requests(setup: &ServerSetup, digests: Vec<reapi::Digest>) -> RequestSource {
+    let read = |digest| PreparedRequest::read(setup, digest);
+    RequestSource::Repeat(digests.into_iter().map(read).collect())
 }
 
 async fn compressed_read_requests(
@@ -320,13 +358,7 @@ async fn action_hit_requests(
     for (number, outputs) in (0..).zip(present.chunks(outputs)) {
         let key = result_key(setup.seed, row, number);
         setup.store_result(&key, outputs).await.context("storing an action result")?;
-        let request = reapi::GetActionResultRequest {
-            instance_name: setup.instance.clone(),
-            action_digest: Some(key),
-            ..Default::default()
-        };
-        let call = RpcCall::Unary(RpcMethod::GetActionResult, encode_message(&request));
-        requests.push(PreparedRequest::new(call, ExpectedReply::Outputs(outputs.len())));
+        requests.push(PreparedRequest::hit(setup, key, outputs.len()));
     }
     Ok(RequestSource::Repeat(requests))
 }

@@ -29,6 +29,8 @@ pub(crate) enum PayloadSequence {
     Changed(usize),
     /// Blobs that are sent compressed.
     Compressed,
+    /// Outputs of the actions of a build, by whether they are stored beforehand.
+    Output { is_cached: bool },
 }
 
 /// The random seed of a run.
@@ -61,6 +63,7 @@ impl Seed {
             PayloadSequence::Input(count) => 5 + ((count as u64) << 8),
             PayloadSequence::Changed(count) => 6 + ((count as u64) << 8),
             PayloadSequence::Compressed => 7,
+            PayloadSequence::Output { is_cached } => 8 + (u64::from(is_cached) << 8),
         };
         // Each part is mixed separately, so that neighbours in one can't collide with neighbours in
         // another.

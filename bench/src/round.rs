@@ -13,12 +13,13 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     arrivals::ArrivalRate,
+    grpc_client::ClientStyle,
     machine::busy::MachineTimes,
     operations::RequestSupply,
     process_stats,
     report::RoundFigures,
     request_loop::{LoopLimit, LoopOptions, LoopResult, run_requests},
-    rows::{Row, cpu_in_unit},
+    rows::{OperationKind, Row, cpu_in_unit},
     single_measurement::Server,
 };
 
@@ -45,6 +46,7 @@ pub(crate) struct RoundOptions {
     pub pause: Duration,
     pub rate: Option<ArrivalRate>,
     pub verify_every: u64,
+    pub style: ClientStyle,
 }
 
 /// CPU times at one moment.
@@ -110,10 +112,13 @@ async fn measure_after_warm_up(
     let loop_options = LoopOptions { streams: row.streams, pause, rate, verify_every };
     let mut clients = Vec::new();
     for _ in 0..row.connections {
-        clients.push(target.server.connect().await?);
+        clients.push(target.server.connect(options.style).await?);
     }
     supply.refill(limit.ops.saturating_add(warm_up_limit.ops)).await?;
     run_requests(&clients, loop_options, warm_up_limit, supply).await?;
+    if matches!(row.kind, OperationKind::ColdRead) {
+        drop_page_cache()?;
+    }
     let pause_began = CpuClocks::take(target)?;
     sleep(SETTLE_PAUSE).await;
     let before = CpuClocks::take(target)?;
@@ -122,6 +127,12 @@ async fn measure_after_warm_up(
     let resident_bytes = target.pid.map(process_stats::resident_bytes).transpose()?;
     let others_cpu_share = before.others_share_since(&pause_began);
     Ok(RoundMeasurement { result, before, after, resident_bytes, others_cpu_share })
+}
+
+/// Makes the next reads of all programs on this machine go to the disk.
+fn drop_page_cache() -> Result<()> {
+    rustix::fs::sync();
+    std::fs::write("/proc/sys/vm/drop_caches", "1").context("dropping the page cache needs root")
 }
 
 fn micros(time: Duration) -> f64 {

@@ -13,6 +13,10 @@ pub(crate) const SMALL_LEN: usize = 4 * 1024;
 /// A large ByteStream blob, in bytes.
 pub(crate) const LARGE_LEN: usize = 32 << 20;
 
+/// Blobs of the cold rows, and how many of them one round reads.
+pub(crate) const COLD_BLOBS: u64 = 50_000;
+const COLD_READS: u64 = COLD_BLOBS / 5;
+
 /// The program of all actions.
 pub(crate) const PROGRAM: &str = "/bin/true";
 
@@ -56,6 +60,15 @@ pub enum OperationKind {
         /// Output files of the result.
         outputs: usize,
     },
+    /// GetActionResult of an unknown action.
+    ActionMiss,
+    /// ByteStream.Read of 4 KiB that are not in the page cache.
+    ColdRead,
+    /// The calls for an action whose result is cached: a lookup, and a read of each output.
+    CachedAction,
+    /// The calls for an action that ran on the client: a lookup, FindMissingBlobs, a write of each
+    /// output, and UpdateActionResult.
+    UploadedAction,
     /// Execute of `/bin/true`.
     Execute {
         /// Input files of the action.
@@ -163,7 +176,7 @@ const fn row(
 
 /// All rows. A load is (streams on each connection, connections). Rows that write come last,
 /// because the kernel still writes their data back afterwards.
-pub(crate) const ROWS: [Row; 20] = [
+pub(crate) const ROWS: [Row; 27] = [
     row("capabilities", OperationKind::Capabilities, (1, 1), UNLIMITED, micros_per(1, "op")),
     row(
         "find_missing_absent",
@@ -179,11 +192,25 @@ pub(crate) const ROWS: [Row; 20] = [
         UNLIMITED,
         micros_per(10_000, "digest"),
     ),
+    row(
+        "find_missing_20",
+        OperationKind::FindMissing { present: 15, absent: 5 },
+        (16, 2),
+        UNLIMITED,
+        micros_per(20, "digest"),
+    ),
     row("batch_read_100x1k", OperationKind::BatchRead, (4, 2), UNLIMITED, micros_per(100, "blob")),
     row(
         "stream_read_4k",
         OperationKind::StreamRead { len: SMALL_LEN, blobs: 1_000 },
         (16, 2),
+        UNLIMITED,
+        micros_per(1, "op"),
+    ),
+    row(
+        "stream_read_1m",
+        OperationKind::StreamRead { len: 1_000_000, blobs: 64 },
+        (2, 2),
         UNLIMITED,
         micros_per(1, "op"),
     ),
@@ -215,6 +242,8 @@ pub(crate) const ROWS: [Row; 20] = [
         UNLIMITED,
         micros_per(1, "op"),
     ),
+    row("action_miss", OperationKind::ActionMiss, (16, 2), UNLIMITED, micros_per(1, "op")),
+    row("build_cached", OperationKind::CachedAction, (2, 2), UNLIMITED, micros_per(1, "action")),
     row("true_bare", OperationKind::LocalProgram, (1, 1), UNLIMITED, micros_per(1, "launch")),
     row(
         "true_1_input",
@@ -280,12 +309,16 @@ pub(crate) const ROWS: [Row; 20] = [
         16,
         CpuUnit::SecondsPerGigabyte,
     ),
+    row("build_cold", OperationKind::UploadedAction, (2, 2), 800, micros_per(1, "action")),
+    row("cold_read_4k", OperationKind::ColdRead, (1, 2), COLD_READS, micros_per(1, "op")),
+    row("cold_read_4k_x32", OperationKind::ColdRead, (16, 2), COLD_READS, micros_per(1, "op")),
 ];
 
-/// The rows whose names begin with one of `prefixes`; all rows without prefixes, and for `all`.
+/// The rows whose names begin with one of `prefixes`. Without prefixes, and for `all`, every row
+/// but those that drop the machine's page cache.
 pub(crate) fn select_rows(prefixes: &[String]) -> Result<Vec<Row>> {
-    if prefixes == ["all"] {
-        return Ok(ROWS.to_vec());
+    if prefixes.is_empty() || prefixes == ["all"] {
+        return Ok(ROWS.into_iter().filter(|row| row.kind != OperationKind::ColdRead).collect());
     }
     for prefix in prefixes {
         if !ROWS.iter().any(|row| row.name.starts_with(prefix.as_str())) {
@@ -293,9 +326,7 @@ pub(crate) fn select_rows(prefixes: &[String]) -> Result<Vec<Row>> {
             bail!("no row begins with '{prefix}'; the rows are {}", names.join(", "));
         }
     }
-    let wanted = |row: &Row| {
-        prefixes.is_empty() || prefixes.iter().any(|prefix| row.name.starts_with(prefix.as_str()))
-    };
+    let wanted = |row: &Row| prefixes.iter().any(|prefix| row.name.starts_with(prefix.as_str()));
     Ok(ROWS.into_iter().filter(wanted).collect())
 }
 
@@ -320,12 +351,13 @@ mod tests {
 
     #[test]
     fn rows_are_chosen_by_the_beginning_of_their_names() {
-        check(&["find"], &["find_missing_absent", "find_missing_present"]);
+        check(&["find"], &["find_missing_absent", "find_missing_present", "find_missing_20"]);
+        check(&["cold"], &["cold_read_4k", "cold_read_4k_x32"]);
         check(
             &["stream_write", "action_hit_10"],
             &["action_hit_10", "stream_write_4k", "stream_write_32m"],
         );
-        assert_eq!(select_rows(&[]).unwrap().len(), ROWS.len());
+        assert_eq!(select_rows(&[]).unwrap().len(), ROWS.len() - 2);
     }
 
     #[test]
@@ -343,8 +375,14 @@ mod tests {
                 OperationKind::BatchUpdate
                     | OperationKind::StreamWrite { .. }
                     | OperationKind::Execute { .. }
+                    | OperationKind::UploadedAction
             );
-            assert_eq!(writes, row.ops_max != UNLIMITED, "{}", row.name);
+            assert_eq!(
+                writes || row.kind == OperationKind::ColdRead,
+                row.ops_max != UNLIMITED,
+                "{}",
+                row.name
+            );
         }
     }
 }

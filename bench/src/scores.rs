@@ -28,7 +28,9 @@ pub(crate) fn row_limit(kind: OperationKind, limits: &MachineLimits) -> RowLimit
     let batch = BATCH_BLOBS * BATCH_BLOB_LEN;
     let round_trip = ("round trip", limits.round_trip_us);
     let work = match kind {
-        OperationKind::Capabilities | OperationKind::ActionHit { .. } => vec![round_trip],
+        OperationKind::Capabilities
+        | OperationKind::ActionHit { .. }
+        | OperationKind::ActionMiss => vec![round_trip],
         OperationKind::FindMissing { present, absent } => {
             let received = bytes((present + absent) * DIGEST_LEN, limits.memory_copy_gb_per_s);
             vec![round_trip, ("memory", received)]
@@ -52,6 +54,9 @@ pub(crate) fn row_limit(kind: OperationKind, limits: &MachineLimits) -> RowLimit
             // Only one file: a directory that was an input before can be used again.
             let files = if inputs == 0 { 0.0 } else { limits.file_creation_us };
             vec![round_trip, ("exec", limits.exec_us), ("file creation", files)]
+        }
+        OperationKind::ColdRead | OperationKind::CachedAction | OperationKind::UploadedAction => {
+            vec![round_trip]
         }
         OperationKind::LocalProgram => vec![("exec", limits.exec_us)],
     };
@@ -77,7 +82,9 @@ pub(crate) fn cpu_limit(row: &Row, limits: &MachineLimits) -> Option<f64> {
     };
     let batch = BATCH_BLOBS * BATCH_BLOB_LEN;
     let (work, payload) = match row.kind {
-        OperationKind::Capabilities | OperationKind::ActionHit { .. } => (0.0, 0),
+        OperationKind::Capabilities
+        | OperationKind::ActionHit { .. }
+        | OperationKind::ActionMiss => (0.0, 0),
         OperationKind::FindMissing { present, absent } => {
             (received((present + absent) * DIGEST_LEN) + sent(absent * DIGEST_LEN), 0)
         }
@@ -86,6 +93,9 @@ pub(crate) fn cpu_limit(row: &Row, limits: &MachineLimits) -> Option<f64> {
         OperationKind::CompressedRead { len, .. } => (read(len / 2), len / 2),
         OperationKind::BatchUpdate => (written(batch), batch),
         OperationKind::StreamWrite { len } => (written(len), len),
+        OperationKind::ColdRead | OperationKind::CachedAction | OperationKind::UploadedAction => {
+            return None;
+        }
         OperationKind::Execute { .. } => (cpu.exec_us, 0),
         OperationKind::LocalProgram => return cpu_in_unit(row.unit, cpu.exec_us, 1.0, 0.0),
     };

@@ -174,12 +174,29 @@ impl ServerSetup {
         key: &reapi::Digest,
         outputs: &[reapi::Digest],
     ) -> Result<()> {
+        let message = self.result_update(key, outputs);
+        let reply = self.client.unary(RpcMethod::UpdateActionResult, message).await?;
+        ExpectedReply::Outputs(outputs.len()).check(RpcReply::Message(reply), true)?;
+        Ok(())
+    }
+
+    /// The encoded GetActionResult of `key`.
+    pub(crate) fn result_lookup(&self, key: reapi::Digest) -> Bytes {
+        encode_message(&reapi::GetActionResultRequest {
+            instance_name: self.instance.clone(),
+            action_digest: Some(key),
+            ..Default::default()
+        })
+    }
+
+    /// The encoded UpdateActionResult of a result with these outputs.
+    pub(crate) fn result_update(&self, key: &reapi::Digest, outputs: &[reapi::Digest]) -> Bytes {
         let output = |(number, digest): (usize, &reapi::Digest)| reapi::OutputFile {
             path: format!("out/file{number:03}.o"),
             digest: Some(digest.clone()),
             ..Default::default()
         };
-        let message = encode_message(&reapi::UpdateActionResultRequest {
+        encode_message(&reapi::UpdateActionResultRequest {
             instance_name: self.instance.clone(),
             action_digest: Some(key.clone()),
             action_result: Some(reapi::ActionResult {
@@ -191,10 +208,7 @@ impl ServerSetup {
                 ..Default::default()
             }),
             ..Default::default()
-        });
-        let reply = self.client.unary(RpcMethod::UpdateActionResult, message).await?;
-        ExpectedReply::Outputs(outputs.len()).check(RpcReply::Message(reply), true)?;
-        Ok(())
+        })
     }
 
     /// Stores the command `/bin/true` and an input root of `inputs` files; returns both digests.

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use tonic::{metadata::MetadataMap, transport::Endpoint};
 
 use crate::{
-    grpc_client::GrpcClient,
+    grpc_client::{ClientStyle, GrpcClient},
     operations::RequestSupply,
     payload::Seed,
     request_loop::{LoopLimit, LoopOptions, LoopResult, run_requests},
@@ -40,8 +40,8 @@ pub struct Server {
 
 impl Server {
     /// Opens a connection.
-    pub(crate) async fn connect(&self) -> Result<GrpcClient> {
-        GrpcClient::connect_with_headers(&self.endpoint, self.headers.clone()).await
+    pub(crate) async fn connect(&self, style: ClientStyle) -> Result<GrpcClient> {
+        GrpcClient::connect_with_headers(&self.endpoint, self.headers.clone(), style).await
     }
 
     /// Opens a connection for uploads.
@@ -49,7 +49,7 @@ impl Server {
         Ok(ServerSetup {
             instance: self.instance.clone(),
             uploaded: Rc::clone(&self.uploaded),
-            ..ServerSetup::new(self.connect().await?, seed)
+            ..ServerSetup::new(self.connect(ClientStyle::default()).await?, seed)
         })
     }
 }
@@ -102,7 +102,7 @@ async fn run_loops(server: &Server, row: &Row, time: Duration) -> Result<LoopRes
     let mut supply = RequestSupply::prepare(*row, setup).await?;
     let mut clients = Vec::new();
     for _ in 0..row.connections {
-        clients.push(server.connect().await?);
+        clients.push(server.connect(ClientStyle::default()).await?);
     }
     let options = LoopOptions::closed(row.streams, VERIFY_EVERY);
     let loop_ops_max = match row.kind {

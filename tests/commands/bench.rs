@@ -1,7 +1,7 @@
 //! `ringforge bench`.
 
 use crate::{Fixture, status_and_output};
-use ringforge_tests::{binary, is_root};
+use ringforge_tests::{binary, built_binary, is_root};
 use serde_json::Value;
 use std::{fs, process::Command};
 
@@ -81,6 +81,38 @@ fn a_comparison_has_figures_of_every_server_in_a_table_and_in_files() {
     }
     let picture = fs::read_to_string(fixture.directory.path().join("picture.svg")).unwrap();
     assert!(picture.contains("stream_write_4k"), "{picture}");
+}
+
+#[test]
+fn the_rows_of_builds_run_with_each_client_and_only_bare_calls_count_for_no_build() {
+    for (client, names_builds) in
+        [("--seed=1", true), ("--library-client", true), ("--bare-calls", false)]
+    {
+        let fixture = Fixture::new(&[("EXECUTION__ENABLED", "false")]);
+        let mut command = Command::new(built_binary("reapi-load"));
+        command.args(["table", &fixture.node.address(), "--rounds=1", "--seconds=0.1", client]);
+        let output = command.arg("--rows=action_miss,find_missing_20,build").output();
+        let (status, stdout, stderr) = status_and_output(&output.unwrap());
+        assert_eq!(status, Some(0), "{stdout}{stderr}");
+        for row in ["action_miss", "find_missing_20", "build_cached", "build_cold"] {
+            assert!(stdout.contains(&format!("| {row} |")), "{row}: {stdout}");
+        }
+        let (_, listed, _) = fixture.run("builds", &["--json", "--count=0"]);
+        let listed: Value = serde_json::from_str(&listed).unwrap();
+        let has_missed = |build: &Value| build["misses"].as_u64() > Some(0);
+        assert_eq!(listed["builds"].as_array().unwrap().iter().any(has_missed), names_builds);
+    }
+}
+
+#[test]
+fn latency_has_a_figure_for_each_load() {
+    let fixture = Fixture::new(&[("EXECUTION__ENABLED", "false")]);
+    let mut command = Command::new(built_binary("reapi-load"));
+    command.args(["latency", &fixture.node.address(), "--rounds=1", "--seconds=0.05"]);
+    let (status, stdout, stderr) = status_and_output(&command.output().unwrap());
+    assert_eq!(status, Some(0), "{stdout}{stderr}");
+    let line = stdout.lines().find(|line| line.starts_with("| `action_hit_10` |")).expect(&stdout);
+    assert_eq!(line.matches("s / ").count(), 3, "{line}");
 }
 
 #[test]

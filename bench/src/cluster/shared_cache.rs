@@ -134,7 +134,8 @@ impl CacheCluster {
             let mut headers = MetadataMap::new();
             headers.insert("ringforge-peer", MetadataValue::from_static("v1 reapi-load 0 -"));
             let endpoint = plain_endpoint(address)?;
-            let as_node = GrpcClient::connect_with_headers(&endpoint, headers).await?;
+            let as_node =
+                GrpcClient::connect_with_headers(&endpoint, headers, Default::default()).await?;
             let setup = ServerSetup::new(GrpcClient::connect(address).await?, seed);
             servers.push(CacheServer { setup, as_node });
             pids.push(listening_process::require(address)?);

@@ -8,6 +8,7 @@ use clap::Args;
 
 use crate::{
     arrivals::ArrivalRate,
+    grpc_client::ClientStyle,
     round::RoundOptions,
     rows::{self, Row},
 };
@@ -23,7 +24,7 @@ pub struct ComparisonOptions {
     /// Process ID of each server, in order, for CPU time [default: found by port]
     #[arg(long, value_name = "PID")]
     pub(crate) server_pid: Vec<u32>,
-    /// Run only rows with these name prefixes; `all` for every row
+    /// Run only rows with these name prefixes; `all` for every row but `cold_read`
     #[arg(long, value_delimiter = ',', value_name = "PREFIX,…")]
     pub(crate) rows: Vec<String>,
     /// Number of rounds; medians are printed
@@ -44,6 +45,12 @@ pub struct ComparisonOptions {
     #[arg(long, value_name = "N", default_value_t = 0,
         value_parser = clap::value_parser!(u64).range(..=60_000), conflicts_with = "rate")]
     pub(crate) pause_ms: u64,
+    /// Send no RequestMetadata and no deadline, and write concurrent calls together, unlike Bazel
+    #[arg(long)]
+    pub(crate) bare_calls: bool,
+    /// Use an ordinary gRPC library (tonic) also without TLS
+    #[arg(long)]
+    pub(crate) library_client: bool,
     /// Seed of all payloads; random if absent
     #[arg(long, value_name = "N")]
     pub(crate) seed: Option<u64>,
@@ -90,6 +97,7 @@ impl ComparisonOptions {
             pause: Duration::from_millis(self.pause_ms),
             rate: self.rate.map(|rate| ArrivalRate { per_second: f64::from(rate) }),
             verify_every: self.verify_every,
+            style: ClientStyle { bare_calls: self.bare_calls, library_client: self.library_client },
         }
     }
 }
@@ -122,7 +130,7 @@ mod tests {
         assert_eq!(loads(&["h:1", "--rows=batch", "--streams=3"]), [(3, 2), (3, 2)]);
         assert_eq!(loads(&["h:1", "--rate=9"]), [(STREAMS_AT_RATE, 1)]);
         assert_eq!(loads(&["h:1", "--rate=9", "--streams=2", "--connections=5"]), [(2, 5)]);
-        assert_eq!(loads(&["h:1", "--rows=all"]).len(), rows::ROWS.len());
+        assert_eq!(loads(&["h:1", "--rows=all"]).len(), rows::ROWS.len() - 2);
     }
 
     #[test]

@@ -3,14 +3,12 @@
 use anyhow::Result;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use prost::Message;
 use proto::reapi;
-use tonic::metadata::{MetadataMap, MetadataValue};
 use uuid::Uuid;
 
 use crate::{
     cluster::actions::{ActionRun, run_action},
-    grpc_client::{GrpcClient, plain_endpoint},
+    grpc_client::GrpcClient,
     payload::{Blob, Seed},
     setup::{ServerSetup, encode_message},
 };
@@ -26,15 +24,7 @@ pub(super) struct Build {
 
 impl Build {
     pub(super) async fn connect(address: &str, seed: Seed) -> Result<Self> {
-        let tool_invocation_id = Uuid::new_v4().to_string();
-        let metadata = reapi::RequestMetadata { tool_invocation_id, ..Default::default() };
-        let mut headers = MetadataMap::new();
-        headers.insert_bin(
-            "build.bazel.remote.execution.v2.requestmetadata-bin",
-            MetadataValue::from_bytes(&metadata.encode_to_vec()),
-        );
-        let client = GrpcClient::connect_with_headers(&plain_endpoint(address)?, headers).await?;
-        let setup = ServerSetup::new(client, seed);
+        let setup = ServerSetup::new(GrpcClient::connect(address).await?, seed);
         Ok(Self { setup, inputs: reapi::Directory::default(), outputs: Vec::new() })
     }
 

@@ -42,6 +42,7 @@ impl CallFailure {
 #[derive(Default)]
 pub(crate) struct CallState {
     pub path: &'static str,
+    pub headers: crate::build_headers::CallHeaders,
     /// What is left to be sent, with the prefix of each message.
     pub body: VecDeque<Bytes>,
     pub has_started: bool,

@@ -1,5 +1,5 @@
 //! One connection. A task of its own reads and writes; calls only leave their requests in the state
-//! that they share with it. Requests that are made at the same moment therefore leave in one write.
+//! that they share with it.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -18,6 +18,7 @@ use tokio::{
     time::timeout,
 };
 
+use crate::build_headers::CallHeaders;
 use crate::http2::{
     call::{Call, CallFailure, CallState},
     frames::{self, Frame, push_head, push_number, push_settings},
@@ -43,6 +44,15 @@ const NO_STATUS: &str = "the response ended without a status";
 /// Timeout of a connection attempt, and of the server's first answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How calls that begin at the same moment are written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CallSpacing {
+    /// With one system call.
+    Together,
+    /// As Bazel does: one by one, and the body of an upload after its headers.
+    Apart,
+}
+
 /// A connection. Clones share it; it is closed when the last one is dropped.
 #[derive(Clone)]
 pub(crate) struct Http2Connection(Arc<OpenConnection>);
@@ -59,11 +69,15 @@ impl Drop for OpenConnection {
 
 impl Http2Connection {
     /// Connects to `authority`, HOST:PORT. Each call has `headers`.
-    pub(crate) async fn open(authority: &str, headers: Vec<Field>) -> Result<Self> {
+    pub(crate) async fn open(
+        authority: &str,
+        headers: Vec<Field>,
+        spacing: CallSpacing,
+    ) -> Result<Self> {
         let connecting = timeout(CONNECT_TIMEOUT, TcpStream::connect(authority)).await;
         let socket = connecting.context("no response")??;
         socket.set_nodelay(true)?;
-        let state = Arc::new(Mutex::new(ConnectionState::new(authority, headers)));
+        let state = Arc::new(Mutex::new(ConnectionState::new(authority, headers, spacing)));
         let connection = Self(Arc::new(OpenConnection(Arc::clone(&state))));
         tokio::spawn(drive(socket, Arc::clone(&state)));
         let is_ready = std::future::poll_fn(|context| lock(&state).poll_ready(context));
@@ -89,12 +103,19 @@ impl Http2Connection {
     }
 
     /// Begins a call. `body` has each message with its prefix.
-    pub(crate) fn call(&self, path: &'static str, body: VecDeque<Bytes>) -> Call {
+    pub(crate) fn call(
+        &self,
+        path: &'static str,
+        headers: CallHeaders,
+        body: VecDeque<Bytes>,
+    ) -> Call {
         let mut state = lock(&self.0.0);
         let stream = state.next_stream;
         state.next_stream += 2;
         let send_window = state.stream_window;
-        state.calls.insert(stream, CallState { path, body, send_window, ..CallState::default() });
+        state
+            .calls
+            .insert(stream, CallState { path, headers, body, send_window, ..CallState::default() });
         state.waiting.push_back(stream);
         state.wake_driver();
         Call { state: Arc::clone(&self.0.0), stream }
@@ -112,6 +133,7 @@ pub(crate) struct ConnectionState {
     pub failure: Option<String>,
     /// The fields of each request.
     fields: Vec<Field>,
+    spacing: CallSpacing,
     next_stream: u32,
     /// Calls whose first frame has not been sent.
     waiting: VecDeque<u32>,
@@ -178,7 +200,7 @@ impl Incoming {
 }
 
 impl ConnectionState {
-    fn new(authority: &str, headers: Vec<Field>) -> Self {
+    fn new(authority: &str, headers: Vec<Field>, spacing: CallSpacing) -> Self {
         let mut out = frames::PREFACE.to_vec();
         let settings = [(frames::SETTING_ENABLE_PUSH, 0), (frames::SETTING_WINDOW, STREAM_WINDOW)];
         push_settings(&mut out, &settings);
@@ -187,6 +209,7 @@ impl ConnectionState {
             calls: HashMap::new(),
             failure: None,
             fields: request_fields(authority, headers),
+            spacing,
             next_stream: 1,
             waiting: VecDeque::new(),
             sending: VecDeque::new(),
@@ -300,18 +323,32 @@ impl ConnectionState {
 
     /// Adds what calls have to send, as much as the server and the buffer take.
     fn add_requests(&mut self) {
-        while let Some(requests) = &mut self.requests
-            && self.active < self.streams_max
-            && let Some(stream) = self.waiting.pop_front()
-        {
-            // A call that was dropped before it began is gone.
-            let Some(call) = self.calls.get_mut(&stream) else { continue };
-            call.has_started = true;
-            requests.add_frame(&mut self.out, stream, call.path);
-            self.active += 1;
-            self.sending.push_back(stream);
+        if self.spacing == CallSpacing::Together {
+            while self.begin_call().is_some() {}
+            return self.add_bodies();
         }
-        // Calls take turns, until all have sent everything or wait for the server.
+        self.add_bodies();
+        if self.begin_call().is_some_and(|path| !path.ends_with("/Write")) {
+            self.add_bodies();
+        }
+    }
+
+    /// Adds the headers of the next call that may begin, and returns its path.
+    fn begin_call(&mut self) -> Option<&'static str> {
+        let requests = self.requests.as_mut().filter(|_| self.active < self.streams_max)?;
+        // A call that was dropped before it began is gone.
+        let mut waiting = std::iter::from_fn(|| self.waiting.pop_front());
+        let stream = waiting.find(|stream| self.calls.contains_key(stream))?;
+        let call = self.calls.get_mut(&stream)?;
+        call.has_started = true;
+        requests.add_frame(&mut self.out, stream, call.path, &call.headers);
+        self.active += 1;
+        self.sending.push_back(stream);
+        Some(call.path)
+    }
+
+    /// Calls take turns, until all have sent everything or wait for the server.
+    fn add_bodies(&mut self) {
         let mut has_progress = true;
         while std::mem::take(&mut has_progress) {
             for _ in 0..self.sending.len() {

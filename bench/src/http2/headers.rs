@@ -1,5 +1,5 @@
-//! Header fields in their compressed form, HPACK (RFC 7541). Requests use the dynamic table, as
-//! clients of builds do: after the first call the fields of a request are a few bytes.
+//! Header fields in their compressed form, HPACK (RFC 7541). Requests are encoded as Bazel's Netty
+//! does it: without the Huffman code, and every field enters the dynamic table.
 
 use std::collections::VecDeque;
 
@@ -205,9 +205,8 @@ fn write_integer(out: &mut Vec<u8>, form: u8, bits: u32, mut value: usize) {
 
 /// Encodes the fields of requests.
 pub(crate) struct HeaderEncoder {
-    /// The dynamic table of the server, with the oldest entry first. Nothing is ever evicted: a
-    /// field without room is sent in full.
-    entries: Vec<Field>,
+    /// The dynamic table of the server, with the newest entry first.
+    entries: VecDeque<Field>,
     size: usize,
     size_max: usize,
 }
@@ -217,7 +216,7 @@ impl HeaderEncoder {
     pub(crate) fn new(table_size: usize) -> Self {
         // A table of another size than the usual one would have to be agreed upon.
         let size_max = if table_size < TABLE_SIZE { 0 } else { TABLE_SIZE };
-        Self { entries: Vec::new(), size: 0, size_max }
+        Self { entries: VecDeque::new(), size: 0, size_max }
     }
 
     /// The first bytes on a connection: nothing, or that the table stays empty.
@@ -234,13 +233,15 @@ impl HeaderEncoder {
         }
         if let Some(at) = self.entries.iter().position(|(n, v)| is_same(&(n.as_str(), v.as_str())))
         {
-            write_integer(block, INDEXED, 7, STATIC.len() + self.entries.len() - at);
+            write_integer(block, INDEXED, 7, STATIC.len() + 1 + at);
             return false;
         }
         let field = (name.to_owned(), value.to_owned());
-        let has_room = self.size + entry_size(&field) <= self.size_max;
+        let has_room = entry_size(&field) <= self.size_max;
         let (form, bits) = if has_room { (LITERAL_INDEXED, 6) } else { (LITERAL, 4) };
-        match STATIC.iter().position(|(known, _)| *known == name) {
+        let in_table = || self.entries.iter().position(|(known, _)| known == name);
+        let in_static = STATIC.iter().position(|(known, _)| *known == name);
+        match in_static.or_else(|| Some(STATIC.len() + in_table()?)) {
             Some(at) => write_integer(block, form, bits, at + 1),
             None => {
                 block.push(form);
@@ -250,7 +251,12 @@ impl HeaderEncoder {
         write_string(block, value);
         if has_room {
             self.size += entry_size(&field);
-            self.entries.push(field);
+            self.entries.push_front(field);
+        }
+        while self.size > self.size_max
+            && let Some(oldest) = self.entries.pop_back()
+        {
+            self.size -= entry_size(&oldest);
         }
         has_room
     }
@@ -325,6 +331,20 @@ mod tests {
     }
 
     #[test]
+    fn changing_values_push_the_other_fields_out_of_the_table() {
+        let (mut encoder, mut decoder) = (HeaderEncoder::new(TABLE_SIZE), HeaderDecoder::new());
+        let mut resent = 0;
+        for call in 0..100 {
+            let (mut block, metadata) = (Vec::new(), format!("{call:344}"));
+            resent += usize::from(encoder.encode(&mut block, "te", "trailers"));
+            encoder.encode(&mut block, "metadata", &metadata);
+            let expect = fields(&[("te", "trailers"), ("metadata", &metadata)]);
+            assert_eq!(decoder.decode(&block).unwrap(), expect);
+        }
+        assert_eq!(resent, 10);
+    }
+
+    #[test]
     fn a_full_table_drops_its_oldest_entries() {
         let mut decoder = HeaderDecoder::new();
         let mut encoder = HeaderEncoder::new(TABLE_SIZE);
@@ -334,7 +354,6 @@ mod tests {
             assert!(encoder.encode(&mut block, name, &value));
             decoder.decode(&block).unwrap();
         }
-        // Literals with indexing that the encoder itself would not send any more.
         let mut block = vec![LITERAL_INDEXED];
         write_string(&mut block, "d");
         write_string(&mut block, &value);

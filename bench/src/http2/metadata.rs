@@ -1,8 +1,9 @@
-//! The header fields of calls. Almost all requests and replies of a connection have the same ones,
-//! so their compressed blocks are kept: what was sent or decoded once costs a comparison.
+//! The header fields of calls. Repeated blocks of requests and replies are kept: what was sent or
+//! decoded once costs a comparison.
 
 use std::collections::HashMap;
 
+use crate::build_headers::CallHeaders;
 use crate::http2::{
     call::CallFailure,
     frames::{self, Frame, push_head},
@@ -52,12 +53,18 @@ impl RequestHeaders {
     }
 
     /// Adds the frame that begins a call.
-    pub(crate) fn add_frame(&mut self, out: &mut Vec<u8>, stream: u32, path: &'static str) {
+    pub(crate) fn add_frame(
+        &mut self,
+        out: &mut Vec<u8>,
+        stream: u32,
+        path: &'static str,
+        own: &CallHeaders,
+    ) {
         let mut add = |block: &[u8]| {
             push_head(out, block.len(), frames::HEADERS, frames::END_HEADERS, stream);
             out.extend_from_slice(block);
         };
-        if let Some(block) = self.blocks.get(path) {
+        if let Some(block) = self.blocks.get(path).filter(|_| own.is_empty()) {
             return add(block);
         }
         let mut block = std::mem::take(&mut self.preamble);
@@ -67,11 +74,14 @@ impl RequestHeaders {
         for (name, value) in pseudo.iter().chain([&path_field]).chain(others) {
             has_changed |= self.encoder.encode(&mut block, name, value);
         }
+        for (name, value) in own {
+            has_changed |= self.encoder.encode(&mut block, name, value);
+        }
         add(&block);
         if has_changed {
             // A new entry of the table moves those before it.
             self.blocks.clear();
-        } else {
+        } else if own.is_empty() {
             self.blocks.insert(path, block);
         }
     }
@@ -240,7 +250,7 @@ mod tests {
         let mut lens = Vec::new();
         for path in ["/a", "/b", "/a", "/b", "/a", "/b"] {
             let mut out = Vec::new();
-            requests.add_frame(&mut out, 1, path);
+            requests.add_frame(&mut out, 1, path, &Vec::new());
             let (frame, len) = Frame::read(&out).unwrap().unwrap();
             let fields = decoder.decode(frame.payload).unwrap();
             assert_eq!((fields.len(), fields[3].1.as_str()), (8, path));

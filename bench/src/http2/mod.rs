@@ -9,4 +9,7 @@ mod headers;
 mod huffman;
 mod metadata;
 
-pub(crate) use crate::http2::{call::Call, connection::Http2Connection};
+pub(crate) use crate::http2::{
+    call::Call,
+    connection::{CallSpacing, Http2Connection},
+};

@@ -51,10 +51,11 @@ fn headers(encoder: &mut HeaderEncoder, flags: u8, fields: &[(&str, &str)]) -> V
 fn call(address: &str, len: usize) -> Result<Vec<Bytes>, CallFailure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let connection = Http2Connection::open(address, Vec::new()).await.unwrap();
+        let connection =
+            Http2Connection::open(address, Vec::new(), CallSpacing::Apart).await.unwrap();
         assert!(connection.is_usable());
         let body = VecDeque::from([Bytes::from(vec![1; len / 2]), vec![1; len - len / 2].into()]);
-        let mut call = connection.call("/a", body);
+        let mut call = connection.call("/a", Vec::new(), body);
         let mut messages = Vec::new();
         while let Some(message) = call.next_message().await? {
             messages.push(message);
