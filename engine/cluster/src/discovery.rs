@@ -7,7 +7,7 @@ use crate::{
 use base::{backoff::Backoff, random::SeededRandom};
 use futures_util::future::join_all;
 use memberlist::proto::MaybeResolvedAddress;
-use std::{cell::Cell, collections::BTreeSet, net::SocketAddr, time::Duration};
+use std::{cell::Cell, collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// The pause before a seed that could not be reached is tried again.
@@ -111,6 +111,16 @@ impl Membership {
         self.found_seeds.set(Some(seeds));
         self.update_join_state();
         failed
+    }
+
+    /// Exchanges all states with members that gossip about this node has missed. Otherwise they
+    /// learn of it only in a later periodic exchange.
+    pub async fn introduce_to(&self, node_ids: &[Arc<str>]) {
+        let address_of = |node_id| Some(self.peer_table.borrow().peers().get(node_id)?.address);
+        let members = self.gossip().members;
+        let addresses = node_ids.iter().filter_map(address_of).take(JOIN_ADDRESSES_MAX);
+        // The caller sees whether it has worked.
+        join_all(addresses.map(|one| members.join(MaybeResolvedAddress::resolved(one)))).await;
     }
 
     /// Returns the addresses of all seeds, and whether a seed has none at the moment.

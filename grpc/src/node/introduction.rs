@@ -3,9 +3,9 @@
 //! whose clients would then miss the cache.
 
 use backends::peers::PeerNetwork;
-use cluster::{JoinState, StorageView};
+use cluster::{JoinState, Membership, StorageView};
 use replication::ClusterCache;
-use std::{sync::Arc, time::Duration};
+use std::{rc::Rc, sync::Arc, time::Duration};
 use tokio::{sync::watch, task::JoinSet, time::timeout};
 
 /// How long connections wait for the first attempt to join.
@@ -15,37 +15,40 @@ const INTRODUCTION_WAIT: Duration = Duration::from_secs(10);
 /// The time for one of them to respond. It may be starting too, and accept no connections yet.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const PROBE_INTERVAL: Duration = Duration::from_millis(25);
+/// Gossip may miss a node. One that is unaware of this node for so long is contacted directly.
+const GOSSIP_WAIT: Duration = Duration::from_secs(1);
 
 /// Sets `joined` when this node finds everything that the cluster has.
 pub(crate) async fn introduce(
     network: Arc<PeerNetwork>,
+    membership: Rc<Membership>,
     cache: Option<ClusterCache>,
     joined: watch::Sender<bool>,
 ) {
     // An error means that the node is stopping.
     let _ = network.peers().join_state().wait_for(|state| *state == JoinState::Joined).await;
     if let Some(cache) = cache
-        && timeout(INTRODUCTION_WAIT, meet_storage_nodes(&network, &cache)).await.is_err()
+        && timeout(INTRODUCTION_WAIT, meet_storage_nodes(&network, &membership, &cache))
+            .await
+            .is_err()
     {
         tracing::warn!("some storage nodes have not acknowledged this node yet");
     }
     joined.send_replace(true);
 }
 
-async fn meet_storage_nodes(network: &Arc<PeerNetwork>, cache: &ClusterCache) {
+async fn meet_storage_nodes(
+    network: &Arc<PeerNetwork>,
+    membership: &Membership,
+    cache: &ClusterCache,
+) {
     let views = network.peers().storage();
     let view = views.borrow().clone();
-    let peers = readable_members(&view).filter_map(|node_id| network.connection_to(node_id));
-    let mut probes = JoinSet::new();
-    for peer in peers {
-        let probe = async move {
-            while timeout(PROBE_TIMEOUT, peer.is_unaware_of_this_node()).await == Ok(true) {
-                tokio::time::sleep(PROBE_INTERVAL).await;
-            }
-        };
-        probes.spawn_on(probe, network.runtime());
+    let mut unaware: Vec<_> = readable_members(&view).cloned().collect();
+    while !unaware.is_empty() {
+        unaware = still_unaware(network, unaware).await;
+        membership.introduce_to(&unaware).await;
     }
-    while probes.join_next().await.is_some() {}
     // If many nodes start together, the placement lags behind the newest view for a while.
     let has_members = |known: &StorageView| {
         readable_members(&view).all(|node_id| readable_members(known).any(|other| other == node_id))
@@ -53,6 +56,28 @@ async fn meet_storage_nodes(network: &Arc<PeerNetwork>, cache: &ClusterCache) {
     let mut placements = cache.placement();
     let is_complete = |known: &StorageView| has_members(known) || known.id == views.borrow().id;
     let _ = placements.wait_for(|placement| is_complete(placement.view())).await;
+}
+
+/// Those of these nodes that do not learn of this one within [`GOSSIP_WAIT`].
+async fn still_unaware(network: &Arc<PeerNetwork>, node_ids: Vec<Arc<str>>) -> Vec<Arc<str>> {
+    let mut probes = JoinSet::new();
+    for node_id in node_ids {
+        let Some(peer) = network.connection_to(&node_id) else { continue };
+        let probe = async move {
+            let until_aware = async {
+                while timeout(PROBE_TIMEOUT, peer.is_unaware_of_this_node()).await == Ok(true) {
+                    tokio::time::sleep(PROBE_INTERVAL).await;
+                }
+            };
+            timeout(GOSSIP_WAIT, until_aware).await.is_err().then_some(node_id)
+        };
+        probes.spawn_on(probe, network.runtime());
+    }
+    let mut unaware = Vec::new();
+    while let Some(probed) = probes.join_next().await {
+        unaware.extend(probed.ok().flatten());
+    }
+    unaware
 }
 
 fn readable_members(view: &StorageView) -> impl Iterator<Item = &Arc<str>> {

@@ -272,7 +272,8 @@ impl JoinedCluster {
         mut stalled: watch::Receiver<bool>,
     ) {
         let cache = self.cache.as_ref().map(|shared| shared.cache.clone());
-        local.spawn_local(introduction::introduce(self.peers.clone(), cache, joined));
+        let (peers, membership) = (self.peers.clone(), self.membership.clone());
+        local.spawn_local(introduction::introduce(peers, membership, cache, joined));
         if self.own_cache.is_some() {
             local.spawn_local(self.roster_files.clone().keep_saved(self.peers.peers().clone()));
         }
