@@ -1,9 +1,12 @@
 //! Tests of network partitions: links between nodes are cut while actions are forwarded, and heal
 //! again. All actions finish, and the nodes find each other again.
 
-use crate::node_failures::ActionLoad;
+use crate::{
+    node_failures::ActionLoad,
+    shared_cache::{assert_all_found, settings, texts, wait_until_shared},
+};
 use ringforge_tests::{
-    cluster::{Cluster, wait_for_workers},
+    cluster::{Cluster, GOSSIP_PORT, wait_for_workers},
     is_root,
     network::Network,
 };
@@ -98,4 +101,26 @@ fn both_sides_of_a_partition_continue_and_merge_again() {
         across().for_each(|(i, j)| network.heal_pair(i, j));
         cluster.wait_for_all_workers().await;
     });
+}
+
+#[test]
+fn a_new_node_meets_a_storage_node_that_gossip_misses() {
+    if !is_root("a_new_node_meets_a_storage_node_that_gossip_misses") {
+        return;
+    }
+    let network = Network::new(3);
+    let seed = format!("{}:{GOSSIP_PORT}", network.host(1).v4());
+    let storage = |_| settings(&[("CLUSTER__ROLE", "storage")]);
+    let mut cluster = Cluster::prepare_on_network(&network, 3, Some(&seed), storage);
+    (1..=2).for_each(|i| cluster.restart_on_network(Some(&network), i));
+    let stored = network.client().run(async || {
+        wait_until_shared(&cluster).await;
+        cluster.client(2).put(texts("stored")).await
+    });
+    network.drop_udp(1, 2);
+    network.drop_udp(3, 2);
+    cluster.restart_on_network(Some(&network), 3);
+    network.client().run(async || assert_all_found(&cluster.client(3), &stored).await);
+    let log = cluster.node(3).log();
+    assert!(!log.contains("have not acknowledged this node"), "{log}");
 }

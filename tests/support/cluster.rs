@@ -36,7 +36,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
 /// How many user ids a node has for its actions.
 const UIDS_PER_NODE: u32 = 100;
 /// The gossip port of nodes on the hosts of a test network.
-const GOSSIP_PORT: u16 = 7946;
+pub const GOSSIP_PORT: u16 = 7946;
 /// The port of their metrics.
 const METRICS_PORT: u16 = 9090;
 /// How long a node may take to send its metrics.

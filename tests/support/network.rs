@@ -155,6 +155,12 @@ impl Network {
         ip_batch(&self.host(from).name, &neighbour_entries(self.host(to), to));
     }
 
+    /// Loses the UDP packets that `from` sends to `to`. TCP still works.
+    pub fn drop_udp(&self, from: u8, to: u8) {
+        let rule = format!("rule add to {} ipproto udp blackhole\n", self.host(to).v4());
+        ip_batch(&self.host(from).name, &rule);
+    }
+
     /// Delays the packets that host `i` sends; 0 ends the delay. Fails where the kernel has no
     /// netem; `Fault::Delay` of a `FaultProxy` works everywhere.
     pub fn delay(&self, i: u8, milliseconds: u32) -> Result<(), Unsupported> {
