@@ -1,15 +1,24 @@
 //! Tests of the input cache: actions share equal input directories. Some tests look at the files of
 //! the cache in `store/trees`.
 
-use crate::nodes::{ConnectedNode, can_execute, eventually, own_node, shared_node};
+use crate::nodes::{
+    ConnectedNode, can_execute, eventually, own_node, own_node_with_command, shared_node,
+};
 use bytes::Bytes;
 use proto::reapi::{Platform, platform::Property};
 use ringforge_tests::{
     action::{InputTree, Job},
+    binary,
     client::digest,
     random_bytes,
 };
-use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt, path::PathBuf};
+use std::{
+    collections::BTreeSet,
+    fs,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 /// A directory of `count` files whose contents differ.
 fn files(name: &str, count: usize) -> InputTree {
@@ -20,9 +29,11 @@ fn files(name: &str, count: usize) -> InputTree {
 /// Enough files that a directory is cached when the node first sees it.
 const MANY: usize = 600;
 
-/// A node that keeps its cached trees on disk, where a test can look at them.
+/// Keeps cached trees on disk, where a test can look at them.
+const TREES_ON_DISK: (&str, &str) = ("EXECUTION__TREE_CACHE_MEMORY_BYTES_MAX", "1");
+
 async fn node_with_trees_on_disk(settings: &[(&str, &str)]) -> ConnectedNode {
-    own_node(&[settings, &[("EXECUTION__TREE_CACHE_MEMORY_BYTES_MAX", "1")]].concat()).await
+    own_node(&[settings, &[TREES_ON_DISK]].concat()).await
 }
 
 fn store_path(node: &ConnectedNode, path: &str) -> PathBuf {
@@ -121,15 +132,18 @@ async fn an_input_cache_without_entries_keeps_nothing() {
     eventually("no blob is pinned", async || list(&node, "trees/data").is_empty()).await;
 }
 
+/// Settings that leave room for two trees. A quarter of the store is for the input cache.
+const LIMITS: [&[(&str, &str)]; 2] = [
+    &[("EXECUTION__TREE_CACHE_ENTRIES_MAX", "1300")],
+    &[("STORE__BYTES_MAX", "24MiB"), ("STORE__SEGMENT_BYTES", "1MiB")],
+];
+
 #[tokio::test]
 async fn the_input_cache_stays_within_each_limit() {
     if !can_execute() {
         return;
     }
-    // Each has room for two trees. A quarter of the store is for the input cache.
-    let by_entries = [("EXECUTION__TREE_CACHE_ENTRIES_MAX", "1300")];
-    let by_bytes = [("STORE__BYTES_MAX", "24MiB"), ("STORE__SEGMENT_BYTES", "1MiB")];
-    for settings in [&by_entries[..], &by_bytes] {
+    for settings in LIMITS {
         let node = node_with_trees_on_disk(settings).await;
         let mut seen = BTreeSet::new();
         for n in 0..5 {
@@ -142,6 +156,37 @@ async fn the_input_cache_stays_within_each_limit() {
             }
         }
         assert_eq!(seen.len(), 5, "{settings:?}");
+    }
+}
+
+/// Runs the node with each removal in `trees/laid` taking longer than its periodic eviction pauses.
+fn with_slow_removal(store: &Path) -> Command {
+    let mut strace = Command::new("strace");
+    strace.args(["-D", "-f", "-qq", "--seccomp-bpf", "-o", "/dev/null", "-e", "trace=unlinkat"]);
+    strace.args(["-e", "inject=unlinkat:delay_enter=1s", "-P"]).arg(store.join("trees/laid"));
+    strace.arg(binary());
+    strace
+}
+
+#[tokio::test]
+async fn a_tree_that_is_slow_to_remove_evicts_no_other() {
+    if !can_execute() {
+        return;
+    }
+    for settings in LIMITS {
+        let settings = [settings, &[TREES_ON_DISK]].concat();
+        let node = own_node_with_command(with_slow_removal, &settings).await;
+        let mut cached = Vec::new();
+        for n in 0..3 {
+            for _ in 0..2 {
+                let job = Job::shell("cat f3").inputs(files(&format!("slow {n}"), MANY));
+                assert_eq!(node.stdout(&job).await, format!("slow {n} 3"));
+            }
+            cached.push(cached_trees(&node));
+        }
+        let second = cached[1].difference(&cached[0]).next().unwrap();
+        assert_eq!(cached[2].len(), 2, "{settings:?}: {cached:?}");
+        assert!(second.join("root/f3").exists(), "{settings:?}: {cached:?}");
     }
 }
 

@@ -2,9 +2,11 @@
 //! own.
 
 pub(crate) use ringforge_tests::eventually;
-use ringforge_tests::{Node, client::Client, is_root};
+use ringforge_tests::{Node, client::Client, free_port, is_root};
 use std::{
     ops::Deref,
+    path::Path,
+    process::Command,
     sync::{Arc, Mutex, PoisonError, Weak},
     thread,
 };
@@ -50,6 +52,17 @@ pub(crate) async fn shared_node() -> ConnectedNode {
 /// Starts a node with these settings for one test.
 pub(crate) async fn own_node(settings: &[(&str, &str)]) -> ConnectedNode {
     connect(start(settings)).await
+}
+
+/// Like [`own_node`], by a command that gets the node's data directory.
+pub(crate) async fn own_node_with_command(
+    command: impl FnOnce(&Path) -> Command,
+    settings: &[(&str, &str)],
+) -> ConnectedNode {
+    let directory = tempfile::tempdir().unwrap();
+    let (store, listen) = (directory.path().join("store"), ([127, 0, 0, 1], free_port()).into());
+    let node = Node::start_with_command(command(&store), &store, listen, settings);
+    connect(Arc::new(RunningNode { node, directory })).await
 }
 
 /// Whether the node can execute actions, which needs root. See [`is_root`].

@@ -32,6 +32,47 @@ struct Excess {
     files: u64,
 }
 
+/// What trees count toward the limits.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Footprint {
+    entries: u64,
+    memory_bytes: u64,
+    disk_bytes: u64,
+    disk_files: u64,
+}
+
+impl Footprint {
+    /// What is counted twice while an action removes `evicted`. It writes `reserved` only
+    /// afterwards, so they never take this space at the same time.
+    pub(super) fn overlap(evicted: &[Arc<CachedTree>], reserved: &[CachedTree]) -> Self {
+        let old = Self::sum(evicted.iter().map(|tree| Self::of(tree)));
+        old.combine(Self::sum(reserved.iter().map(Self::of)), u64::min)
+    }
+
+    fn of(tree: &CachedTree) -> Self {
+        let (entries, bytes) = (tree.root.size.entries, tree.space());
+        match tree.medium {
+            LayerMedium::Memory => Self { entries, memory_bytes: bytes, ..Self::default() },
+            LayerMedium::Disk => {
+                Self { entries, memory_bytes: 0, disk_bytes: bytes, disk_files: entries }
+            }
+        }
+    }
+
+    fn sum(all: impl Iterator<Item = Self>) -> Self {
+        all.fold(Self::default(), |sum, one| sum.combine(one, u64::saturating_add))
+    }
+
+    fn combine(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
+        Self {
+            entries: combine(self.entries, other.entries),
+            memory_bytes: combine(self.memory_bytes, other.memory_bytes),
+            disk_bytes: combine(self.disk_bytes, other.disk_bytes),
+            disk_files: combine(self.disk_files, other.disk_files),
+        }
+    }
+}
+
 /// How much space the store has left. Pins keep the disk space of evicted blobs in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StoreSpace {
@@ -76,7 +117,7 @@ impl InputCache {
             if medium == LayerMedium::Memory && !fits_memory {
                 continue;
             }
-            let mut excess = self.excess(medium, size);
+            let mut excess = self.excess(state, medium, size);
             evicted.iter().for_each(|tree| excess.subtract(tree, medium));
             if let (victims, true) = self.choose_victims(state, (medium, excess), idle_min) {
                 evicted.extend(victims.into_iter().filter_map(|id| self.take_tree(state, id)));
@@ -108,7 +149,7 @@ impl InputCache {
         let mut unused: Vec<_> =
             state.retired.extract_if(.., |tree| Arc::strong_count(tree) == 1).collect();
         // The store lowers the limit on disk as it fills.
-        let mut excess = self.excess(LayerMedium::Disk, &TreeSize::default());
+        let mut excess = self.excess(&state, LayerMedium::Disk, &TreeSize::default());
         unused.iter().for_each(|tree| excess.subtract(tree, LayerMedium::Disk));
         let (victims, _) = self.choose_victims(&state, (LayerMedium::Disk, excess), Duration::ZERO);
         unused.extend(victims.into_iter().filter_map(|id| self.take_tree(&mut state, id)));
@@ -117,21 +158,29 @@ impl InputCache {
     }
 
     /// What would be above the limits with a further tree.
-    fn excess(&self, medium: LayerMedium, added: &TreeSize) -> Excess {
+    fn excess(&self, state: &CacheState, medium: LayerMedium, added: &TreeSize) -> Excess {
         let (storage, disk) = (&self.storage, self.storage.store_usage.input_cache());
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let above = |used, added: u64, max| added.saturating_add(read(used)).saturating_sub(max);
+        let counted = Footprint {
+            entries: read(&storage.entries),
+            memory_bytes: read(&storage.memory_bytes),
+            disk_bytes: read(&disk.bytes),
+            disk_files: read(&disk.files),
+        };
+        let overlap = Footprint::sum(state.overlaps.values().copied());
+        let used = counted.combine(overlap, u64::saturating_sub);
+        let above = |used, added: u64, max| added.saturating_add(used).saturating_sub(max);
         let space = added.space(storage.kind, medium);
         let (bytes, files) = match medium {
             LayerMedium::Memory => {
-                (above(&storage.memory_bytes, space, self.config.memory_bytes_max), 0)
+                (above(used.memory_bytes, space, self.config.memory_bytes_max), 0)
             }
             LayerMedium::Disk => (
-                above(&disk.bytes, space, read(&disk.bytes_max)),
-                above(&disk.files, added.entries, read(&disk.files_max)),
+                above(used.disk_bytes, space, read(&disk.bytes_max)),
+                above(used.disk_files, added.entries, read(&disk.files_max)),
             ),
         };
-        let entries = above(&storage.entries, added.entries, self.config.entries_max);
+        let entries = above(used.entries, added.entries, self.config.entries_max);
         Excess { entries, bytes, files }
     }
 

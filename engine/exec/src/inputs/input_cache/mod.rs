@@ -33,6 +33,7 @@ use crate::{
         input_cache::{
             admission::Admission,
             cached_tree::TreeStorage,
+            eviction::Footprint,
             index::{TreeId, TreeIndex},
             planner::{Graft, plan_diff},
         },
@@ -108,6 +109,8 @@ struct CacheState {
     admission: Admission,
     /// Trees that actions are writing.
     pending: HashMap<TreeId, Sketch>,
+    /// For each action that is removing trees to make room, by the first of them.
+    overlaps: HashMap<TreeId, Footprint>,
     retired: Vec<Arc<CachedTree>>,
     /// How often the store had lost a blob when the trees were written.
     generation: u64,
@@ -177,6 +180,7 @@ impl InputCache {
             index: TreeIndex::new(kind),
             admission: Admission::default(),
             pending: HashMap::new(),
+            overlaps: HashMap::new(),
             retired: Vec::new(),
             generation: 0,
         });
@@ -300,9 +304,7 @@ impl InputCache {
             }
         }
         let generation = state.generation;
-        drop(state);
-        // The action removes them itself, so that cleanup can't fall behind.
-        drop(evicted);
+        self.remove_evicted(state, evicted, &reserved);
         let written = reserved.iter_mut().try_for_each(|tree| tree.write(blobs, counts));
         let trees: Vec<_> = reserved.into_iter().map(Arc::new).collect();
         let (mut state, now) = (self.state(), self.clock.now());
@@ -323,6 +325,21 @@ impl InputCache {
         }
         self.written.notify_all();
         written.map(|()| trees)
+    }
+
+    /// Unlocks the state, and removes the trees that make room for `reserved`. The action does that
+    /// itself, so that cleanup can't fall behind.
+    fn remove_evicted(
+        &self,
+        mut state: MutexGuard<'_, CacheState>,
+        evicted: Vec<Arc<CachedTree>>,
+        reserved: &[CachedTree],
+    ) {
+        let Some(first) = evicted.first().map(|tree| tree.id) else { return };
+        state.overlaps.insert(first, Footprint::overlap(&evicted, reserved));
+        drop(state);
+        drop(evicted);
+        self.state().overlaps.remove(&first);
     }
 
     /// The trees of a plan, each once and at its path, and those whose leases have to be renewed.
