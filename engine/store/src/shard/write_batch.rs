@@ -46,9 +46,9 @@ impl Shard {
             }
         }
         let space: u64 = new.iter().map(|&at| self.disk_bytes_needed(&blobs[at].0)).sum();
-        let reservation = self.try_reserve_space(space).ok();
+        let reservation = self.reserve_space_for_batch(space).await.ok();
         if reservation.is_none() {
-            // Each blob waits for as much as it needs itself.
+            // The batch does not fit as a whole, but some of its blobs may.
             others.append(&mut new);
         }
         let single = others.iter().map(|&at| {
@@ -183,6 +183,28 @@ mod tests {
             let written =
                 join_all(batches.iter().map(|blobs| shard.put_records(blobs, &all))).await;
             assert!(written.iter().all(Result::is_ok), "{written:?}");
+        });
+    }
+
+    #[test]
+    fn a_batch_with_more_blobs_than_may_wait_is_stored_after_eviction() {
+        const STORE_BYTES: u64 = 1 << 20;
+        let directory = tempfile::tempdir().unwrap();
+        let config = config_with(directory.path(), |settings| settings.bytes_max = STORE_BYTES);
+        with_shards(config, 1, true, async |shards| {
+            let shard = &shards[0];
+            let blobs = crate::shard::eviction_tests::blobs(400, 100);
+            let hashers = shard.queue_hashes(&blobs);
+            shard.space.add_bytes(STORE_BYTES);
+            let evict = async {
+                while !shard.space.has_waiting_writes() {
+                    futures_lite::future::yield_now().await;
+                }
+                shard.space.sub_bytes(STORE_BYTES);
+                shard.space.finish_eviction_round(true);
+            };
+            let (answers, ()) = join(shard.put_many(blobs, hashers), evict).await;
+            assert_eq!(answers.iter().filter(|answer| answer.is_ok()).count(), 400);
         });
     }
 

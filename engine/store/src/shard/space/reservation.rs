@@ -194,6 +194,15 @@ impl Shard {
         reserved
     }
 
+    /// Reserves `bytes` for all blobs of a batch, which waits as one write. A failure does not
+    /// count as a refused write, because some of the blobs may still fit.
+    pub(crate) async fn reserve_space_for_batch(&self, bytes: u64) -> Result<SpaceReservation<'_>> {
+        match self.try_reserve_space(bytes) {
+            Err(BlobError::Full) if bytes > 0 => self.wait_for_space(bytes).await,
+            other => other,
+        }
+    }
+
     async fn wait_for_space(&self, bytes: u64) -> Result<SpaceReservation<'_>> {
         let space = &self.space;
         let size_max = self.size_max()?;
@@ -244,7 +253,7 @@ impl Shard {
         Ok(if bytes_max > 0 { bytes_max.min(disk) } else { disk })
     }
 
-    /// The same without waiting.
+    /// Reserves `bytes` if they are free now.
     pub(crate) fn try_reserve_space(&self, bytes: u64) -> Result<SpaceReservation<'_>> {
         let space = &self.space;
         let reserved = space.reserved_bytes.get().saturating_add(bytes);
