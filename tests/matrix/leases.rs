@@ -62,6 +62,24 @@ async fn raw_entries_neither_fill_the_store_nor_evict_leased_blobs() {
 }
 
 #[tokio::test]
+async fn the_latest_raw_entries_stay_in_a_store_that_turns_over_within_a_second() {
+    let node = Single::start(&[
+        CACHE_ONLY,
+        ("STORE__BYTES_MAX", "4MiB"),
+        ("STORE__SEGMENT_BYTES", "1MiB"),
+        ("CPUS__SHARDS", "1"),
+    ]);
+    let entries = blobs("entry", 200, 128 * KIB);
+    for (number, entry) in entries.iter().enumerate() {
+        node.target.http_put(&format!("raw/{number}"), entry).await.unwrap();
+        let earlier = number.saturating_sub(2);
+        let read = node.target.http_get(&format!("raw/{earlier}")).await;
+        let read = read.unwrap_or_else(|error| panic!("entry {earlier}: {error}"));
+        assert!(read == entries[earlier], "entry {earlier} has other bytes");
+    }
+}
+
+#[tokio::test]
 async fn blobs_that_fit_the_store_also_fit_when_uploaded_in_chunks() {
     let (node, outputs) = (Single::start(SMALL_STORE), blobs("output", 10, CHUNKED));
     for (number, output) in outputs.iter().enumerate() {

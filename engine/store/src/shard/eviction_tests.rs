@@ -91,6 +91,29 @@ fn evicting_files_leaves_the_others_intact_and_counted() {
 }
 
 #[test]
+fn the_latest_writes_are_evicted_last() {
+    // Files, and records in segments. Written this fast, they are all of the same age or two.
+    for (count, size) in [(40, 100_000), (200, 30_000)] {
+        let directory = tempfile::tempdir().unwrap();
+        with_shards(config_without_leases(directory.path()), 1, true, async move |shards| {
+            let (shard, all) = (&shards[0], blobs(count, size));
+            put_all(shard, &all).await;
+            // Writing a stored blob again makes it the latest.
+            put_all(shard, &all[..1]).await;
+            let latest = [&all[..1], &all[count - 5..]].concat();
+            set_allowance(shard, shard.store_used_bytes() / 2);
+            while shard.space.excess() != (0, 0) {
+                assert!(shard.evict_once().await);
+            }
+            assert_eq!(check_present(shard, &latest).await, [true; 6], "{size}");
+            set_allowance(shard, 0);
+            while shard.evict_once().await {}
+            assert_eq!(check_present(shard, &latest).await, [false; 6], "{size}");
+        });
+    }
+}
+
+#[test]
 fn leased_blobs_and_results_stay_however_little_the_shard_may_keep() {
     let directory = tempfile::tempdir().unwrap();
     with_shards(config(directory.path()), 1, true, async move |shards| {

@@ -58,7 +58,7 @@ use crate::{
     blob::{BlobError, Result, hash_queue::HashQueue},
     shard::{
         durability::sync_state::SyncState,
-        eviction::quota_eviction::ReportedUsage,
+        eviction::{quota_eviction::ReportedUsage, recent_writes::RecentWrites},
         files::{compressed_uploads::CompressedUploads, name_locks::NameLocks},
         hot_records::HotRecords,
         index::{
@@ -111,6 +111,7 @@ pub struct Shard {
     /// Who sent the request that is being polled.
     user: Cell<StoreUser>,
     reported_usage: ReportedUsage,
+    recent_writes: RecentWrites,
 }
 
 /// The time at which a blob is used, and the end of the lease that it gets, in seconds of the
@@ -170,6 +171,7 @@ impl Shard {
             sync_state,
             user: Cell::default(),
             reported_usage: ReportedUsage::default(),
+            recent_writes: RecentWrites::default(),
         })
     }
 
@@ -278,7 +280,16 @@ impl Shard {
         self.note_use_at(self.use_times(), digest).ok_or(BlobError::NotFound(*digest))
     }
 
-    /// The same with times that several blobs of one request share.
+    /// Notes a use by a write, after which the blob is the last to be evicted.
+    fn note_write(&self, digest: &Digest) -> Result<BlobEntry> {
+        let entry = self.note_use(digest)?;
+        if !self.user.get().is_background {
+            self.recent_writes.add(&entry);
+        }
+        Ok(entry)
+    }
+
+    /// Notes a use with times that several blobs of one request share.
     fn note_use_at(&self, times: UseTimes, digest: &Digest) -> Option<BlobEntry> {
         let mut index = self.index.borrow_mut();
         let entry = index.get_mut(digest)?;

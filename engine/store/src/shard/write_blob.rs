@@ -87,7 +87,7 @@ impl Shard {
 
     /// Whether the blob is stored, and the disk has not changed it. Else an upload replaces it.
     async fn has_intact_blob(&self, digest: &Digest) -> bool {
-        let Ok(entry) = self.note_use(digest) else { return false };
+        let Ok(entry) = self.note_write(digest) else { return false };
         let location = entry.best_location();
         if !entry.is_verified(location) {
             return false;
@@ -161,7 +161,7 @@ impl Shard {
     }
 
     async fn write_record(&self, digest: Digest, bytes: &[u8]) -> Result<()> {
-        let entry = self.note_use(&digest).ok();
+        let entry = self.note_write(&digest).ok();
         if entry.is_some_and(|entry| entry.is_in(BlobLocation::CompressedFile)) {
             // The blob was compressed when small ones were smaller. It can't have a record, too.
             match self.verify_file(&digest, BlobLocation::CompressedFile).await {
@@ -231,7 +231,7 @@ impl Shard {
             self.env.disk.sync_unnamed_file(&file).await?;
         }
         let _lock = self.name_locks.lock_to_create(digest.hash()).await;
-        if let Ok(entry) = self.note_use(&digest)
+        if let Ok(entry) = self.note_write(&digest)
             && entry.is_in(BlobLocation::PlainFile)
         {
             if entry.is_verified(BlobLocation::PlainFile)
@@ -257,7 +257,7 @@ impl Shard {
         (digest, checksums): (Digest, BlockChecksums),
         file: File,
     ) -> Result<()> {
-        let existing = self.note_use(&digest).ok();
+        let existing = self.note_write(&digest).ok();
         let location = existing.as_ref().and_then(linked_file).unwrap_or(BlobLocation::PlainFile);
         if existing.is_some_and(|entry| entry.is_in(location) && entry.is_verified(location))
             && self.verify_file(&digest, location).await.is_ok()
@@ -267,7 +267,7 @@ impl Shard {
         let _reservation = self.reserve_space(disk_bytes(digest.size())).await?;
         let _lock = self.name_locks.lock_to_create(digest.hash()).await;
         let epoch = self.sync_state.failure_epoch();
-        let existing = self.note_use(&digest).ok().filter(|entry| entry.is_in(location));
+        let existing = self.note_write(&digest).ok().filter(|entry| entry.is_in(location));
         if existing.is_some_and(|entry| entry.is_verified(location))
             && self.is_file_intact(&digest, location).await
         {
@@ -331,7 +331,7 @@ impl Shard {
                 self.space.add_file(disk_bytes(digest.size()));
             }
         }
-        drop(self.note_use(digest));
+        drop(self.note_write(digest));
         if !self.user.get().takes_leases() {
             // This blob is evictable, so a write must wait for eviction instead of failing.
             self.space.forget_failed_eviction();

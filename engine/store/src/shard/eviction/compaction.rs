@@ -185,8 +185,8 @@ impl Shard {
                 let entry = index
                     .get_mut(&digest)
                     .filter(|entry| entry.record_location() == Some(location))?;
-                let must_stay =
-                    compaction.plan.keeps_lease(entry) || entry.last_use > compaction.started_at;
+                let must_stay = self.is_protected(compaction.plan, entry)
+                    || entry.last_use > compaction.started_at;
                 let worth_keeping = !compaction.plan.evicts(entry);
                 let age = entry.eviction_age(now, self.context.live_settings.leases().goal);
                 Some(LiveRecord { record, age, must_stay, worth_keeping })

@@ -2,7 +2,8 @@
 //!
 //! 1. Build a histogram of the shard's bytes by last use.
 //! 2. Find the cutoff age beyond which everything is evicted. Leased blobs stay: if nothing else is
-//!    left, writes are refused (`space/reservation.rs`).
+//!    left, writes are refused (`space/reservation.rs`). Of the blobs at the cutoff age, those
+//!    written last stay too, as far as the others free enough ([`super::recent_writes`]).
 //! 3. Remove the files of those blobs until enough is free.
 //! 4. If that is not enough, compact segments ([`super::compaction`]): those with the least live
 //!    data first. At least a third of a segment must become free, else the copying is not worth it.
@@ -60,16 +61,17 @@ pub struct EvictionCounts {
 #[derive(Clone, Copy, Default)]
 struct BytesToKeep {
     bytes: u64,
-    leased: u64,
+    /// Of those, the bytes that compaction must copy.
+    protected: u64,
     /// Whether the plan evicts any record of the segment.
     has_evicted: bool,
 }
 
 impl BytesToKeep {
-    fn add(&mut self, bytes: u64, is_evicted: bool, is_leased: bool) {
+    fn add(&mut self, bytes: u64, is_evicted: bool, is_protected: bool) {
         self.has_evicted |= is_evicted;
         self.bytes += if is_evicted { 0 } else { bytes };
-        self.leased += if is_leased { bytes } else { 0 };
+        self.protected += if is_protected { bytes } else { 0 };
     }
 }
 
@@ -105,12 +107,15 @@ impl Shard {
         }
     }
 
-    /// One round of eviction. Returns whether it freed space, or sealed a segment that the next
-    /// round can compact.
+    /// One round of eviction. Returns whether it freed space, or enabled the next round to: by
+    /// sealing a segment, or by giving up recent writes.
     pub(crate) async fn evict_once(&self) -> bool {
         let before = self.evictions.get().freed_bytes;
         let (bytes, files) = self.space.excess();
-        let plan = self.measure_ages().await.plan_eviction(bytes, files);
+        let ages = self.measure_ages().await;
+        let plan = ages.plan_eviction(bytes, files);
+        let spare_bytes = ages.evictable_bytes(&plan).saturating_sub(bytes);
+        self.recent_writes.fit_to(&plan, spare_bytes, &self.index.borrow());
         if bytes > 0 {
             // Without a plan only leased blobs are left.
             let retention = plan.retention_seconds().unwrap_or_else(|| self.lease_seconds());
@@ -119,7 +124,19 @@ impl Shard {
         self.evict_files(&plan, || self.space.excess() == (0, 0)).await;
         let (bytes, _) = self.space.excess();
         let sealed = bytes > 0 && self.evict_segments(&plan, bytes).await;
-        sealed || self.evictions.get().freed_bytes > before
+        sealed
+            || self.evictions.get().freed_bytes > before
+            || self.recent_writes.forget_older_half()
+    }
+
+    /// Whether a blob stays whatever its age: it has a lease, or it is one of the latest writes and
+    /// the plan only makes space.
+    pub(crate) fn is_protected(&self, plan: &EvictionPlan, entry: &BlobEntry) -> bool {
+        plan.keeps_lease(entry) || !plan.is_selective() && self.recent_writes.contains(entry)
+    }
+
+    fn evicts_files(&self, plan: &EvictionPlan, entry: &BlobEntry) -> bool {
+        entry.files_and_bytes().0 > 0 && plan.evicts_files(entry) && !self.is_protected(plan, entry)
     }
 
     /// Evicts what nobody used for `unused_max`, even if there is room.
@@ -151,8 +168,7 @@ impl Shard {
     /// Removes the files of blobs that the plan evicts, until `enough` returns true.
     pub(crate) async fn evict_files(&self, plan: &EvictionPlan, enough: impl Fn() -> bool) {
         for part in 0..INDEX_PARTS {
-            let going =
-                |entry: &&BlobEntry| entry.files_and_bytes().0 > 0 && plan.evicts_files(entry);
+            let going = |entry: &&BlobEntry| self.evicts_files(plan, entry);
             let found: Vec<Digest> =
                 self.index.borrow().part(part).filter(going).map(BlobEntry::digest).collect();
             for digests in found.chunks(REMOVED_BLOBS_MAX) {
@@ -171,7 +187,9 @@ impl Shard {
         for digest in digests {
             let entry = self.index.borrow_mut().get_mut(digest).copied();
             // The blob was used or leased since it was selected.
-            let Some(entry) = entry.filter(|entry| plan.evicts_files(entry)) else { continue };
+            let Some(entry) = entry.filter(|entry| self.evicts_files(plan, entry)) else {
+                continue;
+            };
             let Some(guard) = self.name_locks.try_lock_to_remove(digest.hash()) else { continue };
             removing.push(guard);
             for location in BlobLocation::FILES.into_iter().filter(|file| entry.is_in(*file)) {
@@ -229,7 +247,7 @@ impl Shard {
             if plan.is_selective() {
                 return stay.has_evicted.then_some((id, bytes, bytes.saturating_sub(stay.bytes)));
             }
-            let copied = stay.bytes.min(bytes / 2).max(stay.leased);
+            let copied = stay.bytes.min(bytes / 2).max(stay.protected);
             let freed = bytes.saturating_sub(copied);
             // Else the copying costs more than it frees.
             (freed > copied / copied_max).then_some((id, bytes, freed))
@@ -271,7 +289,8 @@ impl Shard {
             for entry in self.index.borrow().part(part) {
                 let Some(place) = entry.record_location() else { continue };
                 let kept = all.entry(place.segment).or_default();
-                kept.add(entry.record_bytes(), plan.evicts(entry), plan.keeps_lease(entry));
+                let is_protected = self.is_protected(plan, entry);
+                kept.add(entry.record_bytes(), plan.evicts(entry) && !is_protected, is_protected);
             }
             for result in self.action_results.borrow().part(part) {
                 let (kept, used) =

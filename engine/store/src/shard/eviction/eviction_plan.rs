@@ -4,6 +4,7 @@
 use crate::shard::{
     index::blob_index::BlobEntry, settings::LeaseSeconds, space::quotas::QuotaOwner,
 };
+use std::cmp::Ordering;
 
 /// Steps into which each doubling of an age is divided.
 const STEPS_PER_DOUBLING: u32 = 16;
@@ -126,6 +127,11 @@ impl ShardAges {
             ..EvictionPlan::evict_nothing(self.now, self.leases)
         }
     }
+
+    /// The bytes that are old enough for `plan` to evict them.
+    pub(crate) fn evictable_bytes(&self, plan: &EvictionPlan) -> u64 {
+        self.bytes.0[plan.cutoff_step()..].iter().sum()
+    }
 }
 
 impl EvictionPlan {
@@ -175,6 +181,15 @@ impl EvictionPlan {
     /// How long blobs stay after their last use, if the plan evicts any for lack of space.
     pub(crate) fn retention_seconds(&self) -> Option<u32> {
         (self.age_step < AGE_STEPS).then(|| first_value(self.age_step).max(self.leases.lease))
+    }
+
+    fn cutoff_step(&self) -> usize {
+        self.age_step.min(self.file_age_step)
+    }
+
+    /// Compares the age of a blob with the lowest age that is evicted for lack of space.
+    pub(crate) fn compare_with_cutoff(&self, entry: &BlobEntry) -> Ordering {
+        step_of(entry.eviction_age(self.now, self.leases.goal)).cmp(&self.cutoff_step())
     }
 
     /// Whether a blob is evicted.

@@ -4,4 +4,5 @@ pub(crate) mod compaction;
 pub(crate) mod evict;
 pub(crate) mod eviction_plan;
 pub(crate) mod quota_eviction;
+pub(crate) mod recent_writes;
 pub(crate) mod segment_compression;
