@@ -31,7 +31,7 @@ mkdir out; mkfifo out/pipe; ln -s ../../../.. out/up; ln -s /etc/shadow out/s
 cp /bin/sh out/sh; chmod 6777 out/sh out; mknod out/null c 1 3; chmod 0 out
 
 ## forks without end
-f() { f | f & }; f; sleep 1000
+f() { f | f & }; f & exec sleep 1000
 
 ## ignores signals
 trap '' TERM HUP INT QUIT ALRM

@@ -245,8 +245,8 @@ async fn a_fork_bomb_ends_with_its_timeout() {
         return;
     }
     let node = own_node(&[("SANDBOX__PROCESSES_MAX", "100")]).await;
-    // Its first process needs no further one, which it might not get.
-    let job = Job::shell("set +e; f() { f | f & }; f 2> /dev/null; exec sleep 1000")
+    // A shell exits if a fork fails, so the first one forks only once, before the bomb starts.
+    let job = Job::shell("set +e; f() { f | f & }; f 2> /dev/null & exec sleep 1000")
         .timeout(std::time::Duration::from_millis(700));
     let status = node.run(&job).await.status.unwrap();
     assert_eq!(status.code, tonic::Code::DeadlineExceeded as i32, "{status:?}");
