@@ -13,7 +13,7 @@ use crate::{
         directories::{DIRECTORY_MODE, DirectoryOwner, DirectoryRemoval, open_directory},
         directory_plan::DirectoryPlan,
         directory_remover::DirectoryRemover,
-        input_cache::index::TreeId,
+        input_cache::{footprint::Footprint, index::TreeId},
         tree::Tree,
         tree_writer::TreeWriter,
     },
@@ -132,20 +132,18 @@ impl CachedTree {
         tree
     }
 
-    /// The bytes that it takes in its medium.
-    pub(super) fn space(&self) -> u64 {
-        self.root.size.space(self.storage.kind, self.medium)
+    /// What it counts toward the limits.
+    pub(super) fn footprint(&self) -> Footprint {
+        let size = &self.root.size;
+        Footprint::new(self.medium, size.entries, size.space(self.storage.kind, self.medium))
     }
 
     fn update_usage(&self, update: impl Fn(&AtomicU64, u64) -> u64) {
-        let (storage, entries) = (&self.storage, self.root.size.entries);
-        update(&storage.entries, entries);
-        if self.medium == LayerMedium::Memory {
-            update(&storage.memory_bytes, self.space());
-        } else {
-            update(&storage.store_usage.input_cache().bytes, self.space());
-            update(&storage.store_usage.input_cache().files, entries);
-        }
+        let (storage, footprint) = (&self.storage, self.footprint());
+        update(&storage.entries, footprint.entries);
+        update(&storage.memory_bytes, footprint.memory_bytes);
+        update(&storage.store_usage.input_cache().bytes, footprint.disk_bytes);
+        update(&storage.store_usage.input_cache().files, footprint.disk_files);
     }
 
     fn parent(&self) -> BorrowedFd<'_> {

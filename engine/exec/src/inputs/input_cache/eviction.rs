@@ -2,7 +2,9 @@
 //! order.
 
 use crate::inputs::{
-    input_cache::{CacheState, CachedTree, InputCache, TreeRecord, index::TreeId},
+    input_cache::{
+        CacheState, CachedTree, InputCache, TreeRecord, footprint::Footprint, index::TreeId,
+    },
     tree::TreeSize,
 };
 use cache::{SpaceAllowance, SpaceUsage};
@@ -23,54 +25,11 @@ const MEMORY_SHARE_DIVISOR: u64 = 2;
 /// whose checksum nobody verifies.
 const TREE_AGE_MAX: Duration = Duration::from_secs(3600);
 
-/// How much has to be freed to stay within the limits.
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
-struct Excess {
-    entries: u64,
-    /// Of one medium.
-    bytes: u64,
-    files: u64,
-}
-
-/// What trees count toward the limits.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Footprint {
-    entries: u64,
-    memory_bytes: u64,
-    disk_bytes: u64,
-    disk_files: u64,
-}
-
-impl Footprint {
-    /// What is counted twice while an action removes `evicted`. It writes `reserved` only
-    /// afterwards, so they never take this space at the same time.
-    pub(super) fn overlap(evicted: &[Arc<CachedTree>], reserved: &[CachedTree]) -> Self {
-        let old = Self::sum(evicted.iter().map(|tree| Self::of(tree)));
-        old.combine(Self::sum(reserved.iter().map(Self::of)), u64::min)
-    }
-
-    fn of(tree: &CachedTree) -> Self {
-        let (entries, bytes) = (tree.root.size.entries, tree.space());
-        match tree.medium {
-            LayerMedium::Memory => Self { entries, memory_bytes: bytes, ..Self::default() },
-            LayerMedium::Disk => {
-                Self { entries, memory_bytes: 0, disk_bytes: bytes, disk_files: entries }
-            }
-        }
-    }
-
-    fn sum(all: impl Iterator<Item = Self>) -> Self {
-        all.fold(Self::default(), |sum, one| sum.combine(one, u64::saturating_add))
-    }
-
-    fn combine(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
-        Self {
-            entries: combine(self.entries, other.entries),
-            memory_bytes: combine(self.memory_bytes, other.memory_bytes),
-            disk_bytes: combine(self.disk_bytes, other.disk_bytes),
-            disk_files: combine(self.disk_files, other.disk_files),
-        }
-    }
+/// What is counted twice while an action removes `evicted`. It writes `reserved` only afterwards,
+/// so they never take this space at the same time.
+pub(super) fn overlap(evicted: &[Arc<CachedTree>], reserved: &[CachedTree]) -> Footprint {
+    let old = Footprint::sum(evicted.iter().map(|tree| tree.footprint()));
+    old.combine(Footprint::sum(reserved.iter().map(CachedTree::footprint)), u64::min)
 }
 
 /// How much space the store has left. Pins keep the disk space of evicted blobs in use.
@@ -117,9 +76,8 @@ impl InputCache {
             if medium == LayerMedium::Memory && !fits_memory {
                 continue;
             }
-            let mut excess = self.excess(state, medium, size);
-            evicted.iter().for_each(|tree| excess.subtract(tree, medium));
-            if let (victims, true) = self.choose_victims(state, (medium, excess), idle_min) {
+            let excess = self.excess(state, medium, size, evicted);
+            if let (victims, true) = self.choose_victims(state, excess, idle_min) {
                 evicted.extend(victims.into_iter().filter_map(|id| self.take_tree(state, id)));
                 return Some(medium);
             }
@@ -149,16 +107,21 @@ impl InputCache {
         let mut unused: Vec<_> =
             state.retired.extract_if(.., |tree| Arc::strong_count(tree) == 1).collect();
         // The store lowers the limit on disk as it fills.
-        let mut excess = self.excess(&state, LayerMedium::Disk, &TreeSize::default());
-        unused.iter().for_each(|tree| excess.subtract(tree, LayerMedium::Disk));
-        let (victims, _) = self.choose_victims(&state, (LayerMedium::Disk, excess), Duration::ZERO);
+        let excess = self.excess(&state, LayerMedium::Disk, &TreeSize::default(), &unused);
+        let (victims, _) = self.choose_victims(&state, excess, Duration::ZERO);
         unused.extend(victims.into_iter().filter_map(|id| self.take_tree(&mut state, id)));
         drop(state);
         drop(unused);
     }
 
-    /// What would be above the limits with a further tree.
-    fn excess(&self, state: &CacheState, medium: LayerMedium, added: &TreeSize) -> Excess {
+    /// What would be above the limits of `medium` with a further tree, once `removed` are gone.
+    fn excess(
+        &self,
+        state: &CacheState,
+        medium: LayerMedium,
+        added: &TreeSize,
+        removed: &[Arc<CachedTree>],
+    ) -> Footprint {
         let (storage, disk) = (&self.storage, self.storage.store_usage.input_cache());
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let counted = Footprint {
@@ -168,55 +131,40 @@ impl InputCache {
             disk_files: read(&disk.files),
         };
         let overlap = Footprint::sum(state.overlaps.values().copied());
-        let used = counted.combine(overlap, u64::saturating_sub);
-        let above = |used, added: u64, max| added.saturating_add(used).saturating_sub(max);
-        let space = added.space(storage.kind, medium);
-        let (bytes, files) = match medium {
-            LayerMedium::Memory => {
-                (above(used.memory_bytes, space, self.config.memory_bytes_max), 0)
-            }
-            LayerMedium::Disk => (
-                above(used.disk_bytes, space, read(&disk.bytes_max)),
-                above(used.disk_files, added.entries, read(&disk.files_max)),
-            ),
+        let limits = Footprint {
+            entries: self.config.entries_max,
+            memory_bytes: self.config.memory_bytes_max,
+            disk_bytes: read(&disk.bytes_max),
+            disk_files: read(&disk.files_max),
         };
-        let entries = above(used.entries, added.entries, self.config.entries_max);
-        Excess { entries, bytes, files }
+        let added = Footprint::new(medium, added.entries, added.space(storage.kind, medium));
+        let removed = Footprint::sum(removed.iter().map(|tree| tree.footprint()));
+        let needed = counted.minus(overlap).combine(added, u64::saturating_add);
+        needed.minus(limits).minus(removed).in_medium(medium)
     }
 
     /// Idle trees whose eviction reduces the excess, and whether it is gone then.
     fn choose_victims(
         &self,
         state: &CacheState,
-        (medium, mut excess): (LayerMedium, Excess),
+        mut excess: Footprint,
         idle_min: Duration,
     ) -> (Vec<TreeId>, bool) {
         let mut victims = Vec::new();
-        if excess == Excess::default() {
+        if excess == Footprint::default() {
             return (victims, true);
         }
         let mut idle: Vec<_> = state.trees.values().filter(|record| record.is_idle()).collect();
         idle.sort_unstable_by_key(|record| record.used);
         let now = self.clock.now();
         for TreeRecord { tree, used, .. } in idle {
-            let frees_space = tree.medium == medium
-                && (excess.bytes > 0 || excess.files > 0)
-                && now.saturating_sub(*used) >= idle_min;
+            let left = excess.minus(tree.footprint());
+            let frees_space = left != excess && now.saturating_sub(*used) >= idle_min;
             if frees_space || excess.entries > 0 {
-                excess.subtract(tree, medium);
+                excess = left;
                 victims.push(tree.id);
             }
         }
-        (victims, excess == Excess::default())
-    }
-}
-
-impl Excess {
-    fn subtract(&mut self, tree: &CachedTree, medium: LayerMedium) {
-        self.entries = self.entries.saturating_sub(tree.root.size.entries);
-        if tree.medium == medium {
-            self.bytes = self.bytes.saturating_sub(tree.space());
-            self.files = self.files.saturating_sub(tree.root.size.entries);
-        }
+        (victims, excess == Footprint::default())
     }
 }

@@ -15,6 +15,7 @@ mod admission;
 mod cached_tree;
 mod cost;
 mod eviction;
+mod footprint;
 mod index;
 mod planner;
 #[cfg(test)]
@@ -33,7 +34,7 @@ use crate::{
         input_cache::{
             admission::Admission,
             cached_tree::TreeStorage,
-            eviction::Footprint,
+            footprint::Footprint,
             index::{TreeId, TreeIndex},
             planner::{Graft, plan_diff},
         },
@@ -336,7 +337,7 @@ impl InputCache {
         reserved: &[CachedTree],
     ) {
         let Some(first) = evicted.first().map(|tree| tree.id) else { return };
-        state.overlaps.insert(first, Footprint::overlap(&evicted, reserved));
+        state.overlaps.insert(first, eviction::overlap(&evicted, reserved));
         drop(state);
         drop(evicted);
         self.state().overlaps.remove(&first);
