@@ -5,17 +5,20 @@ use prost::Message;
 use std::{env, error::Error, fs, path::PathBuf};
 
 /// Files that nothing else imports; the rest comes with them.
-const ROOTS: [&str; 16] = [
+const ROOTS: &[&str] = &[
     "build/bazel/remote/execution/v2/remote_execution.proto",
     "build/bazel/remote/asset/v1/remote_asset.proto",
     "build/bazel/remote/logstream/v1/remote_logstream.proto",
+    "build_event_stream.proto",
     "google/bytestream/bytestream.proto",
+    "google/devtools/build/v1/publish_build_event.proto",
     "google/longrunning/operations.proto",
     "google/rpc/error_details.proto",
     "opentelemetry/proto/collector/trace/v1/trace_service.proto",
     "ringforge/v1/action_usage.proto",
     "ringforge/v1/builds.proto",
     "ringforge/v1/cluster.proto",
+    "ringforge/v1/invocations.proto",
     "ringforge/v1/node_cache.proto",
     "ringforge/v1/node_state.proto",
     "ringforge/v1/queue.proto",
@@ -25,7 +28,7 @@ const ROOTS: [&str; 16] = [
 ];
 
 /// Fields that hold what a blob holds, or are long.
-const PAYLOADS: [&str; 11] = [
+const PAYLOADS: [&str; 14] = [
     ".google.bytestream.ReadResponse.data",
     ".google.bytestream.WriteRequest.data",
     ".build.bazel.remote.execution.v2.BatchUpdateBlobsRequest.Request.data",
@@ -37,6 +40,9 @@ const PAYLOADS: [&str; 11] = [
     ".ringforge.v1.FindBlobsResponse.found",
     ".ringforge.v1.GetResultCopyResponse.result",
     ".ringforge.v1.ResultCopy.result",
+    ".ringforge.v1.ConsoleChunk.data",
+    ".ringforge.v1.KeptFile.data",
+    ".ringforge.v1.StoredEvent.data",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

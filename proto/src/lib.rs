@@ -16,7 +16,8 @@ pub use wire::{
         remote::{asset::v1 as asset, execution::v2 as reapi, logstream::v1 as logstream},
         semver,
     },
-    google::{bytestream, longrunning, rpc},
+    build_event_stream as bep,
+    google::{bytestream, devtools::build::v1 as bes, longrunning, rpc},
     opentelemetry::proto::collector::trace::v1 as otlp,
     ringforge::v1 as node,
 };

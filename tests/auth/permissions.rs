@@ -4,6 +4,7 @@ use crate::{Fixture, bearer, connect};
 use bytes::Bytes;
 use prost::Message;
 use prost_types::FileDescriptorSet;
+use proto::bes::PublishBuildToolEventStreamRequest;
 use proto::{
     node::{FindActionsRequest, GetBuildRequest, ListBuildsRequest, builds_client::BuildsClient},
     reapi::{GetActionResultRequest, RequestMetadata, action_cache_client::ActionCacheClient},
@@ -35,7 +36,7 @@ use Requirement::{
     AnyAnywhere, AnyInInstance, Anywhere, InInstance, NodesOnly, Nothing, ReadOrAdmin,
 };
 
-const METHODS: [(&str, Requirement); 44] = [
+const METHODS: &[(&str, Requirement)] = &[
     ("/build.bazel.remote.asset.v1.Fetch/FetchBlob", InInstance("read")),
     ("/build.bazel.remote.asset.v1.Fetch/FetchDirectory", InInstance("read")),
     ("/build.bazel.remote.asset.v1.Push/PushBlob", InInstance("write_ac")),
@@ -74,6 +75,8 @@ const METHODS: [(&str, Requirement); 44] = [
     ("/google.bytestream.ByteStream/QueryWriteStatus", InInstance("write_cas")),
     ("/google.bytestream.ByteStream/Read", InInstance("read")),
     ("/google.bytestream.ByteStream/Write", InInstance("write_cas")),
+    ("/google.devtools.build.v1.PublishBuildEvent/PublishBuildToolEventStream", AnyInInstance),
+    ("/google.devtools.build.v1.PublishBuildEvent/PublishLifecycleEvent", AnyAnywhere),
     ("/google.longrunning.Operations/CancelOperation", Anywhere("execute")),
     ("/google.longrunning.Operations/DeleteOperation", Anywhere("execute")),
     ("/google.longrunning.Operations/GetOperation", Anywhere("execute")),
@@ -90,6 +93,15 @@ const METHODS: [(&str, Requirement); 44] = [
     ("/ringforge.v1.Cluster/Decommission", Anywhere("admin")),
     ("/ringforge.v1.Cluster/Drain", Anywhere("admin")),
     ("/ringforge.v1.Cluster/View", Anywhere("admin")),
+    ("/ringforge.v1.Invocations/AppendEvents", NodesOnly),
+    ("/ringforge.v1.Invocations/GetHistory", ReadOrAdmin),
+    ("/ringforge.v1.Invocations/GetInvocation", ReadOrAdmin),
+    ("/ringforge.v1.Invocations/GetTrends", ReadOrAdmin),
+    ("/ringforge.v1.Invocations/ListInvocations", ReadOrAdmin),
+    ("/ringforge.v1.Invocations/ListOutputs", ReadOrAdmin),
+    ("/ringforge.v1.Invocations/ReadConsole", ReadOrAdmin),
+    ("/ringforge.v1.Invocations/ReadEvents", NodesOnly),
+    ("/ringforge.v1.Invocations/ReadKeptFile", ReadOrAdmin),
     ("/ringforge.v1.NodeCache/AssignSource", NodesOnly),
     ("/ringforge.v1.NodeCache/FindBlobByHash", NodesOnly),
     ("/ringforge.v1.NodeCache/FindBlobs", NodesOnly),
@@ -116,6 +128,12 @@ fn message(path: &str, instance: &str) -> Bytes {
         "Read" => first_field(&format!("{instance}/{blob}")),
         "Write" | "QueryWriteStatus" => first_field(&format!("{instance}/uploads/u/{blob}")),
         "ListOperations" | "View" | "Check" | "Watch" | "PutResults" => Bytes::new(),
+        "PublishBuildToolEventStream" => {
+            let project_id = instance.to_owned();
+            let request = PublishBuildToolEventStreamRequest { project_id, ..Default::default() };
+            request.encode_to_vec().into()
+        }
+        _ if path.starts_with("/ringforge.v1.Invocations/") => Bytes::new(),
         // list_services
         "ServerReflectionInfo" => Bytes::from_static(&[0x3a, 0]),
         _ => first_field(instance),
@@ -160,7 +178,7 @@ async fn each_method_is_allowed_by_its_own_permission_only() {
     let node =
         fixture.start_node(&[("AUTH__TOKENS", &tokens), ("AUTH__GRANTS", &grants.join(","))]);
     let anonymous = connect(&node, None).await;
-    for (path, requirement) in METHODS {
+    for &(path, requirement) in METHODS {
         let code = status_code(&anonymous, path, "main").await;
         let needs_credentials = requirement != Nothing;
         assert_eq!(

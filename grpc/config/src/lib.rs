@@ -38,6 +38,7 @@ pub use crate::{
     sections::{
         assets::{AssetSettings, HostPattern, HostRule},
         auth::{AuditTarget, AuthMode, AuthSettings, CallerLimits},
+        builds::BuildSettings,
         cluster::{ClusterRole, ClusterSettings},
         execution::{
             AbandonedActions, ActionUserMode, CgroupMode, ExecutionMode, ExecutionSettings,
@@ -104,6 +105,8 @@ pub struct NodeSettings {
     pub cluster: ClusterSettings,
     /// Metrics and status pages.
     pub metrics: MetricsSettings,
+    /// Records of builds.
+    pub builds: BuildSettings,
     /// Export of traces.
     pub traces: TraceSettings,
     /// The log on stderr.
@@ -198,6 +201,7 @@ impl NodeSettings {
             ("sandbox", self.sandbox.validate()),
             ("backing", self.backing.validate()),
             ("assets", self.assets.validate()),
+            ("builds", self.builds.validate()),
             ("cluster", self.cluster.validate()),
             ("metrics", self.metrics.validate(self.tls.as_ref())),
         ] {

@@ -5,6 +5,7 @@
 pub mod builds;
 pub mod core_server;
 pub mod http;
+pub mod invocations;
 pub mod metrics;
 pub mod profile;
 pub mod services;

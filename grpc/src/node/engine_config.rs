@@ -2,6 +2,7 @@
 
 use crate::node::{action_limits, startup_report::StartupReport};
 use anyhow::Context;
+use backends::peers::PeerNetwork;
 use base::{
     cpu_placement::{CpuPlacement, CpuPlacementRequest},
     env::file_system::FileSystem,
@@ -24,6 +25,7 @@ use net::{
 };
 use sandbox::ToolchainMounts;
 use server::{
+    invocations::InvocationsConfig,
     metrics::StoreMetricsConfig,
     services::{ReloadableRequestLimits, RequestLimits},
     status_page::server::StatusListener,
@@ -206,6 +208,21 @@ pub(crate) fn store_metrics_config(store: &StoreContext) -> StoreMetricsConfig {
         directory: store.layout.root().to_owned(),
         tuning: store.live_settings.clone(),
         quotas: store.quotas.clone(),
+    }
+}
+
+pub(crate) fn invocations(
+    settings: &NodeSettings,
+    store: &StoreContext,
+    peering: Option<std::sync::Arc<PeerNetwork>>,
+) -> InvocationsConfig {
+    InvocationsConfig {
+        directory: store.layout.invocations_directory(),
+        retention: settings.builds.retention,
+        bytes_max: settings.builds.event_bytes_max(store.live_settings.bytes_max()),
+        peering,
+        copies: settings.cluster.copies,
+        out_after: settings.cluster.out_after,
     }
 }
 

@@ -69,6 +69,7 @@ use server::{
     builds::BuildHistory,
     core_server::{CoreServerParts, core_server},
     http::HttpCacheConfig,
+    invocations::Invocations,
     metrics::RequestMetrics,
     services::{ServiceContext, health::health_service},
     status_page::{
@@ -285,6 +286,8 @@ impl PreparedNode {
             store_context.layout.builds_directory(),
             runtime.handle().clone(),
         );
+        let peering = cluster.as_ref().map(|cluster| cluster.peers.clone());
+        let invocations = engine_config::invocations(&settings, &store_context, peering.clone());
         let traces = Traces::open(&settings.traces, &settings.execution.node_id, shard_count)?;
         let (drain, draining) = watch::channel(false);
         let context = ServiceContext {
@@ -294,12 +297,13 @@ impl PreparedNode {
             request_limits: engine_config::request_limits(&settings.server),
             authenticator: self.authenticator,
             store_settings: store_context.live_settings.clone(),
-            peering: cluster.as_ref().map(|cluster| cluster.peers.clone()),
+            peering,
             lookups: request_metrics.lookups.on_core(0),
             chunk_jobs: Arc::default(),
             downloads: Downloads::start(&settings.assets, upstream.runtime())
                 .context("creating the download client (assets)")?,
             builds: builds.clone(),
+            invocations: Invocations::start(invocations).context("starting the thread `builds`")?,
             executions: executions.clone(),
             cache_only_reason: cache_only_reason.into(),
             closing: draining.clone(),

@@ -35,7 +35,7 @@ impl ReadinessSources {
                 _ => ServingStatus::NotServing,
             };
             if reported.replace(status) != Some(status) {
-                for service in GRPC_SERVICES.into_iter().chain([""]) {
+                for service in GRPC_SERVICES.iter().copied().chain([""]) {
                     grpc.set_service_status(service, status).await;
                 }
             }

@@ -129,7 +129,7 @@ impl StoreLayout {
         Ok(())
     }
 
-    fn subdirectories(&self) -> [PathBuf; 8] {
+    fn subdirectories(&self) -> [PathBuf; 9] {
         [
             self.segments_directory(),
             self.blobs_directory(),
@@ -139,6 +139,7 @@ impl StoreLayout {
             self.trash_directory(),
             self.backlog_directory(),
             self.builds_directory(),
+            self.invocations_directory(),
         ]
     }
 

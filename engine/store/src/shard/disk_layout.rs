@@ -16,6 +16,7 @@
 //! DATA/trash/          what an earlier process has left of both, until it is removed
 //! DATA/backlog/        uploads that an upstream cache still has to get
 //! DATA/builds/         what earlier builds found in the cache
+//! DATA/invocations/    the build events of Bazel
 //! ```
 
 use crate::{blob::BlobLocation, shard::directory_access::create_private_directory};
@@ -73,6 +74,12 @@ impl StoreLayout {
     #[must_use]
     pub fn backlog_directory(&self) -> PathBuf {
         self.root.join("backlog")
+    }
+
+    /// Where build events are stored. Its owner creates the directory.
+    #[must_use]
+    pub fn invocations_directory(&self) -> PathBuf {
+        self.root.join("invocations")
     }
 
     /// Where the history of builds lies. Its owner creates the directory.

@@ -7,6 +7,7 @@
 
 pub(crate) mod assets;
 pub(crate) mod auth;
+pub(crate) mod builds;
 pub(crate) mod cluster;
 pub(crate) mod execution;
 pub(crate) mod monitoring;

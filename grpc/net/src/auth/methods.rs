@@ -66,7 +66,7 @@ impl RequiredPermission {
 }
 
 /// The services, for reflection and health checks.
-pub const GRPC_SERVICES: [&str; 16] = [
+pub const GRPC_SERVICES: &[&str] = &[
     "build.bazel.remote.asset.v1.Fetch",
     "build.bazel.remote.asset.v1.Push",
     "build.bazel.remote.execution.v2.ActionCache",
@@ -74,25 +74,27 @@ pub const GRPC_SERVICES: [&str; 16] = [
     "build.bazel.remote.execution.v2.ContentAddressableStorage",
     "build.bazel.remote.execution.v2.Execution",
     "google.bytestream.ByteStream",
+    "google.devtools.build.v1.PublishBuildEvent",
     "google.longrunning.Operations",
     "grpc.health.v1.Health",
     "grpc.reflection.v1.ServerReflection",
     "grpc.reflection.v1alpha.ServerReflection",
     "ringforge.v1.Builds",
     "ringforge.v1.Cluster",
+    "ringforge.v1.Invocations",
     "ringforge.v1.NodeCache",
     "ringforge.v1.Queue",
     "ringforge.v1.Results",
 ];
 
 /// The methods by path. Those that are called most often come first.
-pub const METHODS: [(&str, RequiredPermission); 44] = {
+pub const METHODS: &[(&str, RequiredPermission)] = {
     use Permission::{Admin, Execute, Read, WriteAc, WriteCas};
     use RequiredPermission::{
         AnyInNamedInstance, AnyPermission, AuditedInNamedInstance, InAnyInstance, InNamedInstance,
         NodeWrite, Public, ReadOrAdmin,
     };
-    [
+    &[
         ("/google.bytestream.ByteStream/Read", InNamedInstance(Read)),
         (
             "/build.bazel.remote.execution.v2.ContentAddressableStorage/FindMissingBlobs",
@@ -151,6 +153,19 @@ pub const METHODS: [(&str, RequiredPermission); 44] = {
         ("/google.longrunning.Operations/DeleteOperation", InAnyInstance(Execute)),
         ("/google.longrunning.Operations/CancelOperation", InAnyInstance(Execute)),
         ("/google.longrunning.Operations/WaitOperation", InAnyInstance(Execute)),
+        // Developers who may only read the cache get pages for their builds too.
+        ("/google.devtools.build.v1.PublishBuildEvent/PublishLifecycleEvent", AnyPermission),
+        (
+            "/google.devtools.build.v1.PublishBuildEvent/PublishBuildToolEventStream",
+            AnyInNamedInstance,
+        ),
+        ("/ringforge.v1.Invocations/ListInvocations", ReadOrAdmin),
+        ("/ringforge.v1.Invocations/GetInvocation", ReadOrAdmin),
+        ("/ringforge.v1.Invocations/ReadConsole", ReadOrAdmin),
+        ("/ringforge.v1.Invocations/ReadKeptFile", ReadOrAdmin),
+        ("/ringforge.v1.Invocations/ListOutputs", ReadOrAdmin),
+        ("/ringforge.v1.Invocations/GetHistory", ReadOrAdmin),
+        ("/ringforge.v1.Invocations/GetTrends", ReadOrAdmin),
         ("/grpc.health.v1.Health/Check", Public),
         ("/grpc.health.v1.Health/Watch", Public),
         ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", AnyPermission),
@@ -164,6 +179,8 @@ pub const METHODS: [(&str, RequiredPermission); 44] = {
         ("/ringforge.v1.Cluster/Drain", InAnyInstance(Admin)),
         ("/ringforge.v1.Results/Delete", AuditedInNamedInstance(Admin)),
         // The service refuses everybody but nodes.
+        ("/ringforge.v1.Invocations/AppendEvents", NodeWrite),
+        ("/ringforge.v1.Invocations/ReadEvents", AnyPermission),
         ("/ringforge.v1.Queue/Attach", AnyPermission),
         ("/ringforge.v1.NodeCache/FindBlobs", AnyPermission),
         ("/ringforge.v1.NodeCache/FindBlobByHash", AnyPermission),

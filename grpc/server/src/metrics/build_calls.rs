@@ -197,7 +197,9 @@ impl CoreBuildCalls {
     pub(crate) fn for_head(&self, head: &Head) -> Option<HeadBuildCalls> {
         // The node that forwards a request has counted it. Health checks need no permission, and
         // strangers must not fill the history with them.
-        if head.headers.contains_key(PEER_HEADER) || head.uri.path().starts_with("/grpc.") {
+        let is_other_protocol =
+            ["/grpc.", "/google.devtools."].map(|start| head.uri.path().starts_with(start));
+        if head.headers.contains_key(PEER_HEADER) || is_other_protocol.contains(&true) {
             return None;
         }
         let client = RequestHead::new(&head.headers, &head.extensions).client_address();

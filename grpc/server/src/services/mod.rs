@@ -4,6 +4,7 @@
 pub(crate) mod action_cache;
 pub(crate) mod asset;
 pub(crate) mod batch_compression;
+mod build_events;
 pub mod builds;
 pub(crate) mod byte_stream;
 pub(crate) mod cas;
@@ -12,14 +13,17 @@ pub(crate) mod cluster;
 pub(crate) mod execution;
 pub(crate) mod fast_path;
 pub mod health;
+pub(crate) mod invocations;
 pub(crate) mod node_cache;
 mod operation_heartbeat;
 pub(crate) mod operations;
+pub(crate) mod peer_calls;
 mod pipeline;
 pub(crate) mod queue;
 pub(crate) mod request_limits;
 pub(crate) mod results;
 pub mod router;
+pub mod viewer;
 mod whole_calls;
 
 pub(crate) use crate::services::chunks::ChunkJobs;
@@ -27,6 +31,7 @@ pub use crate::services::request_limits::{ReloadableRequestLimits, RequestLimits
 
 use crate::{
     builds::BuildHistory,
+    invocations::Invocations,
     metrics::{CoreCacheLookups, GrpcRequestBody},
 };
 use backends::peers::{PeerConnection, PeerNetwork};
@@ -68,6 +73,7 @@ pub struct ServiceContext {
     /// `None` where this node downloads nothing for clients.
     pub downloads: Option<Downloads>,
     pub builds: BuildHistory,
+    pub invocations: Invocations,
     /// `None` on a standalone node that executes no actions.
     pub executions: Option<Executions>,
     /// Why this node executes no actions itself.
@@ -92,7 +98,7 @@ impl ServiceContext {
     }
 
     /// Refuses an invalid instance name, and instances that this node does not serve.
-    fn check_instance(&self, instance: &str) -> Result<(), Status> {
+    pub(crate) fn check_instance(&self, instance: &str) -> Result<(), Status> {
         let segments = || instance.split('/');
         let malformed = !instance.is_empty()
             && segments().any(|segment| segment.is_empty() || RESERVED_SEGMENTS.contains(&segment));

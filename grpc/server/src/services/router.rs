@@ -2,11 +2,13 @@
 //! request is streamed to `fast_path` or to a service with tonic's codec.
 
 use crate::{
+    invocations,
     metrics::{CoreBuildCalls, CoreGrpcCallMetrics, GrpcCall, GrpcReplyCounter},
     services::{
         ServiceContext,
         action_cache::ActionCacheService,
         asset::AssetService,
+        build_events::BuildEventService,
         builds::BuildsService,
         byte_stream::ByteStreamService,
         cas::CasService,
@@ -14,6 +16,7 @@ use crate::{
         execution::ExecutionService,
         fast_path,
         health::NodeHealth,
+        invocations::InvocationsRpcs,
         node_cache::NodeCacheService,
         operations::OperationsService,
         pipeline::{self, CallRequest, Route},
@@ -47,11 +50,12 @@ use net::{
 };
 use proto::{
     asset::{fetch_server::FetchServer, push_server::PushServer},
+    bes::publish_build_event_server::PublishBuildEventServer,
     longrunning::operations_server::OperationsServer,
     node::{
         builds_server::BuildsServer, cluster_server::ClusterServer,
-        node_cache_server::NodeCacheServer, queue_server::QueueServer,
-        results_server::ResultsServer,
+        invocations_server::InvocationsServer, node_cache_server::NodeCacheServer,
+        queue_server::QueueServer, results_server::ResultsServer,
     },
     reapi::{
         action_cache_server::ActionCacheServer,
@@ -67,6 +71,11 @@ use tonic_health::pb::health_server::HealthServer;
 const NODE_CACHE_PATH: &str = "/ringforge.v1.NodeCache/";
 /// The path of the sessions of the queue.
 const QUEUE_PATH: &str = "/ringforge.v1.Queue/";
+/// The methods whose messages are build events.
+const BUILD_EVENT_PATHS: [&str; 2] = [
+    "/google.devtools.build.v1.PublishBuildEvent/PublishBuildToolEventStream",
+    "/ringforge.v1.Invocations/AppendEvents",
+];
 /// The router checks the size of a message before tonic does, with an error that names the limit.
 const ANY_SIZE: usize = usize::MAX;
 
@@ -90,6 +99,8 @@ fn tonic_routes(
     let operations = OperationsServer::new(OperationsService { context: context.clone() });
     let assets = AssetService { context: context.clone() };
     let builds = BuildsServer::new(BuildsService { context: context.clone() });
+    let events = PublishBuildEventServer::new(BuildEventService { context: context.clone() });
+    let invocations = InvocationsServer::new(InvocationsRpcs { context: context.clone() });
     let cluster = ClusterServer::new(ClusterService { context: context.clone() });
     let node_cache = NodeCacheServer::new(NodeCacheService { context: context.clone() });
     let queue = QueueServer::new(QueueService { context: context.clone() });
@@ -101,6 +112,8 @@ fn tonic_routes(
         .add_service(FetchServer::new(assets.clone()).max_decoding_message_size(ANY_SIZE))
         .add_service(PushServer::new(assets).max_decoding_message_size(ANY_SIZE))
         .add_service(builds)
+        .add_service(events.max_decoding_message_size(ANY_SIZE))
+        .add_service(invocations.max_decoding_message_size(ANY_SIZE))
         .add_service(cluster)
         .add_service(results)
         .add_service(queue.max_decoding_message_size(ANY_SIZE))
@@ -243,6 +256,9 @@ impl GrpcRouter {
         if is_between_nodes && configured < node_caches::MESSAGE_BYTES_MAX {
             return MessageLimit::Fixed(node_caches::MESSAGE_BYTES_MAX);
         }
+        if BUILD_EVENT_PATHS.contains(&path) && configured < invocations::MESSAGE_BYTES_MAX {
+            return MessageLimit::Fixed(invocations::MESSAGE_BYTES_MAX);
+        }
         MessageLimit::Configured(configured)
     }
 
@@ -255,17 +271,12 @@ pub(super) type ServiceReply = Response<Either<GrpcReplyBody, Body>>;
 pub(super) type RouterBody = GrpcReplyCounter<DeadlineBody<Either<GrpcReplyBody, Body>>>;
 pub(super) type RouterReply = Response<RouterBody>;
 
-/// `None` for the methods that are served. Bazel shows the message.
+/// `None` for the methods that are served.
 fn unknown_method_status(path: &str) -> Option<Status> {
     if method_index(path) < METHODS.len() {
         return None;
     }
-    let message = if path.starts_with("/google.devtools.build.v1.PublishBuildEvent/") {
-        "this node does not accept build events: remove Bazel's --bes_backend".to_owned()
-    } else {
-        shorten_message(format!("this node does not implement {path}"))
-    };
-    Some(Status::unimplemented(message))
+    Some(Status::unimplemented(shorten_message(format!("this node does not implement {path}"))))
 }
 
 /// A reply that is counted while it is sent, and that ends at the deadline.
@@ -284,8 +295,6 @@ mod tests {
     #[test]
     fn a_client_of_an_unknown_method_is_told_so() {
         let message = |path: &str| unknown_method_status(path).map(|one| one.message().to_owned());
-        let build_events = "/google.devtools.build.v1.PublishBuildEvent/PublishLifecycleEvent";
-        assert!(message(build_events).unwrap().contains("--bes_backend"));
         assert_eq!(message("/a.B/C").unwrap(), "this node does not implement /a.B/C");
         assert!(METHODS.iter().all(|(path, _)| message(path).is_none()));
     }

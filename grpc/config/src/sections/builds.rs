@@ -1,0 +1,32 @@
+//! Section `builds`: what the node records about builds.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use crate::sections::{DAY, SECOND, SettingResult, check_periods};
+
+/// The retention of build events.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BuildSettings {
+    /// How long the events of a build are kept.
+    pub retention: Duration,
+    /// Disk space for build events; 0 = a share of the store's.
+    pub bytes_max: u64,
+}
+
+impl BuildSettings {
+    pub fn validate(&self) -> SettingResult<()> {
+        check_periods(&[("retention", self.retention, SECOND..=DAY.saturating_mul(3650))])
+    }
+
+    /// The disk space for build events, beside a store with this `store.bytes_max`.
+    pub fn event_bytes_max(&self, store_bytes_max: u64) -> u64 {
+        match (self.bytes_max, store_bytes_max) {
+            (0, 0) => 2 << 30,
+            (0, store) => store / 50,
+            (bytes, _) => bytes,
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! The event log of one invocation: a sequence of frames, in the order of their arrival.
+//!
+//! ```text
+//! u32 LE   length of the batch
+//! u32 LE   length of the data
+//! u32 LE   CRC-32 of the two lengths and the batch
+//! batch    an EventBatch whose events have `data_bytes` instead of `data`
+//! data     the data of these events, one after another
+//! ```
+//!
+//! The log is not synced. It ends at the first frame that is incomplete or damaged.
+
+use bytes::Bytes;
+use prost::Message;
+use proto::node::{EventBatch, StoredEvent};
+use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
+
+const HEADER_BYTES: usize = 12;
+
+/// Encodes a frame, and replaces the `data` of the batch's events by `data_bytes`.
+pub(super) fn encode_frame(batch: &mut EventBatch) -> Vec<u8> {
+    let mut data = Vec::new();
+    for event in &mut batch.events {
+        event.data_bytes = event.data.len() as u32;
+        data.push(std::mem::take(&mut event.data));
+    }
+    let lengths = [batch.encoded_len(), data.iter().map(Bytes::len).sum()];
+    let mut frame = Vec::with_capacity(HEADER_BYTES + lengths[0] + lengths[1]);
+    frame.extend(lengths.iter().flat_map(|&length| (length as u32).to_le_bytes()));
+    let encoded = batch.encode_to_vec();
+    frame.extend(checksum(&frame, &encoded).to_le_bytes());
+    frame.extend(encoded);
+    data.iter().for_each(|piece| frame.extend_from_slice(piece));
+    frame
+}
+
+fn checksum(lengths: &[u8], batch: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(lengths);
+    hasher.update(batch);
+    hasher.finalize()
+}
+
+/// Where the data of an event is.
+#[derive(Clone, Copy)]
+pub(super) struct DataSpan {
+    pub offset: u64,
+    pub bytes: u32,
+}
+
+pub(super) struct Frame {
+    pub batch: EventBatch,
+    data_offset: u64,
+    /// The position of the next frame.
+    pub end: u64,
+}
+
+pub(crate) struct EventLog {
+    file: File,
+    /// Later bytes may still be written.
+    bytes: u64,
+}
+
+impl EventLog {
+    pub(super) fn open(path: &Path, bytes_max: u64) -> io::Result<Self> {
+        let file = File::open(path)?;
+        Ok(Self { bytes: file.metadata()?.len().min(bytes_max), file })
+    }
+
+    /// `None` at the end of the log.
+    pub(super) fn frame_at(&self, position: u64) -> io::Result<Option<Frame>> {
+        let batch_offset = position.saturating_add(HEADER_BYTES as u64);
+        if batch_offset > self.bytes {
+            return Ok(None);
+        }
+        let mut header = [[0; 4]; 3];
+        self.file.read_exact_at(header.as_flattened_mut(), position)?;
+        let [batch_bytes, data_bytes, expected] = header.map(u32::from_le_bytes);
+        let data_offset = batch_offset + u64::from(batch_bytes);
+        let end = data_offset + u64::from(data_bytes);
+        if end > self.bytes {
+            return Ok(None);
+        }
+        let encoded = self.read(DataSpan { offset: batch_offset, bytes: batch_bytes })?;
+        if checksum(header[..2].as_flattened(), &encoded) != expected {
+            return Ok(None);
+        }
+        Ok(EventBatch::decode(encoded).ok().map(|batch| Frame { batch, data_offset, end }))
+    }
+
+    /// Visits all events. They are not sorted if the log was repaired.
+    pub(super) fn scan(&self, mut visit: impl FnMut(StoredEvent, DataSpan)) -> io::Result<()> {
+        let mut position = 0;
+        while let Some(Frame { batch, data_offset: mut offset, end }) = self.frame_at(position)? {
+            for event in batch.events {
+                let span = DataSpan { offset, bytes: event.data_bytes };
+                offset += u64::from(span.bytes);
+                visit(event, span);
+            }
+            position = end;
+        }
+        Ok(())
+    }
+
+    pub(super) fn read(&self, span: DataSpan) -> io::Result<Bytes> {
+        let mut data = vec![0; span.bytes as usize];
+        self.file.read_exact_at(&mut data, span.offset)?;
+        Ok(data.into())
+    }
+
+    pub(super) fn read_message<M: Message + Default>(&self, span: DataSpan) -> io::Result<M> {
+        M::decode(self.read(span)?).map_err(io::Error::other)
+    }
+
+    /// The batch of a frame with the data of its events.
+    pub(super) fn read_batch(&self, frame: Frame) -> io::Result<EventBatch> {
+        let Frame { mut batch, data_offset: offset, end } = frame;
+        let mut data = self.read(DataSpan { offset, bytes: (end - offset) as u32 })?;
+        for event in &mut batch.events {
+            event.data = data.split_to(data.len().min(event.data_bytes as usize));
+        }
+        Ok(batch)
+    }
+}

@@ -1,0 +1,38 @@
+//! `google.devtools.build.v1.PublishBuildEvent`: Bazel's `--bes_backend`.
+
+use crate::{invocations::ingest, services::ServiceContext};
+use futures_util::stream::BoxStream;
+use net::auth::RequestHead;
+use proto::bes::{
+    PublishBuildToolEventStreamRequest, PublishBuildToolEventStreamResponse,
+    PublishLifecycleEventRequest, publish_build_event_server::PublishBuildEvent,
+};
+use tonic::{Request, Response, Status, Streaming};
+
+#[derive(Clone)]
+pub(crate) struct BuildEventService {
+    pub context: ServiceContext,
+}
+
+#[tonic::async_trait]
+impl PublishBuildEvent for BuildEventService {
+    /// These events repeat what the stream says.
+    async fn publish_lifecycle_event(
+        &self,
+        _: Request<PublishLifecycleEventRequest>,
+    ) -> Result<Response<()>, Status> {
+        Ok(Response::new(()))
+    }
+
+    async fn publish_build_tool_event_stream(
+        &self,
+        request: Request<Streaming<PublishBuildToolEventStreamRequest>>,
+    ) -> Result<
+        Response<BoxStream<'static, Result<PublishBuildToolEventStreamResponse, Status>>>,
+        Status,
+    > {
+        let (metadata, extensions, requests) = request.into_parts();
+        let caller = RequestHead::of(&metadata, &extensions).caller()?.clone();
+        ingest::receive(self.context.clone(), caller, requests).await.map(Response::new)
+    }
+}
