@@ -476,8 +476,9 @@ metrics:
   # TLS on this port, using the files in `tls`: none; server = server certificate only; verify =
   # clients also need a certificate signed by tls.client_ca.
   tls: none
-  # Who may view the status pages, which show actions and their output: local = clients on this
-  # machine; all = any client; none = disabled.
+  # Who may view the pages, which show builds, actions and their output: local = clients on this
+  # machine; login = callers with credentials, for the instances that they may read; all = any
+  # client; none = disabled.
   pages: local
 
 # What the node records about builds. See docs/builds.md.

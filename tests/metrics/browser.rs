@@ -85,6 +85,16 @@ impl Browser {
         }
     }
 
+    /// Clicks a link or a button, and waits until the next page is loaded.
+    pub(crate) fn click(&mut self, selector: &str) {
+        self.is_loaded = false;
+        let click = format!("document.querySelector({}).click(); true", json!(selector));
+        assert_eq!(self.evaluate(&click), true, "the page has no {selector}");
+        while !self.is_loaded {
+            self.message();
+        }
+    }
+
     /// The value of a JavaScript expression in the page.
     pub(crate) fn evaluate(&mut self, expression: &str) -> Value {
         let parameters = json!({"expression": expression, "returnByValue": true});

@@ -39,7 +39,7 @@ async fn each_request_gets_its_status_and_paths_are_read_only() {
         let response = fixture.send(&request);
         let beginning: String = request.chars().take(60).collect();
         assert_eq!(response.status, status, "{beginning:?} {response:?}");
-        let has_allow_header = response.headers.contains("allow: get, head");
+        let has_allow_header = response.headers.contains("allow: GET, HEAD");
         assert_eq!(has_allow_header, status == 405, "{beginning:?} {response:?}");
         assert!(!request.starts_with("HEAD") || response.body.is_empty(), "{response:?}");
     }

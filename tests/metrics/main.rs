@@ -8,6 +8,7 @@ mod drain;
 mod exposition;
 mod http_requests;
 mod input_cache;
+mod login;
 mod persistent_workers;
 mod profile;
 mod promtool;
@@ -33,12 +34,18 @@ struct Fixture {
     parent: TempDir,
 }
 
-/// A response over HTTP; the head is in lower case.
+/// A response over HTTP; the names of headers are in lower case.
 #[derive(Debug)]
 struct HttpResponse {
     status: u16,
     headers: String,
     body: String,
+}
+
+impl HttpResponse {
+    fn header(&self, name: &str) -> Option<&str> {
+        self.headers.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+    }
 }
 
 impl Fixture {
@@ -67,13 +74,18 @@ impl Fixture {
         let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
         HttpResponse {
             status: status.unwrap_or(0),
-            headers: head.to_lowercase(),
+            headers: head.to_owned(),
             body: body.to_owned(),
         }
     }
 
     fn get(&self, path: &str) -> HttpResponse {
-        self.send(&format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n"))
+        self.get_with(path, "")
+    }
+
+    /// Each line of `headers` ends with CRLF.
+    fn get_with(&self, path: &str, headers: &str) -> HttpResponse {
+        self.send(&format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n"))
     }
 
     /// The metrics, which have to be well-formed.

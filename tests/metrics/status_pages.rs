@@ -40,7 +40,7 @@ async fn execute(client: &Client, job: &Job, instance: &str, target: &str) {
     panic!("the stream has ended before the action");
 }
 
-fn percent_encoded(text: &str) -> String {
+pub(crate) fn percent_encoded(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
 
@@ -128,6 +128,39 @@ async fn pages_show_actions_and_escape_what_clients_send() {
     ] {
         assert_eq!(fixture.get(&path).status, status, "{path}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn output_is_shown_in_color_as_json_and_as_a_download() {
+    if !is_root("output_is_shown_in_color_as_json_and_as_a_download") {
+        return;
+    }
+    let fixture = Fixture::start(&[]).await;
+    let job = Job::shell(r"printf '9%%\r\033[Ka.c: \033[01;31merror:\033[m <no>\r\n' >&2; exit 1");
+    execute(&fixture.client, &job, "", "//app:colors").await;
+    let path = path("action", &job.digest(), "");
+    let page = fixture.get(&path).body;
+    let shown = "<pre class=console>a.c: <span class=\"bold fg1\">error:</span> &lt;no&gt;\n</pre>";
+    assert!(page.contains(shown), "{page}");
+    let json = fixture.get_with(&path, "Accept: application/json\r\n");
+    assert_eq!(json.body, fixture.get(&format!("{path}&format=json")).body);
+    let view: Value = serde_json::from_str(&json.body).unwrap();
+    let raw = "9%\r\x1b[Ka.c: \x1b[01;31merror:\x1b[m <no>\r\n";
+    assert_eq!((&view["run"]["exit_code"], &view["stderr"]["text"]), (&1.into(), &raw.into()));
+
+    let large = "<script>alert(1)</script>".repeat(100_000);
+    let Digest { hash, size_bytes } = fixture.client.put([large.clone().into()]).await.remove(0);
+    let file = fixture.get(&format!("/blob/{hash}/{size_bytes}?name=out%2Fa%22%0D%0A.html"));
+    assert!(file.body == large, "{}", file.headers);
+    for (name, value) in [
+        ("content-type", "application/octet-stream"),
+        ("content-disposition", "attachment; filename*=UTF-8''a%22%0D%0A.html"),
+        ("content-security-policy", "default-src 'none'; sandbox"),
+        ("x-content-type-options", "nosniff"),
+    ] {
+        assert_eq!(file.header(name), Some(value));
+    }
+    assert_eq!(fixture.get(&format!("/blob/{hash}/1")).status, 404);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

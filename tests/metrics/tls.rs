@@ -17,6 +17,10 @@ pub(crate) struct TlsFixture {
 
 impl TlsFixture {
     pub(crate) fn start(tls: &str) -> Self {
+        Self::start_with(tls, &[])
+    }
+
+    fn start_with(tls: &str, more_settings: &[(&str, &str)]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let certificates = Certificates::new(&directory.path().join("certificates"));
         let file = |name: &str| certificates.path(name).to_str().unwrap().to_owned();
@@ -29,6 +33,7 @@ impl TlsFixture {
             ("TLS__CLIENT_CA", &file("ca.pem")),
             ("TLS__CLIENT_AUTH", "request"),
         ];
+        let settings = [&settings, more_settings].concat();
         let node = Node::start_with(&directory.path().join("store"), &settings);
         let scheme = if tls == "none" { "http" } else { "https" };
         let mut address = String::new();
@@ -98,6 +103,16 @@ fn each_mode_of_metrics_tls_accepts_the_right_clients() {
         fixture.curl(scheme, "/healthz", Some("client")).unwrap();
         drop(fixture.directory);
     }
+}
+
+#[test]
+fn a_client_certificate_is_a_login() {
+    let settings = [("METRICS__PAGES", "login"), ("AUTH__GRANTS", "* main read")];
+    let fixture = TlsFixture::start_with("verify", &settings);
+    let page = fixture.curl("https", "/builds", Some("client")).unwrap();
+    assert!(page.contains("cert:"), "{page}");
+    let refused = fixture.curl("https", "/debug/cores", Some("client")).unwrap_err();
+    assert!(refused.contains("403"), "{refused}");
 }
 
 #[test]

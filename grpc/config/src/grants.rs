@@ -253,7 +253,7 @@ impl ProvenIdentity {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct PermissionsByInstance(Vec<(NamePattern, Permissions)>);
 
 impl PermissionsByInstance {

@@ -203,7 +203,7 @@ impl NodeSettings {
             ("assets", self.assets.validate()),
             ("builds", self.builds.validate()),
             ("cluster", self.cluster.validate()),
-            ("metrics", self.metrics.validate(self.tls.as_ref())),
+            ("metrics", self.metrics.validate(self.tls.as_ref(), self.requires_known_callers())),
         ] {
             result.map_err(|error| error.in_section(section))?;
         }

@@ -95,6 +95,11 @@ impl PeerNetwork {
         &self.config.peers
     }
 
+    /// The key with which all nodes seal the cookies of their pages; `None` without a secret.
+    pub fn session_key(&self) -> Option<[u8; 32]> {
+        self.config.secret.derive_key(b"ringforge session key v1")
+    }
+
     /// The header with which this node identifies itself to another one.
     fn sign_call(&self, node_id: &str) -> String {
         self.config.secret.sign(&self.config.node_id, node_id, SystemTime::now())

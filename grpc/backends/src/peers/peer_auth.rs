@@ -35,8 +35,11 @@ impl ClusterSecret {
 
     /// Derives a key for gossip; `None` without a secret.
     pub fn gossip_key(&self) -> Option<[u8; 32]> {
-        let made = hmac::sign(self.0.as_ref()?, b"ringforge gossip key v1");
-        made.as_ref().try_into().ok()
+        self.derive_key(b"ringforge gossip key v1")
+    }
+
+    pub(super) fn derive_key(&self, purpose: &[u8]) -> Option<[u8; 32]> {
+        hmac::sign(self.0.as_ref()?, purpose).as_ref().try_into().ok()
     }
 
     /// Makes the header for a call from one node to another.

@@ -37,6 +37,8 @@ pub enum MetricsTls {
 pub enum StatusPageAccess {
     /// Clients on this machine.
     Local,
+    /// Callers that the section `auth` knows, each for the instances that it may read.
+    Login,
     /// Everybody who reaches the port.
     All,
     /// Nobody.
@@ -45,7 +47,13 @@ pub enum StatusPageAccess {
 }
 
 impl MetricsSettings {
-    pub fn validate(&self, tls: Option<&TlsSettings>) -> SettingResult<()> {
+    /// `knows_callers`: whether the node authenticates its callers.
+    pub fn validate(&self, tls: Option<&TlsSettings>, knows_callers: bool) -> SettingResult<()> {
+        if self.pages == StatusPageAccess::Login && !knows_callers {
+            let expected = "local, all or none, unless callers need credentials (auth.tokens, \
+                            auth.htpasswd or auth.jwks)";
+            return Err(invalid_setting("pages", expected).conflicts_with("auth.mode"));
+        }
         let (expected, missing) = match (self.tls, tls) {
             (MetricsTls::None, _) => return Ok(()),
             (_, None) => ("none, unless tls.certificate and tls.key are set", "tls.certificate"),

@@ -52,7 +52,7 @@ impl Caller {
         Self::new(CallerKind::ClusterNode, name, PermissionsByInstance::all(), None)
     }
 
-    pub(crate) fn is_anonymous(&self) -> bool {
+    pub fn is_anonymous(&self) -> bool {
         self.0.kind == CallerKind::Anonymous
     }
 

@@ -25,7 +25,7 @@ use crate::tls::{
     certificate_files::CertificateFiles, file_changes::FileWatcher, server_identity::ServerIdentity,
 };
 use config::{ClientAuth, TlsSettings};
-use rustls::{ClientConfig, ServerConfig};
+use rustls::{ClientConfig, ServerConfig, ServerConnection, pki_types::UnixTime};
 use std::{fmt, sync::Arc, time::SystemTime};
 use tokio::sync::watch;
 
@@ -79,6 +79,12 @@ impl MetricsTlsConfigs {
     pub fn current_config(&self) -> Option<Arc<ServerConfig>> {
         let (open, verified) = &self.tls.current_configs().metrics;
         if self.requires_certificate { verified.clone() } else { Some(open.clone()) }
+    }
+
+    /// The certificate that the client of a connection has proven, if any.
+    pub fn client_certificate(&self, session: &ServerConnection) -> Option<ClientCertificate> {
+        let checker = &self.tls.current_configs().client_checker;
+        checker.check_chain(session.peer_certificates()?, UnixTime::now()).ok()?
     }
 }
 

@@ -3,18 +3,17 @@
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName};
-use prost::Message;
+use prost::{Message, Name};
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor};
 use proto::reapi::ActionResult;
 use std::sync::LazyLock;
 
-static ACTION_RESULT: LazyLock<Option<MessageDescriptor>> = LazyLock::new(|| {
-    let pool = DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET).ok()?;
-    pool.get_message_by_name("build.bazel.remote.execution.v2.ActionResult")
-});
+static DESCRIPTORS: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET).unwrap_or_default());
 
-fn descriptor() -> Result<MessageDescriptor, String> {
-    ACTION_RESULT.clone().ok_or_else(|| "the descriptors lack ActionResult".to_owned())
+pub(crate) fn descriptor<M: Name>() -> Result<MessageDescriptor, String> {
+    let name = M::full_name();
+    DESCRIPTORS.get_message_by_name(&name).ok_or_else(|| format!("the descriptors lack {name}"))
 }
 
 /// Whether a header, `Accept` or `Content-Type`, names JSON.
@@ -28,7 +27,7 @@ pub(crate) fn encode(mut result: ActionResult) -> Result<Bytes, String> {
         // Messages of any type, and JSON needs the descriptor of each.
         metadata.auxiliary_metadata.clear();
     }
-    let message = DynamicMessage::decode(descriptor()?, &*result.encode_to_vec());
+    let message = DynamicMessage::decode(descriptor::<ActionResult>()?, &*result.encode_to_vec());
     let message = message.map_err(|error| error.to_string())?;
     serde_json::to_vec(&message).map(Bytes::from).map_err(|error| error.to_string())
 }
@@ -38,9 +37,13 @@ pub(crate) fn decode(text: &[u8]) -> Result<ActionResult, String> {
     let mut json = serde_json::Deserializer::from_slice(text);
     // As for protobuf: a client of a later version may know more fields.
     let options = DeserializeOptions::new().deny_unknown_fields(false);
-    let message = DynamicMessage::deserialize_with_options(descriptor()?, &mut json, &options)
-        .and_then(|message| json.end().map(|()| message))
-        .map_err(|error| error.to_string())?;
+    let message = DynamicMessage::deserialize_with_options(
+        descriptor::<ActionResult>()?,
+        &mut json,
+        &options,
+    )
+    .and_then(|message| json.end().map(|()| message))
+    .map_err(|error| error.to_string())?;
     ActionResult::decode(&*message.encode_to_vec()).map_err(|error| error.to_string())
 }
 

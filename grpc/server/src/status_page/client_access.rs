@@ -2,9 +2,9 @@
 //! node. They name a host of the node's current certificate, and every credential that a client
 //! needs.
 
-use crate::status_page::html::Html;
 use config::{ClientAuth, NodeSettings, text::shell_word};
 use net::tls::Tls;
+use serde_json::{Value, json};
 use std::net::SocketAddr;
 
 /// How clients reach the node.
@@ -88,8 +88,8 @@ impl ClientAccess {
         format!("ringforge doctor {}", self.command_flags(&self.instance))
     }
 
-    /// Writes the section with the lines for `.bazelrc`.
-    pub(crate) fn write_bazelrc(&self, page: &mut Html, executes: bool) {
+    /// The lines for `.bazelrc`, and what to replace in them.
+    pub(crate) fn bazelrc_view(&self, executes: bool) -> Value {
         let instance = format!("\nbuild --remote_instance_name={}", shell_word(&self.instance));
         let lines = [
             (!self.instance.is_empty(), instance.as_str()),
@@ -111,14 +111,11 @@ impl ClientAccess {
             (self.login == Login::Token, "Replace TOKEN with your token."),
             (self.login == Login::Password, "Replace NAME and PASSWORD with yours."),
         ];
-        page.raw("<section><h2>For <code>.bazelrc</code></h2><pre class=copy>build --remote_");
-        page.raw(if executes { "executor=" } else { "cache=" }).text(self.url());
-        page.text(needed(&lines)).raw("</pre>");
-        let notes = needed(&notes);
-        if !notes.is_empty() {
-            page.raw("<p class=quiet>").text(notes.trim_end()).raw("</p>");
-        }
-        page.raw("</section>");
+        let role = if executes { "executor" } else { "cache" };
+        json!({
+            "lines": format!("build --remote_{role}={}{}", self.url(), needed(&lines)),
+            "notes": needed(&notes).trim_end(),
+        })
     }
 }
 

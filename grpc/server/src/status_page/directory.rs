@@ -2,139 +2,131 @@
 //! subdirectories, so that each page reads one message.
 
 use crate::status_page::{
-    PageResponse, StatusPages,
-    action::{read_message, write_file_row},
-    html::Html,
-    write_foot, write_head,
+    StatusPages,
+    action::read_message,
+    page::{Page, PageError, PageRequest, PageResult},
+    templates::template,
 };
-use base::digest::Digest;
+use base::digest::{Digest, DigestFunction};
 use net::protocol::reapi::digest_from_proto;
+use prost::Message;
 use proto::reapi::{Directory, Tree};
+use serde::Serialize;
+use serde_json::json;
 use std::collections::HashMap;
 
-/// Entries of each kind in a directory, and entries of a whole tree.
+/// Entries of a directory or of a whole tree.
 const LISTED_MAX: usize = 2000;
 const DEPTH_MAX: usize = 64;
 
-pub(crate) async fn page(pages: &StatusPages, digest: Digest, instance: &str) -> PageResponse {
-    let mut page = Html::default();
-    write_head(&mut page, &format!("{} – directory", &digest.hex()[..8]));
-    page.raw("<main><p><a href=\"/\">This node</a></p><h1>Directory <code>");
-    page.text(&digest.hex()[..8]).raw("</code></h1>");
-    write_listing(pages, &mut page, digest, instance).await;
-    page.raw("</main>");
-    write_foot(&mut page);
-    PageResponse::html_page(page)
+#[derive(Default, Serialize)]
+pub(super) struct Listing {
+    pub entries: Vec<Entry>,
+    pub is_truncated: bool,
 }
 
-pub(crate) async fn write_listing(
-    pages: &StatusPages,
-    page: &mut Html,
-    digest: Digest,
-    instance: &str,
-) {
-    let directory = if digest.size() == 0 {
-        Some(Directory::default())
-    } else {
-        read_message(pages, digest).await
-    };
-    let Some(directory) = directory else {
-        page.raw("<p class=quiet>It is no longer stored, or it is not a directory.</p>");
-        return;
-    };
-    let Directory { directories, files, symlinks, .. } = &directory;
-    if directories.is_empty() && files.is_empty() && symlinks.is_empty() {
-        page.raw("<p class=quiet>It is empty.</p>");
-        return;
-    }
-    begin_listing(page);
-    for one in directories.iter().take(LISTED_MAX) {
-        page.raw("<tr><td class=name>");
-        match digest_from_proto(digest.function(), one.digest.as_ref()) {
-            Some(digest) => {
-                page.raw("<a href=\"").address("directory", &digest, instance).raw("\">");
-                page.text(&one.name).raw("/</a>");
-            }
-            None => _ = page.text(&one.name),
-        }
-        page.raw("</td><td></td><td class=wide></td></tr>");
-    }
-    for file in files.iter().take(LISTED_MAX) {
-        let name = format_args!("{}{}", file.name, if file.is_executable { " *" } else { "" });
-        write_file_row(page, name, digest_from_proto(digest.function(), file.digest.as_ref()));
-    }
-    for link in symlinks.iter().take(LISTED_MAX) {
-        write_file_row(page, format_args!("{} → {}", link.name, link.target), None);
-    }
-    end_listing(page, directories.len().max(files.len()).max(symlinks.len()) > LISTED_MAX);
+#[derive(Serialize)]
+pub(super) struct Entry {
+    path: String,
+    /// `file`, `executable`, `symlink`, `directory` or `tree`.
+    kind: &'static str,
+    digest: Option<String>,
+    size_bytes: Option<u64>,
+    /// Of a symlink.
+    target: Option<String>,
 }
 
-fn begin_listing(page: &mut Html) {
-    page.raw("<div class=scroll><table><thead><tr><th scope=col>name</th>");
-    page.raw("<th scope=col class=n>size</th><th scope=col class=wide>digest</th></tr></thead>");
-    page.raw("<tbody>");
-}
-
-fn end_listing(page: &mut Html, cut: bool) {
-    page.raw("</tbody></table></div>");
-    if cut {
-        page.raw("<p class=quiet>There are more entries.</p>");
-    }
+pub(super) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResult {
+    let (digest, instance) = (request.digest()?, request.instance()?);
+    let listing = list_directory(pages, digest).await;
+    let digest = digest.to_string();
+    let view =
+        json!({"kind": "Directory", "digest": digest, "instance": instance, "listing": listing});
+    Page::view(template!("directory.html"), view)
 }
 
 /// All files of an output directory.
-pub(crate) async fn tree_page(pages: &StatusPages, digest: Digest) -> PageResponse {
-    let Some(tree): Option<Tree> = read_message(pages, digest).await else {
-        return PageResponse::error_page(
-            404,
-            "This node does not have the tree, or it is too large to show.",
-        );
-    };
-    let mut page = Html::default();
-    write_head(&mut page, &format!("{} – tree", &digest.hex()[..8]));
-    page.raw("<main><p><a href=\"/\">This node</a></p><h1>Output directory <code>");
-    page.text(&digest.hex()[..8]).raw("</code></h1>");
-    begin_listing(&mut page);
-    let function = digest.function();
-    let children = tree
-        .children
-        .iter()
-        .map(|child| (function.digest(&prost::Message::encode_to_vec(child)), child));
-    let children: HashMap<Digest, &Directory> = children.collect();
-    let mut entries_left = LISTED_MAX;
-    let mut queue: Vec<(String, &Directory, usize)> = Vec::new();
-    queue.extend(tree.root.as_ref().map(|root| (String::new(), root, 0)));
-    while let Some((path, directory, depth)) = queue.pop() {
-        for file in &directory.files {
-            let Some(rest) = entries_left.checked_sub(1) else { break };
-            entries_left = rest;
-            let mark = if file.is_executable { " *" } else { "" };
-            write_file_row(
-                &mut page,
-                format_args!("{path}{}{mark}", file.name),
-                digest_from_proto(function, file.digest.as_ref()),
-            );
-        }
-        for link in &directory.symlinks {
-            let Some(rest) = entries_left.checked_sub(1) else { break };
-            entries_left = rest;
-            write_file_row(&mut page, format_args!("{path}{} → {}", link.name, link.target), None);
-        }
-        for child in directory.directories.iter().rev().take(entries_left) {
-            let subdirectory = digest_from_proto(function, child.digest.as_ref())
-                .and_then(|digest| children.get(&digest));
-            if let Some(subdirectory) =
-                subdirectory.filter(|_| depth < DEPTH_MAX && queue.len() < LISTED_MAX)
-            {
-                queue.push((format!("{path}{}/", child.name), subdirectory, depth + 1));
+pub(super) async fn tree_page(pages: &StatusPages, request: &PageRequest) -> PageResult {
+    let (digest, instance) = (request.digest()?, request.instance()?);
+    let tree: Tree = read_message(pages, digest).await.ok_or_else(|| {
+        PageError::not_found("This node does not have the tree, or it is too large to show.")
+    })?;
+    let view = json!({
+        "kind": "Output directory",
+        "digest": digest.to_string(),
+        "instance": instance,
+        "listing": list_tree(&tree, digest.function()),
+    });
+    Page::view(template!("directory.html"), view)
+}
+
+/// `None` if the blob is absent or not a directory.
+pub(super) async fn list_directory(pages: &StatusPages, digest: Digest) -> Option<Listing> {
+    let mut listing = Listing::default();
+    if digest.size() > 0 {
+        let directory: Directory = read_message(pages, digest).await?;
+        listing.add(directory.directories.iter().map(|child| {
+            let digest = digest_from_proto(digest.function(), child.digest.as_ref());
+            Entry::new("directory", child.name.clone(), digest)
+        }));
+        listing.add_files("", &directory, digest.function());
+    }
+    Some(listing)
+}
+
+fn list_tree(tree: &Tree, function: DigestFunction) -> Listing {
+    let children = tree.children.iter();
+    let children: HashMap<Digest, &Directory> =
+        children.map(|child| (function.digest(&child.encode_to_vec()), child)).collect();
+    let mut listing = Listing::default();
+    let mut stack: Vec<_> = tree.root.iter().map(|root| (String::new(), root, 0)).collect();
+    // A tree may name one directory many times, so the visits need a limit of their own.
+    let mut visits_left = LISTED_MAX;
+    while let Some((path, directory, depth)) = stack.pop() {
+        listing.add_files(&path, directory, function);
+        let count =
+            if depth < DEPTH_MAX { directory.directories.len().min(visits_left) } else { 0 };
+        listing.is_truncated |= count < directory.directories.len();
+        visits_left -= count;
+        for child in directory.directories[..count].iter().rev() {
+            let digest = digest_from_proto(function, child.digest.as_ref());
+            if let Some(subdirectory) = digest.and_then(|digest| children.get(&digest)) {
+                stack.push((format!("{path}{}/", child.name), subdirectory, depth + 1));
             }
         }
-        if entries_left == 0 {
-            break;
-        }
     }
-    end_listing(&mut page, entries_left == 0);
-    page.raw("</main>");
-    write_foot(&mut page);
-    PageResponse::html_page(page)
+    listing
+}
+
+impl Listing {
+    pub(super) fn add(&mut self, entries: impl ExactSizeIterator<Item = Entry>) {
+        let capacity = LISTED_MAX - self.entries.len();
+        self.is_truncated |= entries.len() > capacity;
+        self.entries.extend(entries.take(capacity));
+    }
+
+    fn add_files(&mut self, path: &str, directory: &Directory, function: DigestFunction) {
+        self.add(directory.files.iter().map(|file| {
+            let digest = digest_from_proto(function, file.digest.as_ref());
+            Entry::file(format!("{path}{}", file.name), file.is_executable, digest)
+        }));
+        let links = directory.symlinks.iter();
+        self.add(links.map(|link| Entry::symlink(format!("{path}{}", link.name), &link.target)));
+    }
+}
+
+impl Entry {
+    pub(super) fn new(kind: &'static str, path: String, digest: Option<Digest>) -> Self {
+        let digest = digest.map(|digest| digest.to_string());
+        Self { path, kind, digest, size_bytes: None, target: None }
+    }
+
+    pub(super) fn file(path: String, is_executable: bool, digest: Option<Digest>) -> Self {
+        let kind = if is_executable { "executable" } else { "file" };
+        Self { size_bytes: digest.map(|digest| digest.size()), ..Self::new(kind, path, digest) }
+    }
+
+    pub(super) fn symlink(path: String, target: &str) -> Self {
+        Self { target: Some(target.to_owned()), ..Self::new("symlink", path, None) }
+    }
 }

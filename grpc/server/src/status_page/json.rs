@@ -1,17 +1,30 @@
-//! The content of the status pages as JSON.
+//! The state of cores and actions as JSON, under `/debug`.
 
-use crate::status_page::{JSON_TYPE, NodeSnapshot, PageResponse, StatusPages, action_usage};
-use config::text::escape_controls;
+use crate::status_page::{
+    StatusPages, action_usage,
+    page::{Page, PageRequest, PageResult},
+    snapshot::NodeSnapshot,
+};
 use exec::{Requester, STAGES, Timestamps};
 use serde_json::{Map, Value, json};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-fn json_response(value: &Value) -> PageResponse {
-    let body = escape_controls(&format!("{value:#}\n")).into_owned();
-    PageResponse { status: 200, content_type: JSON_TYPE, body }
+pub(super) async fn cores(pages: &StatusPages, _: &PageRequest) -> PageResult {
+    let snapshot = pages.take_snapshot().await;
+    Ok(Page::Json(json!({
+        "node": &*pages.context.node_id,
+        "version": env!("CARGO_PKG_VERSION"),
+        "started": unix_seconds(pages.started),
+        "store": {
+            "used_bytes": snapshot.store_space.used,
+            "limit_bytes": snapshot.store_space.limit,
+            "disk_free_bytes": snapshot.store_space.free,
+        },
+        "cores": core_views(pages, &snapshot),
+    })))
 }
 
-pub(crate) fn cores(pages: &StatusPages, snapshot: &NodeSnapshot) -> PageResponse {
+pub(super) fn core_views(pages: &StatusPages, snapshot: &NodeSnapshot) -> Vec<Value> {
     let core = |(core, answer): (usize, &crate::metrics::CoreSample)| {
         let inbox =
             u16::try_from(core).ok().and_then(|core| pages.store.store().inbox_counts(core));
@@ -41,21 +54,14 @@ pub(crate) fn cores(pages: &StatusPages, snapshot: &NodeSnapshot) -> PageRespons
             "evicted_blobs": counts.shard.evictions.blobs,
         })
     };
-    let cores: Vec<Value> = snapshot.cores.iter().enumerate().map(core).collect();
-    json_response(&json!({
-        "node": &*pages.node_id,
-        "version": env!("CARGO_PKG_VERSION"),
-        "started": unix_seconds(pages.started),
-        "store": {
-            "used_bytes": snapshot.store_space.used,
-            "limit_bytes": snapshot.store_space.limit,
-            "disk_free_bytes": snapshot.store_space.free,
-        },
-        "cores": cores,
-    }))
+    snapshot.cores.iter().enumerate().map(core).collect()
 }
 
-pub(crate) fn actions(snapshot: &NodeSnapshot) -> PageResponse {
+pub(super) async fn actions(pages: &StatusPages, _: &PageRequest) -> PageResult {
+    Ok(Page::Json(action_views(&pages.take_snapshot().await)))
+}
+
+fn action_views(snapshot: &NodeSnapshot) -> Value {
     let activity = &snapshot.activity;
     let named = |action: String, instance: &str, requester: &Requester| {
         Map::from_iter([
@@ -105,14 +111,14 @@ pub(crate) fn actions(snapshot: &NodeSnapshot) -> PageResponse {
             "queued": all.queued,
         })
     });
-    json_response(&json!({
+    json!({
         "counts": counts,
         "waiting": waiting.collect::<Vec<_>>(),
         "running": running.collect::<Vec<_>>(),
         "failed": ended(&activity.failed),
         "refused": ended(&activity.refused),
         "recent": ended(&activity.recent),
-    }))
+    })
 }
 
 /// Finished stages only.

@@ -1,11 +1,9 @@
 //! Requests, hits and bytes of the last ten minutes as small graphs. The node takes a sample of its
 //! counters every few seconds, and a page adds the latest.
 
-use crate::{
-    metrics::{CacheLookups, RequestMetrics, RequestTotals},
-    status_page::html::Html,
-};
+use crate::metrics::{CacheLookups, RequestMetrics, RequestTotals};
 use config::text::{format_count, format_size};
+use serde::Serialize;
 use std::{
     collections::VecDeque,
     fmt::{Display, Write as _},
@@ -29,6 +27,15 @@ struct Sample {
     results: [u64; 2],
 }
 
+#[derive(Serialize)]
+pub(super) struct Graph {
+    name: &'static str,
+    recent: String,
+    highest: String,
+    /// An SVG path.
+    area: String,
+}
+
 /// The samples of the last ten minutes.
 #[derive(Debug, Default)]
 pub(crate) struct RateHistory(VecDeque<Sample>);
@@ -41,7 +48,7 @@ impl RateHistory {
         self.0.push_back(Sample::now(requests));
     }
 
-    pub(crate) fn write(&self, page: &mut Html, requests: &RequestMetrics) {
+    pub(super) fn graphs(&self, requests: &RequestMetrics) -> [Graph; 4] {
         let samples: Vec<_> = self.0.iter().copied().chain([Sample::now(requests)]).collect();
         let rate = |count: fn(&Sample) -> u64| {
             move |from: &Sample, to: &Sample| {
@@ -49,19 +56,18 @@ impl RateHistory {
                 (seconds > 0.0).then(|| count(to).saturating_sub(count(from)) as f64 / seconds)
             }
         };
-        page.raw("<section><h2>Last ten minutes</h2><div class=rates>");
         let per_second = |value: f64| match value {
             value if value < 10.0 => format!("{value:.1}/s"),
             value => format!("{}/s", format_count(value as u64)),
         };
-        write_graph(page, "requests", &samples, rate(|at| at.requests.ended), per_second);
         let percent = |share: f64| format!("{:.0} %", share * 100.0);
-        write_graph(page, "action cache hits", &samples, hit_rate, percent);
         let bytes = |value: f64| format!("{}/s", format_size(value as u64));
-        write_graph(page, "sent to clients", &samples, rate(|at| at.requests.sent_bytes), bytes);
-        let received = rate(|at| at.requests.received_bytes);
-        write_graph(page, "received from clients", &samples, received, bytes);
-        page.raw("</div></section>");
+        [
+            graph("requests", &samples, rate(|at| at.requests.ended), per_second),
+            graph("action cache hits", &samples, hit_rate, percent),
+            graph("sent to clients", &samples, rate(|at| at.requests.sent_bytes), bytes),
+            graph("received from clients", &samples, rate(|at| at.requests.received_bytes), bytes),
+        ]
     }
 }
 
@@ -93,13 +99,12 @@ fn hit_rate(from: &Sample, to: &Sample) -> Option<f64> {
     (found + absent > 0).then(|| found as f64 / (found + absent) as f64)
 }
 
-fn write_graph<T: Display>(
-    page: &mut Html,
+fn graph<T: Display>(
     name: &'static str,
     samples: &[Sample],
     value: impl Fn(&Sample, &Sample) -> Option<f64>,
     show: impl Fn(f64) -> T,
-) {
+) -> Graph {
     let values: Vec<_> = samples.windows(2).map(|pair| value(&pair[0], &pair[1])).collect();
     let newest = samples.last().map(|newest| {
         let is_recent = |sample: &&Sample| newest.at.duration_since(sample.at) <= RECENT;
@@ -110,10 +115,8 @@ fn write_graph<T: Display>(
     let shown =
         |value: Option<f64>| value.map_or("–".to_owned(), |value| show(value).to_string());
     let highest = values.iter().flatten().copied().fold(0.0, f64::max);
-    page.raw("<figure><figcaption>").raw(name).raw(" <b>").text(shown(newest.flatten()));
-    page.raw("</b></figcaption><svg class=graph viewBox=\"0 0 120 30\" preserveAspectRatio=none ");
-    page.raw("role=img aria-label=\"at most ").text(shown(Some(highest))).raw("\"><path d=\"");
-    page.text(area(&values, highest)).raw("\" /></svg></figure>");
+    let (recent, area) = (shown(newest.flatten()), area(&values, highest));
+    Graph { name, recent, highest: shown(Some(highest)), area }
 }
 
 /// The outline of the area below the values, at the right end of the graph.
@@ -156,10 +159,8 @@ mod tests {
         }
         assert_eq!(history.0.len(), SAMPLES_MAX + 1);
         requests.lookups.on_core(0).add(LookupKind::Result, "", 3, 1);
-        let mut page = Html::default();
-        history.write(&mut page, &requests);
-        let page = page.into_string();
-        assert!(page.contains("action cache hits <b>75 %</b>"), "{page}");
-        assert!(page.contains("requests <b>0.0/s</b>"), "{page}");
+        let [requests, hits, ..] = history.graphs(&requests);
+        assert_eq!((hits.name, &*hits.recent), ("action cache hits", "75 %"));
+        assert_eq!((requests.name, &*requests.recent), ("requests", "0.0/s"));
     }
 }

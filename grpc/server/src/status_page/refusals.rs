@@ -1,10 +1,7 @@
 //! What the node refuses, and why: requests by method and status.
 
-use crate::{
-    metrics::{RefusedRequests, RequestMetrics},
-    status_page::html::Html,
-};
-use config::text::format_count;
+use crate::metrics::{RefusedRequests, RequestMetrics};
+use serde_json::{Value, json};
 
 /// Rows; the most frequent ones are listed.
 const LISTED_MAX: usize = 12;
@@ -31,23 +28,15 @@ const REASONS: [(&[&str], &str); 9] = [
     (&["INTERNAL", "DATA_LOSS", "UNKNOWN", "500"], "internal error: see the node's log"),
 ];
 
-pub(crate) fn write_refusals(page: &mut Html, requests: &RequestMetrics) {
+pub(super) fn refusals_view(requests: &RequestMetrics) -> Value {
     let mut refused = requests.grpc.refused();
     refused.append(&mut requests.http.refused());
-    if refused.is_empty() {
-        return;
-    }
     refused.sort_by_key(|row| std::cmp::Reverse(row.count));
-    page.raw("<section><h2>Refused requests <span class=count>");
-    page.text(format_count(refused.iter().map(|row| row.count).sum::<u64>()));
-    page.raw("</span></h2><div class=scroll><table class=calls><thead><tr>");
-    page.raw("<th scope=col>request</th><th scope=col class=n>count</th>");
-    page.raw("<th scope=col class=wide>status</th><th scope=col>reason</th></tr></thead><tbody>");
-    for RefusedRequests { request, status, count } in refused.iter().take(LISTED_MAX) {
-        page.raw("<tr><th scope=row>").text(request).raw("</th>").number(format_count(*count));
-        page.raw("<td class=wide>").text(status).raw("</td>").cell(reason(status)).raw("</tr>");
-    }
-    page.raw("</tbody></table></div></section>");
+    let row = |RefusedRequests { request, status, count }: &RefusedRequests| json!({"request": request, "status": status, "count": count, "reason": reason(status)});
+    json!({
+        "count": refused.iter().map(|row| row.count).sum::<u64>(),
+        "kinds": refused.iter().take(LISTED_MAX).map(row).collect::<Vec<_>>(),
+    })
 }
 
 fn reason(status: &str) -> &'static str {

@@ -2,30 +2,44 @@
 //! the port can read the metrics; the setting `metrics.pages` decides who sees the pages.
 
 use crate::{
-    http::health::{Readiness, health_response},
+    http::{
+        health::{Readiness, health_response},
+        json::is_named,
+    },
     metrics::{
         Collector, ExecutionCollector, MetricsPage, MonitoredUpstream, ProcessCollector,
         RequestMetrics, StoreCollector, StoreMetricsConfig,
     },
     profile::{ProfileFormat, ProfileRequest, Profiler},
     services::ServiceContext,
-    status_page::{ClientAccess, PageResponse, StatusPages},
-};
-use bytes::Bytes;
-use config::StatusPageAccess;
-use futures_util::future::LocalBoxFuture;
-use http::{
-    HeaderValue, Method, Request, Response, StatusCode,
-    header::{
-        ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, REFERRER_POLICY,
-        X_CONTENT_TYPE_OPTIONS,
+    status_page::{
+        ClientAccess, StatusPages,
+        login::{Login, OverTls, log_out},
+        page::{PageError, PageRequest},
+        reply::{Reply, Site, TEXT_TYPE, make_reply, redirect, set_header, text_reply},
+        routes::{Audience, find_route},
+        session::Sessions,
+        templates::url_encode,
     },
 };
-use http_body::Body;
-use http_body_util::Full;
+use bytes::Bytes;
+use config::{
+    StatusPageAccess,
+    grants::{CallerKind, PermissionsByInstance},
+    text::query_value,
+};
+use futures_util::future::LocalBoxFuture;
+use http::{
+    Extensions, Method, Request, StatusCode,
+    header::{ACCEPT, ALLOW, AUTHORIZATION, HOST},
+    request::Parts,
+};
+use http_body::{Body, Frame};
+use http_body_util::BodyExt;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use net::{
+    auth::{AccessDenied, Caller, Permission},
     tls::{MetricsTlsConfigs, Tls},
     traces::Traces,
     transport::ConnectionBalancer,
@@ -43,36 +57,29 @@ use std::{
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
-    sync::watch,
+    sync::{Semaphore, watch},
     task::{JoinHandle, spawn_local},
     time::{Instant, sleep, timeout, timeout_at},
 };
 use tokio_rustls::TlsAcceptor;
 
-/// One more connection closes the oldest, so that idle connections do not lock out others.
-const CONNECTIONS_MAX: usize = 16;
+/// One more connection closes the oldest, preferably one without a request, so that idle
+/// connections do not lock out others.
+const CONNECTIONS_MAX: usize = 64;
+/// Pages that are built concurrently. Each may read some MiB.
+const PAGES_IN_PROGRESS_MAX: usize = 8;
 /// Request line and headers. hyper allows no smaller limit.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;
 /// For the TLS handshake, and again for the headers of a request.
 const HEADER_WAIT: Duration = Duration::from_secs(5);
-/// For a whole request and its reply, without the time of a profile. Each connection serves one
-/// request.
+/// For a whole request and its reply, without the time of a profile; and again for each piece of a
+/// download. Each connection serves one request.
 const CONNECTION_WAIT: Duration = Duration::from_secs(15);
 /// How long it may take to find the names of a profile's functions.
 const PROFILE_WAIT: Duration = Duration::from_secs(60);
 /// After a failed accept(2), for example because the process has no free descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-
-const TEXT_TYPE: &str = "text/plain; charset=utf-8";
-
-/// Pages may load only the style and script of this server.
-const CONTENT_SECURITY: &str = concat!(
-    "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; ",
-    "img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
-);
-
-type StatusReply = Response<Full<Bytes>>;
 
 pub struct StatusSources {
     pub context: ServiceContext,
@@ -91,8 +98,12 @@ pub struct StatusSources {
 
 impl StatusSources {
     pub fn into_server(self, readiness: watch::Receiver<Readiness>) -> StatusServer {
-        let ServiceContext { cache, executions, authenticator, peering, node_id, builds, .. } =
-            self.context;
+        let context = self.context.clone();
+        let ServiceContext { cache, executions, authenticator, peering, .. } = self.context;
+        let login = (self.pages_for == StatusPageAccess::Login).then(|| Login {
+            authenticator: authenticator.clone(),
+            sessions: Sessions::new(peering.as_ref().and_then(|peers| peers.session_key())),
+        });
         let requests = self.requests.clone();
         let copies = cache.replicas().cloned();
         let downloads = self.context.downloads;
@@ -108,48 +119,56 @@ impl StatusSources {
             Box::new(grpc),
             Box::new(lookups),
             Box::new(upstreams.clone()),
-            Box::new(authenticator.clone()),
+            Box::new(authenticator),
             Box::new(self.tls),
             Box::new(self.traces),
             Box::new(self.has_http.then_some(http)),
-            Box::new(peering.clone()),
+            Box::new(peering),
             Box::new(copies),
             Box::new(downloads),
         ];
         let status_pages = StatusPages {
+            context,
             store,
-            cache,
             executions,
             balancer: self.balancer,
             requests,
-            builds,
             rates: Default::default(),
-            authenticator,
             upstreams,
-            peering,
-            node_id,
             access: self.access,
             settings: self.settings,
             started: SystemTime::now(),
             core_load: Default::default(),
         };
-        let profiler = Profiler::default();
-        StatusServer { collectors, status_pages, pages_for: self.pages_for, profiler, readiness }
+        StatusServer {
+            collectors,
+            status_pages,
+            pages_for: self.pages_for,
+            login,
+            pages_in_progress: Semaphore::new(PAGES_IN_PROGRESS_MAX),
+            profiler: Profiler::default(),
+            readiness,
+        }
     }
 }
 
 pub struct StatusServer {
-    pub(crate) collectors: Vec<Box<dyn Collector>>,
-    pub(crate) status_pages: StatusPages,
-    pub pages_for: StatusPageAccess,
-    pub(crate) profiler: Profiler,
-    pub readiness: watch::Receiver<Readiness>,
+    collectors: Vec<Box<dyn Collector>>,
+    status_pages: StatusPages,
+    pages_for: StatusPageAccess,
+    /// `None` unless `metrics.pages` is `login`.
+    login: Option<Login>,
+    pages_in_progress: Semaphore,
+    profiler: Profiler,
+    readiness: watch::Receiver<Readiness>,
 }
 
 /// A client, and when its connection is closed.
 struct StatusClient {
     address: IpAddr,
-    deadline: Cell<Instant>,
+    /// Shared with the body of the reply, which must be `Send`.
+    deadline: watch::Sender<Instant>,
+    has_request: Cell<bool>,
 }
 
 pub struct StatusListener {
@@ -180,13 +199,25 @@ async fn accept_connections(port: Option<StatusListener>, server: StatusServer) 
         let server = server.clone();
         spawn_local(async move { server.status_pages.record_rates().await });
     }
+    let is_exposed = listener.local_addr().is_ok_and(|address| !is_loopback(address.ip()));
+    if server.login.is_some() && tls.is_none() && is_exposed {
+        tracing::warn!(
+            "the pages receive credentials without TLS: set metrics.tls, or use an HTTPS proxy"
+        );
+    }
     let mut open = VecDeque::with_capacity(CONNECTIONS_MAX);
     loop {
         match listener.accept().await {
             Ok((stream, client)) => {
                 close_oldest(&mut open);
                 let (server, tls) = (server.clone(), tls.clone());
-                open.push_back(spawn_local(accept_client(server, tls, stream, client.ip())));
+                let client = Rc::new(StatusClient {
+                    address: client.ip(),
+                    deadline: watch::Sender::new(Instant::now()),
+                    has_request: Cell::new(false),
+                });
+                let task = spawn_local(accept_client(server, tls, stream, client.clone()));
+                open.push_back((task, client));
             }
             Err(error) => {
                 tracing::warn!(%error, "can't accept a metrics connection");
@@ -196,12 +227,15 @@ async fn accept_connections(port: Option<StatusListener>, server: StatusServer) 
     }
 }
 
-fn close_oldest(open: &mut VecDeque<JoinHandle<()>>) {
-    open.retain(|connection| !connection.is_finished());
+fn close_oldest(open: &mut VecDeque<(JoinHandle<()>, Rc<StatusClient>)>) {
+    open.retain(|(task, _)| !task.is_finished());
+    // The newer half may not have had the time to send a request.
+    let mut older = open.iter().take(CONNECTIONS_MAX / 2);
+    let idle = older.position(|(_, client)| !client.has_request.get());
     if open.len() >= CONNECTIONS_MAX
-        && let Some(oldest) = open.pop_front()
+        && let Some((task, _)) = open.remove(idle.unwrap_or(0))
     {
-        oldest.abort();
+        task.abort();
     }
 }
 
@@ -210,26 +244,46 @@ async fn accept_client(
     server: Rc<StatusServer>,
     tls: Option<Rc<MetricsTlsConfigs>>,
     stream: TcpStream,
-    client: IpAddr,
+    client: Rc<StatusClient>,
 ) {
-    let Some(tls) = tls else { return serve_client(server, stream, client).await };
+    let mut extensions = Extensions::new();
+    let Some(tls) = tls else { return serve_client(server, stream, client, extensions).await };
     let Some(config) = tls.current_config() else { return };
     match timeout(HEADER_WAIT, TlsAcceptor::from(config).accept(stream)).await {
-        Ok(Ok(stream)) => serve_client(server, stream, client).await,
+        Ok(Ok(stream)) => {
+            extensions.insert(OverTls);
+            if let Some(certificate) = tls.client_certificate(stream.get_ref().1) {
+                extensions.insert(certificate);
+            }
+            serve_client(server, stream, client, extensions).await;
+        }
         Ok(Err(error)) => tracing::debug!(%error, "a TLS handshake on the metrics port failed"),
         Err(_) => tracing::debug!("a TLS handshake on the metrics port timed out"),
     }
 }
 
-async fn serve_client<S>(server: Rc<StatusServer>, stream: S, client: IpAddr)
-where
+/// `extensions`: what the handshake found out, for each request.
+async fn serve_client<S>(
+    server: Rc<StatusServer>,
+    stream: S,
+    client: Rc<StatusClient>,
+    extensions: Extensions,
+) where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
-    let deadline = Cell::new(Instant::now() + CONNECTION_WAIT);
-    let client_state = Rc::new(StatusClient { address: client, deadline });
-    let answer = |request| {
-        let (server, client_state) = (server.clone(), client_state.clone());
-        async move { Ok::<_, Infallible>(server.answer_request(&request, &client_state).await) }
+    client.deadline.send_replace(Instant::now() + CONNECTION_WAIT);
+    let answer = |mut request: Request<Incoming>| {
+        let (server, client) = (server.clone(), client.clone());
+        client.has_request.set(true);
+        request.extensions_mut().extend(extensions.clone());
+        async move {
+            let reply = server.answer_request(request, &client).await;
+            let deadline = client.deadline.clone();
+            let extend_deadline = move |_: &Frame<Bytes>| {
+                deadline.send_replace(Instant::now() + CONNECTION_WAIT);
+            };
+            Ok::<_, Infallible>(reply.map(|body| body.inspect_frame(extend_deadline)))
+        }
     };
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -240,45 +294,48 @@ where
         .serve_connection(TokioIo::new(stream), service_fn(answer));
     let mut connection = pin!(connection);
     loop {
-        let deadline = client_state.deadline.get();
+        let deadline = *client.deadline.borrow();
         match timeout_at(deadline, &mut connection).await {
             Ok(Ok(())) => return,
             Ok(Err(error)) => return tracing::debug!(%error, "a metrics connection ended"),
-            // A profile was requested, which takes longer.
-            Err(_) if client_state.deadline.get() > deadline => {}
+            // A profile or a download is in progress.
+            Err(_) if *client.deadline.borrow() > deadline => {}
             Err(_) => return tracing::debug!("a metrics connection timed out"),
         }
     }
 }
 
 impl StatusServer {
-    async fn answer_request(
-        &self,
-        request: &Request<Incoming>,
-        client_state: &StatusClient,
-    ) -> StatusReply {
-        let path = request.uri().path();
-        let query = request.uri().query().unwrap_or_default();
-        let numbers = matches!(path, "/metrics" | "/healthz" | "/readyz");
-        let pages = may_see_pages(self.pages_for, client_state.address, requested_host(request));
-        if !numbers && !pages && !is_page(path) {
-            return text_reply(
-                StatusCode::NOT_FOUND,
-                "this port serves /metrics, /healthz and /readyz\n",
-            );
+    async fn answer_request(&self, request: Request<Incoming>, client: &StatusClient) -> Reply {
+        let (head, body) = request.into_parts();
+        let path = head.uri.path();
+        let is_open = matches!(path, "/metrics" | "/healthz" | "/readyz");
+        let may_see = may_see_pages(self.pages_for, client.address, requested_host(&head));
+        if !is_open && !may_see {
+            return match path.starts_with("/debug/") || find_route(path).is_some() {
+                true => text_reply(
+                    StatusCode::FORBIDDEN,
+                    "access to this page is denied by the setting metrics.pages\n",
+                ),
+                false => text_reply(
+                    StatusCode::NOT_FOUND,
+                    "this port serves /metrics, /healthz and /readyz\n",
+                ),
+            };
         }
-        if !numbers && !pages {
-            return text_reply(
-                StatusCode::FORBIDDEN,
-                "access to this page is denied by the setting metrics.pages\n",
-            );
+        match (&self.login, path, &head.method) {
+            (Some(login), "/login", &Method::GET | &Method::HEAD | &Method::POST) => {
+                return login.log_in(self.site(&head), &head, body).await;
+            }
+            (Some(_), "/logout", &Method::POST) => return log_out(self.site(&head), &head).await,
+            (_, _, &Method::GET | &Method::HEAD) => {}
+            _ => {
+                let mut refused = text_reply(StatusCode::METHOD_NOT_ALLOWED, "use GET or HEAD\n");
+                set_header(&mut refused, ALLOW, "GET, HEAD");
+                return refused;
+            }
         }
-        if !matches!(*request.method(), Method::GET | Method::HEAD) {
-            let mut refused = text_reply(StatusCode::METHOD_NOT_ALLOWED, "use GET or HEAD\n");
-            refused.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-            return refused;
-        }
-        if !request.body().is_end_stream() {
+        if !body.is_end_stream() {
             return text_reply(
                 StatusCode::PAYLOAD_TOO_LARGE,
                 "requests to this port must not have a body\n",
@@ -289,17 +346,73 @@ impl StatusServer {
         }
         match path {
             "/metrics" => self.metrics_page().await,
-            "/debug/profile" if request.method() == Method::GET => {
-                self.take_profile(query, client_state).await
-            }
-            _ => match self.status_pages.answer(path, query).await {
-                Some(answer) => page_reply(answer),
-                None => text_reply(StatusCode::NOT_FOUND, "page not found; start at /\n"),
-            },
+            _ => self.answer_page(&head, client).await,
         }
     }
 
-    async fn take_profile(&self, query: &str, client_state: &StatusClient) -> StatusReply {
+    /// The surroundings of a page for a caller that is not known yet.
+    fn site(&self, head: &Parts) -> Site {
+        let format = query_value(head.uri.query().unwrap_or_default(), "format");
+        Site {
+            node: self.status_pages.context.node_id.to_string(),
+            here: head.uri.path_and_query().map(ToString::to_string).unwrap_or_default(),
+            has_login: self.login.is_some(),
+            wants_json: format.as_deref() == Some("json") || is_named(&head.headers, ACCEPT),
+            ..Site::default()
+        }
+    }
+
+    async fn answer_page(&self, head: &Parts, client: &StatusClient) -> Reply {
+        let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
+        let route = find_route(path);
+        let audience = match &route {
+            Some((route, _)) => route.audience,
+            None if path == "/debug/profile" && head.method == Method::GET => Audience::Admins,
+            None => return text_reply(StatusCode::NOT_FOUND, "page not found; start at /\n"),
+        };
+        let mut site = self.site(head);
+        let admitted = self.admit(head, audience, &mut site).await;
+        let admitted = admitted.and_then(|caller| Ok((caller.begin_request()?, caller)));
+        let (_request_permit, caller) = match admitted {
+            Ok(admitted) => admitted,
+            Err(denied) => {
+                self.status_pages.context.authenticator.count_denial(&denied);
+                return refuse(site, head, denied.into()).await;
+            }
+        };
+        let Some((route, arguments)) = route else { return self.take_profile(query, client).await };
+        let request = PageRequest { caller, arguments, query: query.to_owned() };
+        let _page_permit = self.pages_in_progress.acquire().await;
+        match (route.page)(&self.status_pages, &request).await {
+            Err(error) => refuse(site, head, error).await,
+            page => site.reply(page).await,
+        }
+    }
+
+    /// The caller, if it belongs to the audience. Adds what is known about it to `site`.
+    async fn admit(
+        &self,
+        head: &Parts,
+        audience: Audience,
+        site: &mut Site,
+    ) -> Result<Caller, AccessDenied> {
+        let anonymous = |permissions| Caller::new(CallerKind::Anonymous, "", permissions, None);
+        let (caller, has_session) = match &self.login {
+            _ if audience == Audience::Anyone => return Ok(anonymous(Default::default())),
+            Some(login) => login.identify(head).await?,
+            None => (anonymous(PermissionsByInstance::all()), false),
+        };
+        let admin = caller.check_permission_anywhere(Permission::Admin);
+        let reader = admin.clone().or_else(|_| caller.check_permission_anywhere(Permission::Read));
+        (site.is_admin, site.is_reader) = (admin.is_ok(), reader.is_ok());
+        site.has_session = has_session;
+        if !caller.is_anonymous() {
+            site.user = caller.to_string();
+        }
+        if audience == Audience::Admins { admin } else { reader }.map(|()| caller)
+    }
+
+    async fn take_profile(&self, query: &str, client: &StatusClient) -> Reply {
         let profile_request = match ProfileRequest::parse(query) {
             Ok(profile_request) => profile_request,
             Err(why) => return make_reply(StatusCode::BAD_REQUEST, TEXT_TYPE, why.into()),
@@ -311,7 +424,7 @@ impl StatusServer {
             );
         };
         let duration = Duration::from_secs(profile_request.seconds) + PROFILE_WAIT;
-        client_state.deadline.set(Instant::now() + duration + CONNECTION_WAIT);
+        client.deadline.send_replace(Instant::now() + duration + CONNECTION_WAIT);
         match outcome.await {
             Ok(Ok(profile)) => make_reply(
                 StatusCode::OK,
@@ -328,7 +441,7 @@ impl StatusServer {
         }
     }
 
-    async fn metrics_page(&self) -> StatusReply {
+    async fn metrics_page(&self) -> Reply {
         let mut page = MetricsPage::default();
         self.collectors.iter().for_each(|collector| collector.collect(&mut page));
         self.status_pages.store.collect(&mut page).await;
@@ -352,15 +465,20 @@ const fn profile_content_type(form: ProfileFormat) -> &'static str {
     }
 }
 
-fn is_page(path: &str) -> bool {
-    let pages = ["/", "/builds", "/status.css", "/status.js"];
-    let below = ["/debug/", "/action/", "/build/", "/directory/", "/tree/"];
-    pages.contains(&path) || below.iter().any(|start| path.starts_with(start))
+/// Sends a browser without credentials to the login form, and shows other clients the error.
+async fn refuse(site: Site, head: &Parts, error: PageError) -> Reply {
+    let accept = head.headers.get(ACCEPT).and_then(|value| value.to_str().ok());
+    let is_browser = accept.is_some_and(|types| types.contains("text/html"))
+        && !head.headers.contains_key(AUTHORIZATION);
+    if error.status == StatusCode::UNAUTHORIZED && is_browser {
+        return redirect(&format!("/login?next={}", url_encode(&site.here)));
+    }
+    site.reply(Err(error)).await
 }
 
 /// The host of a request, without its port.
-fn requested_host(request: &Request<Incoming>) -> Option<&str> {
-    let host = request.headers().get(HOST)?.to_str().unwrap_or("?");
+fn requested_host(head: &Parts) -> Option<&str> {
+    let host = head.headers.get(HOST)?.to_str().unwrap_or("?");
     let end = match host.strip_prefix('[') {
         Some(_) => host.find(']').map_or(host.len(), |end| end + 1),
         None => host.find(':').unwrap_or(host.len()),
@@ -377,7 +495,7 @@ fn may_see_pages(access: StatusPageAccess, client: IpAddr, host: Option<&str>) -
         host == "localhost" || address.parse::<IpAddr>().is_ok()
     };
     match access {
-        StatusPageAccess::All => true,
+        StatusPageAccess::All | StatusPageAccess::Login => true,
         StatusPageAccess::Nobody => false,
         StatusPageAccess::Local => is_loopback(client) && host.is_none_or(is_local),
     }
@@ -385,32 +503,6 @@ fn may_see_pages(access: StatusPageAccess, client: IpAddr, host: Option<&str>) -
 
 fn is_loopback(client: IpAddr) -> bool {
     client.to_canonical().is_loopback()
-}
-
-fn page_reply(answer: PageResponse) -> StatusReply {
-    let status = StatusCode::from_u16(answer.status).unwrap_or(StatusCode::OK);
-    let mut reply = make_reply(status, answer.content_type, answer.body.into());
-    for (name, value) in [
-        (CONTENT_SECURITY_POLICY, CONTENT_SECURITY),
-        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        (REFERRER_POLICY, "no-referrer"),
-    ] {
-        reply.headers_mut().insert(name, HeaderValue::from_static(value));
-    }
-    reply
-}
-
-fn text_reply(status: StatusCode, text: &'static str) -> StatusReply {
-    make_reply(status, TEXT_TYPE, Bytes::from_static(text.as_bytes()))
-}
-
-fn make_reply(status: StatusCode, kind: &'static str, body: Bytes) -> StatusReply {
-    let mut reply = Response::new(Full::new(body));
-    *reply.status_mut() = status;
-    reply.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-    // The numbers are out of date a moment later.
-    reply.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    reply
 }
 
 #[cfg(test)]

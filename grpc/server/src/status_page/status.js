@@ -1,38 +1,53 @@
-// Refreshes the overview every two seconds. It waits while the page is hidden, while text is
-// selected and while a link has the focus.
+// Reloads the element with the attribute `data-refresh` every two seconds, until a new version of
+// the page no longer has one. It waits while the page is hidden, while text is selected, and while
+// the keyboard focus is inside the element.
 "use strict";
 
 const EVERY_MS = 2000;
 
-function isRead() {
+function isInUse(live) {
   const selection = document.getSelection();
-  const focused = document.activeElement;
   return (
     document.hidden ||
     (selection !== null && !selection.isCollapsed) ||
-    (focused !== null && focused !== document.body)
+    live.querySelector(":focus-visible") !== null
   );
 }
 
-async function refresh() {
-  const main = document.querySelector("main[data-refresh]");
-  if (main === null || isRead()) return;
-  try {
-    const answer = await fetch("/", { cache: "no-store" });
-    if (!answer.ok) throw new Error(String(answer.status));
-    const text = await answer.text();
-    const fresh = new DOMParser().parseFromString(text, "text/html").querySelector("main");
-    if (fresh === null || isRead()) return;
-    for (const details of main.querySelectorAll("details[open]")) {
-      const twin = fresh.querySelector("#" + CSS.escape(details.id));
-      if (twin !== null) twin.setAttribute("open", "");
-    }
-    main.replaceChildren(...fresh.childNodes);
-    document.body.classList.remove("stale");
-  } catch {
-    // The node does not answer: mark the page as out of date.
-    document.body.classList.add("stale");
+// Swaps the elements, keeping which details are open and how far logs are scrolled.
+function replace(live, fresh) {
+  const twin = (element) => fresh.querySelector("#" + CSS.escape(element.id));
+  for (const details of live.querySelectorAll("details[id]")) {
+    twin(details)?.toggleAttribute("open", details.open);
   }
+  const scrolled = [...live.querySelectorAll("[id]")]
+    .filter((element) => element.scrollTop !== 0)
+    .map((element) => [twin(element), element.scrollTop]);
+  live.replaceWith(fresh);
+  for (const [element, top] of scrolled) element?.scrollTo(0, top);
 }
 
-setInterval(refresh, EVERY_MS);
+async function refresh() {
+  const live = document.querySelector("[data-refresh]");
+  if (live === null) return;
+  try {
+    if (!isInUse(live)) {
+      const response = await fetch(location.href, { cache: "no-store" });
+      if (!response.ok) throw new Error(String(response.status));
+      const page = new DOMParser().parseFromString(await response.text(), "text/html");
+      const fresh = page.querySelector("[data-refresh]");
+      if (!isInUse(live)) {
+        if (fresh === null) replace(document.querySelector("main"), page.querySelector("main"));
+        else replace(live, fresh);
+        document.title = page.title;
+      }
+      document.body.classList.remove("stale");
+    }
+  } catch {
+    // The node does not respond, or the session has ended: mark the page as out of date.
+    document.body.classList.add("stale");
+  }
+  setTimeout(refresh, EVERY_MS);
+}
+
+setTimeout(refresh, EVERY_MS);
