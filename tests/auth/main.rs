@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on ends there")]
 
 mod audit;
+mod build_records;
 mod caller;
 mod certificates;
 mod cluster;

@@ -86,8 +86,10 @@ const METHODS: &[(&str, Requirement)] = &[
     ("/grpc.health.v1.Health/Watch", Nothing),
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", AnyAnywhere),
     ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", AnyAnywhere),
+    ("/ringforge.v1.Builds/ExplainBuild", ReadOrAdmin),
     ("/ringforge.v1.Builds/FindActions", ReadOrAdmin),
     ("/ringforge.v1.Builds/GetBuild", ReadOrAdmin),
+    ("/ringforge.v1.Builds/GetBuildRecord", NodesOnly),
     ("/ringforge.v1.Builds/ListBuilds", ReadOrAdmin),
     ("/ringforge.v1.Cluster/Check", Anywhere("admin")),
     ("/ringforge.v1.Cluster/Decommission", Anywhere("admin")),
@@ -304,7 +306,8 @@ async fn readers_see_the_builds_of_their_instances_and_administrators_all() {
         let actions = builds.find_actions(request).await.unwrap().into_inner().actions;
         assert_eq!(actions.len(), seen.len(), "{caller}: {actions:?}");
         for id in ["build-in-main", "build-in-other"] {
-            let request = authorized(GetBuildRequest { id: id.to_owned() }, caller);
+            let request =
+                authorized(GetBuildRequest { id: id.to_owned(), instance_name: None }, caller);
             let code = builds.get_build(request).await.err().map(|status| status.code());
             let expected = (!seen.contains(&id)).then_some(Code::NotFound);
             assert_eq!(code, expected, "{caller} and {id}");

@@ -1,8 +1,9 @@
 //! What a node says of a build: `ringforge build` counts as Bazel does, and `ringforge explain`
 //! names the source that was edited, although a build that only uses the cache uploads no inputs.
+//! After remote execution, it traces all misses to an edited header.
 
 use crate::{
-    EDIT, EDITED, HIT, LOCAL, cache_of, can_run,
+    EDIT, EDITED, HIT, LOCAL, REMOTE, cache_of, can_run, execute_on,
     runs::{lock, shared_bazel},
 };
 use ringforge_tests::{Node, binary};
@@ -49,5 +50,45 @@ fn an_edited_source_explains_why_a_target_was_not_cached() {
     let [old, new] = [&first, &second].map(|build| build.log.to_str().unwrap());
     let (status, text) = ringforge(&["explain", "--target", "//text:split", "--logs", old, new]);
     assert!(status == Some(1) && text.contains(&format!("input {EDITED}")), "{text}");
+    assert!(node.stop().success());
+}
+
+#[test]
+fn an_edited_header_is_the_root_cause_of_all_misses() {
+    const HEADER: &str = "text/split.h";
+    const PLANTED: (&str, &str) =
+        ("Texts Split(", "static int planted __attribute__((used)) = 1;\nTexts Split(");
+    if !can_run() {
+        return;
+    }
+    let (shared, store) = (shared_bazel(), TempDir::new().unwrap());
+    let bazel = lock(&shared);
+    let node = Node::start_with(store.path(), &[]);
+    let json = |arguments: &[&str]| -> Value {
+        let mut command = Command::new(binary());
+        let output = command.args(arguments).args(["--json", "--node", &node.address()]).output();
+        serde_json::from_slice(&output.unwrap().stdout).unwrap()
+    };
+    let build = |phase| {
+        bazel.clean();
+        bazel.test(phase, &execute_on(&node), &["//text:split_test", "//text:fold"])
+    };
+    let first = build("root cause, empty");
+    bazel.edit(HEADER, PLANTED.0, PLANTED.1);
+    let second = build("root cause, header edited");
+    bazel.edit(HEADER, PLANTED.1, PLANTED.0);
+    let (hits, misses) = (second.ran(HIT).len(), second.ran(REMOTE).len());
+    let summary = &json(&["build"])["builds"][0];
+    assert_eq!([&summary["hits"], &summary["misses"]], [hits, misses], "{summary}");
+
+    let [old, new] = [&first, &second].map(|build| build.log.to_str().unwrap());
+    let id = summary["id"].as_str().unwrap();
+    for arguments in [&["explain", "--build", id][..], &["explain", "--logs", old, new]] {
+        let report = json(arguments);
+        let [cause] = &report["causes"].as_array().unwrap()[..] else { panic!("{report:#}") };
+        assert_eq!(cause["summary"], format!("input {HEADER} changed"), "{report:#}");
+        // The library and the test include the header. Links and the test's run follow.
+        assert_eq!([&cause["direct"], &cause["followed"]], [2, misses - 2], "{report:#}");
+    }
     assert!(node.stop().success());
 }

@@ -1,5 +1,6 @@
 //! A recent Bazel, with what Debian's lacks: BLAKE3, compression and modules.
 
+mod explain;
 mod farm;
 mod monorepo;
 mod proxies;

@@ -1,7 +1,7 @@
 //! A build whose connections lead to several nodes is one build.
 
 use proto::{
-    node::{GetBuildRequest, ListBuildsRequest, builds_client::BuildsClient},
+    node::{ExplainBuildRequest, GetBuildRequest, ListBuildsRequest, builds_client::BuildsClient},
     reapi::{GetActionResultRequest, RequestMetadata},
 };
 use ringforge_tests::{
@@ -22,6 +22,7 @@ async fn each_node_adds_what_the_others_have_counted() {
             };
             let mut request = Request::new(lookup);
             let metadata = RequestMetadata {
+                action_id: (*target).to_owned(),
                 tool_invocation_id: "one-build".to_owned(),
                 target_id: (*target).to_owned(),
                 ..Default::default()
@@ -41,9 +42,16 @@ async fn each_node_adds_what_the_others_have_counted() {
             build.counts.as_ref().is_some_and(|counts| counts.misses == 3)
         })
         .await;
-        let request = GetBuildRequest { id: "one".to_owned() };
+        let request = GetBuildRequest { id: "one".to_owned(), instance_name: None };
         let report = builds.get_build(request).await.unwrap().into_inner();
         let targets = report.targets.iter().map(|target| (&*target.name, target.misses));
         assert!(targets.eq([("//a:b", 2), ("//a:a", 1)]), "{report:?}");
+        // Both nodes have looked up the same action of //a:b.
+        let request = ExplainBuildRequest { id: "one".to_owned(), ..Default::default() };
+        let explanation = builds.explain_build(request).await.unwrap().into_inner();
+        let origins = explanation.causes.iter().flat_map(|cause| &cause.origins);
+        let mut targets: Vec<&str> = origins.map(|action| &*action.target).collect();
+        targets.sort_unstable();
+        assert_eq!((explanation.misses, targets), (2, vec!["//a:a", "//a:b"]), "{explanation:?}");
     }
 }

@@ -81,7 +81,11 @@ async fn answer_text(arguments: &BuildArguments) -> anyhow::Result<String> {
             false => list_text(&builds),
         });
     };
-    let report = node.get_build(GetBuildRequest { id }).await.map_err(refused)?.into_inner();
+    let report = node
+        .get_build(GetBuildRequest { id, instance_name: None })
+        .await
+        .map_err(refused)?
+        .into_inner();
     if arguments.json {
         return Ok(json_text(&report_json(&report)));
     }

@@ -99,6 +99,8 @@ pub struct ClientConnection {
     permit: OnceLock<CallerPermit>,
     /// Set by the first call.
     pub activity: OnceLock<Arc<ConnectionActivity>>,
+    /// Set by the first GetActionResult call.
+    pub looks_up_results: OnceLock<()>,
 }
 
 impl ClientConnection {

@@ -31,8 +31,8 @@ pub use crate::auth::{
     recent_clients::RecentClient,
     reload::{AuthTasks, credential_file_errors},
     request_head::{
-        BACKGROUND_HEADER, PEER_HEADER, RESOURCE_NAME_HEADER, RequestHead, UNLEASED_HEADER,
-        has_rare_headers,
+        BACKGROUND_HEADER, InstanceObserver, PEER_HEADER, RESOURCE_NAME_HEADER, RequestHead,
+        UNLEASED_HEADER, has_rare_headers,
     },
 };
 

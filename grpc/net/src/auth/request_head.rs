@@ -32,6 +32,11 @@ pub fn has_rare_headers(headers: &HeaderMap) -> bool {
     RARE_HEADERS.iter().any(|name| headers.contains_key(*name))
 }
 
+/// Learns the instance of a call. Only the service knows it, because it is in the message.
+pub trait InstanceObserver: Send + Sync {
+    fn observe_instance(&self, instance: &str);
+}
+
 /// Headers and extensions of one request.
 #[derive(Clone, Copy)]
 pub struct RequestHead<'a> {
@@ -41,11 +46,30 @@ pub struct RequestHead<'a> {
     /// The header with the RequestMetadata, if it is not among `headers`.
     metadata: Option<&'a HeaderValue>,
     may_have_rare_headers: bool,
+    observer: Option<&'a dyn InstanceObserver>,
 }
 
 impl<'a> RequestHead<'a> {
     pub const fn new(headers: &'a HeaderMap, extensions: &'a Extensions) -> Self {
-        Self { headers, extensions, caller: None, metadata: None, may_have_rare_headers: true }
+        Self {
+            headers,
+            extensions,
+            caller: None,
+            metadata: None,
+            may_have_rare_headers: true,
+            observer: None,
+        }
+    }
+
+    pub const fn with_observer(self, observer: Option<&'a dyn InstanceObserver>) -> Self {
+        Self { observer, ..self }
+    }
+
+    /// Reports the instance that the request names, whether or not the caller may use it.
+    pub fn report_instance(self, instance: &str) {
+        if let Some(observer) = self.observer {
+            observer.observe_instance(instance);
+        }
     }
 
     /// Passes on the result of [`has_rare_headers`], which saves the search where there are none.
@@ -75,7 +99,8 @@ impl<'a> RequestHead<'a> {
 
     /// From the parts of a request that tonic has decoded.
     pub fn of(metadata: &'a MetadataMap, extensions: &'a Extensions) -> Self {
-        Self::new(metadata.as_ref(), extensions)
+        let observer = extensions.get::<Arc<dyn InstanceObserver>>();
+        Self::new(metadata.as_ref(), extensions).with_observer(observer.map(|shared| &**shared))
     }
 
     pub const fn headers(self) -> &'a HeaderMap {

@@ -3,29 +3,41 @@
 //! 1. `metrics/build_calls.rs` counts calls on the core that serves them.
 //! 2. [`BuildHistory`] collects the counts twice a second, when a core has many, and when
 //!    somebody asks.
-//! 3. `record.rs` adds them to the build that the request metadata names.
+//! 3. `record.rs` adds them to the build that the instance and the request metadata name.
 //! 4. `files.rs` keeps the build in the directory of the store.
-//! 5. `report.rs` answers questions.
+//! 5. `report.rs` answers questions, and `explain` finds the root causes of misses.
 //!
 //! All of it runs on threads that may block, so that no core waits for it.
 
+pub mod explain;
 mod files;
+pub mod label;
 mod metadata;
 mod record;
 pub mod report;
 
 use crate::{
-    builds::{files::BuildFiles, metadata::BuildMetadata, record::BuildRecord},
+    builds::{
+        files::BuildFiles,
+        metadata::{BuildMetadata, clean_text},
+        record::BuildRecord,
+    },
     metrics::{BuildCallMetrics, BuildCallTotals, BuildCalls, BuildEvent},
 };
+use base::digest::Digest;
 use net::protocol::reapi::decode_binary_header;
-use proto::node::{BuildReport, BuildSummary, StoredBuild, TargetAction};
+use prost::Message;
+use proto::node::{BuildReport, BuildSummary, StoredBuild, TargetAction, build_action::Lookup};
 use std::{
+    borrow::Cow,
+    cmp::Reverse,
+    collections::{HashMap, HashSet},
+    fs,
     path::PathBuf,
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, sync::Semaphore};
 
 /// A core keeps its counts for so long at most.
 const COLLECT_INTERVAL: Duration = Duration::from_millis(500);
@@ -39,13 +51,49 @@ const BUILDS_MAX: usize = 500;
 /// push out the others.
 const REFUSED_BUILDS_MAX: usize = 20;
 /// Bytes of all files.
-const FILE_BYTES_MAX: u64 = 64 << 20;
-/// Bytes of the builds in memory. The others are in their files alone,
+const FILE_BYTES_MAX: u64 = 256 << 20;
+/// Bytes of the finished builds in memory. The others are only in their files.
 const MEMORY_BYTES_MAX: usize = 64 << 20;
-/// and so are those whose last call was so long ago.
+/// The same limit for running builds, which would have to be read again at their next call.
+const RUNNING_MEMORY_BYTES_MAX: usize = 512 << 20;
+/// A build leaves the memory this long after its last call.
 const MEMORY_TIME: Duration = Duration::from_secs(60);
-/// Actions in one answer.
+/// Builds that are explained concurrently. Further requests wait.
+const ANALYSES_MAX: usize = 2;
+/// Actions of one instance in one response.
 const ACTIONS_MAX: usize = 2000;
+
+/// Identifies a build. Clients choose the ID, so builds in different instances may share it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct BuildKey<'a> {
+    pub id: &'a str,
+    /// `None` for calls that belong to no instance; see `BuildSummary.without_instance`.
+    pub instance: Option<&'a str>,
+}
+
+impl<'a> BuildKey<'a> {
+    pub fn of(build: &'a BuildSummary) -> Self {
+        Self { id: &build.id, instance: (!build.without_instance).then_some(&build.instance_name) }
+    }
+
+    /// A summary that has only this key.
+    pub fn to_summary(self) -> BuildSummary {
+        BuildSummary {
+            id: self.id.to_owned(),
+            instance_name: self.instance.unwrap_or_default().to_owned(),
+            without_instance: self.instance.is_none(),
+            ..BuildSummary::default()
+        }
+    }
+}
+
+/// The name of an instance in records: short and printable, and different for each instance.
+fn recorded_instance(instance: &str) -> Cow<'_, str> {
+    match clean_text(instance) {
+        clean if clean == instance => clean,
+        clean => format!("{clean}#{:016x}", Digest::of(instance.as_bytes()).hash_prefix()).into(),
+    }
+}
 
 /// The builds of this node. Clones share them.
 #[derive(Clone)]
@@ -53,6 +101,8 @@ pub struct BuildHistory {
     builds: Arc<Mutex<Builds>>,
     calls: BuildCallMetrics,
     runtime: Handle,
+    /// Permits for `explain`.
+    analyses: Arc<Semaphore>,
 }
 
 /// The builds, in the order of their first calls.
@@ -65,8 +115,13 @@ struct Builds {
     growing: Vec<(Arc<BuildCalls>, BuildCallTotals)>,
 }
 
+enum RecordPlace<T> {
+    Memory(T),
+    File(PathBuf),
+}
+
 struct KnownBuild {
-    /// As it was when the build was last written. The ID never changes.
+    /// As it was when the build was last written. The key never changes.
     summary: BuildSummary,
     /// Whether a call was not refused.
     is_accepted: bool,
@@ -85,7 +140,12 @@ impl BuildHistory {
         let files = BuildFiles::new(directory);
         let (known, growing) = (Vec::new(), Vec::new());
         let builds = Builds { calls: calls.clone(), files, known, is_loaded: false, growing };
-        Self { builds: Arc::new(Mutex::new(builds)), calls, runtime }
+        Self {
+            builds: Arc::new(Mutex::new(builds)),
+            calls,
+            runtime,
+            analyses: Arc::new(Semaphore::new(ANALYSES_MAX)),
+        }
     }
 
     /// Collects counts as long as it is polled.
@@ -116,35 +176,103 @@ impl BuildHistory {
         self.ask(summaries).await
     }
 
-    /// The latest build whose ID begins so.
+    /// The latest build whose ID begins so, in any instance.
     pub async fn find(&self, id: String) -> Option<BuildReport> {
-        self.ask(move |builds| {
-            let known = builds.known.iter().rev();
-            let exact = known.clone().find(|build| build.summary.id == id);
-            let build = exact.or_else(|| known.clone().find(|one| one.summary.id.starts_with(&id)));
-            builds.read(build?, report::report)
-        })
-        .await
+        let builds = self.latest(0).await;
+        self.report(BuildKey::of(report::select(&builds, &id)?)).await
+    }
+
+    /// What this node has recorded of a build.
+    pub async fn report(&self, key: BuildKey<'_>) -> Option<BuildReport> {
+        self.read(key, report::report).await
     }
 
     /// The actions of a target, those of the latest build first.
     pub async fn actions_of(&self, target: String) -> Vec<TargetAction> {
         let target: Arc<str> = target.into();
-        let mut actions = Vec::new();
-        // Most builds have to be read from their files. Others may ask between two of them.
-        for BuildSummary { id, .. } in self.latest(0).await {
-            let target = target.clone();
-            let found = self.ask(move |builds| {
-                let build = builds.known.iter().find(|build| build.summary.id == id)?;
-                builds.read(build, |one| report::actions_of(one, &target))
-            });
-            actions.extend(found.await.unwrap_or_default());
-            if actions.len() >= ACTIONS_MAX {
-                break;
+        let (mut actions, mut counts) = (Vec::new(), HashMap::new());
+        for build in self.latest(0).await {
+            let count: &mut usize = counts.entry(build.instance_name.clone()).or_default();
+            if *count < ACTIONS_MAX {
+                let target = target.clone();
+                let found =
+                    self.read(BuildKey::of(&build), move |one| report::actions_of(one, &target));
+                let mut found = found.await.unwrap_or_default();
+                found.truncate(ACTIONS_MAX - *count);
+                *count += found.len();
+                actions.extend(found);
             }
         }
-        actions.truncate(ACTIONS_MAX);
         actions
+    }
+
+    /// The builds that had a cache hit on one of these actions at this node, the latest first.
+    /// `instance`: `None` for all.
+    pub async fn builds_with_hits(
+        &self,
+        actions: HashSet<Digest>,
+        instance: Option<String>,
+    ) -> Vec<BuildSummary> {
+        let (actions, mut found) = (Arc::new(actions), Vec::new());
+        let instance = instance.as_deref().map(recorded_instance);
+        for build in self.latest(0).await {
+            if actions.is_empty()
+                || build.counts.as_ref().is_none_or(|counts| counts.hits == 0)
+                || instance.as_ref().is_some_and(|name| *name != build.instance_name)
+            {
+                continue;
+            }
+            let actions = actions.clone();
+            let has_hit = move |stored: &StoredBuild| {
+                let all = stored.targets.iter().flat_map(|target| &target.actions);
+                let hits = all.filter(|action| action.lookup() == Lookup::Hit);
+                hits.filter_map(report::action_digest).any(|digest| actions.contains(&digest))
+            };
+            if self.read(BuildKey::of(&build), has_hit).await == Some(true) {
+                found.push(build);
+            }
+        }
+        found
+    }
+
+    /// This node's record of a build: an encoded `StoredBuild`.
+    pub(crate) async fn encoded_record(&self, key: BuildKey<'_>) -> Option<Vec<u8>> {
+        match self.locate(key, Message::encode_to_vec).await? {
+            RecordPlace::Memory(encoded) => Some(encoded),
+            RecordPlace::File(path) => self.run_blocking(move || fs::read(path).ok()).await,
+        }
+    }
+
+    /// Reads a build. Its file is read without the lock, so that counts are collected meanwhile.
+    async fn read<T: Send + 'static>(
+        &self,
+        key: BuildKey<'_>,
+        read: impl FnOnce(&StoredBuild) -> T + Clone + Send + 'static,
+    ) -> Option<T> {
+        match self.locate(key, read.clone()).await? {
+            RecordPlace::Memory(value) => Some(value),
+            RecordPlace::File(path) => {
+                let stored = move || StoredBuild::decode(&*fs::read(path).ok()?).ok();
+                self.run_blocking(move || stored().as_ref().map(read)).await
+            }
+        }
+    }
+
+    /// Applies `read` to a build that is in memory, and otherwise returns the path of its file.
+    async fn locate<T: Send + 'static>(
+        &self,
+        key: BuildKey<'_>,
+        read: impl FnOnce(&StoredBuild) -> T + Send + 'static,
+    ) -> Option<RecordPlace<T>> {
+        let wanted = key.to_summary();
+        self.ask(move |builds| {
+            let key = BuildKey::of(&wanted);
+            Some(match &builds.known.iter().find(|build| build.key() == key)?.record {
+                Some(record) => RecordPlace::Memory(read(&record.stored)),
+                None => RecordPlace::File(builds.files.path(key)),
+            })
+        })
+        .await
     }
 
     /// Asks on another thread, after it has collected what the cores have counted. Empty where the
@@ -159,6 +287,14 @@ impl BuildHistory {
             builds.collect();
             question(&mut builds)
         };
+        self.run_blocking(answer).await
+    }
+
+    /// Runs `answer` on a thread that may block. Empty where the node stops.
+    async fn run_blocking<T: Default + Send + 'static>(
+        &self,
+        answer: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
         // A thread runs on the CPUs of the one that starts it, which must be no data core.
         let answer = self.runtime.spawn(async move { tokio::task::spawn_blocking(answer).await });
         answer.await.flatten().unwrap_or_default()
@@ -189,9 +325,7 @@ impl Builds {
             match event {
                 BuildEvent::Calls(calls) => self.growing.push((calls, BuildCallTotals::default())),
                 BuildEvent::ActionEnded(calls, end) => ended.push((calls, end)),
-                BuildEvent::DownloadFailed { calls, instance, download } => {
-                    failed_downloads.push((calls, instance, *download));
-                }
+                BuildEvent::DownloadFailed(calls, one) => failed_downloads.push((calls, *one)),
             }
         }
         let mut growing = std::mem::take(&mut self.growing);
@@ -209,8 +343,8 @@ impl Builds {
         for (calls, end) in ended {
             self.change_build(&calls, |build, metadata| build.add_action_end(metadata, &end));
         }
-        for (calls, instance, download) in failed_downloads {
-            self.change_build(&calls, |build, _| build.add_failed_download(&instance, download));
+        for (calls, download) in failed_downloads {
+            self.change_build(&calls, |build, _| build.add_failed_download(download));
         }
         let lost = self.calls.take_lost();
         if lost > 0 {
@@ -229,30 +363,46 @@ impl Builds {
     ) {
         let encoded = decode_binary_header(&calls.metadata);
         let Some(metadata) = encoded.as_deref().and_then(BuildMetadata::decode) else { return };
-        let is_same = |build: &KnownBuild| build.summary.id == metadata.invocation;
-        let at = self.known.iter().rposition(is_same).unwrap_or_else(|| {
-            let id = metadata.invocation.to_string();
-            self.known.push(KnownBuild::new(BuildSummary { id, ..BuildSummary::default() }));
+        let instance = self.instance_of(calls, &metadata.invocation);
+        let key = BuildKey { id: &metadata.invocation, instance: instance.as_deref() };
+        let at = self.known.iter().rposition(|build| build.key() == key).unwrap_or_else(|| {
+            self.known.push(KnownBuild::new(key.to_summary()));
             self.forget_oldest();
             self.known.len() - 1
         });
         let build = &mut self.known[at];
-        let stored = || self.files.read(&metadata.invocation).map(BuildRecord::from);
-        let new = || BuildRecord::new(&metadata, calls);
+        let stored = || self.files.read(key).map(BuildRecord::from);
+        let new = || BuildRecord::new(key, &metadata, calls);
         let record = build.record.get_or_insert_with(|| stored().unwrap_or_else(new));
         change(record, &metadata);
         build.is_accepted = record.stored.accepted_calls > 0;
         (build.is_changed, build.changed) = (true, Instant::now());
     }
 
+    /// The instance whose record these calls change. It is one in which the caller has a permission.
+    /// Calls that were refused before their instance was read join the caller's build with this ID.
+    fn instance_of<'a>(&self, calls: &'a BuildCalls, id: &str) -> Option<Cow<'a, str>> {
+        let caller = calls.caller()?;
+        let is_permitted = |instance: &&str| caller.check_any_permission(Some(instance)).is_ok();
+        if let Some(instance) = calls.instance().filter(is_permitted) {
+            return Some(recorded_instance(instance));
+        }
+        let builds = self.known.iter().rev().filter(|build| build.summary.id == id);
+        let instance = builds.filter_map(|build| build.key().instance).find(is_permitted)?;
+        Some(instance.to_owned().into())
+    }
+
     /// Writes the builds that have changed: all of them, or those for which it is time.
     fn save(&mut self, all: bool) {
+        let mut in_memory: Vec<_> =
+            self.known.iter_mut().filter(|one| one.record.is_some()).collect();
+        in_memory.sort_by_key(|build| Reverse(build.changed));
         let mut memory_bytes = 0;
-        for build in self.known.iter_mut().rev() {
-            let Some(record) = &build.record else { continue };
-            memory_bytes += record.memory_bytes();
-            let is_over = memory_bytes > MEMORY_BYTES_MAX;
+        for build in in_memory {
+            memory_bytes += build.record.as_ref().map_or(0, BuildRecord::memory_bytes);
             let quiet = build.changed.elapsed();
+            let is_over = memory_bytes > RUNNING_MEMORY_BYTES_MAX
+                || memory_bytes > MEMORY_BYTES_MAX && quiet >= SAVE_INTERVAL;
             let is_due = quiet >= QUIET_TIME || build.saved.elapsed() >= SAVE_INTERVAL;
             if build.is_changed && (all || is_over || is_due) {
                 build.save(&self.files);
@@ -281,15 +431,7 @@ impl Builds {
 
     fn forget(&mut self, at: usize) {
         let build = self.known.remove(at);
-        self.files.remove(&build.summary.id);
-    }
-
-    /// Reads a build, from its file if it is not in memory.
-    fn read<T>(&self, build: &KnownBuild, read: impl FnOnce(&StoredBuild) -> T) -> Option<T> {
-        match &build.record {
-            Some(record) => Some(read(&record.stored)),
-            None => self.files.read(&build.summary.id).as_ref().map(read),
-        }
+        self.files.remove(build.key());
     }
 }
 
@@ -306,6 +448,10 @@ impl KnownBuild {
             changed: now,
             saved: now,
         }
+    }
+
+    fn key(&self) -> BuildKey<'_> {
+        BuildKey::of(&self.summary)
     }
 
     fn summary(&self) -> BuildSummary {

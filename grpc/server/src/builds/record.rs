@@ -1,10 +1,13 @@
 //! One build: what its calls did, by target and kind of action.
 
 use crate::{
-    builds::metadata::{BuildMetadata, clean_text},
+    builds::{
+        BuildKey,
+        metadata::{BuildMetadata, clean_text},
+    },
     metrics::{ActionEnd, BuildCallTotals, BuildCalls, unix_ms},
 };
-use base::digest::{Digest, HASH_BYTES};
+use base::digest::Digest;
 use foldhash::{HashMap, quality::RandomState};
 use net::protocol::reapi::digest_function_to_proto;
 use proto::node::{
@@ -14,17 +17,18 @@ use proto::node::{
 use std::{hash::BuildHasher, time::SystemTime};
 
 /// Targets that are told apart, each kind of their actions for itself.
-const TARGETS_MAX: usize = 10_000;
+const TARGETS_MAX: usize = 500_000;
 /// Kinds that are told apart among the other targets.
 const OTHER_KINDS_MAX: usize = 100;
 /// The name of what is beyond these limits.
 const OTHERS: &str = "(others)";
 /// Actions that are remembered by their digest.
-const ACTIONS_MAX: usize = 20_000;
-/// What a target and an action take of the memory besides their texts and the list of actions,
-/// about, in bytes.
-const TARGET_BYTES: usize = 300;
-const ACTION_BYTES: usize = 150;
+const ACTIONS_MAX: usize = 500_000;
+/// Estimated memory of a record, in bytes, beyond which it takes no new targets and actions.
+const MEMORY_BYTES_MAX: usize = 192 << 20;
+/// Estimated memory of a target and of an action with their index entries, without their texts.
+const TARGET_BYTES: usize = size_of::<StoredTarget>() + 64;
+const ACTION_BYTES: usize = size_of::<BuildAction>() + 96;
 /// Different refusals that are remembered.
 const REFUSALS_MAX: usize = 20;
 /// URLs of failed downloads that are remembered.
@@ -38,8 +42,10 @@ pub(crate) struct BuildRecord {
     /// client can choose names with equal hashes.
     places: HashMap<u64, usize>,
     hasher: RandomState,
-    /// Places in the actions of a target.
-    actions: HashMap<(usize, [u8; HASH_BYTES]), usize>,
+    /// Places in the actions of a target, by a hash of the target's place and the action's hash.
+    actions: HashMap<u64, usize>,
+    /// Estimated memory of the targets and actions.
+    memory_bytes: usize,
 }
 
 impl From<StoredBuild> for BuildRecord {
@@ -48,25 +54,29 @@ impl From<StoredBuild> for BuildRecord {
         for (place, target) in record.stored.targets.iter().enumerate() {
             let key = record.hasher.hash_one((&*target.target, &*target.mnemonic));
             record.places.insert(key, place);
+            record.memory_bytes += TARGET_BYTES + target.target.len() + target.mnemonic.len();
             for (at, action) in target.actions.iter().enumerate() {
-                if let Ok(hash) = action.hash.as_slice().try_into() {
-                    record.actions.insert((place, hash), at);
-                }
+                record.actions.insert(record.hasher.hash_one((place, &*action.hash)), at);
+                record.memory_bytes += ACTION_BYTES + variable_bytes(action);
             }
         }
         record
     }
 }
 
+/// The memory of the fields of an action whose size varies.
+const fn variable_bytes(action: &BuildAction) -> usize {
+    action.error.len() + action.output.len() + action.output_hashes.len() * size_of::<u64>()
+}
+
 impl BuildRecord {
     /// A build that begins with these calls.
-    pub(super) fn new(metadata: &BuildMetadata<'_>, calls: &BuildCalls) -> Self {
+    pub(super) fn new(key: BuildKey<'_>, metadata: &BuildMetadata<'_>, calls: &BuildCalls) -> Self {
         let summary = BuildSummary {
-            id: metadata.invocation.to_string(),
             tool: format!("{} {}", metadata.tool, metadata.tool_version).trim().to_owned(),
             client: calls.client.map(|client| client.to_string()).unwrap_or_default(),
             started_ms: i64::MAX,
-            ..BuildSummary::default()
+            ..key.to_summary()
         };
         Self {
             stored: StoredBuild { summary: Some(summary), ..StoredBuild::default() },
@@ -76,17 +86,9 @@ impl BuildRecord {
 
     /// What it takes of the memory, about.
     pub(super) fn memory_bytes(&self) -> usize {
-        let bytes_of_action = |action: &BuildAction| {
-            ACTION_BYTES + action.error.capacity() + action.output.capacity()
-        };
-        let bytes_of_target = |target: &StoredTarget| {
-            let actions: usize = target.actions.iter().map(bytes_of_action).sum();
-            let list = target.actions.capacity() * size_of::<BuildAction>();
-            TARGET_BYTES + target.target.capacity() + target.mnemonic.capacity() + list + actions
-        };
         let downloads = self.stored.failed_downloads.iter();
         let downloads = downloads.map(|one| one.url.capacity() + one.reason.capacity());
-        self.stored.targets.iter().map(bytes_of_target).chain(downloads).sum()
+        self.memory_bytes + downloads.sum::<usize>()
     }
 
     /// Adds what calls with the same headers did since they were last added.
@@ -116,10 +118,7 @@ impl BuildRecord {
         target.misses += new.misses;
         target.received_bytes += new.received_bytes;
         target.sent_bytes += new.sent_bytes;
-        let Some((digest, instance)) = calls.action().filter(|_| new.hits + new.misses > 0) else {
-            return;
-        };
-        self.set_instance(instance);
+        let Some(digest) = calls.action().filter(|_| new.hits + new.misses > 0) else { return };
         if metadata.has_action
             && let Some(action) = self.action_mut(place, digest)
             && action.lookup() == Lookup::Unknown
@@ -131,28 +130,36 @@ impl BuildRecord {
 
     pub(crate) fn add_action_end(&mut self, metadata: &BuildMetadata<'_>, end: &ActionEnd) {
         self.extend_to(end.ended_ms);
-        self.set_instance(&end.instance);
+        if self.summary_mut().without_instance {
+            return;
+        }
         let place = self.place_of(&metadata.target, &metadata.mnemonic);
-        let target = &mut self.stored.targets[place];
-        match end.lookup {
-            Some(Lookup::Hit) => target.execute_hits += 1,
-            Some(_) => target.execute_misses += 1,
-            None => {}
-        }
+        let has_room = self.memory_bytes < MEMORY_BYTES_MAX;
         let Some(action) = self.action_mut(place, &end.action) else { return };
-        if action.lookup() == Lookup::Unknown
-            && let Some(lookup) = end.lookup
-        {
-            action.set_lookup(lookup);
-            action.looked_up_ms = end.ended_ms;
+        // Another build stored the result between GetActionResult and Execute. Bazel counts a hit.
+        let is_late_hit = (action.lookup(), end.lookup, action.stored)
+            == (Lookup::Miss, Some(Lookup::Hit), false);
+        match (action.lookup(), end.lookup) {
+            (Lookup::Unknown, Some(lookup)) => {
+                action.set_lookup(lookup);
+                action.looked_up_ms = end.ended_ms;
+            }
+            (Lookup::Miss, Some(Lookup::Skipped)) => action.set_lookup(Lookup::Skipped),
+            _ if is_late_hit => action.set_lookup(Lookup::Hit),
+            _ => {}
         }
+        let bytes_before = variable_bytes(action);
         action.stored |= end.is_stored;
+        action.refused = end.is_refused;
         action.exit_code = end.exit_code;
-        action.error = clean_text(&end.error).into_owned();
-        if metadata.target.is_empty() {
+        if has_room || end.error.is_empty() {
+            action.error = clean_text(&end.error).into_owned();
+        }
+        if has_room && metadata.target.is_empty() {
             action.output = clean_text(&end.output).into_owned();
         }
-        if end.lookup != Some(Lookup::Hit) {
+        action.output_hashes.clone_from(&end.output_hashes);
+        if end.lookup != Some(Lookup::Hit) && !end.is_refused {
             let run_ms = i64::try_from(end.run_time.as_millis()).unwrap_or(i64::MAX);
             let since_lookup = match action.looked_up_ms {
                 0 => 0,
@@ -161,12 +168,17 @@ impl BuildRecord {
             let run_ms = if run_ms > 0 { run_ms } else { since_lookup };
             action.run_ms = u64::try_from(run_ms).unwrap_or_default();
         }
+        let bytes = variable_bytes(action);
+        self.memory_bytes = self.memory_bytes + bytes - bytes_before;
+        let target = &mut self.stored.targets[place];
+        if is_late_hit && target.misses > 0 {
+            (target.hits, target.misses) = (target.hits + 1, target.misses - 1);
+        }
     }
 
     /// The texts of `download` are short and printable.
-    pub(crate) fn add_failed_download(&mut self, instance: &str, download: FailedDownload) {
+    pub(crate) fn add_failed_download(&mut self, download: FailedDownload) {
         self.extend_to(unix_ms(SystemTime::now()));
-        self.set_instance(instance);
         self.summary_mut().failed_download_count += download.count;
         let failed = &mut self.stored.failed_downloads;
         if let Some(known) = failed.iter_mut().find(|known| known.url == download.url) {
@@ -184,13 +196,6 @@ impl BuildRecord {
         let summary = self.summary_mut();
         summary.started_ms = summary.started_ms.min(ended_ms);
         summary.ended_ms = summary.ended_ms.max(ended_ms);
-    }
-
-    fn set_instance(&mut self, instance: &str) {
-        let summary = self.summary_mut();
-        if summary.instance_name.is_empty() && !instance.is_empty() {
-            summary.instance_name = clean_text(instance).into_owned();
-        }
     }
 
     fn add_refusals(&mut self, refusal: &RefusedCalls, count: u64) {
@@ -212,19 +217,19 @@ impl BuildRecord {
         if let Some(&place) = self.places.get(&self.hasher.hash_one((target, mnemonic))) {
             return place;
         }
-        let has_room = |target: &str, mnemonic: &str, targets_max: usize| {
-            let is_known = || self.places.contains_key(&self.hasher.hash_one((target, mnemonic)));
-            self.stored.targets.len() < targets_max || is_known()
-        };
-        let (target, mnemonic) = if has_room(target, mnemonic, TARGETS_MAX) {
+        let targets = self.stored.targets.len();
+        let is_known = self.places.contains_key(&self.hasher.hash_one((OTHERS, mnemonic)));
+        let kinds = self.stored.targets.iter().rev().take_while(|other| other.target == OTHERS);
+        let (target, mnemonic) = if targets < TARGETS_MAX && self.memory_bytes < MEMORY_BYTES_MAX {
             (target, mnemonic)
-        } else if has_room(OTHERS, mnemonic, TARGETS_MAX + OTHER_KINDS_MAX) {
+        } else if is_known || kinds.take(OTHER_KINDS_MAX).count() < OTHER_KINDS_MAX {
             (OTHERS, mnemonic)
         } else {
             (OTHERS, OTHERS)
         };
         let targets = &mut self.stored.targets;
         *self.places.entry(self.hasher.hash_one((target, mnemonic))).or_insert_with(|| {
+            self.memory_bytes += TARGET_BYTES + target.len() + mnemonic.len();
             let (target, mnemonic) = (target.to_owned(), mnemonic.to_owned());
             targets.push(StoredTarget { target, mnemonic, ..StoredTarget::default() });
             targets.len() - 1
@@ -233,14 +238,18 @@ impl BuildRecord {
 
     /// `None` for a new action beyond the limit.
     fn action_mut(&mut self, place: usize, digest: &Digest) -> Option<&mut BuildAction> {
-        let has_room = self.actions.len() < ACTIONS_MAX;
+        let has_room = self.actions.len() < ACTIONS_MAX && self.memory_bytes < MEMORY_BYTES_MAX;
+        let key = self.hasher.hash_one((place, &digest.hash()[..]));
         let actions = &mut self.stored.targets[place].actions;
-        let at = match self.actions.get(&(place, *digest.hash())) {
+        let at = match self.actions.get(&key) {
             Some(&at) => at,
             None if !has_room => return None,
             None => {
                 let (hash, size_bytes) = (digest.hash().to_vec(), digest.size());
-                self.actions.insert((place, *digest.hash()), actions.len());
+                self.actions.insert(key, actions.len());
+                self.memory_bytes += ACTION_BYTES;
+                // Most targets have one action of a kind, and `push` would reserve four.
+                actions.reserve_exact(usize::from(actions.is_empty()));
                 let digest_function = digest_function_to_proto(digest.function());
                 let new = BuildAction { hash, size_bytes, digest_function, ..Default::default() };
                 actions.push(new);
@@ -254,7 +263,7 @@ impl BuildRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
+    use proto::reapi::ActionResult;
 
     fn metadata<'a>(target: &'a str, mnemonic: &'a str) -> BuildMetadata<'a> {
         let (target, mnemonic) = (target.into(), mnemonic.into());
@@ -262,38 +271,44 @@ mod tests {
     }
 
     fn end(action: &[u8], lookup: Option<Lookup>) -> ActionEnd {
-        ActionEnd {
-            action: Digest::of(action),
-            instance: String::new(),
-            output: String::new(),
-            lookup,
-            is_stored: lookup.is_none(),
-            run_time: Duration::ZERO,
-            exit_code: 0,
-            error: String::new(),
-            ended_ms: 1_000,
-        }
+        let end = ActionEnd::with_result(Digest::of(action), &ActionResult::default());
+        ActionEnd { lookup, is_stored: lookup.is_none(), ended_ms: 1_000, ..end }
     }
 
     #[test]
-    fn targets_and_actions_beyond_the_limits_are_counted_together() {
+    fn targets_and_actions_beyond_the_memory_limit_are_counted_together() {
         let mut record = BuildRecord::default();
-        for number in 0..TARGETS_MAX + 1000 {
+        let mut add = |number: usize, is_full| {
+            if is_full {
+                record.memory_bytes = record.memory_bytes.max(MEMORY_BYTES_MAX);
+            }
             let (target, mnemonic) = (format!("//:{number}"), format!("Kind{}", number % 500));
             let end = end(target.as_bytes(), Some(Lookup::Miss));
             record.add_action_end(&metadata(&target, &mnemonic), &end);
-        }
+        };
+        (0..1010).for_each(|number| add(number, number >= 10));
         let targets = &record.stored.targets;
-        assert_eq!(targets.len(), TARGETS_MAX + OTHER_KINDS_MAX + 1);
+        assert_eq!(targets.len(), 10 + OTHER_KINDS_MAX + 1);
         assert_eq!(targets.last().unwrap().mnemonic, OTHERS);
-        let misses: u64 = targets.iter().map(|target| target.execute_misses).sum();
-        assert_eq!(misses, TARGETS_MAX as u64 + 1000);
-        for number in 0..ACTIONS_MAX {
-            let end = end(&number.to_be_bytes(), Some(Lookup::Miss));
-            record.add_action_end(&metadata("//:1", "Kind1"), &end);
-        }
-        let actions = record.stored.targets.iter().map(|target| target.actions.len());
-        assert_eq!(actions.sum::<usize>(), ACTIONS_MAX);
+        assert_eq!(targets.iter().map(|target| target.actions.len()).sum::<usize>(), 10);
+    }
+
+    #[test]
+    fn a_record_has_room_for_250_000_targets_with_an_action_each() {
+        let mut record = BuildRecord::default();
+        let end = ActionEnd { output_hashes: vec![1, 2], ..end(b"one", None) };
+        record.add_action_end(&metadata(&"x".repeat(100), "CppCompile"), &end);
+        assert!(record.memory_bytes() * 250_000 < MEMORY_BYTES_MAX);
+    }
+
+    #[test]
+    fn a_hit_in_execute_replaces_the_miss_before_it() {
+        let (mut record, about) = (BuildRecord::default(), metadata("//a:b", "Genrule"));
+        record.add_action_end(&about, &end(b"one", Some(Lookup::Miss)));
+        record.stored.targets[0].misses = 1;
+        record.add_action_end(&about, &end(b"one", Some(Lookup::Hit)));
+        let target = &record.stored.targets[0];
+        assert_eq!((target.hits, target.misses, target.actions[0].lookup()), (1, 0, Lookup::Hit));
     }
 
     #[test]
@@ -314,7 +329,6 @@ mod tests {
         record.add_action_end(&about, &stored);
         record.add_action_end(&about, &end(b"two", Some(Lookup::Hit)));
         let [target] = &*record.stored.targets else { panic!("{:?}", record.stored.targets) };
-        assert_eq!((target.execute_hits, target.execute_misses), (1, 1));
         let [one, two] = &*target.actions else { panic!("{:?}", target.actions) };
         assert_eq!((one.lookup(), one.stored, one.run_ms), (Lookup::Miss, true, 3_500));
         assert_eq!((two.lookup(), two.run_ms), (Lookup::Hit, 0));

@@ -1,7 +1,10 @@
 //! What people want to know of a build, from its record; and of a build that several nodes served,
 //! from their reports.
 
-use crate::metrics::unix_ms;
+use crate::{
+    builds::{BuildKey, label::is_target},
+    metrics::unix_ms,
+};
 use base::digest::Digest;
 use net::protocol::reapi::parse_digest_function;
 use proto::node::{
@@ -21,7 +24,7 @@ const ACTIONS_MAX: usize = 20;
 /// Results that were there, and that were not.
 fn lookups(target: &StoredTarget) -> [u64; 2] {
     match [target.hits, target.misses] {
-        // Some clients only execute. So does Bazel for actions that may not be cached.
+        // Earlier versions counted Execute calls separately.
         [0, 0] => [target.execute_hits, target.execute_misses],
         lookups => lookups,
     }
@@ -36,7 +39,7 @@ const fn looked_up_ms(action: &BuildAction) -> i64 {
 }
 
 fn has_failed(action: &BuildAction) -> bool {
-    action.exit_code != 0 || !action.error.is_empty()
+    !action.refused && (action.exit_code != 0 || !action.error.is_empty())
 }
 
 pub(crate) fn summarize(build: &StoredBuild) -> BuildSummary {
@@ -102,30 +105,10 @@ pub(crate) fn actions_of(build: &StoredBuild, asked: &str) -> Vec<TargetAction> 
     actions.collect()
 }
 
-/// Whether a build tool's name of a target is the one that a person has typed: `//a` is `//a:a`.
-/// The main repository may have no name, and Buck2 adds the configuration.
-pub fn is_target(name: &str, asked: &str) -> bool {
-    let (name, asked) = (Label::parse(name), Label::parse(asked));
-    let is_same_repository = name.repository == asked.repository
-        || asked.repository.is_empty() && name.repository == "root";
-    (name.package, name.target) == (asked.package, asked.target) && is_same_repository
-}
-
-/// The parts of a target's name.
-pub struct Label<'a> {
-    repository: &'a str,
-    pub package: &'a str,
-    pub target: &'a str,
-}
-
-impl<'a> Label<'a> {
-    pub fn parse(name: &'a str) -> Self {
-        let name = name.split(" (").next().unwrap_or(name);
-        let (repository, path) = name.split_once("//").unwrap_or(("", name));
-        let last = path.rsplit('/').next().unwrap_or(path);
-        let (package, target) = path.split_once(':').unwrap_or((path, last));
-        Self { repository: repository.trim_start_matches('@'), package, target }
-    }
+/// The build that an ID or a prefix of one names. `builds`: the latest first.
+pub fn select<'a>(builds: &'a [BuildSummary], id: &str) -> Option<&'a BuildSummary> {
+    let matching = builds.iter().filter(|build| build.id.starts_with(id));
+    matching.min_by_key(|build| (build.id != id, build.without_instance))
 }
 
 /// How long a build took until its last call, and how long ago that was.
@@ -185,10 +168,11 @@ pub(crate) fn merge_summaries(
     let mut builds: Vec<BuildSummary> = Vec::new();
     let mut places = BTreeMap::new();
     for summary in summaries {
-        match places.get(&summary.id) {
+        let key = (summary.id.clone(), BuildKey::of(&summary).instance.map(str::to_owned));
+        match places.get(&key) {
             Some(&place) => merge_summary(&mut builds[place], &summary),
             None => {
-                places.insert(summary.id.clone(), builds.len());
+                places.insert(key, builds.len());
                 builds.push(summary);
             }
         }
@@ -203,20 +187,14 @@ fn merge_summary(known: &mut BuildSummary, other: &BuildSummary) {
     known.failed += other.failed;
     known.refused += other.refused;
     known.failed_download_count += other.failed_download_count;
-    // A node that got only blobs of the build does not know it.
-    if known.instance_name.is_empty() {
-        known.instance_name.clone_from(&other.instance_name);
-    }
     let counts = other.counts.clone().unwrap_or_default();
     add_counts(known.counts.get_or_insert_default(), &counts);
 }
 
-/// Joins the reports of several nodes about the latest of their builds.
-pub(crate) fn merge_reports(reports: Vec<BuildReport>) -> Option<BuildReport> {
-    let started = |report: &BuildReport| report.summary.as_ref().map(|build| build.started_ms);
-    let id = |report: &BuildReport| report.summary.as_ref().map(|build| build.id.clone());
-    let latest = id(reports.iter().max_by_key(|report| started(report))?);
-    let mut reports = reports.into_iter().filter(|report| id(report) == latest);
+/// Joins the reports of several nodes about one build, and ignores those about other builds.
+pub(crate) fn merge_reports(key: BuildKey<'_>, reports: Vec<BuildReport>) -> Option<BuildReport> {
+    let is_wanted = |report: &BuildReport| report.summary.as_ref().map(BuildKey::of) == Some(key);
+    let mut reports = reports.into_iter().filter(is_wanted);
     let mut merged = reports.next()?;
     for report in reports {
         merge_summary(merged.summary.get_or_insert_default(), &report.summary.unwrap_or_default());
@@ -247,28 +225,6 @@ fn merge_counts(merged: &mut Vec<BuildCounts>, others: Vec<BuildCounts>) {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_person_need_not_type_the_whole_name_of_a_target() {
-        for (name, asked, is_same) in [
-            ("//a/b:c", "//a/b:c", true),
-            ("//a/b:b", "//a/b", true),
-            ("//a/b", "//a/b:b", true),
-            ("@//a:b", "//a:b", true),
-            ("@@//a:b", "//a:b", true),
-            ("root//a:b (prelude//platforms:default#1f)", "//a:b", true),
-            ("root//a:b (prelude//platforms:default#1f)", "root//a:b", true),
-            ("//:a", "//:a", true),
-            ("@@deps//a:b", "//a:b", false),
-            ("@@deps//a:b", "@deps//a:b", true),
-            ("//a/b:c", "//a/b:d", false),
-            ("//a/b:c", "//a:c", false),
-            ("//a/b:c", "//a/b", false),
-            ("", "//a:b", false),
-        ] {
-            assert_eq!(is_target(name, asked), is_same, "{name} {asked}");
-        }
-    }
-
     fn target(name: &str, [hits, misses]: [u64; 2], actions: Vec<BuildAction>) -> StoredTarget {
         let (target, mnemonic) = (name.to_owned(), "Genrule".to_owned());
         StoredTarget { target, mnemonic, hits, misses, actions, ..StoredTarget::default() }
@@ -294,7 +250,8 @@ mod tests {
             targets,
             ..StoredBuild::default()
         });
-        let merged = merge_reports([&one, &other, &older].map(report).to_vec()).unwrap();
+        let key = BuildKey { id: "x", instance: Some("") };
+        let merged = merge_reports(key, [&one, &other, &older].map(report).to_vec()).unwrap();
         let summary = merged.summary.unwrap();
         let counts = summary.counts.unwrap();
         assert_eq!((summary.started_ms, summary.ended_ms, summary.failed), (10, 30, 1));

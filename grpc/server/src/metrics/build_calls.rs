@@ -1,14 +1,17 @@
 //! Counts the calls of builds, on the core that serves them. Consecutive calls with the same
-//! headers share their counters. Nobody decodes the headers here: `builds` does it, once
-//! for each header, when it collects the counts.
+//! headers and the same instance share their counters. The headers are not decoded here: `builds`
+//! does that, once for each header, when it collects the counts.
 
-use crate::metrics::counters::SingleWriterCounter;
+use crate::{metrics::counters::SingleWriterCounter, services::INSTANCE_BYTES_MAX};
 use async_channel::{Receiver, Sender};
 use base::{digest::Digest, env::clock::unix_millis};
 use exec::Timestamps;
 use http::HeaderValue;
 use http2::Head;
-use net::auth::{PEER_HEADER, RequestHead};
+use net::{
+    auth::{Caller, InstanceObserver, PEER_HEADER, RequestHead},
+    protocol::reapi::digest_from_proto,
+};
 use proto::{
     node::{FailedDownload, RefusedCalls, build_action::Lookup},
     reapi::ActionResult,
@@ -29,6 +32,8 @@ const WAITING_MAX: usize = 8192;
 const WAITING_DUE: usize = WAITING_MAX / 16;
 /// Longer request metadata is that of no build tool.
 const METADATA_BYTES_MAX: usize = 4096;
+/// Outputs of an action whose hashes are recorded.
+const OUTPUT_HASHES_MAX: usize = 16;
 
 /// The calls that `builds` has yet to collect. Clones share them.
 #[derive(Clone)]
@@ -54,17 +59,12 @@ pub enum BuildEvent {
     /// New headers. Their counters may grow as long as others refer to them.
     Calls(Arc<BuildCalls>),
     ActionEnded(Arc<BuildCalls>, Box<ActionEnd>),
-    DownloadFailed {
-        calls: Arc<BuildCalls>,
-        instance: String,
-        download: Box<FailedDownload>,
-    },
+    DownloadFailed(Arc<BuildCalls>, Box<FailedDownload>),
 }
 
 /// How an action of a build ended.
 pub struct ActionEnd {
     pub action: Digest,
-    pub instance: String,
     /// Names the action where the request metadata does not; may be empty.
     pub output: String,
     /// What Execute found; `None` if the client has run the action itself.
@@ -76,21 +76,31 @@ pub struct ActionEnd {
     pub exit_code: i32,
     /// Why there is no result; may be empty.
     pub error: String,
+    /// Whether the node refused the action or its result.
+    pub(crate) is_refused: bool,
+    /// See `BuildAction.output_hashes`.
+    pub(crate) output_hashes: Vec<u64>,
     /// In milliseconds since 1970.
     pub ended_ms: i64,
 }
 
 impl ActionEnd {
     /// The end of an action with this result.
-    pub(crate) fn with_result(action: Digest, instance: String, result: &ActionResult) -> Self {
+    pub(crate) fn with_result(action: Digest, result: &ActionResult) -> Self {
         let metadata = result.execution_metadata.as_ref();
         let stages = metadata.map(|times| Timestamps::from_metadata(times).stage_durations());
         // The first stage is the queue. A client may send any times, and a sum would panic.
         let stages = stages.iter().flat_map(|stages| &stages[1..]).flatten().copied();
         let run_time = stages.fold(Duration::ZERO, Duration::saturating_add);
+        let files = result.output_files.iter().map(|file| &file.digest);
+        let trees = result.output_directories.iter().map(|directory| &directory.tree_digest);
+        let outputs = files.chain(trees).take(OUTPUT_HASHES_MAX);
+        let outputs = outputs.filter_map(|one| digest_from_proto(action.function(), one.as_ref()));
+        let outputs = outputs.filter(|output| !output.is_empty());
         Self {
             action,
-            instance,
+            is_refused: false,
+            output_hashes: outputs.map(|output| output.hash_prefix()).collect(),
             output: String::new(),
             lookup: None,
             is_stored: false,
@@ -99,6 +109,11 @@ impl ActionEnd {
             error: String::new(),
             ended_ms: unix_ms(SystemTime::now()),
         }
+    }
+
+    /// The end of an action that the node refused to execute, or whose result it refused to store.
+    pub(crate) fn refused(action: Digest, error: String) -> Self {
+        Self { error, is_refused: true, ..Self::with_result(action, &ActionResult::default()) }
     }
 }
 
@@ -128,10 +143,48 @@ pub struct BuildCalls {
     sent_bytes: SingleWriterCounter,
     /// When the last call ended, in milliseconds since the start of the node.
     ended_ms: AtomicU64,
-    /// The first action whose result was looked up, and its instance.
-    action: OnceLock<(Digest, Box<str>)>,
+    /// Unset if authentication failed.
+    caller: OnceLock<Caller>,
+    /// Unset until a call has reached a service that reads the instance.
+    instance: OnceLock<Box<str>>,
+    /// The first action whose result was looked up.
+    action: OnceLock<Digest>,
     /// Why the first call was refused; without a count.
     refusal: OnceLock<RefusedCalls>,
+}
+
+/// The counters of one call. It starts with those of its headers, and moves to counters of its own
+/// if it names another instance than the calls before it.
+pub(crate) struct CallCounters {
+    shared: Arc<BuildCalls>,
+    own: OnceLock<Arc<BuildCalls>>,
+}
+
+impl CallCounters {
+    pub(crate) fn get(&self) -> &Arc<BuildCalls> {
+        self.own.get().unwrap_or(&self.shared)
+    }
+}
+
+impl InstanceObserver for CallCounters {
+    fn observe_instance(&self, instance: &str) {
+        let shared = &self.shared;
+        shared.observe_instance(instance);
+        if shared.instance() != Some(instance) {
+            let own = BuildCalls::new(&shared.core, &shared.metadata, shared.client);
+            shared.caller().inspect(|caller| own.set_caller(caller));
+            own.observe_instance(instance);
+            self.own.get_or_init(|| own);
+        }
+    }
+}
+
+impl InstanceObserver for BuildCalls {
+    fn observe_instance(&self, instance: &str) {
+        if instance.len() <= INSTANCE_BYTES_MAX {
+            self.instance.get_or_init(|| instance.into());
+        }
+    }
 }
 
 /// The counters at one time.
@@ -209,31 +262,20 @@ impl CoreBuildCalls {
 }
 
 impl HeadBuildCalls {
-    /// `None` for a request without RequestMetadata.
-    pub(crate) fn of_request(&self, head: RequestHead<'_>) -> Option<Arc<BuildCalls>> {
+    /// `None` for a request without RequestMetadata. Only requests that have arrived whole share
+    /// counters, because a streamed one counts its bytes before its instance is known.
+    pub(crate) fn of_request(&self, head: RequestHead<'_>, is_whole: bool) -> Option<CallCounters> {
         let metadata = head.request_metadata_value();
         let metadata = metadata.filter(|value| value.len() <= METADATA_BYTES_MAX)?;
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let same = last.take().filter(|calls| calls.metadata == metadata);
-        Some(last.insert(same.unwrap_or_else(|| self.new_calls(metadata))).clone())
-    }
-
-    fn new_calls(&self, metadata: &HeaderValue) -> Arc<BuildCalls> {
-        Arc::new(BuildCalls {
-            core: self.core.clone(),
-            metadata: metadata.clone(),
-            client: self.client,
-            is_announced: AtomicBool::new(false),
-            accepted: SingleWriterCounter::default(),
-            refused: SingleWriterCounter::default(),
-            hits: SingleWriterCounter::default(),
-            misses: SingleWriterCounter::default(),
-            received_bytes: AtomicU64::new(0),
-            sent_bytes: SingleWriterCounter::default(),
-            ended_ms: AtomicU64::new(0),
-            action: OnceLock::new(),
-            refusal: OnceLock::new(),
-        })
+        let new = || BuildCalls::new(&self.core, metadata, self.client);
+        let shared = if is_whole {
+            let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+            let same = last.take().filter(|calls| calls.metadata == metadata);
+            last.insert(same.unwrap_or_else(new)).clone()
+        } else {
+            new()
+        };
+        Some(CallCounters { shared, own: OnceLock::new() })
     }
 }
 
@@ -250,11 +292,44 @@ impl WaitingCalls {
 }
 
 impl BuildCalls {
-    /// Counts the lookup of a result by GetActionResult.
-    pub(crate) fn count_lookup(&self, action: Digest, instance: &str, is_hit: bool) {
+    fn new(core: &Arc<WaitingCalls>, metadata: &HeaderValue, client: Option<IpAddr>) -> Arc<Self> {
+        Arc::new(Self {
+            core: core.clone(),
+            metadata: metadata.clone(),
+            client,
+            is_announced: AtomicBool::new(false),
+            accepted: SingleWriterCounter::default(),
+            refused: SingleWriterCounter::default(),
+            hits: SingleWriterCounter::default(),
+            misses: SingleWriterCounter::default(),
+            received_bytes: AtomicU64::new(0),
+            sent_bytes: SingleWriterCounter::default(),
+            ended_ms: AtomicU64::new(0),
+            caller: OnceLock::new(),
+            instance: OnceLock::new(),
+            action: OnceLock::new(),
+            refusal: OnceLock::new(),
+        })
+    }
+
+    pub(crate) fn set_caller(&self, caller: &Caller) {
+        self.caller.get_or_init(|| caller.clone());
+    }
+
+    pub(crate) fn caller(&self) -> Option<&Caller> {
+        self.caller.get()
+    }
+
+    /// The instance that the calls name. The caller may have no permission there.
+    pub(crate) fn instance(&self) -> Option<&str> {
+        self.instance.get().map(|name| &**name)
+    }
+
+    /// Counts the lookup of a result.
+    pub(crate) fn count_lookup(&self, action: Digest, is_hit: bool) {
         let lookups = if is_hit { &self.hits } else { &self.misses };
         lookups.add(1);
-        self.action.get_or_init(|| (action, instance.into()));
+        self.action.get_or_init(|| action);
     }
 
     pub(crate) fn count_received(&self, bytes: u64) {
@@ -277,7 +352,11 @@ impl BuildCalls {
             }
         }
         self.sent_bytes.add(sent_bytes);
-        let ended = began.saturating_duration_since(self.core.started) + took;
+        self.announce(began.saturating_duration_since(self.core.started) + took);
+    }
+
+    /// Passes the counters to `builds`. `ended`: the time since the start of the node.
+    fn announce(self: &Arc<Self>, ended: Duration) {
         let ended_ms = u64::try_from(ended.as_millis()).unwrap_or(u64::MAX);
         self.ended_ms.store(ended_ms, Ordering::Relaxed);
         if !self.is_announced.load(Ordering::Relaxed) {
@@ -288,13 +367,14 @@ impl BuildCalls {
 
     /// Records the end of an action that was executed, or whose result the client has stored.
     pub(crate) fn end_action(self: &Arc<Self>, end: ActionEnd) {
+        // The client may query its build as soon as it has the result, before the call ends.
+        self.announce(self.core.started.elapsed());
         self.core.send(BuildEvent::ActionEnded(self.clone(), Box::new(end)));
     }
 
     /// Records a Fetch request whose content the node could not download.
-    pub(crate) fn fail_download(self: &Arc<Self>, instance: &str, download: FailedDownload) {
-        let (calls, instance) = (self.clone(), instance.to_owned());
-        self.core.send(BuildEvent::DownloadFailed { calls, instance, download: download.into() });
+    pub(crate) fn fail_download(self: &Arc<Self>, download: FailedDownload) {
+        self.core.send(BuildEvent::DownloadFailed(self.clone(), Box::new(download)));
     }
 
     pub(crate) fn totals(&self) -> BuildCallTotals {
@@ -317,8 +397,8 @@ impl BuildCalls {
         unix_ms(SystemTime::now().checked_sub(ago).unwrap_or(SystemTime::UNIX_EPOCH))
     }
 
-    /// The first action whose result was looked up, and its instance.
-    pub fn action(&self) -> Option<&(Digest, Box<str>)> {
+    /// The first action whose result was looked up.
+    pub fn action(&self) -> Option<&Digest> {
         self.action.get()
     }
 
@@ -368,7 +448,7 @@ mod tests {
             ..ExecutedActionMetadata::default()
         };
         let result = ActionResult { execution_metadata: Some(times), ..ActionResult::default() };
-        let ended = ActionEnd::with_result(Digest::of(b"x"), String::new(), &result);
+        let ended = ActionEnd::with_result(Digest::of(b"x"), &result);
         assert_eq!(ended.run_time, Duration::MAX);
     }
 }

@@ -1,7 +1,9 @@
 //! Counts by instance how many results and blobs clients asked for, and how many the node had. The
 //! first instances are counted by name and all others together, so that clients can't add series.
 
-use crate::metrics::{Collector, counters::SingleWriterCounter, exposition::MetricsPage};
+use crate::metrics::{
+    Collector, counters::SingleWriterCounter, exposition::MetricsPage, recent_misses::RecentMisses,
+};
 use crossbeam_utils::CachePadded;
 use std::sync::{Arc, OnceLock};
 
@@ -36,6 +38,7 @@ pub struct CacheLookups {
     /// Each name is set once, by the first request of the instance.
     instances: Arc<[OnceLock<Box<str>>; NAMED_INSTANCES_MAX]>,
     cores: Arc<[CachePadded<CoreLookupCounters>]>,
+    recent_misses: Arc<RecentMisses>,
 }
 
 /// Counts the lookups of one core. Only that core may write.
@@ -55,7 +58,7 @@ pub(crate) struct InstanceLookups {
 impl CacheLookups {
     pub fn new(cores: u16) -> Self {
         let cores = (0..cores).map(|_| CachePadded::default()).collect();
-        Self { instances: Arc::default(), cores }
+        Self { instances: Arc::default(), cores, recent_misses: Arc::default() }
     }
 
     pub fn on_core(&self, core: u16) -> CoreCacheLookups {
@@ -88,6 +91,11 @@ impl CacheLookups {
 }
 
 impl CoreCacheLookups {
+    /// Shared by all cores.
+    pub(crate) fn recent_misses(&self) -> &RecentMisses {
+        &self.all.recent_misses
+    }
+
     pub fn add(&self, kind: LookupKind, instance: &str, found: usize, absent: usize) {
         let kind = LOOKUP_KINDS.iter().position(|(one, _)| *one == kind).unwrap_or_default();
         let hits_and_misses = &self.all.cores[self.core][self.all.instance_index(instance)][kind];

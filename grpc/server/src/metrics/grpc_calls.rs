@@ -2,7 +2,7 @@
 
 use crate::metrics::{
     Collector, RefusedRequests, RequestTotals,
-    build_calls::{BuildCallEnd, BuildCalls},
+    build_calls::{BuildCallEnd, BuildCalls, CallCounters},
     counters::{DurationCounters, SingleWriterCounter},
     exposition::MetricsPage,
 };
@@ -16,7 +16,7 @@ use http2::RequestBody;
 use hyper::body::{Frame, SizeHint};
 use net::{
     auth::{
-        CallerPermit,
+        CallerPermit, InstanceObserver,
         methods::{self, METHOD_COUNT},
     },
     traces,
@@ -177,7 +177,7 @@ impl Collector for GrpcCallMetrics {
 
 impl CoreGrpcCallMetrics {
     /// `method`: as [`methods::method_index`] returns it. The call also counts for `build`.
-    pub(crate) fn begin(&self, method: usize, build: Option<Arc<BuildCalls>>) -> GrpcCall {
+    pub(crate) fn begin(&self, method: usize, build: Option<CallCounters>) -> GrpcCall {
         self.counters.0.started.add(1);
         let counters = self.counters.clone();
         GrpcCall {
@@ -185,6 +185,7 @@ impl CoreGrpcCallMetrics {
             method,
             started: Instant::now(),
             code: CANCELLED,
+            received_bytes: 0,
             sent_bytes: 0,
             permit: None,
             span: None,
@@ -201,12 +202,14 @@ pub(crate) struct GrpcCall {
     started: Instant,
     /// The status if the call ended now.
     code: usize,
+    /// Of a request that has arrived whole.
+    received_bytes: u64,
     sent_bytes: u64,
     /// Released when the call ends.
     permit: Option<CallerPermit>,
     span: Option<Span>,
     /// The counters of its build.
-    build: Option<Arc<BuildCalls>>,
+    build: Option<CallCounters>,
     /// What the client is told where the call is refused. Empty without a build.
     refusal: String,
 }
@@ -218,22 +221,26 @@ impl GrpcCall {
     }
 
     /// The counters of the call's build.
-    pub(crate) const fn build(&self) -> Option<&Arc<BuildCalls>> {
+    pub(crate) const fn build(&self) -> Option<&CallCounters> {
         self.build.as_ref()
     }
 
+    /// Learns the instance of the call, for its build.
+    pub(crate) fn observer(&self) -> Option<&dyn InstanceObserver> {
+        self.build.as_ref().map(|build| build as _)
+    }
+
     pub(crate) fn count_request_body<B>(&self, body: B) -> GrpcRequestBody<B> {
-        let (counters, build) = (self.counters.0.clone(), self.build.clone());
+        let counters = self.counters.0.clone();
+        let build = self.build.as_ref().map(|build| build.get().clone());
         GrpcRequestBody { body, counters, method: self.method, build }
     }
 
     /// Counts a request that has arrived whole.
-    pub(crate) fn count_received(&self, bytes: usize) {
+    pub(crate) fn count_received(&mut self, bytes: usize) {
         let received_bytes = &self.counters.0.methods[self.method].received_bytes;
         received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        if let Some(build) = &self.build {
-            build.count_received(bytes as u64);
-        }
+        self.received_bytes = bytes as u64;
     }
 
     /// Ends the call with a reply that is complete.
@@ -300,7 +307,8 @@ impl Drop for GrpcCall {
                 }),
                 _ => BuildCallEnd::Accepted,
             };
-            build.end_call((self.started, took), self.sent_bytes, end);
+            build.get().count_received(self.received_bytes);
+            build.get().end_call((self.started, took), self.sent_bytes, end);
         }
         if let Some(span) = &mut self.span {
             traces::end_grpc_span(span, (self.code, CODES[self.code]), self.sent_bytes);

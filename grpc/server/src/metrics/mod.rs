@@ -13,6 +13,7 @@ pub(crate) mod exposition;
 pub(crate) mod grpc_calls;
 pub(crate) mod http_requests;
 pub(crate) mod node;
+mod recent_misses;
 pub(crate) mod store;
 pub(crate) mod upstreams;
 
@@ -22,8 +23,8 @@ pub use crate::metrics::{
 };
 pub(crate) use crate::metrics::{
     build_calls::{
-        ActionEnd, BuildCallMetrics, BuildCallTotals, BuildCalls, BuildEvent, CoreBuildCalls,
-        HeadBuildCalls,
+        ActionEnd, BuildCallMetrics, BuildCallTotals, BuildCalls, BuildEvent, CallCounters,
+        CoreBuildCalls, HeadBuildCalls,
     },
     cache_lookups::{CacheLookups, CoreCacheLookups, LOOKUP_KINDS, LookupKind},
     executions::ExecutionCollector,

@@ -59,11 +59,13 @@ impl ActionCache for ActionCacheService {
         let function = parse_digest_function(request.digest_function).unwrap_or_default();
         let digest = digest_from_proto(function, request.action_digest.as_ref());
         let result_or_error = self.update_result(head, request).await;
-        if let (Ok(result), Some(digest)) = (&result_or_error, digest)
-            && let Some(build) = head.extension::<Arc<BuildCalls>>()
-        {
-            let end = ActionEnd::with_result(digest, instance.clone(), result);
-            build.end_action(ActionEnd { is_stored: true, ..end });
+        if let (Some(build), Some(digest)) = (head.extension::<Arc<BuildCalls>>(), digest) {
+            build.end_action(match &result_or_error {
+                Ok(result) => {
+                    ActionEnd { is_stored: true, ..ActionEnd::with_result(digest, result) }
+                }
+                Err(status) => ActionEnd::refused(digest, status.message().to_owned()),
+            });
         }
         let outcome = match &result_or_error {
             Ok(_) => "ok".to_owned(),

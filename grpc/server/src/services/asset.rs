@@ -68,18 +68,17 @@ impl FetchResult {
 /// client that cancels the call. With a local fallback the client shows nothing of a failure.
 struct FailureReport<'a> {
     build: Option<&'a Arc<BuildCalls>>,
-    instance: &'a str,
     url: String,
     /// `None` after a success.
     reason: Option<Cow<'static, str>>,
 }
 
 impl<'a> FailureReport<'a> {
-    fn new(head: RequestHead<'a>, instance: &'a str, request: &AssetRequest) -> Self {
+    fn new(head: RequestHead<'a>, request: &AssetRequest) -> Self {
         let reason = "the client stopped waiting before the download ended (Bazel: raise \
                       --remote_timeout)";
         let (build, url) = (head.extension(), request.shown_url());
-        Self { build, instance, url, reason: Some(reason.into()) }
+        Self { build, url, reason: Some(reason.into()) }
     }
 }
 
@@ -94,7 +93,7 @@ impl Drop for FailureReport<'_> {
         let build = metadata.map(|metadata| shown(&metadata.tool_invocation_id));
         tracing::warn!(url, reason, build, "a download failed");
         if let Some(build) = self.build {
-            build.fail_download(self.instance, FailedDownload { url, reason, count: 1 });
+            build.fail_download(FailedDownload { url, reason, count: 1 });
         }
     }
 }
@@ -169,7 +168,7 @@ impl AssetService {
                 FetchResult::failed(Code::NotFound, why, first_uri(&request))
             }
             None => {
-                let mut report = FailureReport::new(head, &sent.instance_name, &request);
+                let mut report = FailureReport::new(head, &request);
                 let result = self.download(head, &sent.instance_name, request, sent.timeout).await;
                 report.reason = match &result {
                     Ok(fetched) if fetched.content.is_some() => None,

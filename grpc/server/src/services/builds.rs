@@ -3,15 +3,20 @@
 //! builds of the instances in which they may read, and administrators all.
 
 use crate::{
-    builds::report,
+    builds::{BuildKey, explain, report},
     services::{ServiceContext, peer_calls::is_from_peer, viewer::Viewer},
 };
+use net::auth::{Permission, RequestHead};
 use proto::node::{
-    BuildReport, FindActionsRequest, FindActionsResponse, GetBuildRequest, ListBuildsRequest,
-    ListBuildsResponse, builds_client::BuildsClient, builds_server::Builds,
+    BuildExplanation, BuildReport, BuildSummary, ExplainBuildRequest, FindActionsRequest,
+    FindActionsResponse, GetBuildRecordRequest, GetBuildRecordResponse, GetBuildRequest,
+    ListBuildsRequest, ListBuildsResponse, builds_client::BuildsClient, builds_server::Builds,
 };
 use std::cmp::Reverse;
 use tonic::{Request, Response, Status};
+
+/// The largest record that is accepted from another node.
+const RECORD_BYTES_MAX: usize = 256 << 20;
 
 #[derive(Clone)]
 pub(crate) struct BuildsService {
@@ -28,14 +33,8 @@ impl Builds for BuildsService {
         let ListBuildsRequest { count } = request.into_inner();
         // Any of the latest may be hidden from this caller.
         let searched = if viewer.sees_all { count } else { 0 };
-        let mut builds = self.context.builds.latest(searched as usize).await;
-        let ask = move |peer| async move {
-            BuildsClient::new(peer).list_builds(ListBuildsRequest { count: searched }).await
-        };
-        let others = self.context.ask_peers(is_from_peer, ask).await;
-        builds.extend(others.into_iter().flat_map(|answer| answer.builds));
-        let mut builds = report::merge_summaries(builds);
-        builds.retain(|build| viewer.may_see(&build.instance_name));
+        let mut builds = list_builds(&self.context, searched, is_from_peer).await;
+        builds.retain(|build| may_see(&viewer, build));
         if count > 0 {
             builds.truncate(count as usize);
         }
@@ -47,20 +46,33 @@ impl Builds for BuildsService {
         request: Request<GetBuildRequest>,
     ) -> Result<Response<BuildReport>, Status> {
         let (viewer, is_from_peer) = (Viewer::of(&request)?, is_from_peer(&request));
-        let request = request.into_inner();
-        let own = self.context.builds.find(request.id.clone()).await;
-        let ask = move |peer| {
-            let request = request.clone();
-            async move { BuildsClient::new(peer).get_build(request).await }
-        };
-        let mut reports = self.context.ask_peers(is_from_peer, ask).await;
-        reports.extend(own);
-        let report = report::merge_reports(reports).filter(|report| {
-            report.summary.as_ref().is_some_and(|build| viewer.may_see(&build.instance_name))
-        });
-        let not_found =
-            || Status::not_found("no such build was found in the instances that you may read");
-        report.map(Response::new).ok_or_else(not_found)
+        let GetBuildRequest { id, instance_name } = request.into_inner();
+        let mut builds = list_builds(&self.context, 0, is_from_peer).await;
+        builds.retain(|build| may_see(&viewer, build) && is_in(build, instance_name.as_deref()));
+        let build = report::select(&builds, &id).ok_or_else(no_such_build)?;
+        let report = build_report(&self.context, BuildKey::of(build), is_from_peer).await;
+        report.map(Response::new).ok_or_else(no_such_build)
+    }
+
+    async fn explain_build(
+        &self,
+        request: Request<ExplainBuildRequest>,
+    ) -> Result<Response<BuildExplanation>, Status> {
+        // An explanation shows commands from the CAS, so administrators need the permission too.
+        let caller = RequestHead::of(request.metadata(), request.extensions()).caller()?.clone();
+        let may_read = |instance: &str| caller.has_permission(Permission::Read, instance);
+        explain_build(&self.context, request.into_inner(), may_read).await.map(Response::new)
+    }
+
+    async fn get_build_record(
+        &self,
+        request: Request<GetBuildRecordRequest>,
+    ) -> Result<Response<GetBuildRecordResponse>, Status> {
+        self.context.check_is_peer(RequestHead::of(request.metadata(), request.extensions()))?;
+        let GetBuildRecordRequest { id, instance_name } = request.into_inner();
+        let key = BuildKey { id: &id, instance: Some(&instance_name) };
+        let record = self.context.builds.encoded_record(key).await.ok_or_else(no_such_build)?;
+        Ok(Response::new(GetBuildRecordResponse { record }))
     }
 
     async fn find_actions(
@@ -80,4 +92,81 @@ impl Builds for BuildsService {
         actions.sort_by_key(|action| Reverse(action.build_started_ms));
         Ok(Response::new(FindActionsResponse { actions }))
     }
+}
+
+/// The `count` latest builds of each node, in all instances, the latest first; 0 for all.
+pub(crate) async fn list_builds(
+    context: &ServiceContext,
+    count: u32,
+    is_from_peer: bool,
+) -> Vec<BuildSummary> {
+    let own = context.builds.latest(count as usize).await;
+    let ask = move |peer| async move {
+        BuildsClient::new(peer).list_builds(ListBuildsRequest { count }).await
+    };
+    let others = context.ask_peers(is_from_peer, ask).await;
+    report::merge_summaries(own.into_iter().chain(others.into_iter().flat_map(|one| one.builds)))
+}
+
+/// What all nodes have recorded of a build.
+pub(crate) async fn build_report(
+    context: &ServiceContext,
+    key: BuildKey<'_>,
+    is_from_peer: bool,
+) -> Option<BuildReport> {
+    let own = context.builds.report(key).await;
+    let request =
+        GetBuildRequest { id: key.id.to_owned(), instance_name: key.instance.map(str::to_owned) };
+    let ask = move |peer| {
+        let request = request.clone();
+        async move { BuildsClient::new(peer).get_build(request).await }
+    };
+    let mut reports = context.ask_peers(is_from_peer, ask).await;
+    reports.extend(own);
+    report::merge_reports(key, reports)
+}
+
+/// Groups the misses of a build by root cause. `may_read` selects the instances that are searched.
+///
+/// # Errors
+/// NOT_FOUND for an unknown build or target.
+pub(crate) async fn explain_build(
+    context: &ServiceContext,
+    request: ExplainBuildRequest,
+    may_read: impl Fn(&str) -> bool,
+) -> Result<BuildExplanation, Status> {
+    let mut builds = list_builds(context, 0, false).await;
+    builds.retain(|build| BuildKey::of(build).instance.is_some_and(&may_read));
+    explain::explain(context, builds, request).await
+}
+
+/// The encoded records of a build: one from each node that served it.
+pub(crate) async fn build_records(context: &ServiceContext, build: &BuildSummary) -> Vec<Vec<u8>> {
+    let own = context.builds.encoded_record(BuildKey::of(build)).await;
+    let request =
+        GetBuildRecordRequest { id: build.id.clone(), instance_name: build.instance_name.clone() };
+    let ask = move |peer| {
+        let request = request.clone();
+        async move {
+            BuildsClient::new(peer)
+                .max_decoding_message_size(RECORD_BYTES_MAX)
+                .get_build_record(request)
+                .await
+        }
+    };
+    let others = context.ask_peers(false, ask).await;
+    own.into_iter().chain(others.into_iter().map(|response| response.record)).collect()
+}
+
+/// `instance`: `None` for any.
+fn is_in(build: &BuildSummary, instance: Option<&str>) -> bool {
+    instance.is_none() || BuildKey::of(build).instance == instance
+}
+
+fn no_such_build() -> Status {
+    Status::not_found("no such build was found in the instances that you may read")
+}
+
+fn may_see(viewer: &Viewer, build: &BuildSummary) -> bool {
+    BuildKey::of(build).instance.map_or(viewer.sees_all, |instance| viewer.may_see(instance))
 }

@@ -4,10 +4,10 @@
 //! stream ends only with a finished operation.
 
 use crate::{
-    metrics::{ActionEnd, BuildCalls},
+    metrics::{ActionEnd, BuildCalls, LookupKind},
     services::{
         ServiceContext,
-        action_cache::{InlineOutputs, get_complete_result, inline_outputs},
+        action_cache::{InlineOutputs, inline_outputs, is_valid_result},
         operation_heartbeat::{OperationStream, start_with_heartbeat, with_heartbeat},
     },
 };
@@ -16,7 +16,7 @@ use base::{
     digest::{Digest, DigestFunction},
     trace,
 };
-use cache::{Access, Cas};
+use cache::{Access, Cas, action_cache::CompleteResult};
 use exec::{
     ExecError, ExecuteOutcome, Executions, OperationName, OperationStage, OperationState,
     OperationWatch, PreparedAction, RefusedAction, Requester,
@@ -30,7 +30,8 @@ use net::{
     protocol::{
         call_order::{CallOrder, Turn},
         error_status::{
-            MESSAGE_SEPARATOR, exec_status, retryable_status, shorten_message, status_to_proto,
+            MESSAGE_SEPARATOR, blob_status, exec_status, retryable_status, shorten_message,
+            status_to_proto,
         },
         reapi::{
             decode_binary_header, digest_from_proto, digest_function_to_proto, digest_to_proto,
@@ -119,6 +120,7 @@ impl Execution for ExecutionService {
             return Err(exec_status(ExecError::UnknownOperation(name)));
         }
         let is_peer = self.context.requesting_peer(head)?.is_some();
+        head.report_instance(&watch.borrow().instance);
         let build = WaitingBuild::of(head, None);
         let client = StreamClient { is_peer, permit: None, build };
         let inline = InlineOutputs::default();
@@ -164,12 +166,15 @@ impl ExecutionService {
             _ => blobs,
         }
         .without_absence_cache();
-        if !request.skip_cache_lookup
-            && let Some(state) = self.cached_operation(&name, &blobs, action).await?
-        {
+        let cached = match request.skip_cache_lookup {
+            true => None,
+            false => self.cached_operation(&name, &blobs, action).await?,
+        };
+        let lookup = self.count_lookup(head, request, action, cached.is_some());
+        if let Some(state) = cached {
             drop(turn);
             let operation = make_operation(&self.context, &state, &inline).await;
-            if let Some(build) = WaitingBuild::of(head, Some(Lookup::Hit)) {
+            if let Some(build) = WaitingBuild::of(head, Some(lookup)) {
                 build.end_action(&state);
             }
             return Ok(stream::iter([Ok(operation)]).boxed());
@@ -191,7 +196,6 @@ impl ExecutionService {
         // A forwarding node has to know quickly whether the action is accepted. A limited caller
         // gets its place in the queue back when the action starts.
         prepared.immediate_updates = peer.is_some() || permit.is_some();
-        let lookup = if request.skip_cache_lookup { Lookup::Skipped } else { Lookup::Miss };
         let build = WaitingBuild::of(head, Some(lookup)).map(|build| build.for_action(&prepared));
         let priority = request.execution_policy.map_or(0, |ExecutionPolicy { priority }| priority);
         self.wait_for_turn(turn).await;
@@ -201,6 +205,35 @@ impl ExecutionService {
         };
         let client = StreamClient { is_peer: peer.is_some(), permit, build };
         Ok(stream_operation(self.context.clone(), watch, inline, client))
+    }
+
+    /// Counts the cache lookup of an Execute call, unless GetActionResult or the forwarding node has
+    /// counted it already. Returns its outcome.
+    fn count_lookup(
+        &self,
+        head: RequestHead<'_>,
+        request: &ExecuteRequest,
+        action: Digest,
+        is_hit: bool,
+    ) -> Lookup {
+        let (lookups, instance) = (&self.context.lookups, &request.instance_name);
+        // In a cluster, GetActionResult may have gone to another node.
+        let may_have_looked_up = self.context.peering.is_some()
+            && !request.skip_cache_lookup
+            && head.connection().is_some_and(|client| client.looks_up_results.get().is_some());
+        let is_counted = head.claims_to_be_peer()
+            || lookups.recent_misses().take(instance, &action)
+            || may_have_looked_up;
+        if !is_counted {
+            if let Some(build) = head.extension::<Arc<BuildCalls>>() {
+                build.count_lookup(action, is_hit);
+            }
+            if request.skip_cache_lookup {
+                return Lookup::Skipped;
+            }
+            lookups.add(LookupKind::Result, instance, is_hit.into(), (!is_hit).into());
+        }
+        if is_hit { Lookup::Hit } else { Lookup::Miss }
     }
 
     /// Build tools send their most urgent actions first, so the queue has to see that order.
@@ -219,13 +252,22 @@ impl ExecutionService {
         }
     }
 
-    /// Shows a refused action in the log and on the status page: its client may not show the
-    /// reason.
+    /// Shows a refused action in the log, on the status page and in its build: its client may not
+    /// show the reason.
     fn record_refusal(&self, head: RequestHead<'_>, request: &ExecuteRequest, status: &Status) {
         // A peer that forwards an action tries other nodes, and clients retry what is unavailable.
         let is_ordinary = head.claims_to_be_peer() || status.code() == Code::Unavailable;
         let function = parse_digest_function(request.digest_function).unwrap_or_default();
         let action = digest_from_proto(function, request.action_digest.as_ref());
+        if let Some(action) = action.filter(|_| !head.claims_to_be_peer()) {
+            if matches!(status.code(), Code::FailedPrecondition | Code::Unavailable) {
+                // The client may upload missing inputs and retry, which is the same miss.
+                self.context.lookups.recent_misses().insert(&request.instance_name, &action);
+            }
+            if let Some(build) = head.extension::<Arc<BuildCalls>>().filter(|_| !is_ordinary) {
+                build.end_action(ActionEnd::refused(action, status.message().to_owned()));
+            }
+        }
         if let (Some(executions), Some(action), false) =
             (&self.context.executions, action, is_ordinary)
         {
@@ -266,7 +308,8 @@ impl ExecutionService {
         blobs: &Cas,
         action: Digest,
     ) -> Result<Option<OperationState>, Status> {
-        let found = get_complete_result(&self.context, blobs, action).await?;
+        let found = blobs.action_cache().get(action, is_valid_result).await.map_err(blob_status)?;
+        let found = found.and_then(CompleteResult::into_message);
         Ok(found.map(|result| OperationState {
             name: name.clone(),
             action,
@@ -330,7 +373,7 @@ impl WaitingBuild {
         let Some(outcome) = &state.outcome else { return };
         let nothing = ActionResult::default();
         let result = outcome.result.as_ref().unwrap_or(&nothing);
-        let end = ActionEnd::with_result(state.action, state.instance.to_string(), result);
+        let end = ActionEnd::with_result(state.action, result);
         let has_succeeded = outcome.error.is_none() && result.exit_code == 0;
         self.calls.end_action(ActionEnd {
             output: self.output,

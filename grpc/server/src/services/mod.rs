@@ -52,7 +52,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tonic::Status;
 
-const INSTANCE_BYTES_MAX: usize = 1024;
+pub(crate) const INSTANCE_BYTES_MAX: usize = 1024;
 
 /// The messages of a request: counted while they arrive, or already complete.
 pub(crate) type RequestMessages = Either<GrpcRequestBody, Full<Bytes>>;
@@ -144,6 +144,7 @@ impl ServiceContext {
         permission: Permission,
     ) -> Result<&'a Caller, Status> {
         base::trace::set_instance(instance);
+        head.report_instance(instance);
         let caller = head.caller()?;
         caller.check_permission(permission, instance).map_err(|denied| {
             if permission == Permission::WriteCas {

@@ -56,6 +56,8 @@ pub(super) trait CallRequest: 'static {
     type Served;
     /// What the HTTP/2 server sends.
     type Reply;
+    /// Whether the request has arrived whole.
+    const IS_WHOLE: bool;
 
     fn head(&self) -> RequestHead<'_>;
 
@@ -65,7 +67,7 @@ pub(super) trait CallRequest: 'static {
     fn timeout(&self) -> Option<&HeaderValue>;
 
     /// Counts the bytes that arrived with the headers.
-    fn count_received(&self, _call: &GrpcCall) {}
+    fn count_received(&self, _call: &mut GrpcCall) {}
 
     /// Calls the service. `caller` is `None` for public methods.
     async fn serve(
@@ -118,9 +120,9 @@ pub(super) fn serve_call<R: CallRequest>(
 ) -> LocalBoxFuture<'static, R::Reply> {
     let head = request.head();
     let prepared: &Arc<PreparedCall> = head.extension().expect("`prepare` has seen the headers");
-    let build = prepared.builds.as_ref().and_then(|builds| builds.of_request(head));
+    let build = prepared.builds.as_ref().and_then(|builds| builds.of_request(head, R::IS_WHOLE));
     let (route, mut call) = (prepared.route, router.calls.begin(prepared.method, build));
-    request.count_received(&call);
+    request.count_received(&mut call);
     let span = router.tracer.as_ref().and_then(|tracer| {
         traces::begin_grpc_span(tracer, call.names(), request.path(), request.head())
     });
@@ -155,6 +157,9 @@ async fn admit_and_serve<R: CallRequest>(
         let context = &router.byte_stream.context;
         let head = request.head().with_rare_headers(route.has_rare_headers);
         let caller = context.authenticate(head).verdict().await;
+        if let (Some(build), Ok(caller)) = (call.build(), &caller) {
+            build.get().set_caller(caller);
+        }
         let admitted =
             context.authenticator.authorize_call(caller, route.required, head, request.path());
         let (caller, permit) = admitted.map_err(|denied| context.denial_status(&denied))?;

@@ -36,7 +36,7 @@ use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use net::{
     auth::{
-        Caller, RequestHead,
+        Caller, InstanceObserver, RequestHead,
         methods::{GRPC_SERVICES, METHODS, method_index},
     },
     protocol::{
@@ -63,7 +63,7 @@ use proto::{
         execution_server::ExecutionServer,
     },
 };
-use std::{future::poll_fn, rc::Rc, time::Duration};
+use std::{future::poll_fn, rc::Rc, sync::Arc, time::Duration};
 use tonic::{Status, body::Body, service::Routes};
 use tonic_health::pb::health_server::HealthServer;
 
@@ -178,6 +178,7 @@ impl GrpcService {
 impl CallRequest for Request<RequestBody> {
     type Served = ServiceReply;
     type Reply = RouterReply;
+    const IS_WHOLE: bool = false;
 
     fn head(&self) -> RequestHead<'_> {
         RequestHead::new(self.headers(), self.extensions())
@@ -206,8 +207,9 @@ impl CallRequest for Request<RequestBody> {
             parts.extensions.insert(encoding);
         }
         if let Some(method) = route.fast_path {
-            let head =
-                RequestHead::new(&parts.headers, &parts.extensions).with_caller(caller.as_ref());
+            let head = RequestHead::new(&parts.headers, &parts.extensions)
+                .with_caller(caller.as_ref())
+                .with_observer(call.observer());
             let reply =
                 fast_path::serve_messages(&router.byte_stream, head, method, call.build(), body)
                     .await?;
@@ -220,7 +222,8 @@ impl CallRequest for Request<RequestBody> {
             parts.extensions.insert(caller);
         }
         if let Some(build) = call.build() {
-            parts.extensions.insert(build.clone());
+            parts.extensions.insert(build.get().clone());
+            parts.extensions.insert::<Arc<dyn InstanceObserver>>(build.get().clone());
         }
         let limit = router.message_limit(parts.uri.path());
         let body = GrpcMessageReader::new(body, limit, &parts.extensions).into_body();

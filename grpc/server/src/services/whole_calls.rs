@@ -46,6 +46,7 @@ impl CommonBlocks {
 impl CallRequest for WholeRequest {
     type Served = Reply;
     type Reply = http2::Reply<RouterBody>;
+    const IS_WHOLE: bool = true;
 
     fn head(&self) -> RequestHead<'_> {
         let [_, metadata] = &self.varying;
@@ -62,7 +63,7 @@ impl CallRequest for WholeRequest {
         timeout.as_ref()
     }
 
-    fn count_received(&self, call: &GrpcCall) {
+    fn count_received(&self, call: &mut GrpcCall) {
         call.count_received(self.body.len());
     }
 
@@ -77,6 +78,7 @@ impl CallRequest for WholeRequest {
         let body = std::mem::take(&mut self.body);
         let head =
             self.head().with_rare_headers(route.has_rare_headers).with_caller(caller.as_ref());
+        let head = head.with_observer(call.observer());
         fast_path::serve_received(&router.byte_stream, head, method, call.build(), body).await
     }
 

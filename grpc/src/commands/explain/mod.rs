@@ -1,60 +1,60 @@
 //! `ringforge explain`: shows why actions miss the cache.
 //!
 //! * Two actions that the caller names are compared on a node (this file).
-//! * The actions of a target that missed are compared with the last ones that were cached: `target`
-//!   finds both in the node's history of builds.
-//! * Two logs of Bazel are compared where no node has the inputs: `execution_log`.
+//! * The node explains the misses of a build or a target (`server::builds::explain`).
+//! * The same analysis runs here on two logs of Bazel, where no node has the inputs.
 
-pub(crate) mod differences;
-pub(crate) mod execution_log;
 pub(crate) mod input_differences;
-pub(crate) mod log_differences;
 pub(crate) mod report;
-pub(crate) mod target;
 
 use crate::commands::{
-    explain::{
-        differences::{ActionDifferences, DifferenceKind},
-        report::Explanation,
-    },
-    node_client::{self, FieldBudget, NodeArguments, NodeClient, parse_digest},
+    node_client::{self, FieldBudget, MESSAGE_BYTES_MAX, NodeArguments, NodeClient, parse_digest},
     output,
 };
 use anyhow::{Context, anyhow, ensure};
 use base::digest::Digest;
 use clap::ValueHint;
-use proto::reapi::{self, Action, Command};
+use proto::{
+    node::{BuildExplanation, ExplainBuildRequest, builds_client::BuildsClient},
+    reapi::{self, Action, Command},
+};
+use server::builds::explain::{
+    differences::{ActionDifferences, DifferenceKind},
+    logs,
+};
 use std::{path::PathBuf, process::ExitCode};
+use tonic::Code;
 
 /// The arguments of `ringforge explain`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
-    ringforge explain --target //app:main                   after a build that missed\n  \
+    ringforge explain --build ID                            all misses, by root cause\n  \
+    ringforge explain --target //app:main                   the misses of one target\n  \
     ringforge explain --target //app:main --logs OLD NEW    without remote execution\n  \
     ringforge explain HASH/SIZE HASH/SIZE                   two actions\n\n\
-    --target requires the read permission in the build's instance. Exit status: 0 = identical, \
-    or no misses; 1 = different; 2 = comparison failed.")]
+    --build and --target require the read permission in the build's instance. Exit status: \
+    0 = identical, or no misses; 1 = different; 2 = comparison failed.")]
 pub(crate) struct ExplainArguments {
     /// First action, as HASH/SIZE
     #[arg(
         value_name = "DIGEST_A",
         value_parser = refuse_target,
-        required_unless_present_any = ["target", "logs"],
-        conflicts_with_all = ["target", "logs"]
+        required_unless_present_any = ["build", "target", "logs"],
+        conflicts_with_all = ["build", "target", "logs"]
     )]
     pub(crate) a: Option<String>,
     /// Second action, as HASH/SIZE
-    #[arg(value_name = "DIGEST_B", required_unless_present_any = ["target", "logs"])]
+    #[arg(value_name = "DIGEST_B", required_unless_present_any = ["build", "target", "logs"])]
     pub(crate) b: Option<String>,
-    /// Target whose actions missed the cache, such as //app:main. Each is compared with its last
-    /// cached version
+    /// Target whose actions missed the cache, such as //app:main or //app/...
     #[arg(long, value_name = "TARGET")]
     pub(crate) target: Option<String>,
-    /// ID or ID prefix of the build that missed; defaults to the latest
-    #[arg(long, value_name = "ID", requires = "target", conflicts_with = "logs")]
+    /// ID or ID prefix of the build to explain; with --target, defaults to the latest in which
+    /// that target missed
+    #[arg(long, value_name = "ID", conflicts_with = "logs")]
     pub(crate) build: Option<String>,
-    /// Bazel logs from --execution_log_json_file, earlier build first. They list all inputs, even
-    /// those never uploaded
+    /// Bazel logs from --execution_log_compact_file or --execution_log_json_file, earlier build
+    /// first. They list all inputs, even those never uploaded
     #[arg(long, value_names = ["OLD", "NEW"], num_args = 2, value_hint = ValueHint::FilePath)]
     pub(crate) logs: Option<Vec<PathBuf>>,
     #[command(flatten)]
@@ -77,13 +77,13 @@ const EXIT_ERROR: u8 = 2;
 
 /// Runs the command; errors go to standard error.
 pub(crate) fn run(arguments: &ExplainArguments) -> ExitCode {
-    let explained = match (arguments.logs.as_deref(), &arguments.target) {
-        (Some([old, new]), target) => {
-            let explained = log_differences::explain([old, new], target.as_deref());
-            explained.map(|explanation| explanation_text(arguments, &explanation))
+    let text = |explanation: BuildExplanation| explanation_text(arguments, &explanation);
+    let explained = match (arguments.logs.as_deref(), &arguments.a) {
+        (Some([old, new]), _) => {
+            let target = arguments.target.as_deref().unwrap_or_default();
+            logs::explain([old, new], target).map(text).map_err(anyhow::Error::from)
         }
-        (_, Some(target)) => in_runtime(target::explain(arguments, target))
-            .map(|explanation| explanation_text(arguments, &explanation)),
+        (_, None) => in_runtime(explain_build(arguments)).map(text),
         _ => in_runtime(compare_named_actions(arguments)),
     };
     let printed = explained.and_then(|(text, status)| {
@@ -103,12 +103,31 @@ fn in_runtime<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Resul
     node_client::new_runtime()?.block_on(work)
 }
 
-fn explanation_text(arguments: &ExplainArguments, explanation: &Explanation) -> (String, u8) {
-    let text = match arguments.json {
-        true => report::explanation_json(explanation),
-        false => report::explanation_text(explanation),
+fn explanation_text(arguments: &ExplainArguments, explanation: &BuildExplanation) -> (String, u8) {
+    let text = match (arguments.json, &arguments.target) {
+        (true, _) => report::explanation_json(explanation),
+        (false, Some(_)) => report::text_by_action(explanation),
+        (false, None) => report::text_by_cause(explanation),
     };
-    (text, if explanation.missed.is_empty() { 0 } else { EXIT_DIFFERENT })
+    (text, if explanation.misses == 0 { 0 } else { EXIT_DIFFERENT })
+}
+
+async fn explain_build(arguments: &ExplainArguments) -> anyhow::Result<BuildExplanation> {
+    let node = NodeClient::open(&arguments.node)?;
+    let builds = BuildsClient::new(node.connection.clone());
+    let request = ExplainBuildRequest {
+        id: arguments.build.clone().unwrap_or_default(),
+        instance_name: Some(node.instance.clone()).filter(|name| !name.is_empty()),
+        target: arguments.target.clone().unwrap_or_default(),
+    };
+    match builds.max_decoding_message_size(MESSAGE_BYTES_MAX).explain_build(request).await {
+        Ok(response) => Ok(response.into_inner()),
+        Err(status) if status.code() == Code::Unimplemented => Err(anyhow!(
+            "{} runs an earlier version: update it, or use the `ringforge` of its version",
+            node.address
+        )),
+        Err(status) => Err(node.refusal_error(&status)),
+    }
 }
 
 async fn compare_named_actions(arguments: &ExplainArguments) -> anyhow::Result<(String, u8)> {
@@ -144,12 +163,9 @@ pub(crate) async fn compare_actions(
     (a, b): (&ActionAndCommand, &ActionAndCommand),
     budget: &mut FieldBudget,
 ) -> anyhow::Result<ActionDifferences> {
-    let mut differences = ActionDifferences::default();
+    let mut differences = ActionDifferences::between([a, b].map(|one| (&one.action, &one.command)));
     let functions = [a, b].map(|one| Some(one.input_root.function().to_string()));
     differences.add(DifferenceKind::Other, "digest_function", functions);
-    differences.compare_actions(&a.action, &b.action);
-    differences.compare_commands(&a.command, &b.command);
-    differences.compare_platforms([(&a.action, &a.command), (&b.action, &b.command)]);
     let roots = (a.input_root, b.input_root);
     input_differences::compare_inputs(node, roots, &mut differences, budget).await?;
     Ok(differences)

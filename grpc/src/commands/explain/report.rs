@@ -1,82 +1,92 @@
 //! Prints differences and explanations as text and as JSON.
 
-use crate::commands::explain::differences::{ActionDifference, ActionDifferences};
+use config::text::printable;
+use proto::node::{BuildExplanation, CauseAction, MissCause, MissDifference};
 use serde_json::{Value, json};
+use server::builds::explain::{
+    self,
+    differences::{ActionDifference, ActionDifferences},
+    effect_text,
+};
 use std::fmt::Write as _;
 
-/// Why actions of one build missed the cache.
-#[derive(Debug, Default)]
-pub(crate) struct Explanation {
-    /// Which actions are explained, in one line.
-    pub(crate) subject: String,
-    /// Empty if nothing missed.
-    pub(crate) missed: Vec<MissedAction>,
-    /// Missed actions beyond these.
-    pub(crate) omitted_count: u64,
-    /// What to do next; may be empty.
-    pub(crate) advice: String,
+/// One paragraph for each cause, which starts with the cause.
+pub(crate) fn text_by_cause(explanation: &BuildExplanation) -> String {
+    explanation_text(explanation, |cause| {
+        let mut lines = vec![cause.summary.clone(), format!("  {}", effect_text(cause))];
+        for (role, actions) in [("at", &cause.origins), ("followed by", &cause.followers)] {
+            let line = |one: &CauseAction| format!("  {role} {}", action_name(one));
+            lines.extend(actions.iter().map(line));
+        }
+        lines.extend(difference_lines(cause).into_iter().map(|line| format!("  {line}")));
+        lines
+    })
 }
 
-/// An action that missed the cache.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct MissedAction {
-    /// Its kind and its first output.
-    pub(crate) name: String,
-    /// Why it missed, or with what it is compared.
-    pub(crate) reason: String,
-    pub(crate) differences: ActionDifferences,
-    /// Further actions with the same reason and the same differences.
-    pub(crate) alike_count: u64,
+/// One paragraph for each cause, which starts with an action at which it took effect.
+pub(crate) fn text_by_action(explanation: &BuildExplanation) -> String {
+    explanation_text(explanation, |cause| {
+        let origin = cause.origins.first().cloned().unwrap_or_default();
+        let mut lines = vec![action_name(&origin), cause.summary.clone()];
+        lines.extend(difference_lines(cause));
+        if !origin.earlier_build.is_empty() {
+            lines.push(format!("(compared with build {})", origin.earlier_build));
+        }
+        if (cause.direct, cause.followed) != (1, 0) {
+            lines.push(format!("({})", effect_text(cause)));
+        }
+        lines
+    })
 }
 
-impl Explanation {
-    /// Adds an action, or counts it for one with the same explanation.
-    pub(crate) fn add(&mut self, missed: MissedAction) {
-        let is_alike = |known: &&mut MissedAction| {
-            known.reason == missed.reason && known.differences == missed.differences
-        };
-        match self.missed.iter_mut().find(is_alike) {
-            Some(known) => known.alike_count += 1,
-            None => self.missed.push(missed),
+fn explanation_text(
+    explanation: &BuildExplanation,
+    paragraph: impl Fn(&MissCause) -> Vec<String>,
+) -> String {
+    let mut paragraphs = vec![vec![explanation.subject.clone()]];
+    paragraphs.extend(explanation.causes.iter().map(paragraph));
+    if explanation.more_causes > 0 {
+        paragraphs.push(vec![format!("and {} more causes", explanation.more_causes)]);
+    }
+    paragraphs.extend(explanation.notes.iter().map(|note| vec![note.clone()]));
+    let text = |lines: &Vec<String>| lines.iter().map(|line| printable(line) + "\n").collect();
+    paragraphs.iter().map(text).collect::<Vec<String>>().join("\n")
+}
+
+fn action_name(action: &CauseAction) -> String {
+    let output = if action.output.is_empty() { &action.digest } else { &action.output };
+    let parts = [&action.target, &action.mnemonic, output].map(String::as_str);
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ")
+}
+
+fn difference_lines(cause: &MissCause) -> Vec<String> {
+    let mut lines = Vec::new();
+    for MissDifference { kind, name, before, after } in &cause.differences {
+        lines.push(format!("{kind} {name}").trim_end().to_owned());
+        for (side, value) in [("then", before), ("now ", after)] {
+            lines.push(format!("  {side}  {}", value.as_deref().unwrap_or("(absent)")));
         }
     }
+    if cause.more_differences > 0 {
+        lines.push(format!("and {} more", cause.more_differences));
+    }
+    lines
 }
 
-pub(crate) fn explanation_text(explanation: &Explanation) -> String {
-    let mut text = format!("{}\n", explanation.subject);
-    for MissedAction { name, reason, differences, alike_count } in &explanation.missed {
-        // Writing to a string can't fail.
-        let _ = writeln!(text, "\n{name}\n{reason}");
-        if *alike_count > 0 {
-            let _ = writeln!(text, "(and {alike_count} more for the same reason)");
-        }
-        add_differences(&mut text, differences, ["then", "now "]);
-    }
-    if explanation.omitted_count > 0 {
-        let _ = writeln!(text, "\nand {} more actions", explanation.omitted_count);
-    }
-    if !explanation.advice.is_empty() {
-        let _ = writeln!(text, "\n{}", explanation.advice);
-    }
-    text
-}
-
-pub(crate) fn explanation_json(explanation: &Explanation) -> String {
-    let missed = explanation.missed.iter().map(|missed| {
+/// `missed` has the causes in the form of earlier versions.
+pub(crate) fn explanation_json(explanation: &BuildExplanation) -> String {
+    let mut report = explain::explanation_json(explanation);
+    let missed = explanation.causes.iter().enumerate().map(|(place, cause)| {
+        let origin = cause.origins.first().cloned().unwrap_or_default();
         json!({
-            "name": missed.name,
-            "reason": missed.reason,
-            "alike": missed.alike_count,
-            "differences": list_differences(&missed.differences),
-            "left_out": missed.differences.omitted_count,
+            "name": action_name(&CauseAction { target: String::new(), ..origin }),
+            "reason": cause.summary,
+            "alike": cause.direct.saturating_sub(1),
+            "differences": report["causes"][place]["differences"],
+            "left_out": cause.more_differences,
         })
     });
-    let report = json!({
-        "subject": explanation.subject,
-        "missed": missed.collect::<Vec<_>>(),
-        "left_out": explanation.omitted_count,
-        "advice": explanation.advice,
-    });
+    report["missed"] = missed.collect();
     format!("{report:#}\n")
 }
 
@@ -88,22 +98,17 @@ pub(crate) fn differences_text(differences: &ActionDifferences, is_same: bool) -
     } else if differences.shown.is_empty() {
         text.push_str("Their fields are equal, but their encodings differ.\n");
     }
-    add_differences(&mut text, differences, ["A", "B"]);
-    text
-}
-
-/// `sides`: what the two values are called.
-fn add_differences(text: &mut String, differences: &ActionDifferences, sides: [&str; 2]) {
     for ActionDifference { kind, name, a, b } in &differences.shown {
         let subject = if name.is_empty() { String::new() } else { format!(" {name}") };
         let _ = writeln!(text, "{}{subject}", kind.word());
-        for (side, value) in sides.into_iter().zip([a, b]) {
+        for (side, value) in [("A", a), ("B", b)] {
             let _ = writeln!(text, "  {side}  {}", value.as_deref().unwrap_or("(absent)"));
         }
     }
     if differences.omitted_count > 0 {
         let _ = writeln!(text, "and {} more", differences.omitted_count);
     }
+    text
 }
 
 fn list_differences(differences: &ActionDifferences) -> Vec<Value> {

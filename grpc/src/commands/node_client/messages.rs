@@ -8,9 +8,7 @@ use cache::{Tier, TierError};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use config::text::printable;
 use exec::{check_message_size, decode_message};
-use net::protocol::reapi::digest_from_proto;
 use prost::Message;
-use proto::reapi;
 
 /// Blobs in one read request.
 const DIGESTS_PER_READ: usize = 1000;
@@ -43,14 +41,6 @@ pub(crate) fn parse_digest(text: &str) -> anyhow::Result<Digest> {
 pub(crate) fn digest_function_parser() -> impl TypedValueParser<Value = DigestFunction> {
     let names = PossibleValuesParser::new(DigestFunction::ALL.map(DigestFunction::name));
     names.map(|name| DigestFunction::from_name(&name).unwrap_or_default())
-}
-
-/// A digest as [`parse_digest`] takes it.
-pub(crate) fn digest_text(function: DigestFunction, wire: &reapi::Digest) -> String {
-    match digest_from_proto(function, Some(wire)) {
-        Some(digest) => digest.to_string(),
-        None => printable(&format!("{}/{}", wire.hash, wire.size_bytes)),
-    }
 }
 
 impl NodeClient {

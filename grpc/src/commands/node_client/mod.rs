@@ -4,7 +4,7 @@
 pub(crate) mod messages;
 
 pub(crate) use crate::commands::node_client::messages::{
-    FieldBudget, digest_function_parser, digest_text, parse_digest,
+    FieldBudget, digest_function_parser, parse_digest,
 };
 
 use anyhow::{Context, anyhow, ensure};

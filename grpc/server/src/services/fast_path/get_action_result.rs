@@ -1,7 +1,7 @@
 //! GetActionResult: what an action produced when it ran before.
 
 use crate::{
-    metrics::BuildCalls,
+    metrics::CallCounters,
     services::{
         ServiceContext,
         action_cache::{InlineOutputs, find_complete_result, inline_outputs, parse_action_hash},
@@ -18,7 +18,6 @@ use net::{
         reply_message::ReplyMessage,
     },
 };
-use std::sync::Arc;
 use tonic::Status;
 
 /// The size in an action's digest with which bazel-remote asks for a result by the hash alone.
@@ -43,7 +42,7 @@ pub(super) struct ResultRequest<'a> {
 pub(super) async fn serve(
     context: &ServiceContext,
     head: RequestHead<'_>,
-    build: Option<&Arc<BuildCalls>>,
+    build: Option<&CallCounters>,
     message: &[u8],
 ) -> Result<ReplyMessage, Status> {
     proto::bounded::check::<proto::reapi::GetActionResultRequest>(message)?;
@@ -52,7 +51,15 @@ pub(super) async fn serve(
     let action = find_action(&blobs, &request).await?;
     let found = find_complete_result(context, &blobs, action).await?;
     if let Some(build) = build {
-        build.count_lookup(action, request.instance, found.is_some());
+        build.get().count_lookup(action, found.is_some());
+    }
+    if context.executions.is_some() {
+        if let Some(connection) = context.peering.as_ref().and_then(|_| head.connection()) {
+            connection.looks_up_results.get_or_init(|| ());
+        }
+        if found.is_none() {
+            context.lookups.recent_misses().insert(request.instance, &action);
+        }
     }
     let no_result = || Status::not_found(NO_RESULT);
     let mut result = match found.ok_or_else(no_result)? {

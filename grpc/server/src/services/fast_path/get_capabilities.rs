@@ -29,6 +29,7 @@ pub(super) fn serve(
     message: &[u8],
 ) -> Result<ReplyMessage, Status> {
     let instance = decode_instance(message)?;
+    head.report_instance(instance);
     let caller = head.caller()?;
     let permitted = caller.check_any_permission(Some(instance));
     permitted.map_err(|denied| context.denial_status(&denied))?;

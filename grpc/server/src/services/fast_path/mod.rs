@@ -19,7 +19,7 @@ mod tests;
 pub(super) use get_action_result::NO_RESULT;
 
 use crate::{
-    metrics::BuildCalls,
+    metrics::CallCounters,
     services::{
         RequestMessages, ServiceContext,
         byte_stream::{ByteStreamService, NO_MESSAGE, PLAIN_MESSAGE_LIMIT, invalid_message_status},
@@ -37,7 +37,6 @@ use net::{
         reply_message::ReplyMessage,
     },
 };
-use std::sync::Arc;
 use tonic::Status;
 
 /// A call with one request message.
@@ -102,7 +101,7 @@ pub(crate) async fn serve(
     byte_stream: &ByteStreamService,
     head: RequestHead<'_>,
     call: FastPathCall,
-    build: Option<&Arc<BuildCalls>>,
+    build: Option<&CallCounters>,
     message: &[Bytes],
 ) -> Result<Reply, Status> {
     let (context, env) = (&byte_stream.context, &byte_stream.core.env);
@@ -145,7 +144,7 @@ pub(crate) async fn serve_received(
     byte_stream: &ByteStreamService,
     head: RequestHead<'_>,
     call: FastPathCall,
-    build: Option<&Arc<BuildCalls>>,
+    build: Option<&CallCounters>,
     body: Bytes,
 ) -> Result<Reply, Status> {
     if let Some(message) = single_message(&body)
@@ -161,7 +160,7 @@ pub(crate) async fn serve_messages(
     byte_stream: &ByteStreamService,
     head: RequestHead<'_>,
     call: FastPathCall,
-    build: Option<&Arc<BuildCalls>>,
+    build: Option<&CallCounters>,
     body: RequestMessages,
 ) -> Result<Reply, Status> {
     let limit = call.message_limit(&byte_stream.context);

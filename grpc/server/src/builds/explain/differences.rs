@@ -15,7 +15,7 @@ const VALUE_CHARS_MAX: usize = 2000;
 
 /// The part of an action that differs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DifferenceKind {
+pub enum DifferenceKind {
     Input,
     Argument,
     Variable,
@@ -29,7 +29,7 @@ pub(crate) enum DifferenceKind {
 }
 
 impl DifferenceKind {
-    pub(crate) const fn word(self) -> &'static str {
+    pub const fn word(self) -> &'static str {
         match self {
             Self::Input => "input",
             Self::Argument => "argument",
@@ -47,27 +47,34 @@ impl DifferenceKind {
 
 /// One difference, with the value on each side; `None` = absent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ActionDifference {
-    pub(crate) kind: DifferenceKind,
+pub struct ActionDifference {
+    pub kind: DifferenceKind,
     /// Path, number or name; empty if an action has only one such part.
-    pub(crate) name: String,
-    pub(crate) a: Option<String>,
-    pub(crate) b: Option<String>,
+    pub name: String,
+    pub a: Option<String>,
+    pub b: Option<String>,
 }
 
 /// All differences.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct ActionDifferences {
-    pub(crate) shown: Vec<ActionDifference>,
+pub struct ActionDifferences {
+    pub shown: Vec<ActionDifference>,
     /// The number of differences beyond the listed ones.
-    pub(crate) omitted_count: u64,
-    /// Whether the node lacks directories, and so can't tell which inputs differ.
-    pub(crate) lacks_inputs: bool,
+    pub omitted_count: u64,
 }
 
 impl ActionDifferences {
+    /// Compares two actions and their commands, without their inputs.
+    pub fn between(sides: [(&Action, &Command); 2]) -> Self {
+        let mut differences = Self::default();
+        differences.compare_actions(sides[0].0, sides[1].0);
+        differences.compare_commands(sides[0].1, sides[1].1);
+        differences.compare_platforms(sides);
+        differences
+    }
+
     /// Adds a difference if the two sides differ.
-    pub(crate) fn add(&mut self, kind: DifferenceKind, name: &str, sides: [Option<String>; 2]) {
+    pub fn add(&mut self, kind: DifferenceKind, name: &str, sides: [Option<String>; 2]) {
         let [a, b] = sides;
         if a == b {
             return;
@@ -93,7 +100,7 @@ impl ActionDifferences {
     }
 
     /// Compares the fields of the actions.
-    pub(crate) fn compare_actions(&mut self, a: &Action, b: &Action) {
+    fn compare_actions(&mut self, a: &Action, b: &Action) {
         let timeout = |action: &Action| {
             let timeout = action.timeout?;
             let duration = std::time::Duration::try_from(timeout);
@@ -109,7 +116,7 @@ impl ActionDifferences {
 
     /// Compares the fields of the commands.
     #[expect(deprecated, reason = "what clients of API 2.1 and before say it by")]
-    pub(crate) fn compare_commands(&mut self, a: &Command, b: &Command) {
+    fn compare_commands(&mut self, a: &Command, b: &Command) {
         self.compare_arguments(&a.arguments, &b.arguments);
         self.compare_pairs(
             DifferenceKind::Variable,
@@ -141,7 +148,7 @@ impl ActionDifferences {
     /// Compares the platforms: that of the action, or of its command if the action has none (REAPI,
     /// Action).
     #[expect(deprecated, reason = "what clients of API 2.1 and before say it by")]
-    pub(crate) fn compare_platforms(&mut self, sides: [(&Action, &Command); 2]) {
+    fn compare_platforms(&mut self, sides: [(&Action, &Command); 2]) {
         let counts = sides.map(|(action, command)| {
             platform_pairs(action.platform.as_ref().or(command.platform.as_ref()))
         });

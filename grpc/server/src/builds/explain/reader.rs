@@ -1,0 +1,106 @@
+//! Reads build records and CAS messages for an analysis. The analysis runs on a thread that may
+//! block, and waits there for reads that run on the control runtime.
+
+use crate::services::{ServiceContext, builds::build_records};
+use base::digest::Digest;
+use bytes::Bytes;
+use cache::Access;
+use exec::{check_message_size, decode_message};
+use foldhash::{HashMap, HashSet};
+use prost::{Message, Name};
+use proto::node::{BuildSummary, StoredBuild};
+use std::{
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+/// An analysis reads nothing after this time.
+const TIME_MAX: Duration = Duration::from_secs(600);
+/// The time for searching the records of builds.
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(60);
+/// Blobs and bytes in one read.
+const BATCH_BLOBS_MAX: usize = 1000;
+const BATCH_BYTES_MAX: u64 = 4 << 20;
+
+pub(super) struct Reader {
+    context: ServiceContext,
+    started: Instant,
+    caller: Weak<()>,
+}
+
+impl Reader {
+    /// The reader stops when the second value is dropped.
+    pub(super) fn new(context: ServiceContext) -> (Self, Arc<()>) {
+        let caller = Arc::new(());
+        (Self { context, started: Instant::now(), caller: Arc::downgrade(&caller) }, caller)
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.caller.strong_count() == 0 || self.started.elapsed() > TIME_MAX
+    }
+
+    /// Whether there is time to read the records of another build.
+    pub(super) fn may_search(&self) -> bool {
+        !self.is_stopped() && self.started.elapsed() < SEARCH_TIME_MAX
+    }
+
+    /// The records of a build: one from each node that served it.
+    pub(super) fn records(&self, build: &BuildSummary) -> Vec<StoredBuild> {
+        let (context, build) = (self.context.clone(), build.clone());
+        let encoded = self.wait_for(async move { build_records(&context, &build).await });
+        encoded.into_iter().filter_map(|record| StoredBuild::decode(&*record).ok()).collect()
+    }
+
+    /// Reads groups of messages in batches, and passes each group to `visit` with its index. A
+    /// message is `None` if it is missing or malformed.
+    pub(super) fn read<M: Message + Name + Default, const N: usize>(
+        &self,
+        instance: &str,
+        groups: &[[Digest; N]],
+        mut visit: impl FnMut(usize, [Option<&M>; N]),
+    ) {
+        let mut start = 0;
+        while start < groups.len() {
+            let (mut end, mut digests, mut bytes) = (start, HashSet::default(), 0);
+            while end < groups.len() && digests.len() < BATCH_BLOBS_MAX && bytes < BATCH_BYTES_MAX {
+                for digest in groups[end].iter().filter(|one| check_message_size(one).is_ok()) {
+                    bytes += if digests.insert(*digest) { digest.size() } else { 0 };
+                }
+                end += 1;
+            }
+            let messages: HashMap<Digest, M> = self.read_batch(instance, digests);
+            for (index, group) in groups.iter().enumerate().take(end).skip(start) {
+                visit(index, group.each_ref().map(|digest| messages.get(digest)));
+            }
+            start = end;
+        }
+    }
+
+    fn read_batch<M: Message + Name + Default>(
+        &self,
+        instance: &str,
+        digests: HashSet<Digest>,
+    ) -> HashMap<Digest, M> {
+        if self.is_stopped() {
+            return HashMap::default();
+        }
+        let (empty, stored): (Vec<_>, Vec<_>) = digests.into_iter().partition(Digest::is_empty);
+        let cas = self.context.cache.cas(instance, Access::Operator).for_other_threads();
+        let wanted = stored.clone();
+        let blobs = self.wait_for(async move { cas.get_many(wanted).await.unwrap_or_default() });
+        let found = stored.into_iter().zip(blobs).filter_map(|(one, blob)| Some((one, blob.ok()?)));
+        let decode = |(digest, blob): (Digest, Bytes)| {
+            let mut fields_left = u64::MAX;
+            Some((digest, decode_message(digest, blob, &mut fields_left).ok()?))
+        };
+        found.chain(empty.into_iter().map(|one| (one, Bytes::new()))).filter_map(decode).collect()
+    }
+
+    /// Empty where the node stops.
+    fn wait_for<T: Default + Send + 'static>(
+        &self,
+        read: impl Future<Output = T> + Send + 'static,
+    ) -> T {
+        futures_lite::future::block_on(self.context.control_runtime.spawn(read)).unwrap_or_default()
+    }
+}
