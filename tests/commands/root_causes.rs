@@ -172,6 +172,11 @@ fn assert_causes(fixture: &Fixture, arguments: &[&str], expected: &[(&str, &str,
     }
 }
 
+fn get(address: &str, path: &str) -> String {
+    let output = Command::new("curl").args(["-sS", &format!("http://{address}{path}")]).output();
+    String::from_utf8(output.unwrap().stdout).unwrap()
+}
+
 fn delete_result(fixture: &Fixture, job: &Job) {
     let action = format!("{}/{}", job.digest().hash, job.digest().size_bytes);
     let (status, _, stderr) = fixture.run("delete", &[&action]);
@@ -180,7 +185,8 @@ fn delete_result(fixture: &Fixture, job: &Job) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn misses_are_grouped_by_their_root_cause() {
-    let fixture = Fixture::new(&[CACHE_ONLY]);
+    let pages = format!("127.0.0.1:{}", free_port());
+    let fixture = Fixture::new(&[CACHE_ONLY, ("METRICS__LISTEN", &pages)]);
     let header = ("input", "input lib/lib.h changed", 3, 1);
     let schema = ("input", "input external/gen+/schema changed", 1, 3);
     for (id, workspace, expected) in [
@@ -206,6 +212,14 @@ async fn misses_are_grouped_by_their_root_cause() {
     let (_, text, _) = fixture.run("explain", &["--build", "header"]);
     assert!(text.contains("lib.h changed\n  3 actions missed, and 1 action followed\n"), "{text}");
     assert_eq!(fixture.run("explain", &["--build", "unknown"]).0, Some(2));
+
+    Workspace { flag: "<script>", ..CLEAN }.build(&fixture, "page").await;
+    let page = get(&pages, "/build/page/explain");
+    assert!(page.contains(" to &lt;script&gt;</h2>") && !page.contains("<script>"), "{page}");
+    assert!(page.contains("2 actions missed, and 2 actions followed"), "{page}");
+    let view = get(&pages, "/build/schema/explain?target=//app:main&format=json");
+    let view: Value = serde_json::from_str(&view).unwrap();
+    assert_eq!(view["causes"][0]["origins"][0]["target"], "@@gen+//:gen", "{view}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -265,8 +279,7 @@ async fn executed_actions_count_once_and_keep_the_reason_why_they_are_not_cached
     let listed: Value = serde_json::from_str(&fixture.run("build", &["--json"]).1).unwrap();
     let counts = [1, 0].map(|build| ["hits", "misses"].map(|key| &listed["builds"][build][key]));
     assert_eq!(json!(counts), json!([[0, 5], [2, 3]]), "{listed}");
-    let metrics = Command::new("curl").args(["-sSf", &format!("http://{pages}/metrics")]).output();
-    let metrics = String::from_utf8(metrics.unwrap().stdout).unwrap();
+    let metrics = get(&pages, "/metrics");
     for (found, count) in [(true, 2), (false, 8)] {
         let line = format!("{{instance=\"\",asked=\"result\",found=\"{found}\"}} {count}\n");
         assert!(metrics.contains(&line), "{line}{metrics}");

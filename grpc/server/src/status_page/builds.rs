@@ -34,7 +34,10 @@ pub(super) async fn list_page(pages: &StatusPages, request: &PageRequest) -> Pag
 pub(super) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResult {
     let service = BuildsService { context: pages.context.clone() };
     let id = request.argument().to_owned();
-    let mut report = service.get_build(request.rpc(GetBuildRequest { id })).await?.into_inner();
+    let mut report = service
+        .get_build(request.rpc(GetBuildRequest { id, instance_name: None }))
+        .await?
+        .into_inner();
     report.more_targets += report.targets.len().saturating_sub(TARGETS_SHOWN_MAX) as u64;
     report.targets.truncate(TARGETS_SHOWN_MAX);
     let missed = report.targets.iter().find(|one| one.misses > 0 && !one.name.is_empty());

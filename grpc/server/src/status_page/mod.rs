@@ -21,6 +21,7 @@ mod builds;
 mod client_access;
 mod directory;
 mod download;
+mod explain;
 mod json;
 mod login;
 mod overview;

@@ -1,7 +1,7 @@
 //! The paths of all pages, and who may see each.
 
 use crate::status_page::{
-    StatusPages, action, builds, directory, download, json, overview,
+    StatusPages, action, builds, directory, download, explain, json, overview,
     page::{Page, PageRequest, PageResult},
 };
 use config::text::decode_percent;
@@ -40,6 +40,7 @@ const ROUTES: &[Route] = &[
     route!("/action/**", Readers, action::page),
     route!("/blob/**", Readers, download::blob),
     route!("/build/*", Readers, builds::page),
+    route!("/build/*/explain", Readers, explain::page),
     route!("/builds", Readers, builds::list_page),
     route!("/debug/actions", Admins, json::actions),
     route!("/debug/cores", Admins, json::cores),
