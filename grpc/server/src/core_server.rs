@@ -6,12 +6,12 @@ use crate::{
     services::{ServiceContext, health::NodeHealth, router::GrpcService},
 };
 use backends::peers::core_calls;
-use base::trace::Tracer;
+use base::{env::executor, trace::Tracer};
 use cache::CoreServer;
 use futures_util::future::select;
 use net::transport::{
     ConnectionBalancer, ConnectionConfig, ConnectionTimers, ControlTimer, CoreListener,
-    HandshakeConfig, ProtocolServices, SocketQueue, serve_connections, spawn_on_core,
+    HandshakeConfig, ProtocolServices, SocketQueue, serve_connections,
 };
 use std::pin::pin;
 use tokio::sync::watch;
@@ -54,7 +54,7 @@ pub fn core_server(parts: CoreServerParts) -> CoreServer {
             let timers = core.env.timers.clone();
             let answers = core_calls::answer_queries(network.clone(), queries, timers);
             let mut draining = parts.draining.clone();
-            spawn_on_core(async move {
+            executor::spawn_task(async move {
                 let drain = pin!(draining.wait_for(|draining| *draining));
                 select(pin!(answers), drain).await;
             });

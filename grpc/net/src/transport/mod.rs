@@ -26,6 +26,6 @@ pub use crate::transport::{
     control_timer::ControlTimer,
     handshake::HandshakeConfig,
     listener::{ListenSocket, ListenerProtocol},
-    server::{ConnectionTimers, CoreListener, ProtocolServices, serve_connections, spawn_on_core},
+    server::{ConnectionTimers, CoreListener, ProtocolServices, serve_connections},
     wrong_port::ServedPorts,
 };

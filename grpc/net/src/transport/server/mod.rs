@@ -101,7 +101,7 @@ pub async fn serve_connections<G: http2::Service + Clone, H: RequestService>(
             open.count.set(open.count.get() - 1);
             open.ended.notify_waiters();
         };
-        spawn_on_core(connection);
+        executor::spawn_task(connection);
     }
     let all_ended = pin!(async {
         while open.count.get() > 0 {
@@ -109,11 +109,6 @@ pub async fn serve_connections<G: http2::Service + Clone, H: RequestService>(
         }
     });
     select(all_ended, pin!(timers_of_core.sleep(config.drain_grace))).await;
-}
-
-/// Runs a task beside the connections of the calling core.
-pub fn spawn_on_core(task: impl Future<Output = ()> + 'static) {
-    executor::spawn_task(task);
 }
 
 /// `None` if the handshake fails, or if the node drains before it ends.
