@@ -11,7 +11,7 @@ use tonic::{
 };
 
 use crate::{
-    cluster,
+    build_events, cluster,
     comparison::{ComparisonPlan, NamedServer, compare, options::ComparisonOptions, split_name},
     fairness, farm,
     grpc_client::{endpoint, plain_endpoint},
@@ -47,6 +47,8 @@ enum BenchCommand {
     LostNode(cluster::lost_node::LostNodeOptions),
     /// Starts build farms on loopback, and measures scheduling, traffic and membership changes.
     Farm(farm::FarmOptions),
+    /// Measures the ingestion of build events, their pages, and their effect on cache reads.
+    BuildEvents(build_events::BuildEventOptions),
     /// Measures what BLAKE3 and chunks cost a server, and what chunks save.
     LargeBlobs(large_blobs::LargeBlobsOptions),
     /// Measures a node's CPU time per action for the input roots of a monorepo.
@@ -131,6 +133,9 @@ pub fn run() -> ExitCode {
             run_single_threaded(cluster::lost_node::run(&options)).map(|()| true)
         }
         BenchCommand::Farm(options) => run_single_threaded(farm::run(&options)),
+        BenchCommand::BuildEvents(options) => {
+            run_single_threaded(build_events::run(&options)).map(|()| true)
+        }
         BenchCommand::LargeBlobs(options) => {
             run_single_threaded(large_blobs::run(&options)).map(|()| true)
         }

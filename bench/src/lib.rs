@@ -2,6 +2,7 @@
 //! compare servers; `ringforge bench` without servers measures a few rows of one node once.
 
 mod arrivals;
+mod build_events;
 mod build_headers;
 mod build_mix;
 mod call;
@@ -39,6 +40,7 @@ mod upstream;
 mod wrong_bytes;
 
 pub use crate::{
+    build_events::generator::{GeneratedBuild, publish_events},
     call::ActionFailure,
     command_line::run as run_command_line,
     comparison::{ComparisonPlan, NamedServer, compare, options::ComparisonOptions, split_name},

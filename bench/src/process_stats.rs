@@ -95,18 +95,27 @@ pub(crate) fn own_cpu_time() -> Result<Duration> {
     Ok(from_ticks(stat.ticks))
 }
 
-/// Parses the line `VmRSS:   1234 kB` of /proc/PID/status, to bytes.
-pub(crate) fn parse_resident(status: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+/// Parses a line such as `VmRSS:   1234 kB` of /proc/PID/status, to bytes.
+fn parse_memory(status: &str, key: &str) -> Option<u64> {
+    let line = status.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     kib.checked_mul(1024)
 }
 
-/// Resident memory of the process `pid` alone, in bytes: children share its pages.
-pub(crate) fn resident_bytes(pid: u32) -> Result<u64> {
+fn memory_bytes(pid: u32, key: &str) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))
         .with_context(|| format!("the server's process {pid} is gone"))?;
-    parse_resident(&status).context("/proc/PID/status has no VmRSS")
+    parse_memory(&status, key).with_context(|| format!("/proc/PID/status has no {key}"))
+}
+
+/// Resident memory of the process `pid` alone, in bytes: children share its pages.
+pub(crate) fn resident_bytes(pid: u32) -> Result<u64> {
+    memory_bytes(pid, "VmRSS")
+}
+
+/// The highest value that [`resident_bytes`] has had.
+pub(crate) fn peak_resident_bytes(pid: u32) -> Result<u64> {
+    memory_bytes(pid, "VmHWM")
 }
 
 /// A time in the ticks of /proc/stat.
@@ -171,9 +180,9 @@ mod tests {
 
     #[test]
     fn resident_memory_is_read_in_bytes() {
-        assert_eq!(parse_resident("Name:\ta\nVmRSS:\t   12 kB\nVmX: 1 kB\n"), Some(12_288));
-        assert_eq!(parse_resident("Name:\ta\n"), None);
-        assert_eq!(parse_resident("VmRSS:\tmany kB\n"), None);
+        assert_eq!(parse_memory("Name:\ta\nVmRSS:\t   12 kB\nVmX: 1 kB\n", "VmRSS"), Some(12_288));
+        assert_eq!(parse_memory("Name:\ta\n", "VmRSS"), None);
+        assert_eq!(parse_memory("VmRSS:\tmany kB\n", "VmRSS"), None);
     }
 
     #[test]
