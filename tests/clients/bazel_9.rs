@@ -1,5 +1,6 @@
 //! A recent Bazel, with what Debian's lacks: BLAKE3, compression and modules.
 
+mod build_events;
 mod explain;
 mod farm;
 mod monorepo;
@@ -85,7 +86,9 @@ fn assert_flags_in_docs_exist(fixture: &Fixture) {
     ];
     let help = fixture.run(BAZEL, "bazel help completion");
     let known: Vec<&str> = help.split(['\n', '=', '"']).chain(EXCEPTIONS).collect();
-    for page in ["clients", "security", "team", "troubleshooting", "migration", "execution"] {
+    for page in
+        ["builds", "clients", "security", "team", "troubleshooting", "migration", "execution"]
+    {
         let spans = Page::read(&format!("docs/{page}.md")).spans.join(" ");
         let flags =
             spans.split([' ', '=']).filter(|word| word.starts_with("--") && word.contains('_'));
