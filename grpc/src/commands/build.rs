@@ -1,7 +1,8 @@
 //! `ringforge build`: lists a running node's recent builds, or shows one build's cache hits,
-//! failures, refused calls and slowest actions.
+//! failures, refused calls and slowest actions. `build_events.rs` adds what Bazel has reported.
 
 use crate::commands::{
+    build_events::{self, EventArguments, EventQueries, Report},
     node_client::{self, ClientTlsArguments},
     output,
 };
@@ -11,13 +12,19 @@ use config::text::{
     align_columns, format_count, format_duration, format_percent, format_size, hide_user,
     printable, shell_word,
 };
+use net::transport::client::GrpcConnection;
 use proto::node::{
     BuildAction, BuildCounts, BuildReport, BuildSummary, FailedDownload, GetBuildRequest,
     ListBuildsRequest, TargetAction, builds_client::BuildsClient,
 };
 use serde_json::{Value, json};
-use server::builds::report::{action_digest, times};
-use std::time::Duration;
+use server::{
+    builds::report::{action_digest, times},
+    invocations::summary::source,
+    status_page::message_json,
+};
+use std::{collections::HashSet, time::Duration};
+use tonic::{Code, Status};
 
 /// The arguments of `ringforge build`.
 #[derive(Debug, clap::Args)]
@@ -32,6 +39,9 @@ pub(crate) struct BuildArguments {
     /// Number of builds to list; 0 lists all
     #[arg(long, value_name = "NUMBER", default_value_t = 20, conflicts_with = "id")]
     count: u32,
+    /// Only builds of this instance; by default those of all that you may read
+    #[arg(long, value_name = "NAME")]
+    instance: Option<String>,
     /// Node address: HOST:PORT, or grpcs://HOST:PORT for TLS; put NAME:PASSWORD@ before the host
     /// for password authentication
     #[arg(
@@ -46,6 +56,8 @@ pub(crate) struct BuildArguments {
     /// Print JSON
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    events: EventArguments,
 }
 
 /// How long the node may search.
@@ -67,37 +79,73 @@ pub(crate) fn run(arguments: &BuildArguments) -> anyhow::Result<()> {
 }
 
 async fn answer_text(arguments: &BuildArguments) -> anyhow::Result<String> {
-    let target = node_client::node_target(&arguments.node, &arguments.tls)?;
-    let mut node = BuildsClient::new(target.open());
+    let node = node_client::node_target(&arguments.node, &arguments.tls)?.open();
+    let mut events = EventQueries::new(node.clone(), &arguments.events, arguments.instance.clone());
+    let report = async {
+        match (events.exclusive(arguments.id.as_deref(), arguments.count).await?, &arguments.id) {
+            (Some(report), _) => Ok(report),
+            (None, Some(id)) => show(arguments, id, BuildsClient::new(node), events).await,
+            (None, None) => list(arguments, BuildsClient::new(node), events).await,
+        }
+    };
     let refused =
         |status| anyhow!("{}: {}", hide_user(&arguments.node), node_client::status_text(&status));
-    let Some(id) = arguments.id.clone() else {
-        let request = ListBuildsRequest { count: arguments.count };
-        let builds = node.list_builds(request).await.map_err(refused)?.into_inner().builds;
-        return Ok(match arguments.json {
-            true => json_text(&json!({
-                "builds": builds.iter().map(summary_json).collect::<Vec<_>>(),
-            })),
-            false => list_text(&builds),
-        });
+    let Report { json, text } = report.await.map_err(refused)?;
+    Ok(if arguments.json { format!("{json:#}\n") } else { text })
+}
+
+async fn list(
+    arguments: &BuildArguments,
+    mut node: BuildsClient<GrpcConnection>,
+    mut events: EventQueries<'_>,
+) -> Result<Report, Status> {
+    let BuildArguments { count, ref instance, .. } = *arguments;
+    let request = ListBuildsRequest { count: if instance.is_some() { 0 } else { count } };
+    let mut builds = node.list_builds(request).await?.into_inner().builds;
+    builds.retain(|build| instance.as_ref().is_none_or(|name| *name == build.instance_name));
+    builds.truncate(build_events::all_if_zero(count) as usize);
+    let invocations = events.list(count).await?;
+    let json = json!({
+        "builds": builds.iter().map(summary_json).collect::<Vec<_>>(),
+        "invocations": build_events::list_json(&invocations),
+    });
+    let with_events: HashSet<_> = invocations.iter().map(|one| &source(one).id).collect();
+    builds.retain(|build| !with_events.contains(&build.id));
+    let others = (!builds.is_empty() || invocations.is_empty()).then(|| list_text(&builds));
+    let text = build_events::paragraphs([
+        build_events::list_text(&invocations),
+        others.unwrap_or_default(),
+    ]);
+    Ok(Report { json, text })
+}
+
+async fn show(
+    arguments: &BuildArguments,
+    id: &str,
+    mut node: BuildsClient<GrpcConnection>,
+    mut events: EventQueries<'_>,
+) -> Result<Report, Status> {
+    let invocation = events.get(id).await?;
+    // A prefix must not select different builds in the two services.
+    let found = invocation.as_ref().and_then(|one| one.summary.as_ref()).map(source);
+    let id = found.map_or(id, |found| &found.id).to_owned();
+    let instance_name =
+        found.map(|found| found.instance_name.clone()).or(arguments.instance.clone());
+    let calls = match node.get_build(GetBuildRequest { id: id.clone(), instance_name }).await {
+        Err(status) if status.code() == Code::NotFound && invocation.is_some() => None,
+        calls => Some(calls?.into_inner()),
     };
-    let report = node
-        .get_build(GetBuildRequest { id, instance_name: None })
-        .await
-        .map_err(refused)?
-        .into_inner();
-    if arguments.json {
-        return Ok(json_text(&report_json(&report)));
+    let mut json = calls.as_ref().map_or_else(|| json!({ "id": id }), report_json);
+    if let Some(invocation) = &invocation {
+        json["events"] = message_json(invocation);
     }
     let node_flag = match arguments.node.as_str() {
         node_client::DEFAULT_NODE => String::new(),
         node => format!(" --node {}", shell_word(&hide_user(node))),
     };
-    Ok(report_text(&report, &(node_flag + &arguments.tls.to_flags())))
-}
-
-fn json_text(value: &Value) -> String {
-    format!("{value:#}\n")
+    let calls = calls.map(|calls| report_text(&calls, &(node_flag + &arguments.tls.to_flags())));
+    let texts = [invocation.as_ref().map(build_events::invocation_text), calls];
+    Ok(Report { json, text: build_events::paragraphs(texts.into_iter().flatten()) })
 }
 
 fn summary_json(build: &BuildSummary) -> Value {

@@ -2,6 +2,7 @@
 
 pub(crate) mod bench;
 pub(crate) mod build;
+mod build_events;
 pub(crate) mod cluster;
 mod cluster_queue;
 pub(crate) mod completions_man;

@@ -32,6 +32,7 @@ use server::{
 };
 use std::{
     net::{SocketAddr, TcpListener},
+    sync::Arc,
     time::Duration,
 };
 
@@ -214,7 +215,7 @@ pub(crate) fn store_metrics_config(store: &StoreContext) -> StoreMetricsConfig {
 pub(crate) fn invocations(
     settings: &NodeSettings,
     store: &StoreContext,
-    peering: Option<std::sync::Arc<PeerNetwork>>,
+    peering: Option<Arc<PeerNetwork>>,
 ) -> InvocationsConfig {
     InvocationsConfig {
         directory: store.layout.invocations_directory(),

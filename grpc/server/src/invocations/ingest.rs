@@ -364,6 +364,10 @@ impl Ingest {
             return false;
         };
         self.failed_replicas.retain(|(_, failed)| failed.elapsed() < REPLICA_PAUSE);
+        if batch.state() == StreamState::Complete {
+            // This batch has the result, and the count of the lost events.
+            self.failed_replicas.retain(|(node, _)| *node != Node::This);
+        }
         let mut ranked = invocations.storage_nodes();
         rank(&mut ranked, &Key::of(source));
         let is_usable = |node: &Node| self.failed_replicas.iter().all(|(failed, _)| failed != node);

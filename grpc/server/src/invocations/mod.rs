@@ -21,7 +21,7 @@ mod repair;
 pub(crate) mod replicas;
 mod retention;
 pub(crate) mod store;
-pub(crate) mod summary;
+pub mod summary;
 mod target_index;
 mod timeline;
 pub(crate) mod trends;
@@ -45,7 +45,7 @@ const FULL_STREAMS_MAX: usize = 2000;
 /// Files that are read from the CAS and not yet appended to their logs.
 const KEPT_FILE_READS_MAX: usize = 2;
 /// The nice value of the threads.
-const NICENESS: i32 = 10;
+const NICENESS: i32 = 5;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// The largest event of a client, and the largest message between nodes. Bazel announces all
 /// targets of a pattern in one event.

@@ -20,11 +20,13 @@ use proto::node::{
     ListInvocationsRequest, NodeRole, NodeState, ReadEventsRequest, event_batch::StreamState,
     invocations_client::InvocationsClient,
 };
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 use tonic::{Response, Status};
 
 /// Invocations of each instance that a prefix of an ID is compared with.
 const PREFIX_MATCHES_MAX: u32 = 100;
+/// How long a stream waits for this node's disk.
+const DISK_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) type PeerClient = InvocationsClient<GrpcConnection>;
 
@@ -170,7 +172,7 @@ impl Invocations {
         let local = async {
             let appended = self.with_store(move |store| store.append(own));
             let stalled = |_| Status::unavailable("the disk does not respond");
-            tokio::time::timeout(PEER_TIMEOUT, appended).await.map_err(stalled)?
+            tokio::time::timeout(DISK_TIMEOUT, appended).await.map_err(stalled)?
         };
         self.call(node, local, |mut peer| async move { peer.append_events(sent).await }).await
     }

@@ -16,12 +16,12 @@ const INTERRUPTED: i32 = 8;
 /// Runners that did not look in the remote cache.
 const OTHER_RUNNERS: [&str; 3] = ["internal", "action cache hit", "disk cache hit"];
 
-pub(crate) fn source(summary: &InvocationSummary) -> &InvocationSource {
+pub fn source(summary: &InvocationSummary) -> &InvocationSource {
     static NONE: LazyLock<InvocationSource> = LazyLock::new(InvocationSource::default);
     summary.source.as_ref().unwrap_or(&NONE)
 }
 
-pub(crate) fn details(summary: &InvocationSummary) -> &InvocationDetails {
+pub fn details(summary: &InvocationSummary) -> &InvocationDetails {
     static NONE: LazyLock<InvocationDetails> = LazyLock::new(InvocationDetails::default);
     summary.details.as_ref().unwrap_or(&NONE)
 }

@@ -36,7 +36,9 @@ mod snapshot;
 mod templates;
 mod terminal;
 
-pub use crate::status_page::client_access::ClientAccess;
+pub use crate::status_page::{
+    client_access::ClientAccess, page::message_json, terminal::plain_text,
+};
 
 use crate::{
     metrics::{ExecutionCollector, MonitoredUpstream, RequestMetrics, StoreCollector},

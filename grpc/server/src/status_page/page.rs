@@ -102,7 +102,7 @@ impl Page {
 
 /// A protobuf message as a view: fields by their protobuf names, also those with default values;
 /// integers as numbers, enums by name, and bytes in base64. Unset message fields are absent.
-pub(super) fn message_json<M: Name>(message: &M) -> Value {
+pub fn message_json<M: Name>(message: &M) -> Value {
     let options = SerializeOptions::new()
         .use_proto_field_name(true)
         .skip_default_fields(false)

@@ -57,6 +57,11 @@ pub(super) fn spans(output: &str) -> Vec<Span> {
     screen.into_spans()
 }
 
+/// The text that a terminal would keep, without its styles.
+pub fn plain_text(output: &[u8]) -> String {
+    spans(&String::from_utf8_lossy(output)).into_iter().map(|span| span.text).collect()
+}
+
 impl Screen {
     fn next_line(&mut self) {
         (self.row, self.column) = (self.row + 1, 0);
