@@ -24,6 +24,12 @@ fn apparent_name(repository: &str) -> &str {
     parts.skip(1).last().unwrap_or(module)
 }
 
+/// The repository, package and name of a target, which are equal for all spellings of its label.
+pub(crate) fn label_parts(label: &str) -> [&str; 3] {
+    let Label { repository, package, target } = Label::parse(label);
+    [apparent_name(repository), package, target]
+}
+
 /// A label without the configuration that Buck2 appends.
 pub fn without_configuration(name: &str) -> &str {
     name.split(" (").next().unwrap_or(name)

@@ -4,6 +4,7 @@
 //! A record has the hash (8 bytes), the duration in milliseconds (u32 LE), the status, and whether
 //! the result was cached.
 
+use crate::builds::label::label_parts;
 use base::digest::Digest;
 use proto::node::HistoryEntry;
 use std::{cmp::Ordering, fs::File, io, os::unix::fs::FileExt, path::Path};
@@ -12,15 +13,8 @@ const RECORD_BYTES: usize = 14;
 
 pub(super) type LabelHash = [u8; 8];
 
-/// The parts of a label that identify it: `//a` is `//a:a`, and `@@//a:b` is `//a:b`.
-pub(super) fn label_parts(label: &str) -> (&str, &str) {
-    let label = label.trim().trim_start_matches('@').trim_start_matches("//");
-    label.split_once(':').unwrap_or((label, label.rsplit('/').next().unwrap_or(label)))
-}
-
 pub(super) fn label_hash(label: &str) -> LabelHash {
-    let (package, name) = label_parts(label);
-    let digest = Digest::of(format!("{package}:{name}").as_bytes());
+    let digest = Digest::of(label_parts(label).join(":").as_bytes());
     std::array::from_fn(|at| digest.hash()[at])
 }
 

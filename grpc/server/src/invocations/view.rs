@@ -1,11 +1,11 @@
 //! Queries about one invocation. Each makes one pass over the log, and then reads only the data
 //! that it returns. All functions block.
 
+use crate::builds::label::label_parts;
 use crate::invocations::{
     io_status,
     log::{DataSpan, EventLog},
     store::InvocationStore,
-    target_index::label_parts,
 };
 use bytes::Bytes;
 use foldhash::HashMap;
