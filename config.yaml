@@ -488,6 +488,8 @@ builds:
   # Disk space for build events, in addition to store.bytes_max; 0 = 2% of store.bytes_max, or 2GiB
   # if that is 0.
   bytes_max: 0
+  # Percentage of a build's targets whose actions are watched for unused inputs; 0 = disabled.
+  input_sample_percent: 0
 
 # OpenTelemetry traces of requests and actions. See docs/traces.md.
 traces:

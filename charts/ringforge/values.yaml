@@ -722,6 +722,16 @@ config:
     # client; none = disabled.
     pages: local
 
+  # What the node records about builds. See docs/builds.md.
+  builds:
+    # How long the events of a build are kept.
+    retention: 30d
+    # Disk space for build events, in addition to store.bytes_max; 0 = 2% of store.bytes_max, or 2GiB
+    # if that is 0.
+    bytes_max: 0
+    # Percentage of a build's targets whose actions are watched for unused inputs; 0 = disabled.
+    input_sample_percent: 0
+
   # OpenTelemetry traces of requests and actions. See docs/traces.md.
   traces:
     # OTLP gRPC collector: grpc://HOST:PORT, or grpcs://HOST:PORT for TLS; empty = disabled.

@@ -112,6 +112,9 @@ const METHODS: &[(&str, Requirement)] = &[
     ("/ringforge.v1.NodeCache/PutResults", NodesOnly),
     ("/ringforge.v1.Queue/Attach", NodesOnly),
     ("/ringforge.v1.Results/Delete", InInstance("admin")),
+    ("/ringforge.v1.UnusedInputs/GetInputSamples", ReadOrAdmin),
+    ("/ringforge.v1.UnusedInputs/GetUnusedInputs", ReadOrAdmin),
+    ("/ringforge.v1.UnusedInputs/ListSampledTargets", ReadOrAdmin),
 ];
 
 /// A message with this text in its first field, which is the instance or the name in all messages

@@ -5,6 +5,7 @@ mod explain;
 mod farm;
 mod monorepo;
 mod proxies;
+mod unused_inputs;
 
 use crate::Fixture;
 use ringforge_tests::{

@@ -53,6 +53,7 @@ mod resource_limits;
 mod rootless;
 mod sandbox_modes;
 mod staging;
+mod unused_inputs;
 mod unusual_outputs;
 mod usage;
 mod writable_inputs;

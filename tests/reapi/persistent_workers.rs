@@ -28,7 +28,7 @@ fn inputs(tool: &str, lines: &[&str]) -> InputTree {
 }
 
 /// An action of the tool that a worker with the key `key` can run.
-fn worker_job(lines: &[&str]) -> Job {
+pub(crate) fn worker_job(lines: &[&str]) -> Job {
     with_worker_key(Job::new(&["./tool", "@args"]).inputs(inputs(TOOL, lines)), &[])
 }
 

@@ -9,6 +9,7 @@ use crate::{
     inputs::{
         counts::{InputCounters, InputTotals},
         input_cache::InputCache,
+        unused::InputSampleTable,
     },
     persistent_worker::pool::{PersistentWorkerCounts, PersistentWorkerPool},
     queue::{
@@ -49,6 +50,7 @@ pub struct Executions {
     pub(crate) forwards: bool,
     pub(crate) load: watch::Receiver<NodeLoad>,
     pub(crate) input_counters: Arc<InputCounters>,
+    pub(crate) input_samples: Option<Arc<InputSampleTable>>,
     // The workers own these, so that they end with the workers.
     pub(crate) input_cache: Weak<InputCache>,
     pub(crate) sandboxes: Weak<Sandboxes>,
@@ -62,6 +64,12 @@ impl Executions {
     #[must_use]
     pub fn node_id(&self) -> &str {
         &self.node_id
+    }
+
+    /// Which inputs the node's actions have opened; `None` if it samples none.
+    #[must_use]
+    pub fn input_samples(&self) -> Option<Arc<InputSampleTable>> {
+        self.input_samples.clone()
     }
 
     /// The limits of one action.

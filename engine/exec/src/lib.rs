@@ -39,8 +39,11 @@ pub use crate::{
     },
     handle::Executions,
     inputs::{
-        counts::InputTotals, directories::create_execution_roots, input_cache::InputCacheConfig,
+        counts::InputTotals,
+        directories::create_execution_roots,
+        input_cache::InputCacheConfig,
         leftover_remover::LeftoverRemover,
+        unused::{InputSampleTable, InputSamplingConfig, find_unused_inputs},
     },
     outcome::{CacheWrite, ExecError, ExecuteOutcome},
     persistent_worker::pool::{PersistentWorkerCounts, PersistentWorkersConfig},

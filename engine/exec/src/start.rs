@@ -9,6 +9,7 @@ use crate::{
         counts::InputCounters,
         directory_remover::{self, DirectoryRemover},
         input_cache::{InputCache, InputCacheConfig, InputCacheContext},
+        unused::{InputSampleTable, InputSampler, InputSamplingConfig},
     },
     persistent_worker::pool::{PersistentWorkerPool, PersistentWorkersConfig},
     queue::{
@@ -58,6 +59,8 @@ pub struct ExecutionsConfig {
     pub queue: QueueConfig,
     /// Keeps the learned sizes.
     pub size_file: SizeFile,
+    /// Which runs are sampled for unused inputs.
+    pub input_sampling: InputSamplingConfig,
     /// Actions that may wait.
     pub queue_max: usize,
     /// Live operations, and ended operations that are remembered.
@@ -158,6 +161,7 @@ pub fn start_executions(
         load,
         input_counters: started.input_counters,
         input_cache: started.input_cache,
+        input_samples: started.input_samples,
         sandboxes: started.sandboxes,
         persistent_workers: started.persistent_workers,
         disabled_worker_requests: Arc::default(),
@@ -184,6 +188,7 @@ struct StartedWorkers {
     threads: Vec<JoinHandle<()>>,
     input_counters: Arc<InputCounters>,
     input_cache: Weak<InputCache>,
+    input_samples: Option<Arc<InputSampleTable>>,
     sandboxes: Weak<Sandboxes>,
     persistent_workers: Weak<PersistentWorkerPool>,
 }
@@ -227,7 +232,10 @@ fn start_workers(
         input_cache.as_ref().map(Arc::downgrade).unwrap_or_default(),
         persistent_workers.as_ref().map(Arc::downgrade).unwrap_or_default(),
     );
-    let upkeep = upkeep(oom_kills.clone(), cache_handle.clone(), pool_handle.clone());
+    let input_sampler = InputSampler::open(&config.input_sampling, clock);
+    let input_samples = input_sampler.as_ref().map(|sampler| sampler.table.clone());
+    let upkeep =
+        upkeep(oom_kills.clone(), cache_handle.clone(), pool_handle.clone(), input_samples.clone());
     let mut threads = vec![
         directory_remover::start_remover(removals, clock, upkeep)?,
         live_output::start_follower(follower_inbox, clock)?,
@@ -250,6 +258,7 @@ fn start_workers(
         remover,
         input_cache,
         input_counters: input_counters.clone(),
+        input_sampler,
         oom_kills,
         disk_watch,
         cpus: CpuPool::new(&config.cpus, uuid::Uuid::new_v4().as_fields().0 as usize),
@@ -265,6 +274,7 @@ fn start_workers(
         threads,
         input_counters,
         input_cache: cache_handle,
+        input_samples,
         sandboxes: Arc::downgrade(&sandboxes),
         persistent_workers: pool_handle,
     })
@@ -275,6 +285,7 @@ fn upkeep(
     oom_kills: Arc<MachineOomKills>,
     input_cache: Weak<InputCache>,
     persistent_workers: Weak<PersistentWorkerPool>,
+    input_samples: Option<Arc<InputSampleTable>>,
 ) -> impl Fn() + Send {
     move || {
         oom_kills.refresh();
@@ -283,6 +294,9 @@ fn upkeep(
         }
         if let Some(persistent_workers) = persistent_workers.upgrade() {
             persistent_workers.end_idle();
+        }
+        if let Some(input_samples) = &input_samples {
+            input_samples.save_if_due();
         }
     }
 }

@@ -151,6 +151,9 @@ impl Worker {
         {
             // They are of no use to a persistent worker, and must not be held while it is used.
             (slot.reserved_sandbox, slot.previous_action) = (None, PreviousAction::default());
+            if let Some(sampler) = &run.context.input_sampler {
+                sampler.note_persistent_worker(&run.attempt().action);
+            }
             return ended;
         }
         let ended = run.run_in_sandbox(slot, &mut output);

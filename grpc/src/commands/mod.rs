@@ -19,6 +19,7 @@ pub(crate) mod run;
 pub(crate) mod store;
 pub(crate) mod token;
 pub(crate) mod trace;
+pub(crate) mod unused_inputs;
 
 use crate::{
     commands::{
@@ -36,6 +37,7 @@ use crate::{
         store::StoreArguments,
         token::TokenArguments,
         trace::TraceArguments,
+        unused_inputs::UnusedInputsArguments,
     },
     node,
 };
@@ -91,6 +93,8 @@ pub(crate) enum Command {
     Explain(ExplainArguments),
     /// Delete cached action results on a running node
     Delete(DeleteArguments),
+    /// List the inputs that actions never opened, and the reruns that they caused
+    UnusedInputs(UnusedInputsArguments),
     /// Benchmark a running node, or compare any REAPI servers
     Bench(Box<BenchArguments>),
     /// Export an action's timeline as trace events for Perfetto and Chrome
@@ -129,6 +133,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Explain(arguments) => return Ok(explain::run(&arguments)),
         Command::Decommission(arguments) => decommission::run(&arguments)?,
         Command::Delete(arguments) => delete::run(&arguments)?,
+        Command::UnusedInputs(arguments) => unused_inputs::run(&arguments)?,
         Command::Bench(arguments) => return bench::run(&arguments),
         Command::Trace(arguments) => return trace::run(arguments),
         Command::Token(arguments) => auth::make_token(&arguments.name, arguments.stdin)?,

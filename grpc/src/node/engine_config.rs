@@ -16,8 +16,8 @@ use config::{
 };
 use exec::{
     AllowedPrivileges, ComputeResources, ContainerImages, DiskUse, ExecLimits, ExecutionsConfig,
-    InputCacheConfig, NetworkAccess, OfferedDevices, PersistentWorkersConfig, QueueConfig,
-    SandboxConfig, SizeFile,
+    InputCacheConfig, InputSamplingConfig, NetworkAccess, OfferedDevices, PersistentWorkersConfig,
+    QueueConfig, SandboxConfig, SizeFile,
 };
 use net::{
     tls::Tls,
@@ -115,6 +115,19 @@ fn queue_config(cluster: &ClusterSettings) -> QueueConfig {
     }
 }
 
+fn input_cache_config(config: &NodeSettings, store: &StoreContext) -> InputCacheConfig {
+    let execution = &config.execution;
+    InputCacheConfig {
+        directory: store.layout.input_cache_directory(),
+        entries_max: execution.tree_cache_entries_max,
+        memory_bytes_max: action_limits::input_cache_memory(execution),
+        // Most of the lease from the last lookup is still left then.
+        lookup_valid_for: (config.store.lease / 4).max(INPUT_CACHE_TRUST_MIN),
+        lease: config.store.lease,
+        unused_max: config.store.unused_max,
+    }
+}
+
 pub(crate) fn executions_config(
     config: &NodeSettings,
     store: &StoreContext,
@@ -133,6 +146,10 @@ pub(crate) fn executions_config(
         forwards: config.cluster.listen.is_some() && config.cluster.offload,
         queue: queue_config(&config.cluster),
         size_file: SizeFile::new(store.layout.root()),
+        input_sampling: InputSamplingConfig {
+            percent: config.builds.input_sample_percent,
+            data_directory: store.layout.root().to_owned(),
+        },
         queue_max: execution.queue_max,
         operations_max: execution.operations_max,
         abandon_after: execution.abandon_after,
@@ -168,15 +185,7 @@ pub(crate) fn executions_config(
             bytes: config.sandbox.disk_bytes_max,
             files: config.sandbox.disk_files_max,
         },
-        input_cache: InputCacheConfig {
-            directory: store.layout.input_cache_directory(),
-            entries_max: execution.tree_cache_entries_max,
-            memory_bytes_max: action_limits::input_cache_memory(execution),
-            // Most of the lease from the last lookup is still left then.
-            lookup_valid_for: (config.store.lease / 4).max(INPUT_CACHE_TRUST_MIN),
-            lease: config.store.lease,
-            unused_max: config.store.unused_max,
-        },
+        input_cache: input_cache_config(config, store),
         persistent_workers: PersistentWorkersConfig {
             max: execution.persistent_workers_max,
             idle: execution.persistent_workers_idle,

@@ -16,7 +16,7 @@ use crate::{
         resource_limits::{self, ComputeResources},
         sandbox_request::SandboxRequest,
     },
-    sizes::hash_platform,
+    sizes::{hash_platform, hash_salt},
 };
 use base::{
     digest::{Digest, DigestFunction},
@@ -76,6 +76,8 @@ pub struct PreparedAction {
     pub(crate) reservation: ComputeResources,
     /// A hash of its platform properties, for the keys of its size.
     pub(crate) platform_hash: u64,
+    /// A hash of its salt; 0 without one.
+    pub(crate) salt_hash: u64,
     /// Devices that it may use.
     pub(crate) devices: RequestedDevices,
     /// Its platform properties as the client sent them, without those for persistent workers.
@@ -274,6 +276,7 @@ pub(crate) async fn prepare_action(
         resource_limits,
         reservation: admitted.as_ref().map(|admitted| admitted.declared).unwrap_or_default(),
         platform_hash,
+        salt_hash: hash_salt(&action.salt),
         devices,
         platform: Arc::new(requested),
         runs_here: admitted.is_some(),
@@ -567,6 +570,7 @@ mod tests {
                 resource_limits: sandbox::CgroupLimits::default(),
                 reservation: ComputeResources::default(),
                 platform_hash: 0,
+                salt_hash: 0,
                 devices: RequestedDevices::default(),
                 platform: Arc::default(),
                 runs_here: true,

@@ -5,7 +5,7 @@ use crate::{
     ExecError,
     inputs::{
         blob_pins::BlobPins, directories::open_directory, input_cache::CachedTree,
-        tree_writer::INPUT_TIMES,
+        tree_writer::INPUT_TIMES, unused::Sample,
     },
 };
 use rustix::{
@@ -26,6 +26,8 @@ pub(crate) struct ExecRoot {
     /// Where the action's own files lie on the disk.
     pub(crate) own_files: PathBuf,
     pub(crate) overlay: Option<InputOverlay>,
+    /// Set if the run is sampled for unused inputs.
+    pub(crate) sample: Option<Sample>,
 }
 
 /// An overlay. It is unmounted once this is dropped and the sandbox has let it go.
@@ -52,7 +54,12 @@ impl ExecRoot {
     /// # Errors
     /// As open(2).
     pub(crate) fn open(path: PathBuf) -> Result<Self, ExecError> {
-        Ok(Self { directory: open_directory(CWD, &path)?, own_files: path, overlay: None })
+        Ok(Self {
+            directory: open_directory(CWD, &path)?,
+            own_files: path,
+            overlay: None,
+            sample: None,
+        })
     }
 
     /// An overlay that was mounted for the directory `path`.
@@ -69,7 +76,7 @@ impl ExecRoot {
         rustix::fs::futimens(&changes, &INPUT_TIMES)?;
         let directory = open_directory(&mount, sandbox::OVERLAY_ROOT)?;
         let overlay = Some(InputOverlay { mount, changes, inputs: Some(inputs) });
-        Ok(Self { directory, own_files, overlay })
+        Ok(Self { directory, own_files, overlay, sample: None })
     }
 
     /// Lets the input cache move or evict the inputs. They must not be read afterwards.

@@ -16,3 +16,4 @@ pub(crate) mod stage;
 pub(crate) mod tree;
 pub(crate) mod tree_reader;
 pub(crate) mod tree_writer;
+pub(crate) mod unused;

@@ -4,6 +4,7 @@
 //! 2. Copy a small root into a plain directory: an overlay would cost more.
 //! 3. For any other root, let the input cache plan which cached directories it can use.
 //! 4. Write the rest into the action's diff layer, and mount the overlay.
+//! 5. If the run is sampled, watch which inputs it opens.
 
 use crate::{
     ExecError,
@@ -72,7 +73,12 @@ impl InputStager<'_> {
                 let all = fetch_files(&tree, &action.blobs)?;
                 Err(ExecError::MissingBlobs(if all.is_empty() { first } else { all }))
             }
-            other => other,
+            Err(error) => Err(error),
+            Ok(mut root) => {
+                let (sampler, directory) = (context.input_sampler.as_ref(), root.directory.as_fd());
+                root.sample = sampler.and_then(|sampler| sampler.start(action, &tree, directory));
+                Ok(root)
+            }
         }
     }
 

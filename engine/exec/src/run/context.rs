@@ -11,6 +11,7 @@ use crate::{
         directory_remover::DirectoryRemover,
         exec_root::ExecRoot,
         input_cache::InputCache,
+        unused::InputSampler,
     },
     run::{
         cpu_pool::{ActionCpus, CpuPool},
@@ -133,6 +134,8 @@ pub(crate) struct WorkerContext {
     /// `None` where there are no overlays.
     pub(crate) input_cache: Option<Arc<InputCache>>,
     pub(crate) input_counters: Arc<InputCounters>,
+    /// `None` where no runs are sampled for unused inputs.
+    pub(crate) input_sampler: Option<InputSampler>,
     pub(crate) oom_kills: Arc<MachineOomKills>,
     pub(crate) disk_watch: Arc<DiskWatch>,
     pub(crate) cpus: CpuPool,

@@ -112,9 +112,22 @@ impl ActionRun<'_> {
         output.end(is_whole);
         let is_alone = ended.is_ok() && !action.network;
         let stored = self.store_outputs(&root, output, ended);
+        self.record_sample(&mut root, stored.is_ok());
         root.release_inputs();
         (slot.previous_action.root, slot.previous_action.is_alone) = (Some(root), is_alone);
         stored
+    }
+
+    /// Records which inputs a sampled run has used. That includes those that became outputs.
+    fn record_sample(&self, root: &mut ExecRoot, has_result: bool) {
+        let Some((sampler, sample)) = self.context.input_sampler.as_ref().zip(root.sample.take())
+        else {
+            return;
+        };
+        let times = self.times.execution_start.zip(self.times.execution_completed);
+        let run_time = times.map(|(start, end)| end.duration_since(start).unwrap_or_default());
+        let has_succeeded = has_result && self.result.exit_code == 0;
+        sampler.finish(&self.attempt().action, sample, run_time.filter(|_| has_succeeded));
     }
 
     /// Fails if the inputs can't be staged. Otherwise returns them, and how the command ended.

@@ -47,8 +47,13 @@ pub(crate) fn hash_platform(platform: &Platform) -> u64 {
     hash_parts(properties.flat_map(|one| [one.name.as_bytes(), one.value.as_bytes()]))
 }
 
-/// Never 0.
-fn hash_parts<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u64 {
+/// A hash of an action's salt; 0 without one.
+pub(crate) fn hash_salt(salt: &[u8]) -> u64 {
+    if salt.is_empty() { 0 } else { hash_parts([salt]) }
+}
+
+/// A hash that is the same in every process, and never 0.
+pub(crate) fn hash_parts<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u64 {
     let mut joined = Vec::with_capacity(128);
     for part in parts {
         joined.extend_from_slice(&(part.len() as u64).to_le_bytes());

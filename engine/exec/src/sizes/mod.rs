@@ -14,7 +14,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use keys::hash_platform;
+pub(crate) use keys::{hash_parts, hash_platform, hash_salt};
 pub use {file::SizeFile, keys::SizeKeys, table::SizeTable};
 
 use std::time::Duration;

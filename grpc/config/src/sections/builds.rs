@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::sections::{DAY, SECOND, SettingResult, check_periods};
+use crate::sections::{DAY, SECOND, SettingResult, check_counts, check_periods};
 
 /// The retention of build events.
 #[derive(Debug, Clone, Deserialize)]
@@ -14,10 +14,13 @@ pub struct BuildSettings {
     pub retention: Duration,
     /// Disk space for build events; 0 = a share of the store's.
     pub bytes_max: u64,
+    /// Percentage of targets that are watched for unused inputs.
+    pub input_sample_percent: u64,
 }
 
 impl BuildSettings {
     pub fn validate(&self) -> SettingResult<()> {
+        check_counts(&[("input_sample_percent", self.input_sample_percent, 0..=100)])?;
         check_periods(&[("retention", self.retention, SECOND..=DAY.saturating_mul(3650))])
     }
 

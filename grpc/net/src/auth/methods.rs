@@ -85,6 +85,7 @@ pub const GRPC_SERVICES: &[&str] = &[
     "ringforge.v1.NodeCache",
     "ringforge.v1.Queue",
     "ringforge.v1.Results",
+    "ringforge.v1.UnusedInputs",
 ];
 
 /// The methods by path. Those that are called most often come first.
@@ -175,6 +176,9 @@ pub const METHODS: &[(&str, RequiredPermission)] = {
         ("/ringforge.v1.Builds/FindActions", ReadOrAdmin),
         ("/ringforge.v1.Builds/ExplainBuild", ReadOrAdmin),
         ("/ringforge.v1.Cluster/Decommission", InAnyInstance(Admin)),
+        ("/ringforge.v1.UnusedInputs/GetInputSamples", ReadOrAdmin),
+        ("/ringforge.v1.UnusedInputs/GetUnusedInputs", ReadOrAdmin),
+        ("/ringforge.v1.UnusedInputs/ListSampledTargets", ReadOrAdmin),
         ("/ringforge.v1.Cluster/View", InAnyInstance(Admin)),
         ("/ringforge.v1.Cluster/Check", InAnyInstance(Admin)),
         ("/ringforge.v1.Cluster/Drain", InAnyInstance(Admin)),

@@ -23,6 +23,7 @@ pub(crate) mod queue;
 pub(crate) mod request_limits;
 pub(crate) mod results;
 pub mod router;
+pub mod unused_inputs;
 pub mod viewer;
 mod whole_calls;
 

@@ -22,6 +22,7 @@ use crate::{
         pipeline::{self, CallRequest, Route},
         queue::QueueService,
         results::ResultsService,
+        unused_inputs::UnusedInputsService,
         whole_calls::CommonBlocks,
     },
 };
@@ -56,6 +57,7 @@ use proto::{
         builds_server::BuildsServer, cluster_server::ClusterServer,
         invocations_server::InvocationsServer, node_cache_server::NodeCacheServer,
         queue_server::QueueServer, results_server::ResultsServer,
+        unused_inputs_server::UnusedInputsServer,
     },
     reapi::{
         action_cache_server::ActionCacheServer,
@@ -116,6 +118,7 @@ fn tonic_routes(
         .add_service(invocations.max_decoding_message_size(ANY_SIZE))
         .add_service(cluster)
         .add_service(results)
+        .add_service(UnusedInputsServer::new(UnusedInputsService { context: context.clone() }))
         .add_service(queue.max_decoding_message_size(ANY_SIZE))
         .add_service(node_cache.max_decoding_message_size(ANY_SIZE))
         .add_service(health)

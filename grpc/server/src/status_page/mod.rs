@@ -35,6 +35,7 @@ mod session;
 mod snapshot;
 mod templates;
 mod terminal;
+mod unused_inputs;
 
 pub use crate::status_page::{
     client_access::ClientAccess, page::message_json, terminal::plain_text,

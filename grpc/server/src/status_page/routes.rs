@@ -3,6 +3,7 @@
 use crate::status_page::{
     StatusPages, action, builds, directory, download, explain, json, overview,
     page::{Page, PageRequest, PageResult},
+    unused_inputs,
 };
 use config::text::decode_percent;
 use futures_util::future::LocalBoxFuture;
@@ -48,6 +49,7 @@ const ROUTES: &[Route] = &[
     route!("/status.css", Anyone, style),
     route!("/status.js", Anyone, script),
     route!("/tree/**", Readers, directory::tree_page),
+    route!("/unused-inputs", Readers, unused_inputs::page),
 ];
 
 /// The route for a path, and the decoded segments that its wildcards match.

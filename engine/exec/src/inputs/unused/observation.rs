@@ -1,0 +1,83 @@
+//! Reduces the inputs of one run to hashes. They are stored and compared between nodes, so they
+//! must not depend on the process that computes them.
+
+use crate::{
+    inputs::unused::watch::{InputKind, WatchedInput},
+    sizes::hash_parts,
+};
+use proto::node::UnusedInput;
+use std::collections::HashSet;
+
+/// Bazel adds these inputs by itself, so no change to a target removes them.
+const IMPLICIT_DIRECTORIES: [&str; 2] = ["/bazel_tools/", "local_config_cc/"];
+const IMPLICIT_SUFFIXES: [&str; 5] =
+    [".cppmap", ".repo_mapping", "/_repo_mapping", ".runfiles/MANIFEST", ".runfiles_manifest"];
+
+/// What one run did with its inputs.
+#[derive(Default)]
+pub(super) struct Observation {
+    /// Hashes of paths.
+    pub(super) opened: Vec<u32>,
+    pub(super) unopened: Vec<(InputVersion, UnusedInput)>,
+    /// A sum over all inputs, so that the part of any of them can be subtracted.
+    pub(super) fingerprint: u64,
+}
+
+/// An input with a certain content: the hashes of its path and of that content.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct InputVersion(pub(super) u64);
+
+impl InputVersion {
+    fn new(path: &str, content: [&[u8]; 2]) -> Self {
+        Self(u64::from(hash_path(path)) << 32 | hash_parts(content) >> 32)
+    }
+
+    pub(super) const fn path_hash(self) -> u32 {
+        (self.0 >> 32) as u32
+    }
+
+    /// What it adds to a fingerprint.
+    pub(super) fn summand(self) -> u64 {
+        hash_parts([&self.0.to_le_bytes()[..]])
+    }
+}
+
+pub(super) fn hash_path(path: &str) -> u32 {
+    (hash_parts([path.as_bytes()]) >> 32) as u32
+}
+
+impl Observation {
+    pub(super) fn of(inputs: &[WatchedInput]) -> Self {
+        let used = inputs.iter().filter_map(|input| match &input.kind {
+            InputKind::File { file, is_used: true } => Some(file.digest),
+            _ => None,
+        });
+        let used_contents: HashSet<_> = used.collect();
+        let mut observation = Self::default();
+        for WatchedInput { path, kind } in inputs {
+            let content: [&[u8]; 2] = match kind {
+                InputKind::File { file, .. } if file.is_executable => [b"x", file.digest.hash()],
+                InputKind::File { file, .. } => [b"f", file.digest.hash()],
+                InputKind::Symlink(target) => [b"l", target.as_bytes()],
+                InputKind::EmptyDirectory => [b"d", b""],
+            };
+            let version = InputVersion::new(path, content);
+            observation.fingerprint = observation.fingerprint.wrapping_add(version.summand());
+            let InputKind::File { file, is_used } = kind else { continue };
+            // Bazel stages a program and its script again among the program's runfiles.
+            if *is_used || used_contents.contains(&file.digest) && path.contains(".runfiles/") {
+                observation.opened.push(version.path_hash());
+            } else if !is_implicit(path) {
+                let size_bytes = file.digest.size();
+                let input = UnusedInput { path: path.clone(), size_bytes, reruns: 0 };
+                observation.unopened.push((version, input));
+            }
+        }
+        observation
+    }
+}
+
+fn is_implicit(path: &str) -> bool {
+    IMPLICIT_DIRECTORIES.iter().any(|directory| path.contains(directory))
+        || IMPLICIT_SUFFIXES.iter().any(|suffix| path.ends_with(suffix))
+}
