@@ -3,6 +3,8 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on ends there")]
 
 mod browser;
+mod build_events;
+mod build_pages;
 mod cancelled_actions;
 mod drain;
 mod exposition;

@@ -16,7 +16,7 @@ use std::{
 };
 use tonic::Request;
 
-const HOSTILE: &str = "<script>alert(1)</script>\"'><img src=x onerror=alert(2)>";
+pub(crate) const HOSTILE: &str = "<script>alert(1)</script>\"'><img src=x onerror=alert(2)>";
 
 /// Executes a job with the request metadata of a build tool.
 async fn execute(client: &Client, job: &Job, instance: &str, target: &str) {
@@ -77,10 +77,11 @@ async fn pages_show_actions_and_escape_what_clients_send() {
     let action = fixture.get(&path("action", &hostile.digest(), "in<st>ance"));
     let inputs = fixture.get(&path("directory", &hostile.inputs.digest(), "in<st>ance"));
     let overview = fixture.get("/");
-    let build = fixture.get("/build/build%2D1");
+    let build = |instance| fixture.get(&format!("/build/build%2D1?instance={instance}"));
     for (response, texts) in [
-        (&build, &["By target", "alert(1)", "exit 7", "//app:broken", "Slowest actions"][..]),
-        (&fixture.get("/builds"), &["href=\"/build/build-1\""]),
+        (&build(""), &["By target", "exit 7", "//app:broken", "Slowest actions"][..]),
+        (&build("in%3Cst%3Eance"), &["By target", "alert(1)"]),
+        (&fixture.get("/builds"), &["href=\"/build/build-1?instance=in%3Cst%3Eance\""]),
         (
             &overview,
             &["exit 7", "//app:broken", "Genrule", "Cores", "Settings", "in&lt;st&gt;", ">tonic/"],

@@ -112,7 +112,11 @@ impl ClientAccess {
             (self.login == Login::Password, "Replace NAME and PASSWORD with yours."),
         ];
         let role = if executes { "executor" } else { "cache" };
+        // Bazel does not send `--remote_header` with its build events.
+        let header = "\nbuild --bes_header=authorization=\"Bearer TOKEN\"";
+        let header = needed(&[(self.login == Login::Token, header)]);
         json!({
+            "event_lines": format!("build --bes_backend={}{header}", self.url()),
             "lines": format!("build --remote_{role}={}{}", self.url(), needed(&lines)),
             "notes": needed(&notes).trim_end(),
         })

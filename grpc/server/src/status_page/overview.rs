@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// The latest builds are here, all others on a page of their own.
-const BUILDS_LISTED_MAX: u32 = 8;
+const BUILDS_LISTED_MAX: usize = 8;
 const CLIENTS_LISTED_MAX: usize = 12;
 
 pub(super) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResult {
@@ -28,7 +28,8 @@ pub(super) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
     if !request.viewer().sees_all {
         return Ok(Page::Redirect("/builds".to_owned()));
     }
-    let builds = builds::latest(pages, request, BUILDS_LISTED_MAX).await?;
+    let builds =
+        builds::list::latest(pages, request, Default::default(), BUILDS_LISTED_MAX).await?;
     let snapshot = pages.take_snapshot().await;
     let view = json!({
         "node": &*pages.context.node_id,

@@ -2,14 +2,16 @@
 
 use crate::{http::json::descriptor, services::viewer::Viewer, status_page::templates::Template};
 use base::digest::{Digest, DigestFunction};
-use cache::BlobStream;
+use bytes::Bytes;
 use config::text::query_value;
+use futures_util::stream::BoxStream;
 use http::StatusCode;
 use net::auth::{AccessDenied, Caller, Permission};
 use prost::Name;
 use prost_reflect::{DynamicMessage, SerializeOptions};
 use serde::Serialize;
 use serde_json::Value;
+use std::str::FromStr;
 use tonic::{Code, Status};
 
 pub(super) struct PageRequest {
@@ -37,7 +39,7 @@ pub(super) enum Page {
     Download {
         name: String,
         size: Option<u64>,
-        content: BlobStream,
+        content: FileContent,
     },
 }
 
@@ -46,6 +48,8 @@ pub(super) struct PageError {
     pub status: StatusCode,
     pub message: String,
 }
+
+pub(super) type FileContent = BoxStream<'static, Result<Bytes, Status>>;
 
 pub(super) type PageResult = Result<Page, PageError>;
 
@@ -60,10 +64,18 @@ impl PageRequest {
         query_value(&self.query, name).unwrap_or_default()
     }
 
-    /// The argument as a digest: HASH/SIZE or blake3/HASH/SIZE.
+    /// A numeric parameter of the query; `None` if it is absent or empty.
+    pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, PageError> {
+        let invalid =
+            |_| PageError::bad_request(format!("The parameter {name} is not a valid number."));
+        let text = Some(self.parameter(name)).filter(|text| !text.is_empty());
+        text.map(|text| text.parse().map_err(invalid)).transpose()
+    }
+
+    /// The last argument as a digest: HASH/SIZE or blake3/HASH/SIZE.
     pub(super) fn digest(&self) -> Result<Digest, PageError> {
         let invalid = || PageError::bad_request("The URL must end in a digest: HASH/SIZE.");
-        parse_digest(self.argument()).ok_or_else(invalid)
+        self.arguments.last().and_then(|text| parse_digest(text)).ok_or_else(invalid)
     }
 
     /// The parameter `instance`, if the caller may read that instance.

@@ -32,7 +32,10 @@ pub(super) fn refusals_view(requests: &RequestMetrics) -> Value {
     let mut refused = requests.grpc.refused();
     refused.append(&mut requests.http.refused());
     refused.sort_by_key(|row| std::cmp::Reverse(row.count));
-    let row = |RefusedRequests { request, status, count }: &RefusedRequests| json!({"request": request, "status": status, "count": count, "reason": reason(status)});
+    let row = |refusal: &RefusedRequests| {
+        let RefusedRequests { request, status, count } = refusal;
+        json!({"request": request, "status": status, "count": count, "reason": reason(status)})
+    };
     json!({
         "count": refused.iter().map(|row| row.count).sum::<u64>(),
         "kinds": refused.iter().take(LISTED_MAX).map(row).collect::<Vec<_>>(),

@@ -1,13 +1,12 @@
 //! Turns pages into HTTP responses: HTML or JSON, with the headers that keep client text inert.
 
 use crate::status_page::{
-    page::{Page, PageError, PageResult},
+    page::{FileContent, Page, PageError, PageResult},
     templates::{self, Template, template, url_encode},
 };
 use bytes::Bytes;
-use cache::{BlobError, BlobStream};
 use config::text::escape_controls;
-use futures_util::TryStreamExt;
+use futures_util::{TryStreamExt, stream};
 use http::{
     HeaderName, HeaderValue, Response, StatusCode,
     header::{
@@ -19,6 +18,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use serde::Serialize;
 use serde_json::{Value, json};
+use tonic::Status;
 
 pub(super) const TEXT_TYPE: &str = "text/plain; charset=utf-8";
 const HTML_TYPE: &str = "text/html; charset=utf-8";
@@ -30,13 +30,16 @@ const CONTENT_SECURITY: &str = concat!(
     "img-src data:; base-uri 'none'; form-action 'self'; frame-ancestors 'none'"
 );
 const FILE_NAME_CHARS_MAX: usize = 200;
+/// Each frame renews the deadline of its connection, so small ones let slow clients finish.
+const FRAME_BYTES_MAX: usize = 64 << 10;
 
-pub(super) type Reply = Response<UnsyncBoxBody<Bytes, BlobError>>;
+pub(super) type Reply = Response<UnsyncBoxBody<Bytes, Status>>;
 
 /// What the layout shows around each page. Templates have it as `site`.
 #[derive(Default, Serialize)]
 pub(super) struct Site {
-    pub node: String,
+    /// The scheme and host of the request.
+    pub origin: String,
     /// The path and query of the request.
     pub here: String,
     pub has_login: bool,
@@ -108,9 +111,15 @@ pub(super) fn redirect(path: &str) -> Reply {
     reply
 }
 
-fn download(path: &str, size: Option<u64>, content: BlobStream) -> Reply {
+fn download(path: &str, size: Option<u64>, content: FileContent) -> Reply {
     let mut reply = make_reply(StatusCode::OK, "application/octet-stream", Bytes::new());
-    *reply.body_mut() = StreamBody::new(content.map_ok(Frame::data)).boxed_unsync();
+    let frames = content.map_ok(|mut data| {
+        stream::iter(std::iter::from_fn(move || {
+            let piece = data.split_to(data.len().min(FRAME_BYTES_MAX));
+            (!piece.is_empty()).then(|| Ok(Frame::data(piece)))
+        }))
+    });
+    *reply.body_mut() = StreamBody::new(frames.try_flatten()).boxed_unsync();
     let name = path.rsplit('/').next().unwrap_or(path).chars().take(FILE_NAME_CHARS_MAX);
     let name = url_encode(&name.collect::<String>());
     set_header(&mut reply, CONTENT_DISPOSITION, &format!("attachment; filename*=UTF-8''{name}"));

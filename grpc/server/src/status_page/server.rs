@@ -73,9 +73,10 @@ const REQUEST_BYTES_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;
 /// For the TLS handshake, and again for the headers of a request.
 const HEADER_WAIT: Duration = Duration::from_secs(5);
-/// For a whole request and its reply, without the time of a profile; and again for each piece of a
-/// download. Each connection serves one request.
+/// For a request, and again for each piece of its reply. Each connection serves one request.
 const CONNECTION_WAIT: Duration = Duration::from_secs(15);
+/// For building a page, which may have to wait for other nodes.
+const PAGE_WAIT: Duration = Duration::from_secs(60);
 /// How long it may take to find the names of a profile's functions.
 const PROFILE_WAIT: Duration = Duration::from_secs(60);
 /// After a failed accept(2), for example because the process has no free descriptors.
@@ -298,7 +299,7 @@ async fn serve_client<S>(
         match timeout_at(deadline, &mut connection).await {
             Ok(Ok(())) => return,
             Ok(Err(error)) => return tracing::debug!(%error, "a metrics connection ended"),
-            // A profile or a download is in progress.
+            // The request has made progress since.
             Err(_) if *client.deadline.borrow() > deadline => {}
             Err(_) => return tracing::debug!("a metrics connection timed out"),
         }
@@ -353,8 +354,10 @@ impl StatusServer {
     /// The surroundings of a page for a caller that is not known yet.
     fn site(&self, head: &Parts) -> Site {
         let format = query_value(head.uri.query().unwrap_or_default(), "format");
+        let scheme = if head.extensions.get::<OverTls>().is_some() { "https" } else { "http" };
+        let host = head.headers.get(HOST).and_then(|host| host.to_str().ok());
         Site {
-            node: self.status_pages.context.node_id.to_string(),
+            origin: format!("{scheme}://{}", host.unwrap_or("HOST")),
             here: head.uri.path_and_query().map(ToString::to_string).unwrap_or_default(),
             has_login: self.login.is_some(),
             wants_json: format.as_deref() == Some("json") || is_named(&head.headers, ACCEPT),
@@ -382,7 +385,11 @@ impl StatusServer {
         };
         let Some((route, arguments)) = route else { return self.take_profile(query, client).await };
         let request = PageRequest { caller, arguments, query: query.to_owned() };
-        let _page_permit = self.pages_in_progress.acquire().await;
+        client.deadline.send_replace(Instant::now() + PAGE_WAIT);
+        let _page_permit = match audience {
+            Audience::Anyone => None,
+            _ => self.pages_in_progress.acquire().await.ok(),
+        };
         match (route.page)(&self.status_pages, &request).await {
             Err(error) => refuse(site, head, error).await,
             page => site.reply(page).await,

@@ -56,6 +56,8 @@ const SHARED: &[Template] = &[
     template!("parts.html"),
     template!("action_parts.html"),
     template!("build_parts.html"),
+    template!("event_parts.html"),
+    template!("timeline.html"),
 ];
 
 static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(|| {
