@@ -731,6 +731,9 @@ config:
     bytes_max: 0
     # Percentage of a build's targets whose actions are watched for unused inputs; 0 = disabled.
     input_sample_percent: 0
+    # Percentage of this node's executions that it runs again on an idle slot, to find
+    # non-reproducible actions.
+    rerun_percent: 0
 
   # OpenTelemetry traces of requests and actions. See docs/traces.md.
   traces:

@@ -14,6 +14,7 @@ mod outputs;
 mod passwords;
 mod permissions;
 mod persistent_workers;
+mod provenance;
 mod tokens;
 
 use caller::Caller;

@@ -115,6 +115,12 @@ const METHODS: &[(&str, Requirement)] = &[
     ("/ringforge.v1.UnusedInputs/GetInputSamples", ReadOrAdmin),
     ("/ringforge.v1.UnusedInputs/GetUnusedInputs", ReadOrAdmin),
     ("/ringforge.v1.UnusedInputs/ListSampledTargets", ReadOrAdmin),
+    ("/ringforge.v1.Results/FindConsumers", NodesOnly),
+    ("/ringforge.v1.Results/ListFlakyTests", ReadOrAdmin),
+    ("/ringforge.v1.Results/ListNonReproducible", ReadOrAdmin),
+    ("/ringforge.v1.Results/ListRuns", NodesOnly),
+    ("/ringforge.v1.Results/ListStoredResults", NodesOnly),
+    ("/ringforge.v1.Results/Recall", InInstance("admin")),
 ];
 
 /// A message with this text in its first field, which is the instance or the name in all messages
@@ -139,6 +145,7 @@ fn message(path: &str, instance: &str) -> Bytes {
             request.encode_to_vec().into()
         }
         _ if path.starts_with("/ringforge.v1.Invocations/") => Bytes::new(),
+        "ListRuns" | "ListStoredResults" => Bytes::new(),
         // list_services
         "ServerReflectionInfo" => Bytes::from_static(&[0x3a, 0]),
         _ => first_field(instance),

@@ -5,6 +5,7 @@
 
 mod builds;
 mod downloads;
+mod findings;
 mod migration;
 mod restarts;
 mod runs;

@@ -4,10 +4,8 @@ use crate::{
     can_run, execute_on,
     runs::{lock, shared_bazel},
 };
-use ringforge_tests::{Node, image};
-use std::{
-    fmt::Write as _, fs, io::Write as _, net::TcpListener, os::unix::fs::PermissionsExt, thread,
-};
+use ringforge_tests::{Node, answers::Answers, image};
+use std::{fmt::Write as _, fs, os::unix::fs::PermissionsExt};
 use tempfile::TempDir;
 
 /// What the image needs to run a test of Bazel.
@@ -16,13 +14,9 @@ const TEST_PROGRAMS: [&str; 21] = [
     "mkdir", "mktemp", "rm", "sed", "sh", "sleep", "tee", "touch", "tr",
 ];
 
-/// Names, further attributes, and scripts. PORT is where the flaky test learns its exit code.
+/// Names, further attributes, and scripts. ASK is how the flaky test learns its exit code.
 const TESTS: [(&str, &str, &str); 4] = [
-    (
-        "flaky",
-        "flaky = True,",
-        "exec 3<> /dev/tcp/127.0.0.1/PORT; read -r answer <&3; exit $answer",
-    ),
+    ("flaky", "flaky = True,", "ASK; exit $answer"),
     ("endless", "timeout = \"short\",", "trap '' TERM; sleep 1000"),
     (
         "imaged",
@@ -31,19 +25,6 @@ const TESTS: [(&str, &str, &str); 4] = [
     ),
     ("plain", "", "test ! -e /etc/image"),
 ];
-
-/// The first test that connects fails, all others succeed.
-fn serve_exit_codes() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port().to_string();
-    thread::spawn(move || {
-        for (attempt, connection) in listener.incoming().enumerate() {
-            let failure = u8::from(attempt == 0);
-            let _ = writeln!(connection.unwrap(), "{failure}");
-        }
-    });
-    port
-}
 
 #[test]
 fn bazel_reports_tests_that_are_flaky_hang_or_have_an_image() {
@@ -54,7 +35,7 @@ fn bazel_reports_tests_that_are_flaky_hang_or_have_an_image() {
     let root = directory.path().join("image");
     image::create_with_programs(&root, &TEST_PROGRAMS);
     fs::write(root.join("etc/image"), "").unwrap();
-    let port = serve_exit_codes();
+    let exit_codes = Answers::start(&["1", "0"]);
     let shared = shared_bazel();
     let bazel = lock(&shared);
     let package = bazel.workspace().join("rough");
@@ -62,7 +43,8 @@ fn bazel_reports_tests_that_are_flaky_hang_or_have_an_image() {
     let mut rules = String::new();
     for (name, more, script) in TESTS {
         let path = package.join(format!("{name}.sh"));
-        fs::write(&path, format!("#!/bin/bash\n{}\n", script.replace("PORT", &port))).unwrap();
+        fs::write(&path, format!("#!/bin/bash\n{}\n", script.replace("ASK", &exit_codes.script)))
+            .unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
         writeln!(rules, "sh_test(name = {name:?}, srcs = [\"{name}.sh\"], {more})").unwrap();
     }

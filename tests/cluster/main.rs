@@ -8,6 +8,7 @@ mod cache_faults;
 mod data_paths;
 mod deletion;
 mod discovery;
+mod findings;
 mod forwarding;
 mod history;
 mod mixed_nodes;

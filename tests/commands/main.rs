@@ -10,6 +10,7 @@ mod control_characters;
 mod delete;
 mod digest_function;
 mod explain;
+mod findings;
 mod root_causes;
 mod run;
 mod store;

@@ -8,6 +8,7 @@ mod build_pages;
 mod cancelled_actions;
 mod drain;
 mod exposition;
+mod findings;
 mod http_requests;
 mod input_cache;
 mod login;

@@ -253,6 +253,69 @@ impl Client {
     }
 }
 
+impl Client {
+    /// Uploads a result, as a build with this metadata does.
+    pub async fn put_result(&self, action: &Digest, result: ActionResult, from: &RequestMetadata) {
+        let mut request = Request::new(proto::reapi::UpdateActionResultRequest {
+            action_digest: Some(action.clone()),
+            action_result: Some(result),
+            ..Default::default()
+        });
+        add_request_metadata(&mut request, from);
+        self.action_cache.clone().update_action_result(request).await.expect("it is stored");
+    }
+
+    /// Looks up a result, as a build with this metadata does.
+    pub async fn get_result(
+        &self,
+        action: &Digest,
+        from: &RequestMetadata,
+    ) -> Option<ActionResult> {
+        let mut request = Request::new(proto::reapi::GetActionResultRequest {
+            action_digest: Some(action.clone()),
+            ..Default::default()
+        });
+        add_request_metadata(&mut request, from);
+        match self.action_cache.clone().get_action_result(request).await {
+            Err(status) if status.code() == tonic::Code::NotFound => None,
+            found => Some(found.expect("a hit or a miss").into_inner()),
+        }
+    }
+
+    /// Uploads and executes a job, as a build with this metadata does, without a cache lookup.
+    pub async fn run_again(&self, job: &Job, from: &RequestMetadata) -> ExecuteResponse {
+        self.put(job.blobs()).await;
+        let mut request = Request::new(ExecuteRequest { skip_cache_lookup: true, ..job.request() });
+        add_request_metadata(&mut request, from);
+        let stream = self.execution.clone().execute(request).await.expect("the job is accepted");
+        let stream = ExecutionStream::new(stream.into_inner()).await.expect("an operation");
+        stream.finish().await.expect("the stream goes on until the end")
+    }
+}
+
+/// The metadata of a request for a target of a build.
+#[must_use]
+pub fn build_metadata(build: &str, target: &str, mnemonic: &str) -> RequestMetadata {
+    RequestMetadata {
+        tool_invocation_id: build.to_owned(),
+        target_id: target.to_owned(),
+        action_mnemonic: mnemonic.to_owned(),
+        action_id: "an action".to_owned(),
+        ..RequestMetadata::default()
+    }
+}
+
+/// A result with these paths and contents of files.
+#[must_use]
+pub fn result_with_files(files: &[(&str, &str)]) -> ActionResult {
+    let file = |&(path, content): &(&str, &str)| proto::reapi::OutputFile {
+        path: path.to_owned(),
+        digest: Some(digest(content.as_bytes())),
+        ..Default::default()
+    };
+    ActionResult { output_files: files.iter().map(file).collect(), ..ActionResult::default() }
+}
+
 /// The stream of an Execute or a WaitExecution, which checks that the operations follow REAPI.
 pub struct ExecutionStream {
     stream: Streaming<Operation>,

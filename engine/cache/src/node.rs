@@ -2,7 +2,7 @@
 
 use crate::{
     Access, Backlog, BacklogWriter, Cas, Tier, TierConfig, TierHandle, UpstreamConfig,
-    action_cache::TreeLimits,
+    action_cache::{ResultEvents, TreeLimits},
     backlog::CasBacklogSource,
     cas::KnownSizes,
     chunks,
@@ -37,6 +37,7 @@ pub(crate) struct Tiers {
     pub(crate) replicas: Option<Arc<dyn Replicas>>,
     pub(crate) upstream: Option<Upstream>,
     pub(crate) known_sizes: Arc<KnownSizes>,
+    pub(crate) events: Arc<ResultEvents>,
     pub(crate) quotas: Quotas,
     pub(crate) tree_limits: TreeLimits,
     pub(crate) blob_bytes_max: u64,
@@ -60,6 +61,7 @@ impl Cache {
             replicas: None,
             upstream: None,
             known_sizes: Arc::default(),
+            events: Arc::default(),
             quotas,
             tree_limits: limits.into(),
             blob_bytes_max: limits.blob_bytes_max,
@@ -135,6 +137,12 @@ impl Cache {
     #[must_use]
     pub fn upstream(&self) -> Option<(&TierHandle, &Backlog)> {
         self.tiers.upstream.as_ref().map(|upstream| (&upstream.tier, &upstream.backlog))
+    }
+
+    /// Second results and finished runs, for one reader that analyzes them.
+    #[must_use]
+    pub fn result_events(&self) -> &ResultEvents {
+        &self.tiers.events
     }
 
     /// The state of the store, for metrics.

@@ -92,7 +92,12 @@ impl Worker {
             bytes_max: limits.tree_bytes_max,
             directories_max: limits.tree_directories_max,
         };
-        let cache_write = start_cache_write(&job.attempt.action, tree_limits, &mut outcome);
+        let cache_write = start_cache_write(
+            &job.attempt.action,
+            &self.context.node_id,
+            tree_limits,
+            &mut outcome,
+        );
         drop(span);
         drop(requests.send_blocking(SchedulerRequest::AttemptFinished { attempt, outcome }));
         if let Some(cache_write) = cache_write {

@@ -334,7 +334,7 @@ impl CoreLoop {
                 answer(reply, shard.get_action_result(&key).await);
             }
             Request::PutActionResult { key, bytes, merge: None, reply } => {
-                answer(reply, shard.put_action_result(&key, &bytes).await);
+                answer(reply, shard.put_action_result(&key, &bytes).await.map(|()| None));
             }
             Request::PutActionResult { key, bytes, merge: Some(merge), reply } => {
                 answer(reply, shard.merge_action_result(&key, bytes, merge).await);

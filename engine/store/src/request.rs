@@ -155,7 +155,8 @@ pub(crate) enum Request {
         bytes: Bytes,
         /// `None` replaces an earlier result.
         merge: Option<MergeResults>,
-        reply: Reply<Result<()>>,
+        /// With `merge`, the result that was stored before.
+        reply: Reply<Result<Option<Bytes>>>,
     },
     /// Reads a result, which does not count as a use.
     PeekActionResult {

@@ -35,11 +35,11 @@ impl Store {
     pub async fn put_action_result(&self, key: [u8; HASH_BYTES], bytes: Bytes) -> Result<()> {
         let (owner, key) = (self.owner_of_hash(&key), Box::new(key));
         let request = |reply| Request::PutActionResult { key, bytes, merge: None, reply };
-        self.send_request(owner, request).await?
+        self.send_request(owner, request).await?.map(drop)
     }
 
     /// Stores an action result under this key. If there is one already, `merge` says what is
-    /// stored.
+    /// stored. Returns the result that was stored before.
     ///
     /// # Errors
     /// As [`Self::put_action_result`].
@@ -48,7 +48,7 @@ impl Store {
         key: [u8; HASH_BYTES],
         bytes: Bytes,
         merge: MergeResults,
-    ) -> Result<()> {
+    ) -> Result<Option<Bytes>> {
         let (owner, key, merge) = (self.owner_of_hash(&key), Box::new(key), Some(merge));
         let request = |reply| Request::PutActionResult { key, bytes, merge, reply };
         self.send_request(owner, request).await?

@@ -4,9 +4,11 @@
 
 pub mod builds;
 pub mod core_server;
+pub mod findings;
 pub mod http;
 pub mod invocations;
 pub mod metrics;
 pub mod profile;
+mod recall;
 pub mod services;
 pub mod status_page;

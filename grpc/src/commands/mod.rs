@@ -12,9 +12,11 @@ pub(crate) mod delete;
 pub(crate) mod doctor;
 pub(crate) mod drain;
 pub(crate) mod explain;
+pub(crate) mod findings;
 pub(crate) mod node_client;
 pub(crate) mod output;
 pub(crate) mod progress;
+pub(crate) mod recall;
 pub(crate) mod run;
 pub(crate) mod store;
 pub(crate) mod token;
@@ -33,6 +35,8 @@ use crate::{
         doctor::DoctorArguments,
         drain::DrainArguments,
         explain::ExplainArguments,
+        findings::{FindingsArguments, FlakyArguments},
+        recall::RecallArguments,
         run::arguments::RunArguments,
         store::StoreArguments,
         token::TokenArguments,
@@ -91,10 +95,16 @@ pub(crate) enum Command {
     Build(BuildArguments),
     /// Show why a target was not cached, or what differs between two actions
     Explain(ExplainArguments),
+    /// List actions that produced different outputs from the same inputs
+    Nonreproducible(FindingsArguments),
+    /// List tests that both passed and failed with the same inputs
+    Flaky(FlakyArguments),
     /// Delete cached action results on a running node
     Delete(DeleteArguments),
     /// List the inputs that actions never opened, and the reruns that they caused
     UnusedInputs(UnusedInputsArguments),
+    /// Delete the results of a caller, node, image or time range, and what was built from them
+    Recall(RecallArguments),
     /// Benchmark a running node, or compare any REAPI servers
     Bench(Box<BenchArguments>),
     /// Export an action's timeline as trace events for Perfetto and Chrome
@@ -134,6 +144,9 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Decommission(arguments) => decommission::run(&arguments)?,
         Command::Delete(arguments) => delete::run(&arguments)?,
         Command::UnusedInputs(arguments) => unused_inputs::run(&arguments)?,
+        Command::Recall(arguments) => recall::run(&arguments)?,
+        Command::Nonreproducible(arguments) => findings::run_non_reproducible(&arguments)?,
+        Command::Flaky(arguments) => findings::run_flaky(&arguments)?,
         Command::Bench(arguments) => return bench::run(&arguments),
         Command::Trace(arguments) => return trace::run(arguments),
         Command::Token(arguments) => auth::make_token(&arguments.name, arguments.stdin)?,

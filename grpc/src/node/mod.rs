@@ -68,6 +68,7 @@ use net::{
 use server::{
     builds::BuildHistory,
     core_server::{CoreServerParts, core_server},
+    findings::Findings,
     http::HttpCacheConfig,
     invocations::Invocations,
     metrics::RequestMetrics,
@@ -288,6 +289,12 @@ impl PreparedNode {
         );
         let peering = cluster.as_ref().map(|cluster| cluster.peers.clone());
         let invocations = engine_config::invocations(&settings, &store_context, peering.clone());
+        let findings = Findings::open(
+            cache.clone(),
+            &store_context.layout.findings_directory(),
+            settings.builds.rerun_percent,
+            runtime.handle().clone(),
+        );
         let traces = Traces::open(&settings.traces, &settings.execution.node_id, shard_count)?;
         let (drain, draining) = watch::channel(false);
         let context = ServiceContext {
@@ -304,6 +311,7 @@ impl PreparedNode {
                 .context("creating the download client (assets)")?,
             builds: builds.clone(),
             invocations: Invocations::start(invocations).context("starting the thread `builds`")?,
+            findings: findings.clone(),
             executions: executions.clone(),
             cache_only_reason: cache_only_reason.into(),
             closing: draining.clone(),
@@ -349,6 +357,7 @@ impl PreparedNode {
         local.spawn_local(disk_watchdog::watch_disk(directory, stall_timeout, stalled.clone())?);
         Traces::start_export(traces.as_ref(), &local);
         local.spawn_local(builds.clone().run());
+        local.spawn_local(findings.clone().run(executions.clone()));
         let homes = cluster.as_ref().and_then(JoinedCluster::upstream_metrics);
         let status = StatusSources {
             context: context.clone(),
@@ -393,6 +402,7 @@ impl PreparedNode {
             cache_departure: cluster.as_ref().and_then(JoinedCluster::cache_departure),
             connections: balancer,
             cache,
+            findings,
         };
         let in_time = local.block_on(runtime, shutdown.on_signal(self.stop_signals, grace));
         local.block_on(runtime, Traces::flush(traces));

@@ -23,6 +23,7 @@ use cluster::Membership;
 use config::text::format_duration;
 use exec::{Executions, Workers};
 use net::transport::ConnectionBalancer;
+use server::findings::Findings;
 use std::{
     process::ExitCode,
     rc::Rc,
@@ -36,6 +37,8 @@ use tokio::{
 /// How long a peer may take to ask for the outputs of an action that has ended. It runs the action
 /// again if they are gone.
 const OUTPUT_READ_TIME: Duration = Duration::from_secs(1);
+/// How long the last results may be compared and the findings be saved.
+const FINDINGS_SAVE_TIME: Duration = Duration::from_secs(10);
 /// How often to check for open connections.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The exit code after a second signal.
@@ -54,6 +57,7 @@ pub(crate) struct NodeShutdown {
     pub(crate) cache_departure: Option<CacheDeparture>,
     pub(crate) connections: ConnectionBalancer,
     pub(crate) cache: Cache,
+    pub(crate) findings: Findings,
 }
 
 impl NodeShutdown {
@@ -113,6 +117,7 @@ impl NodeShutdown {
         if let Some(departure) = self.cache_departure.as_ref().filter(|_| in_time) {
             departure.finish();
         }
+        let _ = tokio::time::timeout(FINDINGS_SAVE_TIME, self.findings.save()).await;
         self.cache.close();
         in_time
     }

@@ -71,9 +71,9 @@ impl ActionCache<'_> {
         let result = encode(record, kind);
         if is_verified {
             let shared = self.cas.in_instance(VERIFIED_INSTANCE).without_upstream();
-            shared.action_cache().put(key, &result).await?;
+            shared.action_cache().put_entry(key, &result).await?;
         }
-        self.put(key, &result).await
+        self.put_entry(key, &result).await
     }
 }
 

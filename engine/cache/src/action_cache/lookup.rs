@@ -6,7 +6,7 @@
 //!    that a record which was deleted or replaced upstream stops being served.
 
 use super::stored_result::{
-    decode_stored, has_action_size, is_from_upstream, result_key, store_copy, store_from_upstream,
+    decode_stored, has_action_size, is_from_upstream, result_key, store_from_upstream,
     without_origin, written_at,
 };
 use crate::{ActionCache, backlog::BacklogItem, cluster::ResultKey, upstream::Upstream};
@@ -137,7 +137,7 @@ impl ActionCache<'_> {
     async fn get_from_replicas(self, action: Digest, key: ResultKey) -> Result<Found> {
         if let Some(replicas) = self.cas.other_nodes()
             && let Some(copy) = replicas.find_result(key).await
-            && let Err(error) = store_copy(&self.cas.store, key, copy.clone()).await
+            && let Err(error) = self.store_copy(key, copy.clone()).await
         {
             // A full store is no reason to run the action again.
             tracing::debug!(%action, %error, "a result from a replica was not stored");

@@ -15,7 +15,9 @@
 
 mod asset;
 mod delete;
+mod events;
 mod lookup;
+mod provenance;
 mod raw;
 mod referenced_blobs;
 mod stored_result;
@@ -24,7 +26,9 @@ mod write;
 pub use self::{
     asset::{AssetKind, AssetRecord},
     delete::ResultDeletion,
+    events::{FinishedRun, ResultEvents, TEST_MNEMONIC},
     lookup::CompleteResult,
+    provenance::{ResultRecord, UnusableRecord},
     raw::RawEntry,
     referenced_blobs::{TreeLimits, UnusableResult, directly_referenced_blobs},
     stored_result::{
@@ -33,7 +37,7 @@ pub use self::{
 };
 pub(crate) use self::{
     referenced_blobs::add_tree,
-    stored_result::{store_copy, stored_function, stored_origin},
+    stored_result::{stored_function, stored_origin},
 };
 
 use crate::Cas;

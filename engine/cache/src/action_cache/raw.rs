@@ -55,6 +55,6 @@ impl ActionCache<'_> {
             ..OutputFile::default()
         };
         let result = ActionResult { output_files: vec![file], ..ActionResult::default() };
-        self.put(RawEntry::key(name), &result).await
+        self.put_entry(RawEntry::key(name), &result).await
     }
 }

@@ -1,4 +1,5 @@
-//! The stored form of a record: an ActionResult, followed by its instance, action and timestamp.
+//! The stored form of a record: an ActionResult, followed by its instance, action, writer and
+//! timestamp.
 //!
 //! In a cluster, the last write wins. A tombstone has a timestamp too, so older copies on other
 //! nodes cannot restore a deleted record. Tombstones are evicted in LRU order like any record.
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use prost::Message;
 use proto::{
     bounded,
-    node::{ResultOrigin, StoredResult},
+    node::{ResultOrigin, ResultWriter, StoredResult},
     reapi::{ActionResult, Digest as WireDigest, OutputFile},
 };
 use std::time::SystemTime;
@@ -27,6 +28,10 @@ pub const ACTION_SIZE_UNKNOWN: u64 = 1;
 /// The field `written_at_micros` of a StoredResult: its key, and eight bytes.
 const TIME_BYTES: usize = TIME_TAG.len() + 8;
 const TIME_TAG: [u8; 2] = [0xc9, 0x3e];
+/// The field `writer_bytes`: its key, and four bytes.
+const WRITER_SIZE_BYTES: usize = WRITER_SIZE_TAG.len() + 4;
+const WRITER_SIZE_TAG: [u8; 2] = [0xdd, 0x3e];
+const WRITER_FIELD: u32 = 1002;
 /// The timestamp of a new record from the upstream. Any record that a client writes is newer.
 const UPSTREAM_TIME: u64 = 1;
 
@@ -39,15 +44,37 @@ pub fn result_key(instance: &str, action: Digest) -> [u8; HASH_BYTES] {
     *Digest::of(&named).hash()
 }
 
-/// Appends the origin and the timestamp as fields that an ActionResult decoder skips.
+/// A record without a writer.
 pub(super) fn encode_stored(
     instance: &str,
     action: Digest,
     result: &ActionResult,
     time: u64,
 ) -> Bytes {
+    encode_with_writer(instance, action, result, None, time)
+}
+
+/// Appends the origin, the writer and the timestamp as fields that an ActionResult decoder skips.
+///
+/// The writer follows the origin. A node of an earlier version then finds no origin at the end, and
+/// decodes the result. In the other order, it would send the writer to its clients.
+pub(super) fn encode_with_writer(
+    instance: &str,
+    action: Digest,
+    result: &ActionResult,
+    writer: Option<&ResultWriter>,
+    time: u64,
+) -> Bytes {
     let mut bytes = result.encode_to_vec();
-    bytes.extend(encode_origin(Some((instance, action)), time));
+    bytes.extend(encode_origin(Some((instance, action)), 0));
+    if let Some(writer) = writer {
+        let start = bytes.len();
+        prost::encoding::message::encode(WRITER_FIELD, writer, &mut bytes);
+        let size = u32::try_from(bytes.len() - start).expect("a writer is made of headers");
+        bytes.extend(WRITER_SIZE_TAG);
+        bytes.extend(size.to_le_bytes());
+    }
+    bytes.extend(encode_origin(None, time));
     bytes.into()
 }
 
@@ -62,7 +89,7 @@ fn encode_origin(origin: Option<(&str, Digest)>, written_at_micros: u64) -> Vec<
         let action_size_bytes = action.size();
         ResultOrigin { instance_name, action_hash, action_size_bytes, action_blake3 }
     });
-    StoredResult { origin, written_at_micros }.encode_to_vec()
+    StoredResult { origin, written_at_micros, ..StoredResult::default() }.encode_to_vec()
 }
 
 /// Encodes a tombstone. `origin` is the instance and action of the deleted record, if known.
@@ -101,8 +128,17 @@ pub(super) fn without_origin(stored: &Bytes, instance: &str, action: Digest) -> 
     // The time is last. Results of earlier versions have none.
     let time = stored.last_chunk().filter(|time: &&[u8; TIME_BYTES]| time.starts_with(&TIME_TAG));
     let untimed = &stored[..stored.len() - time.map_or(0, |time| time.len())];
-    let result = untimed.strip_suffix(&*encode_origin(Some((instance, action)), 0))?;
+    let origin = encode_origin(Some((instance, action)), 0);
+    let result = without_writer(untimed).and_then(|rest| rest.strip_suffix(&*origin));
+    let result = result.or_else(|| untimed.strip_suffix(&*origin))?;
     Some(stored.slice(..result.len()))
+}
+
+/// `None` unless the bytes end with a writer and its size.
+fn without_writer(untimed: &[u8]) -> Option<&[u8]> {
+    let (rest, field) = untimed.split_last_chunk::<WRITER_SIZE_BYTES>()?;
+    let size = u32::from_le_bytes(field.strip_prefix(&WRITER_SIZE_TAG)?.try_into().ok()?);
+    rest.get(..rest.len().checked_sub(size as usize)?)
 }
 
 /// The instance and the action of a stored result. `None` for those of version 0.1.0, which did not
@@ -130,18 +166,22 @@ pub(super) fn has_action_size(stored: &Bytes, action: Digest) -> bool {
 }
 
 /// Stores a record from another node, unless this node has a newer one. A full node deletes its
-/// older one instead.
-pub(crate) async fn store_copy(store: &Store, key: [u8; HASH_BYTES], copy: Bytes) -> Result<()> {
-    let stored = store.peek_action_result(key).await?;
-    if stored.is_some_and(|stored| stored == copy || !is_newer(&copy, &stored)) {
-        return Ok(());
+/// older one instead. Returns the record that this node had, if that is another one.
+pub(super) async fn store_copy(
+    store: &Store,
+    key: [u8; HASH_BYTES],
+    copy: Bytes,
+) -> Result<Option<Bytes>> {
+    let mut stored = store.peek_action_result(key).await?;
+    if stored.as_ref().is_none_or(|stored| is_newer(&copy, stored)) {
+        // Another record may arrive concurrently.
+        let merged = store.merge_action_result(key, copy.clone(), keep_newer).await;
+        if matches!(merged, Err(BlobError::Full)) {
+            forget_older(store, key, copy.clone()).await?;
+        }
+        stored = merged?;
     }
-    // Another record may arrive concurrently.
-    let stored = store.merge_action_result(key, copy.clone(), keep_newer).await;
-    if matches!(stored, Err(BlobError::Full)) {
-        forget_older(store, key, copy).await?;
-    }
-    stored
+    Ok(stored.filter(|stored| *stored != copy))
 }
 
 /// Deletes the local record if it is older than `result`, which other nodes have.
@@ -171,7 +211,7 @@ pub(super) async fn store_from_upstream(
         return Ok(());
     }
     let time = time_after(known.as_ref());
-    store_copy(store, key, encode_stored(instance, action, result, time)).await
+    store_copy(store, key, encode_stored(instance, action, result, time)).await.map(drop)
 }
 
 /// Whether a result was copied from the upstream, and not written by a client.
@@ -185,12 +225,12 @@ fn time_after(known: Option<&Bytes>) -> u64 {
 }
 
 /// Stores a record or tombstone with a later timestamp than the one it replaces, so that it also
-/// wins on other nodes. The clock of the earlier writer may be ahead.
+/// wins on other nodes. The clock of the earlier writer may be ahead. Returns the replaced one.
 pub(crate) async fn store_as_newest(
     store: &Store,
     key: [u8; HASH_BYTES],
     result: Bytes,
-) -> Result<()> {
+) -> Result<Option<Bytes>> {
     let make_newer = |result: Bytes, stored: &Bytes| Some(newer_than(result, stored));
     store.merge_action_result(key, result, make_newer).await
 }
@@ -274,6 +314,24 @@ mod tests {
             (encoded, None),
         ] {
             assert_eq!(without_origin(&stored, "main", action), expected, "{stored:?}");
+        }
+    }
+
+    #[test]
+    fn the_writer_is_stored_and_reaches_no_client() {
+        let result = ActionResult { exit_code: 3, ..ActionResult::default() };
+        let writer = ResultWriter { caller: "token:ci".to_owned(), ..ResultWriter::default() };
+        for function in DigestFunction::ALL {
+            let action = function.digest(b"an action");
+            let stored = encode_with_writer("main", action, &result, Some(&writer), 7);
+            let stored = with_time(&stored, 9);
+            let fields = StoredResult::decode(stored.clone()).unwrap();
+            assert_eq!((fields.writer.as_ref(), fields.written_at_micros), (Some(&writer), 9));
+            assert_eq!(without_origin(&stored, "main", action).unwrap(), result.encode_to_vec());
+            assert_eq!(without_origin(&stored, "other", action), None);
+            // An earlier version serves the bytes before this suffix without decoding them.
+            let untimed = &stored[..stored.len() - TIME_BYTES];
+            assert!(!untimed.ends_with(&encode_origin(Some(("main", action)), 0)));
         }
     }
 

@@ -1,7 +1,8 @@
 //! Writes a record: to this node, to its replicas, and to the upstream after its blobs.
 
 use super::stored_result::{
-    current_time, encode_stored, forget_older, newer_than, result_key, store_as_newest,
+    current_time, encode_with_writer, forget_older, newer_than, result_key, store_as_newest,
+    store_copy,
 };
 use crate::{
     ActionCache, WriteMode,
@@ -13,13 +14,25 @@ use base::{
     env::clock::Clock,
 };
 use bytes::Bytes;
-use proto::reapi::ActionResult;
+use proto::{node::result_writer::Kind, reapi::ActionResult};
 use store::blob::{BlobError, Result};
 
-impl<'a> ActionCache<'a> {
+impl ActionCache<'_> {
     /// Stores a result whose blobs were written before, and replaces an earlier one.
     pub async fn put(self, action: Digest, result: &ActionResult) -> Result<()> {
-        self.put_with_blobs(action, result, Vec::new()).await
+        self.put_with_blobs(action, result, Vec::new()).await?;
+        self.report_upload(action, result);
+        Ok(())
+    }
+
+    /// As [`Self::put`], for a record that is not the result of an action. Its key may get other
+    /// content at any time.
+    pub(super) async fn put_entry(self, key: Digest, record: &ActionResult) -> Result<()> {
+        let Some(mut writer) = self.cas.writer.as_deref().cloned() else {
+            return self.put(key, record).await;
+        };
+        writer.set_kind(Kind::Entry);
+        self.cas.clone().with_writer(writer).action_cache().put(key, record).await
     }
 
     /// Publishes an execution. Its outputs, which only this node has so far, are replicated and
@@ -46,17 +59,18 @@ impl<'a> ActionCache<'a> {
         }
     }
 
-    /// As [`Self::put`] where [`crate::Cas::writes_locally`]. The future does not borrow `result`.
+    /// As [`Self::put`] where [`crate::Cas::writes_locally`]. The future borrows nothing.
     pub fn put_locally(
         self,
         action: Digest,
         result: &ActionResult,
-    ) -> impl Future<Output = Result<()>> + Send + use<'a> {
+    ) -> impl Future<Output = Result<()>> + Send + use<> {
         let (key, encoded) = (result_key(&self.cas.instance, action), self.encode(action, result));
+        let cas = self.cas.clone();
         async move {
-            self.store(key, encoded).await?;
+            cas.action_cache().store(key, encoded).await?;
             // A node may have joined meanwhile.
-            self.cas.other_nodes().inspect(|replicas| replicas.replicate_later(key));
+            cas.other_nodes().inspect(|replicas| replicas.replicate_later(key));
             Ok(())
         }
     }
@@ -89,17 +103,36 @@ impl<'a> ActionCache<'a> {
 
     fn encode(self, action: Digest, result: &ActionResult) -> Bytes {
         let clock = self.cas.replicas().map_or_else(Clock::start, Replicas::clock);
-        encode_stored(&self.cas.instance, action, result, current_time(clock))
+        let writer = self.cas.writer.as_deref();
+        encode_with_writer(&self.cas.instance, action, result, writer, current_time(clock))
+    }
+
+    /// Stores a record from another node, unless this node has a newer one.
+    pub(crate) async fn store_copy(self, key: ResultKey, copy: Bytes) -> Result<()> {
+        if let Some(other) = store_copy(&self.cas.store, key, copy.clone()).await? {
+            self.cas.tiers.events.report_pair(other, copy);
+        }
+        Ok(())
     }
 
     /// Stores a record on this node, or at its replicas if this node is full. Returns whether this
     /// node has it.
     pub(super) async fn store(self, key: ResultKey, mut record: Bytes) -> Result<bool> {
         let store = &self.cas.store;
+        let is_compared = self.cas.writer.as_ref().is_some_and(|one| one.kind() != Kind::Entry);
         let stored = match self.cas.replicas() {
             Some(_) => store_as_newest(store, key, record.clone()).await,
-            None => store.put_action_result(key, record.clone()).await,
+            // This reads nothing unless the action has a result already.
+            None if is_compared => {
+                store.merge_action_result(key, record.clone(), |new, _| Some(new)).await
+            }
+            None => store.put_action_result(key, record.clone()).await.map(|()| None),
         };
+        let stored = stored.map(|earlier| {
+            if let Some(earlier) = earlier.filter(|_| is_compared) {
+                self.cas.tiers.events.report_pair(earlier, record.clone());
+            }
+        });
         let (Err(BlobError::Full), Some(replicas)) = (&stored, self.cas.other_nodes()) else {
             return stored.map(|()| true);
         };

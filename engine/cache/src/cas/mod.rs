@@ -24,6 +24,7 @@ use crate::{
     tier::handle::FetchOptions, upstream::Upstream,
 };
 use base::digest::Digest;
+use proto::node::ResultWriter;
 use std::{fmt, sync::Arc};
 use store::Store;
 
@@ -73,6 +74,8 @@ pub struct Cas {
     /// The node that sent an action or ran it, and whether to query it before the replicas.
     peer: Option<(TierHandle, bool)>,
     bypass_absence_cache: bool,
+    /// Stored with each record that this handle writes.
+    pub(crate) writer: Option<Arc<ResultWriter>>,
 }
 
 impl fmt::Debug for Cas {
@@ -105,6 +108,7 @@ impl Cas {
             write_mode: upstream.map(|upstream| upstream.write_mode(instance)),
             peer: None,
             bypass_absence_cache: false,
+            writer: None,
         }
     }
 
@@ -124,6 +128,12 @@ impl Cas {
     #[must_use]
     pub fn with_peer(self, peer: TierHandle, is_first: bool) -> Self {
         Self { peer: Some((peer, is_first)), ..self }
+    }
+
+    /// The same handle, which stores this provenance with its records.
+    #[must_use]
+    pub fn with_writer(self, writer: ResultWriter) -> Self {
+        Self { writer: Some(Arc::new(writer)), ..self }
     }
 
     /// The same handle for a thread that is not a data core.

@@ -3,7 +3,7 @@
 use super::{ResultKey, arriving_blob::stream_arriving_blob};
 use crate::{
     BlobStream, Cas, Tier, TierConfig, TierHandle,
-    action_cache::{decode_stored, store_copy, stored_function},
+    action_cache::{decode_stored, stored_function},
 };
 use base::digest::Digest;
 use bytes::Bytes;
@@ -85,7 +85,7 @@ impl LocalReplica {
     /// Stores a record from another node, unless this node has a newer one. A full node forgets its
     /// older one.
     pub async fn merge_result(&self, key: ResultKey, record: Bytes) -> Result<()> {
-        store_copy(&self.0.store, key, record).await
+        self.0.action_cache().store_copy(key, record).await
     }
 
     /// The non-empty blobs that a record names. If this node lacks one of its trees, the files of

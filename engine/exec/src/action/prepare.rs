@@ -4,7 +4,7 @@
 use crate::{
     ExecError, ExecLimits,
     action::{
-        container_images::LocalImage,
+        container_images::{IMAGE_PROPERTY, LocalImage},
         devices::RequestedDevices,
         filesystem_root::{RootPlacement, may_have_mount_points},
         message::{MESSAGE_BYTES_MAX, check_message_size, decode_message},
@@ -16,6 +16,7 @@ use crate::{
         resource_limits::{self, ComputeResources},
         sandbox_request::SandboxRequest,
     },
+    run::usage::usage_from_metadata,
     sizes::{hash_platform, hash_salt},
 };
 use base::{
@@ -26,7 +27,10 @@ use bytes::Bytes;
 use cache::{BlobError, Cas};
 use futures_util::future::join;
 use prost::Message;
-use proto::reapi::{self, Action, ActionResult, Command, Platform, command::OutputDirectoryFormat};
+use proto::{
+    node::{ResultWriter, result_writer::Kind},
+    reapi::{self, Action, ActionResult, Command, Platform, command::OutputDirectoryFormat},
+};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// Fields of an Action or a Command, repetitions included.
@@ -38,6 +42,8 @@ const PLATFORM_BYTES_MAX: usize = 256 << 10;
 const ARGUMENTS_BYTES_MAX: u64 = 6 << 20;
 /// What the kernel adds for each argument: the final NUL, and a pointer.
 const ARGUMENT_OVERHEAD_BYTES: u64 = 9;
+/// The part of an image's name that a result records. Registries allow 255, a tag and a digest.
+const IMAGE_CHARS_MAX: usize = 512;
 /// Longest path, in bytes (Linux, PATH_MAX).
 const PATH_BYTES_MAX: usize = 4096;
 /// Longest file name, in bytes (Linux, NAME_MAX).
@@ -100,6 +106,8 @@ pub struct PreparedAction {
     pub immediate_updates: bool,
     /// A hash of the authenticated caller, for fair share.
     pub(crate) caller_hash: u64,
+    /// The authenticated client, for the provenance of the result; empty if unknown.
+    pub written_by: Box<str>,
     /// Whether the client accepts no cached result.
     pub skips_cache: bool,
 }
@@ -157,11 +165,34 @@ impl PreparedAction {
         (result.exit_code == 0 && self.cacheable).then_some(self.digest)
     }
 
+    /// The cache for a result that `node` has produced. It stores the provenance with the result.
+    pub fn cache_for(&self, result: &ActionResult, node: &str) -> Cas {
+        let image = self.platform.properties.iter().find(|one| one.name == IMAGE_PROPERTY);
+        let usage = result.execution_metadata.as_ref().and_then(usage_from_metadata);
+        self.blobs.clone().with_writer(ResultWriter {
+            kind: Kind::Executed.into(),
+            caller: self.written_by.to_string(),
+            build: self.requester.invocation.clone(),
+            node: node.to_owned(),
+            image: image
+                .map(|one| one.value.chars().take(IMAGE_CHARS_MAX).collect())
+                .unwrap_or_default(),
+            image_digest: usage.map(|usage| usage.image_digest).unwrap_or_default(),
+            target: self.requester.target.clone(),
+            mnemonic: self.requester.mnemonic.clone(),
+        })
+    }
+
     /// Replicates the outputs of a result, and caches it if it may be cached. A result that is not
-    /// complete, such as that of a timeout, is never cached.
-    pub async fn publish(&self, result: &ActionResult, is_complete: bool) -> Result<(), BlobError> {
+    /// complete, such as that of a timeout, is never cached. `cache` is from [`Self::cache_for`].
+    pub async fn publish(
+        &self,
+        cache: &Cas,
+        result: &ActionResult,
+        is_complete: bool,
+    ) -> Result<(), BlobError> {
         let key = self.cache_key(result).filter(|_| is_complete);
-        self.blobs.action_cache().put_execution(self.digest.function(), key, result).await
+        cache.action_cache().put_execution(self.digest.function(), key, result).await
     }
 }
 
@@ -287,6 +318,7 @@ pub(crate) async fn prepare_action(
         caller: None,
         immediate_updates: false,
         caller_hash: 0,
+        written_by: Box::default(),
         skips_cache: false,
     })
 }
@@ -581,6 +613,7 @@ mod tests {
                 caller: None,
                 immediate_updates: false,
                 caller_hash: 0,
+                written_by: Box::default(),
                 skips_cache: false,
             }
         }

@@ -1,6 +1,6 @@
 //! Writes the result of an action to the action cache, while the queue already reports it.
 
-use crate::{CacheWrite, ExecuteOutcome, action::prepare::PreparedAction};
+use crate::{CacheWrite, ExecError, ExecuteOutcome, action::prepare::PreparedAction};
 use base::digest::HASH_BYTES;
 use cache::{
     Result,
@@ -30,6 +30,7 @@ impl PendingCacheWrite<'_> {
 /// Publishes the result of an action. Returns at once, unless other machines need its outputs.
 pub(crate) fn start_cache_write<'a>(
     action: &'a PreparedAction,
+    node: &str,
     tree_limits: TreeLimits,
     outcome: &mut ExecuteOutcome,
 ) -> Option<PendingCacheWrite<'a>> {
@@ -46,12 +47,19 @@ pub(crate) fn start_cache_write<'a>(
         }
         is_complete = false;
     }
-    if !action.blobs.writes_locally() {
-        warn_if_failed(action, block_on(action.publish(result, is_complete)));
-        return None;
+    let cache = action.cache_for(result, node);
+    let digest = action.cache_key(result).filter(|_| is_complete);
+    let timed_out = matches!(outcome.error, Some(ExecError::TimedOut));
+    let has_run = outcome.error.is_none() || timed_out;
+    let is_local = cache.writes_locally();
+    if !is_local {
+        warn_if_failed(action, block_on(action.publish(&cache, result, is_complete)));
     }
-    let digest = action.cache_key(result).filter(|_| is_complete)?;
-    let mut write = action.blobs.action_cache().put_locally(digest, result).boxed();
+    if has_run {
+        cache.action_cache().report_run(action.digest, result, timed_out, digest.is_some());
+    }
+    let digest = digest.filter(|_| is_local)?;
+    let mut write = cache.action_cache().put_locally(digest, result).boxed();
     // This sends the request. Between the report and the end of the write, another request for the
     // action finds neither a result nor a running execution, and runs it again.
     if let Some(written) = block_on(poll_once(&mut write)) {

@@ -162,25 +162,26 @@ impl Shard {
     }
 
     /// Stores a result. If there is one already, `merge` says what is stored. Nobody else can store
-    /// one meanwhile.
+    /// one meanwhile. Returns the result that was stored before.
     pub(crate) async fn merge_action_result(
         &self,
         key: &[u8; HASH_BYTES],
         bytes: Bytes,
         merge: MergeResults,
-    ) -> Result<()> {
+    ) -> Result<Option<Bytes>> {
         let _share =
             self.reserve_space(format::record_bytes_with_footer(bytes.len() as u64)).await?;
         // The lock for removing is held by one request alone.
         let _merging = self.result_locks.lock_to_remove(key).await;
-        let merged = match self.peek_action_result(key).await? {
-            Some(stored) => merge(bytes, &stored),
+        let earlier = self.peek_action_result(key).await?;
+        let merged = match &earlier {
+            Some(stored) => merge(bytes, stored),
             None => Some(bytes),
         };
-        match merged {
-            Some(bytes) => self.write_action_result(key, &bytes).await,
-            None => Ok(()),
+        if let Some(bytes) = merged {
+            self.write_action_result(key, &bytes).await?;
         }
+        Ok(earlier)
     }
 
     /// The caller has a lock of the key, and has reserved space.

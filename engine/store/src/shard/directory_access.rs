@@ -129,7 +129,7 @@ impl StoreLayout {
         Ok(())
     }
 
-    fn subdirectories(&self) -> [PathBuf; 9] {
+    fn subdirectories(&self) -> [PathBuf; 10] {
         [
             self.segments_directory(),
             self.blobs_directory(),
@@ -140,6 +140,7 @@ impl StoreLayout {
             self.backlog_directory(),
             self.builds_directory(),
             self.invocations_directory(),
+            self.findings_directory(),
         ]
     }
 

@@ -17,6 +17,7 @@
 //! DATA/backlog/        uploads that an upstream cache still has to get
 //! DATA/builds/         what earlier builds found in the cache
 //! DATA/invocations/    the build events of Bazel
+//! DATA/findings/       non-reproducible actions, and runs of tests
 //! ```
 
 use crate::{blob::BlobLocation, shard::directory_access::create_private_directory};
@@ -86,6 +87,12 @@ impl StoreLayout {
     #[must_use]
     pub fn builds_directory(&self) -> PathBuf {
         self.root.join("builds")
+    }
+
+    /// The directory for non-reproducible actions and runs of tests. Its owner creates it.
+    #[must_use]
+    pub fn findings_directory(&self) -> PathBuf {
+        self.root.join("findings")
     }
 
     /// Whether there is a store, of any format.

@@ -499,7 +499,8 @@ fn results_that_come_together_are_merged_one_after_the_other() {
     with_shards(config.clone(), 1, true, async move |shards| {
         let results = [3, 9, 1, 7, 2].map(|byte| Bytes::from(vec![byte; 100]));
         let merges = results.map(|one| shards[0].merge_action_result(&key, one, keep_larger));
-        futures_util::future::join_all(merges).await.into_iter().for_each(|merged| merged.unwrap());
+        let earlier = futures_util::future::try_join_all(merges).await.unwrap();
+        assert_eq!(earlier.iter().filter(|earlier| earlier.is_none()).count(), 1);
     });
     with_shards(config, 1, true, async move |shards| {
         let stored = shards[0].get_action_result(&key).await.unwrap().unwrap();

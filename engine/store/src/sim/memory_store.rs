@@ -135,6 +135,7 @@ impl StoreContents {
                 drop(reply.send(Err(BlobError::Full)));
             }
             Request::PutActionResult { key, bytes, merge, reply } => {
+                let earlier = merge.and(self.result(&key)).cloned();
                 let merged = match merge.zip(self.result(&key)) {
                     Some((merge, stored)) => merge(bytes, stored),
                     None => Some(bytes),
@@ -143,7 +144,7 @@ impl StoreContents {
                     let part = self.results.entry(part_of(&key)).or_default();
                     part.insert(*key, (bytes, Instant::now()));
                 }
-                drop(reply.send(Ok(())));
+                drop(reply.send(Ok(earlier)));
             }
             Request::DeleteActionResult { key, newer, reply } => {
                 let is_replaced = |stored: &Bytes| {

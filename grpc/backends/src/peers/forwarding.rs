@@ -29,6 +29,8 @@ use tonic::{Streaming, metadata::MetadataValue};
 
 /// Names the caller whose persistent workers may run a forwarded action.
 pub const WORKER_OWNER_HEADER: &str = "ringforge-worker-owner-bin";
+/// Names the authenticated client of a forwarded action, for the provenance of its result.
+pub const WRITER_HEADER: &str = "ringforge-writer-bin";
 /// The time for a peer to answer a cancellation.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bytes of the largest response: a result with all its outputs.
@@ -67,6 +69,8 @@ async fn forward_action(peer: &PeerConnection, action: &mut ForwardedAction) -> 
         let owner = MetadataValue::from_bytes(owner.as_bytes());
         request.metadata_mut().insert_bin(WORKER_OWNER_HEADER, owner);
     }
+    let writer = MetadataValue::from_bytes(action.attempt.action.written_by.as_bytes());
+    request.metadata_mut().insert_bin(WRITER_HEADER, writer);
     let call = client.execute(request);
     let answer = match select(pin!(call), pin!(action.wait_for_cancel())).await {
         Either::Left((answer, _)) => answer,
@@ -194,9 +198,12 @@ async fn fetch_outputs(
         Either::Left((Err(_), _)) => return ForwardedActionEnd::Finished(outcome),
         Either::Right(_) => return cancelled_end(),
     };
-    if !is_published && let Err(error) = prepared.publish(&result, outcome.error.is_none()).await {
-        let action = &prepared.digest;
-        tracing::warn!(%action, %error, "can't store the result of a forwarded action");
+    if !is_published {
+        let cache = prepared.cache_for(&result, &action.peer);
+        if let Err(error) = prepared.publish(&cache, &result, outcome.error.is_none()).await {
+            let action = &prepared.digest;
+            tracing::warn!(%action, %error, "can't store the result of a forwarded action");
+        }
     }
     outcome.result = Some(result);
     ForwardedActionEnd::Finished(outcome)

@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use crate::sections::{DAY, SECOND, SettingResult, check_counts, check_periods};
 
-/// The retention of build events.
+/// The retention of build events, and analyses of actions.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BuildSettings {
@@ -16,11 +16,14 @@ pub struct BuildSettings {
     pub bytes_max: u64,
     /// Percentage of targets that are watched for unused inputs.
     pub input_sample_percent: u64,
+    /// The share of executions that are run again on an idle slot.
+    pub rerun_percent: u64,
 }
 
 impl BuildSettings {
     pub fn validate(&self) -> SettingResult<()> {
         check_counts(&[("input_sample_percent", self.input_sample_percent, 0..=100)])?;
+        check_counts(&[("rerun_percent", self.rerun_percent, 0..=100)])?;
         check_periods(&[("retention", self.retention, SECOND..=DAY.saturating_mul(3650))])
     }
 

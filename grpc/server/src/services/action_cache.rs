@@ -11,16 +11,19 @@ use cache::{
     Cas,
     action_cache::{ACTION_SIZE_UNKNOWN, CompleteResult},
 };
-use exec::{find_working_directory, resolve_output_path};
+use exec::{Requester, find_working_directory, resolve_output_path};
 use net::{
-    auth::{AuditEntry, Permission, RequestHead},
+    auth::{AuditEntry, Caller, Permission, RequestHead},
     protocol::{
         error_status::{blob_status, exec_status, shorten_message, too_large_status},
         reapi::{SentDigest, digest_from_proto, parse_digest, parse_digest_function},
     },
 };
 use prost::Message;
-use proto::reapi::{ActionResult, UpdateActionResultRequest, action_cache_server::ActionCache};
+use proto::{
+    node::{ResultWriter, result_writer::Kind},
+    reapi::{ActionResult, UpdateActionResultRequest, action_cache_server::ActionCache},
+};
 use std::{
     collections::{BTreeSet, HashSet},
     fmt::Display,
@@ -123,6 +126,25 @@ impl ActionCacheService {
         check_uploaded_result(&self.context, &blobs, action, &result).await?;
         blobs.action_cache().put(action, &result).await.map_err(blob_status)?;
         Ok(result)
+    }
+}
+
+/// The provenance of the records that a request uploads.
+pub(super) fn uploader(
+    context: &ServiceContext,
+    caller: &Caller,
+    head: RequestHead<'_>,
+) -> ResultWriter {
+    let requester = head.request_metadata().map(|bytes| Requester::decode(&bytes));
+    let Requester { target, mnemonic, invocation, .. } = requester.unwrap_or_default();
+    ResultWriter {
+        kind: Kind::Uploaded.into(),
+        caller: caller.to_string(),
+        build: invocation,
+        node: context.node_id.to_string(),
+        target,
+        mnemonic,
+        ..ResultWriter::default()
     }
 }
 

@@ -4,6 +4,7 @@
 //! stream ends only with a finished operation.
 
 use crate::{
+    findings::queries::flakiness_note,
     metrics::{ActionEnd, BuildCalls, LookupKind},
     services::{
         ServiceContext,
@@ -11,7 +12,7 @@ use crate::{
         operation_heartbeat::{OperationStream, start_with_heartbeat, with_heartbeat},
     },
 };
-use backends::peers::forwarding::WORKER_OWNER_HEADER;
+use backends::peers::forwarding::{WORKER_OWNER_HEADER, WRITER_HEADER};
 use base::{
     digest::{Digest, DigestFunction},
     trace,
@@ -191,6 +192,7 @@ impl ExecutionService {
         };
         prepared.set_requester(requester(head));
         prepared.set_caller_name(&head.caller()?.to_string());
+        prepared.written_by = client_name(head, peer.is_some())?;
         prepared.skips_cache = request.skip_cache_lookup;
         prepared.caller = self.persistent_worker_owner(head, instance, peer.is_some());
         // A forwarding node has to know quickly whether the action is accepted. A limited caller
@@ -333,6 +335,29 @@ fn is_abandoned(watch: &OperationWatch) -> bool {
     matches!(error, Some(ExecError::Abandoned))
 }
 
+/// The authenticated client of an action. A peer has authenticated it, and passes its name on;
+/// earlier versions name none.
+fn client_name(head: RequestHead<'_>, is_peer: bool) -> Result<Box<str>, Status> {
+    if !is_peer {
+        return Ok(head.caller()?.to_string().into());
+    }
+    let name = head.header(WRITER_HEADER).and_then(decode_binary_header).unwrap_or_default();
+    Ok(String::from_utf8_lossy(&name).into())
+}
+
+/// Adds a note to the outcome of a failed action whose digest has also passed.
+async fn note_flakiness(context: &ServiceContext, state: &mut OperationState) {
+    let Some(outcome) = state.outcome.as_mut() else { return };
+    let has_failed = match &outcome.error {
+        Some(error) => matches!(error, ExecError::TimedOut),
+        None => !outcome.cached && outcome.result.as_ref().is_some_and(|one| one.exit_code != 0),
+    };
+    if has_failed && let Some(note) = flakiness_note(context, &state.instance, state.action).await {
+        let known = &mut Arc::make_mut(outcome).note;
+        *known = if known.is_empty() { note } else { [known, MESSAGE_SEPARATOR, &note].concat() };
+    }
+}
+
 /// What the client says about itself.
 fn requester(head: RequestHead<'_>) -> Requester {
     let metadata = head.request_metadata();
@@ -399,9 +424,12 @@ fn stream_operation(
             let message = "the operation has expired; execute the action again".to_owned();
             return Some((Err(retryable_status(tonic::Code::Unavailable, message)), None));
         }
-        let state = watch.borrow_and_update().clone();
+        let mut state = watch.borrow_and_update().clone();
         if !client.is_peer && is_ended_by_drain(&state) {
             return Some((Err(status_after_drain(&context).await), None));
+        }
+        if !client.is_peer {
+            note_flakiness(&context, &mut state).await;
         }
         let operation = make_operation(&context, &state, &inline).await;
         client.permit = client.permit.filter(|_| state.stage == OperationStage::Queued);

@@ -32,6 +32,7 @@ pub use crate::services::request_limits::{ReloadableRequestLimits, RequestLimits
 
 use crate::{
     builds::BuildHistory,
+    findings::Findings,
     invocations::Invocations,
     metrics::{CoreCacheLookups, GrpcRequestBody},
 };
@@ -75,6 +76,7 @@ pub struct ServiceContext {
     pub downloads: Option<Downloads>,
     pub builds: BuildHistory,
     pub invocations: Invocations,
+    pub findings: Findings,
     /// `None` on a standalone node that executes no actions.
     pub executions: Option<Executions>,
     /// Why this node executes no actions itself.
@@ -202,7 +204,10 @@ impl ServiceContext {
             let is_apart = || self.peering.as_ref().is_some_and(|all| all.keeps_cache_apart(head));
             Access::Peer { reads_replicas: permission == Permission::Execute || is_apart() }
         };
-        let cas = self.cache.cas(instance, access);
+        let mut cas = self.cache.cas(instance, access);
+        if permission == Permission::WriteAc {
+            cas = cas.with_writer(action_cache::uploader(self, caller, head));
+        }
         Ok(if head.is_unleased() { cas.without_leases() } else { cas })
     }
 

@@ -1,10 +1,15 @@
 //! `ringforge.v1.Results`: deletes results of actions, first on this node and in its upstream
 //! cache, then on the other nodes of the cluster. The HTTP cache deletes in the same way.
+//! `crate::recall` and `crate::findings` do the work of the other methods.
 
-use crate::services::ServiceContext;
-use backends::peers::PeerNetwork;
+use crate::{
+    findings::{misses::count_misses, queries},
+    recall,
+    services::{ServiceContext, peer_calls::ask_peer, viewer::Viewer},
+};
 use base::digest::{Digest, DigestFunction};
 use cache::{Access, Cas};
+use futures_lite::future::block_on;
 use futures_util::future::join_all;
 use net::{
     auth::{AuditEntry, Permission, RequestHead},
@@ -12,19 +17,24 @@ use net::{
         error_status::{blob_status, retryable_status, shorten_message},
         reapi::{parse_digest, parse_digest_function},
     },
+    transport::client::GrpcConnection,
 };
 use proto::{
     node::{
-        DeleteResultsRequest, DeleteResultsResponse, results_client::ResultsClient,
-        results_server::Results,
+        DeleteResultsRequest, DeleteResultsResponse, FindConsumersRequest, ListBuildsResponse,
+        ListFindingsRequest, ListFlakyTestsResponse, ListNonReproducibleResponse, ListRunsRequest,
+        ListRunsResponse, ListStoredResultsResponse, RecallRequest, RecallResponse,
+        StoredResultsCursor, results_client::ResultsClient, results_server::Results,
     },
     reapi,
 };
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tonic::{Code, Request, Response, Status};
 
 /// How long another node may search its results.
 const PEER_TIMEOUT: Duration = Duration::from_secs(600);
+/// The largest response of another node.
+const PEER_MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Clone)]
 pub(crate) struct ResultsService {
@@ -54,9 +64,148 @@ impl Results for ResultsService {
         self.context.record_audit(head, AuditEntry { method, instance, digest, outcome: &outcome });
         deletion.map(Response::new)
     }
+
+    async fn recall(
+        &self,
+        request: Request<RecallRequest>,
+    ) -> Result<Response<RecallResponse>, Status> {
+        let (metadata, extensions, request) = request.into_parts();
+        // It goes on and is audited even if the client goes away.
+        let recall = self.off_core(async move |context| {
+            let head = RequestHead::of(&metadata, &extensions);
+            let response = match authorize_recall(context, head, &request) {
+                Ok(()) => recall::recall(context, &request).await,
+                Err(status) => Err(status),
+            };
+            audit_recall(context, head, &request, &response);
+            response
+        });
+        recall.await?.map(Response::new)
+    }
+
+    async fn list_non_reproducible(
+        &self,
+        request: Request<ListFindingsRequest>,
+    ) -> Result<Response<ListNonReproducibleResponse>, Status> {
+        if self.check_is_peer(&request).is_ok() {
+            return Ok(Response::new(self.context.findings.own_non_reproducible().await));
+        }
+        let caller = RequestHead::of(request.metadata(), request.extensions()).caller()?.clone();
+        let (viewer, request) = (Viewer::new(caller.clone()), request.into_inner());
+        let list = self.off_core(async move |context| {
+            let mut list = queries::list_non_reproducible(context, &viewer, &request).await;
+            if request.count_misses {
+                count_misses(context, &caller, &mut list.actions).await;
+            }
+            list
+        });
+        list.await.map(Response::new)
+    }
+
+    async fn list_flaky_tests(
+        &self,
+        request: Request<ListFindingsRequest>,
+    ) -> Result<Response<ListFlakyTestsResponse>, Status> {
+        let (viewer, request) = (Viewer::of(&request)?, request.into_inner());
+        let list = self.off_core(async move |context| {
+            queries::list_flaky_tests(context, &viewer, &request).await
+        });
+        list.await.map(Response::new)
+    }
+
+    async fn list_runs(
+        &self,
+        request: Request<ListRunsRequest>,
+    ) -> Result<Response<ListRunsResponse>, Status> {
+        self.check_is_peer(&request)?;
+        let runs = self.context.findings.own_runs(request.into_inner()).await;
+        Ok(Response::new(ListRunsResponse { runs }))
+    }
+
+    async fn list_stored_results(
+        &self,
+        request: Request<StoredResultsCursor>,
+    ) -> Result<Response<ListStoredResultsResponse>, Status> {
+        self.check_is_peer(&request)?;
+        let cursor = request.into_inner();
+        let page = self.off_core(async move |context| {
+            recall::listing::list_page(&context.cache, cursor).await
+        });
+        page.await?.map(Response::new).map_err(blob_status)
+    }
+
+    async fn find_consumers(
+        &self,
+        request: Request<FindConsumersRequest>,
+    ) -> Result<Response<ListBuildsResponse>, Status> {
+        self.check_is_peer(&request)?;
+        let request = request.into_inner();
+        let builds =
+            self.off_core(async move |context| recall::own_consumers(context, request).await);
+        Ok(Response::new(ListBuildsResponse { builds: builds.await? }))
+    }
+}
+
+fn authorize_recall(
+    context: &ServiceContext,
+    head: RequestHead<'_>,
+    request: &RecallRequest,
+) -> Result<(), Status> {
+    let Some(instance) = &request.instance_name else {
+        let allowed = head.caller()?.check_permission_everywhere(Permission::Admin);
+        return allowed.map_err(|denied| context.denial_status(&denied));
+    };
+    context.authorize(head, instance, Permission::Admin)?;
+    context.check_instance(instance)
+}
+
+fn audit_recall(
+    context: &ServiceContext,
+    head: RequestHead<'_>,
+    request: &RecallRequest,
+    response: &Result<RecallResponse, Status>,
+) {
+    let time = |ms: Option<i64>| ms.map(|ms| ms.to_string()).unwrap_or_default();
+    let conditions = [
+        ("caller", request.caller.clone()),
+        ("node", request.node.clone()),
+        ("image", request.image.clone()),
+        ("build", request.build.clone()),
+        ("since_ms", time(request.since_ms)),
+        ("until_ms", time(request.until_ms)),
+    ];
+    let conditions = conditions.iter().filter(|(_, value)| !value.is_empty());
+    let conditions: String =
+        conditions.map(|(name, value)| [" ", name, "=", value].concat()).collect();
+    let outcome = match response {
+        Ok(done) => format!("ok: {} deleted, {} gaps;{conditions}", done.deleted, done.gaps.len()),
+        Err(status) => format!("{:?}: {};{conditions}", status.code(), status.message()),
+    };
+    let instance = shorten_message(request.instance_name.as_deref().unwrap_or("*"));
+    let method = if request.dry_run { "RecallDryRun" } else { "Recall" };
+    let outcome = &shorten_message(outcome);
+    context.record_audit(
+        head,
+        AuditEntry { method, instance: Some(&instance), digest: None, outcome },
+    );
 }
 
 impl ResultsService {
+    fn check_is_peer<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        let head = RequestHead::of(request.metadata(), request.extensions());
+        self.context.check_is_peer(head).map(drop)
+    }
+
+    /// Runs long work on a blocking thread, where it delays neither requests nor the scheduler.
+    async fn off_core<T: Send + 'static>(
+        &self,
+        work: impl AsyncFnOnce(&ServiceContext) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let context = self.context.clone();
+        let done = self.context.control_runtime.spawn_blocking(move || block_on(work(&context)));
+        done.await.map_err(|_| stopping_status())
+    }
+
     async fn delete_if_allowed(
         &self,
         head: RequestHead<'_>,
@@ -97,12 +246,13 @@ pub(crate) async fn delete_results(
     };
     // It goes on if the client goes away: half a deletion helps nobody.
     let deletion = context.control_runtime.spawn(delete).await;
-    let stopping = |_| retryable_status(Code::Unavailable, "the node is shutting down".to_owned());
-    let deletion = deletion.map_err(stopping)?.map_err(blob_status)?;
+    let deletion = deletion.map_err(|_| stopping_status())?.map_err(blob_status)?;
     let mut response =
         DeleteResultsResponse { deleted: deletion.deleted, failures: deletion.failures };
-    if let Some(peers) = context.peering.as_ref().filter(|_| !is_from_peer) {
-        delete_on_peers(peers, &request, &mut response).await;
+    if let Some(network) = context.peering.as_ref().filter(|_| !is_from_peer) {
+        // A node that is down gets the tombstone when it returns.
+        let live = network.peers().snapshot().peers.keys().cloned().collect();
+        delete_on_peers(context, live, &request, &mut response).await;
         response.deleted = response.deleted.max(deletion.was_at_replica.into());
     }
     Ok(response)
@@ -123,36 +273,87 @@ async fn find_digest(
     Ok(stored.unwrap_or(digest))
 }
 
+fn stopping_status() -> Status {
+    retryable_status(Code::Unavailable, "the node is shutting down".to_owned())
+}
+
 async fn delete_on_peers(
-    network: &Arc<PeerNetwork>,
+    context: &ServiceContext,
+    nodes: Vec<Arc<str>>,
     request: &DeleteResultsRequest,
     response: &mut DeleteResultsResponse,
 ) {
-    let snapshot = network.peers().snapshot();
-    let calls = snapshot.peers.keys().map(async |node| {
-        let Some(peer) = network.connection_to(node) else {
-            return Err(format!("{node}: its address is not known yet"));
-        };
-        let (mut client, request) = (ResultsClient::new(peer.connection.clone()), request.clone());
-        let call = async move {
-            let late = |_| Status::deadline_exceeded("the peer timed out");
-            tokio::time::timeout(PEER_TIMEOUT, client.delete(request)).await.map_err(late)?
-        };
-        match network.call_peer(call).await {
-            Ok(answer) => Ok(answer.into_inner()),
-            Err(status) if status.code() == Code::Unimplemented => {
-                Err(format!("{node}: its version can't delete results"))
-            }
-            Err(status) => Err(format!("{node}: {}", status.message())),
-        }
+    let calls = nodes.iter().map(|node| {
+        let request = request.clone();
+        call_peer(context, node, PEER_TIMEOUT, |mut peer| async move { peer.delete(request).await })
     });
-    for answer in join_all(calls).await {
+    for answer in join_all(calls.collect::<Vec<_>>()).await {
         match answer {
             Ok(answer) => {
                 response.deleted += answer.deleted;
                 response.failures.extend(answer.failures);
             }
-            Err(why) => response.failures.push(shorten_message(why)),
+            Err(why) => response.failures.push(why),
         }
     }
+}
+
+/// The other nodes, including storage nodes that are down.
+pub(crate) fn other_nodes(context: &ServiceContext) -> BTreeSet<Arc<str>> {
+    let Some(network) = &context.peering else { return BTreeSet::new() };
+    let storage = network.peers().storage().borrow().clone();
+    let snapshot = network.peers().snapshot();
+    snapshot
+        .peers
+        .keys()
+        .chain(storage.down())
+        .filter(|node| **node != context.node_id)
+        .cloned()
+        .collect()
+}
+
+/// Calls this service on another node. The error names the node, and says why it did not respond.
+pub(crate) async fn call_peer<T, C>(
+    context: &ServiceContext,
+    node: &str,
+    timeout: Duration,
+    call: impl FnOnce(ResultsClient<GrpcConnection>) -> C,
+) -> Result<T, String>
+where
+    T: Send + 'static,
+    C: Future<Output = Result<Response<T>, Status>> + Send + 'static,
+{
+    let network = context.peering.as_ref().filter(|network| network.peers().get(node).is_some());
+    let network = network.ok_or_else(|| format!("{node}: it is down"))?;
+    let ask = |connection| {
+        call(ResultsClient::new(connection).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
+    };
+    ask_peer(network, node, timeout, ask).await.map_err(|status| match status.code() {
+        Code::Unimplemented => format!("{node}: its version does not support this"),
+        _ => shorten_message(format!("{node}: {}", status.message())),
+    })
+}
+
+/// Calls all [`other_nodes`] concurrently. Returns the responses, and the errors of [`call_peer`].
+pub(crate) async fn call_peers<T, C>(
+    context: &ServiceContext,
+    timeout: Duration,
+    call: impl Fn(ResultsClient<GrpcConnection>) -> C,
+) -> (Vec<T>, Vec<String>)
+where
+    T: Send + 'static,
+    C: Future<Output = Result<Response<T>, Status>> + Send + 'static,
+{
+    let (nodes, mut calls) = (other_nodes(context), Vec::new());
+    for node in &nodes {
+        calls.push(call_peer(context, node, timeout, &call));
+    }
+    let (mut responses, mut errors) = (Vec::new(), Vec::new());
+    for response in join_all(calls).await {
+        match response {
+            Ok(response) => responses.push(response),
+            Err(why) => errors.push(why),
+        }
+    }
+    (responses, errors)
 }

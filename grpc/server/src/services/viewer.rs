@@ -27,6 +27,11 @@ impl Viewer {
         Ok(Self::new(RequestHead::of(request.metadata(), request.extensions()).caller()?.clone()))
     }
 
+    /// Whether the viewer has a permission in this very instance.
+    pub(crate) fn has_permission(&self, permission: Permission, instance: &str) -> bool {
+        self.caller.as_ref().is_none_or(|caller| caller.has_permission(permission, instance))
+    }
+
     pub fn may_see(&self, instance: &str) -> bool {
         let may_read = |caller: &Caller| caller.has_permission(Permission::Read, instance);
         self.sees_all || self.caller.as_ref().is_some_and(may_read)

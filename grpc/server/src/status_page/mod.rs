@@ -22,6 +22,7 @@ mod client_access;
 mod directory;
 mod download;
 mod explain;
+mod findings;
 mod json;
 mod login;
 mod overview;

@@ -1,7 +1,7 @@
 //! The paths of all pages, and who may see each.
 
 use crate::status_page::{
-    StatusPages, action, builds, directory, download, explain, json, overview,
+    StatusPages, action, builds, directory, download, explain, findings, json, overview,
     page::{Page, PageRequest, PageResult},
     unused_inputs,
 };
@@ -52,6 +52,8 @@ const ROUTES: &[Route] = &[
     route!("/debug/cores", Admins, json::cores),
     route!("/directory/**", Readers, directory::page),
     route!("/history", Readers, builds::history::page),
+    route!("/flaky", Readers, findings::flaky_page),
+    route!("/nonreproducible", Readers, findings::non_reproducible_page),
     route!("/status.css", Anyone, style),
     route!("/status.js", Anyone, script),
     route!("/tree/**", Readers, directory::tree_page),
