@@ -104,7 +104,7 @@ async fn each_caller_sees_the_instances_that_it_may_read() {
         ("/", [401, 403, 303, 303, 200]),
         ("/builds", [401, 403, 200, 200, 200]),
         ("/build/red-build", [401, 403, 200, 404, 200]),
-        ("/build/red-build/explain", [401, 403, 200, 404, 404]),
+        ("/build/red-build/explain", [401, 403, 200, 404, 200]),
         ("/build/red-build?format=json", [401, 403, 200, 404, 200]),
         (&format!("/action/{empty}?instance=blue"), [401, 403, 403, 200, 200]),
         (&format!("/directory/{empty}?instance=red"), [401, 403, 200, 403, 200]),

@@ -6,7 +6,7 @@ use crate::{
     builds::{BuildKey, explain, report},
     services::{ServiceContext, peer_calls::is_from_peer, viewer::Viewer},
 };
-use net::auth::{Permission, RequestHead};
+use net::auth::RequestHead;
 use proto::node::{
     BuildExplanation, BuildReport, BuildSummary, ExplainBuildRequest, FindActionsRequest,
     FindActionsResponse, GetBuildRecordRequest, GetBuildRecordResponse, GetBuildRequest,
@@ -58,10 +58,10 @@ impl Builds for BuildsService {
         &self,
         request: Request<ExplainBuildRequest>,
     ) -> Result<Response<BuildExplanation>, Status> {
-        // An explanation shows commands from the CAS, so administrators need the permission too.
-        let caller = RequestHead::of(request.metadata(), request.extensions()).caller()?.clone();
-        let may_read = |instance: &str| caller.has_permission(Permission::Read, instance);
-        explain_build(&self.context, request.into_inner(), may_read).await.map(Response::new)
+        let viewer = Viewer::of(&request)?;
+        let mut builds = list_builds(&self.context, 0, false).await;
+        builds.retain(|build| !build.without_instance && viewer.may_see(&build.instance_name));
+        explain::explain(&self.context, builds, request.into_inner()).await.map(Response::new)
     }
 
     async fn get_build_record(
@@ -124,20 +124,6 @@ pub(crate) async fn build_report(
     let mut reports = context.ask_peers(is_from_peer, ask).await;
     reports.extend(own);
     report::merge_reports(key, reports)
-}
-
-/// Groups the misses of a build by root cause. `may_read` selects the instances that are searched.
-///
-/// # Errors
-/// NOT_FOUND for an unknown build or target.
-pub(crate) async fn explain_build(
-    context: &ServiceContext,
-    request: ExplainBuildRequest,
-    may_read: impl Fn(&str) -> bool,
-) -> Result<BuildExplanation, Status> {
-    let mut builds = list_builds(context, 0, false).await;
-    builds.retain(|build| BuildKey::of(build).instance.is_some_and(&may_read));
-    explain::explain(context, builds, request).await
 }
 
 /// The encoded records of a build: one from each node that served it.
