@@ -5,9 +5,10 @@ use proto::{
     reapi::{GetActionResultRequest, RequestMetadata},
 };
 use ringforge_tests::{
-    client::{add_request_metadata, digest},
+    action::Job,
+    client::{ExecutionStream, add_request_metadata, digest},
     cluster::Cluster,
-    eventually,
+    eventually, is_root,
 };
 use tonic::{Code, Request};
 
@@ -54,4 +55,43 @@ async fn each_node_adds_what_the_others_have_counted() {
         targets.sort_unstable();
         assert_eq!((explanation.misses, targets), (2, vec!["//a:a", "//a:b"]), "{explanation:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_miss_at_one_node_that_another_executes_counts_once() {
+    fn in_build<T>(message: T, job: &Job) -> Request<T> {
+        let (action_id, tool_invocation_id) = (job.digest().hash, "balanced".to_owned());
+        let mut request = Request::new(message);
+        let metadata = RequestMetadata { action_id, tool_invocation_id, ..Default::default() };
+        add_request_metadata(&mut request, &metadata);
+        request
+    }
+    if !is_root("a_miss_at_one_node_that_another_executes_counts_once") {
+        return;
+    }
+    let cluster = Cluster::start(2, &[]);
+    let mut clients = [cluster.client(1), cluster.client(2)];
+    let jobs = [Job::shell("echo one"), Job::shell("echo two")];
+    for (client, job) in clients.iter_mut().zip(&jobs) {
+        let lookup =
+            GetActionResultRequest { action_digest: Some(job.digest()), ..Default::default() };
+        let missed = client.action_cache.get_action_result(in_build(lookup, job)).await;
+        assert_eq!(missed.unwrap_err().code(), Code::NotFound);
+    }
+    for (client, job) in clients.iter_mut().rev().zip(&jobs) {
+        client.put(job.blobs()).await;
+        let started = client.execution.execute(in_build(job.request(), job)).await.unwrap();
+        ExecutionStream::new(started.into_inner()).await.unwrap().finish().await.unwrap();
+    }
+    let mut builds = BuildsClient::new(clients[0].channel.clone());
+    eventually("the node reports the actions of both nodes", async || {
+        let request = GetBuildRequest { id: "balanced".to_owned(), instance_name: None };
+        let report = builds.get_build(request).await.unwrap().into_inner();
+        let request = ExplainBuildRequest { id: "balanced".to_owned(), ..Default::default() };
+        let explained = builds.explain_build(request).await.unwrap().into_inner().misses;
+        let counted = report.summary.unwrap().counts.unwrap().misses;
+        assert!(counted <= 2, "{counted} misses");
+        (counted, explained) == (2, 2)
+    })
+    .await;
 }

@@ -13,7 +13,7 @@ use ringforge_tests::{
     free_port, is_root,
 };
 use serde_json::{Value, json};
-use std::{collections::BTreeMap, process::Command, time::Instant};
+use std::{collections::BTreeMap, fs, process::Command, time::Instant};
 use tonic::Request;
 
 const CACHE_ONLY: (&str, &str) = ("EXECUTION__ENABLED", "false");
@@ -209,6 +209,8 @@ async fn misses_are_grouped_by_their_root_cause() {
     assert_causes(&fixture, &of_target("app:test"), &[(schema.0, schema.1, 0, 1)]);
     assert_causes(&fixture, &of_target("//app/..."), &[(schema.0, schema.1, 0, 2)]);
     assert_causes(&fixture, &of_target("@gen"), &[(schema.0, schema.1, 1, 0)]);
+    let (_, text, _) = fixture.run("explain", &["--target", "//app:main"]);
+    assert!(text.contains("missed the cache in build opt"), "{text}");
     let (_, text, _) = fixture.run("explain", &["--build", "header"]);
     assert!(text.contains("lib.h changed\n  3 actions missed, and 1 action followed\n"), "{text}");
     assert_eq!(fixture.run("explain", &["--build", "unknown"]).0, Some(2));
@@ -217,6 +219,9 @@ async fn misses_are_grouped_by_their_root_cause() {
     let page = get(&pages, "/build/page/explain");
     assert!(page.contains(" to &lt;script&gt;</h2>") && !page.contains("<script>"), "{page}");
     assert!(page.contains("2 actions missed, and 2 actions followed"), "{page}");
+    CLEAN.build(&fixture, "last").await;
+    let (_, text, _) = fixture.run("explain", &["--target", "//app:main"]);
+    assert!(text.contains("In the later build last, none missed"), "{text}");
     let view = get(&pages, "/build/schema/explain?target=//app:main&format=json");
     let view: Value = serde_json::from_str(&view).unwrap();
     assert_eq!(view["causes"][0]["origins"][0]["target"], "@@gen+//:gen", "{view}");
@@ -313,9 +318,15 @@ async fn a_large_build_has_one_cause() {
             build.make_with(&format!("//{number}:library"), &link, &library.1).await;
         };
         stream::iter(0..actions / 2).for_each_concurrent(64, make_package).await;
+        let report: Value = serde_json::from_str(&fixture.run("build", &["--json"]).1).unwrap();
+        assert_eq!(report["builds"][0]["misses"], actions, "{report}");
     }
-    let started = Instant::now();
+    let memory = || {
+        let status = fs::read_to_string(format!("/proc/{}/status", fixture.node.pid())).unwrap();
+        status.lines().find(|line| line.starts_with("VmHWM")).unwrap().to_owned()
+    };
+    let (before, started) = (memory(), Instant::now());
     let expected = ("input", "input include/common.h changed", actions / 2, actions / 2);
     assert_causes(&fixture, &["--build", "after"], &[expected]);
-    println!("explained {actions} misses in {:?}", started.elapsed());
+    println!("explained {actions} misses in {:?}; {before}, then {}", started.elapsed(), memory());
 }

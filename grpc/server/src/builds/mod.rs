@@ -176,12 +176,6 @@ impl BuildHistory {
         self.ask(summaries).await
     }
 
-    /// The latest build whose ID begins so, in any instance.
-    pub async fn find(&self, id: String) -> Option<BuildReport> {
-        let builds = self.latest(0).await;
-        self.report(BuildKey::of(report::select(&builds, &id)?)).await
-    }
-
     /// What this node has recorded of a build.
     pub async fn report(&self, key: BuildKey<'_>) -> Option<BuildReport> {
         self.read(key, report::report).await
@@ -379,7 +373,7 @@ impl Builds {
         (build.is_changed, build.changed) = (true, Instant::now());
     }
 
-    /// The instance whose record these calls change. It is one in which the caller has a permission.
+    /// The instance whose record these calls change. It is one where the caller has a permission.
     /// Calls that were refused before their instance was read join the caller's build with this ID.
     fn instance_of<'a>(&self, calls: &'a BuildCalls, id: &str) -> Option<Cow<'a, str>> {
         let caller = calls.caller()?;

@@ -95,7 +95,7 @@ impl Builds for BuildsService {
 }
 
 /// The `count` latest builds of each node, in all instances, the latest first; 0 for all.
-pub(crate) async fn list_builds(
+async fn list_builds(
     context: &ServiceContext,
     count: u32,
     is_from_peer: bool,
@@ -109,7 +109,7 @@ pub(crate) async fn list_builds(
 }
 
 /// What all nodes have recorded of a build.
-pub(crate) async fn build_report(
+async fn build_report(
     context: &ServiceContext,
     key: BuildKey<'_>,
     is_from_peer: bool,

@@ -209,8 +209,8 @@ impl ExecutionService {
         Ok(stream_operation(self.context.clone(), watch, inline, client))
     }
 
-    /// Counts the cache lookup of an Execute call, unless GetActionResult or the forwarding node has
-    /// counted it already. Returns its outcome.
+    /// Counts the cache lookup of an Execute call, unless GetActionResult or the forwarding node
+    /// has counted it already. Returns its outcome.
     fn count_lookup(
         &self,
         head: RequestHead<'_>,

@@ -58,10 +58,10 @@ fn explain_blocking(
     request: &ExplainBuildRequest,
 ) -> Result<BuildExplanation, Status> {
     let target = &*request.target;
-    let (build, records) = select_build(reader, builds, request)?;
+    let mut notes = Vec::new();
+    let (build, records) = select_build(reader, builds, request, &mut notes)?;
     let mut history = ActionHistory::of_build(build, records);
     let misses = history.misses(target);
-    let mut notes = Vec::new();
     let counted = build.counts.as_ref().map_or(0, |counts| counts.misses);
     if target.is_empty() && counted > misses.len() as u64 {
         notes.push(format!(
@@ -98,6 +98,7 @@ fn select_build<'a>(
     reader: &Reader,
     builds: &'a [BuildSummary],
     ExplainBuildRequest { id, instance_name, target }: &ExplainBuildRequest,
+    notes: &mut Vec<String>,
 ) -> Result<(&'a BuildSummary, Vec<StoredBuild>), Status> {
     let mut named: Vec<&BuildSummary> = builds.iter().collect();
     named.retain(|build| instance_name.as_ref().is_none_or(|name| *name == build.instance_name));
@@ -108,13 +109,17 @@ fn select_build<'a>(
     if target.is_empty() {
         return Ok((latest, reader.records(latest)));
     }
-    let mut without_misses = None;
+    let mut without_misses: Option<(&BuildSummary, _)> = None;
     for build in named.into_iter().take_while(|_| reader.may_search()) {
         let records = reader.records(build);
         let targets = records.iter().flat_map(|record| &record.targets);
         let targets = targets.filter(|stored| is_target(&stored.target, target));
         match targets.flat_map(|stored| &stored.actions).map(history::is_miss).max() {
-            Some(true) => return Ok((build, records)),
+            Some(true) => {
+                let later = without_misses.map(|(later, _)| &later.id);
+                notes.extend(later.map(|id| format!("In the later build {id}, none missed.")));
+                return Ok((build, records));
+            }
             Some(false) => _ = without_misses.get_or_insert((build, records)),
             None => {}
         }

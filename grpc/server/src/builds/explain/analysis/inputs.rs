@@ -34,8 +34,8 @@ pub(super) struct InputComparisons {
     /// Nodes by a hash of the path and both digests.
     trees: HashMap<u64, NodeId>,
     waiting: Vec<(NodeId, String, [Digest; 2])>,
-    /// Nodes by the producer, and by whether its output was added.
-    outputs: HashMap<(usize, bool), NodeId>,
+    /// Nodes by the producer, by whether its output was added, and by the earlier content.
+    outputs: HashMap<(usize, bool, Option<u64>), NodeId>,
     changed_outputs: Vec<ChangedOutput>,
 }
 
@@ -121,7 +121,7 @@ impl InputComparisons {
                 None => graph.changed_input(&path, sides),
             });
         };
-        Some(*self.outputs.entry((producer, is_added)).or_insert_with(|| {
+        Some(*self.outputs.entry((producer, is_added, hashes[0])).or_insert_with(|| {
             let node = graph.add(NodeKind::Generated, Vec::new());
             self.changed_outputs.push(ChangedOutput { node, producer, path, sides, hashes });
             node

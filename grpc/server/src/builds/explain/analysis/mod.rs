@@ -47,13 +47,19 @@ pub(super) struct Analysis<'a> {
     index: ActionIndex<'a>,
     graph: CauseGraph,
     inputs: InputComparisons,
-    /// The node for what changed in an action.
-    comparisons: HashMap<usize, NodeId>,
-    /// Actions whose node has no children yet, each with a hash of its earlier output if that is
-    /// known.
-    waiting: Vec<(usize, Option<u64>)>,
+    comparisons: HashMap<Comparison, NodeId>,
+    /// Comparisons whose node has no children yet.
+    waiting: Vec<(Comparison, NodeId)>,
     /// The earlier action with which an action was compared.
     counterparts: HashMap<usize, usize>,
+}
+
+/// Finds what changed in an action.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Comparison {
+    action: usize,
+    /// `None` for the most similar one.
+    variant: Option<usize>,
 }
 
 /// The CAS of the build's instance.
@@ -111,15 +117,12 @@ impl<'a> Analysis<'a> {
             self.index.describe(self.history.misses(""));
         }
         let nodes: Vec<NodeId> = misses.iter().map(|&action| self.miss_node(action)).collect();
-        loop {
-            let waiting = std::mem::take(&mut self.waiting);
-            self.index.find_variants(waiting.iter().map(|(action, _)| *action).collect());
-            waiting.chunks(BATCH_ACTIONS).for_each(|batch| self.compare(batch));
-            let outputs = self.inputs.take_changed_outputs();
-            if outputs.is_empty() {
-                break;
+        while !self.waiting.is_empty() {
+            for batch in std::mem::take(&mut self.waiting).chunks(BATCH_ACTIONS) {
+                self.compare(batch);
+                let outputs = self.inputs.take_changed_outputs();
+                self.follow(outputs);
             }
-            self.follow(outputs);
         }
         std::mem::take(&mut self.graph).explain(&nodes, |action| self.cause_action(action))
     }
@@ -170,10 +173,12 @@ impl<'a> Analysis<'a> {
     }
 
     /// The node for what changed in an action. The next round fills it.
-    fn comparison_node(&mut self, action: usize, earlier_output: Option<u64>) -> NodeId {
-        *self.comparisons.entry(action).or_insert_with(|| {
-            self.waiting.push((action, earlier_output));
-            self.graph.add_action(action, Vec::new())
+    fn comparison_node(&mut self, action: usize, variant: Option<usize>) -> NodeId {
+        let comparison = Comparison { action, variant };
+        *self.comparisons.entry(comparison).or_insert_with(|| {
+            let node = self.graph.add_action(action, Vec::new());
+            self.waiting.push((comparison, node));
+            node
         })
     }
 
@@ -182,16 +187,20 @@ impl<'a> Analysis<'a> {
         self.index.find_variants(outputs.iter().map(|output| output.producer).collect());
         for output in outputs {
             let action = output.producer;
-            let child = if output.sides[0].is_none() {
+            let variant =
+                output.hashes[0].and_then(|one| self.index.variant_with_output(action, one));
+            let is_compared =
+                self.history.actions[action].is_miss && self.known_cause(action).is_none();
+            let child = if output.sides[0].is_none() || is_compared {
                 self.miss_node(action)
-            } else if self.is_non_reproducible(&output) {
+            } else if variant.is_none() && self.is_non_reproducible(&output) {
                 self.counterparts.extend(self.history.earlier_run(action).map(|run| (action, run)));
                 let group = &self.history.groups[self.history.actions[action].group];
                 let name = (&*group.target, &*group.mnemonic);
                 let cause = self.graph.non_reproducible(name, &output.path, output.sides);
                 self.graph.add_action(action, vec![cause])
             } else {
-                self.comparison_node(action, output.hashes[0])
+                self.comparison_node(action, variant)
             };
             self.graph.set_children(output.node, vec![child]);
         }
@@ -204,10 +213,6 @@ impl<'a> Analysis<'a> {
             output.hashes[side]
                 .is_some_and(|one| history.actions[action].output_hashes.contains(&one))
         };
-        let variants = self.index.variants(output.producer);
-        if variants.iter().any(|&variant| has(variant, 0)) {
-            return false;
-        }
         let Some(run) = history.earlier_run(output.producer) else { return now.is_unstable };
         let before = &history.actions[run];
         // The outputs of a hit are not recorded. Then only the lack of another version tells.
@@ -215,27 +220,30 @@ impl<'a> Analysis<'a> {
         has(run, 0)
             || before.is_unstable
             || now.has_other_outputs(&before.output_hashes)
-            || is_unknown && variants.is_empty() && !has(run, 1)
+            || is_unknown && self.index.variants(output.producer).is_empty() && !has(run, 1)
     }
 
     /// Compares actions with their variants, and keeps the comparison with the fewest changes.
-    fn compare(&mut self, batch: &[(usize, Option<u64>)]) {
-        let mut pairs: Vec<[usize; 2]> = Vec::new();
-        for &(action, earlier_output) in batch {
-            let variants = self.index.best_variants(action, earlier_output);
+    fn compare(&mut self, batch: &[(Comparison, NodeId)]) {
+        self.index.find_variants(batch.iter().map(|(comparison, _)| comparison.action).collect());
+        let (mut nodes, mut pairs) = (Vec::new(), Vec::new());
+        for &(Comparison { action, variant }, node) in batch {
+            let variants =
+                variant.map_or_else(|| self.index.best_variants(action), |one| vec![one]);
             if variants.is_empty() {
                 let cause = self.cause_without_variant(action);
-                self.graph.set_children(self.comparisons[&action], vec![cause]);
+                self.graph.set_children(node, vec![cause]);
             }
             pairs.extend(variants.into_iter().map(|variant| [variant, action]));
+            nodes.resize(pairs.len(), node);
         }
         let changes = self.compare_pairs(&pairs);
-        let compared: Vec<_> = pairs.into_iter().zip(changes).collect();
-        for variants in compared.chunk_by(|([_, one], _), ([_, other], _)| one == other) {
-            let fewest = variants.iter().min_by_key(|(_, changes)| self.graph.weight(changes));
-            if let Some(([variant, action], changes)) = fewest {
+        let compared: Vec<_> = nodes.into_iter().zip(pairs.into_iter().zip(changes)).collect();
+        for variants in compared.chunk_by(|(one, _), (other, _)| one == other) {
+            let fewest = variants.iter().min_by_key(|(_, (_, changes))| self.graph.weight(changes));
+            if let Some((node, ([variant, action], changes))) = fewest {
                 self.counterparts.insert(*action, *variant);
-                self.graph.set_children(self.comparisons[action], changes.clone());
+                self.graph.set_children(*node, changes.clone());
             }
         }
     }

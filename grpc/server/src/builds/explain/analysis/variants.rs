@@ -177,15 +177,16 @@ impl<'a> ActionIndex<'a> {
         variants
     }
 
-    /// The variants that are worth a comparison. `output`: a hash of what the wanted one produced.
-    pub(super) fn best_variants(&self, action: usize, output: Option<u64>) -> Vec<usize> {
+    /// The variant of an action that produced an output with this hash.
+    pub(super) fn variant_with_output(&self, action: usize, hash: u64) -> Option<usize> {
+        let produced =
+            |&variant: &usize| self.history.actions[variant].output_hashes.contains(&hash);
+        self.variants(action).into_iter().find(produced)
+    }
+
+    /// The variants that are worth a comparison.
+    pub(super) fn best_variants(&self, action: usize) -> Vec<usize> {
         let mut variants = self.variants(action);
-        let produced = |&variant: &usize| {
-            output.is_some_and(|hash| self.history.actions[variant].output_hashes.contains(&hash))
-        };
-        if variants.iter().any(produced) {
-            variants.retain(produced);
-        }
         let best = variants.iter().map(|&variant| self.rank(action, variant)).min();
         variants.retain(|&variant| Some(self.rank(action, variant)) == best);
         variants.truncate(VARIANTS_COMPARED_MAX);

@@ -138,7 +138,8 @@ impl<'a> LogAnalysis<'a> {
             } else if self.old.counterpart(action).is_some_and(|before| before.has_failed) {
                 (Kind::Failed, FAILED_BEFORE)
             } else {
-                let summary = "the action is the same in both logs: its result was not uploaded, or was evicted";
+                let summary =
+                    "the action is the same in both logs: its result was evicted or not uploaded";
                 (Kind::Evicted, summary)
             };
             causes.push(self.graph.cause(kind, summary));
