@@ -9,49 +9,55 @@ use crate::shard::{
     index::blob_index::{BlobEntry, BlobIndex},
 };
 use base::digest::Digest;
-use std::{cell::RefCell, cmp::Ordering, collections::VecDeque};
+use std::{
+    cell::RefCell,
+    cmp::Ordering,
+    collections::{BTreeSet, VecDeque},
+};
 
-/// Writes that a shard remembers. Eviction searches the list for each recently used blob.
+/// Writes that a shard remembers.
 const RECENT_WRITES_MAX: usize = 256;
 
-/// The latest writes, oldest first.
+/// The latest writes.
 #[derive(Default)]
-pub(crate) struct RecentWrites(RefCell<VecDeque<Write>>);
-
-struct Write {
-    digest: Digest,
-    /// Seconds of the core's clock.
-    time: u32,
+pub(crate) struct RecentWrites {
+    /// Oldest first.
+    order: RefCell<VecDeque<Digest>>,
+    /// The same digests, because eviction looks up every blob of the shard.
+    set: RefCell<BTreeSet<Digest>>,
 }
 
 impl RecentWrites {
     /// Notes that a blob was written just now. A leased blob needs no further protection.
     pub(crate) fn add(&self, entry: &BlobEntry) {
-        let write = Write { digest: entry.digest(), time: entry.last_use };
-        if entry.lease_left(write.time) > 0 {
+        if entry.lease_left(entry.last_use) > 0 {
             return;
         }
-        let mut writes = self.0.borrow_mut();
-        writes.pop_back_if(|last| last.digest == write.digest);
-        if writes.len() == RECENT_WRITES_MAX {
-            writes.pop_front();
+        let (mut order, mut set) = (self.order.borrow_mut(), self.set.borrow_mut());
+        let digest = entry.digest();
+        if !set.insert(digest) {
+            order.retain(|earlier| *earlier != digest);
         }
-        writes.push_back(write);
+        order.push_back(digest);
+        if order.len() > RECENT_WRITES_MAX
+            && let Some(oldest) = order.pop_front()
+        {
+            set.remove(&oldest);
+        }
     }
 
     pub(crate) fn contains(&self, entry: &BlobEntry) -> bool {
-        let (writes, digest) = (self.0.borrow(), entry.digest());
-        writes.front().is_some_and(|oldest| oldest.time <= entry.last_use)
-            && writes.iter().any(|write| write.digest == digest)
+        let set = self.set.borrow();
+        !set.is_empty() && set.contains(&entry.digest())
     }
 
     /// Forgets the blobs that `plan` has to evict to reach its goal. Of those at its cutoff age,
     /// the latest stay, up to `spare_bytes`.
     pub(crate) fn fit_to(&self, plan: &EvictionPlan, spare_bytes: u64, index: &BlobIndex) {
-        let (mut writes, mut bytes) = (self.0.borrow_mut(), 0);
+        let (mut writes, mut bytes) = (self.order.borrow_mut(), 0);
         writes.make_contiguous().reverse();
-        writes.retain(|write| {
-            let entry = index.get(&write.digest).filter(|entry| !plan.keeps_lease(entry));
+        writes.retain(|digest| {
+            let entry = index.get(digest).filter(|entry| !plan.keeps_lease(entry));
             entry.is_some_and(|entry| match plan.compare_with_cutoff(entry) {
                 Ordering::Less => true,
                 Ordering::Equal => {
@@ -62,13 +68,15 @@ impl RecentWrites {
             })
         });
         writes.make_contiguous().reverse();
+        self.set.replace(writes.iter().copied().collect());
     }
 
     /// Forgets the older half of the writes. Returns whether there were any.
     pub(crate) fn forget_older_half(&self) -> bool {
-        let mut writes = self.0.borrow_mut();
+        let mut writes = self.order.borrow_mut();
         let half = writes.len().div_ceil(2);
         writes.drain(..half);
+        self.set.replace(writes.iter().copied().collect());
         half > 0
     }
 }
