@@ -17,6 +17,7 @@ const SECRET: &str = "hunter2";
 const FLAGS: &str = "\
 build --spawn_strategy=local --announce_rc --verbose_failures --color=yes
 build --build_metadata=BRANCH_NAME=topic --build_metadata=TOKEN=hunter2-metadata
+build --build_metadata=USER=ci
 build --build_metadata=REPO_URL=https://me:hunter2-url@git.example/repo
 build '--remote_header=X-Key=Bearer hunter2-remote'
 build --action_env=KEY=for-actions-only --test_env=KEY=for-actions-only
@@ -117,6 +118,7 @@ impl Workspace {
         assert!(summary["status"] == "SUCCEEDED" && counts == [2, 1, 1], "{summary}");
         let described = [&details["command"], &details["patterns"], &details["branch"]];
         assert_eq!(described, ["build", "//:one //:two", "topic"]);
+        assert_eq!(details["user"], "ci");
         assert_eq!(statuses(&events), json!({ "//:one": "BUILT", "//:two": "BUILT" }));
         assert!(events["timeline"]["critical_path"][0].is_object(), "{events}");
         assert!(page.contains("topic") && page.contains("Build completed successfully"), "{page}");
@@ -128,6 +130,16 @@ impl Workspace {
         assert_eq!([&events["summary"]["failed_targets"], &events["failure_count"]], [1, 1]);
         assert_eq!(events["failures"][0]["label"], "//:broken");
         assert!(page.contains("&lt;expected&gt;") && !page.contains('\u{1b}'), "{page}");
+    }
+
+    fn check_analysis_error(&self) {
+        let (events, page) = self.run("build --keep_going //:one //:invalid", 1);
+        assert_eq!(
+            statuses(&events),
+            json!({ "//:one": "BUILT", "//:invalid": "FAILED_TO_BUILD" })
+        );
+        assert_eq!([&events["summary"]["targets"], &events["summary"]["failed_targets"]], [2, 1]);
+        assert!(page.contains("a command is needed"), "{page}");
     }
 
     fn check_tests(&self) {
@@ -191,6 +203,7 @@ impl Workspace {
     fn check_all(mut self) {
         self.check_green_build();
         self.check_compile_error();
+        self.check_analysis_error();
         self.check_tests();
         self.check_interruption();
         self.check_restart();

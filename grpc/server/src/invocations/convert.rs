@@ -35,7 +35,8 @@ pub(super) struct Converted {
     pub files_to_keep: Vec<InvocationFile>,
 }
 
-pub(super) fn convert(event: bep::BuildEvent) -> Converted {
+/// `metadata` remembers `--build_metadata`, which overrides the workspace status that follows it.
+pub(super) fn convert(event: bep::BuildEvent, metadata: &mut InvocationDetails) -> Converted {
     let mut out = Converted::default();
     let id = event.id.and_then(|id| id.id);
     if let Some(Id::Pattern(pattern)) = &id {
@@ -84,7 +85,7 @@ pub(super) fn convert(event: bep::BuildEvent) -> Converted {
             let set = FileSet { files, file_sets: file_sets.collect() };
             out.add_with_data(Content::FileSet(detail(&id.id)), set.encode_to_vec());
         }
-        (Some(payload), _) => out.add_about_invocation(payload),
+        (Some(payload), _) => out.add_about_invocation(payload, metadata),
         (None, _) => {}
     }
     out
@@ -115,7 +116,7 @@ impl Converted {
         self.add(Content::Details(details));
     }
 
-    fn add_about_invocation(&mut self, payload: Payload) {
+    fn add_about_invocation(&mut self, payload: Payload, metadata: &mut InvocationDetails) {
         match payload {
             Payload::Started(started) => self.add_details(InvocationDetails {
                 user: detail(&started.user),
@@ -134,8 +135,12 @@ impl Converted {
                 self.add_details(known_keys(
                     status.item.iter().map(|item| (&item.key, &item.value)),
                 ));
+                self.add_details(metadata.clone());
             }
-            Payload::BuildMetadata(metadata) => self.add_details(known_keys(&metadata.metadata)),
+            Payload::BuildMetadata(given) => {
+                *metadata = known_keys(&given.metadata);
+                self.add_details(metadata.clone());
+            }
             Payload::Finished(finished) => {
                 let exit = finished.exit_code.unwrap_or_default();
                 self.add_details(InvocationDetails {
@@ -203,6 +208,10 @@ impl Converted {
             Id::Pattern(id) => &id.pattern.join(" "),
             _ => return,
         };
+        if matches!(id, Id::TargetConfigured(_)) {
+            // The summary counts targets by this status.
+            self.add(Content::Target(target(label, Status::Pending)));
+        }
         if matches!(id, Id::TargetConfigured(_) | Id::TargetCompleted(_) | Id::TestSummary(_)) {
             let is_test = matches!(id, Id::TestSummary(_));
             self.add(Content::Target(InvocationTarget { is_test, ..target(label, status) }));

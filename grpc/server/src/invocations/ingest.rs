@@ -39,8 +39,8 @@ use proto::{
         PublishBuildToolEventStreamResponse as Acknowledgement, StreamId, build_event::Event,
     },
     node::{
-        EventBatch, InvocationFile, InvocationName, InvocationSource, SequenceRange, StoredEvent,
-        event_batch::StreamState, stored_event::Content,
+        EventBatch, InvocationDetails, InvocationFile, InvocationName, InvocationSource,
+        SequenceRange, StoredEvent, event_batch::StreamState, stored_event::Content,
     },
 };
 use std::time::Duration;
@@ -118,6 +118,7 @@ struct Ingest {
     /// `None` beyond the limit on streams.
     full_stream: Option<OwnedSemaphorePermit>,
     next_sequence: Option<u64>,
+    metadata: InvocationDetails,
     batch: EventBatch,
     batch_bytes: usize,
     /// When the batch is stored, even if it is empty.
@@ -183,6 +184,7 @@ impl Ingest {
             source: is_writable.then_some(own),
             acknowledgements,
             next_sequence: None,
+            metadata: InvocationDetails::default(),
             batch: EventBatch::default(),
             batch_bytes: 0,
             due: Instant::now() + HEARTBEAT_INTERVAL,
@@ -277,7 +279,7 @@ impl Ingest {
 
     /// `event` is `None` if it is malformed.
     async fn add_bazel_event(&mut self, sequence: u64, event: Option<bep::BuildEvent>) {
-        let Some(converted) = event.map(convert) else {
+        let Some(converted) = event.map(|event| convert(event, &mut self.metadata)) else {
             return self.push(
                 sequence,
                 StoredEvent { content: Some(Content::Dropped(1)), ..Default::default() },

@@ -7,6 +7,8 @@ action(name = "two", command = "echo 2 >$1")
 
 action(name = "broken", command = "printf 'a.c:1: \\033[31merror\\033[0m: <%s>\\n' expected >&2; exit 1")
 
+action(name = "invalid")
+
 action(
     name = "waits",
     command = "echo >DIR/started; until [ -e DIR/go ]; do sleep 0.1; done; echo >$1",

@@ -1,6 +1,8 @@
 """Rules for the workspace of build_events.rs."""
 
 def _action(ctx):
+    if not ctx.attr.command:
+        fail("a command is needed")
     out = ctx.actions.declare_file(ctx.attr.name + ".out")
     ctx.actions.run_shell(
         outputs = [out],
