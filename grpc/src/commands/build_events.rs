@@ -17,6 +17,7 @@ use server::{
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::Code;
 
+const STATUSES: [&str; 5] = ["running", "succeeded", "failed", "interrupted", "disconnected"];
 /// Targets that are printed as text; JSON has more.
 const TARGETS_SHOWN_MAX: usize = 20;
 /// Bytes at the end of the console log that `--log` prints.
@@ -31,7 +32,7 @@ pub(super) struct EventArguments {
     #[arg(long, value_name = "WORDS", conflicts_with = "id")]
     search: Option<String>,
     /// List only builds with this status
-    #[arg(long, value_name = "STATUS", conflicts_with = "id", value_parser = ["running", "succeeded", "failed", "interrupted", "disconnected"])]
+    #[arg(long, value_name = "STATUS", conflicts_with = "id", value_parser = STATUSES)]
     status: Option<String>,
     /// Show a target's history, or with an ID its attempts and outputs
     #[arg(long, value_name = "LABEL")]

@@ -243,8 +243,9 @@ fn bazel_9_publishes_its_builds() {
             write_offline_workspace(|name, text| fixture.write(name, text));
             fixture.write("MODULE.bazel", "");
             // What Bazel needs from its modules to run tests.
-            let windows = "constraint_setting(name = 'os')\n\
-                constraint_value(name = 'windows', constraint_setting = 'os', visibility = ['//visibility:public'])";
+            let windows = "package(default_visibility = ['//visibility:public'])\n\
+                constraint_setting(name = 'os')\n\
+                constraint_value(name = 'windows', constraint_setting = 'os')";
             fixture.write("modules/platforms/os/BUILD", windows);
             fixture.write("modules/rules_shell/shell/BUILD", "");
             let sh_binary = "def sh_binary(**args): native.filegroup(**args)";

@@ -1,10 +1,10 @@
 //! Receives one stream of build events.
 //!
-//! 1. The first event decides the instance: `--bes_instance_name`, or else `--remote_instance_name`.
+//! 1. The first event decides the instance: `--bes_instance_name`, else `--remote_instance_name`.
 //! 2. Events are converted and collected until the batch is large or old, or the stream ends.
 //! 3. Logs of failures and the profile are copied from the CAS into the batch.
-//! 4. The batch is appended to the replicas, and then its events are acknowledged. If no node stores
-//!    it, they are acknowledged too and counted as dropped: a page must not fail its build.
+//! 4. The batch is appended to the replicas, and then its events are acknowledged. If no node
+//!    stores it, they are acknowledged too and counted as dropped: a page must not fail a build.
 
 use crate::{
     invocations::{
@@ -153,7 +153,8 @@ impl Ingest {
         let is_valid = |id: &str| id.len() <= ID_BYTES_MAX && !id.contains(char::is_control);
         if id.is_empty() || !is_valid(&id) || !is_valid(&build_id) {
             return Err(Status::invalid_argument(format!(
-                "a build event needs a stream_id with an invocation_id of 1 to {ID_BYTES_MAX} printable bytes"
+                "a build event needs a stream_id with an invocation_id of 1 to {ID_BYTES_MAX} \
+                 printable bytes"
             )));
         }
         let mut own = InvocationSource {

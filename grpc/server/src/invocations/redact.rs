@@ -1,5 +1,5 @@
 //! Removes credentials and environment values from Bazel's options and console output. The console
-//! shows options with `--announce_rc`, and environments with `--verbose_failures` or `--subcommands`.
+//! has options with `--announce_rc`, and environments with `--verbose_failures` or `--subcommands`.
 
 const REDACTED: &str = "<redacted>";
 /// An option or key with one of these in its name has a secret value.
