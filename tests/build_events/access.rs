@@ -19,14 +19,14 @@ use tonic::Code;
 const TOKENS: [&str; 3] =
     ["red-0123456789abcdefghij", "blue-0123456789abcdefghij", "guest-0123456789abcdefghij"];
 
-/// Returns the clients of a writer in `red`, a writer in `blue`, and a reader in `red`.
+/// Returns the clients of a writer in `red`, an administrator of `blue`, and a reader in `red`.
 fn start(directory: &Path) -> (Node, [Builds; 3]) {
     let line = |token: &str| {
         format!("{} {}\n", token.split('-').next().unwrap(), digest(token.as_bytes()).hash)
     };
     let tokens = directory.join("tokens");
     fs::write(&tokens, TOKENS.map(line).concat()).unwrap();
-    let grants = "red red read+write, blue blue read+write, guest red read";
+    let grants = "red red read+write, blue blue read+write+admin, guest red read";
     let settings = [("AUTH__TOKENS", tokens.to_str().unwrap()), ("AUTH__GRANTS", grants)];
     let (node, _) = start_node(&directory.join("store"), &settings);
     let clients = TOKENS.map(|token| Builds { token: Some(token), ..Builds::of(&node) });

@@ -32,7 +32,7 @@ impl Builds for BuildsService {
         let (viewer, is_from_peer) = (Viewer::of(&request)?, is_from_peer(&request));
         let ListBuildsRequest { count } = request.into_inner();
         // Any of the latest may be hidden from this caller.
-        let searched = if viewer.sees_all { count } else { 0 };
+        let searched = if viewer.is_admin { count } else { 0 };
         let mut builds = list_builds(&self.context, searched, is_from_peer).await;
         builds.retain(|build| may_see(&viewer, build));
         if count > 0 {
@@ -88,7 +88,7 @@ impl Builds for BuildsService {
         };
         let others = self.context.ask_peers(is_from_peer, ask).await;
         actions.extend(others.into_iter().flat_map(|answer| answer.actions));
-        actions.retain(|action| viewer.may_see(&action.instance_name));
+        actions.retain(|action| viewer.is_admin || viewer.may_see(&action.instance_name));
         actions.sort_by_key(|action| Reverse(action.build_started_ms));
         Ok(Response::new(FindActionsResponse { actions }))
     }
@@ -154,5 +154,5 @@ fn no_such_build() -> Status {
 }
 
 fn may_see(viewer: &Viewer, build: &BuildSummary) -> bool {
-    BuildKey::of(build).instance.map_or(viewer.sees_all, |instance| viewer.may_see(instance))
+    viewer.is_admin || BuildKey::of(build).instance.is_some_and(|one| viewer.may_see(one))
 }

@@ -81,7 +81,7 @@ impl UnusedInputsService {
         let mut report = UnusedInputsReport { missing_nodes: self.count_missing(&lists), ..own? };
         for list in lists {
             report.sampling_nodes += list.sampling_nodes;
-            report.is_truncated |= list.is_truncated && viewer.sees_all;
+            report.is_truncated |= list.is_truncated && viewer.is_admin;
             report.targets.extend(list.targets);
         }
         let mut listed = std::mem::take(&mut report.targets);

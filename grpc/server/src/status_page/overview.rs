@@ -25,7 +25,7 @@ const CLIENTS_LISTED_MAX: usize = 12;
 
 pub(super) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResult {
     // The overview covers all instances, so other callers start at their builds.
-    if !request.viewer().sees_all {
+    if !request.viewer().is_admin {
         return Ok(Page::Redirect("/builds".to_owned()));
     }
     let builds =

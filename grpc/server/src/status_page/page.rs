@@ -81,7 +81,7 @@ impl PageRequest {
     /// The parameter `instance`, if the caller may read that instance.
     pub(super) fn instance(&self) -> Result<String, PageError> {
         let instance = self.parameter("instance");
-        if !self.viewer().sees_all {
+        if !self.viewer().is_admin {
             self.caller.check_permission(Permission::Read, &instance)?;
         }
         Ok(instance)
