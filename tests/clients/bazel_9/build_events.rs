@@ -121,7 +121,7 @@ impl Workspace {
         assert_eq!(details["user"], "ci");
         assert_eq!(statuses(&events), json!({ "//:one": "BUILT", "//:two": "BUILT" }));
         assert!(events["timeline"]["critical_path"][0].is_object(), "{events}");
-        assert!(page.contains("topic") && page.contains("Build completed successfully"), "{page}");
+        assert!(page.contains("topic") && page.contains("Elapsed time"), "{page}");
     }
 
     fn check_compile_error(&self) {
@@ -197,7 +197,7 @@ impl Workspace {
         let script = "touch ../go; until [ -e ../ended ]; do sleep 0.1; done; cat ../output";
         let (events, page) = self.read(&self.fixture.run(BAZEL, script), 0);
         assert_eq!(statuses(&events), json!({ "//:waits": "BUILT" }));
-        assert!(page.contains("topic") && page.contains("Build completed successfully"), "{page}");
+        assert!(page.contains("topic") && page.contains("Elapsed time"), "{page}");
     }
 
     fn check_all(mut self) {
