@@ -48,8 +48,29 @@ pub(super) struct DataSpan {
     pub bytes: u32,
 }
 
-pub(super) struct Frame {
-    pub batch: EventBatch,
+/// The fields of an EventBatch that locate console output and kept files. Decoding only these is
+/// several times faster.
+#[derive(Message)]
+struct Outline {
+    #[prost(message, repeated, tag = "3")]
+    events: Vec<EventOutline>,
+}
+
+/// The same for a StoredEvent.
+#[derive(Message)]
+pub(super) struct EventOutline {
+    #[prost(uint64, tag = "1")]
+    pub sequence: u64,
+    #[prost(bool, tag = "7")]
+    pub is_console: bool,
+    #[prost(string, tag = "8")]
+    pub kept_file: String,
+    #[prost(uint32, tag = "12")]
+    data_bytes: u32,
+}
+
+pub(super) struct Frame<B = EventBatch> {
+    pub batch: B,
     data_offset: u64,
     /// The position of the next frame.
     pub end: u64,
@@ -69,6 +90,10 @@ impl EventLog {
 
     /// `None` at the end of the log.
     pub(super) fn frame_at(&self, position: u64) -> io::Result<Option<Frame>> {
+        self.decode_frame(position)
+    }
+
+    fn decode_frame<B: Message + Default>(&self, position: u64) -> io::Result<Option<Frame<B>>> {
         let batch_offset = position.saturating_add(HEADER_BYTES as u64);
         if batch_offset > self.bytes {
             return Ok(None);
@@ -85,15 +110,30 @@ impl EventLog {
         if checksum(header[..2].as_flattened(), &encoded) != expected {
             return Ok(None);
         }
-        Ok(EventBatch::decode(encoded).ok().map(|batch| Frame { batch, data_offset, end }))
+        Ok(B::decode(&*encoded).ok().map(|batch| Frame { batch, data_offset, end }))
     }
 
     /// Visits all events. They are not sorted if the log was repaired.
-    pub(super) fn scan(&self, mut visit: impl FnMut(StoredEvent, DataSpan)) -> io::Result<()> {
+    pub(super) fn scan(&self, visit: impl FnMut(StoredEvent, DataSpan)) -> io::Result<()> {
+        self.scan_as(|batch: EventBatch| batch.events, |event| event.data_bytes, visit)
+    }
+
+    pub(super) fn scan_outline(&self, visit: impl FnMut(EventOutline, DataSpan)) -> io::Result<()> {
+        self.scan_as(|batch: Outline| batch.events, |event| event.data_bytes, visit)
+    }
+
+    fn scan_as<B: Message + Default, E>(
+        &self,
+        events: impl Fn(B) -> Vec<E>,
+        data_bytes: impl Fn(&E) -> u32,
+        mut visit: impl FnMut(E, DataSpan),
+    ) -> io::Result<()> {
         let mut position = 0;
-        while let Some(Frame { batch, data_offset: mut offset, end }) = self.frame_at(position)? {
-            for event in batch.events {
-                let span = DataSpan { offset, bytes: event.data_bytes };
+        while let Some(Frame { batch, data_offset: mut offset, end }) =
+            self.decode_frame(position)?
+        {
+            for event in events(batch) {
+                let span = DataSpan { offset, bytes: data_bytes(&event) };
                 offset += u64::from(span.bytes);
                 visit(event, span);
             }

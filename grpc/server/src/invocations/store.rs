@@ -13,7 +13,7 @@ use crate::invocations::{
     now_ms, ranges,
     retention::{Retention, Usage},
     summary::{self, Matcher, details, source},
-    target_index, timeline, view,
+    target_index, view,
 };
 use base::digest::Digest;
 use foldhash::HashMap;
@@ -214,13 +214,11 @@ impl InvocationStore {
         EventLog::open(&self.path(&entry.key, "log"), entry.log_bytes).map_err(io_status)
     }
 
-    /// The summary, and the timeline of an invocation that has ended.
+    /// The summary, and the timeline if the invocation is indexed.
     pub(super) fn overview(
         &self,
         source: &InvocationSource,
     ) -> Result<(InvocationSummary, Option<Timeline>), Status> {
-        // A full disk must not hide the page.
-        let _ = self.index(&*self.entry(source)?);
         let entry = self.entry(source)?;
         let timeline = fs::read(self.path(&entry.key, "timeline")).ok();
         let timeline = timeline.and_then(|encoded| Timeline::decode(&*encoded).ok());
@@ -278,7 +276,7 @@ impl InvocationStore {
         let log = EventLog::open(&self.path(key, "log"), entry.log_bytes)?;
         let contents = view::Contents::read(&log, |_| true)?;
         let targets = target_index::encode(contents.results());
-        let timeline = contents.read_profile(&log)?.map(|profile| timeline::parse(&profile));
+        let timeline = contents.read_timeline(&log)?;
         drop(contents);
         let _writing = self.lock_for_writing(key);
         let current = self.entries().get(key).cloned();

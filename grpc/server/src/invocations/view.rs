@@ -6,13 +6,14 @@ use crate::invocations::{
     io_status,
     log::{DataSpan, EventLog},
     store::InvocationStore,
+    timeline,
 };
 use bytes::Bytes;
 use foldhash::HashMap;
 use proto::node::{
     ConsoleChunk, FileSet, GetInvocationRequest, HistoryEntry, Invocation, InvocationFailure,
     InvocationFile, InvocationSource, InvocationTarget, KeptFile, ListOutputsResponse,
-    ReadConsoleRequest, TestAttempt, invocation_target::Status as TargetStatus,
+    ReadConsoleRequest, TestAttempt, Timeline, invocation_target::Status as TargetStatus,
     stored_event::Content,
 };
 use std::{cmp::Reverse, io};
@@ -141,9 +142,10 @@ impl Contents {
         })
     }
 
-    pub(super) fn read_profile(&self, log: &EventLog) -> io::Result<Option<Bytes>> {
+    pub(super) fn read_timeline(&self, log: &EventLog) -> io::Result<Option<Timeline>> {
         let digest = self.profile.as_ref().and_then(|profile| profile.digest.as_ref());
-        digest.map_or(Ok(None), |digest| find_kept_file(log, &digest.hash))
+        let profile = digest.map_or(Ok(None), |digest| find_kept_file(log, &digest.hash))?;
+        Ok(profile.map(|profile| timeline::parse(&profile)))
     }
 }
 
@@ -152,15 +154,20 @@ pub(crate) fn invocation(
     source: &InvocationSource,
     request: &GetInvocationRequest,
 ) -> Result<Invocation, Status> {
-    let (summary, timeline) = store.overview(source)?;
+    let (mut summary, mut timeline) = store.overview(source)?;
     let log = store.open_log(source)?;
     let named = (!request.target.is_empty()).then(|| label_parts(&request.target));
     let is_wanted = |label: &str| {
         named.is_none_or(|named| named == label_parts(label))
             && label.contains(&request.target_search)
     };
-    let Contents { targets, options, failures, failure_count, profile } =
-        Contents::read(&log, is_wanted).map_err(io_status)?;
+    let contents = Contents::read(&log, is_wanted).map_err(io_status)?;
+    if timeline.is_none() {
+        // The invocation is not indexed yet.
+        timeline = contents.read_timeline(&log).map_err(io_status)?;
+        summary.queue_ms = timeline.as_ref().map_or(0, |timeline| timeline.queue_ms);
+    }
+    let Contents { targets, options, failures, failure_count, profile } = contents;
     let listed = targets.iter().filter(|(_, target)| target.is_test || !request.only_tests);
     let mut listed: Vec<_> =
         listed.map(|(label, target)| ((target.rank(), &**label), target)).collect();
@@ -191,8 +198,8 @@ pub(crate) fn console(
     request: &ReadConsoleRequest,
 ) -> Result<ConsoleChunk, Status> {
     let mut pieces = Vec::new();
-    let scanned = log.scan(|event, data| {
-        if let Some(Content::Console(_)) = event.content {
+    let scanned = log.scan_outline(|event, data| {
+        if event.is_console {
             pieces.push((event.sequence, data));
         }
     });
@@ -225,8 +232,8 @@ pub(crate) fn kept_file(log: &EventLog, hash: &str) -> Result<KeptFile, Status> 
 
 fn find_kept_file(log: &EventLog, hash: &str) -> io::Result<Option<Bytes>> {
     let mut found = None;
-    log.scan(|event, data| {
-        if matches!(event.content, Some(Content::KeptFile(kept)) if kept == hash) {
+    log.scan_outline(|event, data| {
+        if !hash.is_empty() && event.kept_file == hash {
             found = Some(data);
         }
     })?;
