@@ -132,8 +132,8 @@ impl NamePattern {
 
     fn matches(&self, text: &str) -> bool {
         match self {
-            Self::Exact(matching) => **matching == *text,
-            Self::Prefix(matching) => text.starts_with(&**matching),
+            Self::Exact(matching) => crate::text::is_same_text(matching, text),
+            Self::Prefix(matching) => matching.is_empty() || text.starts_with(&**matching),
         }
     }
 }

@@ -105,6 +105,13 @@ pub fn is_control(letter: char) -> bool {
         )
 }
 
+/// `one == other` for texts that are often empty, such as instance names. An empty `String` points
+/// to unmapped memory, where the masked loads of glibc's `memcmp` are slow.
+#[inline]
+pub fn is_same_text(one: &str, other: &str) -> bool {
+    one.len() == other.len() && (one.is_empty() || one == other)
+}
+
 /// Replaces control characters by spaces, for text from another machine that must stay on one line.
 pub fn printable(text: &str) -> String {
     text.chars().map(|letter| if is_control(letter) { ' ' } else { letter }).collect()

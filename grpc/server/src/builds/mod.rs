@@ -25,6 +25,7 @@ use crate::{
     metrics::{BuildCallMetrics, BuildCallTotals, BuildCalls, BuildEvent},
 };
 use base::digest::Digest;
+use config::text::is_same_text;
 use net::protocol::reapi::decode_binary_header;
 use prost::Message;
 use proto::node::{BuildReport, BuildSummary, StoredBuild, TargetAction, build_action::Lookup};
@@ -64,11 +65,21 @@ const ANALYSES_MAX: usize = 2;
 const ACTIONS_MAX: usize = 2000;
 
 /// Identifies a build. Clients choose the ID, so builds in different instances may share it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Eq)]
 pub struct BuildKey<'a> {
     pub id: &'a str,
     /// `None` for calls that belong to no instance; see `BuildSummary.without_instance`.
     pub instance: Option<&'a str>,
+}
+
+impl PartialEq for BuildKey<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        self.id == other.id
+            && match (self.instance, other.instance) {
+                (Some(one), Some(other)) => is_same_text(one, other),
+                (one, other) => one.is_none() && other.is_none(),
+            }
+    }
 }
 
 impl<'a> BuildKey<'a> {
@@ -90,6 +101,7 @@ impl<'a> BuildKey<'a> {
 /// The name of an instance in records: short and printable, and different for each instance.
 fn recorded_instance(instance: &str) -> Cow<'_, str> {
     match clean_text(instance) {
+        clean @ Cow::Borrowed(_) => clean,
         clean if clean == instance => clean,
         clean => format!("{clean}#{:016x}", Digest::of(instance.as_bytes()).hash_prefix()).into(),
     }

@@ -29,8 +29,7 @@ const NOTE_PEER_TIMEOUT: Duration = Duration::from_secs(2);
 const NOTE_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn is_listed(viewer: &Viewer, request: &ListFindingsRequest, instance: &str, target: &str) -> bool {
-    let may = |permission| viewer.has_permission(permission, instance);
-    (may(Permission::Read) || may(Permission::Admin))
+    viewer.may_see(instance)
         && request.instance_name.as_deref().is_none_or(|wanted| wanted == instance)
         && (request.target.is_empty() || request.target == target)
 }

@@ -5,6 +5,7 @@
 use crate::{metrics::counters::SingleWriterCounter, services::INSTANCE_BYTES_MAX};
 use async_channel::{Receiver, Sender};
 use base::{digest::Digest, env::clock::unix_millis};
+use config::text::is_same_text;
 use exec::Timestamps;
 use http::HeaderValue;
 use http2::Head;
@@ -170,7 +171,7 @@ impl InstanceObserver for CallCounters {
     fn observe_instance(&self, instance: &str) {
         let shared = &self.shared;
         shared.observe_instance(instance);
-        if shared.instance() != Some(instance) {
+        if !shared.instance().is_some_and(|name| is_same_text(name, instance)) {
             let own = BuildCalls::new(&shared.core, &shared.metadata, shared.client);
             shared.caller().inspect(|caller| own.set_caller(caller));
             own.observe_instance(instance);

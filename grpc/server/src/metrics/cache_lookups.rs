@@ -4,6 +4,7 @@
 use crate::metrics::{
     Collector, counters::SingleWriterCounter, exposition::MetricsPage, recent_misses::RecentMisses,
 };
+use config::text::is_same_text;
 use crossbeam_utils::CachePadded;
 use std::sync::{Arc, OnceLock};
 
@@ -84,8 +85,9 @@ impl CacheLookups {
             return NAMED_INSTANCES_MAX;
         }
         let mut names = self.instances.iter();
-        let is_instance =
-            |name: &OnceLock<Box<str>>| **name.get_or_init(|| instance.into()) == *instance;
+        let is_instance = |name: &OnceLock<Box<str>>| {
+            is_same_text(name.get_or_init(|| instance.into()), instance)
+        };
         names.position(is_instance).unwrap_or(NAMED_INSTANCES_MAX)
     }
 }
