@@ -2,6 +2,8 @@
 
 #![expect(missing_docs, reason = "used only by the binary; a comment must add to the name")]
 
+mod atomic_file;
+mod blocking;
 pub mod builds;
 pub mod core_server;
 pub mod findings;

@@ -139,11 +139,8 @@ async fn show(
     if let Some(invocation) = &invocation {
         json["events"] = message_json(invocation);
     }
-    let node_flag = match arguments.node.as_str() {
-        node_client::DEFAULT_NODE => String::new(),
-        node => format!(" --node {}", shell_word(&hide_user(node))),
-    };
-    let calls = calls.map(|calls| report_text(&calls, &(node_flag + &arguments.tls.to_flags())));
+    let node_flags = node_client::node_flags(&arguments.node, &arguments.tls);
+    let calls = calls.map(|calls| report_text(&calls, &node_flags));
     let texts = [invocation.as_ref().map(build_events::invocation_text), calls];
     Ok(Report { json, text: build_events::paragraphs(texts.into_iter().flatten()) })
 }

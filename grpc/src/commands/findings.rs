@@ -54,15 +54,6 @@ impl ScopeArguments {
         let results = ResultsClient::new(node.connection.clone());
         Ok((node, results.max_decoding_message_size(MESSAGE_BYTES_MAX)))
     }
-
-    /// The flags with which another command reaches the same node.
-    fn node_flags(&self) -> String {
-        let node = match self.node.as_str() {
-            node_client::DEFAULT_NODE => String::new(),
-            node => format!(" --node {}", shell_word(&hide_user(node))),
-        };
-        node + &self.tls.to_flags()
-    }
 }
 
 /// The arguments of `ringforge nonreproducible`.
@@ -119,7 +110,7 @@ pub(crate) fn run_non_reproducible(arguments: &FindingsArguments) -> anyhow::Res
         if arguments.scope.json {
             return Ok(format!("{:#}\n", message_json(&response)));
         }
-        let flags = arguments.scope.node_flags();
+        let flags = node_client::node_flags(&arguments.scope.node, &arguments.scope.tls);
         let texts = response.actions.iter().map(|action| non_reproducible_text(action, &flags));
         let none = "No action produced different outputs from the same inputs.";
         Ok(list_text(texts.collect(), none, response.more, &response.gaps))

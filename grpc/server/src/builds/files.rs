@@ -1,5 +1,6 @@
 //! The files of the history: one for each build, in the directory of the store.
 
+use crate::atomic_file::replace_file;
 use crate::builds::BuildKey;
 use base::digest::Digest;
 use prost::Message;
@@ -8,9 +9,6 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
 };
-
-/// Ends the name of a file that is being written.
-const UNFINISHED: &str = "new";
 
 pub(crate) struct BuildFiles {
     directory: PathBuf,
@@ -52,10 +50,7 @@ impl BuildFiles {
     /// Writes a build in place of what was known of it before. Returns the size of the file.
     pub(super) fn write(&self, build: &StoredBuild) -> io::Result<u64> {
         let (path, bytes) = (self.path_of(build), build.encode_to_vec());
-        let unfinished = path.with_extension(UNFINISHED);
-        fs::create_dir_all(&self.directory)?;
-        fs::write(&unfinished, &bytes)?;
-        fs::rename(&unfinished, &path)?;
+        replace_file(&path, &bytes)?;
         Ok(bytes.len() as u64)
     }
 

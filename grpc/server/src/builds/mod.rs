@@ -17,6 +17,7 @@ mod record;
 pub mod report;
 
 use crate::{
+    blocking::run_blocking,
     builds::{
         files::BuildFiles,
         metadata::{BuildMetadata, clean_text},
@@ -301,9 +302,7 @@ impl BuildHistory {
         &self,
         answer: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        // A thread runs on the CPUs of the one that starts it, which must be no data core.
-        let answer = self.runtime.spawn(async move { tokio::task::spawn_blocking(answer).await });
-        answer.await.flatten().unwrap_or_default()
+        run_blocking(&self.runtime, answer).await.unwrap_or_default()
     }
 }
 

@@ -19,6 +19,7 @@ use self::{
     runs::RunTables,
     table::{Row, Table},
 };
+use crate::blocking::run_blocking;
 use base::digest::{Digest, DigestFunction};
 use cache::{
     Access, Cache, Cas,
@@ -119,7 +120,7 @@ impl Findings {
         work: impl FnOnce(&State) -> T + Send + 'static,
     ) -> T {
         let state = self.0.clone();
-        self.0.control.spawn_blocking(move || work(&state)).await.unwrap_or_default()
+        run_blocking(&self.0.control, move || work(&state)).await.unwrap_or_default()
     }
 }
 

@@ -1,5 +1,6 @@
 //! A table of findings by instance and action, with a size limit and a file.
 
+use crate::atomic_file::replace_file;
 use base::digest::Digest;
 use prost::Message;
 use proto::node::{ActionRuns, NonReproducibleAction};
@@ -102,11 +103,7 @@ impl TableFile {
     pub(super) fn write(mut self) {
         let hash = *Digest::of(&self.rows).hash();
         self.rows.extend(hash);
-        let unfinished = self.path.with_extension("new");
-        let written = (self.path.parent().map_or(Ok(()), fs::create_dir_all))
-            .and_then(|()| fs::write(&unfinished, &self.rows))
-            .and_then(|()| fs::rename(&unfinished, &self.path));
-        if let Err(error) = written {
+        if let Err(error) = replace_file(&self.path, &self.rows) {
             tracing::warn!(path = %self.path.display(), %error, "can't save findings");
         }
     }

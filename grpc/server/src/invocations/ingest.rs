@@ -13,11 +13,10 @@ use crate::{
         now_ms,
         replicas::{Node, rank},
         retention::{drop_events, is_about_failure},
-        stopping,
         store::Key,
         summary::source,
     },
-    services::ServiceContext,
+    services::{ServiceContext, stopping_status},
 };
 use base::digest::Digest;
 use cache::Access;
@@ -224,7 +223,7 @@ impl Ingest {
             }
             tokio::select! {
                 biased;
-                () = &mut closed => return Err(stopping()),
+                () = &mut closed => return Err(stopping_status()),
                 () = &mut timer => self.flush(StreamState::Open).await,
                 request = requests.message() => match request.map_err(request_status)? {
                     Some(request) => self.add(request).await?,

@@ -29,12 +29,14 @@ pub(crate) mod view;
 
 pub(crate) use crate::invocations::retention::INVOCATIONS_MAX;
 
-use crate::invocations::{retention::Retention, store::InvocationStore};
+use crate::{
+    invocations::{retention::Retention, store::InvocationStore},
+    services::stopping_status,
+};
 use backends::peers::PeerNetwork;
-use net::protocol::error_status::retryable_status;
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{runtime, sync::Semaphore};
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// Threads for file I/O. Queries may take [`QUERIES_MAX`] of them.
 const BLOCKING_THREADS: usize = 4;
@@ -114,7 +116,7 @@ impl Invocations {
         &self,
         work: impl Future<Output = Result<T, Status>> + Send + 'static,
     ) -> Result<T, Status> {
-        self.runtime.spawn(work).await.map_err(|_| stopping())?
+        self.runtime.spawn(work).await.map_err(|_| stopping_status())?
     }
 
     /// Uses the local store on a blocking thread. Call it within [`Self::run`], because a new
@@ -124,7 +126,7 @@ impl Invocations {
         work: impl FnOnce(&InvocationStore) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
         let store = self.store.clone();
-        self.runtime.spawn_blocking(move || work(&store)).await.map_err(|_| stopping())?
+        self.runtime.spawn_blocking(move || work(&store)).await.map_err(|_| stopping_status())?
     }
 
     /// As [`Self::with_store`] for a query, which leaves threads free for the streams.
@@ -132,17 +134,13 @@ impl Invocations {
         &self,
         work: impl FnOnce(&InvocationStore) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        let permit = self.queries.clone().acquire_owned().await.map_err(|_| stopping())?;
+        let permit = self.queries.clone().acquire_owned().await.map_err(|_| stopping_status())?;
         self.with_store(move |store| {
             let _permit = permit;
             work(store)
         })
         .await
     }
-}
-
-fn stopping() -> Status {
-    retryable_status(Code::Unavailable, "the node is shutting down".to_owned())
 }
 
 fn now_ms() -> i64 {

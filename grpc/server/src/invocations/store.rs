@@ -7,6 +7,7 @@
 //! | `KEY.summary` | a `StoredInvocation`; at startup, the frames after it are applied again |
 //! | `KEY.targets`, `KEY.timeline` | derived from the log when the stream has ended |
 
+use crate::atomic_file::replace_file;
 use crate::invocations::{
     io_status,
     log::{EventLog, encode_frame},
@@ -285,16 +286,16 @@ impl InvocationStore {
         };
         let Some(current) = current.filter(is_same) else { return Ok(()) };
         let mut summary = current.summary.clone();
-        self.replace_file(key, "targets", &targets)?;
+        replace_file(&self.path(key, "targets"), &targets)?;
         let mut index_bytes = 1 + targets.len() as u64;
         if let Some(timeline) = timeline {
-            self.replace_file(key, "timeline", &timeline.encode_to_vec())?;
+            replace_file(&self.path(key, "timeline"), &timeline.encode_to_vec())?;
             index_bytes += timeline.encoded_len() as u64;
             summary.queue_ms = timeline.queue_ms;
         }
         let log_bytes = entry.log_bytes;
         let stored = StoredInvocation { summary: Some(summary.clone()), log_bytes, index_bytes };
-        self.replace_file(key, "summary", &stored.encode_to_vec())?;
+        replace_file(&self.path(key, "summary"), &stored.encode_to_vec())?;
         self.entries()
             .insert(key.clone(), Entry::new(key.clone(), summary, log_bytes, index_bytes));
         Ok(())
@@ -367,12 +368,6 @@ impl InvocationStore {
         let mut options = fs::File::options();
         options.write(true).create(position == 0).truncate(position == 0);
         options.open(self.path(key, "log"))?.write_all_at(frame, position)
-    }
-
-    fn replace_file(&self, key: &Key, extension: &str, content: &[u8]) -> io::Result<()> {
-        let unfinished = self.path(key, "new");
-        fs::write(&unfinished, content)?;
-        fs::rename(unfinished, self.path(key, extension))
     }
 
     fn remove_locked(&self, key: &Key) {

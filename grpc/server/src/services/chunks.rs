@@ -6,6 +6,7 @@
 //! To read, cut and hash a large blob takes seconds, so it is done on threads that may block. Of
 //! several clients that ask for the same blob one has it split, and the others get its answer.
 
+use crate::blocking::run_blocking;
 use crate::services::ServiceContext;
 use base::{
     chunking::ChunkingFunction,
@@ -31,10 +32,7 @@ use proto::reapi::{
     SplitBlobResponse, chunking_function::Value as WireFunction,
 };
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
-    task::spawn_blocking,
-};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tonic::{Status, Streaming};
 
 /// Blobs that are split at the same time, and as many that are spliced.
@@ -106,9 +104,7 @@ async fn run_job<T: Send + 'static, F: Future<Output = BlobResult<T>>>(
         let _turn = turn;
         block_on(trace::in_context(span, job()))
     };
-    // A thread that is started by a data core would run on the CPU of that core.
-    let started = context.control_runtime.spawn(async move { spawn_blocking(work).await });
-    started.await.flatten().unwrap_or(Err(BlobError::Stopped))
+    run_blocking(&context.control_runtime, work).await.unwrap_or(Err(BlobError::Stopped))
 }
 
 pub(super) async fn split_blob(

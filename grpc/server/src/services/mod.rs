@@ -87,6 +87,11 @@ pub struct ServiceContext {
     pub control_runtime: tokio::runtime::Handle,
 }
 
+/// The status of a call whose work ends because the node stops.
+pub(crate) fn stopping_status() -> Status {
+    retryable_status(tonic::Code::Unavailable, "the node is shutting down".to_owned())
+}
+
 /// Another node of the cluster, and the connection to it.
 pub(crate) type RemoteNode<'a> = (&'a Arc<PeerNetwork>, Arc<PeerConnection>);
 

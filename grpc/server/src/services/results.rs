@@ -3,9 +3,10 @@
 //! `crate::recall` and `crate::findings` do the work of the other methods.
 
 use crate::{
+    blocking::run_blocking,
     findings::{misses::count_misses, queries},
     recall,
-    services::{ServiceContext, peer_calls::ask_peer, viewer::Viewer},
+    services::{ServiceContext, peer_calls::ask_peer, stopping_status, viewer::Viewer},
 };
 use base::digest::{Digest, DigestFunction};
 use cache::{Access, Cas};
@@ -14,7 +15,7 @@ use futures_util::future::join_all;
 use net::{
     auth::{AuditEntry, Permission, RequestHead},
     protocol::{
-        error_status::{blob_status, retryable_status, shorten_message},
+        error_status::{blob_status, shorten_message},
         reapi::{parse_digest, parse_digest_function},
     },
     transport::client::GrpcConnection,
@@ -202,8 +203,8 @@ impl ResultsService {
         work: impl AsyncFnOnce(&ServiceContext) -> T + Send + 'static,
     ) -> Result<T, Status> {
         let context = self.context.clone();
-        let done = self.context.control_runtime.spawn_blocking(move || block_on(work(&context)));
-        done.await.map_err(|_| stopping_status())
+        let done = run_blocking(&self.context.control_runtime, move || block_on(work(&context)));
+        done.await.ok_or_else(stopping_status)
     }
 
     async fn delete_if_allowed(
@@ -271,10 +272,6 @@ async fn find_digest(
     }
     let stored = cas.find_size(digest).await.map_err(blob_status)?;
     Ok(stored.unwrap_or(digest))
-}
-
-fn stopping_status() -> Status {
-    retryable_status(Code::Unavailable, "the node is shutting down".to_owned())
 }
 
 async fn delete_on_peers(

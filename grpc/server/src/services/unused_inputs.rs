@@ -5,7 +5,10 @@
 //! 3. It fetches their samples from all nodes, and combines them: another node may have run an
 //!    action that opened an input, or the earlier of two runs.
 
-use crate::services::{ServiceContext, viewer::Viewer};
+use crate::{
+    blocking::run_blocking,
+    services::{ServiceContext, viewer::Viewer},
+};
 use exec::{InputSampleTable, find_unused_inputs};
 use futures_util::future::join;
 use proto::node::{
@@ -189,10 +192,8 @@ impl UnusedInputsService {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        // A thread runs on the CPUs of the one that starts it, which must be no data core.
-        let task =
-            self.context.control_runtime.spawn(async { tokio::task::spawn_blocking(work).await });
-        task.await.flatten().map_err(|_| Status::unavailable("the node is stopping"))
+        let done = run_blocking(&self.context.control_runtime, work).await;
+        done.ok_or_else(|| Status::unavailable("the node is stopping"))
     }
 }
 

@@ -73,6 +73,12 @@ impl ClientTlsArguments {
     }
 }
 
+/// The flags with which another command reaches the same node, each with a space before it.
+pub(crate) fn node_flags(node: &str, tls: &ClientTlsArguments) -> String {
+    let flag = (node != DEFAULT_NODE).then(|| format!(" --node {}", shell_word(&hide_user(node))));
+    flag.unwrap_or_default() + &tls.to_flags()
+}
+
 /// The default of `--node`.
 pub(crate) const DEFAULT_NODE: &str = "127.0.0.1:8980";
 /// Timeout of a connection attempt.
