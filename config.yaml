@@ -219,6 +219,9 @@ execution:
   # Whether actions share staged inputs through an overlay file system. false = copy all inputs
   # for each action.
   input_overlay: true
+  # Whether the inputs that an action does not share are an EROFS image, which needs root and
+  # Linux 6.12. false = create them one by one in a tmpfs.
+  input_erofs: true
   # Maximum files, directories and symlinks in the input cache; 0 = cache nothing.
   tree_cache_entries_max: 1000000
   # Maximum memory of the input cache; 0 = 5 % of the machine's. Further trees are kept on disk,

@@ -31,13 +31,32 @@ async fn a_large_blob_spreads_from_node_to_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_blob_of_other_nodes_is_stored_at_its_second_read() {
+    let role = |i| if i == 1 { "storage" } else { "frontend" };
+    let cluster = Cluster::start_each(2, |i| settings(&[("CLUSTER__ROLE", role(i))]));
+    cluster.wait_until_copied().await;
+    let frontend = cluster.client(2);
+    for size in [1_100_000, 3_000_000] {
+        let blob = random_bytes("output", size);
+        let stored = cluster.client(1).put([blob.clone()]).await;
+        for copies in [0, 1] {
+            assert!(frontend.read(&stored[0]).await.unwrap() == blob);
+            assert_eq!(count_own(&frontend, &stored).await, copies, "{size}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_blob_is_read_from_its_replica_if_the_assigned_source_is_gone() {
     let role = |i| if i == 1 { "storage" } else { "frontend" };
     let mut cluster = Cluster::start_each(3, |i| settings(&[("CLUSTER__ROLE", role(i))]));
     cluster.wait_until_copied().await;
     let blob = random_bytes("toolchain", 3_000_000);
     let stored = cluster.client(1).put([blob.clone()]).await.remove(0);
-    assert!(cluster.client(2).read(&stored).await.unwrap() == blob);
+    // The second read makes the node a source.
+    for _ in 0..2 {
+        assert!(cluster.client(2).read(&stored).await.unwrap() == blob);
+    }
     cluster.kill(2);
     assert!(cluster.client(3).read(&stored).await.unwrap() == blob);
 }

@@ -231,6 +231,12 @@ async fn with_trees_in_memory() {
 }
 
 #[tokio::test]
+async fn without_erofs() {
+    check_as_root(&[SLOTS, ("EXECUTION__INPUT_EROFS", "false")], "shared; an overlay captures")
+        .await;
+}
+
+#[tokio::test]
 async fn with_trees_on_disk_that_are_evicted() {
     if can_execute() {
         let parent = tempfile::tempdir().unwrap();

@@ -204,9 +204,9 @@ fn start_workers(
     let WorkerChannels { requests, jobs, follower_inbox, clock } = channels;
     let input_counters = Arc::<InputCounters>::default();
     let (remover, removals) = DirectoryRemover::new();
-    let open_cache = |kind| {
+    let open_cache = |overlays: sandbox::OverlaySupport| {
         let context = InputCacheContext {
-            kind,
+            kind: overlays.kind,
             user: config.sandbox.user(0),
             roots_dir: config.roots_dir.clone(),
             clock,

@@ -35,13 +35,19 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct ReplicaReader(pub Peers);
 
 impl ReplicaReader {
-    /// Opens a blob at its assigned source. `None` leaves the read to the replicas.
-    async fn read_from_source(&self, digest: Digest) -> Option<UnverifiedBlobStream> {
+    /// Asks the nearest owner of a blob for a source.
+    async fn find_source(&self, digest: Digest, is_proxy: bool) -> Option<Arc<str>> {
         let placement = self.0.placement();
         let replicas = placement.nearest_owners(digest.hash());
         let tracker = self.0.node(replicas.first()?).ok()?;
-        let query = SourceQuery { digest, zone: placement.config().zone.clone(), replicas };
-        let source = timeout(ASSIGN_TIMEOUT, tracker.cache.assign_source(query)).await.ok()??;
+        let query =
+            SourceQuery { digest, zone: placement.config().zone.clone(), replicas, is_proxy };
+        timeout(ASSIGN_TIMEOUT, tracker.cache.assign_source(query)).await.ok()?
+    }
+
+    /// Opens a blob at its assigned source. `None` leaves the read to the replicas.
+    async fn read_from_source(&self, digest: Digest) -> Option<UnverifiedBlobStream> {
+        let (source, placement) = (self.find_source(digest, false).await?, self.0.placement());
         if placement.nodes_to_query(digest.hash()).next() == Some(&source) {
             return None;
         }
@@ -50,6 +56,16 @@ impl ReplicaReader {
         // After this error the caller resumes the read, at the replicas.
         let interrupted = move |error| TierError::Unreachable(format!("{source}: {error}"));
         Some(bytes.map_err(interrupted).boxed())
+    }
+
+    async fn read_from_replicas(
+        &self,
+        digest: Digest,
+        offset: u64,
+    ) -> TierResult<UnverifiedBlobStream> {
+        let send =
+            |node: Node, _| async move { Ok(vec![node.cache.blobs().read(digest, offset).await]) };
+        self.0.query(Route::Stream, &[digest], send).await.remove(0)
     }
 
     /// For each digest, a node that has it although it is not a replica.
@@ -112,7 +128,6 @@ impl Tier for ReplicaReader {
     }
 
     fn read(&self, digest: Digest, offset: u64) -> BoxFuture<'_, TierResult<UnverifiedBlobStream>> {
-        let open = move |node: Node| async move { node.cache.blobs().read(digest, offset).await };
         Box::pin(async move {
             if offset == 0
                 && digest.size() >= RELAYED_BYTES_MIN
@@ -120,13 +135,12 @@ impl Tier for ReplicaReader {
             {
                 return Ok(bytes);
             }
-            let send = |node, _| async move { Ok(vec![open(node).await]) };
-            let read = self.0.query(Route::Stream, &[digest], send).await.remove(0);
+            let read = self.read_from_replicas(digest, offset).await;
             let Err(error) = read else { return read };
             let Some(node) = self.find_elsewhere(&[digest]).await.remove(0) else {
                 return Err(error);
             };
-            or_earlier(open(node).await, Err(error))
+            or_earlier(node.cache.blobs().read(digest, offset).await, Err(error))
         })
     }
 
@@ -158,6 +172,16 @@ impl ShardedTier for ReplicaReader {
         Box::pin(async move {
             self.0.fan_out(Route::Presence, digests, find, |at, ()| found(at)).await;
         })
+    }
+
+    fn may_proxy(&self, digest: Digest) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            digest.size() < RELAYED_BYTES_MIN || self.find_source(digest, true).await.is_some()
+        })
+    }
+
+    fn read_verified(&self, digest: Digest) -> BoxFuture<'_, TierResult<UnverifiedBlobStream>> {
+        Box::pin(self.read_from_replicas(digest, 0))
     }
 
     fn read_elsewhere(&self, digests: Vec<Digest>) -> BoxFuture<'_, Vec<TierResult<Bytes>>> {

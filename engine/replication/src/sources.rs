@@ -7,6 +7,9 @@
 //!    levels deeper, so both the depth and the load of any node grow with the logarithm of the
 //!    number of readers.
 //!
+//! A node that only proxies the blob to a client can't relay it. So only the first reader may do
+//! that, and the others store the blob.
+//!
 //! An assignment is only a hint: if its source fails, the reader turns to the replicas.
 
 use base::digest::Digest;
@@ -41,7 +44,8 @@ struct Tree {
 pub(super) struct SourceTracker(Mutex<HashMap<(Digest, Arc<str>), Tree>>);
 
 impl SourceTracker {
-    /// The node from which `reader` should read; `None` if the query names no replica.
+    /// The node from which `reader` should read; `None` if the query names no replica, or is a
+    /// proxy's for a blob that has had a reader.
     pub(super) fn assign(&self, reader: Arc<str>, query: SourceQuery) -> Option<Arc<str>> {
         let mut trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (query.digest, query.zone);
@@ -56,6 +60,8 @@ impl SourceTracker {
             let owners = query.replicas.into_iter().take(COPIES_MAX);
             let sources = owners.map(|node_id| Source { node_id, depth: 0, readers: 0 }).collect();
             trees.insert(key.clone(), Tree { started_at: Instant::now(), sources });
+        } else if query.is_proxy {
+            return None;
         }
         let sources = &mut trees.get_mut(&key)?.sources;
         sources.retain(|source| source.node_id != reader);
@@ -63,7 +69,7 @@ impl SourceTracker {
             sources.iter_mut().min_by_key(|one| (one.depth + 2 * one.readers, one.readers))?;
         source.readers += 1;
         let (assigned, depth) = (source.node_id.clone(), source.depth + 1);
-        if sources.len() < SOURCES_MAX {
+        if sources.len() < SOURCES_MAX && !query.is_proxy {
             sources.push(Source { node_id: reader, depth, readers: 0 });
         }
         Some(assigned)
@@ -76,7 +82,22 @@ mod tests {
 
     fn query(blob: usize, zone: &str) -> SourceQuery {
         let digest = Digest::of(&blob.to_le_bytes());
-        SourceQuery { digest, zone: zone.into(), replicas: vec!["a".into(), "b".into()] }
+        SourceQuery {
+            digest,
+            zone: zone.into(),
+            replicas: vec!["a".into(), "b".into()],
+            is_proxy: false,
+        }
+    }
+
+    #[test]
+    fn only_the_first_reader_may_proxy_and_it_is_no_source() {
+        let tracker = SourceTracker::default();
+        let assign = |reader: &str, is_proxy| {
+            tracker.assign(reader.into(), SourceQuery { is_proxy, ..query(0, "") })
+        };
+        assert_eq!([assign("1", true), assign("2", true)], [Some("a".into()), None]);
+        assert!((2..50).all(|reader| &*assign(&reader.to_string(), false).unwrap() != "1"));
     }
 
     #[test]

@@ -46,8 +46,10 @@ pub use crate::{
     },
     overlay::{
         HostUser, LayerMedium, OVERLAY_TREES_MAX, OverlayDirectories, OverlayKind, OverlayLayers,
+        OverlaySupport,
+        erofs::{ImageNode, LayerImage},
         file_user::FileUser,
-        marks::{create_whiteout, is_stub, make_stub, set_opaque, set_redirect},
+        marks::{LowerLayers, create_whiteout, is_stub, make_stub, set_opaque, set_redirect},
         probe::probe_overlay,
         server::mounter_main,
         service::{OverlayMounter, OverlayService},

@@ -2,7 +2,7 @@
 
 use super::support::{SandboxFixture, WAIT_MAX, overlay_kinds, runs_as_root, shared_spawner};
 use super::{assert_attempts, attempts};
-use sandbox::{LaunchOptions, OverlayKind, SandboxStep, WaitOutcome};
+use sandbox::{LaunchOptions, OverlayKind, OverlaySupport, SandboxStep, WaitOutcome};
 use std::fs::{self, File};
 use std::os::fd::AsFd;
 
@@ -76,9 +76,9 @@ fn shared_inputs_can_be_changed_for_one_action_only() {
     overlay_kinds().iter().copied().for_each(change_shared_inputs);
 }
 
-fn change_shared_inputs(kind: OverlayKind) {
-    let mut fixture = SandboxFixture::new();
-    fixture.share_inputs_by(kind);
+fn change_shared_inputs(support: OverlaySupport) {
+    let (mut fixture, kind) = (SandboxFixture::new(), support.kind);
+    fixture.share_inputs_by(support);
     let before = fixture.shared_file_states();
     let changes = [
         "read",
@@ -126,9 +126,9 @@ fn an_overlay_shows_nothing_but_the_actions_inputs() {
     overlay_kinds().iter().copied().for_each(look_behind_overlay);
 }
 
-fn look_behind_overlay(kind: OverlayKind) {
-    let mut fixture = SandboxFixture::new();
-    fixture.share_inputs_by(kind);
+fn look_behind_overlay(support: OverlaySupport) {
+    let (mut fixture, kind) = (SandboxFixture::new(), support.kind);
+    fixture.share_inputs_by(support);
     // In a user namespace, the kernel refuses that attribute or stores it under another name.
     if kind == OverlayKind::Privileged {
         assert_attempts(&fixture, &[("redirect-as-user-tree", "ok")]);

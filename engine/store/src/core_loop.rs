@@ -280,49 +280,50 @@ impl CoreLoop {
         }
     }
 
-    /// Serves one request that may have to wait, and sends the reply.
+    /// Serves one request that may have to wait, and sends the reply. Rare requests are boxed: the
+    /// future is as large as the largest, and is moved several times.
     async fn serve(&self, request: Request, hashers: Vec<QueuedHasher>) {
         let shard = &self.shard;
         match request {
             Request::Get { digest, reply } => answer(reply, shard.get(digest).await),
             Request::GetCompressed { digest, reply } => {
-                answer(reply, shard.get_compressed(digest).await);
+                answer(reply, Box::pin(shard.get_compressed(digest)).await);
             }
             Request::GetMany { digests, reply } => answer(reply, shard.read_many(digests).await),
             Request::Put { digest, bytes, reply } => {
-                answer(reply, shard.put(digest, BlobSource::Bytes(bytes)).await);
+                answer(reply, Box::pin(shard.put(digest, BlobSource::Bytes(bytes))).await);
             }
             Request::PutMany { blobs, reply } => {
                 answer(reply, shard.put_many(blobs, hashers).await);
             }
             Request::Read { digest, size_max, reply } => {
-                answer(reply, shard.read(digest, size_max).await);
+                answer(reply, Box::pin(shard.read(digest, size_max)).await);
             }
             Request::PrepareLinks { digests, reply } => {
-                answer(reply, shard.prepare_links(digests).await);
+                answer(reply, Box::pin(shard.prepare_links(digests)).await);
             }
             Request::AdoptFile { digest, checksums, file, reply } => {
-                answer(reply, shard.adopt_file((digest, checksums), *file).await);
+                answer(reply, Box::pin(shard.adopt_file((digest, checksums), *file)).await);
             }
             Request::StartCompressedUpload { digest, reply } => {
-                answer(reply, shard.start_compressed_upload(&digest).await);
+                answer(reply, Box::pin(shard.start_compressed_upload(&digest)).await);
             }
             Request::AdoptCompressedUpload { digest, stream, reply } => {
-                answer(reply, shard.adopt_compressed_upload(digest, *stream).await);
+                answer(reply, Box::pin(shard.adopt_compressed_upload(digest, *stream)).await);
             }
             Request::ReserveTemporary { request, reply } => {
-                answer(reply, shard.reserve_temporary(request).await);
+                answer(reply, Box::pin(shard.reserve_temporary(request)).await);
             }
             Request::RemoveUnusedCopies { digests, reply } => {
-                answer(reply, shard.remove_unused_copies(digests).await);
+                answer(reply, Box::pin(shard.remove_unused_copies(digests)).await);
             }
             Request::VerificationReport { digest, location, checksums } => {
-                shard.record_verification(digest, location, Some(checksums)).await;
+                Box::pin(shard.record_verification(digest, location, Some(checksums))).await;
             }
             Request::VerifyFile { digest, location, reply } => {
-                answer(reply, shard.verify_file(&digest, location).await);
+                answer(reply, Box::pin(shard.verify_file(&digest, location)).await);
             }
-            request => self.serve_result_request(request).await,
+            request => Box::pin(self.serve_result_request(request)).await,
         }
     }
 

@@ -35,8 +35,8 @@ pub enum WholeRequests {
     /// None.
     #[default]
     Never,
-    /// Those whose body has at most so many bytes, and has arrived in one piece: with the
-    /// headers, or before [`stream_waiting`](crate::Connection::stream_waiting) is called.
+    /// Those whose body has at most so many bytes, and has arrived before
+    /// [`stream_waiting`](crate::Connection::stream_waiting) is called.
     UpTo(usize),
 }
 

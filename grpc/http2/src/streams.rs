@@ -71,10 +71,14 @@ impl GatheredBody {
     }
 
     pub(crate) fn push(&mut self, bytes: Bytes) {
+        if bytes.is_empty() {
+            return;
+        }
         if self.len() == 0 {
             self.first = bytes;
             return;
         }
+        self.joined.reserve(self.first.len() + bytes.len());
         self.joined.extend_from_slice(&std::mem::take(&mut self.first));
         self.joined.extend_from_slice(&bytes);
     }

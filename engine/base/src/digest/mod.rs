@@ -30,6 +30,22 @@ pub fn digest_message(digest: &Digest) -> proto::reapi::Digest {
     proto::reapi::Digest { hash: digest.hex(), size_bytes: digest.size_i64() }
 }
 
+/// The digest in a Digest message as nearly all clients encode it: a hash of the right length, then
+/// the size. `None` for any other message, which needs a full decoder.
+#[must_use]
+#[inline]
+pub fn decode_plain_digest(message: &[u8], function: DigestFunction) -> Option<Digest> {
+    // Each field begins with its key, and the hash with its length.
+    let (hash, size) = message.strip_prefix(&[0x0a, 64])?.split_first_chunk()?;
+    let (&last, before) = size.strip_prefix(&[0x10])?.split_last()?;
+    // A varint of more bytes may be too large for a size.
+    if last >= 0x80 || before.len() >= 8 || before.iter().any(|byte| *byte < 0x80) {
+        return None;
+    }
+    let add_bits = |size: u64, byte: &u8| size << 7 | u64::from(byte & 0x7f);
+    Digest::from_characters(function, hash, before.iter().rfold(u64::from(last), add_bits))
+}
+
 /// A REAPI digest: the hash of a blob and its size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Digest {
@@ -180,6 +196,7 @@ impl Digest {
 
     /// The same for a hash of the right length. `None` if [`Self::parse`] would refuse it.
     #[must_use]
+    #[inline]
     pub fn from_characters(
         function: DigestFunction,
         hash: &[u8; HASH_BYTES * 2],
@@ -210,8 +227,9 @@ impl Digest {
 
     /// The first eight bytes of the hash as a number: a short stand-in for the digest.
     #[must_use]
-    pub fn hash_prefix(&self) -> u64 {
-        self.hash.iter().take(8).fold(0, |number, &byte| number << 8 | u64::from(byte))
+    pub const fn hash_prefix(&self) -> u64 {
+        let [a, b, c, d, e, f, g, h, ..] = self.hash;
+        u64::from_be_bytes([a, b, c, d, e, f, g, h])
     }
 
     /// The size of the blob in bytes.
@@ -235,7 +253,7 @@ impl Digest {
     /// The hash in lowercase hex.
     #[must_use]
     pub fn hex(&self) -> String {
-        hex(&self.hash)
+        String::from_utf8(self.hex_characters().into()).expect("hex digits are ASCII")
     }
 
     /// The same as ASCII characters, without memory of their own.
@@ -292,6 +310,7 @@ pub fn hex(bytes: &[u8]) -> String {
 
 /// The hash that is written in lowercase hex. No step depends on the one before, so that the
 /// compiler can work on many characters at once.
+#[inline]
 fn parse_hash(text: &[u8; HASH_BYTES * 2]) -> Option<[u8; HASH_BYTES]> {
     let mut values = [0; HASH_BYTES * 2];
     let mut is_hex = true;

@@ -370,14 +370,40 @@ impl Disk {
         if length > SHORT_READ_BYTES_MAX {
             return None;
         }
+        self.read_cached_together(length, |into| {
+            (file.read_cached_at(into, position) == Ok(length)).then_some(())
+        })
+    }
+
+    /// Reads several ranges of files into one buffer, one after the other. Returns `None` unless
+    /// they are entirely in the page cache.
+    pub fn read_cached_ranges(&self, ranges: &[(Arc<File>, Range<u64>)]) -> Option<Bytes> {
+        let length = |range: &Range<u64>| (range.end - range.start) as usize;
+        let total = ranges.iter().map(|(_, range)| length(range)).sum();
+        if total > SHORT_READ_BYTES_MAX {
+            return None;
+        }
+        self.read_cached_together(total, |mut rest| {
+            ranges.iter().try_for_each(|(file, range)| {
+                let into = rest.split_off_mut(..length(range))?;
+                (file.read_cached_at(into, range.start) == Ok(into.len())).then_some(())
+            })
+        })
+    }
+
+    fn read_cached_together(
+        &self,
+        length: usize,
+        fill: impl FnOnce(&mut [u8]) -> Option<()>,
+    ) -> Option<Bytes> {
         if (JOINT_READ_BUFFER_BYTES / 2..=JOINT_READ_BUFFER_BYTES).contains(&length) {
             let mut buffer = self.joint_read_buffers.take();
-            let read = file.read_cached_at(&mut buffer.spare_capacity()[..length], position);
+            fill(&mut buffer.spare_capacity()[..length])?;
             buffer.add_filled(length);
-            return (read == Ok(length)).then(|| buffer.into_bytes());
+            return Some(buffer.into_bytes());
         }
         let mut bytes = vec![0; length];
-        (file.read_cached_at(&mut bytes, position) == Ok(length)).then(|| bytes.into())
+        fill(&mut bytes).map(|()| bytes.into())
     }
 
     /// The free space of the file system of `directory`.

@@ -87,19 +87,30 @@ impl Cas {
         range: Range<u64>,
     ) -> Result<BlobReader> {
         let store = self.store.clone();
-        let mut answer = BlobReader::open(store, env.clone(), digest, range.clone()).await;
-        if answer.as_ref().is_err_and(is_unavailable)
-            && let Some(tier) = self.relayed_tier(&digest)
+        match BlobReader::open(store, env.clone(), digest, range.clone()).await {
+            Err(error) if is_unavailable(&error) => {
+                Box::pin(self.open_in_tiers(env, digest, range, error)).await
+            }
+            opened => opened.inspect(|_| self.renew_upstream(&digest)),
+        }
+    }
+
+    /// Opens a blob that the store has failed to open with `error`.
+    async fn open_in_tiers(
+        &self,
+        env: Rc<Env>,
+        digest: Digest,
+        range: Range<u64>,
+        error: BlobError,
+    ) -> Result<BlobReader> {
+        if let Some(tier) = self.relayed_tier(&digest)
             && let Some(fetch) = tier.join_fetch(digest).await
             && let Ok(reader) = self.follow(fetch, env.clone(), digest, range.clone()).await
         {
             return Ok(reader);
         }
-        match self.upstream() {
-            Some(upstream) if answer.is_ok() => upstream.renew([&digest]),
-            Some(upstream) => upstream.note_fresh([&digest]),
-            None => {}
-        }
+        self.upstream().inspect(|upstream| upstream.note_fresh([&digest]));
+        let mut answer = Err(error);
         for tier in self.all_tiers().filter(|tier| tier.may_have(&digest)) {
             if !answer.as_ref().is_err_and(is_unavailable) {
                 break;
@@ -124,6 +135,14 @@ impl Cas {
         digest: Digest,
         range: Range<u64>,
     ) -> Result<BlobReader> {
+        if range == (0..digest.size())
+            && let Some(blob) = tier.proxy_first_read(digest).await
+            && let blob =
+                BlobReader::from_unstored_blob(self.store.clone(), env.clone(), blob, range.clone())
+            && let Ok(reader) = blob.read_first().await
+        {
+            return Ok(reader);
+        }
         let opened = async {
             let fetch = tier.fetch(digest, self.fetch_options()).await?;
             self.follow(fetch, env.clone(), digest, range.clone()).await
@@ -194,7 +213,7 @@ impl Cas {
             if missing.is_empty() {
                 break;
             }
-            match tier.find_missing(missing.clone()).await {
+            match Box::pin(tier.find_missing(missing.clone())).await {
                 Ok(still_missing) => missing = still_missing,
                 Err(error) => tracing::debug!(tier = tier.name(), %error, "a tier counts as empty"),
             }
@@ -205,9 +224,11 @@ impl Cas {
     /// Returns the digests that this node has neither whole nor as chunks.
     pub(crate) async fn find_missing_locally(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
         let missing = self.store.find_missing(digests).await?;
-        match self.tiers.chunks {
-            Some(_) => Box::pin(chunks::find_missing(&self.store, missing)).await,
-            None => Ok(missing),
+        match &self.tiers.chunks {
+            Some(tier) if missing.iter().any(|digest| tier.may_have(digest)) => {
+                Box::pin(chunks::find_missing(&self.store, missing)).await
+            }
+            _ => Ok(missing),
         }
     }
 

@@ -55,6 +55,10 @@ impl Cas {
         if self.writes_locally() {
             return self.store.put_many(blobs).await;
         }
+        Box::pin(self.put_and_publish(blobs)).await
+    }
+
+    async fn put_and_publish(&self, blobs: Vec<(Digest, Bytes)>) -> Result<Vec<Result<()>>> {
         let mut answers = self.store.put_many(blobs.clone()).await?;
         let (mut stored, mut forwarded) = (Vec::new(), Vec::new());
         for at in (0..blobs.len()).filter(|&at| !blobs[at].0.is_empty()) {
@@ -129,7 +133,7 @@ impl Cas {
         let is_stored = self.find_missing_locally(vec![digest]).await?.is_empty();
         // An earlier write may have failed halfway, or come from an instance with another mode.
         if is_stored && !digest.is_empty() {
-            self.publish(vec![digest]).await?;
+            Box::pin(self.publish(vec![digest])).await?;
         }
         Ok(is_stored)
     }

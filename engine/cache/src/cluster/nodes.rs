@@ -31,6 +31,8 @@ pub struct SourceQuery {
     pub zone: Arc<str>,
     /// The replicas that are nearest to the reader.
     pub replicas: Vec<Arc<str>>,
+    /// Whether the reader will not store the blob. Only the first reader then gets a source.
+    pub is_proxy: bool,
 }
 
 /// The other nodes of the cluster, by name.

@@ -1,6 +1,7 @@
 //! Fetches blobs from a tier: a large one is streamed into the store while readers follow it,
 //! small ones come many at a time. No byte is handed out before it was hashed. Where the store has
-//! no capacity for a large blob, its reader gets it directly, and hashes it.
+//! no capacity for a large blob, its reader gets it directly, and hashes it. The first read from a
+//! replica is [proxied](super::proxy) instead.
 
 use crate::{
     TierError, TierResult, UnverifiedBlobStream,
@@ -25,7 +26,7 @@ use store::{
 use tokio::sync::watch;
 
 /// How often one fetch resumes after its stream broke.
-const RESUMES_MAX: u32 = 3;
+pub(super) const RESUMES_MAX: u32 = 3;
 /// Pieces that are sent to the store at once: each send wakes a core.
 const WRITE_PIECES_MAX: usize = 8;
 

@@ -32,7 +32,7 @@ use tokio::sync::{oneshot, watch};
 const REQUESTS_MAX: usize = 4096;
 
 /// Pieces of an [`UnstoredBlob`] that wait for its reader.
-const UNSTORED_PIECES_MAX: usize = 4;
+const UNSTORED_PIECES_MAX: usize = 8;
 
 /// How far the fetch of a large blob is.
 #[derive(Clone)]
@@ -74,6 +74,8 @@ pub(crate) enum TierRequest {
     /// Streams a blob to a reader.
     ReadUnstored {
         digest: Digest,
+        /// Whether a replica vouches for the bytes, so that the reader does not hash them.
+        is_proxied: bool,
         pieces: async_channel::Sender<Result<Bytes>>,
         reply: Reply<()>,
     },
@@ -281,11 +283,32 @@ impl TierHandle {
     /// # Errors
     /// `Overloaded`. What else may fail is reported with the pieces.
     pub(crate) async fn read_unstored(&self, digest: Digest) -> Result<UnstoredBlob> {
+        Ok(UnstoredBlob::new(digest, self.stream_pieces(digest, false).await?))
+    }
+
+    /// Streams a large blob from its replica, which verifies it, without storing or hashing it.
+    /// `None` unless this is the first read of a blob that other nodes keep: most are read once,
+    /// and storing one costs more than reading it twice. If its first piece fails, fetch the blob.
+    pub(crate) async fn proxy_first_read(&self, digest: Digest) -> Option<UnstoredBlob> {
+        let SharedTier { history, client, .. } = &*self.shared;
+        if !client.sharded()?.keeps(&digest) || history.was_read(&digest) {
+            return None;
+        }
+        history.note_read(&digest);
+        Some(UnstoredBlob::verified(digest, self.stream_pieces(digest, true).await.ok()?))
+    }
+
+    async fn stream_pieces(
+        &self,
+        digest: Digest,
+        is_proxied: bool,
+    ) -> Result<async_channel::Receiver<Result<Bytes>>> {
         let span = self.start_span("tier.read", 1);
         let (sender, pieces) = async_channel::bounded(UNSTORED_PIECES_MAX);
-        let request = |reply| TierRequest::ReadUnstored { digest, pieces: sender, reply };
+        let request =
+            |reply| TierRequest::ReadUnstored { digest, is_proxied, pieces: sender, reply };
         self.send_request(span.as_ref(), request).await?;
-        Ok(UnstoredBlob::new(digest, pieces))
+        Ok(pieces)
     }
 
     /// Fetches small blobs into the store, and returns them; one answer for each, in order.

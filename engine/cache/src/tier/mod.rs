@@ -11,6 +11,7 @@ pub(crate) mod counters;
 mod fetch;
 pub(crate) mod handle;
 mod presence;
+mod proxy;
 mod read_history;
 pub(crate) mod request_loop;
 
@@ -221,6 +222,14 @@ pub trait ShardedTier: Send + Sync {
         digests: &'a [Digest],
         found: &'a mut (dyn FnMut(usize) + Send),
     ) -> BoxFuture<'a, ()>;
+
+    /// Whether a blob may be read without storing it. Not if other nodes read it too, and could get
+    /// it from this one.
+    fn may_proxy(&self, digest: Digest) -> BoxFuture<'_, bool>;
+
+    /// Reads a whole blob from a server that has verified it. If its bytes are wrong, the stream
+    /// fails before the last of them.
+    fn read_verified(&self, digest: Digest) -> BoxFuture<'_, TierResult<UnverifiedBlobStream>>;
 
     /// Reads from further servers the small blobs that [`Tier::read_many`] has not found. This is a
     /// separate call, so that requests for other blobs do not wait for it.

@@ -13,6 +13,7 @@ use crate::{
         fetch::{self, SmallFetch},
         handle::{FetchOptions, FetchPhase, FetchSubscription, Reply, TierRequest},
         presence::{self, PRESENCE_CALL_BYTES_MAX, PresenceQuery},
+        proxy::proxy_to_reader,
         read_history::ReadHistory,
     },
     transfer::STREAMED_BLOB_BYTES_MIN,
@@ -302,10 +303,13 @@ impl TierLoop {
                 drop(reply.send(self.fetch(digest, options, jobs)));
             }
             TierRequest::JoinFetch { digest, reply } => self.join_fetch(&digest, reply, jobs),
-            TierRequest::ReadUnstored { digest, pieces, reply } => {
+            TierRequest::ReadUnstored { digest, is_proxied, pieces, reply } => {
                 let _ = reply.send(());
                 jobs.push(async move {
-                    fetch::stream_to_reader(&context, digest, &pieces).await;
+                    match is_proxied {
+                        true => proxy_to_reader(&context, digest, &pieces).await,
+                        false => fetch::stream_to_reader(&context, digest, &pieces).await,
+                    }
                     JobResult::Other
                 });
             }

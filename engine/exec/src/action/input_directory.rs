@@ -8,7 +8,8 @@ use crate::{
     action::{message::check_message_size, prepare::check_name},
     inputs::tree::InputFile,
 };
-use base::digest::{Digest, DigestFunction};
+use base::digest::{Digest, DigestFunction, decode_plain_digest};
+use compact_str::CompactString;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
 /// The node property with which Bazel marks the files that a persistent worker is made of.
@@ -33,7 +34,7 @@ pub(crate) fn decode_directory(
     digest: Digest,
     encoded: &[u8],
     entries_left: &mut u64,
-) -> Result<Vec<(String, DirectoryEntry)>, ExecError> {
+) -> Result<Vec<(CompactString, DirectoryEntry)>, ExecError> {
     check_message_size(&digest)?;
     let invalid =
         |why| ExecError::Invalid(format!("blob {digest} is not a valid Directory: {why}"));
@@ -52,7 +53,7 @@ pub(crate) fn decode_directory(
         let (name, entry) =
             value.bytes().and_then(|node| decode(function, node)).map_err(invalid)?;
         check_name(name)?;
-        entries.push((name.to_owned(), entry));
+        entries.push((CompactString::new(name), entry));
     }
     if entries.is_sorted_by(|one, other| one.0 < other.0) {
         return Ok(entries);
@@ -86,16 +87,31 @@ impl<'a> Value<'a> {
         if let Self::Bytes(bytes) = self { Ok(bytes) } else { Err("wrong wire type".to_owned()) }
     }
 
+    #[inline]
     fn text(self) -> Decoded<&'a str> {
         str::from_utf8(self.bytes()?).map_err(|_| "a string is not UTF-8".to_owned())
     }
 }
 
 /// Takes the first field of a message, with its number.
+#[inline(always)]
 fn next_field<'a>(fields: &mut &'a [u8]) -> Decoded<Option<(u32, Value<'a>)>> {
     if fields.is_empty() {
         return Ok(None);
     }
+    // Nearly all fields are a key of one byte, and fewer than 128 bytes.
+    if let [key @ 8..0x80, length @ ..0x80, rest @ ..] = *fields
+        && key & 7 == WireType::LengthDelimited as u8
+        && let Some((bytes, rest)) = rest.split_at_checked(usize::from(*length))
+    {
+        *fields = rest;
+        return Ok(Some((u32::from(key >> 3), Value::Bytes(bytes))));
+    }
+    decode_field(fields).map(Some)
+}
+
+#[inline(never)]
+fn decode_field<'a>(fields: &mut &'a [u8]) -> Decoded<(u32, Value<'a>)> {
     let describe = |error: prost::DecodeError| error.to_string();
     let (number, wire_type) = decode_key(fields).map_err(describe)?;
     let value = match wire_type {
@@ -110,7 +126,7 @@ fn next_field<'a>(fields: &mut &'a [u8]) -> Decoded<Option<(u32, Value<'a>)>> {
             Value::Other
         }
     };
-    Ok(Some((number, value)))
+    Ok((number, value))
 }
 
 fn decode_file(function: DigestFunction, mut node: &[u8]) -> Decoded<(&str, DirectoryEntry)> {
@@ -163,6 +179,9 @@ fn decode_symlink(_: DigestFunction, mut node: &[u8]) -> Decoded<(&str, Director
 
 fn decode_digest(function: DigestFunction, message: Option<&[u8]>) -> Decoded<Digest> {
     let (mut fields, mut hash, mut size) = (message.ok_or("the digest is missing")?, &[][..], 0);
+    if let Some(digest) = decode_plain_digest(fields, function) {
+        return Ok(digest);
+    }
     while let Some((number, value)) = next_field(&mut fields)? {
         match number {
             1 => hash = value.bytes()?,
@@ -170,13 +189,7 @@ fn decode_digest(function: DigestFunction, message: Option<&[u8]>) -> Decoded<Di
             _ => {}
         }
     }
-    let valid = hash.try_into().ok().zip(u64::try_from(size).ok());
-    match valid.and_then(|(hash, size)| Digest::from_characters(function, hash, size)) {
-        Some(digest) => Ok(digest),
-        // Only this says what is wrong.
-        None => Digest::parse(function, &String::from_utf8_lossy(hash), size)
-            .map_err(|why| why.to_string()),
-    }
+    Digest::parse(function, &String::from_utf8_lossy(hash), size).map_err(|why| why.to_string())
 }
 
 /// Reads a NodeProperties message.
@@ -262,7 +275,7 @@ mod tests {
         assert!(compared > 500, "{compared}");
     }
 
-    fn entries_of(directory: Directory) -> Vec<(String, DirectoryEntry)> {
+    fn entries_of(directory: Directory) -> Vec<(CompactString, DirectoryEntry)> {
         let parse = |digest: Option<proto::reapi::Digest>| {
             let digest = digest.unwrap();
             Digest::parse(DigestFunction::Sha256, &digest.hash, digest.size_bytes).unwrap()
@@ -281,7 +294,7 @@ mod tests {
             let target = if target.is_empty() { ".".to_owned() } else { target };
             entries.insert(name, DirectoryEntry::Symlink(target));
         }
-        entries.into_iter().collect()
+        entries.into_iter().map(|(name, entry)| (name.into(), entry)).collect()
     }
 
     #[test]

@@ -568,7 +568,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), ExecError> {
         || name == "."
         || name == ".."
         || name.len() > NAME_BYTES_MAX
-        || name.contains(['/', '\0']);
+        || name.bytes().any(|byte| matches!(byte, b'/' | 0));
     if bad {
         let shown: String = name.chars().take(80).collect();
         return Err(ExecError::Invalid(format!("{shown:?} is not a file name")));

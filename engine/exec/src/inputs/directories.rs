@@ -20,6 +20,8 @@ pub(crate) const DIRECTORY_MODE: u32 = 0o755;
 /// Mode of the directory that holds the execution roots. Its parent is closed to other users; the
 /// users of actions have to pass through it to their root.
 const ROOTS_DIR_MODE: u32 = 0o711;
+/// Levels of a directory that are removed where they are.
+const REMOVAL_DEPTH_MAX: usize = 16;
 
 /// The user that directories belong to.
 #[derive(Clone, Copy, Debug)]
@@ -165,8 +167,8 @@ pub(crate) fn remove_directory(parent: &Path, name: &str) -> Result<(), ExecErro
     DirectoryRemoval::in_path(parent, name, &mut || Ok(()))?.run()
 }
 
-/// The removal of a directory. Subdirectories are moved up beside it before they are emptied, so
-/// that neither the stack nor the number of open files grows with the depth.
+/// The removal of a directory. Deep subdirectories are moved up beside it before they are emptied,
+/// so that neither the stack nor the number of open files grows with the depth.
 pub(crate) struct DirectoryRemoval<'a> {
     parent: OwnedFd,
     name: &'a str,
@@ -210,21 +212,26 @@ impl<'a> DirectoryRemoval<'a> {
     /// # Errors
     /// As openat(2), unlinkat(2), renameat(2), and those of `after_entry`.
     pub(crate) fn run(mut self) -> Result<(), ExecError> {
+        let parent = self.parent.try_clone()?;
         while let Some(directory) = self.pending.pop() {
-            self.empty_directory(&directory)?;
-            rustix::fs::unlinkat(&self.parent, &directory, AtFlags::REMOVEDIR)?;
+            self.remove(&parent, &directory, 1)?;
         }
         Ok(())
     }
 
-    /// Unlinks the files of a directory, and moves its subdirectories up.
-    fn empty_directory(&mut self, directory: &CString) -> Result<(), ExecError> {
+    /// Removes a directory at this depth, and moves up what is too deep in it.
+    fn remove(
+        &mut self,
+        parent: &OwnedFd,
+        directory: &CStr,
+        depth: usize,
+    ) -> Result<(), ExecError> {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let fd = match rustix::fs::openat(&self.parent, directory, flags, Mode::empty()) {
+        let fd = match rustix::fs::openat(parent, directory, flags, Mode::empty()) {
             Err(Errno::ACCESS) => {
                 // The owner has removed its own access. As the owner this process can restore it.
-                rustix::fs::chmodat(&self.parent, directory, Mode::RWXU, AtFlags::empty())?;
-                rustix::fs::openat(&self.parent, directory, flags, Mode::empty())?
+                rustix::fs::chmodat(parent, directory, Mode::RWXU, AtFlags::empty())?;
+                rustix::fs::openat(parent, directory, flags, Mode::empty())?
             }
             other => other?,
         };
@@ -240,12 +247,14 @@ impl<'a> DirectoryRemoval<'a> {
             }
             if file_type(&fd, &entry)? != FileType::Directory {
                 rustix::fs::unlinkat(&fd, name, AtFlags::empty())?;
-            } else if rustix::fs::unlinkat(&fd, name, AtFlags::REMOVEDIR).is_err() {
+            } else if depth < REMOVAL_DEPTH_MAX {
+                self.remove(&fd, name, depth + 1)?;
+            } else {
                 self.move_up(&fd, name)?;
             }
             (self.after_entry)()?;
         }
-        Ok(())
+        Ok(rustix::fs::unlinkat(parent, directory, AtFlags::REMOVEDIR)?)
     }
 
     fn move_up(&mut self, directory: &OwnedFd, name: &CStr) -> Result<(), ExecError> {

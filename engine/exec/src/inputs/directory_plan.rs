@@ -2,18 +2,8 @@
 
 use crate::inputs::tree::{Entry, Node, Tree, TreeSize};
 use base::digest::Digest;
+use sandbox::LowerLayers;
 use std::sync::Arc;
-
-/// How a written directory relates to the layers below it.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum LowerLayers {
-    /// It is merged with what they have at the same path, which may be nothing.
-    Merged,
-    /// It hides what they have there.
-    Hidden,
-    /// It is merged with their directory at this absolute path.
-    Redirected(String),
-}
 
 #[derive(Debug)]
 pub(crate) struct DirectoryPlan<'a> {

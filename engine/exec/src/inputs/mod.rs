@@ -9,6 +9,7 @@ pub(crate) mod directory_plan;
 pub(crate) mod directory_remover;
 pub(crate) mod exec_root;
 pub(crate) mod file_source;
+pub(crate) mod image_writer;
 pub(crate) mod input_cache;
 pub(crate) mod leftover_remover;
 pub(crate) mod sketch;

@@ -13,16 +13,20 @@ use crate::{
         counts::ActionInputCounts,
         directory_plan::DirectoryPlan,
         exec_root::{ExecRoot, OverlayInputs},
+        image_writer::ImageWriter,
         input_cache::{InputCache, OverlayPlan},
         tree::Tree,
         tree_reader::{fetch_files, read_input_root},
-        tree_writer::TreeWriter,
+        tree_writer::{INPUT_TIME, TreeWriter},
     },
     run::context::{WorkerContext, WorkerSlot},
 };
 use rustix::fd::AsFd;
-use sandbox::OverlayKind;
-use std::sync::{Arc, atomic::Ordering};
+use sandbox::LayerMedium;
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 /// Roots up to this size are copied: an overlay costs as much as a dozen copied files.
 const SMALL_ROOT_ENTRIES_MAX: u64 = 12;
@@ -57,8 +61,7 @@ impl InputStager<'_> {
             tree.size.entries <= SMALL_ROOT_ENTRIES_MAX && tree.size.bytes <= SMALL_ROOT_BYTES_MAX;
         // An overlay in a user namespace can't rename an input directory.
         let needs_copies = staging == Staging::Copies
-            || action.writable_inputs
-                && context.sandboxes.overlays == Some(OverlayKind::UserNamespace);
+            || action.writable_inputs && context.sandboxes.mounts_in_user_namespace();
         let staged = match input_cache.filter(|_| !is_small && !needs_copies) {
             Some(input_cache) => self.mount(input_cache, &tree),
             None => self.copy(&tree),
@@ -109,9 +112,21 @@ impl InputStager<'_> {
         };
         context.discard_prepared_root(self.slot);
         let (name, mut pins) = (self.slot.root_name(), input_cache.new_pins());
-        let writer =
-            TreeWriter { blobs, known_files: &[], owner, pins: pins.as_mut(), counts: self.counts };
-        let mount = mounter.mount(&name, layers, |layer| writer.fill_layer(layer, &diff))?;
+        let has_erofs = context.sandboxes.overlays.is_some_and(|overlays| overlays.erofs);
+        let counts = &mut *self.counts;
+        let mount = match pins.as_mut() {
+            // An image is encoded in memory.
+            Some(pins) if has_erofs && layers.diff == LayerMedium::Memory => {
+                let time = Duration::from_secs(INPUT_TIME.tv_sec.cast_unsigned());
+                mounter.mount_on_image(&name, time, |image| {
+                    ImageWriter { image, pins, counts }.encode(&diff, blobs)
+                })?
+            }
+            pins => {
+                let writer = TreeWriter { blobs, known_files: &[], owner, pins, counts };
+                mounter.mount(&name, layers, |layer| writer.fill_layer(layer, &diff))?
+            }
+        };
         self.slot.mounter = Some((Arc::downgrade(&service), mounter));
         let inputs = OverlayInputs { _trees: trees, _pins: pins };
         ExecRoot::with_overlay(&context.roots_dir.join(name), mount, inputs)

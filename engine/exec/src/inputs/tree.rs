@@ -3,6 +3,7 @@
 
 use crate::inputs::sketch::Sketch;
 use base::digest::Digest;
+use compact_str::CompactString;
 use std::{cmp::Ordering, sync::Arc};
 
 /// Files up to this size are always copied. That costs about as much as a stub, and reading a copy
@@ -23,7 +24,7 @@ pub(crate) struct Tree {
 
 #[derive(Debug)]
 pub(crate) struct Entry {
-    pub(crate) name: String,
+    pub(crate) name: CompactString,
     pub(crate) node: Node,
 }
 
@@ -77,7 +78,7 @@ impl Tree {
         std::iter::from_fn(move || {
             let order = match (new.peek(), old.peek()) {
                 (None, None) => return None,
-                (Some(new), Some(old)) => new.name.cmp(&old.name),
+                (Some(new), Some(old)) => new.name.as_bytes().cmp(old.name.as_bytes()),
                 (Some(_), None) => Ordering::Less,
                 (None, Some(_)) => Ordering::Greater,
             };
@@ -110,6 +111,7 @@ impl Node {
 }
 
 impl PartialEq for Node {
+    #[inline]
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::File(one), Self::File(other)) => one == other,
@@ -149,7 +151,8 @@ impl Tree {
             other => format!("{name} {other:?}\n"),
         };
         let digest = Digest::of(entries.iter().map(describe).collect::<String>().as_bytes());
-        let entries = entries.into_iter().map(|(name, node)| Entry { name, node }).collect();
+        let entry = |(name, node): (String, _)| Entry { name: name.into(), node };
+        let entries = entries.into_iter().map(entry).collect();
         Arc::new(Self::new(digest, entries))
     }
 }

@@ -1,6 +1,7 @@
 //! Reads the Directory messages of an input root from the CAS.
 //!
-//! 1. Read level by level, each level in batches. Skip directories that the input cache has.
+//! 1. Read level by level, each level in batches. Skip directories that the input cache has,
+//!    or that were decoded recently.
 //! 2. Assemble the [`Tree`] from the leaves up, and check its size before anything is created.
 //! 3. If messages are missing, report them together with all missing files, so that the client
 //!    uploads everything at once.
@@ -20,6 +21,7 @@ use crate::{
 use base::digest::Digest;
 use bytes::Bytes;
 use cache::{BlobError, Cas, action_cache::TreeLimits};
+use compact_str::CompactString;
 use foldhash::{HashMap, HashSet};
 use futures_lite::future::block_on;
 use std::sync::Arc;
@@ -43,13 +45,18 @@ pub(crate) fn read_input_root(
     let root = action.input_root;
     let mut reader = TreeReader::new(&action.blobs, limits);
     let mut level = vec![root];
-    if let Some(tree) = input_cache.and_then(|cache| cache.decoded().get(&root)) {
-        return Ok(tree);
+    let mut round = None;
+    if let Some(cached) = input_cache.map(InputCache::decoded) {
+        if let Some(tree) = cached.get(&root) {
+            return Ok(tree);
+        }
+        round = Some(cached.round());
     }
     while !level.is_empty() {
         let mut next_level = Vec::new();
         for batch in level.chunks(DIRECTORY_BATCH_MAX) {
             let messages = reader.fetch(batch, &action.prefetched_root.directories)?;
+            reader.decoded.reserve(messages.len());
             let cached = input_cache.map(InputCache::decoded);
             let find_cached = |digest: &Digest| cached.as_ref()?.get(digest);
             for (digest, entries) in messages {
@@ -58,8 +65,12 @@ pub(crate) fn read_input_root(
         }
         level = next_level;
     }
+    reader.trees.reserve(reader.decoded.len());
     let tree = reader.assemble(root, 1)?;
     if reader.missing.is_empty() {
+        if let Some((cache, round)) = input_cache.zip(round) {
+            cache.decoded().add_recent(round, reader.trees.values());
+        }
         return Ok(tree);
     }
     reader.missing.extend(fetch_files(&tree, &action.blobs)?);
@@ -134,7 +145,7 @@ fn check_size(size: &TreeSize, limits: &ExecLimits) -> Result<(), ExecError> {
 }
 
 /// The entries of one Directory message.
-type Message = (Digest, Vec<(String, DirectoryEntry)>);
+type Message = (Digest, Vec<(CompactString, DirectoryEntry)>);
 
 /// A directory whose subdirectories are not all read yet.
 #[derive(Default)]
@@ -226,7 +237,7 @@ impl<'a> TreeReader<'a> {
     fn add_directory(
         &mut self,
         digest: Digest,
-        entries: Vec<(String, DirectoryEntry)>,
+        entries: Vec<(CompactString, DirectoryEntry)>,
         find_cached: impl Fn(&Digest) -> Option<Arc<Tree>>,
         next_level: &mut Vec<Digest>,
     ) {

@@ -1,5 +1,5 @@
 //! Creates the entries of a [`DirectoryPlan`]. Cached trees, diff layers and plain exec roots are
-//! all written here, which is why an action sees the same inputs in each:
+//! all written here or by [`image_writer`](super::image_writer), and look the same to an action:
 //!
 //! * Every file has an inode of its own, with one link.
 //! * Files have mode 0644 or 0755, directories 0755.
@@ -13,7 +13,7 @@ use crate::{
         blob_pins::BlobPins,
         counts::ActionInputCounts,
         directories::{DIRECTORY_MODE, open_directory},
-        directory_plan::{DirectoryPlan, LowerLayers},
+        directory_plan::DirectoryPlan,
         file_source::{FileContent, FileSource},
         tree::{InputFile, Node},
     },
@@ -25,7 +25,7 @@ use rustix::{
     fd::{AsFd, BorrowedFd},
     fs::{AtFlags, Mode, OFlags, Timespec, Timestamps},
 };
-use sandbox::{FileUser, HostUser};
+use sandbox::{FileUser, HostUser, LowerLayers};
 use std::{
     fs::File,
     io::{self, Write},
@@ -33,7 +33,7 @@ use std::{
 };
 
 /// 2000-01-01 00:00:00 UTC. ZIP archives can't store times before 1980.
-const INPUT_TIME: Timespec = Timespec { tv_sec: 946_684_800, tv_nsec: 0 };
+pub(crate) const INPUT_TIME: Timespec = Timespec { tv_sec: 946_684_800, tv_nsec: 0 };
 pub(crate) const INPUT_TIMES: Timestamps =
     Timestamps { last_access: INPUT_TIME, last_modification: INPUT_TIME };
 
@@ -144,13 +144,17 @@ impl TreeWriter<'_> {
     }
 }
 
+pub(crate) const fn file_mode(is_executable: bool) -> u16 {
+    if is_executable { 0o755 } else { 0o644 }
+}
+
 /// Creates an empty input file.
 ///
 /// # Errors
 /// As openat(2).
 pub(crate) fn create_file(directory: impl AsFd, name: &str, executable: bool) -> io::Result<File> {
     let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
-    let mode = Mode::from_raw_mode(if executable { 0o755 } else { 0o644 });
+    let mode = Mode::from_raw_mode(file_mode(executable).into());
     Ok(rustix::fs::openat(directory, name, flags, mode)?.into())
 }
 

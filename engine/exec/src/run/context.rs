@@ -30,7 +30,7 @@ use rustix::{
 };
 use sandbox::{
     CgroupLimits, EnforcedLimits, NodeCgroups, OverlayKind, OverlayMounter, OverlayService,
-    ReservedSandbox, SandboxSpec, SandboxedProcess, SlotCgroup, Spawner,
+    OverlaySupport, ReservedSandbox, SandboxSpec, SandboxedProcess, SlotCgroup, Spawner,
 };
 use std::{
     fs::File,
@@ -48,7 +48,7 @@ pub struct Sandboxes {
     pub cgroups: Option<NodeCgroups>,
     /// The overlays by which actions get their inputs ([`sandbox::probe_overlay`]). With `None`
     /// each action gets copies.
-    pub overlays: Option<OverlayKind>,
+    pub overlays: Option<OverlaySupport>,
 }
 
 impl Sandboxes {
@@ -56,6 +56,10 @@ impl Sandboxes {
     #[must_use]
     pub fn enforced(&self) -> EnforcedLimits {
         self.cgroups.as_ref().map(NodeCgroups::enforced).unwrap_or_default()
+    }
+
+    pub(crate) fn mounts_in_user_namespace(&self) -> bool {
+        self.overlays.is_some_and(|overlays| overlays.kind == OverlayKind::UserNamespace)
     }
 
     /// The action's limits, as far as this node enforces them.
@@ -155,7 +159,7 @@ impl WorkerContext {
     /// The user under which the actions of a worker run. Overlays in a user namespace can't change
     /// the owner of cached trees, so with them all workers have the same user.
     pub(crate) fn slot_owner(&self, slot: usize) -> DirectoryOwner {
-        let is_shared = self.sandboxes.overlays == Some(OverlayKind::UserNamespace);
+        let is_shared = self.sandboxes.mounts_in_user_namespace();
         self.sandbox_config.user(if is_shared { 0 } else { slot })
     }
 
@@ -301,9 +305,10 @@ impl WorkerContext {
         slot.reserved_sandbox = child.and_then(|child| self.sandboxes.spawner.reserve(child));
     }
 
-    /// Gives up the reserved sandbox and the prepared root.
+    /// Gives up the reserved sandbox, the prepared root and the last diff layer.
     pub(crate) fn release_reserved(&self, slot: &mut WorkerSlot) {
         slot.reserved_sandbox = None;
+        slot.mounter.iter_mut().for_each(|(_, mounter)| mounter.discard_image());
         self.remove_root(slot);
     }
 

@@ -7,9 +7,20 @@ use std::{io, os::fd::AsFd};
 
 use rustix::fs::{FileType, Mode, XattrFlags};
 
-const REDIRECT: &str = "trusted.overlay.redirect";
-const OPAQUE: &str = "trusted.overlay.opaque";
-const METACOPY: &str = "trusted.overlay.metacopy";
+pub(super) const REDIRECT: &str = "trusted.overlay.redirect";
+pub(super) const OPAQUE: &str = "trusted.overlay.opaque";
+pub(super) const METACOPY: &str = "trusted.overlay.metacopy";
+
+/// How a directory of a layer relates to the layers below it.
+#[derive(Debug, PartialEq, Eq)]
+pub enum LowerLayers {
+    /// It is merged with what they have at the same path, which may be nothing.
+    Merged,
+    /// It hides what they have there.
+    Hidden,
+    /// It is merged with their directory at this absolute path.
+    Redirected(String),
+}
 
 /// Hides the entry `name` of lower layers.
 ///

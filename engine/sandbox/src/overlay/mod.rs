@@ -2,7 +2,8 @@
 //! stay as they are. Each is an overlay file system (overlayfs) of these layers, from the top:
 //!
 //! 1. The upper layer, on the store's disk, receives the action's changes.
-//! 2. The diff layer holds what this action's inputs do not share with cached trees.
+//! 2. The diff layer holds what this action's inputs do not share with cached trees. It is an
+//!    [`erofs`] image where the kernel can mount one, and otherwise a directory.
 //! 3. Cached trees, in memory or on disk.
 //! 4. With [`OverlayKind::Privileged`], hard links to the store's large files. Actions never see
 //!    them: they are the data of stubs in the layers above ([`marks`]).
@@ -13,7 +14,9 @@
 //! Overlayfs identifies a file or directory by its inode in the highest layer that has it. So no
 //! inode of a layer may be visible at two paths.
 
+pub(crate) mod erofs;
 pub(crate) mod file_user;
+mod image_file;
 pub(crate) mod marks;
 pub(crate) mod probe;
 pub(crate) mod server;
@@ -31,6 +34,19 @@ pub const OVERLAY_TREES_MAX: usize = 16;
 
 /// The directory of an exec root that holds a diff layer on disk.
 const DIFF_ON_DISK: &str = "diff";
+
+/// The name under which an [`image_file`] is created in an exec root.
+const IMAGE_FILE: &str = "image";
+
+/// The overlays that work on a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OverlaySupport {
+    /// Who mounts them.
+    pub kind: OverlayKind,
+    /// Whether a diff layer can be an EROFS image. That needs [`OverlayKind::Privileged`] and
+    /// Linux 6.12.
+    pub erofs: bool,
+}
 
 /// Who mounts overlays, which decides what they can do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,6 +108,10 @@ enum MountRequest {
     AddMounter,
     /// To such a thread: mount an overlay for this exec root.
     Mount(String, OverlayLayers),
+    /// To such a thread: mount the image file in this exec root, instead of the previous one.
+    MountImageFile(String),
+    /// As `Mount`, with this layer of the image file as the diff layer.
+    MountOnImage(String, u64),
 }
 
 /// From the server to the node.

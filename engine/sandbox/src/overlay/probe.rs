@@ -3,48 +3,88 @@
 use std::{
     fs::{self, File},
     io::{self, Read, Write},
-    os::{fd::BorrowedFd, unix::fs::PermissionsExt},
+    os::{
+        fd::{BorrowedFd, OwnedFd},
+        unix::fs::PermissionsExt,
+    },
     path::Path,
+    time::Duration,
 };
 
 use rustix::fs::{Mode, OFlags};
 
 use crate::{
-    FileUser, HostUser, LayerMedium, OVERLAY_ROOT, OverlayDirectories, OverlayKind, OverlayLayers,
-    OverlayService, Spawner, make_stub,
+    FileUser, HostUser, LayerImage, LayerMedium, LowerLayers, OVERLAY_ROOT, OverlayDirectories,
+    OverlayKind, OverlayLayers, OverlayMounter, OverlayService, OverlaySupport, Spawner, make_stub,
 };
 
 const INPUT: &str = "input";
 
-/// Tries overlays for `user`, in a new directory below `scratch`. Returns the best kind.
+/// Tries overlays for `user`, in a new directory below `scratch`. Returns the best that work;
+/// those with EROFS only if `try_erofs`.
 ///
 /// # Errors
 /// Why actions can't have overlays on this machine.
-pub fn probe_overlay(spawner: &Spawner, scratch: &Path, user: HostUser) -> io::Result<OverlayKind> {
-    let try_kind = |kind| {
+pub fn probe_overlay(
+    spawner: &Spawner,
+    scratch: &Path,
+    user: HostUser,
+    try_erofs: bool,
+) -> io::Result<OverlaySupport> {
+    let try_kind = |kind, erofs| {
         let directory = scratch.join(format!("overlay-probe-{}", std::process::id()));
         fs::create_dir(&directory)?;
-        let outcome = change_input(spawner, kind, &directory, user);
+        let support = OverlaySupport { kind, erofs };
+        let outcome = change_input(spawner, support, &directory, user);
         // Overlayfs creates this directory with mode 000.
         let work = directory.join("exec/probe/work/work");
         for closed in [work.clone(), work.join("incompat"), work.join("incompat/volatile")] {
             let _ = fs::set_permissions(closed, fs::Permissions::from_mode(0o700));
         }
         let removed = fs::remove_dir_all(&directory);
-        outcome.and(removed).map(|()| kind)
+        outcome.and(removed).map(|()| support)
     };
     if rustix::process::geteuid().is_root()
-        && let Ok(kind) = try_kind(OverlayKind::Privileged)
+        && let Ok(support) = try_kind(OverlayKind::Privileged, false)
     {
-        return Ok(kind);
+        let with_erofs = try_erofs.then(|| try_kind(OverlayKind::Privileged, true));
+        return Ok(with_erofs.and_then(Result::ok).unwrap_or(support));
     }
-    try_kind(OverlayKind::UserNamespace)
+    try_kind(OverlayKind::UserNamespace, false)
+}
+
+/// Mounts an overlay whose root has the file `file` with the content [`INPUT`].
+fn mount_input(
+    mounter: &mut OverlayMounter,
+    support: OverlaySupport,
+    user: HostUser,
+) -> io::Result<OwnedFd> {
+    if support.erofs {
+        let encode_diff = |image: &mut LayerImage| {
+            let stub = image.add_stub(0o644, INPUT.len() as u64, "/stored");
+            Ok(image.add_directory(&LowerLayers::Merged, vec![("file", stub)]))
+        };
+        return mounter.mount_on_image("probe", Duration::ZERO, encode_diff);
+    }
+    let write_diff = |layer: BorrowedFd<'_>| {
+        let _user = FileUser::switch_to(user);
+        rustix::fs::mkdirat(layer, OVERLAY_ROOT, Mode::from_raw_mode(0o755))?;
+        let (path, mode) = (format!("{OVERLAY_ROOT}/file"), Mode::from_raw_mode(0o644));
+        let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC;
+        let file = rustix::fs::openat(layer, path, flags, mode)?;
+        match support.kind {
+            OverlayKind::Privileged => make_stub(file, INPUT.len() as u64, "/stored"),
+            OverlayKind::UserNamespace => File::from(file).write_all(INPUT.as_bytes()),
+        }
+    };
+    let layers = OverlayLayers { diff: LayerMedium::Memory, trees: Vec::new() };
+    mounter.mount("probe", layers, write_diff)
 }
 
 /// Reads an input through an overlay and writes to it, which must not change the stored file.
 fn change_input(
     spawner: &Spawner,
-    kind: OverlayKind,
+    support: OverlaySupport,
     directory: &Path,
     user: HostUser,
 ) -> io::Result<()> {
@@ -53,20 +93,9 @@ fn change_input(
     let stored = data.join("stored");
     fs::write(&stored, INPUT)?;
     let directories = OverlayDirectories { trees, data, exec_roots };
-    let service = OverlayService::start(spawner, kind, &directories, user)?;
+    let service = OverlayService::start(spawner, support.kind, &directories, user)?;
+    let overlay = mount_input(&mut service.add_mounter(spawner, user)?, support, user)?;
     let path = format!("{OVERLAY_ROOT}/file");
-    let write_diff = |layer: BorrowedFd<'_>| {
-        let _user = FileUser::switch_to(user);
-        rustix::fs::mkdirat(layer, OVERLAY_ROOT, Mode::from_raw_mode(0o755))?;
-        let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC;
-        let file = rustix::fs::openat(layer, &path, flags, Mode::from_raw_mode(0o644))?;
-        match kind {
-            OverlayKind::Privileged => make_stub(file, INPUT.len() as u64, "/stored"),
-            OverlayKind::UserNamespace => File::from(file).write_all(INPUT.as_bytes()),
-        }
-    };
-    let layers = OverlayLayers { diff: LayerMedium::Memory, trees: Vec::new() };
-    let overlay = service.add_mounter(spawner, user)?.mount("probe", layers, write_diff)?;
     let flags = OFlags::RDWR | OFlags::CLOEXEC;
     let mut file = File::from(rustix::fs::openat(&overlay, &path, flags, Mode::empty())?);
     let mut content = String::new();
@@ -81,7 +110,7 @@ fn change_input(
     // Without extended attributes in the upper layer, overlayfs mounts but can't replace a
     // directory.
     let attribute = "user.ringforge.probe";
-    match kind {
+    match support.kind {
         OverlayKind::Privileged => Ok(()),
         OverlayKind::UserNamespace => {
             Ok(rustix::fs::fsetxattr(file, attribute, b"", rustix::fs::XattrFlags::empty())?)

@@ -7,6 +7,9 @@
 //!    diff layer into it.
 //! 4. On request it mounts the overlay, sends it to the node, and goes on with step 3. The kernel
 //!    frees the tmpfs together with the overlay, which is faster than deleting its files.
+//!
+//! If diff layers are EROFS images, the thread mounts their file once for many overlays, and the
+//! tmpfs stays unused.
 
 use std::{
     fs, io,
@@ -30,8 +33,8 @@ use crate::{
     init::mounts,
     messages,
     overlay::{
-        DIFF_ON_DISK, LayerMedium, MountReply, MountRequest, OverlayDirectories, OverlayKind,
-        OverlayLayers,
+        DIFF_ON_DISK, IMAGE_FILE, LayerMedium, MountReply, MountRequest, OverlayDirectories,
+        OverlayKind,
     },
     sys,
 };
@@ -40,6 +43,7 @@ use crate::{
 const TREES_IN_MEMORY: &str = "/m";
 const TREES_ON_DISK: &str = "/d";
 const DIFF_IN_MEMORY: &str = "/c";
+const DIFF_IMAGES: &str = "/i";
 const DATA: &str = "/data";
 const EXEC_ROOTS: &str = "/e";
 
@@ -129,6 +133,7 @@ fn enter_namespace(
         mounts::attach_mount(mount.as_fd(), target.as_ref())?;
     }
     fs::create_dir(DIFF_IN_MEMORY)?;
+    fs::create_dir(DIFF_IMAGES)?;
     let is_usable =
         root_is_user.is_none_or(|user| map_owner(TREES_IN_MEMORY, user.as_fd()).is_ok());
     Ok(is_usable.then_some(memory))
@@ -162,11 +167,27 @@ impl SlotMounter {
     fn serve(&self, socket: BorrowedFd<'_>, root_is_user: Option<OwnedFd>) -> io::Result<()> {
         let entered = self.enter_own_namespace(root_is_user);
         reply(socket, entered.and_then(|()| mount_diff_layer()).map(Some))?;
-        while let Some((MountRequest::Mount(name, layers), _)) = messages::receive(socket)? {
-            reply(socket, self.mount_overlay(&name, &layers).map(Some))?;
-            if layers.diff == LayerMedium::Memory {
-                rustix::mount::unmount(DIFF_IN_MEMORY, UnmountFlags::DETACH)?;
-                reply(socket, mount_diff_layer().map(Some))?;
+        while let Some((request, _)) = messages::receive(socket)? {
+            match request {
+                MountRequest::Mount(name, layers) => {
+                    let diff = match layers.diff {
+                        LayerMedium::Memory => DIFF_IN_MEMORY.to_owned(),
+                        LayerMedium::Disk => format!("{EXEC_ROOTS}/{name}/{DIFF_ON_DISK}"),
+                    };
+                    reply(socket, self.mount_overlay(&name, diff, &layers.trees).map(Some))?;
+                    if layers.diff == LayerMedium::Memory {
+                        rustix::mount::unmount(DIFF_IN_MEMORY, UnmountFlags::DETACH)?;
+                        reply(socket, mount_diff_layer().map(Some))?;
+                    }
+                }
+                MountRequest::MountImageFile(name) => {
+                    reply(socket, mount_image_file(&name).map(|()| None))?;
+                }
+                MountRequest::MountOnImage(name, layer) => {
+                    let diff = format!("{DIFF_IMAGES}/{layer}");
+                    reply(socket, self.mount_overlay(&name, diff, &[]).map(Some))?;
+                }
+                MountRequest::Start(..) | MountRequest::AddMounter => break,
             }
         }
         Ok(())
@@ -186,12 +207,13 @@ impl SlotMounter {
     }
 
     /// Returns a detached mount.
-    fn mount_overlay(&self, name: &str, layers: &OverlayLayers) -> io::Result<OwnedFd> {
-        let directory = format!("{EXEC_ROOTS}/{name}");
-        let mut lower = vec![match layers.diff {
-            LayerMedium::Memory => DIFF_IN_MEMORY.to_owned(),
-            LayerMedium::Disk => format!("{directory}/{DIFF_ON_DISK}"),
-        }];
+    fn mount_overlay(
+        &self,
+        name: &str,
+        diff: String,
+        trees: &[(LayerMedium, String)],
+    ) -> io::Result<OwnedFd> {
+        let (directory, mut lower) = (format!("{EXEC_ROOTS}/{name}"), vec![diff]);
         let context = rustix::mount::fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
         let set = |key, value: &str| rustix::mount::fsconfig_set_string(&context, key, value);
         match self.kind {
@@ -201,7 +223,7 @@ impl SlotMounter {
                 set("metacopy", "on")?;
             }
             OverlayKind::UserNamespace => {
-                lower.extend(layers.trees.iter().map(|(medium, name)| match medium {
+                lower.extend(trees.iter().map(|(medium, name)| match medium {
                     LayerMedium::Memory => format!("{TREES_IN_MEMORY}/{name}"),
                     LayerMedium::Disk => format!("{TREES_ON_DISK}/{name}"),
                 }));
@@ -227,4 +249,12 @@ fn mount_diff_layer() -> io::Result<OwnedFd> {
     let layer = create_tmpfs()?;
     mounts::attach_mount(layer.as_fd(), DIFF_IN_MEMORY.as_ref())?;
     Ok(layer)
+}
+
+fn mount_image_file(exec_root: &str) -> io::Result<()> {
+    // This fails if there is no previous one.
+    let _ = rustix::mount::unmount(DIFF_IMAGES, UnmountFlags::DETACH);
+    let options = [("source", format!("{EXEC_ROOTS}/{exec_root}/{IMAGE_FILE}"))];
+    let images = mounts::create_filesystem("erofs", &options, ATTRIBUTES)?;
+    Ok(mounts::attach_mount(images.as_fd(), DIFF_IMAGES.as_ref())?)
 }

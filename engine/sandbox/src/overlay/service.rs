@@ -19,8 +19,11 @@ use crate::{
     MOUNTER_ARGUMENT, OVERLAY_UPPER, messages,
     node::spawner_handle::Spawner,
     overlay::{
-        DIFF_ON_DISK, HostUser, LayerMedium, MountReply, MountRequest, OverlayDirectories,
-        OverlayKind, OverlayLayers, server,
+        DIFF_ON_DISK, HostUser, IMAGE_FILE, LayerMedium, MountReply, MountRequest,
+        OverlayDirectories, OverlayKind, OverlayLayers,
+        erofs::{ImageNode, LayerImage},
+        image_file::ImageFile,
+        server,
     },
     spawner::clone_init::write_id_maps,
     spec::InsideIds,
@@ -28,6 +31,8 @@ use crate::{
 
 /// A server that takes longer for one request hangs.
 const REPLY_TIME_MAX: Duration = Duration::from_secs(60);
+/// A larger buffer of an image is not kept for the next one.
+const KEPT_BUFFER_BYTES_MAX: usize = 2 << 20;
 
 /// A running server. It ends when this is dropped.
 #[derive(Debug)]
@@ -112,7 +117,15 @@ impl OverlayService {
             [&server_end].into_iter().chain(&namespace).map(AsFd::as_fd).collect();
         messages::send(self.control.as_fd(), &MountRequest::AddMounter, &descriptors)?;
         let exec_roots = self.exec_roots.clone();
-        Ok(OverlayMounter { kind: self.kind, exec_roots, user, socket, diff_in_memory: None })
+        Ok(OverlayMounter {
+            kind: self.kind,
+            exec_roots,
+            user,
+            socket,
+            diff_in_memory: None,
+            image_file: None,
+            image_buffer: Vec::new(),
+        })
     }
 }
 
@@ -135,6 +148,8 @@ pub struct OverlayMounter {
     socket: OwnedFd,
     /// The next tmpfs, once it was received.
     diff_in_memory: Option<OwnedFd>,
+    image_file: Option<ImageFile>,
+    image_buffer: Vec<u8>,
 }
 
 impl OverlayMounter {
@@ -152,10 +167,7 @@ impl OverlayMounter {
     ) -> Result<OwnedFd, E> {
         let exec_root = self.exec_roots.join(name);
         self.create_exec_root(&exec_root)?;
-        let in_memory = match self.diff_in_memory.take() {
-            Some(layer) => layer,
-            None => receive_created(self.socket.as_fd())?,
-        };
+        let in_memory = self.take_tmpfs()?;
         match layers.diff {
             LayerMedium::Memory => write_diff(in_memory.as_fd())?,
             LayerMedium::Disk => {
@@ -170,6 +182,56 @@ impl OverlayMounter {
         }
         messages::send(self.socket.as_fd(), &MountRequest::Mount(name.to_owned(), layers), &[])?;
         Ok(receive_created(self.socket.as_fd())?)
+    }
+
+    /// As [`Self::mount`], with an EROFS image as the diff layer. `encode_diff` returns the
+    /// action's root, and `time` becomes the modification time of all entries. The previous overlay
+    /// of this kind must not be read any more.
+    ///
+    /// # Errors
+    /// Those of `encode_diff`; as mkdir(2), write(2), fsconfig(2), fsmount(2).
+    pub fn mount_on_image<E: From<io::Error>>(
+        &mut self,
+        name: &str,
+        time: Duration,
+        encode_diff: impl FnOnce(&mut LayerImage) -> Result<ImageNode, E>,
+    ) -> Result<OwnedFd, E> {
+        let exec_root = self.exec_roots.join(name);
+        self.create_exec_root(&exec_root)?;
+        // The server has sent it before any reply to the requests below.
+        self.diff_in_memory = Some(self.take_tmpfs()?);
+        let socket = self.socket.as_fd();
+        let mut file = match self.image_file.take().filter(|file| !file.is_used_up()) {
+            Some(file) => file,
+            None => {
+                // Its name is removed with the exec root.
+                let file = ImageFile::create(&exec_root.join(IMAGE_FILE))?;
+                messages::send(socket, &MountRequest::MountImageFile(name.to_owned()), &[])?;
+                receive_reply(socket)?;
+                file
+            }
+        };
+        let buffer = std::mem::take(&mut self.image_buffer);
+        let mut image = LayerImage::new(buffer, file.next_offset(), self.user, time);
+        let root = encode_diff(&mut image)?;
+        let encoded = image.finish(root);
+        let layer = file.write_layer(&encoded)?;
+        self.image_file = Some(file);
+        if encoded.capacity() <= KEPT_BUFFER_BYTES_MAX {
+            self.image_buffer = encoded;
+        }
+        messages::send(socket, &MountRequest::MountOnImage(name.to_owned(), layer), &[])?;
+        Ok(receive_created(socket)?)
+    }
+
+    /// Frees the disk space and memory of the last image. Its overlay must not be read any more.
+    pub fn discard_image(&mut self) {
+        self.image_buffer = Vec::new();
+        self.image_file.take_if(|file| file.discard_layer().is_err());
+    }
+
+    fn take_tmpfs(&mut self) -> io::Result<OwnedFd> {
+        self.diff_in_memory.take().map_or_else(|| receive_created(self.socket.as_fd()), Ok)
     }
 
     fn create_exec_root(&self, path: &Path) -> io::Result<()> {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use sandbox::{
-    HostMount, LaunchOptions, OverlayKind, ReservedSandbox, SandboxLimits, SandboxSpec,
+    HostMount, LaunchOptions, OverlaySupport, ReservedSandbox, SandboxLimits, SandboxSpec,
     SandboxedProcess, SlotCgroup, SpawnError, Spawner, WaitOutcome,
 };
 use tempfile::TempDir;
@@ -244,8 +244,8 @@ impl SandboxFixture {
         self.share_inputs_by(overlay_kinds()[0]);
     }
 
-    pub(crate) fn share_inputs_by(&mut self, kind: OverlayKind) {
-        self.shared_inputs = Some(SharedInputs::create(self, kind));
+    pub(crate) fn share_inputs_by(&mut self, support: OverlaySupport) {
+        self.shared_inputs = Some(SharedInputs::create(self, support));
     }
 
     /// The overlay of the next action; None if it shares no inputs.

@@ -3,29 +3,41 @@
 
 use super::{SandboxFixture, runs_as_root, shared_spawner};
 use sandbox::{
-    FileUser, HostUser, LayerMedium, OVERLAY_ROOT, OverlayDirectories, OverlayKind, OverlayLayers,
-    OverlayMounter, OverlayService, make_stub, set_redirect,
+    FileUser, HostUser, ImageNode, LayerImage, LayerMedium, LowerLayers, OVERLAY_ROOT,
+    OverlayDirectories, OverlayKind, OverlayLayers, OverlayMounter, OverlayService, OverlaySupport,
+    make_stub, probe_overlay, set_redirect,
 };
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::fs::chown;
 use std::path::PathBuf;
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
+use std::time::Duration;
 
 const TREE: &str = "cached";
 const DIRECTORIES: [&str; 3] = ["", "tree", "tree/inner"];
 const FILES: [&str; 6] =
     ["input", "probe", "tree/input", "tree/other", "tree/inner/input", "tree/inner/other"];
 
-/// The kinds of overlay that this user can mount, the best first.
-pub(crate) fn overlay_kinds() -> &'static [OverlayKind] {
-    let all = &[OverlayKind::Privileged, OverlayKind::UserNamespace];
-    if runs_as_root() { all } else { &all[1..] }
+/// The kinds of overlay that this user can mount, the best without EROFS first.
+pub(crate) fn overlay_kinds() -> &'static [OverlaySupport] {
+    static KINDS: LazyLock<Vec<OverlaySupport>> = LazyLock::new(|| {
+        let plain = |kind| OverlaySupport { kind, erofs: false };
+        if !runs_as_root() {
+            return vec![plain(OverlayKind::UserNamespace)];
+        }
+        let fixture = SandboxFixture::new();
+        let user = HostUser { uid: fixture.spec.uid, gid: fixture.spec.gid };
+        let best = probe_overlay(shared_spawner(), fixture.directory(), user, true).unwrap();
+        let kinds = [OverlayKind::Privileged, OverlayKind::UserNamespace].map(plain);
+        kinds.into_iter().chain(best.erofs.then_some(best)).collect()
+    });
+    &KINDS
 }
 
 pub(crate) struct SharedInputs {
-    kind: OverlayKind,
+    support: OverlaySupport,
     user: HostUser,
     /// The root of the cached tree.
     root: PathBuf,
@@ -35,7 +47,8 @@ pub(crate) struct SharedInputs {
 }
 
 impl SharedInputs {
-    pub(super) fn create(fixture: &SandboxFixture, kind: OverlayKind) -> Self {
+    pub(super) fn create(fixture: &SandboxFixture, support: OverlaySupport) -> Self {
+        let kind = support.kind;
         let user = HostUser { uid: fixture.spec.uid, gid: fixture.spec.gid };
         let directories = OverlayDirectories {
             trees: fixture.directory().join("trees"),
@@ -57,7 +70,7 @@ impl SharedInputs {
         }
         let service = OverlayService::start(shared_spawner(), kind, &directories, user).unwrap();
         let mounter = Mutex::new((service.add_mounter(shared_spawner(), user).unwrap(), 0));
-        let inputs = Self { kind, user, root, mounter, _service: service };
+        let inputs = Self { support, user, root, mounter, _service: service };
         for path in inputs.paths().iter().filter(|_| kind == OverlayKind::UserNamespace) {
             chown(path, Some(user.uid), Some(user.gid)).unwrap();
         }
@@ -69,7 +82,19 @@ impl SharedInputs {
         DIRECTORIES.iter().chain(&FILES).map(|path| self.root.join(path)).collect()
     }
 
+    /// Mounts an overlay whose diff layer is an image.
+    pub(crate) fn mount_image(&self, encode: impl FnOnce(&mut LayerImage) -> ImageNode) -> OwnedFd {
+        let (mounter, count) = &mut *self.mounter.lock().unwrap();
+        *count += 1;
+        let (name, time) = (format!("overlay-{count}"), Duration::from_secs(1000));
+        mounter.mount_on_image(&name, time, |image| io::Result::Ok(encode(image))).unwrap()
+    }
+
     pub(super) fn mount(&self) -> OwnedFd {
+        if self.support.erofs {
+            let cached = LowerLayers::Redirected(format!("/{TREE}/{OVERLAY_ROOT}"));
+            return self.mount_image(|image| image.add_directory(&cached, Vec::new()));
+        }
         let (mounter, count) = &mut *self.mounter.lock().unwrap();
         *count += 1;
         let write_diff = |layer: BorrowedFd<'_>| -> io::Result<()> {
@@ -77,7 +102,7 @@ impl SharedInputs {
             rustix::fs::mkdirat(layer, OVERLAY_ROOT, 0o755.into())?;
             let flags = rustix::fs::OFlags::CLOEXEC;
             let root = rustix::fs::openat(layer, OVERLAY_ROOT, flags, 0.into())?;
-            match self.kind {
+            match self.support.kind {
                 OverlayKind::Privileged => set_redirect(root, &format!("/{TREE}/{OVERLAY_ROOT}")),
                 OverlayKind::UserNamespace => Ok(()),
             }

@@ -30,7 +30,7 @@ use std::{io, ops::Range, sync::Arc};
 /// Bytes between two records that are read without need if that saves a call. A call takes as long
 /// as copying a few thousand bytes.
 const UNUSED_BYTES_MAX: u64 = 4096;
-/// Bytes that one call reads for several records. They stay in memory as long as one of the blobs.
+/// Bytes of several records that share a buffer. It stays in memory as long as one of the blobs.
 const JOINT_READ_BYTES_MAX: u64 = 64 * 1024;
 /// Bytes that a batch decompresses in one go, without letting other requests run.
 const DECOMPRESSED_BYTES_MAX: u64 = 128 * 1024;
@@ -268,14 +268,8 @@ impl Shard {
         }
         records.sort_unstable_by_key(|one| (one.location.segment, one.location.offset, one.at));
         let (mut rest, mut decompressed_bytes) = (&records[..], 0);
-        while let Some(first) = rest.first() {
-            let (count, range) = joint_range(rest);
-            let (run, others) = rest.split_at(count);
-            rest = others;
-            let Some(bytes) = self.read_cached_range(first.location, range.clone()) else {
-                continue;
-            };
-            for record in run {
+        while !rest.is_empty() {
+            for (record, bytes) in self.read_next_records(&mut rest) {
                 let digest = &digests[record.at];
                 if record.length < digest.size() {
                     decompressed_bytes += digest.size();
@@ -283,14 +277,34 @@ impl Shard {
                         continue;
                     }
                 }
-                let within = |position: u64| (position - range.start) as usize;
-                let start = within(record.location.header_position());
-                let bytes = bytes.slice(start..within(record.end()));
                 let content = format::verified_content(&bytes, digest.hash(), digest.size());
                 answers[record.at] = content.map(Ok);
             }
         }
         answers
+    }
+
+    /// Takes the first of these sorted records, as many as fit into one buffer, and reads them with
+    /// their headers. Returns none of them if one is not in the page cache.
+    fn read_next_records(&self, rest: &mut &[RequestedRecord]) -> Vec<(RequestedRecord, Bytes)> {
+        let (mut ranges, mut places, mut length) = (Vec::new(), Vec::new(), 0);
+        while let Some(first) = rest.first() {
+            let (count, range) = joint_range(rest);
+            if length > 0 && length + (range.end - range.start) > JOINT_READ_BYTES_MAX {
+                break;
+            }
+            let (run, others) = rest.split_at(count);
+            *rest = others;
+            let Some(file) = self.segments.reader(first.location.segment) else { continue };
+            let within = |position: u64| (length + position - range.start) as usize;
+            places.extend(run.iter().map(|record| {
+                (*record, within(record.location.header_position())..within(record.end()))
+            }));
+            length += range.end - range.start;
+            ranges.push((file, range));
+        }
+        let Some(bytes) = self.env.disk.read_cached_ranges(&ranges) else { return Vec::new() };
+        places.into_iter().map(|(record, place)| (record, bytes.slice(place))).collect()
     }
 
     /// The answer for a blob without any bytes to read: it is empty, or absent.

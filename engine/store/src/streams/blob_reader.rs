@@ -98,7 +98,7 @@ impl BlobReader {
                 }
                 BlobContent::File(blob) => blob,
             };
-            match Self::open_file(&store, &env, blob, range.clone()).await {
+            match Box::pin(Self::open_file(&store, &env, blob, range.clone())).await {
                 // This file was damaged and is removed; the blob may have another one.
                 Err(BlobError::NotFound(_)) => {}
                 opened => return opened,
@@ -151,7 +151,7 @@ impl BlobReader {
         Self { store, env, rest: Rest::Partial(reader), first: None }
     }
 
-    /// Reads `range` of a blob that the store has no room for.
+    /// Reads `range` of a blob that the store does not get.
     #[must_use]
     pub fn from_unstored_blob(
         store: Store,
@@ -202,7 +202,7 @@ impl FileRest {
         let blob = &self.blob;
         let check = (blob.digest.size(), blob.checksums.as_ref());
         let Some(bytes) = env.disk.read_piece(&blob.file, &self.range, check).await? else {
-            return Err(damage_error(store, blob, self.has_right_pieces).await);
+            return Err(Box::pin(damage_error(store, blob, self.has_right_pieces)).await);
         };
         self.range.start += bytes.len() as u64;
         if self.range.is_empty() {

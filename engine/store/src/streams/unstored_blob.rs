@@ -1,4 +1,4 @@
-//! An upstream blob that this node's store has no space for. One reader gets its pieces.
+//! A blob from another machine that this node does not store. One reader gets its pieces.
 
 use crate::{
     blob::{BlobError, Result},
@@ -8,27 +8,35 @@ use base::digest::{Digest, Hasher};
 use bytes::{Bytes, BytesMut};
 use std::ops::Range;
 
-/// The whole blob from its first byte on, in pieces that nobody has hashed yet.
+/// The whole blob from its first byte on, in pieces.
 pub struct UnstoredBlob {
     digest: Digest,
     pieces: async_channel::Receiver<Result<Bytes>>,
-    hasher: Hasher,
+    received: u64,
+    /// `None` if the sender verifies the blob.
+    hasher: Option<Hasher>,
 }
 
 impl UnstoredBlob {
     /// Reads `digest` from `pieces`.
     pub fn new(digest: Digest, pieces: async_channel::Receiver<Result<Bytes>>) -> Self {
-        Self { digest, pieces, hasher: Hasher::new(digest.function()) }
+        Self { hasher: Some(Hasher::new(digest.function())), ..Self::verified(digest, pieces) }
+    }
+
+    /// Reads `digest` from a sender that withholds the last piece of a wrong blob.
+    pub const fn verified(digest: Digest, pieces: async_channel::Receiver<Result<Bytes>>) -> Self {
+        Self { digest, pieces, received: 0, hasher: None }
     }
 
     /// The next piece. The last one comes only after the whole blob matched its digest.
     async fn next(&mut self) -> Result<Bytes> {
         let piece = self.pieces.recv().await;
         let piece = piece.unwrap_or_else(|_| Err(BlobError::upstream_interrupted()))?;
-        self.hasher.update(&piece);
-        let (received, size) = (self.hasher.size(), self.digest.size());
-        let is_whole = received == size;
-        if received > size || (is_whole && self.hasher.clone().finish() != self.digest) {
+        self.hasher.iter_mut().for_each(|hasher| hasher.update(&piece));
+        self.received += piece.len() as u64;
+        let (received, size) = (self.received, self.digest.size());
+        let is_wrong = |hasher: &Hasher| hasher.clone().finish() != self.digest;
+        if received > size || (received == size && self.hasher.as_ref().is_some_and(is_wrong)) {
             return Err(BlobError::NotFound(self.digest));
         }
         Ok(piece)
@@ -40,7 +48,7 @@ impl UnstoredBlob {
     /// `NotFound` if the bytes do not match the digest, `Upstream` if the transfer is interrupted.
     pub async fn next_of(&mut self, range: &mut Range<u64>) -> Result<Option<Bytes>> {
         while !range.is_empty() {
-            let start = self.hasher.size();
+            let start = self.received;
             let piece = self.next().await?;
             let end = range.end.min(start + piece.len() as u64);
             if range.start < end {

@@ -219,6 +219,7 @@ impl NodeCache for PeerConnection {
                 digest: pack_digests(&[query.digest]).into(),
                 zone: query.zone.to_string(),
                 replicas: query.replicas.iter().map(ToString::to_string).collect(),
+                is_proxy: query.is_proxy,
             };
             let response = self.node_cache_client().assign_source(request).await.ok()?;
             Some(response.into_inner().node_id.into())

@@ -59,6 +59,8 @@ pub struct ExecutionSettings {
     pub stream_bytes_max: u64,
     /// Whether actions get their inputs by an overlay.
     pub input_overlay: bool,
+    /// Whether diff layers are EROFS images where the kernel supports that.
+    pub input_erofs: bool,
     /// Entries in the input cache.
     pub tree_cache_entries_max: u64,
     /// Memory of the input cache; 0 = a share of the machine's.

@@ -244,8 +244,8 @@ impl<T: Socket, S: Service> Connection<T, S> {
         self.stream_error.take()
     }
 
-    /// Whether the service has yet to see a request of which only the headers have arrived. Bazel
-    /// sends the body of an upload right after them, in a separate write.
+    /// Whether the service has yet to see a request that has not arrived whole. Clients send the
+    /// headers, the message and the end of a short request in up to three writes.
     #[must_use]
     pub const fn has_waiting_requests(&self) -> bool {
         !self.at_once.is_empty()

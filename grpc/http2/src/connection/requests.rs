@@ -25,6 +25,8 @@ use std::{pin::Pin, rc::Rc, task::Context};
 /// What a frame of headers costs beside its bytes: many small ones are refused like long headers.
 const FRAME_COST_BYTES: usize = 256;
 
+/// Requests that wait with a part of their body. The service does not count that memory yet.
+const PARTIAL_BODIES_MAX: usize = 32;
 const WRONG_LENGTH: &str = "the length of the body differs from content-length";
 
 /// Headers that arrive in several frames.
@@ -342,13 +344,15 @@ impl<T: Socket, S: Service> Connection<T, S> {
         self.begin_call(call, cx);
     }
 
-    /// Streams the requests of which a part of the body has arrived, and with `all` the others too.
+    /// Streams the requests that wait for the rest of their body. Without `all`, those that have no
+    /// part of it go on waiting, and so do the first [`PARTIAL_BODIES_MAX`] others.
     pub(super) fn stream_incomplete(&mut self, all: bool, cx: &mut Context<'_>) {
-        let mut at_once = std::mem::take(&mut self.at_once);
+        let (mut at_once, mut partial) = (std::mem::take(&mut self.at_once), 0);
         at_once.retain(|&stream| {
             let receiving = self.streams.open.get(&stream).map(|open| &open.receiving);
             let Some(Receiving::Whole(gathered)) = receiving else { return false };
-            let waits = !all && gathered.body.len() == 0;
+            partial += usize::from(gathered.body.len() > 0);
+            let waits = !all && (gathered.body.len() == 0 || partial <= PARTIAL_BODIES_MAX);
             if !waits {
                 self.begin_streaming(stream, cx);
             }

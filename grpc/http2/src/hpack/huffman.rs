@@ -27,22 +27,11 @@ const LENGTH_MAX: usize = 30;
 /// Codes up to this length are found with one look. All letters, digits and common signs have one.
 const SHORT_BITS: u32 = 8;
 
-/// So many bits are decoded with one look, which yields up to two symbols.
-const STEP_BITS: u32 = 12;
-/// Steps that the bits of one load suffice for.
-const STEPS_PER_LOAD: usize = 4;
+/// Short codes that the bits of one load suffice for.
+const CODES_PER_LOAD: usize = 7;
 
+/// A table that yields two symbols per look is slower: between requests it leaves the L1 cache.
 static CODES: Codes = Codes::new();
-static STEPS: [Step; 1 << STEP_BITS] = CODES.steps();
-
-/// The symbols whose codes are complete within [`STEP_BITS`] bits.
-#[derive(Clone, Copy)]
-#[repr(align(4))]
-struct Step {
-    symbols: [u8; 2],
-    count: u8,
-    bits: u8,
-}
 
 struct Codes {
     /// For each next [`SHORT_BITS`] bits the symbol and the length of its code; 0 if it is longer.
@@ -94,24 +83,6 @@ impl Codes {
         }
     }
 
-    const fn steps(&self) -> [Step; 1 << STEP_BITS] {
-        let mut steps = [Step { symbols: [0; 2], count: 0, bits: 0 }; 1 << STEP_BITS];
-        let mut at = 0;
-        while at < steps.len() {
-            let step = &mut steps[at];
-            while step.count < 2 {
-                let (symbol, length) = self.find((at as u32) << (32 - STEP_BITS) << step.bits);
-                if step.bits as u32 + length > STEP_BITS {
-                    break;
-                }
-                step.symbols[step.count as usize] = symbol as u8;
-                (step.count, step.bits) = (step.count + 1, step.bits + length as u8);
-            }
-            at += 1;
-        }
-        steps
-    }
-
     /// The symbol whose code begins `bits`, and the code's length.
     const fn find(&self, bits: u32) -> (u16, u32) {
         let (symbol, length) = self.short[(bits >> (32 - SHORT_BITS)) as usize];
@@ -145,18 +116,20 @@ fn load(coded: &[u8], position: usize) -> u64 {
 /// Decodes a text into `buffer`. `None` if it is not coded as the specification says.
 pub(super) fn decode<'a>(coded: &[u8], buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
     let end = 8 * coded.len();
-    // The shortest code has five bits, and each step writes two symbols.
-    buffer.resize(buffer.len().max(end / 5 + 2), 0);
+    // The shortest code has five bits.
+    buffer.resize(buffer.len().max(end / 5 + 1), 0);
     let (buffer, mut position, mut length) = (&mut buffer[..], 0, 0);
     while position < end {
         let (mut bits, before) = (load(coded, position), position);
-        if position + STEPS_PER_LOAD * STEP_BITS as usize <= end {
-            for _ in 0..STEPS_PER_LOAD {
-                let step = STEPS[(bits >> (64 - STEP_BITS)) as usize];
-                buffer[length..length + 2].copy_from_slice(&step.symbols);
-                length += usize::from(step.count);
-                position += usize::from(step.bits);
-                bits <<= step.bits;
+        if position + CODES_PER_LOAD * SHORT_BITS as usize <= end {
+            for decoded in buffer[length..].first_chunk_mut::<CODES_PER_LOAD>()? {
+                let (symbol, code_bits @ 1..) = CODES.short[(bits >> (64 - SHORT_BITS)) as usize]
+                else {
+                    break;
+                };
+                *decoded = symbol;
+                (position, length) = (position + usize::from(code_bits), length + 1);
+                bits <<= code_bits;
             }
             if position > before {
                 continue;

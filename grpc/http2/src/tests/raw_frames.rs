@@ -314,7 +314,8 @@ fn headers_wait_for_their_body_until_the_owner_streams_them() {
     for (chunks, waits) in [
         (vec![begin(1)], true),
         (vec![begin(1), whole.clone()], false),
-        (vec![begin(1), part], false),
+        (vec![begin(1), part.clone()], true),
+        (vec![begin(1), part, frame(DATA, END_STREAM, 1, &[])], false),
         (vec![begin(1), frame(RST_STREAM, 0, 1, &[0; 4])], false),
         (vec![begin(1), begin(3), whole], true),
     ] {

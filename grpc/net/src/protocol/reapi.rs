@@ -2,12 +2,8 @@
 //! build tool says about itself beside a request.
 
 use crate::protocol::message_fields::{InvalidMessage, MessageFields};
-pub use base::digest::digest_message as digest_to_proto;
 use base::digest::{Digest, DigestFunction};
-use base64::{
-    Engine, alphabet,
-    engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
-};
+pub use base::digest::{decode_plain_digest, digest_message as digest_to_proto};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
 use proto::reapi;
@@ -20,20 +16,16 @@ pub const REQUEST_METADATA_HEADER: &str = "build.bazel.remote.execution.v2.reque
 const OLD_REQUEST_METADATA_HEADER: &str =
     "google.devtools.remoteexecution.v1test.requestmetadata-bin";
 
-/// Base64 as binary headers of gRPC have it: with padding or without.
-const BINARY_HEADER: GeneralPurpose = GeneralPurpose::new(
-    &alphabet::STANDARD,
-    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
-);
-
 /// The header with the RequestMetadata of a request.
 pub(crate) fn request_metadata_value(headers: &HeaderMap) -> Option<&HeaderValue> {
     headers.get(REQUEST_METADATA_HEADER).or_else(|| headers.get(OLD_REQUEST_METADATA_HEADER))
 }
 
-/// The bytes in a header whose name ends in `-bin`.
+/// The bytes in a header whose name ends in `-bin`. gRPC allows base64 with and without padding.
 pub fn decode_binary_header(value: &HeaderValue) -> Option<Bytes> {
-    BINARY_HEADER.decode(value).ok().map(Bytes::from)
+    let text = value.as_bytes();
+    let text = text.strip_suffix(b"==").or_else(|| text.strip_suffix(b"=")).unwrap_or(text);
+    base64_simd::STANDARD_NO_PAD.decode_to_vec(text).ok().map(Bytes::from)
 }
 
 /// The digest function of a request. One that names none means SHA-256.
@@ -89,20 +81,6 @@ impl<'a> SentDigest<'a> {
         Digest::parse(function, self.hash, self.size_bytes)
             .map_err(|bad| Status::invalid_argument(bad.to_string()))
     }
-}
-
-/// The digest in a Digest message as nearly all clients encode it: a hash of the right length, then
-/// the size. `None` for any other message, which [`SentDigest`] reads or refuses.
-pub fn decode_plain_digest(message: &[u8], function: DigestFunction) -> Option<Digest> {
-    // Each field begins with its key, and the hash with its length.
-    let (hash, size) = message.strip_prefix(&[0x0a, 64])?.split_first_chunk()?;
-    let (&last, before) = size.strip_prefix(&[0x10])?.split_last()?;
-    // A varint of more bytes may be too large for a size.
-    if last >= 0x80 || before.len() >= 8 || before.iter().any(|byte| *byte < 0x80) {
-        return None;
-    }
-    let add_bits = |size: u64, byte: &u8| size << 7 | u64::from(byte & 0x7f);
-    Digest::from_characters(function, hash, before.iter().rfold(u64::from(last), add_bits))
 }
 
 impl<'a> From<&'a reapi::Digest> for SentDigest<'a> {

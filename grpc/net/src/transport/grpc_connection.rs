@@ -51,7 +51,7 @@ const CLOSE_WAIT: Duration = Duration::from_secs(1);
 /// does not repeat large ones.
 const AGE_GRACE_MAX: Duration = Duration::from_secs(30);
 
-/// How long headers wait for their body before the service sees them; timers round it up to a tick.
+/// How long a request waits for its end before the service sees it; timers round it up to a tick.
 const BODY_WAIT: Duration = Duration::from_millis(1);
 
 /// Marks a connection from another node of the cluster, which has no maximum age: nodes do not

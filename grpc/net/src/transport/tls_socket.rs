@@ -133,20 +133,22 @@ impl TlsSocket {
         Poll::Ready(Ok(()))
     }
 
-    /// The next received bytes in a buffer of their own.
+    /// The next received bytes in a buffer of their own. It has all records that have arrived, so
+    /// that the responses to their requests are sent together.
     pub(crate) fn poll_receive_pooled(
         &mut self,
         cx: &mut Context<'_>,
         buffers: &BufferPool,
     ) -> Poll<io::Result<Bytes>> {
         ready!(self.poll_decrypted(cx))?;
-        let (mut buffer, mut reader) = (buffers.take(), self.tls.reader());
+        let mut buffer = buffers.take();
         while !buffer.is_full() {
-            let count = buffer.fill_from(reader.fill_buf().or_else(no_bytes)?);
-            if count == 0 {
-                break;
+            let mut reader = self.tls.reader();
+            match buffer.fill_from(reader.fill_buf().or_else(no_bytes)?) {
+                0 if self.socket.received().is_empty() => break,
+                0 => self.decrypt_and_respond(cx)?,
+                count => reader.consume(count),
             }
-            reader.consume(count);
         }
         Poll::Ready(Ok(buffer.into_bytes()))
     }
@@ -164,13 +166,17 @@ impl TlsSocket {
                 // missing.
                 return Poll::Ready(Ok(()));
             }
-            let taken = self.decrypt_received();
-            if self.tls.wants_write() {
-                // A key update or an alert. The next write sends what the kernel does not take now.
-                let _ = self.poll_send(cx);
-            }
-            taken.map_err(io::Error::other)?;
+            self.decrypt_and_respond(cx)?;
         }
+    }
+
+    fn decrypt_and_respond(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let taken = self.decrypt_received();
+        if self.tls.wants_write() {
+            // A key update or an alert. The next write sends what the kernel does not take now.
+            let _ = self.poll_send(cx);
+        }
+        taken.map_err(io::Error::other)
     }
 
     pub(crate) fn poll_write(

@@ -333,6 +333,7 @@ impl Builds {
                 BuildEvent::DownloadFailed(calls, one) => failed_downloads.push((calls, *one)),
             }
         }
+        let (node_start, now) = (self.calls.node_start(), Instant::now());
         let mut growing = std::mem::take(&mut self.growing);
         growing.retain_mut(|(calls, read_before)| {
             // Asked first, so that no call ends between the two.
@@ -340,16 +341,18 @@ impl Builds {
             let (calls, totals) = (&**calls, calls.totals());
             if totals != *read_before {
                 let new = totals - std::mem::replace(read_before, totals);
-                self.change_build(calls, |build, metadata| build.add_calls(metadata, calls, new));
+                self.change_build(calls, now, |build, metadata| {
+                    build.add_calls(metadata, calls, new, calls.ended_unix_ms(node_start));
+                });
             }
             !is_complete
         });
         self.growing = growing;
         for (calls, end) in ended {
-            self.change_build(&calls, |build, metadata| build.add_action_end(metadata, &end));
+            self.change_build(&calls, now, |build, metadata| build.add_action_end(metadata, &end));
         }
         for (calls, download) in failed_downloads {
-            self.change_build(&calls, |build, _| build.add_failed_download(download));
+            self.change_build(&calls, now, |build, _| build.add_failed_download(download));
         }
         let lost = self.calls.take_lost();
         if lost > 0 {
@@ -364,6 +367,7 @@ impl Builds {
     fn change_build(
         &mut self,
         calls: &BuildCalls,
+        now: Instant,
         change: impl FnOnce(&mut BuildRecord, &BuildMetadata<'_>),
     ) {
         let encoded = decode_binary_header(&calls.metadata);
@@ -381,7 +385,7 @@ impl Builds {
         let record = build.record.get_or_insert_with(|| stored().unwrap_or_else(new));
         change(record, &metadata);
         build.is_accepted = record.stored.accepted_calls > 0;
-        (build.is_changed, build.changed) = (true, Instant::now());
+        (build.is_changed, build.changed) = (true, now);
     }
 
     /// The instance whose record these calls change. It is one where the caller has a permission.

@@ -97,8 +97,8 @@ impl BuildRecord {
         metadata: &BuildMetadata<'_>,
         calls: &BuildCalls,
         new: BuildCallTotals,
+        ended_ms: i64,
     ) {
-        let ended_ms = calls.ended_unix_ms();
         self.extend_to(ended_ms);
         self.stored.accepted_calls += new.accepted;
         if new.refused > 0

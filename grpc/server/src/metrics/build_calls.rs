@@ -3,9 +3,9 @@
 //! does that, once for each header, when it collects the counts.
 
 use crate::{metrics::counters::SingleWriterCounter, services::INSTANCE_BYTES_MAX};
-use async_channel::{Receiver, Sender};
 use base::{digest::Digest, env::clock::unix_millis};
 use config::text::is_same_text;
+use crossbeam_queue::ArrayQueue;
 use exec::Timestamps;
 use http::HeaderValue;
 use http2::Head;
@@ -48,8 +48,7 @@ pub struct BuildCallMetrics {
 pub struct CoreBuildCalls(Arc<WaitingCalls>);
 
 struct WaitingCalls {
-    sender: Sender<BuildEvent>,
-    receiver: Receiver<BuildEvent>,
+    events: ArrayQueue<BuildEvent>,
     lost: AtomicU64,
     due: Arc<Notify>,
     /// When the node started.
@@ -203,10 +202,8 @@ impl BuildCallMetrics {
     pub fn new(cores: u16) -> Self {
         let (started, due) = (Instant::now(), Arc::new(Notify::new()));
         let core = |_| {
-            let (sender, receiver) = async_channel::bounded(WAITING_MAX);
             Arc::new(WaitingCalls {
-                sender,
-                receiver,
+                events: ArrayQueue::new(WAITING_MAX),
                 lost: AtomicU64::new(0),
                 due: due.clone(),
                 started,
@@ -226,9 +223,16 @@ impl BuildCallMetrics {
 
     /// What has come until now, in the order of each core.
     pub fn take(&self) -> impl Iterator<Item = BuildEvent> {
-        self.cores.iter().flat_map(|core| {
-            (0..core.receiver.len()).map_while(move |_| core.receiver.try_recv().ok())
-        })
+        self.cores
+            .iter()
+            .flat_map(|core| (0..core.events.len()).map_while(move |_| core.events.pop()))
+    }
+
+    /// When the node started, counted back from now: since then the clock may have been set, or the
+    /// machine have slept.
+    pub(crate) fn node_start(&self) -> SystemTime {
+        let age = self.cores.first().map(|core| core.started.elapsed()).unwrap_or_default();
+        SystemTime::now().checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
     /// How many times a core had no room, since this was last asked.
@@ -282,10 +286,10 @@ impl HeadBuildCalls {
 
 impl WaitingCalls {
     fn send(&self, event: BuildEvent) -> bool {
-        let is_sent = self.sender.try_send(event).is_ok();
+        let is_sent = self.events.push(event).is_ok();
         if !is_sent {
             self.lost.fetch_add(1, Ordering::Relaxed);
-        } else if self.sender.len() >= WAITING_DUE {
+        } else if self.events.len() >= WAITING_DUE {
             self.due.notify_one();
         }
         is_sent
@@ -389,13 +393,10 @@ impl BuildCalls {
         }
     }
 
-    /// When the last call ended, in milliseconds since 1970.
-    pub(crate) fn ended_unix_ms(&self) -> i64 {
-        let since_start = Duration::from_millis(self.ended_ms.load(Ordering::Relaxed));
-        // Counted back from now: since the start the clock may have been set, or the machine have
-        // slept.
-        let ago = self.core.started.elapsed().saturating_sub(since_start);
-        unix_ms(SystemTime::now().checked_sub(ago).unwrap_or(SystemTime::UNIX_EPOCH))
+    /// When the last call ended, in milliseconds since 1970. `node_start` is from
+    /// [`BuildCallMetrics::node_start`].
+    pub(crate) fn ended_unix_ms(&self, node_start: SystemTime) -> i64 {
+        unix_ms(node_start + Duration::from_millis(self.ended_ms.load(Ordering::Relaxed)))
     }
 
     /// The first action whose result was looked up.

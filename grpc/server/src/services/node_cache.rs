@@ -110,15 +110,19 @@ impl NodeCache for NodeCacheService {
         &self,
         request: Request<AssignSourceRequest>,
     ) -> Result<Response<AssignSourceResponse>, Status> {
-        let (metadata, extensions, AssignSourceRequest { digest, zone, replicas }) =
+        let (metadata, extensions, AssignSourceRequest { digest, zone, replicas, is_proxy }) =
             request.into_parts();
         let reader = self.context.check_is_peer(RequestHead::of(&metadata, &extensions))?;
         if replicas.iter().chain([&zone]).any(|name| name.len() > NAME_BYTES_MAX) {
             return Err(Status::invalid_argument("the name of a node or zone is too long"));
         }
         let replicas = replicas.into_iter().map(Into::into).collect();
-        let query =
-            SourceQuery { digest: parse_single_digest(&digest)?, zone: zone.into(), replicas };
+        let query = SourceQuery {
+            digest: parse_single_digest(&digest)?,
+            zone: zone.into(),
+            replicas,
+            is_proxy,
+        };
         let source = self.context.cache.replicas().and_then(|all| all.assign_source(reader, query));
         let source = source.ok_or_else(|| Status::not_found("no source is known"))?;
         Ok(Response::new(AssignSourceResponse { node_id: source.to_string() }))

@@ -7,7 +7,8 @@ use crate::node::{
 use config::{ActionUserMode, ImageRoot, NodeSettings, SandboxSettings};
 use rustix::io::Errno;
 use sandbox::{
-    HostMount, HostUser, OverlayKind, ProbeError, SandboxStep, SpawnError, Spawner, StepFailure,
+    HostMount, HostUser, OverlayKind, OverlaySupport, ProbeError, SandboxStep, SpawnError, Spawner,
+    StepFailure,
 };
 use std::{os::unix::fs::MetadataExt, path::Path};
 
@@ -39,7 +40,7 @@ pub(crate) fn probe_sandbox(
     node: &NodeSettings,
     spawner: &Spawner,
     scratch: &Path,
-) -> Result<Option<OverlayKind>, MachineProblem> {
+) -> Result<Option<OverlaySupport>, MachineProblem> {
     let settings = &node.sandbox;
     let mounts = settings.toolchain.iter().cloned().map(HostMount::of_toolchain).collect();
     let user = rustix::process::geteuid();
@@ -66,10 +67,17 @@ pub(crate) fn probe_sandbox(
     report.add("sandbox", summary);
     let overlays = choose_overlays(node, spawner, scratch, HostUser { uid, gid });
     let text = match &overlays {
-        Ok(OverlayKind::Privileged) => "inputs are shared; an overlay captures changes".to_owned(),
-        Ok(OverlayKind::UserNamespace) => "inputs are shared copies, and all actions have one \
+        Ok(OverlaySupport { erofs: true, .. }) => {
+            "inputs are shared, with EROFS; an overlay captures changes".to_owned()
+        }
+        Ok(OverlaySupport { kind: OverlayKind::Privileged, .. }) => {
+            "inputs are shared; an overlay captures changes".to_owned()
+        }
+        Ok(OverlaySupport { kind: OverlayKind::UserNamespace, .. }) => {
+            "inputs are shared copies, and all actions have one \
             user; an overlay in a user namespace captures changes"
-            .to_owned(),
+                .to_owned()
+        }
         Err(why) => format!("inputs are copied for each action: no overlay ({why})"),
     };
     report.add("inputs", text);
@@ -82,15 +90,17 @@ fn choose_overlays(
     spawner: &Spawner,
     scratch: &Path,
     user: HostUser,
-) -> Result<OverlayKind, String> {
+) -> Result<OverlaySupport, String> {
     if !node.execution.input_overlay {
         return Err("execution.input_overlay is false".to_owned());
     }
-    match sandbox::probe_overlay(spawner, scratch, user).map_err(|error| error.to_string())? {
+    let overlays = sandbox::probe_overlay(spawner, scratch, user, node.execution.input_erofs);
+    let overlays = overlays.map_err(|error| error.to_string())?;
+    match overlays.kind {
         OverlayKind::UserNamespace if node.sandbox.users == ActionUserMode::Required => {
             Err("with sandbox.users: required, it needs CAP_SYS_ADMIN on the host".to_owned())
         }
-        kind => Ok(kind),
+        _ => Ok(overlays),
     }
 }
 

@@ -18,6 +18,7 @@ mod eviction;
 mod footprint;
 mod index;
 mod planner;
+mod recent_directories;
 #[cfg(test)]
 mod tests;
 
@@ -37,6 +38,7 @@ use crate::{
             footprint::Footprint,
             index::{TreeId, TreeIndex},
             planner::{Graft, plan_diff},
+            recent_directories::RecentDirectories,
         },
         sketch::Sketch,
         tree::Tree,
@@ -107,6 +109,7 @@ struct CacheState {
     service: Option<Arc<OverlayService>>,
     trees: HashMap<TreeId, TreeRecord>,
     index: TreeIndex,
+    recent: RecentDirectories,
     admission: Admission,
     /// Trees that actions are writing.
     pending: HashMap<TreeId, Sketch>,
@@ -147,7 +150,21 @@ pub(crate) struct DecodedDirectories<'a>(MutexGuard<'a, CacheState>);
 
 impl DecodedDirectories<'_> {
     pub(crate) fn get(&self, digest: &Digest) -> Option<Arc<Tree>> {
-        self.0.index.decoded(digest).cloned()
+        self.0.index.decoded(digest).or_else(|| self.0.recent.get(digest)).cloned()
+    }
+
+    /// For [`Self::add_recent`]; to be taken before the messages are read.
+    pub(crate) fn round(&self) -> u64 {
+        self.0.recent.round()
+    }
+
+    /// Offers complete directories to later actions.
+    pub(crate) fn add_recent<'t>(
+        &mut self,
+        round: u64,
+        trees: impl Iterator<Item = &'t Arc<Tree>>,
+    ) {
+        self.0.recent.add(round, trees);
     }
 }
 
@@ -179,6 +196,7 @@ impl InputCache {
             service: None,
             trees: HashMap::new(),
             index: TreeIndex::new(kind),
+            recent: RecentDirectories::default(),
             admission: Admission::default(),
             pending: HashMap::new(),
             overlaps: HashMap::new(),
@@ -197,7 +215,9 @@ impl InputCache {
         if generation != state.generation {
             state.generation = generation;
             self.retire(&mut state, |_| true);
+            state.recent.restart(self.clock.now());
         }
+        state.recent.expire(self.clock.now(), self.config.lookup_valid_for);
         state
     }
 
@@ -226,7 +246,8 @@ impl InputCache {
         self.storage.new_pins()
     }
 
-    /// The directories of all cached trees. The cache is locked until this is dropped.
+    /// The directories of all cached trees, and recent ones. The cache is locked until this is
+    /// dropped.
     pub(crate) fn decoded(&self) -> DecodedDirectories<'_> {
         DecodedDirectories(self.state())
     }

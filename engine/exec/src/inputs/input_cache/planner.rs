@@ -12,12 +12,12 @@
 //! whole cached tree as an additional layer, at a path where no other layer has a directory.
 
 use crate::inputs::{
-    directory_plan::{DirectoryPlan, LowerLayers},
+    directory_plan::DirectoryPlan,
     input_cache::index::{Place, SIMILAR_WEIGHT_MIN, TreeId, TreeIndex},
     tree::{Node, Tree},
 };
 use foldhash::HashMap;
-use sandbox::{OVERLAY_ROOT, OVERLAY_TREES_MAX, OverlayKind};
+use sandbox::{LowerLayers, OVERLAY_ROOT, OVERLAY_TREES_MAX, OverlayKind};
 use std::sync::Arc;
 
 /// A smaller directory is written as quickly as a redirect is followed.
@@ -27,6 +27,8 @@ const GRAFT_PATH_BYTES_MAX: usize = 2048;
 /// In a user namespace, this many of the layers are kept for heavy directories.
 const RESERVED_LAYERS: usize = 6;
 const HEAVY_WEIGHT_MIN: u64 = 2048;
+/// The factor by which the accepted difference from a base grows while no candidate is that close.
+const DIFFERENCE_GROWTH: i64 = 32;
 /// Limits the time for comparing candidates: entries compared per entry of the root, and in
 /// addition to those.
 const COMPARISONS_PER_ENTRY: u64 = 8;
@@ -47,14 +49,7 @@ pub(super) fn plan_diff<'t>(
     is_available: &dyn Fn(TreeId, &str) -> bool,
     root: &'t Arc<Tree>,
 ) -> (DirectoryPlan<'t>, Vec<Graft>) {
-    let mut planner = Planner {
-        index,
-        is_available,
-        claimed: HashMap::default(),
-        grafts: Vec::new(),
-        path: String::new(),
-        comparisons_left: COMPARISONS_MIN + COMPARISONS_PER_ENTRY * root.size.entries,
-    };
+    let mut planner = Planner::new(index, is_available, root);
     (planner.plan_directory(root, None), planner.grafts)
 }
 
@@ -63,13 +58,32 @@ struct Planner<'a> {
     is_available: &'a dyn Fn(TreeId, &str) -> bool,
     /// For each tree in use, which of its directories the overlay shows, by position.
     claimed: HashMap<TreeId, Vec<bool>>,
+    /// The results of [`Self::saving`] by the addresses of both directories. Comparing a directory
+    /// also compares the subdirectories that are planned next.
+    savings: HashMap<(*const Tree, *const Tree), i64>,
     grafts: Vec<Graft>,
     /// Of the current directory.
     path: String,
     comparisons_left: u64,
 }
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
+    fn new(
+        index: &'a TreeIndex,
+        is_available: &'a dyn Fn(TreeId, &str) -> bool,
+        root: &Tree,
+    ) -> Self {
+        Self {
+            index,
+            is_available,
+            claimed: HashMap::default(),
+            savings: HashMap::default(),
+            grafts: Vec::new(),
+            path: String::new(),
+            comparisons_left: COMPARISONS_MIN + COMPARISONS_PER_ENTRY * root.size.entries,
+        }
+    }
+
     fn has_redirects(&self) -> bool {
         self.index.kind == OverlayKind::Privileged
     }
@@ -146,52 +160,71 @@ impl Planner<'_> {
         if inherited.is_some() && !self.has_redirects() {
             return (inherited, LowerLayers::Merged);
         }
-        let index = self.index;
+        let (index, weight) = (self.index, tree.size.weight(self.index.kind).cast_signed());
         let without_base = inherited.map_or(LowerLayers::Merged, |_| LowerLayers::Hidden);
-        let (mut best, mut best_saving) = ((None, without_base), 0);
-        if let Some(place) = inherited.filter(|place| self.is_unclaimed(*place, 1)) {
-            let saving = self.saving(tree, index.directory(place));
-            if saving > 0 {
-                (best, best_saving) = ((Some(place), LowerLayers::Merged), saving);
+        let unclaimed = inherited.filter(|place| self.is_unclaimed(*place, 1));
+        let mut candidates = Vec::from_iter(unclaimed.map(|place| (place, LowerLayers::Merged)));
+        // A candidate may only share the names of a large tree. So all are first compared up to a
+        // small difference, and only if none is that close, up to a larger one.
+        let mut written_max = SIMILAR_WEIGHT_MIN.cast_signed() - 1;
+        let mut has_similar = !can_graft;
+        loop {
+            let (mut best, mut needed) = (None, (weight - written_max).max(1));
+            for (position, (place, _)) in candidates.iter().enumerate() {
+                if let Some(saving) = self.saving(tree, index.directory(*place), needed) {
+                    (best, needed) = (Some(position), saving + 1);
+                }
             }
-        }
-        let left = tree.size.weight(index.kind).saturating_sub(best_saving.cast_unsigned());
-        if !can_graft || left < SIMILAR_WEIGHT_MIN {
-            return best;
-        }
-        for place in index.similar(tree) {
-            if Some(place) != inherited
-                && self.is_unclaimed(place, 1)
-                && let saving = self.saving(tree, index.directory(place))
-                && saving > best_saving
-                && let Some(lower) = self.graft_mark(place)
-            {
-                (best, best_saving) = ((Some(place), lower), saving);
+            if let Some((place, lower)) = best.map(|best| candidates.swap_remove(best)) {
+                return (Some(place), lower);
             }
+            if written_max >= weight {
+                return (None, without_base);
+            }
+            if !std::mem::replace(&mut has_similar, true) {
+                let similar = index.similar(tree).into_iter();
+                let free = similar.filter(|at| Some(*at) != inherited && self.is_unclaimed(*at, 1));
+                candidates.extend(free.filter_map(|at| Some((at, self.graft_mark(at)?))));
+            }
+            written_max *= DIFFERENCE_GROWTH;
         }
-        best
     }
 
-    /// The weight that `base` saves when `tree` is written, less its whiteouts.
-    fn saving(&mut self, tree: &Tree, base: &Tree) -> i64 {
-        let comparisons = (tree.entries.len() + base.entries.len()) as u64;
-        let Some(left) = self.comparisons_left.checked_sub(comparisons) else { return 0 };
-        self.comparisons_left = left;
-        let least = if self.has_redirects() { 0 } else { i64::MIN };
-        let mut saving = 0;
-        for (new, old) in tree.pair_with(&base.entries) {
-            saving += match (new.map(|new| &new.node), old.map(|old| &old.node)) {
-                (None, _) => -1,
-                (Some(new), Some(old)) if new == old => {
-                    new.size().weight(self.index.kind).cast_signed()
-                }
-                (Some(Node::Directory(new)), Some(Node::Directory(old))) => {
-                    self.saving(new, old).max(least)
-                }
-                _ => 0,
-            };
+    /// The weight that `base` saves when `tree` is written, less its whiteouts. Returns `None` as
+    /// soon as that is known to be less than `needed`.
+    fn saving(&mut self, tree: &Tree, base: &Tree, needed: i64) -> Option<i64> {
+        let pair = (std::ptr::from_ref(tree), std::ptr::from_ref(base));
+        if let Some(&saving) = self.savings.get(&pair) {
+            return (saving >= needed).then_some(saving);
         }
-        saving
+        let comparisons = (tree.entries.len() + base.entries.len()) as u64;
+        let Some(left) = self.comparisons_left.checked_sub(comparisons) else {
+            return (needed <= 0).then_some(0);
+        };
+        self.comparisons_left = left;
+        let (kind, has_redirects) = (self.index.kind, self.has_redirects());
+        // What the remaining entries would save if they were all equal is included.
+        let mut saving = tree.size.weight(kind).cast_signed() - 1;
+        for (new, old) in tree.pair_with(&base.entries) {
+            match (new.map(|new| &new.node), old.map(|old| &old.node)) {
+                (None, _) => saving -= 1,
+                (Some(new), Some(old)) if new == old => {}
+                (Some(Node::Directory(new)), Some(Node::Directory(old))) => {
+                    saving -= new.size.weight(kind).cast_signed();
+                    saving += match has_redirects && saving >= needed {
+                        // The subdirectory can do without a base.
+                        true => self.saving(new, old, 1).unwrap_or(0),
+                        false => self.saving(new, old, needed - saving)?,
+                    };
+                }
+                (Some(new), _) => saving -= new.size().weight(kind).cast_signed(),
+            }
+            if saving < needed {
+                return None;
+            }
+        }
+        self.savings.insert(pair, saving);
+        (saving >= needed).then_some(saving)
     }
 
     fn can_graft_here(&self, weight: u64, inherited: Option<Place>) -> bool {
@@ -230,4 +263,13 @@ impl Planner<'_> {
         let claimed = self.claimed.entry(place.tree).or_insert_with(unclaimed);
         claimed[place.position..][..directories as usize].fill(true);
     }
+}
+
+/// How many entries are compared to plan a root.
+#[cfg(test)]
+pub(super) fn count_comparisons(index: &TreeIndex, root: &Arc<Tree>) -> u64 {
+    let mut planner = Planner::new(index, &|_, _| true, root);
+    let before = planner.comparisons_left;
+    planner.plan_directory(root, None);
+    before - planner.comparisons_left
 }

@@ -1,7 +1,11 @@
 //! Tests of how much is written for a sequence of input roots, without a file system. That the
 //! kernel shows what was planned is tested in `tests/reapi/staging.rs`.
 
-use super::{admission::Admission, index::TreeIndex, planner::plan_diff};
+use super::{
+    admission::Admission,
+    index::TreeIndex,
+    planner::{count_comparisons, plan_diff},
+};
 use crate::inputs::tree::{InputFile, Node, Tree};
 use base::{digest::Digest, random::SeededRandom};
 use sandbox::{OVERLAY_TREES_MAX, OverlayKind};
@@ -115,6 +119,22 @@ fn the_cache_follows_lasting_changes() {
         let written: Vec<u64> = (1..20).map(|n| model.stage(&shape(1, n))).collect();
         assert!(written[12..].iter().all(|entries| *entries < 40), "{kind:?}, {name}: {written:?}");
         assert_eq!(model.trees, 2, "{kind:?}, {name}");
+    }
+}
+
+#[test]
+fn a_tree_that_shares_only_its_names_is_not_compared_in_full() {
+    let tree = |version: &str, changed: u64| {
+        let package = |n| files(&format!("{n} {version} {}", n == changed), 100);
+        root((0..200).map(|n| (n, package(n))))
+    };
+    for (kind, order) in KINDS.into_iter().flat_map(|k| [(k, ["a", "b"]), (k, ["b", "a"])]) {
+        let mut index = TreeIndex::new(kind);
+        (0..).zip(order).for_each(|(id, version)| index.insert(id, &tree(version, 200)));
+        let similar = tree("a", 7);
+        assert_eq!(plan_diff(&index, &|_, _| true, &similar).0.written.entries, 102);
+        let comparisons = count_comparisons(&index, &similar);
+        assert!(comparisons < 5000, "{kind:?}, {order:?}: {comparisons} for 20,000 files");
     }
 }
 

@@ -121,7 +121,7 @@ impl ByteStreamService {
         let request = SentReadRequest::decode(message).map_err(invalid_message_status)?;
         check_resource_name_header(head, request.resource_name)?;
         if let Some(name) = parse_output_name(request.resource_name) {
-            return self.read_action_output(head, request, name).await;
+            return Box::pin(self.read_action_output(head, request, name)).await;
         }
         let name = parse_read_name(request.resource_name).map_err(resource_name_status)?;
         self.read_blob(head, request, name).await
@@ -151,7 +151,8 @@ impl ByteStreamService {
         let end = if limit == 0 { size } else { start.saturating_add(limit).min(size) };
         self.context.charge_bytes(head, end - start)?;
         if name.compressed
-            && let Some(frames) = blobs.open_compressed(&self.core.env, name.digest, start).await
+            && let Some(frames) =
+                Box::pin(blobs.open_compressed(&self.core.env, name.digest, start)).await
         {
             self.context.lookups.add(LookupKind::Blob, name.instance, 1, 0);
             return Ok(Reply::Stream(read_response_frames(stream_frames(frames))));
@@ -213,7 +214,8 @@ impl ByteStreamService {
                 true => Some(DecompressionPermit::reserve(core, connection, size).await),
                 false => None,
             };
-            self.write_messages(&blobs, &name, permit, WriteRequests { first, reader }).await?
+            let requests = WriteRequests { first, reader };
+            Box::pin(self.write_messages(&blobs, &name, permit, requests)).await?
         };
         Ok(write_response(head, &name, outcome))
     }
@@ -233,12 +235,12 @@ impl ByteStreamService {
         self.expect_end(&mut reader).await?;
         let (mut bytes, mut stream) = (concatenate(message.data), None);
         if name.compressed {
-            let blob = decompress_blob(bytes, digest.size()).await?;
+            let blob = Box::pin(decompress_blob(bytes, digest.size())).await?;
             (bytes, stream) = (blob.bytes, blob.stream);
         }
         blobs.put(digest, bytes).await.map_err(blob_status)?;
         if let Some(stream) = stream {
-            blobs.keep_whole_compressed(&self.core.env, digest, &stream).await;
+            Box::pin(blobs.keep_whole_compressed(&self.core.env, digest, &stream)).await;
         }
         Ok(WriteOutcome::Written(sent))
     }
