@@ -12,12 +12,20 @@ use std::{
     io::{self, ErrorKind},
     marker::PhantomData,
     os::fd::{AsFd, AsRawFd, BorrowedFd},
+    time::Duration,
 };
 
 /// Entries of the submission queue. Both queues together lock 104 KiB of memory.
 const ENTRIES: u32 = 1024;
 /// The user data of cancellations, whose completions are ignored.
 const CANCELLATION: u64 = u64::MAX;
+/// The error of a wait that has timed out.
+const ETIME: i32 = 62;
+/// While reads keep completing and this many are in flight, a sleep waits for half of them. Their
+/// responses then share system calls, as with a network card's interrupt coalescing.
+const COALESCED_READS_MIN: usize = 8;
+/// The most that this delays any completion.
+const COALESCING_TIME_MAX: Duration = Duration::from_micros(200);
 
 /// What to do with a file.
 #[derive(Debug)]
@@ -56,6 +64,7 @@ pub struct PollId(u64);
 struct InFlight<T> {
     token: T,
     buffer: Vec<u8>,
+    is_read: bool,
     /// Keeps the descriptor from being reused before the kernel has looked it up.
     _file: Option<Box<dyn AsFd>>,
 }
@@ -71,6 +80,9 @@ pub struct Ring<T> {
     sequence: u32,
     /// Whether the kernel signals pending completions in the ring's flags.
     has_work_flag: bool,
+    reads_in_flight: usize,
+    /// Whether a read has completed since the last sleep began.
+    has_completed_read: bool,
     _single_thread: PhantomData<*const ()>,
 }
 
@@ -95,14 +107,25 @@ impl<T> Ring<T> {
 
     fn with_ring(ring: IoUring, has_work_flag: bool) -> Self {
         let (in_flight, queued) = Default::default();
-        Self { ring, in_flight, queued, sequence: 0, has_work_flag, _single_thread: PhantomData }
+        Self {
+            ring,
+            in_flight,
+            queued,
+            sequence: 0,
+            has_work_flag,
+            reads_in_flight: 0,
+            has_completed_read: false,
+            _single_thread: PhantomData,
+        }
     }
 
     /// Waits once for the `events` of poll(2). The file stays open until then, so cancel the poll
     /// when you close the descriptor.
     pub fn poll(&mut self, descriptor: BorrowedFd<'_>, events: u32, token: T) -> PollId {
         let entry = opcode::PollAdd::new(types::Fd(descriptor.as_raw_fd()), events).build();
-        PollId(self.queue(entry, InFlight { token, buffer: Vec::new(), _file: None }))
+        PollId(
+            self.queue(entry, InFlight { token, buffer: Vec::new(), is_read: false, _file: None }),
+        )
     }
 
     /// Makes a poll complete soon.
@@ -114,6 +137,8 @@ impl<T> Ring<T> {
     pub fn start(&mut self, file: Box<dyn AsFd>, operation: FileOperation, token: T) {
         let descriptor = types::Fd(file.as_fd().as_raw_fd());
         let length = |buffer: &[u8]| u32::try_from(buffer.len()).unwrap_or(u32::MAX);
+        let is_read = matches!(operation, FileOperation::Read { .. });
+        self.reads_in_flight += usize::from(is_read);
         let (entry, buffer) = match operation {
             FileOperation::Read { mut buffer, position } => {
                 let length = length(&buffer);
@@ -130,7 +155,7 @@ impl<T> Ring<T> {
                 (sync.build(), Vec::new())
             }
         };
-        self.queue(entry, InFlight { token, buffer, _file: Some(file) });
+        self.queue(entry, InFlight { token, buffer, is_read, _file: Some(file) });
     }
 
     /// Returns the user data of the operation.
@@ -143,7 +168,8 @@ impl<T> Ring<T> {
     }
 
     /// Submits the queued operations and passes all completions to `complete`, with at most one
-    /// system call. With `may_sleep` it waits for a completion or a signal.
+    /// system call. With `may_sleep` it waits for a completion or a signal, and may return without
+    /// one.
     ///
     /// # Errors
     /// As io_uring_enter(2), except for the errors after which the next call can succeed.
@@ -154,8 +180,10 @@ impl<T> Ring<T> {
     ) -> io::Result<()> {
         self.submit(may_sleep)?;
         for entry in self.ring.completion().filter(|entry| entry.user_data() != CANCELLATION) {
-            let InFlight { token, buffer, .. } =
+            let InFlight { token, buffer, is_read, .. } =
                 self.in_flight.remove(entry.user_data() as u32 as usize);
+            self.reads_in_flight -= usize::from(is_read);
+            self.has_completed_read |= is_read;
             let result = usize::try_from(entry.result());
             let result = result.map_err(|_| io::Error::from_raw_os_error(-entry.result()));
             complete(token, Completion { result, buffer });
@@ -179,18 +207,33 @@ impl<T> Ring<T> {
         if count == 0 && !wanted && !has_work {
             return Ok(());
         }
-        let flags = EnterFlags::GETEVENTS.bits();
-        // SAFETY: these flags take no argument, and the submission queue has `count` entries.
-        match unsafe { self.ring.submitter().enter::<()>(count, wanted.into(), flags, None) } {
+        let entered = if wanted && self.should_coalesce() {
+            let timeout = COALESCING_TIME_MAX.into();
+            let arguments = types::SubmitArgs::new().timespec(&timeout);
+            self.ring.submitter().submit_with_args(self.reads_in_flight / 2, &arguments)
+        } else {
+            let flags = EnterFlags::GETEVENTS.bits();
+            // SAFETY: these flags take no argument, and the submission queue has `count` entries.
+            unsafe { self.ring.submitter().enter::<()>(count, wanted.into(), flags, None) }
+        };
+        self.has_completed_read &= !wanted;
+        match entered {
             Err(error) if !is_transient(&error) => Err(error),
             _ => Ok(()),
         }
+    }
+
+    fn should_coalesce(&self) -> bool {
+        self.has_completed_read
+            && self.reads_in_flight >= COALESCED_READS_MIN
+            && self.ring.params().is_feature_ext_arg()
     }
 }
 
 fn is_transient(error: &io::Error) -> bool {
     use ErrorKind::{Interrupted, OutOfMemory, ResourceBusy, WouldBlock};
     matches!(error.kind(), Interrupted | OutOfMemory | ResourceBusy | WouldBlock)
+        || error.raw_os_error() == Some(ETIME)
 }
 
 impl<T> Drop for Ring<T> {

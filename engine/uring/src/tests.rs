@@ -84,3 +84,21 @@ fn a_late_cancellation_does_not_hit_the_next_poll() {
         assert!(wait_for(&mut ring, 1)[0].1.result.is_ok());
     }
 }
+
+#[test]
+fn reads_that_stall_do_not_hold_back_other_completions() {
+    for mut ring in rings() {
+        let (stalled, _writer) = std::io::pipe().unwrap();
+        let (stalled, zeros) = (Arc::new(stalled), Arc::new(File::open("/dev/zero").unwrap()));
+        let read = || FileOperation::Read { buffer: vec![1], position: u64::MAX };
+        for _ in 0..2 * COALESCED_READS_MIN {
+            ring.start(Box::new(stalled.clone()), read(), 9);
+        }
+        for _ in 0..3 {
+            assert_eq!(run(&mut ring, &zeros, read()).buffer, [0]);
+            assert!(ring.should_coalesce());
+        }
+        ring.enter(true, |_, _| panic!("nothing has arrived")).unwrap();
+        assert!(!ring.should_coalesce(), "a stalled disk causes no further wakeups");
+    }
+}

@@ -21,10 +21,10 @@ use std::{
     rc::{Rc, Weak},
 };
 
-/// Bytes of one blob that are hashed in one turn: a fifth of a millisecond.
-const BLOB_TURN_BYTES_MAX: usize = 32 << 10;
+/// Bytes of one blob that are hashed in one turn.
+const BLOB_TURN_BYTES_MAX: usize = 16 << 10;
 /// After so many bytes of all blobs the others wait for the next turn. It is as much as eight blobs
-/// side by side have, which take little longer than two.
+/// side by side have, which take about one time slice.
 const TURN_BYTES_MAX: usize = 8 * BLOB_TURN_BYTES_MAX;
 /// So often do blobs wait for the next poll. One does not end while the core has requests.
 const WAITS_MAX: u32 = 256;

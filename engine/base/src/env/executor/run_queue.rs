@@ -12,7 +12,7 @@ use std::{collections::VecDeque, time::Duration};
 pub enum SchedulingClass {
     /// Connections and the shard, while their polls are short.
     Requests,
-    /// The same tasks after a long poll: large blobs, or many requests in one turn.
+    /// The same tasks while their polls are long: large blobs, or many requests in one turn.
     Transfers,
     /// Hashing and storing large blobs.
     Uploads,

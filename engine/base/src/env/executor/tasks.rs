@@ -28,7 +28,7 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// After a poll of this length, a task that serves requests waits among the transfers.
+/// A task that serves requests waits among the transfers if its polls take this long on average.
 const LONG_POLL: Duration = TIME_SLICE.checked_div(2).expect("not by zero");
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,9 +41,34 @@ pub(super) struct TaskId {
 struct Task {
     state: Arc<TaskWaker>,
     class: SchedulingClass,
-    is_transfer: bool,
+    poll_time: AveragePollTime,
     /// `None` while it is polled.
     future: Option<(LocalBoxFuture<'static, ()>, Waker)>,
+}
+
+impl Task {
+    /// The class in which it waits now.
+    fn current_class(&self) -> SchedulingClass {
+        match self.class {
+            SchedulingClass::Requests if self.poll_time.is_long() => SchedulingClass::Transfers,
+            class => class,
+        }
+    }
+}
+
+/// A moving average. One slow poll, as after an interrupt or a page fault, must not put the next
+/// small request behind all transfers.
+#[derive(Default)]
+struct AveragePollTime(Duration);
+
+impl AveragePollTime {
+    fn add(&mut self, time: Duration) {
+        self.0 = (7 * self.0 + time.min(2 * TIME_SLICE)) / 8;
+    }
+
+    fn is_long(&self) -> bool {
+        self.0 >= LONG_POLL
+    }
 }
 
 /// A task that is taken from the run queue.
@@ -136,7 +161,7 @@ impl Tasks {
         let mailbox = self.mailbox.clone();
         let state = Arc::new(TaskWaker { id, is_queued: true.into(), mailbox });
         let future = Some((future, Waker::from(state.clone())));
-        all.insert(Task { state, class, is_transfer: false, future });
+        all.insert(Task { state, class, poll_time: AveragePollTime::default(), future });
         self.ready.borrow_mut().push(class, id);
         id
     }
@@ -196,10 +221,7 @@ impl Tasks {
     }
 
     fn enqueue(&self, id: TaskId) {
-        let class = self.with_task(id, |task| match task.is_transfer {
-            true => SchedulingClass::Transfers,
-            false => task.class,
-        });
+        let class = self.with_task(id, |task| task.current_class());
         class.into_iter().for_each(|class| self.ready.borrow_mut().push(class, id));
     }
 
@@ -237,11 +259,10 @@ impl Tasks {
 
     /// Records the length of a poll, and queues the task again if it has yielded.
     pub(super) fn charge(&self, ReadyTask { id, class }: ReadyTask, time: Duration) {
-        let is_transfer = self.with_task(id, |task| {
-            task.is_transfer = task.class == SchedulingClass::Requests && time >= LONG_POLL;
-            task.is_transfer
-        });
-        let class = if is_transfer == Some(true) { SchedulingClass::Transfers } else { class };
+        self.with_task(id, |task| task.poll_time.add(time));
+        // Nor does a slow poll delay the other tasks that serve requests.
+        let is_transfer = class == SchedulingClass::Requests && time >= LONG_POLL;
+        let class = if is_transfer { SchedulingClass::Transfers } else { class };
         self.ready.borrow_mut().charge(class, time);
         if self.running.take() == Some((id, true)) {
             self.enqueue(id);
@@ -261,5 +282,26 @@ impl Tasks {
 
     pub(super) fn end_sleep(&self) {
         self.mailbox.is_sleeping.store(false, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_task_whose_polls_stay_long_becomes_a_transfer() {
+        let cases: [(&[u64], bool); 5] = [
+            (&[20, 20, 20, 20, 20, 20, 20, 20, 5000], false),
+            (&[20, 20, 150, 20, 20, 20, 150], false),
+            (&[200, 200, 200], true),
+            (&[150, 5, 150, 5, 150, 5, 150, 5, 150, 5, 150, 5], true),
+            (&[200, 200, 200, 200, 10, 10, 10, 10, 10, 10], false),
+        ];
+        for (micros, is_transfer) in cases {
+            let mut average = AveragePollTime::default();
+            micros.iter().for_each(|&time| average.add(Duration::from_micros(time)));
+            assert_eq!(average.is_long(), is_transfer, "{micros:?}");
+        }
     }
 }
