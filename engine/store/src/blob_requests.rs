@@ -8,7 +8,7 @@ use crate::{
     request::Request,
     shard::index::blob_index::INDEX_PARTS,
 };
-use base::digest::{Digest, HASH_BYTES, ShardId};
+use base::digest::{BlobBatch, Digest, HASH_BYTES, ShardId};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use std::ops::Range;
@@ -113,8 +113,15 @@ impl Store {
     /// # Errors
     /// `Overloaded` or `Stopped` for the whole call; the others of `put` for each blob.
     pub async fn put_many(&self, blobs: Vec<(Digest, Bytes)>) -> Result<Vec<Result<()>>> {
-        let put =
-            |owner, blobs| self.send_request(owner, |reply| Request::PutMany { blobs, reply });
+        self.put_batch(blobs.into()).await
+    }
+
+    /// As [`Self::put_many`]. Blobs that the caller has hashed are not hashed again.
+    pub async fn put_batch(&self, batch: BlobBatch) -> Result<Vec<Result<()>>> {
+        let (blobs, is_hashed) = batch.into_parts();
+        let put = |owner, blobs| {
+            self.send_request(owner, move |reply| Request::PutMany { blobs, is_hashed, reply })
+        };
         self.ask_owners(blobs, |blob| blob.0.hash(), put).await
     }
 

@@ -12,8 +12,8 @@ use crate::{
     inbox::InboxReceiver,
     local_core::DIRECT_WORK_MAX,
     request::{
-        CoreCounts, QueuedRequest, Reply, Request, RequestCounts, RequestOrigin, UploadConnection,
-        UploadName,
+        CoreCounts, OriginThread, QueuedRequest, Reply, Request, RequestCounts, RequestOrigin,
+        UploadConnection, UploadName,
     },
     shard::{LostBlobs, Shard},
 };
@@ -187,7 +187,8 @@ impl CoreLoop {
                     answer(reply, self.core_counts(in_flight.len(), uploads.len()));
                 }
                 request => {
-                    let may_read = span.is_none();
+                    // This core's own requests have just tried the page cache in a direct call.
+                    let may_read = span.is_none() && origin.thread != OriginThread::Core(self.core);
                     let at_once = || self.answer_at_once(request, may_read);
                     let Some(request) = self.shard.as_user(origin.user, at_once) else { continue };
                     let hashers = self.queue_hashes(&request);
@@ -275,7 +276,7 @@ impl CoreLoop {
     /// Has the blobs of a batch hashed together with those of the requests behind it.
     fn queue_hashes(&self, request: &Request) -> Vec<QueuedHasher> {
         match request {
-            Request::PutMany { blobs, .. } => self.shard.queue_hashes(blobs),
+            Request::PutMany { blobs, is_hashed: false, .. } => self.shard.queue_hashes(blobs),
             _ => Vec::new(),
         }
     }
@@ -293,7 +294,7 @@ impl CoreLoop {
             Request::Put { digest, bytes, reply } => {
                 answer(reply, Box::pin(shard.put(digest, BlobSource::Bytes(bytes))).await);
             }
-            Request::PutMany { blobs, reply } => {
+            Request::PutMany { blobs, reply, .. } => {
                 answer(reply, shard.put_many(blobs, hashers).await);
             }
             Request::Read { digest, size_max, reply } => {

@@ -63,6 +63,8 @@ pub(crate) enum Request {
     },
     PutMany {
         blobs: Vec<(Digest, Bytes)>,
+        /// Whether this process has computed the digests.
+        is_hashed: bool,
         reply: Reply<Vec<Result<()>>>,
     },
     Read {

@@ -2,9 +2,13 @@
 //! another one would name a second blob with the same content.
 
 mod aligned_blake3;
+mod hashed_blob;
 mod hasher;
 
-pub use crate::digest::hasher::Hasher;
+pub use crate::digest::{
+    hashed_blob::{BlobBatch, HashedBlob},
+    hasher::Hasher,
+};
 pub use sha256::has_instructions;
 
 use sha256::Sha256;

@@ -7,7 +7,7 @@
 use super::{ReplicaUse, read::SEGMENT_BLOB_BYTES};
 use crate::{Cas, WriteMode, backlog::BacklogItem, cluster::ResultKey};
 use base::{
-    digest::{Digest, HASH_BYTES},
+    digest::{BlobBatch, Digest, HASH_BYTES},
     env::Env,
 };
 use bytes::Bytes;
@@ -52,14 +52,20 @@ impl Cas {
 
     /// Writes blobs, and returns one result for each, in order.
     pub async fn put_many(&self, blobs: Vec<(Digest, Bytes)>) -> Result<Vec<Result<()>>> {
-        if self.writes_locally() {
-            return self.store.put_many(blobs).await;
-        }
-        Box::pin(self.put_and_publish(blobs)).await
+        self.put_batch(blobs.into()).await
     }
 
-    async fn put_and_publish(&self, blobs: Vec<(Digest, Bytes)>) -> Result<Vec<Result<()>>> {
-        let mut answers = self.store.put_many(blobs.clone()).await?;
+    /// As [`Self::put_many`]. Blobs that the caller has hashed are not hashed again.
+    pub async fn put_batch(&self, batch: BlobBatch) -> Result<Vec<Result<()>>> {
+        if self.writes_locally() {
+            return self.store.put_batch(batch).await;
+        }
+        Box::pin(self.put_and_publish(batch)).await
+    }
+
+    async fn put_and_publish(&self, batch: BlobBatch) -> Result<Vec<Result<()>>> {
+        let mut answers = self.store.put_batch(batch.clone()).await?;
+        let blobs = batch.blobs();
         let (mut stored, mut forwarded) = (Vec::new(), Vec::new());
         for at in (0..blobs.len()).filter(|&at| !blobs[at].0.is_empty()) {
             match answers[at] {

@@ -22,7 +22,7 @@ use self::chunk_list::{CHUNK_BYTES_MAX, StoredList, decode_list, encode_list, li
 use crate::{Cas, Upload};
 use base::{
     chunking::{Chunker, ChunkingFunction},
-    digest::{Digest, DigestFunction},
+    digest::{Digest, DigestFunction, HashedBlob},
 };
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -192,13 +192,13 @@ impl ChunkedBlobs {
         function: DigestFunction,
         chunks: Vec<Bytes>,
     ) -> Result<Vec<Digest>> {
-        let digests = function.digest_each(chunks.iter().map(|chunk| &**chunk));
+        let mut chunks = HashedBlob::each(function, chunks);
+        let digests: Vec<Digest> = chunks.iter().map(HashedBlob::digest).collect();
         let missing = self.lists.find_missing(digests.clone()).await?;
         let mut missing: HashSet<Digest> = missing.into_iter().collect();
-        let chunks = digests.iter().copied().zip(chunks);
         // A blob may have the same chunk twice.
-        let new = chunks.filter(|(digest, _)| missing.remove(digest)).collect();
-        for stored in self.lists.put_many(new).await? {
+        chunks.retain(|chunk| missing.remove(&chunk.digest()));
+        for stored in self.lists.put_batch(chunks.into()).await? {
             stored?;
         }
         Ok(digests)

@@ -12,7 +12,7 @@ use crate::{
         store_file::EXECUTABLE_MODE,
     },
 };
-use base::digest::{Digest, DigestFunction, digest_message};
+use base::digest::{Digest, DigestFunction, HashedBlob, digest_message};
 use bytes::Bytes;
 use cache::Cas;
 use futures_lite::future::block_on;
@@ -25,7 +25,7 @@ use rustix::{
 use std::{fmt, path::Path};
 
 /// Small files are sent to the store together, up to this size.
-const OUTPUT_BATCH_BYTES_MAX: usize = 2 << 20;
+const OUTPUT_BATCH_BYTES_MAX: u64 = 2 << 20;
 /// Files that a note names.
 const NAMED_FILES_MAX: usize = 3;
 
@@ -47,8 +47,8 @@ pub(crate) struct OutputCollector<'a> {
     /// The overlay in which the execution root lies, if it does.
     pub(crate) overlay: Option<&'a InputOverlay>,
     pub(crate) hashed_files: HashedFiles,
-    batch: Vec<(Digest, Bytes)>,
-    batch_bytes: usize,
+    batch: Vec<HashedBlob>,
+    batch_bytes: u64,
     /// Entries of all output directories so far.
     pub(crate) entries: usize,
     /// Size of all files so far.
@@ -230,25 +230,20 @@ impl<'a> OutputCollector<'a> {
 
     /// Stores bytes as a blob, with the next batch.
     pub(crate) fn store_bytes(&mut self, bytes: Bytes) -> Result<Digest, ExecError> {
-        let digest = self.function.digest(&bytes);
-        self.store_hashed_bytes(digest, bytes)?;
-        Ok(digest)
+        self.store_hashed(HashedBlob::new(self.function, bytes))
     }
 
-    /// Stores bytes whose digest is known, with the next batch.
-    pub(crate) fn store_hashed_bytes(
-        &mut self,
-        digest: Digest,
-        bytes: Bytes,
-    ) -> Result<(), ExecError> {
-        self.batch_bytes += bytes.len();
+    /// Stores a blob with the next batch.
+    pub(crate) fn store_hashed(&mut self, blob: HashedBlob) -> Result<Digest, ExecError> {
+        let digest = blob.digest();
+        self.batch_bytes += digest.size();
         if !digest.is_empty() {
-            self.batch.push((digest, bytes));
+            self.batch.push(blob);
         }
         if self.batch_bytes >= OUTPUT_BATCH_BYTES_MAX {
             self.flush()?;
         }
-        Ok(())
+        Ok(digest)
     }
 
     /// Sends the last batch. Only after this does the store have everything.
@@ -258,7 +253,7 @@ impl<'a> OutputCollector<'a> {
         if batch.is_empty() {
             return Ok(());
         }
-        for stored in block_on(self.store.put_many(batch))? {
+        for stored in block_on(self.store.put_batch(batch.into()))? {
             stored?;
         }
         Ok(())

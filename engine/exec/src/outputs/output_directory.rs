@@ -9,7 +9,7 @@ use crate::{
         store_file::{EXECUTABLE_MODE, OutputContent},
     },
 };
-use base::digest::{Digest, digest_message};
+use base::digest::{Digest, HashedBlob, digest_message};
 use bytes::Bytes;
 use prost::Message;
 use proto::reapi::{
@@ -144,10 +144,9 @@ impl OutputCollector<'_> {
         files: &mut Vec<(usize, Bytes)>,
         nodes: &mut [FileNode],
     ) -> Result<(), ExecError> {
-        let digests = self.function.digest_each(files.iter().map(|(_, bytes)| &bytes[..]));
-        for ((index, bytes), digest) in files.drain(..).zip(digests) {
-            nodes[index].digest = Some(digest_message(&digest));
-            self.store_hashed_bytes(digest, bytes)?;
+        let (indexes, contents): (Vec<usize>, _) = files.drain(..).unzip();
+        for (index, blob) in indexes.into_iter().zip(HashedBlob::each(self.function, contents)) {
+            nodes[index].digest = Some(digest_message(&self.store_hashed(blob)?));
         }
         Ok(())
     }

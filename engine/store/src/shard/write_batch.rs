@@ -28,7 +28,7 @@ impl Shard {
     }
 
     /// Stores the blobs whose bytes match their digests. The answers are in the order of `blobs`.
-    /// `hashers` are those of [`Self::queue_hashes`].
+    /// `hashers` are those of [`Self::queue_hashes`], or none if the blobs are hashed already.
     pub(crate) async fn put_many(
         &self,
         blobs: Vec<(Digest, Bytes)>,
@@ -36,8 +36,11 @@ impl Shard {
     ) -> Vec<Result<()>> {
         let mut answers = vec![Ok(()); blobs.len()];
         let (mut new, mut others) = (Vec::with_capacity(blobs.len()), Vec::new());
-        for (at, ((digest, _), hasher)) in blobs.iter().zip(hashers).enumerate() {
-            if hasher.digest().await != *digest {
+        let mut hashers = hashers.into_iter();
+        for (at, (digest, _)) in blobs.iter().enumerate() {
+            if let Some(hasher) = hashers.next()
+                && hasher.digest().await != *digest
+            {
                 answers[at] = Err(BlobError::Mismatch(*digest));
             } else if self.lacks_only_record(digest) {
                 new.push(at);

@@ -104,7 +104,7 @@ impl StoreContents {
                 drop(reply.send(digests.into_iter().map(|digest| self.get(digest)).collect()));
             }
             Request::Read { digest, reply, .. } => drop(reply.send(self.get(digest))),
-            Request::PutMany { blobs, reply } => {
+            Request::PutMany { blobs, reply, .. } => {
                 let puts = blobs.into_iter().map(|(digest, bytes)| self.put(digest, bytes));
                 drop(reply.send(puts.collect()));
             }
