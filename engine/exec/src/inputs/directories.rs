@@ -22,6 +22,8 @@ pub(crate) const DIRECTORY_MODE: u32 = 0o755;
 const ROOTS_DIR_MODE: u32 = 0o711;
 /// Levels of a directory that are removed where they are.
 const REMOVAL_DEPTH_MAX: usize = 16;
+/// Entries that are read together and removed in inode order, which is cheaper on ext4.
+const SORTED_ENTRIES_MAX: usize = 8192;
 
 /// The user that directories belong to.
 #[derive(Clone, Copy, Debug)]
@@ -239,22 +241,36 @@ impl<'a> DirectoryRemoval<'a> {
         if !mode.contains(Mode::RWXU) {
             rustix::fs::fchmod(&fd, Mode::RWXU)?;
         }
-        for entry in Dir::read_from(&fd)? {
-            let entry = entry?;
-            let name = entry.file_name();
-            if name == c"." || name == c".." {
-                continue;
+        let mut listing = Dir::read_from(&fd)?;
+        loop {
+            let entries = listing.by_ref().take(SORTED_ENTRIES_MAX);
+            let mut entries = entries.collect::<Result<Vec<_>, _>>()?;
+            entries.sort_unstable_by_key(DirEntry::ino);
+            entries.iter().try_for_each(|entry| self.remove_entry(&fd, entry, depth))?;
+            if entries.len() < SORTED_ENTRIES_MAX {
+                return Ok(rustix::fs::unlinkat(parent, directory, AtFlags::REMOVEDIR)?);
             }
-            if file_type(&fd, &entry)? != FileType::Directory {
-                rustix::fs::unlinkat(&fd, name, AtFlags::empty())?;
-            } else if depth < REMOVAL_DEPTH_MAX {
-                self.remove(&fd, name, depth + 1)?;
-            } else {
-                self.move_up(&fd, name)?;
-            }
-            (self.after_entry)()?;
         }
-        Ok(rustix::fs::unlinkat(parent, directory, AtFlags::REMOVEDIR)?)
+    }
+
+    fn remove_entry(
+        &mut self,
+        directory: &OwnedFd,
+        entry: &DirEntry,
+        depth: usize,
+    ) -> Result<(), ExecError> {
+        let name = entry.file_name();
+        if name == c"." || name == c".." {
+            return Ok(());
+        }
+        if file_type(directory, entry)? != FileType::Directory {
+            rustix::fs::unlinkat(directory, name, AtFlags::empty())?;
+        } else if depth < REMOVAL_DEPTH_MAX {
+            self.remove(directory, name, depth + 1)?;
+        } else {
+            self.move_up(directory, name)?;
+        }
+        (self.after_entry)()
     }
 
     fn move_up(&mut self, directory: &OwnedFd, name: &CStr) -> Result<(), ExecError> {
@@ -327,6 +343,20 @@ mod tests {
         let left: Vec<_> = fs::read_dir(directory.path()).unwrap().collect();
         assert_eq!(left.len(), 1);
         assert_eq!(fs::read_to_string(kept.join("file")).unwrap(), "kept");
+    }
+
+    #[test]
+    fn a_directory_is_removed_however_its_entries_fall_into_batches() {
+        let directory = tempfile::tempdir().unwrap();
+        let (root, file) = (directory.path().join("root"), directory.path().join("file"));
+        fs::write(&file, "").unwrap();
+        // The listing also has `.` and `..`.
+        for count in [0, SORTED_ENTRIES_MAX - 2, 2 * SORTED_ENTRIES_MAX + 5] {
+            fs::create_dir(&root).unwrap();
+            (0..count).for_each(|name| fs::hard_link(&file, root.join(name.to_string())).unwrap());
+            remove_directory(directory.path(), "root").unwrap();
+            assert!(!root.exists(), "{count} entries");
+        }
     }
 
     #[test]

@@ -69,6 +69,12 @@ impl Tree {
         Self { digest, sketch: Sketch::of(&entries), entries, size }
     }
 
+    /// Loads what a parent directory reads of a tree into the CPU's cache.
+    pub(crate) fn prefetch(tree: &Arc<Self>) {
+        let TreeSize { entries, depth, .. } = tree.size;
+        std::hint::black_box((Arc::strong_count(tree), tree.digest.hash_prefix(), entries, depth));
+    }
+
     /// The entries of this directory and of `old`, paired by name.
     pub(crate) fn pair_with<'new, 'old>(
         &'new self,

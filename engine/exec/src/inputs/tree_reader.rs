@@ -48,7 +48,7 @@ pub(crate) fn read_input_root(
     let mut round = None;
     if let Some(cached) = input_cache.map(InputCache::decoded) {
         if let Some(tree) = cached.get(&root) {
-            return Ok(tree);
+            return Ok(tree.clone());
         }
         round = Some(cached.round());
     }
@@ -234,24 +234,32 @@ impl<'a> TreeReader<'a> {
     }
 
     /// Adds the subdirectories that have to be read to `next_level`.
-    fn add_directory(
+    fn add_directory<'c>(
         &mut self,
         digest: Digest,
         entries: Vec<(CompactString, DirectoryEntry)>,
-        find_cached: impl Fn(&Digest) -> Option<Arc<Tree>>,
+        find_cached: impl Fn(&Digest) -> Option<&'c Arc<Tree>>,
         next_level: &mut Vec<Digest>,
     ) {
-        let mut unread = Vec::new();
+        // An atomic increment waits for all earlier loads. With separate passes for the lookups
+        // and for touching the trees, the CPU overlaps their cache misses.
+        let cached = entries.iter().filter_map(|(_, entry)| match entry {
+            DirectoryEntry::Directory(child) => Some(find_cached(child)),
+            _ => None,
+        });
+        let cached: Vec<_> = cached.collect();
+        cached.iter().flatten().for_each(|tree| Tree::prefetch(tree));
+        let (mut cached, mut unread) = (cached.into_iter(), Vec::new());
         let convert = |(position, (name, entry))| {
             let node = match entry {
                 DirectoryEntry::File(file) => Node::File(file),
                 DirectoryEntry::Symlink(target) => Node::Symlink(target),
-                DirectoryEntry::Directory(child) => find_cached(&child).map_or_else(
+                DirectoryEntry::Directory(child) => cached.next().flatten().map_or_else(
                     || {
                         unread.push((position, child));
                         Node::Symlink(String::new())
                     },
-                    Node::Directory,
+                    |tree| Node::Directory(tree.clone()),
                 ),
             };
             Entry { name, node }

@@ -149,8 +149,8 @@ impl TreeRecord {
 pub(crate) struct DecodedDirectories<'a>(MutexGuard<'a, CacheState>);
 
 impl DecodedDirectories<'_> {
-    pub(crate) fn get(&self, digest: &Digest) -> Option<Arc<Tree>> {
-        self.0.index.decoded(digest).or_else(|| self.0.recent.get(digest)).cloned()
+    pub(crate) fn get(&self, digest: &Digest) -> Option<&Arc<Tree>> {
+        self.0.index.decoded(digest).or_else(|| self.0.recent.get(digest))
     }
 
     /// For [`Self::add_recent`]; to be taken before the messages are read.
