@@ -1,5 +1,6 @@
 //! One header field, checked once: tables keep fields, and most requests only point to them.
 
+use bytes::Bytes;
 use http::{HeaderName, HeaderValue};
 use std::rc::Rc;
 
@@ -39,14 +40,15 @@ pub(crate) type SharedField = Rc<Field>;
 
 impl Field {
     pub(super) fn new(id: u64, (name, value): (&[u8], &[u8]), may_return: bool) -> Self {
-        Self { may_return, ..Self::with_name(id, (parse_name(name, value), name.into()), value) }
+        let name = (parse_name(name, value), name.into());
+        Self { may_return, ..Self::with_name(id, name, Bytes::copy_from_slice(value)) }
     }
 
     /// A field whose name is parsed already.
-    pub(super) fn with_name(id: u64, (name, text): (FieldName, Rc<[u8]>), value: &[u8]) -> Self {
+    pub(super) fn with_name(id: u64, (name, text): (FieldName, Rc<[u8]>), value: Bytes) -> Self {
         // The client counts what it has sent, also of a malformed field.
         let size = text.len() + value.len() + OVERHEAD_BYTES;
-        let (name, value) = match HeaderValue::from_bytes(value) {
+        let (name, value) = match HeaderValue::from_maybe_shared(value) {
             Ok(value) => (name, value),
             Err(_) => (FieldName::Malformed, HeaderValue::from_static("")),
         };

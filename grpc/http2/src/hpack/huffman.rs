@@ -29,6 +29,9 @@ const SHORT_BITS: u32 = 8;
 
 /// Short codes that the bits of one load suffice for.
 const CODES_PER_LOAD: usize = 7;
+const LOAD_BITS: usize = CODES_PER_LOAD * SHORT_BITS as usize;
+/// From this length on, a text is decoded in two halves.
+const HALVED_BYTES_MIN: usize = 64;
 
 /// A table that yields two symbols per look is slower: between requests it leaves the L1 cache.
 static CODES: Codes = Codes::new();
@@ -117,36 +120,102 @@ fn load(coded: &[u8], position: usize) -> u64 {
 pub(super) fn decode<'a>(coded: &[u8], buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
     let end = 8 * coded.len();
     // The shortest code has five bits.
-    buffer.resize(buffer.len().max(end / 5 + 1), 0);
-    let (buffer, mut position, mut length) = (&mut buffer[..], 0, 0);
-    while position < end {
-        let (mut bits, before) = (load(coded, position), position);
-        if position + CODES_PER_LOAD * SHORT_BITS as usize <= end {
-            for decoded in buffer[length..].first_chunk_mut::<CODES_PER_LOAD>()? {
-                let (symbol, code_bits @ 1..) = CODES.short[(bits >> (64 - SHORT_BITS)) as usize]
-                else {
-                    break;
-                };
-                *decoded = symbol;
-                (position, length) = (position + usize::from(code_bits), length + 1);
-                bits <<= code_bits;
-            }
-            if position > before {
-                continue;
-            }
+    let room = end / 5 + CODES_PER_LOAD;
+    buffer.resize(buffer.len().max(2 * room), 0);
+    let mut cursor = Cursor::default();
+    if coded.len() >= HALVED_BYTES_MIN {
+        cursor = decode_halves(coded, buffer, room)?;
+    }
+    while cursor.position < end {
+        if cursor.position + LOAD_BITS <= end && cursor.decode_short_codes(coded, buffer) {
+            continue;
         }
         // A long code, or the end of the text.
-        let next = (bits >> 32) as u32;
+        let next = (load(coded, cursor.position) >> 32) as u32;
         let (symbol, code_bits) = CODES.find(next);
-        if position + code_bits as usize > end {
-            return (end - position < 8 && next == u32::MAX).then(|| &buffer[..length]);
+        if cursor.position + code_bits as usize > end {
+            let is_padding = end - cursor.position < 8 && next == u32::MAX;
+            return is_padding.then(|| &buffer[..cursor.length]);
         }
-        buffer[length] = (symbol != END_OF_TEXT).then_some(symbol as u8)?;
-        (position, length) = (position + code_bits as usize, length + 1);
+        cursor.push(buffer, (symbol, code_bits))?;
     }
-    Some(&buffer[..length])
+    Some(&buffer[..cursor.length])
 }
 
+/// Decodes from the start and from the middle at once, because each lookup has to wait for the
+/// previous one. The middle is rarely the start of a code, but a Huffman code resynchronizes: once
+/// both cursors have been at the same bit, the symbols of the second are right from there on.
+/// Returns how far the text is decoded.
+fn decode_halves(coded: &[u8], buffer: &mut [u8], room: usize) -> Option<Cursor> {
+    let (end, middle) = (8 * coded.len(), 4 * coded.len());
+    let (front, back) = buffer.split_at_mut(room);
+    let (mut first, mut second) = (Cursor::default(), Cursor { position: middle, length: 0 });
+    while first.position + LOAD_BITS <= middle && second.position + LOAD_BITS <= end {
+        if !first.decode_short_codes(coded, front) {
+            first.decode_one(coded, front)?;
+        }
+        if !second.decode_short_codes(coded, back) && second.decode_one(coded, back).is_none() {
+            return Some(first);
+        }
+    }
+    // The first cursor catches up with the codes that the second has found.
+    let (mut position, mut skipped) = (middle, 0);
+    while position != first.position && position < second.position {
+        if first.position < position {
+            first.decode_one(coded, front)?;
+        } else {
+            position += usize::from(LENGTHS[usize::from(back[skipped])]);
+            skipped += 1;
+        }
+        if first.position + LENGTH_MAX > end {
+            return Some(first);
+        }
+    }
+    if position != first.position {
+        return Some(first);
+    }
+    let rest = &back[skipped..second.length];
+    front[first.length..][..rest.len()].copy_from_slice(rest);
+    Some(Cursor { position: second.position, length: first.length + rest.len() })
+}
+
+/// The bits that were read, and the symbols that were written.
+#[derive(Clone, Copy, Default)]
+struct Cursor {
+    position: usize,
+    length: usize,
+}
+
+impl Cursor {
+    /// Decodes the codes of one load if all are short, and returns whether they were.
+    #[inline(always)]
+    fn decode_short_codes(&mut self, coded: &[u8], into: &mut [u8]) -> bool {
+        let (mut bits, mut taken, mut symbols) =
+            (load(coded, self.position), 0, [0; CODES_PER_LOAD]);
+        // A long code takes no bits here, so it is also the last one.
+        let mut last_bits = 0;
+        for symbol in &mut symbols {
+            (*symbol, last_bits) = CODES.short[(bits >> (64 - SHORT_BITS)) as usize];
+            bits <<= last_bits;
+            taken += usize::from(last_bits);
+        }
+        if last_bits > 0 {
+            into[self.length..][..CODES_PER_LOAD].copy_from_slice(&symbols);
+            (self.position, self.length) = (self.position + taken, self.length + CODES_PER_LOAD);
+        }
+        last_bits > 0
+    }
+
+    fn decode_one(&mut self, coded: &[u8], into: &mut [u8]) -> Option<()> {
+        self.push(into, CODES.find((load(coded, self.position) >> 32) as u32))
+    }
+
+    fn push(&mut self, into: &mut [u8], (symbol, code_bits): (u16, u32)) -> Option<()> {
+        into[self.length] = (symbol != END_OF_TEXT).then_some(symbol as u8)?;
+        (self.position, self.length) = (self.position + code_bits as usize, self.length + 1);
+        Some(())
+    }
+}
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -187,6 +256,41 @@ mod tests {
                 assert_eq!(decode(&encode(&text), &mut buffer), Some(&text[..]));
                 assert_eq!(decode(&encode(&text), &mut Vec::new()), Some(&text[..]));
             }
+        }
+    }
+
+    /// Decodes bit by bit.
+    fn decode_slowly(coded: &[u8]) -> Option<Vec<u8>> {
+        let (mut text, mut code, mut length) = (Vec::new(), 0_u32, 0);
+        for bit in coded.iter().flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1)) {
+            (code, length) = (code << 1 | u32::from(bit), length + 1);
+            let (first, place) = CODES.first[length];
+            if code.wrapping_sub(first) < CODES.counts[length] {
+                text.push(u8::try_from(CODES.symbols[(place + code - first) as usize]).ok()?);
+                (code, length) = (0, 0);
+            }
+        }
+        (length < 8 && code == (1 << length) - 1).then_some(text)
+    }
+
+    #[test]
+    fn long_texts_are_decoded_as_bit_by_bit_also_when_damaged() {
+        let mut state = 1_u64;
+        let mut random = |below: usize| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (state >> 33) as usize % below
+        };
+        // With a single symbol, the two halves may never meet.
+        let alphabets = [&b"0"[..], b"0a", b"BCD", b"ChoKBWJ+hemV/s0123", b"\xff\n", b"aaab\x00{"];
+        for round in 0..3000 {
+            let alphabet = alphabets[round % alphabets.len()];
+            let text: Vec<u8> =
+                (0..random(400)).map(|_| alphabet[random(alphabet.len())]).collect();
+            let mut coded = encode(&text);
+            assert_eq!(decode(&coded, &mut Vec::new()), Some(&text[..]));
+            let (at, value) = (random(coded.len() + 1), [0xff, random(256) as u8][random(2)]);
+            coded.iter_mut().skip(at).take(1 + random(5)).for_each(|byte| *byte = value);
+            assert_eq!(decode(&coded, &mut Vec::new()), decode_slowly(&coded).as_deref());
         }
     }
 

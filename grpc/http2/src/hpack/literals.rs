@@ -8,6 +8,7 @@ use super::{
     table::FIRST_FREE_ID,
     text::EncodedText,
 };
+use bytes::{Bytes, BytesMut};
 use foldhash::HashMap;
 use http::HeaderName;
 use std::rc::Rc;
@@ -16,6 +17,8 @@ use std::rc::Rc;
 const KNOWN_BYTES_MAX: usize = 16 << 10;
 /// A larger field is not remembered.
 const FIELD_BYTES_MAX: usize = 4 << 10;
+/// Varying values share blocks of this size, which saves two allocations for each.
+const VALUE_BLOCK_BYTES: usize = 4 << 10;
 
 /// The literals of one connection.
 #[derive(Default)]
@@ -26,6 +29,8 @@ pub(super) struct Literals {
     known: HashMap<Box<[u8]>, SharedField>,
     known_bytes: usize,
     created: u64,
+    /// The rest of the block that holds the latest varying values.
+    varying_values: BytesMut,
     /// Reused buffers.
     key: Vec<u8>,
     decoded: Vec<u8>,
@@ -46,7 +51,8 @@ impl Literals {
         let id = FIRST_FREE_ID + self.created;
         if let Some(index) = self.varying.iter().position(|varying| **varying == *name) {
             let name = (FieldName::Varying(index), self.varying[index].clone());
-            return Ok(Rc::new(Field::with_name(id, name, value.decode(&mut self.decoded)?)));
+            let value = share(value.decode(&mut self.decoded)?, &mut self.varying_values);
+            return Ok(Rc::new(Field::with_name(id, name, value)));
         }
         let may_return = name.len() + value.bytes.len() <= FIELD_BYTES_MAX;
         if may_return {
@@ -71,6 +77,15 @@ impl Literals {
         }
         Ok(field)
     }
+}
+
+/// Copies a value into the current block, or into a new one.
+fn share(value: &[u8], block: &mut BytesMut) -> Bytes {
+    if block.capacity() < value.len() {
+        *block = BytesMut::with_capacity(VALUE_BLOCK_BYTES.max(value.len()));
+    }
+    block.extend_from_slice(value);
+    block.split().freeze()
 }
 
 #[cfg(test)]
