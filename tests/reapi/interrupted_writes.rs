@@ -258,6 +258,8 @@ fn named_files(node: &ConnectedNode) -> Vec<(String, u64)> {
 #[tokio::test]
 async fn an_abandoned_upload_leaves_nothing() {
     let node = own_node(&[("LIMITS__UPLOAD_IDLE", "3s")]).await;
+    // The node logs `serving` before it creates its disk probe, and responds only afterwards.
+    write_status(&node, &write_name("none", &digest(b"none"))).await.unwrap();
     let before = (unnamed_files(&node), named_files(&node));
     let mut names = Vec::new();
     for (n, size) in [1000, 100_000, 3_000_000].into_iter().enumerate() {
