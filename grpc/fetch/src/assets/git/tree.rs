@@ -2,8 +2,7 @@
 //! a thread that may block.
 
 use crate::assets::git::pack::{ObjectId, ObjectKind, Pack, PackError};
-use base::digest::{Digest, DigestFunction};
-use bytes::Bytes;
+use base::digest::{Digest, DigestFunction, HashedBlob};
 use cache::{BlobError, Cas};
 use futures_lite::future::block_on;
 use net::protocol::reapi::digest_to_proto;
@@ -44,7 +43,7 @@ struct TreeWriter<'a> {
     pack: Pack,
     store: &'a Cas,
     /// Blobs that are not written yet, and their bytes.
-    batch: (Vec<(Digest, Bytes)>, usize),
+    batch: (Vec<HashedBlob>, usize),
     function: DigestFunction,
     files: HashMap<ObjectId, Digest>,
     /// Equal trees are stored once.
@@ -90,9 +89,10 @@ impl TreeEntry<'_> {
 
 impl TreeWriter<'_> {
     fn put(&mut self, content: Vec<u8>) -> Result<Digest> {
-        let digest = self.function.digest(&content);
         self.batch.1 += content.len();
-        self.batch.0.push((digest, content.into()));
+        let blob = HashedBlob::new(self.function, content.into());
+        let digest = blob.digest();
+        self.batch.0.push(blob);
         if self.batch.1 >= BATCH_BYTES || self.batch.0.len() >= BATCH_LEN {
             self.flush()?;
         }
@@ -100,7 +100,7 @@ impl TreeWriter<'_> {
     }
 
     fn flush(&mut self) -> Result<()> {
-        let written = block_on(self.store.put_many(std::mem::take(&mut self.batch).0))?;
+        let written = block_on(self.store.put_batch(std::mem::take(&mut self.batch).0.into()))?;
         Ok(written.into_iter().collect::<cache::Result<()>>()?)
     }
 
