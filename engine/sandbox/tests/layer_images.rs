@@ -16,7 +16,7 @@ use std::{
 /// `None` where diff layers can't be images.
 fn fixture_with_images() -> Option<SandboxFixture> {
     let Some(support) = overlay_kinds().iter().find(|support| support.erofs) else {
-        eprintln!("skipped: EROFS layers need root and Linux 6.12");
+        println!("SKIPPED: this kernel mounts no EROFS layers, which need root and Linux 6.12");
         return None;
     };
     let mut fixture = SandboxFixture::new();

@@ -219,6 +219,7 @@ impl Cursor {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::h2_client::Random;
 
     #[test]
     fn texts_of_the_specification_are_decoded() {
@@ -275,11 +276,8 @@ mod tests {
 
     #[test]
     fn long_texts_are_decoded_as_bit_by_bit_also_when_damaged() {
-        let mut state = 1_u64;
-        let mut random = |below: usize| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (state >> 33) as usize % below
-        };
+        let mut generator = Random(1);
+        let mut random = |limit| generator.below(limit);
         // With a single symbol, the two halves may never meet.
         let alphabets = [&b"0"[..], b"0a", b"BCD", b"ChoKBWJ+hemV/s0123", b"\xff\n", b"aaab\x00{"];
         for round in 0..3000 {
