@@ -14,6 +14,7 @@ use ringforge_tests::{
 };
 use std::{
     fs::{self, File},
+    io::ErrorKind,
     os::unix::fs::FileExt,
     path::Path,
 };
@@ -32,7 +33,11 @@ fn damage(directory: &Path, blob: &Bytes) -> usize {
         let bytes = fs::read(&path).unwrap_or_default();
         if let Some(at) = bytes.windows(64).position(|window| window == &blob[..64]) {
             let middle = blob.len() / 2;
-            let file = File::options().write(true).open(&path).unwrap();
+            let file = match File::options().write(true).open(&path) {
+                // The node deletes the files of finished actions in the background.
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                opened => opened.unwrap(),
+            };
             // Several names can belong to one file.
             file.write_all_at(&[!blob[middle]], (at + middle) as u64).unwrap();
             count += 1;

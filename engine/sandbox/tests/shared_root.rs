@@ -9,9 +9,11 @@ use std::fs;
 use std::time::Duration;
 
 /// Lists everything in the root, with all that can be seen without opening it, except directories
-/// that each action has for itself.
+/// that each action has for itself. Any terminal on the machine sets the access and modification
+/// times of /dev/tty. An action that set them would also change the ctime.
 const LIST_ROOT: &str = "find / -xdev -path /proc -prune -o -path /exec -prune \
     -o -path /tmp -prune -o -path /var/tmp -prune -o -path /dev/shm -prune \
+    -o -path /dev/tty -printf '%p %y %m %U %G %s %n %C@\\n' \
     -o -printf '%p %y %m %U %G %s %n %l %A@ %T@ %C@\\n' | sort";
 
 /// Tries to leave something in each of them.
