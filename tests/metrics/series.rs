@@ -163,6 +163,8 @@ async fn the_document_describes_every_metric_and_no_other() {
     let more_settings = [("BACKING__URL", url.as_str()), http, traces, quota, downloads];
     let fixture = Fixture::start(&[&settings(0)[..], &more_settings].concat()).await;
     fixture.wait_for_value("ringforge_cluster_nodes{state=\"serving\"}", 1.0);
+    // The series of pools appear with the first summary from the queue's owner.
+    fixture.wait_for_value("ringforge_pool_nodes{pool=\"default\"}", 1.0);
     // The series of response times appear with the first request for a blob. The other node gets
     // those for blobs that this one lacks.
     fixture.wait_for_value("ringforge_peer_cache_bytes_max{peer=\"other\"}", 1.0);
