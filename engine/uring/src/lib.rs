@@ -212,7 +212,7 @@ impl<T> Ring<T> {
             let arguments = types::SubmitArgs::new().timespec(&timeout);
             self.ring.submitter().submit_with_args(self.reads_in_flight / 2, &arguments)
         } else {
-            let flags = EnterFlags::GETEVENTS.bits();
+            let flags = self.enter_flags().bits();
             // SAFETY: these flags take no argument, and the submission queue has `count` entries.
             unsafe { self.ring.submitter().enter::<()>(count, wanted.into(), flags, None) }
         };
@@ -220,6 +220,15 @@ impl<T> Ring<T> {
         match entered {
             Err(error) if !is_transient(&error) => Err(error),
             _ => Ok(()),
+        }
+    }
+
+    /// The kernel accounts any sleep in a ring as waiting for the disk. An idle core would show as
+    /// 100 % iowait and I/O pressure. Linux 6.15 added a flag against that.
+    fn enter_flags(&self) -> EnterFlags {
+        match self.reads_in_flight == 0 && self.ring.params().is_feature_no_iowait() {
+            true => EnterFlags::GETEVENTS | EnterFlags::NO_IOWAIT,
+            false => EnterFlags::GETEVENTS,
         }
     }
 

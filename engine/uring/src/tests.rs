@@ -28,6 +28,22 @@ fn run(ring: &mut Ring<usize>, file: &Arc<File>, operation: FileOperation) -> Co
 }
 
 #[test]
+fn a_sleep_counts_as_iowait_only_while_a_read_is_in_flight() {
+    for mut ring in rings() {
+        let is_iowait = |ring: &Ring<usize>| !ring.enter_flags().contains(EnterFlags::NO_IOWAIT);
+        let lacks_flag = !ring.ring.params().is_feature_no_iowait();
+        let (socket, _peer) = UnixStream::pair().unwrap();
+        ring.poll(socket.as_fd(), POLLIN, 0);
+        assert_eq!(is_iowait(&ring), lacks_flag);
+        let read = FileOperation::Read { buffer: vec![0], position: 0 };
+        ring.start(Box::new(tempfile::tempfile().unwrap()), read, 1);
+        assert!(is_iowait(&ring));
+        wait_for(&mut ring, 1);
+        assert_eq!(is_iowait(&ring), lacks_flag);
+    }
+}
+
+#[test]
 fn written_bytes_are_read_back_and_errors_return_the_buffer() {
     for mut ring in rings() {
         let file = Arc::new(tempfile::tempfile().unwrap());
