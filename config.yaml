@@ -21,7 +21,7 @@
 # with commas or as [a, b]. `ringforge config print` shows each value and its origin.
 #
 # Sizes: bytes, or a number with KiB, MiB, GiB, TiB (powers of 1024) or KB, MB, GB, TB (of 1000).
-# Durations: a number with ms, s, m, h or d, or several of them (1h 30m).
+# Durations: a number with us, ms, s, m, h or d, or several of them (1h 30m).
 # Counts: integers. The suffix of a name says what it limits: _bytes_max, _len_max.
 
 # The gRPC listener and request limits.
@@ -35,6 +35,9 @@ server:
   # I/O backend of the data cores: auto = io_uring if available, otherwise epoll; io_uring =
   # refuse to start without it; epoll = epoll and blocking file threads.
   io_backend: auto
+  # How long a data core under load polls for requests before it sleeps, at most 5ms; 0s = never.
+  # Polling lowers latency and costs CPU time, so use it only on dedicated CPUs.
+  busy_poll: 0s
   # Maximum open connections per node, including those on http.listen.
   connections_max: 4096
   # Age at which the node asks a client to reconnect, so that a load balancer can move it. Running

@@ -276,6 +276,9 @@ config:
     # I/O backend of the data cores: auto = io_uring if available, otherwise epoll; io_uring =
     # refuse to start without it; epoll = epoll and blocking file threads.
     io_backend: auto
+    # How long a data core under load polls for requests before it sleeps, at most 5ms; 0s = never.
+    # Polling lowers latency and costs CPU time, so use it only on dedicated CPUs.
+    busy_poll: 0s
     # Maximum open connections per node, including those on http.listen.
     connections_max: 4096
     # Age at which the node asks a client to reconnect, so that a load balancer can move it. Running

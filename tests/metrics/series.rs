@@ -26,6 +26,30 @@ fn requests_series(service: &str, method: &str, code: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_core_polls_only_if_configured_and_only_under_load() {
+    let cache = ("EXECUTION__ENABLED", "false");
+    let sleeping = Fixture::start(&[cache]).await;
+    let polling = Fixture::start(&[cache, ("SERVER__BUSY_POLL", "5ms")]).await;
+    let polled = |node: &Fixture| node.metrics().sum("ringforge_core_busy_poll_seconds_total");
+    eventually("the core polls", async || {
+        for node in [&sleeping, &polling] {
+            for number in 0..50 {
+                let absent = vec![digest(&[number])];
+                assert_eq!(node.client.find_missing(absent.clone()).await.unwrap(), absent);
+            }
+        }
+        polled(&polling) > 0.0
+    })
+    .await;
+    assert_eq!(polled(&sleeping), 0.0);
+    let mut before = 0.0;
+    until("the idle core sleeps", || {
+        let now = polled(&polling);
+        std::mem::replace(&mut before, now) == now
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn metrics_change_with_what_clients_do() {
     let fixture = Fixture::start(&[("EXECUTION__ENABLED", "false"), ("CPUS__SHARDS", "2")]).await;
     fixture.wait_for_value("ringforge_core_answering{core=\"1\"}", 1.0);

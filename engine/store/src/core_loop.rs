@@ -218,6 +218,7 @@ impl CoreLoop {
     fn core_counts(&self, in_flight: usize, uploads: usize) -> CoreCounts {
         CoreCounts {
             busy_time: executor::busy_time(),
+            busy_poll_time: executor::busy_poll_time(),
             stalls: self.env.timers.stalls(),
             requests: self.requests.get(),
             in_flight,

@@ -255,6 +255,8 @@ impl RequestCounts {
 pub struct CoreCounts {
     /// Time that the core has worked since it started, without the time it waited.
     pub busy_time: Duration,
+    /// Time that it has polled for events instead of sleeping.
+    pub busy_poll_time: Duration,
     /// How often one task kept the core for too long.
     pub stalls: StallCounts,
     /// Requests received.

@@ -13,7 +13,7 @@ use net::transport::{
     ConnectionBalancer, ConnectionConfig, ConnectionTimers, ControlTimer, CoreListener,
     HandshakeConfig, ProtocolServices, SocketQueue, serve_connections,
 };
-use std::pin::pin;
+use std::{pin::pin, time::Duration};
 use tokio::sync::watch;
 use tonic_health::pb::health_server::HealthServer;
 
@@ -30,6 +30,8 @@ pub struct CoreServerParts {
     pub socket_queues: Vec<SocketQueue>,
     pub handshake: HandshakeConfig,
     pub config: ConnectionConfig,
+    /// How long a core may poll before it sleeps.
+    pub busy_poll: Duration,
     pub draining: watch::Receiver<bool>,
 }
 
@@ -37,6 +39,7 @@ pub struct CoreServerParts {
 pub fn core_server(parts: CoreServerParts) -> CoreServer {
     Box::new(move |core, mut cache| {
         let id = core.id;
+        executor::set_busy_poll(parts.busy_poll);
         let listener = CoreListener {
             core: id,
             sockets: parts.socket_queues[usize::from(id)].clone(),

@@ -342,6 +342,7 @@ impl PreparedNode {
                 shard_count,
             ),
             config: engine_config::serve_config(&settings.server, listeners.ports()),
+            busy_poll: settings.server.busy_poll,
             draining: draining.clone(),
         });
         let running_cores =

@@ -28,6 +28,8 @@ const INSTANCES_MAX: usize = 1000;
 const INSTANCE_NAME_BYTES_MAX: usize = 253;
 /// Bytes of the path of a socket (unix(7)).
 const SOCKET_PATH_BYTES_MAX: usize = 107;
+/// Well below the timer tick of a data core, so that an idle core sleeps.
+const BUSY_POLL_MAX: Duration = Duration::from_millis(5);
 
 /// The gRPC listener, and the limits on one request.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -43,6 +45,8 @@ pub struct ServerSettings {
     pub unix_mode: u32,
     /// How the data cores wait for sockets and files.
     pub io_backend: IoBackendSetting,
+    /// How long a data core under load polls for events before it sleeps.
+    pub busy_poll: Duration,
     /// Open connections of the whole node.
     pub connections_max: usize,
     /// After this time clients are asked to reconnect; zero = never.
@@ -96,6 +100,7 @@ impl ServerSettings {
             ("find_missing_digests_max", self.find_missing_digests_max as u64, 1..=10 * MILLION),
         ])?;
         check_periods(&[
+            ("busy_poll", self.busy_poll, Duration::ZERO..=BUSY_POLL_MAX),
             ("grace", self.grace, Duration::ZERO..=DAY),
             ("stall_timeout", self.stall_timeout, Duration::ZERO..=DAY),
         ])?;

@@ -30,6 +30,8 @@ fn write_request_metrics(page: &mut MetricsPage, sample: &CoreSample, inbox: &In
 fn write_core_metrics(page: &mut MetricsPage, core: &CoreCounts) {
     page.counter("ringforge_core_busy_seconds_total", core.busy_time)
         .help("Time that the core was busy.");
+    page.counter("ringforge_core_busy_poll_seconds_total", core.busy_poll_time)
+        .help("Time that the core polled instead of sleeping (server.busy_poll).");
     page.counter("ringforge_core_stalls_total", core.stalls.count)
         .help("Reactor stalls of 50 ms or more.");
     page.counter("ringforge_core_stalled_seconds_total", core.stalls.total_delay)

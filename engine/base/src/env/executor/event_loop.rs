@@ -5,6 +5,7 @@ use crate::env::{
     executor::{
         IoBackend,
         blocking::BlockingPool,
+        busy_poll::BusyPoll,
         reactor::{Interest, Reactor, Registration},
         run_queue::SchedulingClass,
         tasks::Tasks,
@@ -34,6 +35,7 @@ pub(super) struct EventLoop {
     pub(super) tasks: Rc<Tasks>,
     pub(super) reactor: Rc<Reactor>,
     pub(super) blocking: BlockingPool,
+    pub(super) busy_poll: Cell<BusyPoll>,
     clock: Clock,
     /// An eventfd, by which other threads end the executor's sleep.
     wakeups: Registration,
@@ -44,6 +46,7 @@ pub(super) struct EventLoop {
     polls: Cell<u64>,
     poll_started: Cell<Duration>,
     busy_time: Cell<Duration>,
+    busy_poll_time: Cell<Duration>,
 }
 
 impl EventLoop {
@@ -60,12 +63,14 @@ impl EventLoop {
             blocking: BlockingPool::start(backend)?,
             tasks,
             reactor,
+            busy_poll: Cell::default(),
             clock: Clock::start(),
             ticks: Cell::new(0),
             tick_waiters: RefCell::default(),
             polls: Cell::new(0),
             poll_started: Cell::default(),
             busy_time: Cell::default(),
+            busy_poll_time: Cell::default(),
         })
     }
 
@@ -76,11 +81,14 @@ impl EventLoop {
         let main = async move { main_output.set(Some(main.await)) };
         self.tasks.spawn(SchedulingClass::Requests, Box::pin(main));
         let mut now = self.clock.now();
-        let mut collected = now;
+        let (mut collected, mut idle_since) = (now, None);
         loop {
             let task = self.tasks.next_ready();
             let is_idle = task.is_none();
             if let Some(task) = task {
+                if let Some(since) = idle_since.take() {
+                    self.busy_poll.update(|policy| policy.after_idle_period(now - since));
+                }
                 self.polls.set(self.polls.get() + 1);
                 self.poll_started.set(now);
                 let polled = self.tasks.poll(task);
@@ -95,14 +103,19 @@ impl EventLoop {
                 return output;
             }
             if is_idle || now - collected >= EVENT_INTERVAL && self.tasks.has_ready() {
-                self.collect_events(is_idle);
-                now = self.clock.now();
-                collected = now;
+                let is_polling = is_idle
+                    && self.busy_poll.get().should_poll(now - *idle_since.get_or_insert(now));
+                self.collect_events(is_idle && !is_polling);
+                collected = self.clock.now().max(now);
+                if is_polling {
+                    self.busy_poll_time.update(|time| time + (collected - now));
+                }
+                now = collected;
             }
         }
     }
 
-    fn collect_events(&self, is_idle: bool) {
+    fn collect_events(&self, may_sleep: bool) {
         // Also asks the reactor to watch both descriptors.
         let has_fired = |counter: &Registration| {
             let mut has_fired = false;
@@ -118,7 +131,7 @@ impl EventLoop {
             self.tick_waiters.take().into_iter().for_each(Waker::wake);
         }
         self.tasks.notify_other_executors();
-        let may_sleep = is_idle && self.tasks.begin_sleep();
+        let may_sleep = may_sleep && self.tasks.begin_sleep();
         self.reactor.collect(may_sleep).expect("the executor's own ring or epoll instance works");
         if may_sleep {
             self.tasks.end_sleep();
@@ -150,5 +163,9 @@ impl EventLoop {
 
     pub(super) fn busy_time(&self) -> Duration {
         self.busy_time.get()
+    }
+
+    pub(super) fn busy_poll_time(&self) -> Duration {
+        self.busy_poll_time.get()
     }
 }

@@ -3,12 +3,14 @@
 //! 1. Take the next task from the scheduling class that is furthest behind its share, and poll it.
 //! 2. Wake the other cores to which the task has sent something, once each.
 //! 3. Collect I/O events if that is due, or sleep for one if no task is ready. Both take at most
-//!    one system call, which also submits what the tasks have started.
+//!    one system call, which also submits what the tasks have started. With [`set_busy_poll`], an
+//!    executor under load polls for a while before it sleeps.
 //!
 //! Tasks are never preempted: a long job yields when [`should_yield`] says so. The functions here
 //! act on the executor of the calling thread.
 
 mod blocking;
+mod busy_poll;
 mod event_loop;
 mod reactor;
 mod run_queue;
@@ -19,7 +21,10 @@ mod tests;
 
 pub use crate::env::executor::{run_queue::SchedulingClass, stream::CoreStream};
 
-use crate::{cpu_placement::bind_thread, env::executor::event_loop::EventLoop};
+use crate::{
+    cpu_placement::bind_thread,
+    env::executor::{busy_poll::BusyPoll, event_loop::EventLoop},
+};
 use std::{
     cell::RefCell,
     io,
@@ -146,6 +151,19 @@ pub fn current_poll() -> Option<u64> {
 #[must_use]
 pub fn busy_time() -> Duration {
     with_current(EventLoop::busy_time).unwrap_or_default()
+}
+
+/// Lets this executor poll for events for up to `time_max` before it sleeps, while that usually
+/// finds work. It must be well below [`TIMER_TICK`](crate::env::timers::TIMER_TICK), or the ticks
+/// alone would keep the executor polling.
+pub fn set_busy_poll(time_max: Duration) {
+    current().busy_poll.set(BusyPoll::new(time_max));
+}
+
+/// The total time for which this executor has polled instead of sleeping.
+#[must_use]
+pub fn busy_poll_time() -> Duration {
+    with_current(EventLoop::busy_poll_time).unwrap_or_default()
 }
 
 /// Ends at the executor's next [`TIMER_TICK`](crate::env::timers::TIMER_TICK).

@@ -73,6 +73,20 @@ fn ticks_sockets_and_threads_are_served_beside_a_task_that_is_always_ready() {
 }
 
 #[test]
+fn an_executor_that_never_sleeps_serves_ticks_sockets_and_threads() {
+    on_each_backend(async || {
+        set_busy_poll(Duration::MAX);
+        while busy_poll_time().is_zero() {
+            next_tick().await;
+        }
+        let (mut stream, mut peer) = socket_pair();
+        let sent = run_blocking(move || peer.write_all(b"hello").unwrap());
+        assert_eq!(join(read(&mut stream), sent).await.0, b"hello");
+        next_tick().await;
+    });
+}
+
+#[test]
 fn a_time_slice_ends_and_the_next_poll_has_another_number() {
     assert_eq!((should_yield(), current_poll()), (false, None));
     on_each_backend(async || {
