@@ -8,7 +8,8 @@
 //! | A node is out, or has lost its store | all partitions since the last renewal, likewise |
 //! | This node stops | all of each partition that has no other owner up |
 //!
-//! A node without replicas only delivers what it wrote while an owner was absent.
+//! A node without replicas only delivers what it wrote while an owner was absent, or shortly
+//! before it learned of a new one.
 
 use crate::placement::Placement;
 use cluster::{Availability, StorageMember};
@@ -19,6 +20,9 @@ use tokio::time::Instant;
 const GOSSIP_LAG: Duration = Duration::from_secs(1);
 /// How long before its failure is detected a node may have missed or lost writes.
 const CRASH_LAG: Duration = Duration::from_secs(60);
+/// How much later than others this node may learn of a new owner: gossip can miss a node until the
+/// next state exchange.
+const JOIN_LAG: Duration = Duration::from_secs(30);
 
 /// What of a partition has to be checked. A greater value includes the lesser ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,6 +89,7 @@ impl DueWork {
     /// Adds the work for a change of the members. `recent` is the time since the last renewal.
     pub(super) fn add_change(&mut self, before: &Placement, now: &Placement, recent: Duration) {
         let (stopped, crashed) = (Due::last(GOSSIP_LAG), Due::last(CRASH_LAG));
+        let unnoticed = Due::last(JOIN_LAG);
         let holds_replicas = now.config().holds_replicas;
         let lost = others(before, before.view().members.iter()).map(|was| {
             match now.member(&was.weight.node_id).filter(|is| is.store_id == was.store_id) {
@@ -109,6 +114,9 @@ impl DueWork {
                     |was: &&StorageMember| was.weight == is.weight && was.store_id == is.store_id;
                 match before.owners(partition).find(is_same_store) {
                     None if holds_replicas => added = Due::All,
+                    // The storage nodes may have learned of this owner earlier, and have finished
+                    // their passes before this node's last writes, which passed it over.
+                    None => added = added.max(*owed).max(unnoticed),
                     Some(was) if is_up(was) && was.started == is.started => {}
                     _ if is_up(is) => added = added.max(*owed),
                     _ => {}
@@ -186,8 +194,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn each_change_checks_only_what_it_may_have_affected() {
         let [nothing, all] = [Due::Nothing, Due::All];
-        let [now, stopped, crashed, recent] =
-            [Duration::ZERO, GOSSIP_LAG, CRASH_LAG, RECENT].map(Due::last);
+        let [now, stopped, unnoticed, crashed, recent] =
+            [Duration::ZERO, GOSSIP_LAG, JOIN_LAG, CRASH_LAG, RECENT].map(Due::last);
         for (own, history, expected) in [
             ("a", "abc abcd", vec![nothing, all]),
             ("a", "abc abc-", vec![nothing]),
@@ -200,7 +208,8 @@ mod tests {
             ("a", "abc abc- abC abCd abcd", vec![nothing, stopped, all]),
             ("a", "abc a-bc", vec![now]),
             ("a", "abc a-bc a-b-c", vec![now, all]),
-            ("executor", "abc abcd", vec![nothing]),
+            ("executor", "abc abcd", vec![nothing, unnoticed]),
+            ("executor", "abc abC abc'", vec![nothing, crashed]),
             ("executor", "abc abC", vec![nothing]),
             ("executor", "abc abC abc", vec![nothing, crashed]),
         ] {

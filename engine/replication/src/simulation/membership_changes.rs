@@ -203,3 +203,25 @@ async fn executors_come_and_go_unnoticed_by_storage_nodes() {
     assert!(std::sync::Arc::ptr_eq(&before, &farm.cluster.nodes["n00"].placement()));
     assert_eq!(farm.sent(), sent);
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_executor_that_learns_of_a_new_node_late_sends_it_its_last_writes() {
+    let names = storage_names(3);
+    let mut farm = Farm::start(&names[..2], &[1 << 30]).await;
+    // Gossip misses the executor until the storage nodes have finished rebalancing.
+    let executor = farm.cluster.nodes.remove(EXECUTOR).unwrap();
+    farm.cluster.start_node(names[2]);
+    farm.cluster.settle().await;
+    farm.cluster.nodes.insert(EXECUTOR, executor);
+    farm.write(100).await;
+    farm.cluster.settle().await;
+    let placement = farm.cluster.placement();
+    for action in &farm.actions {
+        let key = cache::action_cache::result_key("", *action);
+        for replica in placement.replicas(placement.partition_of(&key)) {
+            let disk = &farm.cluster.nodes[&**replica].disk;
+            assert!(disk.lock().result(&key).is_some(), "{action} at {replica}");
+        }
+    }
+    farm.cluster.check().await;
+}
