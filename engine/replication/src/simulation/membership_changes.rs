@@ -214,6 +214,7 @@ async fn an_executor_that_learns_of_a_new_node_late_sends_it_its_last_writes() {
     farm.cluster.settle().await;
     farm.cluster.nodes.insert(EXECUTOR, executor);
     farm.write(100).await;
+    farm.gossip().await;
     farm.cluster.settle().await;
     let placement = farm.cluster.placement();
     for action in &farm.actions {
