@@ -309,6 +309,10 @@ impl Replicas for ClusterCache {
         placement.is_owner(key) && !placement.pending().results
     }
 
+    fn is_found_here(&self, digest: &Digest) -> bool {
+        self.writer.peers.placement.borrow().is_found_here(digest.hash())
+    }
+
     fn find_result(&self, key: ResultKey) -> BoxFuture<'_, Option<Bytes>> {
         Box::pin(async move {
             let _span = trace::start_upstream_span("tier.get_action", self.tier.name(), 1);

@@ -47,11 +47,13 @@ impl Cas {
         read: impl Fn(Arc<File>, u64, usize) -> F,
     ) -> Result<()> {
         let spare = self.other_nodes().map(|_| file.duplicate()).transpose()?;
+        let write = self.begin_write([digest]);
         let file = match (self.store.adopt_file((digest, checksums), file).await, spare) {
-            (Ok(()), _) => return self.publish(vec![digest]).await,
+            (Ok(()), _) => return self.publish_write(vec![digest], write).await,
             (Err(BlobError::Full), Some(file)) => Arc::new(file),
             (Err(error), _) => return Err(error),
         };
+        drop(write);
         let mut upload = self.upload(None, digest).await?;
         for offset in (0..digest.size()).step_by(BLOB_READ_BYTES) {
             let length = (digest.size() - offset).min(BLOB_READ_BYTES as u64) as usize;

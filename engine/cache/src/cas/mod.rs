@@ -9,11 +9,12 @@
 
 mod files;
 mod known_sizes;
+mod pending_writes;
 mod read;
 mod spool;
 mod write;
 
-pub(crate) use self::known_sizes::KnownSizes;
+pub(crate) use self::{known_sizes::KnownSizes, pending_writes::PendingWrites};
 pub use self::{
     spool::{BlockingSpool, Spool},
     write::Upload,
@@ -74,6 +75,8 @@ pub struct Cas {
     /// The node that sent an action or ran it, and whether to query it before the replicas.
     peer: Option<(TierHandle, bool)>,
     bypass_absence_cache: bool,
+    /// Replication reads the blobs of [`PendingWrites`], and must not wait for itself.
+    waits_for_writes: bool,
     /// Stored with each record that this handle writes.
     pub(crate) writer: Option<Arc<ResultWriter>>,
 }
@@ -108,6 +111,7 @@ impl Cas {
             write_mode: upstream.map(|upstream| upstream.write_mode(instance)),
             peer: None,
             bypass_absence_cache: false,
+            waits_for_writes: !is_local && tiers.replicas.is_some(),
             writer: None,
         }
     }

@@ -5,7 +5,10 @@ use crate::{
 };
 use base::{digest::Digest, env::Env};
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt, TryStreamExt};
+use futures_util::{
+    future::{BoxFuture, OptionFuture},
+    stream::{self, StreamExt, TryStreamExt},
+};
 use std::{collections::HashSet, ops::Range, rc::Rc};
 use store::{
     BlobReader, CompressedReader,
@@ -23,10 +26,11 @@ impl Cas {
     /// Reads whole blobs, and returns one result for each digest, in order. The caller limits their
     /// total size. A blob is `NotFound` only if every tier has reported it absent.
     pub async fn get_many(&self, digests: Vec<Digest>) -> Result<Vec<Result<Bytes>>> {
-        if self.all_tiers().next().is_none() {
+        if self.all_tiers().next().is_none() && !self.waits_for_writes {
             return self.store.get_many(digests).await;
         }
         let mut answers = self.store.get_many(digests.clone()).await?;
+        self.wait_for_writes(&digests).await;
         let found = |hit| digests.iter().zip(&answers).filter(move |(_, read)| read.is_ok() == hit);
         if let Some(upstream) = self.upstream() {
             upstream.renew(found(true).map(|(digest, _)| digest));
@@ -72,7 +76,7 @@ impl Cas {
     pub async fn read(&self, digest: Digest, size_max: u64) -> Result<Bytes> {
         let stored = self.store.read(digest, size_max).await;
         if !stored.as_ref().is_err_and(is_unavailable) || self.all_tiers().next().is_none() {
-            self.renew_upstream(&digest);
+            self.note_served(digest).await;
             return stored;
         }
         let mut answers = self.get_many(vec![digest]).await?;
@@ -91,7 +95,11 @@ impl Cas {
             Err(error) if is_unavailable(&error) => {
                 Box::pin(self.open_in_tiers(env, digest, range, error)).await
             }
-            opened => opened.inspect(|_| self.renew_upstream(&digest)),
+            Err(error) => Err(error),
+            Ok(reader) => {
+                self.note_served(digest).await;
+                Ok(reader)
+            }
         }
     }
 
@@ -183,8 +191,9 @@ impl Cas {
         if digest.size() <= SEGMENT_BLOB_BYTES {
             return None;
         }
-        let reader = CompressedReader::open(&self.store, env, digest, position).await.ok()?;
-        reader.inspect(|_| self.renew_upstream(&digest))
+        let reader = CompressedReader::open(&self.store, env, digest, position).await.ok()??;
+        self.note_served(digest).await;
+        Some(reader)
     }
 
     /// Streams a blob on a tokio runtime, without storing it. Returns once the blob is found.
@@ -203,11 +212,16 @@ impl Cas {
     /// Returns the digests that no tier has, and renews the leases of the others. A tier that fails
     /// counts as empty, so that the client uploads the blob again.
     pub async fn find_missing(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
-        let renewed = self.upstream().map(|upstream| (upstream, digests.clone()));
+        // A peer may ask in order to replicate the same blob, so the two would wait for each other.
+        let waits = self.other_nodes().is_some();
+        let queried = if waits || self.upstream().is_some() { digests.clone() } else { Vec::new() };
         let mut missing = self.find_missing_locally(digests).await?;
-        if let Some((upstream, digests)) = renewed {
+        if waits {
+            self.wait_for_writes(&queried).await;
+        }
+        if let Some(upstream) = self.upstream() {
             let missing: HashSet<&Digest> = missing.iter().collect();
-            upstream.renew(digests.iter().filter(|digest| !missing.contains(digest)));
+            upstream.renew(queried.iter().filter(|digest| !missing.contains(digest)));
         }
         for tier in self.remote_tiers() {
             if missing.is_empty() {
@@ -238,8 +252,11 @@ impl Cas {
         if found.is_none() && self.tiers.chunks.is_some() {
             found = chunks::find_by_hash(&self.store, named).await?;
         }
+        if let Some(digest) = found {
+            self.note_served(digest).await;
+        }
         if found.is_some() || self.is_local() {
-            return Ok(found.inspect(|digest| self.renew_upstream(digest)));
+            return Ok(found);
         }
         if let Some(replicas) = self.other_nodes()
             && let Some(digest) = replicas.find_by_hash(named).await
@@ -328,8 +345,15 @@ impl Cas {
         self.store.put_many(unstored).await?.into_iter().collect()
     }
 
-    fn renew_upstream(&self, served: &Digest) {
-        self.upstream().inspect(|upstream| upstream.renew([served]));
+    /// Follows a local hit: the client may rely on the blob at any node.
+    async fn note_served(&self, digest: Digest) {
+        self.upstream().inspect(|upstream| upstream.renew([&digest]));
+        self.wait_for_writes(&[digest]).await;
+    }
+
+    /// Returns when those of the blobs that are being written here have reached a replica.
+    fn wait_for_writes(&self, digests: &[Digest]) -> OptionFuture<BoxFuture<'static, ()>> {
+        self.waits_for_writes.then(|| self.tiers.pending_writes.end_of(digests)).flatten().into()
     }
 }
 

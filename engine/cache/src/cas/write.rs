@@ -4,7 +4,7 @@
 //! 2. Replicate it, and wait for as many replicas as `cluster.write` requires.
 //! 3. Write it to the upstream, or add it to the backlog, as the instance's write mode says.
 
-use super::{ReplicaUse, read::SEGMENT_BLOB_BYTES};
+use super::{ReplicaUse, pending_writes::PendingWrite, read::SEGMENT_BLOB_BYTES};
 use crate::{Cas, WriteMode, backlog::BacklogItem, cluster::ResultKey};
 use base::{
     digest::{BlobBatch, Digest, HASH_BYTES},
@@ -38,9 +38,13 @@ impl Upload {
     /// Ends the upload, and returns when the blob is stored. An incomplete upload is removed.
     pub async fn finish(self) -> Result<()> {
         let (digest, is_forwarded) = (self.upload.digest(), self.upload.is_redirected());
+        if is_forwarded {
+            // It has reached its replicas and the upstream already.
+            return self.upload.finish().await;
+        }
+        let write = self.cas.begin_write([digest]);
         self.upload.finish().await?;
-        // A forwarded upload has reached its replicas and the upstream already.
-        if is_forwarded { Ok(()) } else { self.cas.publish(vec![digest]).await }
+        self.cas.publish_write(vec![digest], write).await
     }
 }
 
@@ -64,8 +68,9 @@ impl Cas {
     }
 
     async fn put_and_publish(&self, batch: BlobBatch) -> Result<Vec<Result<()>>> {
-        let mut answers = self.store.put_batch(batch.clone()).await?;
         let blobs = batch.blobs();
+        let write = self.begin_write(blobs.iter().map(|(digest, _)| *digest));
+        let mut answers = self.store.put_batch(batch.clone()).await?;
         let (mut stored, mut forwarded) = (Vec::new(), Vec::new());
         for at in (0..blobs.len()).filter(|&at| !blobs[at].0.is_empty()) {
             match answers[at] {
@@ -80,6 +85,7 @@ impl Cas {
         if let Some(replicas) = self.other_nodes() {
             published = replicas.replicate(digests(&stored), None).await;
         }
+        drop(write);
         if let Some(replicas) = self.other_nodes().filter(|_| !forwarded.is_empty()) {
             let are_taken = replicas.forward_blobs(contents(&forwarded)).await;
             for (&at, _) in forwarded.iter().zip(are_taken).filter(|(_, is_taken)| *is_taken) {
@@ -162,11 +168,31 @@ impl Cas {
         }
     }
 
+    /// Comes before step 1, and lasts until step 2 has ended.
+    pub(super) fn begin_write(
+        &self,
+        digests: impl IntoIterator<Item = Digest>,
+    ) -> Option<PendingWrite<'_>> {
+        let replicas = self.other_nodes()?;
+        let hidden = digests.into_iter().filter(|digest| !replicas.is_found_here(digest));
+        let hidden: Vec<Digest> = hidden.collect();
+        (!hidden.is_empty()).then(|| self.tiers.pending_writes.begin(hidden))
+    }
+
     /// Steps 2 and 3, for blobs that are stored on this node.
-    pub(crate) async fn publish(&self, digests: Vec<Digest>) -> Result<()> {
+    pub(crate) fn publish(&self, digests: Vec<Digest>) -> impl Future<Output = Result<()>> {
+        self.publish_write(digests, None)
+    }
+
+    pub(super) async fn publish_write(
+        &self,
+        digests: Vec<Digest>,
+        write: Option<PendingWrite<'_>>,
+    ) -> Result<()> {
         if self.other_nodes().is_some() {
             self.replicate(digests.clone(), None).await?;
         }
+        drop(write);
         match self.written_upstream() {
             None => Ok(()),
             Some((_, WriteMode::Async)) => self.add_to_backlog(digests).await,

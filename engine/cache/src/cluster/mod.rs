@@ -78,6 +78,9 @@ pub trait Replicas: Send + Sync {
     /// Whether this node is a replica of a record, and no newer version can be on its way.
     fn has_newest_result(&self, key: &ResultKey) -> bool;
 
+    /// Whether all nodes find a blob that only this node has.
+    fn is_found_here(&self, digest: &Digest) -> bool;
+
     /// The stored bytes of a record, if another node has it.
     fn find_result(&self, key: ResultKey) -> BoxFuture<'_, Option<Bytes>>;
 

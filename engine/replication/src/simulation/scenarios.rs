@@ -301,3 +301,34 @@ async fn synchronous_writes_go_to_the_next_nodes_while_replicas_are_down() {
         cluster.check().await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_blob_that_is_found_during_its_write_is_found_through_every_node() {
+    for (mode, is_read) in
+        [CopyMode::Async, CopyMode::Sync].into_iter().flat_map(|mode| [(mode, false), (mode, true)])
+    {
+        let mut cluster = three_nodes(mode).await;
+        // The writer is a replica of a previous epoch, which the others query too.
+        while cluster.nodes.values().any(|node| !node.roster.view().previous.is_empty()) {
+            cluster.wait_until_idle().await;
+        }
+        let (placement, writer) = (cluster.nodes["a"].placement(), &cluster.nodes["a"].blobs);
+        let blobs = (0..).map(|number: u32| Bytes::from(number.to_string()));
+        for bytes in blobs.filter(|bytes| !placement.is_own(Digest::of(bytes).hash())).take(20) {
+            let digest = Digest::of(&bytes);
+            let is_found = async || match is_read {
+                true => writer.read(digest, u64::MAX).await.is_ok(),
+                false => writer.find_missing(vec![digest]).await.unwrap().is_empty(),
+            };
+            let query = async {
+                while cluster.nodes["a"].disk.lock().blob(&digest).is_none() {
+                    tokio::task::yield_now().await;
+                }
+                assert!(is_found().await);
+                let missing = cluster.nodes["b"].blobs.find_missing(vec![digest]).await.unwrap();
+                assert_eq!(missing, [], "{mode:?}, read: {is_read}");
+            };
+            tokio::join!(writer.put(digest, bytes), query).0.unwrap();
+        }
+    }
+}
