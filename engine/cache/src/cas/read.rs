@@ -352,7 +352,7 @@ impl Cas {
     }
 
     /// Returns when those of the blobs that are being written here have reached a replica.
-    fn wait_for_writes(&self, digests: &[Digest]) -> OptionFuture<BoxFuture<'static, ()>> {
+    pub fn wait_for_writes(&self, digests: &[Digest]) -> OptionFuture<BoxFuture<'static, ()>> {
         self.waits_for_writes.then(|| self.tiers.pending_writes.end_of(digests)).flatten().into()
     }
 }

@@ -62,6 +62,8 @@ pub(crate) async fn find_blobs(
     let malformed = || Status::invalid_argument("the digests are malformed or too many");
     let digests = unpack_digests(&request.digests).ok_or_else(malformed)?;
     let missing = blobs.find_missing(digests.clone()).await.map_err(blob_status)?;
+    // Only requests of clients cause this call, never replication.
+    blobs.wait_for_writes(&digests).await;
     let (absent, found) = (missing.len(), digests.len().saturating_sub(missing.len()));
     context.lookups.add(LookupKind::Presence, instance, found, absent);
     let found = mark_found(&digests, &missing, blobs.is_local());
