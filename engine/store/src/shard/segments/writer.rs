@@ -38,6 +38,9 @@ use std::{
 };
 use tokio::sync::{Notify, oneshot};
 
+/// The most room that a batch gets before its records have arrived.
+const PREALLOCATED_BYTES_MAX: usize = 1 << 20;
+
 /// Writes the segments of one shard.
 pub(crate) struct SegmentWriter {
     env: Rc<Env>,
@@ -47,6 +50,8 @@ pub(crate) struct SegmentWriter {
     pub(crate) set: SegmentSet,
     active: RefCell<Option<ActiveSegment>>,
     pending: RefCell<RecordBatch>,
+    /// Bytes of the last batch. The next one starts with as much room, because growing copies it.
+    batch_bytes: Cell<usize>,
     writing: Cell<bool>,
     /// Notified when `pending` was emptied, or nobody writes any more.
     has_room: Notify,
@@ -129,6 +134,7 @@ impl SegmentWriter {
             set: SegmentSet::new(segments),
             active: RefCell::default(),
             pending: RefCell::default(),
+            batch_bytes: Cell::new(0),
             writing: Cell::new(false),
             has_room: Notify::new(),
             abandoned: Cell::new(0),
@@ -174,7 +180,7 @@ impl SegmentWriter {
         let mut pending = self.pending.borrow_mut();
         let RecordBatch { bytes, entries, waiters } = &mut *pending;
         let offset = u32::try_from(bytes.len() + RECORD_HEADER_BYTES).expect("a batch is bounded");
-        bytes.reserve(length);
+        bytes.reserve(length.max(self.batch_bytes.take()));
         entries.extend(records.iter().map(|record| record.encode(self.nonce, bytes)));
         if !self.writing.replace(true) {
             return (offset, None);
@@ -189,6 +195,7 @@ impl SegmentWriter {
         // Lets the other requests of a batch add their records first.
         futures_lite::future::yield_now().await;
         let batch = self.pending.take();
+        self.batch_bytes.set(batch.bytes.len().min(PREALLOCATED_BYTES_MAX));
         self.has_room.notify_waiters();
         let written = self.write_records(batch.bytes, batch.entries).await;
         for Waiter { turn, records } in batch.waiters {
