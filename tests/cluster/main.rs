@@ -20,6 +20,7 @@ mod partitions;
 mod placement;
 mod queue;
 mod readiness;
+mod remote_outputs;
 mod rolling_update;
 mod secrets;
 mod shared_cache;

@@ -8,43 +8,12 @@ use ringforge_tests::{
     Node,
     action::{InputTree, Job},
     client::{Client, digest},
+    damage::damage,
     is_root,
     pause_point::{NETWORK, PausePoint},
     random_bytes,
 };
-use std::{
-    fs::{self, File},
-    io::ErrorKind,
-    os::unix::fs::FileExt,
-    path::Path,
-};
 use tonic::{Code, Status};
-
-/// Changes a byte in the middle of a blob, wherever it lies below `directory`. Returns in how many
-/// files.
-fn damage(directory: &Path, blob: &Bytes) -> usize {
-    let mut count = 0;
-    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-        let path = entry.path();
-        if entry.file_type().unwrap().is_dir() {
-            count += damage(&path, blob);
-            continue;
-        }
-        let bytes = fs::read(&path).unwrap_or_default();
-        if let Some(at) = bytes.windows(64).position(|window| window == &blob[..64]) {
-            let middle = blob.len() / 2;
-            let file = match File::options().write(true).open(&path) {
-                // The node deletes the files of finished actions in the background.
-                Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                opened => opened.unwrap(),
-            };
-            // Several names can belong to one file.
-            file.write_all_at(&[!blob[middle]], (at + middle) as u64).unwrap();
-            count += 1;
-        }
-    }
-    count
-}
 
 /// The ways to read the middle of a blob.
 #[derive(Clone, Copy, Debug)]

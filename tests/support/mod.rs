@@ -24,6 +24,7 @@ pub mod certificates;
 pub mod client;
 pub mod cluster;
 pub mod container;
+pub mod damage;
 pub mod dns;
 pub mod docs;
 pub mod ext4_mount;

@@ -27,7 +27,7 @@ pub use crate::{
     roster::{DecommissionError, Roster},
     seeds::{Seed, SeedError},
     snapshot::{ClusterCounters, ClusterPeers, ClusterSnapshot, Peer},
-    storage_view::{Availability, Epoch, NodeWeight, StorageMember, StorageView},
+    storage_view::{Availability, BlobLeases, Epoch, NodeWeight, StorageMember, StorageView},
 };
 
 use memberlist::proto::SecretKey;
@@ -119,6 +119,8 @@ pub struct OwnCache {
     pub store_id: u64,
     /// How far the node is with replication.
     pub progress: ReplicationProgress,
+    /// What its reports of present blobs are worth.
+    pub leases: BlobLeases,
 }
 
 impl From<&OwnCache> for CacheState {
@@ -133,6 +135,8 @@ impl From<&OwnCache> for CacheState {
             store_id: cache.store_id,
             view: cache.progress.view,
             stopping: cache.progress.is_stopping,
+            lease_seconds: cache.leases.seconds,
+            lost_blobs: cache.leases.lost_blobs,
         }
     }
 }

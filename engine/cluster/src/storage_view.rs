@@ -58,6 +58,15 @@ impl StorageMember {
     }
 }
 
+/// How long blobs stay after they were reported present, and how often that has failed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BlobLeases {
+    /// The length of a lease; 0 if nothing is promised.
+    pub seconds: u32,
+    /// Blobs that were damaged, or evicted during their lease.
+    pub lost_blobs: u64,
+}
+
 /// The storage nodes at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StorageView {
@@ -73,6 +82,8 @@ pub struct StorageView {
     pub is_agreed: bool,
     /// How often partitions were reassigned since this node started.
     pub reassignments: u64,
+    /// The shortest lease of the live members, and the sum of their losses.
+    pub leases: BlobLeases,
 }
 
 impl StorageView {

@@ -54,8 +54,8 @@ use bytes::Bytes;
 use cache::{
     BlobError, BlobUpload, Result, TierError, TierHandle,
     cluster::{
-        CopyMode, DirectCalls, LocalReplica, NodeQueries, Replicas, ReplicationStatus, ResultKey,
-        SourceQuery, with_leases,
+        ClusterLeases, CopyMode, DirectCalls, LocalReplica, NodeQueries, Replicas,
+        ReplicationStatus, ResultKey, SourceQuery, with_leases,
     },
 };
 use futures_util::future::{BoxFuture, join3};
@@ -311,6 +311,10 @@ impl Replicas for ClusterCache {
 
     fn is_found_here(&self, digest: &Digest) -> bool {
         self.writer.peers.placement.borrow().is_found_here(digest.hash())
+    }
+
+    fn leases(&self) -> ClusterLeases {
+        self.writer.peers.placement.borrow().leases()
     }
 
     fn find_result(&self, key: ResultKey) -> BoxFuture<'_, Option<Bytes>> {

@@ -255,15 +255,15 @@ impl CoreLoop {
                 shard.extend_leases(&blobs, &results, seconds);
                 answer(reply, ());
             }
-            Request::MarkResultComplete { key, record, generation } => {
-                shard.mark_result_complete(&key, record, generation);
+            Request::MarkResultComplete { key, record, mark } => {
+                shard.mark_result_complete(&key, record, mark);
             }
             Request::ParkUpload { name, connection } => self.park_upload(&name, connection),
             Request::UploadStatus { name, reply } => answer(reply, self.committed_bytes(&name)),
             request if !may_read => return Some(request),
-            Request::Get { digest, reply } => match shard.get_cached(&digest) {
+            Request::Get { digest, reply, .. } => match shard.get_cached(&digest) {
                 Some(content) => answer(reply, content),
-                None => return Some(Request::Get { digest, reply }),
+                None => return Some(Request::Get { digest, has_missed: true, reply }),
             },
             Request::GetActionResult { key, reply } => match shard.cached_action_result(&key) {
                 Some(result) => answer(reply, result),
@@ -287,7 +287,9 @@ impl CoreLoop {
     async fn serve(&self, request: Request, hashers: Vec<QueuedHasher>) {
         let shard = &self.shard;
         match request {
-            Request::Get { digest, reply } => answer(reply, shard.get(digest).await),
+            Request::Get { digest, has_missed, reply } => {
+                answer(reply, shard.get_after(digest, has_missed).await);
+            }
             Request::GetCompressed { digest, reply } => {
                 answer(reply, Box::pin(shard.get_compressed(digest)).await);
             }

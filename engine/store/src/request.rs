@@ -6,8 +6,8 @@ use crate::{
         source::{FillObserver, UploadChunk},
     },
     shard::{
-        MergeResults, ShardCounts, StoreUser, StoredActionResult, TemporaryRequest, TemporarySpace,
-        files::compressed_uploads::UploadedStream,
+        CompletenessMark, MergeResults, ShardCounts, StoreUser, StoredActionResult,
+        TemporaryRequest, TemporarySpace, files::compressed_uploads::UploadedStream,
     },
 };
 use base::{
@@ -46,6 +46,8 @@ pub(crate) enum Request {
     },
     Get {
         digest: Digest,
+        /// Whether [`crate::shard::Shard::get_cached`] has failed for this request.
+        has_missed: bool,
         reply: Reply<Result<BlobContent>>,
     },
     GetCompressed {
@@ -179,7 +181,7 @@ pub(crate) enum Request {
     MarkResultComplete {
         key: ActionResultKey,
         record: (u32, u32),
-        generation: u64,
+        mark: CompletenessMark,
     },
     ExtendLeases {
         blobs: Vec<Digest>,

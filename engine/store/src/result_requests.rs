@@ -6,7 +6,7 @@ use crate::{
     handle::Store,
     local_core::read_work,
     request::Request,
-    shard::{MergeResults, StoredActionResult, index::blob_index::INDEX_PARTS},
+    shard::{CompletenessMark, MergeResults, StoredActionResult, index::blob_index::INDEX_PARTS},
 };
 use base::digest::{HASH_BYTES, ShardId};
 use bytes::Bytes;
@@ -108,21 +108,20 @@ impl Store {
         Ok(try_join_all(lists).await?.concat())
     }
 
-    /// Remembers that all blobs of this result were present at `generation` (see
-    /// [`Self::loss_generation`]).
+    /// Remembers that all blobs of this result were present.
     pub fn mark_result_complete(
         &self,
         key: [u8; HASH_BYTES],
         stored: &StoredActionResult,
-        generation: u64,
+        mark: CompletenessMark,
     ) {
         let (owner, record) = (self.owner_of_hash(&key), stored.record);
-        let mark = |core: &CoreLoop| {
-            core.shard().mark_result_complete(&key, record, generation);
+        let set = |core: &CoreLoop| {
+            core.shard().mark_result_complete(&key, record, mark);
             Some(())
         };
-        if self.call_directly(owner, read_work(1, 0), mark).is_none() {
-            let request = Request::MarkResultComplete { key: Box::new(key), record, generation };
+        if self.call_directly(owner, read_work(1, 0), set).is_none() {
+            let request = Request::MarkResultComplete { key: Box::new(key), record, mark };
             // A full inbox loses the note, which only saves work.
             drop(self.enqueue_request(owner, request));
         }

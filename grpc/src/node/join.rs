@@ -17,8 +17,10 @@ use base::env::{
     clock::{Clock, unix_millis},
     file_system::FileSystem,
 };
-use cache::{SpaceUsage, StoreContext, Tier, TierHandle, cluster::LocalReplica};
-use cluster::{CLUSTER_WIRE_VERSION, ClusterConfig, GossipKey, Membership, OwnCache, OwnLoad};
+use cache::{LiveSettings, SpaceUsage, StoreContext, Tier, TierHandle, cluster::LocalReplica};
+use cluster::{
+    BlobLeases, CLUSTER_WIRE_VERSION, ClusterConfig, GossipKey, Membership, OwnCache, OwnLoad,
+};
 use config::{ClusterRole, ClusterSettings, NodeSettings};
 use exec::{Executions, ForwardedAction};
 use net::tls::Tls;
@@ -348,6 +350,9 @@ pub(crate) async fn leave_cluster(membership: &Membership) {
 /// What this node's part of the cluster's cache is made of.
 #[derive(Clone)]
 struct OwnCacheSource {
+    store: LocalReplica,
+    settings: LiveSettings,
+    has_upstream: bool,
     usage: SpaceUsage,
     bytes_max: u64,
     zone: String,
@@ -366,8 +371,15 @@ impl OwnCacheSource {
             }
             bytes => bytes,
         };
-        let zone = config.cluster.zone.clone();
-        Ok(Self { usage: usage.clone(), bytes_max: bytes_max.max(1), zone, store_id })
+        Ok(Self {
+            store: context.store.clone(),
+            settings: store.live_settings.clone(),
+            has_upstream: !config.backing.url.is_empty(),
+            usage: usage.clone(),
+            bytes_max: bytes_max.max(1),
+            zone: config.cluster.zone.clone(),
+            store_id,
+        })
     }
 
     fn read(&self, counters: Option<&ReplicationCounters>) -> OwnCache {
@@ -378,6 +390,10 @@ impl OwnCacheSource {
             uncopied: counters.map_or(0, |counters| counters.uncopied() as u64),
             store_id: self.store_id,
             progress: counters.map(|counters| *counters.progress().borrow()).unwrap_or_default(),
+            leases: BlobLeases {
+                seconds: if self.has_upstream { 0 } else { self.settings.leases().lease },
+                lost_blobs: self.store.lost_blobs(),
+            },
         }
     }
 }

@@ -9,15 +9,20 @@ use super::stored_result::{
     decode_stored, has_action_size, is_from_upstream, result_key, store_from_upstream,
     without_origin, written_at,
 };
-use crate::{ActionCache, backlog::BacklogItem, cluster::ResultKey, upstream::Upstream};
+use crate::{
+    ActionCache, backlog::BacklogItem, chunks::CHUNK_BYTES_MAX, cluster::ResultKey,
+    upstream::Upstream,
+};
 use base::digest::{Digest, DigestFunction};
 use bytes::Bytes;
 use proto::reapi::ActionResult;
 use std::time::Duration;
-use store::blob::Result;
+use store::{blob::Result, shard::CompletenessMark};
 
 /// How long a hit waits for its revalidation. After that, the local copy is served.
 const REVALIDATION_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Set in the generation of a result with blobs on other nodes, and in none of the store's own.
+const CLUSTER_GENERATION: u64 = 1 << 62;
 
 /// A result whose blobs are all available.
 #[derive(Clone, Debug)]
@@ -62,6 +67,8 @@ enum Outputs {
     Local,
     /// Some are only in other tiers.
     Remote,
+    /// As `Remote`, and a node may have one as chunks, whose loss it does not announce.
+    RemoteLarge,
     /// Some are missing, or the result is malformed.
     Incomplete,
 }
@@ -115,21 +122,30 @@ impl ActionCache<'_> {
         let leased = store.loss_generation();
         let generation = if self.cas.takes_leases() { leased } else { store.eviction_generation() };
         let Some(stored) = store.get_action_result(key).await? else { return Ok(Found::default()) };
-        let is_checked = [leased, generation].contains(&stored.complete_at_generation);
+        let (mut is_checked, mut remote) =
+            ([leased, generation].contains(&stored.complete_at_generation), None);
+        if !is_checked && let Some(cluster) = self.cas.cluster_leases() {
+            // Both numbers only grow, so their sum changes with either.
+            let generation = (leased + cluster.generation) | CLUSTER_GENERATION;
+            is_checked = generation == stored.complete_at_generation;
+            remote = Some(CompletenessMark { generation, lease_seconds_max: cluster.seconds });
+        }
         let mut hit = None;
         if is_checked
             && let Some(result) = without_origin(&stored.bytes, &self.cas.instance, action)
         {
             hit = Some(CompleteResult::Encoded(result));
         } else if let Some(result) = decode_for(action, &stored.bytes) {
-            let outputs = match is_checked {
-                true => Outputs::Local,
-                false => Box::pin(self.locate_outputs(action, &result)).await?,
-            };
-            if outputs == Outputs::Local && !is_checked {
-                store.mark_result_complete(key, &stored, generation);
+            if !is_checked {
+                let mark = match Box::pin(self.locate_outputs(action, &result)).await? {
+                    Outputs::Local => Some(CompletenessMark::local(generation)),
+                    Outputs::Remote => remote.filter(|_| self.cas.takes_leases()),
+                    Outputs::RemoteLarge => None,
+                    Outputs::Incomplete => return Ok(Found { stored: Some(stored.bytes), hit }),
+                };
+                mark.into_iter().for_each(|mark| store.mark_result_complete(key, &stored, mark));
             }
-            hit = (outputs != Outputs::Incomplete).then(|| result.into());
+            hit = Some(result.into());
         }
         Ok(Found { stored: Some(stored.bytes), hit })
     }
@@ -212,13 +228,14 @@ impl ActionCache<'_> {
         if !self.cas.find_missing(remote.clone()).await?.is_empty() {
             return Ok(Outputs::Incomplete);
         }
+        let has_large = remote.iter().any(|blob| blob.size() > CHUNK_BYTES_MAX);
         // What cannot be copied stays upstream, and the next lookup tries again.
         if self.cas.upstream().is_some_and(|upstream| upstream.config.copies_outputs)
             && let Err(error) = self.cas.fetch_missing(remote).await
         {
             tracing::warn!(%error, "can't copy the outputs of a result from the upstream");
         }
-        Ok(Outputs::Remote)
+        Ok(if has_large { Outputs::RemoteLarge } else { Outputs::Remote })
     }
 }
 

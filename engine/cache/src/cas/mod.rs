@@ -21,8 +21,11 @@ pub use self::{
 };
 
 use crate::{
-    ActionCache, Cache, TierHandle, WriteMode, cluster::Replicas, node::Tiers,
-    tier::handle::FetchOptions, upstream::Upstream,
+    ActionCache, Cache, TierHandle, WriteMode,
+    cluster::{ClusterLeases, Replicas},
+    node::Tiers,
+    tier::handle::FetchOptions,
+    upstream::Upstream,
 };
 use base::digest::Digest;
 use proto::node::ResultWriter;
@@ -225,6 +228,15 @@ impl Cas {
     /// The same, if it has another node at the moment.
     pub fn other_nodes(&self) -> Option<&dyn Replicas> {
         self.replicas().filter(|replicas| !replicas.is_alone())
+    }
+
+    /// The leases of the other nodes, if this handle queries only them. A failed read counts as a
+    /// loss, because it may come before the announcement.
+    pub(crate) fn cluster_leases(&self) -> Option<ClusterLeases> {
+        let has_other_tiers = self.peer.is_some() || self.upstream().is_some();
+        let replicas = self.other_nodes().filter(|_| !has_other_tiers)?;
+        let ClusterLeases { generation, seconds } = replicas.leases();
+        Some(ClusterLeases { generation: generation + replicas.tier().failed_reads(), seconds })
     }
 
     pub(crate) fn upstream(&self) -> Option<&Upstream> {

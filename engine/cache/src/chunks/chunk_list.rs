@@ -15,7 +15,7 @@ pub(crate) const LISTS_INSTANCE: &str = "\0chunks";
 
 /// Blobs up to this size are always stored whole. A larger one is read from its chunks only if none
 /// of them exceeds it, so reassembly is never recursive.
-pub(super) const CHUNK_BYTES_MAX: u64 = *ChunkingFunction::FastCdc2020.chunk_bytes().end();
+pub(crate) const CHUNK_BYTES_MAX: u64 = *ChunkingFunction::FastCdc2020.chunk_bytes().end();
 
 /// The minimum average chunk size of such a blob. Clients may cut blobs as they like, and each
 /// chunk costs a request to the store.

@@ -13,12 +13,12 @@ mod chunk_source;
 mod copy_removal;
 
 pub(crate) use self::{
-    chunk_list::{LISTS_INSTANCE, decode_stored_list, list_keys},
+    chunk_list::{CHUNK_BYTES_MAX, LISTS_INSTANCE, decode_stored_list, list_keys},
     chunk_source::open_chunk_source,
     copy_removal::remove_unused_copies,
 };
 
-use self::chunk_list::{CHUNK_BYTES_MAX, StoredList, decode_list, encode_list, list_key};
+use self::chunk_list::{StoredList, decode_list, encode_list, list_key};
 use crate::{Cas, Upload};
 use base::{
     chunking::{Chunker, ChunkingFunction},

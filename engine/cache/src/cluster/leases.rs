@@ -15,3 +15,12 @@ pub fn with_leases<F: Future>(takes_leases: bool, requests: F) -> impl Future<Ou
 pub fn requests_take_leases() -> bool {
     TAKES_LEASES.try_with(|takes_leases| *takes_leases).unwrap_or(true)
 }
+
+/// How long the blobs stay that other nodes report present.
+#[derive(Clone, Copy, Debug)]
+pub struct ClusterLeases {
+    /// Grows when a storage node announces a lost blob, and with any change of the storage nodes.
+    pub generation: u64,
+    /// The shortest lease among the storage nodes; 0 if one of them promises nothing.
+    pub seconds: u32,
+}

@@ -32,6 +32,12 @@ impl LocalReplica {
         Self(self.0.without_leases())
     }
 
+    /// Blobs that were damaged, or evicted during their lease, since the start.
+    #[must_use]
+    pub fn lost_blobs(&self) -> u64 {
+        self.cas().loss_generation() - 1
+    }
+
     /// The blobs of this node.
     #[must_use]
     pub const fn cas(&self) -> &Cas {

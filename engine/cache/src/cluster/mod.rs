@@ -7,7 +7,7 @@ mod local_replica;
 mod nodes;
 
 pub use self::{
-    leases::{requests_take_leases, with_leases},
+    leases::{ClusterLeases, requests_take_leases, with_leases},
     local_replica::LocalReplica,
     nodes::{
         ClusterNodes, DirectQuery, NodeCache, NodeQueries, NodeQuery, ResultCopy, ResultKey,
@@ -80,6 +80,9 @@ pub trait Replicas: Send + Sync {
 
     /// Whether all nodes find a blob that only this node has.
     fn is_found_here(&self, digest: &Digest) -> bool;
+
+    /// How long the blobs stay that other nodes report present.
+    fn leases(&self) -> ClusterLeases;
 
     /// The stored bytes of a record, if another node has it.
     fn find_result(&self, key: ResultKey) -> BoxFuture<'_, Option<Bytes>>;

@@ -5,7 +5,6 @@ use crate::{
     BlobSource, Cas, MemoryBlobs, Tier,
     cluster::DirectCalls,
     tier::{
-        absence_cache::CORRUPT_TTL,
         counters::TierCounters,
         read_history::ReadHistory,
         request_loop::{Caller, TierConfig, TierContext, TierLoop},
@@ -369,12 +368,17 @@ impl TierHandle {
         Ok(read.into_iter().map(answer).collect())
     }
 
+    /// The reads of blobs that were missing or corrupt, since the start.
+    pub(crate) fn failed_reads(&self) -> u64 {
+        self.shared.history.failures()
+    }
+
     /// Returns the digests that the tier does not have.
     pub async fn find_missing(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
         let span = self.start_span("tier.find_missing", digests.len());
         // Only the loop knows which blobs are reported present but cannot be read.
-        if !self.shared.history.has_failed_within(CORRUPT_TTL.as_secs() as u32)
-            && let Some(direct_calls) = &self.shared.direct_calls
+        if let Some(direct_calls) = &self.shared.direct_calls
+            && !self.shared.history.has_failed(&digests)
             && let Some(missing) = direct_calls.find_missing(&digests).await
         {
             return Ok(missing);

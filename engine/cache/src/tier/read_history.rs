@@ -1,23 +1,29 @@
-//! What recent reads from a tier have shown: which small blobs were read, and whether one was
-//! missing. All threads use it without a lock.
+//! What recent reads from a tier have shown: which small blobs were read, and which were missing.
+//! All threads use it without a lock.
 
-use crate::recent_set::RecentSet;
+use crate::{recent_set::RecentSet, tier::absence_cache::CORRUPT_TTL};
 use base::{digest::Digest, env::clock::Clock};
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{
+    AtomicU64,
+    Ordering::{Acquire, Release},
+};
 
 /// How long a read is remembered.
 const READ_SECONDS: u32 = 2 * 3600;
 
 pub(crate) struct ReadHistory {
-    clock: Clock,
     reads: RecentSet,
-    /// When a blob was last missing; 0 = never.
-    last_failure: AtomicU32,
+    failed_reads: RecentSet,
+    failures: AtomicU64,
 }
 
 impl ReadHistory {
     pub(crate) fn new(clock: Clock) -> Self {
-        Self { clock, reads: RecentSet::new(clock, READ_SECONDS), last_failure: AtomicU32::new(0) }
+        Self {
+            reads: RecentSet::new(clock, READ_SECONDS),
+            failed_reads: RecentSet::new(clock, CORRUPT_TTL.as_secs() as u32),
+            failures: AtomicU64::new(0),
+        }
     }
 
     pub(crate) fn was_read(&self, digest: &Digest) -> bool {
@@ -29,13 +35,19 @@ impl ReadHistory {
     }
 
     /// Notes that a blob was missing or corrupt.
-    pub(crate) fn note_failure(&self) {
-        self.last_failure.store(self.clock.seconds(), Relaxed);
+    pub(crate) fn note_failure(&self, digest: &Digest) {
+        self.failed_reads.insert(digest.hash());
+        self.failures.fetch_add(1, Release);
     }
 
-    pub(crate) fn has_failed_within(&self, seconds: u32) -> bool {
-        let last = self.last_failure.load(Relaxed);
-        last != 0 && self.clock.seconds().saturating_sub(last) <= seconds
+    /// The reads that have failed since the start.
+    pub(crate) fn failures(&self) -> u64 {
+        self.failures.load(Acquire)
+    }
+
+    /// Whether a read of one of these blobs has failed within [`CORRUPT_TTL`].
+    pub(crate) fn has_failed(&self, digests: &[Digest]) -> bool {
+        self.failures() > 0 && digests.iter().any(|blob| self.failed_reads.contains(blob.hash()))
     }
 }
 
@@ -56,10 +68,11 @@ mod tests {
         read.iter().for_each(|digest| history.note_read(digest));
         assert!(read.iter().all(|digest| history.was_read(digest)));
         assert!(!other.iter().any(|digest| history.was_read(digest)));
-        history.note_failure();
+        history.note_failure(&other[7]);
+        assert_eq!([read, other].map(|digests| history.has_failed(digests)), [false, true]);
         time.set(Duration::from_secs(3600));
         assert!(history.was_read(&read[0]));
-        assert_eq!([600, 3600].map(|seconds| history.has_failed_within(seconds)), [false, true]);
+        assert_eq!((history.has_failed(other), history.failures()), (false, 1));
         time.set(Duration::from_secs(3 * 3600));
         assert!(!history.was_read(&read[0]));
     }

@@ -557,7 +557,7 @@ impl TierLoop {
         for (digest, result) in results {
             self.fetches.remove(&digest);
             if matches!(result, FetchResult::Absent | FetchResult::Corrupt) {
-                self.history.note_failure();
+                self.history.note_failure(&digest);
             }
             match result {
                 FetchResult::Absent => self.absence_cache.record_absent(digest, now),

@@ -17,7 +17,7 @@ mod tests;
 
 use crate::{
     NODES_MAX, PendingRebalancing,
-    storage_view::{Availability, Epoch, NodeWeight, StorageMember, StorageView},
+    storage_view::{Availability, BlobLeases, Epoch, NodeWeight, StorageMember, StorageView},
 };
 use base::digest::Digest;
 use proto::node::{CacheState, NodeState};
@@ -124,6 +124,7 @@ impl Roster {
             (view.id, view.members, self.changed_at) = (view_id(&members), members, now);
         }
         (view.pending, view.is_agreed) = progress(states, view.id);
+        view.leases = leases(states);
         let is_up = |member: &StorageMember| member.availability == Availability::Up;
         let is_old = now.duration_since(self.changed_at) >= EPOCH_LIFE_MIN;
         if is_old && !view.pending.any && view.members.iter().all(is_up) {
@@ -289,6 +290,14 @@ fn progress(states: &[&NodeState], view_id: u64) -> (PendingRebalancing, bool) {
         pending.results |= is_behind || cache.moving_results;
     }
     (pending, is_agreed)
+}
+
+fn leases(states: &[&NodeState]) -> BlobLeases {
+    let caches = states.iter().flat_map(|state| &state.cache);
+    BlobLeases {
+        seconds: caches.clone().map(|cache| cache.lease_seconds).min().unwrap_or(0),
+        lost_blobs: caches.map(|cache| cache.lost_blobs).fold(0, u64::wrapping_add),
+    }
 }
 
 fn view_id(members: &[StorageMember]) -> u64 {

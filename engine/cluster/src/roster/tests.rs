@@ -67,6 +67,25 @@ fn executors_change_nothing() {
 }
 
 #[test]
+fn the_view_has_the_shortest_lease_and_all_losses() {
+    let mut a = Observer::new("a");
+    let id = a.sees(&storage("abc")).id;
+    for (announced, seconds, lost_blobs) in [
+        ([(60, 0), (60, 0), (60, 0)], 60, 0),
+        ([(60, 2), (10, 0), (60, 1)], 10, 3),
+        // An older version.
+        ([(60, 2), (60, 0), (0, 0)], 0, 2),
+    ] {
+        let mut states = storage("abc");
+        for (cache, own) in states.iter_mut().flat_map(|state| &mut state.cache).zip(announced) {
+            (cache.lease_seconds, cache.lost_blobs) = own;
+        }
+        let view = a.sees(&states);
+        assert_eq!((view.id, view.leases), (id, BlobLeases { seconds, lost_blobs }));
+    }
+}
+
+#[test]
 fn a_node_that_disappears_or_stalls_is_down_before_it_is_out() {
     let mut stalled = storage("abc");
     stalled[2].stalled = true;

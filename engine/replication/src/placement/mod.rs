@@ -15,6 +15,7 @@ pub(crate) mod tests;
 
 use self::table::{FALLBACKS, Table};
 use base::digest::HASH_BYTES;
+use cache::cluster::ClusterLeases;
 use cluster::{Availability, PendingRebalancing, StorageMember, StorageView};
 use std::sync::Arc;
 
@@ -40,6 +41,8 @@ pub struct PlacementConfig {
 pub struct Placement {
     config: PlacementConfig,
     view: Arc<StorageView>,
+    /// The number of views before this one.
+    generation: u64,
     /// This node's position among the members.
     own: Option<u16>,
     /// The number of other members that serve reads, and of those that accept replicas.
@@ -73,16 +76,23 @@ impl Placement {
         let others = view.members.iter().filter(|member| member.weight.node_id != config.node_id);
         let readable_others = others.clone().filter(|member| member.is_readable()).count();
         let accepting_others = others.filter(|member| member.accepts_replicas()).count();
-        Self { config, view, own, readable_others, accepting_others, partitions, table }
+        let generation = 0;
+        Self { config, view, generation, own, readable_others, accepting_others, partitions, table }
     }
 
     /// The placement for another view. It is computed only if the members or the epochs differ.
     #[must_use]
     pub fn for_view(&self, view: Arc<StorageView>) -> Self {
-        match view.members == self.view.members && view.previous == self.view.previous {
+        let next = match view.members == self.view.members && view.previous == self.view.previous {
             true => Self { view, ..self.clone() },
             false => Self::with_partitions(self.partitions, self.config.clone(), view),
-        }
+        };
+        Self { generation: self.generation + 1, ..next }
+    }
+
+    /// How long the members keep a blob that they report present.
+    pub(super) fn leases(&self) -> ClusterLeases {
+        ClusterLeases { generation: self.generation, seconds: self.view.leases.seconds }
     }
 
     /// The storage nodes.

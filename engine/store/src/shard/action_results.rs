@@ -27,6 +27,23 @@ pub struct StoredActionResult {
     pub(crate) record: (u32, u32),
 }
 
+/// Records that all blobs of a result are present.
+#[derive(Clone, Copy, Debug)]
+pub struct CompletenessMark {
+    /// Changes when one of the blobs may be lost, such as [`crate::Store::loss_generation`].
+    pub generation: u64,
+    /// The shortest lease of those blobs that other stores keep.
+    pub lease_seconds_max: u32,
+}
+
+impl CompletenessMark {
+    /// For blobs that are all in this store.
+    #[must_use]
+    pub const fn local(generation: u64) -> Self {
+        Self { generation, lease_seconds_max: u32::MAX }
+    }
+}
+
 impl StoredActionResult {
     /// The result of an entry that was just used.
     fn new(entry: &ActionResultEntry, bytes: Bytes) -> Self {
@@ -201,22 +218,21 @@ impl Shard {
         Ok(())
     }
 
-    /// Remembers that all blobs of a result were present at `generation`, if the result is still
-    /// the same. Checking them has renewed their leases to one and a half times the setting. So for
-    /// half of that setting, a client that gets the result can rely on full leases without another
-    /// check.
+    /// Remembers that all blobs of a result were present, if the result is still the same. Checking
+    /// them has renewed their leases to one and a half times the setting. So for half of that
+    /// setting, a client that gets the result can rely on full leases without another check.
     pub(crate) fn mark_result_complete(
         &self,
         key: &[u8; HASH_BYTES],
         record: (u32, u32),
-        generation: u64,
+        mark: CompletenessMark,
     ) {
         if let Some(entry) = self.action_results.borrow_mut().get_mut(key)
             && (entry.location.segment, entry.location.offset) == record
         {
-            entry.complete_at_generation = generation;
-            entry.complete_until =
-                self.env.clock.seconds().saturating_add(self.lease_seconds() / 2);
+            let lease = self.lease_seconds().min(mark.lease_seconds_max);
+            entry.complete_at_generation = mark.generation;
+            entry.complete_until = self.env.clock.seconds().saturating_add(lease / 2);
         }
     }
 }

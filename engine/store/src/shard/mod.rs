@@ -27,7 +27,7 @@ pub(crate) mod write_batch;
 pub(crate) mod write_blob;
 
 pub use crate::shard::{
-    action_results::{MergeResults, StoredActionResult},
+    action_results::{CompletenessMark, MergeResults, StoredActionResult},
     disk_layout::{StoreLayout, StoreLock},
     eviction::evict::EvictionCounts,
     offline::{

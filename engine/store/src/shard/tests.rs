@@ -455,14 +455,18 @@ fn a_result_is_marked_complete_only_if_it_is_still_the_same() {
         shards[0].put_action_result(&key, b"first").await.unwrap();
         let first = shards[0].get_action_result(&key).await.unwrap().unwrap();
         shards[0].put_action_result(&key, b"second").await.unwrap();
-        shards[0].mark_result_complete(&key, first.record, 7);
+        shards[0].mark_result_complete(&key, first.record, CompletenessMark::local(7));
         let second = shards[0].get_action_result(&key).await.unwrap().unwrap();
         assert_eq!(second.complete_at_generation, 0);
-        shards[0].mark_result_complete(&key, second.record, 7);
+        shards[0].mark_result_complete(&key, second.record, CompletenessMark::local(7));
         assert_eq!(
             shards[0].get_action_result(&key).await.unwrap().unwrap().complete_at_generation,
             7
         );
+        let unleased = CompletenessMark { generation: 8, lease_seconds_max: 0 };
+        shards[0].mark_result_complete(&key, second.record, unleased);
+        let third = shards[0].get_action_result(&key).await.unwrap().unwrap();
+        assert_eq!(third.complete_at_generation, 0, "another store may have evicted a blob");
     });
 }
 
