@@ -80,7 +80,7 @@ impl NodeProcess {
 }
 
 /// Reads a process's CPU clock. It counts nanoseconds, and includes threads that have exited.
-fn process_time(pid: u32) -> Result<Duration> {
+pub(crate) fn process_time(pid: u32) -> Result<Duration> {
     let clock = clock_getcpuclockid(Pid::from_raw(pid.cast_signed()));
     let time = clock.and_then(nix::time::clock_gettime);
     Ok(time.with_context(|| format!("reading the CPU time of process {pid}"))?.into())

@@ -26,10 +26,11 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::{
     call::{ExpectedReply, RpcCall, RpcReply},
-    cluster::{servers_cpu_time, wait_for_members},
+    cluster::wait_for_members,
     figures::Figures,
     grpc_client::{GrpcClient, RpcMethod, plain_endpoint},
     machine::listening_process,
+    node_cpu::process_time,
     numbers::{median, three_digits},
     payload::{Blob, BlobGenerator, PayloadSequence, Seed, digest_of},
     rows::{LARGE_LEN, SMALL_LEN},
@@ -40,7 +41,6 @@ use crate::{
 const MEETING_PAUSE: Duration = Duration::from_secs(3);
 /// Servers rest when they use no more than [`REST_CPU_MAX`] each in this time.
 const REST_INTERVAL: Duration = Duration::from_millis(200);
-/// The least that /proc shows.
 const REST_CPU_MAX: Duration = Duration::from_millis(10);
 /// Timeout until servers rest.
 const REST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,6 +52,9 @@ const IN_FLIGHT: usize = 32;
 const QUESTIONS: usize = 100;
 /// Results in a round.
 const RESULTS: u64 = 500;
+/// The rows of lookups, with the outputs of each result.
+const LOOKUP_ROWS: [(&str, usize); 2] =
+    [("action cache lookup, µs", 1), ("the same with 20 outputs, µs", 20)];
 
 /// Clusters of servers whose processes run on this machine.
 #[derive(Args)]
@@ -119,7 +122,9 @@ pub(crate) async fn run(options: &SharedCacheOptions) -> Result<()> {
         for cluster in &mut clusters {
             eprintln!("round {}: {}", round + 1, cluster.name());
             cluster.measure_blobs(round, &small, &large).await?;
-            cluster.look_up_results(round, &small, options.lookups as usize).await?;
+            for row in LOOKUP_ROWS {
+                cluster.look_up_results(round, &small, options.lookups as usize, row).await?;
+            }
         }
     }
     let columns = clusters.iter().map(|cluster| (cluster.name(), &cluster.figures));
@@ -169,13 +174,19 @@ impl CacheCluster {
         self.read(large, 1, ("read 32 MiB, s/GB", 1.0 / gigabytes)).await
     }
 
+    /// The CPU time of the servers' processes, without their children. The ticks of /proc would be
+    /// a tenth of some rows.
+    fn read_cpu_time(&self) -> Result<Duration> {
+        self.pids.iter().map(|&pid| process_time(pid)).sum()
+    }
+
     /// Waits until all servers rest.
     async fn rest(&mut self) -> Result<()> {
         let started = Instant::now();
         loop {
-            let before = servers_cpu_time(&self.pids)?;
+            let before = self.read_cpu_time()?;
             sleep(REST_INTERVAL).await;
-            self.cpu_time = servers_cpu_time(&self.pids)?;
+            self.cpu_time = self.read_cpu_time()?;
             let used = self.cpu_time.saturating_sub(before);
             if used <= REST_CPU_MAX * self.pids.len() as u32 {
                 return Ok(());
@@ -247,12 +258,20 @@ impl CacheCluster {
         self.add_cost(row, count).await
     }
 
-    async fn look_up_results(&mut self, round: u64, outputs: &[Blob], count: usize) -> Result<()> {
+    async fn look_up_results(
+        &mut self,
+        round: u64,
+        blobs: &[Blob],
+        count: usize,
+        (row, output_count): (&'static str, usize),
+    ) -> Result<()> {
         let first = &self.servers[0].setup;
         let mut requests = Vec::new();
-        for (number, output) in (round * RESULTS..(round + 1) * RESULTS).zip(outputs) {
-            let key = result_key(first.seed, "shared-cache", number);
-            first.store_result(&key, std::slice::from_ref(&output.digest)).await?;
+        let mut digests = blobs.iter().map(|blob| blob.digest.clone()).cycle();
+        for number in round * RESULTS..(round + 1) * RESULTS {
+            let key = result_key(first.seed, row, number);
+            let outputs: Vec<_> = digests.by_ref().take(output_count).collect();
+            first.store_result(&key, &outputs).await?;
             requests.push(encode_message(&reapi::GetActionResultRequest {
                 action_digest: Some(key),
                 ..Default::default()
@@ -265,11 +284,11 @@ impl CacheCluster {
             let request = requests[number / self.servers.len() % requests.len()].clone();
             async move {
                 let reply = client.unary(RpcMethod::GetActionResult, request).await?;
-                ExpectedReply::Outputs(1).check(RpcReply::Message(reply), false)
+                ExpectedReply::Outputs(output_count).check(RpcReply::Message(reply), false)
             }
         });
         run_all(lookups, IN_FLIGHT).await.context("looking up results")?;
-        self.add_cost(("action cache lookup, µs", 1e6), count).await
+        self.add_cost((row, 1e6), count).await
     }
 }
 
