@@ -71,8 +71,7 @@ pub(crate) fn shown(time: SystemTime) -> String {
 
 pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
     let mut provider = ring::default_provider();
-    // Prefers AES-128 between nodes: it is secure and costs less than AES-256. For clients their
-    // own order counts, because they know their CPU.
+    // AES-128 is secure, and takes 10 rounds instead of the 14 of AES-256.
     provider.cipher_suites.sort_by_key(|suite| !is_aes_128(suite.suite()));
     Arc::new(provider)
 }
@@ -174,6 +173,8 @@ impl OwnCertificate<'_> {
         let server = builder.with_single_cert(self.chain.clone(), self.key.clone_key());
         let mut server = server.map_err(|error| self.describe_error(&error))?;
         server.session_storage = Arc::new(NoServerSessionStorage {});
+        // Clients on rustls or OpenSSL list AES-256 first, and encryption dominates a large read.
+        server.ignore_client_order = true;
         Ok(server)
     }
 

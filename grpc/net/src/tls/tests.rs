@@ -5,7 +5,11 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose as Usage, IsCa, Issuer,
     KeyPair, date_time_ymd,
 };
-use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject};
+use rustls::{
+    ClientConnection, RootCertStore,
+    crypto::{CryptoProvider, ring},
+    pki_types::{CertificateDer, UnixTime, pem::PemObject},
+};
 use std::{fs, path::PathBuf, time::Duration};
 use tempfile::TempDir;
 
@@ -246,4 +250,38 @@ async fn invalid_files_do_not_replace_certificates() {
     authority.issue("good", "localhost", (2020, 2090), &BOTH);
     renewal.reload(SystemTime::now());
     assert!(tls.current_configs().expires < first.expires);
+}
+
+#[test]
+fn the_node_picks_the_cheapest_cipher_that_the_client_offers() {
+    use ring::cipher_suite::{
+        TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256 as TLS12_AES_128,
+        TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384 as TLS12_AES_256,
+        TLS13_AES_128_GCM_SHA256 as AES_128, TLS13_AES_256_GCM_SHA384 as AES_256,
+        TLS13_CHACHA20_POLY1305_SHA256 as CHACHA,
+    };
+    let (tls, _directory) = open_test_tls();
+    let configs = tls.current_configs();
+    let cases = [
+        (vec![AES_256, AES_128, CHACHA], AES_128),
+        (vec![CHACHA, AES_256], AES_256),
+        (vec![CHACHA], CHACHA),
+        (vec![TLS12_AES_256, TLS12_AES_128], TLS12_AES_128),
+        (vec![TLS12_AES_128, AES_256], AES_256),
+    ];
+    for (offered, expected) in cases {
+        let provider = CryptoProvider { cipher_suites: offered, ..ring::default_provider() };
+        let builder = ClientConfig::builder_with_provider(Arc::new(provider));
+        let builder = builder.with_safe_default_protocol_versions().unwrap();
+        let client = builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+        let client = ClientConnection::new(Arc::new(client), "localhost".try_into().unwrap());
+        let mut hello = Vec::new();
+        client.unwrap().write_tls(&mut hello).unwrap();
+        for config in [&configs.grpc, &configs.http] {
+            let mut server = ServerConnection::new(config.clone()).unwrap();
+            server.read_tls(&mut hello.as_slice()).unwrap();
+            server.process_new_packets().unwrap();
+            assert_eq!(server.negotiated_cipher_suite(), Some(expected));
+        }
+    }
 }
