@@ -41,18 +41,11 @@ impl Store {
     pub async fn get(&self, digest: Digest) -> Result<BlobContent> {
         // A large blob is only opened.
         let work = read_work(1, digest.size().min(OPENED_BLOB_BYTES_MIN));
-        let (owner, mut has_missed) = (self.owner_shard(&digest), false);
-        let get = |core: &CoreLoop| {
-            let answer = core.shard().get_cached(&digest);
-            has_missed = answer.is_none();
-            answer
-        };
+        let (owner, get) =
+            (self.owner_shard(&digest), |core: &CoreLoop| core.shard().get_cached(&digest));
         match self.call_directly(owner, work, get) {
             Some(answer) => answer,
-            None => {
-                let request = |reply| Request::Get { digest, has_missed, reply };
-                self.send_request(owner, request).await?
-            }
+            None => self.send_request(owner, |reply| Request::Get { digest, reply }).await?,
         }
     }
 

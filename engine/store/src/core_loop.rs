@@ -261,9 +261,9 @@ impl CoreLoop {
             Request::ParkUpload { name, connection } => self.park_upload(&name, connection),
             Request::UploadStatus { name, reply } => answer(reply, self.committed_bytes(&name)),
             request if !may_read => return Some(request),
-            Request::Get { digest, reply, .. } => match shard.get_cached(&digest) {
+            Request::Get { digest, reply } => match shard.get_cached(&digest) {
                 Some(content) => answer(reply, content),
-                None => return Some(Request::Get { digest, has_missed: true, reply }),
+                None => return Some(Request::Get { digest, reply }),
             },
             Request::GetActionResult { key, reply } => match shard.cached_action_result(&key) {
                 Some(result) => answer(reply, result),
@@ -287,9 +287,7 @@ impl CoreLoop {
     async fn serve(&self, request: Request, hashers: Vec<QueuedHasher>) {
         let shard = &self.shard;
         match request {
-            Request::Get { digest, has_missed, reply } => {
-                answer(reply, shard.get_after(digest, has_missed).await);
-            }
+            Request::Get { digest, reply } => answer(reply, shard.get(digest).await),
             Request::GetCompressed { digest, reply } => {
                 answer(reply, Box::pin(shard.get_compressed(digest)).await);
             }

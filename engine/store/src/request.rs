@@ -46,8 +46,6 @@ pub(crate) enum Request {
     },
     Get {
         digest: Digest,
-        /// Whether [`crate::shard::Shard::get_cached`] has failed for this request.
-        has_missed: bool,
         reply: Reply<Result<BlobContent>>,
     },
     GetCompressed {

@@ -285,27 +285,6 @@ impl Disk {
         Ok(buffer.into_bytes())
     }
 
-    /// As [`Self::read`], for bytes that [`Self::read_cached`] has just missed. The kernel is
-    /// reading them already, so another attempt would only cost a system call and a copy.
-    ///
-    /// # Errors
-    /// As [`Self::read`].
-    pub async fn read_missed(
-        &self,
-        file: &Arc<File>,
-        position: u64,
-        length: usize,
-    ) -> io::Result<Bytes> {
-        if let Some(ring) = RingFile::of(file)
-            && let Some(read) = ring.read_at(position, length).await
-            && let read = read?
-            && read.len() == length
-        {
-            return Ok(read.into());
-        }
-        Box::pin(self.read(file, position, length)).await
-    }
-
     /// Reads the first bytes of `range` of a blob's file, at most [`BLOB_READ_BYTES`], and compares
     /// them with the checksums, if there are any. `None` if they are damaged or missing.
     ///

@@ -56,12 +56,7 @@ impl RequestedRecord {
 
 impl Shard {
     /// The bytes of a small blob, or the open file of a large one.
-    pub(crate) fn get(&self, digest: Digest) -> impl Future<Output = Result<BlobContent>> {
-        self.get_after(digest, false)
-    }
-
-    /// As [`Self::get`]. `has_missed`: [`Self::get_cached`] has just failed.
-    pub(crate) async fn get_after(&self, digest: Digest, has_missed: bool) -> Result<BlobContent> {
+    pub(crate) async fn get(&self, digest: Digest) -> Result<BlobContent> {
         // REAPI: the empty blob is always present. Clients neither upload nor read it, yet input
         // roots name it (bazelbuild/bazel#11063).
         if digest.is_empty() {
@@ -73,9 +68,7 @@ impl Shard {
             let content = match location {
                 BlobLocation::Segment => {
                     let verified = entry.is_verified(location);
-                    // `get_cached` does not read a record that has yet to be hashed.
-                    let read = self.read_record_after(&entry, verified, has_missed && verified);
-                    read.await.map(BlobContent::Bytes)
+                    self.read_record(&entry, verified).await.map(BlobContent::Bytes)
                 }
                 _ if self.is_small(&digest) => {
                     self.read_small_file(&digest, location).await.map(BlobContent::Bytes)
@@ -356,21 +349,7 @@ impl Shard {
 
     /// The blob in its record. If that was `verified`, its checksum is enough; else the blob is
     /// hashed. A damaged record is removed from the index.
-    pub(crate) fn read_record(
-        &self,
-        entry: &BlobEntry,
-        verified: bool,
-    ) -> impl Future<Output = Result<Bytes>> {
-        self.read_record_after(entry, verified, false)
-    }
-
-    /// As [`Self::read_record`]. `has_missed`: the record was not in the page cache a moment ago.
-    async fn read_record_after(
-        &self,
-        entry: &BlobEntry,
-        verified: bool,
-        has_missed: bool,
-    ) -> Result<Bytes> {
+    pub(crate) async fn read_record(&self, entry: &BlobEntry, verified: bool) -> Result<Bytes> {
         let digest = &entry.digest();
         let not_found = || BlobError::NotFound(*digest);
         let Some(record) = entry.record_location() else { return Err(not_found()) };
@@ -380,12 +359,7 @@ impl Shard {
         };
         let length = RECORD_HEADER_BYTES + entry.payload_length() as usize;
         let epoch = self.sync_state.failure_epoch();
-        // A traced request does not try the page cache first, so no span is missing.
-        let read = match has_missed {
-            true => self.env.disk.read_missed(&file, record.header_position(), length).await,
-            false => self.read_traced(&file, record.header_position(), length).await,
-        };
-        let read = match read {
+        let read = match self.read_traced(&file, record.header_position(), length).await {
             Ok(read) => read,
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 self.forget_damaged_record(digest, record);

@@ -97,7 +97,7 @@ impl StoreContents {
                 digests.retain(|digest| self.blob(digest).is_none());
                 drop(reply.send(Ok(digests)));
             }
-            Request::Get { digest, reply, .. } => {
+            Request::Get { digest, reply } => {
                 drop(reply.send(self.get(digest).map(BlobContent::Bytes)));
             }
             Request::GetMany { digests, reply } => {
