@@ -1,7 +1,11 @@
 //! Timers of one core, exact to 20 ms. All sleeping tasks are in one table, which is checked at
-//! each tick of the executor. Starting and dropping a timer needs no system call.
+//! each tick of the executor. Starting and dropping a timer needs no system call. An idle executor
+//! has no ticks until the next timer is due.
 
-use crate::env::{clock::Clock, executor};
+use crate::env::{
+    clock::Clock,
+    executor::{self, SchedulingClass},
+};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
@@ -65,16 +69,20 @@ impl Timers {
         Sleep { timers: self.clone(), key: (until, number) }
     }
 
-    /// Wakes the tasks whose time has come; never returns.
+    /// Wakes the tasks whose time has come; never returns. An executor runs only one table.
     pub async fn run(&self) {
-        loop {
-            let due = self.0.clock.now() + TIMER_TICK;
-            executor::next_tick().await;
-            self.0
-                .stalls
-                .set(self.0.stalls.get().add_delay(self.0.clock.now().saturating_sub(due)));
-            self.wake_due();
-        }
+        let timers = self.clone();
+        // In a task of its own, so that every new timer comes with a poll that ends the pause.
+        executor::in_class(SchedulingClass::Requests, async move {
+            loop {
+                let late = executor::next_tick().await;
+                timers.0.stalls.update(|stalls| stalls.add_delay(late));
+                timers.wake_due();
+                let next = timers.next_deadline().unwrap_or(Duration::MAX);
+                executor::pause_ticks(next.saturating_sub(timers.0.clock.now()));
+            }
+        })
+        .await
     }
 
     /// The stalls of this core.
@@ -84,7 +92,7 @@ impl Timers {
     }
 
     /// The deadline of the next sleep.
-    #[cfg(any(test, feature = "simulation"))]
+    #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
         self.0.sleepers.borrow().keys().next().map(|key| key.0)
     }
@@ -148,6 +156,29 @@ mod tests {
             let (early, late) = (pin!(timers.sleep(SOON)), pin!(timers.sleep(NEVER)));
             assert!(matches!(select(late, early).await, Either::Right(_)));
             assert!(timers.0.sleepers.borrow().len() <= 1);
+        });
+    }
+
+    #[test]
+    fn an_idle_executor_is_not_woken_between_timers() {
+        on_a_core(async |timers| {
+            let first_poll = executor::current_poll().unwrap();
+            timers.sleep(25 * TIMER_TICK).await;
+            // The table's start, a tick or two on each side of the pause, and this task.
+            assert!(executor::current_poll().unwrap() - first_poll <= 6);
+        });
+    }
+
+    #[test]
+    fn work_ends_the_pause_so_that_its_timer_expires_and_its_stall_is_counted() {
+        on_a_core(async |timers| {
+            timers.sleep(SOON).await;
+            executor::pause_ticks(NEVER);
+            futures_lite::future::yield_now().await;
+            let before = timers.stalls();
+            std::thread::sleep(STALL_MIN + TIMER_TICK);
+            timers.sleep(SOON).await;
+            assert!(timers.stalls().total_delay >= before.total_delay + STALL_MIN);
         });
     }
 

@@ -1,4 +1,4 @@
-//! The loop of an executor, and its clock tick.
+//! The loop of an executor.
 
 use crate::env::{
     clock::Clock,
@@ -9,26 +9,18 @@ use crate::env::{
         reactor::{Interest, Reactor, Registration},
         run_queue::SchedulingClass,
         tasks::Tasks,
+        ticker::Ticker,
     },
     timers::TIMER_TICK,
 };
-use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
-    timerfd_settime,
-};
-use std::{
-    cell::{Cell, RefCell},
-    future::poll_fn,
-    io,
-    rc::Rc,
-    task::{Poll, Waker},
-    time::Duration,
-};
+use std::{cell::Cell, io, rc::Rc, time::Duration};
 
 /// How long a task may run before it should yield.
 pub(super) const TIME_SLICE: Duration = Duration::from_micros(100);
 /// While tasks are ready, I/O events are collected after this much work.
 const EVENT_INTERVAL: Duration = Duration::from_micros(25);
+/// The longest pause of the ticks.
+const PAUSE_MAX: Duration = Duration::from_secs(3600);
 
 /// The state of one executor.
 pub(super) struct EventLoop {
@@ -39,10 +31,7 @@ pub(super) struct EventLoop {
     clock: Clock,
     /// An eventfd, by which other threads end the executor's sleep.
     wakeups: Registration,
-    /// A timerfd. A timeout for each sleep would start and cancel a kernel timer every time.
-    ticker: Registration,
-    ticks: Cell<u64>,
-    tick_waiters: RefCell<Vec<Waker>>,
+    ticker: Ticker,
     polls: Cell<u64>,
     poll_started: Cell<Duration>,
     busy_time: Cell<Duration>,
@@ -52,21 +41,15 @@ pub(super) struct EventLoop {
 impl EventLoop {
     pub(super) fn new(backend: IoBackend) -> io::Result<Self> {
         let (tasks, reactor) = (Tasks::new()?, Reactor::new(backend)?);
-        let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
-        let ticker = timerfd_create(TimerfdClockId::Monotonic, flags)?;
-        let tick = Timespec::try_from(TIMER_TICK).map_err(io::Error::other)?;
-        let every_tick = Itimerspec { it_interval: tick, it_value: tick };
-        timerfd_settime(&ticker, TimerfdTimerFlags::empty(), &every_tick)?;
+        let clock = Clock::start();
         Ok(Self {
             wakeups: reactor.register(tasks.wakeup_descriptor()?, Interest::Read)?,
-            ticker: reactor.register(ticker, Interest::Read)?,
+            ticker: Ticker::start(&reactor, clock.now())?,
             blocking: BlockingPool::start(backend)?,
             tasks,
             reactor,
             busy_poll: Cell::default(),
-            clock: Clock::start(),
-            ticks: Cell::new(0),
-            tick_waiters: RefCell::default(),
+            clock,
             polls: Cell::new(0),
             poll_started: Cell::default(),
             busy_time: Cell::default(),
@@ -91,12 +74,16 @@ impl EventLoop {
                 }
                 self.polls.set(self.polls.get() + 1);
                 self.poll_started.set(now);
+                let was_paused = self.ticker.is_paused();
                 let polled = self.tasks.poll(task);
                 let took = self.clock.now().saturating_sub(now);
                 now += took;
                 self.busy_time.set(self.busy_time.get() + took);
                 self.tasks.charge(polled, took);
                 self.tasks.notify_other_executors();
+                if was_paused {
+                    self.ticker.resume(self.poll_started.get(), now);
+                }
             }
             if let Some(output) = output.take() {
                 self.tasks.drop_all();
@@ -105,7 +92,7 @@ impl EventLoop {
             if is_idle || now - collected >= EVENT_INTERVAL && self.tasks.has_ready() {
                 let is_polling = is_idle
                     && self.busy_poll.get().should_poll(now - *idle_since.get_or_insert(now));
-                self.collect_events(is_idle && !is_polling);
+                self.collect_events(is_idle && !is_polling, now);
                 collected = self.clock.now().max(now);
                 if is_polling {
                     self.busy_poll_time.update(|time| time + (collected - now));
@@ -115,21 +102,9 @@ impl EventLoop {
         }
     }
 
-    fn collect_events(&self, may_sleep: bool) {
-        // Also asks the reactor to watch both descriptors.
-        let has_fired = |counter: &Registration| {
-            let mut has_fired = false;
-            while counter.poll_ready(Interest::Read, Waker::noop()).is_ready() {
-                has_fired |= rustix::io::read(counter, &mut [0; 8]).is_ok();
-                counter.clear_ready(Interest::Read);
-            }
-            has_fired
-        };
-        has_fired(&self.wakeups);
-        if has_fired(&self.ticker) {
-            self.ticks.set(self.ticks.get() + 1);
-            self.tick_waiters.take().into_iter().for_each(Waker::wake);
-        }
+    fn collect_events(&self, may_sleep: bool, now: Duration) {
+        self.wakeups.take_count();
+        self.ticker.collect(now);
         self.tasks.notify_other_executors();
         let may_sleep = may_sleep && self.tasks.begin_sleep();
         self.reactor.collect(may_sleep).expect("the executor's own ring or epoll instance works");
@@ -138,19 +113,15 @@ impl EventLoop {
         }
     }
 
-    pub(super) async fn next_tick(&self) {
-        let tick = self.ticks.get();
-        poll_fn(|cx| {
-            if self.ticks.get() != tick {
-                return Poll::Ready(());
-            }
-            let mut waiters = self.tick_waiters.borrow_mut();
-            if !waiters.iter().any(|waiter| waiter.will_wake(cx.waker())) {
-                waiters.push(cx.waker().clone());
-            }
-            Poll::Pending
-        })
-        .await;
+    pub(super) async fn next_tick(&self) -> Duration {
+        let due = self.ticker.next_tick().await;
+        self.clock.now().saturating_sub(due)
+    }
+
+    pub(super) fn pause_ticks(&self, length: Duration) {
+        if length > TIMER_TICK && !self.tasks.has_ready() {
+            self.ticker.pause(length.min(PAUSE_MAX), self.clock.now());
+        }
     }
 
     pub(super) fn is_slice_over(&self) -> bool {

@@ -18,6 +18,7 @@ mod stream;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod ticker;
 
 pub use crate::env::executor::{run_queue::SchedulingClass, stream::CoreStream};
 
@@ -166,9 +167,16 @@ pub fn busy_poll_time() -> Duration {
     with_current(EventLoop::busy_poll_time).unwrap_or_default()
 }
 
-/// Ends at the executor's next [`TIMER_TICK`](crate::env::timers::TIMER_TICK).
-pub(crate) async fn next_tick() {
-    current().next_tick().await;
+/// Ends at the executor's next [`TIMER_TICK`](crate::env::timers::TIMER_TICK), and returns how late
+/// it is.
+pub(crate) async fn next_tick() -> Duration {
+    current().next_tick().await
+}
+
+/// Skips the ticks of the next `length`, unless a task runs meanwhile: it may start a timer, or
+/// stall the executor.
+pub(crate) fn pause_ticks(length: Duration) {
+    current().pause_ticks(length);
 }
 
 /// Runs `work` on one of this executor's blocking threads.

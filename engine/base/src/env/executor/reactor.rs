@@ -189,6 +189,17 @@ impl Registration {
         self.source.readiness[interest as usize].is_drained.set(true);
     }
 
+    /// Resets the counter of an eventfd or timerfd, and returns whether it was above zero. The
+    /// reactor then watches the descriptor again.
+    pub(super) fn take_count(&self) -> bool {
+        let mut has_counted = false;
+        while self.poll_ready(Interest::Read, Waker::noop()).is_ready() {
+            has_counted |= rustix::io::read(self, &mut [0; 8]).is_ok();
+            self.clear_ready(Interest::Read);
+        }
+        has_counted
+    }
+
     /// Records that a read has returned less than it asked for, which saves the read that fails.
     pub(super) fn note_short_read(&self) {
         if !self.source.is_closed.get() {
