@@ -1,7 +1,8 @@
 //! Computes each shard's allowance from the usage of all shards and the file system's free space.
 //! The shards choose what to evict (see `shard/eviction`).
 //!
-//! Ten times a second, and whenever a write waits for space:
+//! Ten times a second during writes and eviction, otherwise once a second, and whenever a write
+//! waits for space:
 //!
 //! 1. The capacity is what the shards use plus what is free beyond `free_bytes_min`, but at most
 //!    `bytes_max`.
@@ -18,9 +19,14 @@ use crate::{
 };
 use base::env::{clock::Clock, file_system::FileSystem};
 use std::{io, sync::atomic::Ordering, time::Duration};
+use tokio::time::{Instant, sleep_until, timeout};
 
-/// Time between two checks.
+/// Time between two checks, in a busy store and in an idle one.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A store is idle this long after its last eviction or report of writes. Shards report them once
+/// a second.
+const IDLE_AFTER: Duration = Duration::from_secs(2);
 /// The shortest time between two checks, however many writes wait for space.
 const CHECK_PAUSE_MIN: Duration = Duration::from_millis(5);
 /// Percentage of the capacity above which blobs without a lease are evicted.
@@ -94,6 +100,7 @@ impl DiskSpaceMonitor {
     pub async fn run(mut self) {
         let usage = self.usage.clone();
         let (clock, mut next_report, mut reported) = (Clock::start(), Duration::ZERO, None);
+        let mut busy_at = clock.now();
         loop {
             if let Err(error) = self.update_allowances() {
                 let directory = self.context.layout.root().display();
@@ -106,9 +113,13 @@ impl DiskSpaceMonitor {
                 next_report = clock.now() + RETENTION_REPORT_INTERVAL;
                 self.report_retention(&retention, reported.replace(retention.time));
             }
-            tokio::time::sleep(CHECK_PAUSE_MIN).await;
-            // A timeout means that no write waits for space.
-            let _ = tokio::time::timeout(CHECK_INTERVAL, usage.wait_for_space_request()).await;
+            let (checked_at, is_idle) = (Instant::now(), clock.now() > busy_at + IDLE_AFTER);
+            let interval = if is_idle { IDLE_CHECK_INTERVAL } else { CHECK_INTERVAL };
+            let is_requested = timeout(interval, usage.wait_for_space_request()).await.is_ok();
+            if is_requested || self.eviction != EvictionState::default() {
+                busy_at = clock.now();
+            }
+            sleep_until(checked_at + CHECK_PAUSE_MIN).await;
         }
     }
 

@@ -26,8 +26,10 @@ use futures_lite::future::yield_now;
 use futures_util::future::select;
 use std::{collections::HashMap, ops::RangeInclusive, pin::pin, time::Duration};
 
-/// How often a shard checks whether it has too much.
+/// How soon after a round a shard checks again whether it has too much.
 const EVICTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often it checks otherwise. A limited allowance wakes it at once.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest pause after a round that freed nothing: leases have to end first. The pause is at
 /// least twenty times as long as the round, which costs a twentieth of the core.
 const PAUSE_AFTER_NO_PROGRESS: Duration = Duration::from_secs(1);
@@ -80,9 +82,10 @@ impl Shard {
     pub(crate) async fn run_eviction(&self) {
         let mut last_unused_check = self.env.clock.now();
         let mut last_quota_check = last_unused_check;
+        let mut interval = EVICTION_CHECK_INTERVAL;
         loop {
             let eviction_needed = pin!(self.space.wait_for_eviction_need());
-            select(eviction_needed, pin!(self.env.timers.sleep(EVICTION_CHECK_INTERVAL))).await;
+            select(eviction_needed, pin!(self.env.timers.sleep(interval))).await;
             let pause = (self.context.settings.unused_max / 16)
                 .clamp(*UNUSED_CHECK_INTERVAL.start(), *UNUSED_CHECK_INTERVAL.end());
             if self.env.clock.now().saturating_sub(last_unused_check) >= pause {
@@ -95,8 +98,10 @@ impl Shard {
             }
             if self.space.excess() == (0, 0) {
                 self.space.forget_failed_eviction();
+                interval = IDLE_CHECK_INTERVAL;
                 continue;
             }
+            interval = EVICTION_CHECK_INTERVAL;
             let started_at = self.env.clock.now();
             let freed_enough = self.evict_once().await;
             self.space.finish_eviction_round(freed_enough);

@@ -274,6 +274,7 @@ impl Shard {
                 let free = self.env.disk.free_space(self.context.layout.root())?.bytes;
                 space.free_at_check.set(Some((now, free)));
                 space.written_since_check.set(0);
+                space.usage.note_writes();
                 free
             }
         };

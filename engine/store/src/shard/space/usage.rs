@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 #[derive(Clone, Debug)]
 pub struct SpaceUsage {
     shard_count: Arc<[CachePadded<ShardUsage>]>,
-    /// Notified when a write waits for space.
+    /// Notified when the allowances should be updated.
     space_requested: Arc<Notify>,
     /// Bytes reserved for temporary files, which belong to no shard yet.
     pub(crate) temporary_bytes: Arc<AtomicU64>,
@@ -172,7 +172,7 @@ impl SpaceUsage {
         }
     }
 
-    /// Returns when a write of any shard waits for space.
+    /// Returns when a write of any shard waits for space, and about once a second during writes.
     pub async fn wait_for_space_request(&self) {
         self.space_requested.notified().await;
     }
@@ -180,6 +180,11 @@ impl SpaceUsage {
     /// Returns when a shard may have to evict something.
     pub(crate) async fn wait_for_eviction_need(&self, shard: usize) {
         self.shard_count[shard].eviction_needed.notified().await;
+    }
+
+    /// Tells the monitor that a shard is taking space.
+    pub(crate) fn note_writes(&self) {
+        self.space_requested.notify_one();
     }
 
     /// Asks for eviction, because a write waits for space.
