@@ -4,25 +4,32 @@
 use crate::{recent_set::RecentSet, tier::absence_cache::CORRUPT_TTL};
 use base::{digest::Digest, env::clock::Clock};
 use std::sync::atomic::{
-    AtomicU64,
+    AtomicU32, AtomicU64,
     Ordering::{Acquire, Release},
 };
 
 /// How long a read is remembered.
 const READ_SECONDS: u32 = 2 * 3600;
+/// How long a failed one is.
+const FAILURE_SECONDS: u32 = CORRUPT_TTL.as_secs() as u32;
 
 pub(crate) struct ReadHistory {
+    clock: Clock,
     reads: RecentSet,
     failed_reads: RecentSet,
     failures: AtomicU64,
+    /// From this second on, `failed_reads` is empty.
+    failed_until: AtomicU32,
 }
 
 impl ReadHistory {
     pub(crate) fn new(clock: Clock) -> Self {
         Self {
+            clock,
             reads: RecentSet::new(clock, READ_SECONDS),
-            failed_reads: RecentSet::new(clock, CORRUPT_TTL.as_secs() as u32),
+            failed_reads: RecentSet::new(clock, FAILURE_SECONDS),
             failures: AtomicU64::new(0),
+            failed_until: AtomicU32::new(0),
         }
     }
 
@@ -37,6 +44,7 @@ impl ReadHistory {
     /// Notes that a blob was missing or corrupt.
     pub(crate) fn note_failure(&self, digest: &Digest) {
         self.failed_reads.insert(digest.hash());
+        self.failed_until.fetch_max(self.clock.seconds() + FAILURE_SECONDS, Release);
         self.failures.fetch_add(1, Release);
     }
 
@@ -47,7 +55,8 @@ impl ReadHistory {
 
     /// Whether a read of one of these blobs has failed within [`CORRUPT_TTL`].
     pub(crate) fn has_failed(&self, digests: &[Digest]) -> bool {
-        self.failures() > 0 && digests.iter().any(|blob| self.failed_reads.contains(blob.hash()))
+        self.clock.seconds() < self.failed_until.load(Acquire)
+            && digests.iter().any(|blob| self.failed_reads.contains(blob.hash()))
     }
 }
 

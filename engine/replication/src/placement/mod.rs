@@ -41,7 +41,7 @@ pub struct PlacementConfig {
 pub struct Placement {
     config: PlacementConfig,
     view: Arc<StorageView>,
-    /// The number of views before this one.
+    /// Counts the changes of the members, the epochs and the leases.
     generation: u64,
     /// This node's position among the members.
     own: Option<u16>,
@@ -83,11 +83,14 @@ impl Placement {
     /// The placement for another view. It is computed only if the members or the epochs differ.
     #[must_use]
     pub fn for_view(&self, view: Arc<StorageView>) -> Self {
-        let next = match view.members == self.view.members && view.previous == self.view.previous {
+        let has_same_nodes =
+            view.members == self.view.members && view.previous == self.view.previous;
+        let is_changed = !has_same_nodes || view.leases != self.view.leases;
+        let next = match has_same_nodes {
             true => Self { view, ..self.clone() },
             false => Self::with_partitions(self.partitions, self.config.clone(), view),
         };
-        Self { generation: self.generation + 1, ..next }
+        Self { generation: self.generation + u64::from(is_changed), ..next }
     }
 
     /// How long the members keep a blob that they report present.

@@ -174,3 +174,23 @@ fn the_replicas_of_every_previous_epoch_are_queried() {
         assert!(history[0].nodes_to_query(&hash).any(|node| node == first), "an old view finds it");
     }
 }
+
+#[test]
+fn outputs_are_checked_again_only_if_one_may_be_lost() {
+    type Change = fn(&mut StorageView);
+    let placement = small_placement("a", members(&["a", "b", "c"]));
+    let changes: [(Change, bool); 6] = [
+        (|view| view.pending.any ^= true, false),
+        (|view| view.is_agreed ^= true, false),
+        (|view| view.leases.lost_blobs += 1, true),
+        (|view| view.leases.seconds += 1, true),
+        (|view| view.members[1].store_id += 1, true),
+        (|view| view.members[1].availability = Availability::Down, true),
+    ];
+    for (at, (change, is_checked)) in changes.into_iter().enumerate() {
+        let mut view = StorageView::clone(&placement.view);
+        change(&mut view);
+        let next = placement.for_view(Arc::new(view));
+        assert_eq!(next.leases().generation > placement.leases().generation, is_checked, "{at}");
+    }
+}
