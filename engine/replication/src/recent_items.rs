@@ -1,8 +1,8 @@
 //! Remembers for a while what was used or done, by its hash.
 
+use foldhash::HashSet;
 use std::{
-    collections::{HashSet, hash_map::RandomState},
-    hash::{BuildHasher, Hash},
+    hash::{BuildHasher, Hash, RandomState},
     time::Duration,
 };
 use tokio::time::Instant;
@@ -23,7 +23,7 @@ pub(super) struct RecentItems {
 impl RecentItems {
     /// Remembers `count_max` items of each age, of 8 bytes each.
     pub(super) fn new(count_max: usize, age: Duration) -> Self {
-        let (recent, earlier, since) = (HashSet::new(), HashSet::new(), Instant::now());
+        let (recent, earlier, since) = (HashSet::default(), HashSet::default(), Instant::now());
         Self {
             hasher: RandomState::new(),
             recent,
@@ -36,15 +36,16 @@ impl RecentItems {
     }
 
     pub(super) fn insert(&mut self, item: impl Hash) {
-        let age = self.since.elapsed();
+        let now = Instant::now();
+        let age = now - self.since;
         if self.recent.len() >= self.count_max || age >= self.age {
             self.earlier = std::mem::take(&mut self.recent);
             if age >= self.age * 2 {
                 self.earlier.clear();
             }
-            self.since = Instant::now();
+            self.since = now;
         }
-        self.last_insert = Instant::now();
+        self.last_insert = now;
         self.recent.insert(self.hasher.hash_one(item));
     }
 

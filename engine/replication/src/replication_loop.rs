@@ -127,7 +127,7 @@ impl ReplicationLoop {
 
     fn start_write(&mut self, Write { mut now, later, mut outputs_of, route, reply }: Write) {
         if now.is_empty() && outputs_of.is_none() {
-            return self.enqueue(later, &Copies::new());
+            return self.enqueue(later, &Copies::default());
         }
         self.in_jobs += 1;
         let writer = self.writer.clone();
@@ -146,13 +146,13 @@ impl ReplicationLoop {
         match result {
             JobResult::Written(items, copies) => {
                 self.in_jobs -= 1;
-                self.enqueue(items, &if is_current { copies } else { Copies::new() });
+                self.enqueue(items, &if is_current { copies } else { Copies::default() });
             }
             JobResult::Sent(node, items, results) => {
                 self.in_jobs -= items.len();
                 match is_current {
                     true => self.finish_batch(&node, items, results),
-                    false => self.enqueue(items, &Copies::new()),
+                    false => self.enqueue(items, &Copies::default()),
                 }
             }
             JobResult::Other => {}
@@ -243,6 +243,6 @@ impl ReplicationLoop {
         self.writer.forget_copies();
         let (queues, mut seen) = (std::mem::take(&mut self.queues), HashSet::new());
         let items = queues.into_values().flat_map(|queue| queue.outbox.items);
-        self.enqueue(items.filter(|item| seen.insert(*item)).collect(), &Copies::new());
+        self.enqueue(items.filter(|item| seen.insert(*item)).collect(), &Copies::default());
     }
 }

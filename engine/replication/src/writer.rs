@@ -12,7 +12,7 @@ use cache::{
 };
 use futures_util::{FutureExt, future::join_all};
 use std::{
-    collections::{HashMap, HashSet},
+    collections::HashMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -52,7 +52,7 @@ impl Placed for Item {
 }
 
 /// Items, each with a node that has accepted it.
-pub(super) type Copies = HashSet<(Arc<str>, Item)>;
+pub(super) type Copies = foldhash::HashSet<(Arc<str>, Item)>;
 
 /// A blob that is replicated while a client uploads it.
 struct Arriving {
@@ -136,7 +136,7 @@ impl Writer {
             }
             send
         };
-        let mut copies = Copies::new();
+        let mut copies = Copies::default();
         let accept = |at: usize, node| _ = copies.insert((node, items[at]));
         reply(self.peers.fan_out(route, items, send, accept).await.into_iter().collect());
         // A write that a hedged one has overtaken goes on. The outbox would start it from zero.
