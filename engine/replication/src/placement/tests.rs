@@ -184,8 +184,8 @@ fn outputs_are_checked_again_only_if_one_may_be_lost() {
         (|view| view.is_agreed ^= true, false),
         (|view| view.leases.lost_blobs += 1, true),
         (|view| view.leases.seconds += 1, true),
-        (|view| view.members[1].store_id += 1, true),
-        (|view| view.members[1].availability = Availability::Down, true),
+        (|view| Arc::make_mut(&mut view.members)[1].store_id += 1, true),
+        (|view| Arc::make_mut(&mut view.members)[1].availability = Availability::Down, true),
     ];
     for (at, (change, is_checked)) in changes.into_iter().enumerate() {
         let mut view = StorageView::clone(&placement.view);

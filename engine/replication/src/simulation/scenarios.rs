@@ -197,7 +197,10 @@ async fn a_replica_that_is_slow_to_take_an_arriving_blob_does_not_hold_up_its_cl
     let uploaded = FillProgress { outcome: Some(Ok(())), ..FillProgress::default() };
     let _stream = writer.start_arriving(digest, watch::channel(uploaded).1, vec![first]).unwrap();
     let item = Item { key: Key::Blob(digest), takes_leases: true };
-    assert_eq!(writer.write(Route::WriteOne, &[item], drop).await, Copies::from([(second, item)]));
+    assert_eq!(
+        writer.write(Route::WriteOne, &[item], drop).await,
+        Copies::from_iter([(second, item)])
+    );
 }
 
 /// Two items with the same two replicas on other nodes, and the first of those.
