@@ -91,7 +91,8 @@ impl LoopState<'_> {
         let number = self.started_requests;
         let due = self.rate.map(|rate| rate.due(number));
         let time = self.started.elapsed().max(due.unwrap_or_default());
-        if number >= self.limit.ops || time >= self.limit.time {
+        // On a busy machine, a short time limit can pass before the first request.
+        if number >= self.limit.ops || number > 0 && time >= self.limit.time {
             return None;
         }
         let request = self.supply.next_request()?;

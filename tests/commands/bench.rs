@@ -107,12 +107,16 @@ fn the_rows_of_builds_run_with_each_client_and_only_bare_calls_count_for_no_buil
 #[test]
 fn latency_has_a_figure_for_each_load() {
     let fixture = Fixture::new(&[("EXECUTION__ENABLED", "false")]);
-    let mut command = Command::new(built_binary("reapi-load"));
-    command.args(["latency", &fixture.node.address(), "--rounds=1", "--seconds=0.05"]);
-    let (status, stdout, stderr) = status_and_output(&command.output().unwrap());
-    assert_eq!(status, Some(0), "{stdout}{stderr}");
-    let line = stdout.lines().find(|line| line.starts_with("| `action_hit_10` |")).expect(&stdout);
-    assert_eq!(line.matches("s / ").count(), 3, "{line}");
+    // The second time limit is over before the first request.
+    for seconds in ["--seconds=0.05", "--seconds=0.000001"] {
+        let mut command = Command::new(built_binary("reapi-load"));
+        command.args(["latency", &fixture.node.address(), "--rounds=1", seconds]);
+        let (status, stdout, stderr) = status_and_output(&command.output().unwrap());
+        assert_eq!(status, Some(0), "{stdout}{stderr}");
+        let line =
+            stdout.lines().find(|line| line.starts_with("| `action_hit_10` |")).expect(&stdout);
+        assert_eq!(line.matches("s / ").count(), 3, "{line}");
+    }
 }
 
 #[test]
