@@ -20,8 +20,9 @@ use prost_types::{
 use std::{collections::BTreeMap, marker::PhantomData, sync::LazyLock};
 use tonic::{
     Status,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
+    codec::{Codec, DecodeBuf, Decoder},
 };
+use tonic_prost::ProstEncoder;
 
 /// Memory that the elements of any message may take, in bytes.
 const MEMORY_BYTES_MIN: usize = 16 << 20;
@@ -277,29 +278,15 @@ where
 {
     type Encode = E;
     type Decode = D;
-    type Encoder = SizedEncoder<E>;
+    type Encoder = ProstEncoder<E>;
     type Decoder = BoundedDecoder<D>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        SizedEncoder(PhantomData)
+        ProstEncoder::new(tonic::codec::BufferSettings::default())
     }
 
     fn decoder(&mut self) -> Self::Decoder {
         BoundedDecoder(PhantomData)
-    }
-}
-
-/// The encoder of [`BoundedCodec`]. It reserves the space first, because a buffer that grows with a
-/// batch of blobs is copied each time.
-pub struct SizedEncoder<E>(PhantomData<E>);
-
-impl<E: Message> Encoder for SizedEncoder<E> {
-    type Item = E;
-    type Error = Status;
-
-    fn encode(&mut self, message: E, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.reserve(message.encoded_len());
-        message.encode(buffer).map_err(|error| Status::internal(error.to_string()))
     }
 }
 
