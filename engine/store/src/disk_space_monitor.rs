@@ -17,7 +17,7 @@ use crate::{
     retention::Retention,
     shard::{SpaceAllowance, SpaceUsage, StoreContext},
 };
-use base::env::{clock::Clock, file_system::FileSystem};
+use base::env::file_system::FileSystem;
 use std::{io, sync::atomic::Ordering, time::Duration};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -99,25 +99,26 @@ impl DiskSpaceMonitor {
     /// Updates the allowances at intervals and when a write waits for space; never returns.
     pub async fn run(mut self) {
         let usage = self.usage.clone();
-        let (clock, mut next_report, mut reported) = (Clock::start(), Duration::ZERO, None);
-        let mut busy_at = clock.now();
+        let (mut next_report, mut reported) = (Instant::now(), None);
+        let mut busy_at = Instant::now();
         loop {
             if let Err(error) = self.update_allowances() {
                 let directory = self.context.layout.root().display();
                 tracing::error!(%error, "the free space of {directory} can't be determined");
             }
+            let checked_at = Instant::now();
             if let Some(retention) = Retention::of(&usage)
-                && clock.now() >= next_report
+                && checked_at >= next_report
                 && reported != Some(retention.time)
             {
-                next_report = clock.now() + RETENTION_REPORT_INTERVAL;
+                next_report = checked_at + RETENTION_REPORT_INTERVAL;
                 self.report_retention(&retention, reported.replace(retention.time));
             }
-            let (checked_at, is_idle) = (Instant::now(), clock.now() > busy_at + IDLE_AFTER);
+            let is_idle = checked_at > busy_at + IDLE_AFTER;
             let interval = if is_idle { IDLE_CHECK_INTERVAL } else { CHECK_INTERVAL };
-            let is_requested = timeout(interval, usage.wait_for_space_request()).await.is_ok();
-            if is_requested || self.eviction != EvictionState::default() {
-                busy_at = clock.now();
+            let has_writes = timeout(interval, usage.wait_for_writes()).await.is_ok();
+            if has_writes || self.eviction != EvictionState::default() {
+                busy_at = Instant::now();
             }
             sleep_until(checked_at + CHECK_PAUSE_MIN).await;
         }
@@ -316,6 +317,26 @@ mod tests {
         assert_eq!(monitor.compute_targets(&sample(900, 0, 10_000)).bytes, 450);
         change_settings(&monitor, 0, 10_500);
         assert_eq!(monitor.compute_targets(&sample(900, 0, 10_000)).bytes, 360);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_store_is_checked_less_often_until_its_next_write() {
+        let monitor = monitor_with(1000, 0);
+        let usage = monitor.usage.clone();
+        tokio::spawn(monitor.run());
+        // Each check overwrites the limit of the input cache.
+        let count_checks = async |duration: Duration| {
+            let (end, mut checks) = (Instant::now() + duration, 0);
+            while Instant::now() < end {
+                sleep_until(Instant::now() + CHECK_PAUSE_MIN).await;
+                checks += u32::from(usage.input_cache().bytes_max.swap(0, Ordering::Relaxed) > 0);
+            }
+            checks
+        };
+        count_checks(IDLE_AFTER + CHECK_INTERVAL * 5).await;
+        assert_eq!(count_checks(IDLE_CHECK_INTERVAL * 10).await, 10);
+        usage.note_writes();
+        assert_eq!(count_checks(CHECK_INTERVAL * 21 / 2).await, 11);
     }
 
     #[test]

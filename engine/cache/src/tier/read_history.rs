@@ -55,7 +55,8 @@ impl ReadHistory {
 
     /// Whether a read of one of these blobs has failed within [`CORRUPT_TTL`].
     pub(crate) fn has_failed(&self, digests: &[Digest]) -> bool {
-        self.clock.seconds() < self.failed_until.load(Acquire)
+        self.failures() > 0
+            && self.clock.seconds() < self.failed_until.load(Acquire)
             && digests.iter().any(|blob| self.failed_reads.contains(blob.hash()))
     }
 }

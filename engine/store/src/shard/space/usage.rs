@@ -173,7 +173,7 @@ impl SpaceUsage {
     }
 
     /// Returns when a write of any shard waits for space, and about once a second during writes.
-    pub async fn wait_for_space_request(&self) {
+    pub async fn wait_for_writes(&self) {
         self.space_requested.notified().await;
     }
 
