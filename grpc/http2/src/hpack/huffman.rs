@@ -105,15 +105,19 @@ impl Codes {
     }
 }
 
-/// At least 57 bits from bit `position` on. Ones follow the last byte, as in the padding.
+/// At least 57 bits from bit `position` on, which lies within `coded`. Ones follow the last byte,
+/// as in the padding.
+#[inline(always)]
 fn load(coded: &[u8], position: usize) -> u64 {
     let rest = &coded[position / 8..];
-    let bytes = rest.first_chunk().copied().unwrap_or_else(|| {
-        let mut padded = [u8::MAX; 8];
-        padded[..rest.len()].copy_from_slice(rest);
-        padded
-    });
-    u64::from_be_bytes(bytes) << (position % 8)
+    let bits = match (rest.first_chunk(), coded.last_chunk()) {
+        (Some(next), _) => u64::from_be_bytes(*next),
+        (None, Some(last)) => !(!u64::from_be_bytes(*last) << (64 - 8 * rest.len())),
+        (None, None) => {
+            rest.iter().rfold(u64::MAX, |bits, &byte| bits >> 8 | u64::from(byte) << 56)
+        }
+    };
+    bits << (position % 8)
 }
 
 /// Decodes a text into `buffer`. `None` if it is not coded as the specification says.
