@@ -29,14 +29,14 @@ async fn write(node: &Node, blobs: &[Bytes]) {
     Client::connect(&node.address()).await.put(blobs.iter().cloned()).await;
 }
 
-async fn assert_readable(node: &Node, blobs: &[Bytes]) {
+pub(crate) async fn assert_readable(node: &Node, blobs: &[Bytes]) {
     let client = Client::connect(&node.address()).await;
     for blob in blobs {
         assert!(client.read(&digest(blob)).await.unwrap() == blob);
     }
 }
 
-fn drop_from_page_cache(directory: &Path) {
+pub(crate) fn drop_from_page_cache(directory: &Path) {
     for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
         match entry.file_type().unwrap().is_dir() {
             true => drop_from_page_cache(&entry.path()),

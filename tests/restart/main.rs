@@ -4,6 +4,7 @@
 
 mod damage;
 mod data_directory;
+mod direct_reads;
 mod drain;
 mod input_cache;
 mod io_backends;

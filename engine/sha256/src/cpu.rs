@@ -1,6 +1,5 @@
-//! Chooses the code for this CPU. This is the only unsafe code outside of the sandbox: it calls
-//! functions that are compiled for instructions which not every CPU has, after the CPU has said
-//! that it has them.
+//! Chooses the code for this CPU. It calls functions that are compiled for instructions which not
+//! every CPU has, after the CPU has reported them.
 #![cfg_attr(
     target_arch = "x86_64",
     expect(unsafe_code, reason = "only the caller can know that the CPU has the instructions")

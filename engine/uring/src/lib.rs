@@ -5,6 +5,8 @@
 
 #![expect(unsafe_code, reason = "the kernel gets pointers to buffers")]
 
+pub mod page_cache;
+
 use io_uring::{EnterFlags, IoUring, opcode, squeue::Entry, types};
 use slab::Slab;
 use std::{
@@ -30,10 +32,12 @@ const COALESCING_TIME_MAX: Duration = Duration::from_micros(200);
 /// What to do with a file.
 #[derive(Debug)]
 pub enum FileOperation {
-    /// pread(2) into the whole buffer.
+    /// pread(2).
     Read {
-        /// Its length is that of the read.
+        /// It is filled from `start` to its end.
         buffer: Vec<u8>,
+        /// In the buffer. Direct I/O needs an aligned address.
+        start: usize,
         /// In the file.
         position: u64,
     },
@@ -140,9 +144,10 @@ impl<T> Ring<T> {
         let is_read = matches!(operation, FileOperation::Read { .. });
         self.reads_in_flight += usize::from(is_read);
         let (entry, buffer) = match operation {
-            FileOperation::Read { mut buffer, position } => {
-                let length = length(&buffer);
-                let read = opcode::Read::new(descriptor, buffer.as_mut_ptr(), length);
+            FileOperation::Read { mut buffer, start, position } => {
+                let into = &mut buffer[start..];
+                let length = length(into);
+                let read = opcode::Read::new(descriptor, into.as_mut_ptr(), length);
                 (read.offset(position).build(), buffer)
             }
             FileOperation::Write { buffer, position } => {

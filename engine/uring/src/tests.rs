@@ -35,7 +35,7 @@ fn a_sleep_counts_as_iowait_only_while_a_read_is_in_flight() {
         let (socket, _peer) = UnixStream::pair().unwrap();
         ring.poll(socket.as_fd(), POLLIN, 0);
         assert_eq!(is_iowait(&ring), lacks_flag);
-        let read = FileOperation::Read { buffer: vec![0], position: 0 };
+        let read = FileOperation::Read { buffer: vec![0], start: 0, position: 0 };
         ring.start(Box::new(tempfile::tempfile().unwrap()), read, 1);
         assert!(is_iowait(&ring));
         wait_for(&mut ring, 1);
@@ -50,8 +50,9 @@ fn written_bytes_are_read_back_and_errors_return_the_buffer() {
         let write = FileOperation::Write { buffer: b"hello".to_vec(), position: 2 };
         assert_eq!(run(&mut ring, &file, write).result.unwrap(), 5);
         assert_eq!(run(&mut ring, &file, FileOperation::SyncData).result.unwrap(), 0);
-        let read = run(&mut ring, &file, FileOperation::Read { buffer: vec![9; 6], position: 3 });
-        assert_eq!((read.result.unwrap(), &read.buffer[..]), (4, &b"ello\x09\x09"[..]));
+        let read = FileOperation::Read { buffer: vec![9; 7], start: 1, position: 3 };
+        let read = run(&mut ring, &file, read);
+        assert_eq!((read.result.unwrap(), &read.buffer[..]), (4, &b"\x09ello\x09\x09"[..]));
         let read_only = Arc::new(File::open("/dev/null").unwrap());
         let write = FileOperation::Write { buffer: b"kept".to_vec(), position: 0 };
         let refused = run(&mut ring, &read_only, write);
@@ -106,7 +107,7 @@ fn reads_that_stall_do_not_hold_back_other_completions() {
     for mut ring in rings() {
         let (stalled, _writer) = std::io::pipe().unwrap();
         let (stalled, zeros) = (Arc::new(stalled), Arc::new(File::open("/dev/zero").unwrap()));
-        let read = || FileOperation::Read { buffer: vec![1], position: u64::MAX };
+        let read = || FileOperation::Read { buffer: vec![1], start: 0, position: u64::MAX };
         for _ in 0..2 * COALESCED_READS_MIN {
             ring.start(Box::new(stalled.clone()), read(), 9);
         }

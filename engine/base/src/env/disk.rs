@@ -28,9 +28,11 @@ use rustix::{
 use std::{
     io,
     ops::Range,
+    os::fd::AsFd,
     path::{Path, PathBuf},
     sync::Arc,
 };
+use uring::page_cache::PageCache;
 
 /// For shorter reads a new vector is cheaper than a pooled buffer.
 const SHORT_READ_BYTES_MAX: usize = BLOB_READ_BYTES / 2;
@@ -45,6 +47,8 @@ pub struct Disk {
     joint_read_buffers: BufferPool,
     write_buffers: BufferPool,
     files: FileSystem,
+    /// Only with io_uring, which direct reads need.
+    page_cache: Option<PageCache>,
 }
 
 /// A file to which records are appended.
@@ -61,7 +65,8 @@ pub struct UnnamedFile {
 impl Disk {
     /// The disk, for the executor of the calling thread.
     pub(crate) fn real() -> Self {
-        Self::with_files(FileSystem::real())
+        let page_cache = executor::has_ring().then(PageCache::detect).flatten();
+        Self { page_cache, ..Self::with_files(FileSystem::real()) }
     }
 
     /// The disk with this file system.
@@ -71,6 +76,7 @@ impl Disk {
             joint_read_buffers: BufferPool::new(JOINT_READ_BUFFER_BYTES),
             write_buffers: BufferPool::new(BLOB_WRITE_BYTES),
             files,
+            page_cache: None,
         }
     }
 
@@ -365,6 +371,16 @@ impl Disk {
         Ok((hasher.finish(), checksums.finish()))
     }
 
+    /// Whether `length` bytes at `position` are entirely in the page cache, or partly newer than
+    /// the disk's. Starts no I/O. `None` if the kernel does not tell.
+    pub fn is_cached(&self, file: &File, position: u64, length: usize) -> Option<bool> {
+        let end = position + length as u64;
+        let pages = self.page_cache?.count(file.real()?.as_fd(), position..end).ok()?;
+        let page = rustix::param::page_size() as u64;
+        let wanted = end.div_ceil(page) - position / page;
+        Some(pages.cached >= wanted || pages.dirty + pages.writeback > 0)
+    }
+
     /// Reads `length` bytes at `position` if they are few and entirely in the page cache.
     pub fn read_cached(&self, file: &File, position: u64, length: usize) -> Option<Bytes> {
         if length > SHORT_READ_BYTES_MAX {
@@ -442,7 +458,7 @@ impl Disk {
         length: usize,
     ) -> io::Result<Vec<u8>> {
         if let Some(ring) = RingFile::of(file)
-            && let Some(read) = ring.read_at(position, length).await
+            && let Some(read) = ring.read_at(position, vec![0; length], 0).await
         {
             let read = read?;
             return if read.is_empty() {

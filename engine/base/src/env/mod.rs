@@ -5,6 +5,7 @@ pub mod buffer_pool;
 pub mod clock;
 pub mod compressed_file;
 pub mod compressed_stream;
+pub mod direct_file;
 pub mod disk;
 pub mod executor;
 pub(crate) mod file_names;

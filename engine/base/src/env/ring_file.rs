@@ -30,12 +30,18 @@ impl RingFile {
         (file.real().is_some() && executor::has_ring()).then(|| Self(file.clone()))
     }
 
-    /// Reads at most `length` bytes at `position`; `None` if cancelled.
-    pub(crate) async fn read_at(self, position: u64, length: usize) -> Option<io::Result<Vec<u8>>> {
-        let read = FileOperation::Read { buffer: vec![0; length], position };
+    /// Reads at `position` into `buffer[start..]`, and truncates the buffer after what was read.
+    /// `None` if cancelled.
+    pub(crate) async fn read_at(
+        self,
+        position: u64,
+        buffer: Vec<u8>,
+        start: usize,
+    ) -> Option<io::Result<Vec<u8>>> {
+        let read = FileOperation::Read { buffer, start, position };
         let Completion { result, mut buffer } = executor::run_on_ring(self, read).await;
         Some(unless_cancelled(result)?.map(|count| {
-            buffer.truncate(count);
+            buffer.truncate(start + count);
             buffer
         }))
     }

@@ -8,6 +8,7 @@
 //!   uses a shard.
 
 pub(crate) mod action_results;
+pub(crate) mod direct_reads;
 pub(crate) mod directory_access;
 pub mod disk_layout;
 pub(crate) mod durability;
@@ -57,6 +58,7 @@ pub use crate::shard::space::{
 use crate::{
     blob::{BlobError, Result, hash_queue::HashQueue},
     shard::{
+        direct_reads::MissHistory,
         durability::sync_state::SyncState,
         eviction::{quota_eviction::ReportedUsage, recent_writes::RecentWrites},
         files::{compressed_uploads::CompressedUploads, name_locks::NameLocks},
@@ -93,6 +95,7 @@ pub struct Shard {
     action_results: RefCell<ActionResultIndex>,
     segments: SegmentWriter,
     hot_records: HotRecords,
+    misses: MissHistory,
     hash_queue: Rc<HashQueue>,
     lost_blobs: LostBlobCounter,
     space: Rc<ShardSpace>,
@@ -158,6 +161,7 @@ impl Shard {
             action_results: RefCell::new(action_results),
             segments,
             hot_records: HotRecords::default(),
+            misses: MissHistory::default(),
             hash_queue: Rc::default(),
             lost_blobs,
             space,

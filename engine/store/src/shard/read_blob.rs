@@ -68,7 +68,12 @@ impl Shard {
             let content = match location {
                 BlobLocation::Segment => {
                     let verified = entry.is_verified(location);
-                    self.read_record(&entry, verified).await.map(BlobContent::Bytes)
+                    let epoch = self.sync_state.failure_epoch();
+                    let content = match self.read_record_directly(&entry).await {
+                        Some(read) => self.check_record(&entry, read, (verified, epoch)).await,
+                        None => self.read_record(&entry, verified).await,
+                    };
+                    content.map(BlobContent::Bytes)
                 }
                 _ if self.is_small(&digest) => {
                     self.read_small_file(&digest, location).await.map(BlobContent::Bytes)
@@ -225,7 +230,12 @@ impl Shard {
         let Some(record) = self.use_verified_record(self.use_times(), digest) else {
             return self.answer_without_reading(digest);
         };
-        self.read_cached_record(record, (digest.hash(), digest.size())).map(Ok)
+        if self.misses.expects_miss() {
+            return self.hot_records.get(record.0).map(Ok);
+        }
+        let content = self.read_cached_record(record, (digest.hash(), digest.size()));
+        self.misses.count(content.is_some());
+        content.map(Ok)
     }
 
     /// The blob or result of `size` bytes in a record that is not damaged, if it is in memory.
@@ -367,6 +377,19 @@ impl Shard {
             }
             Err(error) => return Err(error.into()),
         };
+        self.check_record(entry, read, (verified, epoch)).await
+    }
+
+    /// The same for a record that was `read` with its header. The read began in `epoch`.
+    async fn check_record(
+        &self,
+        entry: &BlobEntry,
+        read: Bytes,
+        (verified, epoch): (bool, u64),
+    ) -> Result<Bytes> {
+        let digest = &entry.digest();
+        let not_found = || BlobError::NotFound(*digest);
+        let record = entry.record_location().ok_or_else(not_found)?;
         let is_intact = verified
             && self.sync_state.failure_epoch() == epoch
             && format::verified_payload(&read, digest.hash()).is_some();

@@ -39,8 +39,7 @@ pub(crate) struct BlobEntry {
     /// Where the record lies. Without a record there is no segment, and the offset is the disk
     /// space of the compressed file in blocks, or [`INCOMPRESSIBLE`].
     record_location: RecordLocation,
-    /// Length of the record's payload. The highest bit is set once the blob is compressed or known
-    /// to be not worth it.
+    /// Length of the record's payload, [`PACKED_BIT`] and [`DIRECT_READ_BIT`].
     record_length: u32,
     /// Seconds of the core's clock.
     pub(crate) last_use: u32,
@@ -56,8 +55,12 @@ pub(crate) struct BlobEntry {
 const _: () = assert!(size_of::<BlobEntry>() == 60);
 /// Set while a single request holds the lease, so that it may be released early.
 const SOLE_LEASE_BIT: u32 = 1 << 31;
-/// The highest bit of a record's length.
+/// Set once the blob is compressed or known to be not worth it.
 const PACKED_BIT: u32 = 1 << 31;
+/// Set if the last read of the record from the disk bypassed the page cache.
+const DIRECT_READ_BIT: u32 = 1 << 30;
+/// A record is shorter than a segment, which has at most 1 GiB.
+const LENGTH_BITS: u32 = DIRECT_READ_BIT - 1;
 /// In place of the size of a compressed file: the blob is not worth one.
 const INCOMPRESSIBLE: u32 = u32::MAX;
 /// The bits for the locations.
@@ -267,7 +270,14 @@ impl BlobEntry {
 
     /// Length of the payload of its record.
     pub(crate) fn payload_length(&self) -> u64 {
-        u64::from(self.record_length & !PACKED_BIT)
+        u64::from(self.record_length & LENGTH_BITS)
+    }
+
+    /// Notes a read of the record from the disk. Returns whether it may bypass the page cache,
+    /// which is so for every other one.
+    pub(crate) const fn toggle_direct_read(&mut self) -> bool {
+        self.record_length ^= DIRECT_READ_BIT;
+        self.record_length & DIRECT_READ_BIT != 0
     }
 
     /// Whether it has a record that could perhaps be smaller.
@@ -372,7 +382,7 @@ impl BlobEntry {
 
 /// The length of a payload as an entry has it.
 fn packed_length(length: u64, is_packed: bool) -> u32 {
-    let length = u32::try_from(length).unwrap_or(u32::MAX) & !PACKED_BIT;
+    let length = u32::try_from(length).unwrap_or(u32::MAX) & LENGTH_BITS;
     if is_packed { length | PACKED_BIT } else { length }
 }
 

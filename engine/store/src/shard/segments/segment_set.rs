@@ -1,14 +1,14 @@
 //! The segments that one shard reads. After the number of shards was changed, several shards can
 //! have records in one segment: its file is removed with the last of them.
 
-use base::env::file_system::File;
+use base::env::{direct_file::DirectFile, file_system::File};
 use std::{
     cell::RefCell,
     collections::HashMap,
     ops::Range,
     path::PathBuf,
     sync::{
-        Arc, Weak,
+        Arc, OnceLock, Weak,
         atomic::{AtomicUsize, Ordering},
     },
 };
@@ -19,6 +19,7 @@ pub(crate) struct SegmentFile {
     pub(crate) path: PathBuf,
     /// Number of those shards.
     shard_count: AtomicUsize,
+    direct: OnceLock<Option<DirectFile>>,
 }
 
 /// A segment as one shard sees it.
@@ -57,7 +58,12 @@ impl SupersededSegments {
 
 impl SegmentFile {
     pub(crate) fn new(file: Arc<File>, path: PathBuf) -> Arc<Self> {
-        Arc::new(Self { file, path, shard_count: AtomicUsize::new(0) })
+        Arc::new(Self { file, path, shard_count: AtomicUsize::new(0), direct: OnceLock::new() })
+    }
+
+    /// The file for direct reads, which the first call opens.
+    pub(crate) fn direct(&self) -> Option<&DirectFile> {
+        self.direct.get_or_init(|| DirectFile::open(&self.file)).as_ref()
     }
 }
 
