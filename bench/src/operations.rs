@@ -149,7 +149,8 @@ impl RequestSupply {
                 RequestSource::Repeat((0..DISTINCT_REQUESTS).map(miss).collect())
             }
             OperationKind::ColdRead => {
-                let mut digests = store_present_blobs(&setup, COLD_BLOBS, SMALL_LEN).await?;
+                let sequence = PayloadSequence::Cold(row.streams);
+                let mut digests = store_blobs(&setup, sequence, COLD_BLOBS, SMALL_LEN).await?;
                 // A random order, so that read-ahead does not help.
                 digests.sort_unstable_by(|one, other| one.hash.cmp(&other.hash));
                 read_requests(&setup, digests)
@@ -277,7 +278,16 @@ async fn store_present_blobs(
     count: u64,
     len: usize,
 ) -> Result<Vec<reapi::Digest>> {
-    let source = BlobGenerator::new(setup.seed, PayloadSequence::Present, len);
+    store_blobs(setup, PayloadSequence::Present, count, len).await
+}
+
+async fn store_blobs(
+    setup: &ServerSetup,
+    sequence: PayloadSequence,
+    count: u64,
+    len: usize,
+) -> Result<Vec<reapi::Digest>> {
+    let source = BlobGenerator::new(setup.seed, sequence, len);
     let mut digests = Vec::new();
     for first in (0..count).step_by(1_000) {
         let blobs: Vec<Blob> =

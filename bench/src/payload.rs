@@ -31,6 +31,8 @@ pub(crate) enum PayloadSequence {
     Compressed,
     /// Outputs of the actions of a build, by whether they are stored beforehand.
     Output { is_cached: bool },
+    /// Blobs of a cold row, by its streams. A server may treat a blob's second read differently.
+    Cold(u32),
 }
 
 /// The random seed of a run.
@@ -64,6 +66,7 @@ impl Seed {
             PayloadSequence::Changed(count) => 6 + ((count as u64) << 8),
             PayloadSequence::Compressed => 7,
             PayloadSequence::Output { is_cached } => 8 + (u64::from(is_cached) << 8),
+            PayloadSequence::Cold(streams) => 9 + (u64::from(streams) << 8),
         };
         // Each part is mixed separately, so that neighbours in one can't collide with neighbours in
         // another.
@@ -187,6 +190,8 @@ mod tests {
             PayloadSequence::Input(1000),
             PayloadSequence::Changed(1000),
             PayloadSequence::Compressed,
+            PayloadSequence::Cold(1),
+            PayloadSequence::Cold(16),
         ];
         let mut seen = HashSet::new();
         for seed in 0..4 {
