@@ -78,8 +78,13 @@ mod tests {
             let file = tempfile::tempfile_in(std::env::current_exe().unwrap().parent().unwrap());
             let (disk, file) = (Disk::real(), File::from(file.unwrap()));
             file.write_all_at(&content, 0).unwrap();
-            let direct = DirectFile::open(&file).expect("the file system has direct I/O");
-            assert_eq!(disk.is_cached(&file, 0, 20_001), Some(true), "needs Linux 6.5");
+            // The full tier's tests in `restart` fail on such a machine.
+            let Some((direct, is_cached)) =
+                DirectFile::open(&file).zip(disk.is_cached(&file, 0, content.len()))
+            else {
+                return println!("SKIPPED: needs Linux 6.5 and a file system with direct I/O");
+            };
+            assert!(is_cached);
             file.fdatasync().unwrap();
             file.advise(0, Advice::DontNeed);
             for (position, length) in [(0, 1), (511, 2), (4096, 4096), (4000, 9000), (19_990, 11)] {
