@@ -10,7 +10,7 @@ use super::{
     serve,
 };
 use crate::{ConnectionError, Decoder, ErrorCode, frame::*, hpack::field::FieldName};
-use http::header::CONTENT_LENGTH;
+use http::{Method, header::CONTENT_LENGTH};
 use std::{
     env,
     time::{Duration, Instant},
@@ -19,6 +19,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// Seeds that are tried unless `HTTP2_FUZZ_SECONDS` says how long to go on.
 const SEEDS: u64 = 1000;
+/// So small that some replies fill the pipe.
+const PIPE_BYTES: usize = 10_000;
 
 /// Prints the seed of a test that fails.
 struct Seed(u64);
@@ -170,7 +172,7 @@ fn decode(blocks: &[Vec<u8>]) -> (Option<Vec<Headers>>, bool) {
         for (at, field) in fields.iter().enumerate() {
             let value = field.value.as_bytes();
             match &field.name {
-                FieldName::Method if at == 0 => {}
+                FieldName::Method if at == 0 && Method::from_bytes(value).is_ok() => {}
                 FieldName::Scheme if at == 1 => {}
                 FieldName::Path if at == 2 && value == b"/" => {}
                 FieldName::Header(name) if at > 2 && name != CONTENT_LENGTH => {
@@ -228,9 +230,12 @@ fn random_frames(random: &mut Random) -> Vec<u8> {
     bytes
 }
 
+/// The code and the reason of a connection error.
+type Refusal = (ErrorCode, &'static str);
+
 /// Sends these bytes in pieces. Returns what the server sends, and its reason for giving up.
-async fn exchange(bytes: &[u8], pieces: &[usize]) -> (Vec<u8>, Option<ErrorCode>) {
-    let (near, far) = tokio::io::duplex(10_000);
+async fn exchange(bytes: &[u8], pieces: &[usize], pipe: usize) -> (Vec<u8>, Option<Refusal>) {
+    let (near, far) = tokio::io::duplex(pipe);
     let (mut replies, mut requests) = tokio::io::split(near);
     let send = async move {
         let (mut rest, mut lengths) = (bytes, pieces.iter().cycle());
@@ -249,11 +254,11 @@ async fn exchange(bytes: &[u8], pieces: &[usize]) -> (Vec<u8>, Option<ErrorCode>
         received
     };
     let ((), received, ended) = tokio::join!(send, receive, serve(far, config()));
-    let code = match ended {
-        Err(ConnectionError::Refused { code, .. }) => Some(code),
+    let refusal = match ended {
+        Err(ConnectionError::Refused { code, reason }) => Some((code, reason)),
         _ => None,
     };
-    (received, code)
+    (received, refusal)
 }
 
 #[tokio::test(flavor = "current_thread")]
@@ -261,15 +266,24 @@ async fn frames_lead_to_the_same_end_however_they_arrive() {
     for_each_seed(async |mut random| {
         let bytes = random_frames(&mut random);
         let pieces: Vec<_> = (0..9).map(|_| 1 + [3, 50, 20_000][random.below(3)]).collect();
-        let (received, at_once) = exchange(&bytes, &[usize::MAX]).await;
+        let (mut received, at_once) = exchange(&bytes, &[usize::MAX], PIPE_BYTES).await;
         // The server echoes bodies. All else that it sends is short.
         assert!(received.len() < 2 * bytes.len() + 10_000);
+        if received.len() >= PIPE_BYTES {
+            // After an error or the client's close, the server does not wait to finish a frame.
+            received = exchange(&bytes, &[usize::MAX], 1 << 20).await.0;
+        }
         split_frames(&received); // whole frames
-        let (received, in_pieces) = exchange(&bytes, &pieces).await;
+        let (received, in_pieces) = exchange(&bytes, &pieces, PIPE_BYTES).await;
         assert!(received.len() < 2 * bytes.len() + 10_000);
         // A reply that has ended meanwhile closes its stream, and frames for it are an error then.
+        // Likewise, data that was sent meanwhile can keep a window from overflowing.
         let ends = [at_once, in_pieces];
-        let is_same = at_once == in_pieces || ends.contains(&Some(ErrorCode::StreamClosed));
+        let depends_on_replies = |(code, reason): &Refusal| {
+            *code == ErrorCode::StreamClosed || *reason == "flow-control window overflow"
+        };
+        let [one, other] = ends.map(|end| end.map(|(code, _)| code));
+        let is_same = one == other || ends.iter().flatten().any(depends_on_replies);
         assert!(is_same, "{ends:?}, {pieces:?}");
     })
     .await;
