@@ -5,10 +5,10 @@
 
 use crate::shard::{
     Shard,
-    index::blob_index::{BlobEntry, NO_SEGMENT},
-    segments::format::{self, RECORD_HEADER_BYTES, RecordLocation},
+    index::blob_entry::NO_SEGMENT,
+    segments::format::{self, RecordLocation},
 };
-use base::trace;
+use base::{digest::Digest, trace};
 use bytes::Bytes;
 use std::cell::Cell;
 
@@ -21,6 +21,13 @@ const SCORE_MAX: u8 = 32;
 const RECENT_MISSES: usize = 8;
 /// Records that begin within this distance are neighbours.
 const NEIGHBOUR_BYTES_MAX: u32 = 32 * 1024;
+
+/// What a read does if its record is not in the page cache.
+#[derive(Clone, Copy)]
+pub(crate) enum PageCache {
+    Fill,
+    MayBypass,
+}
 
 /// How the recent reads of a shard have fared in the page cache.
 pub(crate) struct MissHistory {
@@ -66,20 +73,23 @@ impl MissHistory {
 }
 
 impl Shard {
-    /// The record of a blob with its header and a valid checksum. `None` if it is to be read
+    /// A record of `length` bytes with its header and a valid checksum. `None` if it is to be read
     /// through the page cache.
-    pub(crate) async fn read_record_directly(&self, entry: &BlobEntry) -> Option<Bytes> {
-        let (record, digest) = (entry.record_location()?, entry.digest());
+    pub(crate) async fn read_record_directly(
+        &self,
+        digest: &Digest,
+        record: RecordLocation,
+        length: usize,
+    ) -> Option<Bytes> {
         let (segment, _) = self.segments.set.file(record.segment)?;
         let position = record.header_position();
-        let length = RECORD_HEADER_BYTES + entry.payload_length() as usize;
         let is_cached = self.env.disk.is_cached(&segment.file, position, length);
         let direct = if is_cached == Some(false) { segment.direct() } else { None };
         // Where direct reads are impossible, expecting a miss gains nothing.
         self.misses.count(direct.is_none());
         let direct = direct?;
         if self.misses.follows_neighbour(record)
-            || !self.index.borrow_mut().get_mut(&digest)?.toggle_direct_read()
+            || !self.index.borrow_mut().get_mut(digest)?.toggle_direct_read()
         {
             return None;
         }

@@ -4,7 +4,7 @@
 //! The cache is direct-mapped. A record is admitted when it is read twice in a row, so a client
 //! that reads everything once displaces little.
 
-use crate::shard::{index::blob_index::NO_SEGMENT, segments::format::RecordLocation};
+use crate::shard::{index::blob_entry::NO_SEGMENT, segments::format::RecordLocation};
 use bytes::Bytes;
 use std::cell::RefCell;
 

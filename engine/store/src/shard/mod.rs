@@ -64,8 +64,7 @@ use crate::{
         files::{compressed_uploads::CompressedUploads, name_locks::NameLocks},
         hot_records::HotRecords,
         index::{
-            action_result_index::ActionResultIndex,
-            blob_index::{BlobEntry, BlobIndex},
+            action_result_index::ActionResultIndex, blob_entry::BlobEntry, blob_index::BlobIndex,
         },
         segments::writer::SegmentWriter,
         space::reservation::ShardSpace,

@@ -10,7 +10,8 @@ use crate::{
     blob::{BlobContent, BlobError, BlobLocation, OpenBlobFile, Result},
     shard::{
         PREFETCHED_MAX, Shard, UseTimes,
-        index::blob_index::BlobEntry,
+        direct_reads::PageCache,
+        index::blob_entry::BlobEntry,
         segments::{
             format::{self, RECORD_HEADER_BYTES, RecordLocation},
             payload::content_of,
@@ -68,12 +69,8 @@ impl Shard {
             let content = match location {
                 BlobLocation::Segment => {
                     let verified = entry.is_verified(location);
-                    let epoch = self.sync_state.failure_epoch();
-                    let content = match self.read_record_directly(&entry).await {
-                        Some(read) => self.check_record(&entry, read, (verified, epoch)).await,
-                        None => self.read_record(&entry, verified).await,
-                    };
-                    content.map(BlobContent::Bytes)
+                    let read = self.read_record(&entry, verified, PageCache::MayBypass);
+                    read.await.map(BlobContent::Bytes)
                 }
                 _ if self.is_small(&digest) => {
                     self.read_small_file(&digest, location).await.map(BlobContent::Bytes)
@@ -359,40 +356,33 @@ impl Shard {
 
     /// The blob in its record. If that was `verified`, its checksum is enough; else the blob is
     /// hashed. A damaged record is removed from the index.
-    pub(crate) async fn read_record(&self, entry: &BlobEntry, verified: bool) -> Result<Bytes> {
-        let digest = &entry.digest();
-        let not_found = || BlobError::NotFound(*digest);
-        let Some(record) = entry.record_location() else { return Err(not_found()) };
-        let Some(file) = self.segments.reader(record.segment) else {
-            self.forget_damaged_record(digest, record);
-            return Err(not_found());
-        };
-        let length = RECORD_HEADER_BYTES + entry.payload_length() as usize;
-        let epoch = self.sync_state.failure_epoch();
-        let read = match self.read_traced(&file, record.header_position(), length).await {
-            Ok(read) => read,
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                self.forget_damaged_record(digest, record);
-                return Err(not_found());
-            }
-            Err(error) => return Err(error.into()),
-        };
-        self.check_record(entry, read, (verified, epoch)).await
-    }
-
-    /// The same for a record that was `read` with its header. The read began in `epoch`.
-    async fn check_record(
+    pub(crate) async fn read_record(
         &self,
         entry: &BlobEntry,
-        read: Bytes,
-        (verified, epoch): (bool, u64),
+        verified: bool,
+        page_cache: PageCache,
     ) -> Result<Bytes> {
         let digest = &entry.digest();
         let not_found = || BlobError::NotFound(*digest);
-        let record = entry.record_location().ok_or_else(not_found)?;
+        let Some(record) = entry.record_location() else { return Err(not_found()) };
+        let length = RECORD_HEADER_BYTES + entry.payload_length() as usize;
+        let epoch = self.sync_state.failure_epoch();
+        let direct = match page_cache {
+            PageCache::MayBypass => self.read_record_directly(digest, record, length).await,
+            PageCache::Fill => None,
+        };
+        let is_checked = direct.is_some();
+        let read = match direct {
+            Some(read) => Some(read),
+            None => self.read_record_buffered(record, length).await?,
+        };
+        let Some(read) = read else {
+            self.forget_damaged_record(digest, record);
+            return Err(not_found());
+        };
         let is_intact = verified
             && self.sync_state.failure_epoch() == epoch
-            && format::verified_payload(&read, digest.hash()).is_some();
+            && (is_checked || format::verified_payload(&read, digest.hash()).is_some());
         let content = self.content_of_payload(read.slice(RECORD_HEADER_BYTES..), digest.size());
         let right = |bytes: &Bytes| is_intact || digest.matches(bytes);
         let Some(bytes) = content.await?.filter(right) else {
@@ -410,6 +400,19 @@ impl Shard {
             entry.set_verified(BlobLocation::Segment);
         }
         Ok(bytes)
+    }
+
+    /// A record of `length` bytes with its header. `None` if its segment is gone or too short.
+    async fn read_record_buffered(
+        &self,
+        record: RecordLocation,
+        length: usize,
+    ) -> io::Result<Option<Bytes>> {
+        let Some(file) = self.segments.reader(record.segment) else { return Ok(None) };
+        match self.read_traced(&file, record.header_position(), length).await {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+            read => read.map(Some),
+        }
     }
 
     /// The blob of `size` bytes whose record has this payload; `None` if it is damaged.

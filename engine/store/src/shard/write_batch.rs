@@ -5,7 +5,7 @@ use crate::{
     blob::{BlobError, BlobSource, Result, hash_queue::QueuedHasher},
     shard::{
         Shard,
-        index::blob_index::BlobEntry,
+        index::blob_entry::BlobEntry,
         segments::format::{self, Record},
     },
 };

@@ -22,9 +22,10 @@ use crate::{
     },
     shard::{
         Durability, QuotaOwner, Shard,
+        direct_reads::PageCache,
         disk_layout::MODE_PLAIN,
         files::link_sources::linked_file,
-        index::blob_index::{BlobEntry, disk_bytes},
+        index::{blob_entry::BlobEntry, blob_index::disk_bytes},
         segments::format::{self, Record},
     },
 };
@@ -93,7 +94,7 @@ impl Shard {
             return false;
         }
         match location {
-            BlobLocation::Segment => self.read_record(&entry, true).await.is_ok(),
+            BlobLocation::Segment => self.read_record(&entry, true, PageCache::Fill).await.is_ok(),
             _ => self.verify_file(digest, location).await.is_ok(),
         }
     }
@@ -174,7 +175,7 @@ impl Shard {
         {
             // The existing record may be durable, and a new one would not be yet.
             let verified = entry.is_verified(BlobLocation::Segment);
-            if self.read_record(&entry, verified).await.is_ok() {
+            if self.read_record(&entry, verified, PageCache::Fill).await.is_ok() {
                 return Ok(());
             }
         }

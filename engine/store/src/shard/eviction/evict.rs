@@ -18,7 +18,7 @@ use crate::{
             eviction_plan::{EvictionPlan, ShardAges},
             quota_eviction::QUOTA_CHECK_INTERVAL,
         },
-        index::blob_index::{BlobEntry, INDEX_PARTS},
+        index::{blob_entry::BlobEntry, blob_index::INDEX_PARTS},
     },
 };
 use base::digest::Digest;

@@ -2,7 +2,7 @@
 //! age ([`EvictionPlan`]).
 
 use crate::shard::{
-    index::blob_index::BlobEntry, settings::LeaseSeconds, space::quotas::QuotaOwner,
+    index::blob_entry::BlobEntry, settings::LeaseSeconds, space::quotas::QuotaOwner,
 };
 use std::cmp::Ordering;
 

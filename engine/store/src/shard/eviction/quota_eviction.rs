@@ -4,7 +4,7 @@
 use crate::shard::{
     Shard,
     eviction::eviction_plan::{EvictionPlan, RecordAges},
-    index::blob_index::{BlobEntry, INDEX_PARTS},
+    index::{blob_entry::BlobEntry, blob_index::INDEX_PARTS},
     space::quotas::{QuotaOwner, Quotas},
 };
 use futures_lite::future::yield_now;

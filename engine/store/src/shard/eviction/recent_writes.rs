@@ -6,7 +6,7 @@
 
 use crate::shard::{
     eviction::eviction_plan::EvictionPlan,
-    index::blob_index::{BlobEntry, BlobIndex},
+    index::{blob_entry::BlobEntry, blob_index::BlobIndex},
 };
 use base::digest::Digest;
 use std::{

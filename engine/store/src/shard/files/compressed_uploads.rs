@@ -12,7 +12,7 @@ use crate::{
     shard::{
         Shard,
         files::compression::saves_enough,
-        index::blob_index::{BlobEntry, disk_bytes},
+        index::{blob_entry::BlobEntry, blob_index::disk_bytes},
     },
 };
 use base::{

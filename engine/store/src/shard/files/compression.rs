@@ -16,7 +16,10 @@ use crate::{
     shard::{
         Shard,
         disk_layout::MODE_PLAIN,
-        index::blob_index::{BlobEntry, INDEX_PARTS, disk_bytes},
+        index::{
+            blob_entry::BlobEntry,
+            blob_index::{INDEX_PARTS, disk_bytes},
+        },
         verification::scrub::ReadPacer,
     },
 };

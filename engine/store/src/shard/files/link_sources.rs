@@ -7,8 +7,9 @@ use crate::{
     blob::{BlobError, BlobLocation, LinkSource, Result},
     shard::{
         Durability, Shard,
+        direct_reads::PageCache,
         disk_layout::MODE_PLAIN,
-        index::blob_index::{BlobEntry, disk_bytes},
+        index::{blob_entry::BlobEntry, blob_index::disk_bytes},
     },
 };
 use base::digest::Digest;
@@ -58,7 +59,9 @@ impl Shard {
     }
 
     async fn create_file_from_record(&self, digest: Digest, entry: &BlobEntry) -> Result<()> {
-        let bytes = self.read_record(entry, entry.is_verified(BlobLocation::Segment)).await?;
+        let bytes = self
+            .read_record(entry, entry.is_verified(BlobLocation::Segment), PageCache::Fill)
+            .await?;
         let _naming = self.name_locks.lock_to_create(digest.hash()).await;
         // A file that another request has created meanwhile may be durable already.
         if self.note_use(&digest)?.is_verified(BlobLocation::PlainFile) {

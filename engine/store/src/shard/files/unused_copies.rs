@@ -2,7 +2,7 @@
 
 use crate::{
     blob::{BlobError, BlobLocation, Result},
-    shard::{Shard, index::blob_index::BlobEntry},
+    shard::{Shard, index::blob_entry::BlobEntry},
 };
 use base::digest::Digest;
 

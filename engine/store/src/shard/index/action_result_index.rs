@@ -2,7 +2,8 @@
 
 use crate::shard::{
     index::{
-        blob_index::{INDEX_PARTS, NO_SEGMENT, index_part, slot_hash},
+        blob_entry::NO_SEGMENT,
+        blob_index::{INDEX_PARTS, index_part, slot_hash},
         hash_table::{HashTable, TableEntry},
     },
     segments::{

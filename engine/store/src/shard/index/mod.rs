@@ -1,5 +1,6 @@
 //! The in-memory indexes: one for blobs and one for action results.
 
 pub(crate) mod action_result_index;
+pub(crate) mod blob_entry;
 pub(crate) mod blob_index;
 pub(crate) mod hash_table;

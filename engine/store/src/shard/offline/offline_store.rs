@@ -5,7 +5,7 @@ use crate::{
     blob::BlobLocation,
     shard::{
         StoreContext, StoreLock,
-        index::blob_index::{BlobEntry, INDEX_PARTS},
+        index::{blob_entry::BlobEntry, blob_index::INDEX_PARTS},
         recovery::recover::{RecoveredShard, recover_shards_from},
         segments::{
             format::{self, RECORD_HEADER_BYTES},

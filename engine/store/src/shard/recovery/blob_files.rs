@@ -4,7 +4,7 @@
 use crate::{
     blob::BlobLocation,
     shard::{
-        StoreLayout, durability::unsynced_marker::UnsyncedRange, index::blob_index::BlobEntry,
+        StoreLayout, durability::unsynced_marker::UnsyncedRange, index::blob_entry::BlobEntry,
         recovery::progress_log::ProgressLog,
     },
 };

@@ -19,7 +19,8 @@ use crate::shard::{
     durability::unsynced_marker::{UnsyncedMarker, UnsyncedRange},
     index::{
         action_result_index::{ActionResultEntry, ActionResultIndex},
-        blob_index::{BlobEntry, BlobIndex, disk_bytes},
+        blob_entry::BlobEntry,
+        blob_index::{BlobIndex, disk_bytes},
     },
     recovery::{
         blob_files::{ListedBlobFile, list_blob_files_during},

@@ -3,7 +3,7 @@
 
 use crate::{
     blob::{BlobError, BlobLocation, Result},
-    shard::{Shard, index::blob_index::INDEX_PARTS},
+    shard::{Shard, direct_reads::PageCache, index::blob_index::INDEX_PARTS},
 };
 use base::{digest::Digest, env::executor::yield_if_needed};
 use std::time::Duration;
@@ -90,7 +90,7 @@ impl Shard {
         let Some(entry) = entry.filter(|entry| entry.is_in(BlobLocation::Segment)) else {
             return Ok(());
         };
-        let read = self.read_record(&entry, false).await;
+        let read = self.read_record(&entry, false, PageCache::Fill).await;
         if matches!(read, Err(BlobError::NotFound(_))) {
             self.count_scrub(|scrubbed| scrubbed.damaged += 1);
         }
