@@ -143,7 +143,12 @@ impl<T: Socket, S: Service> Connection<T, S> {
                 // Answers use no table, but have to say so (RFC 7541, 4.2).
                 TABLE_BYTES_MAX => self.wire.borrow_mut().must_resize_table = true,
                 // The last one counts: each change goes through all open streams.
-                INITIAL_WINDOW if i64::from(value) > WINDOW_MAX => return Err(too_large_window()),
+                INITIAL_WINDOW if i64::from(value) > WINDOW_MAX => {
+                    return Err(refused(
+                        ErrorCode::FlowControlError,
+                        "invalid INITIAL_WINDOW_SIZE",
+                    ));
+                }
                 INITIAL_WINDOW => window = i64::from(value),
                 FRAME_BYTES_MAX if !(1 << 14..1 << 24).contains(&value) => {
                     return Err(refused(ErrorCode::ProtocolError, "invalid MAX_FRAME_SIZE"));
