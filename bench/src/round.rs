@@ -110,9 +110,11 @@ async fn measure_after_warm_up(
         LoopLimit { time: time / WARM_UP, ops: row.ops_max.div_ceil(u64::from(WARM_UP)) };
     let RoundOptions { pause, rate, verify_every, .. } = options;
     let loop_options = LoopOptions { streams: row.streams, pause, rate, verify_every };
+    let style =
+        ClientStyle { bare_calls: options.style.bare_calls || row.is_bare, ..options.style };
     let mut clients = Vec::new();
     for _ in 0..row.connections {
-        clients.push(target.server.connect(options.style).await?);
+        clients.push(target.server.connect(style).await?);
     }
     supply.refill(limit.ops.saturating_add(warm_up_limit.ops)).await?;
     run_requests(&clients, loop_options, warm_up_limit, supply).await?;

@@ -145,6 +145,8 @@ pub struct Row {
     pub ops_max: u64,
     /// The unit of the server's CPU time.
     pub unit: CpuUnit,
+    /// Whether the calls lack a RequestMetadata and a deadline, as with `--bare-calls`.
+    pub is_bare: bool,
 }
 
 impl Row {
@@ -171,12 +173,12 @@ const fn row(
     ops_max: u64,
     unit: CpuUnit,
 ) -> Row {
-    Row { name, kind, streams: load.0, connections: load.1, ops_max, unit }
+    Row { name, kind, streams: load.0, connections: load.1, ops_max, unit, is_bare: false }
 }
 
 /// All rows. A load is (streams on each connection, connections). Rows that write come last,
 /// because the kernel still writes their data back afterwards.
-pub(crate) const ROWS: [Row; 27] = [
+pub(crate) const ROWS: [Row; 28] = [
     row("capabilities", OperationKind::Capabilities, (1, 1), UNLIMITED, micros_per(1, "op")),
     row(
         "find_missing_absent",
@@ -242,6 +244,16 @@ pub(crate) const ROWS: [Row; 27] = [
         UNLIMITED,
         micros_per(1, "op"),
     ),
+    Row {
+        is_bare: true,
+        ..row(
+            "bare_hit_10",
+            OperationKind::ActionHit { outputs: 10 },
+            (16, 2),
+            UNLIMITED,
+            micros_per(1, "op"),
+        )
+    },
     row("action_miss", OperationKind::ActionMiss, (16, 2), UNLIMITED, micros_per(1, "op")),
     row("build_cached", OperationKind::CachedAction, (2, 2), UNLIMITED, micros_per(1, "action")),
     row("true_bare", OperationKind::LocalProgram, (1, 1), UNLIMITED, micros_per(1, "launch")),

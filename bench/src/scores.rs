@@ -141,7 +141,15 @@ mod tests {
             (OperationKind::LocalProgram, 1, op, 600.0),
         ];
         for (kind, streams, unit, expect) in table {
-            let row = Row { name: "row", kind, streams, connections: 1, ops_max: 1, unit };
+            let row = Row {
+                is_bare: false,
+                name: "row",
+                kind,
+                streams,
+                connections: 1,
+                ops_max: 1,
+                unit,
+            };
             let limit = cpu_limit(&row, &LIMITS).unwrap();
             assert!((limit - expect).abs() < 1e-6, "{kind:?}: {limit}");
         }

@@ -67,6 +67,7 @@ pub(crate) async fn run(arguments: &BenchArguments) -> anyhow::Result<bool> {
 /// The rows in the order in which they are measured.
 fn rows(clients: u32) -> [Row; 6] {
     let row = |name, kind, (items, unit)| Row {
+        is_bare: false,
         name,
         kind,
         streams: 1,
@@ -117,6 +118,7 @@ async fn measure_row(server: &Server, row: &Row, time: Duration) -> RowResult {
 /// Why it failed.
 pub(crate) async fn measure_action(node: &NodeArguments) -> anyhow::Result<Duration> {
     let row = Row {
+        is_bare: false,
         name: "action",
         kind: TRUE_ACTION,
         streams: 1,
