@@ -28,6 +28,8 @@ const ETIME: i32 = 62;
 const COALESCED_READS_MIN: usize = 8;
 /// The most that this delays any completion.
 const COALESCING_TIME_MAX: Duration = Duration::from_micros(200);
+/// The length of [`Ring::pause`].
+pub const PAUSE: Duration = Duration::from_micros(100);
 
 /// What to do with a file.
 #[derive(Debug)]
@@ -132,6 +134,13 @@ impl<T> Ring<T> {
         )
     }
 
+    /// Completes after [`PAUSE`], with an error.
+    pub fn pause(&mut self, token: T) {
+        static LENGTH: types::Timespec = types::Timespec::new().nsec(PAUSE.subsec_nanos());
+        let entry = opcode::Timeout::new(&raw const LENGTH).build();
+        self.queue(entry, InFlight { token, buffer: Vec::new(), is_read: false, _file: None });
+    }
+
     /// Makes a poll complete soon.
     pub fn cancel(&mut self, poll: PollId) {
         self.queued.push_back(opcode::PollRemove::new(poll.0).build().user_data(CANCELLATION));
@@ -199,8 +208,8 @@ impl<T> Ring<T> {
     fn submit(&mut self, may_sleep: bool) -> io::Result<()> {
         let mut submissions = self.ring.submission();
         while let Some(entry) = self.queued.front() {
-            // SAFETY: an entry points only into the heap allocation of its operation's buffer.
-            // Nothing touches or frees that before the completion, and `drop` leaks it.
+            // SAFETY: an entry points only to a static or into its operation's buffer. Nothing
+            // touches or frees that allocation before the completion, and `drop` leaks it.
             if unsafe { submissions.push(entry) }.is_err() {
                 break;
             }

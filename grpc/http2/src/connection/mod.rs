@@ -31,6 +31,8 @@ use std::{
 
 /// After so many chunks other tasks of the core have their turn.
 const CHUNKS_PER_POLL_MAX: usize = 4;
+/// So many incomplete requests are a burst.
+const BURST_REQUESTS_MIN: usize = 8;
 /// Nothing is received while so much waits for a client that does not read, in bytes.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
 
@@ -42,6 +44,9 @@ const DISCARDED_BYTES_MAX: usize = 4 << 20;
 pub trait Socket {
     /// The next received bytes; none if the client has closed the connection.
     fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Bytes>>;
+
+    /// More bytes are about to arrive, so the socket may wait briefly and return them together.
+    fn expect_burst(&mut self) {}
 
     /// Sends as much as the kernel takes.
     fn poll_send(
@@ -291,6 +296,9 @@ impl<T: Socket, S: Service> Connection<T, S> {
                 }
                 (is_idle, self.was_heard, self.is_asked) = (false, true, false);
                 self.receive(chunk, cx)?;
+                if self.is_within_burst() {
+                    self.socket.expect_burst();
+                }
             }
             while let Poll::Ready(Some(())) = self.calls.poll_next_unpin(cx) {}
             self.close_answered();
@@ -314,6 +322,14 @@ impl<T: Socket, S: Service> Connection<T, S> {
         }
         cx.waker().wake_by_ref();
         Poll::Pending
+    }
+
+    /// Whether many requests have begun and the node has nothing to do for any. h2 sends the
+    /// headers of all its new requests first, and then each body in a write of its own.
+    fn is_within_burst(&self) -> bool {
+        self.at_once.len() >= BURST_REQUESTS_MIN
+            && self.calls.is_empty()
+            && self.wire.borrow().output.len() == 0
     }
 
     fn receive(&mut self, mut chunk: Bytes, cx: &mut Context<'_>) -> Result<(), ConnectionError> {

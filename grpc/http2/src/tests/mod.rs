@@ -1,6 +1,7 @@
 //! The server with the client of the `h2` crate, which knows nothing of it, and with frames made by
 //! hand.
 
+mod bursts;
 pub(crate) mod h2_client;
 mod random_bytes;
 mod raw_frames;

@@ -152,6 +152,13 @@ impl http2::Socket for PooledSocket {
         }
     }
 
+    fn expect_burst(&mut self) {
+        match &self.socket {
+            ConnectionSocket::Plaintext(socket) => socket.stream.expect_burst(),
+            ConnectionSocket::Tls(secured) => secured.socket.stream.expect_burst(),
+        }
+    }
+
     fn poll_send(
         &mut self,
         cx: &mut Context<'_>,

@@ -18,7 +18,7 @@ use std::{
 const SEND_QUEUE_BYTES_MAX: usize = 320 << 10;
 
 pub struct TlsSocket {
-    socket: CoreSocket,
+    pub(super) socket: CoreSocket,
     tls: Connection,
     has_first_byte: bool,
     /// Whether the closing alert was sent.

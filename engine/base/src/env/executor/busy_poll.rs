@@ -23,6 +23,10 @@ impl BusyPoll {
         Self { time_max, score: 0 }
     }
 
+    pub(super) const fn is_enabled(self) -> bool {
+        !self.time_max.is_zero()
+    }
+
     /// Whether an executor that has been idle for this long keeps polling.
     pub(super) fn should_poll(self, idle_time: Duration) -> bool {
         self.score > SCORE_THRESHOLD && idle_time < self.time_max

@@ -41,12 +41,15 @@ struct Readiness {
     waker: Cell<Option<Waker>>,
     /// On io_uring, the poll that is in flight.
     poll: Cell<Option<PollId>>,
+    /// On io_uring, whether a pause is in flight instead.
+    is_paused: Cell<bool>,
 }
 
 impl Readiness {
     fn set_ready(&self) {
         self.is_drained.set(false);
         self.poll.set(None);
+        self.is_paused.set(false);
         self.waker.take().into_iter().for_each(Waker::wake);
     }
 }
@@ -175,6 +178,7 @@ impl Registration {
         let known = readiness.waker.take().filter(|known| known.will_wake(waker));
         readiness.waker.set(Some(known.unwrap_or_else(|| waker.clone())));
         if readiness.poll.get().is_none()
+            && !readiness.is_paused.get()
             && let Driver::IoUring(ring) = &mut *self.reactor.0.borrow_mut()
         {
             let events = if interest == Interest::Read { PollFlags::IN } else { PollFlags::OUT };
@@ -187,6 +191,18 @@ impl Registration {
     /// Records that a system call would block.
     pub(super) fn clear_ready(&self, interest: Interest) {
         self.source.readiness[interest as usize].is_drained.set(true);
+    }
+
+    /// On io_uring, a drained descriptor becomes ready after a pause, and not when data arrives.
+    pub(super) fn pause_reading(&self) {
+        let readiness = &self.source.readiness[Interest::Read as usize];
+        if readiness.is_drained.get()
+            && readiness.poll.get().is_none()
+            && let Driver::IoUring(ring) = &mut *self.reactor.0.borrow_mut()
+            && !readiness.is_paused.replace(true)
+        {
+            ring.pause(Waiter::Poll(self.source.clone(), Interest::Read));
+        }
     }
 
     /// Resets the counter of an eventfd or timerfd, and returns whether it was above zero. The

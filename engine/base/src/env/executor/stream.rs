@@ -37,6 +37,14 @@ impl CoreStream {
         Poll::Ready(Ok(count))
     }
 
+    /// Lets the rest of a burst arrive before the next read, which saves a wakeup and an ACK for
+    /// each packet. An executor that polls prefers latency, and does not wait.
+    pub fn expect_burst(&self) {
+        if !current().busy_poll.get().is_enabled() {
+            self.0.pause_reading();
+        }
+    }
+
     /// Sends as many bytes as the kernel takes.
     pub fn poll_write(
         &mut self,

@@ -87,6 +87,31 @@ fn an_executor_that_never_sleeps_serves_ticks_sockets_and_threads() {
 }
 
 #[test]
+fn a_stream_that_expects_a_burst_still_gets_each_byte_and_the_end() {
+    on_each_backend(async || {
+        let (mut stream, mut peer) = socket_pair();
+        // Before the first read, during the pause, long after it, and while a read waits.
+        for (is_late, is_waiting) in [(false, false), (false, false), (true, false), (true, true)] {
+            if is_waiting {
+                assert!(poll_once(read(&mut stream)).await.is_none());
+            }
+            stream.expect_burst();
+            stream.expect_burst();
+            let send = async {
+                if is_late {
+                    next_tick().await;
+                }
+                peer.write_all(b"hello").unwrap();
+            };
+            assert_eq!(join(send, read(&mut stream)).await.1, b"hello");
+        }
+        stream.expect_burst();
+        drop(peer);
+        assert_eq!(read(&mut stream).await, b"");
+    });
+}
+
+#[test]
 fn a_time_slice_ends_and_the_next_poll_has_another_number() {
     assert_eq!((should_yield(), current_poll()), (false, None));
     on_each_backend(async || {
