@@ -20,9 +20,8 @@ use prost_types::{
 use std::{collections::BTreeMap, marker::PhantomData, sync::LazyLock};
 use tonic::{
     Status,
-    codec::{Codec, DecodeBuf, Decoder},
+    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
-use tonic_prost::ProstEncoder;
 
 /// Memory that the elements of any message may take, in bytes.
 const MEMORY_BYTES_MIN: usize = 16 << 20;
@@ -278,15 +277,30 @@ where
 {
     type Encode = E;
     type Decode = D;
-    type Encoder = ProstEncoder<E>;
+    type Encoder = SizedEncoder<E>;
     type Decoder = BoundedDecoder<D>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        ProstEncoder::new(tonic::codec::BufferSettings::default())
+        SizedEncoder(PhantomData)
     }
 
     fn decoder(&mut self) -> Self::Decoder {
         BoundedDecoder(PhantomData)
+    }
+}
+
+/// Reserves a message's length first. tonic's encoder grows its buffer by doubling, which copies a
+/// batch of blobs up to three times.
+pub struct SizedEncoder<E>(PhantomData<E>);
+
+impl<E: Message> Encoder for SizedEncoder<E> {
+    type Item = E;
+    type Error = Status;
+
+    fn encode(&mut self, message: E, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.reserve(message.encoded_len());
+        message.encode_raw(buffer);
+        Ok(())
     }
 }
 

@@ -1,8 +1,8 @@
 //! Remembers for a while what was used or done, by its hash.
 
-use foldhash::HashSet;
+use foldhash::{HashSet, quality::RandomState};
 use std::{
-    hash::{BuildHasher, Hash, RandomState},
+    hash::{BuildHasher, Hash},
     time::Duration,
 };
 use tokio::time::Instant;
@@ -25,7 +25,7 @@ impl RecentItems {
     pub(super) fn new(count_max: usize, age: Duration) -> Self {
         let (recent, earlier, since) = (HashSet::default(), HashSet::default(), Instant::now());
         Self {
-            hasher: RandomState::new(),
+            hasher: RandomState::default(),
             recent,
             earlier,
             since,

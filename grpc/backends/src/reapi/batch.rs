@@ -21,7 +21,7 @@ use proto::{
     },
     rpc,
 };
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashSet, VecDeque};
 use tokio::time::timeout;
 use tonic::{Code, Response, Status};
 
@@ -335,7 +335,8 @@ fn order_answers<T: Clone>(
     asked: impl Iterator<Item = Digest>,
     answers: impl Iterator<Item = (Digest, TierResult<T>)>,
 ) -> Vec<TierResult<T>> {
-    let mut by_digest = HashMap::new();
+    let mut by_digest = foldhash::HashMap::default();
+    by_digest.reserve(asked.size_hint().0);
     for (digest, answer) in answers {
         by_digest.entry(digest).or_insert(answer);
     }

@@ -52,6 +52,11 @@ impl Caller {
         Self::new(CallerKind::ClusterNode, name, PermissionsByInstance::all(), None)
     }
 
+    /// Whether both come from one authentication.
+    pub fn is_clone_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
     pub fn is_anonymous(&self) -> bool {
         self.0.kind == CallerKind::Anonymous
     }

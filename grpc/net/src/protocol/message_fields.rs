@@ -101,6 +101,18 @@ impl<'a> MessageFields<'a> {
 
     #[inline]
     fn take_field(&mut self) -> Result<(u32, FieldValue<'a>), InvalidMessage> {
+        // Most fields are short texts or messages, whose key and length take a byte each.
+        if let [key @ 8..0x80, length @ 0..0x80, rest @ ..] = self.rest
+            && key & 7 == LENGTH_DELIMITED
+            && let Some((bytes, rest)) = rest.split_at_checked(usize::from(*length))
+        {
+            self.rest = rest;
+            return Ok((u32::from(key >> 3), FieldValue::Bytes(bytes)));
+        }
+        self.take_any_field()
+    }
+
+    fn take_any_field(&mut self) -> Result<(u32, FieldValue<'a>), InvalidMessage> {
         let (number, wire_type) = self.take_key()?;
         let value = match wire_type {
             GROUP_START => self.skip_group(number, GROUP_DEPTH_MAX)?,
@@ -152,6 +164,7 @@ impl<'a> MessageFields<'a> {
 impl<'a> Iterator for MessageFields<'a> {
     type Item = Result<(u32, FieldValue<'a>), InvalidMessage>;
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         if self.rest.is_empty() {
             return None;

@@ -23,9 +23,17 @@ pub(crate) fn request_metadata_value(headers: &HeaderMap) -> Option<&HeaderValue
 
 /// The bytes in a header whose name ends in `-bin`. gRPC allows base64 with and without padding.
 pub fn decode_binary_header(value: &HeaderValue) -> Option<Bytes> {
-    let text = value.as_bytes();
+    let mut decoded = Vec::new();
+    decode_binary_header_into(value.as_bytes(), &mut decoded)?;
+    Some(decoded.into())
+}
+
+/// The same into a buffer that is reused.
+pub fn decode_binary_header_into<'a>(text: &[u8], buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
     let text = text.strip_suffix(b"==").or_else(|| text.strip_suffix(b"=")).unwrap_or(text);
-    base64_simd::STANDARD_NO_PAD.decode_to_vec(text).ok().map(Bytes::from)
+    buffer.clear();
+    base64_simd::STANDARD_NO_PAD.decode_append(text, buffer).ok()?;
+    Some(buffer)
 }
 
 /// The digest function of a request. One that names none means SHA-256.

@@ -11,8 +11,8 @@ const TEXT_CHARS_MAX: usize = 300;
 pub(crate) struct BuildMetadata<'a> {
     /// Names the build.
     pub(crate) invocation: Cow<'a, str>,
-    pub tool: Cow<'a, str>,
-    pub(crate) tool_version: Cow<'a, str>,
+    /// Encoded, because only the first call of a build needs it.
+    pub(super) tool_details: &'a [u8],
     pub target: Cow<'a, str>,
     pub mnemonic: Cow<'a, str>,
     /// Whether the requests belong to one action.
@@ -30,7 +30,7 @@ impl<'a> BuildMetadata<'a> {
     fn read_fields(&mut self, message: &'a [u8]) -> Result<(), InvalidMessage> {
         for field in MessageFields::new(message) {
             match field? {
-                (1, value) => self.read_tool(value.bytes()?)?,
+                (1, value) => self.tool_details = value.bytes()?,
                 (2, value) => self.has_action = !value.bytes()?.is_empty(),
                 (3, value) => self.invocation = clean_text(value.text()?),
                 (5, value) => self.mnemonic = clean_text(value.text()?),
@@ -41,21 +41,25 @@ impl<'a> BuildMetadata<'a> {
         Ok(())
     }
 
-    fn read_tool(&mut self, message: &'a [u8]) -> Result<(), InvalidMessage> {
-        for field in MessageFields::new(message) {
+    /// Name and version of the build tool.
+    pub(super) fn tool(&self) -> Result<String, InvalidMessage> {
+        let (mut name, mut version) = Default::default();
+        for field in MessageFields::new(self.tool_details) {
             match field? {
-                (1, value) => self.tool = clean_text(value.text()?),
-                (2, value) => self.tool_version = clean_text(value.text()?),
+                (1, value) => name = clean_text(value.text()?),
+                (2, value) => version = clean_text(value.text()?),
                 _ => {}
             }
         }
-        Ok(())
+        Ok(format!("{name} {version}").trim().to_owned())
     }
 }
 
 /// Cuts a text and drops its control characters. Nearly all texts stay as they are.
 pub(crate) fn clean_text(text: &str) -> Cow<'_, str> {
-    if text.len() <= TEXT_CHARS_MAX && text.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
+    // Without an early exit, the compiler checks many bytes at once.
+    let is_printable = || text.bytes().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
+    if text.len() <= TEXT_CHARS_MAX && is_printable() {
         return Cow::Borrowed(text);
     }
     let letters = text.chars().filter(|letter| !letter.is_control());
@@ -84,8 +88,7 @@ mod tests {
         };
         let encoded = message.encode_to_vec();
         let metadata = BuildMetadata::decode(&encoded).unwrap();
-        let texts = [&metadata.invocation, &metadata.tool, &metadata.tool_version];
-        assert_eq!(texts, ["one", "bazel", "4.2.3"]);
+        assert_eq!([&*metadata.invocation, &metadata.tool().unwrap()], ["one", "bazel 4.2.3"]);
         assert_eq!((&*metadata.mnemonic, metadata.has_action), ("Cpp[31mCompile", true));
         assert_eq!(metadata.target, format!("//ü:{}", "x".repeat(TEXT_CHARS_MAX - 4)));
         message.tool_invocation_id.clear();

@@ -1,7 +1,7 @@
 //! The history of builds: what each found in the cache, what was slow, failed or was refused.
 //!
-//! 1. `metrics/build_calls.rs` counts calls on the core that serves them.
-//! 2. [`BuildHistory`] collects the counts twice a second, when a core has many, and when
+//! 1. `metrics/build_log.rs` logs calls on the core that serves them.
+//! 2. [`BuildHistory`] collects the logs twice a second, when a core has many, and when
 //!    somebody asks.
 //! 3. `record.rs` adds them to the build that the instance and the request metadata name.
 //! 4. `files.rs` keeps the build in the directory of the store.
@@ -23,11 +23,11 @@ use crate::{
         metadata::{BuildMetadata, clean_text},
         record::BuildRecord,
     },
-    metrics::{BuildCallMetrics, BuildCallTotals, BuildCalls, BuildEvent},
+    metrics::{BuildLogs, CallLog, CallOrigin, LoggedCalls},
 };
 use base::digest::Digest;
 use config::text::is_same_text;
-use net::protocol::reapi::decode_binary_header;
+use net::protocol::reapi::decode_binary_header_into;
 use prost::Message;
 use proto::node::{BuildReport, BuildSummary, StoredBuild, TargetAction, build_action::Lookup};
 use std::{
@@ -112,7 +112,7 @@ fn recorded_instance(instance: &str) -> Cow<'_, str> {
 #[derive(Clone)]
 pub struct BuildHistory {
     builds: Arc<Mutex<Builds>>,
-    calls: BuildCallMetrics,
+    calls: BuildLogs,
     runtime: Handle,
     /// Permits for `explain`.
     analyses: Arc<Semaphore>,
@@ -120,12 +120,10 @@ pub struct BuildHistory {
 
 /// The builds, in the order of their first calls.
 struct Builds {
-    calls: BuildCallMetrics,
+    calls: BuildLogs,
     files: BuildFiles,
     known: Vec<KnownBuild>,
     is_loaded: bool,
-    /// Counters that may still grow, and what was read of them before.
-    growing: Vec<(Arc<BuildCalls>, BuildCallTotals)>,
 }
 
 enum RecordPlace<T> {
@@ -149,10 +147,9 @@ struct KnownBuild {
 
 impl BuildHistory {
     /// `runtime`: of the control core.
-    pub fn open(calls: BuildCallMetrics, directory: PathBuf, runtime: Handle) -> Self {
+    pub fn open(calls: BuildLogs, directory: PathBuf, runtime: Handle) -> Self {
         let files = BuildFiles::new(directory);
-        let (known, growing) = (Vec::new(), Vec::new());
-        let builds = Builds { calls: calls.clone(), files, known, is_loaded: false, growing };
+        let builds = Builds { calls: calls.clone(), files, known: Vec::new(), is_loaded: false };
         Self {
             builds: Arc::new(Mutex::new(builds)),
             calls,
@@ -325,36 +322,12 @@ impl Builds {
         if !std::mem::replace(&mut self.is_loaded, true) {
             self.load();
         }
-        let (mut ended, mut failed_downloads) = (Vec::new(), Vec::new());
-        for event in self.calls.take() {
-            match event {
-                BuildEvent::Calls(calls) => self.growing.push((calls, BuildCallTotals::default())),
-                BuildEvent::ActionEnded(calls, end) => ended.push((calls, end)),
-                BuildEvent::DownloadFailed(calls, one) => failed_downloads.push((calls, *one)),
-            }
-        }
-        let (node_start, now) = (self.calls.node_start(), Instant::now());
-        let mut growing = std::mem::take(&mut self.growing);
-        growing.retain_mut(|(calls, read_before)| {
-            // Asked first, so that no call ends between the two.
-            let is_complete = Arc::get_mut(calls).is_some();
-            let (calls, totals) = (&**calls, calls.totals());
-            if totals != *read_before {
-                let new = totals - std::mem::replace(read_before, totals);
-                self.change_build(calls, now, |build, metadata| {
-                    build.add_calls(metadata, calls, new, calls.ended_unix_ms(node_start));
-                });
-            }
-            !is_complete
-        });
-        self.growing = growing;
-        for (calls, end) in ended {
-            self.change_build(&calls, now, |build, metadata| build.add_action_end(metadata, &end));
-        }
-        for (calls, download) in failed_downloads {
-            self.change_build(&calls, now, |build, _| build.add_failed_download(download));
-        }
-        let lost = self.calls.take_lost();
+        let logs = self.calls.take();
+        let all = || logs.iter().flat_map(CallLog::iter);
+        self.change_builds(all(), BuildRecord::add_calls);
+        // After all counts, because another core may have looked the action up.
+        self.change_builds(all().filter(|calls| calls.event.is_some()), BuildRecord::add_event);
+        let lost: u64 = logs.iter().map(|log| log.lost).sum();
         if lost > 0 {
             tracing::warn!(
                 lost,
@@ -363,37 +336,52 @@ impl Builds {
         }
     }
 
-    /// Changes the record of the build that these calls name.
-    fn change_build(
+    /// Changes the records of the builds that these calls name.
+    fn change_builds<'a>(
         &mut self,
-        calls: &BuildCalls,
-        now: Instant,
-        change: impl FnOnce(&mut BuildRecord, &BuildMetadata<'_>),
+        all: impl Iterator<Item = LoggedCalls<'a>>,
+        change: impl Fn(&mut BuildRecord, &BuildMetadata<'_>, LoggedCalls<'_>),
     ) {
-        let encoded = decode_binary_header(&calls.metadata);
-        let Some(metadata) = encoded.as_deref().and_then(BuildMetadata::decode) else { return };
-        let instance = self.instance_of(calls, &metadata.invocation);
+        let (now, mut buffer) = (Instant::now(), Vec::new());
+        let mut previous: Option<(&CallOrigin, usize)> = None;
+        for calls in all {
+            let encoded = decode_binary_header_into(calls.metadata, &mut buffer);
+            let Some(metadata) = encoded.and_then(BuildMetadata::decode) else { continue };
+            let same = previous.filter(|&(origin, at)| {
+                std::ptr::eq(origin, calls.origin)
+                    && self.known[at].summary.id == metadata.invocation
+            });
+            let at = same.map_or_else(|| self.find_or_add(calls.origin, &metadata), |(_, at)| at);
+            previous = Some((calls.origin, at));
+            let build = &mut self.known[at];
+            let record = build.record.get_or_insert_with(|| {
+                let key = BuildKey::of(&build.summary);
+                let stored = self.files.read(key).map(BuildRecord::from);
+                stored.unwrap_or_else(|| BuildRecord::new(key, &metadata, calls.origin))
+            });
+            change(record, &metadata, calls);
+            build.is_accepted = record.stored.accepted_calls > 0;
+            (build.is_changed, build.changed) = (true, now);
+        }
+    }
+
+    /// The position of the build that calls name.
+    fn find_or_add(&mut self, origin: &CallOrigin, metadata: &BuildMetadata<'_>) -> usize {
+        let instance = self.instance_of(origin, &metadata.invocation);
         let key = BuildKey { id: &metadata.invocation, instance: instance.as_deref() };
-        let at = self.known.iter().rposition(|build| build.key() == key).unwrap_or_else(|| {
+        self.known.iter().rposition(|build| build.key() == key).unwrap_or_else(|| {
             self.known.push(KnownBuild::new(key.to_summary()));
             self.forget_oldest();
             self.known.len() - 1
-        });
-        let build = &mut self.known[at];
-        let stored = || self.files.read(key).map(BuildRecord::from);
-        let new = || BuildRecord::new(key, &metadata, calls);
-        let record = build.record.get_or_insert_with(|| stored().unwrap_or_else(new));
-        change(record, &metadata);
-        build.is_accepted = record.stored.accepted_calls > 0;
-        (build.is_changed, build.changed) = (true, now);
+        })
     }
 
-    /// The instance whose record these calls change. It is one where the caller has a permission.
-    /// Calls that were refused before their instance was read join the caller's build with this ID.
-    fn instance_of<'a>(&self, calls: &'a BuildCalls, id: &str) -> Option<Cow<'a, str>> {
-        let caller = calls.caller()?;
+    /// The instance whose record calls change. It is one where the caller has a permission. Calls
+    /// that were refused before their instance was read join the caller's build with this ID.
+    fn instance_of<'a>(&self, origin: &'a CallOrigin, id: &str) -> Option<Cow<'a, str>> {
+        let caller = origin.caller.as_ref()?;
         let is_permitted = |instance: &&str| caller.check_any_permission(Some(instance)).is_ok();
-        if let Some(instance) = calls.instance().filter(is_permitted) {
+        if let Some(instance) = origin.instance.as_deref().filter(is_permitted) {
             return Some(recorded_instance(instance));
         }
         let builds = self.known.iter().rev().filter(|build| build.summary.id == id);

@@ -5,7 +5,7 @@ use crate::{
         BuildKey,
         metadata::{BuildMetadata, clean_text},
     },
-    metrics::{ActionEnd, BuildCallTotals, BuildCalls, unix_ms},
+    metrics::{ActionEnd, BuildEvent, CallOrigin, LoggedCalls},
 };
 use base::digest::Digest;
 use foldhash::{HashMap, quality::RandomState};
@@ -14,7 +14,7 @@ use proto::node::{
     BuildAction, BuildSummary, FailedDownload, RefusedCalls, StoredBuild, StoredTarget,
     build_action::Lookup,
 };
-use std::{hash::BuildHasher, time::SystemTime};
+use std::hash::BuildHasher;
 
 /// Targets that are told apart, each kind of their actions for itself.
 const TARGETS_MAX: usize = 500_000;
@@ -71,10 +71,14 @@ const fn variable_bytes(action: &BuildAction) -> usize {
 
 impl BuildRecord {
     /// A build that begins with these calls.
-    pub(super) fn new(key: BuildKey<'_>, metadata: &BuildMetadata<'_>, calls: &BuildCalls) -> Self {
+    pub(super) fn new(
+        key: BuildKey<'_>,
+        metadata: &BuildMetadata<'_>,
+        origin: &CallOrigin,
+    ) -> Self {
         let summary = BuildSummary {
-            tool: format!("{} {}", metadata.tool, metadata.tool_version).trim().to_owned(),
-            client: calls.client.map(|client| client.to_string()).unwrap_or_default(),
+            tool: metadata.tool().unwrap_or_default(),
+            client: origin.client.map(|client| client.to_string()).unwrap_or_default(),
             started_ms: i64::MAX,
             ..key.to_summary()
         };
@@ -91,44 +95,43 @@ impl BuildRecord {
         self.memory_bytes + downloads.sum::<usize>()
     }
 
-    /// Adds what calls with the same headers did since they were last added.
-    pub(crate) fn add_calls(
-        &mut self,
-        metadata: &BuildMetadata<'_>,
-        calls: &BuildCalls,
-        new: BuildCallTotals,
-        ended_ms: i64,
-    ) {
+    /// Adds the counts of calls.
+    pub(crate) fn add_calls(&mut self, metadata: &BuildMetadata<'_>, calls: LoggedCalls<'_>) {
+        let LoggedCalls { counts, ended_ms, .. } = calls;
         self.extend_to(ended_ms);
-        self.stored.accepted_calls += new.accepted;
-        if new.refused > 0
-            && let Some(refusal) = calls.refusal()
-        {
-            self.add_refusals(refusal, new.refused);
-        }
+        self.stored.accepted_calls += counts.accepted;
         // Anybody can send calls that are refused. If their targets were told apart, they would
         // fill the history, and push out other builds.
-        let is_stranger = self.stored.accepted_calls == 0 && new.hits + new.misses == 0;
+        let is_stranger = self.stored.accepted_calls == 0 && counts.lookup.is_none();
         let place = match is_stranger {
             true => self.place_of("", ""),
             false => self.place_of(&metadata.target, &metadata.mnemonic),
         };
         let target = &mut self.stored.targets[place];
-        target.hits += new.hits;
-        target.misses += new.misses;
-        target.received_bytes += new.received_bytes;
-        target.sent_bytes += new.sent_bytes;
-        let Some(digest) = calls.action().filter(|_| new.hits + new.misses > 0) else { return };
+        target.received_bytes += counts.received_bytes;
+        target.sent_bytes += counts.sent_bytes;
+        let Some((digest, is_hit)) = &counts.lookup else { return };
+        *if *is_hit { &mut target.hits } else { &mut target.misses } += 1;
         if metadata.has_action
             && let Some(action) = self.action_mut(place, digest)
             && action.lookup() == Lookup::Unknown
         {
-            action.set_lookup(if new.hits > 0 { Lookup::Hit } else { Lookup::Miss });
+            action.set_lookup(if *is_hit { Lookup::Hit } else { Lookup::Miss });
             action.looked_up_ms = ended_ms;
         }
     }
 
-    pub(crate) fn add_action_end(&mut self, metadata: &BuildMetadata<'_>, end: &ActionEnd) {
+    /// Adds the event of calls, after their counts.
+    pub(crate) fn add_event(&mut self, metadata: &BuildMetadata<'_>, calls: LoggedCalls<'_>) {
+        match calls.event {
+            Some(BuildEvent::Refused(refusal)) => self.add_refusal(refusal),
+            Some(BuildEvent::ActionEnded(end)) => self.add_action_end(metadata, end),
+            Some(BuildEvent::DownloadFailed(download)) => self.add_failed_download(download),
+            None => {}
+        }
+    }
+
+    fn add_action_end(&mut self, metadata: &BuildMetadata<'_>, end: &ActionEnd) {
         self.extend_to(end.ended_ms);
         if self.summary_mut().without_instance {
             return;
@@ -177,14 +180,13 @@ impl BuildRecord {
     }
 
     /// The texts of `download` are short and printable.
-    pub(crate) fn add_failed_download(&mut self, download: FailedDownload) {
-        self.extend_to(unix_ms(SystemTime::now()));
+    fn add_failed_download(&mut self, download: &FailedDownload) {
         self.summary_mut().failed_download_count += download.count;
         let failed = &mut self.stored.failed_downloads;
         if let Some(known) = failed.iter_mut().find(|known| known.url == download.url) {
             known.count += download.count;
         } else if failed.len() < FAILED_DOWNLOADS_MAX {
-            failed.push(download);
+            failed.push(download.clone());
         }
     }
 
@@ -198,17 +200,17 @@ impl BuildRecord {
         summary.ended_ms = summary.ended_ms.max(ended_ms);
     }
 
-    fn add_refusals(&mut self, refusal: &RefusedCalls, count: u64) {
+    fn add_refusal(&mut self, refusal: &RefusedCalls) {
         let refused = &mut self.stored.refused;
         let is_same = |known: &RefusedCalls| {
             (&known.method, &known.status) == (&refusal.method, &refusal.status)
         };
         // Messages may differ in a name alone. The first one is enough.
         if let Some(known) = refused.iter_mut().find(|known| is_same(known)) {
-            known.count += count;
+            known.count += refusal.count;
         } else if refused.len() < REFUSALS_MAX {
             let message = clean_text(&refusal.message).into_owned();
-            refused.push(RefusedCalls { message, count, ..refusal.clone() });
+            refused.push(RefusedCalls { message, ..refusal.clone() });
         }
     }
 

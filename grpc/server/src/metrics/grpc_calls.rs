@@ -2,7 +2,7 @@
 
 use crate::metrics::{
     Collector, RefusedRequests, RequestTotals,
-    build_calls::{BuildCallEnd, BuildCalls, CallCounters},
+    build_call::{BuildCall, BuildCallEnd},
     counters::{DurationCounters, SingleWriterCounter},
     exposition::MetricsPage,
 };
@@ -177,7 +177,7 @@ impl Collector for GrpcCallMetrics {
 
 impl CoreGrpcCallMetrics {
     /// `method`: as [`methods::method_index`] returns it. The call also counts for `build`.
-    pub(crate) fn begin(&self, method: usize, build: Option<CallCounters>) -> GrpcCall {
+    pub(crate) fn begin(&self, method: usize, build: Option<Arc<BuildCall>>) -> GrpcCall {
         self.counters.0.started.add(1);
         let counters = self.counters.clone();
         GrpcCall {
@@ -209,7 +209,7 @@ pub(crate) struct GrpcCall {
     permit: Option<CallerPermit>,
     span: Option<Span>,
     /// The counters of its build.
-    build: Option<CallCounters>,
+    build: Option<Arc<BuildCall>>,
     /// What the client is told where the call is refused. Empty without a build.
     refusal: String,
 }
@@ -221,18 +221,18 @@ impl GrpcCall {
     }
 
     /// The counters of the call's build.
-    pub(crate) const fn build(&self) -> Option<&CallCounters> {
+    pub(crate) const fn build(&self) -> Option<&Arc<BuildCall>> {
         self.build.as_ref()
     }
 
     /// Learns the instance of the call, for its build.
     pub(crate) fn observer(&self) -> Option<&dyn InstanceObserver> {
-        self.build.as_ref().map(|build| build as _)
+        self.build.as_ref().map(|build| &**build as _)
     }
 
     pub(crate) fn count_request_body<B>(&self, body: B) -> GrpcRequestBody<B> {
         let counters = self.counters.0.clone();
-        let build = self.build.as_ref().map(|build| build.get().clone());
+        let build = self.build.clone();
         GrpcRequestBody { body, counters, method: self.method, build }
     }
 
@@ -292,9 +292,9 @@ impl GrpcCall {
 impl Drop for GrpcCall {
     fn drop(&mut self) {
         let counters = &self.counters.0.methods[self.method];
-        let took = self.started.elapsed();
+        let now = Instant::now();
         counters.codes[self.code].add(1);
-        counters.durations.add(took);
+        counters.durations.add(now - self.started);
         counters.sent_bytes.add(self.sent_bytes);
         if let Some(build) = &self.build {
             let end = match self.code {
@@ -303,12 +303,11 @@ impl Drop for GrpcCall {
                     method: methods::method_names(self.method).1.to_owned(),
                     status: CODES[code].to_owned(),
                     message: std::mem::take(&mut self.refusal),
-                    count: 0,
+                    count: 1,
                 }),
                 _ => BuildCallEnd::Accepted,
             };
-            build.get().count_received(self.received_bytes);
-            build.get().end_call((self.started, took), self.sent_bytes, end);
+            build.end(now, (self.received_bytes, self.sent_bytes), end);
         }
         if let Some(span) = &mut self.span {
             traces::end_grpc_span(span, (self.code, CODES[self.code]), self.sent_bytes);
@@ -326,7 +325,7 @@ pub(crate) struct GrpcRequestBody<B = RequestBody> {
     body: B,
     counters: Arc<CoreCallCounters>,
     method: usize,
-    build: Option<Arc<BuildCalls>>,
+    build: Option<Arc<BuildCall>>,
 }
 
 impl<B: Body<Data = Bytes> + Unpin> Body for GrpcRequestBody<B> {

@@ -3,7 +3,9 @@
 //!
 //! `docs/metrics.md` lists all metrics. A test compares it with the page.
 
-pub(crate) mod build_calls;
+mod action_end;
+mod build_call;
+mod build_log;
 pub(crate) mod cache_lookups;
 pub(crate) mod cluster;
 pub(crate) mod counters;
@@ -17,15 +19,10 @@ mod recent_misses;
 pub(crate) mod store;
 pub(crate) mod upstreams;
 
-pub use crate::metrics::{
-    build_calls::unix_ms, node::SettingsReloads, store::StoreMetricsConfig,
-    upstreams::MonitoredUpstream,
-};
 pub(crate) use crate::metrics::{
-    build_calls::{
-        ActionEnd, BuildCallMetrics, BuildCallTotals, BuildCalls, BuildEvent, CallCounters,
-        CoreBuildCalls, HeadBuildCalls,
-    },
+    action_end::ActionEnd,
+    build_call::{BuildCall, HeadBuildCalls},
+    build_log::{BuildEvent, BuildLogs, CallLog, CallOrigin, CoreBuildLog, LoggedCalls},
     cache_lookups::{CacheLookups, CoreCacheLookups, LOOKUP_KINDS, LookupKind},
     executions::ExecutionCollector,
     exposition::MetricsPage,
@@ -35,6 +32,10 @@ pub(crate) use crate::metrics::{
     http_requests::{CoreHttpRequestMetrics, HttpKind, HttpReplyCounter, HttpRequestMetrics},
     node::ProcessCollector,
     store::{CoreSample, StoreCollector, StoreDiskUsage},
+};
+pub use crate::metrics::{
+    action_end::unix_ms, node::SettingsReloads, store::StoreMetricsConfig,
+    upstreams::MonitoredUpstream,
 };
 
 use std::time::Duration;
@@ -62,7 +63,7 @@ pub struct RequestMetrics {
     pub grpc: GrpcCallMetrics,
     pub http: HttpRequestMetrics,
     pub lookups: CacheLookups,
-    pub builds: BuildCallMetrics,
+    pub builds: BuildLogs,
     pub reloads: SettingsReloads,
 }
 
@@ -89,7 +90,7 @@ impl RequestMetrics {
             grpc: GrpcCallMetrics::new(cores),
             http: HttpRequestMetrics::new(cores),
             lookups: CacheLookups::new(cores),
-            builds: BuildCallMetrics::new(cores),
+            builds: BuildLogs::new(cores),
             reloads: SettingsReloads::default(),
         }
     }

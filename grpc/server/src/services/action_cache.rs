@@ -2,7 +2,7 @@
 //! Clients only get results whose blobs are all available.
 
 use crate::{
-    metrics::{ActionEnd, BuildCalls, LookupKind},
+    metrics::{ActionEnd, BuildCall, LookupKind},
     services::ServiceContext,
 };
 use base::digest::{Digest, DigestFunction};
@@ -62,7 +62,7 @@ impl ActionCache for ActionCacheService {
         let function = parse_digest_function(request.digest_function).unwrap_or_default();
         let digest = digest_from_proto(function, request.action_digest.as_ref());
         let result_or_error = self.update_result(head, request).await;
-        if let (Some(build), Some(digest)) = (head.extension::<Arc<BuildCalls>>(), digest) {
+        if let (Some(build), Some(digest)) = (head.extension::<Arc<BuildCall>>(), digest) {
             build.end_action(match &result_or_error {
                 Ok(result) => {
                     ActionEnd { is_stored: true, ..ActionEnd::with_result(digest, result) }

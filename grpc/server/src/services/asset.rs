@@ -1,7 +1,7 @@
 //! Remote Asset API: finds content by its URIs and qualifiers, has it downloaded where that is
 //! allowed, and remembers what clients push. `assets` does the work.
 
-use crate::{metrics::BuildCalls, services::ServiceContext};
+use crate::{metrics::BuildCall, services::ServiceContext};
 use base::digest::{Digest, DigestFunction};
 use cache::{
     Cas,
@@ -67,7 +67,7 @@ impl FetchResult {
 /// Logs a failed download and adds it to its build. It does so when dropped, which also covers a
 /// client that cancels the call. With a local fallback the client shows nothing of a failure.
 struct FailureReport<'a> {
-    build: Option<&'a Arc<BuildCalls>>,
+    build: Option<&'a Arc<BuildCall>>,
     url: String,
     /// `None` after a success.
     reason: Option<Cow<'static, str>>,

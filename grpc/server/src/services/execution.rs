@@ -5,7 +5,7 @@
 
 use crate::{
     findings::queries::flakiness_note,
-    metrics::{ActionEnd, BuildCalls, LookupKind},
+    metrics::{ActionEnd, BuildCall, LookupKind},
     services::{
         ServiceContext,
         action_cache::{InlineOutputs, inline_outputs, is_valid_result},
@@ -227,7 +227,7 @@ impl ExecutionService {
             || lookups.recent_misses().take(instance, &action)
             || may_have_looked_up;
         if !is_counted {
-            if let Some(build) = head.extension::<Arc<BuildCalls>>() {
+            if let Some(build) = head.extension::<Arc<BuildCall>>() {
                 build.count_lookup(action, is_hit);
             }
             if request.skip_cache_lookup {
@@ -266,7 +266,7 @@ impl ExecutionService {
                 // The client may upload missing inputs and retry, which is the same miss.
                 self.context.lookups.recent_misses().insert(&request.instance_name, &action);
             }
-            if let Some(build) = head.extension::<Arc<BuildCalls>>().filter(|_| !is_ordinary) {
+            if let Some(build) = head.extension::<Arc<BuildCall>>().filter(|_| !is_ordinary) {
                 build.end_action(ActionEnd::refused(action, status.message().to_owned()));
             }
         }
@@ -375,7 +375,7 @@ struct StreamClient {
 
 /// The build that waits for an action, if the client names one.
 struct WaitingBuild {
-    calls: Arc<BuildCalls>,
+    call: Arc<BuildCall>,
     lookup: Option<Lookup>,
     /// The first output where the client names no target.
     output: String,
@@ -385,8 +385,8 @@ struct WaitingBuild {
 impl WaitingBuild {
     /// `lookup`: `None` if the build has counted the action before.
     fn of(head: RequestHead<'_>, lookup: Option<Lookup>) -> Option<Self> {
-        let calls = head.extension::<Arc<BuildCalls>>()?.clone();
-        Some(Self { calls, lookup, output: String::new(), is_cacheable: true })
+        let call = head.extension::<Arc<BuildCall>>()?.clone();
+        Some(Self { call, lookup, output: String::new(), is_cacheable: true })
     }
 
     fn for_action(self, action: &PreparedAction) -> Self {
@@ -400,7 +400,7 @@ impl WaitingBuild {
         let result = outcome.result.as_ref().unwrap_or(&nothing);
         let end = ActionEnd::with_result(state.action, result);
         let has_succeeded = outcome.error.is_none() && result.exit_code == 0;
-        self.calls.end_action(ActionEnd {
+        self.call.end_action(ActionEnd {
             output: self.output,
             lookup: self.lookup,
             is_stored: has_succeeded && self.is_cacheable,

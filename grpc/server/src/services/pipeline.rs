@@ -56,8 +56,6 @@ pub(super) trait CallRequest: 'static {
     type Served;
     /// What the HTTP/2 server sends.
     type Reply;
-    /// Whether the request has arrived whole.
-    const IS_WHOLE: bool;
 
     fn head(&self) -> RequestHead<'_>;
 
@@ -100,7 +98,7 @@ pub(super) fn prepare(router: &GrpcRouter, head: &mut Head) -> WholeRequests {
         has_rare_headers: auth::has_rare_headers(&head.headers),
         required: auth::required_permission(path),
     };
-    let builds = router.builds.for_head(head);
+    let builds = HeadBuildCalls::new(&router.builds, head);
     head.extensions.insert(Arc::new(PreparedCall { route, method: method_index(path), builds }));
     head.extensions.insert(auth::VerdictMemo::default());
     auth::mark_upload(&mut head.extensions, route.required, &head.uri);
@@ -120,7 +118,7 @@ pub(super) fn serve_call<R: CallRequest>(
 ) -> LocalBoxFuture<'static, R::Reply> {
     let head = request.head();
     let prepared: &Arc<PreparedCall> = head.extension().expect("`prepare` has seen the headers");
-    let build = prepared.builds.as_ref().and_then(|builds| builds.of_request(head, R::IS_WHOLE));
+    let build = prepared.builds.as_ref().and_then(|builds| builds.begin(head));
     let (route, mut call) = (prepared.route, router.calls.begin(prepared.method, build));
     request.count_received(&mut call);
     let span = router.tracer.as_ref().and_then(|tracer| {
@@ -158,7 +156,7 @@ async fn admit_and_serve<R: CallRequest>(
         let head = request.head().with_rare_headers(route.has_rare_headers);
         let caller = context.authenticate(head).verdict().await;
         if let (Some(build), Ok(caller)) = (call.build(), &caller) {
-            build.get().set_caller(caller);
+            build.set_caller(caller);
         }
         let admitted =
             context.authenticator.authorize_call(caller, route.required, head, request.path());

@@ -3,7 +3,7 @@
 
 use crate::{
     invocations,
-    metrics::{CoreBuildCalls, CoreGrpcCallMetrics, GrpcCall, GrpcReplyCounter},
+    metrics::{CoreBuildLog, CoreGrpcCallMetrics, GrpcCall, GrpcReplyCounter},
     services::{
         ServiceContext,
         action_cache::ActionCacheService,
@@ -136,7 +136,7 @@ pub(crate) struct GrpcRouter {
     routes: TowerToHyperService<Routes>,
     pub(super) byte_stream: Rc<ByteStreamService>,
     pub(super) calls: CoreGrpcCallMetrics,
-    pub(super) builds: CoreBuildCalls,
+    pub(super) builds: CoreBuildLog,
     pub(super) tracer: Option<CoreTracer>,
     pub(super) blocks: CommonBlocks,
 }
@@ -164,7 +164,7 @@ impl GrpcService {
         context: ServiceContext,
         core: CoreContext,
         health: HealthServer<NodeHealth>,
-        (calls, builds): (CoreGrpcCallMetrics, CoreBuildCalls),
+        (calls, builds): (CoreGrpcCallMetrics, CoreBuildLog),
         tracer: Option<CoreTracer>,
     ) -> Result<Self, tonic_reflection::server::Error> {
         Ok(Self(Rc::new(GrpcRouter {
@@ -181,7 +181,6 @@ impl GrpcService {
 impl CallRequest for Request<RequestBody> {
     type Served = ServiceReply;
     type Reply = RouterReply;
-    const IS_WHOLE: bool = false;
 
     fn head(&self) -> RequestHead<'_> {
         RequestHead::new(self.headers(), self.extensions())
@@ -213,9 +212,14 @@ impl CallRequest for Request<RequestBody> {
             let head = RequestHead::new(&parts.headers, &parts.extensions)
                 .with_caller(caller.as_ref())
                 .with_observer(call.observer());
-            let reply =
-                fast_path::serve_messages(&router.byte_stream, head, method, call.build(), body)
-                    .await?;
+            let reply = fast_path::serve_messages(
+                &router.byte_stream,
+                head,
+                method,
+                call.build().map(Arc::as_ref),
+                body,
+            )
+            .await?;
             return Ok(reply_response(reply).map(Either::Left));
         }
         if let Some(status) = unknown_method_status(parts.uri.path()) {
@@ -225,8 +229,8 @@ impl CallRequest for Request<RequestBody> {
             parts.extensions.insert(caller);
         }
         if let Some(build) = call.build() {
-            parts.extensions.insert(build.get().clone());
-            parts.extensions.insert::<Arc<dyn InstanceObserver>>(build.get().clone());
+            parts.extensions.insert(build.clone());
+            parts.extensions.insert::<Arc<dyn InstanceObserver>>(build.clone());
         }
         let limit = router.message_limit(parts.uri.path());
         let body = GrpcMessageReader::new(body, limit, &parts.extensions).into_body();

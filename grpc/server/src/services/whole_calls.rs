@@ -20,6 +20,7 @@ use net::{
         grpc_reply::{Reply, reply_headers, reply_response, status_trailers},
     },
 };
+use std::sync::Arc;
 use tonic::{Code, Status};
 
 /// The headers and trailers of the most frequent replies.
@@ -46,7 +47,6 @@ impl CommonBlocks {
 impl CallRequest for WholeRequest {
     type Served = Reply;
     type Reply = http2::Reply<RouterBody>;
-    const IS_WHOLE: bool = true;
 
     fn head(&self) -> RequestHead<'_> {
         let [_, metadata] = &self.varying;
@@ -79,7 +79,14 @@ impl CallRequest for WholeRequest {
         let head =
             self.head().with_rare_headers(route.has_rare_headers).with_caller(caller.as_ref());
         let head = head.with_observer(call.observer());
-        fast_path::serve_received(&router.byte_stream, head, method, call.build(), body).await
+        fast_path::serve_received(
+            &router.byte_stream,
+            head,
+            method,
+            call.build().map(Arc::as_ref),
+            body,
+        )
+        .await
     }
 
     fn reply(

@@ -1,7 +1,7 @@
 //! GetActionResult: what an action produced when it ran before.
 
 use crate::{
-    metrics::CallCounters,
+    metrics::BuildCall,
     services::{
         ServiceContext,
         action_cache::{InlineOutputs, find_complete_result, inline_outputs, parse_action_hash},
@@ -42,7 +42,7 @@ pub(super) struct ResultRequest<'a> {
 pub(super) async fn serve(
     context: &ServiceContext,
     head: RequestHead<'_>,
-    build: Option<&CallCounters>,
+    build: Option<&BuildCall>,
     message: &[u8],
 ) -> Result<ReplyMessage, Status> {
     proto::bounded::check::<proto::reapi::GetActionResultRequest>(message)?;
@@ -51,7 +51,7 @@ pub(super) async fn serve(
     let action = find_action(&blobs, &request).await?;
     let found = find_complete_result(context, &blobs, action).await?;
     if let Some(build) = build {
-        build.get().count_lookup(action, found.is_some());
+        build.count_lookup(action, found.is_some());
     }
     if context.executions.is_some() {
         if let Some(connection) = context.peering.as_ref().and_then(|_| head.connection()) {

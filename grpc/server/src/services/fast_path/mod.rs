@@ -19,7 +19,7 @@ mod tests;
 pub(super) use get_action_result::NO_RESULT;
 
 use crate::{
-    metrics::CallCounters,
+    metrics::BuildCall,
     services::{
         RequestMessages, ServiceContext,
         byte_stream::{ByteStreamService, NO_MESSAGE, PLAIN_MESSAGE_LIMIT, invalid_message_status},
@@ -101,7 +101,7 @@ pub(crate) async fn serve(
     byte_stream: &ByteStreamService,
     head: RequestHead<'_>,
     call: FastPathCall,
-    build: Option<&CallCounters>,
+    build: Option<&BuildCall>,
     message: &[Bytes],
 ) -> Result<Reply, Status> {
     let (context, env) = (&byte_stream.context, &byte_stream.core.env);
@@ -144,7 +144,7 @@ pub(crate) async fn serve_received(
     byte_stream: &ByteStreamService,
     head: RequestHead<'_>,
     call: FastPathCall,
-    build: Option<&CallCounters>,
+    build: Option<&BuildCall>,
     body: Bytes,
 ) -> Result<Reply, Status> {
     if let Some(message) = single_message(&body)
@@ -160,7 +160,7 @@ pub(crate) async fn serve_messages(
     byte_stream: &ByteStreamService,
     head: RequestHead<'_>,
     call: FastPathCall,
-    build: Option<&CallCounters>,
+    build: Option<&BuildCall>,
     body: RequestMessages,
 ) -> Result<Reply, Status> {
     let limit = call.message_limit(&byte_stream.context);
