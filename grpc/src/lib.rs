@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 /// Requests allocate many small, short-lived values: half of glibc's cost.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: allocator::CachingAllocator = allocator::CachingAllocator;
 
 /// Reads the command line and runs the command that it names.
 pub fn main() -> ExitCode {

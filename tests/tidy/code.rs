@@ -6,7 +6,8 @@ use crate::source::{code, has_word, is_word, lines_where};
 const COLUMNS_MAX: usize = 100;
 
 /// Where unsafe code lives, and what it does that safe code cannot.
-const UNSAFE_HOMES: [(&str, &str); 4] = [
+const UNSAFE_HOMES: [(&str, &str); 5] = [
+    ("engine/allocator/src/lib.rs", "the global allocator"),
     ("engine/sandbox/src/sys.rs", "system calls"),
     ("engine/sha256/src/cpu.rs", "calls of functions for instructions that not every CPU has"),
     ("engine/uring/src/lib.rs", "lending buffers to the kernel"),
@@ -111,7 +112,8 @@ mod tests {
 
     #[test]
     fn unsafe_code_away_from_home_is_found() {
-        let expect = "a.rs:2: unsafe code lives in engine/sandbox/src/sys.rs and \
+        let expect = "a.rs:2: unsafe code lives in engine/allocator/src/lib.rs and \
+                      engine/sandbox/src/sys.rs and \
                       engine/sha256/src/cpu.rs and engine/uring/src/lib.rs and \
                       engine/uring/src/page_cache.rs alone";
         check(unsafe_home, "a.rs", "// unsafe\nunsafe { f() }\n", &[expect]);

@@ -49,6 +49,7 @@ impl TierThread {
                 tracing::warn!(%error, "can't pin the upstream thread to its CPUs");
             }
             sandbox::request_short_time_slices();
+            let _cache = allocator::ThreadCache::start();
             // An error means that the sender was dropped, which stops the thread too.
             let _ = runtime.block_on(stopped);
             // A repository may be unpacked for minutes yet, which ends with the process.

@@ -59,6 +59,7 @@ impl EventLoop {
 
     /// Runs tasks until `main` ends, and then drops the others.
     pub(super) fn run<T: 'static>(&self, main: impl Future<Output = T> + 'static) -> T {
+        let _cache = allocator::ThreadCache::start();
         let output = Rc::new(Cell::new(None));
         let main_output = output.clone();
         let main = async move { main_output.set(Some(main.await)) };
