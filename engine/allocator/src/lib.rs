@@ -121,8 +121,8 @@ fn inner_layout(layout: Layout) -> Layout {
     SizeClass::of(layout.size(), layout.align()).map_or(layout, |class| class.layout)
 }
 
-// SAFETY: each block comes from mimalloc with `inner_layout`, which is at least as large and as aligned
-// as requested, and returns to it with the same. Meanwhile one owner or one list has it.
+// SAFETY: each block comes from mimalloc with `inner_layout`, which is at least as large and as
+// aligned as requested, and returns to it with the same. Meanwhile one owner or one list has it.
 unsafe impl GlobalAlloc for CachingAllocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {

@@ -23,7 +23,7 @@ use crate::{
         metadata::{BuildMetadata, clean_text},
         record::BuildRecord,
     },
-    metrics::{BuildLogs, CallLog, CallOrigin, LoggedCalls},
+    metrics::{BuildEvent, BuildLogs, CallLog, CallOrigin, LoggedCalls},
 };
 use base::digest::Digest;
 use config::text::is_same_text;
@@ -326,7 +326,9 @@ impl Builds {
         let all = || logs.iter().flat_map(CallLog::iter);
         self.change_builds(all(), BuildRecord::add_calls);
         // After all counts, because another core may have looked the action up.
-        self.change_builds(all().filter(|calls| calls.event.is_some()), BuildRecord::add_event);
+        let rest =
+            all().filter(|calls| !matches!(calls.event, None | Some(BuildEvent::Refused(_))));
+        self.change_builds(rest, BuildRecord::add_event);
         let lost: u64 = logs.iter().map(|log| log.lost).sum();
         if lost > 0 {
             tracing::warn!(

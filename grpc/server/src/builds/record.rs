@@ -95,11 +95,14 @@ impl BuildRecord {
         self.memory_bytes + downloads.sum::<usize>()
     }
 
-    /// Adds the counts of calls.
+    /// Adds the counts of calls, and their refusal.
     pub(crate) fn add_calls(&mut self, metadata: &BuildMetadata<'_>, calls: LoggedCalls<'_>) {
         let LoggedCalls { counts, ended_ms, .. } = calls;
         self.extend_to(ended_ms);
         self.stored.accepted_calls += counts.accepted;
+        if let Some(BuildEvent::Refused(refusal)) = calls.event {
+            self.add_refusal(refusal);
+        }
         // Anybody can send calls that are refused. If their targets were told apart, they would
         // fill the history, and push out other builds.
         let is_stranger = self.stored.accepted_calls == 0 && counts.lookup.is_none();
@@ -121,13 +124,12 @@ impl BuildRecord {
         }
     }
 
-    /// Adds the event of calls, after their counts.
+    /// Adds any other event of calls.
     pub(crate) fn add_event(&mut self, metadata: &BuildMetadata<'_>, calls: LoggedCalls<'_>) {
         match calls.event {
-            Some(BuildEvent::Refused(refusal)) => self.add_refusal(refusal),
             Some(BuildEvent::ActionEnded(end)) => self.add_action_end(metadata, end),
             Some(BuildEvent::DownloadFailed(download)) => self.add_failed_download(download),
-            None => {}
+            Some(BuildEvent::Refused(_)) | None => {}
         }
     }
 
