@@ -37,7 +37,7 @@ impl DirectQueries {
         (Self { queries, placement, finds_missing: !has_upstream, takes_leases: true }, receiver)
     }
 
-    fn placement(&self) -> Arc<Placement> {
+    pub(super) fn placement(&self) -> Arc<Placement> {
         self.placement.borrow().clone()
     }
 
@@ -48,12 +48,15 @@ impl DirectQueries {
         query: impl FnOnce(oneshot::Sender<T>) -> NodeQuery,
     ) -> Option<T> {
         let (reply, answer) = oneshot::channel();
+        self.enqueue(node, query(reply));
+        answer.await.ok()
+    }
+
+    /// Drops the query if too many wait.
+    pub(super) fn enqueue(&self, node: &Arc<str>, query: NodeQuery) {
         let (node, takes_leases, trace) =
             (node.clone(), self.takes_leases, trace::sampled_context());
-        self.queries
-            .try_send(DirectQuery { node, takes_leases, trace, query: query(reply) })
-            .ok()?;
-        answer.await.ok()
+        drop(self.queries.try_send(DirectQuery { node, takes_leases, trace, query }));
     }
 
     /// Reads small blobs that `is_read` allows from their first replicas.

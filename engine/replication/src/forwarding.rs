@@ -124,7 +124,7 @@ impl Writer {
         }
         let is_stored = written.iter().any(|written| matches!(written, Ok(true)));
         match written.into_iter().filter_map(TierResult::err).find(TierError::is_retryable) {
-            Some(error) if mode == CopyMode::Sync => Err(crate::replication_error(&error)),
+            Some(error) if mode == CopyMode::Sync => Err(crate::replication_error(error)),
             _ => is_stored.then_some(()).ok_or(BlobError::Full),
         }
     }

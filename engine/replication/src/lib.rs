@@ -1,9 +1,9 @@
 //! [`ClusterCache`]: the caches of all nodes of a cluster as one.
 //!
 //! Every blob and action result has replicas, chosen by its hash (`placement/`). A node
-//! replicates what it stores (`replication_loop.rs`), and queries the replicas for what it lacks
-//! (`reader.rs`, `result_lookups.rs`, `direct_queries.rs`). A full node forwards writes
-//! (`forwarding.rs`). When nodes join or leave, each sends its data to the new replicas
+//! replicates what it stores (`replication_loop.rs`, `direct_writes.rs`), and queries the replicas
+//! for what it lacks (`reader.rs`, `result_lookups.rs`, `direct_queries.rs`). A full node forwards
+//! writes (`forwarding.rs`). When nodes join or leave, each sends its data to the new replicas
 //! (`rebalancing.rs`).
 //!
 //! A write is acknowledged when one replica has it, or all with `cluster.write: sync`. Of two
@@ -13,6 +13,7 @@
 
 mod counters;
 mod direct_queries;
+mod direct_writes;
 mod due;
 mod fan_out;
 mod forwarding;
@@ -41,6 +42,7 @@ pub use self::{
 
 use self::{
     direct_queries::DirectQueries,
+    direct_writes::{DirectWrites, is_small},
     fan_out::{Node, Placed, Route},
     rebalancing::Rebalancing,
     replication_loop::{ReplicationLoop, Request, Write},
@@ -52,7 +54,7 @@ use self::{
 use base::{digest::Digest, env::clock::Clock, trace};
 use bytes::Bytes;
 use cache::{
-    BlobError, BlobUpload, Result, TierError, TierHandle,
+    BlobError, BlobUpload, Result, TierError, TierHandle, TierResult,
     cluster::{
         ClusterLeases, CopyMode, DirectCalls, LocalReplica, NodeQueries, Replicas,
         ReplicationStatus, ResultKey, SourceQuery, with_leases,
@@ -102,7 +104,7 @@ pub struct ClusterCache {
     forwarded_uploads: Arc<Semaphore>,
     sources: Arc<SourceTracker>,
     /// Set on a data core.
-    direct: Option<DirectQueries>,
+    direct: Option<(DirectQueries, Arc<DirectWrites>)>,
     /// The same cache for callers that take no leases. `None` if this is that cache.
     unleased: Option<Arc<Self>>,
 }
@@ -150,11 +152,13 @@ impl ClusterCache {
     }
 
     fn with_direct_queries(&self, direct: Option<&DirectQueries>) -> Self {
+        let writes = DirectWrites::new(self.writer.clone(), self.requests.clone(), self.route());
         let variant = |unleased: Option<Arc<Self>>| {
             let mut direct = direct.cloned();
             direct.iter_mut().for_each(|direct| direct.takes_leases = unleased.is_some());
             let calls = direct.clone().map(|direct| Arc::new(direct) as Arc<dyn DirectCalls>);
             let tier = self.tier.for_callers(calls, unleased.is_some());
+            let direct = direct.map(|queries| (queries, writes.clone()));
             Self { tier, direct, unleased, ..self.clone() }
         };
         variant(Some(Arc::new(variant(None))))
@@ -194,6 +198,14 @@ impl ClusterCache {
         &self.writer.sender.counters
     }
 
+    /// The route of writes that a client waits for.
+    const fn route(&self) -> Route {
+        match self.config.mode {
+            CopyMode::Async => Route::WriteOne,
+            CopyMode::Sync => Route::WriteAll,
+        }
+    }
+
     const fn item(&self, key: Key) -> Item {
         Item { key, takes_leases: self.unleased.is_some() }
     }
@@ -218,32 +230,23 @@ impl ClusterCache {
             is_sync || needs_other_node || !placement.is_found_here(item.hash_and_size().0)
         };
         let (now, later): (Vec<_>, Vec<_>) = items.partition(is_awaited);
-        let route = if is_sync { Route::WriteAll } else { Route::WriteOne };
         let ((reply, written), waits) = (oneshot::channel(), !now.is_empty());
-        let is_sent = self.submit(Write { now, later, outputs_of, route, reply });
-        if !waits {
-            return Ok(());
-        }
-        match written.await {
-            Ok(written) if is_sync => written.map_err(|error| replication_error(&error)),
-            Err(_) if is_sync => {
-                Err(if is_sent { BlobError::Stopped } else { BlobError::Overloaded })
-            }
+        self.submit(Write { now, later, outputs_of, route: self.route(), reply });
+        if waits { self.wait_for(written).await } else { Ok(()) }
+    }
+
+    /// Waits for the outcome of a write, and returns the client's response.
+    async fn wait_for(&self, written: oneshot::Receiver<TierResult<()>>) -> Result<()> {
+        match (written.await, self.config.mode) {
             // The copy on this node is enough.
-            _ => Ok(()),
+            (_, CopyMode::Async) => Ok(()),
+            (Ok(written), CopyMode::Sync) => written.map_err(replication_error),
+            (Err(_), CopyMode::Sync) => Err(BlobError::Stopped),
         }
     }
 
-    /// Returns false if the loop is busy. Rebalancing then replicates the items.
-    fn submit(&self, write: Write) -> bool {
-        let counters = self.counters();
-        counters.requested.add(1);
-        let is_sent = self.requests.try_send(Request::Replicate(write)).is_ok();
-        if !is_sent {
-            counters.request_rebalancing();
-            counters.requested.sub(1);
-        }
-        is_sent
+    fn submit(&self, write: Write) {
+        write.submit(&self.requests, self.counters());
     }
 
     /// Starts work on the tier thread, and returns a future for its result. `None` if overloaded.
@@ -259,10 +262,13 @@ impl ClusterCache {
 }
 
 /// The error of a synchronous write that too few nodes have accepted.
-fn replication_error(error: &TierError) -> BlobError {
-    BlobError::Upstream(
-        format!("too few replicas stored the write (cluster.write): {error}").into(),
-    )
+fn replication_error(error: TierError) -> BlobError {
+    match error {
+        TierError::LocalStore(BlobError::Overloaded) => BlobError::Overloaded,
+        error => BlobError::Upstream(
+            format!("too few replicas stored the write (cluster.write): {error}").into(),
+        ),
+    }
 }
 
 impl Replicas for ClusterCache {
@@ -320,7 +326,7 @@ impl Replicas for ClusterCache {
     fn find_result(&self, key: ResultKey) -> BoxFuture<'_, Option<Bytes>> {
         Box::pin(async move {
             let _span = trace::start_upstream_span("tier.get_action", self.tier.name(), 1);
-            if let Some(direct) = &self.direct
+            if let Some((direct, _)) = &self.direct
                 && let Some(found) = direct.find_result(key).await
             {
                 return found;
@@ -347,6 +353,22 @@ impl Replicas for ClusterCache {
         result: Option<ResultKey>,
     ) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.write(blobs, result, false))
+    }
+
+    fn replicate_contents(&self, blobs: Vec<(Digest, Bytes)>) -> BoxFuture<'_, Result<()>> {
+        let direct = self.direct.as_ref();
+        let small = direct.and_then(|(queries, writes)| writes.start(queries, &blobs));
+        let digests = blobs.into_iter().map(|(digest, _)| digest);
+        let rest: Vec<_> = digests.filter(|digest| small.is_none() || !is_small(digest)).collect();
+        Box::pin(async move {
+            if !rest.is_empty() {
+                self.write(rest, None, false).await?;
+            }
+            match small {
+                Some(written) => self.wait_for(written).await,
+                None => Ok(()),
+            }
+        })
     }
 
     fn replicate_elsewhere(

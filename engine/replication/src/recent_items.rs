@@ -39,7 +39,9 @@ impl RecentItems {
         let now = Instant::now();
         let age = now - self.since;
         if self.recent.len() >= self.count_max || age >= self.age {
-            self.earlier = std::mem::take(&mut self.recent);
+            // The tables keep their size: growing one would pause a data core.
+            std::mem::swap(&mut self.earlier, &mut self.recent);
+            self.recent.clear();
             if age >= self.age * 2 {
                 self.earlier.clear();
             }

@@ -7,12 +7,13 @@
 //! 4. When nodes join or leave, everything that waits is queued again for its new replicas.
 
 use crate::{
+    ReplicationCounters,
     fan_out::{Placed, Route, is_down},
     placement::Placement,
     writer::{Copies, Item, Key, Writer},
 };
 use base::{backoff::Backoff, random::SeededRandom};
-use cache::{Outbox, TierError, TierResult};
+use cache::{BlobError, Outbox, TierError, TierResult};
 use futures_util::{
     FutureExt,
     future::{BoxFuture, OptionFuture},
@@ -54,6 +55,24 @@ pub(super) struct Write {
     pub(super) outputs_of: Option<Item>,
     pub(super) route: Route,
     pub(super) reply: oneshot::Sender<TierResult<()>>,
+}
+
+impl Write {
+    /// Passes the write to the loop. If that is busy, rebalancing replicates the items.
+    pub(super) fn submit(
+        self,
+        requests: &async_channel::Sender<Request>,
+        counters: &ReplicationCounters,
+    ) {
+        counters.requested.add(1);
+        let refused = requests.try_send(Request::Replicate(self)).err();
+        if let Some(Request::Replicate(write)) = refused.map(|error| error.into_inner()) {
+            counters.request_rebalancing();
+            counters.requested.sub(1);
+            // The client may be gone.
+            drop(write.reply.send(Err(TierError::LocalStore(BlobError::Overloaded))));
+        }
+    }
 }
 
 enum JobResult {

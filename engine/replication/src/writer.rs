@@ -61,7 +61,7 @@ struct Arriving {
     nodes: watch::Receiver<Vec<Arc<str>>>,
 }
 
-struct WriterState {
+pub(super) struct WriterState {
     /// Recent copies, so that a blob that many results name is not sent for each of them.
     known: RecentItems,
     /// Counts changes of the members. A node that had an item may have restarted without its disk.
@@ -69,7 +69,13 @@ struct WriterState {
     arriving: HashMap<Digest, Arriving>,
 }
 
-/// What all replication jobs share.
+impl WriterState {
+    pub(super) fn has_recent_copy(&self, node: &str, item: Item) -> bool {
+        self.known.contains((self.generation, node, item))
+    }
+}
+
+/// What all replication jobs and the data cores share.
 pub(super) struct Writer {
     pub(super) peers: Peers,
     pub(super) sender: Sender,
@@ -83,7 +89,7 @@ impl Writer {
         Arc::new(Self { peers, sender, state })
     }
 
-    fn state(&self) -> MutexGuard<'_, WriterState> {
+    pub(super) fn state(&self) -> MutexGuard<'_, WriterState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -96,8 +102,23 @@ impl Writer {
     }
 
     pub(super) fn has_recent_copy(&self, node: &str, item: Item) -> bool {
-        let state = self.state();
-        state.known.contains((state.generation, node, item))
+        self.state().has_recent_copy(node, item)
+    }
+
+    /// Notes that `node` has accepted items that were sent in this `generation`.
+    pub(super) fn record_copies(&self, generation: u64, node: &str, items: Vec<Item>) {
+        let mut state = self.state();
+        items.iter().for_each(|item| state.known.insert((generation, node, *item)));
+        drop(state);
+        let placement = self.peers.placement();
+        let spare = items.into_iter().filter_map(|item| match item.key {
+            Key::Blob(digest) if !placement.is_own(digest.hash()) => Some(digest),
+            _ => None,
+        });
+        let spare: Vec<Digest> = spare.collect();
+        if !spare.is_empty() {
+            self.sender.store.mark_spare(spare);
+        }
     }
 
     /// The blobs that a result names, except those that all their replicas have just received.
@@ -153,18 +174,8 @@ impl Writer {
             let send = self.send_selected(node, items, takes_leases, &mut results);
             with_leases(takes_leases, send).await;
         }
-        let (placement, mut state, mut spare) = (self.peers.placement(), self.state(), Vec::new());
-        for (item, _) in items.iter().zip(&results).filter(|(_, sent)| matches!(sent, Ok(true))) {
-            state.known.insert((generation, &*node.name, *item));
-            if let Key::Blob(digest) = item.key
-                && !placement.is_own(digest.hash())
-            {
-                spare.push(digest);
-            }
-        }
-        if !spare.is_empty() {
-            self.sender.store.mark_spare(spare);
-        }
+        let copied = items.iter().zip(&results).filter(|(_, sent)| matches!(sent, Ok(true)));
+        self.record_copies(generation, &node.name, copied.map(|(item, _)| *item).collect());
         results.into_iter().map(|sent| sent.map(drop)).collect()
     }
 

@@ -4,12 +4,12 @@
 use crate::{
     connection::{
         Socket,
-        control::{ENABLE_PUSH, FRAME_BYTES_MAX, INITIAL_WINDOW, write_settings},
+        control::{ENABLE_PUSH, FRAME_BYTES_MAX, FRAME_LIMITS, INITIAL_WINDOW, write_settings},
     },
     frame::{
-        ACK, CONTINUATION, DATA, DataPart, END_HEADERS, END_STREAM, FrameHead, FrameReader, GOAWAY,
-        HAS_PRIORITY, HEADERS, PADDED, PING, PREFACE, PUSH_PROMISE, RST_STREAM, Received, SETTINGS,
-        WINDOW_UPDATE,
+        ACK, CONTINUATION, DataPart, END_HEADERS, END_STREAM, ErrorCode, FrameHead, FrameReader,
+        GOAWAY, HAS_PRIORITY, HEADERS, PADDED, PING, PREFACE, PUSH_PROMISE, RST_STREAM, Received,
+        SETTINGS, WINDOW_UPDATE,
     },
     hpack::{
         Decoder,
@@ -18,7 +18,7 @@ use crate::{
     },
     output::SLICES_MAX,
     streams::GatheredBody,
-    wire::Wire,
+    wire::{DEFAULT_WINDOW, Pieces, SendState, Wire},
 };
 use bytes::Bytes;
 use std::{
@@ -27,8 +27,6 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-/// Bytes of the largest message that is sent, with its prefix: one frame for every server.
-pub const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// Bytes of one reply. A server that has more to say waits until the caller gives up.
 const REPLY_BYTES_MAX: u32 = 16 << 20;
 /// The same for all replies together, before the server is told that they were received.
@@ -51,10 +49,23 @@ pub struct CallReply {
     pub body: Bytes,
 }
 
-#[derive(Default)]
 struct OpenCall {
+    sending: SendState,
+    /// The rest of the request; `None` when all of it is in the output.
+    unsent: Option<Pieces>,
     status: Option<u16>,
     body: GatheredBody,
+}
+
+impl OpenCall {
+    /// Moves as much of the request to the output as the windows allow.
+    fn write_request(&mut self, wire: &mut Wire) {
+        self.unsent.take_if(|pieces| wire.write_frames(&self.sending, pieces, true));
+    }
+
+    fn can_send(&self) -> bool {
+        self.unsent.is_some() && self.sending.window.get() > 0
+    }
 }
 
 /// A connection to a server.
@@ -70,6 +81,8 @@ pub struct Client<T> {
     calls: BTreeMap<u32, OpenCall>,
     ended: Vec<(u32, CallReply)>,
     next_stream: u32,
+    /// What the server takes on a new stream.
+    stream_window: i64,
     /// Bytes that the server was not told of yet.
     received: usize,
     /// The server answers no further calls.
@@ -101,26 +114,34 @@ impl<T: Socket> Client<T> {
             calls: BTreeMap::new(),
             ended: Vec::new(),
             next_stream: 1,
+            stream_window: DEFAULT_WINDOW,
             received: 0,
             is_leaving: false,
         }
     }
 
     /// Begins a call with these headers, the pseudo-headers first. Returns its number, or `None` if
-    /// the server does not take it now.
-    pub fn call(&mut self, headers: &[(&str, &str)], body: &[u8]) -> Option<u32> {
-        let (stream, length) = (self.next_stream, body.len());
-        let has_room = length <= REQUEST_BYTES_MAX && length as i64 <= self.wire.window;
-        if self.is_leaving || !has_room || stream > STREAM_MAX {
+    /// the server takes no more calls. The caller limits the open calls.
+    pub fn call(
+        &mut self,
+        headers: &[(&str, &str)],
+        body: impl IntoIterator<Item = Bytes>,
+    ) -> Option<u32> {
+        let stream = self.next_stream;
+        if self.is_leaving || stream > STREAM_MAX {
             return None;
         }
         self.next_stream += 2;
-        self.wire.window -= length as i64;
         let mut block = Vec::with_capacity(64);
         self.encoder.encode(headers, &mut block);
         self.wire.write_headers(stream, &block, false);
-        self.wire.write_frame(FrameHead::new(length, DATA, END_STREAM, stream), body);
-        self.calls.insert(stream, OpenCall::default());
+        let mut pieces = Pieces::default();
+        body.into_iter().for_each(|piece| pieces.push(piece));
+        let sending = SendState::new(stream, self.stream_window);
+        let (unsent, status, body) = (Some(pieces), None, GatheredBody::default());
+        let mut call = OpenCall { sending, unsent, status, body };
+        call.write_request(&mut self.wire);
+        self.calls.insert(stream, call);
         Some(stream)
     }
 
@@ -147,8 +168,18 @@ impl<T: Socket> Client<T> {
         Poll::Pending
     }
 
-    /// Sends what waits, as far as the kernel takes it.
+    /// Sends the next part of the requests. Other tasks have their turn before the rest.
     fn send(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        self.calls.values_mut().for_each(|call| call.write_request(&mut self.wire));
+        self.flush(cx)?;
+        if self.wire.takes_data() && self.calls.values().any(OpenCall::can_send) {
+            cx.waker().wake_by_ref();
+        }
+        Ok(())
+    }
+
+    /// Sends the output, as far as the kernel takes it.
+    fn flush(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let output = &mut self.wire.output;
         while output.len() > 0 {
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
@@ -199,21 +230,41 @@ impl<T: Socket> Client<T> {
             RST_STREAM if self.calls.remove(&head.stream).is_some() => {
                 self.ended.push((head.stream, CallReply::default()));
             }
-            // Replies are received whatever the server announces; requests fit in any case.
-            SETTINGS if !head.has(ACK) => {
-                self.wire.write_frame(FrameHead::new(0, SETTINGS, ACK, 0), &[]);
-            }
+            SETTINGS if !head.has(ACK) => self.receive_settings(payload),
             PING if !head.has(ACK) => {
                 self.wire.write_frame(FrameHead::new(payload.len(), PING, ACK, 0), payload);
             }
             GOAWAY => self.is_leaving = true,
-            WINDOW_UPDATE if head.stream == 0 => {
+            WINDOW_UPDATE => {
                 let more = payload.try_into().map_err(|_| broken("invalid WINDOW_UPDATE"))?;
-                self.wire.window += i64::from(u32::from_be_bytes(more));
+                let more = i64::from(u32::from_be_bytes(more));
+                if head.stream == 0 {
+                    self.wire.window += more;
+                } else if let Some(call) = self.calls.get(&head.stream) {
+                    call.sending.widen(more);
+                }
             }
             _ => {}
         }
         Ok(())
+    }
+
+    fn receive_settings(&mut self, payload: &[u8]) {
+        for &[n0, n1, value @ ..] in payload.as_chunks::<6>().0 {
+            let value = u32::from_be_bytes(value);
+            match u16::from_be_bytes([n0, n1]) {
+                INITIAL_WINDOW => {
+                    let change = i64::from(value) - self.stream_window;
+                    self.stream_window += change;
+                    self.calls.values().for_each(|call| _ = call.sending.widen(change));
+                }
+                FRAME_BYTES_MAX if FRAME_LIMITS.contains(&value) => {
+                    self.wire.frame_bytes_max = value as usize;
+                }
+                _ => {}
+            }
+        }
+        self.wire.write_frame(FrameHead::new(0, SETTINGS, ACK, 0), &[]);
     }
 
     /// Headers or trailers of a reply.
@@ -237,7 +288,10 @@ impl<T: Socket> Client<T> {
     }
 
     fn end_call(&mut self, stream: u32) {
-        if let Some(OpenCall { status, body }) = self.calls.remove(&stream) {
+        if let Some(OpenCall { unsent, status, body, .. }) = self.calls.remove(&stream) {
+            if unsent.is_some() {
+                self.wire.write_reset(stream, ErrorCode::NoError);
+            }
             self.ended.push((stream, CallReply { status, body: body.into_bytes() }));
         }
     }

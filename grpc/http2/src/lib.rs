@@ -18,7 +18,7 @@ mod streams;
 mod wire;
 
 pub use crate::{
-    client::{CallReply, Client, REQUEST_BYTES_MAX},
+    client::{CallReply, Client},
     connection::{
         Activity, ClientState, Config, Connection, ConnectionError, Socket, StreamError,
         flow_control::CONNECTION_CREDIT_BYTES,

@@ -209,6 +209,25 @@ impl Wire {
         (pieces, ends): (&mut Pieces, bool),
         cx: &Context<'_>,
     ) -> bool {
+        let is_sent = self.write_frames(state, pieces, ends);
+        if !is_sent && !self.takes_data() {
+            self.waiting.push(cx.waker().clone());
+        }
+        is_sent
+    }
+
+    /// Whether a stream with an open window can send now.
+    pub(crate) const fn takes_data(&self) -> bool {
+        self.window > 0 && self.has_room()
+    }
+
+    /// As [`Self::write_data`], for a caller that finds out by itself when to go on.
+    pub(crate) fn write_frames(
+        &mut self,
+        state: &SendState,
+        pieces: &mut Pieces,
+        ends: bool,
+    ) -> bool {
         if pieces.len() == 0 && ends {
             self.write_frame(FrameHead::new(0, DATA, END_STREAM, state.stream), &[]);
         }
@@ -217,9 +236,6 @@ impl Wire {
             let count =
                 pieces.len().min(self.frame_bytes_max).min(usize::try_from(window).unwrap_or(0));
             if count == 0 || !self.has_room() {
-                if self.window <= 0 || !self.has_room() {
-                    self.waiting.push(cx.waker().clone());
-                }
                 return false;
             }
             let is_last = count == pieces.len();

@@ -83,7 +83,7 @@ impl Cas {
         let contents = |all: &[usize]| all.iter().map(|&at| blobs[at].clone()).collect::<Vec<_>>();
         let mut published = Ok(());
         if let Some(replicas) = self.other_nodes() {
-            published = replicas.replicate(digests(&stored), None).await;
+            published = replicas.replicate_contents(contents(&stored)).await;
         }
         drop(write);
         if let Some(replicas) = self.other_nodes().filter(|_| !forwarded.is_empty()) {

@@ -10,8 +10,8 @@ pub use self::{
     leases::{ClusterLeases, requests_take_leases, with_leases},
     local_replica::LocalReplica,
     nodes::{
-        ClusterNodes, DirectQuery, NodeCache, NodeQueries, NodeQuery, ResultCopy, ResultKey,
-        SourceQuery,
+        BlobCopies, ClusterNodes, DirectQuery, NodeCache, NodeQueries, NodeQuery, ResultCopy,
+        ResultKey, SourceQuery, WriteCallback,
     },
 };
 
@@ -94,6 +94,9 @@ pub trait Replicas: Send + Sync {
     /// `blobs`, those that the record names are replicated, unless that was done a moment ago.
     fn replicate(&self, blobs: Vec<Digest>, result: Option<ResultKey>)
     -> BoxFuture<'_, Result<()>>;
+
+    /// As [`Self::replicate`], for non-empty blobs whose bytes the caller has in memory.
+    fn replicate_contents(&self, blobs: Vec<(Digest, Bytes)>) -> BoxFuture<'_, Result<()>>;
 
     /// As [`Self::replicate`], but waits for another node even if this one is a replica.
     fn replicate_elsewhere(

@@ -78,7 +78,20 @@ pub enum NodeQuery {
     Presence(Vec<Digest>, oneshot::Sender<Vec<bool>>),
     /// The stored bytes of an action result, if the node has it.
     Result(ResultKey, oneshot::Sender<Option<Bytes>>),
+    /// Stores small blobs.
+    Write(BlobCopies),
 }
+
+/// Small blobs for one of their replicas.
+pub struct BlobCopies {
+    /// At least one, and all of one digest function.
+    pub blobs: Vec<(Digest, Bytes)>,
+    /// A callback, because the client may not wait for these copies.
+    pub on_response: WriteCallback,
+}
+
+/// Gets for each blob of a write whether the node has stored it.
+pub type WriteCallback = Box<dyn FnOnce(&[bool]) + Send>;
 
 /// A query that a data core sends itself.
 pub struct DirectQuery {

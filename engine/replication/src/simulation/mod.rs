@@ -31,6 +31,7 @@ use bytes::Bytes;
 use cache::{
     Access, BlobError, Cache, Cas, MemoryDisk, TierConfig,
     action_cache::{self, CompleteResult},
+    cluster::Replicas,
 };
 use cluster::{OwnCache, Roster};
 use futures_util::future::join_all;
@@ -243,9 +244,16 @@ impl Cluster {
         let (cache, copy) = ClusterCache::new(config, &store, replicas, peers);
         tasks.spawn(copy);
         self.network.connect(name, store.clone());
+        // Every other process replicates small blobs as a data core does.
+        let mut replicas: Arc<dyn Replicas> = Arc::new(cache.clone());
+        if self.starts.is_multiple_of(2) {
+            let (for_core, queries) = cache.for_core(false);
+            tasks.spawn(self.network.seen_by(name).send_direct_writes(queries));
+            replicas = for_core;
+        }
         let node = Node {
             disk,
-            blobs: local.with_replicas(Arc::new(cache.clone())).cas("", Access::Client),
+            blobs: local.with_replicas(replicas).cas("", Access::Client),
             cache,
             placement,
             clock,

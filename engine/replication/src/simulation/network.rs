@@ -6,7 +6,10 @@ use base::{digest::Digest, random::SeededRandom};
 use bytes::Bytes;
 use cache::{
     BlobError, BlobStream, Tier, TierError, TierResult, UnverifiedBlobStream, action_cache,
-    cluster::{ClusterNodes, LocalReplica, NodeCache, ResultCopy, ResultKey, SourceQuery},
+    cluster::{
+        ClusterNodes, DirectQuery, LocalReplica, NodeCache, NodeQueries, NodeQuery, ResultCopy,
+        ResultKey, SourceQuery,
+    },
 };
 use futures_util::{
     future::BoxFuture,
@@ -25,6 +28,9 @@ const DELAY_MAX: Duration = Duration::from_millis(20);
 const LATE_DELAY_MAX: Duration = Duration::from_secs(2);
 /// The longest time until a message arrives again.
 const REPEATED_AFTER_MAX: Duration = Duration::from_secs(20);
+
+/// After this time a data core gives up its request.
+const DIRECT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// All links, and the stores at their ends, as one node sees them.
 #[derive(Clone)]
@@ -91,6 +97,22 @@ impl Network {
 
     pub(super) fn loses_messages(&self) -> bool {
         self.state(|state| state.faults.lost > 0)
+    }
+
+    /// Sends the writes of a data core. Its other queries fail, and go to the tier thread.
+    pub(super) async fn send_direct_writes(self, queries: NodeQueries) {
+        let send = |DirectQuery { node, query, .. }| {
+            let store = RemoteStore { node: node.to_string(), network: self.clone() };
+            async move {
+                if let NodeQuery::Write(copies) = query
+                    && let Ok(Ok(written)) =
+                        tokio::time::timeout(DIRECT_TIMEOUT, store.write_many(copies.blobs)).await
+                {
+                    (copies.on_response)(&written.iter().map(Result::is_ok).collect::<Vec<_>>());
+                }
+            }
+        };
+        queries.for_each_concurrent(None, send).await;
     }
 
     fn state<T>(&self, change: impl FnOnce(&mut NetworkState) -> T) -> T {

@@ -1,5 +1,5 @@
-//! Calls that a data core makes to other nodes itself, for small blobs, presence queries
-//! and action results ([`NodeQuery`]).
+//! Calls that a data core makes to other nodes itself: reads and writes of small blobs, presence
+//! queries and lookups of action results ([`NodeQuery`]).
 //!
 //! 1. The first query to a node opens a connection of the core's own.
 //! 2. Queries that arrive during a call share the next one
@@ -7,7 +7,11 @@
 //! 3. A query without an answer is dropped: the node lacks the blob, is slow, or there is no
 //!    connection. The caller then turns to the tier thread, which copes with all that.
 
-use crate::peers::{PeerNetwork, peer_auth};
+use crate::peers::{
+    PeerNetwork,
+    core_messages::{answer_call, encode_call, kind_and_bytes},
+    peer_auth,
+};
 use base::{
     backoff::Backoff,
     env::{
@@ -16,7 +20,6 @@ use base::{
     },
     trace::TRACEPARENT,
 };
-use bytes::Bytes;
 use cache::{
     CombinedQueries,
     cluster::{DirectQuery, NodeQueries, NodeQuery},
@@ -29,20 +32,11 @@ use futures_util::{
 use http2::{CallReply, Client};
 use net::{
     auth::{PEER_HEADER, UNLEASED_HEADER},
-    protocol::{
-        grpc_messages::{encode_message, single_message},
-        packed_digests::pack_digests,
-        reapi::{digest_function_to_proto, digest_to_proto},
-    },
+    protocol::grpc_messages::single_message,
     transport::{
         socket::{ConnectionSocket, CoreSocket, PooledSocket, RECEIVE_BUFFER_BYTES},
         tls_socket::TlsSocket,
     },
-};
-use proto::{
-    bounded::{self, BoundedDecodeError},
-    node::{FindBlobsRequest, FindBlobsResponse, GetResultCopiesRequest, GetResultCopiesResponse},
-    reapi::{BatchReadBlobsRequest, BatchReadBlobsResponse},
 };
 use rustls::pki_types::ServerName;
 use std::{
@@ -68,12 +62,8 @@ const CONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Durati
 const CONNECT_TIME: Duration = Duration::from_secs(2);
 /// Other nodes accept a signature for five minutes.
 const SIGNATURE_AGE_MAX: Duration = Duration::from_secs(60);
-/// Bytes that one call reads, by [`kind_and_bytes`]. Their request fits into one frame.
+/// Bytes of the queries that share a call, by [`kind_and_bytes`].
 const CALL_BYTES_MAX: u64 = 128 << 10;
-
-const READ_PATH: &str = "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchReadBlobs";
-const FIND_PATH: &str = "/ringforge.v1.NodeCache/FindBlobs";
-const RESULTS_PATH: &str = "/ringforge.v1.NodeCache/GetResults";
 
 /// Queries share a call if they are of one kind, and all or none of them take leases.
 type CallKey = (u16, bool);
@@ -110,8 +100,20 @@ struct LinkCalls<'a> {
     is_slow: bool,
 }
 
+/// Drops the queries that are left when nothing answers them any more. A closed channel would keep
+/// them, and their callers would wait forever.
+struct CloseOnDrop(NodeQueries);
+
+impl Drop for CloseOnDrop {
+    fn drop(&mut self) {
+        self.0.close();
+        while self.0.try_recv().is_ok() {}
+    }
+}
+
 /// Answers the queries of the calling core until its last handle is dropped.
 pub async fn answer_queries(network: Arc<PeerNetwork>, queries: NodeQueries, timers: Timers) {
+    let _close = CloseOnDrop(queries.clone());
     let buffers = BufferPool::new(RECEIVE_BUFFER_BYTES);
     let core = Rc::new(CoreCalls { network, timers, buffers });
     let mut links: HashMap<Arc<str>, Rc<NodeLink>> = HashMap::new();
@@ -283,7 +285,7 @@ impl LinkCalls<'_> {
             ];
             headers.extend((!kind.1).then_some((UNLEASED_HEADER, "1")));
             headers.extend(traceparent.as_deref().map(|parent| (TRACEPARENT, parent)));
-            match self.client.call(&headers, &message) {
+            match self.client.call(&headers, message.into_pieces()) {
                 Some(stream) => drop(self.open.insert(stream, (kind, queries))),
                 None => waiting.end_call(kind),
             }
@@ -307,151 +309,6 @@ impl LinkCalls<'_> {
             && let Err(error) = answer_call(queries, message)
         {
             tracing::debug!(node = self.node, %error, "a node has sent a malformed answer");
-        }
-    }
-}
-
-/// Queries of a kind go together. The bytes are those of the answer, or more where the query
-/// is longer.
-fn kind_and_bytes(query: &NodeQuery) -> (u16, u64) {
-    match query {
-        // A call has one digest function.
-        NodeQuery::Blob(digest, _) => (digest.function() as u16, 1024 + digest.size()),
-        NodeQuery::Presence(digests, _) => (0, 512 * digests.len() as u64),
-        NodeQuery::Result(..) => (u16::MAX, 1024),
-    }
-}
-
-/// The path and the message of a call with these queries, which are of one kind.
-fn encode_call(instance: &str, queries: &[NodeQuery]) -> (&'static str, Bytes) {
-    let (mut digests, mut keys) = (Vec::new(), Vec::new());
-    for query in queries {
-        match query {
-            NodeQuery::Blob(digest, _) => digests.push(*digest),
-            NodeQuery::Presence(more, _) => digests.extend_from_slice(more),
-            NodeQuery::Result(key, _) => keys.extend_from_slice(key),
-        }
-    }
-    let instance_name = instance.to_owned();
-    match queries.first() {
-        Some(NodeQuery::Blob(first, _)) => {
-            let request = BatchReadBlobsRequest {
-                instance_name,
-                digests: digests.iter().map(digest_to_proto).collect(),
-                acceptable_compressors: Vec::new(),
-                digest_function: digest_function_to_proto(first.function()),
-            };
-            (READ_PATH, encode_message(&request))
-        }
-        Some(NodeQuery::Presence(..)) => {
-            let digests = pack_digests(&digests);
-            (FIND_PATH, encode_message(&FindBlobsRequest { instance_name, digests }))
-        }
-        _ => (RESULTS_PATH, encode_message(&GetResultCopiesRequest { keys })),
-    }
-}
-
-/// Answers the queries of a call, in their order.
-fn answer_call(queries: Vec<NodeQuery>, message: Bytes) -> Result<(), BoundedDecodeError> {
-    // The caller may be gone.
-    match queries.first() {
-        Some(NodeQuery::Blob(first, _)) => {
-            let blobs = bounded::decode::<BatchReadBlobsResponse>(message)?.responses;
-            let found = first.function().digest_each(blobs.iter().map(|blob| &blob.data[..]));
-            for ((query, blob), found) in queries.into_iter().zip(blobs).zip(found) {
-                // What the node lacks has no bytes.
-                if let NodeQuery::Blob(digest, reply) = query
-                    && digest == found
-                {
-                    drop(reply.send(blob.data));
-                }
-            }
-        }
-        Some(NodeQuery::Presence(..)) => {
-            let found = bounded::decode::<FindBlobsResponse>(message)?.found;
-            let mut rest = &found[..];
-            for query in queries {
-                let NodeQuery::Presence(digests, reply) = query else { continue };
-                // What follows a gap would be the answer for other blobs.
-                let Some((own, others)) = rest.split_at_checked(digests.len()) else { break };
-                drop(reply.send(own.iter().map(|found| *found != 0).collect()));
-                rest = others;
-            }
-        }
-        _ => {
-            // There may be fewer answers than queries.
-            let results = bounded::decode::<GetResultCopiesResponse>(message)?.results;
-            for (query, copy) in queries.into_iter().zip(results) {
-                if let NodeQuery::Result(_, reply) = query {
-                    drop(reply.send(copy.result));
-                }
-            }
-        }
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use base::digest::{Digest, DigestFunction};
-    use prost::Message;
-    use proto::{node::GetResultCopyResponse, reapi::batch_read_blobs_response::Response};
-    use tokio::sync::oneshot;
-
-    #[test]
-    fn a_blob_is_an_answer_only_with_the_right_bytes() {
-        for function in DigestFunction::ALL {
-            let (mut queries, mut answers) = (Vec::new(), Vec::new());
-            for text in ["right", "wrong", "absent"] {
-                let (reply, answer) = oneshot::channel();
-                queries.push(NodeQuery::Blob(function.digest(text.as_bytes()), reply));
-                answers.push(answer);
-            }
-            let blob = |data: &'static str| Response { data: data.into(), ..Response::default() };
-            let responses = ["right", "other", ""].map(blob).into();
-            let message = BatchReadBlobsResponse { responses }.encode_to_vec();
-            answer_call(queries, message.into()).unwrap();
-            let answers = answers.iter_mut().map(|answer| answer.try_recv().ok());
-            assert_eq!(answers.collect::<Vec<_>>(), [Some(Bytes::from("right")), None, None]);
-        }
-    }
-
-    #[test]
-    fn each_query_gets_its_part_of_an_answer() {
-        let digests = [b"a", b"b", b"c"].map(|text| Digest::of(text));
-        let (first, mut first_answer) = oneshot::channel();
-        let (second, mut second_answer) = oneshot::channel();
-        let queries = vec![
-            NodeQuery::Presence(digests[..1].to_vec(), first),
-            NodeQuery::Presence(digests[1..].to_vec(), second),
-        ];
-        let message = FindBlobsResponse { found: Bytes::from_static(&[1, 0, 1]) }.encode_to_vec();
-        answer_call(queries, message.into()).unwrap();
-        assert_eq!(first_answer.try_recv().unwrap(), [true]);
-        assert_eq!(second_answer.try_recv().unwrap(), [false, true]);
-
-        let (first, mut first_answer) = oneshot::channel();
-        let (second, mut second_answer) = oneshot::channel();
-        let queries = vec![NodeQuery::Result([1; 32], first), NodeQuery::Result([2; 32], second)];
-        let results = vec![GetResultCopyResponse { result: None }];
-        let message = GetResultCopiesResponse { results }.encode_to_vec();
-        answer_call(queries, message.into()).unwrap();
-        assert_eq!(first_answer.try_recv().unwrap(), None);
-        second_answer.try_recv().unwrap_err();
-    }
-
-    #[test]
-    fn the_largest_call_fits_into_a_request() {
-        let digest = Digest::from_parts(DigestFunction::Sha256, [7; 32], 1);
-        let blob = || NodeQuery::Blob(digest, oneshot::channel().0);
-        let presence = || NodeQuery::Presence(vec![digest; 64], oneshot::channel().0);
-        let result = || NodeQuery::Result([7; 32], oneshot::channel().0);
-        for query in [&blob as &dyn Fn() -> NodeQuery, &presence, &result] {
-            let count = CALL_BYTES_MAX / kind_and_bytes(&query()).1;
-            let queries: Vec<_> = (0..count).map(|_| query()).collect();
-            let (path, message) = encode_call(&"i".repeat(1024), &queries);
-            assert!(message.len() <= http2::REQUEST_BYTES_MAX, "{path}: {}", message.len());
         }
     }
 }

@@ -7,6 +7,7 @@
 //! forever. A peer with a separate cache is not a replica, so it may be given what others have.
 
 pub mod core_calls;
+mod core_messages;
 pub mod forwarding;
 pub(crate) mod forwarding_result;
 pub(crate) mod link_check;

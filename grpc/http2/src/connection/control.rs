@@ -12,6 +12,7 @@ use crate::{
     streams::Closed,
     wire::{DEFAULT_WINDOW, Wire},
 };
+use std::ops::Range;
 
 const TABLE_BYTES_MAX: u16 = 1;
 pub(crate) const ENABLE_PUSH: u16 = 2;
@@ -19,6 +20,8 @@ const STREAMS_MAX: u16 = 3;
 pub(crate) const INITIAL_WINDOW: u16 = 4;
 pub(crate) const FRAME_BYTES_MAX: u16 = 5;
 const HEADER_BYTES_MAX: u16 = 6;
+/// The valid values of [`FRAME_BYTES_MAX`].
+pub(crate) const FRAME_LIMITS: Range<u32> = 1 << 14..1 << 24;
 /// The last stream, as long as the client may still open more.
 const ANY_STREAM: u32 = u32::MAX >> 1;
 const WINDOW_MAX: i64 = (1 << 31) - 1;
@@ -150,7 +153,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
                     ));
                 }
                 INITIAL_WINDOW => window = i64::from(value),
-                FRAME_BYTES_MAX if !(1 << 14..1 << 24).contains(&value) => {
+                FRAME_BYTES_MAX if !FRAME_LIMITS.contains(&value) => {
                     return Err(refused(ErrorCode::ProtocolError, "invalid MAX_FRAME_SIZE"));
                 }
                 FRAME_BYTES_MAX => self.wire.borrow_mut().frame_bytes_max = value as usize,
