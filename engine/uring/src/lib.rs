@@ -29,7 +29,7 @@ const COALESCED_READS_MIN: usize = 8;
 /// The most that this delays any completion.
 const COALESCING_TIME_MAX: Duration = Duration::from_micros(200);
 /// The length of [`Ring::pause`].
-pub const PAUSE: Duration = Duration::from_micros(100);
+const PAUSE: Duration = Duration::from_micros(100);
 
 /// What to do with a file.
 #[derive(Debug)]
@@ -134,7 +134,7 @@ impl<T> Ring<T> {
         )
     }
 
-    /// Completes after [`PAUSE`], with an error.
+    /// Completes after 100 µs, with an error.
     pub fn pause(&mut self, token: T) {
         static LENGTH: types::Timespec = types::Timespec::new().nsec(PAUSE.subsec_nanos());
         let entry = opcode::Timeout::new(&raw const LENGTH).build();

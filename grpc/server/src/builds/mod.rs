@@ -23,7 +23,7 @@ use crate::{
         metadata::{BuildMetadata, clean_text},
         record::BuildRecord,
     },
-    metrics::{BuildEvent, BuildLogs, CallLog, CallOrigin, LoggedCalls},
+    metrics::{BuildLogs, CallLog, CallOrigin, LoggedCalls, are_same},
 };
 use base::digest::Digest;
 use config::text::is_same_text;
@@ -75,11 +75,7 @@ pub struct BuildKey<'a> {
 
 impl PartialEq for BuildKey<'_> {
     fn eq(&self, other: &Self) -> bool {
-        self.id == other.id
-            && match (self.instance, other.instance) {
-                (Some(one), Some(other)) => is_same_text(one, other),
-                (one, other) => one.is_none() && other.is_none(),
-            }
+        self.id == other.id && are_same(self.instance, other.instance, is_same_text)
     }
 }
 
@@ -326,9 +322,7 @@ impl Builds {
         let all = || logs.iter().flat_map(CallLog::iter);
         self.change_builds(all(), BuildRecord::add_calls);
         // After all counts, because another core may have looked the action up.
-        let rest =
-            all().filter(|calls| !matches!(calls.event, None | Some(BuildEvent::Refused(_))));
-        self.change_builds(rest, BuildRecord::add_event);
+        self.change_builds(all().filter(|calls| calls.event.is_some()), BuildRecord::add_event);
         let lost: u64 = logs.iter().map(|log| log.lost).sum();
         if lost > 0 {
             tracing::warn!(

@@ -100,7 +100,7 @@ impl BuildRecord {
         let LoggedCalls { counts, ended_ms, .. } = calls;
         self.extend_to(ended_ms);
         self.stored.accepted_calls += counts.accepted;
-        if let Some(BuildEvent::Refused(refusal)) = calls.event {
+        if let Some(refusal) = &counts.refusal {
             self.add_refusal(refusal);
         }
         // Anybody can send calls that are refused. If their targets were told apart, they would
@@ -124,12 +124,12 @@ impl BuildRecord {
         }
     }
 
-    /// Adds any other event of calls.
+    /// Adds the event of calls.
     pub(crate) fn add_event(&mut self, metadata: &BuildMetadata<'_>, calls: LoggedCalls<'_>) {
         match calls.event {
             Some(BuildEvent::ActionEnded(end)) => self.add_action_end(metadata, end),
             Some(BuildEvent::DownloadFailed(download)) => self.add_failed_download(download),
-            Some(BuildEvent::Refused(_)) | None => {}
+            None => {}
         }
     }
 

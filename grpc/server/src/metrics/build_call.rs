@@ -106,11 +106,10 @@ impl BuildCall {
         state.counts.accepted = matches!(end, BuildCallEnd::Accepted).into();
         state.counts.received_bytes += received;
         state.counts.sent_bytes = sent;
-        let refusal = match end {
-            BuildCallEnd::Refused(refusal) => Some(Box::new(BuildEvent::Refused(refusal))),
-            _ => None,
-        };
-        self.append(&mut state, now, refusal);
+        if let BuildCallEnd::Refused(refusal) = end {
+            state.counts.refusal = Some(Box::new(refusal));
+        }
+        self.append(&mut state, now, None);
     }
 
     /// Records the end of an action that was executed, or whose result the client has stored.

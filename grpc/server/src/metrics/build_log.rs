@@ -35,30 +35,36 @@ pub(crate) struct CallOrigin {
 
 impl CallOrigin {
     fn is_same(&self, other: &Self) -> bool {
-        fn both<T>(pair: (&Option<T>, &Option<T>), is_same: impl Fn(&T, &T) -> bool) -> bool {
-            match pair {
-                (Some(one), Some(other)) => is_same(one, other),
-                (one, other) => one.is_none() && other.is_none(),
-            }
-        }
         self.client == other.client
-            && both((&self.caller, &other.caller), Caller::is_clone_of)
-            && both((&self.instance, &other.instance), |one, other| is_same_text(one, other))
+            && are_same(self.caller.as_ref(), other.caller.as_ref(), Caller::is_clone_of)
+            && are_same(self.instance.as_deref(), other.instance.as_deref(), is_same_text)
+    }
+}
+
+/// Compares optional values with `is_same`.
+pub(crate) fn are_same<T>(
+    one: Option<T>,
+    other: Option<T>,
+    is_same: impl Fn(T, T) -> bool,
+) -> bool {
+    match (one, other) {
+        (Some(one), Some(other)) => is_same(one, other),
+        (one, other) => one.is_none() && other.is_none(),
     }
 }
 
 /// What one or more calls have done.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default)]
 pub(crate) struct CallCounts {
     pub(crate) accepted: u64,
     pub(crate) received_bytes: u64,
     pub(crate) sent_bytes: u64,
     /// The action whose result was looked up, and whether it was a hit.
     pub(crate) lookup: Option<(Digest, bool)>,
+    pub(crate) refusal: Option<Box<RefusedCalls>>,
 }
 
 pub(crate) enum BuildEvent {
-    Refused(RefusedCalls),
     ActionEnded(ActionEnd),
     DownloadFailed(FailedDownload),
 }
@@ -175,7 +181,7 @@ impl CoreBuildLog {
         CallLog { node_start_ms: start.map_or(0, unix_ms), ..taken }
     }
 
-    /// The calls of one action share an entry, unless they have an event or a further lookup.
+    /// The calls of one action share an entry, unless they add more than numbers.
     pub(super) fn append(
         &self,
         (metadata, origin): (&[u8], &CallOrigin),
@@ -190,6 +196,7 @@ impl CoreBuildLog {
         if is_same_origin
             && event.is_none()
             && counts.lookup.is_none()
+            && counts.refusal.is_none()
             && let Some(last) = log.entries.last_mut()
             && log.metadata[last.metadata.clone()] == *metadata
         {
@@ -225,26 +232,33 @@ mod tests {
         CallOrigin { client: None, caller: None, instance: Some(instance.into()) }
     }
 
-    const READ: CallCounts =
-        CallCounts { accepted: 1, received_bytes: 10, sent_bytes: 100, lookup: None };
+    const READ: CallCounts = CallCounts {
+        accepted: 1,
+        received_bytes: 10,
+        sent_bytes: 100,
+        lookup: None,
+        refusal: None,
+    };
 
     #[test]
     fn only_calls_that_add_nothing_but_counts_share_an_entry() {
         let lookup = CallCounts { lookup: Some((Digest::of(b"action"), true)), ..READ };
         let other_caller = CallOrigin { caller: Some(Caller::peer("other")), ..origin("main") };
         let other_client = CallOrigin { client: Some([10, 0, 0, 1].into()), ..origin("main") };
-        let refused = || Some(Box::new(BuildEvent::Refused(RefusedCalls::default())));
+        let refused = CallCounts { refusal: Some(Box::default()), ..READ };
+        let failed = Some(Box::new(BuildEvent::DownloadFailed(FailedDownload::default())));
         for (case, metadata, second_origin, counts, event, sent) in [
             ("read", "a", origin("main"), READ, None, &[200][..]),
             ("metadata", "b", origin("main"), READ, None, &[100, 100]),
             ("instance", "a", origin(""), READ, None, &[100, 100]),
             ("caller", "a", other_caller, READ, None, &[100, 100]),
             ("client", "a", other_client, READ, None, &[100, 100]),
-            ("lookup", "a", origin("main"), lookup, None, &[100, 100]),
-            ("event", "a", origin("main"), READ, refused(), &[100, 100]),
+            ("lookup", "a", origin("main"), lookup.clone(), None, &[100, 100]),
+            ("refusal", "a", origin("main"), refused, None, &[100, 100]),
+            ("event", "a", origin("main"), READ, failed, &[100, 100]),
         ] {
             let (core, now) = (BuildLogs::new(1).on_core(0), Instant::now());
-            core.append((b"a", &origin("main")), now, lookup, None);
+            core.append((b"a", &origin("main")), now, lookup.clone(), None);
             core.append((metadata.as_bytes(), &second_origin), now, counts, event);
             let log = core.take();
             let entries: Vec<_> = log.iter().collect();

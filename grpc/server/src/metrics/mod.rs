@@ -22,7 +22,7 @@ pub(crate) mod upstreams;
 pub(crate) use crate::metrics::{
     action_end::ActionEnd,
     build_call::{BuildCall, HeadBuildCalls},
-    build_log::{BuildEvent, BuildLogs, CallLog, CallOrigin, CoreBuildLog, LoggedCalls},
+    build_log::{BuildEvent, BuildLogs, CallLog, CallOrigin, CoreBuildLog, LoggedCalls, are_same},
     cache_lookups::{CacheLookups, CoreCacheLookups, LOOKUP_KINDS, LookupKind},
     executions::ExecutionCollector,
     exposition::MetricsPage,
