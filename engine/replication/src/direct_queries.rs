@@ -59,7 +59,7 @@ impl DirectQueries {
         drop(self.queries.try_send(DirectQuery { node, takes_leases, trace, query }));
     }
 
-    /// Reads small blobs that `is_read` allows from their first replicas.
+    /// Reads small blobs that `is_read` allows, each from one replica.
     async fn read_small_blobs(
         &self,
         digests: &[Digest],
@@ -69,7 +69,7 @@ impl DirectQueries {
         let mut reads = Vec::with_capacity(digests.len());
         for &digest in digests {
             let is_queried = digest.size() <= BLOB_BYTES_MAX && is_read(&digest);
-            let replica = placement.nodes_to_query(digest.hash()).next().filter(|_| is_queried);
+            let replica = placement.node_to_read(digest.hash()).filter(|_| is_queried);
             reads.push(
                 async move { self.send(replica?, |reply| NodeQuery::Blob(digest, reply)).await },
             );

@@ -270,6 +270,22 @@ impl Placement {
         queried.iter().copied().find(|at| Some(*at) != self.own)
     }
 
+    /// The node from which a data core reads a small blob: usually the first to query. If all other
+    /// members own the blob, each node reads from its successor, so that more reads share a call.
+    /// With more members, that would put a blob into the page cache of each replica.
+    pub(super) fn node_to_read(&self, hash: &[u8; HASH_BYTES]) -> Option<&Arc<str>> {
+        let (first, members) = (self.member_at(self.first_to_query(hash)?), &self.view.members);
+        let owners = self.table.owners.get(self.partition_of(hash));
+        let is_owned_by_all_others = |own: &u16| {
+            owners.len() + 1 == members.len() && !owners.contains(own) && !self.pending().any
+        };
+        let is_near = |member: &StorageMember| member.weight.zone == self.config.zone;
+        let successor = (self.own.filter(is_owned_by_all_others))
+            .map(|own| &members[(usize::from(own) + 1) % members.len()])
+            .filter(|next| next.accepts_replicas() && (is_near(next) || !is_near(first)));
+        Some(&successor.unwrap_or(first).weight.node_id)
+    }
+
     /// The other owners of a hash that are up: those in this node's zone, or all if it has none.
     pub(super) fn nearest_owners(&self, hash: &[u8; HASH_BYTES]) -> Vec<Arc<str>> {
         let PlacementConfig { node_id, zone, .. } = &self.config;

@@ -194,3 +194,28 @@ fn outputs_are_checked_again_only_if_one_may_be_lost() {
         assert_eq!(next.leases().generation > placement.leases().generation, is_checked, "{at}");
     }
 }
+
+#[test]
+fn small_blobs_are_read_from_the_successor_if_all_other_nodes_own_them() {
+    let zoned = |zones: [&str; 3]| -> Vec<StorageMember> {
+        ["a", "b", "c"].iter().zip(zones).map(|(name, zone)| member(name, zone, 1 << 40)).collect()
+    };
+    let mut b_is_down = zoned(["", "", ""]);
+    b_is_down[1].availability = Availability::Down;
+    for (own, members, expected) in [
+        ("a", zoned(["", "", ""]), "b"),
+        ("c", zoned(["", "", ""]), "a"),
+        ("b", zoned(["east", "north", "west"]), "c"),
+        ("a", zoned(["east", "west", "east"]), "c"),
+        ("a", b_is_down, "c"),
+        ("frontend", zoned(["", "", ""]), "abc"),
+        ("a", members(&["a", "b", "c", "d"]), "bcd"),
+    ] {
+        let placement = small_placement(own, members);
+        let hashes = (0..=u8::MAX).map(|byte| [byte; HASH_BYTES]);
+        let remote = hashes.filter(|hash| !placement.is_owner(hash));
+        let nodes: BTreeSet<_> =
+            remote.map(|hash| placement.node_to_read(&hash).unwrap().to_string()).collect();
+        assert_eq!(nodes.into_iter().collect::<String>(), expected, "{own}");
+    }
+}
