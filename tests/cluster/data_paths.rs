@@ -1,18 +1,51 @@
 //! Tests of the paths that inputs and outputs take between nodes.
 
-use crate::shared_cache::{count_own, find_result, settings};
+use crate::shared_cache::{CACHE_ONLY, count_own, find_result, settings, wait_until_shared};
 use bytes::Bytes;
+use proto::reapi::digest_function::Value as Function;
 use ringforge_tests::{
     action::{InputTree, Job},
     client::digest,
     cluster::{Cluster, OccupiedSlot, assert_succeeded, wait_for_workers, worker_of},
-    is_root, random_bytes,
+    eventually, is_root, random_bytes,
 };
 
 /// The blob bytes that node `i` has read from node `source`.
 fn received(cluster: &Cluster, i: usize, source: usize) -> usize {
     let name = format!("ringforge_peer_received_bytes_total{{peer=\"n{source}\"}} ");
     cluster.metric(i, &name).unwrap_or(0)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_data_core_replicates_small_blobs_without_the_tier_thread() {
+    for (mode, function) in [("async", Function::Sha256), ("sync", Function::Blake3)] {
+        let cluster = Cluster::start(3, &[CACHE_ONLY[0], CACHE_ONLY[1], ("CLUSTER__WRITE", mode)]);
+        wait_until_shared(&cluster).await;
+        let calls_to = |peer| format!("ringforge_peer_calls_total{{peer=\"n{peer}\"}} ");
+        let tier_calls = || [2, 3].map(|peer| cluster.metric(1, &calls_to(peer)));
+        let (client, mut round) = (cluster.client(1), 0);
+        // The first write opens the connections, and on a busy machine any may take too long.
+        eventually("the data core sends all copies", async || {
+            round += 1;
+            // More than a stream's first window, and more than one request for each node.
+            let blobs = (1..=160).map(|at| random_bytes(&format!("{round} {at}"), 100 * at));
+            let before = tier_calls();
+            let digests = client.put_by(function, blobs).await;
+            cluster.wait_until_copied().await;
+            let is_direct = tier_calls() == before;
+            for i in [2, 3] {
+                let missing = cluster.client(i).find_missing_by(function, digests.clone()).await;
+                assert_eq!(missing.unwrap(), [], "{mode}");
+            }
+            if function == Function::Sha256 {
+                let (two, three) = (cluster.client(2), cluster.client(3));
+                let copies = count_own(&two, &digests).await + count_own(&three, &digests).await;
+                assert!(copies > digests.len(), "{copies}: some have both replicas there");
+            }
+            is_direct
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -91,6 +91,8 @@ mod tests {
         assert_eq!([&*metadata.invocation, &metadata.tool().unwrap()], ["one", "bazel 4.2.3"]);
         assert_eq!((&*metadata.mnemonic, metadata.has_action), ("Cpp[31mCompile", true));
         assert_eq!(metadata.target, format!("//ü:{}", "x".repeat(TEXT_CHARS_MAX - 4)));
+        let damaged_tool = BuildMetadata::decode(b"\x0a\x01\xff\x1a\x01a").unwrap();
+        assert_eq!((&*damaged_tool.invocation, damaged_tool.tool()), ("a", Err(InvalidMessage)));
         message.tool_invocation_id.clear();
         assert_eq!(BuildMetadata::decode(&message.encode_to_vec()), None);
         for malformed in [&b""[..], b"\xff", b"\x1a\x02a", b"\x1a\x01\xff"] {
