@@ -206,7 +206,12 @@ async fn run_proxy(
             change = inbox.recv() => {
                 let Some((fault, done)) = change else { return };
                 if fault == Fault::Refuse {
-                    listener = None;
+                    // Closing is not enough: a process that another test forks has the socket too,
+                    // until it executes its program.
+                    if let Some(listener) = listener.take() {
+                        rustix::net::shutdown(&listener, rustix::net::Shutdown::Read)
+                            .expect("it listens");
+                    }
                 } else if listener.is_none() {
                     let listening = bind_socket(address).and_then(|socket| socket.listen(BACKLOG));
                     listener = Some(listening.expect("the port is kept"));
