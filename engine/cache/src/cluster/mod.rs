@@ -132,7 +132,7 @@ pub trait Replicas: Send + Sync {
 /// Small requests that a data core sends to other nodes itself. Passing one to the tier thread and
 /// back would cost more CPU time than the request. `None` leaves a request to that thread.
 pub trait DirectCalls: Send + Sync {
-    /// Reads those small blobs that `is_read` allows from their primary replicas.
+    /// Reads those small blobs that `is_read` allows, each from one replica.
     fn read_blobs<'a>(
         &'a self,
         digests: &'a [Digest],
