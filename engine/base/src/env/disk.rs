@@ -129,12 +129,14 @@ impl Disk {
         mut checksums: BlockChecksummer,
     ) -> io::Result<BlockChecksummer> {
         let file = file.file.clone();
-        self.run_blocking_with_files(move |_| {
+        let write = self.run_blocking_with_files(move |_| {
             pieces.iter().for_each(|piece| checksums.update(piece));
             file.write_pieces_at(&pieces, position)?;
-            Ok(checksums)
-        })
-        .await
+            Ok((checksums, pieces))
+        });
+        // The core returns the buffers itself. It would have to wait for a thread that is preempted
+        // while it adds one to the pool.
+        write.await.map(|(checksums, _pieces)| checksums)
     }
 
     /// Syncs the content of a file.

@@ -19,6 +19,7 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod ticker;
+mod wake_set;
 
 pub use crate::env::executor::{run_queue::SchedulingClass, stream::CoreStream};
 

@@ -1,16 +1,16 @@
 //! The tasks of an executor, and their wakers.
 //!
 //! A waker on the executor's own thread adds its task to the run queue. On another thread it uses a
-//! lock-free queue, and writes to an eventfd if the executor sleeps. If that thread is an executor
+//! [`WakeSet`], and writes to an eventfd if the executor sleeps. If that thread is an executor
 //! too, the write waits for the end of the current poll: the receiver then wakes once, for all
-//! messages of that poll. A task is queued at most once, which limits both queues.
+//! messages of that poll. A task is queued at most once, which limits the run queue.
 
 use crate::env::executor::{
     event_loop::TIME_SLICE,
     run_queue::{RunQueue, SchedulingClass},
+    wake_set::WakeSet,
     with_current,
 };
-use crossbeam_queue::SegQueue;
 use futures_util::future::LocalBoxFuture;
 use rustix::event::{EventfdFlags, eventfd};
 use slab::Slab;
@@ -79,7 +79,7 @@ pub(super) struct ReadyTask {
 
 /// What other threads can reach of an executor.
 struct Mailbox {
-    woken: SegQueue<TaskId>,
+    woken: WakeSet,
     is_sleeping: AtomicBool,
     wakeups: OwnedFd,
 }
@@ -100,7 +100,16 @@ impl Mailbox {
 struct TaskWaker {
     id: TaskId,
     is_queued: AtomicBool,
+    /// Tells this task from the others with its bit in the [`WakeSet`].
+    is_in_mailbox: AtomicBool,
     mailbox: Arc<Mailbox>,
+}
+
+impl TaskWaker {
+    fn add_to_mailbox(&self) {
+        self.is_in_mailbox.store(true, Ordering::Release);
+        self.mailbox.woken.insert(self.id.key);
+    }
 }
 
 impl Wake for TaskWaker {
@@ -113,7 +122,7 @@ impl Wake for TaskWaker {
             return;
         }
         if with_current(|executor| executor.tasks.wake(self)).is_none() {
-            self.mailbox.woken.push(self.id);
+            self.add_to_mailbox();
             self.mailbox.notify();
         }
     }
@@ -134,7 +143,7 @@ pub(super) struct Tasks {
 impl Tasks {
     pub(super) fn new() -> io::Result<Rc<Self>> {
         let wakeups = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        let mailbox = Mailbox { woken: SegQueue::new(), is_sleeping: false.into(), wakeups };
+        let mailbox = Mailbox { woken: WakeSet::new(), is_sleeping: false.into(), wakeups };
         Ok(Rc::new(Self {
             all: RefCell::default(),
             ready: RefCell::new(RunQueue::new()),
@@ -159,7 +168,8 @@ impl Tasks {
         self.last_serial.set(self.last_serial.get() + 1);
         let id = TaskId { key: all.vacant_key(), serial: self.last_serial.get() };
         let mailbox = self.mailbox.clone();
-        let state = Arc::new(TaskWaker { id, is_queued: true.into(), mailbox });
+        let (is_queued, is_in_mailbox) = (true.into(), false.into());
+        let state = Arc::new(TaskWaker { id, is_queued, is_in_mailbox, mailbox });
         let future = Some((future, Waker::from(state.clone())));
         all.insert(Task { state, class, poll_time: AveragePollTime::default(), future });
         self.ready.borrow_mut().push(class, id);
@@ -207,7 +217,7 @@ impl Tasks {
     /// Wakes a task of any executor, from the thread of this one.
     fn wake(&self, task: &TaskWaker) {
         if !Arc::ptr_eq(&task.mailbox, &self.mailbox) {
-            task.mailbox.woken.push(task.id);
+            task.add_to_mailbox();
             let mut to_notify = self.to_notify.borrow_mut();
             if !to_notify.iter().any(|mailbox| Arc::ptr_eq(mailbox, &task.mailbox)) {
                 to_notify.push(task.mailbox.clone());
@@ -234,10 +244,21 @@ impl Tasks {
     }
 
     pub(super) fn next_ready(&self) -> Option<ReadyTask> {
-        while let Some(id) = self.mailbox.woken.pop() {
-            self.enqueue(id);
+        if !self.mailbox.woken.is_empty() {
+            self.enqueue_from_mailbox();
         }
         self.ready.borrow_mut().pop().map(|(class, id)| ReadyTask { id, class })
+    }
+
+    fn enqueue_from_mailbox(&self) {
+        let (all, mut ready) = (self.all.borrow(), self.ready.borrow_mut());
+        self.mailbox.woken.drain(all.capacity(), |key| {
+            if let Some(task) = all.get(key)
+                && task.state.is_in_mailbox.swap(false, Ordering::Acquire)
+            {
+                ready.push(task.current_class(), task.state.id);
+            }
+        });
     }
 
     /// Polls a task. [`Self::charge`] has to follow.
