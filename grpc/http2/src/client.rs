@@ -4,7 +4,10 @@
 use crate::{
     connection::{
         Socket,
-        control::{ENABLE_PUSH, FRAME_BYTES_MAX, FRAME_LIMITS, INITIAL_WINDOW, write_settings},
+        control::{
+            ENABLE_PUSH, FRAME_BYTES_MAX, FRAME_LIMITS, INITIAL_WINDOW, read_settings,
+            write_settings,
+        },
     },
     frame::{
         ACK, CONTINUATION, DataPart, END_HEADERS, END_STREAM, ErrorCode, FrameHead, FrameReader,
@@ -250,9 +253,8 @@ impl<T: Socket> Client<T> {
     }
 
     fn receive_settings(&mut self, payload: &[u8]) {
-        for &[n0, n1, value @ ..] in payload.as_chunks::<6>().0 {
-            let value = u32::from_be_bytes(value);
-            match u16::from_be_bytes([n0, n1]) {
+        for (name, value) in read_settings(payload) {
+            match name {
                 INITIAL_WINDOW => {
                     let change = i64::from(value) - self.stream_window;
                     self.stream_window += change;

@@ -14,6 +14,7 @@ use crate::{
 };
 use std::ops::Range;
 
+const SETTING_BYTES: usize = 6;
 const TABLE_BYTES_MAX: u16 = 1;
 pub(crate) const ENABLE_PUSH: u16 = 2;
 const STREAMS_MAX: u16 = 3;
@@ -75,9 +76,15 @@ pub(super) fn settings_of(config: &Config) -> [(u16, u32); 4] {
     ]
 }
 
+/// The names and values in a SETTINGS frame.
+pub(crate) fn read_settings(payload: &[u8]) -> impl Iterator<Item = (u16, u32)> {
+    let settings = payload.as_chunks::<SETTING_BYTES>().0.iter();
+    settings.map(|&[n0, n1, value @ ..]| (u16::from_be_bytes([n0, n1]), u32::from_be_bytes(value)))
+}
+
 /// Sends settings, and the window for all streams together.
 pub(crate) fn write_settings(wire: &mut Wire, settings: &[(u16, u32)], connection_window: u32) {
-    let mut payload = Vec::with_capacity(settings.len() * 6);
+    let mut payload = Vec::with_capacity(settings.len() * SETTING_BYTES);
     for (name, value) in settings {
         payload.extend_from_slice(&name.to_be_bytes());
         payload.extend_from_slice(&value.to_be_bytes());
@@ -129,17 +136,15 @@ impl<T: Socket, S: Service> Connection<T, S> {
     }
 
     fn receive_settings(&mut self, head: FrameHead, payload: &[u8]) -> Result<(), ConnectionError> {
-        let (settings, rest) = payload.as_chunks::<6>();
-        if !rest.is_empty() || head.has(ACK) && !settings.is_empty() {
+        if !payload.len().is_multiple_of(SETTING_BYTES) || head.has(ACK) && !payload.is_empty() {
             return Err(refused(ErrorCode::FrameSizeError, "invalid SETTINGS length"));
         }
         if head.has(ACK) {
             return Ok(());
         }
         let mut window = self.client_window;
-        for &[n0, n1, v0, v1, v2, v3] in settings {
-            let value = u32::from_be_bytes([v0, v1, v2, v3]);
-            match u16::from_be_bytes([n0, n1]) {
+        for (name, value) in read_settings(payload) {
+            match name {
                 ENABLE_PUSH if value > 1 => {
                     return Err(refused(ErrorCode::ProtocolError, "invalid ENABLE_PUSH"));
                 }
