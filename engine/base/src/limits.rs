@@ -27,6 +27,10 @@ pub const UPLOAD_QUEUE_CHUNKS_MAX: usize = 16;
 /// Bytes of all chunks that wait so; above it, uploads wait.
 pub const UPLOADS_WAITING_BYTES_MAX: usize = 256 * 1024 * 1024;
 
+/// Bytes that one system call reads from a socket. hyper reads a few KiB at a time; copying them
+/// from this buffer costs less than more system calls.
+pub const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
+
 /// Large blobs are read in pieces of this size.
 pub const BLOB_READ_BYTES: usize = 256 * 1024;
 

@@ -71,6 +71,12 @@ impl ReplicationCounters {
         self.progress.subscribe()
     }
 
+    /// Counts a blob that another node has stored.
+    pub(super) fn count_blob(&self, bytes: u64) {
+        self.blobs.add(1);
+        self.blob_bytes.add(bytes);
+    }
+
     /// Whether this node has something to rebalance, or has yet to find that out.
     pub(super) fn is_rebalancing(&self) -> bool {
         let progress = *self.progress.borrow();

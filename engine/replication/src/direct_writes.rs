@@ -13,7 +13,7 @@ use crate::{
     replication_loop::{Request, Write},
     writer::{Item, Key, Writer},
 };
-use base::digest::Digest;
+use base::{digest::Digest, limits::RECEIVE_BUFFER_BYTES};
 use bytes::Bytes;
 use cache::{
     TierResult,
@@ -26,7 +26,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 /// Memory that the writes of one core hold. Further writes go to the replication loop.
 const MEMORY_BYTES_MAX: usize = 16 << 20;
 /// What a write counts in addition to its blobs, which keep their receive buffer in use.
-const WRITE_OVERHEAD_BYTES: u64 = 64 << 10;
+const WRITE_OVERHEAD_BYTES: u64 = RECEIVE_BUFFER_BYTES as u64;
 /// The same for each blob.
 const BLOB_OVERHEAD_BYTES: u64 = 256;
 /// Bytes for one request to a node.
@@ -96,20 +96,19 @@ impl DirectWrites {
         let placement = Some(queries.placement()).filter(|placement| placement.view().is_agreed)?;
         // Large blobs count, because they may share a buffer with the small ones.
         let bytes: u64 = blobs.iter().map(|(digest, _)| counted_bytes(digest)).sum();
-        let permits = u32::try_from(WRITE_OVERHEAD_BYTES + bytes).ok()?;
-        let memory = self.memory.clone().try_acquire_many_owned(permits).ok()?;
         let blobs: Vec<_> = blobs.iter().filter(|(digest, _)| is_small(digest)).collect();
         let function = blobs.first()?.0.function();
         if blobs.iter().any(|(digest, _)| digest.function() != function) {
             return None;
         }
-        let generation = self.writer.generation();
+        let permits = u32::try_from(WRITE_OVERHEAD_BYTES + bytes).ok()?;
+        let memory = self.memory.clone().try_acquire_many_owned(permits).ok()?;
         let items = blobs.iter().map(|(digest, _)| Item {
             key: Key::Blob(*digest),
             takes_leases: queries.takes_leases,
         });
         let mut by_node = Vec::new();
-        let progress = self.plan(&placement, items, &mut by_node);
+        let (progress, generation) = self.plan(&placement, items, &mut by_node);
         let (reply, response) = oneshot::channel();
         let awaited = progress.iter().map(|blob| blob.awaited).sum();
         let mut state = WriteState { blobs: progress, awaited, reply: Some(reply) };
@@ -131,17 +130,17 @@ impl DirectWrites {
         Some(response)
     }
 
-    /// Adds the position of each item to the nodes that need it.
+    /// Adds the position of each item to the nodes that need it. Also returns the generation.
     fn plan(
         &self,
         placement: &Placement,
         items: impl Iterator<Item = Item>,
         by_node: &mut Vec<(Arc<str>, Vec<usize>)>,
-    ) -> Vec<BlobProgress> {
+    ) -> (Vec<BlobProgress>, u64) {
         let (is_sync, known) = (self.route == Route::WriteAll, self.writer.state());
         let plan_one = |(at, item): (usize, Item)| {
             let (hash, mut missing) = (item.hash_and_size().0, 0);
-            let is_awaited = is_sync || !placement.is_found_here(hash);
+            let is_awaited = item.is_awaited(self.route, placement);
             let replicas = placement.other_replicas(hash);
             for node in replicas.filter(|node| is_awaited || !known.has_recent_copy(node, item)) {
                 missing += 1;
@@ -153,7 +152,7 @@ impl DirectWrites {
             let awaited = if is_sync { missing } else { missing.min(is_awaited.into()) };
             BlobProgress { item, missing, awaited }
         };
-        items.enumerate().map(plan_one).collect()
+        (items.enumerate().map(plan_one).collect(), known.generation)
     }
 }
 
@@ -179,9 +178,7 @@ impl DirectWrite {
             copied.push(blob.item);
         }
         let writer = &self.core.writer;
-        writer.sender.counters.blobs.add(copied.len() as u64);
-        let bytes = copied.iter().map(|item| item.hash_and_size().1).sum();
-        writer.sender.counters.blob_bytes.add(bytes);
+        copied.iter().for_each(|item| writer.sender.counters.count_blob(item.hash_and_size().1));
         writer.record_copies(self.generation, node, copied);
         state.reply_if_done();
     }

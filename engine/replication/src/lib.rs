@@ -43,7 +43,7 @@ pub use self::{
 use self::{
     direct_queries::DirectQueries,
     direct_writes::{DirectWrites, is_small},
-    fan_out::{Node, Placed, Route},
+    fan_out::{Node, Route},
     rebalancing::Rebalancing,
     replication_loop::{ReplicationLoop, Request, Write},
     result_lookups::{ResultLookups, ResultQuery},
@@ -217,8 +217,7 @@ impl ClusterCache {
         result: Option<ResultKey>,
         needs_other_node: bool,
     ) -> Result<()> {
-        let (placement, is_sync) =
-            (self.writer.peers.placement(), self.config.mode == CopyMode::Sync);
+        let (placement, route) = (self.writer.peers.placement(), self.route());
         if !placement.has_other_replicas() {
             return Ok(());
         }
@@ -226,12 +225,10 @@ impl ClusterCache {
         let outputs_of = result.filter(|_| blobs.is_empty());
         let blobs = blobs.into_iter().filter(|digest| !digest.is_empty());
         let items = blobs.map(|digest| self.item(Key::Blob(digest))).chain(result);
-        let is_awaited = |item: &Item| {
-            is_sync || needs_other_node || !placement.is_found_here(item.hash_and_size().0)
-        };
+        let is_awaited = |item: &Item| needs_other_node || item.is_awaited(route, &placement);
         let (now, later): (Vec<_>, Vec<_>) = items.partition(is_awaited);
         let ((reply, written), waits) = (oneshot::channel(), !now.is_empty());
-        self.submit(Write { now, later, outputs_of, route: self.route(), reply });
+        self.submit(Write { now, later, outputs_of, route, reply });
         if waits { self.wait_for(written).await } else { Ok(()) }
     }
 
@@ -440,5 +437,17 @@ impl Replicas for ClusterCache {
             drop((redirected.outcome.send(Some(outcome)), permit));
         });
         started.map(|_| upload).ok_or(BlobError::Overloaded)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_this_nodes_overload_is_reported_as_overload() {
+        let error = |cause| replication_error(TierError::LocalStore(cause));
+        assert!(matches!(error(BlobError::Overloaded), BlobError::Overloaded));
+        assert!(matches!(error(BlobError::Stopped), BlobError::Upstream(_)));
     }
 }

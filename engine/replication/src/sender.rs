@@ -145,8 +145,7 @@ impl Sender {
     fn count_write(&self, digest: Digest, written: TierResult<()>) -> TierResult<bool> {
         match written {
             Ok(()) => {
-                self.counters.blobs.add(1);
-                self.counters.blob_bytes.add(digest.size());
+                self.counters.count_blob(digest.size());
                 Ok(true)
             }
             Err(error) if error.is_outage() => Err(error),

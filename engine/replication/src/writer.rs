@@ -2,6 +2,7 @@
 
 use crate::{
     fan_out::{Node, Peers, Placed, Route},
+    placement::Placement,
     recent_items::RecentItems,
     sender::Sender,
 };
@@ -42,6 +43,13 @@ pub(super) struct Item {
     pub(super) takes_leases: bool,
 }
 
+impl Item {
+    /// Whether the client waits until another node has the item.
+    pub(super) fn is_awaited(&self, route: Route, placement: &Placement) -> bool {
+        route == Route::WriteAll || !placement.is_found_here(self.hash_and_size().0)
+    }
+}
+
 impl Placed for Item {
     fn hash_and_size(&self) -> (&[u8; HASH_BYTES], u64) {
         match &self.key {
@@ -65,7 +73,7 @@ pub(super) struct WriterState {
     /// Recent copies, so that a blob that many results name is not sent for each of them.
     known: RecentItems,
     /// Counts changes of the members. A node that had an item may have restarted without its disk.
-    generation: u64,
+    pub(super) generation: u64,
     arriving: HashMap<Digest, Arriving>,
 }
 

@@ -18,6 +18,7 @@ use base::{
         buffer_pool::BufferPool,
         timers::{Sleep, Timers},
     },
+    limits::RECEIVE_BUFFER_BYTES,
     trace::TRACEPARENT,
 };
 use cache::{
@@ -34,7 +35,7 @@ use net::{
     auth::{PEER_HEADER, UNLEASED_HEADER},
     protocol::grpc_messages::single_message,
     transport::{
-        socket::{ConnectionSocket, CoreSocket, PooledSocket, RECEIVE_BUFFER_BYTES},
+        socket::{ConnectionSocket, CoreSocket, PooledSocket},
         tls_socket::TlsSocket,
     },
 };

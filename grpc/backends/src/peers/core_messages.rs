@@ -4,12 +4,12 @@ use base::digest::{Digest, HASH_BYTES};
 use bytes::Bytes;
 use cache::cluster::{BlobCopies, NodeQuery};
 use net::protocol::{
+    encoded_message::{
+        EncodedMessage, MessageWriter, bytes_len, digest_len, field_len, number_len, separate_bytes,
+    },
     message_fields::{InvalidMessage, MessageFields},
     packed_digests::pack_digests,
     reapi::{SentDigest, digest_function_to_proto, digest_to_proto},
-    reply_message::{
-        MessageWriter, ReplyMessage, bytes_len, digest_len, field_len, number_len, separate_bytes,
-    },
 };
 use proto::{
     bounded,
@@ -43,7 +43,7 @@ pub(super) fn kind_and_bytes(query: &NodeQuery) -> (u16, u64) {
 }
 
 /// The path and the message of a call with these queries, which are of one kind.
-pub(super) fn encode_call(instance: &str, queries: &[NodeQuery]) -> (&'static str, ReplyMessage) {
+pub(super) fn encode_call(instance: &str, queries: &[NodeQuery]) -> (&'static str, EncodedMessage) {
     let (mut digests, mut keys, mut blobs) = (Vec::new(), Vec::new(), Vec::new());
     for query in queries {
         match query {
@@ -62,14 +62,14 @@ pub(super) fn encode_call(instance: &str, queries: &[NodeQuery]) -> (&'static st
                 acceptable_compressors: Vec::new(),
                 digest_function: digest_function_to_proto(first.function()),
             };
-            (READ_PATH, ReplyMessage::encode(&request))
+            (READ_PATH, EncodedMessage::encode(&request))
         }
         Some(NodeQuery::Presence(..)) => {
             let digests = pack_digests(&digests);
-            (FIND_PATH, ReplyMessage::encode(&FindBlobsRequest { instance_name, digests }))
+            (FIND_PATH, EncodedMessage::encode(&FindBlobsRequest { instance_name, digests }))
         }
         Some(NodeQuery::Write(_)) => (WRITE_PATH, encode_write(instance, &blobs)),
-        _ => (RESULTS_PATH, ReplyMessage::encode(&GetResultCopiesRequest { keys })),
+        _ => (RESULTS_PATH, EncodedMessage::encode(&GetResultCopiesRequest { keys })),
     }
 }
 
@@ -79,7 +79,7 @@ fn upload_len((digest, bytes): &(Digest, Bytes)) -> usize {
 }
 
 /// Encodes a BatchUpdateBlobsRequest. All but the smallest blobs stay in their buffers.
-fn encode_write(instance: &str, blobs: &[&(Digest, Bytes)]) -> ReplyMessage {
+fn encode_write(instance: &str, blobs: &[&(Digest, Bytes)]) -> EncodedMessage {
     let function = blobs.first().map_or(0, |blob| digest_function_to_proto(blob.0.function()));
     let function = function.cast_unsigned() as usize;
     let uploads: usize = blobs.iter().map(|blob| field_len(upload_len(blob))).sum();

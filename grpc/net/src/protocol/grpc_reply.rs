@@ -1,7 +1,7 @@
 //! Replies of gRPC calls that carry blobs, made frame by frame without tonic's codec. Each reply
 //! ends with a status.
 
-use crate::protocol::{reply_message::ReplyMessage, status_headers::fit_status};
+use crate::protocol::{encoded_message::EncodedMessage, status_headers::fit_status};
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt};
 use http::{HeaderMap, HeaderValue, Response, header::CONTENT_TYPE};
@@ -21,7 +21,7 @@ pub(crate) type ReplyFrames = Pin<Box<dyn Stream<Item = Result<Frame<Bytes>, Inf
 
 /// What a call that succeeded sends before its status.
 pub enum Reply {
-    Message(ReplyMessage),
+    Message(EncodedMessage),
     /// The messages of a blob that is read while it is sent, and the status.
     Stream(ReplyFrames),
 }
@@ -61,7 +61,9 @@ where
         if ready.is_empty() {
             let ended = match pieces.as_mut()?.next().await {
                 Some(Ok(piece)) => {
-                    ready.extend(ReplyMessage::read_response(piece).into_pieces().map(Frame::data));
+                    ready.extend(
+                        EncodedMessage::read_response(piece).into_pieces().map(Frame::data),
+                    );
                     None
                 }
                 Some(Err(status)) => Some(status),
@@ -77,7 +79,7 @@ where
 }
 
 /// A message and the status that it ends with.
-fn message_frames(message: ReplyMessage) -> ReplyFrames {
+fn message_frames(message: EncodedMessage) -> ReplyFrames {
     let end = iter::once_with(|| Frame::trailers(status_trailers(&Status::ok(""))));
     Box::pin(stream::iter(message.into_pieces().map(Frame::data).chain(end).map(Ok)))
 }

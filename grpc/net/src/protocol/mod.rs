@@ -4,6 +4,7 @@
 pub mod call_order;
 pub mod connection_memory;
 pub mod deadline;
+pub mod encoded_message;
 pub mod error_status;
 pub mod grpc_compression;
 pub mod grpc_messages;
@@ -11,7 +12,6 @@ pub mod grpc_reply;
 pub mod message_fields;
 pub mod packed_digests;
 pub mod reapi;
-pub mod reply_message;
 pub mod resource_name;
 pub mod status_headers;
 pub mod zstd_frame_start;

@@ -1,7 +1,10 @@
 //! Connects a data core's sockets to our HTTP/2 server and to hyper, with and without TLS.
 
 use crate::transport::tls_socket::TlsSocket;
-use base::env::{buffer_pool::BufferPool, executor::CoreStream};
+use base::{
+    env::{buffer_pool::BufferPool, executor::CoreStream},
+    limits::RECEIVE_BUFFER_BYTES,
+};
 use bytes::Bytes;
 use hyper::rt::Write;
 use std::{
@@ -11,10 +14,6 @@ use std::{
     rc::Rc,
     task::{Context, Poll, ready},
 };
-
-/// Bytes that one system call reads. hyper reads a few KiB at a time; copying them from this buffer
-/// costs less than more system calls.
-pub const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The first byte of a TLS connection. No HTTP request begins with it.
 pub(crate) const TLS_HANDSHAKE_RECORD: u8 = 0x16;

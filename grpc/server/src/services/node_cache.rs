@@ -13,8 +13,8 @@ use futures_util::future::join_all;
 use net::{
     auth::{AuditEntry, Permission, RequestHead},
     protocol::{
-        error_status::blob_status, message_fields::InvalidMessage, packed_digests::unpack_digests,
-        reply_message::ReplyMessage,
+        encoded_message::EncodedMessage, error_status::blob_status, message_fields::InvalidMessage,
+        packed_digests::unpack_digests,
     },
 };
 use prost::Message;
@@ -54,7 +54,7 @@ pub(crate) async fn find_blobs(
     context: &ServiceContext,
     head: RequestHead<'_>,
     message: Bytes,
-) -> Result<ReplyMessage, Status> {
+) -> Result<EncodedMessage, Status> {
     let request = FindBlobsRequest::decode(message).map_err(|_| InvalidMessage)?;
     context.check_is_peer(head)?;
     let instance = &request.instance_name;
@@ -67,7 +67,7 @@ pub(crate) async fn find_blobs(
     let (absent, found) = (missing.len(), digests.len().saturating_sub(missing.len()));
     context.lookups.add(LookupKind::Presence, instance, found, absent);
     let found = mark_found(&digests, &missing, blobs.is_local());
-    Ok(ReplyMessage::encode(&FindBlobsResponse { found: found.into() }))
+    Ok(EncodedMessage::encode(&FindBlobsResponse { found: found.into() }))
 }
 
 /// GetResults: results that this node has stored.
@@ -75,7 +75,7 @@ pub(crate) async fn get_results(
     context: &ServiceContext,
     head: RequestHead<'_>,
     message: Bytes,
-) -> Result<ReplyMessage, Status> {
+) -> Result<EncodedMessage, Status> {
     let request = GetResultCopiesRequest::decode(message).map_err(|_| InvalidMessage)?;
     let replica = replica_for(context, head)?;
     let keys: Result<Vec<ResultKey>, Status> =
@@ -92,7 +92,7 @@ pub(crate) async fn get_results(
             results.push(GetResultCopyResponse { result });
         }
     }
-    Ok(ReplyMessage::encode(&GetResultCopiesResponse { results }))
+    Ok(EncodedMessage::encode(&GetResultCopiesResponse { results }))
 }
 
 #[tonic::async_trait]

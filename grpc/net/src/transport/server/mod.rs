@@ -15,10 +15,13 @@ use crate::transport::{
         run_connection,
     },
     listener::{AcceptedSocket, ListenerProtocol},
-    socket::{ConnectionSocket, RECEIVE_BUFFER_BYTES},
+    socket::ConnectionSocket,
     wrong_port::{GrpcRefusal, refuse_http1},
 };
-use base::env::{buffer_pool::BufferPool, executor, timers::Timers};
+use base::{
+    env::{buffer_pool::BufferPool, executor, timers::Timers},
+    limits::RECEIVE_BUFFER_BYTES,
+};
 use futures_util::future::{Either, select};
 use hyper_util::server::conn::auto;
 use std::{cell::Cell, pin::pin, rc::Rc};

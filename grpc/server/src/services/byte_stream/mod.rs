@@ -30,13 +30,13 @@ use net::{
     auth::{Permission, RESOURCE_NAME_HEADER, RequestHead},
     protocol::{
         connection_memory::{ConnectionMemory, MemoryBudget},
+        encoded_message::EncodedMessage,
         error_status::{
             blob_status, read_status, resource_name_status, retryable_status, too_large_status,
         },
         grpc_messages::{GrpcMessageReader, MessageLimit, RawWriteRequest},
         grpc_reply::{Reply, read_response_frames},
         message_fields::{InvalidMessage, MessageFields},
-        reply_message::ReplyMessage,
         resource_name::{ResourceName, parse_output_name, parse_read_name, parse_write_name},
         zstd_frame_start::with_window_for,
         zstd_stream::{DECOMPRESSION_BYTES_MAX, decompress_blob},
@@ -174,7 +174,7 @@ impl ByteStreamService {
             && whole.len() as u64 == end - start
             && !name.compressed
         {
-            return Ok(Reply::Message(ReplyMessage::read_response(whole.clone())));
+            return Ok(Reply::Message(EncodedMessage::read_response(whole.clone())));
         }
         let pieces = stream_blob(blob, first);
         Ok(Reply::Stream(if name.compressed {

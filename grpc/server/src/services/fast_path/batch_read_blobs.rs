@@ -14,12 +14,12 @@ use cache::{BlobError, Cas};
 use net::{
     auth::{Permission, RequestHead},
     protocol::{
-        error_status::{blob_status, status_to_proto},
-        reapi::SentDigest,
-        reply_message::{
-            MessageWriter, ReplyMessage, bytes_len, digest_len, field_len, number_len,
+        encoded_message::{
+            EncodedMessage, MessageWriter, bytes_len, digest_len, field_len, number_len,
             separate_bytes,
         },
+        error_status::{blob_status, status_to_proto},
+        reapi::SentDigest,
     },
 };
 use prost::Message;
@@ -47,7 +47,7 @@ pub(super) async fn serve(
     head: RequestHead<'_>,
     env: &Rc<Env>,
     message: &[Bytes],
-) -> Result<ReplyMessage, Status> {
+) -> Result<EncodedMessage, Status> {
     let blobs_max = context.request_limits.find_missing_digests_max();
     let request = BlobsRequest::decode(message, FIELDS, blobs_max)?;
     let blobs = context.cas_for(head, &request.instance, Permission::Read)?;
@@ -132,7 +132,7 @@ impl BlobResponse<'_> {
 }
 
 /// Encodes a BatchReadBlobsResponse.
-fn encode_response(responses: &[BlobResponse<'_>]) -> ReplyMessage {
+fn encode_response(responses: &[BlobResponse<'_>]) -> EncodedMessage {
     let length = responses.iter().map(|response| field_len(response.encoded_len())).sum();
     let separate = responses.iter().map(|response| separate_bytes(response.data.len())).sum();
     let mut writer = MessageWriter::new(length, separate);

@@ -12,10 +12,10 @@ use futures_util::future::join_all;
 use net::{
     auth::{Permission, RequestHead},
     protocol::{
+        encoded_message::{EncodedMessage, MessageWriter, digest_len, field_len},
         error_status::{blob_status, status_to_proto},
         message_fields::{InvalidMessage, MessageFields},
         reapi::SentDigest,
-        reply_message::{MessageWriter, ReplyMessage, digest_len, field_len},
     },
 };
 use prost::Message;
@@ -37,7 +37,7 @@ pub(super) async fn serve(
     head: RequestHead<'_>,
     env: &Rc<Env>,
     message: &[Bytes],
-) -> Result<ReplyMessage, Status> {
+) -> Result<EncodedMessage, Status> {
     let blobs_max = context.request_limits.find_missing_digests_max();
     let request = BlobsRequest::decode(message, FIELDS, blobs_max)?;
     let blobs = context.cas_for(head, &request.instance, Permission::WriteCas)?;
@@ -101,7 +101,7 @@ impl BlobResponse<'_> {
 }
 
 /// Encodes a BatchUpdateBlobsResponse.
-fn encode_response(responses: &[BlobResponse<'_>]) -> ReplyMessage {
+fn encode_response(responses: &[BlobResponse<'_>]) -> EncodedMessage {
     let length = responses.iter().map(|response| field_len(response.encoded_len())).sum();
     let mut writer = MessageWriter::new(length, 0);
     for response in responses {

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use net::{
     auth::{Permission, RequestHead},
     protocol::{
+        encoded_message::{EncodedMessage, MessageWriter, digest_len, field_len},
         error_status::blob_status,
         message_fields::{InvalidMessage, read_fields},
         reapi::{SentDigest, decode_plain_digest, parse_digest_function},
-        reply_message::{MessageWriter, ReplyMessage, digest_len, field_len},
     },
 };
 use tonic::Status;
@@ -21,7 +21,7 @@ pub(super) async fn serve(
     context: &ServiceContext,
     head: RequestHead<'_>,
     message: &[Bytes],
-) -> Result<ReplyMessage, Status> {
+) -> Result<EncodedMessage, Status> {
     let digests_max = context.request_limits.find_missing_digests_max();
     let mut request = RequestedDigests::decode(message, DigestFunction::Sha256, digests_max)?;
     let blobs = context.cas_for(head, &request.instance, Permission::Read)?;
@@ -102,7 +102,7 @@ pub(super) fn decode_request(
 }
 
 /// Encodes a FindMissingBlobsResponse.
-fn encode_response(missing: &[Digest]) -> ReplyMessage {
+fn encode_response(missing: &[Digest]) -> EncodedMessage {
     let length_of = |digest: &Digest| field_len(digest_len(HASH_BYTES * 2, digest.size_i64()));
     let mut writer = MessageWriter::new(missing.iter().map(length_of).sum(), 0);
     for digest in missing {

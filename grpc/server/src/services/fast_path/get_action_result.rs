@@ -12,10 +12,10 @@ use cache::{Cas, action_cache::CompleteResult};
 use net::{
     auth::{Permission, RequestHead},
     protocol::{
+        encoded_message::EncodedMessage,
         error_status::blob_status,
         message_fields::{InvalidMessage, MessageFields},
         reapi::{SentDigest, parse_digest, parse_digest_function},
-        reply_message::ReplyMessage,
     },
 };
 use tonic::Status;
@@ -44,7 +44,7 @@ pub(super) async fn serve(
     head: RequestHead<'_>,
     build: Option<&BuildCall>,
     message: &[u8],
-) -> Result<ReplyMessage, Status> {
+) -> Result<EncodedMessage, Status> {
     proto::bounded::check::<proto::reapi::GetActionResultRequest>(message)?;
     let request = ResultRequest::decode(message)?;
     let blobs = context.cas_for(head, request.instance, Permission::Read)?;
@@ -64,12 +64,12 @@ pub(super) async fn serve(
     let no_result = || Status::not_found(NO_RESULT);
     let mut result = match found.ok_or_else(no_result)? {
         CompleteResult::Encoded(result) if !has_outputs_to_inline(&result, &request.inline) => {
-            return Ok(ReplyMessage::from_encoded(result));
+            return Ok(EncodedMessage::from_encoded(result));
         }
         result => result.into_message().ok_or_else(no_result)?,
     };
     inline_outputs(&blobs, action.function(), &mut result, &request.inline).await;
-    Ok(ReplyMessage::encode(&result))
+    Ok(EncodedMessage::encode(&result))
 }
 
 async fn find_action(blobs: &Cas, request: &ResultRequest<'_>) -> Result<Digest, Status> {

@@ -8,9 +8,9 @@ use base::{
 use net::{
     auth::{Caller, Permission, RequestHead},
     protocol::{
+        encoded_message::EncodedMessage,
         message_fields::{InvalidMessage, MessageFields},
         reapi::digest_function_to_proto,
-        reply_message::ReplyMessage,
     },
 };
 use proto::{
@@ -27,14 +27,14 @@ pub(super) fn serve(
     context: &ServiceContext,
     head: RequestHead<'_>,
     message: &[u8],
-) -> Result<ReplyMessage, Status> {
+) -> Result<EncodedMessage, Status> {
     let instance = decode_instance(message)?;
     head.report_instance(instance);
     let caller = head.caller()?;
     let permitted = caller.check_any_permission(Some(instance));
     permitted.map_err(|denied| context.denial_status(&denied))?;
     context.check_instance(instance)?;
-    Ok(ReplyMessage::encode(&server_capabilities(context, caller, instance)))
+    Ok(EncodedMessage::encode(&server_capabilities(context, caller, instance)))
 }
 
 /// Decodes a GetCapabilitiesRequest.

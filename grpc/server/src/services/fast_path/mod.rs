@@ -32,9 +32,9 @@ use http_body_util::{Either, Full};
 use net::{
     auth::RequestHead,
     protocol::{
+        encoded_message::EncodedMessage,
         grpc_messages::{GrpcMessageReader, MessageLimit, RawWriteRequest, single_message},
         grpc_reply::Reply,
-        reply_message::ReplyMessage,
     },
 };
 use tonic::Status;
@@ -127,13 +127,13 @@ pub(crate) async fn serve(
         FastPathCall::GetResults => Box::pin(node_cache::get_results(context, head, whole())).await,
         FastPathCall::QueryWriteStatus => {
             let status = Box::pin(byte_stream.query_write_status(head, whole())).await;
-            status.map(|response| ReplyMessage::encode(&response))
+            status.map(|response| EncodedMessage::encode(&response))
         }
         FastPathCall::Read => return Box::pin(byte_stream.read(head, &whole())).await,
         FastPathCall::Write => {
             let request = RawWriteRequest::decode(&whole()).map_err(invalid_message_status)?;
             let written = byte_stream.write(head, request, no_further_messages());
-            Box::pin(written).await.map(|response| ReplyMessage::encode(&response))
+            Box::pin(written).await.map(|response| EncodedMessage::encode(&response))
         }
     };
     reply.map(Reply::Message)
@@ -169,7 +169,7 @@ pub(crate) async fn serve_messages(
     if call == FastPathCall::Write {
         let first = reader.next_write_request().await?.ok_or_else(no_message)?;
         let written = Box::pin(byte_stream.write(head, first, reader)).await?;
-        return Ok(Reply::Message(ReplyMessage::encode(&written)));
+        return Ok(Reply::Message(EncodedMessage::encode(&written)));
     }
     let first = reader.next().await?.ok_or_else(no_message)?;
     // A client that goes on sending is not answered before it stops.

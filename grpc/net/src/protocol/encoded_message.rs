@@ -1,4 +1,4 @@
-//! Encodes the replies that consist of digests and blobs, without message objects. Small parts are
+//! Encodes the messages that consist of digests and blobs, without message objects. Small parts are
 //! joined; large blobs stay in the buffers in which the store returned them.
 //!
 //! The bytes equal those of prost, which the tests compare: fields in the order of their numbers,
@@ -20,15 +20,15 @@ const COPY_BYTES_MAX: usize = 2 << 10;
 const VARINT: u8 = 0;
 const LENGTH_DELIMITED: u8 = 2;
 
-/// One message of a reply with its gRPC prefix, encoded.
+/// One message with its gRPC prefix, encoded.
 #[derive(Clone, Debug)]
-pub struct ReplyMessage {
+pub struct EncodedMessage {
     first: Bytes,
     /// Empty for most messages, and then without memory of its own.
     rest: Vec<Bytes>,
 }
 
-impl ReplyMessage {
+impl EncodedMessage {
     pub fn encode(message: &impl Message) -> Self {
         encode_message(message).into()
     }
@@ -58,7 +58,7 @@ impl ReplyMessage {
     }
 }
 
-impl From<Bytes> for ReplyMessage {
+impl From<Bytes> for EncodedMessage {
     /// From bytes that begin with the prefix.
     fn from(first: Bytes) -> Self {
         Self { first, rest: Vec::new() }
@@ -150,7 +150,7 @@ impl MessageWriter {
         self.pieces.extend([self.joined.split().freeze(), blob]);
     }
 
-    pub fn finish(mut self) -> ReplyMessage {
+    pub fn finish(mut self) -> EncodedMessage {
         if self.pieces.is_empty() {
             return self.joined.freeze().into();
         }
@@ -158,7 +158,7 @@ impl MessageWriter {
             self.pieces.push(self.joined.freeze());
         }
         let first = self.pieces.remove(0);
-        ReplyMessage { first, rest: self.pieces }
+        EncodedMessage { first, rest: self.pieces }
     }
 }
 
@@ -208,7 +208,7 @@ mod tests {
         reapi::{ActionResult, Digest},
     };
 
-    fn joined(message: ReplyMessage) -> Vec<u8> {
+    fn joined(message: EncodedMessage) -> Vec<u8> {
         message.into_pieces().collect::<Vec<_>>().concat()
     }
 
@@ -216,7 +216,7 @@ mod tests {
     fn a_read_response_equals_that_of_prost() {
         for length in [0, 1, 127, 128, COPY_BYTES_MAX, COPY_BYTES_MAX + 1, 300_000] {
             let data = Bytes::from(vec![3; length]);
-            let reply = ReplyMessage::read_response(data.clone());
+            let reply = EncodedMessage::read_response(data.clone());
             let address = data.as_ptr();
             let is_copied = reply.rest.iter().all(|piece| piece.as_ptr() != address);
             assert_eq!(is_copied, length <= COPY_BYTES_MAX, "{length}");
@@ -228,7 +228,7 @@ mod tests {
     fn an_encoded_message_gets_its_prefix() {
         for length in [0, 1000, 100_000] {
             let result = ActionResult { stdout_raw: vec![7; length].into(), ..Default::default() };
-            let reply = ReplyMessage::from_encoded(result.encode_to_vec().into());
+            let reply = EncodedMessage::from_encoded(result.encode_to_vec().into());
             assert_eq!(joined(reply), encode_message(&result));
         }
     }
