@@ -28,6 +28,8 @@ pub(super) struct EventLoop {
     pub(super) reactor: Rc<Reactor>,
     pub(super) blocking: BlockingPool,
     pub(super) busy_poll: Cell<BusyPoll>,
+    /// What the current poll has received and sent.
+    pub(super) socket_bytes: Cell<usize>,
     clock: Clock,
     /// An eventfd, by which other threads end the executor's sleep.
     wakeups: Registration,
@@ -49,6 +51,7 @@ impl EventLoop {
             tasks,
             reactor,
             busy_poll: Cell::default(),
+            socket_bytes: Cell::new(0),
             clock,
             polls: Cell::new(0),
             poll_started: Cell::default(),
@@ -80,7 +83,7 @@ impl EventLoop {
                 let took = self.clock.now().saturating_sub(now);
                 now += took;
                 self.busy_time.set(self.busy_time.get() + took);
-                self.tasks.charge(polled, took);
+                self.tasks.charge(polled, took, self.socket_bytes.take());
                 self.tasks.notify_other_executors();
                 if was_paused {
                     self.ticker.resume(self.poll_started.get(), now);

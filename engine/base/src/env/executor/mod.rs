@@ -13,6 +13,7 @@ mod blocking;
 mod busy_poll;
 mod event_loop;
 mod reactor;
+mod recent_polls;
 mod run_queue;
 mod stream;
 mod tasks;

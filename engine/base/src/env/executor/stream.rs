@@ -4,6 +4,7 @@
 use crate::env::executor::{
     current,
     reactor::{Interest, Registration},
+    with_current,
 };
 use rustix::{
     io::Errno,
@@ -75,7 +76,11 @@ impl CoreStream {
             match call() {
                 Err(Errno::AGAIN) => self.0.clear_ready(interest),
                 Err(Errno::INTR) => {}
-                result => return Poll::Ready(Ok(result?)),
+                result => {
+                    let count = result?;
+                    with_current(|executor| executor.socket_bytes.update(|bytes| bytes + count));
+                    return Poll::Ready(Ok(count));
+                }
             }
         }
     }

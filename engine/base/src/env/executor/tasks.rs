@@ -7,6 +7,7 @@
 
 use crate::env::executor::{
     event_loop::TIME_SLICE,
+    recent_polls::RecentPolls,
     run_queue::{RunQueue, SchedulingClass},
     wake_set::WakeSet,
     with_current,
@@ -28,9 +29,6 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// A task that serves requests waits among the transfers if its polls take this long on average.
-const LONG_POLL: Duration = TIME_SLICE.checked_div(2).expect("not by zero");
-
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct TaskId {
     key: usize,
@@ -41,7 +39,7 @@ pub(super) struct TaskId {
 struct Task {
     state: Arc<TaskWaker>,
     class: SchedulingClass,
-    poll_time: AveragePollTime,
+    polls: RecentPolls,
     /// `None` while it is polled.
     future: Option<(LocalBoxFuture<'static, ()>, Waker)>,
 }
@@ -50,24 +48,9 @@ impl Task {
     /// The class in which it waits now.
     fn current_class(&self) -> SchedulingClass {
         match self.class {
-            SchedulingClass::Requests if self.poll_time.is_long() => SchedulingClass::Transfers,
+            SchedulingClass::Requests if self.polls.are_long() => SchedulingClass::Transfers,
             class => class,
         }
-    }
-}
-
-/// A moving average. One slow poll, as after an interrupt or a page fault, must not put the next
-/// small request behind all transfers.
-#[derive(Default)]
-struct AveragePollTime(Duration);
-
-impl AveragePollTime {
-    fn add(&mut self, time: Duration) {
-        self.0 = (7 * self.0 + time.min(2 * TIME_SLICE)) / 8;
-    }
-
-    fn is_long(&self) -> bool {
-        self.0 >= LONG_POLL
     }
 }
 
@@ -171,7 +154,7 @@ impl Tasks {
         let (is_queued, is_in_mailbox) = (true.into(), false.into());
         let state = Arc::new(TaskWaker { id, is_queued, is_in_mailbox, mailbox });
         let future = Some((future, Waker::from(state.clone())));
-        all.insert(Task { state, class, poll_time: AveragePollTime::default(), future });
+        all.insert(Task { state, class, polls: RecentPolls::default(), future });
         self.ready.borrow_mut().push(class, id);
         id
     }
@@ -279,13 +262,18 @@ impl Tasks {
     }
 
     /// Records the length of a poll, and queues the task again if it has yielded.
-    pub(super) fn charge(&self, ReadyTask { id, class }: ReadyTask, time: Duration) {
-        self.with_task(id, |task| task.poll_time.add(time));
-        // Nor does a slow poll delay the other tasks that serve requests.
-        let is_transfer = class == SchedulingClass::Requests && time >= LONG_POLL;
-        let class = if is_transfer { SchedulingClass::Transfers } else { class };
+    pub(super) fn charge(
+        &self,
+        ReadyTask { id, class }: ReadyTask,
+        time: Duration,
+        socket_bytes: usize,
+    ) {
+        let has_yielded = self.running.take() == Some((id, true));
+        self.with_task(id, |task| task.polls.add(time, socket_bytes, has_yielded));
+        // A slow poll does not delay the other tasks that serve requests.
+        let time = if class == SchedulingClass::Requests { time.min(TIME_SLICE) } else { time };
         self.ready.borrow_mut().charge(class, time);
-        if self.running.take() == Some((id, true)) {
+        if has_yielded {
             self.enqueue(id);
         }
     }
@@ -303,26 +291,5 @@ impl Tasks {
 
     pub(super) fn end_sleep(&self) {
         self.mailbox.is_sleeping.store(false, Ordering::Relaxed);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_task_whose_polls_stay_long_becomes_a_transfer() {
-        let cases: [(&[u64], bool); 5] = [
-            (&[20, 20, 20, 20, 20, 20, 20, 20, 5000], false),
-            (&[20, 20, 150, 20, 20, 20, 150], false),
-            (&[200, 200, 200], true),
-            (&[150, 5, 150, 5, 150, 5, 150, 5, 150, 5, 150, 5], true),
-            (&[200, 200, 200, 200, 10, 10, 10, 10, 10, 10], false),
-        ];
-        for (micros, is_transfer) in cases {
-            let mut average = AveragePollTime::default();
-            micros.iter().for_each(|&time| average.add(Duration::from_micros(time)));
-            assert_eq!(average.is_long(), is_transfer, "{micros:?}");
-        }
     }
 }
