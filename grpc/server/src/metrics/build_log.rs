@@ -115,12 +115,17 @@ impl CallLog {
         })
     }
 
-    /// An empty log for the same rate of calls. That of an idle core has no memory.
-    fn successor(&self) -> Self {
+    fn lengths(&self) -> (usize, usize) {
+        (self.entries.len(), self.metadata.len())
+    }
+
+    /// An empty log for the same rate of calls as one with these lengths. That of an idle core has
+    /// no memory.
+    fn successor((entries, metadata_bytes): (usize, usize)) -> Self {
         let room = |length: usize| length + length / 8;
         Self {
-            entries: Vec::with_capacity(room(self.entries.len())),
-            metadata: Vec::with_capacity(room(self.metadata.len())),
+            entries: Vec::with_capacity(room(entries)),
+            metadata: Vec::with_capacity(room(metadata_bytes)),
             ..Self::default()
         }
     }
@@ -175,9 +180,10 @@ impl CoreBuildLog {
         // Counted back from now: since the start the clock may have been set, or the machine have
         // slept.
         let start = SystemTime::now().checked_sub(self.0.started.elapsed());
-        let mut log = self.lock();
-        let successor = log.successor();
-        let taken = std::mem::replace(&mut *log, successor);
+        // Allocated without the lock, because the core would wait for this thread's page faults.
+        let lengths = self.lock().lengths();
+        let successor = CallLog::successor(lengths);
+        let taken = std::mem::replace(&mut *self.lock(), successor);
         CallLog { node_start_ms: start.map_or(0, unix_ms), ..taken }
     }
 
