@@ -143,7 +143,7 @@ mod tests {
         let (barrier, count) = (Arc::new(Barrier::new(THREADS + 1)), Arc::new(AtomicUsize::new(0)));
         for _ in 0..THREADS {
             let barrier = barrier.clone();
-            pool.run(move || drop([barrier.wait(), barrier.wait()])).now_or_never();
+            pool.run(move || [barrier.wait(), barrier.wait()]).now_or_never();
         }
         barrier.wait();
         let count_one = || {
