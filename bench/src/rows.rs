@@ -14,8 +14,8 @@ pub(crate) const SMALL_LEN: usize = 4 * 1024;
 pub(crate) const LARGE_LEN: usize = 32 << 20;
 
 /// Blobs of the cold rows, and how many of them one round reads.
-pub(crate) const COLD_BLOBS: u64 = 50_000;
-const COLD_READS: u64 = COLD_BLOBS / 5;
+pub(crate) const COLD_BLOBS: u64 = 60_000;
+const COLD_READS: u64 = COLD_BLOBS / 6;
 
 /// The program of all actions.
 pub(crate) const PROGRAM: &str = "/bin/true";

@@ -13,7 +13,7 @@ use crate::env::{
     },
     timers::TIMER_TICK,
 };
-use std::{cell::Cell, io, rc::Rc, time::Duration};
+use std::{cell::Cell, io, rc::Rc, thread, time::Duration};
 
 /// How long a task may run before it should yield.
 pub(super) const TIME_SLICE: Duration = Duration::from_micros(100);
@@ -72,6 +72,7 @@ impl EventLoop {
         loop {
             let task = self.tasks.next_ready();
             let is_idle = task.is_none();
+            let is_background = task.as_ref().is_some_and(|task| task.class.is_background());
             if let Some(task) = task {
                 if let Some(since) = idle_since.take() {
                     self.busy_poll.update(|policy| policy.after_idle_period(now - since));
@@ -97,6 +98,11 @@ impl EventLoop {
                 let is_polling = is_idle
                     && self.busy_poll.get().should_poll(now - *idle_since.get_or_insert(now));
                 self.collect_events(is_idle && !is_polling, now);
+                if is_background && self.reactor.has_writes() {
+                    // The kernel's worker that does the write may wait for this CPU, which it
+                    // would otherwise get only at the scheduler's next tick.
+                    thread::yield_now();
+                }
                 collected = self.clock.now().max(now);
                 if is_polling {
                     self.busy_poll_time.update(|time| time + (collected - now));

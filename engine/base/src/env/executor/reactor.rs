@@ -64,7 +64,7 @@ struct Source {
 /// Who gets a completion of io_uring.
 enum Waiter {
     Poll(Rc<Source>, Interest),
-    File(oneshot::Sender<Completion>),
+    File { sender: oneshot::Sender<Completion>, is_write: bool },
 }
 
 enum Driver {
@@ -72,7 +72,11 @@ enum Driver {
     Epoll { epoll: OwnedFd, sources: Slab<Rc<Source>>, events: Vec<epoll::Event> },
 }
 
-pub(super) struct Reactor(RefCell<Driver>);
+pub(super) struct Reactor {
+    driver: RefCell<Driver>,
+    /// File writes in flight on io_uring.
+    writes: Cell<usize>,
+}
 
 impl Reactor {
     pub(super) fn new(backend: IoBackend) -> io::Result<Rc<Self>> {
@@ -84,11 +88,16 @@ impl Reactor {
                 events: Vec::with_capacity(EPOLL_EVENTS_MAX),
             },
         };
-        Ok(Rc::new(Self(RefCell::new(driver))))
+        Ok(Rc::new(Self { driver: RefCell::new(driver), writes: Cell::new(0) }))
     }
 
     pub(super) fn has_ring(&self) -> bool {
-        matches!(*self.0.borrow(), Driver::IoUring(_))
+        matches!(*self.driver.borrow(), Driver::IoUring(_))
+    }
+
+    /// Whether a file write is in flight.
+    pub(super) fn has_writes(&self) -> bool {
+        self.writes.get() > 0
     }
 
     /// Watches a descriptor for reading, and with [`Interest::Write`] also for writing.
@@ -98,7 +107,7 @@ impl Reactor {
         up_to: Interest,
     ) -> io::Result<Registration> {
         let (source, mut key) = (Rc::<Source>::default(), 0);
-        if let Driver::Epoll { epoll, sources, .. } = &mut *self.0.borrow_mut() {
+        if let Driver::Epoll { epoll, sources, .. } = &mut *self.driver.borrow_mut() {
             let mut events = EventFlags::ET | EventFlags::IN | EventFlags::RDHUP;
             events.set(EventFlags::OUT, up_to == Interest::Write);
             let data = epoll::EventData::new_u64(sources.vacant_key() as u64);
@@ -115,19 +124,24 @@ impl Reactor {
         operation: FileOperation,
     ) -> oneshot::Receiver<Completion> {
         let (sender, completion) = oneshot::channel();
-        if let Driver::IoUring(ring) = &mut *self.0.borrow_mut() {
-            ring.start(file, operation, Waiter::File(sender));
+        if let Driver::IoUring(ring) = &mut *self.driver.borrow_mut() {
+            let is_write = matches!(operation, FileOperation::Write { .. });
+            self.writes.update(|writes| writes + usize::from(is_write));
+            ring.start(file, operation, Waiter::File { sender, is_write });
         }
         completion
     }
 
     /// Wakes the tasks whose events have happened. With `may_sleep` it waits for one, or a signal.
     pub(super) fn collect(&self, may_sleep: bool) -> io::Result<()> {
-        match &mut *self.0.borrow_mut() {
+        match &mut *self.driver.borrow_mut() {
             Driver::IoUring(ring) => ring.enter(may_sleep, |waiter, completion| match waiter {
                 // After a failed poll, the task's next system call shows what is wrong.
                 Waiter::Poll(source, interest) => source.readiness[interest as usize].set_ready(),
-                Waiter::File(sender) => drop(sender.send(completion)),
+                Waiter::File { sender, is_write } => {
+                    self.writes.update(|writes| writes - usize::from(is_write));
+                    drop(sender.send(completion));
+                }
             }),
             Driver::Epoll { epoll, sources, events } => {
                 let timeout = (!may_sleep).then(Timespec::default);
@@ -179,7 +193,7 @@ impl Registration {
         readiness.waker.set(Some(known.unwrap_or_else(|| waker.clone())));
         if readiness.poll.get().is_none()
             && !readiness.is_paused.get()
-            && let Driver::IoUring(ring) = &mut *self.reactor.0.borrow_mut()
+            && let Driver::IoUring(ring) = &mut *self.reactor.driver.borrow_mut()
         {
             let events = if interest == Interest::Read { PollFlags::IN } else { PollFlags::OUT };
             let waiter = Waiter::Poll(self.source.clone(), interest);
@@ -198,7 +212,7 @@ impl Registration {
         let readiness = &self.source.readiness[Interest::Read as usize];
         if readiness.is_drained.get()
             && readiness.poll.get().is_none()
-            && let Driver::IoUring(ring) = &mut *self.reactor.0.borrow_mut()
+            && let Driver::IoUring(ring) = &mut *self.reactor.driver.borrow_mut()
             && !readiness.is_paused.replace(true)
         {
             ring.pause(Waiter::Poll(self.source.clone(), Interest::Read));
@@ -232,7 +246,7 @@ impl AsFd for Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        match &mut *self.reactor.0.borrow_mut() {
+        match &mut *self.reactor.driver.borrow_mut() {
             Driver::IoUring(ring) => {
                 let polls = self.source.readiness.iter().filter_map(|one| one.poll.take());
                 polls.for_each(|poll| ring.cancel(poll));

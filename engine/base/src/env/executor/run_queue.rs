@@ -33,6 +33,11 @@ const CLASSES: [SchedulingClass; 6] = {
 const CHARGE_MAX: Duration = Duration::from_millis(2);
 
 impl SchedulingClass {
+    /// Whether the class works without a request, and so never lets the core sleep until it is done.
+    pub(super) const fn is_background(self) -> bool {
+        matches!(self, Self::Eviction | Self::Compression | Self::Scrubbing)
+    }
+
     const fn shares(self) -> u64 {
         match self {
             Self::Requests => 32,

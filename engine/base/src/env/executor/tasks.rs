@@ -57,7 +57,7 @@ impl Task {
 /// A task that is taken from the run queue.
 pub(super) struct ReadyTask {
     id: TaskId,
-    class: SchedulingClass,
+    pub(super) class: SchedulingClass,
 }
 
 /// What other threads can reach of an executor.

@@ -22,9 +22,10 @@ use crate::{
     },
 };
 use base::digest::Digest;
+use foldhash::HashMap;
 use futures_lite::future::yield_now;
 use futures_util::future::select;
-use std::{collections::HashMap, ops::RangeInclusive, pin::pin, time::Duration};
+use std::{ops::RangeInclusive, pin::pin, time::Duration};
 
 /// How soon after a round a shard checks again whether it has too much.
 const EVICTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -126,7 +127,9 @@ impl Shard {
             let retention = plan.retention_seconds().unwrap_or_else(|| self.lease_seconds());
             self.space.set_retention_seconds(retention.max(1));
         }
-        self.evict_files(&plan, || self.space.excess() == (0, 0)).await;
+        if ages.has_evictable_files(&plan) {
+            self.evict_files(&plan, || self.space.excess() == (0, 0)).await;
+        }
         let (bytes, _) = self.space.excess();
         let sealed = bytes > 0 && self.evict_segments(&plan, bytes).await;
         sealed
@@ -289,7 +292,7 @@ impl Shard {
 
     /// How much of each segment the plan keeps.
     async fn bytes_to_keep_by_segment(&self, plan: &EvictionPlan) -> HashMap<u32, BytesToKeep> {
-        let mut all: HashMap<u32, BytesToKeep> = HashMap::new();
+        let mut all: HashMap<u32, BytesToKeep> = HashMap::default();
         for part in 0..INDEX_PARTS {
             for entry in self.index.borrow().part(part) {
                 let Some(place) = entry.record_location() else { continue };

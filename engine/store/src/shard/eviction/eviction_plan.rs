@@ -128,6 +128,11 @@ impl ShardAges {
         }
     }
 
+    /// Whether any file is old enough for `plan` to evict it.
+    pub(crate) fn has_evictable_files(&self, plan: &EvictionPlan) -> bool {
+        self.files.0[plan.cutoff_step()..].iter().any(|files| *files > 0)
+    }
+
     /// The bytes that are old enough for `plan` to evict them.
     pub(crate) fn evictable_bytes(&self, plan: &EvictionPlan) -> u64 {
         self.bytes.0[plan.cutoff_step()..].iter().sum()

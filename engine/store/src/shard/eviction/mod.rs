@@ -5,4 +5,5 @@ pub(crate) mod evict;
 pub(crate) mod eviction_plan;
 pub(crate) mod quota_eviction;
 pub(crate) mod recent_writes;
+pub(crate) mod record_copies;
 pub(crate) mod segment_compression;

@@ -9,11 +9,8 @@ use crate::shard::{
     index::{blob_entry::BlobEntry, blob_index::BlobIndex},
 };
 use base::digest::Digest;
-use std::{
-    cell::RefCell,
-    cmp::Ordering,
-    collections::{BTreeSet, VecDeque},
-};
+use foldhash::HashSet;
+use std::{cell::RefCell, cmp::Ordering, collections::VecDeque};
 
 /// Writes that a shard remembers.
 const RECENT_WRITES_MAX: usize = 256;
@@ -24,7 +21,7 @@ pub(crate) struct RecentWrites {
     /// Oldest first.
     order: RefCell<VecDeque<Digest>>,
     /// The same digests, because eviction looks up every blob of the shard.
-    set: RefCell<BTreeSet<Digest>>,
+    set: RefCell<HashSet<Digest>>,
 }
 
 impl RecentWrites {
