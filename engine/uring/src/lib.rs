@@ -52,7 +52,18 @@ pub enum FileOperation {
     },
     /// fdatasync(2).
     SyncData,
+    /// sync_file_range(2) with `SYNC_FILE_RANGE_WRITE`. It does not wait for the disk, and leaves
+    /// failed writes for the next sync to report.
+    StartWriteback {
+        /// In the file.
+        position: u64,
+        /// In bytes.
+        length: u32,
+    },
 }
+
+/// From `include/uapi/linux/fs.h`.
+const SYNC_FILE_RANGE_WRITE: u32 = 2;
 
 /// The end of an operation.
 #[derive(Debug)]
@@ -167,6 +178,10 @@ impl<T> Ring<T> {
             FileOperation::SyncData => {
                 let sync = opcode::Fsync::new(descriptor).flags(types::FsyncFlags::DATASYNC);
                 (sync.build(), Vec::new())
+            }
+            FileOperation::StartWriteback { position, length } => {
+                let range = opcode::SyncFileRange::new(descriptor, length).offset(position);
+                (range.flags(SYNC_FILE_RANGE_WRITE).build(), Vec::new())
             }
         };
         self.queue(entry, InFlight { token, buffer, is_read, _file: Some(file) });

@@ -2,7 +2,7 @@
 //!
 //! - Reads try the page cache first (`preadv2(RWF_NOWAIT)`, 0.6 µs) and go through io_uring if they
 //!   would wait.
-//! - Records are appended through io_uring.
+//! - Records are appended through io_uring, which also starts their writeback.
 //! - Large blobs are written, and names created and removed, by plain system calls on the
 //!   executor's blocking threads. The kernel would hand their io_uring versions to worker threads
 //!   anyway, and a plain write can start at a page.
@@ -17,6 +17,7 @@ use crate::{
         executor,
         file_system::{File, FileSystem, FileSystemKind, FreeSpace},
         ring_file::{RingFile, RingWrite},
+        writeback::Writeback,
     },
     limits::{BLOB_READ_BYTES, BLOB_WRITE_BYTES},
 };
@@ -54,6 +55,7 @@ pub struct Disk {
 /// A file to which records are appended.
 pub struct AppendFile {
     file: Arc<File>,
+    writeback: Writeback,
 }
 
 /// A file without a name, to which a large blob is written.
@@ -87,7 +89,7 @@ impl Disk {
     pub async fn create_append_file(&self, path: &Path) -> io::Result<AppendFile> {
         let path = path.to_owned();
         let file = self.run_blocking_with_files(move |files| files.create(&path)).await?;
-        Ok(AppendFile { file: Arc::new(file) })
+        Ok(AppendFile { file: Arc::new(file), writeback: Writeback::default() })
     }
 
     /// Creates a file without a name in `directory` (O_TMPFILE). If the process ends, the file
@@ -165,7 +167,13 @@ impl Disk {
                 self.run_blocking_with_files(move |_| file.write_some_at(&bytes, position)).await?
             }
         };
-        if written == length { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
+        if written < length {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        if let Some(ring) = RingFile::of(&file.file) {
+            file.writeback.advance(ring, position + length as u64);
+        }
+        Ok(())
     }
 
     /// Syncs the content of a file.

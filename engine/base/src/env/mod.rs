@@ -14,6 +14,7 @@ pub mod ring_file;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulated;
 pub mod timers;
+mod writeback;
 
 use crate::env::{clock::Clock, disk::Disk, timers::Timers};
 use std::rc::Rc;

@@ -4,6 +4,7 @@ use crate::{
     blob::BlobSource,
     shard::{
         contract_tests::{content_bytes, test_blob},
+        eviction::eviction_plan::EvictionPlan,
         index::blob_index::disk_bytes,
         tests::{config, config_with, with_shards},
         *,
@@ -244,6 +245,42 @@ fn compaction_copies_used_blobs_and_a_restart_finds_them() {
             }
         });
     }
+}
+
+#[test]
+fn results_that_are_replaced_during_a_compaction_keep_their_latest_value() {
+    const RESULTS: u16 = 1000;
+    let key = |number: u16| *Digest::of(&number.to_be_bytes()).hash();
+    let is_replaced = |number: u16| number.is_multiple_of(3);
+    let check = async move |shards: &[Rc<Shard>]| {
+        for number in 0..RESULTS {
+            let found = shards[0].get_action_result(&key(number)).await.unwrap().unwrap();
+            assert_eq!(found.bytes, if is_replaced(number) { "new" } else { "old" }, "{number}");
+        }
+    };
+    let directory = tempfile::tempdir().unwrap();
+    with_shards(config_without_leases(directory.path()), 1, true, async move |shards| {
+        let shard = &shards[0];
+        for number in 0..RESULTS {
+            shard.put_action_result(&key(number), b"old").await.unwrap();
+        }
+        let (id, _) = shard.segments.set.active().unwrap();
+        shard.segments.seal_active_segment().await.unwrap();
+        let leases = shard.context.live_settings.leases();
+        let plan = EvictionPlan::for_copying_all(shard.env.clock.seconds(), leases);
+        // From the end, so that some are replaced before they are copied and some after.
+        let replace = async {
+            for number in (0..RESULTS).rev().filter(|number| is_replaced(*number)) {
+                shard.put_action_result(&key(number), b"new").await.unwrap();
+            }
+        };
+        futures_util::future::join(shard.compact_segment(id, &plan), replace).await.0.unwrap();
+        assert!(shard.segments.set.file(id).is_none());
+        check(&shards).await;
+    });
+    with_shards(config_without_leases(directory.path()), 1, true, async move |shards| {
+        check(&shards).await;
+    });
 }
 
 #[test]

@@ -37,6 +37,7 @@ use std::{
     thread::{self, Builder, JoinHandle},
     time::Duration,
 };
+use tokio::sync::oneshot;
 use uring::{Completion, FileOperation};
 
 /// How a data core waits for sockets and files.
@@ -195,6 +196,13 @@ pub(crate) fn has_ring() -> bool {
 
 /// Runs a file operation through io_uring. It goes on if the future is dropped.
 pub(crate) async fn run_on_ring(file: impl AsFd + 'static, operation: FileOperation) -> Completion {
-    let completion = current().reactor.start(Box::new(file), operation);
-    completion.await.expect("the ring outlives all tasks")
+    start_on_ring(file, operation).await.expect("the ring outlives all tasks")
+}
+
+/// Starts a file operation for which the caller need not wait.
+pub(crate) fn start_on_ring(
+    file: impl AsFd + 'static,
+    operation: FileOperation,
+) -> oneshot::Receiver<Completion> {
+    current().reactor.start(Box::new(file), operation)
 }

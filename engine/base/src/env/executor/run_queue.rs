@@ -33,7 +33,7 @@ const CLASSES: [SchedulingClass; 6] = {
 const CHARGE_MAX: Duration = Duration::from_millis(2);
 
 impl SchedulingClass {
-    /// Whether the class works without a request, and so never lets the core sleep until it is done.
+    /// Whether the class works without a request, and so keeps the core from sleeping.
     pub(super) const fn is_background(self) -> bool {
         matches!(self, Self::Eviction | Self::Compression | Self::Scrubbing)
     }

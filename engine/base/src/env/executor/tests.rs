@@ -11,7 +11,6 @@ use std::{
     os::unix::net::UnixStream,
     pin::pin,
 };
-use tokio::sync::oneshot;
 
 fn on_each_backend(test: impl AsyncFnOnce() + Copy + Send + 'static) {
     for backend in IoBackend::ALL {
@@ -236,4 +235,24 @@ fn streams_that_are_dropped_while_they_wait_are_closed() {
         });
         assert_eq!(join_all(closed).await, [0; 20]);
     });
+}
+
+#[test]
+fn writes_count_as_in_flight_until_they_complete() {
+    let test = async || {
+        let (file, reactor) = (Rc::new(tempfile::tempfile().unwrap()), current().reactor.clone());
+        let sync = start_on_ring(file.clone(), FileOperation::SyncData);
+        assert!(!reactor.has_writes());
+        let write = FileOperation::Write { buffer: vec![1], position: 0 };
+        drop(start_on_ring(file.clone(), write));
+        assert!(reactor.has_writes());
+        let background = async move {
+            while reactor.has_writes() {
+                yield_now().await;
+            }
+        };
+        in_class(SchedulingClass::Eviction, background).await;
+        assert_eq!((sync.await.unwrap().result.unwrap(), file.metadata().unwrap().len()), (0, 1));
+    };
+    spawn_executor("core", IoBackend::IoUring, None, test).unwrap().join().unwrap();
 }
