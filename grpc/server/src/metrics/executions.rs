@@ -126,11 +126,12 @@ fn write_pool_metrics(page: &mut MetricsPage, queue: &QueueSummary) {
 pub(crate) struct ExecutionCollector {
     executions: Executions,
     last_counts: RefCell<Option<ExecutionCounts>>,
+    last_queue: RefCell<Option<QueueSummary>>,
 }
 
 impl ExecutionCollector {
     pub(crate) fn new(executions: Executions) -> Self {
-        Self { executions, last_counts: RefCell::new(None) }
+        Self { executions, last_counts: RefCell::new(None), last_queue: RefCell::new(None) }
     }
 
     pub(crate) const fn executions(&self) -> &Executions {
@@ -139,17 +140,12 @@ impl ExecutionCollector {
 
     /// The current numbers, or the last ones if the scheduler does not answer in time.
     pub(crate) async fn sample_counts(&self) -> Option<ExecutionCounts> {
-        let answer = timeout(ANSWER_WAIT, self.executions.counts()).await;
-        let mut last = self.last_counts.borrow_mut();
-        if let Ok(Ok(counts)) = answer {
-            *last = Some(counts);
-        }
-        *last
+        current_or_last(self.executions.counts(), &self.last_counts).await
     }
 
-    /// `None` if the scheduler does not answer in time.
+    /// The current summary, or the last one if the scheduler does not answer in time.
     pub(crate) async fn sample_queue(&self) -> Option<QueueSummary> {
-        timeout(ANSWER_WAIT, self.executions.queue_summary()).await.ok()?.ok()
+        current_or_last(self.executions.queue_summary(), &self.last_queue).await
     }
 
     pub(crate) async fn collect(&self, page: &mut MetricsPage) {
@@ -172,6 +168,17 @@ impl ExecutionCollector {
             write_pool_metrics(page, &queue);
         }
     }
+}
+
+/// A series that misses a scrape goes stale in Prometheus, and an autoscaler loses its input.
+async fn current_or_last<T: Clone, E>(
+    current: impl Future<Output = Result<T, E>>,
+    last: &RefCell<Option<T>>,
+) -> Option<T> {
+    if let Ok(Ok(current)) = timeout(ANSWER_WAIT, current).await {
+        last.replace(Some(current));
+    }
+    last.borrow().clone()
 }
 
 fn write_ended(page: &mut MetricsPage, ended: &EndedActionCounts) {

@@ -26,7 +26,7 @@ pub(super) struct QueueLink {
     last_ticket: u64,
     /// The last one that was reported.
     status: Option<ExecutorStatus>,
-    /// The last one from a peer.
+    /// The last one from a peer; until the first, the pools that this node knew as the owner.
     summary: Option<QueueSummary>,
 }
 
@@ -70,6 +70,11 @@ impl Scheduler {
 
     /// Starts a session by reporting the whole state of this node.
     pub(super) fn change_owner(&mut self, is_remote: bool) {
+        if is_remote && !self.link.is_remote {
+            // The peer's first summary takes up to a second, and autoscalers need the pools.
+            let pools = self.dispatcher.summary().pools;
+            self.link.summary = Some(QueueSummary { pools, ..QueueSummary::default() });
+        }
         match is_remote {
             true => self.dispatcher.detach(self.own),
             false => self.dispatcher.attach(self.own),

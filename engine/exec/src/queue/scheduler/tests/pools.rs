@@ -5,7 +5,7 @@ use super::{
     *,
 };
 use crate::queue::peer::PeerId;
-use proto::node::ticket_refusal::Reason;
+use proto::node::{QueueSummary, QueueUpdate, ticket_refusal::Reason};
 
 /// A node that runs no actions.
 fn frontend(queue: QueueConfig) -> Bench {
@@ -137,5 +137,25 @@ fn nothing_is_refused_for_good_before_all_nodes_have_reported() {
             let effects = bench.tick_after(Duration::from_secs(10));
             assert_eq!(refusal(&effects).unwrap().0, Reason::Unsettled);
         }
+    }
+}
+
+#[test]
+fn pools_keep_their_last_figures_until_a_new_owner_sends_its_summary() {
+    let mut bench = Bench::new(config());
+    for actions in 1..=2 {
+        bench.tell(Event::OwnerChanged { is_remote: false });
+        bench.submit(actions.into(), actions);
+        let before = bench.scheduler.summary();
+        assert_eq!(before.pools[0].running + before.pools[0].queued, u64::from(actions));
+        for _ in 0..2 {
+            bench.tell(Event::OwnerChanged { is_remote: true });
+            let summary = bench.scheduler.summary();
+            assert_eq!((summary.settled, &summary.pools), (false, &before.pools));
+        }
+        let summary = QueueSummary { owner: P.to_owned(), settled: true, ..Default::default() };
+        let update = QueueUpdate { summary: Some(summary.clone()), ..Default::default() };
+        bench.tell(Event::Update(update));
+        assert_eq!(bench.scheduler.summary(), summary);
     }
 }
