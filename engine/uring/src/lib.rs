@@ -78,12 +78,26 @@ pub struct Completion {
 #[derive(Clone, Copy, Debug)]
 pub struct PollId(u64);
 
+/// The ring counts the reads and the writes in flight.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Read,
+    Write,
+    Other,
+}
+
 struct InFlight<T> {
     token: T,
     buffer: Vec<u8>,
-    is_read: bool,
+    kind: Kind,
     /// Keeps the descriptor from being reused before the kernel has looked it up.
     _file: Option<Box<dyn AsFd>>,
+}
+
+impl<T> InFlight<T> {
+    fn without_file(token: T) -> Self {
+        Self { token, buffer: Vec::new(), kind: Kind::Other, _file: None }
+    }
 }
 
 /// An io_uring instance. Each operation carries a token of type `T` to its completion.
@@ -98,6 +112,7 @@ pub struct Ring<T> {
     /// Whether the kernel signals pending completions in the ring's flags.
     has_work_flag: bool,
     reads_in_flight: usize,
+    writes_in_flight: usize,
     /// Whether a read has completed since the last sleep began.
     has_completed_read: bool,
     _single_thread: PhantomData<*const ()>,
@@ -131,6 +146,7 @@ impl<T> Ring<T> {
             sequence: 0,
             has_work_flag,
             reads_in_flight: 0,
+            writes_in_flight: 0,
             has_completed_read: false,
             _single_thread: PhantomData,
         }
@@ -140,16 +156,14 @@ impl<T> Ring<T> {
     /// when you close the descriptor.
     pub fn poll(&mut self, descriptor: BorrowedFd<'_>, events: u32, token: T) -> PollId {
         let entry = opcode::PollAdd::new(types::Fd(descriptor.as_raw_fd()), events).build();
-        PollId(
-            self.queue(entry, InFlight { token, buffer: Vec::new(), is_read: false, _file: None }),
-        )
+        PollId(self.queue(entry, InFlight::without_file(token)))
     }
 
     /// Completes after 100 µs, with an error.
     pub fn pause(&mut self, token: T) {
         static LENGTH: types::Timespec = types::Timespec::new().nsec(PAUSE.subsec_nanos());
         let entry = opcode::Timeout::new(&raw const LENGTH).build();
-        self.queue(entry, InFlight { token, buffer: Vec::new(), is_read: false, _file: None });
+        self.queue(entry, InFlight::without_file(token));
     }
 
     /// Makes a poll complete soon.
@@ -161,8 +175,13 @@ impl<T> Ring<T> {
     pub fn start(&mut self, file: Box<dyn AsFd>, operation: FileOperation, token: T) {
         let descriptor = types::Fd(file.as_fd().as_raw_fd());
         let length = |buffer: &[u8]| u32::try_from(buffer.len()).unwrap_or(u32::MAX);
-        let is_read = matches!(operation, FileOperation::Read { .. });
-        self.reads_in_flight += usize::from(is_read);
+        let kind = match operation {
+            FileOperation::Read { .. } => Kind::Read,
+            FileOperation::Write { .. } => Kind::Write,
+            FileOperation::SyncData | FileOperation::StartWriteback { .. } => Kind::Other,
+        };
+        self.reads_in_flight += usize::from(kind == Kind::Read);
+        self.writes_in_flight += usize::from(kind == Kind::Write);
         let (entry, buffer) = match operation {
             FileOperation::Read { mut buffer, start, position } => {
                 let into = &mut buffer[start..];
@@ -184,7 +203,13 @@ impl<T> Ring<T> {
                 (range.flags(SYNC_FILE_RANGE_WRITE).build(), Vec::new())
             }
         };
-        self.queue(entry, InFlight { token, buffer, is_read, _file: Some(file) });
+        self.queue(entry, InFlight { token, buffer, kind, _file: Some(file) });
+    }
+
+    /// Whether a write has been started and has not completed.
+    #[must_use]
+    pub const fn has_writes(&self) -> bool {
+        self.writes_in_flight > 0
     }
 
     /// Returns the user data of the operation.
@@ -209,10 +234,11 @@ impl<T> Ring<T> {
     ) -> io::Result<()> {
         self.submit(may_sleep)?;
         for entry in self.ring.completion().filter(|entry| entry.user_data() != CANCELLATION) {
-            let InFlight { token, buffer, is_read, .. } =
+            let InFlight { token, buffer, kind, .. } =
                 self.in_flight.remove(entry.user_data() as u32 as usize);
-            self.reads_in_flight -= usize::from(is_read);
-            self.has_completed_read |= is_read;
+            self.reads_in_flight -= usize::from(kind == Kind::Read);
+            self.writes_in_flight -= usize::from(kind == Kind::Write);
+            self.has_completed_read |= kind == Kind::Read;
             let result = usize::try_from(entry.result());
             let result = result.map_err(|_| io::Error::from_raw_os_error(-entry.result()));
             complete(token, Completion { result, buffer });

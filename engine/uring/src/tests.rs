@@ -44,6 +44,22 @@ fn a_sleep_counts_as_iowait_only_while_a_read_is_in_flight() {
 }
 
 #[test]
+fn only_a_write_counts_as_one_and_only_until_it_completes() {
+    for mut ring in rings() {
+        for (operation, is_write) in [
+            (FileOperation::Write { buffer: vec![0], position: 0 }, true),
+            (FileOperation::Read { buffer: vec![0], start: 0, position: 0 }, false),
+            (FileOperation::SyncData, false),
+        ] {
+            ring.start(Box::new(tempfile::tempfile().unwrap()), operation, 0);
+            assert_eq!(ring.has_writes(), is_write);
+            wait_for(&mut ring, 1);
+            assert!(!ring.has_writes());
+        }
+    }
+}
+
+#[test]
 fn written_bytes_are_read_back_and_errors_return_the_buffer() {
     for mut ring in rings() {
         let file = Arc::new(tempfile::tempfile().unwrap());

@@ -155,8 +155,8 @@ impl Disk {
     /// # Errors
     /// As write(2). A short write of a regular file means that the disk is full.
     pub async fn append(&self, file: &AppendFile, bytes: Vec<u8>, position: u64) -> io::Result<()> {
-        let length = bytes.len();
-        let attempt = match RingFile::of(&file.file) {
+        let (length, ring) = (bytes.len(), RingFile::of(&file.file));
+        let attempt = match ring.clone() {
             Some(ring) => ring.write_at(bytes, position).await,
             None => RingWrite::NotStarted(bytes),
         };
@@ -170,7 +170,7 @@ impl Disk {
         if written < length {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        if let Some(ring) = RingFile::of(&file.file) {
+        if let Some(ring) = ring {
             file.writeback.advance(ring, position + length as u64);
         }
         Ok(())

@@ -14,6 +14,7 @@ use std::{
 use uring::{Completion, FileOperation};
 
 /// A file that io_uring can read and write.
+#[derive(Clone)]
 pub(crate) struct RingFile(Arc<File>);
 
 /// The result of a write.

@@ -64,7 +64,7 @@ struct Source {
 /// Who gets a completion of io_uring.
 enum Waiter {
     Poll(Rc<Source>, Interest),
-    File { sender: oneshot::Sender<Completion>, is_write: bool },
+    File(oneshot::Sender<Completion>),
 }
 
 enum Driver {
@@ -72,11 +72,7 @@ enum Driver {
     Epoll { epoll: OwnedFd, sources: Slab<Rc<Source>>, events: Vec<epoll::Event> },
 }
 
-pub(super) struct Reactor {
-    driver: RefCell<Driver>,
-    /// File writes in flight on io_uring.
-    writes: Cell<usize>,
-}
+pub(super) struct Reactor(RefCell<Driver>);
 
 impl Reactor {
     pub(super) fn new(backend: IoBackend) -> io::Result<Rc<Self>> {
@@ -88,16 +84,16 @@ impl Reactor {
                 events: Vec::with_capacity(EPOLL_EVENTS_MAX),
             },
         };
-        Ok(Rc::new(Self { driver: RefCell::new(driver), writes: Cell::new(0) }))
+        Ok(Rc::new(Self(RefCell::new(driver))))
     }
 
     pub(super) fn has_ring(&self) -> bool {
-        matches!(*self.driver.borrow(), Driver::IoUring(_))
+        matches!(*self.0.borrow(), Driver::IoUring(_))
     }
 
-    /// Whether a file write is in flight.
+    /// Whether a file write is in flight on io_uring.
     pub(super) fn has_writes(&self) -> bool {
-        self.writes.get() > 0
+        matches!(&*self.0.borrow(), Driver::IoUring(ring) if ring.has_writes())
     }
 
     /// Watches a descriptor for reading, and with [`Interest::Write`] also for writing.
@@ -107,7 +103,7 @@ impl Reactor {
         up_to: Interest,
     ) -> io::Result<Registration> {
         let (source, mut key) = (Rc::<Source>::default(), 0);
-        if let Driver::Epoll { epoll, sources, .. } = &mut *self.driver.borrow_mut() {
+        if let Driver::Epoll { epoll, sources, .. } = &mut *self.0.borrow_mut() {
             let mut events = EventFlags::ET | EventFlags::IN | EventFlags::RDHUP;
             events.set(EventFlags::OUT, up_to == Interest::Write);
             let data = epoll::EventData::new_u64(sources.vacant_key() as u64);
@@ -124,24 +120,19 @@ impl Reactor {
         operation: FileOperation,
     ) -> oneshot::Receiver<Completion> {
         let (sender, completion) = oneshot::channel();
-        if let Driver::IoUring(ring) = &mut *self.driver.borrow_mut() {
-            let is_write = matches!(operation, FileOperation::Write { .. });
-            self.writes.update(|writes| writes + usize::from(is_write));
-            ring.start(file, operation, Waiter::File { sender, is_write });
+        if let Driver::IoUring(ring) = &mut *self.0.borrow_mut() {
+            ring.start(file, operation, Waiter::File(sender));
         }
         completion
     }
 
     /// Wakes the tasks whose events have happened. With `may_sleep` it waits for one, or a signal.
     pub(super) fn collect(&self, may_sleep: bool) -> io::Result<()> {
-        match &mut *self.driver.borrow_mut() {
+        match &mut *self.0.borrow_mut() {
             Driver::IoUring(ring) => ring.enter(may_sleep, |waiter, completion| match waiter {
                 // After a failed poll, the task's next system call shows what is wrong.
                 Waiter::Poll(source, interest) => source.readiness[interest as usize].set_ready(),
-                Waiter::File { sender, is_write } => {
-                    self.writes.update(|writes| writes - usize::from(is_write));
-                    drop(sender.send(completion));
-                }
+                Waiter::File(sender) => drop(sender.send(completion)),
             }),
             Driver::Epoll { epoll, sources, events } => {
                 let timeout = (!may_sleep).then(Timespec::default);
@@ -193,7 +184,7 @@ impl Registration {
         readiness.waker.set(Some(known.unwrap_or_else(|| waker.clone())));
         if readiness.poll.get().is_none()
             && !readiness.is_paused.get()
-            && let Driver::IoUring(ring) = &mut *self.reactor.driver.borrow_mut()
+            && let Driver::IoUring(ring) = &mut *self.reactor.0.borrow_mut()
         {
             let events = if interest == Interest::Read { PollFlags::IN } else { PollFlags::OUT };
             let waiter = Waiter::Poll(self.source.clone(), interest);
@@ -212,7 +203,7 @@ impl Registration {
         let readiness = &self.source.readiness[Interest::Read as usize];
         if readiness.is_drained.get()
             && readiness.poll.get().is_none()
-            && let Driver::IoUring(ring) = &mut *self.reactor.driver.borrow_mut()
+            && let Driver::IoUring(ring) = &mut *self.reactor.0.borrow_mut()
             && !readiness.is_paused.replace(true)
         {
             ring.pause(Waiter::Poll(self.source.clone(), Interest::Read));
@@ -246,7 +237,7 @@ impl AsFd for Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        match &mut *self.reactor.driver.borrow_mut() {
+        match &mut *self.reactor.0.borrow_mut() {
             Driver::IoUring(ring) => {
                 let polls = self.source.readiness.iter().filter_map(|one| one.poll.take());
                 polls.for_each(|poll| ring.cancel(poll));
