@@ -79,12 +79,8 @@ impl Shard {
     async fn put_records(&self, blobs: &[(Digest, Bytes)], new: &[usize]) -> Result<()> {
         let mut rest = new;
         while !rest.is_empty() {
-            let mut bytes = 0;
-            let fits = |at: &&usize| {
-                bytes += format::record_bytes(blobs[**at].0.size());
-                bytes <= APPENDED_BYTES_MAX
-            };
-            let count = rest.iter().take_while(fits).count().max(1);
+            let lengths = rest.iter().map(|at| blobs[*at].0.size());
+            let count = format::records_within(lengths, APPENDED_BYTES_MAX);
             let (together, later) = rest.split_at(count);
             self.append_records(blobs, together).await?;
             rest = later;

@@ -88,7 +88,9 @@ impl Shard {
     ) -> (Vec<RecordCopy<'_>>, Result<()>) {
         let (mut rest, mut copies) = (records, Vec::with_capacity(records.len()));
         while !rest.is_empty() {
-            let (batch, later) = rest.split_at(batch_length(rest, self.batch_bytes_max()));
+            let lengths = rest.iter().take(BATCH_RECORDS_MAX).map(RecordEntry::size);
+            let count = format::records_within(lengths, self.batch_bytes_max());
+            let (batch, later) = rest.split_at(count);
             rest = later;
             if compaction.plan.copies_all() && self.space.has_waiting_writes() {
                 // Eviction needs its turn.
@@ -258,14 +260,4 @@ impl Shard {
             self.segments.set.count_superseded(copy.segment);
         }
     }
-}
-
-/// How many of the first records are copied together; at least one.
-fn batch_length(records: &[RecordEntry], bytes_max: u64) -> usize {
-    let mut bytes = 0;
-    let fits = |record: &&RecordEntry| {
-        bytes += format::record_bytes(record.size());
-        bytes <= bytes_max
-    };
-    records.iter().take(BATCH_RECORDS_MAX).take_while(fits).count().max(1)
 }

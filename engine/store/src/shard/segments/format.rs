@@ -52,7 +52,17 @@ pub(crate) fn record_bytes(length: u64) -> u64 {
     (RECORD_HEADER_BYTES as u64 + length).next_multiple_of(8)
 }
 
-/// The same with the record's entry in the footer.
+/// How many of the first records with these payload lengths fit in `bytes_max`; at least one.
+pub(crate) fn records_within(lengths: impl Iterator<Item = u64>, bytes_max: u64) -> usize {
+    let mut bytes = 0;
+    let fits = |length: &u64| {
+        bytes += record_bytes(*length);
+        bytes <= bytes_max
+    };
+    lengths.take_while(fits).count().max(1)
+}
+
+/// Size of a record and its entry in the footer.
 pub(crate) fn record_bytes_with_footer(length: u64) -> u64 {
     record_bytes(length) + FOOTER_ENTRY_BYTES as u64
 }
