@@ -201,12 +201,16 @@ async fn a_large_input_may_be_an_output_under_another_name_or_mode() {
     let node = own_node(&[]).await;
     let contents = ["a", "b", "c"].map(|name| (name, random_bytes(name, 1 << 20)));
     let large = contents.iter().fold(inputs(), |tree, (name, data)| tree.file(name, data.clone()));
-    let job = Job::shell("mv a out/a; chmod +x b; ln c out/c").inputs(large);
-    let result = node.expect_success(&job.outputs(&["out/a", "b", "out/c"])).await;
-    assert_eq!(result.output_files.len(), contents.len());
-    for (file, (name, data)) in result.output_files.iter().zip(contents) {
-        assert_eq!((&file.digest, file.is_executable), (&Some(digest(&data)), name == "b"));
-        assert!(node.read(&digest(&data)).await.unwrap() == data, "{name}");
+    // Only the first one stays on the overlay.
+    for command in ["ln", "mv"] {
+        let job =
+            Job::shell(&format!("{command} a out/a; chmod +x b; ln c out/c")).inputs(large.clone());
+        let result = node.expect_success(&job.outputs(&["out/a", "b", "out/c"])).await;
+        assert_eq!(result.output_files.len(), contents.len());
+        for (file, (name, data)) in result.output_files.iter().zip(&contents) {
+            assert_eq!((&file.digest, file.is_executable), (&Some(digest(data)), *name == "b"));
+            assert!(node.read(&digest(data)).await.unwrap() == data, "{name}");
+        }
     }
 }
 

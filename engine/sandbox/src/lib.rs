@@ -37,6 +37,7 @@ pub use crate::{
         etc_files::read_account_file, mounts::is_grantable_device, writable_image::can_be_home,
     },
     node::{
+        call_watch::{Divergence, WatchedOverlay},
         file_lease::ensure_no_writer,
         probe::{ProbeError, landlock_enforced, probe_sandbox, user_namespaces_max},
         reserved_sandbox::ReservedSandbox,
@@ -49,10 +50,14 @@ pub use crate::{
         OverlaySupport,
         erofs::{ImageNode, LayerImage},
         file_user::FileUser,
-        marks::{LowerLayers, create_whiteout, is_stub, make_stub, set_opaque, set_redirect},
+        marks::{
+            LowerLayers, create_whiteout, is_merged, is_stub, make_stub, set_opaque, set_redirect,
+        },
+        mounter::OverlayMounter,
         probe::probe_overlay,
         server::mounter_main,
-        service::{OverlayMounter, OverlayService},
+        service::OverlayService,
+        shared_mount::ActionOverlay,
     },
     sandbox_step::{SandboxStep, StepFailure},
     spawner::spawner_main,
@@ -71,7 +76,7 @@ pub const SPAWNER_ARGUMENT: &str = "sandbox-spawner";
 /// With this first argument, `main` calls [`mounter_main`].
 pub const MOUNTER_ARGUMENT: &str = "sandbox-mounter";
 
-/// Where an action sees its input root.
+/// Where an action sees its input root, unless it asks for another path.
 pub const EXEC_ROOT: &str = "/exec";
 
 /// The directories that an exec root must have to become `/`. The sandbox mounts its own over them.
@@ -79,10 +84,6 @@ pub const ROOT_MOUNT_POINTS: [&str; 3] = ["dev", "proc", "tmp"];
 
 /// The directory in an overlay that is its action's exec root.
 pub const OVERLAY_ROOT: &str = "root";
-
-/// The same directory as the action has changed it, in the exec root on the host. What the action
-/// has removed is a character device 0/0 there.
-pub const OVERLAY_UPPER: &str = "upper/root";
 
 /// User and group of an action as it sees them itself, unless its image names others.
 pub const INSIDE_ID: u32 = 1000;

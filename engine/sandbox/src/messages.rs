@@ -72,7 +72,7 @@ pub(crate) struct SandboxKey {
     /// What `uid` and `gid` are mapped to in the sandbox.
     pub(crate) inside: InsideIds,
     pub(crate) network: bool,
-    /// See [`crate::SandboxMode::is_single_use`].
+    /// Whether the sandbox runs only one action, and shares no namespace with others.
     pub(crate) is_single_use: bool,
     /// How to use the descriptors after the first [`ACTION_DESCRIPTORS`].
     pub(crate) cgroup: CgroupJoin,
@@ -157,6 +157,8 @@ pub(crate) enum SandboxNotice {
     Unfit(String),
     /// The sandbox has an init. Comes with its pidfd and its command socket.
     Started,
+    /// On the command socket: the listener for the sandbox's watched calls comes with this.
+    Listening,
     /// The user namespace exists, and comes with this.
     RootMapped,
     /// The sandbox could not be built, or the action not started.

@@ -1,12 +1,12 @@
 //! The description of an action ([`SandboxSpec`]) and the report of its exit ([`ExitReport`]). Each
 //! step validates the paths that it uses.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use nix::libc;
 use serde::{Deserialize, Serialize};
 
-use crate::{EXEC_ROOT, INSIDE_ID};
+use crate::{EXEC_ROOT, INSIDE_ID, OverlaySupport};
 
 /// getrusage(2) counts in blocks of this many bytes on every disk.
 const BLOCK_BYTES: u64 = 512;
@@ -14,10 +14,16 @@ const BLOCK_BYTES: u64 = 512;
 /// Everything about one action. Nothing else decides what it sees.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxSpec {
-    /// The exec root on the host, absolute. The action sees it as [`crate::EXEC_ROOT`] and may
+    /// The exec root on the host, absolute. The action sees it at `exec_root_path` and may
     /// write to it. The action's user must have access to the directory that contains it, but not
     /// to that directory's parents. An action with an overlay sees that instead.
     pub exec_root: PathBuf,
+    /// Absolute, with only normal segments, and outside of /dev, /exec, /proc and /sys. Such a
+    /// sandbox runs one action. `None`: [`crate::EXEC_ROOT`], or `/` if the mode says so.
+    pub exec_root_path: Option<PathBuf>,
+    /// Set if the action gets such an overlay, and its calls are to be watched. It then starts only
+    /// after [`SandboxedProcess::watch_calls`](crate::SandboxedProcess::watch_calls).
+    pub watched_overlay: Option<OverlaySupport>,
     /// Relative to the exec root and already validated. Empty means the exec root itself.
     pub working_directory: String,
     /// The first one is the program. It is looked up as a shell does, relative to the working
@@ -76,11 +82,6 @@ impl SandboxMode {
     pub const fn is_single_use(self) -> bool {
         self.exec_root_is_root || self.root_user || self.namespaces
     }
-
-    /// Where the action sees its exec root.
-    pub(crate) const fn exec_root(self) -> &'static str {
-        if self.exec_root_is_root { "/" } else { EXEC_ROOT }
-    }
 }
 
 /// The part of a spec that decides how the sandbox is built. Sandboxes with equal templates are
@@ -97,6 +98,8 @@ pub(crate) struct SandboxTemplate {
     /// The directory that contains the exec roots.
     pub(crate) exec_roots: PathBuf,
     pub(crate) mode: SandboxMode,
+    pub(crate) exec_root_path: Option<PathBuf>,
+    pub(crate) watched_overlay: Option<OverlaySupport>,
     /// Whether the action runs as the node's own user.
     pub(crate) is_node_user: bool,
 }
@@ -107,6 +110,8 @@ impl SandboxSpec {
     pub fn new(exec_root: PathBuf, user: u32, group: u32, limits: SandboxLimits) -> SandboxSpec {
         SandboxSpec {
             exec_root,
+            exec_root_path: None,
+            watched_overlay: None,
             working_directory: String::new(),
             arguments: Vec::new(),
             environment: Vec::new(),
@@ -124,6 +129,15 @@ impl SandboxSpec {
         }
     }
 
+    /// Where the action sees its exec root.
+    #[must_use]
+    pub fn visible_exec_root(&self) -> &Path {
+        match self.mode.exec_root_is_root {
+            true => Path::new("/"),
+            false => self.exec_root_path.as_deref().unwrap_or(EXEC_ROOT.as_ref()),
+        }
+    }
+
     /// None if the exec root has no absolute parent.
     pub(crate) fn template(&self) -> Option<SandboxTemplate> {
         let has_toolchain = !self.mode.exec_root_is_root;
@@ -137,6 +151,8 @@ impl SandboxSpec {
             tmp_inodes_max: self.limits.tmp_inodes_max,
             exec_roots: self.exec_root.parent().filter(|parent| parent.is_absolute())?.to_owned(),
             mode: self.mode,
+            exec_root_path: self.exec_root_path.clone(),
+            watched_overlay: self.watched_overlay,
             is_node_user: self.uid == rustix::process::geteuid().as_raw(),
         })
     }

@@ -336,6 +336,95 @@ pub(crate) fn keep_filter_memory() -> io::Result<UnixDatagram> {
     if outcome == 0 { Ok(socket) } else { Err(io::Error::last_os_error()) }
 }
 
+/// Installs a seccomp filter for this thread, and returns its listener. Once the listener has
+/// received a call, only a fatal signal interrupts it.
+pub(crate) fn install_filter_with_listener(
+    steps: &[seccompiler::sock_filter],
+) -> io::Result<OwnedFd> {
+    let len = u16::try_from(steps.len()).map_err(io::Error::other)?;
+    let program = libc::sock_fprog { len, filter: steps.as_ptr().cast_mut().cast() };
+    let flags =
+        libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV;
+    let (call, operation) = (libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER);
+    // SAFETY: the kernel only reads `program` and its `len` steps, which have the layout of
+    // sock_filter. Both live until the call returns.
+    match unsafe { libc::syscall(call, operation, flags, &raw const program) } {
+        -1 => Err(io::Error::last_os_error()),
+        // SAFETY: with this flag the call returns a new descriptor that nothing else owns.
+        listener => Ok(unsafe { OwnedFd::from_raw_fd(listener as RawFd) }),
+    }
+}
+
+/// Makes seccomp(2) with an operation that the kernel lacks and only a filter's listener answers.
+pub(crate) fn call_listener(operation: u32) -> io::Result<()> {
+    // SAFETY: the call has no pointer but null.
+    check(unsafe { libc::syscall(libc::SYS_seccomp, operation, 0_u64, 0_u64) })
+}
+
+/// As a sixth argument, this keeps a call from being watched.
+pub(crate) const UNWATCHED: u64 = 0x756e_7761_7463_6864;
+
+/// The ioctl(2) `FS_IOC_GETFLAGS`, for an init between two actions.
+pub(crate) fn get_flags_unwatched(file: &impl AsRawFd) -> rustix::io::Result<rustix::fs::IFlags> {
+    let (call, fd, command) = (libc::SYS_ioctl, file.as_raw_fd(), libc::FS_IOC_GETFLAGS);
+    let mut flags = 0_u32;
+    // SAFETY: the command writes one int, despite the size in its number.
+    match unsafe { libc::syscall(call, fd, command, &raw mut flags, 0_u64, 0_u64, UNWATCHED) } {
+        -1 => Err(rustix::io::Errno::from_raw_os_error(nix::errno::Errno::last_raw())),
+        _ => Ok(rustix::fs::IFlags::from_bits_retain(flags)),
+    }
+}
+
+/// Takes the next stopped call from a listener. Blocks if there never was one.
+pub(crate) fn receive_call(listener: BorrowedFd<'_>) -> io::Result<libc::seccomp_notif> {
+    // SAFETY: a seccomp_notif consists of numbers, for which zero is valid.
+    let mut call: libc::seccomp_notif = unsafe { std::mem::zeroed() };
+    let (fd, command) = (listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_RECV);
+    // SAFETY: the command writes one seccomp_notif.
+    retry_ioctl(|| unsafe { libc::ioctl(fd, command, &raw mut call) })?;
+    Ok(call)
+}
+
+/// Fails unless the thread of a received call still waits for its answer.
+pub(crate) fn ensure_call_waits(listener: BorrowedFd<'_>, id: u64) -> io::Result<()> {
+    let (fd, command) = (listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_ID_VALID);
+    // SAFETY: the command reads one u64.
+    retry_ioctl(|| unsafe { libc::ioctl(fd, command, &raw const id) })
+}
+
+/// Lets a received call return `result`, or with `None` lets the kernel make it.
+pub(crate) fn answer_call(
+    listener: BorrowedFd<'_>,
+    id: u64,
+    result: Option<rustix::io::Result<u64>>,
+) -> io::Result<()> {
+    let mut answer = libc::seccomp_notif_resp { id, val: 0, error: 0, flags: 0 };
+    match result {
+        None => answer.flags = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32,
+        Some(Ok(value)) => answer.val = value.cast_signed(),
+        Some(Err(errno)) => answer.error = -errno.raw_os_error(),
+    }
+    let (fd, command) = (listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SEND);
+    // SAFETY: the command reads one seccomp_notif_resp.
+    retry_ioctl(|| unsafe { libc::ioctl(fd, command, &raw const answer) })
+}
+
+/// Lets a caller and its listener hand one CPU to each other. This only saves time, from Linux 6.6.
+pub(crate) fn wake_callers_on_this_cpu(listener: BorrowedFd<'_>) {
+    const SYNC_WAKE_UP: u64 = 1;
+    // SAFETY: the command takes a number and reads no memory.
+    unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SET_FLAGS, SYNC_WAKE_UP) };
+}
+
+fn retry_ioctl(mut ioctl: impl FnMut() -> libc::c_int) -> io::Result<()> {
+    loop {
+        match check(ioctl().into()) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            outcome => return outcome,
+        }
+    }
+}
+
 /// Resets every signal to its default disposition. An ignored signal would stay ignored after exec.
 pub(crate) fn reset_signals() -> nix::Result<()> {
     for signal in Signal::iterator() {

@@ -2,12 +2,12 @@
 #![expect(clippy::unwrap_used, reason = "a helper that fails, fails its test")]
 
 use super::support::{SandboxFixture, overlay_kinds};
-use sandbox::{ImageNode, LayerImage, LowerLayers, OVERLAY_ROOT};
+use sandbox::{ActionOverlay, ImageNode, LayerImage, LowerLayers, OVERLAY_ROOT};
 use std::{
     collections::BTreeSet,
     fs,
     os::{
-        fd::{AsRawFd, OwnedFd},
+        fd::{AsFd, AsRawFd},
         unix::fs::MetadataExt,
     },
     path::{Path, PathBuf},
@@ -28,9 +28,9 @@ fn fixture_with_images() -> Option<SandboxFixture> {
 fn mount(
     fixture: &SandboxFixture,
     encode: impl FnOnce(&mut LayerImage) -> ImageNode,
-) -> (OwnedFd, PathBuf) {
+) -> (ActionOverlay, PathBuf) {
     let overlay = fixture.shared_inputs.as_ref().unwrap().mount_image(encode);
-    let root = format!("/proc/self/fd/{}/{OVERLAY_ROOT}", overlay.as_raw_fd());
+    let root = format!("/proc/self/fd/{}/{OVERLAY_ROOT}", overlay.as_fd().as_raw_fd());
     (overlay, root.into())
 }
 
@@ -125,6 +125,6 @@ fn each_overlay_has_its_own_layer_across_image_files() {
             image.add_directory(&LowerLayers::Merged, vec![("file", file)])
         });
         assert_eq!(fs::read_to_string(root.join("file")).unwrap(), content);
-        assert!(root.join("file").metadata().unwrap().ino() <= u32::MAX.into());
+        assert_eq!(root.join("file").metadata().unwrap().dev(), root.metadata().unwrap().dev());
     }
 }

@@ -1,8 +1,8 @@
-//! Decides whether an action's input root is the root of its file system, `/`.
+//! Decides where an action sees its input root: at `/exec`, at a path of its choice, or as `/`.
 //!
 //! REAPI has no field for this. Any client can set the platform property `input-root`. BuildStream
-//! sets none, and relies on workers that always do it, so its actions are recognized by their form
-//! (`_sandboxreapi.py` in its source):
+//! sets none, and relies on workers that always use `/`, so its actions are recognized by their
+//! form (`_sandboxreapi.py` in its source):
 //!
 //! 1. The platform has `OSFamily` and `ISA`, and no image.
 //! 2. The input root has the directories `dev`, `proc` and `tmp`.
@@ -22,9 +22,16 @@ use crate::{
 };
 use proto::reapi::{Directory, Platform, command::OutputDirectoryFormat};
 use sandbox::{EXEC_ROOT, ROOT_MOUNT_POINTS};
+use std::path::PathBuf;
 
-/// Where the action sees its input root: `/` or `/exec`.
+/// Where the action sees its input root: an absolute path.
 pub(crate) const INPUT_ROOT_PROPERTY: &str = "input-root";
+
+/// Directories of the sandbox that can't hold an input root.
+const RESERVED_DIRECTORIES: [&str; 4] = ["dev", "exec", "proc", "sys"];
+/// The limits of that path, and of a name in it.
+const PATH_BYTES_MAX: usize = 1024;
+const NAME_BYTES_MAX: usize = 255;
 
 /// The node property by which BuildStream makes the root read-only. It then declares exactly the
 /// writable directories as outputs.
@@ -38,9 +45,10 @@ pub(crate) struct FilesystemRoot {
 }
 
 /// What a platform says about the place of the input root.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RootPlacement {
     ExecRoot,
+    Path(PathBuf),
     Root,
     /// The input root decides.
     RootIfBuildStream,
@@ -48,7 +56,7 @@ pub(crate) enum RootPlacement {
 
 impl RootPlacement {
     /// # Errors
-    /// `Invalid` for another path, and for `/` together with an image.
+    /// `Invalid` for a path that is not plain or is reserved, and for `/` together with an image.
     pub(crate) fn of(platform: Option<&Platform>) -> Result<Self, ExecError> {
         let has = |name| property_value(platform, name).is_some();
         let invalid = |why: &str| {
@@ -61,7 +69,24 @@ impl RootPlacement {
                 Ok(Self::RootIfBuildStream)
             }
             None | Some(EXEC_ROOT) => Ok(Self::ExecRoot),
-            Some(_) => invalid("is neither / nor /exec"),
+            Some(path) => {
+                let is_name = |name: &str| {
+                    !matches!(name, "" | "." | "..")
+                        && name.len() <= NAME_BYTES_MAX
+                        && !name.contains('\0')
+                };
+                let names = path.strip_suffix('/').unwrap_or(path).strip_prefix('/');
+                let is_plain =
+                    |names: &&str| names.len() < PATH_BYTES_MAX && names.split('/').all(is_name);
+                let Some(names) = names.filter(is_plain) else {
+                    return invalid("is not an absolute path of up to 1024 bytes without . and ..");
+                };
+                match names.split('/').next().filter(|top| RESERVED_DIRECTORIES.contains(top)) {
+                    Some(_) if names == &EXEC_ROOT[1..] => Ok(Self::ExecRoot),
+                    Some(top) => invalid(&format!("can't be in /{top}, which the sandbox mounts")),
+                    None => Ok(Self::Path(format!("/{names}").into())),
+                }
+            }
         }
     }
 
@@ -71,7 +96,7 @@ impl RootPlacement {
     /// `Invalid` if the root lacks a mount point, or a mount would cover the working directory or
     /// an output.
     pub(crate) fn resolve(
-        self,
+        &self,
         root: &Directory,
         working_directory: &str,
         outputs: &OutputSpec,
@@ -137,7 +162,13 @@ mod tests {
             (&[isa, os, ("input-root", "/exec")], Some(ExecRoot)),
             (&[("input-root", "/")], Some(Root)),
             (&[("input-root", "/"), image], None),
-            (&[("input-root", "/work")], None),
+            (&[("input-root", "/b/src/"), image], Some(RootPlacement::Path("/b/src".into()))),
+            (&[("input-root", "/exec/")], Some(ExecRoot)),
+            (&[("input-root", "src")], None),
+            (&[("input-root", "//")], None),
+            (&[("input-root", "/b/../proc")], None),
+            (&[("input-root", "/proc/1")], None),
+            (&[("input-root", "/exec/src")], None),
         ] {
             let found = RootPlacement::of(Some(&platform_of(properties))).ok();
             assert_eq!(found, expected, "{properties:?}");

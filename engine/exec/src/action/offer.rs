@@ -33,6 +33,11 @@ const DESCRIBED_IMAGES_MAX: usize = 3;
 /// The pool of an action.
 pub(crate) fn pool_of(platform: &Platform) -> &str {
     let named = POOL_PROPERTIES.into_iter().find_map(|name| property_value(Some(platform), name));
+    let in_any_case = || {
+        let is_pool = |name: &str| POOL_PROPERTIES.iter().any(|one| one.eq_ignore_ascii_case(name));
+        platform.properties.iter().find(|one| is_pool(&one.name)).map(|one| &*one.value)
+    };
+    let named = named.or_else(in_any_case);
     named.filter(|pool| !pool.is_empty()).unwrap_or(DEFAULT_POOL)
 }
 

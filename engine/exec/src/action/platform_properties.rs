@@ -9,6 +9,7 @@ use crate::{
         container_images,
         devices::OfferedDevices,
         filesystem_root::INPUT_ROOT_PROPERTY,
+        foreign_properties::native_spelling,
         persistent_worker_request, resource_limits,
         sandbox_request::{self, AllowedPrivileges, Privilege},
     },
@@ -29,8 +30,7 @@ pub(crate) const ISA_PROPERTIES: [&str; 3] = ["ISA", "Arch", "OSArch"];
 pub(crate) const NETWORK_PROPERTY: &str = "network";
 /// A third value of `network`: the action uses it if the node allows that, and runs either way.
 pub(crate) const NETWORK_IF_ALLOWED: &str = "if-allowed";
-/// `true` or `false`: whether the action may write in every input directory. Otherwise it may only
-/// write in those that will hold a declared output.
+/// `true` or `false`: whether the action gets plain copies of its inputs, on every node.
 const WRITABLE_INPUTS_PROPERTY: &str = "writable-inputs";
 
 /// Entries that the settings may declare.
@@ -59,7 +59,8 @@ pub(crate) fn normalize_isa(name: &str) -> String {
 
 /// Whether an action names its instruction set.
 pub(crate) fn names_isa(platform: &Platform) -> bool {
-    platform.properties.iter().any(|property| ISA_PROPERTIES.contains(&&*property.name))
+    let is_isa = |name: &str| ISA_PROPERTIES.contains(&native_spelling(name));
+    platform.properties.iter().any(|property| is_isa(&property.name))
 }
 
 fn is_machine_property(name: &str) -> bool {
@@ -308,7 +309,7 @@ fn boolean_property(platform: Option<&Platform>, name: &str) -> Result<Option<bo
     }
 }
 
-/// Whether the action may write in every input directory.
+/// Whether the action asks for copies of its inputs.
 ///
 /// # Errors
 /// `Invalid` for a value that is neither true nor false.

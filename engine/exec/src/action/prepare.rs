@@ -7,6 +7,7 @@ use crate::{
         container_images::{IMAGE_PROPERTY, LocalImage},
         devices::RequestedDevices,
         filesystem_root::{RootPlacement, may_have_mount_points},
+        foreign_properties::native_spelling,
         message::{MESSAGE_BYTES_MAX, check_message_size, decode_message},
         offer::{Admitted, Offer},
         persistent_worker_request::{self, PersistentWorkerRequest, requested_worker},
@@ -74,7 +75,7 @@ pub struct PreparedAction {
     pub(crate) environment: Vec<(String, String)>,
     pub(crate) working_directory: String,
     pub(crate) outputs: OutputSpec,
-    /// Whether it may write in every input directory.
+    /// Whether it asks for copies of its inputs.
     pub(crate) writable_inputs: bool,
     /// Memory, CPUs and processes that it may use.
     pub(crate) resource_limits: sandbox::CgroupLimits,
@@ -167,7 +168,8 @@ impl PreparedAction {
 
     /// The cache for a result that `node` has produced. It stores the provenance with the result.
     pub fn cache_for(&self, result: &ActionResult, node: &str) -> Cas {
-        let image = self.platform.properties.iter().find(|one| one.name == IMAGE_PROPERTY);
+        let mut properties = self.platform.properties.iter();
+        let image = properties.find(|one| native_spelling(&one.name) == IMAGE_PROPERTY);
         let usage = result.execution_metadata.as_ref().and_then(usage_from_metadata);
         self.blobs.clone().with_writer(ResultWriter {
             kind: Kind::Executed.into(),
@@ -262,7 +264,9 @@ pub(crate) async fn prepare_action(
     let platform = admitted.as_ref().map(|admitted| &admitted.platform);
     let platform_hash = hash_platform(&requested);
     // Their values differ often, and decide nothing about the node.
-    requested.properties.retain(|one| !persistent_worker_request::PROPERTIES.contains(&&*one.name));
+    let is_for_worker =
+        |name: &str| persistent_worker_request::PROPERTIES.contains(&native_spelling(name));
+    requested.properties.retain(|one| !is_for_worker(&one.name));
     let devices = limits.devices.requested(platform);
     let writable_inputs = wants_writable_inputs(platform)?;
     let resource_limits = resource_limits::requested_limits(platform, &limits.resource_limits)?;
@@ -346,14 +350,18 @@ async fn read_sandbox(
 ) -> Result<SandboxRequest, ExecError> {
     let placement = RootPlacement::of(platform)?;
     let mut root = None;
-    if placement != RootPlacement::ExecRoot {
+    if matches!(placement, RootPlacement::Root | RootPlacement::RootIfBuildStream) {
         let encoded = read_encoded(blobs, input_root, limits).await?;
         if placement == RootPlacement::Root || may_have_mount_points(&encoded) {
             let directory = decode_message(input_root, encoded, &mut { MESSAGE_FIELDS_MAX })?;
             root = placement.resolve(&directory, &command.working_directory, outputs)?;
         }
     }
-    SandboxRequest::new(platform, limits.platform_properties.privileges, root)
+    let mut request = SandboxRequest::new(platform, limits.platform_properties.privileges, root)?;
+    if let RootPlacement::Path(path) = placement {
+        request.exec_root_path = Some(path);
+    }
+    Ok(request)
 }
 
 /// Reads a Command, and looks the input root up meanwhile.

@@ -1,5 +1,5 @@
 //! What an action asks of its sandbox beyond the default: a user, root, nested namespaces, or its
-//! input root as `/`.
+//! input root at another path.
 
 use crate::{
     ExecError,
@@ -7,6 +7,7 @@ use crate::{
 };
 use proto::reapi::Platform;
 use sandbox::{InsideIds, InsideUser, SandboxMode};
+use std::path::PathBuf;
 
 /// `true` or `false`: whether the action is user and group 0.
 const ROOT_PROPERTY: &str = "dockerRunAsRoot";
@@ -79,6 +80,8 @@ pub(crate) struct SandboxRequest {
     pub(crate) mode: SandboxMode,
     /// See [`sandbox::SandboxSpec::writable_directories`].
     pub(crate) writable_directories: Option<Vec<String>>,
+    /// See [`sandbox::SandboxSpec::exec_root_path`].
+    pub(crate) exec_root_path: Option<PathBuf>,
     /// Never 0, for which `mode` stands. `None`: that of the image, or the default.
     uid: Option<u32>,
     gid: Option<u32>,
@@ -111,6 +114,7 @@ impl SandboxRequest {
         Ok(Self {
             mode,
             writable_directories: root.and_then(|root| root.writable_directories),
+            exec_root_path: None,
             uid: uid.filter(|uid| *uid != 0),
             gid: gid.or(mode.root_user.then_some(0)),
         })

@@ -10,6 +10,7 @@ pub(crate) struct InputCounters {
     pub(crate) created_directories: AtomicU64,
     pub(crate) reused_directories: AtomicU64,
     pub(crate) evicted_directories: AtomicU64,
+    pub(crate) repeated_runs: AtomicU64,
 }
 
 /// Totals since the start, and what the input cache holds now.
@@ -25,6 +26,8 @@ pub struct InputTotals {
     pub reused_directories: u64,
     /// Directories that were evicted from the cache.
     pub evicted_directories: u64,
+    /// Runs on an overlay that were repeated with copied inputs.
+    pub repeated_runs: u64,
     /// Directories in the cache.
     pub cached_directories: u64,
     /// Files, directories and symlinks in the cache.
@@ -45,6 +48,7 @@ impl InputCounters {
             created_directories: read(&self.created_directories),
             reused_directories: read(&self.reused_directories),
             evicted_directories: read(&self.evicted_directories),
+            repeated_runs: read(&self.repeated_runs),
             ..InputTotals::default()
         }
     }

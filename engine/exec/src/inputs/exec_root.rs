@@ -4,14 +4,20 @@
 use crate::{
     ExecError,
     inputs::{
-        blob_pins::BlobPins, directories::open_directory, input_cache::CachedTree,
-        tree_writer::INPUT_TIMES, unused::Sample,
+        blob_pins::BlobPins,
+        directories::open_directory,
+        input_cache::CachedTree,
+        input_changes::find_changed_input,
+        tree::{SMALL_FILE_BYTES_MAX, Tree},
+        tree_writer::INPUT_TIMES,
+        unused::Sample,
     },
 };
 use rustix::{
-    fd::{AsRawFd, OwnedFd},
+    fd::{AsFd, AsRawFd, OwnedFd},
     fs::{CWD, Mode, OFlags, ResolveFlags},
 };
+use sandbox::{ActionOverlay, SandboxSpec, WatchedOverlay};
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -34,7 +40,10 @@ pub(crate) struct ExecRoot {
 #[derive(Debug)]
 pub(crate) struct InputOverlay {
     /// For the sandbox.
-    pub(crate) mount: OwnedFd,
+    pub(crate) mount: ActionOverlay,
+    tree: Arc<Tree>,
+    /// The device number of its files.
+    device: u64,
     /// The directory on the disk that receives the action's changes.
     changes: OwnedFd,
     /// `None` once the action's outputs are stored.
@@ -62,30 +71,52 @@ impl ExecRoot {
         })
     }
 
-    /// An overlay that was mounted for the directory `path`.
+    /// An overlay that shows `tree`.
     ///
     /// # Errors
     /// As open(2), utimensat(2).
     pub(crate) fn with_overlay(
-        path: &Path,
-        mount: OwnedFd,
+        mount: ActionOverlay,
+        tree: Arc<Tree>,
         inputs: OverlayInputs,
     ) -> Result<Self, ExecError> {
-        let own_files = path.join(sandbox::OVERLAY_UPPER);
+        let own_files = mount.changes().to_owned();
         let changes = open_directory(CWD, &own_files)?;
         rustix::fs::futimens(&changes, &INPUT_TIMES)?;
         let directory = open_directory(&mount, sandbox::OVERLAY_ROOT)?;
-        let overlay = Some(InputOverlay { mount, changes, inputs: Some(inputs) });
+        let device = rustix::fs::fstat(&directory)?.st_dev;
+        let overlay = Some(InputOverlay { mount, tree, device, changes, inputs: Some(inputs) });
         Ok(Self { directory, own_files, overlay, sample: None })
     }
 
-    /// Lets the input cache move or evict the inputs. They must not be read afterwards.
+    /// Lets the input cache move or evict the inputs, and leaves the action's files in the slot's
+    /// exec root. None of them must be read afterwards.
     pub(crate) fn release_inputs(&mut self) {
-        self.overlay.iter_mut().for_each(|overlay| overlay.inputs = None);
+        if let Some(overlay) = &mut self.overlay {
+            overlay.inputs = None;
+            overlay.mount.release();
+        }
     }
 }
 
 impl InputOverlay {
+    /// What the node needs to examine the system calls of the action of `spec`.
+    pub(crate) fn watched(&self, spec: &SandboxSpec) -> WatchedOverlay {
+        let tree = self.tree.clone();
+        WatchedOverlay {
+            device: self.device,
+            exec_root: spec.visible_exec_root().to_owned(),
+            is_input_directory: Box::new(move |path| tree.has_directory(path)),
+            small_file_bytes_max: SMALL_FILE_BYTES_MAX,
+            file_bytes_max: spec.limits.file_bytes_max,
+        }
+    }
+
+    /// An input whose change the overlay may have shown differently than a plain directory.
+    pub(crate) fn changed_input(&self) -> Option<PathBuf> {
+        find_changed_input(self.changes.as_fd(), &self.tree)
+    }
+
     /// The directory on the disk that has the changes in `directory`, an open directory of the
     /// overlay. `None` where nothing has changed. A file in it can be linked, but not one of the
     /// overlay.

@@ -1,7 +1,8 @@
 //! Stages the inputs of one action.
 //!
 //! 1. Read the input root's messages, except those that the input cache has.
-//! 2. Copy a small root into a plain directory: an overlay would cost more.
+//! 2. Copy a small root into a plain directory: an overlay would cost more. Also copy the root of
+//!    an action that is known to need a plain directory.
 //! 3. For any other root, let the input cache plan which cached directories it can use.
 //! 4. Write the rest into the action's diff layer, and mount the overlay.
 //! 5. If the run is sampled, watch which inputs it opens.
@@ -59,10 +60,8 @@ impl InputStager<'_> {
         let tree = read_input_root(action, &context.limits, input_cache)?;
         let is_small =
             tree.size.entries <= SMALL_ROOT_ENTRIES_MAX && tree.size.bytes <= SMALL_ROOT_BYTES_MAX;
-        // An overlay in a user namespace can't rename an input directory.
-        let needs_copies = staging == Staging::Copies
-            || action.writable_inputs && context.sandboxes.mounts_in_user_namespace();
-        let staged = match input_cache.filter(|_| !is_small && !needs_copies) {
+        let may_mount = staging == Staging::Fastest && !is_small && !self.needs_copies();
+        let staged = match input_cache.filter(|_| may_mount) {
             Some(input_cache) => self.mount(input_cache, &tree),
             None => self.copy(&tree),
         };
@@ -83,6 +82,15 @@ impl InputStager<'_> {
                 Ok(root)
             }
         }
+    }
+
+    /// An action that may mount could use its root as a layer of another overlay, which the kernel
+    /// refuses for an overlay.
+    fn needs_copies(&self) -> bool {
+        let (context, action) = (self.context, self.action);
+        action.writable_inputs
+            || action.sandbox.mode.namespaces
+            || context.diverged_commands.contains(action, context.clock.now())
     }
 
     fn copy(&mut self, tree: &Arc<Tree>) -> Result<ExecRoot, ExecError> {
@@ -106,13 +114,13 @@ impl InputStager<'_> {
         let OverlayPlan { diff, layers, trees } =
             input_cache.plan(&service, tree, blobs, self.counts)?;
         let owner = context.slot_owner(self.slot.number).host_user();
+        let has_erofs = context.sandboxes.overlays.is_some_and(|overlays| overlays.erofs);
         let mut mounter = match self.slot.mounter.take() {
             Some((of, mounter)) if of.as_ptr() == Arc::as_ptr(&service) => mounter,
-            _ => service.add_mounter(spawner, owner).map_err(failed)?,
+            _ => service.add_mounter(spawner, owner, has_erofs).map_err(failed)?,
         };
         context.discard_prepared_root(self.slot);
         let (name, mut pins) = (self.slot.root_name(), input_cache.new_pins());
-        let has_erofs = context.sandboxes.overlays.is_some_and(|overlays| overlays.erofs);
         let counts = &mut *self.counts;
         let mount = match pins.as_mut() {
             // An image is encoded in memory.
@@ -129,6 +137,6 @@ impl InputStager<'_> {
         };
         self.slot.mounter = Some((Arc::downgrade(&service), mounter));
         let inputs = OverlayInputs { _trees: trees, _pins: pins };
-        ExecRoot::with_overlay(&context.roots_dir.join(name), mount, inputs)
+        ExecRoot::with_overlay(mount, tree.clone(), inputs)
     }
 }

@@ -4,7 +4,7 @@
 use crate::inputs::sketch::Sketch;
 use base::digest::Digest;
 use compact_str::CompactString;
-use std::{cmp::Ordering, sync::Arc};
+use std::{cmp::Ordering, os::unix::ffi::OsStrExt, path::Path, sync::Arc};
 
 /// Files up to this size are always copied. That costs about as much as a stub, and reading a copy
 /// is faster.
@@ -73,6 +73,19 @@ impl Tree {
     pub(crate) fn prefetch(tree: &Arc<Self>) {
         let TreeSize { entries, depth, .. } = tree.size;
         std::hint::black_box((Arc::strong_count(tree), tree.digest.hash_prefix(), entries, depth));
+    }
+
+    pub(crate) fn entry(&self, name: &[u8]) -> Option<&Entry> {
+        let position = self.entries.binary_search_by(|entry| entry.name.as_bytes().cmp(name));
+        Some(&self.entries[position.ok()?])
+    }
+
+    /// Whether a path of names below this directory is that of a directory.
+    pub(crate) fn has_directory(&self, path: &Path) -> bool {
+        let found = path.iter().try_fold(self, |tree, name| {
+            tree.entry(name.as_bytes())?.node.directory().map(Arc::as_ref)
+        });
+        found.is_some()
     }
 
     /// The entries of this directory and of `old`, paired by name.

@@ -9,6 +9,7 @@ use crate::{
         counts::InputCounters,
         directories::{DirectoryOwner, create_directory, open_directory},
         directory_remover::DirectoryRemover,
+        diverged_commands::DivergedCommands,
         exec_root::ExecRoot,
         input_cache::InputCache,
         unused::InputSampler,
@@ -138,6 +139,7 @@ pub(crate) struct WorkerContext {
     /// `None` where there are no overlays.
     pub(crate) input_cache: Option<Arc<InputCache>>,
     pub(crate) input_counters: Arc<InputCounters>,
+    pub(crate) diverged_commands: DivergedCommands,
     /// `None` where no runs are sampled for unused inputs.
     pub(crate) input_sampler: Option<InputSampler>,
     pub(crate) oom_kills: Arc<MachineOomKills>,
@@ -191,6 +193,8 @@ impl WorkerContext {
     ) -> SandboxSpec {
         SandboxSpec {
             exec_root: root.to_owned(),
+            exec_root_path: action.sandbox.exec_root_path.clone(),
+            watched_overlay: None,
             working_directory: action.working_directory.clone(),
             arguments: action.arguments.clone(),
             environment: action.environment.clone(),

@@ -1,7 +1,7 @@
 //! Adds a note to an action's standard error when the sandbox deliberately denied it something. The
 //! kernel reports denials only to the program, so the node matches its messages.
 
-use crate::run::live_output::{OutputFiles, node_line};
+use crate::run::live_output::node_line;
 use sandbox::{SandboxMode, ScratchLimit};
 use std::{fs::File, io, os::unix::fs::FileExt};
 
@@ -108,16 +108,6 @@ pub(crate) fn note_refusal(stdout: &File, stderr: &File, end: CommandEnd) -> io:
         Some(refusal) => stderr.write_all_at(node_line(&errors, refusal).as_bytes(), length),
         None => Ok(()),
     }
-}
-
-/// Whether a command has reported EXDEV. An overlay returns that for a rename or link of an input
-/// whose old path it can't record.
-pub(crate) fn has_failed_to_rename(output: &OutputFiles) -> bool {
-    /// As glibc, musl, Go, Node.js and Rust print it, in lowercase.
-    const CROSS_DEVICE_ERRORS: [&str; 2] = ["cross-device link", "crossesdevices"];
-    [&output.stderr, &output.stdout].into_iter().flat_map(read_tail).any(|(tail, _)| {
-        contains_any(&String::from_utf8_lossy(&tail).to_ascii_lowercase(), &CROSS_DEVICE_ERRORS)
-    })
 }
 
 /// The last bytes of a file, and its length.

@@ -4,7 +4,8 @@
 //! 2. Start the command, in the reserved sandbox where it fits.
 //! 3. Wait for its end, a cancellation, or too much disk use, and sample its memory meanwhile.
 //!    At its timeout ask it to end, and kill it after a grace period.
-//! 4. If it has failed on a rename that an overlay can't do, start again with copied inputs.
+//! 4. If an overlay may have behaved unlike a plain directory, kill the command, and start again
+//!    with copied inputs. The result of such a run is never used.
 //! 5. Store stdout, stderr and the declared outputs, also after a timeout: people look there for
 //!    the reason.
 //!
@@ -15,7 +16,7 @@ use crate::{
     inputs::{
         counts::{ActionInputCounts, FileTotals},
         directories::create_output_directories,
-        exec_root::ExecRoot,
+        exec_root::{ExecRoot, InputOverlay},
         stage::{InputStager, Staging},
     },
     outputs::collector::OutputCollector,
@@ -24,7 +25,7 @@ use crate::{
         context::{WorkerContext, WorkerSlot},
         live_output::{LiveOutput, OUTPUT_POLL_INTERVAL, OutputFiles, node_line, truncation_note},
         memory_watch::{MemorySample, MemoryWatch},
-        refusals::{CommandEnd, has_failed_to_rename, note_refusal},
+        refusals::{CommandEnd, note_refusal},
         usage::{KILLED_EXIT_CODE, MeasuredUsage, TERMINATED_EXIT_CODE, end_to_result},
     },
     stages::{INPUTS_STAGE, OUTPUTS_STAGE, Timestamps},
@@ -33,19 +34,27 @@ use base::digest::digest_message;
 use bytes::Bytes;
 use proto::reapi::ActionResult;
 use sandbox::{
-    LaunchOptions, SandboxSpec, SandboxedProcess, SlotCgroup, SpawnError, Spawner, WaitOutcome,
+    Divergence, LaunchOptions, SandboxSpec, SandboxedProcess, SlotCgroup, SpawnError, Spawner,
+    WaitOutcome,
 };
 use std::{
     fs::File,
     io::{Read, Seek},
     os::fd::AsFd,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, SystemTime},
 };
 
 /// An action that ends sooner is reported once, with its result. A client that reads its output
 /// would not have seen any of it sooner.
 const SHORT_RUN_MAX: Duration = OUTPUT_POLL_INTERVAL;
+
+/// How one run of a command has ended.
+struct RunEnd {
+    outcome: Result<WaitOutcome, ExecError>,
+    /// If set, the outcome is void.
+    divergence: Option<Divergence>,
+}
 
 /// An action that a worker runs, and what is known of it so far.
 pub(crate) struct ActionRun<'a> {
@@ -76,18 +85,15 @@ impl ActionRun<'_> {
         slot: &mut WorkerSlot,
         output: &mut Arc<OutputFiles>,
     ) -> Result<(), ExecError> {
-        let (job, context) = (self.job, self.context);
-        let action = &*job.attempt.action;
-        let (mut root, mut ended) = self.stage_and_run(slot, Staging::Fastest, output)?;
-        let has_failed = matches!(&ended, Ok(WaitOutcome::Exited(report)) if report.exit_code != 0);
-        if root.overlay.is_some() && has_failed && has_failed_to_rename(output) {
-            tracing::debug!(action = %action.digest, "running an action again without an overlay");
-            output.end(false);
-            *output = context.next_output(slot)?;
+        let action = &*self.job.attempt.action;
+        let (mut root, mut end) = self.stage_and_run(slot, Staging::Fastest, output)?;
+        let divergence = end.divergence.take();
+        if let Some(divergence) = &divergence {
             drop(root);
-            context.remove_root(slot);
-            (root, ended) = self.stage_and_run(slot, Staging::Copies, output)?;
+            self.discard_run(slot, output, divergence)?;
+            (root, end) = self.stage_and_run(slot, Staging::Copies, output)?;
         }
+        let ended = end.outcome;
         let mut scratch_limit = None;
         if let Ok(WaitOutcome::Exited(report)) = &ended {
             scratch_limit = report.scratch_limit;
@@ -97,6 +103,12 @@ impl ActionRun<'_> {
             self.result.exit_code = report.exit_code;
         }
         let ended = ended.and_then(|ended| self.check_limits(ended));
+        if let Some(divergence) = divergence {
+            self.add_note(&format!(
+                "the action ran again with copied inputs, because {divergence}; the platform \
+                 property writable-inputs=true saves the first run"
+            ));
+        }
         // After a failure of the node the action may run again elsewhere: its output is not whole.
         let is_whole = !matches!(
             ended,
@@ -118,6 +130,25 @@ impl ActionRun<'_> {
         stored
     }
 
+    /// Gives up the output and the exec root of a run that has diverged.
+    fn discard_run(
+        &self,
+        slot: &mut WorkerSlot,
+        output: &mut Arc<OutputFiles>,
+        divergence: &Divergence,
+    ) -> Result<(), ExecError> {
+        let (context, action) = (self.context, &*self.job.attempt.action);
+        tracing::debug!(action = %action.digest, %divergence, "running again with copied inputs");
+        context.input_counters.repeated_runs.fetch_add(1, Ordering::Relaxed);
+        if *divergence != Divergence::Interrupted {
+            context.diverged_commands.insert(action, context.clock.now());
+        }
+        context.remove_root(slot);
+        output.end(false);
+        *output = context.next_output(slot)?;
+        Ok(())
+    }
+
     /// Records which inputs a sampled run has used. That includes those that became outputs.
     fn record_sample(&self, root: &mut ExecRoot, has_result: bool) {
         let Some((sampler, sample)) = self.context.input_sampler.as_ref().zip(root.sample.take())
@@ -136,7 +167,7 @@ impl ActionRun<'_> {
         slot: &mut WorkerSlot,
         staging: Staging,
         output: &Arc<OutputFiles>,
-    ) -> Result<(ExecRoot, Result<WaitOutcome, ExecError>), ExecError> {
+    ) -> Result<(ExecRoot, RunEnd), ExecError> {
         let (attempt, context) = (&self.job.attempt, self.context);
         let span = attempt.enter_stage_span(INPUTS_STAGE);
         self.usage.inputs = ActionInputCounts::default();
@@ -146,9 +177,10 @@ impl ActionRun<'_> {
         drop(span);
         self.times.input_fetch_completed = self.now();
         self.times.execution_start = self.now();
-        let ended = self.run_command(slot, &root, output);
+        let end = self.run_command(slot, &root, output);
+        let end = end.unwrap_or_else(|error| RunEnd { outcome: Err(error), divergence: None });
         self.times.execution_completed = self.now();
-        Ok((root, ended))
+        Ok((root, end))
     }
 
     /// Stores what a command that has `ended` so has left. Returns the first error, with that one.
@@ -189,14 +221,15 @@ impl ActionRun<'_> {
         slot: &mut WorkerSlot,
         root: &ExecRoot,
         output: &Arc<OutputFiles>,
-    ) -> Result<WaitOutcome, ExecError> {
+    ) -> Result<RunEnd, ExecError> {
         let (job, context) = (self.job, self.context);
         let action = &*job.attempt.action;
-        let owner = context.slot_owner(slot.number);
         // It has its devices until this returns: then none of its processes is alive.
         let (mut spec, _devices) = context.sandbox_with_devices(slot, action)?;
         let cpus = context.take_cpus(action);
         spec.cpus.clone_from(&cpus.numbers);
+        spec.watched_overlay = root.overlay.as_ref().and(context.sandboxes.overlays);
+        let owner = context.slot_owner(slot.number);
         let mut previous = std::mem::take(&mut slot.previous_action);
         let reserved =
             slot.reserved_sandbox.take().or_else(|| previous.child.take()?.into_reserved());
@@ -207,6 +240,7 @@ impl ActionRun<'_> {
         let overlay = root.overlay.as_ref().map(|overlay| overlay.mount.as_fd());
         let options = LaunchOptions { reserved, overlay, ..LaunchOptions::default() };
         let mut child = spawn(spawner, &spec, &streams, options, &mut cgroup)?;
+        root.overlay.iter().for_each(|overlay| child.watch_calls(overlay.watched(&spec)));
         let counts_kills = cgroup.as_ref().is_some_and(|cgroup| cgroup.counts_oom_kills());
         let mut memory = MemoryWatch::new((!counts_kills).then_some(kills_before));
         drop(previous); // the worker had no idle time to do it in
@@ -228,27 +262,36 @@ impl ActionRun<'_> {
                 spawner.build_ahead(&child);
                 let live_output = LiveOutput::Local(output.clone());
                 (self.report)(AttemptProgress::Executing(self.times, live_output));
+                let (cgroup, overlay) = (cgroup.as_deref(), root.overlay.as_ref());
                 is_late =
-                    self.runs_until_timeout(&child, cgroup.as_deref(), started, &mut memory)?;
+                    self.runs_until_timeout(&mut child, cgroup, overlay, started, &mut memory)?;
             }
             if is_late {
                 child.terminate();
             }
             child.wait_for_action(is_late.then_some(context.limits.timeout_grace), cancel)
         });
-        let ended = if is_late { ended.map(|ended| self.end_late(ended)) } else { ended };
+        let divergence = find_divergence(&child, root, ended.as_ref().ok()).filter(|_| !is_late);
+        let ended = match (is_late, child.divergence()) {
+            (true, Some(_)) => Ok(self.end_late(WaitOutcome::TimedOut)),
+            (true, None) => ended.map(|ended| self.end_late(ended)),
+            (false, _) => ended,
+        };
         self.usage.disk_excess = watch.and_then(|watch| watch.release());
         self.usage.processes = child.usage();
         self.record_memory(cgroup, memory, ended.as_ref().ok());
         slot.previous_action.child = keep_or_end(child, ended.is_ok());
-        ended.map_err(|error| ExecError::WorkerFailed(error.to_string()))
+        let outcome = ended.map_err(|error| ExecError::WorkerFailed(error.to_string()));
+        Ok(RunEnd { outcome, divergence })
     }
 
-    /// Samples the action's memory until it ends or is cancelled, or until its timeout.
+    /// Samples the action's memory and its changes of inputs until it ends or is cancelled, or
+    /// until its timeout.
     fn runs_until_timeout(
         &self,
-        child: &SandboxedProcess,
+        child: &mut SandboxedProcess,
         cgroup: Option<&SlotCgroup>,
+        overlay: Option<&InputOverlay>,
         started: Duration,
         memory: &mut MemoryWatch,
     ) -> Result<bool, SpawnError> {
@@ -267,6 +310,9 @@ impl ActionRun<'_> {
             }
             memory
                 .add(|| MemorySample::take(child.as_fd(), cgroup), || context.oom_kills.refresh());
+            if let Some(path) = overlay.and_then(InputOverlay::changed_input) {
+                child.kill_diverged(Divergence::ChangedInput(path));
+            }
             sample_time = run_time().saturating_sub(sample_start);
             // Cgroup v1 kills only one process. The result is void, so the others need not go on.
             let without_limit = cgroup.filter(|cgroup| cgroup.limits().memory_bytes == 0);
@@ -386,6 +432,21 @@ fn spawn(
         child = spawner.spawn(spec, streams, LaunchOptions { overlay, ..LaunchOptions::default() });
     }
     child.map_err(|error| ExecError::WorkerFailed(error.to_string()))
+}
+
+/// Why the run of an ended command may differ from one in a plain directory.
+fn find_divergence(
+    child: &SandboxedProcess,
+    root: &ExecRoot,
+    ended: Option<&WaitOutcome>,
+) -> Option<Divergence> {
+    match (ended?, child.divergence()) {
+        (WaitOutcome::Cancelled, _) => None,
+        (WaitOutcome::Exited(_), None) => {
+            root.overlay.as_ref()?.changed_input().map(Divergence::ChangedInput)
+        }
+        (_, divergence) => divergence.cloned(),
+    }
 }
 
 /// The sandbox of an action, for the next one. If the action is not known to have ended, this kills

@@ -107,7 +107,7 @@ fn allow_exec_root(
     ruleset: RulesetCreated,
     spec: &SandboxSpec,
 ) -> Result<RulesetCreated, StepFailure> {
-    let root = Path::new(spec.mode.exec_root());
+    let root = spec.visible_exec_root();
     let Some(directories) = &spec.writable_directories else {
         return allow_path(ruleset, root, write_access());
     };

@@ -10,7 +10,6 @@ pub(crate) mod root_user;
 use std::{
     convert::Infallible,
     os::fd::{BorrowedFd, OwnedFd},
-    path::Path,
 };
 
 use nix::sys::signal::{SigSet, SigmaskHow, sigprocmask};
@@ -84,7 +83,7 @@ impl PreparedProcess {
         sys::end_on_termination().at(SandboxStep::Session)?;
         // Only descriptors 0, 1 and 2 survive the exec.
         redirect_streams(stdin, streams).at(SandboxStep::Session)?;
-        let directory = Path::new(spec.mode.exec_root()).join(&spec.working_directory);
+        let directory = spec.visible_exec_root().join(&spec.working_directory);
         rustix::process::chdir(&directory).at_path(SandboxStep::WorkingDirectory, &directory)?;
         let command = ExecArguments::new(&spec.arguments, &spec.environment)?;
         self.landlock.enforce(spec, streams)?;

@@ -32,7 +32,7 @@ const MERGED_DIRECTORIES: [(&str, &[&str]); 2] =
     [("/etc", &etc_files::FILE_NAMES), ("/var", &["empty", "tmp"])];
 
 /// Largest number of entries of an image. Each one is a mount in every sandbox.
-const ENTRIES_MAX: usize = 2000;
+pub(crate) const ENTRIES_MAX: usize = 2000;
 
 /// Entries, and where each one goes in the new root.
 pub(crate) type ImageEntries = Vec<(PathBuf, HostEntry)>;

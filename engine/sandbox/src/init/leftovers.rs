@@ -132,7 +132,7 @@ fn directory_state(directory: &File) -> io::Result<DirectoryState> {
     if rustix::fs::flistxattr(directory, &mut [0_u8; XATTR_NAMES_BYTES_MAX])? > 0 {
         return Err(io::ErrorKind::InvalidData.into());
     }
-    let flags = match rustix::fs::ioctl_getflags(directory) {
+    let flags = match crate::sys::get_flags_unwatched(directory) {
         // Before Linux 6.6 tmpfs had no inode flags.
         Err(Errno::NOTTY) => IFlags::empty(),
         outcome => outcome?,

@@ -211,16 +211,17 @@ pub(crate) fn place_host_mounts(host_mounts: &HostMounts) -> Result<(), StepFail
     place_directory(EXEC_ROOT.as_ref(), host_mounts.exec_roots.as_fd())
         .at_path(STEP, EXEC_ROOT.as_ref())?;
     // Mounts on top of the root keep their attributes.
-    make_root_read_only().at(SandboxStep::MakeRootReadOnly)
+    set_root_writable(false).at(SandboxStep::MakeRootReadOnly)
 }
 
-/// Makes the file system of the root read-only, not only this mount of it.
-fn make_root_read_only() -> rustix::io::Result<()> {
+/// Changes the file system of the root, not only this mount of it.
+pub(crate) fn set_root_writable(is_writable: bool) -> rustix::io::Result<()> {
     if !SecurityLayer::ReadOnly.holds() {
         return Ok(());
     }
-    let flags = MountFlags::NOSUID | MountFlags::NODEV;
-    rustix::mount::mount_remount("/", MountFlags::RDONLY | flags, "")
+    let mut flags = MountFlags::NOSUID | MountFlags::NODEV;
+    flags.set(MountFlags::RDONLY, !is_writable);
+    rustix::mount::mount_remount("/", flags, "")
 }
 
 /// Mounts the action's scratch space, one tmpfs with one size limit: [`SCRATCH_DIRECTORIES`] and
@@ -423,6 +424,14 @@ fn is_mountable(path: &Path) -> bool {
 
 fn place_toolchain(target: &Path, source: &HostEntry) -> std::io::Result<()> {
     let attributes = libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV;
+    if let HostEntry::File(copy) | HostEntry::Directory(copy) = source {
+        add_mount_attributes(copy.as_fd(), attributes, true)?;
+    }
+    place_entry(target, source)
+}
+
+/// Creates `target`, and mounts the entry there unless it is a symlink.
+pub(crate) fn place_entry(target: &Path, source: &HostEntry) -> std::io::Result<()> {
     match source {
         HostEntry::Symlink(to) => {
             make_parent(target)?;
@@ -432,14 +441,8 @@ fn place_toolchain(target: &Path, source: &HostEntry) -> std::io::Result<()> {
                 outcome => outcome?,
             }
         }
-        HostEntry::File(copy) => {
-            add_mount_attributes(copy.as_fd(), attributes, true)?;
-            place_file(target, copy.as_fd())?;
-        }
-        HostEntry::Directory(copy) => {
-            add_mount_attributes(copy.as_fd(), attributes, true)?;
-            place_directory(target, copy.as_fd())?;
-        }
+        HostEntry::File(copy) => place_file(target, copy.as_fd())?,
+        HostEntry::Directory(copy) => place_directory(target, copy.as_fd())?,
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
-//! The additional steps of a sandbox that is not in the default [`SandboxMode`]. They cannot be
-//! undone, so such a sandbox has its own namespaces and runs one action.
+//! The additional steps of a sandbox that is not in the default [`SandboxMode`], or has its exec
+//! root at another path. They cannot be undone, so such a sandbox has its own namespaces and runs
+//! one action.
 //!
 //! 1. While it has all its capabilities, the init configures the kernel for the sandbox's
 //!    namespaces ([`SingleUseSandbox::prepare`]).
@@ -15,7 +16,7 @@
 
 use std::{
     os::fd::{AsFd, OwnedFd},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use rustix::{
@@ -26,7 +27,7 @@ use rustix::{
 use crate::{
     EXEC_ROOT, ROOT_MOUNT_POINTS,
     action::root_user::RootUser,
-    init::{mounts, network, proc},
+    init::{mount_point::create_mount_point, mounts, network, proc},
     sandbox_step::{SandboxStep, StepContext, StepFailure},
     spec::{SandboxMode, SandboxTemplate},
 };
@@ -41,6 +42,8 @@ const NAMESPACE_KINDS: [&str; 8] = ["cgroup", "ipc", "mnt", "net", "pid", "time"
 /// What the init keeps for the only action of its sandbox.
 pub(crate) struct SingleUseSandbox {
     pub(crate) mode: SandboxMode,
+    /// Where the exec root is mounted, unless it becomes `/`.
+    exec_root: PathBuf,
     /// None unless the action runs as root.
     pub(crate) root_user: Option<RootUser>,
 }
@@ -49,9 +52,11 @@ impl SingleUseSandbox {
     /// None for the default mode. A complete /proc must be visible.
     pub(crate) fn prepare(template: &SandboxTemplate) -> Result<Option<Self>, StepFailure> {
         let mode = template.mode;
-        if !mode.is_single_use() {
+        if !mode.is_single_use() && template.exec_root_path.is_none() {
             return Ok(None);
         }
+        let exec_root = template.exec_root_path.clone().unwrap_or_else(|| EXEC_ROOT.into());
+        create_mount_point(&exec_root).at_path(SandboxStep::PlaceMounts, &exec_root)?;
         let proc = proc::create_detached_proc()?;
         let set = |name: &str, value: u32| {
             let path = Path::new("sys").join(name);
@@ -69,7 +74,7 @@ impl SingleUseSandbox {
             set("net/ipv4/ip_unprivileged_port_start", 0)?;
         }
         let root_user = mode.root_user.then(|| RootUser::new(proc, template.user.ids));
-        Ok(Some(Self { mode, root_user }))
+        Ok(Some(Self { mode, exec_root, root_user }))
     }
 
     /// Leaves the action's exec root, which is mounted, as the only mount of the store's disk.
@@ -83,7 +88,7 @@ impl SingleUseSandbox {
         for _ in 0..2 + usize::from(has_overlay) {
             rustix::mount::unmount(EXEC_ROOT, UnmountFlags::DETACH).at(STEP)?;
         }
-        mounts::attach_mount(exec_root.as_fd(), EXEC_ROOT.as_ref()).at(STEP)
+        mounts::attach_mount(exec_root.as_fd(), &self.exec_root).at(STEP)
     }
 }
 

@@ -151,7 +151,7 @@ impl Spawner {
             gid: spec.gid,
             inside: spec.user.ids,
             network: spec.host_network,
-            is_single_use: spec.mode.is_single_use(),
+            is_single_use: spec.mode.is_single_use() || spec.exec_root_path.is_some(),
             cgroup,
             template: encode_template(spec)?,
             time_factor: self.time_factor,

@@ -96,15 +96,15 @@ impl LayerImage {
         Self { bytes: buffer, offset, owner, time, whiteout: None }
     }
 
-    /// The start of a file system with a directory `N` for the layer at the Nth of `offsets`.
-    pub(super) fn header(offsets: impl Iterator<Item = u64>, size: u64) -> Vec<u8> {
+    /// The start of a file system with a directory for each of `layers`: its name and offset.
+    pub(super) fn header(layers: impl Iterator<Item = (String, u64)>, size: u64) -> Vec<u8> {
         let mut image = Self::new(Vec::new(), 0, HostUser::of_this_process(), Duration::ZERO);
         image.bytes.resize(SUPERBLOCK_OFFSET + SUPERBLOCK_BYTES, 0);
-        let layer = |(index, offset): (usize, u64)| {
+        let layer = |(name, offset): (String, u64)| {
             let number = offset / INODE_ALIGNMENT as u64;
-            (index.to_string(), ImageNode { number, kind: FileType::Directory, parent_entry: None })
+            (name, ImageNode { number, kind: FileType::Directory, parent_entry: None })
         };
-        let layers: Vec<_> = offsets.enumerate().map(layer).collect();
+        let layers: Vec<_> = layers.map(layer).collect();
         let entries = layers.iter().map(|(name, node)| (name.as_str(), *node)).collect();
         let root = image.add_directory(&LowerLayers::Merged, entries);
         let superblock = &mut image.bytes[SUPERBLOCK_OFFSET..];

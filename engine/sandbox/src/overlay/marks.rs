@@ -11,6 +11,9 @@ pub(super) const REDIRECT: &str = "trusted.overlay.redirect";
 pub(super) const OPAQUE: &str = "trusted.overlay.opaque";
 pub(super) const METACOPY: &str = "trusted.overlay.metacopy";
 
+/// [`OPAQUE`] in a user namespace.
+const USER_OPAQUE: &str = "user.overlay.opaque";
+
 /// How a directory of a layer relates to the layers below it.
 #[derive(Debug, PartialEq, Eq)]
 pub enum LowerLayers {
@@ -55,6 +58,13 @@ pub fn make_stub(file: impl AsFd, size: u64, path: &str) -> io::Result<()> {
     rustix::fs::ftruncate(&file, size)?;
     rustix::fs::fsetxattr(&file, METACOPY, b"", XattrFlags::empty())?;
     set_redirect(file, path)
+}
+
+/// Whether a directory of the upper layer still shows what lower layers have at its path. One that
+/// an action has created or moved there does not.
+pub fn is_merged(directory: impl AsFd) -> bool {
+    let has = |name| rustix::fs::fgetxattr(&directory, name, &mut [0_u8; 0]).is_ok();
+    ![OPAQUE, REDIRECT, USER_OPAQUE].into_iter().any(has)
 }
 
 /// Whether a file of a layer is a stub. The kernel creates one in the upper layer when an action

@@ -9,7 +9,8 @@
 //!    them: they are the data of stubs in the layers above ([`marks`]).
 //!
 //! The action's root is [`OVERLAY_ROOT`](crate::OVERLAY_ROOT) in each layer. Overlays are mounted
-//! in private mount namespaces ([`server`]), so nothing is mounted on the host.
+//! in private mount namespaces ([`server`]), so nothing is mounted on the host. With privileges,
+//! consecutive actions get directories of one mount ([`shared_mount`]).
 //!
 //! Overlayfs identifies a file or directory by its inode in the highest layer that has it. So no
 //! inode of a layer may be visible at two paths.
@@ -18,34 +19,43 @@ pub(crate) mod erofs;
 pub(crate) mod file_user;
 mod image_file;
 pub(crate) mod marks;
+pub(crate) mod mounter;
 pub(crate) mod probe;
 pub(crate) mod server;
 pub(crate) mod service;
+pub(crate) mod shared_mount;
 
-use std::path::PathBuf;
+use std::{
+    fs, io,
+    os::unix::fs::{DirBuilderExt, chown},
+    path::{Path, PathBuf},
+};
 
 use serde::{Deserialize, Serialize};
 
-use crate::messages::Message;
+use crate::{messages::Message, overlay::marks::LowerLayers};
 
 /// Cached trees in one overlay of [`OverlayKind::UserNamespace`]. Their names have to fit into the
 /// 256 bytes of one fsconfig(2) value.
 pub const OVERLAY_TREES_MAX: usize = 16;
 
-/// The directory of an exec root that holds a diff layer on disk.
+/// The entries that a mount has on disk: in its exec root, or in a directory of its own if actions
+/// share it.
+const UPPER: &str = "upper";
+const WORK: &str = "work";
 const DIFF_ON_DISK: &str = "diff";
-
-/// The name under which an [`image_file`] is created in an exec root.
 const IMAGE_FILE: &str = "image";
 
 /// The overlays that work on a machine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverlaySupport {
     /// Who mounts them.
     pub kind: OverlayKind,
     /// Whether a diff layer can be an EROFS image. That needs [`OverlayKind::Privileged`] and
     /// Linux 6.12.
     pub erofs: bool,
+    /// Whether `O_TMPFILE` works in them, which needs Linux 6.10.
+    pub unnamed_files: bool,
 }
 
 /// Who mounts overlays, which decides what they can do.
@@ -56,6 +66,7 @@ pub enum OverlayKind {
     Privileged,
     /// A child process with its own user namespace. The kernel follows no redirects there, so each
     /// cached tree is a layer of its own. All actions run as one user, who owns the cached trees.
+    /// All layers are on the store's disk, so that files have one device number.
     UserNamespace,
 }
 
@@ -86,15 +97,17 @@ pub struct OverlayDirectories {
     pub data: PathBuf,
     /// Holds the exec roots.
     pub exec_roots: PathBuf,
+    /// Holds the layers of the mounts that actions share.
+    pub shared_mounts: PathBuf,
 }
 
 /// The lower layers of one overlay.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct OverlayLayers {
-    /// Where the diff layer is.
+    /// Where the diff layer should be.
     pub diff: LayerMedium,
     /// The names of cached trees, from the top. Only [`OverlayKind::UserNamespace`] needs them.
-    pub trees: Vec<(LayerMedium, String)>,
+    pub trees: Vec<String>,
 }
 
 /// From the node to the server.
@@ -106,12 +119,13 @@ enum MountRequest {
     /// Start a thread that serves the socket which comes with this. A privileged server also gets
     /// the user namespace in which root is the user of the actions.
     AddMounter,
-    /// To such a thread: mount an overlay for this exec root.
-    Mount(String, OverlayLayers),
-    /// To such a thread: mount the image file in this exec root, instead of the previous one.
-    MountImageFile(String),
-    /// As `Mount`, with this layer of the image file as the diff layer.
-    MountOnImage(String, u64),
+    /// To such a thread in a user namespace: mount an overlay of these trees for this exec root.
+    Mount(String, Vec<String>),
+    /// To a privileged one: replace the shared mount by one with its layers in this directory. The
+    /// reply has its context for fsconfig(2), and its diff layer in memory.
+    MountShared { name: String, erofs: bool },
+    /// To a privileged one: make a mount of this directory of the shared mount.
+    CloneDirectory(String),
 }
 
 /// From the server to the node.
@@ -126,10 +140,18 @@ enum MountReply {
 }
 
 impl Message for MountRequest {
-    /// Three paths.
+    /// Four paths.
     const BYTES_MAX: usize = 16 << 10;
 }
 
 impl Message for MountReply {
     const BYTES_MAX: usize = 16 << 10;
+}
+
+fn create_directory(path: &Path, mode: u32, owner: HostUser) -> io::Result<()> {
+    fs::DirBuilder::new().mode(mode).create(path)?;
+    if owner.uid == HostUser::of_this_process().uid {
+        return Ok(());
+    }
+    chown(path, Some(owner.uid), Some(owner.gid))
 }

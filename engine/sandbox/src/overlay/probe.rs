@@ -3,19 +3,18 @@
 use std::{
     fs::{self, File},
     io::{self, Read, Write},
-    os::{
-        fd::{BorrowedFd, OwnedFd},
-        unix::fs::PermissionsExt,
-    },
+    os::{fd::BorrowedFd, unix::fs::PermissionsExt},
     path::Path,
+    thread,
     time::Duration,
 };
 
 use rustix::fs::{Mode, OFlags};
 
 use crate::{
-    FileUser, HostUser, LayerImage, LayerMedium, LowerLayers, OVERLAY_ROOT, OverlayDirectories,
-    OverlayKind, OverlayLayers, OverlayMounter, OverlayService, OverlaySupport, Spawner, make_stub,
+    ActionOverlay, FileUser, HostUser, LayerImage, LayerMedium, LowerLayers, OVERLAY_ROOT,
+    OverlayDirectories, OverlayKind, OverlayLayers, OverlayMounter, OverlayService, OverlaySupport,
+    Spawner, make_stub, seccomp::watched_calls,
 };
 
 const INPUT: &str = "input";
@@ -34,7 +33,7 @@ pub fn probe_overlay(
     let try_kind = |kind, erofs| {
         let directory = scratch.join(format!("overlay-probe-{}", std::process::id()));
         fs::create_dir(&directory)?;
-        let support = OverlaySupport { kind, erofs };
+        let support = OverlaySupport { kind, erofs, unnamed_files: false };
         let outcome = change_input(spawner, support, &directory, user);
         // Overlayfs creates this directory with mode 000.
         let work = directory.join("exec/probe/work/work");
@@ -42,7 +41,8 @@ pub fn probe_overlay(
             let _ = fs::set_permissions(closed, fs::Permissions::from_mode(0o700));
         }
         let removed = fs::remove_dir_all(&directory);
-        outcome.and(removed).map(|()| support)
+        let support = OverlaySupport { unnamed_files: outcome?, ..support };
+        removed.and_then(|()| watch_calls(support)).map(|()| support)
     };
     if rustix::process::geteuid().is_root()
         && let Ok(support) = try_kind(OverlayKind::Privileged, false)
@@ -53,12 +53,25 @@ pub fn probe_overlay(
     try_kind(OverlayKind::UserNamespace, false)
 }
 
+/// Tries the filter of a sandbox with overlays. A container manager may have taken the only
+/// listener that a process can have.
+fn watch_calls(support: OverlaySupport) -> io::Result<()> {
+    let install = move || {
+        rustix::thread::set_no_new_privs(true)?;
+        watched_calls::install(support).map(drop)
+    };
+    let installed = thread::Builder::new().spawn(install)?.join();
+    installed
+        .unwrap_or_else(|_| Err(io::ErrorKind::Other.into()))
+        .map_err(|error| io::Error::other(format!("no seccomp filter with a listener: {error}")))
+}
+
 /// Mounts an overlay whose root has the file `file` with the content [`INPUT`].
 fn mount_input(
     mounter: &mut OverlayMounter,
     support: OverlaySupport,
     user: HostUser,
-) -> io::Result<OwnedFd> {
+) -> io::Result<ActionOverlay> {
     if support.erofs {
         let encode_diff = |image: &mut LayerImage| {
             let stub = image.add_stub(0o644, INPUT.len() as u64, "/stored");
@@ -82,19 +95,22 @@ fn mount_input(
 }
 
 /// Reads an input through an overlay and writes to it, which must not change the stored file.
+/// Returns whether the overlay supports unnamed files.
 fn change_input(
     spawner: &Spawner,
     support: OverlaySupport,
     directory: &Path,
     user: HostUser,
-) -> io::Result<()> {
-    let [trees, data, exec_roots] = ["trees", "data", "exec"].map(|name| directory.join(name));
-    [&trees, &data, &exec_roots].into_iter().try_for_each(fs::create_dir)?;
+) -> io::Result<bool> {
+    let paths = ["trees", "data", "exec", "shared"].map(|name| directory.join(name));
+    paths.iter().try_for_each(fs::create_dir)?;
+    let [trees, data, exec_roots, shared_mounts] = paths;
     let stored = data.join("stored");
     fs::write(&stored, INPUT)?;
-    let directories = OverlayDirectories { trees, data, exec_roots };
+    let directories = OverlayDirectories { trees, data, exec_roots, shared_mounts };
     let service = OverlayService::start(spawner, support.kind, &directories, user)?;
-    let overlay = mount_input(&mut service.add_mounter(spawner, user)?, support, user)?;
+    let mut mounter = service.add_mounter(spawner, user, support.erofs)?;
+    let overlay = mount_input(&mut mounter, support, user)?;
     let path = format!("{OVERLAY_ROOT}/file");
     let flags = OFlags::RDWR | OFlags::CLOEXEC;
     let mut file = File::from(rustix::fs::openat(&overlay, &path, flags, Mode::empty())?);
@@ -109,11 +125,9 @@ fn change_input(
     }
     // Without extended attributes in the upper layer, overlayfs mounts but can't replace a
     // directory.
-    let attribute = "user.ringforge.probe";
-    match support.kind {
-        OverlayKind::Privileged => Ok(()),
-        OverlayKind::UserNamespace => {
-            Ok(rustix::fs::fsetxattr(file, attribute, b"", rustix::fs::XattrFlags::empty())?)
-        }
+    if support.kind == OverlayKind::UserNamespace {
+        rustix::fs::fsetxattr(&file, "user.ringforge.probe", b"", rustix::fs::XattrFlags::empty())?;
     }
+    let _user = FileUser::switch_to(user);
+    Ok(rustix::fs::openat(&overlay, OVERLAY_ROOT, flags | OFlags::TMPFILE, Mode::RUSR).is_ok())
 }

@@ -3,13 +3,8 @@
 //! 1. The server moves into a mount namespace that has only the layers and the exec roots.
 //! 2. For each worker slot it starts a thread with a copy of that namespace. With privileges, the
 //!    cached trees appear there as files of the slot's user.
-//! 3. That thread mounts an empty tmpfs, and sends it to the node, which writes the next action's
-//!    diff layer into it.
-//! 4. On request it mounts the overlay, sends it to the node, and goes on with step 3. The kernel
-//!    frees the tmpfs together with the overlay, which is faster than deleting its files.
-//!
-//! If diff layers are EROFS images, the thread mounts their file once for many overlays, and the
-//! tmpfs stays unused.
+//! 3. In a user namespace, that thread mounts an overlay for each action. With privileges, it keeps
+//!    a [shared mount](super::shared_mount), and clones one directory of it for each action.
 
 use std::{
     fs, io,
@@ -25,16 +20,18 @@ use nix::{
     unistd::{Gid, Uid, setresgid, setresuid},
 };
 use rustix::{
-    fs::Mode,
-    mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MountPropagationFlags, UnmountFlags},
+    fs::{CWD, Mode},
+    mount::{
+        FsMountFlags, FsOpenFlags, FsPickFlags, MountAttrFlags, MountPropagationFlags, UnmountFlags,
+    },
 };
 
 use crate::{
     init::mounts,
     messages,
     overlay::{
-        DIFF_ON_DISK, IMAGE_FILE, LayerMedium, MountReply, MountRequest, OverlayDirectories,
-        OverlayKind,
+        DIFF_ON_DISK, IMAGE_FILE, MountReply, MountRequest, OverlayDirectories, OverlayKind, UPPER,
+        WORK,
     },
     sys,
 };
@@ -43,7 +40,8 @@ use crate::{
 const TREES_IN_MEMORY: &str = "/m";
 const TREES_ON_DISK: &str = "/d";
 const DIFF_IN_MEMORY: &str = "/c";
-const DIFF_IMAGES: &str = "/i";
+const SHARED_MOUNT: &str = "/o";
+const SHARED_MOUNTS: &str = "/s";
 const DATA: &str = "/data";
 const EXEC_ROOTS: &str = "/e";
 
@@ -60,7 +58,7 @@ pub fn mounter_main() -> ! {
     let stdin = io::stdin();
     let entered = unshare(CloneFlags::CLONE_NEWUSER).map_err(io::Error::from);
     // The node maps the user before its first request.
-    if reply(stdin.as_fd(), entered.map(|()| None)).is_ok() {
+    if reply(stdin.as_fd(), entered.map(|()| Vec::new())).is_ok() {
         serve(stdin.as_fd());
     }
     std::process::exit(0)
@@ -74,13 +72,13 @@ pub(super) fn serve(control: BorrowedFd<'_>) {
     };
     let memory = enter_namespace(kind, &directories, user.into_iter().next());
     let has_memory = matches!(memory, Ok(Some(_)));
-    if reply(control, memory).is_err() {
+    if reply(control, memory.map(Vec::from_iter)).is_err() {
         return;
     }
     while let Ok(Some((MountRequest::AddMounter, descriptors))) = messages::receive(control) {
         let mut descriptors = descriptors.into_iter();
         let (Some(socket), user) = (descriptors.next(), descriptors.next()) else { return };
-        let mounter = SlotMounter { kind, has_memory };
+        let mounter = SlotMounter { has_memory };
         // After an error the socket closes, which the node sees.
         let _ = thread::Builder::new().name("overlay".to_owned()).spawn(move || {
             let _ = mounter.serve(socket.as_fd(), user);
@@ -89,7 +87,7 @@ pub(super) fn serve(control: BorrowedFd<'_>) {
 }
 
 /// Sends the outcome of a request, and returns its error or that of the socket.
-fn reply(socket: BorrowedFd<'_>, outcome: io::Result<Option<OwnedFd>>) -> io::Result<()> {
+fn reply(socket: BorrowedFd<'_>, outcome: io::Result<Vec<OwnedFd>>) -> io::Result<()> {
     match outcome {
         Ok(created) => {
             let created: Vec<_> = created.iter().map(AsFd::as_fd).collect();
@@ -103,8 +101,8 @@ fn reply(socket: BorrowedFd<'_>, outcome: io::Result<Option<OwnedFd>>) -> io::Re
     }
 }
 
-/// Moves this thread into the server's namespace. Returns the tmpfs for cached trees, or `None` if
-/// they would need an idmapped mount, which tmpfs lacks before Linux 6.3.
+/// Moves this thread into the server's namespace. Returns the tmpfs for cached trees, or `None` in
+/// a user namespace and before Linux 6.3, whose tmpfs lacks idmapped mounts.
 fn enter_namespace(
     kind: OverlayKind,
     directories: &OverlayDirectories,
@@ -117,6 +115,7 @@ fn enter_namespace(
         (TREES_ON_DISK, clone_mount(&directories.trees, libc::MOUNT_ATTR_RDONLY)?),
         (DATA, clone_mount(&directories.data, libc::MOUNT_ATTR_RDONLY)?),
         (EXEC_ROOTS, clone_mount(&directories.exec_roots, 0)?),
+        (SHARED_MOUNTS, clone_mount(&directories.shared_mounts, 0)?),
     ];
     if kind == OverlayKind::UserNamespace {
         // Not earlier: the user of actions may have no access to the data directory.
@@ -133,9 +132,9 @@ fn enter_namespace(
         mounts::attach_mount(mount.as_fd(), target.as_ref())?;
     }
     fs::create_dir(DIFF_IN_MEMORY)?;
-    fs::create_dir(DIFF_IMAGES)?;
+    fs::create_dir(SHARED_MOUNT)?;
     let is_usable =
-        root_is_user.is_none_or(|user| map_owner(TREES_IN_MEMORY, user.as_fd()).is_ok());
+        root_is_user.is_some_and(|user| map_owner(TREES_IN_MEMORY, user.as_fd()).is_ok());
     Ok(is_usable.then_some(memory))
 }
 
@@ -159,36 +158,22 @@ fn create_tmpfs() -> io::Result<OwnedFd> {
 
 /// The thread of one worker slot.
 struct SlotMounter {
-    kind: OverlayKind,
     has_memory: bool,
 }
 
 impl SlotMounter {
     fn serve(&self, socket: BorrowedFd<'_>, root_is_user: Option<OwnedFd>) -> io::Result<()> {
-        let entered = self.enter_own_namespace(root_is_user);
-        reply(socket, entered.and_then(|()| mount_diff_layer()).map(Some))?;
+        reply(socket, self.enter_own_namespace(root_is_user).map(|()| Vec::new()))?;
         while let Some((request, _)) = messages::receive(socket)? {
-            match request {
-                MountRequest::Mount(name, layers) => {
-                    let diff = match layers.diff {
-                        LayerMedium::Memory => DIFF_IN_MEMORY.to_owned(),
-                        LayerMedium::Disk => format!("{EXEC_ROOTS}/{name}/{DIFF_ON_DISK}"),
-                    };
-                    reply(socket, self.mount_overlay(&name, diff, &layers.trees).map(Some))?;
-                    if layers.diff == LayerMedium::Memory {
-                        rustix::mount::unmount(DIFF_IN_MEMORY, UnmountFlags::DETACH)?;
-                        reply(socket, mount_diff_layer().map(Some))?;
-                    }
-                }
-                MountRequest::MountImageFile(name) => {
-                    reply(socket, mount_image_file(&name).map(|()| None))?;
-                }
-                MountRequest::MountOnImage(name, layer) => {
-                    let diff = format!("{DIFF_IMAGES}/{layer}");
-                    reply(socket, self.mount_overlay(&name, diff, &[]).map(Some))?;
+            let created = match request {
+                MountRequest::Mount(name, trees) => mount_trees(&name, &trees),
+                MountRequest::MountShared { name, erofs } => self.mount_shared(&name, erofs),
+                MountRequest::CloneDirectory(name) => {
+                    clone_mount(&Path::new(SHARED_MOUNT).join(name), 0).map(|mount| vec![mount])
                 }
                 MountRequest::Start(..) | MountRequest::AddMounter => break,
-            }
+            };
+            reply(socket, created)?;
         }
         Ok(())
     }
@@ -206,55 +191,56 @@ impl SlotMounter {
         self.has_memory.then_some(TREES_IN_MEMORY).into_iter().chain([TREES_ON_DISK])
     }
 
-    /// Returns a detached mount.
-    fn mount_overlay(
-        &self,
-        name: &str,
-        diff: String,
-        trees: &[(LayerMedium, String)],
-    ) -> io::Result<OwnedFd> {
-        let (directory, mut lower) = (format!("{EXEC_ROOTS}/{name}"), vec![diff]);
-        let context = rustix::mount::fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
-        let set = |key, value: &str| rustix::mount::fsconfig_set_string(&context, key, value);
-        match self.kind {
-            OverlayKind::Privileged => {
-                lower.extend(self.tree_layers().chain([DATA]).map(str::to_owned));
-                set("redirect_dir", "on")?;
-                set("metacopy", "on")?;
-            }
-            OverlayKind::UserNamespace => {
-                lower.extend(trees.iter().map(|(medium, name)| match medium {
-                    LayerMedium::Memory => format!("{TREES_IN_MEMORY}/{name}"),
-                    LayerMedium::Disk => format!("{TREES_ON_DISK}/{name}"),
-                }));
-                rustix::mount::fsconfig_set_flag(&context, "userxattr")?;
-            }
+    /// See [`MountRequest::MountShared`].
+    fn mount_shared(&self, name: &str, erofs: bool) -> io::Result<Vec<OwnedFd>> {
+        for previous in [SHARED_MOUNT, DIFF_IN_MEMORY] {
+            // This fails if there is none.
+            let _ = rustix::mount::unmount(previous, UnmountFlags::DETACH);
         }
-        set("lowerdir", &lower.join(":"))?;
-        set("upperdir", &format!("{directory}/upper"))?;
-        set("workdir", &format!("{directory}/work"))?;
-        // The defaults of these depend on how the kernel was built. With xino, each mount writes to
-        // the kernel's log, and inode numbers no longer fit the stat(2) of old 32-bit programs.
-        for key in ["index", "nfs_export", "xino"] {
-            set(key, "off")?;
-        }
-        // Otherwise unmounting would write the whole file system back to the disk.
-        rustix::mount::fsconfig_set_flag(&context, "volatile")?;
-        rustix::mount::fsconfig_create(&context)?;
-        Ok(rustix::mount::fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, ATTRIBUTES)?)
+        let directory = format!("{SHARED_MOUNTS}/{name}");
+        let image = [("source", format!("{directory}/{IMAGE_FILE}"))];
+        let diff = match erofs {
+            true => mounts::create_filesystem("erofs", &image, ATTRIBUTES)?,
+            false => create_tmpfs()?,
+        };
+        mounts::attach_mount(diff.as_fd(), DIFF_IN_MEMORY.as_ref())?;
+        let mut lower = vec![DIFF_IN_MEMORY.to_owned(), format!("{directory}/{DIFF_ON_DISK}")];
+        lower.extend(self.tree_layers().chain([DATA]).map(str::to_owned));
+        let overlay = mount_overlay(OverlayKind::Privileged, &directory, &lower)?;
+        mounts::attach_mount(overlay.as_fd(), SHARED_MOUNT.as_ref())?;
+        Ok(vec![rustix::mount::fspick(CWD, SHARED_MOUNT, FsPickFlags::FSPICK_CLOEXEC)?, diff])
     }
 }
 
-fn mount_diff_layer() -> io::Result<OwnedFd> {
-    let layer = create_tmpfs()?;
-    mounts::attach_mount(layer.as_fd(), DIFF_IN_MEMORY.as_ref())?;
-    Ok(layer)
+/// See [`MountRequest::Mount`].
+fn mount_trees(name: &str, trees: &[String]) -> io::Result<Vec<OwnedFd>> {
+    let directory = format!("{EXEC_ROOTS}/{name}");
+    let mut lower = vec![format!("{directory}/{DIFF_ON_DISK}")];
+    lower.extend(trees.iter().map(|name| format!("{TREES_ON_DISK}/{name}")));
+    Ok(vec![mount_overlay(OverlayKind::UserNamespace, &directory, &lower)?])
 }
 
-fn mount_image_file(exec_root: &str) -> io::Result<()> {
-    // This fails if there is no previous one.
-    let _ = rustix::mount::unmount(DIFF_IMAGES, UnmountFlags::DETACH);
-    let options = [("source", format!("{EXEC_ROOTS}/{exec_root}/{IMAGE_FILE}"))];
-    let images = mounts::create_filesystem("erofs", &options, ATTRIBUTES)?;
-    Ok(mounts::attach_mount(images.as_fd(), DIFF_IMAGES.as_ref())?)
+/// Returns a detached mount whose upper layer is in `directory`.
+fn mount_overlay(kind: OverlayKind, directory: &str, lower: &[String]) -> io::Result<OwnedFd> {
+    let context = rustix::mount::fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    let set = |key, value: &str| rustix::mount::fsconfig_set_string(&context, key, value);
+    match kind {
+        OverlayKind::Privileged => {
+            ["redirect_dir", "metacopy", "xino"].into_iter().try_for_each(|key| set(key, "on"))?;
+        }
+        OverlayKind::UserNamespace => {
+            rustix::mount::fsconfig_set_flag(&context, "userxattr")?;
+            // Layers on one file system have stable inode numbers without it.
+            set("xino", "off")?;
+        }
+    }
+    set("lowerdir", &lower.join(":"))?;
+    set("upperdir", &format!("{directory}/{UPPER}"))?;
+    set("workdir", &format!("{directory}/{WORK}"))?;
+    // The defaults of these depend on how the kernel was built.
+    ["index", "nfs_export"].into_iter().try_for_each(|key| set(key, "off"))?;
+    // Otherwise unmounting would write the whole file system back to the disk.
+    rustix::mount::fsconfig_set_flag(&context, "volatile")?;
+    rustix::mount::fsconfig_create(&context)?;
+    Ok(rustix::mount::fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, ATTRIBUTES)?)
 }

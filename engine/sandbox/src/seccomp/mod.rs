@@ -4,6 +4,7 @@
 
 pub(crate) mod bpf;
 mod compat;
+pub(crate) mod watched_calls;
 
 use std::collections::BTreeMap;
 
@@ -267,11 +268,13 @@ fn compile_argument_rules(
         RuleEffect::Deny => (allowed, denied),
         RuleEffect::Allow => (denied, allowed),
         RuleEffect::Absent => (allowed, SeccompAction::Errno(libc::ENOSYS as u32)),
+        RuleEffect::Watch => (allowed, SeccompAction::Trace(0)),
     };
     SeccompFilter::new([(number, rules)].into(), other, matched, arch()?)
         .and_then(BpfProgram::try_from)
         .map_err(|error| error.to_string())
         .and_then(bpf::without_arch_check)
+        .map(bpf::with_listener_as_tracer)
         .map(CallVerdict::ByArguments)
 }
 
@@ -286,6 +289,8 @@ enum RuleEffect {
     Allow,
     /// ENOSYS.
     Absent,
+    /// As [`CallVerdict::Watched`].
+    Watch,
 }
 
 type ArgumentRules = Vec<(i64, RuleEffect, Vec<SeccompRule>)>;

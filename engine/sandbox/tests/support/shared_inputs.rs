@@ -3,13 +3,13 @@
 
 use super::{SandboxFixture, runs_as_root, shared_spawner};
 use sandbox::{
-    FileUser, HostUser, ImageNode, LayerImage, LayerMedium, LowerLayers, OVERLAY_ROOT,
-    OverlayDirectories, OverlayKind, OverlayLayers, OverlayMounter, OverlayService, OverlaySupport,
-    make_stub, probe_overlay, set_redirect,
+    ActionOverlay, FileUser, HostUser, ImageNode, LayerImage, LayerMedium, LowerLayers,
+    OVERLAY_ROOT, OverlayDirectories, OverlayKind, OverlayLayers, OverlayMounter, OverlayService,
+    OverlaySupport, make_stub, probe_overlay, set_redirect,
 };
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::chown;
 use std::path::PathBuf;
 use std::sync::{LazyLock, Mutex};
@@ -23,7 +23,7 @@ const FILES: [&str; 6] =
 /// The kinds of overlay that this user can mount, the best without EROFS first.
 pub(crate) fn overlay_kinds() -> &'static [OverlaySupport] {
     static KINDS: LazyLock<Vec<OverlaySupport>> = LazyLock::new(|| {
-        let plain = |kind| OverlaySupport { kind, erofs: false };
+        let plain = |kind| OverlaySupport { kind, erofs: false, unnamed_files: false };
         if !runs_as_root() {
             return vec![plain(OverlayKind::UserNamespace)];
         }
@@ -43,6 +43,8 @@ pub(crate) struct SharedInputs {
     root: PathBuf,
     /// With the number of overlays so far.
     mounter: Mutex<(OverlayMounter, u32)>,
+    /// Their actions may still run.
+    mounted: Mutex<Vec<ActionOverlay>>,
     _service: OverlayService,
 }
 
@@ -54,7 +56,9 @@ impl SharedInputs {
             trees: fixture.directory().join("trees"),
             data: fixture.directory().join("store"),
             exec_roots: fixture.exec_root().parent().unwrap().to_owned(),
+            shared_mounts: fixture.directory().join("shared"),
         };
+        fs::create_dir(&directories.shared_mounts).unwrap();
         let root = directories.trees.join(TREE).join(OVERLAY_ROOT);
         fs::create_dir_all(root.join("tree/inner")).unwrap();
         for path in FILES {
@@ -69,8 +73,10 @@ impl SharedInputs {
             }
         }
         let service = OverlayService::start(shared_spawner(), kind, &directories, user).unwrap();
-        let mounter = Mutex::new((service.add_mounter(shared_spawner(), user).unwrap(), 0));
-        let inputs = Self { support, user, root, mounter, _service: service };
+        let mounter = service.add_mounter(shared_spawner(), user, support.erofs).unwrap();
+        let mounter = Mutex::new((mounter, 0));
+        let inputs =
+            Self { support, user, root, mounter, mounted: Mutex::default(), _service: service };
         for path in inputs.paths().iter().filter(|_| kind == OverlayKind::UserNamespace) {
             chown(path, Some(user.uid), Some(user.gid)).unwrap();
         }
@@ -83,7 +89,10 @@ impl SharedInputs {
     }
 
     /// Mounts an overlay whose diff layer is an image.
-    pub(crate) fn mount_image(&self, encode: impl FnOnce(&mut LayerImage) -> ImageNode) -> OwnedFd {
+    pub(crate) fn mount_image(
+        &self,
+        encode: impl FnOnce(&mut LayerImage) -> ImageNode,
+    ) -> ActionOverlay {
         let (mounter, count) = &mut *self.mounter.lock().unwrap();
         *count += 1;
         let (name, time) = (format!("overlay-{count}"), Duration::from_secs(1000));
@@ -91,6 +100,13 @@ impl SharedInputs {
     }
 
     pub(super) fn mount(&self) -> OwnedFd {
+        let overlay = self.mount_cached_tree();
+        let mount = overlay.as_fd().try_clone_to_owned().unwrap();
+        self.mounted.lock().unwrap().push(overlay);
+        mount
+    }
+
+    fn mount_cached_tree(&self) -> ActionOverlay {
         if self.support.erofs {
             let cached = LowerLayers::Redirected(format!("/{TREE}/{OVERLAY_ROOT}"));
             return self.mount_image(|image| image.add_directory(&cached, Vec::new()));
@@ -107,7 +123,7 @@ impl SharedInputs {
                 OverlayKind::UserNamespace => Ok(()),
             }
         };
-        let trees = vec![(LayerMedium::Disk, TREE.to_owned())];
+        let trees = vec![TREE.to_owned()];
         let layers = OverlayLayers { diff: LayerMedium::Memory, trees };
         mounter.mount(&format!("overlay-{count}"), layers, write_diff).unwrap()
     }

@@ -23,6 +23,8 @@ fn write_execution_inbox_metrics(page: &mut MetricsPage, (waiting, limit): (usiz
 fn write_input_metrics(page: &mut MetricsPage, counts: &InputTotals) {
     page.counter("ringforge_inputs_linked_total", counts.linked_files)
         .help("Input files linked or copied.");
+    page.counter("ringforge_inputs_reruns_total", counts.repeated_runs)
+        .help("Runs on an overlay that were repeated with copied inputs.");
     page.counter("ringforge_trees_bound_total", counts.mounted_directories)
         .help("Cached input directories mounted into actions.");
     page.counter("ringforge_trees_laid_out_total", counts.created_directories)

@@ -5,6 +5,7 @@
 //! 3. A native property overrides the foreign names for the same thing. Among foreign names the
 //!    largest amount counts, and other contradictions are refused.
 //!
+//! A native name that BuildBuddy also has counts as foreign if its letter case differs.
 //! Unknown names are left for the check against the offers of the nodes.
 
 mod names;
@@ -15,6 +16,7 @@ use crate::{
     ExecError,
     action::{
         container_images::IMAGE_PROPERTY,
+        filesystem_root::INPUT_ROOT_PROPERTY,
         offer::{DEFAULT_POOL, POOL_PROPERTY},
         platform_properties::{NETWORK_IF_ALLOWED, NETWORK_PROPERTY},
         resource_limits::{
@@ -23,7 +25,8 @@ use crate::{
         sandbox_request::{GID_PROPERTY, Privilege, UID_PROPERTY, parse_boolean},
     },
 };
-use names::{Meaning, meaning_of};
+pub(crate) use names::native_spelling;
+use names::{Meaning, meaning_of, respelled_name};
 use proto::reapi::{Platform, platform::Property};
 use std::collections::BTreeMap;
 
@@ -55,7 +58,13 @@ pub(crate) fn translate(
                 properties.push(property.clone());
             }
             (None, true) => properties.push(property.clone()),
-            (None, false) => properties.extend(with_native_spelling(property, &is_declared)),
+            (None, false) => {
+                match (respelled_name(&property.name), with_native_spelling(property, &is_declared))
+                {
+                    (Some(name), Some(native)) => requests.choose(name, native.value, property)?,
+                    (_, native) => properties.extend(native),
+                }
+            }
         }
     }
     let drops_capabilities = requests.drops_capabilities;
@@ -81,8 +90,9 @@ fn with_native_spelling(
     property: &Property,
     is_declared: impl Fn(&str) -> bool,
 ) -> Option<Property> {
-    let (name, value) = (property.name.as_str(), property.value.as_str());
-    let resource = name.strip_prefix(RESOURCE_PREFIX).filter(|resource| is_declared(resource));
+    let (name, value) = (native_spelling(&property.name), property.value.as_str());
+    let resource =
+        names::strip_prefix(name, RESOURCE_PREFIX).filter(|resource| is_declared(resource));
     let value = match (name, parse_network(value)) {
         (IMAGE_PROPERTY, _) if matches!(value, "" | "none") => return None,
         (NETWORK_PROPERTY, Some(is_on)) => is_on.to_string(),
@@ -125,6 +135,12 @@ impl<'a> ForeignRequests<'a> {
                 let is_on = wants_network(meaning, property)?;
                 self.choose(NETWORK_PROPERTY, is_on.to_string(), property)
             }
+            Meaning::InputRoot => self.choose(INPUT_ROOT_PROPERTY, value.to_owned(), property),
+            Meaning::AsNobody => match parse_boolean(value) {
+                Some(true) => self.add_user("nobody:nogroup", property),
+                Some(false) => Ok(()),
+                None => Err(malformed(property, "true or false")),
+            },
             Meaning::User => self.add_user(value, property),
             Meaning::ReservedCpus => cpus(&mut self.reserved_cpu_millis),
             Meaning::CpuLimit => cpus(&mut self.cpu_millis_max),
@@ -150,8 +166,12 @@ impl<'a> ForeignRequests<'a> {
     }
 
     /// A declaration admits the action whatever the node's network settings are. Within those
-    /// settings, the action still must not get the opposite of what it asked for.
+    /// settings, the action still must not get the opposite of what it asked for. It always gets
+    /// the path of its input root.
     fn add_declared(&mut self, meaning: Meaning, property: &'a Property) -> Result<(), ExecError> {
+        if meaning == Meaning::InputRoot {
+            return self.add(meaning, property);
+        }
         if !matches!(meaning, Meaning::Network | Meaning::BlockNetwork) {
             return Ok(());
         }

@@ -1,5 +1,5 @@
-//! The platform properties of Bazel, BuildBuddy, EngFlow and Buildfarm, and what each one means
-//! here. docs/migration.md lists them for users.
+//! The platform properties of Bazel, BuildBuddy, EngFlow, Buildfarm and Google's service, and what
+//! each one means here. docs/migration.md lists them for users.
 
 /// What a foreign property asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,6 +11,10 @@ pub(super) enum Meaning {
     BlockNetwork,
     /// `USER` or `USER:GROUP`, as Docker takes it.
     User,
+    /// `true` for the user `nobody`.
+    AsNobody,
+    /// The absolute path of the input root.
+    InputRoot,
     ReservedCpus,
     CpuLimit,
     /// Both a reservation and a limit.
@@ -58,12 +62,30 @@ const NO_VARIABLES: Meaning = unsupported(
 );
 const NO_CREDENTIALS: Meaning =
     unsupported(&[], "registry credentials come from the node's configuration, not from actions");
+const NO_SECRETS: Meaning = unsupported(OFF, "the node stores no secrets for actions");
+const NO_ARGUMENTS: Meaning = unsupported(&[], "only the command sets arguments");
 const NO_DEBUGGER: Meaning = unsupported(OFF, "rerun the action with `ringforge run` instead");
 
 /// Every name of this prefix sets a variable in Buildfarm.
 const VARIABLE_PREFIX: &str = "env-var:";
 
-const MEANINGS: [(&str, Meaning); 36] = [
+/// Google's service selects worker pools by names of this prefix, which Chromium's builds send.
+const LABEL_PREFIX: &str = "label:";
+
+/// Native names that BuildBuddy has too. It ignores their letter case.
+const SHARED_NAMES: [&str; 7] = [
+    "OSFamily",
+    "Arch",
+    "container-image",
+    "dockerRunAsRoot",
+    "network",
+    "persistentWorkerKey",
+    "persistentWorkerProtocol",
+];
+
+const MEANINGS: &[(&str, Meaning)] = &[
+    // Google
+    ("InputRootAbsolutePath", Meaning::InputRoot),
     // Bazel
     ("resources:cpu", Meaning::ReservedCpus),
     ("resources:memory", Meaning::ReservedMebibytes),
@@ -82,8 +104,15 @@ const MEANINGS: [(&str, Meaning); 36] = [
     ("env-overrides-base64", NO_VARIABLES),
     ("container-registry-username", NO_CREDENTIALS),
     ("container-registry-password", NO_CREDENTIALS),
-    ("include-secrets", unsupported(OFF, "the node stores no secrets for actions")),
-    ("extra-args", unsupported(&[], "only the command sets arguments")),
+    ("secret-env-overrides", NO_VARIABLES),
+    ("secret-env-overrides-base64", NO_VARIABLES),
+    ("include-secrets", NO_SECRETS),
+    ("env-secrets", NO_SECRETS),
+    ("extra-args", NO_ARGUMENTS),
+    ("run-under", NO_ARGUMENTS),
+    ("execroot-path", Meaning::InputRoot),
+    ("persistent-volumes", unsupported(&[], "no files are kept from one action to the next")),
+    ("retry", unsupported(&["true"], "an action may run again after a failure of its node")),
     ("default-timeout", unsupported(&[], "the default timeout is execution.timeout_default")),
     // EngFlow
     ("dockerRuntime", NO_OTHER_RUNTIME),
@@ -95,6 +124,7 @@ const MEANINGS: [(&str, Meaning); 36] = [
     ("dockerChrootPath", unsupported(&[], "see the property \"input-root\"")),
     // Buildfarm
     ("choose-queue", Meaning::Pool),
+    ("as-nobody", Meaning::AsNobody),
     ("block-network", Meaning::BlockNetwork),
     ("min-cores", Meaning::ReservedCpus),
     ("max-cores", Meaning::CpuLimit),
@@ -108,22 +138,34 @@ const MEANINGS: [(&str, Meaning); 36] = [
 ];
 
 /// Properties that tune another server's performance, or ask for what every sandbox here has.
-const HINTS: [&str; 21] = [
+const HINTS: &[&str] = &[
     // BuildBuddy
     "EstimatedFreeDiskBytes",
+    "OriginalPool",
+    "allow-remote-snapshots",
     "clean-workspace-inputs",
+    "container-registry-bypass",
     "debug-disable-measured-task-size",
     "debug-disable-predicted-task-size",
     "dockerInit",
     "enable-vfs",
     "nonroot-workspace",
+    "overlayfs-workspace",
     "persistent-workers",
     "podman-enable-image-streaming",
     "preserve-workspace",
     "recycle-runner",
+    "remote-snapshot-save-policy",
+    "runner-crashed-exit-codes",
     "runner-recycling-key",
     "runner-recycling-max-wait",
+    "shm-size",
+    "snapshot-read-policy",
+    "termination-grace-period",
+    "transient-error-exit-codes",
+    "use-oci-fetcher",
     "use-self-hosted-executors",
+    "vfs-prefetch-mode",
     // EngFlow
     "cache-silo-key",
     "dockerReuse",
@@ -132,6 +174,7 @@ const HINTS: [&str; 21] = [
     "sandboxAllowed",
     // Buildfarm
     "linux-sandbox",
+    "process-wrapper",
     "tmpfs",
 ];
 
@@ -140,6 +183,25 @@ pub(super) fn meaning_of(name: &str) -> Option<Meaning> {
     if name.starts_with(VARIABLE_PREFIX) {
         return Some(NO_VARIABLES);
     }
-    let mut known = MEANINGS.into_iter().chain(HINTS.map(|hint| (hint, Meaning::Hint)));
+    if name.starts_with(LABEL_PREFIX) {
+        return Some(Meaning::Hint);
+    }
+    let mut known = MEANINGS.iter().copied().chain(HINTS.iter().map(|hint| (*hint, Meaning::Hint)));
     known.find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, meaning)| meaning)
+}
+
+/// The native name that `name` stands for in another letter case.
+pub(super) fn respelled_name(name: &str) -> Option<&'static str> {
+    SHARED_NAMES.into_iter().find(|native| native.eq_ignore_ascii_case(name) && *native != name)
+}
+
+/// A name as this server spells it.
+pub(crate) fn native_spelling(name: &str) -> &str {
+    respelled_name(name).unwrap_or(name)
+}
+
+/// As [`str::strip_prefix`], in any letter case.
+pub(super) fn strip_prefix<'a>(name: &'a str, prefix: &str) -> Option<&'a str> {
+    let (start, rest) = name.split_at_checked(prefix.len())?;
+    start.eq_ignore_ascii_case(prefix).then_some(rest)
 }

@@ -48,6 +48,14 @@ fn foreign_names_become_native_ones() {
         ("container-image=none recycle-runner=true dockerInit=true dockerReuse=True", ""),
         ("dockerPrivileged=False init-dockerd=false workload-isolation-type=oci", ""),
         ("dockerDropCapabilities=NET_RAW", ""),
+        ("label:action_default=1 InputRootAbsolutePath=/b/src", "input-root=/b/src"),
+        ("execroot-path=/a input-root=/b", "input-root=/b"),
+        ("as-nobody=true", "unixGID=65534 unixUID=65534"),
+        ("as-nobody=false retry=true process-wrapper=true termination-grace-period=9s", ""),
+        ("osfamily=Linux ARCH=arm64 POOL=a", "Arch=arm64 OSFamily=Linux pool=a"),
+        ("Container-Image=none Network=off", "network=false"),
+        ("container-image=a CONTAINER-IMAGE=b", "container-image=a"),
+        ("isa=arm64 MEMORY=1", "isa=arm64 MEMORY=1"),
     ] {
         assert_eq!(translated(foreign, &[]).unwrap(), native, "{foreign}");
         assert_eq!(
@@ -60,7 +68,15 @@ fn foreign_names_become_native_ones() {
 
 #[test]
 fn declared_names_stay_and_still_switch_the_network() {
-    let declared = ["cores", "Pool", "init-dockerd", "dockerNetwork", "gpu"];
+    let declared = [
+        "cores",
+        "Pool",
+        "init-dockerd",
+        "dockerNetwork",
+        "gpu",
+        "label:large",
+        "InputRootAbsolutePath",
+    ];
     for (foreign, native) in [
         ("cores=all Pool=a init-dockerd=true", "cores=all Pool=a init-dockerd=true"),
         ("dockerNetwork=off", "dockerNetwork=off network=false"),
@@ -68,6 +84,8 @@ fn declared_names_stay_and_still_switch_the_network() {
         ("dockerNetwork=other", "dockerNetwork=other"),
         ("dockerNetwork=off network=true", "dockerNetwork=off network=true"),
         ("resources:gpu=1 resources:tpu=1", "gpu=1 resources:tpu=1"),
+        ("Resources:gpu=1 label:large=1", "gpu=1 label:large=1"),
+        ("InputRootAbsolutePath=/b", "InputRootAbsolutePath=/b input-root=/b"),
     ] {
         assert_eq!(translated(foreign, &declared).unwrap(), native, "{foreign}");
     }
@@ -78,6 +96,7 @@ fn what_would_change_the_result_is_refused_with_a_reason_and_without_its_value()
     for (foreign, reason) in [
         ("workload-isolation-type=firecracker", "virtual machine"),
         ("init-dockerd=true", "no Docker daemon"),
+        ("retry=false", "may run again"),
         ("dockerAddCapabilities=SYS_ADMIN", "no privileges"),
         ("dockerUser=builder", "must be numbers"),
         ("dockerDropCapabilities=CHOWN dockerRunAsRoot=true", "runs as root"),
@@ -105,6 +124,8 @@ fn malformed_values_and_contradictions_are_invalid() {
         "block-network=1",
         "dockerNetwork=off block-network=false",
         "Pool=a choose-queue=b",
+        "osfamily=linux OSFAMILY=darwin",
+        "as-nobody=1",
     ] {
         let Err(ExecError::Invalid(why)) = translated(foreign, &[]) else { panic!("{foreign}") };
         assert!(why.contains(foreign.split_once('=').unwrap().0), "{why}");

@@ -3,6 +3,7 @@
 //! ```text
 //! DATA/trees/laid/ID/root/…  a tree on disk; a tmpfs has the same layout
 //! DATA/trees/data/pID/N      the pins of a tree or of a diff layer
+//! DATA/trees/mounts/N        the upper layer of an overlay that a slot's actions share
 //! ```
 
 use crate::{
@@ -43,6 +44,7 @@ pub(super) struct TreeStorage {
     pub(super) disk_path: PathBuf,
     disk: OwnedFd,
     pub(super) pins_path: Arc<PathBuf>,
+    pub(super) mounts_path: PathBuf,
     remover: DirectoryRemover,
     next_id: AtomicU64,
     /// Of all trees, from before they are written until they are removed.
@@ -65,8 +67,9 @@ impl TreeStorage {
         remover: DirectoryRemover,
         store_usage: SpaceUsage,
     ) -> Result<Self, ExecError> {
-        let (disk_path, pins_path) = (directory.join("laid"), directory.join("data"));
-        for path in [&disk_path, &pins_path] {
+        let [disk_path, pins_path, mounts_path] =
+            ["laid", "data", "mounts"].map(|name| directory.join(name));
+        for path in [&disk_path, &pins_path, &mounts_path] {
             fs::create_dir_all(path)?;
             // Clears an inherited setgid bit, which would show in the inputs.
             fs::set_permissions(path, fs::Permissions::from_mode(DIRECTORY_MODE))?;
@@ -84,6 +87,7 @@ impl TreeStorage {
             disk_path,
             disk,
             pins_path: Arc::new(pins_path),
+            mounts_path,
             remover,
             next_id,
             entries,

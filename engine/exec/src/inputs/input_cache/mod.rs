@@ -235,6 +235,7 @@ impl InputCache {
             trees: self.storage.disk_path.clone(),
             data: self.storage.pins_path.to_path_buf(),
             exec_roots: self.roots_dir.clone(),
+            shared_mounts: self.storage.mounts_path.clone(),
         };
         let user = self.user.host_user();
         let service = OverlayService::start(spawner, self.storage.kind, &directories, user)?;
@@ -409,7 +410,7 @@ impl InputCache {
         let kind = self.storage.kind;
         // A tree inside another one is above it, in case that has a file of the same name.
         let layers = trees.iter().rev().filter(|_| kind == OverlayKind::UserNamespace);
-        let trees = layers.map(|tree| (tree.medium, tree.id.to_string())).collect();
+        let trees = layers.map(|tree| tree.id.to_string()).collect();
         OverlayLayers { diff: diff.written.diff_medium(kind), trees }
     }
 

@@ -1,0 +1,164 @@
+//! A differential test of what actions do to their inputs. `staging_calls.c` makes seeded system
+//! calls on drifting trees with deep paths, and every result has to equal that with plain copies.
+//! `RINGFORGE_STAGING_ACTIONS=N` runs a longer campaign (`scripts/soak staging`).
+
+use crate::{
+    nodes::can_execute,
+    random_trees::{Folder, Generator},
+    rootless,
+};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use ringforge_tests::{
+    Node,
+    action::{InputTree, Job},
+    client::Client,
+    until,
+};
+use std::{collections::BTreeSet, fs, process::Command};
+
+const ACTIONS_PER_SEED: u64 = 20;
+/// In a larger tree, the calls would rarely meet at one file.
+const ENTRIES_MAX: usize = 80;
+
+/// Compiles a C program for actions.
+pub(crate) fn compile(source: &str, flags: &[&str]) -> Bytes {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("program.c"), source).unwrap();
+    let mut cc = Command::new("cc");
+    let compiled = cc.current_dir(&directory).args(flags).arg("program.c").output().unwrap();
+    assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
+    fs::read(directory.path().join("a.out")).unwrap().into()
+}
+
+/// The actions of a seed, each with its level.
+fn actions(seed: u64, program: &Bytes) -> Vec<(Job, u64)> {
+    let mut generator = Generator::new(seed);
+    let mut shallow = generator.folder([40, 16, 70][seed as usize % 3]);
+    let mut deep = generator.folder(12);
+    // The paths below these end on both sides of what an overlay can record.
+    let names = ["d".repeat(200), "e".repeat(20 + generator.below(40))];
+    let action = |number: u64| {
+        let nested = names
+            .iter()
+            .rfold(deep.input_tree(), |tree, name| InputTree::new().directory(name, tree));
+        let inputs =
+            nested.directory("tree", shallow.input_tree()).executable("calls", program.clone());
+        let seed: u64 = seed * ACTIONS_PER_SEED + number;
+        let level: u64 = [0, 1, 0, 2, 1, 3, 2][number as usize % 7];
+        for _ in 0..generator.below(4) {
+            let folder: &mut Folder =
+                if generator.below(4) == 0 { &mut deep } else { &mut shallow };
+            let mut mutated = folder.clone();
+            generator.mutate(&mut mutated);
+            if mutated.entries() <= ENTRIES_MAX {
+                *folder = mutated;
+            }
+        }
+        (Job::new(&["./calls", &seed.to_string(), &level.to_string()]).inputs(inputs), level)
+    };
+    (0..ACTIONS_PER_SEED).map(action).collect()
+}
+
+/// A node under test, and how many actions of each level it has finished on an overlay.
+struct Strategy {
+    name: &'static str,
+    client: Client,
+    on_overlay: [u64; 4],
+    _node: Node,
+}
+
+impl Strategy {
+    async fn new(name: &'static str, node: Node, logged: &str) -> Self {
+        until(logged, || node.log().contains(logged));
+        Self {
+            name,
+            client: Client::connect(&node.address()).await,
+            on_overlay: [0; 4],
+            _node: node,
+        }
+    }
+
+    /// What the action prints, and whether its first run was kept.
+    async fn run(&self, job: &Job, new_blobs: &[Bytes]) -> (String, bool) {
+        self.client.put(new_blobs.iter().cloned()).await;
+        let response = self.client.execute(job.request()).await.unwrap();
+        let result = response.result.as_ref().filter(|result| result.exit_code == 0);
+        let result = result.unwrap_or_else(|| panic!("{}: {response:?}", self.name));
+        let printed = self.client.read(result.stdout_digest.as_ref().unwrap()).await.unwrap();
+        (String::from_utf8(printed.to_vec()).unwrap(), !response.message.contains("ran again"))
+    }
+}
+
+fn assert_same(found: &str, expected: &str, what: &str) {
+    let (found, expected): (Vec<_>, Vec<_>) = (found.lines().collect(), expected.lines().collect());
+    let lines = 0..found.len().max(expected.len());
+    if let Some(line) = lines.into_iter().find(|line| found.get(*line) != expected.get(*line)) {
+        let before = expected[line.saturating_sub(12)..line].join("\n");
+        panic!(
+            "{what}:\n{before}\nfound:    {:?}\nexpected: {:?}",
+            found.get(line),
+            expected.get(line)
+        );
+    }
+}
+
+#[tokio::test]
+async fn every_call_has_the_same_result_as_on_copies() {
+    if !can_execute() {
+        return;
+    }
+    let program = compile(include_str!("staging_calls.c"), &["-O1"]);
+    let (parent, (home, binary)) = (tempfile::tempdir().unwrap(), rootless::create_home());
+    let slots = ("EXECUTION__SLOTS", "2");
+    let start = |name, setting| Node::start_with(&parent.path().join(name), &[slots, setting]);
+    let copies = start("copies", ("EXECUTION__INPUT_OVERLAY", "false"));
+    let copies = Strategy::new("copies", copies, "copied for each action").await;
+    let mut strategies = [
+        Strategy::new(
+            "root",
+            start("root", ("EXECUTION__INPUT_EROFS", "true")),
+            "an overlay captures",
+        )
+        .await,
+        Strategy::new(
+            "no EROFS",
+            start("tmpfs", ("EXECUTION__INPUT_EROFS", "false")),
+            "shared; an overlay",
+        )
+        .await,
+        Strategy::new(
+            "no root",
+            rootless::start(home.path(), &binary, &[slots]),
+            "in a user namespace",
+        )
+        .await,
+    ];
+    let count: u64 =
+        std::env::var("RINGFORGE_STAGING_ACTIONS").map_or(100, |text| text.parse().unwrap());
+    for seed in 0..count.div_ceil(ACTIONS_PER_SEED) {
+        let mut uploaded = BTreeSet::new();
+        for (job, level) in actions(seed, &program) {
+            let mut blobs = job.blobs();
+            blobs.retain(|blob| uploaded.insert(blob.clone()));
+            let runs =
+                [&copies].into_iter().chain(&strategies).map(|strategy| strategy.run(&job, &blobs));
+            let runs = join_all(runs).await;
+            for (strategy, (printed, is_first_run)) in strategies.iter_mut().zip(&runs[1..]) {
+                assert_same(
+                    printed,
+                    &runs[0].0,
+                    &format!("{}, {:?}", strategy.name, job.command.arguments),
+                );
+                strategy.on_overlay[level as usize] += u64::from(*is_first_run);
+            }
+        }
+    }
+    for Strategy { name, on_overlay, .. } in &strategies {
+        println!(
+            "{name}: no difference in {count} actions; kept on an overlay by level: {on_overlay:?}"
+        );
+        // A node that repeated every action with copies would pass as well.
+        assert!(on_overlay[0] > count / 20, "{name}: {on_overlay:?}");
+    }
+}
