@@ -16,7 +16,7 @@ use crate::{
         buffer_pool::{BufferPool, PooledBuffer},
         executor,
         file_system::{File, FileSystem, FileSystemKind, FreeSpace},
-        ring_file::{RingFile, RingWrite},
+        ring_file::RingFile,
         writeback::Writeback,
     },
     limits::{BLOB_READ_BYTES, BLOB_WRITE_BYTES},
@@ -153,22 +153,20 @@ impl Disk {
     /// Writes all of `bytes` at `position`.
     ///
     /// # Errors
-    /// As write(2). A short write of a regular file means that the disk is full.
+    /// As write(2).
     pub async fn append(&self, file: &AppendFile, bytes: Vec<u8>, position: u64) -> io::Result<()> {
         let (length, ring) = (bytes.len(), RingFile::of(&file.file));
-        let attempt = match ring.clone() {
-            Some(ring) => ring.write_at(bytes, position).await,
-            None => RingWrite::NotStarted(bytes),
-        };
-        let written = match attempt {
-            RingWrite::Done(written) => written?,
-            RingWrite::NotStarted(bytes) => {
-                let file = file.file.clone();
-                self.run_blocking_with_files(move |_| file.write_some_at(&bytes, position)).await?
-            }
+        let (written, bytes) = match ring.clone() {
+            Some(ring) => ring.write_at(bytes, position).await?,
+            None => (0, bytes),
         };
         if written < length {
-            return Err(io::ErrorKind::StorageFull.into());
+            // A short write names no cause. If there is one, the next write fails with it.
+            let rest = [Bytes::from(bytes).slice(written..)];
+            let file = file.file.clone();
+            let write =
+                move |_: &FileSystem| file.write_pieces_at(&rest, position + written as u64);
+            self.run_blocking_with_files(write).await?;
         }
         if let Some(ring) = ring {
             file.writeback.advance(ring, position + length as u64);
@@ -499,5 +497,46 @@ impl Disk {
                 world.run_in_background(move || work(&files)).await
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        env::simulated::{FaultPlan, SimulatedMachine, SimulatedTime},
+        random::SeededRandom,
+    };
+    use futures_util::FutureExt;
+    use std::pin::pin;
+
+    /// Appends `bytes` to a new file on a simulated disk, and reads them back.
+    fn append_with(faults: FaultPlan, bytes: &[u8]) -> io::Result<Bytes> {
+        let time: &SimulatedTime = Box::leak(Box::default());
+        let machine = SimulatedMachine::new(time, SeededRandom::new(1), [Path::new("/store")]);
+        machine.set_faults(faults);
+        let disk = Disk::with_files(FileSystem::simulated(machine.clone()));
+        let mut work = pin!(async {
+            let path = Path::new("/store/segment");
+            let file = disk.create_append_file(path).await?;
+            disk.append(&file, bytes.to_vec(), 0).await?;
+            disk.read(&disk.open(path.to_owned()).await?, 0, bytes.len()).await
+        });
+        loop {
+            if let Some(outcome) = work.as_mut().now_or_never() {
+                return outcome;
+            }
+            time.set(machine.next_job_time().unwrap());
+            machine.run_due_jobs();
+        }
+    }
+
+    #[test]
+    fn a_short_write_is_continued_and_fails_only_on_a_full_disk() {
+        let bytes: Vec<u8> = (0..=250).cycle().take(20_000).collect();
+        let short_writes = FaultPlan { partial_calls: 1000, ..FaultPlan::default() };
+        assert_eq!(append_with(short_writes, &bytes).unwrap(), bytes);
+        let small_disk = FaultPlan { disk_pages: 2, ..FaultPlan::default() };
+        assert_eq!(append_with(small_disk, &bytes).unwrap_err().kind(), io::ErrorKind::StorageFull);
     }
 }

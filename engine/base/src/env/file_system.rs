@@ -292,15 +292,6 @@ impl File {
         }
     }
 
-    /// pwrite(2), at most as much as one call writes.
-    pub(crate) fn write_some_at(&self, bytes: &[u8], position: u64) -> io::Result<usize> {
-        match &self.kind {
-            FileKind::Real(file) => file.write_at(bytes, position),
-            #[cfg(any(test, feature = "simulation"))]
-            FileKind::Simulated(handle) => handle.write_some_at(bytes, position),
-        }
-    }
-
     /// Fills `into` with the bytes from `position` on.
     ///
     /// # Errors

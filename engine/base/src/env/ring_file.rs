@@ -17,14 +17,6 @@ use uring::{Completion, FileOperation};
 #[derive(Clone)]
 pub(crate) struct RingFile(Arc<File>);
 
-/// The result of a write.
-pub(crate) enum RingWrite {
-    /// The number of bytes written, or the error.
-    Done(io::Result<usize>),
-    /// The bytes that are still to be written.
-    NotStarted(Vec<u8>),
-}
-
 impl RingFile {
     /// `None` on the other backend, and for a simulated or compressed file.
     pub(crate) fn of(file: &Arc<File>) -> Option<Self> {
@@ -47,11 +39,16 @@ impl RingFile {
         }))
     }
 
-    /// Writes `buffer` at `position`.
-    pub(crate) async fn write_at(self, buffer: Vec<u8>, position: u64) -> RingWrite {
+    /// Writes `buffer` at `position`. Returns the number of bytes written, which is 0 if cancelled,
+    /// and the buffer.
+    pub(crate) async fn write_at(
+        self,
+        buffer: Vec<u8>,
+        position: u64,
+    ) -> io::Result<(usize, Vec<u8>)> {
         let write = FileOperation::Write { buffer, position };
         let Completion { result, buffer } = executor::run_on_ring(self, write).await;
-        unless_cancelled(result).map_or(RingWrite::NotStarted(buffer), RingWrite::Done)
+        Ok((unless_cancelled(result).unwrap_or(Ok(0))?, buffer))
     }
 
     /// fdatasync(2); `None` if cancelled.

@@ -130,7 +130,7 @@ impl SimulatedFile {
         Ok(())
     }
 
-    pub(crate) fn write_some_at(&self, bytes: &[u8], position: u64) -> io::Result<usize> {
+    fn write_some_at(&self, bytes: &[u8], position: u64) -> io::Result<usize> {
         let mut kernel = self.kernel();
         let short = match kernel.next_fault(SystemCall::Write) {
             Some(Fault::Error(error)) => return Err(error.into()),
