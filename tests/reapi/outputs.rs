@@ -3,7 +3,8 @@
 use crate::nodes::{can_execute, shared_node};
 use prost::Message;
 use proto::reapi::{
-    Digest, Directory, RequestMetadata, ToolDetails, Tree, command::OutputDirectoryFormat,
+    ActionResult, Digest, Directory, RequestMetadata, ToolDetails, Tree,
+    command::OutputDirectoryFormat,
 };
 use ringforge_tests::{
     action::{InputTree, Job},
@@ -269,6 +270,51 @@ async fn symlinks_are_returned_as_symlinks() {
     ];
     assert_eq!(returned, expected);
     assert!(result.output_files.is_empty() && result.output_directories.is_empty());
+    let files = vec!["absolute", "dangling", "loop", "to-file"];
+    assert_eq!(old_symlinks(&result), [files, vec!["to-dir"]]);
+}
+
+/// The paths in `output_file_symlinks` and in `output_directory_symlinks`.
+#[expect(deprecated, reason = "what clients of API 2.0 read")]
+fn old_symlinks(result: &ActionResult) -> [Vec<&str>; 2] {
+    [&result.output_file_symlinks, &result.output_directory_symlinks]
+        .map(|links| links.iter().map(|link| &*link.path).collect())
+}
+
+#[tokio::test]
+#[expect(deprecated, reason = "what clients of API 2.0 read")]
+async fn a_result_cached_by_an_earlier_version_gets_the_old_symlink_fields() {
+    if !can_execute() {
+        return;
+    }
+    let (node, build) = (shared_node().await, RequestMetadata::default());
+    let script = "echo > a/f; mkdir a/d; ln -s f a/to-file; ln -s ../a/d a/to-dir";
+    let job = Job::shell(script).outputs(&["a/d", "a/f", "a/to-dir", "a/to-file"]);
+    let result = node.expect_success(&job).await;
+    assert_eq!(old_symlinks(&result), [["a/to-file"], ["a/to-dir"]]);
+    let mut earlier = result.clone();
+    earlier.output_file_symlinks.clear();
+    earlier.output_directory_symlinks.clear();
+    let never_run = Job::shell("false");
+    node.put(never_run.blobs()).await;
+    node.put_result(&never_run.digest(), earlier, &build).await;
+    // The second lookup takes the path that does not decode results.
+    for _ in 0..2 {
+        assert_eq!(node.get_result(&never_run.digest(), &build).await.as_ref(), Some(&result));
+    }
+    assert_eq!(node.run(&never_run).await.result, Some(result));
+}
+
+#[tokio::test]
+async fn the_output_files_of_a_binary_rule_of_please_are_executable() {
+    if !can_execute() {
+        return;
+    }
+    let node = shared_node().await;
+    for (value, is_executable) in [("true", true), ("false", false)] {
+        let job = Job::shell("echo true > script").outputs(&["script"]).variable("_BINARY", value);
+        assert_eq!(node.expect_success(&job).await.output_files[0].is_executable, is_executable);
+    }
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@
 
 use crate::{
     ExecError, ExecLimits,
-    action::prepare::{OutputKind, OutputPath, OutputSpec},
+    action::prepare::{OutputKind, OutputPath, PreparedAction},
     inputs::exec_root::InputOverlay,
     outputs::{
         hash_large_files::{HashedFiles, LARGE_FILE_BYTES_MIN},
@@ -28,6 +28,9 @@ use std::{fmt, path::Path};
 const OUTPUT_BATCH_BYTES_MAX: u64 = 2 << 20;
 /// Files that a note names.
 const NAMED_FILES_MAX: usize = 3;
+/// With this variable Please asks the server to mark the declared output files as executable. The
+/// action's digest covers it.
+const PLEASE_BINARY: (&str, &str) = ("_BINARY", "true");
 
 /// Collects the outputs of one action.
 pub(crate) struct OutputCollector<'a> {
@@ -159,9 +162,10 @@ impl<'a> OutputCollector<'a> {
     /// `InvalidOutput` for what can't be an output, `TooLarge`, `Store`.
     pub(crate) fn collect(
         &mut self,
-        outputs: &OutputSpec,
+        action: &PreparedAction,
         result: &mut ActionResult,
     ) -> Result<(), ExecError> {
+        let outputs = &action.outputs;
         let (mut are_hashed, mut collected) = (false, Ok(()));
         let mut last_parent = None;
         for (index, output) in outputs.paths.iter().enumerate() {
@@ -186,6 +190,9 @@ impl<'a> OutputCollector<'a> {
                 }
                 other => other?,
             }
+        }
+        if action.environment.iter().any(|(name, value)| (&**name, &**value) == PLEASE_BINARY) {
+            result.output_files.iter_mut().for_each(|file| file.is_executable = true);
         }
         collected
     }
@@ -305,38 +312,33 @@ impl<'a> OutputCollector<'a> {
         let OutputLocation { parent, name, output, .. } = location;
         let target = read_link(parent, name)?;
         let symlink = OutputSymlink { path: output.path.clone(), target, ..Default::default() };
+        let is_directory = match (output.kind, symlink_target_type(self.root, output)?) {
+            (OutputKind::Any, target) => {
+                // The node also offers API 2.0, so it has to fill both forms. reclient and Please
+                // send `output_paths` but read only the older fields.
+                result.output_symlinks.push(symlink.clone());
+                target == Some(FileType::Directory)
+            }
+            (OutputKind::File, None | Some(FileType::RegularFile)) => false,
+            (OutputKind::Directory, None | Some(FileType::Directory)) => true,
+            _ => return Err(wrong_kind_error(&output.path, "a symlink to a different file type")),
+        };
         #[expect(deprecated, reason = "what clients of API 2.0 read")]
-        match output.kind {
-            OutputKind::Any => result.output_symlinks.push(symlink),
-            OutputKind::File => {
-                check_symlink_target(self.root, location, FileType::RegularFile)?;
-                result.output_file_symlinks.push(symlink);
-            }
-            OutputKind::Directory => {
-                check_symlink_target(self.root, location, FileType::Directory)?;
-                result.output_directory_symlinks.push(symlink);
-            }
+        match is_directory {
+            true => result.output_directory_symlinks.push(symlink),
+            false => result.output_file_symlinks.push(symlink),
         }
         Ok(())
     }
 }
 
-/// Refuses a symlink that was declared as a file and leads to a directory, or the other way round.
-/// A dangling symlink, and one that leads out of the root, are accepted.
-fn check_symlink_target(
-    root: &OwnedFd,
-    location: &OutputLocation<'_>,
-    expected: FileType,
-) -> Result<(), ExecError> {
+/// The type of the file that a symlink leads to; `None` if it dangles or leads out of the root.
+fn symlink_target_type(root: &OwnedFd, output: &OutputPath) -> Result<Option<FileType>, ExecError> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-    let path = &location.output.location;
-    let target = rustix::fs::openat2(root, path, flags, Mode::empty(), resolve);
-    let Ok(target) = target else { return Ok(()) };
-    if FileType::from_raw_mode(rustix::fs::fstat(&target)?.st_mode) == expected {
-        return Ok(());
-    }
-    Err(wrong_kind_error(&location.output.path, "a symlink to a different file type"))
+    let target = rustix::fs::openat2(root, &output.location, flags, Mode::empty(), resolve);
+    let Ok(target) = target else { return Ok(None) };
+    Ok(Some(FileType::from_raw_mode(rustix::fs::fstat(&target)?.st_mode)))
 }
 
 pub(crate) fn read_link(parent: &OwnedFd, name: &str) -> Result<String, ExecError> {

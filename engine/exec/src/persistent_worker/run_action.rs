@@ -255,7 +255,7 @@ fn store_outputs(
         OutputCollector::new(&store, &context.limits, (root, &context.roots_dir), &run.job.cancel);
     collector.function = action.digest.function();
     collector.may_adopt = false;
-    collector.collect(&action.outputs, &mut result)?;
+    collector.collect(action, &mut result)?;
     if !collector.left_out.is_empty() {
         // Reported where the action runs by itself.
         return Err(ExecError::InvalidOutput(collector.left_out.to_string()));

@@ -201,9 +201,7 @@ impl ActionRun<'_> {
         // that file away from their user.
         collector.may_adopt = !action.network || context.slot_owner(0).is_other_user();
         let collected = match &ended {
-            Ok(()) | Err(ExecError::TimedOut) => {
-                collector.collect(&action.outputs, &mut self.result)
-            }
+            Ok(()) | Err(ExecError::TimedOut) => collector.collect(action, &mut self.result),
             Err(_) => Ok(()),
         };
         let left_out = collector.left_out.to_string();

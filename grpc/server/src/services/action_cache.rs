@@ -3,7 +3,7 @@
 
 use crate::{
     metrics::{ActionEnd, BuildCall, LookupKind},
-    services::ServiceContext,
+    services::{ServiceContext, legacy_symlinks::with_legacy_symlinks},
 };
 use base::digest::{Digest, DigestFunction};
 use bytes::Bytes;
@@ -177,6 +177,7 @@ pub(crate) async fn find_complete_result(
     action: Digest,
 ) -> Result<Option<CompleteResult>, Status> {
     let found = blobs.action_cache().get(action, is_valid_result).await.map_err(blob_status)?;
+    let found = found.and_then(with_legacy_symlinks);
     let hits = usize::from(found.is_some());
     context.lookups.add(LookupKind::Result, blobs.instance(), hits, 1 - hits);
     Ok(found)

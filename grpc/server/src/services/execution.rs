@@ -9,6 +9,7 @@ use crate::{
     services::{
         ServiceContext,
         action_cache::{InlineOutputs, inline_outputs, is_valid_result},
+        legacy_symlinks::with_legacy_symlinks,
         operation_heartbeat::{OperationStream, start_with_heartbeat, with_heartbeat},
     },
 };
@@ -311,7 +312,7 @@ impl ExecutionService {
         action: Digest,
     ) -> Result<Option<OperationState>, Status> {
         let found = blobs.action_cache().get(action, is_valid_result).await.map_err(blob_status)?;
-        let found = found.and_then(CompleteResult::into_message);
+        let found = found.and_then(with_legacy_symlinks).and_then(CompleteResult::into_message);
         Ok(found.map(|result| OperationState {
             name: name.clone(),
             action,

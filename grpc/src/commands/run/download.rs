@@ -92,10 +92,12 @@ pub(crate) fn output_names(result: &ActionResult) -> BTreeSet<&str> {
     files.chain(directories).chain(symlinks).collect()
 }
 
+/// Each symlink once, although a server may list it in two fields.
 #[expect(deprecated, reason = "what servers give to clients of API 2.0")]
 fn output_symlinks(result: &ActionResult) -> impl Iterator<Item = &OutputSymlink> {
-    let later = result.output_symlinks.iter();
-    later.chain(&result.output_file_symlinks).chain(&result.output_directory_symlinks)
+    let older = result.output_file_symlinks.iter().chain(&result.output_directory_symlinks);
+    let mut seen = BTreeSet::new();
+    result.output_symlinks.iter().chain(older).filter(move |symlink| seen.insert(&symlink.path))
 }
 
 async fn plan_download(

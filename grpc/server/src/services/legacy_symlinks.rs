@@ -1,0 +1,44 @@
+//! Completes action results that earlier versions of ringforge produced. They list symlink outputs
+//! only in `output_symlinks`, so clients that read the fields of API 2.0 would lose them.
+//!
+//! Results that a client has uploaded are served unchanged.
+
+use cache::action_cache::CompleteResult;
+use exec::resolve_output_path;
+use net::protocol::message_fields::MessageFields;
+use proto::{any::of_any, node::ActionUsage, reapi::ActionResult};
+use std::collections::HashSet;
+
+/// The number of the field `output_symlinks` in an ActionResult.
+const OUTPUT_SYMLINKS: u32 = 12;
+
+/// The result with its symlinks in both forms. One without symlinks is not decoded.
+pub(crate) fn with_legacy_symlinks(found: CompleteResult) -> Option<CompleteResult> {
+    if let CompleteResult::Encoded(result) = &found
+        && !MessageFields::new(result).flatten().any(|(number, _)| number == OUTPUT_SYMLINKS)
+    {
+        return Some(found);
+    }
+    let mut result = found.into_message()?;
+    add_legacy_symlinks(&mut result);
+    Some(result.into())
+}
+
+#[expect(deprecated, reason = "what clients of API 2.0 read")]
+fn add_legacy_symlinks(result: &mut ActionResult) {
+    let mut details = result.execution_metadata.iter().flat_map(|one| &one.auxiliary_metadata);
+    if result.output_symlinks.is_empty()
+        || !(result.output_file_symlinks.is_empty() && result.output_directory_symlinks.is_empty())
+        || !details.any(|detail| of_any::<ActionUsage>(detail).is_some())
+    {
+        return;
+    }
+    // The action's files are gone, so only a declared output is known to be a directory.
+    let directories: HashSet<_> = result.output_directories.iter().map(|one| &*one.path).collect();
+    (result.output_directory_symlinks, result.output_file_symlinks) =
+        result.output_symlinks.iter().cloned().partition(|symlink| {
+            let parent = symlink.path.rsplit_once('/').map_or("", |(parent, _)| parent);
+            resolve_output_path(parent, &symlink.target)
+                .is_ok_and(|target| directories.contains(&*target))
+        });
+}
