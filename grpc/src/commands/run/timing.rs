@@ -4,7 +4,7 @@
 use crate::commands::run::upload::UploadSummary;
 use config::text::{format_latency, format_size, printable};
 use exec::{STAGES, Timestamps};
-use proto::reapi::ExecuteResponse;
+use proto::reapi::{ExecuteResponse, ExecutedActionMetadata};
 use std::time::Duration;
 
 /// The times that this command has measured.
@@ -29,6 +29,8 @@ pub(crate) fn summary_line(response: &ExecuteResponse, local_times: &LocalTimes)
             .filter_map(|(duration, stage)| Some(format!("{stage} {}", format_latency(duration?))));
         parts.extend(stages);
     }
+    // An action that was stopped or refused has no exit status.
+    let has_exit_status = response.status.as_ref().is_none_or(|status| status.code == 0);
     let mut line = match (response.cached_result, metadata) {
         (true, Some(metadata)) => {
             let times = parts.split_off(usize::from(local_times.uploaded.is_some()));
@@ -39,18 +41,22 @@ pub(crate) fn summary_line(response: &ExecuteResponse, local_times: &LocalTimes)
             format!("cached, originally ran on {}{before}", worker_name(&metadata.worker))
         }
         (true, None) => "cached".to_owned(),
-        (false, metadata) => {
-            let worker = metadata.map_or("", |metadata| metadata.worker.as_str());
-            format!("ran on {}", worker_name(worker))
+        (false, Some(metadata)) if has_exit_status || has_started(metadata) => {
+            format!("ran on {}", worker_name(&metadata.worker))
         }
+        (false, None) if has_exit_status && result.is_some() => "executed".to_owned(),
+        (false, _) => "no result".to_owned(),
     };
-    // An action that was stopped has no exit status.
-    let has_exit_status = response.status.as_ref().is_none_or(|status| status.code == 0);
     if let Some(result) = result.filter(|_| has_exit_status) {
         line = format!("exit status {}, {line}", result.exit_code);
     }
     parts.push(format!("{} total", format_latency(local_times.total)));
     format!("{line}; {}", parts.join(", "))
+}
+
+/// A worker also refuses actions, such as one with a missing input.
+const fn has_started(metadata: &ExecutedActionMetadata) -> bool {
+    metadata.execution_start_timestamp.is_some()
 }
 
 fn worker_name(name: &str) -> String {
@@ -63,7 +69,7 @@ fn worker_name(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::reapi::{ActionResult, ExecutedActionMetadata};
+    use proto::reapi::ActionResult;
     use std::time::SystemTime;
 
     fn response(cached_result: bool) -> ExecuteResponse {
@@ -103,10 +109,17 @@ mod tests {
         let mut timed_out = response(false);
         timed_out.status = Some(proto::rpc::Status { code: 4, ..Default::default() });
         assert!(summary_line(&timed_out, &local_times).starts_with("ran on n1; "));
-        let nothing = LocalTimes { uploaded: None, total };
-        assert_eq!(
-            summary_line(&ExecuteResponse::default(), &nothing),
-            "ran on an unnamed worker; 2.10 s total"
-        );
+    }
+
+    #[test]
+    fn a_refused_action_is_not_said_to_have_run() {
+        let times = LocalTimes { uploaded: None, total: Duration::from_millis(2100) };
+        let metadata = ExecutedActionMetadata { worker: "n1".to_owned(), ..Default::default() };
+        let of_worker = ActionResult { execution_metadata: Some(metadata), ..Default::default() };
+        for result in [None, Some(ActionResult::default()), Some(of_worker)] {
+            let status = Some(proto::rpc::Status { code: 9, ..Default::default() });
+            let refused = ExecuteResponse { result, status, ..ExecuteResponse::default() };
+            assert_eq!(summary_line(&refused, &times), "no result; 2.10 s total");
+        }
     }
 }
