@@ -10,6 +10,7 @@ use ringforge_tests::{
     Node,
     action::Job,
     client::{Client, operation_metadata},
+    cluster::execute_all,
     pause_point::{NETWORK, PausePoint},
 };
 use std::{fs, path::PathBuf, process::Command};
@@ -102,6 +103,47 @@ async fn an_action_with_too_many_processes_is_limited_and_told_so() {
     let bounds = usage_of(&bombed).bounds.unwrap();
     assert!(bounds.forks_refused > 0 && bounds.processes == 8, "{bounds:?}");
     assert_ne!(bombed.result.unwrap().exit_code, 0);
+}
+
+/// Runs jobs back to back in one slot, so that the node has no idle time to clean up in.
+async fn assert_all_succeed_in_one_slot(jobs: Vec<Job>) {
+    let node = own_node(&[("EXECUTION__SLOTS", "1"), ("SANDBOX__CGROUPS", "required")]).await;
+    for (job, response) in jobs.iter().zip(execute_all(&node, &jobs).await) {
+        let response = response.unwrap();
+        let code = response.status.as_ref().map_or(0, |status| status.code);
+        let exit_code = response.result.as_ref().map(|result| result.exit_code);
+        assert_eq!((code, exit_code), (0, Some(0)), "{:?}: {response:?}", job.command.arguments);
+    }
+}
+
+#[tokio::test]
+async fn memory_that_an_action_leaves_does_not_count_against_the_next() {
+    if !can_execute() {
+        return;
+    }
+    let scripts = [
+        "head -c ${MIB}M /dev/zero > /tmp/left",
+        "perl -e 'shmwrite(shmget(0, 1 << 20, 01600), q(), 0, 1 << 20) or die for 1 .. $ENV{MIB}'",
+        "head -c ${MIB}M /dev/zero > left",
+    ];
+    // The limit falls, rises and stays the same.
+    let sizes = [("128MiB", "80"), ("32MiB", "20"), ("32MiB", "20")];
+    let jobs = scripts.iter().flat_map(|script| {
+        sizes.map(|(limit, mib)| {
+            Job::shell(script).variable("MIB", mib).platform(&[("memory", limit)])
+        })
+    });
+    assert_all_succeed_in_one_slot(jobs.collect()).await;
+}
+
+#[tokio::test]
+async fn the_previous_sandbox_does_not_count_against_the_limit_on_processes() {
+    if !can_execute() {
+        return;
+    }
+    // The init, the shell and its child. The file prevents the reuse of the sandbox.
+    let job = |_| Job::shell("/bin/true; : > /tmp/left").platform(&[("processes", "3")]);
+    assert_all_succeed_in_one_slot((0..30).map(job).collect()).await;
 }
 
 /// Many files, a deleted file that is still open, and more empty files than allowed.

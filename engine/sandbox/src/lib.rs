@@ -16,6 +16,7 @@
 
 mod action;
 mod cgroup;
+mod extended_attributes;
 mod init;
 mod messages;
 mod node;
@@ -31,8 +32,9 @@ mod sys;
 pub use crate::{
     cgroup::{
         CgroupError, CgroupLimits, CgroupMemory, CgroupUsage, EnforcedLimits, NodeCgroups,
-        OomKillCounter, SlotCgroup, own_memory_limit,
+        OomKillCounter, SlotCgroup, limits_of_new_node, limits_of_running_node, own_memory_limit,
     },
+    extended_attributes::ExtendedAttributes,
     init::{
         etc_files::read_account_file, mounts::is_grantable_device, writable_image::can_be_home,
     },

@@ -12,6 +12,7 @@ use sandbox::{
 };
 use std::fs;
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -191,6 +192,30 @@ fn limits_apply_to_the_next_action_in_the_same_sandbox() {
         assert_eq!(was_stopped, is_stopped, "{bounds:?} {script}: {ended:?} {counted:?}");
         sandbox = child.into_reserved();
     }
+}
+
+#[test]
+fn a_sandbox_is_reused_unless_its_cgroup_holds_memory_of_earlier_actions() {
+    let Some(cgroups) = open_cgroups() else { return };
+    let (spawner, fixture) = (new_spawner(), SandboxFixture::new());
+    let mut slot = cgroups.create_slot(0).unwrap();
+    let null = fs::File::options().write(true).open("/dev/null").unwrap();
+    let identity = || {
+        let directory = cgroups.directories().next().unwrap().join("slot-0");
+        fs::metadata(directory).unwrap().ino()
+    };
+    let (first, mut sandbox) = (identity(), None);
+    for script in ["true", "true", "head -c 10M /dev/zero > /tmp/left"] {
+        slot.set_limits(&memory_limit(256 * MIB)).unwrap();
+        assert_eq!(identity(), first, "before {script}");
+        let spec = fixture.spec_of(&["sh", "-c", script]);
+        let mut child = spawner.spawn(&spec, [null.as_fd(); 2], options(&slot, sandbox)).unwrap();
+        let ended = child.wait_for_action(Some(WAIT_MAX), None).unwrap();
+        assert!(matches!(ended, WaitOutcome::Exited(report) if report.exit_code == 0), "{ended:?}");
+        sandbox = child.into_reserved();
+    }
+    slot.set_limits(&memory_limit(16 * MIB)).unwrap();
+    assert_eq!(run_in_slot(&fixture, &slot, &use_memory(10)).exit_code(), 0);
 }
 
 #[test]

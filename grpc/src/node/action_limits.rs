@@ -6,7 +6,7 @@ use base::cpu_placement::CpuPlacement;
 use config::{CgroupMode, ExecutionSettings, NodeSettings, SandboxSettings};
 use exec::{ComputeResources, ResourceLimitSettings};
 use sandbox::{CgroupLimits, EnforcedLimits, NodeCgroups};
-use std::fs;
+use std::{collections::BTreeSet, fs};
 
 /// The node and the system keep one part in this many of the machine's memory.
 const SYSTEM_MEMORY_DIVISOR: u64 = 10;
@@ -64,6 +64,10 @@ pub(crate) fn open_node_cgroups(
     placement: &CpuPlacement,
 ) -> anyhow::Result<CgroupsAndSummary> {
     let (cgroups, mut summary) = open_cgroups(&settings.sandbox)?;
+    if let Some(cgroups) = &cgroups {
+        let cpus: BTreeSet<_> = placement.data.iter().chain(&placement.control).collect();
+        cgroups.set_node_cpu_weight(cpus.len());
+    }
     let defaults = default_action_limits(&settings.sandbox);
     let exceeding =
         settings_over_capacity(&defaults, action_capacity(&settings.execution, placement));
@@ -83,7 +87,12 @@ fn settings_over_capacity(defaults: &CgroupLimits, has: ComputeResources) -> Vec
     settings.filter_map(|(is_beyond, setting)| is_beyond.then_some(setting)).collect()
 }
 
-fn cgroups_summary(settings: &SandboxSettings, enforced: EnforcedLimits, reason: &str) -> String {
+/// Describes the enforced limits. `reason` says why there are none, or is empty.
+pub(crate) fn cgroups_summary(
+    settings: &SandboxSettings,
+    enforced: EnforcedLimits,
+    reason: &str,
+) -> String {
     let mut summary = enforced.to_string();
     if !reason.is_empty() {
         summary = format!("{summary}: memory and CPUs of actions are not limited ({reason})");

@@ -29,7 +29,7 @@ pub(crate) mod systemd;
 pub(crate) mod upstream;
 
 pub(crate) use crate::node::{
-    action_limits::open_cgroups,
+    action_limits::{cgroups_summary, open_cgroups},
     check::{all_errors, check_parts as checked_parts, check_settings, sandbox::probe_sandbox},
     engine_config::placement_request,
     images::images_without_programs,

@@ -15,6 +15,7 @@ use rustix::{
     fs::{AtFlags, FileType, IFlags, RawDir, SeekFrom, Timespec, Timestamps, UTIME_NOW},
     io::Errno,
 };
+use sandbox::ExtendedAttributes;
 use std::{fs::File, mem::MaybeUninit, path::Path};
 
 /// An execution root with more entries is not used again, nor a file of more bytes: to remove them
@@ -28,7 +29,7 @@ const ENTRIES_BUFFER_BYTES: usize = 8 << 10;
 const BLOCK_BYTES: i64 = 512;
 
 /// What the owner of an inode can change, besides its content and its times.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub(crate) struct InodeState {
     mode: u32,
     owner: (u32, u32),
@@ -37,18 +38,16 @@ pub(crate) struct InodeState {
     /// Also counts space behind the end of a file.
     blocks: i64,
     flags: IFlags,
+    attributes: ExtendedAttributes,
 }
 
 impl InodeState {
     /// The state of an open file or directory.
     ///
     /// # Errors
-    /// `EXIST` if it has attributes, of which access control lists are some.
+    /// As fstat(2) and [`ExtendedAttributes::of`].
     pub(crate) fn of(inode: impl AsFd) -> rustix::io::Result<Self> {
         let stat = rustix::fs::fstat(&inode)?;
-        if rustix::fs::flistxattr_query(&inode)? > 0 {
-            return Err(Errno::EXIST);
-        }
         let flags = match rustix::fs::ioctl_getflags(&inode) {
             // The file system has none.
             Err(Errno::NOTTY) => IFlags::empty(),
@@ -61,6 +60,7 @@ impl InodeState {
             size: stat.st_size,
             blocks: stat.st_blocks,
             flags,
+            attributes: ExtendedAttributes::of(&inode)?,
         })
     }
 }
@@ -170,6 +170,22 @@ mod tests {
         if rustix::fs::fsetxattr(&file, "user.left", b"x", XattrFlags::empty()).is_ok() {
             assert!(!matches!(renew_file(&file, &new), Ok(true)));
         }
+    }
+
+    /// SELinux gives every new inode an attribute.
+    #[test]
+    fn an_attribute_of_a_new_inode_prevents_reuse_only_if_it_changes() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = unnamed_file(directory.path());
+        let set_label =
+            |label: &[u8]| rustix::fs::fsetxattr(&file, "user.label", label, XattrFlags::empty());
+        if set_label(b"new").is_err() {
+            return println!("SKIPPED: this kernel has no user attributes on this file system");
+        }
+        let new = InodeState::of(&file).unwrap();
+        assert!(renew_file(&file, &new).unwrap());
+        set_label(b"old").unwrap();
+        assert!(!renew_file(&file, &new).unwrap());
     }
 
     #[test]

@@ -12,8 +12,8 @@ use crate::cgroup::{NODE_PREFIX, lock_directory};
 
 /// How often to try to remove a cgroup: the kernel takes a moment to empty it after its processes
 /// were killed. A bound in seconds could pass while this process gets no CPU.
-const TRIES_MAX: u32 = 2000;
-const RETRY_INTERVAL: Duration = Duration::from_millis(1);
+pub(super) const TRIES_MAX: u32 = 2000;
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Removes the cgroups of dead nodes below `parent`, as far as possible.
 pub(crate) fn remove_dead_nodes(parent: &Path) {
@@ -29,7 +29,7 @@ pub(crate) fn remove_dead_nodes(parent: &Path) {
 
 /// Whether a node gives its cgroup this name, `ringforge-PID-N`. An operator's cgroup may have the
 /// same prefix, and no lock protects its processes.
-fn is_node_name(name: &str) -> bool {
+pub(super) fn is_node_name(name: &str) -> bool {
     let numbers = name.strip_prefix(NODE_PREFIX).and_then(|rest| rest.split_once('-'));
     numbers.is_some_and(|(pid, attempt)| [pid, attempt].iter().all(|n| n.parse::<u32>().is_ok()))
 }

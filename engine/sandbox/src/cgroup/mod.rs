@@ -4,18 +4,20 @@
 //! join one, and the kernel keeps a removed cgroup as long as a page that was read in it.
 //!
 //! ```text
-//! OWN/node             version 2: the node itself, since a parent may hold no process
+//! OWN/node             version 2: the node and its wrappers, since a parent may hold no process
 //! OWN/ringforge-PID    locked while its node lives
 //!        /slot-N       the action of a slot, if it has limits; or a persistent worker
 //!        /unlimited-N  the action of a slot, if it has none, and the sandbox for the next one
 //! ```
 
 pub(crate) mod cleanup;
+pub(crate) mod delegation;
 pub(crate) mod mountinfo;
 pub(crate) mod own_memory;
 pub(crate) mod slot;
 
 pub use crate::cgroup::{
+    delegation::{limits_of_new_node, limits_of_running_node},
     own_memory::{OomKillCounter, own_memory_limit},
     slot::SlotCgroup,
 };
@@ -34,9 +36,6 @@ use crate::{cgroup::mountinfo::Controller, sys};
 
 /// Prefix of a node's directory.
 const NODE_PREFIX: &str = "ringforge-";
-
-/// Version 2: the leaf into which the node moves.
-const NODE_LEAF: &str = "node";
 
 /// Attempts to create a directory. Another node that starts may remove a new directory before it is
 /// locked, and this process may already have several.
@@ -83,6 +82,15 @@ pub struct EnforcedLimits {
 }
 
 impl EnforcedLimits {
+    fn of(version: u8, controllers: &[Controller]) -> EnforcedLimits {
+        EnforcedLimits {
+            version,
+            memory: controllers.contains(&Controller::Memory),
+            processes: controllers.contains(&Controller::Pids),
+            cpu: controllers.contains(&Controller::Cpu),
+        }
+    }
+
     /// The name of each limit, and whether it is enforced.
     #[must_use]
     pub const fn by_name(&self) -> [(&'static str, bool); 3] {
@@ -141,6 +149,18 @@ pub enum CgroupError {
     /// No controller can be reached.
     #[error("no cgroup of this process has a controller for memory, pids or cpu")]
     Absent,
+    /// Version 2: other processes are in the node's cgroup, and the node may not move them.
+    #[error(
+        "the cgroup {} is not delegated and also holds process {process}; start the node with \
+         `systemd-run --scope -p Delegate=yes`, or from a unit with Delegate=yes",
+        path.display()
+    )]
+    Shared {
+        /// The cgroup.
+        path: PathBuf,
+        /// The pid and name of one such process.
+        process: String,
+    },
     /// A file or directory could not be used.
     #[error("{}: {source}", path.display())]
     Denied {
@@ -169,8 +189,8 @@ struct HierarchyCgroup {
 
 impl NodeCgroups {
     /// Finds this process's cgroups, removes what dead nodes left there, and creates a directory
-    /// for this node. In version 2 this process may move itself into a leaf, so call this before it
-    /// starts other processes.
+    /// for this node. In version 2 this process may move into a leaf ([`delegation`]), so call
+    /// this before it starts other processes.
     ///
     /// # Errors
     /// If there is no cgroup, or this process may not create one below it.
@@ -179,10 +199,11 @@ impl NodeCgroups {
         let (own_cgroups, mounts) = (own_cgroups?, mounts?);
         let v1 = mountinfo::find_v1(&own_cgroups, &mounts);
         if let Some(directory) = mountinfo::find_v2(&own_cgroups, &mounts) {
+            let directory = delegation::parent_for(&directory);
             let available = read(directory.join("cgroup.controllers"));
             let available = available.map(|list| Controller::parse_list(&list)).unwrap_or_default();
             if !available.is_empty() {
-                return NodeCgroups::open_unified(&directory);
+                return NodeCgroups::open_unified(directory);
             }
         }
         if v1.is_empty() {
@@ -204,7 +225,7 @@ impl NodeCgroups {
     #[doc(hidden)]
     pub fn open_unified(own_cgroup: &Path) -> Result<NodeCgroups, CgroupError> {
         let controllers = Controller::parse_list(&read(own_cgroup.join("cgroup.controllers"))?);
-        enable_controllers(own_cgroup, &controllers)?;
+        delegation::enable_controllers(own_cgroup, &controllers)?;
         let hierarchy = HierarchyCgroup::create(own_cgroup, controllers.clone())?;
         write(&hierarchy.path.join("cgroup.subtree_control"), &subtree_control(&controllers))?;
         let cgroups = NodeCgroups { version: 2, hierarchies: vec![hierarchy] };
@@ -218,7 +239,7 @@ impl NodeCgroups {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let (file, weight) = match self.version {
             1 => ("cpu.shares", cpus.saturating_mul(1024).min(262_144)),
-            _ => ("cpu.weight", cpus.saturating_mul(100).min(10_000)),
+            _ => ("cpu.weight", unified_cpu_weight(cpus)),
         };
         for hierarchy in self
             .hierarchies
@@ -230,17 +251,22 @@ impl NodeCgroups {
         }
     }
 
+    /// Gives the node the CPU weight of one process on each of `cpus` CPUs. In version 2 all its
+    /// threads share one weight; in version 1 each has its own.
+    pub fn set_node_cpu_weight(&self, cpus: usize) {
+        let parent = self.directories().next().and_then(Path::parent);
+        if let (Some(parent), 2) = (parent, self.version) {
+            let file = parent.join(delegation::NODE_LEAF).join("cpu.weight");
+            // A node in the root cgroup has no leaf, and needs no weight.
+            let _ = fs::write(file, unified_cpu_weight(cpus).to_string());
+        }
+    }
+
     /// The limits that these cgroups can enforce.
     #[must_use]
     pub fn enforced(&self) -> EnforcedLimits {
-        let available =
-            |one| self.hierarchies.iter().any(|hierarchy| hierarchy.controllers.contains(&one));
-        EnforcedLimits {
-            version: self.version,
-            memory: available(Controller::Memory),
-            processes: available(Controller::Pids),
-            cpu: available(Controller::Cpu),
-        }
+        let controllers = self.hierarchies.iter().flat_map(|hierarchy| &hierarchy.controllers);
+        EnforcedLimits::of(self.version, &controllers.copied().collect::<Vec<_>>())
     }
 
     /// The node's directory in each hierarchy.
@@ -304,39 +330,17 @@ impl HierarchyCgroup {
     }
 }
 
+/// The `cpu.weight` of one process on each of `cpus` CPUs, as far as the kernel's maximum allows.
+fn unified_cpu_weight(cpus: usize) -> usize {
+    cpus.saturating_mul(100).min(10_000)
+}
+
 /// Locks a directory for this process. Fails if another process has locked it.
 fn lock_directory(path: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let directory = rustix::fs::open(path, flags, Mode::empty())?;
     rustix::fs::flock(&directory, FlockOperation::NonBlockingLockExclusive)?;
     Ok(directory)
-}
-
-/// Enables controllers for the children of a cgroup of version 2. Such a cgroup may hold no
-/// process, so this process moves into a leaf first.
-fn enable_controllers(parent: &Path, controllers: &[Controller]) -> Result<(), CgroupError> {
-    let control = parent.join("cgroup.subtree_control");
-    let text = subtree_control(controllers);
-    match write(&control, &text) {
-        Err(CgroupError::Denied { source, .. }) if source.kind() == io::ErrorKind::ResourceBusy => {
-        }
-        outcome => return outcome,
-    }
-    let leaf = parent.join(NODE_LEAF);
-    match fs::create_dir(&leaf) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        outcome => {
-            outcome.map_err(|source| CgroupError::Denied { path: leaf.clone(), source })?;
-        }
-    }
-    write(&leaf.join("cgroup.procs"), "0")?;
-    let outcome = write(&control, &text);
-    if outcome.is_err() {
-        // Other processes are in the cgroup, so this one goes back to them.
-        let _ = write(&parent.join("cgroup.procs"), "0");
-        let _ = fs::remove_dir(&leaf);
-    }
-    outcome
 }
 
 /// Moves this process into its action's cgroup, unless it was cloned into it, and makes that cgroup

@@ -1,5 +1,9 @@
 //! The cgroup of one worker slot. It is given limits before an action, and measures what the action
 //! used. The init of the sandbox joins it by itself.
+//!
+//! Memory that an action leaves behind, such as files in /tmp or shared memory segments, stays
+//! charged to its cgroup until the kernel has torn down the sandbox. The next action does not wait
+//! for that: it gets a new cgroup.
 
 use std::{
     fs::{self, File},
@@ -31,6 +35,11 @@ const COUNTS_BYTES_MAX: u64 = 64 << 10;
 /// be this much below the limit.
 const LIMIT_MARGIN_BYTES_MAX: u64 = 4 << 20;
 
+/// Unreclaimable memory that a cgroup may hold before an action, which covers an idle sandbox. It
+/// is also limited to the action's memory limit divided by [`LEFTOVER_DIVISOR`].
+const LEFTOVER_BYTES_MAX: u64 = 3 << 20;
+const LEFTOVER_DIVISOR: u64 = 16;
+
 /// CPU weights as version 2 writes them: the default, the maximum, and the weight of each reserved
 /// thousandth of a CPU. A reserved CPU so outweighs 50 actions that reserved none.
 const WEIGHT_DEFAULT: u64 = 100;
@@ -55,6 +64,8 @@ pub struct SlotCgroup {
     /// The limits that the kernel enforces now.
     limits: CgroupLimits,
     cpu_weight: u64,
+    /// Whether the last [`SlotCgroup::set_limits`] failed, so that the kernel's state is unknown.
+    is_broken: bool,
     /// The counters as they were before the action. The kernel never resets them.
     counters_before: CgroupCounters,
 }
@@ -94,24 +105,28 @@ impl SlotCgroup {
             SlotHierarchy::create(directory.join(name), controllers, version)
         };
         let hierarchies = hierarchies.map(create_one).collect::<io::Result<Vec<_>>>()?;
-        let directory = hierarchies.first().map(|first| rustix::fs::fstat(&first.directory));
         Ok(SlotCgroup {
             version,
-            inode: directory.transpose()?.map_or(0, |directory| directory.st_ino),
+            inode: first_inode(&hierarchies)?,
             hierarchies,
             builds_ahead,
             limits: CgroupLimits::default(),
             cpu_weight: WEIGHT_DEFAULT,
+            is_broken: false,
             counters_before: CgroupCounters::default(),
         })
     }
 
     /// Sets the limits of the next action. No process may be in the cgroup but the idle sandbox of
-    /// the last action.
+    /// the last action. That sandbox is killed if the cgroup has to be replaced.
     ///
     /// # Errors
-    /// If the kernel refuses a limit, or still holds more memory than the limit.
+    /// If the kernel refuses a limit or a new cgroup.
     pub fn set_limits(&mut self, limits: &CgroupLimits) -> io::Result<()> {
+        let was_broken = std::mem::replace(&mut self.is_broken, true);
+        if was_broken || self.has_leftover_memory(limits.memory_bytes) {
+            self.replace()?;
+        }
         for hierarchy in &self.hierarchies {
             for &controller in &hierarchy.controllers {
                 let limit = limits.limit_of(controller);
@@ -120,12 +135,51 @@ impl SlotCgroup {
                 }
             }
         }
+        self.is_broken = false;
         self.limits = *limits;
         self.counters_before = self.read_counters();
         if !limits.is_unlimited() {
             self.hierarchies.iter_mut().for_each(SlotHierarchy::reset_peak);
         }
         Ok(())
+    }
+
+    /// Whether memory of earlier actions would count against an action with this limit.
+    fn has_leftover_memory(&self, limit: u64) -> bool {
+        let Some(memory) = self.hierarchy_of(Controller::Memory).filter(|_| limit > 0) else {
+            return false;
+        };
+        let allowed = LEFTOVER_BYTES_MAX.min(limit / LEFTOVER_DIVISOR);
+        let used = memory.read_memory_bytes(self.version);
+        // To set a limit below the usage, the kernel would evict pages that other actions share.
+        used > limit
+            || (used > allowed && used > allowed + memory.read_reclaimable_bytes(self.version))
+    }
+
+    /// Removes the cgroup and creates an empty one without limits. Its inode differs, so no sandbox
+    /// of the previous one is used again.
+    fn replace(&mut self) -> io::Result<()> {
+        for hierarchy in &mut self.hierarchies {
+            ignore_missing(cleanup::remove_tree(&hierarchy.path))?;
+            let path = hierarchy.path.clone();
+            *hierarchy = SlotHierarchy::create(path, &hierarchy.controllers, self.version)?;
+        }
+        self.inode = first_inode(&self.hierarchies)?;
+        self.limits = CgroupLimits::default();
+        self.cpu_weight = WEIGHT_DEFAULT;
+        Ok(())
+    }
+
+    /// Waits until the previous sandbox, which is ending, no longer counts toward the limit on
+    /// processes. Call it before a new sandbox joins.
+    pub(crate) fn wait_for_previous_sandbox(&self) {
+        let pids = self.hierarchy_of(Controller::Pids).filter(|_| self.limits.processes > 0);
+        for _ in 0..cleanup::TRIES_MAX {
+            if pids.is_none_or(|pids| parse_count(&pids.read("pids.current")) == 0) {
+                return;
+            }
+            std::thread::sleep(cleanup::RETRY_INTERVAL);
+        }
     }
 
     /// Gives the next action precedence over others on the CPUs that it has reserved.
@@ -312,10 +366,7 @@ impl SlotHierarchy {
 
     fn read_counter(&self, controller: Controller, version: u8, counters: &mut CgroupCounters) {
         match (controller, version) {
-            (Controller::Memory, version) => {
-                let file = if version == 1 { "memory.usage_in_bytes" } else { "memory.current" };
-                counters.memory_bytes = parse_count(&self.read(file));
-            }
+            (Controller::Memory, _) => counters.memory_bytes = self.read_memory_bytes(version),
             (Controller::Pids, _) => {
                 counters.forks_refused = find_count(&self.read("pids.events"), "max")
             }
@@ -327,6 +378,20 @@ impl SlotHierarchy {
                 };
             }
         }
+    }
+
+    fn read_memory_bytes(&self, version: u8) -> u64 {
+        let file = if version == 1 { "memory.usage_in_bytes" } else { "memory.current" };
+        parse_count(&self.read(file))
+    }
+
+    /// Caches that the kernel frees when an action needs the memory. Version 1 does not throttle
+    /// writers, so there an action can be killed before dirty pages are written.
+    fn read_reclaimable_bytes(&self, version: u8) -> u64 {
+        let stat = self.read("memory.stat");
+        let sum = |names: &[&str]| names.iter().map(|name| find_count(&stat, name)).sum::<u64>();
+        let cached = sum(&["inactive_file", "active_file", "slab_reclaimable"]);
+        if version == 1 { cached.saturating_sub(sum(&["dirty", "writeback"])) } else { cached }
     }
 
     /// How often the cgroup reached its own limit (version 2 only), and how many of its processes
@@ -383,12 +448,17 @@ impl SlotHierarchy {
     }
 }
 
+fn first_inode(hierarchies: &[SlotHierarchy]) -> io::Result<u64> {
+    let directory = hierarchies.first().map(|first| rustix::fs::fstat(&first.directory));
+    Ok(directory.transpose()?.map_or(0, |directory| directory.st_ino))
+}
+
 fn open(directory: &OwnedFd, name: &str, flags: OFlags) -> io::Result<File> {
     let flags = flags | OFlags::CLOEXEC;
     Ok(File::from(rustix::fs::openat(directory, name, flags, Mode::empty())?))
 }
 
-/// A kernel without swap has no file for it.
+/// A kernel without swap has no file for it, and a cgroup may be removed already.
 fn ignore_missing(outcome: io::Result<()>) -> io::Result<()> {
     match outcome {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -15,14 +15,14 @@ use rustix::{
     io::Errno,
 };
 
-use crate::init::{
-    mounts::{SCRATCH_DIRECTORIES, TERMINAL_DEVICE},
-    network::SocketCounts,
-    writable_image::FILE_BYTES_MAX,
+use crate::{
+    ExtendedAttributes,
+    init::{
+        mounts::{SCRATCH_DIRECTORIES, TERMINAL_DEVICE},
+        network::SocketCounts,
+        writable_image::FILE_BYTES_MAX,
+    },
 };
-
-/// Buffer for the names of extended attributes, in bytes. There should be none.
-const XATTR_NAMES_BYTES_MAX: usize = 64;
 
 /// The parts of a sandbox that an action can change, recorded before the first action.
 pub(crate) struct CleanState {
@@ -48,6 +48,8 @@ struct DirectoryState {
     mode: u32,
     owner: (u32, u32),
     flags: IFlags,
+    /// They include access control lists, which take no space in the tmpfs.
+    attributes: ExtendedAttributes,
 }
 
 impl CleanState {
@@ -128,15 +130,12 @@ fn terminal_times() -> io::Result<[SystemTime; 2]> {
 
 fn directory_state(directory: &File) -> io::Result<DirectoryState> {
     let stat = rustix::fs::fstat(directory)?;
-    // This also finds access control lists, which take no space in the tmpfs.
-    if rustix::fs::flistxattr(directory, &mut [0_u8; XATTR_NAMES_BYTES_MAX])? > 0 {
-        return Err(io::ErrorKind::InvalidData.into());
-    }
     let flags = match crate::sys::get_flags_unwatched(directory) {
         // Before Linux 6.6 tmpfs had no inode flags.
         Err(Errno::NOTTY) => IFlags::empty(),
         outcome => outcome?,
     };
     let owner = (stat.st_uid, stat.st_gid);
-    Ok(DirectoryState { mode: stat.st_mode, owner, flags })
+    let attributes = ExtendedAttributes::of(directory)?;
+    Ok(DirectoryState { mode: stat.st_mode, owner, flags, attributes })
 }

@@ -167,6 +167,7 @@ impl Spawner {
         if let Some(process) = options.reserved.and_then(|sandbox| sandbox.start_action(&launch)) {
             return Ok(process);
         }
+        options.cgroup.into_iter().for_each(SlotCgroup::wait_for_previous_sandbox);
         let spawner = self.current_process().clone();
         match spawner.spawn(launch) {
             // The action has not started, so it can be started again.

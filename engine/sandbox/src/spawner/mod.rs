@@ -69,6 +69,9 @@ const HOST_MOUNTS_TIME_MAX: Duration = Duration::from_secs(9);
 /// Mount namespaces of ended actions that are collected before a separate process unmounts them.
 const STALE_MOUNTS_MAX: usize = 32;
 
+/// How long a busy spawner collects them. They hold the memory of the actions' files in /tmp.
+const STALE_MOUNTS_TIME_MAX: Duration = Duration::from_millis(50);
+
 /// Kept namespaces for each user: those of an action, and those of the sandbox that was built
 /// beside it.
 const KEPT_NAMESPACES_MAX: usize = 2;
@@ -107,6 +110,8 @@ struct SpawnerServer {
     live: BTreeMap<Pid, LiveSandbox>,
     /// Mount namespaces whose actions have ended.
     stale_mounts: Vec<File>,
+    /// Since when `stale_mounts` has not been empty.
+    stale_since: Option<Instant>,
     /// Sandboxes without an action, by slot.
     ready: BTreeMap<SlotId, ReadySandbox>,
     /// Sandboxes to build when there is nothing else to do, by slot.
@@ -166,6 +171,7 @@ impl SpawnerServer {
             spawner_pidfd: pidfd_open(rustix::process::getpid(), PidfdFlags::empty())?,
             live: BTreeMap::new(),
             stale_mounts: Vec::new(),
+            stale_since: None,
             ready: BTreeMap::new(),
             requested: BTreeMap::new(),
             cgroups: BTreeMap::new(),
@@ -193,6 +199,7 @@ impl SpawnerServer {
                 self.reap_inits()?;
             }
             self.expire_host_mounts();
+            self.unmount_overdue();
             if !has_request {
                 self.build_ahead();
                 continue;
@@ -393,6 +400,16 @@ impl SpawnerServer {
         let init = builder.clone_init(namespaces, &mut self.clone_resources)?;
         init.allow_build()?;
         Ok(init)
+    }
+
+    /// Unmounts the collected mounts if the spawner has had no idle time for them.
+    fn unmount_overdue(&mut self) {
+        let is_overdue = |since: Instant| since.elapsed() > STALE_MOUNTS_TIME_MAX;
+        if !self.stale_mounts.is_empty() && self.stale_since.is_some_and(is_overdue) {
+            self.unmount_stale();
+        }
+        let since = || self.stale_since.unwrap_or_else(Instant::now);
+        self.stale_since = (!self.stale_mounts.is_empty()).then(since);
     }
 
     /// Unmounts the collected mounts in a separate process, so that the spawner does not wait.
