@@ -41,6 +41,15 @@ async fn all_nodes_of_a_cluster_are_checked_through_one() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pool_without_executors_is_reported_with_the_reason_of_the_queue() {
+    let settings = [("EXECUTION__ENABLED", "false"), ("CLUSTER__POOLS", "default")];
+    let cluster = Cluster::start(1, &settings);
+    let report = Report::run(&mut doctor(&cluster.node(1).address()));
+    report.assert_finding("actions", "warning", &["did not finish", "queued in the default pool"]);
+    report.assert_finding("cluster", "ok", &[]);
+}
+
 #[test]
 fn missing_nodes_instances_permissions_and_tokens_are_reported() {
     let parent = tempfile::tempdir().unwrap();

@@ -42,6 +42,17 @@ pub(crate) async fn check(findings: &mut Findings, node: &NodeClient) {
     }
 }
 
+/// Why actions without a pool wait, if any do and the caller may ask.
+pub(crate) async fn waiting_reason(node: &NodeClient) -> Option<String> {
+    let mut client = ClusterClient::new(node.connection.clone());
+    let view = timeout(CONNECT_TIMEOUT, client.view(ViewRequest {})).await.ok()?.ok()?;
+    let waiting = view.into_inner().queue?.waiting.into_iter();
+    let waiting = waiting.filter(|actions| actions.pool == "default");
+    // The test action has no platform properties.
+    let waiting = waiting.min_by_key(|actions| actions.platform.len())?;
+    Some(format!("{} queued in the default pool: {}", waiting.count, waiting.reason))
+}
+
 /// What the node knows of its cluster, and what all nodes find; `None` without a cluster.
 async fn ask(node: &NodeClient) -> Result<Option<(ViewResponse, CheckResponse)>, Status> {
     let late = |_| Status::deadline_exceeded("no response");

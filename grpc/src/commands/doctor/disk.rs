@@ -85,6 +85,11 @@ impl StoreDisk {
         self.in_use
     }
 
+    /// The pid of the node that uses the store, if this process may see it.
+    pub(crate) fn running_node(&self) -> Option<u32> {
+        find_lock_holder(&self.store.layout.root().join("LOCK")).filter(|_| self.in_use)
+    }
+
     /// The directory in which a sandbox can be tried, if there is one.
     pub(crate) fn sandbox_scratch(&self) -> Option<&Path> {
         let scratch = self.outer_scratch.as_ref().or(self.scratch.as_ref().ok());
@@ -224,6 +229,21 @@ fn is_store_locked(root: &Path) -> bool {
     let Ok(lock) = File::open(root.join("LOCK")) else { return false };
     let result = rustix::fs::flock(&lock, FlockOperation::NonBlockingLockShared);
     result == Err(rustix::io::Errno::WOULDBLOCK)
+}
+
+/// The process that holds an exclusive flock(2) on a file.
+fn find_lock_holder(file: &Path) -> Option<u32> {
+    let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    let locked = identity(file)?;
+    let inode_suffix = format!(":{}", locked.1);
+    fs::read_to_string("/proc/locks").ok()?.lines().find_map(|line| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [_, "FLOCK", _, "WRITE", pid, inode, ..] = fields[..] else { return None };
+        // On btrfs the device in that list differs from that of stat(2).
+        inode.strip_suffix(&inode_suffix)?;
+        let mut open = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
+        open.any(|open| identity(&open.path()) == Some(locked)).then(|| pid.parse().ok())?
+    })
 }
 
 /// Tests the features of the file system.

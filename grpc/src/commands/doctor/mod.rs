@@ -2,6 +2,7 @@
 //! remedy for each problem. One file for each topic. It leaves nothing behind on this machine.
 
 pub(crate) mod certificates;
+pub(crate) mod cgroups;
 pub(crate) mod cluster;
 pub(crate) mod connection;
 pub(crate) mod cpus;
@@ -122,7 +123,7 @@ fn check_node_needs(
     cpus::check(findings, &settings.cpus);
     let disk = StoreDisk::open(settings);
     disk.check(findings);
-    sandbox::check(findings, settings, spawner, disk.sandbox_scratch());
+    sandbox::check(findings, settings, spawner, &disk);
     ports::check(findings, settings, disk.is_in_use());
     certificates::check(findings, settings);
     network::check(findings, settings);

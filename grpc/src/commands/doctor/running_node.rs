@@ -23,7 +23,8 @@ use proto::reapi::{
 };
 use std::{
     path::{self, PathBuf},
-    time::Instant,
+    pin::pin,
+    time::{Duration, Instant},
 };
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -33,6 +34,12 @@ use uuid::Uuid;
 const LARGE_BYTES: usize = 5 << 20;
 /// The topic of the first check: whether the node answers this caller at all.
 const REACH_TOPIC: &str = "reach";
+/// Time limit of a check that makes a few small calls.
+const CALLS_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time limit for the large blob, which is enough at 1.5 Mbit/s.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time limit of the test action, which waits in the queue like any other.
+const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Makes all calls that a build makes.
 pub(crate) async fn check(findings: &mut Findings, arguments: &NodeArguments) {
@@ -58,15 +65,21 @@ pub(crate) async fn check(findings: &mut Findings, arguments: &NodeArguments) {
     let duration = started_at.elapsed();
     findings
         .ok(REACH_TOPIC, format!("{} responds; the first call took {duration:.1?}", node.address));
-    let may_write = check_small_blob(findings, &node).await;
-    if may_write {
-        check_large_blob(findings, &node).await;
+    let Ok(may_write) = timeout(CALLS_TIMEOUT, check_small_blob(findings, &node)).await else {
+        // The other calls of a build would wait as well.
+        report_timeout(findings, "write", CALLS_TIMEOUT);
+        return cluster::check(findings, &node).await;
+    };
+    if may_write && timeout(STREAM_TIMEOUT, check_large_blob(findings, &node)).await.is_err() {
+        report_timeout(findings, "stream", STREAM_TIMEOUT);
     }
-    check_action_cache(findings, &node, &capabilities).await;
+    if timeout(CALLS_TIMEOUT, check_action_cache(findings, &node, &capabilities)).await.is_err() {
+        report_timeout(findings, "results", CALLS_TIMEOUT);
+    }
     let executes =
         capabilities.execution_capabilities.is_some_and(|execution| execution.exec_enabled);
     match executes {
-        true if may_write => check_execution(findings, arguments).await,
+        true if may_write => check_execution(findings, &node, arguments).await,
         true => findings.ok("actions", "offered, but not tested, because uploads are refused"),
         false => findings.ok(
             "actions",
@@ -129,6 +142,11 @@ fn report_refusal(findings: &mut Findings, topic: &'static str, status: &Status)
         }
         _ => findings.error(topic, status_text(status), remedy),
     }
+}
+
+fn report_timeout(findings: &mut Findings, topic: &'static str, limit: Duration) {
+    let remedy = "see the node's log; check its disk, its peers, and any proxy in front of it";
+    findings.error(topic, format!("the check did not finish within {limit:?}"), remedy);
 }
 
 async fn get_capabilities(node: &NodeClient) -> Result<ServerCapabilities, Status> {
@@ -267,13 +285,23 @@ async fn check_action_cache(
     }
 }
 
-async fn check_execution(findings: &mut Findings, arguments: &NodeArguments) {
+async fn check_execution(findings: &mut Findings, node: &NodeClient, arguments: &NodeArguments) {
     /// The exit code of an action whose program does not exist.
     const NOT_FOUND: i32 = 127;
     let exit_code = |error: &anyhow::Error| {
         error.downcast_ref::<::bench::ActionFailure>().map(|failure| failure.exit_code)
     };
-    match bench::measure_action(arguments).await {
+    // The call stays open after the timeout, so that the queue can say why the action waits.
+    let mut action = pin!(bench::measure_action(arguments));
+    let Ok(outcome) = timeout(ACTION_TIMEOUT, &mut action).await else {
+        let reason = cluster::waiting_reason(node).await;
+        let reason = reason.map(|reason| format!("; {reason}")).unwrap_or_default();
+        let text = format!("a test action did not finish within {ACTION_TIMEOUT:?}{reason}");
+        let remedy = "start or resume an executor of the default pool, or wait if all are busy; \
+                      `ringforge cluster` shows the pools and why actions wait";
+        return findings.warning("actions", text, remedy);
+    };
+    match outcome {
         Ok(duration) => findings.ok("actions", format!("/bin/true ran in {duration:.1?}")),
         Err(error) if exit_code(&error) == Some(NOT_FOUND) => {
             let text = "an action started, but found no /bin/true without a container image";

@@ -2,7 +2,7 @@
 //! complete sandbox.
 
 use crate::{
-    commands::doctor::findings::Findings,
+    commands::doctor::{cgroups, disk::StoreDisk, findings::Findings},
     node::{
         self,
         check::{
@@ -12,7 +12,7 @@ use crate::{
         startup_report::StartupReport,
     },
 };
-use config::{CgroupMode, ExecutionMode, NodeSettings};
+use config::{ExecutionMode, NodeSettings};
 use sandbox::{SpawnError, Spawner};
 use std::{fs, path::Path};
 
@@ -26,8 +26,6 @@ static NAMESPACE_SYSCTLS: [(&str, &str, &str); 3] = [
         "kernel.apparmor_restrict_unprivileged_userns = 0",
     ),
 ];
-const CGROUP_REMEDY: &str =
-    "start the node from a systemd unit with Delegate=yes, or as root with writable cgroups";
 const OVERLAY_REMEDY: &str = "keep the node's data on ext4, XFS or btrfs, and load the kernel \
                               module overlay";
 
@@ -36,20 +34,13 @@ pub(crate) fn check(
     findings: &mut Findings,
     settings: &NodeSettings,
     spawner: Option<Result<Spawner, SpawnError>>,
-    scratch: Option<&Path>,
+    disk: &StoreDisk,
 ) {
     if let Some(reason) = settings.execution_off_reason() {
         findings.ok("sandbox", format!("not needed: {reason}"));
         return;
     }
-    match node::open_cgroups(&settings.sandbox) {
-        Ok((Some(_), text)) => findings.ok("cgroups", text),
-        Ok((None, text)) if settings.sandbox.cgroups == CgroupMode::Off => {
-            findings.ok("cgroups", text);
-        }
-        Ok((None, text)) => findings.warning("cgroups", text, CGROUP_REMEDY),
-        Err(error) => findings.error("cgroups", format!("{error:#}"), CGROUP_REMEDY),
-    }
+    cgroups::check(findings, &settings.sandbox, disk.running_node());
     if let Err(MachineProblem { what, remedy }) = check_action_users(&settings.sandbox) {
         findings.error("users", what, &remedy);
     }
@@ -64,7 +55,7 @@ pub(crate) fn check(
         Ok(text) => findings.ok("namespaces", text),
         Err(problem) => add_obstacle(findings, settings, "namespaces", problem),
     }
-    match (spawner, scratch) {
+    match (spawner, disk.sandbox_scratch()) {
         (Some(Ok(spawner)), Some(scratch)) => run_in_sandbox(findings, settings, &spawner, scratch),
         (Some(Err(error)), _) => {
             add_obstacle(findings, settings, "sandbox", explain_spawner_error(error));
