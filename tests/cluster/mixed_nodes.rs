@@ -236,15 +236,29 @@ async fn a_slow_node_does_not_delay_the_others() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let jobs = jobs(24);
-    let responses = tokio::select! {
-        responses = execute_all(&client, &jobs) => responses,
-        () = slow => unreachable!("the loop does not end"),
+    let work = async {
+        let mut slots = Vec::new();
+        for _ in 0..3 {
+            slots.push(OccupiedSlot::of(&client).await);
+        }
+        let on_slow_node = slots.iter().position(|slot| current_worker(&slot.action) == "n2");
+        let on_slow_node = slots.remove(on_slow_node.unwrap());
+        for slot in slots {
+            slot.release().await;
+        }
+        // The slow node never finishes its action, so a job that waited for it would never end.
+        let workers = workers_of(&client, &jobs(12)).await;
+        assert!(workers.is_subset(&set(&["n1", "n3"])), "{workers:?}");
+        on_slow_node.release().await;
+        for response in execute_all(&client, &jobs(12)).await {
+            assert_succeeded(&response.unwrap());
+        }
     };
-    cluster.node(2).signal("CONT");
-    for response in responses {
-        assert_succeeded(&response.unwrap());
+    tokio::select! {
+        () = work => {}
+        () = slow => unreachable!("the loop does not end"),
     }
+    cluster.node(2).signal("CONT");
     cluster.wait_for_all_workers().await;
 }
 

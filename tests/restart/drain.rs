@@ -11,7 +11,7 @@ use ringforge_tests::{
     count_sleep_processes, is_root,
     pause_point::{NETWORK, PausePoint},
 };
-use std::{io::Write, net::TcpStream, time::Duration};
+use std::{io::Write, net::TcpStream};
 use tempfile::TempDir;
 use tonic::Code;
 
@@ -201,7 +201,10 @@ async fn an_open_call_delays_the_exit_no_longer_than_the_grace_period() {
     let mut byte_stream = client.byte_stream.clone();
     let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
     let writing = tokio::spawn(async move { byte_stream.write(stream).await });
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    // The channel has capacity again once the call has started. The node has seen that call when it
+    // responds to a later one on the same connection.
+    drop(sender.reserve().await.unwrap());
+    client.find_missing(Vec::new()).await.unwrap();
     node.signal("TERM");
     node.wait();
     assert!(writing.await.unwrap().is_err());
