@@ -141,8 +141,9 @@ async fn the_previous_sandbox_does_not_count_against_the_limit_on_processes() {
     if !can_execute() {
         return;
     }
-    // The init, the shell and its child. The file prevents the reuse of the sandbox.
-    let job = |_| Job::shell("/bin/true; : > /tmp/left").platform(&[("processes", "3")]);
+    // The init, the shell and six children. The file prevents the reuse of the sandbox.
+    let script = "for i in 1 2 3 4 5 6; do sleep 1000 & done; : > /tmp/left";
+    let job = |_| Job::shell(script).platform(&[("processes", "8")]);
     assert_all_succeed_in_one_slot((0..30).map(job).collect()).await;
 }
 
