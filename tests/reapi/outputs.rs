@@ -399,6 +399,27 @@ async fn hard_links_may_be_several_outputs() {
     }
 }
 
+/// The store changes the mode of a large file, and hashes several of them before they are listed.
+#[tokio::test]
+async fn large_outputs_stay_executable_however_often_they_are_listed() {
+    if !can_execute() {
+        return;
+    }
+    let node = shared_node().await;
+    let script = "for name in a d/b d/plain; do head -c 2000000 /dev/urandom > $name; done; \
+                  chmod +x a d/b";
+    let many = (0..20).fold(InputTree::new(), |tree, n| tree.file(&format!("f{n}"), "input"));
+    for inputs in [InputTree::new(), many] {
+        let job = Job::shell(script).inputs(inputs).outputs(&["a", "d", "d/b", "d/plain"]);
+        let result = node.expect_success(&job).await;
+        let files = result.output_files.iter().map(|file| (&*file.path, file.is_executable));
+        assert_eq!(Vec::from_iter(files), [("a", true), ("d/b", true), ("d/plain", false)]);
+        let tree = read_tree(&node, result.output_directories[0].tree_digest.as_ref()).await;
+        let files = tree.root.unwrap().files.into_iter().map(|file| file.is_executable);
+        assert_eq!(Vec::from_iter(files), [true, false]);
+    }
+}
+
 #[tokio::test]
 async fn outputs_can_be_inputs_of_the_next_action() {
     if !can_execute() {

@@ -7,10 +7,7 @@ use crate::{
     ExecError, ExecLimits,
     action::prepare::{OutputKind, OutputPath, PreparedAction},
     inputs::exec_root::InputOverlay,
-    outputs::{
-        hash_large_files::{HashedFiles, LARGE_FILE_BYTES_MIN},
-        store_file::EXECUTABLE_MODE,
-    },
+    outputs::hash_large_files::{HashedFiles, LARGE_FILE_BYTES_MIN},
 };
 use base::digest::{Digest, DigestFunction, HashedBlob, digest_message};
 use bytes::Bytes;
@@ -22,7 +19,7 @@ use rustix::{
     fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, Stat},
     io::Errno,
 };
-use std::{fmt, path::Path};
+use std::{collections::HashSet, fmt, path::Path};
 
 /// Small files are sent to the store together, up to this size.
 const OUTPUT_BATCH_BYTES_MAX: u64 = 2 << 20;
@@ -50,6 +47,9 @@ pub(crate) struct OutputCollector<'a> {
     /// The overlay in which the execution root lies, if it does.
     pub(crate) overlay: Option<&'a InputOverlay>,
     pub(crate) hashed_files: HashedFiles,
+    /// The inode numbers of executable files that have the store's mode by now. An overlay shows
+    /// new files with the numbers that they have on the disk.
+    pub(crate) adopted_executables: HashSet<u64>,
     batch: Vec<HashedBlob>,
     batch_bytes: u64,
     /// Entries of all output directories so far.
@@ -123,6 +123,7 @@ impl<'a> OutputCollector<'a> {
             root,
             overlay: None,
             hashed_files: HashedFiles::new(),
+            adopted_executables: HashSet::new(),
             batch: Vec::new(),
             batch_bytes: 0,
             entries: 0,
@@ -299,7 +300,7 @@ impl<'a> OutputCollector<'a> {
         Ok(OutputFile {
             path: output.path.clone(),
             digest: Some(digest_message(&digest)),
-            is_executable: stat.st_mode & EXECUTABLE_MODE != 0,
+            is_executable: self.is_executable(stat),
             ..OutputFile::default()
         })
     }

@@ -91,7 +91,7 @@ fn seal_and_hash(
     let stat = rustix::fs::fstat(file.as_fd()).ok()?;
     let is_file = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
     let file = File::from(file);
-    if !is_file || !can_adopt(&stat) || sandbox::is_stub(&file) || !seal_file(&file).ok()? {
+    if !is_file || !can_adopt(&stat) || sandbox::is_stub(&file) || !seal_file(&file, &stat).ok()? {
         return None;
     }
     let content = hash_with_checksums(&file.into(), function, cancel).ok()?;

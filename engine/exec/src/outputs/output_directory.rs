@@ -6,7 +6,7 @@ use crate::{
     outputs::{
         collector::{OutputCollector, OutputLocation, read_link, wrong_kind_error},
         hash_large_files::LARGE_FILE_BYTES_MIN,
-        store_file::{EXECUTABLE_MODE, OutputContent},
+        store_file::OutputContent,
     },
 };
 use base::digest::{Digest, HashedBlob, digest_message};
@@ -31,7 +31,7 @@ const OUTPUT_DEPTH_MAX: usize = 256;
 /// An entry of an output directory.
 struct OutputEntry {
     kind: FileType,
-    mode: u32,
+    is_executable: bool,
     size: u64,
 }
 
@@ -99,7 +99,9 @@ impl OutputCollector<'_> {
         let (directories, files): (Vec<_>, Vec<_>) =
             entries.into_iter().partition(|(_, entry)| entry.kind == FileType::Directory);
         let mut small_files = Vec::new();
-        for (name, OutputEntry { kind, mode, size }) in files.into_iter().chain(directories) {
+        for (name, OutputEntry { kind, is_executable, size }) in
+            files.into_iter().chain(directories)
+        {
             match kind {
                 FileType::RegularFile => {
                     let digest = match self.read_or_store_file(&fd, &name, size)? {
@@ -109,7 +111,6 @@ impl OutputCollector<'_> {
                             None
                         }
                     };
-                    let is_executable = mode & EXECUTABLE_MODE != 0;
                     let node = FileNode { name, digest, is_executable, ..Default::default() };
                     directory.files.push(node);
                     if small_files.len() == FILES_HASHED_TOGETHER {
@@ -173,7 +174,8 @@ impl OutputCollector<'_> {
             let stat = rustix::fs::statat(fd, name, AtFlags::SYMLINK_NOFOLLOW)?;
             let kind = FileType::from_raw_mode(stat.st_mode);
             let size = u64::try_from(stat.st_size).unwrap_or(0);
-            entries.insert(name.to_owned(), OutputEntry { kind, mode: stat.st_mode, size });
+            let is_executable = self.is_executable(&stat);
+            entries.insert(name.to_owned(), OutputEntry { kind, is_executable, size });
         }
         Ok(entries)
     }

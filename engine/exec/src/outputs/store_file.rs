@@ -28,7 +28,7 @@ use std::{
 /// Files up to this size are sent as bytes, together with others.
 const IN_MEMORY_BYTES_MAX: u64 = 64 << 10;
 /// The mode bit that makes a file executable for REAPI.
-pub(crate) const EXECUTABLE_MODE: u32 = 0o100;
+const EXECUTABLE_MODE: u32 = 0o100;
 /// Bytes that are copied before the next check for a cancellation.
 const COPY_BYTES: u64 = 64 << 20;
 
@@ -40,6 +40,12 @@ pub(crate) enum OutputContent {
 }
 
 impl OutputCollector<'_> {
+    /// Whether the action has left a file executable. It may be listed again after it was stored:
+    /// as a part of an output directory, or behind a symlink.
+    pub(crate) fn is_executable(&self, stat: &Stat) -> bool {
+        stat.st_mode & EXECUTABLE_MODE != 0 || self.adopted_executables.contains(&stat.st_ino)
+    }
+
     /// Stores a regular file that was listed with this size.
     pub(crate) fn store_file(
         &mut self,
@@ -83,7 +89,7 @@ impl OutputCollector<'_> {
 
     /// Each file is hashed once, whether it is adopted or copied.
     fn store_large_file(
-        &self,
+        &mut self,
         file: File,
         size: u64,
         (parent, name): (&OwnedFd, &str),
@@ -94,7 +100,11 @@ impl OutputCollector<'_> {
             Some(None) => return self.store_input(file, size),
         };
         let stat = rustix::fs::fstat(&file)?;
-        let is_sealed = self.may_adopt && can_adopt(&stat) && seal_file(&file)?;
+        let is_sealed = self.may_adopt && can_adopt(&stat) && seal_file(&file, &stat)?;
+        if is_sealed && stat.st_mode & EXECUTABLE_MODE != 0 {
+            self.adopted_executables.insert(stat.st_ino);
+            rustix::fs::fchmod(&file, Mode::from_raw_mode(MODE_PLAIN))?;
+        }
         let file = StoredFile::from(if is_sealed { file } else { self.copy_file(&file, size)? });
         let (digest, checksums) = match self.hashed_files.get(&(stat.st_dev, stat.st_ino)) {
             Some(content) if is_sealed => content.clone(),
@@ -149,11 +159,11 @@ pub(crate) const fn can_adopt(stat: &Stat) -> bool {
 }
 
 /// Takes a file from the action, so that nobody can open it for writing. False where a process
-/// already has it open for writing.
-pub(crate) fn seal_file(file: &File) -> Result<bool, ExecError> {
+/// already has it open for writing. An executable file stays executable.
+pub(crate) fn seal_file(file: &File, stat: &Stat) -> Result<bool, ExecError> {
     let HostUser { uid, gid } = HostUser::of_this_process();
     rustix::fs::fchown(file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
-    rustix::fs::fchmod(file, Mode::from_raw_mode(MODE_PLAIN))?;
+    rustix::fs::fchmod(file, Mode::from_raw_mode(MODE_PLAIN | stat.st_mode & EXECUTABLE_MODE))?;
     Ok(sandbox::ensure_no_writer(file.as_fd()).is_ok())
 }
 
