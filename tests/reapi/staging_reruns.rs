@@ -28,7 +28,13 @@ int main(void) {
 }"#;
 
 /// What an action does, what it prints, and whether it runs again with root and without.
-const CASES: [(&str, &str, [bool; 2]); 17] = [
+const CASES: [(&str, &str, [bool; 2]); 19] = [
+    (
+        "rmdir empty; mkdir new; mv new empty; rm -r empty; echo 1 > empty; cat empty",
+        "1\n",
+        [false, false],
+    ),
+    ("perl -e 'rename q(empty), q(new)'; ls -d new", "new\n", [false, true]),
     ("cat lib/f1; echo new > lib/new; mkdir -p lib/a/b; mv lib/a lib/c", "1", [false, false]),
     (
         "cp -r lib copy; cp large copy; cat lib/f1 lib/f2 > both; cat both copy/f3",
@@ -44,7 +50,7 @@ const CASES: [(&str, &str, [bool; 2]); 17] = [
     ("chmod 700 lib; touch lib; stat -c %a lib", "700\n", [false, false]),
     ("ln large alias; stat -c '%d %i' large alias | uniq | wc -l", "1\n", [false, true]),
     ("chmod +x lib/f1; cat lib/f1", "1", [false, true]),
-    ("ln */*/deep.txt out || true; cat out", "deep", [true, true]),
+    ("ln d*/*/deep.txt out || true; cat out", "deep", [true, true]),
     ("perl -e 'rename q(lib), q(new)'; cat new/f1", "1", [true, true]),
     (
         "ln -s lib way; cd way; perl -e 'rename q(../way/../lib), q(/exec/new)'; cat /exec/new/f1",
@@ -68,6 +74,7 @@ fn inputs() -> InputTree {
         InputTree::new().directory(&"e".repeat(100), InputTree::new().file("deep.txt", "deep"));
     InputTree::new()
         .directory("lib", library)
+        .directory("empty", InputTree::new())
         .directory(&"d".repeat(200), deep)
         .file("large", random_bytes("large", 100_000))
 }

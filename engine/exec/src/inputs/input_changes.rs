@@ -3,12 +3,13 @@
 //! stay old, and in a user namespace the copy is another inode.
 //!
 //! Whatever an action does to an input leaves an entry in the upper layer, at the input's path or
-//! at that of a parent, and nothing removes that entry. Only two kinds of entry are harmless:
+//! at that of a parent, and nothing removes that entry. Only these entries are harmless:
 //!
 //! * a directory that is still merged with the input directory;
-//! * a stub, which a new mode, time or link of an unchanged file leaves.
+//! * a stub, which a new mode, time or link of an unchanged file leaves;
+//! * anything in the place of an empty directory, as Bazel sends for an output directory.
 //!
-//! Neither is harmless at a path that the overlay can't record. It may be left from a `rename` or
+//! None is harmless at a path that the overlay can't record. It may be left from a `rename` or
 //! `link` that then failed with `EXDEV`.
 
 use crate::inputs::tree::{Node, Tree};
@@ -45,6 +46,7 @@ fn is_unchanged(
         let is_harmless = match (&input.node, FileType::from_raw_mode(stat.st_mode)) {
             _ if path.as_os_str().len() > RECORDED_PATH_BYTES_MAX => false,
             (Node::File(_), FileType::RegularFile) => sandbox::is_stub(open()?),
+            (Node::Directory(inputs), _) if inputs.entries.is_empty() => true,
             (Node::Directory(inputs), FileType::Directory) => {
                 let directory = open()?;
                 sandbox::is_merged(&directory) && is_unchanged(directory.as_fd(), inputs, path)?
