@@ -158,7 +158,8 @@ async fn a_32_bit_call_can_stat_an_input() {
         static char found[256];
         int main(void) {
           int result;
-          __asm__ volatile("int $0x80" : "=a"(result) : "a"(106), "b"("lib/f1"), "c"(found) : "memory");
+          __asm__ volatile("int $0x80"
+                           : "=a"(result) : "a"(106), "b"("lib/f1"), "c"(found) : "memory");
           return -result;
         }"#;
     if can_execute() {
