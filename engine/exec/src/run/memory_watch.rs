@@ -6,7 +6,8 @@
 //! 1. Each sample reads the anonymous and shared memory of the action's cgroup, or without one adds
 //!    up its processes. Actions of less than 40 ms are not sampled.
 //! 2. The peak of the largest process, less the file pages that the samples saw, covers spikes
-//!    between two samples.
+//!    between two samples. It counts only as far as the action's page faults explain it: a fault
+//!    allocates one page, but maps at least 16 of a file.
 //!
 //! A memory cgroup counts the kills of its own processes. Without one there is only the count of
 //! the whole node, and a kill is attributed to an action in these cases:
@@ -19,7 +20,7 @@
 
 use crate::run::{process_tree, usage::KILLED_EXIT_CODE};
 use rustix::fd::BorrowedFd;
-use sandbox::{OomKillCounter, SlotCgroup};
+use sandbox::{OomKillCounter, ResourceUsage, SlotCgroup};
 use std::{
     fs,
     sync::atomic::{AtomicU64, Ordering},
@@ -174,9 +175,11 @@ impl MemoryWatch {
         }
     }
 
-    /// The action's peak, given the peak resident memory of its largest process.
-    pub(crate) fn peak_bytes(&self, resident_bytes_max: u64) -> u64 {
-        self.peak_bytes.max(resident_bytes_max.saturating_sub(self.mapped_files_max))
+    /// The action's peak, given what the kernel has counted for its processes.
+    pub(crate) fn peak_bytes(&self, usage: ResourceUsage) -> u64 {
+        let resident = usage.memory_bytes_max.saturating_sub(self.mapped_files_max);
+        let faulted = usage.minor_faults.saturating_mul(rustix::param::page_size() as u64);
+        self.peak_bytes.max(resident.min(faulted))
     }
 
     /// Whether an ended action without a memory cgroup seems to have lost a process to the kernel.
@@ -232,7 +235,19 @@ mod tests {
                     || 0,
                 );
             }
-            assert_eq!(watch.peak_bytes(resident), expected, "{samples:?}");
+            let usage =
+                ResourceUsage { memory_bytes_max: resident, minor_faults: 1, ..Default::default() };
+            assert_eq!(watch.peak_bytes(usage), expected, "{samples:?}");
+        }
+    }
+
+    #[test]
+    fn a_file_that_was_mapped_between_two_samples_is_no_peak() {
+        let memory_bytes_max = 320 * MIB;
+        let pages = memory_bytes_max / rustix::param::page_size() as u64;
+        for (minor_faults, expected) in [(pages, 320 * MIB), (pages / 16, 20 * MIB)] {
+            let usage = ResourceUsage { memory_bytes_max, minor_faults, ..Default::default() };
+            assert_eq!(MemoryWatch::new(None).peak_bytes(usage), expected);
         }
     }
 

@@ -330,7 +330,7 @@ impl ActionRun<'_> {
         let (usage, context) = (&mut self.usage, self.context);
         (usage.resource_limits, usage.cgroup) =
             cgroup.map(|cgroup| (cgroup.limits(), cgroup.usage())).unwrap_or_default();
-        usage.peak_bytes = memory.peak_bytes(usage.processes.unwrap_or_default().memory_bytes_max);
+        usage.peak_bytes = memory.peak_bytes(usage.processes.unwrap_or_default());
         let exit_code = match ended {
             Some(WaitOutcome::Exited(report)) => Some(report.exit_code),
             _ => None,
