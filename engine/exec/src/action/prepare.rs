@@ -111,6 +111,8 @@ pub struct PreparedAction {
     pub written_by: Box<str>,
     /// Whether the client accepts no cached result.
     pub skips_cache: bool,
+    /// Why this node could not get its image, and leaves it to its peers.
+    pub(crate) image_error: Option<String>,
 }
 
 /// Where an action may run.
@@ -324,6 +326,7 @@ pub(crate) async fn prepare_action(
         caller_hash: 0,
         written_by: Box::default(),
         skips_cache: false,
+        image_error: None,
     })
 }
 
@@ -623,6 +626,7 @@ mod tests {
                 caller_hash: 0,
                 written_by: Box::default(),
                 skips_cache: false,
+                image_error: None,
             }
         }
     }
