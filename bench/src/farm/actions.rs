@@ -33,9 +33,17 @@ impl Build {
         &self,
         scripts: impl IntoIterator<Item = String>,
     ) -> Result<Vec<Bytes>> {
+        self.upload_on(scripts.into_iter().map(|script| (script, None))).await
+    }
+
+    /// Like [`Self::upload`], with a platform for each script.
+    pub(super) async fn upload_on(
+        &self,
+        scripts: impl IntoIterator<Item = (String, Option<reapi::Platform>)>,
+    ) -> Result<Vec<Bytes>> {
         let root = Blob::whole(encode_message(&self.inputs));
         let (mut blobs, mut requests) = (vec![root.clone()], Vec::new());
-        for script in scripts {
+        for (script, platform) in scripts {
             let command = Blob::whole(encode_message(&reapi::Command {
                 arguments: vec!["/bin/sh".to_owned(), "-ec".to_owned(), script],
                 output_paths: self.outputs.clone(),
@@ -44,6 +52,7 @@ impl Build {
             let action = Blob::whole(encode_message(&reapi::Action {
                 command_digest: Some(command.digest.clone()),
                 input_root_digest: Some(root.digest.clone()),
+                platform,
                 salt: Uuid::new_v4().as_bytes().to_vec(),
                 ..Default::default()
             }));

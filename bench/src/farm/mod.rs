@@ -3,6 +3,7 @@
 
 mod actions;
 mod membership;
+mod mixed_sizes;
 mod nodes;
 mod relay;
 mod scheduling;
@@ -34,7 +35,7 @@ pub(crate) struct FarmOptions {
     /// Rows to run; all by default.
     #[arg(long, value_delimiter = ',', value_name = "ROW,…")]
     rows: Vec<FarmRow>,
-    /// Runs of the row makespan.
+    /// Runs of the row makespan, and up to three of mixed-sizes.
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(1..=1000))]
     runs: u32,
     /// Seed of all payloads and of the order of actions; random if absent.
@@ -46,6 +47,8 @@ pub(crate) struct FarmOptions {
 enum FarmRow {
     /// Long actions among short ones.
     Makespan,
+    /// Actions that need most of a node's memory among small ones.
+    MixedSizes,
     /// A small build beside a large one.
     FairShare,
     /// Bytes between nodes for each output.
@@ -106,6 +109,7 @@ pub(crate) async fn run(options: &FarmOptions) -> Result<bool> {
 async fn measure(row: FarmRow, options: &FarmOptions, seed: Seed) -> Result<Vec<Line>> {
     Ok(match row {
         FarmRow::Makespan => scheduling::makespan(options, seed).await?.into(),
+        FarmRow::MixedSizes => mixed_sizes::measure(options, seed).await?.into(),
         FarmRow::FairShare => vec![scheduling::fair_share(options, seed).await?],
         FarmRow::Outputs => vec![traffic::outputs(options, seed).await?],
         FarmRow::Toolchain => vec![traffic::toolchain(options, seed).await?],

@@ -21,7 +21,7 @@ use crate::{
     payload::{Seed, next_random},
 };
 
-const PLAN: FarmPlan =
+pub(super) const PLAN: FarmPlan =
     FarmPlan { name: "scheduling", nodes: 5, slots: 4, is_relayed: false, settings: &[] };
 const SLOTS: usize = PLAN.nodes * PLAN.slots;
 const LONG: Duration = Duration::from_secs(4);
@@ -103,7 +103,7 @@ pub(super) async fn fair_share(options: &FarmOptions, seed: Seed) -> Result<Line
 }
 
 /// A command that differs for each build and position.
-fn script(time: Duration, build: usize, position: usize) -> String {
+pub(super) fn script(time: Duration, build: usize, position: usize) -> String {
     format!("exec /bin/sleep {} # {build} {position}", time.as_secs_f64())
 }
 
@@ -119,7 +119,7 @@ fn ideal_makespan(durations: &[Duration], slots: usize) -> Duration {
     free_at.into_iter().max().unwrap_or_default()
 }
 
-fn worst(name: String, ratios: &[f64], target: f64) -> Line {
+pub(super) fn worst(name: String, ratios: &[f64], target: f64) -> Line {
     let (best, value) = range(ratios);
     let median = median(ratios.iter().copied()).unwrap_or_default();
     let details = format!("median {median:.2}, best {best:.2}");
