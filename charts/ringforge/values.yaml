@@ -715,6 +715,9 @@ config:
     out_after: 5m
     # How long a starting storage node that finds no peer stays unready before it serves alone.
     join_timeout: 20s
+    # Multiplies all timeouts that detect failed nodes; 1 to 20. Raise it where nodes pause for
+    # seconds, as on overloaded machines. Use the same value on all nodes.
+    timeout_scale: 1
 
   # Prometheus metrics and status pages.
   metrics:

@@ -6,14 +6,14 @@ use crate::{
     shared_cache::{assert_all_found, settings, texts, wait_until_shared},
 };
 use ringforge_tests::{
-    cluster::{Cluster, GOSSIP_PORT, wait_for_workers},
+    cluster::{Cluster, GOSSIP_PORT, TIMEOUT_SCALE, wait_for_workers},
     is_root,
     network::Network,
 };
 use std::time::Duration;
 
 /// After this time the other nodes take a node for dead.
-const FAILURE_DETECTION: Duration = Duration::from_secs(6);
+const FAILURE_DETECTION: Duration = Duration::from_secs(6).saturating_mul(TIMEOUT_SCALE);
 
 /// Cuts links while the second node runs actions of the first one. With `heal_first` the actions
 /// finish only after the links have healed.

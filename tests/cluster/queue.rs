@@ -1,5 +1,5 @@
 //! Tests of the cluster's queue: pools behind one address, one order, one run of each action, the
-//! loss of the queue's owner, and draining.
+//! loss of the queue's owner, executors that stall or can't fetch an image, and draining.
 
 use proto::reapi::{ExecuteRequest, ExecutionPolicy, execution_stage::Value as Stage};
 use ringforge_tests::{
@@ -9,9 +9,10 @@ use ringforge_tests::{
     cluster::{Cluster, OccupiedSlot, assert_succeeded, current_worker, worker_of},
     eventually, is_root,
     pause_point::{NETWORK, PausePoint},
+    registry::Registry,
 };
 use serde_json::Value;
-use std::process::Command;
+use std::{process::Command, time::SystemTime};
 use tonic::Code;
 
 const FRONTEND: (&str, &str) = ("CLUSTER__ROLE", "frontend");
@@ -166,6 +167,54 @@ async fn actions_start_while_the_queues_owner_is_frozen() {
     assert_eq!(worker_of(assert_succeeded(&response)), "n3");
     eventually("n1 owns the queue again", async || view(&cluster, 3)["queue"]["owner"] == "n1")
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_run_that_survives_a_stall_is_joined_and_its_wait_counts_from_the_call() {
+    if !is_root("a_run_that_survives_a_stall_is_joined_and_its_wait_counts_from_the_call") {
+        return;
+    }
+    let executor = [("EXECUTION__ABANDON_AFTER", "1h"), ("CLUSTER__RESOLVE_EVERY", "1s")];
+    let cluster = start(&[&[FRONTEND], &executor]).await;
+    let (client, pause_point) = (cluster.client(1), PausePoint::new());
+    let occupied = OccupiedSlot::of(&client).await;
+    let execution = submit(&client, &pause_point.shell("true"), 0).await;
+    let released = SystemTime::now();
+    occupied.release().await;
+    // A second run would pause for ever.
+    let paused = pause_point.wait();
+    cluster.node(2).signal("STOP");
+    wait_for_pool(&cluster, 1, "queued", "default", 1).await;
+    cluster.node(2).signal("CONT");
+    wait_for_pool(&cluster, 1, "queued", "default", 0).await;
+    drop(paused);
+    let response = execution.finish().await.unwrap();
+    let times = assert_succeeded(&response).result.clone().unwrap().execution_metadata.unwrap();
+    let queued = SystemTime::try_from(times.queued_timestamp.unwrap()).unwrap();
+    assert!(queued < released, "{times:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_executor_that_waits_for_an_image_runs_other_actions_and_its_error_names_it() {
+    if !is_root("an_executor_that_waits_for_an_image_runs_other_actions_and_its_error_names_it") {
+        return;
+    }
+    let registry = Registry::start();
+    registry.add_image("1", &[b"never sent".to_vec()]);
+    registry.hold_layers();
+    let allowed = format!("{0}/team=http://{0}", registry.host());
+    let cluster = start(&[&[FRONTEND], &[("SANDBOX__IMAGE_REGISTRIES", &allowed)]]).await;
+    let client = cluster.client(1);
+    let with_image = |tag| {
+        let image = format!("docker://{}/team/image:{tag}", registry.host());
+        Job::shell("true").platform(&[("container-image", &image)])
+    };
+    let refused = client.expect_failure(&with_image("absent")).await;
+    assert!(refused.message.starts_with("n2: the image"), "{refused:?}");
+    let _pulling = submit(&client, &with_image("1"), 0).await;
+    assert_eq!(worker_of(assert_succeeded(&client.run(&Job::shell("true")).await)), "n2");
+    let (_, table) = command(&cluster, 1, &["cluster"]);
+    assert!(table.contains("n2 has not accepted such an action yet"), "{table}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,16 +4,19 @@
 use crate::nodes::{ConnectedNode, can_execute, own_node};
 use prost::Message;
 use proto::{
-    longrunning::CancelOperationRequest,
-    reapi::{ExecuteRequest, ExecuteResponse, ExecutionPolicy, execution_stage::Value as Stage},
+    longrunning::{CancelOperationRequest, ListOperationsRequest},
+    reapi::{
+        ExecuteRequest, ExecuteResponse, ExecutionPolicy, RequestMetadata, ToolDetails,
+        execution_stage::Value as Stage,
+    },
     rpc::RetryInfo,
 };
 use ringforge_tests::{
     action::Job,
     client::{ExecutionStream, operation_metadata},
-    with_more_time,
+    eventually, with_more_time,
 };
-use tonic::Code;
+use tonic::{Code, metadata::MetadataValue};
 
 const UNIQUE: &str = "cat /proc/sys/kernel/random/uuid";
 
@@ -255,4 +258,30 @@ async fn time_in_the_queue_does_not_count_towards_the_timeout() {
         assert_eq!(response.status.unwrap_or_default().code, 0);
     })
     .await;
+}
+
+#[tokio::test]
+async fn buck2_gets_no_response_headers_while_its_action_is_queued() {
+    if !can_execute() {
+        return;
+    }
+    let busy = BusyNode::new(&[]).await;
+    let job = Job::shell("true");
+    busy.node.put(job.blobs()).await;
+    let tool = ToolDetails { tool_name: "buck2".to_owned(), ..ToolDetails::default() };
+    let about = RequestMetadata { tool_details: Some(tool), ..RequestMetadata::default() };
+    let mut request = tonic::Request::new(job.request());
+    let about = MetadataValue::from_bytes(&about.encode_to_vec());
+    request.metadata_mut().insert_bin("build.bazel.remote.execution.v2.requestmetadata-bin", about);
+    let mut execution = busy.node.execution.clone();
+    let call = tokio::spawn(async move { execution.execute(request).await });
+    eventually("the action is queued", async || {
+        let request = ListOperationsRequest::default();
+        let page = busy.node.operations.clone().list_operations(request).await.unwrap();
+        page.into_inner().operations.len() == 2
+    })
+    .await;
+    let _node = busy.release().await;
+    let stream = ExecutionStream::new(call.await.unwrap().unwrap().into_inner()).await.unwrap();
+    assert!(stream.operation.done, "{:?}", stream.operation);
 }

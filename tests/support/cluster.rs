@@ -35,6 +35,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
 /// How many user ids a node has for its actions.
 const UIDS_PER_NODE: u32 = 100;
+/// `cluster.timeout_scale` of all nodes: a loaded machine must not make them drop each other.
+pub const TIMEOUT_SCALE: u32 = 2;
 /// The gossip port of nodes on the hosts of a test network.
 pub const GOSSIP_PORT: u16 = 7946;
 /// The port of their metrics.
@@ -154,8 +156,11 @@ impl Cluster {
     pub fn restart_on_network(&mut self, network: Option<&Network>, i: usize) {
         let directory = self.data_directory(i);
         let member = &mut self.members[i - 1];
-        let settings: Vec<(&str, &str)> =
-            member.settings.iter().map(|(key, value)| (&**key, &**value)).collect();
+        let scale = TIMEOUT_SCALE.to_string();
+        // Earlier versions do not know the setting.
+        let scale = member.program.is_none().then_some(("CLUSTER__TIMEOUT_SCALE", &*scale));
+        let own = member.settings.iter().map(|(key, value)| (&**key, &**value));
+        let settings: Vec<(&str, &str)> = scale.into_iter().chain(own).collect();
         member.node = Some(match (network, member.host, &member.program) {
             (Some(network), Some(host), _) => {
                 Node::start_on_host(network.host(host), &directory, &settings)

@@ -78,6 +78,8 @@ pub struct ClusterConfig {
     pub out_after: Duration,
     /// How long the node looks for peers before it serves alone.
     pub join_timeout: Duration,
+    /// The factor on the timeouts of probes, and so on the time until a node counts as dead.
+    pub timeout_scale: u32,
     /// The roster of the node's previous process.
     pub saved_roster: proto::node::Roster,
     /// [`CLUSTER_WIRE_VERSION`], except in tests.

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 // How soon a dead node is noticed. With three nodes it takes at most 4 s: 1.2 s until a survivor
 // probes it, 0.4 s for the probe, and 1.2 s to 2.4 s of suspicion, in which the node may object. It
 // takes at most 5 s where the node is cut off: then the probe also waits for TCP (`TCP_TIMEOUT`).
+// `cluster.timeout_scale` multiplies these times.
 
 /// The time between two probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(400);
@@ -59,11 +60,11 @@ pub(crate) struct GossipContext {
     pub(crate) storage: Arc<SharedRoster>,
 }
 
-fn memberlist_options(keys: &[SecretKey]) -> Options {
+fn memberlist_options(keys: &[SecretKey], timeout_scale: u32) -> Options {
     let options = Options::lan()
-        .with_probe_interval(PROBE_INTERVAL)
-        .with_probe_timeout(PROBE_TIMEOUT)
-        .with_timeout(TCP_TIMEOUT)
+        .with_probe_interval(PROBE_INTERVAL * timeout_scale)
+        .with_probe_timeout(PROBE_TIMEOUT * timeout_scale)
+        .with_timeout(TCP_TIMEOUT * timeout_scale)
         .with_suspicion_mult(SUSPICION_PROBES)
         .with_suspicion_max_timeout_mult(SUSPICION_MAX_FACTOR)
         .with_gossip_interval(GOSSIP_INTERVAL)
@@ -110,7 +111,7 @@ pub(crate) async fn open_gossip(
         advertise: config.advertise,
         filter: context.filter.clone(),
     };
-    let options = memberlist_options(&context.filter.keys);
+    let options = memberlist_options(&context.filter.keys, config.timeout_scale);
     let members = Memberlist::with_delegate(delegate, transport, options).await;
     let members = members
         .map_err(|error| ClusterError::Listen { listen: config.listen, why: error.to_string() })?;

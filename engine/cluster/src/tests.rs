@@ -76,6 +76,7 @@ fn config(id: &str, listen: SocketAddr, seeds: &[SocketAddr]) -> ClusterConfig {
         shares_cache: false,
         out_after: Duration::from_secs(300),
         join_timeout: Duration::from_secs(20),
+        timeout_scale: 1,
         saved_roster: proto::node::Roster::default(),
         wire_version: CLUSTER_WIRE_VERSION,
     }

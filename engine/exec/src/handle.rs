@@ -17,7 +17,7 @@ use crate::{
         history::{Activity, RefusedAction},
         operation::{OperationName, OperationState, OperationWatch},
         peer::PeerInfo,
-        request::{ExecutionCounts, OutputRequest, REQUESTS_MAX, SchedulerRequest},
+        request::{ExecuteCall, ExecutionCounts, OutputRequest, REQUESTS_MAX, SchedulerRequest},
         scheduler::SchedulerCounts,
     },
     run::{
@@ -103,7 +103,16 @@ impl Executions {
     ) -> Result<PreparedAction, ExecError> {
         let offer = self.offer.as_deref().map(|(offer, _)| offer);
         let placement = Placement { offer, may_forward: self.forwards && !forwarded };
-        prepare_action(blobs, instance, digest, &self.limits, placement).await
+        let prepared = prepare_action(blobs, instance, digest, &self.limits, placement).await;
+        let peers_can_help = placement.may_forward && self.load.borrow().has_executing_peers;
+        let Err(ExecError::ImageUnavailable(why)) = &prepared else { return prepared };
+        if !peers_can_help {
+            return prepared;
+        }
+        let placement = Placement { offer: None, ..placement };
+        let elsewhere = Box::pin(prepare_action(blobs, instance, digest, &self.limits, placement));
+        let image_error = Some(format!("{}: {why}", self.node_id));
+        Ok(PreparedAction { image_error, ..elsewhere.await? })
     }
 
     /// The name for a new operation. Its client may be told it before the action is queued.
@@ -112,8 +121,7 @@ impl Executions {
         format!("{}:{}", self.node_id, uuid::Uuid::new_v4()).into()
     }
 
-    /// Queues an action as the operation `name`, or joins an execution of the same action. An
-    /// action that a peer has `forwarded` starts on this node or is refused.
+    /// Queues an action as the operation `name`, or joins an execution of the same action.
     ///
     /// Returns once the action waits for a worker, has run for a moment, or has ended; at once for
     /// an action with [`PreparedAction::immediate_updates`].
@@ -121,15 +129,13 @@ impl Executions {
         &self,
         name: OperationName,
         action: PreparedAction,
-        priority: i32,
-        forwarded: bool,
+        call: ExecuteCall,
     ) -> Result<OperationWatch, ExecError> {
         if action.persistent_worker.is_some() && self.persistent_workers.strong_count() == 0 {
             self.record_disabled_worker_request();
         }
         let action = Arc::new(action);
-        let request =
-            |reply| SchedulerRequest::Execute { name, action, priority, forwarded, reply };
+        let request = |reply| SchedulerRequest::Execute { name, action, call, reply };
         self.send_request(request).await?
     }
 
@@ -184,6 +190,14 @@ impl Executions {
         let request = |reply| SchedulerRequest::Wait { name: name.to_owned(), reply };
         let operation = self.send_request(request).await?;
         operation.ok_or_else(|| ExecError::UnknownOperation(name.to_owned()))
+    }
+
+    /// Reports that a client has dropped its [`OperationWatch`], so that nothing starts for it.
+    pub fn note_listener_left(&self, name: OperationName) {
+        // A cancelled build drops thousands, which must not fill the inbox. A tick finds the rest.
+        if self.requests.len() < REQUESTS_MAX / 2 {
+            drop(self.requests.try_send(SchedulerRequest::ListenerLeft { name }));
+        }
     }
 
     /// Reads what the action of an operation writes or has written.

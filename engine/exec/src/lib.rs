@@ -49,14 +49,14 @@ pub use crate::{
     persistent_worker::pool::{PersistentWorkerCounts, PersistentWorkersConfig},
     queue::{
         dispatcher::QueueConfig,
-        forwarded_action::{ForwardedAction, ForwardedActionEnd, NodeLoad},
+        forwarded_action::{Cancellation, ForwardedAction, ForwardedActionEnd, NodeLoad},
         history::{
             ACTION_ENDS, ActiveAction, Activity, EndedActionCounts, FinishedAction, RefusedAction,
             log_limit::{LogDecision, LogLimit},
         },
         operation::{OperationName, OperationStage, OperationState, OperationWatch},
         peer::{LegacyExecutor, PeerInfo},
-        request::ExecutionCounts,
+        request::{ExecuteCall, ExecutionCounts},
         scheduler::{ForwardingCounts, SchedulerCounts},
         session::{QueueSession, SessionInbox},
     },

@@ -46,6 +46,9 @@ use std::{
 };
 use tokio::sync::watch;
 
+/// How long the runs of a peer are left alone after gossip has dropped it, which takes 2 to 5 s.
+const PEER_LOST_AFTER: Duration = Duration::from_secs(4);
+
 /// Settings of a node's executions.
 #[derive(Clone, Debug)]
 pub struct ExecutionsConfig {
@@ -327,6 +330,7 @@ fn scheduler_config(config: &ExecutionsConfig, offer: Option<ExecutorOffer>) -> 
         queue: config.queue.clone(),
         queue_max: config.queue_max,
         operations_max: config.operations_max,
+        lost_after: config.queue.scaled(PEER_LOST_AFTER),
         abandon_after: config.abandon_after,
         finish_abandoned: config.finish_abandoned,
         remember_ended: config.remember_operations,

@@ -1,6 +1,7 @@
 //! A worker thread: takes one job after the other, and reports each result to the queue.
 //!
-//! 1. Run the action in a persistent worker, where it asks for one and one is free.
+//! 1. Return a result that was cached while the action waited. Otherwise run the action in a
+//!    persistent worker, where it asks for one and one is free.
 //! 2. Else, or where that failed, run it in its own sandbox.
 //!    If the store has found damage meanwhile, the action may have read it, and runs again.
 //! 3. Start to write the result to the action cache, and report it.
@@ -15,7 +16,7 @@ use crate::{
     },
     queue::request::SchedulerRequest,
     run::{
-        attempt::{AttemptProgress, WorkerJob},
+        attempt::{Attempt, AttemptProgress, WorkerJob},
         context::{PreviousAction, WorkerContext, WorkerSlot},
         job_queue::{JobReceiver, NoJob},
         run_in_sandbox::ActionRun,
@@ -24,6 +25,7 @@ use crate::{
     stages::Timestamps,
 };
 use cache::action_cache::TreeLimits;
+use futures_lite::future::block_on;
 use proto::reapi::ActionResult;
 use std::{sync::Arc, time::Duration};
 
@@ -85,6 +87,10 @@ impl Worker {
             // A closed inbox means that the node stops.
             drop(requests.send_blocking(SchedulerRequest::AttemptProgress { attempt, progress }));
         };
+        if let Some(outcome) = find_cached(&job.attempt).map(Box::new) {
+            drop(requests.send_blocking(SchedulerRequest::AttemptFinished { attempt, outcome }));
+            return;
+        }
         let span = job.attempt.enter_span();
         let mut outcome = Box::new(self.run_action(job, &report));
         let limits = &self.context.limits;
@@ -171,4 +177,13 @@ impl Worker {
         }
         ended
     }
+}
+
+/// The result that another run has cached since the client's call, if the attempt asks for that.
+fn find_cached(attempt: &Attempt) -> Option<ExecuteOutcome> {
+    let action = attempt.checks_cache.then_some(&attempt.action)?;
+    // Only results of the upstream would need validation.
+    let blobs = action.blobs().clone().without_upstream();
+    let found = block_on(blobs.action_cache().get(action.digest, |_, _| false)).ok()??;
+    Some(ExecuteOutcome { result: Some(found.into_message()?), cached: true, ..Default::default() })
 }

@@ -1,14 +1,14 @@
 //! `ringforge cluster`: prints the nodes of a cluster as one of them sees it.
 
 use crate::commands::{
-    cluster_queue::{queue_json, queue_table},
+    cluster_queue::{node_pools, queue_json, queue_state, queue_table},
     node_client::{self, ClientTlsArguments},
     output,
 };
 use anyhow::anyhow;
 use clap::ValueHint;
 use config::text::{align_columns, format_size, hide_user, printable};
-use proto::node::{Member, ViewRequest, ViewResponse, cluster_client::ClusterClient};
+use proto::node::{Member, NodeRole, ViewRequest, ViewResponse, cluster_client::ClusterClient};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
@@ -32,10 +32,10 @@ pub(crate) struct ClusterArguments {
     pub(crate) json: bool,
 }
 
-const COLUMNS: usize = 11;
+const COLUMNS: usize = 14;
 const TITLES: [&str; COLUMNS] = [
     "NODE", "ENDPOINT", "GOSSIP", "SLOTS", "RUNNING", "QUEUED", "DRAINING", "VERSION", "HEARD",
-    "CACHE", "TO COPY",
+    "CACHE", "TO COPY", "ROLE", "POOLS", "QUEUE",
 ];
 
 /// Asks the node and prints the answer, as a table or as JSON.
@@ -87,6 +87,9 @@ fn view_json(view: &ViewResponse) -> Value {
             "draining": state.map(|state| state.draining),
             "drained": state.map(|state| state.drained),
             "version": state.map(|state| &state.version),
+            "role": state.map(|state| role_name(state.role())),
+            "pools": view.queue.as_ref().and_then(|queue| node_pools(queue, member)),
+            "queue": view.queue.as_ref().and_then(|queue| queue_state(queue, member)),
             "platform": platform,
             "started_ms": state.map(|state| state.started),
             "heard_ms": member.heard_ms,
@@ -109,7 +112,7 @@ fn view_json(view: &ViewResponse) -> Value {
 }
 
 fn view_table(view: &ViewResponse) -> String {
-    let rows = view.members.iter().map(|member| member_row(member, member.node_id == view.node_id));
+    let rows = view.members.iter().map(|member| member_row(view, member));
     let lines: Vec<[String; COLUMNS]> =
         [TITLES.map(str::to_owned)].into_iter().chain(rows).collect();
     let mut text = align_columns(&lines);
@@ -123,8 +126,19 @@ fn view_table(view: &ViewResponse) -> String {
     text
 }
 
+/// As in `cluster.role`.
+const fn role_name(role: NodeRole) -> &'static str {
+    match role {
+        NodeRole::Both => "both",
+        NodeRole::Storage => "storage",
+        NodeRole::Executor => "executor",
+        NodeRole::Frontend => "frontend",
+    }
+}
+
 /// One row; the answering node has a star.
-fn member_row(member: &Member, is_answering_node: bool) -> [String; COLUMNS] {
+fn member_row(view: &ViewResponse, member: &Member) -> [String; COLUMNS] {
+    let is_answering_node = member.node_id == view.node_id;
     let text_or_dash = |text: &str| match text {
         "" => "-".to_owned(),
         text => printable(text),
@@ -138,11 +152,14 @@ fn member_row(member: &Member, is_answering_node: bool) -> [String; COLUMNS] {
     };
     let dash = || "-".to_owned();
     let Some(state) = &member.state else {
-        let [one, two, three, four, five, six, seven, eight] = [(); 8].map(|()| dash());
-        return [node, one, gossip, two, three, four, five, six, last_heard, seven, eight];
+        let mut row = [(); COLUMNS].map(|()| dash());
+        (row[0], row[2], row[8]) = (node, gossip, last_heard);
+        return row;
     };
     let cache = state.cache.as_ref();
     let sizes = cache.map(|cache| [cache.bytes, cache.bytes_max].map(format_size).join(" of "));
+    let queue = view.queue.as_ref();
+    let pools = queue.and_then(|queue| node_pools(queue, member));
     let draining = if state.draining || state.drained { "yes" } else { "no" };
     [
         node,
@@ -156,13 +173,16 @@ fn member_row(member: &Member, is_answering_node: bool) -> [String; COLUMNS] {
         last_heard,
         sizes.unwrap_or_else(dash),
         cache.map_or_else(dash, |cache| cache.uncopied.to_string()),
+        role_name(state.role()).to_owned(),
+        pools.map_or_else(dash, |pools| text_or_dash(&pools.join(","))),
+        queue.and_then(|queue| queue_state(queue, member)).map_or_else(dash, str::to_owned),
     ]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::node::{CacheState, NodeState};
+    use proto::node::{CacheState, ExecutorPools, NodeState, QueueSummary};
 
     fn view() -> ViewResponse {
         let member = |node_id: &str, state| Member {
@@ -192,13 +212,40 @@ mod tests {
     fn a_table_is_aligned_and_holds_no_commands_to_the_terminal() {
         let expect = "\
 NODE             ENDPOINT  GOSSIP  SLOTS  RUNNING  QUEUED  DRAINING  VERSION  HEARD      \
-CACHE               TO COPY
+CACHE               TO COPY  ROLE  POOLS  QUEUE
 * n1             a:8980    a:7946  4      0        0       yes       0.1.0    itself     \
-3.0 GiB of 9.0 GiB  0
+3.0 GiB of 9.0 GiB  0        both  -      -
   a- [2Jlonger   -         a:7946  -      -        -       -         -        1.2 s ago  \
--                   -
+-                   -        -     -      -
 ";
         assert_eq!(view_table(&view()), expect);
+    }
+
+    #[test]
+    fn each_node_has_its_role_its_pools_and_its_part_in_the_queue() {
+        let member = |node_id: &str, role: NodeRole| {
+            let state = NodeState { has_queue: true, role: role.into(), ..NodeState::default() };
+            Member { node_id: node_id.to_owned(), state: Some(state), ..Member::default() }
+        };
+        let pools = vec!["default".to_owned(), "gpu".to_owned()];
+        let queue = QueueSummary {
+            owner: "n1".to_owned(),
+            missing: vec!["n3".to_owned()],
+            executors: vec![ExecutorPools { node_id: "n2".to_owned(), pools }],
+            ..QueueSummary::default()
+        };
+        let members = vec![
+            member("n1", NodeRole::Storage),
+            member("n2", NodeRole::Executor),
+            member("n3", NodeRole::Executor),
+        ];
+        let table = view_table(&ViewResponse { queue: Some(queue), members, ..view() });
+        let ends = [
+            "storage   -            owner",
+            "executor  default,gpu  reports",
+            "executor  -            does not report",
+        ];
+        assert!(table.lines().skip(1).zip(ends).all(|(row, end)| row.ends_with(end)), "{table}");
     }
 
     #[test]

@@ -1,14 +1,36 @@
 //! The part of `ringforge cluster` that shows the pools, and why actions wait.
 
 use config::text::{align_columns, format_duration, printable};
-use proto::node::{PoolSummary, QueueSummary, WaitingActions};
+use proto::node::{Member, PoolSummary, QueueSummary, WaitingActions};
 use serde_json::{Value, json};
 use std::time::Duration;
 
 const TITLES: [&str; 6] = ["POOL", "NODES", "SLOTS", "RUNNING", "QUEUED", "LONGEST WAIT"];
+/// The limit of `QueueSummary.missing`.
+const MISSING_LISTED_MAX: usize = 64;
 
 fn wait_text(millis: u64) -> String {
     format_duration(Duration::from_millis(millis))
+}
+
+/// The pools that a node serves; `None` if it executes nothing, or its offer is not known.
+pub(super) fn node_pools<'a>(queue: &'a QueueSummary, member: &Member) -> Option<&'a [String]> {
+    let executor = queue.executors.iter().find(|one| one.node_id == member.node_id)?;
+    Some(&executor.pools)
+}
+
+/// A node's part in the queue; `None` if it has none, or that is not known.
+pub(super) fn queue_state(queue: &QueueSummary, member: &Member) -> Option<&'static str> {
+    let state = member.state.as_ref()?;
+    // An owner of an earlier version lists no nodes, and a long list is cut.
+    let lists_all = queue.settled || (1..MISSING_LISTED_MAX).contains(&queue.missing.len());
+    if member.node_id == queue.owner {
+        Some("owner")
+    } else if queue.missing.contains(&member.node_id) {
+        Some("does not report")
+    } else {
+        (state.has_queue && !state.stalled && lists_all).then_some("reports")
+    }
 }
 
 pub(super) fn queue_table(queue: &QueueSummary) -> String {
@@ -52,6 +74,7 @@ pub(super) fn queue_json(queue: &QueueSummary) -> Value {
     json!({
         "owner": queue.owner,
         "settled": queue.settled,
+        "missing": queue.missing,
         "pools": pools.collect::<Vec<_>>(),
         "waiting": waiting.collect::<Vec<_>>(),
     })

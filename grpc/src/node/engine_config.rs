@@ -112,6 +112,7 @@ fn queue_config(cluster: &ClusterSettings) -> QueueConfig {
         pools: cluster.pools.clone(),
         pool_wait: cluster.pool_wait,
         default_isa: cluster.default_isa.clone(),
+        timeout_scale: cluster.timeout_scale,
     }
 }
 

@@ -148,6 +148,7 @@ pub(crate) async fn join_cluster(
         secret,
         tls: tls.cloned(),
         by_certificate,
+        timeout_scale: settings.timeout_scale,
         instance: config.server.instances.first().cloned().unwrap_or_default(),
         store: store.clone(),
         upstream: upstream::peer_tier_config(config),
@@ -182,6 +183,7 @@ fn membership_config(
         shares_cache: settings.share,
         out_after: settings.out_after,
         join_timeout: settings.join_timeout,
+        timeout_scale: settings.timeout_scale,
         saved_roster: proto::node::Roster::default(),
         wire_version: CLUSTER_WIRE_VERSION,
     })

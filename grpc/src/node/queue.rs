@@ -61,7 +61,10 @@ fn peer_infos(snapshot: &ClusterSnapshot, own_offer: Option<&ExecutorOffer>) -> 
     let current = succession(snapshot).into_iter().filter(|state| !state.stalled);
     let current = current.filter_map(|state| {
         let peer = snapshot.peers.get(&*state.node_id)?;
-        Some(PeerInfo::new(peer.node_id.clone(), slots(state) > 0))
+        Some(
+            PeerInfo::new(peer.node_id.clone(), slots(state), state.running)
+                .stopping(state.draining),
+        )
     });
     let legacy = snapshot.peers.values().filter_map(|peer| {
         let state = peer.state.as_deref().filter(|state| !state.has_queue)?;
@@ -69,10 +72,13 @@ fn peer_infos(snapshot: &ClusterSnapshot, own_offer: Option<&ExecutorOffer>) -> 
         // One that never runs actions offers nothing.
         let offer =
             (state.slots > 0 || busy > 0).then(|| legacy_offer(state, &snapshot.own, own_offer))?;
-        Some(PeerInfo::legacy(
-            peer.node_id.clone(),
-            LegacyExecutor { offer, slots: slots(state), busy },
-        ))
+        Some(
+            PeerInfo::legacy(
+                peer.node_id.clone(),
+                LegacyExecutor { offer, slots: slots(state), busy },
+            )
+            .stopping(state.draining),
+        )
     });
     current.chain(legacy).collect()
 }

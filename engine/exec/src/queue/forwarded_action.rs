@@ -1,7 +1,7 @@
 //! Actions that peers run for this node, and the load that this node announces.
 
 use crate::{
-    ExecuteOutcome,
+    ExecError, ExecuteOutcome,
     queue::request::SchedulerRequest,
     run::{
         attempt::{Attempt, AttemptProgress},
@@ -23,7 +23,7 @@ pub struct ForwardedAction {
     /// What it runs.
     pub attempt: Arc<Attempt>,
     pub(crate) requests: async_channel::Sender<SchedulerRequest>,
-    pub(crate) cancelled: oneshot::Receiver<()>,
+    pub(crate) cancelled: oneshot::Receiver<Cancellation>,
 }
 
 /// How a forwarded action ended.
@@ -33,10 +33,21 @@ pub enum ForwardedActionEnd {
     Finished(Box<ExecuteOutcome>),
     /// The peer accepted the action and failed, or can't be reached any more.
     Failed(String),
+    /// The peer could not get the action's image, and did not accept the action.
+    Unfit(ExecError),
     /// The peer had no room, and did not accept the action.
     Declined,
     /// The peer could not be called, or accepts nothing from this node.
     Unreachable(String),
+}
+
+/// Why the scheduler no longer waits for a forwarded action.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cancellation {
+    /// The run is not needed any more.
+    Unwanted,
+    /// The peer seems to be gone. If it has only stalled, the next attempt may join its run.
+    PeerLost,
 }
 
 impl ForwardedAction {
@@ -59,9 +70,8 @@ impl ForwardedAction {
     }
 
     /// Waits until the action is cancelled, or the scheduler has taken it back.
-    pub async fn wait_for_cancel(&mut self) {
-        // The other end is dropped in both cases.
-        let _ = (&mut self.cancelled).await;
+    pub async fn wait_for_cancel(&mut self) -> Cancellation {
+        (&mut self.cancelled).await.unwrap_or(Cancellation::Unwanted)
     }
 
     /// Reports how the action ended.
@@ -74,6 +84,7 @@ impl ForwardedAction {
             ForwardedActionEnd::Failed(why) => {
                 SchedulerRequest::AttemptFailed { attempt, why, peer }
             }
+            ForwardedActionEnd::Unfit(error) => SchedulerRequest::PeerUnfit { attempt, error },
             ForwardedActionEnd::Declined => SchedulerRequest::PeerDeclined { attempt },
             ForwardedActionEnd::Unreachable(why) => {
                 SchedulerRequest::PeerUnreachable { attempt, why, peer }
@@ -106,4 +117,6 @@ pub struct NodeLoad {
     pub paused: bool,
     /// Whether neither this node nor any other can run the actions of its clients.
     pub is_cache_only: bool,
+    /// Whether any peer takes actions.
+    pub has_executing_peers: bool,
 }

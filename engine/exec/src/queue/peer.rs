@@ -19,10 +19,14 @@ impl PeerId {
 pub struct PeerInfo {
     pub(crate) id: PeerId,
     pub(crate) node_id: Arc<str>,
-    /// Whether it takes actions.
-    pub(crate) has_slots: bool,
-    /// Set if its version does not report to the queue.
-    pub(crate) legacy: Option<LegacyExecutor>,
+    /// 0 if it takes no actions.
+    pub(crate) slots: u32,
+    /// Its taken slots; for an earlier version, its queued actions too.
+    pub(crate) busy: u32,
+    /// Whether it shuts down.
+    pub(crate) is_stopping: bool,
+    /// Set if its version does not report to the queue: what it is known to offer.
+    pub(crate) legacy: Option<ExecutorOffer>,
 }
 
 /// What gossip reveals of a node that does not report to the queue.
@@ -37,16 +41,21 @@ pub struct LegacyExecutor {
 }
 
 impl PeerInfo {
-    /// A peer of this version.
+    /// A peer of this version, with `busy` of its `slots` taken.
     #[must_use]
-    pub fn new(node_id: Arc<str>, has_slots: bool) -> Self {
-        Self { id: PeerId::of(&node_id), node_id, has_slots, legacy: None }
+    pub fn new(node_id: Arc<str>, slots: u32, busy: u32) -> Self {
+        Self { id: PeerId::of(&node_id), node_id, slots, busy, is_stopping: false, legacy: None }
     }
 
     /// A peer of a version that gets actions, but does not report to the queue.
     #[must_use]
     pub fn legacy(node_id: Arc<str>, executor: LegacyExecutor) -> Self {
-        let has_slots = executor.slots > 0;
-        Self { legacy: Some(executor), ..Self::new(node_id, has_slots) }
+        Self { legacy: Some(executor.offer), ..Self::new(node_id, executor.slots, executor.busy) }
+    }
+
+    /// Sets whether it shuts down.
+    #[must_use]
+    pub fn stopping(self, is_stopping: bool) -> Self {
+        Self { is_stopping, ..self }
     }
 }

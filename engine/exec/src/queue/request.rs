@@ -16,7 +16,7 @@ use crate::{
     },
 };
 use proto::node::{QueueEvent, QueueSummary, QueueUpdate};
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 use tokio::sync::{mpsc, oneshot};
 
 /// Requests that may wait for the scheduler loop.
@@ -29,6 +29,19 @@ pub struct ExecutionCounts {
     pub schedule: SchedulerCounts,
     /// Actions that ended since the start.
     pub ended: EndedActionCounts,
+}
+
+/// What the queue needs to know of an Execute call.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ExecuteCall {
+    /// Lower runs sooner.
+    pub priority: i32,
+    /// Whether a peer forwards it. It then starts on this node or is refused.
+    pub forwarded: bool,
+    /// How long ago the client called, this node or that peer.
+    pub waited: Duration,
+    /// For how long after its call the client would retry if this node stopped; `None` = always.
+    pub retries_for: Option<Duration>,
 }
 
 /// Which part of which operation's output a client wants to read.
@@ -44,9 +57,7 @@ pub(crate) enum SchedulerRequest {
     Execute {
         name: OperationName,
         action: Arc<PreparedAction>,
-        priority: i32,
-        /// Whether a peer forwards it.
-        forwarded: bool,
+        call: ExecuteCall,
         reply: oneshot::Sender<Result<OperationWatch, ExecError>>,
     },
     /// An action was refused before it got here.
@@ -90,6 +101,11 @@ pub(crate) enum SchedulerRequest {
         why: String,
         peer: Arc<str>,
     },
+    /// The peer could not get the action's image.
+    PeerUnfit {
+        attempt: AttemptId,
+        error: ExecError,
+    },
     /// The peer had no room for an attempt.
     PeerDeclined {
         attempt: AttemptId,
@@ -99,6 +115,10 @@ pub(crate) enum SchedulerRequest {
         attempt: AttemptId,
         why: String,
         peer: Arc<str>,
+    },
+    /// A client has stopped following an operation.
+    ListenerLeft {
+        name: OperationName,
     },
     Wait {
         name: String,

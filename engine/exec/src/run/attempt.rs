@@ -3,7 +3,10 @@
 use crate::{action::prepare::PreparedAction, run::live_output::LiveOutput, stages::Timestamps};
 use base::trace::{self, ContextGuard, RemoteSpan, SpanContext};
 use rustix::fd::OwnedFd;
-use std::{sync::Arc, time::SystemTime};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 /// Names one attempt of a worker or a peer at an action. An action that was handed back gets a new
 /// one, so that a late report of the first attempt is not taken for one of the second.
@@ -25,13 +28,20 @@ pub struct Attempt {
     pub(crate) started: SystemTime,
     /// The peer that makes it; `None` for a worker of this node.
     pub peer: Option<Arc<str>>,
-    /// Whether that peer has the action already, and may have finished it.
-    pub joins: bool,
+    /// Whether to look into the action cache again: a result may have arrived since the client's
+    /// call, and all its clients accept one.
+    pub checks_cache: bool,
     /// Its trace span, where the caller sent a trace context.
     pub trace: Option<RemoteSpan>,
 }
 
 impl Attempt {
+    /// The time from the client's call to the start of this attempt.
+    #[must_use]
+    pub fn waited(&self) -> Duration {
+        self.started.duration_since(self.queued).unwrap_or_default()
+    }
+
     /// The span of an attempt at this action.
     pub(crate) fn start_span(action: &PreparedAction) -> Option<RemoteSpan> {
         action.trace.as_ref().map(SpanContext::start_remote_child)

@@ -6,11 +6,14 @@
 //! 4. Report the end. An action that failed because of the peer returns to the queue. So does one
 //!    whose inputs the peer did not find, if this node finds them: another node may have been slow.
 //!
-//! When the client cancels the action, the peer is told to cancel its operation.
+//! When the client cancels the action, the peer is told to cancel its operation. A peer that seems
+//! to be gone is not: if it has only stalled, the next attempt joins its run.
 
 use crate::peers::{PeerConnection, PeerNetwork, forwarding_result};
 use base::{digest::Digest, trace};
-use exec::{ExecError, ExecuteOutcome, ForwardedAction, ForwardedActionEnd, PreparedAction};
+use exec::{
+    Cancellation, ExecError, ExecuteOutcome, ForwardedAction, ForwardedActionEnd, PreparedAction,
+};
 use futures_util::future::{Either, select};
 use net::protocol::{
     error_status,
@@ -31,6 +34,9 @@ use tonic::{Streaming, metadata::MetadataValue};
 pub const WORKER_OWNER_HEADER: &str = "ringforge-worker-owner-bin";
 /// Names the authenticated client of a forwarded action, for the provenance of its result.
 pub const WRITER_HEADER: &str = "ringforge-writer-bin";
+/// Microseconds from the client's call until the action was forwarded. The executor counts them as
+/// time in the queue. Unlike a timestamp, they do not depend on the clocks of the two nodes.
+pub const WAITED_HEADER: &str = "ringforge-waited-micros";
 /// The time for a peer to answer a cancellation.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bytes of the largest response: a result with all its outputs.
@@ -71,6 +77,8 @@ async fn forward_action(peer: &PeerConnection, action: &mut ForwardedAction) -> 
     }
     let writer = MetadataValue::from_bytes(action.attempt.action.written_by.as_bytes());
     request.metadata_mut().insert_bin(WRITER_HEADER, writer);
+    let waited = u64::try_from(action.attempt.waited().as_micros()).unwrap_or(u64::MAX);
+    request.metadata_mut().insert(WAITED_HEADER, waited.into());
     let call = client.execute(request);
     let answer = match select(pin!(call), pin!(action.wait_for_cancel())).await {
         Either::Left((answer, _)) => answer,
@@ -106,9 +114,7 @@ fn execute_request(action: &ForwardedAction) -> ExecuteRequest {
     let prepared = &action.attempt.action;
     ExecuteRequest {
         instance_name: prepared.instance.clone(),
-        // This node has looked into the cache already, but a run that it joins may have ended
-        // since.
-        skip_cache_lookup: !action.attempt.joins || prepared.skips_cache,
+        skip_cache_lookup: !action.attempt.checks_cache,
         action_digest: Some(digest_to_proto(&prepared.digest)),
         execution_policy: Some(ExecutionPolicy { priority: action.attempt.priority }),
         digest_function: digest_function_to_proto(prepared.digest.function()),
@@ -122,12 +128,15 @@ async fn follow_execution(
     action: &mut ForwardedAction,
     stream: &mut Streaming<Operation>,
 ) -> Result<ExecuteResponse, ForwardedActionEnd> {
+    let is_joinable = action.attempt.action.cacheable;
     let mut name = None;
     loop {
         let update = match select(pin!(next_update(stream)), pin!(action.wait_for_cancel())).await {
             Either::Left((update, _)) => update,
-            Either::Right(_) => {
-                cancel_operation(peer, name).await;
+            Either::Right((cancellation, _)) => {
+                if cancellation == Cancellation::Unwanted || !is_joinable {
+                    cancel_operation(peer, name).await;
+                }
                 return Err(cancelled_end());
             }
         };

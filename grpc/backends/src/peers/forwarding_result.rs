@@ -12,19 +12,22 @@ use proto::{
 use tonic::{Code, Status};
 
 /// For a call that the peer refused, or that did not reach it. Unless the action `runs_here`, the
-/// peer is the first to check it fully, and its verdict is final.
+/// peer is the first to check it fully, and its verdict that it is invalid is final.
 pub(crate) fn end_of_refused_call(status: &Status, runs_here: bool) -> ForwardedActionEnd {
     let wire = error_status::status_to_proto(status);
-    let verdict = |error: fn(String) -> ExecError| {
-        let error = Some(error(error_status::shorten_message(status.message())));
-        ForwardedActionEnd::Finished(Box::new(ExecuteOutcome { error, ..Default::default() }))
-    };
+    let message = || error_status::shorten_message(status.message());
     let is_unoffered = status.code() == Code::FailedPrecondition && missing_blobs(&wire).is_none();
     match status.code() {
-        Code::InvalidArgument if !runs_here => verdict(ExecError::Invalid),
-        _ if is_unoffered && !runs_here => verdict(ExecError::NoWorker),
-        _ if error_status::says_image_unavailable(&wire.details) && !runs_here => {
-            verdict(ExecError::ImageUnavailable)
+        Code::InvalidArgument if !runs_here => {
+            let error = Some(ExecError::Invalid(message()));
+            ForwardedActionEnd::Finished(Box::new(ExecuteOutcome { error, ..Default::default() }))
+        }
+        // Another node may have the image, or a working registry.
+        _ if is_unoffered && !runs_here => {
+            ForwardedActionEnd::Unfit(ExecError::NoWorker(message()))
+        }
+        _ if error_status::says_image_unavailable(&wire.details) => {
+            ForwardedActionEnd::Unfit(ExecError::ImageUnavailable(message()))
         }
         // The peer is full or stops, and has not accepted the action.
         Code::ResourceExhausted => ForwardedActionEnd::Declined,
@@ -118,6 +121,7 @@ mod tests {
         match end {
             ForwardedActionEnd::Finished(_) => "finished",
             ForwardedActionEnd::Failed(_) => "returned",
+            ForwardedActionEnd::Unfit(_) => "unfit",
             ForwardedActionEnd::Declined => "declined",
             ForwardedActionEnd::Unreachable(_) => "unreached",
         }
@@ -160,6 +164,7 @@ mod tests {
             (exec_status(ExecError::Draining), "declined"),
             (blob_status(BlobError::Full), "declined"),
             (exec_status(ExecError::NoWorker("64GiB".to_owned())), "declined"),
+            (exec_status(ExecError::ImageUnavailable("later".to_owned())), "unfit"),
             (Status::unavailable("connection refused"), "unreached"),
             (Status::permission_denied("who are you"), "unreached"),
             (Status::unimplemented("nothing is executed here"), "unreached"),
@@ -172,11 +177,11 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_of_an_action_that_can_not_run_here_is_final() {
+    fn only_an_invalid_action_ends_with_the_refusal_of_one_peer() {
         for (error, expected) in [
             (ExecError::Invalid("no".to_owned()), "finished"),
-            (ExecError::NoWorker("no such image".to_owned()), "finished"),
-            (ExecError::ImageUnavailable("later".to_owned()), "finished"),
+            (ExecError::NoWorker("no such image".to_owned()), "unfit"),
+            (ExecError::ImageUnavailable("later".to_owned()), "unfit"),
             (ExecError::Draining, "declined"),
             (ExecError::Overloaded, "declined"),
             (ExecError::MissingBlobs(vec![Digest::of(b"x")]), "returned"),

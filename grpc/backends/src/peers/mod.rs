@@ -54,6 +54,8 @@ pub struct PeerNetworkConfig {
     pub tls: Option<Tls>,
     /// Whether nodes identify themselves by certificate instead of the secret.
     pub by_certificate: bool,
+    /// The factor on the timeouts that detect failed nodes.
+    pub timeout_scale: u32,
     /// An instance that every node serves, for requests for blobs.
     pub instance: String,
     /// This node's store.

@@ -53,11 +53,13 @@ impl PeerConnection {
             certificate: None,
             key: None,
             headers: Vec::new(),
-            connect_timeout: CONNECT_TIMEOUT,
+            connect_timeout: CONNECT_TIMEOUT * config.timeout_scale,
         };
         let signer = peer_auth::sign_calls(&config.secret, &config.node_id, node_id);
         let target_with = |headers| -> Result<GrpcTarget, ConnectSettingsError> {
-            let target = GrpcTarget::new(&connect)?.with_header_source(headers).with_pings();
+            let target = GrpcTarget::new(&connect)?
+                .with_header_source(headers)
+                .with_pings(config.timeout_scale);
             Ok(match &config.tls {
                 Some(tls) => target.with_node_tls(tls.clone()),
                 None => target,
@@ -69,8 +71,8 @@ impl PeerConnection {
             instance: config.instance.clone(),
             default_instance: String::new(),
             compression: false,
-            call_deadline: CALL_TIMEOUT,
-            idle_deadline: IDLE_TIMEOUT,
+            call_deadline: CALL_TIMEOUT * config.timeout_scale,
+            idle_deadline: IDLE_TIMEOUT * config.timeout_scale,
         };
         let client_of = |target: &GrpcTarget| {
             let client = Arc::new(ReapiClient::new(target, settings.clone()));

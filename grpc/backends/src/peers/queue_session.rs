@@ -124,12 +124,16 @@ async fn open_session(
         let first = updates.message().await?;
         Ok::<_, Status>((first.ok_or_else(|| Status::unavailable("no update"))?, updates))
     };
-    let answer = timeout(SILENCE_MAX, call).await;
+    let silence_max = SILENCE_MAX * network.config.timeout_scale;
+    let answer = timeout(silence_max, call).await;
     let (first, updates) = answer.map_err(|_| Status::deadline_exceeded("no answer"))??;
     let attached = executions.attach_to_owner().await;
     let session = attached.map_err(|error| Status::unavailable(error.to_string()))?;
     session.incoming.update(first).await;
-    Ok(Session { owner: owner.to_owned(), task: tokio::spawn(exchange(session, reports, updates)) })
+    Ok(Session {
+        owner: owner.to_owned(),
+        task: tokio::spawn(exchange(session, reports, updates, silence_max)),
+    })
 }
 
 /// Passes messages on in both directions, until one side ends or the owner is silent. Returns
@@ -138,10 +142,11 @@ async fn exchange(
     QueueSession { mut outgoing, incoming }: QueueSession<Vec<QueueEvent>>,
     reports: mpsc::Sender<QueueReport>,
     mut updates: Streaming<QueueUpdate>,
+    silence_max: Duration,
 ) -> bool {
     let receive = async {
         loop {
-            match timeout(SILENCE_MAX, updates.message()).await {
+            match timeout(silence_max, updates.message()).await {
                 Ok(Ok(Some(update))) => incoming.update(update).await,
                 ended => return ended.is_err(),
             }

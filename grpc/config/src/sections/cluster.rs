@@ -14,6 +14,8 @@ use crate::sections::{
 const ZONE_CHARS_MAX: usize = 64;
 /// Each pool is a series of metrics.
 const POOLS_MAX: usize = 64;
+/// With this factor, a dead node is noticed after more than a minute.
+const TIMEOUT_SCALE_MAX: u32 = 20;
 /// A secret of this many characters can't be guessed.
 const SECRET_CHARS_MIN: usize = 16;
 
@@ -63,6 +65,8 @@ pub struct ClusterSettings {
     pub out_after: Duration,
     /// How long a starting node looks for peers before it serves alone.
     pub join_timeout: Duration,
+    /// The factor on all timeouts that detect failed nodes.
+    pub timeout_scale: u32,
 }
 
 /// What a node does besides accepting requests.
@@ -110,6 +114,9 @@ impl ClusterSettings {
         }
         if !(1..=COPIES_MAX).contains(&self.copies) {
             return Err(invalid_setting("copies", format!("1 to {COPIES_MAX}")));
+        }
+        if !(1..=TIMEOUT_SCALE_MAX).contains(&self.timeout_scale) {
+            return Err(invalid_setting("timeout_scale", format!("1 to {TIMEOUT_SCALE_MAX}")));
         }
         if self.zone.chars().count() > ZONE_CHARS_MAX {
             return Err(invalid_setting("zone", format!("at most {ZONE_CHARS_MAX} characters")));

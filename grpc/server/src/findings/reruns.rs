@@ -8,7 +8,9 @@
 use super::{Findings, difference::compare_results, lock, run_of};
 use base::digest::Digest;
 use cache::{Access, action_cache::ResultRecord};
-use exec::{ExecError, ExecuteOutcome, Executions, NodeLoad, OperationWatch, Requester};
+use exec::{
+    ExecError, ExecuteCall, ExecuteOutcome, Executions, NodeLoad, OperationWatch, Requester,
+};
 use proto::node::{NonReproducibleAction, ResultWriter, result_writer::Kind};
 use std::{
     sync::Arc,
@@ -68,7 +70,8 @@ async fn rerun(
         ..Requester::default()
     });
     let name = executions.new_operation_name();
-    let watch = executions.execute(name.clone(), prepared, i32::MAX, true).await?;
+    let call = ExecuteCall { priority: i32::MAX, forwarded: true, ..ExecuteCall::default() };
+    let watch = executions.execute(name.clone(), prepared, call).await?;
     let outcome = tokio::select! {
         outcome = wait_for_outcome(watch.clone()) => outcome?,
         () = wait_for_other_work(executions) => {

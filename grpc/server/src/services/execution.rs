@@ -10,18 +10,21 @@ use crate::{
         ServiceContext,
         action_cache::{InlineOutputs, inline_outputs, is_valid_result},
         legacy_symlinks::with_legacy_symlinks,
-        operation_heartbeat::{OperationStream, start_with_heartbeat, with_heartbeat},
+        operation_heartbeat::{
+            OperationStream, WITHHOLD_TIME_MAX, start_with_heartbeat, start_withheld,
+            with_heartbeat,
+        },
     },
 };
-use backends::peers::forwarding::{WORKER_OWNER_HEADER, WRITER_HEADER};
+use backends::peers::forwarding::{WAITED_HEADER, WORKER_OWNER_HEADER, WRITER_HEADER};
 use base::{
     digest::{Digest, DigestFunction},
     trace,
 };
 use cache::{Access, Cas, action_cache::CompleteResult};
 use exec::{
-    ExecError, ExecuteOutcome, Executions, OperationName, OperationStage, OperationState,
-    OperationWatch, PreparedAction, RefusedAction, Requester,
+    ExecError, ExecuteCall, ExecuteOutcome, Executions, OperationName, OperationStage,
+    OperationState, OperationWatch, PreparedAction, RefusedAction, Requester,
 };
 use futures_util::{
     future::select,
@@ -51,11 +54,19 @@ use proto::{
         WaitExecutionRequest, execution_server::Execution, execution_stage,
     },
 };
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{
+    pin::pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 use tonic::{Code, Request, Response, Status};
 
 /// How long an action waits for the cache lookups of those that its client sent earlier.
 const ORDER_WAIT_MAX: Duration = Duration::from_millis(50);
+/// Buck2 repeats Execute only if it fails before the response headers, and has no WaitExecution.
+const TOOL_WITHOUT_RESUMPTION: &str = "buck2";
+/// Covers the time between the scheduler's start of a drain and this service's knowing of it.
+const DRAIN_NOTICE_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub(crate) struct ExecutionService {
@@ -70,6 +81,8 @@ impl Execution for ExecutionService {
     ) -> Result<Response<OperationStream>, Status> {
         let (metadata, extensions, request) = request.into_parts();
         let is_peer = RequestHead::of(&metadata, &extensions).claims_to_be_peer();
+        let requester = requester(RequestHead::of(&metadata, &extensions));
+        let is_withheld = requester.tool == TOOL_WITHOUT_RESUMPTION;
         // `start` refuses the call on a node without executions.
         let executions = self.context.executions.as_ref();
         let name = executions.map(Executions::new_operation_name).unwrap_or_default();
@@ -79,7 +92,7 @@ impl Execution for ExecutionService {
         let turn = extensions.get().filter(|_| !is_peer).map(CallOrder::take_turn);
         let start = async move {
             let head = RequestHead::of(&metadata, &extensions);
-            let started = service.start(head, &request, operation, turn).await;
+            let started = service.start(head, &request, requester, operation, turn).await;
             started.inspect_err(|status| service.record_refusal(head, &request, status))
         };
         if is_peer {
@@ -101,6 +114,11 @@ impl Execution for ExecutionService {
                 ..Default::default()
             }
         };
+        if is_withheld {
+            let is_stopping = || executions.is_some_and(|all| all.load().borrow().draining);
+            let started = start_withheld(start, placeholder, is_stopping, self.timer());
+            return started.await.map(Response::new);
+        }
         start_with_heartbeat(start, placeholder, self.timer()).await.map(Response::new)
     }
 
@@ -146,9 +164,11 @@ impl ExecutionService {
         &self,
         head: RequestHead<'_>,
         request: &ExecuteRequest,
+        requester: Requester,
         name: OperationName,
         turn: Option<Turn>,
     ) -> Result<OperationStream, Status> {
+        let called = Instant::now();
         let blobs = self.context.cas_for(head, &request.instance_name, Permission::Execute)?;
         let function = parse_digest_function(request.digest_function)?;
         let action = parse_digest(request.action_digest.as_ref(), function)?;
@@ -191,7 +211,7 @@ impl ExecutionService {
             Err(error) => return Err(self.refusal_status(error, peer.is_some()).await),
             Ok(prepared) => prepared,
         };
-        prepared.set_requester(requester(head));
+        prepared.set_requester(requester);
         prepared.set_caller_name(&head.caller()?.to_string());
         prepared.written_by = client_name(head, peer.is_some())?;
         prepared.skips_cache = request.skip_cache_lookup;
@@ -200,9 +220,9 @@ impl ExecutionService {
         // gets its place in the queue back when the action starts.
         prepared.immediate_updates = peer.is_some() || permit.is_some();
         let build = WaitingBuild::of(head, Some(lookup)).map(|build| build.for_action(&prepared));
-        let priority = request.execution_policy.map_or(0, |ExecutionPolicy { priority }| priority);
         self.wait_for_turn(turn).await;
-        let watch = match executions.execute(name, prepared, priority, peer.is_some()).await {
+        let call = describe_call(head, request, &prepared, called, peer.is_some());
+        let watch = match executions.execute(name, prepared, call).await {
             Err(error) => return Err(self.refusal_status(error, peer.is_some()).await),
             Ok(watch) => watch,
         };
@@ -330,6 +350,25 @@ impl ExecutionService {
     }
 }
 
+/// What the queue needs to know of a call that arrived at `called`.
+fn describe_call(
+    head: RequestHead<'_>,
+    request: &ExecuteRequest,
+    action: &PreparedAction,
+    called: Instant,
+    forwarded: bool,
+) -> ExecuteCall {
+    let at_peer = head.header(WAITED_HEADER).filter(|_| forwarded);
+    let at_peer = at_peer.and_then(|micros| micros.to_str().ok()?.parse().ok());
+    let is_withheld = !forwarded && action.requester.tool == TOOL_WITHOUT_RESUMPTION;
+    ExecuteCall {
+        priority: request.execution_policy.map_or(0, |ExecutionPolicy { priority }| priority),
+        forwarded,
+        waited: called.elapsed() + Duration::from_micros(at_peer.unwrap_or(0)),
+        retries_for: is_withheld.then(|| WITHHOLD_TIME_MAX - DRAIN_NOTICE_TIME),
+    }
+}
+
 fn is_abandoned(watch: &OperationWatch) -> bool {
     let state = watch.borrow();
     let error = state.outcome.as_ref().and_then(|outcome| outcome.error.as_ref());
@@ -411,6 +450,28 @@ impl WaitingBuild {
     }
 }
 
+/// A client's watch of an operation. If the client goes while the action is queued, the scheduler
+/// learns of it before the action would start.
+struct Listener {
+    /// Declared first: it has to be dropped before the scheduler counts the listeners.
+    watch: OperationWatch,
+    departure: Departure,
+}
+
+struct Departure {
+    context: ServiceContext,
+    /// The operation, while it is queued.
+    queued: Option<OperationName>,
+}
+
+impl Drop for Departure {
+    fn drop(&mut self) {
+        if let (Some(executions), Some(name)) = (&self.context.executions, self.queued.take()) {
+            executions.note_listener_left(name);
+        }
+    }
+}
+
 /// Sends the operation now and at each change, until it is done.
 fn stream_operation(
     context: ServiceContext,
@@ -418,28 +479,31 @@ fn stream_operation(
     inline: InlineOutputs,
     client: StreamClient,
 ) -> OperationStream {
-    let start = Some((context, watch, inline, client, true));
+    let listener = Listener { watch, departure: Departure { context, queued: None } };
+    let start = Some((listener, inline, client, true));
     stream::unfold(start, async |state| {
-        let (context, mut watch, inline, mut client, first) = state?;
+        let (mut listener, inline, mut client, first) = state?;
+        let Listener { watch, departure: Departure { context, queued } } = &mut listener;
         if !first && watch.changed().await.is_err() {
             let message = "the operation has expired; execute the action again".to_owned();
             return Some((Err(retryable_status(tonic::Code::Unavailable, message)), None));
         }
         let mut state = watch.borrow_and_update().clone();
+        *queued = (state.stage == OperationStage::Queued).then(|| state.name.clone());
         if !client.is_peer && is_ended_by_drain(&state) {
-            return Some((Err(status_after_drain(&context).await), None));
+            return Some((Err(status_after_drain(context).await), None));
         }
         if !client.is_peer {
-            note_flakiness(&context, &mut state).await;
+            note_flakiness(context, &mut state).await;
         }
-        let operation = make_operation(&context, &state, &inline).await;
+        let operation = make_operation(context, &state, &inline).await;
         client.permit = client.permit.filter(|_| state.stage == OperationStage::Queued);
         if operation.done
             && let Some(build) = client.build.take()
         {
             build.end_action(&state);
         }
-        let next = (!operation.done).then_some((context, watch, inline, client, false));
+        let next = (!operation.done).then_some((listener, inline, client, false));
         Some((Ok(operation), next))
     })
     .boxed()

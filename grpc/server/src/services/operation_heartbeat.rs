@@ -12,6 +12,9 @@ use tonic::Status;
 /// After this much silence the last operation is sent again.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
+/// How long the response headers are withheld from a client that retries only until it has them.
+pub(super) const WITHHOLD_TIME_MAX: Duration = Duration::from_secs(40);
+
 pub(super) type OperationStream = BoxStream<'static, Result<Operation, Status>>;
 
 /// Repeats the last operation whenever `operations` is silent. `sleep` is the timer.
@@ -60,6 +63,36 @@ pub(super) async fn start_with_heartbeat<S: Future + Send>(
         }
     };
     Ok(with_heartbeat(operations, sleep))
+}
+
+/// Like [`start_with_heartbeat`], but returns only when the operation is done, or when more silence
+/// would risk the call. While the node `is_stopping` it stays silent, and so can still refuse the
+/// call.
+///
+/// # Errors
+/// Those of `start` and of its stream, until then.
+pub(super) async fn start_withheld<S: Future + Send>(
+    start: impl Future<Output = Result<OperationStream, Status>> + Send + 'static,
+    placeholder: impl FnOnce() -> Operation,
+    is_stopping: impl Fn() -> bool,
+    sleep: impl Fn(Duration) -> S + Send + 'static,
+) -> Result<OperationStream, Status> {
+    let mut operations = stream::once(start).try_flatten().boxed();
+    let mut last = None;
+    let mut timer = Box::pin(sleep(WITHHOLD_TIME_MAX));
+    while last.as_ref().is_none_or(|last: &Operation| !last.done) {
+        let next = match select(operations.next(), &mut timer).await {
+            Either::Left((next, _)) => Some(next),
+            Either::Right(_) => None,
+        };
+        match next {
+            Some(Some(next)) => last = Some(next?),
+            None if is_stopping() => timer.set(sleep(WITHHOLD_TIME_MAX)),
+            Some(None) | None => break,
+        }
+    }
+    let first = stream::iter([Ok(last.unwrap_or_else(placeholder))]);
+    Ok(with_heartbeat(first.chain(operations).boxed(), sleep))
 }
 
 #[cfg(test)]
@@ -112,5 +145,25 @@ mod tests {
         let refused = || Err(Status::unavailable("refused"));
         assert_eq!(timeline(15, refused()).await, ["10 placeholder", "15 refused"]);
         assert_eq!(timeline(5, refused()).await, ["5 refused"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_withheld_call_can_be_refused_until_a_proxy_would_cut_it() {
+        for (seconds, is_stopping, expected) in
+            [(39, false, "refused"), (41, false, "queued"), (500, true, "refused")]
+        {
+            let refusal = stream::once(async move {
+                sleep(Duration::from_secs(seconds)).await;
+                Err(Status::unavailable("refused"))
+            });
+            let start =
+                async { Ok(stream::iter([Ok(operation("queued"))]).chain(refusal).boxed()) };
+            let placeholder = || operation("placeholder");
+            let first = match start_withheld(start, placeholder, || is_stopping, sleep).await {
+                Ok(mut operations) => operations.next().await.unwrap().unwrap().name,
+                Err(status) => status.message().to_owned(),
+            };
+            assert_eq!(first, expected, "{seconds} s");
+        }
     }
 }

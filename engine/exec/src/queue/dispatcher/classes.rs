@@ -11,12 +11,14 @@ use crate::{
     queue::{
         dispatcher::{
             QueueConfig,
+            backlog::Backlog,
             executors::{Executors, OfferId},
             shares::ShareKey,
             tickets::Place,
         },
         peer::PeerId,
     },
+    sizes::hash_platform,
 };
 use base::digest::Digest;
 use prost::Message;
@@ -39,6 +41,7 @@ pub(super) struct ClassId(u64);
 
 pub(super) struct Class {
     platform: Platform,
+    pub(super) platform_hash: u64,
     /// The only node that may run its actions.
     pub(super) only: Option<PeerId>,
     pub(super) pool: Arc<str>,
@@ -49,8 +52,10 @@ pub(super) struct Class {
     pub(super) refusal: Option<ExecError>,
     /// The version of the offers from which these two were computed.
     version: Option<u64>,
-    /// The waiting tickets by priority and build. No set is empty.
-    pub(super) waiting: BTreeMap<(i32, ShareKey), BTreeSet<Place>>,
+    /// The waiting tickets by build. No backlog is empty.
+    pub(super) waiting: BTreeMap<ShareKey, Backlog>,
+    /// Whether each node that takes its actions has failed the last one.
+    pub(super) fails_everywhere: bool,
     /// Since when no node takes its actions.
     pub(super) unserved_since: Option<Duration>,
 }
@@ -69,6 +74,24 @@ impl Class {
             Some(node) => executors.get(node).is_some_and(|only| only.is_active()).into(),
             None => self.offers.keys().map(|offer| executors.groups[offer].active).sum(),
         }
+    }
+
+    /// Those of them that report to another dispatcher.
+    pub(super) fn stray_nodes(&self, executors: &Executors) -> u32 {
+        let offers = self.offers.keys().filter(|_| self.only.is_none());
+        offers.map(|offer| executors.groups[offer].strays).sum()
+    }
+
+    /// Whether a node takes actions, and its offer admits these.
+    pub(super) fn is_taken_by(&self, node: PeerId, executors: &Executors) -> bool {
+        executors
+            .get(node)
+            .is_some_and(|one| one.is_active() && self.offers.contains_key(&one.offer))
+    }
+
+    /// All waiting tickets.
+    pub(super) fn places(&self) -> impl Iterator<Item = Place> {
+        self.waiting.values().flat_map(Backlog::iter)
     }
 
     /// Finds the offers that admit it, unless they are unchanged.
@@ -143,7 +166,9 @@ impl Classes {
             let class = Class {
                 pool_hash: Digest::of(pool.as_bytes()).hash_prefix(),
                 pool,
+                platform_hash: hash_platform(&platform),
                 platform,
+                fails_everywhere: false,
                 only,
                 offers: BTreeMap::new(),
                 refusal: None,

@@ -2,7 +2,7 @@
 
 use crate::{
     action::{offer::Offer, resource_limits::ComputeResources},
-    queue::{dispatcher::tickets::TicketKey, peer::PeerId},
+    queue::{dispatcher::reservations::Reservation, peer::PeerId},
 };
 use base::digest::Digest;
 use prost::Message;
@@ -16,6 +16,8 @@ use std::{
 const OFFER_MEMORY: Duration = Duration::from_secs(4 * 24 * 3600);
 /// Remembered offers without a node. Beyond that, the oldest are forgotten.
 const ABSENT_OFFERS_MAX: usize = 64;
+/// How long it is remembered which offer a node had, after it has left the cluster.
+const NODE_MEMORY: Duration = Duration::from_secs(120);
 
 /// A hash of an offer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,34 +26,32 @@ pub(super) struct OfferId(u64);
 /// The nodes with the same offer.
 pub(super) struct OfferGroup {
     pub(super) offer: Offer,
-    encoded: ExecutorOffer,
+    pub(super) encoded: ExecutorOffer,
     /// When it is forgotten if it has no node by then.
     expires: Duration,
     nodes: u32,
     /// Nodes that take actions, and their slots.
     pub(super) active: u32,
     pub(super) slots: u64,
+    /// Those of these nodes that report to another dispatcher.
+    pub(super) strays: u32,
     /// Nodes with a free slot, by their free memory and slots.
     pub(super) free: BTreeSet<(u64, u32, PeerId)>,
 }
 
-/// Resources that are kept free for a ticket that smaller ones have overtaken too often.
-pub(super) struct Claim {
-    pub(super) ticket: TicketKey,
-    pub(super) priority: i32,
-    pub(super) needs: ComputeResources,
-}
-
 pub(super) struct Executor {
     pub(super) offer: OfferId,
+    /// That of its offer.
+    pub(super) capacity: ComputeResources,
     pub(super) slots: u32,
     pub(super) is_store_full: bool,
     pub(super) jobs: u32,
-    /// Set for a node of an earlier version: its actions that are no jobs here.
+    /// Set for a node that sends no reports: its actions that are no jobs here.
     pub(super) unreported: Option<u32>,
+    /// Whether it reports to another dispatcher.
+    pub(super) is_stray: bool,
     pub(super) reserved: ComputeResources,
-    /// Oldest first.
-    pub(super) claims: Vec<Claim>,
+    pub(super) reservations: Vec<Reservation>,
 }
 
 impl Executor {
@@ -61,12 +61,16 @@ impl Executor {
 
     /// The share of the node's CPUs that one slot stands for, at most a whole CPU. An action that
     /// declares none reserves it, and so stays off declared CPUs. All slots together always fit.
-    pub(super) fn slot_cpu_millis(&self, capacity: ComputeResources) -> u64 {
-        (capacity.cpu_millis / u64::from(self.slots.max(1))).min(1000)
+    pub(super) fn slot_cpu_millis(&self) -> u64 {
+        (self.capacity.cpu_millis / u64::from(self.slots.max(1))).min(1000)
+    }
+
+    pub(super) fn busy_slots(&self) -> u32 {
+        self.jobs.saturating_add(self.unreported.unwrap_or(0))
     }
 
     pub(super) fn free_slots(&self) -> u32 {
-        self.slots.saturating_sub(self.jobs.saturating_add(self.unreported.unwrap_or(0)))
+        self.slots.saturating_sub(self.busy_slots())
     }
 }
 
@@ -79,6 +83,7 @@ impl OfferGroup {
     fn count(&mut self, node: PeerId, executor: &Executor) {
         if executor.is_active() {
             self.active += 1;
+            self.strays += u32::from(executor.is_stray);
             self.slots += u64::from(executor.slots);
         }
         if executor.free_slots() > 0 {
@@ -89,6 +94,7 @@ impl OfferGroup {
     fn uncount(&mut self, node: PeerId, executor: &Executor) {
         if executor.is_active() {
             self.active -= 1;
+            self.strays -= u32::from(executor.is_stray);
             self.slots -= u64::from(executor.slots);
         }
         self.free.remove(&self.free_entry(node, executor));
@@ -101,11 +107,33 @@ pub(super) struct Executors {
     pub(super) groups: BTreeMap<OfferId, OfferGroup>,
     /// Changes whenever the set of offers does.
     version: u64,
+    /// The last known offer of each node, and when that is forgotten.
+    last_offers: BTreeMap<PeerId, (OfferId, Duration)>,
+    /// Counts the changes of `last_offers`.
+    last_offers_version: u64,
 }
 
 impl Executors {
     pub(super) const fn version(&self) -> u64 {
         self.version
+    }
+
+    /// Changes whenever [`Self::seen_offers`] has news.
+    pub(super) const fn seen_version(&self) -> u64 {
+        self.version + self.last_offers_version
+    }
+
+    pub(super) fn last_offer(&self, node: PeerId) -> Option<&OfferGroup> {
+        self.groups.get(&self.last_offers.get(&node)?.0)
+    }
+
+    pub(super) fn set_last_offer(&mut self, node: PeerId, offer: OfferId, now: Duration) {
+        let earlier = self.last_offers.insert(node, (offer, now + NODE_MEMORY));
+        self.last_offers_version += u64::from(earlier.is_none_or(|(id, _)| id != offer));
+    }
+
+    pub(super) fn reservations_mut(&mut self, node: PeerId) -> Option<&mut Vec<Reservation>> {
+        self.nodes.get_mut(&node).map(|executor| &mut executor.reservations)
     }
 
     pub(super) fn get(&self, node: PeerId) -> Option<&Executor> {
@@ -116,8 +144,8 @@ impl Executors {
         self.nodes.iter().map(|(node, executor)| (*node, executor))
     }
 
-    /// The nodes of earlier versions.
-    pub(super) fn legacy(&self) -> impl Iterator<Item = PeerId> {
+    /// The nodes that send no reports.
+    pub(super) fn unreported(&self) -> impl Iterator<Item = PeerId> {
         self.iter().filter_map(|(node, executor)| executor.unreported.map(|_| node))
     }
 
@@ -136,7 +164,8 @@ impl Executors {
         }
         let (offer, encoded) = (Offer::decode(encoded)?, encoded.clone());
         let free = BTreeSet::new();
-        let group = OfferGroup { offer, encoded, expires, nodes: 0, active: 0, slots: 0, free };
+        let group =
+            OfferGroup { offer, encoded, expires, nodes: 0, active: 0, slots: 0, strays: 0, free };
         self.groups.insert(id, group);
         self.version += 1;
         Some(id)
@@ -146,14 +175,17 @@ impl Executors {
     pub(super) fn insert(&mut self, node: PeerId, offer: &ExecutorOffer, now: Duration) {
         let Some(offer) = self.remember(offer, now, Duration::ZERO) else { return };
         self.groups.entry(offer).and_modify(|group| group.nodes += 1);
+        self.set_last_offer(node, offer, now);
         let executor = Executor {
             offer,
+            capacity: self.groups[&offer].offer.capacity(),
+            is_stray: false,
             slots: 0,
             is_store_full: false,
             jobs: 0,
             unreported: None,
             reserved: ComputeResources::default(),
-            claims: Vec::new(),
+            reservations: Vec::new(),
         };
         self.nodes.insert(node, executor);
     }
@@ -175,7 +207,13 @@ impl Executors {
         group.count(node, executor);
     }
 
-    pub(super) fn expire_offers(&mut self, now: Duration) {
+    pub(super) fn expire_offers(&mut self, now: Duration, is_known: impl Fn(PeerId) -> bool) {
+        self.last_offers.retain(|node, (_, expires)| {
+            if is_known(*node) {
+                *expires = now + NODE_MEMORY;
+            }
+            now < *expires
+        });
         let absent = self.groups.iter().filter(|(_, group)| group.nodes == 0);
         let mut absent: Vec<_> = absent.map(|(id, group)| (group.expires, *id)).collect();
         absent.sort_unstable();
@@ -188,13 +226,18 @@ impl Executors {
     }
 
     pub(super) fn seen_offers(&self, now: Duration) -> Vec<SeenOffer> {
-        let seen = |group: &OfferGroup| SeenOffer {
+        let mut nodes = BTreeMap::<OfferId, Vec<u64>>::new();
+        for (node, (offer, _)) in &self.last_offers {
+            nodes.entry(*offer).or_default().push(node.0);
+        }
+        let seen = |(id, group): (&OfferId, &OfferGroup)| SeenOffer {
             offer: Some(group.encoded.clone()),
             absent_seconds: match group.nodes {
                 0 => (now + OFFER_MEMORY).saturating_sub(group.expires).as_secs(),
                 _ => 0,
             },
+            nodes: nodes.remove(id).unwrap_or_default(),
         };
-        self.groups.values().map(seen).collect()
+        self.groups.iter().map(seen).collect()
     }
 }

@@ -20,6 +20,11 @@ use std::{
     time::Duration,
 };
 
+/// The least time that a job of unknown duration is expected to go on.
+const UNKNOWN_REMAINING_MIN: Duration = Duration::from_secs(1);
+/// A job whose remaining time is a guess is relied on for this fraction of that time.
+const GUESS_DIVISOR: u32 = 4;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct JobId(u64);
 
@@ -30,6 +35,7 @@ pub(super) struct Profile {
     pub(super) is_joinable: bool,
     pub(super) share: ShareKey,
     pub(super) pool: Arc<str>,
+    pub(super) platform_hash: u64,
     pub(super) size_keys: SizeKeys,
 }
 
@@ -41,6 +47,36 @@ pub(super) struct Job {
     pub(super) tickets: u32,
     /// The executor's run, once it has reported the start.
     run: Option<u64>,
+    /// When it was opened, and how long its action had run by then.
+    opened: Duration,
+    elapsed_before: Duration,
+    /// The learned duration; zero if it is unknown.
+    duration: Duration,
+}
+
+/// When a job ends.
+#[derive(Clone, Copy)]
+pub(super) struct ExpectedEnd {
+    pub(super) likely: Duration,
+    /// What other actions may rely on.
+    pub(super) earliest: Duration,
+}
+
+impl Job {
+    /// A job of unknown duration is taken to be half done. An overdue one is taken to go on for as
+    /// long as it is overdue.
+    pub(super) fn expected_end(&self, now: Duration) -> ExpectedEnd {
+        let elapsed = self.elapsed_before + (now - self.opened);
+        if elapsed < self.duration {
+            let end = now + (self.duration - elapsed);
+            return ExpectedEnd { likely: end, earliest: end };
+        }
+        let guess = match self.duration.is_zero() {
+            true => elapsed.max(UNKNOWN_REMAINING_MIN),
+            false => elapsed - self.duration,
+        };
+        ExpectedEnd { likely: now + guess, earliest: now + guess / GUESS_DIVISOR }
+    }
 }
 
 #[derive(Default)]
@@ -48,6 +84,7 @@ pub(super) struct Jobs {
     all: BTreeMap<JobId, Job>,
     by_action: BTreeSet<(ActionKey, JobId)>,
     by_run: BTreeMap<(PeerId, u64), JobId>,
+    by_executor: BTreeSet<(PeerId, JobId)>,
     last_id: u64,
 }
 
@@ -62,6 +99,11 @@ impl Jobs {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Job> {
         self.all.values()
+    }
+
+    pub(super) fn of_executor(&self, node: PeerId) -> impl Iterator<Item = (JobId, &Job)> {
+        let ids = self.by_executor.range((node, JobId(0))..=(node, JobId(u64::MAX)));
+        ids.map(|(_, id)| (*id, &self.all[id]))
     }
 
     fn of_action(&self, action: ActionKey) -> impl Iterator<Item = (JobId, &Job)> {
@@ -97,6 +139,7 @@ impl Dispatcher {
             is_joinable: joinable && key.is_some(),
             share: ShareKey { pool: class.pool_hash, caller, build },
             pool: class.pool.clone(),
+            platform_hash: class.platform_hash,
             size_keys: SizeKeys(size_keys.try_into().unwrap_or_default()),
         };
         (profile, id)
@@ -110,11 +153,10 @@ impl Dispatcher {
     /// Forgets an executor and its jobs. Their tickets stay until they are withdrawn.
     pub(super) fn remove_executor(&mut self, node: PeerId) {
         let Some(executor) = self.executors.remove(node, self.now) else { return };
-        for claim in executor.claims {
-            self.tickets.entry(claim.ticket).and_modify(|ticket| ticket.claim = None);
+        for reservation in executor.reservations {
+            self.release_reservation(reservation.ticket);
         }
-        let jobs = self.jobs.all.iter().filter(|(_, job)| job.executor == node);
-        for id in jobs.map(|(id, _)| *id).collect::<Vec<_>>() {
+        for id in self.jobs.of_executor(node).map(|(id, _)| id).collect::<Vec<_>>() {
             self.end_job(id);
         }
     }
@@ -134,7 +176,18 @@ impl Dispatcher {
         });
         self.shares.add(action.share, ShareChange::Started, self.now);
         self.jobs.by_action.insert((action.key, id));
-        self.jobs.all.insert(id, Job { action, executor, reserved, tickets: 0, run: None });
+        self.jobs.by_executor.insert((executor, id));
+        let job = Job {
+            duration: self.sizes.estimate(action.size_keys).duration,
+            action,
+            executor,
+            reserved,
+            tickets: 0,
+            run: None,
+            opened: self.now,
+            elapsed_before: Duration::ZERO,
+        };
+        self.jobs.all.insert(id, job);
         id
     }
 
@@ -150,6 +203,7 @@ impl Dispatcher {
     fn end_job(&mut self, id: JobId) -> Option<Job> {
         let job = self.jobs.all.remove(&id)?;
         self.jobs.by_action.remove(&(job.action.key, id));
+        self.jobs.by_executor.remove(&(job.executor, id));
         if let Some(run) = job.run {
             self.jobs.by_run.remove(&(job.executor, run));
         }
@@ -158,6 +212,7 @@ impl Dispatcher {
             executor.reserved = executor.reserved.minus(job.reserved);
         });
         self.shares.add(job.action.share, ShareChange::Ended, self.now);
+        self.update_forecasts(job.executor);
         Some(job)
     }
 
@@ -168,8 +223,8 @@ impl Dispatcher {
         if self.jobs.by_run.contains_key(&(node, started.run)) {
             return;
         }
-        let capacity = self.executors.groups[&executor.offer].offer.capacity();
-        let slot_cpu_millis = executor.slot_cpu_millis(capacity);
+        let capacity = executor.capacity;
+        let slot_cpu_millis = executor.slot_cpu_millis();
         let (action, _) = self.read_profile(started.action.unwrap_or_default(), None);
         let (key, is_joinable) = (action.key, action.is_joinable);
         let is_awaited = |job: &Job| job.executor == node && job.run.is_none();
@@ -183,7 +238,12 @@ impl Dispatcher {
                 declared.or_learned(learned, slot_cpu_millis).at_most(capacity),
             )
         });
-        self.jobs.all.entry(id).and_modify(|job| job.run = Some(started.run));
+        self.jobs.all.entry(id).and_modify(|job| {
+            job.run = Some(started.run);
+            job.opened = self.now;
+            job.elapsed_before = Duration::from_millis(started.elapsed_millis);
+        });
+        self.update_forecasts(node);
         self.jobs.by_run.insert((node, started.run), id);
         if is_joinable {
             self.join_waiting(key, id);
@@ -194,13 +254,16 @@ impl Dispatcher {
         let id = self.jobs.by_run.get(&(node, ended.run)).copied();
         let Some(job) = id.and_then(|id| self.end_job(id)) else { return };
         let keys = job.action.size_keys;
-        if let Some(peak) = ended.out_of_memory_bytes {
+        if ended.node_failed {
+            self.setbacks.add_failure(job.action.platform_hash, node, self.now);
+        } else if let Some(peak) = ended.out_of_memory_bytes {
             let needed = peak.max(job.reserved.memory_bytes).saturating_mul(MEMORY_GROWTH);
             self.sizes.record_out_of_memory(keys, needed);
         } else if let Some(usage) = ended.usage {
             let (memory_bytes, cpu_millis) = (usage.memory_bytes, usage.cpu_millis);
             let duration = Duration::from_micros(usage.duration_micros);
             self.sizes.record(keys, ActionSize { memory_bytes, cpu_millis, duration });
+            self.setbacks.add_success(job.action.platform_hash, node);
             if self.config.is_clustered {
                 self.affinity.record(keys, node);
             }

@@ -8,18 +8,24 @@
 //!    slot and its resources are reserved as a job (`jobs.rs`).
 //! 3. The executor reports the start of the run, and from then on holds the job until the run ends.
 //!    A job that has not started ends when its last ticket is withdrawn.
+//! 4. A ticket that no node will take is refused (`refusals.rs`).
 //!
 //! Executors check their own capacity, so two dispatchers with different views cause declined
 //! attempts and duplicate runs, but never overload a node.
 
 mod affinity;
+mod backlog;
 mod classes;
 mod executors;
 mod jobs;
 pub(crate) mod matching;
+pub(crate) mod refusals;
+mod reservations;
+pub(crate) mod setbacks;
 mod shares;
 mod summary;
 pub(crate) mod tickets;
+mod unreported;
 
 use crate::{
     queue::{
@@ -28,15 +34,20 @@ use crate::{
             classes::Classes,
             executors::Executors,
             jobs::Jobs,
+            setbacks::{Pause, Setbacks},
             shares::Shares,
             tickets::{Ticket, TicketKey},
         },
-        peer::{PeerId, PeerInfo},
+        peer::PeerId,
     },
     sizes::SizeTable,
 };
 use proto::node::{QueueEvent, QueueUpdate, SeenOffer, queue_event::Kind};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 /// A member that has sent nothing for this long is dropped. It sends a report every second.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(5);
@@ -63,6 +74,14 @@ pub struct QueueConfig {
     pub pool_wait: Duration,
     /// The instruction set of actions that name none; empty = x86-64 if any node has it.
     pub default_isa: String,
+    /// The factor on the timeouts that detect failed nodes; 0 counts as 1.
+    pub timeout_scale: u32,
+}
+
+impl QueueConfig {
+    pub(crate) fn scaled(&self, timeout: Duration) -> Duration {
+        timeout * self.timeout_scale.max(1)
+    }
 }
 
 /// A node that reports to this dispatcher.
@@ -70,7 +89,7 @@ pub struct QueueConfig {
 struct Member {
     heard: Duration,
     /// Executors that declined or failed its actions.
-    pauses: BTreeMap<PeerId, tickets::Pause>,
+    pauses: BTreeMap<PeerId, Pause>,
     /// The version of the offers that it was last sent, and when.
     offers_sent: Option<(u64, Duration)>,
     sizes_cursor: u64,
@@ -87,13 +106,23 @@ pub(crate) struct Dispatcher {
     members: BTreeMap<PeerId, Member>,
     /// The peers that should report here if this node owns the queue, in the order of succession.
     expected: Vec<PeerId>,
+    /// Those of them that have slots and do not report, and since when.
+    missing_executors: BTreeMap<PeerId, Duration>,
+    names: BTreeMap<PeerId, Arc<str>>,
     executors: Executors,
+    setbacks: Setbacks,
     classes: Classes,
     tickets: BTreeMap<TicketKey, Ticket>,
     /// The waiting tickets of joinable actions.
     joinable: tickets::TicketsByAction,
     /// Tickets that are refused unless the next dispatch grants them.
     immediate: Vec<TicketKey>,
+    /// Waiting tickets whose action has a job that they may not join yet.
+    delayed_joins: BTreeSet<TicketKey>,
+    reserved_tickets: BTreeSet<TicketKey>,
+    last_reservation: u64,
+    /// Where the next tick continues its review of the tickets.
+    review_from: TicketKey,
     jobs: Jobs,
     shares: Shares,
     affinity: Affinity,
@@ -112,11 +141,18 @@ impl Dispatcher {
             takeover_ends: Duration::ZERO,
             members: BTreeMap::new(),
             expected: Vec::new(),
+            missing_executors: BTreeMap::new(),
+            names: BTreeMap::new(),
             executors: Executors::default(),
+            setbacks: Setbacks::default(),
             classes: Classes::default(),
             tickets: BTreeMap::new(),
             joinable: tickets::TicketsByAction::new(),
             immediate: Vec::new(),
+            delayed_joins: BTreeSet::new(),
+            reserved_tickets: BTreeSet::new(),
+            last_reservation: 0,
+            review_from: TicketKey::MIN,
             jobs: Jobs::default(),
             shares: Shares::default(),
             affinity: Affinity::default(),
@@ -135,8 +171,9 @@ impl Dispatcher {
     pub(crate) fn attach(&mut self, node: PeerId) {
         self.detach(node);
         if node == self.own || self.members.is_empty() {
-            self.takeover_ends = self.now + TAKEOVER_TIME;
+            self.takeover_ends = self.now + self.config.scaled(TAKEOVER_TIME);
         }
+        self.missing_executors.remove(&node);
         self.members.insert(node, Member { heard: self.now, ..Member::default() });
         // The member switches to this dispatcher when it gets its first update.
         self.updates.entry(node).or_default();
@@ -164,9 +201,13 @@ impl Dispatcher {
         for kind in events.into_iter().filter_map(|event| event.kind) {
             match kind {
                 Kind::Offer(offer) => self.add_executor(node, &offer),
-                Kind::Status(status) => self.executors.change(node, |executor| {
-                    (executor.slots, executor.is_store_full) = (status.slots, status.store_full);
-                }),
+                Kind::Status(status) => {
+                    self.executors.change(node, |executor| {
+                        executor.slots = status.slots;
+                        executor.is_store_full = status.store_full;
+                    });
+                    self.update_forecasts(node);
+                }
                 Kind::Submitted(ticket) => self.submit(node, ticket),
                 Kind::Withdrawn(withdrawn) => self.withdraw(node, withdrawn),
                 Kind::Started(started) => self.start_run(node, started),
@@ -176,33 +217,14 @@ impl Dispatcher {
         }
     }
 
-    /// Takes the peers as gossip knows them, in the order of succession. Those of earlier versions
-    /// send no reports, so their slots are counted from gossip.
-    pub(crate) fn update_peers(&mut self, peers: &[PeerInfo]) {
-        let reporting = peers.iter().filter(|peer| peer.legacy.is_none());
-        self.expected = reporting.map(|peer| peer.id).collect();
-        let legacy = peers.iter().filter_map(|peer| Some((peer.id, peer.legacy.as_ref()?)));
-        let legacy: BTreeMap<_, _> = legacy.filter(|(id, _)| !self.is_attached(*id)).collect();
-        let gone = self.executors.legacy().filter(|node| !legacy.contains_key(node));
-        for node in gone.collect::<Vec<_>>() {
-            self.remove_executor(node);
-        }
-        for (node, load) in legacy {
-            if self.executors.get(node).is_none() {
-                self.add_executor(node, &load.offer);
-            }
-            self.executors.change(node, |executor| {
-                executor.slots = load.slots;
-                executor.unreported = Some(load.busy.saturating_sub(executor.jobs));
-            });
-        }
-    }
-
     /// Takes what the owner sends to a possible successor.
     pub(crate) fn inherit(&mut self, offers: Vec<SeenOffer>, sizes: &[u8]) {
-        for SeenOffer { offer, absent_seconds } in offers {
+        for SeenOffer { offer, absent_seconds, nodes } in offers {
             let absent = Duration::from_secs(absent_seconds);
-            self.executors.remember(&offer.unwrap_or_default(), self.now, absent);
+            let id = self.executors.remember(&offer.unwrap_or_default(), self.now, absent);
+            for (node, id) in nodes.into_iter().filter_map(|node| Some((PeerId(node), id?))) {
+                self.executors.set_last_offer(node, id, self.now);
+            }
         }
         if !sizes.is_empty() {
             self.sizes.merge(sizes);
@@ -213,16 +235,20 @@ impl Dispatcher {
     pub(crate) fn tick(&mut self) {
         let (own, now) = (self.own, self.now);
         let others = self.members.iter().filter(|(node, _)| **node != own);
-        let silent = others.filter(|(_, member)| now - member.heard > SILENCE_MAX);
+        let silence_max = self.config.scaled(SILENCE_MAX);
+        let silent = others.filter(|(_, member)| now - member.heard > silence_max);
         for node in silent.map(|(node, _)| *node).collect::<Vec<_>>() {
             self.detach(node);
         }
         for member in self.members.values_mut() {
             member.pauses.retain(|node, _| self.executors.get(*node).is_some());
         }
-        self.executors.expire_offers(now);
+        self.executors.expire_offers(now, |node| node == own || self.names.contains_key(&node));
+        self.setbacks.expire(now);
         self.classes.remove_unused();
-        self.release_stale_claims();
+        self.refresh_classes();
+        self.review_tickets();
+        self.review_reservations();
         self.refuse_unserved();
         if self.members.keys().any(|node| *node != own) {
             self.send_heartbeats();
@@ -233,7 +259,7 @@ impl Dispatcher {
         let summary = self.summary();
         let attached = self.expected.iter().filter(|node| self.members.contains_key(node));
         let standbys: Vec<PeerId> = attached.take(STANDBYS).copied().collect();
-        let (version, now) = (self.executors.version(), self.now);
+        let (version, now) = (self.executors.seen_version(), self.now);
         for (node, member) in self.members.iter_mut().filter(|(node, _)| **node != self.own) {
             let update = self.updates.entry(*node).or_default();
             update.summary = Some(summary.clone());
@@ -277,12 +303,20 @@ impl Dispatcher {
     #[cfg(test)]
     pub(crate) fn is_empty(&self) -> bool {
         let is_idle = |(_, one): (_, &executors::Executor)| {
-            (one.jobs, one.reserved, one.claims.len()) == Default::default()
+            (one.jobs, one.reserved, one.reservations.len()) == Default::default()
         };
         self.tickets.is_empty()
             && self.joinable.is_empty()
+            && self.reserved_tickets.is_empty()
+            && self.delayed_joins.is_empty()
             && self.jobs.iter().next().is_none()
             && self.executors.iter().all(is_idle)
+    }
+
+    /// Whether a waiting action has reserved a node.
+    #[cfg(test)]
+    pub(crate) fn is_reserved(&self, node: PeerId) -> bool {
+        self.executors.get(node).is_some_and(|executor| !executor.reservations.is_empty())
     }
 
     /// Takes the update for one member.

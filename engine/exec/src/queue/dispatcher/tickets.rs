@@ -1,19 +1,20 @@
 //! Tickets: how they enter the queue, and how they leave it by a grant, a refusal or a withdrawal.
 
 use crate::{
-    ExecError,
     queue::{
         dispatcher::{
             Dispatcher,
+            backlog::SizeRank,
             classes::ClassId,
             jobs::{JobId, Profile},
+            reservations::Reserved,
             shares::ShareChange,
         },
         peer::PeerId,
         scheduler::event::ActionKey,
     },
+    sizes::ActionSize,
 };
-use base::backoff::Backoff;
 use proto::node::{self as wire, ticket_refusal::Reason, ticket_withdrawn::Reason as Withdrawal};
 use std::{collections::BTreeSet, ops::RangeInclusive, time::Duration};
 
@@ -21,11 +22,10 @@ use std::{collections::BTreeSet, ops::RangeInclusive, time::Duration};
 const TICKETS_MAX: usize = 1_000_000;
 /// How long an executor gets no actions of a member after it had no slot for one.
 pub(crate) const DECLINE_PAUSE: Duration = Duration::from_millis(50);
-/// The same after it was unreachable or failed. The time doubles until an action succeeds.
-pub(crate) const FAILURE_PAUSE: Backoff =
-    Backoff::new(Duration::from_millis(250), Duration::from_secs(16));
-/// How long a refusal waits for the reports of all nodes.
-const SETTLING_TIME_MAX: Duration = Duration::from_secs(10);
+/// Failed calls to an executor after which an action that still runs there is started elsewhere.
+const REJOINS_MAX: u32 = 2;
+/// Tickets that are reviewed in one tick.
+const REVIEWS_MAX: usize = 8192;
 /// An action counts as having arrived earlier by this multiple of its expected duration. Long
 /// actions thus start first, and short ones do not starve.
 const HEAD_START_FACTOR: u32 = 10;
@@ -39,6 +39,8 @@ pub(super) struct TicketKey {
 }
 
 impl TicketKey {
+    pub(super) const MIN: Self = Self { origin: PeerId(0), id: 0 };
+
     pub(super) const fn all_of(origin: PeerId) -> RangeInclusive<Self> {
         Self { origin, id: 0 }..=Self { origin, id: u64::MAX }
     }
@@ -47,10 +49,16 @@ impl TicketKey {
 /// A ticket's place within its build. The order of the fields is the order of the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
+    pub(super) priority: i32,
     /// The arrival minus the head start.
     due_micros: i128,
     sequence: u64,
     pub(super) ticket: TicketKey,
+}
+
+impl Place {
+    pub(super) const MIN: Self =
+        Self { priority: i32::MIN, due_micros: i128::MIN, sequence: 0, ticket: TicketKey::MIN };
 }
 
 pub(super) type TicketsByAction = BTreeSet<(ActionKey, TicketKey)>;
@@ -58,27 +66,33 @@ pub(super) type TicketsByAction = BTreeSet<(ActionKey, TicketKey)>;
 pub(super) struct Ticket {
     pub(super) action: Profile,
     pub(super) class: ClassId,
-    pub(super) priority: i32,
-    place: Place,
+    pub(super) place: Place,
+    /// Its position in its backlog, by the size that was last expected.
+    size: SizeRank,
     /// When it was submitted, and how long its operation had waited by then.
     pub(super) submitted: Duration,
     pub(super) waited_before: Duration,
     pub(super) memory_bytes_min: u64,
-    pub(super) failed_at: Vec<PeerId>,
+    pub(super) failed_at: BTreeSet<PeerId>,
+    /// Nodes that could not get its image.
+    pub(super) unfit_at: BTreeSet<PeerId>,
     pub(super) is_last_attempt: bool,
-    /// How often later tickets took resources that it needs.
-    pub(super) overtaken: u32,
-    /// The executor that keeps resources free for it.
-    pub(super) claim: Option<PeerId>,
+    /// The node that has been sent its action, and has not accepted it yet.
+    pub(super) pending_at: Option<PeerId>,
+    /// How long it waits for that node before it may go to another.
+    pub(super) patience: Duration,
+    pub(super) reserved: Option<Reserved>,
     /// `None` while it waits.
     pub(super) granted: Option<(PeerId, JobId)>,
 }
 
-/// An executor gets no actions of a member for some time.
-#[derive(Default)]
-pub(super) struct Pause {
-    pub(super) until: Duration,
-    failures: u32,
+impl Ticket {
+    /// Whether earlier attempts rule out nodes that other tickets may use.
+    pub(super) fn avoids_nodes(&self) -> bool {
+        self.is_last_attempt
+            || self.pending_at.is_some()
+            || !(self.failed_at.is_empty() && self.unfit_at.is_empty())
+    }
 }
 
 impl Dispatcher {
@@ -90,51 +104,62 @@ impl Dispatcher {
         if self.tickets.len() >= TICKETS_MAX {
             return self.refuse(key, Reason::Overloaded, String::new());
         }
-        let only = submitted.local.then_some(origin);
-        let (action, class) = self.read_profile(submitted.action.unwrap_or_default(), only);
-        let expected = self.sizes.estimate(action.size_keys).duration;
-        let expected = if expected < HEAD_START_MIN { Duration::ZERO } else { expected };
-        let waited_before = Duration::from_micros(submitted.waited_micros);
-        let ahead = expected.saturating_mul(HEAD_START_FACTOR).saturating_add(waited_before);
-        let due_micros = self.now.as_micros().cast_signed() - ahead.as_micros().cast_signed();
-        let place = Place { due_micros, sequence: submitted.sequence, ticket: key };
-        let ticket = Ticket {
-            class,
-            priority: submitted.priority,
-            place,
-            submitted: self.now,
-            waited_before,
-            memory_bytes_min: submitted.memory_bytes_min,
-            failed_at: submitted.failed_at.into_iter().map(PeerId).collect(),
-            is_last_attempt: submitted.last_attempt,
-            overtaken: 0,
-            claim: None,
-            granted: None,
-            action,
-        };
-        let class = self.classes.refreshed(class, &self.executors, &self.config);
+        let is_immediate = submitted.immediate;
+        let ticket = self.read_ticket(key, submitted);
+        let class = self.classes.refreshed(ticket.class, &self.executors, &self.config);
         let is_impossible = class.refusal.is_some();
         if class.waiting.is_empty() {
             class.unserved_since = None;
         }
-        class.waiting.entry((ticket.priority, ticket.action.share)).or_default().insert(place);
+        class.waiting.entry(ticket.action.share).or_default().insert(ticket.place, ticket.size);
         self.shares.add(ticket.action.share, ShareChange::Queued, self.now);
-        let joinable = ticket.action.is_joinable.then_some(ticket.action.key);
-        self.joinable.extend(joinable.map(|action| (action, key)));
-        self.immediate.extend(submitted.immediate.then_some(key));
+        if let Some(node) = ticket.pending_at {
+            self.setbacks.add_pending(ticket.action.platform_hash, node);
+        }
+        self.joinable.extend(ticket.action.is_joinable.then_some((ticket.action.key, key)));
+        self.immediate.extend(is_immediate.then_some(key));
         self.tickets.insert(key, ticket);
         if is_impossible && self.is_settled() {
             return self.refuse_as_unserved(key);
         }
-        let jobs = joinable.into_iter().flat_map(|action| self.jobs.joinable(action));
-        for job in jobs.collect::<Vec<_>>() {
-            self.join_if_allowed(key, job);
+        self.join_any(key);
+        self.refuse_if_unfit(key);
+    }
+
+    fn read_ticket(&mut self, key: TicketKey, submitted: wire::Ticket) -> Ticket {
+        let only = submitted.local.then_some(key.origin);
+        let (action, class) = self.read_profile(submitted.action.unwrap_or_default(), only);
+        let learned = self.sizes.estimate(action.size_keys);
+        let expected = Some(learned.duration).filter(|one| *one >= HEAD_START_MIN);
+        let head_start = expected.unwrap_or_default().saturating_mul(HEAD_START_FACTOR);
+        let waited_before = Duration::from_micros(submitted.waited_micros);
+        let ahead = head_start.saturating_add(waited_before);
+        let due_micros = self.now.as_micros().cast_signed() - ahead.as_micros().cast_signed();
+        let wire::Ticket { priority, sequence, memory_bytes_min, .. } = submitted;
+        let memory_bytes = learned.memory_bytes.max(memory_bytes_min);
+        Ticket {
+            class,
+            place: Place { priority, due_micros, sequence, ticket: key },
+            size: SizeRank::of(ActionSize { memory_bytes, ..learned }),
+            submitted: self.now,
+            waited_before,
+            memory_bytes_min,
+            failed_at: submitted.failed_at.into_iter().map(PeerId).collect(),
+            unfit_at: submitted.unfit_at.into_iter().map(PeerId).collect(),
+            is_last_attempt: submitted.last_attempt,
+            pending_at: submitted.pending_at.map(PeerId),
+            patience: Duration::from_millis(submitted.patience_millis),
+            reserved: None,
+            granted: None,
+            action,
         }
     }
 
     pub(super) fn withdraw(&mut self, origin: PeerId, withdrawn: wire::TicketWithdrawn) {
-        let Some((executor, _)) = self.remove_ticket(TicketKey { origin, id: withdrawn.ticket })
-        else {
+        let Some(ticket) = self.remove_ticket(TicketKey { origin, id: withdrawn.ticket }) else {
+            return;
+        };
+        let Some(executor) = ticket.pending_at.or(ticket.granted.map(|(node, _)| node)) else {
             return;
         };
         let Some(member) = self.members.get_mut(&origin) else { return };
@@ -145,43 +170,74 @@ impl Dispatcher {
                 let pause = member.pauses.entry(executor).or_default();
                 pause.until = pause.until.max(self.now + DECLINE_PAUSE);
             }
-            Withdrawal::Failed => {
-                let pause = member.pauses.entry(executor).or_default();
-                // Attempts that were sent together and fail together count once.
-                if pause.until <= self.now {
-                    pause.failures = pause.failures.saturating_add(1);
-                    pause.until = self.now + FAILURE_PAUSE.pause(pause.failures);
-                }
+            Withdrawal::Failed => member.pauses.entry(executor).or_default().add_failure(self.now),
+            Withdrawal::Unfit => {
+                self.setbacks.add_failure(ticket.action.platform_hash, executor, self.now);
             }
         }
     }
 
-    /// Forgets a ticket. Returns its grant.
-    pub(super) fn remove_ticket(&mut self, key: TicketKey) -> Option<(PeerId, JobId)> {
+    /// Forgets a ticket.
+    pub(super) fn remove_ticket(&mut self, key: TicketKey) -> Option<Ticket> {
         self.dequeue(key);
-        let granted = self.tickets.remove(&key)?.granted?;
-        self.leave_job(granted.1);
-        Some(granted)
+        let ticket = self.tickets.remove(&key)?;
+        if let Some((_, job)) = ticket.granted {
+            self.leave_job(job);
+        }
+        Some(ticket)
     }
 
     /// Takes a ticket out of the queue, if it waits.
     fn dequeue(&mut self, key: TicketKey) {
-        let Some(ticket) = self.tickets.get_mut(&key).filter(|one| one.granted.is_none()) else {
+        let Some(ticket) = self.tickets.get(&key).filter(|one| one.granted.is_none()) else {
             return;
         };
-        let group = (ticket.priority, ticket.action.share);
+        let share = ticket.action.share;
         if let Some(class) = self.classes.all.get_mut(&ticket.class)
-            && let Some(places) = class.waiting.get_mut(&group)
+            && let Some(backlog) = class.waiting.get_mut(&share)
         {
-            places.remove(&ticket.place);
-            if places.is_empty() {
-                class.waiting.remove(&group);
+            backlog.remove(ticket.place, ticket.size);
+            if backlog.first().is_none() {
+                class.waiting.remove(&share);
             }
         }
-        self.shares.add(ticket.action.share, ShareChange::Dequeued, self.now);
+        self.shares.add(share, ShareChange::Dequeued, self.now);
+        if let Some(node) = ticket.pending_at {
+            self.setbacks.remove_pending(ticket.action.platform_hash, node);
+        }
         self.joinable.remove(&(ticket.action.key, key));
-        if let Some(node) = ticket.claim.take() {
-            self.executors.change(node, |one| one.claims.retain(|claim| claim.ticket != key));
+        self.delayed_joins.remove(&key);
+        self.release_reservation(key);
+    }
+
+    /// Goes through some waiting tickets: updates their sizes, and refuses those without hope.
+    pub(super) fn review_tickets(&mut self) {
+        let next = self.tickets.range(self.review_from..).map(|(key, _)| *key);
+        let mut keys: Vec<_> = next.take(REVIEWS_MAX + 1).collect();
+        let rest = keys.split_off(keys.len().min(REVIEWS_MAX));
+        self.review_from = rest.first().copied().unwrap_or(TicketKey::MIN);
+        for key in keys {
+            self.update_size(key);
+            self.refuse_if_unfit(key);
+            self.refuse_if_unreachable(key);
+        }
+    }
+
+    /// The ticket, if it waits.
+    pub(super) fn waiting(&self, key: TicketKey) -> Option<&Ticket> {
+        self.tickets.get(&key).filter(|ticket| ticket.granted.is_none())
+    }
+
+    fn update_size(&mut self, key: TicketKey) {
+        let Some(size) = self.waiting(key).map(|one| SizeRank::of(self.size_of(one))) else {
+            return;
+        };
+        if let Some(ticket) = self.tickets.get_mut(&key).filter(|ticket| ticket.size != size)
+            && let Some(class) = self.classes.all.get_mut(&ticket.class)
+            && let Some(backlog) = class.waiting.get_mut(&ticket.action.share)
+        {
+            backlog.remove(ticket.place, std::mem::replace(&mut ticket.size, size));
+            backlog.insert(ticket.place, size);
         }
     }
 
@@ -192,7 +248,13 @@ impl Dispatcher {
         let job = self.jobs.get_mut(id).expect("a job is granted while it exists");
         job.tickets += 1;
         let (executor, memory_bytes) = (job.executor, job.reserved.memory_bytes);
-        self.tickets.entry(key).and_modify(|ticket| ticket.granted = Some((executor, id)));
+        if let Some(ticket) = self.tickets.get_mut(&key) {
+            ticket.granted = Some((executor, id));
+            // The action leaves the node that has not accepted it, and others must not follow it.
+            if let Some(left) = ticket.pending_at.take().filter(|node| *node != executor) {
+                self.setbacks.add_failure(ticket.action.platform_hash, left, self.now);
+            }
+        }
         self.updates.entry(key.origin).or_default().grants.push(wire::Grant {
             ticket: key.id,
             executor: executor.0,
@@ -204,79 +266,57 @@ impl Dispatcher {
 
     /// Grants a job's slot to all waiting tickets of the same action.
     pub(super) fn join_waiting(&mut self, action: ActionKey, job: JobId) {
-        let first = TicketKey { origin: PeerId(0), id: 0 };
+        let first = TicketKey::MIN;
         let same = self.joinable.range((action, first)..).take_while(|(key, _)| *key == action);
         for key in same.map(|(_, key)| *key).collect::<Vec<_>>() {
             self.join_if_allowed(key, job);
         }
     }
 
-    fn join_if_allowed(&mut self, key: TicketKey, job: JobId) {
-        let ticket = &self.tickets[&key];
-        let executor = self.jobs.get(job).map(|job| job.executor);
-        let Some(executor) = executor.filter(|_| ticket.granted.is_none()) else { return };
-        self.classes.refreshed(ticket.class, &self.executors, &self.config);
-        if self.allows(key, executor) {
-            self.grant(key, job, true);
+    /// Grants a waiting ticket the slot of any job of the same action.
+    fn join_any(&mut self, key: TicketKey) {
+        let action = self.waiting(key).map(|ticket| &ticket.action);
+        let joinable = action.filter(|action| action.is_joinable).map(|action| action.key);
+        let jobs = joinable.into_iter().flat_map(|action| self.jobs.joinable(action));
+        for job in jobs.collect::<Vec<_>>() {
+            self.join_if_allowed(key, job);
         }
     }
 
-    fn refuse(&mut self, key: TicketKey, reason: Reason, message: String) {
+    /// Earlier failures at the job's node do not count: the run may have survived them.
+    fn join_if_allowed(&mut self, key: TicketKey, job: JobId) {
+        let executor = self.jobs.get(job).map(|job| job.executor);
+        let Some((ticket, executor)) = self.waiting(key).zip(executor) else { return };
+        let class = ticket.class;
+        let class = self.classes.refreshed(class, &self.executors, &self.config);
+        if class.only.is_some_and(|only| only != executor) {
+            return;
+        }
+        match self.can_call(key, executor) {
+            true => self.grant(key, job, true),
+            false => _ = self.delayed_joins.insert(key),
+        }
+    }
+
+    /// Whether a ticket is about to join a run again, after its call has failed once or twice.
+    pub(super) fn awaits_join(&self, key: TicketKey) -> bool {
+        let is_brief = |job| {
+            let pauses = &self.members[&key.origin].pauses;
+            let pause = self.jobs.get(job).and_then(|job| pauses.get(&job.executor));
+            pause.is_some_and(|pause| (1..=REJOINS_MAX).contains(&pause.failures))
+        };
+        self.delayed_joins.contains(&key)
+            && self.jobs.joinable(self.tickets[&key].action.key).any(is_brief)
+    }
+
+    /// Repeats the joins that a pause has prevented.
+    pub(super) fn retry_joins(&mut self) {
+        std::mem::take(&mut self.delayed_joins).into_iter().for_each(|key| self.join_any(key));
+    }
+
+    pub(super) fn refuse(&mut self, key: TicketKey, reason: Reason, message: String) {
         self.remove_ticket(key);
         let refusal = wire::TicketRefusal { ticket: key.id, reason: reason.into(), message };
         self.updates.entry(key.origin).or_default().refusals.push(refusal);
-    }
-
-    pub(super) fn refuse_immediate(&mut self) {
-        for key in std::mem::take(&mut self.immediate) {
-            if self.tickets.get(&key).is_some_and(|ticket| ticket.granted.is_none()) {
-                self.refuse(key, Reason::Busy, String::new());
-            }
-        }
-    }
-
-    /// Refuses the tickets that have waited too long for a node that takes them.
-    pub(super) fn refuse_unserved(&mut self) {
-        self.classes.refresh(&self.executors, &self.config);
-        let (now, is_settled) = (self.now, self.is_settled());
-        let mut expired = Vec::new();
-        for class in self.classes.all.values_mut() {
-            if class.active_nodes(&self.executors) > 0 {
-                class.unserved_since = None;
-                continue;
-            }
-            let since = *class.unserved_since.get_or_insert(now);
-            let limit = match (&class.refusal, is_settled) {
-                (None, _) => self.config.pool_wait,
-                (Some(_), false) => SETTLING_TIME_MAX,
-                (Some(_), true) => Duration::ZERO,
-            };
-            if now - since >= limit {
-                let keys = class.waiting.values().flatten().map(|place| place.ticket);
-                expired.extend(keys.filter(|key| now - self.tickets[key].submitted >= limit));
-            }
-        }
-        for key in expired {
-            self.refuse_as_unserved(key);
-        }
-    }
-
-    fn refuse_as_unserved(&mut self, key: TicketKey) {
-        let class = &self.classes.all[&self.tickets[&key].class];
-        let (reason, message) = match &class.refusal {
-            Some(ExecError::Invalid(message)) => (Reason::Invalid, message.clone()),
-            Some(error) if self.is_settled() => (Reason::NoExecutor, error.to_string()),
-            Some(error) => (Reason::Unsettled, format!("not all nodes are reachable; {error}")),
-            None => {
-                let (pool, platform) = (&class.pool, class.platform_text());
-                let limit = self.config.pool_wait;
-                let message = format!(
-                    "no node of pool {pool:?} with the platform properties [{platform}] was \
-                     available for {limit:?} (cluster.pool_wait)"
-                );
-                (Reason::NoExecutor, message)
-            }
-        };
-        self.refuse(key, reason, message);
     }
 }

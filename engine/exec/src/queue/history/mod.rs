@@ -263,7 +263,7 @@ impl ActionHistory {
         let record = FinishedAction::new(&attempt.action, attempt.peer.clone(), outcome, ended);
         let end = ACTION_ENDS.iter().position(|end| *end == record.end).unwrap_or(FAILURE);
         self.counts.ends[end] += 1;
-        if record.peer.is_none() {
+        if record.peer.is_none() && !outcome.cached {
             let stages = record.times.stage_durations().into_iter().zip(&mut self.counts.stages);
             for (duration, histogram) in stages {
                 duration.into_iter().for_each(|duration| histogram.add(duration));

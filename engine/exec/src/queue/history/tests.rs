@@ -20,7 +20,7 @@ fn record(history: &mut ActionHistory, number: usize, outcome: &ExecuteOutcome) 
         queued: time,
         started: time,
         peer: None,
-        joins: false,
+        checks_cache: false,
         trace: None,
     };
     history.record_attempt(&attempt, outcome, time, Duration::ZERO);

@@ -12,13 +12,11 @@ use crate::{
     },
     sizes::ActionSize,
 };
+use base::env::clock::millis;
 use proto::node::{
     Grant, RunEnded, RunStarted, RunUsage, queue_event::Kind, ticket_withdrawn::Reason,
 };
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 /// How long a node whose store was full leaves runs to its peers, and takes none from them.
 pub(crate) const STORE_FULL_PAUSE: Duration = Duration::from_secs(10);
@@ -30,6 +28,7 @@ struct Slot {
     reserved: ComputeResources,
     /// For a new owner of the queue.
     started: RunStarted,
+    since: Duration,
 }
 
 /// The slots of this node.
@@ -54,27 +53,34 @@ impl Slots {
     }
 
     /// The events that tell a new owner of the queue which slots are taken.
-    pub(crate) fn events(&self) -> impl Iterator<Item = Kind> {
-        self.taken.iter().flat_map(|(attempt, slot)| {
+    pub(crate) fn events(&self, now: Duration) -> impl Iterator<Item = Kind> {
+        self.taken.iter().flat_map(move |(attempt, slot)| {
+            let elapsed_millis = millis(now.saturating_sub(slot.since));
+            let started = RunStarted { elapsed_millis, ..slot.started.clone() };
             let closed = slot.run.is_none().then_some(Kind::Closed(attempt.0));
-            [Kind::Started(slot.started.clone())].into_iter().chain(closed)
+            [Kind::Started(started)].into_iter().chain(closed)
         })
     }
 }
 
 /// An attempt of a peer.
-struct ForwardedRun {
-    peer: PeerId,
+pub(super) struct ForwardedRun {
+    pub(super) peer: PeerId,
     /// `None` where the run is being killed.
-    run: Option<RunId>,
+    pub(super) run: Option<RunId>,
     /// It holds the peer's slot until the peer reports the start.
-    ticket: u64,
+    pub(super) ticket: u64,
+    /// When it was sent; `None` once it is accepted or pending.
+    pub(super) sent: Option<Duration>,
+    /// Since when gossip does not know the peer.
+    missing_since: Option<Duration>,
+    is_peer_stopping: bool,
 }
 
 /// Runs at peers.
 #[derive(Default)]
 pub(crate) struct ForwardedRuns {
-    runs: BTreeMap<AttemptId, ForwardedRun>,
+    pub(super) runs: BTreeMap<AttemptId, ForwardedRun>,
     cancelled: usize,
 }
 
@@ -92,7 +98,7 @@ impl ForwardedRuns {
 impl Scheduler {
     /// The slots that the node offers now.
     pub(crate) const fn open_slots(&self) -> usize {
-        let is_closed = self.draining || self.slots.is_paused || self.slots.is_stalled;
+        let is_closed = self.is_draining() || self.slots.is_paused || self.slots.is_stalled;
         if is_closed { 0 } else { self.config.slots }
     }
 
@@ -103,9 +109,12 @@ impl Scheduler {
 
     /// Whether a run can start now. One that needs more than the node has runs alone.
     pub(crate) fn has_room(&self, declared: ComputeResources) -> bool {
+        self.fits(declared, self.open_slots())
+    }
+
+    pub(super) fn fits(&self, declared: ComputeResources, slots: usize) -> bool {
         let capacity = self.config.capacity;
-        self.slots.len() < self.open_slots()
-            && declared.at_most(capacity).fits(self.slots.reserved, capacity)
+        self.slots.len() < slots && declared.at_most(capacity).fits(self.slots.reserved, capacity)
     }
 
     pub(crate) fn run_of(&self, attempt: AttemptId) -> Option<RunId> {
@@ -113,6 +122,11 @@ impl Scheduler {
             Some(forwarded) => forwarded.run,
             None => self.slots.taken.get(&attempt)?.run,
         }
+    }
+
+    /// Whether the end of an attempt at a peer is still awaited.
+    pub(crate) fn is_forwarded(&self, attempt: AttemptId) -> bool {
+        self.forwarded.runs.contains_key(&attempt)
     }
 
     const fn new_attempt(&mut self) -> AttemptId {
@@ -131,12 +145,15 @@ impl Scheduler {
             run: attempt.0,
             action: Some(run.profile(&self.operations[&operation])),
             declared: Some(reserved.into()),
+            elapsed_millis: 0,
         };
         // Before the withdrawal, which would free the slot.
         self.link.report(Kind::Started(started.clone()));
-        self.withdraw_tickets(run_id);
+        self.withdraw_tickets(run_id, Reason::Unused);
         self.slots.reserved = self.slots.reserved.plus(reserved);
-        self.slots.taken.insert(attempt, Slot { run: Some(run_id), reserved, started });
+        self.slots
+            .taken
+            .insert(attempt, Slot { run: Some(run_id), reserved, started, since: self.now });
         self.effects.push(Effect::Start { attempt, operation, action });
     }
 
@@ -144,8 +161,15 @@ impl Scheduler {
     pub(crate) fn forward(&mut self, run_id: RunId, grant: &Grant) {
         let (attempt, peer) = (self.new_attempt(), PeerId(grant.executor));
         self.move_run(run_id, RunLocation::Forwarded(attempt));
-        self.withdraw_tickets(run_id);
-        let forwarded = ForwardedRun { peer, run: Some(run_id), ticket: grant.ticket };
+        self.withdraw_tickets(run_id, Reason::Unused);
+        let forwarded = ForwardedRun {
+            peer,
+            run: Some(run_id),
+            ticket: grant.ticket,
+            sent: Some(self.now),
+            missing_since: None,
+            is_peer_stopping: false,
+        };
         self.forwarded.runs.insert(attempt, forwarded);
         self.counters.sent += 1;
         let run = &self.runs[&run_id];
@@ -167,9 +191,10 @@ impl Scheduler {
     /// Frees the slot of an attempt. Returns its run, unless that was killed, and where it ran.
     fn release(&mut self, ended: RunEnded, reason: Reason) -> Option<(RunId, PeerId)> {
         let attempt = AttemptId(ended.run);
-        if let Some(ForwardedRun { peer, run, ticket }) = self.forwarded.runs.remove(&attempt) {
+        if let Some(ForwardedRun { peer, run, ticket, .. }) = self.forwarded.runs.remove(&attempt) {
             self.forwarded.cancelled -= usize::from(run.is_none());
             self.link.withdraw(ticket, if run.is_some() { reason } else { Reason::Unused });
+            self.end_pending(run?, reason);
             return Some((run?, peer));
         }
         let slot = self.slots.taken.remove(&attempt)?;
@@ -184,16 +209,23 @@ impl Scheduler {
             cpu_millis: size.cpu_millis,
             duration_micros: u64::try_from(size.duration.as_micros()).unwrap_or(u64::MAX),
         });
-        let ended = RunEnded { run: attempt.0, usage, out_of_memory_bytes: None };
+        let ended = RunEnded { run: attempt.0, usage, ..RunEnded::default() };
         if let Some((run_id, _)) = self.release(ended, Reason::Done) {
             self.end_run(run_id, |operation| Effect::Complete { operation });
         }
     }
 
     pub(crate) fn fail_attempt(&mut self, attempt: AttemptId, failure: Failure) {
-        let is_forwarded = self.forwarded.runs.contains_key(&attempt);
+        let forwarded = self.forwarded.runs.get(&attempt);
+        let is_forwarded = forwarded.is_some();
+        let failure = match failure {
+            Failure::Worker if forwarded.is_some_and(|one| one.is_peer_stopping) => {
+                Failure::Stopped
+            }
+            other => other,
+        };
         let (reason, out_of_memory_bytes) = match failure {
-            Failure::Declined | Failure::Unreachable if !is_forwarded => return,
+            Failure::Declined | Failure::Unreachable | Failure::Unfit if !is_forwarded => return,
             Failure::Declined => {
                 self.counters.declined += 1;
                 (Reason::Declined, None)
@@ -202,32 +234,43 @@ impl Scheduler {
                 self.counters.unreachable += 1;
                 (Reason::Failed, None)
             }
+            Failure::Unfit => (Reason::Unfit, None),
             Failure::OutOfMemory { peak_bytes } => (Reason::Done, Some(peak_bytes)),
             Failure::StoreFull { .. } if self.slots.taken.contains_key(&attempt) => {
                 self.slots.store_full_until = self.now.saturating_add(STORE_FULL_PAUSE);
                 self.report_status();
                 (Reason::Failed, None)
             }
-            Failure::StoreFull { .. } | Failure::Worker | Failure::Stalled => {
+            Failure::StoreFull { .. } | Failure::Worker | Failure::Stalled | Failure::Stopped => {
                 self.counters.taken_back +=
                     u64::from(is_forwarded && self.run_of(attempt).is_some());
                 (Reason::Failed, None)
             }
         };
-        let ended = RunEnded { run: attempt.0, usage: None, out_of_memory_bytes };
+        let node_failed = failure == Failure::Worker;
+        let ended = RunEnded { run: attempt.0, usage: None, out_of_memory_bytes, node_failed };
         if let Some((run_id, node)) = self.release(ended, reason) {
             self.retry(run_id, node, failure);
         }
     }
 
-    /// Takes back the runs of peers that are gone.
+    /// Takes back the runs of peers that have been gone for some time. Gossip also drops a peer
+    /// that has only stalled for a few seconds.
     pub(crate) fn update_peers(&mut self, peers: &[PeerInfo]) {
         self.dispatcher.update_peers(peers);
-        self.has_executing_peers = peers.iter().any(|peer| peer.has_slots);
-        let alive: BTreeSet<PeerId> = peers.iter().map(|peer| peer.id).collect();
-        let lost = self.forwarded.runs.iter().filter(|(_, run)| !alive.contains(&run.peer));
-        for attempt in lost.map(|(attempt, _)| *attempt).collect::<Vec<_>>() {
-            self.fail_attempt(attempt, Failure::Worker);
+        self.has_executing_peers = peers.iter().any(|peer| peer.slots > 0);
+        let alive: BTreeMap<PeerId, &PeerInfo> = peers.iter().map(|peer| (peer.id, peer)).collect();
+        let mut lost = Vec::new();
+        for (attempt, forwarded) in &mut self.forwarded.runs {
+            if let Some(peer) = alive.get(&forwarded.peer) {
+                forwarded.missing_since = None;
+                forwarded.is_peer_stopping |= peer.is_stopping;
+                continue;
+            }
+            let since = *forwarded.missing_since.get_or_insert(self.now);
+            let is_lost = self.now.saturating_sub(since) >= self.config.lost_after;
+            lost.extend(is_lost.then_some(*attempt));
         }
+        lost.into_iter().for_each(|attempt| self.fail_attempt(attempt, Failure::Worker));
     }
 }

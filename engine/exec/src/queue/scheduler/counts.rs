@@ -61,11 +61,16 @@ impl Scheduler {
             forwarded: self.forwarded.len(),
             operations: self.operations.len(),
             remembered: self.ended.len(),
-            draining: self.draining,
+            draining: self.is_draining(),
             paused: self.slots.is_paused,
             joined: self.joined,
             forwarding: self.counters,
         }
+    }
+
+    /// Whether any peer takes actions.
+    pub(crate) const fn has_executing_peers(&self) -> bool {
+        self.has_executing_peers
     }
 
     /// Whether no operation is live, no worker is busy, and no peer has a run of this node.

@@ -14,7 +14,7 @@ use proto::{
     node::{QueueEvent, QueueUpdate, TicketRefusal},
     reapi::Platform,
 };
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 /// Names an operation. The caller chooses each ID once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,6 +37,8 @@ pub(crate) struct RunRequest {
     pub(crate) joinable: bool,
     /// Whether a peer has forwarded it.
     pub(crate) is_from_peer: bool,
+    /// For how long its client would call again if this node stopped; `None` = always.
+    pub(crate) retries_for: Option<Duration>,
     pub(crate) platform: Arc<Platform>,
     pub(crate) size_keys: SizeKeys,
     /// What it reserves on this node, apart from learned sizes; `None` if it can't run here.
@@ -82,8 +84,8 @@ pub(crate) enum Event {
         attempt: AttemptId,
         failure: Failure,
     },
-    /// All peers, in the order in which they would own the queue. Attempts at any other have
-    /// failed. To be sent a few times a second, even without a change.
+    /// All peers, in the order in which they would own the queue. Attempts at any other fail
+    /// after `lost_after`. To be sent a few times a second, even without a change.
     Peers { peers: Vec<PeerInfo> },
     /// A client has cancelled an operation.
     Cancel {
@@ -97,10 +99,12 @@ pub(crate) enum Event {
         /// Open Execute and WaitExecution streams.
         count: usize,
     },
+    /// A client has requested the state of an operation, and may do so again instead of listening.
+    Polled { operation: OperationId },
     /// Has the scheduler check its time limits. To be sent about once a second.
     Tick,
     /// The node shuts down: it accepts and starts nothing more. Queued runs go to peers that have a
-    /// free slot; the others fail.
+    /// free slot; the others fail, unless their clients would not call again.
     Drain,
     /// An operator has drained or resumed the node. While paused, it starts no run.
     Pause { is_paused: bool },
@@ -154,7 +158,7 @@ pub(crate) enum Effect {
         action: ActionKey,
         /// The peer.
         peer: PeerId,
-        /// Whether the peer has the action already, and may have finished it.
+        /// Whether the peer has the action already.
         joins: bool,
     },
     /// Have the worker or the peer end the attempt at once. Its end still has to be reported: until

@@ -7,7 +7,8 @@
 //! given to a worker or a peer is an attempt.
 //!
 //! 1. `Submit`: the operation joins a run of its action, or opens one. While the run is queued,
-//!    each of its operations has a ticket at the dispatcher of the queue's owner (`tickets.rs`).
+//!    each operation whose client is present has a ticket at the dispatcher of the queue's owner
+//!    (`tickets.rs`).
 //! 2. A grant names a node. The run starts here (`Start`), or is sent there (`Forward`).
 //! 3. `Finished`: all operations of the run get the result (`Complete`). After a failure the run
 //!    is queued again (`retry.rs`), and after too many its operations `Fail`.
@@ -24,8 +25,10 @@
 pub(crate) mod attempts;
 pub(crate) mod counts;
 pub(crate) mod event;
+pub(crate) mod pending;
 pub(crate) mod retry;
 pub(crate) mod run;
+mod shutdown;
 mod tickets;
 
 pub use crate::queue::scheduler::counts::{ForwardingCounts, SchedulerCounts};
@@ -43,12 +46,15 @@ use crate::queue::{
         tickets::QueueLink,
     },
 };
-use proto::node::ExecutorOffer;
+use proto::node::{ExecutorOffer, ticket_withdrawn::Reason};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
+
+/// How long a client counts as present after it has requested the state of its operation.
+pub(crate) const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// Limits of the scheduler.
 #[derive(Clone, Debug)]
@@ -63,6 +69,8 @@ pub(crate) struct SchedulerConfig {
     /// Whether the runs of its clients may go to peers.
     pub(crate) forwards: bool,
     pub(crate) queue: QueueConfig,
+    /// How long gossip may not know a peer before its runs are taken back.
+    pub(crate) lost_after: Duration,
     /// Runs that may wait for a slot or be at peers. Further ones are refused.
     pub(crate) queue_max: usize,
     /// Live operations, and runs at peers. Further operations are refused.
@@ -82,8 +90,8 @@ pub(crate) struct Scheduler {
     config: SchedulerConfig,
     own: PeerId,
     now: Duration,
-    /// Whether the node shuts down.
-    draining: bool,
+    /// Set while the node shuts down.
+    draining_since: Option<Duration>,
     last_run: u64,
     last_attempt: u64,
     operations: BTreeMap<OperationId, Operation>,
@@ -117,7 +125,7 @@ impl Scheduler {
             dispatcher: Dispatcher::new(config.queue.clone(), config.node_id.clone()),
             config,
             now: Duration::ZERO,
-            draining: false,
+            draining_since: None,
             last_run: 0,
             last_attempt: 0,
             operations: BTreeMap::new(),
@@ -152,6 +160,7 @@ impl Scheduler {
             Event::Peers { peers } => self.update_peers(&peers),
             Event::Cancel { operation } => self.cancel_operation(operation, FailReason::Cancelled),
             Event::Listeners { operation, count } => self.set_listeners(operation, count),
+            Event::Polled { operation } => self.note_poll(operation),
             Event::Tick => self.tick(),
             Event::Drain => self.drain(),
             Event::Pause { is_paused } => self.slots.is_paused = is_paused,
@@ -162,7 +171,7 @@ impl Scheduler {
             Event::MemberReport { node, events } => self.dispatcher.report(node, events),
             Event::MemberDetached { node } => self.dispatcher.detach(node),
         }
-        if concerns_queue {
+        if concerns_queue || self.link.has_events() {
             self.exchange_with_dispatcher();
         }
         std::mem::take(&mut self.effects)
@@ -186,7 +195,7 @@ impl Scheduler {
         self.effects.push(Effect::Publish { operation: id, stage: run.stage });
         match (run.location, request.is_from_peer) {
             (RunLocation::Queued, true) => self.start_here(run_id),
-            (RunLocation::Queued, false) => self.submit_ticket(id),
+            (_, false) if run.needs_slot() => self.submit_ticket(id),
             _ => {}
         }
     }
@@ -201,7 +210,7 @@ impl Scheduler {
 
     /// Why a new operation is refused; `None` where it is accepted.
     fn refusal_reason(&self, joined: Option<RunId>, request: &RunRequest) -> Option<RefuseReason> {
-        if self.draining {
+        if self.is_draining() {
             return Some(RefuseReason::Draining);
         }
         let can_start = request.declared.is_some_and(|declared| self.has_room(declared));
@@ -217,6 +226,7 @@ impl Scheduler {
     }
 
     fn update_stage(&mut self, attempt: AttemptId, stage: ExecutionStage) {
+        self.note_accepted(attempt);
         if let Some(run_id) = self.run_of(attempt) {
             self.publish_stage(run_id, stage);
         }
@@ -261,7 +271,7 @@ impl Scheduler {
 
     /// The only place where an operation ends.
     fn end_operation(&mut self, operation: OperationId, effect: Effect) {
-        self.withdraw_ticket(operation);
+        self.withdraw_ticket(operation, Reason::Unused);
         self.operations.remove(&operation).expect("an operation ends once");
         self.effects.push(effect);
         self.ended.push_back((self.now, operation));
@@ -276,17 +286,29 @@ impl Scheduler {
         }
     }
 
-    fn set_listeners(&mut self, operation: OperationId, count: usize) {
-        if let Some(operation) = self.operations.get_mut(&operation) {
-            let since = operation.unwatched_since.unwrap_or(self.now);
-            operation.unwatched_since = (count == 0).then_some(since);
+    /// An operation without a client keeps its place in the queue, but asks for no slot.
+    fn set_listeners(&mut self, id: OperationId, count: usize) {
+        let Some(operation) = self.operations.get_mut(&id) else { return };
+        let since = operation.unwatched_since.unwrap_or(self.now);
+        operation.unwatched_since = (count == 0).then_some(since);
+        if !operation.has_client(self.now) {
+            self.withdraw_ticket(id, Reason::Unused);
+        } else if self.runs[&operation.run].needs_slot() {
+            self.submit_ticket(id);
         }
+    }
+
+    fn note_poll(&mut self, id: OperationId) {
+        let until = self.now + POLL_INTERVAL_MAX;
+        self.operations.entry(id).and_modify(|operation| operation.polled_until = until);
+        self.set_listeners(id, 1);
     }
 
     fn tick(&mut self) {
         let now = self.now;
         self.dispatcher.tick();
         self.link.request_heartbeat();
+        self.release_unaccepted();
         let live = self.operations.iter();
         let abandoned: Vec<_> = live
             .filter(|(_, operation)| self.is_abandoned(operation, now))
@@ -310,13 +332,6 @@ impl Scheduler {
         let goes_on =
             self.config.finish_abandoned && self.runs.get(&operation.run).is_some_and(has_begun);
         !goes_on && now.saturating_sub(since) >= self.config.abandon_after
-    }
-
-    /// Asks for a slot for each queued run once more. Those that get none now fail.
-    fn drain(&mut self) {
-        self.draining = true;
-        self.report_status();
-        self.resubmit_tickets();
     }
 
     /// While the disk hangs, the runs in the slots can't end. They go to other nodes.

@@ -11,7 +11,9 @@ use crate::queue::{
         run::{RunId, RunLocation},
     },
 };
+use base::backoff::Backoff;
 use proto::node::Grant;
+use std::time::Duration;
 
 /// Attempts that may fail before a run fails. An action that crashes its workers must not be tried
 /// for ever.
@@ -20,6 +22,12 @@ pub(crate) const FAILED_ATTEMPTS_MAX: u32 = 3;
 pub(crate) const MEMORY_GROWTH: u64 = 2;
 /// Retries after such kills.
 pub(crate) const MEMORY_RETRIES_MAX: u32 = 8;
+/// Attempts that may end because their peers shut down.
+pub(crate) const STOPS_MAX: u32 = 32;
+/// Peers that may be asked in vain to fetch a run's image.
+const UNFIT_NODES_MAX: usize = 16;
+/// How long a pending run waits for its peer, by the number of peers that it has left before.
+const PATIENCE: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(600));
 
 /// Why an attempt has ended without a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +36,10 @@ pub(crate) enum Failure {
     Worker,
     /// The disk of this node hangs. This counts against the run.
     Stalled,
+    /// The peer has shut down before the action ended. This does not count against the run.
+    Stopped,
+    /// The peer could not get the action's image. The run does not go there again.
+    Unfit,
     /// The store of this node was full. A peer can help if the outputs need not come back here.
     StoreFull { shares_cache: bool },
     /// The machine ran out of memory when the action had this much.
@@ -45,6 +57,10 @@ pub(crate) struct Retries {
     failures: u32,
     /// At most one node for each failure.
     pub(crate) failed_at: Vec<PeerId>,
+    pub(crate) unfit_at: Vec<PeerId>,
+    stops: u32,
+    /// How often it has left a peer at which it was pending.
+    moves: u32,
     had_full_store: bool,
     memory_kills: u32,
     pub(crate) memory_bytes_min: u64,
@@ -57,6 +73,15 @@ impl Retries {
         self.granted_memory = (grant.memory_bytes, grant.is_all_memory);
     }
 
+    pub(crate) const fn note_move(&mut self) {
+        self.moves = self.moves.saturating_add(1);
+    }
+
+    /// How long the run waits for a peer at which it is pending before it may go to another.
+    pub(crate) const fn patience(&self) -> Duration {
+        if self.moves == 0 { Duration::ZERO } else { PATIENCE.pause(self.moves) }
+    }
+
     /// The last attempt is made on the client's node, so that peers alone never fail an action.
     pub(crate) const fn is_last_attempt(&self) -> bool {
         self.failures >= FAILED_ATTEMPTS_MAX
@@ -66,6 +91,14 @@ impl Retries {
     fn record(&mut self, node: PeerId, failure: Failure, has_peers: bool) -> bool {
         match failure {
             Failure::Declined | Failure::Unreachable => true,
+            Failure::Stopped => {
+                self.stops += 1;
+                self.stops <= STOPS_MAX
+            }
+            Failure::Unfit => {
+                self.unfit_at.push(node);
+                self.unfit_at.len() < UNFIT_NODES_MAX
+            }
             Failure::Worker | Failure::Stalled => {
                 self.failures += 1;
                 self.failed_at.retain(|earlier| *earlier != node);
@@ -104,7 +137,7 @@ impl Scheduler {
         }
         if own.is_empty() || !is_retried {
             return self.end_run(run_id, |operation| match failure {
-                Failure::StoreFull { .. } | Failure::OutOfMemory { .. } => {
+                Failure::StoreFull { .. } | Failure::OutOfMemory { .. } | Failure::Unfit => {
                     Effect::Complete { operation }
                 }
                 _ => Effect::Fail { operation, reason: FailReason::WorkerFailed },
@@ -122,7 +155,7 @@ impl Scheduler {
     ///
     /// The queue stays within its limit: a run on this node has freed a slot, and a run at a peer
     /// has kept its place in the queue.
-    fn requeue_run(&mut self, run_id: RunId) {
+    pub(super) fn requeue_run(&mut self, run_id: RunId) {
         let run = &self.runs[&run_id];
         let other =
             self.joinable.get(&run.action).filter(|other| run.joinable && **other != run_id);

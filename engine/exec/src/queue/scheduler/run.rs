@@ -1,10 +1,15 @@
 //! Runs and operations: what the scheduler knows of each, and which runs others may join.
 
 use crate::{
-    queue::scheduler::{
-        Scheduler,
-        event::{ActionKey, AttemptId, ComputeResources, ExecutionStage, OperationId, RunRequest},
-        retry::Retries,
+    queue::{
+        peer::PeerId,
+        scheduler::{
+            Scheduler,
+            event::{
+                ActionKey, AttemptId, ComputeResources, ExecutionStage, OperationId, RunRequest,
+            },
+            retry::Retries,
+        },
     },
     sizes::SizeKeys,
 };
@@ -23,16 +28,34 @@ pub(crate) struct Operation {
     build: u64,
     pub(crate) is_from_peer: bool,
     pub(crate) arrived: Duration,
-    /// Set while its run is queued.
+    /// Set while its run waits for a slot, and its client for the run.
     pub(crate) ticket: Option<u64>,
     pub(crate) unwatched_since: Option<Duration>,
+    /// Until then its client counts as present, even without a stream.
+    pub(crate) polled_until: Duration,
+    /// From then on its client would not call again if this node stopped.
+    pub(crate) retries_until: Option<Duration>,
 }
 
 impl Operation {
-    pub(crate) const fn new(run: RunId, request: &RunRequest, arrived: Duration) -> Self {
+    pub(crate) fn new(run: RunId, request: &RunRequest, arrived: Duration) -> Self {
         let &RunRequest { priority, caller, build, is_from_peer, .. } = request;
-        let (ticket, unwatched_since) = (None, None);
-        Self { run, priority, caller, build, is_from_peer, arrived, ticket, unwatched_since }
+        Self {
+            run,
+            priority,
+            caller,
+            build,
+            is_from_peer,
+            arrived,
+            ticket: None,
+            unwatched_since: None,
+            polled_until: Duration::ZERO,
+            retries_until: request.retries_for.map(|time| arrived + time),
+        }
+    }
+
+    pub(crate) fn has_client(&self, now: Duration) -> bool {
+        self.unwatched_since.is_none() || now < self.polled_until
     }
 }
 
@@ -68,10 +91,17 @@ pub(crate) struct Run {
     pub(crate) operations: BTreeSet<(i32, OperationId)>,
     pub(crate) stage: ExecutionStage,
     pub(crate) location: RunLocation,
+    /// The peer that has been sent it, and has not accepted it in time (`pending.rs`).
+    pub(crate) pending_at: Option<PeerId>,
     pub(crate) retries: Retries,
 }
 
 impl Run {
+    /// Whether its operations ask for a slot.
+    pub(crate) fn needs_slot(&self) -> bool {
+        self.location == RunLocation::Queued || self.pending_at.is_some()
+    }
+
     pub(crate) fn most_urgent(&self) -> OperationId {
         self.operations.first().expect("a run has an operation").1
     }
@@ -100,6 +130,16 @@ impl Scheduler {
         self.runs.get(&run)?.location.attempt()
     }
 
+    /// The operations that wait for an attempt.
+    pub(crate) fn operations_of(&self, attempt: AttemptId) -> Vec<OperationId> {
+        self.run_of(attempt).map(|run| self.runs[&run].operation_ids()).unwrap_or_default()
+    }
+
+    /// The runs whose operations ask for a slot.
+    pub(crate) fn waiting_runs(&self) -> Vec<RunId> {
+        self.runs.iter().filter(|(_, run)| run.needs_slot()).map(|(id, _)| *id).collect()
+    }
+
     /// The queued runs by priority and arrival, each by its most urgent operation.
     pub(crate) fn waiting_operations(&self) -> impl Iterator<Item = OperationId> {
         let firsts = self.queued.iter().filter_map(|run| self.runs[run].operations.first());
@@ -119,6 +159,7 @@ impl Scheduler {
             operations: BTreeSet::new(),
             stage: ExecutionStage::Queued,
             location: RunLocation::Queued,
+            pending_at: None,
             retries: Retries::default(),
         };
         self.runs.insert(run_id, run);

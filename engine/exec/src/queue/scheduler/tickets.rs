@@ -8,6 +8,7 @@ use crate::queue::{
         run::RunId,
     },
 };
+use base::env::clock::millis;
 use proto::node::{
     ExecutorStatus, Grant, QueueEvent, QueueSummary, QueueUpdate, Ticket, TicketWithdrawn,
     queue_event::Kind, ticket_refusal, ticket_withdrawn::Reason,
@@ -39,6 +40,10 @@ impl QueueLink {
         self.report(Kind::Withdrawn(TicketWithdrawn { ticket, reason: reason.into() }));
     }
 
+    pub(super) fn has_events(&self) -> bool {
+        self.outbox.as_ref().is_some_and(|events| !events.is_empty())
+    }
+
     pub(super) fn request_heartbeat(&mut self) {
         self.outbox.get_or_insert_default();
     }
@@ -52,10 +57,11 @@ impl Scheduler {
 
     /// Demand and capacity of the cluster. A peer's summary is up to a second old.
     pub(crate) fn summary(&mut self) -> QueueSummary {
-        match self.link.is_remote {
+        let summary = match self.link.is_remote {
             true => self.link.summary.clone().unwrap_or_default(),
             false => self.dispatcher.summary(),
-        }
+        };
+        QueueSummary { executors: self.dispatcher.executor_pools(), ..summary }
     }
 
     /// Whether neither this node nor any other can run the actions of its clients.
@@ -80,12 +86,17 @@ impl Scheduler {
             false => self.dispatcher.attach(self.own),
         }
         (self.link.is_remote, self.link.status) = (is_remote, None);
-        self.link.tickets.clear();
+        for operation in std::mem::take(&mut self.link.tickets).into_values() {
+            self.operations.entry(operation).and_modify(|operation| operation.ticket = None);
+        }
         self.link.outbox = Some(Vec::new());
         let offer = self.config.offer.clone().map(Kind::Offer);
-        offer.into_iter().chain(self.slots.events()).for_each(|kind| self.link.report(kind));
+        offer
+            .into_iter()
+            .chain(self.slots.events(self.now))
+            .for_each(|kind| self.link.report(kind));
         self.report_status();
-        for run_id in self.queued.clone() {
+        for run_id in self.waiting_runs() {
             self.submit_tickets(run_id);
         }
     }
@@ -105,6 +116,9 @@ impl Scheduler {
         self.report_status();
         // Each round but the last starts, forwards, refuses or pauses something.
         loop {
+            if self.is_draining() {
+                self.drain_queue();
+            }
             if !self.link.is_remote
                 && let Some(events) = self.link.outbox.take()
             {
@@ -140,7 +154,9 @@ impl Scheduler {
         let run = self.runs.get_mut(&run_id).expect("a live operation has a run");
         run.retries.note_grant(grant);
         let declared = run.declared;
-        if PeerId(grant.executor) != self.own {
+        if let Some(attempt) = run.location.attempt() {
+            self.resolve_pending(run_id, attempt, grant);
+        } else if PeerId(grant.executor) != self.own {
             self.take_ticket(grant.ticket);
             self.forward(run_id, grant);
         } else if declared.is_some_and(|declared| self.has_room(declared)) {
@@ -153,13 +169,19 @@ impl Scheduler {
     }
 
     /// Separates a waiting ticket from its operation.
-    fn take_ticket(&mut self, ticket: u64) -> Option<OperationId> {
+    pub(super) fn take_ticket(&mut self, ticket: u64) -> Option<OperationId> {
         let operation = self.link.tickets.remove(&ticket)?;
         self.operations.get_mut(&operation)?.ticket = None;
         Some(operation)
     }
 
+    /// Asks for a slot for an operation, unless it has done so or its client has gone.
     pub(super) fn submit_ticket(&mut self, id: OperationId) {
+        let operation = &self.operations[&id];
+        if operation.ticket.is_some() || !operation.has_client(self.now) {
+            return;
+        }
+        let immediate = self.is_draining() && !self.outlasts_drain(operation);
         self.link.last_ticket += 1;
         let ticket = self.link.last_ticket;
         self.link.tickets.insert(ticket, id);
@@ -167,6 +189,9 @@ impl Scheduler {
         operation.ticket = Some(ticket);
         let run = &self.runs[&operation.run];
         let waited = self.now.as_micros().saturating_sub(operation.arrived.as_micros());
+        // Its offer may admit an action for which this node could not get the image.
+        let own = (run.declared.is_none() && self.config.offer.is_some()).then_some(&self.own);
+        let unfit_at = run.retries.unfit_at.iter().chain(own);
         self.link.report(Kind::Submitted(Ticket {
             id: ticket,
             action: Some(run.profile(operation)),
@@ -177,7 +202,10 @@ impl Scheduler {
             failed_at: run.retries.failed_at.iter().map(|node| node.0).collect(),
             local: !self.config.forwards,
             last_attempt: run.retries.is_last_attempt(),
-            immediate: self.draining,
+            immediate,
+            unfit_at: unfit_at.map(|node| node.0).collect(),
+            pending_at: run.pending_at.map(|node| node.0),
+            patience_millis: run.pending_at.map_or(0, |_| millis(run.retries.patience())),
         }));
     }
 
@@ -185,22 +213,17 @@ impl Scheduler {
         self.runs[&run_id].operation_ids().into_iter().for_each(|id| self.submit_ticket(id));
     }
 
-    pub(super) fn withdraw_ticket(&mut self, operation: OperationId) {
+    pub(super) fn withdraw_ticket(&mut self, operation: OperationId, reason: Reason) {
         if let Some(ticket) = self.operations.get(&operation).and_then(|one| one.ticket) {
             self.take_ticket(ticket);
-            self.link.withdraw(ticket, Reason::Unused);
+            self.link.withdraw(ticket, reason);
         }
     }
 
-    pub(super) fn withdraw_tickets(&mut self, run_id: RunId) {
-        self.runs[&run_id].operation_ids().into_iter().for_each(|id| self.withdraw_ticket(id));
-    }
-
-    /// Replaces all waiting tickets, after a change of what they say.
-    pub(super) fn resubmit_tickets(&mut self) {
-        for run_id in self.queued.clone() {
-            self.withdraw_tickets(run_id);
-            self.submit_tickets(run_id);
-        }
+    pub(super) fn withdraw_tickets(&mut self, run_id: RunId, reason: Reason) {
+        self.runs[&run_id]
+            .operation_ids()
+            .into_iter()
+            .for_each(|id| self.withdraw_ticket(id, reason));
     }
 }

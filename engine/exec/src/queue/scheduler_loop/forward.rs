@@ -2,7 +2,7 @@
 
 use crate::{
     queue::{
-        forwarded_action::{ForwardedAction, NodeLoad},
+        forwarded_action::{Cancellation, ForwardedAction, NodeLoad},
         peer::{PeerId, PeerInfo},
         request::SchedulerRequest,
         scheduler::{
@@ -64,17 +64,28 @@ impl PeerDispatch {
 }
 
 impl SchedulerLoop {
-    /// Replaces the list of peers. Actions that were forwarded to missing ones are cancelled there.
+    /// Replaces the list of peers, and ends the calls to those whose runs are taken back.
     pub(crate) fn update_peers(&mut self, peers: Vec<PeerInfo>) {
         let names: BTreeMap<PeerId, Arc<str>> =
             peers.iter().map(|peer| (peer.id, peer.node_id.clone())).collect();
         self.channels.peers.warned_at.retain(|peer, _| names.contains_key(peer));
-        self.attempts.retain(|_, running| match running.cancel {
-            AttemptCancel::Peer { peer, .. } => names.contains_key(&peer),
-            AttemptCancel::Worker(_) => true,
+        let missing = self.attempts.iter().filter_map(|(attempt, running)| match running.cancel {
+            AttemptCancel::Peer { peer, .. } if !names.contains_key(&peer) => Some(*attempt),
+            _ => None,
         });
+        let missing: Vec<AttemptId> = missing.collect();
         self.channels.peers.names = names;
+        for &attempt in &missing {
+            self.note_failure(attempt, "the node has left the cluster or stopped responding");
+        }
         self.apply_event(Event::Peers { peers }, None);
+        for attempt in missing.into_iter().filter(|one| !self.scheduler.is_forwarded(*one)) {
+            let cancel = self.attempts.remove(&attempt).map(|running| running.cancel);
+            if let Some(AttemptCancel::Peer { sender, .. }) = cancel {
+                // The call may have ended already.
+                let _ = sender.send(Cancellation::PeerLost);
+            }
+        }
     }
 
     pub(crate) fn publish_load(&self) {
@@ -88,6 +99,7 @@ impl SchedulerLoop {
             draining: counts.draining,
             paused: counts.paused,
             is_cache_only: self.scheduler.is_cache_only(),
+            has_executing_peers: self.scheduler.has_executing_peers(),
         };
         self.channels.peers.load.send_if_modified(|last| std::mem::replace(last, load) != load);
     }
@@ -114,13 +126,13 @@ impl SchedulerLoop {
         joins: bool,
     ) -> Option<()> {
         let peer = self.channels.peers.names.get(&peer_id)?.clone();
-        let attempt = self.new_attempt(id, operation)?;
-        let attempt = Arc::new(Attempt { peer: Some(peer.clone()), joins, ..attempt });
+        let attempt = self.new_attempt(id, operation, joins)?;
+        let attempt = Arc::new(Attempt { peer: Some(peer.clone()), ..attempt });
         let (sender, cancelled) = oneshot::channel();
         let requests = self.channels.peers.requests.clone();
         let forwarded = ForwardedAction { peer, attempt: attempt.clone(), requests, cancelled };
         self.channels.peers.forwarded_actions.try_send(forwarded).ok()?;
-        let cancel = AttemptCancel::Peer { peer: peer_id, _sender: sender };
+        let cancel = AttemptCancel::Peer { peer: peer_id, sender };
         self.attempts.insert(id, RunningAttempt::new(attempt, cancel));
         Some(())
     }

@@ -1,6 +1,7 @@
 //! The loop around the scheduler: takes requests, has the scheduler decide, and carries out its
 //! effects. It holds the state of every operation, and waits for nothing but the next request.
 
+mod failures;
 pub(crate) mod forward;
 mod sessions;
 pub(crate) mod size_saver;
@@ -11,10 +12,11 @@ use crate::{
     ExecError, ExecuteOutcome,
     action::prepare::{PreparedAction, parse_digest},
     queue::{
+        forwarded_action::Cancellation,
         history::{ActionHistory, ActiveAction, Activity, LISTED_ACTIONS_MAX, RefusedAction},
         operation::{OperationName, OperationStage, OperationState, OperationWatch},
         peer::PeerId,
-        request::{ExecutionCounts, OutputRequest, SchedulerRequest},
+        request::{ExecuteCall, ExecutionCounts, OutputRequest, SchedulerRequest},
         scheduler::{
             Scheduler, SchedulerConfig,
             event::{
@@ -34,15 +36,18 @@ use crate::{
     stages::Timestamps,
 };
 use base::env::clock::Clock;
-use cache::{BlobError, action_cache};
+use cache::action_cache;
 use proto::node::{TicketRefusal, ticket_refusal::Reason};
 use rustix::{event::EventfdFlags, fd::OwnedFd};
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     sync::Arc,
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 use tokio::sync::{oneshot, watch};
+
+/// An action that has waited this long is looked up in the action cache again before it runs.
+const RECHECK_CACHE_AFTER: Duration = Duration::from_secs(10);
 
 /// An operation that is live, or remembered after its end.
 struct OperationEntry {
@@ -50,7 +55,13 @@ struct OperationEntry {
     /// `None` once the operation has ended, since a command may be large.
     action: Option<Arc<PreparedAction>>,
     priority: i32,
+    /// When the client called.
     queued: SystemTime,
+    is_from_peer: bool,
+    /// Where and why its last attempt failed.
+    last_failure: Option<Arc<str>>,
+    /// Why the last node that tried could not get its image.
+    unfit_error: Option<ExecError>,
     /// How often its action was killed for lack of memory, and ran again.
     memory_retries: u32,
     /// The Execute call, until it is answered.
@@ -70,8 +81,8 @@ struct RunningAttempt {
 enum AttemptCancel {
     /// By writing to this eventfd.
     Worker(Arc<OwnedFd>),
-    /// By dropping this.
-    Peer { peer: PeerId, _sender: oneshot::Sender<()> },
+    /// By dropping the sender, or sending another reason.
+    Peer { peer: PeerId, sender: oneshot::Sender<Cancellation> },
 }
 
 impl RunningAttempt {
@@ -99,6 +110,7 @@ pub(crate) struct SchedulerChannels {
 
 /// The state behind [`Executions`](crate::Executions).
 pub(crate) struct SchedulerLoop {
+    node_id: Arc<str>,
     scheduler: Scheduler,
     clock: Clock,
     channels: SchedulerChannels,
@@ -128,6 +140,7 @@ impl Drop for SchedulerLoop {
 impl SchedulerLoop {
     pub(crate) fn new(config: SchedulerConfig, channels: SchedulerChannels, clock: Clock) -> Self {
         Self {
+            node_id: config.node_id.clone(),
             scheduler: Scheduler::new(config),
             clock,
             channels,
@@ -168,13 +181,17 @@ impl SchedulerLoop {
     #[expect(clippy::too_many_lines, reason = "one arm for each request")]
     fn handle_request(&mut self, request: SchedulerRequest) {
         match request {
-            SchedulerRequest::Execute { name, action, priority, forwarded, reply } => {
-                self.submit(name, action, priority, forwarded, reply);
+            SchedulerRequest::Execute { name, action, call, reply } => {
+                self.submit(name, action, call, reply);
             }
             SchedulerRequest::Refused(refused) => self.record_refusal(*refused),
             SchedulerRequest::UpdatePeers { peers, is_stalled } => {
                 self.update_peers(peers);
                 if std::mem::replace(&mut self.is_stalled, is_stalled) != is_stalled {
+                    let local = self.attempts.iter().filter(|(_, one)| one.attempt.peer.is_none());
+                    for attempt in local.map(|(attempt, _)| *attempt).collect::<Vec<_>>() {
+                        self.note_failure(attempt, "the disk is stalled (server.stall_timeout)");
+                    }
                     self.apply_event(Event::Stall { is_stalled }, None);
                 }
             }
@@ -203,9 +220,13 @@ impl SchedulerLoop {
                 let _ = reply.send(self.scheduler.counts());
             }
             SchedulerRequest::AttemptFailed { attempt, why, peer } => {
+                self.note_failure(attempt, &why);
                 self.attempts.remove(&attempt);
                 tracing::info!(why, %peer, "a peer returned an action without running it");
                 self.apply_event(Event::Failed { attempt, failure: Failure::Worker }, None);
+            }
+            SchedulerRequest::PeerUnfit { attempt, error } => {
+                self.end_unfit_attempt(attempt, error)
             }
             SchedulerRequest::PeerDeclined { attempt } => {
                 self.attempts.remove(&attempt);
@@ -217,6 +238,13 @@ impl SchedulerLoop {
                     tracing::warn!(why, %peer, "avoiding a peer that does not accept actions");
                 }
                 self.apply_event(Event::Failed { attempt, failure: Failure::Unreachable }, None);
+            }
+            SchedulerRequest::ListenerLeft { name } => {
+                self.names
+                    .get(&name)
+                    .copied()
+                    .into_iter()
+                    .for_each(|one| self.count_listeners(one));
             }
             SchedulerRequest::Wait { name, reply } => {
                 drop(reply.send(self.watch_operation(&name)));
@@ -260,7 +288,7 @@ impl SchedulerLoop {
     fn watch_operation(&mut self, name: &str) -> Option<OperationWatch> {
         let operation = *self.names.get(name)?;
         // Some clients ask from time to time, instead of following the operation.
-        self.apply_event(Event::Listeners { operation, count: 1 }, None);
+        self.apply_event(Event::Polled { operation }, None);
         Some(self.operations.get(&operation)?.state.subscribe())
     }
 
@@ -273,10 +301,10 @@ impl SchedulerLoop {
         &mut self,
         name: OperationName,
         action: Arc<PreparedAction>,
-        priority: i32,
-        forwarded: bool,
+        call: ExecuteCall,
         reply: oneshot::Sender<Result<OperationWatch, ExecError>>,
     ) {
+        let ExecuteCall { priority, forwarded, waited, retries_for } = call;
         self.last_operation += 1;
         let operation = OperationId(self.last_operation);
         let request = RunRequest {
@@ -286,17 +314,28 @@ impl SchedulerLoop {
             build: action.requester.fair_share_key(),
             joinable: action.cacheable,
             is_from_peer: forwarded,
+            retries_for: retries_for.map(|time| time.saturating_sub(waited)),
             platform: action.platform.clone(),
             size_keys: action.size_keys(),
             declared: action.runs_here.then_some(action.reservation),
         };
-        let queued = self.clock.wall_time();
+        let now = self.clock.wall_time();
+        let queued = now.checked_sub(waited).unwrap_or(now);
         let state = OperationState::new_queued(name.clone(), &action, queued);
         let (state, operation_watch) = watch::channel(state);
         let immediate_updates = action.immediate_updates;
         let reply = Some((reply, operation_watch));
-        let action = Some(action);
-        let entry = OperationEntry { state, action, priority, queued, memory_retries: 0, reply };
+        let entry = OperationEntry {
+            state,
+            unfit_error: action.image_error.clone().map(ExecError::ImageUnavailable),
+            action: Some(action),
+            priority,
+            queued,
+            is_from_peer: forwarded,
+            last_failure: None,
+            memory_retries: 0,
+            reply,
+        };
         self.names.insert(name, operation);
         self.operations.insert(operation, entry);
         self.apply_event(Event::Submit { operation, request }, None);
@@ -313,16 +352,20 @@ impl SchedulerLoop {
         self.attempts.get(&self.scheduler.current_attempt(operation)?)
     }
 
+    fn count_listeners(&mut self, operation: OperationId) {
+        let Some(entry) = self.operations.get(&operation) else { return };
+        let count = entry.state.receiver_count();
+        self.apply_event(Event::Listeners { operation, count }, None);
+    }
+
     fn tick(&mut self) {
         let is_live =
             |entry: &OperationEntry| entry.state.borrow().stage != OperationStage::Completed;
         let live = self.operations.iter().filter(|(_, entry)| is_live(entry));
-        let listeners: Vec<(OperationId, usize)> =
-            live.map(|(&operation, entry)| (operation, entry.state.receiver_count())).collect();
-        for (operation, count) in listeners {
+        for operation in live.map(|(operation, _)| *operation).collect::<Vec<_>>() {
             // Its inputs take long: the client gets its first answer now.
             self.accept_operation(operation);
-            self.apply_event(Event::Listeners { operation, count }, None);
+            self.count_listeners(operation);
         }
         self.history.tick(self.clock.now());
         self.apply_event(Event::Tick, None);
@@ -349,21 +392,12 @@ impl SchedulerLoop {
     /// Answers the clients first, then records the attempt.
     fn end_attempt(&mut self, attempt: AttemptId, outcome: ExecuteOutcome) {
         self.channels.followers.wake();
+        let failure = self.failure_of(attempt, &outcome);
+        if let (Some(Failure::Worker), Some(error)) = (failure, &outcome.error) {
+            self.note_failure(attempt, &error.to_string());
+        }
         let running = self.attempts.remove(&attempt);
         let outcome = Arc::new(outcome);
-        let failure = match &outcome.error {
-            // The node failed, not the action: another worker may succeed.
-            Some(ExecError::WorkerFailed(_) | ExecError::Sandbox(_)) => Some(Failure::Worker),
-            Some(ExecError::Store(BlobError::Full)) => {
-                let blobs = running.as_ref().map(|running| running.attempt.action.blobs());
-                let shares_cache = blobs.is_some_and(|blobs| blobs.other_nodes().is_some());
-                Some(Failure::StoreFull { shares_cache })
-            }
-            Some(ExecError::OutOfMemory { peak_bytes, .. }) => {
-                Some(Failure::OutOfMemory { peak_bytes: *peak_bytes })
-            }
-            _ => None,
-        };
         let event = match failure {
             Some(failure) => Event::Failed { attempt, failure },
             None => Event::Finished { attempt, measured: outcome.measured },
@@ -472,9 +506,7 @@ impl SchedulerLoop {
             FailReason::Cancelled => ExecError::Cancelled,
             FailReason::Abandoned => ExecError::Abandoned,
             FailReason::Draining => ExecError::Draining,
-            FailReason::WorkerFailed => {
-                ExecError::WorkerFailed("the action was requeued too many times".to_owned())
-            }
+            FailReason::WorkerFailed => self.too_many_failures(operation),
         });
         let outcome = ExecuteOutcome { error, ..ExecuteOutcome::default() };
         let entry = self.operations.get(&operation);
@@ -491,6 +523,10 @@ impl SchedulerLoop {
             Reason::Invalid => ExecError::Invalid(refusal.message),
             Reason::Unsettled => ExecError::Unsettled(refusal.message),
             Reason::Busy | Reason::Overloaded => ExecError::Overloaded,
+            Reason::Unfit => {
+                let known = self.operations.get(&operation).and_then(|one| one.unfit_error.clone());
+                known.unwrap_or(ExecError::ImageUnavailable(refusal.message))
+            }
         };
         if let Some(action) = self.operations.get(&operation).and_then(|one| one.action.as_ref()) {
             self.record_refusal(RefusedAction {
@@ -520,7 +556,7 @@ impl SchedulerLoop {
 
     /// Gives an attempt to a worker of this node.
     fn start_attempt(&mut self, id: AttemptId, operation: OperationId) {
-        let Some(attempt) = self.new_attempt(id, operation).map(Arc::new) else { return };
+        let Some(attempt) = self.new_attempt(id, operation, false).map(Arc::new) else { return };
         let cancel = match rustix::event::eventfd(0, EventfdFlags::CLOEXEC) {
             Ok(cancel) => Arc::new(cancel),
             Err(error) => return self.fail_start(id, operation, &error.to_string()),
@@ -533,19 +569,30 @@ impl SchedulerLoop {
         }
     }
 
-    /// An attempt on this node.
-    fn new_attempt(&self, id: AttemptId, operation: OperationId) -> Option<Attempt> {
+    /// An attempt on this node. If it `joins` a run, that may have ended already.
+    fn new_attempt(&self, id: AttemptId, operation: OperationId, joins: bool) -> Option<Attempt> {
         let entry = self.operations.get(&operation)?;
         let action = entry.action.clone()?;
+        let started = self.clock.wall_time();
+        let waited = started.duration_since(entry.queued).unwrap_or_default();
+        let may_be_cached = joins || entry.last_failure.is_some() || waited >= RECHECK_CACHE_AFTER;
+        // A peer has decided about the lookup for its own operation.
+        let accepts_cached = |operation| {
+            let entry = self.operations.get(&operation).filter(|entry| !entry.is_from_peer);
+            let action = entry.and_then(|entry| entry.action.as_ref());
+            action.is_some_and(|action| action.cacheable && !action.skips_cache)
+        };
+        let checks_cache =
+            may_be_cached && self.scheduler.operations_of(id).into_iter().all(accepts_cached);
         Some(Attempt {
             id,
             trace: Attempt::start_span(&action),
             action,
             priority: entry.priority,
             queued: entry.queued,
-            started: self.clock.wall_time(),
+            started,
             peer: None,
-            joins: false,
+            checks_cache,
         })
     }
 

@@ -9,6 +9,7 @@ use crate::{
     run::job_queue::{JobReceiver, job_queue},
 };
 use base::digest::Digest;
+use cache::BlobError;
 use futures_lite::future::block_on;
 use std::time::Duration;
 
@@ -74,8 +75,7 @@ impl Rig {
         let request = SchedulerRequest::Execute {
             name: uuid::Uuid::new_v4().to_string().into(),
             action: prepared.clone(),
-            priority: 0,
-            forwarded: false,
+            call: ExecuteCall::default(),
             reply,
         };
         self.schedule.handle_request(request);
@@ -168,14 +168,20 @@ fn an_ended_operation_drops_its_command() {
 #[test]
 fn a_queued_action_runs_at_a_peer_and_ends_with_its_result() {
     let mut rig = Rig::new(10);
-    let (_, _) = rig.execute(0);
+    let (_running, _) = rig.execute(0);
     let (operation, prepared) = rig.execute(1);
     rig.report_peers(&["b"]);
     let forwarded = rig.forwarded.try_recv().unwrap();
     assert_eq!((&*forwarded.peer, forwarded.attempt.action.digest), ("b", prepared.digest));
     assert_eq!(
         *rig.load.borrow(),
-        NodeLoad { slots: 1, running: 1, forwarded: 1, ..NodeLoad::default() }
+        NodeLoad {
+            slots: 1,
+            running: 1,
+            forwarded: 1,
+            has_executing_peers: true,
+            ..NodeLoad::default()
+        }
     );
     block_on(forwarded.report_executing(None, None));
     let report = rig.requests.try_recv().unwrap();
@@ -190,12 +196,13 @@ fn a_queued_action_runs_at_a_peer_and_ends_with_its_result() {
 #[test]
 fn actions_of_a_peer_that_is_gone_come_back() {
     let mut rig = Rig::new(10);
-    let (_, _) = rig.execute(0);
+    let (_running, _) = rig.execute(0);
     let (operation, _) = rig.execute(1);
     rig.report_peers(&["b"]);
     let mut forwarded = rig.forwarded.try_recv().unwrap();
+    assert!(!forwarded.attempt.checks_cache);
     rig.report_peers(&[]);
-    block_on(forwarded.wait_for_cancel());
+    assert_eq!(block_on(forwarded.wait_for_cancel()), Cancellation::PeerLost);
     assert_eq!(
         *rig.load.borrow(),
         NodeLoad { slots: 1, running: 1, queued: 1, ..NodeLoad::default() }
@@ -206,6 +213,7 @@ fn actions_of_a_peer_that_is_gone_come_back() {
     let job = rig.jobs.receive(None).unwrap();
     rig.finish(job.attempt.id);
     let job = rig.jobs.receive(None).unwrap();
+    assert!(job.attempt.checks_cache, "the peer may have finished it");
     rig.finish(job.attempt.id);
     assert_eq!(operation.borrow().stage, OperationStage::Completed);
 }
@@ -213,14 +221,14 @@ fn actions_of_a_peer_that_is_gone_come_back() {
 #[test]
 fn a_cancelled_operation_cancels_its_forwarded_action() {
     let mut rig = Rig::new(10);
-    let (_, _) = rig.execute(0);
+    let (_running, _) = rig.execute(0);
     let (operation, _) = rig.execute(1);
     rig.report_peers(&["b"]);
     let mut forwarded = rig.forwarded.try_recv().unwrap();
     let name = operation.borrow().name.to_string();
     let (reply, _) = oneshot::channel();
     rig.schedule.handle_request(SchedulerRequest::Cancel { name, reply });
-    block_on(forwarded.wait_for_cancel());
+    assert_eq!(block_on(forwarded.wait_for_cancel()), Cancellation::Unwanted);
     rig.end(forwarded, ForwardedActionEnd::Finished(Box::default()));
     assert_eq!(rig.load.borrow().forwarded, 0);
     let outcome = operation.borrow().outcome.clone().unwrap();
@@ -280,12 +288,36 @@ fn a_node_with_a_full_store_refuses_peers_and_reports_no_slots() {
         rig.schedule.handle_request(SchedulerRequest::Execute {
             name: uuid::Uuid::new_v4().to_string().into(),
             action: prepared,
-            priority: 0,
-            forwarded,
+            call: ExecuteCall { forwarded, ..ExecuteCall::default() },
             reply,
         });
         answer.try_recv().unwrap().map(drop)
     };
     assert!(matches!(submit(true), Err(ExecError::Overloaded)));
     assert!(submit(false).is_ok(), "the node's own clients are accepted");
+}
+
+#[test]
+fn the_error_after_the_last_attempt_names_the_node_and_the_reason() {
+    let mut rig = Rig::new(1);
+    let (operation, _) = rig.execute(0);
+    while operation.borrow().outcome.is_none() {
+        let attempt = rig.jobs.receive(None).unwrap().attempt.id;
+        let error = Some(ExecError::WorkerFailed("no spawner".to_owned()));
+        let outcome = Box::new(ExecuteOutcome { error, ..ExecuteOutcome::default() });
+        rig.schedule.handle_request(SchedulerRequest::AttemptFinished { attempt, outcome });
+    }
+    let error = operation.borrow().outcome.clone().unwrap().error.clone().unwrap().to_string();
+    assert!(error.ends_with("the last attempt failed on own: worker: no spawner"), "{error}");
+}
+
+#[test]
+fn an_action_does_not_start_after_its_last_listener_has_left() {
+    let mut rig = Rig::new(1);
+    let (_running, _) = rig.execute(0);
+    let name = rig.execute(1).0.borrow().name.clone();
+    rig.schedule.handle_request(SchedulerRequest::ListenerLeft { name });
+    let attempt = rig.jobs.receive(None).unwrap().attempt.id;
+    rig.finish(attempt);
+    assert_eq!(rig.schedule.scheduler.counts().executing, 0);
 }

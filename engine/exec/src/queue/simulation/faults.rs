@@ -1,11 +1,11 @@
 //! Small clusters of different nodes under random faults. When the faults end:
 //!
 //! * every client gets the result of its action,
-//! * no action waits while a slot that fits it is idle,
+//! * no action waits while an unreserved slot that fits it is idle,
 //! * identical actions run once, and
 //! * in the end nothing is left in any scheduler or dispatcher.
 
-use super::{CallEnd, MILLISECOND, SECOND, Work, World, pair};
+use super::{CallEnd, DEFECTS, MILLISECOND, SECOND, Work, World, pair};
 use crate::{
     action::platform_properties::tests::platform_of,
     queue::{
@@ -72,6 +72,7 @@ impl Run {
         let platform = match action % 4 {
             0 => platform_of(&[("pool", POOLS[action as usize / 4 % 2])]),
             1 => platform_of(&[("memory", "60GiB")]),
+            2 => platform_of(&[("memory", "25GiB")]),
             _ => platform_of(&[]),
         };
         let random = &mut self.world.random;
@@ -139,6 +140,8 @@ impl Run {
                 self.world.break_link(node, other, 3 * SECOND);
             }
             84..87 => self.world.partitioned.clear(),
+            87..90 => self.world.nodes[node].defect = DEFECTS.get(pick).copied(),
+            90..92 => self.world.gossip(Duration::ZERO, SECOND),
             _ => {}
         }
     }
@@ -147,12 +150,14 @@ impl Run {
         self.world.partitioned.clear();
         self.world.failures_per_mille = 0;
         for node in self.world.alive().collect::<Vec<_>>() {
+            self.world.nodes[node].defect = None;
             self.world.tell(node, Event::Pause { is_paused: false });
             self.world.tell(node, Event::Stall { is_stalled: false });
             if self.world.nodes[node].scheduler.counts().draining {
                 self.replace(node);
             }
         }
+        self.world.gossip(Duration::ZERO, SECOND);
     }
 
     fn finish(&mut self) {
@@ -176,16 +181,7 @@ impl Run {
         }
         self.advance(SECOND);
         let nodes: Vec<_> = self.world.alive().map(|node| &self.world.nodes[node]).collect();
-        for (work, node) in nodes
-            .iter()
-            .flat_map(|one| one.queued())
-            .flat_map(|work| nodes.iter().map(move |node| (work, node)))
-        {
-            let admitted =
-                node.offer.as_ref().and_then(|offer| offer.admit(&work.request.platform).ok());
-            let fits = admitted.is_some_and(|one| node.scheduler.has_room(one.declared));
-            assert!(!fits, "an action waits while {} has room", node.config.node_id);
-        }
+        self.world.check_no_slot_is_idle();
         let running = nodes.iter().flat_map(|node| node.workers.values()).map(|work| &work.request);
         let mut actions: Vec<_> =
             running.filter(|one| one.joinable).map(|one| one.action).collect();
@@ -194,7 +190,7 @@ impl Run {
     }
 }
 
-fn seeds() -> RangeInclusive<u64> {
+pub(super) fn seeds() -> RangeInclusive<u64> {
     let number = |name| env::var(name).ok().map(|text| text.parse().expect(name));
     match number("CLUSTER_SEED") {
         Some(seed) => seed..=seed,

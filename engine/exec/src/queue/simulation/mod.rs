@@ -1,10 +1,12 @@
 //! A simulated cluster: real schedulers and dispatchers on one thread, in virtual time, over a
 //! network that delays messages and breaks connections.
 //!
-//! `faults.rs` checks small clusters under random faults, and `scale.rs` measures large ones.
+//! `faults.rs` checks small clusters under random faults, `mixed_sizes.rs` checks backfilling, and
+//! `scale.rs` measures large clusters.
 //! `scripts/soak scheduler` tries more seeds, or replays a single one.
 
 mod faults;
+mod mixed_sizes;
 mod node;
 mod scale;
 
@@ -44,6 +46,19 @@ enum CallEnd {
     /// The queue says that no node can run it.
     Impossible,
 }
+
+/// What keeps an executor from working, although it reports free slots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Defect {
+    /// Every run fails at once.
+    Disk,
+    /// It refuses the actions of peers, for lack of their image.
+    Registry,
+    /// It does not respond to the actions of peers until the defect ends.
+    SlowRegistry,
+}
+
+const DEFECTS: [Defect; 3] = [Defect::Disk, Defect::Registry, Defect::SlowRegistry];
 
 /// A connection between two processes. One that has broken is replaced by a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -223,6 +238,29 @@ impl World {
         true
     }
 
+    /// Whether no message is on its way.
+    fn is_quiet(&self) -> bool {
+        let soon = self.agenda.range(..=(self.now + LATENCY, u64::MAX));
+        let is_message =
+            |one: &Happening| matches!(one, Happening::Arrives { .. } | Happening::Bounces { .. });
+        !soon.map(|(_, happening)| happening).any(is_message)
+    }
+
+    /// Asserts that no action waits beside a free slot that it fits, unless that node is reserved
+    /// or has a defect.
+    fn check_no_slot_is_idle(&self) {
+        let nodes: Vec<_> = self.alive().map(|node| &self.nodes[node]).collect();
+        let is_reserved = |id| nodes.iter().any(|owner| owner.scheduler.dispatcher.is_reserved(id));
+        for node in nodes.iter().filter(|one| one.defect.is_none() && !is_reserved(one.info.id)) {
+            let Some(offer) = &node.offer else { continue };
+            for work in nodes.iter().flat_map(|one| one.queued()) {
+                let admitted = offer.admit(&work.request.platform);
+                let fits = admitted.is_ok_and(|one| node.scheduler.has_room(one.declared));
+                assert!(!fits, "an action waits while {} has room", node.config.node_id);
+            }
+        }
+    }
+
     fn run_for(&mut self, time: Duration) {
         let until = self.now + time;
         while self.step(until) {}
@@ -232,7 +270,7 @@ impl World {
         let mut members: Vec<usize> = self.alive().collect();
         members.sort_by_key(|&member| self.nodes[member].rank());
         let peers = members.iter().filter(|&&member| member != node);
-        let peers: Vec<PeerInfo> = peers.map(|&peer| self.nodes[peer].info.clone()).collect();
+        let peers: Vec<PeerInfo> = peers.map(|&peer| self.nodes[peer].gossiped()).collect();
         self.nodes[node].learn_members(members);
         self.tell(node, Event::Peers { peers });
         self.choose_owner(node);

@@ -1,6 +1,6 @@
 //! A simulated node: does for its scheduler what the loop, the workers and the network code do.
 
-use super::{CallEnd, Happening, LATENCY, Link, Work, World};
+use super::{CallEnd, Defect, Happening, LATENCY, Link, SECOND, Work, World};
 use crate::{
     action::offer::Offer,
     queue::{
@@ -34,6 +34,7 @@ pub(super) enum Source {
 
 pub(super) struct Node {
     pub(super) is_up: bool,
+    pub(super) defect: Option<Defect>,
     is_executor_only: bool,
     pub(super) config: SchedulerConfig,
     pub(super) offer: Option<Offer>,
@@ -57,9 +58,10 @@ impl Node {
     pub(super) fn new(config: SchedulerConfig, is_executor_only: bool) -> Self {
         Self {
             is_up: true,
+            defect: None,
             is_executor_only,
             offer: config.offer.as_ref().and_then(Offer::decode),
-            info: PeerInfo::new(config.node_id.clone(), config.slots > 0),
+            info: PeerInfo::new(config.node_id.clone(), config.slots as u32, 0),
             scheduler: Scheduler::new(config.clone()),
             config,
             members: Vec::new(),
@@ -77,6 +79,12 @@ impl Node {
     /// Among equals, the older process owns the queue.
     pub(super) fn rank(&self) -> (bool, bool) {
         (self.scheduler.counts().draining, self.is_executor_only)
+    }
+
+    pub(super) fn gossiped(&self) -> PeerInfo {
+        let slots = self.scheduler.open_slots() as u32;
+        let info = PeerInfo { slots, busy: self.workers.len() as u32, ..self.info.clone() };
+        info.stopping(self.scheduler.counts().draining)
     }
 
     pub(super) fn learn_members(&mut self, members: Vec<usize>) {
@@ -185,14 +193,15 @@ impl World {
     fn start_worker(&mut self, node: usize, attempt: AttemptId, operation: OperationId) {
         let at = &mut self.nodes[node];
         let work = at.operations[&operation].1.clone();
-        let takes = work.takes;
+        let is_broken = at.defect == Some(Defect::Disk);
+        let takes = if is_broken { LATENCY } else { work.takes };
         at.workers.insert(attempt, work);
         let counts = at.scheduler.counts();
         assert!(at.workers.len() <= counts.slots, "more runs than slots");
         assert!(counts.used.memory_bytes <= counts.capacity.memory_bytes, "too much memory");
         self.starts += 1;
-        let failure =
-            self.random.chance_per_mille(self.failures_per_mille).then_some(Failure::Worker);
+        let fails = is_broken || self.random.chance_per_mille(self.failures_per_mille);
+        let failure = fails.then_some(Failure::Worker);
         self.after(takes, Happening::WorkerEnds { node, attempt, failure });
     }
 
@@ -249,9 +258,22 @@ impl World {
                     self.tell(node, Event::Update(*update));
                 }
             }
-            Message::Execute { attempt, work } => {
-                self.submit(node, Source::Peer(link, attempt), *work);
-            }
+            Message::Execute { attempt, work } => match at.defect {
+                Some(Defect::Registry) => {
+                    self.send(
+                        node,
+                        link,
+                        Message::Ended { attempt, failure: Some(Failure::Unfit) },
+                    );
+                }
+                // The call ends when its sender gives it up.
+                _ if !self.nodes[link.peer].forwarded.contains_key(&attempt) => {}
+                Some(Defect::SlowRegistry) => {
+                    let message = Message::Execute { attempt, work };
+                    self.after(SECOND / 3, Happening::Arrives { to: node, link, message });
+                }
+                _ => _ = self.submit(node, Source::Peer(link, attempt), *work),
+            },
             Message::Cancel { attempt } => {
                 let source = Source::Peer(link, attempt);
                 let found = at.operations.iter().find(|(_, (one, _))| *one == source);

@@ -122,7 +122,7 @@ async fn only_nodes_get_pings() {
     let target = |listener: &TcpListener| {
         GrpcTarget::new(&connect_settings(listener.local_addr().unwrap().port())).unwrap()
     };
-    let of_node = client_of(&target(&node).with_pings());
+    let of_node = client_of(&target(&node).with_pings(1));
     let of_other = client_of(&target(&other));
     tokio::select! {
         () = wait_for_ping(node) => {}

@@ -184,12 +184,12 @@ impl GrpcTarget {
     }
 
     /// Notices within seconds that the server is gone, also while a call waits for its answer. Only
-    /// nodes bear so many pings.
-    pub fn with_pings(mut self) -> Self {
+    /// nodes bear so many pings. `timeout_scale` multiplies that time.
+    pub fn with_pings(mut self, timeout_scale: u32) -> Self {
         self.endpoint = self
             .endpoint
-            .http2_keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_TIMEOUT)
+            .http2_keep_alive_interval(PING_INTERVAL * timeout_scale)
+            .keep_alive_timeout(PING_TIMEOUT * timeout_scale)
             .keep_alive_while_idle(false);
         self
     }

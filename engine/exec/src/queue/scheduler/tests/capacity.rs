@@ -1,13 +1,7 @@
 //! Tests of reserved memory, CPUs and devices, declared and learned.
 
 use super::*;
-use crate::{
-    queue::{dispatcher::matching::OVERTAKEN_MAX, scheduler::retry::MEMORY_RETRIES_MAX},
-    sizes::ActionSize,
-};
-
-/// Of the operations that start.
-const NOBODY: [u64; 0] = [];
+use crate::{queue::scheduler::retry::MEMORY_RETRIES_MAX, sizes::ActionSize};
 
 impl Bench {
     /// With two devices of the property `gpu`, and one of `fpga`.
@@ -19,11 +13,11 @@ impl Bench {
     }
 
     /// Returns the operations that start.
-    fn ask(&mut self, number: u64, name: &str, value: &str) -> Vec<u64> {
+    pub(super) fn ask(&mut self, number: u64, name: &str, value: &str) -> Vec<u64> {
         started(&self.submit_with(number, &[(name, value)]))
     }
 
-    fn finish(&mut self, attempt: u64) -> Vec<u64> {
+    pub(super) fn finish(&mut self, attempt: u64) -> Vec<u64> {
         started(&self.finished(attempt))
     }
 
@@ -67,23 +61,16 @@ fn runs_that_declare_no_cpus_fill_all_slots_but_stay_off_declared_cpus() {
 }
 
 #[test]
-fn a_large_run_is_overtaken_only_so_often() {
+fn a_large_run_is_not_overtaken_by_one_that_may_delay_it() {
     for (name, small, large) in
         [("memory", "10GiB", "100GiB"), ("cpus", "1", "4"), ("gpu", "1", "2")]
     {
         let mut bench = Bench::with_devices(100);
         assert_eq!(bench.ask(1, name, small), [1]);
         assert_eq!(bench.ask(2, name, large), NOBODY);
-        let mut run = 1;
-        for number in 0..u64::from(OVERTAKEN_MAX) {
-            assert_eq!(bench.ask(10 + number, name, small), [10 + number]);
-            // The one before ends: something small always runs.
-            bench.finish(run);
-            run += 1;
-        }
-        assert_eq!(bench.ask(200, name, small), NOBODY, "{name}");
-        assert_eq!(bench.finish(run), [2], "{name}");
-        assert_eq!(bench.finish(run + 1), [200], "{name}");
+        assert_eq!(bench.ask(3, name, small), NOBODY, "{name}");
+        assert_eq!(bench.finish(1), [2], "{name}");
+        assert_eq!(bench.finish(2), [3], "{name}");
     }
 }
 
@@ -116,8 +103,7 @@ fn a_device_has_one_owner_and_who_waits_for_it_holds_up_nobody_else() {
         assert_eq!(bench.ask(1, "gpu", "2"), [1]);
         assert_eq!(bench.ask(2, "gpu", "1"), NOBODY);
         assert_eq!(bench.ask(3, "gpu", "1"), NOBODY);
-        // More often than a run may be overtaken.
-        for number in 10..12 + 2 * u64::from(OVERTAKEN_MAX) {
+        for number in 10..100 {
             assert_eq!(bench.ask(number, name, value), [number]);
             assert_eq!(bench.finish(number - 8), NOBODY);
         }

@@ -4,9 +4,7 @@ use super::*;
 use crate::{
     queue::{
         dispatcher::{
-            SILENCE_MAX,
-            matching::AVOID_TIME,
-            tickets::{DECLINE_PAUSE, FAILURE_PAUSE},
+            SILENCE_MAX, matching::AVOID_TIME, setbacks::FAILURE_PAUSE, tickets::DECLINE_PAUSE,
         },
         peer::{LegacyExecutor, PeerId, PeerInfo},
         scheduler::{ForwardingCounts, attempts::STORE_FULL_PAUSE},
@@ -33,7 +31,7 @@ pub(super) fn send(attempt: u64, operation: u64, action: u8, peer: &str) -> Effe
 }
 
 impl Bench {
-    fn report(&mut self, peer: &str, kinds: Vec<Kind>) -> Vec<Effect> {
+    pub(super) fn report(&mut self, peer: &str, kinds: Vec<Kind>) -> Vec<Effect> {
         let events = kinds.into_iter().map(|kind| QueueEvent { kind: Some(kind) }).collect();
         self.tell(Event::MemberReport { node: PeerId::of(peer), events })
     }
@@ -49,12 +47,12 @@ impl Bench {
     }
 
     pub(super) fn gossip(&mut self, peers: &[&str]) -> Vec<Effect> {
-        let peers = peers.iter().map(|&peer| PeerInfo::new(peer.into(), true)).collect();
+        let peers = peers.iter().map(|&peer| PeerInfo::new(peer.into(), 1, 0)).collect();
         self.tell(Event::Peers { peers })
     }
 
     /// A node whose only slot has the operation 1, beside the idle peer P.
-    fn busy_with_peer(slots: u32) -> Self {
+    pub(super) fn busy_with_peer(slots: u32) -> Self {
         let mut bench = Self::new(config());
         bench.submit(1, A);
         bench.attach(P, offer(&[]), slots);
@@ -62,7 +60,7 @@ impl Bench {
     }
 
     /// Lets time pass in which P is heard.
-    fn wait(&mut self, time: Duration) -> Vec<Effect> {
+    pub(super) fn wait(&mut self, time: Duration) -> Vec<Effect> {
         self.now += time;
         self.report(P, Vec::new())
     }
@@ -72,14 +70,14 @@ impl Bench {
     }
 }
 
-fn run_started(run: u64, action: u8, size_key: u64) -> Kind {
+pub(super) fn run_started(run: u64, action: u8, size_key: u64) -> Kind {
     let (key, size_keys) = (key(action).0.to_vec(), vec![0, size_key, 0]);
     let action = ActionProfile { key, joinable: true, size_keys, ..ActionProfile::default() };
-    Kind::Started(RunStarted { run, action: Some(action), declared: None })
+    Kind::Started(RunStarted { run, action: Some(action), ..RunStarted::default() })
 }
 
-fn run_ended(run: u64) -> Kind {
-    Kind::Ended(RunEnded { run, usage: Some(RunUsage::default()), out_of_memory_bytes: None })
+pub(super) fn run_ended(run: u64) -> Kind {
+    Kind::Ended(RunEnded { run, usage: Some(RunUsage::default()), ..RunEnded::default() })
 }
 
 #[test]

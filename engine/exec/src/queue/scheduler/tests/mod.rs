@@ -1,7 +1,9 @@
 //! Tests of single rules of the scheduler and its dispatcher. `random_events` and the simulation of
 //! the queue test them together.
 
+mod backfilling;
 mod capacity;
+mod faults;
 mod forwarding;
 mod order;
 mod pools;
@@ -12,7 +14,7 @@ use crate::{
     queue::{
         dispatcher::QueueConfig,
         scheduler::{
-            ComputeResources, Scheduler, SchedulerConfig,
+            ComputeResources, POLL_INTERVAL_MAX, Scheduler, SchedulerConfig,
             event::{
                 ActionKey, AttemptId, Effect, Event,
                 ExecutionStage::{self, Executing, Queued},
@@ -35,6 +37,10 @@ const D: u8 = 4;
 const SHARED: bool = true;
 const ALONE: bool = false;
 
+/// Of the operations that start.
+const NOBODY: [u64; 0] = [];
+
+const SECOND: Duration = Duration::from_secs(1);
 const GIB: u64 = 1 << 30;
 const POOL_WAIT: Duration = Duration::from_secs(600);
 
@@ -59,6 +65,7 @@ pub(crate) fn config() -> SchedulerConfig {
         capacity: ComputeResources::default(),
         forwards: true,
         queue: QueueConfig { pool_wait: POOL_WAIT, ..QueueConfig::default() },
+        lost_after: Duration::ZERO,
         queue_max: 8,
         operations_max: 16,
         abandon_after: Duration::from_secs(60),
@@ -92,6 +99,7 @@ pub(crate) fn request(action: u64) -> RunRequest {
         build: 0,
         joinable: SHARED,
         is_from_peer: false,
+        retries_for: None,
         platform: Arc::default(),
         size_keys: SizeKeys::default(),
         declared: Some(ComputeResources::default()),
@@ -453,6 +461,47 @@ fn a_queued_operation_without_listeners_is_cancelled() {
     bench.listeners(2, 0);
     assert_eq!(bench.tick_after(Duration::from_nanos(1)), [fail(2, Abandoned)]);
     assert_eq!(bench.finished(1), [complete(1), run(2, 3, B)]);
+}
+
+#[test]
+fn nothing_starts_for_a_client_that_has_gone_and_it_keeps_its_place() {
+    let mut bench = Bench::new(config());
+    (1..=4).for_each(|number| _ = bench.submit(number.into(), number));
+    bench.listeners(2, 0);
+    assert_eq!(bench.finished(1), [complete(1), run(2, 3, C)]);
+    bench.listeners(2, 1);
+    bench.listeners(4, 0);
+    assert_eq!(bench.finished(2), [complete(3), run(3, 2, B)]);
+    assert_eq!(bench.finished(3), [complete(2)]);
+    assert_eq!(bench.tell(Event::Drain), [fail(4, FailReason::Draining)]);
+}
+
+#[test]
+fn a_client_that_polls_counts_as_present_for_a_while() {
+    for (silence, starts) in [(POLL_INTERVAL_MAX / 2, vec![2]), (POLL_INTERVAL_MAX, vec![])] {
+        let mut bench = Bench::new(config());
+        bench.submit(1, A);
+        bench.submit(2, B);
+        bench.listeners(2, 0);
+        bench.tell(Event::Polled { operation: OperationId(2) });
+        bench.now += silence;
+        bench.listeners(2, 0);
+        assert_eq!(started(&bench.finished(1)), starts);
+    }
+}
+
+#[test]
+fn a_draining_node_runs_what_its_client_would_not_send_again() {
+    let mut bench = Bench::new(config());
+    let brief = |action: u8| RunRequest { retries_for: Some(SECOND), ..request(action.into()) };
+    bench.submit(1, A);
+    bench.send(2, brief(B));
+    bench.now += SECOND;
+    bench.send(3, brief(C));
+    assert_eq!(bench.tell(Event::Drain), [fail(3, FailReason::Draining)]);
+    assert_eq!(bench.finished(1), [complete(1), run(2, 2, B)]);
+    assert_eq!(bench.finished(2), [complete(2)]);
+    assert!(bench.scheduler.is_idle());
 }
 
 #[test]

@@ -8,18 +8,18 @@ use crate::queue::peer::PeerId;
 use proto::node::{QueueSummary, QueueUpdate, ticket_refusal::Reason};
 
 /// A node that runs no actions.
-fn frontend(queue: QueueConfig) -> Bench {
+pub(super) fn frontend(queue: QueueConfig) -> Bench {
     Bench::new(SchedulerConfig { offer: None, slots: 0, queue, ..roomy(0) })
 }
 
-fn refusal(effects: &[Effect]) -> Option<(Reason, &str)> {
+pub(super) fn refusal(effects: &[Effect]) -> Option<(Reason, &str)> {
     effects.iter().find_map(|effect| match effect {
         Effect::Reject { refusal, .. } => Some((refusal.reason(), &*refusal.message)),
         _ => None,
     })
 }
 
-fn receiver(effects: &[Effect]) -> Option<&'static str> {
+pub(super) fn receiver(effects: &[Effect]) -> Option<&'static str> {
     let is_sent_to = |name: &&str| {
         effects
             .iter()

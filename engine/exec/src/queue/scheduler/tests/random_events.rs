@@ -25,6 +25,7 @@ struct Known {
     group: usize,
     priority: i32,
     stage: ExecutionStage,
+    has_client: bool,
 }
 
 /// Operations that share a run, in order of arrival of the run.
@@ -118,6 +119,9 @@ impl Model {
     fn step(&mut self, event: Event) -> Vec<Effect> {
         let before = self.scheduler.counts();
         self.draining |= matches!(event, Event::Drain);
+        if let Event::Listeners { operation, count } = event {
+            self.live.entry(operation).and_modify(|known| known.has_client = count > 0);
+        }
         // A slot that is given up is free for what the same event starts.
         let ending = match event {
             Event::Finished { attempt, .. } | Event::Failed { attempt, .. } => {
@@ -188,8 +192,8 @@ impl Model {
         let &Event::Submit { request: RunRequest { action, joinable, .. }, .. } = event else {
             panic!("refused without being submitted");
         };
-        let waits =
-            self.joined(action, joinable).is_none() && before.executing >= self.config.slots;
+        let is_busy = before.executing >= self.config.slots || before.queued > 0;
+        let waits = self.joined(action, joinable).is_none() && is_busy;
         let full = (waits && before.queued >= self.config.queue_max)
             || before.operations >= self.config.operations_max;
         match reason {
@@ -236,7 +240,7 @@ impl Model {
             self.groups.push(Group { action, joinable, attempt: None, returns: 0, killed: false });
             self.groups.len() - 1
         });
-        self.live.insert(operation, Known { group, priority, stage });
+        self.live.insert(operation, Known { group, priority, stage, has_client: true });
     }
 
     fn check_run(&mut self, run: AttemptId, operation: OperationId, action: ActionKey) {
@@ -247,6 +251,7 @@ impl Model {
         assert!(operations.all(|known| known.stage == Queued), "started from another stage");
         assert_eq!(self.groups[group].action, action);
         let waiting = self.live.iter().filter(|(_, one)| self.groups[one.group].attempt.is_none());
+        let waiting = waiting.filter(|(_, one)| one.has_client);
         let first = waiting.min_by_key(|(id, one)| (one.priority, **id)).map(|(_, one)| one.group);
         assert_eq!(first, Some(group), "started before one that is more urgent");
         assert!(run > self.newest, "an attempt's id is its own");
@@ -294,8 +299,11 @@ impl Model {
         };
         assert_eq!(self.scheduler.counts(), counted);
         assert!(executing <= self.config.slots, "more runs than slots");
-        assert!(counted.queued == 0 || executing == self.config.slots, "a slot lies idle");
-        assert!(counted.queued <= self.config.queue_max, "the queue is too long");
+        let waits = |one: &Known| one.has_client && self.groups[one.group].attempt.is_none();
+        assert!(!self.live.values().any(waits) || executing == self.config.slots, "a slot is idle");
+        // A failed run without a client returns to the queue, and leaves its slot empty.
+        let places = self.config.queue_max + self.config.slots;
+        assert!(counted.queued + executing <= places, "the queue is too long");
         assert!(counted.operations <= self.config.operations_max, "too many operations");
         assert!(counted.remembered <= self.config.ended_max, "too many are remembered");
         for &group in self.slots.values() {

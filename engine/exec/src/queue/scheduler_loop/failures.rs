@@ -1,0 +1,79 @@
+//! Failed attempts: what they mean to the scheduler, and what the client is told of them.
+
+use crate::{
+    ExecError, ExecuteOutcome,
+    queue::{
+        scheduler::{
+            event::{Event, OperationId},
+            retry::Failure,
+        },
+        scheduler_loop::SchedulerLoop,
+    },
+    run::attempt::AttemptId,
+};
+use cache::BlobError;
+use std::sync::Arc;
+
+impl SchedulerLoop {
+    /// The failure for which another attempt may succeed; `None` if the outcome is final.
+    pub(super) fn failure_of(
+        &self,
+        attempt: AttemptId,
+        outcome: &ExecuteOutcome,
+    ) -> Option<Failure> {
+        match outcome.error.as_ref()? {
+            ExecError::WorkerFailed(_) | ExecError::Sandbox(_) => Some(Failure::Worker),
+            ExecError::Disk(_) | ExecError::Store(BlobError::Disk(_) | BlobError::Upstream(_)) => {
+                self.scheduler.has_executing_peers().then_some(Failure::Worker)
+            }
+            ExecError::Store(BlobError::Full) => {
+                let blobs = self.attempts.get(&attempt).map(|one| one.attempt.action.blobs());
+                let shares_cache = blobs.is_some_and(|blobs| blobs.other_nodes().is_some());
+                Some(Failure::StoreFull { shares_cache })
+            }
+            &ExecError::OutOfMemory { peak_bytes, .. } => Some(Failure::OutOfMemory { peak_bytes }),
+            _ => None,
+        }
+    }
+
+    /// Notes in the operations of an attempt where and why it has failed.
+    pub(super) fn note_failure(&mut self, attempt: AttemptId, why: &str) {
+        let Some(running) = self.attempts.get(&attempt) else { return };
+        let node = running.attempt.peer.as_deref().unwrap_or(&self.node_id);
+        let failure: Arc<str> = format!("on {node}: {why}").into();
+        for operation in self.scheduler.operations_of(attempt) {
+            self.operations
+                .entry(operation)
+                .and_modify(|one| one.last_failure = Some(failure.clone()));
+        }
+    }
+
+    /// The error of an operation that gets no further attempt.
+    pub(super) fn too_many_failures(&self, operation: OperationId) -> ExecError {
+        let last = self.operations.get(&operation).and_then(|one| one.last_failure.as_deref());
+        let last = last.map(|failure| format!("; the last attempt failed {failure}"));
+        let last = last.unwrap_or_default();
+        ExecError::WorkerFailed(format!("the action was requeued too many times{last}"))
+    }
+
+    /// Handles a peer that could not get an action's image. If no other node can, the client gets
+    /// this error.
+    pub(super) fn end_unfit_attempt(&mut self, attempt: AttemptId, mut error: ExecError) {
+        let peer = self.attempts.remove(&attempt).and_then(|running| running.attempt.peer.clone());
+        if let (ExecError::NoWorker(why) | ExecError::ImageUnavailable(why), Some(peer)) =
+            (&mut error, peer)
+        {
+            if self.channels.peers.should_warn(&peer, self.clock.now()) {
+                tracing::warn!(why, %peer, "a peer can't prepare an action; trying other nodes");
+            }
+            *why = format!("{peer}: {why}");
+        }
+        for operation in self.scheduler.operations_of(attempt) {
+            self.operations
+                .entry(operation)
+                .and_modify(|one| one.unfit_error = Some(error.clone()));
+        }
+        let outcome = Arc::new(ExecuteOutcome { error: Some(error), ..ExecuteOutcome::default() });
+        self.apply_event(Event::Failed { attempt, failure: Failure::Unfit }, Some(outcome));
+    }
+}

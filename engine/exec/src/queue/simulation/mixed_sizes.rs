@@ -1,0 +1,107 @@
+//! Farms in which a tenth of the actions needs most of a node, or all of it. One executor may have
+//! a defect, and the learned durations may be missing or wrong. At all times:
+//!
+//! * no action waits beside a free slot that it fits, unless that node is reserved,
+//! * no action starves, although small ones never run out, and
+//! * no action fails.
+
+use super::{CallEnd, DEFECTS, Defect, MILLISECOND, SECOND, Work, World, faults::seeds};
+use crate::{
+    action::platform_properties::tests::platform_of,
+    queue::{
+        dispatcher::QueueConfig,
+        scheduler::{
+            SchedulerConfig,
+            event::RunRequest,
+            tests::{config, request},
+        },
+    },
+    sizes::SizeKeys,
+};
+use std::time::Duration;
+
+const SLOTS: usize = 4;
+const CLIENTS_PER_NODE: usize = 2 * SLOTS;
+const LONGEST_ACTION: Duration = Duration::from_secs(2);
+/// The limit of an action's wait. The oldest action that starves would exceed it.
+const WAIT_MAX: Duration = Duration::from_secs(45);
+const RUN_TIME: Duration = Duration::from_secs(60);
+/// Each seed takes as long as several of the other simulation.
+const SEED_STEP: usize = 5;
+
+struct Farm {
+    world: World,
+    /// When each client last called.
+    called: Vec<Duration>,
+    actions: u64,
+    /// Distinct commands. With few, their durations vary; with many, each is new.
+    commands: u64,
+}
+
+impl Farm {
+    fn new(seed: u64, defect: Option<Defect>) -> Self {
+        let mut world = World::new(seed);
+        let executors = 1 + world.random.index(3);
+        let queue = QueueConfig { is_clustered: true, ..config().queue };
+        let node = SchedulerConfig { queue, queue_max: 100, operations_max: 100, ..config() };
+        world.start_node(SchedulerConfig { offer: None, slots: 0, ..node.clone() }, false);
+        for number in 0..executors + usize::from(defect.is_some()) {
+            let started = world.start_node(SchedulerConfig { slots: SLOTS, ..node.clone() }, true);
+            world.nodes[started].defect = defect.filter(|_| number == executors);
+        }
+        world.gossip(Duration::ZERO, SECOND);
+        world.run_for(3 * SECOND);
+        let commands = world.random.choose(&[3, 30, u64::MAX]);
+        let called = vec![world.now; executors * CLIENTS_PER_NODE];
+        Self { world, called, actions: 0, commands }
+    }
+
+    fn call(&mut self, client: usize) {
+        self.actions += 1;
+        let random = &mut self.world.random;
+        let memory = match random.below(20) {
+            0 => "100GiB",
+            1 => "60GiB",
+            _ => random.choose(&["1GiB", "10GiB", "25GiB"]),
+        };
+        let command = random.below(self.commands);
+        let takes = match self.commands {
+            30 => LONGEST_ACTION / (1 + command as u32),
+            _ => 10 * MILLISECOND + random.duration_up_to(LONGEST_ACTION),
+        };
+        let request = RunRequest {
+            build: client as u64 % 3,
+            platform: platform_of(&[("memory", memory)]).into(),
+            size_keys: SizeKeys([1 + command, 0, 0]),
+            ..request(self.actions)
+        };
+        self.called[client] = self.world.now;
+        self.world.call(0, client, &Work { request, takes });
+    }
+
+    fn run(&mut self) {
+        (0..self.called.len()).for_each(|client| self.call(client));
+        let end = self.world.now + RUN_TIME;
+        while self.world.now < end {
+            self.world.run_for(50 * MILLISECOND);
+            if self.world.is_quiet() {
+                self.world.check_no_slot_is_idle();
+            }
+            while let Some((client, end)) = self.world.ended_calls.pop() {
+                assert_eq!(end, CallEnd::Result);
+                self.call(client);
+            }
+            let oldest = self.called.iter().min().unwrap();
+            assert!(self.world.now - *oldest < WAIT_MAX, "an action starves");
+        }
+    }
+}
+
+#[test]
+fn no_action_starves_or_waits_beside_a_free_slot() {
+    for seed in seeds().step_by(SEED_STEP) {
+        // Captured by the test harness, and shown with the assertion that fails.
+        println!("seed {seed}");
+        Farm::new(seed, DEFECTS.get(seed as usize % 6).copied()).run();
+    }
+}
