@@ -156,6 +156,9 @@ fn pools_keep_their_last_figures_until_a_new_owner_sends_its_summary() {
         let summary = QueueSummary { owner: P.to_owned(), settled: true, ..Default::default() };
         let update = QueueUpdate { summary: Some(summary.clone()), ..Default::default() };
         bench.tell(Event::Update(update));
-        assert_eq!(bench.scheduler.summary(), summary);
+        assert_eq!(
+            bench.scheduler.summary(),
+            QueueSummary { executors: before.executors, ..summary }
+        );
     }
 }

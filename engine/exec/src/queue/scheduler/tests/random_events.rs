@@ -322,6 +322,9 @@ impl Model {
         while let Some((&run, _)) = self.slots.first_key_value() {
             self.step(Event::Finished { attempt: run, measured: None });
         }
+        // The runs that are still queued have no clients.
+        self.now += self.config.abandon_after;
+        self.step(Event::Tick);
         assert!(self.scheduler.is_idle());
         self.now += self.config.remember_ended;
         self.step(Event::Tick);
