@@ -6,6 +6,12 @@ cd "$(dirname "$0")"
 
 export TMPDIR=$PWD/disk RINGFORGE_BINARY=/usr/bin/ringforge
 export RUSTC_BOOTSTRAP=1 # lets the test harness accept --report-time
+source variables
+
+# These take minutes under emulation. The first allows a hundredth of a CPU; service.sh checks the
+# quota instead. The others repeat an action or wait for a timeout, which no kernel changes.
+slow_tests=(a_cpu_quota_is_enforced a_spawner_that_does_not_answer many_actions_leave_no_cgroup
+  a_sandbox_is_like_new_after_many_actions)
 
 prepare_machine() {
   local filesystem selinux=off
@@ -28,7 +34,7 @@ run_tests() { # FILTER COMMAND...
     echo "no test matches $1"
     return 1
   fi
-  "${@:2}" -Z unstable-options --report-time --show-output "$1" 2>&1 |
+  "${@:2}" -Z unstable-options --report-time --show-output "${slow_tests[@]/#/--skip=}" "$1" 2>&1 |
     sed -u '/^successes:$/,/^\(failures:$\|test result:\)/{/SKIPPED\|^failures:$\|^test result:/!d}; /^$/d'
 }
 
