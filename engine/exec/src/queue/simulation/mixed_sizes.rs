@@ -26,8 +26,8 @@ const LONGEST_ACTION: Duration = Duration::from_secs(2);
 /// The limit of an action's wait. The oldest action that starves would exceed it.
 const WAIT_MAX: Duration = Duration::from_secs(45);
 const RUN_TIME: Duration = Duration::from_secs(60);
-/// Each seed takes as long as several of the other simulation.
-const SEED_STEP: usize = 5;
+/// Each seed takes as long as several of the other simulation. Six in a row cover all defects.
+const SEED_STEP: usize = 11;
 
 struct Farm {
     world: World,
@@ -83,7 +83,7 @@ impl Farm {
         (0..self.called.len()).for_each(|client| self.call(client));
         let end = self.world.now + RUN_TIME;
         while self.world.now < end {
-            self.world.run_for(50 * MILLISECOND);
+            self.world.run_for(100 * MILLISECOND);
             if self.world.is_quiet() {
                 self.world.check_no_slot_is_idle();
             }

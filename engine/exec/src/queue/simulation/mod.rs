@@ -252,7 +252,8 @@ impl World {
         let nodes: Vec<_> = self.alive().map(|node| &self.nodes[node]).collect();
         let is_reserved = |id| nodes.iter().any(|owner| owner.scheduler.dispatcher.is_reserved(id));
         for node in nodes.iter().filter(|one| one.defect.is_none() && !is_reserved(one.info.id)) {
-            let Some(offer) = &node.offer else { continue };
+            let has_slot = node.workers.len() < node.scheduler.open_slots();
+            let Some(offer) = node.offer.as_ref().filter(|_| has_slot) else { continue };
             for work in nodes.iter().flat_map(|one| one.queued()) {
                 let admitted = offer.admit(&work.request.platform);
                 let fits = admitted.is_ok_and(|one| node.scheduler.has_room(one.declared));
