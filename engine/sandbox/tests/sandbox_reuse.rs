@@ -4,8 +4,9 @@
 use super::support::{SandboxFixture, StoppedSpawner, new_spawner, runs_as_root};
 use nix::libc;
 use sandbox::{LaunchOptions, ReservedSandbox, SandboxedProcess, Spawner, WaitOutcome};
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::os::fd::AsFd;
+use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, SystemTime};
 
 /// Prints everything that an action could see of an earlier one.
@@ -78,6 +79,8 @@ fn a_reused_sandbox_is_like_new() {
         let (child, _) = run_in_reused(&spawner, &fixture, None, script);
         let sandbox = child.into_reserved().and_then(ReservedSandbox::wait_until_reusable);
         assert!(sandbox.is_some(), "{script}");
+        // Without root, a directory of mode 0 can't be emptied.
+        fs::set_permissions(fixture.exec_root().join("a"), Permissions::from_mode(0o700)).ok();
         fs::remove_dir_all(fixture.exec_root().join("a")).ok();
         fs::remove_file(fixture.exec_root().join("output")).ok();
         let _stopped = StoppedSpawner::new(&spawner); // no other sandbox can be built
