@@ -105,3 +105,41 @@ fn no_action_starves_or_waits_beside_a_free_slot() {
         Farm::new(seed, DEFECTS.get(seed as usize % 6).copied()).run();
     }
 }
+
+/// The workload of the benchmark `mixed-sizes`, with new commands and then with the same again.
+#[test]
+fn a_build_with_large_actions_takes_little_more_than_its_slot_time() {
+    const NODES: usize = 5;
+    let mut world = World::new(1);
+    let queue = QueueConfig { is_clustered: true, ..config().queue };
+    let node = SchedulerConfig { queue, queue_max: 200, operations_max: 300, ..config() };
+    for _ in 0..NODES {
+        world.start_node(SchedulerConfig { slots: SLOTS, ..node.clone() }, false);
+    }
+    world.gossip(Duration::ZERO, SECOND);
+    world.run_for(3 * SECOND);
+    let small = [600, 900, 1200].map(|millis| ("15GiB", millis * MILLISECOND)).repeat(60);
+    let mut actions = [small, vec![("60GiB", 2 * SECOND); 20]].concat();
+    actions.sort_by_cached_key(|_| world.random.below(u64::MAX));
+    // Only two small actions fit beside a large one, which so takes the place of two.
+    let slot_time =
+        actions.iter().map(|&(memory, takes)| takes * if memory == "60GiB" { 2 } else { 1 });
+    let bound = slot_time.sum::<Duration>() / (NODES * SLOTS) as u32;
+    for build in 0..2 {
+        let started = world.now;
+        for (client, &(memory, takes)) in actions.iter().enumerate() {
+            let request = RunRequest {
+                platform: platform_of(&[("memory", memory)]).into(),
+                size_keys: SizeKeys([1 + client as u64, 0, 0]),
+                ..request((build * actions.len() + client) as u64)
+            };
+            world.call(0, client, &Work { request, takes });
+        }
+        while world.ended_calls.len() < actions.len() {
+            world.run_for(10 * MILLISECOND);
+            assert!(world.now - started <= bound.mul_f64(1.2), "build {build}");
+        }
+        println!("build {build}: {:.2}", (world.now - started).div_duration_f64(bound));
+        assert!(world.ended_calls.drain(..).all(|(_, end)| end == CallEnd::Result));
+    }
+}
