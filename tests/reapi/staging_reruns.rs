@@ -64,7 +64,11 @@ const CASES: [(&str, &str, [bool; 2]); 19] = [
     ("rm -r lib; mkdir lib; ls lib", "", [true, true]),
     ("dd if=lib/f1 iflag=direct bs=4096 status=none", "1", [true, false]),
     // It ends only if the node does not wait for the end of the first run.
-    ("rm lib/f1; while [ $(stat -f -c %T .) = overlayfs ]; do sleep 0.01; done", "", [true, true]),
+    (
+        "exec 3< lib/f1; rm lib/f1; until [ $(stat -Lc %h /dev/fd/3) = 0 ]; do sleep 0.01; done",
+        "",
+        [true, true],
+    ),
 ];
 
 fn inputs() -> InputTree {
@@ -133,6 +137,27 @@ async fn a_command_that_needs_copies_gets_them_from_the_start() {
         (&[("namespaces", "true")], "0\n"),
     ] {
         assert_eq!(node.stdout(&is_overlay.clone().platform(platform)).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn only_changed_inputs_are_copied_unless_the_second_run_changes_others() {
+    if !can_execute() {
+        return;
+    }
+    let parent = tempfile::tempdir().unwrap();
+    let confined = rootless::start_without_cap_sys_admin(&parent.path().join("store"), &[]);
+    let (as_root, confined) = (own_node(&[]).await, Client::connect(&confined.address()).await);
+    // Only a copy has no links once it is removed.
+    let on_copy = "exec 3< lib/f1; rm lib/f1; [ $(stat -Lc %h /dev/fd/3) = 0 ] &&";
+    for client in [&*as_root, &confined] {
+        for (script, expected) in [
+            ("stat -c %Y lib lib/f1; echo >> lib/f1", "946684800\n946684800\n1\n"),
+            (&format!("{on_copy} rm lib/f2"), "0\n"),
+        ] {
+            let job = Job::shell(&format!("{script}; stat -f -c %T . | grep -c overlay || true"));
+            assert_eq!(client.stdout(&job.inputs(inputs()).outputs(&["new/out"])).await, expected);
+        }
     }
 }
 

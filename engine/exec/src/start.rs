@@ -261,7 +261,7 @@ fn start_workers(
         remover,
         input_cache,
         input_counters: input_counters.clone(),
-        diverged_commands: Default::default(),
+        learned_staging: Default::default(),
         input_sampler,
         oom_kills,
         disk_watch,

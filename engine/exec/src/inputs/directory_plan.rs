@@ -37,13 +37,16 @@ impl<'a> DirectoryPlan<'a> {
     /// Writes everything.
     pub(crate) fn whole(tree: &'a Arc<Tree>) -> Self {
         let mut plan = Self::new(tree, LowerLayers::Merged, false);
-        for entry in &tree.entries {
-            match entry.node.directory() {
-                Some(child) => plan.add_subdirectory(&entry.name, Self::whole(child)),
-                None => plan.add_leaf(entry),
-            }
-        }
+        tree.entries.iter().for_each(|entry| plan.add_whole(entry));
         plan
+    }
+
+    /// Writes an entry with everything below it.
+    pub(crate) fn add_whole(&mut self, entry: &'a Entry) {
+        match entry.node.directory() {
+            Some(child) => self.add_subdirectory(&entry.name, Self::whole(child)),
+            None => self.add_leaf(entry),
+        }
     }
 
     pub(crate) fn add_leaf(&mut self, entry: &'a Entry) {

@@ -5,9 +5,10 @@ use crate::{
     ExecError,
     inputs::{
         blob_pins::BlobPins,
+        counts::FileTotals,
         directories::open_directory,
         input_cache::CachedTree,
-        input_changes::find_changed_input,
+        input_changes::find_changed_inputs,
         tree::{SMALL_FILE_BYTES_MAX, Tree},
         tree_writer::INPUT_TIMES,
         unused::Sample,
@@ -31,6 +32,8 @@ pub(crate) struct ExecRoot {
     pub(crate) directory: OwnedFd,
     /// Where the action's own files lie on the disk.
     pub(crate) own_files: PathBuf,
+    /// The inputs among them.
+    pub(crate) copied: FileTotals,
     pub(crate) overlay: Option<InputOverlay>,
     /// Set if the run is sampled for unused inputs.
     pub(crate) sample: Option<Sample>,
@@ -66,6 +69,7 @@ impl ExecRoot {
         Ok(Self {
             directory: open_directory(CWD, &path)?,
             own_files: path,
+            copied: FileTotals::default(),
             overlay: None,
             sample: None,
         })
@@ -86,7 +90,7 @@ impl ExecRoot {
         let directory = open_directory(&mount, sandbox::OVERLAY_ROOT)?;
         let device = rustix::fs::fstat(&directory)?.st_dev;
         let overlay = Some(InputOverlay { mount, tree, device, changes, inputs: Some(inputs) });
-        Ok(Self { directory, own_files, overlay, sample: None })
+        Ok(Self { directory, own_files, copied: FileTotals::default(), overlay, sample: None })
     }
 
     /// Lets the input cache move or evict the inputs, and leaves the action's files in the slot's
@@ -106,15 +110,15 @@ impl InputOverlay {
         WatchedOverlay {
             device: self.device,
             exec_root: spec.visible_exec_root().to_owned(),
-            is_input_directory: Box::new(move |path| tree.has_directory(path)),
+            is_input_directory: Box::new(move |path| Tree::directory_at(&tree, path).is_some()),
             small_file_bytes_max: SMALL_FILE_BYTES_MAX,
             file_bytes_max: spec.limits.file_bytes_max,
         }
     }
 
-    /// An input whose change the overlay may have shown differently than a plain directory.
-    pub(crate) fn changed_input(&self) -> Option<PathBuf> {
-        find_changed_input(self.changes.as_fd(), &self.tree)
+    /// The inputs whose changes the overlay may have shown differently than a plain directory.
+    pub(crate) fn changed_inputs(&self) -> Vec<PathBuf> {
+        find_changed_inputs(self.changes.as_fd(), &self.tree)
     }
 
     /// The directory on the disk that has the changes in `directory`, an open directory of the

@@ -12,51 +12,69 @@
 //! None is harmless at a path that the overlay can't record. It may be left from a `rename` or
 //! `link` that then failed with `EXDEV`.
 
-use crate::inputs::tree::{Node, Tree};
+use crate::inputs::{
+    staging_choice::COPIED_PATHS_MAX,
+    tree::{Entry, Node, Tree},
+};
 use rustix::{
     fd::{AsFd, BorrowedFd},
     fs::{AtFlags, Dir, FileType, Mode, OFlags},
 };
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Overlayfs records the old path of a renamed or linked input in 256 bytes, which include the
 /// action's directory in the overlay.
 const RECORDED_PATH_BYTES_MAX: usize = 240;
 
-/// The path of a changed input. `upper` is the action's root in the upper layer. A directory that
-/// can't be read counts as changed.
-pub(crate) fn find_changed_input(upper: BorrowedFd<'_>, inputs: &Tree) -> Option<PathBuf> {
-    let mut path = PathBuf::new();
-    (!matches!(is_unchanged(upper, inputs, &mut path), Ok(true))).then_some(path)
+/// The paths of the changed inputs, up to one more than [`COPIED_PATHS_MAX`]. `upper` is the
+/// action's root in the upper layer. A directory that can't be read counts as changed.
+pub(crate) fn find_changed_inputs(upper: BorrowedFd<'_>, inputs: &Tree) -> Vec<PathBuf> {
+    let mut changed = Vec::new();
+    if add_changes(upper, inputs, Path::new(""), &mut changed).is_err() {
+        changed.push(PathBuf::new());
+    }
+    changed
 }
 
-/// `path` is that of the directory. Unless the result is true, it becomes that of the change.
-fn is_unchanged(
+/// Adds the changed inputs below the directory at `path`.
+fn add_changes(
     directory: BorrowedFd<'_>,
     inputs: &Tree,
-    path: &mut PathBuf,
-) -> rustix::io::Result<bool> {
+    path: &Path,
+    changed: &mut Vec<PathBuf>,
+) -> rustix::io::Result<()> {
     for entry in Dir::read_from(directory)? {
-        let entry = entry?;
-        let Some(input) = inputs.entry(entry.file_name().to_bytes()) else { continue };
-        path.push(&*input.name);
-        let stat = rustix::fs::statat(directory, &*input.name, AtFlags::SYMLINK_NOFOLLOW)?;
-        let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let open = || rustix::fs::openat(directory, &*input.name, flags, Mode::empty());
-        let is_harmless = match (&input.node, FileType::from_raw_mode(stat.st_mode)) {
-            _ if path.as_os_str().len() > RECORDED_PATH_BYTES_MAX => false,
-            (Node::File(_), FileType::RegularFile) => sandbox::is_stub(open()?),
-            (Node::Directory(inputs), _) if inputs.entries.is_empty() => true,
-            (Node::Directory(inputs), FileType::Directory) => {
-                let directory = open()?;
-                sandbox::is_merged(&directory) && is_unchanged(directory.as_fd(), inputs, path)?
-            }
-            _ => false,
-        };
-        if !is_harmless {
-            return Ok(false);
+        if changed.len() > COPIED_PATHS_MAX {
+            break;
         }
-        path.pop();
+        let Some(input) = inputs.entry(entry?.file_name().to_bytes()) else { continue };
+        let path = path.join(&*input.name);
+        if is_harmless(directory, input, &path, changed) != Ok(true) {
+            changed.push(path);
+        }
     }
-    Ok(true)
+    Ok(())
+}
+
+/// Whether the upper layer's entry for `input` is harmless. Adds the changes below it.
+fn is_harmless(
+    parent: BorrowedFd<'_>,
+    input: &Entry,
+    path: &Path,
+    changed: &mut Vec<PathBuf>,
+) -> rustix::io::Result<bool> {
+    let stat = rustix::fs::statat(parent, &*input.name, AtFlags::SYMLINK_NOFOLLOW)?;
+    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let open = || rustix::fs::openat(parent, &*input.name, flags, Mode::empty());
+    Ok(match (&input.node, FileType::from_raw_mode(stat.st_mode)) {
+        _ if path.as_os_str().len() > RECORDED_PATH_BYTES_MAX => false,
+        (Node::File(_), FileType::RegularFile) => sandbox::is_stub(open()?),
+        (Node::Directory(inputs), _) if inputs.entries.is_empty() => true,
+        (Node::Directory(inputs), FileType::Directory) => {
+            let directory = open()?;
+            sandbox::is_merged(&directory)
+                && add_changes(directory.as_fd(), inputs, path, changed).is_ok()
+        }
+        _ => false,
+    })
 }

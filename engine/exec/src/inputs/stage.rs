@@ -5,6 +5,7 @@
 //!    an action that is known to need a plain directory.
 //! 3. For any other root, let the input cache plan which cached directories it can use.
 //! 4. Write the rest into the action's diff layer, and mount the overlay.
+//!    Inputs that the action is known to change are left out, and then copied into the overlay.
 //! 5. If the run is sampled, watch which inputs it opens.
 
 use crate::{
@@ -12,10 +13,12 @@ use crate::{
     action::prepare::PreparedAction,
     inputs::{
         counts::ActionInputCounts,
+        directories::open_directory,
         directory_plan::DirectoryPlan,
         exec_root::{ExecRoot, OverlayInputs},
         image_writer::ImageWriter,
         input_cache::{InputCache, OverlayPlan},
+        staging_choice::Staging,
         tree::Tree,
         tree_reader::{fetch_files, read_input_root},
         tree_writer::{INPUT_TIME, TreeWriter},
@@ -23,8 +26,10 @@ use crate::{
     run::context::{WorkerContext, WorkerSlot},
 };
 use rustix::fd::AsFd;
-use sandbox::LayerMedium;
+use sandbox::{LayerMedium, LowerLayers};
 use std::{
+    os::unix::ffi::OsStrExt,
+    path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -32,13 +37,6 @@ use std::{
 /// Roots up to this size are copied: an overlay costs as much as a dozen copied files.
 const SMALL_ROOT_ENTRIES_MAX: u64 = 12;
 const SMALL_ROOT_BYTES_MAX: u64 = 256 << 10;
-
-/// Whether an action may get an overlay.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Staging {
-    Fastest,
-    Copies,
-}
 
 /// The staging of one action.
 pub(crate) struct InputStager<'a> {
@@ -54,16 +52,17 @@ impl InputStager<'_> {
     /// # Errors
     /// `MissingBlobs` with everything that is missing, `Invalid`, `TooLarge`; `Store` or `Disk` if
     /// the disk fails or is full.
-    pub(crate) fn stage(mut self, staging: Staging) -> Result<ExecRoot, ExecError> {
+    pub(crate) fn stage(mut self, staging: &Staging) -> Result<ExecRoot, ExecError> {
         let (context, action) = (self.context, self.action);
         let input_cache = context.input_cache.as_deref();
         let tree = read_input_root(action, &context.limits, input_cache)?;
         let is_small =
             tree.size.entries <= SMALL_ROOT_ENTRIES_MAX && tree.size.bytes <= SMALL_ROOT_BYTES_MAX;
-        let may_mount = staging == Staging::Fastest && !is_small && !self.needs_copies();
-        let staged = match input_cache.filter(|_| may_mount) {
-            Some(input_cache) => self.mount(input_cache, &tree),
-            None => self.copy(&tree),
+        let staged = match (input_cache, staging) {
+            (Some(input_cache), Staging::Overlay(copied)) if !is_small => {
+                self.mount_with_copies(input_cache, &tree, copied)
+            }
+            _ => self.copy(&tree),
         };
         let (counters, counts) = (&context.input_counters, &self.counts);
         let files = counts.linked.count + counts.copied.count;
@@ -84,17 +83,20 @@ impl InputStager<'_> {
         }
     }
 
-    /// An action that may mount could use its root as a layer of another overlay, which the kernel
-    /// refuses for an overlay.
-    fn needs_copies(&self) -> bool {
-        let (context, action) = (self.context, self.action);
-        action.writable_inputs
-            || action.sandbox.mode.namespaces
-            || context.diverged_commands.contains(action, context.clock.now())
+    fn copy(&mut self, tree: &Arc<Tree>) -> Result<ExecRoot, ExecError> {
+        let mut root = ExecRoot::open(self.context.create_root(self.slot)?)?;
+        self.copy_into(&mut root, Path::new(""), &DirectoryPlan::whole(tree))?;
+        Ok(root)
     }
 
-    fn copy(&mut self, tree: &Arc<Tree>) -> Result<ExecRoot, ExecError> {
-        let root = ExecRoot::open(self.context.create_root(self.slot)?)?;
+    /// Writes a plan into the directory at `path` of the action's root.
+    fn copy_into(
+        &mut self,
+        root: &mut ExecRoot,
+        path: &Path,
+        plan: &DirectoryPlan<'_>,
+    ) -> Result<(), ExecError> {
+        let before = self.counts.copied;
         let writer = TreeWriter {
             blobs: &self.action.blobs,
             known_files: &self.action.prefetched_root.files,
@@ -102,7 +104,31 @@ impl InputStager<'_> {
             pins: None,
             counts: self.counts,
         };
-        writer.fill(root.directory.as_fd(), &DirectoryPlan::whole(tree))?;
+        let below =
+            path.iter().next().map(|_| open_directory(&root.directory, path)).transpose()?;
+        writer.fill(below.as_ref().unwrap_or(&root.directory).as_fd(), plan)?;
+        root.copied.count += self.counts.copied.count - before.count;
+        root.copied.bytes += self.counts.copied.bytes - before.bytes;
+        Ok(())
+    }
+
+    /// The overlay takes the inputs at the paths `copied` for files of the action's own.
+    fn mount_with_copies(
+        &mut self,
+        input_cache: &InputCache,
+        tree: &Arc<Tree>,
+        copied: &[PathBuf],
+    ) -> Result<ExecRoot, ExecError> {
+        let shared =
+            copied.iter().fold(tree.clone(), |tree, path| tree.without(path).unwrap_or(tree));
+        let mut root = self.mount(input_cache, &shared)?;
+        for (parent, name) in copied.iter().filter_map(|path| path.parent().zip(path.file_name())) {
+            let Some(directory) = Tree::directory_at(tree, parent) else { continue };
+            let Some(entry) = directory.entry(name.as_bytes()) else { continue };
+            let mut plan = DirectoryPlan::new(directory, LowerLayers::Merged, false);
+            plan.add_whole(entry);
+            self.copy_into(&mut root, parent, &plan)?;
+        }
         Ok(root)
     }
 

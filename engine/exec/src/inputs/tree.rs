@@ -22,13 +22,13 @@ pub(crate) struct Tree {
     pub(crate) sketch: Sketch,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) name: CompactString,
     pub(crate) node: Node,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum Node {
     File(InputFile),
     /// The target.
@@ -80,12 +80,26 @@ impl Tree {
         Some(&self.entries[position.ok()?])
     }
 
-    /// Whether a path of names below this directory is that of a directory.
-    pub(crate) fn has_directory(&self, path: &Path) -> bool {
-        let found = path.iter().try_fold(self, |tree, name| {
-            tree.entry(name.as_bytes())?.node.directory().map(Arc::as_ref)
-        });
-        found.is_some()
+    /// The directory at a path of names below `tree`.
+    pub(crate) fn directory_at<'a>(tree: &'a Arc<Self>, path: &Path) -> Option<&'a Arc<Self>> {
+        path.iter().try_fold(tree, |tree, name| tree.entry(name.as_bytes())?.node.directory())
+    }
+
+    /// This tree without the entry at a path of names; `None` if it has no such entry. The
+    /// directories on the way get digests that identify them, but no blob.
+    pub(crate) fn without(&self, path: &Path) -> Option<Arc<Self>> {
+        let mut names = path.iter();
+        let name = names.next()?.as_bytes();
+        let position = self.entries.iter().position(|entry| entry.name.as_bytes() == name)?;
+        let mut entries = self.entries.clone();
+        if names.as_path().as_os_str().is_empty() {
+            entries.remove(position);
+        } else {
+            let node = &mut entries[position].node;
+            *node = Node::Directory(node.directory()?.without(names.as_path())?);
+        }
+        let digest = Digest::of(format!("{} without {}", self.digest, path.display()).as_bytes());
+        Some(Arc::new(Self::new(digest, entries)))
     }
 
     /// The entries of this directory and of `old`, paired by name.

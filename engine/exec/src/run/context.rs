@@ -9,9 +9,9 @@ use crate::{
         counts::InputCounters,
         directories::{DirectoryOwner, create_directory, open_directory},
         directory_remover::DirectoryRemover,
-        diverged_commands::DivergedCommands,
         exec_root::ExecRoot,
         input_cache::InputCache,
+        staging_choice::LearnedStaging,
         unused::InputSampler,
     },
     run::{
@@ -139,7 +139,7 @@ pub(crate) struct WorkerContext {
     /// `None` where there are no overlays.
     pub(crate) input_cache: Option<Arc<InputCache>>,
     pub(crate) input_counters: Arc<InputCounters>,
-    pub(crate) diverged_commands: DivergedCommands,
+    pub(crate) learned_staging: LearnedStaging,
     /// `None` where no runs are sampled for unused inputs.
     pub(crate) input_sampler: Option<InputSampler>,
     pub(crate) oom_kills: Arc<MachineOomKills>,

@@ -5,7 +5,7 @@
 //! 3. Wait for its end, a cancellation, or too much disk use, and sample its memory meanwhile.
 //!    At its timeout ask it to end, and kill it after a grace period.
 //! 4. If an overlay may have behaved unlike a plain directory, kill the command, and start again
-//!    with copied inputs. The result of such a run is never used.
+//!    with some or all inputs copied. The result of such a run is never used.
 //! 5. Store stdout, stderr and the declared outputs, also after a timeout: people look there for
 //!    the reason.
 //!
@@ -14,10 +14,11 @@
 use crate::{
     ExecError, ExecLimits,
     inputs::{
-        counts::{ActionInputCounts, FileTotals},
+        counts::ActionInputCounts,
         directories::create_output_directories,
         exec_root::{ExecRoot, InputOverlay},
-        stage::{InputStager, Staging},
+        stage::InputStager,
+        staging_choice::Staging,
     },
     outputs::collector::OutputCollector,
     run::{
@@ -78,7 +79,7 @@ impl ActionRun<'_> {
         Some(self.context.clock.wall_time())
     }
 
-    /// Runs the action from its inputs to its stored outputs. If it runs twice, `output` is
+    /// Runs the action from its inputs to its stored outputs. If it runs again, `output` is
     /// replaced.
     pub(crate) fn run_in_sandbox(
         &mut self,
@@ -86,14 +87,8 @@ impl ActionRun<'_> {
         output: &mut Arc<OutputFiles>,
     ) -> Result<(), ExecError> {
         let action = &*self.job.attempt.action;
-        let (mut root, mut end) = self.stage_and_run(slot, Staging::Fastest, output)?;
-        let divergence = end.divergence.take();
-        if let Some(divergence) = &divergence {
-            drop(root);
-            self.discard_run(slot, output, divergence)?;
-            (root, end) = self.stage_and_run(slot, Staging::Copies, output)?;
-        }
-        let ended = end.outcome;
+        let (mut root, RunEnd { outcome: ended, divergence }) =
+            self.run_faithfully(slot, output)?;
         let mut scratch_limit = None;
         if let Ok(WaitOutcome::Exited(report)) = &ended {
             scratch_limit = report.scratch_limit;
@@ -130,23 +125,38 @@ impl ActionRun<'_> {
         stored
     }
 
-    /// Gives up the output and the exec root of a run that has diverged.
-    fn discard_run(
-        &self,
+    /// Runs the command until a run does not diverge, at most three times. Returns the end of the
+    /// last run, with the divergence of the first.
+    fn run_faithfully(
+        &mut self,
         slot: &mut WorkerSlot,
         output: &mut Arc<OutputFiles>,
-        divergence: &Divergence,
-    ) -> Result<(), ExecError> {
+    ) -> Result<(ExecRoot, RunEnd), ExecError> {
         let (context, action) = (self.context, &*self.job.attempt.action);
-        tracing::debug!(action = %action.digest, %divergence, "running again with copied inputs");
-        context.input_counters.repeated_runs.fetch_add(1, Ordering::Relaxed);
-        if *divergence != Divergence::Interrupted {
-            context.diverged_commands.insert(action, context.clock.now());
+        let mut staging = context.learned_staging.choose(action, context.clock.now());
+        let mut first = None;
+        loop {
+            let (root, end) = self.stage_and_run(slot, &staging, output)?;
+            let Some(divergence) = end.divergence else {
+                return Ok((root, RunEnd { outcome: end.outcome, divergence: first }));
+            };
+            tracing::debug!(action = %action.digest, %divergence, "running again with copied inputs");
+            context.input_counters.repeated_runs.fetch_add(1, Ordering::Relaxed);
+            staging = match (&divergence, &root.overlay, &first) {
+                (Divergence::ChangedInput(path), Some(overlay), None) => staging
+                    .with_copies_of(overlay.changed_inputs())
+                    .with_copies_of(vec![path.clone()]),
+                _ => Staging::Copies,
+            };
+            if divergence != Divergence::Interrupted {
+                context.learned_staging.remember(action, staging.clone(), context.clock.now());
+            }
+            first.get_or_insert(divergence);
+            drop(root);
+            context.remove_root(slot);
+            output.end(false);
+            *output = context.next_output(slot)?;
         }
-        context.remove_root(slot);
-        output.end(false);
-        *output = context.next_output(slot)?;
-        Ok(())
     }
 
     /// Records which inputs a sampled run has used. That includes those that became outputs.
@@ -165,7 +175,7 @@ impl ActionRun<'_> {
     fn stage_and_run(
         &mut self,
         slot: &mut WorkerSlot,
-        staging: Staging,
+        staging: &Staging,
         output: &Arc<OutputFiles>,
     ) -> Result<(ExecRoot, RunEnd), ExecError> {
         let (attempt, context) = (&self.job.attempt, self.context);
@@ -250,12 +260,8 @@ impl ActionRun<'_> {
         let (mut watch, mut is_late) = (None, false);
         let ended = child.is_running_after(short_run, cancel).and_then(|is_running| {
             if is_running {
-                // What the cache has is not in the action's own files.
-                let copied = match overlay {
-                    Some(_) => FileTotals::default(),
-                    None => self.usage.inputs.copied,
-                };
-                let watched = context.disk_watch.watch(&root.own_files, (owner, copied), &child);
+                let watched =
+                    context.disk_watch.watch(&root.own_files, (owner, root.copied), &child);
                 watch = Some(watched.map_err(SpawnError::Socket)?);
                 spawner.build_ahead(&child);
                 let live_output = LiveOutput::Local(output.clone());
@@ -308,7 +314,7 @@ impl ActionRun<'_> {
             }
             memory
                 .add(|| MemorySample::take(child.as_fd(), cgroup), || context.oom_kills.refresh());
-            if let Some(path) = overlay.and_then(InputOverlay::changed_input) {
+            if let Some(path) = overlay.and_then(|overlay| overlay.changed_inputs().pop()) {
                 child.kill_diverged(Divergence::ChangedInput(path));
             }
             sample_time = run_time().saturating_sub(sample_start);
@@ -441,7 +447,7 @@ fn find_divergence(
     match (ended?, child.divergence()) {
         (WaitOutcome::Cancelled, _) => None,
         (WaitOutcome::Exited(_), None) => {
-            root.overlay.as_ref()?.changed_input().map(Divergence::ChangedInput)
+            root.overlay.as_ref()?.changed_inputs().pop().map(Divergence::ChangedInput)
         }
         (_, divergence) => divergence.cloned(),
     }

@@ -39,8 +39,8 @@ impl TreeSize {
 
     /// Where a diff layer of this size is written.
     pub(super) const fn diff_medium(&self, kind: OverlayKind) -> LayerMedium {
-        match (kind, self.space(kind, LayerMedium::Memory)) {
-            (OverlayKind::Privileged, ..=DIFF_MEMORY_BYTES_MAX) => LayerMedium::Memory,
+        match self.space(kind, LayerMedium::Memory) {
+            ..=DIFF_MEMORY_BYTES_MAX => LayerMedium::Memory,
             _ => LayerMedium::Disk,
         }
     }
