@@ -35,8 +35,8 @@ use base::digest::digest_message;
 use bytes::Bytes;
 use proto::reapi::ActionResult;
 use sandbox::{
-    Divergence, LaunchOptions, SandboxSpec, SandboxedProcess, SlotCgroup, SpawnError, Spawner,
-    WaitOutcome,
+    Divergence, FileUser, LaunchOptions, SandboxSpec, SandboxedProcess, SlotCgroup, SpawnError,
+    Spawner, WaitOutcome,
 };
 use std::{
     fs::File,
@@ -183,7 +183,14 @@ impl ActionRun<'_> {
         self.usage.inputs = ActionInputCounts::default();
         let (action, counts) = (&*attempt.action, &mut self.usage.inputs);
         let root = InputStager { context, slot, action, counts }.stage(staging)?;
-        create_output_directories(&root.directory, action, context.slot_owner(slot.number))?;
+        let owner = context.slot_owner(slot.number);
+        // An overlay of a user namespace accepts new files only from the user that it maps.
+        let user = context
+            .sandboxes
+            .mounts_in_user_namespace()
+            .then(|| FileUser::switch_to(owner.host_user()));
+        create_output_directories(&root.directory, action, owner)?;
+        drop(user);
         drop(span);
         self.times.input_fetch_completed = self.now();
         self.times.execution_start = self.now();
