@@ -179,10 +179,13 @@ async fn a_run_that_survives_a_stall_is_joined_and_its_wait_counts_from_the_call
     let (client, pause_point) = (cluster.client(1), PausePoint::new());
     let occupied = OccupiedSlot::of(&client).await;
     let execution = submit(&client, &pause_point.shell("true"), 0).await;
-    let released = SystemTime::now();
+    let submitted = SystemTime::now();
+    wait_for_pool(&cluster, 1, "queued", "default", 1).await;
+    let waited = submitted.elapsed().unwrap();
     occupied.release().await;
     // A second run would pause for ever.
     let paused = pause_point.wait();
+    wait_for_pool(&cluster, 1, "queued", "default", 0).await;
     cluster.node(2).signal("STOP");
     wait_for_pool(&cluster, 1, "queued", "default", 1).await;
     cluster.node(2).signal("CONT");
@@ -190,8 +193,9 @@ async fn a_run_that_survives_a_stall_is_joined_and_its_wait_counts_from_the_call
     drop(paused);
     let response = execution.finish().await.unwrap();
     let times = assert_succeeded(&response).result.clone().unwrap().execution_metadata.unwrap();
-    let queued = SystemTime::try_from(times.queued_timestamp.unwrap()).unwrap();
-    assert!(queued < released, "{times:?}");
+    let [queued, started] = [times.queued_timestamp, times.worker_start_timestamp]
+        .map(|time| SystemTime::try_from(time.unwrap()).unwrap());
+    assert!(queued + waited <= started, "{waited:?}: {times:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -222,7 +222,7 @@ impl SchedulerLoop {
             SchedulerRequest::AttemptFailed { attempt, why, peer } => {
                 self.note_failure(attempt, &why);
                 self.attempts.remove(&attempt);
-                tracing::info!(why, %peer, "a peer returned an action without running it");
+                tracing::info!(why, %peer, "an attempt at a peer has failed");
                 self.apply_event(Event::Failed { attempt, failure: Failure::Worker }, None);
             }
             SchedulerRequest::PeerUnfit { attempt, error } => {
@@ -575,11 +575,14 @@ impl SchedulerLoop {
         let action = entry.action.clone()?;
         let started = self.clock.wall_time();
         let waited = started.duration_since(entry.queued).unwrap_or_default();
-        let may_be_cached = joins || entry.last_failure.is_some() || waited >= RECHECK_CACHE_AFTER;
-        // A peer has decided about the lookup for its own operation.
+        // A peer asks for the lookup only after such a wait. The run that it hoped to join may have
+        // ended since that lookup.
+        let may_be_cached = entry.is_from_peer
+            || joins
+            || entry.last_failure.is_some()
+            || waited >= RECHECK_CACHE_AFTER;
         let accepts_cached = |operation| {
-            let entry = self.operations.get(&operation).filter(|entry| !entry.is_from_peer);
-            let action = entry.and_then(|entry| entry.action.as_ref());
+            let action = self.operations.get(&operation).and_then(|entry| entry.action.as_ref());
             action.is_some_and(|action| action.cacheable && !action.skips_cache)
         };
         let checks_cache =
