@@ -141,7 +141,7 @@ async fn an_unprivileged_pod_runs_actions_with_every_sandbox_layer() {
     let mut printed = Vec::new();
     for own in ["one", "other"] {
         let inputs = InputTree::new().directory(own, library.clone());
-        let job = Job::shell("cd o*; stat -c %i f7; cat f7; echo changed >f7").inputs(inputs);
+        let job = Job::shell("cd o*; stat -c %i f8; cat f7; echo changed >f7").inputs(inputs);
         printed.push(client.stdout(&job).await);
     }
     assert!(printed[0] == printed[1] && printed[1].ends_with("\nkept"), "{printed:?}");

@@ -212,7 +212,8 @@ async fn floods_harm_nobody_else() {
         }
         floods.iter().for_each(|(_, progress)| progress.stop.store(true, Ordering::Relaxed));
         floods.into_iter().for_each(|(thread, _)| thread.join().unwrap());
-        let growth = fixture.peak_memory() - before;
+        // The kernel sums the current size approximately, so a later peak can be lower.
+        let growth = fixture.peak_memory().saturating_sub(before);
         assert!(growth < GROWTH_MAX, "{name}: the node grew by {} MiB", growth >> 20);
     }
     fixture.assert_serves("after the floods").await;

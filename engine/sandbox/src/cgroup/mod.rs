@@ -189,7 +189,7 @@ struct HierarchyCgroup {
 
 impl NodeCgroups {
     /// Finds this process's cgroups, removes what dead nodes left there, and creates a directory
-    /// for this node. In version 2 this process may move into a leaf ([`delegation`]), so call
+    /// for this node. In version 2 this process may move into a leaf (`delegation.rs`), so call
     /// this before it starts other processes.
     ///
     /// # Errors
