@@ -69,11 +69,12 @@ struct Strategy {
 }
 
 impl Strategy {
-    async fn new(name: &'static str, node: Node, logged: &str) -> Self {
+    fn new(name: &'static str, node: Node, logged: &str) -> Self {
         until(logged, || node.log().contains(logged));
+        // Starting the next node blocks the runtime, which could not finish a handshake meanwhile.
         Self {
             name,
-            client: Client::connect(&node.address()).await,
+            client: Client::connect_lazy(&node.address()),
             on_overlay: [0; 4],
             _node: node,
         }
@@ -113,26 +114,23 @@ async fn every_call_has_the_same_result_as_on_copies() {
     let slots = ("EXECUTION__SLOTS", "2");
     let start = |name, setting| Node::start_with(&parent.path().join(name), &[slots, setting]);
     let copies = start("copies", ("EXECUTION__INPUT_OVERLAY", "false"));
-    let copies = Strategy::new("copies", copies, "copied for each action").await;
+    let copies = Strategy::new("copies", copies, "copied for each action");
     let mut strategies = [
         Strategy::new(
             "root",
             start("root", ("EXECUTION__INPUT_EROFS", "true")),
             "an overlay captures",
-        )
-        .await,
+        ),
         Strategy::new(
             "no EROFS",
             start("tmpfs", ("EXECUTION__INPUT_EROFS", "false")),
             "shared; an overlay",
-        )
-        .await,
+        ),
         Strategy::new(
             "no root",
             rootless::start(home.path(), &binary, &[slots]),
             "in a user namespace",
-        )
-        .await,
+        ),
     ];
     let count: u64 =
         std::env::var("RINGFORGE_STAGING_ACTIONS").map_or(100, |text| text.parse().unwrap());

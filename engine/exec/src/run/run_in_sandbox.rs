@@ -140,7 +140,7 @@ impl ActionRun<'_> {
             let Some(divergence) = end.divergence else {
                 return Ok((root, RunEnd { outcome: end.outcome, divergence: first }));
             };
-            tracing::debug!(action = %action.digest, %divergence, "running again with copied inputs");
+            tracing::debug!(action = %action.digest, %divergence, "running again with copies");
             context.input_counters.repeated_runs.fetch_add(1, Ordering::Relaxed);
             staging = match (&divergence, &root.overlay, &first) {
                 (Divergence::ChangedInput(path), Some(overlay), None) => staging
