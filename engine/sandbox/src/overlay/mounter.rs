@@ -28,11 +28,21 @@ use crate::{
 /// A larger buffer of an image is not kept for the next one.
 const KEPT_BUFFER_BYTES_MAX: usize = 2 << 20;
 
+/// What holds a diff layer for which [`LayerMedium::Memory`] was requested.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DiffInMemory {
+    /// An EROFS image.
+    Image,
+    Tmpfs,
+    /// The layer is written to the disk.
+    Unavailable,
+}
+
 /// Mounts overlays for the actions of one user, one after the other.
 #[derive(Debug)]
 pub struct OverlayMounter {
     kind: OverlayKind,
-    has_erofs: bool,
+    diff_in_memory: DiffInMemory,
     directories: OverlayDirectories,
     user: HostUser,
     socket: OwnedFd,
@@ -46,7 +56,7 @@ pub struct OverlayMounter {
 impl OverlayMounter {
     pub(super) const fn new(
         kind: OverlayKind,
-        has_erofs: bool,
+        diff_in_memory: DiffInMemory,
         directories: OverlayDirectories,
         user: HostUser,
         socket: OwnedFd,
@@ -54,7 +64,7 @@ impl OverlayMounter {
         let image_buffer = Vec::new();
         Self {
             kind,
-            has_erofs,
+            diff_in_memory,
             directories,
             user,
             socket,
@@ -86,9 +96,12 @@ impl OverlayMounter {
             let [mount] = self.request(&MountRequest::Mount(name.to_owned(), layers.trees))?;
             return Ok(ActionOverlay { mount, changes, directory: None });
         }
-        let medium = if self.has_erofs { LayerMedium::Disk } else { layers.diff };
+        let medium = match self.diff_in_memory {
+            DiffInMemory::Tmpfs => layers.diff,
+            DiffInMemory::Image | DiffInMemory::Unavailable => LayerMedium::Disk,
+        };
         let (directory, changes) = self.next_directory(name, medium)?;
-        if self.has_erofs {
+        if self.diff_in_memory == DiffInMemory::Image {
             // The image lists the directory, so it has to exist there.
             self.write_image(Duration::ZERO, |image| {
                 io::Result::Ok(image.add_directory(&LowerLayers::Merged, Vec::new()))
@@ -145,12 +158,12 @@ impl OverlayMounter {
     fn mount_shared(&mut self) -> io::Result<Arc<SharedMount>> {
         let directory = MountDirectory::create(&self.directories.shared_mounts)?;
         let create_image = || ImageFile::create(&directory.path.join(IMAGE_FILE));
-        self.image_file = self.has_erofs.then(create_image).transpose()?;
+        let erofs = self.diff_in_memory == DiffInMemory::Image;
+        self.image_file = erofs.then(create_image).transpose()?;
         self.used = 0;
-        let request =
-            MountRequest::MountShared { name: directory.name.clone(), erofs: self.has_erofs };
+        let request = MountRequest::MountShared { name: directory.name.clone(), erofs };
         let [context, diff] = self.request(&request)?;
-        let mount = SharedMount { context, tmpfs: (!self.has_erofs).then_some(diff), directory };
+        let mount = SharedMount { context, tmpfs: (!erofs).then_some(diff), directory };
         // Later calls have nobody to report an error to.
         mount.drop_cached_inodes()?;
         Ok(Arc::new(mount))

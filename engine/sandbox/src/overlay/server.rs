@@ -102,7 +102,7 @@ fn reply(socket: BorrowedFd<'_>, outcome: io::Result<Vec<OwnedFd>>) -> io::Resul
 }
 
 /// Moves this thread into the server's namespace. Returns the tmpfs for cached trees, or `None` in
-/// a user namespace and before Linux 6.3, whose tmpfs lacks idmapped mounts.
+/// a user namespace and before Linux 6.6, whose tmpfs lacks `user.` attributes.
 fn enter_namespace(
     kind: OverlayKind,
     directories: &OverlayDirectories,
@@ -135,7 +135,12 @@ fn enter_namespace(
     fs::create_dir(SHARED_MOUNT)?;
     let is_usable =
         root_is_user.is_some_and(|user| map_owner(TREES_IN_MEMORY, user.as_fd()).is_ok());
-    Ok(is_usable.then_some(memory))
+    Ok((is_usable && has_user_attributes(TREES_IN_MEMORY)).then_some(memory))
+}
+
+/// Otherwise getxattr(2) on an input would fail with another error than on the store's disk.
+fn has_user_attributes(path: &str) -> bool {
+    rustix::fs::getxattr(path, "user.absent", &mut [0_u8; 0][..]) == Err(rustix::io::Errno::NODATA)
 }
 
 fn clone_mount(path: &Path, attributes: u64) -> io::Result<OwnedFd> {

@@ -16,7 +16,8 @@ use crate::{
     node::spawner_handle::Spawner,
     overlay::{
         HostUser, MountReply, MountRequest, OverlayDirectories, OverlayKind,
-        mounter::OverlayMounter, server,
+        mounter::{DiffInMemory, OverlayMounter},
+        server,
     },
     spawner::clone_init::write_id_maps,
     spec::InsideIds,
@@ -120,7 +121,12 @@ impl OverlayService {
         messages::send(self.control.as_fd(), &MountRequest::AddMounter, &descriptors)?;
         drop(server_end);
         receive_reply(socket.as_fd())?;
-        Ok(OverlayMounter::new(self.kind, erofs, self.directories.clone(), user, socket))
+        let diff = match (erofs, &self.memory) {
+            (true, _) => DiffInMemory::Image,
+            (false, Some(_)) => DiffInMemory::Tmpfs,
+            (false, None) => DiffInMemory::Unavailable,
+        };
+        Ok(OverlayMounter::new(self.kind, diff, self.directories.clone(), user, socket))
     }
 }
 
