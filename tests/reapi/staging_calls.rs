@@ -17,6 +17,8 @@ use ringforge_tests::{
 };
 use std::{collections::BTreeSet, fs, process::Command};
 
+/// A campaign reports this many differences before it stops.
+const DIFFERENCES_MAX: usize = 10;
 const ACTIONS_PER_SEED: u64 = 20;
 /// In a larger tree, the calls would rarely meet at one file.
 const ENTRIES_MAX: usize = 80;
@@ -91,17 +93,15 @@ impl Strategy {
     }
 }
 
-fn assert_same(found: &str, expected: &str, what: &str) {
-    let (found, expected): (Vec<_>, Vec<_>) = (found.lines().collect(), expected.lines().collect());
-    let lines = 0..found.len().max(expected.len());
-    if let Some(line) = lines.into_iter().find(|line| found.get(*line) != expected.get(*line)) {
-        let before = expected[line.saturating_sub(12)..line].join("\n");
-        panic!(
-            "{what}:\n{before}\nfound:    {:?}\nexpected: {:?}",
-            found.get(line),
-            expected.get(line)
-        );
+/// The first line that differs, after some that do not.
+fn difference(found: &str, expected: &str) -> Option<String> {
+    if found == expected {
+        return None;
     }
+    let (found, expected): (Vec<_>, Vec<_>) = (found.lines().collect(), expected.lines().collect());
+    let line = found.iter().zip(&expected).take_while(|(a, b)| a == b).count();
+    let before = expected[line.saturating_sub(12)..line].join("\n");
+    Some(format!("{before}\nfound:    {:?}\nexpected: {:?}", found.get(line), expected.get(line)))
 }
 
 #[tokio::test]
@@ -134,7 +134,11 @@ async fn every_call_has_the_same_result_as_on_copies() {
     ];
     let count: u64 =
         std::env::var("RINGFORGE_STAGING_ACTIONS").map_or(100, |text| text.parse().unwrap());
+    let mut differences = 0;
     for seed in 0..count.div_ceil(ACTIONS_PER_SEED) {
+        if seed % 50 == 49 {
+            println!("{} actions, {differences} differences", seed * ACTIONS_PER_SEED);
+        }
         let mut uploaded = BTreeSet::new();
         for (job, level) in actions(seed, &program) {
             let mut blobs = job.blobs();
@@ -143,15 +147,16 @@ async fn every_call_has_the_same_result_as_on_copies() {
                 [&copies].into_iter().chain(&strategies).map(|strategy| strategy.run(&job, &blobs));
             let runs = join_all(runs).await;
             for (strategy, (printed, is_first_run)) in strategies.iter_mut().zip(&runs[1..]) {
-                assert_same(
-                    printed,
-                    &runs[0].0,
-                    &format!("{}, {:?}", strategy.name, job.command.arguments),
-                );
+                if let Some(difference) = difference(printed, &runs[0].0) {
+                    println!("{}, {:?}:\n{difference}", strategy.name, job.command.arguments);
+                    differences += 1;
+                    assert!(differences < DIFFERENCES_MAX);
+                }
                 strategy.on_overlay[level as usize] += u64::from(*is_first_run);
             }
         }
     }
+    assert_eq!(differences, 0);
     for Strategy { name, on_overlay, .. } in &strategies {
         println!(
             "{name}: no difference in {count} actions; kept on an overlay by level: {on_overlay:?}"
