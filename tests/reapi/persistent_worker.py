@@ -136,15 +136,18 @@ def run(request):
             output.extend(sorted(list_files(request["directory"] or ".")))
         elif verb == "inputs":
             output.extend(f"{path} {digest}" for path, digest in sorted(request["inputs"].items()))
+        elif verb == "stat":
+            found = os.stat(paths[0])
+            output.append(f"{found.st_mode:o} {found.st_size} {found.st_nlink} {found.st_uid == os.getuid()}")
         elif verb == "fail":
             return 1, "it fails"
         elif verb == "try":
             for attempt in (
-                lambda: os.remove(paths[0]),
+                lambda: open(paths[0], "a").write("more"),
+                lambda: os.link(paths[0], paths[0] + ".linked"),
+                lambda: os.chmod(paths[0], 0o700),
+                lambda: os.mkdir(os.path.join(os.path.dirname(paths[0]), "new")),
                 lambda: os.rename(paths[0], paths[0] + ".moved"),
-                lambda: os.chmod(paths[0], 0o777),
-                lambda: open(paths[0], "a"),
-                lambda: os.mkdir(os.path.join(os.path.dirname(paths[0]), "closed", "new")),
             ):
                 try:
                     attempt()

@@ -306,7 +306,7 @@ async fn actions_unfit_for_a_worker_run_without_one() {
     for (what, job) in [
         ("no argument file", with(&["./tool"])),
         ("an argument file that is no input", with(&["/bin/echo", "@absent"])),
-        ("an output that is an input", worker_job(&["say x"]).outputs(&["args"])),
+        ("the root as an output", worker_job(&["say x"]).outputs(&[""])),
         (
             "writable inputs",
             with_worker_key(worker_job(&["say x"]), &[("writable-inputs", "true")]),
@@ -324,16 +324,33 @@ async fn actions_unfit_for_a_worker_run_without_one() {
 }
 
 #[tokio::test]
-async fn a_worker_cannot_change_inputs_or_stored_outputs() {
+async fn a_worker_changes_inputs_as_copies_and_only_for_one_action() {
+    if !can_execute() {
+        return;
+    }
+    let (node, without_worker) = (node("1").await, own_node(&[]).await);
+    let tree = InputTree::new().file("a", "x").file("b", "x").executable("c", vec![7; 2 << 20]);
+    let lines =
+        ["stat d/a", "stat d/b", "stat d/c", "list", "try d/a", "write d/b y", "try d/c", "list"];
+    for round in 0..3 {
+        let mut job = worker_job(&lines).outputs(&["d/b"]);
+        job.inputs = job.inputs.directory("d", tree.clone()).file("round", round.to_string());
+        let (response, expected) = (node.run(&job).await, without_worker.run(&job).await);
+        assert_eq!(actions_before(&response), Some(round));
+        let (text, _) = stderr_and_code(&node, &response).await;
+        assert_eq!(text, stderr_and_code(&without_worker, &expected).await.0);
+        assert_eq!(text.matches("done").count(), 9, "{text}");
+        assert_eq!(response.result.unwrap().output_files, expected.result.unwrap().output_files);
+    }
+}
+
+#[tokio::test]
+async fn a_worker_cannot_change_stored_outputs() {
     if !can_execute() {
         return;
     }
     let node = node("1").await;
-    let mut job = worker_job(&["try args", "try d/a"]);
-    job.inputs = job.inputs.directory("d", InputTree::new().file("a", "x"));
-    job.inputs = job.inputs.directory("closed", InputTree::new().file("a", "x"));
-    let (text, _) = stderr_and_code(&node, &node.run(&job).await).await;
-    assert_eq!(text, ["refused"; 10].join("\n"));
+    run_successfully(&node, &worker_job(&["say x"])).await;
     for length in [1000, 1_000_000] {
         let job = worker_job(&[&format!("grow o {length}")]).outputs(&["o"]);
         let response = node.run(&job).await;

@@ -1,10 +1,12 @@
-//! The files, directories and symlinks in the root of a persistent worker's action. The worker can
-//! change only entries of the action's writable directories.
+//! The files, directories and symlinks in the root of a persistent worker's action.
 
 use crate::{
     ExecError,
     action::prepare::{OutputPath, PreparedAction},
-    inputs::tree::{Node, Tree},
+    inputs::{
+        counts::FileTotals,
+        tree::{Node, Tree},
+    },
     outputs::collector::join_paths,
 };
 use base::digest::Digest;
@@ -15,14 +17,13 @@ use std::collections::BTreeMap;
 /// list of the files.
 const MANIFEST_ENTRIES_MAX: u64 = 200_000;
 
-/// What lies at one path.
+/// The input at one path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ManifestEntry {
     /// The digest, and whether the file is executable.
     File(Digest, bool),
     Symlink(String),
-    /// Whether the action may write in the directory.
-    Directory(bool),
+    Directory,
 }
 
 impl ManifestEntry {
@@ -30,7 +31,7 @@ impl ManifestEntry {
     pub(crate) const fn file(&self) -> Option<Digest> {
         match self {
             Self::File(digest, _) => Some(*digest),
-            Self::Symlink(_) | Self::Directory(_) => None,
+            Self::Symlink(_) | Self::Directory => None,
         }
     }
 }
@@ -62,7 +63,7 @@ impl ActionFiles {
         }
         let mut files = Self::default();
         files.add_directory("", tree);
-        files.manifest.make_outputs_writable(action)?;
+        files.manifest.add_output_directories(action)?;
         Ok(files)
     }
 
@@ -80,8 +81,7 @@ impl ActionFiles {
                 Node::Symlink(target) => ManifestEntry::Symlink(target.clone()),
                 Node::Directory(child) => {
                     self.add_directory(&path, child);
-                    // An action that has an empty directory among its inputs means to fill it.
-                    ManifestEntry::Directory(child.digest.is_empty())
+                    ManifestEntry::Directory
                 }
             };
             self.manifest.entries.insert(path, entry);
@@ -90,42 +90,35 @@ impl ActionFiles {
 }
 
 impl Manifest {
-    /// Lets the action write in its working directory and on the way to its outputs. The worker
-    /// can't replace an input, so no output may have the path of one.
-    fn make_outputs_writable(&mut self, action: &PreparedAction) -> Result<(), ExecError> {
+    /// Adds the directories on the way to the action's outputs.
+    fn add_output_directories(&mut self, action: &PreparedAction) -> Result<(), ExecError> {
         if action.writable_inputs {
-            return Err(ExecError::NoWorker("all its input directories are writable".to_owned()));
+            return Err(ExecError::NoWorker("it asks for new copies of its inputs".to_owned()));
         }
         let working_directory = action.working_directory.as_str();
         if !working_directory.is_empty()
-            && !matches!(self.entries.get(working_directory), Some(ManifestEntry::Directory(_)))
+            && self.entries.get(working_directory) != Some(&ManifestEntry::Directory)
         {
             return Err(ExecError::NoWorker(
                 "its working directory is not among the inputs".to_owned(),
             ));
         }
-        for OutputPath { location, .. } in &action.outputs.paths {
-            let is_free =
-                matches!(self.entries.get(location), None | Some(ManifestEntry::Directory(true)));
-            if location == "." || location == working_directory || !is_free {
-                return Err(ExecError::NoWorker(format!(
-                    "{location:?} is both an input and an output"
-                )));
+        for output @ OutputPath { location, .. } in &action.outputs.paths {
+            // The worker may keep files of its own there.
+            if location == "." || location == working_directory {
+                return Err(ExecError::NoWorker("its working directory is an output".to_owned()));
             }
-        }
-        self.make_path_writable(working_directory)?;
-        for output in &action.outputs.paths {
-            self.make_path_writable(output.directory_to_create(&action.requester))?;
+            self.add_directories(output.directory_to_create(&action.requester))?;
         }
         Ok(())
     }
 
-    fn make_path_writable(&mut self, path: &str) -> Result<(), ExecError> {
+    fn add_directories(&mut self, path: &str) -> Result<(), ExecError> {
         let mut way = String::new();
         for name in path.split('/').filter(|name| !name.is_empty()) {
             way = join_paths(&way, name);
-            match self.entries.insert(way.clone(), ManifestEntry::Directory(true)) {
-                None | Some(ManifestEntry::Directory(_)) => {}
+            match self.entries.insert(way.clone(), ManifestEntry::Directory) {
+                None | Some(ManifestEntry::Directory) => {}
                 Some(_) => {
                     let message = format!("{way:?} is a parent of an output but not a directory");
                     return Err(ExecError::NoWorker(message));
@@ -143,10 +136,19 @@ impl Manifest {
         for (way, _) in ways.chain([(further, "")]) {
             let ends = way.match_indices('/').map(|(at, _)| at).chain([way.len()]);
             for end in ends {
-                whole.entries.insert(way[..end].to_owned(), ManifestEntry::Directory(false));
+                whole.entries.insert(way[..end].to_owned(), ManifestEntry::Directory);
             }
         }
         whole
+    }
+
+    /// The number of entries, and the size of the files.
+    pub(crate) fn totals(&self) -> FileTotals {
+        let mut totals = FileTotals::default();
+        for entry in self.entries.values() {
+            totals.add_file(entry.file().map_or(0, |digest| digest.size()));
+        }
+        totals
     }
 
     /// The files, as a request lists them.
@@ -155,7 +157,7 @@ impl Manifest {
             ManifestEntry::File(digest, _) => {
                 Some(Input { path: path.clone(), digest: digest.hex().into_bytes() })
             }
-            ManifestEntry::Symlink(_) | ManifestEntry::Directory(_) => None,
+            ManifestEntry::Symlink(_) | ManifestEntry::Directory => None,
         };
         self.entries.iter().filter_map(file).collect()
     }

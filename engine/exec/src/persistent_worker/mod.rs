@@ -9,4 +9,5 @@ pub(crate) mod pool;
 pub(crate) mod process;
 pub(crate) mod protocol;
 pub(crate) mod run_action;
+pub(crate) mod trash;
 pub(crate) mod workdir;

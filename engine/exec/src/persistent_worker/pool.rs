@@ -6,7 +6,7 @@ use crate::{
     persistent_worker::{
         failed_starts::{FailedStarts, SUSPENSION},
         process::{ProcessSlot, WorkerProcess},
-        workdir::WorkdirTrash,
+        trash::WorkdirTrash,
     },
 };
 use base::{digest::Digest, env::clock::Clock};

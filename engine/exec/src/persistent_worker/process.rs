@@ -2,10 +2,12 @@
 
 use crate::{
     action::persistent_worker_request::PersistentWorkerRequest,
+    inputs::directories::DirectoryOwner,
     persistent_worker::{
         pipe::{RequestError, WaitLimits, WorkerPipe},
         pool::SlotNumber,
-        workdir::{Workdir, WorkdirTrash},
+        trash::WorkdirTrash,
+        workdir::Workdir,
     },
     run::{disk_watch::WatchGuard, process_tree::cpu_time},
 };
@@ -14,7 +16,10 @@ use proto::worker::{WorkRequest, WorkResponse};
 use sandbox::{SandboxedProcess, SlotCgroup};
 use std::{
     fs::File,
-    os::{fd::AsFd, unix::fs::FileExt},
+    os::{
+        fd::{AsFd, OwnedFd},
+        unix::fs::FileExt,
+    },
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering},
@@ -51,10 +56,12 @@ pub(crate) struct WorkerProcess {
     pub(crate) trash: Arc<WorkdirTrash>,
     /// The name of its execution root.
     pub(crate) root_name: String,
+    pub(crate) root: OwnedFd,
+    pub(crate) owner: DirectoryOwner,
     pub(crate) cgroup: Option<SlotCgroup>,
     /// The CPUs to which it is pinned; empty for all.
     pub(crate) cpus: Vec<usize>,
-    pub(crate) _watched: WatchGuard,
+    pub(crate) disk_watch: WatchGuard,
     /// The last field: the number may only be used again when all others are dropped.
     pub(crate) _number: SlotNumber,
 }

@@ -11,14 +11,14 @@
 
 use crate::{
     ExecError,
-    inputs::counts::FileTotals,
+    inputs::directories::open_directory,
     outputs::collector::OutputCollector,
     persistent_worker::{
         command_line::{WorkerAction, worker_environment},
         pipe::{RequestError, WaitLimits, WorkerPipe},
         pool::{PersistentWorkerPool, SlotNumber, WorkerClaim},
         process::{ProcessSlot, WorkerProcess},
-        workdir::Workdir,
+        workdir::{Workdir, open_without_symlinks},
     },
     run::{
         attempt::AttemptProgress,
@@ -33,7 +33,7 @@ use crate::{
 use base::digest::digest_message;
 use bytes::Bytes;
 use proto::{reapi::ActionResult, worker::WorkResponse};
-use rustix::fd::OwnedFd;
+use rustix::{fd::OwnedFd, fs::CWD};
 use sandbox::{LaunchOptions, NodeCgroups, SlotCgroup};
 use std::{
     io::{self, Write},
@@ -122,7 +122,7 @@ impl BorrowedWorker {
 impl Drop for BorrowedWorker {
     fn drop(&mut self) {
         let cleaned =
-            self.slot.as_ref().map(|slot| slot.workdir.remove_action_files(&self.process.trash));
+            self.slot.as_mut().map(|slot| slot.workdir.remove_changes(&self.process.trash));
         let reusable = self.reusable && matches!(cleaned, Some(Ok(())));
         self.pool.release_slot(&self.process, self.slot.take(), reusable);
     }
@@ -168,7 +168,11 @@ fn try_worker(
     let action = WorkerAction::read(&job.attempt.action, &context.limits)?;
     let worker = borrowed.insert(borrow_worker(run, pool, &action)?);
     let slot = worker.slot()?;
-    slot.workdir.update_to(action.files.manifest, &context.store, &pool.trash)?;
+    let previous_inputs = slot.workdir.totals();
+    slot.process.disk_watch.add_inputs(action.files.manifest.totals());
+    let now = context.clock.wall_time();
+    slot.workdir.update_to(action.files.manifest, &context.store, &pool.trash, now)?;
+    slot.process.disk_watch.remove_inputs(previous_inputs);
     run.usage.inputs = std::mem::take(&mut slot.workdir.counts);
     drop(span);
     run.times.input_fetch_completed = run.now();
@@ -289,7 +293,7 @@ fn borrow_worker(
         }
         WorkerClaim::SharedProcess(process) => {
             let mut worker = BorrowedWorker::new(pool, process.clone(), None);
-            worker.slot = Some(add_process_slot(context, process)?);
+            worker.slot = Some(add_process_slot(process)?);
             Ok(worker)
         }
         WorkerClaim::AllBusy => {
@@ -308,7 +312,7 @@ fn borrow_worker(
             pool.add_process(process.clone());
             let mut worker = BorrowedWorker::new(pool, process.clone(), None);
             worker.slot = Some(match is_multiplex {
-                true => add_process_slot(context, process)?,
+                true => add_process_slot(process)?,
                 false => ProcessSlot { workdir, directory: String::new(), process },
             });
             Ok(worker)
@@ -317,14 +321,12 @@ fn borrow_worker(
 }
 
 /// Adds a working directory to a worker that runs several actions at once.
-fn add_process_slot(
-    context: &WorkerContext,
-    process: Arc<WorkerProcess>,
-) -> Result<ProcessSlot, ExecError> {
+fn add_process_slot(process: Arc<WorkerProcess>) -> Result<ProcessSlot, ExecError> {
     let number = process.slots_created.fetch_add(1, Ordering::Relaxed);
     let directory = format!("{SLOTS_DIR}/{number}");
-    let path = context.roots_dir.join(&process.root_name).join(&directory);
-    Ok(ProcessSlot { workdir: Workdir::create(&path)?, directory, process })
+    let parent = open_without_symlinks(&process.root, SLOTS_DIR)?;
+    let workdir = Workdir::create(&parent, &number.to_string(), process.owner)?;
+    Ok(ProcessSlot { workdir, directory, process })
 }
 
 /// Starts a worker, in a root that holds the files which it is made of.
@@ -336,13 +338,14 @@ fn start_process(
 ) -> Result<(Arc<WorkerProcess>, Workdir), ExecError> {
     let (context, prepared) = (run.context, &run.attempt().action);
     let root = context.roots_dir.join(root_name);
-    let mut workdir = Workdir::create(&root)?;
+    let owner = context.sandbox_config.user(number.number);
+    let roots = open_directory(CWD, &*context.roots_dir)?;
+    let mut workdir = Workdir::create(&roots, root_name, owner)?;
     let files = match action.requested.supports_multiplex {
         true => action.files.tools.with_parents(SLOTS_DIR),
         false => action.files.manifest.clone(),
     };
-    workdir.update_to(files, &context.store, &pool.trash)?;
-    let owner = context.sandbox_config.user(number.number);
+    workdir.update_to(files, &context.store, &pool.trash, context.clock.wall_time())?;
     let mut spec = context.sandbox_spec(&root, prepared, owner);
     spec.arguments.clone_from(&action.program);
     spec.environment = worker_environment(prepared).cloned().collect();
@@ -365,7 +368,7 @@ fn start_process(
     let streams = [child_stdout.as_fd(), stderr.as_fd()];
     let child = context.sandboxes.spawner.spawn(&spec, streams, options);
     let child = child.map_err(|error| ExecError::WorkerFailed(error.to_string()))?;
-    let watch = context.disk_watch.watch(&root, (owner, FileTotals::default()), &child)?;
+    let watch = context.disk_watch.watch(&root, (owner, workdir.totals()), &child)?;
     // These copies would keep the pipes open after the worker's end.
     drop((child_stdin, child_stdout));
     let process = WorkerProcess {
@@ -382,9 +385,11 @@ fn start_process(
         slots_created: AtomicU64::new(0),
         trash: pool.trash.clone(),
         root_name: root_name.to_owned(),
+        root: workdir.root().try_clone()?,
+        owner,
         cgroup,
         cpus: spec.cpus,
-        _watched: watch,
+        disk_watch: watch,
         _number: number,
     };
     Ok((Arc::new(process), workdir))

@@ -1,76 +1,102 @@
-//! The working directory of a persistent worker's actions. From one action to the next only the
-//! inputs that differ are replaced.
+//! The working directory of a persistent worker's actions. Its inputs are copies that belong to the
+//! worker's user, as in the root of any other action.
 //!
-//! The worker lives while this happens, so nothing that it could have put there may be followed.
-//! All inputs belong to this process. The worker may create entries in directories with mode 1777,
-//! as in /tmp, but can neither remove nor rename the inputs in them. So the path to each input is
-//! known to have no symlink.
+//! 1. Before an action, replace the inputs that differ from the previous action's. New files get
+//!    the current time, so that a worker which caches by modification time notices them.
+//! 2. Afterwards, remove every entry that the action has created or changed. The next action gets
+//!    new copies of those that it needs.
 //!
-//! Files are copies with the current time, so that a worker which caches by modification time
-//! notices a change. Only large executable ones are hard links to the store's.
+//! The worker lives while this happens and may put a symlink anywhere, so none is followed.
 
 use crate::{
     ExecError,
     inputs::{
-        counts::ActionInputCounts,
-        directories::open_directory,
-        directory_remover::DirectoryRemover,
+        counts::{ActionInputCounts, FileTotals},
+        directories::{DIRECTORY_MODE, DirectoryOwner, create_directory},
         file_source::{FileContent, FileSource},
         tree_writer::create_file,
     },
     outputs::collector::join_paths,
-    persistent_worker::manifest::{Manifest, ManifestEntry},
+    persistent_worker::{
+        manifest::{Manifest, ManifestEntry},
+        trash::{TrashDir, WorkdirTrash},
+    },
 };
 use base::digest::Digest;
 use cache::Cas;
 use rustix::{
-    fd::OwnedFd,
-    fs::{AtFlags, CWD, Dir, Gid, Mode, Uid},
+    fd::{AsFd, OwnedFd},
+    fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat},
     io::Errno,
 };
 use std::{
     collections::{HashMap, HashSet},
     fs::File,
     io::{self, Write},
-    path::{Path, PathBuf},
-    sync::atomic::{AtomicU64, Ordering},
+    time::{Duration, SystemTime},
 };
 
-/// Modes of directories that the worker may write in, and of all others.
-const WRITABLE_MODE: u32 = 0o1777;
-const READ_ONLY_MODE: u32 = 0o755;
-/// The size from which a file may be a hard link.
-const LINKED_BYTES_MIN: u64 = 1 << 20;
-
-/// Takes the files that are removed from working directories.
-#[derive(Debug)]
-pub(crate) struct WorkdirTrash {
-    /// Holds the execution roots.
-    pub(crate) roots_dir: PathBuf,
-    pub(crate) remover: DirectoryRemover,
-    pub(crate) next: AtomicU64,
-}
+/// The kernel's clock for file times lags by up to this much. New inputs are dated earlier, so that
+/// every write changes their time, and every output is newer.
+const FILE_CLOCK_LAG_MAX: Duration = Duration::from_millis(20);
 
 /// A working directory, and the inputs in it.
 #[derive(Debug)]
 pub(crate) struct Workdir {
     root: OwnedFd,
+    owner: DirectoryOwner,
     manifest: Manifest,
-    /// How inputs were placed since this was last taken.
+    /// The state in which each entry of `manifest` was staged.
+    stamps: HashMap<String, Stamp>,
+    /// The totals of the last action's inputs.
+    totals: FileTotals,
+    /// How inputs were staged since this was last taken.
     pub(crate) counts: ActionInputCounts,
 }
 
+/// The attributes of an entry that any change to it alters. The entries of a directory have their
+/// own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Stamp {
+    inode: u64,
+    mode: u32,
+    /// Modification and change time, in nanoseconds. Zero for a directory.
+    times: [i128; 2],
+}
+
+impl Stamp {
+    fn of(stat: &Stat) -> Self {
+        let time = |seconds, nanoseconds| i128::from(seconds) * 1_000_000_000 + nanoseconds;
+        let times = match FileType::from_raw_mode(stat.st_mode) {
+            FileType::Directory => [0; 2],
+            _ => [
+                time(stat.st_mtime, i128::from(stat.st_mtime_nsec)),
+                time(stat.st_ctime, i128::from(stat.st_ctime_nsec)),
+            ],
+        };
+        Self { inode: stat.st_ino, mode: stat.st_mode, times }
+    }
+}
+
 impl Workdir {
-    /// Creates an empty one.
+    /// Creates an empty one in `parent`.
     ///
     /// # Errors
     /// As mkdir(2).
-    pub(crate) fn create(at: &Path) -> Result<Self, ExecError> {
-        rustix::fs::mkdir(at, Mode::from_raw_mode(READ_ONLY_MODE))?;
-        let root = open_directory(CWD, at)?;
-        // Set separately, because the umask changes the mode of mkdir(2).
-        rustix::fs::fchmod(&root, Mode::from_raw_mode(WRITABLE_MODE))?;
-        Ok(Self { root, manifest: Manifest::default(), counts: ActionInputCounts::default() })
+    pub(crate) fn create(
+        parent: &OwnedFd,
+        name: &str,
+        owner: DirectoryOwner,
+    ) -> Result<Self, ExecError> {
+        create_directory(parent, name, owner)?;
+        Ok(Self {
+            root: open_without_symlinks(parent, name)?,
+            owner,
+            manifest: Manifest::default(),
+            stamps: HashMap::new(),
+            totals: FileTotals::default(),
+            counts: ActionInputCounts::default(),
+        })
     }
 
     /// The open directory.
@@ -83,6 +109,11 @@ impl Workdir {
         &self.manifest
     }
 
+    /// The totals of the inputs that were staged last.
+    pub(crate) const fn totals(&self) -> FileTotals {
+        self.totals
+    }
+
     /// Replaces the inputs by those of `wanted`. After an error the contents are unknown.
     ///
     /// # Errors
@@ -93,265 +124,234 @@ impl Workdir {
         wanted: Manifest,
         store: &Cas,
         trash: &WorkdirTrash,
+        now: SystemTime,
     ) -> Result<(), ExecError> {
         self.remove_unwanted(&wanted, trash)?;
         let is_new =
             |path: &String, entry: &ManifestEntry| self.manifest.entries.get(path) != Some(entry);
-        let added = wanted.entries.iter().filter(|(path, entry)| is_new(path, entry));
-        let added: Vec<_> = added.collect();
+        let added: Vec<_> =
+            wanted.entries.iter().filter(|(path, entry)| is_new(path, entry)).collect();
         let files = added.iter().filter_map(|(_, entry)| entry.file()).collect();
         let mut source = FileSource::new(store, files, &[]);
-        // Two paths must not be links of one file.
-        let mut paths = HashMap::<Digest, usize>::new();
-        let files = wanted.entries.values().filter_map(ManifestEntry::file);
-        for digest in files.filter(|digest| digest.size() >= LINKED_BYTES_MIN) {
-            *paths.entry(digest).or_default() += 1;
+        for siblings in added.chunk_by(|(a, _), (b, _)| split_path(a).0 == split_path(b).0) {
+            let parent = open_without_symlinks(&self.root, split_path(siblings[0].0).0)?;
+            for (path, entry) in siblings {
+                let name = split_path(path).1;
+                match entry {
+                    ManifestEntry::File(digest, is_executable) => {
+                        let file = create_file(&parent, name, *is_executable)?;
+                        self.fill_file(&file, *digest, &mut source)?;
+                        file.set_modified(now - FILE_CLOCK_LAG_MAX)?;
+                    }
+                    ManifestEntry::Symlink(target) => {
+                        rustix::fs::symlinkat(target, &parent, name)?;
+                        self.owner.chown_entry(&parent, name)?;
+                    }
+                    ManifestEntry::Directory => create_directory(&parent, name, self.owner)?,
+                }
+                let stat = rustix::fs::statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
+                self.stamps.insert((*path).clone(), Stamp::of(&stat));
+            }
         }
-        for (path, entry) in added {
-            let may_link = entry.file().is_some_and(|digest| paths.get(&digest) == Some(&1));
-            self.add_entry(path, entry, may_link, &mut source)?;
-        }
+        self.totals = wanted.totals();
         self.manifest = wanted;
         Ok(())
     }
 
-    fn add_file(
+    fn fill_file(
         &mut self,
-        path: &str,
-        (digest, executable): (Digest, bool),
-        may_link: bool,
+        mut file: &File,
+        digest: Digest,
         source: &mut FileSource<'_>,
     ) -> Result<(), ExecError> {
         match source.next()? {
-            FileContent::Bytes(bytes) => {
-                create_file(&self.root, path, executable)?.write_all(&bytes)?;
-            }
+            FileContent::Bytes(bytes) => file.write_all(&bytes)?,
             FileContent::Stored(stored) => {
-                let link = |stored: &Path| link_executable(stored, &self.root, path);
-                if executable && may_link && source.use_stored(digest, &stored, link)? {
-                    self.counts.linked.add_file(digest.size());
-                    return Ok(());
-                }
                 let mut stored = source.use_stored(digest, &stored, |stored| File::open(stored))?;
-                io::copy(&mut stored, &mut create_file(&self.root, path, executable)?)?;
+                // This shares the blocks on file systems with reflinks.
+                io::copy(&mut stored, &mut file)?;
             }
         }
         self.counts.copied.add_file(digest.size());
-        Ok(())
+        self.owner.chown(file)
     }
 
-    fn add_entry(
+    /// Removes the inputs that differ from those of `wanted`, directories with their contents.
+    fn remove_unwanted(
         &mut self,
-        path: &str,
-        entry: &ManifestEntry,
-        may_link: bool,
-        source: &mut FileSource<'_>,
+        wanted: &Manifest,
+        trash: &WorkdirTrash,
     ) -> Result<(), ExecError> {
-        match entry {
-            ManifestEntry::File(digest, executable) => {
-                self.add_file(path, (*digest, *executable), may_link, source)?;
-            }
-            ManifestEntry::Symlink(target) => rustix::fs::symlinkat(target, &self.root, path)?,
-            ManifestEntry::Directory(open) => {
-                if !matches!(self.manifest.entries.get(path), Some(ManifestEntry::Directory(_))) {
-                    rustix::fs::mkdirat(&self.root, path, Mode::from_raw_mode(READ_ONLY_MODE))?;
-                }
-                let mode = Mode::from_raw_mode(if *open { WRITABLE_MODE } else { READ_ONLY_MODE });
-                rustix::fs::chmodat(&self.root, path, mode, AtFlags::empty())?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Removes inputs that are not in `manifest`. Directories go with everything in them.
-    fn remove_unwanted(&self, wanted: &Manifest, trash: &WorkdirTrash) -> Result<(), ExecError> {
-        let (mut removed, mut trash_dir) = (HashSet::new(), None);
+        let mut removed: HashSet<&str> = HashSet::new();
+        let mut trash_dir = None;
         for (path, entry) in &self.manifest.entries {
-            let is_wanted = match (entry, wanted.entries.get(path)) {
-                (ManifestEntry::Directory(_), Some(ManifestEntry::Directory(_))) => true,
-                (entry, wanted) => wanted == Some(entry),
-            };
-            let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
-            if removed.contains(parent) {
-                removed.insert(path.as_str());
-            } else if !is_wanted {
-                removed.insert(path.as_str());
-                trash.trash_dir(&mut trash_dir)?.move_in(&self.root, path.as_str())?;
+            if wanted.entries.get(path) == Some(entry) {
+                continue;
             }
+            let (parent, name) = split_path(path);
+            if !removed.contains(parent) {
+                let parent = open_without_symlinks(&self.root, parent)?;
+                trash.trash_dir(&mut trash_dir)?.move_in(&parent, name)?;
+            }
+            removed.insert(path);
+            self.stamps.remove(path);
         }
         Ok(())
     }
 
-    /// Moves the files that an action has created to the trash.
+    /// Moves all that an action has created or changed to the trash.
     ///
     /// # Errors
     /// As openat(2), mkdir(2), renameat(2).
-    pub(crate) fn remove_action_files(&self, trash: &WorkdirTrash) -> Result<(), ExecError> {
-        let entries = &self.manifest.entries;
-        let open = entries.iter().filter(|(_, entry)| **entry == ManifestEntry::Directory(true));
-        let mut trash_dir = None;
-        for directory in std::iter::once("").chain(open.map(|(path, _)| path.as_str())) {
-            let fd =
-                open_directory(&self.root, if directory.is_empty() { "." } else { directory })?;
-            for entry in Dir::read_from(&fd)? {
-                let entry = entry?;
-                let name = entry.file_name();
-                let is_input = |name: &str| {
-                    matches!(name, "." | "..") || entries.contains_key(&join_paths(directory, name))
-                };
-                if !name.to_str().is_ok_and(is_input) {
-                    trash.trash_dir(&mut trash_dir)?.move_in(&fd, name)?;
+    pub(crate) fn remove_changes(&mut self, trash: &WorkdirTrash) -> Result<(), ExecError> {
+        rustix::fs::fchmod(&self.root, Mode::from_raw_mode(DIRECTORY_MODE))?;
+        let staged = std::mem::take(&mut self.stamps);
+        let mut sweep = Sweep { staged, intact: &mut self.stamps, trash, trash_dir: None };
+        sweep.directory(&self.root, "")?;
+        for changed in sweep.staged.keys() {
+            self.manifest.entries.remove(changed);
+        }
+        Ok(())
+    }
+}
+
+/// One pass over a working directory. It only enters directories of the inputs, whose depth is
+/// limited.
+struct Sweep<'a> {
+    /// The entries that were not yet found unchanged.
+    staged: HashMap<String, Stamp>,
+    intact: &'a mut HashMap<String, Stamp>,
+    trash: &'a WorkdirTrash,
+    trash_dir: Option<TrashDir<'a>>,
+}
+
+impl Sweep<'_> {
+    fn directory(&mut self, directory: &OwnedFd, path: &str) -> Result<(), ExecError> {
+        for entry in Dir::read_from(directory)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            if name == c"." || name == c".." {
+                continue;
+            }
+            let stamp = match rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW) {
+                Err(Errno::NOENT) => continue,
+                stat => Stamp::of(&stat?),
+            };
+            let input = name.to_str().ok().map(|name| (name, join_paths(path, name)));
+            match input.filter(|(_, path)| self.staged.get(path) == Some(&stamp)) {
+                Some((name, path)) => {
+                    if FileType::from_raw_mode(stamp.mode) == FileType::Directory {
+                        self.directory(&open_without_symlinks(directory, name)?, &path)?;
+                    }
+                    self.staged.remove(&path);
+                    self.intact.insert(path, stamp);
                 }
+                None => self.trash.trash_dir(&mut self.trash_dir)?.move_in(directory, name)?,
             }
         }
         Ok(())
     }
 }
 
-/// Links a file of the store, and makes it executable and root's. In an older store it may belong
-/// to somebody else. False if the file can't be linked.
-fn link_executable(stored: &Path, root: &OwnedFd, path: &str) -> io::Result<bool> {
-    match rustix::fs::linkat(CWD, stored, root, path, AtFlags::empty()) {
-        Err(Errno::MLINK | Errno::XDEV | Errno::PERM) => return Ok(false),
-        other => other?,
-    }
-    rustix::fs::chownat(root, path, Some(Uid::ROOT), Some(Gid::ROOT), AtFlags::SYMLINK_NOFOLLOW)?;
-    rustix::fs::chmodat(root, path, Mode::from_raw_mode(READ_ONLY_MODE), AtFlags::empty())?;
-    Ok(true)
+/// The parent, which is empty for the root, and the name.
+fn split_path(path: &str) -> (&str, &str) {
+    path.rsplit_once('/').unwrap_or(("", path))
 }
 
-impl WorkdirTrash {
-    /// A new name for an execution root.
-    pub(crate) fn next_name(&self) -> String {
-        format!("persistent-{}", self.next.fetch_add(1, Ordering::Relaxed))
-    }
-
-    /// The trash directory of one cleanup; created when it is first needed.
-    fn trash_dir<'a, 'h>(
-        &'a self,
-        trash_dir: &'h mut Option<TrashDir<'a>>,
-    ) -> Result<&'h mut TrashDir<'a>, ExecError> {
-        match trash_dir {
-            Some(trash_dir) => Ok(trash_dir),
-            none => {
-                let name = self.next_name();
-                let at = self.roots_dir.join(&name);
-                rustix::fs::mkdir(&at, Mode::RWXU)?;
-                let directory = open_directory(CWD, &at)?;
-                Ok(none.insert(TrashDir { trash: self, name, directory, count: 0 }))
-            }
-        }
-    }
-}
-
-/// A directory of files to be removed. Dropping it has them removed.
-struct TrashDir<'a> {
-    trash: &'a WorkdirTrash,
-    name: String,
-    directory: OwnedFd,
-    count: u64,
-}
-
-impl TrashDir<'_> {
-    fn move_in(
-        &mut self,
-        directory: &OwnedFd,
-        name: impl rustix::path::Arg,
-    ) -> Result<(), ExecError> {
-        self.count += 1;
-        match rustix::fs::renameat(directory, name, &self.directory, self.count.to_string()) {
-            // The worker has removed it meanwhile.
-            Ok(()) | Err(Errno::NOENT) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
-    }
-}
-
-impl Drop for TrashDir<'_> {
-    fn drop(&mut self) {
-        self.trash.remover.remove(&self.trash.roots_dir, &self.name);
-    }
+/// Opens the directory at a path below `root`.
+///
+/// # Errors
+/// As openat2(2): `ELOOP` if any part of the path is a symlink.
+pub(crate) fn open_without_symlinks(root: impl AsFd, path: &str) -> io::Result<OwnedFd> {
+    let path = if path.is_empty() { "." } else { path };
+    let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+    Ok(rustix::fs::openat2(root, path, flags, Mode::empty(), resolve)?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::{collections::BTreeMap, fs, os::unix::fs::PermissionsExt};
+    use crate::inputs::directory_remover::DirectoryRemover;
+    use std::{
+        collections::BTreeMap, fs, os::unix::fs::symlink, path::Path, sync::atomic::AtomicU64,
+    };
 
-    /// `path/` is a directory, `path+` a writable one, `path>target` a symlink, all others are
-    /// empty files.
+    /// `path/` is a directory, `path>target` a symlink, all others are empty files.
     fn manifest(entries: &[&str]) -> Manifest {
-        let entry = |text: &&str| match (text.split_once('>'), text.split_at(text.len() - 1)) {
+        let entry = |text: &&str| match (text.split_once('>'), text.strip_suffix('/')) {
             (Some((path, target)), _) => {
                 (path.to_owned(), ManifestEntry::Symlink(target.to_owned()))
             }
-            (None, (path, "/")) => (path.to_owned(), ManifestEntry::Directory(false)),
-            (None, (path, "+")) => (path.to_owned(), ManifestEntry::Directory(true)),
+            (None, Some(path)) => (path.to_owned(), ManifestEntry::Directory),
             _ => ((*text).to_owned(), ManifestEntry::File(Digest::of(b""), false)),
         };
         Manifest { entries: entries.iter().map(entry).collect() }
     }
 
-    fn found(root: &Path, below: &str, found: &mut BTreeMap<String, ManifestEntry>) {
+    fn list(root: &Path, below: &str) -> BTreeMap<String, ManifestEntry> {
+        let mut found = BTreeMap::new();
         for entry in fs::read_dir(root.join(below)).unwrap() {
             let entry = entry.unwrap();
             let path = join_paths(below, entry.file_name().to_str().unwrap());
-            let path = path.trim_start_matches("./").to_owned();
             let kind = entry.file_type().unwrap();
-            let lies = if kind.is_dir() {
-                self::found(root, &path, found);
-                let mode = entry.metadata().unwrap().permissions().mode();
-                ManifestEntry::Directory(mode & 0o7777 == WRITABLE_MODE)
+            let input = if kind.is_dir() {
+                found.extend(list(root, &path));
+                ManifestEntry::Directory
             } else if kind.is_symlink() {
                 let target = fs::read_link(entry.path()).unwrap();
                 ManifestEntry::Symlink(target.to_str().unwrap().to_owned())
             } else {
                 ManifestEntry::File(Digest::of(&fs::read(entry.path()).unwrap()), false)
             };
-            found.insert(path, lies);
+            found.insert(path, input);
         }
+        found
     }
 
     #[test]
-    fn inputs_are_replaced_whatever_the_worker_has_created() {
+    fn inputs_are_replaced_whatever_the_worker_has_done() {
         let parent = tempfile::tempdir().unwrap();
-        let (remover, removals) = DirectoryRemover::new();
-        let directory = parent.path().to_owned();
-        let trash = WorkdirTrash { roots_dir: directory, remover, next: AtomicU64::new(0) };
+        let (remover, _removals) = DirectoryRemover::new();
+        let roots_dir = parent.path().to_owned();
+        let trash = WorkdirTrash { roots_dir, remover, next: AtomicU64::new(0) };
         let store = cache::Cache::stopped().cas("", cache::Access::Local);
         let root = parent.path().join("root");
-        let mut workdir = Workdir::create(&root).unwrap();
+        let directory = File::open(&parent).unwrap().into();
+        let mut workdir =
+            Workdir::create(&directory, "root", DirectoryOwner::of_this_process()).unwrap();
+        let changes: [fn(&Path) -> io::Result<()>; 5] = [
+            |_| Ok(()),
+            |path| fs::write(path, "changed"),
+            |path| fs::create_dir_all(path.join("made/deep")),
+            |path| fs::rename(path, path.with_extension("moved")),
+            |path| fs::remove_dir_all(path).and_then(|()| symlink("absent/x", path)),
+        ];
         for entries in [
             &["a/", "a/b/", "a/b/c", "a-b", "l>a"][..],
-            &["a+", "a/b/", "a/b/c", "a-b", "l>a-b"],
+            &["a/", "a/b/", "a/b/c", "a-b", "l>a-b"],
             &["a", "a-b/", "a-b/c", "l/"],
-            &["a/", "a/l>../l", "a-b+", "l"],
+            &["a/", "a/l>../l", "a-b/", "l"],
             &[],
-            &["x+", "x/y+", "x/z"],
+            &["x/", "x/y/", "x/z"],
         ] {
             let wanted = manifest(entries);
-            workdir.update_to(wanted.clone(), &store, &trash).unwrap();
-            let mut lies = BTreeMap::new();
-            found(&root, ".", &mut lies);
-            assert_eq!(lies, wanted.entries, "{entries:?}");
-            let open = wanted
-                .entries
-                .iter()
-                .filter(|(_, entry)| **entry == ManifestEntry::Directory(true));
-            for at in open.map(|(path, _)| path.as_str()).chain(["."]) {
-                fs::create_dir_all(root.join(at).join("made/deep")).unwrap();
-                fs::write(root.join(at).join("made too"), "x").unwrap();
+            for (path, change) in wanted.entries.keys().flat_map(|p| changes.map(|c| (p, c))) {
+                workdir.update_to(wanted.clone(), &store, &trash, SystemTime::UNIX_EPOCH).unwrap();
+                assert_eq!(list(&root, ""), wanted.entries, "{entries:?} {path}");
+                // Not every change applies to every kind of entry.
+                let _ = change(&root.join(path));
+                workdir.remove_changes(&trash).unwrap();
+                assert_eq!(list(&root, ""), workdir.manifest().entries, "{entries:?} {path}");
             }
-            workdir.remove_action_files(&trash).unwrap();
-            lies.clear();
-            found(&root, ".", &mut lies);
-            assert_eq!(lies, wanted.entries, "{entries:?}");
         }
-        assert!(removals.try_recv().is_ok());
-        // A symlink of the worker in the place of an input is neither followed nor written to.
-        std::os::unix::fs::symlink("/", root.join("new")).unwrap();
-        let refused = workdir.update_to(manifest(&["new/", "new/file"]), &store, &trash);
+        // A symlink that the worker puts in the place of a directory later is not followed.
+        workdir.update_to(manifest(&["d/"]), &store, &trash, SystemTime::UNIX_EPOCH).unwrap();
+        fs::remove_dir(root.join("d")).unwrap();
+        symlink(parent.path(), root.join("d")).unwrap();
+        let wanted = manifest(&["d/", "d/file"]);
+        let refused = workdir.update_to(wanted, &store, &trash, SystemTime::UNIX_EPOCH);
         assert!(matches!(refused, Err(ExecError::Disk(_))), "{refused:?}");
-        assert!(!Path::new("/file").exists());
+        assert!(!parent.path().join("file").exists());
     }
 }

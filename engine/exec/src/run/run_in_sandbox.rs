@@ -57,6 +57,14 @@ struct RunEnd {
     divergence: Option<Divergence>,
 }
 
+/// The run of a command whose result counts.
+struct FinalRun {
+    root: ExecRoot,
+    outcome: Result<WaitOutcome, ExecError>,
+    /// Why the first run was void, if this is not the first.
+    repeated_for: Option<Divergence>,
+}
+
 /// An action that a worker runs, and what is known of it so far.
 pub(crate) struct ActionRun<'a> {
     pub(crate) context: &'a WorkerContext,
@@ -87,7 +95,7 @@ impl ActionRun<'_> {
         output: &mut Arc<OutputFiles>,
     ) -> Result<(), ExecError> {
         let action = &*self.job.attempt.action;
-        let (mut root, RunEnd { outcome: ended, divergence }) =
+        let FinalRun { mut root, outcome: ended, repeated_for } =
             self.run_faithfully(slot, output)?;
         let mut scratch_limit = None;
         if let Ok(WaitOutcome::Exited(report)) = &ended {
@@ -98,7 +106,7 @@ impl ActionRun<'_> {
             self.result.exit_code = report.exit_code;
         }
         let ended = ended.and_then(|ended| self.check_limits(ended));
-        if let Some(divergence) = divergence {
+        if let Some(divergence) = repeated_for {
             self.add_note(&format!(
                 "the action ran again with copied inputs, because {divergence}; the platform \
                  property writable-inputs=true saves the first run"
@@ -125,20 +133,19 @@ impl ActionRun<'_> {
         stored
     }
 
-    /// Runs the command until a run does not diverge, at most three times. Returns the end of the
-    /// last run, with the divergence of the first.
+    /// Runs the command until a run does not diverge, at most three times.
     fn run_faithfully(
         &mut self,
         slot: &mut WorkerSlot,
         output: &mut Arc<OutputFiles>,
-    ) -> Result<(ExecRoot, RunEnd), ExecError> {
+    ) -> Result<FinalRun, ExecError> {
         let (context, action) = (self.context, &*self.job.attempt.action);
         let mut staging = context.learned_staging.choose(action, context.clock.now());
         let mut first = None;
         loop {
             let (root, end) = self.stage_and_run(slot, &staging, output)?;
             let Some(divergence) = end.divergence else {
-                return Ok((root, RunEnd { outcome: end.outcome, divergence: first }));
+                return Ok(FinalRun { root, outcome: end.outcome, repeated_for: first });
             };
             tracing::debug!(action = %action.digest, %divergence, "running again with copies");
             context.input_counters.repeated_runs.fetch_add(1, Ordering::Relaxed);

@@ -44,6 +44,12 @@ pub struct DiskUse {
     pub files: u64,
 }
 
+impl From<FileTotals> for DiskUse {
+    fn from(totals: FileTotals) -> Self {
+        Self { bytes: totals.bytes, files: totals.count }
+    }
+}
+
 impl DiskUse {
     const fn exceeds(self, max: Self) -> bool {
         self.bytes > max.bytes || self.files > max.files
@@ -73,7 +79,7 @@ struct WatchedAction {
     root: PathBuf,
     owner: DirectoryOwner,
     /// Copied inputs: they belong to the action's user and do not count.
-    initial: DiskUse,
+    inputs: Mutex<DiskUse>,
     /// The pidfd of its sandbox's init process.
     init: OwnedFd,
     last_measurement: Mutex<LastMeasurement>,
@@ -173,7 +179,7 @@ impl DiskWatch {
         let action = Arc::new(WatchedAction {
             root: root.to_owned(),
             owner,
-            initial: DiskUse { bytes: initial.bytes, files: initial.count },
+            inputs: Mutex::new(initial.into()),
             init: init.as_fd().try_clone_to_owned()?,
             last_measurement: Mutex::default(),
             state: Mutex::default(),
@@ -234,13 +240,16 @@ impl WatchedAction {
         let started = clock.now();
         let mut last = self.last_measurement.lock().unwrap_or_else(PoisonError::into_inner);
         if started >= last.next_at {
-            let max = limit.max.combine(self.initial, u64::saturating_add);
+            let inputs = *self.inputs();
+            let max = limit.max.combine(inputs, u64::saturating_add);
             // Errors mean that the action has just ended.
             let named = measure::named_files(&self.root, self.owner, MeasureLimit { max, ..limit });
             let unnamed = measure::unnamed_files(self.init.as_fd(), &self.root);
             let total =
                 named.unwrap_or_default().combine(unnamed.unwrap_or_default(), u64::saturating_add);
-            last.disk_use = total.combine(self.initial, u64::saturating_sub);
+            // A persistent worker's inputs may have changed during the measurement.
+            let inputs = inputs.combine(*self.inputs(), u64::max);
+            last.disk_use = total.combine(inputs, u64::saturating_sub);
             let ended = clock.now();
             last.next_at = ended + ended.saturating_sub(started) * MEASURE_PAUSE_FACTOR;
             if last.disk_use.exceeds(limit.max) {
@@ -262,12 +271,28 @@ impl WatchedAction {
         }
     }
 
+    fn inputs(&self) -> MutexGuard<'_, DiskUse> {
+        self.inputs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn state(&self) -> MutexGuard<'_, WatchState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl WatchGuard {
+    /// Exempts further copied inputs from the limit.
+    pub(crate) fn add_inputs(&self, added: FileTotals) {
+        let mut inputs = self.action.inputs();
+        *inputs = inputs.combine(added.into(), u64::saturating_add);
+    }
+
+    /// Reverts [`Self::add_inputs`].
+    pub(crate) fn remove_inputs(&self, removed: FileTotals) {
+        let mut inputs = self.action.inputs();
+        *inputs = inputs.combine(removed.into(), u64::saturating_sub);
+    }
+
     /// Ends the watch, so that the action is not killed from here on. Returns the reason if it was.
     pub(crate) fn release(&self) -> Option<DiskExcess> {
         match std::mem::replace(&mut *self.action.state(), WatchState::Released) {
