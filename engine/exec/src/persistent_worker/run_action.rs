@@ -22,7 +22,6 @@ use crate::{
     },
     run::{
         attempt::AttemptProgress,
-        context::WorkerContext,
         live_output::{LiveOutput, OutputFiles, truncation_note},
         memory_watch::MemorySample,
         run_in_sandbox::ActionRun,
