@@ -1,7 +1,11 @@
 //! A store with one running core.
 
 use super::{Outcome, thread_cpu};
-use base::{env::executor::IoBackend, limits::Limits};
+use base::{
+    cpu_placement::{CoreCpus, allowed_cpus},
+    env::executor::IoBackend,
+    limits::Limits,
+};
 use std::{fs, path::Path, sync::Arc, time::Duration};
 use store::{
     RunningCores, Store,
@@ -32,13 +36,13 @@ impl BenchStore {
         let context = StoreContext::new(settings(root, durability));
         let lock = context.layout.lock()?;
         let recovered = recover_shards(&context, 1)?;
-        let cores = store::prepare_cores(1, INBOX_LEN_MAX);
+        let cores = store::prepare_cores(1, &limits());
         let store = cores.store();
         let frontend: store::CoreFrontend = Arc::new(|_| Box::pin(async {}));
         let cores = store::start_cores(
             cores,
             IoBackend::IoUring,
-            &[CORE_CPU],
+            &[CoreCpus { own: CORE_CPU, helpers: allowed_cpus()?.numbers() }],
             &context,
             &limits(),
             recovered,
@@ -93,6 +97,7 @@ const fn limits() -> Limits {
         inbox_len_max: INBOX_LEN_MAX,
         in_flight_max: 1024,
         uploads_max: 64,
+        upload_queue_bytes: 128 << 20,
         upload_idle: Duration::from_secs(60),
         blob_bytes_max: 1 << 30,
         tree_bytes_max: 1 << 26,

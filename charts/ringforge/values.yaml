@@ -279,8 +279,9 @@ config:
     # How long a data core under load polls for requests before it sleeps, at most 5ms; 0s = never.
     # Polling lowers latency and costs CPU time, so use it only on dedicated CPUs.
     busy_poll: 0s
-    # Maximum open connections per node, including those on http.listen.
-    connections_max: 4096
+    # Maximum open connections per node, including those on http.listen; 0 = 1024 per data core, at
+    # least 4096.
+    connections_max: 0
     # Age at which the node asks a client to reconnect, so that a load balancer can move it. Running
     # requests finish. 0s = never.
     connection_age_max: 0s
@@ -411,11 +412,14 @@ config:
 
   # Internal limits. A request that exceeds one gets RESOURCE_EXHAUSTED.
   limits:
+    # Memory for the index and request buffers, without actions; 0 = that of the node's cgroup or the
+    # machine.
+    memory_bytes_max: 0
     # Maximum queued requests per data core.
     inbox_len_max: 4096
     # Maximum concurrent requests per data core.
     in_flight_max: 512
-    # Maximum open uploads per data core.
+    # Maximum open uploads per data core; fewer if limits.memory_bytes_max is small.
     uploads_max: 1024
     # How long an unfinished upload is kept without receiving data.
     upload_idle: 60s

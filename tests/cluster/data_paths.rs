@@ -48,6 +48,45 @@ async fn a_data_core_replicates_small_blobs_without_the_tier_thread() {
     }
 }
 
+/// How often each transfer thread of a node has waited for an event.
+fn transfer_thread_waits(cluster: &Cluster, i: usize) -> Vec<u64> {
+    let tasks = std::fs::read_dir(format!("/proc/{}/task", cluster.node(i).pid())).unwrap();
+    let statuses =
+        tasks.filter_map(|task| std::fs::read_to_string(task.ok()?.path().join("status")).ok());
+    let waits = statuses.filter(|status| status.starts_with("Name:\ttransfer-")).map(|status| {
+        let waits = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+        waits.unwrap().trim().parse().unwrap()
+    });
+    waits.collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_blobs_travel_on_all_transfer_threads() {
+    let role = |i| if i < 3 { "storage" } else { "frontend" };
+    let cluster =
+        Cluster::start_each(3, |i| settings(&[("CLUSTER__ROLE", role(i)), ("CPUS__SHARDS", "3")]));
+    cluster.wait_until_copied().await;
+    let before = [1, 3].map(|i| transfer_thread_waits(&cluster, i));
+    let sizes = [100_000, 1_100_000, 2_200_000].into_iter().cycle().take(24).enumerate();
+    let blobs: Vec<Bytes> = sizes.map(|(at, size)| random_bytes(&at.to_string(), size)).collect();
+    let mut digests = Vec::new();
+    for blob in &blobs {
+        digests.extend(cluster.client(1).put([blob.clone()]).await);
+    }
+    cluster.wait_until_copied().await;
+    assert_eq!(count_own(&cluster.client(2), &digests).await, blobs.len());
+    let frontend = cluster.client(3);
+    // The first read is proxied, and the second one stores the blob.
+    for (digest, blob) in digests.iter().zip(&blobs).flat_map(|pair| [pair; 2]) {
+        assert!(frontend.read(digest).await.unwrap() == blob);
+    }
+    for (i, before) in [1, 3].into_iter().zip(before) {
+        let after = transfer_thread_waits(&cluster, i);
+        assert_eq!(after.len(), 3);
+        assert!(before.iter().zip(&after).all(|(before, after)| after > before), "{i}: {after:?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_blob_spreads_from_node_to_node() {
     const SIZE: usize = 3_000_000;

@@ -88,6 +88,34 @@ async fn a_hundred_batches_and_compressed_uploads_all_arrive() {
     assert_eq!(client.find_missing(digests).await.unwrap(), []);
 }
 
+/// The node has memory for two of their messages, and lets a few more calls wait.
+#[tokio::test]
+async fn stalled_clients_are_refused_or_disconnected_when_others_need_their_memory() {
+    let memory = [("LIMITS__MEMORY_BYTES_MAX", "128MiB"), ("CPUS__SHARDS", "1")];
+    let fixture = Fixture::with_settings(&[SMALL_MESSAGES, memory].concat());
+    let stall = |streams: u32| {
+        let mut connection = RawConnection::http2(fixture.port());
+        for stream in (1..2 * streams).step_by(2) {
+            connection.send_headers(stream, UPDATE, &[]);
+            connection.send_message(stream, 0, 1 << 20, &[0; 100]);
+        }
+        connection
+    };
+    let mut flood = stall(100);
+    let refusal = flood.reply(199).headers;
+    assert!(has_status(&refusal, "8"), "{}", String::from_utf8_lossy(&refusal));
+    let (find, found) = find_absent_blob();
+    flood.send_call(201, FIND, &find);
+    assert!(flood.reply(201).data == found, "small calls need no such memory");
+    while flood.read_frame().is_some() {}
+    let mut stalled = stall(3);
+    stalled.synchronize();
+    let client = Client::connect(&fixture.node.address()).await;
+    client.put([random_bytes("waits", 890_000)]).await;
+    while stalled.read_frame().is_some() {}
+    assert!(fixture.node.log().contains("sent its large requests too slowly"));
+}
+
 /// The decompressors of a connection have memory for 46 large blobs.
 #[test]
 fn a_compressed_upload_waits_until_stalled_ones_have_ended() {

@@ -301,6 +301,8 @@ impl Member {
         settings.push(("EXECUTION__NODE_ID".to_owned(), format!("n{i}")));
         settings.push(("EXECUTION__SLOTS".to_owned(), "1".to_owned()));
         settings.push(("SANDBOX__UID_FIRST".to_owned(), uid_first.to_string()));
+        // The first node has transfer threads, as those of a large machine.
+        settings.push(("CPUS__SHARDS".to_owned(), if i == 1 { "2" } else { "1" }.to_owned()));
         settings.extend(more);
         Self { node: None, host, program: None, metrics, settings, uid_first }
     }

@@ -11,6 +11,9 @@ pub struct Limits {
     pub in_flight_max: usize,
     /// Uploads that are open on one core.
     pub uploads_max: usize,
+    /// Bytes of uploads that one core has received and their owners have not yet written. Above
+    /// it, uploads wait.
+    pub upload_queue_bytes: u32,
     /// How long an upload may send nothing before it is dropped.
     pub upload_idle: Duration,
     /// The largest blob that is accepted.
@@ -21,11 +24,22 @@ pub struct Limits {
     pub tree_directories_max: usize,
 }
 
+impl Limits {
+    /// Small limits, for tests.
+    pub const FOR_TESTS: Self = Self {
+        inbox_len_max: 10_000,
+        in_flight_max: 64,
+        uploads_max: 16,
+        upload_queue_bytes: 1 << 26,
+        upload_idle: Duration::from_secs(5),
+        blob_bytes_max: 4 << 20,
+        tree_bytes_max: 1 << 20,
+        tree_directories_max: 100,
+    };
+}
+
 /// Chunks of one upload that wait between the connection and the core that stores them.
 pub const UPLOAD_QUEUE_CHUNKS_MAX: usize = 16;
-
-/// Bytes of all chunks that wait so; above it, uploads wait.
-pub const UPLOADS_WAITING_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// Bytes that one system call reads from a socket. hyper reads a few KiB at a time; copying them
 /// from this buffer costs less than more system calls.

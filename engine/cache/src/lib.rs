@@ -21,6 +21,7 @@ mod recent_set;
 mod stored_blob;
 mod tier;
 mod transfer;
+pub mod transfer_threads;
 mod upstream;
 
 pub use self::{
@@ -52,8 +53,8 @@ pub use store::{
     retention::Retention,
     shard::{
         CompactionReport, Durability, LiveSettings, Quotas, RecoveredShard, SpaceAllowance,
-        SpaceUsage, StoreContext, StoreLayout, StoreLock, StoreSettings, StoreStatistics,
-        VerifyReport, disk_layout::MODE_PLAIN, recover_shards,
+        SpaceUsage, StoreContext, StoreLayout, StoreLock, StoreResources, StoreSettings,
+        StoreStatistics, VerifyReport, disk_layout::MODE_PLAIN, recover_shards_on,
     },
     streams::blob_upload::RedirectedUpload,
 };

@@ -10,6 +10,7 @@ use crate::{
     upstream::Upstream,
 };
 use base::{
+    cpu_placement::CoreCpus,
     env::{Env, executor::IoBackend},
     limits::Limits,
 };
@@ -50,7 +51,7 @@ impl Cache {
     /// A cache without tiers. It serves requests once the cores are started.
     #[must_use]
     pub fn new(context: &StoreContext, shards: u16, limits: &Limits) -> (Self, UnstartedCores) {
-        let cores = store::prepare_cores(shards, limits.inbox_len_max);
+        let cores = store::prepare_cores(shards, limits);
         let directory = context.layout.root();
         let cache = Self::of_store(cores.store(), context.quotas.clone(), directory, limits);
         (cache, UnstartedCores { cores, context: context.clone(), limits: limits.clone() })
@@ -172,7 +173,7 @@ impl Cache {
     /// A cache whose store has stopped, for tests that never reach it.
     #[must_use]
     pub fn stopped() -> Self {
-        Self::simulated(store::prepare_cores(1, 1).store())
+        Self::simulated(store::prepare_cores(1, &Limits::FOR_TESTS).store())
     }
 }
 
@@ -204,7 +205,7 @@ impl UnstartedCores {
         self,
         cache: Cache,
         backend: IoBackend,
-        cpus: &[usize],
+        cpus: &[CoreCpus],
         shards: Vec<RecoveredShard>,
         serve: CoreServer,
     ) -> std::result::Result<RunningCores, StartError> {

@@ -79,6 +79,8 @@ pub struct ExecutionsConfig {
     pub node_id: Arc<str>,
     /// CPUs for workers and their actions.
     pub cpus: Vec<usize>,
+    /// Has their NUMA nodes.
+    pub topology: cpu_placement::Topology,
     /// Holds the execution roots.
     pub roots_dir: PathBuf,
     /// Holds the store's files.
@@ -265,7 +267,11 @@ fn start_workers(
         input_sampler,
         oom_kills,
         disk_watch,
-        cpus: CpuPool::new(&config.cpus, uuid::Uuid::new_v4().as_fields().0 as usize),
+        cpus: CpuPool::new(
+            &config.cpus,
+            &config.topology,
+            uuid::Uuid::new_v4().as_fields().0 as usize,
+        ),
         devices: DevicePool::new(config.limits.devices.clone()),
     });
     for number in 0..config.slots {

@@ -16,7 +16,7 @@ use crate::{
     fan_out::Node,
     pace::Pace,
     placement::Placement,
-    sender::Sender,
+    sender::{Sender, Urgency},
     writer::Writer,
 };
 use base::{
@@ -373,7 +373,7 @@ impl<'a> Pass<'a> {
         let by_replica = group_by_replica(self.placement, &blobs, Digest::hash, 0..usize::MAX);
         let sends = by_replica.into_iter().map(|(replica, blobs)| async move {
             let (replica, sender) = self.find(&replica)?;
-            let sent = sender.send_blobs(replica.cache.blobs_in_background(), &blobs).await;
+            let sent = sender.send_blobs(&replica, Urgency::Background, &blobs).await;
             sent.into_iter().try_for_each(|sent| sent.map(drop))
         });
         let sent: TierResult<()> = join_all(sends).await.into_iter().collect();

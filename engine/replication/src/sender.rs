@@ -8,6 +8,7 @@ use cache::{
     TransferReport,
     cluster::{LocalReplica, NodeCache, ResultCopy, ResultKey},
     split_into_batches,
+    transfer_threads::{TransferKey, run_transfer, split_by_thread},
 };
 use futures_util::{
     future::BoxFuture,
@@ -23,6 +24,18 @@ const READS_MAX: usize = 32;
 
 /// Paced requests in flight. They are small, and one alone would leave a long link mostly idle.
 const PACED_REQUESTS_MAX: usize = 4;
+
+/// Transfer threads that send parts of one batch to one node at the same time. They share the
+/// limit of concurrent calls with the reads from that node.
+const PARALLEL_TRANSFERS_MAX: usize = 8;
+
+/// Which connections of a node a transfer uses.
+#[derive(Clone, Copy)]
+pub(super) enum Urgency {
+    /// The copies of clients' writes.
+    Foreground,
+    Background,
+}
 
 /// The source of the data, and how it is sent.
 #[derive(Clone)]
@@ -57,13 +70,35 @@ impl Sender {
     /// error that is worth a retry. That is never `Refused`.
     pub(super) async fn send_blobs(
         &self,
-        node: &dyn Tier,
+        node: &Node,
+        urgency: Urgency,
         digests: &[Digest],
     ) -> Vec<TierResult<bool>> {
-        self.send_blobs_from(self, node, digests).await
+        let groups = match self.pace {
+            // More streams would only divide the bandwidth, until each seems stalled.
+            Some(_) => vec![(0..digests.len()).collect()],
+            None => split_by_thread(digests),
+        };
+        let send = |positions: Vec<usize>| {
+            let digests: Vec<Digest> = positions.iter().map(|&at| digests[at]).collect();
+            let (sender, node) = (self.clone(), node.cache.clone());
+            run_transfer(TransferKey::of(&digests), async move {
+                let tier = match urgency {
+                    Urgency::Foreground => node.blobs(),
+                    Urgency::Background => node.blobs_in_background(),
+                };
+                (positions, sender.send_blobs_from(&sender, tier, &digests).await)
+            })
+        };
+        let mut sends = stream::iter(groups).map(send).buffer_unordered(PARALLEL_TRANSFERS_MAX);
+        let mut results = vec![Ok(false); digests.len()];
+        while let Some((positions, sent)) = sends.next().await {
+            positions.into_iter().zip(sent).for_each(|(at, sent)| results[at] = sent);
+        }
+        results
     }
 
-    /// As [`Self::send_blobs`], from another source than the store.
+    /// As [`Self::send_blobs`], from any source and on the calling thread.
     pub(super) async fn send_blobs_from(
         &self,
         source: &dyn BlobSource,
@@ -100,7 +135,9 @@ impl Sender {
         digest: Digest,
         bytes: BlobStream,
     ) -> TierResult<bool> {
-        self.count_write(digest, node?.cache.blobs_in_background().write(digest, bytes).await)
+        let node = node?.cache;
+        let write = async move { node.blobs_in_background().write(digest, bytes).await };
+        self.count_write(digest, run_transfer(TransferKey::of([&digest]), write).await)
     }
 
     /// Writes results, except those that this node has lost or cannot read.

@@ -4,7 +4,7 @@ use crate::{
     fan_out::{Node, Peers, Placed, Route},
     placement::Placement,
     recent_items::RecentItems,
-    sender::Sender,
+    sender::{Sender, Urgency},
 };
 use base::digest::{Digest, HASH_BYTES};
 use cache::{
@@ -204,7 +204,7 @@ impl Writer {
             }
         }
         self.wait_for_arriving(&node.name, &blobs.1).await;
-        let sent = self.sender.send_blobs(node.cache.blobs(), &blobs.1).await;
+        let sent = self.sender.send_blobs(node, Urgency::Foreground, &blobs.1).await;
         // A full node must still learn of new results, so that it deletes its older ones.
         let mut errors = sent.iter().filter_map(|sent| sent.as_ref().err());
         let failure =

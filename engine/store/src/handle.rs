@@ -9,7 +9,7 @@ use crate::{
     request::{CoreCounts, InboxCounts, OriginThread, QueuedRequest, Request, RequestOrigin},
     shard::{LostBlobCounter, LostBlobs, QuotaOwner, StoreUser},
 };
-use base::{digest::ShardId, limits::UPLOADS_WAITING_BYTES_MAX};
+use base::{digest::ShardId, limits::Limits};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
@@ -35,10 +35,12 @@ pub(super) struct SharedHandle {
 }
 
 impl SharedHandle {
-    fn new(inboxes: Arc<[InboxSender<QueuedRequest>]>, lost_blobs: LostBlobs) -> Self {
-        let bytes = UPLOADS_WAITING_BYTES_MAX / (inboxes.len() + 1);
-        let upload_budget_bytes = u32::try_from(bytes).expect("the bound is far below 4 GiB");
-        let upload_budget = Arc::new(Semaphore::new(bytes));
+    fn new(
+        inboxes: Arc<[InboxSender<QueuedRequest>]>,
+        lost_blobs: LostBlobs,
+        upload_budget_bytes: u32,
+    ) -> Self {
+        let upload_budget = Arc::new(Semaphore::new(upload_budget_bytes as usize));
         Self { inboxes, lost_blobs, upload_budget, upload_budget_bytes }
     }
 }
@@ -51,16 +53,16 @@ pub struct CoreInbox {
 
 impl Store {
     /// The handle, and an inbox for each of `shards`.
-    pub fn new(shards: u16, inbox_len_max: usize) -> (Self, Vec<CoreInbox>) {
+    pub fn new(shards: u16, limits: &Limits) -> (Self, Vec<CoreInbox>) {
         let lost_blobs = LostBlobs::new(shards);
         let (inboxes, receivers): (Vec<_>, Vec<_>) =
-            (0..shards).map(|_| inbox(inbox_len_max)).unzip();
+            (0..shards).map(|_| inbox(limits.inbox_len_max)).unzip();
         let receivers = (0..shards)
             .zip(receivers)
             .map(|(shard, requests)| CoreInbox { requests, lost_blobs: lost_blobs.counter(shard) });
         let receivers = receivers.collect();
         let origin = RequestOrigin { thread: OriginThread::Other, user: StoreUser::default() };
-        let shared = SharedHandle::new(inboxes.into(), lost_blobs);
+        let shared = SharedHandle::new(inboxes.into(), lost_blobs, limits.upload_queue_bytes);
         (Self { shared: Arc::new(shared), origin }, receivers)
     }
 
@@ -68,8 +70,8 @@ impl Store {
     #[must_use]
     pub fn for_core(&self, core: u16) -> Self {
         let origin = RequestOrigin { thread: OriginThread::Core(core), ..self.origin };
-        let SharedHandle { inboxes, lost_blobs, .. } = &*self.shared;
-        let shared = SharedHandle::new(inboxes.clone(), lost_blobs.clone());
+        let SharedHandle { inboxes, lost_blobs, upload_budget_bytes, .. } = &*self.shared;
+        let shared = SharedHandle::new(inboxes.clone(), lost_blobs.clone(), *upload_budget_bytes);
         Self { shared: Arc::new(shared), origin }
     }
 

@@ -44,7 +44,7 @@ pub(crate) fn simulated_cores(
     recovered: Vec<RecoveredShard>,
 ) -> (Store, Vec<SimulatedCore>) {
     let shards = u16::try_from(recovered.len()).expect("a few");
-    let (store, inboxes) = Store::new(shards, limits.inbox_len_max);
+    let (store, inboxes) = Store::new(shards, limits);
     let cores = recovered.into_iter().zip(inboxes).zip(0..);
     let cores = cores.map(|((recovered, inbox), core)| {
         let lost_blobs = inbox.lost_blobs.clone();

@@ -8,6 +8,7 @@ use crate::{
     shard::{RecoveredShard, Shard, StoreContext},
 };
 use base::{
+    cpu_placement::CoreCpus,
     env::{
         Env,
         executor::{self, ExecutorThread, IoBackend, SchedulingClass},
@@ -84,20 +85,20 @@ impl UnstartedCores {
 
 /// Creates the handle to `shards` cores and their inboxes.
 #[must_use]
-pub fn prepare_cores(shards: u16, inbox_len_max: usize) -> UnstartedCores {
-    let (store, inboxes) = Store::new(shards, inbox_len_max);
+pub fn prepare_cores(shards: u16, limits: &Limits) -> UnstartedCores {
+    let (store, inboxes) = Store::new(shards, limits);
     UnstartedCores { store, inboxes }
 }
 
-/// Starts a core for each recovered shard and distributes them over `cpus`. There are as many
-/// shards as unstarted cores.
+/// Starts a core for each recovered shard on its `cpus`. There are as many shards as unstarted
+/// cores.
 ///
 /// # Errors
 /// [`StartError`]. Cores that were started end when their handle is dropped.
 pub fn start_cores(
     cores: UnstartedCores,
     backend: IoBackend,
-    cpus: &[usize],
+    cpus: &[CoreCpus],
     context: &StoreContext,
     limits: &Limits,
     recovered: Vec<RecoveredShard>,
@@ -106,7 +107,7 @@ pub fn start_cores(
     let UnstartedCores { store, inboxes } = cores;
     let mut threads = Vec::new();
     for (id, (recovered, inbox)) in recovered.into_iter().zip(inboxes).enumerate() {
-        let cpu = cpus[id % cpus.len()];
+        let cpus = &cpus[id];
         let core = CoreStartup {
             id: u16::try_from(id).expect("fewer than a u16 of shards"),
             store: store.clone(),
@@ -117,10 +118,11 @@ pub fn start_cores(
             frontend: frontend.clone(),
         };
         let name = format!("core-{id}");
-        let thread = executor::spawn_executor(&name, backend, Some(cpu), move || core.run());
+        let thread =
+            executor::spawn_executor(&name, backend, Some(cpus.clone()), move || core.run());
         let failed = |cause: std::io::Error| StartError::Executor {
             core: id,
-            cpu,
+            cpu: cpus.own,
             cause: cause.to_string(),
         };
         threads.push(thread.map_err(failed)?);

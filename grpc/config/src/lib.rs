@@ -49,17 +49,14 @@ pub use crate::{
             TraceSettings,
         },
         server::{IoBackendSetting, RESERVED_SEGMENTS, ServerSettings},
-        store::CpuSettings,
+        store::{CpuSettings, LimitSettings},
         tls::{ClientAuth, TlsSettings},
         upstream::UpstreamSettings,
     },
     sources::environment,
     tree::{error::SettingsErrors, units::CpuChoice},
 };
-pub(crate) use crate::{
-    sections::{server::HttpSettings, store::LimitSettings},
-    tree::error::SettingsError,
-};
+pub(crate) use crate::{sections::server::HttpSettings, tree::error::SettingsError};
 
 use cache::StoreSettings;
 

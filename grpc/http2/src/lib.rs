@@ -21,7 +21,7 @@ pub use crate::{
     client::{CallReply, Client},
     connection::{
         Activity, ClientState, Config, Connection, ConnectionError, Socket, StreamError,
-        flow_control::CONNECTION_CREDIT_BYTES,
+        flow_control::{CONNECTION_CREDIT_BYTES, WindowBudget},
     },
     frame::ErrorCode,
     hpack::{Decoder, InvalidBlock, encode::HeaderBlock},

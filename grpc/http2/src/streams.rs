@@ -116,7 +116,6 @@ impl Hasher for StreamHasher {
     }
 }
 
-#[derive(Default)]
 pub(crate) struct Streams {
     pub(crate) open: HashMap<u32, Stream, BuildHasherDefault<StreamHasher>>,
     /// The highest that the client has opened.
@@ -124,17 +123,30 @@ pub(crate) struct Streams {
     /// The open streams that have a [`Stream::growth`], and its sum.
     pub(crate) growing: usize,
     pub(crate) growth: usize,
+    pub(crate) budget: crate::WindowBudget,
     /// The open streams that are [`Receiving::Answered`].
     answered: usize,
     closed: VecDeque<(u32, Closed)>,
 }
 
+impl Drop for Streams {
+    fn drop(&mut self) {
+        self.budget.release(self.growing, self.growth);
+    }
+}
+
 impl Streams {
+    pub(crate) fn new(budget: crate::WindowBudget) -> Self {
+        let (open, closed) = Default::default();
+        Self { open, last: 0, growing: 0, growth: 0, budget, answered: 0, closed }
+    }
+
     pub(crate) fn remove(&mut self, stream: u32, closed: Closed) -> Option<Stream> {
         let removed = self.open.remove(&stream)?;
         if let Some(growth) = removed.growth {
             self.growing -= 1;
             self.growth -= growth;
+            self.budget.release(1, growth);
         }
         self.answered -= usize::from(removed.is_answered());
         self.remember(stream, closed);

@@ -1,12 +1,13 @@
 //! Limits of the actions on this machine: memory, CPUs and processes, and the cgroups that enforce
 //! them.
 
+use crate::node::memory_budget::machine_memory;
 use anyhow::{Context, bail};
 use base::cpu_placement::CpuPlacement;
 use config::{CgroupMode, ExecutionSettings, NodeSettings, SandboxSettings};
 use exec::{ComputeResources, ResourceLimitSettings};
 use sandbox::{CgroupLimits, EnforcedLimits, NodeCgroups};
-use std::{collections::BTreeSet, fs};
+use std::collections::BTreeSet;
 
 /// The node and the system keep one part in this many of the machine's memory.
 const SYSTEM_MEMORY_DIVISOR: u64 = 10;
@@ -134,15 +135,6 @@ pub(crate) fn input_cache_memory(execution: &ExecutionSettings) -> u64 {
         0 => machine_memory().unwrap_or(0) / SYSTEM_MEMORY_DIVISOR / 2,
         bytes => bytes,
     }
-}
-
-/// The machine's memory, or the limit of this process's cgroup if that is lower.
-fn machine_memory() -> Option<u64> {
-    let text = fs::read_to_string("/proc/meminfo").ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    let machine = kibibytes.saturating_mul(1024);
-    Some(sandbox::own_memory_limit().map_or(machine, |bound| bound.min(machine)))
 }
 
 #[cfg(test)]

@@ -1,17 +1,19 @@
 //! Turns the settings into the configuration of the engine, the services and the transport.
 
-use crate::node::{action_limits, startup_report::StartupReport};
+use crate::node::{action_limits, memory_budget::MemoryBudget, startup_report::StartupReport};
 use anyhow::Context;
 use backends::peers::PeerNetwork;
 use base::{
-    cpu_placement::{CpuPlacement, CpuPlacementRequest},
+    cpu_placement::{
+        CpuPlacement, CpuPlacementRequest, NodeWork, allowed_cpus, plan_cpu_placement,
+    },
     env::file_system::FileSystem,
     limits::Limits,
 };
-use cache::{RecoveredShard, StoreContext};
+use cache::{RecoveredShard, StoreContext, StoreResources};
 use cluster::Seed;
 use config::{
-    AbandonedActions, ClientAuth, ClusterSettings, CpuChoice, CpuSettings, MetricsSettings,
+    AbandonedActions, ClientAuth, ClusterRole, ClusterSettings, CpuChoice, MetricsSettings,
     MetricsTls, NodeSettings, SandboxSettings, ServerSettings, text::format_size,
 };
 use exec::{
@@ -23,6 +25,7 @@ use net::{
     tls::Tls,
     transport::{ConnectionConfig, HandshakeConfig, PeerTimeouts, ServedPorts},
 };
+use rustix::process::{Resource, getrlimit};
 use sandbox::ToolchainMounts;
 use server::{
     invocations::InvocationsConfig,
@@ -39,11 +42,34 @@ use std::{
 /// TLS handshakes at the same time on one core. Each takes about 70 KiB and a few round trips.
 const HANDSHAKES_MAX: usize = 256;
 
+/// The default of `server.connections_max` for each data core, and at least.
+const CONNECTIONS_PER_CORE: usize = 1024;
+const CONNECTIONS_MIN: usize = 4096;
+/// The parts of the limit on open files that connections and open segments may use.
+const CONNECTION_DESCRIPTORS_DIVISOR: usize = 2;
+const SEGMENT_DESCRIPTORS_DIVISOR: usize = 4;
+
 /// The shortest time for which the input cache trusts a lookup in the store, even if leases are
 /// shorter.
 const INPUT_CACHE_TRUST_MIN: Duration = Duration::from_secs(1);
 
-pub(crate) fn placement_request(cpus: &CpuSettings) -> CpuPlacementRequest {
+/// Assigns the CPUs that this process may use.
+///
+/// # Errors
+/// The settings name another CPU.
+pub(crate) fn plan_placement(settings: &NodeSettings) -> anyhow::Result<CpuPlacement> {
+    let allowed = allowed_cpus().context("reading the CPU affinity of this process")?;
+    let request = placement_request(settings);
+    let placement = plan_cpu_placement(&request, &allowed)?;
+    let shards = MemoryBudget::cores_max(&settings.limits);
+    if request.shards > 0 || !request.data.is_empty() || shards >= placement.shards.into() {
+        return Ok(placement);
+    }
+    Ok(plan_cpu_placement(&CpuPlacementRequest { shards, ..request }, &allowed)?)
+}
+
+fn placement_request(settings: &NodeSettings) -> CpuPlacementRequest {
+    let cpus = &settings.cpus;
     let list = |choice: &CpuChoice| match choice {
         CpuChoice::Auto => Vec::new(),
         CpuChoice::List(cpus) => cpus.clone(),
@@ -52,19 +78,42 @@ pub(crate) fn placement_request(cpus: &CpuSettings) -> CpuPlacementRequest {
         data: list(&cpus.data),
         control: list(&cpus.control),
         actions: list(&cpus.actions),
+        shards: cpus.shards,
+        work: match (settings.execution_off_reason(), settings.cluster.role) {
+            (Some(_), _) => NodeWork::Cache,
+            (None, ClusterRole::Executor) => NodeWork::Actions,
+            (None, _) => NodeWork::Both,
+        },
     }
 }
 
-pub(crate) fn shard_count(cpus: &CpuSettings, placement: &CpuPlacement) -> u16 {
-    let shards = if cpus.shards == 0 { placement.data.len() } else { cpus.shards };
-    u16::try_from(shards.min(64)).expect("at most 64")
+fn open_files_max() -> usize {
+    getrlimit(Resource::Nofile).current.map_or(usize::MAX, |limit| limit as usize)
 }
 
-pub(crate) fn engine_limits(config: &NodeSettings) -> Limits {
+pub(crate) fn store_context(config: &NodeSettings, memory: &MemoryBudget) -> StoreContext {
+    let resources = StoreResources {
+        open_segments_max: open_files_max() / SEGMENT_DESCRIPTORS_DIVISOR,
+        index_bytes_max: memory.index,
+    };
+    StoreContext { resources, ..StoreContext::new(config.store.clone()) }
+}
+
+pub(crate) fn connections_max(server: &ServerSettings, cores: u16) -> usize {
+    match server.connections_max {
+        0 => (usize::from(cores) * CONNECTIONS_PER_CORE)
+            .min(open_files_max() / CONNECTION_DESCRIPTORS_DIVISOR)
+            .max(CONNECTIONS_MIN),
+        connections => connections,
+    }
+}
+
+pub(crate) fn engine_limits(config: &NodeSettings, memory: &MemoryBudget) -> Limits {
     Limits {
         inbox_len_max: config.limits.inbox_len_max,
         in_flight_max: config.limits.in_flight_max,
-        uploads_max: config.limits.uploads_max,
+        uploads_max: config.limits.uploads_max.min(memory.uploads_max()),
+        upload_queue_bytes: memory.upload_queue_bytes(),
         upload_idle: config.limits.upload_idle,
         blob_bytes_max: config.store.blob_bytes_max,
         tree_bytes_max: config.limits.tree_bytes_max,
@@ -158,6 +207,7 @@ pub(crate) fn executions_config(
         remember_operations: execution.operations_kept,
         node_id: execution.node_id.as_str().into(),
         cpus: placement.actions.clone(),
+        topology: placement.topology.clone(),
         roots_dir: store.layout.exec_directory(),
         blobs_dir: store.layout.blobs_directory(),
         limits: ExecLimits {
@@ -290,7 +340,7 @@ pub(crate) fn connection_opening(
     tls: Option<Tls>,
     cores: u16,
 ) -> HandshakeConfig {
-    let each = server.connections_max / usize::from(cores.max(1));
+    let each = connections_max(server, cores) / usize::from(cores.max(1));
     // Handshakes that hang must leave room for connections that work.
     let handshakes_max = (each / 4).clamp(1, HANDSHAKES_MAX);
     HandshakeConfig { tls, handshakes_max }
@@ -313,11 +363,16 @@ pub(crate) fn serving_line(address: SocketAddr, tls: Option<&Tls>) -> String {
     }
 }
 
-pub(crate) fn serve_config(server: &ServerSettings, ports: ServedPorts) -> ConnectionConfig {
+pub(crate) fn serve_config(
+    server: &ServerSettings,
+    memory: &MemoryBudget,
+    ports: ServedPorts,
+) -> ConnectionConfig {
     ConnectionConfig {
         streams_max: server.streams_max,
         header_bytes_max: server.header_bytes_max,
         message_bytes_max: server.message_bytes_max,
+        buffers: memory.connection_buffers(),
         age_max: server.connection_age_max,
         drain_grace: server.grace,
         timeouts: PeerTimeouts::DEFAULT,

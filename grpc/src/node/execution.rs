@@ -87,7 +87,7 @@ pub(crate) fn open(
             report,
             sandbox,
             layout.images_directory(),
-            &placement.control,
+            &placement.helpers,
         )?,
         devices: devices::report_devices(report, sandbox)?,
     };

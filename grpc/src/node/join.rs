@@ -2,9 +2,8 @@
 //! other nodes are. A node without `cluster.listen` needs none of this.
 
 use crate::node::{
-    engine_config, introduction, queue,
-    roster_files::RosterFiles,
-    upstream::{self, TierThread},
+    engine_config, introduction, queue, roster_files::RosterFiles, tier_threads::TierThreads,
+    upstream,
 };
 use anyhow::{Context, bail};
 use backends::peers::{
@@ -70,7 +69,7 @@ pub(crate) struct JoinContext<'a> {
     pub(crate) store: &'a LocalReplica,
     pub(crate) store_context: &'a StoreContext,
     pub(crate) store_usage: &'a SpaceUsage,
-    pub(crate) upstreams: &'a TierThread,
+    pub(crate) upstreams: &'a TierThreads,
 }
 
 /// How other nodes reach this one, and how nodes identify themselves.

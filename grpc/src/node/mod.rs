@@ -19,6 +19,7 @@ pub(crate) mod introduction;
 pub(crate) mod join;
 pub(crate) mod listeners;
 pub(crate) mod log;
+pub(crate) mod memory_budget;
 pub(crate) mod queue;
 pub(crate) mod readiness;
 pub(crate) mod reload;
@@ -26,12 +27,13 @@ pub(crate) mod roster_files;
 pub(crate) mod startup_report;
 pub(crate) mod stop;
 pub(crate) mod systemd;
+pub(crate) mod tier_threads;
 pub(crate) mod upstream;
 
 pub(crate) use crate::node::{
     action_limits::{cgroups_summary, open_cgroups},
     check::{all_errors, check_parts as checked_parts, check_settings, sandbox::probe_sandbox},
-    engine_config::placement_request,
+    engine_config::plan_placement,
     images::images_without_programs,
 };
 
@@ -43,15 +45,16 @@ use crate::node::{
     join::{JoinContext, JoinedCluster},
     listeners::Listeners,
     log::LogControl,
+    memory_budget::MemoryBudget,
     readiness::ReadinessSources,
     reload::{ReloadSources, ReloadTargets},
     startup_report::StartupReport,
     systemd::{Notifier, Supervisor},
-    upstream::TierThread,
+    tier_threads::TierThreads,
 };
 use anyhow::Context;
 use base::{
-    cpu_placement::{self, CpuPlacement},
+    cpu_placement::{self, CoreCpus, CpuPlacement},
     env::executor::IoBackend,
 };
 use cache::{Access, Cache, DiskSpaceMonitor, RecoveredShard, StoreContext};
@@ -126,19 +129,17 @@ fn serve_with(
     let Supervisor { notifier, sockets } = Supervisor::from_environment(config::environment())?;
     let mut listeners = Listeners::from_supervisor(sockets)?;
     check::auth::refuse_exposed_without_auth(&settings, &listeners.inherited_addresses())?;
-    let allowed_cpus =
-        cpu_placement::allowed_cpus().context("reading the CPU affinity of this process")?;
-    let request = engine_config::placement_request(&settings.cpus);
-    let placement = cpu_placement::plan_cpu_placement(&request, &allowed_cpus)?;
+    let placement = plan_placement(&settings)?;
     let pending_execution = execution::prepare(&settings, &placement)?;
     cpu_placement::bind_thread(&placement.control).context("pinning to the control CPUs")?;
     sandbox::request_short_time_slices();
     let (authenticator, auth_tasks) = check::auth::open_identities(&settings).context("auth")?;
     let io_backend = machine::check_machine(&mut report, settings.server.io_backend)?;
 
-    let shard_count = engine_config::shard_count(&settings.cpus, &placement);
-    machine::report_placement(&mut report, &placement, shard_count);
-    let store = StoreContext::new(settings.store.clone());
+    report.add("placement", machine::placement_summary(&placement));
+    let memory = MemoryBudget::new(&settings.limits, placement.shards);
+    report.add("memory", memory.to_string());
+    let store = engine_config::store_context(&settings, &memory);
     let _data_directory = DataDirectory::open(&store.layout, &settings.sandbox)?;
     machine::report_links(&mut report, store.layout.root())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -153,7 +154,7 @@ fn serve_with(
         tls.as_ref(),
         &mut addresses,
     )?;
-    let recovery = recover_shards(&store, shard_count, &mut stop_signals, &notifier);
+    let recovery = recover_shards(&store, placement.cores(), &mut stop_signals, &notifier);
     let shards = runtime.block_on(recovery)?;
     engine_config::report_store_contents(&mut report, &store, &shards);
     let execution =
@@ -176,6 +177,7 @@ fn serve_with(
         background_tasks,
         store,
         placement,
+        memory,
         io_backend,
         shards,
         execution,
@@ -199,12 +201,12 @@ fn register_signals(runtime: &Runtime) -> std::io::Result<(stop::StopSignals, [S
 /// the same again.
 async fn recover_shards(
     store: &StoreContext,
-    shard_count: u16,
+    cpus: Vec<CoreCpus>,
     stop_signals: &mut stop::StopSignals,
     notifier: &Notifier,
 ) -> anyhow::Result<Vec<RecoveredShard>> {
     let store = store.clone();
-    let recovery = tokio::task::spawn_blocking(move || cache::recover_shards(&store, shard_count));
+    let recovery = tokio::task::spawn_blocking(move || cache::recover_shards_on(&store, &cpus));
     tokio::select! {
         biased;
         never = notifier.keep_starting() => match never {},
@@ -222,6 +224,7 @@ struct PreparedNode {
     background_tasks: BackgroundTasks,
     store: StoreContext,
     placement: CpuPlacement,
+    memory: MemoryBudget,
     io_backend: IoBackend,
     shards: Vec<RecoveredShard>,
     execution: Execution,
@@ -242,12 +245,12 @@ impl PreparedNode {
     fn run(self, runtime: &Runtime) -> anyhow::Result<ExitCode> {
         let Self { settings, tls, store: store_context, placement, shards, mut listeners, .. } =
             self;
-        let shard_count = u16::try_from(shards.len()).context("shards")?;
+        let shard_count = placement.shards;
         let store_usage = shards.first().context("shards")?.usage();
         monitor_disk_space(DiskSpaceMonitor::new(store_usage.clone(), store_context.clone()))?;
-        let limits = Arc::new(engine_config::engine_limits(&settings));
+        let limits = Arc::new(engine_config::engine_limits(&settings, &self.memory));
         let (cache, cores) = Cache::new(&store_context, shard_count, &limits);
-        let upstream = TierThread::start(&placement.control)?;
+        let upstream = TierThreads::start(&placement)?;
         let opened_upstream = upstream.open_upstream(&settings, &store_context)?;
         let mut cache = upstream.add_chunks(cache, &settings, &store_context)?;
         let (sandboxes, offers, cache_only_reason) = match self.execution {
@@ -279,8 +282,8 @@ impl PreparedNode {
         }
         let (cache, monitored_upstream) = upstream.add_upstream(cache, opened_upstream);
 
-        let (balancer, socket_queues) =
-            ConnectionBalancer::new(shard_count, settings.server.connections_max);
+        let connections_max = engine_config::connections_max(&settings.server, shard_count);
+        let (balancer, socket_queues) = ConnectionBalancer::new(shard_count, connections_max);
         let request_metrics = RequestMetrics::new(shard_count);
         let builds = BuildHistory::open(
             request_metrics.builds.clone(),
@@ -341,12 +344,12 @@ impl PreparedNode {
                 tls.clone(),
                 shard_count,
             ),
-            config: engine_config::serve_config(&settings.server, listeners.ports()),
+            config: engine_config::serve_config(&settings.server, &self.memory, listeners.ports()),
             busy_poll: settings.server.busy_poll,
             draining: draining.clone(),
         });
         let running_cores =
-            cores.start(cache.clone(), self.io_backend, &placement.data, shards, server)?;
+            cores.start(cache.clone(), self.io_backend, &placement.cores(), shards, server)?;
         self.report.publish(settings.log.format);
 
         let workers = started.map(|started| start_schedule(&local, started, cluster.as_ref()));

@@ -106,7 +106,10 @@ impl Reloader {
         self.log.set_level(next.log.level);
         targets.node.request_limits.replace(engine_config::live_request_limits(&next.server));
         targets.store_settings.set(&next.store);
-        targets.connections.set_connections_max(next.server.connections_max);
+        let cores = targets.node.cache.monitor().shards();
+        targets
+            .connections
+            .set_connections_max(engine_config::connections_max(&next.server, cores));
         self.grace.send_replace(next.server.grace);
         let (auth, current) = (&next.auth, &self.current_settings.auth);
         // Each change makes known callers prove their identity again.

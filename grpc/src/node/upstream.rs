@@ -1,8 +1,8 @@
-//! The tier thread, which makes all calls to the upstream and to other nodes, and downloads files
-//! for clients, so that no data core waits for the network.
+//! Opens the upstream cache and the tier of chunks, and starts their work on the tier thread.
 
+use crate::node::tier_threads::TierThreads;
 use anyhow::Context;
-use base::{cpu_placement, env::clock::unix_millis};
+use base::env::clock::unix_millis;
 use cache::{
     Backlog, BacklogConfig, BacklogWriter, Cache, Durability, StoreContext, Tier, TierConfig,
     UpstreamConfig,
@@ -10,25 +10,10 @@ use cache::{
 use config::{NodeSettings, UpstreamSettings};
 use remote::{BreakerConfig, HedgeConfig, ResilienceConfig, ResilientClient, RetryConfig};
 use server::metrics::MonitoredUpstream;
-use std::{
-    path::Path,
-    sync::Arc,
-    thread::{self, JoinHandle},
-    time::Duration,
-};
-use tokio::{runtime, sync::oneshot};
+use std::{path::Path, sync::Arc, time::Duration};
 
 /// Concurrent uploads from the backlog.
 const BACKLOG_WRITES_MAX: usize = 8;
-/// How long a stopping node waits for disk writes, which cannot be cancelled.
-const STOP_TIME_MAX: Duration = Duration::from_secs(5);
-
-/// The thread on which tiers are called.
-pub(crate) struct TierThread {
-    runtime: runtime::Handle,
-    thread: JoinHandle<()>,
-    stop: oneshot::Sender<()>,
-}
 
 /// The configured upstream and its backlog, before the cache uses them.
 pub(crate) struct OpenedUpstream {
@@ -37,32 +22,7 @@ pub(crate) struct OpenedUpstream {
     backlog: (Backlog, BacklogWriter),
 }
 
-impl TierThread {
-    /// Starts the thread on `cpus`.
-    pub(crate) fn start(cpus: &[usize]) -> anyhow::Result<Self> {
-        let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-        let handle = runtime.handle().clone();
-        let (stop, stopped) = oneshot::channel::<()>();
-        let cpus = cpus.to_vec();
-        let thread = thread::Builder::new().name("tiers".to_owned()).spawn(move || {
-            if let Err(error) = cpu_placement::bind_thread(&cpus) {
-                tracing::warn!(%error, "can't pin the upstream thread to its CPUs");
-            }
-            sandbox::request_short_time_slices();
-            let _cache = allocator::ThreadCache::start();
-            // An error means that the sender was dropped, which stops the thread too.
-            let _ = runtime.block_on(stopped);
-            // A repository may be unpacked for minutes yet, which ends with the process.
-            runtime.shutdown_timeout(STOP_TIME_MAX);
-        })?;
-        Ok(Self { runtime: handle, thread, stop })
-    }
-
-    /// The runtime on which upstreams are called.
-    pub(crate) const fn runtime(&self) -> &runtime::Handle {
-        &self.runtime
-    }
-
+impl TierThreads {
     /// Adds the blobs that are stored only as chunks, if the store can have any. New ones appear
     /// only with compression on, and only if no other cache expects whole blobs.
     pub(crate) fn add_chunks(
@@ -79,7 +39,7 @@ impl TierThread {
         let removes = is_alone && settings.store.compress_bytes_per_second > 0;
         let removal = removes.then(|| store.live_settings.clone());
         let (cache, work) = cache.with_chunks(peer_tier_config(settings), removal);
-        self.runtime.spawn(work);
+        self.runtime().spawn(work);
         Ok(cache)
     }
 
@@ -89,7 +49,7 @@ impl TierThread {
         settings: &NodeSettings,
         store: &StoreContext,
     ) -> anyhow::Result<Option<OpenedUpstream>> {
-        let _inside = self.runtime.enter();
+        let _inside = self.runtime().enter();
         let open = || open_upstream(settings, &store.layout.backlog_directory());
         (!settings.backing.url.is_empty())
             .then(open)
@@ -107,7 +67,7 @@ impl TierThread {
             return (cache, None);
         };
         let (cache, work) = cache.with_upstream(Arc::new(client.clone()), config, backlog);
-        self.runtime.spawn(work);
+        self.runtime().spawn(work);
         let monitored = cache.upstream().map(|(upstream, backlog)| MonitoredUpstream {
             name: client.name().to_owned(),
             guard: client,
@@ -115,15 +75,6 @@ impl TierThread {
             backlog: Some(backlog.clone()),
         });
         (cache, monitored)
-    }
-
-    /// Stops the thread. Running calls are cancelled; the backlog stays on disk.
-    pub(crate) fn stop(self) {
-        // An error means that the thread has ended already.
-        let _ = self.stop.send(());
-        if self.thread.join().is_err() {
-            tracing::error!("the upstream thread panicked");
-        }
     }
 }
 

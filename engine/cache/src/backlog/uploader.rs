@@ -2,7 +2,10 @@
 //! that it refers to. Each item gets an outcome; the queue decides what follows from it.
 
 use super::{BacklogItem, BacklogSource, log::NumberedItem, queue::event::UploadOutcome};
-use crate::{Tier, TierError, Transfer, TransferReport};
+use crate::{
+    Tier, TierError, Transfer, TransferReport,
+    transfer_threads::{TransferKey, run_transfer},
+};
 use base::digest::Digest;
 use std::sync::Arc;
 use store::blob::BlobError;
@@ -24,6 +27,13 @@ pub(super) struct BacklogUploader {
 impl BacklogUploader {
     /// Uploads items, and returns an outcome for each.
     pub(super) async fn upload(self, items: Vec<NumberedItem>) -> Vec<(u64, UploadOutcome)> {
+        let Some((_, first)) = items.first() else { return Vec::new() };
+        let (BacklogItem::Blob(digest) | BacklogItem::ActionResult { action: digest, .. }) =
+            &**first;
+        run_transfer(TransferKey::of_unknown_size(*digest), self.upload_here(items)).await
+    }
+
+    async fn upload_here(self, items: Vec<NumberedItem>) -> Vec<(u64, UploadOutcome)> {
         let (mut numbers, mut blobs) = (Vec::new(), Vec::new());
         let mut outcomes = Vec::with_capacity(items.len());
         for (number, item) in items {

@@ -73,7 +73,7 @@ mod tests {
             [(Ok(()), Some(bytes.clone())), (Err(BlobError::Mismatch(digest)), None)]
         {
             let (sender, progress) = watch::channel(FillProgress::default());
-            let store = Store::new(1, 1).0;
+            let store = Store::new(1, &base::limits::Limits::FOR_TESTS).0;
             let mut pieces = stream_arriving_blob(store, digest, progress);
             let first_bytes = BLOB_READ_BYTES as u64;
             sender.send_modify(|progress| {

@@ -9,6 +9,7 @@ use crate::{
         handle::{FetchPhase, Reply},
         request_loop::{FetchResult, TierContext},
     },
+    transfer_threads::{TransferKey, run_transfer},
 };
 use base::digest::{Digest, Hasher};
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use futures_util::{
     stream::{ReadyChunks, StreamExt},
 };
 use proto::reapi::ActionResult;
-use std::{pin::pin, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 use store::{
     CacheFill,
     blob::{BlobError, Result},
@@ -51,10 +52,12 @@ type FetchedBlob = (usize, Digest, Bytes);
 pub(crate) async fn fetch_large(
     context: &TierContext,
     digest: Digest,
-    phase: &watch::Sender<FetchPhase>,
+    phase: &Arc<watch::Sender<FetchPhase>>,
 ) -> FetchResult {
     let fetched = {
-        let fetch = pin!(fetch_into_store(context, digest, phase));
+        let (own_context, own_phase) = (context.clone(), phase.clone());
+        let fetch = async move { fetch_into_store(&own_context, digest, &own_phase).await };
+        let fetch = pin!(run_transfer(TransferKey::of([&digest]), fetch));
         let no_subscriber = pin!(phase.closed());
         match select(fetch, no_subscriber).await {
             Either::Left((fetched, _)) => fetched,
@@ -229,7 +232,9 @@ pub(crate) async fn fetch_small(
     context: &TierContext,
     fetches: Vec<SmallFetch>,
 ) -> (Vec<(Digest, FetchResult)>, Vec<SmallFetch>) {
-    let read = context.client.read_many(digests_of(&fetches)).await;
+    let (client, digests) = (context.client.clone(), digests_of(&fetches));
+    let key = TransferKey::of(&digests);
+    let read = run_transfer(key, async move { client.read_many(digests).await }).await;
     let (mut answered, mut open) = (Vec::new(), Vec::new());
     for (fetch, answer) in with_answers(fetches, read) {
         match answer {
@@ -343,18 +348,20 @@ async fn store_and_check(context: &TierContext, fetches: &[AnsweredFetch]) -> Ve
         }
         mark_spare(context, kept);
     }
-    for ((at, digest, _), found) in unchecked.iter().zip(hash_each(&unchecked)) {
-        are_right[*at] = found == *digest;
+    let key = TransferKey::of(unchecked.iter().map(|(_, digest, _)| digest));
+    for (at, is_right) in run_transfer(key, async move { check_each(&unchecked) }).await {
+        are_right[at] = is_right;
     }
     are_right
 }
 
-/// The digests of the received bytes, hashed in parallel lanes.
-fn hash_each(blobs: &[FetchedBlob]) -> Vec<Digest> {
+/// Hashes the received bytes in parallel lanes. Returns each position, and whether they are right.
+fn check_each(blobs: &[FetchedBlob]) -> Vec<(usize, bool)> {
     let hashers = blobs.iter().map(|(_, digest, _)| Hasher::new(digest.function()));
     let mut hashers: Vec<Hasher> = hashers.collect();
     Hasher::update_each(hashers.iter_mut().zip(blobs.iter().map(|(_, _, bytes)| &bytes[..])));
-    Hasher::finish_each(hashers)
+    let found = blobs.iter().zip(Hasher::finish_each(hashers));
+    found.map(|((at, digest, _), found)| (*at, found == *digest)).collect()
 }
 
 /// Marks the blobs that the tier keeps, so that they are evicted first unless they are used again.

@@ -131,8 +131,8 @@ impl TierError {
     }
 }
 
-/// A client of another cache. All calls run on the tier thread (a tokio runtime). Callers
-/// never request the empty blob. Dropping a future cancels its call.
+/// A client of another cache. All calls run in a tokio runtime, on the tier thread or on a
+/// transfer thread. Callers never request the empty blob. Dropping a future cancels its call.
 pub trait Tier: Send + Sync + 'static {
     /// The name in logs and metrics: a URL without secrets.
     fn name(&self) -> &str;

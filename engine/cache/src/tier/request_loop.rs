@@ -17,6 +17,7 @@ use crate::{
         read_history::ReadHistory,
     },
     transfer::STREAMED_BLOB_BYTES_MIN,
+    transfer_threads::{TransferKey, run_transfer},
 };
 use base::{
     digest::Digest,
@@ -305,13 +306,13 @@ impl TierLoop {
             TierRequest::JoinFetch { digest, reply } => self.join_fetch(&digest, reply, jobs),
             TierRequest::ReadUnstored { digest, is_proxied, pieces, reply } => {
                 let _ = reply.send(());
-                jobs.push(async move {
+                jobs.push(run_transfer(TransferKey::of([&digest]), async move {
                     match is_proxied {
                         true => proxy_to_reader(&context, digest, &pieces).await,
                         false => fetch::stream_to_reader(&context, digest, &pieces).await,
                     }
                     JobResult::Other
-                });
+                }));
             }
             TierRequest::FetchMany { digests, options, is_read, reply } => {
                 self.fetch_many(&digests, options, is_read, reply, jobs);
@@ -323,16 +324,8 @@ impl TierLoop {
                 drop(reply.send(self.find_corrupt(&digests)));
             }
             TierRequest::MarkWritten { digests } => self.mark_written(&digests),
-            TierRequest::Write { source, mut digests, is_checked, reply } => {
-                let corrupt = self.find_corrupt(&digests);
-                jobs.push(async move {
-                    let is_checked = |digest: &Digest| is_checked && !corrupt.contains(digest);
-                    let results = context.write(&*source, &digests, is_checked).await;
-                    let mut are_stored = results.iter().map(Result::is_ok);
-                    digests.retain(|_| are_stored.next() == Some(true));
-                    drop(reply.send(results));
-                    JobResult::Write(digests)
-                });
+            TierRequest::Write { source, digests, is_checked, reply } => {
+                self.write(source, digests, is_checked, reply, jobs);
             }
             TierRequest::GetActionResult { instance, action, patience, reply } => {
                 jobs.push(async move {
@@ -352,6 +345,29 @@ impl TierLoop {
                 });
             }
         }
+    }
+
+    fn write(
+        &self,
+        source: Box<dyn BlobSource>,
+        digests: Vec<Digest>,
+        is_checked: bool,
+        reply: Reply<Vec<Result<()>>>,
+        jobs: &CallerJobs<'_>,
+    ) {
+        let (context, corrupt) = (self.context.clone(), self.find_corrupt(&digests));
+        let write = run_transfer(TransferKey::of(&digests), async move {
+            let is_checked = |digest: &Digest| is_checked && !corrupt.contains(digest);
+            (context.write(&*source, &digests, is_checked).await, digests)
+        });
+        // The loop clears the corrupt marks before it takes the caller's next request.
+        jobs.push(async move {
+            let (results, mut digests) = write.await;
+            let mut are_stored = results.iter().map(Result::is_ok);
+            digests.retain(|_| are_stored.next() == Some(true));
+            drop(reply.send(results));
+            JobResult::Write(digests)
+        });
     }
 
     fn find_corrupt(&self, digests: &[Digest]) -> Vec<Digest> {

@@ -1,7 +1,12 @@
 //! Assigns CPUs to actions that declare a number of them. Such an action is pinned to its CPUs,
 //! because nproc, OpenMP, Go and the JVM size their thread pools by the affinity mask.
+//! It stays within one NUMA node, unless it would have to share CPUs there that are free elsewhere.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use base::cpu_placement::Topology;
+use std::{
+    collections::BTreeSet,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
 
 /// The CPUs for actions, and how much of each one running actions have reserved.
 #[derive(Debug)]
@@ -10,6 +15,7 @@ pub(crate) struct CpuPool(Mutex<Vec<Cpu>>);
 #[derive(Clone, Copy, Debug)]
 struct Cpu {
     number: usize,
+    node: usize,
     reserved_millis: u64,
 }
 
@@ -24,9 +30,10 @@ pub(crate) struct ActionCpus<'a> {
 
 impl CpuPool {
     /// Nodes on one machine should differ in `offset`, or they would all begin with the same CPU.
-    pub(crate) fn new(numbers: &[usize], offset: usize) -> Self {
-        let mut cpus: Vec<_> =
-            numbers.iter().map(|&number| Cpu { number, reserved_millis: 0 }).collect();
+    pub(crate) fn new(numbers: &[usize], topology: &Topology, offset: usize) -> Self {
+        let free =
+            |&number: &usize| Cpu { number, node: topology.node_of(number), reserved_millis: 0 };
+        let mut cpus: Vec<Cpu> = numbers.iter().map(free).collect();
         cpus.rotate_left(offset % numbers.len().max(1));
         Self(Mutex::new(cpus))
     }
@@ -43,6 +50,9 @@ impl CpuPool {
             usize::try_from(visible_millis.div_ceil(1000)).unwrap_or(usize::MAX).min(cpus.len());
         taken.millis_each = reserved_millis / count.max(1) as u64;
         cpus.sort_by_key(|cpu| cpu.reserved_millis);
+        if let Some(node) = best_node(&cpus, count) {
+            cpus.sort_by_key(|cpu| cpu.node != node);
+        }
         for cpu in &mut cpus[..count] {
             cpu.reserved_millis += taken.millis_each;
             taken.numbers.push(cpu.number);
@@ -73,6 +83,19 @@ impl CpuPool {
     }
 }
 
+/// The NUMA node with the least reservations among those that have `count` CPUs as good as any.
+/// `cpus` are sorted by their reservations.
+fn best_node(cpus: &[Cpu], count: usize) -> Option<usize> {
+    let worst = cpus[..count].last()?.reserved_millis;
+    let of_node = |node: usize| cpus.iter().filter(move |cpu| cpu.node == node);
+    let fits = |node: &usize| {
+        of_node(*node).nth(count - 1).is_some_and(|cpu| cpu.reserved_millis <= worst)
+    };
+    let nodes: BTreeSet<usize> = cpus.iter().map(|cpu| cpu.node).collect();
+    let reserved = |node: &usize| of_node(*node).map(|cpu| cpu.reserved_millis).sum::<u64>();
+    nodes.into_iter().filter(fits).min_by_key(reserved)
+}
+
 impl Drop for ActionCpus<'_> {
     fn drop(&mut self) {
         self.pool.update(&self.numbers, |reserved| reserved.saturating_sub(self.millis_each));
@@ -84,8 +107,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_action_stays_in_one_numa_node_if_that_has_enough_free_cpus() {
+        let cpu =
+            |number| base::cpu_placement::Cpu { number, core: number, cache: 0, node: number % 2 };
+        let topology = Topology((0..8).map(cpu).collect());
+        let pool = CpuPool::new(&topology.numbers(), &topology, 0);
+        let taken = [3000, 3000, 2000].map(|millis| pool.take(millis, millis));
+        let cpus = taken.each_ref().map(|taken| BTreeSet::from_iter(taken.numbers.clone()));
+        assert_eq!(cpus, [[0, 2, 4].into(), [1, 3, 5].into(), [6, 7].into()]);
+        drop(taken);
+        assert_eq!(pool.take(6000, 6000).numbers.len(), 6);
+    }
+
+    #[test]
     fn actions_share_a_cpu_only_when_no_other_is_free() {
-        let pool = CpuPool::new(&[2, 3, 4, 5], 5);
+        let pool = CpuPool::new(&[2, 3, 4, 5], &Topology::default(), 5);
         assert!(pool.take(0, 0).numbers.is_empty());
         let (two, worker) = (pool.take(1500, 1500), pool.take_these(&[2], 1000));
         assert_eq!(two.numbers, [3, 4]);

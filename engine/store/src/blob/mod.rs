@@ -40,9 +40,9 @@ pub enum BlobError {
     Overloaded,
     /// The disk, or the part of it that the store may use, is full.
     #[error(
-        "the store is full: free disk space beyond store.free_bytes_min, raise store.bytes_max, or \
-         shorten store.lease, which protects blobs from eviction; run `ringforge doctor` on the \
-         node to see which applies"
+        "the store is full: free disk space beyond store.free_bytes_min, raise store.bytes_max or \
+         limits.memory_bytes_max, or shorten store.lease, which protects blobs from eviction; the \
+         node's log and `ringforge doctor` show which applies"
     )]
     Full,
     /// The core that owns the digest has stopped.

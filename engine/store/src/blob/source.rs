@@ -49,6 +49,11 @@ impl UploadPieces {
         Self { bytes, reservation }
     }
 
+    /// The pieces in order, and the permit.
+    pub(crate) fn into_parts(self) -> (Vec<Bytes>, Option<OwnedSemaphorePermit>) {
+        (self.bytes, self.reservation)
+    }
+
     /// The pieces in order.
     pub fn iter(&self) -> impl Iterator<Item = &Bytes> {
         self.bytes.iter()

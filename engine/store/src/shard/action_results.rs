@@ -117,9 +117,11 @@ impl Shard {
         if entry.is_deleted() {
             return Ok(None);
         }
-        let Some(file) = self.segments.reader(entry.location.segment) else { return Ok(None) };
+        let Some(segment) = self.segments.open(entry.location.segment).await? else {
+            return Ok(None);
+        };
         let length = RECORD_HEADER_BYTES + entry.length as usize;
-        let read = self.read_traced(&file, entry.location.header_position(), length).await;
+        let read = self.read_traced(&segment.file, entry.location.header_position(), length).await;
         let record = match read {
             // The segment was cut off.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Bytes::new(),

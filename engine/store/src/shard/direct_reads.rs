@@ -81,7 +81,8 @@ impl Shard {
         record: RecordLocation,
         length: usize,
     ) -> Option<Bytes> {
-        let (segment, _) = self.segments.set.file(record.segment)?;
+        // The buffered read reports an error.
+        let segment = self.segments.open(record.segment).await.ok()??;
         let position = record.header_position();
         let is_cached = self.env.disk.is_cached(&segment.file, position, length);
         let direct = if is_cached == Some(false) { segment.direct() } else { None };

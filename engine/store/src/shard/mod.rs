@@ -35,8 +35,8 @@ pub use crate::shard::{
         maintenance::CompactionReport,
         offline_store::{OfflineStore, StoreStatistics, USE_BUCKETS, VerifyReport},
     },
-    recovery::recover::{RecoveredShard, recover_shards},
-    settings::{Durability, LiveSettings, StoreContext, StoreSettings},
+    recovery::recover::{RecoveredShard, recover_shards, recover_shards_on},
+    settings::{Durability, LiveSettings, StoreContext, StoreResources, StoreSettings},
     shard_counts::ShardCounts,
     space::{
         quotas::{Quota, QuotaOwner, Quotas},
@@ -321,6 +321,8 @@ pub(crate) mod eviction_tests;
 #[cfg(any(test, feature = "simulation"))]
 #[cfg_attr(not(test), expect(dead_code, reason = "tests of other crates use only a part"))]
 pub(crate) mod inspect_for_tests;
+#[cfg(test)]
+mod resource_tests;
 #[cfg(test)]
 pub(crate) mod tests;
 #[cfg(test)]

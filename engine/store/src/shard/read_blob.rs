@@ -302,7 +302,7 @@ impl Shard {
             }
             let (run, others) = rest.split_at(count);
             *rest = others;
-            let Some(file) = self.segments.reader(first.location.segment) else { continue };
+            let Some(file) = self.segments.set.open_file(first.location.segment) else { continue };
             let within = |position: u64| (length + position - range.start) as usize;
             places.extend(run.iter().map(|record| {
                 (*record, within(record.location.header_position())..within(record.end()))
@@ -339,7 +339,7 @@ impl Shard {
     /// A part of the segment that has this record, if the part is in the page cache.
     fn read_cached_range(&self, record: RecordLocation, range: Range<u64>) -> Option<Bytes> {
         let length = usize::try_from(range.end - range.start).ok()?;
-        let file = self.segments.reader(record.segment)?;
+        let file = self.segments.set.open_file(record.segment)?;
         self.env.disk.read_cached(&file, range.start, length)
     }
 
@@ -408,8 +408,8 @@ impl Shard {
         record: RecordLocation,
         length: usize,
     ) -> io::Result<Option<Bytes>> {
-        let Some(file) = self.segments.reader(record.segment) else { return Ok(None) };
-        match self.read_traced(&file, record.header_position(), length).await {
+        let Some(segment) = self.segments.open(record.segment).await? else { return Ok(None) };
+        match self.read_traced(&segment.file, record.header_position(), length).await {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
             read => read.map(Some),
         }

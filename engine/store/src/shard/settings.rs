@@ -57,6 +57,21 @@ pub enum Durability {
     Sync,
 }
 
+/// What all shards together may use of the process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoreResources {
+    /// Segments that stay open. Each shard also keeps its active one open.
+    pub open_segments_max: usize,
+    /// Memory of the index, in bytes. Near this limit the shards evict.
+    pub index_bytes_max: u64,
+}
+
+impl Default for StoreResources {
+    fn default() -> Self {
+        Self { open_segments_max: 256, index_bytes_max: u64::MAX }
+    }
+}
+
 /// What all shards of a store share. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct StoreContext {
@@ -68,6 +83,8 @@ pub struct StoreContext {
     pub layout: StoreLayout,
     /// The quotas of instances, and what they use.
     pub quotas: Quotas,
+    /// The limits of descriptors and memory.
+    pub resources: StoreResources,
 }
 
 impl StoreContext {
@@ -80,6 +97,7 @@ impl StoreContext {
             live_settings: LiveSettings::new(&settings),
             layout: StoreLayout::new(directory.as_ref().unwrap_or(&settings.directory)),
             quotas: Quotas::new(settings.bytes_max_by_instance.iter().cloned()),
+            resources: StoreResources::default(),
             settings: Arc::new(settings),
         }
     }

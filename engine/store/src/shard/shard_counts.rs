@@ -16,6 +16,10 @@ pub struct ShardCounts {
     pub results: usize,
     /// Disk space that the blobs and results of all shards use.
     pub used_bytes: u64,
+    /// Memory of the shard's index.
+    pub index_bytes: u64,
+    /// Its limit.
+    pub index_bytes_max: u64,
     /// Segments that the shard reads from.
     pub segments: usize,
     /// This shard's part of the size of those segments.
@@ -54,6 +58,8 @@ impl Shard {
             blobs: index.len(),
             results: results.len(),
             used_bytes: self.store_used_bytes(),
+            index_bytes: self.index_bytes(),
+            index_bytes_max: self.index_bytes_max(),
             segments: self.segments.set.len(),
             segment_bytes: self.segments.set.bytes(),
             live_bytes: bytes.records + results.record_bytes(),

@@ -43,6 +43,7 @@ use base::{
 use bytes::{Bytes, BytesMut};
 use futures_util::future::try_join;
 use std::collections::VecDeque;
+use tokio::sync::OwnedSemaphorePermit;
 
 /// A write that ends within a page makes the next one touch it again.
 const PAGE_BYTES: usize = 4096;
@@ -108,7 +109,7 @@ impl Shard {
         let file = self.create_blob_file(&digest).await?;
         let epoch = self.sync_state.failure_epoch();
         let pieces = UploadPieces::new(vec![bytes], None);
-        let send = async |writes: &mut WriteQueue<'_>| writes.push(&pieces).await;
+        let send = async |writes: &mut WriteQueue<'_>| writes.push(pieces).await;
         let written = self.write_queued(&file, &ProgressReporter::default(), send).await?;
         self.publish_file(digest, file, (written, epoch)).await
     }
@@ -136,9 +137,7 @@ impl Shard {
         }
         let send = async move |writes: &mut WriteQueue<'_>| {
             while let Some(pieces) = next {
-                writes.push(&pieces).await?;
-                // Else the client's next bytes might wait for the budget that these have.
-                drop(pieces);
+                writes.push(pieces).await?;
                 next = chunks.next().await?;
             }
             Ok(())
@@ -358,18 +357,25 @@ struct UnfinishedFile {
     checksums: BlockChecksummer,
 }
 
+/// One write, which counts against the limit of its connection's core until it is done.
+struct QueuedWrite {
+    pieces: Vec<Bytes>,
+    _reservation: Option<OwnedSemaphorePermit>,
+}
+
 /// Cuts a large blob into writes of whole pages, each of at least [`BLOB_WRITE_BYTES`].
 struct WriteQueue<'a> {
     disk: &'a Disk,
     /// The begin of the next write. A client that pauses keeps this buffer, and none of those in
     /// which its connection receives.
     buffer: PooledBuffer,
-    sender: async_channel::Sender<Vec<Bytes>>,
+    sender: async_channel::Sender<QueuedWrite>,
 }
 
 impl WriteQueue<'_> {
-    async fn push(&mut self, pieces: &UploadPieces) -> Result<()> {
-        let mut pieces: VecDeque<Bytes> = pieces.iter().cloned().collect();
+    async fn push(&mut self, pieces: UploadPieces) -> Result<()> {
+        let (pieces, _reservation) = pieces.into_parts();
+        let mut pieces = VecDeque::from(pieces);
         let buffered = self.buffer.filled().len();
         let length = buffered + pieces.iter().map(Bytes::len).sum::<usize>();
         if length >= BLOB_WRITE_BYTES {
@@ -380,7 +386,7 @@ impl WriteQueue<'_> {
             }
             let pages = length - length % PAGE_BYTES;
             write.append(&mut split_front(&mut pieces, pages - buffered));
-            self.send(write).await?;
+            self.send(QueuedWrite { pieces: write, _reservation }).await?;
         }
         for piece in pieces {
             self.buffer.fill_from(&piece);
@@ -388,9 +394,9 @@ impl WriteQueue<'_> {
         Ok(())
     }
 
-    async fn send(&self, pieces: Vec<Bytes>) -> Result<()> {
+    async fn send(&self, write: QueuedWrite) -> Result<()> {
         // The channel is closed only after a failed write, whose error the caller gets.
-        self.sender.send(pieces).await.map_err(|_| BlobError::Stopped)
+        self.sender.send(write).await.map_err(|_| BlobError::Stopped)
     }
 }
 
@@ -414,11 +420,11 @@ fn split_front(pieces: &mut VecDeque<Bytes>, mut length: usize) -> Vec<Bytes> {
 async fn write_in_order(
     disk: &Disk,
     file: &UnnamedFile,
-    writes: async_channel::Receiver<Vec<Bytes>>,
+    writes: async_channel::Receiver<QueuedWrite>,
     progress: &ProgressReporter,
 ) -> Result<(u64, BlockChecksummer)> {
     let (mut written_bytes, mut checksums) = (0, BlockChecksummer::default());
-    while let Ok(pieces) = writes.recv().await {
+    while let Ok(QueuedWrite { pieces, _reservation }) = writes.recv().await {
         let end = written_bytes + pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
         checksums = disk.write_unnamed_file(file, pieces, written_bytes, checksums).await?;
         written_bytes = end;

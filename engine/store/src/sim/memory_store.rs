@@ -5,7 +5,10 @@ use crate::{
     blob::{BlobContent, BlobError},
     request::{QueuedRequest, Request},
 };
-use base::digest::{Digest, HASH_BYTES};
+use base::{
+    digest::{Digest, HASH_BYTES},
+    limits::Limits,
+};
 use bytes::Bytes;
 use futures_util::stream::StreamExt;
 use std::{
@@ -41,7 +44,8 @@ impl MemoryDisk {
 
     /// A store with these contents, and the work behind it.
     pub fn open(&self) -> (Store, impl Future<Output = ()> + Send + use<>) {
-        let (store, mut inboxes) = Store::new(1, INBOX_LEN_MAX);
+        let (store, mut inboxes) =
+            Store::new(1, &Limits { inbox_len_max: INBOX_LEN_MAX, ..Limits::FOR_TESTS });
         let (mut requests, disk) = (inboxes.remove(0).requests, self.clone());
         let work = async move {
             while let Some(QueuedRequest { request, .. }) = requests.next().await {

@@ -84,7 +84,7 @@ impl SimulationSettings {
 
     /// The settings of the store, new for each process.
     pub fn config(&self) -> StoreContext {
-        StoreContext::new(StoreSettings {
+        let mut context = StoreContext::new(StoreSettings {
             directory: "/store".into(),
             bytes_max: self.bytes_max,
             free_bytes_min: 0,
@@ -98,19 +98,15 @@ impl SimulationSettings {
             durability: self.durability,
             scrub_bytes_per_second: if self.scrubs { 200_000 } else { 0 },
             compress_bytes_per_second: if self.compresses { 1 << 30 } else { 0 },
-        })
+        });
+        if self.steps.is_multiple_of(2) {
+            context.resources.open_segments_max = 1;
+        }
+        context
     }
 
     pub fn limits() -> Limits {
-        Limits {
-            inbox_len_max: 10_000,
-            in_flight_max: 64,
-            uploads_max: 16,
-            upload_idle: Duration::from_secs(5),
-            blob_bytes_max: 4 << 20,
-            tree_bytes_max: 1 << 20,
-            tree_directories_max: 100,
-        }
+        Limits::FOR_TESTS
     }
 
     /// The faults while a node runs.

@@ -168,7 +168,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_upload_that_goes_elsewhere_does_not_wait_for_others() {
-        let store = Store::new(1, 1).0;
+        let store = Store::new(1, &base::limits::Limits::FOR_TESTS).0;
         let (chunks, _receiver) = async_channel::bounded(1);
         let connection = UploadConnection {
             chunks,

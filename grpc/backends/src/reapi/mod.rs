@@ -16,13 +16,18 @@ use crate::reapi::{
 };
 use base::digest::Digest;
 use bytes::Bytes;
-use cache::{BlobStream, Tier, TierError, TierResult, UnverifiedBlobStream, transfer_time};
+use cache::{
+    BlobStream, Tier, TierError, TierResult, UnverifiedBlobStream, transfer_threads, transfer_time,
+};
 use futures_util::{FutureExt, future::BoxFuture};
 use net::transport::client::{GrpcConnection, GrpcTarget};
 use proto::reapi::{
     ActionResult, content_addressable_storage_client::ContentAddressableStorageClient,
 };
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use tonic::{Code, Request, Response, Status};
 
 /// Bytes of the largest request: the default limit of gRPC servers.
@@ -54,13 +59,23 @@ pub struct ReapiClientSettings {
 pub struct ReapiClient {
     name: String,
     settings: ReapiClientSettings,
+    target: GrpcTarget,
+    /// Those of the tier thread.
+    shared: Connections,
+    /// A transfer thread opens its own when it first needs them.
+    by_thread: Box<[OnceLock<Connections>]>,
+    capabilities: Arc<CapabilitiesCache>,
+}
+
+/// Connections to the server. The runtime in which they are created serves their sockets.
+#[derive(Debug)]
+struct Connections {
     /// For calls with small responses.
     calls: GrpcConnection,
     /// Streams of blobs have connections of their own: one stream that stalls can use up the window
     /// of its connection, which is often 64 KiB, and a lost packet delays everything behind it.
     reads: GrpcConnection,
     writes: GrpcConnection,
-    capabilities: Arc<CapabilitiesCache>,
 }
 
 impl ReapiClient {
@@ -72,12 +87,26 @@ impl ReapiClient {
         };
         Self {
             name,
-            calls: target.open(),
-            reads: target.open(),
-            writes: target.open(),
+            target: target.clone(),
+            shared: Connections {
+                calls: target.open(),
+                reads: target.open(),
+                writes: target.open(),
+            },
+            by_thread: (0..transfer_threads::THREADS_MAX).map(|_| OnceLock::new()).collect(),
             capabilities: Arc::default(),
             settings,
         }
+    }
+
+    /// The connections of the calling thread. A transfer thread has no small calls that reads could
+    /// delay, and our window holds all streams that it reads, so those two share a connection.
+    fn connections(&self) -> &Connections {
+        let Some(thread) = transfer_threads::current_thread() else { return &self.shared };
+        self.by_thread[thread].get_or_init(|| {
+            let reads = self.target.open();
+            Connections { calls: reads.clone(), reads, writes: self.target.open() }
+        })
     }
 
     /// Makes a request with a deadline.
@@ -121,7 +150,7 @@ impl ReapiClient {
     }
 
     fn cas_client(&self) -> ContentAddressableStorageClient<GrpcConnection> {
-        ContentAddressableStorageClient::new(self.calls.clone())
+        ContentAddressableStorageClient::new(self.connections().calls.clone())
             .max_decoding_message_size(RECEIVED_MESSAGE_BYTES_MAX)
     }
 }

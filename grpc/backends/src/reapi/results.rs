@@ -209,7 +209,7 @@ impl ReapiClient {
     }
 
     fn action_cache_client(&self) -> ActionCacheClient<GrpcConnection> {
-        ActionCacheClient::new(self.calls.clone())
+        ActionCacheClient::new(self.connections().calls.clone())
             .max_decoding_message_size(RECEIVED_MESSAGE_BYTES_MAX)
     }
 }

@@ -31,7 +31,7 @@ impl ReapiClient {
         let messages = stream::unfold(receiver, |mut receiver| async move {
             receiver.recv().await.map(|message| (message, receiver))
         });
-        let mut client = ByteStreamClient::new(self.writes.clone());
+        let mut client = ByteStreamClient::new(self.connections().writes.clone());
         let writer = WriteMessages {
             name: self.upload_name(digest, compressed),
             sender,

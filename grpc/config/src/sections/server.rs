@@ -47,7 +47,7 @@ pub struct ServerSettings {
     pub io_backend: IoBackendSetting,
     /// How long a data core under load polls for events before it sleeps.
     pub busy_poll: Duration,
-    /// Open connections of the whole node.
+    /// Open connections of the whole node; 0 = by its data cores.
     pub connections_max: usize,
     /// After this time clients are asked to reconnect; zero = never.
     pub connection_age_max: Duration,
@@ -95,7 +95,7 @@ impl ServerSettings {
                 .conflicts_with("server.message_bytes_max"));
         }
         check_counts(&[
-            ("connections_max", self.connections_max as u64, 1..=MILLION),
+            ("connections_max", self.connections_max as u64, 0..=MILLION),
             ("streams_max", self.streams_max.into(), 1..=100_000),
             ("find_missing_digests_max", self.find_missing_digests_max as u64, 1..=10 * MILLION),
         ])?;

@@ -96,6 +96,8 @@ impl CpuSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LimitSettings {
+    /// Memory of the node, without its actions; 0 = that of its cgroup or the machine.
+    pub memory_bytes_max: u64,
     /// Requests in the queue of one data core.
     pub inbox_len_max: usize,
     /// Requests in progress on one data core.
@@ -118,6 +120,9 @@ impl LimitSettings {
             ("uploads_max", self.uploads_max as u64, 1..=MILLION),
             ("tree_directories_max", self.tree_directories_max as u64, 1..=100 * MILLION),
         ])?;
+        if self.memory_bytes_max > 0 {
+            check_sizes(&[("memory_bytes_max", self.memory_bytes_max, 64 * MIB..=1024 * TIB)])?;
+        }
         check_periods(&[("upload_idle", self.upload_idle, SECOND..=DAY)])?;
         check_sizes(&[("tree_bytes_max", self.tree_bytes_max, 64 * KIB..=16 * GIB)])
     }

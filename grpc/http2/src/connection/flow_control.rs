@@ -5,6 +5,7 @@
 //! 2. When a service has read most of that window and asks for more, the window grows.
 //! 3. All streams share a limit for this growth. A stream with more than an equal share shrinks
 //!    again, by not being credited for bytes that were read.
+//! 4. The streams of several connections share a [`WindowBudget`] in the same way.
 
 use super::{Connection, Socket};
 use crate::{
@@ -13,11 +14,50 @@ use crate::{
     streams::Receiving,
     wire::Wire,
 };
-use std::task::Context;
+use std::{cell::Cell, rc::Rc, task::Context};
 
 /// The client is told of credit for the connection when it reaches this many bytes, or a quarter of
 /// the window. Until then it is missing from the window.
 pub const CONNECTION_CREDIT_BYTES: u32 = 16 << 20;
+
+/// Bytes by which the windows of the streams of several connections may grow. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub struct WindowBudget(Rc<SharedGrowth>);
+
+#[derive(Debug, Default)]
+struct SharedGrowth {
+    bytes_max: usize,
+    bytes: Cell<usize>,
+    streams: Cell<usize>,
+}
+
+impl WindowBudget {
+    /// A budget of which nothing is used.
+    #[must_use]
+    pub fn new(bytes_max: usize) -> Self {
+        Self(Rc::new(SharedGrowth { bytes_max, ..SharedGrowth::default() }))
+    }
+
+    /// The growth that a stream may have, which has `current` now.
+    fn share(&self, current: usize) -> usize {
+        let SharedGrowth { bytes_max, bytes, streams } = &*self.0;
+        (bytes_max / streams.get()).min(current + bytes_max - bytes.get())
+    }
+
+    fn add_stream(&self) {
+        self.0.streams.update(|streams| streams + 1);
+    }
+
+    fn resize(&self, from: usize, to: usize) {
+        self.0.bytes.update(|bytes| bytes + to - from);
+    }
+
+    /// Frees the growth of streams that have ended.
+    pub(crate) fn release(&self, streams: usize, growth: usize) {
+        self.0.streams.update(|all| all - streams);
+        self.resize(growth, 0);
+    }
+}
 
 impl<T: Socket, S: Service> Connection<T, S> {
     /// Lets the client send so many bytes again.
@@ -45,8 +85,10 @@ impl<T: Socket, S: Service> Connection<T, S> {
             let others = streams.growth - *growth;
             let wanted = config.stream_window_max.saturating_sub(config.stream_window) as usize;
             let share = wanted.min(shared / streams.growing).min(shared - others);
+            let share = share.min(streams.budget.share(*growth));
             // What the client was already told can't be taken back.
             let next = share.max(growth.saturating_sub(open.credit));
+            streams.budget.resize(*growth, next);
             open.credit = open.credit + next - *growth;
             (*growth, streams.growth) = (next, others + next);
         }
@@ -67,6 +109,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
             {
                 open.growth = Some(0);
                 self.streams.growing += 1;
+                self.streams.budget.add_stream();
                 self.credit_stream(stream, 0);
             }
         }

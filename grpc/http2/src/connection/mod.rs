@@ -74,6 +74,8 @@ pub struct Config {
     pub stream_window_max: u32,
     /// Bytes by which the windows of all streams together may grow.
     pub window_growth_max: u32,
+    /// The same for the streams of all connections that share it.
+    pub window_budget: flow_control::WindowBudget,
     /// Bytes that a client may send on all streams together before they are read.
     pub connection_window: u32,
     /// The largest frame that clients may send.
@@ -220,7 +222,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
             heads: KnownHeads::new(extensions),
             fields: Vec::new(),
             open_block: None,
-            streams: Streams::default(),
+            streams: Streams::new(config.window_budget.clone()),
             at_once: Vec::new(),
             calls: FuturesUnordered::new(),
             credits: Credits::new(config.stream_window.min(config.connection_window) as usize),

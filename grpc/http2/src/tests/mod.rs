@@ -137,6 +137,7 @@ fn config() -> Config {
         stream_window: 100_000,
         stream_window_max: 160_000,
         window_growth_max: 100_000,
+        window_budget: crate::WindowBudget::new(1 << 20),
         connection_window: 300_000,
         frame_bytes_max: 32 << 10,
         cancelled_max: 200,

@@ -210,9 +210,11 @@ where
         let (bytes_max, is_small) = (self.limit.bytes(), length <= unreserved_max);
         if !is_small {
             // Nothing tells beforehand how large a compressed message really is.
-            self.memory.reserve(if encoding.is_some() { bytes_max } else { length }).await;
+            self.memory.reserve(if encoding.is_some() { bytes_max } else { length }).await?;
+            self.memory.set_incomplete(length);
         }
         self.fill(length).await?;
+        self.memory.set_incomplete(0);
         let message = self.buffer.split_to(length);
         let Some(encoding) = encoding else { return Ok(message) };
         let compressed = message.into_bytes();
@@ -220,7 +222,7 @@ where
             if let Some(small) = encoding.decompress(&compressed, unreserved_max.min(bytes_max))? {
                 return Ok(small.into());
             }
-            self.memory.reserve(bytes_max).await;
+            self.memory.reserve(bytes_max).await?;
         }
         let too_large = || self.limit.exceeded("the decompressed request message is too large");
         let message = encoding.decompress(&compressed, bytes_max)?.ok_or_else(too_large)?;
@@ -247,6 +249,7 @@ where
         match self.body.frame().await {
             Some(Ok(frame)) => {
                 if let Ok(bytes) = frame.into_data() {
+                    self.memory.count_received(bytes.len());
                     self.buffer.append(bytes);
                 }
                 Ok(true)

@@ -22,6 +22,23 @@ pub(crate) const FRAME_BYTES_MAX: u32 = 256 << 10;
 /// (CVE-2023-44487). An interrupted build resets all its open streams.
 pub(crate) const RESET_STREAMS_MAX: usize = 256;
 
+/// The bytes that the requests of all gRPC connections of a core may have in memory.
+#[derive(Clone, Copy, Debug)]
+pub struct CoreBufferLimits {
+    /// Large messages from clients, and as many from other nodes.
+    pub message_bytes: usize,
+    /// The initial windows of calls that wait for that memory.
+    pub waiting_bytes: usize,
+    /// The growth of windows beyond their initial size.
+    pub window_growth_bytes: usize,
+}
+
+impl CoreBufferLimits {
+    #[cfg(test)]
+    pub(crate) const FOR_TESTS: Self =
+        Self { message_bytes: 1 << 30, waiting_bytes: 1 << 30, window_growth_bytes: 1 << 30 };
+}
+
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionConfig {
     /// For each connection.
@@ -30,6 +47,7 @@ pub struct ConnectionConfig {
     pub header_bytes_max: u32,
     /// For each request message. The memory of a connection is a multiple of it.
     pub message_bytes_max: usize,
+    pub buffers: CoreBufferLimits,
     /// After this time clients are asked to reconnect; zero for never.
     pub age_max: Duration,
     /// How long connections may stay open while the node drains.
@@ -97,6 +115,7 @@ mod tests {
             streams_max,
             header_bytes_max: 1 << 10,
             message_bytes_max: 1 << 20,
+            buffers: CoreBufferLimits::FOR_TESTS,
             age_max,
             drain_grace: Duration::ZERO,
             timeouts: PeerTimeouts::DEFAULT,

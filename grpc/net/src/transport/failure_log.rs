@@ -29,10 +29,12 @@ pub(crate) enum ConnectionFailure {
     TooManyConnections,
     TooManyStreams,
     HeadersTooLarge,
+    /// The node has closed a connection whose incomplete requests held memory that others needed.
+    TooSlow,
 }
 
 impl ConnectionFailure {
-    const COUNT: usize = 10;
+    const COUNT: usize = 11;
     /// The kinds with which a connection fails before it speaks the protocol of its port.
     const OF_HANDSHAKES: [Self; 5] = [
         Self::PlaintextOnTls,
@@ -71,6 +73,10 @@ impl ConnectionFailure {
             }
             Self::HeadersTooLarge => {
                 "a request was refused: its headers are larger than server.header_bytes_max"
+            }
+            Self::TooSlow => {
+                "a connection was closed: it sent its large requests too slowly while others \
+                 waited for memory (limits.memory_bytes_max)"
             }
         }
     }

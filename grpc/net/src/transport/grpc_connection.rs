@@ -5,7 +5,7 @@ use crate::{
     auth,
     protocol::{
         call_order::CallOrder,
-        connection_memory::ConnectionMemory,
+        connection_memory::{ConnectionMemory, CoreMemory, PROGRESS_CHECK_INTERVAL, ProgressCheck},
         deadline::TIMEOUT_HEADER,
         grpc_reply::{reply_headers, status_trailers},
         reapi::REQUEST_METADATA_HEADER,
@@ -21,14 +21,17 @@ use crate::{
         socket::PooledSocket,
     },
 };
-use base::env::{buffer_pool::BufferPool, timers::Timers};
+use base::{
+    env::{buffer_pool::BufferPool, timers::Timers},
+    limits::RECEIVE_BUFFER_BYTES,
+};
 use futures_lite::future::yield_now;
 use futures_util::{
     future::{LocalBoxFuture, select},
     stream::{FuturesUnordered, StreamExt},
 };
 use http::{Extensions, HeaderName};
-use http2::{ClientState, Connection, ConnectionError, Service, Socket, StreamError};
+use http2::{ClientState, Connection, ConnectionError, Service, Socket, StreamError, WindowBudget};
 use std::{
     future::poll_fn,
     pin::pin,
@@ -56,7 +59,7 @@ const BODY_WAIT: Duration = Duration::from_millis(1);
 
 /// Marks a connection from another node of the cluster, which has no maximum age: nodes do not
 /// reach each other through a load balancer. An extension of each request.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct PeerMark(Arc<AtomicBool>);
 
 impl PeerMark {
@@ -64,7 +67,7 @@ impl PeerMark {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    fn is_set(&self) -> bool {
+    pub(crate) fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -85,6 +88,8 @@ enum Event {
     Idle,
     /// Requests have had time to send their bodies after their headers.
     BodiesDue,
+    /// Incomplete messages have had time to make progress.
+    ProgressDue(ProgressCheck),
 }
 
 type Events = FuturesUnordered<LocalBoxFuture<'static, Event>>;
@@ -97,10 +102,30 @@ fn event_after(timers: &Timers, delay: Duration, event: Event) -> LocalBoxFuture
     })
 }
 
+/// The memory that the connections of a core share.
+#[derive(Clone)]
+pub(crate) struct CoreBuffers {
+    pub(crate) pool: BufferPool,
+    messages: Arc<CoreMemory>,
+    windows: WindowBudget,
+}
+
+impl CoreBuffers {
+    pub(crate) fn new(config: &ConnectionConfig) -> Self {
+        let limits = config.buffers;
+        let waiting_calls = limits.waiting_bytes / config.initial_stream_window() as usize;
+        Self {
+            pool: BufferPool::new(RECEIVE_BUFFER_BYTES),
+            messages: CoreMemory::new(limits.message_bytes, waiting_calls),
+            windows: WindowBudget::new(limits.window_growth_bytes),
+        }
+    }
+}
+
 /// What a connection uses of its core.
 pub(crate) struct CoreResources<L> {
     pub timers: Timers,
-    pub buffers: BufferPool,
+    pub buffers: CoreBuffers,
     /// Gets the errors of the client.
     pub(crate) log_failure: L,
 }
@@ -116,32 +141,30 @@ pub(crate) async fn serve_grpc_connection<S: Service>(
     let EstablishedConnection { socket, certificate, client_address, .. } = connection;
     let mut extensions = Extensions::new();
     extensions.insert(auth::ClientConnection::new(client_address));
-    extensions.insert(ConnectionMemory::new(config.message_bytes_max));
     extensions.insert(CallOrder::default());
     let peer_mark = PeerMark::default();
     extensions.insert(peer_mark.clone());
+    let memory =
+        ConnectionMemory::new(config.message_bytes_max, buffers.messages, peer_mark.clone());
+    extensions.insert(memory.clone());
     if let Some(certificate) = certificate {
         extensions.insert(certificate);
     }
-    let socket = PooledSocket { socket, buffers };
-    let mut connection = Connection::new(socket, service, http2_config(config), extensions);
-    let events = Events::new();
-    events.push(drain_event(draining.clone()));
-    if let Some(age) = config.jittered_age() {
-        events.push(event_after(&timers, age, Event::Aged));
-    }
-    events.push(event_after(&timers, config.timeouts.first_request, Event::FirstRequest));
-    events.push(event_after(&timers, config.timeouts.ping_interval, Event::Check));
+    let socket = PooledSocket { socket, buffers: buffers.pool };
+    let http2_config = http2_config(config, buffers.windows);
+    let mut connection = Connection::new(socket, service, http2_config, extensions);
     let mut server = GrpcConnection {
         connection: &mut connection,
-        events,
+        events: first_events(&config, &timers, draining.clone()),
         timers: &timers,
         is_aged: false,
         waits_for_bodies: false,
         peer_mark,
+        memory,
+        checks_progress: false,
     };
     let ended = poll_fn(|cx| {
-        let polled = server.poll(&config, cx);
+        let polled = server.poll(&config, &log_failure, cx);
         match server.connection.take_stream_error() {
             None => {}
             Some(StreamError::Protocol(why)) => log_failure(ConnectionFailure::InvalidRequest, why),
@@ -170,7 +193,22 @@ pub(crate) async fn serve_grpc_connection<S: Service>(
     select(read, give_up).await;
 }
 
-fn http2_config(config: ConnectionConfig) -> http2::Config {
+fn first_events(
+    config: &ConnectionConfig,
+    timers: &Timers,
+    draining: watch::Receiver<bool>,
+) -> Events {
+    let events = Events::new();
+    events.push(drain_event(draining));
+    if let Some(age) = config.jittered_age() {
+        events.push(event_after(timers, age, Event::Aged));
+    }
+    events.push(event_after(timers, config.timeouts.first_request, Event::FirstRequest));
+    events.push(event_after(timers, config.timeouts.ping_interval, Event::Check));
+    events
+}
+
+fn http2_config(config: ConnectionConfig, window_budget: WindowBudget) -> http2::Config {
     let long_headers = Status::resource_exhausted(format!(
         "the request's headers are larger than {} bytes (server.header_bytes_max)",
         config.header_bytes_max
@@ -182,6 +220,7 @@ fn http2_config(config: ConnectionConfig) -> http2::Config {
         stream_window: config.initial_stream_window(),
         stream_window_max: STREAM_WINDOW_BYTES,
         window_growth_max: CONNECTION_WINDOW_BYTES,
+        window_budget,
         connection_window: config.grpc_connection_window(),
         frame_bytes_max: FRAME_BYTES_MAX,
         cancelled_max: RESET_STREAMS_MAX,
@@ -204,6 +243,8 @@ struct GrpcConnection<'a, S: Service> {
     is_aged: bool,
     waits_for_bodies: bool,
     peer_mark: PeerMark,
+    memory: Arc<ConnectionMemory>,
+    checks_progress: bool,
 }
 
 impl<S: Service> GrpcConnection<'_, S> {
@@ -221,6 +262,7 @@ impl<S: Service> GrpcConnection<'_, S> {
     fn poll(
         &mut self,
         config: &ConnectionConfig,
+        log_failure: impl Fn(ConnectionFailure, &str),
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), ConnectionError>> {
         let timeouts = config.timeouts;
@@ -247,6 +289,14 @@ impl<S: Service> GrpcConnection<'_, S> {
                     self.connection.stream_waiting(cx);
                     None
                 }
+                Event::ProgressDue(check) if self.memory.is_too_slow(&check) => {
+                    log_failure(ConnectionFailure::TooSlow, "");
+                    return Poll::Ready(Ok(()));
+                }
+                Event::ProgressDue(_) => {
+                    self.checks_progress = false;
+                    None
+                }
                 Event::Idle => return Poll::Ready(Ok(())),
                 Event::FirstRequest if activity.had_request() => None,
                 Event::FirstRequest => {
@@ -269,13 +319,26 @@ impl<S: Service> GrpcConnection<'_, S> {
             }
         }
         let polled = self.connection.poll(cx);
+        self.watch_requests(cx);
+        polled
+    }
+
+    /// Starts the timers for requests that have begun to arrive.
+    fn watch_requests(&mut self, cx: &Context<'_>) {
+        if !self.checks_progress
+            && let Some(check) = self.memory.start_progress_check()
+        {
+            self.checks_progress = true;
+            let event = Event::ProgressDue(check);
+            self.events.push(event_after(self.timers, PROGRESS_CHECK_INTERVAL, event));
+            cx.waker().wake_by_ref();
+        }
         if self.connection.has_waiting_requests() && !self.waits_for_bodies {
             self.waits_for_bodies = true;
             self.events.push(event_after(self.timers, BODY_WAIT, Event::BodiesDue));
             // The timer starts when it is polled.
             cx.waker().wake_by_ref();
         }
-        polled
     }
 }
 

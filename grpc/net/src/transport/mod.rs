@@ -22,7 +22,7 @@ pub(crate) mod wrong_port;
 
 pub use crate::transport::{
     accept::{ConnectionBalancer, ConnectionCounts, SocketQueue, accept_connections},
-    connection_config::{ConnectionConfig, PeerTimeouts},
+    connection_config::{ConnectionConfig, CoreBufferLimits, PeerTimeouts},
     control_timer::ControlTimer,
     handshake::HandshakeConfig,
     listener::{ListenSocket, ListenerProtocol},

@@ -145,10 +145,16 @@ impl ConnectionSocket {
 
 impl http2::Socket for PooledSocket {
     fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Bytes>> {
-        match &mut self.socket {
+        let received = match &mut self.socket {
             ConnectionSocket::Plaintext(socket) => socket.poll_receive_pooled(cx, &self.buffers),
             ConnectionSocket::Tls(secured) => secured.poll_receive_pooled(cx, &self.buffers),
-        }
+        };
+        // The frames of a slow client would each keep a whole buffer. Request bodies copy shorter
+        // pieces themselves.
+        received.map_ok(|bytes| match bytes.len() / (RECEIVE_BUFFER_BYTES / 4) {
+            1 => Bytes::copy_from_slice(&bytes),
+            _ => bytes,
+        })
     }
 
     fn expect_burst(&mut self) {

@@ -48,6 +48,9 @@ fn write_core_metrics(page: &mut MetricsPage, core: &CoreCounts) {
     page.gauge("ringforge_core_uploads", core.uploads).help("Open uploads.");
     page.gauge("ringforge_core_blobs", core.shard.blobs).help("Stored blobs.");
     page.gauge("ringforge_core_results", core.shard.results).help("Stored action results.");
+    page.gauge("ringforge_core_index_bytes", core.shard.index_bytes).help("Memory of the index.");
+    page.gauge("ringforge_core_index_bytes_max", core.shard.index_bytes_max)
+        .help("Limit on the memory of the index; the shard evicts above 95 %.");
     page.gauge("ringforge_core_segments", core.shard.segments).help("Segments in the shard.");
     page.gauge("ringforge_store_unsynced_writes", core.shard.unsynced_writes)
         .help("Acknowledged writes that a power failure would lose.");

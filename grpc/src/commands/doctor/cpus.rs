@@ -1,28 +1,21 @@
 //! Checks the CPUs: which this process may use, their placement, their quota and steal time.
 
 use crate::{commands::doctor::findings::Findings, node};
-use base::{
-    cpu_placement::{self, CpuPlacement},
-    digest,
-};
-use config::CpuSettings;
-use std::{fs, io};
+use base::digest;
+use config::NodeSettings;
+use std::fs;
 
 /// Steal time from which on there is a warning, in percent since the machine started.
 const STEAL_PERCENT_MAX: u64 = 5;
 
-pub(crate) fn check(findings: &mut Findings, settings: &CpuSettings) {
+pub(crate) fn check(findings: &mut Findings, settings: &NodeSettings) {
     let remedy = "use auto, or list only CPUs that taskset, the container's cpuset and the \
         service's CPUAffinity allow";
-    match plan_placement(settings) {
-        Ok((allowed, CpuPlacement { data, control, actions })) => {
-            findings.ok(
-                "cpus",
-                format!(
-                    "{allowed} available; data cores on {data:?}, control on {control:?}, actions \
-                     on {actions:?}"
-                ),
-            );
+    match node::plan_placement(settings) {
+        Ok(placement) => {
+            let allowed = placement.topology.0.len();
+            let placement = node::check::machine::placement_summary(&placement);
+            findings.ok("cpus", format!("{allowed} available; {placement}"));
             check_quota(findings, allowed);
         }
         Err(error) => findings.error("cpus", error.to_string(), remedy),
@@ -40,12 +33,6 @@ fn check_sha256(findings: &mut Findings) {
             these instructions since Ice Lake, AMD since Zen";
         findings.warning("hashing", "the CPU has no SHA-256 instructions", remedy);
     }
-}
-
-fn plan_placement(settings: &CpuSettings) -> io::Result<(usize, CpuPlacement)> {
-    let allowed = cpu_placement::allowed_cpus()?;
-    let plan = cpu_placement::plan_cpu_placement(&node::placement_request(settings), &allowed);
-    Ok((allowed.len(), plan.map_err(io::Error::other)?))
 }
 
 /// A container may have many CPUs but a small quota of their time.

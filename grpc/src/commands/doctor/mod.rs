@@ -120,7 +120,7 @@ fn check_node_needs(
     settings: &NodeSettings,
     spawner: Option<Result<Spawner, SpawnError>>,
 ) {
-    cpus::check(findings, &settings.cpus);
+    cpus::check(findings, settings);
     let disk = StoreDisk::open(settings);
     disk.check(findings);
     sandbox::check(findings, settings, spawner, &disk);
@@ -134,13 +134,10 @@ fn start_spawner(settings: &NodeSettings) -> Option<Result<Spawner, SpawnError>>
     if settings.execution_off_reason().is_some() {
         return None;
     }
-    let allowed = cpu_placement::allowed_cpus().ok()?;
-    let plan =
-        cpu_placement::plan_cpu_placement(&node::placement_request(&settings.cpus), &allowed)
-            .ok()?;
+    let plan = node::plan_placement(settings).ok()?;
     cpu_placement::bind_thread(&plan.actions).ok()?;
     let spawner = Spawner::start();
     // This process may use all its CPUs again; binding to the same CPUs as at its start can't fail.
-    let _ = cpu_placement::bind_thread(&allowed);
+    let _ = cpu_placement::bind_thread(&plan.topology.numbers());
     Some(spawner)
 }

@@ -85,15 +85,26 @@ pub(crate) fn raise_open_files_limit() -> Result<String, MachineProblem> {
     ))
 }
 
-/// Reports which CPU does what.
-pub(crate) fn report_placement(report: &mut StartupReport, placement: &CpuPlacement, shards: u16) {
-    let CpuPlacement { data, control, actions } = placement;
-    report.add(
-        "placement",
-        format!(
-            "{shards} shard(s) on CPU {data:?}, control on {control:?}, actions on {actions:?}"
-        ),
-    );
+/// Which CPU does what.
+pub(crate) fn placement_summary(placement: &CpuPlacement) -> String {
+    let CpuPlacement { data, helpers, control, actions, shards, .. } = placement;
+    let [data, helpers, control, actions] =
+        [data, helpers, control, actions].map(|cpus| cpu_list(cpus));
+    format!(
+        "{shards} shard(s) on CPU [{data}], control on [{control}], actions on [{actions}], file \
+         writes and transfers on [{helpers}]"
+    )
+}
+
+/// CPUs as the settings list them, such as `0-3,8`.
+fn cpu_list(cpus: &[usize]) -> String {
+    let mut cpus = cpus.to_vec();
+    cpus.sort_unstable();
+    let ranges = cpus.chunk_by(|a, b| a + 1 == *b).map(|range| match range {
+        [first, .., last] => format!("{first}-{last}"),
+        single => single[0].to_string(),
+    });
+    ranges.collect::<Vec<_>>().join(",")
 }
 
 /// Reports whether inputs can be links instead of copies.

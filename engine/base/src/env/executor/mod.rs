@@ -25,7 +25,7 @@ mod wake_set;
 pub use crate::env::executor::{run_queue::SchedulingClass, stream::CoreStream};
 
 use crate::{
-    cpu_placement::bind_thread,
+    cpu_placement::{CoreCpus, bind_thread},
     env::executor::{busy_poll::BusyPoll, event_loop::EventLoop},
 };
 use std::{
@@ -81,22 +81,24 @@ impl<T> ExecutorThread<T> {
     }
 }
 
-/// Starts a thread called `name` that runs `main` on an executor of its own, pinned to `cpu` if
-/// given. The executor's blocking threads keep the CPUs of the calling thread.
+/// Starts a thread called `name` that runs `main` on an executor of its own, pinned to `cpus` if
+/// given. Its blocking threads get the helper CPUs.
 ///
 /// # Errors
 /// The thread or the executor cannot be created, or the CPU is not available.
 pub fn spawn_executor<T: Send + 'static, F: Future<Output = T> + 'static>(
     name: &str,
     backend: IoBackend,
-    cpu: Option<usize>,
+    cpus: Option<CoreCpus>,
     main: impl FnOnce() -> F + Send + 'static,
 ) -> io::Result<ExecutorThread<T>> {
     let (started, has_started) = mpsc::sync_channel(1);
     let thread = Builder::new().name(name.to_owned()).spawn(move || {
+        // The blocking threads inherit these CPUs, and the ring is allocated in their NUMA node.
+        cpus.iter().try_for_each(|cpus| bind_thread(&cpus.helpers))?;
         let executor = Rc::new(EventLoop::new(backend)?);
         // Not before the blocking threads exist, which would inherit both settings.
-        cpu.map_or(Ok(()), |cpu| bind_thread(&[cpu]))?;
+        cpus.iter().try_for_each(|cpus| bind_thread(&[cpus.own]))?;
         sandbox::request_short_time_slices();
         // The caller waits for this message.
         let _ = started.send(());

@@ -1,9 +1,9 @@
 //! Tests of the executor with real threads and sockets, on both backends.
 
 use super::*;
+use crate::cpu_placement::allowed_cpus;
 use futures_lite::future::{poll_once, yield_now};
 use futures_util::future::{join, join_all, select};
-use rustix::thread::sched_getaffinity;
 use std::{
     cell::Cell,
     future::{pending, poll_fn},
@@ -38,21 +38,23 @@ async fn always_have_more_to_do() {
 #[test]
 fn an_unavailable_cpu_is_an_error() {
     for (backend, cpu) in IoBackend::ALL.into_iter().flat_map(|b| [(b, 1000), (b, 100_000)]) {
-        let started = spawn_executor("nowhere", backend, Some(cpu), || async {});
+        let cpus = CoreCpus { own: cpu, helpers: allowed_cpus().unwrap().numbers() };
+        let started = spawn_executor("nowhere", backend, Some(cpus), || async {});
         assert!(started.is_err(), "{backend:?} on CPU {cpu}");
     }
 }
 
 #[test]
-fn only_the_executor_is_pinned() {
-    let allowed = sched_getaffinity(None).unwrap();
-    let cpu = (0..).find(|&cpu| allowed.is_set(cpu));
-    for backend in IoBackend::ALL {
-        let thread = spawn_executor("core", backend, cpu, || async {
-            let count = || sched_getaffinity(None).unwrap().count();
-            (count(), run_blocking(count).await)
+fn the_executor_and_its_blocking_threads_have_their_own_cpus() {
+    let cpus = || allowed_cpus().unwrap().numbers();
+    let allowed = cpus();
+    let (own, last) = (allowed[0], allowed[allowed.len() - 1]);
+    for (backend, helpers) in IoBackend::ALL.into_iter().zip([allowed, vec![last]]) {
+        let core = CoreCpus { own, helpers: helpers.clone() };
+        let thread = spawn_executor("core", backend, Some(core), move || async move {
+            (cpus(), run_blocking(cpus).await)
         });
-        assert_eq!(thread.unwrap().join().unwrap(), (1, allowed.count()), "{backend:?}");
+        assert_eq!(thread.unwrap().join().unwrap(), (vec![own], helpers), "{backend:?}");
     }
 }
 

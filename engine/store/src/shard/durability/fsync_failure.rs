@@ -8,7 +8,7 @@
 //! 2. Raise the failure epoch. Reads and writes that are under way notice it; blobs count as
 //!    unverified.
 //! 3. Remove the unsynced files from the index and from the disk.
-//! 4. Drop the page cache of the segments, so that reads return what the disk has.
+//! 4. Drop the page cache of the open segments, so that reads return what the disk has.
 //! 5. Read the abandoned segments and forget the records that the next start would not find.
 //! 6. If an action result is lost, go back to the older one that the next start would find.
 //! 7. Raise the epoch again: from here on, reads can be trusted once they are verified.
@@ -21,17 +21,16 @@ use crate::{
         segments::{
             format::{RecordEntry, RecordKind, RecordLocation},
             read_segment::{read_records, scan_record_payloads},
-            segment_set::SegmentFile,
         },
     },
 };
 use base::digest::{Digest, HASH_BYTES};
 use futures_lite::future::yield_now;
+use rustix::fs::Advice;
 use std::{
     collections::{HashMap, HashSet},
     io,
     ops::Range,
-    sync::Arc,
 };
 
 impl Shard {
@@ -41,7 +40,7 @@ impl Shard {
         self.mark_all_unverified();
         let lost = self.sync_state.take_unsynced_files();
         lost.iter().for_each(|(digest, location)| self.forget_unsynced_file(digest, *location));
-        self.env.disk.drop_page_cache(self.segments.set.readers()).await;
+        self.env.disk.drop_page_cache(self.segments.set.open_files()).await;
         for (digest, location) in lost {
             self.remove_unsynced_file(digest, location).await;
         }
@@ -84,8 +83,8 @@ impl Shard {
     /// next start would not find there.
     async fn check_unsynced_records(&self, abandoned: Range<u32>) {
         let mut lost = Vec::new();
-        for (id, file) in self.segments.set.files_in(abandoned.clone()) {
-            let Some(records) = self.records_on_disk(file, true).await else { continue };
+        for id in self.segments.set.ids_in(abandoned.clone()) {
+            let Some(records) = self.records_on_disk(id, true).await else { continue };
             let found = records.iter().map(|one| (one.kind, one.hash, one.offset)).collect();
             lost.extend(self.forget_records_not_on_disk(id, &found).await);
         }
@@ -96,14 +95,21 @@ impl Shard {
 
     /// The records that the next start would find in a segment; `None` if it can't be read.
     /// `unsealed` reads all records even if there is a footer.
-    async fn records_on_disk(
-        &self,
-        file: Arc<SegmentFile>,
-        unsealed: bool,
-    ) -> Option<Vec<RecordEntry>> {
-        let path = file.path.clone();
-        let read = if unsealed { scan_record_payloads } else { read_records };
-        match self.env.disk.run_blocking(move || read(&file.path, &file.file)).await {
+    async fn records_on_disk(&self, id: u32, unsealed: bool) -> Option<Vec<RecordEntry>> {
+        let path = self.context.layout.segment_path(id);
+        let records = async {
+            let Some(segment) = self.segments.open(id).await? else { return Ok(Vec::new()) };
+            let path = path.clone();
+            let read = move || match unsealed {
+                true => {
+                    segment.file.advise(0, Advice::DontNeed);
+                    scan_record_payloads(&path, &segment.file)
+                }
+                false => read_records(&path, &segment.file),
+            };
+            self.env.disk.run_blocking(read).await
+        };
+        match records.await {
             Ok(records) => Some(records),
             // The next start ignores a segment with a damaged header.
             Err(error) if is_damage(&error) => Some(Vec::new()),
@@ -162,11 +168,9 @@ impl Shard {
     ) {
         let lost: HashMap<_, _> = lost.into_iter().collect();
         let mut older: HashMap<_, Vec<ActionResultEntry>> = HashMap::new();
-        let mut segments = self.segments.set.files_in(0..u32::MAX);
-        segments.sort_unstable_by_key(|(id, _)| *id);
-        for (id, file) in segments {
+        for id in self.segments.set.ids_in(0..u32::MAX) {
             let records =
-                self.records_on_disk(file, abandoned.contains(&id)).await.unwrap_or_default();
+                self.records_on_disk(id, abandoned.contains(&id)).await.unwrap_or_default();
             let results = records.iter().filter(|one| one.kind == RecordKind::ActionResult);
             for record in results.filter(|one| lost.contains_key(&one.hash)) {
                 let length = u32::try_from(record.length).unwrap_or(u32::MAX);

@@ -21,7 +21,7 @@ use crate::{
         segments::{
             format::{self, RecordEntry, RecordKind},
             read_segment::read_records,
-            segment_set::{SegmentFile, ShardSegment, SupersededSegments},
+            segment_set::{OpenSegment, SegmentFile, ShardSegment, SupersededSegments},
         },
     },
 };
@@ -36,7 +36,8 @@ const COMPACTION_PASSES_MAX: usize = 4;
 /// A segment that is being compacted.
 pub(super) struct SegmentCompaction<'a> {
     pub(super) id: u32,
-    pub(super) file: Arc<SegmentFile>,
+    file: Arc<SegmentFile>,
+    pub(super) open: Arc<OpenSegment>,
     /// Whether another shard has records in the segment. The file stays then.
     shared: bool,
     records: Vec<RecordEntry>,
@@ -61,11 +62,12 @@ impl Shard {
         // Two at a time could each remove the record that the other one relies on.
         let _alone = self.compaction_lock.lock().await;
         let Some((file, shared)) = self.segments.set.file(id) else { return Ok(()) };
-        let opened = file.clone();
-        let look = move || read_records(&opened.path, &opened.file);
+        let Some(open) = self.segments.open(id).await? else { return Ok(()) };
+        let (path, reader) = (file.path.clone(), open.file.clone());
+        let look = move || read_records(&path, &reader);
         let records = self.env.disk.run_blocking(look).await?;
         let started_at = self.env.clock.seconds();
-        let compaction = SegmentCompaction { id, file, shared, records, plan, started_at };
+        let compaction = SegmentCompaction { id, file, open, shared, records, plan, started_at };
         let mut records = self.select_records_to_copy(&compaction).await;
         for _ in 0..COMPACTION_PASSES_MAX {
             if let Err(error) = self.move_records(&compaction, &records).await {
@@ -79,7 +81,7 @@ impl Shard {
             if records.is_empty() {
                 self.remove_segment(&compaction).await?;
                 // The last close frees the file's pages and blocks, which takes milliseconds.
-                let file = compaction.file;
+                let file = (compaction.file, compaction.open);
                 let close = move || {
                     drop(file);
                     Ok(())
@@ -201,6 +203,9 @@ impl Shard {
         }
         if compaction.shared {
             self.note_superseded_results(compaction);
+        }
+        if path.is_some() {
+            compaction.file.keep_after_removal(&compaction.open);
         }
         if let Some(path) = path
             && let Err(error) = self.env.disk.remove_name(path).await

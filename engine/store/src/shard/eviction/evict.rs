@@ -1,4 +1,5 @@
-//! Evicts blobs and action results when a shard exceeds its allowance.
+//! Evicts blobs and action results when a shard exceeds its allowance, or its index the memory for
+//! it.
 //!
 //! 1. Build a histogram of the shard's bytes by last use.
 //! 2. Find the cutoff age beyond which everything is evicted. Leased blobs stay: if nothing else is
@@ -97,7 +98,7 @@ impl Shard {
                 last_quota_check = self.env.clock.now();
                 self.enforce_quotas().await;
             }
-            if self.space.excess() == (0, 0) {
+            if self.space.excess() == (0, 0) && self.index_bytes_goal().is_none() {
                 self.space.forget_failed_eviction();
                 interval = IDLE_CHECK_INTERVAL;
                 continue;
@@ -106,6 +107,7 @@ impl Shard {
             let started_at = self.env.clock.now();
             let freed_enough = self.evict_once().await;
             self.space.finish_eviction_round(freed_enough);
+            self.shrink_index().await;
             if !freed_enough {
                 let took = self.env.clock.now().saturating_sub(started_at);
                 self.env.timers.sleep((took * 20).max(PAUSE_AFTER_NO_PROGRESS)).await;
@@ -119,7 +121,9 @@ impl Shard {
         let before = self.evictions.get().freed_bytes;
         let (bytes, files) = self.space.excess();
         let ages = self.measure_ages().await;
-        let plan = ages.plan_eviction(bytes, files);
+        let index_goal = self.index_bytes_goal().unwrap_or(u64::MAX);
+        let index_excess = || self.index_bytes().saturating_sub(index_goal);
+        let plan = ages.freeing_memory(ages.plan_eviction(bytes, files), index_excess());
         let spare_bytes = ages.evictable_bytes(&plan).saturating_sub(bytes);
         self.recent_writes.fit_to(&plan, spare_bytes, &self.index.borrow());
         if bytes > 0 {
@@ -128,10 +132,11 @@ impl Shard {
             self.space.set_retention_seconds(retention.max(1));
         }
         if ages.has_evictable_files(&plan) {
-            self.evict_files(&plan, || self.space.excess() == (0, 0)).await;
+            self.evict_files(&plan, || self.space.excess() == (0, 0) && index_excess() == 0).await;
         }
         let (bytes, _) = self.space.excess();
-        let sealed = bytes > 0 && self.evict_segments(&plan, bytes).await;
+        let is_enough = |freed: u64| freed >= bytes && index_excess() == 0;
+        let sealed = !is_enough(0) && self.evict_segments(&plan, is_enough).await;
         sealed
             || self.evictions.get().freed_bytes > before
             || self.recent_writes.forget_older_half()
@@ -156,7 +161,7 @@ impl Shard {
         let leases = self.context.live_settings.leases();
         let plan = EvictionPlan::for_unused(self.env.clock.seconds(), leases, unused);
         self.evict_files(&plan, || false).await;
-        self.evict_segments(&plan, u64::MAX).await;
+        self.evict_segments(&plan, |_| false).await;
     }
 
     /// Measures how much of the shard was last used how long ago.
@@ -242,9 +247,13 @@ impl Shard {
         self.evictions.set(evictions);
     }
 
-    /// Compacts segments until `wanted` bytes are free. If there is none to compact, seals the
-    /// active segment for the next round if that is worth it; returns whether it did.
-    pub(crate) async fn evict_segments(&self, plan: &EvictionPlan, wanted: u64) -> bool {
+    /// Compacts segments until the freed bytes are enough. If there is none to compact, seals
+    /// the active segment for the next round if that is worth it; returns whether it did.
+    pub(crate) async fn evict_segments(
+        &self,
+        plan: &EvictionPlan,
+        is_enough: impl Fn(u64) -> bool,
+    ) -> bool {
         let kept = self.bytes_to_keep_by_segment(plan).await;
         let copied_max = match self.space.allowance().nearly_full {
             true => COPIED_FOR_FREED_MAX_NEARLY_FULL,
@@ -278,14 +287,16 @@ impl Shard {
         });
         let mut freed = 0;
         for (id, _, frees) in segments {
-            if freed >= wanted {
+            if is_enough(freed) {
                 break;
             }
             if let Err(error) = self.compact_segment(id, plan).await {
                 tracing::error!(segment = id, %error, "the segment could not be compacted");
                 break;
             }
-            freed += frees;
+            if self.segments.set.file(id).is_none() {
+                freed += frees;
+            }
         }
         false
     }

@@ -2,7 +2,9 @@
 //! age ([`EvictionPlan`]).
 
 use crate::shard::{
-    index::blob_entry::BlobEntry, settings::LeaseSeconds, space::quotas::QuotaOwner,
+    index::{action_result_index::RESULT_ENTRY_MEMORY_BYTES, blob_entry::BlobEntry},
+    settings::LeaseSeconds,
+    space::quotas::QuotaOwner,
 };
 use std::cmp::Ordering;
 
@@ -17,6 +19,8 @@ pub(crate) struct ShardAges {
     leases: LeaseSeconds,
     bytes: AgeHistogram,
     files: AgeHistogram,
+    /// Of the index.
+    memory: AgeHistogram,
 }
 
 struct AgeHistogram(Box<[u64; AGE_STEPS]>);
@@ -99,7 +103,13 @@ impl AgeHistogram {
 
 impl ShardAges {
     pub(crate) fn new(now: u32, leases: LeaseSeconds) -> Self {
-        Self { now, leases, bytes: AgeHistogram::new(), files: AgeHistogram::new() }
+        Self {
+            now,
+            leases,
+            bytes: AgeHistogram::new(),
+            files: AgeHistogram::new(),
+            memory: AgeHistogram::new(),
+        }
     }
 
     pub(crate) fn add_blob(&mut self, entry: &BlobEntry) {
@@ -110,12 +120,14 @@ impl ShardAges {
         let age = entry.eviction_age(self.now, self.leases.goal);
         self.bytes.add(age, file_bytes + entry.record_bytes());
         self.files.add(age, files);
+        self.memory.add(age, entry.memory_bytes());
     }
 
     pub(crate) fn add_result(&mut self, used: u32, bytes: u64) {
         let age = self.now.saturating_sub(used);
         if age >= self.leases.lease {
             self.bytes.add(age, bytes);
+            self.memory.add(age, RESULT_ENTRY_MEMORY_BYTES);
         }
     }
 
@@ -126,6 +138,11 @@ impl ShardAges {
             file_age_step: self.files.oldest(files),
             ..EvictionPlan::evict_nothing(self.now, self.leases)
         }
+    }
+
+    /// Extends a plan so that it also frees this much memory of the index.
+    pub(crate) fn freeing_memory(&self, plan: EvictionPlan, bytes: u64) -> EvictionPlan {
+        EvictionPlan { age_step: plan.age_step.min(self.memory.oldest(bytes)), ..plan }
     }
 
     /// Whether any file is old enough for `plan` to evict it.

@@ -57,7 +57,7 @@ impl Shard {
                     (QuotaOwner(number), from_step),
                 );
                 self.evict_files(&cutoff, || false).await;
-                self.evict_segments(&cutoff, u64::MAX).await;
+                self.evict_segments(&cutoff, |_| false).await;
             }
         }
     }

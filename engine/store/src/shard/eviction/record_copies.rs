@@ -98,7 +98,7 @@ impl Shard {
             }
             // All payloads first: a copy that is appended may have to write for clients too, and
             // must not wait behind the hashing of others.
-            let payloads = self.compress_payloads(&compaction.file, batch).await;
+            let payloads = self.compress_payloads(&compaction.open.file, batch).await;
             let load = |(record, payload)| self.load_payload(compaction, record, payload);
             let loads: FuturesOrdered<_> = batch.iter().zip(payloads).map(load).collect();
             let payloads: Vec<_> = loads.collect().await;
@@ -224,7 +224,7 @@ impl Shard {
         let length = usize::try_from(record.length).map_err(|_| BlobError::Stopped)?;
         let start = record.location_in(compaction.id).header_position();
         yield_if_needed().await;
-        let read = self.env.disk.read(&compaction.file.file, start, RECORD_HEADER_BYTES + length);
+        let read = self.env.disk.read(&compaction.open.file, start, RECORD_HEADER_BYTES + length);
         let read = match read.await {
             Ok(read) => read,
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(None),

@@ -11,7 +11,6 @@ use crate::{
         segments::{
             format::{self, RECORD_HEADER_BYTES, RecordEntry, RecordKind},
             payload::{COMPRESSIBLE_SIZES, PayloadCompressor},
-            segment_set::SegmentFile,
         },
         verification::scrub::ReadPacer,
     },
@@ -76,7 +75,7 @@ impl Shard {
     /// What copies of these records get as their payloads.
     pub(crate) async fn compress_payloads(
         &self,
-        file: &Arc<SegmentFile>,
+        file: &Arc<File>,
         records: &[RecordEntry],
     ) -> Vec<CopiedPayload> {
         let now = self.env.clock.seconds();
@@ -105,7 +104,7 @@ impl Shard {
         let compress = move || -> io::Result<Vec<CopiedPayload>> {
             let mut compressor = PayloadCompressor::new()?;
             let payloads = chosen.iter().map(|record| match record {
-                Some(record) => compress_payload(&mut compressor, &file.file, record),
+                Some(record) => compress_payload(&mut compressor, &file, record),
                 None => Ok(CopiedPayload::Same),
             });
             payloads.collect()

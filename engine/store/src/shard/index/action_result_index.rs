@@ -17,6 +17,9 @@ use base::digest::HASH_BYTES;
 /// can't decode it, and reports that there is no result.
 pub(crate) const DELETED_RESULT: &[u8] = &[0];
 
+/// Memory of an entry with its share of the table's tags and unused slots.
+pub(crate) const RESULT_ENTRY_MEMORY_BYTES: u64 = 82;
+
 /// An action result in the index.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ActionResultEntry {
@@ -82,11 +85,13 @@ pub(crate) struct ActionResultIndex {
     parts: Box<[HashTable<ActionResultEntry>]>,
     /// Size of all records in the segments.
     record_bytes: u64,
+    len: usize,
 }
 
 impl Default for ActionResultIndex {
     fn default() -> Self {
-        Self { parts: (0..INDEX_PARTS).map(|_| HashTable::default()).collect(), record_bytes: 0 }
+        let parts = (0..INDEX_PARTS).map(|_| HashTable::default()).collect();
+        Self { parts, record_bytes: 0, len: 0 }
     }
 }
 
@@ -107,20 +112,39 @@ impl ActionResultIndex {
             return Some(superseded_segment);
         }
         self.record_bytes += bytes;
+        self.len += 1;
         self.parts[index_part(&entry.key)].insert(entry);
         None
+    }
+
+    /// Enters a result that a record contains. Of several records the last one in the log counts,
+    /// in whichever order they are entered. Returns the segment of the superseded one.
+    pub(crate) fn insert_recovered(&mut self, entry: ActionResultEntry) -> Option<u32> {
+        match self.get_mut(&entry.key).filter(|known| known.location > entry.location) {
+            Some(known) => {
+                known.superseded = known.superseded.with_segment(entry.location.segment);
+                Some(entry.location.segment)
+            }
+            None => self.insert(entry),
+        }
+    }
+
+    /// Frees the memory of removed entries in one of the [`INDEX_PARTS`], if that is much.
+    pub(crate) fn shrink(&mut self, part: usize) {
+        self.parts[part].shrink();
     }
 
     pub(crate) fn remove(&mut self, key: &[u8; HASH_BYTES]) {
         let table = &mut self.parts[index_part(key)];
         if let Some(at) = table.find(slot_hash(key), |entry| entry.key == *key) {
             self.record_bytes -= table.entry(at).record_bytes();
+            self.len -= 1;
             table.remove(at);
         }
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.parts.iter().map(HashTable::len).sum()
+    pub(crate) const fn len(&self) -> usize {
+        self.len
     }
 
     /// Size of all records in the segments.

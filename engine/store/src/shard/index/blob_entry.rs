@@ -15,11 +15,19 @@ use crate::{
         space::quotas::{QuotaOwner, Quotas},
     },
 };
-use base::digest::{Digest, DigestFunction, HASH_BYTES};
+use base::{
+    checksums::CHECKSUM_BLOCK_BYTES,
+    digest::{Digest, DigestFunction, HASH_BYTES},
+};
 
 /// A blob that is used again after this time counts as reused. Earlier uses usually belong to the
 /// build that uploaded it.
 const REUSED_AFTER_SECONDS: u32 = 60;
+
+/// Memory of an entry with its share of the table's tags and unused slots.
+pub(crate) const BLOB_ENTRY_MEMORY_BYTES: u64 = 68;
+/// Memory for the checksums of a blob's file, besides the checksums themselves.
+const CHECKSUMS_MEMORY_BYTES: u64 = 160;
 
 /// A number that no segment has.
 pub(crate) const NO_SEGMENT: u32 = u32::MAX;
@@ -234,6 +242,18 @@ impl BlobEntry {
     pub(crate) fn files_and_bytes(&self) -> (u64, u64) {
         let files = BlobLocation::FILES.into_iter().filter(|location| self.is_in(*location));
         files.fold((0, 0), |(count, bytes), file| (count + 1, bytes + self.file_bytes(file)))
+    }
+
+    /// The memory that the index needs for the blob once it was read.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        match self.location_count() {
+            0 => 0,
+            1 if self.is_in(BlobLocation::Segment) => BLOB_ENTRY_MEMORY_BYTES,
+            _ => {
+                let blocks = self.size.bytes() / CHECKSUM_BLOCK_BYTES as u64;
+                BLOB_ENTRY_MEMORY_BYTES + CHECKSUMS_MEMORY_BYTES + blocks * size_of::<u32>() as u64
+            }
+        }
     }
 
     /// Disk space of one of its files.

@@ -40,6 +40,8 @@ pub(crate) struct IndexedBytes {
     pub(crate) compressed: u64,
     /// The sizes of the blobs in them.
     pub(crate) compressed_content: u64,
+    /// Memory of the index.
+    pub(crate) memory: u64,
 }
 
 impl IndexedBytes {
@@ -54,6 +56,7 @@ impl IndexedBytes {
             records,
             compressed: compressed.unwrap_or_default(),
             compressed_content: compressed.map_or(0, |_| size),
+            memory: entry.memory_bytes(),
         }
     }
 
@@ -63,6 +66,7 @@ impl IndexedBytes {
         self.compressed = self.compressed + after.compressed - before.compressed;
         self.compressed_content =
             self.compressed_content + after.compressed_content - before.compressed_content;
+        self.memory = self.memory + after.memory - before.memory;
     }
 }
 
@@ -113,6 +117,13 @@ impl BlobIndex {
         self.parts.iter_mut().for_each(|table| table.reserve(blobs / INDEX_PARTS));
     }
 
+    /// Frees the memory of removed entries in one of the [`INDEX_PARTS`], if that is much.
+    pub(crate) fn shrink(&mut self, part: usize) {
+        self.parts[part].shrink();
+        let checksums = &mut self.checksums[part];
+        checksums.shrink_to(2 * checksums.len());
+    }
+
     /// Fetches the entries of up to [`PREFETCHED_MAX`] blobs from memory at the same time.
     pub(crate) fn prefetch(&self, digests: &[Digest]) {
         let mut entries = [None; PREFETCHED_MAX];
@@ -143,6 +154,16 @@ impl BlobIndex {
         };
         self.bytes.replace(before, after);
         added
+    }
+
+    /// Adds a blob that a record contains. Of several records the last one in the log counts, in
+    /// whichever order they are added.
+    pub(crate) fn insert_recovered(&mut self, digest: &Digest, entry: BlobEntry) {
+        let is_later = |known: &&mut BlobEntry| known.record_location() > entry.record_location();
+        match self.get_mut(digest).filter(is_later) {
+            Some(known) => known.last_use = known.last_use.max(entry.last_use),
+            None => _ = self.insert(digest, entry),
+        }
     }
 
     /// Removes a location of a blob. Returns whether the blob is absent now.
@@ -314,6 +335,7 @@ mod tests {
                 records: 0,
                 compressed: 8 * BLOCK_BYTES,
                 compressed_content: 100_000,
+                memory: entry.memory_bytes(),
             };
             assert_eq!(index.bytes(), bytes);
             assert!(!index.remove_location(&digest, BlobLocation::Segment), "there is none");

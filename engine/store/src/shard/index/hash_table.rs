@@ -114,6 +114,13 @@ impl<T: TableEntry> HashTable<T> {
         }
     }
 
+    /// Frees memory if more than a quarter of the slots are unused.
+    pub(crate) fn shrink(&mut self) {
+        if self.slots.len() > self.len + self.len / 3 + 2 * GROUP_SLOTS {
+            self.rebuild(self.len / GROW_ONE_OF);
+        }
+    }
+
     /// Removes the entry in a slot that [`Self::find`] returned.
     pub(crate) fn remove(&mut self, at: usize) {
         // A search goes on behind a group without an empty slot.

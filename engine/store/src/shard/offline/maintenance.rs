@@ -206,8 +206,7 @@ impl OfflineStore {
     }
 
     fn segment_records(&self, id: u32) -> io::Result<Vec<RecordEntry>> {
-        let held = self.recovered.segments.get(&id).ok_or(io::ErrorKind::NotFound)?;
-        read_records(&held.file.path, &held.file.file)
+        read_records(&self.context.layout.segment_path(id), &self.open_segment(id)?)
     }
 
     /// Writes the live records that `stay` selects into one segment, which replaces the last of
@@ -272,11 +271,10 @@ impl OfflineStore {
 
     /// The payload of a record; `None` if it is damaged.
     fn read_payload(&self, id: u32, record: &RecordEntry) -> io::Result<Option<Bytes>> {
-        let held = self.recovered.segments.get(&id).ok_or(io::ErrorKind::NotFound)?;
         let length = usize::try_from(record.length).map_err(io::Error::other)?;
         let mut bytes = vec![0; RECORD_HEADER_BYTES + length];
         let start = u64::from(record.offset).saturating_sub(RECORD_HEADER_BYTES as u64);
-        held.file.file.read_exact_at(&mut bytes, start.max(HEADER_BYTES as u64))?;
+        self.open_segment(id)?.read_exact_at(&mut bytes, start.max(HEADER_BYTES as u64))?;
         let payload = format::verified_payload(&Bytes::from(bytes), &record.hash);
         let is_right = |payload: &Bytes| {
             let blob = content_of(payload.clone(), record.size());

@@ -15,7 +15,7 @@ use crate::{
 };
 use base::{
     digest::{Digest, HASH_BYTES, Hasher},
-    env::file_system::FileSystem,
+    env::file_system::{File, FileSystem},
 };
 use bytes::Bytes;
 use std::{
@@ -203,12 +203,16 @@ impl OfflineStore {
     pub fn action_results(&self) -> impl Iterator<Item = ([u8; HASH_BYTES], Bytes)> {
         let results = (0..INDEX_PARTS).flat_map(|part| self.recovered.action_results.part(part));
         results.filter(|entry| !entry.is_deleted()).filter_map(|entry| {
-            let segment = self.recovered.segments.get(&entry.location.segment)?;
+            let segment = self.open_segment(entry.location.segment).ok()?;
             let mut record = vec![0; RECORD_HEADER_BYTES + entry.length as usize];
             let start = u64::from(entry.location.offset).checked_sub(RECORD_HEADER_BYTES as u64)?;
-            segment.file.file.read_exact_at(&mut record, start).ok()?;
+            segment.read_exact_at(&mut record, start).ok()?;
             Some((entry.key, format::verified_payload(&Bytes::from(record), &entry.key)?))
         })
+    }
+
+    pub(crate) fn open_segment(&self, id: u32) -> io::Result<File> {
+        self.files.open(&self.context.layout.segment_path(id))
     }
 
     pub(crate) fn entries(&self) -> impl Iterator<Item = &BlobEntry> {
@@ -224,9 +228,8 @@ impl OfflineStore {
         let digest = entry.digest();
         if let Some(record) = entry.record_location().filter(|_| location == BlobLocation::Segment)
         {
-            let segment = self.recovered.segments.get(&record.segment);
             let (start, length) = (u64::from(record.offset), entry.payload_length());
-            let file = &segment.ok_or(io::ErrorKind::NotFound)?.file.file;
+            let file = self.open_segment(record.segment)?;
             if length == digest.size() {
                 return file.read_pieces(start..start + length, take);
             }

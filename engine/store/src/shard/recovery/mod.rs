@@ -3,3 +3,4 @@
 pub(crate) mod blob_files;
 pub(crate) mod progress_log;
 pub(crate) mod recover;
+pub(crate) mod segment_files;

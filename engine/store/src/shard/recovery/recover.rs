@@ -1,53 +1,44 @@
-//! Rebuilds the index at startup.
+//! Rebuilds the index at startup. Steps 2 and 3 run on threads for each shard.
 //!
 //! 1. Look for the markers of unsynced writes (`durability/unsynced_marker.rs`) that an unclean
 //!    stop left. If there are any, sync the file system, so that later syncs can't lose these
 //!    writes.
-//! 2. List the segments, oldest first, and read the footer of each. A segment without a footer, or
-//!    with records that may be unsynced, is scanned record by record and sealed.
-//! 3. Meanwhile list the files of blobs. Those that may be unsynced are hashed.
-//! 4. Give each record and file to the shard that owns its digest. Of several results of an action
-//!    the last one wins.
-//! 5. Create markers for this process and remove the old ones.
+//! 2. Read the records of the segments (`segment_files.rs`).
+//! 3. Meanwhile list the files of blobs (`blob_files.rs`).
+//! 4. Create markers for this process and remove the old ones.
 //!
-//! Everything that is found counts as unverified until it is read for the first time. Damage is
-//! skipped.
+//! A thread reads what mostly belongs to its shard, so that the index is in that shard's NUMA node.
+//! It adds the rest to the other shards under their locks. Everything that is found counts as
+//! unverified until it is read for the first time. Damage is skipped.
 
 use crate::shard::{
     Durability, StoreContext,
     disk_layout::StoreLayout,
     durability::unsynced_marker::{UnsyncedMarker, UnsyncedRange},
     index::{
-        action_result_index::{ActionResultEntry, ActionResultIndex},
-        blob_entry::BlobEntry,
-        blob_index::{BlobIndex, disk_bytes},
+        action_result_index::ActionResultIndex,
+        blob_index::{BlobIndex, INDEX_PARTS},
     },
-    recovery::{
-        blob_files::{ListedBlobFile, list_blob_files_during},
-        progress_log::ProgressLog,
-    },
-    segments::{
-        format::{self, HEADER_BYTES, RecordEntry, RecordKind},
-        read_segment::{footer_start, read_segment},
-        segment_set::{SegmentFile, ShardSegment},
-    },
+    recovery::progress_log::ProgressLog,
+    segments::segment_set::ShardSegment,
     space::usage::SpaceUsage,
 };
 use base::{
-    digest::owner_of_hash,
+    cpu_placement::{CoreCpus, bind_thread},
+    digest::{HASH_BYTES, owner_of_hash},
     env::{
         clock::{Clock, unix_seconds},
         file_system::{File, FileSystem},
     },
 };
-use rustix::fs::Advice;
 use std::{
     collections::HashMap,
     io,
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU32, Ordering},
     },
+    thread,
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -89,22 +80,60 @@ impl RecoveredShard {
     }
 }
 
+/// A running recovery. All its threads share it.
+pub(super) struct Recovery<'a> {
+    pub(super) files: &'a FileSystem,
+    pub(super) context: &'a StoreContext,
+    pub(super) unsynced: Option<UnsyncedRange>,
+    pub(super) progress: ProgressLog,
+    shards: Vec<Mutex<RecoveredShard>>,
+    /// Those of each shard's data core, or none.
+    cpus: &'a [CoreCpus],
+}
+
 /// Reads the store for `shards` shards, before any core runs. May block.
 ///
 /// # Errors
 /// If a directory or a segment can't be read. Damage is no error.
 pub fn recover_shards(context: &StoreContext, shards: u16) -> io::Result<Vec<RecoveredShard>> {
-    if context.settings.compress_bytes_per_second > 0 {
-        context.layout.allow_compressed_blobs()?;
-    }
-    recover_shards_from(&FileSystem::real(), context, shards)
+    allow_configured_format(context)?;
+    recover(&FileSystem::real(), context, shards, &[])
 }
 
-/// The same on another file system.
+/// As [`recover_shards`], for one shard on each of these data cores, and on their CPUs.
+///
+/// # Errors
+/// As [`recover_shards`].
+pub fn recover_shards_on(
+    context: &StoreContext,
+    cpus: &[CoreCpus],
+) -> io::Result<Vec<RecoveredShard>> {
+    allow_configured_format(context)?;
+    let shards = u16::try_from(cpus.len()).map_err(io::Error::other)?;
+    recover(&FileSystem::real(), context, shards, cpus)
+}
+
+/// As [`recover_shards`], on another file system.
 pub(crate) fn recover_shards_from(
     files: &FileSystem,
     context: &StoreContext,
     shards: u16,
+) -> io::Result<Vec<RecoveredShard>> {
+    recover(files, context, shards, &[])
+}
+
+fn allow_configured_format(context: &StoreContext) -> io::Result<()> {
+    match context.settings.compress_bytes_per_second {
+        0 => Ok(()),
+        _ => context.layout.allow_compressed_blobs(),
+    }
+}
+
+fn recover(
+    files: &FileSystem,
+    context: &StoreContext,
+    shards: u16,
+    cpus: &[CoreCpus],
 ) -> io::Result<Vec<RecoveredShard>> {
     let next_segment = Arc::new(AtomicU32::new(1));
     let usage = SpaceUsage::new(shards);
@@ -129,14 +158,11 @@ pub(crate) fn recover_shards_from(
             unsynced_marker: UnsyncedMarker::absent(usize::from(shard)),
         })
     };
-    let mut recovered = (0..shards).map(shard).collect::<io::Result<Vec<RecoveredShard>>>()?;
-    let progress = &ProgressLog::new();
-    let segments = || {
-        let range = (&*next_segment, unsynced);
-        recover_segments(files, &context.layout, &mut recovered, range, progress)
-    };
-    let listed = list_blob_files_during(files, (&context.layout, unsynced), progress, segments)?;
-    listed.iter().for_each(|file| assign_blob_file(files, file, &mut recovered));
+    let shards = (0..shards).map(|number| shard(number).map(Mutex::new));
+    let shards = shards.collect::<io::Result<_>>()?;
+    let recovery =
+        Recovery { files, context, unsynced, progress: ProgressLog::new(), shards, cpus };
+    let recovered = recovery.run(&next_segment)?;
     if context.settings.durability == Durability::Epoch {
         let segment = next_segment.load(Ordering::Relaxed);
         let unsynced = UnsyncedRange { first_segment: segment, changed_since: since };
@@ -155,6 +181,77 @@ pub(crate) fn recover_shards_from(
     Ok(recovered)
 }
 
+impl Recovery<'_> {
+    fn run(self, next_segment: &AtomicU32) -> io::Result<Vec<RecoveredShard>> {
+        let mut segments = self.survey_segments()?;
+        let last = segments.last().map_or(0, |segment| segment.id);
+        next_segment.store(last.saturating_add(1), Ordering::Relaxed);
+        self.remove_segments_beyond_memory(&mut segments)?;
+        self.progress.set_totals(segments.len(), usize::from(u8::MAX) + 1);
+        // Each kind of work takes about half of a start, and waits for the disk after a reboot.
+        self.on_threads(2, |shard, kind| match kind {
+            0 => self.read_segments(shard, &segments),
+            _ => self.list_blob_files(shard),
+        })?;
+        self.on_threads(1, |shard, _| {
+            let mut shard = self.lock(shard);
+            (0..INDEX_PARTS).for_each(|part| shard.index.shrink(part));
+            Ok(())
+        })?;
+        let unlock = |shard: Mutex<_>| shard.into_inner().unwrap_or_else(PoisonError::into_inner);
+        Ok(self.shards.into_iter().map(unlock).collect())
+    }
+
+    pub(super) fn shard_count(&self) -> usize {
+        self.shards.len()
+    }
+
+    pub(super) fn owner_of(&self, hash: &[u8; HASH_BYTES]) -> usize {
+        usize::from(owner_of_hash(hash, self.shards.len() as u16).0)
+    }
+
+    pub(super) fn lock(&self, shard: usize) -> MutexGuard<'_, RecoveredShard> {
+        self.shards[shard].lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs `job` on this many threads for each shard, with the numbers of both. A simulation runs
+    /// one job after the other, so that a seed always gives the same run.
+    pub(super) fn on_threads<T: Send>(
+        &self,
+        threads: usize,
+        job: impl Fn(usize, usize) -> io::Result<T> + Sync,
+    ) -> io::Result<Vec<T>> {
+        let shards = 0..self.shard_count();
+        let jobs = shards.flat_map(|shard| (0..threads).map(move |number| (shard, number)));
+        if !self.files.is_real() {
+            return jobs.map(|(shard, number)| job(shard, number)).collect();
+        }
+        let (job, cpus) = (&job, self.cpus);
+        thread::scope(|scope| {
+            let start = |(shard, number): (usize, usize)| {
+                let thread = thread::Builder::new().name(format!("recovery-{shard}"));
+                thread.spawn_scoped(scope, move || {
+                    if let Some(cpus) = cpus.get(shard) {
+                        bind_thread(&[&cpus.helpers[..], &[cpus.own]].concat())?;
+                    }
+                    job(shard, number)
+                })
+            };
+            let started = jobs.map(start).collect::<io::Result<Vec<_>>>()?;
+            let ended = started.into_iter().map(thread::ScopedJoinHandle::join);
+            ended.map(|end| end.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
+        })
+    }
+
+    /// Converts a time of the file system to seconds of the core's clock. Jumps of the wall clock
+    /// do no harm: the time only decides which of the unused blobs is evicted first.
+    pub(super) fn last_use_before_start(&self, seconds: i64) -> u32 {
+        let then = UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
+        let age = self.files.wall_time().duration_since(then).unwrap_or_default();
+        Clock::seconds_before_start(age)
+    }
+}
+
 /// Syncs what the last process wrote. What the kernel can't write is dropped from the page cache,
 /// so that the recovery does not find it.
 fn sync_previous_writes(files: &FileSystem, layout: &StoreLayout) -> io::Result<()> {
@@ -170,139 +267,4 @@ fn sync_previous_writes(files: &FileSystem, layout: &StoreLayout) -> io::Result<
         }
     }
     synced
-}
-
-/// Gives a blob's file to the shard that owns it.
-fn assign_blob_file(files: &FileSystem, file: &ListedBlobFile, recovered: &mut [RecoveredShard]) {
-    let shards = u16::try_from(recovered.len()).expect("the configuration allows 64");
-    let shard = &mut recovered[usize::from(owner_of_hash(file.digest.hash(), shards).0)];
-    let used = last_use_before_start(files, file.last_use);
-    shard.index.insert(&file.digest, file.index_entry().with_last_use(used));
-    shard.usage.add_bytes(shard.shard, disk_bytes(file.length));
-    shard.usage.add_files(shard.shard, 1);
-}
-
-/// Reads every segment, oldest first, so that the last of several results of an action wins.
-fn recover_segments(
-    files: &FileSystem,
-    layout: &StoreLayout,
-    recovered: &mut [RecoveredShard],
-    (next_segment, unsynced): (&AtomicU32, Option<UnsyncedRange>),
-    progress: &ProgressLog,
-) -> io::Result<()> {
-    let is_unsure = |id: u32| unsynced.is_some_and(|unsynced| id >= unsynced.first_segment);
-    let mut ids = Vec::new();
-    files.list_directory(&layout.segments_directory(), &mut |listed| {
-        ids.extend(listed.name.to_str().and_then(StoreLayout::parse_segment_name));
-        Ok(())
-    })?;
-    ids.sort_unstable();
-    let (mut opened, mut records) = (Vec::with_capacity(ids.len()), 0);
-    for id in ids {
-        let path = layout.segment_path(id);
-        let file = files.open(&path)?;
-        if is_unsure(id) {
-            file.advise(0, Advice::DontNeed);
-        }
-        let length = file.length()?;
-        let start = footer_start(&file, length)?;
-        if start.is_none() {
-            // The last sync may have failed: read what the disk has.
-            file.advise(0, Advice::DontNeed);
-        }
-        if let Some(start) = start {
-            file.advise(start, Advice::WillNeed);
-            records += format::footer_records_max(start, length);
-        }
-        opened.push((id, path, Arc::new(file), length));
-    }
-    // Reserves space in the index, which would otherwise be rebuilt several times while it grows.
-    let shards = recovered.len();
-    recovered.iter_mut().for_each(|shard| shard.index.reserve(records / shards));
-    let total = opened.len();
-    for (done, (id, path, file, length)) in opened.into_iter().enumerate() {
-        progress.report("segments", done, total);
-        next_segment.store(id.saturating_add(1), Ordering::Relaxed);
-        let written = last_use_before_start(files, file.mtime()?);
-        let found_in = read_segment(files, &path, (&file, length), is_unsure(id))?;
-        let Some(entries) = found_in else {
-            // The segment belongs to no shard, but uses disk space.
-            recovered[0].usage.add_bytes(0, length);
-            continue;
-        };
-        if entries.is_empty() && length <= HEADER_BYTES as u64 {
-            files.unlink(&path)?;
-            continue;
-        }
-        let used_bytes = file.length()?;
-        assign_segment(id, &entries, (&SegmentFile::new(file, path), used_bytes), recovered);
-        assign_records(id, &entries, written, recovered);
-    }
-    Ok(())
-}
-
-/// Gives a segment to the shards that own records in it. Header and footer count for the first of
-/// them, an empty segment for the first shard.
-fn assign_segment(
-    id: u32,
-    entries: &[RecordEntry],
-    (file, length): (&Arc<SegmentFile>, u64),
-    recovered: &mut [RecoveredShard],
-) {
-    let mut shares = vec![0; recovered.len()];
-    for entry in entries {
-        shares[shard_of(entry, recovered.len())] += format::record_bytes(entry.length);
-    }
-    let records: u64 = shares.iter().sum();
-    let first = shares.iter().position(|&bytes| bytes > 0).unwrap_or(0);
-    shares[first] += length.saturating_sub(records);
-    for (shard, bytes) in recovered.iter_mut().zip(shares).filter(|(_, bytes)| *bytes > 0) {
-        shard.usage.add_bytes(shard.shard, bytes);
-        shard.segments.insert(id, ShardSegment::new(file, bytes));
-    }
-}
-
-fn shard_of(entry: &RecordEntry, shards: usize) -> usize {
-    let shards = u16::try_from(shards).expect("the configuration allows 64");
-    usize::from(owner_of_hash(&entry.hash, shards).0)
-}
-
-/// Converts a time of the file system to seconds of the core's clock. Jumps of the wall clock do no
-/// harm: the time only decides which of the unused blobs is evicted first.
-fn last_use_before_start(files: &FileSystem, seconds: i64) -> u32 {
-    let then = UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-    let age = files.wall_time().duration_since(then).unwrap_or_default();
-    Clock::seconds_before_start(age)
-}
-
-/// Gives each record of a segment that was written at `written` to the shard that owns it.
-fn assign_records(
-    id: u32,
-    entries: &[RecordEntry],
-    written: u32,
-    recovered: &mut [RecoveredShard],
-) {
-    for entry in entries {
-        let at = shard_of(entry, recovered.len());
-        let (shard, place) = (&mut recovered[at], entry.location_in(id));
-        let used = written.saturating_sub(entry.unused.seconds()).max(1);
-        match entry.kind {
-            RecordKind::Blob => {
-                let digest = entry.digest();
-                let blob = BlobEntry::in_segment(&digest, place, false)
-                    .with_payload(entry.length, entry.packed_size.is_some())
-                    .with_last_use(used);
-                shard.index.insert(&digest, blob);
-            }
-            RecordKind::ActionResult => {
-                let length = u32::try_from(entry.length).unwrap_or(u32::MAX);
-                let result = ActionResultEntry::new(entry.hash, place, length, used);
-                if let Some(segment) = shard.action_results.insert(result)
-                    && let Some(held) = shard.segments.get_mut(&segment)
-                {
-                    held.superseded_results += 1;
-                }
-            }
-        }
-    }
 }

@@ -33,8 +33,9 @@ const FOOTER_ENTRY_BYTES: usize = 48;
 pub(crate) const TRAILER_BYTES: usize = 24;
 const FOOTER_MAGIC: &[u8; 8] = b"RFSEAL01";
 
-/// Where a record lies: its segment, and the position of its payload there.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Where a record lies: its segment, and the position of its payload there. The order is that of
+/// the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RecordLocation {
     pub(crate) segment: u32,
     pub(crate) offset: u32,
@@ -260,6 +261,11 @@ pub(crate) fn footer_start(last: &[u8; TRAILER_BYTES]) -> Option<u64> {
 pub(crate) fn footer_records_max(start: u64, length: u64) -> usize {
     let listed = length.saturating_sub(start) / FOOTER_ENTRY_BYTES as u64;
     usize::try_from(listed.min(start / RECORD_HEADER_BYTES as u64)).unwrap_or_default()
+}
+
+/// The hash in the header of a record, which is not checked.
+pub(crate) fn unchecked_hash(header: &[u8; RECORD_HEADER_BYTES]) -> [u8; HASH_BYTES] {
+    header[8..40].try_into().expect("32 bytes")
 }
 
 /// The records that a footer lists; `None` if it is damaged.

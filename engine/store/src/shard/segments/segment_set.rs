@@ -1,10 +1,14 @@
 //! The segments that one shard reads. After the number of shards was changed, several shards can
 //! have records in one segment: its file is removed with the last of them.
+//!
+//! Only recently read segments stay open, so that a store of any size needs few descriptors. They
+//! are closed by the CLOCK algorithm.
 
-use base::env::{direct_file::DirectFile, file_system::File};
+use base::env::{direct_file::DirectFile, disk::Disk, file_system::File};
 use std::{
     cell::RefCell,
-    collections::HashMap,
+    collections::{HashMap, VecDeque},
+    io,
     ops::Range,
     path::PathBuf,
     sync::{
@@ -15,10 +19,16 @@ use std::{
 
 /// The file of a segment, shared by the shards that have records in it.
 pub(crate) struct SegmentFile {
-    pub(crate) file: Arc<File>,
     pub(crate) path: PathBuf,
     /// Number of those shards.
     shard_count: AtomicUsize,
+    /// Set before the file is removed, for the reads that are opening it meanwhile.
+    removed: OnceLock<Arc<OpenSegment>>,
+}
+
+/// The descriptors of a segment.
+pub(crate) struct OpenSegment {
+    pub(crate) file: Arc<File>,
     direct: OnceLock<Option<DirectFile>>,
 }
 
@@ -33,6 +43,9 @@ pub(crate) struct ShardSegment {
     is_active: bool,
     /// Action results in the segment that were replaced since.
     pub(crate) superseded_results: usize,
+    open: Option<Arc<OpenSegment>>,
+    /// Whether it was read since the search for a segment to close last passed it.
+    was_read: bool,
 }
 
 /// The segments that hold superseded results of a key.
@@ -57,10 +70,17 @@ impl SupersededSegments {
 }
 
 impl SegmentFile {
-    pub(crate) fn new(file: Arc<File>, path: PathBuf) -> Arc<Self> {
-        Arc::new(Self { file, path, shard_count: AtomicUsize::new(0), direct: OnceLock::new() })
+    pub(crate) fn new(path: PathBuf) -> Arc<Self> {
+        Arc::new(Self { path, shard_count: AtomicUsize::new(0), removed: OnceLock::new() })
     }
 
+    /// Keeps the file readable for the current holders after its name is removed.
+    pub(crate) fn keep_after_removal(&self, open: &Arc<OpenSegment>) {
+        self.removed.get_or_init(|| open.clone());
+    }
+}
+
+impl OpenSegment {
     /// The file for direct reads, which the first call opens.
     pub(crate) fn direct(&self) -> Option<&DirectFile> {
         self.direct.get_or_init(|| DirectFile::open(&self.file)).as_ref()
@@ -76,6 +96,8 @@ impl ShardSegment {
             unindexed_records: 0,
             is_active: false,
             superseded_results: 0,
+            open: None,
+            was_read: false,
         }
     }
 
@@ -89,29 +111,95 @@ pub(crate) struct SegmentSet {
     segments: RefCell<HashMap<u32, ShardSegment>>,
     /// Segments that this shard has released and another one still uses.
     released: RefCell<Vec<(u32, Weak<SegmentFile>)>>,
+    /// The open segments, and some that were released since.
+    open_ids: RefCell<VecDeque<u32>>,
+    open_max: usize,
 }
 
 impl SegmentSet {
-    pub(crate) fn new(segment: HashMap<u32, ShardSegment>) -> Self {
-        Self { segments: RefCell::new(segment), released: RefCell::default() }
+    pub(crate) fn new(segments: HashMap<u32, ShardSegment>, open_max: usize) -> Self {
+        Self {
+            segments: RefCell::new(segments),
+            released: RefCell::default(),
+            open_ids: RefCell::default(),
+            open_max,
+        }
     }
 
     pub(crate) fn insert(&self, id: u32, segment: ShardSegment) {
         self.segments.borrow_mut().insert(id, segment);
     }
 
-    pub(crate) fn reader(&self, id: u32) -> Option<Arc<File>> {
-        self.segments.borrow().get(&id).map(|segment| segment.file.file.clone())
+    /// The file of a segment, if it is open.
+    pub(crate) fn open_file(&self, id: u32) -> Option<Arc<File>> {
+        self.if_open(id, |open| open.file.clone())
     }
 
-    pub(crate) fn readers(&self) -> Vec<Arc<File>> {
-        self.segments.borrow().values().map(|segment| segment.file.file.clone()).collect()
+    fn if_open<T>(&self, id: u32, take: impl FnOnce(&Arc<OpenSegment>) -> T) -> Option<T> {
+        let mut segments = self.segments.borrow_mut();
+        let segment = segments.get_mut(&id)?;
+        segment.was_read = true;
+        segment.open.as_ref().map(take)
     }
 
-    pub(crate) fn files_in(&self, ids: Range<u32>) -> Vec<(u32, Arc<SegmentFile>)> {
+    /// The files of all open segments, which include the active one.
+    pub(crate) fn open_files(&self) -> Vec<Arc<File>> {
         let segments = self.segments.borrow();
-        let within = segments.iter().filter(|(id, _)| ids.contains(id));
-        within.map(|(&id, segment)| (id, segment.file.clone())).collect()
+        let ids = self.open_ids.borrow();
+        ids.iter().filter_map(|id| Some(segments.get(id)?.open.as_ref()?.file.clone())).collect()
+    }
+
+    /// Opens a segment unless it is open. `None` if the shard does not have it, or if its file was
+    /// deleted from outside.
+    ///
+    /// # Errors
+    /// As open(2).
+    pub(crate) async fn open(&self, id: u32, disk: &Disk) -> io::Result<Option<Arc<OpenSegment>>> {
+        if let Some(open) = self.if_open(id, Arc::clone) {
+            return Ok(Some(open));
+        }
+        let Some((file, _)) = self.file(id) else { return Ok(None) };
+        // Boxed, because it is rare and would enlarge the future of every read.
+        match Box::pin(disk.open(file.path.clone())).await {
+            Ok(opened) => Ok(Some(self.keep_open(id, opened))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Ok(file.removed.get().cloned())
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Keeps a segment open, and closes others if there are too many.
+    pub(crate) fn keep_open(&self, id: u32, file: Arc<File>) -> Arc<OpenSegment> {
+        let open = Arc::new(OpenSegment { file, direct: OnceLock::new() });
+        let mut segments = self.segments.borrow_mut();
+        let Some(segment) = segments.get_mut(&id).filter(|segment| segment.open.is_none()) else {
+            return open;
+        };
+        segment.open = Some(open.clone());
+        segment.was_read = true;
+        let mut ids = self.open_ids.borrow_mut();
+        ids.push_back(id);
+        for _ in 0..2 * ids.len() {
+            if ids.len() <= self.open_max {
+                break;
+            }
+            let Some(id) = ids.pop_front() else { break };
+            let Some(segment) = segments.get_mut(&id) else { continue };
+            match std::mem::take(&mut segment.was_read) || segment.is_active {
+                true => ids.push_back(id),
+                false => segment.open = None,
+            }
+        }
+        open
+    }
+
+    /// The segments within a range, in ascending order.
+    pub(crate) fn ids_in(&self, range: Range<u32>) -> Vec<u32> {
+        let mut ids: Vec<u32> = self.segments.borrow().keys().copied().collect();
+        ids.retain(|id| range.contains(id));
+        ids.sort_unstable();
+        ids
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -16,13 +16,13 @@ use crate::{
                 self, HEADER_BYTES, RECORD_HEADER_BYTES, Record, RecordEntry, RecordLocation,
                 SegmentNonce,
             },
-            segment_set::{SegmentFile, SegmentSet, ShardSegment},
+            segment_set::{OpenSegment, SegmentFile, SegmentSet, ShardSegment},
         },
         space::reservation::ShardSpace,
     },
 };
 use base::{
-    env::{Env, disk::AppendFile, file_system::File},
+    env::{Env, disk::AppendFile},
     limits::SEGMENT_BATCH_BYTES_MAX,
     trace,
 };
@@ -40,6 +40,9 @@ use tokio::sync::{Notify, oneshot};
 
 /// The most room that a batch gets before its records have arrived.
 const PREALLOCATED_BYTES_MAX: usize = 1 << 20;
+/// A segment with this many records is sealed. Sealing, recovery and compaction hold a list of all
+/// records of a segment in memory.
+const SEGMENT_RECORDS_MAX: usize = 1 << 16;
 
 /// Writes the segments of one shard.
 pub(crate) struct SegmentWriter {
@@ -126,12 +129,13 @@ impl SegmentWriter {
         space: Rc<ShardSpace>,
         segments: HashMap<u32, ShardSegment>,
     ) -> Self {
+        let open_max = context.resources.open_segments_max / space.shards() as usize;
         Self {
             env,
             context,
             next_id,
             space,
-            set: SegmentSet::new(segments),
+            set: SegmentSet::new(segments, open_max.max(1)),
             active: RefCell::default(),
             pending: RefCell::default(),
             batch_bytes: Cell::new(0),
@@ -142,9 +146,9 @@ impl SegmentWriter {
         }
     }
 
-    /// The file of a segment, for reading.
-    pub(crate) fn reader(&self, segment: u32) -> Option<Arc<File>> {
-        self.set.reader(segment)
+    /// See [`SegmentSet::open`].
+    pub(crate) async fn open(&self, segment: u32) -> io::Result<Option<Arc<OpenSegment>>> {
+        self.set.open(segment, &self.env.disk).await
     }
 
     /// Appends one record behind the other. Waits while the next batch is full.
@@ -230,7 +234,10 @@ impl SegmentWriter {
             // The end of the segment may be damaged. The page cache may have bytes that the disk
             // has not, and a node that starts next would read them.
             self.set.mark_inactive(active.id);
-            self.env.disk.drop_page_cache(self.reader(active.id).into_iter().collect()).await;
+            self.env
+                .disk
+                .drop_page_cache(self.set.open_file(active.id).into_iter().collect())
+                .await;
             return Err(error.into());
         }
         active.end += length;
@@ -263,7 +270,10 @@ impl SegmentWriter {
     async fn take_segment_with_room(&self, bytes: usize) -> Result<ActiveSegment> {
         let active = self.active.borrow_mut().take();
         match active {
-            Some(active) if active.end + bytes as u64 <= self.context.settings.segment_bytes => {
+            Some(active)
+                if active.end + bytes as u64 <= self.context.settings.segment_bytes
+                    && active.entries.len() < SEGMENT_RECORDS_MAX =>
+            {
                 return Ok(active);
             }
             Some(segment) => {
@@ -292,8 +302,9 @@ impl SegmentWriter {
         }
         let path = self.context.layout.segment_path(id);
         let reader = self.env.disk.open(path.clone()).await?;
-        let shared = SegmentFile::new(reader, path);
+        let shared = SegmentFile::new(path);
         self.set.insert(id, ShardSegment::new(&shared, HEADER_BYTES as u64).active());
+        self.set.keep_open(id, reader);
         Ok(ActiveSegment { id, file, end: HEADER_BYTES as u64, entries: Vec::new() })
     }
 
@@ -315,18 +326,22 @@ impl SegmentWriter {
 
     /// Writes the footer behind the records.
     async fn seal_segment(&self, segment: ActiveSegment) -> io::Result<()> {
-        let sealed = self.write_footer(&segment).await;
-        self.set.mark_inactive(segment.id);
+        let id = segment.id;
+        let sealed = self.write_footer(segment).await;
+        self.set.mark_inactive(id);
         sealed
     }
 
-    async fn write_footer(&self, segment: &ActiveSegment) -> io::Result<()> {
-        let footer = format::encode_footer(self.nonce, &segment.entries, segment.end);
+    async fn write_footer(&self, segment: ActiveSegment) -> io::Result<()> {
+        let ActiveSegment { id, file, end, entries } = segment;
+        let nonce = self.nonce;
+        let encode = move || Ok(format::encode_footer(nonce, &entries, end));
+        let footer = self.env.disk.run_blocking(encode).await?;
         let length = footer.len() as u64;
-        self.env.disk.append(&segment.file, footer, segment.end).await?;
-        self.set.add_written(segment.id, length, 0);
+        self.env.disk.append(&file, footer, end).await?;
+        self.set.add_written(id, length, 0);
         self.space.add_bytes(length);
-        self.env.disk.sync_append_file(&segment.file).await
+        self.env.disk.sync_append_file(&file).await
     }
 
     /// Seals the active segment unless it is being written. Returns whether it did.

@@ -255,6 +255,9 @@ impl Shard {
 
     /// Reserves `bytes` if they are free now.
     pub(crate) fn try_reserve_space(&self, bytes: u64) -> Result<SpaceReservation<'_>> {
+        if self.index_bytes() >= self.index_bytes_max() {
+            return Err(BlobError::Full);
+        }
         let space = &self.space;
         let reserved = space.reserved_bytes.get().saturating_add(bytes);
         let bytes_max = self.context.live_settings.bytes_max();

@@ -74,8 +74,10 @@ impl ReapiClient {
             read_offset: i64::try_from(offset).unwrap_or(i64::MAX),
             read_limit: 0,
         };
-        let response =
-            timeout(self.settings.call_deadline, call_read(self.reads.clone(), &request));
+        let response = timeout(
+            self.settings.call_deadline,
+            call_read(self.connections().reads.clone(), &request),
+        );
         let response = response.await.map_err(|_| TierError::TimedOut)?;
         let response = response.map_err(|error| self.capabilities.forget_if_unreachable(error))?;
         Ok(IncomingBlob {

@@ -8,7 +8,7 @@ use crate::transport::{
     },
     control_timer::ControlTimer,
     failure_log::ConnectionFailure,
-    grpc_connection::{CoreResources, serve_grpc_connection},
+    grpc_connection::{CoreBuffers, CoreResources, serve_grpc_connection},
     handshake::{CoreHandshakes, EstablishedConnection, HandshakeConfig},
     http_connection::{
         LocalExecutor, RequestService, StreamCount, StreamCountingService, protocol_violation,
@@ -18,10 +18,7 @@ use crate::transport::{
     socket::ConnectionSocket,
     wrong_port::{GrpcRefusal, refuse_http1},
 };
-use base::{
-    env::{buffer_pool::BufferPool, executor, timers::Timers},
-    limits::RECEIVE_BUFFER_BYTES,
-};
+use base::env::{executor, timers::Timers};
 use futures_util::future::{Either, select};
 use hyper_util::server::conn::auto;
 use std::{cell::Cell, pin::pin, rc::Rc};
@@ -63,7 +60,7 @@ struct ConnectionTerms {
     draining: watch::Receiver<bool>,
     timers: ConnectionTimers,
     balancer: ConnectionBalancer,
-    buffers: BufferPool,
+    buffers: CoreBuffers,
 }
 
 /// Serves connections until the queue ends and all of them are closed, or until the grace period
@@ -80,7 +77,7 @@ pub async fn serve_connections<G: http2::Service + Clone, H: RequestService>(
     let handshakes =
         Rc::new(CoreHandshakes::new(opening, connections.clone(), timers_of_core.clone()));
     let open = Rc::new(OpenConnections::default());
-    let buffers = BufferPool::new(RECEIVE_BUFFER_BYTES);
+    let buffers = CoreBuffers::new(&config);
     while let Ok(socket) = queue.recv().await {
         open.count.set(open.count.get() + 1);
         let (services, draining, timers) = (services.clone(), draining.clone(), timers.clone());

@@ -93,6 +93,7 @@ fn is_hung_up_on(
         streams_max: 10,
         header_bytes_max: 10_000,
         message_bytes_max: 1 << 20,
+        buffers: crate::transport::CoreBufferLimits::FOR_TESTS,
         age_max: Duration::ZERO,
         drain_grace: grace,
         timeouts,

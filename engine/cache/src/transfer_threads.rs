@@ -1,0 +1,170 @@
+//! Spreads the bytes that a node exchanges with other caches over several threads.
+//!
+//! The tier thread decides what is transferred, and keeps the state that requests share. It passes
+//! each transfer of many bytes to the transfer thread that the blob's hash selects. Clients keep
+//! separate connections for each such thread ([`current_thread`]), so that sockets, TLS, encoding
+//! and checksums all run there. Without transfer threads, everything runs where it is called.
+
+use crate::cluster::{requests_take_leases, with_leases};
+use base::{
+    digest::{Digest, owner_of_hash},
+    trace,
+};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+};
+use tokio::{runtime::Handle, task::AbortHandle};
+
+/// The largest number of transfer threads. Each has up to two connections to every peer.
+pub const THREADS_MAX: usize = 32;
+/// For fewer bytes, the two changes of thread would cost more than they take off the tier thread.
+const TRANSFER_BYTES_MIN: u64 = 64 << 10;
+
+thread_local! {
+    /// Empty except on the tier thread.
+    static RUNTIMES: RefCell<Vec<Handle>> = const { RefCell::new(Vec::new()) };
+    static NUMBER: Cell<Option<usize>> = const { Cell::new(None) };
+}
+
+/// Lets the calling thread pass its transfers to these runtimes.
+pub fn pass_transfers_to(runtimes: Vec<Handle>) {
+    RUNTIMES.set(runtimes);
+}
+
+/// Declares the calling thread to be the transfer thread with this number.
+pub fn set_current_thread(number: usize) {
+    NUMBER.set(Some(number));
+}
+
+/// The number of the calling transfer thread, which is below [`THREADS_MAX`]. `None` on any other
+/// thread.
+#[must_use]
+pub fn current_thread() -> Option<usize> {
+    NUMBER.get()
+}
+
+fn thread_of(digest: &Digest, bytes: u64) -> Option<usize> {
+    let threads = RUNTIMES.with_borrow(Vec::len) as u16;
+    (threads > 0 && bytes >= TRANSFER_BYTES_MIN)
+        .then(|| owner_of_hash(digest.hash(), threads).0.into())
+}
+
+/// The first digest and the total size of some blobs, which select the thread of their transfer.
+#[derive(Clone, Copy, Debug)]
+pub struct TransferKey(Option<Digest>, u64);
+
+impl TransferKey {
+    /// For a transfer of these blobs.
+    pub fn of<'a>(digests: impl IntoIterator<Item = &'a Digest>) -> Self {
+        digests.into_iter().fold(Self(None, 0), |Self(first, bytes), digest| {
+            Self(first.or(Some(*digest)), bytes.saturating_add(digest.size()))
+        })
+    }
+
+    /// For a transfer whose size is not known yet.
+    #[must_use]
+    pub const fn of_unknown_size(digest: Digest) -> Self {
+        Self(Some(digest), u64::MAX)
+    }
+}
+
+/// Runs a transfer on its thread, with the caller's trace context and lease mode. Dropping the
+/// future cancels it.
+pub async fn run_transfer<T: Send + 'static>(
+    TransferKey(first, bytes): TransferKey,
+    transfer: impl Future<Output = T> + Send + 'static,
+) -> T {
+    let Some(thread) = first.and_then(|first| thread_of(&first, bytes)) else {
+        return transfer.await;
+    };
+    let transfer = with_leases(requests_take_leases(), transfer);
+    let transfer = trace::in_context(trace::current_context(), transfer);
+    let task = RUNTIMES.with_borrow(|runtimes| runtimes[thread].spawn(transfer));
+    let _cancel = CancelOnDrop(task.abort_handle());
+    match task.await.map_err(tokio::task::JoinError::try_into_panic) {
+        Ok(output) => output,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The node is stopping, and the caller's thread ends too.
+        Err(Err(_)) => std::future::pending().await,
+    }
+}
+
+struct CancelOnDrop(AbortHandle);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Divides blobs into transfers that can run in parallel: one for all small blobs, and one for the
+/// others of each thread. Returns their positions in `digests`.
+#[must_use]
+pub fn split_by_thread(digests: &[Digest]) -> Vec<Vec<usize>> {
+    let mut groups: BTreeMap<Option<usize>, Vec<usize>> = BTreeMap::new();
+    for (at, digest) in digests.iter().enumerate() {
+        groups.entry(thread_of(digest, digest.size())).or_default().push(at);
+    }
+    groups.into_values().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base::digest::DigestFunction;
+    use futures_util::FutureExt;
+    use tokio::{runtime::Builder, sync::oneshot};
+
+    fn digest(first_byte: u8, size: u64) -> Digest {
+        Digest::from_parts(DigestFunction::Sha256, [first_byte; 32], size)
+    }
+
+    fn start_threads(count: usize) {
+        let start = |number| {
+            let runtime = Builder::new_current_thread().build().unwrap();
+            let handle = runtime.handle().clone();
+            std::thread::spawn(move || {
+                set_current_thread(number);
+                runtime.block_on(std::future::pending::<()>());
+            });
+            handle
+        };
+        pass_transfers_to((0..count).map(start).collect());
+    }
+
+    #[tokio::test]
+    async fn large_transfers_run_on_the_thread_of_their_hash_with_the_callers_leases() {
+        let run = |digests: &[Digest]| {
+            let transfer = async { (current_thread(), requests_take_leases()) };
+            with_leases(false, run_transfer(TransferKey::of(digests), transfer))
+        };
+        let (low, high, small) = (digest(0, 1 << 20), digest(255, 1 << 20), digest(255, 40 << 10));
+        assert_eq!(run(&[high]).await, (None, false));
+        assert_eq!(split_by_thread(&[low, small, high]), [[0, 1, 2]]);
+        start_threads(2);
+        for (digests, thread) in [
+            (&[low][..], Some(0)),
+            (&[high, low], Some(1)),
+            (&[small], None),
+            (&[small, small], Some(1)),
+            (&[], None),
+        ] {
+            assert_eq!(run(digests).await, (thread, false), "{digests:?}");
+        }
+        assert_eq!(split_by_thread(&[high, small, low, high]), [&[1][..], &[2], &[0, 3]]);
+    }
+
+    #[tokio::test]
+    async fn a_dropped_transfer_is_cancelled() {
+        start_threads(1);
+        let (held, released) = oneshot::channel::<()>();
+        let transfer = async move {
+            let _held = held;
+            std::future::pending::<()>().await;
+        };
+        let key = TransferKey::of_unknown_size(digest(0, 1));
+        assert!(run_transfer(key, transfer).now_or_never().is_none());
+        assert!(released.await.is_err());
+    }
+}
