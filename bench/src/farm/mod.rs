@@ -6,6 +6,7 @@ mod membership;
 mod mixed_sizes;
 mod nodes;
 mod relay;
+mod scaling;
 mod scheduling;
 mod traffic;
 
@@ -32,7 +33,7 @@ pub(crate) struct FarmOptions {
     /// The first of 150 free ports on 127.0.0.1.
     #[arg(long, default_value_t = 18_980, value_parser = clap::value_parser!(u16).range(1..65_000))]
     port: u16,
-    /// Rows to run; all by default.
+    /// Rows to run; by default all but scaling.
     #[arg(long, value_delimiter = ',', value_name = "ROW,…")]
     rows: Vec<FarmRow>,
     /// Runs of the row makespan, and up to three of mixed-sizes.
@@ -43,7 +44,7 @@ pub(crate) struct FarmOptions {
     seed: Option<u64>,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum FarmRow {
     /// Long actions among short ones.
     Makespan,
@@ -59,6 +60,8 @@ enum FarmRow {
     Growth,
     /// Data moved by a rolling restart.
     Restart,
+    /// The share of a node's CPU time that does not spread over its cores.
+    Scaling,
 }
 
 /// A line of the table. Lower values are better.
@@ -89,9 +92,12 @@ impl Unit {
 /// Runs the selected rows and prints a table; false if a row could not be measured.
 pub(crate) async fn run(options: &FarmOptions) -> Result<bool> {
     let seed = options.seed.map_or_else(Seed::random, Seed);
-    let rows = if options.rows.is_empty() { FarmRow::value_variants() } else { &options.rows };
+    let mut rows = options.rows.clone();
+    if rows.is_empty() {
+        rows.extend(FarmRow::value_variants().iter().filter(|row| **row != FarmRow::Scaling));
+    }
     let (mut lines, mut is_complete) = (Vec::new(), true);
-    for &row in rows {
+    for row in rows {
         eprintln!("measuring {row:?}, seed {}", seed.0);
         let measured = timeout(RUN_TIMEOUT * options.runs, measure(row, options, seed)).await;
         match measured.context("timed out").and_then(|lines| lines) {
@@ -115,6 +121,7 @@ async fn measure(row: FarmRow, options: &FarmOptions, seed: Seed) -> Result<Vec<
         FarmRow::Toolchain => vec![traffic::toolchain(options, seed).await?],
         FarmRow::Growth => vec![membership::growth(options, seed).await?],
         FarmRow::Restart => vec![membership::rolling_restart(options, seed).await?],
+        FarmRow::Scaling => scaling::measure(options, seed).await?,
     })
 }
 

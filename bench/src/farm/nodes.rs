@@ -51,6 +51,8 @@ pub(super) struct Farm<'a> {
     options: &'a FarmOptions,
     plan: FarmPlan,
     processes: Vec<Child>,
+    /// The node that holds no replicas.
+    frontend: Option<usize>,
     pub relays: Vec<Relay>,
 }
 
@@ -59,7 +61,8 @@ impl<'a> Farm<'a> {
     pub(super) async fn start(options: &'a FarmOptions, plan: FarmPlan) -> Result<Self> {
         // Lets the runtime close the listeners of the previous farm's relays.
         sleep(POLL_INTERVAL).await;
-        let mut farm = Self { options, plan, processes: Vec::new(), relays: Vec::new() };
+        let mut farm =
+            Self { options, plan, processes: Vec::new(), frontend: None, relays: Vec::new() };
         farm.grow_to(plan.nodes).await?;
         farm.wait_until_replicated().await?;
         Ok(farm)
@@ -75,6 +78,18 @@ impl<'a> Farm<'a> {
             self.processes.push(self.spawn(node)?);
         }
         self.wait_for("the nodes to find each other", |_| true).await
+    }
+
+    /// Starts a node that holds no replicas, and returns its number.
+    pub(super) async fn add_frontend(&mut self) -> Result<usize> {
+        let node = *self.frontend.insert(self.processes.len());
+        self.grow_to(node + 1).await?;
+        self.wait_until_replicated().await?;
+        Ok(node)
+    }
+
+    pub(super) fn pid(&self, node: usize) -> u32 {
+        self.processes[node].id()
     }
 
     /// Stops a node with SIGTERM, and starts it with its data after `downtime`.
@@ -146,7 +161,9 @@ impl<'a> Farm<'a> {
             if members.iter().filter(is_serving).count() != self.processes.len() {
                 return None;
             }
-            caches.push(members.into_iter().next()?.state?.cache?);
+            if self.frontend != Some(node) {
+                caches.push(members.into_iter().next()?.state?.cache?);
+            }
         }
         Some(caches)
     }
@@ -169,6 +186,9 @@ impl<'a> Farm<'a> {
         ];
         if self.plan.is_relayed {
             settings.push(("CLUSTER__ENDPOINT", self.address(node + RELAY_OFFSET)));
+        }
+        if self.frontend == Some(node) {
+            settings.push(("CLUSTER__ROLE", "frontend".to_owned()));
         }
         settings.extend(self.plan.settings.iter().map(|&(key, value)| (key, value.to_owned())));
         let path = self.directory(node).with_extension("log");
