@@ -162,7 +162,8 @@ static void create(const char *name) {
 
 static void make(char *name, int is_directory) {
   struct stat found;
-  const char *target = strrchr(pick(READ, 0)->name, '/');
+  // There is nothing to pick before the first directory is made.
+  const char *target = is_directory ? NULL : strrchr(pick(READ, 0)->name, '/');
   int result = is_directory ? mkdir(name, 0755) : symlink(target ? target + 1 : ".", name);
   if (report(is_directory ? "mkdir" : "symlink", name, result) < 0) return;
   note_created(lstat(name, &found), &found);
@@ -212,7 +213,7 @@ static void call_on_path(void) {
   case 2: name = pick(READ, 0)->name; report("access", name, access(name, below(8))); break;
   case 3: create(new_name()); break;
   case 4: make(new_name(), below(3) > 0); break;
-  case 5: if (below(4) == 0) create_unnamed(); break;
+  case 5: if (below(8) == 0) create_unnamed(); break;
   case 6: case 7: case 8: case 9: open_path(); break;
   case 10: case 11: move(); break;
   case 12:

@@ -20,6 +20,9 @@ use std::{collections::BTreeSet, fs, process::Command};
 /// A campaign reports this many differences before it stops.
 const DIFFERENCES_MAX: usize = 10;
 const ACTIONS_PER_SEED: u64 = 20;
+/// With some seeds the paths are so deep that hardly an action stays on an overlay. So a short
+/// campaign runs fewer actions of each seed.
+const SEEDS_MIN: u64 = 5;
 /// In a larger tree, the calls would rarely meet at one file.
 const ENTRIES_MAX: usize = 80;
 
@@ -135,12 +138,13 @@ async fn every_call_has_the_same_result_as_on_copies() {
     let count: u64 =
         std::env::var("RINGFORGE_STAGING_ACTIONS").map_or(100, |text| text.parse().unwrap());
     let mut differences = 0;
-    for seed in 0..count.div_ceil(ACTIONS_PER_SEED) {
+    let per_seed = (count / SEEDS_MIN).clamp(1, ACTIONS_PER_SEED);
+    for seed in 0..count.div_ceil(per_seed) {
         if seed % 50 == 49 {
             println!("{} actions, {differences} differences", seed * ACTIONS_PER_SEED);
         }
         let mut uploaded = BTreeSet::new();
-        for (job, level) in actions(seed, &program) {
+        for (job, level) in actions(seed, &program).into_iter().take(per_seed as usize) {
             let mut blobs = job.blobs();
             blobs.retain(|blob| uploaded.insert(blob.clone()));
             let runs =

@@ -3,7 +3,7 @@
 //! version 2 without controllers.
 
 use crate::support::{
-    Output, RunOptions, SandboxFixture, WAIT_MAX, count_processes, new_spawner,
+    Output, RunOptions, SandboxFixture, WAIT_MAX, count_processes, is_linux_before, new_spawner,
     new_spawner_of_node, runs_as_root, shared_spawner, wait_for_ready_sandbox, wait_until,
 };
 use rustix::fs::FlockOperation;
@@ -85,7 +85,12 @@ fn a_memory_bomb_dies_at_its_limit_and_its_neighbour_lives() {
     assert!(counted.out_of_memory && counted.oom_kills > 0, "{counted:?}");
     let counted = beside.usage();
     assert!(!counted.out_of_memory && counted.oom_kills == 0, "{counted:?}");
-    assert!(counted.memory_bytes_max > 60 * MIB, "{counted:?}");
+    // Version 2 can't reset the peak before Linux 6.12, so it is reported as unknown.
+    if mount_point("cgroup").is_none() && is_linux_before(6, 12) {
+        assert_eq!(counted.memory_bytes_max, 0);
+    } else {
+        assert!(counted.memory_bytes_max > 60 * MIB, "{counted:?}");
+    }
     assert_eq!(count_processes(&fixture), 0);
     // Another action can use the same slot afterwards.
     bounded.set_limits(&memory_limit(512 * MIB)).unwrap();

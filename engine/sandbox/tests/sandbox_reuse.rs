@@ -1,7 +1,7 @@
 //! One sandbox runs many actions. It must be like new for each of them, and it must end if an
 //! action leaves anything that another one could see or would be affected by.
 
-use super::support::{SandboxFixture, StoppedSpawner, new_spawner, runs_as_root};
+use super::support::{SandboxFixture, StoppedSpawner, is_linux_before, new_spawner, runs_as_root};
 use nix::libc;
 use sandbox::{LaunchOptions, ReservedSandbox, SandboxedProcess, Spawner, WaitOutcome};
 use std::fs::{self, File, Permissions};
@@ -108,6 +108,10 @@ fn a_sandbox_with_leftovers_is_not_used_again() {
     let (spawner, fixture) = (new_spawner(), SandboxFixture::new());
     let (_, new_sandbox) = run_in_reused(&spawner, &fixture, None, OBSERVE_SANDBOX);
     for (what, script) in LEFTOVER_SCRIPTS {
+        if what == "an attribute" && is_linux_before(6, 6) {
+            println!("SKIPPED: {what}, which tmpfs supports from Linux 6.6");
+            continue;
+        }
         let (child, _) = run_in_reused(&spawner, &fixture, None, &with_call_number(script));
         assert!(
             child.into_reserved().and_then(ReservedSandbox::wait_until_reusable).is_none(),

@@ -148,6 +148,16 @@ pub(crate) type WaitMethod = fn(
     Option<BorrowedFd<'_>>,
 ) -> Result<WaitOutcome, SpawnError>;
 
+/// Whether the kernel is older than this version.
+pub(crate) fn is_linux_before(major: u32, minor: u32) -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").expect("a version");
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|part| part.parse::<u32>());
+    (
+        numbers.next().expect("a version").expect("a version"),
+        numbers.next().expect("a version").expect("a version"),
+    ) < (major, minor)
+}
+
 pub(crate) fn runs_as_root() -> bool {
     let root = rustix::process::geteuid().is_root();
     let told = std::env::var_os("SANDBOX_TESTS_WITHOUT_ROOT").is_some();
