@@ -2,7 +2,7 @@
 
 use crate::shared_cache::{BLOBS, assert_all_found, count_own, settings, texts};
 use ringforge_tests::{cluster::Cluster, eventually, ext4_mount::Ext4Mount, http, is_root};
-use std::{os::unix::fs::symlink, path::Path, process::Command};
+use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
 use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
@@ -54,6 +54,58 @@ async fn a_lone_node_becomes_ready() {
         cluster.restart(1);
         wait_for_readiness(&cluster, 1, "serving").await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_a_long_recovery_shows_its_progress_and_joins_as_down() {
+    let mut cluster = Cluster::start(2, &[("CLUSTER__ROLE", "storage")]);
+    cluster.wait_until_copied().await;
+    let stored = cluster.client(2).put(texts("stored")).await;
+    cluster.stop(2);
+    // Opening this segment blocks until the test opens its other name.
+    let directory = cluster.data_directory(2);
+    let (pipe, segment) =
+        (directory.with_extension("pipe"), directory.join("segments/00001000.seg"));
+    assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+    fs::hard_link(&pipe, &segment).unwrap();
+    let (peer, metrics) = (cluster.client(1), [1, 2].map(|i| cluster.metrics_address(i)));
+    let get = async |i: usize, path: &str| {
+        let response =
+            http::request(&metrics[i - 1], &format!("GET {path}"), &[], b"").await.ok()?;
+        Some((response.status, String::from_utf8(response.body).unwrap()))
+    };
+    let has_line =
+        async |line: &str| get(1, "/metrics").await.unwrap().1.lines().any(|l| l == line);
+    eventually("n2 has left", async || {
+        has_line(r#"ringforge_cluster_nodes{state="serving"} 0"#).await
+    })
+    .await;
+
+    let restart = tokio::task::spawn_blocking(move || {
+        cluster.restart(2);
+        cluster
+    });
+    eventually("n2 shows its progress", async || {
+        get(2, "/readyz").await.is_some_and(|(status, text)| {
+            status == 503 && text.starts_with("recovering: 0 of ") && text.contains("segments")
+        })
+    })
+    .await;
+    assert_eq!(get(2, "/healthz").await.unwrap().0, 200);
+    eventually("n2 has joined", async || {
+        has_line(r#"ringforge_cluster_nodes{state="stalled"} 1"#).await
+    })
+    .await;
+    assert!(has_line(r#"ringforge_cluster_storage_nodes{state="down"} 1"#).await);
+    let meanwhile = peer.put(texts("meanwhile")).await;
+
+    fs::write(segment.with_extension("empty"), "").unwrap();
+    fs::rename(segment.with_extension("empty"), &segment).unwrap();
+    fs::OpenOptions::new().write(true).open(&pipe).unwrap();
+    let cluster = restart.await.unwrap();
+    wait_for_readiness(&cluster, 2, "serving").await;
+    let all = [stored, meanwhile].concat();
+    eventually("n2 has all", async || count_own(&cluster.client(2), &all).await == all.len()).await;
 }
 
 /// A file system whose writes block until this is dropped.

@@ -105,7 +105,7 @@ spec:
               containerPort: {{ .Values.gossipPort }}
               protocol: UDP
             {{- end }}
-          # A node may take 20 minutes to rebuild the index of a large store.
+          # Without the metrics port, a node answers only when it has read its store.
           startupProbe:
             {{- include "ringforge.probe" (list . "/healthz") | nindent 12 }}
             periodSeconds: 2

@@ -52,9 +52,9 @@ pub use store::{
     disk_space_monitor::DiskSpaceMonitor,
     retention::Retention,
     shard::{
-        CompactionReport, Durability, LiveSettings, Quotas, RecoveredShard, SpaceAllowance,
-        SpaceUsage, StoreContext, StoreLayout, StoreLock, StoreResources, StoreSettings,
-        StoreStatistics, VerifyReport, disk_layout::MODE_PLAIN, recover_shards_on,
+        CompactionReport, Durability, LiveSettings, Quotas, RecoveredShard, RecoveryProgress,
+        SpaceAllowance, SpaceUsage, StoreContext, StoreLayout, StoreLock, StoreResources,
+        StoreSettings, StoreStatistics, VerifyReport, disk_layout::MODE_PLAIN, recover_shards_on,
     },
     streams::blob_upload::RedirectedUpload,
 };

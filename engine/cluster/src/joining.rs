@@ -1,7 +1,7 @@
 //! Decides when a starting node has joined its cluster. Until then it would report as missing what
 //! the cluster has. A node that finds no peer must still serve eventually: it may be the first.
 
-use crate::membership::Membership;
+use crate::{Peer, membership::Membership};
 use proto::node::NodeRole;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -71,11 +71,13 @@ impl Attempt {
 impl Membership {
     /// Advances the [`JoinState`]. It never goes back: an isolated node keeps serving.
     pub(crate) fn update_join_state(&self) {
-        if *self.join_state.borrow() == JoinState::Joined {
+        if *self.join_state.borrow() == JoinState::Joined || self.is_recovering() {
             return;
         }
         let (view, config) = (self.storage.view.borrow().clone(), &self.config);
-        let has_peers = self.has_synchronized.get() && !self.peer_table.borrow().peers().is_empty();
+        let serves = |peer: &Peer| peer.state.as_ref().is_none_or(|state| !state.stalled);
+        let has_peers =
+            self.has_synchronized.get() && self.peer_table.borrow().peers().values().any(serves);
         let has_storage = view.members.iter().any(|member| member.is_readable());
         let attempt = Attempt {
             contact: match (has_peers, has_storage || !config.shares_cache) {

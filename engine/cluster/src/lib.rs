@@ -164,6 +164,17 @@ pub struct OwnLoad {
     pub offers: u64,
     /// `None` if this node holds no replicas.
     pub cache: Option<OwnCache>,
+    /// `None` once the node has read its store.
+    pub recovery: Option<Recovery>,
+}
+
+/// The state of a node that is reading its store. It serves nothing yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recovery {
+    /// Its peers keep waiting for it.
+    Progressing,
+    /// Its peers wait for `cluster.out_after`.
+    Stuck,
 }
 
 /// A key for gossip: AES-GCM with 128, 192 or 256 bits.

@@ -2,7 +2,7 @@
 //! own state to them. Requests read the last snapshot, and never wait for this loop.
 
 use crate::{
-    ClusterConfig, ClusterError, OwnLoad, Roster, Seed, StorageView,
+    ClusterConfig, ClusterError, OwnLoad, Recovery, Roster, Seed, StorageView,
     discovery::NameConflictRetry,
     gossip::{GossipEvent, STATE_BYTES_MAX, StateBroadcast, parse_member},
     gossip_transport::GossipFilter,
@@ -165,6 +165,8 @@ fn encode_own_state(config: &ClusterConfig, own: &OwnLoad, generation: u64) -> N
         cache: own.cache.as_ref().map(CacheState::from),
         role: config.role.into(),
         shares_cache: config.shares_cache,
+        stalled: own.recovery.is_some(),
+        recovering: own.recovery == Some(Recovery::Progressing),
         ..NodeState::default()
     }
 }
@@ -377,9 +379,13 @@ impl Membership {
         self.update_join_state();
     }
 
+    pub(crate) fn is_recovering(&self) -> bool {
+        self.own_load.borrow().recovery.is_some()
+    }
+
     fn own_state(&self) -> NodeState {
         NodeState {
-            stalled: self.is_stalled.get(),
+            stalled: self.is_stalled.get() || self.is_recovering(),
             decommissioned: self.storage.roster().decommissioned(),
             ..encode_own_state(&self.config, &self.own_load.borrow(), self.generation.get())
         }

@@ -130,6 +130,7 @@ fn states_and_departures_reach_all_nodes() {
                 platform,
                 images: 7,
                 offers: 8,
+                recovery: None,
                 cache: None,
             });
         }

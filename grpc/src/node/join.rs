@@ -2,7 +2,9 @@
 //! other nodes are. A node without `cluster.listen` needs none of this.
 
 use crate::node::{
-    engine_config, introduction, queue, roster_files::RosterFiles, tier_threads::TierThreads,
+    engine_config, introduction, queue,
+    roster_files::{RosterFiles, read_roster},
+    tier_threads::TierThreads,
     upstream,
 };
 use anyhow::{Context, bail};
@@ -19,6 +21,7 @@ use base::env::{
 use cache::{LiveSettings, SpaceUsage, StoreContext, Tier, TierHandle, cluster::LocalReplica};
 use cluster::{
     BlobLeases, CLUSTER_WIRE_VERSION, ClusterConfig, GossipKey, Membership, OwnCache, OwnLoad,
+    Recovery,
 };
 use config::{ClusterRole, ClusterSettings, NodeSettings};
 use exec::{Executions, ForwardedAction};
@@ -157,6 +160,58 @@ pub(crate) async fn join_cluster(
     let cache = settings.share.then(|| open_shared_cache(&context, &peers, saved.was_handed_off));
     let membership = Rc::new(membership);
     Ok(Some(JoinedCluster { peers, cache, own_cache, roster_files, membership, own_load }))
+}
+
+/// The gossip of a node that is reading its store, and what it announces.
+pub(crate) type RecoveringMember = (ClusterConfig, OwnLoad);
+
+/// `None` unless peers know this store, and may be waiting for it.
+///
+/// # Errors
+/// The settings are wrong.
+pub(crate) fn recovering_member(
+    config: &NodeSettings,
+    serving_address: SocketAddr,
+    store: &StoreContext,
+) -> anyhow::Result<Option<RecoveringMember>> {
+    let settings = &config.cluster;
+    let listen = settings.listen.filter(|_| settings.holds_replicas());
+    let Some((listen, roster)) = listen.zip(read_roster(store.layout.root())) else {
+        return Ok(None);
+    };
+    let endpoint = advertised_endpoint(settings, listen, serving_address)?;
+    let gossip =
+        membership_config(config, listen, endpoint, &ClusterSecret::new(&settings.secret))?;
+    let cache = OwnCache {
+        bytes_max: capacity(store)?,
+        bytes: 0,
+        zone: settings.zone.clone(),
+        uncopied: 0,
+        store_id: roster.store_id,
+        progress: Default::default(),
+        leases: BlobLeases {
+            seconds: lease_seconds(&store.live_settings, !config.backing.url.is_empty()),
+            lost_blobs: 0,
+        },
+    };
+    let recovery = Some(Recovery::Progressing);
+    Ok(Some((gossip, OwnLoad { cache: Some(cache), recovery, ..queue::first_load() })))
+}
+
+/// The bytes that the store may keep, which determine its share of the replicas.
+fn capacity(store: &StoreContext) -> anyhow::Result<u64> {
+    let bytes_max = match store.live_settings.bytes_max() {
+        0 => {
+            let disk = FileSystem::real().free_space(store.layout.root());
+            disk.context("reading the size of the store's disk")?.total_bytes
+        }
+        bytes => bytes,
+    };
+    Ok(bytes_max.max(1))
+}
+
+fn lease_seconds(settings: &LiveSettings, has_upstream: bool) -> u32 {
+    if has_upstream { 0 } else { settings.leases().lease }
 }
 
 fn membership_config(
@@ -365,19 +420,12 @@ impl OwnCacheSource {
     /// The size of the disk can't be read.
     fn new(context: &JoinContext<'_>, store_id: u64) -> anyhow::Result<Self> {
         let JoinContext { config, store_context: store, store_usage: usage, .. } = *context;
-        let bytes_max = match store.live_settings.bytes_max() {
-            0 => {
-                let disk = FileSystem::real().free_space(store.layout.root());
-                disk.context("reading the size of the store's disk")?.total_bytes
-            }
-            bytes => bytes,
-        };
         Ok(Self {
             store: context.store.clone(),
             settings: store.live_settings.clone(),
             has_upstream: !config.backing.url.is_empty(),
             usage: usage.clone(),
-            bytes_max: bytes_max.max(1),
+            bytes_max: capacity(store)?,
             zone: config.cluster.zone.clone(),
             store_id,
         })
@@ -392,7 +440,7 @@ impl OwnCacheSource {
             store_id: self.store_id,
             progress: counters.map(|counters| *counters.progress().borrow()).unwrap_or_default(),
             leases: BlobLeases {
-                seconds: if self.has_upstream { 0 } else { self.settings.leases().lease },
+                seconds: lease_seconds(&self.settings, self.has_upstream),
                 lost_blobs: self.store.lost_blobs(),
             },
         }

@@ -3,7 +3,7 @@
 //! 1. Before any thread: read the settings, take over the sockets of systemd, and start the process
 //!    that starts sandboxes, which must inherit nothing.
 //! 2. Lock the store and open the listeners. Clients wait from here on, instead of failing.
-//! 3. Recover the shards of the store.
+//! 3. Recover the shards of the store (`recovery.rs`).
 //! 4. Start the workers of actions, the upstream, the cluster and the data cores.
 //! 5. Accept connections until a signal comes; `reload.rs` and `stop.rs` continue from there.
 
@@ -22,6 +22,7 @@ pub(crate) mod log;
 pub(crate) mod memory_budget;
 pub(crate) mod queue;
 pub(crate) mod readiness;
+pub(crate) mod recovery;
 pub(crate) mod reload;
 pub(crate) mod roster_files;
 pub(crate) mod startup_report;
@@ -54,7 +55,7 @@ use crate::node::{
 };
 use anyhow::Context;
 use base::{
-    cpu_placement::{self, CoreCpus, CpuPlacement},
+    cpu_placement::{self, CpuPlacement},
     env::executor::IoBackend,
 };
 use cache::{Access, Cache, DiskSpaceMonitor, RecoveredShard, StoreContext};
@@ -154,8 +155,14 @@ fn serve_with(
         tls.as_ref(),
         &mut addresses,
     )?;
-    let recovery = recover_shards(&store, placement.cores(), &mut stop_signals, &notifier);
-    let shards = runtime.block_on(recovery)?;
+    let serving_address = listeners.serving_address(&settings);
+    let announcements = recovery::Announcements {
+        metrics_port: status_listener.as_ref(),
+        member: join::recovering_member(&settings, serving_address, &store)?,
+        notifier: &notifier,
+    };
+    let cores = (&store, placement.cores());
+    let shards = recovery::recover_shards(&runtime, cores, announcements, &mut stop_signals)?;
     engine_config::report_store_contents(&mut report, &store, &shards);
     let execution =
         execution::open(pending_execution, &mut report, &settings, &store.layout, &placement)?;
@@ -195,24 +202,6 @@ fn register_signals(runtime: &Runtime) -> std::io::Result<(stop::StopSignals, [S
     let _control = runtime.enter();
     let hangup = || signal(SignalKind::hangup());
     Ok((stop::StopSignals::new()?, [hangup()?, hangup()?, hangup()?, hangup()?]))
-}
-
-/// Reads the store. That may take long, and a signal ends the node meanwhile: the next start does
-/// the same again.
-async fn recover_shards(
-    store: &StoreContext,
-    cpus: Vec<CoreCpus>,
-    stop_signals: &mut stop::StopSignals,
-    notifier: &Notifier,
-) -> anyhow::Result<Vec<RecoveredShard>> {
-    let store = store.clone();
-    let recovery = tokio::task::spawn_blocking(move || cache::recover_shards_on(&store, &cpus));
-    tokio::select! {
-        biased;
-        never = notifier.keep_starting() => match never {},
-        shards = recovery => shards?.context("reading the store"),
-        () = stop_signals.next() => std::process::exit(0),
-    }
 }
 
 /// A node before its first thread starts.

@@ -33,15 +33,12 @@ impl RosterFiles {
     /// Reads the files. A node that holds no replicas removes them, because it changes its store
     /// without the owners' knowledge.
     pub(crate) fn open(directory: &Path, holds_replicas: bool) -> (Self, SavedRoster) {
-        let path = directory.join("ROSTER");
         let was_handed_off = fs::remove_file(directory.join("HANDED_OFF")).is_ok();
         if !holds_replicas {
             // Usually there is none.
-            drop(fs::remove_file(&path));
+            drop(fs::remove_file(directory.join("ROSTER")));
         }
-        let roster = fs::read(path).ok().and_then(|bytes| Roster::decode(&*bytes).ok());
-        let roster = roster.filter(|roster| roster.store_id != 0);
-        let saved = roster.map(|roster| SavedRoster { roster, was_handed_off });
+        let saved = read_roster(directory).map(|roster| SavedRoster { roster, was_handed_off });
         let new_id = || SeededRandom::unseeded().next_u64().max(1);
         let store_id = saved.as_ref().map_or_else(new_id, |saved| saved.roster.store_id);
         (Self { directory: directory.to_owned(), store_id }, saved.unwrap_or_default())
@@ -73,6 +70,12 @@ impl RosterFiles {
             tracing::debug!(%error, "the next start will check the whole store");
         }
     }
+}
+
+/// `None` if the node has not held replicas, or the file is lost.
+pub(crate) fn read_roster(directory: &Path) -> Option<Roster> {
+    let roster = Roster::decode(&*fs::read(directory.join("ROSTER")).ok()?).ok()?;
+    (roster.store_id != 0).then_some(roster)
 }
 
 /// The file is not synced: losing it in a crash only costs a check of the store.

@@ -2,7 +2,8 @@
 //! gossip forgets.
 //!
 //! 1. A storage node that disappears or stalls is *down*. It keeps its partitions.
-//! 2. After `cluster.out_after`, or when an operator decommissions it, it is *out*.
+//! 2. After `cluster.out_after`, or when an operator decommissions it, it is *out*. That time starts
+//!    again while the node reports progress in reading its store.
 //! 3. Whenever the set of nodes that accept replicas changes, the old set becomes a previous epoch.
 //! 4. Each storage node announces the view for which it has finished rebalancing. When all are up
 //!    and have finished for the current view, the previous epochs are retired.
@@ -141,12 +142,13 @@ impl Roster {
     fn update_entries(&mut self, states: &[&NodeState], now: Instant) {
         let decommissioned = states.iter().flat_map(|state| &state.decommissioned);
         let decommissioned: BTreeSet<u64> = decommissioned.copied().collect();
-        let mut responsive = BTreeSet::new();
+        let (mut responsive, mut recovering) = (BTreeSet::new(), BTreeSet::new());
         for state in states {
             match (&state.cache, self.entries.get_mut(&*state.node_id)) {
                 (Some(cache), _) => {
                     self.record_state(state, cache);
                     responsive.extend((!state.stalled).then_some(&*state.node_id));
+                    recovering.extend(state.recovering.then_some(&*state.node_id));
                 }
                 // It has returned with another role.
                 (None, Some(entry)) => entry.member.is_out = true,
@@ -159,6 +161,9 @@ impl Roster {
                 (*down_since, member.is_out) = (None, false);
             } else {
                 member.availability = Availability::Down;
+                if recovering.contains(&**node_id) {
+                    *down_since = Some(now);
+                }
                 member.is_out |=
                     now.duration_since(*down_since.get_or_insert(now)) >= self.out_after;
             }

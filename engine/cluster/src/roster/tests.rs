@@ -104,6 +104,26 @@ fn a_node_that_disappears_or_stalls_is_down_before_it_is_out() {
 }
 
 #[test]
+fn a_node_is_awaited_for_as_long_as_its_recovery_makes_progress() {
+    let mut a = Observer::new("a");
+    let before = a.sees_settled(&storage("abc"));
+    let mut states = storage("abc");
+    (states[2].stalled, states[2].recovering) = (true, true);
+    for _ in 0..3 {
+        a.now += OUT_AFTER;
+        let view = a.sees_settled(&states);
+        assert_eq!((down(&view), view.reassignments), ("c".into(), before.reassignments));
+    }
+    states[2].recovering = false;
+    assert_eq!(down(&a.sees(&states)), "c");
+    a.now += OUT_AFTER;
+    assert_eq!(a.sees_settled(&states).reassignments, before.reassignments + 1);
+    // Its partitions do not move back before it serves.
+    states[2].recovering = true;
+    assert_eq!(a.sees_settled(&states).members.len(), 2);
+}
+
+#[test]
 fn epochs_are_remembered_and_passed_on_until_all_nodes_have_rebalanced() {
     let mut a = Observer::new("a");
     a.sees_settled(&storage("abc"));

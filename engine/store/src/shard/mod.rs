@@ -35,7 +35,10 @@ pub use crate::shard::{
         maintenance::CompactionReport,
         offline_store::{OfflineStore, StoreStatistics, USE_BUCKETS, VerifyReport},
     },
-    recovery::recover::{RecoveredShard, recover_shards, recover_shards_on},
+    recovery::{
+        progress::RecoveryProgress,
+        recover::{RecoveredShard, recover_shards, recover_shards_on},
+    },
     settings::{Durability, LiveSettings, StoreContext, StoreResources, StoreSettings},
     shard_counts::ShardCounts,
     space::{

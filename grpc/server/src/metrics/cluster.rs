@@ -93,11 +93,14 @@ fn write_states(page: &mut MetricsPage, snapshot: &ClusterSnapshot) {
     let count = |is: fn(&Peer) -> bool| snapshot.peers.values().filter(|peer| is(peer)).count();
     let is_draining = |peer: &Peer| peer.state.as_ref().is_some_and(|state| state.draining);
     let (silent, draining) = (count(|peer| peer.state.is_none()), count(is_draining));
-    let serving = snapshot.peers.len() - silent - draining;
-    for (state, count) in [("serving", serving), ("draining", draining), ("silent", silent)] {
+    let stalled = count(|peer| peer.state.as_ref().is_some_and(|own| own.stalled && !own.draining));
+    let serving = snapshot.peers.len() - silent - draining - stalled;
+    let states =
+        [("serving", serving), ("draining", draining), ("stalled", stalled), ("silent", silent)];
+    for (state, count) in states {
         page.gauge("ringforge_cluster_nodes", count)
             .labels(&[("state", state)])
-            .help("Live peers by state; silent = no state received.");
+            .help("Live peers by state; stalled includes recovering, silent = no state received.");
     }
 }
 

@@ -34,6 +34,7 @@ mod routes;
 pub mod server;
 mod session;
 mod snapshot;
+pub mod starting;
 mod templates;
 mod terminal;
 mod unused_inputs;

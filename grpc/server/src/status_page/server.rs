@@ -65,14 +65,14 @@ use tokio_rustls::TlsAcceptor;
 
 /// One more connection closes the oldest, preferably one without a request, so that idle
 /// connections do not lock out others.
-const CONNECTIONS_MAX: usize = 64;
+pub(super) const CONNECTIONS_MAX: usize = 64;
 /// Pages that are built concurrently. Each may read some MiB.
 const PAGES_IN_PROGRESS_MAX: usize = 8;
 /// Request line and headers. hyper allows no smaller limit.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;
 /// For the TLS handshake, and again for the headers of a request.
-const HEADER_WAIT: Duration = Duration::from_secs(5);
+pub(super) const HEADER_WAIT: Duration = Duration::from_secs(5);
 /// For a request, and again for each piece of its reply. Each connection serves one request.
 const CONNECTION_WAIT: Duration = Duration::from_secs(15);
 /// For building a page, which may have to wait for other nodes.
@@ -80,7 +80,7 @@ const PAGE_WAIT: Duration = Duration::from_secs(60);
 /// How long it may take to find the names of a profile's functions.
 const PROFILE_WAIT: Duration = Duration::from_secs(60);
 /// After a failed accept(2), for example because the process has no free descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 pub struct StatusSources {
     pub context: ServiceContext,
@@ -263,6 +263,18 @@ async fn accept_client(
     }
 }
 
+/// Serves one request for each connection.
+pub(super) fn http_server() -> http1::Builder {
+    let mut server = http1::Builder::new();
+    server
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_WAIT)
+        .max_buf_size(REQUEST_BYTES_MAX)
+        .max_headers(HEADERS_MAX)
+        .keep_alive(false);
+    server
+}
+
 /// `extensions`: what the handshake found out, for each request.
 async fn serve_client<S>(
     server: Rc<StatusServer>,
@@ -286,13 +298,7 @@ async fn serve_client<S>(
             Ok::<_, Infallible>(reply.map(|body| body.inspect_frame(extend_deadline)))
         }
     };
-    let connection = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_WAIT)
-        .max_buf_size(REQUEST_BYTES_MAX)
-        .max_headers(HEADERS_MAX)
-        .keep_alive(false)
-        .serve_connection(TokioIo::new(stream), service_fn(answer));
+    let connection = http_server().serve_connection(TokioIo::new(stream), service_fn(answer));
     let mut connection = pin!(connection);
     loop {
         let deadline = *client.deadline.borrow();

@@ -19,7 +19,7 @@ use crate::shard::{
         action_result_index::ActionResultIndex,
         blob_index::{BlobIndex, INDEX_PARTS},
     },
-    recovery::progress_log::ProgressLog,
+    recovery::progress::RecoveryProgress,
     segments::segment_set::ShardSegment,
     space::usage::SpaceUsage,
 };
@@ -85,7 +85,7 @@ pub(super) struct Recovery<'a> {
     pub(super) files: &'a FileSystem,
     pub(super) context: &'a StoreContext,
     pub(super) unsynced: Option<UnsyncedRange>,
-    pub(super) progress: ProgressLog,
+    pub(super) progress: &'a RecoveryProgress,
     shards: Vec<Mutex<RecoveredShard>>,
     /// Those of each shard's data core, or none.
     cpus: &'a [CoreCpus],
@@ -97,7 +97,7 @@ pub(super) struct Recovery<'a> {
 /// If a directory or a segment can't be read. Damage is no error.
 pub fn recover_shards(context: &StoreContext, shards: u16) -> io::Result<Vec<RecoveredShard>> {
     allow_configured_format(context)?;
-    recover(&FileSystem::real(), context, shards, &[])
+    recover(&FileSystem::real(), context, shards, &[], &RecoveryProgress::default())
 }
 
 /// As [`recover_shards`], for one shard on each of these data cores, and on their CPUs.
@@ -107,10 +107,11 @@ pub fn recover_shards(context: &StoreContext, shards: u16) -> io::Result<Vec<Rec
 pub fn recover_shards_on(
     context: &StoreContext,
     cpus: &[CoreCpus],
+    progress: &RecoveryProgress,
 ) -> io::Result<Vec<RecoveredShard>> {
     allow_configured_format(context)?;
     let shards = u16::try_from(cpus.len()).map_err(io::Error::other)?;
-    recover(&FileSystem::real(), context, shards, cpus)
+    recover(&FileSystem::real(), context, shards, cpus, progress)
 }
 
 /// As [`recover_shards`], on another file system.
@@ -119,7 +120,7 @@ pub(crate) fn recover_shards_from(
     context: &StoreContext,
     shards: u16,
 ) -> io::Result<Vec<RecoveredShard>> {
-    recover(files, context, shards, &[])
+    recover(files, context, shards, &[], &RecoveryProgress::default())
 }
 
 fn allow_configured_format(context: &StoreContext) -> io::Result<()> {
@@ -134,6 +135,7 @@ fn recover(
     context: &StoreContext,
     shards: u16,
     cpus: &[CoreCpus],
+    progress: &RecoveryProgress,
 ) -> io::Result<Vec<RecoveredShard>> {
     let next_segment = Arc::new(AtomicU32::new(1));
     let usage = SpaceUsage::new(shards);
@@ -160,8 +162,7 @@ fn recover(
     };
     let shards = (0..shards).map(|number| shard(number).map(Mutex::new));
     let shards = shards.collect::<io::Result<_>>()?;
-    let recovery =
-        Recovery { files, context, unsynced, progress: ProgressLog::new(), shards, cpus };
+    let recovery = Recovery { files, context, unsynced, progress, shards, cpus };
     let recovered = recovery.run(&next_segment)?;
     if context.settings.durability == Durability::Epoch {
         let segment = next_segment.load(Ordering::Relaxed);
@@ -187,7 +188,6 @@ impl Recovery<'_> {
         let last = segments.last().map_or(0, |segment| segment.id);
         next_segment.store(last.saturating_add(1), Ordering::Relaxed);
         self.remove_segments_beyond_memory(&mut segments)?;
-        self.progress.set_totals(segments.len(), usize::from(u8::MAX) + 1);
         // Each kind of work takes about half of a start, and waits for the disk after a reboot.
         self.on_threads(2, |shard, kind| match kind {
             0 => self.read_segments(shard, &segments),

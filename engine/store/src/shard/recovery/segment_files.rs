@@ -70,6 +70,7 @@ impl Recovery<'_> {
         if length >= (HEADER_BYTES + RECORD_HEADER_BYTES) as u64 {
             file.read_exact_at(&mut first, HEADER_BYTES as u64)?;
         }
+        self.progress.count_found_segment();
         Ok(SurveyedSegment {
             id,
             records: start.map_or(0, |start| format::footer_records_max(start, length)),
