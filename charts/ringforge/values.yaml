@@ -274,7 +274,8 @@ config:
     # File mode of the Unix socket, in octal. Connecting requires write permission.
     unix_mode: "0660"
     # I/O backend of the data cores: auto = io_uring if available, otherwise epoll; io_uring =
-    # refuse to start without it; epoll = epoll and blocking file threads.
+    # refuse to start without it; epoll = epoll and blocking file threads; glommio = glommio's
+    # executor on io_uring.
     io_backend: auto
     # How long a data core under load polls for requests before it sleeps, at most 5ms; 0s = never.
     # Polling lowers latency and costs CPU time, so use it only on dedicated CPUs.

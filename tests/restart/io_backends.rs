@@ -108,11 +108,13 @@ fn a_node_that_must_use_io_uring_does_not_start_without_it() {
 }
 
 #[tokio::test]
-async fn each_backend_reads_from_the_disk_what_the_other_wrote() {
+async fn each_backend_reads_from_the_disk_what_the_others_wrote() {
     let parent = tempfile::tempdir().unwrap();
     let store = parent.path().join("store");
     let mut written = Vec::new();
-    for (round, backend) in ["auto", "epoll", "io_uring", "epoll"].into_iter().enumerate() {
+    for (round, backend) in
+        ["auto", "epoll", "glommio", "io_uring", "epoll", "glommio"].into_iter().enumerate()
+    {
         let settings = [CACHE[0], CACHE[1], ("SERVER__IO_BACKEND", backend)];
         let start = || Node::start_with(&store, &settings);
         let node = match backend {

@@ -13,6 +13,7 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     ("replication", &["ringforge"]),
     // Only the executor submits operations.
     ("uring", &["base"]),
+    ("glommio", &["base", "uring"]),
     ("landlock", &["sandbox"]),
     ("memberlist", &["cluster"]),
     ("object_store", &["backends"]),

@@ -13,7 +13,7 @@ use std::{
     collections::VecDeque,
     io::{self, ErrorKind},
     marker::PhantomData,
-    os::fd::{AsFd, AsRawFd, BorrowedFd},
+    os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd},
     time::Duration,
 };
 
@@ -292,6 +292,13 @@ impl<T> Ring<T> {
             && self.reads_in_flight >= COALESCED_READS_MIN
             && self.ring.params().is_feature_ext_arg()
     }
+}
+
+/// Hands an open file to the glommio executor of the calling thread.
+#[must_use]
+pub fn glommio_file(file: OwnedFd) -> glommio::io::BufferedFile {
+    // SAFETY: the descriptor is open, and has no other owner.
+    unsafe { glommio::io::BufferedFile::from_raw_fd(file.into_raw_fd()) }
 }
 
 fn is_transient(error: &io::Error) -> bool {

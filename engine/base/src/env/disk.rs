@@ -48,7 +48,7 @@ pub struct Disk {
     joint_read_buffers: BufferPool,
     write_buffers: BufferPool,
     files: FileSystem,
-    /// Only with io_uring, which direct reads need.
+    /// Only on our own ring, which direct reads need.
     page_cache: Option<PageCache>,
 }
 
@@ -67,7 +67,7 @@ pub struct UnnamedFile {
 impl Disk {
     /// The disk, for the executor of the calling thread.
     pub(crate) fn real() -> Self {
-        let page_cache = executor::has_ring().then(PageCache::detect).flatten();
+        let page_cache = executor::has_direct_reads().then(PageCache::detect).flatten();
         Self { page_cache, ..Self::with_files(FileSystem::real()) }
     }
 

@@ -140,7 +140,14 @@ mod tests {
     const NEVER: Duration = Duration::from_secs(3600);
 
     fn on_a_core(test: impl AsyncFnOnce(Timers) + Copy + Send + 'static) {
-        for backend in executor::IoBackend::ALL {
+        on_backends(&executor::IoBackend::ALL, test);
+    }
+
+    fn on_backends(
+        backends: &[executor::IoBackend],
+        test: impl AsyncFnOnce(Timers) + Copy + Send + 'static,
+    ) {
+        for &backend in backends {
             let thread = executor::spawn_executor("core", backend, None, async move || {
                 let timers = Timers::new(Clock::start());
                 let beating = timers.clone();
@@ -160,8 +167,8 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_executor_is_not_woken_between_timers() {
-        on_a_core(async |timers| {
+    fn our_own_idle_loop_is_not_woken_between_timers() {
+        on_backends(&[executor::IoBackend::IoUring, executor::IoBackend::Epoll], async |timers| {
             let first_poll = executor::current_poll().unwrap();
             timers.sleep(25 * TIMER_TICK).await;
             // The table's start, a tick or two on each side of the pause, and this task.

@@ -79,6 +79,8 @@ pub enum IoBackendSetting {
     IoUring,
     /// The node makes no io_uring call.
     Epoll,
+    /// glommio's executor, which needs io_uring.
+    Glommio,
 }
 
 impl ServerSettings {
@@ -104,6 +106,10 @@ impl ServerSettings {
             ("grace", self.grace, Duration::ZERO..=DAY),
             ("stall_timeout", self.stall_timeout, Duration::ZERO..=DAY),
         ])?;
+        if self.io_backend == IoBackendSetting::Glommio && !self.busy_poll.is_zero() {
+            return Err(invalid_setting("busy_poll", "0s, because server.io_backend is glommio")
+                .conflicts_with("server.io_backend"));
+        }
         let age = self.connection_age_max;
         if !age.is_zero() && !(Duration::from_secs(1)..=30 * DAY).contains(&age) {
             return Err(invalid_setting("connection_age_max", "1s to 30d, or 0s for no limit"));

@@ -25,6 +25,9 @@ pub(crate) fn select_io_backend(
         return Ok((IoBackend::Epoll, EPOLL_CONFIGURED.to_owned()));
     }
     match raise_memlock_limit().and_then(|_| check_io_uring()) {
+        Ok(text) if setting == IoBackendSetting::Glommio => {
+            Ok((IoBackend::Glommio, format!("{text}, through glommio")))
+        }
         Ok(text) => Ok((IoBackend::IoUring, text)),
         Err(problem) if setting == IoBackendSetting::Auto => {
             Ok((IoBackend::Epoll, with_fallback(problem).to_string()))

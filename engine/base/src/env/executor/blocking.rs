@@ -74,7 +74,7 @@ impl BlockingPool {
             is_closed: AtomicBool::new(false),
         });
         let name = thread::current().name().unwrap_or("core").to_owned();
-        let count = if backend == IoBackend::IoUring { THREADS } else { THREADS_WITHOUT_RING };
+        let count = if backend == IoBackend::Epoll { THREADS_WITHOUT_RING } else { THREADS };
         let mut pool = Self { queue, threads: Vec::with_capacity(count) };
         for number in 0..count {
             let (queue, builder) = (pool.queue.clone(), thread::Builder::new().name(name.clone()));

@@ -6,12 +6,15 @@
 //!    one system call, which also submits what the tasks have started. With [`set_busy_poll`], an
 //!    executor under load polls for a while before it sleeps.
 //!
+//! That is our own loop. The third backend leaves these steps to glommio (`on_glommio/`).
+//!
 //! Tasks are never preempted: a long job yields when [`should_yield`] says so. The functions here
 //! act on the executor of the calling thread.
 
 mod blocking;
 mod busy_poll;
 mod event_loop;
+mod on_glommio;
 mod reactor;
 mod recent_polls;
 mod run_queue;
@@ -26,8 +29,13 @@ pub use crate::env::executor::{run_queue::SchedulingClass, stream::CoreStream};
 
 use crate::{
     cpu_placement::{CoreCpus, bind_thread},
-    env::executor::{busy_poll::BusyPoll, event_loop::EventLoop},
+    env::executor::{
+        busy_poll::BusyPoll,
+        event_loop::EventLoop,
+        on_glommio::{GlommioExecutor, with_glommio},
+    },
 };
+use futures_util::future::LocalBoxFuture;
 use std::{
     cell::RefCell,
     io,
@@ -47,18 +55,20 @@ pub enum IoBackend {
     IoUring,
     /// epoll for sockets, and blocking threads for files.
     Epoll,
+    /// glommio's executor, on its three rings.
+    Glommio,
 }
 
 impl IoBackend {
-    /// Both backends, for tests that run on each.
-    pub const ALL: [Self; 2] = [Self::IoUring, Self::Epoll];
+    /// All backends, for tests that run on each.
+    pub const ALL: [Self; 3] = [Self::IoUring, Self::Epoll, Self::Glommio];
 }
 
 thread_local! {
     static CURRENT: RefCell<Option<Rc<EventLoop>>> = const { RefCell::new(None) };
 }
 
-/// `None` on a thread without an executor.
+/// `None` on a thread without our own loop.
 fn with_current<T>(use_executor: impl FnOnce(&EventLoop) -> T) -> Option<T> {
     // Wakers also run while a thread's locals are destroyed.
     CURRENT.try_with(|current| current.borrow().as_deref().map(use_executor)).ok().flatten()
@@ -96,14 +106,24 @@ pub fn spawn_executor<T: Send + 'static, F: Future<Output = T> + 'static>(
     let thread = Builder::new().name(name.to_owned()).spawn(move || {
         // The blocking threads inherit these CPUs, and the ring is allocated in their NUMA node.
         cpus.iter().try_for_each(|cpus| bind_thread(&cpus.helpers))?;
+        let finish_start = || -> io::Result<()> {
+            // Not before the blocking threads exist, which would inherit both settings.
+            cpus.iter().try_for_each(|cpus| bind_thread(&[cpus.own]))?;
+            sandbox::request_short_time_slices();
+            // The caller waits for this message.
+            let _ = started.send(());
+            Ok(())
+        };
+        let main = async move { main().await };
+        if backend == IoBackend::Glommio {
+            let executor = GlommioExecutor::new()?;
+            finish_start()?;
+            return Ok(executor.run(main));
+        }
         let executor = Rc::new(EventLoop::new(backend)?);
-        // Not before the blocking threads exist, which would inherit both settings.
-        cpus.iter().try_for_each(|cpus| bind_thread(&[cpus.own]))?;
-        sandbox::request_short_time_slices();
-        // The caller waits for this message.
-        let _ = started.send(());
+        finish_start()?;
         CURRENT.set(Some(executor.clone()));
-        let output = executor.run(async move { main().await });
+        let output = executor.run(main);
         CURRENT.set(None);
         Ok(output)
     })?;
@@ -118,7 +138,13 @@ pub fn spawn_executor<T: Send + 'static, F: Future<Output = T> + 'static>(
 
 /// Runs a task that serves requests, until it ends or the executor does.
 pub fn spawn_task(task: impl Future + 'static) {
-    current().tasks.spawn(SchedulingClass::Requests, Box::pin(async { drop(task.await) }));
+    let task = Box::pin(async { drop(task.await) });
+    match with_glommio(Rc::clone) {
+        Some(executor) => executor.spawn(task),
+        None => {
+            current().tasks.spawn(SchedulingClass::Requests, task);
+        }
+    }
 }
 
 /// Runs a future as a task of this class. Dropping the result drops the future. Without an
@@ -127,9 +153,12 @@ pub async fn in_class<T: 'static>(
     class: SchedulingClass,
     future: impl Future<Output = T> + 'static,
 ) -> T {
-    let future = Box::pin(future);
-    match with_current(|executor| executor.tasks.clone()) {
-        Some(tasks) => tasks.spawn_child(class, future).await,
+    let future: LocalBoxFuture<'static, T> = Box::pin(future);
+    if let Some(tasks) = with_current(|executor| executor.tasks.clone()) {
+        return tasks.spawn_child(class, future).await;
+    }
+    match with_glommio(Rc::clone) {
+        Some(executor) => executor.spawn_child(class, future).await,
         None => future.await,
     }
 }
@@ -137,7 +166,9 @@ pub async fn in_class<T: 'static>(
 /// Whether the calling task has used up its time slice. Never true without an executor.
 #[must_use]
 pub fn should_yield() -> bool {
-    with_current(EventLoop::is_slice_over).unwrap_or(false)
+    with_current(EventLoop::is_slice_over)
+        .or_else(|| with_glommio(|executor| executor.is_slice_over()))
+        .unwrap_or(false)
 }
 
 /// Lets other tasks run if the calling one has used up its time slice.
@@ -150,20 +181,22 @@ pub async fn yield_if_needed() {
 /// A number that differs for each poll of a task; `None` without an executor.
 #[must_use]
 pub fn current_poll() -> Option<u64> {
-    with_current(EventLoop::polls)
+    with_current(EventLoop::polls).or_else(|| with_glommio(|executor| executor.polls()))
 }
 
 /// The total time for which this executor has run tasks.
 #[must_use]
 pub fn busy_time() -> Duration {
-    with_current(EventLoop::busy_time).unwrap_or_default()
+    with_current(EventLoop::busy_time)
+        .or_else(|| with_glommio(|executor| executor.busy_time()))
+        .unwrap_or_default()
 }
 
 /// Lets this executor poll for events for up to `time_max` before it sleeps, while that usually
 /// finds work. It must be well below [`TIMER_TICK`](crate::env::timers::TIMER_TICK), or the ticks
-/// alone would keep the executor polling.
+/// alone would keep the executor polling. glommio never polls.
 pub fn set_busy_poll(time_max: Duration) {
-    current().busy_poll.set(BusyPoll::new(time_max));
+    with_current(|executor| executor.busy_poll.set(BusyPoll::new(time_max)));
 }
 
 /// The total time for which this executor has polled instead of sleeping.
@@ -175,24 +208,34 @@ pub fn busy_poll_time() -> Duration {
 /// Ends at the executor's next [`TIMER_TICK`](crate::env::timers::TIMER_TICK), and returns how late
 /// it is.
 pub(crate) async fn next_tick() -> Duration {
-    current().next_tick().await
+    match with_glommio(Rc::clone) {
+        Some(executor) => executor.next_tick().await,
+        None => current().next_tick().await,
+    }
 }
 
 /// Skips the ticks of the next `length`, unless a task runs meanwhile: it may start a timer, or
-/// stall the executor.
+/// stall the executor. glommio skips none.
 pub(crate) fn pause_ticks(length: Duration) {
-    current().pause_ticks(length);
+    with_current(|executor| executor.pause_ticks(length));
 }
 
 /// Runs `work` on one of this executor's blocking threads.
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    current().blocking.run(work).await
+    let (glommio, own) = (with_glommio(Rc::clone), CURRENT.with_borrow(Clone::clone));
+    let pool = own.as_ref().map(|own| &own.blocking).or(glommio.as_ref().map(|one| &one.blocking));
+    pool.expect("only tasks of an executor do I/O").run(work).await
 }
 
 /// Whether [`run_on_ring`] can be used.
 pub(crate) fn has_ring() -> bool {
+    has_direct_reads() || with_glommio(|_| ()).is_some()
+}
+
+/// Whether the ring reads into the caller's buffer, whose alignment direct I/O depends on.
+pub(crate) fn has_direct_reads() -> bool {
     with_current(|executor| executor.reactor.has_ring()).unwrap_or(false)
 }
 
@@ -206,5 +249,8 @@ pub(crate) fn start_on_ring(
     file: impl AsFd + 'static,
     operation: FileOperation,
 ) -> oneshot::Receiver<Completion> {
-    current().reactor.start(Box::new(file), operation)
+    match with_glommio(Rc::clone) {
+        Some(executor) => executor.start(file.as_fd(), operation),
+        None => current().reactor.start(Box::new(file), operation),
+    }
 }

@@ -78,6 +78,7 @@ impl Reactor {
     pub(super) fn new(backend: IoBackend) -> io::Result<Rc<Self>> {
         let driver = match backend {
             IoBackend::IoUring => Driver::IoUring(Box::new(Ring::new()?)),
+            IoBackend::Glommio => unreachable!("glommio has a reactor of its own"),
             IoBackend::Epoll => Driver::Epoll {
                 epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
                 sources: Slab::new(),

@@ -24,7 +24,7 @@ pub enum SchedulingClass {
     Scrubbing,
 }
 
-const CLASSES: [SchedulingClass; 6] = {
+pub(super) const CLASSES: [SchedulingClass; 6] = {
     use SchedulingClass::*;
     [Requests, Transfers, Uploads, Eviction, Compression, Scrubbing]
 };
@@ -38,7 +38,7 @@ impl SchedulingClass {
         matches!(self, Self::Eviction | Self::Compression | Self::Scrubbing)
     }
 
-    const fn shares(self) -> u64 {
+    pub(super) const fn shares(self) -> u64 {
         match self {
             Self::Requests => 32,
             Self::Transfers | Self::Uploads => 8,

@@ -3,9 +3,12 @@
 
 use crate::env::executor::{
     current,
+    on_glommio::with_glommio,
     reactor::{Interest, Registration},
     with_current,
 };
+use futures_lite::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use futures_util::FutureExt;
 use rustix::{
     io::Errno,
     net::{RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown, recv, sendmsg, shutdown},
@@ -13,11 +16,18 @@ use rustix::{
 use std::{
     io::{self, IoSlice},
     os::fd::OwnedFd,
+    pin::Pin,
     task::{Context, Poll, ready},
 };
 
 /// A stream socket of the calling thread's executor.
-pub struct CoreStream(Registration);
+pub struct CoreStream(Stream);
+
+enum Stream {
+    Own(OwnStream),
+    /// Also for a Unix socket: the system calls are the same.
+    Glommio(Box<glommio::net::TcpStream>),
+}
 
 impl CoreStream {
     /// Registers a connected socket.
@@ -25,24 +35,29 @@ impl CoreStream {
     /// # Errors
     /// As epoll_ctl(2).
     pub fn new(socket: OwnedFd) -> io::Result<Self> {
-        current().reactor.register(socket, Interest::Write).map(Self)
+        Ok(Self(match with_glommio(|_| ()) {
+            Some(()) => Stream::Glommio(Box::new(socket2::Socket::from(socket).into())),
+            None => Stream::Own(OwnStream(current().reactor.register(socket, Interest::Write)?)),
+        }))
     }
 
     /// Receives bytes; none if the peer has closed its side.
     pub fn poll_read(&mut self, cx: &Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
-        let receive = || recv(&self.0, &mut *into, RecvFlags::DONTWAIT).map(|(count, _)| count);
-        let count = ready!(self.poll_call(Interest::Read, cx, receive))?;
-        if 0 < count && count < into.len() {
-            self.0.note_short_read();
+        match &mut self.0 {
+            Stream::Own(stream) => stream.poll_read(cx, into),
+            Stream::Glommio(stream) => {
+                Pin::new(stream).poll_read(&mut Context::from_waker(cx.waker()), into)
+            }
         }
-        Poll::Ready(Ok(count))
     }
 
     /// Lets the rest of a burst arrive before the next read, which saves a wakeup and an ACK for
     /// each packet. An executor that polls prefers latency, and does not wait.
     pub fn expect_burst(&self) {
-        if !current().busy_poll.get().is_enabled() {
-            self.0.pause_reading();
+        if let Stream::Own(stream) = &self.0
+            && !current().busy_poll.get().is_enabled()
+        {
+            stream.0.pause_reading();
         }
     }
 
@@ -52,9 +67,12 @@ impl CoreStream {
         cx: &Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
-        let send = || sendmsg(&self.0, slices, &mut SendAncillaryBuffer::default(), flags);
-        self.poll_call(Interest::Write, cx, send)
+        match &mut self.0 {
+            Stream::Own(stream) => stream.poll_write(cx, slices),
+            Stream::Glommio(stream) => {
+                Pin::new(stream).poll_write_vectored(&mut Context::from_waker(cx.waker()), slices)
+            }
+        }
     }
 
     /// Shuts down the sending side.
@@ -62,7 +80,33 @@ impl CoreStream {
     /// # Errors
     /// As shutdown(2).
     pub fn close_write(&mut self) -> io::Result<()> {
-        Ok(shutdown(&self.0, Shutdown::Write)?)
+        match &mut self.0 {
+            Stream::Own(stream) => Ok(shutdown(&stream.0, Shutdown::Write)?),
+            Stream::Glommio(stream) => {
+                let closed = stream.close().now_or_never();
+                closed.expect("shutdown(2) does not wait")
+            }
+        }
+    }
+}
+
+/// A socket on our own loop.
+struct OwnStream(Registration);
+
+impl OwnStream {
+    fn poll_read(&mut self, cx: &Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
+        let receive = || recv(&self.0, &mut *into, RecvFlags::DONTWAIT).map(|(count, _)| count);
+        let count = ready!(self.poll_call(Interest::Read, cx, receive))?;
+        if 0 < count && count < into.len() {
+            self.0.note_short_read();
+        }
+        Poll::Ready(Ok(count))
+    }
+
+    fn poll_write(&mut self, cx: &Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        let send = || sendmsg(&self.0, slices, &mut SendAncillaryBuffer::default(), flags);
+        self.poll_call(Interest::Write, cx, send)
     }
 
     fn poll_call(

@@ -1,4 +1,4 @@
-//! Tests of the executor with real threads and sockets, on both backends.
+//! Tests of the executor with real threads and sockets, on all backends.
 
 use super::*;
 use crate::cpu_placement::allowed_cpus;
@@ -13,7 +13,11 @@ use std::{
 };
 
 fn on_each_backend(test: impl AsyncFnOnce() + Copy + Send + 'static) {
-    for backend in IoBackend::ALL {
+    on_backends(&IoBackend::ALL, test);
+}
+
+fn on_backends(backends: &[IoBackend], test: impl AsyncFnOnce() + Copy + Send + 'static) {
+    for &backend in backends {
         spawn_executor("core", backend, None, async move || test().await).unwrap().join().unwrap();
     }
 }
@@ -49,7 +53,7 @@ fn the_executor_and_its_blocking_threads_have_their_own_cpus() {
     let cpus = || allowed_cpus().unwrap().numbers();
     let allowed = cpus();
     let (own, last) = (allowed[0], allowed[allowed.len() - 1]);
-    for (backend, helpers) in IoBackend::ALL.into_iter().zip([allowed, vec![last]]) {
+    for (backend, helpers) in IoBackend::ALL.into_iter().zip([allowed, vec![last], vec![last]]) {
         let core = CoreCpus { own, helpers: helpers.clone() };
         let thread = spawn_executor("core", backend, Some(core), move || async move {
             (cpus(), run_blocking(cpus).await)
@@ -75,7 +79,7 @@ fn ticks_sockets_and_threads_are_served_beside_a_task_that_is_always_ready() {
 
 #[test]
 fn an_executor_that_never_sleeps_serves_ticks_sockets_and_threads() {
-    on_each_backend(async || {
+    on_backends(&[IoBackend::IoUring, IoBackend::Epoll], async || {
         set_busy_poll(Duration::MAX);
         while busy_poll_time().is_zero() {
             next_tick().await;
@@ -236,6 +240,22 @@ fn streams_that_are_dropped_while_they_wait_are_closed() {
             run_blocking(move || peer.read(&mut [0]).unwrap()).await
         });
         assert_eq!(join_all(closed).await, [0; 20]);
+    });
+}
+
+#[test]
+fn each_ring_reads_and_writes_files_and_keeps_the_number_of_an_error() {
+    on_backends(&[IoBackend::IoUring, IoBackend::Glommio], async || {
+        let write = |position| FileOperation::Write { buffer: b"hello".to_vec(), position };
+        let file = Rc::new(tempfile::tempfile().unwrap());
+        let written = run_on_ring(file.clone(), write(2)).await;
+        assert_eq!((written.result.unwrap(), &*written.buffer), (5, &b"hello"[..]));
+        let read = FileOperation::Read { buffer: vec![7; 8], start: 1, position: 3 };
+        let read = run_on_ring(file, read).await;
+        assert_eq!((read.result.unwrap(), &read.buffer[..5]), (4, &b"\x07ello"[..]));
+        let full = std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
+        let error = run_on_ring(full, write(0)).await.result.unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(rustix::io::Errno::NOSPC.raw_os_error()));
     });
 }
 

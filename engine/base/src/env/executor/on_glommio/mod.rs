@@ -1,0 +1,217 @@
+//! The executor on glommio. Each scheduling class is a task queue with the class's shares.
+
+mod files;
+mod watchdog;
+
+use crate::env::{
+    clock::Clock,
+    executor::{
+        IoBackend,
+        blocking::BlockingPool,
+        event_loop::TIME_SLICE,
+        on_glommio::watchdog::Watchdog,
+        run_queue::{CLASSES, SchedulingClass},
+    },
+    timers::TIMER_TICK,
+};
+use futures_lite::future::yield_now;
+use futures_util::{FutureExt, future::LocalBoxFuture};
+use glommio::{
+    Latency, LocalExecutor, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle, timer::Timer,
+};
+use slab::Slab;
+use std::{
+    cell::{Cell, OnceCell, RefCell},
+    future::poll_fn,
+    io,
+    rc::Rc,
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
+use tokio::sync::oneshot;
+
+/// While tasks are ready, glommio collects I/O events only after this time.
+const PREEMPTION_INTERVAL: Duration = Duration::from_micros(500);
+/// Entries of each of glommio's three rings.
+const RING_ENTRIES: usize = 256;
+/// The smallest amount of registered buffers. Only direct I/O would use them.
+const REGISTERED_BYTES: usize = 64 << 10;
+/// glommio's shares range from 1 to 1000.
+const SHARES_FACTOR: usize = 30;
+
+thread_local! {
+    static CURRENT: RefCell<Option<Rc<GlommioLoop>>> = const { RefCell::new(None) };
+}
+
+/// `None` unless the calling thread runs on glommio.
+pub(super) fn with_glommio<T>(use_executor: impl FnOnce(&Rc<GlommioLoop>) -> T) -> Option<T> {
+    CURRENT.try_with(|current| current.borrow().as_ref().map(use_executor)).ok().flatten()
+}
+
+/// An executor whose threads exist, and that does not run yet.
+pub(super) struct GlommioExecutor {
+    executor: LocalExecutor,
+    blocking: BlockingPool,
+    watchdog: Watchdog,
+}
+
+impl GlommioExecutor {
+    /// The threads get the CPUs of the calling one.
+    pub(super) fn new() -> io::Result<Self> {
+        let builder = LocalExecutorBuilder::new(Placement::Unbound)
+            .preempt_timer(PREEMPTION_INTERVAL)
+            .ring_depth(RING_ENTRIES)
+            .io_memory(REGISTERED_BYTES);
+        Ok(Self {
+            executor: builder.make()?,
+            blocking: BlockingPool::start(IoBackend::Glommio)?,
+            watchdog: Watchdog::start()?,
+        })
+    }
+
+    /// Runs tasks until `main` ends, and then drops the others.
+    pub(super) fn run<T: 'static>(self, main: impl Future<Output = T> + 'static) -> T {
+        let Self { executor, blocking, watchdog } = self;
+        let _cache = allocator::ThreadCache::start();
+        executor.run(async move {
+            let state = Rc::new(GlommioLoop::new(blocking));
+            CURRENT.set(Some(state.clone()));
+            watchdog.attach().await;
+            let output = state.spawn_child(SchedulingClass::Requests, main).await;
+            state.drop_all().await;
+            CURRENT.set(None);
+            output
+        })
+    }
+}
+
+/// A future that glommio polls. glommio drops a cancelled future only later, and none when it ends
+/// itself, so the future is kept where both can happen at once.
+struct Task {
+    /// `None` while it is polled, and after its end.
+    future: Cell<Option<LocalBoxFuture<'static, ()>>>,
+    is_cancelled: Cell<bool>,
+    waker: OnceCell<Waker>,
+}
+
+impl Task {
+    fn cancel(&self) {
+        self.is_cancelled.set(true);
+        if let Some(future) = self.future.take() {
+            drop(future);
+            self.waker.get().into_iter().for_each(Waker::wake_by_ref);
+        }
+    }
+}
+
+/// The state of a running executor.
+pub(super) struct GlommioLoop {
+    pub(super) blocking: BlockingPool,
+    queues: [TaskQueueHandle; CLASSES.len()],
+    tasks: RefCell<Slab<Rc<Task>>>,
+    clock: Clock,
+    polls: Cell<u64>,
+    poll_started: Cell<Duration>,
+    busy_time: Cell<Duration>,
+}
+
+impl GlommioLoop {
+    fn new(blocking: BlockingPool) -> Self {
+        let queues = CLASSES.map(|class| {
+            let shares = Shares::Static(class.shares() as usize * SHARES_FACTOR);
+            let name = format!("{class:?}");
+            glommio::executor().create_task_queue(shares, Latency::NotImportant, &name)
+        });
+        let (tasks, polls, poll_started, busy_time) = Default::default();
+        Self { blocking, queues, tasks, clock: Clock::start(), polls, poll_started, busy_time }
+    }
+
+    /// Runs a future until it ends or the executor does.
+    pub(super) fn spawn(self: &Rc<Self>, future: LocalBoxFuture<'static, ()>) {
+        self.spawn_in(SchedulingClass::Requests, future);
+    }
+
+    fn spawn_in(
+        self: &Rc<Self>,
+        class: SchedulingClass,
+        future: LocalBoxFuture<'static, ()>,
+    ) -> Rc<Task> {
+        let (future, is_cancelled) = (Cell::new(Some(future)), Cell::new(false));
+        let task = Rc::new(Task { future, is_cancelled, waker: OnceCell::new() });
+        let key = self.tasks.borrow_mut().insert(task.clone());
+        let (executor, polled) = (self.clone(), task.clone());
+        let run = async move {
+            poll_fn(|cx| executor.poll(&polled, cx)).await;
+            executor.tasks.borrow_mut().remove(key);
+        };
+        let queue = self.queues[class as usize];
+        drop(glommio::spawn_local_into(run, queue).expect("no queue is removed").detach());
+        task
+    }
+
+    /// Runs a task that is dropped together with the returned future.
+    pub(super) async fn spawn_child<T: 'static>(
+        self: &Rc<Self>,
+        class: SchedulingClass,
+        future: impl Future<Output = T> + 'static,
+    ) -> T {
+        struct CancelOnDrop(Rc<Task>);
+        impl Drop for CancelOnDrop {
+            fn drop(&mut self) {
+                self.0.cancel();
+            }
+        }
+        let (sender, output) = oneshot::channel();
+        let child = Box::pin(async { drop(sender.send(future.await)) });
+        let _child = CancelOnDrop(self.spawn_in(class, child));
+        output.await.expect("a task outlives its parent's interest")
+    }
+
+    fn poll(&self, task: &Task, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(mut future) = task.future.take() else { return Poll::Ready(()) };
+        task.waker.get_or_init(|| cx.waker().clone());
+        let started = self.clock.now();
+        self.polls.update(|polls| polls + 1);
+        self.poll_started.set(started);
+        let has_ended = future.as_mut().poll(cx).is_ready();
+        let took = self.clock.now().saturating_sub(started);
+        self.busy_time.update(|time| time + took);
+        if took >= TIME_SLICE {
+            // Its first poll makes glommio choose a task queue by shares again.
+            glommio::executor().yield_task_queue_now().now_or_never();
+        }
+        if has_ended || task.is_cancelled.get() {
+            return Poll::Ready(());
+        }
+        task.future.set(Some(future));
+        Poll::Pending
+    }
+
+    /// Destructors may spawn further tasks.
+    async fn drop_all(&self) {
+        while !self.tasks.borrow().is_empty() {
+            let tasks: Vec<_> = self.tasks.borrow().iter().map(|(_, task)| task.clone()).collect();
+            tasks.iter().for_each(|task| task.cancel());
+            yield_now().await;
+        }
+    }
+
+    /// Returns how late the tick is.
+    pub(super) async fn next_tick(&self) -> Duration {
+        let due = self.clock.now() + TIMER_TICK;
+        Timer::new(TIMER_TICK).await;
+        self.clock.now().saturating_sub(due)
+    }
+
+    pub(super) fn is_slice_over(&self) -> bool {
+        self.clock.now().saturating_sub(self.poll_started.get()) >= TIME_SLICE
+    }
+
+    pub(super) fn polls(&self) -> u64 {
+        self.polls.get()
+    }
+
+    pub(super) fn busy_time(&self) -> Duration {
+        self.busy_time.get()
+    }
+}

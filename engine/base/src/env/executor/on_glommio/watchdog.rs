@@ -1,0 +1,38 @@
+//! Ends a sleep that glommio begins although tasks are ready.
+//!
+//! That happens if its preemption timer fires before it has polled a task, as after a short wait
+//! for the CPU. The ready tasks have been woken already, and the timers may be among them, so only
+//! another thread is sure to end the sleep.
+
+use crate::env::timers::TIMER_TICK;
+use std::{
+    future::poll_fn,
+    io,
+    sync::mpsc::{self, RecvTimeoutError, SyncSender},
+    task::{Poll, Waker},
+    thread,
+};
+
+/// A thread that wakes an executor once per tick, until this is dropped.
+pub(super) struct Watchdog(SyncSender<Waker>);
+
+impl Watchdog {
+    /// The thread gets the name and the CPUs of the calling one.
+    pub(super) fn start() -> io::Result<Self> {
+        let (sender, wakers) = mpsc::sync_channel::<Waker>(1);
+        let name = thread::current().name().unwrap_or("core").to_owned();
+        thread::Builder::new().name(name).spawn(move || {
+            let Ok(task) = wakers.recv() else { return };
+            while let Err(RecvTimeoutError::Timeout) = wakers.recv_timeout(TIMER_TICK) {
+                task.wake_by_ref();
+            }
+        })?;
+        Ok(Self(sender))
+    }
+
+    /// Makes the calling task the one that the thread wakes.
+    pub(super) async fn attach(&self) {
+        let task = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+        self.0.send(task).expect("the thread waits for it");
+    }
+}
