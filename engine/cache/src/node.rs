@@ -173,7 +173,8 @@ impl Cache {
     /// A cache whose store has stopped, for tests that never reach it.
     #[must_use]
     pub fn stopped() -> Self {
-        Self::simulated(store::prepare_cores(1, &Limits::FOR_TESTS).store())
+        let limits = Limits { inbox_len_max: 1, ..Limits::FOR_TESTS };
+        Self::simulated(store::prepare_cores(1, &limits).store())
     }
 }
 
