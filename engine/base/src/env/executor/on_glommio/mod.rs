@@ -58,8 +58,12 @@ pub(super) struct GlommioExecutor {
 impl GlommioExecutor {
     /// The threads get the CPUs of the calling one.
     pub(super) fn new() -> io::Result<Self> {
+        Self::with_preemption(PREEMPTION_INTERVAL)
+    }
+
+    fn with_preemption(interval: Duration) -> io::Result<Self> {
         let builder = LocalExecutorBuilder::new(Placement::Unbound)
-            .preempt_timer(PREEMPTION_INTERVAL)
+            .preempt_timer(interval)
             .ring_depth(RING_ENTRIES)
             .io_memory(REGISTERED_BYTES);
         Ok(Self {
@@ -73,12 +77,14 @@ impl GlommioExecutor {
     pub(super) fn run<T: 'static>(self, main: impl Future<Output = T> + 'static) -> T {
         let Self { executor, blocking, watchdog } = self;
         let _cache = allocator::ThreadCache::start();
+        // This polls the task at once.
+        let watchdog = executor.spawn(watchdog.into_task());
         executor.run(async move {
             let state = Rc::new(GlommioLoop::new(blocking));
             CURRENT.set(Some(state.clone()));
-            watchdog.attach().await;
             let output = state.spawn_child(SchedulingClass::Requests, main).await;
             state.drop_all().await;
+            watchdog.cancel().await;
             CURRENT.set(None);
             output
         })
@@ -213,5 +219,19 @@ impl GlommioLoop {
 
     pub(super) fn busy_time(&self) -> Duration {
         self.busy_time.get()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The shorter the interval, the more often it ends before the first poll.
+    #[test]
+    fn an_executor_does_not_sleep_for_ever_before_its_first_task() {
+        for micros in (10..=100).step_by(2) {
+            let executor = GlommioExecutor::with_preemption(Duration::from_micros(micros));
+            assert_eq!(executor.unwrap().run(async { 7 }), 7);
+        }
     }
 }

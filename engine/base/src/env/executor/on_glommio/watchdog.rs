@@ -6,7 +6,7 @@
 
 use crate::env::timers::TIMER_TICK;
 use std::{
-    future::poll_fn,
+    future::{pending, poll_fn},
     io,
     sync::mpsc::{self, RecvTimeoutError, SyncSender},
     task::{Poll, Waker},
@@ -30,9 +30,11 @@ impl Watchdog {
         Ok(Self(sender))
     }
 
-    /// Makes the calling task the one that the thread wakes.
-    pub(super) async fn attach(&self) {
+    /// A task for the thread to wake. Its first poll has to precede the executor's loop, which may
+    /// sleep before it polls anything.
+    pub(super) async fn into_task(self) {
         let task = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
         self.0.send(task).expect("the thread waits for it");
+        pending().await
     }
 }
