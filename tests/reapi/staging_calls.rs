@@ -1,6 +1,7 @@
 //! A differential test of what actions do to their inputs. `staging_calls.c` makes seeded system
 //! calls on drifting trees with deep paths, and every result has to equal that with plain copies.
-//! `RINGFORGE_STAGING_ACTIONS=N` runs a longer campaign (`scripts/soak staging`).
+//! `RINGFORGE_STAGING_ACTIONS=N` runs a longer campaign (`scripts/soak staging`), and
+//! `RINGFORGE_STAGING_FIRST=N` starts it at the seed of that action.
 
 use crate::{
     nodes::can_execute,
@@ -96,14 +97,18 @@ impl Strategy {
     }
 }
 
-/// The first line that differs, after some that do not.
+fn variable(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().unwrap())
+}
+
+/// The first line that differs, after all calls that precede it.
 fn difference(found: &str, expected: &str) -> Option<String> {
     if found == expected {
         return None;
     }
     let (found, expected): (Vec<_>, Vec<_>) = (found.lines().collect(), expected.lines().collect());
     let line = found.iter().zip(&expected).take_while(|(a, b)| a == b).count();
-    let before = expected[line.saturating_sub(12)..line].join("\n");
+    let before = expected[..line].join("\n");
     Some(format!("{before}\nfound:    {:?}\nexpected: {:?}", found.get(line), expected.get(line)))
 }
 
@@ -135,13 +140,13 @@ async fn every_call_has_the_same_result_as_on_copies() {
             "in a user namespace",
         ),
     ];
-    let count: u64 =
-        std::env::var("RINGFORGE_STAGING_ACTIONS").map_or(100, |text| text.parse().unwrap());
+    let count = variable("RINGFORGE_STAGING_ACTIONS").unwrap_or(100);
+    let first_seed = variable("RINGFORGE_STAGING_FIRST").unwrap_or(0) / ACTIONS_PER_SEED;
     let mut differences = 0;
     let per_seed = (count / SEEDS_MIN).clamp(1, ACTIONS_PER_SEED);
-    for seed in 0..count.div_ceil(per_seed) {
+    for seed in first_seed..first_seed + count.div_ceil(per_seed) {
         if seed % 50 == 49 {
-            println!("{} actions, {differences} differences", seed * ACTIONS_PER_SEED);
+            println!("action {}: {differences} differences so far", seed * ACTIONS_PER_SEED);
         }
         let mut uploaded = BTreeSet::new();
         for (job, level) in actions(seed, &program).into_iter().take(per_seed as usize) {

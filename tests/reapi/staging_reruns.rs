@@ -28,13 +28,18 @@ int main(void) {
 }"#;
 
 /// What an action does, what it prints, and whether it runs again with root and without.
-const CASES: [(&str, &str, [bool; 2]); 19] = [
+const CASES: [(&str, &str, [bool; 2]); 24] = [
     (
         "rmdir empty; mkdir new; mv new empty; rm -r empty; echo 1 > empty; cat empty",
         "1\n",
         [false, false],
     ),
     ("perl -e 'rename q(empty), q(new)'; ls -d new", "new\n", [false, true]),
+    (
+        "mkdir -p lib/a/b; perl -e 'rename q(empty), q(lib/a)'; stat -c %Y .",
+        "946684800\n",
+        [true, true],
+    ),
     ("cat lib/f1; echo new > lib/new; mkdir -p lib/a/b; mv lib/a lib/c", "1", [false, false]),
     (
         "cp -r lib copy; cp large copy; cat lib/f1 lib/f2 > both; cat both copy/f3",
@@ -49,6 +54,15 @@ const CASES: [(&str, &str, [bool; 2]); 19] = [
     ("find . -printf '%D\\n' | sort -u | wc -l", "1\n", [false, false]),
     ("chmod 700 lib; touch lib; stat -c %a lib", "700\n", [false, false]),
     ("ln large alias; stat -c '%d %i' large alias | uniq | wc -l", "1\n", [false, true]),
+    ("ln lib/f1 a; ln lib/f2 b; ln lib/f3 lib/c; ln lib/f4 lib/d; cat a b", "12", [false, true]),
+    ("mkdir n; ln lib/f1 n; cat n/f1", "1", [false, true]),
+    ("mkdir n; echo 1 > n/a; ln n/a n/b; ln n/a n/c; ln n/a /exec/n/d; cat n/d", "1\n", [false; 2]),
+    // `find` prints the inode numbers of the listing.
+    (
+        "mkdir n; ln lib/f1 n; ls n; ln lib/f2 n; find n -inum $(stat -c %i lib/f2)",
+        "f1\nn/f2\n",
+        [true, true],
+    ),
     ("chmod +x lib/f1; cat lib/f1", "1", [false, true]),
     ("ln d*/*/deep.txt out || true; cat out", "deep", [true, true]),
     ("perl -e 'rename q(lib), q(new)'; cat new/f1", "1", [true, true]),

@@ -171,6 +171,26 @@ async fn an_action_may_change_all_its_inputs_where_there_are_no_overlays() {
     check_changes(&Client::connect(&node.address()).await, &store, false).await;
 }
 
+/// The overlay's limit on paths includes the number of the action in its mount.
+#[tokio::test]
+async fn a_link_to_a_long_path_succeeds_after_many_actions() {
+    if !can_execute() {
+        return;
+    }
+    let node = own_node(&[("EXECUTION__SLOTS", "1")]).await;
+    let inputs = |name: &str| {
+        (0..30).fold(InputTree::new(), |tree, n| tree.file(&format!("{name}{n}"), "x"))
+    };
+    for number in 0..100 {
+        node.expect_success(&Job::shell(&format!("true {number}")).inputs(inputs("f"))).await;
+    }
+    for length in 237..243 {
+        let name = "f".repeat(length - 1);
+        let job = Job::shell(&format!("ln {name}0 out || true; cat out")).inputs(inputs(&name));
+        assert_eq!(node.stdout(&job).await, "x", "{length}");
+    }
+}
+
 /// Unlike `mv`, Perl does not copy after EXDEV.
 #[tokio::test]
 async fn a_rename_that_an_overlay_refuses_succeeds_all_the_same() {

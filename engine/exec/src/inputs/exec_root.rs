@@ -48,7 +48,7 @@ pub(crate) struct InputOverlay {
     /// The device number of its files.
     device: u64,
     /// The directory on the disk that receives the action's changes.
-    changes: OwnedFd,
+    changes: Arc<OwnedFd>,
     /// `None` once the action's outputs are stored.
     inputs: Option<OverlayInputs>,
 }
@@ -85,7 +85,7 @@ impl ExecRoot {
         inputs: OverlayInputs,
     ) -> Result<Self, ExecError> {
         let own_files = mount.changes().to_owned();
-        let changes = open_directory(CWD, &own_files)?;
+        let changes = Arc::new(open_directory(CWD, &own_files)?);
         rustix::fs::futimens(&changes, &INPUT_TIMES)?;
         let directory = open_directory(&mount, sandbox::OVERLAY_ROOT)?;
         let device = rustix::fs::fstat(&directory)?.st_dev;
@@ -110,6 +110,7 @@ impl InputOverlay {
         WatchedOverlay {
             device: self.device,
             exec_root: spec.visible_exec_root().to_owned(),
+            changes: self.changes.clone(),
             is_input_directory: Box::new(move |path| Tree::directory_at(&tree, path).is_some()),
             small_file_bytes_max: SMALL_FILE_BYTES_MAX,
             file_bytes_max: spec.limits.file_bytes_max,

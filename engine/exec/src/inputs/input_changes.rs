@@ -7,7 +7,8 @@
 //!
 //! * a directory that is still merged with the input directory;
 //! * a stub, which a new mode, time or link of an unchanged file leaves;
-//! * anything in the place of an empty directory, as Bazel sends for an output directory.
+//! * anything in the place of an empty directory, as Bazel sends for an output directory,
+//!   except that directory after a failed `rename`, for which ext4 changes the time of its parent.
 //!
 //! None is harmless at a path that the overlay can't record. It may be left from a `rename` or
 //! `link` that then failed with `EXDEV`.
@@ -20,11 +21,8 @@ use rustix::{
     fd::{AsFd, BorrowedFd},
     fs::{AtFlags, Dir, FileType, Mode, OFlags},
 };
+use sandbox::RECORDED_PATH_BYTES_MAX;
 use std::path::{Path, PathBuf};
-
-/// Overlayfs records the old path of a renamed or linked input in 256 bytes, which include the
-/// action's directory in the overlay.
-const RECORDED_PATH_BYTES_MAX: usize = 240;
 
 /// The paths of the changed inputs, up to one more than [`COPIED_PATHS_MAX`]. `upper` is the
 /// action's root in the upper layer. A directory that can't be read counts as changed.
@@ -69,7 +67,9 @@ fn is_harmless(
     Ok(match (&input.node, FileType::from_raw_mode(stat.st_mode)) {
         _ if path.as_os_str().len() > RECORDED_PATH_BYTES_MAX => false,
         (Node::File(_), FileType::RegularFile) => sandbox::is_stub(open()?),
-        (Node::Directory(inputs), _) if inputs.entries.is_empty() => true,
+        (Node::Directory(inputs), kind) if inputs.entries.is_empty() => {
+            kind != FileType::Directory || !sandbox::is_redirected(open()?)
+        }
         (Node::Directory(inputs), FileType::Directory) => {
             let directory = open()?;
             sandbox::is_merged(&directory)

@@ -10,6 +10,7 @@ use rustix::fs::{FileType, Mode, XattrFlags};
 pub(super) const REDIRECT: &str = "trusted.overlay.redirect";
 pub(super) const OPAQUE: &str = "trusted.overlay.opaque";
 pub(super) const METACOPY: &str = "trusted.overlay.metacopy";
+const IMPURE: &str = "trusted.overlay.impure";
 
 /// [`OPAQUE`] in a user namespace.
 const USER_OPAQUE: &str = "user.overlay.opaque";
@@ -65,6 +66,16 @@ pub fn make_stub(file: impl AsFd, size: u64, path: &str) -> io::Result<()> {
 pub fn is_merged(directory: impl AsFd) -> bool {
     let has = |name| rustix::fs::fgetxattr(&directory, name, &mut [0_u8; 0]).is_ok();
     ![OPAQUE, REDIRECT, USER_OPAQUE].into_iter().any(has)
+}
+
+/// Whether an action has renamed this entry of the upper layer, or has tried to.
+pub fn is_redirected(entry: impl AsFd) -> bool {
+    rustix::fs::fgetxattr(entry, REDIRECT, &mut [0_u8; 0]).is_ok()
+}
+
+/// Whether a directory of the upper layer has an entry that is, or links to, an input.
+pub(crate) fn is_impure(directory: impl AsFd) -> bool {
+    rustix::fs::fgetxattr(directory, IMPURE, &mut [0_u8; 0]).is_ok()
 }
 
 /// Whether a file of a layer is a stub. The kernel creates one in the upper layer when an action

@@ -27,6 +27,11 @@ use crate::overlay::{DIFF_ON_DISK, HostUser, IMAGE_FILE, LayerMedium, UPPER, WOR
 /// Actions for each mount.
 pub(super) const ACTIONS_MAX: u64 = 500;
 
+/// The longest path of an input that the overlay can rename or link. It records the old path in 256
+/// bytes, which begin with `/action-N/root/`.
+pub const RECORDED_PATH_BYTES_MAX: usize =
+    256 - "/action-//".len() - (ACTIONS_MAX.ilog10() as usize + 1) - crate::OVERLAY_ROOT.len();
+
 /// The directory of an action in the layers. No cached tree has such a name.
 pub(super) fn action_directory(index: u64) -> String {
     format!("action-{index}")

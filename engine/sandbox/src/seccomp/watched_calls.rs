@@ -47,6 +47,13 @@ const RENAME_CALLS: &[i64] = &[
     libc::SYS_renameat2,
 ];
 
+const PRIVILEGED_CALLS: &[i64] = &[
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_link,
+    libc::SYS_linkat,
+    libc::SYS_copy_file_range,
+];
+
 /// Installs the filter for this thread and all that it starts, and returns its listener.
 ///
 /// # Errors
@@ -58,7 +65,7 @@ pub(crate) fn install(overlay: OverlaySupport) -> io::Result<OwnedFd> {
 fn compile(overlay: OverlaySupport) -> Result<BpfProgram, String> {
     let mut verdicts = Verdicts::new();
     let calls = match overlay.kind {
-        OverlayKind::Privileged => &[libc::SYS_copy_file_range],
+        OverlayKind::Privileged => PRIVILEGED_CALLS,
         OverlayKind::UserNamespace => RENAME_CALLS,
     };
     verdicts.extend(calls.iter().map(|number| (*number, CallVerdict::Watched)));

@@ -85,6 +85,17 @@ impl<'a> Caller<'a> {
         address: u64,
         flags: OFlags,
     ) -> io::Result<Option<OwnedFd>> {
+        self.open_path(&self.read_path(at, address)?, flags)
+    }
+
+    /// As [`Self::look_up`], for the directory that has the last name of the path.
+    pub(super) fn look_up_parent(&self, at: i32, address: u64) -> io::Result<Option<OwnedFd>> {
+        let path = self.read_path(at, address)?;
+        path.parent().map_or(Ok(None), |parent| self.open_path(parent, OFlags::DIRECTORY))
+    }
+
+    /// The absolute form of the path at `address`.
+    fn read_path(&self, at: i32, address: u64) -> io::Result<PathBuf> {
         let mut bytes = [0; libc::PATH_MAX as usize];
         // The read ends early where the mapping does.
         let length = self.memory()?.read_at(&mut bytes, address)?;
@@ -96,10 +107,14 @@ impl<'a> Caller<'a> {
             let base = rustix::fs::readlinkat(&self.directory, link, Vec::new())?;
             path = Path::new(OsStr::from_bytes(base.as_bytes())).join(path);
         }
+        Ok(path)
+    }
+
+    fn open_path(&self, path: &Path, flags: OFlags) -> io::Result<Option<OwnedFd>> {
         let root = self.open_entry("root", OFlags::PATH)?;
         let open = |resolve| {
             let flags = flags | OFlags::PATH | OFlags::CLOEXEC;
-            rustix::fs::openat2(&root, &path, flags, Mode::empty(), resolve | ResolveFlags::IN_ROOT)
+            rustix::fs::openat2(&root, path, flags, Mode::empty(), resolve | ResolveFlags::IN_ROOT)
         };
         match open(ResolveFlags::NO_SYMLINKS) {
             Err(Errno::NOENT | Errno::NOTDIR | Errno::ACCESS) => Ok(None),

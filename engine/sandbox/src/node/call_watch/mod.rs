@@ -18,13 +18,18 @@ use std::{
     fmt, io,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use nix::libc;
-use rustix::fs::{FileType, OFlags, Stat};
+use rustix::{
+    fs::{FileType, Mode, OFlags, ResolveFlags, Stat},
+    io::Errno,
+};
 
 use crate::{
     node::call_watch::caller::Caller,
+    overlay::marks::{is_impure, is_merged},
     seccomp::watched_calls::{CHECKPOINT, SYS_RENAMEAT, UNNAMED_FILE, native_arch},
     sys,
 };
@@ -35,6 +40,10 @@ pub enum Divergence {
     /// An input was written, renamed, replaced or removed.
     #[error("it changed the input {0:?}")]
     ChangedInput(PathBuf),
+    /// The overlay caches the inode numbers of linked inputs in a new directory, and a further link
+    /// does not update them. A listing would then show a wrong number.
+    #[error("it linked several inputs into a new directory")]
+    LinkedInputs,
     /// Layers in memory don't support `O_DIRECT`.
     #[error("it used direct I/O")]
     DirectIo,
@@ -61,6 +70,8 @@ pub struct WatchedOverlay {
     pub device: u64,
     /// Where the action sees its root.
     pub exec_root: PathBuf,
+    /// That root in the upper layer.
+    pub changes: Arc<OwnedFd>,
     /// Whether a path below that root is a directory of the inputs.
     pub is_input_directory: Box<dyn Fn(&Path) -> bool + Send + Sync>,
     /// The data of larger files is always on the disk of the upper layer.
@@ -165,6 +176,9 @@ impl WatchedOverlay {
             #[cfg(target_arch = "x86_64")]
             libc::SYS_open => self.examine_open(caller, libc::AT_FDCWD, first, second as i32),
             libc::SYS_openat => self.examine_open(caller, first as i32, second, third as i32),
+            #[cfg(target_arch = "x86_64")]
+            libc::SYS_link => self.examine_link(caller, libc::AT_FDCWD, second),
+            libc::SYS_linkat => self.examine_link(caller, third as i32, fourth),
             libc::SYS_fcntl => Ok(match caller.stat(first as i32)? {
                 Some(file) if self.contains(&file) => Verdict::Diverged(Divergence::DirectIo),
                 _ => Verdict::Continue,
@@ -188,6 +202,27 @@ impl WatchedOverlay {
         let path = path.strip_prefix(&self.exec_root).map_err(io::Error::other)?;
         Ok(match (self.is_input_directory)(path) {
             true => Verdict::Diverged(Divergence::ChangedInput(path.to_owned())),
+            false => Verdict::Continue,
+        })
+    }
+
+    /// See [`Divergence::LinkedInputs`]. `path` is the new name.
+    fn examine_link(&self, caller: &Caller<'_>, at: i32, path: u64) -> io::Result<Verdict> {
+        let Some(parent) = caller.look_up_parent(at, path)? else { return Ok(Verdict::Continue) };
+        if !self.contains(&rustix::fs::fstat(&parent)?) {
+            return Ok(Verdict::Continue);
+        }
+        let path = caller::path_of(parent.as_fd())?;
+        let path = path.strip_prefix(&self.exec_root).map_err(io::Error::other)?;
+        let (below, flags) = (Path::new(".").join(path), OFlags::DIRECTORY | OFlags::CLOEXEC);
+        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+        let upper = match rustix::fs::openat2(&self.changes, below, flags, Mode::empty(), resolve) {
+            Err(Errno::NOENT) => return Ok(Verdict::Continue),
+            upper => upper?,
+        };
+        let is_new = !((self.is_input_directory)(path) && is_merged(&upper));
+        Ok(match is_new && is_impure(&upper) {
+            true => Verdict::Diverged(Divergence::LinkedInputs),
             false => Verdict::Continue,
         })
     }
