@@ -2,8 +2,8 @@
 //! gossip forgets.
 //!
 //! 1. A storage node that disappears or stalls is *down*. It keeps its partitions.
-//! 2. After `cluster.out_after`, or when an operator decommissions it, it is *out*. That time starts
-//!    again while the node reports progress in reading its store.
+//! 2. After `cluster.out_after`, or when an operator decommissions it, it is *out*. That time
+//!    starts again while the node reports progress in reading its store.
 //! 3. Whenever the set of nodes that accept replicas changes, the old set becomes a previous epoch.
 //! 4. Each storage node announces the view for which it has finished rebalancing. When all are up
 //!    and have finished for the current view, the previous epochs are retired.
