@@ -172,6 +172,7 @@ pub(crate) type RecoveringMember = (ClusterConfig, OwnLoad);
 pub(crate) fn recovering_member(
     config: &NodeSettings,
     serving_address: SocketAddr,
+    tls: Option<&Tls>,
     store: &StoreContext,
 ) -> anyhow::Result<Option<RecoveringMember>> {
     let settings = &config.cluster;
@@ -179,7 +180,7 @@ pub(crate) fn recovering_member(
     let Some((listen, roster)) = listen.zip(read_roster(store.layout.root())) else {
         return Ok(None);
     };
-    let endpoint = advertised_endpoint(settings, listen, serving_address)?;
+    let endpoint = cluster_identity(config, listen, serving_address, tls)?.endpoint;
     let gossip =
         membership_config(config, listen, endpoint, &ClusterSecret::new(&settings.secret))?;
     let cache = OwnCache {

@@ -158,7 +158,7 @@ fn serve_with(
     let serving_address = listeners.serving_address(&settings);
     let announcements = recovery::Announcements {
         metrics_port: status_listener.as_ref(),
-        member: join::recovering_member(&settings, serving_address, &store)?,
+        member: join::recovering_member(&settings, serving_address, tls.as_ref(), &store)?,
         notifier: &notifier,
     };
     let cores = (&store, placement.cores());
