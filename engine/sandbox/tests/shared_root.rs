@@ -5,6 +5,7 @@ use super::support::{
     RunOptions, SandboxFixture, new_spawner_of_node, runs_as_root, wait_for_ready_sandbox,
     wait_until,
 };
+use std::collections::HashMap;
 use std::fs;
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ use std::time::Duration;
 /// times of /dev/tty. An action that set them would also change the ctime.
 const LIST_ROOT: &str = "find / -xdev -path /proc -prune -o -path /exec -prune \
     -o -path /tmp -prune -o -path /var/tmp -prune -o -path /dev/shm -prune \
-    -o -path /dev/tty -printf '%p %y %m %U %G %s %n %C@\\n' \
-    -o -printf '%p %y %m %U %G %s %n %l %A@ %T@ %C@\\n' | sort";
+    -o -path /dev/tty -printf '%p %D %y %m %U %G %s %n %C@\\n' \
+    -o -printf '%p %D %y %m %U %G %s %n %l %A@ %T@ %C@\\n' | sort";
 
 /// Tries to leave something in each of them.
 const MODIFY_ROOT: &str = "for f in $(find / -xdev -path /proc -prune -o -path /exec -prune \
@@ -22,22 +23,28 @@ const MODIFY_ROOT: &str = "for f in $(find / -xdev -path /proc -prune -o -path /
     touch $f; chmod a+w $f; mkdir $f/left; true > $f/left; ln -s x $f/left; mv $f $f.left; \
     rm -f $f; test -f $f && cat $f >/dev/null && echo left >> $f; done 2>/dev/null";
 
+/// The host may change what is mounted from it at any time. The action tries the same changes in
+/// every round, so such an entry counts if it changes in every round.
 #[test]
 fn nothing_can_be_left_in_a_shared_root() {
+    const ROUNDS: usize = 4;
     let fixture = SandboxFixture::new();
-    let names = |look: &str| {
-        let names = look.lines().map(|line| line.split(' ').next().unwrap_or_default().to_owned());
-        names.collect::<Vec<_>>()
-    };
-    let mut first = None;
-    for _ in 0..4 {
+    let field = |line: &str, index: usize| line.split(' ').nth(index).unwrap().to_owned();
+    let names = |look: &str| look.lines().map(|line| field(line, 0)).collect::<Vec<_>>();
+    let (mut first, mut changes) = (None, HashMap::<String, usize>::new());
+    for _ in 0..ROUNDS {
         let output =
             fixture.run(&["sh", "-c", &format!("{LIST_ROOT}; echo =; {MODIFY_ROOT}; {LIST_ROOT}")]);
         let (before, after) = output.stdout.split_once("=\n").unwrap();
         assert!(before.lines().count() > 20, "{output:?}");
-        assert_eq!(before, after);
-        let seen = names(before);
-        assert_eq!(*first.get_or_insert_with(|| seen.clone()), seen);
+        assert_eq!(*first.get_or_insert_with(|| names(before)), names(before));
+        assert_eq!(names(before), names(after));
+        let root_device = field(before.lines().find(|line| line.starts_with("/ ")).unwrap(), 1);
+        for (old, new) in before.lines().zip(after.lines()).filter(|(old, new)| old != new) {
+            let rounds = changes.entry(field(old, 0)).or_default();
+            *rounds += 1;
+            assert!(field(old, 1) != root_device && *rounds < ROUNDS, "changed:\n{old}\n{new}");
+        }
         wait_for_ready_sandbox(&fixture);
     }
 }

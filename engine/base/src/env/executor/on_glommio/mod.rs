@@ -226,12 +226,20 @@ impl GlommioLoop {
 mod tests {
     use super::*;
 
-    /// The shorter the interval, the more often it ends before the first poll.
+    /// The shorter the interval, the more often it ends before the first poll. Far below the first
+    /// interval that needs the watchdog it always does, so that no task could ever run.
     #[test]
     fn an_executor_does_not_sleep_for_ever_before_its_first_task() {
-        for micros in (10..=100).step_by(2) {
-            let executor = GlommioExecutor::with_preemption(Duration::from_micros(micros));
-            assert_eq!(executor.unwrap().run(async { 7 }), 7);
+        let clock = Clock::start();
+        let mut interval = PREEMPTION_INTERVAL;
+        while interval > Duration::from_micros(1) {
+            let executor = GlommioExecutor::with_preemption(interval).unwrap();
+            let started = clock.now();
+            assert_eq!(executor.run(async { 7 }), 7);
+            if clock.now() - started >= TIMER_TICK / 2 {
+                break;
+            }
+            interval = interval.mul_f64(0.97);
         }
     }
 }
