@@ -139,6 +139,9 @@ store:
   # Largest blob that is stored in a segment rather than its own file. At most a quarter of
   # segment_bytes.
   small_blob_bytes_max: 64KiB
+  # Smallest upload that is written with direct I/O, which takes much less CPU time. Its first read
+  # then comes from the disk. 0 = always use the page cache, which suits slow disks.
+  direct_write_bytes_min: 512KiB
   # Maximum size of a blob.
   blob_bytes_max: 16GiB
   # How long a blob is guaranteed to stay after the node reports it present. If leased blobs fill

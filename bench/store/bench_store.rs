@@ -81,6 +81,7 @@ fn settings(directory: &Path, durability: Durability) -> StoreSettings {
         free_bytes_min: 0,
         segment_bytes: 256 << 20,
         small_blob_bytes_max: 64 << 10,
+        direct_write_bytes_min: 512 << 10,
         blob_bytes_max: 1 << 30,
         lease: Duration::from_secs(3600),
         lease_goal: Duration::ZERO,

@@ -110,16 +110,19 @@ fn download_result(node: &Node, action: &str, into: &Path) {
 }
 
 #[test]
-fn a_store_of_an_earlier_version_opens_whole() {
-    if !is_root("a_store_of_an_earlier_version_opens_whole") {
+fn a_store_of_an_earlier_version_opens_whole_with_any_shards() {
+    if !is_root("a_store_of_an_earlier_version_opens_whole_with_any_shards") {
         return;
     }
-    for ExampleStore { archive: name, actions, blobs, has_raw_entry } in example_stores() {
+    let stores = ["1", "5", "64"].map(|shards| example_stores().map(|store| (store, shards)));
+    for (ExampleStore { archive: name, actions, blobs, has_raw_entry }, shards) in
+        stores.into_iter().flatten()
+    {
         let place = tempfile::tempdir().unwrap();
         let store = place.path().join("store");
         unpack(name, &store);
         let http = format!("127.0.0.1:{}", free_port());
-        let node = Node::start_with(&store, &[("HTTP__LISTEN", &http)]);
+        let node = Node::start_with(&store, &[("HTTP__LISTEN", &http), ("CPUS__SHARDS", shards)]);
         for (number, action) in actions.iter().enumerate() {
             download_result(&node, action, &place.path().join(format!("outputs-{number}")));
         }

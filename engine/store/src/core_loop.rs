@@ -219,6 +219,7 @@ impl CoreLoop {
         CoreCounts {
             busy_time: executor::busy_time(),
             busy_poll_time: executor::busy_poll_time(),
+            longest_turn: executor::longest_turn(),
             stalls: self.env.timers.stalls(),
             requests: self.requests.get(),
             in_flight,

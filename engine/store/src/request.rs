@@ -257,6 +257,8 @@ pub struct CoreCounts {
     pub busy_time: Duration,
     /// Time that it has polled for events instead of sleeping.
     pub busy_poll_time: Duration,
+    /// The most CPU time for which one task has kept the core.
+    pub longest_turn: Duration,
     /// How often one task kept the core for too long.
     pub stalls: StallCounts,
     /// Requests received.

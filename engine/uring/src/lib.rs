@@ -7,7 +7,12 @@
 
 pub mod page_cache;
 
-use io_uring::{EnterFlags, IoUring, opcode, squeue::Entry, types};
+use bytes::Bytes;
+use io_uring::{
+    EnterFlags, IoUring, opcode,
+    squeue::{Entry, Flags},
+    types,
+};
 use slab::Slab;
 use std::{
     collections::VecDeque,
@@ -50,6 +55,14 @@ pub enum FileOperation {
         /// In the file.
         position: u64,
     },
+    /// pwritev(2) to a descriptor with `O_DIRECT`. A kernel worker submits it, because the file
+    /// system may first wait for its journal.
+    WriteDirect {
+        /// At most 1024.
+        pieces: Vec<Bytes>,
+        /// In the file.
+        position: u64,
+    },
     /// fdatasync(2).
     SyncData,
     /// sync_file_range(2) with `SYNC_FILE_RANGE_WRITE`. It does not wait for the disk, and leaves
@@ -89,6 +102,8 @@ enum Kind {
 struct InFlight<T> {
     token: T,
     buffer: Vec<u8>,
+    /// Those of a direct write, and the list that points to them.
+    pieces: Option<Box<(Vec<Bytes>, Vec<libc::iovec>)>>,
     kind: Kind,
     /// Keeps the descriptor from being reused before the kernel has looked it up.
     _file: Option<Box<dyn AsFd>>,
@@ -96,7 +111,7 @@ struct InFlight<T> {
 
 impl<T> InFlight<T> {
     fn without_file(token: T) -> Self {
-        Self { token, buffer: Vec::new(), kind: Kind::Other, _file: None }
+        Self { token, buffer: Vec::new(), pieces: None, kind: Kind::Other, _file: None }
     }
 }
 
@@ -178,10 +193,11 @@ impl<T> Ring<T> {
         let kind = match operation {
             FileOperation::Read { .. } => Kind::Read,
             FileOperation::Write { .. } => Kind::Write,
-            FileOperation::SyncData | FileOperation::StartWriteback { .. } => Kind::Other,
+            _ => Kind::Other,
         };
         self.reads_in_flight += usize::from(kind == Kind::Read);
         self.writes_in_flight += usize::from(kind == Kind::Write);
+        let mut direct_pieces = None;
         let (entry, buffer) = match operation {
             FileOperation::Read { mut buffer, start, position } => {
                 let into = &mut buffer[start..];
@@ -194,6 +210,16 @@ impl<T> Ring<T> {
                 let write = opcode::Write::new(descriptor, buffer.as_ptr(), length);
                 (write.offset(position).build(), buffer)
             }
+            FileOperation::WriteDirect { pieces, position } => {
+                let vector = |piece: &Bytes| libc::iovec {
+                    iov_base: piece.as_ptr().cast_mut().cast(),
+                    iov_len: piece.len(),
+                };
+                let list: Vec<libc::iovec> = pieces.iter().map(vector).collect();
+                let write = opcode::Writev::new(descriptor, list.as_ptr(), list.len() as u32);
+                direct_pieces = Some(Box::new((pieces, list)));
+                (write.offset(position).build().flags(Flags::ASYNC), Vec::new())
+            }
             FileOperation::SyncData => {
                 let sync = opcode::Fsync::new(descriptor).flags(types::FsyncFlags::DATASYNC);
                 (sync.build(), Vec::new())
@@ -203,7 +229,10 @@ impl<T> Ring<T> {
                 (range.flags(SYNC_FILE_RANGE_WRITE).build(), Vec::new())
             }
         };
-        self.queue(entry, InFlight { token, buffer, kind, _file: Some(file) });
+        self.queue(
+            entry,
+            InFlight { token, buffer, pieces: direct_pieces, kind, _file: Some(file) },
+        );
     }
 
     /// Whether a write has been started and has not completed.
@@ -249,8 +278,8 @@ impl<T> Ring<T> {
     fn submit(&mut self, may_sleep: bool) -> io::Result<()> {
         let mut submissions = self.ring.submission();
         while let Some(entry) = self.queued.front() {
-            // SAFETY: an entry points only to a static or into its operation's buffer. Nothing
-            // touches or frees that allocation before the completion, and `drop` leaks it.
+            // SAFETY: an entry points only to a static or into its operation's buffers. Nothing
+            // touches or frees those allocations before the completion, and `drop` leaks them.
             if unsafe { submissions.push(entry) }.is_err() {
                 break;
             }
@@ -312,7 +341,9 @@ impl<T> Drop for Ring<T> {
     fn drop(&mut self) {
         // Cancelled polls close their sockets now; the kernel tears the ring down only later.
         drop(self.enter(false, |_, _| {}));
-        self.in_flight.drain().for_each(|operation| std::mem::forget(operation.buffer));
+        self.in_flight
+            .drain()
+            .for_each(|operation| std::mem::forget((operation.buffer, operation.pieces)));
     }
 }
 

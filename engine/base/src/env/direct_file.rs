@@ -1,13 +1,10 @@
 //! Reads that bypass the page cache (`O_DIRECT`). For a small read from the disk, allocating pages
 //! and readahead cost the kernel twice as much as the read itself.
 
-use crate::env::{
-    file_system::{File, proc_path},
-    ring_file::RingFile,
-};
+use crate::env::{direct_writer::reopen_direct, file_system::File, ring_file::RingFile};
 use bytes::Bytes;
 use rustix::{
-    fs::{AtFlags, Mode, OFlags, StatxFlags},
+    fs::{AtFlags, OFlags, StatxFlags},
     process::{Resource, getrlimit},
 };
 use std::{os::fd::AsRawFd, sync::Arc};
@@ -36,11 +33,10 @@ impl DirectFile {
         if block_bytes == 0 || !memory_alignment.is_power_of_two() {
             return None;
         }
-        let flags = OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC;
-        let direct = rustix::fs::open(proc_path(file), flags, Mode::empty()).ok()?;
+        let direct = reopen_direct(file, OFlags::RDONLY).ok()?;
         let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         (direct.as_raw_fd() as u64 <= limit / DESCRIPTOR_LIMIT_DIVISOR).then(|| Self {
-            file: Arc::new(std::fs::File::from(direct).into()),
+            file: Arc::new(direct.into()),
             block_bytes: block_bytes.into(),
             memory_alignment: memory_alignment as usize,
         })

@@ -3,7 +3,8 @@
 //! - Reads try the page cache first (`preadv2(RWF_NOWAIT)`, 0.6 µs) and go through io_uring if they
 //!   would wait.
 //! - Records are appended through io_uring, which also starts their writeback.
-//! - Large blobs are written, and names created and removed, by plain system calls on the
+//! - Large uploads go through io_uring with direct I/O (`direct_writer.rs`).
+//! - Other files are written, and names created and removed, by plain system calls on the
 //!   executor's blocking threads. The kernel would hand their io_uring versions to worker threads
 //!   anyway, and a plain write can start at a page.
 //! - What io_uring cancels is repeated on a blocking thread. The epoll backend uses those threads
@@ -67,7 +68,7 @@ pub struct UnnamedFile {
 impl Disk {
     /// The disk, for the executor of the calling thread.
     pub(crate) fn real() -> Self {
-        let page_cache = executor::has_direct_reads().then(PageCache::detect).flatten();
+        let page_cache = executor::has_direct_io().then(PageCache::detect).flatten();
         Self { page_cache, ..Self::with_files(FileSystem::real()) }
     }
 
@@ -105,13 +106,14 @@ impl Disk {
 
     /// Opens a file without a name for reading while it is written. Readers need a descriptor of
     /// their own: as long as one for writing is open, the kernel executes no file with this inode
-    /// (execve(2), ETXTBSY).
+    /// (execve(2), ETXTBSY). If the writes are direct, the reads must be too.
     ///
     /// # Errors
     /// As open(2).
-    pub async fn open_reader(&self, file: &UnnamedFile) -> io::Result<Arc<File>> {
+    pub async fn open_reader(&self, file: &UnnamedFile, is_direct: bool) -> io::Result<Arc<File>> {
         let file = file.file.clone();
-        self.run_blocking_with_files(move |files| files.reopen(&file).map(Arc::new)).await
+        let reopen = if is_direct { FileSystem::reopen_direct } else { FileSystem::reopen };
+        self.run_blocking_with_files(move |files| reopen(files, &file).map(Arc::new)).await
     }
 
     /// An empty buffer for bytes that are to be written together.

@@ -5,7 +5,10 @@
 use crate::env::simulated::{SimulatedFile, SimulatedMachine};
 use crate::{
     digest::{Digest, DigestFunction, Hasher},
-    env::compressed_file::CompressedLayout,
+    env::{
+        compressed_file::CompressedLayout,
+        direct_writer::{read_direct_at, reopen_direct},
+    },
     limits::BLOB_READ_BYTES,
 };
 use bytes::Bytes;
@@ -48,6 +51,8 @@ pub struct File {
     kind: FileKind,
     /// Set if the content lies compressed: reads return it as it was.
     compressed: Option<Arc<CompressedLayout>>,
+    /// Whether reads bypass the page cache, and so have to be aligned.
+    is_direct: bool,
 }
 
 #[derive(Debug)]
@@ -156,6 +161,12 @@ impl FileSystem {
         }
     }
 
+    /// As [`Self::reopen`], for reads that bypass the page cache and block.
+    pub(crate) fn reopen_direct(&self, file: &File) -> io::Result<File> {
+        let Some(real) = file.real() else { return self.reopen(file) };
+        Ok(File { is_direct: true, ..reopen_direct(real, OFlags::RDONLY)?.into() })
+    }
+
     /// readdir(3), and stat(2) of each entry.
     pub fn list_directory(
         &self,
@@ -246,14 +257,14 @@ impl FileSystem {
 
 impl From<fs::File> for File {
     fn from(file: fs::File) -> Self {
-        Self { kind: FileKind::Real(file), compressed: None }
+        Self { kind: FileKind::Real(file), compressed: None, is_direct: false }
     }
 }
 
 impl File {
     #[cfg(any(test, feature = "simulation"))]
     pub(crate) const fn simulated(handle: SimulatedFile) -> Self {
-        Self { kind: FileKind::Simulated(handle), compressed: None }
+        Self { kind: FileKind::Simulated(handle), compressed: None, is_direct: false }
     }
 
     /// The same file, for reading the content that lies compressed in it. If its table is damaged,
@@ -271,7 +282,7 @@ impl File {
     /// The kernel's file, if reads return what lies in it; `None` in a simulation.
     pub(crate) const fn real(&self) -> Option<&fs::File> {
         match &self.kind {
-            _ if self.compressed.is_some() => None,
+            _ if self.compressed.is_some() || self.is_direct => None,
             FileKind::Real(file) => Some(file),
             #[cfg(any(test, feature = "simulation"))]
             FileKind::Simulated(_) => None,
@@ -282,7 +293,7 @@ impl File {
     /// returns. Compressed content has to be read by a thread that may be busy for a while.
     pub(crate) fn read_cached_at(&self, into: &mut [u8], position: u64) -> Result<usize, Errno> {
         match &self.kind {
-            _ if self.compressed.is_some() => Err(Errno::AGAIN),
+            _ if self.compressed.is_some() || self.is_direct => Err(Errno::AGAIN),
             FileKind::Real(file) => {
                 let mut slices = [IoSliceMut::new(into)];
                 rustix::io::preadv2(file, &mut slices, position, ReadWriteFlags::NOWAIT)
@@ -308,6 +319,7 @@ impl File {
     /// The same for what lies in the file.
     fn read_stored(&self, into: &mut [u8], position: u64) -> io::Result<()> {
         match &self.kind {
+            FileKind::Real(file) if self.is_direct => read_direct_at(file, into, position),
             FileKind::Real(file) => file.read_exact_at(into, position),
             #[cfg(any(test, feature = "simulation"))]
             FileKind::Simulated(handle) => handle.read_exact_at(into, position),
@@ -465,7 +477,9 @@ impl File {
     /// dup(2). Reads return what lies in the file.
     pub fn duplicate(&self) -> io::Result<Self> {
         match &self.kind {
-            FileKind::Real(file) => file.try_clone().map(Self::from),
+            FileKind::Real(file) => {
+                Ok(Self { is_direct: self.is_direct, ..file.try_clone()?.into() })
+            }
             #[cfg(any(test, feature = "simulation"))]
             FileKind::Simulated(handle) => Ok(Self::simulated(handle.clone())),
         }

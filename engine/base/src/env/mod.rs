@@ -6,6 +6,7 @@ pub mod clock;
 pub mod compressed_file;
 pub mod compressed_stream;
 pub mod direct_file;
+pub mod direct_writer;
 pub mod disk;
 pub mod executor;
 pub(crate) mod file_names;

@@ -5,6 +5,7 @@
 //! whenever a signal is pending. The caller then repeats the operation on a blocking thread.
 
 use crate::env::{executor, file_system::File};
+use bytes::Bytes;
 use rustix::io::Errno;
 use std::{
     io,
@@ -49,6 +50,17 @@ impl RingFile {
         let write = FileOperation::Write { buffer, position };
         let Completion { result, buffer } = executor::run_on_ring(self, write).await;
         Ok((unless_cancelled(result).unwrap_or(Ok(0))?, buffer))
+    }
+
+    /// Writes to a descriptor for direct I/O. Returns the number of bytes written, which is 0 if
+    /// cancelled.
+    pub(crate) async fn write_direct_at(
+        self,
+        pieces: Vec<Bytes>,
+        position: u64,
+    ) -> io::Result<usize> {
+        let write = FileOperation::WriteDirect { pieces, position };
+        unless_cancelled(executor::run_on_ring(self, write).await.result).unwrap_or(Ok(0))
     }
 
     /// fdatasync(2); `None` if cancelled.

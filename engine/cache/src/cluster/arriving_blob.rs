@@ -1,6 +1,6 @@
 //! Streams a large blob to another node while a client uploads it to this one. The bytes come from
-//! the file to which the store writes them, so that a slow node costs no memory and does not slow
-//! down the client.
+//! the store's latest buffers, or else from its file, so that a slow node does not slow down the
+//! client.
 
 use crate::{BlobStream, stored_blob::read_piece};
 use base::{digest::Digest, limits::BLOB_READ_BYTES};
@@ -24,17 +24,23 @@ pub(super) fn stream_arriving_blob(
                 return Ok(None);
             }
             let end = digest.size().min(offset + BLOB_READ_BYTES as u64);
-            let is_written = |progress: &FillProgress| {
-                let is_in_file = progress.file.is_some() && end <= progress.written_bytes;
-                progress.outcome.is_some() || (is_in_file && end < digest.size())
+            let has_arrived = |progress: &FillProgress| {
+                let is_readable = (progress.file.is_some() && end <= progress.written_bytes)
+                    || progress.recent_piece(offset..end).is_some();
+                progress.outcome.is_some() || (is_readable && end < digest.size())
             };
-            let reached = progress.wait_for(is_written).await;
-            // The store has stopped.
-            let reached = reached.map_err(|_| BlobError::Incomplete(digest))?.clone();
-            if let Some(Err(error)) = reached.outcome {
-                return Err(error);
+            let (outcome, recent, file) = {
+                let reached = progress.wait_for(has_arrived).await;
+                // The store has stopped.
+                let reached = reached.map_err(|_| BlobError::Incomplete(digest))?;
+                (reached.outcome.clone(), reached.recent_piece(offset..end), reached.file.clone())
+            };
+            outcome.transpose()?;
+            if let Some(piece) = recent {
+                let end = offset + piece.len() as u64;
+                return Ok(Some((piece, (store, progress, end))));
             }
-            let file = if let Some(file) = reached.file {
+            let file = if let Some(file) = file {
                 file
             } else {
                 // No reader followed the upload when it began.

@@ -12,8 +12,11 @@ use base::{
 };
 use bytes::Bytes;
 use futures_util::future::{Either, select};
-use std::{pin::pin, rc::Rc, sync::Arc, time::Duration};
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use std::{collections::VecDeque, ops::Range, pin::pin, rc::Rc, sync::Arc, time::Duration};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+
+/// Buffers of one upload that stay in memory for its readers.
+const RECENT_PIECES_MAX: usize = 24;
 
 /// Where the store takes a blob's bytes from.
 pub enum BlobSource {
@@ -90,8 +93,30 @@ pub struct FillProgress {
     /// Bytes that can be read from the file. Whether they are right is known only after the last
     /// byte.
     pub written_bytes: u64,
+    /// The latest bytes of a file that bypasses the page cache. They may not be written yet.
+    pub recent_pieces: VecDeque<Arc<RecentPiece>>,
     /// Set at the end: whether the store kept the blob.
     pub outcome: Option<Result<()>>,
+}
+
+/// Bytes of a blob that stay in memory for its readers.
+#[derive(Debug)]
+pub struct RecentPiece {
+    position: u64,
+    bytes: Bytes,
+    _memory: OwnedSemaphorePermit,
+}
+
+impl FillProgress {
+    /// The first bytes of `range`, if they are still in memory.
+    #[must_use]
+    pub fn recent_piece(&self, range: Range<u64>) -> Option<Bytes> {
+        self.recent_pieces.iter().find_map(|piece| {
+            let start = range.start.checked_sub(piece.position)?;
+            let end = (range.end - piece.position).min(piece.bytes.len() as u64);
+            (start < end).then(|| piece.bytes.slice(start as usize..end as usize))
+        })
+    }
 }
 
 /// Where the store reports the progress of a blob that others read while it arrives.
@@ -127,6 +152,20 @@ impl ProgressReporter {
         if let Some(progress) = &self.progress {
             progress.send_modify(|progress| progress.file = Some(file));
         }
+    }
+
+    /// Keeps a piece for readers if `memory` has a permit for it, or else in place of the oldest.
+    pub fn report_piece(&self, position: u64, bytes: &Bytes, memory: &Arc<Semaphore>) {
+        let Some(progress) = self.progress.as_ref().filter(|_| self.has_observer()) else { return };
+        progress.send_modify(|FillProgress { recent_pieces, .. }| {
+            if recent_pieces.len() == RECENT_PIECES_MAX || memory.available_permits() == 0 {
+                recent_pieces.pop_front();
+            }
+            if let Ok(_memory) = memory.clone().try_acquire_owned() {
+                let piece = RecentPiece { position, bytes: bytes.clone(), _memory };
+                recent_pieces.push_back(Arc::new(piece));
+            }
+        });
     }
 
     /// Reports how many bytes of the file can be read.
@@ -174,6 +213,11 @@ impl UploadReceiver {
     pub(crate) fn hashed_in(mut self, queue: &Rc<HashQueue>) -> Self {
         self.hasher = QueuedHasher::new(self.digest.function(), queue.clone());
         self
+    }
+
+    /// Whether the blob is fetched from another cache, for a client or an action that waits for it.
+    pub(crate) fn is_fill(&self) -> bool {
+        self.observer.as_ref().is_some_and(|observer| observer.pieces.is_some())
     }
 
     /// Reports to the observer of this upload.

@@ -22,7 +22,7 @@ const RECENT_MISSES: usize = 8;
 /// Records that begin within this distance are neighbours.
 const NEIGHBOUR_BYTES_MAX: u32 = 32 * 1024;
 
-/// What a read does if its record is not in the page cache.
+/// What a write does with the page cache, or a read whose record is not in it.
 #[derive(Clone, Copy)]
 pub(crate) enum PageCache {
     Fill,

@@ -220,7 +220,7 @@ fn compaction_copies_used_blobs_and_a_restart_finds_them() {
             // Nine of ten blobs look as if they were last used long ago.
             for (at, (digest, _)) in put.iter().enumerate() {
                 let mut index = shard.index.borrow_mut();
-                let entry = index.get_mut(digest).unwrap();
+                let mut entry = index.get_mut(digest).unwrap();
                 entry.last_use -= if at % 10 == 0 { 0 } else { 1000 };
             }
             let before = shard.store_used_bytes();

@@ -13,7 +13,7 @@ impl Shard {
         let entries = (0..INDEX_PARTS).flat_map(|part| index.part(part));
         let locations = entries.flat_map(|entry| {
             let segment = entry.record_location().map(|place| place.segment);
-            let has = |location: &BlobLocation| entry.is_in(*location);
+            let has = move |location: &BlobLocation| entry.is_in(*location);
             let locations = BlobLocation::ALL.into_iter().filter(has);
             locations.map(move |location| {
                 (entry.digest(), location, segment.filter(|_| location == BlobLocation::Segment))

@@ -108,6 +108,7 @@ pub struct Shard {
     compressed_uploads: CompressedUploads,
     /// Held while a segment is compacted.
     compaction_lock: Mutex<()>,
+    direct_buffers: files::file_writer::DirectBuffers,
     evictions: Cell<EvictionCounts>,
     scrub_counts: Cell<ScrubCounts>,
     /// Damaged records and files that any read has found.
@@ -171,6 +172,7 @@ impl Shard {
             result_locks: NameLocks::default(),
             compressed_uploads: CompressedUploads::default(),
             compaction_lock: Mutex::default(),
+            direct_buffers: files::file_writer::DirectBuffers::default(),
             evictions: Cell::default(),
             scrub_counts: Cell::default(),
             damaged: Cell::default(),
@@ -209,7 +211,7 @@ impl Shard {
             for at in start..end {
                 let digest = digests[at];
                 match index.get_mut(&digest) {
-                    Some(entry) => times.note_use(entry, user),
+                    Some(mut entry) => times.note_use(&mut entry, user),
                     None if digest.is_empty() => {}
                     None => {
                         digests[missing] = digest;
@@ -227,7 +229,7 @@ impl Shard {
         let last_use = self.env.clock.seconds().saturating_sub(goal).max(1);
         let mut index = self.index.borrow_mut();
         for digest in digests {
-            if let Some(entry) = index.get_mut(digest) {
+            if let Some(mut entry) = index.get_mut(digest) {
                 entry.last_use = last_use.min(entry.last_use);
             }
         }
@@ -237,11 +239,32 @@ impl Shard {
     pub(crate) fn release_leases(&self, digests: &[Digest]) {
         let mut index = self.index.borrow_mut();
         for digest in digests {
-            if let Some(entry) = index.get_mut(digest) {
+            if let Some(mut entry) = index.get_mut(digest) {
                 entry.release_sole_lease();
             }
         }
         self.space.forget_failed_eviction();
+    }
+
+    /// Visits the blobs in one part of the index, and lets other tasks run in between. It may miss
+    /// a blob that they change, or visit it twice.
+    pub(crate) async fn visit_blobs(&self, part: usize, mut visit: impl FnMut(&BlobEntry)) {
+        for table in 0..index::blob_tables::TABLES_PER_PART {
+            self.index.borrow().table(part, table).for_each(|entry| visit(&entry));
+            base::env::executor::yield_if_needed().await;
+        }
+    }
+
+    /// The digests of the wanted blobs in one part of the index.
+    pub(crate) async fn select_blobs(
+        &self,
+        part: usize,
+        is_wanted: impl Fn(&BlobEntry) -> bool,
+    ) -> Vec<Digest> {
+        let mut found = Vec::new();
+        self.visit_blobs(part, |entry| found.extend(is_wanted(entry).then(|| entry.digest())))
+            .await;
+        found
     }
 
     /// The blobs in some parts of the index, each with the seconds since its last use.
@@ -269,7 +292,7 @@ impl Shard {
         let now = self.env.clock.seconds();
         let mut index = self.index.borrow_mut();
         for digest in blobs {
-            if let Some(entry) = index.get_mut(digest) {
+            if let Some(mut entry) = index.get_mut(digest) {
                 entry.extend_lease(now.saturating_add(seconds));
             }
         }
@@ -298,8 +321,8 @@ impl Shard {
     /// Notes a use with times that several blobs of one request share.
     fn note_use_at(&self, times: UseTimes, digest: &Digest) -> Option<BlobEntry> {
         let mut index = self.index.borrow_mut();
-        let entry = index.get_mut(digest)?;
-        times.note_use(entry, self.user.get());
+        let mut entry = index.get_mut(digest)?;
+        times.note_use(&mut entry, self.user.get());
         Some(*entry)
     }
 

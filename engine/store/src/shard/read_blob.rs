@@ -93,7 +93,7 @@ impl Shard {
     /// that was hashed since the start.
     pub(crate) async fn get_compressed(&self, digest: Digest) -> Result<Option<OpenBlobFile>> {
         let location = BlobLocation::CompressedFile;
-        let entry = self.index.borrow().get(&digest).copied();
+        let entry = self.index.borrow().get(&digest);
         let Some(entry) = entry.filter(|entry| entry.is_in(location)) else { return Ok(None) };
         // A larger one is hashed while the client reads its content.
         if !entry.is_verified(location) && digest.size() > STREAM_CONTENT_BYTES_MAX {
@@ -394,7 +394,7 @@ impl Shard {
         }
         let mut index = self.index.borrow_mut();
         if self.sync_state.is_trusted_since(epoch)
-            && let Some(entry) = index.get_mut(digest)
+            && let Some(mut entry) = index.get_mut(digest)
             && entry.record_location() == Some(record)
         {
             entry.set_verified(BlobLocation::Segment);

@@ -25,6 +25,8 @@ pub struct StoreSettings {
     pub segment_bytes: u64,
     /// The largest blob that goes to a segment; larger ones get files of their own.
     pub small_blob_bytes_max: u64,
+    /// The smallest upload that bypasses the page cache; 0 = none does.
+    pub direct_write_bytes_min: u64,
     /// The largest blob that is accepted.
     pub blob_bytes_max: u64,
     /// How long a blob stays after a client was told that it is present, in whole seconds. If such

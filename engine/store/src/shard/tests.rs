@@ -37,6 +37,7 @@ pub(crate) fn config_with(root: &Path, change: impl FnOnce(&mut StoreSettings)) 
         free_bytes_min: 0,
         segment_bytes: 1 << 20,
         small_blob_bytes_max: 64 << 10,
+        direct_write_bytes_min: 512 << 10,
         blob_bytes_max: 1 << 30,
         lease: Duration::from_secs(60),
         lease_goal: Duration::ZERO,

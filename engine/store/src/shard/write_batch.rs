@@ -9,13 +9,15 @@ use crate::{
         segments::format::{self, Record},
     },
 };
-use base::digest::Digest;
+use base::{digest::Digest, env::executor::yield_if_needed};
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 
 /// Bytes of records that are appended together. The settings allow batches that are larger than
 /// what may wait for a write.
 const APPENDED_BYTES_MAX: u64 = 8 << 20;
+/// Blobs between two checks whether other tasks are due. Each may make a table of the index grow.
+const BLOBS_PER_CHECK: usize = 32;
 
 impl Shard {
     /// Queues the blobs of a batch for hashing. Call it before the future of an earlier batch is
@@ -46,6 +48,9 @@ impl Shard {
                 new.push(at);
             } else {
                 others.push(at);
+            }
+            if (at + 1) % BLOBS_PER_CHECK == 0 {
+                yield_if_needed().await;
             }
         }
         let space: u64 = new.iter().map(|&at| self.disk_bytes_needed(&blobs[at].0)).sum();
@@ -93,10 +98,13 @@ impl Shard {
         let records: Vec<_> = records.collect();
         let epoch = self.sync_state.failure_epoch();
         let appended = self.segments.append(&records).await?;
-        self.sync_state.check_no_failure_since(epoch)?;
-        for (&at, location) in new.iter().zip(appended.locations(&records)) {
+        for (count, (&at, location)) in (1..).zip(new.iter().zip(appended.locations(&records))) {
+            self.sync_state.check_no_failure_since(epoch)?;
             let (digest, _) = &blobs[at];
             self.enter_blob(digest, BlobEntry::in_segment(digest, location, true));
+            if count % BLOBS_PER_CHECK == 0 {
+                yield_if_needed().await;
+            }
         }
         Ok(())
     }

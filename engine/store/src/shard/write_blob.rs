@@ -5,8 +5,8 @@
 //!
 //! 1. Reserve disk space.
 //! 2. Create a file without a name, which a crash can't leave behind.
-//! 3. Hash the bytes as they arrive, and write them while the next ones are hashed. What is enough
-//!    for a write is written from where it arrived, and less is gathered in a buffer.
+//! 3. Hash the bytes as they arrive, and write them while the next ones are hashed
+//!    (`files/file_writer.rs`).
 //! 4. After the last byte, compare the digest. If it differs, the file vanishes with its
 //!    descriptor.
 //! 5. Sync the file if durability is `sync`.
@@ -24,34 +24,21 @@ use crate::{
         Durability, QuotaOwner, Shard,
         direct_reads::PageCache,
         disk_layout::MODE_PLAIN,
-        files::link_sources::linked_file,
+        files::{
+            file_writer::{FileWriter, WriteQueue},
+            link_sources::linked_file,
+        },
         index::{blob_entry::BlobEntry, blob_index::disk_bytes},
         segments::format::{self, Record},
     },
 };
 use base::{
-    checksums::{BlockChecksummer, BlockChecksums},
+    checksums::BlockChecksums,
     digest::Digest,
-    env::{
-        buffer_pool::PooledBuffer,
-        disk::{Disk, UnnamedFile},
-        file_system::File,
-    },
-    limits::BLOB_WRITE_BYTES,
+    env::{disk::UnnamedFile, file_system::File},
     trace,
 };
 use bytes::{Bytes, BytesMut};
-use futures_util::future::try_join;
-use std::collections::VecDeque;
-use tokio::sync::OwnedSemaphorePermit;
-
-/// A write that ends within a page makes the next one touch it again.
-const PAGE_BYTES: usize = 4096;
-const _: () = assert!(BLOB_WRITE_BYTES.is_multiple_of(PAGE_BYTES));
-
-/// Writes of one blob that wait for the one before them. One is enough, because hashing takes
-/// longer than writing.
-const WAITING_WRITES_MAX: usize = 1;
 
 impl Shard {
     /// Stores a blob if its bytes match the digest. After this returns, [`Self::get`] finds it
@@ -106,12 +93,12 @@ impl Shard {
             return self.write_record(digest, &bytes).await;
         }
         let _span = trace::start_span_with_bytes("disk.write", digest.size());
-        let file = self.create_blob_file(&digest).await?;
+        let writer = self.create_blob_file(&digest, PageCache::MayBypass).await?;
         let epoch = self.sync_state.failure_epoch();
         let pieces = UploadPieces::new(vec![bytes], None);
         let send = async |writes: &mut WriteQueue<'_>| writes.push(pieces).await;
-        let written = self.write_queued(&file, &ProgressReporter::default(), send).await?;
-        self.publish_file(digest, file, (written, epoch)).await
+        let (file, checksums) = writer.write(&ProgressReporter::default(), send).await?;
+        self.publish_file(digest, file, checksums, epoch).await
     }
 
     async fn write_chunks(&self, digest: Digest, chunks: UploadReceiver) -> Result<()> {
@@ -131,9 +118,11 @@ impl Shard {
         // sooner.
         let mut next = chunks.next().await?;
         let _span = trace::start_span_with_bytes("disk.write", digest.size());
-        let file = self.create_blob_file(&digest).await?;
+        let page_cache = if chunks.is_fill() { PageCache::Fill } else { PageCache::MayBypass };
+        let writer = self.create_blob_file(&digest, page_cache).await?;
         if progress.has_observer() {
-            progress.report_file(self.env.disk.open_reader(&file).await?);
+            let is_direct = writer.direct.is_some();
+            progress.report_file(self.env.disk.open_reader(&writer.file, is_direct).await?);
         }
         let send = async move |writes: &mut WriteQueue<'_>| {
             while let Some(pieces) = next {
@@ -142,8 +131,8 @@ impl Shard {
             }
             Ok(())
         };
-        let written = self.write_queued(&file, &progress, send).await?;
-        self.publish_file(digest, file, (written, epoch)).await
+        let (file, checksums) = writer.write(&progress, send).await?;
+        self.publish_file(digest, file, checksums, epoch).await
     }
 
     /// Whether a blob goes to a segment.
@@ -185,47 +174,30 @@ impl Shard {
         Ok(())
     }
 
-    async fn create_blob_file(&self, digest: &Digest) -> Result<UnnamedFile> {
-        let directory = self.context.layout.blob_directory(digest.hash()[0]);
-        Ok(self.env.disk.create_unnamed_file(directory).await?)
-    }
-
-    /// Does the writes that `send` queues, while it queues more. The last buffer is returned
-    /// unwritten.
-    async fn write_queued(
+    async fn create_blob_file(
         &self,
-        file: &UnnamedFile,
-        progress: &ProgressReporter,
-        send: impl AsyncFnOnce(&mut WriteQueue<'_>) -> Result<()>,
-    ) -> Result<UnfinishedFile> {
-        let (sender, receiver) = async_channel::bounded(WAITING_WRITES_MAX);
-        let disk = &self.env.disk;
-        let send = async move {
-            let mut writes = WriteQueue { disk, buffer: disk.write_buffer(), sender };
-            send(&mut writes).await?;
-            // Dropping the rest of `writes` closes the channel, which ends the writes.
-            Ok(writes.buffer)
+        digest: &Digest,
+        page_cache: PageCache,
+    ) -> Result<FileWriter<'_>> {
+        let (disk, size) = (&self.env.disk, digest.size());
+        let directory = self.context.layout.blob_directory(digest.hash()[0]);
+        let is_large = (1..=size).contains(&self.context.settings.direct_write_bytes_min);
+        let (file, direct) = match page_cache {
+            PageCache::MayBypass if is_large => disk.create_direct_file(directory, size).await?,
+            _ => (disk.create_unnamed_file(directory).await?, None),
         };
-        let write = write_in_order(disk, file, receiver, progress);
-        let (last_buffer, (written_bytes, checksums)) = try_join(send, write).await?;
-        Ok(UnfinishedFile { written_bytes, last_buffer, checksums })
+        Ok(FileWriter { disk, buffers: &self.direct_buffers, file, direct })
     }
 
-    /// Writes the last buffer and links the file under the blob's name. `epoch` is the failure
-    /// epoch before the first byte was written.
+    /// Links the file under the blob's name. `epoch` is the failure epoch before the first byte was
+    /// written.
     async fn publish_file(
         &self,
         digest: Digest,
         file: UnnamedFile,
-        (written, epoch): (UnfinishedFile, u64),
+        checksums: BlockChecksums,
+        epoch: u64,
     ) -> Result<()> {
-        let UnfinishedFile { written_bytes, last_buffer, mut checksums } = written;
-        if !last_buffer.filled().is_empty() {
-            let last = vec![last_buffer.into_bytes()];
-            checksums =
-                self.env.disk.write_unnamed_file(&file, last, written_bytes, checksums).await?;
-        }
-        let checksums = checksums.finish();
         let mut synced = self.context.settings.durability == Durability::Sync;
         if synced {
             self.env.disk.sync_unnamed_file(&file).await?;
@@ -347,88 +319,4 @@ impl Shard {
             index.remove_location(&truncated, location);
         }
     }
-}
-
-/// A large blob whose last buffer is not written yet.
-struct UnfinishedFile {
-    written_bytes: u64,
-    last_buffer: PooledBuffer,
-    /// Of the bytes that are written.
-    checksums: BlockChecksummer,
-}
-
-/// One write, which counts against the limit of its connection's core until it is done.
-struct QueuedWrite {
-    pieces: Vec<Bytes>,
-    _reservation: Option<OwnedSemaphorePermit>,
-}
-
-/// Cuts a large blob into writes of whole pages, each of at least [`BLOB_WRITE_BYTES`].
-struct WriteQueue<'a> {
-    disk: &'a Disk,
-    /// The begin of the next write. A client that pauses keeps this buffer, and none of those in
-    /// which its connection receives.
-    buffer: PooledBuffer,
-    sender: async_channel::Sender<QueuedWrite>,
-}
-
-impl WriteQueue<'_> {
-    async fn push(&mut self, pieces: UploadPieces) -> Result<()> {
-        let (pieces, _reservation) = pieces.into_parts();
-        let mut pieces = VecDeque::from(pieces);
-        let buffered = self.buffer.filled().len();
-        let length = buffered + pieces.iter().map(Bytes::len).sum::<usize>();
-        if length >= BLOB_WRITE_BYTES {
-            let mut write = Vec::with_capacity(1 + pieces.len());
-            if buffered > 0 {
-                let full = std::mem::replace(&mut self.buffer, self.disk.write_buffer());
-                write.push(full.into_bytes());
-            }
-            let pages = length - length % PAGE_BYTES;
-            write.append(&mut split_front(&mut pieces, pages - buffered));
-            self.send(QueuedWrite { pieces: write, _reservation }).await?;
-        }
-        for piece in pieces {
-            self.buffer.fill_from(&piece);
-        }
-        Ok(())
-    }
-
-    async fn send(&self, write: QueuedWrite) -> Result<()> {
-        // The channel is closed only after a failed write, whose error the caller gets.
-        self.sender.send(write).await.map_err(|_| BlobError::Stopped)
-    }
-}
-
-/// Removes the first `length` bytes. There are at least as many.
-fn split_front(pieces: &mut VecDeque<Bytes>, mut length: usize) -> Vec<Bytes> {
-    let mut front = Vec::new();
-    while length > 0 {
-        let Some(piece) = pieces.front_mut() else { break };
-        let taken = piece.split_to(piece.len().min(length));
-        if piece.is_empty() {
-            pieces.pop_front();
-        }
-        length -= taken.len();
-        front.push(taken);
-    }
-    front
-}
-
-/// Does one write after the other until the channel is closed. Returns how many bytes were written,
-/// and their checksums.
-async fn write_in_order(
-    disk: &Disk,
-    file: &UnnamedFile,
-    writes: async_channel::Receiver<QueuedWrite>,
-    progress: &ProgressReporter,
-) -> Result<(u64, BlockChecksummer)> {
-    let (mut written_bytes, mut checksums) = (0, BlockChecksummer::default());
-    while let Ok(QueuedWrite { pieces, _reservation }) = writes.recv().await {
-        let end = written_bytes + pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
-        checksums = disk.write_unnamed_file(file, pieces, written_bytes, checksums).await?;
-        written_bytes = end;
-        progress.report_written(written_bytes);
-    }
-    Ok((written_bytes, checksums))
 }

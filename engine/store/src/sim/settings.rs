@@ -90,6 +90,7 @@ impl SimulationSettings {
             free_bytes_min: 0,
             segment_bytes: self.segment_bytes,
             small_blob_bytes_max: self.small_blob_bytes_max,
+            direct_write_bytes_min: 0,
             blob_bytes_max: 4 << 20,
             lease: LEASE,
             lease_goal: LEASE * 4,

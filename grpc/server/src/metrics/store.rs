@@ -32,6 +32,8 @@ fn write_core_metrics(page: &mut MetricsPage, core: &CoreCounts) {
         .help("Time that the core was busy.");
     page.counter("ringforge_core_busy_poll_seconds_total", core.busy_poll_time)
         .help("Time that the core polled instead of sleeping (server.busy_poll).");
+    page.gauge("ringforge_core_longest_turn_seconds", core.longest_turn)
+        .help("Most CPU time that one task has used without yielding, after startup.");
     page.counter("ringforge_core_stalls_total", core.stalls.count)
         .help("Reactor stalls of 50 ms or more.");
     page.counter("ringforge_core_stalled_seconds_total", core.stalls.total_delay)

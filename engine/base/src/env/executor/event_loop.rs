@@ -1,11 +1,11 @@
 //! The loop of an executor.
 
 use crate::env::{
-    clock::Clock,
     executor::{
         IoBackend,
         blocking::BlockingPool,
         busy_poll::BusyPoll,
+        poll_times::PollTimes,
         reactor::{Interest, Reactor, Registration},
         run_queue::SchedulingClass,
         tasks::Tasks,
@@ -15,8 +15,6 @@ use crate::env::{
 };
 use std::{cell::Cell, io, rc::Rc, thread, time::Duration};
 
-/// How long a task may run before it should yield.
-pub(super) const TIME_SLICE: Duration = Duration::from_micros(100);
 /// While tasks are ready, I/O events are collected after this much work.
 const EVENT_INTERVAL: Duration = Duration::from_micros(25);
 /// The longest pause of the ticks.
@@ -30,32 +28,26 @@ pub(super) struct EventLoop {
     pub(super) busy_poll: Cell<BusyPoll>,
     /// What the current poll has received and sent.
     pub(super) socket_bytes: Cell<usize>,
-    clock: Clock,
+    pub(super) polls: PollTimes,
     /// An eventfd, by which other threads end the executor's sleep.
     wakeups: Registration,
     ticker: Ticker,
-    polls: Cell<u64>,
-    poll_started: Cell<Duration>,
-    busy_time: Cell<Duration>,
     busy_poll_time: Cell<Duration>,
 }
 
 impl EventLoop {
     pub(super) fn new(backend: IoBackend) -> io::Result<Self> {
         let (tasks, reactor) = (Tasks::new()?, Reactor::new(backend)?);
-        let clock = Clock::start();
+        let polls = PollTimes::new();
         Ok(Self {
             wakeups: reactor.register(tasks.wakeup_descriptor()?, Interest::Read)?,
-            ticker: Ticker::start(&reactor, clock.now())?,
+            ticker: Ticker::start(&reactor, polls.clock.now())?,
             blocking: BlockingPool::start(backend)?,
             tasks,
             reactor,
             busy_poll: Cell::default(),
             socket_bytes: Cell::new(0),
-            clock,
-            polls: Cell::new(0),
-            poll_started: Cell::default(),
-            busy_time: Cell::default(),
+            polls,
             busy_poll_time: Cell::default(),
         })
     }
@@ -67,7 +59,7 @@ impl EventLoop {
         let main_output = output.clone();
         let main = async move { main_output.set(Some(main.await)) };
         self.tasks.spawn(SchedulingClass::Requests, Box::pin(main));
-        let mut now = self.clock.now();
+        let mut now = self.polls.clock.now();
         let (mut collected, mut idle_since) = (now, None);
         loop {
             let task = self.tasks.next_ready();
@@ -77,17 +69,15 @@ impl EventLoop {
                 if let Some(since) = idle_since.take() {
                     self.busy_poll.update(|policy| policy.after_idle_period(now - since));
                 }
-                self.polls.set(self.polls.get() + 1);
-                self.poll_started.set(now);
+                self.polls.begin(now);
                 let was_paused = self.ticker.is_paused();
                 let polled = self.tasks.poll(task);
-                let took = self.clock.now().saturating_sub(now);
+                let took = self.polls.end();
                 now += took;
-                self.busy_time.set(self.busy_time.get() + took);
                 self.tasks.charge(polled, took, self.socket_bytes.take());
                 self.tasks.notify_other_executors();
                 if was_paused {
-                    self.ticker.resume(self.poll_started.get(), now);
+                    self.ticker.resume(now - took, now);
                 }
             }
             if let Some(output) = output.take() {
@@ -103,7 +93,7 @@ impl EventLoop {
                     // would otherwise get only at the scheduler's next tick.
                     thread::yield_now();
                 }
-                collected = self.clock.now().max(now);
+                collected = self.polls.clock.now().max(now);
                 if is_polling {
                     self.busy_poll_time.update(|time| time + (collected - now));
                 }
@@ -125,25 +115,13 @@ impl EventLoop {
 
     pub(super) async fn next_tick(&self) -> Duration {
         let due = self.ticker.next_tick().await;
-        self.clock.now().saturating_sub(due)
+        self.polls.clock.now().saturating_sub(due)
     }
 
     pub(super) fn pause_ticks(&self, length: Duration) {
         if length > TIMER_TICK && !self.tasks.has_ready() {
-            self.ticker.pause(length.min(PAUSE_MAX), self.clock.now());
+            self.ticker.pause(length.min(PAUSE_MAX), self.polls.clock.now());
         }
-    }
-
-    pub(super) fn is_slice_over(&self) -> bool {
-        self.clock.now().saturating_sub(self.poll_started.get()) >= TIME_SLICE
-    }
-
-    pub(super) fn polls(&self) -> u64 {
-        self.polls.get()
-    }
-
-    pub(super) fn busy_time(&self) -> Duration {
-        self.busy_time.get()
     }
 
     pub(super) fn busy_poll_time(&self) -> Duration {

@@ -15,6 +15,7 @@ mod blocking;
 mod busy_poll;
 mod event_loop;
 mod on_glommio;
+mod poll_times;
 mod reactor;
 mod recent_polls;
 mod run_queue;
@@ -33,6 +34,7 @@ use crate::{
         busy_poll::BusyPoll,
         event_loop::EventLoop,
         on_glommio::{GlommioExecutor, with_glommio},
+        poll_times::PollTimes,
     },
 };
 use futures_util::future::LocalBoxFuture;
@@ -72,6 +74,11 @@ thread_local! {
 fn with_current<T>(use_executor: impl FnOnce(&EventLoop) -> T) -> Option<T> {
     // Wakers also run while a thread's locals are destroyed.
     CURRENT.try_with(|current| current.borrow().as_deref().map(use_executor)).ok().flatten()
+}
+
+/// `None` without an executor.
+fn with_polls<T>(read: impl Fn(&PollTimes) -> T) -> Option<T> {
+    with_current(|own| read(&own.polls)).or_else(|| with_glommio(|glommio| read(&glommio.polls)))
 }
 
 fn current() -> Rc<EventLoop> {
@@ -166,9 +173,7 @@ pub async fn in_class<T: 'static>(
 /// Whether the calling task has used up its time slice. Never true without an executor.
 #[must_use]
 pub fn should_yield() -> bool {
-    with_current(EventLoop::is_slice_over)
-        .or_else(|| with_glommio(|executor| executor.is_slice_over()))
-        .unwrap_or(false)
+    with_polls(PollTimes::is_slice_over).unwrap_or(false)
 }
 
 /// Lets other tasks run if the calling one has used up its time slice.
@@ -181,15 +186,19 @@ pub async fn yield_if_needed() {
 /// A number that differs for each poll of a task; `None` without an executor.
 #[must_use]
 pub fn current_poll() -> Option<u64> {
-    with_current(EventLoop::polls).or_else(|| with_glommio(|executor| executor.polls()))
+    with_polls(PollTimes::count)
 }
 
 /// The total time for which this executor has run tasks.
 #[must_use]
 pub fn busy_time() -> Duration {
-    with_current(EventLoop::busy_time)
-        .or_else(|| with_glommio(|executor| executor.busy_time()))
-        .unwrap_or_default()
+    with_polls(PollTimes::busy_time).unwrap_or_default()
+}
+
+/// The most CPU time for which one task has kept this executor.
+#[must_use]
+pub fn longest_turn() -> Duration {
+    with_polls(PollTimes::longest).unwrap_or_default()
 }
 
 /// Lets this executor poll for events for up to `time_max` before it sleeps, while that usually
@@ -231,11 +240,11 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
 
 /// Whether [`run_on_ring`] can be used.
 pub(crate) fn has_ring() -> bool {
-    has_direct_reads() || with_glommio(|_| ()).is_some()
+    has_direct_io() || with_glommio(|_| ()).is_some()
 }
 
-/// Whether the ring reads into the caller's buffer, whose alignment direct I/O depends on.
-pub(crate) fn has_direct_reads() -> bool {
+/// Whether the ring uses the caller's buffers, whose alignment direct I/O depends on.
+pub(crate) fn has_direct_io() -> bool {
     with_current(|executor| executor.reactor.has_ring()).unwrap_or(false)
 }
 

@@ -3,7 +3,7 @@
 //! Time alone would not do. Cold CPU caches, interrupts and page faults also slow down a small
 //! request, and most of all on a busy core, where the next one must not wait behind all transfers.
 
-use crate::env::executor::event_loop::TIME_SLICE;
+use crate::env::executor::poll_times::TIME_SLICE;
 use std::time::Duration;
 
 /// Bytes that a poll of a transfer receives and sends at least.

@@ -6,7 +6,7 @@
 //! messages of that poll. A task is queued at most once, which limits the run queue.
 
 use crate::env::executor::{
-    event_loop::TIME_SLICE,
+    poll_times::TIME_SLICE,
     recent_polls::RecentPolls,
     run_queue::{RunQueue, SchedulingClass},
     wake_set::WakeSet,

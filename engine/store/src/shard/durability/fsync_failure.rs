@@ -59,7 +59,7 @@ impl Shard {
     /// Removes a file that may be lost from the index.
     fn forget_unsynced_file(&self, digest: &Digest, location: BlobLocation) {
         let mut index = self.index.borrow_mut();
-        let entry = index.get(digest).copied().filter(|entry| entry.is_in(location));
+        let entry = index.get(digest).filter(|entry| entry.is_in(location));
         let Some(entry) = entry else { return };
         self.lost_blobs.add();
         self.space.sub_file(entry.file_bytes(location));
@@ -69,7 +69,7 @@ impl Shard {
     /// Removes the name, too, so that the next start does not find the file.
     async fn remove_unsynced_file(&self, digest: Digest, location: BlobLocation) {
         let _alone = self.name_locks.lock_to_remove(digest.hash()).await;
-        if self.index.borrow_mut().get_mut(&digest).is_some_and(|entry| entry.is_in(location)) {
+        if self.index.borrow().get(&digest).is_some_and(|entry| entry.is_in(location)) {
             // A new file has the name by now.
             return;
         }

@@ -25,6 +25,7 @@ use crate::{
         },
     },
 };
+use base::env::executor::yield_if_needed;
 use futures_lite::future::yield_now;
 use std::sync::Arc;
 
@@ -81,7 +82,7 @@ impl Shard {
             if records.is_empty() {
                 self.remove_segment(&compaction).await?;
                 // The last close frees the file's pages and blocks, which takes milliseconds.
-                let file = (compaction.file, compaction.open);
+                let file = (compaction.file, compaction.open, compaction.records);
                 let close = move || {
                     drop(file);
                     Ok(())
@@ -96,7 +97,8 @@ impl Shard {
     /// The records that must stay, and the most recently used of the others. Those may fill half of
     /// the segment, or all of it if the plan is selective.
     async fn select_records_to_copy(&self, compaction: &SegmentCompaction<'_>) -> Vec<RecordEntry> {
-        let (mut live, mut ages, mut all) = (Vec::new(), RecordAges::new(), 0);
+        let mut live = Vec::with_capacity(compaction.records.len());
+        let (mut ages, mut all) = (RecordAges::new(), 0);
         for records in compaction.records.chunks(RECORDS_PER_TURN) {
             for record in records {
                 let bytes = format::record_bytes(record.length);
@@ -111,8 +113,13 @@ impl Shard {
             yield_now().await;
         }
         let fits = ages.youngest(if compaction.plan.is_selective() { all } else { all / 2 });
-        live.retain(|live| live.must_stay || fits(live.age));
-        live.into_iter().map(|live| live.record).collect()
+        let mut selected = Vec::with_capacity(live.len());
+        for live in live.chunks(RECORDS_PER_TURN) {
+            let staying = live.iter().filter(|live| live.must_stay || fits(live.age));
+            selected.extend(staying.map(|live| live.record));
+            yield_if_needed().await;
+        }
+        selected
     }
 
     /// Evicts the blobs that were not copied. Returns those that were used or leased meanwhile.
@@ -156,14 +163,11 @@ impl Shard {
             (*record, record.location_in(compaction.id), self.env.clock.seconds());
         match record.kind {
             RecordKind::Blob => {
-                let digest = record.digest();
-                let mut index = self.index.borrow_mut();
-                let entry = index
-                    .get_mut(&digest)
-                    .filter(|entry| entry.record_location() == Some(location))?;
-                let must_stay = self.is_protected(compaction.plan, entry)
+                let entry = self.index.borrow().get(&record.digest());
+                let entry = entry.filter(|entry| entry.record_location() == Some(location))?;
+                let must_stay = self.is_protected(compaction.plan, &entry)
                     || entry.last_use > compaction.started_at;
-                let worth_keeping = !compaction.plan.evicts(entry);
+                let worth_keeping = !compaction.plan.evicts(&entry);
                 let age = entry.eviction_age(now, self.context.live_settings.leases().goal);
                 Some(LiveRecord { record, age, must_stay, worth_keeping })
             }

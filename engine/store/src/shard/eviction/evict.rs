@@ -169,7 +169,7 @@ impl Shard {
         let leases = self.context.live_settings.leases();
         let mut ages = ShardAges::new(self.env.clock.seconds(), leases);
         for part in 0..INDEX_PARTS {
-            self.index.borrow().part(part).for_each(|entry| ages.add_blob(entry));
+            self.visit_blobs(part, |entry| ages.add_blob(entry)).await;
             for result in self.action_results.borrow().part(part) {
                 ages.add_result(result.last_use, result.record_bytes());
             }
@@ -181,9 +181,7 @@ impl Shard {
     /// Removes the files of blobs that the plan evicts, until `enough` returns true.
     pub(crate) async fn evict_files(&self, plan: &EvictionPlan, enough: impl Fn() -> bool) {
         for part in 0..INDEX_PARTS {
-            let going = |entry: &&BlobEntry| self.evicts_files(plan, entry);
-            let found: Vec<Digest> =
-                self.index.borrow().part(part).filter(going).map(BlobEntry::digest).collect();
+            let found = self.select_blobs(part, |entry| self.evicts_files(plan, entry)).await;
             for digests in found.chunks(REMOVED_BLOBS_MAX) {
                 if enough() {
                     return;
@@ -198,7 +196,7 @@ impl Shard {
     async fn remove_files(&self, digests: &[Digest], plan: &EvictionPlan) {
         let (mut removing, mut paths, mut freed) = (Vec::new(), Vec::new(), Vec::new());
         for digest in digests {
-            let entry = self.index.borrow_mut().get_mut(digest).copied();
+            let entry = self.index.borrow().get(digest);
             // The blob was used or leased since it was selected.
             let Some(entry) = entry.filter(|entry| self.evicts_files(plan, entry)) else {
                 continue;
@@ -224,7 +222,7 @@ impl Shard {
     pub(crate) fn forget_evicted_location(&self, digest: &Digest, location: BlobLocation) {
         let now = self.env.clock.seconds();
         let mut index = self.index.borrow_mut();
-        let Some(entry) = index.get_mut(digest).copied() else { return };
+        let Some(entry) = index.get(digest) else { return };
         let was_leased = entry.lease_left(now) > 0;
         if !index.remove_location(digest, location) {
             return;
@@ -305,12 +303,13 @@ impl Shard {
     async fn bytes_to_keep_by_segment(&self, plan: &EvictionPlan) -> HashMap<u32, BytesToKeep> {
         let mut all: HashMap<u32, BytesToKeep> = HashMap::default();
         for part in 0..INDEX_PARTS {
-            for entry in self.index.borrow().part(part) {
-                let Some(place) = entry.record_location() else { continue };
+            self.visit_blobs(part, |entry| {
+                let Some(place) = entry.record_location() else { return };
                 let kept = all.entry(place.segment).or_default();
                 let is_protected = self.is_protected(plan, entry);
                 kept.add(entry.record_bytes(), plan.evicts(entry) && !is_protected, is_protected);
-            }
+            })
+            .await;
             for result in self.action_results.borrow().part(part) {
                 let (kept, used) =
                     (all.entry(result.location.segment).or_default(), result.last_use);

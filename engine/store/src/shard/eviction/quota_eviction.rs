@@ -75,7 +75,7 @@ impl Shard {
             }
         };
         for part in 0..INDEX_PARTS {
-            self.index.borrow().part(part).for_each(&mut count);
+            self.visit_blobs(part, &mut count).await;
             yield_now().await;
         }
         usage

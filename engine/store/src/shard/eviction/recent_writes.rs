@@ -55,7 +55,7 @@ impl RecentWrites {
         writes.make_contiguous().reverse();
         writes.retain(|digest| {
             let entry = index.get(digest).filter(|entry| !plan.keeps_lease(entry));
-            entry.is_some_and(|entry| match plan.compare_with_cutoff(entry) {
+            entry.is_some_and(|entry| match plan.compare_with_cutoff(&entry) {
                 Ordering::Less => true,
                 Ordering::Equal => {
                     bytes += entry.files_and_bytes().1 + entry.record_bytes();

@@ -59,14 +59,15 @@ impl Shard {
     async fn compressible_bytes_by_segment(&self) -> HashMap<u32, u64> {
         let (mut all, now): (HashMap<u32, u64>, _) = (HashMap::new(), self.env.clock.seconds());
         for part in 0..INDEX_PARTS {
-            for entry in self.index.borrow().part(part) {
+            self.visit_blobs(part, |entry| {
                 if let Some(record) = entry.record_location()
                     && entry.has_compressible_record()
                     && entry.lease_left(now) == 0
                 {
                     *all.entry(record.segment).or_default() += entry.record_bytes();
                 }
-            }
+            })
+            .await;
             yield_now().await;
         }
         all
@@ -80,7 +81,7 @@ impl Shard {
     ) -> Vec<CopiedPayload> {
         let now = self.env.clock.seconds();
         let is_unused = |record: &RecordEntry| {
-            let entry = self.index.borrow().get(&record.digest()).copied();
+            let entry = self.index.borrow().get(&record.digest());
             entry.is_some_and(|entry| entry.lease_left(now) == 0)
         };
         let is_chosen = |record: &RecordEntry| {

@@ -137,7 +137,7 @@ impl Shard {
 
     async fn remove_needless_file(&self, digest: &Digest) {
         let Some(_lock) = self.name_locks.try_lock_to_remove(digest.hash()) else { return };
-        let entry = self.index.borrow().get(digest).copied();
+        let entry = self.index.borrow().get(digest);
         let is_verified = |entry: &BlobEntry, locations: &[BlobLocation]| {
             locations.iter().any(|location| entry.is_verified(*location))
         };

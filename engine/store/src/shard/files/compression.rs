@@ -64,12 +64,7 @@ impl Shard {
     pub(crate) async fn compress_files_once(&self) {
         let (mut pacer, mut compressed) = (ReadPacer::new(self), Vec::new());
         for part in 0..INDEX_PARTS {
-            let found: Vec<Digest> = {
-                let index = self.index.borrow();
-                let unused = index.part(part).filter(|entry| self.is_to_compress(entry));
-                unused.map(BlobEntry::digest).collect()
-            };
-            for digest in found {
+            for digest in self.select_blobs(part, |entry| self.is_to_compress(entry)).await {
                 match self.compress_blob(&digest, &mut pacer).await {
                     Ok(true) => compressed.push(digest),
                     // The blob was evicted, or there is no room for now.
@@ -95,7 +90,7 @@ impl Shard {
 
     /// Makes sure that a blob has a compressed file. Returns whether the others can go.
     async fn compress_blob(&self, digest: &Digest, pacer: &mut ReadPacer<'_>) -> Result<bool> {
-        let entry = self.index.borrow().get(digest).copied();
+        let entry = self.index.borrow().get(digest);
         let Some(entry) = entry.filter(|entry| self.is_to_compress(entry)) else {
             return Ok(false);
         };
@@ -128,7 +123,7 @@ impl Shard {
         let file = self.open_blob_file(digest, source).await?;
         let compressor = FileCompressor::new(file, target.file.clone(), digest.function());
         let Some(compressed) = self.run_compressor(compressor, digest.size(), pacer).await? else {
-            if let Some(entry) = self.index.borrow_mut().get_mut(digest) {
+            if let Some(mut entry) = self.index.borrow_mut().get_mut(digest) {
                 entry.set_incompressible();
             }
             return Ok(false);
@@ -186,7 +181,7 @@ impl Shard {
         let lacks_only_this = |entry: &BlobEntry| {
             entry.is_compressible() && !entry.is_in(BlobLocation::CompressedFile)
         };
-        let entry = || self.index.borrow().get(digest).copied().filter(lacks_only_this);
+        let entry = || self.index.borrow().get(digest).filter(lacks_only_this);
         let Some(found) = entry() else { return Ok(false) };
         let path = self.context.layout.blob_path(digest, BlobLocation::CompressedFile);
         let unused_seconds = self.env.clock.seconds().saturating_sub(found.last_use);
@@ -213,7 +208,7 @@ impl Shard {
         }
         for digest in compressed {
             let Some(_lock) = self.name_locks.try_lock_to_remove(digest.hash()) else { continue };
-            let entry = self.index.borrow().get(&digest).copied();
+            let entry = self.index.borrow().get(&digest);
             let is_unused = |entry: &BlobEntry| {
                 self.is_to_compress(entry) && entry.is_verified(BlobLocation::CompressedFile)
             };

@@ -2,6 +2,7 @@
 
 pub(crate) mod compressed_uploads;
 pub(crate) mod compression;
+pub(crate) mod file_writer;
 pub(crate) mod link_sources;
 pub(crate) mod name_locks;
 pub(crate) mod unused_copies;

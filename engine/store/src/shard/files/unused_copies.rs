@@ -40,7 +40,7 @@ impl Shard {
 
     /// The index entry of a blob that has files, no record and no lease.
     fn find_unused_copy(&self, digest: &Digest) -> Option<BlobEntry> {
-        let entry = self.index.borrow().get(digest).copied()?;
+        let entry = self.index.borrow().get(digest)?;
         let is_unused = entry.lease_left(self.env.clock.seconds()) == 0;
         (is_unused && !entry.is_in(BlobLocation::Segment)).then_some(entry)
     }

@@ -1,4 +1,4 @@
-//! What the index knows of one blob, packed into 60 bytes.
+//! What the index knows of one blob.
 
 use crate::{
     blob::BlobLocation,
@@ -24,15 +24,15 @@ use base::{
 /// build that uploaded it.
 const REUSED_AFTER_SECONDS: u32 = 60;
 
-/// Memory of an entry with its share of the table's tags and unused slots.
-pub(crate) const BLOB_ENTRY_MEMORY_BYTES: u64 = 68;
+/// Memory of a packed entry with its share of the table's tags and unused slots.
+pub(crate) const BLOB_ENTRY_MEMORY_BYTES: u64 = 55;
 /// Memory for the checksums of a blob's file, besides the checksums themselves.
 const CHECKSUMS_MEMORY_BYTES: u64 = 160;
 
 /// A number that no segment has.
 pub(crate) const NO_SEGMENT: u32 = u32::MAX;
 
-/// A blob in the index. It is packed, because a node has tens of millions of them.
+/// A blob in the index, which stores it in a shorter form if it can (`packed_entry.rs`).
 #[derive(Clone, Copy, Debug)]
 #[repr(C, packed)]
 pub(crate) struct BlobEntry {
@@ -40,15 +40,15 @@ pub(crate) struct BlobEntry {
     pub(super) size: PackedSize,
     /// Where the record lies. Without a record there is no segment, and the offset is the disk
     /// space of the compressed file in blocks, or [`INCOMPRESSIBLE`].
-    record_location: RecordLocation,
+    pub(super) record_location: RecordLocation,
     /// Length of the record's payload, [`PACKED_BIT`] and [`DIRECT_READ_BIT`].
-    record_length: u32,
+    pub(super) record_length: u32,
     /// Seconds of the core's clock.
     pub(crate) last_use: u32,
     /// The end of the lease, in seconds of the core's clock, and [`SOLE_LEASE_BIT`].
     pub(in crate::shard) leased_until: u32,
     /// The owner of the quota in the upper bits, the digest function in the lower ones.
-    quota_owner_and_function: u8,
+    pub(super) quota_owner_and_function: u8,
     /// From the lowest bit: three for the locations, three for the verified locations, one for
     /// reuse, one for files that have to be read again.
     pub(super) flags: u8,
@@ -56,13 +56,13 @@ pub(crate) struct BlobEntry {
 
 const _: () = assert!(size_of::<BlobEntry>() == 60);
 /// Set while a single request holds the lease, so that it may be released early.
-const SOLE_LEASE_BIT: u32 = 1 << 31;
+pub(super) const SOLE_LEASE_BIT: u32 = 1 << 31;
 /// Set once the blob is compressed or known to be not worth it.
-const PACKED_BIT: u32 = 1 << 31;
+pub(super) const PACKED_BIT: u32 = 1 << 31;
 /// Set if the last read of the record from the disk bypassed the page cache.
-const DIRECT_READ_BIT: u32 = 1 << 30;
+pub(super) const DIRECT_READ_BIT: u32 = 1 << 30;
 /// A record is shorter than a segment, which has at most 1 GiB.
-const LENGTH_BITS: u32 = DIRECT_READ_BIT - 1;
+pub(super) const LENGTH_BITS: u32 = DIRECT_READ_BIT - 1;
 /// In place of the size of a compressed file: the blob is not worth one.
 const INCOMPRESSIBLE: u32 = u32::MAX;
 /// The bits for the locations.
@@ -170,7 +170,11 @@ impl BlobEntry {
 
     /// Whether it is a blob with this digest, but for the size.
     pub(super) fn has_hash_of(&self, digest: &Digest) -> bool {
-        self.hash == *digest.hash() && self.function() == digest.function() as u8
+        self.hash == *digest.hash() && self.has_function_of(digest)
+    }
+
+    pub(super) fn has_function_of(&self, digest: &Digest) -> bool {
+        self.function() == digest.function() as u8
     }
 
     /// The same entry, paid for by the quota of `owner`.

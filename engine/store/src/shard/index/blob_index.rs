@@ -1,5 +1,5 @@
 //! The index of blobs: size, location, last use and lease of each, by its digest. It is in memory
-//! and divided into [`INDEX_PARTS`] tables, so that neither growing nor searching one of them
+//! and divided into [`INDEX_PARTS`] parts, so that neither growing nor searching one of them
 //! blocks the core for long.
 
 use crate::{
@@ -9,7 +9,8 @@ use crate::{
         disk_layout::BLOCK_BYTES,
         index::{
             blob_entry::{BlobEntry, LOCATION_BITS},
-            hash_table::HashTable,
+            blob_tables::{BlobTables, Slot, TABLES_PER_PART},
+            packed_entry::PackedEntry,
         },
         segments::format::RecordLocation,
     },
@@ -18,17 +19,58 @@ use base::{
     checksums::BlockChecksums,
     digest::{Digest, HASH_BYTES},
 };
-use std::collections::HashMap;
+use std::{
+    collections::HashMap,
+    ops::{Deref, DerefMut},
+};
 
-/// Number of tables.
+/// One for each value of [`PART_BYTE`].
 pub(crate) const INDEX_PARTS: usize = 256;
+/// The byte of a hash that selects its part.
+pub(super) const PART_BYTE: usize = 16;
+/// The additional memory of an entry that is not packed.
+const WIDE_ENTRY_EXTRA_BYTES: u64 = 16;
 
 /// The blobs of one shard.
 pub(crate) struct BlobIndex {
-    parts: Box<[HashTable<BlobEntry>]>,
+    parts: Box<[BlobTables]>,
     /// Checksums of large blobs, 64 MiB for a terabyte. A blob without them was not hashed yet.
     checksums: Box<[HashMap<Digest, BlockChecksums>]>,
     bytes: IndexedBytes,
+    len: usize,
+    /// Entries that are not packed.
+    wide_len: usize,
+}
+
+/// An entry that is written back to the index when this is dropped. A change must not affect its
+/// [`IndexedBytes`].
+pub(crate) struct EntryMut<'a> {
+    index: &'a mut BlobIndex,
+    slot: Slot,
+    entry: BlobEntry,
+}
+
+impl Deref for EntryMut<'_> {
+    type Target = BlobEntry;
+
+    fn deref(&self) -> &BlobEntry {
+        &self.entry
+    }
+}
+
+impl DerefMut for EntryMut<'_> {
+    fn deref_mut(&mut self) -> &mut BlobEntry {
+        &mut self.entry
+    }
+}
+
+impl Drop for EntryMut<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        if !self.index.parts[index_part(&self.entry.hash)].replace(self.slot, &self.entry) {
+            self.index.move_to_other_table(self.slot, self.entry);
+        }
+    }
 }
 
 /// Bytes of all blobs in an index, or of one.
@@ -73,30 +115,57 @@ impl IndexedBytes {
 impl Default for BlobIndex {
     fn default() -> Self {
         Self {
-            parts: (0..INDEX_PARTS).map(|_| HashTable::default()).collect(),
+            parts: (0..INDEX_PARTS).map(|_| BlobTables::default()).collect(),
             checksums: (0..INDEX_PARTS).map(|_| HashMap::new()).collect(),
             bytes: IndexedBytes::default(),
+            len: 0,
+            wide_len: 0,
         }
     }
 }
 
 impl BlobIndex {
-    pub(crate) fn get(&self, digest: &Digest) -> Option<&BlobEntry> {
-        let table = &self.parts[index_part(digest.hash())];
-        find_entry(table, digest).map(|at| table.entry(at))
+    #[inline]
+    pub(crate) fn get(&self, digest: &Digest) -> Option<BlobEntry> {
+        self.find(digest).map(|(_, entry)| entry)
+    }
+
+    #[inline]
+    pub(crate) fn get_mut(&mut self, digest: &Digest) -> Option<EntryMut<'_>> {
+        self.find(digest).map(|(slot, entry)| EntryMut { index: self, slot, entry })
+    }
+
+    #[inline]
+    fn find(&self, digest: &Digest) -> Option<(Slot, BlobEntry)> {
+        self.tables(digest).find(digest, |entry| entry.size.bytes() == digest.size())
+    }
+
+    fn tables(&self, digest: &Digest) -> &BlobTables {
+        &self.parts[index_part(digest.hash())]
+    }
+
+    /// Adds or removes entries of the part that has this hash.
+    fn change_tables(&mut self, hash: &[u8; HASH_BYTES], change: impl FnOnce(&mut BlobTables)) {
+        let tables = &mut self.parts[index_part(hash)];
+        self.wide_len -= tables.wide_len();
+        change(tables);
+        self.wide_len += tables.wide_len();
+    }
+
+    #[cold]
+    fn move_to_other_table(&mut self, slot: Slot, entry: BlobEntry) {
+        self.change_tables(&entry.hash, |tables| {
+            tables.remove(slot, &entry.hash);
+            tables.insert(&entry);
+        });
     }
 
     /// The digest of the blob with the function and hash of `named`, whatever its size. After
     /// damage there can be two of different sizes: then it is the verified one.
     pub(crate) fn find_by_hash(&self, named: &Digest) -> Option<Digest> {
-        let table = &self.parts[index_part(named.hash())];
-        let found = |sure: bool| {
-            let is = |entry: &BlobEntry| {
-                entry.has_hash_of(named) && (entry.is_verified_anywhere() || !sure)
-            };
-            table.find(slot_hash(named.hash()), is).map(|at| table.entry(at).digest())
-        };
-        found(true).or_else(|| found(false))
+        let tables = self.tables(named);
+        let verified = tables.find(named, BlobEntry::is_verified_anywhere);
+        verified.or_else(|| tables.find(named, |_| true)).map(|(_, entry)| entry.digest())
     }
 
     /// A blob with the same hash and another size in this location.
@@ -105,16 +174,13 @@ impl BlobIndex {
         digest: &Digest,
         location: BlobLocation,
     ) -> Option<Digest> {
-        let table = &self.parts[index_part(digest.hash())];
-        let is = |entry: &BlobEntry| {
-            entry.has_hash_of(digest) && entry.digest() != *digest && entry.is_in(location)
-        };
-        table.find(slot_hash(digest.hash()), is).map(|at| table.entry(at).digest())
+        let is = |entry: &BlobEntry| entry.digest() != *digest && entry.is_in(location);
+        self.tables(digest).find(digest, is).map(|(_, entry)| entry.digest())
     }
 
     /// Makes room for this many more blobs.
     pub(crate) fn reserve(&mut self, blobs: usize) {
-        self.parts.iter_mut().for_each(|table| table.reserve(blobs / INDEX_PARTS));
+        self.parts.iter_mut().for_each(|tables| tables.reserve(blobs / INDEX_PARTS));
     }
 
     /// Frees the memory of removed entries in one of the [`INDEX_PARTS`], if that is much.
@@ -128,56 +194,66 @@ impl BlobIndex {
     pub(crate) fn prefetch(&self, digests: &[Digest]) {
         let mut entries = [None; PREFETCHED_MAX];
         for (entry, digest) in entries.iter_mut().zip(digests) {
-            let table = &self.parts[index_part(digest.hash())];
-            *entry = table.likely_entry(slot_hash(digest.hash()));
+            *entry = self.tables(digest).likely_entry(digest.hash());
         }
-        // The CPU waits for several entries at a time only if little else is between them. An entry
-        // may lie in two cache lines.
-        let read = |bits: u8, entry: &BlobEntry| bits ^ entry.hash[0] ^ entry.flags;
+        // The CPU waits for several entries at a time only if little else is between them.
+        let read = |bits: u8, entry: &PackedEntry| bits ^ entry.touch();
         std::hint::black_box(entries.into_iter().flatten().fold(0, read));
     }
 
-    pub(crate) fn get_mut(&mut self, digest: &Digest) -> Option<&mut BlobEntry> {
-        let table = &mut self.parts[index_part(digest.hash())];
-        find_entry(table, digest).map(|at| table.entry_mut(at))
+    /// Changes an entry in any way but its digest. `None` if there is none.
+    fn update<T>(
+        &mut self,
+        digest: &Digest,
+        change: impl FnOnce(&mut BlobEntry) -> T,
+    ) -> Option<T> {
+        let mut known = self.get_mut(digest)?;
+        let before = IndexedBytes::of(&known);
+        let output = change(&mut known);
+        let after = IndexedBytes::of(&known);
+        known.index.bytes.replace(before, after);
+        Some(output)
     }
 
     /// Adds a blob, or locations to a blob that is known. Returns the new locations as bits.
     pub(crate) fn insert(&mut self, digest: &Digest, entry: BlobEntry) -> u8 {
-        let (before, added, after) = match self.get_mut(digest) {
-            Some(known) => (IndexedBytes::of(known), known.merge(&entry), IndexedBytes::of(known)),
-            None => {
-                self.parts[index_part(&entry.hash)].insert(entry);
-                let bytes = IndexedBytes::of(&entry);
-                (IndexedBytes::default(), entry.flags & LOCATION_BITS, bytes)
-            }
-        };
-        self.bytes.replace(before, after);
-        added
+        self.update(digest, |known| known.merge(&entry)).unwrap_or_else(|| self.insert_new(entry))
+    }
+
+    fn insert_new(&mut self, entry: BlobEntry) -> u8 {
+        self.change_tables(&entry.hash, |tables| tables.insert(&entry));
+        self.len += 1;
+        self.bytes.replace(IndexedBytes::default(), IndexedBytes::of(&entry));
+        entry.flags & LOCATION_BITS
     }
 
     /// Adds a blob that a record contains. Of several records the last one in the log counts, in
     /// whichever order they are added.
     pub(crate) fn insert_recovered(&mut self, digest: &Digest, entry: BlobEntry) {
-        let is_later = |known: &&mut BlobEntry| known.record_location() > entry.record_location();
-        match self.get_mut(digest).filter(is_later) {
-            Some(known) => known.last_use = known.last_use.max(entry.last_use),
-            None => _ = self.insert(digest, entry),
+        let merged =
+            self.update(digest, |known| match known.record_location() > entry.record_location() {
+                true => known.last_use = known.last_use.max(entry.last_use),
+                false => _ = known.merge(&entry),
+            });
+        if merged.is_none() {
+            self.insert_new(entry);
         }
     }
 
     /// Removes a location of a blob. Returns whether the blob is absent now.
     pub(crate) fn remove_location(&mut self, digest: &Digest, location: BlobLocation) -> bool {
-        let table = &mut self.parts[index_part(digest.hash())];
-        let Some(at) = find_entry(table, digest) else { return false };
-        let before = IndexedBytes::of(table.entry(at));
-        let absent = table.entry_mut(at).remove_location(location);
-        self.bytes.replace(before, IndexedBytes::of(table.entry(at)));
-        if location != BlobLocation::Segment && table.entry(at).files_and_bytes().0 == 0 {
+        let Some((slot, mut entry)) = self.find(digest) else { return false };
+        let before = IndexedBytes::of(&entry);
+        let absent = entry.remove_location(location);
+        self.bytes.replace(before, IndexedBytes::of(&entry));
+        if location != BlobLocation::Segment && entry.files_and_bytes().0 == 0 {
             self.checksums[index_part(digest.hash())].remove(digest);
         }
         if absent {
-            table.remove(at);
+            self.change_tables(digest.hash(), |tables| tables.remove(slot, digest.hash()));
+            self.len -= 1;
+        } else {
+            drop(EntryMut { index: self, slot, entry });
         }
         absent
     }
@@ -190,13 +266,12 @@ impl BlobIndex {
         (from, to): (RecordLocation, RecordLocation),
         (length, is_packed): (u64, bool),
     ) {
-        let entry = self.get_mut(digest).filter(|entry| entry.record_location() == Some(from));
-        let Some(entry) = entry else { return };
-        let before = IndexedBytes::of(entry);
-        *entry = entry.with_payload(length, is_packed).with_record_location(to);
-        entry.set_verified(BlobLocation::Segment);
-        let after = IndexedBytes::of(entry);
-        self.bytes.replace(before, after);
+        self.update(digest, |entry| {
+            if entry.record_location() == Some(from) {
+                *entry = entry.with_payload(length, is_packed).with_record_location(to);
+                entry.set_verified(BlobLocation::Segment);
+            }
+        });
     }
 
     /// The checksums of a large blob, if its file was hashed.
@@ -206,50 +281,50 @@ impl BlobIndex {
 
     /// Keeps the checksums of a large blob as long as it has a file.
     pub(crate) fn set_checksums(&mut self, digest: &Digest, checksums: BlockChecksums) {
-        if self.get_mut(digest).is_some_and(|entry| entry.files_and_bytes().0 > 0) {
+        if self.get(digest).is_some_and(|entry| entry.files_and_bytes().0 > 0) {
             self.checksums[index_part(digest.hash())].insert(*digest, checksums);
         }
     }
 
     /// Marks all locations of all blobs as unverified.
     pub(crate) fn clear_all_verified(&mut self) {
-        self.parts.iter_mut().flat_map(HashTable::iter_mut).for_each(BlobEntry::clear_verified);
+        (0..INDEX_PARTS).for_each(|part| self.change_flags(part, BlobEntry::clear_verified));
         self.checksums.iter_mut().for_each(HashMap::clear);
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.parts.iter().map(HashTable::len).sum()
+    pub(crate) const fn len(&self) -> usize {
+        self.len
     }
 
     /// Bytes of all blobs.
     pub(crate) const fn bytes(&self) -> IndexedBytes {
-        self.bytes
+        let memory = self.bytes.memory + self.wide_len as u64 * WIDE_ENTRY_EXTRA_BYTES;
+        IndexedBytes { memory, ..self.bytes }
     }
 
     /// The blobs in one of the [`INDEX_PARTS`].
-    pub(crate) fn part(&self, part: usize) -> impl Iterator<Item = &BlobEntry> {
-        self.parts[part].iter()
+    pub(crate) fn part(&self, part: usize) -> impl Iterator<Item = BlobEntry> {
+        (0..TABLES_PER_PART).flat_map(move |table| self.table(part, table))
     }
 
-    /// The same, to be changed.
-    pub(crate) fn part_mut(&mut self, part: usize) -> impl Iterator<Item = &mut BlobEntry> {
-        self.parts[part].iter_mut()
+    /// The blobs in one of the [`TABLES_PER_PART`] tables of a part.
+    pub(crate) fn table(&self, part: usize, table: usize) -> impl Iterator<Item = BlobEntry> {
+        self.parts[part].table(part, table)
     }
-}
 
-fn find_entry(table: &HashTable<BlobEntry>, digest: &Digest) -> Option<usize> {
-    table.find(slot_hash(digest.hash()), |entry| {
-        entry.has_hash_of(digest) && entry.size.bytes() == digest.size()
-    })
+    /// Changes the flags of the blobs in a part.
+    pub(crate) fn change_flags(&mut self, part: usize, change: impl FnMut(&mut BlobEntry)) {
+        self.parts[part].change_flags(part, change);
+    }
 }
 
 /// The bits of a digest that choose its slot. The first ones chose the shard, so these are others.
-pub(crate) fn slot_hash(hash: &[u8; HASH_BYTES]) -> u64 {
-    u64::from_le_bytes(hash[8..16].try_into().expect("eight bytes"))
+pub(crate) fn slot_hash(hash: &[u8]) -> u64 {
+    u64::from_le_bytes(hash[8..PART_BYTE].try_into().expect("eight bytes"))
 }
 
 pub(crate) fn index_part(hash: &[u8; HASH_BYTES]) -> usize {
-    usize::from(hash[16]) % INDEX_PARTS
+    usize::from(hash[PART_BYTE])
 }
 
 /// Disk space of a file with `size` bytes.
@@ -260,7 +335,9 @@ pub(crate) fn disk_bytes(size: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shard::{segments::format, space::quotas::QuotaOwner};
+    use crate::shard::{
+        index::blob_entry::BLOB_ENTRY_MEMORY_BYTES, segments::format, space::quotas::QuotaOwner,
+    };
     use base::digest::DigestFunction;
 
     #[test]
@@ -286,7 +363,7 @@ mod tests {
                 BlobEntry::in_location(&one, BlobLocation::PlainFile, true)
                     .with_quota_owner(QuotaOwner(5)),
             );
-            assert_eq!(index.get(&one).map(BlobEntry::digest), Some(one));
+            assert_eq!(index.get(&one).map(|entry| entry.digest()), Some(one));
             assert!(index.get(&other).is_none() && index.find_by_hash(&other).is_none());
             assert!(index.find_other_size(&other, BlobLocation::PlainFile).is_none());
         }
@@ -324,7 +401,7 @@ mod tests {
                 index.insert(&digest, entry);
             }
             index.insert(&digest, BlobEntry::in_location(&digest, BlobLocation::PlainFile, true));
-            let entry = *index.get(&digest).unwrap();
+            let entry = index.get(&digest).unwrap();
             let locations = BlobLocation::ALL.map(|location| entry.is_in(location));
             assert_eq!(locations, [false, true, false, true]);
             assert_eq!((entry.record_location(), entry.record_bytes()), (None, 0));
@@ -359,7 +436,7 @@ mod tests {
             (second, first, (1000, false), (third, 300, 1000)),
         ] {
             index.move_record(&digest, (from, to), payload);
-            let entry = *index.get(&digest).unwrap();
+            let entry = index.get(&digest).unwrap();
             assert!(entry.is_verified(BlobLocation::Segment) && !entry.has_compressible_record());
             let bytes = index.bytes();
             let found = (entry.record_location(), entry.payload_length(), bytes.compressed_content);
@@ -375,24 +452,43 @@ mod tests {
     }
 
     #[test]
-    fn a_blob_costs_70_bytes_however_many_there_are() {
+    fn a_blob_costs_55_bytes_however_many_there_are() {
         let (mut index, mut count) = (BlobIndex::default(), 0_u64);
         let record = RecordLocation { segment: 1, offset: 64 };
         // All tables grow at about the same time; these sizes cover the time from one growth to the
         // next.
-        for wanted in (0..12).map(|step| 500_000 + step * 25_000) {
+        for wanted in (0..6).map(|step| 1_000_000 + step * 12_000) {
             for number in count..wanted {
                 let digest = numbered(number);
                 index.insert(&digest, BlobEntry::in_segment(&digest, record, true));
             }
             count = wanted;
-            let tables = index.parts.len() * size_of::<HashTable<BlobEntry>>();
-            let bytes = tables + index.parts.iter().map(HashTable::bytes).sum::<usize>();
+            let bytes = index.parts.iter().map(BlobTables::bytes).sum::<usize>();
             let each = bytes as f64 / count as f64;
-            assert!(each <= 70.0, "{each} bytes for each of {count}");
+            assert!(each <= BLOB_ENTRY_MEMORY_BYTES as f64, "{each} bytes for each of {count}");
         }
         assert!((0..count).step_by(997).all(|number| index.get(&numbered(number)).is_some()));
         assert_eq!(index.len() as u64, count);
+    }
+
+    #[test]
+    fn an_entry_that_no_longer_fits_is_unpacked_and_packed_again() {
+        let (mut index, record) = (BlobIndex::default(), RecordLocation { segment: 1, offset: 64 });
+        let digests: Vec<Digest> = (0..3000).map(numbered).collect();
+        for digest in &digests {
+            index.insert(digest, BlobEntry::in_segment(digest, record, true));
+        }
+        let packed_bytes = index.bytes().memory;
+        for (now, lease, wide) in [(10, 100_000, 3000), (20, 100_000, 3000), (200_000, 60, 0)] {
+            for digest in &digests {
+                index.get_mut(digest).unwrap().note_use(now, now + lease);
+            }
+            assert!(digests.iter().all(|one| index.get(one).unwrap().lease_left(now) == lease));
+            assert_eq!(index.bytes().memory, packed_bytes + wide * WIDE_ENTRY_EXTRA_BYTES);
+            let listed = (0..INDEX_PARTS).flat_map(|part| index.part(part));
+            let listed: Vec<_> = listed.map(|entry| entry.digest()).collect();
+            assert!(listed.len() == 3000 && digests.iter().all(|one| listed.contains(one)));
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
-//! A hash table that needs little memory: it grows by a twelfth instead of doubling, so that at
-//! least 89 of 100 slots are used if nothing was removed.
+//! A hash table that needs little memory: it grows by a twentieth instead of doubling, so that at
+//! least 92 of 100 slots are used if nothing was removed. The slots are in blocks of one size, so
+//! that the allocator can give those of one table to the next that grows.
 //!
 //! A group of sixteen slots has a byte of the hash for each, and these are compared together. If a
 //! group is full, its entries overflow to the next one, and a bit remembers that (after Kulukundis,
@@ -17,7 +18,9 @@ const TOP_BITS: u128 = EVERY_BYTE * 0x80;
 /// One of so many slots stays free, so that searches are short.
 const FREE_ONE_OF: usize = 32;
 /// A full table grows by this part of its size, but at least by a group.
-const GROW_ONE_OF: usize = 12;
+const GROW_ONE_OF: usize = 20;
+/// Slots of one block. With packed entries that is 12 KiB, a size class of the allocator.
+const BLOCK_SLOTS: usize = 256;
 
 /// An entry of a table.
 pub(crate) trait TableEntry: Copy {
@@ -30,7 +33,8 @@ pub(crate) trait TableEntry: Copy {
 /// A table of entries, found by their [`TableEntry::slot_hash`].
 pub(crate) struct HashTable<T> {
     tags: Box<[u8]>,
-    slots: Box<[T]>,
+    /// The last block may be shorter.
+    blocks: Box<[Box<[T]>]>,
     /// For each group the [`overflow_bit`]s of the entries that have passed it. A search ends at a
     /// group without its bit, which is much sooner than at an unused slot.
     overflowed_groups: Box<[u16]>,
@@ -41,8 +45,8 @@ pub(crate) struct HashTable<T> {
 
 impl<T> Default for HashTable<T> {
     fn default() -> Self {
-        let (tags, slots, passed) = (Box::default(), Box::default(), Box::default());
-        Self { tags, slots, overflowed_groups: passed, len: 0, free_slots: 0 }
+        let (tags, blocks, overflowed_groups) = Default::default();
+        Self { tags, blocks, overflowed_groups, len: 0, free_slots: 0 }
     }
 }
 
@@ -54,11 +58,14 @@ impl<T: TableEntry> HashTable<T> {
     /// Memory of the table, unused slots included.
     #[cfg(test)]
     pub(crate) fn bytes(&self) -> usize {
-        size_of_val(&*self.tags) + size_of_val(&*self.slots) + size_of_val(&*self.overflowed_groups)
+        self.tags.len() * (1 + size_of::<T>())
+            + size_of_val(&*self.blocks)
+            + size_of_val(&*self.overflowed_groups)
     }
 
     /// The slot of the first entry with this hash for which `is` returns true.
-    pub(crate) fn find(&self, hash: u64, is: impl Fn(&T) -> bool) -> Option<usize> {
+    #[inline]
+    pub(crate) fn find(&self, hash: u64, mut is: impl FnMut(&T) -> bool) -> Option<usize> {
         let mut group = self.first_group(hash);
         for _ in 0..self.group_count() {
             let tags = self.group_tags(group);
@@ -66,7 +73,7 @@ impl<T: TableEntry> HashTable<T> {
             while same != 0 {
                 let at = group * GROUP_SLOTS + lowest_byte(same);
                 // `zero_bytes` may also report bytes above one that matches.
-                if self.tags[at] == tag_of(hash) && is(&self.slots[at]) {
+                if self.tags[at] == tag_of(hash) && is(self.entry(at)) {
                     return Some(at);
                 }
                 same &= same - 1;
@@ -86,17 +93,17 @@ impl<T: TableEntry> HashTable<T> {
         }
         let group = self.first_group(hash);
         let same = zero_bytes(self.group_tags(group) ^ (EVERY_BYTE * u128::from(tag_of(hash))));
-        (same != 0).then(|| &self.slots[group * GROUP_SLOTS + lowest_byte(same)])
+        (same != 0).then(|| self.entry(group * GROUP_SLOTS + lowest_byte(same)))
     }
 
     /// The entry in a slot that [`Self::find`] returned.
     pub(crate) fn entry_mut(&mut self, at: usize) -> &mut T {
-        &mut self.slots[at]
+        &mut self.blocks[at / BLOCK_SLOTS][at % BLOCK_SLOTS]
     }
 
     /// The same, immutable.
     pub(crate) fn entry(&self, at: usize) -> &T {
-        &self.slots[at]
+        &self.blocks[at / BLOCK_SLOTS][at % BLOCK_SLOTS]
     }
 
     /// Adds an entry. The caller has made sure that there is no equal one.
@@ -116,7 +123,7 @@ impl<T: TableEntry> HashTable<T> {
 
     /// Frees memory if more than a quarter of the slots are unused.
     pub(crate) fn shrink(&mut self) {
-        if self.slots.len() > self.len + self.len / 3 + 2 * GROUP_SLOTS {
+        if self.tags.len() > self.len + self.len / 3 + 2 * GROUP_SLOTS {
             self.rebuild(self.len / GROW_ONE_OF);
         }
     }
@@ -130,17 +137,18 @@ impl<T: TableEntry> HashTable<T> {
             self.tags[at] = EMPTY;
             self.free_slots += 1;
         }
-        self.slots[at] = T::BLANK;
+        *self.entry_mut(at) = T::BLANK;
         self.len -= 1;
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
-        self.tags.iter().zip(&self.slots).filter(|(tag, _)| **tag < DELETED).map(|(_, slot)| slot)
+        let slots = self.blocks.iter().flatten().zip(&self.tags);
+        slots.filter(|(_, tag)| **tag < DELETED).map(|(slot, _)| slot)
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        let taken = self.tags.iter().zip(&mut self.slots).filter(|(tag, _)| **tag < DELETED);
-        taken.map(|(_, slot)| slot)
+        let slots = self.blocks.iter_mut().flatten().zip(&self.tags);
+        slots.filter(|(_, tag)| **tag < DELETED).map(|(slot, _)| slot)
     }
 
     fn insert_into_free_slot(&mut self, entry: T) {
@@ -159,7 +167,7 @@ impl<T: TableEntry> HashTable<T> {
         let at = group * GROUP_SLOTS + free;
         self.free_slots -= usize::from(self.tags[at] == EMPTY);
         self.tags[at] = tag_of(hash);
-        self.slots[at] = entry;
+        *self.entry_mut(at) = entry;
         self.len += 1;
     }
 
@@ -167,9 +175,10 @@ impl<T: TableEntry> HashTable<T> {
     fn rebuild(&mut self, more: usize) {
         let wanted = self.len + more;
         let slots = (wanted + wanted.div_ceil(FREE_ONE_OF - 1)).next_multiple_of(GROUP_SLOTS);
+        let block = |start: usize| vec![T::BLANK; BLOCK_SLOTS.min(slots - start)].into();
         let new = Self {
             tags: vec![EMPTY; slots].into(),
-            slots: vec![T::BLANK; slots].into(),
+            blocks: (0..slots).step_by(BLOCK_SLOTS).map(block).collect(),
             overflowed_groups: vec![0; slots / GROUP_SLOTS].into(),
             len: 0,
             free_slots: slots - slots.div_ceil(FREE_ONE_OF),

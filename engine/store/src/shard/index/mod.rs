@@ -3,4 +3,6 @@
 pub(crate) mod action_result_index;
 pub(crate) mod blob_entry;
 pub(crate) mod blob_index;
+pub(crate) mod blob_tables;
 pub(crate) mod hash_table;
+mod packed_entry;

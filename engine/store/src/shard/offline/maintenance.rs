@@ -120,7 +120,7 @@ impl OfflineStore {
     ) -> io::Result<()> {
         let layout = self.context.layout.clone();
         if let Some(digest) = blob
-            && let Some(entry) = self.recovered.index.get(digest).copied()
+            && let Some(entry) = self.recovered.index.get(digest)
         {
             for location in BlobLocation::FILES.into_iter().filter(|file| entry.is_in(*file)) {
                 self.files.unlink(&layout.blob_path(digest, location))?;

@@ -138,7 +138,7 @@ impl OfflineStore {
     #[must_use]
     pub fn bytes_to_verify(&self) -> u64 {
         let locations = |entry: &BlobEntry| u64::from(entry.location_count());
-        self.entries().map(|entry| locations(entry) * entry.digest().size()).sum()
+        self.entries().map(|entry| locations(&entry) * entry.digest().size()).sum()
     }
 
     /// Reads and hashes everything. Calls `progress` with the number of bytes read so far.
@@ -149,7 +149,7 @@ impl OfflineStore {
             {
                 let digest = entry.digest();
                 let mut hasher = Hasher::new(digest.function());
-                let read = self.read_location(entry, location, |bytes| {
+                let read = self.read_location(&entry, location, |bytes| {
                     hasher.update(bytes);
                     Ok(())
                 });
@@ -171,7 +171,7 @@ impl OfflineStore {
     /// different sizes.
     #[must_use]
     pub fn find_by_hash(&self, named: &Digest) -> Vec<Digest> {
-        let digests = self.entries().map(BlobEntry::digest);
+        let digests = self.entries().map(|entry| entry.digest());
         let is_same = |digest: &Digest| {
             digest.hash() == named.hash() && digest.function() == named.function()
         };
@@ -188,12 +188,12 @@ impl OfflineStore {
         for location in BlobLocation::ALL.into_iter().filter(|location| entry.is_in(*location)) {
             // Verified before the first byte is written: `to` may be a pipe.
             let mut hasher = Hasher::new(digest.function());
-            let hashed = self.read_location(entry, location, |bytes| {
+            let hashed = self.read_location(&entry, location, |bytes| {
                 hasher.update(bytes);
                 Ok(())
             });
             if hashed.is_ok() && hasher.finish() == *digest {
-                return self.read_location(entry, location, |bytes| to.write_all(bytes));
+                return self.read_location(&entry, location, |bytes| to.write_all(bytes));
             }
         }
         Err(io::Error::new(io::ErrorKind::InvalidData, "all copies of the blob are damaged"))
@@ -215,7 +215,7 @@ impl OfflineStore {
         self.files.open(&self.context.layout.segment_path(id))
     }
 
-    pub(crate) fn entries(&self) -> impl Iterator<Item = &BlobEntry> {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = BlobEntry> {
         (0..INDEX_PARTS).flat_map(|part| self.recovered.index.part(part))
     }
 

@@ -41,8 +41,8 @@ use tokio::sync::{Notify, oneshot};
 /// The most room that a batch gets before its records have arrived.
 const PREALLOCATED_BYTES_MAX: usize = 1 << 20;
 /// A segment with this many records is sealed. Sealing, recovery and compaction hold a list of all
-/// records of a segment in memory.
-const SEGMENT_RECORDS_MAX: usize = 1 << 16;
+/// records of a segment in memory, and returning a long one to the kernel stalls the core.
+const SEGMENT_RECORDS_MAX: usize = 1 << 14;
 
 /// Writes the segments of one shard.
 pub(crate) struct SegmentWriter {
@@ -227,7 +227,7 @@ impl SegmentWriter {
 
     async fn write_records(&self, bytes: Vec<u8>, entries: Vec<RecordEntry>) -> Result<(u32, u32)> {
         let abandoned = self.abandoned.get();
-        let mut active = self.take_segment_with_room(bytes.len()).await?;
+        let mut active = self.take_segment_with_room(bytes.len(), entries.len()).await?;
         let begin = u32::try_from(active.end).expect("a segment is far below 4 GiB");
         let (length, count) = (bytes.len() as u64, entries.len());
         if let Err(error) = self.write_durably(&active, bytes).await {
@@ -267,12 +267,12 @@ impl SegmentWriter {
     }
 
     /// Takes the active segment, or creates a new one if the records don't fit.
-    async fn take_segment_with_room(&self, bytes: usize) -> Result<ActiveSegment> {
+    async fn take_segment_with_room(&self, bytes: usize, records: usize) -> Result<ActiveSegment> {
         let active = self.active.borrow_mut().take();
         match active {
             Some(active)
                 if active.end + bytes as u64 <= self.context.settings.segment_bytes
-                    && active.entries.len() < SEGMENT_RECORDS_MAX =>
+                    && active.entries.len() + records <= SEGMENT_RECORDS_MAX =>
             {
                 return Ok(active);
             }
@@ -305,7 +305,10 @@ impl SegmentWriter {
         let shared = SegmentFile::new(path);
         self.set.insert(id, ShardSegment::new(&shared, HEADER_BYTES as u64).active());
         self.set.keep_open(id, reader);
-        Ok(ActiveSegment { id, file, end: HEADER_BYTES as u64, entries: Vec::new() })
+        // Growing the list would copy megabytes in one turn. Its unused pages cost nothing.
+        let records_max = self.context.settings.segment_bytes as usize / RECORD_HEADER_BYTES;
+        let entries = Vec::with_capacity(records_max.min(SEGMENT_RECORDS_MAX));
+        Ok(ActiveSegment { id, file, end: HEADER_BYTES as u64, entries })
     }
 
     /// The segment that the next record goes to, or a lower one.

@@ -34,12 +34,12 @@ impl Shard {
         let mut pacer = ReadPacer::new(self);
         for part in 0..INDEX_PARTS {
             let mut used = Vec::new();
-            for entry in self.index.borrow_mut().part_mut(part) {
+            self.index.borrow_mut().change_flags(part, |entry| {
                 if entry.files_and_bytes().0 > 0 {
                     entry.set_stale_files(true);
                     used.extend((entry.last_use >= used_since).then(|| entry.digest()));
                 }
-            }
+            });
             for digest in used {
                 match self.check_if_linked(&digest, &mut pacer).await {
                     // The blob was evicted, or is damaged, which is already logged.
@@ -70,22 +70,21 @@ impl Shard {
     /// Reads the files of a blob again if they are stale. A damaged one is removed before this
     /// returns.
     pub(crate) async fn check_stale_files(&self, digest: &Digest) -> Result<()> {
-        let is_stale =
-            self.index.borrow_mut().get_mut(digest).is_some_and(|entry| entry.has_stale_files());
+        let is_stale = self.index.borrow().get(digest).is_some_and(|entry| entry.has_stale_files());
         if !is_stale {
             return Ok(());
         }
         for location in self.file_locations(digest) {
             self.verify_file(digest, location).await?;
         }
-        if let Some(entry) = self.index.borrow_mut().get_mut(digest) {
+        if let Some(mut entry) = self.index.borrow_mut().get_mut(digest) {
             entry.set_stale_files(false);
         }
         Ok(())
     }
 
     fn file_locations(&self, digest: &Digest) -> Vec<BlobLocation> {
-        let entry = self.index.borrow_mut().get_mut(digest).copied();
+        let entry = self.index.borrow().get(digest);
         let files = [BlobLocation::PlainFile, BlobLocation::ExecutableFile].into_iter();
         files.filter(|location| entry.is_some_and(|entry| entry.is_in(*location))).collect()
     }

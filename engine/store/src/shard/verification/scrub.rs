@@ -52,7 +52,7 @@ impl Shard {
     pub(crate) async fn scrub_once(&self) -> bool {
         let mut pacer = ReadPacer::new(self);
         for part in 0..INDEX_PARTS {
-            let locations: Vec<(Digest, BlobLocation)> = self.locations_in_part(part);
+            let locations: Vec<(Digest, BlobLocation)> = self.locations_in_part(part).await;
             for (digest, location) in locations {
                 if self.scrub_rate().is_none() {
                     return false;
@@ -76,17 +76,18 @@ impl Shard {
         is_enabled
     }
 
-    fn locations_in_part(&self, part: usize) -> Vec<(Digest, BlobLocation)> {
-        let index = self.index.borrow();
-        let locations = index.part(part).flat_map(|entry| {
-            let has = |location: &BlobLocation| entry.is_in(*location);
-            BlobLocation::ALL.into_iter().filter(has).map(|location| (entry.digest(), location))
-        });
-        locations.collect()
+    async fn locations_in_part(&self, part: usize) -> Vec<(Digest, BlobLocation)> {
+        let mut found = Vec::new();
+        self.visit_blobs(part, |entry| {
+            let locations = BlobLocation::ALL.into_iter().filter(|location| entry.is_in(*location));
+            found.extend(locations.map(|location| (entry.digest(), location)));
+        })
+        .await;
+        found
     }
 
     async fn scrub_record(&self, digest: Digest, pacer: &mut ReadPacer<'_>) -> Result<()> {
-        let entry = self.index.borrow().get(&digest).copied();
+        let entry = self.index.borrow().get(&digest);
         let Some(entry) = entry.filter(|entry| entry.is_in(BlobLocation::Segment)) else {
             return Ok(());
         };
@@ -104,7 +105,7 @@ impl Shard {
         location: BlobLocation,
         pacer: &mut ReadPacer<'_>,
     ) -> Result<()> {
-        if !self.index.borrow_mut().get_mut(&digest).is_some_and(|entry| entry.is_in(location)) {
+        if !self.index.borrow().get(&digest).is_some_and(|entry| entry.is_in(location)) {
             return Ok(());
         }
         let file = self.open_blob_file(&digest, location).await?;

@@ -27,7 +27,7 @@ impl Shard {
         if let Some(checksums) = checksums
             && !self.sync_state.is_recovering()
         {
-            if let Some(entry) = self.index.borrow_mut().get_mut(&digest) {
+            if let Some(mut entry) = self.index.borrow_mut().get_mut(&digest) {
                 entry.set_verified(location);
             }
             self.keep_checksums(&digest, checksums);
@@ -66,7 +66,7 @@ impl Shard {
             }
         }
         if self.sync_state.is_trusted_since(epoch)
-            && let Some(entry) = self.index.borrow_mut().get_mut(digest)
+            && let Some(mut entry) = self.index.borrow_mut().get_mut(digest)
         {
             entry.set_verified(location);
         }
@@ -105,7 +105,7 @@ impl Shard {
     ) {
         // Requests that come meanwhile wait for this lock; else they would find the same file.
         let _lock = self.name_locks.lock_to_remove(digest.hash()).await;
-        if !self.index.borrow_mut().get_mut(digest).is_some_and(|entry| entry.is_in(location)) {
+        if !self.index.borrow().get(digest).is_some_and(|entry| entry.is_in(location)) {
             // Another request has replaced or removed the file.
             return;
         }
@@ -135,10 +135,7 @@ impl Shard {
 
     /// Forgets a damaged record, unless the index has another one by now.
     pub(crate) fn forget_damaged_record(&self, digest: &Digest, record: RecordLocation) {
-        let location = {
-            let mut index = self.index.borrow_mut();
-            index.get_mut(digest).and_then(|entry| entry.record_location())
-        };
+        let location = self.index.borrow().get(digest).and_then(|entry| entry.record_location());
         if location == Some(record) {
             self.forget_damaged_location(digest, BlobLocation::Segment);
         }
@@ -158,7 +155,7 @@ impl Shard {
 
     /// Removes a damaged location from the index.
     pub(crate) fn forget_damaged_location(&self, digest: &Digest, location: BlobLocation) {
-        let entry = self.index.borrow().get(digest).copied();
+        let entry = self.index.borrow().get(digest);
         let Some(entry) = entry.filter(|entry| entry.is_in(location)) else { return };
         // Counted first: a request in between must not take an action result that names this blob
         // for complete.

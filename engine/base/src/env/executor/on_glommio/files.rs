@@ -22,7 +22,7 @@ impl GlommioLoop {
             FileOperation::Read { .. } | FileOperation::Write { .. } => {
                 file.try_clone_to_owned().ok().map(uring::glommio_file)
             }
-            FileOperation::SyncData | FileOperation::StartWriteback { .. } => None,
+            _ => None,
         };
         self.spawn(Box::pin(async move { drop(sender.send(run(file, operation).await)) }));
         completion
@@ -48,9 +48,7 @@ async fn run(file: Option<BufferedFile>, operation: FileOperation) -> Completion
         (None, FileOperation::Read { buffer, .. } | FileOperation::Write { buffer, .. }) => {
             Completion { result: cancelled, buffer }
         }
-        (_, FileOperation::SyncData | FileOperation::StartWriteback { .. }) => {
-            Completion { result: cancelled, buffer: Vec::new() }
-        }
+        _ => Completion { result: cancelled, buffer: Vec::new() },
     }
 }
 

@@ -4,12 +4,11 @@ mod files;
 mod watchdog;
 
 use crate::env::{
-    clock::Clock,
     executor::{
         IoBackend,
         blocking::BlockingPool,
-        event_loop::TIME_SLICE,
         on_glommio::watchdog::Watchdog,
+        poll_times::{PollTimes, TIME_SLICE},
         run_queue::{CLASSES, SchedulingClass},
     },
     timers::TIMER_TICK,
@@ -115,10 +114,7 @@ pub(super) struct GlommioLoop {
     pub(super) blocking: BlockingPool,
     queues: [TaskQueueHandle; CLASSES.len()],
     tasks: RefCell<Slab<Rc<Task>>>,
-    clock: Clock,
-    polls: Cell<u64>,
-    poll_started: Cell<Duration>,
-    busy_time: Cell<Duration>,
+    pub(super) polls: PollTimes,
 }
 
 impl GlommioLoop {
@@ -128,8 +124,7 @@ impl GlommioLoop {
             let name = format!("{class:?}");
             glommio::executor().create_task_queue(shares, Latency::NotImportant, &name)
         });
-        let (tasks, polls, poll_started, busy_time) = Default::default();
-        Self { blocking, queues, tasks, clock: Clock::start(), polls, poll_started, busy_time }
+        Self { blocking, queues, tasks: RefCell::default(), polls: PollTimes::new() }
     }
 
     /// Runs a future until it ends or the executor does.
@@ -176,13 +171,9 @@ impl GlommioLoop {
     fn poll(&self, task: &Task, cx: &mut Context<'_>) -> Poll<()> {
         let Some(mut future) = task.future.take() else { return Poll::Ready(()) };
         task.waker.get_or_init(|| cx.waker().clone());
-        let started = self.clock.now();
-        self.polls.update(|polls| polls + 1);
-        self.poll_started.set(started);
+        self.polls.begin(self.polls.clock.now());
         let has_ended = future.as_mut().poll(cx).is_ready();
-        let took = self.clock.now().saturating_sub(started);
-        self.busy_time.update(|time| time + took);
-        if took >= TIME_SLICE {
+        if self.polls.end() >= TIME_SLICE {
             // Its first poll makes glommio choose a task queue by shares again.
             glommio::executor().yield_task_queue_now().now_or_never();
         }
@@ -204,27 +195,16 @@ impl GlommioLoop {
 
     /// Returns how late the tick is.
     pub(super) async fn next_tick(&self) -> Duration {
-        let due = self.clock.now() + TIMER_TICK;
+        let due = self.polls.clock.now() + TIMER_TICK;
         Timer::new(TIMER_TICK).await;
-        self.clock.now().saturating_sub(due)
-    }
-
-    pub(super) fn is_slice_over(&self) -> bool {
-        self.clock.now().saturating_sub(self.poll_started.get()) >= TIME_SLICE
-    }
-
-    pub(super) fn polls(&self) -> u64 {
-        self.polls.get()
-    }
-
-    pub(super) fn busy_time(&self) -> Duration {
-        self.busy_time.get()
+        self.polls.clock.now().saturating_sub(due)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::env::clock::Clock;
 
     /// The shorter the interval, the more often it ends before the first poll. Far below the first
     /// interval that needs the watchdog it always does, so that no task could ever run.
