@@ -99,6 +99,9 @@ const EXECUTIONS_TICK: Duration = Duration::from_secs(1);
 /// # Errors
 /// The node can't start: the cause, or one line for each error in the settings.
 pub(crate) fn serve(arguments: SettingsArguments) -> anyhow::Result<ExitCode> {
+    // With huge pages each data core would take 13 MiB more, threads in different NUMA nodes would
+    // share pages, and a page fault could stall a core for milliseconds. The node works either way.
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
     let loaded = arguments.clone().load();
     let log_settings = match &loaded {
         Ok(settings) => settings.log,
