@@ -88,6 +88,34 @@ async fn large_blobs_travel_on_all_transfer_threads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_uploads_reach_both_replicas_also_if_one_is_down_at_first() {
+    let role = |i| if i == 1 { "frontend" } else { "storage" };
+    let mut cluster = Cluster::start_each(3, |i| settings(&[("CLUSTER__ROLE", role(i))]));
+    cluster.wait_until_copied().await;
+    for is_down in [false, true] {
+        if is_down {
+            cluster.kill(3);
+        }
+        let sizes = [70_000, 600_001, 2 << 20, 20_000_003];
+        let blobs = sizes.map(|size| random_bytes(&is_down.to_string(), size));
+        let mut digests = Vec::new();
+        for blob in &blobs {
+            digests.extend(cluster.client(1).put([blob.clone()]).await);
+        }
+        if is_down {
+            cluster.restart(3);
+        }
+        for replica in [cluster.client(2), cluster.client(3)] {
+            let has_all = async || count_own(&replica, &digests).await == blobs.len();
+            eventually("the replica has all blobs", has_all).await;
+            for (digest, blob) in digests.iter().zip(&blobs) {
+                assert!(replica.read(digest).await.unwrap() == blob);
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_blob_spreads_from_node_to_node() {
     const SIZE: usize = 3_000_000;
     let role = |i| if i == 1 { "storage" } else { "frontend" };
@@ -108,7 +136,7 @@ async fn a_large_blob_of_other_nodes_is_stored_at_its_second_read() {
     let cluster = Cluster::start_each(2, |i| settings(&[("CLUSTER__ROLE", role(i))]));
     cluster.wait_until_copied().await;
     let frontend = cluster.client(2);
-    for size in [1_100_000, 3_000_000] {
+    for size in [100_000, 1_100_000, 3_000_000] {
         let blob = random_bytes("output", size);
         let stored = cluster.client(1).put([blob.clone()]).await;
         for copies in [0, 1] {

@@ -4,6 +4,8 @@
 //! each transfer of many bytes to the transfer thread that the blob's hash selects. Clients keep
 //! separate connections for each such thread ([`current_thread`]), so that sockets, TLS, encoding
 //! and checksums all run there. Without transfer threads, everything runs where it is called.
+//!
+//! A transfer that needs no shared state skips the tier thread ([`TransferSlots`]).
 
 use crate::cluster::{requests_take_leases, with_leases};
 use base::{
@@ -13,8 +15,13 @@ use base::{
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
+    sync::{Arc, OnceLock},
 };
-use tokio::{runtime::Handle, task::AbortHandle};
+use tokio::{
+    runtime::Handle,
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task::AbortHandle,
+};
 
 /// The largest number of transfer threads. Each has up to two connections to every peer.
 pub const THREADS_MAX: usize = 32;
@@ -45,9 +52,54 @@ pub fn current_thread() -> Option<usize> {
 }
 
 fn thread_of(digest: &Digest, bytes: u64) -> Option<usize> {
-    let threads = RUNTIMES.with_borrow(Vec::len) as u16;
+    thread_among(RUNTIMES.with_borrow(Vec::len), digest, bytes)
+}
+
+fn thread_among(threads: usize, digest: &Digest, bytes: u64) -> Option<usize> {
     (threads > 0 && bytes >= TRANSFER_BYTES_MIN)
-        .then(|| owner_of_hash(digest.hash(), threads).0.into())
+        .then(|| owner_of_hash(digest.hash(), threads as u16).0.into())
+}
+
+/// Lets any thread start a limited number of transfers on each transfer thread. Clones share it.
+#[derive(Clone, Default)]
+pub struct TransferSlots(Arc<OnceLock<Vec<ThreadSlots>>>);
+
+struct ThreadSlots {
+    runtime: Handle,
+    free: Arc<Semaphore>,
+}
+
+/// The permission to start one transfer.
+pub struct TransferSlot<'a>(&'a Handle, OwnedSemaphorePermit);
+
+impl TransferSlots {
+    /// Creates this many slots on each transfer thread. Call it on the tier thread.
+    pub fn open(&self, per_thread: usize) {
+        let slots = |runtime: &Handle| ThreadSlots {
+            runtime: runtime.clone(),
+            free: Arc::new(Semaphore::new(per_thread)),
+        };
+        self.0.get_or_init(|| RUNTIMES.with_borrow(|all| all.iter().map(slots).collect()));
+    }
+
+    /// `None` leaves the blob to the tier thread: it is small, or its thread has no free slot.
+    #[must_use]
+    pub fn reserve(&self, digest: &Digest) -> Option<TransferSlot<'_>> {
+        let threads = self.0.get()?;
+        let thread = &threads[thread_among(threads.len(), digest, digest.size())?];
+        Some(TransferSlot(&thread.runtime, thread.free.clone().try_acquire_owned().ok()?))
+    }
+}
+
+impl TransferSlot<'_> {
+    /// Runs a transfer until it ends or the node stops.
+    pub fn spawn(self, transfer: impl Future<Output = ()> + Send + 'static) {
+        let Self(runtime, permit) = self;
+        runtime.spawn(async move {
+            transfer.await;
+            drop(permit);
+        });
+    }
 }
 
 /// The first digest and the total size of some blobs, which select the thread of their transfer.
@@ -153,6 +205,24 @@ mod tests {
             assert_eq!(run(digests).await, (thread, false), "{digests:?}");
         }
         assert_eq!(split_by_thread(&[high, small, low, high]), [&[1][..], &[2], &[0, 3]]);
+    }
+
+    #[tokio::test]
+    async fn each_thread_has_its_own_slots_for_large_blobs() {
+        let (slots, low, high) =
+            (TransferSlots::default(), digest(0, 1 << 20), digest(255, 1 << 20));
+        assert!(slots.reserve(&high).is_none());
+        start_threads(2);
+        slots.open(1);
+        let slot = slots.reserve(&high).unwrap();
+        assert!(slots.reserve(&high).is_none() && slots.reserve(&digest(0, 100)).is_none());
+        assert!(slots.reserve(&low).is_some());
+        let (sender, thread) = oneshot::channel();
+        slot.spawn(async { sender.send(current_thread()).unwrap() });
+        assert_eq!(thread.await.unwrap(), Some(1));
+        while slots.reserve(&high).is_none() {
+            std::thread::yield_now();
+        }
     }
 
     #[tokio::test]

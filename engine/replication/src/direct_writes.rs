@@ -137,12 +137,13 @@ impl DirectWrites {
         items: impl Iterator<Item = Item>,
         by_node: &mut Vec<(Arc<str>, Vec<usize>)>,
     ) -> (Vec<BlobProgress>, u64) {
-        let (is_sync, known) = (self.route == Route::WriteAll, self.writer.state());
+        let (is_sync, writer) = (self.route == Route::WriteAll, &self.writer);
+        let generation = writer.generation();
         let plan_one = |(at, item): (usize, Item)| {
             let (hash, mut missing) = (item.hash_and_size().0, 0);
             let is_awaited = item.is_awaited(self.route, placement);
             let replicas = placement.other_replicas(hash);
-            for node in replicas.filter(|node| is_awaited || !known.has_recent_copy(node, item)) {
+            for node in replicas.filter(|node| is_awaited || !writer.has_recent_copy(node, item)) {
                 missing += 1;
                 match by_node.iter_mut().find(|(name, _)| Arc::ptr_eq(name, node)) {
                     Some((_, positions)) => positions.push(at),
@@ -152,7 +153,7 @@ impl DirectWrites {
             let awaited = if is_sync { missing } else { missing.min(is_awaited.into()) };
             BlobProgress { item, missing, awaited }
         };
-        (items.enumerate().map(plan_one).collect(), known.generation)
+        (items.enumerate().map(plan_one).collect(), generation)
     }
 }
 

@@ -1,10 +1,10 @@
 //! [`ClusterCache`]: the caches of all nodes of a cluster as one.
 //!
 //! Every blob and action result has replicas, chosen by its hash (`placement/`). A node
-//! replicates what it stores (`replication_loop.rs`, `direct_writes.rs`), and queries the replicas
-//! for what it lacks (`reader.rs`, `result_lookups.rs`, `direct_queries.rs`). A full node forwards
-//! writes (`forwarding.rs`). When nodes join or leave, each sends its data to the new replicas
-//! (`rebalancing.rs`).
+//! replicates what it stores (`replication_loop.rs`, `direct_writes.rs`, `large_writes.rs`), and
+//! queries the replicas for what it lacks (`reader.rs`, `result_lookups.rs`, `direct_queries.rs`).
+//! A full node forwards writes (`forwarding.rs`). When nodes join or leave, each sends its data to
+//! the new replicas (`rebalancing.rs`).
 //!
 //! A write is acknowledged when one replica has it, or all with `cluster.write: sync`. Of two
 //! results for one action the newer one wins, and a tombstone counts as a result.
@@ -17,6 +17,7 @@ mod direct_writes;
 mod due;
 mod fan_out;
 mod forwarding;
+mod large_writes;
 mod members;
 mod pace;
 mod placement;
@@ -49,7 +50,7 @@ use self::{
     result_lookups::{ResultLookups, ResultQuery},
     sender::Sender,
     sources::SourceTracker,
-    writer::{Item, Key, Writer},
+    writer::{ARRIVING_MAX, Item, Key, Writer},
 };
 use base::{digest::Digest, env::clock::Clock, trace};
 use bytes::Bytes;
@@ -59,6 +60,7 @@ use cache::{
         ClusterLeases, CopyMode, DirectCalls, LocalReplica, NodeQueries, Replicas,
         ReplicationStatus, ResultKey, SourceQuery, with_leases,
     },
+    transfer_threads::TransferSlots,
 };
 use futures_util::future::{BoxFuture, join3};
 use std::{
@@ -103,6 +105,9 @@ pub struct ClusterCache {
     lookups: async_channel::Sender<ResultQuery>,
     forwarded_uploads: Arc<Semaphore>,
     sources: Arc<SourceTracker>,
+    /// For the copies of stored blobs, and of those that still arrive.
+    write_slots: TransferSlots,
+    arriving_slots: TransferSlots,
     /// Set on a data core.
     direct: Option<(DirectQueries, Arc<DirectWrites>)>,
     /// The same cache for callers that take no leases. `None` if this is that cache.
@@ -136,7 +141,7 @@ impl ClusterCache {
             ResultLookups::new(peers).run(lookup_inbox),
         );
         let forwarded_uploads = Arc::new(Semaphore::new(FORWARDED_UPLOADS_MAX));
-        let (sources, direct, unleased) = Default::default();
+        let (sources, write_slots, arriving_slots, direct, unleased) = Default::default();
         let cache = Self {
             config,
             writer,
@@ -145,10 +150,19 @@ impl ClusterCache {
             lookups,
             forwarded_uploads,
             sources,
+            write_slots,
+            arriving_slots,
             direct,
             unleased,
         };
-        (cache.with_direct_queries(None), async { work.await.0 })
+        let (write_slots, arriving_slots) =
+            (cache.write_slots.clone(), cache.arriving_slots.clone());
+        let work = async move {
+            write_slots.open(large_writes::SLOTS_PER_THREAD);
+            arriving_slots.open(ARRIVING_MAX);
+            work.await.0
+        };
+        (cache.with_direct_queries(None), work)
     }
 
     fn with_direct_queries(&self, direct: Option<&DirectQueries>) -> Self {
@@ -243,7 +257,11 @@ impl ClusterCache {
     }
 
     fn submit(&self, write: Write) {
-        write.submit(&self.requests, self.counters());
+        if let Some(write) =
+            large_writes::start(&self.writer, &self.write_slots, &self.requests, write)
+        {
+            write.submit(&self.requests, self.counters());
+        }
     }
 
     /// Starts work on the tier thread, and returns a future for its result. `None` if overloaded.
@@ -398,10 +416,13 @@ impl Replicas for ClusterCache {
             && self.has_other_replicas()
             && let Some(progress) = upload.progress()
         {
-            let count = if self.config.mode == CopyMode::Sync { usize::MAX } else { 1 };
             let writer = self.writer.clone();
-            // If the loop is busy, the blob is replicated when it is complete.
-            self.run(async move { writer.write_arriving(digest, progress, count).await });
+            let write = async move { writer.write_arriving(digest, progress).await };
+            match self.arriving_slots.reserve(&digest) {
+                Some(slot) => slot.spawn(with_leases(self.unleased.is_some(), write)),
+                // If the loop is busy, the blob is replicated when it is complete.
+                None => drop(self.run(write)),
+            }
         }
     }
 

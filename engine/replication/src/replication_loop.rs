@@ -212,6 +212,7 @@ impl ReplicationLoop {
             self.in_jobs += items.len();
             let writer = self.writer.clone();
             self.start_job(async move {
+                writer.wait_for_single_sends(&name, &items).await;
                 let results = match writer.peers.node(&name) {
                     Ok(node) => writer.send(&node, &items).await,
                     Err(error) => vec![Err(error); items.len()],

@@ -14,17 +14,22 @@ use cache::{
 use futures_util::{FutureExt, future::join_all};
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
     time::Duration,
 };
 use tokio::sync::watch;
 
 /// Copies that are remembered in each period.
 const KNOWN_COPIES_MAX: usize = 200_000;
+/// They are divided by the first byte of their hash, so that the data cores share no lock.
+const KNOWN_COPIES_PARTS: usize = 256;
 /// A replica keeps a new copy for longer than two of these periods, even if it is nearly full.
 const KNOWN_COPIES_PERIOD: Duration = Duration::from_secs(60);
 /// Blobs that are replicated while they arrive. Each takes as long as its client.
-const ARRIVING_MAX: usize = 64;
+pub(super) const ARRIVING_MAX: usize = 64;
 /// A write of so many bytes gets this time to finish after its client has stopped waiting for it.
 const OVERTAKEN_BYTES_MIN: u64 = 256 << 10;
 const OVERTAKEN_WAIT: Duration = Duration::from_secs(2);
@@ -69,55 +74,52 @@ struct Arriving {
     nodes: watch::Receiver<Vec<Arc<str>>>,
 }
 
-pub(super) struct WriterState {
-    /// Recent copies, so that a blob that many results name is not sent for each of them.
-    known: RecentItems,
-    /// Counts changes of the members. A node that had an item may have restarted without its disk.
-    pub(super) generation: u64,
-    arriving: HashMap<Digest, Arriving>,
-}
-
-impl WriterState {
-    pub(super) fn has_recent_copy(&self, node: &str, item: Item) -> bool {
-        self.known.contains((self.generation, node, item))
-    }
-}
+/// The end of each running [`Writer::send_single`], by node and item.
+type SingleSends = HashMap<(Arc<str>, Item), watch::Receiver<()>>;
 
 /// What all replication jobs and the data cores share.
 pub(super) struct Writer {
     pub(super) peers: Peers,
     pub(super) sender: Sender,
-    state: Mutex<WriterState>,
+    /// Recent copies, so that a blob that many results name is not sent for each of them.
+    known: Box<[Mutex<RecentItems>]>,
+    /// Counts changes of the members. A node that had an item may have restarted without its disk.
+    generation: AtomicU64,
+    arriving: Mutex<HashMap<Digest, Arriving>>,
+    single_sends: Mutex<SingleSends>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Writer {
     pub(super) fn new(peers: Peers, sender: Sender) -> Arc<Self> {
-        let known = RecentItems::new(KNOWN_COPIES_MAX, KNOWN_COPIES_PERIOD);
-        let state = Mutex::new(WriterState { known, generation: 0, arriving: HashMap::new() });
-        Arc::new(Self { peers, sender, state })
+        let part = || RecentItems::new(KNOWN_COPIES_MAX / KNOWN_COPIES_PARTS, KNOWN_COPIES_PERIOD);
+        let known = (0..KNOWN_COPIES_PARTS).map(|_| Mutex::new(part())).collect();
+        let (generation, arriving, single_sends) = Default::default();
+        Arc::new(Self { peers, sender, known, generation, arriving, single_sends })
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, WriterState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn known(&self, item: &Item) -> MutexGuard<'_, RecentItems> {
+        lock(&self.known[usize::from(item.hash_and_size().0[0])])
     }
 
     pub(super) fn generation(&self) -> u64 {
-        self.state().generation
+        self.generation.load(SeqCst)
     }
 
     pub(super) fn forget_copies(&self) {
-        self.state().generation += 1;
+        self.generation.fetch_add(1, SeqCst);
     }
 
     pub(super) fn has_recent_copy(&self, node: &str, item: Item) -> bool {
-        self.state().has_recent_copy(node, item)
+        self.known(&item).contains((self.generation(), node, item))
     }
 
     /// Notes that `node` has accepted items that were sent in this `generation`.
     pub(super) fn record_copies(&self, generation: u64, node: &str, items: Vec<Item>) {
-        let mut state = self.state();
-        items.iter().for_each(|item| state.known.insert((generation, node, *item)));
-        drop(state);
+        items.iter().for_each(|item| self.known(item).insert((generation, node, *item)));
         let placement = self.peers.placement();
         let spare = items.into_iter().filter_map(|item| match item.key {
             Key::Blob(digest) if !placement.is_own(digest.hash()) => Some(digest),
@@ -161,7 +163,7 @@ impl Writer {
             };
             let send = send.boxed().shared();
             if bytes >= OVERTAKEN_BYTES_MIN {
-                large_sends.lock().unwrap_or_else(PoisonError::into_inner).push(send.clone());
+                lock(&large_sends).push(send.clone());
             }
             send
         };
@@ -185,6 +187,28 @@ impl Writer {
         let copied = items.iter().zip(&results).filter(|(_, sent)| matches!(sent, Ok(true)));
         self.record_copies(generation, &node.name, copied.map(|(item, _)| *item).collect());
         results.into_iter().map(|sent| sent.map(drop)).collect()
+    }
+
+    /// Sends one item past the node's outbox.
+    pub(super) async fn send_single(&self, node: &Arc<str>, item: Item) -> TierResult<()> {
+        let (key, node) = ((node.clone(), item), self.peers.node(node)?);
+        let (_end, ended) = watch::channel(());
+        lock(&self.single_sends).insert(key.clone(), ended);
+        let sent = self.send(&node, &[item]).await.remove(0);
+        lock(&self.single_sends).remove(&key);
+        sent
+    }
+
+    /// A result follows its outputs closely, and would otherwise have them sent a second time.
+    pub(super) async fn wait_for_single_sends(&self, node: &Arc<str>, items: &[Item]) {
+        let ends: Vec<_> = {
+            let running = lock(&self.single_sends);
+            items.iter().filter_map(|item| running.get(&(node.clone(), *item)).cloned()).collect()
+        };
+        for mut ended in ends {
+            // Nothing is ever sent, so this returns when the send has ended.
+            let _ = ended.changed().await;
+        }
     }
 
     /// Sends the items with this lease mode: first the blobs, without which a result is not a hit.
@@ -221,8 +245,8 @@ impl Writer {
     /// does not wait for an upload that another client has yet to finish.
     async fn wait_for_arriving(&self, node: &Arc<str>, digests: &[Digest]) {
         let ending: Vec<_> = {
-            let state = self.state();
-            let arriving = digests.iter().filter_map(|digest| state.arriving.get(digest));
+            let all = lock(&self.arriving);
+            let arriving = digests.iter().filter_map(|digest| all.get(digest));
             let ending = arriving.filter(|blob| blob.progress.borrow().outcome.is_some());
             ending.map(|blob| blob.nodes.clone()).collect()
         };
@@ -239,7 +263,7 @@ impl Writer {
         progress: watch::Receiver<FillProgress>,
         nodes: Vec<Arc<str>>,
     ) -> Option<watch::Sender<Vec<Arc<str>>>> {
-        let arriving = &mut self.state().arriving;
+        let mut arriving = lock(&self.arriving);
         (arriving.len() < ARRIVING_MAX && !arriving.contains_key(&digest)).then(|| {
             let (sender, nodes) = watch::channel(nodes);
             arriving.insert(digest, Arriving { progress, nodes });
@@ -247,16 +271,14 @@ impl Writer {
         })
     }
 
-    /// Streams a blob to `count` replicas while it arrives. If that fails, it is sent when
-    /// complete.
+    /// Streams a blob to its replicas while it arrives. If that fails, it is sent when complete.
     pub(super) async fn write_arriving(
         &self,
         digest: Digest,
         progress: watch::Receiver<FillProgress>,
-        count: usize,
     ) {
         let placement = self.peers.placement();
-        let names: Vec<_> = placement.other_replicas(digest.hash()).take(count).cloned().collect();
+        let names: Vec<_> = placement.other_replicas(digest.hash()).cloned().collect();
         let Some(open) = self.start_arriving(digest, progress.clone(), names.clone()) else {
             return;
         };
@@ -269,7 +291,7 @@ impl Writer {
             open.send_modify(|nodes| nodes.retain(|node| *node != name));
         });
         join_all(writes).await;
-        self.state().arriving.remove(&digest);
+        lock(&self.arriving).remove(&digest);
     }
 }
 

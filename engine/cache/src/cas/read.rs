@@ -123,6 +123,9 @@ impl Cas {
             if !answer.as_ref().is_err_and(is_unavailable) {
                 break;
             }
+            if let Some(reader) = self.open_proxied(tier, &env, digest, &range).await {
+                return Ok(reader);
+            }
             let fetched = if tier.is_large(&digest) {
                 self.fetch_and_open(tier, env.clone(), digest, range.clone()).await
             } else {
@@ -136,6 +139,22 @@ impl Cas {
         answer
     }
 
+    /// See [`TierHandle::proxy_first_read`]. Small blobs are cheaper in shared calls.
+    async fn open_proxied(
+        &self,
+        tier: &TierHandle,
+        env: &Rc<Env>,
+        digest: Digest,
+        range: &Range<u64>,
+    ) -> Option<BlobReader> {
+        if digest.size() <= SEGMENT_BLOB_BYTES || *range != (0..digest.size()) {
+            return None;
+        }
+        let (store, blob) = (self.store.clone(), tier.proxy_first_read(digest).await?);
+        let reader = BlobReader::from_unstored_blob(store, env.clone(), blob, range.clone());
+        reader.read_first().await.ok()
+    }
+
     async fn fetch_and_open(
         &self,
         tier: &TierHandle,
@@ -143,14 +162,6 @@ impl Cas {
         digest: Digest,
         range: Range<u64>,
     ) -> Result<BlobReader> {
-        if range == (0..digest.size())
-            && let Some(blob) = tier.proxy_first_read(digest).await
-            && let blob =
-                BlobReader::from_unstored_blob(self.store.clone(), env.clone(), blob, range.clone())
-            && let Ok(reader) = blob.read_first().await
-        {
-            return Ok(reader);
-        }
         let opened = async {
             let fetch = tier.fetch(digest, self.fetch_options()).await?;
             self.follow(fetch, env.clone(), digest, range.clone()).await

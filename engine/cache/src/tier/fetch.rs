@@ -232,9 +232,23 @@ pub(crate) async fn fetch_small(
     context: &TierContext,
     fetches: Vec<SmallFetch>,
 ) -> (Vec<(Digest, FetchResult)>, Vec<SmallFetch>) {
-    let (client, digests) = (context.client.clone(), digests_of(&fetches));
-    let key = TransferKey::of(&digests);
-    let read = run_transfer(key, async move { client.read_many(digests).await }).await;
+    let (key, own_context) = (TransferKey::of(&digests_of(&fetches)), context.clone());
+    let (answered, are_right, open) = run_transfer(key, async move {
+        let (answered, open) = read_small(&own_context, fetches).await;
+        let are_right = store_and_check(&own_context, &answered).await;
+        (answered, are_right, open)
+    })
+    .await;
+    // On the loop's thread, so that it knows of absent blobs before the next request.
+    (finish_fetches(context, answered, are_right), open)
+}
+
+/// Returns the answered fetches, and those for further servers.
+async fn read_small(
+    context: &TierContext,
+    fetches: Vec<SmallFetch>,
+) -> (Vec<AnsweredFetch>, Vec<SmallFetch>) {
+    let read = context.client.read_many(digests_of(&fetches)).await;
     let (mut answered, mut open) = (Vec::new(), Vec::new());
     for (fetch, answer) in with_answers(fetches, read) {
         match answer {
@@ -245,7 +259,7 @@ pub(crate) async fn fetch_small(
             answer => answered.push((fetch, answer)),
         }
     }
-    (finish_fetches(context, answered).await, open)
+    (answered, open)
 }
 
 /// Fetches the blobs that their first server did not supply.
@@ -263,7 +277,8 @@ pub(crate) async fn fetch_elsewhere(
             *answer = Err(error);
         }
     }
-    finish_fetches(context, answered).await
+    let are_right = store_and_check(context, &answered).await;
+    finish_fetches(context, answered, are_right)
 }
 
 /// The answer to each fetch. If the call failed, all have its error.
@@ -277,11 +292,11 @@ fn with_answers(
 }
 
 /// Answers the requests that wait for these blobs.
-async fn finish_fetches(
+fn finish_fetches(
     context: &TierContext,
     fetches: Vec<AnsweredFetch>,
+    are_right: Vec<bool>,
 ) -> Vec<(Digest, FetchResult)> {
-    let are_right = store_and_check(context, &fetches).await;
     let mut results = Vec::with_capacity(fetches.len());
     for ((fetch, answer), is_right) in fetches.into_iter().zip(are_right) {
         let digest = fetch.digest;

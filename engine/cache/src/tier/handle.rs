@@ -3,13 +3,14 @@
 
 use crate::{
     BlobSource, Cas, MemoryBlobs, Tier,
-    cluster::DirectCalls,
+    cluster::{DirectCalls, with_leases},
     tier::{
         counters::TierCounters,
         read_history::ReadHistory,
         request_loop::{Caller, TierConfig, TierContext, TierLoop},
     },
     transfer::STREAMED_BLOB_BYTES_MIN,
+    transfer_threads::TransferSlots,
 };
 use base::{
     digest::Digest,
@@ -32,6 +33,8 @@ const REQUESTS_MAX: usize = 4096;
 
 /// Pieces of an [`UnstoredBlob`] that wait for its reader.
 const UNSTORED_PIECES_MAX: usize = 8;
+/// Such blobs that each transfer thread reads without the loop. Further ones go through it.
+const UNSTORED_SLOTS: usize = 16;
 
 /// How far the fetch of a large blob is.
 #[derive(Clone)]
@@ -163,6 +166,9 @@ struct SharedTier {
     counters: Arc<TierCounters>,
     batch_bytes_max: u64,
     history: Arc<ReadHistory>,
+    /// For the reads that start in `slots`.
+    context: TierContext,
+    slots: TransferSlots,
     /// Set on a data core, if the tier is the cluster.
     direct_calls: Option<Arc<dyn DirectCalls>>,
     /// Whether requests lease blobs at other nodes.
@@ -183,7 +189,8 @@ impl TierHandle {
         let history = Arc::new(ReadHistory::new(clock));
         let context = TierContext { role, client, store, counters };
         let request_loop = TierLoop::new(context.clone(), config, clock, history.clone());
-        let TierContext { client, counters, .. } = context;
+        let TierContext { client, counters, .. } = context.clone();
+        let slots = TransferSlots::default();
         let batch_bytes_max = client.batch_bytes_max();
         let shared = SharedTier {
             requests,
@@ -191,10 +198,16 @@ impl TierHandle {
             counters,
             batch_bytes_max,
             history,
+            context,
+            slots: slots.clone(),
             direct_calls: None,
             takes_leases: true,
         };
-        (Self { shared: Arc::new(shared) }, request_loop.run(inbox))
+        let run = async move {
+            slots.open(UNSTORED_SLOTS);
+            request_loop.run(inbox).await;
+        };
+        (Self { shared: Arc::new(shared) }, run)
     }
 
     /// The same tier for one core. Cores that shared a reference count would contend for it.
@@ -304,6 +317,13 @@ impl TierHandle {
     ) -> Result<async_channel::Receiver<Result<Bytes>>> {
         let span = self.start_span("tier.read", 1);
         let (sender, pieces) = async_channel::bounded(UNSTORED_PIECES_MAX);
+        if let Some(slot) = self.shared.slots.reserve(&digest) {
+            let context = self.shared.context.clone();
+            let read = async move { context.read_unstored(digest, is_proxied, &sender).await };
+            let read = with_leases(self.shared.takes_leases, read);
+            slot.spawn(trace::in_context(trace::context_of(span.as_ref()), read));
+            return Ok(pieces);
+        }
         let request =
             |reply| TierRequest::ReadUnstored { digest, is_proxied, pieces: sender, reply };
         self.send_request(span.as_ref(), request).await?;

@@ -127,6 +127,19 @@ impl TierContext {
         }
     }
 
+    /// Streams a blob to one reader. See [`TierRequest::ReadUnstored`].
+    pub(crate) async fn read_unstored(
+        &self,
+        digest: Digest,
+        is_proxied: bool,
+        pieces: &async_channel::Sender<Result<Bytes>>,
+    ) {
+        match is_proxied {
+            true => proxy_to_reader(self, digest, pieces).await,
+            false => fetch::stream_to_reader(self, digest, pieces).await,
+        }
+    }
+
     /// Writes blobs, and returns one result for each. See [`Transfer::run`].
     async fn write(
         &self,
@@ -307,10 +320,7 @@ impl TierLoop {
             TierRequest::ReadUnstored { digest, is_proxied, pieces, reply } => {
                 let _ = reply.send(());
                 jobs.push(run_transfer(TransferKey::of([&digest]), async move {
-                    match is_proxied {
-                        true => proxy_to_reader(&context, digest, &pieces).await,
-                        false => fetch::stream_to_reader(&context, digest, &pieces).await,
-                    }
+                    context.read_unstored(digest, is_proxied, &pieces).await;
                     JobResult::Other
                 }));
             }
