@@ -178,7 +178,7 @@ const fn row(
 
 /// All rows. A load is (streams on each connection, connections). Rows that write come last,
 /// because the kernel still writes their data back afterwards.
-pub(crate) const ROWS: [Row; 28] = [
+pub(crate) const ROWS: [Row; 29] = [
     row("capabilities", OperationKind::Capabilities, (1, 1), UNLIMITED, micros_per(1, "op")),
     row(
         "find_missing_absent",
@@ -315,6 +315,13 @@ pub(crate) const ROWS: [Row; 28] = [
         micros_per(1, "op"),
     ),
     row(
+        "stream_write_1m",
+        OperationKind::StreamWrite { len: 1_000_000 },
+        (2, 2),
+        400,
+        micros_per(1, "op"),
+    ),
+    row(
         "stream_write_32m",
         OperationKind::StreamWrite { len: LARGE_LEN },
         (1, 1),
@@ -367,7 +374,7 @@ mod tests {
         check(&["cold"], &["cold_read_4k", "cold_read_4k_x32"]);
         check(
             &["stream_write", "action_hit_10"],
-            &["action_hit_10", "stream_write_4k", "stream_write_32m"],
+            &["action_hit_10", "stream_write_4k", "stream_write_1m", "stream_write_32m"],
         );
         assert_eq!(select_rows(&[]).unwrap().len(), ROWS.len() - 2);
     }

@@ -2,12 +2,14 @@
 //! its clients notice when it changes. Each row starts its own nodes on loopback.
 
 mod actions;
+mod index_size;
 mod membership;
 mod mixed_sizes;
 mod nodes;
 mod relay;
 mod scaling;
 mod scheduling;
+mod thread_times;
 mod traffic;
 
 use std::{fmt::Write as _, path::PathBuf, time::Duration};
@@ -22,7 +24,7 @@ use crate::payload::Seed;
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The arguments of `reapi-load farm`.
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub(crate) struct FarmOptions {
     /// The ringforge binary to measure.
     #[arg(value_name = "BINARY")]
@@ -33,7 +35,7 @@ pub(crate) struct FarmOptions {
     /// The first of 150 free ports on 127.0.0.1.
     #[arg(long, default_value_t = 18_980, value_parser = clap::value_parser!(u16).range(1..65_000))]
     port: u16,
-    /// Rows to run; by default all but scaling.
+    /// Rows to run; by default all but scaling, start and index.
     #[arg(long, value_delimiter = ',', value_name = "ROW,…")]
     rows: Vec<FarmRow>,
     /// Runs of the row makespan, and up to three of mixed-sizes.
@@ -62,6 +64,10 @@ enum FarmRow {
     Restart,
     /// The share of a node's CPU time that does not spread over its cores.
     Scaling,
+    /// That share for a start with ten million blobs.
+    Start,
+    /// The memory of ten million blobs, and the longest turn of their core.
+    Index,
 }
 
 /// A line of the table. Lower values are better.
@@ -78,6 +84,8 @@ struct Line {
 enum Unit {
     Ratio,
     Percent,
+    /// With this symbol.
+    Count(&'static str),
 }
 
 impl Unit {
@@ -85,6 +93,7 @@ impl Unit {
         match self {
             Self::Ratio => format!("{value:.2} ×"),
             Self::Percent => format!("{:.1} %", 100.0 * value),
+            Self::Count(symbol) => format!("{value:.1} {symbol}"),
         }
     }
 }
@@ -94,7 +103,7 @@ pub(crate) async fn run(options: &FarmOptions) -> Result<bool> {
     let seed = options.seed.map_or_else(Seed::random, Seed);
     let mut rows = options.rows.clone();
     if rows.is_empty() {
-        rows.extend(FarmRow::value_variants().iter().filter(|row| **row != FarmRow::Scaling));
+        rows.extend(FarmRow::value_variants().iter().take_while(|row| **row != FarmRow::Scaling));
     }
     let (mut lines, mut is_complete) = (Vec::new(), true);
     for row in rows {
@@ -122,6 +131,8 @@ async fn measure(row: FarmRow, options: &FarmOptions, seed: Seed) -> Result<Vec<
         FarmRow::Growth => vec![membership::growth(options, seed).await?],
         FarmRow::Restart => vec![membership::rolling_restart(options, seed).await?],
         FarmRow::Scaling => scaling::measure(options, seed).await?,
+        FarmRow::Start => vec![scaling::measure_start(options, seed).await?],
+        FarmRow::Index => index_size::measure(options, seed).await?,
     })
 }
 

@@ -1,6 +1,8 @@
 //! Starts and stops the nodes of a farm on loopback. Nodes are counted from 0.
 
 use std::{
+    cell::RefCell,
+    collections::HashMap,
     fs::{self, File},
     path::PathBuf,
     process::{Child, Command, Stdio},
@@ -50,19 +52,28 @@ pub(super) struct FarmPlan {
 pub(super) struct Farm<'a> {
     options: &'a FarmOptions,
     plan: FarmPlan,
-    processes: Vec<Child>,
-    /// The node that holds no replicas.
-    frontend: Option<usize>,
+    processes: RefCell<Vec<Child>>,
+    /// The settings that only one node has, by its number.
+    own_settings: HashMap<usize, Vec<(&'static str, String)>>,
     pub relays: Vec<Relay>,
 }
 
 impl<'a> Farm<'a> {
+    /// A farm without nodes.
+    pub(super) fn new(options: &'a FarmOptions, plan: FarmPlan) -> Self {
+        let (processes, own_settings, relays) = Default::default();
+        Self { options, plan, processes, own_settings, relays }
+    }
+
+    fn len(&self) -> usize {
+        self.processes.borrow().len()
+    }
+
     /// Starts the nodes, and waits until they form a cluster.
     pub(super) async fn start(options: &'a FarmOptions, plan: FarmPlan) -> Result<Self> {
         // Lets the runtime close the listeners of the previous farm's relays.
         sleep(POLL_INTERVAL).await;
-        let mut farm =
-            Self { options, plan, processes: Vec::new(), frontend: None, relays: Vec::new() };
+        let mut farm = Self::new(options, plan);
         farm.grow_to(plan.nodes).await?;
         farm.wait_until_replicated().await?;
         Ok(farm)
@@ -70,38 +81,39 @@ impl<'a> Farm<'a> {
 
     /// Starts more nodes, and waits until all nodes know each other.
     pub(super) async fn grow_to(&mut self, nodes: usize) -> Result<()> {
-        for node in self.processes.len()..nodes {
+        for node in self.len()..nodes {
             if self.plan.is_relayed {
                 let listen = self.address(node + RELAY_OFFSET);
                 self.relays.push(Relay::start(&listen, self.address(node)).await?);
             }
-            self.processes.push(self.spawn(node)?);
+            self.processes.borrow_mut().push(self.spawn(node)?);
         }
         self.wait_for("the nodes to find each other", |_| true).await
     }
 
-    /// Starts a node that holds no replicas, and returns its number.
-    pub(super) async fn add_frontend(&mut self) -> Result<usize> {
-        let node = *self.frontend.insert(self.processes.len());
+    /// Starts a node with further settings, waits for rebalancing, and returns its number.
+    pub(super) async fn add_node(&mut self, own: Vec<(&'static str, String)>) -> Result<usize> {
+        let node = self.len();
+        self.own_settings.insert(node, own);
         self.grow_to(node + 1).await?;
         self.wait_until_replicated().await?;
         Ok(node)
     }
 
     pub(super) fn pid(&self, node: usize) -> u32 {
-        self.processes[node].id()
+        self.processes.borrow()[node].id()
     }
 
     /// Stops a node with SIGTERM, and starts it with its data after `downtime`.
     pub(super) async fn restart(&mut self, node: usize, downtime: Duration) -> Result<()> {
-        send_signal(self.processes[node].id(), "-TERM")?;
+        send_signal(self.pid(node), "-TERM")?;
         let started = Instant::now();
-        while self.processes[node].try_wait()?.is_none() {
+        while self.processes.get_mut()[node].try_wait()?.is_none() {
             ensure!(started.elapsed() < WAIT_TIMEOUT, "node {node} did not exit after SIGTERM");
             sleep(POLL_INTERVAL).await;
         }
         sleep(downtime).await;
-        self.processes[node] = self.spawn(node)?;
+        self.processes.borrow_mut()[node] = self.spawn(node)?;
         Ok(())
     }
 
@@ -121,7 +133,7 @@ impl<'a> Farm<'a> {
     }
 
     /// Waits until no node has anything left to replicate.
-    pub(super) async fn wait_until_replicated(&mut self) -> Result<()> {
+    pub(super) async fn wait_until_replicated(&self) -> Result<()> {
         let mut quiet_polls = 0;
         self.wait_for("replication to finish", |caches| {
             let is_quiet = caches.iter().all(|cache| cache.uncopied == 0 && !cache.moving);
@@ -133,14 +145,14 @@ impl<'a> Farm<'a> {
 
     /// Waits until all nodes know each other, and `condition` holds for the states of their caches.
     pub(super) async fn wait_for(
-        &mut self,
+        &self,
         what: &str,
         mut condition: impl FnMut(&[CacheState]) -> bool,
     ) -> Result<()> {
         let started = Instant::now();
         while !self.caches().await.is_some_and(|caches| condition(&caches)) {
-            for node in 0..self.processes.len() {
-                if let Some(status) = self.processes[node].try_wait()? {
+            for node in 0..self.len() {
+                if let Some(status) = self.processes.borrow_mut()[node].try_wait()? {
                     let log = fs::read_to_string(self.directory(node).with_extension("log"))?;
                     bail!("node {node} exited with {status}:\n{log}");
                 }
@@ -154,14 +166,16 @@ impl<'a> Farm<'a> {
     /// Each node's report of its own cache; `None` unless all nodes know each other.
     async fn caches(&self) -> Option<Vec<CacheState>> {
         let mut caches = Vec::new();
-        for node in 0..self.processes.len() {
+        for node in 0..self.len() {
             let client = GrpcClient::connect(&self.address(node)).await.ok()?;
             let members = members(&client).await.ok()?;
             let is_serving = |member: &&Member| member.state.as_ref().is_some_and(|s| !s.draining);
-            if members.iter().filter(is_serving).count() != self.processes.len() {
+            if members.iter().filter(is_serving).count() != self.len() {
                 return None;
             }
-            if self.frontend != Some(node) {
+            let mut own = self.own_settings.get(&node).into_iter().flatten();
+            // The roles that the rows set hold no replicas.
+            if !own.any(|(key, _)| *key == "CLUSTER__ROLE") {
                 caches.push(members.into_iter().next()?.state?.cache?);
             }
         }
@@ -187,10 +201,8 @@ impl<'a> Farm<'a> {
         if self.plan.is_relayed {
             settings.push(("CLUSTER__ENDPOINT", self.address(node + RELAY_OFFSET)));
         }
-        if self.frontend == Some(node) {
-            settings.push(("CLUSTER__ROLE", "frontend".to_owned()));
-        }
         settings.extend(self.plan.settings.iter().map(|&(key, value)| (key, value.to_owned())));
+        settings.extend(self.own_settings.get(&node).into_iter().flatten().cloned());
         let path = self.directory(node).with_extension("log");
         let log = File::options().create(true).append(true).open(&path);
         let log = log.with_context(|| format!("cannot create {}", path.display()))?;
@@ -206,11 +218,11 @@ impl<'a> Farm<'a> {
 impl Drop for Farm<'_> {
     fn drop(&mut self) {
         // An error means that the node has exited already, or never created its directory.
-        for process in &mut self.processes {
+        for process in self.processes.get_mut() {
             let _ = process.kill();
             let _ = process.wait();
         }
-        for node in 0..self.processes.len() {
+        for node in 0..self.len() {
             let _ = fs::remove_dir_all(self.directory(node));
         }
     }

@@ -1,24 +1,30 @@
-//! The serial share of a node's CPU time: that of the threads which may only run on the control
+//! The serial share of a workload's CPU time: that of the threads which may only run on the control
 //! CPUs, and so do not multiply with the data cores. A share of 2 % allows a speedup of 50.
 
 use std::{
-    collections::HashMap,
-    fs,
+    ops::Range,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use futures_util::future::try_join_all;
+use prost::Message;
+use proto::reapi::{FileNode, FindMissingBlobsRequest, FindMissingBlobsResponse};
+use tokio::time::sleep;
 
 use crate::{
     call::{ExpectedReply, RpcCall},
     farm::{
         FarmOptions, Line, Unit,
+        actions::Build,
+        index_size::{BLOBS, fill},
         nodes::{Farm, FarmPlan},
+        thread_times::{CpuUse, ThreadTimes},
     },
+    grpc_client::RpcMethod,
     payload::{BlobGenerator, PayloadSequence, Seed},
     process_stats::process_tree_time,
-    setup::ServerSetup,
+    setup::{ServerSetup, encode_message},
 };
 
 const CONNECTIONS: u64 = 32;
@@ -27,34 +33,79 @@ const PROJECTED_CPUS: f64 = 126.0;
 const LARGE_LOADS: [Load; 2] =
     [Load { size: 256 << 10, blobs: 2048 }, Load { size: 4 << 20, blobs: 128 }];
 const SMALL_LOAD: Load = Load { size: 4 << 10, blobs: 32_768 };
-const START_BLOBS: u64 = 2_000_000;
-const START_BATCH_BLOBS: u64 = 10_000;
+/// The digests of one FindMissingBlobs call.
+const PRESENT_DIGESTS: u64 = 15;
+const ABSENT_DIGESTS: u64 = 5;
+/// The actions among which the blobs of a load are divided.
+const ACTIONS: u64 = 32;
+const IDLE_TIME: Duration = Duration::from_secs(2);
+/// Where the ports of a node in front of the farm begin.
+const FRONT_PORT_OFFSET: u16 = 20;
+const PLAN: FarmPlan = FarmPlan {
+    name: "scaling",
+    nodes: 1,
+    slots: 0,
+    is_relayed: false,
+    settings: &[("STORE__BYTES_MAX", "4GiB"), ("CLUSTER__COPY_BYTES_PER_SECOND", "4GiB")],
+};
 
-/// Blobs of one size, each in a ByteStream call of its own.
+/// Blobs of one size.
 #[derive(Clone, Copy)]
 struct Load {
     size: usize,
     blobs: u64,
 }
 
+/// What a client does with each blob of a load.
+#[derive(Clone, Copy)]
+enum Call {
+    Write,
+    Read,
+    /// One FindMissingBlobs that begins with it.
+    Find,
+}
+
 impl Load {
-    /// Uploads or reads all blobs, on concurrent connections to one node.
-    async fn run(self, farm: &Farm<'_>, node: usize, seed: Seed, is_read: bool) -> Result<()> {
-        let generator = &BlobGenerator::new(seed, PayloadSequence::Fresh(self.size), self.size);
-        let connection = async |first: u64| -> Result<()> {
-            let setup: ServerSetup = farm.connect(node, seed).await?;
-            for index in (first..self.blobs).step_by(CONNECTIONS as usize) {
+    fn generator(self, seed: Seed) -> BlobGenerator {
+        BlobGenerator::new(seed, PayloadSequence::Fresh(self.size), self.size)
+    }
+
+    /// Makes one call for each blob, on concurrent connections to one node.
+    async fn run(self, farm: &Farm<'_>, node: usize, seed: Seed, call: Call) -> Result<()> {
+        let generator = &self.generator(seed);
+        let digests = &match call {
+            Call::Find => (0..2 * self.blobs).map(|index| generator.blob(index).digest).collect(),
+            _ => Vec::new(),
+        };
+        let some = |range: Range<u64>, base: u64| {
+            range.map(move |index| digests[(base + index % self.blobs) as usize].clone())
+        };
+        let prepare = |setup: &ServerSetup, index: u64| match call {
+            Call::Write => {
                 let blob = generator.blob(index);
-                let (call, expected) = match is_read {
-                    true => (
-                        RpcCall::Read(setup.read_request(&blob.digest)),
-                        ExpectedReply::Stream(blob.digest),
-                    ),
-                    false => (
-                        RpcCall::Write(setup.write_messages(&blob)),
-                        ExpectedReply::Committed(blob.digest.size_bytes),
-                    ),
-                };
+                let expected = ExpectedReply::Committed(blob.digest.size_bytes);
+                (RpcCall::Write(setup.write_messages(&blob)), expected)
+            }
+            Call::Read => {
+                let digest = generator.blob(index).digest;
+                (RpcCall::Read(setup.read_request(&digest)), ExpectedReply::Stream(digest))
+            }
+            Call::Find => {
+                let absent: Vec<_> = some(index..index + ABSENT_DIGESTS, self.blobs).collect();
+                let present = some(index..index + PRESENT_DIGESTS, 0);
+                let blob_digests = present.chain(absent.clone()).collect();
+                let request = FindMissingBlobsRequest { blob_digests, ..Default::default() };
+                let count = absent.len();
+                let encoded_len =
+                    FindMissingBlobsResponse { missing_blob_digests: absent }.encoded_len();
+                let call = RpcCall::Unary(RpcMethod::FindMissingBlobs, encode_message(&request));
+                (call, ExpectedReply::Missing { count, encoded_len })
+            }
+        };
+        let connection = async |first: u64| -> Result<()> {
+            let setup = farm.connect(node, seed).await?;
+            for index in (first..self.blobs).step_by(CONNECTIONS as usize) {
+                let (call, expected) = prepare(&setup, index);
                 expected.check(call.run(&setup.client, false).await?, false)?;
             }
             Ok(())
@@ -62,135 +113,165 @@ impl Load {
         try_join_all((0..CONNECTIONS).map(connection)).await.map(drop)
     }
 
-    fn line(self, what: &str, target: f64, used: CpuUse, elapsed: Duration) -> Line {
+    /// Runs actions that have all blobs as inputs, each blob once.
+    async fn run_as_inputs(self, farm: &Farm<'_>, seed: Seed) -> Result<()> {
+        let mut build = Build::connect(&farm.address(0), seed).await?;
+        let (generator, mut requests) = (self.generator(seed), Vec::new());
+        for first in 0..ACTIONS {
+            let file = |index: u64| FileNode {
+                name: format!("{index:06}"),
+                digest: Some(generator.blob(index).digest),
+                ..Default::default()
+            };
+            build.inputs.files = (first..self.blobs).step_by(ACTIONS as usize).map(file).collect();
+            requests.extend(build.upload(["true".to_owned()]).await?);
+        }
+        build.run_all(requests).await.map(drop)
+    }
+
+    fn line(self, what: &str, target: f64, workload: Workload) -> Line {
         let gigabytes = (self.size as u64 * self.blobs) as f64 / 1e9;
-        let (total, serial) = (used.total / gigabytes, used.serial / gigabytes);
+        let (total, serial) = (workload.used.total / gigabytes, workload.used.serial / gigabytes);
         let projected = (PROJECTED_CPUS / total).min(1.0 / serial);
-        let measured = gigabytes / elapsed.as_secs_f64();
+        let measured = gigabytes / workload.elapsed.as_secs_f64();
+        let details =
+            format!("{total:.2} s/GB, {measured:.2} GB/s here; projection: {projected:.1} GB/s");
+        Line { details, ..workload.line(&format!("{what}, {} KiB", self.size >> 10), target) }
+    }
+}
+
+/// What a node has used beyond what it uses when it is idle.
+#[derive(Clone, Copy)]
+struct Workload {
+    used: CpuUse,
+    elapsed: Duration,
+}
+
+impl Workload {
+    /// Everything that the process uses during `work`.
+    async fn during(pid: u32, work: impl Future<Output = Result<()>>) -> Result<Self> {
+        let (before, started) = (ThreadTimes::read(pid)?, Instant::now());
+        work.await?;
+        Ok(Self { used: ThreadTimes::read(pid)?.since(&before), elapsed: started.elapsed() })
+    }
+
+    /// Measures a node while it is idle, and then during `work`.
+    async fn measure(pid: u32, work: impl Future<Output = Result<()>>) -> Result<Self> {
+        // The end of the previous workload is no idle time.
+        sleep(IDLE_TIME).await;
+        let wait = async {
+            sleep(IDLE_TIME).await;
+            Ok(())
+        };
+        let idle = Self::during(pid, wait).await?;
+        Ok(Self::during(pid, work).await?.without(idle))
+    }
+
+    fn without(self, idle: Self) -> Self {
+        let factor = self.elapsed.div_duration_f64(idle.elapsed);
+        let total = self.used.total - factor * idle.used.total;
+        let serial = (self.used.serial - factor * idle.used.serial).max(0.0);
+        Self { used: CpuUse { total, serial }, ..self }
+    }
+
+    fn line(self, name: &str, target: f64) -> Line {
         Line {
-            name: format!("{what}, {} KiB", self.size >> 10),
-            value: used.serial / used.total,
+            name: name.to_owned(),
+            value: self.used.serial / self.used.total,
             target,
             unit: Unit::Percent,
-            details: format!(
-                "{total:.2} s/GB, {measured:.2} GB/s here; projection: {projected:.1} GB/s"
-            ),
+            details: format!("{:.2} s of CPU time", self.used.total),
         }
-    }
-}
-
-/// Seconds of CPU time.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct CpuUse {
-    total: f64,
-    serial: f64,
-}
-
-/// The CPU time of each thread of a process so far, by thread ID.
-#[derive(Default)]
-struct ThreadTimes(HashMap<String, CpuUse>);
-
-impl ThreadTimes {
-    /// The main thread runs on the control CPUs.
-    fn read(pid: u32) -> Result<Self> {
-        let cpus_of = |thread: &str| {
-            let status = fs::read_to_string(format!("/proc/{pid}/task/{thread}/status")).ok()?;
-            status.lines().find(|line| line.starts_with("Cpus_allowed_list")).map(str::to_owned)
-        };
-        let control = cpus_of(&pid.to_string()).context("the node is gone")?;
-        let read_thread = |entry: fs::DirEntry| {
-            let statistics = fs::read_to_string(entry.path().join("schedstat")).ok()?;
-            let total = statistics.split(' ').next()?.parse::<f64>().ok()? / 1e9;
-            let thread = entry.file_name().into_string().ok()?;
-            let serial = if cpus_of(&thread)? == control { total } else { 0.0 };
-            Some((thread, CpuUse { total, serial }))
-        };
-        let threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
-        Ok(Self(threads.filter_map(read_thread).collect()))
-    }
-
-    fn since(&self, before: &Self) -> CpuUse {
-        self.0.iter().fold(CpuUse::default(), |sum, (thread, now)| {
-            let before = before.0.get(thread).copied().unwrap_or_default();
-            CpuUse {
-                total: sum.total + now.total - before.total,
-                serial: sum.serial + now.serial - before.serial,
-            }
-        })
     }
 }
 
 /// The nodes take their number of shards from the environment.
 pub(super) async fn measure(options: &FarmOptions, seed: Seed) -> Result<Vec<Line>> {
-    let plan = FarmPlan { name: "scaling", nodes: 1, slots: 0, is_relayed: false, settings: &[] };
-    let mut lines = Vec::new();
-    let mut farm = Farm::start(options, plan).await?;
-    for load in LARGE_LOADS {
-        let (used, elapsed) = measure_load(&mut farm, 0, load, seed, false).await?;
-        lines.push(load.line("uploads to one node", 0.02, used, elapsed));
-    }
-    drop(farm);
-    let mut farm = Farm::start(options, FarmPlan { nodes: 2, ..plan }).await?;
-    let frontend = farm.add_frontend().await?;
-    for (load, target) in [(LARGE_LOADS[0], 0.03), (LARGE_LOADS[1], 0.03), (SMALL_LOAD, 0.02)] {
-        let (used, elapsed) = measure_load(&mut farm, 0, load, seed, false).await?;
-        lines.push(load.line("replicated uploads", target, used, elapsed));
-        let (used, elapsed) = measure_load(&mut farm, frontend, load, seed, true).await?;
-        lines.push(load.line("reads through a frontend", target, used, elapsed));
-    }
-    drop(farm);
-    lines.push(measure_start(&mut Farm::start(options, plan).await?, seed).await?);
+    let mut lines = measure_one_node(options, seed).await?;
+    lines.extend(measure_cluster(options, seed).await?);
     Ok(lines)
 }
 
-/// The CPU time of a node until its replicas are written, and the time that the clients took.
-async fn measure_load(
-    farm: &mut Farm<'_>,
-    node: usize,
-    load: Load,
-    seed: Seed,
-    is_read: bool,
-) -> Result<(CpuUse, Duration)> {
-    let (before, started) = (ThreadTimes::read(farm.pid(node))?, Instant::now());
-    load.run(farm, node, seed, is_read).await?;
-    let elapsed = started.elapsed();
-    farm.wait_for("replication", |caches| caches.iter().all(|cache| cache.uncopied == 0)).await?;
-    Ok((ThreadTimes::read(farm.pid(node))?.since(&before), elapsed))
+async fn measure_one_node(options: &FarmOptions, seed: Seed) -> Result<Vec<Line>> {
+    let (farm, mut lines) = (Farm::start(options, PLAN).await?, Vec::new());
+    let front_options = FarmOptions { port: options.port + FRONT_PORT_OFFSET, ..options.clone() };
+    let mut front = Farm::new(&front_options, FarmPlan { name: "scaling-front", ..PLAN });
+    front.add_node(vec![("BACKING__URL", format!("grpc://{}", farm.address(0)))]).await?;
+    for load in LARGE_LOADS {
+        let writes = Workload::measure(farm.pid(0), load.run(&farm, 0, seed, Call::Write)).await?;
+        lines.push(load.line("uploads to one node", 0.02, writes));
+        let fills = Workload::measure(front.pid(0), load.run(&front, 0, seed, Call::Read)).await?;
+        lines.push(load.line("fills from an upstream", 0.03, fills));
+    }
+    Ok(lines)
 }
 
-async fn measure_start(farm: &mut Farm<'_>, seed: Seed) -> Result<Line> {
-    let setup = farm.connect(0, seed).await?;
-    let generator = BlobGenerator::new(seed, PayloadSequence::Present, 100);
-    for first in (0..START_BLOBS).step_by(START_BATCH_BLOBS as usize) {
-        let blobs = (first..first + START_BATCH_BLOBS).map(|index| generator.blob(index));
-        setup.store(blobs.collect()).await?;
+async fn measure_cluster(options: &FarmOptions, seed: Seed) -> Result<Vec<Line>> {
+    let mut farm = Farm::start(options, FarmPlan { nodes: 2, ..PLAN }).await?;
+    let role = |role: &str| ("CLUSTER__ROLE", role.to_owned());
+    let frontend = farm.add_node(vec![role("frontend")]).await?;
+    let slots = [("EXECUTION__ENABLED", "true".to_owned()), ("EXECUTION__SLOTS", "4".to_owned())];
+    let executor = farm.add_node([&slots[..], &[role("executor")]].concat()).await?;
+    let (storage_pid, mut lines) = (farm.pid(0), Vec::new());
+    for (load, target) in [(LARGE_LOADS[0], 0.03), (LARGE_LOADS[1], 0.03), (SMALL_LOAD, 0.02)] {
+        let writes = Workload::measure(storage_pid, async {
+            load.run(&farm, 0, seed, Call::Write).await?;
+            farm.wait_for("replication", |all| all.iter().all(|cache| cache.uncopied == 0)).await
+        });
+        lines.push(load.line("replicated uploads", target, writes.await?));
+        let reads = load.run(&farm, frontend, seed, Call::Read);
+        let reads = Workload::measure(farm.pid(frontend), reads).await?;
+        lines.push(load.line("reads through a frontend", target, reads));
     }
-    drop(setup);
+    let finds = SMALL_LOAD.run(&farm, frontend, seed, Call::Find);
+    let finds = Workload::measure(farm.pid(frontend), finds).await?;
+    lines.push(finds.line("FindMissingBlobs through a frontend", 0.02));
+    for load in LARGE_LOADS {
+        let fetches = Workload::measure(farm.pid(executor), load.run_as_inputs(&farm, seed));
+        lines.push(load.line("an executor's inputs", 0.03, fetches.await?));
+    }
+    // Both include the queries by which the farm waits.
+    let idle = Workload::during(storage_pid, farm.wait_until_replicated()).await?;
+    let growth = async { farm.add_node(Vec::new()).await.map(drop) };
+    let growth = Workload::during(storage_pid, growth).await?;
+    lines.push(growth.without(idle).line("rebalancing to a third node", 0.03));
+    Ok(lines)
+}
+
+/// The serial share of a start with a large store.
+pub(super) async fn measure_start(options: &FarmOptions, seed: Seed) -> Result<Line> {
+    let mut farm = Farm::start(options, PLAN).await?;
+    fill(&farm, seed, 0..BLOBS).await?;
     farm.restart(0, Duration::ZERO).await?;
     farm.wait_for("the start", |_| true).await?;
     // The threads that have read the store have ended, so only the process has their time.
     let total = process_tree_time(farm.pid(0))?.as_secs_f64();
     let serial = ThreadTimes::read(farm.pid(0))?.since(&ThreadTimes::default()).serial;
-    Ok(Line {
-        name: format!("a start with {} million blobs", START_BLOBS / 1_000_000),
-        value: serial / total,
-        target: 0.08,
-        unit: Unit::Percent,
-        details: format!("{total:.2} s of CPU time"),
-    })
+    let start = Workload { used: CpuUse { total, serial }, elapsed: Duration::ZERO };
+    Ok(start.line(&format!("a start with {} million blobs", BLOBS / 1_000_000), 0.08))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn workload(total: f64, serial: f64, seconds: u64) -> Workload {
+        Workload { used: CpuUse { total, serial }, elapsed: Duration::from_secs(seconds) }
+    }
+
     #[test]
     fn the_projection_is_limited_by_the_serial_time_or_by_all_cpus() {
         let load = Load { size: 1_000_000, blobs: 1000 };
         for (serial, projected) in [(0.5, "2.0 GB/s"), (0.001, "63.0 GB/s"), (0.0, "63.0 GB/s")] {
-            let line = load.line("a", 0.02, CpuUse { total: 2.0, serial }, Duration::from_secs(4));
+            let line = load.line("a", 0.02, workload(2.0, serial, 4));
             assert_eq!(line.value, serial / 2.0);
             assert_eq!(line.details, format!("2.00 s/GB, 0.25 GB/s here; projection: {projected}"));
         }
+    }
+
+    #[test]
+    fn idle_use_is_subtracted_for_the_same_time() {
+        let used = workload(5.0, 1.0, 4).without(workload(0.5, 0.25, 2)).used;
+        assert_eq!(used, CpuUse { total: 4.0, serial: 0.5 });
     }
 }

@@ -28,7 +28,7 @@ const TOOLCHAIN_RUNS: u64 = 5;
 /// Runs actions with one output each on six nodes. The client downloads no output.
 pub(super) async fn outputs(options: &FarmOptions, seed: Seed) -> Result<Line> {
     let plan = FarmPlan { name: "outputs", nodes: 6, slots: 1, is_relayed: true, settings: &[] };
-    let mut farm = Farm::start(options, plan).await?;
+    let farm = Farm::start(options, plan).await?;
     let mut build = Build::connect(&farm.address(0), seed).await?;
     build.outputs = vec!["out".to_owned()];
     let script = |at| format!("/bin/sleep 0.1; head -c {OUTPUT_LEN} /dev/urandom >out # {at}");
@@ -50,7 +50,7 @@ pub(super) async fn outputs(options: &FarmOptions, seed: Seed) -> Result<Line> {
 pub(super) async fn toolchain(options: &FarmOptions, seed: Seed) -> Result<Line> {
     let settings = &[("CLUSTER__WRITE", "sync")];
     let plan = FarmPlan { name: "toolchain", nodes: 8, slots: 1, is_relayed: true, settings };
-    let mut farm = Farm::start(options, plan).await?;
+    let farm = Farm::start(options, plan).await?;
     let mut shares = Vec::new();
     for run in 0..TOOLCHAIN_RUNS {
         let mut build = Build::connect(&farm.address(0), seed).await?;
