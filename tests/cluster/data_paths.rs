@@ -2,7 +2,7 @@
 
 use crate::shared_cache::{CACHE_ONLY, count_own, find_result, settings, wait_until_shared};
 use bytes::Bytes;
-use proto::reapi::digest_function::Value as Function;
+use proto::{bytestream::WriteRequest, reapi::digest_function::Value as Function};
 use ringforge_tests::{
     action::{InputTree, Job},
     client::digest,
@@ -98,9 +98,17 @@ async fn large_uploads_reach_both_replicas_also_if_one_is_down_at_first() {
         }
         let sizes = [70_000, 600_001, 2 << 20, 20_000_003];
         let blobs = sizes.map(|size| random_bytes(&is_down.to_string(), size));
-        let mut digests = Vec::new();
-        for blob in &blobs {
-            digests.extend(cluster.client(1).put([blob.clone()]).await);
+        let digests = blobs.each_ref().map(|blob| digest(blob));
+        for (digest, blob) in digests.iter().zip(&blobs) {
+            let name = format!("uploads/u/blobs/{}/{}", digest.hash, digest.size_bytes);
+            let message = |at: usize| WriteRequest {
+                resource_name: name.clone(),
+                write_offset: at as i64,
+                data: blob.slice(at..blob.len().min(at + 100_000)),
+                finish_write: at + 100_000 >= blob.len(),
+            };
+            let messages = (0..blob.len()).step_by(100_000).map(message).collect();
+            assert_eq!(cluster.client(1).write(messages).await.unwrap(), digest.size_bytes);
         }
         if is_down {
             cluster.restart(3);
