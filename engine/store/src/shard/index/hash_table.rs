@@ -37,7 +37,7 @@ pub(crate) struct HashTable<T> {
     blocks: Box<[Box<[T]>]>,
     /// For each group the [`overflow_bit`]s of the entries that have passed it. A search ends at a
     /// group without its bit, which is much sooner than at an unused slot.
-    overflowed_groups: Box<[u16]>,
+    overflowed_groups: Box<[u32]>,
     len: usize,
     /// Slots that can be used before the table has to grow.
     free_slots: usize,
@@ -209,10 +209,10 @@ impl<T: TableEntry> HashTable<T> {
     }
 }
 
-/// One of sixteen, by other bits than those of tag and group. In so full a table most groups have
+/// One of 32, by other bits than those of tag and group. In so full a table most groups have
 /// overflowed, but few for a given bit.
-const fn overflow_bit(hash: u64) -> u16 {
-    1 << (hash >> 8 & 15)
+const fn overflow_bit(hash: u64) -> u32 {
+    1 << (hash >> 8 & 31)
 }
 
 /// The tag of a hash. Other bits choose the group.
