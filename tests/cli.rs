@@ -24,8 +24,8 @@ fn stdout_of(arguments: &[&str]) -> String {
 
 /// The subcommands that a help text lists.
 fn subcommands(help: &str) -> Vec<String> {
-    let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let listed = listed.take_while(|line| !line.is_empty());
+    let groups = help.split("\n\n").filter(|paragraph| paragraph.starts_with("Commands"));
+    let listed = groups.flat_map(|group| group.lines().skip(1));
     // The second line of a long description has a larger indent.
     let listed = listed.filter(|line| line.starts_with("  ") && !line.starts_with("   "));
     let names = listed.filter_map(|line| line.split_whitespace().next());

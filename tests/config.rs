@@ -122,6 +122,26 @@ fn toml_and_yaml_give_the_same_settings() {
 }
 
 #[test]
+fn a_key_may_be_written_as_the_manual_spells_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let print = |text: &str| {
+        fs::write(directory.path().join("node.yaml"), text).unwrap();
+        config_print(directory.path(), &["--config", "node.yaml"], &[])
+    };
+    let printed = stdout(&print("metrics.pages: none\nmetrics:\n  listen: 127.0.0.1:1\n"));
+    assert_eq!(values(&printed)["metrics"]["pages"], "none");
+    assert_eq!(values(&printed)["metrics"]["listen"], "127.0.0.1:1");
+    for (text, expected) in [
+        ("log.level: warn\nlog:\n  level: debug\n", "`log.level` is also set in its section"),
+        ("log.levl: warn\n", "did you mean `log.level`"),
+    ] {
+        let output = print(text);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && stderr.contains(expected), "{stderr}");
+    }
+}
+
+#[test]
 fn all_defaults_can_be_written_as_toml() {
     let text = fs::read_to_string(repository().join("config.yaml")).unwrap();
     let files = FileInDirectory::new("all.toml", &toml::to_string(&values(&text)).unwrap());

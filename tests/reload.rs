@@ -115,12 +115,14 @@ fn every_setting_that_is_documented_as_live_takes_effect() {
         ("auth.requests_max", "100"),
         ("auth.bytes_per_second", "1GiB"),
         ("auth.queued_max", "7"),
+        ("store.disks", "[/missing-disk]"),
         ("store.bytes_max", "1TiB"),
         ("store.free_bytes_min", "0"),
         ("store.lease", "5m"),
         ("store.lease_goal", "2h"),
         ("store.scrub_bytes_per_second", "1MiB"),
         ("cluster.peers", "[127.0.0.1:1]"),
+        ("cluster.copy_bytes_per_second", "1GiB"),
         ("log.level", "debug"),
     ];
     let keys: BTreeSet<_> = table.iter().map(|(key, _)| (*key).to_owned()).collect();

@@ -82,16 +82,24 @@ impl ServerSetup {
 
     /// Stores those of `blobs` that the server lacks: some servers need a millisecond for each.
     pub(crate) async fn store_missing(&self, mut blobs: Vec<Blob>) -> Result<()> {
-        let request = encode_message(&reapi::FindMissingBlobsRequest {
-            instance_name: self.instance.clone(),
-            blob_digests: blobs.iter().map(|blob| blob.digest.clone()).collect(),
-            ..Default::default()
-        });
-        let reply = self.client.unary(RpcMethod::FindMissingBlobs, request).await?;
-        let missing = reapi::FindMissingBlobsResponse::decode(reply)?.missing_blob_digests;
+        let digests: Vec<_> = blobs.iter().map(|blob| blob.digest.clone()).collect();
+        let missing = self.find_missing(&digests).await?;
         let missing: HashSet<String> = missing.into_iter().map(|digest| digest.hash).collect();
         blobs.retain(|blob| missing.contains(&blob.digest.hash));
         self.store(blobs).await
+    }
+
+    pub(crate) async fn find_missing(
+        &self,
+        digests: &[reapi::Digest],
+    ) -> Result<Vec<reapi::Digest>> {
+        let request = encode_message(&reapi::FindMissingBlobsRequest {
+            instance_name: self.instance.clone(),
+            blob_digests: digests.to_vec(),
+            ..Default::default()
+        });
+        let reply = self.client.unary(RpcMethod::FindMissingBlobs, request).await?;
+        Ok(reapi::FindMissingBlobsResponse::decode(reply)?.missing_blob_digests)
     }
 
     async fn store_batch(&self, blobs: Vec<Blob>) -> Result<()> {

@@ -3,13 +3,14 @@
 use super::{Outcome, thread_cpu};
 use base::{
     cpu_placement::{CoreCpus, allowed_cpus},
-    env::executor::IoBackend,
+    env::{clock::Clock, executor::IoBackend},
     limits::Limits,
 };
 use std::{fs, path::Path, sync::Arc, time::Duration};
 use store::{
     RunningCores, Store,
-    shard::{Durability, StoreContext, StoreLock, StoreSettings, recover_shards},
+    disks::{ClaimedDisks, LocalDisks},
+    shard::{Durability, RecoveryProgress, StoreContext, StoreSettings},
 };
 
 /// The CPU on which the core runs.
@@ -21,7 +22,6 @@ const INBOX_LEN_MAX: usize = 4096;
 pub(crate) struct BenchStore {
     pub(crate) store: Store,
     cores: RunningCores,
-    _lock: StoreLock,
 }
 
 impl BenchStore {
@@ -34,21 +34,16 @@ impl BenchStore {
     /// Opens the store in a directory, or creates one there.
     pub(crate) fn open(root: &Path, durability: Durability) -> Outcome<Self> {
         let context = StoreContext::new(settings(root, durability));
-        let lock = context.layout.lock()?;
-        let recovered = recover_shards(&context, 1)?;
+        let cpus = [CoreCpus { own: CORE_CPU, helpers: allowed_cpus()?.numbers() }];
+        let (now, progress) = (Clock::start().seconds(), Arc::new(RecoveryProgress::new(1)));
+        let disks = ClaimedDisks::claim(&context, Arc::new(LocalDisks))?;
+        let disks = disks.recover((&cpus, now), Duration::ZERO, &progress)?;
         let cores = store::prepare_cores(1, &limits());
         let store = cores.store();
         let frontend: store::CoreFrontend = Arc::new(|_| Box::pin(async {}));
-        let cores = store::start_cores(
-            cores,
-            IoBackend::IoUring,
-            &[CoreCpus { own: CORE_CPU, helpers: allowed_cpus()?.numbers() }],
-            &context,
-            &limits(),
-            recovered,
-            &frontend,
-        )?;
-        Ok(Self { store, cores, _lock: lock })
+        let cores =
+            store::start_cores(cores, IoBackend::IoUring, &cpus, &limits(), disks, &frontend)?;
+        Ok(Self { store, cores })
     }
 
     pub(crate) fn close(self) -> Outcome<()> {
@@ -77,6 +72,7 @@ impl BenchStore {
 fn settings(directory: &Path, durability: Durability) -> StoreSettings {
     StoreSettings {
         directory: directory.to_owned(),
+        disks: Vec::new(),
         bytes_max: 0,
         free_bytes_min: 0,
         segment_bytes: 256 << 20,

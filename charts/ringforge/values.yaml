@@ -84,6 +84,9 @@ storage:
   # What happens to the claims when the release is deleted or scaled down: Retain or Delete.
   retention: {whenDeleted: Retain, whenScaled: Retain}
   path: /var/lib/ringforge
+  # Further disks of each node (docs/disks.md), as {name: NAME}. Each is a claim like the first, or
+  # for hostPath has a `path`, the disk's mount point. `drain: true` empties one.
+  disks: []
 
 # Name of a Secret shared by all nodes, with the key `secret` (openssl rand -hex 32) and optionally
 # `keys` (openssl rand -base64 32). With it, the nodes form a cluster with a replicated cache: they
@@ -269,6 +272,9 @@ config:
   server:
     # HOST:PORT, with IPv6 addresses in brackets. Port 0 lets the kernel choose.
     listen: 127.0.0.1:8980
+    # Whether this address also serves the pages to browsers, with the same TLS and authentication:
+    # true; false; auto = if it is a loopback address and metrics.pages is not none.
+    pages: auto
     # Path of an additional Unix socket for gRPC, without TLS; empty = none.
     unix: ""
     # File mode of the Unix socket, in octal. Connecting requires write permission.
@@ -302,8 +308,8 @@ config:
     instances: []
     # How long running requests and actions may continue after SIGTERM.
     grace: 30s
-    # How long the disk may leave a write unanswered before the node reports itself unready and peers
-    # avoid it; 0 = never.
+    # How long a disk may leave a write unanswered before it leaves service. If the store can't do
+    # without it, the node reports itself unready and peers avoid it. 0 = never.
     stall_timeout: 10s
 
   # The HTTP cache, for Bazel's --remote_cache=http://, ccache and others. See docs/http.md.
@@ -371,9 +377,12 @@ config:
   store:
     # Data directory; created if missing.
     directory: ./data
-    # Maximum size of the store; 0 = the whole disk except free_bytes_min.
+    # Mount points of further disks. PATH=SIZE sets a disk's own limit; PATH=drain empties it. See
+    # docs/disks.md.
+    disks: []
+    # Maximum size of the store on each disk; 0 = the whole disk except free_bytes_min.
     bytes_max: 0
-    # Disk space to keep free. Below this, the node evicts blobs.
+    # Space to keep free on each disk. Below this, the node evicts blobs.
     free_bytes_min: 1GiB
     # Size of a segment, a file that holds many small blobs. 1MiB to 1GiB.
     segment_bytes: 64MiB
@@ -716,8 +725,9 @@ config:
     write: async
     # This node's failure domain, such as a rack. Replicas go to different zones. Empty = none.
     zone: ""
-    # Bandwidth limit for rebalancing after nodes join or leave.
-    copy_bytes_per_second: 64MiB
+    # Bandwidth with which peers fill a node that is new or has lost a disk. 0 = its capacity in 4h
+    # and at least 64MiB; peers with busy cores send a quarter of that.
+    copy_bytes_per_second: 0
     # How long a storage node may be down before its replicas move to other nodes; 0 = no wait. Use
     # the same value on all nodes.
     out_after: 5m
@@ -734,17 +744,17 @@ config:
     # TLS on this port, using the files in `tls`: none; server = server certificate only; verify =
     # clients also need a certificate signed by tls.client_ca.
     tls: none
-    # Who may view the pages, which show builds, actions and their output: local = clients on this
-    # machine; login = callers with credentials, for the instances that they may read; all = any
-    # client; none = disabled.
+    # Who may view the pages on this port, which show builds, actions and their output: local =
+    # clients on this machine; login = callers with credentials, for the instances that they may read;
+    # all = any client; none = disabled.
     pages: local
 
   # What the node records about builds. See docs/builds.md.
   builds:
-    # How long the events of a build are kept.
+    # How long a build is kept, with its events and its cache statistics.
     retention: 30d
-    # Disk space for build events, in addition to store.bytes_max; 0 = 2% of store.bytes_max, or 2GiB
-    # if that is 0.
+    # Disk space for builds, in addition to store.bytes_max; 0 = 256MiB plus 2% of store.bytes_max, or
+    # 2GiB if that is 0.
     bytes_max: 0
     # Percentage of a build's targets whose actions are watched for unused inputs; 0 = disabled.
     input_sample_percent: 0

@@ -4,7 +4,7 @@ mod commands;
 mod node;
 
 use crate::commands::Cli;
-use clap::Parser;
+use clap::FromArgMatches;
 use std::process::ExitCode;
 
 /// Requests allocate many small, short-lived values: half of glibc's cost.
@@ -21,7 +21,8 @@ pub fn main() -> ExitCode {
     set_umask();
     abort_on_panic();
     let arguments = config::home::expand_arguments(std::env::args_os());
-    match commands::run(Cli::parse_from(arguments)) {
+    let matches = commands::help::command_with_groups().get_matches_from(arguments);
+    match commands::run(Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())) {
         Ok(code) => code,
         Err(error) => {
             commands::output::print_message(&format!("{error:#}"));

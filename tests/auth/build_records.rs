@@ -67,7 +67,8 @@ async fn a_caller_neither_reads_nor_changes_the_builds_of_another_instance() {
         ("guest", "blobs", None, None),
     ] {
         let (id, instance_name) = (id.to_owned(), instance.map(str::to_owned));
-        let request = GetBuildRequest { id: id.clone(), instance_name: instance_name.clone() };
+        let named = GetBuildRequest { id: id.clone(), ..Default::default() };
+        let request = GetBuildRequest { instance_name: instance_name.clone(), ..named };
         let report = builds.get_build(authorized(request, caller)).await;
         let request = ExplainBuildRequest { id: id.clone(), instance_name, target: String::new() };
         let explanation = builds.explain_build(authorized(request, caller)).await;

@@ -15,6 +15,7 @@ mod passwords;
 mod permissions;
 mod persistent_workers;
 mod provenance;
+mod team;
 mod tokens;
 
 use caller::Caller;

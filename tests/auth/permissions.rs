@@ -90,7 +90,9 @@ const METHODS: &[(&str, Requirement)] = &[
     ("/ringforge.v1.Builds/FindActions", ReadOrAdmin),
     ("/ringforge.v1.Builds/GetBuild", ReadOrAdmin),
     ("/ringforge.v1.Builds/GetBuildRecord", NodesOnly),
+    ("/ringforge.v1.Builds/GetPlacedView", NodesOnly),
     ("/ringforge.v1.Builds/ListBuilds", ReadOrAdmin),
+    ("/ringforge.v1.Builds/PutBuildRecord", NodesOnly),
     ("/ringforge.v1.Cluster/Check", Anywhere("admin")),
     ("/ringforge.v1.Cluster/Decommission", Anywhere("admin")),
     ("/ringforge.v1.Cluster/Drain", Anywhere("admin")),
@@ -308,7 +310,7 @@ async fn readers_see_the_builds_of_their_instances_and_administrators_all() {
     for (caller, seen) in
         [("alice", &["build-in-main"][..]), ("operator", &["build-in-main", "build-in-other"])]
     {
-        let request = authorized(ListBuildsRequest { count: 2 }, caller);
+        let request = authorized(ListBuildsRequest { count: 2, ..Default::default() }, caller);
         let listed = builds.list_builds(request).await.unwrap().into_inner().builds;
         let listed: BTreeSet<&str> = listed.iter().map(|build| &*build.id).collect();
         assert_eq!(listed, seen.iter().copied().collect(), "{caller}");
@@ -316,8 +318,10 @@ async fn readers_see_the_builds_of_their_instances_and_administrators_all() {
         let actions = builds.find_actions(request).await.unwrap().into_inner().actions;
         assert_eq!(actions.len(), seen.len(), "{caller}: {actions:?}");
         for id in ["build-in-main", "build-in-other"] {
-            let request =
-                authorized(GetBuildRequest { id: id.to_owned(), instance_name: None }, caller);
+            let request = authorized(
+                GetBuildRequest { id: id.to_owned(), instance_name: None, ..Default::default() },
+                caller,
+            );
             let code = builds.get_build(request).await.err().map(|status| status.code());
             let expected = (!seen.contains(&id)).then_some(Code::NotFound);
             assert_eq!(code, expected, "{caller} and {id}");

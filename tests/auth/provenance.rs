@@ -97,7 +97,9 @@ async fn writers_are_authenticated_and_findings_stay_in_their_instance() {
         (&admin, "main", "token:ci", 2),
     ] {
         let done: RecallResponse = call(by, RECALL, &recall(Some(instance), writer)).await;
-        assert_eq!((done.deleted, done.gaps), (deleted, Vec::new()), "{instance} {writer}");
+        let unknown = format!("no result has the caller {writer}; check its spelling");
+        let gaps = Vec::from_iter((deleted == 0).then_some(unknown));
+        assert_eq!((done.deleted, done.gaps), (deleted, gaps), "{instance} {writer}");
     }
     assert_eq!(ci.status_code(GET, &lookup).await, Code::NotFound);
     eventually("the recalls are in the audit log", async || {

@@ -100,7 +100,13 @@ fn test_recall(scene: &Scene<'_>) {
     let consumer = scene.build(2, &["//found:third"]);
     scene.build(3, &["//found:apart"]);
     let nothing = scene.json(&["recall", "--caller=token:nobody"]);
-    assert_eq!(["results", "consumers", "gaps"].map(|key| &nothing[key]), [&json!([]); 3]);
+    assert_eq!(["results", "consumers"].map(|key| &nothing[key]), [&json!([]); 2]);
+    assert_eq!(
+        nothing["gaps"],
+        json!(["no result has the caller token:nobody; check its spelling"])
+    );
+    let text = scene.text(&["recall", "--build", &suspect[..suspect.len() - 1], "--dry-run"]);
+    assert!(text.contains("did you mean") && text.contains(&suspect), "{text}");
     let done = scene.json(&["recall", "--build", &suspect]);
     assert_eq!(["selected", "dependent", "deleted"].map(|key| &done[key]), [1, 2, 3], "{done}");
     assert_eq!(done["consumers"].as_array().unwrap().len(), 1, "{done}");
@@ -156,10 +162,12 @@ fn test_recall_of_local_builds(scene: &Scene<'_>) {
     scene.bazel.succeed(&[&local[..], &["//found:first", &invocation]].concat());
     scene.bazel.succeed(&[&local[..], &["//found:noted"]].concat());
     let recall = ["recall", "--instance=laptop", "--build", id];
-    let text = scene.text(&[&recall[..], &["--dry-run"]].concat());
-    assert!(text.contains("Not checked: 1 later results"), "{text}");
+    let text = scene.text(&recall);
+    assert!(text.starts_with("Deleted 1 of 1") && text.contains("Not checked: 1 later"), "{text}");
+    // The advised repetition starts from the result that is already deleted.
     let done = scene.json(&[&recall[..], &["--include-unchecked"]].concat());
-    assert_eq!(["selected", "unchecked", "deleted"].map(|key| &done[key]), [1, 1, 2], "{done}");
+    assert_eq!(["selected", "unchecked", "deleted"].map(|key| &done[key]), [0, 1, 1], "{done}");
+    assert_eq!(scene.json(&recall)["gaps"], json!([]));
 }
 
 fn test_flaky_test(scene: &Scene<'_>) {

@@ -49,7 +49,9 @@ async fn a_caller_reads_and_writes_only_the_builds_of_its_instance() {
     let refused = blue.send(in_instance("other", "red").requests()).await;
     assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
     let anonymous = Builds::of(&node).send(in_instance("other", "red").requests()).await;
-    assert_eq!(anonymous.unwrap_err().code(), Code::Unauthenticated);
+    let anonymous = anonymous.unwrap_err();
+    assert_eq!(anonymous.code(), Code::Unauthenticated);
+    assert!(anonymous.message().contains("--bes_header"), "{anonymous}");
 
     assert_eq!(red.ids(InvocationFilter::default()).await, ["private", "shared"]);
     assert_eq!(blue.ids(InvocationFilter::default()).await, ["shared"]);

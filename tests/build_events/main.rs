@@ -5,6 +5,8 @@
 mod access;
 mod cluster;
 mod limits;
+mod matrix;
+mod secrets;
 mod streams;
 
 use bench::{GeneratedBuild, publish_events};
@@ -16,7 +18,7 @@ use proto::{
         ListInvocationsRequest, ReadConsoleRequest, invocations_client::InvocationsClient,
     },
 };
-use ringforge_tests::{Node, client::Client};
+use ringforge_tests::{Node, client::Client, http};
 use std::path::Path;
 use tonic::{Status, transport::Channel};
 
@@ -31,6 +33,12 @@ fn start_node(directory: &Path, settings: &[(&str, &str)]) -> (Node, Builds) {
 /// A build with 20 targets, of which 4 are tests.
 fn build(id: &str) -> GeneratedBuild {
     GeneratedBuild { id: id.to_owned(), targets: 20, console_bytes: 1000, ..Default::default() }
+}
+
+/// The status and body of a page.
+async fn page(address: &str, path: &str) -> (u16, String) {
+    let response = http::request(address, &format!("GET {path}"), &[], b"").await.unwrap();
+    (response.status, String::from_utf8_lossy(&response.body).into_owned())
 }
 
 fn name(id: &str) -> Option<InvocationName> {

@@ -4,6 +4,7 @@ mod build_events;
 mod explain;
 mod farm;
 mod monorepo;
+mod planted_causes;
 mod proxies;
 mod unused_inputs;
 
@@ -74,6 +75,19 @@ pub(crate) fn write_offline_workspace(write: impl Fn(&str, &str)) {
     write("modules/platforms/host/constraints.bzl", "HOST_CONSTRAINTS = []");
     write(".bazelrc", &bazelrc);
     write("rules.bzl", RULES);
+}
+
+/// The offline workspace, with what Bazel needs from its modules to run tests.
+fn write_workspace_for_tests(fixture: &Fixture) {
+    write_offline_workspace(|name, text| fixture.write(name, text));
+    fixture.write("MODULE.bazel", "");
+    let windows = "package(default_visibility = ['//visibility:public'])\n\
+                constraint_setting(name = 'os')\n\
+                constraint_value(name = 'windows', constraint_setting = 'os')";
+    fixture.write("modules/platforms/os/BUILD", windows);
+    fixture.write("modules/rules_shell/shell/BUILD", "");
+    let sh_binary = "def sh_binary(**args): native.filegroup(**args)";
+    fixture.write("modules/rules_shell/shell/sh_binary.bzl", sh_binary);
 }
 
 /// Every flag with an underscore that a sentence or table names for Bazel is one of Bazel's.

@@ -6,8 +6,10 @@ mod bazel_9;
 mod buildstream;
 mod caches;
 mod executors;
+mod first_build;
 mod javascript;
 mod jvm;
+mod single_sign_on;
 mod team;
 
 use ringforge_tests::{

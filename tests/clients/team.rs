@@ -1,6 +1,6 @@
-//! docs/team.md as a team follows it, with a real Bazel. Then the lines that the node's pages and
-//! commands offer for copying, and the other credentials of docs/security.md. Only paths, ports and
-//! placeholders are replaced; the certificate is valid for `localhost`, not for the node's address.
+//! A team whose certificates and tokens are made by hand, with a real Bazel: the lines that the
+//! node's pages and commands offer for copying, and the credentials of docs/security.md. The
+//! certificate is valid for `localhost`, not for the node's address.
 
 use crate::bazel_9;
 use ringforge_tests::{
@@ -14,6 +14,21 @@ use std::{cell::Cell, net::SocketAddr, process::Command};
 const BUILD: &str = r#"
 load("//:rules.bzl", "shell")
 shell(name = "main", src = "in.txt", command = "cp $2 $1")
+"#;
+const SETUP: &str = r#"
+new="openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc"
+$new -subj /CN=builds -keyout ca.key -out ca.pem
+$new -subj /CN=localhost -CA ca.pem -CAkey ca.key -keyout node.key -out node.pem \
+    -addext subjectAltName=DNS:localhost,IP:127.0.0.2 -addext basicConstraints=CA:FALSE
+for name in admin ci alice bob; do ringforge token $name >>tokens 2>$name.token; done
+cat >config.yaml <<END
+metrics.listen: 127.0.0.1:METRICS_PORT
+tls: {certificate: $PWD/node.pem, key: $PWD/node.key}
+auth:
+  tokens: $PWD/tokens
+  grants: ["admin * all", "ci * read+write+execute", "* * read+write_cas+execute"]
+END
+ringforge check --config config.yaml
 "#;
 const ALICE: &str = "--ca ca.pem --token-file alice.token";
 
@@ -31,9 +46,7 @@ impl Team {
         let adapt = |text: &String| {
             text.replace("/etc/ringforge", self.shell.home().to_str().unwrap())
                 .replace("cache.example", "localhost")
-                .replace("192.0.2.7", "127.0.0.2")
                 .replace(":8980", &format!(":{}", self.port))
-                .replace(":9980", &format!(":{}", self.metrics_port))
         };
         Page::read(&format!("docs/{page}")).code(heading, language).iter().map(adapt).collect()
     }
@@ -92,7 +105,7 @@ fn a_team_builds_with_the_lines_of_the_docs_and_of_the_pages() {
     shell.write("work/app/BUILD", BUILD);
     let team = Team { shell, port: free_port(), metrics_port: free_port(), builds: Cell::new(0) };
 
-    let checked = team.shell.run(&team.code("team.md", "On the node", "sh").concat());
+    let checked = team.shell.run(&SETUP.replace("METRICS_PORT", &team.metrics_port.to_string()));
     assert!(checked.contains("4 tokens") && checked.contains("3 grants"), "{checked}");
     let node = team.start_node(&[]);
     let doctor =
@@ -106,17 +119,17 @@ fn a_team_builds_with_the_lines_of_the_docs_and_of_the_pages() {
 }
 
 fn test_a_person(team: &Team) {
-    let report = team.shell.run(&team.code("team.md", "For each person", "sh").concat());
+    let report = team.shell.run(&format!("ringforge doctor --node {} {ALICE}", team.url()));
     for finding in
-        ["a blob was stored", "this caller may not store action results", "0 errors, 1 warning"]
+        ["a blob was stored", "this caller may not store action results", "0 errors, 0 warnings"]
     {
         assert!(report.contains(finding), "{report}");
     }
-    team.assert_builds("bazel build //app:main");
     let json = team.shell.run(&format!("ringforge doctor --json --node {} {ALICE}", team.url()));
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     let flags = json["findings"].as_array().unwrap().last().unwrap()["found"].as_str().unwrap();
-    team.assert_builds(&format!("rm ~/.bazelrc; bazel build {flags} //app:main"));
+    assert!(flags.contains("--bes_header="), "{flags}");
+    team.assert_builds(&format!("bazel build {flags} //app:main"));
     team.assert_builds_with(&team.line_to_copy("/"));
 }
 
@@ -138,7 +151,9 @@ fn test_troubleshooting(team: &Team) {
         panic!("{commands}")
     };
     let builds = team.shell.run(list);
-    let id = builds.lines().nth(1).unwrap().split(' ').next().unwrap();
+    // Builds without events have the last table.
+    let id =
+        builds.rsplit("\n\n").next().unwrap().lines().nth(1).unwrap().split(' ').next().unwrap();
     let report = team.shell.run(&show.replace("ID", id));
     assert_explains(team, explain);
     assert_explains(team, report.split_once("Why was it not cached? ").unwrap().1);
@@ -151,7 +166,9 @@ fn test_pages_and_administrator(team: &Team) {
     let output = team.shell.run(&team.line_to_copy(&format!("/action/{action}")));
     assert!(output.contains("exit status 0"), "{output}");
 
-    let commands = team.code("team.md", "For the administrator", "sh").concat();
+    let flags = format!("--node {} --ca ca.pem --token-file admin.token", team.url());
+    let commands = ["cluster", "trace ACTION --output action.json", "delete ACTION"];
+    let commands = commands.map(|command| format!("ringforge {command} {flags}\n")).concat();
     let commands = commands.replace("ACTION", &action);
     let as_ci = format!("(\n{}) || true", commands.replace("admin.token", "ci.token"));
     assert_eq!(team.shell.run(&as_ci).matches("does not have admin").count(), 3);

@@ -1,5 +1,6 @@
 //! A Bazel build through one node of a network, and clean builds through the others, which are all
-//! hits, while each node is killed in turn and comes back without its data.
+//! hits, while each node is killed in turn and comes back without its data. Another build
+//! loses a disk.
 
 use crate::shared_cache::count_own;
 use proto::reapi::Digest;
@@ -7,8 +8,11 @@ use ringforge_tests::{
     Node,
     client::digest,
     cluster::{Cluster, wait_for_workers},
-    eventually, is_root,
+    eventually,
+    ext4_mount::Ext4Mount,
+    is_root,
     network::{Host, Network},
+    random_bytes,
 };
 use std::{
     fmt::Write as _,
@@ -181,4 +185,83 @@ fn build_and_lose_each_node(nodes: u8, losses: &[(usize, usize)]) {
         replace(&network, &mut cluster, lost);
     }
     bazel.assert_hits_through(&cluster, 3);
+}
+
+/// A node on a test network has its own mount namespace.
+fn replace_disk(disk: &Ext4Mount, node: u32) {
+    disk.unmount();
+    disk.mount_new_disk();
+    let script = r#"device=$(findmnt -n -o SOURCE "$1") &&
+        nsenter -t "$2" -m umount -l "$1" && nsenter -t "$2" -m mount "$device" "$1""#;
+    let mut shell = std::process::Command::new("sh");
+    assert!(
+        shell
+            .args(["-c", script, "-", &disk.path(), &node.to_string()])
+            .status()
+            .unwrap()
+            .success()
+    );
+}
+
+#[test]
+fn a_build_survives_a_destroyed_disk_and_peers_refill_its_replacement() {
+    if !has_bazel("a_build_survives_a_destroyed_disk_and_peers_refill_its_replacement") {
+        return;
+    }
+    let network = Network::new(3);
+    let disks: Vec<_> = (0..12).map(|_| Ext4Mount::new("256M", "8192")).collect();
+    let mut cluster = Cluster::prepare_on_network(&network, 3, None, |i| {
+        let own = disks[4 * usize::from(i - 1)..][..4].iter().map(Ext4Mount::path);
+        let own = own.collect::<Vec<_>>();
+        let settings = [
+            ("CLUSTER__SHARE", "true"),
+            ("STORE__DISKS", &own[1..].join(",")),
+            ("EXECUTION__SLOTS", "4"),
+        ];
+        settings.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
+    });
+    for i in 1..=3 {
+        std::os::unix::fs::symlink(&disks[4 * (i - 1)].directory, cluster.data_directory(i))
+            .unwrap();
+        cluster.restart_on_network(Some(&network), i);
+    }
+    let bazel = Bazel { directory: tempfile::tempdir().unwrap(), host: network.client() };
+    create_workspace(&bazel.directory.path().join("workspace"), 9);
+    let earlier = network.client().run(async || {
+        wait_for_workers(&cluster.client(1), 3).await;
+        let mut earlier = Vec::new();
+        for number in 0..200 {
+            earlier
+                .extend(cluster.client(1).put([random_bytes(&number.to_string(), 70_000)]).await);
+        }
+        cluster.wait_until_copied().await;
+        earlier
+    });
+    let mut build = bazel.build_through(&cluster, 1);
+    build.stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut build = bazel.host.enter(|| build.spawn().unwrap());
+    network.client().run(async || cluster.wait_until_runs_action(2).await);
+    let lost = &disks[5];
+    lost.destroy();
+    assert!(build.try_wait().unwrap().is_none(), "the build still runs when the disk fails");
+    let state = |state: &str| {
+        let labels = format!("disk=\"{}\",state=\"{state}\"", lost.path());
+        cluster.metric(2, &format!("ringforge_disk_state{{{labels}}} "))
+    };
+    network
+        .client()
+        .run(async || eventually("the disk is retired", async || state("failed") == Some(1)).await);
+    replace_disk(lost, cluster.node(2).pid());
+    let output = build.wait_with_output().unwrap();
+    assert_built(bazel.directory.path(), &output, "remote", cluster.node(1));
+    network.client().run(async || {
+        eventually("the new disk serves", async || state("serving") == Some(1)).await;
+        cluster.wait_until_copied().await;
+    });
+    // Node 2 is the only other replica of much of what this one has.
+    cluster.kill(3);
+    bazel.assert_hits_through(&cluster, 2);
+    network
+        .client()
+        .run(async || assert_eq!(cluster.client(2).find_missing(earlier).await.unwrap(), []));
 }

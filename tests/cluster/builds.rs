@@ -43,7 +43,8 @@ async fn each_node_adds_what_the_others_have_counted() {
             build.counts.as_ref().is_some_and(|counts| counts.misses == 3)
         })
         .await;
-        let request = GetBuildRequest { id: "one".to_owned(), instance_name: None };
+        let request =
+            GetBuildRequest { id: "one".to_owned(), instance_name: None, ..Default::default() };
         let report = builds.get_build(request).await.unwrap().into_inner();
         let targets = report.targets.iter().map(|target| (&*target.name, target.misses));
         assert!(targets.eq([("//a:b", 2), ("//a:a", 1)]), "{report:?}");
@@ -85,7 +86,11 @@ async fn a_miss_at_one_node_that_another_executes_counts_once() {
     }
     let mut builds = BuildsClient::new(clients[0].channel.clone());
     eventually("the node reports the actions of both nodes", async || {
-        let request = GetBuildRequest { id: "balanced".to_owned(), instance_name: None };
+        let request = GetBuildRequest {
+            id: "balanced".to_owned(),
+            instance_name: None,
+            ..Default::default()
+        };
         let report = builds.get_build(request).await.unwrap().into_inner();
         let request = ExplainBuildRequest { id: "balanced".to_owned(), ..Default::default() };
         let explained = builds.explain_build(request).await.unwrap().into_inner().misses;

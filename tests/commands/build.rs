@@ -133,7 +133,7 @@ async fn a_build_is_listed_with_its_hits_and_its_misses_are_explained() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_that_name_many_builds_push_out_only_the_oldest() {
+async fn many_builds_with_hostile_names_are_all_kept() {
     let fixture = Fixture::new(&[CACHE_ONLY]);
     let client = Client::connect(&fixture.node.address()).await;
     let nothing = digest(b"");
@@ -146,7 +146,7 @@ async fn clients_that_name_many_builds_push_out_only_the_oldest() {
     }
     let listed = json_of(fixture.run("builds", &["--json", "--count", "0"]), 0);
     let builds = listed["builds"].as_array().unwrap();
-    assert_eq!(builds.len(), 500);
+    assert_eq!(builds.len(), 550);
     let output = Command::new(binary())
         .args(["build", "549", "--node", &fixture.node.address()])
         .output()

@@ -3,6 +3,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on ends there")]
 
+mod builds;
 mod records;
 
 use ringforge_tests::{
@@ -17,7 +18,7 @@ use std::{
     process::{Command, Output},
 };
 
-const VERSIONS: [&str; 2] = ["7d8217f", "b26ff12a"];
+const VERSIONS: [&str; 3] = ["7d8217f", "b26ff12a", "ae0ec03b"];
 
 /// The data directory that a node of a released version left.
 struct ExampleStore {

@@ -29,7 +29,7 @@ impl Helps {
                 if !help.split([' ', ',', '\n', '[', '=']).any(|known| known == flag) {
                     return Some(word);
                 }
-            } else if help.contains("\nCommands:") && word.starts_with(char::is_lowercase) {
+            } else if help.contains("\nCommands") && word.starts_with(char::is_lowercase) {
                 command.push(word.to_owned());
                 let Some(found) = self.of(&command) else { return Some(word) };
                 help = found;

@@ -1,6 +1,6 @@
 //! Directly above each block of commands or configuration stands either `<!-- tested: PATH -->`,
-//! which names the test or script that executes it, or the visible sentence "Not tested
-//! automatically." These blocks need neither:
+//! which names the test or script that executes it, or "Not tested automatically." That is
+//! a comment too, except for third-party clients. These blocks need neither:
 //!
 //! * generated references, which `tests/cli.rs` and `tests/config.rs` compare with the binary;
 //! * configurations of a node, which `configurations.rs` checks;

@@ -59,6 +59,18 @@ fn images_and_an_action_fit_beside_the_store() {
     assert!(error.unwrap_err().contains("raise storage.size"));
 }
 
+#[test]
+fn further_disks_are_listed_in_the_configuration() {
+    let disks =
+        ["storage.disks[0].name=b", "storage.disks[1].name=c", "storage.disks[1].drain=true"];
+    let expected = json!(["/var/lib/ringforge-b", "/var/lib/ringforge-c=drain"]);
+    assert_eq!(configuration(&disks)["store"]["disks"], expected);
+    for other in ["storage.kind=hostPath", "storage.kind=emptyDir", "storage.disks[0].path=/b"] {
+        let error = template("", &[disks[0], other]).unwrap_err();
+        assert!(error.contains("storage.disks requires"), "{other}: {error}");
+    }
+}
+
 /// A StatefulSet keeps the size with which it was installed, also when its claims are expanded.
 #[test]
 fn an_installed_claim_counts_with_its_current_size() {

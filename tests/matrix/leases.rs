@@ -113,6 +113,21 @@ async fn a_blob_stored_as_chunks_only_is_kept_for_its_lease() {
     node.target.expect_readable(&blob).await.unwrap();
 }
 
+#[tokio::test]
+async fn a_store_full_of_leased_blobs_serves_a_blob_that_it_has_only_as_chunks() {
+    let (node, blob) = (Single::start(COMPRESSING), text("chunks only", CHUNKED));
+    store_as_chunks_only(&node.target, std::slice::from_ref(&blob)).await;
+    let node = node.restart(SMALL_STORE);
+    node.target.expect_present(std::slice::from_ref(&blob)).await.unwrap();
+    node.target.put(&blobs("leased", 36, MIB)).await.expect_err("the store is full");
+    let mut whole = Vec::new();
+    for chunk in node.target.split(&blob).await.unwrap().expect("it has chunks") {
+        whole.extend(node.target.read("blobs", &chunk, 0).await.unwrap());
+    }
+    assert!(whole == blob, "the chunks are another blob");
+    node.target.expect_readable(&blob).await.unwrap();
+}
+
 /// Uploads blobs in chunks to a [`COMPRESSING`] node, and waits until it has only the chunks.
 pub(crate) async fn store_as_chunks_only(node: &Target, blobs: &[Bytes]) {
     for blob in blobs {

@@ -124,14 +124,16 @@ pub(crate) fn console(text: &str) -> Event {
 
 /// Patterns, branch, commit, repository, an option and a kind of runner.
 pub(crate) fn details(text: &str) -> [Event; 3] {
-    let keys = ["BRANCH_NAME", "COMMIT_SHA", "REPO_URL"];
+    let keys = ["BRANCH_NAME", "COMMIT_SHA", "REPO_URL", "JOB_URL"];
     let metadata = keys.map(|key| (key.to_owned(), text.to_owned())).into();
     let pattern = Id::Pattern(ids::PatternExpandedId { pattern: vec![text.into()] });
     let runner = bep::build_metrics::action_summary::RunnerCount { name: text.into(), count: 1 };
     let action_summary = Some(bep::build_metrics::ActionSummary { runner_count: vec![runner] });
+    let cmd_line = vec![text.to_owned()];
+    let options = bep::OptionsParsed { explicit_cmd_line: cmd_line.clone(), cmd_line };
     [
         event(Some(pattern), Payload::BuildMetadata(bep::BuildMetadata { metadata })),
-        event(None, Payload::OptionsParsed(bep::OptionsParsed { cmd_line: vec![text.into()] })),
+        event(None, Payload::OptionsParsed(options)),
         event(None, Payload::BuildMetrics(bep::BuildMetrics { action_summary })),
     ]
 }
@@ -150,7 +152,11 @@ pub(crate) fn built_target(label: &str, kind: &str, output: bep::File) -> [Event
         event(Some(Id::NamedSet(set)), Payload::NamedSetOfFiles(files)),
         event(
             Some(Id::TargetCompleted(ids::TargetCompletedId { label, aspect })),
-            Payload::Completed(bep::TargetComplete { success: true, output_group: vec![group] }),
+            Payload::Completed(bep::TargetComplete {
+                success: true,
+                output_group: vec![group],
+                failure_detail: None,
+            }),
         ),
     ]
 }
@@ -191,6 +197,12 @@ pub(crate) fn failed_test(label: &str, shards: Vec<Vec<bep::File>>) -> Vec<Event
     attempts.chain([event(Some(id), Payload::TestSummary(summary))]).collect()
 }
 
-pub(crate) fn profile(file: bep::File) -> Event {
-    event(None, Payload::BuildToolLogs(bep::BuildToolLogs { log: vec![file] }))
+pub(crate) fn tool_logs(log: Vec<bep::File>) -> Event {
+    event(None, Payload::BuildToolLogs(bep::BuildToolLogs { log }))
+}
+
+pub(crate) fn test_summary(label: &str, status: TestStatus) -> Event {
+    let summary = bep::TestSummary { overall_status: status.into(), ..Default::default() };
+    let id = Id::TestSummary(ids::TestSummaryId { label: label.into() });
+    event(Some(id), Payload::TestSummary(summary))
 }

@@ -2,9 +2,8 @@
 
 use crate::{
     Fixture,
-    browser::Browser,
     build_events::{
-        Publisher, built_target, console, details, failed_action, failed_test, file, profile,
+        Publisher, built_target, console, details, failed_action, failed_test, file, tool_logs,
     },
     login::{self, bearer, token},
     status_pages::{HOSTILE, percent_encoded},
@@ -14,6 +13,7 @@ use proto::{
     reapi::{BatchUpdateBlobsRequest, GetActionResultRequest, RequestMetadata},
 };
 use ringforge_tests::{
+    browser::Browser,
     client::{add_request_metadata, digest},
     until,
 };
@@ -23,7 +23,7 @@ use tonic::Request;
 
 const CACHE_ONLY: (&str, &str) = ("EXECUTION__ENABLED", "false");
 
-fn view(fixture: &Fixture, path: &str) -> Value {
+pub(crate) fn view(fixture: &Fixture, path: &str) -> Value {
     let response = fixture.get_with(path, "Accept: application/json\r\n");
     assert_eq!(response.status, 200, "{path}: {response:?}");
     serde_json::from_str(&response.body).unwrap()
@@ -77,12 +77,15 @@ async fn publish_failed_build(fixture: &Fixture, instance: &str, text: &str) {
         span("Remote execution queuing time", 2000),
     ];
     let trace = trace.map(|event| format!("{event},\n")).concat();
-    fixture.client.put([&log, &xml, &trace].map(|text| text.clone().into())).await;
+    let lcov = format!("SF:source {text}\nDA:1,1\nDA:2,0\nend_of_record\n");
+    fixture.client.put([&log, &xml, &trace, &lcov].map(|text| text.clone().into())).await;
     let [stderr, test_log, output] = ["stderr", "test.log", text].map(|n| file(n, instance, &log));
     let outputs = vec![test_log, file("test.xml", instance, &xml), output.clone()];
+    let logs =
+        vec![file("profile", instance, &trace), file("coverage_report.lcov", instance, &lcov)];
     let events = (details(text).into_iter().chain(built_target(text, text, output)))
         .chain(failed_test(text, vec![outputs.clone(), outputs]))
-        .chain([failed_action(text, stderr), profile(file("profile", instance, &trace))])
+        .chain([failed_action(text, stderr), tool_logs(logs)])
         .chain([console("[1 / 2]\n"), console(&format!("\r\x1b[1A\x1b[Kconsole {text}\n"))]);
     Publisher::start(fixture, text, instance, text).await.finish(events, 1).await;
     miss(fixture, text, instance, text).await;
@@ -105,6 +108,11 @@ async fn a_browser_shows_every_page_of_a_build_and_client_text_stays_text() {
         (format!("{build}/targets?search={encoded}"), &["1 to 1 of 1"]),
         (format!("{build}/target?label={encoded}"), &["shard 2", "case <", "log <", "Outputs"]),
         (format!("{build}/explain"), &["Why was this not cached?", HOSTILE]),
+        (format!("{build}/coverage"), &["50.0 %", "source <"]),
+        (format!("{build}/compare?with={encoded}"), &["The other build", "No difference"]),
+        (format!("{build}/executions?search={encoded}"), &["No execution matches"]),
+        (format!("/tests?repository={encoded}"), &[HOSTILE, "✗"]),
+        (format!("/usage?instance={encoded}"), &["CPU time"]),
         (format!("/history?target={encoded}"), &["failed", "1.5 s", HOSTILE]),
         (format!("/trends?branch={encoded}"), &["Cache hit rate", "Queue time"]),
     ] {
@@ -270,7 +278,7 @@ async fn test_cases_come_from_the_xml_file_of_each_shard() {
             json!([case("e", "FAILED", 0, "\u{fffd}\n")]),
             false,
         ),
-        (&deep, json!([case("deep", "PASSED", 0, "")]), false),
+        (&deep, json!([]), true),
         ("<s><testcase name='a' time='-x'/><testc", json!([case("a", "PASSED", 0, "")]), true),
     ];
     fixture.client.put(files.iter().map(|(xml, ..)| xml.to_string().into())).await;

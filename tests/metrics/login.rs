@@ -1,9 +1,10 @@
 //! `metrics.pages: login`: credentials, sessions, and which instances each caller sees.
 
-use crate::{Fixture, HttpResponse, browser::Browser, status_pages::percent_encoded};
+use crate::{Fixture, HttpResponse, status_pages::percent_encoded};
 use proto::reapi::{GetActionResultRequest, RequestMetadata};
 use ringforge_tests::{
     binary,
+    browser::Browser,
     client::{add_request_metadata, digest},
     command, free_port, until,
 };
@@ -171,6 +172,28 @@ async fn a_session_is_valid_on_nodes_with_the_same_secret_until_its_token_is_rev
     write_tokens(&files, &["blue"]);
     first.node.signal("HUP");
     until("the session has ended", || first.get_with("/builds", &session).status == 401);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_logout_ends_the_session_on_all_nodes() {
+    let gossip = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+    let start_node = async |id: &str, listen: &str| {
+        start(&[
+            ("EXECUTION__NODE_ID", id),
+            ("CLUSTER__LISTEN", listen),
+            ("CLUSTER__PEERS", &gossip[0]),
+            ("CLUSTER__SECRET", "the secret of this test"),
+        ])
+        .await
+    };
+    let (first, _files) = start_node("n1", &gossip[0]).await;
+    let (second, _other_files) = start_node("n2", &gossip[1]).await;
+    let [ended, other] = [(); 2].map(|()| log_in(&first, &format!("password={}", token("red"))));
+    assert_eq!(second.get_with("/builds", &ended).status, 200);
+    assert_eq!(post(&first, "/logout", &ended, "").status, 303);
+    assert_eq!(first.get_with("/builds", &ended).status, 401);
+    until("the other node knows of it", || second.get_with("/builds", &ended).status == 401);
+    assert_eq!(second.get_with("/builds", &other).status, 200);
 }
 
 #[test]

@@ -2,13 +2,14 @@
 //! profiles, and clients that misbehave.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on ends there")]
 
-mod browser;
 mod build_events;
 mod build_pages;
+mod build_reports;
 mod cancelled_actions;
 mod drain;
 mod exposition;
 mod findings;
+mod grpc_port;
 mod http_requests;
 mod input_cache;
 mod login;

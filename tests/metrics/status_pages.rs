@@ -1,10 +1,11 @@
 //! The status pages and their JSON, and the pages in a real browser. Names that clients choose must
 //! never become markup.
 
-use crate::{Fixture, browser::Browser};
+use crate::Fixture;
 use proto::reapi::{Digest, RequestMetadata};
 use ringforge_tests::{
     action::{InputTree, Job},
+    browser::Browser,
     client::{Client, add_request_metadata, digest},
     is_root, until,
 };

@@ -5,6 +5,7 @@
 mod damage;
 mod data_directory;
 mod direct_reads;
+mod disks;
 mod drain;
 mod input_cache;
 mod io_backends;

@@ -1,4 +1,4 @@
-//! A small ext4 file system, for tests of a full disk. Needs root.
+//! A small ext4 file system on a loop device, for tests of full and failing disks. Needs root.
 
 use std::{fs, path::PathBuf, process::Command};
 use tempfile::TempDir;
@@ -7,7 +7,15 @@ use tempfile::TempDir;
 pub struct Ext4Mount {
     /// Where it is mounted.
     pub directory: PathBuf,
-    _parent: TempDir,
+    size: String,
+    inodes: String,
+    parent: TempDir,
+}
+
+fn run(program: &str, arguments: &[&str]) -> String {
+    let output = Command::new(program).args(arguments).output().expect("it runs");
+    assert!(output.status.success(), "{program}: {output:?}");
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
 impl Ext4Mount {
@@ -15,23 +23,59 @@ impl Ext4Mount {
     #[must_use]
     pub fn new(size: &str, inodes: &str) -> Self {
         let parent = tempfile::tempdir().expect("a directory");
-        let (image, directory) = (parent.path().join("image"), parent.path().join("mounted"));
+        let directory = parent.path().join("mounted");
         fs::create_dir(&directory).expect("a directory");
-        let run = |program: &str, arguments: &[&str]| {
-            let output = Command::new(program).args(arguments).output().expect("it runs");
-            assert!(output.status.success(), "{program}: {output:?}");
-        };
-        let (image, target) = (image.display().to_string(), directory.display().to_string());
-        run("truncate", &["-s", size, &image]);
-        run("mkfs.ext4", &["-q", "-m", "0", "-N", inodes, &image]);
-        run("mount", &["-o", "loop", &image, &target]);
-        Self { directory, _parent: parent }
+        let mount = Self { directory, size: size.to_owned(), inodes: inodes.to_owned(), parent };
+        mount.mount_new_disk();
+        mount
+    }
+
+    /// The mount point.
+    #[must_use]
+    pub fn path(&self) -> String {
+        self.directory.display().to_string()
+    }
+
+    fn image(&self) -> String {
+        self.parent.path().join("image").display().to_string()
+    }
+
+    /// Mounts an empty file system where none is mounted.
+    pub fn mount_new_disk(&self) {
+        // The old loop device may still have the old image open.
+        let _ = fs::remove_file(self.image());
+        run("truncate", &["-s", &self.size, &self.image()]);
+        run("mkfs.ext4", &["-q", "-m", "0", "-N", &self.inodes, &self.image()]);
+        self.mount();
+    }
+
+    /// Mounts the same file system again.
+    pub fn mount(&self) {
+        run("mount", &["-o", "loop", &self.image(), &self.path()]);
+    }
+
+    /// Detaches the file system, even if it is in use.
+    pub fn unmount(&self) {
+        run("umount", &["-l", &self.path()]);
+    }
+
+    /// Erases the device, and fails all further I/O.
+    pub fn destroy(&self) {
+        let device = run("findmnt", &["-n", "-o", "SOURCE", &self.path()]);
+        run("truncate", &["-s", "0", &self.image()]);
+        run("losetup", &["--set-capacity", &device]);
+    }
+
+    /// Blocks all writes, or lets them continue.
+    pub fn set_frozen(&self, is_frozen: bool) {
+        run("fsfreeze", &[if is_frozen { "--freeze" } else { "--unfreeze" }, &self.path()]);
     }
 }
 
 impl Drop for Ext4Mount {
     fn drop(&mut self) {
+        let _ = Command::new("fsfreeze").arg("--unfreeze").arg(&self.directory).output();
         // Lazily, because a failed test kills its node only after this.
-        let _ = Command::new("umount").arg("-l").arg(&self.directory).status();
+        let _ = Command::new("umount").arg("-l").arg(&self.directory).output();
     }
 }

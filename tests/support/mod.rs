@@ -18,6 +18,7 @@ use std::{
 
 pub mod action;
 pub mod answers;
+pub mod browser;
 pub mod build_tools;
 pub mod cache_servers;
 pub mod certificates;

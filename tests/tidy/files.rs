@@ -27,7 +27,7 @@ const TOP_LEVEL: [&str; 19] = [
     "scripts",
     "tests",
 ];
-const LEFT_BEHIND: [&str; 3] = [".git", "target", "data"];
+const LEFT_BEHIND: [&str; 4] = [".git", "target", "data", "ringforge-config"];
 
 /// More is a binary or a dump, which belongs elsewhere.
 const FILE_BYTES_MAX: usize = 200_000;

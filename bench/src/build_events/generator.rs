@@ -101,6 +101,7 @@ impl GeneratedBuild {
                 Payload::Completed(bep::TargetComplete {
                     success: true,
                     output_group: vec![group],
+                    failure_detail: None,
                 }),
             ),
         ];

@@ -3,23 +3,9 @@
 
 pub(crate) mod generator;
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
-
-use anyhow::{Context, Result, ensure};
-use clap::Args;
-use futures_util::{StreamExt, TryStreamExt, future::try_join_all, stream};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    sync::oneshot,
-};
-use tonic::metadata::MetadataMap;
-
 use crate::{
     build_events::generator::{GeneratedBuild, publish_events},
+    build_headers::METADATA_HEADER,
     figures::Figures,
     grpc_client::plain_endpoint,
     machine::listening_process,
@@ -27,9 +13,30 @@ use crate::{
     rows::select_rows,
     single_measurement::{Server, measure},
 };
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use futures_util::{StreamExt, TryStreamExt, future::try_join_all, stream};
+use prost::Message;
+use proto::reapi::{
+    GetCapabilitiesRequest, RequestMetadata, capabilities_client::CapabilitiesClient,
+};
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    sync::oneshot,
+};
+use tonic::{
+    Request,
+    metadata::{BinaryMetadataValue, MetadataMap},
+};
 
 const CONSOLE_BYTES_PER_TARGET: u64 = 500;
 const ROUNDS: u32 = 5;
+const VIEWERS: u32 = 32;
 const READ_TIME: Duration = Duration::from_secs(2);
 /// Each of the concurrent streams sends an event this often.
 const EVENT_INTERVAL: Duration = Duration::from_millis(100);
@@ -45,8 +52,8 @@ pub(crate) struct BuildEventOptions {
     /// Targets of the large build, which has 500 bytes of console output for each.
     #[arg(long, default_value_t = 100_000)]
     targets: u32,
-    /// Builds to search among.
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Builds to search among. Each has events and one call.
+    #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u32).range(1..))]
     builds: u32,
     /// Concurrent streams beside the cache reads.
     #[arg(long, default_value_t = 200)]
@@ -86,18 +93,34 @@ async fn large_build(options: &BuildEventOptions, figures: &mut Figures) -> Resu
         let millis = load_page(&options.pages, "/build/large", "//package_0:target_0").await?;
         figures.add("the page of that build, ms", millis);
     }
-    add_memory(figures, "with indexing and pages")
+    add_memory(figures, "with indexing and pages")?;
+    let view = |_| load_page(&options.pages, "/build/large", "//package_0:target_0");
+    try_join_all((0..VIEWERS).map(view)).await?;
+    add_memory(figures, &format!("with {VIEWERS} concurrent viewers"))
 }
 
 async fn search(options: &BuildEventOptions, figures: &mut Figures) -> Result<()> {
     let channel = plain_endpoint(&options.node)?.connect().await?;
-    let builds = stream::iter(0..options.builds).map(|number| {
+    let builds = stream::iter(0..options.builds).map(async |number| {
         let build =
             GeneratedBuild { id: format!("small-{number}-"), targets: 10, ..Default::default() };
-        publish_events(channel.clone(), stream::iter(build.requests()))
+        let metadata =
+            RequestMetadata { tool_invocation_id: build.id.clone(), ..Default::default() };
+        let mut call = Request::new(GetCapabilitiesRequest::default());
+        let metadata = BinaryMetadataValue::from_bytes(&metadata.encode_to_vec());
+        call.metadata_mut().insert_bin(METADATA_HEADER, metadata);
+        CapabilitiesClient::new(channel.clone()).get_capabilities(call).await?;
+        publish_events(channel.clone(), stream::iter(build.requests())).await
     });
+    let started = Instant::now();
     builds.buffer_unordered(16).try_for_each(async |_| Ok(())).await?;
+    figures.add(
+        "small builds stored per second",
+        f64::from(options.builds) / started.elapsed().as_secs_f64(),
+    );
     for round in 0..ROUNDS {
+        let millis = load_page(&options.pages, "/builds", "/build/small-").await?;
+        figures.add(&format!("list of {} builds, ms", options.builds), millis);
         let branch = format!("branch-small-{}-", options.builds / ROUNDS * round);
         let millis = load_page(
             &options.pages,

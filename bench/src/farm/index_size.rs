@@ -2,12 +2,8 @@
 
 use std::{ops::Range, time::Duration};
 
-use anyhow::{Context, Result, ensure};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    time::sleep,
-};
+use anyhow::{Result, ensure};
+use tokio::time::sleep;
 
 use crate::{
     farm::{
@@ -25,8 +21,6 @@ const BLOB_BYTES: usize = 100;
 const BATCH_BLOBS: u64 = 1000;
 /// The allocator returns freed memory after a second.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
-/// Of the metrics port from the gRPC port.
-const METRICS_OFFSET: usize = 140;
 const PLAN: FarmPlan = FarmPlan {
     name: "index",
     nodes: 1,
@@ -55,8 +49,7 @@ pub(super) async fn measure(options: &FarmOptions, seed: Seed) -> Result<Vec<Lin
         details,
     };
     let mut farm = Farm::new(options, PLAN);
-    let metrics = farm.address(METRICS_OFFSET);
-    farm.add_node(vec![("METRICS__LISTEN", metrics.clone())]).await?;
+    farm.add_node(vec![farm.metrics_setting()]).await?;
     fill(&farm, seed, 0..BATCH_BLOBS).await?;
     let empty = resident_bytes(farm.pid(0))? as f64;
     let per_blob = |bytes: u64, blobs: f64| (bytes as f64 - empty) / blobs;
@@ -65,10 +58,10 @@ pub(super) async fn measure(options: &FarmOptions, seed: Seed) -> Result<Vec<Lin
     let steady = per_blob(resident_bytes(farm.pid(0))?, BLOBS as f64);
     let growing = per_blob(peak_resident_bytes(farm.pid(0))?, BLOBS as f64);
     fill(&farm, seed, BLOBS..EVICTING_BLOBS).await?;
-    let turn = 1e3 * metric(&metrics, "ringforge_core_longest_turn_seconds").await?;
+    let turn = 1e3 * farm.metrics().await?.sum("ringforge_core_longest_turn_seconds")?;
     farm.restart(0, Duration::ZERO).await?;
     farm.wait_for("the start", |_| true).await?;
-    let left = metric(&metrics, "ringforge_core_blobs").await?;
+    let left = farm.metrics().await?.sum("ringforge_core_blobs")?;
     ensure!(left < EVICTING_BLOBS as f64, "the store has evicted nothing");
     let starting = per_blob(peak_resident_bytes(farm.pid(0))?, left);
     drop(farm);
@@ -92,15 +85,4 @@ pub(super) async fn measure(options: &FarmOptions, seed: Seed) -> Result<Vec<Lin
             "–".into(),
         ),
     ])
-}
-
-/// The first value of a metric.
-async fn metric(address: &str, name: &str) -> Result<f64> {
-    let (mut connection, mut page) = (TcpStream::connect(address).await?, String::new());
-    let request = format!("GET /metrics HTTP/1.0\r\nHost: {address}\r\n\r\n");
-    connection.write_all(request.as_bytes()).await?;
-    connection.read_to_string(&mut page).await?;
-    let mut samples = page.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));
-    let value = samples.next().and_then(|line| line.rsplit(' ').next()?.parse().ok());
-    value.with_context(|| format!("the node has no metric {name}"))
 }

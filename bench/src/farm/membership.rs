@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use prost::Message;
 use proto::reapi::{self, Digest};
 use tokio::time::sleep;
 
@@ -44,7 +43,7 @@ pub(super) async fn growth(options: &FarmOptions, seed: Seed) -> Result<Line> {
     let (mut missing_blobs, mut missing_results) = (0, 0);
     for (probe, blobs) in blobs.chunks(GROWTH_BLOBS / GROWN_NODES).enumerate() {
         let node = farm.connect(GROWN_NODES - 1 - probe, seed).await?;
-        missing_blobs += count_missing(&node, blobs).await?;
+        missing_blobs += node.find_missing(blobs).await?.len();
         for output in blobs.iter().step_by(2) {
             missing_results += usize::from(!is_hit(&node, key_of(seed, output)).await?);
         }
@@ -79,7 +78,7 @@ pub(super) async fn rolling_restart(options: &FarmOptions, seed: Seed) -> Result
         farm.wait_until_replicated().await?;
     }
     let (moved, cache) = ((farm.relayed_bytes() - before) as f64, (blobs.len() * BLOB_LEN) as f64);
-    let missing = count_missing(&farm.connect(0, seed).await?, &blobs).await?;
+    let missing = farm.connect(0, seed).await?.find_missing(&blobs).await?.len();
     ensure!(missing == 0, "the restart lost {missing} blobs");
     Ok(Line {
         name: "data moved by a rolling restart ÷ size of the cache".to_owned(),
@@ -103,18 +102,11 @@ async fn fill(farm: &Farm<'_>, plan: FarmPlan, seed: Seed, count: usize) -> Resu
 }
 
 /// The key of the action result that has this output.
-fn key_of(seed: Seed, output: &Digest) -> Digest {
+pub(super) fn key_of(seed: Seed, output: &Digest) -> Digest {
     result_key(seed, &output.hash, 0)
 }
 
-async fn count_missing(node: &ServerSetup, digests: &[Digest]) -> Result<usize> {
-    let request =
-        reapi::FindMissingBlobsRequest { blob_digests: digests.to_vec(), ..Default::default() };
-    let reply = node.client.unary(RpcMethod::FindMissingBlobs, encode_message(&request)).await?;
-    Ok(reapi::FindMissingBlobsResponse::decode(reply)?.missing_blob_digests.len())
-}
-
-async fn is_hit(node: &ServerSetup, key: Digest) -> Result<bool> {
+pub(super) async fn is_hit(node: &ServerSetup, key: Digest) -> Result<bool> {
     let request = reapi::GetActionResultRequest { action_digest: Some(key), ..Default::default() };
     match node.client.unary(RpcMethod::GetActionResult, encode_message(&request)).await {
         Ok(_) => Ok(true),

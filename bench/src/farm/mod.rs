@@ -2,8 +2,12 @@
 //! its clients notice when it changes. Each row starts its own nodes on loopback.
 
 mod actions;
+mod disks;
+mod eviction;
 mod index_size;
+mod loop_disks;
 mod membership;
+mod metrics;
 mod mixed_sizes;
 mod nodes;
 mod relay;
@@ -35,7 +39,7 @@ pub(crate) struct FarmOptions {
     /// The first of 150 free ports on 127.0.0.1.
     #[arg(long, default_value_t = 18_980, value_parser = clap::value_parser!(u16).range(1..65_000))]
     port: u16,
-    /// Rows to run; by default all but scaling, start and index.
+    /// Rows to run; by default those before scaling.
     #[arg(long, value_delimiter = ',', value_name = "ROW,…")]
     rows: Vec<FarmRow>,
     /// Runs of the row makespan, and up to three of mixed-sizes.
@@ -68,6 +72,18 @@ enum FarmRow {
     Start,
     /// The memory of ten million blobs, and the longest turn of their core.
     Index,
+    /// The CPU time with four disks, beside one. This row and the next three need root.
+    DiskCpu,
+    /// How evenly four disks are used.
+    DiskBalance,
+    /// What the loss of one disk costs a node and a cluster.
+    DiskLoss,
+    /// Reads while one disk hangs.
+    DiskHang,
+    /// The hit rate of a full store with restarts.
+    HitRate,
+    /// The bytes that quotas and age limits copy.
+    Wear,
 }
 
 /// A line of the table. Lower values are better.
@@ -133,6 +149,12 @@ async fn measure(row: FarmRow, options: &FarmOptions, seed: Seed) -> Result<Vec<
         FarmRow::Scaling => scaling::measure(options, seed).await?,
         FarmRow::Start => vec![scaling::measure_start(options, seed).await?],
         FarmRow::Index => index_size::measure(options, seed).await?,
+        FarmRow::DiskCpu => disks::cpu_time(options, seed).await?,
+        FarmRow::DiskBalance => vec![disks::balance(options, seed).await?],
+        FarmRow::DiskLoss => disks::loss(options, seed).await?,
+        FarmRow::DiskHang => vec![disks::hang(options, seed).await?],
+        FarmRow::HitRate => vec![eviction::hit_rate(options, seed).await?],
+        FarmRow::Wear => eviction::wear(options, seed).await?.into(),
     })
 }
 

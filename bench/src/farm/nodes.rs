@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use crate::{
     cluster::members,
-    farm::{FarmOptions, relay::Relay},
+    farm::{FarmOptions, metrics::Metrics, relay::Relay},
     grpc_client::GrpcClient,
     payload::Seed,
     setup::ServerSetup,
@@ -25,6 +25,7 @@ use crate::{
 /// Offsets of a node's other ports from its gRPC port.
 const GOSSIP_OFFSET: usize = 50;
 const RELAY_OFFSET: usize = 100;
+const METRICS_OFFSET: usize = 140;
 /// The nodes that all nodes list in `cluster.peers`.
 const SEED_NODES: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -94,7 +95,7 @@ impl<'a> Farm<'a> {
     /// Starts a node with further settings, waits for rebalancing, and returns its number.
     pub(super) async fn add_node(&mut self, own: Vec<(&'static str, String)>) -> Result<usize> {
         let node = self.len();
-        self.own_settings.insert(node, own);
+        self.configure(node, own);
         self.grow_to(node + 1).await?;
         self.wait_until_replicated().await?;
         Ok(node)
@@ -125,6 +126,20 @@ impl<'a> Farm<'a> {
     /// A new connection to a node.
     pub(super) async fn connect(&self, node: usize, seed: Seed) -> Result<ServerSetup> {
         Ok(ServerSetup::new(GrpcClient::connect(&self.address(node)).await?, seed))
+    }
+
+    /// The setting with which one node of the farm serves [`Self::metrics`].
+    pub(super) fn metrics_setting(&self) -> (&'static str, String) {
+        ("METRICS__LISTEN", self.address(METRICS_OFFSET))
+    }
+
+    pub(super) async fn metrics(&self) -> Result<Metrics> {
+        Metrics::read(&self.address(METRICS_OFFSET)).await
+    }
+
+    /// Changes a node's own settings for its next start.
+    pub(super) fn configure(&mut self, node: usize, own: Vec<(&'static str, String)>) {
+        self.own_settings.insert(node, own);
     }
 
     /// Bytes that have passed between the nodes, without gossip.
@@ -189,6 +204,7 @@ impl<'a> Farm<'a> {
     fn spawn(&self, node: usize) -> Result<Child> {
         let gossip = |node| self.address(node + GOSSIP_OFFSET);
         let mut settings = vec![
+            ("STORE__DIRECTORY", self.directory(node).display().to_string()),
             ("EXECUTION__NODE_ID", format!("n{node}")),
             ("EXECUTION__ENABLED", (self.plan.slots > 0).to_string()),
             ("EXECUTION__SLOTS", self.plan.slots.to_string()),
@@ -207,8 +223,7 @@ impl<'a> Farm<'a> {
         let log = File::options().create(true).append(true).open(&path);
         let log = log.with_context(|| format!("cannot create {}", path.display()))?;
         let mut command = Command::new(&self.options.binary);
-        command.args(["serve", "--listen", &self.address(node), "--data"]);
-        command.arg(self.directory(node));
+        command.args(["serve", "--listen", &self.address(node)]);
         command.envs(settings.into_iter().map(|(key, value)| (format!("RINGFORGE__{key}"), value)));
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         command.spawn().with_context(|| format!("cannot start {}", self.options.binary.display()))

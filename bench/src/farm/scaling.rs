@@ -51,14 +51,14 @@ const PLAN: FarmPlan = FarmPlan {
 
 /// Blobs of one size.
 #[derive(Clone, Copy)]
-struct Load {
-    size: usize,
-    blobs: u64,
+pub(super) struct Load {
+    pub size: usize,
+    pub blobs: u64,
 }
 
 /// What a client does with each blob of a load.
 #[derive(Clone, Copy)]
-enum Call {
+pub(super) enum Call {
     Write,
     Read,
     /// One FindMissingBlobs that begins with it.
@@ -71,7 +71,13 @@ impl Load {
     }
 
     /// Makes one call for each blob, on concurrent connections to one node.
-    async fn run(self, farm: &Farm<'_>, node: usize, seed: Seed, call: Call) -> Result<()> {
+    pub(super) async fn run(
+        self,
+        farm: &Farm<'_>,
+        node: usize,
+        seed: Seed,
+        call: Call,
+    ) -> Result<()> {
         let generator = &self.generator(seed);
         let digests = &match call {
             Call::Find => (0..2 * self.blobs).map(|index| generator.blob(index).digest).collect(),

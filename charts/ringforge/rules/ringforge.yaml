@@ -87,6 +87,19 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has found corrupt blobs on its disk"
           runbook: docs/alerts.md#ringforgedamage
+      - alert: RingforgeDiskFailed
+        expr: ringforge_disk_state{state=~"failed|stalled"} == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk {{ $labels.disk }} of {{ $labels.instance }} is {{ $labels.state }}"
+          runbook: docs/alerts.md#ringforgediskfailed
+      - alert: RingforgeDiskErrors
+        expr: increase(ringforge_disk_errors_total[1h]) > 0 and ignoring (state) ringforge_disk_state{state="serving"} == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk {{ $labels.disk }} of {{ $labels.instance }} has I/O errors"
+          runbook: docs/alerts.md#ringforgediskerrors
       - alert: RingforgeStoreFull
         expr: increase(ringforge_store_refused_writes_total[15m]) > 0
         for: 5m

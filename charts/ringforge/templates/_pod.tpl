@@ -9,6 +9,11 @@
 {{- if and $entrance (include "ringforge.isOpen" .) (ne (toString .Values.openToAll) "true") -}}
 {{- fail (printf "%s exposes the nodes outside the cluster, but no value defines who may use the nodes: set config.auth (with authSecret) or config.tls.client_auth: verify, or set openToAll: true to give every caller full access" $entrance) -}}
 {{- end -}}
+{{- range .Values.storage.disks -}}
+{{- if or $.Values.storage.existingClaim (eq $.Values.storage.kind "emptyDir") (ne (empty .path) (eq $.Values.storage.kind "claim")) -}}
+{{- fail "storage.disks requires claims that the chart creates, or storage.kind: hostPath and a path for each disk" -}}
+{{- end -}}
+{{- end -}}
 {{- if and .Values.storage.existingClaim (or (gt (int .Values.replicas) 1) .Values.autoscaling.enabled (ne .Values.storage.kind "claim")) -}}
 {{- fail "storage.existingClaim requires a single node and storage.kind: claim, because each node needs its own volume" -}}
 {{- end -}}

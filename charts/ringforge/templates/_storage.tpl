@@ -48,7 +48,8 @@ claim decides. */ -}}
 {{- end -}}
 
 {{- /* The node's config.yaml: the values in `config`, with limits for the volume in place of those
-defaults that assume a whole disk, and the pools of all groups. README.md has the shares. */ -}}
+defaults that assume a whole disk, the further disks, and the pools of all groups. README.md has the
+shares. */ -}}
 {{- define "ringforge.config" -}}
 {{- $config := deepCopy .Values.config -}}
 {{- $volume := include "ringforge.volumeMebibytes" . | int64 -}}
@@ -79,6 +80,10 @@ defaults that assume a whole disk, and the pools of all groups. README.md has th
 {{- if and (lt $volume 20480) (eq (toString $config.store.free_bytes_min) "1GiB") -}}
 {{- $_ := set $config.store "free_bytes_min" (printf "%dMiB" (div $volume 20)) -}}
 {{- end -}}
+{{- end -}}
+{{- range .Values.storage.disks -}}
+{{- $disk := printf "%s-%s%s" $.Values.storage.directory .name (.drain | default false | ternary "=drain" "") -}}
+{{- $_ := set $config.store "disks" (append ($config.store.disks | default list) $disk) -}}
 {{- end -}}
 {{- range $name, $group := .Values.executorGroups -}}
 {{- $pool := dig "pool" "" ($group | default dict) | default $name -}}

@@ -144,6 +144,10 @@ spec:
             {{- end }}
             - name: data
               mountPath: {{ .Values.storage.directory }}
+            {{- range .Values.storage.disks }}
+            - name: disk-{{ .name }}
+              mountPath: {{ $.Values.storage.directory }}-{{ .name }}
+            {{- end }}
             - name: scratch
               mountPath: /run/ringforge
             {{- with .Values.volumeMounts }}
@@ -172,6 +176,12 @@ spec:
           hostPath:
             path: {{ .Values.storage.path }}
             type: DirectoryOrCreate
+        {{- range .Values.storage.disks }}
+        - name: disk-{{ .name }}
+          hostPath:
+            path: {{ .path }}
+            type: DirectoryOrCreate
+        {{- end }}
         {{- else if eq .Values.storage.kind "emptyDir" }}
         - name: data
           emptyDir:
@@ -225,18 +235,24 @@ spec:
         {{- end }}
   {{- if and (eq .Values.storage.kind "claim") (not .Values.storage.existingClaim) }}
   volumeClaimTemplates:
+    {{- $claims := list "data" }}
+    {{- range .Values.storage.disks }}
+    {{- $claims = append $claims (printf "disk-%s" .name) }}
+    {{- end }}
+    {{- range $claims }}
     - metadata:
-        name: data
+        name: {{ . }}
         labels:
-          {{- include "ringforge.selector" . | nindent 10 }}
+          {{- include "ringforge.selector" $ | nindent 10 }}
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.className }}
+        {{- with $.Values.storage.className }}
         storageClassName: {{ . }}
         {{- end }}
         resources:
           requests:
-            storage: {{ include "ringforge.claimSize" . }}
+            storage: {{ include "ringforge.claimSize" $ }}
+    {{- end }}
   {{- end }}
 {{- end }}
 {{- include "ringforge.eachGroup" (list . "ringforge.statefulSet") }}

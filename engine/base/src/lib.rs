@@ -8,6 +8,8 @@ pub mod cpu_placement;
 pub mod digest;
 pub mod env;
 pub mod limits;
+pub mod log_limiter;
 pub mod random;
 pub mod single_flight;
+pub mod state_file;
 pub mod trace;

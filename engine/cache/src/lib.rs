@@ -18,6 +18,7 @@ mod node;
 mod offline;
 mod outbox;
 mod recent_set;
+mod repair;
 mod stored_blob;
 mod tier;
 mod transfer;
@@ -49,12 +50,15 @@ pub use store::{
     ACTION_RESULT_PARTS, BLOB_PARTS, BlobReader, BlobUpload, CompressedReader, CompressedUpload,
     CoreCounts, InboxCounts, RunningCores,
     blob::{BlobError, FillProgress, HashedFile, LinkSource, Result, source::UploadChunk},
-    disk_space_monitor::DiskSpaceMonitor,
+    disks::{
+        ClaimedDisks, DISK_PATH_BYTES_MAX, DISKS_MAX, DiskCheck, DiskHost, DiskList, DiskLock,
+        DiskState, DiskStatus, Disks, OpenDisk, RecoveredDisks,
+    },
     retention::Retention,
     shard::{
-        CompactionReport, Durability, LiveSettings, Quotas, RecoveredShard, RecoveryProgress,
+        CompactionReport, DiskSetting, Durability, LiveSettings, Quotas, RecoveryProgress,
         SpaceAllowance, SpaceUsage, StoreContext, StoreLayout, StoreLock, StoreResources,
-        StoreSettings, StoreStatistics, VerifyReport, disk_layout::MODE_PLAIN, recover_shards_on,
+        StoreSettings, StoreStatistics, VerifyReport, disk_layout::MODE_PLAIN,
     },
     streams::blob_upload::RedirectedUpload,
 };

@@ -15,11 +15,12 @@ use base::{
     limits::Limits,
 };
 use futures_util::future::{LocalBoxFuture, OptionFuture, join, join3};
-use std::{path::Path, rc::Rc, sync::Arc};
+use std::{rc::Rc, sync::Arc};
 use store::{
     CoreCounts, CoreFrontend, InboxCounts, RunningCores, StartError, Store,
     blob::Result,
-    shard::{LiveSettings, Quotas, RecoveredShard, StoreContext},
+    disks::{Disks, RecoveredDisks},
+    shard::{LiveSettings, Quotas, StoreContext},
 };
 
 /// The cache of a node. Cheap to clone.
@@ -43,8 +44,8 @@ pub(crate) struct Tiers {
     pub(crate) quotas: Quotas,
     pub(crate) tree_limits: TreeLimits,
     pub(crate) blob_bytes_max: u64,
-    /// For temporary files, on the file system of the store.
-    pub(crate) directory: Arc<Path>,
+    /// For temporary files.
+    pub(crate) disks: Disks,
 }
 
 impl Cache {
@@ -52,12 +53,12 @@ impl Cache {
     #[must_use]
     pub fn new(context: &StoreContext, shards: u16, limits: &Limits) -> (Self, UnstartedCores) {
         let cores = store::prepare_cores(shards, limits);
-        let directory = context.layout.root();
-        let cache = Self::of_store(cores.store(), context.quotas.clone(), directory, limits);
-        (cache, UnstartedCores { cores, context: context.clone(), limits: limits.clone() })
+        let cache =
+            Self::of_store(cores.store(), context.quotas.clone(), context.disks.clone(), limits);
+        (cache, UnstartedCores { cores, limits: limits.clone() })
     }
 
-    fn of_store(store: Store, quotas: Quotas, directory: &Path, limits: &Limits) -> Self {
+    fn of_store(store: Store, quotas: Quotas, disks: Disks, limits: &Limits) -> Self {
         let tiers = Tiers {
             chunks: None,
             replicas: None,
@@ -68,7 +69,7 @@ impl Cache {
             quotas,
             tree_limits: limits.into(),
             blob_bytes_max: limits.blob_bytes_max,
-            directory: directory.into(),
+            disks,
         };
         Self { store, tiers: Arc::new(tiers) }
     }
@@ -167,7 +168,7 @@ impl Cache {
     pub fn simulated(store: Store) -> Self {
         let limits = store::sim::settings::SimulationSettings::limits();
         let limits = Limits { tree_bytes_max: 1 << 20, tree_directories_max: 1000, ..limits };
-        Self::of_store(store, Quotas::default(), Path::new("/"), &limits)
+        Self::of_store(store, Quotas::default(), Disks::default(), &limits)
     }
 
     /// A cache whose store has stopped, for tests that never reach it.
@@ -193,7 +194,6 @@ pub type CoreServer = Box<dyn Fn(CoreContext, Cache) -> LocalBoxFuture<'static, 
 /// Data cores that are not started yet.
 pub struct UnstartedCores {
     cores: store::UnstartedCores,
-    context: StoreContext,
     limits: Limits,
 }
 
@@ -207,7 +207,7 @@ impl UnstartedCores {
         cache: Cache,
         backend: IoBackend,
         cpus: &[CoreCpus],
-        shards: Vec<RecoveredShard>,
+        disks: RecoveredDisks,
         serve: CoreServer,
     ) -> std::result::Result<RunningCores, StartError> {
         let frontend: CoreFrontend = Arc::new(move |store::CoreContext { id, store, env }| {
@@ -217,8 +217,7 @@ impl UnstartedCores {
             });
             serve(CoreContext { id, env }, cache)
         });
-        let Self { cores, context, limits } = self;
-        store::start_cores(cores, backend, cpus, &context, &limits, shards, &frontend)
+        store::start_cores(self.cores, backend, cpus, &self.limits, disks, &frontend)
     }
 }
 

@@ -12,6 +12,7 @@ use proto::reapi::ActionResult;
 use std::{
     collections::HashSet,
     io::{self, Read, Write},
+    path::Path,
 };
 use store::shard::{CompactionReport, OfflineStore, StoreContext, StoreStatistics, VerifyReport};
 
@@ -36,6 +37,17 @@ impl OfflineCache {
     #[must_use]
     pub fn statistics(&self) -> StoreStatistics {
         self.0.statistics()
+    }
+
+    /// The same for each disk.
+    pub fn statistics_by_disk(&self) -> impl Iterator<Item = (&Path, StoreStatistics)> {
+        self.0.statistics_by_disk()
+    }
+
+    /// The store's disks that can't be used, each with the reason.
+    #[must_use]
+    pub fn missing_disks(&self) -> &[String] {
+        self.0.missing_disks()
     }
 
     /// The bytes that [`Self::verify`] reads.

@@ -12,6 +12,7 @@ mod joining;
 mod member_list;
 mod membership;
 mod peer_table;
+mod rendezvous;
 mod roster;
 mod seeds;
 mod snapshot;
@@ -24,6 +25,7 @@ pub use crate::{
     joining::JoinState,
     membership::{Membership, start_membership},
     peer_table::NODES_MAX,
+    rendezvous::Ranking,
     roster::{DecommissionError, Roster},
     seeds::{Seed, SeedError},
     snapshot::{ClusterCounters, ClusterPeers, ClusterSnapshot, Peer},
@@ -106,6 +108,17 @@ pub struct ReplicationProgress {
     pub is_stopping: bool,
 }
 
+/// How far a node is with its current rebalancing; all 0 without one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RebalancingEstimate {
+    /// Bytes of the blobs to check.
+    pub bytes: u64,
+    /// Those that are not checked yet.
+    pub bytes_left: u64,
+    /// At the speed so far; 0 = unknown.
+    pub seconds_left: u64,
+}
+
 /// This node's part of the cluster's cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OwnCache {
@@ -117,7 +130,11 @@ pub struct OwnCache {
     pub zone: String,
     /// Copies that other nodes may lack.
     pub uncopied: u64,
-    /// Changes when the store is lost. Never 0.
+    /// For display.
+    pub rebalancing: RebalancingEstimate,
+    /// Disks that are out of service.
+    pub failed_disks: u32,
+    /// Changes when the store or one of its disks is lost. Never 0.
     pub store_id: u64,
     /// How far the node is with replication.
     pub progress: ReplicationProgress,
@@ -139,6 +156,10 @@ impl From<&OwnCache> for CacheState {
             stopping: cache.progress.is_stopping,
             lease_seconds: cache.leases.seconds,
             lost_blobs: cache.leases.lost_blobs,
+            rebalancing_bytes: cache.rebalancing.bytes,
+            rebalancing_bytes_left: cache.rebalancing.bytes_left,
+            rebalancing_seconds_left: cache.rebalancing.seconds_left,
+            failed_disks: cache.failed_disks,
         }
     }
 }

@@ -173,7 +173,13 @@ fn encode_own_state(config: &ClusterConfig, own: &OwnLoad, generation: u64) -> N
 
 /// A state without the numbers that change all the time, and that peers only display.
 fn without_load(state: NodeState) -> NodeState {
-    let cache = state.cache.map(|cache| CacheState { bytes: 0, uncopied: 0, ..cache });
+    let cache = state.cache.map(|cache| CacheState {
+        bytes: 0,
+        uncopied: 0,
+        rebalancing_bytes_left: 0,
+        rebalancing_seconds_left: 0,
+        ..cache
+    });
     NodeState { generation: 0, running: 0, queued: 0, cache, ..state }
 }
 
@@ -334,7 +340,7 @@ impl Membership {
                 self.count_malformed();
                 continue;
             }
-            let change = self.update_peer_table(MembershipEvent::State(state));
+            let change = self.update_peer_table(MembershipEvent::State(state.into()));
             changed |= change.changed;
             relays.extend(change.relay);
         }

@@ -38,7 +38,7 @@ pub(crate) enum MembershipEvent {
     /// The complete list of members. It replaces events that were lost.
     Members(Vec<Member>),
     /// The state of a node, from itself or passed on by another node.
-    State(NodeState),
+    State(Box<NodeState>),
 }
 
 /// What follows from an event.
@@ -98,7 +98,7 @@ impl PeerTable {
                 }
                 PeerTableChange::changed(changed)
             }
-            MembershipEvent::State(state) => self.update_state(state, now),
+            MembershipEvent::State(state) => self.update_state(*state, now),
         }
     }
 
@@ -206,7 +206,7 @@ mod tests {
             let (mut table, now) = (PeerTable::new("a".into()), now());
             for id in ["b", "c"] {
                 table.handle_event(MembershipEvent::Joined(member(id, 1)), now);
-                table.handle_event(MembershipEvent::State(state(id, 1, 1)), now);
+                table.handle_event(MembershipEvent::State(state(id, 1, 1).into()), now);
             }
             assert!(table.handle_event(MembershipEvent::Left("b".into()), now).changed);
             assert!(!table.handle_event(MembershipEvent::Left("c".into()), now).changed);
@@ -223,9 +223,15 @@ mod tests {
     fn an_older_state_does_not_replace_a_newer_one() {
         let (mut table, now) = (PeerTable::new("a".into()), now());
         table.handle_event(MembershipEvent::Joined(member("b", 1)), now);
-        assert!(table.handle_event(MembershipEvent::State(state("b", 1, 2)), now).relay.is_some());
+        assert!(
+            table
+                .handle_event(MembershipEvent::State(state("b", 1, 2).into()), now)
+                .relay
+                .is_some()
+        );
         for count in [1, 2] {
-            let effects = table.handle_event(MembershipEvent::State(state("b", 1, count)), now);
+            let effects =
+                table.handle_event(MembershipEvent::State(state("b", 1, count).into()), now);
             assert_eq!(effects, PeerTableChange::default(), "{count}");
         }
         assert_eq!(generation(&table, "b"), Some((1 << 16) + 2));
@@ -235,25 +241,27 @@ mod tests {
     fn only_the_state_of_the_current_process_counts() {
         let (mut table, now) = (PeerTable::new("a".into()), now());
         assert_eq!(
-            table.handle_event(MembershipEvent::State(state("b", 1, 1)), now),
+            table.handle_event(MembershipEvent::State(state("b", 1, 1).into()), now),
             PeerTableChange::default()
         );
         table.handle_event(MembershipEvent::Joined(member("b", 5)), now);
         for other in [4, 6] {
             assert!(
-                !table.handle_event(MembershipEvent::State(state("b", other, 9)), now).changed,
+                !table
+                    .handle_event(MembershipEvent::State(state("b", other, 9).into()), now)
+                    .changed,
                 "{other}"
             );
         }
-        table.handle_event(MembershipEvent::State(state("b", 5, 1)), now);
+        table.handle_event(MembershipEvent::State(state("b", 5, 1).into()), now);
         // The clock was set back between two starts.
         table.handle_event(MembershipEvent::Joined(member("b", 3)), now);
         assert_eq!(generation(&table, "b"), None);
-        assert!(table.handle_event(MembershipEvent::State(state("b", 3, 1)), now).changed);
+        assert!(table.handle_event(MembershipEvent::State(state("b", 3, 1).into()), now).changed);
         table.handle_event(MembershipEvent::Left("b".into()), now);
         assert!(table.peers().is_empty());
         assert_eq!(
-            table.handle_event(MembershipEvent::State(state("b", 3, 2)), now),
+            table.handle_event(MembershipEvent::State(state("b", 3, 2).into()), now),
             PeerTableChange::default()
         );
     }
@@ -263,7 +271,7 @@ mod tests {
         let (mut table, now) = (PeerTable::new("a".into()), now());
         assert!(!table.handle_event(MembershipEvent::Joined(member("a", 1)), now).changed);
         assert!(!table.handle_event(MembershipEvent::Members(vec![member("a", 1)]), now).changed);
-        assert!(!table.handle_event(MembershipEvent::State(state("a", 1, 1)), now).changed);
+        assert!(!table.handle_event(MembershipEvent::State(state("a", 1, 1).into()), now).changed);
     }
 
     #[test]
@@ -311,7 +319,7 @@ mod tests {
                     }
                     (_, Some((started, count))) => {
                         *count += 1;
-                        events.push(MembershipEvent::State(state(id, *started, *count)));
+                        events.push(MembershipEvent::State(state(id, *started, *count).into()));
                     }
                     (_, None) => {}
                 }
@@ -331,7 +339,8 @@ mod tests {
                 }
                 let last = alive.iter().filter(|(_, at)| at.1 > 0);
                 for (id, (started, count)) in last {
-                    table.handle_event(MembershipEvent::State(state(id, *started, *count)), now);
+                    let state = state(id, *started, *count).into();
+                    table.handle_event(MembershipEvent::State(state), now);
                 }
             }
             for table in &tables {

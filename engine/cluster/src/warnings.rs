@@ -1,15 +1,8 @@
 //! Warnings about other nodes. Each is logged once a minute at most, because others can cause them
 //! a thousand times a second.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    sync::Arc,
-    time::{Duration, Instant},
-};
-
-/// How long the same warning is not repeated.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+use base::log_limiter::LogLimiters;
+use std::{net::SocketAddr, sync::Arc, time::Instant};
 
 /// Warnings remembered. While there are that many, no other warning is logged.
 const WARNINGS_REMEMBERED_MAX: usize = 64;
@@ -30,20 +23,19 @@ pub(crate) enum ClusterWarning {
 }
 
 /// The warnings of the last minute.
-#[derive(Debug, Default)]
-pub(crate) struct WarningLimiter(BTreeMap<ClusterWarning, Instant>);
+#[derive(Debug)]
+pub(crate) struct WarningLimiter {
+    limiters: LogLimiters<ClusterWarning>,
+    first_warning: Option<Instant>,
+}
+
+impl Default for WarningLimiter {
+    fn default() -> Self {
+        Self { limiters: LogLimiters::new(WARNINGS_REMEMBERED_MAX), first_warning: None }
+    }
+}
 
 impl WarningLimiter {
-    /// Whether to log a warning now.
-    pub(crate) fn is_due(&mut self, warning: &ClusterWarning, now: Instant) -> bool {
-        self.0.retain(|_, logged_at| now.saturating_duration_since(*logged_at) < REPEAT_INTERVAL);
-        if self.0.len() >= WARNINGS_REMEMBERED_MAX || self.0.contains_key(warning) {
-            return false;
-        }
-        self.0.insert(warning.clone(), now);
-        true
-    }
-
     /// Logs a warning, if it is due.
     pub(crate) fn log_warning(
         &mut self,
@@ -52,7 +44,8 @@ impl WarningLimiter {
         own: &str,
         wire: u32,
     ) {
-        if !self.is_due(warning, now) {
+        let elapsed = now.saturating_duration_since(*self.first_warning.get_or_insert(now));
+        if !self.limiters.admit(warning, elapsed) {
             return;
         }
         match warning {
@@ -86,29 +79,5 @@ impl WarningLimiter {
                  has the same keys"
             ),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_warning_is_logged_once_a_minute() {
-        let (mut limiter, start) =
-            (WarningLimiter::default(), tokio::time::Instant::now().into_std());
-        let warning = |id: &str| ClusterWarning::ClusterFull {
-            id: id.into(),
-            address: SocketAddr::from(([127, 0, 0, 1], 1)),
-        };
-        assert!(limiter.is_due(&warning("a"), start));
-        assert!(!limiter.is_due(&warning("a"), start));
-        assert!(limiter.is_due(&warning("b"), start));
-        let late = start + REPEAT_INTERVAL;
-        assert!(limiter.is_due(&warning("a"), late));
-        for at in 0..2 * WARNINGS_REMEMBERED_MAX {
-            limiter.is_due(&warning(&at.to_string()), late);
-        }
-        assert_eq!(limiter.0.len(), WARNINGS_REMEMBERED_MAX);
     }
 }

@@ -8,7 +8,6 @@ use crate::{
     },
     inputs::{
         counts::{InputCounters, InputTotals},
-        input_cache::InputCache,
         unused::InputSampleTable,
     },
     persistent_worker::pool::{PersistentWorkerCounts, PersistentWorkerPool},
@@ -20,6 +19,7 @@ use crate::{
         request::{ExecuteCall, ExecutionCounts, OutputRequest, REQUESTS_MAX, SchedulerRequest},
         scheduler::SchedulerCounts,
     },
+    run::disk_contexts::DiskContexts,
     run::{
         context::Sandboxes,
         live_output::{OperationOutput, OutputRange, OutputStream},
@@ -52,7 +52,7 @@ pub struct Executions {
     pub(crate) input_counters: Arc<InputCounters>,
     pub(crate) input_samples: Option<Arc<InputSampleTable>>,
     // The workers own these, so that they end with the workers.
-    pub(crate) input_cache: Weak<InputCache>,
+    pub(crate) contexts: Weak<DiskContexts>,
     pub(crate) sandboxes: Weak<Sandboxes>,
     pub(crate) persistent_workers: Weak<PersistentWorkerPool>,
     /// Actions that asked for a persistent worker while there is no pool.
@@ -175,6 +175,12 @@ impl Executions {
         drop(self.requests.try_send(SchedulerRequest::UpdatePeers { peers, is_stalled }));
     }
 
+    /// Starts the running actions again. They may hang on the disk that the store has lost.
+    pub async fn restart_after_lost_disk(&self) {
+        // An error means that the node stops.
+        drop(self.requests.send(SchedulerRequest::DiskLost).await);
+    }
+
     /// Demand and capacity of the whole cluster, by pool.
     pub async fn queue_summary(&self) -> Result<QueueSummary, ExecError> {
         self.send_request(|reply| SchedulerRequest::Summary { reply }).await
@@ -250,8 +256,8 @@ impl Executions {
     #[must_use]
     pub fn input_totals(&self) -> InputTotals {
         let mut totals = self.input_counters.totals();
-        if let Some(input_cache) = self.input_cache.upgrade() {
-            input_cache.add_totals(&mut totals);
+        if let Some(disks) = self.contexts.upgrade().and_then(|contexts| contexts.disk_set()) {
+            disks.input_cache.iter().for_each(|input_cache| input_cache.add_totals(&mut totals));
         }
         totals
     }

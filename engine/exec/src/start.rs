@@ -5,10 +5,8 @@ use crate::{
     action::{offer::Offer, resource_limits::ComputeResources},
     handle::Executions,
     inputs::{
-        changed_files::ChangedFiles,
         counts::InputCounters,
-        directory_remover::{self, DirectoryRemover},
-        input_cache::{InputCache, InputCacheConfig, InputCacheContext},
+        input_cache::InputCacheConfig,
         unused::{InputSampleTable, InputSampler, InputSamplingConfig},
     },
     persistent_worker::pool::{PersistentWorkerPool, PersistentWorkersConfig},
@@ -21,26 +19,26 @@ use crate::{
     },
     run::{
         attempt::WorkerJob,
-        context::{SandboxConfig, Sandboxes, WorkerContext, WorkerSlot},
+        context::{NodeContext, SandboxConfig, Sandboxes, WorkerSlot},
         cpu_pool::CpuPool,
         device_pool::DevicePool,
-        disk_watch::{DiskUse, DiskWatch},
+        disk_contexts::{DiskContexts, DiskThreads},
+        disk_watch::DiskUse,
         job_queue::{JobReceiver, job_queue},
         live_output::{self, FollowerInbox, OutputFollowers},
         memory_watch::MachineOomKills,
-        reused_inodes::can_reuse_inodes,
     },
     sizes::SizeFile,
     worker::Worker,
 };
 use base::{cpu_placement, env::clock::Clock};
-use cache::{Cas, SpaceUsage};
+use cache::{Cas, Disks};
 use futures_util::future::BoxFuture;
 use proto::node::ExecutorOffer;
 use std::{
+    convert::Infallible,
     io,
-    path::PathBuf,
-    sync::{Arc, Weak},
+    sync::{Arc, PoisonError, Weak, mpsc},
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -48,6 +46,8 @@ use tokio::sync::watch;
 
 /// How long the runs of a peer are left alone after gossip has dropped it, which takes 2 to 5 s.
 const PEER_LOST_AFTER: Duration = Duration::from_secs(4);
+
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Settings of a node's executions.
 #[derive(Clone, Debug)]
@@ -81,10 +81,6 @@ pub struct ExecutionsConfig {
     pub cpus: Vec<usize>,
     /// Has their NUMA nodes.
     pub topology: cpu_placement::Topology,
-    /// Holds the execution roots.
-    pub roots_dir: PathBuf,
-    /// Holds the store's files.
-    pub blobs_dir: PathBuf,
     /// Limits of one action.
     pub limits: ExecLimits,
     /// Settings of every action's sandbox.
@@ -100,12 +96,16 @@ pub struct ExecutionsConfig {
 /// The threads of a node's executions.
 pub struct Workers {
     threads: Vec<JoinHandle<()>>,
+    disk_threads: DiskThreads,
 }
 
 impl Workers {
     /// Waits until every thread has ended. They end when the scheduler loop does.
     pub fn join(self) {
-        for thread in self.threads {
+        let disk_threads = std::iter::once_with(|| {
+            std::mem::take(&mut *self.disk_threads.lock().unwrap_or_else(PoisonError::into_inner))
+        });
+        for thread in self.threads.into_iter().chain(disk_threads.flatten()) {
             if thread.join().is_err() {
                 tracing::error!("a worker panicked");
             }
@@ -126,8 +126,6 @@ pub struct StartedExecutions {
 }
 
 /// Starts the scheduler and the workers. Without `sandboxes` the node runs no actions itself.
-/// `store_usage` says how much disk the store uses, and whether it is short of space: then cached
-/// inputs have to go.
 ///
 /// # Errors
 /// Where a thread or a directory can't be created.
@@ -135,7 +133,7 @@ pub fn start_executions(
     config: ExecutionsConfig,
     store: Cas,
     sandboxes: Option<Sandboxes>,
-    store_usage: SpaceUsage,
+    disks: Disks,
 ) -> io::Result<StartedExecutions> {
     let clock = Clock::start();
     let (requests, inbox) = async_channel::bounded(REQUESTS_MAX);
@@ -144,7 +142,7 @@ pub fn start_executions(
     let offer = sandboxes.as_ref().map(|_| Offer::encode(&config.limits, config.capacity));
     let scheduler_config = scheduler_config(&config, offer.clone());
     let channels = WorkerChannels { requests: requests.clone(), jobs, follower_inbox, clock };
-    let start = |sandboxes| start_workers(&config, store, sandboxes, store_usage, channels);
+    let start = |sandboxes| start_workers(&config, store, sandboxes, disks, channels);
     let started = sandboxes.map(start).transpose()?.unwrap_or_default();
     let (load_sender, load) =
         watch::channel(NodeLoad { slots: scheduler_config.slots, ..NodeLoad::default() });
@@ -165,7 +163,7 @@ pub fn start_executions(
         forwards: config.forwards,
         load,
         input_counters: started.input_counters,
-        input_cache: started.input_cache,
+        contexts: started.contexts,
         input_samples: started.input_samples,
         sandboxes: started.sandboxes,
         persistent_workers: started.persistent_workers,
@@ -174,7 +172,7 @@ pub fn start_executions(
     Ok(StartedExecutions {
         executions,
         schedule: Box::pin(scheduler_loop.run(inbox)),
-        workers: Workers { threads: started.threads },
+        workers: Workers { threads: started.threads, disk_threads: started.disk_threads },
         forwarded_actions,
     })
 }
@@ -192,127 +190,88 @@ struct WorkerChannels {
 struct StartedWorkers {
     threads: Vec<JoinHandle<()>>,
     input_counters: Arc<InputCounters>,
-    input_cache: Weak<InputCache>,
+    disk_threads: DiskThreads,
+    contexts: Weak<DiskContexts>,
     input_samples: Option<Arc<InputSampleTable>>,
     sandboxes: Weak<Sandboxes>,
     persistent_workers: Weak<PersistentWorkerPool>,
 }
 
-#[expect(clippy::too_many_lines, reason = "one list of all that is started, in its order")]
 fn start_workers(
     config: &ExecutionsConfig,
     store: Cas,
     sandboxes: Sandboxes,
-    store_usage: SpaceUsage,
+    disks: Disks,
     channels: WorkerChannels,
 ) -> io::Result<StartedWorkers> {
     let WorkerChannels { requests, jobs, follower_inbox, clock } = channels;
-    let input_counters = Arc::<InputCounters>::default();
-    let (remover, removals) = DirectoryRemover::new();
-    let open_cache = |overlays: sandbox::OverlaySupport| {
-        let context = InputCacheContext {
-            kind: overlays.kind,
-            user: config.sandbox.user(0),
-            roots_dir: config.roots_dir.clone(),
-            clock,
-            remover: remover.clone(),
-            counters: input_counters.clone(),
-            store: store.clone(),
-            store_usage: store_usage.clone(),
-        };
-        InputCache::open(config.input_cache.clone(), context).map_err(io::Error::other)
-    };
-    let input_cache = sandboxes.overlays.map(open_cache).transpose()?.map(Arc::new);
-    let persistent_workers = PersistentWorkerPool::open(
-        config.persistent_workers,
-        config.slots,
-        clock,
-        (config.roots_dir.clone(), remover.clone()),
-    );
-    let oom_kills = Arc::new(MachineOomKills::new());
-    let (disk_watch, disk_thread) =
-        DiskWatch::start(config.disk_max, &config.roots_dir, clock, store_usage)?;
-    let sandboxes = Arc::new(sandboxes);
-    let (cache_handle, pool_handle) = (
-        input_cache.as_ref().map(Arc::downgrade).unwrap_or_default(),
-        persistent_workers.as_ref().map(Arc::downgrade).unwrap_or_default(),
-    );
-    let input_sampler = InputSampler::open(&config.input_sampling, clock);
-    let input_samples = input_sampler.as_ref().map(|sampler| sampler.table.clone());
-    let upkeep =
-        upkeep(oom_kills.clone(), cache_handle.clone(), pool_handle.clone(), input_samples.clone());
-    let mut threads = vec![
-        directory_remover::start_remover(removals, clock, upkeep)?,
-        live_output::start_follower(follower_inbox, clock)?,
-        disk_thread,
-    ];
-    let changed_files = ChangedFiles::watch(&config.blobs_dir);
-    if let Err(error) = &changed_files {
-        tracing::warn!(%error, "can't watch the store's files for external writes");
-    }
-    let context = Arc::new(WorkerContext {
+    let persistent_workers =
+        PersistentWorkerPool::open(config.persistent_workers, config.slots, clock);
+    let first_cpu = uuid::Uuid::new_v4().as_fields().0 as usize;
+    let node = NodeContext {
         store,
-        changed_files: changed_files.ok(),
         limits: config.limits.clone(),
-        sandboxes: sandboxes.clone(),
+        sandboxes: Arc::new(sandboxes),
         sandbox_config: config.sandbox.clone(),
-        roots_dir: config.roots_dir.clone(),
-        can_reuse_inodes: can_reuse_inodes(&config.roots_dir),
         node_id: config.node_id.clone(),
         clock,
-        remover,
-        input_cache,
-        input_counters: input_counters.clone(),
+        input_counters: Arc::default(),
         learned_staging: Default::default(),
-        input_sampler,
-        oom_kills,
-        disk_watch,
-        cpus: CpuPool::new(
-            &config.cpus,
-            &config.topology,
-            uuid::Uuid::new_v4().as_fields().0 as usize,
-        ),
+        input_sampler: InputSampler::open(&config.input_sampling, clock),
+        oom_kills: Arc::new(MachineOomKills::new()),
+        cpus: CpuPool::new(&config.cpus, &config.topology, first_cpu),
         devices: DevicePool::new(config.limits.devices.clone()),
-    });
+    };
+    let contexts =
+        Arc::new(DiskContexts::new(node, disks, config.disk_max, config.input_cache.clone()));
+    contexts.for_slot(0).map_err(io::Error::other)?;
+    let pool = persistent_workers.as_ref().map(Arc::downgrade).unwrap_or_default();
+    let (alive, ended) = mpsc::sync_channel(0);
+    let mut threads = vec![
+        start_upkeep(Arc::downgrade(&contexts), pool.clone(), ended)?,
+        live_output::start_follower(follower_inbox, clock)?,
+    ];
     for number in 0..config.slots {
-        let (context, persistent_workers) = (context.clone(), persistent_workers.clone());
+        let (contexts, persistent_workers) = (contexts.clone(), persistent_workers.clone());
         let (requests, slot) = (requests.clone(), WorkerSlot::new(number));
-        let worker = Worker { context, persistent_workers, requests, slot };
-        threads.push(start_worker(worker, config.cpus.clone(), jobs.clone())?);
+        let worker = Worker { contexts, context: None, persistent_workers, requests, slot };
+        threads.push(start_worker((worker, alive.clone()), config.cpus.clone(), jobs.clone())?);
     }
     Ok(StartedWorkers {
         threads,
-        input_counters,
-        input_cache: cache_handle,
-        input_samples,
-        sandboxes: Arc::downgrade(&sandboxes),
-        persistent_workers: pool_handle,
+        disk_threads: contexts.threads.clone(),
+        input_counters: contexts.node.input_counters.clone(),
+        contexts: Arc::downgrade(&contexts),
+        input_samples: contexts.node.input_sampler.as_ref().map(|sampler| sampler.table.clone()),
+        sandboxes: Arc::downgrade(&contexts.node.sandboxes),
+        persistent_workers: pool,
     })
 }
 
-/// What the directory remover does once a second. It keeps neither the cache nor the workers alive.
-fn upkeep(
-    oom_kills: Arc<MachineOomKills>,
-    input_cache: Weak<InputCache>,
+/// Starts the thread for periodic work. It ends with the last worker, which closes `ended`.
+fn start_upkeep(
+    contexts: Weak<DiskContexts>,
     persistent_workers: Weak<PersistentWorkerPool>,
-    input_samples: Option<Arc<InputSampleTable>>,
-) -> impl Fn() + Send {
-    move || {
-        oom_kills.refresh();
-        if let Some(input_cache) = input_cache.upgrade() {
-            input_cache.evict_unneeded();
+    ended: mpsc::Receiver<Infallible>,
+) -> io::Result<JoinHandle<()>> {
+    thread::Builder::new().name("upkeep".to_owned()).spawn(move || {
+        while let Err(mpsc::RecvTimeoutError::Timeout) = ended.recv_timeout(UPKEEP_INTERVAL)
+            && let Some(contexts) = contexts.upgrade()
+        {
+            contexts.node.oom_kills.refresh();
+            if let Some(disks) = contexts.disk_set() {
+                disks.input_cache.iter().for_each(|input_cache| input_cache.evict_unneeded());
+            }
+            if let Some(persistent_workers) = persistent_workers.upgrade() {
+                persistent_workers.end_idle();
+            }
+            contexts.node.input_sampler.iter().for_each(|sampler| sampler.table.save_if_due());
         }
-        if let Some(persistent_workers) = persistent_workers.upgrade() {
-            persistent_workers.end_idle();
-        }
-        if let Some(input_samples) = &input_samples {
-            input_samples.save_if_due();
-        }
-    }
+    })
 }
 
 fn start_worker(
-    worker: Worker,
+    (worker, alive): (Worker, mpsc::SyncSender<Infallible>),
     cpus: Vec<usize>,
     jobs: JobReceiver<WorkerJob>,
 ) -> io::Result<JoinHandle<()>> {
@@ -323,6 +282,7 @@ fn start_worker(
         }
         sandbox::request_short_time_slices();
         worker.run(&jobs);
+        drop(alive);
     })
 }
 

@@ -3,7 +3,7 @@
 //! 1. Return a result that was cached while the action waited. Otherwise run the action in a
 //!    persistent worker, where it asks for one and one is free.
 //! 2. Else, or where that failed, run it in its own sandbox.
-//!    If the store has found damage meanwhile, the action may have read it, and runs again.
+//!    If the store has found damage or a disk has failed meanwhile, the action runs again.
 //! 3. Start to write the result to the action cache, and report it.
 //! 4. Prepare an execution root and a sandbox for the next action, if possible those of this one.
 
@@ -18,6 +18,7 @@ use crate::{
     run::{
         attempt::{Attempt, AttemptProgress, WorkerJob},
         context::{PreviousAction, WorkerContext, WorkerSlot},
+        disk_contexts::DiskContexts,
         job_queue::{JobReceiver, NoJob},
         run_in_sandbox::ActionRun,
         usage::MeasuredUsage,
@@ -37,6 +38,9 @@ const RESERVE_SANDBOX_AFTER: Duration = Duration::from_millis(2);
 /// How long root and sandbox are kept for a next action. An idle node keeps none.
 const RESERVED_TIME_MAX: Duration = Duration::from_secs(1);
 
+/// How often an idle worker looks whether it keeps files open on a disk that has left service.
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Why an action runs again whose inputs may have changed.
 const DAMAGED_INPUTS: &str = "the store detected corruption while the action ran";
 
@@ -45,7 +49,9 @@ type IdleStep = fn(&WorkerContext, &mut WorkerSlot);
 
 /// The state of one worker thread.
 pub(crate) struct Worker {
-    pub(crate) context: Arc<WorkerContext>,
+    pub(crate) contexts: Arc<DiskContexts>,
+    /// That of its last action, while the disks are the same.
+    pub(crate) context: Option<Arc<WorkerContext>>,
     /// `None` where every action runs in its own sandbox.
     pub(crate) persistent_workers: Option<Arc<PersistentWorkerPool>>,
     pub(crate) requests: async_channel::Sender<SchedulerRequest>,
@@ -58,7 +64,13 @@ impl Worker {
         while let Some(job) = self.next_job(jobs) {
             self.run_job(&job);
         }
-        self.context.remove_root(&mut self.slot);
+        self.context.inspect(|context| context.remove_root(&mut self.slot));
+    }
+
+    fn leave_replaced_disks(&mut self) {
+        if let Some(context) = self.context.take_if(|context| !self.contexts.is_current(context)) {
+            context.leave_disks(&mut self.slot);
+        }
     }
 
     /// Waits for a job, and prepares for it meanwhile. `None` once there will be no more.
@@ -73,11 +85,16 @@ impl Worker {
         ];
         for (idle_time, step) in steps.into_iter().filter(|_| has_run) {
             match jobs.receive(Some(idle_time)) {
-                Err(NoJob::TimedOut) => step(&self.context, &mut self.slot),
+                Err(NoJob::TimedOut) => self.context.iter().for_each(|it| step(it, &mut self.slot)),
                 job => return job.ok(),
             }
         }
-        jobs.receive(None).ok()
+        loop {
+            match jobs.receive(self.context.as_ref().map(|_| DISK_CHECK_INTERVAL)) {
+                Err(NoJob::TimedOut) => self.leave_replaced_disks(),
+                job => return job.ok(),
+            }
+        }
     }
 
     /// Runs one job. The queue is told of its end whatever happens.
@@ -92,15 +109,22 @@ impl Worker {
             return;
         }
         let span = job.attempt.enter_span();
-        let mut outcome = Box::new(self.run_action(job, &report));
-        let limits = &self.context.limits;
+        self.leave_replaced_disks();
+        let context =
+            self.context.clone().map_or_else(|| self.contexts.for_slot(self.slot.number), Ok);
+        self.context = context.as_ref().ok().cloned();
+        let mut outcome = Box::new(match context {
+            Ok(context) => self.run_action(&context, job, &report),
+            Err(error) => ExecuteOutcome { error: Some(error), ..ExecuteOutcome::default() },
+        });
+        let limits = &self.contexts.node.limits;
         let tree_limits = TreeLimits {
             bytes_max: limits.tree_bytes_max,
             directories_max: limits.tree_directories_max,
         };
         let cache_write = start_cache_write(
             &job.attempt.action,
-            &self.context.node_id,
+            &self.contexts.node.node_id,
             tree_limits,
             &mut outcome,
         );
@@ -109,13 +133,17 @@ impl Worker {
         if let Some(cache_write) = cache_write {
             cache_write.finish();
         }
-        self.context.leave_root(&mut self.slot);
+        self.context.iter().for_each(|context| context.leave_root(&mut self.slot));
     }
 
-    fn run_action(&mut self, job: &WorkerJob, report: &dyn Fn(AttemptProgress)) -> ExecuteOutcome {
-        let context = self.context.clone();
+    fn run_action(
+        &mut self,
+        context: &WorkerContext,
+        job: &WorkerJob,
+        report: &dyn Fn(AttemptProgress),
+    ) -> ExecuteOutcome {
         let mut run = ActionRun {
-            context: &context,
+            context,
             job,
             report,
             times: Timestamps::queued_at(job.attempt.queued),
@@ -129,6 +157,7 @@ impl Worker {
         let mut borrowed = None;
         let generation = context.damage_generation();
         let ended = self.run_somewhere(&mut run, &mut borrowed);
+        let ended = self.check_disks(context, ended, run.result.exit_code);
         let ended = match context.damage_generation() == generation {
             true => ended,
             false => ended.and(Err(ExecError::WorkerFailed(DAMAGED_INPUTS.to_owned()))),
@@ -147,6 +176,27 @@ impl Worker {
             note: run.note,
             ..ExecuteOutcome::default()
         }
+    }
+
+    /// Replaces the end of an action during which a disk has failed.
+    fn check_disks(
+        &self,
+        context: &WorkerContext,
+        ended: Result<(), ExecError>,
+        exit_code: i32,
+    ) -> Result<(), ExecError> {
+        if matches!(ended, Err(ExecError::Cancelled)) {
+            return ended;
+        }
+        if let Err(error) =
+            context.disks.check(context.disk_index, ended.is_err() || exit_code != 0)
+        {
+            self.contexts.wait_for_change(context);
+            return Err(ExecError::WorkerFailed(format!(
+                "a disk failed while the action ran: {error}"
+            )));
+        }
+        ended
     }
 
     fn run_somewhere(

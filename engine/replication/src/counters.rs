@@ -1,7 +1,7 @@
 //! What this node has replicated since it started, and what is left.
 
 use cache::Counter;
-use cluster::{PendingRebalancing, ReplicationProgress};
+use cluster::{PendingRebalancing, RebalancingEstimate, ReplicationProgress};
 use std::sync::atomic::{
     AtomicBool, AtomicU64, AtomicUsize,
     Ordering::{AcqRel, Acquire, Release},
@@ -49,6 +49,7 @@ pub struct ReplicationCounters {
     pub(super) unchecked: Gauge,
     /// The ID of the newest view, whose placement may not be computed yet.
     pub(super) newest_view: AtomicU64,
+    pub(super) estimate: watch::Sender<RebalancingEstimate>,
     pub(super) progress: watch::Sender<ReplicationProgress>,
     /// Whether this node is stopping, and its data is readable without it.
     pub(super) may_stop: watch::Sender<bool>,
@@ -63,6 +64,12 @@ impl ReplicationCounters {
     pub fn uncopied(&self) -> usize {
         // In the order in which a copy passes from one to the other, so that none is overlooked.
         self.requested.get() + self.queued.get() + self.unchecked.get()
+    }
+
+    /// How far the current rebalancing is.
+    #[must_use]
+    pub fn estimate(&self) -> RebalancingEstimate {
+        *self.estimate.borrow()
     }
 
     /// What the other nodes need to know of this one.

@@ -37,6 +37,7 @@ pub use self::{
     counters::ReplicationCounters,
     fan_out::Peers,
     members::follow_members,
+    pace::CopyRate,
     placement::{Placement, PlacementConfig},
     reader::ReplicaReader,
 };
@@ -86,7 +87,7 @@ const FORWARDED_UPLOADS_MAX: usize = 64;
 pub struct ClusterCacheConfig {
     /// Which replicas a client waits for.
     pub mode: CopyMode,
-    /// The bandwidth for rebalancing and renewal, to all other nodes together.
+    /// The first [`CopyRate`], for rebalancing and renewal.
     pub rebalancing_bytes_per_second: u64,
     /// The clock for the timestamps of results.
     pub clock: Clock,
@@ -100,6 +101,7 @@ pub struct ClusterCacheConfig {
 pub struct ClusterCache {
     config: ClusterCacheConfig,
     writer: Arc<Writer>,
+    copy_rate: Arc<CopyRate>,
     tier: TierHandle,
     requests: async_channel::Sender<Request>,
     lookups: async_channel::Sender<ResultQuery>,
@@ -134,10 +136,11 @@ impl ClusterCache {
         let (store, counters) = (store.for_background(), Arc::default());
         let sender = Sender { store, counters, checked_bytes_min: CHECKED_BYTES_MIN, pace: None };
         let writer = Writer::new(peers.clone(), sender);
+        let copy_rate = Arc::<CopyRate>::default();
+        copy_rate.set(config.rebalancing_bytes_per_second);
         let work = join3(
             ReplicationLoop::new(writer.clone()).run(inbox),
-            Rebalancing::new(writer.clone(), config.rebalancing_bytes_per_second)
-                .run(config.was_handed_off),
+            Rebalancing::new(writer.clone(), copy_rate.clone()).run(config.was_handed_off),
             ResultLookups::new(peers).run(lookup_inbox),
         );
         let forwarded_uploads = Arc::new(Semaphore::new(FORWARDED_UPLOADS_MAX));
@@ -145,6 +148,7 @@ impl ClusterCache {
         let cache = Self {
             config,
             writer,
+            copy_rate,
             tier,
             requests,
             lookups,
@@ -204,6 +208,12 @@ impl ClusterCache {
     #[must_use]
     pub fn placement(&self) -> watch::Receiver<Arc<Placement>> {
         self.writer.peers.placement.clone()
+    }
+
+    /// The bandwidth for rebalancing and renewal.
+    #[must_use]
+    pub const fn copy_rate(&self) -> &Arc<CopyRate> {
+        &self.copy_rate
     }
 
     /// What was replicated, and what is left.

@@ -5,10 +5,13 @@ use bytes::Bytes;
 use cache::BlobStream;
 use futures_util::stream::{self, StreamExt};
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
     time::Duration,
 };
-use tokio::time::Instant;
+use tokio::{sync::Notify, time::Instant};
 
 /// Bytes of the shortest pieces into which blobs are cut. Fewer would cost more than they smooth.
 const PIECE_BYTES_MIN: usize = 4 << 10;
@@ -21,42 +24,99 @@ const BATCH_BYTES_MIN: u64 = 64 << 10;
 /// The delay of a late timer is made up for, but not a longer pause.
 const LATENESS_MAX: Duration = Duration::from_millis(100);
 
+/// The default rate fills a node in this time, and is at least the minimum.
+const FILL_SECONDS: u64 = 4 * 3600;
+const DEFAULT_RATE_MIN: u64 = 64 << 20;
+/// While a node is busy, it sends at the default rate divided by this.
+const BUSY_DIVISOR: u64 = 4;
+/// One transfer thread can't send much more.
+const THREAD_RATE_MAX: u64 = 256 << 20;
+
+/// The bandwidth with which all other nodes together fill one node. It can change at any time.
+#[derive(Debug, Default)]
+pub struct CopyRate {
+    bytes_per_second: AtomicU64,
+    is_busy: AtomicBool,
+    changed: Notify,
+}
+
+impl CopyRate {
+    /// Sets the rate; 0 = by the capacity of the node that is filled.
+    pub fn set(&self, bytes_per_second: u64) {
+        if self.bytes_per_second.swap(bytes_per_second, Ordering::Relaxed) != bytes_per_second {
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Notes whether this node's clients need its cores.
+    pub fn set_busy(&self, is_busy: bool) {
+        self.is_busy.store(is_busy, Ordering::Relaxed);
+    }
+
+    fn for_capacity(&self, capacity: u64) -> u64 {
+        let default = (capacity / FILL_SECONDS).max(DEFAULT_RATE_MIN);
+        match self.bytes_per_second.load(Ordering::Relaxed) {
+            0 if self.is_busy.load(Ordering::Relaxed) => default / BUSY_DIVISOR,
+            0 => default,
+            configured => configured,
+        }
+    }
+}
+
 /// The bandwidth of the copies for one node.
 #[derive(Debug)]
 pub(super) struct Pace {
-    bytes_per_second: u64,
+    rate: Arc<CopyRate>,
+    capacity: u64,
+    /// The nodes that share the rate.
+    senders: u64,
     /// When the bytes that were sent so far have used up their time.
     free_at: Mutex<Instant>,
 }
 
 impl Pace {
-    pub(super) fn new(bytes_per_second: u64) -> Arc<Self> {
-        let bytes_per_second = bytes_per_second.max(1);
-        Arc::new(Self { bytes_per_second, free_at: Mutex::new(Instant::now()) })
+    pub(super) fn new(rate: Arc<CopyRate>, capacity: u64, senders: u64) -> Arc<Self> {
+        Arc::new(Self { rate, capacity, senders, free_at: Mutex::new(Instant::now()) })
+    }
+
+    fn bytes_per_second(&self) -> u64 {
+        (self.rate.for_capacity(self.capacity) / self.senders).max(1)
+    }
+
+    fn free_at(&self) -> MutexGuard<'_, Instant> {
+        self.free_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the bandwidth is too much for one transfer thread.
+    pub(super) fn needs_threads(&self) -> bool {
+        self.bytes_per_second() > THREAD_RATE_MAX
     }
 
     /// Bytes of small blobs that are sent together.
     pub(super) fn batch_bytes(&self) -> u64 {
-        (self.bytes_per_second / BATCHES_PER_SECOND).max(BATCH_BYTES_MIN)
+        (self.bytes_per_second() / BATCHES_PER_SECOND).max(BATCH_BYTES_MIN)
     }
 
-    /// Waits until these bytes may be sent.
+    /// Waits until these bytes may be sent, or the rate is set anew.
     pub(super) async fn wait_for(&self, bytes: u64) {
+        let changed = self.rate.changed.notified();
         let start = {
-            let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut free_at = self.free_at();
             let now = Instant::now();
             let start = now.checked_sub(LATENESS_MAX).unwrap_or(now).max(*free_at);
-            let seconds = bytes as f64 / self.bytes_per_second as f64;
+            let seconds = bytes as f64 / self.bytes_per_second() as f64;
             *free_at = start + Duration::from_secs_f64(seconds);
             start
         };
-        tokio::time::sleep_until(start).await;
+        if tokio::time::timeout_at(start, changed).await.is_ok() {
+            *self.free_at() = Instant::now();
+        }
     }
 
     /// Limits a stream to the bandwidth.
     pub(super) fn slow_down(self: Arc<Self>, blob: BlobStream) -> BlobStream {
         // Four pieces a second, so that the other node does not take a slow blob for a dead one.
-        let piece_bytes = usize::try_from(self.bytes_per_second / 4).unwrap_or(BLOB_READ_BYTES);
+        let piece_bytes = usize::try_from(self.bytes_per_second() / 4).unwrap_or(BLOB_READ_BYTES);
         let piece_bytes = piece_bytes.clamp(PIECE_BYTES_MIN, BLOB_READ_BYTES);
         let pieces = stream::try_unfold((blob, Bytes::new()), move |(mut blob, mut rest)| {
             let pace = self.clone();
@@ -79,11 +139,42 @@ impl Pace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn pace_of(bytes_per_second: u64) -> Arc<Pace> {
+        let pace = Pace::new(Arc::default(), 0, 1);
+        pace.rate.set(bytes_per_second);
+        pace
+    }
+
+    #[test]
+    fn the_default_rate_follows_the_capacity_and_yields_to_clients() {
+        const TB: u64 = 1_000_000_000_000;
+        for (configured, is_busy, capacity, expected) in [
+            (0, false, TB / 10, 32 << 20),
+            (0, false, 36 * TB, 1_250_000_000),
+            (0, true, 36 * TB, 312_500_000),
+            (1000, true, 36 * TB, 500),
+        ] {
+            let pace = Pace::new(Arc::default(), capacity, 2);
+            pace.rate.set(configured);
+            pace.rate.set_busy(is_busy);
+            assert_eq!(pace.bytes_per_second(), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_rate_ends_the_waits_of_the_old_one() {
+        let (pace, start) = (pace_of(1), Instant::now());
+        pace.wait_for(1 << 20).await;
+        tokio::join!(pace.wait_for(1), async { pace.rate.set(1 << 20) });
+        pace.wait_for(1).await;
+        assert!(start.elapsed() < Duration::from_secs(1));
+    }
     use futures_util::TryStreamExt;
 
     #[tokio::test(start_paused = true)]
     async fn batches_and_streams_keep_to_the_bandwidth_together() {
-        let (pace, start) = (Pace::new(1 << 20), Instant::now());
+        let (pace, start) = (pace_of(1 << 20), Instant::now());
         for _ in 0..4 {
             pace.wait_for(1 << 20).await;
         }
@@ -98,7 +189,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn time_without_copies_is_not_made_up_for() {
-        let pace = Pace::new(1000);
+        let pace = pace_of(1000);
         tokio::time::sleep(Duration::from_secs(60)).await;
         let start = Instant::now();
         for _ in 0..5 {

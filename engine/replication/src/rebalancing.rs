@@ -14,7 +14,7 @@
 use crate::{
     due::{Due, DueWork},
     fan_out::Node,
-    pace::Pace,
+    pace::{CopyRate, Pace},
     placement::Placement,
     sender::{Sender, Urgency},
     writer::Writer,
@@ -24,7 +24,7 @@ use base::{
     digest::{Digest, HASH_BYTES},
 };
 use cache::{ACTION_RESULT_PARTS, BLOB_PARTS, TierError, TierResult, cluster::ResultKey};
-use cluster::{Availability, PendingRebalancing};
+use cluster::{Availability, PendingRebalancing, RebalancingEstimate};
 use futures_util::{
     future::{join_all, try_join_all},
     stream::{self, Stream, StreamExt, TryStreamExt},
@@ -34,7 +34,13 @@ use std::{
     collections::BTreeMap,
     ops::Range,
     pin::pin,
-    sync::{Arc, atomic::Ordering::Release},
+    sync::{
+        Arc,
+        atomic::{
+            AtomicU64,
+            Ordering::{Relaxed, Release},
+        },
+    },
     time::Duration,
 };
 use tokio::{sync::watch, time::Instant};
@@ -49,6 +55,8 @@ const REQUEST_PAUSE: Duration = Duration::from_secs(30);
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));
 /// Blobs in one step, which takes a query or two to each replica.
 const STEP_BLOBS: usize = 4096;
+/// Their bytes. Progress is reported after each step.
+const STEP_BYTES: u64 = 64 << 20;
 /// The approximate number of items that a core lists in one request. Other requests wait meanwhile.
 const LISTED_MAX: usize = 4096;
 /// Blobs of these ages, in seconds since their last use, are copied one group after the other.
@@ -78,11 +86,12 @@ fn blob_groups() -> impl Iterator<Item = BlobGroup> {
     [true, false].into_iter().flat_map(|own| AGE_GROUPS.map(|ages| (own, ages)))
 }
 
-/// All steps in their order, with about [`STEP_BLOBS`] in each. `blobs` has the groups that are not
-/// empty. `leaves`: this node is about to stop.
-pub(super) fn all_steps(blobs: &BTreeMap<BlobGroup, usize>, leaves: bool) -> Vec<Step> {
+/// All steps in their order, with about [`STEP_BLOBS`] or [`STEP_BYTES`] in each. `blobs` has the
+/// groups that are not empty. `leaves`: this node is about to stop.
+pub(super) fn all_steps(blobs: &BTreeMap<BlobGroup, usize>, bytes: u64, leaves: bool) -> Vec<Step> {
     let count = blobs.values().sum::<usize>().max(1);
-    let len = (BLOB_PARTS * STEP_BLOBS / count).clamp(1, BLOB_PARTS);
+    let len_by_bytes = BLOB_PARTS / (bytes / STEP_BYTES).max(1) as usize;
+    let len = (BLOB_PARTS * STEP_BLOBS / count).min(len_by_bytes).clamp(1, BLOB_PARTS);
     let ranges = (0..BLOB_PARTS).step_by(len).map(|first| first..BLOB_PARTS.min(first + len));
     let results = ranges.clone().map(|parts| Step::Results { parts });
     let blobs = blob_groups()
@@ -100,14 +109,14 @@ const _: () = assert!(BLOB_PARTS == ACTION_RESULT_PARTS);
 /// The work of this node when replicas change.
 pub(super) struct Rebalancing {
     writer: Arc<Writer>,
-    bytes_per_second: u64,
+    rate: Arc<CopyRate>,
     /// When the last [renewal](super::renewal) began that reached all replicas, or this node.
     pub(super) renewed_at: watch::Sender<Instant>,
 }
 
 impl Rebalancing {
-    pub(super) fn new(writer: Arc<Writer>, bytes_per_second: u64) -> Self {
-        Self { writer, bytes_per_second, renewed_at: watch::Sender::new(Instant::now()) }
+    pub(super) fn new(writer: Arc<Writer>, rate: Arc<CopyRate>) -> Self {
+        Self { writer, rate, renewed_at: watch::Sender::new(Instant::now()) }
     }
 
     /// Runs until the last [`super::ClusterCache`] is dropped. `is_handed_off`: the previous
@@ -177,6 +186,7 @@ impl Rebalancing {
     async fn work(&self, placement: &Placement, due: Option<&DueWork>, pause: Duration) {
         let Some(due) = due else {
             self.writer.sender.counters.unchecked.set(0);
+            self.writer.sender.counters.estimate.send_replace(RebalancingEstimate::default());
             return self.renew_copies(placement).await;
         };
         if placement.is_stopping() {
@@ -212,6 +222,9 @@ pub(super) struct Pass<'a> {
     started_at: Instant,
     /// The blobs that are checked in every partition.
     blobs_due: Due,
+    /// Bytes of the blobs that are due, and of those that were checked.
+    due_bytes: AtomicU64,
+    checked_bytes: AtomicU64,
 }
 
 impl<'a> Pass<'a> {
@@ -223,7 +236,8 @@ impl<'a> Pass<'a> {
         let writer = &rebalancing.writer;
         let nodes = placement.other_replicas_count().max(1) as u64;
         let sender_to = |node: &Arc<str>| {
-            let pace = Some(Pace::new(rebalancing.bytes_per_second / nodes));
+            let capacity = placement.member(node).map_or(0, |member| member.weight.capacity);
+            let pace = Some(Pace::new(rebalancing.rate.clone(), capacity, nodes));
             // Most blobs are at their replicas already.
             (node.clone(), Sender { pace, checked_bytes_min: 0, ..writer.sender.clone() })
         };
@@ -232,7 +246,22 @@ impl<'a> Pass<'a> {
             true => Due::last(rebalancing.recent_time()),
             false => Due::Nothing,
         };
-        Self { writer, placement, due, senders, started_at: Instant::now(), blobs_due }
+        let (started_at, (due_bytes, checked_bytes)) = (Instant::now(), Default::default());
+        Self { writer, placement, due, senders, started_at, blobs_due, due_bytes, checked_bytes }
+    }
+
+    /// Call it after [`Self::count_blobs`].
+    pub(super) fn due_bytes(&self) -> u64 {
+        self.due_bytes.load(Relaxed)
+    }
+
+    fn estimate(&self, elapsed: Duration) -> RebalancingEstimate {
+        let (bytes, checked) = (self.due_bytes(), self.checked_bytes.load(Relaxed));
+        let bytes_left = bytes.saturating_sub(checked);
+        let millis_left =
+            (elapsed.as_millis() * u128::from(bytes_left)).checked_div(checked.into());
+        let seconds_left = millis_left.map_or(0, |millis| millis.div_ceil(1000).max(1) as u64);
+        RebalancingEstimate { bytes, bytes_left, seconds_left }
     }
 
     /// Takes all steps. Those that fail are repeated after the others, until they succeed.
@@ -242,16 +271,22 @@ impl<'a> Pass<'a> {
     async fn run(&self) {
         let counters = &self.writer.sender.counters;
         let blobs = self.count_blobs().await;
-        let steps = all_steps(&blobs, self.placement.is_stopping());
+        let steps = all_steps(&blobs, self.due_bytes(), self.placement.is_stopping());
         // Whether lookups wait for a step, and the step.
         let mut steps: Vec<(bool, Step)> =
             steps.into_iter().map(|step| (step.has_results(), step)).collect();
         let mut unchecked = blobs.values().sum::<usize>();
+        // The time of the results says nothing about that of the blobs.
+        let mut blobs_started_at = Instant::now();
         for pause in BACKOFF.pauses() {
             let mut failed = Vec::new();
             let mut results_left = steps.iter().filter(|(is_awaited, _)| *is_awaited).count();
             for (is_awaited, step) in steps {
                 counters.unchecked.set(unchecked);
+                if self.checked_bytes.load(Relaxed) == 0 {
+                    blobs_started_at = Instant::now();
+                }
+                counters.estimate.send_replace(self.estimate(blobs_started_at.elapsed()));
                 match self.take_step(&step).await {
                     Ok(checked) => {
                         unchecked = unchecked.saturating_sub(checked);
@@ -314,6 +349,7 @@ impl<'a> Pass<'a> {
             for (digest, age) in blobs.unwrap_or_default() {
                 if self.is_due(digest.hash(), age, self.blobs_due) {
                     *counts.entry(self.group_of(&digest, age)).or_default() += 1;
+                    self.due_bytes.fetch_add(digest.size(), Relaxed);
                 }
             }
         }
@@ -331,7 +367,7 @@ impl<'a> Pass<'a> {
         let store = &self.writer.sender.store;
         match step {
             Step::Blobs { parts, ages, own } => {
-                let (mut blobs, mut checked) = (Vec::new(), 0);
+                let (mut blobs, mut checked, mut bytes) = (Vec::new(), 0, 0);
                 let mut lists = pin!(list_parts(parts.clone(), |parts| store.list_blobs(parts)));
                 while let Some(listed) = lists.try_next().await? {
                     for (digest, age) in listed {
@@ -342,11 +378,13 @@ impl<'a> Pass<'a> {
                         let is_in_group = group_ages == *ages;
                         if is_own == *own && (is_in_group || self.has_lost_group(age)) {
                             checked += usize::from(is_in_group);
+                            bytes += if is_in_group { digest.size() } else { 0 };
                             blobs.push(digest);
                         }
                     }
                 }
                 self.send_blobs(blobs).await?;
+                self.checked_bytes.fetch_add(bytes, Relaxed);
                 Ok(checked)
             }
             Step::Results { parts } => {
@@ -472,7 +510,8 @@ mod tests {
     fn a_small_store_takes_few_steps_and_each_takes_every_part_once() {
         for (blobs, expected) in [(0, 1), (STEP_BLOBS, 2), (STEP_BLOBS + 1, 4), (1 << 30, 512)] {
             let group = blob_groups().next().filter(|_| blobs > 0);
-            let steps = all_steps(&group.into_iter().map(|group| (group, blobs)).collect(), false);
+            let steps =
+                all_steps(&group.into_iter().map(|group| (group, blobs)).collect(), 0, false);
             assert_eq!(steps.len(), expected, "{blobs}");
             let results = steps.into_iter().filter_map(|step| match step {
                 Step::Results { parts } => Some(parts),
@@ -487,7 +526,7 @@ mod tests {
         let groups: BTreeMap<BlobGroup, usize> =
             blob_groups().map(|group| (group, STEP_BLOBS)).collect();
         for leaves in [false, true] {
-            let steps = all_steps(&groups, leaves);
+            let steps = all_steps(&groups, 0, leaves);
             let ends = [steps.first(), steps.last()].map(|step| step.unwrap().has_results());
             assert_eq!(ends, [!leaves, leaves]);
         }

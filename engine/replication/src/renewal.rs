@@ -27,7 +27,7 @@ impl Rebalancing {
             let (started_at, mut is_complete) = (Instant::now(), true);
             let due = vec![Due::last(self.recent_time()); placement.partitions()];
             let pass = Pass::new(self, placement, &due);
-            for step in all_steps(&pass.count_blobs().await, false) {
+            for step in all_steps(&pass.count_blobs().await, pass.due_bytes(), false) {
                 if let Err(error) = pass.take_step(&step).await {
                     tracing::debug!(?step, %error, "data was not renewed at a replica");
                     is_complete = false;

@@ -74,10 +74,10 @@ impl Sender {
         urgency: Urgency,
         digests: &[Digest],
     ) -> Vec<TierResult<bool>> {
-        let groups = match self.pace {
+        let groups = match &self.pace {
             // More streams would only divide the bandwidth, until each seems stalled.
-            Some(_) => vec![(0..digests.len()).collect()],
-            None => split_by_thread(digests),
+            Some(pace) if !pace.needs_threads() => vec![(0..digests.len()).collect()],
+            _ => split_by_thread(digests),
         };
         let send = |positions: Vec<usize>| {
             let digests: Vec<Digest> = positions.iter().map(|&at| digests[at]).collect();

@@ -48,8 +48,8 @@ pub use crate::{
         toolchain_mounts::ToolchainMounts,
     },
     overlay::{
-        HostUser, LayerMedium, OVERLAY_TREES_MAX, OverlayDirectories, OverlayKind, OverlayLayers,
-        OverlaySupport,
+        HostUser, LayerMedium, OVERLAY_TREES_MAX, OverlayDirectories, OverlayDisk, OverlayKind,
+        OverlayLayers, OverlaySupport,
         erofs::{ImageNode, LayerImage},
         file_user::FileUser,
         marks::{

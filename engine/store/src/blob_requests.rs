@@ -42,7 +42,7 @@ impl Store {
         // A large blob is only opened.
         let work = read_work(1, digest.size().min(OPENED_BLOB_BYTES_MIN));
         let (owner, get) =
-            (self.owner_shard(&digest), |core: &CoreLoop| core.shard().get_cached(&digest));
+            (self.owner_shard(&digest), |core: &CoreLoop| core.shards().get_cached(&digest));
         match self.call_directly(owner, work, get) {
             Some(answer) => answer,
             None => self.send_request(owner, |reply| Request::Get { digest, reply }).await?,
@@ -71,7 +71,7 @@ impl Store {
         digests: Vec<Digest>,
     ) -> Result<Vec<Result<Bytes>>> {
         let bytes = digests.iter().fold(0_u64, |sum, digest| sum.saturating_add(digest.size()));
-        let read = |core: &CoreLoop| Some(core.shard().read_many_cached(&digests));
+        let read = |core: &CoreLoop| Some(core.shards().read_many_cached(&digests));
         let Some(mut answers) = self.call_directly(owner, read_work(digests.len(), bytes), read)
         else {
             return self.send_request(owner, |reply| Request::GetMany { digests, reply }).await;
@@ -93,7 +93,7 @@ impl Store {
             return Err(BlobError::TooLarge { size: digest.size(), size_max });
         }
         let (owner, work) = (self.owner_shard(&digest), read_work(1, digest.size()));
-        let read = |core: &CoreLoop| core.shard().read_cached(&digest);
+        let read = |core: &CoreLoop| core.shards().read_cached(&digest);
         match self.call_directly(owner, work, read) {
             Some(answer) => answer,
             None => {
@@ -145,7 +145,7 @@ impl Store {
     ) -> Result<Vec<Digest>> {
         let work = read_work(digests.len(), 0);
         let find = |core: &CoreLoop| {
-            core.shard().retain_missing(&mut digests);
+            core.shards().retain_missing(&mut digests);
             Some(())
         };
         match self.call_directly(owner, work, find) {
@@ -168,7 +168,7 @@ impl Store {
     /// protocols that name blobs without their size. Renews the lease, as `find_missing` does.
     pub async fn find_by_hash(&self, named: Digest) -> Result<Option<Digest>> {
         let owner = self.owner_shard(&named);
-        let find = |core: &CoreLoop| Some(core.shard().find_by_hash(&named));
+        let find = |core: &CoreLoop| Some(core.shards().find_by_hash(&named));
         let found = match self.call_directly(owner, read_work(1, 0), find) {
             Some(found) => found,
             None => self.send_request(owner, |reply| Request::FindByHash { named, reply }).await?,
@@ -211,7 +211,7 @@ impl Store {
             }
         }
         let extend = |core: &CoreLoop| {
-            core.shard().extend_leases(&blobs, &results, seconds);
+            core.shards().extend_leases(&blobs, &results, seconds);
             Some(())
         };
         if self.call_directly(owner, work, extend).is_some() {

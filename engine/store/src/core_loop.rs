@@ -16,12 +16,14 @@ use crate::{
         UploadConnection, UploadName,
     },
     shard::{LostBlobs, Shard},
+    shard_set::{CONGESTED_AFTER, ShardSet},
 };
 use base::{
     digest::{Digest, HASH_BYTES},
     env::{
         Env,
         executor::{self, SchedulingClass},
+        timers::Sleep,
     },
     limits::{Limits, UPLOAD_QUEUE_CHUNKS_MAX},
     trace::{self, SpanContext},
@@ -44,17 +46,14 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Time between syncs if durability is `epoch`: a power failure loses at most the writes of this
-/// time.
-const EPOCH_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Requests that join the work in flight before that goes on. The blobs that they bring are hashed
 /// and written together.
 const JOINING_REQUESTS_MAX: usize = 32;
 
-/// One core's shard and the uploads that are open on it.
+/// One core's shards and the uploads that are open on them.
 pub(crate) struct CoreLoop {
     core: u16,
-    shard: Rc<Shard>,
+    shards: Rc<ShardSet>,
     env: Rc<Env>,
     limits: Limits,
     uploads: RefCell<HashMap<UploadName, OpenUpload>>,
@@ -99,19 +98,19 @@ enum LoopEvent {
 }
 
 impl CoreLoop {
-    pub(crate) fn new(core: u16, shard: Rc<Shard>, env: Rc<Env>, limits: Limits) -> Self {
+    pub(crate) fn new(core: u16, shards: Rc<ShardSet>, env: Rc<Env>, limits: Limits) -> Self {
         let (uploads, requests, direct_work) = Default::default();
-        Self { core, shard, env, limits, uploads, requests, direct_work }
+        Self { core, shards, env, limits, uploads, requests, direct_work }
     }
 
-    /// The shard, for direct calls.
-    pub(crate) fn shard(&self) -> &Shard {
-        &self.shard
+    /// The shards, for direct calls.
+    pub(crate) fn shards(&self) -> &ShardSet {
+        &self.shards
     }
 
     /// Whether this is the core with this number in the store that counts its losses there.
     pub(crate) fn is_core_of(&self, core: u16, lost_blobs: &LostBlobs) -> bool {
-        self.core == core && self.shard.counts_losses_in(lost_blobs)
+        self.core == core && self.shards.core.lost_blobs.is_part_of(lost_blobs)
     }
 
     /// Serves a request of this thread at once. `None` if the request has to go through the inbox:
@@ -127,7 +126,7 @@ impl CoreLoop {
             return None;
         }
         self.direct_work.set(direct_work);
-        let answer = self.shard.as_user(origin.user, || serve(self))?;
+        let answer = self.shards.core.as_user(origin.user, || serve(self))?;
         self.count_request(origin);
         Some(answer)
     }
@@ -144,7 +143,7 @@ impl CoreLoop {
         let mut in_flight = FuturesUnordered::new();
         let mut uploads: FuturesUnordered<LocalBoxFuture<'_, ()>> = FuturesUnordered::new();
         // `joining` counts requests that have joined the work in flight one after the other.
-        let (mut closed, mut joining) = (false, 0);
+        let (mut closed, mut joining, mut recheck) = (false, 0, None);
         loop {
             executor::yield_if_needed().await;
             let event = std::future::poll_fn(|cx| {
@@ -152,7 +151,7 @@ impl CoreLoop {
                 if closed && in_flight.is_empty() {
                     return Poll::Ready(LoopEvent::InboxClosed);
                 }
-                let is_full = closed || in_flight.len() >= self.limits.in_flight_max;
+                let is_full = closed || self.is_full(in_flight.len(), &mut recheck, cx);
                 let order = PollOrder::new(is_full, joining);
                 poll_event(&mut in_flight, &mut uploads, requests.as_mut(), order, cx)
             })
@@ -187,12 +186,9 @@ impl CoreLoop {
                     answer(reply, self.core_counts(in_flight.len(), uploads.len()));
                 }
                 request => {
-                    // This core's own requests have just tried the page cache in a direct call.
-                    let may_read = span.is_none() && origin.thread != OriginThread::Core(self.core);
-                    let at_once = || self.answer_at_once(request, may_read);
-                    let Some(request) = self.shard.as_user(origin.user, at_once) else { continue };
-                    let hashers = self.queue_hashes(&request);
-                    let work = self.shard.with_user(origin.user, self.serve(request, hashers));
+                    let Some(work) = self.start_request(origin, span.is_some(), request) else {
+                        continue;
+                    };
                     in_flight.push(match span {
                         None => Either::Left(work),
                         span => Either::Right(Box::pin(trace::in_context(span, work))),
@@ -203,6 +199,32 @@ impl CoreLoop {
         }
     }
 
+    /// Answers a request at once, or returns the work for it.
+    fn start_request(
+        &self,
+        origin: RequestOrigin,
+        is_traced: bool,
+        request: Request,
+    ) -> Option<impl Future<Output = ()>> {
+        // This core's own requests have just tried the page cache in a direct call.
+        let may_read = !is_traced && origin.thread != OriginThread::Core(self.core);
+        let core = &self.shards.core;
+        let request = core.as_user(origin.user, || self.answer_at_once(request, may_read))?;
+        let hashers = self.queue_hashes(&request);
+        Some(core.with_user(origin.user, self.serve(request, hashers)))
+    }
+
+    /// Whether further requests have to wait. A disk can get stuck without any event, so `recheck`
+    /// wakes the loop to look again.
+    fn is_full(&self, in_flight: usize, recheck: &mut Option<Sleep>, cx: &mut Context<'_>) -> bool {
+        let is_full = in_flight >= self.limits.in_flight_max;
+        if !is_full || !self.shards.has_several_disks() {
+            return is_full;
+        }
+        let _ = Pin::new(recheck.insert(self.env.timers.sleep(CONGESTED_AFTER))).poll(cx);
+        in_flight.saturating_sub(self.shards.stuck_requests()) >= self.limits.in_flight_max
+    }
+
     /// Runs `work` among the uploads, so that small requests do not wait for its hashing.
     fn as_upload(
         &self,
@@ -210,8 +232,8 @@ impl CoreLoop {
         span: Option<SpanContext>,
         work: impl Future<Output = ()> + 'static,
     ) -> LocalBoxFuture<'static, ()> {
-        let shard = self.shard.clone();
-        let work = async move { trace::in_context(span, shard.with_user(origin.user, work)).await };
+        let core = self.shards.core.clone();
+        let work = async move { trace::in_context(span, core.with_user(origin.user, work)).await };
         Box::pin(executor::in_class(SchedulingClass::Uploads, work))
     }
 
@@ -224,49 +246,42 @@ impl CoreLoop {
             requests: self.requests.get(),
             in_flight,
             uploads,
-            shard: self.shard.counts(),
-        }
-    }
-
-    /// Syncs what was acknowledged once an epoch; never returns.
-    pub(crate) async fn sync_epochs(&self) {
-        loop {
-            self.env.timers.sleep(EPOCH_SYNC_INTERVAL).await;
-            self.shard.sync_epoch().await;
+            shard: self.shards.counts(),
         }
     }
 
     /// Answers a request that needs no waiting, and returns any other. The reads of a traced
     /// request have spans, which are not made here.
     fn answer_at_once(&self, request: Request, may_read: bool) -> Option<Request> {
-        let shard = &self.shard;
+        let shards = &self.shards;
         match request {
-            Request::FindMissing { digests, reply } => {
-                answer(reply, Ok(shard.find_missing(digests)));
+            Request::FindMissing { mut digests, reply } => {
+                shards.retain_missing(&mut digests);
+                answer(reply, Ok(digests));
             }
-            Request::FindByHash { named, reply } => answer(reply, shard.find_by_hash(&named)),
-            Request::MarkSpare { digests } => shard.mark_spare(&digests),
-            Request::ReleaseLeases { digests } => shard.release_leases(&digests),
-            Request::MayEvictRecent { reply } => answer(reply, shard.may_evict_recent_blobs()),
-            Request::ListBlobs { parts, reply } => answer(reply, shard.blobs_in_parts(parts)),
+            Request::FindByHash { named, reply } => answer(reply, shards.find_by_hash(&named)),
+            Request::MarkSpare { digests } => shards.mark_spare(&digests),
+            Request::ReleaseLeases { digests } => shards.release_leases(&digests),
+            Request::MayEvictRecent { reply } => answer(reply, shards.may_evict_recent_blobs()),
+            Request::ListBlobs { parts, reply } => answer(reply, shards.blobs_in_parts(parts)),
             Request::ListActionResults { parts, reply } => {
-                answer(reply, shard.action_results_in_parts(parts));
+                answer(reply, shards.action_results_in_parts(parts));
             }
             Request::ExtendLeases { blobs, results, seconds, reply } => {
-                shard.extend_leases(&blobs, &results, seconds);
+                shards.extend_leases(&blobs, &results, seconds);
                 answer(reply, ());
             }
             Request::MarkResultComplete { key, record, mark } => {
-                shard.mark_result_complete(&key, record, mark);
+                shards.mark_result_complete(&key, record, mark);
             }
             Request::ParkUpload { name, connection } => self.park_upload(&name, connection),
             Request::UploadStatus { name, reply } => answer(reply, self.committed_bytes(&name)),
             request if !may_read => return Some(request),
-            Request::Get { digest, reply } => match shard.get_cached(&digest) {
+            Request::Get { digest, reply } => match shards.get_cached(&digest) {
                 Some(content) => answer(reply, content),
                 None => return Some(Request::Get { digest, reply }),
             },
-            Request::GetActionResult { key, reply } => match shard.cached_action_result(&key) {
+            Request::GetActionResult { key, reply } => match shards.cached_action_result(&key) {
                 Some(result) => answer(reply, result),
                 None => return Some(Request::GetActionResult { key, reply }),
             },
@@ -278,7 +293,9 @@ impl CoreLoop {
     /// Has the blobs of a batch hashed together with those of the requests behind it.
     fn queue_hashes(&self, request: &Request) -> Vec<QueuedHasher> {
         match request {
-            Request::PutMany { blobs, is_hashed: false, .. } => self.shard.queue_hashes(blobs),
+            Request::PutMany { blobs, is_hashed: false, .. } => {
+                self.shards.core.queue_hashes(blobs)
+            }
             _ => Vec::new(),
         }
     }
@@ -286,45 +303,50 @@ impl CoreLoop {
     /// Serves one request that may have to wait, and sends the reply. Rare requests are boxed: the
     /// future is as large as the largest, and is moved several times.
     async fn serve(&self, request: Request, hashers: Vec<QueuedHasher>) {
-        let shard = &self.shard;
+        let shards = &self.shards;
         match request {
-            Request::Get { digest, reply } => answer(reply, shard.get(digest).await),
+            Request::Get { digest, reply } => answer(reply, shards.get(digest).await),
             Request::GetCompressed { digest, reply } => {
-                answer(reply, Box::pin(shard.get_compressed(digest)).await);
+                answer(reply, Box::pin(shards.get_compressed(digest)).await);
             }
-            Request::GetMany { digests, reply } => answer(reply, shard.read_many(digests).await),
+            Request::GetMany { digests, reply } => answer(reply, shards.read_many(digests).await),
             Request::Put { digest, bytes, reply } => {
-                answer(reply, Box::pin(shard.put(digest, BlobSource::Bytes(bytes))).await);
+                answer(reply, Box::pin(shards.put(digest, BlobSource::Bytes(bytes))).await);
             }
             Request::PutMany { blobs, reply, .. } => {
-                answer(reply, shard.put_many(blobs, hashers).await);
+                answer(reply, shards.put_many(blobs, hashers).await);
             }
             Request::Read { digest, size_max, reply } => {
-                answer(reply, Box::pin(shard.read(digest, size_max)).await);
+                answer(reply, Box::pin(shards.read(digest, size_max)).await);
             }
             Request::PrepareLinks { digests, reply } => {
-                answer(reply, Box::pin(shard.prepare_links(digests)).await);
+                answer(reply, Box::pin(shards.prepare_links(digests)).await);
             }
             Request::AdoptFile { digest, checksums, file, reply } => {
-                answer(reply, Box::pin(shard.adopt_file((digest, checksums), *file)).await);
+                answer(reply, Box::pin(shards.adopt_file((digest, checksums), *file)).await);
             }
             Request::StartCompressedUpload { digest, reply } => {
-                answer(reply, Box::pin(shard.start_compressed_upload(&digest)).await);
+                answer(reply, Box::pin(shards.start_compressed_upload(&digest)).await);
             }
             Request::AdoptCompressedUpload { digest, stream, reply } => {
-                answer(reply, Box::pin(shard.adopt_compressed_upload(digest, *stream)).await);
+                answer(reply, Box::pin(shards.adopt_compressed_upload(digest, *stream)).await);
             }
             Request::ReserveTemporary { request, reply } => {
-                answer(reply, Box::pin(shard.reserve_temporary(request)).await);
+                answer(reply, Box::pin(shards.reserve_temporary(request)).await);
             }
             Request::RemoveUnusedCopies { digests, reply } => {
-                answer(reply, Box::pin(shard.remove_unused_copies(digests)).await);
+                answer(reply, Box::pin(shards.remove_unused_copies(digests)).await);
             }
-            Request::VerificationReport { digest, location, checksums } => {
-                Box::pin(shard.record_verification(digest, location, Some(checksums))).await;
+            Request::VerificationReport { digest, location, device, checksums } => {
+                Box::pin(shards.record_verification(
+                    (digest, location),
+                    device.as_ref(),
+                    checksums,
+                ))
+                .await;
             }
             Request::VerifyFile { digest, location, reply } => {
-                answer(reply, Box::pin(shard.verify_file(&digest, location)).await);
+                answer(reply, Box::pin(shards.verify_file(&digest, location)).await);
             }
             request => Box::pin(self.serve_result_request(request)).await,
         }
@@ -332,22 +354,27 @@ impl CoreLoop {
 
     /// Serves a request about action results.
     async fn serve_result_request(&self, request: Request) {
-        let shard = &self.shard;
+        let shards = &self.shards;
         match request {
             Request::GetActionResult { key, reply } => {
-                answer(reply, shard.get_action_result(&key).await);
+                let get = async |shard: &Shard| shard.get_action_result(&key).await;
+                answer(reply, shards.read_result(&key, get).await);
             }
-            Request::PutActionResult { key, bytes, merge: None, reply } => {
-                answer(reply, shard.put_action_result(&key, &bytes).await.map(|()| None));
-            }
-            Request::PutActionResult { key, bytes, merge: Some(merge), reply } => {
-                answer(reply, shard.merge_action_result(&key, bytes, merge).await);
+            Request::PutActionResult { key, bytes, merge, reply } => {
+                let put = async |shard: &Shard| match merge {
+                    None => shard.put_action_result(&key, &bytes).await.map(|()| None),
+                    Some(merge) => shard.merge_action_result(&key, bytes.clone(), merge).await,
+                };
+                answer(reply, shards.write_result(&key, put).await);
             }
             Request::PeekActionResult { key, reply } => {
-                answer(reply, shard.peek_action_result(&key).await);
+                let peek = async |shard: &Shard| shard.peek_action_result(&key).await;
+                answer(reply, shards.read_result(&key, peek).await);
             }
             Request::DeleteActionResult { key, newer, reply } => {
-                answer(reply, shard.delete_action_result(&key, newer).await);
+                let delete =
+                    async |shard: &Shard| shard.delete_action_result(&key, newer.clone()).await;
+                answer(reply, shards.write_result(&key, delete).await);
             }
             _ => unreachable!("run(), answer_at_once() and serve() serve the others themselves"),
         }
@@ -363,7 +390,7 @@ impl CoreLoop {
         let progress = observer.progress.clone();
         let (timers, idle_max) = (self.env.timers.clone(), self.limits.upload_idle);
         let chunks = UploadReceiver::new(digest, chunks, timers, idle_max).with_observer(observer);
-        finish_fill(&progress, self.shard.put(digest, BlobSource::Chunks(chunks)).await);
+        finish_fill(&progress, self.shards.put(digest, BlobSource::Chunks(chunks)).await);
     }
 
     /// Replies with the connection of a new or parked upload. For a new one, returns the future
@@ -403,7 +430,7 @@ impl CoreLoop {
         let receiver = receiver.with_observer(observer);
         let core = self.clone();
         Some(async move {
-            let stored = core.shard.put(digest, BlobSource::Chunks(receiver)).await;
+            let stored = core.shards.put(digest, BlobSource::Chunks(receiver)).await;
             let mut uploads = core.uploads.borrow_mut();
             // If this upload was dropped, another one may have its name by now.
             let is_same =

@@ -12,13 +12,15 @@
 //! 4. Each shard gets a part of the target, in proportion to what it uses.
 //! 5. The input cache may grow until the store is 97 % full, up to a quarter of the store. The
 //!    shards then evict to make room for it.
+//!
+//! On a disk above 1 TiB, the distances from the capacity are those of 1 TiB.
 
 use crate::{
     retention::Retention,
     shard::{SpaceAllowance, SpaceUsage, StoreContext},
 };
-use base::env::file_system::FileSystem;
-use std::{io, sync::atomic::Ordering, time::Duration};
+use base::env::{Env, device::Device};
+use std::{io, sync::atomic::Ordering, thread, time::Duration};
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// Time between two checks, in a busy store and in an idle one.
@@ -39,17 +41,18 @@ const NEARLY_FULL_ABOVE_PERCENT: u64 = 98;
 const INPUT_CACHE_BELOW_PERCENT: u64 = 97;
 /// The largest share of the input cache.
 const INPUT_CACHE_PERCENT_MAX: u64 = 25;
+/// The largest capacity that the percentages refer to.
+const LEVELS_BYTES_MAX: u64 = 1 << 40;
 /// The shortest time between two reports of how long unused blobs stay.
 const RETENTION_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Files that others can still create on the file system.
 const FREE_FILES_MIN: u64 = 1024;
 
-/// Watches the disk space of one store.
+/// Watches the space of one disk.
 #[derive(Debug)]
-pub struct DiskSpaceMonitor {
+pub(crate) struct DiskSpaceMonitor {
     usage: SpaceUsage,
     context: StoreContext,
-    file_system: FileSystem,
     eviction: EvictionState,
 }
 
@@ -81,27 +84,32 @@ struct SpaceTargets {
 }
 
 impl DiskSpaceMonitor {
-    /// Watches the store whose shards report to `usage`.
-    #[must_use]
-    pub fn new(usage: SpaceUsage, context: StoreContext) -> Self {
-        Self::with_files(FileSystem::real(), usage, context)
+    /// Watches the disk whose shards report to `usage`.
+    pub(crate) fn new(usage: SpaceUsage, context: StoreContext) -> Self {
+        Self { usage, context, eviction: EvictionState::default() }
     }
 
-    /// The same on another file system.
-    pub(crate) fn with_files(
-        file_system: FileSystem,
-        usage: SpaceUsage,
-        context: StoreContext,
-    ) -> Self {
-        Self { usage, context, file_system, eviction: EvictionState::default() }
+    /// Runs on a thread of its own, because it blocks on a stalled disk, or in a simulation as part
+    /// of this future. Returns only if the thread can't be started.
+    pub(crate) async fn run_beside(mut self, env: &Env) -> io::Result<()> {
+        while !self.context.files.is_real() {
+            // If the file system fails, the next check tries again.
+            drop(self.update_allowances());
+            env.timers.sleep(CHECK_INTERVAL).await;
+        }
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+        let thread = thread::Builder::new().name("disk-space".to_owned());
+        thread.spawn(move || runtime.block_on(self.run()))?;
+        std::future::pending().await
     }
 
-    /// Updates the allowances at intervals and when a write waits for space; never returns.
-    pub async fn run(mut self) {
+    /// Updates the allowances at intervals and when a write waits for space, until the disk leaves
+    /// service.
+    async fn run(mut self) {
         let usage = self.usage.clone();
         let (mut next_report, mut reported) = (Instant::now(), None);
         let mut busy_at = Instant::now();
-        loop {
+        while !self.context.files.device().is_some_and(Device::is_retired) {
             if let Err(error) = self.update_allowances() {
                 let directory = self.context.layout.root().display();
                 tracing::error!(%error, "the free space of {directory} can't be determined");
@@ -146,8 +154,9 @@ impl DiskSpaceMonitor {
     ///
     /// # Errors
     /// As statvfs(3). The allowances stay as they are then.
-    pub fn update_allowances(&mut self) -> io::Result<()> {
-        let free = self.file_system.free_space(self.context.layout.root())?;
+    pub(crate) fn update_allowances(&mut self) -> io::Result<()> {
+        let free = self.context.files.free_space(self.context.layout.root())?;
+        self.usage.disk.free_bytes.store(free.bytes, Ordering::Relaxed);
         let shards: Vec<_> =
             (0..self.usage.shards()).map(|shard| self.usage.shard_bytes_and_files(shard)).collect();
         let sample = DiskSpaceSample {
@@ -175,22 +184,23 @@ impl DiskSpaceMonitor {
         let available = sample.free_bytes.saturating_sub(free_min);
         let shortage = free_min.saturating_sub(sample.free_bytes);
         let possible = sample.used_bytes.saturating_add(available).saturating_sub(shortage);
-        let temporary = self.usage.temporary_bytes.load(Ordering::Relaxed);
+        let temporary = self.usage.unindexed_bytes();
         let input_cache = self.usage.input_cache();
         let cached = input_cache.bytes.load(Ordering::Relaxed);
         let limit =
             if bytes_max > 0 { bytes_max.saturating_sub(temporary + cached) } else { u64::MAX };
         let capacity = possible.min(limit);
+        self.usage.disk.capacity.store(capacity, Ordering::Relaxed);
         let cached_max = input_cache_limit(capacity.saturating_add(cached), sample.used_bytes);
         input_cache.bytes_max.store(cached_max, Ordering::Relaxed);
         let demand = sample.used_bytes.saturating_add(sample.waiting_bytes);
-        let evict_above = percent_of(capacity, EVICT_ABOVE_PERCENT);
-        let evict_to = percent_of(capacity, EVICT_TO_PERCENT);
+        let evict_above = level(capacity, EVICT_ABOVE_PERCENT);
+        let evict_to = level(capacity, EVICT_TO_PERCENT);
         self.eviction.bytes = demand > if self.eviction.bytes { evict_to } else { evict_above };
         let target = evict_to.saturating_sub(sample.waiting_bytes);
         SpaceTargets {
             bytes: if self.eviction.bytes { target } else { u64::MAX },
-            nearly_full: demand > percent_of(capacity, NEARLY_FULL_ABOVE_PERCENT),
+            nearly_full: demand > level(capacity, NEARLY_FULL_ABOVE_PERCENT),
             files: self.compute_file_target(sample),
         }
     }
@@ -208,8 +218,8 @@ impl DiskSpaceMonitor {
         input_cache
             .files_max
             .store(input_cache_limit(shared, sample.used_files), Ordering::Relaxed);
-        let evict_above = percent_of(capacity, EVICT_ABOVE_PERCENT);
-        let evict_to = percent_of(capacity, EVICT_TO_PERCENT);
+        let evict_above = level(capacity, EVICT_ABOVE_PERCENT);
+        let evict_to = level(capacity, EVICT_TO_PERCENT);
         let limit = if self.eviction.files { evict_to } else { evict_above };
         self.eviction.files = sample.used_files > limit;
         if self.eviction.files { evict_to } else { u64::MAX }
@@ -218,8 +228,14 @@ impl DiskSpaceMonitor {
 
 /// What the input cache may have of a capacity of which the shards have `used`.
 fn input_cache_limit(capacity: u64, used: u64) -> u64 {
-    let free = percent_of(capacity, INPUT_CACHE_BELOW_PERCENT).saturating_sub(used);
+    let free = level(capacity, INPUT_CACHE_BELOW_PERCENT).saturating_sub(used);
     free.min(percent_of(capacity, INPUT_CACHE_PERCENT_MAX))
+}
+
+/// The amount at which a disk counts as `percent` full.
+pub(crate) fn level(capacity: u64, percent: u64) -> u64 {
+    let scaled = capacity.min(LEVELS_BYTES_MAX);
+    capacity - scaled + percent_of(scaled, percent)
 }
 
 /// `percent` of `whole`, without overflow.
@@ -277,6 +293,8 @@ mod tests {
             ((0, 100), (900, 0, 100), (810, true)),
             ((0, 100), (900, 0, 0), (720, true)),
             ((0, 5000), (900, 0, 10), (0, true)),
+            ((0, 0), (199 << 40, 0, 1 << 40), (ALL, false)),
+            ((0, 0), ((200 << 40) - (40 << 30), 0, 40 << 30), (219_792_374_392_422, false)),
         ];
         for ((bytes_max, reserve), (used, waiting, free), (bytes, nearly_full)) in table {
             let found =

@@ -73,7 +73,8 @@ impl Store {
     /// Tells the owner that the file of a blob had the right bytes, with these checksums.
     pub(crate) fn report_verification(&self, blob: &OpenBlobFile, checksums: BlockChecksums) {
         let OpenBlobFile { digest, location, .. } = *blob;
-        let request = Request::VerificationReport { digest, location, checksums };
+        let device = blob.file.device().cloned();
+        let request = Request::VerificationReport { digest, location, device, checksums };
         // If the inbox is full, the next reader verifies the file again.
         drop(self.enqueue_request(self.owner_shard(&digest), request));
     }

@@ -13,7 +13,7 @@ use crate::{
 use base::{
     checksums::BlockChecksums,
     digest::{Digest, HASH_BYTES, ShardId},
-    env::{disk::UnnamedFile, file_system::File, timers::StallCounts},
+    env::{device::Device, disk::UnnamedFile, file_system::File, timers::StallCounts},
     trace::{self, Span, SpanContext},
 };
 use bytes::Bytes;
@@ -130,6 +130,8 @@ pub(crate) enum Request {
     VerificationReport {
         digest: Digest,
         location: BlobLocation,
+        /// The disk of the file.
+        device: Option<Device>,
         checksums: BlockChecksums,
     },
     /// A reader has found other bytes in a blob's file.
@@ -267,7 +269,7 @@ pub struct CoreCounts {
     pub in_flight: usize,
     /// Open uploads.
     pub uploads: usize,
-    /// What the core's shard stores.
+    /// What the core's shards store.
     pub shard: ShardCounts,
 }
 

@@ -23,7 +23,7 @@ impl Store {
         key: [u8; HASH_BYTES],
     ) -> Result<Option<StoredActionResult>> {
         let owner = self.owner_of_hash(&key);
-        let read = |core: &CoreLoop| core.shard().cached_action_result(&key);
+        let read = |core: &CoreLoop| core.shards().cached_action_result(&key);
         if let Some(answer) = self.call_directly(owner, read_work(1, 0), read) {
             return answer;
         }
@@ -57,7 +57,7 @@ impl Store {
     /// The encoded action result under this key. This does not count as a use.
     pub async fn peek_action_result(&self, key: [u8; HASH_BYTES]) -> Result<Option<Bytes>> {
         let owner = self.owner_of_hash(&key);
-        let read = |core: &CoreLoop| core.shard().peek_cached_action_result(&key);
+        let read = |core: &CoreLoop| core.shards().peek_cached_action_result(&key);
         if let Some(answer) = self.call_directly(owner, read_work(1, 0), read) {
             return answer;
         }
@@ -117,7 +117,7 @@ impl Store {
     ) {
         let (owner, record) = (self.owner_of_hash(&key), stored.record);
         let set = |core: &CoreLoop| {
-            core.shard().mark_result_complete(&key, record, mark);
+            core.shards().mark_result_complete(&key, record, mark);
             Some(())
         };
         if self.call_directly(owner, read_work(1, 0), set).is_none() {

@@ -4,20 +4,20 @@ use crate::{
     core_loop::CoreLoop,
     handle::Store,
     local_core::LocalCore,
-    shard::{RecoveredShard, Shard, StoreContext},
+    shard_set::{ShardSet, commands::CoreDisks},
 };
 use base::{env::Env, limits::Limits};
-use futures_util::future::{LocalBoxFuture, join};
+use futures_util::future::LocalBoxFuture;
 use std::{future::poll_fn, pin::pin, rc::Rc};
 
 /// One core without connections.
 pub(crate) struct SimulatedCore {
-    pub shard: Rc<Shard>,
+    pub(crate) shards: Rc<ShardSet>,
     pub handle: SimulatedCoreHandle,
     /// Ends when the inbox is closed and nothing is in flight.
     pub(crate) core_loop: LocalBoxFuture<'static, ()>,
     /// These never end.
-    pub background_tasks: [LocalBoxFuture<'static, ()>; 4],
+    pub background_tasks: [LocalBoxFuture<'static, ()>; 2],
 }
 
 /// Runs clients on the core that it belongs to.
@@ -36,38 +36,23 @@ impl SimulatedCoreHandle {
     }
 }
 
-/// Creates a core for each recovered shard, and the handle to all.
+/// Creates the cores, and the handle to all.
 pub(crate) fn simulated_cores(
     env: &Rc<Env>,
-    context: &StoreContext,
     limits: &Limits,
-    recovered: Vec<RecoveredShard>,
+    disks: Vec<CoreDisks>,
 ) -> (Store, Vec<SimulatedCore>) {
-    let shards = u16::try_from(recovered.len()).expect("a few");
-    let (store, inboxes) = Store::new(shards, limits);
-    let cores = recovered.into_iter().zip(inboxes).zip(0..);
-    let cores = cores.map(|((recovered, inbox), core)| {
-        let lost_blobs = inbox.lost_blobs.clone();
-        let shard = Shard::open(env.clone(), context.clone(), recovered, lost_blobs);
-        let core_loop = Rc::new(CoreLoop::new(core, shard.clone(), env.clone(), limits.clone()));
-        let handle = SimulatedCoreHandle(core_loop.clone());
-        let (sync, evict) = (core_loop.clone(), shard.clone());
-        let (scrub, check) = (shard.clone(), shard.clone());
+    let (store, inboxes) = Store::new(u16::try_from(disks.len()).expect("a few"), limits);
+    let cores = (0..).zip(disks).zip(inboxes).map(|((core, disks), inbox)| {
+        let (shards, jobs, watch_retirements) =
+            ShardSet::open(env, (core, disks), inbox.lost_blobs.clone(), limits.in_flight_max);
+        let core_loop = Rc::new(CoreLoop::new(core, shards.clone(), env.clone(), limits.clone()));
         SimulatedCore {
-            shard,
-            handle,
+            shards,
+            handle: SimulatedCoreHandle(core_loop.clone()),
             core_loop: Box::pin(async move { core_loop.run(inbox).await }),
-            background_tasks: [
-                Box::pin(async move { sync.sync_epochs().await }),
-                Box::pin(async move { evict.run_eviction().await }),
-                // Together, because another task would change the runs of all seeds.
-                Box::pin(async move {
-                    join(scrub.scrub(), scrub.run_compression()).await;
-                }),
-                Box::pin(async move { check.check_linked_files().await }),
-            ],
+            background_tasks: [Box::pin(jobs), Box::pin(watch_retirements)],
         }
     });
-    let cores = cores.collect();
-    (store, cores)
+    (store, cores.collect())
 }

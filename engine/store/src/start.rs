@@ -1,11 +1,13 @@
 //! Starts the data cores: one thread with an executor for each, which runs the core's
-//! shard and its connections. A core whose thread panics ends the process.
+//! shards and its connections, and one for the disk manager. A core whose thread panics ends the
+//! process.
 
 use crate::{
     core_loop::CoreLoop,
+    disks::{RecoveredDisks, manager::DiskManager},
     handle::{CoreInbox, Store},
     local_core::LocalCore,
-    shard::{RecoveredShard, Shard, StoreContext},
+    shard_set::{ShardSet, commands::CoreDisks},
 };
 use base::{
     cpu_placement::CoreCpus,
@@ -15,8 +17,17 @@ use base::{
     },
     limits::Limits,
 };
-use futures_util::future::{LocalBoxFuture, join, join5, select};
-use std::{pin::pin, rc::Rc, sync::Arc};
+use futures_util::future::{LocalBoxFuture, join, select};
+use std::{
+    pin::pin,
+    rc::Rc,
+    sync::{Arc, mpsc},
+    time::Duration,
+};
+use tokio::sync::oneshot;
+
+/// How long a stop waits until the disks are unlocked. One of them may hang.
+const UNLOCK_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// What the connections of one core are given.
 #[derive(Clone)]
@@ -53,6 +64,8 @@ pub enum StartError {
 /// The threads of the data cores.
 pub struct RunningCores {
     threads: Vec<ExecutorThread<()>>,
+    /// Dropping the first stops the disk manager, which then closes the second.
+    manager: (oneshot::Sender<()>, mpsc::Receiver<()>),
 }
 
 impl RunningCores {
@@ -62,7 +75,11 @@ impl RunningCores {
     /// The number of cores that panicked.
     pub fn join(self) -> Result<(), usize> {
         let ended = self.threads.into_iter().map(ExecutorThread::join);
-        match ended.filter(Result::is_err).count() {
+        let panics = ended.filter(Result::is_err).count();
+        let (stop, stopped) = self.manager;
+        drop(stop);
+        let _ = stopped.recv_timeout(UNLOCK_TIME_MAX);
+        match panics {
             0 => Ok(()),
             panics => Err(panics),
         }
@@ -90,8 +107,7 @@ pub fn prepare_cores(shards: u16, limits: &Limits) -> UnstartedCores {
     UnstartedCores { store, inboxes }
 }
 
-/// Starts a core for each recovered shard on its `cpus`. There are as many shards as unstarted
-/// cores.
+/// Starts a core on each of `cpus`, for which the disks were recovered.
 ///
 /// # Errors
 /// [`StartError`]. Cores that were started end when their handle is dropped.
@@ -99,21 +115,19 @@ pub fn start_cores(
     cores: UnstartedCores,
     backend: IoBackend,
     cpus: &[CoreCpus],
-    context: &StoreContext,
     limits: &Limits,
-    recovered: Vec<RecoveredShard>,
+    disks: RecoveredDisks,
     frontend: &CoreFrontend,
 ) -> Result<RunningCores, StartError> {
     let UnstartedCores { store, inboxes } = cores;
     let mut threads = Vec::new();
-    for (id, (recovered, inbox)) in recovered.into_iter().zip(inboxes).enumerate() {
+    for (id, (disks, inbox)) in disks.cores.into_iter().zip(inboxes).enumerate() {
         let cpus = &cpus[id];
         let core = CoreStartup {
             id: u16::try_from(id).expect("fewer than a u16 of shards"),
             store: store.clone(),
-            context: context.clone(),
             limits: limits.clone(),
-            recovered,
+            disks,
             inbox,
             frontend: frontend.clone(),
         };
@@ -127,54 +141,53 @@ pub fn start_cores(
         };
         threads.push(thread.map_err(failed)?);
     }
-    Ok(RunningCores { threads })
+    Ok(RunningCores { threads, manager: start_manager(disks.manager, backend)? })
+}
+
+/// The manager's thread has the CPUs of the caller.
+fn start_manager(
+    manager: DiskManager,
+    backend: IoBackend,
+) -> std::io::Result<(oneshot::Sender<()>, mpsc::Receiver<()>)> {
+    let ((stop, is_stopped), (running, stopped)) = (oneshot::channel(), mpsc::sync_channel(0));
+    // It has only blocking work, for which glommio would lock memory in vain.
+    let backend = if backend == IoBackend::Glommio { IoBackend::IoUring } else { backend };
+    executor::spawn_executor("disks", backend, None, move || async move {
+        let (env, _running) = (Env::real(), running);
+        let manage = manager.run(env.clone(), async { _ = is_stopped.await });
+        futures_lite::future::or(manage, env.timers.run()).await;
+    })?;
+    Ok((stop, stopped))
 }
 
 /// What a core's thread takes with it when it starts.
 struct CoreStartup {
     id: u16,
     store: Store,
-    context: StoreContext,
     limits: Limits,
-    recovered: RecoveredShard,
+    disks: CoreDisks,
     inbox: CoreInbox,
     frontend: CoreFrontend,
 }
 
 impl CoreStartup {
     async fn run(self) {
-        use SchedulingClass::{Compression, Eviction, Requests, Scrubbing};
-        let env = Env::real();
-        let lost_blobs = self.inbox.lost_blobs.clone();
-        let shard = Shard::open(env.clone(), self.context, self.recovered, lost_blobs);
-        let core_loop = CoreLoop::new(self.id, shard.clone(), env.clone(), self.limits);
-        let core_loop = Rc::new(core_loop);
+        let (env, lost_blobs) = (Env::real(), self.inbox.lost_blobs.clone());
+        let (shards, jobs, watch_retirements) =
+            ShardSet::open(&env, (self.id, self.disks), lost_blobs, self.limits.in_flight_max);
+        let core_loop = Rc::new(CoreLoop::new(self.id, shards.clone(), env.clone(), self.limits));
         let store = self.store.for_core(self.id);
         let connections = (self.frontend)(CoreContext { id: self.id, store, env: env.clone() });
         let serve = async {
             let _local_core = LocalCore::enter(core_loop.clone());
-            let background = join5(
-                core_loop.sync_epochs(),
-                in_background(Eviction, &shard, async |shard| shard.run_eviction().await),
-                in_background(Compression, &shard, async |shard| shard.run_compression().await),
-                in_background(Scrubbing, &shard, async |shard| shard.scrub().await),
-                in_background(Scrubbing, &shard, async |shard| shard.check_linked_files().await),
-            );
             let (requests, inbox) = (core_loop.clone(), self.inbox);
-            let requests = executor::in_class(Requests, async move { requests.run(inbox).await });
-            select(pin!(requests), pin!(background)).await;
+            let requests = async move { requests.run(inbox).await };
+            select(pin!(executor::in_class(SchedulingClass::Requests, requests)), pin!(jobs)).await;
         };
-        select(pin!(join(connections, serve)), pin!(env.timers.run())).await;
-        shard.close().await;
+        let work = async {
+            join(connections, serve).await;
+            shards.close().await;
+        };
+        select(pin!(work), pin!(join(env.timers.run(), watch_retirements))).await;
     }
-}
-
-/// Runs a job of the shard in its own scheduling class.
-async fn in_background(
-    class: SchedulingClass,
-    shard: &Rc<Shard>,
-    job: impl AsyncFnOnce(Rc<Shard>) + 'static,
-) {
-    let shard = shard.clone();
-    executor::in_class(class, async move { job(shard).await }).await;
 }

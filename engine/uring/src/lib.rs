@@ -26,6 +26,10 @@ use std::{
 const ENTRIES: u32 = 1024;
 /// The user data of cancellations, whose completions are ignored.
 const CANCELLATION: u64 = u64::MAX;
+/// The same for the timeouts of [`Ring::limit_wait`].
+const LINKED_TIMEOUT: u64 = u64::MAX - 1;
+/// How long such an operation may wait for a kernel worker.
+const WORKER_WAIT_MAX: Duration = Duration::from_millis(100);
 /// The error of a wait that has timed out.
 const ETIME: i32 = 62;
 /// While reads keep completing and this many are in flight, a sleep waits for half of them. Their
@@ -235,6 +239,16 @@ impl<T> Ring<T> {
         );
     }
 
+    /// Cancels the operation that was just started unless the kernel has begun it within 100 ms.
+    pub fn limit_wait(&mut self) {
+        static LENGTH: types::Timespec =
+            types::Timespec::new().nsec(WORKER_WAIT_MAX.subsec_nanos());
+        if let Some(entry) = self.queued.pop_back() {
+            let timeout = opcode::LinkTimeout::new(&raw const LENGTH).build();
+            self.queued.extend([entry.flags(Flags::IO_LINK), timeout.user_data(LINKED_TIMEOUT)]);
+        }
+    }
+
     /// Whether a write has been started and has not completed.
     #[must_use]
     pub const fn has_writes(&self) -> bool {
@@ -262,7 +276,7 @@ impl<T> Ring<T> {
         mut complete: impl FnMut(T, Completion),
     ) -> io::Result<()> {
         self.submit(may_sleep)?;
-        for entry in self.ring.completion().filter(|entry| entry.user_data() != CANCELLATION) {
+        for entry in self.ring.completion().filter(|entry| entry.user_data() < LINKED_TIMEOUT) {
             let InFlight { token, buffer, kind, .. } =
                 self.in_flight.remove(entry.user_data() as u32 as usize);
             self.reads_in_flight -= usize::from(kind == Kind::Read);
@@ -278,6 +292,12 @@ impl<T> Ring<T> {
     fn submit(&mut self, may_sleep: bool) -> io::Result<()> {
         let mut submissions = self.ring.submission();
         while let Some(entry) = self.queued.front() {
+            // A link does not reach into the next system call.
+            let is_linked =
+                self.queued.get(1).is_some_and(|it| it.get_user_data() == LINKED_TIMEOUT);
+            if is_linked && submissions.len() + 2 > submissions.capacity() {
+                break;
+            }
             // SAFETY: an entry points only to a static or into its operation's buffers. Nothing
             // touches or frees those allocations before the completion, and `drop` leaks them.
             if unsafe { submissions.push(entry) }.is_err() {

@@ -119,6 +119,26 @@ fn a_late_cancellation_does_not_hit_the_next_poll() {
 }
 
 #[test]
+fn operations_with_a_limited_wait_are_cancelled_only_if_they_stall() {
+    for mut ring in rings() {
+        let (stalled, _writer) = std::io::pipe().unwrap();
+        let (stalled, zeros) = (Arc::new(stalled), Arc::new(File::open("/dev/zero").unwrap()));
+        let read = || FileOperation::Read { buffer: vec![1], start: 0, position: u64::MAX };
+        // The odd entry puts one pair at the end of the submission queue.
+        ring.start(Box::new(zeros.clone()), read(), 0);
+        for _ in 0..ENTRIES / 2 {
+            ring.start(Box::new(stalled.clone()), read(), 1);
+            ring.limit_wait();
+        }
+        ring.start(Box::new(zeros), read(), 0);
+        ring.limit_wait();
+        for (token, completion) in wait_for(&mut ring, ENTRIES as usize / 2 + 2) {
+            assert_eq!(completion.result.is_err(), token == 1, "{completion:?}");
+        }
+    }
+}
+
+#[test]
 fn reads_that_stall_do_not_hold_back_other_completions() {
     for mut ring in rings() {
         let (stalled, _writer) = std::io::pipe().unwrap();

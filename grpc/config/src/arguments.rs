@@ -2,17 +2,25 @@
 
 use crate::{NodeSettings, SettingsErrors};
 use clap::ValueHint;
-use std::path::{Path, PathBuf};
+use rustix::process::geteuid;
+use std::{
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
 
 /// The settings of the package's unit, packaging/ringforge.service.
-const INSTALLED_CONFIG: &str = "/etc/ringforge/config.yaml";
+pub const INSTALLED_CONFIG: &str = "/etc/ringforge/config.yaml";
 /// Its `StateDirectory=`.
 const INSTALLED_STATE_DIRECTORY: &str = "/var/lib/ringforge";
+/// Where `ringforge init` writes by default, relative to the working directory.
+pub const LOCAL_CONFIG_DIRECTORY: &str = "ringforge-config";
+pub const CONFIG_FILE_NAME: &str = "config.yaml";
 
 /// Where the settings come from, beside the environment.
 #[derive(Debug, Clone, clap::Args)]
 pub struct SettingsArguments {
-    /// Configuration file: YAML, or TOML if named *.toml
+    /// Configuration file: YAML, or TOML if named *.toml [default: ringforge-config/config.yaml, if
+    /// it exists]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub config: Option<PathBuf>,
     #[command(flatten)]
@@ -25,7 +33,8 @@ impl SettingsArguments {
     /// # Errors
     /// A line for each error in the settings: what is wrong, and where.
     pub fn load(self) -> Result<NodeSettings, SettingsErrors> {
-        NodeSettings::load(self.config.as_deref(), self.flags, crate::environment())
+        let file = self.config.or_else(local_config);
+        NodeSettings::load(file.as_deref(), self.flags, crate::environment())
     }
 
     /// As [`Self::load`], for commands about the node of this machine: where neither an argument, a
@@ -37,7 +46,7 @@ impl SettingsArguments {
         let (config, state) = (Path::new(INSTALLED_CONFIG), INSTALLED_STATE_DIRECTORY);
         let settings = self.clone().load()?;
         let has_store = settings.has_store_directory() || settings.store.directory.exists();
-        if self.config.is_some() || has_store || !config.exists() {
+        if settings.file.is_some() || has_store || !config.exists() {
             return Ok(settings);
         }
         self.config = Some(config.to_owned());
@@ -46,6 +55,17 @@ impl SettingsArguments {
         let environment = crate::environment().chain([state]);
         NodeSettings::load(self.config.as_deref(), self.flags, environment)
     }
+}
+
+/// The configuration that `ringforge init` has written in the working directory. One that another
+/// user has put into a shared directory, such as /tmp, does not count.
+pub fn local_config() -> Option<PathBuf> {
+    let owner = |path: &str| Path::new(path).symlink_metadata().ok().map(|found| found.uid());
+    let trusted = [Some(0), Some(geteuid().as_raw()), owner(".")];
+    let is_trusted = trusted.contains(&Some(owner(LOCAL_CONFIG_DIRECTORY)?));
+    let file = Path::new(LOCAL_CONFIG_DIRECTORY).join(CONFIG_FILE_NAME);
+    // A directory that can't be read must be an error, not a node without authentication.
+    (is_trusted && file.try_exists().unwrap_or(true)).then_some(file)
 }
 
 /// Flags of `serve` that override settings.

@@ -1,7 +1,7 @@
 //! The setting `auth.grants`: which callers have which permissions in which instances, as lines
 //! `NAME INSTANCE PERMISSION+PERMISSION`.
 
-use std::str::FromStr;
+use std::{fmt, str::FromStr};
 
 /// A permission in an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -54,6 +54,14 @@ impl Permissions {
 
     pub const fn is_empty(self) -> bool {
         self.0 == 0
+    }
+}
+
+/// As written in a grant.
+impl fmt::Display for Permissions {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let held = Permission::ALL.into_iter().filter(|permission| self.contains(*permission));
+        out.write_str(&held.map(Permission::as_str).collect::<Vec<_>>().join("+"))
     }
 }
 
@@ -113,6 +121,8 @@ enum GrantSubject {
     Name(Option<CallerKind>, NamePattern),
     /// Members of a group, according to the identity provider.
     Group(NamePattern),
+    /// Tokens that have this role in `auth.tokens`.
+    Role(Box<str>),
 }
 
 /// A name, or the beginning of names where the setting ends in `*`.
@@ -153,6 +163,13 @@ impl Grant {
     pub fn is_for_anonymous(&self) -> bool {
         self.subject == GrantSubject::Anonymous
     }
+
+    pub fn role(&self) -> Option<&str> {
+        match &self.subject {
+            GrantSubject::Role(role) => Some(role),
+            _ => None,
+        }
+    }
 }
 
 impl FromStr for Grant {
@@ -192,6 +209,9 @@ impl GrantSubject {
             if prefix == "group" {
                 return Self::Group(NamePattern::new(name));
             }
+            if prefix == "role" {
+                return Self::Role(name.into());
+            }
             let kind = CallerKind::GRANT_PREFIXES.iter().find(|(word, _)| *word == prefix);
             if let Some((_, kind)) = kind {
                 return Self::Name(Some(*kind), NamePattern::new(name));
@@ -204,7 +224,14 @@ impl GrantSubject {
         match self {
             Self::Anonymous => true,
             Self::Authenticated => identity.kind != CallerKind::Anonymous,
-            Self::Group(group) => identity.groups.iter().any(|matching| group.matches(matching)),
+            Self::Group(group) => {
+                identity.kind != CallerKind::Token
+                    && identity.groups.iter().any(|matching| group.matches(matching))
+            }
+            Self::Role(role) => {
+                identity.kind == CallerKind::Token
+                    && identity.groups.iter().any(|matching| **matching == **role)
+            }
             Self::Name(kind, name) => {
                 kind.is_none_or(|kind| kind == identity.kind)
                     && identity.names.iter().any(|matching| name.matches(matching))
@@ -235,13 +262,18 @@ pub struct ProvenIdentity {
     pub kind: CallerKind,
     /// All names. Logs show the first one.
     pub names: Vec<String>,
-    /// From the identity provider.
+    /// The groups of a JWT, or the role of a token.
     pub groups: Vec<String>,
 }
 
 impl ProvenIdentity {
     pub fn with_name(kind: CallerKind, name: &str) -> Self {
         Self { kind, names: vec![name.to_owned()], groups: Vec::new() }
+    }
+
+    pub fn of_token(name: &str, role: Option<&str>) -> Self {
+        let groups = role.into_iter().map(str::to_owned).collect();
+        Self { groups, ..Self::with_name(CallerKind::Token, name) }
     }
 
     pub fn anonymous() -> Self {
@@ -295,9 +327,7 @@ mod tests {
     use super::*;
 
     fn words(permissions: Permissions) -> String {
-        let matching =
-            Permission::ALL.into_iter().filter(|permission| permissions.contains(*permission));
-        matching.map(Permission::as_str).collect::<Vec<_>>().join("+")
+        permissions.to_string()
     }
 
     fn identity(kind: CallerKind, names: &[&str], groups: &[&str]) -> ProvenIdentity {
@@ -315,6 +345,7 @@ mod tests {
             &[],
         );
         let anonymous = ProvenIdentity::anonymous();
+        let invited = ProvenIdentity::of_token("bob", Some("builders"));
         let odd = identity(CallerKind::Jwt, &["anonymous", "*"], &[]);
         for (grant, identity, instance, expect) in [
             ("ci main read+write_cas", &ci, "main", "read+write_cas"),
@@ -330,6 +361,10 @@ mod tests {
             ("group:builders * execute", &forged, "x", "execute"),
             ("group:build * execute", &forged, "x", ""),
             ("builders * execute", &forged, "x", ""),
+            ("role:builders * execute", &invited, "x", "execute"),
+            // An identity provider assigns no roles, and a role is no group.
+            ("role:builders * execute", &forged, "x", ""),
+            ("group:builders * execute", &invited, "x", ""),
             ("spiffe://prod/* * read", &person, "x", "read"),
             ("cert:alice@x.example * read", &person, "x", "read"),
             ("Al Ice  x   read", &person, "x", "read"),

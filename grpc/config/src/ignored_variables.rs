@@ -9,11 +9,17 @@ use crate::tree::{
 /// What settings, and variables that only look like them, begin with.
 const NAME_PREFIX: &str = "RINGFORGE_";
 
+/// The variables that replace the flags of the commands that call a node.
+pub const NODE_VARIABLE: &str = "RINGFORGE_NODE";
+pub const CA_VARIABLE: &str = "RINGFORGE_CA";
+pub const TOKEN_VARIABLE: &str = "RINGFORGE_TOKEN";
+
 /// A sentence for each variable without an effect, sorted by name.
 pub(crate) fn ignored_variables(env: &[(String, String)], settings: &SettingValue) -> Vec<String> {
     let is_ignored = |(name, value): &&(String, String)| {
         name.starts_with(NAME_PREFIX)
             && !name.starts_with(VARIABLE_PREFIX)
+            && ![NODE_VARIABLE, CA_VARIABLE, TOKEN_VARIABLE].contains(&name.as_str())
             && !is_of_service(name, value)
     };
     let mut names: Vec<_> = env.iter().filter(is_ignored).map(|(name, _)| name).collect();
@@ -73,6 +79,7 @@ mod tests {
             ("RINGFORGE_PORT", "8980", port),
             ("RINGFORGE__SERVER__LISTEN", "0.0.0.0:8980", ""),
             ("RINGFORGED", "1", ""),
+            ("RINGFORGE_NODE", "grpcs://cache.example:8980", ""),
             ("RINGFORGE_PORT", "tcp://10.0.0.1:8980", ""),
             ("RINGFORGE_HEADLESS_PORT", "tcp://10.0.0.1:8980", ""),
             ("RINGFORGE_SERVICE_HOST", "10.0.0.1", ""),

@@ -13,7 +13,7 @@
 pub mod arguments;
 pub mod grants;
 pub mod home;
-pub(crate) mod ignored_variables;
+pub mod ignored_variables;
 pub(crate) mod live;
 pub(crate) mod reference;
 pub(crate) mod sections;
@@ -142,6 +142,17 @@ impl NodeSettings {
     /// Whether callers must be known.
     pub fn requires_known_callers(&self) -> bool {
         self.auth.requires_known_callers(self.requires_verified_certificates())
+    }
+
+    /// Who may see the pages on the gRPC port. `is_loopback`: whether only this machine reaches it.
+    pub fn pages_on_grpc_port(&self, is_loopback: bool) -> StatusPageAccess {
+        let is_default_on = is_loopback && self.metrics.pages != StatusPageAccess::Nobody;
+        match self.server.pages {
+            pages if !pages.unwrap_or(is_default_on) => StatusPageAccess::Nobody,
+            _ if self.requires_known_callers() => StatusPageAccess::Login,
+            Some(_) => StatusPageAccess::All,
+            None => StatusPageAccess::Local,
+        }
     }
 
     /// Merges `file`, `env` and `flags`; the later source wins. Without `file` no file is read.

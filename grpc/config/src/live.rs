@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// The settings that a reload applies; all others need a restart.
-pub(crate) const LIVE_SETTINGS: [&str; 18] = [
+pub(crate) const LIVE_SETTINGS: [&str; 20] = [
     "server.connections_max",
     "server.batch_bytes_max",
     "server.find_missing_digests_max",
@@ -25,12 +25,14 @@ pub(crate) const LIVE_SETTINGS: [&str; 18] = [
     "auth.requests_max",
     "auth.bytes_per_second",
     "auth.queued_max",
+    "store.disks",
     "store.bytes_max",
     "store.free_bytes_min",
     "store.lease",
     "store.lease_goal",
     "store.scrub_bytes_per_second",
     "cluster.peers",
+    "cluster.copy_bytes_per_second",
     "log.level",
 ];
 

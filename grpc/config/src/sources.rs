@@ -103,7 +103,7 @@ fn read_file(path: &Path) -> Result<Vec<SettingEntry>, SettingsError> {
         source => SettingsError::Unreadable { path: path.to_owned(), source },
     })?;
     match parse_text(&text, &name, language, in_file)? {
-        SettingValue::Section(entries) => Ok(entries),
+        SettingValue::Section(entries) => nest_dotted_keys(entries),
         // The file is empty or has only comments.
         SettingValue::Nothing => Ok(Vec::new()),
         other => Err(SettingsError::Syntax {
@@ -112,6 +112,23 @@ fn read_file(path: &Path) -> Result<Vec<SettingEntry>, SettingsError> {
             message: format!("found {other}"),
         }),
     }
+}
+
+/// Reads `metrics.pages: login` as the key `pages` of the section `metrics`.
+fn nest_dotted_keys(entries: Vec<SettingEntry>) -> Result<Vec<SettingEntry>, SettingsError> {
+    let is_in_section = |key: &str| {
+        let Some((section, key)) = key.split_once('.') else { return false };
+        entries.iter().any(|entry| entry.key == section && entry.value.entry(key).is_some())
+    };
+    if let Some(repeated) = entries.iter().find(|entry| is_in_section(&entry.key)) {
+        return Err(SettingsError::Syntax {
+            origin: repeated.origin.clone(),
+            language: "sections with keys",
+            message: format!("`{}` is also set in its section; remove one of them", repeated.key),
+        });
+    }
+    let nest = |entry: SettingEntry| entry_at_key(&entry.key, entry.value, &entry.origin);
+    Ok(entries.into_iter().map(nest).collect())
 }
 
 fn parse_text(

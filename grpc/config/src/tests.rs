@@ -56,6 +56,33 @@ fn the_built_in_file_is_a_whole_configuration() {
 }
 
 #[test]
+fn disks_have_a_path_and_a_limit_or_are_drained() {
+    let config =
+        yaml("store: {directory: /a, disks: [/b, '/c = 2TiB', /a=drain, /d=e/f]}").unwrap();
+    let disks = config.store.all_disks();
+    let disks = disks.iter().map(|it| (it.path.to_str().unwrap(), it.bytes_max, it.drains));
+    let expected =
+        [("/a", 0, true), ("/b", 0, false), ("/c", 2 << 40, false), ("/d=e/f", 0, false)];
+    assert_eq!(disks.collect::<Vec<_>>(), expected);
+    assert_eq!(yaml(&config.printed_yaml).unwrap().store.disks, config.store.disks);
+    let many: Vec<_> = (0..24).map(|number| format!("/b{number}")).collect();
+    for (disks, error) in [
+        ("/b=much", "PATH, PATH=SIZE or PATH=drain"),
+        ("{path: /b}", "store.disks"),
+        ("/b=1MiB", "sizes of at least"),
+        ("/b, /b/=drain", "/b/ only once"),
+        ("/a/b", "/a/b is inside /a"),
+        ("/a=drain", "at least one disk that is not drained"),
+        ("=1TiB", "paths of directories"),
+        (&many.join(", "), "at most 24 disks"),
+        (&"/b".repeat(101), "at most 200 bytes"),
+    ] {
+        let refused = yaml(&format!("store: {{directory: /a, disks: [{disks}]}}")).err().unwrap();
+        assert!(refused.contains(error), "{disks}: {refused}");
+    }
+}
+
+#[test]
 fn the_printed_form_reads_back_as_itself() {
     let text = "execution: {node_id: '007', timeout_max: '1h 30m'}\ncpus: {data: '0,2-3'}\n\
                 server: {instances: ['true', main, 'a: b', '']}\n";

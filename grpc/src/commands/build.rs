@@ -3,26 +3,27 @@
 
 use crate::commands::{
     build_events::{self, EventArguments, EventQueries, Report},
-    node_client::{self, ClientTlsArguments},
+    node_client::{self, ClientTlsArguments, NodeAddress, identity::resolve_build},
     output,
 };
 use anyhow::anyhow;
-use clap::ValueHint;
+use builds::{
+    calls::report::{action_digest, gaps_text, times},
+    events::summary::source,
+    queries::usage::cpu_ms,
+};
 use config::text::{
     align_columns, format_count, format_duration, format_percent, format_size, hide_user,
     printable, shell_word,
 };
 use net::transport::client::GrpcConnection;
+use pages::message_json;
 use proto::node::{
-    BuildAction, BuildCounts, BuildReport, BuildSummary, FailedDownload, GetBuildRequest,
-    ListBuildsRequest, TargetAction, builds_client::BuildsClient,
+    BuildAction, BuildCounts, BuildReport, BuildSummary, CallFilter, FailedDownload,
+    GetBuildRequest, ListBuildsRequest, ListBuildsResponse, TargetAction,
+    builds_client::BuildsClient,
 };
 use serde_json::{Value, json};
-use server::{
-    builds::report::{action_digest, times},
-    invocations::summary::source,
-    status_page::message_json,
-};
 use std::{collections::HashSet, time::Duration};
 use tonic::{Code, Status};
 
@@ -33,24 +34,18 @@ use tonic::{Code, Status};
         appear. Requires the read permission in the build's instance."
 )]
 pub(crate) struct BuildArguments {
-    /// Build ID (Bazel's "Invocation ID") or a prefix of it; omit it to list recent builds
+    /// Build ID (Bazel's "Invocation ID"), a prefix of it, the URL of its page, or `latest` for
+    /// your latest build; omit it to list recent builds
     #[arg(value_name = "ID")]
     id: Option<String>,
     /// Number of builds to list; 0 lists all
     #[arg(long, value_name = "NUMBER", default_value_t = 20, conflicts_with = "id")]
     count: u32,
-    /// Only builds of this instance; by default those of all that you may read
+    /// Only this instance, instead of all
     #[arg(long, value_name = "NAME")]
     instance: Option<String>,
-    /// Node address: HOST:PORT, or grpcs://HOST:PORT for TLS; put NAME:PASSWORD@ before the host
-    /// for password authentication
-    #[arg(
-        long,
-        value_name = "ADDRESS",
-        default_value = node_client::DEFAULT_NODE,
-        value_hint = ValueHint::Hostname
-    )]
-    node: String,
+    #[command(flatten)]
+    node: NodeAddress,
     #[command(flatten)]
     tls: ClientTlsArguments,
     /// Print JSON
@@ -80,16 +75,25 @@ pub(crate) fn run(arguments: &BuildArguments) -> anyhow::Result<()> {
 
 async fn answer_text(arguments: &BuildArguments) -> anyhow::Result<String> {
     let node = node_client::node_target(&arguments.node, &arguments.tls)?.open();
-    let mut events = EventQueries::new(node.clone(), &arguments.events, arguments.instance.clone());
     let report = async {
-        match (events.exclusive(arguments.id.as_deref(), arguments.count).await?, &arguments.id) {
+        let (id, instance) = match &arguments.id {
+            Some(id) => {
+                let (id, instance) = resolve_build(&node, id, arguments.instance.clone()).await?;
+                (Some(id), instance)
+            }
+            None => (None, arguments.instance.clone()),
+        };
+        let mut events = EventQueries::new(node.clone(), &arguments.events, instance.clone());
+        match (events.exclusive(id.as_deref(), arguments.count).await?, &id) {
             (Some(report), _) => Ok(report),
-            (None, Some(id)) => show(arguments, id, BuildsClient::new(node), events).await,
+            (None, Some(id)) => {
+                show(arguments, id, instance, BuildsClient::new(node), events).await
+            }
             (None, None) => list(arguments, BuildsClient::new(node), events).await,
         }
     };
-    let refused =
-        |status| anyhow!("{}: {}", hide_user(&arguments.node), node_client::status_text(&status));
+    let address = hide_user(&arguments.node);
+    let refused = |status| anyhow!("{address}: {}", node_client::failure_text(&address, &status));
     let Report { json, text } = report.await.map_err(refused)?;
     Ok(if arguments.json { format!("{json:#}\n") } else { text })
 }
@@ -100,14 +104,21 @@ async fn list(
     mut events: EventQueries<'_>,
 ) -> Result<Report, Status> {
     let BuildArguments { count, ref instance, .. } = *arguments;
-    let request = ListBuildsRequest { count: if instance.is_some() { 0 } else { count } };
-    let mut builds = node.list_builds(request).await?.into_inner().builds;
+    // Earlier versions ignore the filter, so they have to list all their builds.
+    let request = ListBuildsRequest {
+        count: if instance.is_some() { 0 } else { count },
+        filter: Some(CallFilter { instance_name: instance.clone(), ..CallFilter::default() }),
+        record_count: 0,
+    };
+    node = node.max_decoding_message_size(node_client::MESSAGE_BYTES_MAX);
+    let ListBuildsResponse { mut builds, gaps } = node.list_builds(request).await?.into_inner();
     builds.retain(|build| instance.as_ref().is_none_or(|name| *name == build.instance_name));
     builds.truncate(build_events::all_if_zero(count) as usize);
     let invocations = events.list(count).await?;
     let json = json!({
         "builds": builds.iter().map(summary_json).collect::<Vec<_>>(),
         "invocations": build_events::list_json(&invocations),
+        "gaps": gaps,
     });
     let with_events: HashSet<_> = invocations.iter().map(|one| &source(one).id).collect();
     builds.retain(|build| !with_events.contains(&build.id));
@@ -115,6 +126,7 @@ async fn list(
     let text = build_events::paragraphs([
         build_events::list_text(&invocations),
         others.unwrap_or_default(),
+        gaps_text(&gaps).map(|text| text + "\n").unwrap_or_default(),
     ]);
     Ok(Report { json, text })
 }
@@ -122,6 +134,7 @@ async fn list(
 async fn show(
     arguments: &BuildArguments,
     id: &str,
+    instance: Option<String>,
     mut node: BuildsClient<GrpcConnection>,
     mut events: EventQueries<'_>,
 ) -> Result<Report, Status> {
@@ -129,9 +142,11 @@ async fn show(
     // A prefix must not select different builds in the two services.
     let found = invocation.as_ref().and_then(|one| one.summary.as_ref()).map(source);
     let id = found.map_or(id, |found| &found.id).to_owned();
-    let instance_name =
-        found.map(|found| found.instance_name.clone()).or(arguments.instance.clone());
-    let calls = match node.get_build(GetBuildRequest { id: id.clone(), instance_name }).await {
+    let instance_name = found.map(|found| found.instance_name.clone()).or(instance);
+    let calls = match node
+        .get_build(GetBuildRequest { id: id.clone(), instance_name, ..Default::default() })
+        .await
+    {
         Err(status) if status.code() == Code::NotFound && invocation.is_some() => None,
         calls => Some(calls?.into_inner()),
     };
@@ -139,9 +154,15 @@ async fn show(
     if let Some(invocation) = &invocation {
         json["events"] = message_json(invocation);
     }
+    // The report of the calls names its own gaps.
+    let gaps = invocation.as_ref().filter(|_| calls.is_none()).and_then(|one| gaps_text(&one.gaps));
     let node_flags = node_client::node_flags(&arguments.node, &arguments.tls);
     let calls = calls.map(|calls| report_text(&calls, &node_flags));
-    let texts = [invocation.as_ref().map(build_events::invocation_text), calls];
+    let texts = [
+        invocation.as_ref().map(build_events::invocation_text),
+        calls,
+        gaps.map(|text| text + "\n"),
+    ];
     Ok(Report { json, text: build_events::paragraphs(texts.into_iter().flatten()) })
 }
 
@@ -161,6 +182,7 @@ fn summary_json(build: &BuildSummary) -> Value {
         "failed": build.failed,
         "refused": build.refused,
         "failed_download_count": build.failed_download_count,
+        "cpu_ms": cpu_ms(&build.pools),
     })
 }
 
@@ -202,6 +224,7 @@ fn report_json(report: &BuildReport) -> Value {
     let mut value = summary_json(&report.summary.clone().unwrap_or_default());
     value["kinds"] = counts(&report.kinds).into();
     value["targets"] = counts(&report.targets).into();
+    value["gaps"] = json!(report.gaps);
     value["more_targets"] = report.more_targets.into();
     value["failed_actions"] = actions(&report.failed).into();
     value["slowest_actions"] = actions(&report.slowest).into();
@@ -221,7 +244,8 @@ fn list_text(builds: &[BuildSummary]) -> String {
     if builds.is_empty() {
         return "no builds yet\n".to_owned();
     }
-    let titles = ["BUILD", "ENDED", "TOOK", "HITS", "MISSES", "FAILED", "REFUSED", "TOOL", "FROM"];
+    let titles =
+        ["BUILD", "LAST CALL", "TOOK", "HITS", "MISSES", "FAILED", "REFUSED", "TOOL", "FROM"];
     let row = |build: &BuildSummary| {
         let counts = build.counts.clone().unwrap_or_default();
         let [took, ago] = times(build).map(format_duration);
@@ -255,6 +279,7 @@ fn report_text(report: &BuildReport, node_flags: &str) -> String {
         format_size(counts.received_bytes),
         format_size(counts.sent_bytes),
     );
+    text.extend(gaps_text(&report.gaps).map(|text| text + "\n"));
     let missed = report.targets.iter().find(|one| one.misses > 0 && !one.name.is_empty());
     add_table(&mut text, ["KIND", "HITS", "MISSES", "UPLOADED", "DOWNLOADED"], &report.kinds);
     let shown = &report.targets[..report.targets.len().min(TARGETS_SHOWN_MAX)];
@@ -283,7 +308,8 @@ fn report_text(report: &BuildReport, node_flags: &str) -> String {
     });
     if let Some(missed) = missed {
         let name = shell_word(&printable(&missed.name));
-        let command = format!("ringforge explain --target {name}{node_flags}");
+        let id = shell_word(&printable(&build.id));
+        let command = format!("ringforge explain --target {name} --build {id}{node_flags}");
         text.push_str(&format!("\nWhy was it not cached? {command}\n"));
     }
     text

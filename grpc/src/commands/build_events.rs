@@ -1,8 +1,13 @@
 //! The parts of `ringforge build` that come from Bazel's build events.
 
 use crate::commands::node_client::MESSAGE_BYTES_MAX;
+use builds::{
+    calls::report::gaps_text,
+    events::summary::{details, source},
+};
 use config::text::{align_columns, format_count, format_duration, format_percent, printable};
 use net::transport::client::GrpcConnection;
+use pages::{message_json, plain_text};
 use proto::node::{
     GetHistoryRequest, GetInvocationRequest, GetTrendsRequest, Invocation, InvocationFile,
     InvocationFilter, InvocationName, InvocationSummary, ListInvocationsRequest,
@@ -10,10 +15,6 @@ use proto::node::{
     invocation_target::Status as TargetStatus, invocations_client::InvocationsClient,
 };
 use serde_json::{Value, json};
-use server::{
-    invocations::summary::{details, source},
-    status_page::{message_json, plain_text},
-};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::Code;
 
@@ -55,6 +56,8 @@ pub(super) struct EventQueries<'a> {
     client: InvocationsClient<GrpcConnection>,
     arguments: &'a EventArguments,
     instance: Option<String>,
+    /// The nodes that are missing from the last list.
+    unreachable_nodes: Vec<String>,
 }
 
 impl<'a> EventQueries<'a> {
@@ -64,7 +67,7 @@ impl<'a> EventQueries<'a> {
         instance: Option<String>,
     ) -> Self {
         let client = InvocationsClient::new(node).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        Self { client, arguments, instance }
+        Self { client, arguments, instance, unreachable_nodes: Vec::new() }
     }
 
     /// The result of a query that only build events can answer; `None` for other queries.
@@ -86,7 +89,11 @@ impl<'a> EventQueries<'a> {
                 } else {
                     list_text(&builds)
                 };
-                Report { json: json!({ "invocations": list_json(&builds) }), text }
+                let nodes = self.unreachable_nodes.iter();
+                let gaps: Vec<_> =
+                    nodes.map(|node| format!("{node}: it did not respond")).collect();
+                let json = json!({ "invocations": list_json(&builds), "gaps": gaps });
+                Report { json, text: with_gaps(text, &gaps) }
             }
             _ => return Ok(None),
         }))
@@ -100,7 +107,11 @@ impl<'a> EventQueries<'a> {
         let request = ListInvocationsRequest { filter: self.filter(), count: all_if_zero(count) };
         match self.client.list_invocations(request).await {
             Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
-            listed => Ok(listed?.into_inner().invocations),
+            listed => {
+                let listed = listed?.into_inner();
+                self.unreachable_nodes = listed.unreachable_nodes;
+                Ok(listed.invocations)
+            }
         }
     }
 
@@ -203,7 +214,7 @@ impl<'a> EventQueries<'a> {
         let text = table(["BUILD", "STARTED", "STATUS", "TOOK", "BRANCH", "COMMIT"], rows);
         let text =
             if text.is_empty() { "no finished build has this target\n".to_owned() } else { text };
-        Ok(Report { json: message_json(&history), text })
+        Ok(Report { json: message_json(&history), text: with_gaps(text, &history.gaps) })
     }
 
     async fn trends(&mut self) -> Result<Report, tonic::Status> {
@@ -224,8 +235,12 @@ impl<'a> EventQueries<'a> {
         let text =
             table(["DAY", "BUILDS", "FAILED", "HITS", "TOOK P50 / P90", "QUEUED P50 / P90"], rows);
         let text = if text.is_empty() { "no finished builds yet\n".to_owned() } else { text };
-        Ok(Report { json: message_json(&trends), text })
+        Ok(Report { json: message_json(&trends), text: with_gaps(text, &trends.gaps) })
     }
+}
+
+fn with_gaps(text: String, gaps: &[String]) -> String {
+    paragraphs([text, gaps_text(gaps).map(|warning| warning + "\n").unwrap_or_default()])
 }
 
 pub(super) fn list_json(builds: &[InvocationSummary]) -> Value {

@@ -2,29 +2,23 @@
 
 use crate::commands::{
     cluster_queue::{node_pools, queue_json, queue_state, queue_table},
-    node_client::{self, ClientTlsArguments},
+    node_client::{self, ClientTlsArguments, NodeAddress},
     output,
 };
 use anyhow::anyhow;
-use clap::ValueHint;
-use config::text::{align_columns, format_size, hide_user, printable};
-use proto::node::{Member, NodeRole, ViewRequest, ViewResponse, cluster_client::ClusterClient};
+use config::text::{align_columns, format_duration, format_size, hide_user, printable};
+use proto::node::{
+    CacheState, Member, NodeRole, ViewRequest, ViewResponse, cluster_client::ClusterClient,
+};
 use serde_json::{Value, json};
+use std::time::Duration;
 use tonic::{Code, Status};
 
 /// The arguments of `ringforge cluster`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ClusterArguments {
-    /// Node address: HOST:PORT, or grpcs://HOST:PORT for TLS; put NAME:PASSWORD@ before the host
-    /// for password authentication. Alias: --address
-    #[arg(
-        long,
-        alias = "address",
-        value_name = "ADDRESS",
-        default_value = node_client::DEFAULT_NODE,
-        value_hint = ValueHint::Hostname
-    )]
-    pub(crate) node: String,
+    #[command(flatten)]
+    pub(crate) node: NodeAddress,
     #[command(flatten)]
     pub(crate) tls: ClientTlsArguments,
     /// Print JSON
@@ -60,7 +54,7 @@ async fn fetch_view(address: &str, tls: &ClientTlsArguments) -> anyhow::Result<V
 fn request_error(address: &str, status: &Status) -> anyhow::Error {
     let reason = match status.code() {
         Code::Unimplemented => "it does not implement ringforge.v1.Cluster".to_owned(),
-        _ => node_client::status_text(status),
+        _ => node_client::failure_text(address, status),
     };
     anyhow!("can't query {address}: {reason}")
 }
@@ -99,6 +93,10 @@ fn view_json(view: &ViewResponse) -> Value {
                 "zone": cache.zone,
                 "uncopied": cache.uncopied,
                 "moving": cache.moving,
+                "rebalancing_bytes": cache.rebalancing_bytes,
+                "rebalancing_bytes_left": cache.rebalancing_bytes_left,
+                "rebalancing_seconds_left": cache.rebalancing_seconds_left,
+                "failed_disks": cache.failed_disks,
             })),
         })
     });
@@ -119,11 +117,35 @@ fn view_table(view: &ViewResponse) -> String {
     if !view.down.is_empty() {
         text += &format!("storage nodes down or stalled: {}\n", printable(&view.down.join(", ")));
     }
+    for member in &view.members {
+        let cache = member.state.as_ref().and_then(|state| state.cache.as_ref());
+        for note in cache.into_iter().flat_map(cache_notes) {
+            text += &format!("{}: {note}\n", printable(&member.node_id));
+        }
+    }
     if !view.clustered {
         text.push_str("no cluster: this node is standalone (cluster.listen is empty)\n");
     }
     text.extend(view.queue.as_ref().filter(|_| view.clustered).map(queue_table));
     text
+}
+
+/// A node's failed disks, and the progress of its rebalancing.
+fn cache_notes(cache: &CacheState) -> Vec<String> {
+    let mut notes = Vec::new();
+    if cache.failed_disks > 0 {
+        notes.push(format!("disks out of service: {}", cache.failed_disks));
+    }
+    if cache.moving && cache.rebalancing_bytes > 0 {
+        let checked = cache.rebalancing_bytes.saturating_sub(cache.rebalancing_bytes_left);
+        let [checked, all] = [checked, cache.rebalancing_bytes].map(format_size);
+        let left = match cache.rebalancing_seconds_left {
+            0 => "time left not known yet".to_owned(),
+            seconds => format!("about {} left", format_duration(Duration::from_secs(seconds))),
+        };
+        notes.push(format!("rebalancing, {checked} of {all} checked, {left}"));
+    }
+    notes
 }
 
 /// As in `cluster.role`.
@@ -206,6 +228,20 @@ mod tests {
             clustered: true,
             members: vec![member("n1", Some(state)), member("a-\u{1b}[2Jlonger\n", None)],
         }
+    }
+
+    #[test]
+    fn notes_show_failed_disks_and_the_progress_of_a_repair() {
+        let mut cache = CacheState {
+            rebalancing_bytes: 8 << 30,
+            rebalancing_bytes_left: 6 << 30,
+            rebalancing_seconds_left: 7200,
+            ..Default::default()
+        };
+        assert_eq!(cache_notes(&cache), [""; 0]);
+        (cache.moving, cache.failed_disks) = (true, 1);
+        let progress = "rebalancing, 2.0 GiB of 8.0 GiB checked, about 2 h 0 min left";
+        assert_eq!(cache_notes(&cache), ["disks out of service: 1", progress]);
     }
 
     #[test]

@@ -1,11 +1,10 @@
 //! `ringforge decommission`: removes storage nodes from a cluster for good.
 
 use crate::commands::{
-    node_client::{self, ClientTlsArguments},
-    output,
+    node_client::{self, ClientTlsArguments, NodeAddress},
+    output, progress,
 };
 use anyhow::anyhow;
-use clap::ValueHint;
 use config::text::{hide_user, printable};
 use proto::node::{DecommissionRequest, cluster_client::ClusterClient};
 use std::time::Duration;
@@ -23,15 +22,8 @@ pub(crate) struct DecommissionArguments {
     /// IDs of storage nodes, running or down
     #[arg(value_name = "NODE_ID", required = true)]
     node_ids: Vec<String>,
-    /// Address of any node: HOST:PORT, or grpcs://HOST:PORT for TLS; put NAME:PASSWORD@ before the
-    /// host for password authentication
-    #[arg(
-        long,
-        value_name = "ADDRESS",
-        default_value = node_client::DEFAULT_NODE,
-        value_hint = ValueHint::Hostname
-    )]
-    node: String,
+    #[command(flatten)]
+    node: NodeAddress,
     #[command(flatten)]
     tls: ClientTlsArguments,
 }
@@ -49,12 +41,16 @@ async fn decommission(arguments: &DecommissionArguments) -> anyhow::Result<()> {
     let DecommissionArguments { node_ids, node, tls } = arguments;
     let mut client = ClusterClient::new(node_client::node_target(node, tls)?.open());
     let address = hide_user(node);
+    let _spinner = progress::spinner("rebalancing; `ringforge cluster` shows the time left");
     loop {
         let call = client.decommission(DecommissionRequest { node_ids: node_ids.clone() });
         let response = node_client::call_with_timeout(&address, call).await?;
         let response = response.map_err(|status| match status.code() {
             Code::Unimplemented => anyhow!("{address} can't decommission nodes; update it"),
-            _ => anyhow!("can't decommission at {address}: {}", node_client::status_text(&status)),
+            _ => anyhow!(
+                "can't decommission at {address}: {}",
+                node_client::failure_text(&address, &status)
+            ),
         })?;
         if response.into_inner().done {
             return Ok(());

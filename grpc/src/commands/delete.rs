@@ -3,7 +3,7 @@
 use crate::commands::node_client::{self, NodeArguments, NodeClient};
 use anyhow::{Context, bail};
 use base::digest::DigestFunction;
-use config::text::printable;
+use config::text::{hide_user, printable};
 use net::protocol::reapi::digest_function_to_proto;
 use proto::{
     node::{DeleteResultsRequest, results_client::ResultsClient},
@@ -39,7 +39,7 @@ pub(crate) fn run(arguments: &DeleteArguments) -> anyhow::Result<()> {
     let (function, name) = DigestFunction::split_name(named);
     let digest = parse_digest(name)?;
     let request = DeleteResultsRequest {
-        instance_name: arguments.node.instance.clone(),
+        instance_name: arguments.node.instance_name(),
         action_digest: arguments.action.is_some().then(|| digest.clone()),
         output_digest: arguments.output.is_some().then_some(digest),
         digest_function: digest_function_to_proto(function),
@@ -55,7 +55,7 @@ pub(crate) fn run(arguments: &DeleteArguments) -> anyhow::Result<()> {
         bail!("{} deleted, but some may remain: {left}", deletion.deleted);
     }
     if deletion.deleted == 0 {
-        bail!("{} has no such result", arguments.node.node);
+        bail!("{} has no such result", hide_user(&arguments.node.node));
     }
     writeln!(io::stdout(), "{} deleted", deletion.deleted).context("printing")
 }

@@ -1,11 +1,10 @@
 //! `ringforge drain`: makes a node start no further actions, or resumes it.
 
 use crate::commands::{
-    node_client::{self, ClientTlsArguments},
-    output,
+    node_client::{self, ClientTlsArguments, NodeAddress},
+    output, progress,
 };
 use anyhow::anyhow;
-use clap::ValueHint;
 use config::text::{hide_user, printable};
 use proto::node::{DrainRequest, DrainResponse, cluster_client::ClusterClient};
 use std::time::Duration;
@@ -20,15 +19,8 @@ pub(crate) struct DrainArguments {
     /// ID of any node of the cluster [default: the node at --node]
     #[arg(value_name = "NODE_ID")]
     node_id: Option<String>,
-    /// Node address: HOST:PORT, or grpcs://HOST:PORT for TLS; put NAME:PASSWORD@ before the host
-    /// for password authentication
-    #[arg(
-        long,
-        value_name = "ADDRESS",
-        default_value = node_client::DEFAULT_NODE,
-        value_hint = ValueHint::Hostname
-    )]
-    node: String,
+    #[command(flatten)]
+    node: NodeAddress,
     #[command(flatten)]
     tls: ClientTlsArguments,
     /// Let the node start actions again
@@ -55,18 +47,20 @@ async fn drain(arguments: &DrainArguments) -> anyhow::Result<DrainResponse> {
     let target = node_client::node_target(&arguments.node, &arguments.tls)?;
     let (mut client, address) = (ClusterClient::new(target.open()), hide_user(&arguments.node));
     let mut node_id = arguments.node_id.clone().unwrap_or_default();
+    let spinner = progress::spinner("draining");
     // Ends at the latest with the timeouts of the running actions.
     loop {
         let request = DrainRequest { node_id, resume: arguments.resume };
         let answer = node_client::call_with_timeout(&address, client.drain(request)).await?;
         let response = answer.map_err(|status| match status.code() {
             Code::Unimplemented => anyhow!("{address}: the node's version can't be drained"),
-            _ => anyhow!("{address}: {}", node_client::status_text(&status)),
+            _ => anyhow!("{address}: {}", node_client::failure_text(&address, &status)),
         })?;
         let response = response.into_inner();
         if !arguments.wait || response.running == 0 {
             return Ok(response);
         }
+        spinner.set_message(format!("running actions: {}", response.running));
         // Behind a load balancer the next request may reach another node.
         node_id = response.node_id;
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -2,14 +2,15 @@
 
 use crate::commands::{
     node_client::{
-        self, ClientTlsArguments, MESSAGE_BYTES_MAX, NodeArguments, NodeClient, parse_digest,
+        self, ClientTlsArguments, MESSAGE_BYTES_MAX, NodeAddress, NodeArguments, NodeClient,
+        parse_digest,
     },
     output,
 };
 use anyhow::anyhow;
-use clap::ValueHint;
 use config::text::{format_percent, hide_user, printable, shell_word};
 use net::transport::client::GrpcConnection;
+use pages::message_json;
 use proto::{
     bytestream::{ReadRequest, byte_stream_client::ByteStreamClient},
     node::{
@@ -17,7 +18,6 @@ use proto::{
         ResultWriter, results_client::ResultsClient,
     },
 };
-use server::status_page::message_json;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// How long the node may take to respond.
@@ -28,15 +28,8 @@ const LOG_BYTES_MAX: u64 = 16 << 10;
 /// The node to call, one instance or all, and the format of the output.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScopeArguments {
-    /// Node address: HOST:PORT, or grpcs://HOST:PORT for TLS; put NAME:PASSWORD@ before the host
-    /// for password authentication
-    #[arg(
-        long,
-        value_name = "ADDRESS",
-        default_value = node_client::DEFAULT_NODE,
-        value_hint = ValueHint::Hostname
-    )]
-    node: String,
+    #[command(flatten)]
+    node: NodeAddress,
     /// Only this instance, instead of all
     #[arg(long, value_name = "NAME")]
     pub(crate) instance: Option<String>,
@@ -133,6 +126,14 @@ pub(crate) fn run_flaky(FlakyArguments { logs, findings }: &FlakyArguments) -> a
         for test in &response.tests {
             texts.push(flaky_text(test, logs.then_some(&node)).await);
         }
+        texts.extend(response.reported.iter().map(|test| {
+            format!(
+                "{}: FLAKY by Bazel's verdict in {} of the latest builds\n  last in build {}\n",
+                title(&test.target, "", &test.instance_name),
+                test.builds,
+                printable(&test.last_build)
+            )
+        }));
         let none = "No test both passed and failed with the same inputs.";
         Ok(list_text(texts, none, response.more, &response.gaps))
     })
@@ -243,6 +244,9 @@ pub(crate) fn writer_text(writer: Option<&ResultWriter>, time_ms: i64) -> String
             .filter(|part| !part.1.is_empty())
             .map(|(name, value)| format!(", {name} {}", printable(value))),
     );
+    if writer.kind() == proto::node::result_writer::Kind::Uploaded {
+        text += ", ran on a client";
+    }
     text
 }
 

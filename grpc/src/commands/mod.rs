@@ -13,12 +13,15 @@ pub(crate) mod doctor;
 pub(crate) mod drain;
 pub(crate) mod explain;
 pub(crate) mod findings;
+pub(crate) mod help;
 pub(crate) mod node_client;
 pub(crate) mod output;
 pub(crate) mod progress;
 pub(crate) mod recall;
 pub(crate) mod run;
+pub(crate) mod status;
 pub(crate) mod store;
+pub(crate) mod team;
 pub(crate) mod token;
 pub(crate) mod trace;
 pub(crate) mod unused_inputs;
@@ -38,7 +41,14 @@ use crate::{
         findings::{FindingsArguments, FlakyArguments},
         recall::RecallArguments,
         run::arguments::RunArguments,
+        status::StatusArguments,
         store::StoreArguments,
+        team::{
+            init::InitArguments,
+            login::LoginArguments,
+            members::{InviteArguments, MembersArguments, RevokeArguments},
+            renew::RenewArguments,
+        },
         token::TokenArguments,
         trace::TraceArguments,
         unused_inputs::UnusedInputsArguments,
@@ -47,10 +57,11 @@ use crate::{
 };
 use anyhow::Context;
 use clap::{Parser, Subcommand};
-use config::SettingsArguments;
+use config::{SettingsArguments, arguments::INSTALLED_CONFIG};
 use net::auth;
 use std::{
     io::{self, Write},
+    path::Path,
     process::ExitCode,
 };
 
@@ -66,18 +77,38 @@ use std::{
         Exit status: 0 = success (serve: drained within server.grace); 1 = failure, or damage or \
         errors found; 2 = usage error. Some commands document others.\n\
         `ringforge config reference` describes every setting; RINGFORGE__SECTION__KEY \
-        environment variables override them."
+        environment variables override them.\n\
+        RINGFORGE_NODE, RINGFORGE_CA and RINGFORGE_TOKEN replace a login."
 )]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
-/// The commands, in the order of `--help`.
+/// The commands. `help.rs` has their order in `--help`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run a node until a signal stops it
     Serve(SettingsArguments),
+    /// Write a configuration for a team, with TLS and an administrator
+    Init(InitArguments),
+    /// Give a person or a CI system access, and print the invitation
+    Invite(InviteArguments),
+    /// List who has a token, with role and permissions
+    Members(MembersArguments),
+    /// Remove the access of a person or a CI system
+    Revoke(RevokeArguments),
+    /// Renew the node's certificate for another year
+    Renew(RenewArguments),
+    /// Accept an invitation, and set up Bazel and the other commands
+    Login(LoginArguments),
+    /// Remove your login and its Bazel settings from this machine
+    Logout,
+    /// Show which node you use, what it lets you do, and your latest build
+    Status(StatusArguments),
+    /// Give Bazel the token of your login; Bazel runs this as its credential helper
+    #[command(hide = true)]
+    Get,
     /// Validate the configuration and referenced files without starting a node
     Check(SettingsArguments),
     /// Diagnose this machine and configuration, or a running node, and suggest fixes
@@ -93,7 +124,7 @@ pub(crate) enum Command {
     /// List recent builds, or show one build's cache hits and misses
     #[command(visible_alias = "builds")]
     Build(BuildArguments),
-    /// Show why a target was not cached, or what differs between two actions
+    /// Show why a build or target was not cached, or what differs between two actions
     Explain(ExplainArguments),
     /// List actions that produced different outputs from the same inputs
     Nonreproducible(FindingsArguments),
@@ -109,8 +140,7 @@ pub(crate) enum Command {
     Bench(Box<BenchArguments>),
     /// Export an action's timeline as trace events for Perfetto and Chrome
     Trace(TraceArguments),
-    /// Create a bearer token: print its auth.tokens line on standard output and the token on
-    /// standard error
+    /// Create a bearer token and its line for auth.tokens
     Token(TokenArguments),
     /// Inspect or change the store of a stopped node
     Store(StoreArguments),
@@ -133,8 +163,22 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Check(arguments) => {
             let settings =
                 arguments.load_installed().map_err(|errors| node::all_errors(&errors))?;
+            if settings.file.is_none() && Path::new(INSTALLED_CONFIG).exists() {
+                output::print_message(&format!(
+                    "this checks the defaults; add --config {INSTALLED_CONFIG} to check that file"
+                ));
+            }
             writeln!(io::stdout(), "{}", node::check_settings(&settings)?).context("printing")?;
         }
+        Command::Init(arguments) => team::init::run(&arguments)?,
+        Command::Invite(arguments) => team::members::invite(&arguments)?,
+        Command::Members(arguments) => team::members::list(&arguments)?,
+        Command::Revoke(arguments) => team::members::revoke(&arguments)?,
+        Command::Renew(arguments) => team::renew::run(&arguments)?,
+        Command::Login(arguments) => team::login::log_in(&arguments)?,
+        Command::Logout => team::login::log_out()?,
+        Command::Status(arguments) => status::run(&arguments)?,
+        Command::Get => team::credential_helper::run()?,
         Command::Doctor(arguments) => return doctor::run(arguments),
         Command::Cluster(arguments) => cluster::run(arguments)?,
         Command::Drain(arguments) => drain::run(&arguments)?,

@@ -39,3 +39,14 @@ impl Drop for Progress {
         self.bar.finish_and_clear();
     }
 }
+
+/// A line with a message and the elapsed time, for a wait of unknown length. It is cleared when it
+/// is dropped.
+pub(crate) fn spinner(message: &'static str) -> ProgressBar {
+    let spinner = ProgressBar::new_spinner().with_message(message);
+    if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} ({elapsed})") {
+        spinner.set_style(style);
+    }
+    spinner.enable_steady_tick(Duration::from_millis(200));
+    spinner
+}

@@ -2,13 +2,13 @@
 
 use crate::commands::{
     findings::{ScopeArguments, time_text, writer_text},
-    node_client, output,
+    node_client, output, progress,
 };
 use anyhow::ensure;
 use clap::ArgGroup;
 use config::text::{align_columns, printable};
+use pages::message_json;
 use proto::node::{RecallRequest, RecallResponse};
-use server::status_page::message_json;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Results that are printed; JSON has more.
@@ -69,6 +69,7 @@ pub(crate) fn run(arguments: &RecallArguments) -> anyhow::Result<()> {
     };
     let response = node_client::new_runtime()?.block_on(async {
         let (node, mut results) = arguments.scope.connect()?;
+        let _spinner = progress::spinner("searching the results of all nodes");
         results.recall(request).await.map_err(|status| node.refusal_error(&status))
     })?;
     let response = response.into_inner();

@@ -103,10 +103,11 @@ pub(crate) fn run(arguments: StoreArguments) -> anyhow::Result<ExitCode> {
     let (command, config) = arguments.load()?;
     let store = StoreContext::new(config.store.clone());
     let store = OfflineCache::open(&store).map_err(|error| open_error(&store, &command, &error))?;
+    store.missing_disks().iter().for_each(|disk| eprintln!("ringforge: a disk is missing: {disk}"));
     match command {
-        StoreCommand::Stat { json } => {
-            let stat = store.statistics();
-            print_text(&if json { format!("{:#}\n", stat_json(&stat)) } else { stat_table(&stat) })
+        StoreCommand::Stat { json: true } => print_text(&format!("{:#}\n", store_json(&store))),
+        StoreCommand::Stat { json: false } => {
+            print_text(&(stat_table(&store.statistics()) + &disk_table(&store)))
         }
         StoreCommand::Verify { json } => verify_store(&store, json),
         StoreCommand::Get { digest, file } => {
@@ -158,6 +159,27 @@ fn open_error(store: &StoreContext, command: &StoreCommand, error: &io::Error) -
         }
         _ => anyhow!("{root} can't be read: {error}"),
     }
+}
+
+fn store_json(store: &OfflineCache) -> serde_json::Value {
+    let disks = store.statistics_by_disk().map(|(path, stat)| {
+        let mut disk = stat_json(&stat);
+        disk["path"] = path.display().to_string().into();
+        disk
+    });
+    let mut all = stat_json(&store.statistics());
+    (all["disks"], all["missing_disks"]) = (disks.collect(), store.missing_disks().into());
+    all
+}
+
+/// Empty for a store with one disk.
+fn disk_table(store: &OfflineCache) -> String {
+    let rows = store.statistics_by_disk().map(|(path, stat)| {
+        let (path, bytes) = (path.display(), format_size(stat.bytes()));
+        format!("  {path}: {bytes}, {} blobs, {} results\n", stat.blobs, stat.results)
+    });
+    let rows: Vec<String> = rows.collect();
+    if rows.len() > 1 { format!("disks:\n{}", rows.concat()) } else { String::new() }
 }
 
 fn stat_json(stat: &StoreStatistics) -> serde_json::Value {
@@ -225,7 +247,7 @@ fn verify_store(store: &OfflineCache, json: bool) -> anyhow::Result<ExitCode> {
     drop(progress);
     let text = if json { verified_json(&verified) } else { verified_text(&verified) };
     output::print_text(&text)?;
-    let is_whole = verified.damaged.is_empty();
+    let is_whole = verified.damaged.is_empty() && store.missing_disks().is_empty();
     Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

@@ -2,6 +2,7 @@
 
 /// The arguments of `ringforge token`.
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Prints the line on standard output, and the token on standard error.")]
 pub(crate) struct TokenArguments {
     /// Name of the caller, as in auth.grants
     #[arg(value_name = "NAME")]

@@ -1,11 +1,11 @@
 //! `ringforge unused-inputs`: lists the inputs that the actions of each target never opened.
 
 use crate::commands::{
-    node_client::{self, ClientTlsArguments},
+    node_client::{self, ClientTlsArguments, NodeAddress},
     output,
 };
 use anyhow::anyhow;
-use clap::ValueHint;
+use builds::unused_inputs::{report_json, report_notes};
 use config::text::{
     align_columns, format_count, format_duration, format_size, hide_user, printable,
 };
@@ -13,7 +13,6 @@ use proto::node::{
     TargetUnusedInputs, UnusedInput, UnusedInputsReport, UnusedInputsRequest,
     unused_inputs_client::UnusedInputsClient,
 };
-use server::services::unused_inputs::{report_json, report_notes};
 use std::time::Duration;
 
 /// The arguments of `ringforge unused-inputs`.
@@ -26,15 +25,8 @@ pub(crate) struct UnusedInputsArguments {
     /// Show only targets whose label starts with this
     #[arg(value_name = "PREFIX")]
     prefix: Option<String>,
-    /// Node address: HOST:PORT, or grpcs://HOST:PORT for TLS; put NAME:PASSWORD@ before the host
-    /// for password authentication
-    #[arg(
-        long,
-        value_name = "ADDRESS",
-        default_value = node_client::DEFAULT_NODE,
-        value_hint = ValueHint::Hostname
-    )]
-    node: String,
+    #[command(flatten)]
+    node: NodeAddress,
     #[command(flatten)]
     tls: ClientTlsArguments,
     /// Print JSON
@@ -61,7 +53,9 @@ pub(crate) fn run(arguments: &UnusedInputsArguments) -> anyhow::Result<()> {
         let call = node.get_unused_inputs(UnusedInputsRequest { target_prefix });
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, call).await;
         let response = response.map_err(|_| anyhow!("{address} does not respond"))?;
-        response.map_err(|status| anyhow!("{address}: {}", node_client::status_text(&status)))
+        response.map_err(|status| {
+            anyhow!("{address}: {}", node_client::failure_text(&address, &status))
+        })
     })?;
     output::print_text(&match arguments.json {
         true => format!("{:#}\n", report_json(report.get_ref())),

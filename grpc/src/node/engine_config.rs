@@ -2,15 +2,14 @@
 
 use crate::node::{action_limits, memory_budget::MemoryBudget, startup_report::StartupReport};
 use anyhow::Context;
-use backends::peers::PeerNetwork;
 use base::{
     cpu_placement::{
         CpuPlacement, CpuPlacementRequest, NodeWork, allowed_cpus, plan_cpu_placement,
     },
-    env::file_system::FileSystem,
     limits::Limits,
 };
-use cache::{RecoveredShard, StoreContext, StoreResources};
+use builds::BuildsConfig;
+use cache::{RecoveredDisks, StoreContext, StoreResources};
 use cluster::Seed;
 use config::{
     AbandonedActions, ClientAuth, ClusterRole, ClusterSettings, CpuChoice, MetricsSettings,
@@ -23,19 +22,19 @@ use exec::{
 };
 use net::{
     tls::Tls,
-    transport::{ConnectionConfig, HandshakeConfig, PeerTimeouts, ServedPorts},
+    transport::{
+        ConnectionConfig, HandshakeConfig, PeerTimeouts, ServedPorts, page_gateway::PageGateway,
+    },
 };
+use pages::metrics_port::StatusListener;
 use rustix::process::{Resource, getrlimit};
 use sandbox::ToolchainMounts;
 use server::{
-    invocations::InvocationsConfig,
     metrics::StoreMetricsConfig,
     services::{ReloadableRequestLimits, RequestLimits},
-    status_page::server::StatusListener,
 };
 use std::{
     net::{SocketAddr, TcpListener},
-    sync::Arc,
     time::Duration,
 };
 
@@ -92,11 +91,12 @@ fn open_files_max() -> usize {
 }
 
 pub(crate) fn store_context(config: &NodeSettings, memory: &MemoryBudget) -> StoreContext {
-    let resources = StoreResources {
+    let mut context = StoreContext::new(config.store.clone());
+    context.resources = StoreResources {
         open_segments_max: open_files_max() / SEGMENT_DESCRIPTORS_DIVISOR,
         index_bytes_max: memory.index,
     };
-    StoreContext { resources, ..StoreContext::new(config.store.clone()) }
+    context
 }
 
 pub(crate) fn connections_max(server: &ServerSettings, cores: u16) -> usize {
@@ -165,10 +165,9 @@ fn queue_config(cluster: &ClusterSettings) -> QueueConfig {
     }
 }
 
-fn input_cache_config(config: &NodeSettings, store: &StoreContext) -> InputCacheConfig {
+fn input_cache_config(config: &NodeSettings) -> InputCacheConfig {
     let execution = &config.execution;
     InputCacheConfig {
-        directory: store.layout.input_cache_directory(),
         entries_max: execution.tree_cache_entries_max,
         memory_bytes_max: action_limits::input_cache_memory(execution),
         // Most of the lease from the last lookup is still left then.
@@ -208,8 +207,6 @@ pub(crate) fn executions_config(
         node_id: execution.node_id.as_str().into(),
         cpus: placement.actions.clone(),
         topology: placement.topology.clone(),
-        roots_dir: store.layout.exec_directory(),
-        blobs_dir: store.layout.blobs_directory(),
         limits: ExecLimits {
             timeout_default: execution.timeout_default,
             timeout_max: execution.timeout_max,
@@ -236,7 +233,7 @@ pub(crate) fn executions_config(
             bytes: config.sandbox.disk_bytes_max,
             files: config.sandbox.disk_files_max,
         },
-        input_cache: input_cache_config(config, store),
+        input_cache: input_cache_config(config),
         persistent_workers: PersistentWorkersConfig {
             max: execution.persistent_workers_max,
             idle: execution.persistent_workers_idle,
@@ -266,22 +263,23 @@ pub(crate) fn cluster_seeds(cluster: &ClusterSettings) -> anyhow::Result<Vec<See
 /// What the metrics of the store need to know of its settings.
 pub(crate) fn store_metrics_config(store: &StoreContext) -> StoreMetricsConfig {
     StoreMetricsConfig {
-        directory: store.layout.root().to_owned(),
+        disks: store.disks.clone(),
         tuning: store.live_settings.clone(),
         quotas: store.quotas.clone(),
     }
 }
 
-pub(crate) fn invocations(
+pub(crate) fn builds(
     settings: &NodeSettings,
     store: &StoreContext,
-    peering: Option<Arc<PeerNetwork>>,
-) -> InvocationsConfig {
-    InvocationsConfig {
-        directory: store.layout.invocations_directory(),
+    memory: &MemoryBudget,
+) -> BuildsConfig {
+    BuildsConfig {
+        events_directory: store.layout.invocations_directory(),
+        records_directory: store.layout.builds_directory(),
         retention: settings.builds.retention,
-        bytes_max: settings.builds.event_bytes_max(store.live_settings.bytes_max()),
-        peering,
+        bytes_max: settings.builds.disk_bytes_max(store.live_settings.bytes_max()),
+        memory_bytes: memory.reports as usize,
         copies: settings.cluster.copies,
         out_after: settings.cluster.out_after,
     }
@@ -291,14 +289,13 @@ pub(crate) fn invocations(
 pub(crate) fn report_store_contents(
     report: &mut StartupReport,
     store: &StoreContext,
-    recovered: &[RecoveredShard],
+    recovered: &RecoveredDisks,
 ) {
-    let blobs: usize = recovered.iter().map(RecoveredShard::blob_count).sum();
-    let results: usize = recovered.iter().map(RecoveredShard::action_result_count).sum();
-    let root = store.layout.root().display();
-    report.add("data", format!("{root} ({blobs} blobs, {results} results)"));
-    let free = FileSystem::real().free_space(store.layout.root());
-    let free = free.map_or(u64::MAX, |free| free.bytes);
+    let (RecoveredDisks { blobs, results, .. }, list) = (recovered, store.disks.current());
+    let roots: Vec<_> =
+        list.open_disks().map(|disk| disk.layout().root().display().to_string()).collect();
+    report.add("data", format!("{} ({blobs} blobs, {results} results)", roots.join(", ")));
+    let free = list.open_disks().map(|disk| disk.usage.free_bytes()).max().unwrap_or(u64::MAX);
     let kept_free = store.live_settings.free_bytes_min();
     if free < kept_free {
         let [free, kept_free] = [free, kept_free].map(format_size);
@@ -331,19 +328,20 @@ pub(crate) fn open_metrics_port(
     };
     let scheme = if tls.is_some() { "https" } else { "http" };
     report.add("metrics", format!("{scheme}://{}/metrics", listener.local_addr()?));
-    Ok(Some(StatusListener { listener, tls }))
+    Ok(Some(StatusListener { listener, tls, access: settings.pages }))
 }
 
 /// How new connections are accepted.
 pub(crate) fn connection_opening(
     server: &ServerSettings,
     tls: Option<Tls>,
+    pages: Option<PageGateway>,
     cores: u16,
 ) -> HandshakeConfig {
     let each = connections_max(server, cores) / usize::from(cores.max(1));
     // Handshakes that hang must leave room for connections that work.
     let handshakes_max = (each / 4).clamp(1, HANDSHAKES_MAX);
-    HandshakeConfig { tls, handshakes_max }
+    HandshakeConfig { tls, handshakes_max, pages }
 }
 
 /// The address for clients, and what TLS asks of them.

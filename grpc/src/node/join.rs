@@ -2,8 +2,8 @@
 //! other nodes are. A node without `cluster.listen` needs none of this.
 
 use crate::node::{
-    engine_config, introduction, queue,
-    roster_files::{RosterFiles, read_roster},
+    core_load, engine_config, introduction, queue,
+    roster_files::{RosterFiles, announced_store_id, read_roster},
     tier_threads::TierThreads,
     upstream,
 };
@@ -14,11 +14,11 @@ use backends::peers::{
     peer_auth::{self, ClusterSecret},
     queue_session,
 };
-use base::env::{
-    clock::{Clock, unix_millis},
-    file_system::FileSystem,
+use base::env::clock::{Clock, unix_millis};
+use cache::{
+    ClaimedDisks, DiskState, Disks, LiveSettings, StoreContext, StoreMonitor, Tier, TierHandle,
+    cluster::LocalReplica,
 };
-use cache::{LiveSettings, SpaceUsage, StoreContext, Tier, TierHandle, cluster::LocalReplica};
 use cluster::{
     BlobLeases, CLUSTER_WIRE_VERSION, ClusterConfig, GossipKey, Membership, OwnCache, OwnLoad,
     Recovery,
@@ -29,7 +29,7 @@ use net::tls::Tls;
 use proto::node::NodeRole;
 use remote::ResilientClient;
 use replication::{
-    ClusterCache, ClusterCacheConfig, Peers, Placement, PlacementConfig, ReplicaReader,
+    ClusterCache, ClusterCacheConfig, CopyRate, Peers, Placement, PlacementConfig, ReplicaReader,
     ReplicationCounters,
 };
 use server::metrics::MonitoredUpstream;
@@ -71,7 +71,6 @@ pub(crate) struct JoinContext<'a> {
     pub(crate) serving_address: SocketAddr,
     pub(crate) store: &'a LocalReplica,
     pub(crate) store_context: &'a StoreContext,
-    pub(crate) store_usage: &'a SpaceUsage,
     pub(crate) upstreams: &'a TierThreads,
 }
 
@@ -122,14 +121,12 @@ pub(crate) async fn join_cluster(
     let JoinContext { config, serving_address, store, upstreams, .. } = context;
     let settings = &config.cluster;
     let holds_replicas = settings.listen.is_some() && settings.holds_replicas();
-    let (roster_files, saved) =
-        RosterFiles::open(context.store_context.layout.root(), holds_replicas);
+    let (roster_files, saved) = RosterFiles::open(context.store_context, holds_replicas);
     let Some(listen) = settings.listen else { return Ok(None) };
     let ClusterIdentity { endpoint, by_certificate } =
         cluster_identity(config, listen, serving_address, tls)?;
     let secret = ClusterSecret::new(&settings.secret);
     let own_cache = holds_replicas.then(|| OwnCacheSource::new(&context, roster_files.store_id));
-    let own_cache = own_cache.transpose()?;
     let first_load = OwnLoad {
         cache: own_cache.as_ref().map(|source| source.read(None)),
         ..queue::first_load()
@@ -173,42 +170,30 @@ pub(crate) fn recovering_member(
     config: &NodeSettings,
     serving_address: SocketAddr,
     tls: Option<&Tls>,
-    store: &StoreContext,
+    (store, disks): (&StoreContext, &ClaimedDisks),
 ) -> anyhow::Result<Option<RecoveringMember>> {
     let settings = &config.cluster;
     let listen = settings.listen.filter(|_| settings.holds_replicas());
-    let Some((listen, roster)) = listen.zip(read_roster(store.layout.root())) else {
+    let Some((listen, roster)) = listen.zip(read_roster(disks.layouts().map(|disk| disk.root())))
+    else {
         return Ok(None);
     };
     let endpoint = cluster_identity(config, listen, serving_address, tls)?.endpoint;
     let gossip =
         membership_config(config, listen, endpoint, &ClusterSecret::new(&settings.secret))?;
+    let (loss_id, capacity) = disks.loss_id_and_capacity();
     let cache = OwnCache {
-        bytes_max: capacity(store)?,
-        bytes: 0,
+        bytes_max: capacity.max(1),
         zone: settings.zone.clone(),
-        uncopied: 0,
-        store_id: roster.store_id,
-        progress: Default::default(),
+        store_id: announced_store_id(roster.store_id, loss_id),
         leases: BlobLeases {
             seconds: lease_seconds(&store.live_settings, !config.backing.url.is_empty()),
             lost_blobs: 0,
         },
+        ..OwnCache::default()
     };
     let recovery = Some(Recovery::Progressing);
     Ok(Some((gossip, OwnLoad { cache: Some(cache), recovery, ..queue::first_load() })))
-}
-
-/// The bytes that the store may keep, which determine its share of the replicas.
-fn capacity(store: &StoreContext) -> anyhow::Result<u64> {
-    let bytes_max = match store.live_settings.bytes_max() {
-        0 => {
-            let disk = FileSystem::real().free_space(store.layout.root());
-            disk.context("reading the size of the store's disk")?.total_bytes
-        }
-        bytes => bytes,
-    };
-    Ok(bytes_max.max(1))
 }
 
 fn lease_seconds(settings: &LiveSettings, has_upstream: bool) -> u32 {
@@ -355,6 +340,24 @@ impl JoinedCluster {
         runtime.spawn(forwarding::run_forwarded_actions(actions, self.peers.clone()));
     }
 
+    /// The bandwidth of rebalancing; `None` without a shared cache.
+    pub(crate) fn copy_rate(&self) -> Option<Arc<CopyRate>> {
+        Some(self.cache.as_ref()?.cache.copy_rate().clone())
+    }
+
+    /// Lowers that bandwidth while the data cores are busy.
+    pub(crate) fn yield_copies_to_clients(
+        &self,
+        store: StoreMonitor,
+    ) -> impl Future<Output = ()> + use<> {
+        let rate = self.copy_rate();
+        async move {
+            if let Some(rate) = rate {
+                core_load::report_busy_cores(&store, |is_busy| rate.set_busy(is_busy)).await;
+            }
+        }
+    }
+
     /// The blobs of other nodes, for metrics.
     pub(crate) fn upstream_metrics(&self) -> Option<MonitoredUpstream> {
         let (upstream, guard) = self.cache.as_ref()?.replicas.clone();
@@ -410,35 +413,35 @@ struct OwnCacheSource {
     store: LocalReplica,
     settings: LiveSettings,
     has_upstream: bool,
-    usage: SpaceUsage,
-    bytes_max: u64,
+    disks: Disks,
     zone: String,
     store_id: u64,
 }
 
 impl OwnCacheSource {
-    /// # Errors
-    /// The size of the disk can't be read.
-    fn new(context: &JoinContext<'_>, store_id: u64) -> anyhow::Result<Self> {
-        let JoinContext { config, store_context: store, store_usage: usage, .. } = *context;
-        Ok(Self {
+    fn new(context: &JoinContext<'_>, store_id: u64) -> Self {
+        let JoinContext { config, store_context: store, .. } = *context;
+        Self {
             store: context.store.clone(),
             settings: store.live_settings.clone(),
             has_upstream: !config.backing.url.is_empty(),
-            usage: usage.clone(),
-            bytes_max: capacity(store)?,
+            disks: store.disks.clone(),
             zone: config.cluster.zone.clone(),
             store_id,
-        })
+        }
     }
 
     fn read(&self, counters: Option<&ReplicationCounters>) -> OwnCache {
+        let disks = self.disks.current();
         OwnCache {
-            bytes_max: self.bytes_max,
-            bytes: self.usage.bytes(),
+            bytes_max: disks.capacity.max(1),
+            bytes: disks.used_bytes(),
+            failed_disks: disks.disks.iter().filter(|it| it.state == DiskState::Failed).count()
+                as u32,
+            rebalancing: counters.map(ReplicationCounters::estimate).unwrap_or_default(),
             zone: self.zone.clone(),
             uncopied: counters.map_or(0, |counters| counters.uncopied() as u64),
-            store_id: self.store_id,
+            store_id: announced_store_id(self.store_id, disks.loss_id),
             progress: counters.map(|counters| *counters.progress().borrow()).unwrap_or_default(),
             leases: BlobLeases {
                 seconds: lease_seconds(&self.settings, self.has_upstream),
@@ -449,13 +452,13 @@ impl OwnCacheSource {
 }
 
 /// Tells the other nodes how full this node's cache is, and immediately of any progress of
-/// rebalancing. Never ends.
+/// rebalancing and any change of the disks. Never ends.
 async fn report_cache(
     source: Option<(OwnCacheSource, Arc<ReplicationCounters>)>,
     own_load: watch::Sender<OwnLoad>,
 ) {
     let Some((source, counters)) = source else { return std::future::pending().await };
-    let mut progress = counters.progress();
+    let (mut progress, mut disks) = (counters.progress(), source.disks.subscribe());
     loop {
         let cache = Some(source.read(Some(&counters)));
         own_load.send_if_modified(|own| {
@@ -463,8 +466,11 @@ async fn report_cache(
             own.cache = cache;
             is_new
         });
-        // An error means that the interval is over.
-        let _ = tokio::time::timeout(CACHE_REPORT_INTERVAL, progress.changed()).await;
+        tokio::select! {
+            () = tokio::time::sleep(CACHE_REPORT_INTERVAL) => {}
+            Ok(()) = progress.changed() => {}
+            Ok(()) = disks.changed() => {}
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use crate::node::{
     systemd::{InheritedSocket, Notifier},
 };
 use anyhow::{Context, bail};
-use config::{NodeSettings, ServerSettings};
+use config::{NodeSettings, ServerSettings, StatusPageAccess};
 use net::{
     tls::Tls,
     transport::{
@@ -173,6 +173,15 @@ impl Listeners {
     /// The listener for metrics, if systemd passed one.
     pub(crate) fn take_metrics_listener(&mut self) -> Option<TcpListener> {
         self.metrics.take()
+    }
+
+    /// Who may see the pages on the sockets of gRPC.
+    pub(crate) fn page_access(&self, config: &NodeSettings) -> StatusPageAccess {
+        let mut addresses = self.grpc.iter().filter_map(ListenSocket::address).peekable();
+        if addresses.peek().is_none() {
+            return StatusPageAccess::Nobody;
+        }
+        config.pages_on_grpc_port(addresses.all(|one| one.ip().to_canonical().is_loopback()))
     }
 
     /// Whether the HTTP cache is served.

@@ -1,8 +1,9 @@
-//! Divides the node's memory (`limits.memory_bytes_max`) between the index and request buffers.
+//! Divides the node's memory (`limits.memory_bytes_max`) between the index, requests and reports.
 //!
 //! 1. Code, threads and the caches of each core get a fixed amount.
 //! 2. Request buffers get half of the rest, but no more than the data cores can use.
-//! 3. The index gets the remainder, but at most three quarters. The page cache has what is unused.
+//! 3. Pages and queries about builds get a sixteenth of the rest, up to a limit.
+//! 4. The index gets the remainder, but at most three quarters. The page cache has what is unused.
 
 use config::{LimitSettings, text::format_size};
 use net::transport::CoreBufferLimits;
@@ -15,6 +16,8 @@ const FIXED_BYTES_PER_CORE: u64 = 48 << 20;
 const BYTES_PER_CORE_MIN: u64 = 256 << 20;
 /// With this much, the other limits of a core are reached first.
 const CORE_BUFFER_BYTES_MAX: u64 = 2 << 30;
+/// With this much, the limits on concurrent pages and queries are reached first.
+const REPORT_BYTES_MAX: u64 = 1 << 30;
 /// An open upload has a window, a part of a message and a write buffer.
 const UPLOAD_BYTES: u64 = 400 << 10;
 /// A node that can't take this many uploads on each core is of no use to a build.
@@ -26,6 +29,8 @@ pub(crate) struct MemoryBudget {
     total: u64,
     /// Of all shards.
     pub(crate) index: u64,
+    /// What pages and queries about builds may read.
+    pub(crate) reports: u64,
     /// Of each data core.
     core_buffers: u64,
     shards: u64,
@@ -44,8 +49,9 @@ impl MemoryBudget {
     fn divide(total: u64, shards: u64) -> Self {
         let rest = total - (FIXED_BYTES + shards * FIXED_BYTES_PER_CORE).min(total / 2);
         let core_buffers = (rest / 2 / shards).min(CORE_BUFFER_BYTES_MAX);
-        let index = (rest - core_buffers * shards).min(rest / 4 * 3);
-        Self { total, index, core_buffers, shards }
+        let reports = (rest / 16).min(REPORT_BYTES_MAX);
+        let index = (rest - reports - core_buffers * shards).min(rest / 4 * 3);
+        Self { total, index, reports, core_buffers, shards }
     }
 
     /// Open uploads of one core, which may have half of its buffers.
@@ -100,16 +106,17 @@ mod tests {
     fn the_shares_fit_into_the_memory_of_any_machine() {
         // MiB in all and shards; MiB for the index, and uploads of one core.
         for (total, shards, index, uploads) in [
-            (64, 1, 16, 20),
-            (160, 1, 40, 51),
-            (1 << 10, 1, 456, 583),
-            (1 << 10, 64, 256, 16),
-            (32 << 10, 4, 24_320, 2621),
+            (64, 1, 14, 20),
+            (160, 1, 35, 51),
+            (1 << 10, 1, 399, 583),
+            (1 << 10, 64, 224, 16),
+            (32 << 10, 4, 23_296, 2621),
             (512 << 10, 63, 390_900, 2621),
         ] {
             let budget = MemoryBudget::divide(total << 20, shards);
             assert_eq!((budget.index >> 20, budget.uploads_max()), (index, uploads), "{budget}");
-            assert!(budget.index + budget.core_buffers * shards < budget.total, "{budget}");
+            let shares = budget.index + budget.reports + budget.core_buffers * shards;
+            assert!(shares < budget.total, "{budget}");
         }
         assert!(MemoryBudget::divide(u64::MAX, 1).index > 1 << 62);
     }

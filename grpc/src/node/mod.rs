@@ -9,9 +9,10 @@
 
 pub(crate) mod action_limits;
 pub(crate) mod check;
+pub(crate) mod core_load;
 pub(crate) mod data_directory;
 pub(crate) mod devices;
-pub(crate) mod disk_watchdog;
+pub(crate) mod disk_changes;
 pub(crate) mod engine_config;
 pub(crate) mod execution;
 pub(crate) mod images;
@@ -40,7 +41,7 @@ pub(crate) use crate::node::{
 
 use crate::node::{
     check::machine,
-    data_directory::DataDirectory,
+    data_directory::DataDirectories,
     engine_config::{ActionOffers, serving_line},
     execution::Execution,
     join::{JoinContext, JoinedCluster},
@@ -54,12 +55,14 @@ use crate::node::{
     tier_threads::TierThreads,
 };
 use anyhow::Context;
+use backends::peers::queries::Peers;
 use base::{
     cpu_placement::{self, CpuPlacement},
     env::executor::IoBackend,
 };
-use cache::{Access, Cache, DiskSpaceMonitor, RecoveredShard, StoreContext};
-use config::{LogFormat, LogLevel, LogSettings, NodeSettings, SettingsArguments};
+use builds::{BuildContext, NodeParts, findings::Findings};
+use cache::{Access, Cache, ClaimedDisks, RecoveredDisks, StoreContext};
+use config::{LogFormat, LogLevel, LogSettings, NodeSettings, SettingsArguments, StatusPageAccess};
 use exec::Executions;
 use fetch::assets::Downloads;
 use futures_util::future::LocalBoxFuture;
@@ -67,20 +70,19 @@ use net::{
     auth::Authenticator,
     tls::{CertificateReload, Tls},
     traces::Traces,
-    transport::ConnectionBalancer,
+    transport::{ConnectionBalancer, page_gateway::PageGateway},
+};
+use pages::{
+    ClientAccess,
+    grpc_port::GrpcPort,
+    http_server::{StatusSources, is_served_path, serve_status},
+    metrics_port::StatusListener,
 };
 use server::{
-    builds::BuildHistory,
     core_server::{CoreServerParts, core_server},
-    findings::Findings,
     http::HttpCacheConfig,
-    invocations::Invocations,
     metrics::RequestMetrics,
     services::{ServiceContext, health::health_service},
-    status_page::{
-        ClientAccess,
-        server::{StatusListener, StatusSources, serve_status},
-    },
 };
 use std::{process::ExitCode, sync::Arc, time::Duration};
 use tokio::{
@@ -129,6 +131,9 @@ fn serve_with(
     let tls = settings.tls.as_ref().map(Tls::open).transpose().context("tls")?;
     let (tls, certificate_reload) = tls.unzip();
     let mut report = StartupReport::default();
+    if let (None, Some(file)) = (&arguments.config, &settings.file) {
+        report.add("config", file.display().to_string());
+    }
     // Before the node starts another process, which would inherit these sockets.
     let Supervisor { notifier, sockets } = Supervisor::from_environment(config::environment())?;
     let mut listeners = Listeners::from_supervisor(sockets)?;
@@ -143,8 +148,9 @@ fn serve_with(
     report.add("placement", machine::placement_summary(&placement));
     let memory = MemoryBudget::new(&settings.limits, placement.shards);
     report.add("memory", memory.to_string());
-    let store = engine_config::store_context(&settings, &memory);
-    let _data_directory = DataDirectory::open(&store.layout, &settings.sandbox)?;
+    let mut store = engine_config::store_context(&settings, &memory);
+    let disks = ClaimedDisks::claim(&store, Arc::new(DataDirectories::new(&settings.sandbox)))?;
+    store.layout = disks.home().clone();
     machine::report_links(&mut report, store.layout.root())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (mut stop_signals, hangups) = register_signals(&runtime)?;
@@ -161,12 +167,17 @@ fn serve_with(
     let serving_address = listeners.serving_address(&settings);
     let announcements = recovery::Announcements {
         metrics_port: status_listener.as_ref(),
-        member: join::recovering_member(&settings, serving_address, tls.as_ref(), &store)?,
+        member: join::recovering_member(
+            &settings,
+            serving_address,
+            tls.as_ref(),
+            (&store, &disks),
+        )?,
         notifier: &notifier,
     };
-    let cores = (&store, placement.cores());
-    let shards = recovery::recover_shards(&runtime, cores, announcements, &mut stop_signals)?;
-    engine_config::report_store_contents(&mut report, &store, &shards);
+    let disks = (disks, placement.cores(), settings.server.stall_timeout);
+    let disks = recovery::recover_disks(&runtime, disks, announcements, &mut stop_signals)?;
+    engine_config::report_store_contents(&mut report, &store, &disks);
     let execution =
         execution::open(pending_execution, &mut report, &settings, &store.layout, &placement)?;
 
@@ -189,7 +200,7 @@ fn serve_with(
         placement,
         memory,
         io_backend,
-        shards,
+        disks,
         execution,
         listeners,
         status_listener,
@@ -218,7 +229,7 @@ struct PreparedNode {
     placement: CpuPlacement,
     memory: MemoryBudget,
     io_backend: IoBackend,
-    shards: Vec<RecoveredShard>,
+    disks: RecoveredDisks,
     execution: Execution,
     listeners: Listeners,
     status_listener: Option<StatusListener>,
@@ -235,11 +246,9 @@ impl PreparedNode {
     /// Starts the threads, accepts connections, waits for a signal and stops everything.
     #[expect(clippy::too_many_lines, reason = "the steps of a start, in their order")]
     fn run(self, runtime: &Runtime) -> anyhow::Result<ExitCode> {
-        let Self { settings, tls, store: store_context, placement, shards, mut listeners, .. } =
+        let Self { settings, tls, store: store_context, placement, disks, mut listeners, .. } =
             self;
         let shard_count = placement.shards;
-        let store_usage = shards.first().context("shards")?.usage();
-        monitor_disk_space(DiskSpaceMonitor::new(store_usage.clone(), store_context.clone()))?;
         let limits = Arc::new(engine_config::engine_limits(&settings, &self.memory));
         let (cache, cores) = Cache::new(&store_context, shard_count, &limits);
         let upstream = TierThreads::start(&placement)?;
@@ -255,7 +264,7 @@ impl PreparedNode {
             let config =
                 engine_config::executions_config(&settings, &store_context, machine, &limits);
             let store = cache.cas("", Access::Local);
-            exec::start_executions(config, store, sandboxes, store_usage.clone())
+            exec::start_executions(config, store, sandboxes, store_context.disks.clone())
         });
         let started = started.transpose()?;
         let executions = started.as_ref().map(|started| started.executions.clone());
@@ -265,33 +274,44 @@ impl PreparedNode {
             serving_address: listeners.serving_address(&settings),
             store: &cache.replica(),
             store_context: &store_context,
-            store_usage: &store_usage,
             upstreams: &upstream,
         };
         let cluster = local.block_on(runtime, join::join_cluster(join, tls.as_ref()))?;
         if let Some(shared) = cluster.as_ref().and_then(|cluster| cluster.cache.as_ref()) {
             cache = cache.with_replicas(Arc::new(shared.cache.clone()));
         }
+        let cluster_cache = cache.clone();
         let (cache, monitored_upstream) = upstream.add_upstream(cache, opened_upstream);
+        upstream.runtime().spawn(cache.repair(&store_context));
 
         let connections_max = engine_config::connections_max(&settings.server, shard_count);
         let (balancer, socket_queues) = ConnectionBalancer::new(shard_count, connections_max);
         let request_metrics = RequestMetrics::new(shard_count);
-        let builds = BuildHistory::open(
-            request_metrics.builds.clone(),
-            store_context.layout.builds_directory(),
-            runtime.handle().clone(),
-        );
         let peering = cluster.as_ref().map(|cluster| cluster.peers.clone());
-        let invocations = engine_config::invocations(&settings, &store_context, peering.clone());
         let findings = Findings::open(
             cache.clone(),
             &store_context.layout.findings_directory(),
             settings.builds.rerun_percent,
             runtime.handle().clone(),
         );
+        let parts = NodeParts {
+            node_id: settings.execution.node_id.as_str().into(),
+            cache: cache.clone(),
+            peers: Peers(peering.clone()),
+            executions: executions.clone(),
+            findings: findings.clone(),
+            calls: request_metrics.builds.clone(),
+            control_runtime: runtime.handle().clone(),
+        };
+        let builds = engine_config::builds(&settings, &store_context, &self.memory);
+        let builds = BuildContext::start(builds, parts).context("starting the thread `builds`")?;
         let traces = Traces::open(&settings.traces, &settings.execution.node_id, shard_count)?;
         let (drain, draining) = watch::channel(false);
+        let page_access = listeners.page_access(&settings);
+        let has_pages = page_access != StatusPageAccess::Nobody;
+        let (pages, page_calls) = has_pages.then(|| PageGateway::new(is_served_path)).unzip();
+        let grpc_port =
+            page_calls.map(|calls| GrpcPort { calls, access: page_access, has_tls: tls.is_some() });
         let context = ServiceContext {
             node_id: settings.execution.node_id.as_str().into(),
             cache: cache.clone(),
@@ -305,11 +325,10 @@ impl PreparedNode {
             downloads: Downloads::start(&settings.assets, upstream.runtime())
                 .context("creating the download client (assets)")?,
             builds: builds.clone(),
-            invocations: Invocations::start(invocations).context("starting the thread `builds`")?,
-            findings: findings.clone(),
             executions: executions.clone(),
             cache_only_reason: cache_only_reason.into(),
             closing: draining.clone(),
+            pages: pages.clone(),
             control_runtime: runtime.handle().clone(),
         };
         let (health_reporter, health) = health_service();
@@ -334,6 +353,7 @@ impl PreparedNode {
             handshake: engine_config::connection_opening(
                 &settings.server,
                 tls.clone(),
+                pages,
                 shard_count,
             ),
             config: engine_config::serve_config(&settings.server, &self.memory, listeners.ports()),
@@ -341,26 +361,31 @@ impl PreparedNode {
             draining: draining.clone(),
         });
         let running_cores =
-            cores.start(cache.clone(), self.io_backend, &placement.cores(), shards, server)?;
-        self.report.publish(settings.log.format);
+            cores.start(cache.clone(), self.io_backend, &placement.cores(), disks, server)?;
+        let access =
+            ClientAccess::new(&settings, listeners.serving_address(&settings), tls.clone());
+        let mut report = self.report;
+        if has_pages {
+            report.add_first_steps(&settings, &access, executions.is_some());
+        }
+        report.publish(settings.log.format);
 
         let workers = started.map(|started| start_schedule(&local, started, cluster.as_ref()));
         let tasks = self.background_tasks;
         spawn_background_tasks(&local, cluster.as_ref(), executions.as_ref(), tasks);
         local.spawn_local(sources.report(report_readiness, health_reporter));
-        let (directory, stall_timeout) =
-            (store_context.layout.root(), settings.server.stall_timeout);
-        local.spawn_local(disk_watchdog::watch_disk(directory, stall_timeout, stalled.clone())?);
+        let disks = store_context.disks.clone();
+        local.spawn_local(disk_changes::follow_disks(disks, stalled.clone(), executions.clone()));
         Traces::start_export(traces.as_ref(), &local);
-        local.spawn_local(builds.clone().run());
-        local.spawn_local(findings.clone().run(executions.clone()));
+        local.spawn_local(builds.clone().record_calls());
+        local.spawn_local(findings.run(executions.clone()));
         let homes = cluster.as_ref().and_then(JoinedCluster::upstream_metrics);
         let status = StatusSources {
             context: context.clone(),
             store_config: engine_config::store_metrics_config(&store_context),
-            access: ClientAccess::new(&settings, listeners.serving_address(&settings), tls.clone()),
+            access,
             settings: settings.printed_yaml.clone(),
-            pages_for: settings.metrics.pages,
+            cluster_cache,
             balancer: balancer.clone(),
             requests: request_metrics.clone(),
             upstreams: monitored_upstream.into_iter().chain(homes).collect(),
@@ -368,9 +393,11 @@ impl PreparedNode {
             tls,
             traces: traces.clone(),
         };
-        local.spawn_local(serve_status(self.status_listener, status.into_server(readiness)));
+        let status = status.into_server(readiness);
+        local.spawn_local(serve_status(self.status_listener, grpc_port, status));
         if let Some(cluster) = &cluster {
             cluster.start_storage_tasks(&local, joined.clone(), stalled.subscribe());
+            local.spawn_local(cluster.yield_copies_to_clients(cache.monitor()));
             let attempt = introduction::wait_for_first_attempt(&cluster.peers, joined.subscribe());
             local.block_on(runtime, attempt);
         }
@@ -387,6 +414,7 @@ impl PreparedNode {
             store_settings: store_context.live_settings,
             connections: balancer.clone(),
             membership: membership.clone(),
+            copy_rate: cluster.as_ref().and_then(JoinedCluster::copy_rate),
         };
         let grace = self.reload_sources.start(&local, settings, targets, request_metrics.reloads);
         let shutdown = stop::NodeShutdown {
@@ -398,7 +426,7 @@ impl PreparedNode {
             cache_departure: cluster.as_ref().and_then(JoinedCluster::cache_departure),
             connections: balancer,
             cache,
-            findings,
+            builds: builds.clone(),
         };
         let in_time = local.block_on(runtime, shutdown.on_signal(self.stop_signals, grace));
         local.block_on(runtime, Traces::flush(traces));
@@ -449,13 +477,6 @@ async fn renew_certificates(reload: Option<CertificateReload>, hangup: Signal) {
         // A task must listen for SIGHUP, or the signal would end the process.
         None => std::future::pending().await,
     }
-}
-
-/// The monitor has its own thread because it blocks on a stalled disk, which gossip must outlive.
-fn monitor_disk_space(monitor: DiskSpaceMonitor) -> std::io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    let thread = std::thread::Builder::new().name("disk-space".to_owned());
-    thread.spawn(move || runtime.block_on(monitor.run())).map(drop)
 }
 
 async fn tick_executions(executions: Executions) {

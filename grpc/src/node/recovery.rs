@@ -3,10 +3,10 @@
 
 use crate::node::{join, stop::StopSignals, systemd::Notifier};
 use anyhow::Context;
-use base::cpu_placement::CoreCpus;
-use cache::{RecoveredShard, RecoveryProgress, StoreContext};
+use base::{cpu_placement::CoreCpus, env::clock::Clock};
+use cache::{ClaimedDisks, RecoveredDisks, RecoveryProgress};
 use cluster::{ClusterConfig, OwnLoad, Recovery};
-use server::status_page::{server::StatusListener, starting::serve_while_starting};
+use pages::{metrics_port::StatusListener, starting::serve_while_starting};
 use std::{future::pending, sync::Arc, thread, time::Duration};
 use tokio::{
     runtime::Runtime,
@@ -32,17 +32,17 @@ pub(crate) struct Announcements<'a> {
 ///
 /// # Errors
 /// The store can't be read.
-pub(crate) fn recover_shards(
+pub(crate) fn recover_disks(
     runtime: &Runtime,
-    (store, cpus): (&StoreContext, Vec<CoreCpus>),
+    (disks, cpus, stall_timeout): (ClaimedDisks, Vec<CoreCpus>, Duration),
     announcements: Announcements<'_>,
     stop_signals: &mut StopSignals,
-) -> anyhow::Result<Vec<RecoveredShard>> {
+) -> anyhow::Result<RecoveredDisks> {
     let Announcements { metrics_port, member, notifier } = announcements;
-    let progress = Arc::new(RecoveryProgress::default());
-    let (store, counted) = (store.clone(), progress.clone());
+    let progress = Arc::new(RecoveryProgress::new(disks.layouts().count()));
+    let (now, counted) = (Clock::start().seconds(), progress.clone());
     let recovery =
-        runtime.spawn_blocking(move || cache::recover_shards_on(&store, &cpus, &counted));
+        runtime.spawn_blocking(move || disks.recover((&cpus, now), stall_timeout, &counted));
     let (is_running, ended) = oneshot::channel::<()>();
     // The end of this runtime closes the sockets of gossip, which the node then opens again.
     let announcer = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -63,7 +63,7 @@ pub(crate) fn recover_shards(
             tokio::select! {
                 biased;
                 never = notifier.keep_starting() => match never {},
-                shards = recovery => shards?.context("reading the store"),
+                disks = recovery => disks?.context("reading the store"),
                 () = stop_signals.next() => std::process::exit(0),
             }
         })

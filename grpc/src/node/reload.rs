@@ -13,8 +13,9 @@ use cache::LiveSettings;
 use cluster::{Membership, Seed};
 use config::{NodeSettings, SettingDifference, SettingsArguments};
 use net::transport::ConnectionBalancer;
+use replication::CopyRate;
 use server::{metrics::SettingsReloads, services::ServiceContext};
-use std::{rc::Rc, time::Duration};
+use std::{rc::Rc, sync::Arc, time::Duration};
 use tokio::{signal::unix::Signal, sync::watch, task::LocalSet};
 
 /// What a reload reads, and the signal that starts it.
@@ -33,6 +34,8 @@ pub(crate) struct ReloadTargets {
     pub(crate) connections: ConnectionBalancer,
     /// `None` without a cluster.
     pub(crate) membership: Option<Rc<Membership>>,
+    /// `None` without a shared cache.
+    pub(crate) copy_rate: Option<Arc<CopyRate>>,
 }
 
 impl ReloadSources {
@@ -106,6 +109,7 @@ impl Reloader {
         self.log.set_level(next.log.level);
         targets.node.request_limits.replace(engine_config::live_request_limits(&next.server));
         targets.store_settings.set(&next.store);
+        targets.copy_rate.iter().for_each(|rate| rate.set(next.cluster.copy_bytes_per_second));
         let cores = targets.node.cache.monitor().shards();
         targets
             .connections

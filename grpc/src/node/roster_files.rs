@@ -1,23 +1,31 @@
 //! What a storage node remembers of its cluster across a restart.
 //!
 //! * `DATA/ROSTER` has the other storage nodes, the previous epochs, and the ID of this store.
-//!   Without it, peers treat the store as new.
+//!   Each disk has a copy. Without it, peers treat the store as new.
 //! * `DATA/HANDED_OFF` exists between a shutdown that left nothing to replicate and the next start.
 //!   Without it, the node checks its whole store against the owners.
 
-use base::random::SeededRandom;
+use base::{random::SeededRandom, state_file::replace_file};
+use cache::{Disks, StoreContext};
 use cluster::ClusterPeers;
+use futures_util::future::join_all;
 use prost::Message;
 use proto::node::Roster;
 use std::{
     fs, io,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
-/// The files of one data directory.
+/// How long the next save waits for a disk.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The files of one store.
 #[derive(Clone)]
 pub(crate) struct RosterFiles {
+    /// Has `HANDED_OFF`.
     directory: PathBuf,
+    disks: Disks,
     /// Never 0, which marks older versions.
     pub(crate) store_id: u64,
 }
@@ -32,34 +40,46 @@ pub(crate) struct SavedRoster {
 impl RosterFiles {
     /// Reads the files. A node that holds no replicas removes them, because it changes its store
     /// without the owners' knowledge.
-    pub(crate) fn open(directory: &Path, holds_replicas: bool) -> (Self, SavedRoster) {
-        let was_handed_off = fs::remove_file(directory.join("HANDED_OFF")).is_ok();
-        if !holds_replicas {
-            // Usually there is none.
-            drop(fs::remove_file(directory.join("ROSTER")));
+    pub(crate) fn open(store: &StoreContext, holds_replicas: bool) -> (Self, SavedRoster) {
+        let (list, mut was_handed_off) = (store.disks.current(), false);
+        let directories = list.open_disks().map(|disk| disk.layout().root());
+        for directory in directories.clone() {
+            let was_there = fs::remove_file(directory.join("HANDED_OFF")).is_ok();
+            was_handed_off |= was_there && directory == store.layout.root();
+            if !holds_replicas {
+                // Usually there is none.
+                drop(fs::remove_file(directory.join("ROSTER")));
+            }
         }
-        let saved = read_roster(directory).map(|roster| SavedRoster { roster, was_handed_off });
+        let saved = read_roster(directories).map(|roster| SavedRoster { roster, was_handed_off });
         let new_id = || SeededRandom::unseeded().next_u64().max(1);
         let store_id = saved.as_ref().map_or_else(new_id, |saved| saved.roster.store_id);
-        (Self { directory: directory.to_owned(), store_id }, saved.unwrap_or_default())
+        let (directory, disks) = (store.layout.root().to_owned(), store.disks.clone());
+        (Self { directory, disks, store_id }, saved.unwrap_or_default())
     }
 
-    /// Saves the roster whenever the members or the epochs change.
+    /// Saves the roster whenever the members, the epochs or the disks change.
     pub(crate) async fn keep_saved(self, peers: ClusterPeers) {
-        let mut views = peers.storage();
+        let (mut views, mut disks) = (peers.storage(), self.disks.subscribe());
         loop {
             let saved = views.borrow_and_update().clone();
             let roster = Roster { store_id: self.store_id, ..peers.roster_for_restart() };
-            let directory = self.directory.clone();
-            // Gossip runs on this thread, and must not wait for the disk.
-            let written = tokio::task::spawn_blocking(move || save(&directory, &roster)).await;
-            if let Ok(Err(error)) = written {
-                tracing::debug!(%error, "can't save the roster");
-            }
+            let list = disks.borrow_and_update().clone();
+            let saves = list.open_disks().map(|disk| {
+                let (directory, roster) = (disk.layout().root().to_owned(), roster.clone());
+                // Gossip runs on this thread, and must not wait for the disk.
+                tokio::task::spawn_blocking(move || {
+                    if let Err(error) = save(&directory, &roster) {
+                        tracing::debug!(%error, "can't save the roster");
+                    }
+                })
+            });
+            drop(tokio::time::timeout(SAVE_TIMEOUT, join_all(saves)).await);
             let changed =
                 views.wait_for(|view| view.id != saved.id || view.previous != saved.previous);
-            if changed.await.is_err() {
-                return;
+            tokio::select! {
+                changed = changed => if changed.is_err() { return },
+                _ = disks.wait_for(|now| now.generation != list.generation) => {}
             }
         }
     }
@@ -73,14 +93,17 @@ impl RosterFiles {
 }
 
 /// `None` if the node has not held replicas, or the file is lost.
-pub(crate) fn read_roster(directory: &Path) -> Option<Roster> {
-    let roster = Roster::decode(&*fs::read(directory.join("ROSTER")).ok()?).ok()?;
-    (roster.store_id != 0).then_some(roster)
+pub(crate) fn read_roster<'a>(directories: impl Iterator<Item = &'a Path>) -> Option<Roster> {
+    let read = |directory: &Path| Roster::decode(&*fs::read(directory.join("ROSTER")).ok()?).ok();
+    directories.filter_map(read).find(|roster| roster.store_id != 0)
+}
+
+/// The ID that peers see. When it changes, they send the store all that it lacks.
+pub(crate) fn announced_store_id(store_id: u64, loss_id: u64) -> u64 {
+    (store_id ^ loss_id).max(1)
 }
 
 /// The file is not synced: losing it in a crash only costs a check of the store.
 fn save(directory: &Path, roster: &Roster) -> io::Result<()> {
-    let new = directory.join("ROSTER.new");
-    fs::write(&new, roster.encode_to_vec())?;
-    fs::rename(new, directory.join("ROSTER"))
+    replace_file(&directory.join("ROSTER"), &roster.encode_to_vec())
 }

@@ -1,6 +1,7 @@
 //! What a node prints at start: the machine, the addresses, and what it serves.
 
-use config::LogFormat;
+use config::{LogFormat, NodeSettings};
+use pages::ClientAccess;
 use std::{
     fmt,
     io::{self, Write as _},
@@ -10,6 +11,8 @@ use std::{
 #[derive(Debug, Default)]
 pub(crate) struct StartupReport {
     lines: Vec<(&'static str, String)>,
+    /// What to do next. Only people get it.
+    advice: String,
 }
 
 impl StartupReport {
@@ -17,7 +20,7 @@ impl StartupReport {
     pub(crate) fn publish(&self, format: LogFormat) {
         if format == LogFormat::Text {
             // Whoever read it may be gone, or the disk be full. The node serves all the same.
-            let _ = write!(io::stdout(), "{self}");
+            let _ = write!(io::stdout(), "{self}{}", self.advice);
             return;
         }
         tracing::info!("ringforge {}", env!("CARGO_PKG_VERSION"));
@@ -26,6 +29,22 @@ impl StartupReport {
 
     pub(crate) fn add(&mut self, name: &'static str, value: impl Into<String>) {
         self.lines.push((name, value.into()));
+    }
+
+    /// Adds the address of the pages on the gRPC port, and how a client begins.
+    pub(crate) fn add_first_steps(
+        &mut self,
+        settings: &NodeSettings,
+        access: &ClientAccess,
+        executes: bool,
+    ) {
+        self.add("pages", access.pages_url());
+        self.advice = match settings.auth.tokens {
+            Some(_) => {
+                "\n`ringforge invite NAME` gives a person or a CI system access.\n".to_owned()
+            }
+            None => format!("\nAdd to .bazelrc:\n\n{}\n", access.bazelrc(executes)),
+        };
     }
 
     /// Adds the lines of another report.

@@ -18,12 +18,12 @@ use crate::node::{
     systemd::Notifier,
 };
 use anyhow::bail;
+use builds::BuildContext;
 use cache::{Cache, RunningCores};
 use cluster::Membership;
 use config::text::format_duration;
 use exec::{Executions, Workers};
 use net::transport::ConnectionBalancer;
-use server::findings::Findings;
 use std::{
     process::ExitCode,
     rc::Rc,
@@ -37,6 +37,8 @@ use tokio::{
 /// How long a peer may take to ask for the outputs of an action that has ended. It runs the action
 /// again if they are gone.
 const OUTPUT_READ_TIME: Duration = Duration::from_secs(1);
+/// How long the latest builds may be sent to their replicas.
+const BUILDS_HAND_OVER_TIME: Duration = Duration::from_secs(10);
 /// How long the last results may be compared and the findings be saved.
 const FINDINGS_SAVE_TIME: Duration = Duration::from_secs(10);
 /// How often to check for open connections.
@@ -57,7 +59,7 @@ pub(crate) struct NodeShutdown {
     pub(crate) cache_departure: Option<CacheDeparture>,
     pub(crate) connections: ConnectionBalancer,
     pub(crate) cache: Cache,
-    pub(crate) findings: Findings,
+    pub(crate) builds: BuildContext,
 }
 
 impl NodeShutdown {
@@ -95,11 +97,17 @@ impl NodeShutdown {
         }
         // The rest is for the connections.
         let left = deadline.saturating_duration_since(tokio::time::Instant::now());
-        if let Some(departure) = &self.cache_departure
-            && tokio::time::timeout(left * 3 / 4, departure.hand_over()).await.is_err()
-        {
-            tracing::warn!("some blobs were not replicated to peers within the grace period");
-        }
+        let blobs = async {
+            if let Some(departure) = &self.cache_departure
+                && tokio::time::timeout(left * 3 / 4, departure.hand_over()).await.is_err()
+            {
+                tracing::warn!("some blobs were not replicated to peers within the grace period");
+            }
+        };
+        // What is left is sent after the next start.
+        let builds =
+            tokio::time::timeout(BUILDS_HAND_OVER_TIME.min(left / 2), self.builds.hand_over());
+        let _ = tokio::join!(blobs, builds);
         if let Some(membership) = &self.membership {
             // Until here peers must find this node: they read the inputs of actions it forwarded,
             // and the outputs of actions it ran for them.
@@ -117,7 +125,7 @@ impl NodeShutdown {
         if let Some(departure) = self.cache_departure.as_ref().filter(|_| in_time) {
             departure.finish();
         }
-        let _ = tokio::time::timeout(FINDINGS_SAVE_TIME, self.findings.save()).await;
+        let _ = tokio::time::timeout(FINDINGS_SAVE_TIME, self.builds.node.findings.save()).await;
         self.cache.close();
         in_time
     }

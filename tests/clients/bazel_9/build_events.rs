@@ -1,7 +1,7 @@
 //! Bazel 9 and Debian's Bazel 4.2.3 publish their builds: green, with a compile error, with failing
 //! and flaky tests, interrupted, and across a restart of the node.
 
-use super::{BAZEL, write_offline_workspace};
+use super::{BAZEL, write_workspace_for_tests};
 use crate::Fixture;
 use ringforge_tests::{
     Node, binary, cache_servers::find_installed_program, is_root, read_response, until,
@@ -35,10 +35,7 @@ impl Workspace {
     fn new(bazel: &'static str, write_workspace: impl Fn(&Fixture) -> &'static str) -> Self {
         let fixture = Fixture::with_settings(&[CACHE_ONLY]);
         let own = write_workspace(&fixture);
-        let pages = format!("127.0.0.1:{}", fixture.metrics_port);
-        let events = fixture
-            .snippet("builds.md", "Build events", "bazelrc")
-            .replace("127.0.0.1:9980", &pages);
+        let events = fixture.snippet("builds.md", "Build events", "bazelrc");
         let cache = format!(
             "build --remote_cache=grpc://{} --remote_instance_name=team",
             fixture.node.address()
@@ -51,7 +48,8 @@ impl Workspace {
     }
 
     fn script(&self, arguments: &str) -> String {
-        format!("PRIVATE={SECRET}-environment {} {arguments}", self.bazel)
+        let ci = "CI_JOB_URL=https://ci/7 CI_COMMIT_REF_NAME=overridden CI_COMMIT_SHA=abc";
+        format!("PRIVATE={SECRET}-environment {ci} {} {arguments}", self.bazel)
     }
 
     /// Runs Bazel, and returns the events of the build and its page.
@@ -64,7 +62,7 @@ impl Workspace {
     fn read(&self, output: &str, exit_code: i32) -> (Value, String) {
         assert_eq!(output.contains("exit code "), exit_code != 0, "{output}");
         assert!(exit_code == 0 || output.contains(&format!("exit code {exit_code}.")), "{output}");
-        let link = format!("http://127.0.0.1:{}/build/", self.fixture.metrics_port);
+        let link = format!("http://{}/build/", self.fixture.node.address());
         let id = &output.rsplit_once(&link).expect(output).1[..36];
         let mut events = Value::Null;
         until("the stream has ended", || {
@@ -103,7 +101,7 @@ impl Workspace {
     }
 
     fn page(&self, path: &str) -> String {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.fixture.metrics_port)).unwrap();
+        let mut stream = TcpStream::connect(self.fixture.node.address()).unwrap();
         write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
             .unwrap();
         String::from_utf8(read_response(&mut stream, path).unwrap()).unwrap()
@@ -118,7 +116,9 @@ impl Workspace {
         assert!(summary["status"] == "SUCCEEDED" && counts == [2, 1, 1], "{summary}");
         let described = [&details["command"], &details["patterns"], &details["branch"]];
         assert_eq!(described, ["build", "//:one //:two", "topic"]);
-        assert_eq!(details["user"], "ci");
+        assert_eq!([&details["user"], &details["commit"]], ["ci", "abc"]);
+        assert_eq!(details["job_url"], "https://ci/7");
+        assert_eq!(events["command_line"], "bazel build //:one //:two");
         assert_eq!(statuses(&events), json!({ "//:one": "BUILT", "//:two": "BUILT" }));
         assert!(events["timeline"]["critical_path"][0].is_object(), "{events}");
         assert!(page.contains("topic") && page.contains("Elapsed time"), "{page}");
@@ -158,6 +158,7 @@ impl Workspace {
         assert_eq!(attempts(1, "status"), ["FAILED", "PASSED"]);
         assert_eq!(attempts(2, "shard"), [1, 2]);
         assert!(page.contains("expected 1 but got 2"), "{page}");
+        assert!(self.page("/flaky").contains("//:flakes"));
     }
 
     fn check_interruption(&self) {
@@ -240,16 +241,7 @@ fn can_run(test: &str) -> bool {
 fn bazel_9_publishes_its_builds() {
     if can_run("bazel_9_publishes_its_builds") {
         let workspace = Workspace::new("bazel", |fixture| {
-            write_offline_workspace(|name, text| fixture.write(name, text));
-            fixture.write("MODULE.bazel", "");
-            // What Bazel needs from its modules to run tests.
-            let windows = "package(default_visibility = ['//visibility:public'])\n\
-                constraint_setting(name = 'os')\n\
-                constraint_value(name = 'windows', constraint_setting = 'os')";
-            fixture.write("modules/platforms/os/BUILD", windows);
-            fixture.write("modules/rules_shell/shell/BUILD", "");
-            let sh_binary = "def sh_binary(**args): native.filegroup(**args)";
-            fixture.write("modules/rules_shell/shell/sh_binary.bzl", sh_binary);
+            write_workspace_for_tests(fixture);
             // A busy machine may need longer to restart the node than the default retries last.
             "build --build_event_upload_max_retries=10 --test_env=LD_LIBRARY_PATH"
         });

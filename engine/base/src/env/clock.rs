@@ -14,6 +14,12 @@ pub fn unix_millis(time: SystemTime) -> u64 {
     millis(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
 }
 
+/// [`unix_millis`] as protobuf messages have it.
+#[must_use]
+pub fn unix_ms(time: SystemTime) -> i64 {
+    i64::try_from(unix_millis(time)).unwrap_or(i64::MAX)
+}
+
 /// Seconds from 1970 to this time; 0 if it is earlier.
 pub fn unix_seconds(time: SystemTime) -> i64 {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

@@ -55,7 +55,11 @@ impl CompressedLayout {
     /// # Errors
     /// As fstat(2), pread(2).
     pub(crate) fn read(file: &File) -> io::Result<Self> {
-        Ok(Self::read_intact(file)?.unwrap_or(Self::Frames(FrameTable::default())))
+        let layout = match Self::read_intact(file) {
+            Err(error) if super::device::is_unreadable(&error) => None,
+            read => read?,
+        };
+        Ok(layout.unwrap_or(Self::Frames(FrameTable::default())))
     }
 
     fn read_intact(file: &File) -> io::Result<Option<Self>> {

@@ -6,6 +6,7 @@
 //! zeros in place of the bytes that follow.
 
 use crate::env::{
+    device::Device,
     disk::{Disk, UnnamedFile},
     executor,
     file_system::{File, proc_path},
@@ -46,7 +47,7 @@ impl Disk {
         self.run_blocking_with_files(move |files| {
             let file = files.create_unnamed(&directory)?;
             let writer = match file.real().filter(|_| has_direct_io) {
-                Some(real) => DirectWriter::open(real, size)?,
+                Some(real) => file.checked(DirectWriter::open(real, file.device(), size))?,
                 None => None,
             };
             Ok((UnnamedFile { file: Arc::new(file) }, writer))
@@ -56,7 +57,7 @@ impl Disk {
 }
 
 impl DirectWriter {
-    fn open(file: &fs::File, size: u64) -> io::Result<Option<Self>> {
+    fn open(file: &fs::File, device: Option<&Device>, size: u64) -> io::Result<Option<Self>> {
         let status = rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN);
         // Without support the alignments are 0.
         let is_supported = status.is_ok_and(|status| {
@@ -72,7 +73,8 @@ impl DirectWriter {
             Err(Errno::OPNOTSUPP) => return Ok(None),
             outcome => outcome?,
         }
-        Ok(Some(Self { file: Arc::new(direct.into()), size, allocated: Cell::new(allocated) }))
+        let file = Arc::new(File::from(direct).on_device(device.cloned()));
+        Ok(Some(Self { file, size, allocated: Cell::new(allocated) }))
     }
 
     /// Writes `pieces` one behind the other, from `position` on.
@@ -83,7 +85,8 @@ impl DirectWriter {
         let length: usize = pieces.iter().map(Bytes::len).sum();
         self.allocate(disk, position + length as u64).await?;
         let ring = RingFile::of(&self.file).expect("only a core with a ring has a writer");
-        if ring.write_direct_at(pieces.clone(), position).await? < length {
+        let written = disk.wait_for(ring.write_direct_at(pieces.clone(), position)).await;
+        if self.file.checked(written)? < length {
             // The write was cancelled or short. If that has a cause, this one fails with it.
             let file = self.file.clone();
             disk.run_blocking(move || file.write_pieces_at(&pieces, position)).await?;

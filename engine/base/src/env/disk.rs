@@ -9,12 +9,14 @@
 //!   anyway, and a plain write can start at a page.
 //! - What io_uring cancels is repeated on a blocking thread. The epoll backend uses those threads
 //!   in place of io_uring.
+//! - Each disk has its own blocking threads, and no caller waits for a retired one (`device.rs`).
 
 use crate::{
     checksums::{BlockChecksummer, BlockChecksums, CHECKSUM_BLOCK_BYTES, blocks_around},
     digest::{Digest, Hasher},
     env::{
         buffer_pool::{BufferPool, PooledBuffer},
+        device::{Device, is_damage, is_unreadable, retired_error},
         executor,
         file_system::{File, FileSystem, FileSystemKind, FreeSpace},
         ring_file::RingFile,
@@ -28,12 +30,15 @@ use rustix::{
     io::Errno,
 };
 use std::{
+    cell::Cell,
     io,
     ops::Range,
     os::fd::AsFd,
     path::{Path, PathBuf},
+    rc::Rc,
     sync::Arc,
 };
+use tokio::sync::Notify;
 use uring::page_cache::PageCache;
 
 /// For shorter reads a new vector is cheaper than a pooled buffer.
@@ -45,12 +50,37 @@ const JOINT_READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// The disk as one core uses it.
 pub struct Disk {
+    core: Rc<CoreState>,
+    files: FileSystem,
+    queue: Cell<DiskQueue>,
+    /// Only on our own ring, which direct reads need.
+    page_cache: Option<PageCache>,
+}
+
+/// What the disks of one core share.
+struct CoreState {
     read_buffers: BufferPool,
     joint_read_buffers: BufferPool,
     write_buffers: BufferPool,
-    files: FileSystem,
-    /// Only on our own ring, which direct reads need.
-    page_cache: Option<PageCache>,
+    retirements: Notify,
+}
+
+/// The operations of one core that have waited for a disk.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DiskQueue {
+    /// Those that still wait.
+    pub pending: usize,
+    /// Those that have ended.
+    pub ended: u64,
+}
+
+/// Counts an operation in a queue.
+struct Queued<'a>(&'a Cell<DiskQueue>);
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        self.0.update(|queue| DiskQueue { pending: queue.pending - 1, ended: queue.ended + 1 });
+    }
 }
 
 /// A file to which records are appended.
@@ -74,13 +104,63 @@ impl Disk {
 
     /// The disk with this file system.
     pub(crate) fn with_files(files: FileSystem) -> Self {
-        Self {
+        let core = Rc::new(CoreState {
             read_buffers: BufferPool::new(BLOB_READ_BYTES),
             joint_read_buffers: BufferPool::new(JOINT_READ_BUFFER_BYTES),
             write_buffers: BufferPool::new(BLOB_WRITE_BYTES),
-            files,
-            page_cache: None,
+            retirements: Notify::new(),
+        });
+        Self { core, files, queue: Cell::default(), page_cache: None }
+    }
+
+    /// Another disk of the same core.
+    pub(crate) fn with_other_files(&self, files: FileSystem) -> Self {
+        Self { core: self.core.clone(), files, queue: Cell::default(), page_cache: self.page_cache }
+    }
+
+    /// The operations that were started through this value.
+    pub const fn queue(&self) -> DiskQueue {
+        self.queue.get()
+    }
+
+    /// Ends the waits of this core for retired disks.
+    pub fn interrupt(&self) {
+        self.core.retirements.notify_waiters();
+    }
+
+    /// Returns once `device` is retired and this core is [interrupted](Self::interrupt).
+    pub async fn retirement(&self, device: &Device) {
+        while !device.is_retired() {
+            self.core.retirements.notified().await;
         }
+    }
+
+    /// Waits for an operation on this disk, or for the disk's retirement.
+    ///
+    /// # Errors
+    /// Those of `operation`; the disk is retired.
+    pub async fn wait_for<T>(
+        &self,
+        operation: impl Future<Output = io::Result<T>>,
+    ) -> io::Result<T> {
+        self.wait_for_device(self.files.device(), operation).await
+    }
+
+    async fn wait_for_device<T>(
+        &self,
+        device: Option<&Device>,
+        operation: impl Future<Output = io::Result<T>>,
+    ) -> io::Result<T> {
+        self.queue.update(|queue| DiskQueue { pending: queue.pending + 1, ..queue });
+        let _queued = Queued(&self.queue);
+        let retired = async {
+            match device {
+                Some(device) => self.retirement(device).await,
+                None => std::future::pending().await,
+            }
+            Err(retired_error())
+        };
+        futures_lite::future::or(retired, operation).await
     }
 
     /// Creates a file with mode 0600 that does not exist yet.
@@ -116,9 +196,16 @@ impl Disk {
         self.run_blocking_with_files(move |files| reopen(files, &file).map(Arc::new)).await
     }
 
+    /// The same file for reads that bypass the page cache, where the file system has such reads.
+    pub async fn bypassing_page_cache(&self, file: &Arc<File>) -> Arc<File> {
+        let buffered = file.clone();
+        let reopened = self.run_blocking_with_files(move |files| files.reopen_direct(&buffered));
+        reopened.await.map_or_else(|_| file.clone(), Arc::new)
+    }
+
     /// An empty buffer for bytes that are to be written together.
     pub fn write_buffer(&self) -> PooledBuffer {
-        self.write_buffers.take()
+        self.core.write_buffers.take()
     }
 
     /// Writes `pieces` from where they lie to `position`, and returns `checksums` with them.
@@ -133,7 +220,7 @@ impl Disk {
         mut checksums: BlockChecksummer,
     ) -> io::Result<BlockChecksummer> {
         let file = file.file.clone();
-        let write = self.run_blocking_with_files(move |_| {
+        let write = self.run_on(file.file_system(), move |_| {
             pieces.iter().for_each(|piece| checksums.update(piece));
             file.write_pieces_at(&pieces, position)?;
             Ok((checksums, pieces))
@@ -159,7 +246,7 @@ impl Disk {
     pub async fn append(&self, file: &AppendFile, bytes: Vec<u8>, position: u64) -> io::Result<()> {
         let (length, ring) = (bytes.len(), RingFile::of(&file.file));
         let (written, bytes) = match ring.clone() {
-            Some(ring) => ring.write_at(bytes, position).await?,
+            Some(ring) => file.file.checked(self.wait_for(ring.write_at(bytes, position)).await)?,
             None => (0, bytes),
         };
         if written < length {
@@ -183,9 +270,9 @@ impl Disk {
     /// the call: the kernel has marked the pages clean and would report success.
     pub async fn sync_append_file(&self, file: &AppendFile) -> io::Result<()> {
         if let Some(ring) = RingFile::of(&file.file)
-            && let Some(synced) = ring.fdatasync().await
+            && let Some(synced) = self.wait_for(async { Ok(ring.fdatasync().await) }).await?
         {
-            return synced;
+            return file.file.checked(synced);
         }
         let file = file.file.clone();
         self.run_blocking_with_files(move |_| file.fdatasync()).await
@@ -196,7 +283,7 @@ impl Disk {
     /// # Errors
     /// As fchmod(2), open(2).
     pub async fn finish_unnamed_file(&self, file: UnnamedFile, mode: u32) -> io::Result<File> {
-        self.run_blocking_with_files(move |files| {
+        self.run_on(file.file.file_system(), move |files| {
             file.file.set_mode(mode)?;
             files.reopen(&file.file)
         })
@@ -223,16 +310,21 @@ impl Disk {
     /// As open(2).
     pub fn open_cached(&self, path: &Path) -> io::Result<Option<Arc<File>>> {
         #[cfg(any(test, feature = "simulation"))]
-        if let FileSystemKind::Simulated(world) = &self.files.0 {
+        if let FileSystemKind::Simulated(world) = &self.files.kind {
             let is_cached = world.is_path_cached();
             return is_cached.then(|| self.files.open(path).map(Arc::new)).transpose();
         }
         let flags = OFlags::RDONLY | OFlags::CLOEXEC;
         let cached = ResolveFlags::CACHED;
         match rustix::fs::openat2(CWD, path, flags, Mode::empty(), cached) {
-            Ok(file) => Ok(Some(Arc::new(std::fs::File::from(file).into()))),
+            Ok(file) => {
+                let file = File::from(std::fs::File::from(file));
+                Ok(Some(Arc::new(file.on_device(self.files.device.clone()))))
+            }
             // Besides EAGAIN: a kernel before 5.12, or a seccomp filter that refuses the call.
             Err(Errno::AGAIN | Errno::INVAL | Errno::NOSYS | Errno::PERM) => Ok(None),
+            // The blocking call repeats and reports it.
+            Err(error) if is_unreadable(&error.into()) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
@@ -295,7 +387,7 @@ impl Disk {
             self.read_into(file, position, &mut bytes).await?;
             return Ok(bytes.into());
         }
-        let mut buffer = self.read_buffers.take();
+        let mut buffer = self.core.read_buffers.take();
         self.read_into(file, position, &mut buffer.spare_capacity()[..length]).await?;
         buffer.add_filled(length);
         Ok(buffer.into_bytes())
@@ -321,7 +413,7 @@ impl Disk {
         };
         let bytes = match self.read(file, blocks.start, (blocks.end - blocks.start) as usize).await
         {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+            Err(error) if is_damage(&error) => return Ok(None),
             read => read?,
         };
         if checksums.is_some_and(|checksums| !checksums.matches(blocks.start, &bytes)) {
@@ -353,8 +445,8 @@ impl Disk {
     }
 
     /// Hashes a file that should be the blob `expected`: as many bytes as that has, or all if the
-    /// file is shorter. Returns their digest and checksums. Calls `after_piece` with the length of
-    /// each piece that was read, so that the caller can pause.
+    /// file is shorter or unreadable. Returns their digest and checksums. Calls `after_piece` with
+    /// the length of each piece that was read, so that the caller can pause.
     ///
     /// # Errors
     /// As read(2).
@@ -373,7 +465,7 @@ impl Disk {
                     hasher.update(&bytes);
                     checksums.update(&bytes);
                 }
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
+                Err(error) if is_damage(&error) => break,
                 Err(error) => return Err(error),
             }
             after_piece(piece).await;
@@ -423,7 +515,7 @@ impl Disk {
         fill: impl FnOnce(&mut [u8]) -> Option<()>,
     ) -> Option<Bytes> {
         if (JOINT_READ_BUFFER_BYTES / 2..=JOINT_READ_BUFFER_BYTES).contains(&length) {
-            let mut buffer = self.joint_read_buffers.take();
+            let mut buffer = self.core.joint_read_buffers.take();
             fill(&mut buffer.spare_capacity()[..length])?;
             buffer.add_filled(length);
             return Some(buffer.into_bytes());
@@ -449,12 +541,12 @@ impl Disk {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Ok(count) => filled += count,
                 Err(Errno::INTR) => {}
-                Err(Errno::AGAIN | Errno::OPNOTSUPP | Errno::NOSYS) => {
+                // A lasting error is reported by the read that may wait.
+                Err(_) => {
                     let waited = self.read_uncached(file, at, into.len() - filled).await?;
                     into[filled..filled + waited.len()].copy_from_slice(&waited);
                     filled += waited.len();
                 }
-                Err(error) => return Err(error.into()),
             }
         }
         Ok(())
@@ -467,38 +559,62 @@ impl Disk {
         position: u64,
         length: usize,
     ) -> io::Result<Vec<u8>> {
-        if let Some(ring) = RingFile::of(file)
-            && let Some(read) = ring.read_at(position, vec![0; length], 0).await
-        {
-            let read = read?;
-            return if read.is_empty() {
-                Err(io::ErrorKind::UnexpectedEof.into())
-            } else {
-                Ok(read)
-            };
+        if let Some(ring) = RingFile::of(file) {
+            let read = async { Ok(ring.read_at(position, vec![0; length], 0).await) };
+            match self.wait_for_device(file.device(), read).await? {
+                Some(Ok(read)) if read.is_empty() => {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+                Some(Ok(read)) => return Ok(read),
+                Some(Err(_)) | None => {}
+            }
         }
+        let files = file.file_system();
         let file = file.clone();
         let read = move |_: &FileSystem| {
             let mut bytes = vec![0; length];
             file.read_exact_at(&mut bytes, position)?;
             Ok(bytes)
         };
-        self.run_blocking_with_files(read).await
+        self.run_on(files, read).await
     }
 
-    /// Runs `work` on a blocking thread of the executor.
-    pub(crate) async fn run_blocking_with_files<T: Send + 'static>(
+    /// Runs `work` on a blocking thread of this disk.
+    ///
+    /// # Errors
+    /// Those of `work`; the disk is retired.
+    pub async fn run_blocking_with_files<T: Send + 'static>(
         &self,
         work: impl FnOnce(&FileSystem) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        match &self.files.0 {
-            FileSystemKind::Real => executor::run_blocking(|| work(&FileSystem::real())).await,
-            #[cfg(any(test, feature = "simulation"))]
-            FileSystemKind::Simulated(world) => {
-                let files = self.files.clone();
-                world.run_in_background(move || work(&files)).await
+        self.run_on(self.files.clone(), work).await
+    }
+
+    /// Runs `work` on a blocking thread of the disk that has `files`.
+    ///
+    /// # Errors
+    /// Those of `work`; the disk is retired.
+    pub async fn run_on<T: Send + 'static>(
+        &self,
+        files: FileSystem,
+        work: impl FnOnce(&FileSystem) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let FileSystem { kind, device } = files.clone();
+        let job = move || match files.device() {
+            Some(device) => device.run_job(|| work(&files)),
+            None => work(&files),
+        };
+        let run = async {
+            match &kind {
+                FileSystemKind::Real => {
+                    executor::run_blocking_for(device.as_ref().map_or(0, Device::number), job).await
+                }
+                #[cfg(any(test, feature = "simulation"))]
+                FileSystemKind::Simulated(world) => world.run_in_background(job).await,
             }
-        }
+        };
+        // Boxed, so that the futures of all callers stay small.
+        Box::pin(self.wait_for_device(device.as_ref(), run)).await
     }
 }
 

@@ -129,7 +129,7 @@ impl Disk {
 impl FileSystem {
     /// Whether this is the machine's file system and no simulation.
     pub const fn is_real(&self) -> bool {
-        matches!(self.0, FileSystemKind::Real)
+        matches!(self.kind, FileSystemKind::Real)
     }
 
     /// Links an open file under `path` with this mode and the times of all blobs. Replaces a file
@@ -146,7 +146,7 @@ impl FileSystem {
     /// # Errors
     /// As open(2).
     pub fn create_empty_file(&self, path: &Path) -> io::Result<()> {
-        let made = match &self.0 {
+        let made = match &self.kind {
             FileSystemKind::Real => std::fs::File::create_new(path).map(drop),
             #[cfg(any(test, feature = "simulation"))]
             FileSystemKind::Simulated(world) => world.create(path).map(drop),

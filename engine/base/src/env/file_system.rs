@@ -7,7 +7,9 @@ use crate::{
     digest::{Digest, DigestFunction, Hasher},
     env::{
         compressed_file::CompressedLayout,
+        device::{Device, is_unreadable, with_retry},
         direct_writer::{read_direct_at, reopen_direct},
+        executor,
     },
     limits::BLOB_READ_BYTES,
 };
@@ -36,7 +38,11 @@ pub const BLOB_FILE_TIME: i64 = 946_684_800;
 
 /// The file system of a machine or of a simulation. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct FileSystem(pub(crate) FileSystemKind);
+pub struct FileSystem {
+    pub(crate) kind: FileSystemKind,
+    /// Set for the files of a disk in service.
+    pub(crate) device: Option<Device>,
+}
 
 #[derive(Clone, Debug)]
 pub(crate) enum FileSystemKind {
@@ -53,6 +59,7 @@ pub struct File {
     compressed: Option<Arc<CompressedLayout>>,
     /// Whether reads bypass the page cache, and so have to be aligned.
     is_direct: bool,
+    device: Option<Device>,
 }
 
 #[derive(Debug)]
@@ -90,18 +97,38 @@ impl FileSystem {
     /// The file system of this machine.
     #[must_use]
     pub const fn real() -> Self {
-        Self(FileSystemKind::Real)
+        Self { kind: FileSystemKind::Real, device: None }
     }
 
     /// The file system of a simulated machine.
     #[cfg(any(test, feature = "simulation"))]
     pub const fn simulated(world: SimulatedMachine) -> Self {
-        Self(FileSystemKind::Simulated(world))
+        Self { kind: FileSystemKind::Simulated(world), device: None }
+    }
+
+    /// The same file system, for the files of one disk.
+    #[must_use]
+    pub fn on_device(&self, device: Device) -> Self {
+        Self { kind: self.kind.clone(), device: Some(device) }
+    }
+
+    /// The disk of these files, if it is known.
+    pub const fn device(&self) -> Option<&Device> {
+        self.device.as_ref()
+    }
+
+    /// Reports the error of a call on `path` to the disk.
+    fn checked<T>(&self, path: &Path, outcome: io::Result<T>) -> io::Result<T> {
+        outcome.inspect_err(|error| self.device.iter().for_each(|it| it.note_error(path, error)))
+    }
+
+    fn opened(&self, path: &Path, file: io::Result<File>) -> io::Result<File> {
+        self.checked(path, file).map(|file| file.on_device(self.device.clone()))
     }
 
     /// Wall time, to compare with the times of files.
     pub fn wall_time(&self) -> SystemTime {
-        match &self.0 {
+        match &self.kind {
             FileSystemKind::Real => crate::env::clock::Clock::start().wall_time(),
             #[cfg(any(test, feature = "simulation"))]
             FileSystemKind::Simulated(world) => world.wall_time(),
@@ -110,123 +137,135 @@ impl FileSystem {
 
     /// open(2) for reading.
     pub fn open(&self, path: &Path) -> io::Result<File> {
-        match &self.0 {
+        let file = with_retry(|| match &self.kind {
             FileSystemKind::Real => fs::File::open(path).map(File::from),
             #[cfg(any(test, feature = "simulation"))]
             FileSystemKind::Simulated(world) => world.open(path).map(File::simulated),
-        }
+        });
+        self.opened(path, file)
     }
 
     /// open(2) of an existing file for writing.
     pub fn open_to_write(&self, path: &Path) -> io::Result<File> {
-        match &self.0 {
+        let file = match &self.kind {
             FileSystemKind::Real => fs::OpenOptions::new().write(true).open(path).map(File::from),
             #[cfg(any(test, feature = "simulation"))]
             FileSystemKind::Simulated(world) => world.open(path).map(File::simulated),
-        }
+        };
+        self.opened(path, file)
     }
 
     /// open(2) of a new file for writing, with mode 0600.
-    pub(crate) fn create(&self, path: &Path) -> io::Result<File> {
-        match &self.0 {
-            FileSystemKind::Real => {
-                let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
-                let file = rustix::fs::open(path, flags, Mode::from_raw_mode(0o600))?;
-                Ok(fs::File::from(file).into())
-            }
+    pub fn create(&self, path: &Path) -> io::Result<File> {
+        let file = match &self.kind {
+            FileSystemKind::Real => create_private(path, OFlags::CREATE | OFlags::EXCL),
             #[cfg(any(test, feature = "simulation"))]
             FileSystemKind::Simulated(world) => world.create(path).map(File::simulated),
-        }
+        };
+        self.opened(path, file)
     }
 
     /// open(2) with O_TMPFILE: a file without a name, with mode 0600.
     pub fn create_unnamed(&self, directory: &Path) -> io::Result<File> {
-        match &self.0 {
-            FileSystemKind::Real => {
-                let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
-                let file = rustix::fs::open(directory, flags, Mode::from_raw_mode(0o600))?;
-                Ok(fs::File::from(file).into())
-            }
+        let file = match &self.kind {
+            FileSystemKind::Real => create_private(directory, OFlags::TMPFILE),
             #[cfg(any(test, feature = "simulation"))]
             FileSystemKind::Simulated(world) => world.create_unnamed().map(File::simulated),
-        }
+        };
+        self.opened(directory, file)
     }
 
     /// Opens the same file again for reading.
     pub fn reopen(&self, file: &File) -> io::Result<File> {
-        match &file.kind {
+        let reopened = match &file.kind {
             FileKind::Real(file) => fs::File::open(proc_path(file)).map(File::from),
             #[cfg(any(test, feature = "simulation"))]
             FileKind::Simulated(handle) => handle.reopen().map(File::simulated),
-        }
+        };
+        file.checked(reopened).map(|reopened| reopened.on_device(file.device.clone()))
     }
 
     /// As [`Self::reopen`], for reads that bypass the page cache and block.
-    pub(crate) fn reopen_direct(&self, file: &File) -> io::Result<File> {
-        let Some(real) = file.real() else { return self.reopen(file) };
-        Ok(File { is_direct: true, ..reopen_direct(real, OFlags::RDONLY)?.into() })
+    pub fn reopen_direct(&self, file: &File) -> io::Result<File> {
+        let mut reopened = match &file.kind {
+            FileKind::Real(real) => {
+                let mut direct = File::from(reopen_direct(real, OFlags::RDONLY)?);
+                direct.is_direct = true;
+                direct.on_device(file.device.clone())
+            }
+            #[cfg(any(test, feature = "simulation"))]
+            FileKind::Simulated(_) => self.reopen(file)?,
+        };
+        reopened.compressed.clone_from(&file.compressed);
+        Ok(reopened)
     }
 
-    /// readdir(3), and stat(2) of each entry.
+    /// readdir(3), and stat(2) of each entry. An entry with an unreadable inode has only its name.
     pub fn list_directory(
         &self,
         directory: &Path,
         each: &mut dyn FnMut(DirectoryEntry) -> io::Result<()>,
     ) -> io::Result<()> {
-        match &self.0 {
+        match &self.kind {
             FileSystemKind::Real => {
-                for entry in fs::read_dir(directory)? {
-                    let entry = entry?;
-                    let metadata = entry.metadata()?;
-                    each(DirectoryEntry {
-                        name: entry.file_name(),
-                        length: metadata.len(),
-                        ctime: metadata.ctime(),
-                        mtime: metadata.mtime(),
-                    })?;
+                for entry in self.checked(directory, with_retry(|| fs::read_dir(directory)))? {
+                    let entry = self.checked(directory, entry)?;
+                    let name = entry.file_name();
+                    let [length, ctime, mtime] = match with_retry(|| entry.metadata()) {
+                        Ok(stat) => [stat.len().cast_signed(), stat.ctime(), stat.mtime()],
+                        Err(error) if is_unreadable(&error) => {
+                            self.checked(&entry.path(), Err(error)).unwrap_or_default()
+                        }
+                        Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                        Err(error) => return Err(error),
+                    };
+                    each(DirectoryEntry { name, length: length.cast_unsigned(), ctime, mtime })?;
                 }
                 Ok(())
             }
             #[cfg(any(test, feature = "simulation"))]
             FileSystemKind::Simulated(world) => {
-                world.list(directory)?.into_iter().try_for_each(each)
+                with_retry(|| world.list(directory))?.into_iter().try_for_each(each)
             }
         }
     }
 
     /// linkat(2) of an open file.
     pub(crate) fn link_open_file(&self, file: &File, path: &Path) -> io::Result<()> {
-        match &file.kind {
+        let linked = match &file.kind {
             FileKind::Real(file) => {
                 let (from, follow) = (proc_path(file), AtFlags::SYMLINK_FOLLOW);
-                Ok(rustix::fs::linkat(CWD, &from, CWD, path, follow)?)
+                rustix::fs::linkat(CWD, &from, CWD, path, follow).map_err(io::Error::from)
             }
             #[cfg(any(test, feature = "simulation"))]
             FileKind::Simulated(handle) => handle.link(path),
-        }
+        };
+        self.checked(path, linked)
     }
 
     /// rename(2), within one directory.
     pub(crate) fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        match &self.0 {
-            FileSystemKind::Real => Ok(rustix::fs::rename(from, to)?),
+        let renamed = match &self.kind {
+            FileSystemKind::Real => fs::rename(from, to),
             #[cfg(any(test, feature = "simulation"))]
             FileSystemKind::Simulated(world) => world.rename(from, to),
-        }
+        };
+        self.checked(to, renamed)
     }
 
     /// unlink(2).
     pub fn unlink(&self, path: &Path) -> io::Result<()> {
-        match &self.0 {
+        let removed = match &self.kind {
             FileSystemKind::Real => fs::remove_file(path),
             #[cfg(any(test, feature = "simulation"))]
             FileSystemKind::Simulated(world) => world.unlink(path),
-        }
+        };
+        self.checked(path, removed)
     }
 
     /// Device and inode of the file with this name.
     pub(crate) fn inode_of_path(&self, path: &Path) -> io::Result<(u64, u64)> {
-        match &self.0 {
+        match &self.kind {
             FileSystemKind::Real => {
                 fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()))
             }
@@ -240,7 +279,7 @@ impl FileSystem {
     /// # Errors
     /// As statvfs(3).
     pub fn free_space(&self, directory: &Path) -> io::Result<FreeSpace> {
-        match &self.0 {
+        match &self.kind {
             FileSystemKind::Real => {
                 let stat = rustix::fs::statvfs(directory)?;
                 Ok(FreeSpace {
@@ -257,21 +296,63 @@ impl FileSystem {
 
 impl From<fs::File> for File {
     fn from(file: fs::File) -> Self {
-        Self { kind: FileKind::Real(file), compressed: None, is_direct: false }
+        Self { kind: FileKind::Real(file), compressed: None, is_direct: false, device: None }
+    }
+}
+
+impl Drop for File {
+    /// The last close of a deleted file writes to its disk. A core leaves that to a blocking thread
+    /// if the disk may hang.
+    fn drop(&mut self) {
+        if let Some(device) = self.device.as_ref().filter(|device| device.is_slow())
+            && let Some(Ok(last)) = self.descriptor().map(fs::File::try_clone)
+        {
+            executor::close_in_background(device.number(), last);
+        }
     }
 }
 
 impl File {
     #[cfg(any(test, feature = "simulation"))]
     pub(crate) const fn simulated(handle: SimulatedFile) -> Self {
-        Self { kind: FileKind::Simulated(handle), compressed: None, is_direct: false }
+        Self { kind: FileKind::Simulated(handle), compressed: None, is_direct: false, device: None }
+    }
+
+    pub(crate) fn on_device(mut self, device: Option<Device>) -> Self {
+        self.device = device;
+        self
+    }
+
+    /// The disk of this file, if it was opened as a file of one.
+    pub const fn device(&self) -> Option<&Device> {
+        self.device.as_ref()
+    }
+
+    /// The file system that has this file.
+    pub(crate) fn file_system(&self) -> FileSystem {
+        let kind = match &self.kind {
+            FileKind::Real(_) => FileSystemKind::Real,
+            #[cfg(any(test, feature = "simulation"))]
+            FileKind::Simulated(handle) => FileSystemKind::Simulated(handle.machine()),
+        };
+        FileSystem { kind, device: self.device.clone() }
+    }
+
+    /// Reports the error of a call on this file to its disk.
+    pub(crate) fn checked<T>(&self, outcome: io::Result<T>) -> io::Result<T> {
+        if let (Err(error), Some(device)) = (&outcome, &self.device) {
+            let path = self.descriptor().and_then(|file| fs::read_link(proc_path(file)).ok());
+            device.note_error(&path.unwrap_or_default(), error);
+        }
+        outcome
     }
 
     /// The same file, for reading the content that lies compressed in it. If its table is damaged,
     /// it has no content.
     pub fn decompressed(&self) -> io::Result<Self> {
-        let compressed = Some(Arc::new(CompressedLayout::read(self)?));
-        Ok(Self { compressed, ..self.duplicate()? })
+        let mut file = self.duplicate()?;
+        file.compressed = Some(Arc::new(CompressedLayout::read(self)?));
+        Ok(file)
     }
 
     /// How the content lies in a compressed file that was opened for it.
@@ -281,8 +362,11 @@ impl File {
 
     /// The kernel's file, if reads return what lies in it; `None` in a simulation.
     pub(crate) const fn real(&self) -> Option<&fs::File> {
+        if self.compressed.is_some() || self.is_direct { None } else { self.descriptor() }
+    }
+
+    const fn descriptor(&self) -> Option<&fs::File> {
         match &self.kind {
-            _ if self.compressed.is_some() || self.is_direct => None,
             FileKind::Real(file) => Some(file),
             #[cfg(any(test, feature = "simulation"))]
             FileKind::Simulated(_) => None,
@@ -318,12 +402,12 @@ impl File {
 
     /// The same for what lies in the file.
     fn read_stored(&self, into: &mut [u8], position: u64) -> io::Result<()> {
-        match &self.kind {
+        self.checked(with_retry(|| match &self.kind {
             FileKind::Real(file) if self.is_direct => read_direct_at(file, into, position),
             FileKind::Real(file) => file.read_exact_at(into, position),
             #[cfg(any(test, feature = "simulation"))]
             FileKind::Simulated(handle) => handle.read_exact_at(into, position),
-        }
+        }))
     }
 
     /// Reads `range` in pieces and passes each to `take`.
@@ -366,20 +450,20 @@ impl File {
 
     /// Writes all of `bytes` at `position`.
     pub fn write_all_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
-        match &self.kind {
+        self.checked(match &self.kind {
             FileKind::Real(file) => file.write_all_at(bytes, position),
             #[cfg(any(test, feature = "simulation"))]
             FileKind::Simulated(handle) => handle.write_all_at(bytes, position),
-        }
+        })
     }
 
     /// Writes `pieces` one behind the other, from `position` on.
     pub fn write_pieces_at(&self, pieces: &[Bytes], position: u64) -> io::Result<()> {
-        match &self.kind {
+        self.checked(match &self.kind {
             FileKind::Real(file) => write_pieces_at(file, pieces, position),
             #[cfg(any(test, feature = "simulation"))]
             FileKind::Simulated(handle) => handle.write_all_at(&pieces.concat(), position),
-        }
+        })
     }
 
     /// The length of what reads return, in bytes.
@@ -390,31 +474,31 @@ impl File {
         if let Some(content) = &self.compressed {
             return Ok(content.size());
         }
-        match &self.kind {
+        self.checked(with_retry(|| match &self.kind {
             FileKind::Real(file) => file.metadata().map(|metadata| metadata.len()),
             #[cfg(any(test, feature = "simulation"))]
             FileKind::Simulated(handle) => handle.length(),
-        }
+        }))
     }
 
     /// When the content changed last, in seconds since 1970.
     pub fn mtime(&self) -> io::Result<i64> {
-        match &self.kind {
+        self.checked(with_retry(|| match &self.kind {
             FileKind::Real(file) => file.metadata().map(|metadata| metadata.mtime()),
             #[cfg(any(test, feature = "simulation"))]
             FileKind::Simulated(handle) => handle.mtime(),
-        }
+        }))
     }
 
     /// Device and inode.
-    pub(crate) fn inode(&self) -> io::Result<(u64, u64)> {
-        match &self.kind {
+    pub fn inode(&self) -> io::Result<(u64, u64)> {
+        self.checked(with_retry(|| match &self.kind {
             FileKind::Real(file) => {
                 file.metadata().map(|metadata| (metadata.dev(), metadata.ino()))
             }
             #[cfg(any(test, feature = "simulation"))]
             FileKind::Simulated(handle) => handle.inode_identity(),
-        }
+        }))
     }
 
     /// The number of names that the file has.
@@ -437,29 +521,31 @@ impl File {
 
     /// fdatasync(2).
     pub fn fdatasync(&self) -> io::Result<()> {
-        match &self.kind {
+        self.checked(match &self.kind {
             FileKind::Real(file) => file.sync_data(),
             #[cfg(any(test, feature = "simulation"))]
             FileKind::Simulated(handle) => handle.sync(),
-        }
+        })
     }
 
     /// fsync(2) of a directory.
     pub fn fsync_directory(&self) -> io::Result<()> {
-        match &self.kind {
+        self.checked(match &self.kind {
             FileKind::Real(file) => file.sync_all(),
             #[cfg(any(test, feature = "simulation"))]
             FileKind::Simulated(handle) => handle.sync_names(),
-        }
+        })
     }
 
     /// syncfs(2).
     pub fn sync_file_system(&self) -> io::Result<()> {
-        match &self.kind {
-            FileKind::Real(file) => Ok(rustix::fs::syncfs(file)?),
+        let synced = match &self.kind {
+            FileKind::Real(file) => rustix::fs::syncfs(file).map_err(io::Error::from),
             #[cfg(any(test, feature = "simulation"))]
             FileKind::Simulated(handle) => handle.sync_file_system(),
-        }
+        };
+        self.device.iter().for_each(|device| device.count_sync(synced.is_err()));
+        self.checked(synced)
     }
 
     /// posix_fadvise(2) for everything from `position` on: `DontNeed` drops clean pages, `WillNeed`
@@ -476,13 +562,12 @@ impl File {
 
     /// dup(2). Reads return what lies in the file.
     pub fn duplicate(&self) -> io::Result<Self> {
-        match &self.kind {
-            FileKind::Real(file) => {
-                Ok(Self { is_direct: self.is_direct, ..file.try_clone()?.into() })
-            }
+        let kind = match &self.kind {
+            FileKind::Real(file) => FileKind::Real(file.try_clone()?),
             #[cfg(any(test, feature = "simulation"))]
-            FileKind::Simulated(handle) => Ok(Self::simulated(handle.clone())),
-        }
+            FileKind::Simulated(handle) => FileKind::Simulated(handle.clone()),
+        };
+        Ok(Self { kind, compressed: None, is_direct: self.is_direct, device: self.device.clone() })
     }
 
     /// fchmod(2).
@@ -530,6 +615,11 @@ impl File {
             }
         }
     }
+}
+
+fn create_private(path: &Path, flags: OFlags) -> io::Result<File> {
+    let flags = flags | OFlags::WRONLY | OFlags::CLOEXEC;
+    Ok(fs::File::from(rustix::fs::open(path, flags, Mode::from_raw_mode(0o600))?).into())
 }
 
 pub(crate) fn proc_path(file: &fs::File) -> PathBuf {

@@ -5,6 +5,7 @@ pub mod buffer_pool;
 pub mod clock;
 pub mod compressed_file;
 pub mod compressed_stream;
+pub mod device;
 pub mod direct_file;
 pub mod direct_writer;
 pub mod disk;
@@ -36,6 +37,13 @@ impl Env {
     pub fn real() -> Rc<Self> {
         let clock = Clock::start();
         Rc::new(Self { clock, timers: Timers::new(clock), disk: Disk::real() })
+    }
+
+    /// The same world, with the files of one disk.
+    #[must_use]
+    pub fn on_disk(&self, files: file_system::FileSystem) -> Rc<Self> {
+        let disk = self.disk.with_other_files(files);
+        Rc::new(Self { clock: self.clock, timers: self.timers.clone(), disk })
     }
 
     /// A simulated world. Its timers wake their tasks only when the simulation says so.

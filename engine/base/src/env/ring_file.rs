@@ -3,16 +3,30 @@
 //! io_uring hands a buffered write or a sync to a worker thread. If it has none and cannot create
 //! one, it cancels the operation. That happens at the limit of tasks, and before Linux 6.14
 //! whenever a signal is pending. The caller then repeats the operation on a blocking thread.
+//!
+//! All disks share a core's workers, and writes whose inodes have the same one of 64 hashes run one
+//! after the other. So a hung disk would block writes to the others. With several disks, an
+//! operation that waits is therefore cancelled, and the next writes go to blocking threads.
 
-use crate::env::{executor, file_system::File};
+use crate::env::{clock::Clock, device::Device, executor, file_system::File};
 use bytes::Bytes;
 use rustix::io::Errno;
 use std::{
+    cell::Cell,
     io,
     os::fd::{AsFd, BorrowedFd},
     sync::Arc,
+    time::Duration,
 };
 use uring::{Completion, FileOperation};
+
+/// How long writes and syncs avoid the ring after a cancellation.
+const RING_PAUSE: Duration = Duration::from_secs(5);
+
+thread_local! {
+    /// Started at the last cancellation.
+    static SINCE_CANCELLATION: Cell<Option<Clock>> = const { Cell::new(None) };
+}
 
 /// A file that io_uring can read and write.
 #[derive(Clone)]
@@ -24,6 +38,22 @@ impl RingFile {
         (file.real().is_some() && executor::has_ring()).then(|| Self(file.clone()))
     }
 
+    async fn run(self, operation: FileOperation) -> Completion {
+        if !self.0.device().is_some_and(Device::is_one_of_several) {
+            return executor::run_on_ring(self, operation).await;
+        }
+        let is_paused = SINCE_CANCELLATION.get().is_some_and(|clock| clock.now() < RING_PAUSE);
+        if is_paused && !matches!(operation, FileOperation::Read { .. }) {
+            return executor::cancelled(operation);
+        }
+        let completion = executor::run_on_ring_or_cancel(self, operation).await;
+        if completion.result.as_ref().err().and_then(Errno::from_io_error) == Some(Errno::CANCELED)
+        {
+            SINCE_CANCELLATION.set(Some(Clock::start()));
+        }
+        completion
+    }
+
     /// Reads at `position` into `buffer[start..]`, and truncates the buffer after what was read.
     /// `None` if cancelled.
     pub(crate) async fn read_at(
@@ -33,7 +63,7 @@ impl RingFile {
         start: usize,
     ) -> Option<io::Result<Vec<u8>>> {
         let read = FileOperation::Read { buffer, start, position };
-        let Completion { result, mut buffer } = executor::run_on_ring(self, read).await;
+        let Completion { result, mut buffer } = self.run(read).await;
         Some(unless_cancelled(result)?.map(|count| {
             buffer.truncate(start + count);
             buffer
@@ -48,7 +78,7 @@ impl RingFile {
         position: u64,
     ) -> io::Result<(usize, Vec<u8>)> {
         let write = FileOperation::Write { buffer, position };
-        let Completion { result, buffer } = executor::run_on_ring(self, write).await;
+        let Completion { result, buffer } = self.run(write).await;
         Ok((unless_cancelled(result).unwrap_or(Ok(0))?, buffer))
     }
 
@@ -60,12 +90,12 @@ impl RingFile {
         position: u64,
     ) -> io::Result<usize> {
         let write = FileOperation::WriteDirect { pieces, position };
-        unless_cancelled(executor::run_on_ring(self, write).await.result).unwrap_or(Ok(0))
+        unless_cancelled(self.run(write).await.result).unwrap_or(Ok(0))
     }
 
     /// fdatasync(2); `None` if cancelled.
     pub(crate) async fn fdatasync(self) -> Option<io::Result<()>> {
-        let synced = executor::run_on_ring(self, FileOperation::SyncData).await;
+        let synced = self.run(FileOperation::SyncData).await;
         unless_cancelled(synced.result.map(drop))
     }
 }

@@ -9,10 +9,11 @@ use base::{
 };
 use bytes::Bytes;
 use futures_lite::future::block_on;
-use std::rc::Rc;
+use std::{rc::Rc, sync::Arc};
 use store::{
     BlockingUpload, UploadWithoutDigest,
     blob::{BlobError, Result},
+    disks::OpenDisk,
     shard::{TemporaryRequest, TemporarySpace},
 };
 
@@ -24,6 +25,7 @@ const STEP_BYTES: (u64, u64) = (1 << 20, 64 << 20);
 /// The disk space of one temporary file.
 struct Reservation {
     cas: Cas,
+    disk: Arc<OpenDisk>,
     declared: Option<u64>,
     bytes: u64,
     parts: Vec<TemporarySpace>,
@@ -35,7 +37,10 @@ impl Reservation {
         let size_max = cas.tiers.blob_bytes_max;
         match declared {
             Some(size) if size > size_max => Err(BlobError::TooLarge { size, size_max }),
-            _ => Ok(Self { cas: cas.clone(), declared, bytes: 0, parts: Vec::new() }),
+            _ => {
+                let disk = cas.tiers.disks.for_temporary_file()?;
+                Ok(Self { cas: cas.clone(), disk, declared, bytes: 0, parts: Vec::new() })
+            }
         }
     }
 
@@ -47,7 +52,13 @@ impl Reservation {
         let step = (size / 16).clamp(STEP_BYTES.0, STEP_BYTES.1);
         let end = (size + step).min(declared.unwrap_or(u64::MAX));
         let (held, may_overdraw) = (self.bytes, self.cas.other_nodes().is_some());
-        let request = TemporaryRequest { held, wanted: end - held, declared, may_overdraw };
+        let request = TemporaryRequest {
+            disk: self.disk.number,
+            held,
+            wanted: end - held,
+            declared,
+            may_overdraw,
+        };
         self.parts.push(self.cas.store.reserve_temporary(request).await?);
         self.bytes = end;
         Ok(())
@@ -75,7 +86,9 @@ impl Spool {
         declared: Option<u64>,
     ) -> Result<Self> {
         let space = Reservation::new(cas, declared)?;
-        let (directory, size_max) = (cas.tiers.directory.to_path_buf(), cas.tiers.blob_bytes_max);
+        let env = env.on_disk(space.disk.files().clone());
+        let (directory, size_max) =
+            (space.disk.layout().root().to_owned(), cas.tiers.blob_bytes_max);
         let file = UploadWithoutDigest::open(env.clone(), directory, function, size_max).await?;
         Ok(Self { file, space, env })
     }
@@ -114,8 +127,7 @@ impl BlockingSpool {
     /// Starts a blob. `declared` is its size, if the sender has announced it.
     pub fn create(cas: &Cas, function: DigestFunction, declared: Option<u64>) -> Result<Self> {
         let space = Reservation::new(cas, declared)?;
-        let file =
-            BlockingUpload::create(&cas.tiers.directory, function, cas.tiers.blob_bytes_max)?;
+        let file = BlockingUpload::create(&space.disk, function, cas.tiers.blob_bytes_max)?;
         Ok(Self { file, space })
     }
 

@@ -106,14 +106,27 @@ impl ChunkedBlobs {
             let decode = |result| decode_list(&result, blob.function());
             let list = self.lists.action_cache().get_record(list_key(blob, function), decode);
             if let Some((_, chunks)) = list.await?.filter(|(listed, _)| *listed == blob) {
-                return Ok(self
-                    .promise(&chunks)
-                    .await
-                    .is_ok()
-                    .then_some(ChunkList { chunks, function }));
+                let will_stay = self.lease_only_copy(blob, &chunks).await?
+                    || self.promise(&chunks).await.is_ok();
+                return Ok(will_stay.then_some(ChunkList { chunks, function }));
             }
         }
         Ok(None)
+    }
+
+    /// Leases the chunks of a blob that is stored only as chunks, so that they stay even in a full
+    /// store. Returns whether it has.
+    async fn lease_only_copy(&self, blob: Digest, chunks: &[Digest]) -> Result<bool> {
+        let Cas { store, tiers, .. } = &self.blobs;
+        let may_be_only_copy = tiers.chunks.is_some() && blob.size() > CHUNK_BYTES_MAX;
+        if !may_be_only_copy
+            || !self.blobs.takes_leases()
+            || self.blobs.written_upstream().is_some()
+        {
+            return Ok(false);
+        }
+        let lacks_whole = !store.for_background().find_missing(vec![blob]).await?.is_empty();
+        Ok(lacks_whole && store.find_missing(chunks.to_vec()).await?.is_empty())
     }
 
     /// Whether this caller may have new chunks made. One that may only read must not write them to

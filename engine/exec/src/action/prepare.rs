@@ -9,7 +9,7 @@ use crate::{
         filesystem_root::{RootPlacement, may_have_mount_points},
         foreign_properties::native_spelling,
         message::{MESSAGE_BYTES_MAX, check_message_size, decode_message},
-        offer::{Admitted, Offer},
+        offer::{Admitted, Offer, pool_of},
         persistent_worker_request::{self, PersistentWorkerRequest, requested_worker},
         platform_properties::{is_network_allowed, wants_writable_inputs},
         prefetched_root::PrefetchedRoot,
@@ -140,6 +140,12 @@ impl Placement<'_> {
 }
 
 impl PreparedAction {
+    /// The pool of executors that it asks for.
+    #[must_use]
+    pub fn pool(&self) -> &str {
+        pool_of(&self.platform)
+    }
+
     /// Where its inputs come from and its outputs go.
     #[must_use]
     pub const fn blobs(&self) -> &Cas {

@@ -10,25 +10,32 @@ use std::{
     sync::Arc,
 };
 
+/// The data layer of overlays on one disk.
+#[derive(Debug)]
+pub(crate) struct PinLayer {
+    pub(crate) path: PathBuf,
+    /// Holds the store's files on that disk.
+    pub(crate) blobs_directory: PathBuf,
+    pub(crate) remover: DirectoryRemover,
+}
+
 /// The links of one cached tree or one diff layer. Dropping this removes them.
 #[derive(Debug)]
 pub(crate) struct BlobPins {
-    /// The data layer of overlays.
-    layer: Arc<PathBuf>,
-    /// The directory of the links in it; created with the first link.
+    layers: Arc<[PinLayer]>,
+    /// The directory of the links in each layer; created with its first link.
     name: String,
-    exists: bool,
+    used_layers: Vec<usize>,
     numbers: HashMap<Digest, usize>,
-    remover: DirectoryRemover,
 }
 
 impl BlobPins {
     /// No two sets of pins may have the same `id`.
-    pub(crate) fn new(layer: Arc<PathBuf>, id: u64, remover: DirectoryRemover) -> Self {
-        Self { layer, name: format!("p{id}"), exists: false, numbers: HashMap::new(), remover }
+    pub(crate) fn new(layers: Arc<[PinLayer]>, id: u64) -> Self {
+        Self { layers, name: format!("p{id}"), used_layers: Vec::new(), numbers: HashMap::new() }
     }
 
-    /// Links the store's file of a blob, and returns the absolute path of the link in the layer.
+    /// Links the store's file of a blob, and returns the absolute path of the link in its layer.
     ///
     /// # Errors
     /// As mkdir(2), link(2).
@@ -36,14 +43,16 @@ impl BlobPins {
         if let Some(number) = self.numbers.get(&digest) {
             return Ok(format!("/{}/{number}", self.name));
         }
-        if !self.exists {
-            fs::create_dir(self.layer.join(&self.name))?;
-            self.exists = true;
+        let is_same_disk = |layer: &PinLayer| stored.starts_with(&layer.blobs_directory);
+        let layer = self.layers.iter().position(is_same_disk).unwrap_or(0);
+        if !self.used_layers.contains(&layer) {
+            fs::create_dir(self.layers[layer].path.join(&self.name))?;
+            self.used_layers.push(layer);
         }
         let path = format!("{}/{}", self.name, self.numbers.len());
-        let link = self.layer.join(&path);
+        let link = self.layers[layer].path.join(&path);
         match fs::hard_link(stored, &link) {
-            // The file is at its link limit, or on another file system.
+            // The file is at its link limit, or on a disk that is being drained.
             Err(error) if error.kind() != io::ErrorKind::NotFound => drop(fs::copy(stored, link)?),
             other => other?,
         }
@@ -52,15 +61,15 @@ impl BlobPins {
     }
 
     /// Leaves the links on disk, for the next start to remove.
-    pub(crate) const fn leak(&mut self) {
-        self.exists = false;
+    pub(crate) fn leak(&mut self) {
+        self.used_layers.clear();
     }
 }
 
 impl Drop for BlobPins {
     fn drop(&mut self) {
-        if self.exists {
-            self.remover.remove(&self.layer, &self.name);
+        for layer in self.used_layers.iter().map(|layer| &self.layers[*layer]) {
+            layer.remover.remove(&layer.path, &self.name);
         }
     }
 }

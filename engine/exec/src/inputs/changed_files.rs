@@ -13,7 +13,7 @@ use rustix::{
     fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags},
     io::Errno,
 };
-use std::{io, mem::MaybeUninit, path::Path, sync::Mutex};
+use std::{io, mem::MaybeUninit, path::PathBuf, sync::Mutex};
 
 /// Room for the events of one read, a few dozen.
 const EVENT_BYTES: usize = 4096;
@@ -27,16 +27,18 @@ pub(crate) struct ChangedFiles {
 }
 
 impl ChangedFiles {
-    /// Watches the files below `blobs_dir`.
+    /// Watches the files below these directories.
     ///
     /// # Errors
     /// As inotify_init1(2), inotify_add_watch(2).
-    pub(crate) fn watch(blobs_dir: &Path) -> io::Result<Self> {
+    pub(crate) fn watch(blob_directories: impl IntoIterator<Item = PathBuf>) -> io::Result<Self> {
         let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-        for directory in std::fs::read_dir(blobs_dir)? {
-            // The store writes to a file only before it has its name.
-            let flags = WatchFlags::MODIFY | WatchFlags::EXCL_UNLINK | WatchFlags::ONLYDIR;
-            inotify::add_watch(&events, directory?.path(), flags)?;
+        // The store writes to a file only before it has its name.
+        let flags = WatchFlags::MODIFY | WatchFlags::EXCL_UNLINK | WatchFlags::ONLYDIR;
+        for blobs in blob_directories {
+            for directory in std::fs::read_dir(blobs)? {
+                inotify::add_watch(&events, directory?.path(), flags)?;
+            }
         }
         Ok(Self { events: Mutex::new(events) })
     }
@@ -89,7 +91,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let blobs = directory.path().join("ab");
         fs::create_dir(&blobs).unwrap();
-        let files = ChangedFiles::watch(directory.path()).unwrap();
+        let files = ChangedFiles::watch([PathBuf::from(directory.path())]).unwrap();
         // As the store does it.
         let flags = OFlags::TMPFILE | OFlags::WRONLY;
         let file = rustix::fs::open(&blobs, flags, Mode::from_raw_mode(0o600)).unwrap();

@@ -2,7 +2,7 @@
 //! the path of the store's file. Data cores only read; the calling thread creates all files.
 
 use crate::{ExecError, inputs::tree::SMALL_FILE_BYTES_MAX};
-use base::digest::Digest;
+use base::{digest::Digest, env::device::is_unreadable};
 use bytes::Bytes;
 use cache::{BlobError, Cas};
 use futures_lite::future::block_on;
@@ -129,7 +129,13 @@ impl<'a> FileSource<'a> {
     ) -> Result<T, ExecError> {
         let mut try_path = |path: &Path| match access(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            other => other.map(Some),
+            Err(error) if is_unreadable(&error) => {
+                // If the store finds the damage too, the next attempt gets another copy.
+                let hash = digest.hex();
+                drop(block_on(self.blobs.verify_file(digest.function(), &hash, false)));
+                Err(ExecError::WorkerFailed(format!("{}: {error}", path.display())))
+            }
+            other => Ok(Some(other?)),
         };
         let mut outcome = try_path(path)?;
         if outcome.is_none()

@@ -54,7 +54,7 @@ impl InputStager<'_> {
     /// the disk fails or is full.
     pub(crate) fn stage(mut self, staging: &Staging) -> Result<ExecRoot, ExecError> {
         let (context, action) = (self.context, self.action);
-        let input_cache = context.input_cache.as_deref();
+        let input_cache = context.disks.input_cache.as_ref();
         let tree = read_input_root(action, &context.limits, input_cache)?;
         let is_small =
             tree.size.entries <= SMALL_ROOT_ENTRIES_MAX && tree.size.bytes <= SMALL_ROOT_BYTES_MAX;
@@ -143,7 +143,9 @@ impl InputStager<'_> {
         let has_erofs = context.sandboxes.overlays.is_some_and(|overlays| overlays.erofs);
         let mut mounter = match self.slot.mounter.take() {
             Some((of, mounter)) if of.as_ptr() == Arc::as_ptr(&service) => mounter,
-            _ => service.add_mounter(spawner, owner, has_erofs).map_err(failed)?,
+            _ => service
+                .add_mounter(spawner, owner, has_erofs, context.disk_index)
+                .map_err(failed)?,
         };
         context.discard_prepared_root(self.slot);
         let (name, mut pins) = (self.slot.root_name(), input_cache.new_pins());

@@ -126,10 +126,9 @@ impl TreeWriter<'_> {
         match (content, &mut self.pins) {
             (FileContent::Bytes(bytes), _) => file.write_all(&bytes)?,
             (FileContent::Stored(path), None) => {
-                let open = |path: &Path| File::open(path);
-                let mut stored = user.as_this_process(|| source.use_stored(digest, &path, open))?;
                 // This shares the blocks on file systems with reflinks.
-                io::copy(&mut stored, &mut file)?;
+                let copy = |path: &Path| io::copy(&mut File::open(path)?, &mut file);
+                user.as_this_process(|| source.use_stored(digest, &path, copy))?;
             }
             (FileContent::Stored(path), Some(pins)) => {
                 let pin = |path: &Path| pins.pin(digest, path);

@@ -1,17 +1,12 @@
 //! The persistent workers of a node. An action gets one that was started for the same key. Workers
 //! are started and ended without the pool's lock.
 
-use crate::{
-    inputs::directory_remover::DirectoryRemover,
-    persistent_worker::{
-        failed_starts::{FailedStarts, SUSPENSION},
-        process::{ProcessSlot, WorkerProcess},
-        trash::WorkdirTrash,
-    },
+use crate::persistent_worker::{
+    failed_starts::{FailedStarts, SUSPENSION},
+    process::{ProcessSlot, WorkerProcess},
 };
 use base::{digest::Digest, env::clock::Clock};
 use std::{
-    path::PathBuf,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering},
@@ -63,7 +58,6 @@ pub(crate) struct PersistentWorkerPool {
     processes: Mutex<Vec<PooledProcess>>,
     failed_starts: Mutex<FailedStarts>,
     pub(crate) counters: PersistentWorkerCounters,
-    pub(crate) trash: Arc<WorkdirTrash>,
 }
 
 /// A worker, and its slots that are free.
@@ -110,19 +104,16 @@ pub(crate) enum WorkerClaim {
 
 impl PersistentWorkerPool {
     /// Creates an empty pool. `None` without root rights: workers would run as this process's own
-    /// user, and could change their inputs. `slots` is the number of ordinary workers, `roots_dir`
-    /// holds the execution roots.
+    /// user, and could change their inputs. `slots` is the number of ordinary workers.
     pub(crate) fn open(
         config: PersistentWorkersConfig,
         slots: usize,
         clock: Clock,
-        (roots_dir, remover): (PathBuf, DirectoryRemover),
     ) -> Option<Arc<Self>> {
         if config.max == 0 || !rustix::process::geteuid().is_root() {
             return None;
         }
         let slot_numbers = SlotNumbers(Mutex::new((slots..slots + config.max).rev().collect()));
-        let trash = WorkdirTrash { roots_dir, remover, next: AtomicU64::new(0) };
         Some(Arc::new(Self {
             config,
             clock,
@@ -130,7 +121,6 @@ impl PersistentWorkerPool {
             processes: Mutex::default(),
             failed_starts: Mutex::default(),
             counters: PersistentWorkerCounters::default(),
-            trash: Arc::new(trash),
         }))
     }
 

@@ -18,6 +18,7 @@ use crate::{
         pipe::{RequestError, WaitLimits, WorkerPipe},
         pool::{PersistentWorkerPool, SlotNumber, WorkerClaim},
         process::{ProcessSlot, WorkerProcess},
+        trash::WorkdirTrash,
         workdir::{Workdir, open_without_symlinks},
     },
     run::{
@@ -32,7 +33,7 @@ use crate::{
 use base::digest::digest_message;
 use bytes::Bytes;
 use proto::{reapi::ActionResult, worker::WorkResponse};
-use rustix::{fd::OwnedFd, fs::CWD};
+use rustix::fs::CWD;
 use sandbox::{LaunchOptions, NodeCgroups, SlotCgroup};
 use std::{
     io::{self, Write},
@@ -170,7 +171,7 @@ fn try_worker(
     let previous_inputs = slot.workdir.totals();
     slot.process.disk_watch.add_inputs(action.files.manifest.totals());
     let now = context.clock.wall_time();
-    slot.workdir.update_to(action.files.manifest, &context.store, &pool.trash, now)?;
+    slot.workdir.update_to(action.files.manifest, &context.store, &slot.process.trash, now)?;
     slot.process.disk_watch.remove_inputs(previous_inputs);
     run.usage.inputs = std::mem::take(&mut slot.workdir.counts);
     drop(span);
@@ -192,7 +193,7 @@ fn try_worker(
     };
     run.times.output_upload_start = run.now();
     let _span = job.attempt.enter_stage_span(OUTPUTS_STAGE);
-    let result = store_outputs(run, worker.slot()?.workdir.root(), response, output)?;
+    let result = store_outputs(run, worker.slot()?, response, output)?;
     run.times.output_upload_completed = run.now();
     let process = &worker.process;
     run.usage.resource_limits = process.cgroup.as_ref().map(SlotCgroup::limits).unwrap_or_default();
@@ -235,7 +236,7 @@ fn end_after_timeout(
     // The stderr of a multiplex worker may be that of other actions, but of the same caller.
     let response = WorkResponse { output: process.stderr_tail(), ..WorkResponse::default() };
     let slot = worker.slot.as_ref();
-    let stored = slot.map(|slot| store_outputs(run, slot.workdir.root(), response, output));
+    let stored = slot.map(|slot| store_outputs(run, slot, response, output));
     // Without the outputs the action has timed out all the same.
     let result = stored.and_then(Result::ok).unwrap_or_default();
     run.result = ActionResult { exit_code: KILLED_EXIT_CODE, ..result };
@@ -247,15 +248,16 @@ fn end_after_timeout(
 /// Stores the declared outputs, and what the worker says of the action as its stderr.
 fn store_outputs(
     run: &ActionRun<'_>,
-    root: &OwnedFd,
+    slot: &ProcessSlot,
     response: WorkResponse,
     output: &OutputFiles,
 ) -> Result<ActionResult, ExecError> {
     let (action, context) = (&run.attempt().action, run.context);
-    let mut result = ActionResult::default();
+    let (mut result, root, trash) =
+        (ActionResult::default(), slot.workdir.root(), &slot.process.trash);
     let store = run.job.attempt.action.blobs.local();
     let mut collector =
-        OutputCollector::new(&store, &context.limits, (root, &context.roots_dir), &run.job.cancel);
+        OutputCollector::new(&store, &context.limits, (root, &trash.roots_dir), &run.job.cancel);
     collector.function = action.digest.function();
     collector.may_adopt = false;
     collector.collect(action, &mut result)?;
@@ -286,7 +288,7 @@ fn borrow_worker(
 ) -> Result<BorrowedWorker, ExecError> {
     let context = run.context;
     let is_multiplex = action.requested.supports_multiplex;
-    match pool.claim(&action.key, is_multiplex, context.store.loss_generation()) {
+    match pool.claim(&action.key, is_multiplex, context.files_generation()) {
         WorkerClaim::FreeSlot(slot) => {
             Ok(BorrowedWorker::new(pool, slot.process.clone(), Some(slot)))
         }
@@ -302,10 +304,10 @@ fn borrow_worker(
             Err(ExecError::NoWorker("its previous workers failed on their first action".to_owned()))
         }
         WorkerClaim::NewProcess(number) => {
-            let root = pool.trash.next_name();
-            let started = start_process(run, pool, action, (number, &root));
+            let root = WorkdirTrash::next_name();
+            let started = start_process(run, action, (number, &root));
             if started.is_err() {
-                pool.trash.remover.remove(&context.roots_dir, &root);
+                context.remover.remove(&context.roots_dir, &root);
             }
             let (process, workdir) = started?;
             pool.add_process(process.clone());
@@ -331,7 +333,6 @@ fn add_process_slot(process: Arc<WorkerProcess>) -> Result<ProcessSlot, ExecErro
 /// Starts a worker, in a root that holds the files which it is made of.
 fn start_process(
     run: &ActionRun<'_>,
-    pool: &PersistentWorkerPool,
     action: &WorkerAction,
     (number, root_name): (SlotNumber, &str),
 ) -> Result<(Arc<WorkerProcess>, Workdir), ExecError> {
@@ -344,7 +345,7 @@ fn start_process(
         true => action.files.tools.with_parents(SLOTS_DIR),
         false => action.files.manifest.clone(),
     };
-    workdir.update_to(files, &context.store, &pool.trash, context.clock.wall_time())?;
+    workdir.update_to(files, &context.store, &context.trash, context.clock.wall_time())?;
     let mut spec = context.sandbox_spec(&root, prepared, owner);
     spec.arguments.clone_from(&action.program);
     spec.environment = worker_environment(prepared).cloned().collect();
@@ -373,7 +374,7 @@ fn start_process(
     let process = WorkerProcess {
         key: action.key,
         program: action.program.first().cloned().unwrap_or_default(),
-        generation: context.store.loss_generation(),
+        generation: context.files_generation(),
         requested: action.requested.clone(),
         pipe: WorkerPipe::new(action.requested.protocol, context.clock, stdin, stdout)?,
         child,
@@ -382,7 +383,7 @@ fn start_process(
         has_failed: AtomicBool::new(false),
         last_request: AtomicI32::new(0),
         slots_created: AtomicU64::new(0),
-        trash: pool.trash.clone(),
+        trash: context.trash.clone(),
         root_name: root_name.to_owned(),
         root: workdir.root().try_clone()?,
         owner,

@@ -21,13 +21,13 @@ pub(crate) struct WorkdirTrash {
     /// Holds the execution roots.
     pub(crate) roots_dir: PathBuf,
     pub(crate) remover: DirectoryRemover,
-    pub(crate) next: AtomicU64,
 }
 
 impl WorkdirTrash {
     /// A new name for an execution root.
-    pub(crate) fn next_name(&self) -> String {
-        format!("persistent-{}", self.next.fetch_add(1, Ordering::Relaxed))
+    pub(crate) fn next_name() -> String {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        format!("persistent-{}", NEXT.fetch_add(1, Ordering::Relaxed))
     }
 
     /// The trash directory of one cleanup; created when it is first needed.
@@ -38,7 +38,7 @@ impl WorkdirTrash {
         match trash_dir {
             Some(trash_dir) => Ok(trash_dir),
             none => {
-                let name = self.next_name();
+                let name = Self::next_name();
                 let at = self.roots_dir.join(&name);
                 rustix::fs::mkdir(&at, Mode::RWXU)?;
                 let directory = open_directory(CWD, &at)?;

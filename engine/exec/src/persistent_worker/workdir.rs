@@ -273,9 +273,7 @@ pub(crate) fn open_without_symlinks(root: impl AsFd, path: &str) -> io::Result<O
 mod tests {
     use super::*;
     use crate::inputs::directory_remover::DirectoryRemover;
-    use std::{
-        collections::BTreeMap, fs, os::unix::fs::symlink, path::Path, sync::atomic::AtomicU64,
-    };
+    use std::{collections::BTreeMap, fs, os::unix::fs::symlink, path::Path};
 
     /// `path/` is a directory, `path>target` a symlink, all others are empty files.
     fn manifest(entries: &[&str]) -> Manifest {
@@ -312,9 +310,9 @@ mod tests {
     #[test]
     fn inputs_are_replaced_whatever_the_worker_has_done() {
         let parent = tempfile::tempdir().unwrap();
-        let (remover, _removals) = DirectoryRemover::new();
+        let (remover, _removals) = DirectoryRemover::start().unwrap();
         let roots_dir = parent.path().to_owned();
-        let trash = WorkdirTrash { roots_dir, remover, next: AtomicU64::new(0) };
+        let trash = WorkdirTrash { roots_dir, remover };
         let store = cache::Cache::stopped().cas("", cache::Access::Local);
         let root = parent.path().join("root");
         let directory = File::open(&parent).unwrap().into();

@@ -67,6 +67,7 @@ pub(crate) enum SchedulerRequest {
         /// Whether this node's disk hangs.
         is_stalled: bool,
     },
+    DiskLost,
     AttachToOwner {
         reports: mpsc::Sender<Vec<QueueEvent>>,
         reply: oneshot::Sender<SessionId>,

@@ -1,22 +1,22 @@
-//! The state of workers: what all workers of a node share, and what each one keeps from one action
-//! to the next.
+//! The state of workers: what all workers of a node share, what those of one disk share, and what
+//! each one keeps from one action to the next.
 
 use crate::{
     ExecError, ExecLimits,
     action::{prepare::PreparedAction, resource_limits},
     inputs::{
-        changed_files::ChangedFiles,
         counts::InputCounters,
         directories::{DirectoryOwner, create_directory, open_directory},
         directory_remover::DirectoryRemover,
         exec_root::ExecRoot,
-        input_cache::InputCache,
         staging_choice::LearnedStaging,
         unused::InputSampler,
     },
+    persistent_worker::trash::WorkdirTrash,
     run::{
         cpu_pool::{ActionCpus, CpuPool},
         device_pool::{ActionDevices, DevicePool},
+        disk_contexts::{DiskSet, drop_in_background},
         disk_watch::DiskWatch,
         live_output::OutputFiles,
         memory_watch::MachineOomKills,
@@ -36,6 +36,7 @@ use sandbox::{
 use std::{
     fs::File,
     io,
+    ops::Deref,
     path::{Path, PathBuf},
     sync::{Arc, Weak},
 };
@@ -122,37 +123,65 @@ impl SandboxConfig {
 }
 
 /// What the workers of a node share.
-pub(crate) struct WorkerContext {
+pub(crate) struct NodeContext {
     pub(crate) store: Cas,
-    /// `None` where the kernel refuses to watch the store's files.
-    pub(crate) changed_files: Option<ChangedFiles>,
     pub(crate) limits: ExecLimits,
     pub(crate) sandboxes: Arc<Sandboxes>,
     pub(crate) sandbox_config: SandboxConfig,
-    /// Holds the execution roots; on the file system of the store, so that inputs can be linked.
-    pub(crate) roots_dir: PathBuf,
-    /// Whether execution roots and output files can be used again there.
-    pub(crate) can_reuse_inodes: bool,
     pub(crate) node_id: Arc<str>,
     pub(crate) clock: Clock,
-    pub(crate) remover: DirectoryRemover,
-    /// `None` where there are no overlays.
-    pub(crate) input_cache: Option<Arc<InputCache>>,
     pub(crate) input_counters: Arc<InputCounters>,
     pub(crate) learned_staging: LearnedStaging,
     /// `None` where no runs are sampled for unused inputs.
     pub(crate) input_sampler: Option<InputSampler>,
     pub(crate) oom_kills: Arc<MachineOomKills>,
-    pub(crate) disk_watch: Arc<DiskWatch>,
     pub(crate) cpus: CpuPool,
     pub(crate) devices: DevicePool,
 }
 
+/// The same for the workers of one disk.
+pub(crate) struct WorkerContext {
+    pub(crate) node: Arc<NodeContext>,
+    pub(crate) disks: Arc<DiskSet>,
+    /// The position of its own disk among those.
+    pub(crate) disk_index: usize,
+    /// Holds the execution roots.
+    pub(crate) roots_dir: PathBuf,
+    /// Whether execution roots and output files can be used again there.
+    pub(crate) can_reuse_inodes: bool,
+    pub(crate) remover: DirectoryRemover,
+    pub(crate) trash: Arc<WorkdirTrash>,
+    pub(crate) disk_watch: Arc<DiskWatch>,
+}
+
+impl Deref for WorkerContext {
+    type Target = NodeContext;
+
+    fn deref(&self) -> &NodeContext {
+        &self.node
+    }
+}
+
 impl WorkerContext {
+    /// Changes when the files of a persistent worker may be damaged or out of service.
+    pub(crate) fn files_generation(&self) -> u64 {
+        self.store.loss_generation() + self.disks.generation
+    }
+
+    /// Lets go of all that a worker has on these disks.
+    pub(crate) fn leave_disks(self: Arc<Self>, slot: &mut WorkerSlot) {
+        (slot.reserved_sandbox, slot.previous_action.child) = (None, None);
+        (slot.new_output_file, slot.new_root) = (None, None);
+        let root = std::mem::replace(&mut slot.prepared_root, PreparedRoot::Missing);
+        self.remove_root(slot);
+        let previous = std::mem::take(&mut slot.previous_action);
+        drop_in_background((root, previous, slot.output_files.take(), slot.mounter.take(), self));
+    }
+
     /// A number that grows when a stored blob is damaged, also by a write that nobody else has
     /// noticed yet.
     pub(crate) fn damage_generation(&self) -> u64 {
-        if let Some(changed_files) = &self.changed_files {
+        if let Some(changed_files) = &self.disks.changed_files {
             changed_files.verify(&self.store);
         }
         self.store.loss_generation()

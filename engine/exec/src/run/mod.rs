@@ -4,6 +4,7 @@ pub(crate) mod attempt;
 pub(crate) mod context;
 pub(crate) mod cpu_pool;
 pub(crate) mod device_pool;
+pub(crate) mod disk_contexts;
 pub(crate) mod disk_watch;
 pub(crate) mod job_queue;
 pub(crate) mod live_output;

@@ -2,8 +2,9 @@
 //! estimates, so no error here stops a node. Versions without learned sizes ignore the file.
 
 use crate::sizes::{SizeTable, samples::RECORD_BYTES, table::ENTRIES_MAX};
+use base::state_file::replace_file_synced;
 use std::{
-    fs::{self, File},
+    fs::File,
     io::{self, Read, Write},
     path::{Path, PathBuf},
 };
@@ -44,16 +45,6 @@ impl SizeFile {
     /// # Errors
     /// As write(2), fsync(2), rename(2).
     pub fn save(&self, records: &[u8]) -> io::Result<()> {
-        let unfinished = self.0.with_extension("new");
-        let saved = File::create(&unfinished).and_then(|mut file| {
-            file.write_all(records)?;
-            file.sync_data()?;
-            fs::rename(&unfinished, &self.0)
-        });
-        if saved.is_err() {
-            // It would take space on a full disk. An error means that it was never created.
-            let _ = fs::remove_file(&unfinished);
-        }
-        saved
+        replace_file_synced(&self.0, |file| file.write_all(records))
     }
 }

@@ -1,14 +1,13 @@
 //! Which nodes of a cluster keep a blob or an action result.
 //!
 //! The first bits of a hash name one of [`PARTITIONS`], and rendezvous hashing ranks the storage
-//! nodes for it (`rendezvous.rs`). From this ranking, each partition gets:
+//! nodes for it (`cluster::Ranking`). From this ranking, each partition gets:
 //!
 //! 1. *Owners:* the best nodes that are not out, even if they are down. Rebalancing fills them.
 //! 2. *Replicas:* the best nodes that accept writes. These are the owners, with a *substitute* for
 //!    each one that is down.
 //! 3. The replicas of previous epochs. Reads query them last, until rebalancing has finished.
 
-mod rendezvous;
 mod table;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -108,9 +107,11 @@ impl Placement {
         &self.config
     }
 
-    /// Whether everything has the same owners and replicas, with the same processes.
+    /// Whether everything has the same owners and replicas, with the same processes and stores.
     pub(super) fn has_same_replicas(&self, other: &Self) -> bool {
-        self.view.id == other.view.id
+        // The ID leaves out the stores, because all versions must compute the same one.
+        let mut members = self.view.members.iter().zip(other.view.members.iter());
+        self.view.id == other.view.id && members.all(|(one, other)| one.store_id == other.store_id)
     }
 
     /// The member with this name.

@@ -1,8 +1,8 @@
 //! Computes the nodes of every partition for one [`StorageView`], so that a request only looks them
 //! up.
 
-use super::{PlacementConfig, rendezvous::Ranking};
-use cluster::{Availability, NodeWeight, StorageMember, StorageView};
+use super::PlacementConfig;
+use cluster::{Availability, NodeWeight, Ranking, StorageMember, StorageView};
 use std::collections::BTreeSet;
 
 /// Nodes that are ranked after the replicas, to replace those that fail.

@@ -5,8 +5,8 @@
 //! 2. The diff layer holds what this action's inputs do not share with cached trees. It is an
 //!    [`erofs`] image where the kernel can mount one, and otherwise a directory.
 //! 3. Cached trees, in memory or on disk.
-//! 4. With [`OverlayKind::Privileged`], hard links to the store's large files. Actions never see
-//!    them: they are the data of stubs in the layers above ([`marks`]).
+//! 4. With [`OverlayKind::Privileged`], hard links to the store's large files, in a layer for each
+//!    disk. Actions never see them: they are the data of stubs in the layers above ([`marks`]).
 //!
 //! The action's root is [`OVERLAY_ROOT`](crate::OVERLAY_ROOT) in each layer. Overlays are mounted
 //! in private mount namespaces ([`server`]), so nothing is mounted on the host. With privileges,
@@ -88,11 +88,18 @@ pub enum LayerMedium {
     Disk,
 }
 
-/// The directories of the host from which overlays are built. All are on one file system.
+/// The directories of the host from which overlays are built.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct OverlayDirectories {
-    /// Holds the cached trees that are on disk.
+    /// Holds the cached trees that are on disk. It is on the first disk.
     pub trees: PathBuf,
+    /// At most 24. [`OverlayKind::UserNamespace`] can use only the first.
+    pub disks: Vec<OverlayDisk>,
+}
+
+/// The directories on one file system.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct OverlayDisk {
     /// Holds the data of stubs.
     pub data: PathBuf,
     /// Holds the exec roots.
@@ -116,9 +123,9 @@ enum MountRequest {
     /// Build the namespace. A privileged server gets a user namespace with it, to find out whether
     /// tmpfs supports idmapped mounts.
     Start(OverlayKind, OverlayDirectories),
-    /// Start a thread that serves the socket which comes with this. A privileged server also gets
-    /// the user namespace in which root is the user of the actions.
-    AddMounter,
+    /// Start a thread that serves the socket which comes with this, for exec roots on this disk. A
+    /// privileged server also gets the user namespace in which root is the user of the actions.
+    AddMounter(usize),
     /// To such a thread in a user namespace: mount an overlay of these trees for this exec root.
     Mount(String, Vec<String>),
     /// To a privileged one: replace the shared mount by one with its layers in this directory. The
@@ -140,8 +147,8 @@ enum MountReply {
 }
 
 impl Message for MountRequest {
-    /// Four paths.
-    const BYTES_MAX: usize = 16 << 10;
+    /// Three paths for each disk.
+    const BYTES_MAX: usize = 32 << 10;
 }
 
 impl Message for MountReply {

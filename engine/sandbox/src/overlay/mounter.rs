@@ -13,8 +13,8 @@ use rustix::fs::{Mode, OFlags};
 use crate::{
     OVERLAY_ROOT, messages,
     overlay::{
-        DIFF_ON_DISK, HostUser, IMAGE_FILE, LayerMedium, LowerLayers, MountRequest,
-        OverlayDirectories, OverlayKind, OverlayLayers, UPPER, WORK, create_directory,
+        DIFF_ON_DISK, HostUser, IMAGE_FILE, LayerMedium, LowerLayers, MountRequest, OverlayDisk,
+        OverlayKind, OverlayLayers, UPPER, WORK, create_directory,
         erofs::{ImageNode, LayerImage},
         image_file::ImageFile,
         service::receive_reply,
@@ -43,7 +43,7 @@ pub(super) enum DiffInMemory {
 pub struct OverlayMounter {
     kind: OverlayKind,
     diff_in_memory: DiffInMemory,
-    directories: OverlayDirectories,
+    directories: OverlayDisk,
     user: HostUser,
     socket: OwnedFd,
     shared: Option<Arc<SharedMount>>,
@@ -57,7 +57,7 @@ impl OverlayMounter {
     pub(super) const fn new(
         kind: OverlayKind,
         diff_in_memory: DiffInMemory,
-        directories: OverlayDirectories,
+        directories: OverlayDisk,
         user: HostUser,
         socket: OwnedFd,
     ) -> Self {

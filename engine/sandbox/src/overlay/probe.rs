@@ -13,8 +13,8 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::{
     ActionOverlay, FileUser, HostUser, LayerImage, LayerMedium, LowerLayers, OVERLAY_ROOT,
-    OverlayDirectories, OverlayKind, OverlayLayers, OverlayMounter, OverlayService, OverlaySupport,
-    Spawner, make_stub, seccomp::watched_calls,
+    OverlayDirectories, OverlayDisk, OverlayKind, OverlayLayers, OverlayMounter, OverlayService,
+    OverlaySupport, Spawner, make_stub, seccomp::watched_calls,
 };
 
 const INPUT: &str = "input";
@@ -107,9 +107,10 @@ fn change_input(
     let [trees, data, exec_roots, shared_mounts] = paths;
     let stored = data.join("stored");
     fs::write(&stored, INPUT)?;
-    let directories = OverlayDirectories { trees, data, exec_roots, shared_mounts };
+    let disks = vec![OverlayDisk { data, exec_roots, shared_mounts }];
+    let directories = OverlayDirectories { trees, disks };
     let service = OverlayService::start(spawner, support.kind, &directories, user)?;
-    let mut mounter = service.add_mounter(spawner, user, support.erofs)?;
+    let mut mounter = service.add_mounter(spawner, user, support.erofs, 0)?;
     let overlay = mount_input(&mut mounter, support, user)?;
     let path = format!("{OVERLAY_ROOT}/file");
     let flags = OFlags::RDWR | OFlags::CLOEXEC;

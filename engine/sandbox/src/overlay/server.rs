@@ -41,8 +41,9 @@ const TREES_IN_MEMORY: &str = "/m";
 const TREES_ON_DISK: &str = "/d";
 const DIFF_IN_MEMORY: &str = "/c";
 const SHARED_MOUNT: &str = "/o";
+/// The number of a disk follows each of these.
 const SHARED_MOUNTS: &str = "/s";
-const DATA: &str = "/data";
+const DATA: &str = "/";
 const EXEC_ROOTS: &str = "/e";
 
 const ATTRIBUTES: MountAttrFlags =
@@ -75,10 +76,10 @@ pub(super) fn serve(control: BorrowedFd<'_>) {
     if reply(control, memory.map(Vec::from_iter)).is_err() {
         return;
     }
-    while let Ok(Some((MountRequest::AddMounter, descriptors))) = messages::receive(control) {
+    while let Ok(Some((MountRequest::AddMounter(disk), descriptors))) = messages::receive(control) {
         let mut descriptors = descriptors.into_iter();
         let (Some(socket), user) = (descriptors.next(), descriptors.next()) else { return };
-        let mounter = SlotMounter { has_memory };
+        let mounter = SlotMounter { has_memory, disk, disks: directories.disks.len() };
         // After an error the socket closes, which the node sees.
         let _ = thread::Builder::new().name("overlay".to_owned()).spawn(move || {
             let _ = mounter.serve(socket.as_fd(), user);
@@ -111,12 +112,15 @@ fn enter_namespace(
     unshare(CloneFlags::CLONE_NEWNS)?;
     let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
     rustix::mount::mount_change("/", private)?;
-    let host_mounts = [
-        (TREES_ON_DISK, clone_mount(&directories.trees, libc::MOUNT_ATTR_RDONLY)?),
-        (DATA, clone_mount(&directories.data, libc::MOUNT_ATTR_RDONLY)?),
-        (EXEC_ROOTS, clone_mount(&directories.exec_roots, 0)?),
-        (SHARED_MOUNTS, clone_mount(&directories.shared_mounts, 0)?),
-    ];
+    let trees = clone_mount(&directories.trees, libc::MOUNT_ATTR_RDONLY)?;
+    let mut host_mounts = vec![(TREES_ON_DISK.to_owned(), trees)];
+    for (number, disk) in directories.disks.iter().enumerate() {
+        host_mounts.extend([
+            (format!("{DATA}{number}"), clone_mount(&disk.data, libc::MOUNT_ATTR_RDONLY)?),
+            (format!("{EXEC_ROOTS}{number}"), clone_mount(&disk.exec_roots, 0)?),
+            (format!("{SHARED_MOUNTS}{number}"), clone_mount(&disk.shared_mounts, 0)?),
+        ]);
+    }
     if kind == OverlayKind::UserNamespace {
         // Not earlier: the user of actions may have no access to the data directory.
         let (user, group) = (Uid::from_raw(0), Gid::from_raw(0));
@@ -126,7 +130,7 @@ fn enter_namespace(
     rustix::process::umask(Mode::from_raw_mode(0o022));
     mounts::switch_root(&create_tmpfs()?).map_err(io::Error::other)?;
     let memory = create_tmpfs()?;
-    let host_mounts = host_mounts.iter().map(|(target, mount)| (*target, mount));
+    let host_mounts = host_mounts.iter().map(|(target, mount)| (target.as_str(), mount));
     for (target, mount) in host_mounts.chain([(TREES_IN_MEMORY, &memory)]) {
         fs::create_dir(target)?;
         mounts::attach_mount(mount.as_fd(), target.as_ref())?;
@@ -164,6 +168,9 @@ fn create_tmpfs() -> io::Result<OwnedFd> {
 /// The thread of one worker slot.
 struct SlotMounter {
     has_memory: bool,
+    /// The disk of its exec roots, and the number of all disks.
+    disk: usize,
+    disks: usize,
 }
 
 impl SlotMounter {
@@ -176,7 +183,7 @@ impl SlotMounter {
                 MountRequest::CloneDirectory(name) => {
                     clone_mount(&Path::new(SHARED_MOUNT).join(name), 0).map(|mount| vec![mount])
                 }
-                MountRequest::Start(..) | MountRequest::AddMounter => break,
+                MountRequest::Start(..) | MountRequest::AddMounter(_) => break,
             };
             reply(socket, created)?;
         }
@@ -202,7 +209,7 @@ impl SlotMounter {
             // This fails if there is none.
             let _ = rustix::mount::unmount(previous, UnmountFlags::DETACH);
         }
-        let directory = format!("{SHARED_MOUNTS}/{name}");
+        let directory = format!("{SHARED_MOUNTS}{}/{name}", self.disk);
         let image = [("source", format!("{directory}/{IMAGE_FILE}"))];
         let diff = match erofs {
             true => mounts::create_filesystem("erofs", &image, ATTRIBUTES)?,
@@ -210,7 +217,8 @@ impl SlotMounter {
         };
         mounts::attach_mount(diff.as_fd(), DIFF_IN_MEMORY.as_ref())?;
         let mut lower = vec![DIFF_IN_MEMORY.to_owned(), format!("{directory}/{DIFF_ON_DISK}")];
-        lower.extend(self.tree_layers().chain([DATA]).map(str::to_owned));
+        lower.extend(self.tree_layers().map(str::to_owned));
+        lower.extend((0..self.disks).map(|number| format!("{DATA}{number}")));
         let overlay = mount_overlay(OverlayKind::Privileged, &directory, &lower)?;
         mounts::attach_mount(overlay.as_fd(), SHARED_MOUNT.as_ref())?;
         Ok(vec![rustix::mount::fspick(CWD, SHARED_MOUNT, FsPickFlags::FSPICK_CLOEXEC)?, diff])
@@ -219,7 +227,7 @@ impl SlotMounter {
 
 /// See [`MountRequest::Mount`].
 fn mount_trees(name: &str, trees: &[String]) -> io::Result<Vec<OwnedFd>> {
-    let directory = format!("{EXEC_ROOTS}/{name}");
+    let directory = format!("{EXEC_ROOTS}0/{name}");
     let mut lower = vec![format!("{directory}/{DIFF_ON_DISK}")];
     lower.extend(trees.iter().map(|name| format!("{TREES_ON_DISK}/{name}")));
     Ok(vec![mount_overlay(OverlayKind::UserNamespace, &directory, &lower)?])

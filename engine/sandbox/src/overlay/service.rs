@@ -103,8 +103,8 @@ impl OverlayService {
         messages::wait_readable(self.control.as_fd(), Some(Duration::ZERO)).unwrap_or(true)
     }
 
-    /// Starts the thread that mounts overlays for one worker slot. With `erofs`, its diff layers
-    /// in memory are images.
+    /// Starts the thread that mounts overlays for one worker slot, with exec roots on `disk`.
+    /// With `erofs`, its diff layers in memory are images.
     ///
     /// # Errors
     /// The server or the spawner has ended.
@@ -113,12 +113,13 @@ impl OverlayService {
         spawner: &Spawner,
         user: HostUser,
         erofs: bool,
+        disk: usize,
     ) -> io::Result<OverlayMounter> {
         let (socket, server_end) = messages::socket_pair()?;
         let namespace = self.user_namespace(spawner, user)?;
         let descriptors: Vec<_> =
             [&server_end].into_iter().chain(&namespace).map(AsFd::as_fd).collect();
-        messages::send(self.control.as_fd(), &MountRequest::AddMounter, &descriptors)?;
+        messages::send(self.control.as_fd(), &MountRequest::AddMounter(disk), &descriptors)?;
         drop(server_end);
         receive_reply(socket.as_fd())?;
         let diff = match (erofs, &self.memory) {
@@ -126,7 +127,7 @@ impl OverlayService {
             (false, Some(_)) => DiffInMemory::Tmpfs,
             (false, None) => DiffInMemory::Unavailable,
         };
-        Ok(OverlayMounter::new(self.kind, diff, self.directories.clone(), user, socket))
+        Ok(OverlayMounter::new(self.kind, diff, self.directories.disks[disk].clone(), user, socket))
     }
 }
 

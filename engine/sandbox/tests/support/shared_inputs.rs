@@ -4,8 +4,8 @@
 use super::{SandboxFixture, runs_as_root, shared_spawner};
 use sandbox::{
     ActionOverlay, FileUser, HostUser, ImageNode, LayerImage, LayerMedium, LowerLayers,
-    OVERLAY_ROOT, OverlayDirectories, OverlayKind, OverlayLayers, OverlayMounter, OverlayService,
-    OverlaySupport, make_stub, probe_overlay, set_redirect,
+    OVERLAY_ROOT, OverlayDirectories, OverlayDisk, OverlayKind, OverlayLayers, OverlayMounter,
+    OverlayService, OverlaySupport, make_stub, probe_overlay, set_redirect,
 };
 use std::fs::{self, File};
 use std::io;
@@ -52,18 +52,19 @@ impl SharedInputs {
     pub(super) fn create(fixture: &SandboxFixture, support: OverlaySupport) -> Self {
         let kind = support.kind;
         let user = HostUser { uid: fixture.spec.uid, gid: fixture.spec.gid };
-        let directories = OverlayDirectories {
-            trees: fixture.directory().join("trees"),
+        let disk = OverlayDisk {
             data: fixture.directory().join("store"),
             exec_roots: fixture.exec_root().parent().unwrap().to_owned(),
             shared_mounts: fixture.directory().join("shared"),
         };
-        fs::create_dir(&directories.shared_mounts).unwrap();
+        fs::create_dir(&disk.shared_mounts).unwrap();
+        let trees = fixture.directory().join("trees");
+        let directories = OverlayDirectories { trees, disks: vec![disk] };
         let root = directories.trees.join(TREE).join(OVERLAY_ROOT);
         fs::create_dir_all(root.join("tree/inner")).unwrap();
         for path in FILES {
             let name = if path == "probe" { "probe" } else { "input" };
-            let stored = directories.data.join(name);
+            let stored = directories.disks[0].data.join(name);
             if kind == OverlayKind::Privileged {
                 let (stub, found) = (File::create(root.join(path)).unwrap(), stored.metadata());
                 make_stub(&stub, found.as_ref().unwrap().len(), &format!("/{name}")).unwrap();
@@ -73,7 +74,7 @@ impl SharedInputs {
             }
         }
         let service = OverlayService::start(shared_spawner(), kind, &directories, user).unwrap();
-        let mounter = service.add_mounter(shared_spawner(), user, support.erofs).unwrap();
+        let mounter = service.add_mounter(shared_spawner(), user, support.erofs, 0).unwrap();
         let mounter = Mutex::new((mounter, 0));
         let inputs =
             Self { support, user, root, mounter, mounted: Mutex::default(), _service: service };

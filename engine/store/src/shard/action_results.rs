@@ -10,7 +10,7 @@ use crate::{
 };
 use base::digest::{DigestFunction, HASH_BYTES};
 use bytes::Bytes;
-use std::{io, ops::Range};
+use std::ops::Range;
 
 /// What is stored in place of a new result and the one that is stored already, in this order.
 /// `None` leaves the stored one.
@@ -81,7 +81,7 @@ impl Shard {
     fn use_action_result(&self, key: &[u8; HASH_BYTES]) -> Option<ActionResultEntry> {
         let mut results = self.action_results.borrow_mut();
         let entry = results.get_mut(key)?;
-        entry.last_use = self.env.clock.seconds();
+        entry.last_use = self.use_times().now;
         Some(*entry)
     }
 
@@ -106,7 +106,7 @@ impl Shard {
 
     /// The encoded result if its record is in the page cache and not damaged.
     fn read_cached_result(&self, entry: &ActionResultEntry) -> Option<Bytes> {
-        if entry.is_deleted() {
+        if !entry.is_present() {
             return None;
         }
         let length = u64::from(entry.length);
@@ -114,19 +114,11 @@ impl Shard {
     }
 
     async fn read_action_result(&self, entry: &ActionResultEntry) -> Result<Option<Bytes>> {
-        if entry.is_deleted() {
+        if !entry.is_present() {
             return Ok(None);
         }
-        let Some(segment) = self.segments.open(entry.location.segment).await? else {
-            return Ok(None);
-        };
         let length = RECORD_HEADER_BYTES + entry.length as usize;
-        let read = self.read_traced(&segment.file, entry.location.header_position(), length).await;
-        let record = match read {
-            // The segment was cut off.
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Bytes::new(),
-            other => other?,
-        };
+        let record = self.read_record_buffered(entry.location, length).await?.unwrap_or_default();
         let bytes = format::verified_payload(&record, &entry.key);
         if bytes.is_none() {
             self.forget_damaged_result(&entry.key, entry.location);
@@ -141,7 +133,7 @@ impl Shard {
         parts: Range<usize>,
     ) -> Vec<([u8; HASH_BYTES], u32)> {
         let (results, now) = (self.action_results.borrow(), self.env.clock.seconds());
-        let stored = parts.flat_map(|part| results.part(part)).filter(|entry| !entry.is_deleted());
+        let stored = parts.flat_map(|part| results.part(part)).filter(|entry| entry.is_present());
         stored.map(|entry| (entry.key, now.saturating_sub(entry.last_use))).collect()
     }
 
@@ -165,7 +157,7 @@ impl Shard {
             return Ok(false);
         }
         self.write_action_result(key, DELETED_RESULT).await?;
-        Ok(true)
+        Ok(entry.is_present())
     }
 
     /// Stores a result and replaces an earlier one.
@@ -212,7 +204,7 @@ impl Shard {
         self.sync_state.check_no_failure_since(epoch)?;
         self.count_write();
         let length = u32::try_from(bytes.len()).expect("a batch is bounded");
-        let now = self.env.clock.seconds();
+        let now = self.use_times().now;
         let entry = ActionResultEntry::new(*key, appended.location, length, now);
         if let Some(segment) = self.action_results.borrow_mut().insert(entry) {
             self.segments.set.count_superseded(segment);

@@ -344,6 +344,8 @@ fn small_blobs_are_compressed_with_their_segment_and_read_as_before() {
             check_result(&shard).await;
         }
     });
+    // Without hints, the time of a segment's file is that of its last use.
+    std::fs::remove_file(directory.path().join("HINTS.0")).unwrap();
     let used_bytes = disk_bytes_below(directory.path());
     let stored = blobs.clone();
     with_shards(config_that_compresses(directory.path()), 1, true, async move |shards| {

@@ -95,7 +95,8 @@ impl Shard {
             return None;
         }
         let _span = trace::start_span_with_bytes("disk.read", length as u64);
-        let read = direct.read(position, length).await?;
+        let read = async { Ok(direct.read(position, length).await) };
+        let read = self.env.disk.wait_for(read).await.ok()??;
         format::verified_payload(&read, digest.hash()).map(|_| read)
     }
 }

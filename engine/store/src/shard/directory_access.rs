@@ -145,7 +145,7 @@ impl StoreLayout {
     }
 
     fn rewritten_files(&self) -> [PathBuf; 3] {
-        [self.root().join("FORMAT"), self.root().join("LOCK"), self.retention_path()]
+        [self.root().join("FORMAT"), self.lock_path(), self.retention_path()]
     }
 
     fn ownership_error(&self, path: &Path, metadata: &Metadata, problem: &str) -> io::Error {

@@ -1,8 +1,12 @@
-//! The files of a store. They do not depend on the number of shards, which can change at each
-//! start.
+//! The files on one disk of a store. They do not depend on the number of shards, which can change
+//! at each start.
 //!
 //! ```text
-//! DATA/FORMAT          the version of this layout: 4 once there may be compressed blobs, before 2
+//! DATA/FORMAT          the version of this layout: 2; 4 with compression; 5 with several disks
+//! DATA/DISK            with several disks: the ID of this one, and the manifest of all
+//! DATA/PROBE           rewritten to test the disk
+//! DATA/HINTS.SHARD     when each entry was last used, and how far the scrub is
+//! DATA/RESULTS.SEGMENT action results in earlier segments are invalid
 //! DATA/LOCK            held while a node runs
 //! DATA/RETENTION       how long the store keeps unused blobs, for `ringforge doctor`
 //! DATA/segments/       00000001.seg …   small blobs and action results
@@ -15,33 +19,42 @@
 //! DATA/images/         container images from registries, unpacked
 //! DATA/trash/          what an earlier process has left of both, until it is removed
 //! DATA/backlog/        uploads that an upstream cache still has to get
-//! DATA/builds/         what earlier builds found in the cache
+//! DATA/builds/         the calls of builds, and the index of all builds
 //! DATA/invocations/    the build events of Bazel
 //! DATA/findings/       non-reproducible actions, and runs of tests
 //! ```
 
 use crate::{blob::BlobLocation, shard::directory_access::create_private_directory};
-use base::digest::{Digest, DigestFunction};
+use base::{
+    digest::{Digest, DigestFunction},
+    env::{device::is_unreadable, file_system::FileSystem},
+};
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use std::{
     fs::{self, File},
     io::{self, Write},
-    os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
 
 /// The content of FORMAT.
-const STORE_FORMAT: &str = "ringforge store 2\n";
+pub(crate) const STORE_FORMAT: &str = "ringforge store 2\n";
 /// The same for a store that may have compressed blobs. Earlier versions refuse it: they would
 /// remove these blobs.
 const COMPRESSED_STORE_FORMAT: &str = "ringforge store 4\n";
 /// The same for one whose compressed blobs are all in frames of the node's own.
 const FRAMES_STORE_FORMAT: &str = "ringforge store 3\n";
+/// The same for a disk that has been one of several. It may have compressed blobs, and only the
+/// manifest says which of its action results are valid.
+const SHARED_STORE_FORMAT: &str = "ringforge store 5\n";
 /// All formats that can be opened.
-const STORE_FORMATS: [&str; 3] = [STORE_FORMAT, FRAMES_STORE_FORMAT, COMPRESSED_STORE_FORMAT];
+const STORE_FORMATS: [&str; 4] =
+    [STORE_FORMAT, FRAMES_STORE_FORMAT, COMPRESSED_STORE_FORMAT, SHARED_STORE_FORMAT];
+/// An operator creates this file to declare a directory a disk. OpenStack Swift uses the same name.
+pub(crate) const MOUNT_MARKER: &str = ".ismount";
 /// What a directory without a store may hold: the remains of a start that was killed before it
 /// wrote FORMAT, and what file systems put into a new volume.
-const HARMLESS_ENTRIES: [&str; 5] = ["LOCK", "FORMAT.new", "lost+found", ".snapshot", ".zfs"];
+const HARMLESS_ENTRIES: [&str; 6] =
+    ["LOCK", "FORMAT.new", "lost+found", ".snapshot", ".zfs", MOUNT_MARKER];
 /// File sizes are rounded up to this on the disk.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 /// Mode of a blob's file. Nobody else may write to it.
@@ -83,7 +96,7 @@ impl StoreLayout {
         self.root.join("invocations")
     }
 
-    /// Where the history of builds lies. Its owner creates the directory.
+    /// Where the calls of builds and their index are stored. Its owner creates the directory.
     #[must_use]
     pub fn builds_directory(&self) -> PathBuf {
         self.root.join("builds")
@@ -98,7 +111,7 @@ impl StoreLayout {
     /// Whether there is a store, of any format.
     #[must_use]
     pub fn exists(&self) -> bool {
-        self.root.join("FORMAT").exists()
+        self.root.join("FORMAT").metadata().map_or_else(|error| is_unreadable(&error), |_| true)
     }
 
     /// Locks the store for this process, and creates it if the directory is empty.
@@ -115,7 +128,7 @@ impl StoreLayout {
         // Any user who can open the file can hold the lock.
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mode = Mode::RUSR | Mode::WUSR;
-        let file = File::from(rustix::fs::open(self.root.join("LOCK"), flags, mode)?);
+        let file = File::from(rustix::fs::open(self.lock_path(), flags, mode)?);
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         self.create_directories()?;
         Ok(StoreLock { _file: file })
@@ -127,7 +140,7 @@ impl StoreLayout {
     /// # Errors
     /// `InvalidData` for such a directory; as readdir(3).
     pub fn check_is_store(&self) -> io::Result<()> {
-        if self.root.join("FORMAT").exists() {
+        if self.exists() {
             return Ok(());
         }
         for entry in fs::read_dir(&self.root)? {
@@ -154,12 +167,20 @@ impl StoreLayout {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 self.write_format(STORE_FORMAT)?
             }
+            Err(error) if is_unreadable(&error) => {
+                tracing::error!(file = %format.display(), %error, "I/O error");
+            }
             Err(error) => return Err(error),
         }
         create_private_directory(&self.segments_directory())?;
         create_private_directory(&self.blobs_directory())?;
         for prefix in 0..=u8::MAX {
-            fs::create_dir_all(self.blob_directory(prefix))?;
+            match fs::create_dir(self.blob_directory(prefix)) {
+                // Recovery reports a damaged one.
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                Err(error) if is_unreadable(&error) => {}
+                created => created?,
+            }
         }
         create_private_directory(&self.exec_directory())
     }
@@ -169,19 +190,43 @@ impl StoreLayout {
     /// # Errors
     /// As read(2).
     pub fn may_have_compressed_blobs(&self) -> io::Result<bool> {
-        Ok(fs::read_to_string(self.root.join("FORMAT"))? != STORE_FORMAT)
+        Ok(self.read_format(&FileSystem::real())? != Some(STORE_FORMAT))
     }
 
-    /// Has earlier versions refuse this store, which may get compressed blobs now. That takes no
-    /// room on a full disk, and can't be done by half: one byte changes.
-    pub(crate) fn allow_compressed_blobs(&self) -> io::Result<()> {
-        let path = self.root.join("FORMAT");
-        if fs::read_to_string(&path)? == COMPRESSED_STORE_FORMAT {
+    /// Whether the disk has been one of several.
+    pub(crate) fn was_shared(&self, files: &FileSystem) -> io::Result<bool> {
+        Ok(self.read_format(files)? == Some(SHARED_STORE_FORMAT))
+    }
+
+    /// `None` if FORMAT is unreadable.
+    fn read_format(&self, files: &FileSystem) -> io::Result<Option<&'static str>> {
+        let mut found = [0; STORE_FORMAT.len()];
+        let file = files.open(&self.root.join("FORMAT"));
+        match file.and_then(|file| file.read_exact_at(&mut found, 0)) {
+            Ok(()) => Ok(STORE_FORMATS.into_iter().find(|format| format.as_bytes() == found)),
+            Err(error) if is_unreadable(&error) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Has earlier versions refuse this store, which may get compressed blobs now.
+    pub(crate) fn allow_compressed_blobs(&self, files: &FileSystem) -> io::Result<()> {
+        self.raise_format(files, COMPRESSED_STORE_FORMAT)
+    }
+
+    /// Has earlier versions refuse this disk, which is one of several now.
+    pub(crate) fn mark_shared(&self, files: &FileSystem) -> io::Result<()> {
+        self.raise_format(files, SHARED_STORE_FORMAT)
+    }
+
+    /// This takes no room on a full disk, and can't be done by half: one byte changes.
+    fn raise_format(&self, files: &FileSystem, format: &str) -> io::Result<()> {
+        if self.read_format(files)?.is_none_or(|found| found >= format) {
             return Ok(());
         }
-        let file = File::options().write(true).open(path)?;
-        file.write_all_at(COMPRESSED_STORE_FORMAT.as_bytes(), 0)?;
-        file.sync_all()
+        let file = files.open_to_write(&self.root.join("FORMAT"))?;
+        file.write_all_at(format.as_bytes(), 0)?;
+        file.fdatasync()
     }
 
     /// Writes FORMAT so that it is as before or complete, even after a crash.
@@ -198,6 +243,14 @@ impl StoreLayout {
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.root
+    }
+
+    pub(crate) fn lock_path(&self) -> PathBuf {
+        self.root.join("LOCK")
+    }
+
+    pub(crate) fn manifest_path(&self) -> PathBuf {
+        self.root.join("DISK")
     }
 
     /// Holds how long the store keeps unused blobs.
@@ -338,10 +391,10 @@ mod tests {
             assert_eq!(layout.may_have_compressed_blobs().unwrap(), earlier != STORE_FORMAT);
             let inode = || fs::metadata(directory.path().join("FORMAT")).unwrap().ino();
             let before = inode();
-            layout.allow_compressed_blobs().unwrap();
+            layout.allow_compressed_blobs(&FileSystem::real()).unwrap();
             assert_eq!(inode(), before, "a full disk has no room for another file");
             drop(layout.lock().unwrap());
-            assert_eq!(format(), COMPRESSED_STORE_FORMAT);
+            assert_eq!(format(), COMPRESSED_STORE_FORMAT.max(earlier));
             assert!(layout.may_have_compressed_blobs().unwrap());
         }
     }

@@ -25,12 +25,6 @@ struct Place {
     candidate: RecordLocation,
 }
 
-impl Default for HotRecords {
-    fn default() -> Self {
-        Self(RefCell::new(vec![Place::empty(); 1 << PLACES_BITS].into()))
-    }
-}
-
 impl Place {
     fn empty() -> Self {
         let no_record = RecordLocation { segment: NO_SEGMENT, offset: 0 };
@@ -39,9 +33,16 @@ impl Place {
 }
 
 impl HotRecords {
+    /// The part of a core's places for one of so many disks.
+    pub(crate) fn new(disks: usize) -> Self {
+        let places = (1 << PLACES_BITS) / disks.next_power_of_two();
+        Self(RefCell::new(vec![Place::empty(); places].into()))
+    }
+
     /// The payload of a record, if it is kept.
     pub(crate) fn get(&self, record: RecordLocation) -> Option<Bytes> {
-        let place = &self.0.borrow()[place_of(record)];
+        let places = self.0.borrow();
+        let place = &places[place_of(record) & (places.len() - 1)];
         (place.kept == record).then(|| place.payload.clone())
     }
 
@@ -50,7 +51,9 @@ impl HotRecords {
         if payload.len() > PAYLOAD_BYTES_MAX {
             return;
         }
-        let place = &mut self.0.borrow_mut()[place_of(record)];
+        let mut places = self.0.borrow_mut();
+        let place = place_of(record) & (places.len() - 1);
+        let place = &mut places[place];
         if place.candidate == record {
             (place.kept, place.payload) = (record, payload.clone());
         }
@@ -76,7 +79,7 @@ mod tests {
 
     #[test]
     fn a_record_is_kept_from_its_second_read_until_another_one_needs_the_place() {
-        let records = HotRecords::default();
+        let records = HotRecords::new(1);
         let at = |offset| RecordLocation { segment: 1, offset };
         let first = at(64);
         let same_place = |other: &RecordLocation| place_of(*other) == place_of(first);
@@ -97,7 +100,7 @@ mod tests {
 
     #[test]
     fn a_large_payload_is_not_kept() {
-        let (records, record) = (HotRecords::default(), RecordLocation { segment: 1, offset: 64 });
+        let (records, record) = (HotRecords::new(1), RecordLocation { segment: 1, offset: 64 });
         for (bytes, is_kept) in [(PAYLOAD_BYTES_MAX + 1, false), (PAYLOAD_BYTES_MAX, true)] {
             (0..2).for_each(|_| records.note_read(record, &vec![0_u8; bytes].into()));
             assert_eq!(records.get(record).is_some(), is_kept, "{bytes}");

@@ -1,4 +1,4 @@
-//! A shard stores one range of digests and is served by one core.
+//! A shard stores one range of digests on one disk, and is served by one core.
 //!
 //! Small blobs and action results are records in segments, large blobs are files. The index is in
 //! memory and has each blob's location. Invariants:
@@ -8,14 +8,17 @@
 //!   uses a shard.
 
 pub(crate) mod action_results;
+pub(crate) mod core_shared;
 pub(crate) mod direct_reads;
 pub(crate) mod directory_access;
 pub mod disk_layout;
 pub(crate) mod durability;
 pub(crate) mod eviction;
 pub(crate) mod files;
+pub(crate) mod hints;
 pub(crate) mod hot_records;
 pub(crate) mod index;
+pub(crate) mod moves;
 pub(crate) mod offline;
 pub(crate) mod read_blob;
 pub(crate) mod recovery;
@@ -35,23 +38,26 @@ pub use crate::shard::{
         maintenance::CompactionReport,
         offline_store::{OfflineStore, StoreStatistics, USE_BUCKETS, VerifyReport},
     },
-    recovery::{
-        progress::RecoveryProgress,
-        recover::{RecoveredShard, recover_shards, recover_shards_on},
+    recovery::progress::RecoveryProgress,
+    settings::{
+        DiskSetting, Durability, LiveSettings, StoreContext, StoreResources, StoreSettings,
     },
-    settings::{Durability, LiveSettings, StoreContext, StoreResources, StoreSettings},
     shard_counts::ShardCounts,
     space::{
         quotas::{Quota, QuotaOwner, Quotas},
         usage::{SpaceAllowance, SpaceUsage},
     },
-    verification::scrub::ScrubCounts,
+    verification::{
+        scrub::ScrubCounts,
+        verify::{LostEntries, LostEntry},
+    },
 };
 
-pub(crate) use crate::shard::shard_counts::{LostBlobCounter, LostBlobs};
-
-#[cfg(any(test, feature = "simulation"))]
-pub(crate) use crate::shard::recovery::recover::recover_shards_from;
+pub(crate) use crate::shard::{
+    core_shared::CoreShared,
+    recovery::recover::RecoveredShard,
+    shard_counts::{LostBlobCounter, LostBlobs},
+};
 
 pub use crate::shard::space::{
     quotas::StoreUser,
@@ -59,24 +65,32 @@ pub use crate::shard::space::{
 };
 
 use crate::{
-    blob::{BlobError, Result, hash_queue::HashQueue},
+    blob::{BlobError, Result},
     shard::{
         direct_reads::MissHistory,
         durability::sync_state::SyncState,
         eviction::{quota_eviction::ReportedUsage, recent_writes::RecentWrites},
         files::{compressed_uploads::CompressedUploads, name_locks::NameLocks},
+        hints::save::HintFile,
         hot_records::HotRecords,
         index::{
-            action_result_index::ActionResultIndex, blob_entry::BlobEntry, blob_index::BlobIndex,
+            action_result_index::{ActionResultIndex, ResultFloors},
+            blob_entry::BlobEntry,
+            blob_index::BlobIndex,
         },
         segments::writer::SegmentWriter,
         space::reservation::ShardSpace,
+        verification::scrub::ScrubPosition,
     },
 };
 use base::{
     digest::{Digest, HASH_BYTES},
-    env::Env,
+    env::{
+        Env,
+        executor::{self, SchedulingClass},
+    },
 };
+use futures_util::future::{join, join5};
 use std::{
     cell::{Cell, RefCell},
     ops::Range,
@@ -91,15 +105,15 @@ const PREFETCHED_MAX: usize = 16;
 
 /// A shard of the store.
 pub struct Shard {
-    env: Rc<Env>,
+    pub(crate) env: Rc<Env>,
     context: StoreContext,
+    core: CoreShared,
     index: RefCell<BlobIndex>,
     action_results: RefCell<ActionResultIndex>,
+    result_floors: RefCell<ResultFloors>,
     segments: SegmentWriter,
     hot_records: HotRecords,
     misses: MissHistory,
-    hash_queue: Rc<HashQueue>,
-    lost_blobs: LostBlobCounter,
     space: Rc<ShardSpace>,
     /// Keep the names of a blob's files from being created and removed at the same time.
     name_locks: NameLocks,
@@ -111,11 +125,11 @@ pub struct Shard {
     direct_buffers: files::file_writer::DirectBuffers,
     evictions: Cell<EvictionCounts>,
     scrub_counts: Cell<ScrubCounts>,
+    scrub_position: Cell<ScrubPosition>,
+    hint_file: HintFile,
     /// Damaged records and files that any read has found.
     damaged: Cell<u64>,
     sync_state: SyncState,
-    /// Who sent the request that is being polled.
-    user: Cell<StoreUser>,
     reported_usage: ReportedUsage,
     recent_writes: RecentWrites,
 }
@@ -142,31 +156,32 @@ impl UseTimes {
 }
 
 impl Shard {
-    /// Opens a shard on what recovery found.
+    /// Opens a shard on what recovery found. `env` has the files of its disk.
     pub(crate) fn open(
         env: Rc<Env>,
         context: StoreContext,
         recovered: RecoveredShard,
-        lost_blobs: LostBlobCounter,
+        core: &CoreShared,
     ) -> Rc<Self> {
         let RecoveredShard { index, action_results, segments, next_segment, .. } = recovered;
         let RecoveredShard { usage, shard, store_directory, unsynced_marker, .. } = recovered;
+        let RecoveredShard { result_floors, hints, .. } = recovered;
         let space = Rc::new(ShardSpace::new(usage, shard));
         let is_empty = index.len() == 0 && action_results.len() == 0;
         let first_segment = next_segment.load(Ordering::Relaxed);
         let segments =
             SegmentWriter::new(env.clone(), context.clone(), next_segment, space.clone(), segments);
         let sync_state = SyncState::new(store_directory, !is_empty, first_segment, unsynced_marker);
-        Rc::new(Self {
+        let shard = Rc::new(Self {
             env,
-            context,
+            core: core.clone(),
             index: RefCell::new(index),
             action_results: RefCell::new(action_results),
+            result_floors: RefCell::new(result_floors),
             segments,
-            hot_records: HotRecords::default(),
+            hot_records: HotRecords::new(context.disk_count()),
+            context,
             misses: MissHistory::default(),
-            hash_queue: Rc::default(),
-            lost_blobs,
             space,
             name_locks: NameLocks::default(),
             result_locks: NameLocks::default(),
@@ -175,33 +190,72 @@ impl Shard {
             direct_buffers: files::file_writer::DirectBuffers::default(),
             evictions: Cell::default(),
             scrub_counts: Cell::default(),
+            scrub_position: Cell::new(hints.scrub_position),
+            hint_file: HintFile::new(shard, hints, is_empty),
             damaged: Cell::default(),
             sync_state,
-            user: Cell::default(),
             reported_usage: ReportedUsage::default(),
             recent_writes: RecentWrites::default(),
-        })
+        });
+        core.add_shard(&shard);
+        shard
+    }
+
+    /// Runs the work in the background, each job in its scheduling class; never returns.
+    pub(crate) async fn run_jobs(self: Rc<Self>) {
+        use SchedulingClass::{Compression, Eviction, Scrubbing};
+        let [evicts, compresses, scrubs, checks, hints] = [(); 5].map(|()| self.clone());
+        let jobs = join5(
+            executor::in_class(Eviction, async move { evicts.run_eviction().await }),
+            executor::in_class(Compression, async move { compresses.run_compression().await }),
+            executor::in_class(Scrubbing, async move { scrubs.scrub().await }),
+            executor::in_class(Scrubbing, async move { checks.check_linked_files().await }),
+            executor::in_class(Scrubbing, async move { hints.keep_hints_saved().await }),
+        );
+        join(self.sync_epochs(), jobs).await;
     }
 
     /// Syncs and seals the active segment, so that the next start has nothing to scan.
     pub(crate) async fn close(&self) {
         let synced = self.sync_epoch().await;
-        match self.segments.close().await {
-            Ok(()) if synced => self.remove_unsynced_marker().await,
-            Ok(()) => {}
+        match self.segments.seal_active_segment().await {
+            Ok(has_sealed) => {
+                if has_sealed {
+                    // A start trusts hints only for segments that are older.
+                    self.hint_file.note_change(self.env.clock.seconds());
+                }
+                if synced {
+                    self.remove_unsynced_marker().await;
+                }
+            }
             Err(error) => tracing::error!(%error, "the active segment could not be sealed"),
         }
+        self.save_hints().await;
     }
 
-    /// Returns the digests of absent blobs, and renews the leases of the others.
-    pub(crate) fn find_missing(&self, mut digests: Vec<Digest>) -> Vec<Digest> {
-        self.retain_missing(&mut digests);
-        digests
+    /// Frees the memory of a shard whose disk has left service.
+    pub(crate) async fn discard(self: &Rc<Self>) {
+        self.core.remove_shard(self);
+        self.reported_usage.withdraw(&self.context.quotas);
+        let (index, results) = (self.index.take(), self.action_results.take());
+        index.free_gradually().await;
+        results.free_gradually().await;
     }
 
-    /// The same in place.
+    /// Whether the shard has a blob. This does not count as a use.
+    pub(crate) fn has_blob(&self, digest: &Digest) -> bool {
+        self.index.borrow().get(digest).is_some()
+    }
+
+    /// Has the CPU fetch the index entries of these blobs.
+    pub(crate) fn prefetch<'a>(&self, digests: impl Iterator<Item = &'a Digest>) {
+        let index = self.index.borrow();
+        digests.for_each(|digest| index.prefetch(std::slice::from_ref(digest)));
+    }
+
+    /// Keeps the digests of absent blobs, and renews the leases of the others.
     pub(crate) fn retain_missing(&self, digests: &mut Vec<Digest>) {
-        let (times, user) = (self.use_times(), self.user.get());
+        let (times, user) = (self.use_times(), self.core.user.get());
         let mut index = self.index.borrow_mut();
         // The missing ones move to the front: a list of their own could be as long.
         let mut missing = 0;
@@ -289,7 +343,7 @@ impl Shard {
         results: &[[u8; HASH_BYTES]],
         seconds: u32,
     ) {
-        let now = self.env.clock.seconds();
+        let now = self.use_times().now;
         let mut index = self.index.borrow_mut();
         for digest in blobs {
             if let Some(mut entry) = index.get_mut(digest) {
@@ -312,7 +366,7 @@ impl Shard {
     /// Notes a use by a write, after which the blob is the last to be evicted.
     fn note_write(&self, digest: &Digest) -> Result<BlobEntry> {
         let entry = self.note_use(digest)?;
-        if !self.user.get().is_background {
+        if !self.core.user.get().is_background {
             self.recent_writes.add(&entry);
         }
         Ok(entry)
@@ -322,7 +376,7 @@ impl Shard {
     fn note_use_at(&self, times: UseTimes, digest: &Digest) -> Option<BlobEntry> {
         let mut index = self.index.borrow_mut();
         let mut entry = index.get_mut(digest)?;
-        times.note_use(&mut entry, self.user.get());
+        times.note_use(&mut entry, self.core.user.get());
         Some(*entry)
     }
 
@@ -330,6 +384,7 @@ impl Shard {
     /// blobs were just checked can be served for a while without checking them again.
     fn use_times(&self) -> UseTimes {
         let (now, lease) = (self.env.clock.seconds(), self.lease_seconds());
+        self.hint_file.note_change(now);
         UseTimes { now, leased_until: now.saturating_add(lease).saturating_add(lease / 2) }
     }
 

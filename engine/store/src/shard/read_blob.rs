@@ -21,11 +21,14 @@ use crate::{
 use base::{
     checksums::BlockChecksums,
     digest::{Digest, HASH_BYTES},
-    env::{compressed_stream::STREAM_CONTENT_BYTES_MAX, file_system::File},
+    env::{
+        compressed_stream::STREAM_CONTENT_BYTES_MAX,
+        device::{is_damage, is_unreadable},
+        file_system::File,
+    },
     trace,
 };
 use bytes::{Bytes, BytesMut};
-use futures_util::future::join_all;
 use std::{io, ops::Range, sync::Arc};
 
 /// Bytes between two records that are read without need if that saves a call. A call takes as long
@@ -119,21 +122,9 @@ impl Shard {
 
     /// Notes that a client reads a large blob uncompressed.
     fn note_uncompressed_read(&self, digest: &Digest) {
-        if !self.user.get().is_background {
+        if !self.core.user.get().is_background {
             self.compressed_uploads.note_read(digest);
         }
-    }
-
-    /// The bytes of several blobs: first those that need no waiting, then the others at the same
-    /// time.
-    pub(crate) async fn read_many(&self, digests: Vec<Digest>) -> Vec<Result<Bytes>> {
-        let mut answers = self.read_many_cached(&digests);
-        let uncached = answers.iter_mut().zip(digests).filter(|(answer, _)| answer.is_none());
-        join_all(uncached.map(|(answer, digest)| async move {
-            *answer = Some(self.read(digest, u64::MAX).await);
-        }))
-        .await;
-        answers.into_iter().flatten().collect()
     }
 
     /// The bytes of a blob of at most `size_max` bytes.
@@ -191,7 +182,7 @@ impl Shard {
         let length = usize::try_from(digest.size()).map_err(|_| BlobError::NotFound(*digest))?;
         match self.read_traced(&file, 0, length).await {
             Ok(bytes) if digest.matches(&bytes) => return Ok(bytes),
-            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error.into()),
+            Err(error) if !is_damage(&error) => return Err(error.into()),
             _ => {}
         }
         self.remove_damaged_file(digest, location, &file).await;
@@ -402,15 +393,16 @@ impl Shard {
         Ok(bytes)
     }
 
-    /// A record of `length` bytes with its header. `None` if its segment is gone or too short.
-    async fn read_record_buffered(
+    /// A record of `length` bytes with its header. `None` if it is unreadable, or its segment is
+    /// gone or too short.
+    pub(crate) async fn read_record_buffered(
         &self,
         record: RecordLocation,
         length: usize,
     ) -> io::Result<Option<Bytes>> {
         let Some(segment) = self.segments.open(record.segment).await? else { return Ok(None) };
         match self.read_traced(&segment.file, record.header_position(), length).await {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+            Err(error) if is_damage(&error) => Ok(None),
             read => read.map(Some),
         }
     }
@@ -423,20 +415,26 @@ impl Shard {
         Ok(self.env.disk.run_blocking(move || Ok(content_of(payload, size))).await?)
     }
 
-    /// Opens a file of a blob. A missing file, or one of another length, is removed from the index.
+    /// Opens a file of a blob. A missing or unreadable file, or one of another length, is removed
+    /// from the index.
     pub(crate) async fn open_blob_file(
         &self,
         digest: &Digest,
         location: BlobLocation,
     ) -> Result<Arc<File>> {
         let path = self.context.layout.blob_path(digest, location);
-        let is_missing = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
+        let is_missing =
+            |error: &io::Error| error.kind() == io::ErrorKind::NotFound || is_unreadable(error);
         let mut file = match self.env.disk.open(path.clone()).await {
             Err(error) if is_missing(&error) => {
                 // Another request may replace the file right now: look again when no one does.
                 let _lock = self.name_locks.lock_to_remove(digest.hash()).await;
-                match self.env.disk.open(path).await {
+                match self.env.disk.open(path.clone()).await {
                     Err(error) if is_missing(&error) => {
+                        if is_unreadable(&error) {
+                            // The disk logs a failure.
+                            drop(self.env.disk.remove_name(path).await);
+                        }
                         self.forget_damaged_location(digest, location);
                         return Err(BlobError::NotFound(*digest));
                     }
@@ -450,8 +448,10 @@ impl Shard {
             let open = move || compressed.decompressed().map(Arc::new);
             file = self.env.disk.run_blocking(open).await?;
         }
-        if file.length()? == digest.size() {
-            return Ok(file);
+        match file.length() {
+            Ok(length) if length == digest.size() => return Ok(file),
+            Err(error) if !is_unreadable(&error) => return Err(error.into()),
+            _ => {}
         }
         self.remove_damaged_file(digest, location, &file).await;
         Err(BlobError::NotFound(*digest))

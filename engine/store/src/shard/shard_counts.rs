@@ -45,21 +45,59 @@ pub struct ShardCounts {
     pub unsynced_writes: u64,
 }
 
-impl Shard {
-    /// Whether these are the counters in which this shard counts the blobs that it loses.
-    pub(crate) fn counts_losses_in(&self, lost_blobs: &LostBlobs) -> bool {
-        Arc::ptr_eq(&self.lost_blobs.all.0, &lost_blobs.0)
+impl ShardCounts {
+    /// Only the counters, which outlive the shard's disk.
+    pub(crate) fn counters(&self) -> Self {
+        let Self { refused_writes, evictions, scrub, damaged, .. } = *self;
+        Self { refused_writes, evictions, scrub, damaged, ..Self::default() }
     }
 
+    /// The counts of two shards of one core together.
+    pub(crate) fn plus(self, other: Self) -> Self {
+        let retentions = [self.retention_seconds, other.retention_seconds].into_iter();
+        let (evictions, scrub) = (self.evictions, self.scrub);
+        Self {
+            blobs: self.blobs + other.blobs,
+            results: self.results + other.results,
+            used_bytes: self.used_bytes + other.used_bytes,
+            index_bytes: self.index_bytes + other.index_bytes,
+            index_bytes_max: self.index_bytes_max.max(other.index_bytes_max),
+            segments: self.segments + other.segments,
+            segment_bytes: self.segment_bytes + other.segment_bytes,
+            live_bytes: self.live_bytes + other.live_bytes,
+            compressed_bytes: self.compressed_bytes + other.compressed_bytes,
+            compressed_content_bytes: self.compressed_content_bytes
+                + other.compressed_content_bytes,
+            retention_seconds: retentions.filter(|seconds| *seconds > 0).min().unwrap_or(0),
+            refused_writes: self.refused_writes + other.refused_writes,
+            evictions: EvictionCounts {
+                blobs: evictions.blobs + other.evictions.blobs,
+                results: evictions.results + other.evictions.results,
+                freed_bytes: evictions.freed_bytes + other.evictions.freed_bytes,
+                copied_bytes: evictions.copied_bytes + other.evictions.copied_bytes,
+                leases_broken: evictions.leases_broken + other.evictions.leases_broken,
+            },
+            scrub: ScrubCounts {
+                bytes: scrub.bytes + other.scrub.bytes,
+                passes: scrub.passes + other.scrub.passes,
+                damaged: scrub.damaged + other.scrub.damaged,
+            },
+            damaged: self.damaged + other.damaged,
+            unsynced_writes: self.unsynced_writes + other.unsynced_writes,
+        }
+    }
+}
+
+impl Shard {
     pub(crate) fn counts(&self) -> ShardCounts {
         let (index, results) = (self.index.borrow(), self.action_results.borrow());
         let bytes = index.bytes();
         ShardCounts {
             blobs: index.len(),
-            results: results.len(),
+            results: results.len() - results.hidden_len(),
             used_bytes: self.store_used_bytes(),
             index_bytes: self.index_bytes(),
-            index_bytes_max: self.index_bytes_max(),
+            index_bytes_max: self.core_index_bytes_max(),
             segments: self.segments.set.len(),
             segment_bytes: self.segments.set.bytes(),
             live_bytes: bytes.records + results.record_bytes(),
@@ -120,6 +158,11 @@ impl LostBlobs {
 }
 
 impl LostBlobCounter {
+    /// Whether this is one of those counters.
+    pub(crate) fn is_part_of(&self, lost_blobs: &LostBlobs) -> bool {
+        Arc::ptr_eq(&self.all.0, &lost_blobs.0)
+    }
+
     /// Counts a blob that clients may believe to be present and that is not any more.
     pub(crate) fn add(&self) {
         self.all.0[usize::from(self.shard)].lost.fetch_add(1, Ordering::Release);

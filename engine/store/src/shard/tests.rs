@@ -33,6 +33,7 @@ pub(crate) fn config(root: &Path) -> StoreContext {
 pub(crate) fn config_with(root: &Path, change: impl FnOnce(&mut StoreSettings)) -> StoreContext {
     let mut settings = StoreSettings {
         directory: root.to_owned(),
+        disks: Vec::new(),
         bytes_max: 0,
         free_bytes_min: 0,
         segment_bytes: 1 << 20,
@@ -59,14 +60,14 @@ pub(crate) fn with_shards<T: Send + 'static, F: Future<Output = T> + 'static>(
     test: impl FnOnce(Vec<Rc<Shard>>) -> F + Send + 'static,
 ) -> T {
     let _lock = config.layout.lock().unwrap();
-    let recovered = recover_shards(&config, count).unwrap();
+    let recovered = recovery::recover::recover_shards(&config, count).unwrap();
     let thread = spawn_executor("core", IoBackend::IoUring, None, move || async move {
         let env = Env::real();
         let opened: Vec<_> = recovered
             .into_iter()
             .map(|recovered| {
-                let lost_blobs = LostBlobs::new(1).counter(0);
-                Shard::open(env.clone(), config.clone(), recovered, lost_blobs)
+                let core = CoreShared::new(LostBlobs::new(1).counter(0));
+                Shard::open(env.clone(), config.clone(), recovered, &core)
             })
             .collect();
         let work = async {

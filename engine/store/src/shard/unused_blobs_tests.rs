@@ -27,6 +27,7 @@ fn blobs_that_nobody_used_for_long_are_evicted_although_there_is_room() {
         );
     });
     // A start takes the mtime of a segment for the last use of its records.
+    fs::remove_file(directory.path().join("HINTS.0")).unwrap();
     for segment in fs::read_dir(directory.path().join("segments")).unwrap() {
         let segment = fs::File::open(segment.unwrap().path()).unwrap();
         let modified = segment.metadata().unwrap().modified().unwrap();

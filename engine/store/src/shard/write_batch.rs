@@ -20,20 +20,11 @@ const APPENDED_BYTES_MAX: u64 = 8 << 20;
 const BLOBS_PER_CHECK: usize = 32;
 
 impl Shard {
-    /// Queues the blobs of a batch for hashing. Call it before the future of an earlier batch is
-    /// polled: then both are hashed together.
-    pub(crate) fn queue_hashes(&self, blobs: &[(Digest, Bytes)]) -> Vec<QueuedHasher> {
-        let queue = |(digest, bytes): &(Digest, Bytes)| {
-            self.hash_queue.add_blob(digest.function(), bytes.clone())
-        };
-        blobs.iter().map(queue).collect()
-    }
-
     /// Stores the blobs whose bytes match their digests. The answers are in the order of `blobs`.
-    /// `hashers` are those of [`Self::queue_hashes`], or none if the blobs are hashed already.
+    /// `hashers` are those of `CoreShared::queue_hashes`, or none if the blobs are hashed already.
     pub(crate) async fn put_many(
         &self,
-        blobs: Vec<(Digest, Bytes)>,
+        blobs: &[(Digest, Bytes)],
         hashers: Vec<QueuedHasher>,
     ) -> Vec<Result<()>> {
         let mut answers = vec![Ok(()); blobs.len()];
@@ -63,7 +54,7 @@ impl Shard {
             let (digest, bytes) = blobs[at].clone();
             self.put_unless_stored(digest, BlobSource::Bytes(bytes))
         });
-        let (written, stored) = join(self.put_records(&blobs, &new), join_all(single)).await;
+        let (written, stored) = join(self.put_records(blobs, &new), join_all(single)).await;
         drop(reservation);
         if let Err(error) = written {
             new.iter().for_each(|&at| answers[at] = Err(error.clone()));
@@ -144,8 +135,8 @@ mod tests {
             // The second time all of them are there.
             for _ in 0..2 {
                 let blobs: Vec<_> = batch.iter().map(|(blob, _)| blob.clone()).collect();
-                let hashers = shard.queue_hashes(&blobs);
-                let answers = shard.put_many(blobs, hashers).await;
+                let hashers = shard.core.queue_hashes(&blobs);
+                let answers = shard.put_many(&blobs, hashers).await;
                 let answers: Vec<_> = answers.into_iter().map(answer_name).collect();
                 assert_eq!(answers, batch.each_ref().map(|(_, expected)| *expected));
                 for ((digest, bytes), _) in batch.iter().filter(|(_, answer)| *answer == "stored") {
@@ -163,8 +154,8 @@ mod tests {
             let shard = &shards[0];
             let blob = |at: usize| (Digest::of(&test_blob(60_000 + at)), test_blob(60_000 + at));
             let blobs: Vec<_> = (0..150).map(blob).collect();
-            let hashers = shard.queue_hashes(&blobs);
-            let answers = shard.put_many(blobs.clone(), hashers).await;
+            let hashers = shard.core.queue_hashes(&blobs);
+            let answers = shard.put_many(&blobs, hashers).await;
             assert!(answers.iter().all(Result::is_ok), "{answers:?}");
             for (digest, bytes) in blobs {
                 assert_eq!(content_bytes(shard.get(digest).await.unwrap()), bytes, "{digest}");
@@ -201,7 +192,7 @@ mod tests {
         with_shards(config, 1, true, async |shards| {
             let shard = &shards[0];
             let blobs = crate::shard::eviction_tests::blobs(400, 100);
-            let hashers = shard.queue_hashes(&blobs);
+            let hashers = shard.core.queue_hashes(&blobs);
             shard.space.add_bytes(STORE_BYTES);
             let evict = async {
                 while !shard.space.has_waiting_writes() {
@@ -210,7 +201,7 @@ mod tests {
                 shard.space.sub_bytes(STORE_BYTES);
                 shard.space.finish_eviction_round(true);
             };
-            let (answers, ()) = join(shard.put_many(blobs, hashers), evict).await;
+            let (answers, ()) = join(shard.put_many(&blobs, hashers), evict).await;
             assert_eq!(answers.iter().filter(|answer| answer.is_ok()).count(), 400);
         });
     }

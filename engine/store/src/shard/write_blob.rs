@@ -45,7 +45,7 @@ impl Shard {
     /// until it is evicted.
     pub(crate) async fn put(&self, digest: Digest, source: BlobSource) -> Result<()> {
         if let BlobSource::Bytes(bytes) = &source {
-            let hasher = self.hash_queue.add_blob(digest.function(), bytes.clone());
+            let hasher = self.core.hash_queue.add_blob(digest.function(), bytes.clone());
             if hasher.digest().await != digest {
                 return Err(BlobError::Mismatch(digest));
             }
@@ -75,7 +75,7 @@ impl Shard {
     }
 
     /// Whether the blob is stored, and the disk has not changed it. Else an upload replaces it.
-    async fn has_intact_blob(&self, digest: &Digest) -> bool {
+    pub(crate) async fn has_intact_blob(&self, digest: &Digest) -> bool {
         let Ok(entry) = self.note_write(digest) else { return false };
         let location = entry.best_location();
         if !entry.is_verified(location) {
@@ -102,7 +102,7 @@ impl Shard {
     }
 
     async fn write_chunks(&self, digest: Digest, chunks: UploadReceiver) -> Result<()> {
-        let mut chunks = chunks.hashed_in(&self.hash_queue);
+        let mut chunks = chunks.hashed_in(&self.core.hash_queue);
         let _reservation = self.reserve_space(self.disk_bytes_needed(&digest)).await?;
         let progress = chunks.progress_reporter();
         progress.report_room();
@@ -295,7 +295,7 @@ impl Shard {
     pub(crate) fn enter_blob(&self, digest: &Digest, entry: BlobEntry) {
         self.count_write();
         let entry =
-            entry.with_quota_owner(self.user.get().quota_owner.unwrap_or(QuotaOwner::SHARED));
+            entry.with_quota_owner(self.core.user.get().quota_owner.unwrap_or(QuotaOwner::SHARED));
         let added = self.index.borrow_mut().insert(digest, entry);
         for location in [BlobLocation::PlainFile, BlobLocation::ExecutableFile] {
             if added & location.bit() != 0 {
@@ -304,7 +304,7 @@ impl Shard {
             }
         }
         drop(self.note_write(digest));
-        if !self.user.get().takes_leases() {
+        if !self.core.user.get().takes_leases() {
             // This blob is evictable, so a write must wait for eviction instead of failing.
             self.space.forget_failed_eviction();
         }

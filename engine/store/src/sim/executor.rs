@@ -48,7 +48,8 @@ struct Task {
 /// The tasks and their simulated machine.
 pub(crate) struct SimulatedExecutor {
     pub env: Rc<Env>,
-    machine: SimulatedMachine,
+    /// One for each disk.
+    pub(crate) machines: Vec<SimulatedMachine>,
     time: &'static SimulatedTime,
     random: SeededRandom,
     tasks: Vec<Task>,
@@ -71,7 +72,14 @@ impl SimulatedExecutor {
         time: &'static SimulatedTime,
         random: SeededRandom,
     ) -> Self {
-        Self { env, machine: world, time, random, tasks: Vec::new(), woken: WokenTasks::default() }
+        Self {
+            env,
+            machines: vec![world],
+            time,
+            random,
+            tasks: Vec::new(),
+            woken: WokenTasks::default(),
+        }
     }
 
     pub(crate) fn spawn(&mut self, future: LocalBoxFuture<'static, ()>) -> usize {
@@ -99,7 +107,7 @@ impl SimulatedExecutor {
         mut done: impl FnMut(&Self) -> bool,
     ) -> RunOutcome {
         for _ in 0..POLLS_MAX {
-            if self.machine.is_halted() {
+            if self.machines.iter().any(SimulatedMachine::is_halted) {
                 return RunOutcome::Halted;
             }
             if done(self) {
@@ -133,12 +141,13 @@ impl SimulatedExecutor {
     fn advance_time(&self, until: Duration) {
         let started = self.time.elapsed() - self.env.clock.now();
         let alarm = self.env.timers.next_deadline().map(|at| at + started);
-        let Some(next) = alarm.into_iter().chain(self.machine.next_job_time()).min() else {
+        let jobs = self.machines.iter().filter_map(SimulatedMachine::next_job_time);
+        let Some(next) = alarm.into_iter().chain(jobs).min() else {
             panic!("stuck: nothing is ready, and nothing will be");
         };
         assert!(next <= until, "stuck: it takes longer than anything may");
         self.time.set(next.max(self.time.elapsed()));
         self.env.timers.wake_due();
-        self.machine.run_due_jobs();
+        self.machines.iter().for_each(SimulatedMachine::run_due_jobs);
     }
 }

@@ -21,3 +21,5 @@ pub mod scenario;
 #[cfg(test)]
 mod scenarios;
 pub mod settings;
+#[cfg(test)]
+mod several_disks;

@@ -3,7 +3,15 @@
 use crate::{
     blob::BlobLocation,
     disk_space_monitor::DiskSpaceMonitor,
-    shard::{Shard, StoreContext, recover_shards_from},
+    disks::OpenDisk,
+    shard::{
+        RecoveredShard, Shard, StoreContext, index::blob_index::INDEX_PARTS,
+        recovery::recover::recover_shards,
+    },
+    shard_set::{
+        commands::CoreDisks,
+        results::{ResultHome, ResultRoute, ResultWrites},
+    },
     sim::{
         client::{ClientSession, SimulatedClient},
         executor::{RunOutcome, SimulatedExecutor},
@@ -15,6 +23,7 @@ use crate::{
 use base::{
     env::{
         Env,
+        device::Device,
         file_system::FileSystem,
         simulated::{SimulatedMachine, SimulatedTime},
     },
@@ -28,13 +37,12 @@ use std::{
     io,
     path::PathBuf,
     rc::Rc,
+    sync::Arc,
     time::Duration,
 };
 
 /// No request of a client takes longer.
 const CLIENT_STEP_TIME_MAX: Duration = Duration::from_secs(600);
-/// Time between two checks of the disk space.
-const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What the lives of a node share: the machine, the oracle and the log.
 pub(crate) struct Testbed {
@@ -57,13 +65,15 @@ pub(crate) struct SimulatedNode<'a> {
 impl<'a> SimulatedNode<'a> {
     /// Starts a node on the testbed's disk.
     pub(crate) fn start(testbed: &'a Testbed, random: &mut SeededRandom) -> io::Result<Self> {
-        let files = FileSystem::simulated(testbed.machine.clone());
-        let config = testbed.settings.config();
-        let recovered = recover_shards_from(&files, &config, testbed.settings.shards)?;
-        let usage = recovered[0].usage();
-        let env = Env::simulated(testbed.time, files.clone());
+        let (files, device) =
+            (FileSystem::simulated(testbed.machine.clone()), Device::new(0, Arc::default()));
+        let config =
+            StoreContext { files: files.on_device(device.clone()), ..testbed.settings.config() };
+        let recovered = recover_shards(&config, testbed.settings.shards)?;
+        let disk = Arc::new(OpenDisk::new((0, device), config.clone(), 0, &recovered));
+        let env = Env::simulated(testbed.time, files);
         let (store, cores) =
-            simulated_cores(&env, &config, &SimulationSettings::limits(), recovered);
+            simulated_cores(&env, &SimulationSettings::limits(), unmanaged(&disk, recovered));
         let mut executor = SimulatedExecutor::new(
             env.clone(),
             testbed.machine.clone(),
@@ -72,15 +82,15 @@ impl<'a> SimulatedNode<'a> {
         );
         let (mut shards, mut handles, mut serving) = (Vec::new(), Vec::new(), Vec::new());
         for core in cores {
-            shards.push(core.shard);
+            shards.push(core.shards.disks()[0].shard.clone());
             handles.push(core.handle);
             serving.push(executor.spawn(core.core_loop));
             for task in core.background_tasks {
                 executor.spawn(task);
             }
         }
-        let monitor = DiskSpaceMonitor::with_files(files, usage, config.clone());
-        executor.spawn(Box::pin(run_space_monitor(monitor, env.clone())));
+        let (monitor, timers) = (DiskSpaceMonitor::new(disk.usage.clone(), config), env.clone());
+        executor.spawn(Box::pin(async move { drop(monitor.run_beside(&timers).await) }));
         let session = ClientSession {
             store,
             cores: handles,
@@ -190,13 +200,13 @@ impl<'a> SimulatedNode<'a> {
     }
 }
 
-/// Does what the control core does with the disk space monitor.
-async fn run_space_monitor(mut monitor: DiskSpaceMonitor, env: Rc<Env>) {
-    loop {
-        // If the file system fails, the next check tries again.
-        drop(monitor.update_allowances());
-        env.timers.sleep(SPACE_CHECK_INTERVAL).await;
-    }
+/// One disk that stays in service whatever happens. `several_disks.rs` tests the manager.
+fn unmanaged(disk: &Arc<OpenDisk>, shards: Vec<RecoveredShard>) -> Vec<CoreDisks> {
+    let home = Some(ResultHome { device: disk.device.clone(), first_segment: 0 });
+    let routes =
+        vec![ResultRoute { home, next_home: None, writes: ResultWrites::Accepted }; INDEX_PARTS];
+    let core = |shard| CoreDisks::new(vec![(disk.clone(), shard)], routes.as_slice().into()).0;
+    shards.into_iter().map(core).collect()
 }
 
 /// Tells the oracle what the shards report. None ever evicts a leased blob.

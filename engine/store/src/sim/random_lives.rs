@@ -153,8 +153,12 @@ pub(crate) fn new_time() -> &'static SimulatedTime {
     Box::leak(Box::default())
 }
 
-/// Runs seeds on two threads, until one fails. Returns how many have compressed blobs in the end.
-fn play_seeds(first: u64, count: u64) -> u64 {
+/// Runs seeds on two threads, until one fails. Returns for how many `play_seed` has returned true.
+pub(crate) fn play_seeds(
+    first: u64,
+    count: u64,
+    play_seed: fn(u64, &'static SimulatedTime) -> bool,
+) -> u64 {
     let (next, compressed) = (AtomicU64::new(first), AtomicU64::new(0));
     thread::scope(|scope| {
         for _ in 0..2 {
@@ -192,7 +196,7 @@ fn the_store_keeps_its_promises_with_every_seed() {
         return;
     }
     let (first, count) = (env_number("SIM_FIRST").unwrap_or(0), env_number("SIM_COUNT"));
-    let compressed = play_seeds(first, count.unwrap_or(SEEDS));
+    let compressed = play_seeds(first, count.unwrap_or(SEEDS), play_seed);
     println!("{compressed} runs have compressed blobs in the end");
     assert!(compressed > 0 || count.is_some(), "else nothing tests compression");
 }

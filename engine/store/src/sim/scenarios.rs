@@ -5,7 +5,9 @@ use crate::{
     local_core::DIRECT_WORK_MAX,
     shard::{
         Durability::{Epoch, Sync},
-        OfflineStore, StoreLayout,
+        StoreContext, StoreLayout,
+        index::action_result_index::ResultFloors,
+        offline::offline_disk::OfflineDisk,
     },
     sim::{
         client::keep_compressed,
@@ -231,16 +233,16 @@ fn an_interrupted_compaction_or_deletion_loses_no_other_blob() {
             });
             let world = scenario.testbed.machine.clone();
             let files = FileSystem::simulated(world.clone());
-            let store = OfflineStore::open_on(files, &scenario.testbed.settings.config())
-                .expect("it is read");
+            let context = StoreContext { files, ..scenario.testbed.settings.config() };
+            let store = OfflineDisk::open(&context, ResultFloors::all(0)).expect("it is read");
             world.set_faults(FaultPlan {
                 halt_at: Some(world.call_count() + at),
                 ..FaultPlan::default()
             });
             let ended = if deletes {
-                store.delete(&Digest::of(&other)).map(drop)
+                store.delete_all(Some(&Digest::of(&other)), &Default::default())
             } else {
-                store.compact(|_, _| ()).map(drop)
+                store.compact(&mut Default::default(), drop)
             };
             let is_done = !world.is_halted();
             assert_eq!(ended.is_ok(), is_done);

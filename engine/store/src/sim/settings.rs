@@ -86,6 +86,7 @@ impl SimulationSettings {
     pub fn config(&self) -> StoreContext {
         let mut context = StoreContext::new(StoreSettings {
             directory: "/store".into(),
+            disks: Vec::new(),
             bytes_max: self.bytes_max,
             free_bytes_min: 0,
             segment_bytes: self.segment_bytes,

@@ -16,7 +16,7 @@ use crate::{
 use base::{
     checksums::BlockChecksummer,
     digest::{Digest, Hasher},
-    env::Env,
+    env::{Env, device::Device},
     limits::BLOB_READ_BYTES,
     trace::{self, Span},
 };
@@ -201,7 +201,11 @@ impl FileRest {
         }
         let blob = &self.blob;
         let check = (blob.digest.size(), blob.checksums.as_ref());
-        let Some(bytes) = env.disk.read_piece(&blob.file, &self.range, check).await? else {
+        let piece = match env.disk.read_piece(&blob.file, &self.range, check).await {
+            Err(_) if blob.file.device().is_some_and(Device::is_retired) => None,
+            read => read?,
+        };
+        let Some(bytes) = piece else {
             return Err(Box::pin(damage_error(store, blob, self.has_right_pieces)).await);
         };
         self.range.start += bytes.len() as u64;

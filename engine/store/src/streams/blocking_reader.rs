@@ -5,9 +5,8 @@ use crate::{
     handle::Store,
     streams::blob_reader::FileHashing,
 };
-use base::{digest::Digest, limits::BLOB_READ_BYTES};
+use base::{digest::Digest, env::device::is_damage, limits::BLOB_READ_BYTES};
 use bytes::Bytes;
-use std::io;
 
 /// A blob that is being read from its first byte to its last.
 pub struct BlockingReader {
@@ -60,8 +59,7 @@ impl BlockingReader {
         let mut piece = vec![0; left.min(BLOB_READ_BYTES as u64) as usize];
         let is_right = match file.blob.file.read_exact_at(&mut piece, file.position) {
             Ok(()) => file.accept(&self.store, &piece),
-            // The file was cut off, or compressed content is damaged.
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => false,
+            Err(error) if is_damage(&error) => false,
             Err(error) => return Err(error.into()),
         };
         if !is_right {

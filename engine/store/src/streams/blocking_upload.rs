@@ -2,6 +2,7 @@
 
 use crate::{
     blob::{BlobError, HashedFile, Result},
+    disks::OpenDisk,
     shard::disk_layout::MODE_PLAIN,
 };
 use base::{
@@ -10,7 +11,6 @@ use base::{
     env::file_system::{File, FileSystem},
 };
 use bytes::Bytes;
-use std::path::Path;
 
 /// An upload whose digest is known only at its end. If it is dropped before, it leaves nothing.
 pub struct BlockingUpload {
@@ -22,10 +22,9 @@ pub struct BlockingUpload {
 }
 
 impl BlockingUpload {
-    /// Starts an upload of at most `size_max` bytes in `directory`, which is on the store's file
-    /// system.
-    pub fn create(directory: &Path, function: DigestFunction, size_max: u64) -> Result<Self> {
-        let file = FileSystem::real().create_unnamed(directory)?;
+    /// Starts an upload of at most `size_max` bytes on a disk.
+    pub fn create(disk: &OpenDisk, function: DigestFunction, size_max: u64) -> Result<Self> {
+        let file = disk.files().create_unnamed(disk.layout().root())?;
         let (hasher, checksums) = (Hasher::new(function), BlockChecksummer::default());
         Ok(Self { file, hasher, checksums, size_max })
     }

@@ -8,10 +8,10 @@ use crate::{
 };
 use base::{
     digest::Digest,
-    env::{Env, file_system::File},
+    env::{Env, device::is_damage, file_system::File},
 };
 use bytes::{Bytes, BytesMut};
-use std::{io, rc::Rc, sync::Arc};
+use std::{rc::Rc, sync::Arc};
 
 /// The zstd frames of a blob, from a position on.
 pub struct CompressedReader {
@@ -84,7 +84,7 @@ impl CompressedReader {
                 self.next_part += 1;
                 Ok(Some(bytes))
             }
-            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error.into()),
+            Err(error) if !is_damage(&error) => Err(error.into()),
             _ => Err(damage_error(&self.store, &self.blob, has_right_parts).await),
         }
     }

@@ -23,7 +23,7 @@ pub struct UploadWithoutDigest {
 
 impl UploadWithoutDigest {
     /// Starts an upload of at most `size_max` bytes, which gets a digest by `function`, in
-    /// `directory`, which is on the store's file system.
+    /// `directory`, which is on the disk of `env`.
     pub async fn open(
         env: Rc<Env>,
         directory: PathBuf,

@@ -15,6 +15,7 @@ pub mod node_caches;
 pub mod peer_auth;
 pub(crate) mod peer_connection;
 pub(crate) mod peer_operations;
+pub mod queries;
 pub mod queue_session;
 
 pub use crate::peers::peer_connection::PeerConnection;

@@ -6,13 +6,13 @@ use serde::Deserialize;
 
 use crate::sections::{DAY, SECOND, SettingResult, check_counts, check_periods};
 
-/// The retention of build events, and analyses of actions.
+/// The retention of builds, and analyses of actions.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BuildSettings {
-    /// How long the events of a build are kept.
+    /// How long a build is kept.
     pub retention: Duration,
-    /// Disk space for build events; 0 = a share of the store's.
+    /// Disk space for builds; 0 = a share of the store's.
     pub bytes_max: u64,
     /// Percentage of targets that are watched for unused inputs.
     pub input_sample_percent: u64,
@@ -27,11 +27,11 @@ impl BuildSettings {
         check_periods(&[("retention", self.retention, SECOND..=DAY.saturating_mul(3650))])
     }
 
-    /// The disk space for build events, beside a store with this `store.bytes_max`.
-    pub fn event_bytes_max(&self, store_bytes_max: u64) -> u64 {
+    /// The disk space for builds, beside a store with this `store.bytes_max`.
+    pub fn disk_bytes_max(&self, store_bytes_max: u64) -> u64 {
         match (self.bytes_max, store_bytes_max) {
             (0, 0) => 2 << 30,
-            (0, store) => store / 50,
+            (0, store) => store / 50 + (256 << 20),
             (bytes, _) => bytes,
         }
     }

@@ -121,9 +121,6 @@ impl ClusterSettings {
         if self.zone.chars().count() > ZONE_CHARS_MAX {
             return Err(invalid_setting("zone", format!("at most {ZONE_CHARS_MAX} characters")));
         }
-        if self.copy_bytes_per_second == 0 {
-            return Err(invalid_setting("copy_bytes_per_second", "more than 0"));
-        }
         let is_name = |pool: &String| !pool.is_empty() && !pool.contains(['=', '*']);
         if self.pools.len() > POOLS_MAX || !self.pools.iter().all(is_name) {
             return Err(invalid_setting(

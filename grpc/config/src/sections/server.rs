@@ -9,7 +9,7 @@ use crate::{
         DAY, GIB, KIB, MIB, MILLION, SettingResult, address, check_counts, check_periods,
         check_sizes, invalid_setting, optional_address,
     },
-    tree::units::Size,
+    tree::units::{AutoBool, Size},
 };
 
 /// Segments that REAPI forbids in an instance name.
@@ -38,6 +38,9 @@ pub struct ServerSettings {
     /// Address to listen on; port 0 lets the kernel choose.
     #[serde(deserialize_with = "address")]
     pub listen: SocketAddr,
+    /// Whether that address serves the pages too; `None` = if it is a loopback address.
+    #[serde(deserialize_with = "auto_bool")]
+    pub pages: Option<bool>,
     /// Path of a unix socket to listen on as well.
     pub unix: Option<PathBuf>,
     /// Mode of that socket's file.
@@ -67,6 +70,10 @@ pub struct ServerSettings {
     pub grace: Duration,
     /// How long the disk may take for a write; zero = any time.
     pub stall_timeout: Duration,
+}
+
+fn auto_bool<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<bool>, D::Error> {
+    AutoBool::deserialize(deserializer).map(|AutoBool(choice)| choice)
 }
 
 /// Values of `server.io_backend`.

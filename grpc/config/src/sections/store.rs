@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use cache::{Quotas, StoreSettings};
+use cache::{DISK_PATH_BYTES_MAX, DISKS_MAX, Quotas, StoreSettings};
 use serde::Deserialize;
 
 use crate::{
@@ -41,6 +41,7 @@ pub(crate) fn validate_store(settings: &StoreSettings) -> SettingResult<()> {
         let expected = format!("0, or at least {SEGMENTS_MIN} segments, {}", Size(least));
         return Err(invalid_setting("bytes_max", expected).conflicts_with("store.segment_bytes"));
     }
+    validate_disks(settings, least)?;
     check_sizes(&[("blob_bytes_max", settings.blob_bytes_max, MIB..=16 * TIB)])?;
     if settings.blob_bytes_max < small {
         let small = Size(small);
@@ -66,6 +67,48 @@ pub(crate) fn validate_store(settings: &StoreSettings) -> SettingResult<()> {
         ("compress_bytes_per_second", settings.compress_bytes_per_second, 0..=TIB),
     ])
 }
+
+fn validate_disks(settings: &StoreSettings, bytes_min: u64) -> SettingResult<()> {
+    let (listed, all) = (&settings.disks, settings.all_disks());
+    let refuse = |expected: String| Err(invalid_setting("disks", expected));
+    if listed.is_empty() {
+        return Ok(());
+    }
+    if all.len() > DISKS_MAX {
+        return refuse(format!("at most {DISKS_MAX} disks, with store.directory"));
+    }
+    if all.iter().all(|disk| disk.drains) {
+        return refuse("at least one disk that is not drained".to_owned());
+    }
+    for (at, disk) in listed.iter().enumerate() {
+        if disk.path.as_os_str().is_empty() || disk.path.as_os_str().as_encoded_bytes().contains(&0)
+        {
+            return refuse("paths of directories".to_owned());
+        }
+        if listed[..at].iter().any(|other| other.path == disk.path) {
+            return refuse(format!("{} only once", disk.path.display()));
+        }
+        if (1..bytes_min).contains(&disk.bytes_max) {
+            return refuse(format!(
+                "sizes of at least {SEGMENTS_MIN} segments, {}",
+                Size(bytes_min)
+            ));
+        }
+    }
+    for disk in &all {
+        if disk.path.to_str().is_none_or(|path| path.len() > DISK_PATH_BYTES_MAX) {
+            return refuse(format!("absolute paths of at most {DISK_PATH_BYTES_MAX} bytes"));
+        }
+        if let Some(outer) =
+            all.iter().find(|it| it.path != disk.path && disk.path.starts_with(&it.path))
+        {
+            let [inner, outer] = [disk, outer].map(|disk| disk.path.display());
+            return refuse(format!("separate directories, but {inner} is inside {outer}"));
+        }
+    }
+    Ok(())
+}
+
 /// Which CPU does what.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]

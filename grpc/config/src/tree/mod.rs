@@ -23,6 +23,9 @@ use crate::tree::{
 /// The name under which serde asks for a `Duration`.
 pub(crate) const DURATION: &str = "Duration";
 
+/// The same for an entry of `store.disks`.
+const DISK_SETTING: &str = "DiskSetting";
+
 /// Where a value comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SettingOrigin {
@@ -292,13 +295,17 @@ impl<'de> de::Deserializer<'de> for KeyedValue<'de> {
         }
     }
 
-    /// A section, or a `Duration`, which deserializes as a struct of seconds and nanoseconds.
+    /// A section, a disk, or a `Duration`, which is a struct of seconds and nanoseconds.
     fn deserialize_struct<V: Visitor<'de>>(
         self,
         name: &'static str,
         _fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, InvalidSetting> {
+        if name == DISK_SETTING {
+            let fields = parse_disk(self.value)?;
+            return de::Deserializer::deserialize_any(fields, visitor).map_err(de::Error::custom);
+        }
         if name != DURATION {
             return self.deserialize_any(visitor);
         }
@@ -326,6 +333,19 @@ impl<'de> de::Deserializer<'de> for KeyedValue<'de> {
         bool i8 i16 i32 i64 i128 u8 u16 u128 f32 char str bytes byte_buf unit unit_struct
         newtype_struct seq tuple_struct map identifier ignored_any
     }
+}
+
+/// The fields of `PATH`, `PATH=SIZE` or `PATH=drain`.
+fn parse_disk(value: &SettingValue) -> Result<serde_json::Value, InvalidSetting> {
+    let invalid = || InvalidSetting::new("entries of the form PATH, PATH=SIZE or PATH=drain");
+    let SettingValue::Text(text) = value else { return Err(invalid()) };
+    let split = text.rsplit_once('=').filter(|(_, option)| !option.contains('/'));
+    let (path, option) = split.map_or((&**text, "0"), |(path, option)| (path, option.trim()));
+    let size =
+        || parse_value::<Size>(&SettingValue::Text(option.to_owned())).map_err(|_| invalid());
+    let drains = option == "drain";
+    let bytes_max = if drains { 0 } else { size()?.0 };
+    Ok(serde_json::json!({"path": path.trim(), "bytes_max": bytes_max, "drains": drains}))
 }
 
 /// The name or the value of a `NAME=VALUE` entry in the list of `key`.

@@ -45,6 +45,14 @@ impl AccessDenied {
         Self::NoCredentials(format!("{permission}{phrase} is not allowed without credentials"))
     }
 
+    /// Bazel does not send `--remote_header` with its build events.
+    pub fn for_build_events(self) -> Self {
+        let Self::NoCredentials(_) = self else { return self };
+        let message = "build events need credentials of their own: repeat --remote_header as \
+            --bes_header=authorization=\"Bearer TOKEN\", or use `ringforge login`";
+        Self::NoCredentials(message.to_owned())
+    }
+
     pub(crate) fn not_allowed(who: &str, permission: &str, instance: Option<&str>) -> Self {
         let phrase = in_instance_text(instance);
         let remedy = permission_remedy(permission);

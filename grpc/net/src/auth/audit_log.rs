@@ -4,6 +4,7 @@
 
 use crate::auth::{caller::Caller, caller_limits::ClientConnection};
 use anyhow::Context;
+use base::log_limiter::LogLimiter;
 use config::{AuditTarget, text::escape_controls};
 use std::{
     fs::{File, OpenOptions},
@@ -16,7 +17,7 @@ use std::{
         mpsc::{Receiver, SyncSender, TrySendError, sync_channel},
     },
     thread,
-    time::SystemTime,
+    time::{Duration, Instant, SystemTime},
 };
 
 /// Lines that wait for the disk. The node drops further lines and counts them.
@@ -24,7 +25,7 @@ const LINES_WAITING_MAX: usize = 65_536;
 /// Refusals of unauthenticated callers that are recorded in one window. Anyone who reaches the port
 /// can cause them, and must neither fill the disk nor displace the lines of known callers.
 const UNAUTHENTICATED_LINES_MAX: u64 = 100;
-const WINDOW_SECONDS: u64 = 10;
+const WINDOW: Duration = Duration::from_secs(10);
 
 /// A use of a permission, successful or not.
 #[derive(Clone, Copy, Debug)]
@@ -47,33 +48,8 @@ pub(crate) struct AuditedMethod(pub(crate) &'static str);
 pub(crate) struct AuditLog {
     destination: Option<AuditDestination>,
     lost: Arc<AtomicU64>,
-    unauthenticated_lines: Arc<LineRateLimit>,
-}
-
-/// Admits [`UNAUTHENTICATED_LINES_MAX`] lines per window, and a few more if cores race at its
-/// start.
-#[derive(Default)]
-struct LineRateLimit {
-    window: AtomicU64,
-    lines_in_window: AtomicU64,
-    omitted: AtomicU64,
-}
-
-impl LineRateLimit {
-    /// `None` if the line is to be omitted; otherwise the number omitted since the last admitted
-    /// one.
-    fn admit(&self, now: SystemTime) -> Option<u64> {
-        let seconds = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-        let window = seconds / WINDOW_SECONDS;
-        if self.window.swap(window, Ordering::Relaxed) != window {
-            self.lines_in_window.store(0, Ordering::Relaxed);
-        }
-        if self.lines_in_window.fetch_add(1, Ordering::Relaxed) < UNAUTHENTICATED_LINES_MAX {
-            return Some(self.omitted.swap(0, Ordering::Relaxed));
-        }
-        self.omitted.fetch_add(1, Ordering::Relaxed);
-        None
-    }
+    unauthenticated_lines: Arc<LogLimiter>,
+    started: Instant,
 }
 
 #[derive(Clone)]
@@ -107,7 +83,8 @@ impl AuditLog {
                 (Some(AuditDestination::File(sender)), Some(writer))
             }
         };
-        (Self { destination, lost, unauthenticated_lines: Arc::default() }, writer)
+        let unauthenticated_lines = Arc::new(LogLimiter::new(UNAUTHENTICATED_LINES_MAX, WINDOW));
+        (Self { destination, lost, unauthenticated_lines, started: Instant::now() }, writer)
     }
 
     /// Adds a line. `caller` is `None` if the credentials of the request were not accepted.
@@ -122,7 +99,9 @@ impl AuditLog {
         let now = SystemTime::now();
         let mut omitted = None;
         if outcome != "ok" && caller.is_none_or(Caller::is_anonymous) {
-            let Some(count) = self.unauthenticated_lines.admit(now) else { return };
+            let Some(count) = self.unauthenticated_lines.admit(self.started.elapsed()) else {
+                return;
+            };
             omitted = Some(count).filter(|count| *count > 0);
         }
         let who = caller.map_or_else(|| "unknown".to_owned(), ToString::to_string);
@@ -213,21 +192,4 @@ impl AuditWriter {
 fn open_audit_file(path: &Path) -> anyhow::Result<File> {
     let opened = OpenOptions::new().create(true).append(true).mode(0o600).open(path);
     opened.with_context(|| format!("auth.audit: can't write {}", path.display()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::time::Duration;
-
-    #[test]
-    fn lines_above_the_limit_are_counted_in_the_next_window() {
-        let (limit, start) = (LineRateLimit::default(), SystemTime::UNIX_EPOCH);
-        for _ in 0..UNAUTHENTICATED_LINES_MAX {
-            assert_eq!(limit.admit(start), Some(0));
-        }
-        assert_eq!([limit.admit(start), limit.admit(start)], [None, None]);
-        let later = start + Duration::from_secs(WINDOW_SECONDS);
-        assert_eq!([limit.admit(later), limit.admit(later)], [Some(2), Some(0)]);
-    }
 }

@@ -194,6 +194,8 @@ pub const METHODS: &[(&str, RequiredPermission)] = {
         ("/ringforge.v1.Results/FindConsumers", AnyPermission),
         ("/ringforge.v1.Queue/Attach", AnyPermission),
         ("/ringforge.v1.Builds/GetBuildRecord", AnyPermission),
+        ("/ringforge.v1.Builds/GetPlacedView", AnyPermission),
+        ("/ringforge.v1.Builds/PutBuildRecord", NodeWrite),
         ("/ringforge.v1.NodeCache/FindBlobs", AnyPermission),
         ("/ringforge.v1.NodeCache/FindBlobByHash", AnyPermission),
         ("/ringforge.v1.NodeCache/GetResult", AnyPermission),

@@ -13,6 +13,7 @@ pub(crate) mod audit_log;
 pub(crate) mod caller;
 pub(crate) mod caller_limits;
 pub(crate) mod credentials;
+pub mod invitation;
 pub mod methods;
 pub(crate) mod recent_clients;
 pub(crate) mod reload;
@@ -26,13 +27,16 @@ pub use crate::auth::{
     audit_log::AuditEntry,
     caller::Caller,
     caller_limits::CallerPermit,
-    credentials::{cache::VerdictMemo, tokens::make as make_token},
+    credentials::{
+        cache::VerdictMemo,
+        tokens::{TokenLine, check_token_name, make as make_token, new_token},
+    },
     methods::{RequiredPermission, required_permission},
     recent_clients::RecentClient,
     reload::{AuthTasks, credential_file_errors},
     request_head::{
-        BACKGROUND_HEADER, InstanceObserver, PEER_HEADER, RESOURCE_NAME_HEADER, RequestHead,
-        UNLEASED_HEADER, has_rare_headers,
+        BACKGROUND_HEADER, CALLER_HEADER, InstanceObserver, PAGES_HEADER, PEER_HEADER,
+        RESOURCE_NAME_HEADER, RequestHead, UNLEASED_HEADER, has_rare_headers,
     },
 };
 
@@ -365,7 +369,7 @@ impl AuthenticatorState {
         let basic = parse_basic_credentials(credential);
         // Gradle and others can only send a name and a password. The token alone names the caller.
         if let Some(token) = basic.as_ref().and_then(|basic| str::from_utf8(&basic.password).ok())
-            && (credentials.tokens.find_name(token.as_bytes()).is_some()
+            && (credentials.tokens.find(token.as_bytes()).is_some()
                 || (self.jwt_validator.is_some() && looks_like_jwt(token)))
         {
             return Authentication::Done(self.authenticate_token(key, token, &credentials));
@@ -388,9 +392,8 @@ impl AuthenticatorState {
         token: &str,
         credentials: &Credentials,
     ) -> Result<Caller, AccessDenied> {
-        if let Some(name) = credentials.tokens.find_name(token.as_bytes()) {
-            let caller =
-                self.caller_for(&ProvenIdentity::with_name(CallerKind::Token, name), None)?;
+        if let Some(line) = credentials.tokens.find(token.as_bytes()) {
+            let caller = self.caller_for(&line.identity(), None)?;
             self.cache_verdict(key, credentials.generation, &caller, None);
             return Ok(caller);
         }

@@ -19,6 +19,11 @@ pub const BACKGROUND_HEADER: &str = "ringforge-background";
 /// The header of a node's request whose client takes no leases. Older nodes ignore it.
 pub const UNLEASED_HEADER: &str = "ringforge-unleased";
 
+/// The headers of the response to ListBuilds that tell a command who it is to the node, and whether
+/// the same address serves pages.
+pub const CALLER_HEADER: &str = "ringforge-caller-bin";
+pub const PAGES_HEADER: &str = "ringforge-pages";
+
 /// A client may repeat the name of a read or written blob in this header; the two have to be equal
 /// (REAPI, ByteStream headers).
 pub const RESOURCE_NAME_HEADER: &str = "build.bazel.remote.execution.v2.resource-name";

@@ -4,7 +4,7 @@
 #![deny(clippy::wildcard_enum_match_arm)]
 
 use crate::protocol::{resource_name::ResourceNameError, zstd_stream::ZstdError};
-use base::digest::Digest;
+use base::digest::{Digest, DigestFunction};
 use cache::BlobError;
 use config::text::escape_controls;
 use exec::ExecError;
@@ -79,6 +79,11 @@ pub fn blob_status(error: impl Borrow<BlobError>) -> Status {
     let message = shorten_message(error.to_string());
     match error {
         BlobError::NotFound(_) => Status::not_found(message),
+        // Both functions have 64 digits, and SHA-256 is the default.
+        BlobError::Mismatch(digest) if digest.function() == DigestFunction::Sha256 => {
+            let hint = "if this is a BLAKE3 hash, the request must name that digest function";
+            Status::invalid_argument(format!("{message}; {hint}"))
+        }
         BlobError::Mismatch(_) => Status::invalid_argument(message),
         BlobError::TooLarge { size, size_max } => too_large_status(*size, *size_max),
         BlobError::Incomplete(_) => Status::aborted(message),
@@ -251,6 +256,11 @@ pub fn detailed_status(code: Code, message: String, details: Vec<prost_types::An
     Status::with_details(code, message, wire.encode_to_vec().into())
 }
 
+/// The status of a call whose work ends because the node stops.
+pub fn stopping_status() -> Status {
+    retryable_status(Code::Unavailable, "the node is shutting down".to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -354,5 +364,16 @@ mod tests {
         let wire = status_to_proto(&status);
         assert_eq!(wire.code, Code::ResourceExhausted as i32);
         assert!(wire.details[0].type_url.ends_with("google.rpc.RetryInfo"));
+    }
+
+    #[test]
+    fn a_mismatch_by_the_default_function_hints_at_blake3() {
+        for function in DigestFunction::ALL {
+            let status = blob_status(BlobError::Mismatch(function.digest(b"a")));
+            assert_eq!(
+                status.message().contains("BLAKE3 hash"),
+                function == DigestFunction::Sha256
+            );
+        }
     }
 }

@@ -9,6 +9,9 @@ use http::{HeaderMap, HeaderValue};
 use proto::reapi;
 use tonic::Status;
 
+/// The longest instance name.
+pub const INSTANCE_BYTES_MAX: usize = 1024;
+
 /// The header with which build tools describe themselves and their build (REAPI, RequestMetadata).
 pub const REQUEST_METADATA_HEADER: &str = "build.bazel.remote.execution.v2.requestmetadata-bin";
 

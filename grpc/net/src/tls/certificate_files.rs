@@ -2,8 +2,9 @@
 //! would make a handshake fail is reported when the files are read.
 
 use crate::tls::{
-    ALPN_GRPC, ALPN_HTTP, ALPN_METRICS, NodeTls, TlsConfigs,
+    ALPN_GRPC, ALPN_HTTP, ALPN_HTTP1, NodeTls, TlsConfigs,
     client_certificates::{self, ClientCertificateChecker, HandshakeVerifier},
+    pinned_ca::CaCertificate,
     server_identity::ServerIdentity,
 };
 use config::{ClientAuth, TlsSettings};
@@ -103,6 +104,7 @@ impl CertificateFiles {
         let chain = read_chain(certificate)?;
         let expires = own_certificate_expiry(certificate, &chain, now)?;
         let identity = ServerIdentity::of(&parse_first(certificate, &chain)?);
+        let ca = CaCertificate::of_chain(&chain);
         let certificate_of_node =
             OwnCertificate { file: certificate, key_file: key, key: read_private_key(key)?, chain };
         let roots = |file: &Option<PathBuf>| file.as_deref().map(read_authorities).transpose();
@@ -126,6 +128,7 @@ impl CertificateFiles {
             node_tls: nodes,
             expires,
             identity,
+            ca,
         })
     }
 }
@@ -187,7 +190,7 @@ impl OwnCertificate<'_> {
         let mode = if clients.is_some() { ClientAuth::Verify } else { ClientAuth::None };
         // Without tickets, every connection shows its certificate.
         let mut server = self.config_without_tickets(mode, clients, None)?;
-        server.alpn_protocols = vec![ALPN_METRICS.to_vec()];
+        server.alpn_protocols = vec![ALPN_HTTP1.to_vec()];
         Ok(Arc::new(server))
     }
 
@@ -304,7 +307,7 @@ fn own_certificate_expiry(
     check_validity(file, &certificate, now)
 }
 
-fn parse_first<'a>(
+pub(crate) fn parse_first<'a>(
     file: &Path,
     chain: &'a [CertificateDer<'static>],
 ) -> Result<X509Certificate<'a>, CertificateFileError> {
@@ -337,7 +340,9 @@ fn check_validity(
     Ok(end)
 }
 
-fn read_chain(file: &Path) -> Result<Vec<CertificateDer<'static>>, CertificateFileError> {
+pub(crate) fn read_chain(
+    file: &Path,
+) -> Result<Vec<CertificateDer<'static>>, CertificateFileError> {
     let text = read_pem(file)?;
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match chain {
@@ -363,7 +368,9 @@ fn read_authorities(file: &Path) -> Result<Arc<RootCertStore>, CertificateFileEr
     Ok(Arc::new(roots))
 }
 
-fn read_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, CertificateFileError> {
+pub(crate) fn read_private_key(
+    file: &Path,
+) -> Result<PrivateKeyDer<'static>, CertificateFileError> {
     let text = read_pem(file)?;
     match PrivateKeyDer::from_pem_slice(&text) {
         Ok(key) => Ok(key),
@@ -392,6 +399,12 @@ fn describe_pem_error(error: &pem::Error) -> String {
     error.to_owned()
 }
 
+/// PEM that was copied from YAML or a page is often indented.
+pub(crate) fn unindent(text: &[u8]) -> Vec<u8> {
+    let lines: Vec<_> = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).collect();
+    lines.join(&b'\n')
+}
+
 fn contains_text(text: &[u8], mark: &str) -> bool {
     text.windows(mark.len()).any(|window| window == mark.as_bytes())
 }
@@ -404,6 +417,6 @@ fn read_pem(file: &Path) -> Result<Vec<u8>, CertificateFileError> {
     match text.len() {
         0 => Err(CertificateFileError::Empty(file.to_owned())),
         len if len as u64 > PEM_BYTES_MAX => Err(CertificateFileError::TooLarge(file.to_owned())),
-        _ => Ok(text),
+        _ => Ok(unindent(&text)),
     }
 }

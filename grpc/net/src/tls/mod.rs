@@ -10,6 +10,8 @@ pub(crate) mod certificate_files;
 pub(crate) mod certificate_names;
 pub(crate) mod client_certificates;
 pub(crate) mod file_changes;
+pub mod issuer;
+pub mod pinned_ca;
 pub(crate) mod reload;
 pub(crate) mod server_identity;
 
@@ -22,7 +24,8 @@ pub use crate::tls::{
 };
 
 use crate::tls::{
-    certificate_files::CertificateFiles, file_changes::FileWatcher, server_identity::ServerIdentity,
+    certificate_files::CertificateFiles, file_changes::FileWatcher, pinned_ca::CaCertificate,
+    server_identity::ServerIdentity,
 };
 use config::{ClientAuth, TlsSettings};
 use rustls::{ClientConfig, ServerConfig, ServerConnection, pki_types::UnixTime};
@@ -31,8 +34,8 @@ use tokio::sync::watch;
 
 /// gRPC needs HTTP/2.
 pub(crate) const ALPN_GRPC: &[u8] = b"h2";
-const ALPN_METRICS: &[u8] = b"http/1.1";
-const ALPN_HTTP: [&[u8]; 2] = [ALPN_GRPC, b"http/1.1"];
+pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
+const ALPN_HTTP: [&[u8]; 2] = [ALPN_GRPC, ALPN_HTTP1];
 
 /// The TLS configurations in use. Cheap to clone and usable on any thread.
 #[derive(Clone)]
@@ -50,7 +53,7 @@ impl fmt::Debug for Tls {
 /// Made from the files at one time.
 pub struct TlsConfigs {
     pub grpc: Arc<ServerConfig>,
-    /// For the HTTP cache.
+    /// For the HTTP cache, and for a gRPC port that serves pages.
     pub http: Arc<ServerConfig>,
     /// For the metrics port: without and with client certificates. The second is `None` without
     /// `tls.client_ca`.
@@ -61,6 +64,8 @@ pub struct TlsConfigs {
     /// When the node's own certificate expires.
     pub expires: SystemTime,
     pub identity: ServerIdentity,
+    /// The last certificate of the chain, if clients can verify the node with it.
+    pub ca: Option<CaCertificate>,
 }
 
 pub struct NodeTls {

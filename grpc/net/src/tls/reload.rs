@@ -76,6 +76,10 @@ impl CertificateReload {
             return;
         }
         self.warned_at = Some(now);
-        tracing::warn!(ends = shown(expires), "this node's certificate expires soon: renew it");
+        tracing::warn!(
+            ends = shown(expires),
+            "this node's certificate expires soon: renew it, with `ringforge renew` if \
+             `ringforge init` issued it"
+        );
     }
 }

@@ -15,7 +15,7 @@ const LOCALHOST: &str = "localhost";
 #[derive(Clone, Debug, Default)]
 pub struct ServerIdentity {
     /// DNS names in lower case, wildcards included, then IP addresses.
-    hosts: Vec<String>,
+    pub(crate) hosts: Vec<String>,
     /// Whether a public CA has signed the certificate.
     pub is_publicly_trusted: bool,
 }
@@ -44,6 +44,10 @@ impl ServerIdentity {
         }
         identity.hosts.extend(addresses.iter().map(IpAddr::to_string));
         identity
+    }
+
+    pub fn is_valid_for(&self, host: &str) -> bool {
+        !self.hosts.is_empty() && self.choose_host(host).eq_ignore_ascii_case(host)
     }
 
     /// A host for which the certificate is valid: `preferred` if possible, otherwise one that is a

@@ -1,14 +1,13 @@
 //! Logs connections that fail, at most once a minute for each kind of failure: a misconfigured
 //! client tries again and again, and must not fill the disk with log lines.
 
+use base::log_limiter::LogLimiter;
 use std::{
     fmt,
     net::SocketAddr,
     sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
-
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ConnectionFailure {
@@ -90,10 +89,7 @@ pub(crate) struct FailureLog {
 
 #[derive(Default)]
 struct FailureCount {
-    /// When the next line may be logged, in milliseconds since `started`.
-    next_line_ms: AtomicU64,
-    /// Failures since the last line.
-    unlogged: AtomicU64,
+    limiter: LogLimiter,
     total: AtomicU64,
 }
 
@@ -124,20 +120,7 @@ impl FailureLog {
     fn unlogged_if_due(&self, failure: ConnectionFailure, now: Duration) -> Option<u64> {
         let line = &self.by_kind[failure as usize];
         line.total.fetch_add(1, Ordering::Relaxed);
-        let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-        let next = line.next_line_ms.load(Ordering::Relaxed);
-        let interval = u64::try_from(LOG_INTERVAL.as_millis()).unwrap_or(u64::MAX);
-        let after = now.saturating_add(interval);
-        let is_ours = now >= next
-            && line
-                .next_line_ms
-                .compare_exchange(next, after, Ordering::Relaxed, Ordering::Relaxed)
-                .is_ok();
-        if !is_ours {
-            line.unlogged.fetch_add(1, Ordering::Relaxed);
-            return None;
-        }
-        Some(line.unlogged.swap(0, Ordering::Relaxed))
+        line.limiter.admit(now)
     }
 }
 

@@ -2,11 +2,12 @@
 //! handshakes is limited, so that slow or hostile clients do not lock out others.
 
 use crate::{
-    tls::{ALPN_GRPC, ClientCertificate, Tls, TlsConfigs},
+    tls::{ALPN_GRPC, ALPN_HTTP1, ClientCertificate, Tls, TlsConfigs},
     transport::{
         accept::ConnectionBalancer,
         failure_log::ConnectionFailure,
         listener::{AcceptedSocket, ListenerProtocol},
+        page_gateway::PageGateway,
         socket::{ConnectionSocket, CoreSocket, FirstByte},
         tls_socket::{HandshakeError, TlsSocket},
     },
@@ -34,6 +35,8 @@ pub struct HandshakeConfig {
     pub tls: Option<Tls>,
     /// For each core. One more ends the oldest.
     pub handshakes_max: usize,
+    /// `None` if the gRPC port serves no pages.
+    pub pages: Option<PageGateway>,
 }
 
 pub(crate) struct EstablishedConnection {
@@ -88,8 +91,8 @@ impl CoreHandshakes {
         };
         let tls_configs = tls.current_configs();
         let server = match protocol {
-            ListenerProtocol::Grpc => &tls_configs.grpc,
-            ListenerProtocol::Http => &tls_configs.http,
+            ListenerProtocol::Grpc if self.config.pages.is_none() => &tls_configs.grpc,
+            _ => &tls_configs.http,
         };
         let tls_socket = TlsSocket::new(CoreSocket::new(stream), server.clone());
         let mut tls_socket = Box::new(tls_socket.ok()?);
@@ -186,7 +189,9 @@ fn check_client_certificate(
 ) -> Result<Option<ClientCertificate>, Error> {
     let session = tls_socket.session();
     // HTTP/1 clients may leave out ALPN.
-    if protocol == ListenerProtocol::Grpc && session.alpn_protocol() != Some(ALPN_GRPC) {
+    if protocol == ListenerProtocol::Grpc
+        && !matches!(session.alpn_protocol(), Some(ALPN_GRPC | ALPN_HTTP1))
+    {
         return Err(Error::NoApplicationProtocol);
     }
     let chain = session.peer_certificates().unwrap_or_default();
@@ -206,7 +211,7 @@ mod tests {
     fn a_new_handshake_ends_the_oldest() {
         let core = spawn_executor("core", IoBackend::IoUring, None, || async {
             let (balancer, _queues) = ConnectionBalancer::new(1, 10);
-            let config = HandshakeConfig { tls: None, handshakes_max: 2 };
+            let config = HandshakeConfig { tls: None, handshakes_max: 2, pages: None };
             let handshakes = CoreHandshakes::new(config, balancer, Env::real().timers.clone());
             let mut begun: Vec<_> = (0..3).map(|_| handshakes.register_handshake()).collect();
             let mut state = |at: usize| begun[at].1.try_recv();

@@ -1,8 +1,8 @@
 //! Connections of clients: listening sockets, TLS, HTTP. It does not know what is sent over them.
 //!
 //! `accept` gives sockets to the cores. On each core `server` runs `handshake` for every socket,
-//! and then `grpc_connection` or, for the HTTP cache, `http_connection`. `client` connects to other
-//! servers.
+//! and then `grpc_connection` or, for the HTTP cache, `http_connection`. `page_gateway` takes the
+//! requests of browsers. `client` connects to other servers.
 
 pub(crate) mod accept;
 pub mod client;
@@ -14,6 +14,7 @@ pub(crate) mod handshake;
 pub mod http_connection;
 pub(crate) mod idle;
 pub(crate) mod listener;
+pub mod page_gateway;
 pub(crate) mod server;
 pub mod socket;
 pub mod tls_socket;

@@ -38,7 +38,7 @@ pub struct ServedPorts {
 
 impl ServedPorts {
     /// For a client of HTTP/1 on the port of gRPC.
-    fn http_hint(self) -> String {
+    pub(crate) fn http_hint(self) -> String {
         match self.http {
             Some(port) => format!("this port serves gRPC; the HTTP cache is on port {port}"),
             None => "this port serves gRPC (grpc://); set http.listen to serve HTTP".to_owned(),
@@ -60,16 +60,30 @@ fn is_http1(received: &[u8]) -> bool {
         && received[..common] != HTTP2_PREFACE[..common]
 }
 
-/// Waits for the first bytes of a connection to the port of gRPC. Answers a client of HTTP/1 or of
-/// TLS, and returns true if there is nothing left to serve.
-pub(crate) async fn refuse_http1(
+/// What the first bytes of a connection to the port of gRPC are.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Opening {
+    Http2,
+    /// A request of HTTP/1 that may be for a page.
+    Http1,
+    /// There is nothing left to serve.
+    Refused,
+}
+
+/// Waits for the first bytes of a plaintext connection, and answers a client on the wrong port.
+pub(crate) async fn read_opening(
     socket: &mut CoreSocket,
     ports: ServedPorts,
+    has_pages: bool,
     timers: &Timers,
     log: impl FnOnce(ConnectionFailure),
-) -> bool {
+) -> Opening {
+    let may_be_page = |received: &[u8]| {
+        ["GET ", "HEAD", "POST"].iter().any(|method| received.starts_with(method.as_bytes()))
+    };
     let hint = match poll_fn(|cx| socket.poll_receive(cx).map_ok(is_http1)).await {
-        Ok(false) => return false,
+        Ok(false) => return Opening::Http2,
+        Ok(true) if has_pages && may_be_page(socket.received()) => return Opening::Http1,
         Ok(true) => {
             log(ConnectionFailure::Http1OnGrpc);
             ports.http_hint()
@@ -77,7 +91,7 @@ pub(crate) async fn refuse_http1(
         // Without an answer its client only says that the connection was closed, and with one that
         // this is no TLS.
         Err(_) if socket.received().first() == Some(&TLS_HANDSHAKE_RECORD) => NO_TLS.to_owned(),
-        Err(_) => return true,
+        Err(_) => return Opening::Refused,
     };
     let answer = async {
         send_answer(socket, &hint).await?;
@@ -92,7 +106,7 @@ pub(crate) async fn refuse_http1(
         }
     };
     select(pin!(answer), pin!(timers.sleep(READ_WAIT))).await;
-    true
+    Opening::Refused
 }
 
 /// The hint is also the reason in the first line, because many clients show no body.

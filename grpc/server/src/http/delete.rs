@@ -1,15 +1,13 @@
 //! DELETE: a result of an action that nobody is to get any more, or a raw entry.
 
-use crate::{
-    http::{
-        HttpCacheService,
-        error::HttpCacheError,
-        path::{CachePath, HttpCacheEntry},
-        turborepo,
-    },
-    services::results,
+use crate::http::{
+    HttpCacheService,
+    error::HttpCacheError,
+    path::{CachePath, HttpCacheEntry},
+    turborepo,
 };
 use base::digest::Digest;
+use builds::recall::deletion::delete_results;
 use cache::action_cache::RawEntry;
 use net::protocol::reapi::{digest_function_to_proto, digest_to_proto};
 use proto::node::DeleteResultsRequest;
@@ -49,7 +47,7 @@ impl HttpCacheService {
             output_digest: None,
             digest_function: digest_function_to_proto(action.function()),
         };
-        let deletion = results::delete_results(&self.context, request, false).await?;
+        let deletion = delete_results(&self.context.builds, request, false).await?;
         if !deletion.failures.is_empty() {
             let message = format!("the result may still exist: {}", deletion.failures.join("; "));
             return Err(Status::unavailable(message).into());

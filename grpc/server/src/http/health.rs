@@ -17,7 +17,7 @@ pub enum Readiness {
 }
 
 /// The status and body of a health endpoint; `None` for any other path.
-pub(crate) fn health_response(
+pub fn health_response(
     path: &str,
     readiness: &watch::Receiver<Readiness>,
 ) -> Option<(StatusCode, &'static str)> {

@@ -11,13 +11,13 @@ use std::sync::LazyLock;
 static DESCRIPTORS: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET).unwrap_or_default());
 
-pub(crate) fn descriptor<M: Name>() -> Result<MessageDescriptor, String> {
+pub fn descriptor<M: Name>() -> Result<MessageDescriptor, String> {
     let name = M::full_name();
     DESCRIPTORS.get_message_by_name(&name).ok_or_else(|| format!("the descriptors lack {name}"))
 }
 
 /// Whether a header, `Accept` or `Content-Type`, names JSON.
-pub(crate) fn is_named(headers: &HeaderMap, header: HeaderName) -> bool {
+pub fn is_named(headers: &HeaderMap, header: HeaderName) -> bool {
     let value = headers.get(header).and_then(|value| value.to_str().ok());
     value.is_some_and(|value| value.contains("application/json"))
 }

@@ -7,7 +7,7 @@ pub(crate) mod delete;
 pub(crate) mod error;
 pub(crate) mod get;
 pub mod health;
-pub(crate) mod json;
+pub mod json;
 pub(crate) mod path;
 pub(crate) mod put;
 pub(crate) mod range;

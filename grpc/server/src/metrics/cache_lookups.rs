@@ -24,7 +24,7 @@ pub enum LookupKind {
 }
 
 /// The kinds with their labels.
-pub(crate) const LOOKUP_KINDS: [(LookupKind, &str); 3] = [
+pub const LOOKUP_KINDS: [(LookupKind, &str); 3] = [
     (LookupKind::Result, "result"),
     (LookupKind::Presence, "presence"),
     (LookupKind::Blob, "blob"),
@@ -51,7 +51,7 @@ pub struct CoreCacheLookups {
 
 /// Counts by [`LOOKUP_KINDS`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct InstanceLookups {
+pub struct InstanceLookups {
     pub instance: String,
     pub counts: [[u64; 2]; LOOKUP_KINDS.len()],
 }
@@ -67,7 +67,7 @@ impl CacheLookups {
     }
 
     /// The other instances come last.
-    pub(crate) fn counts_by_instance(&self) -> Vec<InstanceLookups> {
+    pub fn counts_by_instance(&self) -> Vec<InstanceLookups> {
         let names = self.instances.iter().map_while(|name| name.get()).map(|name| &**name);
         let named = names.enumerate().chain([(NAMED_INSTANCES_MAX, OTHER_INSTANCES)]);
         let count = |at: usize, kind: usize, found: usize| {

@@ -125,32 +125,32 @@ fn write_pool_metrics(page: &mut MetricsPage, queue: &QueueSummary) {
 }
 
 /// Reads the numbers of the scheduler, and keeps the last ones.
-pub(crate) struct ExecutionCollector {
+pub struct ExecutionCollector {
     executions: Executions,
     last_counts: RefCell<Option<ExecutionCounts>>,
     last_queue: RefCell<Option<QueueSummary>>,
 }
 
 impl ExecutionCollector {
-    pub(crate) fn new(executions: Executions) -> Self {
+    pub fn new(executions: Executions) -> Self {
         Self { executions, last_counts: RefCell::new(None), last_queue: RefCell::new(None) }
     }
 
-    pub(crate) const fn executions(&self) -> &Executions {
+    pub const fn executions(&self) -> &Executions {
         &self.executions
     }
 
     /// The current numbers, or the last ones if the scheduler does not answer in time.
-    pub(crate) async fn sample_counts(&self) -> Option<ExecutionCounts> {
+    pub async fn sample_counts(&self) -> Option<ExecutionCounts> {
         current_or_last(self.executions.counts(), &self.last_counts).await
     }
 
     /// The current summary, or the last one if the scheduler does not answer in time.
-    pub(crate) async fn sample_queue(&self) -> Option<QueueSummary> {
+    pub async fn sample_queue(&self) -> Option<QueueSummary> {
         current_or_last(self.executions.queue_summary(), &self.last_queue).await
     }
 
-    pub(crate) async fn collect(&self, page: &mut MetricsPage) {
+    pub async fn collect(&self, page: &mut MetricsPage) {
         write_execution_inbox_metrics(page, self.executions.inbox_usage());
         write_input_metrics(page, &self.executions.input_totals());
         write_persistent_worker_metrics(page, &self.executions);

@@ -49,7 +49,7 @@ pub(crate) struct HistogramValues {
 
 /// The values of one scrape. Metrics with several series need labels that differ.
 #[derive(Default)]
-pub(crate) struct MetricsPage {
+pub struct MetricsPage {
     families: BTreeMap<&'static str, MetricFamily>,
     /// The labels of each series that is added now.
     common_labels: Vec<LabelPair>,
@@ -103,7 +103,7 @@ impl MetricsPage {
 
     /// # Errors
     /// Where a metric is invalid; none of ours.
-    pub(crate) fn into_prometheus_text(self) -> prometheus::Result<String> {
+    pub fn into_prometheus_text(self) -> prometheus::Result<String> {
         let metrics: Vec<_> = self.families.into_values().collect();
         TextEncoder::new().encode_to_string(&metrics)
     }

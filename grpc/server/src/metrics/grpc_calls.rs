@@ -2,11 +2,11 @@
 
 use crate::metrics::{
     Collector, RefusedRequests, RequestTotals,
-    build_call::{BuildCall, BuildCallEnd},
     counters::{DurationCounters, SingleWriterCounter},
     exposition::MetricsPage,
 };
 use base::trace::{self, Span};
+use builds::calls::{BuildCall, BuildCallEnd};
 use bytes::Bytes;
 use config::text::decode_percent;
 use crossbeam_utils::CachePadded;
@@ -109,7 +109,7 @@ impl GrpcCallMetrics {
     }
 
     /// The calls of all methods that have ended.
-    pub(crate) fn totals(&self) -> RequestTotals {
+    pub fn totals(&self) -> RequestTotals {
         let mut totals = RequestTotals::default();
         for method in self.cores.iter().flat_map(|core| &core.methods) {
             totals.ended += method.codes.iter().map(SingleWriterCounter::get).sum::<u64>();

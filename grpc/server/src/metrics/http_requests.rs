@@ -88,7 +88,7 @@ impl HttpRequestMetrics {
     }
 
     /// All requests that have ended.
-    pub(crate) fn totals(&self) -> RequestTotals {
+    pub fn totals(&self) -> RequestTotals {
         let mut totals = RequestTotals::default();
         for core in self.cores.iter() {
             let statuses = core.routes.iter().flatten().flat_map(|route| &route.statuses);

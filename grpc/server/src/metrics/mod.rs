@@ -3,9 +3,6 @@
 //!
 //! `docs/metrics.md` lists all metrics. A test compares it with the page.
 
-mod action_end;
-mod build_call;
-mod build_log;
 pub(crate) mod cache_lookups;
 pub(crate) mod cluster;
 pub(crate) mod counters;
@@ -19,25 +16,22 @@ mod recent_misses;
 pub(crate) mod store;
 pub(crate) mod upstreams;
 
-pub(crate) use crate::metrics::{
-    action_end::ActionEnd,
-    build_call::{BuildCall, HeadBuildCalls},
-    build_log::{BuildEvent, BuildLogs, CallLog, CallOrigin, CoreBuildLog, LoggedCalls, are_same},
+pub use crate::metrics::{
     cache_lookups::{CacheLookups, CoreCacheLookups, LOOKUP_KINDS, LookupKind},
     executions::ExecutionCollector,
     exposition::MetricsPage,
+    node::{ProcessCollector, SettingsReloads},
+    store::{CoreSample, StoreCollector, StoreDiskUsage, StoreMetricsConfig},
+    upstreams::MonitoredUpstream,
+};
+pub(crate) use crate::metrics::{
     grpc_calls::{
         CoreGrpcCallMetrics, GrpcCall, GrpcCallMetrics, GrpcReplyCounter, GrpcRequestBody,
     },
     http_requests::{CoreHttpRequestMetrics, HttpKind, HttpReplyCounter, HttpRequestMetrics},
-    node::ProcessCollector,
-    store::{CoreSample, StoreCollector, StoreDiskUsage},
-};
-pub use crate::metrics::{
-    action_end::unix_ms, node::SettingsReloads, store::StoreMetricsConfig,
-    upstreams::MonitoredUpstream,
 };
 
+use builds::calls::BuildLogs;
 use std::time::Duration;
 
 /// If a part of the node does not answer within this time, its last numbers are shown.
@@ -45,7 +39,7 @@ const ANSWER_WAIT: Duration = Duration::from_millis(500);
 
 /// A part of the node whose metrics can be read without waiting. [`StoreCollector`] and
 /// [`ExecutionCollector`] query other threads instead.
-pub(crate) trait Collector {
+pub trait Collector {
     /// Adds its metrics to the page.
     fn collect(&self, page: &mut MetricsPage);
 }
@@ -69,8 +63,8 @@ pub struct RequestMetrics {
 
 /// Requests that have ended, and the bytes of their bodies, since the start.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct RequestTotals {
-    pub(crate) ended: u64,
+pub struct RequestTotals {
+    pub ended: u64,
     pub received_bytes: u64,
     pub sent_bytes: u64,
 }

@@ -22,12 +22,12 @@ use std::{
 };
 
 /// Reads the numbers of this process from the kernel. A number that can't be read is left out.
-pub(crate) struct ProcessCollector {
+pub struct ProcessCollector {
     started: SystemTime,
 }
 
 impl ProcessCollector {
-    pub(crate) fn started_now() -> Self {
+    pub fn started_now() -> Self {
         Self { started: SystemTime::now() }
     }
 }
@@ -60,7 +60,7 @@ impl Collector for ProcessCollector {
 impl Collector for tokio::sync::watch::Receiver<Readiness> {
     fn collect(&self, page: &mut MetricsPage) {
         page.gauge("ringforge_disk_stalled", *self.borrow() == Readiness::Stalled)
-            .help("1 while the disk does not respond (server.stall_timeout).");
+            .help("1 while the node is unready because disks hang or have failed.");
     }
 }
 

@@ -14,6 +14,7 @@ use std::{
 /// The table takes 1 MiB.
 const SLOT_BITS: u32 = 18;
 const EMPTY: u32 = 0;
+const IN_BUILD: u32 = 1 << 31;
 
 pub(crate) struct RecentMisses {
     slots: Box<[AtomicU32]>,
@@ -28,18 +29,21 @@ impl Default for RecentMisses {
 }
 
 impl RecentMisses {
-    pub(crate) fn insert(&self, instance: &str, action: &Digest) {
+    /// `in_build`: whether the miss was counted for a build.
+    pub(crate) fn insert(&self, instance: &str, action: &Digest, in_build: bool) {
         let (slots, tag) = self.locate(instance, action);
+        let tag = if in_build { tag | IN_BUILD } else { tag };
         slots.iter().for_each(|slot| slot.store(tag, Ordering::Relaxed));
     }
 
-    /// Removes an action, and returns whether it was there.
-    pub(crate) fn take(&self, instance: &str, action: &Digest) -> bool {
+    /// Removes an action. If it was there, returns whether it was counted for a build.
+    pub(crate) fn take(&self, instance: &str, action: &Digest) -> Option<bool> {
         let (slots, tag) = self.locate(instance, action);
         let clear = |slot: &AtomicU32| {
-            slot.compare_exchange(tag, EMPTY, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+            let cleared = |found: u32| (found & !IN_BUILD == tag).then_some(EMPTY);
+            slot.fetch_update(Ordering::Relaxed, Ordering::Relaxed, cleared).ok()
         };
-        slots.map(clear).contains(&true)
+        slots.map(clear).into_iter().flatten().map(|found| found & IN_BUILD != 0).max()
     }
 
     fn locate(&self, instance: &str, action: &Digest) -> ([&AtomicU32; 2], u32) {

@@ -2,10 +2,12 @@
 //! shown.
 
 use crate::metrics::{ANSWER_WAIT, exposition::MetricsPage};
-use base::env::file_system::FileSystem;
-use cache::{CoreCounts, InboxCounts, LiveSettings, Quotas, Retention, StoreMonitor};
+use cache::{
+    CoreCounts, DiskState, DiskStatus, Disks, InboxCounts, LiveSettings, Quotas, Retention,
+    StoreMonitor,
+};
 use futures_util::future::join_all;
-use std::{cell::RefCell, path::PathBuf, time::Duration};
+use std::{cell::RefCell, sync::atomic::Ordering, time::Duration};
 use tokio::time::timeout;
 
 fn write_request_metrics(page: &mut MetricsPage, sample: &CoreSample, inbox: &InboxCounts) {
@@ -82,49 +84,90 @@ fn write_core_metrics(page: &mut MetricsPage, core: &CoreCounts) {
 
 #[derive(Clone, Debug)]
 pub struct StoreMetricsConfig {
-    pub directory: PathBuf,
+    pub disks: Disks,
     pub tuning: LiveSettings,
     pub quotas: Quotas,
 }
 
-/// In bytes.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct StoreDiskUsage {
+fn write_disk_metrics(page: &mut MetricsPage, disk: &DiskSample) {
+    for state in DiskState::ALL {
+        page.gauge("ringforge_disk_state", disk.state == state)
+            .labels(&[("state", state.name())])
+            .help("1 for the disk's current state.");
+    }
+    page.gauge("ringforge_disk_used_bytes", disk.used).help("The store's usage of the disk.");
+    page.gauge("ringforge_disk_limit_bytes", disk.limit).help("The limit of that usage.");
+    page.gauge("ringforge_disk_free_bytes", disk.free).help("Free space on the disk.");
+    page.counter("ringforge_disk_errors_total", disk.errors).help("I/O errors of the disk.");
+}
+
+/// The numbers of one disk; sizes in bytes, and 0 while it is out of service.
+#[derive(Clone, Debug)]
+pub struct DiskSample {
+    pub path: String,
+    pub state: DiskState,
+    pub problem: String,
+    pub used: u64,
+    pub limit: u64,
+    pub free: u64,
+    pub errors: u64,
+}
+
+impl DiskSample {
+    /// Touches no disk, because it may hang.
+    fn of(status: &DiskStatus) -> Self {
+        let open = status.open.as_deref();
+        Self {
+            path: status.path.display().to_string(),
+            state: status.state,
+            problem: status.problem.clone(),
+            used: open.map_or(0, |disk| disk.usage.bytes()),
+            limit: open.map_or(0, |disk| disk.limit()),
+            free: open.map_or(0, |disk| disk.usage.free_bytes()),
+            errors: status.errors.load(Ordering::Relaxed),
+        }
+    }
+}
+
+/// In bytes, for all disks together.
+#[derive(Clone, Debug, Default)]
+pub struct StoreDiskUsage {
     /// By blobs and results.
-    pub(crate) used: u64,
+    pub used: u64,
     /// What blobs and results may use.
     pub limit: u64,
-    /// Free bytes of the file system.
-    pub(crate) free: u64,
+    pub disks: Vec<DiskSample>,
+    /// Free bytes of the file systems.
+    pub free: u64,
     /// How long unused blobs stay, and how long they should; `None` if nothing had to be evicted.
-    pub(crate) retention: Option<(Retention, Duration)>,
+    pub retention: Option<(Retention, Duration)>,
 }
 
 /// The numbers of a core, and whether they are current.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct CoreSample {
-    pub(crate) answering: bool,
+pub struct CoreSample {
+    pub answering: bool,
     pub counts: CoreCounts,
 }
 
 /// Reads the numbers of all cores, and keeps the last ones.
-pub(crate) struct StoreCollector {
+pub struct StoreCollector {
     store: StoreMonitor,
     config: StoreMetricsConfig,
     last_counts: RefCell<Vec<CoreCounts>>,
 }
 
 impl StoreCollector {
-    pub(crate) fn new(store: StoreMonitor, config: StoreMetricsConfig) -> Self {
+    pub fn new(store: StoreMonitor, config: StoreMetricsConfig) -> Self {
         let last = vec![CoreCounts::default(); usize::from(store.shards())];
         Self { store, config, last_counts: RefCell::new(last) }
     }
 
-    pub(crate) const fn store(&self) -> &StoreMonitor {
+    pub const fn store(&self) -> &StoreMonitor {
         &self.store
     }
 
-    pub(crate) async fn sample_cores(&self) -> Vec<CoreSample> {
+    pub async fn sample_cores(&self) -> Vec<CoreSample> {
         let sample = |core| timeout(ANSWER_WAIT, self.store.core_counts(core));
         let answers = join_all((0..self.store.shards()).map(sample)).await;
         let mut last = self.last_counts.borrow_mut();
@@ -138,27 +181,19 @@ impl StoreCollector {
         merged.collect()
     }
 
-    pub(crate) fn store_space(&self, answers: &[CoreSample]) -> StoreDiskUsage {
-        // All cores report the same number, except one that has not answered yet.
-        let used = answers.iter().map(|core| core.counts.shard.used_bytes).max();
-        let used = used.unwrap_or_default();
-        let free = FileSystem::real().free_space(&self.config.directory);
-        let free = free.map_or(0, |free| free.bytes);
-        let available =
-            used.saturating_add(free.saturating_sub(self.config.tuning.free_bytes_min()));
-        let limit = match self.config.tuning.bytes_max() {
-            0 => available,
-            limit => limit.min(available),
-        };
+    pub fn store_space(&self, answers: &[CoreSample]) -> StoreDiskUsage {
+        let disks: Vec<_> = self.config.disks.current().disks.iter().map(DiskSample::of).collect();
+        let sum = |bytes: fn(&DiskSample) -> u64| disks.iter().map(bytes).sum();
+        let (used, limit, free) = (sum(|it| it.used), sum(|it| it.limit), sum(|it| it.free));
         let seconds = answers.iter().map(|core| core.counts.shard.retention_seconds);
         let retention = seconds.filter(|seconds| *seconds > 0).min().map(|seconds| {
             let time = Duration::from_secs(u64::from(seconds));
             (Retention { time, bytes: used }, self.config.tuning.lease_goal())
         });
-        StoreDiskUsage { used, limit, free, retention }
+        StoreDiskUsage { used, limit, disks, free, retention }
     }
 
-    pub(crate) async fn collect(&self, page: &mut MetricsPage) {
+    pub async fn collect(&self, page: &mut MetricsPage) {
         let answers = self.sample_cores().await;
         for (core, answer) in (0..).zip(&answers) {
             let inbox = self.store.inbox_counts(core).unwrap_or_default();
@@ -171,7 +206,10 @@ impl StoreCollector {
         page.gauge("ringforge_store_used_bytes", room.used).help("The store's disk usage.");
         page.gauge("ringforge_store_limit_bytes", room.limit).help("The store's disk usage limit.");
         page.gauge("ringforge_store_disk_free_bytes", room.free)
-            .help("Free space on the store's disk.");
+            .help("Free space on the store's disks.");
+        for disk in &room.disks {
+            page.with_labels(&[("disk", &disk.path)], |page| write_disk_metrics(page, disk));
+        }
         for quota in self.config.quotas.iter() {
             let labels = [("instance", quota.instance.as_str())];
             page.gauge("ringforge_store_instance_bytes", quota.used_bytes())

@@ -2,10 +2,11 @@
 //! Clients only get results whose blobs are all available.
 
 use crate::{
-    metrics::{ActionEnd, BuildCall, LookupKind},
+    metrics::LookupKind,
     services::{ServiceContext, legacy_symlinks::with_legacy_symlinks},
 };
 use base::digest::{Digest, DigestFunction};
+use builds::calls::{ActionEnd, BuildCall};
 use bytes::Bytes;
 use cache::{
     Cas,
@@ -166,7 +167,7 @@ pub(crate) async fn get_complete_result(
 }
 
 /// Whether a result from the upstream is safe to serve.
-pub(crate) fn is_valid_result(result: &ActionResult, function: DigestFunction) -> bool {
+pub fn is_valid_result(result: &ActionResult, function: DigestFunction) -> bool {
     check_result(result, function, "").is_ok()
 }
 

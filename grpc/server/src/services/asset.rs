@@ -1,8 +1,9 @@
 //! Remote Asset API: finds content by its URIs and qualifiers, has it downloaded where that is
 //! allowed, and remembers what clients push. `assets` does the work.
 
-use crate::{metrics::BuildCall, services::ServiceContext};
+use crate::services::ServiceContext;
 use base::digest::{Digest, DigestFunction};
+use builds::calls::BuildCall;
 use cache::{
     Cas,
     action_cache::{AssetKind, AssetRecord},

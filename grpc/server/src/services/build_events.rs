@@ -1,6 +1,7 @@
 //! `google.devtools.build.v1.PublishBuildEvent`: Bazel's `--bes_backend`.
 
-use crate::{invocations::ingest, services::ServiceContext};
+use crate::services::ServiceContext;
+use builds::ingest::{self, Publisher};
 use futures_util::stream::BoxStream;
 use net::auth::RequestHead;
 use proto::bes::{
@@ -33,6 +34,13 @@ impl PublishBuildEvent for BuildEventService {
     > {
         let (metadata, extensions, requests) = request.into_parts();
         let caller = RequestHead::of(&metadata, &extensions).caller()?.clone();
-        ingest::receive(self.context.clone(), caller, requests).await.map(Response::new)
+        let (context, own) = (self.context.clone(), caller.clone());
+        let check_access = Box::new(move |instance: &str| {
+            let allowed = own.check_any_permission(Some(instance));
+            allowed.map_err(|denied| context.denial_status(&denied))?;
+            context.check_instance(instance)
+        });
+        let publisher = Publisher { caller, check_access, closing: self.context.closing.clone() };
+        ingest::receive(&self.context.builds, publisher, requests).await.map(Response::new)
     }
 }

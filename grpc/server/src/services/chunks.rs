@@ -6,7 +6,6 @@
 //! To read, cut and hash a large blob takes seconds, so it is done on threads that may block. Of
 //! several clients that ask for the same blob one has it split, and the others get its answer.
 
-use crate::blocking::run_blocking;
 use crate::services::ServiceContext;
 use base::{
     chunking::ChunkingFunction,
@@ -14,6 +13,7 @@ use base::{
     single_flight::{Joined, SingleFlight},
     trace,
 };
+use builds::blocking::run_blocking;
 use cache::{
     BlobError, Result as BlobResult,
     chunks::{CHUNKS_MAX, ChunkList, ChunkedBlobs, can_be_split},

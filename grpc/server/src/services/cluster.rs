@@ -35,6 +35,7 @@ impl Cluster for ClusterService {
         let done = network.peers().decommission(&request.into_inner().node_ids);
         let done =
             done.map_err(|error| Status::failed_precondition(shorten_message(error.to_string())))?;
+        let done = done && self.context.builds.is_placed_everywhere().await;
         Ok(Response::new(DecommissionResponse { done }))
     }
 

@@ -4,8 +4,7 @@
 //! stream ends only with a finished operation.
 
 use crate::{
-    findings::queries::flakiness_note,
-    metrics::{ActionEnd, BuildCall, LookupKind},
+    metrics::LookupKind,
     services::{
         ServiceContext,
         action_cache::{InlineOutputs, inline_outputs, is_valid_result},
@@ -20,6 +19,10 @@ use backends::peers::forwarding::{WAITED_HEADER, WORKER_OWNER_HEADER, WRITER_HEA
 use base::{
     digest::{Digest, DigestFunction},
     trace,
+};
+use builds::{
+    calls::{ActionEnd, BuildCall},
+    findings::queries::flakiness_note,
 };
 use cache::{Access, Cas, action_cache::CompleteResult};
 use exec::{
@@ -142,6 +145,7 @@ impl Execution for ExecutionService {
         let is_peer = self.context.requesting_peer(head)?.is_some();
         head.report_instance(&watch.borrow().instance);
         let build = WaitingBuild::of(head, None);
+        build.iter().for_each(|build| build.call.begin_wait(watch.borrow().action, ""));
         let client = StreamClient { is_peer, permit: None, build };
         let inline = InlineOutputs::default();
         let operations = stream_operation(self.context.clone(), watch, inline, client);
@@ -244,13 +248,18 @@ impl ExecutionService {
         let may_have_looked_up = self.context.peering.is_some()
             && !request.skip_cache_lookup
             && head.connection().is_some_and(|client| client.looks_up_results.get().is_some());
-        let is_counted = head.claims_to_be_peer()
-            || lookups.recent_misses().take(instance, &action)
-            || may_have_looked_up;
+        let earlier = match head.claims_to_be_peer() {
+            true => Some(true),
+            false => lookups.recent_misses().take(instance, &action),
+        };
+        let is_counted = earlier.is_some() || may_have_looked_up;
+        // siso names its build only in Execute.
+        if let Some(build) = head.extension::<Arc<BuildCall>>()
+            && (!is_counted || earlier == Some(false))
+        {
+            build.count_lookup(action, is_hit);
+        }
         if !is_counted {
-            if let Some(build) = head.extension::<Arc<BuildCall>>() {
-                build.count_lookup(action, is_hit);
-            }
             if request.skip_cache_lookup {
                 return Lookup::Skipped;
             }
@@ -285,7 +294,7 @@ impl ExecutionService {
         if let Some(action) = action.filter(|_| !head.claims_to_be_peer()) {
             if matches!(status.code(), Code::FailedPrecondition | Code::Unavailable) {
                 // The client may upload missing inputs and retry, which is the same miss.
-                self.context.lookups.recent_misses().insert(&request.instance_name, &action);
+                self.context.lookups.recent_misses().insert(&request.instance_name, &action, true);
             }
             if let Some(build) = head.extension::<Arc<BuildCall>>().filter(|_| !is_ordinary) {
                 build.end_action(ActionEnd::refused(action, status.message().to_owned()));
@@ -392,7 +401,9 @@ async fn note_flakiness(context: &ServiceContext, state: &mut OperationState) {
         Some(error) => matches!(error, ExecError::TimedOut),
         None => !outcome.cached && outcome.result.as_ref().is_some_and(|one| one.exit_code != 0),
     };
-    if has_failed && let Some(note) = flakiness_note(context, &state.instance, state.action).await {
+    if has_failed
+        && let Some(note) = flakiness_note(&context.builds, &state.instance, state.action).await
+    {
         let known = &mut Arc::make_mut(outcome).note;
         *known = if known.is_empty() { note } else { [known, MESSAGE_SEPARATOR, &note].concat() };
     }
@@ -430,6 +441,7 @@ impl WaitingBuild {
     }
 
     fn for_action(self, action: &PreparedAction) -> Self {
+        self.call.begin_wait(action.digest, action.pool());
         let output = action.requester.target.clone();
         Self { output, is_cacheable: action.cacheable, ..self }
     }
@@ -443,6 +455,7 @@ impl WaitingBuild {
         self.call.end_action(ActionEnd {
             output: self.output,
             lookup: self.lookup,
+            is_remote: true,
             is_stored: has_succeeded && self.is_cacheable,
             error: outcome.error.as_ref().map(ToString::to_string).unwrap_or_default(),
             ..end

@@ -1,11 +1,11 @@
 //! The gRPC services, one file for each, and what they share: access to blobs of an instance,
 //! permissions, other nodes. `fast_path` has the calls that clients send most often.
 
-pub(crate) mod action_cache;
+pub mod action_cache;
 pub(crate) mod asset;
 pub(crate) mod batch_compression;
+mod build_calls;
 mod build_events;
-pub mod builds;
 pub(crate) mod byte_stream;
 pub(crate) mod cas;
 mod chunks;
@@ -13,32 +13,26 @@ pub(crate) mod cluster;
 pub(crate) mod execution;
 pub(crate) mod fast_path;
 pub mod health;
-pub(crate) mod invocations;
+mod invocations;
 mod legacy_symlinks;
 pub(crate) mod node_cache;
 mod operation_heartbeat;
 pub(crate) mod operations;
-pub(crate) mod peer_calls;
 mod pipeline;
 pub(crate) mod queue;
 pub(crate) mod request_limits;
-pub(crate) mod results;
+pub mod results;
 pub mod router;
-pub mod unused_inputs;
-pub mod viewer;
+mod unused_inputs;
 mod whole_calls;
 
 pub(crate) use crate::services::chunks::ChunkJobs;
 pub use crate::services::request_limits::{ReloadableRequestLimits, RequestLimits};
 
-use crate::{
-    builds::BuildHistory,
-    findings::Findings,
-    invocations::Invocations,
-    metrics::{CoreCacheLookups, GrpcRequestBody},
-};
+use crate::metrics::{CoreCacheLookups, GrpcRequestBody};
 use backends::peers::{PeerConnection, PeerNetwork};
 use base::limits::Limits;
+use builds::{BuildContext, Builds, Viewer};
 use bytes::Bytes;
 use cache::{Access, Cache, Cas, LiveSettings};
 use config::RESERVED_SEGMENTS;
@@ -49,13 +43,15 @@ use net::{
     auth::{
         AccessDenied, AuditEntry, Authentication, Authenticator, Caller, Permission, RequestHead,
     },
-    protocol::error_status::{retryable_status, shorten_message},
+    protocol::{
+        error_status::{retryable_status, shorten_message},
+        reapi::INSTANCE_BYTES_MAX,
+    },
+    transport::page_gateway::PageGateway,
 };
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
-use tonic::Status;
-
-pub(crate) const INSTANCE_BYTES_MAX: usize = 1024;
+use tonic::{Request, Status};
 
 /// The messages of a request: counted while they arrive, or already complete.
 pub(crate) type RequestMessages = Either<GrpcRequestBody, Full<Bytes>>;
@@ -75,9 +71,7 @@ pub struct ServiceContext {
     pub chunk_jobs: Arc<ChunkJobs>,
     /// `None` where this node downloads nothing for clients.
     pub downloads: Option<Downloads>,
-    pub builds: BuildHistory,
-    pub invocations: Invocations,
-    pub findings: Findings,
+    pub builds: BuildContext,
     /// `None` on a standalone node that executes no actions.
     pub executions: Option<Executions>,
     /// Why this node executes no actions itself.
@@ -86,11 +80,8 @@ pub struct ServiceContext {
     pub closing: watch::Receiver<bool>,
     /// Runs futures that have to be `Send`, which those of data cores are not.
     pub control_runtime: tokio::runtime::Handle,
-}
-
-/// The status of a call whose work ends because the node stops.
-pub(crate) fn stopping_status() -> Status {
-    retryable_status(tonic::Code::Unavailable, "the node is shutting down".to_owned())
+    /// `None` if the gRPC port serves no pages.
+    pub pages: Option<PageGateway>,
 }
 
 /// Another node of the cluster, and the connection to it.
@@ -99,11 +90,14 @@ pub(crate) type RemoteNode<'a> = (&'a Arc<PeerNetwork>, Arc<PeerConnection>);
 impl ServiceContext {
     /// The largest blob that the store can keep.
     pub fn blob_bytes_max(&self) -> u64 {
-        let store_bytes_max = match self.store_settings.bytes_max() {
-            0 => u64::MAX,
-            bytes => bytes,
-        };
-        self.limits.blob_bytes_max.min(store_bytes_max)
+        self.limits.blob_bytes_max.min(self.store_settings.largest_disk_bytes())
+    }
+
+    /// The builds as the sender of a request may see them.
+    fn builds_for<T>(&self, request: &Request<T>) -> Result<Builds, Status> {
+        let head = RequestHead::of(request.metadata(), request.extensions());
+        let builds = Builds::new(self.builds.clone(), Viewer::of(request)?);
+        Ok(builds.for_peer(head.claims_to_be_peer()))
     }
 
     /// Refuses an invalid instance name, and instances that this node does not serve.

@@ -11,10 +11,11 @@
 //! on the [`CallRequest`]: see `whole_calls` and `router`.
 
 use crate::{
-    metrics::{GrpcCall, HeadBuildCalls},
+    metrics::GrpcCall,
     services::{fast_path::FastPathCall, router::GrpcRouter},
 };
 use base::trace;
+use builds::calls::HeadBuildCalls;
 use futures_util::future::LocalBoxFuture;
 use http::{HeaderValue, header::AUTHORIZATION};
 use http2::{Head, WholeRequests};
@@ -32,6 +33,7 @@ use tonic::Status;
 
 /// Longer requests are read, and longer uploads hashed, while they arrive.
 const WHOLE_BYTES_MAX: usize = 64 << 10;
+const BUILD_EVENTS_PATH: &str = "/google.devtools.build.v1.PublishBuildEvent/";
 
 /// What all calls with the same headers have in common.
 #[derive(Clone, Copy)]
@@ -160,7 +162,10 @@ async fn admit_and_serve<R: CallRequest>(
         }
         let admitted =
             context.authenticator.authorize_call(caller, route.required, head, request.path());
-        let (caller, permit) = admitted.map_err(|denied| context.denial_status(&denied))?;
+        let (caller, permit) = admitted.map_err(|denied| {
+            let is_event = request.path().starts_with(BUILD_EVENTS_PATH);
+            context.denial_status(&if is_event { denied.for_build_events() } else { denied })
+        })?;
         call.hold_permit(permit);
         Some(caller)
     };

@@ -2,21 +2,20 @@
 //! request is streamed to `fast_path` or to a service with tonic's codec.
 
 use crate::{
-    invocations,
-    metrics::{CoreBuildLog, CoreGrpcCallMetrics, GrpcCall, GrpcReplyCounter},
+    metrics::{CoreGrpcCallMetrics, GrpcCall, GrpcReplyCounter},
     services::{
         ServiceContext,
         action_cache::ActionCacheService,
         asset::AssetService,
+        build_calls::BuildsService,
         build_events::BuildEventService,
-        builds::BuildsService,
         byte_stream::ByteStreamService,
         cas::CasService,
         cluster::ClusterService,
         execution::ExecutionService,
         fast_path,
         health::NodeHealth,
-        invocations::InvocationsRpcs,
+        invocations::InvocationsService,
         node_cache::NodeCacheService,
         operations::OperationsService,
         pipeline::{self, CallRequest, Route},
@@ -28,6 +27,7 @@ use crate::{
 };
 use backends::peers::node_caches;
 use base::trace::CoreTracer;
+use builds::{calls::CoreBuildLog, unused_inputs::InputUsage};
 use cache::CoreContext;
 use futures_util::future::LocalBoxFuture;
 use http::{HeaderValue, Request, Response};
@@ -48,6 +48,7 @@ use net::{
         grpc_reply::{GrpcReplyBody, reply_response, status_reply},
         status_headers::fit_reply_status,
     },
+    transport::page_gateway::PageBody,
 };
 use proto::{
     asset::{fetch_server::FetchServer, push_server::PushServer},
@@ -73,8 +74,9 @@ use tonic_health::pb::health_server::HealthServer;
 const NODE_CACHE_PATH: &str = "/ringforge.v1.NodeCache/";
 /// The path of the sessions of the queue.
 const QUEUE_PATH: &str = "/ringforge.v1.Queue/";
-/// The methods whose messages are build events.
-const BUILD_EVENT_PATHS: [&str; 2] = [
+/// The methods whose messages are build events or records.
+const BUILD_EVENT_PATHS: [&str; 3] = [
+    "/ringforge.v1.Builds/PutBuildRecord",
     "/google.devtools.build.v1.PublishBuildEvent/PublishBuildToolEventStream",
     "/ringforge.v1.Invocations/AppendEvents",
 ];
@@ -102,23 +104,24 @@ fn tonic_routes(
     let assets = AssetService { context: context.clone() };
     let builds = BuildsServer::new(BuildsService { context: context.clone() });
     let events = PublishBuildEventServer::new(BuildEventService { context: context.clone() });
-    let invocations = InvocationsServer::new(InvocationsRpcs { context: context.clone() });
+    let invocations = InvocationsServer::new(InvocationsService { context: context.clone() });
     let cluster = ClusterServer::new(ClusterService { context: context.clone() });
     let node_cache = NodeCacheServer::new(NodeCacheService { context: context.clone() });
     let queue = QueueServer::new(QueueService { context: context.clone() });
     let results = ResultsServer::new(ResultsService { context: context.clone() });
+    let input_usage = InputUsage { context: context.builds.clone() };
     let routes = Routes::new(cas.max_decoding_message_size(ANY_SIZE))
         .add_service(actions.max_decoding_message_size(ANY_SIZE))
         .add_service(execution.max_decoding_message_size(ANY_SIZE))
         .add_service(operations)
         .add_service(FetchServer::new(assets.clone()).max_decoding_message_size(ANY_SIZE))
         .add_service(PushServer::new(assets).max_decoding_message_size(ANY_SIZE))
-        .add_service(builds)
+        .add_service(builds.max_decoding_message_size(ANY_SIZE))
         .add_service(events.max_decoding_message_size(ANY_SIZE))
         .add_service(invocations.max_decoding_message_size(ANY_SIZE))
         .add_service(cluster)
         .add_service(results)
-        .add_service(UnusedInputsServer::new(UnusedInputsService { context: context.clone() }))
+        .add_service(UnusedInputsServer::new(UnusedInputsService(input_usage)))
         .add_service(queue.max_decoding_message_size(ANY_SIZE))
         .add_service(node_cache.max_decoding_message_size(ANY_SIZE))
         .add_service(health)
@@ -145,7 +148,15 @@ impl http2::Service for GrpcService {
     type Body = RouterBody;
 
     fn call(&self, request: Request<RequestBody>) -> LocalBoxFuture<'static, RouterReply> {
-        pipeline::serve_call(self.0.clone(), request)
+        let ByteStreamService { context, core, .. } = &*self.0.byte_stream;
+        match &context.pages {
+            Some(pages) if pages.takes(&request) => {
+                let pages = pages.clone();
+                let timers = core.env.timers.clone();
+                Box::pin(async move { pages.forward(request, &timers).await.map(Either::Right) })
+            }
+            _ => pipeline::serve_call(self.0.clone(), request),
+        }
     }
 
     fn prepare(&self, head: &mut Head) -> WholeRequests {
@@ -266,8 +277,8 @@ impl GrpcRouter {
         if is_between_nodes && configured < node_caches::MESSAGE_BYTES_MAX {
             return MessageLimit::Fixed(node_caches::MESSAGE_BYTES_MAX);
         }
-        if BUILD_EVENT_PATHS.contains(&path) && configured < invocations::MESSAGE_BYTES_MAX {
-            return MessageLimit::Fixed(invocations::MESSAGE_BYTES_MAX);
+        if BUILD_EVENT_PATHS.contains(&path) && configured < builds::MESSAGE_BYTES_MAX {
+            return MessageLimit::Fixed(builds::MESSAGE_BYTES_MAX);
         }
         MessageLimit::Configured(configured)
     }
@@ -278,7 +289,8 @@ impl GrpcRouter {
 }
 
 pub(super) type ServiceReply = Response<Either<GrpcReplyBody, Body>>;
-pub(super) type RouterBody = GrpcReplyCounter<DeadlineBody<Either<GrpcReplyBody, Body>>>;
+pub(super) type RouterBody =
+    Either<GrpcReplyCounter<DeadlineBody<Either<GrpcReplyBody, Body>>>, PageBody>;
 pub(super) type RouterReply = Response<RouterBody>;
 
 /// `None` for the methods that are served.
@@ -295,7 +307,7 @@ pub(super) fn streamed_reply(
     deadline: Option<Deadline>,
     call: GrpcCall,
 ) -> RouterReply {
-    call.count_reply(reply.map(|body| DeadlineBody::new(body, deadline)))
+    call.count_reply(reply.map(|body| DeadlineBody::new(body, deadline))).map(Either::Left)
 }
 
 #[cfg(test)]

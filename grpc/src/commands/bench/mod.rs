@@ -91,5 +91,5 @@ async fn compare_servers(arguments: &BenchArguments) -> anyhow::Result<bool> {
 /// A server, with the instance name and the identity of the caller.
 fn server_to_measure(address: &str, node: &NodeArguments) -> anyhow::Result<Server> {
     let (endpoint, headers) = node_target(address, &node.tls)?.endpoint_and_headers();
-    Ok(Server { endpoint, headers, instance: node.instance.clone(), uploaded: Rc::default() })
+    Ok(Server { endpoint, headers, instance: node.instance_name(), uploaded: Rc::default() })
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 pub(crate) fn table_header(arguments: &BenchArguments) -> String {
     let (seconds, clients) = (arguments.quick_seconds(), arguments.clients);
     let node = hide_user(&arguments.node.node);
-    let instance = match arguments.node.instance.as_str() {
+    let instance = match arguments.node.instance_name().as_str() {
         "" => String::new(),
         instance => format!(", instance {instance:?}"),
     };
@@ -77,7 +77,7 @@ pub(crate) fn results_json(
     });
     let whole = json!({
         "node": hide_user(&arguments.node.node),
-        "instance": arguments.node.instance,
+        "instance": arguments.node.instance_name(),
         "clients": arguments.clients,
         "seconds_a_row": arguments.quick_seconds(),
         "rows": rows.collect::<Vec<_>>(),

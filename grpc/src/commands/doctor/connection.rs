@@ -1,7 +1,11 @@
 //! Diagnoses why a server can't be reached: a TLS mismatch in either direction, a certificate
 //! problem, or another service on the port.
 
-use crate::commands::node_client::{CONNECT_TIMEOUT, NodeArguments, NodeClient, status_text};
+use crate::commands::node_client::{
+    CONNECT_TIMEOUT, NodeArguments, NodeClient,
+    remedies::{NO_TLS_TEXT, known_remedy},
+    status_text,
+};
 use config::text::hide_user;
 use proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
 use std::error::Error as _;
@@ -12,41 +16,13 @@ use tokio::{
 };
 use tonic::Status;
 
-const NO_TLS_TEXT: &str = "no TLS on that port";
-
-/// Words in the error of a connection, and the remedy. The first row that matches counts.
-const REMEDIES: [(&str, &str); 13] = [
-    (NO_TLS_TEXT, "use grpc:// instead of grpcs://"),
-    ("UnknownIssuer", "pass the CA that signed the server's certificate: --ca FILE"),
-    (
-        "not valid for name",
-        "use a host name from the server's certificate, or add this name to the certificate",
-    ),
-    (
-        "NotValidForName",
-        "use a host name from the server's certificate, or add this name to the certificate",
-    ),
-    ("certificate expired", "renew the server's certificate, or correct this machine's clock"),
-    (
-        "not valid yet",
-        "correct the clock of this machine, or of the one that issued the certificate",
-    ),
-    ("CertificateRequired", "pass a client certificate: --cert FILE --key FILE"),
-    ("CertificateExpired", "renew the client certificate (--cert)"),
-    ("UnknownCA", "pass a client certificate signed by a CA that the server trusts (--cert)"),
-    ("BadCertificate", "pass a client certificate signed by a CA that the server trusts (--cert)"),
-    ("DecryptError", "pass a client certificate signed by a CA that the server trusts (--cert)"),
-    ("dns error", "correct the host name, or use an IP address"),
-    ("refused", "start the node, or correct the port (server.listen); check firewalls"),
-];
-
 /// What to do about a call that did not reach the server; `None` if nothing is known, or if the
 /// status is the server's answer.
 pub(crate) async fn find_remedy(arguments: &NodeArguments, status: &Status) -> Option<String> {
     status.source()?;
     let error = status_text(status);
-    if let Some((_, remedy)) = REMEDIES.iter().find(|(words, _)| error.contains(words)) {
-        return Some((*remedy).to_owned());
+    if let Some(remedy) = known_remedy(&error) {
+        return Some(remedy.to_owned());
     }
     let address = hide_user(&arguments.node);
     let address = address.strip_prefix("grpc://").unwrap_or(&address);
@@ -67,7 +43,7 @@ pub(crate) async fn find_remedy(arguments: &NodeArguments, status: &Status) -> O
 async fn speaks_tls(arguments: &NodeArguments) -> bool {
     let address = arguments.node.strip_prefix("grpc://").unwrap_or(&arguments.node);
     let (instance, tls) = (arguments.instance.clone(), arguments.tls.clone());
-    let with_tls = NodeArguments { node: format!("grpcs://{address}"), instance, tls };
+    let with_tls = NodeArguments { node: format!("grpcs://{address}").into(), instance, tls };
     let Ok(node) = NodeClient::open(&with_tls) else { return false };
     let request = GetCapabilitiesRequest { instance_name: node.instance.clone() };
     let mut client = CapabilitiesClient::new(node.connection.clone());

@@ -1,8 +1,8 @@
-//! Checks the directory of the store: its owner, the features of the file system, and free space.
+//! Checks each disk of the store: its owner, the features of the file system, and free space.
 //! Tests use a directory of their own, which is removed.
 
 use crate::{commands::doctor::findings::Findings, node::check::machine};
-use cache::{Retention, StoreContext};
+use cache::{DiskSetting, Retention, StoreContext, StoreSettings};
 use config::{
     NodeSettings,
     text::{format_duration, retention_problem},
@@ -59,13 +59,49 @@ impl Drop for ScratchDirectory {
 }
 
 impl StoreDisk {
-    pub(crate) fn open(config: &NodeSettings) -> Self {
-        let store = StoreContext::new(config.store.clone());
+    /// All disks, the first of which is `store.directory`.
+    pub(crate) fn open_all(config: &NodeSettings) -> Vec<Self> {
+        let disks = config.store.all_disks();
+        disks.iter().map(|disk| Self::open(config, disk, disks.len() == 1)).collect()
+    }
+
+    /// Warns of disks that share a file system: they fail together, and count its space twice.
+    pub(crate) fn check_are_separate(disks: &[Self], findings: &mut Findings) {
+        let device = |disk: &Self| {
+            disk.store
+                .layout
+                .root()
+                .metadata()
+                .ok()
+                .filter(|_| disk.refusal.is_none())
+                .map(|it| it.dev())
+        };
+        for (at, disk) in disks.iter().enumerate() {
+            if let Some(other) =
+                disks[..at].iter().find(|it| device(it).is_some() && device(it) == device(disk))
+            {
+                let [one, other] = [other, disk].map(|disk| disk.store.layout.root().display());
+                let remedy =
+                    "list each file system once, or give each directory a size (PATH=SIZE)";
+                findings.warning("disks", format!("{one} and {other} share a file system"), remedy);
+            }
+        }
+    }
+
+    fn open(config: &NodeSettings, disk: &DiskSetting, is_only_disk: bool) -> Self {
+        let bytes_max = if disk.bytes_max > 0 { disk.bytes_max } else { config.store.bytes_max };
+        let store = StoreContext::new(StoreSettings {
+            directory: disk.path.clone(),
+            bytes_max,
+            ..config.store.clone()
+        });
         let root = std::path::absolute(store.layout.root());
         let root = root.unwrap_or_else(|_| store.layout.root().to_owned());
         let existing_path = root.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
         let (existing_path, in_use) = (existing_path.to_owned(), is_store_locked(&root));
-        let refusal = store.layout.check_access().and_then(|()| match root.exists() {
+        let usable =
+            store.layout.check_is_mounted(is_only_disk).and_then(|()| store.layout.check_access());
+        let refusal = usable.and_then(|()| match root.exists() {
             true => store.layout.check_is_store(),
             false => Ok(()),
         });

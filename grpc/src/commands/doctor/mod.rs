@@ -35,8 +35,15 @@ use std::{
 pub(crate) struct DoctorArguments {
     #[command(flatten)]
     pub(crate) settings: SettingsArguments,
-    /// Check a running node instead, as a client: HOST:PORT or grpcs://HOST:PORT
-    #[arg(long, value_name = "ADDRESS", conflicts_with_all = ["config", "listen", "data", "auth"])]
+    /// Check a running node instead, as a client: HOST:PORT or grpcs://HOST:PORT; without an
+    /// address, that of your login
+    #[arg(
+        long,
+        value_name = "ADDRESS",
+        num_args = 0..=1,
+        default_missing_value = "",
+        conflicts_with_all = ["config", "listen", "data", "auth"]
+    )]
     node: Option<String>,
     /// Instance name on that node
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
@@ -51,8 +58,9 @@ pub(crate) struct DoctorArguments {
 impl DoctorArguments {
     /// The running node to check; `None` = this machine.
     pub(crate) fn node(&self) -> Option<NodeArguments> {
-        let (node, instance) = (self.node.clone()?, self.instance.clone());
-        Some(NodeArguments { node, instance, tls: self.tls.clone() })
+        let node = Some(self.node.clone()?).filter(|node| !node.is_empty());
+        let node = node.unwrap_or_else(node_client::credentials::default_node).into();
+        Some(NodeArguments { node, instance: self.instance.clone(), tls: self.tls.clone() })
     }
 }
 
@@ -121,8 +129,10 @@ fn check_node_needs(
     spawner: Option<Result<Spawner, SpawnError>>,
 ) {
     cpus::check(findings, settings);
-    let disk = StoreDisk::open(settings);
-    disk.check(findings);
+    let mut disks = StoreDisk::open_all(settings);
+    disks.iter().for_each(|disk| disk.check(findings));
+    StoreDisk::check_are_separate(&disks, findings);
+    let disk = disks.swap_remove(disks.iter().position(StoreDisk::is_in_use).unwrap_or(0));
     sandbox::check(findings, settings, spawner, &disk);
     ports::check(findings, settings, disk.is_in_use());
     certificates::check(findings, settings);

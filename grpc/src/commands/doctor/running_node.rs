@@ -5,7 +5,13 @@
 use crate::commands::{
     bench,
     doctor::{cluster, connection, findings::Findings},
-    node_client::{CONNECT_TIMEOUT, ClientTlsArguments, NodeArguments, NodeClient, status_text},
+    node_client::{
+        CONNECT_TIMEOUT, ClientTlsArguments, NodeArguments, NodeClient,
+        capabilities::{may_execute, may_store_results},
+        identity::{Identity, pages_url},
+        saved_login::{BAZELRC_FILE, SavedLogin, login_directory},
+        status_text,
+    },
 };
 use anyhow::{Context, ensure};
 use base::digest::Digest;
@@ -76,8 +82,7 @@ pub(crate) async fn check(findings: &mut Findings, arguments: &NodeArguments) {
     if timeout(CALLS_TIMEOUT, check_action_cache(findings, &node, &capabilities)).await.is_err() {
         report_timeout(findings, "results", CALLS_TIMEOUT);
     }
-    let executes =
-        capabilities.execution_capabilities.is_some_and(|execution| execution.exec_enabled);
+    let executes = may_execute(&capabilities);
     match executes {
         true if may_write => check_execution(findings, &node, arguments).await,
         true => findings.ok("actions", "offered, but not tested, because uploads are refused"),
@@ -88,18 +93,29 @@ pub(crate) async fn check(findings: &mut Findings, arguments: &NodeArguments) {
         ),
     }
     cluster::check(findings, &node).await;
-    findings.ok("bazel", bazel_flags(arguments, executes && may_write));
+    match (SavedLogin::for_node(&arguments.node), login_directory()) {
+        (Ok(Some(_)), Ok(directory)) if arguments.tls.token_file.is_none() => {
+            let file = directory.join(BAZELRC_FILE);
+            findings.ok("bazel", format!("`ringforge login` has written {}", file.display()));
+        }
+        _ => {
+            let identity = timeout(CALLS_TIMEOUT, Identity::fetch(&node.connection)).await;
+            let has_pages = matches!(identity, Ok(Ok(Identity { has_pages: true, .. })));
+            findings.ok("bazel", bazel_flags(arguments, executes && may_write, has_pages));
+        }
+    }
 }
 
 /// The flags that Bazel needs for this node.
-fn bazel_flags(arguments: &NodeArguments, executes: bool) -> String {
+fn bazel_flags(arguments: &NodeArguments, executes: bool, has_pages: bool) -> String {
     let flag = if executes { "--remote_executor" } else { "--remote_cache" };
     let scheme = if arguments.node.contains("://") { "" } else { "grpc://" };
     let instance = match arguments.instance.as_str() {
         "" => String::new(),
         name => format!(" --remote_instance_name={name}"),
     };
-    let mut flags = format!("{flag}={scheme}{}{instance}", hide_user(&arguments.node));
+    let url = format!("{scheme}{}", hide_user(&arguments.node));
+    let mut flags = format!("{flag}={url}{instance}");
     let ClientTlsArguments { ca, cert, key, token_file } = &arguments.tls;
     // Bazel resolves relative paths from the workspace root.
     let absolute = |file: &PathBuf| {
@@ -108,16 +124,24 @@ fn bazel_flags(arguments: &NodeArguments, executes: bool) -> String {
     for (name, file) in [("certificate", ca), ("client_certificate", cert), ("client_key", key)] {
         flags.extend(file.as_ref().map(|file| format!(" --tls_{name}={}", absolute(file))));
     }
-    let header =
-        |file| format!(" --remote_header=authorization=\"Bearer $(cat {})\"", absolute(file));
-    flags.extend(token_file.as_ref().map(header));
+    let header = |flag: &str| {
+        let file = absolute(token_file.as_ref()?);
+        Some(format!(" --{flag}=authorization=\"Bearer $(cat {file})\""))
+    };
+    flags.extend(header("remote_header"));
+    if has_pages {
+        flags += &format!(" --bes_backend={url} --bes_results_url={}build/", pages_url(&url));
+        flags.extend(header("bes_header"));
+    }
     flags
 }
 
 /// Reports a refused call with a remedy.
 fn report_refusal(findings: &mut Findings, topic: &'static str, status: &Status) {
     let remedy = match status.code() {
-        Code::Unauthenticated => "authenticate: --token-file FILE, or --cert and --key",
+        Code::Unauthenticated => {
+            "authenticate: `ringforge login`, --token-file FILE, or --cert and --key"
+        }
         Code::PermissionDenied => "grant it to this caller on the server (auth.grants)",
         Code::InvalidArgument => {
             "use an instance that the node serves: --instance NAME (server.instances)"
@@ -240,9 +264,12 @@ async fn check_action_cache(
     node: &NodeClient,
     capabilities: &ServerCapabilities,
 ) {
-    let cache = capabilities.cache_capabilities.as_ref();
-    let update = cache.and_then(|cache| cache.action_cache_update_capabilities.as_ref());
-    if !update.is_some_and(|update| update.update_enabled) {
+    if !may_store_results(capabilities) {
+        if may_execute(capabilities) {
+            let text = "this caller may not store action results, but the node stores those of \
+                its remote actions; use Bazel's --noremote_upload_local_results";
+            return findings.ok("results", text);
+        }
         let remedy = "grant write_ac to callers that fill the cache (auth.grants); other callers \
             should use Bazel's --noremote_upload_local_results";
         return findings.warning("results", "this caller may not store action results", remedy);

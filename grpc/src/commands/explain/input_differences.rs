@@ -3,11 +3,11 @@
 use crate::commands::node_client::{FieldBudget, NodeClient};
 use anyhow::ensure;
 use base::digest::Digest;
-use proto::reapi::Directory;
-use server::builds::explain::{
+use builds::explain::{
     differences::{ActionDifferences, DifferenceKind},
     directories::changed_entries,
 };
+use proto::reapi::Directory;
 use std::collections::{HashMap, HashSet};
 
 /// Pairs of directories to compare, at most.

@@ -8,19 +8,23 @@ pub(crate) mod input_differences;
 pub(crate) mod report;
 
 use crate::commands::{
-    node_client::{self, FieldBudget, MESSAGE_BYTES_MAX, NodeArguments, NodeClient, parse_digest},
+    node_client::{
+        self, FieldBudget, MESSAGE_BYTES_MAX, NodeArguments, NodeClient,
+        identity::{LATEST, is_url, resolve_build},
+        parse_digest,
+    },
     output,
 };
 use anyhow::{Context, anyhow, ensure};
 use base::digest::Digest;
+use builds::explain::{
+    differences::{ActionDifferences, DifferenceKind},
+    logs,
+};
 use clap::ValueHint;
 use proto::{
     node::{BuildExplanation, ExplainBuildRequest, builds_client::BuildsClient},
     reapi::{self, Action, Command},
-};
-use server::builds::explain::{
-    differences::{ActionDifferences, DifferenceKind},
-    logs,
 };
 use std::{path::PathBuf, process::ExitCode};
 use tonic::Code;
@@ -28,28 +32,28 @@ use tonic::Code;
 /// The arguments of `ringforge explain`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
-    ringforge explain --build ID                            all misses, by root cause\n  \
+    ringforge explain                                       the misses of your latest build\n  \
+    ringforge explain ID                                    those of any build, also by URL\n  \
     ringforge explain --target //app:main                   the misses of one target\n  \
     ringforge explain --target //app:main --logs OLD NEW    without remote execution\n  \
     ringforge explain HASH/SIZE HASH/SIZE                   two actions\n\n\
-    --build and --target require the read permission in the build's instance. Exit status: \
+    Builds require the read permission in the build's instance. Exit status: \
     0 = identical, or no misses; 1 = different; 2 = comparison failed.")]
 pub(crate) struct ExplainArguments {
-    /// First action, as HASH/SIZE
+    /// A build's ID or the URL of its page, or the first action as HASH/SIZE
     #[arg(
-        value_name = "DIGEST_A",
+        value_name = "BUILD|DIGEST_A",
         value_parser = refuse_target,
-        required_unless_present_any = ["build", "target", "logs"],
-        conflicts_with_all = ["build", "target", "logs"]
+        conflicts_with_all = ["build", "logs"]
     )]
     pub(crate) a: Option<String>,
     /// Second action, as HASH/SIZE
-    #[arg(value_name = "DIGEST_B", required_unless_present_any = ["build", "target", "logs"])]
+    #[arg(value_name = "DIGEST_B", conflicts_with = "target")]
     pub(crate) b: Option<String>,
     /// Target whose actions missed the cache, such as //app:main or //app/...
     #[arg(long, value_name = "TARGET")]
     pub(crate) target: Option<String>,
-    /// ID or ID prefix of the build to explain; with --target, defaults to the latest in which
+    /// ID, ID prefix or URL of the build to explain; with --target, defaults to the latest in which
     /// that target missed
     #[arg(long, value_name = "ID", conflicts_with = "logs")]
     pub(crate) build: Option<String>,
@@ -66,7 +70,7 @@ pub(crate) struct ExplainArguments {
 
 /// What people name first is a target. Otherwise they are told that a digest is missing.
 fn refuse_target(text: &str) -> anyhow::Result<String> {
-    ensure!(!text.contains("//"), "use --target {text}");
+    ensure!(is_url(text) || !text.contains("//"), "use --target {text}");
     Ok(text.to_owned())
 }
 
@@ -78,7 +82,7 @@ const EXIT_ERROR: u8 = 2;
 /// Runs the command; errors go to standard error.
 pub(crate) fn run(arguments: &ExplainArguments) -> ExitCode {
     let text = |explanation: BuildExplanation| explanation_text(arguments, &explanation);
-    let explained = match (arguments.logs.as_deref(), &arguments.a) {
+    let explained = match (arguments.logs.as_deref(), &arguments.b) {
         (Some([old, new]), _) => {
             let target = arguments.target.as_deref().unwrap_or_default();
             logs::explain([old, new], target).map(text).map_err(anyhow::Error::from)
@@ -113,13 +117,20 @@ fn explanation_text(arguments: &ExplainArguments, explanation: &BuildExplanation
 }
 
 async fn explain_build(arguments: &ExplainArguments) -> anyhow::Result<BuildExplanation> {
+    let named = arguments.build.as_deref().or(arguments.a.as_deref());
+    ensure!(
+        arguments.a.as_deref().is_none_or(|text| parse_digest(text).is_err()),
+        "a second action is required to compare with"
+    );
     let node = NodeClient::open(&arguments.node)?;
     let builds = BuildsClient::new(node.connection.clone());
-    let request = ExplainBuildRequest {
-        id: arguments.build.clone().unwrap_or_default(),
-        instance_name: Some(node.instance.clone()).filter(|name| !name.is_empty()),
-        target: arguments.target.clone().unwrap_or_default(),
-    };
+    // With a target, the node searches for a build in which it missed.
+    let named = named.unwrap_or(if arguments.target.is_some() { "" } else { LATEST });
+    let instance = Some(arguments.node.instance.clone()).filter(|name| !name.is_empty());
+    let resolved = resolve_build(&node.connection, named, instance).await;
+    let (id, instance_name) = resolved.map_err(|status| node.refusal_error(&status))?;
+    let target = arguments.target.clone().unwrap_or_default();
+    let request = ExplainBuildRequest { id, instance_name, target };
     match builds.max_decoding_message_size(MESSAGE_BYTES_MAX).explain_build(request).await {
         Ok(response) => Ok(response.into_inner()),
         Err(status) if status.code() == Code::Unimplemented => Err(anyhow!(

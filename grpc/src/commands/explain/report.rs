@@ -1,13 +1,13 @@
 //! Prints differences and explanations as text and as JSON.
 
-use config::text::printable;
-use proto::node::{BuildExplanation, CauseAction, MissCause, MissDifference};
-use serde_json::{Value, json};
-use server::builds::explain::{
+use builds::explain::{
     self,
     differences::{ActionDifference, ActionDifferences},
     effect_text,
 };
+use config::text::printable;
+use proto::node::{BuildExplanation, CauseAction, MissCause, MissDifference};
+use serde_json::{Value, json};
 use std::fmt::Write as _;
 
 /// One paragraph for each cause, which starts with the cause.
@@ -70,6 +70,7 @@ fn difference_lines(cause: &MissCause) -> Vec<String> {
     if cause.more_differences > 0 {
         lines.push(format!("and {} more", cause.more_differences));
     }
+    lines.extend(cause.diff.iter().map(|line| format!("  {line}")));
     lines
 }
 

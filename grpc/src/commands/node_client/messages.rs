@@ -60,9 +60,10 @@ impl NodeClient {
             // The empty blob needs no request.
             let answers = match nonempty.is_empty() {
                 true => Vec::new(),
-                false => {
-                    self.blobs.read_many(nonempty).await.with_context(|| self.address.clone())?
-                }
+                false => match self.blobs.read_many(nonempty).await.context(self.address.clone()) {
+                    Ok(answers) => answers,
+                    Err(error) => return Err(self.explain_failure(error).await),
+                },
             };
             let mut answers = answers.into_iter();
             for digest in digests {

@@ -1,42 +1,70 @@
 //! The client of all commands that call a running node. Responses go to a terminal and to files, so
 //! text from the node is made printable first.
 
+pub(crate) mod capabilities;
+pub(crate) mod credentials;
+pub(crate) mod identity;
 pub(crate) mod messages;
+pub(crate) mod remedies;
+pub(crate) mod saved_login;
 
 pub(crate) use crate::commands::node_client::messages::{
     FieldBudget, digest_function_parser, parse_digest,
 };
 
-use anyhow::{Context, anyhow, ensure};
+use crate::commands::node_client::{
+    credentials::{connect_settings, default_node},
+    remedies::remedy,
+    saved_login::SavedLogin,
+};
+use anyhow::{Context, anyhow};
 use backends::reapi::{ReapiClient, ReapiClientSettings};
 use clap::ValueHint;
-use config::{
-    text::{hide_user, printable, shell_word},
-    text_file::read_text_file,
-};
+use config::text::{hide_user, printable, shell_word};
 use net::{
     protocol::error_status,
-    transport::client::{ConnectSettings, GrpcConnection, GrpcTarget, error_chain},
+    transport::client::{GrpcConnection, GrpcTarget, error_chain},
 };
-use std::{
-    error::Error as _,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
+use std::{error::Error as _, ops::Deref, path::PathBuf, time::Duration};
 use tonic::{Code, Status};
+
+/// The flag `--node`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct NodeAddress {
+    /// Node address: HOST:PORT, or grpcs://HOST:PORT for TLS; put NAME:PASSWORD@ before the host
+    /// for password authentication. Alias: --address
+    /// [default: $RINGFORGE_NODE, your login, or 127.0.0.1:8980]
+    #[arg(
+        long,
+        alias = "address",
+        value_name = "ADDRESS",
+        default_value_t = default_node(),
+        hide_default_value = true,
+        value_hint = ValueHint::Hostname
+    )]
+    pub(crate) node: String,
+}
+
+impl Deref for NodeAddress {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.node
+    }
+}
+
+impl From<String> for NodeAddress {
+    fn from(node: String) -> Self {
+        Self { node }
+    }
+}
 
 /// The node to call, and the instance name.
 #[derive(Debug, clap::Args)]
 pub(crate) struct NodeArguments {
-    /// Node address: HOST:PORT, or grpcs://HOST:PORT for TLS; put NAME:PASSWORD@ before the host
-    /// for password authentication
-    #[arg(
-        long,
-        value_name = "ADDRESS",
-        default_value = DEFAULT_NODE,
-        value_hint = ValueHint::Hostname
-    )]
-    pub(crate) node: String,
+    #[command(flatten)]
+    pub(crate) node: NodeAddress,
     /// Instance name
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     pub(crate) instance: String,
@@ -44,8 +72,17 @@ pub(crate) struct NodeArguments {
     pub(crate) tls: ClientTlsArguments,
 }
 
+impl NodeArguments {
+    /// `--instance`, or that of the login, whose node serves no empty one.
+    pub(crate) fn instance_name(&self) -> String {
+        let login = SavedLogin::for_node(&self.node).ok().flatten();
+        let login = login.filter(|_| self.instance.is_empty());
+        login.map_or_else(|| self.instance.clone(), |login| login.instance)
+    }
+}
+
 /// Certificates and tokens for a call to a node.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct ClientTlsArguments {
     /// CA certificate that verifies the node (PEM), instead of public CAs
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
@@ -75,12 +112,11 @@ impl ClientTlsArguments {
 
 /// The flags with which another command reaches the same node, each with a space before it.
 pub(crate) fn node_flags(node: &str, tls: &ClientTlsArguments) -> String {
-    let flag = (node != DEFAULT_NODE).then(|| format!(" --node {}", shell_word(&hide_user(node))));
+    let flag =
+        (node != default_node()).then(|| format!(" --node {}", shell_word(&hide_user(node))));
     flag.unwrap_or_default() + &tls.to_flags()
 }
 
-/// The default of `--node`.
-pub(crate) const DEFAULT_NODE: &str = "127.0.0.1:8980";
 /// Timeout of a connection attempt.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a call: the largest reply is a batch of blobs over a slow line.
@@ -108,8 +144,9 @@ impl NodeClient {
     /// One line: the address is invalid, or a file can't be read.
     pub(crate) fn open(arguments: &NodeArguments) -> anyhow::Result<Self> {
         let target = node_target(&arguments.node, &arguments.tls)?;
+        let instance = arguments.instance_name();
         let settings = ReapiClientSettings {
-            instance: arguments.instance.clone(),
+            instance: instance.clone(),
             default_instance: String::new(),
             compression: false,
             call_deadline: CALL_TIMEOUT,
@@ -117,7 +154,7 @@ impl NodeClient {
         };
         Ok(Self {
             address: hide_user(&arguments.node),
-            instance: arguments.instance.clone(),
+            instance,
             blobs: ReapiClient::new(&target, settings),
             connection: target.open(),
         })
@@ -125,7 +162,19 @@ impl NodeClient {
 
     /// The error of a failed call, in one line.
     pub(crate) fn refusal_error(&self, status: &Status) -> anyhow::Error {
-        anyhow!("{}: {}", self.address, status_text(status))
+        anyhow!("{}: {}", self.address, failure_text(&self.address, status))
+    }
+
+    /// Explains a failed transfer of blobs, whose error tells too little, by another call.
+    pub(crate) async fn explain_failure(&self, error: anyhow::Error) -> anyhow::Error {
+        let mut client = CapabilitiesClient::new(self.connection.clone());
+        let request = GetCapabilitiesRequest { instance_name: self.instance.clone() };
+        match call_with_timeout(&self.address, client.get_capabilities(request)).await {
+            Ok(Err(status)) if let Some(remedy) = remedy(&self.address, &status) => {
+                anyhow!("{error:#}; {remedy}")
+            }
+            _ => error,
+        }
     }
 }
 
@@ -143,20 +192,7 @@ pub(crate) fn new_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 /// # Errors
 /// One line: the address is invalid, or a file can't be read.
 pub(crate) fn node_target(address: &str, tls: &ClientTlsArguments) -> anyhow::Result<GrpcTarget> {
-    let url = match address.contains("://") {
-        true => address.to_owned(),
-        false => format!("grpc://{address}"),
-    };
-    let headers = tls.token_file.as_deref().map(authorization_header).transpose()?;
-    let connect = ConnectSettings {
-        url,
-        ca: tls.ca.clone(),
-        certificate: tls.cert.clone(),
-        key: tls.key.clone(),
-        headers: headers.into_iter().collect(),
-        connect_timeout: CONNECT_TIMEOUT,
-    };
-    Ok(GrpcTarget::new(&connect)?)
+    Ok(GrpcTarget::new(&connect_settings(address, tls)?)?)
 }
 
 /// Awaits a short call. [`CONNECT_TIMEOUT`] covers the connection and the call.
@@ -168,21 +204,17 @@ pub(crate) async fn call_with_timeout<T>(
     call: impl Future<Output = T>,
 ) -> anyhow::Result<T> {
     let answer = tokio::time::timeout(CONNECT_TIMEOUT, call).await;
-    answer.map_err(|_| anyhow!("{address} did not respond within {CONNECT_TIMEOUT:?}"))
+    answer.map_err(|_| {
+        anyhow!(
+            "{address} did not respond within {CONNECT_TIMEOUT:?}; check the address and firewalls"
+        )
+    })
 }
 
-/// The header with the bearer token.
-fn authorization_header(file: &Path) -> anyhow::Result<(String, String)> {
-    let text = read_text_file(file);
-    let text = text.with_context(|| format!("can't read {}", file.display()))?;
-    let token = text.trim();
-    ensure!(
-        !token.is_empty() && !token.contains(['\n', '\r']),
-        "{} contains no token: expected the single line that `ringforge token` prints on standard \
-         error",
-        file.display()
-    );
-    Ok(("authorization".to_owned(), format!("Bearer {token}")))
+/// A failed call to the node at `address` in one line, with the remedy if one is known.
+pub(crate) fn failure_text(address: &str, status: &Status) -> String {
+    let remedy = remedy(address, status).map(|remedy| format!("; {remedy}"));
+    status_text(status) + &remedy.unwrap_or_default()
 }
 
 /// A status in one line.

@@ -21,6 +21,7 @@ use crate::commands::{
 };
 use anyhow::Context;
 use base::digest::Digest;
+use cache::TierError;
 use config::text::printable;
 use net::protocol::reapi::{digest_function_to_proto, digest_to_proto};
 use prost::Message;
@@ -78,6 +79,9 @@ async fn run_action(arguments: &RunArguments) -> u8 {
     // Until here a signal may simply end the process: nothing runs on the node yet.
     let (action, uploaded) = match upload_action(arguments, &node).await {
         Ok(sent) => sent,
+        Err(error) if error.is::<TierError>() => {
+            return error_status(&node.explain_failure(error).await);
+        }
         Err(error) => return error_status(&error),
     };
     if !arguments.quiet {

@@ -3,7 +3,7 @@
 use crate::env::{
     executor::{
         IoBackend,
-        blocking::BlockingPool,
+        blocking::BlockingPools,
         busy_poll::BusyPoll,
         poll_times::PollTimes,
         reactor::{Interest, Reactor, Registration},
@@ -24,7 +24,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(3600);
 pub(super) struct EventLoop {
     pub(super) tasks: Rc<Tasks>,
     pub(super) reactor: Rc<Reactor>,
-    pub(super) blocking: BlockingPool,
+    pub(super) blocking: BlockingPools,
     pub(super) busy_poll: Cell<BusyPoll>,
     /// What the current poll has received and sent.
     pub(super) socket_bytes: Cell<usize>,
@@ -42,7 +42,7 @@ impl EventLoop {
         Ok(Self {
             wakeups: reactor.register(tasks.wakeup_descriptor()?, Interest::Read)?,
             ticker: Ticker::start(&reactor, polls.clock.now())?,
-            blocking: BlockingPool::start(backend)?,
+            blocking: BlockingPools::start(backend)?,
             tasks,
             reactor,
             busy_poll: Cell::default(),

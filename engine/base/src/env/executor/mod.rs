@@ -31,6 +31,7 @@ pub use crate::env::executor::{run_queue::SchedulingClass, stream::CoreStream};
 use crate::{
     cpu_placement::{CoreCpus, bind_thread},
     env::executor::{
+        blocking::BlockingPool,
         busy_poll::BusyPoll,
         event_loop::EventLoop,
         on_glommio::{GlommioExecutor, with_glommio},
@@ -229,13 +230,25 @@ pub(crate) fn pause_ticks(length: Duration) {
     with_current(|executor| executor.pause_ticks(length));
 }
 
-/// Runs `work` on one of this executor's blocking threads.
-pub(crate) async fn run_blocking<T: Send + 'static>(
+/// The blocking threads of the disk with this number; `None` without an executor.
+fn blocking_pool(disk: usize) -> Option<Rc<BlockingPool>> {
+    with_current(|own| own.blocking.of_disk(disk))
+        .or_else(|| with_glommio(|glommio| glommio.blocking.of_disk(disk)))
+}
+
+/// Runs `work` on one of this executor's blocking threads for a disk.
+pub(crate) async fn run_blocking_for<T: Send + 'static>(
+    disk: usize,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    let (glommio, own) = (with_glommio(Rc::clone), CURRENT.with_borrow(Clone::clone));
-    let pool = own.as_ref().map(|own| &own.blocking).or(glommio.as_ref().map(|one| &one.blocking));
-    pool.expect("only tasks of an executor do I/O").run(work).await
+    blocking_pool(disk).expect("only tasks of an executor do I/O").run(work).await
+}
+
+/// Closes a file on a blocking thread, if the calling thread is an executor's.
+pub(crate) fn close_in_background(disk: usize, file: std::fs::File) {
+    if let Some(pool) = blocking_pool(disk) {
+        pool.try_start(move || drop(file));
+    }
 }
 
 /// Whether [`run_on_ring`] can be used.
@@ -251,6 +264,32 @@ pub(crate) fn has_direct_io() -> bool {
 /// Runs a file operation through io_uring. It goes on if the future is dropped.
 pub(crate) async fn run_on_ring(file: impl AsFd + 'static, operation: FileOperation) -> Completion {
     start_on_ring(file, operation).await.expect("the ring outlives all tasks")
+}
+
+/// As [`run_on_ring`], but the operation is cancelled if it waits long for a kernel worker. glommio
+/// can't do that, so there all but reads are cancelled.
+pub(crate) async fn run_on_ring_or_cancel(
+    file: impl AsFd + 'static,
+    operation: FileOperation,
+) -> Completion {
+    let is_glommio = with_glommio(|_| ()).is_some();
+    if is_glommio && !matches!(operation, FileOperation::Read { .. }) {
+        return cancelled(operation);
+    }
+    let completion = start_on_ring(file, operation);
+    if !is_glommio {
+        current().reactor.limit_wait();
+    }
+    completion.await.expect("the ring outlives all tasks")
+}
+
+/// The completion of an operation that was not started.
+pub(crate) fn cancelled(operation: FileOperation) -> Completion {
+    let buffer = match operation {
+        FileOperation::Read { buffer, .. } | FileOperation::Write { buffer, .. } => buffer,
+        _ => Vec::new(),
+    };
+    Completion { result: Err(rustix::io::Errno::CANCELED.into()), buffer }
 }
 
 /// Starts a file operation for which the caller need not wait.

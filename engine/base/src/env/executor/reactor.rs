@@ -127,6 +127,13 @@ impl Reactor {
         completion
     }
 
+    /// See [`Ring::limit_wait`].
+    pub(super) fn limit_wait(&self) {
+        if let Driver::IoUring(ring) = &mut *self.0.borrow_mut() {
+            ring.limit_wait();
+        }
+    }
+
     /// Wakes the tasks whose events have happened. With `may_sleep` it waits for one, or a signal.
     pub(super) fn collect(&self, may_sleep: bool) -> io::Result<()> {
         match &mut *self.0.borrow_mut() {

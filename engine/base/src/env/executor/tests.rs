@@ -56,7 +56,7 @@ fn the_executor_and_its_blocking_threads_have_their_own_cpus() {
     for (backend, helpers) in IoBackend::ALL.into_iter().zip([allowed, vec![last], vec![last]]) {
         let core = CoreCpus { own, helpers: helpers.clone() };
         let thread = spawn_executor("core", backend, Some(core), move || async move {
-            (cpus(), run_blocking(cpus).await)
+            (cpus(), run_blocking_for(0, cpus).await)
         });
         assert_eq!(thread.unwrap().join().unwrap(), (vec![own], helpers), "{backend:?}");
     }
@@ -68,7 +68,7 @@ fn ticks_sockets_and_threads_are_served_beside_a_task_that_is_always_ready() {
         let (mut stream, mut peer) = socket_pair();
         let work = async {
             next_tick().await;
-            let sent = run_blocking(move || peer.write_all(b"hello").unwrap());
+            let sent = run_blocking_for(0, move || peer.write_all(b"hello").unwrap());
             assert_eq!(join(read(&mut stream), sent).await.0, b"hello");
         };
         let greedy = in_class(SchedulingClass::Requests, always_have_more_to_do());
@@ -85,7 +85,7 @@ fn an_executor_that_never_sleeps_serves_ticks_sockets_and_threads() {
             next_tick().await;
         }
         let (mut stream, mut peer) = socket_pair();
-        let sent = run_blocking(move || peer.write_all(b"hello").unwrap());
+        let sent = run_blocking_for(0, move || peer.write_all(b"hello").unwrap());
         assert_eq!(join(read(&mut stream), sent).await.0, b"hello");
         next_tick().await;
     });
@@ -237,7 +237,7 @@ fn streams_that_are_dropped_while_they_wait_are_closed() {
                 next_tick().await;
             }
             drop(stream);
-            run_blocking(move || peer.read(&mut [0]).unwrap()).await
+            run_blocking_for(0, move || peer.read(&mut [0]).unwrap()).await
         });
         assert_eq!(join_all(closed).await, [0; 20]);
     });

@@ -24,7 +24,8 @@ pub(crate) const PAGE_BYTES: usize = 4096;
 const SECTOR_BYTES: usize = 512;
 
 pub(crate) type InodeNumber = u64;
-type DirectoryTree = BTreeMap<PathBuf, BTreeMap<OsString, InodeNumber>>;
+/// By path. Bytes compare much faster than components.
+type DirectoryTree = BTreeMap<OsString, BTreeMap<OsString, InodeNumber>>;
 
 /// A file.
 #[derive(Debug, Default)]
@@ -36,6 +37,8 @@ pub(crate) struct Inode {
     dirty_pages: BTreeSet<usize>,
     /// Clean pages that are not on the disk.
     lost_pages: BTreeSet<usize>,
+    /// Pages that can't be read.
+    pub(crate) bad_pages: BTreeSet<usize>,
     /// Whether the page cache drops the lost pages before the next process reads them.
     drops_cache_at_exit: bool,
     pub(crate) links: u32,
@@ -69,7 +72,7 @@ struct NameChange {
 
 impl NameChange {
     fn apply(&self, all: &mut DirectoryTree) {
-        let directory = all.entry(self.directory.clone()).or_default();
+        let directory = all.entry(self.directory.clone().into()).or_default();
         for (name, number) in &self.names {
             match number {
                 Some(number) => drop(directory.insert(name.clone(), *number)),
@@ -107,6 +110,7 @@ impl Inode {
         self.cached_content[position..end].copy_from_slice(bytes);
         let pages = position / PAGE_BYTES..=(end - 1) / PAGE_BYTES;
         self.lost_pages.retain(|page| !pages.contains(page));
+        self.bad_pages.retain(|page| !pages.contains(page));
         self.dirty_pages.extend(pages);
     }
 
@@ -201,12 +205,12 @@ fn copy_range(to: &mut [u8], from: &[u8], begin: usize, length: usize) {
 impl DiskModel {
     /// Creates a durable directory.
     pub(crate) fn make_directory(&mut self, path: &Path) {
-        self.directories.entry(path.to_owned()).or_default();
-        self.durable_directories.entry(path.to_owned()).or_default();
+        self.directories.entry(path.into()).or_default();
+        self.durable_directories.entry(path.into()).or_default();
     }
 
     pub(crate) fn is_directory(&self, path: &Path) -> bool {
-        self.directories.contains_key(path)
+        self.directories.contains_key(path.as_os_str())
     }
 
     /// Creates an open file without a name.
@@ -228,11 +232,11 @@ impl DiskModel {
     }
 
     pub(crate) fn find(&self, path: &Path) -> Option<InodeNumber> {
-        self.directories.get(path.parent()?)?.get(path.file_name()?).copied()
+        self.directories.get(path.parent()?.as_os_str())?.get(path.file_name()?).copied()
     }
 
     pub(crate) fn list(&self, directory: &Path) -> Option<Vec<(OsString, InodeNumber)>> {
-        let names = self.directories.get(directory)?;
+        let names = self.directories.get(directory.as_os_str())?;
         Some(names.iter().map(|(name, number)| (name.clone(), *number)).collect())
     }
 
@@ -324,6 +328,22 @@ impl DiskModel {
         }
         self.inodes.retain(|_, inode| inode.links > 0);
         self.inodes.values_mut().for_each(|inode| inode.lose_power(random));
+    }
+
+    /// Removes all files.
+    pub(crate) fn erase(&mut self) {
+        self.directories.values_mut().for_each(BTreeMap::clear);
+        self.durable_directories.clone_from(&self.directories);
+        self.journal.clear();
+        self.inodes.clear();
+    }
+
+    pub(crate) fn spoil_random_page(&mut self, random: &mut SeededRandom) {
+        let mut filled: Vec<_> = self.inodes.values_mut().filter(|it| it.length() > 0).collect();
+        if !filled.is_empty() {
+            let inode = filled.swap_remove(random.index(filled.len()));
+            inode.bad_pages.insert(random.index(inode.length()) / PAGE_BYTES);
+        }
     }
 
     /// Flips a random bit, in the page cache and on the disk.

@@ -25,6 +25,19 @@ pub enum SystemCall {
     Sync,
 }
 
+/// The state of a whole disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DiskCondition {
+    #[default]
+    Working,
+    /// Every call fails.
+    Failed,
+    /// Every call that writes fails.
+    ReadOnly,
+    /// No background task runs.
+    Hung,
+}
+
 /// How a call fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {

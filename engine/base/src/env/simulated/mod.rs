@@ -11,7 +11,7 @@ pub(crate) mod open_file;
 pub(crate) use crate::env::simulated::open_file::SimulatedFile;
 pub use crate::env::simulated::{
     action_links::ActionLink,
-    fault_plan::{Fault, FaultPlan, SystemCall},
+    fault_plan::{DiskCondition, Fault, FaultPlan, SystemCall},
 };
 use crate::random::SeededRandom;
 
@@ -37,6 +37,9 @@ use tokio::sync::oneshot;
 
 /// Wall time at the start of a simulation, in seconds since 1970.
 const WALL_SECONDS_AT_START: u64 = 1_700_000_000;
+
+/// An I/O error that the plan draws is transient: so many calls after it get no other one.
+const CALLS_BETWEEN_IO_ERRORS: u64 = 16;
 
 /// The simulated time.
 #[derive(Debug, Default)]
@@ -67,6 +70,10 @@ struct SimulatedKernel {
     process: u64,
     /// Whether the planned fault has happened.
     fault_happened: bool,
+    condition: DiskCondition,
+    /// Tells the disks of one simulation apart.
+    device: u64,
+    last_io_error: Option<u64>,
 }
 
 impl std::fmt::Debug for SimulatedKernel {
@@ -102,6 +109,7 @@ impl SimulatedMachine {
         random: SeededRandom,
         directories: impl IntoIterator<Item = &'a Path>,
     ) -> Self {
+        static NEXT_DEVICE: AtomicU64 = AtomicU64::new(1);
         let mut disk = DiskModel::default();
         directories.into_iter().for_each(|path| disk.make_directory(path));
         let kernel = SimulatedKernel {
@@ -115,6 +123,9 @@ impl SimulatedMachine {
             halted: false,
             process: 0,
             fault_happened: false,
+            condition: DiskCondition::Working,
+            device: NEXT_DEVICE.fetch_add(1, Ordering::Relaxed),
+            last_io_error: None,
         };
         Self { kernel: Arc::new(Mutex::new(kernel)), time }
     }
@@ -174,14 +185,52 @@ impl SimulatedMachine {
         disk.flip_random_bit(random);
     }
 
+    /// Makes a random page of a file unreadable until it is written.
+    pub fn spoil_random_page(&self) {
+        let SimulatedKernel { disk, random, .. } = &mut *self.kernel();
+        disk.spoil_random_page(random);
+    }
+
+    /// Makes the page of this byte unreadable until it is written.
+    pub fn spoil(&self, path: &Path, position: u64) {
+        let disk = &mut self.kernel().disk;
+        let inode = disk.find(path).and_then(|number| disk.inode(number).ok());
+        inode.expect("there is such a file").bad_pages.insert(position as usize / PAGE_BYTES);
+    }
+
+    pub fn condition(&self) -> DiskCondition {
+        self.kernel().condition
+    }
+
+    /// A disk that has failed returns as after a power failure.
+    pub fn set_condition(&self, condition: DiskCondition) {
+        let SimulatedKernel { disk, random, condition: current, .. } = &mut *self.kernel();
+        if std::mem::replace(current, condition) == DiskCondition::Failed {
+            disk.lose_power(random);
+        }
+    }
+
+    /// Replaces the disk by an empty one.
+    pub fn replace_disk(&self) {
+        let mut kernel = self.kernel();
+        kernel.disk.erase();
+        kernel.condition = DiskCondition::Working;
+    }
+
     /// When the next background task runs.
     pub fn next_job_time(&self) -> Option<Duration> {
-        self.kernel().jobs.keys().next().map(|key| key.0)
+        let kernel = self.kernel();
+        kernel
+            .jobs
+            .keys()
+            .next()
+            .filter(|_| kernel.condition != DiskCondition::Hung)
+            .map(|key| key.0)
     }
 
     /// Runs the background tasks that are due.
     pub fn run_due_jobs(&self) {
-        loop {
+        while self.condition() != DiskCondition::Hung {
             let job = {
                 let mut kernel = self.kernel();
                 match kernel.jobs.first_entry() {
@@ -322,7 +371,7 @@ impl SimulatedMachine {
     pub(crate) fn inode_identity(&self, path: &Path) -> io::Result<(u64, u64)> {
         let mut kernel = self.kernel();
         kernel.check_call(SystemCall::Stat)?;
-        Ok((1, kernel.disk.find(path).ok_or(Errno::NOENT)?))
+        Ok((kernel.device, kernel.disk.find(path).ok_or(Errno::NOENT)?))
     }
 
     pub fn free_space(&self) -> io::Result<FreeSpace> {
@@ -376,6 +425,12 @@ impl SimulatedKernel {
         }
         self.call_count += 1;
         self.call_kinds.push(call);
+        let writes = matches!(call, SystemCall::Create | SystemCall::Write | SystemCall::Rename);
+        match self.condition {
+            DiskCondition::Failed => return Some(Fault::Error(Errno::IO)),
+            DiskCondition::ReadOnly if writes => return Some(Fault::Error(Errno::ROFS)),
+            _ => {}
+        }
         if self.faults.halt_at == Some(self.call_count) {
             self.halted = true;
             return Some(Fault::Error(Errno::IO));
@@ -386,7 +441,15 @@ impl SimulatedKernel {
             self.fault_happened = true;
             return Some(fault);
         }
-        self.faults.draw_fault(call, &mut self.random)
+        let fault = self.faults.draw_fault(call, &mut self.random);
+        if fault == Some(Fault::Error(Errno::IO)) && call != SystemCall::Sync {
+            if self.last_io_error.is_some_and(|at| self.call_count - at <= CALLS_BETWEEN_IO_ERRORS)
+            {
+                return None;
+            }
+            self.last_io_error = Some(self.call_count);
+        }
+        fault
     }
 
     fn free_pages(&self) -> u64 {

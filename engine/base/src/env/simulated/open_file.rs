@@ -55,6 +55,10 @@ impl SimulatedFile {
         self.0.world.kernel()
     }
 
+    pub(crate) fn machine(&self) -> SimulatedMachine {
+        self.0.world.clone()
+    }
+
     fn inode(&self) -> io::Result<u64> {
         self.0.inode.ok_or_else(|| Errno::ISDIR.into())
     }
@@ -107,11 +111,16 @@ impl SimulatedFile {
         };
         let SimulatedKernel { disk, random, .. } = &mut *kernel;
         let inode = self.0.inode.and_then(|number| disk.inode(number).ok());
-        let bytes = inode.ok_or(Errno::BADF)?.bytes();
+        let inode = inode.ok_or(Errno::BADF)?;
+        let bytes = inode.bytes();
         let begin = usize::try_from(position).unwrap_or(usize::MAX).min(bytes.len());
         let mut count = into.len().min(bytes.len() - begin);
         if short && count > 1 {
             count = 1 + random.index(count - 1);
+        }
+        let mut pages = begin / PAGE_BYTES..(begin + count).div_ceil(PAGE_BYTES);
+        if count > 0 && pages.any(|page| inode.bad_pages.contains(&page)) {
+            return Err(Errno::IO);
         }
         into[..count].copy_from_slice(&bytes[begin..begin + count]);
         Ok(count)
@@ -168,8 +177,9 @@ impl SimulatedFile {
     }
 
     pub(crate) fn inode_identity(&self) -> io::Result<(u64, u64)> {
-        self.kernel().check_call(SystemCall::Stat)?;
-        Ok((1, self.inode()?))
+        let mut kernel = self.kernel();
+        kernel.check_call(SystemCall::Stat)?;
+        Ok((kernel.device, self.inode()?))
     }
 
     pub fn link_count(&self) -> io::Result<u64> {

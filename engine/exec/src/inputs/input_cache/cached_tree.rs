@@ -1,7 +1,7 @@
 //! One cached tree, and the places where trees are stored.
 //!
 //! ```text
-//! DATA/trees/laid/ID/root/…  a tree on disk; a tmpfs has the same layout
+//! DATA/trees/laid/ID/root/…  a tree on the first disk; a tmpfs has the same layout
 //! DATA/trees/data/pID/N      the pins of a tree or of a diff layer
 //! DATA/trees/mounts/N        the upper layer of an overlay that a slot's actions share
 //! ```
@@ -9,12 +9,11 @@
 use crate::{
     ExecError,
     inputs::{
-        blob_pins::BlobPins,
+        blob_pins::{BlobPins, PinLayer},
         counts::ActionInputCounts,
         directories::{DIRECTORY_MODE, DirectoryOwner, DirectoryRemoval, open_directory},
         directory_plan::DirectoryPlan,
-        directory_remover::DirectoryRemover,
-        input_cache::{footprint::Footprint, index::TreeId},
+        input_cache::{CacheDisk, footprint::Footprint, index::TreeId},
         tree::Tree,
         tree_writer::TreeWriter,
     },
@@ -24,16 +23,21 @@ use rustix::{
     fd::{AsFd, BorrowedFd, OwnedFd},
     fs::{AtFlags, CWD, Mode},
 };
-use sandbox::{FileUser, HostUser, LayerMedium, OVERLAY_ROOT, OverlayKind, OverlayService};
+use sandbox::{
+    FileUser, HostUser, LayerMedium, OVERLAY_ROOT, OverlayDirectories, OverlayDisk, OverlayKind,
+    OverlayService,
+};
 use std::{
     fs, io,
     os::unix::fs::PermissionsExt,
-    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
+
+/// Names trees and pins. A cache's directories may outlast the creation of the next cache.
+static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 
 /// What all trees of a node share.
 #[derive(Debug)]
@@ -41,69 +45,71 @@ pub(super) struct TreeStorage {
     pub(super) kind: OverlayKind,
     /// The owner of the trees' files.
     owner: HostUser,
-    pub(super) disk_path: PathBuf,
+    pub(super) directories: OverlayDirectories,
     disk: OwnedFd,
-    pub(super) pins_path: Arc<PathBuf>,
-    pub(super) mounts_path: PathBuf,
-    remover: DirectoryRemover,
-    next_id: AtomicU64,
+    pin_layers: Arc<[PinLayer]>,
     /// Of all trees, from before they are written until they are removed.
     pub(super) entries: AtomicU64,
     pub(super) memory_bytes: AtomicU64,
     /// Has the same for trees on disk.
     pub(super) store_usage: SpaceUsage,
+    /// That of every disk.
+    pub(super) all_usages: Vec<SpaceUsage>,
     /// Set at shutdown. The next start removes the trees, so that nobody waits for it now.
     pub(super) closing: AtomicBool,
 }
 
 impl TreeStorage {
-    /// `directory` must be empty or missing. `user` is a user of actions.
+    /// `user` is a user of actions.
     ///
     /// # Errors
     /// As mkdir(2), chown(2).
     pub(super) fn create(
-        directory: &Path,
-        (kind, user): (OverlayKind, DirectoryOwner),
-        remover: DirectoryRemover,
-        store_usage: SpaceUsage,
+        disks: &[CacheDisk],
+        kind: OverlayKind,
+        user: DirectoryOwner,
     ) -> Result<Self, ExecError> {
-        let [disk_path, pins_path, mounts_path] =
-            ["laid", "data", "mounts"].map(|name| directory.join(name));
-        for path in [&disk_path, &pins_path, &mounts_path] {
-            fs::create_dir_all(path)?;
+        let create = |disk: &CacheDisk, name: &str| {
+            let path = disk.disk.layout().input_cache_directory().join(name);
+            fs::create_dir_all(&path)?;
             // Clears an inherited setgid bit, which would show in the inputs.
-            fs::set_permissions(path, fs::Permissions::from_mode(DIRECTORY_MODE))?;
+            fs::set_permissions(&path, fs::Permissions::from_mode(DIRECTORY_MODE)).map(|()| path)
+        };
+        let mut directories =
+            OverlayDirectories { trees: create(&disks[0], "laid")?, disks: Vec::new() };
+        let mut pin_layers = Vec::new();
+        for disk in disks {
+            let (layout, data) = (disk.disk.layout(), create(disk, "data")?);
+            let (blobs_directory, remover) = (layout.blobs_directory(), disk.remover.clone());
+            pin_layers.push(PinLayer { path: data.clone(), blobs_directory, remover });
+            let (exec_roots, shared_mounts) = (layout.exec_directory(), create(disk, "mounts")?);
+            directories.disks.push(OverlayDisk { data, exec_roots, shared_mounts });
         }
         let owner = match kind {
             OverlayKind::Privileged => DirectoryOwner::of_this_process(),
             OverlayKind::UserNamespace => user,
         };
-        let disk = open_directory(CWD, &disk_path)?;
+        let disk = open_directory(CWD, &directories.trees)?;
         owner.chown(&disk)?;
-        let (next_id, entries, memory_bytes, closing) = Default::default();
+        let (entries, memory_bytes, closing) = Default::default();
         Ok(Self {
             kind,
             owner: owner.host_user(),
-            disk_path,
+            directories,
             disk,
-            pins_path: Arc::new(pins_path),
-            mounts_path,
-            remover,
-            next_id,
+            pin_layers: pin_layers.into(),
             entries,
             memory_bytes,
-            store_usage,
+            store_usage: disks[0].disk.usage.clone(),
+            all_usages: disks.iter().map(|disk| disk.disk.usage.clone()).collect(),
             closing,
         })
     }
 
-    fn next_id(&self) -> u64 {
-        self.next_id.fetch_add(1, Ordering::Relaxed)
-    }
-
     /// `None` if this kind of overlay has no stubs.
     pub(super) fn new_pins(&self) -> Option<BlobPins> {
-        let pins = || BlobPins::new(self.pins_path.clone(), self.next_id(), self.remover.clone());
+        let pins =
+            || BlobPins::new(self.pin_layers.clone(), NEXT_ID.fetch_add(1, Ordering::Relaxed));
         (self.kind == OverlayKind::Privileged).then(pins)
     }
 }
@@ -129,7 +135,7 @@ impl CachedTree {
         root: Arc<Tree>,
         medium: LayerMedium,
     ) -> Self {
-        let (id, pins) = (storage.next_id(), storage.new_pins());
+        let (id, pins) = (NEXT_ID.fetch_add(1, Ordering::Relaxed), storage.new_pins());
         let tree =
             Self { id, root, medium, storage: storage.clone(), service: service.clone(), pins };
         tree.update_usage(|counter, amount| counter.fetch_add(amount, Ordering::Relaxed));

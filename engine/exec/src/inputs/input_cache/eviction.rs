@@ -44,8 +44,9 @@ enum StoreSpace {
 }
 
 impl StoreSpace {
-    fn of(usage: &SpaceUsage) -> Self {
-        let allowances = (0..usage.shards()).map(|shard| usage.allowance(shard));
+    fn of(disks: &[SpaceUsage]) -> Self {
+        let allowances =
+            disks.iter().flat_map(|usage| (0..usage.shards()).map(|shard| usage.allowance(shard)));
         let unlimited = SpaceAllowance::UNLIMITED;
         allowances.fold(Self::Enough, |space, allowance| match space {
             _ if allowance.nearly_full => Self::Critical,
@@ -89,7 +90,7 @@ impl InputCache {
     /// be called about once a second.
     pub(crate) fn evict_unneeded(&self) {
         let (config, now) = (&self.config, self.clock.now());
-        let space = StoreSpace::of(&self.storage.store_usage);
+        let space = StoreSpace::of(&self.storage.all_usages);
         let unused_max = match space {
             StoreSpace::Enough if config.unused_max.is_zero() => Duration::MAX,
             StoreSpace::Enough => config.lease.max(config.unused_max),

@@ -46,13 +46,15 @@ use crate::{
     },
 };
 use base::{digest::Digest, env::clock::Clock};
-use cache::{Cas, SpaceUsage};
-use sandbox::{OverlayDirectories, OverlayKind, OverlayLayers, OverlayService, Spawner};
+use cache::{Cas, OpenDisk};
+use sandbox::{OverlayKind, OverlayLayers, OverlayService, Spawner};
 use std::{
     collections::{BTreeSet, HashMap},
     io,
-    path::PathBuf,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, atomic::Ordering},
+    sync::{
+        Arc, Condvar, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -63,8 +65,6 @@ const WAIT_TIME_MAX: Duration = Duration::from_secs(60);
 /// Settings of the input cache.
 #[derive(Clone, Debug)]
 pub struct InputCacheConfig {
-    /// An empty or missing directory on the file system of the store.
-    pub directory: PathBuf,
     /// Files, directories and symlinks of all cached trees.
     pub entries_max: u64,
     /// Bytes of the trees in memory.
@@ -77,24 +77,30 @@ pub struct InputCacheConfig {
     pub unused_max: Duration,
 }
 
+/// A disk whose files the input cache links.
+pub(crate) struct CacheDisk {
+    pub(crate) disk: Arc<OpenDisk>,
+    pub(crate) remover: DirectoryRemover,
+}
+
 /// The parts of a node that the input cache works with.
-pub(crate) struct InputCacheContext {
+pub(crate) struct InputCacheContext<'a> {
     pub(crate) kind: OverlayKind,
     /// A user of actions.
     pub(crate) user: DirectoryOwner,
-    pub(crate) roots_dir: PathBuf,
+    /// At least one.
+    pub(crate) disks: &'a [CacheDisk],
     pub(crate) clock: Clock,
-    pub(crate) remover: DirectoryRemover,
     pub(crate) counters: Arc<InputCounters>,
     pub(crate) store: Cas,
-    pub(crate) store_usage: SpaceUsage,
 }
 
 /// The cached trees of a node.
 pub(crate) struct InputCache {
     config: InputCacheConfig,
     user: DirectoryOwner,
-    roots_dir: PathBuf,
+    /// Whether another cache has taken its place, because the disks have changed.
+    is_replaced: AtomicBool,
     clock: Clock,
     counters: Arc<InputCounters>,
     store: Cas,
@@ -183,15 +189,11 @@ impl InputCache {
     /// As mkdir(2).
     pub(crate) fn open(
         config: InputCacheConfig,
-        context: InputCacheContext,
+        context: InputCacheContext<'_>,
     ) -> Result<Self, ExecError> {
-        let InputCacheContext { kind, user, roots_dir, clock, counters, store, .. } = context;
-        let storage = TreeStorage::create(
-            &config.directory,
-            (kind, user),
-            context.remover,
-            context.store_usage,
-        )?;
+        let InputCacheContext { kind, user, disks, clock, counters, store } = context;
+        let (storage, is_replaced) =
+            (TreeStorage::create(disks, kind, user)?, AtomicBool::new(false));
         let state = Mutex::new(CacheState {
             service: None,
             trees: HashMap::new(),
@@ -204,7 +206,7 @@ impl InputCache {
             generation: 0,
         });
         let (storage, written) = (Arc::new(storage), Condvar::new());
-        Ok(Self { config, user, roots_dir, clock, counters, store, storage, state, written })
+        Ok(Self { config, user, is_replaced, clock, counters, store, storage, state, written })
     }
 
     /// Locks the state. If the store has lost a blob, all trees are retired first: one of them may
@@ -231,14 +233,9 @@ impl InputCache {
             return Ok(service.clone());
         }
         self.retire(&mut state, |_| true);
-        let directories = OverlayDirectories {
-            trees: self.storage.disk_path.clone(),
-            data: self.storage.pins_path.to_path_buf(),
-            exec_roots: self.roots_dir.clone(),
-            shared_mounts: self.storage.mounts_path.clone(),
-        };
         let user = self.user.host_user();
-        let service = OverlayService::start(spawner, self.storage.kind, &directories, user)?;
+        let service =
+            OverlayService::start(spawner, self.storage.kind, &self.storage.directories, user)?;
         Ok(state.service.insert(Arc::new(service)).clone())
     }
 
@@ -430,6 +427,11 @@ impl InputCache {
         Some(record.tree)
     }
 
+    /// Has the trees removed when the cache is dropped. At shutdown they stay.
+    pub(crate) fn mark_replaced(&self) {
+        self.is_replaced.store(true, Ordering::Relaxed);
+    }
+
     /// Adds what the cache holds now.
     pub(crate) fn add_totals(&self, totals: &mut InputTotals) {
         let (storage, counters) = (&self.storage, &self.counters);
@@ -444,7 +446,9 @@ impl InputCache {
 
 impl Drop for InputCache {
     fn drop(&mut self) {
-        self.storage.closing.store(true, Ordering::Relaxed);
+        self.storage.closing.store(!*self.is_replaced.get_mut(), Ordering::Relaxed);
+        let trees = self.state.get_mut().unwrap_or_else(PoisonError::into_inner).trees.len();
+        self.counters.evicted_directories.fetch_add(trees as u64, Ordering::Relaxed);
     }
 }
 

@@ -1,12 +1,12 @@
 //! The samples of the most recently sampled targets, and the file that keeps them across restarts:
 //! an `InputSampleList` and its CRC-32. Losing it only loses a report, so no error stops the node.
 
-use base::env::clock::Clock;
+use base::{env::clock::Clock, state_file::replace_file_synced};
 use prost::Message;
 use proto::node::{InputSampleList, InputSamples};
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
+    fs::File,
     io::{self, BufWriter, Read, Write},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -100,12 +100,8 @@ impl InputSampleTable {
         if !std::mem::take(&mut lock(&self.state).is_unsaved) {
             return;
         }
-        let unfinished = self.path.with_extension("new");
-        let saved = write_file(&unfinished, &self.all());
-        if let Err(error) = saved.and_then(|()| fs::rename(&unfinished, &self.path)) {
+        if let Err(error) = replace_file_synced(&self.path, |file| write_file(file, &self.all())) {
             tracing::warn!(path = %self.path.display(), %error, "can't save input samples");
-            // It would take space on a full disk. An error means that it was never created.
-            let _ = fs::remove_file(&unfinished);
         }
         let now = self.clock.now();
         *next_save = now + now.saturating_sub(started) * SAVE_PAUSE_FACTOR;
@@ -148,8 +144,8 @@ fn read_file(path: &Path) -> io::Result<Vec<InputSamples>> {
     Ok(InputSampleList::decode(list)?.targets)
 }
 
-fn write_file(path: &Path, targets: &[Arc<InputSamples>]) -> io::Result<()> {
-    let (mut file, mut checksum) = (BufWriter::new(File::create(path)?), crc32fast::Hasher::new());
+fn write_file(file: &mut File, targets: &[Arc<InputSamples>]) -> io::Result<()> {
+    let (mut file, mut checksum) = (BufWriter::new(file), crc32fast::Hasher::new());
     for samples in targets {
         // Concatenated lists decode as one.
         let list = InputSampleList { targets: vec![InputSamples::clone(samples)] }.encode_to_vec();
@@ -157,5 +153,5 @@ fn write_file(path: &Path, targets: &[Arc<InputSamples>]) -> io::Result<()> {
         file.write_all(&list)?;
     }
     file.write_all(&checksum.finalize().to_le_bytes())?;
-    file.into_inner()?.sync_data()
+    file.flush()
 }

@@ -48,6 +48,14 @@ impl SchedulerLoop {
         }
     }
 
+    /// The same for all attempts of this node's workers.
+    pub(super) fn note_local_failures(&mut self, why: &str) {
+        let local = self.attempts.iter().filter(|(_, one)| one.attempt.peer.is_none());
+        for attempt in local.map(|(attempt, _)| *attempt).collect::<Vec<_>>() {
+            self.note_failure(attempt, why);
+        }
+    }
+
     /// The error of an operation that gets no further attempt.
     pub(super) fn too_many_failures(&self, operation: OperationId) -> ExecError {
         let last = self.operations.get(&operation).and_then(|one| one.last_failure.as_deref());

@@ -13,11 +13,12 @@ use crate::{
     },
     run::attempt::{Attempt, AttemptId},
 };
+use base::log_limiter::LogLimiters;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::{oneshot, watch};
 
-/// How often the log says of a peer that it accepts no actions.
-const PEER_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// Peers about which the log warns within one interval.
+const WARNED_PEERS_MAX: usize = 1024;
 
 /// The known peers, and the channel to the task that calls them.
 pub(crate) struct PeerDispatch {
@@ -26,8 +27,7 @@ pub(crate) struct PeerDispatch {
     requests: async_channel::Sender<SchedulerRequest>,
     load: watch::Sender<NodeLoad>,
     names: BTreeMap<PeerId, Arc<str>>,
-    /// When the log last said that a peer accepts no actions.
-    warned_at: BTreeMap<PeerId, Duration>,
+    warnings: LogLimiters<PeerId>,
 }
 
 impl PeerDispatch {
@@ -36,8 +36,8 @@ impl PeerDispatch {
         requests: async_channel::Sender<SchedulerRequest>,
         load: watch::Sender<NodeLoad>,
     ) -> Self {
-        let (names, warned_at) = (BTreeMap::new(), BTreeMap::new());
-        Self { forwarded_actions, requests, load, names, warned_at }
+        let warnings = LogLimiters::new(WARNED_PEERS_MAX);
+        Self { forwarded_actions, requests, load, names: BTreeMap::new(), warnings }
     }
 
     pub(crate) fn name(&self, peer: PeerId) -> Option<&str> {
@@ -46,20 +46,7 @@ impl PeerDispatch {
 
     /// Whether to log that a peer accepts no actions: once per peer and interval.
     pub(crate) fn should_warn(&mut self, peer: &str, now: Duration) -> bool {
-        let peer = PeerId::of(peer);
-        let is_recent = |&at: &Duration| now.saturating_sub(at) < PEER_WARNING_INTERVAL;
-        if self.warned_at.get(&peer).is_some_and(is_recent) {
-            return false;
-        }
-        if self.names.contains_key(&peer) {
-            self.warned_at.insert(peer, now);
-        }
-        true
-    }
-
-    #[cfg(test)]
-    pub(crate) fn warned_peers(&self) -> usize {
-        self.warned_at.len()
+        self.warnings.admit(&PeerId::of(peer), now)
     }
 }
 
@@ -68,7 +55,6 @@ impl SchedulerLoop {
     pub(crate) fn update_peers(&mut self, peers: Vec<PeerInfo>) {
         let names: BTreeMap<PeerId, Arc<str>> =
             peers.iter().map(|peer| (peer.id, peer.node_id.clone())).collect();
-        self.channels.peers.warned_at.retain(|peer, _| names.contains_key(peer));
         let missing = self.attempts.iter().filter_map(|(attempt, running)| match running.cancel {
             AttemptCancel::Peer { peer, .. } if !names.contains_key(&peer) => Some(*attempt),
             _ => None,

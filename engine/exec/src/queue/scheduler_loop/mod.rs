@@ -188,12 +188,14 @@ impl SchedulerLoop {
             SchedulerRequest::UpdatePeers { peers, is_stalled } => {
                 self.update_peers(peers);
                 if std::mem::replace(&mut self.is_stalled, is_stalled) != is_stalled {
-                    let local = self.attempts.iter().filter(|(_, one)| one.attempt.peer.is_none());
-                    for attempt in local.map(|(attempt, _)| *attempt).collect::<Vec<_>>() {
-                        self.note_failure(attempt, "the disk is stalled (server.stall_timeout)");
-                    }
+                    self.note_local_failures("the disk is stalled (server.stall_timeout)");
                     self.apply_event(Event::Stall { is_stalled }, None);
                 }
+            }
+            SchedulerRequest::DiskLost => {
+                self.note_local_failures("a disk has failed");
+                self.apply_event(Event::Stall { is_stalled: true }, None);
+                self.apply_event(Event::Stall { is_stalled: self.is_stalled }, None);
             }
             SchedulerRequest::AttachToOwner { reports, reply } => {
                 let _ = reply.send(self.attach_to_owner(reports));

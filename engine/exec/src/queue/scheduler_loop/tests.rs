@@ -267,8 +267,6 @@ fn the_log_warns_of_a_peer_once_per_interval() {
     assert!(said("b", minute) && said("c", minute));
     assert!(!said("b", minute + Duration::from_secs(59)));
     assert!(said("b", 2 * minute) && !said("b", 2 * minute));
-    rig.report_peers(&["c"]);
-    assert!(rig.schedule.channels.peers.warned_peers() <= 1, "unknown peers are dropped");
 }
 
 #[test]

@@ -61,7 +61,7 @@ impl Shard {
         let mut index = self.index.borrow_mut();
         let entry = index.get(digest).filter(|entry| entry.is_in(location));
         let Some(entry) = entry else { return };
-        self.lost_blobs.add();
+        self.core.lost_blobs.add();
         self.space.sub_file(entry.file_bytes(location));
         index.remove_location(digest, location);
     }
@@ -168,11 +168,17 @@ impl Shard {
     ) {
         let lost: HashMap<_, _> = lost.into_iter().collect();
         let mut older: HashMap<_, Vec<ActionResultEntry>> = HashMap::new();
+        // A segment that can't be read may have newer results than those that are found.
+        let mut is_certain = true;
         for id in self.segments.set.ids_in(0..u32::MAX) {
-            let records =
-                self.records_on_disk(id, abandoned.contains(&id)).await.unwrap_or_default();
+            let records = self.records_on_disk(id, abandoned.contains(&id)).await;
+            is_certain &= records.is_some();
+            let records = records.unwrap_or_default();
             let results = records.iter().filter(|one| one.kind == RecordKind::ActionResult);
-            for record in results.filter(|one| lost.contains_key(&one.hash)) {
+            let floors = self.result_floors.borrow();
+            for record in
+                results.filter(|one| lost.contains_key(&one.hash) && floors.allow(&one.hash, id))
+            {
                 let length = u32::try_from(record.length).unwrap_or(u32::MAX);
                 let current = self.env.clock.seconds();
                 let result =
@@ -194,10 +200,16 @@ impl Shard {
                     current.superseded = current.superseded.with_segment(one.location.segment);
                 }),
                 None => {
-                    results.remove(&key);
+                    // A key that has moved to another disk meanwhile stays absent.
+                    if !results.remove(&key) {
+                        continue;
+                    }
                     for one in older {
                         // `insert` returns the superseded segment, which is already counted.
                         let _ = results.insert(one);
+                    }
+                    if !is_certain {
+                        results.hide(&key);
                     }
                 }
             }

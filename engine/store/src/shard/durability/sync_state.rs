@@ -14,8 +14,13 @@ use base::{
 use std::{
     cell::{Cell, RefCell},
     collections::HashSet,
+    time::Duration,
 };
 use tokio::sync::Semaphore;
+
+/// Time between syncs if durability is `epoch`: a power failure loses at most the writes of this
+/// time.
+const EPOCH_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a shard knows about syncs.
 pub(crate) struct SyncState {
@@ -102,6 +107,14 @@ impl SyncState {
 }
 
 impl Shard {
+    /// Syncs what was acknowledged once an epoch; never returns.
+    pub(crate) async fn sync_epochs(&self) {
+        loop {
+            self.env.timers.sleep(EPOCH_SYNC_INTERVAL).await;
+            self.sync_epoch().await;
+        }
+    }
+
     /// Syncs what was acknowledged since the last epoch. Returns whether all of it is synced.
     pub(crate) async fn sync_epoch(&self) -> bool {
         self.context.settings.durability == Durability::Sync || self.sync_writes().await

@@ -12,7 +12,11 @@ use crate::{
 };
 use base::{
     digest::Digest,
-    env::{clock::unix_seconds, file_system::FileSystem},
+    env::{
+        clock::unix_seconds,
+        device::{is_damage, is_unreadable},
+        file_system::FileSystem,
+    },
 };
 use std::{
     cell::{Cell, RefCell},
@@ -92,7 +96,10 @@ impl UnsyncedRange {
         if ctime < self.changed_since - 1 {
             return Ok(true);
         }
-        let file = files.open(path)?;
+        let file = match files.open(path) {
+            Err(error) if is_unreadable(&error) => return Ok(false),
+            opened => opened?,
+        };
         file.advise(0, rustix::fs::Advice::DontNeed);
         let content = match location {
             BlobLocation::CompressedFile => file.decompressed(),
@@ -100,7 +107,7 @@ impl UnsyncedRange {
         };
         match content.and_then(|content| content.hash_content(digest.function(), |_| Ok(()))) {
             Ok(hashed) => Ok(hashed == *digest),
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
+            Err(error) if is_damage(&error) => Ok(false),
             Err(error) => {
                 // The file stays, and whoever reads it first verifies it.
                 tracing::error!(%digest, %error, "can't verify a blob after an unclean shutdown");

@@ -20,7 +20,6 @@ use crate::{
         eviction::eviction_plan::{EvictionPlan, RecordAges},
         segments::{
             format::{self, RecordEntry, RecordKind},
-            read_segment::read_records,
             segment_set::{OpenSegment, SegmentFile, ShardSegment, SupersededSegments},
         },
     },
@@ -38,7 +37,8 @@ const COMPACTION_PASSES_MAX: usize = 4;
 pub(super) struct SegmentCompaction<'a> {
     pub(super) id: u32,
     file: Arc<SegmentFile>,
-    pub(super) open: Arc<OpenSegment>,
+    /// `None` if the file is unreadable or missing.
+    pub(super) open: Option<Arc<OpenSegment>>,
     /// Whether another shard has records in the segment. The file stays then.
     shared: bool,
     records: Vec<RecordEntry>,
@@ -52,7 +52,7 @@ pub(super) struct LiveRecord {
     record: RecordEntry,
     age: u32,
     /// The record must be copied.
-    must_stay: bool,
+    pub(super) must_stay: bool,
     /// The eviction plan keeps the record, if there is room.
     worth_keeping: bool,
 }
@@ -63,10 +63,8 @@ impl Shard {
         // Two at a time could each remove the record that the other one relies on.
         let _alone = self.compaction_lock.lock().await;
         let Some((file, shared)) = self.segments.set.file(id) else { return Ok(()) };
-        let Some(open) = self.segments.open(id).await? else { return Ok(()) };
-        let (path, reader) = (file.path.clone(), open.file.clone());
-        let look = move || read_records(&path, &reader);
-        let records = self.env.disk.run_blocking(look).await?;
+        let open = self.segments.open(id).await?;
+        let records = self.list_records(id, open.as_ref().map(|open| open.file.clone())).await?;
         let started_at = self.env.clock.seconds();
         let compaction = SegmentCompaction { id, file, open, shared, records, plan, started_at };
         let mut records = self.select_records_to_copy(&compaction).await;
@@ -176,11 +174,11 @@ impl Shard {
                 let entry =
                     results.get_mut(&record.hash).filter(|entry| entry.location == location)?;
                 let hides_older = self.segments.set.has_superseded(entry.superseded, compaction.id);
-                let must_stay = compaction.shared
-                    || hides_older
-                    || compaction.plan.keeps_result(entry.last_use)
+                let is_used = compaction.plan.keeps_result(entry.last_use)
                     || entry.last_use > compaction.started_at;
-                let worth_keeping = !compaction.plan.evicts_result(entry.last_use);
+                let must_stay = compaction.shared || hides_older || is_used && !entry.is_hidden();
+                let worth_keeping =
+                    !entry.is_hidden() && !compaction.plan.evicts_result(entry.last_use);
                 Some(LiveRecord {
                     record,
                     age: now.saturating_sub(entry.last_use),
@@ -191,32 +189,33 @@ impl Shard {
         }
     }
 
-    /// Removes the segment and its remaining action results. This happens at once, because the next
-    /// start would find a result that was forgotten while its record stays.
+    /// Removes the segment and its remaining action results. They are only hidden as long as the
+    /// next start would find their records.
     async fn remove_segment(&self, compaction: &SegmentCompaction<'_>) -> Result<()> {
         let Some((bytes, path)) = self.segments.set.release(compaction.id) else {
             return Ok(());
         };
-        for record in
-            compaction.records.iter().filter(|record| record.kind == RecordKind::ActionResult)
-        {
-            if self.live_record(compaction, record).is_some() {
-                self.action_results.borrow_mut().remove(&record.hash);
-                self.count_evictions(|evictions| evictions.results += 1);
-            }
-        }
+        let results = compaction.records.iter().filter(|record| {
+            record.kind == RecordKind::ActionResult
+                && self.live_record(compaction, record).is_some()
+        });
+        results.clone().for_each(|record| self.evict_result(&record.hash));
         if compaction.shared {
             self.note_superseded_results(compaction);
         }
-        if path.is_some() {
-            compaction.file.keep_after_removal(&compaction.open);
+        if let Some(open) = compaction.open.as_ref().filter(|_| path.is_some()) {
+            compaction.file.keep_after_removal(open);
         }
         if let Some(path) = path
             && let Err(error) = self.env.disk.remove_name(path).await
         {
             // The file is still there with its superseded results, so the segment stays in the set.
             self.segments.set.insert(compaction.id, ShardSegment::new(&compaction.file, bytes));
+            self.note_superseded_results(compaction);
             return Err(error.into());
+        }
+        for record in results {
+            self.action_results.borrow_mut().remove(&record.hash);
         }
         self.space.sub_bytes(bytes);
         self.count_evictions(|evictions| evictions.freed_bytes += bytes);

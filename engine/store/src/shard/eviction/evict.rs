@@ -12,7 +12,7 @@
 //! Each step looks at one part of the index at a time, so that the core serves requests in between.
 
 use crate::{
-    blob::BlobLocation,
+    blob::{BlobError, BlobLocation},
     shard::{
         Shard,
         eviction::{
@@ -20,9 +20,10 @@ use crate::{
             quota_eviction::QUOTA_CHECK_INTERVAL,
         },
         index::{blob_entry::BlobEntry, blob_index::INDEX_PARTS},
+        segments::format::FOOTER_ENTRY_BYTES,
     },
 };
-use base::digest::Digest;
+use base::digest::{Digest, HASH_BYTES};
 use foldhash::HashMap;
 use futures_lite::future::yield_now;
 use futures_util::future::select;
@@ -46,6 +47,9 @@ const COPIED_FOR_FREED_MAX: u64 = 2;
 /// The same if writes will be refused soon.
 const COPIED_FOR_FREED_MAX_NEARLY_FULL: u64 = 8;
 
+/// Segments that one round fails to compact before it ends.
+const FAILED_COMPACTIONS_MAX: usize = 8;
+
 /// Evictions since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EvictionCounts {
@@ -65,6 +69,8 @@ pub struct EvictionCounts {
 #[derive(Clone, Copy, Default)]
 struct BytesToKeep {
     bytes: u64,
+    /// What those records add to a footer.
+    footer_bytes: u64,
     /// Of those, the bytes that compaction must copy.
     protected: u64,
     /// Whether the plan evicts any record of the segment.
@@ -75,6 +81,7 @@ impl BytesToKeep {
     fn add(&mut self, bytes: u64, is_evicted: bool, is_protected: bool) {
         self.has_evicted |= is_evicted;
         self.bytes += if is_evicted { 0 } else { bytes };
+        self.footer_bytes += if is_evicted { 0 } else { FOOTER_ENTRY_BYTES as u64 };
         self.protected += if is_protected { bytes } else { 0 };
     }
 }
@@ -82,6 +89,8 @@ impl BytesToKeep {
 impl Shard {
     /// Keeps the shard within its allowance; never returns.
     pub(crate) async fn run_eviction(&self) {
+        // Recovery also finds expired records whose segments were not worth compacting.
+        self.evict_unused().await;
         let mut last_unused_check = self.env.clock.now();
         let mut last_quota_check = last_unused_check;
         let mut interval = EVICTION_CHECK_INTERVAL;
@@ -160,8 +169,55 @@ impl Shard {
         }
         let leases = self.context.live_settings.leases();
         let plan = EvictionPlan::for_unused(self.env.clock.seconds(), leases, unused);
-        self.evict_files(&plan, || false).await;
-        self.evict_segments(&plan, |_| false).await;
+        self.evict_selected(&plan).await;
+    }
+
+    /// Evicts all that an age limit or a quota selects. A segment is compacted only if that frees a
+    /// third of it. In the others the records just leave the index.
+    pub(crate) async fn evict_selected(&self, plan: &EvictionPlan) {
+        self.evict_files(plan, || false).await;
+        let kept = self.bytes_to_keep_by_segment(plan).await;
+        let worth = |(id, bytes): (u32, u64)| {
+            let stay = kept.get(&id).filter(|stay| stay.has_evicted)?;
+            let copied = stay.bytes + stay.footer_bytes;
+            let freed = bytes.saturating_sub(copied);
+            (freed * COPIED_FOR_FREED_MAX >= copied).then_some((id, bytes, freed))
+        };
+        if self.segments.set.active().and_then(worth).is_some() {
+            self.seal_for_eviction().await;
+        }
+        let segments = self.segments.set.evictable().into_iter().filter_map(worth).collect();
+        self.compact_segments(segments, plan, |_| false).await;
+        if kept.values().any(|stay| stay.has_evicted) {
+            self.forget_selected_records(plan).await;
+        }
+    }
+
+    async fn forget_selected_records(&self, plan: &EvictionPlan) {
+        let is_selected = |entry: &BlobEntry| {
+            entry.is_in(BlobLocation::Segment) && plan.evicts(entry) && entry.location_count() == 1
+        };
+        for part in 0..INDEX_PARTS {
+            for digest in self.select_blobs(part, is_selected).await {
+                let entry = self.index.borrow().get(&digest);
+                if entry.is_some_and(|entry| is_selected(&entry)) {
+                    self.forget_evicted_location(&digest, BlobLocation::Segment);
+                }
+            }
+            let expired: Vec<_> = (self.action_results.borrow().part(part))
+                .filter(|result| result.is_present() && plan.evicts_result(result.last_use))
+                .map(|result| result.key)
+                .collect();
+            expired.iter().for_each(|key| self.evict_result(key));
+            yield_now().await;
+        }
+    }
+
+    /// Makes a result absent. Its entry stays until its segment is removed.
+    pub(crate) fn evict_result(&self, key: &[u8; HASH_BYTES]) {
+        if self.action_results.borrow_mut().hide(key) {
+            self.count_evictions(|evictions| evictions.results += 1);
+        }
     }
 
     /// Measures how much of the shard was last used how long ago.
@@ -229,9 +285,9 @@ impl Shard {
         }
         if was_leased {
             // A client was told that the blob is present.
-            self.lost_blobs.add();
+            self.core.lost_blobs.add();
         } else if now.saturating_sub(entry.last_use) < self.lease_seconds() {
-            self.lost_blobs.add_early_eviction();
+            self.core.lost_blobs.add_early_eviction();
         }
         self.count_evictions(|evictions| {
             evictions.blobs += 1;
@@ -259,44 +315,56 @@ impl Shard {
         };
         let worth = |(id, bytes): (u32, u64)| {
             let stay = kept.get(&id).copied().unwrap_or_default();
-            if plan.is_selective() {
-                return stay.has_evicted.then_some((id, bytes, bytes.saturating_sub(stay.bytes)));
-            }
             let copied = stay.bytes.min(bytes / 2).max(stay.protected);
             let freed = bytes.saturating_sub(copied);
             // Else the copying costs more than it frees.
             (freed > copied / copied_max).then_some((id, bytes, freed))
         };
         let settled = self.segments.set.evictable().into_iter();
-        let mut segments: Vec<(u32, u64, u64)> = settled.filter_map(worth).collect();
-        if segments.is_empty() {
-            if self.segments.set.active().and_then(worth).is_none() {
-                return false;
-            }
-            return self.segments.seal_active_segment().await.unwrap_or_else(|error| {
-                tracing::error!(%error, "the active segment could not be sealed");
-                false
-            });
-        }
+        let segments: Vec<_> = settled.filter_map(worth).collect();
+        let is_progress = self.compact_segments(segments, plan, is_enough).await;
+        !is_progress
+            && self.segments.set.active().and_then(worth).is_some()
+            && self.seal_for_eviction().await
+    }
+
+    async fn seal_for_eviction(&self) -> bool {
+        self.segments.seal_active_segment().await.unwrap_or_else(|error| {
+            tracing::error!(%error, "the active segment could not be sealed");
+            false
+        })
+    }
+
+    /// Each segment comes with its bytes, and those that would become free. Returns whether any
+    /// was compacted, or would be with more space.
+    async fn compact_segments(
+        &self,
+        mut segments: Vec<(u32, u64, u64)>,
+        plan: &EvictionPlan,
+        is_enough: impl Fn(u64) -> bool,
+    ) -> bool {
         // The segments of which the largest part becomes free come first.
         segments.sort_unstable_by(|(a, a_bytes, a_freed), (b, b_bytes, b_freed)| {
             let (left, right) = (b_freed * a_bytes, a_freed * b_bytes);
             left.cmp(&right).then(a.cmp(b))
         });
-        let mut freed = 0;
+        let (count, mut freed, mut failures) = (segments.len(), 0, 0);
         for (id, _, frees) in segments {
-            if is_enough(freed) {
+            if is_enough(freed) || failures == FAILED_COMPACTIONS_MAX {
                 break;
             }
             if let Err(error) = self.compact_segment(id, plan).await {
-                tracing::error!(segment = id, %error, "the segment could not be compacted");
-                break;
-            }
-            if self.segments.set.file(id).is_none() {
+                let file = self.context.layout.segment_path(id);
+                tracing::error!(file = %file.display(), %error, "can't compact the segment");
+                if matches!(error, BlobError::Full) {
+                    break;
+                }
+                failures += 1;
+            } else if self.segments.set.file(id).is_none() {
                 freed += frees;
             }
         }
-        false
+        failures < count
     }
 
     /// How much of each segment the plan keeps.
@@ -313,7 +381,13 @@ impl Shard {
             for result in self.action_results.borrow().part(part) {
                 let (kept, used) =
                     (all.entry(result.location.segment).or_default(), result.last_use);
-                kept.add(result.record_bytes(), plan.evicts_result(used), plan.keeps_result(used));
+                if !result.is_hidden() {
+                    kept.add(
+                        result.record_bytes(),
+                        plan.evicts_result(used),
+                        plan.keeps_result(used),
+                    );
+                }
             }
             yield_now().await;
         }

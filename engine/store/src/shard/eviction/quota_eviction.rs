@@ -3,6 +3,7 @@
 
 use crate::shard::{
     Shard,
+    core_shared::share_of,
     eviction::eviction_plan::{EvictionPlan, RecordAges},
     index::{blob_entry::BlobEntry, blob_index::INDEX_PARTS},
     space::quotas::{QuotaOwner, Quotas},
@@ -19,19 +20,32 @@ struct OwnerUsage {
     bytes: u64,
 }
 
-/// What a shard has last reported for each instance.
+/// What a shard uses for each instance.
 #[derive(Default)]
-pub(crate) struct ReportedUsage(RefCell<Vec<u64>>);
+pub(crate) struct ReportedUsage {
+    /// As of its last check.
+    reported: RefCell<Vec<u64>>,
+    /// After the eviction that followed.
+    kept: RefCell<Vec<u64>>,
+}
 
 impl ReportedUsage {
     /// Replaces what the shard reported before.
-    fn report(&self, quotas: &Quotas, usage: &[OwnerUsage]) {
-        let mut reported = self.0.borrow_mut();
-        reported.resize(usage.len(), 0);
-        for ((quota, usage), reported) in quotas.iter().zip(usage).zip(reported.iter_mut()) {
-            quota.update_used_bytes(*reported, usage.bytes);
-            *reported = usage.bytes;
+    fn report(&self, quotas: &Quotas, usage: Vec<u64>) {
+        let before = self.reported.replace(usage.clone()).into_iter().chain(std::iter::repeat(0));
+        for ((quota, now), before) in quotas.iter().zip(&usage).zip(before) {
+            quota.update_used_bytes(before, *now);
         }
+        self.kept.replace(usage);
+    }
+
+    /// Reports that the shard uses nothing any more.
+    pub(crate) fn withdraw(&self, quotas: &Quotas) {
+        self.report(quotas, vec![0; quotas.iter().count()]);
+    }
+
+    fn kept_bytes(&self, instance: usize) -> u64 {
+        self.kept.borrow().get(instance).copied().unwrap_or(0)
     }
 }
 
@@ -44,20 +58,21 @@ impl Shard {
             return;
         }
         let usage = self.usage_by_owner(instances).await;
-        self.reported_usage.report(&quotas, &usage);
-        for (number, (quota, usage)) in (1..).zip(quotas.iter().zip(&usage)) {
-            let quota_part = quota.bytes_max / self.space.shards().max(1);
-            if usage.bytes > quota_part {
+        self.reported_usage.report(&quotas, usage.iter().map(|usage| usage.bytes).collect());
+        for (at, (quota, usage)) in quotas.iter().zip(&usage).enumerate() {
+            let core_part = quota.bytes_max / self.space.shards().max(1);
+            let core_bytes = self.core.sum(|shard| shard.reported_usage.kept_bytes(at));
+            if core_bytes > core_part && usage.bytes > 0 {
                 // A little more than necessary, so that the next check does not find an excess
                 // again.
-                let from_step = usage.ages.oldest(usage.bytes - quota_part / 20 * 19);
+                let kept = share_of(core_part / 20 * 19, usage.bytes, core_bytes);
+                self.reported_usage.kept.borrow_mut()[at] = kept;
                 let cutoff = EvictionPlan::for_quota_owner(
                     self.env.clock.seconds(),
                     self.context.live_settings.leases(),
-                    (QuotaOwner(number), from_step),
+                    (QuotaOwner(at as u8 + 1), usage.ages.oldest(usage.bytes - kept)),
                 );
-                self.evict_files(&cutoff, || false).await;
-                self.evict_segments(&cutoff, |_| false).await;
+                self.evict_selected(&cutoff).await;
             }
         }
     }
@@ -109,8 +124,8 @@ mod tests {
             let shard = &shards[0];
             let all = blobs(40, 100_000);
             let (brought, others) = all.split_at(30);
-            shard.with_user(pr.into(), put_all(shard, brought)).await;
-            shard.with_user(Some(QuotaOwner::SHARED).into(), put_all(shard, others)).await;
+            shard.core.with_user(pr.into(), put_all(shard, brought)).await;
+            shard.core.with_user(Some(QuotaOwner::SHARED).into(), put_all(shard, others)).await;
             let used = || quotas.iter().map(Quota::used_bytes).collect::<Vec<u64>>();
             // This lookup is not done for an instance.
             let digests = |blobs: &[_]| blobs.iter().map(|(digest, _)| *digest).collect();
@@ -120,11 +135,11 @@ mod tests {
             assert!(!check_present(shard, brought).await.contains(&true), "all are as old");
             assert!(!check_present(shard, others).await.contains(&false));
 
-            shard.with_user(pr.into(), put_all(shard, brought)).await;
+            shard.core.with_user(pr.into(), put_all(shard, brought)).await;
             let shared: Vec<Digest> = digests(&brought[..15]);
             for asks in [other, Some(QuotaOwner::SHARED)] {
                 let find = async { shard.find_missing(shared.clone()) };
-                assert_eq!(shard.with_user(asks.into(), find).await, []);
+                assert_eq!(shard.core.with_user(asks.into(), find).await, []);
             }
             shard.enforce_quotas().await;
             assert_eq!(used(), [15 * 102_400, 0], "half of them is everybody's");

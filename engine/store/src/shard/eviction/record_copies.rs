@@ -9,6 +9,7 @@ use crate::{
             segment_compression::CopiedPayload,
         },
         files::name_locks::RemoveLock,
+        index::action_result_index::DELETED_RESULT,
         segments::{
             format::{
                 self, RECORD_HEADER_BYTES, Record, RecordEntry, RecordKind, RecordLocation,
@@ -19,7 +20,7 @@ use crate::{
         },
     },
 };
-use base::env::executor::yield_if_needed;
+use base::env::{device::is_damage, executor::yield_if_needed};
 use bytes::Bytes;
 use futures_lite::future::yield_now;
 use futures_util::{
@@ -98,7 +99,8 @@ impl Shard {
             }
             // All payloads first: a copy that is appended may have to write for clients too, and
             // must not wait behind the hashing of others.
-            let payloads = self.compress_payloads(&compaction.open.file, batch).await;
+            let file = compaction.open.as_ref().map(|open| &open.file);
+            let payloads = self.compress_payloads(file, batch).await;
             let load = |(record, payload)| self.load_payload(compaction, record, payload);
             let loads: FuturesOrdered<_> = batch.iter().zip(payloads).map(load).collect();
             let payloads: Vec<_> = loads.collect().await;
@@ -145,7 +147,8 @@ impl Shard {
         Ok(bytes.map(|bytes| LoadedPayload { bytes, packed_size }))
     }
 
-    /// Copies a record with this payload unless it is damaged or no longer live.
+    /// Copies a record with this payload unless it is damaged or no longer live. A deletion takes
+    /// the place of a hidden result that keeps older ones from coming back.
     async fn copy_record(
         &self,
         compaction: &SegmentCompaction<'_>,
@@ -159,10 +162,18 @@ impl Shard {
                 return Ok(None);
             }
         }
-        let Some(LoadedPayload { bytes: payload, packed_size }) = payload? else {
+        let payload = payload?;
+        if payload.is_none() {
             self.forget_unreadable_record(record, record.location_in(compaction.id));
-            return Ok(None);
+        }
+        let payload = if self.is_hidden_result(record) {
+            let hides_older = self.live_record(compaction, record).is_some_and(|it| it.must_stay);
+            let bytes = Bytes::from_static(DELETED_RESULT);
+            hides_older.then_some(LoadedPayload { bytes, packed_size: None })
+        } else {
+            payload
         };
+        let Some(LoadedPayload { bytes: payload, packed_size }) = payload else { return Ok(None) };
         let unused = self.unused_time(record);
         let copy = Record { unused, packed_size, ..record.with_payload(&payload) };
         let appended = self.segments.append(&[copy]).await?;
@@ -178,6 +189,15 @@ impl Shard {
         }))
     }
 
+    fn is_hidden_result(&self, record: &RecordEntry) -> bool {
+        record.kind == RecordKind::ActionResult
+            && self
+                .action_results
+                .borrow_mut()
+                .get_mut(&record.hash)
+                .is_some_and(|it| it.is_hidden())
+    }
+
     /// Points the index to a copy.
     fn switch_to_copy(&self, compaction: &SegmentCompaction<'_>, copy: &RecordCopy<'_>) {
         let RecordCopy { record, copy: appended, payload, .. } = copy;
@@ -190,7 +210,9 @@ impl Shard {
             RecordKind::ActionResult => {
                 let mut results = self.action_results.borrow_mut();
                 match results.get_mut(&record.hash) {
-                    Some(entry) if entry.location == old => entry.location = appended.location,
+                    Some(entry) if entry.location == old => {
+                        results.move_record(&record.hash, appended.location, payload.0 as u32);
+                    }
                     _ => {
                         drop(results);
                         self.note_superseded_copy(record, appended.location);
@@ -224,10 +246,11 @@ impl Shard {
         let length = usize::try_from(record.length).map_err(|_| BlobError::Stopped)?;
         let start = record.location_in(compaction.id).header_position();
         yield_if_needed().await;
-        let read = self.env.disk.read(&compaction.open.file, start, RECORD_HEADER_BYTES + length);
+        let Some(open) = &compaction.open else { return Ok(None) };
+        let read = self.env.disk.read(&open.file, start, RECORD_HEADER_BYTES + length);
         let read = match read.await {
             Ok(read) => read,
-            Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(None),
+            Err(error) if is_damage(&error) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
         // Reads that waited for the disk end together.
@@ -243,7 +266,7 @@ impl Shard {
         Ok(payload.filter(right))
     }
 
-    fn forget_unreadable_record(&self, record: &RecordEntry, location: RecordLocation) {
+    pub(crate) fn forget_unreadable_record(&self, record: &RecordEntry, location: RecordLocation) {
         match record.kind {
             RecordKind::Blob => self.forget_damaged_record(&record.digest(), location),
             RecordKind::ActionResult => self.forget_damaged_result(&record.hash, location),

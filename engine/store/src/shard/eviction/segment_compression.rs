@@ -76,7 +76,7 @@ impl Shard {
     /// What copies of these records get as their payloads.
     pub(crate) async fn compress_payloads(
         &self,
-        file: &Arc<File>,
+        file: Option<&Arc<File>>,
         records: &[RecordEntry],
     ) -> Vec<CopiedPayload> {
         let now = self.env.clock.seconds();
@@ -101,7 +101,7 @@ impl Shard {
         {
             return all_same();
         }
-        let file = file.clone();
+        let Some(file) = file.cloned() else { return all_same() };
         let compress = move || -> io::Result<Vec<CopiedPayload>> {
             let mut compressor = PayloadCompressor::new()?;
             let payloads = chosen.iter().map(|record| match record {

@@ -12,24 +12,24 @@ use crate::{
         index::{blob_entry::BlobEntry, blob_index::disk_bytes},
     },
 };
-use base::digest::Digest;
+use base::{
+    digest::Digest,
+    env::device::{is_damage, is_unreadable},
+};
 use std::io;
 
 impl Shard {
-    /// The verified file of each blob. Creates those that are missing.
-    pub(crate) async fn prepare_links(&self, digests: Vec<Digest>) -> Result<Vec<LinkSource>> {
-        let mut links = Vec::with_capacity(digests.len());
-        for digest in digests {
-            let location = loop {
-                match self.prepare_link(digest).await {
-                    // That location was damaged or evicted; look for another one.
-                    Err(BlobError::NotFound(_)) => drop(self.note_use(&digest)?),
-                    other => break other?,
+    /// The verified file of a blob, which is created if it is missing.
+    pub(crate) async fn link_source(&self, digest: Digest) -> Result<LinkSource> {
+        loop {
+            match self.prepare_link(digest).await {
+                // That location was damaged or evicted; look for another one.
+                Err(BlobError::NotFound(_)) => drop(self.note_use(&digest)?),
+                other => {
+                    break Ok(LinkSource { path: self.context.layout.blob_path(&digest, other?) });
                 }
-            };
-            links.push(LinkSource { path: self.context.layout.blob_path(&digest, location) });
+            }
         }
-        Ok(links)
     }
 
     async fn prepare_link(&self, digest: Digest) -> Result<BlobLocation> {
@@ -92,15 +92,15 @@ impl Shard {
             }
             result
         };
-        let is_unusable = |error: &io::Error| {
-            matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
-        };
+        let is_unusable =
+            |error: &io::Error| error.kind() == io::ErrorKind::NotFound || is_damage(error);
         match result {
             Err(error) if is_unusable(&error) => {
                 // The original was evicted meanwhile. If the index still has it, it is lost or
                 // damaged.
                 self.verify_file(&digest, original).await?;
-                Err(BlobError::NotFound(digest))
+                // If it is intact, an I/O error came from writing the copy.
+                Err(if is_unreadable(&error) { error.into() } else { BlobError::NotFound(digest) })
             }
             Ok(()) => {
                 let copied = self.verify_file(&digest, location).await;

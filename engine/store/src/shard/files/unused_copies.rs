@@ -8,10 +8,14 @@ use base::digest::Digest;
 
 impl Shard {
     /// Removes the files of these blobs, except those that somebody uses. Returns the digests of
-    /// the blobs whose files it has removed.
-    pub(crate) async fn remove_unused_copies(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
+    /// the blobs whose files it has removed. `sync_all` makes the chunks as durable as the files.
+    pub(crate) async fn remove_unused_copies(
+        &self,
+        digests: &[Digest],
+        sync_all: impl AsyncFnOnce() -> bool,
+    ) -> Result<Vec<Digest>> {
         let mut unused = Vec::new();
-        for digest in digests {
+        for &digest in digests {
             let Some(entry) = self.find_unused_copy(&digest) else { continue };
             match self.is_linked(&digest, &entry).await {
                 Ok(false) => unused.push(digest),
@@ -22,10 +26,7 @@ impl Shard {
         if unused.is_empty() {
             return Ok(unused);
         }
-        // The chunks must be as durable as the files. Other shards may have written some of them a
-        // moment ago: without a write of its own this one would sync nothing.
-        self.count_write();
-        if !self.sync_writes().await {
+        if !sync_all().await {
             return Ok(Vec::new());
         }
         let mut removed = Vec::with_capacity(unused.len());

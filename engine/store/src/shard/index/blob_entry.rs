@@ -9,7 +9,7 @@ use crate::{
             hash_table::TableEntry,
         },
         segments::{
-            format::{self, RecordLocation},
+            format::{self, RecordEntry, RecordKind, RecordLocation, UnusedTime},
             payload::COMPRESSIBLE_SIZES,
         },
         space::quotas::{QuotaOwner, Quotas},
@@ -211,6 +211,17 @@ impl BlobEntry {
         }
     }
 
+    /// Whether a later build has used the blob.
+    pub(crate) const fn is_reused(&self) -> bool {
+        self.flags & REUSED_BIT != 0
+    }
+
+    /// Takes over what is known of the blob's use from a hint or from another disk.
+    pub(crate) fn restore_use(&mut self, last_use: u32, is_reused: bool, owner: QuotaOwner) {
+        *self = self.with_quota_owner(owner).with_last_use(last_use);
+        self.flags |= if is_reused { REUSED_BIT } else { 0 };
+    }
+
     /// Extends the lease to `until`, for one more holder.
     pub(crate) fn extend_lease(&mut self, until: u32) {
         self.leased_until = self.lease_end().max(until.min(!SOLE_LEASE_BIT));
@@ -223,7 +234,7 @@ impl BlobEntry {
         }
     }
 
-    const fn lease_end(&self) -> u32 {
+    pub(crate) const fn lease_end(&self) -> u32 {
         self.leased_until & !SOLE_LEASE_BIT
     }
 
@@ -307,6 +318,22 @@ impl BlobEntry {
         self.is_in(BlobLocation::Segment)
             && self.record_length & PACKED_BIT == 0
             && COMPRESSIBLE_SIZES.contains(&self.size.bytes())
+    }
+
+    /// Its record as a footer lists it, and the segment.
+    pub(crate) fn record_entry(&self) -> Option<(u32, RecordEntry)> {
+        let (RecordLocation { segment, offset }, digest) = (self.record_location()?, self.digest());
+        let is_packed = self.record_length & PACKED_BIT != 0;
+        let record = RecordEntry {
+            kind: RecordKind::Blob,
+            function: digest.function(),
+            unused: UnusedTime::NONE,
+            offset,
+            length: self.payload_length(),
+            packed_size: u32::try_from(digest.size()).ok().filter(|_| is_packed),
+            hash: self.hash,
+        };
+        Some((segment, record))
     }
 
     /// Where its record lies, if it has one.

@@ -19,6 +19,7 @@ use base::{
     checksums::BlockChecksums,
     digest::{Digest, HASH_BYTES},
 };
+use futures_lite::future::yield_now;
 use std::{
     collections::HashMap,
     ops::{Deref, DerefMut},
@@ -133,6 +134,20 @@ impl BlobIndex {
     #[inline]
     pub(crate) fn get_mut(&mut self, digest: &Digest) -> Option<EntryMut<'_>> {
         self.find(digest).map(|(slot, entry)| EntryMut { index: self, slot, entry })
+    }
+
+    /// The entry whose hash has the bytes of this one that select its slot.
+    pub(crate) fn get_similar(&mut self, hash: &[u8; HASH_BYTES]) -> Option<EntryMut<'_>> {
+        let found = self.parts[index_part(hash)].find_similar(hash);
+        found.map(|(slot, entry)| EntryMut { index: self, slot, entry })
+    }
+
+    /// Frees the memory without stalling the core.
+    pub(crate) async fn free_gradually(self) {
+        for part in self.parts.into_iter().zip(self.checksums) {
+            drop(part);
+            yield_now().await;
+        }
     }
 
     #[inline]

@@ -2,8 +2,8 @@
 
 use crate::shard::index::{
     blob_entry::BlobEntry,
-    blob_index::{PART_BYTE, slot_hash},
-    hash_table::HashTable,
+    blob_index::{PART_BYTE, index_part, slot_hash},
+    hash_table::{HashTable, TableEntry},
     packed_entry::{PackedEntry, PackedState},
 };
 use base::digest::{Digest, HASH_BYTES};
@@ -51,6 +51,16 @@ impl BlobTables {
             return Some(Slot::Packed(at)).zip(found);
         }
         let at = self.wide.find(hash, |entry| entry.has_hash_of(named) && is(entry))?;
+        Some((Slot::Wide(at), *self.wide.entry(at)))
+    }
+
+    /// An entry in the same table and with the same slot hash.
+    pub(super) fn find_similar(&self, hash: &[u8; HASH_BYTES]) -> Option<(Slot, BlobEntry)> {
+        let (table, wanted) = (&self.packed[table_of(hash)], slot_hash(hash));
+        if let Some(at) = table.find(wanted, |entry| entry.slot_hash() == wanted) {
+            return Some((Slot::Packed(at), table.entry(at).unpack(index_part(hash))));
+        }
+        let at = self.wide.find(wanted, |entry| entry.slot_hash() == wanted)?;
         Some((Slot::Wide(at), *self.wide.entry(at)))
     }
 

@@ -1,4 +1,4 @@
-//! Modifies an offline store: adds a blob, deletes one, or compacts the segments.
+//! Modifies a disk of an offline store: adds a blob, deletes one, or compacts the segments.
 //!
 //! Compaction:
 //!
@@ -14,7 +14,7 @@ use crate::{
     shard::{
         disk_layout::MODE_PLAIN,
         index::blob_index::INDEX_PARTS,
-        offline::offline_store::OfflineStore,
+        offline::offline_disk::OfflineDisk,
         segments::{
             format::{
                 self, HEADER_BYTES, RECORD_HEADER_BYTES, Record, RecordEntry, RecordKind,
@@ -27,7 +27,7 @@ use crate::{
 };
 use base::{
     digest::{Digest, DigestFunction, HASH_BYTES, Hasher},
-    env::clock::Clock,
+    env::{clock::Clock, device::is_damage},
     limits::BLOB_READ_BYTES,
 };
 use bytes::Bytes;
@@ -60,14 +60,18 @@ struct SegmentGroup {
     live_bytes: u64,
 }
 
-impl OfflineStore {
+impl OfflineDisk {
     /// Stores what `source` contains as a blob, in a file of its own, under its digest by
     /// `function`. The index in memory does not know it: open the store again, as after every
     /// change.
     ///
     /// # Errors
     /// `FileTooLarge` if it is larger than a blob may be; errors of `source` and of the disk.
-    pub fn put(self, function: DigestFunction, source: &mut impl Read) -> io::Result<Digest> {
+    pub(crate) fn put(
+        self,
+        function: DigestFunction,
+        source: &mut impl Read,
+    ) -> io::Result<Digest> {
         let layout = &self.context.layout;
         let file = self.files.create_unnamed(&layout.blob_directory(0))?;
         let mut hasher = Hasher::new(function);
@@ -97,23 +101,11 @@ impl OfflineStore {
         Ok(digest)
     }
 
-    /// Deletes a blob. Returns whether the store had it.
-    ///
-    /// # Errors
-    /// As [`Self::delete_all`].
-    pub fn delete(self, digest: &Digest) -> io::Result<bool> {
-        let is_stored = self.recovered.index.get(digest).is_some();
-        if is_stored {
-            self.delete_all(Some(digest), &HashSet::new())?;
-        }
-        Ok(is_stored)
-    }
-
     /// Deletes a blob in all locations, and the action results under these keys.
     ///
     /// # Errors
     /// Errors of the disk; some of the locations and results may be left then.
-    pub fn delete_all(
+    pub(crate) fn delete_all(
         mut self,
         blob: Option<&Digest>,
         results: &HashSet<[u8; HASH_BYTES]>,
@@ -142,24 +134,25 @@ impl OfflineStore {
         Ok(())
     }
 
-    /// Compacts the segments. Calls `progress` with the bytes that are done and the bytes of all.
-    ///
-    /// # Errors
-    /// Errors of the disk. All blobs and results are still there then.
-    pub fn compact(mut self, mut progress: impl FnMut(u64, u64)) -> io::Result<CompactionReport> {
-        let all = self.segments_to_compact();
-        let bytes = all.iter().map(|group| group.bytes).sum();
-        let (mut compacted, mut done) = (CompactionReport::default(), 0);
-        for group in all {
+    pub(crate) fn bytes_to_compact(&self) -> u64 {
+        self.segments_to_compact().iter().map(|group| group.bytes).sum()
+    }
+
+    /// Compacts the segments. Calls `progress` with the bytes of each step.
+    pub(crate) fn compact(
+        mut self,
+        compacted: &mut CompactionReport,
+        mut progress: impl FnMut(u64),
+    ) -> io::Result<()> {
+        for group in self.segments_to_compact() {
             let (written, damaged) = self.rewrite_segments(&group.segments, |_| true)?;
             compacted.segments_read += group.segments.len() as u64;
             compacted.segments_written += u64::from(written > 0);
             compacted.freed_bytes += group.bytes.saturating_sub(written);
             compacted.damaged_records += damaged;
-            done += group.bytes;
-            progress(done, bytes);
+            progress(group.bytes);
         }
-        Ok(compacted)
+        Ok(())
     }
 
     /// The segments that are worth compacting, in groups that become one segment each.
@@ -274,7 +267,10 @@ impl OfflineStore {
         let length = usize::try_from(record.length).map_err(io::Error::other)?;
         let mut bytes = vec![0; RECORD_HEADER_BYTES + length];
         let start = u64::from(record.offset).saturating_sub(RECORD_HEADER_BYTES as u64);
-        self.open_segment(id)?.read_exact_at(&mut bytes, start.max(HEADER_BYTES as u64))?;
+        match self.open_segment(id)?.read_exact_at(&mut bytes, start.max(HEADER_BYTES as u64)) {
+            Err(error) if is_damage(&error) => return Ok(None),
+            read => read?,
+        }
         let payload = format::verified_payload(&Bytes::from(bytes), &record.hash);
         let is_right = |payload: &Bytes| {
             let blob = content_of(payload.clone(), record.size());
@@ -295,7 +291,7 @@ mod tests {
     use crate::{
         blob::BlobSource,
         shard::{
-            StoreContext,
+            OfflineStore, StoreContext,
             contract_tests::test_blob as bytes_of,
             tests::{config, config_with, put_test_blobs, with_shards},
         },

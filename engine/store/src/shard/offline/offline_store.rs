@@ -1,26 +1,17 @@
-//! Reads and verifies an offline store. It holds the store's lock, and never creates a store.
-//! Modifications are in [`super::maintenance`].
+//! A store that no node uses. This process locks all its disks, and never creates one.
 
 use crate::{
     blob::BlobLocation,
-    shard::{
-        StoreContext, StoreLock,
-        index::{blob_entry::BlobEntry, blob_index::INDEX_PARTS},
-        recovery::recover::{RecoveredShard, recover_shards_from},
-        segments::{
-            format::{self, RECORD_HEADER_BYTES},
-            payload::content_of,
-        },
-    },
+    disks::{ClaimedDisks, DiskHost, DiskLock},
+    shard::{CompactionReport, StoreContext, StoreLayout, offline::offline_disk::OfflineDisk},
 };
-use base::{
-    digest::{Digest, HASH_BYTES, Hasher},
-    env::file_system::{File, FileSystem},
-};
+use base::digest::{Digest, DigestFunction, HASH_BYTES};
 use bytes::Bytes;
 use std::{
-    collections::HashMap,
-    io::{self, Write},
+    collections::HashSet,
+    io::{self, Read, Write},
+    path::Path,
+    sync::Arc,
 };
 
 /// Into how many classes segments are sorted by the part that is in use.
@@ -28,10 +19,9 @@ pub const USE_BUCKETS: usize = 10;
 
 /// A store that this process has for itself.
 pub struct OfflineStore {
-    pub(crate) recovered: RecoveredShard,
-    pub(crate) context: StoreContext,
-    pub(crate) files: FileSystem,
-    _lock: Option<StoreLock>,
+    disks: Vec<OfflineDisk>,
+    missing_disks: Vec<String>,
+    _locks: Vec<DiskLock>,
 }
 
 /// What a store contains. Bytes are disk space, unless said otherwise.
@@ -72,6 +62,18 @@ pub struct VerifyReport {
     pub damaged: Vec<(Digest, BlobLocation, String)>,
 }
 
+/// Locks only disks that have a store.
+struct ExistingDisks;
+
+impl DiskHost for ExistingDisks {
+    fn lock(&self, layout: &StoreLayout, _is_only_disk: bool) -> io::Result<DiskLock> {
+        match layout.exists() {
+            true => Ok(Box::new(layout.lock()?)),
+            false => Err(io::Error::new(io::ErrorKind::NotFound, "it has no store")),
+        }
+    }
+}
+
 impl OfflineStore {
     /// Opens a store.
     ///
@@ -79,91 +81,49 @@ impl OfflineStore {
     /// `NotFound` if there is none, `WouldBlock` if a node uses it, `InvalidData` if it has another
     /// format; errors of reading it.
     pub fn open(context: &StoreContext) -> io::Result<Self> {
-        if !context.layout.exists() {
-            return Err(io::ErrorKind::NotFound.into());
+        let (claims, missing_disks) =
+            ClaimedDisks::claim(context, Arc::new(ExistingDisks))?.into_parts();
+        let (mut disks, mut locks) = (Vec::new(), Vec::new());
+        for (claim, floors) in claims {
+            disks.push(OfflineDisk::open(&claim.context, floors)?);
+            locks.push(claim.lock);
         }
-        let lock = context.layout.lock()?;
-        Ok(Self { _lock: Some(lock), ..Self::open_on(FileSystem::real(), context)? })
+        Ok(Self { disks, missing_disks, _locks: locks })
     }
 
-    /// Opens a store on another file system, without a lock.
-    pub(crate) fn open_on(files: FileSystem, context: &StoreContext) -> io::Result<Self> {
-        let found =
-            recover_shards_from(&files, context, 1)?.pop().ok_or(io::ErrorKind::NotFound)?;
-        if let Some(marker) = found.unsynced_marker.path() {
-            // This process syncs each change at once and needs no marker.
-            found.store_directory.sync_file_system()?;
-            files.unlink(&marker)?;
-        }
-        Ok(Self { recovered: found, context: context.clone(), files, _lock: None })
+    /// The store's disks that can't be used, each with the reason.
+    #[must_use]
+    pub fn missing_disks(&self) -> &[String] {
+        &self.missing_disks
     }
 
-    /// Counts what the store contains.
+    /// Counts what the store contains. A blob on two disks counts twice.
     #[must_use]
     pub fn statistics(&self) -> StoreStatistics {
-        let bytes = self.recovered.index.bytes();
-        let mut statistics = StoreStatistics {
-            segments: self.recovered.segments.len() as u64,
-            compressed_bytes: bytes.compressed,
-            compressed_content_bytes: bytes.compressed_content,
-            ..Default::default()
-        };
-        let mut live: HashMap<u32, u64> = HashMap::new();
-        for entry in self.entries() {
-            let (files, file_bytes) = entry.files_and_bytes();
-            statistics.blobs += 1;
-            statistics.content_bytes += entry.digest().size();
-            statistics.files += files;
-            statistics.file_bytes += file_bytes;
-            if let Some(place) = entry.record_location() {
-                *live.entry(place.segment).or_default() += entry.record_bytes();
-            }
-        }
-        for result in (0..INDEX_PARTS).flat_map(|part| self.recovered.action_results.part(part)) {
-            statistics.results += u64::from(!result.is_deleted());
-            *live.entry(result.location.segment).or_default() += result.record_bytes();
-        }
-        for (id, held) in &self.recovered.segments {
-            let used = live.get(id).copied().unwrap_or_default();
-            statistics.segment_bytes += held.bytes;
-            statistics.live_bytes += used;
-            let tenth = used.saturating_sub(1) * USE_BUCKETS as u64 / held.bytes.max(1);
-            let last = USE_BUCKETS - 1;
-            statistics.segments_by_use[usize::try_from(tenth).unwrap_or(last).min(last)] += 1;
-        }
+        let mut statistics = StoreStatistics::default();
+        self.disks.iter().for_each(|disk| disk.count(&mut statistics));
         statistics
+    }
+
+    /// The same for each disk.
+    pub fn statistics_by_disk(&self) -> impl Iterator<Item = (&Path, StoreStatistics)> {
+        self.disks.iter().map(|disk| {
+            let mut statistics = StoreStatistics::default();
+            disk.count(&mut statistics);
+            (disk.context.layout.root(), statistics)
+        })
     }
 
     /// Bytes that [`Self::verify`] reads.
     #[must_use]
     pub fn bytes_to_verify(&self) -> u64 {
-        let locations = |entry: &BlobEntry| u64::from(entry.location_count());
-        self.entries().map(|entry| locations(&entry) * entry.digest().size()).sum()
+        self.disks.iter().map(OfflineDisk::bytes_to_verify).sum()
     }
 
     /// Reads and hashes everything. Calls `progress` with the number of bytes read so far.
     pub fn verify(&self, mut progress: impl FnMut(u64)) -> VerifyReport {
         let mut verified = VerifyReport::default();
-        for entry in self.entries() {
-            for location in BlobLocation::ALL.into_iter().filter(|location| entry.is_in(*location))
-            {
-                let digest = entry.digest();
-                let mut hasher = Hasher::new(digest.function());
-                let read = self.read_location(&entry, location, |bytes| {
-                    hasher.update(bytes);
-                    Ok(())
-                });
-                let reason = match read {
-                    Ok(()) if hasher.finish() == digest => None,
-                    Ok(()) => Some("its content does not match its digest".to_owned()),
-                    Err(error) => Some(error.to_string()),
-                };
-                verified.damaged.extend(reason.map(|reason| (digest, location, reason)));
-                verified.locations += 1;
-                verified.bytes += digest.size();
-                progress(verified.bytes);
-            }
-        }
+        self.disks.iter().for_each(|disk| disk.verify(&mut verified, &mut progress));
         verified
     }
 
@@ -171,11 +131,11 @@ impl OfflineStore {
     /// different sizes.
     #[must_use]
     pub fn find_by_hash(&self, named: &Digest) -> Vec<Digest> {
-        let digests = self.entries().map(|entry| entry.digest());
-        let is_same = |digest: &Digest| {
-            digest.hash() == named.hash() && digest.function() == named.function()
-        };
-        digests.filter(is_same).collect()
+        let mut found: Vec<_> =
+            self.disks.iter().flat_map(|disk| disk.find_by_hash(named)).collect();
+        found.sort_unstable();
+        found.dedup();
+        found
     }
 
     /// Writes a blob to `to`, from an undamaged location.
@@ -184,65 +144,81 @@ impl OfflineStore {
     /// `NotFound` if the store does not have it, `InvalidData` if all its locations are damaged;
     /// errors of `to`.
     pub fn copy_blob(&self, digest: &Digest, to: &mut impl Write) -> io::Result<()> {
-        let entry = self.recovered.index.get(digest).ok_or(io::ErrorKind::NotFound)?;
-        for location in BlobLocation::ALL.into_iter().filter(|location| entry.is_in(*location)) {
-            // Verified before the first byte is written: `to` may be a pipe.
-            let mut hasher = Hasher::new(digest.function());
-            let hashed = self.read_location(&entry, location, |bytes| {
-                hasher.update(bytes);
-                Ok(())
-            });
-            if hashed.is_ok() && hasher.finish() == *digest {
-                return self.read_location(&entry, location, |bytes| to.write_all(bytes));
+        let mut outcome = Err(io::ErrorKind::NotFound.into());
+        for disk in self.disks.iter().filter(|disk| disk.has_blob(digest)) {
+            outcome = disk.copy_blob(digest, to);
+            if !outcome.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
+                break;
             }
         }
-        Err(io::Error::new(io::ErrorKind::InvalidData, "all copies of the blob are damaged"))
+        outcome
     }
 
     /// All action results, encoded, with their keys. Leaves out damaged ones.
     pub fn action_results(&self) -> impl Iterator<Item = ([u8; HASH_BYTES], Bytes)> {
-        let results = (0..INDEX_PARTS).flat_map(|part| self.recovered.action_results.part(part));
-        results.filter(|entry| !entry.is_deleted()).filter_map(|entry| {
-            let segment = self.open_segment(entry.location.segment).ok()?;
-            let mut record = vec![0; RECORD_HEADER_BYTES + entry.length as usize];
-            let start = u64::from(entry.location.offset).checked_sub(RECORD_HEADER_BYTES as u64)?;
-            segment.read_exact_at(&mut record, start).ok()?;
-            Some((entry.key, format::verified_payload(&Bytes::from(record), &entry.key)?))
-        })
+        self.disks.iter().flat_map(OfflineDisk::action_results)
     }
 
-    pub(crate) fn open_segment(&self, id: u32) -> io::Result<File> {
-        self.files.open(&self.context.layout.segment_path(id))
+    /// Stores what `source` contains as a blob, on the disk with the most free space.
+    ///
+    /// # Errors
+    /// `FileTooLarge` if it is larger than a blob may be; errors of `source` and of the disk.
+    pub fn put(self, function: DigestFunction, source: &mut impl Read) -> io::Result<Digest> {
+        let free = |disk: &OfflineDisk| {
+            disk.files.free_space(disk.context.layout.root()).map_or(0, |it| it.bytes)
+        };
+        self.disks
+            .into_iter()
+            .max_by_key(free)
+            .ok_or(io::ErrorKind::NotFound)?
+            .put(function, source)
     }
 
-    pub(crate) fn entries(&self) -> impl Iterator<Item = BlobEntry> {
-        (0..INDEX_PARTS).flat_map(|part| self.recovered.index.part(part))
+    /// Deletes a blob. Returns whether the store had it.
+    #[cfg(test)]
+    pub(crate) fn delete(self, digest: &Digest) -> io::Result<bool> {
+        let is_stored = self.disks.iter().any(|disk| disk.has_blob(digest));
+        self.delete_all(Some(digest), &HashSet::new()).map(|()| is_stored)
     }
 
-    fn read_location(
-        &self,
-        entry: &BlobEntry,
-        location: BlobLocation,
-        mut take: impl FnMut(&[u8]) -> io::Result<()>,
+    /// Deletes a blob in all locations, and the action results under these keys.
+    ///
+    /// # Errors
+    /// A disk is missing; errors of the disks. Some locations and results may be left then.
+    pub fn delete_all(
+        self,
+        blob: Option<&Digest>,
+        results: &HashSet<[u8; HASH_BYTES]>,
     ) -> io::Result<()> {
-        let digest = entry.digest();
-        if let Some(record) = entry.record_location().filter(|_| location == BlobLocation::Segment)
-        {
-            let (start, length) = (u64::from(record.offset), entry.payload_length());
-            let file = self.open_segment(record.segment)?;
-            if length == digest.size() {
-                return file.read_pieces(start..start + length, take);
+        self.check_is_complete()?;
+        self.disks.into_iter().try_for_each(|disk| disk.delete_all(blob, results))
+    }
+
+    /// Compacts the segments. Calls `progress` with the bytes that are done and the bytes of all.
+    ///
+    /// # Errors
+    /// A disk is missing; errors of the disks. All blobs and results are still there then.
+    pub fn compact(self, mut progress: impl FnMut(u64, u64)) -> io::Result<CompactionReport> {
+        self.check_is_complete()?;
+        let all = self.disks.iter().map(OfflineDisk::bytes_to_compact).sum();
+        let (mut report, mut done) = (CompactionReport::default(), 0);
+        for disk in self.disks {
+            disk.compact(&mut report, |bytes| {
+                done += bytes;
+                progress(done, all);
+            })?;
+        }
+        Ok(report)
+    }
+
+    /// What is deleted or compacted without one of the disks may be wrong when it returns.
+    fn check_is_complete(&self) -> io::Result<()> {
+        match self.missing_disks.first() {
+            Some(problem) => {
+                Err(io::Error::other(format!("this needs all disks of the store: {problem}")))
             }
-            let mut payload = vec![0; length as usize];
-            file.read_exact_at(&mut payload, start)?;
-            let blob = content_of(payload.into(), digest.size());
-            return take(&blob.ok_or(io::ErrorKind::InvalidData)?);
+            None => Ok(()),
         }
-        let mut file = self.files.open(&self.context.layout.blob_path(&digest, location))?;
-        if location == BlobLocation::CompressedFile {
-            file = file.decompressed()?;
-        }
-        file.read_pieces(0..file.length()?, take)
     }
 }
 
@@ -259,6 +235,7 @@ mod tests {
     use super::*;
     use crate::shard::{
         index::blob_index::disk_bytes,
+        segments::format,
         tests::{config, put_test_blobs, with_shards},
     };
 

@@ -6,12 +6,15 @@ use crate::{
     shard::{
         StoreLayout,
         index::{blob_entry::BlobEntry, blob_index::disk_bytes},
-        recovery::recover::Recovery,
+        recovery::recover::{Recovery, remove_file},
     },
 };
 use base::{
     digest::{Digest, HASH_BYTES},
-    env::file_system::{BLOB_FILE_TIME, DirectoryEntry},
+    env::{
+        device::is_unreadable,
+        file_system::{BLOB_FILE_TIME, DirectoryEntry},
+    },
 };
 use std::io;
 
@@ -33,25 +36,30 @@ impl Recovery<'_> {
     fn list_blob_directory(&self, prefix: u8) -> io::Result<()> {
         let (files, directory) = (self.files, self.context.layout.blob_directory(prefix));
         let mut found = Vec::new();
-        files.list_directory(&directory, &mut |listed| {
+        let listed = files.list_directory(&directory, &mut |listed| {
             let DirectoryEntry { name, length, ctime, mtime } = listed;
             let path = directory.join(&name);
             let parsed = name.to_str().and_then(|name| StoreLayout::parse_blob_file(name, length));
-            let Some((digest, location)) = parsed else { return files.unlink(&path) };
+            let Some((digest, location)) = parsed else { return remove_file(files, &path) };
             if let Some(unsynced) = self.unsynced
                 && !unsynced.is_file_intact(files, &path, (&digest, location, ctime))?
             {
                 tracing::error!(%digest, "removed a blob's file: it is incomplete on disk");
-                return files.unlink(&path);
+                return remove_file(files, &path);
             }
             // The ctime changes whenever an action links or unlinks the file. The mtime of a
             // compressed file says when the blob was last used before, unless it has that of all
             // other files, as in stores of format 3.
             let has_last_use = location == BlobLocation::CompressedFile && mtime != BLOB_FILE_TIME;
-            let last_use = self.last_use_before_start(if has_last_use { mtime } else { ctime });
+            let last_use = self.clock_time(if has_last_use { mtime } else { ctime });
             found.push((index_entry(&digest, location, length).with_last_use(last_use), length));
             Ok(())
-        })?;
+        });
+        match listed {
+            // The disk has logged it. The files that were listed are still of use.
+            Err(error) if is_unreadable(&error) => {}
+            listed => listed?,
+        }
         for (entry, length) in found {
             let digest = entry.digest();
             let owner = self.owner_of(digest.hash());

@@ -20,16 +20,18 @@ pub struct RecoveryProgress {
     segments_found: AtomicUsize,
     segments_read: AtomicUsize,
     directories_read: AtomicUsize,
-}
-
-impl Default for RecoveryProgress {
-    fn default() -> Self {
-        let (lines, segments_found, segments_read, directories_read) = Default::default();
-        Self { clock: Clock::start(), lines, segments_found, segments_read, directories_read }
-    }
+    disks: usize,
 }
 
 impl RecoveryProgress {
+    /// The start of a recovery of so many disks.
+    #[must_use]
+    pub fn new(disks: usize) -> Self {
+        let (lines, segments_found, segments_read, directories_read) = Default::default();
+        let clock = Clock::start();
+        Self { clock, lines, segments_found, segments_read, directories_read, disks }
+    }
+
     /// A number that grows while the recovery makes progress.
     #[must_use]
     pub fn steps_done(&self) -> usize {
@@ -66,9 +68,7 @@ impl RecoveryProgress {
 impl fmt::Display for RecoveryProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [found, read, directories] = self.counts();
-        write!(
-            f,
-            "{read} of {found} segments, {directories} of {BLOB_DIRECTORIES} blob directories"
-        )
+        let all = BLOB_DIRECTORIES * self.disks;
+        write!(f, "{read} of {found} segments, {directories} of {all} blob directories")
     }
 }

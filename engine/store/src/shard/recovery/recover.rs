@@ -1,22 +1,24 @@
-//! Rebuilds the index at startup. Steps 2 and 3 run on threads for each shard.
+//! Rebuilds the index of one disk. Steps 2 to 4 run on threads for each shard.
 //!
 //! 1. Look for the markers of unsynced writes (`durability/unsynced_marker.rs`) that an unclean
 //!    stop left. If there are any, sync the file system, so that later syncs can't lose these
 //!    writes.
 //! 2. Read the records of the segments (`segment_files.rs`).
 //! 3. Meanwhile list the files of blobs (`blob_files.rs`).
-//! 4. Create markers for this process and remove the old ones.
+//! 4. Apply the hints (`hints/`).
+//! 5. Create markers for this process and remove the old ones.
 //!
 //! A thread reads what mostly belongs to its shard, so that the index is in that shard's NUMA node.
 //! It adds the rest to the other shards under their locks. Everything that is found counts as
-//! unverified until it is read for the first time. Damage is skipped.
+//! unverified until it is read for the first time. Damaged and unreadable files are skipped.
 
 use crate::shard::{
     Durability, StoreContext,
     disk_layout::StoreLayout,
     durability::unsynced_marker::{UnsyncedMarker, UnsyncedRange},
+    hints::load::RecoveredHints,
     index::{
-        action_result_index::ActionResultIndex,
+        action_result_index::{ActionResultIndex, ResultFloors},
         blob_index::{BlobIndex, INDEX_PARTS},
     },
     recovery::progress::RecoveryProgress,
@@ -28,28 +30,60 @@ use base::{
     digest::{HASH_BYTES, owner_of_hash},
     env::{
         clock::{Clock, unix_seconds},
+        device::is_unreadable,
         file_system::{File, FileSystem},
     },
 };
 use std::{
     collections::HashMap,
     io,
+    path::Path,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU32, Ordering},
     },
     thread,
-    time::{Duration, UNIX_EPOCH},
+    time::Duration,
 };
 
 /// How often a start tries to sync. Each failure loses some of the bytes and leaves fewer to the
 /// next attempt.
 const SYNC_ATTEMPTS_MAX: u32 = 8;
 
+/// The name of the marker for [`ResultFloors::after_damage`], before the segment's number.
+const RESULT_FLOOR_MARKER: &str = "RESULTS.";
+
+/// How a disk is recovered.
+pub(crate) struct RecoveryPlan<'a> {
+    pub(crate) shards: u16,
+    /// Those of each shard's data core, or none.
+    pub(crate) cpus: &'a [CoreCpus],
+    pub(crate) result_floors: ResultFloors,
+    /// This disk's part of the memory for the index.
+    pub(crate) index_bytes_max: u64,
+    /// The time of the cores' clocks.
+    pub(crate) now: u32,
+}
+
+impl RecoveryPlan<'_> {
+    /// For the only disk of a store, before any core runs.
+    pub(crate) fn for_only_disk(context: &StoreContext, shards: u16) -> Self {
+        Self {
+            shards,
+            cpus: &[],
+            result_floors: ResultFloors::all(0),
+            index_bytes_max: context.resources.index_bytes_max,
+            now: Clock::seconds_before_start(Duration::ZERO),
+        }
+    }
+}
+
 /// What recovery found for one shard.
-pub struct RecoveredShard {
+pub(crate) struct RecoveredShard {
     pub(crate) index: BlobIndex,
     pub(crate) action_results: ActionResultIndex,
+    pub(crate) result_floors: ResultFloors,
+    pub(crate) hints: RecoveredHints,
     pub(crate) segments: HashMap<u32, ShardSegment>,
     pub(crate) next_segment: Arc<AtomicU32>,
     pub(crate) usage: SpaceUsage,
@@ -60,83 +94,42 @@ pub struct RecoveredShard {
     pub(crate) unsynced_marker: UnsyncedMarker,
 }
 
-impl RecoveredShard {
-    /// The number of blobs.
-    #[must_use]
-    pub fn blob_count(&self) -> usize {
-        self.index.len()
-    }
-
-    /// The number of action results.
-    #[must_use]
-    pub fn action_result_count(&self) -> usize {
-        self.action_results.len()
-    }
-
-    /// What all shards use and may keep.
-    #[must_use]
-    pub fn usage(&self) -> SpaceUsage {
-        self.usage.clone()
-    }
-}
-
 /// A running recovery. All its threads share it.
-pub(super) struct Recovery<'a> {
+pub(crate) struct Recovery<'a> {
     pub(super) files: &'a FileSystem,
-    pub(super) context: &'a StoreContext,
+    pub(crate) context: &'a StoreContext,
+    pub(super) plan: &'a RecoveryPlan<'a>,
     pub(super) unsynced: Option<UnsyncedRange>,
     pub(super) progress: &'a RecoveryProgress,
+    /// The first segment behind all whose records are partly unknown.
+    pub(super) after_damage: AtomicU32,
+    /// The wall time of [`RecoveryPlan::now`], in seconds since 1970.
+    started_at: i64,
     shards: Vec<Mutex<RecoveredShard>>,
-    /// Those of each shard's data core, or none.
-    cpus: &'a [CoreCpus],
 }
 
-/// Reads the store for `shards` shards, before any core runs. May block.
-///
-/// # Errors
-/// If a directory or a segment can't be read. Damage is no error.
-pub fn recover_shards(context: &StoreContext, shards: u16) -> io::Result<Vec<RecoveredShard>> {
-    allow_configured_format(context)?;
-    recover(&FileSystem::real(), context, shards, &[], &RecoveryProgress::default())
-}
-
-/// As [`recover_shards`], for one shard on each of these data cores, and on their CPUs.
-///
-/// # Errors
-/// As [`recover_shards`].
-pub fn recover_shards_on(
-    context: &StoreContext,
-    cpus: &[CoreCpus],
-    progress: &RecoveryProgress,
-) -> io::Result<Vec<RecoveredShard>> {
-    allow_configured_format(context)?;
-    let shards = u16::try_from(cpus.len()).map_err(io::Error::other)?;
-    recover(&FileSystem::real(), context, shards, cpus, progress)
-}
-
-/// As [`recover_shards`], on another file system.
-pub(crate) fn recover_shards_from(
-    files: &FileSystem,
+/// Reads a store of one disk.
+#[cfg(any(test, feature = "simulation"))]
+pub(crate) fn recover_shards(
     context: &StoreContext,
     shards: u16,
 ) -> io::Result<Vec<RecoveredShard>> {
-    recover(files, context, shards, &[], &RecoveryProgress::default())
-}
-
-fn allow_configured_format(context: &StoreContext) -> io::Result<()> {
-    match context.settings.compress_bytes_per_second {
-        0 => Ok(()),
-        _ => context.layout.allow_compressed_blobs(),
+    if context.settings.compress_bytes_per_second > 0 && context.files.is_real() {
+        context.layout.allow_compressed_blobs(&context.files)?;
     }
+    recover(context, &RecoveryPlan::for_only_disk(context, shards), &RecoveryProgress::new(1))
 }
 
-fn recover(
-    files: &FileSystem,
+/// Reads a disk. May block.
+///
+/// # Errors
+/// The disk as a whole fails. Damage is no error.
+pub(crate) fn recover(
     context: &StoreContext,
-    shards: u16,
-    cpus: &[CoreCpus],
+    plan: &RecoveryPlan<'_>,
     progress: &RecoveryProgress,
 ) -> io::Result<Vec<RecoveredShard>> {
+    let (files, shards) = (&context.files, plan.shards);
     let next_segment = Arc::new(AtomicU32::new(1));
     let usage = SpaceUsage::new(shards);
     let (unsynced, old_markers) = UnsyncedRange::find_markers(files, &context.layout)?;
@@ -152,6 +145,8 @@ fn recover(
         Ok(RecoveredShard {
             index: BlobIndex::default(),
             action_results: ActionResultIndex::default(),
+            result_floors: plan.result_floors.clone(),
+            hints: RecoveredHints::default(),
             segments: HashMap::new(),
             next_segment: next_segment.clone(),
             usage: usage.clone(),
@@ -162,7 +157,9 @@ fn recover(
     };
     let shards = (0..shards).map(|number| shard(number).map(Mutex::new));
     let shards = shards.collect::<io::Result<_>>()?;
-    let recovery = Recovery { files, context, unsynced, progress, shards, cpus };
+    let (after_damage, started_at) = (AtomicU32::new(0), since);
+    let recovery =
+        Recovery { files, context, plan, unsynced, progress, after_damage, started_at, shards };
     let recovered = recovery.run(&next_segment)?;
     if context.settings.durability == Durability::Epoch {
         let segment = next_segment.load(Ordering::Relaxed);
@@ -177,7 +174,7 @@ fn recover(
         old_markers
             .iter()
             .filter(|mark| !new_markers.contains(mark))
-            .try_for_each(|mark| files.unlink(mark))?;
+            .try_for_each(|mark| remove_file(files, mark))?;
     }
     Ok(recovered)
 }
@@ -186,37 +183,75 @@ impl Recovery<'_> {
     fn run(self, next_segment: &AtomicU32) -> io::Result<Vec<RecoveredShard>> {
         let mut segments = self.survey_segments()?;
         let last = segments.last().map_or(0, |segment| segment.id);
-        next_segment.store(last.saturating_add(1), Ordering::Relaxed);
         self.remove_segments_beyond_memory(&mut segments)?;
         // Each kind of work takes about half of a start, and waits for the disk after a reboot.
         self.on_threads(2, |shard, kind| match kind {
             0 => self.read_segments(shard, &segments),
             _ => self.list_blob_files(shard),
         })?;
-        self.on_threads(1, |shard, _| {
-            let mut shard = self.lock(shard);
-            (0..INDEX_PARTS).for_each(|part| shard.index.shrink(part));
+        let mut names = Vec::new();
+        self.files.list_directory(self.context.layout.root(), &mut |listed| {
+            names.extend(listed.name.into_string());
             Ok(())
         })?;
+        let after_damage = self.save_result_floor(&names)?;
+        let first_allowed = self.plan.result_floors.highest().max(after_damage);
+        next_segment.store(last.saturating_add(1).max(first_allowed), Ordering::Relaxed);
+        self.on_threads(1, |shard, _| {
+            let mut shard = self.lock(shard);
+            shard.result_floors.after_damage = after_damage;
+            for part in 0..INDEX_PARTS {
+                shard.index.shrink(part);
+                if after_damage > 0 {
+                    shard.action_results.remove_below(part, after_damage);
+                }
+            }
+            Ok(())
+        })?;
+        self.load_hints(&names)?;
         let unlock = |shard: Mutex<_>| shard.into_inner().unwrap_or_else(PoisonError::into_inner);
         Ok(self.shards.into_iter().map(unlock).collect())
     }
 
-    pub(super) fn shard_count(&self) -> usize {
+    /// Returns [`ResultFloors::after_damage`]. Its marker outlives the damaged segment.
+    fn save_result_floor(&self, names: &[String]) -> io::Result<u32> {
+        let floors = names.iter().filter_map(|name| name.strip_prefix(RESULT_FLOOR_MARKER));
+        let saved = floors.filter_map(|floor| u32::from_str_radix(floor, 16).ok()).max();
+        let (saved, found) = (saved.unwrap_or(0), self.after_damage.load(Ordering::Relaxed));
+        let marker = |floor: u32| {
+            self.context.layout.root().join(format!("{RESULT_FLOOR_MARKER}{floor:08x}"))
+        };
+        if found > saved {
+            let file = self.context.layout.segment_path(found - 1);
+            tracing::error!(
+                file = %file.display(),
+                "dropping the action results up to this segment: its unreadable records may have \
+                 replaced any of them"
+            );
+            self.files.create_empty_file(&marker(found))?;
+            self.files.open(self.context.layout.root())?.fsync_directory()?;
+            if saved > 0 {
+                remove_file(self.files, &marker(saved))?;
+            }
+        }
+        Ok(found.max(saved))
+    }
+
+    pub(crate) fn shard_count(&self) -> usize {
         self.shards.len()
     }
 
-    pub(super) fn owner_of(&self, hash: &[u8; HASH_BYTES]) -> usize {
+    pub(crate) fn owner_of(&self, hash: &[u8; HASH_BYTES]) -> usize {
         usize::from(owner_of_hash(hash, self.shards.len() as u16).0)
     }
 
-    pub(super) fn lock(&self, shard: usize) -> MutexGuard<'_, RecoveredShard> {
+    pub(crate) fn lock(&self, shard: usize) -> MutexGuard<'_, RecoveredShard> {
         self.shards[shard].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs `job` on this many threads for each shard, with the numbers of both. A simulation runs
     /// one job after the other, so that a seed always gives the same run.
-    pub(super) fn on_threads<T: Send>(
+    pub(crate) fn on_threads<T: Send>(
         &self,
         threads: usize,
         job: impl Fn(usize, usize) -> io::Result<T> + Sync,
@@ -226,7 +261,7 @@ impl Recovery<'_> {
         if !self.files.is_real() {
             return jobs.map(|(shard, number)| job(shard, number)).collect();
         }
-        let (job, cpus) = (&job, self.cpus);
+        let (job, cpus) = (&job, self.plan.cpus);
         thread::scope(|scope| {
             let start = |(shard, number): (usize, usize)| {
                 let thread = thread::Builder::new().name(format!("recovery-{shard}"));
@@ -245,11 +280,15 @@ impl Recovery<'_> {
 
     /// Converts a time of the file system to seconds of the core's clock. Jumps of the wall clock
     /// do no harm: the time only decides which of the unused blobs is evicted first.
-    pub(super) fn last_use_before_start(&self, seconds: i64) -> u32 {
-        let then = UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-        let age = self.files.wall_time().duration_since(then).unwrap_or_default();
-        Clock::seconds_before_start(age)
+    pub(crate) fn clock_time(&self, seconds: i64) -> u32 {
+        let age = self.started_at.saturating_sub(seconds).clamp(0, u32::MAX.into());
+        self.plan.now.saturating_sub(age as u32).max(1)
     }
+}
+
+/// Removes a file, unless damage prevents it. The disk logs that.
+pub(super) fn remove_file(files: &FileSystem, path: &Path) -> io::Result<()> {
+    files.unlink(path).or_else(|error| if is_unreadable(&error) { Ok(()) } else { Err(error) })
 }
 
 /// Syncs what the last process wrote. What the kernel can't write is dropped from the page cache,

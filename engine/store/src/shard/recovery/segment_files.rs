@@ -14,15 +14,16 @@ use crate::shard::{
         action_result_index::ActionResultEntry,
         blob_entry::{BLOB_ENTRY_MEMORY_BYTES, BlobEntry},
     },
-    recovery::recover::Recovery,
+    recovery::recover::{Recovery, remove_file},
     segments::{
         format::{self, HEADER_BYTES, RECORD_HEADER_BYTES, RecordEntry, RecordKind},
-        read_segment::{footer_start, read_segment},
+        read_segment::{Listing, footer_start, read_segment},
         segment_set::{SegmentFile, ShardSegment},
     },
 };
+use base::env::device::is_unreadable;
 use rustix::fs::Advice;
-use std::io;
+use std::{io, sync::atomic::Ordering};
 
 /// A start may exceed the limit of the index by this part of it, which eviction then removes.
 const INDEX_EXCESS_DIVISOR: u64 = 4;
@@ -30,6 +31,7 @@ const INDEX_EXCESS_DIVISOR: u64 = 4;
 /// What is known of a segment before its records are read.
 pub(super) struct SurveyedSegment {
     pub(super) id: u32,
+    length: u64,
     /// 0 without a footer.
     records: usize,
     /// The shard whose thread reads it.
@@ -39,27 +41,36 @@ pub(super) struct SurveyedSegment {
 impl Recovery<'_> {
     /// All segments, oldest first.
     pub(super) fn survey_segments(&self) -> io::Result<Vec<SurveyedSegment>> {
-        let mut ids: Vec<u32> = Vec::new();
+        let mut ids: Vec<(u32, u64)> = Vec::new();
         self.files.list_directory(&self.context.layout.segments_directory(), &mut |listed| {
-            ids.extend(listed.name.to_str().and_then(StoreLayout::parse_segment_name));
+            let id = listed.name.to_str().and_then(StoreLayout::parse_segment_name);
+            ids.extend(id.map(|id| (id, listed.length)));
             Ok(())
         })?;
         ids.sort_unstable();
         let surveyed = self.on_threads(1, |shard, _| {
             let own = ids.iter().skip(shard).step_by(self.shard_count());
-            own.map(|&id| self.naming_segment(id, self.survey(id))).collect::<io::Result<Vec<_>>>()
+            let survey = |&(id, length)| {
+                self.progress.count_found_segment();
+                match self.survey(id, length) {
+                    Err(error) if is_unreadable(&error) => {
+                        Ok(SurveyedSegment { id, length, records: 0, reader: 0 })
+                    }
+                    surveyed => self.naming_segment(id, surveyed),
+                }
+            };
+            own.map(survey).collect::<io::Result<Vec<_>>>()
         })?;
         let mut segments: Vec<SurveyedSegment> = surveyed.into_iter().flatten().collect();
         segments.sort_unstable_by_key(|segment| segment.id);
         Ok(segments)
     }
 
-    fn survey(&self, id: u32) -> io::Result<SurveyedSegment> {
+    fn survey(&self, id: u32, length: u64) -> io::Result<SurveyedSegment> {
         let file = self.files.open(&self.context.layout.segment_path(id))?;
         if self.may_be_unsynced(id) {
             file.advise(0, Advice::DontNeed);
         }
-        let length = file.length()?;
         let start = footer_start(&file, length)?;
         match start {
             Some(start) => file.advise(start, Advice::WillNeed),
@@ -70,9 +81,9 @@ impl Recovery<'_> {
         if length >= (HEADER_BYTES + RECORD_HEADER_BYTES) as u64 {
             file.read_exact_at(&mut first, HEADER_BYTES as u64)?;
         }
-        self.progress.count_found_segment();
         Ok(SurveyedSegment {
             id,
+            length,
             records: start.map_or(0, |start| format::footer_records_max(start, length)),
             reader: self.owner_of(&format::unchecked_hash(&first)),
         })
@@ -83,7 +94,7 @@ impl Recovery<'_> {
         &self,
         segments: &mut Vec<SurveyedSegment>,
     ) -> io::Result<()> {
-        let limit = self.context.resources.index_bytes_max;
+        let limit = self.plan.index_bytes_max;
         let records_max =
             limit.saturating_add(limit / INDEX_EXCESS_DIVISOR) / BLOB_ENTRY_MEMORY_BYTES;
         let mut records: u64 = 0;
@@ -100,10 +111,17 @@ impl Recovery<'_> {
                  (limits.memory_bytes_max)"
             );
         }
-        let layout = &self.context.layout;
-        segments
-            .drain(..removed)
-            .try_for_each(|old| self.files.unlink(&layout.segment_path(old.id)))
+        for old in segments.drain(..removed) {
+            match self.files.unlink(&self.context.layout.segment_path(old.id)) {
+                Err(error) if is_unreadable(&error) => self.distrust_results_up_to(old.id),
+                removed => removed?,
+            }
+        }
+        Ok(())
+    }
+
+    fn distrust_results_up_to(&self, segment: u32) {
+        self.after_damage.fetch_max(segment + 1, Ordering::Relaxed);
     }
 
     /// Reads those of the segments that the survey has given to `shard`.
@@ -111,39 +129,46 @@ impl Recovery<'_> {
         // The index would otherwise be rebuilt several times while it grows. The records may
         // be action results, which need the other half of the memory.
         let records: usize = all.iter().map(|segment| segment.records).sum();
-        let blobs_max = self.context.resources.index_bytes_max / 2 / BLOB_ENTRY_MEMORY_BYTES;
+        let blobs_max = self.plan.index_bytes_max / 2 / BLOB_ENTRY_MEMORY_BYTES;
         self.lock(shard).index.reserve(records.min(blobs_max as usize) / self.shard_count());
         for segment in all.iter().filter(|segment| segment.reader == shard) {
-            self.naming_segment(segment.id, self.read_segment(segment.id))?;
+            self.naming_segment(segment.id, self.add_segment(segment))?;
             self.progress.count_segment();
         }
         Ok(())
     }
 
-    fn read_segment(&self, id: u32) -> io::Result<()> {
+    /// The records of a segment, its length afterwards, and when it was last written.
+    fn read_segment(&self, id: u32) -> io::Result<((Vec<RecordEntry>, Listing), u64, u32)> {
         let path = self.context.layout.segment_path(id);
         let file = self.files.open(&path)?;
-        let length = file.length()?;
-        let written = self.last_use_before_start(file.mtime()?);
-        let Some(mut records) =
-            read_segment(self.files, &path, (&file, length), self.may_be_unsynced(id))?
-        else {
-            // The segment belongs to no shard, but uses disk space.
-            self.lock(0).usage.add_bytes(0, length);
-            return Ok(());
+        let (length, written) = (file.length()?, self.clock_time(file.mtime()?));
+        let listed = read_segment(self.files, &path, (&file, length), self.may_be_unsynced(id))?;
+        Ok((listed, file.length()?, written))
+    }
+
+    fn add_segment(&self, &SurveyedSegment { id, length, .. }: &SurveyedSegment) -> io::Result<()> {
+        let path = self.context.layout.segment_path(id);
+        let ((mut records, listing), length, written) = match self.read_segment(id) {
+            Err(error) if is_unreadable(&error) => ((Vec::new(), Listing::Incomplete), length, 1),
+            read => read?,
         };
-        if records.is_empty() && length <= HEADER_BYTES as u64 {
-            return self.files.unlink(&path);
+        if listing == Listing::Incomplete {
+            self.distrust_results_up_to(id);
+        } else if records.is_empty() && length <= HEADER_BYTES as u64 {
+            return remove_file(self.files, &path);
         }
         // Header and footer count for the first owner, an empty segment for the first shard.
-        let mut overhead = file.length()?.saturating_sub(record_bytes(&records));
+        let mut overhead = length.saturating_sub(record_bytes(&records));
         let file = SegmentFile::new(path);
         let mut assign = |owner: usize, records: &[RecordEntry]| {
             let bytes = record_bytes(records) + std::mem::take(&mut overhead);
             let mut shard = self.lock(owner);
             shard.usage.add_bytes(owner, bytes);
             shard.segments.insert(id, ShardSegment::new(&file, bytes));
-            records.iter().for_each(|record| add_record(&mut shard, id, record, written));
+            for record in records {
+                add_record(&mut shard, id, record, written, listing);
+            }
         };
         if records.is_empty() {
             assign(0, &[]);
@@ -173,7 +198,13 @@ fn record_bytes(records: &[RecordEntry]) -> u64 {
 }
 
 /// Adds a record of the segment `id`, which was last written at the time `written`.
-fn add_record(shard: &mut RecoveredShard, id: u32, record: &RecordEntry, written: u32) {
+fn add_record(
+    shard: &mut RecoveredShard,
+    id: u32,
+    record: &RecordEntry,
+    written: u32,
+    listing: Listing,
+) {
     let location = record.location_in(id);
     let used = written.saturating_sub(record.unused.seconds()).max(1);
     match record.kind {
@@ -184,6 +215,7 @@ fn add_record(shard: &mut RecoveredShard, id: u32, record: &RecordEntry, written
                 .with_last_use(used);
             shard.index.insert_recovered(&digest, blob);
         }
+        RecordKind::ActionResult if !shard.result_floors.allow(&record.hash, id) => {}
         RecordKind::ActionResult => {
             let length = u32::try_from(record.length).unwrap_or(u32::MAX);
             let result = ActionResultEntry::new(record.hash, location, length, used);
@@ -191,6 +223,13 @@ fn add_record(shard: &mut RecoveredShard, id: u32, record: &RecordEntry, written
                 && let Some(segment) = shard.segments.get_mut(&superseded)
             {
                 segment.superseded_results += 1;
+            }
+            // Unlike a blob, a result can't be verified by its hash.
+            let results = &mut shard.action_results;
+            if listing == Listing::Unverified
+                && results.get_mut(&record.hash).is_some_and(|latest| latest.location == location)
+            {
+                results.hide(&record.hash);
             }
         }
     }

@@ -29,7 +29,7 @@ pub(crate) const HEADER_BYTES: usize = 16;
 const SEGMENT_MAGIC: &[u8; 8] = b"RFSEG002";
 const RECORD_MAGIC: u32 = 0x3152_4652;
 pub(crate) const RECORD_HEADER_BYTES: usize = 56;
-const FOOTER_ENTRY_BYTES: usize = 48;
+pub(crate) const FOOTER_ENTRY_BYTES: usize = 48;
 pub(crate) const TRAILER_BYTES: usize = 24;
 const FOOTER_MAGIC: &[u8; 8] = b"RFSEAL01";
 
@@ -268,20 +268,28 @@ pub(crate) fn unchecked_hash(header: &[u8; RECORD_HEADER_BYTES]) -> [u8; HASH_BY
     header[8..40].try_into().expect("32 bytes")
 }
 
+/// The length of a segment whose `records` end at `end`, with its footer.
+pub(crate) const fn sealed_length(records: usize, end: u64) -> u64 {
+    end + (records * FOOTER_ENTRY_BYTES + TRAILER_BYTES) as u64
+}
+
 /// The records that a footer lists; `None` if it is damaged.
 pub(crate) fn read_footer(nonce: SegmentNonce, footer: &[u8]) -> Option<Vec<RecordEntry>> {
+    let crc_at = footer.len().checked_sub(TRAILER_BYTES)? + 12;
+    let is_intact = nonce.crc(&footer[..crc_at]) == u32_at(footer, crc_at);
+    is_intact.then(|| read_unverified_footer(footer))?
+}
+
+/// The same without the checksum. A client may have made up this list.
+pub(crate) fn read_unverified_footer(footer: &[u8]) -> Option<Vec<RecordEntry>> {
     let trailer_at = footer.len().checked_sub(TRAILER_BYTES)?;
     let trailer = &footer[trailer_at..];
     let count = usize::try_from(u32_at(trailer, 8)).ok()?;
-    let covered = &footer[..trailer_at + 12];
-    if &trailer[16..] != FOOTER_MAGIC
-        || trailer_at != count.checked_mul(FOOTER_ENTRY_BYTES)?
-        || nonce.crc(covered) != u32_at(trailer, 12)
-    {
+    if &trailer[16..] != FOOTER_MAGIC || trailer_at != count.checked_mul(FOOTER_ENTRY_BYTES)? {
         return None;
     }
     let end = u64_at(trailer, 0);
-    let entries = covered[..trailer_at].chunks_exact(FOOTER_ENTRY_BYTES).map(read_footer_entry);
+    let entries = footer[..trailer_at].chunks_exact(FOOTER_ENTRY_BYTES).map(read_footer_entry);
     entries.map(|entry| entry.filter(|entry| entry.lies_before(end))).collect()
 }
 

@@ -1,50 +1,91 @@
 //! Reads which records a segment has: from its footer, or record by record if it has none.
 
-use crate::shard::segments::format::{
-    self, HEADER_BYTES, RecordEntry, SegmentNonce, TRAILER_BYTES,
+use crate::shard::{
+    disk_layout::BLOCK_BYTES,
+    segments::format::{self, HEADER_BYTES, RecordEntry, SegmentNonce, TRAILER_BYTES},
 };
-use base::env::file_system::{File, FileSystem};
+use base::env::{
+    device::{is_damage, is_unreadable},
+    file_system::{File, FileSystem},
+};
 use std::{io, path::Path};
+
+/// Unreadable blocks after which the rest of a segment is skipped. Each may take seconds.
+const BAD_BLOCKS_MAX: usize = 64;
+
+/// How far the list of a segment's records can be trusted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Listing {
+    Complete,
+    /// The header is unreadable, so that the footer could not be verified.
+    Unverified,
+    /// Unreadable blocks may hold further records.
+    Incomplete,
+}
 
 /// Where the footer of a segment begins, according to its last bytes.
 pub(crate) fn footer_start(file: &File, length: u64) -> io::Result<Option<u64>> {
     let Some(trailer_at) = length.checked_sub(TRAILER_BYTES as u64) else { return Ok(None) };
     let mut last = [0; TRAILER_BYTES];
-    file.read_exact_at(&mut last, trailer_at)?;
-    Ok(format::footer_start(&last).filter(|&start| start <= trailer_at))
+    match file.read_exact_at(&mut last, trailer_at) {
+        Err(error) if is_unreadable(&error) => Ok(None),
+        read => read.map(|()| format::footer_start(&last).filter(|&start| start <= trailer_at)),
+    }
 }
 
-/// The records of a segment; `None` if its header is damaged, in which case the file stays for
-/// inspection. With `unsynced`, every record is read and checked.
+/// The records of a segment at a start; none if its header is damaged. With `unsynced`, every
+/// record is read and checked.
 pub(crate) fn read_segment(
     files: &FileSystem,
     path: &Path,
     (file, length): (&File, u64),
     unsynced: bool,
-) -> io::Result<Option<Vec<RecordEntry>>> {
-    let mut header = [0; HEADER_BYTES];
+) -> io::Result<(Vec<RecordEntry>, Listing)> {
     if length < HEADER_BYTES as u64 {
         // The process was killed while it created the segment.
-        return Ok(Some(Vec::new()));
+        return Ok((Vec::new(), Listing::Complete));
     }
-    file.read_exact_at(&mut header, 0)?;
-    let Some(nonce) = SegmentNonce::read(&header) else {
-        tracing::error!(segment = %path.display(), "the segment's header is damaged");
-        return Ok(None);
+    let nonce = match nonce_of(file) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            tracing::error!(segment = %path.display(), "the segment's header is damaged");
+            return Ok((Vec::new(), Listing::Complete));
+        }
+        Err(error) if is_unreadable(&error) => {
+            let listed = read_footer_bytes(file, length)?;
+            return Ok(match listed.as_deref().and_then(format::read_unverified_footer) {
+                Some(entries) => (entries, Listing::Unverified),
+                None => (Vec::new(), Listing::Incomplete),
+            });
+        }
+        read => read?,
     };
-    let sealed = read_sealed(nonce, file, length)?;
-    if sealed.is_some() && !unsynced {
-        return Ok(sealed);
+    let sealed = match read_sealed(nonce, file, length)? {
+        Some(entries) if !unsynced => return Ok((entries, Listing::Complete)),
+        sealed => sealed,
+    };
+    let Scan { entries, end, has_bad_blocks } = scan_unsealed(nonce, path, file, length)?;
+    match sealed {
+        // The first read of a record finds out whether it is in a bad block.
+        Some(listed) if has_bad_blocks || listed == entries => Ok((listed, Listing::Complete)),
+        _ if has_bad_blocks && format::sealed_length(entries.len(), end) != length => {
+            Ok((entries, Listing::Incomplete))
+        }
+        _ => {
+            // Without a footer the next start scans the segment again.
+            if let Err(error) = seal_scanned(files, (nonce, path), &entries, end) {
+                tracing::warn!(segment = %path.display(), %error, "can't seal a scanned segment");
+            }
+            Ok((entries, Listing::Complete))
+        }
     }
-    let (entries, end) = scan_unsealed(nonce, path, file, length)?;
-    if sealed.as_ref() == Some(&entries) {
-        return Ok(sealed);
+}
+
+/// The records that the footer of a segment lists; `None` if it has no intact one. May block.
+pub(crate) fn read_listed_records(file: &File) -> io::Result<Option<Vec<RecordEntry>>> {
+    match nonce_of(file).and_then(|nonce| read_sealed(nonce, file, file.length()?)) {
+        Err(error) if is_damage(&error) || error.kind() == io::ErrorKind::InvalidData => Ok(None),
+        read => read,
     }
-    // Without a footer the next start scans the segment again.
-    if let Err(error) = seal_scanned(files, (nonce, path), &entries, end) {
-        tracing::warn!(segment = %path.display(), %error, "can't seal a scanned segment");
-    }
-    Ok(Some(entries))
 }
 
 /// The records of a segment that nobody writes to. Changes nothing. May block.
@@ -64,7 +105,8 @@ pub(crate) fn read_records(path: &Path, file: &File) -> io::Result<Vec<RecordEnt
 /// # Errors
 /// As [`read_records`].
 pub(crate) fn scan_record_payloads(path: &Path, file: &File) -> io::Result<Vec<RecordEntry>> {
-    Ok(scan_unsealed(nonce_of(file)?, path, file, file.length()?)?.0)
+    let scan = scan_unsealed(nonce_of(file)?, path, file, file.length()?)?;
+    if scan.has_bad_blocks { Err(rustix::io::Errno::IO.into()) } else { Ok(scan.entries) }
 }
 
 fn nonce_of(file: &File) -> io::Result<SegmentNonce> {
@@ -79,22 +121,31 @@ fn read_sealed(
     file: &File,
     length: u64,
 ) -> io::Result<Option<Vec<RecordEntry>>> {
-    let Some(start) = footer_start(file, length)? else { return Ok(None) };
-    let size = usize::try_from(length - start).map_err(io::Error::other)?;
-    let mut footer = vec![0; size];
-    file.read_exact_at(&mut footer, start)?;
-    Ok(format::read_footer(nonce, &footer))
+    Ok(read_footer_bytes(file, length)?.and_then(|footer| format::read_footer(nonce, &footer)))
 }
 
-/// The undamaged records of a segment without a valid footer, and where the last one ends.
-fn scan_unsealed(
-    nonce: SegmentNonce,
-    path: &Path,
-    file: &File,
-    length: u64,
-) -> io::Result<(Vec<RecordEntry>, u64)> {
+fn read_footer_bytes(file: &File, length: u64) -> io::Result<Option<Vec<u8>>> {
+    let Some(start) = footer_start(file, length)? else { return Ok(None) };
+    let mut footer = vec![0; usize::try_from(length - start).map_err(io::Error::other)?];
+    match file.read_exact_at(&mut footer, start) {
+        Err(error) if is_unreadable(&error) => Ok(None),
+        read => read.map(|()| Some(footer)),
+    }
+}
+
+/// The undamaged records of a segment, and where the last one ends.
+struct Scan {
+    entries: Vec<RecordEntry>,
+    end: u64,
+    has_bad_blocks: bool,
+}
+
+fn scan_unsealed(nonce: SegmentNonce, path: &Path, file: &File, length: u64) -> io::Result<Scan> {
     let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
-    file.read_exact_at(&mut bytes, 0)?;
+    let has_bad_blocks = match file.read_exact_at(&mut bytes, 0) {
+        Err(error) if is_unreadable(&error) => read_good_blocks(file, &mut bytes)?,
+        read => read.map(|()| false)?,
+    };
     let (entries, end) = format::scan_segment(nonce, &bytes);
     tracing::info!(
         segment = %path.display(),
@@ -102,7 +153,22 @@ fn scan_unsealed(
         cut_bytes = (bytes.len() as u64).saturating_sub(end),
         "scanned a segment without a valid footer"
     );
-    Ok((entries, end))
+    Ok(Scan { entries, end, has_bad_blocks })
+}
+
+/// Reads a file block by block. Returns whether any was unreadable.
+fn read_good_blocks(file: &File, bytes: &mut [u8]) -> io::Result<bool> {
+    let mut bad_blocks = 0;
+    for (number, block) in (0..).zip(bytes.chunks_mut(BLOCK_BYTES as usize)) {
+        match file.read_exact_at(block, number * BLOCK_BYTES) {
+            Err(error) if is_unreadable(&error) => bad_blocks += 1,
+            read => read?,
+        }
+        if bad_blocks == BAD_BLOCKS_MAX {
+            break;
+        }
+    }
+    Ok(bad_blocks > 0)
 }
 
 fn seal_scanned(

@@ -4,7 +4,7 @@
 //! Only recently read segments stay open, so that a store of any size needs few descriptors. They
 //! are closed by the CLOCK algorithm.
 
-use base::env::{direct_file::DirectFile, disk::Disk, file_system::File};
+use base::env::{device::is_unreadable, direct_file::DirectFile, disk::Disk, file_system::File};
 use std::{
     cell::RefCell,
     collections::{HashMap, VecDeque},
@@ -149,8 +149,8 @@ impl SegmentSet {
         ids.iter().filter_map(|id| Some(segments.get(id)?.open.as_ref()?.file.clone())).collect()
     }
 
-    /// Opens a segment unless it is open. `None` if the shard does not have it, or if its file was
-    /// deleted from outside.
+    /// Opens a segment unless it is open. `None` if the shard does not have it, or if its file is
+    /// unreadable or was deleted from outside.
     ///
     /// # Errors
     /// As open(2).
@@ -162,7 +162,7 @@ impl SegmentSet {
         // Boxed, because it is rare and would enlarge the future of every read.
         match Box::pin(disk.open(file.path.clone())).await {
             Ok(opened) => Ok(Some(self.keep_open(id, opened))),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(error) if error.kind() == io::ErrorKind::NotFound || is_unreadable(&error) => {
                 Ok(file.removed.get().cloned())
             }
             Err(error) => Err(error),

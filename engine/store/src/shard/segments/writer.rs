@@ -60,6 +60,8 @@ pub(crate) struct SegmentWriter {
     has_room: Notify,
     /// How often an active segment was abandoned after a failed sync.
     abandoned: Cell<u64>,
+    /// Records that are appended from now on go to this segment or a later one.
+    first_id: Cell<u32>,
     /// The nonce of all segments that this process creates.
     nonce: SegmentNonce,
 }
@@ -129,7 +131,8 @@ impl SegmentWriter {
         space: Rc<ShardSpace>,
         segments: HashMap<u32, ShardSegment>,
     ) -> Self {
-        let open_max = context.resources.open_segments_max / space.shards() as usize;
+        let shards = space.shards() as usize * context.disk_count();
+        let open_max = context.resources.open_segments_max / shards;
         Self {
             env,
             context,
@@ -142,6 +145,7 @@ impl SegmentWriter {
             writing: Cell::new(false),
             has_room: Notify::new(),
             abandoned: Cell::new(0),
+            first_id: Cell::new(0),
             nonce: SegmentNonce::new(),
         }
     }
@@ -272,7 +276,8 @@ impl SegmentWriter {
         match active {
             Some(active)
                 if active.end + bytes as u64 <= self.context.settings.segment_bytes
-                    && active.entries.len() + records <= SEGMENT_RECORDS_MAX =>
+                    && active.entries.len() + records <= SEGMENT_RECORDS_MAX
+                    && active.id >= self.first_id.get() =>
             {
                 return Ok(active);
             }
@@ -317,6 +322,16 @@ impl SegmentWriter {
         self.set.active().map_or(next, |(id, _)| id)
     }
 
+    /// The number that the next new segment of any shard gets.
+    pub(crate) fn next_segment_id(&self) -> u32 {
+        self.next_id.load(Ordering::Relaxed)
+    }
+
+    /// Has further records go to the segment `id` or a later one. It is at most the next number.
+    pub(crate) fn continue_from(&self, id: u32) {
+        self.first_id.set(id);
+    }
+
     /// Abandons the active segment after a failed sync, also while it is being written. Returns the
     /// number of the first later segment.
     pub(crate) fn abandon_active_segment(&self) -> u32 {
@@ -354,9 +369,5 @@ impl SegmentWriter {
             Some(active) => self.seal_segment(active).await.map(|()| true),
             None => Ok(false),
         }
-    }
-
-    pub(crate) async fn close(&self) -> io::Result<()> {
-        self.seal_active_segment().await.map(drop)
     }
 }

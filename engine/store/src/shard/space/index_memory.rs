@@ -1,8 +1,9 @@
-//! Limits the memory of the index. Each shard has an equal share of the store's limit. Above 95 %
-//! of it the shard evicts down to 90 %, and at the limit writes wait as on a full disk.
+//! Limits the memory of the index. Each core has an equal share of the store's limit. Above 95 % of
+//! it the core's shards evict down to 90 %, and at the limit writes wait as on a full disk.
 
 use crate::shard::{
     Shard,
+    core_shared::share_of,
     index::{action_result_index::RESULT_ENTRY_MEMORY_BYTES, blob_index::INDEX_PARTS},
 };
 use futures_lite::future::yield_now;
@@ -18,15 +19,20 @@ impl Shard {
         self.index.borrow().bytes().memory + results * RESULT_ENTRY_MEMORY_BYTES
     }
 
-    pub(crate) fn index_bytes_max(&self) -> u64 {
+    /// The same for all shards of the core.
+    pub(crate) fn core_index_bytes(&self) -> u64 {
+        self.core.sum(Self::index_bytes)
+    }
+
+    pub(crate) fn core_index_bytes_max(&self) -> u64 {
         self.context.resources.index_bytes_max / self.space.shards()
     }
 
     /// The memory to which eviction has to reduce the index; `None` if it may grow.
     pub(crate) fn index_bytes_goal(&self) -> Option<u64> {
         static WARNING: Once = Once::new();
-        let percent = self.index_bytes_max() / 100;
-        if self.index_bytes() <= percent * EVICT_ABOVE_PERCENT {
+        let (percent, total) = (self.core_index_bytes_max() / 100, self.core_index_bytes());
+        if total <= percent * EVICT_ABOVE_PERCENT {
             return None;
         }
         WARNING.call_once(|| {
@@ -36,7 +42,7 @@ impl Shard {
                  disk may have free space; give the node more memory (limits.memory_bytes_max)"
             );
         });
-        Some(percent * EVICT_TO_PERCENT)
+        Some(share_of(percent * EVICT_TO_PERCENT, self.index_bytes(), total))
     }
 
     /// Frees the memory of evicted entries where they will not be replaced soon.

@@ -1,15 +1,9 @@
 //! Quotas of instances. A blob counts for the instance that stored it until another instance uses
-//! it; from then on, and after a restart, it belongs to all. `eviction/quota_eviction.rs` enforces
-//! them.
+//! it; from then on it belongs to all. `eviction/quota_eviction.rs` enforces them.
 
-use crate::shard::Shard;
-use std::{
-    future::poll_fn,
-    pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
 };
 
 /// The instance whose quota pays for a blob.
@@ -33,6 +27,10 @@ pub struct StoreUser {
 }
 
 impl StoreUser {
+    /// The store itself, for work that nobody waits for.
+    pub(crate) const BACKGROUND: Self =
+        Self { quota_owner: None, is_background: true, is_unleased: false };
+
     /// Whether the blobs that it uses are protected from eviction for `store.lease`.
     #[must_use]
     pub const fn takes_leases(self) -> bool {
@@ -96,21 +94,5 @@ impl Quotas {
     /// All quotas.
     pub fn iter(&self) -> impl Iterator<Item = &Quota> {
         self.0.iter()
-    }
-}
-
-impl Shard {
-    /// Runs `future` for a user: the quota of its instance pays for what the future stores.
-    pub(crate) async fn with_user<T>(&self, user: StoreUser, future: impl Future<Output = T>) -> T {
-        let mut future = pin!(future);
-        poll_fn(|cx| self.as_user(user, || future.as_mut().poll(cx))).await
-    }
-
-    /// The same for work that does not wait.
-    pub(crate) fn as_user<T>(&self, user: StoreUser, work: impl FnOnce() -> T) -> T {
-        let before = self.user.replace(user);
-        let done = work();
-        self.user.set(before);
-        done
     }
 }

@@ -4,7 +4,7 @@
 
 use crate::{
     blob::{BlobError, Result},
-    disk_space_monitor::EVICT_TO_PERCENT,
+    disk_space_monitor::{EVICT_TO_PERCENT, level},
     shard::{Shard, space::usage::SpaceUsage},
 };
 use futures_util::future::select;
@@ -23,7 +23,7 @@ const SPACE_WAITERS_MAX: usize = 256;
 
 /// The disk space as one shard sees it.
 pub(crate) struct ShardSpace {
-    pub(super) usage: SpaceUsage,
+    pub(in crate::shard) usage: SpaceUsage,
     shard: usize,
     /// Reserved by writes that are under way.
     reserved_bytes: Cell<u64>,
@@ -242,7 +242,7 @@ impl Shard {
     /// Whether eviction is due and may reach blobs that were just used without a lease.
     pub(crate) fn may_evict_recent_blobs(&self) -> Result<bool> {
         let (usage, (capacity, _)) = (&self.space.usage, self.capacity_and_free_bytes()?);
-        Ok(usage.bytes_with_temporary() > capacity / 100 * EVICT_TO_PERCENT
+        Ok(usage.bytes_with_temporary() > level(capacity, EVICT_TO_PERCENT)
             && usage.retention_seconds().is_none_or(|seconds| seconds <= self.lease_seconds()))
     }
 
@@ -255,7 +255,19 @@ impl Shard {
 
     /// Reserves `bytes` if they are free now.
     pub(crate) fn try_reserve_space(&self, bytes: u64) -> Result<SpaceReservation<'_>> {
-        if self.index_bytes() >= self.index_bytes_max() {
+        self.check_room(bytes)?;
+        self.space.reserved_bytes.update(|reserved| reserved.saturating_add(bytes));
+        Ok(SpaceReservation { space: &self.space, bytes })
+    }
+
+    /// Whether waiting for eviction would gain nothing.
+    pub(crate) fn is_eviction_futile(&self) -> bool {
+        self.space.is_eviction_futile()
+    }
+
+    /// Fails unless `bytes` are free now.
+    pub(crate) fn check_room(&self, bytes: u64) -> Result<()> {
+        if self.core_index_bytes() >= self.core_index_bytes_max() {
             return Err(BlobError::Full);
         }
         let space = &self.space;
@@ -286,7 +298,6 @@ impl Shard {
         {
             return Err(BlobError::Full);
         }
-        space.reserved_bytes.set(reserved);
-        Ok(SpaceReservation { space, bytes })
+        Ok(())
     }
 }

@@ -21,6 +21,8 @@ const OVERDRAFT_FREE_BYTES: u64 = 1 << 30;
 /// A request for more space for one temporary file.
 #[derive(Clone, Copy, Debug)]
 pub struct TemporaryRequest {
+    /// The [number](crate::disks::OpenDisk::number) of the file's disk.
+    pub disk: usize,
     /// Bytes that the file has reserved already.
     pub held: u64,
     /// Bytes to add.
@@ -49,7 +51,7 @@ impl Shard {
         &self,
         request: TemporaryRequest,
     ) -> Result<TemporarySpace> {
-        let TemporaryRequest { held, wanted, declared, may_overdraw } = request;
+        let TemporaryRequest { held, wanted, declared, may_overdraw, .. } = request;
         let (usage, (capacity, free)) = (&self.space.usage, self.capacity_and_free_bytes()?);
         let (free_min, used) = (self.context.live_settings.free_bytes_min(), usage.bytes());
         let all_held = usage.temporary_bytes.load(Ordering::Relaxed);

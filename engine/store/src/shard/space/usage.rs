@@ -8,7 +8,7 @@ use std::sync::{
 };
 use tokio::sync::Notify;
 
-/// The usage and allowances of all shards of a store. Cheap to clone.
+/// The usage and allowances of all shards of a disk. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct SpaceUsage {
     shard_count: Arc<[CachePadded<ShardUsage>]>,
@@ -17,6 +17,17 @@ pub struct SpaceUsage {
     /// Bytes reserved for temporary files, which belong to no shard yet.
     pub(crate) temporary_bytes: Arc<AtomicU64>,
     input_cache: Arc<InputCacheSpace>,
+    pub(crate) disk: Arc<DiskSpace>,
+}
+
+/// What belongs to the disk as a whole.
+#[derive(Debug, Default)]
+pub(crate) struct DiskSpace {
+    /// Bytes that the shards may hold; written by the disk space monitor.
+    pub(crate) capacity: AtomicU64,
+    /// Of the file system; written by the disk space monitor.
+    pub(crate) free_bytes: AtomicU64,
+    pub(crate) hint_bytes: AtomicU64,
 }
 
 /// The disk space of the executor's input cache. It counts toward `store.bytes_max`.
@@ -83,9 +94,9 @@ impl SpaceUsage {
                 eviction_needed: Notify::new(),
             })
         };
-        let (space_requested, temporary_bytes, input_cache) = Default::default();
+        let (space_requested, temporary_bytes, input_cache, disk) = Default::default();
         let shard_count = (0..shards).map(shard).collect();
-        Self { shard_count, space_requested, temporary_bytes, input_cache }
+        Self { shard_count, space_requested, temporary_bytes, input_cache, disk }
     }
 
     /// The usage and limits of the input cache.
@@ -151,7 +162,24 @@ impl SpaceUsage {
     /// Bytes that count toward `store.bytes_max`.
     pub(crate) fn bytes_with_temporary(&self) -> u64 {
         let input_cache = self.input_cache.bytes.load(Ordering::Relaxed);
-        self.bytes() + self.temporary_bytes.load(Ordering::Relaxed) + input_cache
+        self.bytes() + self.unindexed_bytes() + input_cache
+    }
+
+    /// Temporary files and hints.
+    pub(crate) fn unindexed_bytes(&self) -> u64 {
+        self.temporary_bytes.load(Ordering::Relaxed) + self.disk.hint_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The free space of the file system, as of the last check.
+    #[must_use]
+    pub fn free_bytes(&self) -> u64 {
+        self.disk.free_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The share of new data that the disk should get: by its size, and more while it has room.
+    pub(crate) fn weight(&self) -> u64 {
+        let capacity = self.disk.capacity.load(Ordering::Relaxed);
+        capacity.saturating_add(capacity.saturating_sub(self.bytes()).saturating_mul(3)).max(1)
     }
 
     /// Files of all shards.

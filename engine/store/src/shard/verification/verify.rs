@@ -1,7 +1,7 @@
 //! Verifies blobs and forgets damaged ones. After a start, each location of a blob is hashed once
 //! before it is trusted. Later reads compare checksums; those of actions can't, see `linked_files`.
-//! A damaged file is removed from the index and from the disk. An error that says nothing about the
-//! blob, such as a lack of descriptors or memory, never removes it.
+//! A damaged or unreadable file is removed from the index and from the disk. An error that says
+//! nothing about the blob, such as a lack of descriptors or memory, never removes it.
 
 use crate::{
     blob::{BlobError, BlobLocation, Result},
@@ -14,6 +14,41 @@ use base::{
 };
 use futures_lite::future::yield_now;
 use std::sync::Arc;
+
+/// Lost entries that wait for their repair. Further ones are fetched when a client needs them.
+const LOST_ENTRIES_MAX: usize = 4096;
+
+/// What damage has destroyed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LostEntry {
+    /// The last copy of a blob on its disk.
+    Blob(Digest),
+    /// The action result with this key.
+    ActionResult([u8; HASH_BYTES]),
+}
+
+/// The queue of lost entries, for one reader. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct LostEntries(async_channel::Sender<LostEntry>, async_channel::Receiver<LostEntry>);
+
+impl Default for LostEntries {
+    fn default() -> Self {
+        let (sender, receiver) = async_channel::bounded(LOST_ENTRIES_MAX);
+        Self(sender, receiver)
+    }
+}
+
+impl LostEntries {
+    /// Waits for the next one.
+    pub async fn next(&self) -> Option<LostEntry> {
+        self.1.recv().await.ok()
+    }
+
+    fn add(&self, entry: LostEntry) {
+        // An error means that the queue is full.
+        let _ = self.0.try_send(entry);
+    }
+}
 
 impl Shard {
     /// Records that a reader has hashed a file of a blob. If it had the right bytes, these are
@@ -125,11 +160,12 @@ impl Shard {
         if self.sync_state.is_recovering() {
             return;
         }
-        self.damaged.set(self.damaged.get() + 1);
-        tracing::error!(segment = record.segment, "the record of an action result is damaged");
         let mut results = self.action_results.borrow_mut();
-        if results.get_mut(key).is_some_and(|entry| entry.location == record) {
-            results.remove(key);
+        if results.get_mut(key).is_some_and(|entry| entry.location == record) && results.hide(key) {
+            self.damaged.set(self.damaged.get() + 1);
+            let file = self.context.layout.segment_path(record.segment);
+            tracing::error!(file = %file.display(), "the record of an action result is damaged");
+            self.context.lost_entries.add(LostEntry::ActionResult(*key));
         }
     }
 
@@ -143,14 +179,19 @@ impl Shard {
 
     /// Logs and counts damage. Cached input directories with the file are dropped because of it.
     fn report_damage(&self, digest: &Digest, location: BlobLocation) {
-        self.lost_blobs.add();
+        self.core.lost_blobs.add();
         self.damaged.set(self.damaged.get() + 1);
         let home = match location {
             BlobLocation::Segment => "segment",
             BlobLocation::PlainFile | BlobLocation::ExecutableFile => "file",
             BlobLocation::CompressedFile => "compressed file",
         };
-        tracing::error!(%digest, home, "a stored blob is damaged");
+        let record = self.index.borrow().get(digest).and_then(|entry| entry.record_location());
+        let file = match record.filter(|_| location == BlobLocation::Segment) {
+            Some(record) => self.context.layout.segment_path(record.segment),
+            None => self.context.layout.blob_path(digest, location),
+        };
+        tracing::error!(%digest, home, file = %file.display(), "a stored blob is damaged");
     }
 
     /// Removes a damaged location from the index.
@@ -165,6 +206,7 @@ impl Shard {
         }
         if self.index.borrow_mut().remove_location(digest, location) {
             tracing::error!(%digest, "the blob is lost: no intact copy remains");
+            self.context.lost_entries.add(LostEntry::Blob(*digest));
         }
     }
 }

@@ -6,10 +6,11 @@ use crate::images::{
     store::Layer,
     unpack::ensure_directory,
 };
+use base::state_file::replace_file_synced;
 use exec::LocalImage;
 use serde::{Deserialize, Serialize};
 use std::{
-    fs::{self, File},
+    fs,
     io::{self, Write},
     path::Path,
 };
@@ -90,9 +91,5 @@ fn digest_in_name(name: &str) -> Option<String> {
 
 /// Replaces a file atomically.
 pub(super) fn replace_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    let mut file = File::create(&temporary)?;
-    file.write_all(&serde_json::to_vec(value)?)?;
-    file.sync_all()?;
-    fs::rename(temporary, path)
+    replace_file_synced(path, |file| file.write_all(&serde_json::to_vec(value)?))
 }

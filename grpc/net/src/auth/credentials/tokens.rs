@@ -1,14 +1,16 @@
 //! Bearer tokens of `auth.tokens`. The file has only hashes of the tokens.
 
 use crate::auth::credentials::files::{CredentialFileError, read_lines};
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use config::{grants::ProvenIdentity, text::is_control};
 use ring::{
     digest::{SHA256, digest},
     rand::{SecureRandom, SystemRandom},
 };
 use std::{
     collections::HashMap,
+    fmt,
     io::{Read, Write, stdin, stdout},
     path::Path,
 };
@@ -16,46 +18,91 @@ use std::{
 const TOKENS_MAX: usize = 100_000;
 /// Optional before a hash.
 const HASH_PREFIX: &str = "sha256:";
+const ROLE_PREFIX: &str = "role=";
+/// What the tokens of [`new_token`] begin with, and their length.
+pub(crate) const TOKEN_PREFIX: &str = "rf_";
+pub(crate) const TOKEN_LEN: usize = TOKEN_PREFIX.len() + (TOKEN_RANDOM_BYTES * 4).div_ceil(3);
 const TOKEN_RANDOM_BYTES: usize = 32;
 /// The hashes have no salt. Tokens chosen by people therefore have to be too long to guess.
 const TOKEN_CHARS_MIN: usize = 20;
 const TOKEN_BYTES_MAX: u64 = 4096;
 
-/// Names by the SHA-256 of their tokens.
+/// A line `NAME HASH [role=ROLE] [# COMMENT]` of the file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TokenLine {
+    pub name: String,
+    pub role: Option<String>,
+    hash: [u8; 32],
+}
+
+impl TokenLine {
+    pub fn new(name: &str, role: Option<&str>, token: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            role: role.map(str::to_owned),
+            hash: sha256(token.as_bytes()),
+        }
+    }
+
+    /// `None` for an empty line and a comment. The error never repeats the line.
+    pub fn parse(line: &str) -> Result<Option<Self>, &'static str> {
+        let mut words = line.split_whitespace().take_while(|word| !word.starts_with('#'));
+        let Some(name) = words.next() else { return Ok(None) };
+        let hash =
+            words.next().ok_or("expected NAME HASH; create it with `ringforge token NAME`")?;
+        let hash = hash.strip_prefix(HASH_PREFIX).unwrap_or(hash);
+        let hash = parse_sha256_hex(hash).ok_or_else(|| {
+            match hash.get(..64).and_then(parse_sha256_hex) {
+                Some(_) => "text follows the hash directly; is a line break missing?",
+                None => {
+                    "the hash must be the token's SHA-256 in 64 hex digits, not the token itself"
+                }
+            }
+        })?;
+        let role = match (words.next().map(|word| word.strip_prefix(ROLE_PREFIX)), words.next()) {
+            (None, _) => None,
+            (Some(Some(role)), None) if !role.is_empty() => Some(role.to_owned()),
+            _ => return Err("only role=ROLE and a # comment may follow the hash"),
+        };
+        Ok(Some(Self { name: name.to_owned(), role, hash }))
+    }
+
+    pub fn identity(&self) -> ProvenIdentity {
+        ProvenIdentity::of_token(&self.name, self.role.as_deref())
+    }
+}
+
+impl fmt::Display for TokenLine {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{} {HASH_PREFIX}{}", self.name, base::digest::hex(&self.hash))?;
+        self.role.iter().try_for_each(|role| write!(out, " {ROLE_PREFIX}{role}"))
+    }
+}
+
+/// The lines by the SHA-256 of their tokens.
 #[derive(Debug, Default)]
-pub(crate) struct BearerTokens(HashMap<[u8; 32], Box<str>>);
+pub(crate) struct BearerTokens(HashMap<[u8; 32], TokenLine>);
 
 impl BearerTokens {
-    /// Reads lines `NAME HASH`.
     pub(crate) fn read(file: &Path) -> Result<Self, CredentialFileError> {
         let mut tokens = HashMap::new();
         for (number, line) in read_lines(file)? {
             let bad =
                 |why: &str| CredentialFileError::BadLine(file.to_owned(), number, why.to_owned());
-            let (name, hash) = line
-                .split_once(char::is_whitespace)
-                .ok_or_else(|| bad("expected NAME HASH; create it with `ringforge token NAME`"))?;
-            let hash = hash.trim();
-            let hash = parse_sha256_hex(hash.strip_prefix(HASH_PREFIX).unwrap_or(hash));
-            let hash = hash.ok_or_else(|| {
-                bad("the hash must be the token's SHA-256 in 64 hex digits, not the token itself")
-            })?;
+            let Some(line) = TokenLine::parse(&line).map_err(bad)? else { continue };
             if tokens.len() >= TOKENS_MAX {
                 return Err(bad("there are too many tokens"));
             }
-            if tokens.insert(hash, name.into()).is_some_and(|other: Box<str>| *other != *name) {
-                return Err(bad("another name already has this token"));
+            if tokens.insert(line.hash, line.clone()).is_some_and(|other| other != line) {
+                return Err(bad("another name or role already has this token"));
             }
         }
         Ok(Self(tokens))
     }
 
-    /// The name that a token belongs to. The search compares hashes, so that its duration tells
-    /// nothing about the tokens.
-    pub(crate) fn find_name(&self, token: &[u8]) -> Option<&str> {
-        let hash = digest(&SHA256, token);
-        let hash: [u8; 32] = hash.as_ref().try_into().ok()?;
-        self.0.get(&hash).map(|name| &**name)
+    /// The search compares hashes, so that its duration tells nothing about the tokens.
+    pub(crate) fn find(&self, token: &[u8]) -> Option<&TokenLine> {
+        self.0.get(&sha256(token))
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -69,9 +116,7 @@ impl BearerTokens {
 /// # Errors
 /// Where the name is invalid, or the given token too short.
 pub fn make(name: &str, from_stdin: bool) -> anyhow::Result<()> {
-    if name.is_empty() || name.starts_with('#') || name.contains(char::is_whitespace) {
-        bail!("a name must not contain spaces or begin with #");
-    }
+    check_token_name(name)?;
     if from_stdin {
         let mut token = String::new();
         stdin().take(TOKEN_BYTES_MAX).read_to_string(&mut token)?;
@@ -84,21 +129,38 @@ pub fn make(name: &str, from_stdin: bool) -> anyhow::Result<()> {
         }
         return writeln!(stdout(), "{}", token_file_line(name, token)).context("printing");
     }
-    let mut random = [0; TOKEN_RANDOM_BYTES];
-    let filled = SystemRandom::new().fill(&mut random);
-    filled.ok().context("can't get random bytes from the kernel")?;
-    let token = format!("rf_{}", URL_SAFE_NO_PAD.encode(random));
+    let token = new_token()?;
     writeln!(stdout(), "{}", token_file_line(name, &token)).context("printing")?;
     eprintln!("{token}");
     Ok(())
 }
 
-pub(crate) fn token_file_line(name: &str, token: &str) -> String {
-    let hash = digest(&SHA256, token.as_bytes());
-    format!("{name} {HASH_PREFIX}{}", base::digest::hex(hash.as_ref()))
+pub fn check_token_name(name: &str) -> anyhow::Result<()> {
+    if name.is_empty() || name.starts_with('#') || name.contains(char::is_whitespace) {
+        bail!("a name must not contain spaces or begin with #");
+    }
+    ensure!(!name.contains(is_control), "a name must not contain control characters");
+    Ok(())
 }
 
-fn parse_sha256_hex(text: &str) -> Option<[u8; 32]> {
+pub fn new_token() -> anyhow::Result<String> {
+    let mut random = [0; TOKEN_RANDOM_BYTES];
+    let filled = SystemRandom::new().fill(&mut random);
+    filled.ok().context("can't get random bytes from the kernel")?;
+    Ok(format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(random)))
+}
+
+pub(crate) fn token_file_line(name: &str, token: &str) -> String {
+    TokenLine::new(name, None, token).to_string()
+}
+
+pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
+    let mut hash = [0; 32];
+    hash.copy_from_slice(digest(&SHA256, bytes).as_ref());
+    hash
+}
+
+pub(crate) fn parse_sha256_hex(text: &str) -> Option<[u8; 32]> {
     let digits = text.as_bytes();
     if digits.len() != 64 || !digits.iter().all(u8::is_ascii_hexdigit) {
         return None;
@@ -128,13 +190,30 @@ mod tests {
     fn tokens_are_found_by_their_hash() {
         let text = format!("# tokens\n\nci sha256:{HASH}\n{}\n", token_file_line("dev", "other"));
         let tokens = read_tokens(&text).unwrap();
-        assert_eq!(tokens.find_name(b"s3cret"), Some("ci"));
-        assert_eq!(tokens.find_name(b"other"), Some("dev"));
-        assert_eq!(tokens.find_name(b"s3cre"), None);
+        let name = |token: &[u8]| tokens.find(token).map(|line| &*line.name);
+        assert_eq!(name(b"s3cret"), Some("ci"));
+        assert_eq!(name(b"other"), Some("dev"));
+        assert_eq!(name(b"s3cre"), None);
         assert_eq!(tokens.len(), 2);
         assert_eq!(token_file_line("ci", "s3cret"), format!("ci sha256:{HASH}"));
         assert_eq!(read_tokens(&format!("ci  {}\r\n", HASH.to_uppercase())).unwrap().len(), 1);
         assert_eq!(read_tokens("").unwrap().len(), 0);
+    }
+
+    #[test]
+    fn a_line_may_have_a_role_and_a_comment() {
+        let only = Err("only role=ROLE and a # comment may follow the hash");
+        for (rest, role) in [
+            (" # laptop", Ok(None)),
+            (" role=ci", Ok(Some("ci"))),
+            ("\trole=ci  #role=admin", Ok(Some("ci"))),
+            (" role=", only),
+            (" role=ci role=admin", only),
+            ("bob sha256:00", Err("text follows the hash directly; is a line break missing?")),
+        ] {
+            let expected = role.map(|role| Some(TokenLine::new("a", role, "s3cret")));
+            assert_eq!(TokenLine::parse(&format!("a {HASH}{rest}")), expected, "{rest}");
+        }
     }
 
     #[test]

@@ -5,7 +5,11 @@ mod node_connector;
 pub mod status_details;
 
 use self::{node_connector::NodeConnector, status_details::ValidDetails};
-use crate::{auth::basic_authorization, protocol::error_status, tls::Tls};
+use crate::{
+    auth::basic_authorization,
+    protocol::error_status,
+    tls::{Tls, certificate_files::unindent},
+};
 use base::trace::{self, SpanContext, TRACEPARENT, TRACESTATE};
 use config::text::hide_user;
 use http::{Uri, header::AUTHORIZATION};
@@ -392,7 +396,7 @@ fn read_pem(
     path: &PathBuf,
     what: &'static str,
     marks: &[&str],
-) -> Result<String, ConnectSettingsError> {
+) -> Result<Vec<u8>, ConnectSettingsError> {
     use io::Read;
     let unreadable = |error| ConnectSettingsError::Unreadable(path.clone(), error);
     let mut text = String::new();
@@ -402,7 +406,7 @@ fn read_pem(
     if !marks.iter().any(|mark| text.contains(mark)) {
         return Err(ConnectSettingsError::NotPem(path.clone(), what));
     }
-    Ok(text)
+    Ok(unindent(text.as_bytes()))
 }
 
 /// The error of rustls where the server does not speak TLS.

@@ -1,5 +1,6 @@
 //! The HTTP server of one core: HTTP/2 for gRPC, HTTP/1 and HTTP/2 for the HTTP cache.
 
+use crate::tls::ALPN_HTTP1;
 use crate::transport::{
     accept::{ConnectionBalancer, SocketQueue},
     connection_config::{
@@ -15,8 +16,9 @@ use crate::transport::{
         run_connection,
     },
     listener::{AcceptedSocket, ListenerProtocol},
+    page_gateway::PageGateway,
     socket::ConnectionSocket,
-    wrong_port::{GrpcRefusal, refuse_http1},
+    wrong_port::{GrpcRefusal, Opening, read_opening},
 };
 use base::env::{executor, timers::Timers};
 use futures_util::future::{Either, select};
@@ -61,6 +63,7 @@ struct ConnectionTerms {
     timers: ConnectionTimers,
     balancer: ConnectionBalancer,
     buffers: CoreBuffers,
+    pages: Option<PageGateway>,
 }
 
 /// Serves connections until the queue ends and all of them are closed, or until the grace period
@@ -74,6 +77,7 @@ pub async fn serve_connections<G: http2::Service + Clone, H: RequestService>(
 ) {
     let CoreListener { core, sockets: queue, balancer: connections, handshake: opening } = listener;
     let timers_of_core = timers.alarms.clone();
+    let pages = opening.pages.clone();
     let handshakes =
         Rc::new(CoreHandshakes::new(opening, connections.clone(), timers_of_core.clone()));
     let open = Rc::new(OpenConnections::default());
@@ -83,6 +87,7 @@ pub async fn serve_connections<G: http2::Service + Clone, H: RequestService>(
         let (services, draining, timers) = (services.clone(), draining.clone(), timers.clone());
         let (open, connections) = (open.clone(), connections.clone());
         let (handshakes, buffers) = (handshakes.clone(), buffers.clone());
+        let pages = pages.clone();
         let connection = async move {
             let (client, protocol) = (socket.peer_address(), socket.protocol);
             if let Some(connection) =
@@ -90,7 +95,7 @@ pub async fn serve_connections<G: http2::Service + Clone, H: RequestService>(
             {
                 let first = connection.first_byte.clone();
                 let balancer = connections.clone();
-                let terms = ConnectionTerms { config, draining, timers, balancer, buffers };
+                let terms = ConnectionTerms { config, draining, timers, balancer, buffers, pages };
                 match protocol {
                     ListenerProtocol::Grpc => serve_grpc(connection, terms, services.grpc).await,
                     ListenerProtocol::Http => serve_http(connection, terms, services.http).await,
@@ -137,11 +142,21 @@ async fn serve_grpc<S: http2::Service>(
     terms: ConnectionTerms,
     service: S,
 ) {
-    if !is_refused(&mut connection, &terms).await {
-        let ConnectionTerms { config, draining, timers, buffers, balancer } = terms;
-        let log_failure = failure_logger(&connection, balancer);
-        let resources = CoreResources { timers: timers.alarms, buffers, log_failure };
-        serve_grpc_connection(connection, service, config, draining, resources).await;
+    let opening = wait_for_opening(&mut connection, &terms).await;
+    let ConnectionTerms { config, mut draining, timers, buffers, balancer, pages } = terms;
+    let log_failure = failure_logger(&connection, balancer);
+    match (opening, pages) {
+        (Opening::Http2, _) => {
+            let resources = CoreResources { timers: timers.alarms, buffers, log_failure };
+            serve_grpc_connection(connection, service, config, draining, resources).await;
+        }
+        (Opening::Http1, Some(pages)) => {
+            let refused = || log_failure(ConnectionFailure::Http1OnGrpc, "");
+            // Boxed, so that the task of a gRPC connection does not grow.
+            let served = Box::pin(pages.serve_http1(connection, &config, &timers, refused));
+            select(served, pin!(draining.wait_for(|draining| *draining))).await;
+        }
+        _ => {}
     }
 }
 
@@ -159,21 +174,29 @@ fn failure_logger(
     }
 }
 
-/// Whether a connection to the port of gRPC ends before HTTP/2 begins: the client speaks HTTP/1, or
-/// sends nothing until it times out or the node drains.
-async fn is_refused(connection: &mut EstablishedConnection, terms: &ConnectionTerms) -> bool {
+/// The protocol of a connection to the port of gRPC. One that sends nothing is refused when it
+/// times out or the node drains.
+async fn wait_for_opening(
+    connection: &mut EstablishedConnection,
+    terms: &ConnectionTerms,
+) -> Opening {
     let client = connection.client_address;
-    // With TLS, the handshake has settled the protocol.
-    let ConnectionSocket::Plaintext(socket) = &mut connection.socket else { return false };
-    let ConnectionTerms { config, draining, timers, balancer, .. } = terms;
+    let socket = match &mut connection.socket {
+        ConnectionSocket::Plaintext(socket) => socket,
+        ConnectionSocket::Tls(socket) if socket.session().alpn_protocol() == Some(ALPN_HTTP1) => {
+            return Opening::Http1;
+        }
+        ConnectionSocket::Tls(_) => return Opening::Http2,
+    };
+    let ConnectionTerms { config, draining, timers, balancer, pages, .. } = terms;
     let log = |failure| balancer.failure_log().log(failure, client, "");
-    let refused = pin!(refuse_http1(socket, config.ports, &timers.alarms, log));
+    let opening = pin!(read_opening(socket, config.ports, pages.is_some(), &timers.alarms, log));
     let mut draining = draining.clone();
     let drain = pin!(draining.wait_for(|draining| *draining));
     let timeout = pin!(timers.alarms.sleep(config.timeouts.first_request));
-    match select(refused, select(drain, timeout)).await {
-        Either::Left((is_refused, _)) => is_refused,
-        Either::Right(_) => true,
+    match select(opening, select(drain, timeout)).await {
+        Either::Left((opening, _)) => opening,
+        Either::Right(_) => Opening::Refused,
     }
 }
 

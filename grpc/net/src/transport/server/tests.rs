@@ -81,7 +81,7 @@ fn is_hung_up_on(
     let (connections, mut queues) = ConnectionBalancer::new(1, 1);
     connections.assign_to_core(AcceptedSocket::new(listener.accept().unwrap().0, port, false));
     connections.close_queues();
-    let opening = HandshakeConfig { tls, handshakes_max: 1 };
+    let opening = HandshakeConfig { tls, handshakes_max: 1, pages: None };
     let accepted = CoreListener {
         core: 0,
         sockets: queues.remove(0),

@@ -1,13 +1,11 @@
 //! GetActionResult: what an action produced when it ran before.
 
-use crate::{
-    metrics::BuildCall,
-    services::{
-        ServiceContext,
-        action_cache::{InlineOutputs, find_complete_result, inline_outputs, parse_action_hash},
-    },
+use crate::services::{
+    ServiceContext,
+    action_cache::{InlineOutputs, find_complete_result, inline_outputs, parse_action_hash},
 };
 use base::digest::Digest;
+use builds::calls::BuildCall;
 use cache::{Cas, action_cache::CompleteResult};
 use net::{
     auth::{Permission, RequestHead},
@@ -58,7 +56,7 @@ pub(super) async fn serve(
             connection.looks_up_results.get_or_init(|| ());
         }
         if found.is_none() {
-            context.lookups.recent_misses().insert(request.instance, &action);
+            context.lookups.recent_misses().insert(request.instance, &action, build.is_some());
         }
     }
     let no_result = || Status::not_found(NO_RESULT);

@@ -18,14 +18,12 @@ mod tests;
 
 pub(super) use get_action_result::NO_RESULT;
 
-use crate::{
-    metrics::BuildCall,
-    services::{
-        RequestMessages, ServiceContext,
-        byte_stream::{ByteStreamService, NO_MESSAGE, PLAIN_MESSAGE_LIMIT, invalid_message_status},
-        node_cache::{self, NODE_REQUEST_BYTES_MAX},
-    },
+use crate::services::{
+    RequestMessages, ServiceContext,
+    byte_stream::{ByteStreamService, NO_MESSAGE, PLAIN_MESSAGE_LIMIT, invalid_message_status},
+    node_cache::{self, NODE_REQUEST_BYTES_MAX},
 };
+use builds::calls::BuildCall;
 use bytes::Bytes;
 use http::Extensions;
 use http_body_util::{Either, Full};

@@ -3,7 +3,7 @@
 //! glommio reports a cancelled operation as a timeout. A read or write is simply repeated after
 //! both, but repeating a sync would hide that the disk has lost data. So syncs do not use the ring.
 
-use crate::env::executor::on_glommio::GlommioLoop;
+use crate::env::executor::{cancelled, on_glommio::GlommioLoop};
 use glommio::{GlommioError, io::BufferedFile};
 use rustix::io::Errno;
 use std::{io, os::fd::BorrowedFd, rc::Rc};
@@ -30,7 +30,6 @@ impl GlommioLoop {
 }
 
 async fn run(file: Option<BufferedFile>, operation: FileOperation) -> Completion {
-    let cancelled = Err(Errno::CANCELED.into());
     match (file, operation) {
         (Some(file), FileOperation::Read { mut buffer, start, position }) => {
             let read = file.read_at(position, buffer.len() - start).await;
@@ -45,10 +44,7 @@ async fn run(file: Option<BufferedFile>, operation: FileOperation) -> Completion
             let result = file.write_at(buffer.clone(), position).await.map_err(system_error);
             Completion { result, buffer }
         }
-        (None, FileOperation::Read { buffer, .. } | FileOperation::Write { buffer, .. }) => {
-            Completion { result: cancelled, buffer }
-        }
-        _ => Completion { result: cancelled, buffer: Vec::new() },
+        (_, operation) => cancelled(operation),
     }
 }
 

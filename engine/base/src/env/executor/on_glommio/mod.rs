@@ -6,7 +6,7 @@ mod watchdog;
 use crate::env::{
     executor::{
         IoBackend,
-        blocking::BlockingPool,
+        blocking::BlockingPools,
         on_glommio::watchdog::Watchdog,
         poll_times::{PollTimes, TIME_SLICE},
         run_queue::{CLASSES, SchedulingClass},
@@ -50,7 +50,7 @@ pub(super) fn with_glommio<T>(use_executor: impl FnOnce(&Rc<GlommioLoop>) -> T) 
 /// An executor whose threads exist, and that does not run yet.
 pub(super) struct GlommioExecutor {
     executor: LocalExecutor,
-    blocking: BlockingPool,
+    blocking: BlockingPools,
     watchdog: Watchdog,
 }
 
@@ -67,7 +67,7 @@ impl GlommioExecutor {
             .io_memory(REGISTERED_BYTES);
         Ok(Self {
             executor: builder.make()?,
-            blocking: BlockingPool::start(IoBackend::Glommio)?,
+            blocking: BlockingPools::start(IoBackend::Glommio)?,
             watchdog: Watchdog::start()?,
         })
     }
@@ -111,14 +111,14 @@ impl Task {
 
 /// The state of a running executor.
 pub(super) struct GlommioLoop {
-    pub(super) blocking: BlockingPool,
+    pub(super) blocking: BlockingPools,
     queues: [TaskQueueHandle; CLASSES.len()],
     tasks: RefCell<Slab<Rc<Task>>>,
     pub(super) polls: PollTimes,
 }
 
 impl GlommioLoop {
-    fn new(blocking: BlockingPool) -> Self {
+    fn new(blocking: BlockingPools) -> Self {
         let queues = CLASSES.map(|class| {
             let shares = Shares::Static(class.shares() as usize * SHARES_FACTOR);
             let name = format!("{class:?}");

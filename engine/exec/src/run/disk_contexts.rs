@@ -1,0 +1,197 @@
+//! Spreads the workers over the disks in service. Each disk has its own execution roots, so that
+//! outputs can be linked into the store. All contexts are built anew when the disks change.
+
+use crate::{
+    ExecError,
+    inputs::{
+        changed_files::ChangedFiles,
+        directory_remover::DirectoryRemover,
+        input_cache::{CacheDisk, InputCache, InputCacheConfig, InputCacheContext},
+    },
+    persistent_worker::trash::WorkdirTrash,
+    run::{
+        context::{NodeContext, WorkerContext},
+        disk_watch::{DiskUse, DiskWatch},
+        reused_inodes::can_reuse_inodes,
+    },
+};
+use cache::{DiskCheck, Disks, OpenDisk};
+use std::{
+    io,
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+/// How long a worker that has found a failed disk waits for the store to retire it, and how often
+/// it looks.
+const RETIREMENT_WAIT: Duration = Duration::from_secs(5);
+const RETIREMENT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The threads of the current contexts. They end with those.
+pub(crate) type DiskThreads = Arc<Mutex<Vec<JoinHandle<()>>>>;
+
+/// The contexts of one generation of the disks, or why there are none. The first user builds them.
+type Generation = Arc<OnceLock<Result<Vec<Arc<WorkerContext>>, String>>>;
+
+/// The contexts of all disks.
+pub(crate) struct DiskContexts {
+    pub(crate) node: Arc<NodeContext>,
+    disks: Disks,
+    disk_max: DiskUse,
+    input_cache: InputCacheConfig,
+    current: Mutex<(u64, Generation)>,
+    pub(crate) threads: DiskThreads,
+}
+
+/// What the contexts of one generation share.
+pub(crate) struct DiskSet {
+    pub(crate) generation: u64,
+    disks: Vec<Arc<OpenDisk>>,
+    /// `None` where the kernel refuses to watch the store's files.
+    pub(crate) changed_files: Option<ChangedFiles>,
+    /// `None` where there are no overlays.
+    pub(crate) input_cache: Option<InputCache>,
+}
+
+impl DiskSet {
+    /// Finds a disk that has failed during an action, which may have got errors from it.
+    pub(crate) fn check(&self, own_disk: usize, has_action_failed: bool) -> io::Result<()> {
+        self.disks[own_disk].check(DiskCheck::OpenToWrite)?;
+        let check = if has_action_failed { DiskCheck::Read } else { DiskCheck::Open };
+        let others =
+            self.disks.iter().enumerate().filter(|(at, _)| *at != own_disk || has_action_failed);
+        others.into_iter().try_for_each(|(_, disk)| disk.check(check))
+    }
+}
+
+impl DiskContexts {
+    pub(crate) fn new(
+        node: NodeContext,
+        disks: Disks,
+        disk_max: DiskUse,
+        input_cache: InputCacheConfig,
+    ) -> Self {
+        let (current, threads) = Default::default();
+        Self { node: Arc::new(node), disks, disk_max, input_cache, current, threads }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, (u64, Generation)> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The number and the contexts of the current generation. Lets go of an earlier one.
+    fn current(&self) -> (u64, Generation) {
+        let mut current = self.lock();
+        let number = self.disks.current().generation;
+        if current.0 != number || current.1.get().is_some_and(Result::is_err) {
+            let (_, earlier) = std::mem::replace(&mut *current, (number, Generation::default()));
+            if let Some(Ok(contexts)) = earlier.get() {
+                contexts[0].disks.input_cache.iter().for_each(InputCache::mark_replaced);
+                drop_in_background(earlier);
+            }
+        }
+        current.clone()
+    }
+
+    pub(crate) fn is_current(&self, context: &WorkerContext) -> bool {
+        context.disks.generation == self.disks.current().generation
+    }
+
+    /// Waits a while until the next action would get other disks than `context` has.
+    pub(crate) fn wait_for_change(&self, context: &WorkerContext) {
+        let until = self.node.clock.now() + RETIREMENT_WAIT;
+        while self.is_current(context) && self.node.clock.now() < until {
+            thread::sleep(RETIREMENT_CHECK_INTERVAL);
+        }
+    }
+
+    /// The current disks, if a worker has used them.
+    pub(crate) fn disk_set(&self) -> Option<Arc<DiskSet>> {
+        Some(self.current().1.get()?.as_ref().ok()?[0].disks.clone())
+    }
+
+    /// The context of a worker.
+    ///
+    /// # Errors
+    /// `WorkerFailed` if no disk is in service, or one can't be prepared.
+    pub(crate) fn for_slot(&self, slot: usize) -> Result<Arc<WorkerContext>, ExecError> {
+        let (number, generation) = self.current();
+        match generation.get_or_init(|| self.build(number).map_err(|error| error.to_string())) {
+            Ok(contexts) => Ok(contexts[slot % contexts.len()].clone()),
+            Err(problem) => Err(ExecError::WorkerFailed(problem.clone())),
+        }
+    }
+
+    fn build(&self, generation: u64) -> Result<Vec<Arc<WorkerContext>>, ExecError> {
+        let (node, list, mut threads) = (&self.node, self.disks.current(), Vec::new());
+        let mut disks: Vec<_> =
+            list.open_disks().filter(|disk| !disk.is_draining()).cloned().collect();
+        if disks.is_empty() {
+            disks.extend(list.open_disks().cloned());
+        }
+        if disks.is_empty() {
+            return Err(io::Error::other("no disk is in service").into());
+        }
+        let changed_files =
+            ChangedFiles::watch(disks.iter().map(|disk| disk.layout().blobs_directory()));
+        if let Err(error) = &changed_files {
+            tracing::warn!(%error, "can't watch the store's files for external writes");
+        }
+        // All layers of such an overlay are on one file system.
+        let used = if node.sandboxes.mounts_in_user_namespace() { 1 } else { disks.len() };
+        let mut cache_disks = Vec::new();
+        for disk in &disks[..used] {
+            let (remover, thread) = DirectoryRemover::start()?;
+            threads.push(thread);
+            cache_disks.push(CacheDisk { disk: disk.clone(), remover });
+        }
+        let input_cache = self.open_input_cache(&cache_disks)?;
+        let set =
+            Arc::new(DiskSet { generation, disks, changed_files: changed_files.ok(), input_cache });
+        let mut contexts = Vec::new();
+        for (disk_index, CacheDisk { disk, remover }) in cache_disks.into_iter().enumerate() {
+            let roots_dir = disk.layout().exec_directory();
+            let (disk_watch, thread) =
+                DiskWatch::start(self.disk_max, &roots_dir, node.clock, disk.usage.clone())?;
+            threads.push(thread);
+            contexts.push(Arc::new(WorkerContext {
+                node: node.clone(),
+                disks: set.clone(),
+                disk_index,
+                can_reuse_inodes: can_reuse_inodes(&roots_dir),
+                trash: Arc::new(WorkdirTrash {
+                    roots_dir: roots_dir.clone(),
+                    remover: remover.clone(),
+                }),
+                roots_dir,
+                remover,
+                disk_watch,
+            }));
+        }
+        *self.threads.lock().unwrap_or_else(PoisonError::into_inner) = threads;
+        Ok(contexts)
+    }
+
+    fn open_input_cache(&self, disks: &[CacheDisk]) -> Result<Option<InputCache>, ExecError> {
+        let node = &self.node;
+        let open = |overlays: sandbox::OverlaySupport| {
+            let context = InputCacheContext {
+                kind: overlays.kind,
+                user: node.sandbox_config.user(0),
+                disks,
+                clock: node.clock,
+                counters: node.input_counters.clone(),
+                store: node.store.clone(),
+            };
+            InputCache::open(self.input_cache.clone(), context)
+        };
+        node.sandboxes.overlays.map(open).transpose()
+    }
+}
+
+/// Drops files of a disk that may hang.
+pub(crate) fn drop_in_background(files: impl Send + 'static) {
+    // If the thread can't be started, they are dropped here.
+    drop(thread::Builder::new().name("sweeper".to_owned()).spawn(move || drop(files)));
+}

@@ -1,0 +1,167 @@
+//! Decides which disks are in service. `docs/disks.md` has the operator's view.
+//!
+//! 1. A start locks all disks and reads their manifests (`startup.rs`, `manifest.rs`).
+//! 2. One task for each disk probes it, retires it when it fails, and opens it again
+//!    (`supervisor.rs`).
+//! 3. The manager adds and removes disks, assigns the homes of action results, commits the
+//!    manifest and tells the cores (`manager.rs`, `homes.rs`).
+//!
+//! Blobs need no coordination: any copy of one is right. Action results can be replaced and
+//! deleted, so only the manifest's newest version says which of their records are valid.
+
+mod homes;
+mod host;
+mod label;
+pub(crate) mod manager;
+mod manifest;
+pub(crate) mod open_disk;
+mod probe;
+pub(crate) mod startup;
+mod supervisor;
+
+pub use crate::disks::{
+    host::{DiskHost, DiskLock, LocalDisks},
+    open_disk::OpenDisk,
+    probe::DiskCheck,
+    startup::{ClaimedDisks, RecoveredDisks},
+};
+
+use crate::blob::{BlobError, Result};
+use std::{
+    io,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+use tokio::sync::watch;
+
+/// The disks that one store can have.
+pub const DISKS_MAX: usize = 24;
+/// The longest path of a disk. The manifest has room for all of them.
+pub const DISK_PATH_BYTES_MAX: usize = 200;
+
+/// 2⁶⁴ divided by the golden ratio. Its multiples are spread evenly.
+const GOLDEN_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// The state of a store's disks. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct Disks {
+    list: watch::Sender<Arc<DiskList>>,
+    next_choice: Arc<AtomicU64>,
+}
+
+/// The disks of a store at one moment.
+#[derive(Debug, Default)]
+pub struct DiskList {
+    /// In the order of the settings at the start; later ones follow.
+    pub disks: Vec<DiskStatus>,
+    /// Whether the store can take all requests.
+    pub is_serving: bool,
+    /// Changes whenever the store loses a disk's content; 0 = it never has.
+    pub loss_id: u64,
+    /// Bytes that the store may hold. Failed disks count until they are removed from the settings.
+    pub capacity: u64,
+    /// Grows when a disk enters or leaves service, or starts or stops draining.
+    pub generation: u64,
+}
+
+/// One disk of a [`DiskList`].
+#[derive(Clone, Debug)]
+pub struct DiskStatus {
+    /// Its directory.
+    pub path: PathBuf,
+    /// What it does.
+    pub state: DiskState,
+    /// Why it is out of service; otherwise empty.
+    pub problem: String,
+    /// I/O errors since the start of the process.
+    pub errors: Arc<AtomicU64>,
+    /// Set while it is in service.
+    pub open: Option<Arc<OpenDisk>>,
+}
+
+/// What a disk does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskState {
+    /// It was just added to the settings.
+    Opening,
+    /// It is in service.
+    Serving,
+    /// It does not respond, and the store can't do without it.
+    Stalled,
+    /// Its content is moving to the other disks.
+    Draining,
+    /// It is empty and no longer used.
+    Drained,
+    /// It is out of service until it works again.
+    Failed,
+}
+
+impl DiskState {
+    /// All states.
+    pub const ALL: [Self; 6] =
+        [Self::Opening, Self::Serving, Self::Stalled, Self::Draining, Self::Drained, Self::Failed];
+
+    /// The name in metrics and on pages.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Opening => "opening",
+            Self::Serving => "serving",
+            Self::Stalled => "stalled",
+            Self::Draining => "draining",
+            Self::Drained => "drained",
+            Self::Failed => "failed",
+        }
+    }
+}
+
+impl DiskList {
+    /// The disks in service.
+    pub fn open_disks(&self) -> impl Iterator<Item = &Arc<OpenDisk>> + Clone {
+        self.disks.iter().filter_map(|disk| disk.open.as_ref())
+    }
+
+    /// Disk space that blobs and results use.
+    #[must_use]
+    pub fn used_bytes(&self) -> u64 {
+        self.open_disks().map(|disk| disk.usage.bytes()).sum()
+    }
+}
+
+impl Disks {
+    /// The disks now.
+    #[must_use]
+    pub fn current(&self) -> Arc<DiskList> {
+        self.list.borrow().clone()
+    }
+
+    /// Follows the changes.
+    #[must_use]
+    pub fn subscribe(&self) -> watch::Receiver<Arc<DiskList>> {
+        self.list.subscribe()
+    }
+
+    /// A disk for a file that will become a blob. Each is chosen in proportion to its weight.
+    ///
+    /// # Errors
+    /// No disk is in service.
+    pub fn for_temporary_file(&self) -> Result<Arc<OpenDisk>> {
+        let list = self.current();
+        let preferred = list.open_disks().filter(|disk| disk.is_preferred());
+        let total: u128 = preferred.clone().map(|disk| u128::from(disk.weight())).sum();
+        let fraction = self.next_choice.fetch_add(GOLDEN_STEP, Ordering::Relaxed) >> 32;
+        let mut point = (total * u128::from(fraction)) >> 32;
+        let mut rest = preferred.skip_while(|disk| {
+            point.checked_sub(disk.weight().into()).map(|left| point = left).is_some()
+        });
+        rest.next().or_else(|| list.open_disks().next()).cloned().ok_or_else(no_disk_error)
+    }
+}
+
+/// The error of a write for which no disk is in service.
+pub(crate) fn no_disk_error() -> BlobError {
+    io::Error::other("too few of the store's disks are in service; see the node's log").into()
+}

@@ -1,0 +1,204 @@
+//! Takes one disk into service: locks it, and then recovers its shards. Both may block.
+
+use crate::{
+    disk_space_monitor::DiskSpaceMonitor,
+    disks::{
+        DiskHost, DiskLock,
+        label::DiskLabel,
+        probe::{self, DiskCheck},
+    },
+    shard::{
+        DiskSetting, RecoveredShard, RecoveryProgress, SpaceUsage, StoreContext, StoreLayout,
+        recovery::recover::{RecoveryPlan, recover},
+    },
+};
+use base::env::{device::Device, file_system::FileSystem};
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
+    },
+};
+
+/// A disk for as long as it is in service.
+#[derive(Debug)]
+pub struct OpenDisk {
+    /// No two disks in service have the same. Less than 64.
+    pub number: usize,
+    /// What its shards use.
+    pub usage: SpaceUsage,
+    pub(crate) context: StoreContext,
+    pub(crate) device: Device,
+    /// The device number of its files.
+    pub(crate) file_system: u64,
+    /// For each core, whether the drain has left it nothing on this disk.
+    pub(crate) drained_cores: Box<[AtomicBool]>,
+    pub(super) next_segment: Arc<AtomicU32>,
+    is_draining: AtomicBool,
+    /// As of the last probe. Cores read it without touching the counters of all others.
+    weight: AtomicU64,
+}
+
+impl OpenDisk {
+    /// `context` has the disk's files, on `device`.
+    pub(crate) fn new(
+        (number, device): (usize, Device),
+        context: StoreContext,
+        file_system: u64,
+        shards: &[RecoveredShard],
+    ) -> Self {
+        let usage = shards[0].usage.clone();
+        // If this fails, the monitor reports it.
+        drop(DiskSpaceMonitor::new(usage.clone(), context.clone()).update_allowances());
+        Self {
+            number,
+            weight: usage.weight().into(),
+            usage,
+            context,
+            device,
+            file_system,
+            drained_cores: shards.iter().map(|_| AtomicBool::new(false)).collect(),
+            next_segment: shards[0].next_segment.clone(),
+            is_draining: AtomicBool::new(false),
+        }
+    }
+
+    /// Its paths.
+    #[must_use]
+    pub const fn layout(&self) -> &StoreLayout {
+        &self.context.layout
+    }
+
+    /// Its files.
+    #[must_use]
+    pub const fn files(&self) -> &FileSystem {
+        &self.context.files
+    }
+
+    /// Bytes that the store may use of it.
+    #[must_use]
+    pub fn limit(&self) -> u64 {
+        let settings = &self.context.live_settings;
+        let available = self.usage.free_bytes().saturating_sub(settings.free_bytes_min());
+        let available = self.usage.bytes().saturating_add(available);
+        if settings.bytes_max() > 0 { available.min(settings.bytes_max()) } else { available }
+    }
+
+    /// Bytes that its shards may hold now.
+    pub(crate) fn capacity(&self) -> u64 {
+        self.usage.disk.capacity.load(Ordering::Relaxed)
+    }
+
+    /// Whether its content is moving to the other disks.
+    #[must_use]
+    pub fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Relaxed)
+    }
+
+    /// Whether it has left service.
+    #[must_use]
+    pub fn is_retired(&self) -> bool {
+        self.device.is_retired()
+    }
+
+    /// Whether it should get new work.
+    #[must_use]
+    pub fn is_preferred(&self) -> bool {
+        !self.device.is_slow() && !self.is_draining()
+    }
+
+    /// Finds a failure before the next probe does. May block.
+    ///
+    /// # Errors
+    /// The disk has failed, or has left service.
+    pub fn check(&self, check: DiskCheck) -> io::Result<()> {
+        self.device.run_job(|| probe::check(self.files(), self.layout(), check))
+    }
+
+    /// See [`SpaceUsage::weight`].
+    pub(crate) fn weight(&self) -> u64 {
+        self.weight.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn update_weight(&self) {
+        self.weight.store(self.usage.weight(), Ordering::Relaxed);
+    }
+
+    pub(super) fn apply(&self, setting: &DiskSetting) {
+        self.context.live_settings.set_disk_bytes_max(setting.bytes_max);
+        self.is_draining.store(setting.drains, Ordering::Relaxed);
+    }
+}
+
+/// A disk that this process has locked.
+pub(crate) struct ClaimedDisk {
+    pub(crate) context: StoreContext,
+    pub(crate) lock: DiskLock,
+    pub(super) number: usize,
+    pub(super) device: Device,
+    pub(super) label: Option<DiskLabel>,
+    pub(super) was_shared: bool,
+    /// Of the lock file. It changes if another file system appears at the disk's path.
+    pub(super) inode: (u64, u64),
+    /// Its limit, or the size of its file system.
+    pub(super) capacity: u64,
+    pub(super) segment_bytes: u64,
+}
+
+/// A disk whose shards are ready for the cores.
+pub(super) struct RecoveredDisk {
+    pub(super) claim: ClaimedDisk,
+    pub(super) disk: Arc<OpenDisk>,
+    pub(super) shards: Vec<RecoveredShard>,
+}
+
+impl ClaimedDisk {
+    pub(super) fn claim(
+        (host, store): (&dyn DiskHost, &StoreContext),
+        setting: &DiskSetting,
+        (number, device): (usize, Device),
+        is_only_disk: bool,
+    ) -> io::Result<Self> {
+        let layout = StoreLayout::new(&setting.path);
+        let lock = host.lock(&layout, is_only_disk)?;
+        let files = host.files(&setting.path).on_device(device.clone());
+        let live_settings = store.live_settings.for_disk(setting.bytes_max);
+        let capacity = match live_settings.bytes_max() {
+            0 => files.free_space(layout.root())?.total_bytes,
+            bytes_max => bytes_max,
+        };
+        let mut segment_bytes = 0;
+        files.list_directory(&layout.segments_directory(), &mut |segment| {
+            segment_bytes += segment.length;
+            Ok(())
+        })?;
+        Ok(Self {
+            lock,
+            number,
+            device,
+            label: DiskLabel::read(&files, &layout)?,
+            was_shared: layout.was_shared(&files)?,
+            inode: files.open(&layout.lock_path())?.inode()?,
+            capacity,
+            segment_bytes,
+            context: StoreContext { live_settings, layout, files, ..store.clone() },
+        })
+    }
+
+    pub(super) fn recover(
+        self,
+        plan: &RecoveryPlan<'_>,
+        progress: &RecoveryProgress,
+    ) -> io::Result<RecoveredDisk> {
+        let StoreContext { settings, layout, files, .. } = &self.context;
+        probe::write_probe(files, layout, self.inode)?;
+        if settings.compress_bytes_per_second > 0 {
+            layout.allow_compressed_blobs(files)?;
+        }
+        let shards = recover(&self.context, plan, progress)?;
+        let identity = (self.number, self.device.clone());
+        let disk = Arc::new(OpenDisk::new(identity, self.context.clone(), self.inode.0, &shards));
+        Ok(RecoveredDisk { claim: self, disk, shards })
+    }
+}

@@ -1,0 +1,167 @@
+//! Summarizes Bazel's profile: a JSON trace, usually gzipped, with one event on each line. Reading
+//! by line needs little memory, and also reads a profile that is cut off.
+
+use proto::node::{Timeline, TimelineSpan};
+use serde::Deserialize;
+use std::{
+    borrow::Cow,
+    cmp::Reverse,
+    collections::BinaryHeap,
+    io::{BufRead, BufReader, Read},
+};
+
+/// Decompressed bytes that are read, and the longest line.
+const PROFILE_BYTES_MAX: u64 = 1 << 30;
+const LINE_BYTES_MAX: u64 = 64 << 10;
+/// The longest actions that are kept; also the limit of the critical path and of the phases.
+const SPANS_MAX: usize = 500;
+/// Queue times that are matched to their actions. The total counts all.
+const WAITS_MAX: usize = 1_000_000;
+const NAME_BYTES_MAX: usize = 300;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct TraceEvent<'a> {
+    #[serde(borrow)]
+    cat: Cow<'a, str>,
+    #[serde(borrow)]
+    name: Cow<'a, str>,
+    /// In microseconds.
+    ts: f64,
+    dur: f64,
+    tid: u64,
+}
+
+/// Orders by thread and time. Times are in microseconds.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Interval {
+    thread: u64,
+    start: u64,
+    duration: u64,
+}
+
+#[derive(Default)]
+struct Profile {
+    timeline: Timeline,
+    longest: BinaryHeap<Reverse<(u64, Interval, String)>>,
+    waits: Vec<Interval>,
+    /// Microseconds in the queue, in cache checks, uploads and downloads.
+    totals: [u64; 4],
+}
+
+pub(crate) fn parse(bytes: &[u8]) -> Timeline {
+    let decoded: Box<dyn Read> = match bytes {
+        [0x1f, 0x8b, ..] => Box::new(flate2::read::GzDecoder::new(bytes)),
+        _ => Box::new(bytes),
+    };
+    let mut reader = BufReader::new(decoded.take(PROFILE_BYTES_MAX));
+    let (mut profile, mut line) = (Profile::default(), Vec::new());
+    while (&mut reader).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|read| read > 0)
+    {
+        let event = line.trim_ascii();
+        if let Ok(event) = serde_json::from_slice(event.strip_suffix(b",").unwrap_or(event)) {
+            profile.add(&event);
+        }
+        line.clear();
+    }
+    profile.finish()
+}
+
+impl Profile {
+    fn add(&mut self, event: &TraceEvent<'_>) {
+        // The casts saturate: the launch of the client has a negative time.
+        let [start, duration] = [event.ts, event.dur].map(|micros| (micros as u64).min(1 << 42));
+        let interval = Interval { thread: event.tid, start, duration };
+        let name = || event.name[..event.name.floor_char_boundary(NAME_BYTES_MAX)].to_owned();
+        let timeline = &mut self.timeline;
+        timeline.duration_ms = timeline.duration_ms.max((start + duration) / 1000);
+        let mut add_to =
+            |total: usize| self.totals[total] = self.totals[total].saturating_add(duration);
+        match &*event.cat {
+            "critical path component" if timeline.critical_path.len() < SPANS_MAX => {
+                let name = name();
+                let action = name.strip_prefix("action '").and_then(|name| name.strip_suffix('\''));
+                timeline.critical_path.push(span(action.unwrap_or(&name).to_owned(), interval, 0));
+            }
+            "build phase marker" if timeline.phases.len() < SPANS_MAX => {
+                timeline.phases.push(span(name(), interval, 0));
+            }
+            "action processing" => {
+                timeline.action_count += 1;
+                self.longest.push(Reverse((duration, interval, name())));
+                if self.longest.len() > SPANS_MAX {
+                    self.longest.pop();
+                }
+            }
+            "Remote execution queuing time" => {
+                add_to(0);
+                self.waits.extend((self.waits.len() < WAITS_MAX).then_some(interval));
+            }
+            "remote action cache check" => add_to(1),
+            "Remote execution upload time" => add_to(2),
+            "remote output download" => add_to(3),
+            _ => {}
+        }
+    }
+
+    fn finish(mut self) -> Timeline {
+        let mut timeline = self.timeline;
+        [timeline.queue_ms, timeline.cache_check_ms, timeline.upload_ms, timeline.download_ms] =
+            self.totals.map(|micros| micros / 1000);
+        self.waits.sort_unstable();
+        for Reverse((_, action, name)) in self.longest {
+            let from =
+                self.waits.partition_point(|wait| *wait < Interval { duration: 0, ..action });
+            let is_within = |wait: &&Interval| {
+                wait.thread == action.thread && wait.start < action.start + action.duration
+            };
+            let waits = self.waits[from..].iter().take_while(is_within).map(|wait| wait.duration);
+            timeline.actions.push(span(name, action, waits.sum::<u64>().min(action.duration)));
+        }
+        for spans in [&mut timeline.actions, &mut timeline.critical_path, &mut timeline.phases] {
+            spans.sort_by_key(|span| span.start_ms);
+        }
+        for step in &mut timeline.critical_path {
+            let same = timeline.actions.iter().find(|action| action.name == step.name);
+            step.queue_ms = same.map_or(0, |action| action.queue_ms.min(step.duration_ms));
+        }
+        // A marker has only a start.
+        let mut end_ms = timeline.duration_ms;
+        for phase in timeline.phases.iter_mut().rev() {
+            (phase.duration_ms, end_ms) = (end_ms - phase.start_ms, phase.start_ms);
+        }
+        timeline
+    }
+}
+
+fn span(name: String, interval: Interval, queue: u64) -> TimelineSpan {
+    let [start_ms, duration_ms, queue_ms] =
+        [interval.start, interval.duration, queue].map(|micros| micros / 1000);
+    TimelineSpan { name, start_ms, duration_ms, queue_ms }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queue_time_belongs_to_the_action_on_its_thread_also_in_a_cut_profile() {
+        let timeline = parse(
+            br#"{"otherData":{},"traceEvents":[
+            {"cat":"build phase marker","name":"Launch","ph":"X","ts":-5000,"dur":5000},
+            {"cat":"build phase marker","name":"Build","ph":"i","ts":1000},
+            {"cat":"Remote execution queuing time","name":"queue","ts":3000,"dur":4000,"tid":1},
+            {"cat":"action processing","name":"Link","ts":2000,"dur":8000,"tid":1},
+            {"cat":"action processing","name":"Compile","ts":1000,"dur":5000,"tid":2},
+            {"cat":"critical path component","name":"action 'Link'","ts":2000,"dur":8000},
+            {"cat":"action proc"#,
+        );
+        let times = |spans: &[TimelineSpan]| -> Vec<_> {
+            spans.iter().map(|one| (one.start_ms, one.duration_ms, one.queue_ms)).collect()
+        };
+        assert_eq!(times(&timeline.actions), [(1, 5, 0), (2, 8, 4)]);
+        assert_eq!(times(&timeline.critical_path), [(2, 8, 4)]);
+        assert_eq!(times(&timeline.phases), [(0, 1, 0), (1, 9, 0)]);
+        assert_eq!((timeline.queue_ms, timeline.duration_ms), (4, 10));
+    }
+}

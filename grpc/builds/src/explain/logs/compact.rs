@@ -1,0 +1,246 @@
+//! Reads a log that Bazel writes with `--execution_log_compact_file`: a zstd stream of
+//! length-delimited `ExecLogEntry` messages (Bazel, `spawn.proto`). An entry refers to earlier ones
+//! by their IDs. Only the fields that an explanation needs are declared here.
+
+use crate::explain::logs::execution_log::{
+    EntryId, ExecutionLog, LogTexts, LoggedAction, NameAndValue, Platform, file_text,
+};
+use foldhash::HashMap;
+use prost::Message;
+use proto::reapi::Digest;
+use std::{
+    collections::BTreeMap,
+    io::{self, BufRead, BufReader, Read},
+};
+
+/// The first bytes of a zstd frame.
+pub(super) const MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+const ENTRY_BYTES_MAX: usize = 256 << 20;
+
+#[derive(Message)]
+struct Entry {
+    #[prost(uint32, tag = "1")]
+    id: u32,
+    #[prost(message, optional, tag = "3")]
+    file: Option<File>,
+    #[prost(message, optional, tag = "4")]
+    directory: Option<Directory>,
+    /// Its path and its target.
+    #[prost(message, optional, tag = "5")]
+    unresolved_symlink: Option<NameAndValue>,
+    #[prost(message, optional, tag = "6")]
+    input_set: Option<InputSet>,
+    #[prost(message, optional, tag = "7")]
+    spawn: Option<Spawn>,
+    /// Its input and its output.
+    #[prost(message, optional, tag = "8")]
+    symlink_action: Option<NameAndValue>,
+    #[prost(message, optional, tag = "9")]
+    symlink_set: Option<SymlinkSet>,
+    #[prost(message, optional, tag = "10")]
+    runfiles: Option<Runfiles>,
+}
+
+#[derive(Message)]
+struct File {
+    #[prost(string, tag = "1")]
+    path: String,
+    #[prost(message, optional, tag = "2")]
+    digest: Option<Digest>,
+}
+
+#[derive(Message)]
+struct Directory {
+    #[prost(string, tag = "1")]
+    path: String,
+    #[prost(message, repeated, tag = "2")]
+    files: Vec<File>,
+}
+
+/// Before Bazel 7.4, fields 1 to 3 took the place of `inputs`.
+#[derive(Message)]
+struct InputSet {
+    #[prost(uint32, repeated, tag = "1")]
+    files: Vec<u32>,
+    #[prost(uint32, repeated, tag = "2")]
+    directories: Vec<u32>,
+    #[prost(uint32, repeated, tag = "3")]
+    symlinks: Vec<u32>,
+    #[prost(uint32, repeated, tag = "4")]
+    sets: Vec<u32>,
+    #[prost(uint32, repeated, tag = "5")]
+    inputs: Vec<u32>,
+}
+
+#[derive(Message)]
+struct SymlinkSet {
+    #[prost(btree_map = "string, uint32", tag = "1")]
+    targets: BTreeMap<String, u32>,
+    #[prost(uint32, repeated, tag = "2")]
+    sets: Vec<u32>,
+}
+
+#[derive(Message)]
+struct Runfiles {
+    #[prost(string, tag = "1")]
+    path: String,
+    #[prost(uint32, tag = "2")]
+    inputs: u32,
+    #[prost(uint32, tag = "3")]
+    symlinks: u32,
+    #[prost(uint32, tag = "4")]
+    root_symlinks: u32,
+    #[prost(message, optional, tag = "6")]
+    repo_mapping: Option<File>,
+}
+
+/// Only one field is set. Before Bazel 7.4, fields 1 to 3 took the place of `id`.
+#[derive(Message)]
+struct Output {
+    #[prost(uint32, tag = "1")]
+    file: u32,
+    #[prost(uint32, tag = "2")]
+    directory: u32,
+    #[prost(uint32, tag = "3")]
+    symlink: u32,
+    #[prost(string, tag = "4")]
+    missing_path: String,
+    #[prost(uint32, tag = "5")]
+    id: u32,
+}
+
+#[derive(Message)]
+struct Spawn {
+    #[prost(string, repeated, tag = "1")]
+    arguments: Vec<String>,
+    #[prost(message, repeated, tag = "2")]
+    environment: Vec<NameAndValue>,
+    #[prost(message, optional, tag = "3")]
+    platform: Option<Platform>,
+    #[prost(uint32, tag = "4")]
+    inputs: u32,
+    #[prost(message, repeated, tag = "6")]
+    outputs: Vec<Output>,
+    #[prost(string, tag = "7")]
+    label: String,
+    #[prost(string, tag = "8")]
+    mnemonic: String,
+    #[prost(int32, tag = "9")]
+    exit_code: i32,
+    #[prost(bool, tag = "12")]
+    cache_hit: bool,
+    #[prost(bool, tag = "14")]
+    cacheable: bool,
+    #[prost(bool, tag = "15")]
+    remote_cacheable: bool,
+    #[prost(int64, tag = "17")]
+    timeout_millis: i64,
+}
+
+struct LogReader<'a> {
+    log: ExecutionLog,
+    texts: &'a mut LogTexts,
+    /// By the IDs in the file.
+    entries: HashMap<u32, EntryId>,
+    directories: HashMap<EntryId, String>,
+}
+
+pub(super) fn read(compressed: impl BufRead, texts: &mut LogTexts) -> io::Result<ExecutionLog> {
+    let mut stream = BufReader::new(zstd::Decoder::with_buffer(compressed)?);
+    let (entries, directories) = Default::default();
+    let mut reader = LogReader { log: ExecutionLog::default(), texts, entries, directories };
+    let mut message = Vec::new();
+    while !stream.fill_buf()?.is_empty() {
+        message.resize(read_length(&mut stream)?, 0);
+        stream.read_exact(&mut message)?;
+        reader.add(Entry::decode(&*message).map_err(io::Error::other)?);
+    }
+    Ok(reader.log)
+}
+
+/// Reads the varint before an entry.
+fn read_length(stream: &mut impl Read) -> io::Result<usize> {
+    let mut length = 0;
+    for shift in [0, 7, 14, 21, 28] {
+        let mut byte = [0];
+        stream.read_exact(&mut byte)?;
+        length |= usize::from(byte[0] & 0x7f) << shift;
+        if byte[0] < 0x80 && length <= ENTRY_BYTES_MAX {
+            return Ok(length);
+        }
+    }
+    Err(io::Error::other(format!("an entry exceeds the limit of {ENTRY_BYTES_MAX} bytes")))
+}
+
+impl LogReader<'_> {
+    fn add(&mut self, entry: Entry) {
+        let added = if let Some(file) = entry.file {
+            self.add_file(&file.path, &file)
+        } else if let Some(Directory { path, files }) = entry.directory {
+            let files =
+                files.iter().map(|file| self.add_file(&format!("{path}/{}", file.path), file));
+            let files = files.collect();
+            let set = self.log.add_set(files);
+            self.directories.insert(set, path);
+            set
+        } else if let Some(NameAndValue { name, value }) = entry.unresolved_symlink {
+            self.log.add_file(self.texts, &name, &format!("symlink to {value:?}"))
+        } else if let Some(set) = entry.input_set {
+            self.add_set(&[set.files, set.directories, set.symlinks, set.sets, set.inputs].concat())
+        } else if let Some(SymlinkSet { targets, sets }) = entry.symlink_set {
+            self.add_set(&targets.into_values().chain(sets).collect::<Vec<_>>())
+        } else if let Some(runfiles) = entry.runfiles {
+            let path = format!("{}/_repo_mapping", runfiles.path);
+            let mapping = runfiles.repo_mapping.map(|file| self.add_file(&path, &file));
+            let files = self.add_set(&[runfiles.inputs, runfiles.symlinks, runfiles.root_symlinks]);
+            self.log.add_set(mapping.into_iter().chain([files]).collect())
+        } else {
+            if let Some(NameAndValue { name: input, value: output }) = entry.symlink_action {
+                self.log.symlinks.insert(self.texts.share(&output), self.texts.share(&input));
+            }
+            return entry.spawn.into_iter().for_each(|spawn| self.add_spawn(&spawn));
+        };
+        if entry.id != 0 {
+            self.entries.insert(entry.id, added);
+        }
+    }
+
+    fn add_file(&mut self, path: &str, file: &File) -> EntryId {
+        let digest = file.digest.clone().unwrap_or_default();
+        self.log.add_file(self.texts, path, &file_text(&digest.hash, digest.size_bytes))
+    }
+
+    fn add_set(&mut self, ids: &[u32]) -> EntryId {
+        self.log.add_set(ids.iter().filter_map(|id| self.entries.get(id).copied()).collect())
+    }
+
+    fn add_spawn(&mut self, spawn: &Spawn) {
+        let id = |output: &Output| output.id | output.file | output.directory | output.symlink;
+        let mut outputs = Vec::new();
+        for output in &spawn.outputs {
+            let path = self.entries.get(&id(output)).and_then(|entry| {
+                let file = self.log.file(*entry).map(|(path, _)| &**path);
+                file.or_else(|| self.directories.get(entry).map(String::as_str))
+            });
+            outputs.push(self.texts.share(path.unwrap_or(&output.missing_path)));
+        }
+        outputs.sort();
+        let platform = spawn.platform.as_ref().map_or(&[][..], |platform| &platform.properties);
+        let action = LoggedAction {
+            mnemonic: self.texts.share(&spawn.mnemonic),
+            label: self.texts.share(&spawn.label),
+            progress: String::new(),
+            was_cached: spawn.cache_hit,
+            is_cacheable: spawn.cacheable && spawn.remote_cacheable,
+            has_failed: spawn.exit_code != 0,
+            timeout_ms: spawn.timeout_millis,
+            arguments: self.texts.share_all(&spawn.arguments),
+            environment: self.texts.share_pairs(&spawn.environment),
+            platform: self.texts.share_pairs(platform),
+            outputs,
+            inputs: self.add_set(&[spawn.inputs]),
+            produced: self.add_set(&spawn.outputs.iter().map(id).collect::<Vec<_>>()),
+        };
+        self.log.add_action(action);
+    }
+}

@@ -1,0 +1,211 @@
+//! Explains why the actions of a build missed the cache, grouped by root cause.
+//!
+//! 1. `history` loads the actions of the build, and those of earlier builds in its instance.
+//! 2. `analysis` finds the most similar earlier action for each miss, and compares the two.
+//!    `differences` compares commands, and `directories` input trees.
+//! 3. If a changed input is the output of another action, that action is compared too.
+//! 4. `causes` holds the results as a graph, and counts the misses that each root cause reaches.
+//!
+//! `logs` builds the same graph from two execution logs of Bazel, for builds that upload no inputs.
+
+mod analysis;
+mod causes;
+pub mod differences;
+pub mod directories;
+mod history;
+pub mod logs;
+mod paths;
+mod reader;
+mod text_diff;
+
+use crate::{
+    Builds,
+    blocking::run_blocking,
+    calls::report,
+    explain::{analysis::Analysis, history::ActionHistory, reader::Reader},
+    label::is_target,
+    queries::{no_such_build, with_gaps},
+};
+use config::text::{format_count, format_duration, printable, shell_word};
+use net::protocol::error_status::stopping_status;
+use proto::node::{
+    BuildExplanation, BuildSummary, CallFilter, CauseAction, ExplainBuildRequest, MissCause,
+    StoredBuild,
+};
+use serde_json::{Value, json};
+use tonic::Status;
+
+/// Builds that are searched for one that a request names by a prefix or a target.
+const NAMED_BUILDS_MAX: u32 = 500;
+
+impl Builds {
+    /// # Errors
+    /// NOT_FOUND for an unknown build or target.
+    pub async fn explain(&self, request: ExplainBuildRequest) -> Result<BuildExplanation, Status> {
+        let permit = self.context.analyses.clone().acquire_owned().await;
+        // The reader stops when the caller has gone away.
+        let (reader, _caller) = Reader::new(self.clone().for_peer(false));
+        let explained = run_blocking(&self.context.node.control_runtime, move || {
+            let _permit = permit;
+            let explained = explain_blocking(&reader, &request);
+            let mut explanation = explained.map_err(|error| with_gaps(error, &reader.gaps()))?;
+            explanation.notes.extend(report::gaps_text(&reader.gaps()));
+            Ok(explanation)
+        });
+        explained.await.ok_or_else(stopping_status)?
+    }
+}
+
+fn explain_blocking(
+    reader: &Reader,
+    request: &ExplainBuildRequest,
+) -> Result<BuildExplanation, Status> {
+    let target = &*request.target;
+    let mut notes = Vec::new();
+    let (build, records) = select_build(reader, request, &mut notes)?;
+    let build = &build;
+    let mut history = ActionHistory::of_build(build, records);
+    let misses = history.misses(target);
+    let counted = build.counts.as_ref().map_or(0, |counts| counts.misses);
+    if target.is_empty() && counted > misses.len() as u64 {
+        notes.push(format!(
+            "{} more misses are counted but not explained: they repeat a lookup, name no action, \
+             exceed the size of a record, or were served by a node that does not respond.",
+            format_count(counted - misses.len() as u64)
+        ));
+    }
+    if build.counts.as_ref().is_none_or(|counts| counts.hits + counts.misses == 0) {
+        notes.push(
+            "The build looked up no action here. Bazel makes no lookup for what its output base \
+             already has, or with --noremote_accept_cached."
+                .to_owned(),
+        );
+    }
+    if !misses.is_empty() {
+        history.add_earlier_builds(reader, build)?;
+    }
+    if history.is_partial {
+        notes.push("Not all earlier builds were searched.".to_owned());
+    }
+    let mut explanation = Analysis::new(reader, &history, &build.instance_name).explain(&misses);
+    text_diff::add_diffs(reader, &build.instance_name, &mut explanation.causes);
+    if reader.is_stopped() {
+        notes.push("The analysis hit its time limit, and is incomplete.".to_owned());
+    }
+    if explanation.causes.iter().any(|cause| cause.summary == analysis::INPUTS_MISSING) {
+        let flag = if target.is_empty() { String::new() } else { shell_word(&printable(target)) };
+        let flag = if target.is_empty() { flag } else { format!(" --target {flag}") };
+        notes.push(format!(
+            "Builds without remote execution do not upload their inputs. To see which differ, run \
+             both builds with --execution_log_compact_file=FILE (before Bazel 7.1: \
+             --execution_log_json_file=FILE), then run: ringforge explain{flag} --logs OLD NEW"
+        ));
+    }
+    explanation.notes.extend(notes);
+    let [_, ago] = report::times(build);
+    let place = format!("build {} ({} ago)", build.id, format_duration(ago));
+    let subject = subject(explanation.misses, target, &place);
+    Ok(BuildExplanation { build: Some(build.clone()), subject, ..explanation })
+}
+
+/// The build that a request names, and the records that the nodes have of it.
+fn select_build(
+    reader: &Reader,
+    ExplainBuildRequest { id, instance_name, target }: &ExplainBuildRequest,
+    notes: &mut Vec<String>,
+) -> Result<(BuildSummary, Vec<StoredBuild>), Status> {
+    let filter = CallFilter {
+        id: id.clone(),
+        instance_name: instance_name.clone(),
+        ..CallFilter::default()
+    };
+    let mut named = reader.builds(filter, NAMED_BUILDS_MAX)?;
+    if named.iter().any(|build| build.summary.id == *id) {
+        named.retain(|build| build.summary.id == *id);
+    }
+    let latest = named.first().ok_or_else(no_such_build)?;
+    if target.is_empty() {
+        return Ok((latest.summary.clone(), reader.records(latest)));
+    }
+    let mut without_misses: Option<(BuildSummary, _)> = None;
+    for build in named.into_iter().take_while(|_| reader.may_search()) {
+        let records = reader.records(&build);
+        let targets = records.iter().flat_map(|record| &record.targets);
+        let targets = targets.filter(|stored| is_target(&stored.target, target));
+        match targets.flat_map(|stored| &stored.actions).map(history::is_miss).max() {
+            Some(true) => {
+                let later = without_misses.map(|(later, _)| later.id);
+                notes.extend(later.map(|id| format!("In the later build {id}, none missed.")));
+                return Ok((build.summary, records));
+            }
+            Some(false) => _ = without_misses.get_or_insert((build.summary, records)),
+            None => {}
+        }
+    }
+    without_misses.ok_or_else(|| {
+        Status::not_found(format!(
+            "there is no record of an action of {} in the latest builds: `ringforge build` lists \
+             them and, with an ID, their targets. HTTP clients and some tools report no targets",
+            printable(target).chars().take(300).collect::<String>()
+        ))
+    })
+}
+
+/// `2 actions of //a:b missed the cache in PLACE`.
+fn subject(misses: u64, target: &str, place: &str) -> String {
+    let count = if misses == 0 { "No action".to_owned() } else { count_actions(misses) };
+    let of_target = if target.is_empty() { String::new() } else { format!(" of {target}") };
+    printable(&format!("{count}{of_target} missed the cache in {place}"))
+}
+
+fn count_actions(count: u64) -> String {
+    format!("{} action{}", format_count(count), if count == 1 { "" } else { "s" })
+}
+
+/// How many misses a cause has: `3 actions missed, and 212 actions followed`.
+pub fn effect_text(cause: &MissCause) -> String {
+    match [cause.direct, cause.followed].map(|count| (count > 0).then(|| count_actions(count))) {
+        [Some(direct), Some(followed)] => format!("{direct} missed, and {followed} followed"),
+        [None, Some(followed)] => format!("{followed} followed"),
+        [direct, None] => format!("{} missed", direct.unwrap_or_default()),
+    }
+}
+
+/// An explanation as the command and the page return it.
+pub fn explanation_json(explanation: &BuildExplanation) -> Value {
+    let action = |action: &CauseAction| {
+        json!({
+            "target": action.target,
+            "mnemonic": action.mnemonic,
+            "output": action.output,
+            "action": action.digest,
+            "earlier_build": action.earlier_build,
+        })
+    };
+    let cause = |cause: &MissCause| {
+        let differences = cause.differences.iter().map(
+            |one| json!({ "kind": one.kind, "name": one.name, "a": one.before, "b": one.after }),
+        );
+        json!({
+            "kind": cause.kind().as_str_name().to_lowercase(),
+            "summary": cause.summary,
+            "misses": cause.direct + cause.followed,
+            "direct": cause.direct,
+            "followed": cause.followed,
+            "differences": differences.collect::<Vec<_>>(),
+            "left_out": cause.more_differences,
+            "diff": cause.diff,
+            "origins": cause.origins.iter().map(action).collect::<Vec<_>>(),
+            "followers": cause.followers.iter().map(action).collect::<Vec<_>>(),
+        })
+    };
+    json!({
+        "build": explanation.build.as_ref().map(|build| &build.id),
+        "instance": explanation.build.as_ref().map(|build| &build.instance_name),
+        "subject": explanation.subject,
+        "misses": explanation.misses,
+        "causes": explanation.causes.iter().map(cause).collect::<Vec<_>>(),
+        "left_out": explanation.more_causes,
+        "advice": explanation.notes.join("\n"),
+    })
+}

@@ -1,0 +1,156 @@
+//! Reads build records and CAS messages for an analysis. The analysis runs on a thread that may
+//! block, and waits there for reads that run on the control runtime.
+
+use crate::{
+    Builds, lock,
+    queries::{RecordedBuild, add_gaps},
+};
+use base::digest::Digest;
+use bytes::Bytes;
+use cache::{Access, Cas};
+use exec::{check_message_size, decode_message};
+use foldhash::{HashMap, HashSet};
+use futures_lite::future::block_on;
+use prost::{Message, Name};
+use proto::node::{CallFilter, StoredBuild};
+use std::{
+    sync::{Arc, Mutex, Weak},
+    time::{Duration, Instant},
+};
+use tonic::Status;
+
+/// An analysis reads nothing after this time.
+const TIME_MAX: Duration = Duration::from_secs(600);
+/// The time for searching the records of builds.
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(60);
+/// Blobs and bytes in one read.
+const BATCH_BLOBS_MAX: usize = 1000;
+const BATCH_BYTES_MAX: u64 = 4 << 20;
+
+pub(super) struct Reader {
+    builds: Builds,
+    gaps: Mutex<Vec<String>>,
+    started: Instant,
+    caller: Weak<()>,
+}
+
+impl Reader {
+    /// The reader stops when the second value is dropped.
+    pub(super) fn new(builds: Builds) -> (Self, Arc<()>) {
+        let caller = Arc::new(());
+        (
+            Self {
+                builds,
+                gaps: Mutex::default(),
+                started: Instant::now(),
+                caller: Arc::downgrade(&caller),
+            },
+            caller,
+        )
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.caller.strong_count() == 0 || self.started.elapsed() > TIME_MAX
+    }
+
+    /// Whether there is time to read the records of another build.
+    pub(super) fn may_search(&self) -> bool {
+        !self.is_stopped() && self.started.elapsed() < SEARCH_TIME_MAX
+    }
+
+    /// The nodes that have failed to respond so far.
+    pub(super) fn gaps(&self) -> Vec<String> {
+        lock(&self.gaps).clone()
+    }
+
+    /// The newest builds that match, in the instances that the viewer may read.
+    pub(super) fn builds(
+        &self,
+        filter: CallFilter,
+        count: u32,
+    ) -> Result<Vec<RecordedBuild>, Status> {
+        let builds = self.builds.clone();
+        let found =
+            self.builds.context.run(async move { builds.find_builds(&filter, count).await });
+        let (mut found, gaps) = block_on(found)?;
+        add_gaps(&mut lock(&self.gaps), gaps);
+        found.retain(|RecordedBuild { summary, .. }| {
+            !summary.without_instance && self.builds.viewer.may_see(&summary.instance_name)
+        });
+        Ok(found)
+    }
+
+    /// The records of a build that can be read: one from each node that served it.
+    pub(super) fn records(&self, build: &RecordedBuild) -> Vec<StoredBuild> {
+        let (builds, build) = (self.builds.clone(), build.clone());
+        let read = self.builds.context.run(async move { Ok(builds.read_records(&build).await) });
+        let (encoded, gaps) = block_on(read).unwrap_or_default();
+        add_gaps(&mut lock(&self.gaps), gaps);
+        encoded.into_iter().filter_map(|record| StoredBuild::decode(&*record).ok()).collect()
+    }
+
+    pub(super) fn read_blob(&self, instance: &str, digest: Digest) -> Option<Bytes> {
+        if digest.is_empty() {
+            return Some(Bytes::new());
+        }
+        let cas = self.cas(instance);
+        self.wait_for(async move { cas.read(digest, digest.size()).await.ok() })
+    }
+
+    fn cas(&self, instance: &str) -> Cas {
+        self.builds.context.node.cache.cas(instance, Access::Operator).for_other_threads()
+    }
+
+    /// Reads groups of messages in batches, and passes each group to `visit` with its index. A
+    /// message is `None` if it is missing or malformed.
+    pub(super) fn read<M: Message + Name + Default, const N: usize>(
+        &self,
+        instance: &str,
+        groups: &[[Digest; N]],
+        mut visit: impl FnMut(usize, [Option<&M>; N]),
+    ) {
+        let mut start = 0;
+        while start < groups.len() {
+            let (mut end, mut digests, mut bytes) = (start, HashSet::default(), 0);
+            while end < groups.len() && digests.len() < BATCH_BLOBS_MAX && bytes < BATCH_BYTES_MAX {
+                for digest in groups[end].iter().filter(|one| check_message_size(one).is_ok()) {
+                    bytes += if digests.insert(*digest) { digest.size() } else { 0 };
+                }
+                end += 1;
+            }
+            let messages: HashMap<Digest, M> = self.read_batch(instance, digests);
+            for (index, group) in groups.iter().enumerate().take(end).skip(start) {
+                visit(index, group.each_ref().map(|digest| messages.get(digest)));
+            }
+            start = end;
+        }
+    }
+
+    fn read_batch<M: Message + Name + Default>(
+        &self,
+        instance: &str,
+        digests: HashSet<Digest>,
+    ) -> HashMap<Digest, M> {
+        if self.is_stopped() {
+            return HashMap::default();
+        }
+        let (empty, stored): (Vec<_>, Vec<_>) = digests.into_iter().partition(Digest::is_empty);
+        let cas = self.cas(instance);
+        let wanted = stored.clone();
+        let blobs = self.wait_for(async move { cas.get_many(wanted).await.unwrap_or_default() });
+        let found = stored.into_iter().zip(blobs).filter_map(|(one, blob)| Some((one, blob.ok()?)));
+        let decode = |(digest, blob): (Digest, Bytes)| {
+            let mut fields_left = u64::MAX;
+            Some((digest, decode_message(digest, blob, &mut fields_left).ok()?))
+        };
+        found.chain(empty.into_iter().map(|one| (one, Bytes::new()))).filter_map(decode).collect()
+    }
+
+    /// Empty where the node stops.
+    fn wait_for<T: Default + Send + 'static>(
+        &self,
+        read: impl Future<Output = T> + Send + 'static,
+    ) -> T {
+        block_on(self.builds.context.node.control_runtime.spawn(read)).unwrap_or_default()
+    }
+}

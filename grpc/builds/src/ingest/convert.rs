@@ -1,0 +1,558 @@
+//! Turns Bazel's events into stored events. Only the fields that are named here reach the disk.
+
+use crate::{
+    ingest::{
+        ci::details_from_environment,
+        secrets::{ConsoleState, Secrets},
+    },
+    redact::redact_arguments,
+};
+use base::digest::digest_message;
+use foldhash::{HashSet, quality::RandomState};
+use net::protocol::{reapi::digest_function_to_proto, resource_name::parse_read_name};
+use prost::Message;
+use proto::{
+    bep::{self, TestStatus, aborted::AbortReason, build_event::Payload, build_event_id::Id},
+    node::{
+        FileSet, InvocationDetails, InvocationFailure, InvocationFile, InvocationTarget,
+        OptionList, RunnerCount, StoredEvent, TestAttempt, invocation_target::Status,
+        stored_event::Content,
+    },
+};
+use std::{borrow::Cow, hash::BuildHasher};
+
+/// Limits in bytes: of a field of the summary, of a label, path or option, and of a message.
+const DETAIL_BYTES_MAX: usize = 200;
+const NAME_BYTES_MAX: usize = 1000;
+const MESSAGE_BYTES_MAX: usize = 8192;
+/// Of one progress event, only so many bytes at the end are kept. Bazel sends up to 1 MiB.
+const CONSOLE_BYTES_MAX: usize = 8 << 20;
+const OPTIONS_MAX: usize = 500;
+const RUNNERS_MAX: usize = 12;
+/// Outputs of a test attempt besides its log and XML file, and file sets of a target.
+const OUTPUTS_MAX: usize = 20;
+/// Files and sets in a set. Bazel sends up to 5,000.
+const SET_ENTRIES_MAX: usize = 10_000;
+/// Different messages of failed targets that are stored.
+const FAILURE_MESSAGES_MAX: usize = 1000;
+
+/// What the events of a stream say about its later ones.
+#[derive(Default)]
+pub(super) struct StreamFacts {
+    /// `--build_metadata`, which overrides the workspace status that follows it.
+    metadata: InvocationDetails,
+    /// The instance of the build's files.
+    instance: String,
+    pub secrets: Secrets,
+    /// Of stderr and stdout.
+    consoles: [ConsoleState; 2],
+    /// Hashes of the messages so far. Each target repeats that of its failed dependency.
+    failure_messages: HashSet<u64>,
+    hasher: RandomState,
+}
+
+impl StreamFacts {
+    pub(super) fn new(instance: &str) -> Self {
+        Self { instance: instance.to_owned(), ..Self::default() }
+    }
+}
+
+/// What is stored of one event.
+pub(super) struct Converted<'a> {
+    /// Without sequence numbers.
+    pub events: Vec<StoredEvent>,
+    /// Files that should last as long as the invocation.
+    pub files_to_keep: Vec<InvocationFile>,
+    facts: &'a mut StreamFacts,
+}
+
+/// The rest of the console log, when a stream has ended.
+pub(super) fn finish(facts: &mut StreamFacts) -> Vec<StoredEvent> {
+    let rests = facts.consoles.each_mut().map(|console| std::mem::take(&mut console.held_back));
+    let mut out = Converted { events: Vec::new(), files_to_keep: Vec::new(), facts };
+    out.add_redacted_console(rests.concat());
+    out.events
+}
+
+pub(super) fn convert(event: bep::BuildEvent, facts: &mut StreamFacts) -> Converted<'_> {
+    if let Some(instance) = remote_instance_name(&event) {
+        instance.clone_into(&mut facts.instance);
+    }
+    let mut out = Converted { events: Vec::new(), files_to_keep: Vec::new(), facts };
+    let id = event.id.and_then(|id| id.id);
+    if let Some(Id::Pattern(pattern)) = &id {
+        let patterns = detail(&out.facts.secrets.mask(&pattern.pattern.join(" ")));
+        out.add_details(InvocationDetails { patterns, ..Default::default() });
+        out.add(Content::Patterns(out.option_list(&pattern.pattern)));
+    }
+    match (event.payload, id) {
+        (Some(Payload::Progress(progress)), _) => {
+            out.add_console(0, &progress.stderr);
+            out.add_console(1, &progress.stdout);
+        }
+        (Some(Payload::Aborted(aborted)), Some(id)) => out.add_aborted(&aborted, &id),
+        (Some(Payload::Configured(configured)), Some(Id::TargetConfigured(id))) => {
+            let kind = detail(configured.target_kind.trim_end_matches(" rule"));
+            if id.aspect.is_empty() {
+                out.add(Content::Target(InvocationTarget {
+                    kind,
+                    ..target(&id.label, Status::Pending)
+                }));
+            }
+        }
+        (Some(Payload::Completed(completed)), Some(Id::TargetCompleted(id))) => {
+            out.add_completed(&id, &completed);
+        }
+        (Some(Payload::Action(action)), Some(Id::ActionCompleted(id))) if !action.success => {
+            out.add_failed_action(&action, &id.primary_output);
+        }
+        (Some(Payload::TestResult(result)), Some(Id::TestResult(id))) => {
+            out.add_attempt(result, &id)
+        }
+        (Some(Payload::TestSummary(summary)), Some(Id::TestSummary(id))) => {
+            out.add(Content::Target(InvocationTarget {
+                is_test: true,
+                duration_ms: duration_ms(
+                    summary.total_run_duration,
+                    summary.total_run_duration_millis,
+                ),
+                is_cached: summary.total_num_cached >= summary.total_run_count.max(1),
+                ..target(&id.label, test_status(summary.overall_status()))
+            }));
+        }
+        (Some(Payload::NamedSetOfFiles(set)), Some(Id::NamedSet(id))) => {
+            let files = set.files.iter().take(SET_ENTRIES_MAX).map(|one| out.file(one)).collect();
+            let file_sets = set.file_sets.iter().take(SET_ENTRIES_MAX).map(|set| detail(&set.id));
+            let set = FileSet { files, file_sets: file_sets.collect() };
+            out.add_with_data(Content::FileSet(detail(&id.id)), set.encode_to_vec());
+        }
+        (Some(payload), _) => out.add_about_invocation(payload),
+        (None, _) => {}
+    }
+    out
+}
+
+/// The `--remote_instance_name` of the first event of a build.
+pub(super) fn remote_instance_name(event: &bep::BuildEvent) -> Option<&str> {
+    let Some(Payload::Started(started)) = &event.payload else { return None };
+    let words = started.options_description.split(' ').map(|word| word.trim_matches('\''));
+    let name = words.rev().find_map(|word| word.strip_prefix("--remote_instance_name="));
+    Some(name.unwrap_or_default().trim_matches('\''))
+}
+
+impl Converted<'_> {
+    fn add(&mut self, content: Content) {
+        self.add_with_data(content, Vec::new());
+    }
+
+    fn add_with_data(&mut self, content: Content, data: Vec<u8>) {
+        self.events.push(StoredEvent {
+            content: Some(content),
+            data: data.into(),
+            ..Default::default()
+        });
+    }
+
+    fn add_details(&mut self, details: InvocationDetails) {
+        self.add(Content::Details(details));
+    }
+
+    fn add_about_invocation(&mut self, payload: Payload) {
+        match payload {
+            Payload::Started(started) => {
+                let options = shlex::split(&started.options_description).unwrap_or_default();
+                self.facts.secrets.learn(&options);
+                self.add_details(InvocationDetails {
+                    user: detail(&started.user),
+                    host: detail(&started.host),
+                    command: detail(&started.command),
+                    tool_version: detail(&started.build_tool_version),
+                    started_ms: time_ms(started.start_time, started.start_time_millis),
+                    ..Default::default()
+                });
+            }
+            Payload::UnstructuredCommandLine(line) => {
+                self.facts.secrets.learn(&line.args);
+                self.add_ci_details(&details_from_environment(&line.args));
+            }
+            Payload::OptionsParsed(parsed) => {
+                self.facts.secrets.learn(&parsed.cmd_line);
+                let explicit = Some(Box::new(self.option_list(&parsed.explicit_cmd_line)));
+                self.add(Content::Options(OptionList {
+                    explicit,
+                    ..self.option_list(&parsed.cmd_line)
+                }));
+            }
+            Payload::WorkspaceStatus(status) => {
+                let items = status.item.iter().map(|item| (&item.key, &item.value));
+                self.add_details(known_keys(items, &self.facts.secrets));
+                self.add_details(self.facts.metadata.clone());
+            }
+            Payload::BuildMetadata(given) => {
+                self.facts.metadata = known_keys(&given.metadata, &self.facts.secrets);
+                self.add_details(self.facts.metadata.clone());
+            }
+            Payload::Finished(finished) => {
+                let exit = finished.exit_code.unwrap_or_default();
+                self.add_details(InvocationDetails {
+                    finished_ms: time_ms(finished.finish_time, finished.finish_time_millis),
+                    exit_name: detail(if exit.name.is_empty() { "UNKNOWN" } else { &exit.name }),
+                    exit_code: exit.code,
+                    ..Default::default()
+                });
+            }
+            Payload::BuildMetrics(metrics) => {
+                let runners = metrics.action_summary.unwrap_or_default().runner_count;
+                let counts =
+                    runners.iter().map(|one| (&*one.name, one.count.unsigned_abs().into()));
+                self.add_runners(counts);
+            }
+            Payload::BuildToolLogs(logs) => self.add_tool_logs(&logs.log),
+            _ => {}
+        }
+    }
+
+    fn option_list(&self, all: &[String]) -> OptionList {
+        let options = redact_arguments(all).into_iter().take(OPTIONS_MAX);
+        let options = options.map(|option| name(&self.facts.secrets.mask(&option))).collect();
+        let is_altered =
+            |one: &String| one.len() > NAME_BYTES_MAX || one.contains(char::is_control);
+        let is_cut = all.len() > OPTIONS_MAX || all.iter().any(is_altered);
+        OptionList { options, explicit: None, is_cut }
+    }
+
+    /// `--build_metadata` overrides them, whichever event comes first.
+    fn add_ci_details(&mut self, found: &InvocationDetails) {
+        let keys = ["REPO_URL", "BRANCH_NAME", "COMMIT_SHA", "JOB_URL"].map(str::to_owned);
+        let values = [&found.repository, &found.branch, &found.commit, &found.job_url];
+        self.add_details(known_keys(keys.iter().zip(values), &self.facts.secrets));
+        self.add_details(self.facts.metadata.clone());
+    }
+
+    fn add_tool_logs(&mut self, logs: &[bep::File]) {
+        if let Some(profile) = logs.iter().find(|log| log.name.contains("profile")) {
+            self.files_to_keep.push(self.file(profile));
+            self.add(Content::Profile(self.file(profile)));
+        }
+        if let Some(report) = logs.iter().find(|log| log.name == "coverage_report.lcov") {
+            self.files_to_keep.push(self.file(report));
+            self.add(Content::Coverage(self.file(report)));
+        }
+    }
+
+    fn add_runners<'a>(&mut self, counts: impl Iterator<Item = (&'a str, u64)>) {
+        let counts = counts.filter(|(name, _)| *name != "total").take(RUNNERS_MAX);
+        let runners = counts.map(|(name, count)| RunnerCount { name: shorten(name, 40), count });
+        self.add_details(InvocationDetails { runners: runners.collect(), ..Default::default() });
+    }
+
+    fn add_console(&mut self, stream: usize, text: &str) {
+        if text.is_empty() {
+            return;
+        }
+        // Bazel 4 counts its processes only on the console.
+        let counts = [" processes: ", " process: "].iter().find_map(|mark| {
+            let (before, counts) = text.rsplit_once(mark)?;
+            before.rsplit('\n').next()?.contains("INFO: ").then(|| counts.split('.').next())?
+        });
+        if let Some(counts) = counts {
+            self.add_runners(counts.split(", ").filter_map(|count| {
+                let (count, name) = count.split_once(' ')?;
+                Some((name, count.parse::<u32>().ok()?.into()))
+            }));
+        }
+        let StreamFacts { secrets, consoles, .. } = &mut *self.facts;
+        let text = secrets.redact_next(&mut consoles[stream], text);
+        self.add_redacted_console(text);
+    }
+
+    fn add_redacted_console(&mut self, text: String) {
+        let mut text = text.into_bytes();
+        if text.is_empty() {
+            return;
+        }
+        if text.len() > CONSOLE_BYTES_MAX {
+            text.drain(..text.len() - CONSOLE_BYTES_MAX);
+            self.add(Content::Dropped(1));
+        }
+        self.add_with_data(Content::Console(true), text);
+    }
+
+    fn add_aborted(&mut self, aborted: &bep::Aborted, id: &Id) {
+        let reason = aborted.reason();
+        let is_error = matches!(reason, AbortReason::LoadingFailure | AbortReason::AnalysisFailure);
+        let status = if is_error { Status::FailedToBuild } else { Status::Skipped };
+        let label = match id {
+            Id::TargetConfigured(id) if id.aspect.is_empty() => &id.label,
+            Id::TargetCompleted(id) if id.aspect.is_empty() => &id.label,
+            Id::TestSummary(id) => &id.label,
+            Id::UnconfiguredLabel(id) => &id.label,
+            Id::ConfiguredLabel(id) => &id.label,
+            Id::Pattern(id) => &id.pattern.join(" "),
+            _ => return,
+        };
+        if matches!(id, Id::TargetConfigured(_)) {
+            // The summary counts targets by this status.
+            self.add(Content::Target(target(label, Status::Pending)));
+        }
+        if matches!(id, Id::TargetConfigured(_) | Id::TargetCompleted(_) | Id::TestSummary(_)) {
+            let is_test = matches!(id, Id::TestSummary(_));
+            self.add(Content::Target(InvocationTarget { is_test, ..target(label, status) }));
+        }
+        if is_error && !aborted.description.is_empty() {
+            self.add(Content::Failure(InvocationFailure {
+                label: name(label),
+                message: self.message(&aborted.description),
+                ..Default::default()
+            }));
+        }
+    }
+
+    fn message(&self, text: &str) -> String {
+        shorten(&self.facts.secrets.redact(&repair_utf8(text)), MESSAGE_BYTES_MAX)
+    }
+
+    /// Returns whether no earlier failure had this message.
+    fn note_failure(&mut self, message: &str) -> bool {
+        let StreamFacts { failure_messages, hasher, .. } = &mut *self.facts;
+        failure_messages.len() < FAILURE_MESSAGES_MAX
+            && failure_messages.insert(hasher.hash_one(message))
+    }
+
+    fn add_completed(
+        &mut self,
+        id: &bep::build_event_id::TargetCompletedId,
+        completed: &bep::TargetComplete,
+    ) {
+        // Bazel's own groups begin with an underscore.
+        let groups = completed.output_group.iter().filter(|group| !group.name.starts_with('_'));
+        let sets = groups.flat_map(|group| &group.file_sets).take(OUTPUTS_MAX);
+        let output_sets: Vec<String> = sets.map(|set| detail(&set.id)).collect();
+        let status = if completed.success { Status::Built } else { Status::FailedToBuild };
+        if id.aspect.is_empty() || !completed.success || !output_sets.is_empty() {
+            self.add(Content::Target(InvocationTarget {
+                output_sets,
+                ..target(&id.label, status)
+            }));
+        }
+        let message = completed.failure_detail.as_ref().map_or("", |detail| &detail.message);
+        if !message.is_empty() && self.note_failure(message) {
+            let (label, message) = (name(&id.label), self.message(message));
+            self.add(Content::Failure(InvocationFailure { label, message, ..Default::default() }));
+        }
+    }
+
+    /// Takes the digest from a `bytestream://` URI. The client's choice of host is ignored.
+    fn file(&self, file: &bep::File) -> InvocationFile {
+        let uri = file.uri.strip_prefix("bytestream://").and_then(|rest| rest.split_once('/'));
+        let mut stored = InvocationFile { name: name(&file.name), ..Default::default() };
+        if let Some((host, path)) = uri
+            && let Ok(blob) = parse_read_name(path.trim_start_matches('/'))
+        {
+            // Without a host, the path of a Unix socket comes before the instance.
+            let instance = if host.is_empty() { &self.facts.instance } else { blob.instance };
+            stored.digest = Some(digest_message(&blob.digest));
+            stored.digest_function = digest_function_to_proto(blob.digest.function());
+            stored.instance_name = name(instance);
+        }
+        stored
+    }
+
+    fn add_failed_action(&mut self, action: &bep::ActionExecuted, output: &str) {
+        let [stdout, stderr] =
+            [&action.stdout, &action.stderr].map(|one| one.as_ref().map(|one| self.file(one)));
+        let failure = action.failure_detail.clone().unwrap_or_default();
+        self.note_failure(&failure.message);
+        // The action's own `exit_code` is that of Bazel.
+        let exit_code = failure.spawn.map(|spawn| spawn.spawn_exit_code);
+        self.files_to_keep.extend(stdout.iter().chain(&stderr).cloned());
+        self.add(Content::Failure(InvocationFailure {
+            label: name(&action.label),
+            mnemonic: detail(&action.r#type),
+            output: name(output),
+            exit_code: exit_code.unwrap_or(if failure.message.is_empty() {
+                action.exit_code
+            } else {
+                0
+            }),
+            message: self.message(&failure.message),
+            stdout,
+            stderr,
+            action: String::new(),
+        }));
+    }
+
+    fn add_attempt(&mut self, result: bep::TestResult, id: &bep::build_event_id::TestResultId) {
+        let status = test_status(result.status());
+        let execution = result.execution_info.unwrap_or_default();
+        let mut attempt = TestAttempt {
+            run: id.run.unsigned_abs(),
+            shard: id.shard.unsigned_abs(),
+            attempt: id.attempt.unsigned_abs(),
+            status: status.into(),
+            duration_ms: duration_ms(
+                result.test_attempt_duration,
+                result.test_attempt_duration_millis,
+            ),
+            is_cached: result.cached_locally || execution.cached_remotely,
+            strategy: detail(&execution.strategy),
+            ..Default::default()
+        };
+        for output in &result.test_action_output {
+            match &*output.name {
+                "test.log" => attempt.log = Some(self.file(output)),
+                "test.xml" => attempt.xml = Some(self.file(output)),
+                _ if attempt.other_outputs.len() < OUTPUTS_MAX => {
+                    attempt.other_outputs.push(self.file(output))
+                }
+                _ => {}
+            }
+        }
+        if status > Status::Passed {
+            self.files_to_keep.extend(attempt.log.iter().chain(&attempt.xml).cloned());
+        }
+        let test =
+            InvocationTarget { is_test: true, attempt_count: 1, ..target(&id.label, status) };
+        self.add_with_data(Content::Target(test), attempt.encode_to_vec());
+    }
+}
+
+fn target(label: &str, status: Status) -> InvocationTarget {
+    InvocationTarget { label: name(label), status: status.into(), ..Default::default() }
+}
+
+const fn test_status(status: TestStatus) -> Status {
+    match status {
+        TestStatus::Passed => Status::Passed,
+        TestStatus::Flaky => Status::Flaky,
+        TestStatus::Timeout => Status::TimedOut,
+        TestStatus::Failed | TestStatus::RemoteFailure => Status::Failed,
+        TestStatus::FailedToBuild => Status::FailedToBuild,
+        TestStatus::NoStatus | TestStatus::Incomplete | TestStatus::ToolHaltedBeforeTesting => {
+            Status::Skipped
+        }
+    }
+}
+
+/// The details in the workspace status or `--build_metadata`. Other keys may hold anything.
+fn known_keys<'a>(
+    items: impl IntoIterator<Item = (&'a String, &'a String)>,
+    secrets: &Secrets,
+) -> InvocationDetails {
+    let mut details = InvocationDetails::default();
+    for (key, value) in items {
+        let field = match key.strip_prefix("STABLE_").unwrap_or(key) {
+            "USER" | "BUILD_USER" => &mut details.user,
+            "HOST" | "BUILD_HOST" => &mut details.host,
+            "BRANCH_NAME" | "GIT_BRANCH" | "BUILD_SCM_BRANCH" => &mut details.branch,
+            "COMMIT_SHA" | "GIT_COMMIT" | "BUILD_SCM_REVISION" => &mut details.commit,
+            "REPO_URL" | "GIT_URL" | "BUILD_SCM_REMOTE" => &mut details.repository,
+            // A shortened link would lead elsewhere, and one with another scheme might run code.
+            "JOB_URL" if is_web_address(value) && value.len() <= DETAIL_BYTES_MAX => {
+                &mut details.job_url
+            }
+            _ => continue,
+        };
+        *field = detail(&secrets.redact(value));
+    }
+    details
+}
+
+fn is_web_address(text: &str) -> bool {
+    text.starts_with("https://") || text.starts_with("http://")
+}
+
+/// Newer versions of Bazel send a timestamp, and older ones milliseconds.
+fn time_ms(time: Option<prost_types::Timestamp>, millis: i64) -> i64 {
+    time.map_or(millis, |time| to_millis(time.seconds, time.nanos)).clamp(0, 1 << 47)
+}
+
+fn duration_ms(duration: Option<prost_types::Duration>, millis: i64) -> u64 {
+    let millis = duration.map_or(millis, |duration| to_millis(duration.seconds, duration.nanos));
+    millis.clamp(0, u32::MAX.into()).unsigned_abs()
+}
+
+fn to_millis(seconds: i64, nanos: i32) -> i64 {
+    seconds.saturating_mul(1000).saturating_add(i64::from(nanos) / 1_000_000)
+}
+
+fn shorten(text: &str, bytes_max: usize) -> String {
+    text[..text.floor_char_boundary(bytes_max)].to_owned()
+}
+
+fn detail(text: &str) -> String {
+    shorten(&name(text), DETAIL_BYTES_MAX)
+}
+
+/// Some versions of Bazel send each byte of a UTF-8 text as one Latin-1 character.
+fn repair_utf8(text: &str) -> Cow<'_, str> {
+    let repaired = || {
+        let bytes = text.chars().map(|letter| u8::try_from(letter).ok());
+        String::from_utf8(bytes.collect::<Option<_>>()?).ok()
+    };
+    if text.is_ascii() { text.into() } else { repaired().map_or(text.into(), Cow::Owned) }
+}
+
+/// One line that is safe to print on a terminal.
+fn name(text: &str) -> String {
+    let mut name = shorten(&repair_utf8(text), NAME_BYTES_MAX);
+    name.retain(|character| !character.is_control());
+    name
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bep::build_event_id::{ActionCompletedId, NamedSetOfFilesId, TargetCompletedId};
+
+    fn stored(facts: &mut StreamFacts, id: Id, payload: Payload) -> Vec<Content> {
+        let event = bep::BuildEvent {
+            id: Some(bep::BuildEventId { id: Some(id) }),
+            payload: Some(payload),
+        };
+        convert(event, facts).events.into_iter().filter_map(|event| event.content).collect()
+    }
+
+    #[test]
+    fn a_failure_has_its_reason_once_and_the_exit_code_of_its_process() {
+        let spawn = Some(bep::failure_detail::Spawn { spawn_exit_code: 139 });
+        let failure_detail = Some(bep::FailureDetail { message: "crashed".to_owned(), spawn });
+        let uri = format!("bytestream:///run/socket/team/blobs/{}/1", "ab".repeat(32));
+        let action = bep::ActionExecuted {
+            exit_code: 1,
+            label: "//:тест".bytes().map(char::from).collect(),
+            stderr: Some(bep::File { uri, ..Default::default() }),
+            failure_detail: failure_detail.clone(),
+            ..Default::default()
+        };
+        let (facts, id) = (&mut StreamFacts::new("team"), ActionCompletedId::default());
+        let events = stored(facts, Id::ActionCompleted(id), Payload::Action(action));
+        let [Content::Failure(failure)] = &events[..] else { panic!("{events:?}") };
+        assert_eq!(
+            (&*failure.label, &*failure.message, failure.exit_code),
+            ("//:тест", "crashed", 139)
+        );
+        assert_eq!(failure.stderr.as_ref().unwrap().instance_name, "team");
+        let completed =
+            Payload::Completed(bep::TargetComplete { failure_detail, ..Default::default() });
+        let events = stored(facts, Id::TargetCompleted(TargetCompletedId::default()), completed);
+        assert!(matches!(events[..], [Content::Target(_)]), "{events:?}");
+    }
+
+    #[test]
+    fn an_aspect_adds_the_outputs_of_its_visible_groups() {
+        let group = |name: &str| bep::OutputGroup {
+            name: name.to_owned(),
+            file_sets: vec![NamedSetOfFilesId { id: name.to_owned() }],
+        };
+        let output_group = ["report", "_validation"].map(group).into();
+        let completed = bep::TargetComplete { success: true, output_group, failure_detail: None };
+        let id = TargetCompletedId { label: "//:a".to_owned(), aspect: "lint".to_owned() };
+        let events = stored(
+            &mut StreamFacts::default(),
+            Id::TargetCompleted(id),
+            Payload::Completed(completed),
+        );
+        assert!(matches!(&events[..], [Content::Target(one)] if one.output_sets == ["report"]));
+    }
+}

@@ -1,0 +1,66 @@
+//! What a cluster knows about builds, and the answers that it derives from that.
+//!
+//! A build has two kinds of parts, which share its instance and ID:
+//!
+//! * Its *events* (an invocation): `ingest` receives Bazel's stream, and `events` has the log
+//!   format.
+//! * A *record* of its REAPI calls from each node that served some: see `calls` and `recorder`.
+//!
+//! `store` keeps both under one index and one retention policy, and `replication` copies both to
+//! the build's replicas. [`Builds`] answers queries from all nodes, and names those that are
+//! missing. `explain`, `findings`, `recall` and `unused_inputs` are analyses on top of it.
+
+#![expect(missing_docs, reason = "used only by the binary; a comment must add to the name")]
+
+pub mod blocking;
+pub mod calls;
+mod context;
+pub mod events;
+pub mod explain;
+pub mod findings;
+pub mod ingest;
+pub mod label;
+mod nodes;
+pub mod queries;
+pub mod recall;
+mod recorder;
+pub mod redact;
+mod replication;
+mod results_client;
+mod store;
+pub mod unused_inputs;
+mod viewer;
+
+pub use crate::{
+    context::{BuildContext, BuildsConfig, NodeParts},
+    nodes::MESSAGE_BYTES_MAX,
+    queries::Builds,
+    viewer::Viewer,
+};
+
+use base::env::clock::unix_ms;
+use std::{
+    fs, io,
+    path::Path,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::SystemTime,
+};
+use tonic::Status;
+
+fn now_ms() -> i64 {
+    unix_ms(SystemTime::now())
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn io_status(error: io::Error) -> Status {
+    Status::internal(format!("the stored builds can't be read or written: {error}"))
+}
+
+/// Replaces a file atomically, and creates its directory if needed.
+fn save_file(path: &Path, content: &[u8]) -> io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    base::state_file::replace_file(path, content)
+}

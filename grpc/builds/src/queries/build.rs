@@ -1,0 +1,82 @@
+//! One build: its events joined with its calls.
+
+use crate::{
+    Builds,
+    calls::report::action_digest,
+    events::summary::source,
+    queries::{add_gaps, no_such_build},
+};
+use proto::node::{
+    BuildReport, ExecutionFilter, GetBuildRequest, GetInvocationRequest, Invocation,
+    InvocationFailure,
+};
+use tonic::{Code, Status};
+
+/// A build has at least one of the two.
+pub struct Build {
+    pub events: Option<Invocation>,
+    pub calls: Option<BuildReport>,
+}
+
+impl Builds {
+    /// The build that `request` names by its ID or a prefix of it.
+    pub async fn get(
+        &self,
+        request: GetInvocationRequest,
+        executions: Option<ExecutionFilter>,
+    ) -> Result<Build, Status> {
+        let name = request.name.clone().unwrap_or_default();
+        let find_calls = |id: &str, instance_name: Option<String>| {
+            let (id, executions) = (id.to_owned(), executions.clone());
+            self.calls(GetBuildRequest { id, instance_name, executions, record_id: 0 })
+        };
+        let events = found(self.invocation(request).await)?;
+        let own = events.as_ref().and_then(|events| events.summary.as_ref()).map(source).cloned();
+        if own.as_ref().is_none_or(|own| own.id != name.id) {
+            // Both kinds of parts match prefixes, and an exact match in either one wins.
+            match find_calls(&name.id, name.instance_name).await {
+                Ok(calls) if own.is_none() || has_id(&calls, &name.id) => {
+                    return Ok(Build { events: None, calls: Some(calls) });
+                }
+                Err(error) if own.is_none() => return Err(error),
+                _ => {}
+            }
+        }
+        let (mut events, own) = events.zip(own).ok_or_else(no_such_build)?;
+        // `--bes_instance_name` may put the events in another instance than the calls.
+        for instance_name in [Some(own.instance_name), None] {
+            let calls = found(find_calls(&own.id, instance_name).await)?;
+            if let Some(calls) = calls.filter(|calls| has_id(calls, &own.id)) {
+                events.failures.iter_mut().for_each(|failure| add_action(failure, &calls));
+                add_gaps(&mut events.gaps, &calls.gaps);
+                return Ok(Build { events: Some(events), calls: Some(calls) });
+            }
+        }
+        Ok(Build { events: Some(events), calls: None })
+    }
+}
+
+fn found<T>(outcome: Result<T, Status>) -> Result<Option<T>, Status> {
+    match outcome {
+        Err(error) if error.code() == Code::NotFound => Ok(None),
+        outcome => outcome.map(Some),
+    }
+}
+
+fn has_id(report: &BuildReport, id: &str) -> bool {
+    report.summary.as_ref().is_some_and(|summary| summary.id == id)
+}
+
+/// Bazel reports neither the digest nor the exit code of a remote action, but its node knows them.
+fn add_action(failure: &mut InvocationFailure, calls: &BuildReport) {
+    let failed = calls.failed.iter();
+    let same = failed.filter(|one| one.target == failure.label && one.mnemonic == failure.mnemonic);
+    let actions: Vec<_> = same.filter_map(|one| one.action.as_ref()).collect();
+    let Some(first) = actions.first() else { return };
+    if failure.exit_code == 0 && actions.iter().all(|one| one.exit_code == first.exit_code) {
+        failure.exit_code = first.exit_code;
+    }
+    if actions.iter().all(|one| one.hash == first.hash) {
+        failure.action = action_digest(first).map(|digest| digest.to_string()).unwrap_or_default();
+    }
+}

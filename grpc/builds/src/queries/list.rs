@@ -1,0 +1,158 @@
+//! The list of builds, with and without build events.
+
+use crate::{
+    Builds,
+    events::summary::source,
+    queries::{RecordedBuild, add_gaps, usage::cpu_ms},
+};
+use proto::node::{BuildSummary, CallFilter, InvocationFilter, InvocationSummary};
+use serde::Serialize;
+use std::{cmp::Reverse, collections::HashSet};
+use tonic::Status;
+
+#[derive(Default, Serialize)]
+pub struct Row {
+    id: String,
+    instance: String,
+    /// `None` without build events, which also leaves the next five empty.
+    status: Option<&'static str>,
+    user: String,
+    command: String,
+    patterns: String,
+    branch: String,
+    commit: String,
+    tool: String,
+    client: String,
+    pub started_ms: i64,
+    duration_ms: u64,
+    hits: u64,
+    misses: u64,
+    failed_actions: u64,
+    refused_calls: u64,
+    cpu_ms: u64,
+}
+
+#[derive(Serialize)]
+pub struct BuildList {
+    pub builds: Vec<Row>,
+    pub has_more: bool,
+    unreachable_nodes: Vec<String>,
+}
+
+impl Builds {
+    /// The newest `count` builds that match; at most 500.
+    pub async fn list(&self, filter: InvocationFilter, count: u32) -> Result<BuildList, Status> {
+        self.run(|this| async move {
+            let (invocations, mut gaps) = this.find_invocations(&filter, count + 1).await?;
+            let mut others = Vec::new();
+            if let Some(filter) = call_filter(&filter) {
+                let (found, missing) = this.find_builds(&filter, count + 1).await?;
+                others.extend(found.into_iter().take(count as usize + 1));
+                gaps.extend(missing);
+            }
+            let is_cut = others.len() > count as usize;
+            this.drop_builds_with_events(&mut others, &invocations).await?;
+            let ids: Vec<_> = invocations.iter().map(|one| source(one).id.clone()).collect();
+            let calls = match ids.is_empty() {
+                true => Vec::new(),
+                false => {
+                    this.find_builds(&CallFilter { ids, ..Default::default() }, count).await?.0
+                }
+            };
+            let mut builds: Vec<_> =
+                invocations.into_iter().map(|one| Row::with_events(one, &calls)).collect();
+            builds.extend(others.iter().map(|one| Row::without_events(&one.summary)));
+            builds.sort_by_key(|row| Reverse(row.started_ms));
+            let has_more = is_cut || builds.len() > count as usize;
+            builds.truncate(count as usize);
+            let mut unreachable_nodes = Vec::new();
+            add_gaps(&mut unreachable_nodes, gaps.iter().map(|gap| &gap.node));
+            Ok(BuildList { builds, has_more, unreachable_nodes })
+        })
+        .await
+    }
+
+    /// The filter or the end of the page may have left their events out of `listed`.
+    async fn drop_builds_with_events(
+        &self,
+        builds: &mut Vec<RecordedBuild>,
+        listed: &[InvocationSummary],
+    ) -> Result<(), Status> {
+        let mut drop_all = |invocations: &[InvocationSummary]| {
+            let ids: HashSet<_> = invocations.iter().map(|one| &source(one).id).collect();
+            builds.retain(|build| !ids.contains(&build.summary.id));
+            builds.iter().map(|build| build.summary.id.clone()).collect::<Vec<_>>()
+        };
+        let ids = drop_all(listed);
+        if !ids.is_empty() {
+            let count = 2 * ids.len() as u32;
+            let filter = InvocationFilter { ids, ..InvocationFilter::default() };
+            drop_all(&self.find_invocations(&filter, count).await?.0);
+        }
+        Ok(())
+    }
+}
+
+/// `None` if the filter needs a field that only events provide.
+fn call_filter(filter: &InvocationFilter) -> Option<CallFilter> {
+    let fields =
+        [&filter.user, &filter.command, &filter.branch, &filter.commit, &filter.repository];
+    (fields.iter().all(|field| field.is_empty()) && filter.status == 0).then(|| CallFilter {
+        instance_name: filter.instance_name.clone(),
+        search: filter.search.clone(),
+        since_ms: filter.since_ms,
+        before_ms: filter.before_ms,
+        ..CallFilter::default()
+    })
+}
+
+impl Row {
+    fn without_events(build: &BuildSummary) -> Self {
+        let counts = build.counts.clone().unwrap_or_default();
+        Self {
+            id: build.id.clone(),
+            instance: build.instance_name.clone(),
+            tool: build.tool.clone(),
+            client: build.client.clone(),
+            started_ms: build.started_ms,
+            duration_ms: build.ended_ms.saturating_sub(build.started_ms).max(0).unsigned_abs(),
+            hits: counts.hits,
+            misses: counts.misses,
+            failed_actions: build.failed,
+            refused_calls: build.refused,
+            cpu_ms: cpu_ms(&build.pools),
+            ..Self::default()
+        }
+    }
+
+    fn with_events(summary: InvocationSummary, calls: &[RecordedBuild]) -> Self {
+        let status = Some(summary.status().as_str_name());
+        let source = summary.source.unwrap_or_default();
+        let details = summary.details.unwrap_or_default();
+        // `--bes_instance_name` may put the events in another instance than the calls.
+        let own_calls =
+            calls.iter().map(|build| &build.summary).filter(|build| build.id == source.id);
+        let own_calls = own_calls.min_by_key(|build| build.instance_name != source.instance_name);
+        let row = own_calls.map(Self::without_events).unwrap_or_default();
+        // Bazel reports its counts at the end. Until then, the node's own are shown.
+        let (hits, misses) = match (summary.cache_hits, summary.cache_misses) {
+            (0, 0) => (row.hits, row.misses),
+            counts => counts,
+        };
+        Self {
+            id: source.id,
+            instance: source.instance_name,
+            status,
+            user: details.user,
+            command: details.command,
+            patterns: details.patterns,
+            branch: details.branch,
+            commit: details.commit,
+            started_ms: details.started_ms,
+            duration_ms: summary.duration_ms,
+            hits,
+            misses,
+            ..row
+        }
+    }
+}

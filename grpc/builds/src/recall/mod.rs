@@ -1,0 +1,217 @@
+//! Recall: deletes the results of a writer, and everything that was built from them.
+//!
+//! The node that receives the request does the work, on a blocking thread:
+//!
+//! 1. List the results of every node (`listing.rs`), and select by provenance (`selection.rs`).
+//! 2. Read the input trees of all other results (`input_graph.rs`), and follow the outputs of the
+//!    selected ones through them (`inventory.rs`).
+//! 3. Unless this is a dry run, record the results (`journal.rs`) and delete them.
+//! 4. Ask every node for the builds that had a cache hit for one of them.
+//!
+//! Whatever a step can't check is reported as a gap.
+
+pub mod deletion;
+mod input_graph;
+mod inventory;
+pub(crate) mod journal;
+pub mod listing;
+mod selection;
+
+use self::inventory::Inventory;
+use crate::{
+    BuildContext,
+    calls::report::merge_records,
+    findings::parse_digest_text,
+    recall::deletion::delete_results,
+    results_client::{call_peer, call_peers},
+};
+use cache::{Access, Cas};
+use futures_util::{
+    future::join,
+    stream::{self, StreamExt},
+};
+use net::protocol::{
+    error_status::{blob_status, retryable_status, shorten_message},
+    reapi::{digest_function_to_proto, digest_to_proto},
+};
+use proto::node::{
+    BuildSummary, DeleteResultsRequest, FindConsumersRequest, ListBuildsResponse, RecallRequest,
+    RecallResponse, RecalledResult, StoredResultsCursor, recalled_result::Reason,
+};
+use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
+use tokio::sync::Semaphore;
+use tonic::{Code, Status};
+
+/// Results and builds in a response.
+const LISTED_MAX: usize = 1_000;
+/// Gaps in a response. Further ones probably have the same cause.
+const GAPS_MAX: usize = 100;
+const CONCURRENT_DELETIONS: usize = 32;
+/// Actions in one request for consumers, which stays below 4 MiB.
+const ACTIONS_PER_REQUEST: usize = 40_000;
+const PEER_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A recall may take a gigabyte of memory, so a node runs one at a time.
+static RUNNING: Semaphore = Semaphore::const_new(1);
+
+/// Runs a recall for a caller who may do so. Must run on a thread that may block.
+///
+/// # Errors
+/// INVALID_ARGUMENT, RESOURCE_EXHAUSTED while another recall runs, and those of this node's store.
+pub async fn recall(
+    context: &BuildContext,
+    request: &RecallRequest,
+) -> Result<RecallResponse, Status> {
+    selection::check_conditions(request)?;
+    let _running = RUNNING.try_acquire().map_err(|_| {
+        retryable_status(Code::ResourceExhausted, "this node is running another recall".to_owned())
+    })?;
+    let mut inventory = Inventory::default();
+    let sources = list_cluster(context, request, &mut inventory).await?;
+    inventory.find_dependents(&sources, request.include_unchecked).await;
+    if !request.dry_run
+        && let Err(error) = context.node.findings.recall_journal().add(inventory.to_delete())
+    {
+        inventory.gaps.push(format!(
+            "the deleted results could not be recorded, so a repeated recall may not find what was \
+             built from them: {error}"
+        ));
+    }
+    let (mut results, gaps) = inventory.finish(request);
+    let mut gaps = BTreeSet::from_iter(gaps);
+    if context.node.cache.upstream().is_some() {
+        gaps.insert("results that only the upstream cache has were not searched".to_owned());
+    }
+    let deleted = if request.dry_run { 0 } else { delete_all(context, &results, &mut gaps).await };
+    let consumers = find_consumers(context, &results, request.since_ms, &mut gaps).await;
+    let count = |reason| results.iter().filter(|result| result.reason() == reason).count() as u64;
+    let [selected, dependent, unchecked] =
+        [Reason::Selected, Reason::Dependent, Reason::Unchecked].map(count);
+    results.truncate(LISTED_MAX);
+    let gaps = gaps.into_iter().take(GAPS_MAX).collect();
+    Ok(RecallResponse { selected, dependent, unchecked, deleted, results, consumers, gaps })
+}
+
+/// Adds the results of all nodes. Returns a handle for the blobs of each listed node.
+async fn list_cluster(
+    context: &BuildContext,
+    request: &RecallRequest,
+    inventory: &mut Inventory,
+) -> Result<Vec<Cas>, Status> {
+    let cas =
+        context.node.cache.cas("", Access::Operator).for_other_threads().without_absence_cache();
+    let mut next = Some(StoredResultsCursor::default());
+    while let Some(cursor) = next {
+        let mut page = listing::list_page(context, cursor).await.map_err(blob_status)?;
+        next = page.next.take();
+        inventory.add_page(request, 0, page);
+    }
+    let mut sources = vec![cas.clone()];
+    for node in context.node.peers.names() {
+        // A node that does not share its cache is the only one with the inputs of its results.
+        let peer = context.node.peers.0.as_ref().and_then(|network| network.connection_to(&node));
+        sources.push(peer.map_or_else(
+            || cas.clone(),
+            |peer| cas.clone().with_peer(peer.upstream.clone(), false),
+        ));
+        let mut next = Some(StoredResultsCursor::default());
+        while let Some(cursor) = next.take() {
+            let page = call_peer(context, &node, PEER_TIMEOUT, |mut peer| async move {
+                peer.list_stored_results(cursor).await
+            });
+            match page.await {
+                Ok(mut page) => {
+                    next = page.next.take();
+                    inventory.add_page(request, sources.len() - 1, page);
+                }
+                Err(why) => inventory.gaps.push(format!("results were not searched on {why}")),
+            }
+        }
+    }
+    Ok(sources)
+}
+
+/// Returns how many were deleted.
+async fn delete_all(
+    context: &BuildContext,
+    results: &[RecalledResult],
+    gaps: &mut BTreeSet<String>,
+) -> u64 {
+    let requests = results.iter().filter_map(|result| {
+        let action = parse_digest_text(&result.action)?;
+        Some(DeleteResultsRequest {
+            instance_name: result.instance_name.clone(),
+            action_digest: Some(digest_to_proto(&action)),
+            output_digest: None,
+            digest_function: digest_function_to_proto(action.function()),
+        })
+    });
+    let deletions = stream::iter(requests).map(|request| delete_results(context, request, false));
+    let (mut deletions, mut deleted) = (deletions.buffer_unordered(CONCURRENT_DELETIONS), 0);
+    while let Some(deletion) = deletions.next().await {
+        deleted += u64::from(deletion.is_ok());
+        let own = |status: Status| vec![format!("{}: {}", context.node.node_id, status.message())];
+        for why in deletion.map_or_else(own, |deletion| deletion.failures) {
+            if gaps.len() < GAPS_MAX {
+                gaps.insert(shorten_message(format!("results may remain on {why}")));
+            }
+        }
+    }
+    deleted
+}
+
+/// `since_ms`: no selected result is older, and so none that was built from one.
+async fn find_consumers(
+    context: &BuildContext,
+    results: &[RecalledResult],
+    since_ms: Option<i64>,
+    gaps: &mut BTreeSet<String>,
+) -> Vec<BuildSummary> {
+    let mut by_instance: Vec<&RecalledResult> = results.iter().collect();
+    by_instance.sort_by_key(|result| &result.instance_name);
+    let instances = by_instance.chunk_by(|one, other| one.instance_name == other.instance_name);
+    let mut consumers: Vec<BuildSummary> = Vec::new();
+    for results in instances.flat_map(|results| results.chunks(ACTIONS_PER_REQUEST)) {
+        let request = FindConsumersRequest {
+            instance_name: Some(results[0].instance_name.clone()),
+            actions: results.iter().map(|result| result.action.clone()).collect(),
+            since_ms: since_ms.unwrap_or(0),
+        };
+        let others = call_peers(context, PEER_TIMEOUT, |mut peer| {
+            let request = request.clone();
+            async move { peer.find_consumers(request).await }
+        });
+        let ((mut all, mut missing), own) =
+            join(others, own_consumers(context, request.clone())).await;
+        match own {
+            Ok(own) => all.push(own),
+            Err(error) => missing.push(format!("{}: {}", context.node.node_id, error.message())),
+        }
+        missing.extend(all.iter().flat_map(|response| response.gaps.clone()));
+        gaps.extend(missing.iter().map(|why| format!("builds were not searched on {why}")));
+        let records = all.into_iter().flat_map(|response| response.builds).map(|one| ((), one));
+        let mut found = merge_records(records.collect());
+        let known: BTreeSet<_> =
+            consumers.iter().map(|one| (&one.id, &one.instance_name)).collect();
+        found.retain(|one| !known.contains(&(&one.summary.id, &one.summary.instance_name)));
+        consumers.extend(found.into_iter().map(|build| build.summary));
+    }
+    consumers.sort_by_key(|build| Reverse(build.started_ms));
+    if consumers.len() > LISTED_MAX {
+        let older = consumers.drain(LISTED_MAX..).count();
+        gaps.insert(format!("{older} older builds also consumed recalled results"));
+    }
+    consumers
+}
+
+/// The records on this node that have a cache hit for one of the actions.
+pub async fn own_consumers(
+    context: &BuildContext,
+    request: FindConsumersRequest,
+) -> Result<ListBuildsResponse, Status> {
+    let actions = request.actions.iter().filter_map(|action| parse_digest_text(action)).collect();
+    let mut found =
+        context.records_with_hits(actions, request.instance_name, request.since_ms).await?;
+    found.gaps.iter_mut().for_each(|gap| *gap = format!("{}: {gap}", context.node.node_id));
+    Ok(found)
+}

@@ -1,0 +1,202 @@
+//! The page of one action: command, inputs, result and outputs, as far as this node has them.
+
+use crate::{
+    StatusPages,
+    action_lists::{finished_view, times_view},
+    action_usage::usage_json,
+    directory::{Entry, Listing, list_directory},
+    page::{Page, PageError, PageRequest, PageResult},
+    templates::template,
+};
+use base::digest::Digest;
+use builds::redact::{redact_arguments, redact_variable};
+use bytes::Bytes;
+use cache::Access;
+use exec::{FinishedAction, Timestamps, decode_message, usage_from_metadata};
+use net::protocol::reapi::digest_from_proto;
+use prost::Message;
+use proto::{
+    node::ActionUsage,
+    reapi::{self, Action, ActionResult, Command, Platform},
+};
+use serde_json::{Value, json};
+use server::services::action_cache::is_valid_result;
+use std::{sync::Arc, time::Duration};
+
+/// Largest message that is read, in bytes.
+const MESSAGE_BYTES_MAX: u64 = 4 << 20;
+const MESSAGE_FIELDS_MAX: u64 = 200_000;
+/// Longer lists are cut.
+const LISTED_MAX: usize = 1000;
+/// Largest output stream that is read, and how much of it is shown, in bytes.
+const STREAM_BYTES_MAX: u64 = 16 << 20;
+const STREAM_SHOWN_MAX: usize = 64 << 10;
+
+struct ActionDetails {
+    digest: Digest,
+    action: Option<Action>,
+    command: Option<Command>,
+    result: Option<ActionResult>,
+    /// From the scheduler's history.
+    history: Option<Arc<FinishedAction>>,
+}
+
+pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResult {
+    let (digest, instance) = (request.digest()?, request.instance()?);
+    let action: Option<Action> = read_message(pages, digest).await;
+    let command = match action
+        .as_ref()
+        .and_then(|action| digest_from_proto(digest.function(), action.command_digest.as_ref()))
+    {
+        Some(command) => read_message(pages, command).await,
+        None => None,
+    };
+    let activity = pages.activity().await;
+    let ended = activity.failed.iter().chain(&activity.recent).chain(&activity.refused);
+    let mut matching =
+        ended.filter(|history| history.action == digest && history.instance == instance);
+    let history = matching.next().cloned();
+    let cas = pages.context.cache.cas(&instance, Access::Operator);
+    let result = cas.action_cache().inspect(digest, is_valid_result).await.ok().flatten();
+    if action.is_none() && result.is_none() && history.is_none() {
+        return Err(PageError::not_found("This node has no record of this action."));
+    }
+    let found = ActionDetails { digest, action, command, result, history };
+    let root = found.action.as_ref().and_then(|action| action.input_root_digest.as_ref());
+    let inputs = match found.parse_digest(root) {
+        Some(root) => json!({"listing": list_directory(pages, root).await}),
+        None => Value::Null,
+    };
+    let flags = pages.access.command_flags(&instance);
+    let can_rerun = pages.executions.is_some() && found.command.is_some();
+    let [stdout, stderr] = found.streams();
+    let view = json!({
+        "digest": digest.to_string(),
+        "instance": instance,
+        "has_failed": found.has_failed(),
+        "run": found.history.as_deref().map(finished_view),
+        "result": found.result.as_ref().map(|result| found.result_view(result)),
+        "rerun": can_rerun.then(|| format!("ringforge run {flags} --again --action {digest}")),
+        "usage": found.resource_usage().as_ref().map(usage_json),
+        "times": found.timestamps().as_ref().map(times_view),
+        "command": found.command.as_ref().map(|command| found.command_view(command)),
+        "inputs": inputs,
+        "stdout": stream_view(pages, stdout).await,
+        "stderr": stream_view(pages, stderr).await,
+    });
+    Page::view(template!("action.html"), view)
+}
+
+/// `None` if the node does not have the message, or if it is too large.
+pub(crate) async fn read_message<M: Message + prost::Name + Default>(
+    pages: &StatusPages,
+    digest: Digest,
+) -> Option<M> {
+    let cas = pages.context.cache.cas("", Access::Operator);
+    let bytes = cas.read(digest, MESSAGE_BYTES_MAX).await.ok()?;
+    let mut room = MESSAGE_FIELDS_MAX;
+    decode_message(digest, bytes, &mut room).ok()
+}
+
+impl ActionDetails {
+    /// A digest in the action or its result, which has the action's function.
+    fn parse_digest(&self, wire: Option<&reapi::Digest>) -> Option<Digest> {
+        digest_from_proto(self.digest.function(), wire)
+    }
+
+    fn timestamps(&self) -> Option<Timestamps> {
+        let result = self.result.as_ref().and_then(|result| result.execution_metadata.as_ref());
+        self.history.as_ref().map(|history| history.times).or(result.map(Timestamps::from_metadata))
+    }
+
+    fn resource_usage(&self) -> Option<ActionUsage> {
+        let result = self.result.as_ref().and_then(|result| result.execution_metadata.as_ref());
+        let history = self.history.as_ref().and_then(|history| history.usage.clone());
+        history.or_else(|| result.and_then(usage_from_metadata))
+    }
+
+    fn has_failed(&self) -> bool {
+        let exit_code = self.result.as_ref().map_or(0, |result| result.exit_code);
+        self.history.as_ref().map_or(exit_code != 0, |history| history.end != "success")
+    }
+
+    fn command_view(&self, command: &Command) -> Value {
+        let action = self.action.as_ref();
+        let timeout = action.and_then(|action| Duration::try_from(action.timeout?).ok());
+        let platform = action.and_then(|action| action.platform.as_ref()).or(platform_of(command));
+        let properties = platform.map(|platform| &*platform.properties).unwrap_or_default();
+        let pair =
+            |name: &str, value: &str| json!({"name": name, "value": redact_variable(name, value)});
+        let variables = &command.environment_variables;
+        json!({
+            "arguments": limited(&redact_arguments(&command.arguments), |argument| json!(argument)),
+            "working_directory": command.working_directory,
+            "timeout_ms": timeout.map(|timeout| timeout.as_millis() as u64),
+            "is_cacheable": action.is_some_and(|action| !action.do_not_cache),
+            "environment": limited(variables, |one| pair(&one.name, &one.value)),
+            "platform": limited(properties, |one| pair(&one.name, &one.value)),
+        })
+    }
+
+    fn result_view(&self, result: &ActionResult) -> Value {
+        let (files, directories) = (&result.output_files, &result.output_directories);
+        let symlinks = &result.output_symlinks;
+        let mut outputs = Listing::default();
+        outputs.add(files.iter().map(|file| {
+            let digest = self.parse_digest(file.digest.as_ref());
+            Entry::file(file.path.clone(), file.is_executable, digest)
+        }));
+        outputs.add(directories.iter().map(|directory| {
+            let root = self.parse_digest(directory.root_directory_digest.as_ref());
+            match self.parse_digest(directory.tree_digest.as_ref()) {
+                None => Entry::new("directory", directory.path.clone(), root),
+                tree => Entry::new("tree", directory.path.clone(), tree),
+            }
+        }));
+        outputs.add(symlinks.iter().map(|link| Entry::symlink(link.path.clone(), &link.target)));
+        json!({
+            "exit_code": result.exit_code,
+            "worker": result.execution_metadata.as_ref().map(|metadata| &metadata.worker),
+            "output_count": files.len() + directories.len() + symlinks.len(),
+            "outputs": outputs,
+        })
+    }
+
+    /// Stdout and stderr, each inline or by its digest.
+    fn streams(&self) -> [(Bytes, Option<Digest>); 2] {
+        let result = self.result.clone().unwrap_or_default();
+        let [out, error] = self.history.as_ref().map(|run| run.streams.clone()).unwrap_or_default();
+        [
+            (result.stdout_raw, self.parse_digest(result.stdout_digest.or(out).as_ref())),
+            (result.stderr_raw, self.parse_digest(result.stderr_digest.or(error).as_ref())),
+        ]
+    }
+}
+
+/// The end of an output stream, because that is where errors are. `text` is null if the stream
+/// can't be read.
+async fn stream_view(pages: &StatusPages, (raw, digest): (Bytes, Option<Digest>)) -> Value {
+    let size = digest.map_or(raw.len() as u64, |digest| digest.size());
+    let cas = pages.context.cache.cas("", Access::Operator);
+    let bytes = match digest {
+        Some(digest) if raw.is_empty() => cas.read(digest, STREAM_BYTES_MAX).await.ok(),
+        _ => Some(raw),
+    };
+    let omitted = bytes.as_ref().map_or(0, |bytes| bytes.len().saturating_sub(STREAM_SHOWN_MAX));
+    json!({
+        "digest": digest.map(|digest| digest.to_string()),
+        "size_bytes": size,
+        "omitted_bytes": omitted,
+        "text": bytes.as_ref().map(|bytes| String::from_utf8_lossy(&bytes[omitted..])),
+    })
+}
+
+fn limited<T>(items: &[T], view: impl Fn(&T) -> Value) -> Value {
+    let listed: Value = items.iter().take(LISTED_MAX).map(view).collect();
+    json!({"listed": listed, "more": items.len().saturating_sub(LISTED_MAX)})
+}
+
+#[expect(deprecated, reason = "clients up to API 2.1 set the platform here")]
+fn platform_of(command: &Command) -> Option<&Platform> {
+    command.platform.as_ref()
+}

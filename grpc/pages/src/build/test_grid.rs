@@ -1,0 +1,17 @@
+//! The results of all tests in the latest commits.
+
+use crate::{
+    StatusPages,
+    build::parse_filter,
+    page::{Page, PageRequest, PageResult, message_json},
+    templates::template,
+};
+use serde_json::json;
+
+/// `/tests?label=TEXT`, with the filters of `/builds`.
+pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResult {
+    let (filter, label) = (parse_filter(request)?, request.parameter("label").trim().to_owned());
+    let mut view = json!(pages.builds(request).test_grid(filter.clone(), label.clone()).await?);
+    (view["filter"], view["label"]) = (message_json(&filter), label.into());
+    Page::view(template!("test_grid.html"), view)
+}

@@ -1,0 +1,156 @@
+//! The lines that pages offer for copying: how Bazel and the commands of this binary reach the
+//! node. They name a host of the node's current certificate, and every credential that a client
+//! needs.
+
+use config::{ClientAuth, NodeSettings, text::shell_word};
+use net::tls::{Tls, pinned_ca::CaCertificate};
+use serde_json::{Value, json};
+use std::net::SocketAddr;
+
+/// How clients reach the node.
+#[derive(Clone, Debug)]
+pub struct ClientAccess {
+    /// The address on which the node listens, or the machine's name if it listens on all.
+    host: String,
+    port: u16,
+    tls: Option<Tls>,
+    login: Login,
+    /// An instance that the node serves.
+    instance: String,
+}
+
+/// What a client sends in its `authorization` header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Login {
+    Nothing,
+    Token,
+    Password,
+}
+
+impl ClientAccess {
+    pub fn new(settings: &NodeSettings, address: SocketAddr, tls: Option<Tls>) -> Self {
+        let host = match address.ip().is_unspecified() {
+            true => rustix::system::uname().nodename().to_string_lossy().into_owned(),
+            false => address.ip().to_string(),
+        };
+        let auth = &settings.auth;
+        let login = if !settings.requires_known_callers() {
+            Login::Nothing
+        } else if auth.tokens.is_some() || !auth.jwks.is_empty() {
+            Login::Token
+        } else if auth.htpasswd.is_some() {
+            Login::Password
+        } else {
+            Login::Nothing
+        };
+        // The empty name sorts first, and needs no flag.
+        let instance = settings.server.instances.iter().min().cloned().unwrap_or_default();
+        Self { host, port: address.port(), tls, login, instance }
+    }
+
+    /// `HOST:PORT`.
+    pub fn authority(&self) -> String {
+        let host = match &self.tls {
+            Some(tls) => tls.current_configs().identity.choose_host(&self.host),
+            None => self.host.clone(),
+        };
+        let host = if host.contains(':') { format!("[{host}]") } else { host };
+        format!("{host}:{}", self.port)
+    }
+
+    pub fn instance(&self) -> &str {
+        &self.instance
+    }
+
+    /// The address of the pages, if the gRPC port serves them.
+    pub fn pages_url(&self) -> String {
+        format!("http{}://{}/", if self.tls.is_some() { "s" } else { "" }, self.authority())
+    }
+
+    /// The CA that clients need, if the node's chain has it.
+    pub fn private_ca(&self) -> Option<CaCertificate> {
+        self.tls.as_ref()?.current_configs().ca.clone().filter(|_| self.needs_ca())
+    }
+
+    /// All lines for `.bazelrc`, if the gRPC port serves the pages.
+    pub fn bazelrc(&self, executes: bool) -> String {
+        let view = self.bazelrc_view(executes);
+        let [lines, events] = ["lines", "event_lines"].map(|key| view[key].as_str().unwrap_or(""));
+        format!("{lines}\n{events}\nbuild --bes_results_url={}build/\n", self.pages_url())
+    }
+
+    fn url(&self) -> String {
+        let scheme = if self.tls.is_some() { "grpcs" } else { "grpc" };
+        let user = if self.login == Login::Password { "NAME:PASSWORD@" } else { "" };
+        format!("{scheme}://{user}{}", self.authority())
+    }
+
+    fn needs_ca(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| !tls.current_configs().identity.is_publicly_trusted)
+    }
+
+    fn needs_certificate(&self) -> bool {
+        let is_required =
+            |tls: &Tls| matches!(tls.client_auth, ClientAuth::Require | ClientAuth::Verify);
+        self.tls.as_ref().is_some_and(is_required)
+    }
+
+    /// `--node` and the flags for TLS and credentials, for a command of this binary.
+    pub(crate) fn command_flags(&self, instance: &str) -> String {
+        let url = self.url();
+        // A shell would take the brackets of an IPv6 address for a pattern.
+        let url = if url.contains('[') { shell_word(&url) } else { url };
+        let instance_flag = format!(" --instance {}", shell_word(instance));
+        let flags = [
+            (!instance.is_empty(), instance_flag.as_str()),
+            (self.needs_ca(), " --ca ca.pem"),
+            (self.needs_certificate(), " --cert client.pem --key client.key"),
+            (self.login == Login::Token, " --token-file FILE"),
+        ];
+        format!("--node {url}{}", needed(&flags))
+    }
+
+    /// The command that finds out why a client can't use the node.
+    pub(crate) fn doctor_command(&self) -> String {
+        format!("ringforge doctor {}", self.command_flags(&self.instance))
+    }
+
+    /// The lines for `.bazelrc`, and what to replace in them.
+    pub(crate) fn bazelrc_view(&self, executes: bool) -> Value {
+        let instance = format!("\nbuild --remote_instance_name={}", shell_word(&self.instance));
+        let lines = [
+            (!self.instance.is_empty(), instance.as_str()),
+            (self.needs_ca(), "\nbuild --tls_certificate=ca.pem"),
+            (self.needs_certificate(), "\nbuild --tls_client_certificate=client.pem"),
+            (self.needs_certificate(), "\nbuild --tls_client_key=client.key"),
+            (self.login == Login::Token, "\nbuild --remote_header=authorization=\"Bearer TOKEN\""),
+        ];
+        let notes = [
+            (self.needs_ca(), "ca.pem is the CA certificate that signed this node's certificate. "),
+            (
+                self.needs_certificate(),
+                "client.pem and client.key are your client certificate and key. ",
+            ),
+            (
+                self.needs_ca() || self.needs_certificate(),
+                "Put the files in the workspace root, or use absolute paths. ",
+            ),
+            (self.login == Login::Token, "Replace TOKEN with your token."),
+            (self.login == Login::Password, "Replace NAME and PASSWORD with yours."),
+        ];
+        let role = if executes { "executor" } else { "cache" };
+        // Bazel does not send `--remote_header` with its build events.
+        let header = "\nbuild --bes_header=authorization=\"Bearer TOKEN\"";
+        let header = needed(&[(self.login == Login::Token, header)]);
+        json!({
+            "event_lines": format!("build --bes_backend={}{header}", self.url()),
+            "lines": format!("build --remote_{role}={}{}", self.url(), needed(&lines)),
+            "notes": needed(&notes).trim_end(),
+        })
+    }
+}
+
+/// Joins the texts whose condition holds.
+fn needed(texts: &[(bool, &str)]) -> String {
+    texts.iter().filter(|(is_needed, _)| *is_needed).map(|(_, text)| *text).collect()
+}
