@@ -54,9 +54,13 @@ impl Fixture {
         line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
     }
 
-    /// How many files and sockets the node has open.
+    /// How many sockets and blobs the node has open. It opens other files at any time, such as the
+    /// index of builds.
     fn open_files(&self) -> usize {
-        fs::read_dir(format!("/proc/{}/fd", self.node.pid())).unwrap().count()
+        let descriptors = fs::read_dir(format!("/proc/{}/fd", self.node.pid())).unwrap();
+        let targets = descriptors.flatten().filter_map(|entry| fs::read_link(entry.path()).ok());
+        let targets = targets.map(|target| target.to_string_lossy().into_owned());
+        targets.filter(|target| target.starts_with("socket:") || target.contains("/cas/")).count()
     }
 
     /// Asserts that a new client can write a blob and read it back.

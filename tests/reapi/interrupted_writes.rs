@@ -10,7 +10,7 @@ use ringforge_tests::{
     client::{Client, digest},
     random_bytes,
 };
-use std::fs;
+use std::{fs, path::PathBuf};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
@@ -227,40 +227,38 @@ async fn a_write_ends_when_another_client_has_uploaded_the_blob() {
     assert!(node.read(&digest).await.unwrap() == blob);
 }
 
-/// How many deleted files the node has open.
-fn unnamed_files(node: &ConnectedNode) -> usize {
-    let files = format!("/proc/{}/fd", node.running.node.pid());
-    let targets = fs::read_dir(files).unwrap().flatten();
-    targets
-        .filter_map(|entry| fs::read_link(entry.path()).ok())
-        .filter(|target| target.to_string_lossy().ends_with("(deleted)"))
-        .count()
-}
-
-/// All files of the store but logs, with their sizes.
-fn named_files(node: &ConnectedNode) -> Vec<(String, u64)> {
-    let mut waiting = vec![node.running.directory.path().to_owned()];
+/// The files in the store that could hold an upload, with their sizes: open ones without a name,
+/// and all named ones except those that the node writes in the background at any time.
+fn store_files(node: &ConnectedNode) -> Vec<(PathBuf, u64)> {
+    const BACKGROUND: [&str; 3] = ["builds", "HINTS.", "PROBE"];
+    let store = node.running.directory.path().join("store");
     let mut found = Vec::new();
+    for entry in fs::read_dir(format!("/proc/{}/fd", node.running.node.pid())).unwrap().flatten() {
+        let target = fs::read_link(entry.path()).unwrap_or_default();
+        let is_unnamed = target.to_string_lossy().ends_with("(deleted)");
+        if target.starts_with(&store) && is_unnamed {
+            found.push((target, 0));
+        }
+    }
+    let mut waiting = vec![store];
     while let Some(directory) = waiting.pop() {
-        for entry in fs::read_dir(directory).unwrap().flatten() {
-            let kind = entry.metadata().unwrap();
-            if kind.is_dir() {
-                waiting.push(entry.path());
-            } else if entry.path().extension().is_none_or(|ending| ending != "log") {
-                found.push((entry.path().to_string_lossy().into_owned(), kind.len()));
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            let name = entry.file_name().into_string().unwrap();
+            match entry.metadata() {
+                _ if BACKGROUND.iter().any(|prefix| name.starts_with(prefix)) => {}
+                Ok(status) if status.is_dir() => waiting.push(entry.path()),
+                Ok(status) => found.push((entry.path(), status.len())),
+                Err(_) => {}
             }
         }
     }
-    found.sort();
     found
 }
 
 #[tokio::test]
 async fn an_abandoned_upload_leaves_nothing() {
     let node = own_node(&[("LIMITS__UPLOAD_IDLE", "3s")]).await;
-    // The node logs `serving` before it creates its disk probe, and responds only afterwards.
-    write_status(&node, &write_name("none", &digest(b"none"))).await.unwrap();
-    let before = (unnamed_files(&node), named_files(&node));
+    let before = store_files(&node);
     let mut names = Vec::new();
     for (n, size) in [1000, 100_000, 3_000_000].into_iter().enumerate() {
         let blob = random_bytes("left", size);
@@ -281,7 +279,7 @@ async fn an_abandoned_upload_leaves_nothing() {
         assert_eq!(node.find_missing(vec![digest]).await.unwrap().len(), 1);
     }
     eventually("the files of the upload are gone", async || {
-        (unnamed_files(&node), named_files(&node)) == before
+        store_files(&node).iter().all(|file| before.contains(file))
     })
     .await;
 }
