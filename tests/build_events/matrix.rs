@@ -107,6 +107,12 @@ async fn reports(cluster: &Cluster) -> Vec<(String, Value, String)> {
         column(&listed["builds"], "misses"),
         listed["gaps"].to_string(),
     ));
+    let mut command = Command::new(binary());
+    command.args(["build", "latest", "--json", "--node", &cluster.node(1).address()]);
+    let latest = command.output().unwrap();
+    let build: Value = serde_json::from_slice(&latest.stdout).unwrap_or_default();
+    let warning = String::from_utf8(latest.stderr).unwrap();
+    reports.push(("build latest".to_owned(), build["id"].clone(), warning));
     reports
 }
 
@@ -119,7 +125,8 @@ async fn whole_reports(cluster: &Cluster) -> Vec<Value> {
         [reports[1][1].as_array().unwrap().len(), reports[2][2].as_u64().unwrap() as usize],
         [BUILDS; 2]
     );
-    assert_eq!(reports[reports.len() - 2].as_array().unwrap().len(), BUILDS, "the consumers");
+    assert_eq!(reports[reports.len() - 3].as_array().unwrap().len(), BUILDS, "the consumers");
+    assert_eq!(reports[reports.len() - 1], "b5", "the latest build");
     reports
 }
 

@@ -1,6 +1,7 @@
 //! Who the caller is to a node, and which of its builds is the latest.
 
-use crate::commands::node_client::MESSAGE_BYTES_MAX;
+use crate::commands::{node_client::MESSAGE_BYTES_MAX, output};
+use builds::calls::report::gaps_text;
 use config::text::decode_percent;
 use net::{
     auth::{CALLER_HEADER, PAGES_HEADER},
@@ -47,13 +48,15 @@ async fn list_builds(
     Ok((identity, response.into_inner()))
 }
 
+/// Warns on standard error if a node that may know a later build did not respond.
+///
 /// # Errors
 /// NOT_FOUND if the caller has no recent build.
 pub(crate) async fn latest_build(
     node: &GrpcConnection,
     instance: Option<String>,
 ) -> Result<BuildSummary, Status> {
-    let mut gaps = Vec::new();
+    let mut gaps = None;
     for count in SEARCHED_BUILDS {
         let (identity, list) = list_builds(node, count, instance.clone()).await?;
         let caller = identity.caller.ok_or_else(|| {
@@ -62,16 +65,19 @@ pub(crate) async fn latest_build(
         let is_all = list.builds.len() < count as usize;
         let is_own =
             |build: &BuildSummary| build.caller == caller && !build.tool.starts_with(PROBE_TOOL);
+        gaps = gaps_text(&list.gaps);
         if let Some(build) = list.builds.into_iter().find(is_own) {
+            if let Some(gaps) = gaps {
+                output::print_message(&format!("you may have a later build. {gaps}"));
+            }
             return Ok(build);
         }
-        gaps = list.gaps;
         if is_all {
             break;
         }
     }
     let text = "none of the recent builds is yours: `ringforge build` lists all";
-    let gaps = builds::calls::report::gaps_text(&gaps).map(|gaps| format!(". {gaps}"));
+    let gaps = gaps.map(|gaps| format!(". {gaps}"));
     Err(Status::not_found(text.to_owned() + &gaps.unwrap_or_default()))
 }
 
