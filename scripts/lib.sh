@@ -68,6 +68,8 @@ inspect_binary() { # BINARY
   fi
 }
 
+source_version() { sed -n 's/^version = "\(.*\)"/\1/p' "$repository/Cargo.toml" | head -n 1; }
+
 binary_version() { "${run[@]}" --version | cut -d ' ' -f 2; } # after inspect_binary
 
 for argument; do

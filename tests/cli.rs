@@ -169,7 +169,20 @@ fn every_command_has_a_manual_page() {
         assert!(page.contains(".TH ") && page.contains("DESCRIPTION"), "{name}");
     }
     assert!(stdout_of(&["man"]).contains("Exit status"));
-    assert!(stdout_of(&["--version"]).starts_with("ringforge "));
+}
+
+#[test]
+fn the_version_names_the_commit() {
+    let printed = stdout_of(&["--version"]);
+    let version = concat!("ringforge ", env!("CARGO_PKG_VERSION"));
+    assert!(printed.starts_with(version), "{printed}");
+    let repository = concat!(env!("CARGO_MANIFEST_DIR"), "/.git");
+    let head = Command::new("git").args(["--git-dir", repository, "rev-parse", "HEAD"]).output();
+    // Sources from an archive have no history to compare with.
+    if let Some(head) = head.ok().filter(|head| head.status.success()) {
+        let commit = String::from_utf8(head.stdout).unwrap();
+        assert_eq!(printed, format!("{version} ({commit:.8})\n"));
+    }
 }
 
 #[test]

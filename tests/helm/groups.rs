@@ -69,10 +69,11 @@ fn a_group_overrides_the_top_level_values_without_changing_other_groups() {
         let value = |group| config(&chart, group).pointer(pointer).cloned();
         assert_eq!(json!([STORAGE, DEFAULT, LARGE].map(value)), expected, "{pointer}");
     }
+    let image = concat!("ringforge:", env!("CARGO_PKG_VERSION"));
     for (pointer, expected) in [
         ("/terminationGracePeriodSeconds", json!([60, 630, 3630])),
         ("/nodeSelector", json!([{"disk": "nvme"}, {"disk": "nvme"}, {"machine": "large"}])),
-        ("/containers/0/image", json!(["ringforge:0.1.0", "ringforge:0.1.0", "ringforge:own"])),
+        ("/containers/0/image", json!([image, image, "ringforge:own"])),
         ("/containers/0/resources/limits/cpu", json!([4, 16, 32])),
         ("/containers/0/securityContext/privileged", json!([false, true, true])),
     ] {

@@ -4,7 +4,9 @@
 scenarios=(defaults volumes io-uring tls gateway replicas executor farm stuck-upgrade build)
 
 # The last commit whose chart was released.
-previous_release=b26ff12a
+previous_release=ae0ec03b
+# The default pod of this chart cannot start without a seccomp profile on the node.
+stuck_release=b26ff12a
 chart=charts/ringforge
 # Several nodes have to fit on two CPUs.
 small=(--set resources.requests.cpu=100m --set resources.requests.memory=256Mi)
@@ -74,9 +76,11 @@ replace_pod() {
   eventually kubectl wait --for condition=Ready "pod/$1"
 }
 
-unpack_previous_chart() {
-  mkdir -p "$state/previous"
-  git archive $previous_release $chart | tar -x -C "$state/previous"
+# Installs the chart of a commit, with the image under test.
+install_earlier_chart() { # COMMIT [ARGUMENT...]
+  mkdir -p "$state/$1"
+  git archive "$1" $chart | tar -x -C "$state/$1"
+  helm install ringforge "$state/$1/$chart" --set "image.tag=$("$binary" --version | cut -d ' ' -f 2)" "${@:2}"
 }
 
 scenario_defaults() {
@@ -333,10 +337,9 @@ pod_is_stuck() {
 }
 
 scenario_stuck_upgrade() {
-  step "helm upgrade repairs a default release of $previous_release, which lacks its seccomp profile"
-  unpack_previous_chart
+  step "helm upgrade repairs a default release of $stuck_release, which lacks its seccomp profile"
   create_volume data-ringforge-0 20Gi
-  helm install ringforge "$state/previous/$chart"
+  install_earlier_chart $stuck_release
   eventually pod_is_stuck
   upgrade_release
   test_release
@@ -381,9 +384,8 @@ scenario_build() {
   local workspace=$state/workspace bazel pod name
   local values=("${small[@]}" "${executor[@]}" --set replicas=3 --set config.execution.slots=3)
   step "three executors of the chart of $previous_release serve a Bazel build through the Service"
-  unpack_previous_chart
   for number in 0 1 2; do create_volume data-ringforge-$number 20Gi; done
-  helm install ringforge "$state/previous/$chart" --wait --timeout 5m "${values[@]}"
+  install_earlier_chart $previous_release --wait --timeout 5m "${values[@]}"
   eventually service_accepts
   create_workspace "$workspace"
   echo 6 >"$state/seconds"

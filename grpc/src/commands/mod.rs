@@ -71,7 +71,7 @@ use std::{
 #[derive(Debug, Parser)]
 #[command(
     name = "ringforge", // else that of the package
-    version,
+    version = env!("RINGFORGE_VERSION"),
     after_help = "Signals: SIGTERM and SIGINT drain the node within server.grace; a second \
         signal stops it immediately (status 130). SIGHUP reloads the configuration.\n\
         Exit status: 0 = success (serve: drained within server.grace); 1 = failure, or damage or \

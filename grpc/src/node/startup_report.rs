@@ -23,7 +23,7 @@ impl StartupReport {
             let _ = write!(io::stdout(), "{self}{}", self.advice);
             return;
         }
-        tracing::info!("ringforge {}", env!("CARGO_PKG_VERSION"));
+        tracing::info!("ringforge {}", env!("RINGFORGE_VERSION"));
         self.lines.iter().for_each(|(name, value)| tracing::info!("{name} {value}"));
     }
 
@@ -61,7 +61,7 @@ impl StartupReport {
 
 impl fmt::Display for StartupReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let version = env!("CARGO_PKG_VERSION");
+        let version = env!("RINGFORGE_VERSION");
         writeln!(f, "ringforge {version}")?;
         for (name, value) in &self.lines {
             writeln!(f, "  {name:<12} {value}")?;

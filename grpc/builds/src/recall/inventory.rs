@@ -196,7 +196,10 @@ impl Inventory {
                 "recalled results have an output directory that was evicted, so what was built \
                  from its files is unknown",
             ),
-            (self.unnamed, "stored results are from version 0.1.0, and do not name their action"),
+            (
+                self.unnamed,
+                "stored results are from the first release, and do not name their action",
+            ),
             (
                 self.skipped,
                 "stored results exceed the memory limit of a recall; run it again, or for one \
