@@ -1,7 +1,7 @@
 # The scenarios of scripts/test-kubernetes. Each runs in a Kubernetes namespace of its name, with a
 # release named ringforge, and uninstalls it at the end.
 
-scenarios=(defaults volumes io-uring tls gateway replicas executor farm stuck-upgrade build)
+scenarios=(defaults volumes io-uring tls team gateway replicas executor farm stuck-upgrade build)
 
 # The last commit whose chart was released.
 previous_release=ae0ec03b
@@ -173,6 +173,42 @@ scenario_tls() {
   install_release "${small[@]}" "${no_drain_delay[@]}" --set storage.kind=emptyDir --set tlsSecret=node-tls \
     --set config.tls.certificate=/etc/ringforge-tls/tls.crt --set config.tls.key=/etc/ringforge-tls/tls.key
   test_release
+  uninstall_release
+}
+
+# Runs ringforge in the directory of a person, with that person's login.
+as_person() { # NAME ARGUMENT...
+  mkdir -p "$state/$1"
+  env --chdir "$state/$1" -u XDG_CONFIG_HOME HOME="$state/$1" "$binary" "${@:2}"
+}
+
+apply_tokens() {
+  kubectl create secret generic ringforge-auth --from-file "$state/admin/ringforge-config/tokens" \
+    --dry-run=client -o yaml | kubectl apply -f -
+}
+
+is_refused() { grep -i 'token' <<<"$(! as_person "$1" status 2>&1)"; } # NAME
+
+scenario_team() {
+  local files=$state/admin/ringforge-config admin alice
+  step "team: with the files of ringforge init, an invited person logs in and finds the pages"
+  admin=$(as_person admin init --host "$(service)")
+  alice=$(as_person admin invite alice)
+  kubectl create secret tls ringforge-tls --cert "$files/node.pem" --key "$files/node.key"
+  apply_tokens
+  install_release "${small[@]}" "${no_drain_delay[@]}" --set storage.kind=emptyDir \
+    --values "$chart/ci/invitations-values.yaml"
+  eventually service_accepts
+  as_person admin login "$admin"
+  as_person alice login "$alice"
+  grep -F "https://$(service):8980/" <<<"$(as_person alice status)"
+  curl -sSf -o /dev/null --cacert "$files/ca.pem" --oauth2-bearer "${alice##*/}" "https://$(service):8980/builds"
+  step "team: a revoked person is refused once the Secret is updated, without a restart"
+  as_person admin revoke alice
+  apply_tokens
+  eventually is_refused alice
+  as_person admin status
+  expect "$(pod_field ringforge-0 '.status.containerStatuses[0].restartCount')" 0
   uninstall_release
 }
 
