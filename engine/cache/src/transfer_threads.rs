@@ -1,11 +1,11 @@
 //! Spreads the bytes that a node exchanges with other caches over several threads.
 //!
-//! The tier thread decides what is transferred, and keeps the state that requests share. It passes
+//! The tier thread combines small requests, and runs replication and the backlog. It passes
 //! each transfer of many bytes to the transfer thread that the blob's hash selects. Clients keep
 //! separate connections for each such thread ([`current_thread`]), so that sockets, TLS, encoding
 //! and checksums all run there. Without transfer threads, everything runs where it is called.
 //!
-//! A transfer that needs no shared state skips the tier thread ([`TransferSlots`]).
+//! A client's read or copy of many bytes skips the tier thread ([`TransferSlots`]).
 
 use crate::cluster::{requests_take_leases, with_leases};
 use base::{
@@ -82,11 +82,11 @@ impl TransferSlots {
         self.0.get_or_init(|| RUNTIMES.with_borrow(|all| all.iter().map(slots).collect()));
     }
 
-    /// `None` leaves the blob to the tier thread: it is small, or its thread has no free slot.
+    /// `None` leaves the transfer to the tier thread: it is small, or its thread has no free slot.
     #[must_use]
-    pub fn reserve(&self, digest: &Digest) -> Option<TransferSlot<'_>> {
+    pub fn reserve(&self, TransferKey(first, bytes): TransferKey) -> Option<TransferSlot<'_>> {
         let threads = self.0.get()?;
-        let thread = &threads[thread_among(threads.len(), digest, digest.size())?];
+        let thread = &threads[thread_among(threads.len(), &first?, bytes)?];
         Some(TransferSlot(&thread.runtime, thread.free.clone().try_acquire_owned().ok()?))
     }
 }
@@ -209,18 +209,19 @@ mod tests {
 
     #[tokio::test]
     async fn each_thread_has_its_own_slots_for_large_blobs() {
-        let (slots, low, high) =
-            (TransferSlots::default(), digest(0, 1 << 20), digest(255, 1 << 20));
-        assert!(slots.reserve(&high).is_none());
+        let slots = TransferSlots::default();
+        let [low, high, small] = [digest(0, 1 << 20), digest(255, 1 << 20), digest(0, 100)]
+            .map(|digest| TransferKey::of([&digest]));
+        assert!(slots.reserve(high).is_none());
         start_threads(2);
         slots.open(1);
-        let slot = slots.reserve(&high).unwrap();
-        assert!(slots.reserve(&high).is_none() && slots.reserve(&digest(0, 100)).is_none());
-        assert!(slots.reserve(&low).is_some());
+        let slot = slots.reserve(high).unwrap();
+        assert!(slots.reserve(high).is_none() && slots.reserve(small).is_none());
+        assert!(slots.reserve(low).is_some());
         let (sender, thread) = oneshot::channel();
         slot.spawn(async { sender.send(current_thread()).unwrap() });
         assert_eq!(thread.await.unwrap(), Some(1));
-        while slots.reserve(&high).is_none() {
+        while slots.reserve(high).is_none() {
             std::thread::yield_now();
         }
     }

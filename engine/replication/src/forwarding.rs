@@ -114,7 +114,7 @@ impl Writer {
         sent?;
         match upstream.zip(written_upstream) {
             Some((upstream, Ok(()) | Err(TierError::Unsupported(_)))) => {
-                upstream.mark_written(vec![digest]);
+                upstream.mark_written(&[digest]);
             }
             Some((_, Err(error))) => {
                 let why = format!("the upstream cache did not store {digest}: {error}");

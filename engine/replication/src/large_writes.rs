@@ -10,7 +10,10 @@ use crate::{
     replication_loop::{Request, Write},
     writer::{Copies, Item, Key, Writer},
 };
-use cache::{TierResult, transfer_threads::TransferSlots};
+use cache::{
+    TierResult,
+    transfer_threads::{TransferKey, TransferSlots},
+};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -30,7 +33,9 @@ pub(super) fn start(
     };
     // While nodes disagree, a write also goes to a former replica.
     let slot = match item.key {
-        Key::Blob(digest) if writer.peers.placement().view().is_agreed => slots.reserve(&digest),
+        Key::Blob(digest) if writer.peers.placement().view().is_agreed => {
+            slots.reserve(TransferKey::of([&digest]))
+        }
         _ => None,
     };
     let Some(slot) = slot else { return Some(write) };

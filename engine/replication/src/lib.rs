@@ -61,7 +61,7 @@ use cache::{
         ClusterLeases, CopyMode, DirectCalls, LocalReplica, NodeQueries, Replicas,
         ReplicationStatus, ResultKey, SourceQuery, with_leases,
     },
-    transfer_threads::TransferSlots,
+    transfer_threads::{TransferKey, TransferSlots},
 };
 use futures_util::future::{BoxFuture, join3};
 use std::{
@@ -428,7 +428,7 @@ impl Replicas for ClusterCache {
         {
             let writer = self.writer.clone();
             let write = async move { writer.write_arriving(digest, progress).await };
-            match self.arriving_slots.reserve(&digest) {
+            match self.arriving_slots.reserve(TransferKey::of([&digest])) {
                 Some(slot) => slot.spawn(with_leases(self.unleased.is_some(), write)),
                 // If the loop is busy, the blob is replicated when it is complete.
                 None => drop(self.run(write)),

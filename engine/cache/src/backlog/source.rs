@@ -29,10 +29,10 @@ pub(crate) trait BacklogSource: Send + Sync + 'static {
 
     /// Returns the blobs that are known to be corrupt upstream. They are written even where the
     /// upstream claims to have them.
-    fn find_corrupt_upstream(&self, digests: Vec<Digest>) -> BoxFuture<'_, Vec<Digest>>;
+    fn find_corrupt_upstream(&self, digests: &[Digest]) -> Vec<Digest>;
 
     /// Notes that the upstream has the right bytes of these blobs now.
-    fn mark_written_upstream(&self, digests: Vec<Digest>);
+    fn mark_written_upstream(&self, digests: &[Digest]);
 
     /// Reads the result of an action; `None` where this node has none any more.
     fn read_action_result<'a>(
@@ -77,11 +77,11 @@ impl BacklogSource for CasBacklogSource {
         })
     }
 
-    fn find_corrupt_upstream(&self, digests: Vec<Digest>) -> BoxFuture<'_, Vec<Digest>> {
-        Box::pin(self.upstream.find_corrupt(digests))
+    fn find_corrupt_upstream(&self, digests: &[Digest]) -> Vec<Digest> {
+        self.upstream.find_corrupt(digests)
     }
 
-    fn mark_written_upstream(&self, digests: Vec<Digest>) {
+    fn mark_written_upstream(&self, digests: &[Digest]) {
         self.upstream.mark_written(digests);
     }
 

@@ -98,15 +98,14 @@ impl BacklogSource for FakeBackend {
         self
     }
 
-    fn find_corrupt_upstream(&self, digests: Vec<Digest>) -> BoxFuture<'_, Vec<Digest>> {
-        let wrong = |stores: &mut FakeStores| {
-            digests.into_iter().filter(|digest| stores.corrupt_upstream.contains(digest)).collect()
-        };
-        let wrong: Vec<Digest> = self.with(wrong);
-        async move { wrong }.boxed()
+    fn find_corrupt_upstream(&self, digests: &[Digest]) -> Vec<Digest> {
+        self.with(|stores| {
+            let digests = digests.iter().copied();
+            digests.filter(|digest| stores.corrupt_upstream.contains(digest)).collect()
+        })
     }
 
-    fn mark_written_upstream(&self, digests: Vec<Digest>) {
+    fn mark_written_upstream(&self, digests: &[Digest]) {
         self.with(|stores| {
             digests.iter().for_each(|digest| _ = stores.corrupt_upstream.remove(digest))
         });

@@ -78,7 +78,7 @@ impl BacklogUploader {
     /// Writes the blobs that the upstream lacks, or has corrupt. If it refuses a whole batch, each
     /// half is retried, so that one bad blob does not block the others.
     async fn upload_blobs(&self, blobs: &[Digest]) -> Result<Vec<UploadOutcome>, TierError> {
-        let corrupt = self.source.find_corrupt_upstream(blobs.to_vec()).await;
+        let corrupt = self.source.find_corrupt_upstream(blobs);
         let transfer = Transfer::new(self.source.blobs(), &*self.client);
         let transfer = Transfer { small_bytes_max: self.small_bytes_max, ..transfer };
         let (mut outcomes, mut written) = (vec![UploadOutcome::Stored; blobs.len()], Vec::new());
@@ -107,7 +107,7 @@ impl BacklogUploader {
             }
         }
         if !written.is_empty() {
-            self.source.mark_written_upstream(written);
+            self.source.mark_written_upstream(&written);
         }
         Ok(outcomes)
     }

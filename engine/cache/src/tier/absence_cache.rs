@@ -3,8 +3,9 @@
 use base::digest::Digest;
 use std::{collections::HashMap, time::Duration};
 
-/// At this limit expired entries are removed, or all entries if none has expired.
-const ENTRIES_MAX: usize = 100_000;
+/// At this limit expired entries are removed, or all entries if none has expired. A tier has 32
+/// such caches.
+const ENTRIES_MAX: usize = 4096;
 /// How long a corrupt blob counts as missing upstream, so that a node that has the right bytes
 /// writes it again.
 pub(crate) const CORRUPT_TTL: Duration = Duration::from_secs(600);
@@ -23,7 +24,7 @@ enum BlobState {
     Corrupt,
 }
 
-/// The entries for one tier. Callers pass the time.
+/// The entries for one range of hashes. Callers pass the time.
 #[derive(Debug)]
 pub(crate) struct AbsenceCache {
     states: HashMap<Digest, (BlobState, Duration)>,

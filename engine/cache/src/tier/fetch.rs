@@ -6,8 +6,9 @@
 use crate::{
     TierError, TierResult, UnverifiedBlobStream,
     tier::{
+        fetch_table::{FetchResult, SmallResponse},
         handle::{FetchPhase, Reply},
-        request_loop::{FetchResult, TierContext},
+        request_loop::TierContext,
     },
     transfer_threads::{TransferKey, run_transfer},
 };
@@ -39,7 +40,7 @@ pub(crate) struct SmallFetch {
     /// Why an earlier call could not tell whether the tier has the blob.
     pub(crate) inconclusive: Option<TierError>,
     /// To the requests.
-    pub(crate) answer: watch::Sender<Option<Result<Bytes>>>,
+    pub(crate) answer: watch::Sender<SmallResponse>,
 }
 
 /// A fetch and what the tier has answered.
@@ -53,18 +54,17 @@ pub(crate) async fn fetch_large(
     context: &TierContext,
     digest: Digest,
     phase: &Arc<watch::Sender<FetchPhase>>,
-) -> FetchResult {
-    let fetched = {
-        let (own_context, own_phase) = (context.clone(), phase.clone());
-        let fetch = async move { fetch_into_store(&own_context, digest, &own_phase).await };
-        let fetch = pin!(run_transfer(TransferKey::of([&digest]), fetch));
-        let no_subscriber = pin!(phase.closed());
-        match select(fetch, no_subscriber).await {
-            Either::Left((fetched, _)) => fetched,
-            Either::Right(_) => {
-                context.counters.abandoned.add(1);
-                return FetchResult::Unknown;
-            }
+) {
+    let (own_context, own_phase) = (context.clone(), phase.clone());
+    let fetch = async move { fetch_into_store(&own_context, digest, &own_phase).await };
+    let mut fetch = pin!(run_transfer(TransferKey::of([&digest]), fetch));
+    let fetched = loop {
+        if let Either::Left((fetched, _)) = select(&mut fetch, pin!(phase.closed())).await {
+            break fetched;
+        }
+        if context.table.abandon(&digest, phase) {
+            context.counters.abandoned.add(1);
+            return;
         }
     };
     let result = match &fetched {
@@ -83,6 +83,7 @@ pub(crate) async fn fetch_large(
         }
         Err(_) => FetchResult::Unknown,
     };
+    context.table.finish(digest, result);
     if let Err(error) = fetched {
         let error = context.blob_error(digest, error);
         // A subscriber that already reads gets the error from the partial blob.
@@ -92,7 +93,6 @@ pub(crate) async fn fetch_large(
             }
         });
     }
-    result
 }
 
 async fn fetch_into_store(
@@ -226,21 +226,21 @@ fn digests_of(fetches: &[SmallFetch]) -> Vec<Digest> {
     fetches.iter().map(|fetch| fetch.digest).collect()
 }
 
-/// Fetches small blobs in one call. Also returns the fetches that further servers of the tier may
+/// Fetches small blobs in one call. Returns the fetches that further servers of the tier may
 /// answer; their requests still wait.
 pub(crate) async fn fetch_small(
     context: &TierContext,
     fetches: Vec<SmallFetch>,
-) -> (Vec<(Digest, FetchResult)>, Vec<SmallFetch>) {
-    let (key, own_context) = (TransferKey::of(&digests_of(&fetches)), context.clone());
-    let (answered, are_right, open) = run_transfer(key, async move {
-        let (answered, open) = read_small(&own_context, fetches).await;
-        let are_right = store_and_check(&own_context, &answered).await;
-        (answered, are_right, open)
+) -> Vec<SmallFetch> {
+    let key = TransferKey::of(fetches.iter().map(|fetch| &fetch.digest));
+    let context = context.clone();
+    run_transfer(key, async move {
+        let (answered, open) = read_small(&context, fetches).await;
+        let are_right = store_and_check(&context, &answered).await;
+        finish_fetches(&context, answered, are_right);
+        open
     })
-    .await;
-    // On the loop's thread, so that it knows of absent blobs before the next request.
-    (finish_fetches(context, answered, are_right), open)
+    .await
 }
 
 /// Returns the answered fetches, and those for further servers.
@@ -263,10 +263,10 @@ async fn read_small(
 }
 
 /// Fetches the blobs that their first server did not supply.
-pub(crate) async fn fetch_elsewhere(
-    context: &TierContext,
-    fetches: Vec<SmallFetch>,
-) -> Vec<(Digest, FetchResult)> {
+pub(crate) async fn fetch_elsewhere(context: &TierContext, fetches: Vec<SmallFetch>) {
+    if fetches.is_empty() {
+        return;
+    }
     let read = match context.client.sharded() {
         Some(tier) => Ok(tier.read_elsewhere(digests_of(&fetches)).await),
         None => Err(TierError::NotFound),
@@ -278,7 +278,7 @@ pub(crate) async fn fetch_elsewhere(
         }
     }
     let are_right = store_and_check(context, &answered).await;
-    finish_fetches(context, answered, are_right)
+    finish_fetches(context, answered, are_right);
 }
 
 /// The answer to each fetch. If the call failed, all have its error.
@@ -292,12 +292,7 @@ fn with_answers(
 }
 
 /// Answers the requests that wait for these blobs.
-fn finish_fetches(
-    context: &TierContext,
-    fetches: Vec<AnsweredFetch>,
-    are_right: Vec<bool>,
-) -> Vec<(Digest, FetchResult)> {
-    let mut results = Vec::with_capacity(fetches.len());
+fn finish_fetches(context: &TierContext, fetches: Vec<AnsweredFetch>, are_right: Vec<bool>) {
     for ((fetch, answer), is_right) in fetches.into_iter().zip(are_right) {
         let digest = fetch.digest;
         let result = match &answer {
@@ -323,10 +318,9 @@ fn finish_fetches(
             FetchResult::Fetched => Ok(bytes),
             _ => Err(BlobError::NotFound(digest)),
         });
+        context.table.finish(digest, result);
         fetch.answer.send_replace(Some(answer));
-        results.push((digest, result));
     }
-    results
 }
 
 /// Stores the blobs that are to be stored. Returns for each answer whether it has the right bytes.

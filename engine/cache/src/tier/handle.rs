@@ -1,16 +1,18 @@
 //! [`TierHandle`]: the handle to one tier, for any thread. It sends requests to the loop on the
-//! tier thread ([`crate::tier::request_loop`]) and waits for the answers.
+//! tier thread ([`crate::tier::request_loop`]) and waits for the responses. A read of many bytes
+//! starts on a transfer thread instead, while that has a free slot.
 
 use crate::{
     BlobSource, Cas, MemoryBlobs, Tier,
     cluster::{DirectCalls, with_leases},
     tier::{
         counters::TierCounters,
-        read_history::ReadHistory,
+        fetch_requests::{self, SmallRequest},
+        fetch_table::FetchTable,
         request_loop::{Caller, TierConfig, TierContext, TierLoop},
     },
     transfer::STREAMED_BLOB_BYTES_MIN,
-    transfer_threads::TransferSlots,
+    transfer_threads::{TransferKey, TransferSlot, TransferSlots},
 };
 use base::{
     digest::Digest,
@@ -33,8 +35,8 @@ const REQUESTS_MAX: usize = 4096;
 
 /// Pieces of an [`UnstoredBlob`] that wait for its reader.
 const UNSTORED_PIECES_MAX: usize = 8;
-/// Such blobs that each transfer thread reads without the loop. Further ones go through it.
-const UNSTORED_SLOTS: usize = 16;
+/// Reads that each transfer thread serves without the loop. Further ones go through it.
+const READ_SLOTS: usize = 32;
 
 /// How far the fetch of a large blob is.
 #[derive(Clone)]
@@ -82,24 +84,12 @@ pub(crate) enum TierRequest {
         reply: Reply<()>,
     },
     FetchMany {
-        digests: Vec<Digest>,
-        options: FetchOptions,
-        /// Whether the store needs only what is read often.
-        is_read: bool,
+        request: SmallRequest,
         reply: Reply<Vec<Result<Bytes>>>,
     },
     FindMissing {
         digests: Vec<Digest>,
         reply: Reply<Result<Vec<Digest>>>,
-    },
-    /// Which of these blobs are known to be corrupt upstream.
-    FindCorrupt {
-        digests: Vec<Digest>,
-        reply: Reply<Vec<Digest>>,
-    },
-    /// The backlog wrote these blobs upstream.
-    MarkWritten {
-        digests: Vec<Digest>,
     },
     Write {
         source: Box<dyn BlobSource>,
@@ -162,11 +152,7 @@ pub struct TierHandle {
 #[derive(Clone)]
 struct SharedTier {
     requests: async_channel::Sender<(Caller, TierRequest)>,
-    client: Arc<dyn Tier>,
-    counters: Arc<TierCounters>,
     batch_bytes_max: u64,
-    history: Arc<ReadHistory>,
-    /// For the reads that start in `slots`.
     context: TierContext,
     slots: TransferSlots,
     /// Set on a data core, if the tier is the cluster.
@@ -185,26 +171,21 @@ impl TierHandle {
         config: TierConfig,
     ) -> (Self, impl Future<Output = ()> + Send) {
         let (requests, inbox) = async_channel::bounded(REQUESTS_MAX);
-        let (counters, clock) = (Arc::new(TierCounters::default()), Clock::start());
-        let history = Arc::new(ReadHistory::new(clock));
-        let context = TierContext { role, client, store, counters };
-        let request_loop = TierLoop::new(context.clone(), config, clock, history.clone());
-        let TierContext { client, counters, .. } = context.clone();
-        let slots = TransferSlots::default();
+        let table = Arc::new(FetchTable::new(&config, Clock::start()));
         let batch_bytes_max = client.batch_bytes_max();
+        let context = TierContext { role, client, store, counters: Arc::default(), table };
+        let request_loop = TierLoop::new(context.clone(), config.jobs_max);
+        let slots = TransferSlots::default();
         let shared = SharedTier {
             requests,
-            client,
-            counters,
             batch_bytes_max,
-            history,
             context,
             slots: slots.clone(),
             direct_calls: None,
             takes_leases: true,
         };
         let run = async move {
-            slots.open(UNSTORED_SLOTS);
+            slots.open(READ_SLOTS);
             request_loop.run(inbox).await;
         };
         (Self { shared: Arc::new(shared) }, run)
@@ -230,24 +211,24 @@ impl TierHandle {
     /// The tier itself, to be called on the tier thread.
     #[must_use]
     pub fn client(&self) -> &dyn Tier {
-        &*self.shared.client
+        &*self.shared.context.client
     }
 
     /// The name in logs and metrics.
     #[must_use]
     pub fn name(&self) -> &str {
-        self.shared.client.name()
+        self.shared.context.client.name()
     }
 
     /// The counters since the node started.
     #[must_use]
     pub fn counters(&self) -> &TierCounters {
-        &self.shared.counters
+        &self.shared.context.counters
     }
 
     /// Whether the tier can have such a blob at all.
     pub(crate) fn may_have(&self, digest: &Digest) -> bool {
-        self.shared.client.may_have(digest)
+        self.shared.context.client.may_have(digest)
     }
 
     /// Whether to use [`TierHandle::fetch`] for a blob, instead of [`TierHandle::fetch_many`] and
@@ -267,8 +248,16 @@ impl TierHandle {
         if let Some(span) = &mut span {
             span.set("ringforge.bytes", digest.size());
         }
-        let request = |reply| TierRequest::Fetch { digest, options, reply };
-        let mut subscription = self.send_request(span.as_ref(), request).await?;
+        let mut subscription = if let Some(slot) = self.reserve_slot(&[digest]) {
+            let (reply, subscription) = oneshot::channel();
+            let context = self.shared.context.clone();
+            let serve = fetch_requests::serve_large(context, digest, options, reply);
+            self.spawn(slot, span.as_ref(), serve);
+            subscription.await.map_err(|_| BlobError::Stopped)?
+        } else {
+            let request = |reply| TierRequest::Fetch { digest, options, reply };
+            self.send_request(span.as_ref(), request).await?
+        };
         let answered = subscription.wait_for(|phase| !matches!(phase, FetchPhase::Requested)).await;
         let phase = answered.map(|phase| phase.clone()).map_err(|_| BlobError::Stopped)?;
         match phase {
@@ -302,11 +291,11 @@ impl TierHandle {
     /// `None` unless this is the first read of a blob that other nodes keep: most are read once,
     /// and storing one costs more than reading it twice. If its first piece fails, fetch the blob.
     pub(crate) async fn proxy_first_read(&self, digest: Digest) -> Option<UnstoredBlob> {
-        let SharedTier { history, client, .. } = &*self.shared;
-        if !client.sharded()?.keeps(&digest) || history.was_read(&digest) {
+        let TierContext { table, client, .. } = &self.shared.context;
+        if !client.sharded()?.keeps(&digest) || table.history.was_read(&digest) {
             return None;
         }
-        history.note_read(&digest);
+        table.history.note_read(&digest);
         Some(UnstoredBlob::verified(digest, self.stream_pieces(digest, true).await.ok()?))
     }
 
@@ -317,11 +306,10 @@ impl TierHandle {
     ) -> Result<async_channel::Receiver<Result<Bytes>>> {
         let span = self.start_span("tier.read", 1);
         let (sender, pieces) = async_channel::bounded(UNSTORED_PIECES_MAX);
-        if let Some(slot) = self.shared.slots.reserve(&digest) {
+        if let Some(slot) = self.reserve_slot(&[digest]) {
             let context = self.shared.context.clone();
             let read = async move { context.read_unstored(digest, is_proxied, &sender).await };
-            let read = with_leases(self.shared.takes_leases, read);
-            slot.spawn(trace::in_context(trace::context_of(span.as_ref()), read));
+            self.spawn(slot, span.as_ref(), read);
             return Ok(pieces);
         }
         let request =
@@ -340,8 +328,23 @@ impl TierHandle {
         options: FetchOptions,
     ) -> Result<Vec<Result<Bytes>>> {
         let span = self.start_span("tier.read_many", digests.len());
-        let request = |reply| TierRequest::FetchMany { digests, options, is_read: false, reply };
-        self.send_request(span.as_ref(), request).await
+        self.request_small(span.as_ref(), SmallRequest { digests, options, is_read: false }).await
+    }
+
+    async fn request_small(
+        &self,
+        span: Option<&Span>,
+        request: SmallRequest,
+    ) -> Result<Vec<Result<Bytes>>> {
+        let Some(slot) = self.reserve_slot(&request.digests) else {
+            return self
+                .send_request(span, |reply| TierRequest::FetchMany { request, reply })
+                .await;
+        };
+        let (reply, blobs) = oneshot::channel();
+        let context = self.shared.context.clone();
+        self.spawn(slot, span, fetch_requests::serve_small(context, request, reply));
+        blobs.await.map_err(|_| BlobError::Stopped)
     }
 
     /// Reads small blobs; one answer for each, in order. A blob that the tier keeps is stored only
@@ -355,12 +358,12 @@ impl TierHandle {
         options: FetchOptions,
     ) -> Result<Vec<Result<Bytes>>> {
         let span = self.start_span("tier.read_many", digests.len());
-        let request = |digests| {
-            let request =
-                move |reply| TierRequest::FetchMany { digests, options, is_read: true, reply };
-            self.send_request(span.as_ref(), request)
+        let request = |digests: Vec<Digest>| {
+            self.request_small(span.as_ref(), SmallRequest { digests, options, is_read: true })
         };
-        let SharedTier { history, counters, client, direct_calls, .. } = &*self.shared;
+        let TierContext { table, counters, client, .. } = &self.shared.context;
+        let history = &table.history;
+        let direct_calls = &self.shared.direct_calls;
         let Some((direct_calls, tier)) = direct_calls.as_ref().zip(client.sharded()) else {
             return request(digests).await;
         };
@@ -390,7 +393,7 @@ impl TierHandle {
 
     /// The reads of blobs that were missing or corrupt, since the start.
     pub(crate) fn failed_reads(&self) -> u64 {
-        self.shared.history.failures()
+        self.shared.context.table.history.failures()
     }
 
     /// Returns the digests that the tier does not have.
@@ -398,7 +401,7 @@ impl TierHandle {
         let span = self.start_span("tier.find_missing", digests.len());
         // Only the loop knows which blobs are reported present but cannot be read.
         if let Some(direct_calls) = &self.shared.direct_calls
-            && !self.shared.history.has_failed(&digests)
+            && !self.shared.context.table.history.has_failed(&digests)
             && let Some(missing) = direct_calls.find_missing(&digests).await
         {
             return Ok(missing);
@@ -408,21 +411,15 @@ impl TierHandle {
     }
 
     /// Returns the blobs that are known to be corrupt upstream, or that the tier claims to have
-    /// and does not give. They have to be written even where the tier says it has them. Returns
-    /// none where the loop is overloaded.
-    pub async fn find_corrupt(&self, digests: Vec<Digest>) -> Vec<Digest> {
-        let request = |reply| TierRequest::FindCorrupt { digests, reply };
-        self.send_request(None, request).await.unwrap_or_default()
+    /// and does not give. They have to be written even where the tier says it has them.
+    #[must_use]
+    pub fn find_corrupt(&self, digests: &[Digest]) -> Vec<Digest> {
+        self.shared.context.table.find_corrupt(digests)
     }
 
-    /// Tells the loop that the backlog wrote these blobs upstream.
-    pub fn mark_written(&self, digests: Vec<Digest>) {
-        // Where the inbox is full this is lost, and the blobs count as corrupt until that expires.
-        drop(
-            self.shared
-                .requests
-                .try_send((Caller::default(), TierRequest::MarkWritten { digests })),
-        );
+    /// Records that these blobs were written upstream without the loop.
+    pub fn mark_written(&self, digests: &[Digest]) {
+        digests.iter().for_each(|digest| self.shared.context.table.mark_written(digest));
     }
 
     /// The number of requests that wait for the loop, and its maximum.
@@ -491,7 +488,23 @@ impl TierHandle {
 
     /// A span from the request to its answer, where the caller's request is traced.
     fn start_span(&self, name: &'static str, blobs: usize) -> Option<Span> {
-        trace::start_upstream_span(name, self.shared.client.name(), blobs)
+        trace::start_upstream_span(name, self.shared.context.client.name(), blobs)
+    }
+
+    /// `None` leaves the request to the loop, which refuses it once the handle is closed.
+    fn reserve_slot(&self, digests: &[Digest]) -> Option<TransferSlot<'_>> {
+        let slot = self.shared.slots.reserve(TransferKey::of(digests));
+        slot.filter(|_| !self.shared.requests.is_closed())
+    }
+
+    fn spawn(
+        &self,
+        slot: TransferSlot<'_>,
+        span: Option<&Span>,
+        read: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let read = with_leases(self.shared.takes_leases, read);
+        slot.spawn(trace::in_context(trace::context_of(span), read));
     }
 
     async fn send_request<T>(

@@ -9,6 +9,8 @@ pub(crate) mod batches;
 pub(crate) mod combined_queries;
 pub(crate) mod counters;
 mod fetch;
+mod fetch_requests;
+mod fetch_table;
 pub(crate) mod handle;
 mod presence;
 mod proxy;

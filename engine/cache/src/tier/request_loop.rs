@@ -1,47 +1,36 @@
-//! The loop behind a [`crate::TierHandle`]. Requests for one blob share a fetch, absence is cached
-//! (`absence_cache.rs`), and small requests for one server share calls (`combined_queries.rs`). The
-//! calls run as concurrent jobs, for which the loop never waits.
+//! The loop behind a [`crate::TierHandle`]. Small requests for one server share calls
+//! (`combined_queries.rs`). The calls run as concurrent jobs, for which the loop never waits.
 
 use crate::{
     BlobSource, ServerNumber, Tier, TierError, Transfer, TransferReport,
     cluster::with_leases,
-    split_into_batches,
     tier::{
-        absence_cache::AbsenceCache,
         combined_queries::CombinedQueries,
         counters::TierCounters,
         fetch::{self, SmallFetch},
-        handle::{FetchOptions, FetchPhase, FetchSubscription, Reply, TierRequest},
+        fetch_requests,
+        fetch_table::FetchTable,
+        handle::{FetchPhase, FetchSubscription, Reply, TierRequest},
         presence::{self, PRESENCE_CALL_BYTES_MAX, PresenceQuery},
         proxy::proxy_to_reader,
-        read_history::ReadHistory,
     },
-    transfer::STREAMED_BLOB_BYTES_MIN,
     transfer_threads::{TransferKey, run_transfer},
 };
 use base::{
     digest::Digest,
-    env::clock::Clock,
     trace::{self, SpanContext},
 };
 use bytes::Bytes;
 use futures_util::{
-    future::{BoxFuture, OptionFuture, join_all},
+    future::{BoxFuture, OptionFuture},
     stream::{FuturesUnordered, StreamExt},
 };
-use std::{
-    collections::{HashMap, HashSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 use store::{
     Store,
     blob::{BlobError, Result},
 };
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep_until},
-};
+use tokio::time::{Instant, sleep_until};
 
 /// Requests that are taken together from the inbox, so that they can share calls.
 const REQUESTS_TOGETHER_MAX: usize = 64;
@@ -63,38 +52,18 @@ pub struct TierConfig {
 
 /// What the loop learns from a job that has ended.
 pub(crate) enum JobResult {
-    /// Fetches, by digest.
-    Fetch(Vec<(Digest, FetchResult)>),
     /// A call for small blobs.
     SmallFetch {
         /// Set if the call was shared.
         server: Option<CallKey>,
-        results: Vec<(Digest, FetchResult)>,
         /// The fetches that further servers may answer.
         open: Vec<SmallFetch>,
         caller: Caller,
     },
     /// A shared presence call.
     CombinedPresence(CallKey),
-    /// Blobs that the tier did not supply before, and now claims to have.
-    FindMissing(Vec<Digest>),
-    /// Blobs that the tier stored.
-    Write(Vec<Digest>),
     /// Nothing.
     Other,
-}
-
-/// How the fetch of one blob ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FetchResult {
-    /// The blob was received and verified.
-    Fetched,
-    /// The tier does not have it.
-    Absent,
-    /// The tier sent bytes that do not match the digest.
-    Corrupt,
-    /// The call failed, or was cancelled.
-    Unknown,
 }
 
 /// What every job needs.
@@ -105,6 +74,7 @@ pub(crate) struct TierContext {
     pub(crate) client: Arc<dyn Tier>,
     pub(crate) store: Store,
     pub(crate) counters: Arc<TierCounters>,
+    pub(crate) table: Arc<FetchTable>,
 }
 
 impl TierContext {
@@ -173,13 +143,6 @@ impl TierContext {
     }
 }
 
-/// A fetch that other requests can join.
-#[derive(Clone)]
-enum SharedFetch {
-    Large(Arc<watch::Sender<FetchPhase>>),
-    Small(watch::Receiver<Option<Result<Bytes>>>),
-}
-
 /// On whose behalf a request is made.
 #[derive(Clone, Default)]
 pub(crate) struct Caller {
@@ -196,14 +159,9 @@ pub(crate) type SharedCalls<Q> = CombinedQueries<CallKey, (Caller, Q)>;
 /// The state of the loop.
 pub(crate) struct TierLoop {
     context: TierContext,
-    config: TierConfig,
-    fetches: HashMap<Digest, SharedFetch>,
+    jobs_max: usize,
     small_fetches: SharedCalls<SmallFetch>,
     presence: SharedCalls<PresenceQuery>,
-    /// A blob that the tier keeps comes to the store when it is read a second time.
-    history: Arc<ReadHistory>,
-    absence_cache: AbsenceCache,
-    clock: Clock,
 }
 
 type Jobs = FuturesUnordered<BoxFuture<'static, JobResult>>;
@@ -241,30 +199,17 @@ impl<'a> CallerJobs<'a> {
     ) {
         let (context, caller) = (context.clone(), self.caller.clone());
         self.push(async move {
-            let (results, open) = fetch::fetch_small(&context, fetches).await;
-            JobResult::SmallFetch { server, results, open, caller }
+            let open = fetch::fetch_small(&context, fetches).await;
+            JobResult::SmallFetch { server, open, caller }
         });
     }
 }
 
 impl TierLoop {
-    pub(crate) fn new(
-        context: TierContext,
-        config: TierConfig,
-        clock: Clock,
-        history: Arc<ReadHistory>,
-    ) -> Self {
+    pub(crate) fn new(context: TierContext, jobs_max: usize) -> Self {
         let small_fetches = CombinedQueries::new(context.client.batch_bytes_max());
-        Self {
-            context,
-            fetches: HashMap::new(),
-            small_fetches,
-            presence: CombinedQueries::new(PRESENCE_CALL_BYTES_MAX),
-            history,
-            absence_cache: AbsenceCache::new(config.absent_kept),
-            clock,
-            config,
-        }
+        let presence = CombinedQueries::new(PRESENCE_CALL_BYTES_MAX);
+        Self { context, jobs_max, small_fetches, presence }
     }
 
     /// Runs until the inbox is closed, and then cancels the jobs that still run.
@@ -276,11 +221,11 @@ impl TierLoop {
             tokio::select! {
                 biased;
                 Some(result) = jobs.next(), if !jobs.is_empty() => self.finish_job(result, &jobs),
-                request = inbox.recv(), if jobs.len() < self.config.jobs_max => {
+                request = inbox.recv(), if jobs.len() < self.jobs_max => {
                     let Ok((caller, request)) = request else { return };
                     self.start_request(request, &CallerJobs { jobs: &jobs, caller });
                     for _ in 1..REQUESTS_TOGETHER_MAX {
-                        if jobs.len() >= self.config.jobs_max {
+                        if jobs.len() >= self.jobs_max {
                             break;
                         }
                         let Ok((caller, request)) = inbox.try_recv() else { break };
@@ -314,7 +259,10 @@ impl TierLoop {
         let context = self.context.clone();
         match request {
             TierRequest::Fetch { digest, options, reply } => {
-                drop(reply.send(self.fetch(digest, options, jobs)));
+                jobs.push(async move {
+                    fetch_requests::serve_large(context, digest, options, reply).await;
+                    JobResult::Other
+                });
             }
             TierRequest::JoinFetch { digest, reply } => self.join_fetch(&digest, reply, jobs),
             TierRequest::ReadUnstored { digest, is_proxied, pieces, reply } => {
@@ -324,16 +272,17 @@ impl TierLoop {
                     JobResult::Other
                 }));
             }
-            TierRequest::FetchMany { digests, options, is_read, reply } => {
-                self.fetch_many(&digests, options, is_read, reply, jobs);
+            TierRequest::FetchMany { request, reply } => {
+                let (fetches, respond) = fetch_requests::admit_small(&context, request, reply);
+                self.start_small_fetches(fetches, jobs);
+                jobs.push(async move {
+                    respond.await;
+                    JobResult::Other
+                });
             }
             TierRequest::FindMissing { digests, reply } => {
                 self.find_missing(digests, reply, jobs);
             }
-            TierRequest::FindCorrupt { digests, reply } => {
-                drop(reply.send(self.find_corrupt(&digests)));
-            }
-            TierRequest::MarkWritten { digests } => self.mark_written(&digests),
             TierRequest::Write { source, digests, is_checked, reply } => {
                 self.write(source, digests, is_checked, reply, jobs);
             }
@@ -365,25 +314,17 @@ impl TierLoop {
         reply: Reply<Vec<Result<()>>>,
         jobs: &CallerJobs<'_>,
     ) {
-        let (context, corrupt) = (self.context.clone(), self.find_corrupt(&digests));
-        let write = run_transfer(TransferKey::of(&digests), async move {
+        let context = self.context.clone();
+        jobs.push(run_transfer(TransferKey::of(&digests), async move {
+            let corrupt = context.table.find_corrupt(&digests);
             let is_checked = |digest: &Digest| is_checked && !corrupt.contains(digest);
-            (context.write(&*source, &digests, is_checked).await, digests)
-        });
-        // The loop clears the corrupt marks before it takes the caller's next request.
-        jobs.push(async move {
-            let (results, mut digests) = write.await;
-            let mut are_stored = results.iter().map(Result::is_ok);
-            digests.retain(|_| are_stored.next() == Some(true));
+            let results = context.write(&*source, &digests, is_checked).await;
+            for (digest, _) in digests.iter().zip(&results).filter(|(_, result)| result.is_ok()) {
+                context.table.mark_written(digest);
+            }
             drop(reply.send(results));
-            JobResult::Write(digests)
-        });
-    }
-
-    fn find_corrupt(&self, digests: &[Digest]) -> Vec<Digest> {
-        let now = self.clock.now();
-        let corrupt = digests.iter().filter(|digest| self.absence_cache.is_corrupt(digest, now));
-        corrupt.copied().collect()
+            JobResult::Other
+        }));
     }
 
     /// Queries which blobs the tier lacks. Those that are corrupt there count as missing.
@@ -393,76 +334,32 @@ impl TierLoop {
         reply: Reply<Result<Vec<Digest>>>,
         jobs: &CallerJobs<'_>,
     ) {
-        let now = self.clock.now();
-        // Nearly always there is none, and there are thousands of digests.
-        let corrupt = self.find_corrupt(&digests);
+        let table = self.context.table.clone();
+        let corrupt = table.find_corrupt(&digests);
         if !corrupt.is_empty() {
-            digests.retain(|digest| !self.absence_cache.is_corrupt(digest, now));
+            let corrupt: HashSet<&Digest> = corrupt.iter().collect();
+            digests.retain(|digest| !corrupt.contains(digest));
         }
-        // Blobs that the tier did not supply before. Where it now claims to have one, the absence
-        // cache has to know. A fetch that runs was sent before this call: its end proves nothing
-        // about the answer.
-        let was_absent = |digest: &&Digest| {
-            self.absence_cache.was_absent(digest) && !self.fetches.contains_key(*digest)
-        };
-        let mut claimed: HashSet<Digest> = digests.iter().filter(was_absent).copied().collect();
+        let mut absent = table.find_absent(&digests);
         let missing =
             presence::find_missing(&self.context, digests, &jobs.caller, &mut self.presence);
         jobs.push(async move {
-            let missing = missing.await;
-            match &missing {
-                Ok(missing) if !claimed.is_empty() => {
-                    for digest in missing {
-                        claimed.remove(digest);
-                    }
+            let missing = missing.await.map(|mut missing| {
+                for digest in &missing {
+                    absent.remove(digest);
                 }
-                Ok(_) => {}
-                Err(_) => claimed.clear(),
-            }
-            drop(reply.send(missing.map(|mut missing| {
+                absent.into_iter().for_each(|digest| table.mark_reported(digest));
                 missing.extend(corrupt);
                 missing
-            })));
-            JobResult::FindMissing(claimed.into_iter().collect())
+            });
+            drop(reply.send(missing));
+            JobResult::Other
         });
-    }
-
-    /// Joins the fetch of a large blob, or starts it.
-    fn fetch(
-        &mut self,
-        digest: Digest,
-        options: FetchOptions,
-        jobs: &CallerJobs<'_>,
-    ) -> FetchSubscription {
-        if let Some(SharedFetch::Large(phase)) = self.fetches.get(&digest) {
-            self.context.counters.fetches_joined.add(1);
-            return phase.subscribe();
-        }
-        let refusal = if digest.size() > self.config.blob_bytes_max {
-            let size_max = self.config.blob_bytes_max;
-            Some(BlobError::TooLarge { size: digest.size(), size_max })
-        } else {
-            let is_absent = self.is_known_absent(&digest, options.bypass_absence_cache);
-            is_absent.then_some(BlobError::NotFound(digest))
-        };
-        if let Some(refusal) = refusal {
-            return watch::channel(FetchPhase::Failed(refusal)).1;
-        }
-        let (phase, subscription) = watch::channel(FetchPhase::Requested);
-        let phase = Arc::new(phase);
-        self.fetches.insert(digest, SharedFetch::Large(phase.clone()));
-        let store = self.context.store.for_user(options.user);
-        let context = TierContext { store, ..self.context.clone() };
-        jobs.push(async move {
-            JobResult::Fetch(vec![(digest, fetch::fetch_large(&context, digest, &phase).await)])
-        });
-        subscription
     }
 
     /// Drops `reply` if no fetch of the blob is running.
     fn join_fetch(&self, digest: &Digest, reply: Reply<FetchSubscription>, jobs: &CallerJobs<'_>) {
-        let Some(SharedFetch::Large(phase)) = self.fetches.get(digest) else { return };
-        let mut subscription = phase.subscribe();
+        let Some(mut subscription) = self.context.table.subscribe(digest) else { return };
         jobs.push(async move {
             let started = subscription.wait_for(|phase| !matches!(phase, FetchPhase::Requested));
             // The caller checks the phase.
@@ -470,62 +367,6 @@ impl TierLoop {
             drop(reply.send(subscription));
             JobResult::Other
         });
-    }
-
-    /// Joins the fetches of small blobs, and starts one for the others. With `is_read`, a blob is
-    /// stored only if it is read often.
-    fn fetch_many(
-        &mut self,
-        digests: &[Digest],
-        options: FetchOptions,
-        is_read: bool,
-        reply: Reply<Vec<Result<Bytes>>>,
-        jobs: &CallerJobs<'_>,
-    ) {
-        let mut to_fetch = Vec::new();
-        let mut answers = Vec::with_capacity(digests.len());
-        for &digest in digests {
-            let running = self.fetches.get(&digest).cloned();
-            if let Some(SharedFetch::Small(answer)) = running {
-                self.context.counters.fetches_joined.add(1);
-                answers.push((digest, answer));
-                continue;
-            }
-            if self.is_known_absent(&digest, options.bypass_absence_cache)
-                || digest.size() > STREAMED_BLOB_BYTES_MIN
-            {
-                let absent = watch::channel(Some(Err(BlobError::NotFound(digest)))).1;
-                answers.push((digest, absent));
-                continue;
-            }
-            let (sender, answer) = watch::channel(None);
-            if running.is_none() {
-                self.fetches.insert(digest, SharedFetch::Small(answer.clone()));
-            }
-            let stored_for = (!is_read || self.is_read_often(digest)).then_some(options.user);
-            to_fetch.push(SmallFetch { digest, stored_for, inconclusive: None, answer: sender });
-            answers.push((digest, answer));
-        }
-        self.start_small_fetches(to_fetch, jobs);
-        jobs.push(async move {
-            let answers = answers.into_iter().map(|(digest, mut answer)| async move {
-                let answer = answer.wait_for(Option::is_some).await;
-                let answer = answer.ok().and_then(|answer| answer.clone());
-                answer.unwrap_or(Err(BlobError::NotFound(digest)))
-            });
-            drop(reply.send(join_all(answers).await));
-            JobResult::Other
-        });
-    }
-
-    /// Whether to store a blob that is read. Always store a blob that the tier may evict.
-    fn is_read_often(&mut self, digest: Digest) -> bool {
-        if !self.context.client.sharded().is_some_and(|tier| tier.keeps(&digest)) {
-            return true;
-        }
-        let was_read = self.history.was_read(&digest);
-        self.history.note_read(&digest);
-        was_read
     }
 
     fn start_small_fetches(&mut self, fetches: Vec<SmallFetch>, jobs: &CallerJobs<'_>) {
@@ -541,69 +382,26 @@ impl TierLoop {
                 None => uncombined.push(fetch),
             }
         }
-        let size = |fetch: &SmallFetch| fetch.digest.size();
-        for batch in split_into_batches(uncombined, size, client.batch_bytes_max()) {
+        for batch in fetch_requests::into_batches(&self.context, uncombined) {
             jobs.fetch_small(&self.context, batch, None);
         }
     }
 
     fn finish_job(&mut self, result: JobResult, jobs: &Jobs) {
-        let now = self.clock.now();
         match result {
             JobResult::CombinedPresence(server) => self.presence.end_call(server),
-            JobResult::Fetch(results) => self.finish_fetches(results),
-            JobResult::SmallFetch { server, results, open, caller } => {
+            JobResult::SmallFetch { server, open, caller } => {
                 // The next call to this server does not wait for the search at other servers.
                 server.into_iter().for_each(|server| self.small_fetches.end_call(server));
-                self.finish_fetches(results);
                 if !open.is_empty() {
                     let context = self.context.clone();
                     CallerJobs { jobs, caller }.push(async move {
-                        JobResult::Fetch(fetch::fetch_elsewhere(&context, open).await)
+                        fetch::fetch_elsewhere(&context, open).await;
+                        JobResult::Other
                     });
                 }
             }
-            JobResult::FindMissing(claimed) => {
-                for digest in claimed {
-                    self.absence_cache.record_reported_present(digest, now);
-                }
-            }
-            JobResult::Write(written) => self.mark_written(&written),
             JobResult::Other => {}
         }
-    }
-
-    /// Clears the corrupt mark, which must happen only after the write has succeeded.
-    fn mark_written(&mut self, digests: &[Digest]) {
-        digests.iter().for_each(|digest| self.absence_cache.remove(digest));
-    }
-
-    fn finish_fetches(&mut self, results: Vec<(Digest, FetchResult)>) {
-        let now = self.clock.now();
-        for (digest, result) in results {
-            self.fetches.remove(&digest);
-            if matches!(result, FetchResult::Absent | FetchResult::Corrupt) {
-                self.history.note_failure(&digest);
-            }
-            match result {
-                FetchResult::Absent => self.absence_cache.record_absent(digest, now),
-                FetchResult::Corrupt => self.absence_cache.record_corrupt(digest, now),
-                FetchResult::Fetched | FetchResult::Unknown => {}
-            }
-        }
-    }
-
-    /// Whether the blob is known to be absent from the tier, or corrupt there.
-    fn is_known_absent(&self, digest: &Digest, bypass_absence_cache: bool) -> bool {
-        let now = self.clock.now();
-        let is_absent = if bypass_absence_cache {
-            self.absence_cache.is_corrupt(digest, now)
-        } else {
-            self.absence_cache.is_absent(digest, now)
-        };
-        if is_absent {
-            self.context.counters.absence_cache_hits.add(1);
-        }
-        is_absent
     }
 }
