@@ -80,7 +80,7 @@ async fn start<'a>(
     // Lets the runtime close the listeners of the previous farm's relays.
     sleep(POLL_INTERVAL).await;
     let mut farm = Farm::new(options, plan);
-    farm.add_node([disks.settings(count), vec![farm.metrics_setting()]].concat()).await?;
+    farm.add_node(disks.settings(count)).await?;
     Ok(farm)
 }
 
@@ -127,7 +127,7 @@ pub(super) async fn balance(options: &FarmOptions, seed: Seed) -> Result<Line> {
     let farm = start(options, FarmPlan { settings, ..PLAN }, (&disks, DISKS)).await?;
     let groups = 3 * DISKS as u64 * DISK_MIB * GROUPS_PER_MIB;
     store_groups(&farm.connect(0, seed).await?, 0..groups).await?;
-    let (low, high) = range(&farm.metrics().await?.values("ringforge_disk_used_bytes", &[]));
+    let (low, high) = range(&farm.metrics(0).await?.values("ringforge_disk_used_bytes", &[]));
     let name = "most used ÷ least used of 4 disks, after two turnovers";
     Ok(line(
         name,
@@ -157,17 +157,17 @@ async fn lose_a_disk(options: &FarmOptions, seed: Seed, nodes: usize) -> Result<
         client.store_result(key, &[]).await?;
     }
     farm.wait_until_replicated().await?;
-    let (before, traffic_before) = (farm.metrics().await?, farm.relayed_bytes());
+    let (before, traffic_before) = (farm.metrics(0).await?, farm.relayed_bytes());
     let content = before.values("ringforge_disk_used_bytes", &[disks.path(DISKS - 1)]);
     let content = *content.first().context("the disk has no metrics")?;
     disks.destroy(DISKS - 1)?;
-    while farm.metrics().await?.values("ringforge_disk_state", &["\"failed\""]).iter().sum::<f64>()
+    while farm.metrics(0).await?.values("ringforge_disk_state", &["\"failed\""]).iter().sum::<f64>()
         < 1.0
     {
         sleep(POLL_INTERVAL).await;
     }
     farm.wait_until_replicated().await?;
-    while nodes > 1 && farm.metrics().await?.sum(BLOBS_METRIC)? < before.sum(BLOBS_METRIC)? {
+    while nodes > 1 && farm.metrics(0).await?.sum(BLOBS_METRIC)? < before.sum(BLOBS_METRIC)? {
         sleep(POLL_INTERVAL).await;
     }
     farm.wait_until_replicated().await?;

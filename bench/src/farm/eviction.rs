@@ -104,7 +104,7 @@ async fn copied_bytes(
     (key, value): (&'static str, &str),
 ) -> Result<Line> {
     let mut farm = Farm::new(options, PLAN);
-    farm.add_node(vec![farm.metrics_setting(), (key, value.to_owned())]).await?;
+    farm.add_node(vec![(key, value.to_owned())]).await?;
     let (main, mut pr) = (farm.connect(0, seed).await?, farm.connect(0, seed).await?);
     "pr".clone_into(&mut pr.instance);
     let (mut ticks, mut staying) = (interval(TICK_TIME), vec![Vec::new(); USE_TICKS]);
@@ -119,7 +119,7 @@ async fn copied_bytes(
         used.extend(blobs.iter().map(|blob| blob.digest.clone()));
         main.store(blobs).await?;
     }
-    let metrics = farm.metrics().await?;
+    let metrics = farm.metrics(0).await?;
     let copied = metrics.sum("ringforge_store_carried_bytes_total")?;
     let evicted = metrics.sum("ringforge_store_evicted_blobs_total")? * WEAR_BLOB_BYTES as f64;
     ensure!(evicted > 0.0, "{what} evicted nothing");

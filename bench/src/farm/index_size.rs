@@ -49,7 +49,7 @@ pub(super) async fn measure(options: &FarmOptions, seed: Seed) -> Result<Vec<Lin
         details,
     };
     let mut farm = Farm::new(options, PLAN);
-    farm.add_node(vec![farm.metrics_setting()]).await?;
+    farm.add_node(Vec::new()).await?;
     fill(&farm, seed, 0..BATCH_BLOBS).await?;
     let empty = resident_bytes(farm.pid(0))? as f64;
     let per_blob = |bytes: u64, blobs: f64| (bytes as f64 - empty) / blobs;
@@ -58,10 +58,10 @@ pub(super) async fn measure(options: &FarmOptions, seed: Seed) -> Result<Vec<Lin
     let steady = per_blob(resident_bytes(farm.pid(0))?, BLOBS as f64);
     let growing = per_blob(peak_resident_bytes(farm.pid(0))?, BLOBS as f64);
     fill(&farm, seed, BLOBS..EVICTING_BLOBS).await?;
-    let turn = 1e3 * farm.metrics().await?.sum("ringforge_core_longest_turn_seconds")?;
+    let turn = 1e3 * farm.metrics(0).await?.sum("ringforge_core_longest_turn_seconds")?;
     farm.restart(0, Duration::ZERO).await?;
     farm.wait_for("the start", |_| true).await?;
-    let left = farm.metrics().await?.sum("ringforge_core_blobs")?;
+    let left = farm.metrics(0).await?.sum("ringforge_core_blobs")?;
     ensure!(left < EVICTING_BLOBS as f64, "the store has evicted nothing");
     let starting = per_blob(peak_resident_bytes(farm.pid(0))?, left);
     drop(farm);

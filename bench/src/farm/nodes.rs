@@ -128,13 +128,8 @@ impl<'a> Farm<'a> {
         Ok(ServerSetup::new(GrpcClient::connect(&self.address(node)).await?, seed))
     }
 
-    /// The setting with which one node of the farm serves [`Self::metrics`].
-    pub(super) fn metrics_setting(&self) -> (&'static str, String) {
-        ("METRICS__LISTEN", self.address(METRICS_OFFSET))
-    }
-
-    pub(super) async fn metrics(&self) -> Result<Metrics> {
-        Metrics::read(&self.address(METRICS_OFFSET)).await
+    pub(super) async fn metrics(&self, node: usize) -> Result<Metrics> {
+        Metrics::read(&self.address(node + METRICS_OFFSET)).await
     }
 
     /// Changes a node's own settings for its next start.
@@ -210,6 +205,7 @@ impl<'a> Farm<'a> {
             ("EXECUTION__SLOTS", self.plan.slots.to_string()),
             ("SANDBOX__UID_FIRST", (900_000 + 100 * node).to_string()),
             ("STORE__BYTES_MAX", "2GiB".to_owned()),
+            ("METRICS__LISTEN", self.address(node + METRICS_OFFSET)),
             ("CLUSTER__LISTEN", gossip(node)),
             ("CLUSTER__PEERS", (0..SEED_NODES).map(gossip).collect::<Vec<_>>().join(",")),
             ("CLUSTER__RESOLVE_EVERY", "1s".to_owned()),

@@ -1,5 +1,6 @@
 //! The serial share of a workload's CPU time: that of the threads which may only run on the control
-//! CPUs, and so do not multiply with the data cores. A share of 2 % allows a speedup of 50.
+//! CPUs, or the time under shared locks if that is larger. Neither multiplies with the data cores.
+//! A share of 2 % allows a speedup of 50.
 
 use std::{
     ops::Range,
@@ -27,6 +28,7 @@ use crate::{
     setup::{ServerSetup, encode_message},
 };
 
+const LOCK_METRIC: &str = "ringforge_shared_lock_seconds_total";
 const CONNECTIONS: u64 = 32;
 /// The CPUs of the machine for which capacity is projected, without its control core.
 const PROJECTED_CPUS: f64 = 126.0;
@@ -137,11 +139,13 @@ impl Load {
 
     fn line(self, what: &str, target: f64, workload: Workload) -> Line {
         let gigabytes = (self.size as u64 * self.blobs) as f64 / 1e9;
-        let (total, serial) = (workload.used.total / gigabytes, workload.used.serial / gigabytes);
+        let (total, serial) = (workload.used.total / gigabytes, workload.serial() / gigabytes);
         let projected = (PROJECTED_CPUS / total).min(1.0 / serial);
         let measured = gigabytes / workload.elapsed.as_secs_f64();
-        let details =
-            format!("{total:.2} s/GB, {measured:.2} GB/s here; projection: {projected:.1} GB/s");
+        let details = format!(
+            "{}; {total:.2} s/GB, {measured:.2} GB/s here; projection: {projected:.1} GB/s",
+            workload.describe_locks()
+        );
         Line { details, ..workload.line(&format!("{what}, {} KiB", self.size >> 10), target) }
     }
 }
@@ -150,43 +154,83 @@ impl Load {
 #[derive(Clone, Copy)]
 struct Workload {
     used: CpuUse,
+    /// Seconds under all shared locks together.
+    locked: f64,
     elapsed: Duration,
+}
+
+/// The counters of a node at the start of a workload. The scrapes are outside of the CPU times.
+struct Usage {
+    locked: f64,
+    threads: ThreadTimes,
+    read_at: Instant,
+}
+
+impl Usage {
+    async fn read_before(farm: &Farm<'_>, node: usize) -> Result<Self> {
+        let locked = farm.metrics(node).await?.sum(LOCK_METRIC)?;
+        Ok(Self { locked, threads: ThreadTimes::read(farm.pid(node))?, read_at: Instant::now() })
+    }
+
+    async fn until_now(self, farm: &Farm<'_>, node: usize) -> Result<Workload> {
+        let used = ThreadTimes::read(farm.pid(node))?.since(&self.threads);
+        let elapsed = self.read_at.elapsed();
+        let locked = farm.metrics(node).await?.sum(LOCK_METRIC)? - self.locked;
+        Ok(Workload { used, locked, elapsed })
+    }
 }
 
 impl Workload {
     /// Everything that the process uses during `work`.
-    async fn during(pid: u32, work: impl Future<Output = Result<()>>) -> Result<Self> {
-        let (before, started) = (ThreadTimes::read(pid)?, Instant::now());
+    async fn during(
+        farm: &Farm<'_>,
+        node: usize,
+        work: impl Future<Output = Result<()>>,
+    ) -> Result<Self> {
+        let before = Usage::read_before(farm, node).await?;
         work.await?;
-        Ok(Self { used: ThreadTimes::read(pid)?.since(&before), elapsed: started.elapsed() })
+        before.until_now(farm, node).await
     }
 
     /// Measures a node while it is idle, and then during `work`.
-    async fn measure(pid: u32, work: impl Future<Output = Result<()>>) -> Result<Self> {
+    async fn measure(
+        farm: &Farm<'_>,
+        node: usize,
+        work: impl Future<Output = Result<()>>,
+    ) -> Result<Self> {
         // The end of the previous workload is no idle time.
         sleep(IDLE_TIME).await;
         let wait = async {
             sleep(IDLE_TIME).await;
             Ok(())
         };
-        let idle = Self::during(pid, wait).await?;
-        Ok(Self::during(pid, work).await?.without(idle))
+        let idle = Self::during(farm, node, wait).await?;
+        Ok(Self::during(farm, node, work).await?.without(idle))
     }
 
     fn without(self, idle: Self) -> Self {
         let factor = self.elapsed.div_duration_f64(idle.elapsed);
         let total = self.used.total - factor * idle.used.total;
         let serial = (self.used.serial - factor * idle.used.serial).max(0.0);
-        Self { used: CpuUse { total, serial }, ..self }
+        let locked = (self.locked - factor * idle.locked).max(0.0);
+        Self { used: CpuUse { total, serial }, locked, ..self }
+    }
+
+    fn serial(self) -> f64 {
+        self.used.serial.max(self.locked)
+    }
+
+    fn describe_locks(self) -> String {
+        format!("locks {:.1} %", 100.0 * self.locked / self.used.total)
     }
 
     fn line(self, name: &str, target: f64) -> Line {
         Line {
             name: name.to_owned(),
-            value: self.used.serial / self.used.total,
+            value: self.serial() / self.used.total,
             target,
             unit: Unit::Percent,
-            details: format!("{:.2} s of CPU time", self.used.total),
+            details: format!("{}; {:.2} s of CPU time", self.describe_locks(), self.used.total),
         }
     }
 }
@@ -204,9 +248,9 @@ async fn measure_one_node(options: &FarmOptions, seed: Seed) -> Result<Vec<Line>
     let mut front = Farm::new(&front_options, FarmPlan { name: "scaling-front", ..PLAN });
     front.add_node(vec![("BACKING__URL", format!("grpc://{}", farm.address(0)))]).await?;
     for load in LARGE_LOADS {
-        let writes = Workload::measure(farm.pid(0), load.run(&farm, 0, seed, Call::Write)).await?;
+        let writes = Workload::measure(&farm, 0, load.run(&farm, 0, seed, Call::Write)).await?;
         lines.push(load.line("uploads to one node", 0.02, writes));
-        let fills = Workload::measure(front.pid(0), load.run(&front, 0, seed, Call::Read)).await?;
+        let fills = Workload::measure(&front, 0, load.run(&front, 0, seed, Call::Read)).await?;
         lines.push(load.line("fills from an upstream", 0.03, fills));
     }
     Ok(lines)
@@ -218,28 +262,29 @@ async fn measure_cluster(options: &FarmOptions, seed: Seed) -> Result<Vec<Line>>
     let frontend = farm.add_node(vec![role("frontend")]).await?;
     let slots = [("EXECUTION__ENABLED", "true".to_owned()), ("EXECUTION__SLOTS", "4".to_owned())];
     let executor = farm.add_node([&slots[..], &[role("executor")]].concat()).await?;
-    let (storage_pid, mut lines) = (farm.pid(0), Vec::new());
+    let mut lines = Vec::new();
     for (load, target) in [(LARGE_LOADS[0], 0.03), (LARGE_LOADS[1], 0.03), (SMALL_LOAD, 0.02)] {
-        let writes = Workload::measure(storage_pid, async {
+        let writes = Workload::measure(&farm, 0, async {
             load.run(&farm, 0, seed, Call::Write).await?;
             farm.wait_for("replication", |all| all.iter().all(|cache| cache.uncopied == 0)).await
         });
         lines.push(load.line("replicated uploads", target, writes.await?));
         let reads = load.run(&farm, frontend, seed, Call::Read);
-        let reads = Workload::measure(farm.pid(frontend), reads).await?;
+        let reads = Workload::measure(&farm, frontend, reads).await?;
         lines.push(load.line("reads through a frontend", target, reads));
     }
     let finds = SMALL_LOAD.run(&farm, frontend, seed, Call::Find);
-    let finds = Workload::measure(farm.pid(frontend), finds).await?;
+    let finds = Workload::measure(&farm, frontend, finds).await?;
     lines.push(finds.line("FindMissingBlobs through a frontend", 0.02));
     for load in LARGE_LOADS {
-        let fetches = Workload::measure(farm.pid(executor), load.run_as_inputs(&farm, seed));
+        let fetches = Workload::measure(&farm, executor, load.run_as_inputs(&farm, seed));
         lines.push(load.line("an executor's inputs", 0.03, fetches.await?));
     }
     // Both include the queries by which the farm waits.
-    let idle = Workload::during(storage_pid, farm.wait_until_replicated()).await?;
-    let growth = async { farm.add_node(Vec::new()).await.map(drop) };
-    let growth = Workload::during(storage_pid, growth).await?;
+    let idle = Workload::during(&farm, 0, farm.wait_until_replicated()).await?;
+    let before = Usage::read_before(&farm, 0).await?;
+    farm.add_node(Vec::new()).await?;
+    let growth = before.until_now(&farm, 0).await?;
     lines.push(growth.without(idle).line("rebalancing to a third node", 0.03));
     Ok(lines)
 }
@@ -253,7 +298,8 @@ pub(super) async fn measure_start(options: &FarmOptions, seed: Seed) -> Result<L
     // The threads that have read the store have ended, so only the process has their time.
     let total = process_tree_time(farm.pid(0))?.as_secs_f64();
     let serial = ThreadTimes::read(farm.pid(0))?.since(&ThreadTimes::default()).serial;
-    let start = Workload { used: CpuUse { total, serial }, elapsed: Duration::ZERO };
+    let locked = farm.metrics(0).await?.sum(LOCK_METRIC)?;
+    let start = Workload { used: CpuUse { total, serial }, locked, elapsed: Duration::ZERO };
     Ok(start.line(&format!("a start with {} million blobs", BLOBS / 1_000_000), 0.08))
 }
 
@@ -262,7 +308,19 @@ mod tests {
     use super::*;
 
     fn workload(total: f64, serial: f64, seconds: u64) -> Workload {
-        Workload { used: CpuUse { total, serial }, elapsed: Duration::from_secs(seconds) }
+        let elapsed = Duration::from_secs(seconds);
+        Workload { used: CpuUse { total, serial }, locked: 0.0, elapsed }
+    }
+
+    #[test]
+    fn the_larger_of_control_time_and_lock_time_is_the_serial_share() {
+        for (locked, share, details) in [(0.25, 0.25, "locks 12.5 %"), (1.0, 0.5, "locks 50.0 %")] {
+            let line = Workload { locked, ..workload(2.0, 0.5, 1) }.line("a", 0.02);
+            assert_eq!(
+                (line.value, line.details),
+                (share, format!("{details}; 2.00 s of CPU time"))
+            );
+        }
     }
 
     #[test]
@@ -271,7 +329,9 @@ mod tests {
         for (serial, projected) in [(0.5, "2.0 GB/s"), (0.001, "63.0 GB/s"), (0.0, "63.0 GB/s")] {
             let line = load.line("a", 0.02, workload(2.0, serial, 4));
             assert_eq!(line.value, serial / 2.0);
-            assert_eq!(line.details, format!("2.00 s/GB, 0.25 GB/s here; projection: {projected}"));
+            let details =
+                format!("locks 0.0 %; 2.00 s/GB, 0.25 GB/s here; projection: {projected}");
+            assert_eq!(line.details, details);
         }
     }
 

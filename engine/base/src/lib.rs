@@ -10,6 +10,7 @@ pub mod env;
 pub mod limits;
 pub mod log_limiter;
 pub mod random;
+pub mod shared_lock;
 pub mod single_flight;
 pub mod state_file;
 pub mod trace;

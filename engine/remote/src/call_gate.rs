@@ -6,12 +6,13 @@ use crate::{
     call_policy::{CallKind, CallPolicy},
     circuit_breaker::{BreakerDecision, BreakerEpoch},
 };
+use base::shared_lock::{SharedLock, SharedLockGuard};
 use cache::{Tier, TierError, TierResult};
 use futures_util::future::{Either, select};
 use std::{
     pin::pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
@@ -39,7 +40,7 @@ pub(crate) enum AbandonReason {
 pub(crate) struct CallGate {
     pub(crate) client: Arc<dyn Tier>,
     pub(crate) config: ResilienceConfig,
-    policy: Mutex<CallPolicy>,
+    policy: SharedLock<CallPolicy>,
     free_slots: Arc<Semaphore>,
     waiting: AtomicUsize,
     /// Notified when the circuit opens, so that waiting calls fail at once.
@@ -55,7 +56,7 @@ impl CallGate {
         let slots = config.concurrency_max.clamp(1, Semaphore::MAX_PERMITS);
         Self {
             client,
-            policy: Mutex::new(CallPolicy::new(config.clone())),
+            policy: SharedLock::new(CallPolicy::new(config.clone())),
             free_slots: Arc::new(Semaphore::new(slots)),
             waiting: AtomicUsize::new(0),
             circuit_opened: Notify::new(),
@@ -68,9 +69,8 @@ impl CallGate {
         self.start.elapsed()
     }
 
-    /// The policy. It is consistent after every method, also where a thread panicked.
-    pub(crate) fn policy(&self) -> MutexGuard<'_, CallPolicy> {
-        self.policy.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn policy(&self) -> SharedLockGuard<'_, CallPolicy> {
+        self.policy.lock()
     }
 
     pub(crate) fn in_flight(&self) -> usize {

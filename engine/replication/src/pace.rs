@@ -1,12 +1,15 @@
 //! Limits the bandwidth of rebalancing.
 
-use base::limits::BLOB_READ_BYTES;
+use base::{
+    limits::BLOB_READ_BYTES,
+    shared_lock::{SharedLock, SharedLockGuard},
+};
 use bytes::Bytes;
 use cache::BlobStream;
 use futures_util::stream::{self, StreamExt};
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -71,20 +74,20 @@ pub(super) struct Pace {
     /// The nodes that share the rate.
     senders: u64,
     /// When the bytes that were sent so far have used up their time.
-    free_at: Mutex<Instant>,
+    free_at: SharedLock<Instant>,
 }
 
 impl Pace {
     pub(super) fn new(rate: Arc<CopyRate>, capacity: u64, senders: u64) -> Arc<Self> {
-        Arc::new(Self { rate, capacity, senders, free_at: Mutex::new(Instant::now()) })
+        Arc::new(Self { rate, capacity, senders, free_at: SharedLock::new(Instant::now()) })
     }
 
     fn bytes_per_second(&self) -> u64 {
         (self.rate.for_capacity(self.capacity) / self.senders).max(1)
     }
 
-    fn free_at(&self) -> MutexGuard<'_, Instant> {
-        self.free_at.lock().unwrap_or_else(PoisonError::into_inner)
+    fn free_at(&self) -> SharedLockGuard<'_, Instant> {
+        self.free_at.lock()
     }
 
     /// Whether the bandwidth is too much for one transfer thread.

@@ -12,13 +12,9 @@
 //!
 //! An assignment is only a hint: if its source fails, the reader turns to the replicas.
 
-use base::digest::Digest;
+use base::{digest::Digest, shared_lock::SharedLock};
 use cache::cluster::{COPIES_MAX, SourceQuery};
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// After this time a tree starts again at the owners: its nodes may have left, or evicted the blob.
@@ -41,13 +37,13 @@ struct Tree {
 
 /// The trees by blob and zone.
 #[derive(Default)]
-pub(super) struct SourceTracker(Mutex<HashMap<(Digest, Arc<str>), Tree>>);
+pub(super) struct SourceTracker(SharedLock<HashMap<(Digest, Arc<str>), Tree>>);
 
 impl SourceTracker {
     /// The node from which `reader` should read; `None` if the query names no replica, or is a
     /// proxy's for a blob that has had a reader.
     pub(super) fn assign(&self, reader: Arc<str>, query: SourceQuery) -> Option<Arc<str>> {
-        let mut trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut trees = self.0.lock();
         let key = (query.digest, query.zone);
         if trees.get(&key).is_none_or(|tree| tree.started_at.elapsed() >= TREE_LIFE) {
             if trees.len() >= TREES_MAX {
@@ -122,6 +118,6 @@ mod tests {
         tokio::time::advance(TREE_LIFE).await;
         assert_eq!(&*assign("5", "east"), "a");
         (0..3 * TREES_MAX).for_each(|blob| drop(tracker.assign("1".into(), query(blob, ""))));
-        assert!(tracker.0.lock().unwrap().len() <= TREES_MAX);
+        assert!(tracker.0.lock().len() <= TREES_MAX);
     }
 }

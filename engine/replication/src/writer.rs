@@ -6,7 +6,10 @@ use crate::{
     recent_items::RecentItems,
     sender::{Sender, Urgency},
 };
-use base::digest::{Digest, HASH_BYTES};
+use base::{
+    digest::{Digest, HASH_BYTES},
+    shared_lock::SharedLock,
+};
 use cache::{
     FillProgress, TierError, TierResult,
     cluster::{ResultKey, with_leases},
@@ -85,8 +88,8 @@ pub(super) struct Writer {
     known: Box<[Mutex<RecentItems>]>,
     /// Counts changes of the members. A node that had an item may have restarted without its disk.
     generation: AtomicU64,
-    arriving: Mutex<HashMap<Digest, Arriving>>,
-    single_sends: Mutex<SingleSends>,
+    arriving: SharedLock<HashMap<Digest, Arriving>>,
+    single_sends: SharedLock<SingleSends>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -193,16 +196,16 @@ impl Writer {
     pub(super) async fn send_single(&self, node: &Arc<str>, item: Item) -> TierResult<()> {
         let (key, node) = ((node.clone(), item), self.peers.node(node)?);
         let (_end, ended) = watch::channel(());
-        lock(&self.single_sends).insert(key.clone(), ended);
+        self.single_sends.lock().insert(key.clone(), ended);
         let sent = self.send(&node, &[item]).await.remove(0);
-        lock(&self.single_sends).remove(&key);
+        self.single_sends.lock().remove(&key);
         sent
     }
 
     /// A result follows its outputs closely, and would otherwise have them sent a second time.
     pub(super) async fn wait_for_single_sends(&self, node: &Arc<str>, items: &[Item]) {
         let ends: Vec<_> = {
-            let running = lock(&self.single_sends);
+            let running = self.single_sends.lock();
             items.iter().filter_map(|item| running.get(&(node.clone(), *item)).cloned()).collect()
         };
         for mut ended in ends {
@@ -245,7 +248,7 @@ impl Writer {
     /// does not wait for an upload that another client has yet to finish.
     async fn wait_for_arriving(&self, node: &Arc<str>, digests: &[Digest]) {
         let ending: Vec<_> = {
-            let all = lock(&self.arriving);
+            let all = self.arriving.lock();
             let arriving = digests.iter().filter_map(|digest| all.get(digest));
             let ending = arriving.filter(|blob| blob.progress.borrow().outcome.is_some());
             ending.map(|blob| blob.nodes.clone()).collect()
@@ -263,7 +266,7 @@ impl Writer {
         progress: watch::Receiver<FillProgress>,
         nodes: Vec<Arc<str>>,
     ) -> Option<watch::Sender<Vec<Arc<str>>>> {
-        let mut arriving = lock(&self.arriving);
+        let mut arriving = self.arriving.lock();
         (arriving.len() < ARRIVING_MAX && !arriving.contains_key(&digest)).then(|| {
             let (sender, nodes) = watch::channel(nodes);
             arriving.insert(digest, Arriving { progress, nodes });
@@ -291,7 +294,7 @@ impl Writer {
             open.send_modify(|nodes| nodes.retain(|node| *node != name));
         });
         join_all(writes).await;
-        lock(&self.arriving).remove(&digest);
+        self.arriving.lock().remove(&digest);
     }
 }
 

@@ -21,6 +21,7 @@ pub mod queue_session;
 pub use crate::peers::peer_connection::PeerConnection;
 
 use crate::peers::peer_auth::ClusterSecret;
+use base::shared_lock::SharedLock;
 use cache::{TierConfig, cluster::LocalReplica};
 use cluster::{ClusterPeers, Seed};
 use net::{
@@ -34,7 +35,7 @@ use remote::{ResilienceConfig, UpstreamHealth};
 use std::{
     collections::HashMap,
     net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 use tonic::{Code, Status};
@@ -72,7 +73,7 @@ pub struct PeerNetworkConfig {
 pub struct PeerNetwork {
     config: PeerNetworkConfig,
     /// By the name of the node.
-    connections: Mutex<HashMap<Arc<str>, Arc<PeerConnection>>>,
+    connections: SharedLock<HashMap<Arc<str>, Arc<PeerConnection>>>,
 }
 
 /// The time until the first answer to a call.
@@ -81,7 +82,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 impl PeerNetwork {
     /// Connects to no node yet.
     pub fn new(config: PeerNetworkConfig) -> Arc<Self> {
-        Arc::new(Self { config, connections: Mutex::default() })
+        Arc::new(Self { config, connections: SharedLock::default() })
     }
 
     /// This node's name.
@@ -111,7 +112,7 @@ impl PeerNetwork {
 
     /// The health of each connection, by the name of the node.
     pub fn connection_health(&self) -> Vec<(Arc<str>, UpstreamHealth)> {
-        let connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let connections = self.connections.lock();
         connections
             .iter()
             .map(|(name, connection)| (name.clone(), connection.client.health()))
@@ -171,7 +172,7 @@ impl PeerNetwork {
     pub fn connection_to(&self, node_id: &str) -> Option<Arc<PeerConnection>> {
         let peer = self.config.peers.get(node_id)?;
         let state = peer.state?;
-        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connections = self.connections.lock();
         if let Some(connection) = connections.get(node_id)
             && connection.is_to_process(&state.endpoint, peer.started)
         {

@@ -2,16 +2,16 @@
 //! cached until the connection breaks. Reads and writes work without them.
 
 use crate::reapi::{RECEIVED_MESSAGE_BYTES_MAX, ReapiClient, results::InstanceNames};
-use base::digest::DigestFunction;
+use base::{
+    digest::DigestFunction,
+    shared_lock::{SharedLock, SharedLockGuard},
+};
 use cache::{TierError, TierResult};
 use net::protocol::reapi::digest_function_to_proto;
 use proto::reapi::{
     GetCapabilitiesRequest, ServerCapabilities, capabilities_client::CapabilitiesClient, compressor,
 };
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 /// Bytes of blobs in one message, where the server has no limit of its own: 4 MiB, less some space
@@ -43,7 +43,7 @@ const BASIC_FEATURES: ServerFeatures =
 /// The features from the last answer.
 #[derive(Debug, Default)]
 pub(crate) struct CapabilitiesCache {
-    state: Mutex<CapabilitiesState>,
+    state: SharedLock<CapabilitiesState>,
     /// Held during a call, so that there is only one at a time.
     request_lock: tokio::sync::Mutex<()>,
 }
@@ -67,9 +67,8 @@ impl CapabilitiesState {
 }
 
 impl CapabilitiesCache {
-    fn lock(&self) -> MutexGuard<'_, CapabilitiesState> {
-        // The state is always consistent, also where a thread panicked.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> SharedLockGuard<'_, CapabilitiesState> {
+        self.state.lock()
     }
 
     /// The cached features, or those of every server.

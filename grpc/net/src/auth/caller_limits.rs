@@ -1,6 +1,7 @@
 //! Limits what a single caller can use: connections, requests, bytes per second and queued actions.
 
 use crate::auth::{access_denied::AccessDenied, recent_clients::ConnectionActivity};
+use base::shared_lock::SharedLock;
 use config::{
     CallerLimits,
     grants::{CallerKind, ProvenIdentity},
@@ -10,7 +11,7 @@ use std::{
     fmt,
     net::{IpAddr, Ipv6Addr, SocketAddr},
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
@@ -25,7 +26,7 @@ const BURST_TIME: Duration = Duration::from_secs(1);
 pub(crate) struct CallerUsages {
     limits: Arc<CurrentLimits>,
     started: Instant,
-    by_caller: Mutex<HashMap<String, Arc<CallerUsage>>>,
+    by_caller: SharedLock<HashMap<String, Arc<CallerUsage>>>,
 }
 
 /// The limits of the settings. A reload changes them.
@@ -111,8 +112,11 @@ impl ClientConnection {
 
 impl CallerUsages {
     pub(crate) fn new(limits: CallerLimits) -> Self {
-        let usages =
-            Self { limits: Arc::default(), started: Instant::now(), by_caller: Mutex::default() };
+        let usages = Self {
+            limits: Arc::default(),
+            started: Instant::now(),
+            by_caller: SharedLock::default(),
+        };
         usages.limits.store(limits);
         usages
     }
@@ -147,7 +151,7 @@ impl CallerUsages {
                 .map_or_else(String::new, |client_ip| client_network(client_ip).to_string()),
             kind => format!("{} {}", kind.as_str(), identity.display_name()),
         };
-        let mut by_caller = self.by_caller.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_caller = self.by_caller.lock();
         if let Some(usage) = by_caller.get(&key) {
             return Ok(usage.clone());
         }
@@ -174,7 +178,7 @@ impl CallerUsages {
 
     /// The number of callers whose usage is counted.
     pub(crate) fn len(&self) -> usize {
-        self.by_caller.lock().unwrap_or_else(PoisonError::into_inner).len()
+        self.by_caller.lock().len()
     }
 }
 

@@ -54,6 +54,8 @@ impl Collector for ProcessCollector {
         if let Some(threads) = status_field(&status, "Threads:") {
             page.gauge("ringforge_process_threads", threads).help("Threads.");
         }
+        page.counter("ringforge_shared_lock_seconds_total", base::shared_lock::total_held_time())
+            .help("Time under the locks that requests of all cores share.");
     }
 }
 

@@ -10,6 +10,7 @@ use crate::services::ServiceContext;
 use base::{
     chunking::ChunkingFunction,
     digest::Digest,
+    shared_lock::{SharedLock, SharedLockGuard},
     single_flight::{Joined, SingleFlight},
     trace,
 };
@@ -31,7 +32,7 @@ use proto::reapi::{
     RegisterChunkMappingResponse, SpliceBlobRequest, SpliceBlobResponse, SplitBlobRequest,
     SplitBlobResponse, chunking_function::Value as WireFunction,
 };
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tonic::{Status, Streaming};
 
@@ -51,20 +52,20 @@ pub struct ChunkJobs {
 }
 
 struct JobQueue {
-    flights: Mutex<SingleFlight<Digest, ()>>,
+    flights: SharedLock<SingleFlight<Digest, ()>>,
     slots: Arc<Semaphore>,
 }
 
 impl Default for JobQueue {
     fn default() -> Self {
-        let flights = Mutex::new(SingleFlight::new(WAITING_MAX, WAITING_MAX));
+        let flights = SharedLock::new(SingleFlight::new(WAITING_MAX, WAITING_MAX));
         Self { flights, slots: Arc::new(Semaphore::new(JOBS_MAX)) }
     }
 }
 
 impl JobQueue {
-    fn flights(&self) -> MutexGuard<'_, SingleFlight<Digest, ()>> {
-        self.flights.lock().unwrap_or_else(PoisonError::into_inner)
+    fn flights(&self) -> SharedLockGuard<'_, SingleFlight<Digest, ()>> {
+        self.flights.lock()
     }
 }
 

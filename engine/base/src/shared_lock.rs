@@ -1,0 +1,82 @@
+//! [`SharedLock`]: a mutex that threads of several cores take while they serve requests.
+//!
+//! Work under such a lock does not multiply with the cores, so its time is measured.
+
+use crossbeam_utils::CachePadded;
+use std::{
+    ops::{Deref, DerefMut},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+static HELD_NANOSECONDS: CachePadded<AtomicU64> = CachePadded::new(AtomicU64::new(0));
+
+/// The time for which all shared locks of this process were held, added up.
+#[must_use]
+pub fn total_held_time() -> Duration {
+    Duration::from_nanos(HELD_NANOSECONDS.load(Relaxed))
+}
+
+/// A mutex that ignores poisoning: a panic aborts the node.
+#[derive(Debug, Default)]
+pub struct SharedLock<T>(Mutex<T>);
+
+impl<T> SharedLock<T> {
+    /// An unlocked mutex.
+    pub const fn new(value: T) -> Self {
+        Self(Mutex::new(value))
+    }
+
+    /// Waits for the lock. The wait is not counted.
+    pub fn lock(&self) -> SharedLockGuard<'_, T> {
+        let guard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        SharedLockGuard { guard, locked_at: Instant::now() }
+    }
+}
+
+/// Holds a [`SharedLock`].
+pub struct SharedLockGuard<'a, T> {
+    guard: MutexGuard<'a, T>,
+    locked_at: Instant,
+}
+
+impl<T> Deref for SharedLockGuard<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.guard
+    }
+}
+
+impl<T> DerefMut for SharedLockGuard<'_, T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.guard
+    }
+}
+
+impl<T> Drop for SharedLockGuard<'_, T> {
+    fn drop(&mut self) {
+        HELD_NANOSECONDS.fetch_add(self.locked_at.elapsed().as_nanos() as u64, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_under_a_lock_is_counted_when_it_is_released() {
+        let lock = SharedLock::new(0);
+        let before = total_held_time();
+        let mut guard = lock.lock();
+        let started = Instant::now();
+        (0..1000).for_each(|step| *guard += std::hint::black_box(step));
+        let held = started.elapsed();
+        drop(guard);
+        assert!(total_held_time() >= before + held);
+        assert_eq!(*lock.lock(), 499_500);
+    }
+}
