@@ -2,6 +2,7 @@
 //! method needs, the limits of one caller, and the audit log.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on ends there")]
 
+mod action_secrets;
 mod audit;
 mod build_records;
 mod caller;

@@ -150,13 +150,15 @@ impl Worker {
             usage: MeasuredUsage::default(),
             result: ActionResult::default(),
             note: String::new(),
+            secrets: None,
         };
         run.times.worker_start = run.now();
         run.times.input_fetch_start = run.now();
         // Given back before the queue is told of the end.
         let mut borrowed = None;
         let generation = context.damage_generation();
-        let ended = self.run_somewhere(&mut run, &mut borrowed);
+        let ended = run.read_secrets().and_then(|()| self.run_somewhere(&mut run, &mut borrowed));
+        let ended = run.mask_messages(ended);
         let ended = self.check_disks(context, ended, run.result.exit_code);
         let ended = match context.damage_generation() == generation {
             true => ended,

@@ -65,6 +65,31 @@ impl fmt::Display for Permissions {
     }
 }
 
+/// A permission for named things, written `KIND:NAME`. `all` does not include it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NamedPermission {
+    /// To run actions with this secret.
+    Secret,
+}
+
+impl NamedPermission {
+    const ALL: [Self; 1] = [Self::Secret];
+
+    /// As written in a grant, before the colon.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Secret => "secret",
+        }
+    }
+}
+
+/// What one grant allows.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Allowance {
+    permissions: Permissions,
+    named: Vec<(NamedPermission, NamePattern)>,
+}
+
 /// How a caller was authenticated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallerKind {
@@ -108,7 +133,7 @@ const FORM: &str = "NAME INSTANCE PERMISSION+PERMISSION, as in \"ci main read+wr
 pub struct Grant {
     subject: GrantSubject,
     instance: NamePattern,
-    permissions: Permissions,
+    allowance: Allowance,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -153,8 +178,8 @@ pub enum GrantError {
     #[error("{FORM} (not {0:?})")]
     Form(String),
     #[error(
-        "permissions from read, write_cas, write_ac, execute, admin, write (write_cas+write_ac) \
-         and all, joined by + (not {0:?})"
+        "permissions from read, write_cas, write_ac, execute, admin, write (write_cas+write_ac), \
+         all and secret:NAME, joined by + (not {0:?})"
     )]
     Permission(String),
 }
@@ -192,7 +217,7 @@ impl FromStr for Grant {
         Ok(Self {
             subject: GrantSubject::new(subject),
             instance,
-            permissions: parse_permissions(permissions)?,
+            allowance: parse_allowance(permissions)?,
         })
     }
 }
@@ -240,20 +265,28 @@ impl GrantSubject {
     }
 }
 
-fn parse_permissions(text: &str) -> Result<Permissions, GrantError> {
+fn parse_allowance(text: &str) -> Result<Allowance, GrantError> {
     let unknown = || GrantError::Permission(text.to_owned());
-    text.split('+').try_fold(Permissions::default(), |all, word| {
-        let both = Permissions::default().with(Permission::WriteCas).with(Permission::WriteAc);
-        match word {
-            "all" => Ok(Permissions::ALL),
-            "write" => Ok(all.union(both)),
-            word => {
-                let found =
-                    Permission::ALL.into_iter().find(|permission| permission.as_str() == word);
-                found.map(|permission| all.with(permission)).ok_or_else(unknown)
+    let mut allowance = Allowance::default();
+    for word in text.split('+') {
+        let known = allowance.permissions;
+        match word.split_once(':') {
+            Some((kind, name)) => {
+                let kind = NamedPermission::ALL.into_iter().find(|one| one.as_str() == kind);
+                let kind = kind.filter(|_| !name.is_empty()).ok_or_else(unknown)?;
+                allowance.named.push((kind, NamePattern::new(name)));
+            }
+            None if word == "all" => allowance.permissions = Permissions::ALL,
+            None if word == "write" => {
+                allowance.permissions = known.with(Permission::WriteCas).with(Permission::WriteAc);
+            }
+            None => {
+                let found = Permission::ALL.into_iter().find(|one| one.as_str() == word);
+                allowance.permissions = known.with(found.ok_or_else(unknown)?);
             }
         }
-    })
+    }
+    Ok(allowance)
 }
 
 /// What the credentials of a caller prove.
@@ -286,11 +319,12 @@ impl ProvenIdentity {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct PermissionsByInstance(Vec<(NamePattern, Permissions)>);
+pub struct PermissionsByInstance(Vec<(NamePattern, Allowance)>);
 
 impl PermissionsByInstance {
     pub fn all() -> Self {
-        Self(vec![(NamePattern::new("*"), Permissions::ALL)])
+        let allowance = Allowance { permissions: Permissions::ALL, named: Vec::new() };
+        Self(vec![(NamePattern::new("*"), allowance)])
     }
 
     /// The permissions that grants give a caller. Without grants, callers with credentials may do
@@ -303,22 +337,28 @@ impl PermissionsByInstance {
             };
         }
         let matching = grants.iter().filter(|grant| grant.subject.includes(identity));
-        Self(matching.map(|grant| (grant.instance.clone(), grant.permissions)).collect())
+        Self(matching.map(|grant| (grant.instance.clone(), grant.allowance.clone())).collect())
     }
 
     pub fn in_instance(&self, instance: &str) -> Permissions {
         let matching = self.0.iter().filter(|(pattern, _)| pattern.matches(instance));
-        matching.fold(Permissions::default(), |all, (_, more)| all.union(*more))
+        matching.fold(Permissions::default(), |all, (_, more)| all.union(more.permissions))
+    }
+
+    pub fn allows_named(&self, permission: NamedPermission, name: &str, instance: &str) -> bool {
+        let matching = self.0.iter().filter(|(pattern, _)| pattern.matches(instance));
+        let mut named = matching.flat_map(|(_, allowance)| &allowance.named);
+        named.any(|(kind, pattern)| *kind == permission && pattern.matches(name))
     }
 
     /// The permissions that grants for the instance `*` give.
     pub fn in_all_instances(&self) -> Permissions {
         let matching = self.0.iter().filter(|(pattern, _)| *pattern == NamePattern::new("*"));
-        matching.fold(Permissions::default(), |all, (_, more)| all.union(*more))
+        matching.fold(Permissions::default(), |all, (_, more)| all.union(more.permissions))
     }
 
     pub fn in_any_instance(&self) -> Permissions {
-        self.0.iter().fold(Permissions::default(), |all, (_, more)| all.union(*more))
+        self.0.iter().fold(Permissions::default(), |all, (_, more)| all.union(more.permissions))
     }
 }
 
@@ -415,6 +455,28 @@ mod tests {
         }
         for text in ["ci main read,write_cas", "ci main +read", "ci main READ"] {
             assert!(matches!(text.parse::<Grant>(), Err(GrantError::Permission(_))), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_a_grant_of_its_name_allows_a_secret() {
+        let identity = ProvenIdentity::with_name(CallerKind::Token, "ci");
+        for (grants, is_allowed) in [
+            (&[][..], false),
+            (&["ci * all"], false),
+            (&["ci main secret:NPM_TOKEN"], true),
+            (&["ci main all+secret:NPM_*+read"], true),
+            (&["ci main secret:*"], true),
+            (&["ci main secret:NPM"], false),
+            (&["ci other secret:NPM_TOKEN", "dev main secret:NPM_TOKEN"], false),
+        ] {
+            let parsed: Vec<Grant> = grants.iter().map(|grant| grant.parse().unwrap()).collect();
+            let held = PermissionsByInstance::from_grants(&identity, &parsed);
+            let found = held.allows_named(NamedPermission::Secret, "NPM_TOKEN", "main");
+            assert_eq!(found, is_allowed, "{grants:?}");
+        }
+        for malformed in ["ci * secret:", "ci * secret", "ci * secrets:A"] {
+            assert!(matches!(malformed.parse::<Grant>(), Err(GrantError::Permission(_))));
         }
     }
 }

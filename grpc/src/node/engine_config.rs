@@ -227,6 +227,7 @@ pub(crate) fn executions_config(
             devices,
             network: network_access(&config.sandbox),
             is_pool_only: execution.pool_only,
+            secrets_directory: execution.secrets.clone(),
         },
         sandbox: sandbox_config(&config.sandbox, execution.output_bytes_max),
         disk_max: DiskUse {

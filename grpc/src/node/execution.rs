@@ -3,7 +3,7 @@
 //! without a sandbox.
 
 use crate::node::{
-    action_limits,
+    action_limits, action_secrets,
     check::{machine::MachineProblem, sandbox as sandbox_check},
     devices,
     engine_config::ActionOffers,
@@ -54,7 +54,8 @@ pub(crate) fn prepare(
 /// Tries the sandbox, and opens what actions may ask for.
 ///
 /// # Errors
-/// The sandbox is required and unavailable; or an image or a device in the settings is unusable.
+/// The sandbox is required and unavailable; or a configured image, device or directory of secrets
+/// is unusable.
 pub(crate) fn open(
     pending: Option<PendingExecution>,
     report: &mut StartupReport,
@@ -91,6 +92,9 @@ pub(crate) fn open(
         )?,
         devices: devices::report_devices(report, sandbox)?,
     };
+    if let Some(directory) = &settings.execution.secrets {
+        report.add("secrets", action_secrets::check_directory(directory, sandbox)?);
+    }
     report.add("cgroups", cgroups_summary);
     Ok(Execution::Available(Box::new((Sandboxes { spawner, cgroups, overlays }, offers))))
 }

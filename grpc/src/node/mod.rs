@@ -8,6 +8,7 @@
 //! 5. Accept connections until a signal comes; `reload.rs` and `stop.rs` continue from there.
 
 pub(crate) mod action_limits;
+pub(crate) mod action_secrets;
 pub(crate) mod check;
 pub(crate) mod core_load;
 pub(crate) mod data_directory;

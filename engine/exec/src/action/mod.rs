@@ -15,6 +15,7 @@ pub(crate) mod prepare;
 pub(crate) mod requester;
 pub(crate) mod resource_limits;
 pub(crate) mod sandbox_request;
+pub(crate) mod secret_names;
 
 use crate::action::{
     container_images::ContainerImages,
@@ -22,7 +23,7 @@ use crate::action::{
     platform_properties::{NetworkAccess, PlatformProperties},
     resource_limits::ResourceLimitSettings,
 };
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 /// Limits of one action, and what it may ask for. Sizes are in bytes.
 #[derive(Clone, Debug)]
@@ -59,6 +60,8 @@ pub struct ExecLimits {
     pub network: NetworkAccess,
     /// Whether only actions that name one of the node's pools run here.
     pub is_pool_only: bool,
+    /// Holds one file for each secret that actions may ask for.
+    pub secrets_directory: Option<PathBuf>,
 }
 
 impl ExecLimits {
@@ -81,6 +84,7 @@ impl ExecLimits {
             platform_properties: PlatformProperties::default(),
             network: NetworkAccess::default(),
             is_pool_only: false,
+            secrets_directory: None,
         }
     }
 }

@@ -12,6 +12,7 @@ use crate::{
         },
         resource_limits::{self, ComputeResources, ResourceLimitSettings, format_bytes},
         sandbox_request::AllowedPrivileges,
+        secret_names::requested_secrets,
     },
 };
 use proto::{
@@ -59,6 +60,7 @@ pub(crate) struct Offer {
     capacity: ComputeResources,
     limits: ResourceLimitSettings,
     is_pool_only: bool,
+    has_secrets: bool,
 }
 
 /// An action that an offer admits.
@@ -89,6 +91,7 @@ impl Offer {
             default_limits: Some(Resources { memory_bytes, cpu_millis, devices: Vec::new() }),
             processes_max: limits.resource_limits.max.processes,
             pool_only: limits.is_pool_only,
+            secrets: limits.secrets_directory.is_some(),
         }
     }
 
@@ -115,6 +118,7 @@ impl Offer {
                 max: limits_of(capacity, offer.processes_max),
             },
             is_pool_only: offer.pool_only,
+            has_secrets: offer.secrets,
         })
     }
 
@@ -144,6 +148,10 @@ impl Offer {
     /// `NoWorker` for what the node does not offer, `Invalid` for a malformed value.
     pub(crate) fn admit(&self, platform: &Platform) -> Result<Admitted, ExecError> {
         let pool = pool_of(platform);
+        if !requested_secrets(platform, &self.properties)?.is_empty() && !self.has_secrets {
+            let why = "no worker has secrets for actions (execution.secrets)";
+            return Err(ExecError::NoWorker(why.to_owned()));
+        }
         let is_declared = |name: &str| self.properties.declares(name);
         let platform = foreign_properties::translate(Some(platform), is_declared)?;
         self.properties.check(&platform)?;

@@ -16,6 +16,7 @@ use crate::{
         requester::{Requester, clean_text},
         resource_limits::{self, ComputeResources},
         sandbox_request::SandboxRequest,
+        secret_names::requested_secrets,
     },
     run::usage::usage_from_metadata,
     sizes::{hash_platform, hash_salt},
@@ -97,6 +98,8 @@ pub struct PreparedAction {
     pub(crate) network: bool,
     /// Its user and privileges, and the place of its input root.
     pub(crate) sandbox: SandboxRequest,
+    /// The names of its secrets. Whoever queues it must have checked the grant of each.
+    pub secrets: Vec<String>,
     /// The persistent worker that may run it.
     pub(crate) persistent_worker: Option<PersistentWorkerRequest>,
     /// The client that it runs for. Clients share no persistent worker; with `None`, the action
@@ -275,6 +278,7 @@ pub(crate) async fn prepare_action(
     let is_for_worker =
         |name: &str| persistent_worker_request::PROPERTIES.contains(&native_spelling(name));
     requested.properties.retain(|one| !is_for_worker(&one.name));
+    let secrets = requested_secrets(&requested, &limits.platform_properties)?;
     let devices = limits.devices.requested(platform);
     let writable_inputs = wants_writable_inputs(platform)?;
     let resource_limits = resource_limits::requested_limits(platform, &limits.resource_limits)?;
@@ -286,8 +290,9 @@ pub(crate) async fn prepare_action(
         Some(_) => read_sandbox(blobs, input_root, platform, &command, &outputs, limits).await?,
         None => SandboxRequest::default(),
     };
-    // A persistent worker has the default sandbox, and would keep the devices while it is idle.
-    let fits_worker = devices.is_empty() && sandbox == SandboxRequest::default();
+    // A persistent worker has the default sandbox, and would keep devices and secrets.
+    let fits_worker =
+        devices.is_empty() && secrets.is_empty() && sandbox == SandboxRequest::default();
     let persistent_worker = requested_worker(platform)?.filter(|_| fits_worker);
     // Last, because it may take minutes. What was looked up before is too old then.
     let image = limits.images.find(platform).await?;
@@ -326,6 +331,7 @@ pub(crate) async fn prepare_action(
         image,
         network,
         sandbox,
+        secrets,
         persistent_worker,
         caller: None,
         immediate_updates: false,
@@ -626,6 +632,7 @@ mod tests {
                 image: None,
                 network: false,
                 sandbox: SandboxRequest::default(),
+                secrets: Vec::new(),
                 persistent_worker: None,
                 caller: None,
                 immediate_updates: false,

@@ -8,6 +8,7 @@ use crate::{
     action::prepare::{OutputKind, OutputPath, PreparedAction},
     inputs::exec_root::InputOverlay,
     outputs::hash_large_files::{HashedFiles, LARGE_FILE_BYTES_MIN},
+    run::secrets::SecretValues,
 };
 use base::digest::{Digest, DigestFunction, HashedBlob, digest_message};
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use rustix::{
     fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, Stat},
     io::Errno,
 };
-use std::{collections::HashSet, fmt, path::Path};
+use std::{collections::HashSet, fmt, path::Path, sync::Arc};
 
 /// Small files are sent to the store together, up to this size.
 const OUTPUT_BATCH_BYTES_MAX: u64 = 2 << 20;
@@ -57,6 +58,8 @@ pub(crate) struct OutputCollector<'a> {
     /// Size of all files so far.
     file_bytes: u64,
     pub(crate) left_out: LeftOutFiles,
+    /// An output that contains one of them is refused.
+    pub(crate) secrets: Option<Arc<SecretValues>>,
 }
 
 /// Files that no message of REAPI can describe: sockets, pipes and devices. A tool that leaves one
@@ -129,6 +132,7 @@ impl<'a> OutputCollector<'a> {
             entries: 0,
             file_bytes: 0,
             left_out: LeftOutFiles::default(),
+            secrets: None,
         }
     }
 
@@ -149,6 +153,11 @@ impl<'a> OutputCollector<'a> {
             return Err(ExecError::TooLarge(message));
         }
         Ok(())
+    }
+
+    /// Refuses a secret in the content, the link target or the name of the output `name`.
+    pub(crate) fn check_secrets(&self, name: &str, bytes: &[u8]) -> Result<(), ExecError> {
+        self.secrets.as_ref().map_or(Ok(()), |secrets| secrets.check_output(name, bytes))
     }
 
     /// The limit for all files together: another action has to be able to use them as inputs.
@@ -312,6 +321,7 @@ impl<'a> OutputCollector<'a> {
     ) -> Result<(), ExecError> {
         let OutputLocation { parent, name, output, .. } = location;
         let target = read_link(parent, name)?;
+        self.check_secrets(name, target.as_bytes())?;
         let symlink = OutputSymlink { path: output.path.clone(), target, ..Default::default() };
         let is_directory = match (output.kind, symlink_target_type(self.root, output)?) {
             (OutputKind::Any, target) => {

@@ -127,6 +127,7 @@ impl OutputCollector<'_> {
                 }
                 FileType::Symlink => {
                     let target = read_link(&fd, &name)?;
+                    self.check_secrets(&name, target.as_bytes())?;
                     directory.symlinks.push(SymlinkNode { name, target, ..Default::default() });
                 }
                 _ => self.left_out.add(&name, kind),
@@ -164,6 +165,7 @@ impl OutputCollector<'_> {
             let name = name.to_str().map_err(|_| {
                 ExecError::InvalidOutput(format!("output file name {name:?} is not UTF-8"))
             })?;
+            self.check_secrets(name, name.as_bytes())?;
             self.entries += 1;
             let files_max = self.limits.output_files_max;
             if self.entries > files_max {

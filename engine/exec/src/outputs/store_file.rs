@@ -82,7 +82,11 @@ impl OutputCollector<'_> {
             // Fails if a persistent worker has shortened the file since it was listed.
             let mut bytes = vec![0; size as usize];
             file.read_exact(&mut bytes)?;
+            self.check_secrets(name, &bytes)?;
             return Ok(OutputContent::Read(bytes.into()));
+        }
+        if let Some(secrets) = &self.secrets {
+            secrets.check_output_file(name, &file, size, || is_cancelled(self.cancel))?;
         }
         self.store_large_file(file, size, (parent, name)).map(OutputContent::Stored)
     }

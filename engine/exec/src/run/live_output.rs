@@ -1,12 +1,12 @@
 //! The output of a running action, for clients that read it live. One thread polls the output files
 //! and feeds all readers. An action never waits for a reader.
 
-use crate::ExecError;
+use crate::{ExecError, run::secrets::SecretValues};
 use base::{digest::Digest, env::clock::Clock};
 use bytes::Bytes;
 use std::{
     fs::File,
-    io,
+    io::{self, Read, Seek},
     os::{fd::AsRawFd, unix::fs::FileExt},
     sync::{
         Arc, OnceLock,
@@ -79,11 +79,35 @@ pub(crate) struct OutputFiles {
     /// Set once no process writes any more. False where the worker failed, and the output is not
     /// whole.
     ended: OnceLock<bool>,
+    /// Masked in all that is read.
+    secrets: OnceLock<Arc<SecretValues>>,
 }
 
 impl OutputFiles {
     pub(crate) const fn new(stdout: File, stderr: File, bytes_max: u64) -> Self {
-        Self { stdout, stderr, bytes_max, ended: OnceLock::new() }
+        Self { stdout, stderr, bytes_max, ended: OnceLock::new(), secrets: OnceLock::new() }
+    }
+
+    /// Call it before the action starts.
+    pub(crate) fn mask(&self, secrets: Arc<SecretValues>) {
+        self.secrets.get_or_init(|| secrets);
+    }
+
+    /// A stream of an ended action up to its limit, with a note if there is more.
+    pub(crate) fn read_whole(&self, stream: OutputStream) -> io::Result<Vec<u8>> {
+        let mut file = self.stream_file(stream);
+        let length = file.metadata()?.len();
+        let kept = length.min(self.bytes_max);
+        let mut bytes = Vec::new();
+        if let Some(secrets) = self.secrets.get() {
+            bytes = secrets.read_masked(file, 0, kept as usize, false)?;
+        } else if kept > 0 {
+            bytes.reserve(kept as usize + 64);
+            file.rewind()?;
+            file.take(kept).read_to_end(&mut bytes)?;
+        }
+        bytes.extend(truncation_note(length, self.bytes_max).unwrap_or_default().bytes());
+        Ok(bytes)
     }
 
     /// Opens both files once more. The action may set the position and the flags of these
@@ -312,7 +336,7 @@ impl OutputFollower {
         // Checked before the file is read, so that nothing is missed that was written before the
         // end.
         let ended = self.files.ended.get().copied();
-        let (message, result) = match self.read(buffer) {
+        let (message, result) = match self.read(buffer, ended != Some(true)) {
             Ok(Some(piece)) => (Ok(Some(piece)), PollResult::Sent),
             Ok(None) if self.remaining == 0 => (Ok(None), PollResult::Done),
             Ok(None) => match ended {
@@ -331,17 +355,22 @@ impl OutputFollower {
     }
 
     /// The next piece of the file; `None` where there is none.
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<Option<Bytes>> {
+    fn read(&mut self, buffer: &mut [u8], may_grow: bool) -> io::Result<Option<Bytes>> {
         let room = self.remaining.min(self.files.bytes_max.saturating_sub(self.offset));
         let length = usize::try_from(room).unwrap_or(usize::MAX).min(buffer.len());
         if length == 0 {
             return Ok(None);
         }
         let file = self.files.stream_file(self.stream);
-        let read = file.read_at(&mut buffer[..length], self.offset)?;
-        self.offset += read as u64;
-        self.remaining -= read as u64;
-        Ok((read > 0).then(|| Bytes::copy_from_slice(&buffer[..read])))
+        let piece = if let Some(secrets) = self.files.secrets.get() {
+            Bytes::from(secrets.read_masked(file, self.offset, length, may_grow)?)
+        } else {
+            let read = file.read_at(&mut buffer[..length], self.offset)?;
+            Bytes::copy_from_slice(&buffer[..read])
+        };
+        self.offset += piece.len() as u64;
+        self.remaining -= piece.len() as u64;
+        Ok(Some(piece).filter(|piece| !piece.is_empty()))
     }
 
     /// Sends the end, or first the note that the output was cut.

@@ -13,4 +13,5 @@ pub(crate) mod process_tree;
 pub(crate) mod refusals;
 pub(crate) mod reused_inodes;
 pub(crate) mod run_in_sandbox;
+pub(crate) mod secrets;
 pub(crate) mod usage;

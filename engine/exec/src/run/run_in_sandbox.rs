@@ -12,7 +12,7 @@
 //! Outputs are read only after every process of the action is dead, so that they can't change.
 
 use crate::{
-    ExecError, ExecLimits,
+    ExecError,
     inputs::{
         counts::ActionInputCounts,
         directories::create_output_directories,
@@ -24,9 +24,10 @@ use crate::{
     run::{
         attempt::{Attempt, AttemptProgress, WorkerJob},
         context::{WorkerContext, WorkerSlot},
-        live_output::{LiveOutput, OUTPUT_POLL_INTERVAL, OutputFiles, node_line, truncation_note},
+        live_output::{LiveOutput, OUTPUT_POLL_INTERVAL, OutputFiles, OutputStream, node_line},
         memory_watch::{MemorySample, MemoryWatch},
         refusals::{CommandEnd, note_refusal},
+        secrets::SecretValues,
         usage::{KILLED_EXIT_CODE, MeasuredUsage, TERMINATED_EXIT_CODE, end_to_result},
     },
     stages::{INPUTS_STAGE, OUTPUTS_STAGE, Timestamps},
@@ -39,8 +40,6 @@ use sandbox::{
     Spawner, WaitOutcome,
 };
 use std::{
-    fs::File,
-    io::{Read, Seek},
     os::fd::AsFd,
     sync::{Arc, atomic::Ordering},
     time::{Duration, SystemTime},
@@ -76,6 +75,8 @@ pub(crate) struct ActionRun<'a> {
     pub(crate) result: ActionResult,
     /// For people: which limit the action hit.
     pub(crate) note: String,
+    /// `None` if the action has none.
+    pub(crate) secrets: Option<Arc<SecretValues>>,
 }
 
 impl ActionRun<'_> {
@@ -85,6 +86,36 @@ impl ActionRun<'_> {
 
     pub(crate) fn now(&self) -> Option<SystemTime> {
         Some(self.context.clock.wall_time())
+    }
+
+    pub(crate) fn read_secrets(&mut self) -> Result<(), ExecError> {
+        let names = &self.job.attempt.action.secrets;
+        // An action with secrets is admitted only where the directory is set.
+        if let Some(directory) = &self.context.limits.secrets_directory
+            && !names.is_empty()
+        {
+            self.secrets =
+                Some(SecretValues::read(directory, names, &self.context.node_id)?.into());
+        }
+        Ok(())
+    }
+
+    /// Masks secrets in the note and the error, which may quote names that the action has chosen.
+    pub(crate) fn mask_messages(
+        &mut self,
+        mut ended: Result<(), ExecError>,
+    ) -> Result<(), ExecError> {
+        let Some(secrets) = &self.secrets else { return ended };
+        secrets.mask_text(&mut self.note);
+        if let Err(
+            ExecError::InvalidOutput(text)
+            | ExecError::TooLarge(text)
+            | ExecError::WorkerFailed(text),
+        ) = &mut ended
+        {
+            secrets.mask_text(text);
+        }
+        ended
     }
 
     /// Runs the action from its inputs to its stored outputs. If it runs again, `output` is
@@ -147,7 +178,9 @@ impl ActionRun<'_> {
             let Some(divergence) = end.divergence else {
                 return Ok(FinalRun { root, outcome: end.outcome, repeated_for: first });
             };
-            tracing::debug!(action = %action.digest, %divergence, "running again with copies");
+            // The divergence names a path, which the action may have built from a secret.
+            let cause = self.secrets.is_none().then(|| divergence.to_string());
+            tracing::debug!(action = %action.digest, divergence = cause, "running again with copies");
             context.input_counters.repeated_runs.fetch_add(1, Ordering::Relaxed);
             staging = match (&divergence, &root.overlay, &first) {
                 (Divergence::ChangedInput(path), Some(overlay), None) => staging
@@ -224,11 +257,13 @@ impl ActionRun<'_> {
         // Over the host's network the action could pass a file to another one. Only root can take
         // that file away from their user.
         collector.may_adopt = !action.network || context.slot_owner(0).is_other_user();
+        collector.secrets = self.secrets.clone();
         let collected = match &ended {
             Ok(()) | Err(ExecError::TimedOut) => collector.collect(action, &mut self.result),
             Err(_) => Ok(()),
         };
-        let left_out = collector.left_out.to_string();
+        let mut left_out = collector.left_out.to_string();
+        self.secrets.iter().for_each(|secrets| secrets.mask_text(&mut left_out));
         let streams = self.store_output_streams(&mut collector, output, &left_out);
         self.add_note(&left_out);
         let collected = collected.or_else(|error| self.check_output_error(error));
@@ -253,8 +288,13 @@ impl ActionRun<'_> {
         spec.watched_overlay = root.overlay.as_ref().and(context.sandboxes.overlays);
         let owner = context.slot_owner(slot.number);
         let mut previous = std::mem::take(&mut slot.previous_action);
-        let reserved =
+        let mut reserved =
             slot.reserved_sandbox.take().or_else(|| previous.child.take()?.into_reserved());
+        if let Some(secrets) = &self.secrets {
+            secrets.add_to(&mut spec.environment);
+            output.mask(secrets.clone());
+            reserved = None;
+        }
         let mut cgroup = slot.prepare_cgroup(&context.sandboxes, action)?;
         let kills_before = context.oom_kills.last_count();
         let spawner = &context.sandboxes.spawner;
@@ -298,7 +338,8 @@ impl ActionRun<'_> {
         self.usage.disk_excess = watch.and_then(|watch| watch.release());
         self.usage.processes = child.usage();
         self.record_memory(cgroup, memory, ended.as_ref().ok());
-        slot.previous_action.child = keep_or_end(child, ended.is_ok());
+        slot.previous_action.child =
+            keep_or_end(child, ended.is_ok()).filter(|_| self.secrets.is_none());
         let outcome = ended.map_err(|error| ExecError::WorkerFailed(error.to_string()));
         Ok(RunEnd { outcome, divergence })
     }
@@ -424,10 +465,10 @@ impl ActionRun<'_> {
         output: &OutputFiles,
         left_out: &str,
     ) -> Result<(), ExecError> {
-        let limits = &self.context.limits;
-        self.result.stdout_digest = store_output_stream(collector, &output.stdout, "", limits)?;
+        self.result.stdout_digest =
+            store_output_stream(collector, output, OutputStream::Stdout, "")?;
         self.result.stderr_digest =
-            store_output_stream(collector, &output.stderr, left_out, limits)?;
+            store_output_stream(collector, output, OutputStream::Stderr, left_out)?;
         Ok(())
     }
 }
@@ -482,19 +523,13 @@ fn keep_or_end(mut child: SandboxedProcess, has_ended: bool) -> Option<Sandboxed
 /// empty.
 fn store_output_stream(
     collector: &mut OutputCollector<'_>,
-    mut file: &File,
+    output: &OutputFiles,
+    stream: OutputStream,
     added: &str,
-    limits: &ExecLimits,
 ) -> Result<Option<proto::reapi::Digest>, ExecError> {
-    let (length, bytes_max) = (file.metadata()?.len(), limits.stream_bytes_max);
-    if length == 0 && added.is_empty() {
+    let mut bytes = output.read_whole(stream)?;
+    if bytes.is_empty() && added.is_empty() {
         return Ok(None);
-    }
-    file.rewind()?;
-    let mut bytes = Vec::with_capacity(usize::try_from(length.min(bytes_max)).unwrap_or(0) + 64);
-    file.take(bytes_max).read_to_end(&mut bytes)?;
-    if let Some(note) = truncation_note(length, bytes_max) {
-        bytes.extend_from_slice(note.as_bytes());
     }
     if !added.is_empty() {
         let line = node_line(&bytes, added);

@@ -37,6 +37,9 @@ pub const WRITER_HEADER: &str = "ringforge-writer-bin";
 /// Microseconds from the client's call until the action was forwarded. The executor counts them as
 /// time in the queue. Unlike a timestamp, they do not depend on the clocks of the two nodes.
 pub const WAITED_HEADER: &str = "ringforge-waited-micros";
+/// Says that the client has a grant for each secret of a forwarded action. Earlier versions forward
+/// actions without that check, and lack this header.
+pub const SECRETS_GRANTED_HEADER: &str = "ringforge-secrets-granted";
 /// The time for a peer to answer a cancellation.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bytes of the largest response: a result with all its outputs.
@@ -79,6 +82,9 @@ async fn forward_action(peer: &PeerConnection, action: &mut ForwardedAction) -> 
     request.metadata_mut().insert_bin(WRITER_HEADER, writer);
     let waited = u64::try_from(action.attempt.waited().as_micros()).unwrap_or(u64::MAX);
     request.metadata_mut().insert(WAITED_HEADER, waited.into());
+    if !action.attempt.action.secrets.is_empty() {
+        request.metadata_mut().insert(SECRETS_GRANTED_HEADER, MetadataValue::from_static("true"));
+    }
     let call = client.execute(request);
     let answer = match select(pin!(call), pin!(action.wait_for_cancel())).await {
         Either::Left((answer, _)) => answer,

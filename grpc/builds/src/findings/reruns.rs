@@ -63,6 +63,10 @@ async fn rerun(
     let ResultWriter { target, mnemonic, .. } = cached.writer.clone().unwrap_or_default();
     // Like an action of a peer, it starts on this node immediately or is refused.
     let mut prepared = executions.prepare(&cas, instance, action, true).await?;
+    if !prepared.secrets.is_empty() {
+        // No caller has a grant for this run, and the action may have side effects.
+        return Ok(());
+    }
     prepared.cacheable = false;
     prepared.set_requester(Requester {
         target: target.clone(),

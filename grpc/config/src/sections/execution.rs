@@ -39,6 +39,8 @@ pub struct ExecutionSettings {
     pub platform: PlatformProperties,
     /// Whether only actions that name one of its pools run here.
     pub pool_only: bool,
+    /// The directory with the secrets that actions may ask for.
+    pub secrets: Option<PathBuf>,
     /// Actions that wait for a slot.
     pub queue_max: usize,
     /// Time limit of an action that names none; at most `timeout_max`.

@@ -4,7 +4,7 @@ use crate::auth::{
     access_denied::{ANY_PERMISSION, AccessDenied},
     caller_limits::{CallerPermit, CallerUsage, ClientConnection},
 };
-use config::grants::{CallerKind, Permission, PermissionsByInstance};
+use config::grants::{CallerKind, NamedPermission, Permission, PermissionsByInstance};
 use std::{fmt, sync::Arc};
 
 /// An authenticated caller. The router adds it to the extensions of the request. Cheap to clone.
@@ -79,6 +79,19 @@ impl Caller {
         Err(self.permission_error(permission.as_str(), Some(instance)))
     }
 
+    /// Fails unless a grant gives the permission for this name.
+    pub fn check_named_permission(
+        &self,
+        permission: NamedPermission,
+        name: &str,
+        instance: &str,
+    ) -> Result<(), AccessDenied> {
+        if self.0.permissions.allows_named(permission, name, instance) {
+            return Ok(());
+        }
+        Err(self.permission_error(&format!("{}:{name}", permission.as_str()), Some(instance)))
+    }
+
     /// Fails if the caller does not have the permission in all instances.
     pub fn check_permission_everywhere(&self, permission: Permission) -> Result<(), AccessDenied> {
         if self.0.permissions.in_all_instances().contains(permission) {
@@ -143,7 +156,7 @@ impl Caller {
         self.0.usage.as_ref().map_or(Ok(()), |usage| usage.charge_bytes(bytes))
     }
 
-    fn permission_error(&self, permission: &'static str, instance: Option<&str>) -> AccessDenied {
+    fn permission_error(&self, permission: &str, instance: Option<&str>) -> AccessDenied {
         match self.0.kind {
             CallerKind::Anonymous => AccessDenied::no_credentials(permission, instance),
             _ => AccessDenied::not_allowed(&self.to_string(), permission, instance),

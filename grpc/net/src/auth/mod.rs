@@ -42,6 +42,7 @@ pub use crate::auth::{
 
 use crate::{
     auth::{
+        access_denied::ANY_PERMISSION,
         audit_log::{AuditLog, AuditedMethod},
         caller_limits::CallerUsages,
         credentials::{
@@ -58,7 +59,7 @@ use crate::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use config::{
     AuthSettings,
-    grants::{CallerKind, Grant, PermissionsByInstance, ProvenIdentity},
+    grants::{CallerKind, Grant, NamedPermission, PermissionsByInstance, ProvenIdentity},
     text::decode_percent,
 };
 use http::{Extensions, HeaderValue, Uri, header::AUTHORIZATION};
@@ -196,6 +197,33 @@ impl Authenticator {
             self.record_audit(caller.as_ref().ok(), connection, entry);
         }
         Ok((caller?, permit?))
+    }
+
+    /// Checks that the caller may run `action` with a secret, and records that in the audit log.
+    pub fn authorize_secret(
+        &self,
+        head: RequestHead<'_>,
+        secret: &str,
+        instance: &str,
+        action: &str,
+    ) -> Result<(), AccessDenied> {
+        let caller = head.caller().ok();
+        let checked = match caller {
+            _ if !self.is_enforced() => Ok(()),
+            Some(caller) => {
+                caller.check_named_permission(NamedPermission::Secret, secret, instance)
+            }
+            None => Err(AccessDenied::no_credentials(ANY_PERMISSION, None)),
+        };
+        let outcome = checked.as_ref().map_or_else(ToString::to_string, |()| "ok".to_owned());
+        let entry = AuditEntry {
+            method: &format!("UseSecret:{secret}"),
+            instance: Some(&shorten_message(instance)),
+            digest: Some(action),
+            outcome: &shorten_message(outcome),
+        };
+        self.record_audit(caller, head.connection(), entry);
+        checked
     }
 
     /// Records that a gRPC call may not upload blobs to an instance.

@@ -15,7 +15,9 @@ use crate::{
         },
     },
 };
-use backends::peers::forwarding::{WAITED_HEADER, WORKER_OWNER_HEADER, WRITER_HEADER};
+use backends::peers::forwarding::{
+    SECRETS_GRANTED_HEADER, WAITED_HEADER, WORKER_OWNER_HEADER, WRITER_HEADER,
+};
 use base::{
     digest::{Digest, DigestFunction},
     trace,
@@ -215,6 +217,7 @@ impl ExecutionService {
             Err(error) => return Err(self.refusal_status(error, peer.is_some()).await),
             Ok(prepared) => prepared,
         };
+        self.authorize_secrets(head, &prepared, peer.is_some())?;
         prepared.set_requester(requester);
         prepared.set_caller_name(&head.caller()?.to_string());
         prepared.written_by = client_name(head, peer.is_some())?;
@@ -232,6 +235,28 @@ impl ExecutionService {
         };
         let client = StreamClient { is_peer: peer.is_some(), permit, build };
         Ok(stream_operation(self.context.clone(), watch, inline, client))
+    }
+
+    /// Checks the grants for the secrets of an action, before its caller starts or joins a run.
+    fn authorize_secrets(
+        &self,
+        head: RequestHead<'_>,
+        action: &PreparedAction,
+        is_peer: bool,
+    ) -> Result<(), Status> {
+        if is_peer && !action.secrets.is_empty() && head.header(SECRETS_GRANTED_HEADER).is_none() {
+            return Err(Status::failed_precondition(
+                "the client's node has not checked the grants for the action's secrets: update it, \
+                 and remove env-secrets from its execution.platform",
+            ));
+        }
+        for secret in action.secrets.iter().filter(|_| !is_peer) {
+            let digest = action.digest.to_string();
+            (self.context.authenticator)
+                .authorize_secret(head, secret, &action.instance, &digest)
+                .map_err(|denied| self.context.denial_status(&denied))?;
+        }
+        Ok(())
     }
 
     /// Counts the cache lookup of an Execute call, unless GetActionResult or the forwarding node

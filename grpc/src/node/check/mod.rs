@@ -59,7 +59,7 @@ pub(crate) fn all_errors(errors: &SettingsErrors) -> anyhow::Error {
 /// The sections of the settings that decide about a part.
 fn sections_of_part(part: &str) -> &'static [&'static str] {
     match part {
-        "images" | "devices" => &["execution", "sandbox"],
+        "images" | "devices" | "secrets" => &["execution", "sandbox"],
         "backing" => &["backing"],
         "traces" => &["traces"],
         _ => &["auth", "cluster", "http", "server", "tls"],
@@ -85,6 +85,13 @@ pub(crate) fn check_parts(settings: &NodeSettings) -> Vec<PartResult> {
     if settings.execution_off_reason().is_none() && !settings.sandbox.devices.is_empty() {
         let found = devices::find_devices(&settings.sandbox);
         results.push(("devices", found.map(|found| found.summary())));
+    }
+    if let (None, Some(directory)) = (settings.execution_off_reason(), &settings.execution.secrets)
+    {
+        results.push((
+            "secrets",
+            super::action_secrets::check_directory(directory, &settings.sandbox),
+        ));
     }
     if !settings.backing.url.is_empty() {
         results.push(("backing", upstream_name(settings)));

@@ -153,7 +153,7 @@ impl<'a> ForeignRequests<'a> {
                 raise(&mut self.reserved_bytes, scale(value, 1 << 20), "a number of megabytes")
             }
             Meaning::ComputeUnits => raise(&mut self.compute_units, scale(value, 1000), "a number"),
-            Meaning::Hint => Ok(()),
+            Meaning::Hint | Meaning::Secrets => Ok(()),
             Meaning::DropCapabilities => {
                 self.drops_capabilities = Some(property);
                 Ok(())

@@ -1,6 +1,8 @@
 //! The platform properties of Bazel, BuildBuddy, EngFlow, Buildfarm and Google's service, and what
 //! each one means here. docs/migration.md lists them for users.
 
+use crate::action::secret_names::SECRETS_PROPERTY;
+
 /// What a foreign property asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Meaning {
@@ -25,6 +27,8 @@ pub(super) enum Meaning {
     MemoryLimit,
     /// BuildBuddy's unit of CPUs and memory.
     ComputeUnits,
+    /// Names of secrets. Every node reads them from the untranslated platform.
+    Secrets,
     /// The result is the same with and without it.
     Hint,
     /// Only an action that runs as root has capabilities to drop.
@@ -62,7 +66,7 @@ const NO_VARIABLES: Meaning = unsupported(
 );
 const NO_CREDENTIALS: Meaning =
     unsupported(&[], "registry credentials come from the node's configuration, not from actions");
-const NO_SECRETS: Meaning = unsupported(OFF, "the node stores no secrets for actions");
+const NO_SECRETS: Meaning = unsupported(OFF, "name each secret in the property \"env-secrets\"");
 const NO_ARGUMENTS: Meaning = unsupported(&[], "only the command sets arguments");
 const NO_DEBUGGER: Meaning = unsupported(OFF, "rerun the action with `ringforge run` instead");
 
@@ -107,7 +111,7 @@ const MEANINGS: &[(&str, Meaning)] = &[
     ("secret-env-overrides", NO_VARIABLES),
     ("secret-env-overrides-base64", NO_VARIABLES),
     ("include-secrets", NO_SECRETS),
-    ("env-secrets", NO_SECRETS),
+    (SECRETS_PROPERTY, Meaning::Secrets),
     ("extra-args", NO_ARGUMENTS),
     ("run-under", NO_ARGUMENTS),
     ("execroot-path", Meaning::InputRoot),

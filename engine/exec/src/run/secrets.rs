@@ -1,0 +1,275 @@
+//! [`SecretValues`]: the secrets of one run, which it reads from their files at its start.
+//!
+//! The values go into the action's environment. They are masked in text that leaves the run, and an
+//! output that contains one is refused. Masking keeps the length, so that offsets into live and
+//! stored output agree.
+
+use crate::ExecError;
+use memchr::memmem;
+use rustix::fs::{Mode, OFlags};
+use std::{
+    fmt,
+    fs::File,
+    io::{self, Read},
+    os::unix::fs::FileExt,
+    path::Path,
+};
+
+/// A shorter value would occur in outputs by chance.
+const VALUE_BYTES_MIN: usize = 8;
+const VALUE_BYTES_MAX: usize = 32 << 10;
+/// Lines of a value from this length on are also masked alone, because loggers prefix each line.
+const MASKED_LINE_BYTES_MIN: usize = 16;
+/// Bytes of an output that are searched together.
+const SEARCH_BYTES: usize = 1 << 20;
+const MASK: u8 = b'*';
+
+/// Names and values.
+pub(crate) struct SecretValues(Vec<(String, String)>);
+
+impl fmt::Debug for SecretValues {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_list().entries(self.0.iter().map(|(name, _)| name)).finish()
+    }
+}
+
+impl SecretValues {
+    /// Reads the file of each name.
+    ///
+    /// # Errors
+    /// `NoWorker` for a file that is missing or unusable. `node` names this node in it.
+    pub(crate) fn read(directory: &Path, names: &[String], node: &str) -> Result<Self, ExecError> {
+        let read = |name: &String| match read_value(&directory.join(name)) {
+            Ok(value) => Ok((name.clone(), value)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Err(format!("{node} has no secret {name} (execution.secrets)"))
+            }
+            Err(error) => Err(format!("the secret {name} on {node} is unusable: {error}")),
+        };
+        names.iter().map(read).collect::<Result<_, _>>().map(Self).map_err(ExecError::NoWorker)
+    }
+
+    /// Sets the variables, in the place of others with the same names.
+    pub(crate) fn add_to(&self, environment: &mut Vec<(String, String)>) {
+        environment.retain(|(name, _)| self.0.iter().all(|(secret, _)| secret != name));
+        environment.extend(self.0.iter().cloned());
+    }
+
+    fn masked_texts(&self) -> impl Iterator<Item = &[u8]> {
+        let texts = self.0.iter().flat_map(|(_, value)| {
+            let lines = value.lines().map(str::trim);
+            let lines =
+                lines.filter(|line| (MASKED_LINE_BYTES_MIN..value.len()).contains(&line.len()));
+            lines.chain([value.as_str()])
+        });
+        texts.map(str::as_bytes)
+    }
+
+    /// The most bytes by which a value can extend beyond a part of a text that it overlaps.
+    fn margin(&self) -> usize {
+        self.0.iter().map(|(_, value)| value.len() - 1).max().unwrap_or(0)
+    }
+
+    /// Values may overlap, so all are searched in the unmasked text.
+    fn mask(&self, text: &[u8]) -> Vec<u8> {
+        let mut masked = text.to_vec();
+        for value in self.masked_texts() {
+            let finder = memmem::Finder::new(value);
+            let mut from = 0;
+            while let Some(found) = finder.find(&text[from..]) {
+                masked[from + found..][..value.len()].fill(MASK);
+                from += found + 1;
+            }
+        }
+        masked
+    }
+
+    pub(crate) fn mask_text(&self, text: &mut String) {
+        *text = String::from_utf8_lossy(&self.mask(text.as_bytes())).into_owned();
+    }
+
+    /// The length of the longest end of `text` that begins a value.
+    fn undecided_bytes(&self, text: &[u8]) -> usize {
+        let begun = |value: &[u8]| {
+            let mut lengths = (1..value.len().min(text.len() + 1)).rev();
+            lengths.find(|&length| {
+                let end = &text[text.len() - length..];
+                end[0] == value[0] && value.starts_with(end)
+            })
+        };
+        self.masked_texts().filter_map(begun).max().unwrap_or(0)
+    }
+
+    /// Reads and masks up to `length` bytes of a file. While the file may grow, an end that could
+    /// become a value is held back.
+    pub(crate) fn read_masked(
+        &self,
+        file: &File,
+        offset: u64,
+        length: usize,
+        may_grow: bool,
+    ) -> io::Result<Vec<u8>> {
+        let margin = self.margin();
+        let before = offset.min(margin as u64) as usize;
+        let window = read_up_to(file, offset - before as u64, before + length + margin)?;
+        let undecided = if may_grow { self.undecided_bytes(&window) } else { 0 };
+        let end = (window.len() - undecided).min(before + length);
+        Ok(self.mask(&window).get(before..end).unwrap_or_default().to_vec())
+    }
+
+    /// # Errors
+    /// `InvalidOutput` if `content` has a value. It belongs to the output `name`.
+    pub(crate) fn check_output(&self, name: &str, content: &[u8]) -> Result<(), ExecError> {
+        let found =
+            self.0.iter().find(|(_, value)| memmem::find(content, value.as_bytes()).is_some());
+        found.map_or(Ok(()), |(secret, _)| {
+            Err(ExecError::InvalidOutput(format!(
+                "output {name:?} contains the value of the secret {secret}, so it was not stored \
+                 and the result is not cached"
+            )))
+        })
+    }
+
+    /// As [`Self::check_output`], for the first `size` bytes of a file.
+    pub(crate) fn check_output_file(
+        &self,
+        name: &str,
+        file: &File,
+        size: u64,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Result<(), ExecError> {
+        for offset in (0..size).step_by(SEARCH_BYTES) {
+            if is_cancelled() {
+                return Err(ExecError::Cancelled);
+            }
+            self.check_output(name, &read_up_to(file, offset, SEARCH_BYTES + self.margin())?)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns fewer bytes only at the end of the file.
+fn read_up_to(file: &File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; length];
+    let mut filled = 0;
+    while filled < length {
+        match file.read_at(&mut bytes[filled..], offset + filled as u64)? {
+            0 => break,
+            read => filled += read,
+        }
+    }
+    bytes.truncate(filled);
+    Ok(bytes)
+}
+
+/// The text of a file, without the byte order mark and the final line ends that editors add.
+fn read_value(path: &Path) -> io::Result<String> {
+    // Opening a pipe must not block.
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let mut bytes = Vec::new();
+    file.take(VALUE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > VALUE_BYTES_MAX {
+        return Err(io::Error::other(format!("it is longer than {VALUE_BYTES_MAX} bytes")));
+    }
+    let text = str::from_utf8(&bytes).ok().filter(|text| !text.contains('\0'));
+    let text = text.ok_or_else(|| io::Error::other("it is not UTF-8 text"))?;
+    let value = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
+    if value.len() < VALUE_BYTES_MIN {
+        let why = format!("it is shorter than {VALUE_BYTES_MIN} bytes, so it cannot be masked");
+        return Err(io::Error::other(why));
+    }
+    Ok(value.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::{fs, io::Write};
+
+    fn secrets(values: &[&str]) -> SecretValues {
+        SecretValues(values.iter().map(|value| ("NAME".to_owned(), (*value).to_owned())).collect())
+    }
+
+    #[test]
+    fn files_are_read_as_editors_save_them_or_refused_with_the_cause() {
+        let directory = tempfile::tempdir().unwrap();
+        let long = [b'x'; VALUE_BYTES_MAX + 1];
+        for (content, expected) in [
+            (&b"hunter22"[..], Ok("hunter22")),
+            (b"hunter22\n", Ok("hunter22")),
+            (b"\xef\xbb\xbfhunter22\r\n\r\n", Ok("hunter22")),
+            (b" two\nlines \n", Ok(" two\nlines ")),
+            (b"hunter2\n", Err("shorter than 8")),
+            (b"\xff\xfeh\0u\0n\0t\0e\0r\0", Err("not UTF-8")),
+            (b"h\0u\0n\0t\0e\0r\0", Err("not UTF-8")),
+            (&long, Err("longer than")),
+        ] {
+            fs::write(directory.path().join("A"), content).unwrap();
+            match (SecretValues::read(directory.path(), &["A".to_owned()], "n1"), expected) {
+                (Ok(read), Ok(value)) => assert_eq!(read.0[0].1, value),
+                (Err(error), Err(why)) => assert!(error.to_string().contains(why), "{error}"),
+                (read, expected) => panic!("{read:?} instead of {expected:?}"),
+            }
+        }
+        let missing = SecretValues::read(directory.path(), &["B".to_owned()], "n1").unwrap_err();
+        assert_eq!(missing.to_string(), "n1 has no secret B (execution.secrets)");
+    }
+
+    #[test]
+    fn overlapping_values_and_long_lines_are_masked() {
+        let key = "0123456789abcdef\nend";
+        for (values, text, expected) in [
+            (&["abcdefgh"][..], "<abcdefgh> abcdefg", "<********> abcdefg"),
+            (&["abcdefgh", "efghijkl"], "abcdefghijkl.", "************."),
+            (&["abababab"], "ababababab.", "**********."),
+            (&[key], "1: 0123456789abcdef\n2: end", "1: ****************\n2: end"),
+        ] {
+            let mut text = text.to_owned();
+            secrets(values).mask_text(&mut text);
+            assert_eq!(text, expected);
+        }
+    }
+
+    #[test]
+    fn a_stream_is_masked_alike_however_it_is_written_and_read() {
+        let secrets = secrets(&["abcdefgh", "ghijklmnop"]);
+        let text = b"abc abcdefghijklmnop abcdefgh abcde";
+        for written in 1..=12 {
+            for length in 1..=12 {
+                let mut file = tempfile::tempfile().unwrap();
+                let mut seen = Vec::new();
+                let mut read_all = |file: &File, may_grow| loop {
+                    let offset = seen.len() as u64;
+                    match secrets.read_masked(file, offset, length, may_grow).unwrap() {
+                        piece if piece.is_empty() => break,
+                        piece => seen.extend(piece),
+                    }
+                };
+                for piece in text.chunks(written) {
+                    file.write_all(piece).unwrap();
+                    read_all(&file, true);
+                }
+                read_all(&file, false);
+                assert_eq!(seen, b"abc **************** ******** abcde", "{written} {length}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_value_is_found_across_the_pieces_of_a_large_file() {
+        let secrets = secrets(&["abcdefgh"]);
+        for at in SEARCH_BYTES - 9..=SEARCH_BYTES {
+            let file = tempfile::tempfile().unwrap();
+            file.set_len(2 * SEARCH_BYTES as u64).unwrap();
+            let check =
+                || secrets.check_output_file("out", &file, 2 * SEARCH_BYTES as u64, || false);
+            check().unwrap();
+            file.write_all_at(b"abcdefgh", at as u64).unwrap();
+            assert!(matches!(check(), Err(ExecError::InvalidOutput(_))), "{at}");
+        }
+    }
+}
