@@ -2,6 +2,7 @@
 //!
 //! Work under such a lock does not multiply with the cores, so its time is measured.
 
+use crate::env::clock::Clock;
 use crossbeam_utils::CachePadded;
 use std::{
     ops::{Deref, DerefMut},
@@ -9,7 +10,7 @@ use std::{
         Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 static HELD_NANOSECONDS: CachePadded<AtomicU64> = CachePadded::new(AtomicU64::new(0));
@@ -33,14 +34,14 @@ impl<T> SharedLock<T> {
     /// Waits for the lock. The wait is not counted.
     pub fn lock(&self) -> SharedLockGuard<'_, T> {
         let guard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        SharedLockGuard { guard, locked_at: Instant::now() }
+        SharedLockGuard { guard, held: Clock::start() }
     }
 }
 
 /// Holds a [`SharedLock`].
 pub struct SharedLockGuard<'a, T> {
     guard: MutexGuard<'a, T>,
-    locked_at: Instant,
+    held: Clock,
 }
 
 impl<T> Deref for SharedLockGuard<'_, T> {
@@ -59,7 +60,7 @@ impl<T> DerefMut for SharedLockGuard<'_, T> {
 
 impl<T> Drop for SharedLockGuard<'_, T> {
     fn drop(&mut self) {
-        HELD_NANOSECONDS.fetch_add(self.locked_at.elapsed().as_nanos() as u64, Relaxed);
+        HELD_NANOSECONDS.fetch_add(self.held.now().as_nanos() as u64, Relaxed);
     }
 }
 
@@ -72,9 +73,9 @@ mod tests {
         let lock = SharedLock::new(0);
         let before = total_held_time();
         let mut guard = lock.lock();
-        let started = Instant::now();
+        let clock = Clock::start();
         (0..1000).for_each(|step| *guard += std::hint::black_box(step));
-        let held = started.elapsed();
+        let held = clock.now();
         drop(guard);
         assert!(total_held_time() >= before + held);
         assert_eq!(*lock.lock(), 499_500);

@@ -100,6 +100,13 @@ impl ActionRun<'_> {
         Ok(())
     }
 
+    fn pass_secrets(&self, spec: &mut SandboxSpec, output: &OutputFiles) {
+        if let Some(secrets) = &self.secrets {
+            secrets.add_to(&mut spec.environment);
+            output.mask(secrets.clone());
+        }
+    }
+
     /// Masks secrets in the note and the error, which may quote names that the action has chosen.
     pub(crate) fn mask_messages(
         &mut self,
@@ -288,13 +295,10 @@ impl ActionRun<'_> {
         spec.watched_overlay = root.overlay.as_ref().and(context.sandboxes.overlays);
         let owner = context.slot_owner(slot.number);
         let mut previous = std::mem::take(&mut slot.previous_action);
-        let mut reserved =
+        let reserved =
             slot.reserved_sandbox.take().or_else(|| previous.child.take()?.into_reserved());
-        if let Some(secrets) = &self.secrets {
-            secrets.add_to(&mut spec.environment);
-            output.mask(secrets.clone());
-            reserved = None;
-        }
+        let reserved = reserved.filter(|_| self.secrets.is_none());
+        self.pass_secrets(&mut spec, output);
         let mut cgroup = slot.prepare_cgroup(&context.sandboxes, action)?;
         let kills_before = context.oom_kills.last_count();
         let spawner = &context.sandboxes.spawner;
