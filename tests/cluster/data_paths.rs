@@ -2,7 +2,10 @@
 
 use crate::shared_cache::{CACHE_ONLY, count_own, find_result, settings, wait_until_shared};
 use bytes::Bytes;
-use proto::{bytestream::WriteRequest, reapi::digest_function::Value as Function};
+use proto::{
+    bytestream::WriteRequest,
+    reapi::{ActionResult, RequestMetadata, digest_function::Value as Function},
+};
 use ringforge_tests::{
     action::{InputTree, Job},
     client::digest,
@@ -195,4 +198,31 @@ async fn inputs_and_outputs_do_not_pass_through_the_node_of_the_client() {
     assert_eq!(find_result(&cluster.client(3), "", &job.digest()).await, Some(0));
     assert_eq!(client.read(&output).await.unwrap().len(), SIZE + 5);
     local.release().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_shards_are_rebalanced_on_the_transfer_threads_at_any_rate() {
+    for rate in ["16MiB", "4GiB"] {
+        let own = [("CPUS__SHARDS", "5"), ("CLUSTER__COPY_BYTES_PER_SECOND", rate)];
+        let mut cluster = Cluster::prepare(2, |_| settings(&own));
+        cluster.restart(1);
+        let (client, build) = (cluster.client(1), RequestMetadata::default());
+        let blobs = (1..=200).map(|at| random_bytes(&at.to_string(), 10 * at));
+        let digests = client.put(blobs).await;
+        for action in &digests {
+            client.put_result(action, ActionResult::default(), &build).await;
+        }
+        let before = transfer_thread_waits(&cluster, 1);
+        cluster.restart(2);
+        wait_until_shared(&cluster).await;
+        let after = transfer_thread_waits(&cluster, 1);
+        assert_eq!(after.len(), 5);
+        assert!(before.iter().zip(&after).all(|(before, after)| after > before), "{after:?}");
+        cluster.kill(1);
+        let client = cluster.client(2);
+        assert_eq!(count_own(&client, &digests).await, digests.len(), "{rate}");
+        for action in &digests {
+            client.get_result(action, &build).await.unwrap();
+        }
+    }
 }

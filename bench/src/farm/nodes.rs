@@ -12,11 +12,12 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use proto::node::{CacheState, Member};
 use tokio::time::sleep;
+use tonic::metadata::MetadataMap;
 
 use crate::{
     cluster::members,
     farm::{FarmOptions, metrics::Metrics, relay::Relay},
-    grpc_client::GrpcClient,
+    grpc_client::{ClientStyle, GrpcClient, plain_endpoint},
     payload::Seed,
     setup::ServerSetup,
     upstream::hits::send_signal,
@@ -57,13 +58,15 @@ pub(super) struct Farm<'a> {
     /// The settings that only one node has, by its number.
     own_settings: HashMap<usize, Vec<(&'static str, String)>>,
     pub relays: Vec<Relay>,
+    /// Of the clients from [`Self::connect`].
+    pub client_style: ClientStyle,
 }
 
 impl<'a> Farm<'a> {
     /// A farm without nodes.
     pub(super) fn new(options: &'a FarmOptions, plan: FarmPlan) -> Self {
-        let (processes, own_settings, relays) = Default::default();
-        Self { options, plan, processes, own_settings, relays }
+        let (processes, own_settings, relays, client_style) = Default::default();
+        Self { options, plan, processes, own_settings, relays, client_style }
     }
 
     fn len(&self) -> usize {
@@ -125,7 +128,10 @@ impl<'a> Farm<'a> {
 
     /// A new connection to a node.
     pub(super) async fn connect(&self, node: usize, seed: Seed) -> Result<ServerSetup> {
-        Ok(ServerSetup::new(GrpcClient::connect(&self.address(node)).await?, seed))
+        let endpoint = plain_endpoint(&self.address(node))?;
+        let client =
+            GrpcClient::connect_with_headers(&endpoint, MetadataMap::new(), self.client_style);
+        Ok(ServerSetup::new(client.await?, seed))
     }
 
     pub(super) async fn metrics(&self, node: usize) -> Result<Metrics> {

@@ -35,6 +35,12 @@ const PROJECTED_CPUS: f64 = 126.0;
 const LARGE_LOADS: [Load; 2] =
     [Load { size: 256 << 10, blobs: 2048 }, Load { size: 4 << 20, blobs: 128 }];
 const SMALL_LOAD: Load = Load { size: 4 << 10, blobs: 32_768 };
+/// Enough that the fixed cost of a join does not decide the share.
+const REBALANCED_LOADS: [Load; 3] = [
+    Load { size: 4 << 10, blobs: 131_072 },
+    Load { size: 256 << 10, blobs: 4096 },
+    Load { size: 4 << 20, blobs: 256 },
+];
 /// The digests of one FindMissingBlobs call.
 const PRESENT_DIGESTS: u64 = 15;
 const ABSENT_DIGESTS: u64 = 5;
@@ -239,6 +245,7 @@ impl Workload {
 pub(super) async fn measure(options: &FarmOptions, seed: Seed) -> Result<Vec<Line>> {
     let mut lines = measure_one_node(options, seed).await?;
     lines.extend(measure_cluster(options, seed).await?);
+    lines.push(measure_rebalancing(options, seed).await?);
     Ok(lines)
 }
 
@@ -280,13 +287,23 @@ async fn measure_cluster(options: &FarmOptions, seed: Seed) -> Result<Vec<Line>>
         let fetches = Workload::measure(&farm, executor, load.run_as_inputs(&farm, seed));
         lines.push(load.line("an executor's inputs", 0.03, fetches.await?));
     }
+    Ok(lines)
+}
+
+/// The calls name no build, so that only blobs move.
+async fn measure_rebalancing(options: &FarmOptions, seed: Seed) -> Result<Line> {
+    let mut farm = Farm::start(options, FarmPlan { nodes: 2, ..PLAN }).await?;
+    farm.client_style.bare_calls = true;
+    for load in REBALANCED_LOADS {
+        load.run(&farm, 0, seed, Call::Write).await?;
+    }
+    farm.wait_until_replicated().await?;
     // Both include the queries by which the farm waits.
     let idle = Workload::during(&farm, 0, farm.wait_until_replicated()).await?;
     let before = Usage::read_before(&farm, 0).await?;
     farm.add_node(Vec::new()).await?;
     let growth = before.until_now(&farm, 0).await?;
-    lines.push(growth.without(idle).line("rebalancing to a third node", 0.03));
-    Ok(lines)
+    Ok(growth.without(idle).line("rebalancing to a third node", 0.03))
 }
 
 /// The serial share of a start with a large store.

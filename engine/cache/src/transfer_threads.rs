@@ -51,8 +51,14 @@ pub fn current_thread() -> Option<usize> {
     NUMBER.get()
 }
 
+/// The number of threads to which the calling thread can pass transfers.
+#[must_use]
+pub fn thread_count() -> usize {
+    RUNTIMES.with_borrow(Vec::len)
+}
+
 fn thread_of(digest: &Digest, bytes: u64) -> Option<usize> {
-    thread_among(RUNTIMES.with_borrow(Vec::len), digest, bytes)
+    thread_among(thread_count(), digest, bytes)
 }
 
 fn thread_among(threads: usize, digest: &Digest, bytes: u64) -> Option<usize> {
@@ -127,9 +133,15 @@ pub async fn run_transfer<T: Send + 'static>(
     TransferKey(first, bytes): TransferKey,
     transfer: impl Future<Output = T> + Send + 'static,
 ) -> T {
-    let Some(thread) = first.and_then(|first| thread_of(&first, bytes)) else {
-        return transfer.await;
-    };
+    run_on_thread(first.and_then(|first| thread_of(&first, bytes)), transfer).await
+}
+
+/// As [`run_transfer`], on a thread below [`thread_count`]. `None` is the calling thread.
+pub async fn run_on_thread<T: Send + 'static>(
+    thread: Option<usize>,
+    transfer: impl Future<Output = T> + Send + 'static,
+) -> T {
+    let Some(thread) = thread else { return transfer.await };
     let transfer = with_leases(requests_take_leases(), transfer);
     let transfer = trace::in_context(trace::current_context(), transfer);
     let task = RUNTIMES.with_borrow(|runtimes| runtimes[thread].spawn(transfer));

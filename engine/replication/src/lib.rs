@@ -17,6 +17,7 @@ mod direct_writes;
 mod due;
 mod fan_out;
 mod forwarding;
+mod lanes;
 mod large_writes;
 mod members;
 mod pace;

@@ -5,6 +5,8 @@
 //! 3. Send the blobs of which this node is a replica, most recently used first.
 //! 4. Send the other blobs. Most have reached their replicas by then.
 //!
+//! Each step runs on the transfer threads, each of which takes its own shards (`lanes.rs`).
+//!
 //! A stopping node has little time. It sends blobs before results, and only those that no replica
 //! has. If another owner is up, it checks only the blobs that were used since the last renewal.
 //!
@@ -14,9 +16,10 @@
 use crate::{
     due::{Due, DueWork},
     fan_out::Node,
+    lanes::Lane,
     pace::{CopyRate, Pace},
     placement::Placement,
-    sender::{Sender, Urgency},
+    sender::{PARALLEL_TRANSFERS_MAX, Sender, Urgency},
     writer::Writer,
 };
 use base::{
@@ -53,7 +56,7 @@ const AGREEMENT_WAIT: Duration = Duration::from_secs(2);
 const REQUEST_PAUSE: Duration = Duration::from_secs(30);
 /// The pauses before failed steps are retried.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));
-/// Blobs in one step, which takes a query or two to each replica.
+/// Blobs of one lane in one step, which takes a query or two to each replica.
 const STEP_BLOBS: usize = 4096;
 /// Their bytes. Progress is reported after each step.
 const STEP_BYTES: u64 = 64 << 20;
@@ -88,7 +91,7 @@ fn blob_groups() -> impl Iterator<Item = BlobGroup> {
 
 /// All steps in their order, with about [`STEP_BLOBS`] or [`STEP_BYTES`] in each. `blobs` has the
 /// groups that are not empty. `leaves`: this node is about to stop.
-pub(super) fn all_steps(blobs: &BTreeMap<BlobGroup, usize>, bytes: u64, leaves: bool) -> Vec<Step> {
+fn all_steps(blobs: &BTreeMap<BlobGroup, usize>, bytes: u64, leaves: bool) -> Vec<Step> {
     let count = blobs.values().sum::<usize>().max(1);
     let len_by_bytes = BLOB_PARTS / (bytes / STEP_BYTES).max(1) as usize;
     let len = (BLOB_PARTS * STEP_BLOBS / count).min(len_by_bytes).clamp(1, BLOB_PARTS);
@@ -183,7 +186,7 @@ impl Rebalancing {
     }
 
     /// Makes one pass for what is due. Without that, it renews the copies and never returns.
-    async fn work(&self, placement: &Placement, due: Option<&DueWork>, pause: Duration) {
+    async fn work(&self, placement: &Arc<Placement>, due: Option<&DueWork>, pause: Duration) {
         let Some(due) = due else {
             self.writer.sender.counters.unchecked.set(0);
             self.writer.sender.counters.estimate.send_replace(RebalancingEstimate::default());
@@ -213,10 +216,11 @@ pub(super) fn can_send(placement: &Placement) -> bool {
 }
 
 /// One pass through the store, for one placement.
-pub(super) struct Pass<'a> {
-    writer: &'a Writer,
-    placement: &'a Placement,
-    due: &'a [Due],
+pub(super) struct Pass {
+    writer: Arc<Writer>,
+    placement: Arc<Placement>,
+    due: Vec<Due>,
+    lanes: Vec<Lane>,
     /// By the name of the node that gets the copies.
     senders: BTreeMap<Arc<str>, Sender>,
     started_at: Instant,
@@ -227,13 +231,13 @@ pub(super) struct Pass<'a> {
     checked_bytes: AtomicU64,
 }
 
-impl<'a> Pass<'a> {
+impl Pass {
     pub(super) fn new(
-        rebalancing: &'a Rebalancing,
-        placement: &'a Placement,
-        due: &'a [Due],
-    ) -> Self {
-        let writer = &rebalancing.writer;
+        rebalancing: &Rebalancing,
+        placement: &Arc<Placement>,
+        due: &[Due],
+    ) -> Arc<Self> {
+        let writer = rebalancing.writer.clone();
         let nodes = placement.other_replicas_count().max(1) as u64;
         let sender_to = |node: &Arc<str>| {
             let capacity = placement.member(node).map_or(0, |member| member.weight.capacity);
@@ -246,17 +250,28 @@ impl<'a> Pass<'a> {
             true => Due::last(rebalancing.recent_time()),
             false => Due::Nothing,
         };
-        let (started_at, (due_bytes, checked_bytes)) = (Instant::now(), Default::default());
-        Self { writer, placement, due, senders, started_at, blobs_due, due_bytes, checked_bytes }
+        Arc::new(Self {
+            lanes: Lane::all(writer.sender.store.shards()),
+            writer,
+            placement: placement.clone(),
+            due: due.to_vec(),
+            senders,
+            started_at: Instant::now(),
+            blobs_due,
+            due_bytes: AtomicU64::new(0),
+            checked_bytes: AtomicU64::new(0),
+        })
     }
 
-    /// Call it after [`Self::count_blobs`].
-    pub(super) fn due_bytes(&self) -> u64 {
-        self.due_bytes.load(Relaxed)
+    /// The steps for the result of [`Self::count_blobs`]. `leaves`: this node is about to stop.
+    pub(super) fn steps(&self, blobs: &BTreeMap<BlobGroup, usize>, leaves: bool) -> Vec<Step> {
+        let lanes = self.lanes.len();
+        let of_lane = blobs.iter().map(|(group, count)| (*group, count.div_ceil(lanes))).collect();
+        all_steps(&of_lane, self.due_bytes.load(Relaxed) / lanes as u64, leaves)
     }
 
     fn estimate(&self, elapsed: Duration) -> RebalancingEstimate {
-        let (bytes, checked) = (self.due_bytes(), self.checked_bytes.load(Relaxed));
+        let (bytes, checked) = (self.due_bytes.load(Relaxed), self.checked_bytes.load(Relaxed));
         let bytes_left = bytes.saturating_sub(checked);
         let millis_left =
             (elapsed.as_millis() * u128::from(bytes_left)).checked_div(checked.into());
@@ -268,10 +283,10 @@ impl<'a> Pass<'a> {
     ///
     /// Until all results are sent, lookups query all replicas for the newest one. They do not wait
     /// for a replica that refuses results, because it may be full for days.
-    async fn run(&self) {
+    async fn run(self: Arc<Self>) {
         let counters = &self.writer.sender.counters;
         let blobs = self.count_blobs().await;
-        let steps = all_steps(&blobs, self.due_bytes(), self.placement.is_stopping());
+        let steps = self.steps(&blobs, self.placement.is_stopping());
         // Whether lookups wait for a step, and the step.
         let mut steps: Vec<(bool, Step)> =
             steps.into_iter().map(|step| (step.has_results(), step)).collect();
@@ -294,7 +309,7 @@ impl<'a> Pass<'a> {
                     }
                     Err(error) => {
                         tracing::debug!(?step, %error, "a rebalancing step will be retried");
-                        let is_refused = matches!(error, TierError::Refused(_));
+                        let is_refused = is_refusal(&error);
                         results_left -= usize::from(is_awaited && is_refused);
                         failed.push((is_awaited && !is_refused, step));
                     }
@@ -335,10 +350,20 @@ impl<'a> Pass<'a> {
     }
 
     /// The blobs of this node that have to be checked.
-    pub(super) async fn count_blobs(&self) -> BTreeMap<BlobGroup, usize> {
+    pub(super) async fn count_blobs(self: &Arc<Self>) -> BTreeMap<BlobGroup, usize> {
+        let lanes =
+            self.lanes.iter().map(|lane| lane.run(self.clone().count_in(lane.shards.clone())));
         let mut counts = BTreeMap::new();
-        let store = &self.writer.sender.store;
-        let mut lists = pin!(list_parts(0..BLOB_PARTS, |parts| store.list_blobs(parts)));
+        for (group, count) in join_all(lanes).await.into_iter().flatten() {
+            *counts.entry(group).or_default() += count;
+        }
+        counts
+    }
+
+    async fn count_in(self: Arc<Self>, shards: Range<u16>) -> BTreeMap<BlobGroup, usize> {
+        let (mut counts, mut bytes) = (BTreeMap::new(), 0);
+        let list = |parts| self.writer.sender.store.list_blobs(shards.clone(), parts);
+        let mut lists = pin!(list_parts(0..BLOB_PARTS, list));
         while let Some(blobs) = lists.next().await {
             if blobs.is_err() {
                 // The steps list them again, and report the error.
@@ -349,10 +374,11 @@ impl<'a> Pass<'a> {
             for (digest, age) in blobs.unwrap_or_default() {
                 if self.is_due(digest.hash(), age, self.blobs_due) {
                     *counts.entry(self.group_of(&digest, age)).or_default() += 1;
-                    self.due_bytes.fetch_add(digest.size(), Relaxed);
+                    bytes += digest.size();
                 }
             }
         }
+        self.due_bytes.fetch_add(bytes, Relaxed);
         counts
     }
 
@@ -363,12 +389,28 @@ impl<'a> Pass<'a> {
     }
 
     /// Returns the number of blobs that were checked.
-    pub(super) async fn take_step(&self, step: &Step) -> TierResult<usize> {
+    pub(super) async fn take_step(self: &Arc<Self>, step: &Step) -> TierResult<usize> {
+        // At a low rate, more streams would only divide the bandwidth, until each seems stalled.
+        let mut paces = self.senders.values().filter_map(|sender| sender.pace.as_deref());
+        let concurrency = if paces.any(Pace::needs_threads) { PARALLEL_TRANSFERS_MAX } else { 1 };
+        let take =
+            |lane: &Lane| lane.run(self.clone().take_step_in(lane.shards.clone(), step.clone()));
+        let lanes: Vec<_> = self.lanes.iter().map(take).collect();
+        let mut ends: Vec<TierResult<Checked>> =
+            stream::iter(lanes).buffer_unordered(concurrency).collect().await;
+        ends.sort_by_key(|end| end.as_ref().is_err_and(is_refusal));
+        let checked: Vec<Checked> = ends.into_iter().collect::<TierResult<_>>()?;
+        self.checked_bytes.fetch_add(checked.iter().map(|lane| lane.bytes).sum(), Relaxed);
+        Ok(checked.iter().map(|lane| lane.blobs).sum())
+    }
+
+    async fn take_step_in(self: Arc<Self>, shards: Range<u16>, step: Step) -> TierResult<Checked> {
         let store = &self.writer.sender.store;
-        match step {
+        match &step {
             Step::Blobs { parts, ages, own } => {
                 let (mut blobs, mut checked, mut bytes) = (Vec::new(), 0, 0);
-                let mut lists = pin!(list_parts(parts.clone(), |parts| store.list_blobs(parts)));
+                let list = |parts| store.list_blobs(shards.clone(), parts);
+                let mut lists = pin!(list_parts(parts.clone(), list));
                 while let Some(listed) = lists.try_next().await? {
                     for (digest, age) in listed {
                         if !self.is_due(digest.hash(), age, self.blobs_due) {
@@ -384,12 +426,11 @@ impl<'a> Pass<'a> {
                     }
                 }
                 self.send_blobs(blobs).await?;
-                self.checked_bytes.fetch_add(bytes, Relaxed);
-                Ok(checked)
+                Ok(Checked { blobs: checked, bytes })
             }
             Step::Results { parts } => {
                 let mut keys = Vec::new();
-                let list = |parts| store.list_results(parts);
+                let list = |parts| store.list_results(shards.clone(), parts);
                 let mut lists = pin!(list_parts(parts.clone(), list));
                 while let Some(listed) = lists.try_next().await? {
                     let due = listed
@@ -398,7 +439,7 @@ impl<'a> Pass<'a> {
                     keys.extend(due.map(|(key, _)| key));
                 }
                 self.send_results(&keys).await?;
-                Ok(0)
+                Ok(Checked::default())
             }
         }
     }
@@ -408,7 +449,7 @@ impl<'a> Pass<'a> {
         if leaves {
             blobs = self.find_without_replica(blobs).await?;
         }
-        let by_replica = group_by_replica(self.placement, &blobs, Digest::hash, 0..usize::MAX);
+        let by_replica = group_by_replica(&self.placement, &blobs, Digest::hash, 0..usize::MAX);
         let sends = by_replica.into_iter().map(|(replica, blobs)| async move {
             let (replica, sender) = self.find(&replica)?;
             let sent = sender.send_blobs(&replica, Urgency::Background, &blobs).await;
@@ -425,7 +466,8 @@ impl<'a> Pass<'a> {
     /// Those of the blobs that none of their replicas has.
     async fn find_without_replica(&self, mut blobs: Vec<Digest>) -> TierResult<Vec<Digest>> {
         for rank in 0.. {
-            let by_replica = group_by_replica(self.placement, &blobs, Digest::hash, rank..rank + 1);
+            let by_replica =
+                group_by_replica(&self.placement, &blobs, Digest::hash, rank..rank + 1);
             if by_replica.is_empty() {
                 break;
             }
@@ -439,14 +481,13 @@ impl<'a> Pass<'a> {
     }
 
     async fn send_results(&self, keys: &[ResultKey]) -> TierResult<()> {
-        let by_replica = group_by_replica(self.placement, keys, |key| key, 0..usize::MAX);
+        let by_replica = group_by_replica(&self.placement, keys, |key| key, 0..usize::MAX);
         let sends = by_replica.into_iter().map(|(replica, keys)| async move {
             let (replica, sender) = self.find(&replica)?;
             sender.send_results(&*replica.cache, keys).await
         });
         let errors = join_all(sends).await.into_iter().filter_map(Result::err);
-        // An outage counts for more than a refusal: that replica may take the results soon.
-        match errors.min_by_key(|error| matches!(error, TierError::Refused(_))) {
+        match errors.min_by_key(is_refusal) {
             // A stopping node cannot wait for free space.
             Some(TierError::Refused(_)) if self.placement.is_stopping() => Ok(()),
             error => error.map_or(Ok(()), Err),
@@ -456,6 +497,18 @@ impl<'a> Pass<'a> {
     fn find(&self, node: &Arc<str>) -> TierResult<(Node, &Sender)> {
         Ok((self.writer.peers.node(node)?, &self.senders[node]))
     }
+}
+
+/// The blobs that a lane has checked in one step.
+#[derive(Default)]
+struct Checked {
+    blobs: usize,
+    bytes: u64,
+}
+
+/// Any other error counts for more than a refusal: that replica may take the data soon.
+const fn is_refusal(error: &TierError) -> bool {
+    matches!(error, TierError::Refused(_))
 }
 
 impl Step {

@@ -7,9 +7,9 @@
 use crate::{
     due::Due,
     placement::Placement,
-    rebalancing::{Pass, Rebalancing, all_steps, can_send},
+    rebalancing::{Pass, Rebalancing, can_send},
 };
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// The time between two renewals.
@@ -17,7 +17,7 @@ pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
 
 impl Rebalancing {
     /// Renews the copies periodically. Never returns.
-    pub(super) async fn renew_copies(&self, placement: &Placement) {
+    pub(super) async fn renew_copies(&self, placement: &Arc<Placement>) {
         if !can_send(placement) {
             return std::future::pending().await;
         }
@@ -27,7 +27,7 @@ impl Rebalancing {
             let (started_at, mut is_complete) = (Instant::now(), true);
             let due = vec![Due::last(self.recent_time()); placement.partitions()];
             let pass = Pass::new(self, placement, &due);
-            for step in all_steps(&pass.count_blobs().await, pass.due_bytes(), false) {
+            for step in pass.steps(&pass.count_blobs().await, false) {
                 if let Err(error) = pass.take_step(&step).await {
                     tracing::debug!(?step, %error, "data was not renewed at a replica");
                     is_complete = false;

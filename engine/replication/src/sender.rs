@@ -27,7 +27,7 @@ const PACED_REQUESTS_MAX: usize = 4;
 
 /// Transfer threads that send parts of one batch to one node at the same time. They share the
 /// limit of concurrent calls with the reads from that node.
-const PARALLEL_TRANSFERS_MAX: usize = 8;
+pub(super) const PARALLEL_TRANSFERS_MAX: usize = 8;
 
 /// Which connections of a node a transfer uses.
 #[derive(Clone, Copy)]
@@ -74,11 +74,7 @@ impl Sender {
         urgency: Urgency,
         digests: &[Digest],
     ) -> Vec<TierResult<bool>> {
-        let groups = match &self.pace {
-            // More streams would only divide the bandwidth, until each seems stalled.
-            Some(pace) if !pace.needs_threads() => vec![(0..digests.len()).collect()],
-            _ => split_by_thread(digests),
-        };
+        let groups = split_by_thread(digests);
         let send = |positions: Vec<usize>| {
             let digests: Vec<Digest> = positions.iter().map(|&at| digests[at]).collect();
             let (sender, node) = (self.clone(), node.cache.clone());

@@ -243,10 +243,14 @@ impl Store {
         self.send_request(ShardId(0), |reply| Request::MayEvictRecent { reply }).await?
     }
 
-    /// The blobs in some of [`BLOB_PARTS`] parts of about the same size, each with the seconds
-    /// since its last use. Other requests wait until a core has listed its own.
-    pub async fn list_blobs(&self, parts: Range<usize>) -> Result<Vec<(Digest, u32)>> {
-        let lists = (0..self.shards()).map(ShardId).map(|shard| {
+    /// The blobs of these shards in some of [`BLOB_PARTS`] parts of about the same size, each with
+    /// the seconds since its last use. Other requests wait until a core has listed its own.
+    pub async fn list_blobs(
+        &self,
+        shards: Range<u16>,
+        parts: Range<usize>,
+    ) -> Result<Vec<(Digest, u32)>> {
+        let lists = shards.map(ShardId).map(|shard| {
             let parts = parts.clone();
             self.send_request(shard, |reply| Request::ListBlobs { parts, reply })
         });

@@ -99,9 +99,10 @@ impl Store {
     /// size, as [`Self::list_blobs`].
     pub async fn list_action_results(
         &self,
+        shards: Range<u16>,
         parts: Range<usize>,
     ) -> Result<Vec<([u8; HASH_BYTES], u32)>> {
-        let lists = (0..self.shards()).map(ShardId).map(|shard| {
+        let lists = shards.map(ShardId).map(|shard| {
             let parts = parts.clone();
             self.send_request(shard, |reply| Request::ListActionResults { parts, reply })
         });

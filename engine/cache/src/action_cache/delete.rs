@@ -64,7 +64,7 @@ impl ActionCache<'_> {
     pub async fn delete_naming(self, output: Digest) -> Result<ResultDeletion> {
         let (cas, mut deletion) = (self.cas.clone().without_upstream(), ResultDeletion::default());
         for part in 0..ACTION_RESULT_PARTS {
-            let keys = cas.store.list_action_results(part..part + 1).await?;
+            let keys = cas.store.list_action_results(0..cas.store.shards(), part..part + 1).await?;
             let reads =
                 keys.into_iter().map(|(key, _)| cas.action_cache().find_naming(key, output));
             let found = stream::iter(reads.collect::<Vec<_>>()).buffer_unordered(READS_MAX);

@@ -40,7 +40,7 @@ pub(super) async fn remove_once(store: &Store, lease_seconds: u32) -> Result<()>
     // Checking a chunk must not count as a use.
     let background = &store.for_background();
     for part in 0..BLOB_PARTS {
-        let mut blobs = store.list_blobs(part..part + 1).await?;
+        let mut blobs = store.list_blobs(0..store.shards(), part..part + 1).await?;
         blobs.retain(|(blob, unused)| blob.size() > CHUNK_BYTES_MAX && *unused >= lease_seconds);
         let lookups: Vec<_> =
             blobs.into_iter().map(|(blob, _)| find_complete(background, blob)).collect();

@@ -53,14 +53,29 @@ impl LocalReplica {
         TierHandle::new("another node", tier, self.0.store.clone(), config)
     }
 
-    /// The blobs in some of [`crate::BLOB_PARTS`] parts, each with the seconds since its last use.
-    pub async fn list_blobs(&self, parts: Range<usize>) -> Result<Vec<(Digest, u32)>> {
-        self.0.store.list_blobs(parts).await
+    /// The number of shards.
+    #[must_use]
+    pub fn shards(&self) -> u16 {
+        self.0.store.shards()
+    }
+
+    /// The blobs of these shards in some of [`crate::BLOB_PARTS`] parts, each with the seconds
+    /// since its last use.
+    pub async fn list_blobs(
+        &self,
+        shards: Range<u16>,
+        parts: Range<usize>,
+    ) -> Result<Vec<(Digest, u32)>> {
+        self.0.store.list_blobs(shards, parts).await
     }
 
     /// As [`Self::list_blobs`], for the keys of records.
-    pub async fn list_results(&self, parts: Range<usize>) -> Result<Vec<(ResultKey, u32)>> {
-        self.0.store.list_action_results(parts).await
+    pub async fn list_results(
+        &self,
+        shards: Range<u16>,
+        parts: Range<usize>,
+    ) -> Result<Vec<(ResultKey, u32)>> {
+        self.0.store.list_action_results(shards, parts).await
     }
 
     /// Streams a blob while a client uploads it. The last piece follows the check of its digest.

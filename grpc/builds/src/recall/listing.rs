@@ -25,7 +25,8 @@ pub async fn list_page(
     let cas = cache.cas("", Access::Operator).for_other_threads();
     let (mut page, mut bytes, mut records) = (ListStoredResultsResponse::default(), 0, 0);
     for part in cursor.part..ACTION_RESULT_PARTS as u32 {
-        let mut keys = replica.list_results(part as usize..part as usize + 1).await?;
+        let mut keys =
+            replica.list_results(0..replica.shards(), part as usize..part as usize + 1).await?;
         keys.retain(|(key, _)| part > cursor.part || key[..] > cursor.after_key[..]);
         keys.sort_unstable();
         for (key, _) in keys {
