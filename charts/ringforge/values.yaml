@@ -337,9 +337,9 @@ config:
     # only. required = always. none = never; every caller has full access.
     mode: auto
     # Grants, each as "NAME INSTANCE PERMISSION+PERMISSION". Permissions are read, write_cas,
-    # write_ac, execute, admin, write (both writes) and all. NAME may be * (any authenticated
-    # caller), anonymous (any caller) or group:NAME; INSTANCE may be *. Empty = full access for
-    # authenticated callers.
+    # write_ac, execute, admin, write (both writes), all (these five) and secret:NAME. NAME may be *
+    # (any authenticated caller), anonymous (any caller) or group:NAME; INSTANCE may be *. Empty = all
+    # for authenticated callers.
     grants: []
     # File of bearer tokens, one NAME HASH per line, as printed by `ringforge token`; empty = none.
     tokens: ""
@@ -459,6 +459,9 @@ config:
     platform: []
     # Whether this node runs only actions that name one of its pools (pool=NAME in platform).
     pool_only: false
+    # Directory with one file for each secret that actions may name in the platform property
+    # env-secrets; empty = none.
+    secrets: ""
     # Maximum actions of this node's clients that are queued or run on other nodes.
     queue_max: 10000
     # Timeout for actions that specify none.

@@ -187,7 +187,7 @@ impl ActionRun<'_> {
             };
             // The divergence names a path, which the action may have built from a secret.
             let cause = self.secrets.is_none().then(|| divergence.to_string());
-            tracing::debug!(action = %action.digest, divergence = cause, "running again with copies");
+            tracing::debug!(action = %action.digest, cause, "running again with copies");
             context.input_counters.repeated_runs.fetch_add(1, Ordering::Relaxed);
             staging = match (&divergence, &root.overlay, &first) {
                 (Divergence::ChangedInput(path), Some(overlay), None) => staging
