@@ -337,9 +337,9 @@ config:
     # only. required = always. none = never; every caller has full access.
     mode: auto
     # Grants, each as "NAME INSTANCE PERMISSION+PERMISSION". Permissions are read, write_cas,
-    # write_ac, execute, admin, write (both writes), all (these five) and secret:NAME. NAME may be *
-    # (any authenticated caller), anonymous (any caller) or group:NAME; INSTANCE may be *. Empty = all
-    # for authenticated callers.
+    # write_ac, execute, admin, write (both writes), all (these five), secret:NAME and worker:POOL.
+    # NAME may be * (any authenticated caller), anonymous (any caller) or group:NAME; INSTANCE may
+    # be *. Empty = all for authenticated callers.
     grants: []
     # File of bearer tokens, one NAME HASH per line, as printed by `ringforge token`; empty = none.
     tokens: ""
@@ -615,6 +615,9 @@ config:
     # Whether actions with the platform property namespaces may create namespaces, as bubblewrap
     # does. This exposes much more of the kernel to them; see docs/security.md.
     namespaces_on_request: false
+    # Whether actions with the platform property init-dockerd get a container engine. This needs
+    # root, and exposes even more of the kernel; see docs/containers.md.
+    containers_on_request: false
 
   # The upstream cache. See docs/tiers.md.
   backing:
@@ -711,8 +714,8 @@ config:
     role: both
     # Whether the actions of this node's clients may run on other nodes.
     offload: true
-    # Pools that may have no node, so that their actions wait instead of being refused. `default` is
-    # the pool of actions that name none. Set it, and the next two, equally on all nodes.
+    # Pools that may have no node or worker, so that their actions wait instead of being refused.
+    # `default` is for actions that name none. Set it, and the next two, equally on all nodes.
     pools: []
     # How long an action waits while no node that can run it is available.
     pool_wait: 10m

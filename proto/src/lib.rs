@@ -17,6 +17,7 @@ pub use wire::{
         semver,
     },
     build_event_stream as bep,
+    buildbarn::remoteworker as remote_worker,
     google::{bytestream, devtools::build::v1 as bes, longrunning, rpc},
     opentelemetry::proto::collector::trace::v1 as otlp,
     ringforge::v1 as node,
@@ -24,3 +25,11 @@ pub use wire::{
 
 /// Every file compiled, encoded as a `google.protobuf.FileDescriptorSet`: what reflection serves.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+impl node::ResultWriter {
+    /// Removes what only administrators may see.
+    pub fn hide_callers(&mut self) {
+        self.caller.clear();
+        self.worker_caller.clear();
+    }
+}

@@ -33,7 +33,7 @@ fn settings(fixture: &Fixture) -> Settings {
     ]
 }
 
-async fn put(caller: &Caller, blobs: Vec<Bytes>) {
+pub(crate) async fn put(caller: &Caller, blobs: Vec<Bytes>) {
     let requests = blobs.into_iter().map(|data| Upload {
         digest: Some(digest(&data)),
         data,

@@ -16,6 +16,7 @@ mod passwords;
 mod permissions;
 mod persistent_workers;
 mod provenance;
+mod remote_workers;
 mod team;
 mod tokens;
 

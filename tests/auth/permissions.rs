@@ -25,6 +25,8 @@ enum Requirement {
     AnyAnywhere,
     /// Only nodes of the cluster may call it.
     NodesOnly,
+    /// A named permission, which none of these callers has.
+    WorkersOnly,
     /// This permission.
     InInstance(&'static str),
     Anywhere(&'static str),
@@ -33,7 +35,7 @@ enum Requirement {
 }
 
 use Requirement::{
-    AnyAnywhere, AnyInInstance, Anywhere, InInstance, NodesOnly, Nothing, ReadOrAdmin,
+    AnyAnywhere, AnyInInstance, Anywhere, InInstance, NodesOnly, Nothing, ReadOrAdmin, WorkersOnly,
 };
 
 const METHODS: &[(&str, Requirement)] = &[
@@ -113,6 +115,10 @@ const METHODS: &[(&str, Requirement)] = &[
     ("/ringforge.v1.NodeCache/GetResults", NodesOnly),
     ("/ringforge.v1.NodeCache/PutResults", NodesOnly),
     ("/ringforge.v1.Queue/Attach", NodesOnly),
+    ("/ringforge.v1.Queue/CancelOnWorker", NodesOnly),
+    ("/ringforge.v1.Queue/RunOnWorker", NodesOnly),
+    ("/ringforge.v1.Queue/SyncWorker", NodesOnly),
+    ("/buildbarn.remoteworker.OperationQueue/Synchronize", WorkersOnly),
     ("/ringforge.v1.Results/Delete", InInstance("admin")),
     ("/ringforge.v1.UnusedInputs/GetInputSamples", ReadOrAdmin),
     ("/ringforge.v1.UnusedInputs/GetUnusedInputs", ReadOrAdmin),
@@ -147,6 +153,7 @@ fn message(path: &str, instance: &str) -> Bytes {
             request.encode_to_vec().into()
         }
         _ if path.starts_with("/ringforge.v1.Invocations/") => Bytes::new(),
+        "Synchronize" | "CancelOnWorker" | "RunOnWorker" => Bytes::new(),
         "ListRuns" | "ListStoredResults" => Bytes::new(),
         // list_services
         "ServerReflectionInfo" => Bytes::from_static(&[0x3a, 0]),
@@ -205,7 +212,7 @@ async fn each_method_is_allowed_by_its_own_permission_only() {
             for (instance, is_granted) in [("main", true), ("other", false)] {
                 let is_allowed = match requirement {
                     Nothing | AnyAnywhere => true,
-                    NodesOnly => false,
+                    NodesOnly | WorkersOnly => false,
                     AnyInInstance => is_granted,
                     InInstance(needed) => is_granted && needed == permission,
                     Anywhere(needed) => needed == permission,

@@ -1,6 +1,7 @@
 //! A recent Bazel, with what Debian's lacks: BLAKE3, compression and modules.
 
 mod build_events;
+mod containers;
 mod explain;
 mod farm;
 mod monorepo;

@@ -21,6 +21,7 @@ mod placement;
 mod queue;
 mod readiness;
 mod remote_outputs;
+mod remote_workers;
 mod rolling_update;
 mod secrets;
 mod shared_cache;

@@ -13,6 +13,7 @@ mod chunks;
 mod command_environment;
 mod committed_size;
 mod compression;
+mod containers;
 mod declared_cpus;
 mod devices;
 mod digest_functions;

@@ -26,10 +26,15 @@ pub fn create_with_programs(root: &Path, programs: &[&str]) {
     for name in programs {
         let program = Path::new("/usr/bin").join(name);
         fs::copy(&program, root.join("usr/bin").join(name)).expect(name);
-        for library in libraries(&program) {
-            let name = library.file_name().expect("a library has a name");
-            fs::copy(&library, root.join("usr/lib").join(name)).expect("a library");
-        }
+        add_libraries(root, &program);
+    }
+}
+
+/// Copies the libraries of a program into a root file system.
+pub fn add_libraries(root: &Path, program: &Path) {
+    for library in libraries(program) {
+        let name = library.file_name().expect("a library has a name");
+        fs::copy(&library, root.join("usr/lib").join(name)).expect("a library");
     }
 }
 

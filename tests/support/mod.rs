@@ -32,6 +32,7 @@ pub mod ext4_mount;
 pub mod fake_cache;
 pub mod http;
 pub mod image;
+pub mod mock_worker;
 pub mod network;
 pub mod origin;
 pub mod pause_point;

@@ -5,6 +5,9 @@
 {{- if and (eq .Values.access "cache") .Values.config.execution.enabled -}}
 {{- fail "access: cache has no sandbox for actions: set config.execution.enabled to false, or access to userns or privileged" -}}
 {{- end -}}
+{{- if and (eq .Values.access "userns") .Values.config.execution.enabled .Values.config.sandbox.containers_on_request -}}
+{{- fail "access: userns has too few user IDs for config.sandbox.containers_on_request: set access to privileged" -}}
+{{- end -}}
 {{- $entrance := include "ringforge.entrance" . -}}
 {{- if and $entrance (include "ringforge.isOpen" .) (ne (toString .Values.openToAll) "true") -}}
 {{- fail (printf "%s exposes the nodes outside the cluster, but no value defines who may use the nodes: set config.auth (with authSecret) or config.tls.client_auth: verify, or set openToAll: true to give every caller full access" $entrance) -}}

@@ -46,8 +46,6 @@ pub struct Executions {
     pub(crate) limits: Arc<ExecLimits>,
     /// What this node can run; `None` if it executes no actions.
     pub(crate) offer: Option<Arc<(Offer, ExecutorOffer)>>,
-    /// Whether the actions of its clients may run on peers.
-    pub(crate) forwards: bool,
     pub(crate) load: watch::Receiver<NodeLoad>,
     pub(crate) input_counters: Arc<InputCounters>,
     pub(crate) input_samples: Option<Arc<InputSampleTable>>,
@@ -102,7 +100,7 @@ impl Executions {
         forwarded: bool,
     ) -> Result<PreparedAction, ExecError> {
         let offer = self.offer.as_deref().map(|(offer, _)| offer);
-        let placement = Placement { offer, may_forward: self.forwards && !forwarded };
+        let placement = Placement { offer, may_forward: !forwarded && self.load.borrow().forwards };
         let prepared = prepare_action(blobs, instance, digest, &self.limits, placement).await;
         let peers_can_help = placement.may_forward && self.load.borrow().has_executing_peers;
         let Err(ExecError::ImageUnavailable(why)) = &prepared else { return prepared };

@@ -6,7 +6,8 @@
 //!              ├─> worker ──> inputs: lay out the input root
 //!              │          ──> run: run the command in a sandbox, or in a persistent_worker
 //!              │          ──> outputs: store the outputs and the result
-//!              └─> a peer, by its own Execute
+//!              ├─> a peer, by its own Execute
+//!              └─> a remote worker, through the queue's owner
 //! ```
 //!
 //! The scheduler is a pure state machine. Every operation that it accepts ends exactly once.
@@ -36,6 +37,7 @@ pub use crate::{
         requester::Requester,
         resource_limits::{ComputeResources, ResourceLimitSettings},
         sandbox_request::AllowedPrivileges,
+        worker_offer::worker_pool,
     },
     handle::Executions,
     inputs::{

@@ -56,7 +56,7 @@ pub struct ExecutionsConfig {
     pub slots: usize,
     /// Memory, CPUs and devices that running actions may reserve together.
     pub capacity: ComputeResources,
-    /// Whether the actions of this node's clients may run on peers.
+    /// Whether the actions of this node's clients may run on peers and remote workers.
     pub forwards: bool,
     /// The settings of the cluster's queue.
     pub queue: QueueConfig,
@@ -144,8 +144,11 @@ pub fn start_executions(
     let channels = WorkerChannels { requests: requests.clone(), jobs, follower_inbox, clock };
     let start = |sandboxes| start_workers(&config, store, sandboxes, disks, channels);
     let started = sandboxes.map(start).transpose()?.unwrap_or_default();
-    let (load_sender, load) =
-        watch::channel(NodeLoad { slots: scheduler_config.slots, ..NodeLoad::default() });
+    let (load_sender, load) = watch::channel(NodeLoad {
+        slots: scheduler_config.slots,
+        forwards: config.forwards,
+        ..NodeLoad::default()
+    });
     let (forwarded_sender, forwarded_actions) = async_channel::bounded(FORWARDED_ACTIONS_MAX);
     let peers = PeerDispatch::new(forwarded_sender, requests.clone(), load_sender);
     let channels = SchedulerChannels { jobs: jobs_sender, peers, followers };
@@ -160,7 +163,6 @@ pub fn start_executions(
         node_id: config.node_id,
         limits: Arc::new(config.limits),
         offer: offer.map(decode).transpose()?,
-        forwards: config.forwards,
         load,
         input_counters: started.input_counters,
         contexts: started.contexts,

@@ -16,7 +16,7 @@ use crate::{
     },
     queue::request::SchedulerRequest,
     run::{
-        attempt::{Attempt, AttemptProgress, WorkerJob},
+        attempt::{AttemptProgress, WorkerJob},
         context::{PreviousAction, WorkerContext, WorkerSlot},
         disk_contexts::DiskContexts,
         job_queue::{JobReceiver, NoJob},
@@ -104,7 +104,7 @@ impl Worker {
             // A closed inbox means that the node stops.
             drop(requests.send_blocking(SchedulerRequest::AttemptProgress { attempt, progress }));
         };
-        if let Some(outcome) = find_cached(&job.attempt).map(Box::new) {
+        if let Some(outcome) = block_on(job.attempt.find_cached()).map(Box::new) {
             drop(requests.send_blocking(SchedulerRequest::AttemptFinished { attempt, outcome }));
             return;
         }
@@ -229,13 +229,4 @@ impl Worker {
         }
         ended
     }
-}
-
-/// The result that another run has cached since the client's call, if the attempt asks for that.
-fn find_cached(attempt: &Attempt) -> Option<ExecuteOutcome> {
-    let action = attempt.checks_cache.then_some(&attempt.action)?;
-    // Only results of the upstream would need validation.
-    let blobs = action.blobs().clone().without_upstream();
-    let found = block_on(blobs.action_cache().get(action.digest, |_, _| false)).ok()??;
-    Some(ExecuteOutcome { result: Some(found.into_message()?), cached: true, ..Default::default() })
 }

@@ -16,6 +16,7 @@
 
 mod action;
 mod cgroup;
+mod containers;
 mod extended_attributes;
 mod init;
 mod messages;
@@ -34,6 +35,7 @@ pub use crate::{
         CgroupError, CgroupLimits, CgroupMemory, CgroupUsage, EnforcedLimits, NodeCgroups,
         OomKillCounter, SlotCgroup, limits_of_new_node, limits_of_running_node, own_memory_limit,
     },
+    containers::CONTAINER_SCRATCH,
     extended_attributes::ExtendedAttributes,
     init::{
         etc_files::read_account_file, mounts::is_grantable_device, writable_image::can_be_home,

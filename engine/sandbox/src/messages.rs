@@ -74,6 +74,8 @@ pub(crate) struct SandboxKey {
     pub(crate) network: bool,
     /// Whether the sandbox runs only one action, and shares no namespace with others.
     pub(crate) is_single_use: bool,
+    /// Whether it gets a range of further IDs. No other action can use a sandbox of its kind.
+    pub(crate) has_containers: bool,
     /// How to use the descriptors after the first [`ACTION_DESCRIPTORS`].
     pub(crate) cgroup: CgroupJoin,
     /// A serialised [`crate::spec::SandboxTemplate`], which only the init parses.
@@ -92,6 +94,11 @@ impl SandboxKey {
             CgroupJoin::NoCgroup => (self.uid, 0),
             CgroupJoin::V1 { inode, .. } | CgroupJoin::V2 { inode, .. } => (self.uid, inode),
         }
+    }
+
+    /// Whether a sandbox of this kind may be built before its action comes.
+    pub(crate) const fn builds_ahead(&self) -> bool {
+        self.cgroup.builds_ahead() && !self.has_containers
     }
 
     /// A time limit as it holds for this sandbox.

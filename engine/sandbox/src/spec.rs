@@ -63,7 +63,7 @@ pub struct SandboxSpec {
     pub writable_directories: Option<Vec<String>>,
 }
 
-/// How a sandbox differs from the default one. Any combination is valid.
+/// How a sandbox differs from the default one. Any combination is valid, except as stated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxMode {
     /// The exec root is `/`, and must have the directories [`crate::ROOT_MOUNT_POINTS`]. The action
@@ -74,6 +74,11 @@ pub struct SandboxMode {
     /// The action may create namespaces, and mount file systems in them. It then has a complete,
     /// writable /proc and no Landlock rules for files: the kernel allows nested sandboxes only so.
     pub namespaces: bool,
+    /// Root has 65,535 further IDs and its own network, and a container engine is started before
+    /// the program. It needs `root_user`, `namespaces`, a node that is root, and
+    /// [`crate::CONTAINER_SCRATCH`]. It excludes `exec_root_is_root`, the host's network and an
+    /// overlay.
+    pub containers: bool,
 }
 
 impl SandboxMode {

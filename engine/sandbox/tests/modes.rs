@@ -1,30 +1,40 @@
-//! The sandboxes that an action gets on request: as root, with nested namespaces, or with its exec
-//! root as `/`. None of them lets it change what others share.
+//! The sandboxes that an action gets on request: as root, with nested namespaces, with containers,
+//! or with its exec root as `/`. None of them lets it change what others share.
 
 use super::assert_attempts;
 use super::support::{SandboxFixture, lines, runs_as_root, shared_spawner};
 use sandbox::{ROOT_MOUNT_POINTS, SandboxMode, SandboxStep, SandboxedProcess, WaitOutcome};
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::{chown, symlink};
+use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::process::Command;
 
 const ROOT: SandboxMode =
-    SandboxMode { exec_root_is_root: false, root_user: true, namespaces: false };
+    SandboxMode { exec_root_is_root: false, root_user: true, namespaces: false, containers: false };
 const NAMESPACES: SandboxMode = SandboxMode { root_user: false, namespaces: true, ..ROOT };
 const BOTH: SandboxMode = SandboxMode { namespaces: true, ..ROOT };
+const CONTAINERS: SandboxMode = SandboxMode { containers: true, ..BOTH };
 const OWN_ROOT: SandboxMode = SandboxMode { exec_root_is_root: true, root_user: false, ..ROOT };
 
 fn fixture_in(mode: SandboxMode) -> SandboxFixture {
     let mut fixture = SandboxFixture::new();
     fixture.spec.mode = mode;
+    if mode.containers {
+        let scratch = fixture.exec_root().with_file_name(sandbox::CONTAINER_SCRATCH);
+        fs::create_dir(&scratch).expect("a directory");
+        chown(scratch, Some(fixture.spec.uid), Some(fixture.spec.gid)).expect("root");
+        let engine = fixture.exec_root().join("dockerd");
+        fs::write(&engine, "#!/bin/sh\necho API listen on; exec sleep 1000").expect("a file");
+        fs::set_permissions(engine, fs::Permissions::from_mode(0o755)).expect("a file");
+        fixture.spec.environment = vec![("PATH".to_owned(), "/exec:/usr/bin".to_owned())];
+    }
     fixture
 }
 
 /// Fixtures with a plain exec root and with an overlay, and another exec root beside each.
 fn fixtures_in(mode: SandboxMode) -> Vec<SandboxFixture> {
     let mut fixtures = vec![fixture_in(mode)];
-    if runs_as_root() {
+    if runs_as_root() && !mode.containers {
         fixtures.push(fixture_in(mode));
         fixtures[1].share_inputs();
     }
@@ -78,7 +88,7 @@ fn no_mode_lets_an_action_change_shared_files_or_reach_its_init() {
     if !runs_as_root() {
         return; // Without root no exec root has hard links to the store.
     }
-    for mode in [ROOT, NAMESPACES, BOTH] {
+    for mode in [ROOT, NAMESPACES, BOTH, CONTAINERS] {
         for (fixture, has_overlay) in fixtures_in(mode).iter().zip([false, true]) {
             let before = fixture.shared_file_states();
             // An action that succeeds with chroot(2) finds no /proc afterwards, and ends there.
@@ -103,16 +113,36 @@ fn no_mode_lets_an_action_change_shared_files_or_reach_its_init() {
 #[test]
 fn mounts_of_the_sandbox_are_locked_in_a_nested_namespace() {
     let script = include_str!("probe/nested.sh");
-    for fixture in [NAMESPACES, BOTH].into_iter().flat_map(fixtures_in) {
+    let modes = [NAMESPACES, BOTH].into_iter().chain(runs_as_root().then_some(CONTAINERS));
+    for fixture in modes.flat_map(fixtures_in) {
         let before = fixture.shared_file_states();
         let seen = attempts_as_root(&fixture, &["sh", "-c", script]);
         let done =
             seen.iter().filter(|(name, answer)| *answer == "ok" && !name.contains("overlay"));
         let done: Vec<_> = done.map(|(name, _)| name).collect();
-        assert_eq!(done, ["bind-everything", "mount-proc", "mount-tmpfs"], "{seen:?}");
+        let mut expected = vec!["bind-everything", "mount-proc", "mount-sysfs", "mount-tmpfs"];
+        expected.retain(|name| *name != "mount-sysfs" || fixture.spec.mode.containers);
+        assert_eq!(done, expected, "{seen:?}");
         assert!(seen.contains_key("overlay-below"), "the script ran to its end: {seen:?}");
         assert!(!runs_as_root() || fixture.shared_file_states() == before, "{seen:?}");
     }
+}
+
+#[test]
+fn root_of_containers_has_no_power_over_the_host() {
+    if !runs_as_root() {
+        return; // Only root can map a range of IDs.
+    }
+    let script = "try() { if sh -c \"$1\" 2>/dev/null; then echo \"$1\"; fi; }
+        try 'mknod /run/disk b 254 0'; try 'mknod /run/memory c 1 1'
+        try 'echo 1 >/proc/sys/vm/drop_caches'
+        try 'test -w /sys/power/state'; try 'echo 0 >/sys/fs/cgroup/../cgroup.procs'
+        try 'mount -t debugfs none /run'; try 'nsenter -t 1 -m true'; try 'chown 65536 /run'
+        try 'umount -l /var/lib/docker'; try 'ls /exec/../scratch'; try 'cat /proc/1/environ'
+        try 'mknod /run/whiteout c 0 0'; try 'chown 65535:65535 /run'";
+    let output = fixture_in(CONTAINERS).run(&["sh", "-c", script]);
+    let allowed = ["mknod /run/whiteout c 0 0", "chown 65535:65535 /run"];
+    assert_eq!(lines(&output.stdout), allowed, "{output:?}");
 }
 
 #[test]

@@ -70,15 +70,18 @@ impl fmt::Display for Permissions {
 pub enum NamedPermission {
     /// To run actions with this secret.
     Secret,
+    /// To run the actions of this pool as a remote worker.
+    Worker,
 }
 
 impl NamedPermission {
-    const ALL: [Self; 1] = [Self::Secret];
+    const ALL: [Self; 2] = [Self::Secret, Self::Worker];
 
     /// As written in a grant, before the colon.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Secret => "secret",
+            Self::Worker => "worker",
         }
     }
 }
@@ -179,7 +182,7 @@ pub enum GrantError {
     Form(String),
     #[error(
         "permissions from read, write_cas, write_ac, execute, admin, write (write_cas+write_ac), \
-         all and secret:NAME, joined by + (not {0:?})"
+         all, secret:NAME and worker:POOL, joined by + (not {0:?})"
     )]
     Permission(String),
 }
@@ -346,9 +349,27 @@ impl PermissionsByInstance {
     }
 
     pub fn allows_named(&self, permission: NamedPermission, name: &str, instance: &str) -> bool {
-        let matching = self.0.iter().filter(|(pattern, _)| pattern.matches(instance));
-        let mut named = matching.flat_map(|(_, allowance)| &allowance.named);
-        named.any(|(kind, pattern)| *kind == permission && pattern.matches(name))
+        self.patterns_with(permission, name).any(|pattern| pattern.matches(instance))
+    }
+
+    /// The instances with a permission for this name, as grants write them.
+    pub fn instances_with(&self, permission: NamedPermission, name: &str) -> Vec<String> {
+        let text = |pattern: &NamePattern| match pattern {
+            NamePattern::Exact(text) => text.to_string(),
+            NamePattern::Prefix(text) => format!("{text}*"),
+        };
+        self.patterns_with(permission, name).map(text).collect()
+    }
+
+    fn patterns_with(
+        &self,
+        permission: NamedPermission,
+        name: &str,
+    ) -> impl Iterator<Item = &NamePattern> {
+        let grants = self.0.iter().filter(move |(_, allowance)| {
+            allowance.named.iter().any(|(kind, names)| *kind == permission && names.matches(name))
+        });
+        grants.map(|(instances, _)| instances)
     }
 
     /// The permissions that grants for the instance `*` give.

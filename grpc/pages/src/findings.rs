@@ -38,7 +38,10 @@ pub(crate) async fn non_reproducible_page(
     let service = ResultsService { context: pages.context.clone() };
     let mut list = service.list_non_reproducible(list_request(request)).await?.into_inner();
     let versions = list.actions.iter_mut().flat_map(|one| [&mut one.earlier, &mut one.later]);
-    versions.flatten().flat_map(|one| &mut one.writer).for_each(|writer| writer.caller.clear());
+    versions
+        .flatten()
+        .flat_map(|one| &mut one.writer)
+        .for_each(proto::node::ResultWriter::hide_callers);
     Page::view(template!("nonreproducible.html"), message_json(&list))
 }
 
@@ -46,7 +49,9 @@ pub(crate) async fn flaky_page(pages: &StatusPages, request: &PageRequest) -> Pa
     let service = ResultsService { context: pages.context.clone() };
     let mut list = service.list_flaky_tests(list_request(request)).await?.into_inner();
     let runs = list.tests.iter_mut().flat_map(|one| [&mut one.last_pass, &mut one.last_failure]);
-    runs.flatten().flat_map(|one| &mut one.writer).for_each(|writer| writer.caller.clear());
+    runs.flatten()
+        .flat_map(|one| &mut one.writer)
+        .for_each(proto::node::ResultWriter::hide_callers);
     let mut view = message_json(&list);
     for (index, test) in list.tests.iter().enumerate().take(TESTS_WITH_LOGS_MAX) {
         if !request.caller.has_permission(Permission::Read, &test.instance_name) {

@@ -145,7 +145,11 @@ const fn network_access(settings: &SandboxSettings) -> NetworkAccess {
 }
 
 const fn allowed_privileges(settings: &SandboxSettings) -> AllowedPrivileges {
-    AllowedPrivileges { root: settings.root_on_request, namespaces: settings.namespaces_on_request }
+    AllowedPrivileges {
+        root: settings.root_on_request,
+        namespaces: settings.namespaces_on_request,
+        containers: settings.containers_on_request,
+    }
 }
 
 /// What actions may ask for, besides memory and CPUs.
@@ -192,7 +196,10 @@ pub(crate) fn executions_config(
     ExecutionsConfig {
         slots,
         capacity,
-        forwards: config.cluster.listen.is_some() && config.cluster.offload,
+        forwards: match config.cluster.listen {
+            Some(_) => config.cluster.offload,
+            None => !config.cluster.pools.is_empty(),
+        },
         queue: queue_config(&config.cluster),
         size_file: SizeFile::new(store.layout.root()),
         input_sampling: InputSamplingConfig {

@@ -336,8 +336,12 @@ impl JoinedCluster {
         actions: async_channel::Receiver<ForwardedAction>,
     ) {
         let runtime = self.peers.runtime();
-        runtime.spawn(queue_session::report_to_owner(self.peers.clone(), executions));
-        runtime.spawn(forwarding::run_forwarded_actions(actions, self.peers.clone()));
+        runtime.spawn(queue_session::report_to_owner(self.peers.clone(), executions.clone()));
+        runtime.spawn(forwarding::run_forwarded_actions(
+            actions,
+            executions,
+            Some(self.peers.clone()),
+        ));
     }
 
     /// The bandwidth of rebalancing; `None` without a shared cache.

@@ -259,8 +259,10 @@ impl PreparedNode {
             Execution::Available(parts) => (Some(parts.0), parts.1, String::new()),
             Execution::Unavailable(reason) => (None, ActionOffers::default(), reason),
         };
-        // Any node of a cluster accepts actions, and can own the queue.
-        let started = (sandboxes.is_some() || settings.cluster.listen.is_some()).then(|| {
+        // Any node of a cluster accepts actions, and can own the queue. So does a standalone node
+        // that expects remote workers.
+        let has_executors = settings.cluster.listen.is_some() || !settings.cluster.pools.is_empty();
+        let started = (sandboxes.is_some() || has_executors).then(|| {
             let machine = (&placement, offers);
             let config =
                 engine_config::executions_config(&settings, &store_context, machine, &limits);
@@ -449,8 +451,12 @@ fn start_schedule(
     local.spawn_local(started.schedule);
     match cluster {
         Some(cluster) => cluster.join_queue(started.executions, started.forwarded_actions),
-        // Without a cluster there is no peer to forward to.
-        None => drop(started.forwarded_actions),
+        None => {
+            let (actions, executions) = (started.forwarded_actions, started.executions);
+            local.spawn_local(backends::peers::forwarding::run_forwarded_actions(
+                actions, executions, None,
+            ));
+        }
     }
     started.workers
 }

@@ -100,7 +100,7 @@ fn legacy_offer(
     }
     if state.offers != own.offers {
         (offer.properties, offer.devices) = (Vec::new(), Vec::new());
-        (offer.root, offer.namespaces) = (false, false);
+        (offer.root, offer.namespaces, offer.containers) = (false, false, false);
     }
     offer
 }

@@ -16,6 +16,8 @@ pub(crate) mod requester;
 pub(crate) mod resource_limits;
 pub(crate) mod sandbox_request;
 pub(crate) mod secret_names;
+pub(crate) mod worker_action;
+pub(crate) mod worker_offer;
 
 use crate::action::{
     container_images::ContainerImages,

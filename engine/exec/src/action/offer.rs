@@ -13,6 +13,7 @@ use crate::{
         resource_limits::{self, ComputeResources, ResourceLimitSettings, format_bytes},
         sandbox_request::AllowedPrivileges,
         secret_names::requested_secrets,
+        worker_offer::RemoteOffer,
     },
 };
 use proto::{
@@ -35,11 +36,14 @@ const DESCRIBED_IMAGES_MAX: usize = 3;
 pub(crate) fn pool_of(platform: &Platform) -> &str {
     let named = POOL_PROPERTIES.into_iter().find_map(|name| property_value(Some(platform), name));
     let in_any_case = || {
-        let is_pool = |name: &str| POOL_PROPERTIES.iter().any(|one| one.eq_ignore_ascii_case(name));
-        platform.properties.iter().find(|one| is_pool(&one.name)).map(|one| &*one.value)
+        platform.properties.iter().find(|one| is_pool_property(&one.name)).map(|one| &*one.value)
     };
     let named = named.or_else(in_any_case);
     named.filter(|pool| !pool.is_empty()).unwrap_or(DEFAULT_POOL)
+}
+
+pub(crate) fn is_pool_property(name: &str) -> bool {
+    POOL_PROPERTIES.iter().any(|one| one.eq_ignore_ascii_case(name))
 }
 
 impl PlatformProperties {
@@ -61,6 +65,8 @@ pub(crate) struct Offer {
     limits: ResourceLimitSettings,
     is_pool_only: bool,
     has_secrets: bool,
+    /// Set if it is that of a remote worker.
+    worker: Option<RemoteOffer>,
 }
 
 /// An action that an offer admits.
@@ -83,6 +89,7 @@ impl Offer {
             properties: properties.entries().collect(),
             root: properties.privileges.root,
             namespaces: properties.privileges.namespaces,
+            containers: properties.privileges.containers,
             devices: limits.devices.limits().map(|(name, _)| name.to_owned()).collect(),
             images: named,
             image_registries: registries,
@@ -92,12 +99,17 @@ impl Offer {
             processes_max: limits.resource_limits.max.processes,
             pool_only: limits.is_pool_only,
             secrets: limits.secrets_directory.is_some(),
+            worker: None,
         }
     }
 
     /// `None` if a property is invalid in this version.
     pub(crate) fn decode(offer: &ExecutorOffer) -> Option<Self> {
-        let privileges = AllowedPrivileges { root: offer.root, namespaces: offer.namespaces };
+        let privileges = AllowedPrivileges {
+            root: offer.root,
+            namespaces: offer.namespaces,
+            containers: offer.containers,
+        };
         let mut properties =
             PlatformProperties::parse(&offer.properties).ok()?.with_privileges(privileges);
         properties.machine = Machine { os: offer.os.clone(), isa: offer.isa.clone() };
@@ -119,6 +131,7 @@ impl Offer {
             },
             is_pool_only: offer.pool_only,
             has_secrets: offer.secrets,
+            worker: offer.worker.clone().map(RemoteOffer::new),
         })
     }
 
@@ -141,6 +154,25 @@ impl Offer {
         match pool {
             DEFAULT_POOL => !self.is_pool_only || self.pools().any(|named| named == pool),
             _ => POOL_PROPERTIES.into_iter().any(|name| self.properties.allows(name, pool)),
+        }
+    }
+
+    pub(crate) const fn is_remote_worker(&self) -> bool {
+        self.worker.is_some()
+    }
+
+    /// What an action reserves, if a node or remote worker with this offer can run it.
+    ///
+    /// # Errors
+    /// As [`Self::admit`].
+    pub(crate) fn reservation_for(
+        &self,
+        platform: &Platform,
+        instance: &str,
+    ) -> Result<ComputeResources, ExecError> {
+        match &self.worker {
+            Some(worker) => worker.admit(platform, instance).map(|()| ComputeResources::default()),
+            None => self.admit(platform).map(|admitted| admitted.declared),
         }
     }
 
@@ -174,6 +206,9 @@ impl Offer {
 /// For a client whose action no node admits.
 impl fmt::Display for Offer {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(worker) = &self.worker {
+            return worker.fmt(out);
+        }
         let memory = format_bytes(self.capacity.memory_bytes >> 20 << 20);
         let cpus = self.capacity.cpu_millis as f64 / 1000.0;
         write!(out, "{}, memory<={memory}, cpus<={cpus}", self.properties.describe().join(", "))?;

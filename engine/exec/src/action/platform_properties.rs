@@ -215,6 +215,10 @@ impl PlatformProperties {
     /// # Errors
     /// `NoWorker` for a property that the node does not have.
     pub(crate) fn check(&self, platform: &Platform) -> Result<(), ExecError> {
+        let wants_containers = || {
+            let requested = |one: &Property| Privilege::requested_by(&one.name, &one.value);
+            platform.properties.iter().any(|one| requested(one) == Some(Privilege::Containers))
+        };
         for property @ Property { name, value } in &platform.properties {
             let is_offered = if name == OS_FAMILY_PROPERTY {
                 value.eq_ignore_ascii_case(&self.machine.os)
@@ -223,8 +227,8 @@ impl PlatformProperties {
             } else if is_built_in_property(name) || self.allows(name, value) {
                 true
             } else if let Some(privilege) = Privilege::requested_by(name, value) {
-                privilege
-                    .is_in(self.privileges)
+                let is_part = self.privileges.containers && wants_containers();
+                (is_part || privilege.is_in(self.privileges))
                     .then_some(true)
                     .ok_or_else(|| privilege.refusal())?
             } else {
@@ -421,7 +425,11 @@ pub(crate) mod tests {
     #[test]
     fn a_privilege_needs_its_setting_and_a_node_with_the_same_settings() {
         let with = |root, namespaces| {
-            offers(&[]).unwrap().with_privileges(AllowedPrivileges { root, namespaces })
+            offers(&[]).unwrap().with_privileges(AllowedPrivileges {
+                root,
+                namespaces,
+                containers: false,
+            })
         };
         let (none, root, namespaces) = (with(false, false), with(true, false), with(false, true));
         let declared = offers(&["dockerRunAsRoot=*"]).unwrap();

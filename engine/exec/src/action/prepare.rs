@@ -179,10 +179,16 @@ impl PreparedAction {
 
     /// The cache for a result that `node` has produced. It stores the provenance with the result.
     pub fn cache_for(&self, result: &ActionResult, node: &str) -> Cas {
+        self.blobs.clone().with_writer(self.writer_of(result, node))
+    }
+
+    /// The provenance of a result that `node` has produced.
+    #[must_use]
+    pub fn writer_of(&self, result: &ActionResult, node: &str) -> ResultWriter {
         let mut properties = self.platform.properties.iter();
         let image = properties.find(|one| native_spelling(&one.name) == IMAGE_PROPERTY);
         let usage = result.execution_metadata.as_ref().and_then(usage_from_metadata);
-        self.blobs.clone().with_writer(ResultWriter {
+        ResultWriter {
             kind: Kind::Executed.into(),
             caller: self.written_by.to_string(),
             build: self.requester.invocation.clone(),
@@ -193,7 +199,8 @@ impl PreparedAction {
             image_digest: usage.map(|usage| usage.image_digest).unwrap_or_default(),
             target: self.requester.target.clone(),
             mnemonic: self.requester.mnemonic.clone(),
-        })
+            worker_caller: String::new(),
+        }
     }
 
     /// Replicates the outputs of a result, and caches it if it may be cached. A result that is not
@@ -329,7 +336,7 @@ pub(crate) async fn prepare_action(
         platform: Arc::new(requested),
         runs_here: admitted.is_some(),
         image,
-        network,
+        network: network && !sandbox.mode.containers,
         sandbox,
         secrets,
         persistent_worker,

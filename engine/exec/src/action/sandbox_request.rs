@@ -1,9 +1,12 @@
-//! What an action asks of its sandbox beyond the default: a user, root, nested namespaces, or its
-//! input root at another path.
+//! What an action asks of its sandbox beyond the default: a user, root, nested namespaces,
+//! containers, or its input root at another path.
 
 use crate::{
     ExecError,
-    action::{filesystem_root::FilesystemRoot, platform_properties::property_value},
+    action::{
+        filesystem_root::FilesystemRoot,
+        platform_properties::{NETWORK_PROPERTY, property_value},
+    },
 };
 use proto::reapi::Platform;
 use sandbox::{InsideIds, InsideUser, SandboxMode};
@@ -13,13 +16,15 @@ use std::path::PathBuf;
 const ROOT_PROPERTY: &str = "dockerRunAsRoot";
 /// `true` or `false`: whether the action may create namespaces.
 const NAMESPACES_PROPERTY: &str = "namespaces";
+/// `true` or `false`: whether a container engine runs beside the action, as BuildBuddy names it.
+pub(crate) const CONTAINERS_PROPERTY: &str = "init-dockerd";
 /// The action's user and group ID, as BuildStream names them.
 pub(crate) const UID_PROPERTY: &str = "unixUID";
 pub(crate) const GID_PROPERTY: &str = "unixGID";
 /// All of them. Unlike other built-in properties, `execution.platform` may declare these, as
 /// configurations for earlier versions do. That admits an action, and gives it no privilege.
-pub(crate) const PROPERTIES: [&str; 4] =
-    [ROOT_PROPERTY, NAMESPACES_PROPERTY, UID_PROPERTY, GID_PROPERTY];
+pub(crate) const PROPERTIES: [&str; 5] =
+    [ROOT_PROPERTY, NAMESPACES_PROPERTY, CONTAINERS_PROPERTY, UID_PROPERTY, GID_PROPERTY];
 
 /// The privileges that the operator lets actions ask for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,6 +33,8 @@ pub struct AllowedPrivileges {
     pub root: bool,
     /// To create namespaces.
     pub namespaces: bool,
+    /// To run containers, which includes the other two.
+    pub containers: bool,
 }
 
 /// A privilege that a platform property asks for.
@@ -35,16 +42,18 @@ pub struct AllowedPrivileges {
 pub(crate) enum Privilege {
     Root,
     Namespaces,
+    Containers,
 }
 
 impl Privilege {
-    pub(crate) const ALL: [Self; 2] = [Self::Root, Self::Namespaces];
+    pub(crate) const ALL: [Self; 3] = [Self::Root, Self::Namespaces, Self::Containers];
 
     pub(crate) fn requested_by(name: &str, value: &str) -> Option<Self> {
         match name {
             ROOT_PROPERTY if parse_boolean(value)? => Some(Self::Root),
             UID_PROPERTY if parse_id(value)? == 0 => Some(Self::Root),
             NAMESPACES_PROPERTY if parse_boolean(value)? => Some(Self::Namespaces),
+            CONTAINERS_PROPERTY if parse_boolean(value)? => Some(Self::Containers),
             _ => None,
         }
     }
@@ -53,6 +62,7 @@ impl Privilege {
         match self {
             Self::Root => allowed.root,
             Self::Namespaces => allowed.namespaces,
+            Self::Containers => allowed.containers,
         }
     }
 
@@ -61,6 +71,7 @@ impl Privilege {
         match self {
             Self::Root => "sandbox.root_on_request",
             Self::Namespaces => "sandbox.namespaces_on_request",
+            Self::Containers => "sandbox.containers_on_request",
         }
     }
 
@@ -69,6 +80,7 @@ impl Privilege {
         let what = match self {
             Self::Root => "run as root",
             Self::Namespaces => "create namespaces",
+            Self::Containers => "run containers",
         };
         ExecError::NoWorker(format!("no worker allows actions to {what} ({})", self.setting()))
     }
@@ -106,10 +118,22 @@ impl SandboxRequest {
                 "platform properties {ROOT_PROPERTY:?} and {UID_PROPERTY:?} name different users"
             )));
         }
+        let containers = flag(CONTAINERS_PROPERTY)? == Some(true) && allowed.containers;
+        let names_other_user = wants_root == Some(false) || uid.or(gid).is_some_and(|id| id != 0);
+        let has_network = property_value(platform, NETWORK_PROPERTY) == Some("true");
+        if containers && (root.is_some() || names_other_user || has_network) {
+            return Err(ExecError::Invalid(format!(
+                "an action with {CONTAINERS_PROPERTY:?} runs as root in a private network: it \
+                 can't have another user, the host's network, or its input root as /. Declare its \
+                 images as inputs"
+            )));
+        }
         let mode = SandboxMode {
             exec_root_is_root: root.is_some(),
-            root_user: (wants_root == Some(true) || uid == Some(0)) && allowed.root,
-            namespaces: flag(NAMESPACES_PROPERTY)? == Some(true) && allowed.namespaces,
+            root_user: containers || ((wants_root == Some(true) || uid == Some(0)) && allowed.root),
+            namespaces: containers
+                || (flag(NAMESPACES_PROPERTY)? == Some(true) && allowed.namespaces),
+            containers,
         };
         Ok(Self {
             mode,
@@ -155,7 +179,7 @@ mod tests {
 
     #[test]
     fn an_action_gets_the_user_and_the_allowed_privileges_that_it_asks_for() {
-        let all = AllowedPrivileges { root: true, namespaces: true };
+        let all = AllowedPrivileges { root: true, namespaces: true, containers: true };
         let none = AllowedPrivileges::default();
         for (properties, allowed, expected) in [
             (&[][..], all, Some((false, false, (1000, 1000)))),
@@ -164,6 +188,10 @@ mod tests {
             (&[("dockerRunAsRoot", "true")], none, Some((false, false, (1000, 1000)))),
             (&[("namespaces", "true")], all, Some((false, true, (1000, 1000)))),
             (&[("namespaces", "true")], none, Some((false, false, (1000, 1000)))),
+            (&[("init-dockerd", "true")], all, Some((true, true, (1000, 0)))),
+            (&[("init-dockerd", "true")], none, Some((false, false, (1000, 1000)))),
+            (&[("init-dockerd", "true"), ("unixUID", "7")], all, None),
+            (&[("init-dockerd", "true"), ("network", "true")], all, None),
             (&[("unixGID", "5"), ("unixUID", "0")], all, Some((true, false, (1000, 5)))),
             (&[("unixGID", "0"), ("unixUID", "7")], none, Some((false, false, (7, 0)))),
             (&[("dockerRunAsRoot", "true"), ("unixUID", "7")], all, None),

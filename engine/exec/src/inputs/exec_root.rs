@@ -6,7 +6,7 @@ use crate::{
     inputs::{
         blob_pins::BlobPins,
         counts::FileTotals,
-        directories::open_directory,
+        directories::{DirectoryOwner, create_directory, open_directory},
         input_cache::CachedTree,
         input_changes::find_changed_inputs,
         tree::{SMALL_FILE_BYTES_MAX, Tree},
@@ -24,6 +24,9 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
+
+/// The execution root of an action with containers, in the directory of its own files.
+pub(crate) const ROOT_BESIDE_CONTAINERS: &str = "root";
 
 /// An execution root with its inputs.
 #[derive(Debug)]
@@ -73,6 +76,21 @@ impl ExecRoot {
             overlay: None,
             sample: None,
         })
+    }
+
+    /// Moves the still empty root one level down, beside the files of a container engine. Those are
+    /// then measured and removed with the action's own.
+    ///
+    /// # Errors
+    /// As mkdir(2), chown(2), open(2).
+    pub(crate) fn make_room_for_containers(
+        &mut self,
+        owner: DirectoryOwner,
+    ) -> Result<(), ExecError> {
+        create_directory(&self.directory, sandbox::CONTAINER_SCRATCH, owner)?;
+        create_directory(&self.directory, ROOT_BESIDE_CONTAINERS, owner)?;
+        self.directory = open_directory(&self.directory, ROOT_BESIDE_CONTAINERS)?;
+        Ok(())
     }
 
     /// An overlay that shows `tree`.

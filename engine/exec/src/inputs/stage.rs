@@ -85,6 +85,9 @@ impl InputStager<'_> {
 
     fn copy(&mut self, tree: &Arc<Tree>) -> Result<ExecRoot, ExecError> {
         let mut root = ExecRoot::open(self.context.create_root(self.slot)?)?;
+        if self.action.sandbox.mode.containers {
+            root.make_room_for_containers(self.context.slot_owner(self.slot.number))?;
+        }
         self.copy_into(&mut root, Path::new(""), &DirectoryPlan::whole(tree))?;
         Ok(root)
     }

@@ -1,4 +1,4 @@
-//! Actions that peers run for this node, and the load that this node announces.
+//! Actions that peers and remote workers run for this node, and the load that this node announces.
 
 use crate::{
     ExecError, ExecuteOutcome,
@@ -9,7 +9,7 @@ use crate::{
     },
     stages::Timestamps,
 };
-use proto::reapi::ExecutedActionMetadata;
+use proto::{node::ActionProfile, reapi::ExecutedActionMetadata};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
@@ -18,8 +18,10 @@ pub(crate) const FORWARDED_ACTIONS_MAX: usize = 16_384;
 
 /// An action that a peer has to run. Whoever sends it reports its end, exactly once.
 pub struct ForwardedAction {
-    /// The node that runs it.
+    /// The node or remote worker that runs it.
     pub peer: Arc<str>,
+    /// Set for a remote worker: its ID, and what the queue knows of the action.
+    pub worker: Option<(u64, Box<ActionProfile>)>,
     /// What it runs.
     pub attempt: Arc<Attempt>,
     pub(crate) requests: async_channel::Sender<SchedulerRequest>,
@@ -39,6 +41,8 @@ pub enum ForwardedActionEnd {
     Declined,
     /// The peer could not be called, or accepts nothing from this node.
     Unreachable(String),
+    /// The remote worker has the action, but the queue's owner has changed or can't be reached.
+    Orphaned,
 }
 
 /// Why the scheduler no longer waits for a forwarded action.
@@ -86,6 +90,7 @@ impl ForwardedAction {
             }
             ForwardedActionEnd::Unfit(error) => SchedulerRequest::PeerUnfit { attempt, error },
             ForwardedActionEnd::Declined => SchedulerRequest::PeerDeclined { attempt },
+            ForwardedActionEnd::Orphaned => SchedulerRequest::AttemptOrphaned { attempt },
             ForwardedActionEnd::Unreachable(why) => {
                 SchedulerRequest::PeerUnreachable { attempt, why, peer }
             }
@@ -117,6 +122,8 @@ pub struct NodeLoad {
     pub paused: bool,
     /// Whether neither this node nor any other can run the actions of its clients.
     pub is_cache_only: bool,
+    /// Whether the actions of its clients may run on other executors.
+    pub forwards: bool,
     /// Whether any peer takes actions.
     pub has_executing_peers: bool,
 }

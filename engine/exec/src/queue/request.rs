@@ -7,6 +7,7 @@ use crate::{
         history::{Activity, EndedActionCounts, RefusedAction},
         operation::{OperationName, OperationState, OperationWatch},
         peer::PeerInfo,
+        remote_workers::SyncReply,
         scheduler::SchedulerCounts,
         session::SessionId,
     },
@@ -15,9 +16,12 @@ use crate::{
         live_output::{OperationOutput, OutputRange, OutputStream},
     },
 };
-use proto::node::{QueueEvent, QueueSummary, QueueUpdate};
+use proto::node::{
+    QueueEvent, QueueSummary, QueueUpdate, WorkerAssignment, WorkerCall, WorkerListener,
+    WorkerProgress,
+};
 use std::{sync::Arc, time::Duration};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 /// Requests that may wait for the scheduler loop.
 pub(crate) const REQUESTS_MAX: usize = 8192;
@@ -87,6 +91,19 @@ pub(crate) enum SchedulerRequest {
     },
     SessionEnded {
         session: SessionId,
+    },
+    SyncWorker {
+        call: Box<WorkerCall>,
+        reply: SyncReply,
+    },
+    RunOnWorker {
+        assignment: Box<WorkerAssignment>,
+        reply: oneshot::Sender<Option<watch::Receiver<WorkerProgress>>>,
+    },
+    CancelOnWorker(WorkerListener),
+    /// This node can't follow an attempt at a remote worker any more.
+    AttemptOrphaned {
+        attempt: AttemptId,
     },
     Summary {
         reply: oneshot::Sender<QueueSummary>,

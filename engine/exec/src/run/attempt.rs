@@ -1,6 +1,9 @@
 //! One attempt at an action: what the queue gives to a worker or a peer, and what they report.
 
-use crate::{action::prepare::PreparedAction, run::live_output::LiveOutput, stages::Timestamps};
+use crate::{
+    ExecuteOutcome, action::prepare::PreparedAction, run::live_output::LiveOutput,
+    stages::Timestamps,
+};
 use base::trace::{self, ContextGuard, RemoteSpan, SpanContext};
 use rustix::fd::OwnedFd;
 use std::{
@@ -40,6 +43,16 @@ impl Attempt {
     #[must_use]
     pub fn waited(&self) -> Duration {
         self.started.duration_since(self.queued).unwrap_or_default()
+    }
+
+    /// The result that another run has cached since the client's call, if the attempt asks for it.
+    pub async fn find_cached(&self) -> Option<ExecuteOutcome> {
+        let action = self.checks_cache.then_some(&self.action)?;
+        // Only results of the upstream would need validation.
+        let blobs = action.blobs().clone().without_upstream();
+        let found = blobs.action_cache().get(action.digest, |_, _| false).await.ok()??;
+        let result = Some(found.into_message()?);
+        Some(ExecuteOutcome { result, cached: true, ..ExecuteOutcome::default() })
     }
 
     /// The span of an attempt at this action.

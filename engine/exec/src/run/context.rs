@@ -8,7 +8,7 @@ use crate::{
         counts::InputCounters,
         directories::{DirectoryOwner, create_directory, open_directory},
         directory_remover::DirectoryRemover,
-        exec_root::ExecRoot,
+        exec_root::{ExecRoot, ROOT_BESIDE_CONTAINERS},
         staging_choice::LearnedStaging,
         unused::InputSampler,
     },
@@ -201,7 +201,8 @@ impl WorkerContext {
         action: &PreparedAction,
     ) -> Result<(SandboxSpec, ActionDevices<'_>), ExecError> {
         let devices = self.devices.take(action.devices)?;
-        let root = self.roots_dir.join(slot.root_name());
+        let mut root = self.roots_dir.join(slot.root_name());
+        root.extend(action.sandbox.mode.containers.then_some(ROOT_BESIDE_CONTAINERS));
         let mut spec = self.sandbox_spec(&root, action, self.slot_owner(slot.number));
         spec.devices.clone_from(&devices.paths);
         Ok((spec, devices))
@@ -360,6 +361,8 @@ pub(crate) struct WorkerSlot {
     limited_cgroup: Option<SlotCgroup>,
     /// Created for the first action that has none.
     unlimited_cgroup: Option<SlotCgroup>,
+    /// That of the current action, if it has containers.
+    pub(crate) engine_cgroup: Option<SlotCgroup>,
     /// For stdout and stderr of the next action.
     output_files: Option<[File; 2]>,
     /// What new files for output and new execution roots look like. `None` where they are not used
@@ -415,6 +418,7 @@ impl WorkerSlot {
             number,
             limited_cgroup: None,
             unlimited_cgroup: None,
+            engine_cgroup: None,
             output_files: None,
             new_output_file: None,
             new_root: None,
@@ -443,8 +447,15 @@ impl WorkerSlot {
         &mut self,
         sandboxes: &Sandboxes,
         action: &PreparedAction,
+        owner: DirectoryOwner,
     ) -> Result<Option<&mut SlotCgroup>, ExecError> {
         let number = self.number;
+        if action.sandbox.mode.containers {
+            self.engine_cgroup = None;
+            return sandboxes.prepare_cgroup(&mut self.engine_cgroup, action, |cgroups| {
+                cgroups.create_for_containers(number, owner.host_user().gid)
+            });
+        }
         match sandboxes.limits_of(action).is_unlimited() {
             true => sandboxes.prepare_cgroup(&mut self.unlimited_cgroup, action, |cgroups| {
                 cgroups.create_unlimited_slot(number)

@@ -163,10 +163,11 @@ impl ActionRun<'_> {
             let _ = note_refusal(&output.stdout, &output.stderr, end);
         }
         output.end(is_whole);
-        let is_alone = ended.is_ok() && !action.network;
+        let is_alone = ended.is_ok() && !action.network && !action.sandbox.mode.containers;
         let stored = self.store_outputs(&root, output, ended);
         self.record_sample(&mut root, stored.is_ok());
         root.release_inputs();
+        slot.engine_cgroup = None;
         (slot.previous_action.root, slot.previous_action.is_alone) = (Some(root), is_alone);
         stored
     }
@@ -299,7 +300,7 @@ impl ActionRun<'_> {
             slot.reserved_sandbox.take().or_else(|| previous.child.take()?.into_reserved());
         let reserved = reserved.filter(|_| self.secrets.is_none());
         self.pass_secrets(&mut spec, output);
-        let mut cgroup = slot.prepare_cgroup(&context.sandboxes, action)?;
+        let mut cgroup = slot.prepare_cgroup(&context.sandboxes, action, owner)?;
         let kills_before = context.oom_kills.last_count();
         let spawner = &context.sandboxes.spawner;
         let streams = output.open_for_action()?;

@@ -24,16 +24,34 @@ const MASKED_LINE_BYTES_MIN: usize = 16;
 const SEARCH_BYTES: usize = 1 << 20;
 const MASK: u8 = b'*';
 
-/// Names and values.
-pub(crate) struct SecretValues(Vec<(String, String)>);
+pub(crate) struct SecretValues {
+    /// Names and values.
+    secrets: Vec<(String, String)>,
+    /// The values, their long lines, and both as messages quote them.
+    masked_texts: Vec<String>,
+}
 
 impl fmt::Debug for SecretValues {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_list().entries(self.0.iter().map(|(name, _)| name)).finish()
+        out.debug_list().entries(self.secrets.iter().map(|(name, _)| name)).finish()
     }
 }
 
 impl SecretValues {
+    fn new(secrets: Vec<(String, String)>) -> Self {
+        let mut masked_texts = Vec::new();
+        for (_, value) in &secrets {
+            let lines = value.lines().map(str::trim);
+            for text in lines.filter(|line| line.len() >= MASKED_LINE_BYTES_MIN).chain([&**value]) {
+                let quoted = format!("{text:?}");
+                masked_texts.extend([text.to_owned(), quoted[1..quoted.len() - 1].to_owned()]);
+            }
+        }
+        masked_texts.sort_unstable();
+        masked_texts.dedup();
+        Self { secrets, masked_texts }
+    }
+
     /// Reads the file of each name.
     ///
     /// # Errors
@@ -46,28 +64,22 @@ impl SecretValues {
             }
             Err(error) => Err(format!("the secret {name} on {node} is unusable: {error}")),
         };
-        names.iter().map(read).collect::<Result<_, _>>().map(Self).map_err(ExecError::NoWorker)
+        names.iter().map(read).collect::<Result<_, _>>().map(Self::new).map_err(ExecError::NoWorker)
     }
 
     /// Sets the variables, in the place of others with the same names.
     pub(crate) fn add_to(&self, environment: &mut Vec<(String, String)>) {
-        environment.retain(|(name, _)| self.0.iter().all(|(secret, _)| secret != name));
-        environment.extend(self.0.iter().cloned());
+        environment.retain(|(name, _)| self.secrets.iter().all(|(secret, _)| secret != name));
+        environment.extend(self.secrets.iter().cloned());
     }
 
     fn masked_texts(&self) -> impl Iterator<Item = &[u8]> {
-        let texts = self.0.iter().flat_map(|(_, value)| {
-            let lines = value.lines().map(str::trim);
-            let lines =
-                lines.filter(|line| (MASKED_LINE_BYTES_MIN..value.len()).contains(&line.len()));
-            lines.chain([value.as_str()])
-        });
-        texts.map(str::as_bytes)
+        self.masked_texts.iter().map(String::as_bytes)
     }
 
     /// The most bytes by which a value can extend beyond a part of a text that it overlaps.
     fn margin(&self) -> usize {
-        self.0.iter().map(|(_, value)| value.len() - 1).max().unwrap_or(0)
+        self.masked_texts().map(|text| text.len() - 1).max().unwrap_or(0)
     }
 
     /// Values may overlap, so all are searched in the unmasked text.
@@ -120,8 +132,10 @@ impl SecretValues {
     /// # Errors
     /// `InvalidOutput` if `content` has a value. It belongs to the output `name`.
     pub(crate) fn check_output(&self, name: &str, content: &[u8]) -> Result<(), ExecError> {
-        let found =
-            self.0.iter().find(|(_, value)| memmem::find(content, value.as_bytes()).is_some());
+        let found = self
+            .secrets
+            .iter()
+            .find(|(_, value)| memmem::find(content, value.as_bytes()).is_some());
         found.map_or(Ok(()), |(secret, _)| {
             Err(ExecError::InvalidOutput(format!(
                 "output {name:?} contains the value of the secret {secret}, so it was not stored \
@@ -191,7 +205,18 @@ mod tests {
     use std::{fs, io::Write};
 
     fn secrets(values: &[&str]) -> SecretValues {
-        SecretValues(values.iter().map(|value| ("NAME".to_owned(), (*value).to_owned())).collect())
+        SecretValues::new(
+            values.iter().map(|value| ("NAME".to_owned(), (*value).to_owned())).collect(),
+        )
+    }
+
+    #[test]
+    fn a_value_is_masked_where_a_message_quotes_it() {
+        for value in ["with\"a quote", "with\\a backslash", "with\ta tab", "two\nlines"] {
+            let mut message = format!("output {:?} is bad", format!("a/{value}"));
+            secrets(&[value]).mask_text(&mut message);
+            assert_eq!(message.replace('*', ""), "output \"a/\" is bad", "{value:?}");
+        }
     }
 
     #[test]
@@ -210,7 +235,7 @@ mod tests {
         ] {
             fs::write(directory.path().join("A"), content).unwrap();
             match (SecretValues::read(directory.path(), &["A".to_owned()], "n1"), expected) {
-                (Ok(read), Ok(value)) => assert_eq!(read.0[0].1, value),
+                (Ok(read), Ok(value)) => assert_eq!(read.secrets[0].1, value),
                 (Err(error), Err(why)) => assert!(error.to_string().contains(why), "{error}"),
                 (read, expected) => panic!("{read:?} instead of {expected:?}"),
             }

@@ -21,6 +21,7 @@ use rustix::{
 use crate::{
     DEFAULT_PATH,
     action::{exec::ExecArguments, landlock::LandlockRules},
+    containers,
     init::single_use::SingleUseSandbox,
     privileges,
     sandbox_step::{SandboxStep, StepContext, StepFailure},
@@ -54,6 +55,7 @@ pub(crate) fn prepare_process(setup: ProcessSetup<'_>) -> Result<PreparedProcess
         Some((SingleUseSandbox { root_user: Some(user), .. }, secret)) => {
             user.become_root(may_mount, secret)?;
         }
+        Some((SingleUseSandbox { containers: Some(containers), .. }, _)) => containers.enter()?,
         _ => privileges::drop_capabilities()?,
     }
     start_session().at(SandboxStep::Session)?;
@@ -90,6 +92,9 @@ impl PreparedProcess {
         rlimits::set_rlimits(&spec.limits)?; // after the sandbox's own last open(2)
         pin_to_cpus(&spec.cpus);
         sys::allow_huge_pages(); // the spawner runs without them
+        if spec.mode.containers {
+            containers::start_engine(&spec.environment)?;
+        }
         exec::exec_first_candidate(&command)
     }
 }

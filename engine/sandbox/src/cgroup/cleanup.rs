@@ -34,12 +34,12 @@ pub(super) fn is_node_name(name: &str) -> bool {
     numbers.is_some_and(|(pid, attempt)| [pid, attempt].iter().all(|n| n.parse::<u32>().is_ok()))
 }
 
-/// Kills every process in a cgroup and in its children, and removes them.
+/// Kills every process in a cgroup and below it, and removes them. Their depth is limited.
 pub(crate) fn remove_tree(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            remove_leaf(&entry.path())?;
+            remove_tree(&entry.path())?;
         }
     }
     remove_leaf(directory)

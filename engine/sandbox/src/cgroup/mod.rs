@@ -8,6 +8,7 @@
 //! OWN/ringforge-PID    locked while its node lives
 //!        /slot-N       the action of a slot, if it has limits; or a persistent worker
 //!        /unlimited-N  the action of a slot, if it has none, and the sandbox for the next one
+//!        /engine-N     one action with containers; in version 2 it manages `delegated` below
 //! ```
 
 pub(crate) mod cleanup;
@@ -289,6 +290,16 @@ impl NodeCgroups {
     /// As mkdir(2), open(2).
     pub fn create_unlimited_slot(&self, number: usize) -> io::Result<SlotCgroup> {
         self.create_cgroup(&format!("unlimited-{number}"), true)
+    }
+
+    /// Creates the cgroup for one action with containers, whose group on the host is `gid`.
+    ///
+    /// # Errors
+    /// As mkdir(2), open(2), chown(2).
+    pub fn create_for_containers(&self, number: usize, gid: u32) -> io::Result<SlotCgroup> {
+        let mut cgroup = self.create_cgroup(&format!("engine-{number}"), false)?;
+        cgroup.delegate_to(gid)?;
+        Ok(cgroup)
     }
 
     fn create_cgroup(&self, name: &str, builds_ahead: bool) -> io::Result<SlotCgroup> {

@@ -18,7 +18,10 @@ use std::{
 use rustix::fs::{Mode, OFlags};
 
 use crate::{
-    cgroup::{CgroupLimits, CgroupMemory, CgroupUsage, cleanup, mountinfo::Controller},
+    cgroup::{
+        CgroupLimits, CgroupMemory, CgroupUsage, cleanup, mountinfo::Controller, subtree_control,
+    },
+    containers,
     messages::CgroupJoin,
 };
 
@@ -52,6 +55,10 @@ const SHARES_DEFAULT: u64 = 1024;
 /// Larger than the files that count kills for lack of memory.
 const EVENTS_BYTES_MAX: usize = 512;
 
+/// Limits of the cgroups that an action with containers may create.
+const DELEGATED_DEPTH_MAX: &str = "12";
+const DELEGATED_CGROUPS_MAX: &str = "1024";
+
 /// The cgroup of a slot in each hierarchy. Dropping it removes the cgroup.
 #[derive(Debug)]
 pub struct SlotCgroup {
@@ -82,6 +89,8 @@ struct SlotHierarchy {
     peak_file: Option<File>,
     /// Counts kills for lack of memory. It stays open, because every action reads it.
     events_file: Option<File>,
+    /// The count in that file.
+    kills_name: &'static str,
 }
 
 /// What the kernel has counted since the cgroup was created.
@@ -115,6 +124,23 @@ impl SlotCgroup {
             is_broken: false,
             counters_before: CgroupCounters::default(),
         })
+    }
+
+    /// In version 2, lets the sandbox join a child that the group `gid` may manage. The limits stay
+    /// in this cgroup, out of its reach. Such a cgroup serves one action.
+    pub(crate) fn delegate_to(&mut self, gid: u32) -> io::Result<()> {
+        let ([hierarchy], 2) = (&mut *self.hierarchies, self.version) else { return Ok(()) };
+        hierarchy.write("cgroup.max.depth", DELEGATED_DEPTH_MAX)?;
+        hierarchy.write("cgroup.max.descendants", DELEGATED_CGROUPS_MAX)?;
+        hierarchy.write("cgroup.subtree_control", &subtree_control(&hierarchy.controllers))?;
+        let delegated = hierarchy.path.join("delegated");
+        containers::delegate_cgroup(&delegated, gid)?;
+        hierarchy.join_file = File::open(delegated)?.into();
+        // A container that is killed at a limit of its own is no failure of the action.
+        hierarchy.events_file =
+            open(&hierarchy.directory, "memory.events.local", OFlags::RDONLY).ok();
+        hierarchy.kills_name = "oom_group_kill";
+        Ok(())
     }
 
     /// Sets the limits of the next action. No process may be in the cgroup but the idle sandbox of
@@ -321,6 +347,7 @@ impl SlotHierarchy {
         let events = if version == 1 { "memory.oom_control" } else { "memory.events" };
         let hierarchy = SlotHierarchy {
             events_file: open(&directory, events, OFlags::RDONLY).ok(),
+            kills_name: "oom_kill",
             path,
             directory,
             controllers: controllers.to_vec(),
@@ -400,7 +427,7 @@ impl SlotHierarchy {
         let mut bytes = [0; EVENTS_BYTES_MAX];
         let length = self.events_file.as_ref()?.read_at(&mut bytes, 0).ok()?;
         let events = str::from_utf8(&bytes[..length]).ok()?;
-        Some(["oom", "oom_kill"].map(|name| find_count(events, name)))
+        Some(["oom", self.kills_name].map(|name| find_count(events, name)))
     }
 
     /// Starts a new measurement of the peak memory.

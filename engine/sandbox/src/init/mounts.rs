@@ -23,7 +23,7 @@ use rustix::{
 };
 
 use crate::{
-    EXEC_ROOT, OVERLAY_ROOT,
+    EXEC_ROOT, OVERLAY_ROOT, containers,
     init::{
         image,
         writable_image::{RUN_DIRECTORIES, WritableDirectories},
@@ -62,7 +62,7 @@ const HARDWARE_DIRECTORIES: [&str; 4] = [
 ];
 
 /// Where runtimes look for the limits of their cgroup.
-const CGROUP: &str = "/sys/fs/cgroup";
+pub(crate) const CGROUP: &str = "/sys/fs/cgroup";
 
 /// Directories that an action may write besides its exec root. One tmpfs backs all three, with one
 /// size limit.
@@ -91,6 +91,8 @@ pub(crate) struct HostMounts {
     exec_roots: OwnedFd,
     toolchains: Vec<(PathBuf, HostEntry)>,
     devices: Vec<(PathBuf, OwnedFd)>,
+    /// All of /sys, in the place of [`HARDWARE_DIRECTORIES`].
+    sys: Option<OwnedFd>,
     has_image: bool,
 }
 
@@ -112,7 +114,8 @@ pub(crate) fn open_host_mounts(template: &SandboxTemplate) -> Result<HostMounts,
             toolchains.push((mount.source.clone(), source));
         }
     }
-    for directory in HARDWARE_DIRECTORIES.map(Path::new) {
+    let sys = template.mode.containers.then(containers::create_detached_sys).transpose()?;
+    for directory in HARDWARE_DIRECTORIES.map(Path::new).into_iter().filter(|_| sys.is_none()) {
         // Which of them exist depends on the kernel and the machine.
         if let Some(source) = open_optional_entry(directory)? {
             toolchains.push((directory.to_owned(), source));
@@ -127,7 +130,7 @@ pub(crate) fn open_host_mounts(template: &SandboxTemplate) -> Result<HostMounts,
     for path in &template.devices {
         devices.push((path.clone(), open_device(path)?));
     }
-    Ok(HostMounts { exec_roots, toolchains, devices, has_image: template.image.is_some() })
+    Ok(HostMounts { exec_roots, toolchains, devices, sys, has_image: template.image.is_some() })
 }
 
 /// Creates the tmpfs that becomes the root.
@@ -187,6 +190,9 @@ pub(crate) fn place_host_mounts(host_mounts: &HostMounts) -> Result<(), StepFail
     const STEP: SandboxStep = SandboxStep::PlaceMounts;
     for (target, source) in &host_mounts.toolchains {
         place_toolchain(target, source).at_path(STEP, target)?;
+    }
+    if let Some(sys) = &host_mounts.sys {
+        place_directory("/sys".as_ref(), sys.as_fd()).at_path(STEP, "/sys".as_ref())?;
     }
     for (target, device) in &host_mounts.devices {
         // Devices can still be written. The read-only mount keeps the action from setting their

@@ -27,6 +27,7 @@ use rustix::{
 use crate::{
     EXEC_ROOT, ROOT_MOUNT_POINTS,
     action::root_user::RootUser,
+    containers::Containers,
     init::{mount_point::create_mount_point, mounts, network, proc},
     sandbox_step::{SandboxStep, StepContext, StepFailure},
     spec::{SandboxMode, SandboxTemplate},
@@ -44,8 +45,9 @@ pub(crate) struct SingleUseSandbox {
     pub(crate) mode: SandboxMode,
     /// Where the exec root is mounted, unless it becomes `/`.
     exec_root: PathBuf,
-    /// None unless the action runs as root.
+    /// None unless the action runs as root without containers.
     pub(crate) root_user: Option<RootUser>,
+    pub(crate) containers: Option<Containers>,
 }
 
 impl SingleUseSandbox {
@@ -73,8 +75,10 @@ impl SingleUseSandbox {
             // Programs expect root to bind any port, but it has no capability in this network.
             set("net/ipv4/ip_unprivileged_port_start", 0)?;
         }
-        let root_user = mode.root_user.then(|| RootUser::new(proc, template.user.ids));
-        Ok(Some(Self { mode, exec_root, root_user }))
+        let ids = template.user.ids;
+        let containers = mode.containers.then(|| Containers::prepare(&proc, ids)).transpose()?;
+        let root_user = (mode.root_user && !mode.containers).then(|| RootUser::new(proc, ids));
+        Ok(Some(Self { mode, exec_root, root_user, containers }))
     }
 
     /// Leaves the action's exec root, which is mounted, as the only mount of the store's disk.

@@ -371,6 +371,7 @@ mod tests {
         let (cgroup, template) = (CgroupJoin::NoCgroup, Vec::new());
         let inside = crate::InsideIds::default();
         let key = SandboxKey {
+            has_containers: false,
             uid: 1,
             gid: 1,
             inside,

@@ -152,6 +152,7 @@ impl Spawner {
             inside: spec.user.ids,
             network: spec.host_network,
             is_single_use: spec.mode.is_single_use() || spec.exec_root_path.is_some(),
+            has_containers: spec.mode.containers,
             cgroup,
             template: encode_template(spec)?,
             time_factor: self.time_factor,
@@ -185,7 +186,7 @@ impl Spawner {
         {
             return Some(reserved);
         }
-        let key = Some(key).filter(|key| key.cgroup.builds_ahead())?;
+        let key = Some(key).filter(|key| key.builds_ahead())?;
         let process = self.current_process().clone();
         ReservedSandbox::request(process.control_socket(), key).ok()?
     }

@@ -94,7 +94,16 @@ const SANDBOX_BUILD_CALLS: [i64; 16] = [
 const INIT_CALLS: [i64; 4] =
     [libc::SYS_mount, libc::SYS_umount2, libc::SYS_move_mount, libc::SYS_unshare];
 
-/// The index of that argument. None of the calls has so many.
+const KEYRING_CALLS: [i64; 3] = [libc::SYS_add_key, libc::SYS_keyctl, libc::SYS_request_key];
+
+/// The calls that create device nodes, and the index of their mode. The device follows it.
+const MKNOD_CALLS: &[(i64, u8)] = &[
+    #[cfg(target_arch = "x86_64")]
+    (libc::SYS_mknod, 1),
+    (libc::SYS_mknodat, 2),
+];
+
+/// The index of the secret of an init. None of the calls has so many.
 const SECRET_INDEX: u8 = 5;
 
 /// The compiled filters; a call has to pass two. The kernel takes longer to install a filter than
@@ -104,11 +113,14 @@ pub(crate) struct SeccompFilters {
     /// 32-bit calls, which neither the spawner nor an init makes.
     spawner: BpfProgram,
     /// Installed by each init, once it has built its sandbox. Contains only
-    /// [`SANDBOX_BUILD_CALLS`].
+    /// [`SANDBOX_BUILD_CALLS`] and the rule against whiteouts.
     sandbox: BpfProgram,
-    /// Replaces `sandbox` if the action may create namespaces. It denies only clone3(2), whose
-    /// further arguments no nested sandbox needs.
+    /// Replaces `sandbox` if the action may create namespaces. It denies only whiteouts, and
+    /// clone3(2), whose further arguments no nested sandbox needs.
     sandbox_with_namespaces: BpfProgram,
+    /// Replaces that for containers. It allows whiteouts, and makes keyrings seem absent: container
+    /// runtimes do without them only then.
+    sandbox_with_containers: BpfProgram,
     /// With this an init may make the [`INIT_CALLS`]. No action can learn it: the kernel shows
     /// neither filters nor the init's memory to one.
     pub(crate) init_secret: u64,
@@ -122,8 +134,18 @@ impl SeccompFilters {
 
     fn compile_with(init_secret: u64, abi: Option<CompatAbi>) -> Result<SeccompFilters, String> {
         let mut verdicts = native_verdicts(init_secret)?;
-        let build_calls =
+        let mut build_calls: Verdicts =
             verdicts.extract_if(.., |number, _| SANDBOX_BUILD_CALLS.contains(number)).collect();
+        let mut with_namespaces = Verdicts::from([(libc::SYS_clone3, CallVerdict::Absent)]);
+        let mut with_containers = with_namespaces.clone();
+        with_containers.extend(KEYRING_CALLS.map(|number| (number, CallVerdict::Absent)));
+        for &(number, mode_index) in MKNOD_CALLS {
+            let rules = real_device_rules(mode_index).map_err(|error| error.to_string())?;
+            let real_devices = compile_argument_rules(number, RuleEffect::Deny, rules)?;
+            let all_devices = verdicts.insert(number, real_devices).map(|all| (number, all));
+            build_calls.extend(all_devices.clone());
+            with_namespaces.extend(all_devices);
+        }
         let native = bpf::audit_arch(arch()?);
         let mut spawner = vec![(native, verdicts)];
         if let Some(abi) = abi {
@@ -136,7 +158,8 @@ impl SeccompFilters {
         Ok(SeccompFilters {
             spawner: bpf::assemble_filter(spawner)?,
             sandbox: for_sandbox(build_calls)?,
-            sandbox_with_namespaces: for_sandbox([(libc::SYS_clone3, CallVerdict::Absent)].into())?,
+            sandbox_with_namespaces: for_sandbox(with_namespaces)?,
+            sandbox_with_containers: for_sandbox(with_containers)?,
             init_secret,
         })
     }
@@ -148,7 +171,11 @@ impl SeccompFilters {
 
     /// Installs the additional filter that an init and all its processes have.
     pub(crate) fn install_for_sandbox(&self, mode: SandboxMode) -> Result<(), StepFailure> {
-        install_filter(if mode.namespaces { &self.sandbox_with_namespaces } else { &self.sandbox })
+        install_filter(match mode {
+            SandboxMode { containers: true, .. } => &self.sandbox_with_containers,
+            SandboxMode { namespaces: true, .. } => &self.sandbox_with_namespaces,
+            _ => &self.sandbox,
+        })
     }
 }
 
@@ -352,6 +379,17 @@ fn device_node_rules(mode_index: u8) -> Result<Vec<SeccompRule>, seccompiler::Ba
             SeccompRule::new(vec![argument_condition(mode_index, kind_bits, u64::from(kind))?])
         })
         .collect()
+}
+
+/// All device nodes but the character device 0, by which a layer of an image deletes a file.
+fn real_device_rules(mode_index: u8) -> Result<Vec<SeccompRule>, seccompiler::BackendError> {
+    let kind_bits = SeccompCmpOp::MaskedEq(u64::from(libc::S_IFMT));
+    let is = |kind| argument_condition(mode_index, kind_bits.clone(), u64::from(kind));
+    let is_real = argument_condition(mode_index + 1, SeccompCmpOp::Ne, 0)?;
+    Ok(vec![
+        SeccompRule::new(vec![is(libc::S_IFCHR)?, is_real])?,
+        SeccompRule::new(vec![is(libc::S_IFBLK)?])?,
+    ])
 }
 
 fn argument_condition(
@@ -593,6 +631,31 @@ mod tests {
                 _ => run_both_filters(&default, NATIVE, number, arguments),
             };
             assert_eq!(run_both_filters(&nested, NATIVE, number, arguments), expected, "{number}");
+        }
+    }
+
+    #[test]
+    fn containers_may_create_whiteouts_and_no_other_device() {
+        let [default, mut nested, mut containers] =
+            [(); 3].map(|()| SeccompFilters::compile(SECRET).unwrap());
+        nested.sandbox = nested.sandbox_with_namespaces.clone();
+        containers.sandbox = containers.sandbox_with_containers.clone();
+        for (kind, device, expected) in [
+            (libc::S_IFCHR, 0, [EPERM, EPERM, ALLOW]),
+            (libc::S_IFCHR, 0x101, [EPERM; 3]),
+            (libc::S_IFBLK, 0, [EPERM; 3]),
+            (libc::S_IFIFO, 0, [ALLOW; 3]),
+        ] {
+            let arguments = [0, 0, kind.into(), device, 0, 0];
+            let judge = |filter| run_both_filters(filter, NATIVE, libc::SYS_mknodat, arguments);
+            assert_eq!([&default, &nested, &containers].map(judge), expected);
+        }
+        for number in 0..2000 {
+            let expected = match KEYRING_CALLS.contains(&number) {
+                true => ENOSYS,
+                false => run_both_filters(&nested, NATIVE, number, [0; 6]),
+            };
+            assert_eq!(run_both_filters(&containers, NATIVE, number, [0; 6]), expected, "{number}");
         }
     }
 

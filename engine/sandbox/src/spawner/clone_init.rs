@@ -26,6 +26,7 @@ use rustix::{
 };
 
 use crate::{
+    containers,
     init::{self, InitContext, RootSource, STACK_BYTES, network},
     messages::{self, InitCommand, SandboxKey},
     sandbox_step::{SandboxStep, StepContext, StepFailure},
@@ -336,9 +337,17 @@ fn private_namespaces() -> u64 {
     (libc::CLONE_NEWNS | libc::CLONE_NEWPID | ipc) as u64
 }
 
-/// Maps exactly one user and one group. The owner of the store does not exist in the sandbox.
+/// Maps one user and one group, and for containers a range of further ones.
+/// The owner of the store does not exist in the sandbox.
 fn map_user(pid: Pid, key: &SandboxKey) -> Result<(), StepFailure> {
-    write_id_maps(pid, key.inside, (key.uid, key.gid))?;
+    if key.has_containers {
+        // Containers set their groups. The spawner has none that they could drop.
+        let (inside, range) = (key.inside, containers::id_map(key.uid));
+        write_process_file(pid, "uid_map", &format!("{} {} 1\n{range}", inside.uid, key.uid))?;
+        write_process_file(pid, "gid_map", &format!("{} {} 1\n{range}", inside.gid, key.gid))?;
+    } else {
+        write_id_maps(pid, key.inside, (key.uid, key.gid))?;
+    }
     // When memory runs out, the kernel kills actions first, whatever score the node has.
     write_process_file(pid, "oom_score_adj", OOM_SCORE)
 }

@@ -317,7 +317,7 @@ impl SpawnerServer {
 
     /// Remembers to build a sandbox for the next action of this kind, unless there is one.
     fn request_build(&mut self, key: SandboxKey) {
-        if key.cgroup.builds_ahead() && !self.ready.contains_key(&key.slot()) {
+        if key.builds_ahead() && !self.ready.contains_key(&key.slot()) {
             self.requested.insert(key.slot(), key);
         }
     }

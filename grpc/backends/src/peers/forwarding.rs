@@ -9,10 +9,14 @@
 //! When the client cancels the action, the peer is told to cancel its operation. A peer that seems
 //! to be gone is not: if it has only stalled, the next attempt joins its run.
 
-use crate::peers::{PeerConnection, PeerNetwork, forwarding_result};
+use crate::peers::{
+    PeerConnection, PeerNetwork, forwarding_result,
+    remote_workers::{QueueOwner, run_on_worker},
+};
 use base::{digest::Digest, trace};
 use exec::{
-    Cancellation, ExecError, ExecuteOutcome, ForwardedAction, ForwardedActionEnd, PreparedAction,
+    Cancellation, ExecError, ExecuteOutcome, Executions, ForwardedAction, ForwardedActionEnd,
+    PreparedAction,
 };
 use futures_util::future::{Either, select};
 use net::protocol::{
@@ -43,21 +47,30 @@ pub const SECRETS_GRANTED_HEADER: &str = "ringforge-secrets-granted";
 /// The time for a peer to answer a cancellation.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bytes of the largest response: a result with all its outputs.
-const MESSAGE_BYTES_MAX: usize = 64 << 20;
+pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// Runs the actions that the scheduler forwards, until the scheduler stops.
+/// Runs the actions that the scheduler forwards, until the scheduler stops. A standalone node has
+/// no `peers`, but may have remote workers.
 pub async fn run_forwarded_actions(
     actions: async_channel::Receiver<ForwardedAction>,
-    peers: Arc<PeerNetwork>,
+    executions: Executions,
+    peers: Option<Arc<PeerNetwork>>,
 ) {
     // The scheduler limits their number.
     while let Ok(mut action) = actions.recv().await {
-        let peers = peers.clone();
+        let (executions, peers) = (executions.clone(), peers.clone());
         let context = action.attempt.trace.as_ref().map(|trace| trace.context().clone());
         let run = async move {
-            let end = match peers.connection_to(&action.peer) {
-                Some(peer) => forward_action(&peer, &mut action).await,
-                None => ForwardedActionEnd::Unreachable("its address is not known".to_owned()),
+            let unknown = || ForwardedActionEnd::Unreachable("its address is not known".to_owned());
+            let end = match action.worker.take() {
+                Some((worker, profile)) => match QueueOwner::find(&executions, peers.as_ref()) {
+                    Ok(owner) => run_on_worker(&owner, &mut action, worker, *profile).await,
+                    Err(_) => unknown(),
+                },
+                None => match peers.and_then(|peers| peers.connection_to(&action.peer)) {
+                    Some(peer) => forward_action(&peer, &mut action).await,
+                    None => unknown(),
+                },
             };
             action.report_end(end).await;
         };
@@ -175,14 +188,14 @@ async fn cancel_operation(peer: &PeerConnection, name: Option<String>) {
     let _ = tokio::time::timeout(CANCEL_TIMEOUT, cancel).await;
 }
 
-fn cancelled_end() -> ForwardedActionEnd {
+pub(super) fn cancelled_end() -> ForwardedActionEnd {
     let error = Some(ExecError::Cancelled);
     ForwardedActionEnd::Finished(Box::new(ExecuteOutcome { error, ..ExecuteOutcome::default() }))
 }
 
 /// Fetches inputs that a peer did not find. Returns whether all are available: the client would not
 /// upload them again.
-async fn fetch_inputs(action: &mut ForwardedAction, missing: Vec<Digest>) -> bool {
+pub(super) async fn fetch_inputs(action: &mut ForwardedAction, missing: Vec<Digest>) -> bool {
     let blobs = action.attempt.action.blobs().clone();
     match select(pin!(blobs.make_available(missing)), pin!(action.wait_for_cancel())).await {
         Either::Left((missing, _)) => missing.is_ok_and(|missing| missing.is_empty()),

@@ -124,6 +124,7 @@ mod tests {
             ForwardedActionEnd::Unfit(_) => "unfit",
             ForwardedActionEnd::Declined => "declined",
             ForwardedActionEnd::Unreachable(_) => "unreached",
+            ForwardedActionEnd::Orphaned => "orphaned",
         }
     }
 

@@ -17,6 +17,7 @@ pub(crate) mod peer_connection;
 pub(crate) mod peer_operations;
 pub mod queries;
 pub mod queue_session;
+pub mod remote_workers;
 
 pub use crate::peers::peer_connection::PeerConnection;
 
@@ -38,6 +39,7 @@ use std::{
     sync::Arc,
     time::{Duration, SystemTime},
 };
+use tokio::sync::watch;
 use tonic::{Code, Status};
 
 /// What calls to other nodes need.
@@ -74,6 +76,8 @@ pub struct PeerNetwork {
     config: PeerNetworkConfig,
     /// By the name of the node.
     connections: SharedLock<HashMap<Arc<str>, Arc<PeerConnection>>>,
+    /// The peer to whose queue this node reports; `None` while it reports to its own.
+    queue_owner: watch::Sender<Option<String>>,
 }
 
 /// The time until the first answer to a call.
@@ -82,7 +86,11 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 impl PeerNetwork {
     /// Connects to no node yet.
     pub fn new(config: PeerNetworkConfig) -> Arc<Self> {
-        Arc::new(Self { config, connections: SharedLock::default() })
+        Arc::new(Self {
+            config,
+            connections: SharedLock::default(),
+            queue_owner: watch::Sender::default(),
+        })
     }
 
     /// This node's name.

@@ -71,6 +71,7 @@ pub async fn report_to_owner(network: Arc<PeerNetwork>, executions: Executions) 
             // Otherwise the next attempt would wait for the same node once more.
             failures.insert(ended.owner.clone(), (1, Instant::now() + RETRY_PAUSE.first));
         }
+        announce_owner(&network, current.as_ref());
         let snapshot = network.peers().snapshot();
         failures.retain(|node, _| snapshot.peers.contains_key(&**node));
         for NodeState { node_id, .. } in succession(&snapshot) {
@@ -105,7 +106,15 @@ pub async fn report_to_owner(network: Arc<PeerNetwork>, executions: Executions) 
                 }
             }
         }
+        announce_owner(&network, current.as_ref());
         sleep(CHECK_INTERVAL).await;
+    }
+}
+
+fn announce_owner(network: &PeerNetwork, session: Option<&Session>) {
+    let owner = session.map(|session| &session.owner);
+    if network.queue_owner.borrow().as_ref() != owner {
+        network.queue_owner.send_replace(owner.cloned());
     }
 }
 

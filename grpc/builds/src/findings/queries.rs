@@ -39,7 +39,7 @@ fn redact(viewer: &Viewer, instance: &str, writer: &mut Option<ResultWriter>) {
     if let Some(writer) =
         writer.as_mut().filter(|_| !viewer.has_permission(Permission::Admin, instance))
     {
-        writer.caller.clear();
+        writer.hide_callers();
     }
 }
 

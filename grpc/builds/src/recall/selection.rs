@@ -28,12 +28,18 @@ fn image_name(image: &str) -> &str {
     image.strip_prefix("docker://").unwrap_or(image)
 }
 
+/// A result of a remote worker has two callers: the client, and the worker.
+fn caller_of<'a>(request: &RecallRequest, writer: &'a ResultWriter) -> &'a String {
+    let is_worker = !request.caller.is_empty() && writer.worker_caller == request.caller;
+    if is_worker { &writer.worker_caller } else { &writer.caller }
+}
+
 impl NameSearch {
     pub(super) fn add(&mut self, request: &RecallRequest, writer: Option<&ResultWriter>) {
         let Some(writer) = writer else { return };
         let is_digest = request.image.starts_with("sha256:");
         let image = if is_digest { &writer.image_digest } else { image_name(&writer.image) };
-        let names = [&*writer.caller, &writer.node, &writer.build, image];
+        let names = [&**caller_of(request, writer), &writer.node, &writer.build, image];
         for ((matches, (_, wanted)), name) in
             self.0.iter_mut().zip(wanted_names(request)).zip(names)
         {
@@ -90,7 +96,7 @@ fn names_writer(request: &RecallRequest) -> bool {
 pub(super) fn is_selected(request: &RecallRequest, result: &ListedResult) -> Option<bool> {
     let (writer, time) = (result.writer.as_ref(), Some(result.time_ms).filter(|time| *time > 0));
     // A node of an earlier version forwards an action without its caller.
-    let caller = writer.map(|writer| &writer.caller).filter(|caller| !caller.is_empty());
+    let caller = writer.map(|writer| caller_of(request, writer)).filter(|name| !name.is_empty());
     let equals = |wanted: &String, value: Option<&String>| {
         (!wanted.is_empty()).then(|| value.map(|value| value == wanted))
     };

@@ -253,6 +253,8 @@ pub struct SandboxSettings {
     pub root_on_request: bool,
     /// An action may ask to create namespaces.
     pub namespaces_on_request: bool,
+    /// An action may ask for a container engine.
+    pub containers_on_request: bool,
 }
 
 /// The root file system of an action that asks for an image.

@@ -92,6 +92,18 @@ impl Caller {
         Err(self.permission_error(&format!("{}:{name}", permission.as_str()), Some(instance)))
     }
 
+    /// The instances in which the caller may work for a pool. Fails if there is none, or if the
+    /// caller could not read inputs and upload outputs.
+    pub fn worker_instances(&self, pool: &str) -> Result<Vec<String>, AccessDenied> {
+        let instances = self.0.permissions.instances_with(NamedPermission::Worker, pool);
+        if instances.is_empty() {
+            return Err(self.permission_error(&format!("worker:{pool}"), None));
+        }
+        self.check_permission_anywhere(Permission::Read)?;
+        self.check_permission_anywhere(Permission::WriteCas)?;
+        Ok(instances)
+    }
+
     /// Fails if the caller does not have the permission in all instances.
     pub fn check_permission_everywhere(&self, permission: Permission) -> Result<(), AccessDenied> {
         if self.0.permissions.in_all_instances().contains(permission) {

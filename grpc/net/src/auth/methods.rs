@@ -73,6 +73,7 @@ pub const GRPC_SERVICES: &[&str] = &[
     "build.bazel.remote.execution.v2.Capabilities",
     "build.bazel.remote.execution.v2.ContentAddressableStorage",
     "build.bazel.remote.execution.v2.Execution",
+    "buildbarn.remoteworker.OperationQueue",
     "google.bytestream.ByteStream",
     "google.devtools.build.v1.PublishBuildEvent",
     "google.longrunning.Operations",
@@ -154,6 +155,8 @@ pub const METHODS: &[(&str, RequiredPermission)] = {
         ("/google.longrunning.Operations/DeleteOperation", InAnyInstance(Execute)),
         ("/google.longrunning.Operations/CancelOperation", InAnyInstance(Execute)),
         ("/google.longrunning.Operations/WaitOperation", InAnyInstance(Execute)),
+        // The service checks the permission for the worker's pool.
+        ("/buildbarn.remoteworker.OperationQueue/Synchronize", AnyPermission),
         // Developers who may only read the cache get pages for their builds too.
         ("/google.devtools.build.v1.PublishBuildEvent/PublishLifecycleEvent", AnyPermission),
         (
@@ -193,6 +196,9 @@ pub const METHODS: &[(&str, RequiredPermission)] = {
         ("/ringforge.v1.Results/ListStoredResults", AnyPermission),
         ("/ringforge.v1.Results/FindConsumers", AnyPermission),
         ("/ringforge.v1.Queue/Attach", AnyPermission),
+        ("/ringforge.v1.Queue/SyncWorker", AnyPermission),
+        ("/ringforge.v1.Queue/RunOnWorker", AnyPermission),
+        ("/ringforge.v1.Queue/CancelOnWorker", AnyPermission),
         ("/ringforge.v1.Builds/GetBuildRecord", AnyPermission),
         ("/ringforge.v1.Builds/GetPlacedView", AnyPermission),
         ("/ringforge.v1.Builds/PutBuildRecord", NodeWrite),

@@ -20,6 +20,7 @@ mod operation_heartbeat;
 pub(crate) mod operations;
 mod pipeline;
 pub(crate) mod queue;
+mod remote_workers;
 pub(crate) mod request_limits;
 pub mod results;
 pub mod router;
@@ -100,8 +101,8 @@ impl ServiceContext {
         Ok(builds.for_peer(head.claims_to_be_peer()))
     }
 
-    /// Refuses an invalid instance name, and instances that this node does not serve.
-    pub(crate) fn check_instance(&self, instance: &str) -> Result<(), Status> {
+    /// Refuses an invalid instance name.
+    fn check_instance_name(instance: &str) -> Result<(), Status> {
         let segments = || instance.split('/');
         let malformed = !instance.is_empty()
             && segments().any(|segment| segment.is_empty() || RESERVED_SEGMENTS.contains(&segment));
@@ -111,6 +112,12 @@ impl ServiceContext {
                 "{shown:?} is not a valid instance name"
             )));
         }
+        Ok(())
+    }
+
+    /// Refuses an invalid instance name, and instances that this node does not serve.
+    pub(crate) fn check_instance(&self, instance: &str) -> Result<(), Status> {
+        Self::check_instance_name(instance)?;
         if self.request_limits.serves_instance(instance) {
             return Ok(());
         }

@@ -20,6 +20,7 @@ use crate::{
         operations::OperationsService,
         pipeline::{self, CallRequest, Route},
         queue::QueueService,
+        remote_workers::RemoteWorkerService,
         results::ResultsService,
         unused_inputs::UnusedInputsService,
         whole_calls::CommonBlocks,
@@ -65,6 +66,7 @@ use proto::{
         content_addressable_storage_server::ContentAddressableStorageServer,
         execution_server::ExecutionServer,
     },
+    remote_worker::operation_queue_server::OperationQueueServer,
 };
 use std::{future::poll_fn, rc::Rc, sync::Arc, time::Duration};
 use tonic::{Status, body::Body, service::Routes};
@@ -108,12 +110,14 @@ fn tonic_routes(
     let cluster = ClusterServer::new(ClusterService { context: context.clone() });
     let node_cache = NodeCacheServer::new(NodeCacheService { context: context.clone() });
     let queue = QueueServer::new(QueueService { context: context.clone() });
+    let workers = OperationQueueServer::new(RemoteWorkerService { context: context.clone() });
     let results = ResultsServer::new(ResultsService { context: context.clone() });
     let input_usage = InputUsage { context: context.builds.clone() };
     let routes = Routes::new(cas.max_decoding_message_size(ANY_SIZE))
         .add_service(actions.max_decoding_message_size(ANY_SIZE))
         .add_service(execution.max_decoding_message_size(ANY_SIZE))
         .add_service(operations)
+        .add_service(workers.max_decoding_message_size(ANY_SIZE))
         .add_service(FetchServer::new(assets.clone()).max_decoding_message_size(ANY_SIZE))
         .add_service(PushServer::new(assets).max_decoding_message_size(ANY_SIZE))
         .add_service(builds.max_decoding_message_size(ANY_SIZE))

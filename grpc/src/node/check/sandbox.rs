@@ -21,6 +21,13 @@ const CONTAINER_FIX: &str = "this process has a seccomp filter: allow namespaces
 
 /// Refuses `sandbox.users: required` without root, whatever `execution.enabled` is.
 pub(crate) fn check_action_users(settings: &SandboxSettings) -> Result<(), MachineProblem> {
+    if settings.containers_on_request && !is_root_of_the_machine() {
+        return Err(MachineProblem::new(
+            "containers in actions need a range of user IDs, which only the machine's root can map",
+            "run the node as root outside of a user namespace, or unset \
+             sandbox.containers_on_request",
+        ));
+    }
     if rustix::process::geteuid().is_root() || settings.users == ActionUserMode::Auto {
         return Ok(());
     }
@@ -28,6 +35,11 @@ pub(crate) fn check_action_users(settings: &SandboxSettings) -> Result<(), Machi
         "each action needs a separate user, which requires root",
         "run the node as root, or set sandbox.users: auto to run actions as the node's user",
     ))
+}
+
+fn is_root_of_the_machine() -> bool {
+    let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+    rustix::process::geteuid().is_root() && map.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
 /// Runs `true` in a full sandbox, as an action would run. Returns the kind of overlay that

@@ -22,7 +22,9 @@ use crate::{
         resource_limits::{
             CPUS_PROPERTY, MEMORY_PROPERTY, RESERVED_CPUS_PROPERTY, RESERVED_MEMORY_PROPERTY,
         },
-        sandbox_request::{GID_PROPERTY, Privilege, UID_PROPERTY, parse_boolean},
+        sandbox_request::{
+            CONTAINERS_PROPERTY, GID_PROPERTY, Privilege, UID_PROPERTY, parse_boolean,
+        },
     },
 };
 pub(crate) use names::native_spelling;
@@ -94,6 +96,7 @@ fn with_native_spelling(
     let resource =
         names::strip_prefix(name, RESOURCE_PREFIX).filter(|resource| is_declared(resource));
     let value = match (name, parse_network(value)) {
+        (CONTAINERS_PROPERTY, _) if value.trim().is_empty() => return None,
         (IMAGE_PROPERTY, _) if matches!(value, "" | "none") => return None,
         (NETWORK_PROPERTY, Some(is_on)) => is_on.to_string(),
         _ => value.to_owned(),

@@ -48,7 +48,7 @@ const OFF: &[&str] = &["false"];
 
 const NO_DOCKER: Meaning = unsupported(
     OFF,
-    "actions get no Docker daemon; a rootless container runtime needs the property \"namespaces\"",
+    "with the property \"init-dockerd\" an action gets its own engine, at /var/run/docker.sock",
 );
 const NO_PRIVILEGES: Meaning = unsupported(
     OFF,
@@ -77,11 +77,12 @@ const VARIABLE_PREFIX: &str = "env-var:";
 const LABEL_PREFIX: &str = "label:";
 
 /// Native names that BuildBuddy has too. It ignores their letter case.
-const SHARED_NAMES: [&str; 7] = [
+const SHARED_NAMES: [&str; 8] = [
     "OSFamily",
     "Arch",
     "container-image",
     "dockerRunAsRoot",
+    "init-dockerd",
     "network",
     "persistentWorkerKey",
     "persistentWorkerProtocol",
@@ -102,7 +103,6 @@ const MEANINGS: &[(&str, Meaning)] = &[
     ("EstimatedMemory", Meaning::ReservedMemory),
     ("EstimatedComputeUnits", Meaning::ComputeUnits),
     ("workload-isolation-type", NO_OTHER_RUNTIME),
-    ("init-dockerd", NO_DOCKER),
     ("enable-dockerd-tcp", NO_DOCKER),
     ("env-overrides", NO_VARIABLES),
     ("env-overrides-base64", NO_VARIABLES),

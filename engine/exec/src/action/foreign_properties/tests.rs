@@ -46,7 +46,7 @@ fn foreign_names_become_native_ones() {
         ("dockerUser=7:8", "unixGID=8 unixUID=7"),
         ("dockerUser=root", "unixUID=0"),
         ("container-image=none recycle-runner=true dockerInit=true dockerReuse=True", ""),
-        ("dockerPrivileged=False init-dockerd=false workload-isolation-type=oci", ""),
+        ("dockerPrivileged=False enable-dockerd-tcp=false workload-isolation-type=oci", ""),
         ("dockerDropCapabilities=NET_RAW", ""),
         ("label:action_default=1 InputRootAbsolutePath=/b/src", "input-root=/b/src"),
         ("execroot-path=/a input-root=/b", "input-root=/b"),
@@ -95,7 +95,7 @@ fn declared_names_stay_and_still_switch_the_network() {
 fn what_would_change_the_result_is_refused_with_a_reason_and_without_its_value() {
     for (foreign, reason) in [
         ("workload-isolation-type=firecracker", "virtual machine"),
-        ("init-dockerd=true", "no Docker daemon"),
+        ("enable-dockerd-tcp=true", "its own engine"),
         ("retry=false", "may run again"),
         ("dockerAddCapabilities=SYS_ADMIN", "no privileges"),
         ("dockerUser=builder", "must be numbers"),

@@ -1,10 +1,10 @@
-//! Classes: the tickets with the same platform properties, and the offers that admit them. Each
-//! class is searched separately, so that one whose nodes are full holds up no other.
+//! Classes: the tickets with the same platform properties and instance, and the offers that admit
+//! them. Each class is searched separately, so that one whose nodes are full holds up no other.
 
 use crate::{
     ExecError,
     action::{
-        offer::{Offer, pool_of},
+        offer::{DEFAULT_POOL, Offer, pool_of},
         platform_properties::{names_isa, normalize_isa},
         resource_limits::ComputeResources,
     },
@@ -41,6 +41,8 @@ pub(super) struct ClassId(u64);
 
 pub(super) struct Class {
     platform: Platform,
+    /// Remote workers may be limited to some instances.
+    instance: String,
     pub(super) platform_hash: u64,
     /// The only node that may run its actions.
     pub(super) only: Option<PeerId>,
@@ -100,20 +102,31 @@ impl Class {
             return;
         }
         let (mut admitting, mut errors) = (Vec::new(), Vec::new());
+        let mut worker_error = None;
         for (id, group) in &executors.groups {
-            match group.offer.admit(&self.platform) {
-                Ok(admitted) => admitting.push((*id, group.offer.isa(), admitted.declared)),
+            match group.offer.reservation_for(&self.platform, &self.instance) {
+                Ok(declared) => admitting.push((*id, group.offer.isa(), declared)),
+                // That the workers of another pool refuse it explains nothing.
+                Err(_)
+                    if group.offer.is_remote_worker() && !group.offer.serves_pool(&self.pool) => {}
+                Err(error) if group.offer.is_remote_worker() => worker_error = Some(error),
                 Err(error) => errors.push(error),
             }
         }
+        if let Some(error) =
+            worker_error.filter(|_| errors.is_empty() || *self.pool != *DEFAULT_POOL)
+        {
+            errors = vec![error];
+        }
         if self.only.is_none() && !names_isa(&self.platform) && !admitting.is_empty() {
-            let known = admitting.iter().map(|(_, isa, _)| *isa);
+            let known = admitting.iter().map(|(_, isa, _)| *isa).filter(|isa| !isa.is_empty());
             let isa = match config.default_isa.as_str() {
                 "" => known.min_by_key(|isa| (*isa != PREFERRED_ISA, *isa)).map(str::to_owned),
                 configured => Some(normalize_isa(configured)),
             };
             let isa = isa.unwrap_or_default();
-            admitting.retain(|(_, offered, _)| *offered == isa);
+            // A remote worker need not name its instruction set.
+            admitting.retain(|(_, offered, _)| *offered == isa || offered.is_empty());
             let why = format!("an action without ISA runs on {isa} (cluster.default_isa)");
             errors = vec![ExecError::NoWorker(why)];
         }
@@ -153,32 +166,40 @@ impl Class {
 #[derive(Default)]
 pub(super) struct Classes {
     pub(super) all: BTreeMap<ClassId, Class>,
-    ids: BTreeMap<(Option<PeerId>, Vec<u8>), ClassId>,
+    ids: BTreeMap<(Option<PeerId>, Vec<u8>, String), ClassId>,
     last_id: u64,
 }
 
 impl Classes {
     /// Finds or adds the class of a platform.
-    pub(super) fn find(&mut self, platform: Platform, only: Option<PeerId>) -> ClassId {
-        *self.ids.entry((only, platform.encode_to_vec())).or_insert_with(|| {
-            self.last_id += 1;
-            let pool: Arc<str> = pool_of(&platform).into();
-            let class = Class {
-                pool_hash: Digest::of(pool.as_bytes()).hash_prefix(),
-                pool,
-                platform_hash: hash_platform(&platform),
-                platform,
-                fails_everywhere: false,
-                only,
-                offers: BTreeMap::new(),
-                refusal: None,
-                version: None,
-                waiting: BTreeMap::new(),
-                unserved_since: None,
-            };
-            self.all.insert(ClassId(self.last_id), class);
-            ClassId(self.last_id)
-        })
+    pub(super) fn find(
+        &mut self,
+        platform: Platform,
+        instance: String,
+        only: Option<PeerId>,
+    ) -> ClassId {
+        *self.ids.entry((only, platform.encode_to_vec(), instance)).or_insert_with_key(
+            |(_, _, instance)| {
+                self.last_id += 1;
+                let pool: Arc<str> = pool_of(&platform).into();
+                let class = Class {
+                    pool_hash: Digest::of(pool.as_bytes()).hash_prefix(),
+                    pool,
+                    platform_hash: hash_platform(&platform),
+                    platform,
+                    instance: instance.clone(),
+                    fails_everywhere: false,
+                    only,
+                    offers: BTreeMap::new(),
+                    refusal: None,
+                    version: None,
+                    waiting: BTreeMap::new(),
+                    unserved_since: None,
+                };
+                self.all.insert(ClassId(self.last_id), class);
+                ClassId(self.last_id)
+            },
+        )
     }
 
     /// A class with its current offers.

@@ -32,6 +32,7 @@ pub(super) struct JobId(u64);
 #[derive(Clone)]
 pub(super) struct Profile {
     pub(super) key: ActionKey,
+    pub(super) hash_prefix: u64,
     pub(super) is_joinable: bool,
     pub(super) share: ShareKey,
     pub(super) pool: Arc<str>,
@@ -130,12 +131,22 @@ impl Dispatcher {
         profile: ActionProfile,
         only: Option<PeerId>,
     ) -> (Profile, ClassId) {
-        let ActionProfile { key, joinable, caller, build, size_keys, platform } = profile;
-        let id = self.classes.find(platform.unwrap_or_default(), only);
+        let ActionProfile {
+            key,
+            joinable,
+            caller,
+            build,
+            size_keys,
+            platform,
+            instance,
+            hash_prefix,
+        } = profile;
+        let id = self.classes.find(platform.unwrap_or_default(), instance, only);
         let class = &self.classes.all[&id];
         let key = key.try_into().ok().map(ActionKey);
         let profile = Profile {
             key: key.unwrap_or(ActionKey([0; _])),
+            hash_prefix,
             is_joinable: joinable && key.is_some(),
             share: ShareKey { pool: class.pool_hash, caller, build },
             pool: class.pool.clone(),

@@ -20,6 +20,7 @@ mod executors;
 mod jobs;
 pub(crate) mod matching;
 pub(crate) mod refusals;
+pub(crate) mod remote_workers;
 mod reservations;
 pub(crate) mod setbacks;
 mod shares;
@@ -34,6 +35,7 @@ use crate::{
             classes::Classes,
             executors::Executors,
             jobs::Jobs,
+            remote_workers::RemoteWorkers,
             setbacks::{Pause, Setbacks},
             shares::Shares,
             tickets::{Ticket, TicketKey},
@@ -110,6 +112,7 @@ pub(crate) struct Dispatcher {
     missing_executors: BTreeMap<PeerId, Duration>,
     names: BTreeMap<PeerId, Arc<str>>,
     executors: Executors,
+    workers: RemoteWorkers,
     setbacks: Setbacks,
     classes: Classes,
     tickets: BTreeMap<TicketKey, Ticket>,
@@ -144,6 +147,7 @@ impl Dispatcher {
             missing_executors: BTreeMap::new(),
             names: BTreeMap::new(),
             executors: Executors::default(),
+            workers: RemoteWorkers::default(),
             setbacks: Setbacks::default(),
             classes: Classes::default(),
             tickets: BTreeMap::new(),
@@ -199,21 +203,25 @@ impl Dispatcher {
         let Some(member) = self.members.get_mut(&node) else { return };
         member.heard = self.now;
         for kind in events.into_iter().filter_map(|event| event.kind) {
-            match kind {
-                Kind::Offer(offer) => self.add_executor(node, &offer),
-                Kind::Status(status) => {
-                    self.executors.change(node, |executor| {
-                        executor.slots = status.slots;
-                        executor.is_store_full = status.store_full;
-                    });
-                    self.update_forecasts(node);
-                }
-                Kind::Submitted(ticket) => self.submit(node, ticket),
-                Kind::Withdrawn(withdrawn) => self.withdraw(node, withdrawn),
-                Kind::Started(started) => self.start_run(node, started),
-                Kind::Closed(run) => self.jobs.close(node, run),
-                Kind::Ended(ended) => self.end_run(node, ended),
+            self.apply_report(node, kind);
+        }
+    }
+
+    fn apply_report(&mut self, node: PeerId, kind: Kind) {
+        match kind {
+            Kind::Offer(offer) => self.add_executor(node, &offer),
+            Kind::Status(status) => {
+                self.executors.change(node, |executor| {
+                    executor.slots = status.slots;
+                    executor.is_store_full = status.store_full;
+                });
+                self.update_forecasts(node);
             }
+            Kind::Submitted(ticket) => self.submit(node, ticket),
+            Kind::Withdrawn(withdrawn) => self.withdraw(node, withdrawn),
+            Kind::Started(started) => self.start_run(node, started),
+            Kind::Closed(run) => self.jobs.close(node, run),
+            Kind::Ended(ended) => self.end_run(node, ended),
         }
     }
 

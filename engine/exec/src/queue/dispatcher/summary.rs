@@ -34,14 +34,18 @@ impl Dispatcher {
         for job in self.jobs.iter() {
             pools.entry(&job.action.pool).or_default().running += 1;
         }
-        let mut waiting = Vec::new();
+        let mut waiting = BTreeMap::<_, (&Class, u64, u64)>::new();
         for (_, class) in self.classes.with_waiting().filter(|(_, one)| one.refusal.is_none()) {
             let (count, wait_millis) = self.count_waiting(class);
             let pool = pools.entry(&class.pool).or_default();
             (pool.queued, pool.wait_millis) =
                 (pool.queued + count, pool.wait_millis.max(wait_millis));
-            waiting.push((class, count, wait_millis));
+            // One row covers all instances.
+            let row = waiting.entry((class.platform_hash, class.only)).or_insert((class, 0, 0));
+            let longest = if wait_millis > row.2 { class } else { row.0 };
+            *row = (longest, row.1 + count, row.2.max(wait_millis));
         }
+        let mut waiting: Vec<_> = waiting.into_values().collect();
         waiting.sort_by_key(|(_, _, wait_millis)| Reverse(*wait_millis));
         let describe = |(class, count, wait_millis): (&Class, u64, u64)| WaitingActions {
             pool: class.pool.to_string(),

@@ -79,7 +79,7 @@ pub(super) struct Ticket {
     pub(super) is_last_attempt: bool,
     /// The node that has been sent its action, and has not accepted it yet.
     pub(super) pending_at: Option<PeerId>,
-    /// How long it waits for that node before it may go to another.
+    /// How long it waits for that node, or for its orphan, before it may go to another.
     pub(super) patience: Duration,
     pub(super) reserved: Option<Reserved>,
     /// `None` while it waits.
@@ -123,6 +123,7 @@ impl Dispatcher {
             return self.refuse_as_unserved(key);
         }
         self.join_any(key);
+        self.adopt_orphan(key);
         self.refuse_if_unfit(key);
     }
 
@@ -217,6 +218,7 @@ impl Dispatcher {
         let rest = keys.split_off(keys.len().min(REVIEWS_MAX));
         self.review_from = rest.first().copied().unwrap_or(TicketKey::MIN);
         for key in keys {
+            self.adopt_orphan(key);
             self.update_size(key);
             self.refuse_if_unfit(key);
             self.refuse_if_unreachable(key);
@@ -261,6 +263,12 @@ impl Dispatcher {
             joins,
             memory_bytes,
             is_all_memory: memory_bytes >= all_memory,
+            worker: self
+                .workers
+                .names
+                .get(&executor)
+                .map(|name| (**name).into())
+                .unwrap_or_default(),
         });
     }
 

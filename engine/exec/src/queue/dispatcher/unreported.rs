@@ -62,10 +62,10 @@ impl Dispatcher {
             .then(|| format!("the queue on {} gets no reports from {names}", self.node_id))
     }
 
-    /// A node's ID, if it is this node or gossip knows it.
+    /// A node's ID, if it is this node or gossip knows it; or the name of a remote worker.
     pub(super) fn name(&self, node: PeerId) -> Option<&str> {
         let name = if node == self.own { Some(&self.node_id) } else { self.names.get(&node) };
-        name.map(|name| &**name)
+        name.or_else(|| self.workers.names.get(&node)).map(|name| &**name)
     }
 
     /// The IDs of some of these nodes, for a message.

@@ -75,6 +75,8 @@ pub(super) struct ForwardedRun {
     /// Since when gossip does not know the peer.
     missing_since: Option<Duration>,
     is_peer_stopping: bool,
+    /// Gossip does not know remote workers.
+    is_remote_worker: bool,
 }
 
 /// Runs at peers.
@@ -169,12 +171,19 @@ impl Scheduler {
             sent: Some(self.now),
             missing_since: None,
             is_peer_stopping: false,
+            is_remote_worker: !grant.worker.is_empty(),
         };
         self.forwarded.runs.insert(attempt, forwarded);
         self.counters.sent += 1;
         let run = &self.runs[&run_id];
         let (operation, action, joins) = (run.most_urgent(), run.action, grant.joins);
-        self.effects.push(Effect::Forward { attempt, operation, action, peer, joins });
+        self.effects.push(if grant.worker.is_empty() {
+            Effect::Forward { attempt, operation, action, peer, joins }
+        } else {
+            let profile = Box::new(run.profile(&self.operations[&operation]));
+            let name = grant.worker.as_str().into();
+            Effect::Assign { attempt, operation, worker: peer, name, profile, joins }
+        });
     }
 
     /// Separates an attempt from its run. It keeps its slot until it has ended.
@@ -235,6 +244,7 @@ impl Scheduler {
                 (Reason::Failed, None)
             }
             Failure::Unfit => (Reason::Unfit, None),
+            Failure::Orphaned => (Reason::Unused, None),
             Failure::OutOfMemory { peak_bytes } => (Reason::Done, Some(peak_bytes)),
             Failure::StoreFull { .. } if self.slots.taken.contains_key(&attempt) => {
                 self.slots.store_full_until = self.now.saturating_add(STORE_FULL_PAUSE);
@@ -262,6 +272,9 @@ impl Scheduler {
         let alive: BTreeMap<PeerId, &PeerInfo> = peers.iter().map(|peer| (peer.id, peer)).collect();
         let mut lost = Vec::new();
         for (attempt, forwarded) in &mut self.forwarded.runs {
+            if forwarded.is_remote_worker {
+                continue;
+            }
             if let Some(peer) = alive.get(&forwarded.peer) {
                 forwarded.missing_since = None;
                 forwarded.is_peer_stopping |= peer.is_stopping;

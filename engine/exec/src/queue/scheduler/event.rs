@@ -4,6 +4,7 @@ pub(crate) use crate::{action::resource_limits::ComputeResources, run::attempt::
 
 use crate::{
     queue::{
+        dispatcher::remote_workers::WorkerEvent,
         peer::{PeerId, PeerInfo},
         scheduler::retry::Failure,
     },
@@ -11,7 +12,7 @@ use crate::{
 };
 use base::digest::HASH_BYTES;
 use proto::{
-    node::{QueueEvent, QueueUpdate, TicketRefusal},
+    node::{ActionProfile, QueueEvent, QueueUpdate, TicketRefusal},
     reapi::Platform,
 };
 use std::{sync::Arc, time::Duration};
@@ -28,6 +29,9 @@ pub(crate) struct ActionKey(pub(crate) [u8; HASH_BYTES]);
 #[derive(Clone, Debug)]
 pub(crate) struct RunRequest {
     pub(crate) action: ActionKey,
+    pub(crate) instance: String,
+    /// The first bytes of the action's own hash.
+    pub(crate) hash_prefix: u64,
     /// Lower runs sooner.
     pub(crate) priority: i32,
     /// Hashes of the caller and the build, which share the slots.
@@ -120,10 +124,12 @@ pub(crate) enum Event {
     MemberReport { node: PeerId, events: Vec<QueueEvent> },
     /// Its session has ended.
     MemberDetached { node: PeerId },
+    /// Changes of the remote workers that are connected to this node's dispatcher.
+    Workers(Vec<(PeerId, WorkerEvent)>),
 }
 
 /// What the caller has to do. The order of effects matters.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Effect {
     /// Answer the call with an error, and forget the operation.
     Refuse {
@@ -159,6 +165,17 @@ pub(crate) enum Effect {
         /// The peer.
         peer: PeerId,
         /// Whether the peer has the action already.
+        joins: bool,
+    },
+    /// Give a run to a remote worker. `Finished` or `Failed` has to follow.
+    Assign {
+        attempt: AttemptId,
+        /// An operation of the run; all have the same action.
+        operation: OperationId,
+        worker: PeerId,
+        name: Arc<str>,
+        profile: Box<ActionProfile>,
+        /// Whether the worker has the action already.
         joins: bool,
     },
     /// Have the worker or the peer end the attempt at once. Its end still has to be reported: until

@@ -170,6 +170,9 @@ impl Scheduler {
             Event::MemberAttached { node } => self.dispatcher.attach(node),
             Event::MemberReport { node, events } => self.dispatcher.report(node, events),
             Event::MemberDetached { node } => self.dispatcher.detach(node),
+            Event::Workers(events) => {
+                events.into_iter().for_each(|(id, event)| self.dispatcher.report_worker(id, event));
+            }
         }
         if concerns_queue || self.link.has_events() {
             self.exchange_with_dispatcher();

@@ -5,6 +5,7 @@
 
 use crate::queue::{
     peer::PeerId,
+    remote_workers::SILENCE_MAX,
     scheduler::{
         Scheduler,
         event::{Effect, ExecutionStage, FailReason, OperationId},
@@ -38,6 +39,9 @@ pub(crate) enum Failure {
     Stalled,
     /// The peer has shut down before the action ended. This does not count against the run.
     Stopped,
+    /// The queue has moved, or its owner can't be reached. The remote worker probably still runs
+    /// the action. This does not count against the run.
+    Orphaned,
     /// The peer could not get the action's image. The run does not go there again.
     Unfit,
     /// The store of this node was full. A peer can help if the outputs need not come back here.
@@ -59,6 +63,8 @@ pub(crate) struct Retries {
     pub(crate) failed_at: Vec<PeerId>,
     pub(crate) unfit_at: Vec<PeerId>,
     stops: u32,
+    /// Until then it takes no other slot than that of its orphan.
+    pub(crate) awaits_worker_until: Duration,
     /// How often it has left a peer at which it was pending.
     moves: u32,
     had_full_store: bool,
@@ -91,7 +97,7 @@ impl Retries {
     fn record(&mut self, node: PeerId, failure: Failure, has_peers: bool) -> bool {
         match failure {
             Failure::Declined | Failure::Unreachable => true,
-            Failure::Stopped => {
+            Failure::Stopped | Failure::Orphaned => {
                 self.stops += 1;
                 self.stops <= STOPS_MAX
             }
@@ -125,6 +131,9 @@ impl Scheduler {
         let has_peers = self.has_executing_peers && self.config.forwards;
         let run = self.runs.get_mut(&run_id).expect("a run with operations is in `runs`");
         let is_retried = run.retries.record(node, failure, has_peers);
+        if failure == Failure::Orphaned {
+            run.retries.awaits_worker_until = self.now + self.config.queue.scaled(SILENCE_MAX);
+        }
         let of_peer = |operation: &OperationId| self.operations[operation].is_from_peer;
         let (of_peers, own): (Vec<_>, Vec<_>) = run.operation_ids().into_iter().partition(of_peer);
         run.operations.retain(|(_, operation)| !of_peer(operation));

@@ -82,6 +82,8 @@ impl RunLocation {
 /// An action that one or more operations wait for.
 pub(crate) struct Run {
     pub(crate) action: ActionKey,
+    instance: String,
+    hash_prefix: u64,
     pub(crate) joinable: bool,
     platform: Arc<Platform>,
     size_keys: SizeKeys,
@@ -119,6 +121,8 @@ impl Run {
             build: operation.build,
             size_keys: self.size_keys.0.to_vec(),
             platform: Some((*self.platform).clone()),
+            instance: self.instance.clone(),
+            hash_prefix: self.hash_prefix,
         }
     }
 }
@@ -152,6 +156,8 @@ impl Scheduler {
         let run_id = RunId(self.last_run);
         let run = Run {
             action: request.action,
+            instance: request.instance.clone(),
+            hash_prefix: request.hash_prefix,
             joinable: request.joinable,
             platform: request.platform.clone(),
             size_keys: request.size_keys,

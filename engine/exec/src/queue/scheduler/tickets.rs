@@ -74,6 +74,13 @@ impl Scheduler {
             && (!self.config.forwards || (!self.has_executing_peers && has_no_pools()))
     }
 
+    /// Whether the runs of its clients may go to other executors. A standalone node has those once
+    /// a remote worker has called.
+    pub(crate) fn forwards(&self) -> bool {
+        self.config.forwards
+            || (!self.config.queue.is_clustered && self.dispatcher.knows_remote_workers())
+    }
+
     /// Starts a session by reporting the whole state of this node.
     pub(super) fn change_owner(&mut self, is_remote: bool) {
         if is_remote && !self.link.is_remote {
@@ -182,6 +189,7 @@ impl Scheduler {
             return;
         }
         let immediate = self.is_draining() && !self.outlasts_drain(operation);
+        let is_local = !self.forwards();
         self.link.last_ticket += 1;
         let ticket = self.link.last_ticket;
         self.link.tickets.insert(ticket, id);
@@ -192,6 +200,10 @@ impl Scheduler {
         // Its offer may admit an action for which this node could not get the image.
         let own = (run.declared.is_none() && self.config.offer.is_some()).then_some(&self.own);
         let unfit_at = run.retries.unfit_at.iter().chain(own);
+        let patience = match run.pending_at {
+            Some(_) => run.retries.patience(),
+            None => run.retries.awaits_worker_until.saturating_sub(self.now),
+        };
         self.link.report(Kind::Submitted(Ticket {
             id: ticket,
             action: Some(run.profile(operation)),
@@ -200,12 +212,12 @@ impl Scheduler {
             sequence: id.0,
             memory_bytes_min: run.retries.memory_bytes_min,
             failed_at: run.retries.failed_at.iter().map(|node| node.0).collect(),
-            local: !self.config.forwards,
+            local: is_local,
             last_attempt: run.retries.is_last_attempt(),
             immediate,
             unfit_at: unfit_at.map(|node| node.0).collect(),
             pending_at: run.pending_at.map(|node| node.0),
-            patience_millis: run.pending_at.map_or(0, |_| millis(run.retries.patience())),
+            patience_millis: millis(patience),
         }));
     }
 

@@ -4,6 +4,7 @@ use crate::{
     queue::{
         forwarded_action::{Cancellation, ForwardedAction, NodeLoad},
         peer::{PeerId, PeerInfo},
+        remote_workers::{Time, WorkerTable},
         request::SchedulerRequest,
         scheduler::{
             event::{Event, OperationId},
@@ -14,11 +15,18 @@ use crate::{
     run::attempt::{Attempt, AttemptId},
 };
 use base::log_limiter::LogLimiters;
+use proto::node::ActionProfile;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::{oneshot, watch};
 
 /// Peers about which the log warns within one interval.
 const WARNED_PEERS_MAX: usize = 1024;
+
+/// Where a forwarded action runs.
+pub(super) enum Destination {
+    Node(PeerId),
+    Worker { id: PeerId, name: Arc<str>, profile: Box<ActionProfile> },
+}
 
 /// The known peers, and the channel to the task that calls them.
 pub(crate) struct PeerDispatch {
@@ -56,7 +64,9 @@ impl SchedulerLoop {
         let names: BTreeMap<PeerId, Arc<str>> =
             peers.iter().map(|peer| (peer.id, peer.node_id.clone())).collect();
         let missing = self.attempts.iter().filter_map(|(attempt, running)| match running.cancel {
-            AttemptCancel::Peer { peer, .. } if !names.contains_key(&peer) => Some(*attempt),
+            AttemptCancel::Peer { peer: Some(peer), .. } if !names.contains_key(&peer) => {
+                Some(*attempt)
+            }
             _ => None,
         });
         let missing: Vec<AttemptId> = missing.collect();
@@ -85,19 +95,20 @@ impl SchedulerLoop {
             draining: counts.draining,
             paused: counts.paused,
             is_cache_only: self.scheduler.is_cache_only(),
+            forwards: self.scheduler.forwards(),
             has_executing_peers: self.scheduler.has_executing_peers(),
         };
         self.channels.peers.load.send_if_modified(|last| std::mem::replace(last, load) != load);
     }
 
-    pub(crate) fn forward_attempt(
+    pub(super) fn forward_attempt(
         &mut self,
         attempt: AttemptId,
         operation: OperationId,
-        peer: PeerId,
+        executor: Destination,
         joins: bool,
     ) {
-        if self.try_forward(attempt, operation, peer, joins).is_none() {
+        if self.try_forward(attempt, operation, executor, joins).is_none() {
             let failure = Failure::Declined;
             self.pending_events.push_back((Event::Failed { attempt, failure }, None));
         }
@@ -108,18 +119,36 @@ impl SchedulerLoop {
         &mut self,
         id: AttemptId,
         operation: OperationId,
-        peer_id: PeerId,
+        executor: Destination,
         joins: bool,
     ) -> Option<()> {
-        let peer = self.channels.peers.names.get(&peer_id)?.clone();
+        let (peer, node, worker) = match executor {
+            Destination::Node(id) => (self.channels.peers.names.get(&id)?.clone(), Some(id), None),
+            Destination::Worker { id, name, profile } => (name, None, Some((id.0, profile))),
+        };
         let attempt = self.new_attempt(id, operation, joins)?;
         let attempt = Arc::new(Attempt { peer: Some(peer.clone()), ..attempt });
         let (sender, cancelled) = oneshot::channel();
         let requests = self.channels.peers.requests.clone();
-        let forwarded = ForwardedAction { peer, attempt: attempt.clone(), requests, cancelled };
+        let forwarded =
+            ForwardedAction { peer, worker, attempt: attempt.clone(), requests, cancelled };
         self.channels.peers.forwarded_actions.try_send(forwarded).ok()?;
-        let cancel = AttemptCancel::Peer { peer: peer_id, sender };
+        let cancel = AttemptCancel::Peer { peer: node, sender };
         self.attempts.insert(id, RunningAttempt::new(attempt, cancel));
         Some(())
+    }
+
+    /// Changes the table of remote workers, and tells the dispatcher.
+    pub(super) fn change_workers<T>(
+        &mut self,
+        change: impl FnOnce(&mut WorkerTable, Time) -> T,
+    ) -> T {
+        let time = Time { now: self.clock.now(), wall: self.clock.wall_time() };
+        let changed = change(&mut self.remote_workers, time);
+        let events = self.remote_workers.take_events();
+        if !events.is_empty() {
+            self.apply_event(Event::Workers(events), None);
+        }
+        changed
     }
 }

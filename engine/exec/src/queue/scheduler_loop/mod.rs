@@ -16,6 +16,7 @@ use crate::{
         history::{ActionHistory, ActiveAction, Activity, LISTED_ACTIONS_MAX, RefusedAction},
         operation::{OperationName, OperationStage, OperationState, OperationWatch},
         peer::PeerId,
+        remote_workers::{SILENCE_MAX, WorkerTable},
         request::{ExecuteCall, ExecutionCounts, OutputRequest, SchedulerRequest},
         scheduler::{
             Scheduler, SchedulerConfig,
@@ -25,7 +26,11 @@ use crate::{
             },
             retry::Failure,
         },
-        scheduler_loop::{forward::PeerDispatch, sessions::Sessions, size_saver::SizeSaver},
+        scheduler_loop::{
+            forward::{Destination, PeerDispatch},
+            sessions::Sessions,
+            size_saver::SizeSaver,
+        },
     },
     run::{
         attempt::{Attempt, AttemptId, AttemptProgress, WorkerJob},
@@ -81,8 +86,8 @@ struct RunningAttempt {
 enum AttemptCancel {
     /// By writing to this eventfd.
     Worker(Arc<OwnedFd>),
-    /// By dropping the sender, or sending another reason.
-    Peer { peer: PeerId, sender: oneshot::Sender<Cancellation> },
+    /// By dropping the sender, or sending another reason. `peer` is `None` for a remote worker.
+    Peer { peer: Option<PeerId>, sender: oneshot::Sender<Cancellation> },
 }
 
 impl RunningAttempt {
@@ -115,6 +120,7 @@ pub(crate) struct SchedulerLoop {
     clock: Clock,
     channels: SchedulerChannels,
     sessions: Sessions,
+    remote_workers: WorkerTable,
     size_saver: Option<SizeSaver>,
     operations: BTreeMap<OperationId, OperationEntry>,
     names: HashMap<OperationName, OperationId>,
@@ -141,6 +147,7 @@ impl SchedulerLoop {
     pub(crate) fn new(config: SchedulerConfig, channels: SchedulerChannels, clock: Clock) -> Self {
         Self {
             node_id: config.node_id.clone(),
+            remote_workers: WorkerTable::new(config.queue.scaled(SILENCE_MAX)),
             scheduler: Scheduler::new(config),
             clock,
             channels,
@@ -210,6 +217,20 @@ impl SchedulerLoop {
                 self.receive_report(session, events);
             }
             SchedulerRequest::SessionEnded { session } => self.end_session(session),
+            SchedulerRequest::SyncWorker { call, reply } => {
+                self.change_workers(|workers, time| workers.synchronize(*call, reply, time));
+            }
+            SchedulerRequest::RunOnWorker { assignment, reply } => {
+                drop(reply.send(self.change_workers(|all, time| all.assign(*assignment, time))));
+            }
+            SchedulerRequest::CancelOnWorker(listener) => {
+                self.change_workers(|workers, time| workers.cancel(listener, time));
+            }
+            SchedulerRequest::AttemptOrphaned { attempt } => {
+                self.note_failure(attempt, "the queue's owner has changed or can't be reached");
+                self.attempts.remove(&attempt);
+                self.apply_event(Event::Failed { attempt, failure: Failure::Orphaned }, None);
+            }
             SchedulerRequest::Summary { reply } => drop(reply.send(self.scheduler.summary())),
             SchedulerRequest::Pause { is_paused, reply } => {
                 if self.scheduler.counts().paused != is_paused {
@@ -311,6 +332,8 @@ impl SchedulerLoop {
         let operation = OperationId(self.last_operation);
         let request = RunRequest {
             action: ActionKey(action_cache::result_key(&action.instance, action.digest)),
+            instance: action.instance.clone(),
+            hash_prefix: action.digest.hash_prefix(),
             priority,
             caller: action.caller_hash,
             build: action.requester.fair_share_key(),
@@ -370,6 +393,7 @@ impl SchedulerLoop {
             self.count_listeners(operation);
         }
         self.history.tick(self.clock.now());
+        self.change_workers(WorkerTable::tick);
         self.apply_event(Event::Tick, None);
         self.end_silent_sessions();
         self.warn_of_missing_members();
@@ -426,7 +450,11 @@ impl SchedulerLoop {
                 Effect::Publish { operation, stage } => self.publish_stage(operation, stage),
                 Effect::Start { attempt, operation, .. } => self.start_attempt(attempt, operation),
                 Effect::Forward { attempt, operation, peer, joins, .. } => {
-                    self.forward_attempt(attempt, operation, peer, joins);
+                    self.forward_attempt(attempt, operation, Destination::Node(peer), joins);
+                }
+                Effect::Assign { attempt, operation, worker: id, name, profile, joins } => {
+                    let worker = Destination::Worker { id, name, profile };
+                    self.forward_attempt(attempt, operation, worker, joins);
                 }
                 Effect::Kill { attempt } => self.kill_attempt(attempt),
                 Effect::Complete { operation } => {

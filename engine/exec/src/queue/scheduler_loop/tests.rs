@@ -177,6 +177,7 @@ fn a_queued_action_runs_at_a_peer_and_ends_with_its_result() {
         *rig.load.borrow(),
         NodeLoad {
             slots: 1,
+            forwards: true,
             running: 1,
             forwarded: 1,
             has_executing_peers: true,
@@ -205,7 +206,7 @@ fn actions_of_a_peer_that_is_gone_come_back() {
     assert_eq!(block_on(forwarded.wait_for_cancel()), Cancellation::PeerLost);
     assert_eq!(
         *rig.load.borrow(),
-        NodeLoad { slots: 1, running: 1, queued: 1, ..NodeLoad::default() }
+        NodeLoad { slots: 1, running: 1, queued: 1, forwards: true, ..NodeLoad::default() }
     );
     // A late report changes nothing.
     rig.end(forwarded, ForwardedActionEnd::Finished(Box::default()));
@@ -279,7 +280,7 @@ fn a_node_with_a_full_store_refuses_peers_and_reports_no_slots() {
     rig.schedule
         .handle_request(SchedulerRequest::AttemptFinished { attempt: job.attempt.id, outcome });
     rig.schedule.publish_load();
-    assert_eq!(*rig.load.borrow(), NodeLoad::default());
+    assert_eq!(*rig.load.borrow(), NodeLoad { forwards: true, ..NodeLoad::default() });
     let mut submit = |forwarded| {
         let (reply, mut answer) = oneshot::channel();
         let prepared = Arc::new(PreparedAction { immediate_updates: true, ..(*prepared).clone() });

@@ -147,6 +147,7 @@ impl World {
             Effect::Forward { attempt, operation, peer, .. } => {
                 self.forward(node, attempt, operation, self.numbers[&peer]);
             }
+            Effect::Assign { .. } => panic!("the simulation has no remote workers"),
             Effect::Kill { attempt } => match self.nodes[node].forwarded.get(&attempt) {
                 Some(&(link, _)) => {
                     self.send(node, link, Message::Cancel { attempt });

@@ -29,7 +29,7 @@ const DIRECTORY_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(
 /// An open directory, and its subdirectories that are still to be measured.
 type PendingDirectory = (OwnedFd, Vec<CString>);
 
-/// The files in the action's root that belong to its user.
+/// The files in the action's root that belong to its user, or to those of its containers.
 ///
 /// # Errors
 /// As open(2), where the root can't be opened.
@@ -80,7 +80,7 @@ fn add_directory(
         let stat = rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW);
         // Removed meanwhile.
         let Ok(stat) = stat else { continue };
-        if stat.st_uid == owner.uid {
+        if stat.st_uid == owner.uid || (DirectoryOwner { uid: stat.st_uid }).is_other_user() {
             disk_use.bytes = disk_use.bytes.saturating_add(bytes_of_name(&stat));
             disk_use.files += 1;
             if limit.is_exceeded(*disk_use) {

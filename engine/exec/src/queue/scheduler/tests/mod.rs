@@ -94,6 +94,8 @@ pub(crate) fn request(action: u64) -> RunRequest {
     bytes[..8].copy_from_slice(&action.to_le_bytes());
     RunRequest {
         action: ActionKey(bytes),
+        instance: String::new(),
+        hash_prefix: action,
         priority: 0,
         caller: 0,
         build: 0,

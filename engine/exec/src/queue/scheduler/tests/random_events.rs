@@ -165,7 +165,10 @@ impl Model {
             Effect::Start { attempt: run, operation, action } => {
                 self.check_run(run, operation, action)
             }
-            Effect::Forward { .. } | Effect::Reject { .. } | Effect::RetryWithMoreMemory { .. } => {
+            Effect::Forward { .. }
+            | Effect::Assign { .. }
+            | Effect::Reject { .. }
+            | Effect::RetryWithMoreMemory { .. } => {
                 panic!("{effect:?}")
             }
             Effect::Kill { attempt: run } => {

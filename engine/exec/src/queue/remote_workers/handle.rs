@@ -1,0 +1,35 @@
+//! The methods of [`Executions`] that reach this node's table of remote workers.
+
+use crate::{ExecError, Executions, queue::request::SchedulerRequest};
+use proto::{
+    node::{WorkerAssignment, WorkerCall, WorkerListener, WorkerProgress},
+    remote_worker::SynchronizeResponse,
+};
+use tokio::sync::watch;
+
+impl Executions {
+    /// Handles the call of a worker's thread. An idle thread waits here for an action.
+    pub async fn synchronize_worker(
+        &self,
+        call: WorkerCall,
+    ) -> Result<SynchronizeResponse, ExecError> {
+        let call = Box::new(call);
+        self.send_request(|reply| SchedulerRequest::SyncWorker { call, reply }).await?
+    }
+
+    /// Gives an action to a worker, and follows it. `Overloaded` if the worker has no free thread.
+    pub async fn run_on_worker(
+        &self,
+        assignment: WorkerAssignment,
+    ) -> Result<watch::Receiver<WorkerProgress>, ExecError> {
+        let assignment = Box::new(assignment);
+        let request = |reply| SchedulerRequest::RunOnWorker { assignment, reply };
+        self.send_request(request).await?.ok_or(ExecError::Overloaded)
+    }
+
+    /// Stops following an action. It is cancelled unless another node follows it.
+    pub async fn cancel_on_worker(&self, listener: WorkerListener) {
+        // A closed inbox means that the node stops.
+        drop(self.requests.send(SchedulerRequest::CancelOnWorker(listener)).await);
+    }
+}
