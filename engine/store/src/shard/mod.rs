@@ -144,6 +144,7 @@ struct UseTimes {
 
 impl UseTimes {
     /// Notes a use of a blob, and the instance that it is for.
+    #[inline]
     fn note_use(self, entry: &mut BlobEntry, user: StoreUser) {
         if user.is_background && entry.last_use != 0 {
             return;
@@ -263,14 +264,12 @@ impl Shard {
             let end = digests.len().min(start + PREFETCHED_MAX);
             index.prefetch(&digests[start..end]);
             for at in start..end {
-                let digest = digests[at];
-                match index.get_mut(&digest) {
-                    Some(mut entry) => times.note_use(&mut entry, user),
-                    None if digest.is_empty() => {}
-                    None => {
-                        digests[missing] = digest;
-                        missing += 1;
-                    }
+                let digest = &digests[at];
+                if !index.note_use(digest, |entry| times.note_use(entry, user))
+                    && !digest.is_empty()
+                {
+                    digests[missing] = *digest;
+                    missing += 1;
                 }
             }
         }

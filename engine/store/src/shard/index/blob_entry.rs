@@ -173,6 +173,7 @@ impl BlobEntry {
         self.hash == *digest.hash() && self.has_function_of(digest)
     }
 
+    #[inline]
     pub(super) fn has_function_of(&self, digest: &Digest) -> bool {
         self.function() == digest.function() as u8
     }
@@ -192,6 +193,7 @@ impl BlobEntry {
     }
 
     /// Notes which instance uses the blob. If it is another one, the blob belongs to all.
+    #[inline]
     pub(crate) fn note_use_by(&mut self, owner: QuotaOwner) {
         if self.quota_owner() != owner {
             self.quota_owner_and_function = self.function();
@@ -199,6 +201,7 @@ impl BlobEntry {
     }
 
     /// Notes a use at `now` and extends the lease to `leased_until`.
+    #[inline]
     pub(crate) fn note_use(&mut self, now: u32, leased: u32) {
         if self.last_use != 0 && now.saturating_sub(self.last_use) >= REUSED_AFTER_SECONDS {
             self.flags |= REUSED_BIT;
@@ -223,6 +226,7 @@ impl BlobEntry {
     }
 
     /// Extends the lease to `until`, for one more holder.
+    #[inline]
     pub(crate) fn extend_lease(&mut self, until: u32) {
         self.leased_until = self.lease_end().max(until.min(!SOLE_LEASE_BIT));
     }
@@ -249,6 +253,7 @@ impl BlobEntry {
     }
 
     /// Seconds until the lease ends.
+    #[inline]
     pub(crate) fn lease_left(&self, now: u32) -> u32 {
         self.lease_end().saturating_sub(now)
     }

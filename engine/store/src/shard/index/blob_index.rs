@@ -136,6 +136,14 @@ impl BlobIndex {
         self.find(digest).map(|(slot, entry)| EntryMut { index: self, slot, entry })
     }
 
+    /// Like [`Self::get_mut`], but much faster, for a change that reads and writes only the last
+    /// use, the lease, the quota owner and the flags. Returns whether the blob exists.
+    #[inline]
+    pub(crate) fn note_use(&mut self, digest: &Digest, note: impl Fn(&mut BlobEntry)) -> bool {
+        let noted = self.parts[index_part(digest.hash())].try_note_use(digest, &note);
+        noted.unwrap_or_else(|| self.get_mut(digest).map(|mut entry| note(&mut entry)).is_some())
+    }
+
     /// The entry whose hash has the bytes of this one that select its slot.
     pub(crate) fn get_similar(&mut self, hash: &[u8; HASH_BYTES]) -> Option<EntryMut<'_>> {
         let found = self.parts[index_part(hash)].find_similar(hash);
@@ -496,7 +504,13 @@ mod tests {
         let packed_bytes = index.bytes().memory;
         for (now, lease, wide) in [(10, 100_000, 3000), (20, 100_000, 3000), (200_000, 60, 0)] {
             for digest in &digests {
-                index.get_mut(digest).unwrap().note_use(now, now + lease);
+                assert!(index.note_use(digest, |entry| entry.note_use(now, now + lease)));
+                let (function, hash, size) = (digest.function(), *digest.hash(), digest.size());
+                let others = [(function, size + 1), (base::digest::DigestFunction::Blake3, size)];
+                for other in others.map(|(function, size)| Digest::from_parts(function, hash, size))
+                {
+                    assert!(!index.note_use(&other, |_| panic!("{other} is absent")));
+                }
             }
             assert!(digests.iter().all(|one| index.get(one).unwrap().lease_left(now) == lease));
             assert_eq!(index.bytes().memory, packed_bytes + wide * WIDE_ENTRY_EXTRA_BYTES);

@@ -54,6 +54,24 @@ impl BlobTables {
         Some((Slot::Wide(at), *self.wide.entry(at)))
     }
 
+    /// Changes the use of a packed entry in its place. `None` if there may be another entry, or if
+    /// the change does not fit; otherwise whether the blob exists.
+    #[inline]
+    pub(super) fn try_note_use(
+        &mut self,
+        digest: &Digest,
+        note: impl FnOnce(&mut BlobEntry),
+    ) -> Option<bool> {
+        let table = &mut self.packed[table_of(digest.hash())];
+        let Some(at) = table.find(slot_hash(digest.hash()), |packed| packed.is(digest)) else {
+            return (self.wide.len() == 0).then_some(false);
+        };
+        let state = &mut table.entry_mut(at).state;
+        let mut entry = state.use_only();
+        note(&mut entry);
+        state.set_use(&entry).then_some(true)
+    }
+
     /// An entry in the same table and with the same slot hash.
     pub(super) fn find_similar(&self, hash: &[u8; HASH_BYTES]) -> Option<(Slot, BlobEntry)> {
         let (table, wanted) = (&self.packed[table_of(hash)], slot_hash(hash));
@@ -64,6 +82,7 @@ impl BlobTables {
         Some((Slot::Wide(at), *self.wide.entry(at)))
     }
 
+    #[inline]
     pub(super) fn likely_entry(&self, hash: &[u8; HASH_BYTES]) -> Option<&PackedEntry> {
         self.packed[table_of(hash)].likely_entry(slot_hash(hash))
     }

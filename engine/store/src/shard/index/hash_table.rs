@@ -30,14 +30,31 @@ pub(crate) trait TableEntry: Copy {
     fn slot_hash(&self) -> u64;
 }
 
+/// All that a search reads of a group before an entry, in one or two cache lines.
+#[derive(Clone, Copy)]
+struct Group {
+    tags: [u8; GROUP_SLOTS],
+    /// The [`overflow_bit`]s of the entries that have passed it. A search ends at a group without
+    /// its bit, which is much sooner than at an unused slot.
+    overflowed: u32,
+}
+
+impl Group {
+    const fn tag_bits(&self) -> u128 {
+        u128::from_le_bytes(self.tags)
+    }
+
+    /// The top bit of each tag that is that of `hash`, and possibly of some tags above one.
+    fn matches(&self, hash: u64) -> u128 {
+        zero_bytes(self.tag_bits() ^ (EVERY_BYTE * u128::from(tag_of(hash))))
+    }
+}
+
 /// A table of entries, found by their [`TableEntry::slot_hash`].
 pub(crate) struct HashTable<T> {
-    tags: Box<[u8]>,
+    groups: Box<[Group]>,
     /// The last block may be shorter.
     blocks: Box<[Box<[T]>]>,
-    /// For each group the [`overflow_bit`]s of the entries that have passed it. A search ends at a
-    /// group without its bit, which is much sooner than at an unused slot.
-    overflowed_groups: Box<[u32]>,
     len: usize,
     /// Slots that can be used before the table has to grow.
     free_slots: usize,
@@ -45,8 +62,7 @@ pub(crate) struct HashTable<T> {
 
 impl<T> Default for HashTable<T> {
     fn default() -> Self {
-        let (tags, blocks, overflowed_groups) = Default::default();
-        Self { tags, blocks, overflowed_groups, len: 0, free_slots: 0 }
+        Self { groups: Box::default(), blocks: Box::default(), len: 0, free_slots: 0 }
     }
 }
 
@@ -58,42 +74,38 @@ impl<T: TableEntry> HashTable<T> {
     /// Memory of the table, unused slots included.
     #[cfg(test)]
     pub(crate) fn bytes(&self) -> usize {
-        self.tags.len() * (1 + size_of::<T>())
-            + size_of_val(&*self.blocks)
-            + size_of_val(&*self.overflowed_groups)
+        self.slots() * size_of::<T>() + size_of_val(&*self.blocks) + size_of_val(&*self.groups)
     }
 
     /// The slot of the first entry with this hash for which `is` returns true.
     #[inline]
     pub(crate) fn find(&self, hash: u64, mut is: impl FnMut(&T) -> bool) -> Option<usize> {
-        let mut group = self.first_group(hash);
-        for _ in 0..self.group_count() {
-            let tags = self.group_tags(group);
-            let mut same = zero_bytes(tags ^ (EVERY_BYTE * u128::from(tag_of(hash))));
+        let mut number = self.first_group(hash);
+        for _ in 0..self.groups.len() {
+            let group = &self.groups[number];
+            let mut same = group.matches(hash);
             while same != 0 {
-                let at = group * GROUP_SLOTS + lowest_byte(same);
-                // `zero_bytes` may also report bytes above one that matches.
-                if self.tags[at] == tag_of(hash) && is(self.entry(at)) {
+                let slot = lowest_byte(same) % GROUP_SLOTS;
+                let at = number * GROUP_SLOTS + slot;
+                if group.tags[slot] == tag_of(hash) && is(self.entry(at)) {
                     return Some(at);
                 }
                 same &= same - 1;
             }
-            if self.overflowed_groups[group] & overflow_bit(hash) == 0 {
+            if group.overflowed & overflow_bit(hash) == 0 {
                 return None;
             }
-            group = self.next_group(group);
+            number = self.next_group(number);
         }
         None
     }
 
     /// The entry that a search for this hash would read first. Its memory is not read here.
+    #[inline]
     pub(crate) fn likely_entry(&self, hash: u64) -> Option<&T> {
-        if self.tags.is_empty() {
-            return None;
-        }
-        let group = self.first_group(hash);
-        let same = zero_bytes(self.group_tags(group) ^ (EVERY_BYTE * u128::from(tag_of(hash))));
-        (same != 0).then(|| self.entry(group * GROUP_SLOTS + lowest_byte(same)))
+        let number = self.first_group(hash);
+        let same = self.groups.get(number)?.matches(hash);
+        (same != 0).then(|| self.entry(number * GROUP_SLOTS + lowest_byte(same)))
     }
 
     /// The entry in a slot that [`Self::find`] returned.
@@ -123,7 +135,7 @@ impl<T: TableEntry> HashTable<T> {
 
     /// Frees memory if more than a quarter of the slots are unused.
     pub(crate) fn shrink(&mut self) {
-        if self.tags.len() > self.len + self.len / 3 + 2 * GROUP_SLOTS {
+        if self.slots() > self.len + self.len / 3 + 2 * GROUP_SLOTS {
             self.rebuild(self.len / GROW_ONE_OF);
         }
     }
@@ -131,23 +143,22 @@ impl<T: TableEntry> HashTable<T> {
     /// Removes the entry in a slot that [`Self::find`] returned.
     pub(crate) fn remove(&mut self, at: usize) {
         // A search goes on behind a group without an empty slot.
-        if empty_tags(self.group_tags(at / GROUP_SLOTS)) == 0 {
-            self.tags[at] = DELETED;
-        } else {
-            self.tags[at] = EMPTY;
-            self.free_slots += 1;
-        }
+        let group = &mut self.groups[at / GROUP_SLOTS];
+        let has_empty = empty_tags(group.tag_bits()) != 0;
+        group.tags[at % GROUP_SLOTS] = if has_empty { EMPTY } else { DELETED };
+        self.free_slots += usize::from(has_empty);
         *self.entry_mut(at) = T::BLANK;
         self.len -= 1;
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
-        let slots = self.blocks.iter().flatten().zip(&self.tags);
+        let slots = self.blocks.iter().flatten().zip(self.groups.iter().flat_map(|one| &one.tags));
         slots.filter(|(_, tag)| **tag < DELETED).map(|(slot, _)| slot)
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        let slots = self.blocks.iter_mut().flatten().zip(&self.tags);
+        let slots =
+            self.blocks.iter_mut().flatten().zip(self.groups.iter().flat_map(|one| &one.tags));
         slots.filter(|(_, tag)| **tag < DELETED).map(|(slot, _)| slot)
     }
 
@@ -156,18 +167,17 @@ impl<T: TableEntry> HashTable<T> {
         let mut group = self.first_group(hash);
         // This ends, because the table has a free slot.
         let free = loop {
-            match self.group_tags(group) & TOP_BITS {
+            match self.groups[group].tag_bits() & TOP_BITS {
                 0 => {
-                    self.overflowed_groups[group] |= overflow_bit(hash);
+                    self.groups[group].overflowed |= overflow_bit(hash);
                     group = self.next_group(group);
                 }
                 free => break lowest_byte(free),
             }
         };
-        let at = group * GROUP_SLOTS + free;
-        self.free_slots -= usize::from(self.tags[at] == EMPTY);
-        self.tags[at] = tag_of(hash);
-        *self.entry_mut(at) = entry;
+        let previous = std::mem::replace(&mut self.groups[group].tags[free], tag_of(hash));
+        self.free_slots -= usize::from(previous == EMPTY);
+        *self.entry_mut(group * GROUP_SLOTS + free) = entry;
         self.len += 1;
     }
 
@@ -177,9 +187,8 @@ impl<T: TableEntry> HashTable<T> {
         let slots = (wanted + wanted.div_ceil(FREE_ONE_OF - 1)).next_multiple_of(GROUP_SLOTS);
         let block = |start: usize| vec![T::BLANK; BLOCK_SLOTS.min(slots - start)].into();
         let new = Self {
-            tags: vec![EMPTY; slots].into(),
+            groups: vec![Group { tags: [EMPTY; _], overflowed: 0 }; slots / GROUP_SLOTS].into(),
             blocks: (0..slots).step_by(BLOCK_SLOTS).map(block).collect(),
-            overflowed_groups: vec![0; slots / GROUP_SLOTS].into(),
             len: 0,
             free_slots: slots - slots.div_ceil(FREE_ONE_OF),
         };
@@ -189,23 +198,18 @@ impl<T: TableEntry> HashTable<T> {
         }
     }
 
-    fn group_count(&self) -> usize {
-        self.tags.len() / GROUP_SLOTS
+    fn slots(&self) -> usize {
+        self.groups.len() * GROUP_SLOTS
     }
 
     /// The group in which a search begins.
     fn first_group(&self, hash: u64) -> usize {
-        let scaled = u128::from(hash) * self.group_count() as u128;
+        let scaled = u128::from(hash) * self.groups.len() as u128;
         usize::try_from(scaled >> 64).expect("less than the number of groups")
     }
 
     fn next_group(&self, group: usize) -> usize {
-        if group + 1 == self.group_count() { 0 } else { group + 1 }
-    }
-
-    fn group_tags(&self, group: usize) -> u128 {
-        let (tags, _) = self.tags[group * GROUP_SLOTS..].as_chunks::<GROUP_SLOTS>();
-        u128::from_le_bytes(tags[0])
+        if group + 1 == self.groups.len() { 0 } else { group + 1 }
     }
 }
 

@@ -120,9 +120,20 @@ impl PackedEntry {
     /// The entry, if it has the hash of `digest`. Both belong to the same part.
     #[inline]
     pub(super) fn unpack_as(&self, digest: &Digest) -> Option<BlobEntry> {
-        let hash = digest.hash();
-        (self.hash_start == hash[..PART_BYTE] && self.hash_end == hash[PART_BYTE + 1..])
-            .then(|| self.state.with_hash(*hash))
+        self.has_hash(digest.hash()).then(|| self.state.with_hash(*digest.hash()))
+    }
+
+    #[inline]
+    fn has_hash(&self, hash: &[u8; HASH_BYTES]) -> bool {
+        self.hash_start == hash[..PART_BYTE] && self.hash_end == hash[PART_BYTE + 1..]
+    }
+
+    /// Whether it is the blob of `digest`. Both belong to the same part.
+    #[inline]
+    pub(super) fn is(&self, digest: &Digest) -> bool {
+        self.has_hash(digest.hash())
+            && unpack_place(self.state.place()).0 == digest.size()
+            && self.state.use_only().has_function_of(digest)
     }
 
     /// Reads both ends, which may be in different cache lines.
@@ -134,40 +145,52 @@ impl PackedEntry {
 impl PackedState {
     #[inline]
     pub(super) fn of(entry: &BlobEntry) -> Option<Self> {
-        let left = u16::try_from(entry.lease_left(entry.last_use)).ok();
-        let left = left.filter(|left| *left < SOLE_LEASE)?;
-        let is_sole = entry.leased_until & SOLE_LEASE_BIT != 0;
-        let mut place = [0; PLACE_BYTES];
-        place.copy_from_slice(&pack_place(entry)?.to_le_bytes()[..PLACE_BYTES]);
-        Some(Self {
-            place,
-            last_use: entry.last_use,
-            lease: if is_sole { left | SOLE_LEASE } else { left },
-            quota_owner_and_function: entry.quota_owner_and_function,
-            flags: entry.flags,
-        })
+        let mut state = PackedEntry::BLANK.state;
+        state.place.copy_from_slice(&pack_place(entry)?.to_le_bytes()[..PLACE_BYTES]);
+        state.set_use(entry).then_some(state)
     }
 
+    /// An entry that has only the last use, lease, quota owner, function and flags.
     #[inline]
-    fn with_hash(self, hash: [u8; HASH_BYTES]) -> BlobEntry {
-        let mut place = [0; 16];
-        place[..PLACE_BYTES].copy_from_slice(&self.place);
-        let (size, record_location, record_length) = unpack_place(u128::from_le_bytes(place));
+    pub(super) fn use_only(&self) -> BlobEntry {
         let sole = if self.lease & SOLE_LEASE == 0 { 0 } else { SOLE_LEASE_BIT };
         let leased_until = match self.lease & !SOLE_LEASE {
             0 => 0,
             left => (self.last_use + u32::from(left)) | sole,
         };
         BlobEntry {
-            hash,
-            size: PackedSize::of(size),
-            record_location,
-            record_length,
             last_use: self.last_use,
             leased_until,
             quota_owner_and_function: self.quota_owner_and_function,
             flags: self.flags,
+            ..BlobEntry::BLANK
         }
+    }
+
+    /// Takes those fields from an entry. Returns false, and changes nothing, if they do not fit.
+    #[inline]
+    pub(super) fn set_use(&mut self, entry: &BlobEntry) -> bool {
+        let left = u16::try_from(entry.lease_left(entry.last_use)).ok();
+        let Some(left) = left.filter(|left| *left < SOLE_LEASE) else { return false };
+        let is_sole = entry.leased_until & SOLE_LEASE_BIT != 0;
+        self.last_use = entry.last_use;
+        self.lease = if is_sole { left | SOLE_LEASE } else { left };
+        self.quota_owner_and_function = entry.quota_owner_and_function;
+        self.flags = entry.flags;
+        true
+    }
+
+    #[inline]
+    fn place(&self) -> u128 {
+        let [low @ .., high] = self.place;
+        u128::from(u64::from_le_bytes(low)) | u128::from(high) << u64::BITS
+    }
+
+    #[inline]
+    fn with_hash(&self, hash: [u8; HASH_BYTES]) -> BlobEntry {
+        let (size, record_location, record_length) = unpack_place(self.place());
+        let size = PackedSize::of(size);
+        BlobEntry { hash, size, record_location, record_length, ..self.use_only() }
     }
 }
 
