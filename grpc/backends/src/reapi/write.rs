@@ -8,11 +8,15 @@ use base::digest::Digest;
 use bytes::Bytes;
 use cache::{BlobError, BlobStream, TierError, TierResult, completion_time};
 use futures_util::{StreamExt, stream};
-use net::protocol::zstd_stream::ZstdStreamCompressor;
+use http::Request;
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use net::protocol::{grpc_messages::encode_write_request, zstd_stream::ZstdStreamCompressor};
 use proto::bytestream::{WriteRequest, WriteResponse, byte_stream_client::ByteStreamClient};
 use std::pin::pin;
 use tokio::{sync::mpsc, time::timeout};
-use tonic::{Response, Status};
+use tonic::{Response, Status, body::Body};
+use tower::ServiceExt;
 use uuid::Uuid;
 
 /// Bytes of one message: as many as the store reads at a time. Larger messages are not faster, and
@@ -31,7 +35,12 @@ impl ReapiClient {
         let messages = stream::unfold(receiver, |mut receiver| async move {
             receiver.recv().await.map(|message| (message, receiver))
         });
-        let mut client = ByteStreamClient::new(self.connections().writes.clone());
+        // tonic's encoder would copy the payload, so it gets no messages and its body is replaced.
+        let frames = messages.flat_map(|message| stream::iter(encode_write_request(message)));
+        let mut body = Body::new(StreamBody::new(frames.map(Frame::data).map(Ok::<_, Status>)));
+        let with_body = move |request: Request<Body>| request.map(|_| std::mem::take(&mut body));
+        let connection = self.connections().writes.clone().map_request(with_body);
+        let mut client = ByteStreamClient::new(connection);
         let writer = WriteMessages {
             name: self.upload_name(digest, compressed),
             sender,
@@ -41,7 +50,7 @@ impl ReapiClient {
         // The call is declared last, so that it is dropped first: the server then sees that an
         // abandoned write was reset, and not that it ended.
         let mut sending = pin!(writer.send_all(digest, bytes, compressed));
-        let mut call = pin!(client.write(messages));
+        let mut call = pin!(client.write(stream::empty()));
         let first = tokio::select! {
             biased;
             response = &mut call => Err(response),

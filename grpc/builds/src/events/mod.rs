@@ -3,12 +3,13 @@
 //! * `log.rs` has the format of its log, and `limits.rs` decides what fits.
 //! * `summary.rs` folds the events into the summary that lists and searches use.
 //! * `timeline.rs` and `target_index.rs` derive files from the log when the stream has ended.
-//! * `view.rs` answers a query about one invocation with one pass over its log.
+//! * `view.rs` answers a query with one pass over the log, which fills the table of `targets.rs`.
 
 pub(crate) mod limits;
 pub(crate) mod log;
 pub(crate) mod ranges;
 pub mod summary;
 pub(crate) mod target_index;
+pub(crate) mod targets;
 pub(crate) mod timeline;
 pub(crate) mod view;

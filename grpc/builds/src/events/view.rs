@@ -5,6 +5,7 @@ use crate::{
     events::{
         log::{DataSpan, EventLog},
         summary::details,
+        targets::Targets,
         timeline,
     },
     io_status,
@@ -14,17 +15,14 @@ use bytes::Bytes;
 use config::text::shell_word;
 use foldhash::HashMap;
 use proto::node::{
-    ConsoleChunk, FileSet, GetInvocationRequest, HistoryEntry, Invocation, InvocationFailure,
-    InvocationFile, InvocationSummary, InvocationTarget, KeptFile, ListOutputsResponse, OptionList,
-    ReadConsoleRequest, TestAttempt, Timeline, invocation_target::Status as TargetStatus,
+    ConsoleChunk, FileSet, GetInvocationRequest, Invocation, InvocationFailure, InvocationFile,
+    InvocationSummary, KeptFile, ListOutputsResponse, OptionList, ReadConsoleRequest, Timeline,
     stored_event::Content,
 };
-use std::{cmp::Reverse, io};
+use std::io;
 use tonic::Status;
 
 const FAILURES_MAX: usize = 100;
-/// Targets that a query tells apart, besides failed ones.
-const TARGETS_MAX: usize = 2_000_000;
 /// Attempts of each test in a list, and of a single test.
 const LISTED_ATTEMPTS_MAX: usize = 10;
 const ATTEMPTS_MAX: usize = 1000;
@@ -39,66 +37,10 @@ pub(crate) fn page_length(requested: u32) -> usize {
     if requested == 0 { 100 } else { requested.min(1000) as usize }
 }
 
-#[derive(Default)]
-struct TargetState {
-    kind: Box<str>,
-    status: TargetStatus,
-    is_test: bool,
-    is_cached: bool,
-    duration_ms: u64,
-    attempts: Vec<(TargetStatus, DataSpan)>,
-}
-
-impl TargetState {
-    fn add(&mut self, event: InvocationTarget, data: DataSpan) {
-        let status = event.status();
-        self.is_test |= event.is_test;
-        if event.attempt_count > 0 {
-            self.attempts.reserve_exact(usize::from(self.attempts.is_empty()));
-            return self.attempts.push((status, data));
-        }
-        self.status = self.status.max(status);
-        self.duration_ms += event.duration_ms;
-        self.is_cached |= event.is_cached;
-        if !event.kind.is_empty() {
-            self.kind = event.kind.into();
-        }
-    }
-
-    /// Failures come first, then the other tests.
-    fn rank(&self) -> Reverse<(TargetStatus, bool)> {
-        Reverse((self.status.max(TargetStatus::Passed), self.is_test))
-    }
-
-    fn read(
-        &self,
-        log: &EventLog,
-        label: &str,
-        attempts_max: usize,
-    ) -> io::Result<InvocationTarget> {
-        let mut spans = self.attempts.clone();
-        spans.sort_by_key(|(status, _)| Reverse(*status));
-        let attempts = spans.iter().take(attempts_max).map(|(_, span)| log.read_message(*span));
-        let mut attempts: Vec<TestAttempt> = attempts.collect::<io::Result<_>>()?;
-        attempts.sort_by_key(|one| (Reverse(one.status), one.run, one.shard, one.attempt));
-        Ok(InvocationTarget {
-            label: label.to_owned(),
-            kind: self.kind.to_string(),
-            status: self.status.into(),
-            is_test: self.is_test,
-            duration_ms: self.duration_ms,
-            is_cached: self.is_cached,
-            attempts,
-            attempt_count: spans.len() as u32,
-            output_sets: Vec::new(),
-        })
-    }
-}
-
 /// What one pass finds in a log.
 #[derive(Default)]
 pub(crate) struct Contents {
-    targets: HashMap<Box<str>, TargetState>,
+    pub targets: Targets,
     options: OptionList,
     patterns: Option<OptionList>,
     coverage: Option<InvocationFile>,
@@ -112,7 +54,7 @@ impl Contents {
         let mut contents = Self::default();
         log.scan(|event, data| match event.content {
             Some(Content::Target(target)) if is_wanted(&target.label) => {
-                contents.add_target(target, data)
+                contents.targets.add(&target, data)
             }
             Some(Content::Failure(failure)) => {
                 contents.failure_count += 1;
@@ -127,16 +69,6 @@ impl Contents {
             _ => {}
         })?;
         Ok(contents)
-    }
-
-    fn add_target(&mut self, mut target: InvocationTarget, data: DataSpan) {
-        let label = std::mem::take(&mut target.label);
-        if self.targets.len() < TARGETS_MAX
-            || target.status() > TargetStatus::Passed
-            || self.targets.contains_key(&*label)
-        {
-            self.targets.entry(label.into()).or_default().add(target, data);
-        }
     }
 
     /// Other commands have arguments that no stored event names.
@@ -154,16 +86,6 @@ impl Contents {
             if word.bytes().all(is_plain) { word.to_owned() } else { shell_word(word) }
         });
         Some(format!("bazel {command} {}", words.collect::<Vec<_>>().join(" ")))
-    }
-
-    pub(crate) fn results(&self) -> impl Iterator<Item = (&str, HistoryEntry)> {
-        self.targets.iter().map(|(label, target)| {
-            let TargetState { status, duration_ms, is_cached, .. } = *target;
-            (
-                &**label,
-                HistoryEntry { invocation: None, status: status.into(), duration_ms, is_cached },
-            )
-        })
     }
 
     pub(crate) fn read_timeline(&self, log: &EventLog) -> io::Result<Option<Timeline>> {
@@ -191,19 +113,11 @@ pub(crate) fn invocation(
     }
     let command_line = contents.command_line(&details(&summary).command).unwrap_or_default();
     let Contents { targets, options, failures, failure_count, profile, coverage, .. } = contents;
-    let listed = targets.iter().filter(|(_, target)| target.is_test || !request.only_tests);
-    let mut listed: Vec<_> =
-        listed.map(|(label, target)| ((target.rank(), &**label), target)).collect();
-    let (target_count, offset) = (listed.len(), request.target_offset as usize);
-    let end = offset + page_length(request.target_count);
-    if end < listed.len() {
-        listed.select_nth_unstable_by_key(end, |(order, _)| *order);
-        listed.truncate(end);
-    }
-    listed.sort_unstable_by_key(|(order, _)| *order);
+    let offset = request.target_offset as usize;
+    let page = offset..offset + page_length(request.target_count);
     let attempts_max = if named.is_some() { ATTEMPTS_MAX } else { LISTED_ATTEMPTS_MAX };
-    let page =
-        listed.iter().skip(offset).map(|((_, label), one)| one.read(&log, label, attempts_max));
+    let (targets, target_count) =
+        targets.read_page(&log, page, request.only_tests, attempts_max).map_err(io_status)?;
     Ok(Invocation {
         summary: Some(summary),
         options: options.options,
@@ -213,8 +127,8 @@ pub(crate) fn invocation(
         gaps: Vec::new(),
         failures,
         failure_count,
-        targets: page.collect::<io::Result<_>>().map_err(io_status)?,
-        target_count: target_count as u64,
+        targets,
+        target_count,
         timeline,
         profile,
     })

@@ -4,6 +4,7 @@ use crate::{
     Builds,
     events::{
         summary::{merge_replicas, source},
+        targets::TARGET_BYTES,
         view,
     },
     nodes::{Gathered, events_client, gap_status, gap_texts},
@@ -21,8 +22,6 @@ use proto::node::{
 use tonic::{Response, Status};
 
 const LISTED_MAX: u32 = 20_000;
-/// The estimated memory of a target during a pass over the log.
-const TARGET_BYTES: u64 = 300;
 
 /// A request about one invocation.
 struct Query<R, T, A> {

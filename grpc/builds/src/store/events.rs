@@ -219,7 +219,10 @@ impl BuildStore {
         let derived =
             EventLog::open(&self.event_path(key, "log"), part.log_bytes).and_then(|log| {
                 let contents = view::Contents::read(&log, |_| true)?;
-                Ok((target_index::encode(contents.results()), contents.read_timeline(&log)?))
+                Ok((
+                    target_index::encode(contents.targets.results()),
+                    contents.read_timeline(&log)?,
+                ))
             });
         let _writing = self.lock_for_writing(key);
         let is_same = |now: &EventPart| {

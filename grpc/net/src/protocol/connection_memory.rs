@@ -12,20 +12,23 @@
 //!    until a replica has the blobs, so two nodes could otherwise wait for each other.
 //! 5. A waiting call has its window's bytes in memory. If too many wait, further ones are refused.
 //! 6. While a core has no free memory, connections that hold some and hardly send are closed.
+//! 7. A quarter of the clients' memory, and of the places for waiting calls, is for messages that
+//!    won't hold it for long: short ones, and those of a connection whose last long message arrived
+//!    quickly. They would otherwise wait behind all slow uploads.
 
 use crate::{
     protocol::{error_status::retryable_status, zstd_stream::DECOMPRESSION_BYTES_MAX},
     transport::grpc_connection::PeerMark,
 };
-use futures_util::future::poll_immediate;
+use futures_lite::future::{or, poll_once};
 use http::Extensions;
 use std::{
     pin::pin,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Status};
@@ -40,6 +43,9 @@ const CONNECTION_DECOMPRESSION_BYTES_MAX: usize = DECOMPRESSION_BYTES_MAX / 4 * 
 /// has to be able to complete them.
 pub(crate) const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const PROGRESS_CHECKS_MAX: usize = 12;
+/// Much of such a message may arrive while its call waits, so it says nothing about the connection.
+const SHORT_MESSAGE_BYTES_MAX: usize = 512 << 10;
+const QUICK_ARRIVAL_MAX: Duration = Duration::from_secs(1);
 
 /// Bytes that tasks reserve, in the order of their arrival.
 #[derive(Debug)]
@@ -90,17 +96,22 @@ impl MessageBudgets {
 #[derive(Debug)]
 pub(crate) struct CoreMemory {
     clients: MessageBudgets,
+    quick_clients: MessageBudgets,
     peers: MessageBudgets,
     waiting_calls: Semaphore,
+    quick_waiting_calls: Semaphore,
 }
 
 impl CoreMemory {
     /// Clients and other nodes each get `message_bytes`.
     pub(crate) fn new(message_bytes: usize, waiting_calls_max: usize) -> Arc<Self> {
+        let (quick_bytes, quick_calls) = (message_bytes / 4, waiting_calls_max / 4);
         Arc::new(Self {
-            clients: MessageBudgets::new(message_bytes),
+            clients: MessageBudgets::new(message_bytes - quick_bytes),
+            quick_clients: MessageBudgets::new(quick_bytes),
             peers: MessageBudgets::new(message_bytes),
-            waiting_calls: Semaphore::new(waiting_calls_max),
+            waiting_calls: Semaphore::new(waiting_calls_max - quick_calls),
+            quick_waiting_calls: Semaphore::new(quick_calls),
         })
     }
 }
@@ -116,6 +127,8 @@ pub struct ConnectionMemory {
     incomplete_bytes: AtomicUsize,
     /// What has arrived for such messages since the last [`Self::start_progress_check`].
     received_bytes: AtomicUsize,
+    /// Whether its last long message arrived quickly.
+    is_quick: AtomicBool,
 }
 
 /// The state of a connection at the start of a period.
@@ -137,6 +150,7 @@ impl ConnectionMemory {
             peer_mark,
             incomplete_bytes: AtomicUsize::new(0),
             received_bytes: AtomicUsize::new(0),
+            is_quick: AtomicBool::new(false),
         })
     }
 
@@ -161,14 +175,24 @@ impl ConnectionMemory {
     }
 
     async fn reserve(&self, is_first: bool, bytes: usize) -> Result<Reservation, Status> {
+        let (core, is_client) = (&*self.core, !self.peer_mark.is_set());
+        let is_quick = bytes <= SHORT_MESSAGE_BYTES_MAX || self.is_quick.load(Relaxed);
         let mut reserve = pin!(async {
             let own = self.messages.of(is_first).reserve(bytes).await;
-            [own, self.core_budgets().of(is_first).reserve(bytes).await]
+            let common = self.core_budgets().of(is_first).reserve(bytes);
+            if is_quick && is_client {
+                [own, or(common, core.quick_clients.of(is_first).reserve(bytes)).await]
+            } else {
+                [own, common.await]
+            }
         });
-        if let Some(reservation) = poll_immediate(&mut reserve).await {
+        if let Some(reservation) = poll_once(&mut reserve).await {
             return Ok(reservation);
         }
-        let _waiting = self.core.waiting_calls.try_acquire().map_err(|_| {
+        let place = core.waiting_calls.try_acquire().or_else(|full| {
+            if is_quick || !is_client { core.quick_waiting_calls.try_acquire() } else { Err(full) }
+        });
+        let _waiting = place.map_err(|_| {
             let message = "too many large requests wait for memory (limits.memory_bytes_max)";
             retryable_status(Code::ResourceExhausted, message.to_owned())
         })?;
@@ -221,7 +245,17 @@ impl MessageMemory {
         Ok(())
     }
 
-    /// Sets the length of the reserved message that is arriving; 0 once it is complete.
+    /// The reserved message is complete. Its memory was reserved at `since`.
+    pub(crate) fn set_complete(&mut self, since: Instant) {
+        if let Some(connection) = &self.connection
+            && self.incomplete_bytes > SHORT_MESSAGE_BYTES_MAX
+        {
+            connection.is_quick.store(since.elapsed() <= QUICK_ARRIVAL_MAX, Relaxed);
+        }
+        self.set_incomplete(0);
+    }
+
+    /// Sets the length of the reserved message that is arriving.
     pub(crate) fn set_incomplete(&mut self, bytes: usize) {
         if let Some(connection) =
             self.connection.as_ref().filter(|_| bytes != self.incomplete_bytes)
@@ -283,7 +317,7 @@ mod tests {
     #[test]
     fn the_connections_of_a_core_share_its_memory_and_few_calls_wait() {
         let core = CoreMemory::new(160, 1);
-        let held = try_call(&connect(&core), 100).unwrap();
+        let held = [(); 2].map(|()| try_call(&connect(&core), 100).unwrap());
         let (mut waiting, mut refused) = (begin_call(&connect(&core)), begin_call(&connect(&core)));
         let mut wait = Box::pin(waiting.reserve(100));
         assert!((&mut wait).now_or_never().is_none());
@@ -297,14 +331,44 @@ mod tests {
     }
 
     #[test]
+    fn short_messages_and_quick_connections_do_not_wait_behind_slow_uploads() {
+        const LONG: usize = 3 << 20;
+        let long_ago = Instant::now().checked_sub(2 * QUICK_ARRIVAL_MAX).unwrap();
+        let just_now = Instant::now() + Duration::from_secs(3600);
+        // The connection's earlier messages, the length of the next one, and whether it goes ahead.
+        for (earlier, bytes, goes_ahead) in [
+            (&[][..], SHORT_MESSAGE_BYTES_MAX, true),
+            (&[], LONG, false),
+            (&[(LONG, just_now)], LONG, true),
+            (&[(SHORT_MESSAGE_BYTES_MAX, just_now)], LONG, false),
+            (&[(LONG, just_now), (LONG, long_ago)], LONG, false),
+        ] {
+            let core = CoreMemory::new(16 << 20, 4);
+            let connect = || ConnectionMemory::new(LONG, core.clone(), PeerMark::default());
+            let connection = connect();
+            for &(bytes, since) in earlier {
+                let mut call = try_call(&connection, bytes).unwrap();
+                call.set_incomplete(bytes);
+                call.set_complete(since);
+            }
+            let _slow = [(); 3].map(|()| try_call(&connect(), LONG).unwrap());
+            let mut waiting = [(); 3].map(|()| begin_call(&connect()));
+            let mut waits = waiting.each_mut().map(|call| Box::pin(call.reserve(LONG)));
+            assert!(waits.iter_mut().all(|wait| wait.now_or_never().is_none()));
+            let outcome = begin_call(&connection).reserve(bytes).now_or_never().unwrap();
+            assert_eq!(outcome.is_ok(), goes_ahead, "{earlier:?} {bytes}");
+        }
+    }
+
+    #[test]
     fn a_connection_is_too_slow_only_while_others_need_its_memory() {
         for (reserved, received, is_complete, is_too_slow) in [
-            (120, 9, false, true),
-            (120, 10, false, false),
-            (120, 9, true, false),
+            (96, 7, false, true),
+            (96, 8, false, false),
+            (96, 7, true, false),
             (60, 0, false, false),
         ] {
-            let connection = connect(&CoreMemory::new(160, 1));
+            let connection = connect(&CoreMemory::new(170, 1));
             assert!(connection.start_progress_check().is_none());
             let mut call = try_call(&connection, reserved).unwrap();
             call.set_incomplete(reserved);

@@ -15,7 +15,12 @@ use futures_util::stream::{self, TryStreamExt};
 use http::Extensions;
 use http_body::{Body, Frame};
 use http_body_util::{BodyExt, StreamBody};
-use std::{collections::VecDeque, error::Error, iter};
+use prost::{
+    Message,
+    encoding::{WireType, encode_key, encode_varint},
+};
+use proto::bytestream::WriteRequest;
+use std::{collections::VecDeque, error::Error, iter, time::Instant};
 use tonic::Status;
 
 /// gRPC's prefix of a message: a compression flag and four bytes of length.
@@ -208,13 +213,16 @@ where
         unreserved_max: usize,
     ) -> Result<MessageBytes, Status> {
         let (bytes_max, is_small) = (self.limit.bytes(), length <= unreserved_max);
-        if !is_small {
+        if is_small {
+            self.fill(length).await?;
+        } else {
             // Nothing tells beforehand how large a compressed message really is.
             self.memory.reserve(if encoding.is_some() { bytes_max } else { length }).await?;
             self.memory.set_incomplete(length);
+            let reserved_at = Instant::now();
+            self.fill(length).await?;
+            self.memory.set_complete(reserved_at);
         }
-        self.fill(length).await?;
-        self.memory.set_incomplete(0);
         let message = self.buffer.split_to(length);
         let Some(encoding) = encoding else { return Ok(message) };
         let compressed = message.into_bytes();
@@ -465,7 +473,7 @@ pub(crate) fn message_prefix(length: usize) -> Bytes {
 }
 
 /// A message with its prefix.
-pub fn encode_message(message: &impl prost::Message) -> Bytes {
+pub fn encode_message(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut bytes = BytesMut::with_capacity(MESSAGE_PREFIX_BYTES + length);
     bytes.put_u8(0);
@@ -473,6 +481,19 @@ pub fn encode_message(message: &impl prost::Message) -> Bytes {
     // Can't fail: the buffer grows.
     let _ = message.encode(&mut bytes);
     bytes.freeze()
+}
+
+/// A WriteRequest with its prefix, in two pieces. The second is its payload, which is not copied.
+pub fn encode_write_request(mut request: WriteRequest) -> [Bytes; 2] {
+    let (length, payload) = (request.encoded_len(), std::mem::take(&mut request.data));
+    let mut head = BytesMut::from(&*message_prefix(length));
+    // Can't fail: the buffer grows.
+    let _ = request.encode(&mut head);
+    if !payload.is_empty() {
+        encode_key(10, WireType::LengthDelimited, &mut head);
+        encode_varint(payload.len() as u64, &mut head);
+    }
+    [head.freeze(), payload]
 }
 
 /// The message of a body, if there is one alone that is not compressed.
@@ -487,7 +508,23 @@ pub fn single_message(body: &Bytes) -> Option<Bytes> {
 mod tests {
     use super::*;
     use futures_lite::future::block_on;
-    use proto::bytestream::WriteRequest;
+
+    #[test]
+    fn a_write_request_in_pieces_is_what_prost_encodes() {
+        for (name, offset, length) in
+            [("", 0, 0), ("a/b", 0, 1), ("", 1 << 40, 128), ("c", 7, 70_000)]
+        {
+            let request = WriteRequest {
+                resource_name: name.to_owned(),
+                write_offset: offset,
+                finish_write: length < 2,
+                data: vec![7; length].into(),
+            };
+            let pieces = encode_write_request(request.clone());
+            assert_eq!(pieces.concat(), encode_message(&request));
+            assert_eq!(pieces[1].as_ptr(), request.data.as_ptr());
+        }
+    }
 
     /// Reads `bytes`, which arrive in pieces of `cut`.
     fn reader(
