@@ -53,3 +53,22 @@ async fn a_persistent_worker_serves_one_caller_who_may_write_results() {
         }
     }
 }
+
+#[tokio::test]
+async fn an_action_with_a_secret_uses_no_persistent_worker() {
+    if !is_root("an_action_with_a_secret_uses_no_persistent_worker") {
+        return;
+    }
+    let fixture = Fixture::new();
+    fixture.write_file("KEY", "a value of the secret");
+    let node = fixture.start_node(&[
+        ("EXECUTION__SECRETS", fixture.path("").to_str().unwrap()),
+        ("EXECUTION__PERSISTENT_WORKERS_MAX", "4"),
+    ]);
+    let caller = Caller::connect(&node.address(), None).await;
+    for (secrets, expected) in [("", Some(0)), ("KEY", None), ("", Some(1))] {
+        let properties = [("env-secrets", secrets), ("persistentWorkerKey", "key")];
+        let job = worker_job(&format!("{expected:?}")).platform(&properties);
+        assert_eq!(actions_before(&execute(&caller, &job).await), expected, "{secrets}");
+    }
+}

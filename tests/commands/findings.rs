@@ -113,6 +113,31 @@ async fn a_rerun_yields_to_other_actions_and_leaves_the_cached_result() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_action_with_a_secret_is_not_rerun() {
+    if !is_root("an_action_with_a_secret_is_not_rerun") {
+        return;
+    }
+    let secrets = tempfile::tempdir().unwrap();
+    std::fs::write(secrets.path().join("KEY"), "a value of the secret").unwrap();
+    let fixture = Fixture::new(&[
+        ("EXECUTION__SECRETS", secrets.path().to_str().unwrap()),
+        ("EXECUTION__SLOTS", "1"),
+        ("BUILDS__RERUN_PERCENT", "100"),
+    ]);
+    let client = Client::connect(&fixture.node.address()).await;
+    for (target, secrets) in [("//:secret", "KEY"), ("//:plain", "")] {
+        let job = Job::shell("date +%N >out").outputs(&["out"]);
+        let job = job.platform(&[("env-secrets", secrets)]);
+        let response = client.run_again(&job, &build_metadata("one", target, "Genrule")).await;
+        assert_eq!(response.result.unwrap().output_files.len(), 1);
+    }
+    // Reruns keep their order.
+    let list = || json_of(&fixture, "nonreproducible", &[])["actions"].clone();
+    eventually("an action was rerun", async || list() != json!([])).await;
+    assert_eq!((&list()[0]["target"], list().get(1)), (&json!("//:plain"), None));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failure_says_that_the_same_digest_has_passed() {
     if !is_root("a_failure_says_that_the_same_digest_has_passed") {
         return;

@@ -66,6 +66,14 @@ fn impossible_values_are_refused_with_a_reason() {
         (&["access=root"], "access"),
         (&["storage.kind=tape"], "kind"),
         (&["storage.size=100GB"], "/storage/size"),
+        (
+            &[
+                "access=userns",
+                "config.execution.enabled=true",
+                "config.sandbox.containers_on_request=true",
+            ],
+            "too few user IDs",
+        ),
         // Kubernetes takes text alone there, and `--set` makes a boolean of it.
         (&["nodeSelector.build=true"], "/nodeSelector/build"),
     ] {

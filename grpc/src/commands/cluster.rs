@@ -126,7 +126,7 @@ fn view_table(view: &ViewResponse) -> String {
     if !view.clustered {
         text.push_str("no cluster: this node is standalone (cluster.listen is empty)\n");
     }
-    text.extend(view.queue.as_ref().filter(|_| view.clustered).map(queue_table));
+    text.extend(view.queue.as_ref().map(queue_table));
     text
 }
 
