@@ -283,9 +283,18 @@ async fn measure_cluster(options: &FarmOptions, seed: Seed) -> Result<Vec<Line>>
     let finds = SMALL_LOAD.run(&farm, frontend, seed, Call::Find);
     let finds = Workload::measure(&farm, frontend, finds).await?;
     lines.push(finds.line("FindMissingBlobs through a frontend", 0.02));
+    // Scheduling costs the same for any inputs. The first actions also open connections.
+    let [first, second] = [ACTIONS, 2 * ACTIONS].map(|blobs| Load { blobs, ..SMALL_LOAD });
+    first.run_as_inputs(&farm, seed).await?;
+    let actions = Workload::measure(&farm, executor, second.run_as_inputs(&farm, seed)).await?;
+    let action_ms = 1e3 * actions.serial() / ACTIONS as f64;
     for load in LARGE_LOADS {
-        let fetches = Workload::measure(&farm, executor, load.run_as_inputs(&farm, seed));
-        lines.push(load.line("an executor's inputs", 0.03, fetches.await?));
+        let all = Workload::measure(&farm, executor, load.run_as_inputs(&farm, seed)).await?;
+        let fetches = all.without(Workload { elapsed: all.elapsed, ..actions });
+        let mut line = load.line("an executor's inputs", 0.03, fetches);
+        let share = 100.0 * all.serial() / all.used.total;
+        line.details += &format!("; {share:.1} % with {action_ms:.1} ms for each action");
+        lines.push(line);
     }
     Ok(lines)
 }

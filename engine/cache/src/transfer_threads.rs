@@ -90,9 +90,9 @@ impl TransferSlots {
 
     /// `None` leaves the transfer to the tier thread: it is small, or its thread has no free slot.
     #[must_use]
-    pub fn reserve(&self, TransferKey(first, bytes): TransferKey) -> Option<TransferSlot<'_>> {
+    pub fn reserve(&self, TransferKey(chosen, bytes): TransferKey) -> Option<TransferSlot<'_>> {
         let threads = self.0.get()?;
-        let thread = &threads[thread_among(threads.len(), &first?, bytes)?];
+        let thread = &threads[thread_among(threads.len(), &chosen?, bytes)?];
         Some(TransferSlot(&thread.runtime, thread.free.clone().try_acquire_owned().ok()?))
     }
 }
@@ -108,15 +108,18 @@ impl TransferSlot<'_> {
     }
 }
 
-/// The first digest and the total size of some blobs, which select the thread of their transfer.
+/// One digest and the total size of some blobs, which select the thread of their transfer.
 #[derive(Clone, Copy, Debug)]
 pub struct TransferKey(Option<Digest>, u64);
 
 impl TransferKey {
     /// For a transfer of these blobs.
     pub fn of<'a>(digests: impl IntoIterator<Item = &'a Digest>) -> Self {
-        digests.into_iter().fold(Self(None, 0), |Self(first, bytes), digest| {
-            Self(first.or(Some(*digest)), bytes.saturating_add(digest.size()))
+        // Lists are often in the order of the shards, so the first would select the first thread.
+        let end_of_hash = |digest: &Digest| digest.hash().last_chunk::<4>().copied();
+        digests.into_iter().fold(Self(None, 0), |Self(chosen, bytes), digest| {
+            let chosen = chosen.into_iter().chain([*digest]).min_by_key(end_of_hash);
+            Self(chosen, bytes.saturating_add(digest.size()))
         })
     }
 
@@ -130,10 +133,10 @@ impl TransferKey {
 /// Runs a transfer on its thread, with the caller's trace context and lease mode. Dropping the
 /// future cancels it.
 pub async fn run_transfer<T: Send + 'static>(
-    TransferKey(first, bytes): TransferKey,
+    TransferKey(chosen, bytes): TransferKey,
     transfer: impl Future<Output = T> + Send + 'static,
 ) -> T {
-    run_on_thread(first.and_then(|first| thread_of(&first, bytes)), transfer).await
+    run_on_thread(chosen.and_then(|chosen| thread_of(&chosen, bytes)), transfer).await
 }
 
 /// As [`run_transfer`], on a thread below [`thread_count`]. `None` is the calling thread.
@@ -182,6 +185,19 @@ mod tests {
 
     fn digest(first_byte: u8, size: u64) -> Digest {
         Digest::from_parts(DigestFunction::Sha256, [first_byte; 32], size)
+    }
+
+    #[test]
+    fn transfers_of_sorted_blobs_use_all_threads() {
+        let mut transfers = [0; 8];
+        for batch in 0..400 {
+            let blob = |number: u32| Digest::of(format!("{batch} {number}").as_bytes());
+            let mut digests: Vec<Digest> = (0..64).map(blob).collect();
+            digests.sort_by_key(|digest| *digest.hash());
+            let TransferKey(chosen, _) = TransferKey::of(&digests);
+            transfers[thread_among(transfers.len(), &chosen.unwrap(), u64::MAX).unwrap()] += 1;
+        }
+        assert!(transfers.iter().all(|count| (25..75).contains(count)), "{transfers:?}");
     }
 
     fn start_threads(count: usize) {
