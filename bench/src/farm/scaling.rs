@@ -33,7 +33,7 @@ const CONNECTIONS: u64 = 32;
 /// The CPUs of the machine for which capacity is projected, without its control core.
 const PROJECTED_CPUS: f64 = 126.0;
 const LARGE_LOADS: [Load; 2] =
-    [Load { size: 256 << 10, blobs: 2048 }, Load { size: 4 << 20, blobs: 128 }];
+    [Load { size: 256 << 10, blobs: 2048 }, Load { size: 4 << 20, blobs: 256 }];
 const SMALL_LOAD: Load = Load { size: 4 << 10, blobs: 32_768 };
 /// Enough that the fixed cost of a join does not decide the share.
 const REBALANCED_LOADS: [Load; 3] = [

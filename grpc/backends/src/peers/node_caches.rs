@@ -221,7 +221,9 @@ impl NodeCache for PeerConnection {
                 replicas: query.replicas.iter().map(ToString::to_string).collect(),
                 is_proxy: query.is_proxy,
             };
-            let response = self.node_cache_client().assign_source(request).await.ok()?;
+            // Every large blob makes this call, so it stays on the blob's transfer thread.
+            let mut client = NodeCacheClient::new(self.blob_client.call_connection());
+            let response = client.assign_source(request).await.ok()?;
             Some(response.into_inner().node_id.into())
         })
     }

@@ -31,6 +31,8 @@ pub struct PeerConnection {
     /// Both nodes share the cache, and the other one's version replicates the outputs of forwarded
     /// actions and assigns sources.
     pub(super) shares_cache: bool,
+    /// Has the connections of `client`, which each transfer thread serves for itself.
+    pub(super) blob_client: Arc<ReapiClient>,
     /// Reads its blobs, and writes copies.
     pub client: ResilientClient,
     /// The same for work that no client waits for.
@@ -74,11 +76,10 @@ impl PeerConnection {
             call_deadline: CALL_TIMEOUT * config.timeout_scale,
             idle_deadline: IDLE_TIMEOUT * config.timeout_scale,
         };
-        let client_of = |target: &GrpcTarget| {
-            let client = Arc::new(ReapiClient::new(target, settings.clone()));
-            ResilientClient::new(client, config.resilience.clone())
-        };
-        let (client, background_client) = (client_of(&target), client_of(&background_target));
+        let [blob_client, background_client] = [&target, &background_target]
+            .map(|target| Arc::new(ReapiClient::new(target, settings.clone())));
+        let [client, background_client] = [blob_client.clone(), background_client]
+            .map(|client| ResilientClient::new(client, config.resilience.clone()));
         let (upstream, request_loop) =
             config.store.open_tier(Arc::new(client.clone()), config.upstream.clone());
         tokio::spawn(request_loop);
@@ -89,6 +90,7 @@ impl PeerConnection {
             instance: config.instance.clone(),
             connection: target.open(),
             is_older: AtomicBool::new(false),
+            blob_client,
             client,
             background_client,
             upstream,

@@ -109,6 +109,11 @@ impl ReapiClient {
         })
     }
 
+    /// The calling thread's connection for small calls.
+    pub(crate) fn call_connection(&self) -> GrpcConnection {
+        self.connections().calls.clone()
+    }
+
     /// Makes a request with a deadline.
     fn with_deadline<T>(&self, message: T) -> Request<T> {
         self.with_time_for(0, message)
