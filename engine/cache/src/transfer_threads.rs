@@ -225,7 +225,9 @@ mod tests {
         start_threads(2);
         for (digests, thread) in [
             (&[low][..], Some(0)),
-            (&[high, low], Some(1)),
+            (&[high], Some(1)),
+            (&[high, low], Some(0)),
+            (&[low, high], Some(0)),
             (&[small], None),
             (&[small, small], Some(1)),
             (&[], None),

@@ -8,7 +8,8 @@ use crate::commands::{
 use anyhow::anyhow;
 use config::text::{align_columns, format_duration, format_size, hide_user, printable};
 use proto::node::{
-    CacheState, Member, NodeRole, ViewRequest, ViewResponse, cluster_client::ClusterClient,
+    CacheState, Member, NodeRole, PoolSummary, ViewRequest, ViewResponse,
+    cluster_client::ClusterClient,
 };
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -126,7 +127,11 @@ fn view_table(view: &ViewResponse) -> String {
     if !view.clustered {
         text.push_str("no cluster: this node is standalone (cluster.listen is empty)\n");
     }
-    text.extend(view.queue.as_ref().map(queue_table));
+    // A standalone node's row says it all, unless remote workers have joined it.
+    let has_workers = |pool: &PoolSummary| pool.name != "default" || pool.nodes > 1;
+    let queue = view.queue.as_ref();
+    let queue = queue.filter(|queue| view.clustered || queue.pools.iter().any(has_workers));
+    text.extend(queue.map(queue_table));
     text
 }
 
