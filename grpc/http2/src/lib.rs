@@ -26,7 +26,7 @@ pub use crate::{
     frame::ErrorCode,
     hpack::{Decoder, InvalidBlock, encode::HeaderBlock},
     request::{Head, VaryingValues},
-    request_body::{RequestBody, RequestCancelled},
+    request_body::{LowWatermark, RequestBody, RequestCancelled},
     service::{Reply, Service, WholeReply, WholeRequest, WholeRequests},
 };
 

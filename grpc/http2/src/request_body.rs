@@ -15,6 +15,8 @@ use std::{
 const SMALL_PIECE_BYTES: usize = 16 << 10;
 /// Joined pieces end at this size, so that they are not moved again and again.
 const JOINED_BYTES_MAX: usize = 64 << 10;
+/// A small part of any window, so that the client does not wait for a reader that sleeps.
+const LOW_WATERMARK_BYTES: usize = 8 << 10;
 
 /// The client has reset the request, or its connection has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -32,6 +34,10 @@ pub struct RequestBody {
     until_growth: Option<usize>,
 }
 
+/// Spares a reader on another thread the wake-up for each small piece, as `SO_RCVLOWAT` does.
+#[derive(Clone, Default)]
+pub struct LowWatermark(Arc<Mutex<BodyState>>);
+
 /// The connection's end of a body.
 pub(crate) struct BodySender(Arc<Mutex<BodyState>>);
 
@@ -43,6 +49,9 @@ struct BodyState {
     end: Option<Result<(), RequestCancelled>>,
     reader: Option<Waker>,
     is_dropped: bool,
+    has_low_watermark: bool,
+    /// The size of the last piece that was read. After a large one, a small one may end a message.
+    last_read_bytes: usize,
 }
 
 /// Bytes that the client may send again, by stream. Shared by the bodies of a connection.
@@ -160,7 +169,11 @@ impl BodySender {
             state.seal_joined();
             state.pieces.push_back(bytes);
         }
-        state.wake_reader();
+        let is_low = state.pieces.is_empty()
+            && state.joined.len().max(state.last_read_bytes) < LOW_WATERMARK_BYTES;
+        if !(state.has_low_watermark && is_low) {
+            state.wake_reader();
+        }
         true
     }
 
@@ -192,7 +205,21 @@ impl BodyState {
     }
 }
 
+impl LowWatermark {
+    /// While it is on, only some KiB or the end of the body wake the reader. The reader needs a
+    /// timer for the rest, and has to poll after it turns this off.
+    pub fn set(&self, is_on: bool) {
+        lock(&self.0).has_low_watermark = is_on;
+    }
+}
+
 impl RequestBody {
+    /// It is off at first.
+    #[must_use]
+    pub fn low_watermark(&self) -> LowWatermark {
+        LowWatermark(self.state.clone())
+    }
+
     /// Lets the client send as much again as was taken.
     fn credit(&mut self, bytes: usize) {
         let prepaid = bytes.min(self.prepaid);
@@ -227,6 +254,7 @@ impl Body for RequestBody {
                 }
             };
         };
+        state.last_read_bytes = piece.len();
         drop(state);
         this.credit(piece.len());
         this.until_growth = this.until_growth.map(|left| left.saturating_sub(piece.len()));
@@ -282,6 +310,28 @@ mod tests {
         assert!(body.is_end_stream());
         drop(body);
         assert_eq!(credited(&credits), 11 + SMALL_PIECE_BYTES);
+    }
+
+    #[test]
+    fn below_the_low_watermark_only_the_end_wakes_the_reader() {
+        const MARK: usize = LOW_WATERMARK_BYTES;
+        // Whether it is on, the piece that was read, those that follow, and whether they wake.
+        for (is_on, first, later, wakes) in [
+            (false, 1, &[1][..], true),
+            (true, 1, &[1, MARK - 2], false),
+            (true, 1, &[1, MARK - 1], true),
+            (true, 1, &[SMALL_PIECE_BYTES], true),
+            (true, MARK, &[1], true),
+        ] {
+            let (sender, mut body) = request_body(1, &Credits::new(1000), vec![0; first].into());
+            body.low_watermark().set(is_on);
+            let mut cx = Context::from_waker(Waker::noop());
+            while Pin::new(&mut body).poll_frame(&mut cx).is_ready() {}
+            assert!(later.iter().all(|&length| sender.send(vec![0; length].into())));
+            assert_eq!(lock(&body.state).reader.is_none(), wakes, "{first} {later:?}");
+            sender.end(Ok(()));
+            assert!(lock(&body.state).reader.is_none());
+        }
     }
 
     #[tokio::test(flavor = "current_thread")]
