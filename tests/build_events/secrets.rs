@@ -1,16 +1,20 @@
 //! Random secret values, in every option that can carry one, reach neither the disk nor a page.
 
-use crate::{build, page, start_node};
+use crate::{build, name, page, start_node};
 use proto::{
     any::any,
     bep::{self, build_event::Payload, build_event_id as ids},
     bes::build_event::Event,
+    node::ReadKeptFileRequest,
+    reapi::ActionResult,
 };
 use ringforge_tests::{
-    client::{Client, digest},
+    action::Job,
+    binary,
+    client::{Client, build_metadata, digest},
     free_port, random_bytes,
 };
-use std::{fs, path::Path};
+use std::{fs, path::Path, process::Command};
 
 const SEEDS: usize = 10;
 /// `*` is the value, and `|` separates arguments.
@@ -204,4 +208,109 @@ async fn no_secret_value_reaches_the_disk_a_page_or_the_log() {
         leaks.extend(place.map(|(place, _)| format!("seed {seed}, {option}: {place}")));
     }
     assert!(leaks.is_empty(), "{} leaks: {:#?}", leaks.len(), &leaks[..leaks.len().min(30)]);
+}
+
+/// The options whose values Bazel passes to actions.
+fn is_passed_to_actions(option: &str) -> bool {
+    ["action_env", "--test_", "--define", "opt=", "--//"].iter().any(|part| option.contains(part))
+}
+
+fn passed_test(log: &str) -> Event {
+    let uri = format!("bytestream://node/blobs/{}/{}", digest(log.as_bytes()).hash, log.len());
+    let result = bep::TestResult {
+        status: bep::TestStatus::Passed.into(),
+        test_action_output: vec![bep::File { name: "test.log".to_owned(), uri }],
+        ..Default::default()
+    };
+    let id = ids::TestResultId { label: "//:test".to_owned(), run: 1, shard: 1, attempt: 1 };
+    Event::BazelEvent(any(&bep::BuildEvent {
+        id: Some(bep::BuildEventId { id: Some(ids::Id::TestResult(id)) }),
+        payload: Some(Payload::TestResult(result)),
+    }))
+}
+
+/// Uploads a failure and a pass of a test, each with this log.
+async fn upload_flaky_test(client: &Client, build: &str, job: &Job, log: &str) {
+    let from = build_metadata(build, "//:test", "TestRunner");
+    client.put(job.blobs()).await;
+    let stdout_digest = client.put([log.to_owned().into()]).await.pop();
+    drop(client.get_result(&job.digest(), &from).await);
+    for exit_code in [1, 0] {
+        let stdout_digest = stdout_digest.clone();
+        let result = ActionResult { exit_code, stdout_digest, ..Default::default() };
+        client.put_result(&job.digest(), result, &from).await;
+    }
+}
+
+#[tokio::test]
+async fn values_stay_masked_after_a_restart_and_in_what_comes_from_the_cas() {
+    let (directory, pages) = (tempfile::tempdir().unwrap(), format!("127.0.0.1:{}", free_port()));
+    let start = || start_node(directory.path(), &[("METRICS__LISTEN", &pages)]);
+    let (mut node, mut builds) = start();
+    let (mut secrets, mut texts) = (Vec::new(), Vec::new());
+    for seed in 0..SEEDS / 2 {
+        let ((options, pieces, values), id) = (random_options(seed), format!("seed-{seed}"));
+        let values = values.into_iter().zip(OPTIONS).filter(|(_, one)| is_passed_to_actions(one));
+        let text = output(&[], &values.map(|(value, _)| value).collect::<Vec<_>>());
+        let log = format!("passed\n{text}");
+        let (stream, mut events) = (build(&id), events(seed, &options, &text));
+        events.insert(events.len() - 1, passed_test(&log));
+        let mut requests = (1..).zip(events).map(|(number, event)| stream.request(number, event));
+        builds.send(requests.by_ref().take(4)).await.unwrap();
+        node.stop();
+        (node, builds) = start();
+        let client = Client::connect(&node.address()).await;
+        client.put([text.clone().into()]).await;
+        // Nothing in this command marks the values as secret.
+        let job = Job::new(&["echo", &text]).variable("DATA", &text).outputs(&["out"]);
+        upload_flaky_test(&client, &id, &job, &log).await;
+        builds.send(requests).await.unwrap();
+        let (action, log) = (job.digest(), digest(log.as_bytes()));
+        let mut paths = vec![
+            format!("/build/{id}?"),
+            format!("/build/{id}/console?"),
+            format!("/build/{id}/target?label=//:test&"),
+            format!("/build/{id}/file/{}/{}?name=test.log&", log.hash, log.size_bytes),
+            format!("/action/{}/{}?", action.hash, action.size_bytes),
+            "/flaky?".to_owned(),
+        ];
+        paths.extend((seed > 0).then(|| format!("/build/{id}/explain?")));
+        for path in
+            paths.iter().flat_map(|path| ["html", "json"].map(|to| format!("{path}format={to}")))
+        {
+            let (status, body) = page(&pages, &path).await;
+            assert!(status == 200 && body.contains("got "), "{path}: {body}");
+            texts.push((path, body));
+        }
+        secrets.extend(pieces);
+        let request = ReadKeptFileRequest { name: name(&id), hash: "fingerprints".to_owned() };
+        assert!(builds.queries().read_kept_file(request).await.is_err());
+    }
+    node.stop();
+    fs::remove_dir_all(directory.path().join("segments")).unwrap();
+    read_all(directory.path(), &mut texts);
+    texts.retain(|(_, text)| secrets.iter().any(|secret| text.contains(secret)));
+    assert!(texts.is_empty(), "{:#?}", texts.iter().map(|(place, _)| place).collect::<Vec<_>>());
+}
+
+#[tokio::test]
+async fn without_events_a_log_loses_the_values_that_its_command_names() {
+    let (directory, pages) = (tempfile::tempdir().unwrap(), format!("127.0.0.1:{}", free_port()));
+    let (node, _) = start_node(directory.path(), &[("METRICS__LISTEN", &pages)]);
+    let job = Job::new(&["test", "--token", "hunter1", "hunter2"]).variable("PASSWORD", "hunter2");
+    let client = Client::connect(&node.address()).await;
+    upload_flaky_test(&client, "buck2", &job, "got hunter1 and hunter2").await;
+    let action = format!("/action/{}/{}?format=json", job.digest().hash, job.digest().size_bytes);
+    let flaky =
+        Command::new(binary()).args(["flaky", "--logs", "--node", &node.address()]).output();
+    for text in [
+        page(&pages, &action).await.1,
+        page(&pages, "/flaky?format=json").await.1,
+        String::from_utf8(flaky.unwrap().stdout).unwrap(),
+    ] {
+        assert!(
+            text.contains("got <redacted> and <redacted>") && !text.contains("hunter"),
+            "{text}"
+        );
+    }
 }

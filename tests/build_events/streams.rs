@@ -139,6 +139,25 @@ async fn a_stream_resumes_anywhere_after_a_crash_and_repeated_events_count_once(
 }
 
 #[tokio::test]
+async fn a_client_that_waits_for_acknowledgements_gets_them_without_closing_its_stream() {
+    let directory = tempfile::tempdir().unwrap();
+    let (node, builds) = start_node(directory.path(), &[]);
+    let requests: Vec<_> = build("slow").requests().collect();
+    let (sender, receiver) = tokio::sync::mpsc::unbounded_channel();
+    sender.send(requests[0].clone()).unwrap();
+    let mut client = PublishBuildEventClient::new(Builds::of(&node).channel);
+    let stream = tokio_stream::wrappers::UnboundedReceiverStream::new(receiver);
+    let mut responses = client.publish_build_tool_event_stream(stream).await.unwrap().into_inner();
+    let last = requests.len() - 1;
+    for part in [1..2, 2..3, 3..last, last..last + 1] {
+        requests[part.clone()].iter().for_each(|request| sender.send(request.clone()).unwrap());
+        while responses.message().await.unwrap().unwrap().sequence_number < part.end as i64 {}
+    }
+    builds.send(build("whole").requests()).await.unwrap();
+    builds.assert_same("slow", "whole").await;
+}
+
+#[tokio::test]
 async fn a_running_build_is_visible_and_does_not_hold_up_a_stopping_node() {
     let directory = tempfile::tempdir().unwrap();
     let (node, builds) = start_node(directory.path(), &[("SERVER__GRACE", "1h")]);

@@ -72,6 +72,8 @@ pub struct SharedState {
     pub node: NodeParts,
     pub(crate) replicator: Replicator,
     pub(crate) analyses: Arc<Semaphore>,
+    /// The memory for the execution logs of one analysis.
+    pub(crate) log_bytes_max: usize,
     pub(crate) full_streams: Arc<Semaphore>,
     pub(crate) kept_file_reads: Arc<Semaphore>,
     store: Arc<BuildStore>,
@@ -103,6 +105,7 @@ impl BuildContext {
         let context = Self(Arc::new(SharedState {
             replicator: Replicator::new(config.copies, config.out_after),
             analyses: Arc::new(Semaphore::new(ANALYSES_MAX)),
+            log_bytes_max: config.memory_bytes / ANALYSES_MAX,
             full_streams: Arc::new(Semaphore::new(FULL_STREAMS_MAX)),
             kept_file_reads: Arc::new(Semaphore::new(KEPT_FILE_READS_MAX)),
             recorder: Recorder::new(node.calls.clone(), store.clone()),

@@ -9,7 +9,7 @@ use crate::{
     templates::template,
 };
 use base::digest::Digest;
-use builds::redact::{redact_arguments, redact_variable};
+use builds::secrets::Secrets;
 use bytes::Bytes;
 use cache::Access;
 use exec::{FinishedAction, Timestamps, decode_message, usage_from_metadata};
@@ -43,14 +43,7 @@ struct ActionDetails {
 
 pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResult {
     let (digest, instance) = (request.digest()?, request.instance()?);
-    let action: Option<Action> = read_message(pages, digest).await;
-    let command = match action
-        .as_ref()
-        .and_then(|action| digest_from_proto(digest.function(), action.command_digest.as_ref()))
-    {
-        Some(command) => read_message(pages, command).await,
-        None => None,
-    };
+    let (action, command) = read_action(pages, digest).await;
     let activity = pages.activity().await;
     let ended = activity.failed.iter().chain(&activity.recent).chain(&activity.refused);
     let mut matching =
@@ -61,6 +54,16 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
     if action.is_none() && result.is_none() && history.is_none() {
         return Err(PageError::not_found("This node has no record of this action."));
     }
+    let build = match &history {
+        Some(history) => history.requester.invocation.clone(),
+        None => {
+            let record = cas.action_cache().find_record(digest).await.ok().flatten();
+            record.and_then(|record| record.writer).unwrap_or_default().build
+        }
+    };
+    // The page has to work while the store of builds does not.
+    let secrets = pages.context.builds.secrets(&instance, &build).await.unwrap_or_default();
+    let secrets = secrets.with_commands(&command);
     let found = ActionDetails { digest, action, command, result, history };
     let root = found.action.as_ref().and_then(|action| action.input_root_digest.as_ref());
     let inputs = match found.parse_digest(root) {
@@ -79,12 +82,25 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
         "rerun": can_rerun.then(|| format!("ringforge run {flags} --again --action {digest}")),
         "usage": found.resource_usage().as_ref().map(usage_json),
         "times": found.timestamps().as_ref().map(times_view),
-        "command": found.command.as_ref().map(|command| found.command_view(command)),
+        "command": found.command.as_ref().map(|command| found.command_view(command, &secrets)),
         "inputs": inputs,
-        "stdout": stream_view(pages, stdout).await,
-        "stderr": stream_view(pages, stderr).await,
+        "stdout": stream_view(pages, stdout, &secrets).await,
+        "stderr": stream_view(pages, stderr, &secrets).await,
     });
     Page::view(template!("action.html"), view)
+}
+
+/// An action and its command, as far as the CAS has them.
+pub(crate) async fn read_action(
+    pages: &StatusPages,
+    digest: Digest,
+) -> (Option<Action>, Option<Command>) {
+    let action: Option<Action> = read_message(pages, digest).await;
+    let command = action.as_ref().and_then(|action| action.command_digest.as_ref());
+    match digest_from_proto(digest.function(), command) {
+        Some(command) => (action, read_message(pages, command).await),
+        None => (action, None),
+    }
 }
 
 /// `None` if the node does not have the message, or if it is too large.
@@ -120,16 +136,19 @@ impl ActionDetails {
         self.history.as_ref().map_or(exit_code != 0, |history| history.end != "success")
     }
 
-    fn command_view(&self, command: &Command) -> Value {
+    fn command_view(&self, command: &Command, secrets: &Secrets) -> Value {
         let action = self.action.as_ref();
         let timeout = action.and_then(|action| Duration::try_from(action.timeout?).ok());
         let platform = action.and_then(|action| action.platform.as_ref()).or(platform_of(command));
         let properties = platform.map(|platform| &*platform.properties).unwrap_or_default();
-        let pair =
-            |name: &str, value: &str| json!({"name": name, "value": redact_variable(name, value)});
+        let pair = |name: &str, value: &str| {
+            let value = secrets.redact_variable(name, value);
+            json!({"name": name, "value": value})
+        };
+        let arguments = secrets.redact_arguments(&command.arguments);
         let variables = &command.environment_variables;
         json!({
-            "arguments": limited(&redact_arguments(&command.arguments), |argument| json!(argument)),
+            "arguments": limited(&arguments, |argument| json!(argument)),
             "working_directory": command.working_directory,
             "timeout_ms": timeout.map(|timeout| timeout.as_millis() as u64),
             "is_cacheable": action.is_some_and(|action| !action.do_not_cache),
@@ -175,7 +194,11 @@ impl ActionDetails {
 
 /// The end of an output stream, because that is where errors are. `text` is null if the stream
 /// can't be read.
-async fn stream_view(pages: &StatusPages, (raw, digest): (Bytes, Option<Digest>)) -> Value {
+async fn stream_view(
+    pages: &StatusPages,
+    (raw, digest): (Bytes, Option<Digest>),
+    secrets: &Secrets,
+) -> Value {
     let size = digest.map_or(raw.len() as u64, |digest| digest.size());
     let cas = pages.context.cache.cas("", Access::Operator);
     let bytes = match digest {
@@ -187,7 +210,7 @@ async fn stream_view(pages: &StatusPages, (raw, digest): (Bytes, Option<Digest>)
         "digest": digest.map(|digest| digest.to_string()),
         "size_bytes": size,
         "omitted_bytes": omitted,
-        "text": bytes.as_ref().map(|bytes| String::from_utf8_lossy(&bytes[omitted..])),
+        "text": bytes.as_ref().map(|bytes| secrets.mask_end(bytes, STREAM_SHOWN_MAX)),
     })
 }
 

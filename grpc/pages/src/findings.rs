@@ -3,6 +3,7 @@
 
 use crate::{
     StatusPages,
+    action::read_action,
     page::{Page, PageRequest, PageResult, message_json},
     templates::template,
 };
@@ -58,13 +59,18 @@ pub(crate) async fn flaky_page(pages: &StatusPages, request: &PageRequest) -> Pa
             continue;
         }
         let cas = pages.context.cache.cas(&test.instance_name, Access::Operator);
+        let Some(action) = parse_digest_text(&test.action) else { continue };
+        let (_, command) = read_action(pages, action).await;
         for (name, run) in [("last_pass", &test.last_pass), ("last_failure", &test.last_failure)] {
             let log = run.as_ref().and_then(|run| parse_digest_text(&run.log));
+            let writer = run.as_ref().and_then(|run| run.writer.as_ref());
+            let build = writer.map_or("", |writer| &writer.build);
             if let Some(log) = log.filter(|log| log.size() <= LOG_BYTES_MAX)
                 && let Ok(log) = cas.read(log, LOG_BYTES_MAX).await
+                && let Ok(secrets) = pages.context.builds.secrets(&test.instance_name, build).await
             {
-                let end = &log[log.len().saturating_sub(LOG_SHOWN_BYTES)..];
-                view["tests"][index][name]["log_end"] = json!(String::from_utf8_lossy(end));
+                let end = secrets.with_commands(&command).mask_end(&log, LOG_SHOWN_BYTES);
+                view["tests"][index][name]["log_end"] = json!(end);
             }
         }
     }

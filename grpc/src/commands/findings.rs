@@ -1,13 +1,15 @@
 //! `ringforge nonreproducible` and `ringforge flaky`: list the actions whose runs disagree.
 
 use crate::commands::{
+    explain::read_action,
     node_client::{
-        self, ClientTlsArguments, MESSAGE_BYTES_MAX, NodeAddress, NodeArguments, NodeClient,
-        parse_digest,
+        self, ClientTlsArguments, FieldBudget, MESSAGE_BYTES_MAX, NodeAddress, NodeArguments,
+        NodeClient, parse_digest,
     },
     output,
 };
 use anyhow::anyhow;
+use builds::secrets::{self, Secrets};
 use config::text::{format_percent, hide_user, printable, shell_word};
 use net::transport::client::GrpcConnection;
 use pages::message_json;
@@ -23,7 +25,9 @@ use std::time::{Duration, UNIX_EPOCH};
 /// How long the node may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The end of a log that is printed.
-const LOG_BYTES_MAX: u64 = 16 << 10;
+const LOG_BYTES_MAX: usize = 16 << 10;
+/// A secret may begin before that end.
+const READ_BYTES_MAX: u64 = (LOG_BYTES_MAX + secrets::BYTES_MAX) as u64;
 
 /// The node to call, one instance or all, and the format of the output.
 #[derive(Debug, clap::Args)]
@@ -41,9 +45,13 @@ pub(crate) struct ScopeArguments {
 }
 
 impl ScopeArguments {
-    pub(crate) fn connect(&self) -> anyhow::Result<(NodeClient, ResultsClient<GrpcConnection>)> {
+    fn open(&self, instance: &str) -> anyhow::Result<NodeClient> {
         let (node, tls) = (self.node.clone(), self.tls.clone());
-        let node = NodeClient::open(&NodeArguments { node, instance: String::new(), tls })?;
+        NodeClient::open(&NodeArguments { node, instance: instance.to_owned(), tls })
+    }
+
+    pub(crate) fn connect(&self) -> anyhow::Result<(NodeClient, ResultsClient<GrpcConnection>)> {
+        let node = self.open("")?;
         let results = ResultsClient::new(node.connection.clone());
         Ok((node, results.max_decoding_message_size(MESSAGE_BYTES_MAX)))
     }
@@ -124,7 +132,8 @@ pub(crate) fn run_flaky(FlakyArguments { logs, findings }: &FlakyArguments) -> a
         }
         let mut texts = Vec::new();
         for test in &response.tests {
-            texts.push(flaky_text(test, logs.then_some(&node)).await);
+            let reader = logs.then(|| findings.scope.open(&test.instance_name)).transpose()?;
+            texts.push(flaky_text(test, reader.as_ref()).await);
         }
         texts.extend(response.reported.iter().map(|test| {
             format!(
@@ -199,7 +208,7 @@ async fn flaky_text(test: &ActionRuns, node_with_logs: Option<&NodeClient>) -> S
         {
             text += &format!("           {name} {}\n", printable(&digest));
             if let Some(node) = node_with_logs {
-                let log = read_log_end(node, &test.instance_name, &digest).await;
+                let log = read_log_end(node, &test.action, &digest).await;
                 let log =
                     log.unwrap_or_else(|error| format!("(the log is not available: {error})"));
                 text.extend(log.lines().map(|line| format!("           | {line}\n")));
@@ -209,23 +218,28 @@ async fn flaky_text(test: &ActionRuns, node_with_logs: Option<&NodeClient>) -> S
     text
 }
 
-async fn read_log_end(node: &NodeClient, instance: &str, digest: &str) -> anyhow::Result<String> {
+/// The values that the action's command passes under secret names are masked.
+async fn read_log_end(node: &NodeClient, action: &str, digest: &str) -> anyhow::Result<String> {
+    // Some clients upload results without their actions.
+    let action = read_action(node, parse_digest(action)?, &mut FieldBudget::new()).await.ok();
+    let secrets = Secrets::default().with_commands(action.as_ref().map(|one| &one.command));
+    let instance = &node.instance;
     let digest = parse_digest(digest)?;
     let request = ReadRequest {
         resource_name: format!("{instance}/blobs/{digest}").trim_start_matches('/').to_owned(),
-        read_offset: digest.size().saturating_sub(LOG_BYTES_MAX).cast_signed(),
+        read_offset: digest.size().saturating_sub(READ_BYTES_MAX).cast_signed(),
         read_limit: 0,
     };
     let refused = |status| node.refusal_error(&status);
     let mut client = ByteStreamClient::new(node.connection.clone());
     let (mut stream, mut log) =
         (client.read(request).await.map_err(refused)?.into_inner(), Vec::new());
-    while log.len() as u64 <= LOG_BYTES_MAX
+    while log.len() as u64 <= READ_BYTES_MAX
         && let Some(piece) = stream.message().await.map_err(refused)?
     {
         log.extend(piece.data);
     }
-    Ok(String::from_utf8_lossy(&log).into_owned())
+    Ok(secrets.mask_end(&log, LOG_BYTES_MAX))
 }
 
 /// When, where and for whom a result was produced, as far as that is known.

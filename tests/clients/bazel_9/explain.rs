@@ -70,3 +70,45 @@ fn the_node_and_compact_logs_name_the_same_root_causes() {
     let expected = json!([["evicted", "//:stamp", 1, 0], ["non_reproducible", "//:stamp", 0, 1]]);
     assert_eq!(build("two"), expected);
 }
+
+#[test]
+fn uploaded_logs_explain_what_ran_on_the_client() {
+    const TEST: &str = "uploaded_logs_explain_what_ran_on_the_client";
+    if find_installed_program(BAZEL.0, "bazel").is_none() {
+        return println!("SKIPPED {TEST}: run scripts/install bazel-9");
+    }
+    if !is_root(TEST) {
+        return;
+    }
+    let fixture = Fixture::new();
+    write_offline_workspace(|name, text| fixture.write(name, text));
+    fixture.write("MODULE.bazel", "");
+    let node = fixture.node.address();
+    fixture.write("events.bazelrc", &fixture.snippet("builds.md", "Build events", "bazelrc"));
+    fixture.write("logs.bazelrc", &fixture.snippet("builds.md", "Local actions", "bazelrc"));
+    let local = BUILD.replace("src = \"in", "tags = ['no-remote'], src = \"in");
+    let stamped = BUILD.replace("src = \"BUILD", "tags = ['no-remote'], src = \"BUILD");
+    let [cache, executor] =
+        ["cache", "executor"].map(|one| format!("--remote_{one}=grpc://{node}"));
+    let edited = json!([["input", "//:tree", 1, 1]]);
+    // The workspace, the flags of both builds, those of the second, and its causes.
+    let cases = [
+        (BUILD, &cache, "//:end", edited.clone()),
+        (BUILD, &cache, "//:end --noremote_upload_local_results", edited),
+        (BUILD, &cache, "//:tree --bes_backend=", json!([["unknown", "//:tree", 1, 0]])),
+        (&local, &executor, "//:end", json!([["input", "//:tree", 0, 1]])),
+        (&stamped, &executor, "//:stamped", json!([["non_reproducible", "//:stamp", 0, 1]])),
+    ];
+    for (case, (rules, remote, second, expected)) in cases.into_iter().enumerate() {
+        fixture.write("BUILD", rules);
+        let ids = [0, 1].map(|run| format!("00000000-0000-0000-0000-0000000000{case}{run}"));
+        for (id, flags) in ids.iter().zip(["//:all", second]) {
+            fixture.write("in.txt", id);
+            let bazel = "bazel --bazelrc=events.bazelrc --bazelrc=logs.bazelrc";
+            let flags =
+                format!("{remote} --remote_instance_name=i{case} --invocation_id={id} {flags}");
+            fixture.run(BAZEL, &format!("bazel clean; {bazel} build {flags}"));
+        }
+        assert_eq!(causes(&fixture, &["--build", &ids[1]]), expected, "case {case}");
+    }
+}

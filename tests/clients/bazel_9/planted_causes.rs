@@ -56,6 +56,11 @@ impl Workspace {
         workspace
     }
 
+    /// Then all actions run on the client.
+    fn is_cache_only(&self) -> bool {
+        self.seed % 4 == 3
+    }
+
     fn below(&mut self, end: usize) -> usize {
         self.draws += 1;
         usize::from(random_bytes(&format!("{} {}", self.seed, self.draws), 1)[0]) % end
@@ -101,8 +106,10 @@ impl Workspace {
         self.builds += 1;
         let (id, node) =
             (format!("00000000-0000-0000-0000-{:012}", self.builds), self.fixture.node.address());
+        let service = if self.is_cache_only() { "cache" } else { "executor" };
         let flags = format!(
-            "--remote_executor=grpc://{node} --invocation_id={id} --execution_log_compact_file={id}"
+            "--remote_{service}=grpc://{node} --bes_backend=grpc://{node} --invocation_id={id} \
+             --execution_log_compact_file={id}"
         );
         self.fixture.run(BAZEL, &format!("{prefix} bazel {command} {flags}"));
         id
@@ -179,7 +186,7 @@ fn is_exact(report: &Value, change: Change, name: &str) -> bool {
     causes.len() == 1 && known.count() == 1
 }
 
-/// Returns how many trials the node explains exactly, and how many with the logs that it asks for.
+/// Returns how many trials the node explains exactly, and how many `--logs` does.
 fn run_explain_trials(workspace: &mut Workspace) -> [usize; 2] {
     use Change::{Argument, Deletion, NewTarget, Source, Variable};
     let (mut previous, mut exact) = (workspace.build("", "test //:all"), [0; 2]);
@@ -191,16 +198,20 @@ fn run_explain_trials(workspace: &mut Workspace) -> [usize; 2] {
         let from_node = is_exact(&report, change, &name);
         let from_logs =
             is_exact(&workspace.ringforge(&["explain", "--logs", &previous, &id]), change, &name);
-        let advises_logs = report["advice"].as_str().unwrap().contains("--logs");
         println!(
             "seed {}, {change:?} at {name}: node {from_node}, logs {from_logs}",
             workspace.seed
         );
-        if change == Source && from_node {
+        if !from_node {
+            println!("{report:#}");
+        }
+        // Only remote execution uploads the contents of sources.
+        let is_uploaded = !workspace.is_cache_only() && !workspace.targets[at].is_local;
+        if change == Source && from_node && is_uploaded {
             assert!(report["causes"][0]["diff"].to_string().contains("+value"), "{report}");
         }
         exact[0] += usize::from(from_node);
-        exact[1] += usize::from(from_node || advises_logs && from_logs);
+        exact[1] += usize::from(from_logs);
         previous = id;
     }
     exact
@@ -248,7 +259,7 @@ fn explain_names_the_planted_cause_and_recall_deletes_what_it_tainted() {
         gaps += (0..TRIALS_PER_SEED).filter(|_| run_recall_trial(&mut workspace)).count();
     }
     let trials = count as usize * TRIALS_PER_SEED;
-    println!("explain, {trials} trials: {from_node} exact from the node, {with_logs} with logs");
+    println!("explain, {trials} trials: {from_node} exact from the node, {with_logs} with --logs");
     println!("recall, {trials} trials: {gaps} reported a gap");
-    assert!(with_logs * 100 >= trials * 97);
+    assert!(from_node.min(with_logs) * 100 >= trials * 97);
 }

@@ -44,6 +44,7 @@ pub(crate) struct Contents {
     options: OptionList,
     patterns: Option<OptionList>,
     coverage: Option<InvocationFile>,
+    execution_log: Option<InvocationFile>,
     failures: Vec<InvocationFailure>,
     failure_count: u64,
     profile: Option<InvocationFile>,
@@ -65,6 +66,7 @@ impl Contents {
             Some(Content::Options(list)) => contents.options = list,
             Some(Content::Patterns(list)) => _ = contents.patterns.get_or_insert(list),
             Some(Content::Coverage(report)) => contents.coverage = Some(report),
+            Some(Content::ExecutionLog(file)) => contents.execution_log = Some(file),
             Some(Content::Profile(profile)) => contents.profile = Some(profile),
             _ => {}
         })?;
@@ -124,6 +126,7 @@ pub(crate) fn invocation(
         are_options_cut: options.is_cut,
         command_line,
         coverage,
+        execution_log: contents.execution_log,
         gaps: Vec::new(),
         failures,
         failure_count,
@@ -171,14 +174,16 @@ pub(crate) fn kept_file(log: &EventLog, hash: &str) -> Result<KeptFile, Status> 
     Ok(KeptFile { data })
 }
 
+/// The latest file with this name.
 fn find_kept_file(log: &EventLog, hash: &str) -> io::Result<Option<Bytes>> {
-    let mut found = None;
+    let mut found: Option<(u64, DataSpan)> = None;
     log.scan_outline(|event, data| {
-        if !hash.is_empty() && event.kept_file == hash {
-            found = Some(data);
+        let is_later = found.is_none_or(|(sequence, _)| sequence <= event.sequence);
+        if !hash.is_empty() && event.kept_file == hash && is_later {
+            found = Some((event.sequence, data));
         }
     })?;
-    found.map(|span| log.read(span)).transpose()
+    found.map(|(_, span)| log.read(span)).transpose()
 }
 
 pub(crate) fn outputs(log: &EventLog, label: &str) -> Result<ListOutputsResponse, Status> {

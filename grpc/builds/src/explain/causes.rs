@@ -9,7 +9,7 @@ use crate::{
         differences::{ActionDifference, ActionDifferences, DifferenceKind},
         paths::{is_generated, is_output},
     },
-    redact::redact_arguments,
+    secrets::Secrets,
 };
 use config::text::printable;
 use foldhash::{HashMap, HashSet, quality::RandomState};
@@ -208,23 +208,30 @@ impl CauseGraph {
         &mut self,
         [before, after]: [&str; 2],
         sides: [(&Action, &Command); 2],
+        secrets: &Secrets,
     ) -> NodeId {
         self.keyed_cause(Kind::Configuration, (before, after), || {
             let summary = format!("the configuration changed from {before} to {after}");
-            (summary, ActionDifferences::between(sides).shown)
+            (summary, ActionDifferences::between(sides, secrets).shown)
         })
     }
 
     /// One cause for the arguments of two actions, and one for each other field that differs.
-    pub(super) fn changed_command(&mut self, sides: [(&Action, &Command); 2]) -> Vec<NodeId> {
-        let (arguments, others): (Vec<_>, Vec<_>) = (ActionDifferences::between(sides).shown)
+    pub(super) fn changed_command(
+        &mut self,
+        sides: [(&Action, &Command); 2],
+        secrets: &Secrets,
+    ) -> Vec<NodeId> {
+        let (arguments, others): (Vec<_>, Vec<_>) = (ActionDifferences::between(sides, secrets)
+            .shown)
             .into_iter()
             .partition(|difference| difference.kind == DifferenceKind::Argument);
         let mut nodes = Vec::new();
         if !arguments.is_empty() {
             // A flag has another position in each action, so only its text identifies the cause.
             let [before, after] = sides.map(|(_, command)| &*command.arguments);
-            let changes = [only_in(before, after), only_in(after, before)];
+            let secrets = &secrets.clone().with_commands(sides.map(|(_, command)| command));
+            let changes = [only_in(before, after, secrets), only_in(after, before, secrets)];
             let describe = || (arguments_summary(&changes), arguments);
             nodes.push(self.keyed_cause(Kind::Command, &changes, describe));
         }
@@ -368,13 +375,10 @@ fn one_difference(path: &str, sides: [Option<String>; 2]) -> Vec<ActionDifferenc
 }
 
 /// The arguments that `others` lacks, without their secrets.
-fn only_in(arguments: &[String], others: &[String]) -> Vec<String> {
+fn only_in(arguments: &[String], others: &[String], secrets: &Secrets) -> Vec<String> {
     let others: HashSet<&String> = others.iter().collect();
-    let pairs = arguments.iter().zip(redact_arguments(arguments));
-    pairs
-        .filter(|(argument, _)| !others.contains(argument))
-        .map(|(_, shown)| shown.into_owned())
-        .collect()
+    let pairs = arguments.iter().zip(secrets.redact_arguments(arguments));
+    pairs.filter(|(argument, _)| !others.contains(argument)).map(|(_, shown)| shown).collect()
 }
 
 fn arguments_summary(changes: &[Vec<String>; 2]) -> String {
@@ -383,6 +387,7 @@ fn arguments_summary(changes: &[Vec<String>; 2]) -> String {
         [None, None] => "arguments were reordered or repeated".to_owned(),
         [None, Some(added)] => format!("arguments were added: {added}"),
         [Some(removed), None] => format!("arguments were removed: {removed}"),
+        _ if changes[0] == changes[1] => format!("a secret changed in {}", list(&changes[0])),
         [Some(before), Some(after)] => format!("arguments changed from {before} to {after}"),
     }
 }

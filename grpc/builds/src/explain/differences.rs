@@ -1,7 +1,7 @@
 //! The differences between two actions and their commands. Of many differences the first ones are
 //! listed and the others counted.
 
-use crate::redact::{REDACTED, redact_arguments, redact_variable};
+use crate::secrets::{REDACTED, Secrets};
 use config::text::printable;
 use proto::reapi::{
     Action, Command, Platform,
@@ -65,12 +65,14 @@ pub struct ActionDifferences {
 }
 
 impl ActionDifferences {
-    /// Compares two actions and their commands, without their inputs.
-    pub fn between(sides: [(&Action, &Command); 2]) -> Self {
+    /// Compares two actions and their commands, without their inputs. `secrets`: those of their
+    /// builds.
+    pub fn between(sides: [(&Action, &Command); 2], secrets: &Secrets) -> Self {
+        let secrets = &secrets.clone().with_commands(sides.map(|(_, command)| command));
         let mut differences = Self::default();
         differences.compare_actions(sides[0].0, sides[1].0);
-        differences.compare_commands(sides[0].1, sides[1].1);
-        differences.compare_platforms(sides);
+        differences.compare_commands(sides[0].1, sides[1].1, secrets);
+        differences.compare_platforms(sides, secrets);
         differences
     }
 
@@ -117,8 +119,8 @@ impl ActionDifferences {
 
     /// Compares the fields of the commands.
     #[expect(deprecated, reason = "what clients of API 2.1 and before say it by")]
-    fn compare_commands(&mut self, a: &Command, b: &Command) {
-        self.compare_arguments(&a.arguments, &b.arguments);
+    fn compare_commands(&mut self, a: &Command, b: &Command, secrets: &Secrets) {
+        self.compare_arguments(&a.arguments, &b.arguments, secrets);
         self.compare_pairs(
             DifferenceKind::Variable,
             [a, b].map(|command| {
@@ -126,6 +128,7 @@ impl ActionDifferences {
                 all.map(|EnvironmentVariable { name, value }| (name.as_str(), value.as_str()))
                     .collect()
             }),
+            secrets,
         );
         let lists: [fn(&Command) -> &[String]; 3] = [
             |command| &command.output_paths,
@@ -149,12 +152,12 @@ impl ActionDifferences {
     /// Compares the platforms: that of the action, or of its command if the action has none (REAPI,
     /// Action).
     #[expect(deprecated, reason = "what clients of API 2.1 and before say it by")]
-    fn compare_platforms(&mut self, sides: [(&Action, &Command); 2]) {
+    fn compare_platforms(&mut self, sides: [(&Action, &Command); 2], secrets: &Secrets) {
         let counts = sides.map(|(action, command)| {
             platform_pairs(action.platform.as_ref().or(command.platform.as_ref()))
         });
         if counts[0] != counts[1] {
-            return self.compare_pairs(DifferenceKind::Platform, counts);
+            return self.compare_pairs(DifferenceKind::Platform, counts, secrets);
         }
         // Equal platforms in different messages still give different digests.
         let sources = sides.map(|(action, command)| {
@@ -167,13 +170,13 @@ impl ActionDifferences {
 
     /// Skips equal arguments at the start and the end, so that one inserted argument is one
     /// difference.
-    fn compare_arguments(&mut self, a: &[String], b: &[String]) {
+    fn compare_arguments(&mut self, a: &[String], b: &[String], secrets: &Secrets) {
         let alike = |pair: &(&String, &String)| pair.0 == pair.1;
         let front = a.iter().zip(b).take_while(alike).count();
         let rest = (&a[front..], &b[front..]);
         let back = rest.0.iter().rev().zip(rest.1.iter().rev()).take_while(alike).count();
         let (a, b) = (&a[..a.len() - back], &b[..b.len() - back]);
-        let shown = [a, b].map(redact_arguments);
+        let shown = [a, b].map(|arguments| secrets.redact_arguments(arguments));
         for at in (front..a.len().max(b.len())).filter(|at| a.get(*at) != b.get(*at)) {
             let sides = shown.each_ref().map(|list| list.get(at).map(|one| format!("{one:?}")));
             self.add_redacted(DifferenceKind::Argument, &at.to_string(), sides);
@@ -186,7 +189,12 @@ impl ActionDifferences {
         self.add(kind, name, [a, b]);
     }
 
-    fn compare_pairs(&mut self, kind: DifferenceKind, [a, b]: [Vec<(&str, &str)>; 2]) {
+    fn compare_pairs(
+        &mut self,
+        kind: DifferenceKind,
+        [a, b]: [Vec<(&str, &str)>; 2],
+        secrets: &Secrets,
+    ) {
         let mut names: BTreeMap<&str, [Vec<&str>; 2]> = BTreeMap::new();
         for (side, pairs) in [a, b].into_iter().enumerate() {
             for (name, value) in pairs {
@@ -199,8 +207,9 @@ impl ActionDifferences {
                 [value] => Some(format!("{value:?}")),
                 several => Some(format!("{several:?}")),
             };
-            let redact =
-                |values: Vec<&str>| values.iter().map(|one| redact_variable(name, one)).collect();
+            let redact = |values: Vec<&str>| {
+                values.iter().map(|one| secrets.redact_variable(name, one)).collect()
+            };
             self.add_redacted(kind, name, sides.map(redact).map(text));
         }
     }
@@ -263,7 +272,7 @@ mod tests {
         ] {
             let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
             let mut differences = ActionDifferences::default();
-            differences.compare_arguments(&words(a), &words(b));
+            differences.compare_arguments(&words(a), &words(b), &Secrets::default());
             assert_eq!(lines(&differences), expect, "{a} {b}");
         }
     }
@@ -272,7 +281,11 @@ mod tests {
     fn a_name_that_is_said_twice_is_compared_with_all_its_values() {
         let mut differences = ActionDifferences::default();
         let a = vec![("p", "1"), ("p", "2"), ("q", "1")];
-        differences.compare_pairs(DifferenceKind::Platform, [a, vec![("p", "1"), ("r", "")]]);
+        differences.compare_pairs(
+            DifferenceKind::Platform,
+            [a, vec![("p", "1"), ("r", "")]],
+            &Secrets::default(),
+        );
         let expect = ["platform p [\"1\", \"2\"] \"1\"", "platform q \"1\" -", "platform r - \"\""];
         assert_eq!(lines(&differences), expect);
     }
@@ -281,7 +294,7 @@ mod tests {
     fn a_changed_secret_is_shown_as_changed() {
         let mut differences = ActionDifferences::default();
         let sides = ["old", "new"].map(|value| vec![("DB_PASSWORD", value), ("TOKEN", "same")]);
-        differences.compare_pairs(DifferenceKind::Variable, sides);
+        differences.compare_pairs(DifferenceKind::Variable, sides, &Secrets::default());
         assert_eq!(lines(&differences), ["variable DB_PASSWORD \"<redacted>\" \"<changed>\""]);
     }
 

@@ -2,7 +2,7 @@
 
 use crate::{
     calls::{BuildKey, report::action_digest},
-    explain::reader::Reader,
+    explain::{causes::shorten, reader::Reader},
     label::{is_target, without_configuration},
     queries::RecordedBuild,
 };
@@ -11,7 +11,7 @@ use foldhash::{HashMap, HashSet, quality::RandomState};
 use proto::node::{
     BuildAction, BuildSummary, CallFilter, StoredBuild, StoredTarget, build_action::Lookup,
 };
-use std::{hash::BuildHasher, ops::Range};
+use std::{cmp::Reverse, hash::BuildHasher, ops::Range, rc::Rc};
 use tonic::Status;
 
 /// Earlier builds that are listed: of the same instance, and of all.
@@ -38,10 +38,21 @@ pub(super) struct RecordedAction {
     pub(super) has_failed: bool,
     /// Whether two earlier runs produced different outputs.
     pub(super) is_unstable: bool,
+    /// See [`LocalStep`].
+    pub(super) is_local_step: bool,
     pub(super) refusal: Option<Box<str>>,
     /// From the lookup to the result, in Unix milliseconds.
     pub(super) ran_ms: Range<i64>,
     /// See `BuildAction.output_hashes`.
+    pub(super) output_hashes: Box<[u64]>,
+}
+
+/// An action that only an execution log has: the client did not look it up here.
+pub(super) struct LocalStep {
+    /// Stands for its command and inputs. No blob has it.
+    pub(super) digest: Digest,
+    pub(super) target: Rc<str>,
+    pub(super) mnemonic: Rc<str>,
     pub(super) output_hashes: Box<[u64]>,
 }
 
@@ -99,10 +110,28 @@ impl RecordedAction {
             was_cached: was_cached(&action),
             has_failed: !action.refused && (action.exit_code != 0 || !action.error.is_empty()),
             is_unstable: false,
+            is_local_step: false,
             refusal: action.refused.then(|| action.error.into()),
             ran_ms: action.looked_up_ms..ended_ms,
             output_hashes: action.output_hashes.into(),
         })
+    }
+
+    fn of_local_step(step: LocalStep, group: usize, build: usize) -> Self {
+        Self {
+            digest: step.digest,
+            group,
+            build,
+            lookup: Lookup::Unknown,
+            is_miss: false,
+            was_cached: false,
+            has_failed: false,
+            is_unstable: false,
+            is_local_step: true,
+            refusal: None,
+            ran_ms: 0..0,
+            output_hashes: step.output_hashes,
+        }
     }
 
     /// Adds what another node, or an older build, saw of the same action.
@@ -217,14 +246,59 @@ impl ActionHistory {
             self.groups[group].builds += 1;
             let actions = target.actions.into_iter();
             for new in actions.flat_map(|action| RecordedAction::new(action, group, number)) {
-                let next = self.actions.len();
-                let place = *self.earlier.entry(new.digest.hash_prefix()).or_insert(next);
-                if place == next {
-                    self.groups[group].earlier.push(place);
-                }
-                self.put(place, new);
+                self.add_earlier_action(new);
             }
         }
+    }
+
+    fn add_earlier_action(&mut self, action: RecordedAction) {
+        let next = self.actions.len();
+        let place = *self.earlier.entry(action.digest.hash_prefix()).or_insert(next);
+        if place == next {
+            self.groups[action.group].earlier.push(place);
+        }
+        self.put(place, action);
+    }
+
+    /// Up to `count` earlier builds that are likely to have the variants of the misses of
+    /// `target`, the likeliest first.
+    pub(super) fn builds_with_variants(&self, target: &str, count: usize) -> Vec<usize> {
+        let groups: HashSet<usize> =
+            self.misses(target).into_iter().map(|action| self.actions[action].group).collect();
+        let mut votes = vec![0_usize; self.builds.len()];
+        for group in groups {
+            let variants = self.groups[group].earlier.iter().map(|&place| &self.actions[place]);
+            let mut builds: Vec<_> = variants.map(|one| (!one.was_cached, one.build)).collect();
+            builds.sort_unstable();
+            builds.dedup();
+            for ((_, build), weight) in builds.into_iter().zip([8, 4, 2, 1]) {
+                votes[build] += weight;
+            }
+        }
+        // Builds without votes fill the list: a local step may have last run in any of them.
+        let mut builds: Vec<usize> = (1..self.builds.len()).collect();
+        builds.sort_by_key(|&build| Reverse(votes[build]));
+        builds.truncate(count);
+        builds
+    }
+
+    /// Those of the explained build move all earlier actions back.
+    pub(super) fn add_local_steps(&mut self, build: usize, steps: Vec<LocalStep>) {
+        let mut current = Vec::new();
+        for step in steps.into_iter().take(EARLIER_ACTIONS_MAX.saturating_sub(self.earlier.len())) {
+            let group = self.add_group(&StoredTarget {
+                target: shorten(&step.target),
+                mnemonic: shorten(&step.mnemonic),
+                ..StoredTarget::default()
+            });
+            let action = RecordedAction::of_local_step(step, group, build);
+            if build == 0 { current.push(action) } else { self.add_earlier_action(action) }
+        }
+        let count = current.len();
+        self.actions.splice(self.current..self.current, current);
+        self.current += count;
+        let grouped = self.groups.iter_mut().flat_map(|group| &mut group.earlier);
+        grouped.chain(self.earlier.values_mut()).for_each(|place| *place += count);
     }
 
     /// Finds the misses that recent builds in other instances had in their cache.

@@ -6,7 +6,8 @@
 //! 3. If a changed input is the output of another action, that action is compared too.
 //! 4. `causes` holds the results as a graph, and counts the misses that each root cause reaches.
 //!
-//! `logs` builds the same graph from two execution logs of Bazel, for builds that upload no inputs.
+//! Actions that run on a client upload no inputs. `logs` reads those from Bazel's execution logs:
+//! from the ones that builds have uploaded, or from two files.
 
 mod analysis;
 mod causes;
@@ -22,7 +23,9 @@ use crate::{
     Builds,
     blocking::run_blocking,
     calls::report,
-    explain::{analysis::Analysis, history::ActionHistory, reader::Reader},
+    explain::{
+        analysis::Analysis, history::ActionHistory, logs::uploaded::UploadedLogs, reader::Reader,
+    },
     label::is_target,
     queries::{no_such_build, with_gaps},
 };
@@ -30,7 +33,7 @@ use config::text::{format_count, format_duration, printable, shell_word};
 use net::protocol::error_status::stopping_status;
 use proto::node::{
     BuildExplanation, BuildSummary, CallFilter, CauseAction, ExplainBuildRequest, MissCause,
-    StoredBuild,
+    StoredBuild, miss_cause::Kind,
 };
 use serde_json::{Value, json};
 use tonic::Status;
@@ -87,18 +90,19 @@ fn explain_blocking(
     if history.is_partial {
         notes.push("Not all earlier builds were searched.".to_owned());
     }
-    let mut explanation = Analysis::new(reader, &history, &build.instance_name).explain(&misses);
-    text_diff::add_diffs(reader, &build.instance_name, &mut explanation.causes);
+    let mut explanation = analyze(reader, &mut history, &build.instance_name, target);
+    text_diff::add_diffs(reader, build, &mut explanation.causes);
     if reader.is_stopped() {
         notes.push("The analysis hit its time limit, and is incomplete.".to_owned());
     }
-    if explanation.causes.iter().any(|cause| cause.summary == analysis::INPUTS_MISSING) {
+    if explanation.causes.iter().any(needs_logs) {
         let flag = if target.is_empty() { String::new() } else { shell_word(&printable(target)) };
         let flag = if target.is_empty() { flag } else { format!(" --target {flag}") };
         notes.push(format!(
-            "Builds without remote execution do not upload their inputs. To see which differ, run \
-             both builds with --execution_log_compact_file=FILE (before Bazel 7.1: \
-             --execution_log_json_file=FILE), then run: ringforge explain{flag} --logs OLD NEW"
+            "Actions that run on a client do not upload their inputs. To see which differ, run \
+             both builds with --execution_log_compact_file=FILE and --bes_backend, which uploads \
+             the log. Or compare the files (before Bazel 7.1: --execution_log_json_file=FILE): \
+             ringforge explain{flag} --logs OLD NEW"
         ));
     }
     explanation.notes.extend(notes);
@@ -106,6 +110,37 @@ fn explain_blocking(
     let place = format!("build {} ({} ago)", build.id, format_duration(ago));
     let subject = subject(explanation.misses, target, &place);
     Ok(BuildExplanation { build: Some(build.clone()), subject, ..explanation })
+}
+
+/// Execution logs are large, so they are read only if the CAS leaves a question open.
+fn analyze(
+    reader: &Reader,
+    history: &mut ActionHistory,
+    instance: &str,
+    target: &str,
+) -> BuildExplanation {
+    let run = |history: &ActionHistory, logs: &UploadedLogs| {
+        Analysis::new(reader, history, instance, logs).explain(&history.misses(target))
+    };
+    let mut explanation = run(history, &UploadedLogs::default());
+    // A generated input without a known producer may come from a local step.
+    let may_be_output = |cause: &MissCause| input_path(cause).is_some_and(paths::is_generated);
+    if explanation.causes.iter().any(|cause| needs_logs(cause) || may_be_output(cause)) {
+        let logs = UploadedLogs::load(reader, instance, history, target);
+        if !logs.is_empty() && !reader.is_stopped() {
+            explanation = run(history, &logs);
+        }
+        explanation.notes.extend(logs.notes);
+    }
+    explanation
+}
+
+fn needs_logs(cause: &MissCause) -> bool {
+    [analysis::INPUTS_MISSING, analysis::ACTION_MISSING].contains(&&*cause.summary)
+}
+
+fn input_path(cause: &MissCause) -> Option<&str> {
+    Some(&cause.differences.first().filter(|_| cause.kind() == Kind::Input)?.name)
 }
 
 /// The build that a request names, and the records that the nodes have of it.

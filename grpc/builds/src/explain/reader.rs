@@ -4,6 +4,7 @@
 use crate::{
     Builds, lock,
     queries::{RecordedBuild, add_gaps},
+    secrets::{Secrets, fingerprints::Fingerprints},
 };
 use base::digest::Digest;
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use cache::{Access, Cas};
 use exec::{check_message_size, decode_message};
 use foldhash::{HashMap, HashSet};
 use futures_lite::future::block_on;
+use net::protocol::reapi::{digest_from_proto, parse_digest_function};
 use prost::{Message, Name};
 use proto::node::{CallFilter, StoredBuild};
 use std::{
@@ -30,6 +32,8 @@ const BATCH_BYTES_MAX: u64 = 4 << 20;
 pub(super) struct Reader {
     builds: Builds,
     gaps: Mutex<Vec<String>>,
+    /// By the ID of their build.
+    fingerprints: Mutex<HashMap<String, Option<Arc<Fingerprints>>>>,
     started: Instant,
     caller: Weak<()>,
 }
@@ -42,6 +46,7 @@ impl Reader {
             Self {
                 builds,
                 gaps: Mutex::default(),
+                fingerprints: Mutex::default(),
                 started: Instant::now(),
                 caller: Arc::downgrade(&caller),
             },
@@ -87,6 +92,39 @@ impl Reader {
         let (encoded, gaps) = block_on(read).unwrap_or_default();
         add_gaps(&mut lock(&self.gaps), gaps);
         encoded.into_iter().filter_map(|record| StoredBuild::decode(&*record).ok()).collect()
+    }
+
+    /// The secret values that these builds have declared.
+    pub(super) fn secrets<'a>(
+        &self,
+        instance: &str,
+        builds: impl IntoIterator<Item = &'a str>,
+    ) -> Secrets {
+        let mut known = lock(&self.fingerprints);
+        Secrets::with_fingerprints(builds.into_iter().filter_map(|id| {
+            let read = || self.or_gap(id, block_on(self.builds.context.fingerprints(instance, id)));
+            known.entry(id.to_owned()).or_insert_with(read).clone()
+        }))
+    }
+
+    /// The digest of a build's execution log, if Bazel has uploaded one.
+    pub(super) fn execution_log(&self, instance: &str, id: &str) -> Option<Digest> {
+        let file = self.or_gap(id, block_on(self.builds.execution_log(instance, id)))?;
+        let function = parse_digest_function(file.digest_function).ok()?;
+        digest_from_proto(function, file.digest.as_ref())
+    }
+
+    /// The memory that the execution logs of this analysis may take.
+    pub(super) fn log_bytes_max(&self) -> usize {
+        self.builds.context.log_bytes_max
+    }
+
+    fn or_gap<T>(&self, build: &str, outcome: Result<Option<T>, Status>) -> Option<T> {
+        outcome.unwrap_or_else(|error| {
+            let gap = format!("the events of build {build}: {}", error.message());
+            add_gaps(&mut lock(&self.gaps), [gap]);
+            None
+        })
     }
 
     pub(super) fn read_blob(&self, instance: &str, digest: Digest) -> Option<Bytes> {

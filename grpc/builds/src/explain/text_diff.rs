@@ -3,10 +3,13 @@
 use crate::{
     explain::reader::Reader,
     findings::parse_digest_text,
-    redact::{is_secret_file, redact_file_line},
+    secrets::{
+        Secrets,
+        patterns::{is_secret_file, redact_file_line},
+    },
 };
 use config::text::printable;
-use proto::node::{MissCause, miss_cause::Kind};
+use proto::node::{BuildSummary, MissCause, miss_cause::Kind};
 use similar::TextDiff;
 use std::time::Duration;
 
@@ -19,7 +22,8 @@ const LINE_CHARS_MAX: usize = 200;
 /// After this time the diff is still correct, but may not be the shortest.
 const TIME_MAX: Duration = Duration::from_millis(200);
 
-pub(super) fn add_diffs(reader: &Reader, instance: &str, causes: &mut [MissCause]) {
+pub(super) fn add_diffs(reader: &Reader, build: &BuildSummary, causes: &mut [MissCause]) {
+    let instance = &*build.instance_name;
     let read = |side: &Option<String>| {
         let (kind, rest) = side.as_ref()?.split_once(' ')?;
         let digest = parse_digest_text(rest.split(' ').next()?)?;
@@ -32,12 +36,14 @@ pub(super) fn add_diffs(reader: &Reader, instance: &str, causes: &mut [MissCause
             && let Some(before) = read(&file.before)
             && let Some(after) = read(&file.after)
         {
-            cause.diff = diff(&file.name, &before, &after);
+            let earlier = cause.origins.iter().map(|origin| &*origin.earlier_build);
+            let secrets = reader.secrets(instance, earlier.chain([&*build.id]));
+            cause.diff = diff(&file.name, &before, &after, &secrets);
         }
     }
 }
 
-fn diff(path: &str, before: &str, after: &str) -> Vec<String> {
+fn diff(path: &str, before: &str, after: &str, secrets: &Secrets) -> Vec<String> {
     if is_secret_file(path, before) || is_secret_file(path, after) {
         return vec!["(not shown, because the file may hold secrets)".to_owned()];
     }
@@ -45,7 +51,7 @@ fn diff(path: &str, before: &str, after: &str) -> Vec<String> {
     let text = diff.unified_diff().context_radius(CONTEXT_LINES).to_string();
     let mut lines = text.lines().map(|line| {
         let (mark, content) = line.split_at(line.floor_char_boundary(1));
-        let shown = printable(&redact_file_line(content));
+        let shown = printable(&redact_file_line(&secrets.mask(content)));
         let end = shown.char_indices().nth(LINE_CHARS_MAX).map(|(end, _)| end);
         format!("{mark}{}{}", &shown[..end.unwrap_or(shown.len())], end.map_or("", |_| "…"))
     });
@@ -83,9 +89,13 @@ mod tests {
             ("a", "", "-----BEGIN PRIVATE KEY-----\n", hidden),
         ] {
             let expected = expected.replace('*', "<redacted>");
-            assert_eq!(diff(path, before, after).join("|"), expected, "{path}");
+            assert_eq!(
+                diff(path, before, after, &Secrets::default()).join("|"),
+                expected,
+                "{path}"
+            );
         }
-        let long = diff("a", "", &"line\n".repeat(100));
+        let long = diff("a", "", &"line\n".repeat(100), &Secrets::default());
         assert_eq!((long.len(), &*long[LINES_MAX]), (LINES_MAX + 1, "(71 more lines)"));
     }
 }

@@ -12,10 +12,7 @@ use exec::{
     ExecError, ExecuteCall, ExecuteOutcome, Executions, NodeLoad, OperationWatch, Requester,
 };
 use proto::node::{NonReproducibleAction, ResultWriter, result_writer::Kind};
-use std::{
-    sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{sync::Arc, time::Duration};
 
 /// How often the queue of the cluster is checked.
 const POLL: Duration = Duration::from_millis(250);
@@ -89,13 +86,12 @@ async fn rerun(
         return Err(error);
     }
     let (kind, node) = (Kind::Executed.into(), executions.node_id().to_owned());
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let second = ResultRecord {
         instance: instance.to_owned(),
         action,
         result: outcome.result.clone().unwrap_or_default(),
         writer: Some(ResultWriter { kind, node, target, mnemonic, ..ResultWriter::default() }),
-        time_ms: now.as_millis().try_into().unwrap_or(i64::MAX),
+        time_ms: crate::now_ms(),
     };
     let has_failed = outcome.error.is_some() || second.result.exit_code != 0;
     findings

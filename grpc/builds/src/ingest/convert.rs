@@ -1,11 +1,8 @@
 //! Turns Bazel's events into stored events. Only the fields that are named here reach the disk.
 
 use crate::{
-    ingest::{
-        ci::details_from_environment,
-        secrets::{ConsoleState, Secrets},
-    },
-    redact::redact_arguments,
+    ingest::ci::details_from_environment,
+    secrets::{FINGERPRINTS_FILE, Secrets, console::ConsoleState},
 };
 use base::digest::digest_message;
 use foldhash::{HashSet, quality::RandomState};
@@ -35,6 +32,8 @@ const OUTPUTS_MAX: usize = 20;
 const SET_ENTRIES_MAX: usize = 10_000;
 /// Different messages of failed targets that are stored.
 const FAILURE_MESSAGES_MAX: usize = 1000;
+/// What versions of Bazel call the compact execution log.
+const EXECUTION_LOG_NAMES: [&str; 2] = ["execution_log.binpb.zst", "execution.log"];
 
 /// What the events of a stream say about its later ones.
 #[derive(Default)]
@@ -129,6 +128,7 @@ pub(super) fn convert(event: bep::BuildEvent, facts: &mut StreamFacts) -> Conver
         (Some(payload), _) => out.add_about_invocation(payload),
         (None, _) => {}
     }
+    out.add_fingerprints();
     out
 }
 
@@ -155,6 +155,12 @@ impl Converted<'_> {
 
     fn add_details(&mut self, details: InvocationDetails) {
         self.add(Content::Details(details));
+    }
+
+    fn add_fingerprints(&mut self) {
+        if let Some(fingerprints) = self.facts.secrets.take_fingerprints() {
+            self.add_with_data(Content::KeptFile(FINGERPRINTS_FILE.to_owned()), fingerprints);
+        }
     }
 
     fn add_about_invocation(&mut self, payload: Payload) {
@@ -213,8 +219,8 @@ impl Converted<'_> {
     }
 
     fn option_list(&self, all: &[String]) -> OptionList {
-        let options = redact_arguments(all).into_iter().take(OPTIONS_MAX);
-        let options = options.map(|option| name(&self.facts.secrets.mask(&option))).collect();
+        let options = self.facts.secrets.redact_arguments(all).into_iter().take(OPTIONS_MAX);
+        let options = options.map(|option| name(&option)).collect();
         let is_altered =
             |one: &String| one.len() > NAME_BYTES_MAX || one.contains(char::is_control);
         let is_cut = all.len() > OPTIONS_MAX || all.iter().any(is_altered);
@@ -237,6 +243,10 @@ impl Converted<'_> {
         if let Some(report) = logs.iter().find(|log| log.name == "coverage_report.lcov") {
             self.files_to_keep.push(self.file(report));
             self.add(Content::Coverage(self.file(report)));
+        }
+        // It has the environments of all actions, so it stays in the CAS, as their commands do.
+        if let Some(log) = logs.iter().find(|log| EXECUTION_LOG_NAMES.contains(&&*log.name)) {
+            self.add(Content::ExecutionLog(self.file(log)));
         }
     }
 

@@ -8,14 +8,11 @@
 
 mod ci;
 mod convert;
-mod secrets;
+mod resumed;
 
 use crate::{
     BuildContext,
-    events::{
-        limits::{drop_events, is_about_failure},
-        summary::source,
-    },
+    events::limits::{drop_events, is_about_failure},
     ingest::convert::{Converted, StreamFacts, convert, finish, remote_instance_name},
     nodes::Node,
     now_ms,
@@ -28,6 +25,7 @@ use futures_util::{
     future::join_all,
     stream::{self, BoxStream, StreamExt},
 };
+use http2::LowWatermark;
 use net::{
     auth::{Caller, Permission},
     protocol::{
@@ -44,7 +42,7 @@ use proto::{
         PublishBuildToolEventStreamResponse as Acknowledgement, StreamId, build_event::Event,
     },
     node::{
-        EventBatch, InvocationFile, InvocationName, InvocationSource, SequenceRange, StoredEvent,
+        EventBatch, InvocationFile, InvocationSource, SequenceRange, StoredEvent,
         event_batch::StreamState, stored_event::Content,
     },
 };
@@ -59,6 +57,9 @@ use tonic::{Code, Status, Streaming};
 const BATCH_BYTES: usize = 256 << 10;
 const BATCH_EVENTS: u64 = 5000;
 const BATCH_AGE: Duration = Duration::from_millis(500);
+/// While a few events keep arriving, they are read and stored at this interval. A wake-up for each
+/// would cost more than the event, on the data core too. Pages update every two seconds.
+const TRICKLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A silent stream tells its replicas this often that the client is still there.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 /// A stream that reaches one of these is taken for endless.
@@ -85,6 +86,8 @@ pub struct Publisher {
     pub check_access: AccessCheck,
     /// True once the node closes its connections.
     pub closing: watch::Receiver<bool>,
+    /// That of the request's body.
+    pub low_watermark: LowWatermark,
 }
 
 type AccessCheck = Box<dyn Fn(&str) -> Result<(), Status> + Send + Sync>;
@@ -124,6 +127,17 @@ fn request_status(status: Status) -> Status {
     }
 }
 
+fn check_stream_id(StreamId { invocation_id, build_id, .. }: &StreamId) -> Result<(), Status> {
+    let is_valid = |id: &str| id.len() <= ID_BYTES_MAX && !id.contains(char::is_control);
+    if !invocation_id.is_empty() && is_valid(invocation_id) && is_valid(build_id) {
+        return Ok(());
+    }
+    Err(Status::invalid_argument(format!(
+        "a build event needs a stream_id with an invocation_id of 1 to {ID_BYTES_MAX} printable \
+         bytes"
+    )))
+}
+
 struct Ingest {
     context: BuildContext,
     publisher: Publisher,
@@ -139,6 +153,8 @@ struct Ingest {
     batch_bytes: usize,
     /// When the batch is stored, even if it is empty.
     due: Instant,
+    /// Whether small events wait in the request's body until then.
+    is_trickling: bool,
     /// Acknowledged events that no node has stored, which the next batch reports.
     lost: Option<SequenceRange>,
     failed_replicas: Vec<(Node, Instant)>,
@@ -161,22 +177,17 @@ impl Ingest {
         let ordered = first.ordered_build_event.as_ref();
         let stream_id = ordered.and_then(|ordered| ordered.stream_id.clone()).unwrap_or_default();
         let (id, build_id) = (stream_id.invocation_id.clone(), stream_id.build_id.clone());
-        let is_valid = |id: &str| id.len() <= ID_BYTES_MAX && !id.contains(char::is_control);
-        if id.is_empty() || !is_valid(&id) || !is_valid(&build_id) {
-            return Err(Status::invalid_argument(format!(
-                "a build event needs a stream_id with an invocation_id of 1 to {ID_BYTES_MAX} \
-                 printable bytes"
-            )));
-        }
+        check_stream_id(&stream_id)?;
         let mut own = InvocationSource {
             id,
             instance_name: first.project_id.clone(),
             caller: caller.to_string(),
             build_id,
         };
+        let is_resumed = ordered.is_none_or(|ordered| ordered.sequence_number != 1);
         let mut is_writable = true;
         if first.project_id.is_empty() {
-            if ordered.is_some_and(|ordered| ordered.sequence_number == 1) {
+            if !is_resumed {
                 let event = ordered.and_then(|ordered| ordered.event.as_ref()?.event.as_ref());
                 let started =
                     if let Some(Event::BazelEvent(any)) = event { of_any(any) } else { None };
@@ -184,22 +195,27 @@ impl Ingest {
                     started.as_ref().and_then(remote_instance_name).unwrap_or_default().to_owned();
                 check_access(&own.instance_name)?;
             } else {
-                own.instance_name = instance_of_resumed(&context, &own).await;
+                own.instance_name = resumed::instance(&context, &own).await;
                 is_writable = check_access(&own.instance_name).is_ok();
             }
+        }
+        let mut facts = StreamFacts::new(&own.instance_name);
+        if is_resumed && is_writable {
+            facts.secrets = resumed::secrets(&context, &own).await;
         }
         Ok(Self {
             full_stream: context.full_streams.clone().try_acquire_owned().ok(),
             context,
             publisher,
             stream_id,
-            facts: StreamFacts::new(&own.instance_name),
+            facts,
             source: is_writable.then_some(own),
             acknowledgements,
             next_sequence: None,
             batch: EventBatch::default(),
             batch_bytes: 0,
             due: Instant::now() + HEARTBEAT_INTERVAL,
+            is_trickling: false,
             lost: None,
             failed_replicas: Vec::new(),
             kept_files: HashSet::default(),
@@ -236,11 +252,12 @@ impl Ingest {
             tokio::select! {
                 biased;
                 () = &mut closed => return Err(stopping_status()),
-                () = &mut timer => self.flush(StreamState::Open).await,
                 request = requests.message() => match request.map_err(request_status)? {
                     Some(request) => self.add(request).await?,
                     None => return Ok(()),
                 },
+                // Last, so that the batch has the events below the low watermark.
+                () = &mut timer => self.flush_when_due().await,
             }
         }
         Err(Status::invalid_argument("a stream of build events may stay open for at most 7 days"))
@@ -250,7 +267,7 @@ impl Ingest {
         let ordered = request.ordered_build_event.unwrap_or_default();
         let sequence = self.check_sequence(ordered.sequence_number)?;
         if self.batch.range.is_none() {
-            self.due = Instant::now() + BATCH_AGE;
+            self.due = self.due.min(Instant::now() + BATCH_AGE);
         }
         let range =
             self.batch.range.get_or_insert(SequenceRange { first: sequence, last: sequence });
@@ -350,6 +367,22 @@ impl Ingest {
         self.batch.events.push(StoredEvent { sequence, ..event });
     }
 
+    async fn flush_when_due(&mut self) {
+        let has_events = self.batch.range.is_some();
+        // A trickle that has ended needs no heartbeat yet.
+        if has_events || !self.is_trickling {
+            self.flush(StreamState::Open).await;
+        }
+        self.start_interval(has_events);
+    }
+
+    fn start_interval(&mut self, is_trickling: bool) {
+        self.is_trickling = is_trickling;
+        self.publisher.low_watermark.set(is_trickling);
+        self.due =
+            Instant::now() + if is_trickling { TRICKLE_INTERVAL } else { HEARTBEAT_INTERVAL };
+    }
+
     /// Stores the batch, and acknowledges its events.
     async fn flush(&mut self, state: StreamState) {
         let mut batch = std::mem::take(&mut self.batch);
@@ -370,7 +403,8 @@ impl Ingest {
         if !self.replicate(batch).await {
             self.lost = range;
         }
-        (self.batch_bytes, self.due) = (0, Instant::now() + HEARTBEAT_INTERVAL);
+        self.batch_bytes = 0;
+        self.start_interval(false);
         if let Some(range) = acknowledged {
             // If the client has gone, reading its next request fails.
             let _ = self.acknowledgements.send(Ok((self.stream_id.clone(), range))).await;
@@ -412,15 +446,4 @@ impl Ingest {
         }
         false
     }
-}
-
-/// The instance in which an earlier stream began this invocation; empty if no node knows.
-async fn instance_of_resumed(context: &BuildContext, own: &InvocationSource) -> String {
-    let name = InvocationName { id: own.id.clone(), instance_name: None };
-    let is_same = |known: &InvocationSource| {
-        (&known.id, &known.caller, &known.build_id) == (&own.id, &own.caller, &own.build_id)
-    };
-    let replicas = context.find_replicas(name, false, is_same).await;
-    let replicas = replicas.map(|found| found.responses).unwrap_or_default();
-    replicas.first().map(|(_, summary)| source(summary).instance_name.clone()).unwrap_or_default()
 }

@@ -1,15 +1,19 @@
-//! One build: its events joined with its calls.
+//! One build: its events joined with its calls, and what its events say about its actions.
 
 use crate::{
-    Builds,
+    BuildContext, Builds, Viewer,
     calls::report::action_digest,
     events::summary::source,
     queries::{add_gaps, no_such_build},
+    secrets::{FINGERPRINTS_FILE, Secrets, fingerprints::Fingerprints},
 };
+use net::auth::Caller;
 use proto::node::{
     BuildReport, ExecutionFilter, GetBuildRequest, GetInvocationRequest, Invocation,
-    InvocationFailure,
+    InvocationFailure, InvocationFile, InvocationFilter, InvocationName, ListInvocationsRequest,
+    ReadKeptFileRequest,
 };
+use std::sync::Arc;
 use tonic::{Code, Status};
 
 /// A build has at least one of the two.
@@ -53,6 +57,56 @@ impl Builds {
             }
         }
         Ok(Build { events: Some(events), calls: None })
+    }
+
+    /// The execution log that a build has announced in its events.
+    pub(crate) async fn execution_log(
+        &self,
+        instance: &str,
+        id: &str,
+    ) -> Result<Option<InvocationFile>, Status> {
+        let Some(name) = self.events_name(instance, id).await? else { return Ok(None) };
+        let request =
+            GetInvocationRequest { name: Some(name), target_count: 1, ..Default::default() };
+        Ok(found(self.invocation(request).await)?.and_then(|events| events.execution_log))
+    }
+
+    /// Finds the events of a build whose calls are in `instance`. `--bes_instance_name` may put
+    /// them in another one.
+    async fn events_name(
+        &self,
+        instance: &str,
+        id: &str,
+    ) -> Result<Option<InvocationName>, Status> {
+        if id.is_empty() {
+            return Ok(None);
+        }
+        let filter = Some(InvocationFilter { ids: vec![id.to_owned()], ..Default::default() });
+        let list = self.list_invocations(ListInvocationsRequest { filter, count: 0 }).await?;
+        let instances = list.invocations.iter().map(|summary| &source(summary).instance_name);
+        let best = instances.min_by_key(|name| *name != instance).cloned();
+        Ok(best.map(|name| InvocationName { id: id.to_owned(), instance_name: Some(name) }))
+    }
+}
+
+impl BuildContext {
+    /// The secret values that a build has declared in its events.
+    pub async fn secrets(&self, instance: &str, id: &str) -> Result<Secrets, Status> {
+        Ok(Secrets::with_fingerprints(self.fingerprints(instance, id).await?))
+    }
+
+    pub(crate) async fn fingerprints(
+        &self,
+        instance: &str,
+        id: &str,
+    ) -> Result<Option<Arc<Fingerprints>>, Status> {
+        // A viewer who may not read the events must not see more for that.
+        let builds = Builds::new(self.clone(), Viewer::new(Caller::peer(&self.node.node_id)));
+        let Some(name) = builds.events_name(instance, id).await? else { return Ok(None) };
+        let request = ReadKeptFileRequest { name: Some(name), hash: FINGERPRINTS_FILE.to_owned() };
+        let Some(file) = found(builds.kept_file(request).await)? else { return Ok(None) };
+        let damaged = || Status::data_loss("the fingerprints of this build's secrets are damaged");
+        Ok(Some(Arc::new(Fingerprints::decode(&file.data).ok_or_else(damaged)?)))
     }
 }
 

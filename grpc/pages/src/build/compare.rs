@@ -8,7 +8,7 @@ use crate::{
 };
 use builds::{
     events::summary::{details, source},
-    redact::REDACTED,
+    secrets::REDACTED,
 };
 use proto::node::{
     GetInvocationRequest, Invocation, InvocationDetails, InvocationFilter, InvocationName,

@@ -1,6 +1,6 @@
 //! The files that build events name. Logs of failures and the profile are kept with their build;
-//! those copies come first, because their secrets are masked. All others are in the CAS, if the
-//! client uploaded them.
+//! their secrets were masked when they arrived. All others are in the CAS, if the client uploaded
+//! them, and logs among them are masked as they are read.
 
 use crate::{
     StatusPages,
@@ -13,6 +13,7 @@ use crate::{
     page::{Page, PageRequest, PageResult, message_json},
 };
 use base::digest::Digest;
+use builds::secrets::Secrets;
 use bytes::Bytes;
 use cache::Access;
 use futures_util::{StreamExt, stream};
@@ -23,9 +24,13 @@ use net::{
 use proto::node::{InvocationFailure, InvocationFile, ReadKeptFileRequest, TestAttempt};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
+use tonic::Status;
 
 /// Larger files are only offered as downloads.
 const READ_BYTES_MAX: u64 = 32 << 20;
+
+/// Other downloads are outputs, which must stay as they were built.
+const LOG_NAMES: [&str; 4] = ["test.log", "test.xml", "stdout", "stderr"];
 
 /// Limits the files that all pages have in memory.
 static FILES_IN_MEMORY: Semaphore = Semaphore::const_new(2);
@@ -33,13 +38,15 @@ static FILES_IN_MEMORY: Semaphore = Semaphore::const_new(2);
 /// `/build/ID/file/HASH/SIZE?cas_instance=NAME&name=FILE`
 pub(crate) async fn download(pages: &StatusPages, request: &PageRequest) -> PageResult {
     let (digest, build) = (request.digest()?, OpenBuild::open_summary(pages, request).await?);
-    let kept = async {
-        let _permits = build.reserve(digest.size()).await;
-        build.read_kept(digest).await
-    };
-    let Some(data) = kept.await else {
-        return download_blob(pages, request, digest, &request.parameter("cas_instance")).await;
-    };
+    let instance = request.parameter("cas_instance");
+    let is_log = LOG_NAMES.contains(&&*request.parameter("name"));
+    let permits = build.reserve(digest.size()).await;
+    let mut masked = build.read_kept(digest).await;
+    if masked.is_none() && is_log && !build.secrets().await?.is_empty() {
+        masked = build.read_from_cas(digest, &instance).await;
+    }
+    drop(permits);
+    let Some(data) = masked else { return download_blob(pages, request, digest, &instance).await };
     let size = data.len() as u64;
     request.caller.charge_bytes(size)?;
     let content = stream::once(async { Ok(data) }).boxed();
@@ -105,11 +112,11 @@ impl OpenBuild<'_> {
         parsed.await.ok()
     }
 
-    /// Waits until a file may be in memory, twice while it is assembled.
+    /// Waits until a file may be in memory, three times while it is masked.
     async fn reserve(&self, size: u64) -> impl Send + use<> {
         let bytes = size.min(READ_BYTES_MAX);
         let place = FILES_IN_MEMORY.acquire().await;
-        (place, self.pages.context.builds.reserve_memory(2 * bytes).await)
+        (place, self.pages.context.builds.reserve_memory(3 * bytes).await)
     }
 
     async fn read(&self, file: &InvocationFile) -> Option<Bytes> {
@@ -123,11 +130,22 @@ impl OpenBuild<'_> {
         if let Some(kept) = self.read_kept(digest).await {
             return Some(kept);
         }
-        if !self.request.caller.has_permission(Permission::Read, &file.instance_name) {
+        self.read_from_cas(digest, &file.instance_name).await
+    }
+
+    async fn read_from_cas(&self, digest: Digest, instance: &str) -> Option<Bytes> {
+        if !self.request.caller.has_permission(Permission::Read, instance) {
             return None;
         }
-        let cas = self.pages.context.cache.cas(&file.instance_name, Access::Operator);
-        cas.read(digest, READ_BYTES_MAX).await.ok()
+        let cas = self.pages.context.cache.cas(instance, Access::Operator);
+        let content = cas.read(digest, READ_BYTES_MAX).await.ok()?;
+        let secrets = self.secrets().await.ok()?.clone();
+        tokio::task::spawn_blocking(move || secrets.mask_file(content)).await.ok()
+    }
+
+    async fn secrets(&self) -> Result<&Secrets, Status> {
+        let read = || self.pages.context.builds.secrets(self.name.instance_name(), &self.name.id);
+        self.secrets.get_or_try_init(read).await
     }
 
     async fn read_kept(&self, digest: Digest) -> Option<Bytes> {

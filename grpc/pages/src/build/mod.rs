@@ -21,6 +21,7 @@ use crate::{
     page::{PageError, PageRequest, message_json},
 };
 use base::env::clock::unix_ms;
+use builds::secrets::Secrets;
 use config::text::query_value;
 use proto::node::{
     GetInvocationRequest, Invocation, InvocationFilter, InvocationName, InvocationSummary,
@@ -28,6 +29,7 @@ use proto::node::{
 };
 use serde_json::{Value, json};
 use std::{ops::Range, time::SystemTime};
+use tokio::sync::OnceCell;
 
 const DAY_MS: i64 = 24 * 60 * 60 * 1000;
 const DAYS_DEFAULT: i64 = 30;
@@ -42,6 +44,8 @@ struct OpenBuild<'a> {
     /// The whole ID and the instance, so that further calls find the same invocation.
     name: InvocationName,
     invocation: Invocation,
+    /// Read with the first file that comes from the CAS.
+    secrets: OnceCell<Secrets>,
 }
 
 impl<'a> OpenBuild<'a> {
@@ -59,7 +63,7 @@ impl<'a> OpenBuild<'a> {
         let source = invocation.summary.as_ref().and_then(|summary| summary.source.clone());
         let source = source.unwrap_or_default();
         let name = InvocationName { id: source.id, instance_name: Some(source.instance_name) };
-        Self { pages, request, name, invocation }
+        Self { pages, request, name, invocation, secrets: OnceCell::new() }
     }
 
     /// Opens it for a page that lists no targets.

@@ -40,7 +40,12 @@ impl PublishBuildEvent for BuildEventService {
             allowed.map_err(|denied| context.denial_status(&denied))?;
             context.check_instance(instance)
         });
-        let publisher = Publisher { caller, check_access, closing: self.context.closing.clone() };
+        let publisher = Publisher {
+            caller,
+            check_access,
+            closing: self.context.closing.clone(),
+            low_watermark: extensions.get().cloned().unwrap_or_default(),
+        };
         ingest::receive(&self.context.builds, publisher, requests).await.map(Response::new)
     }
 }

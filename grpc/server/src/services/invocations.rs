@@ -1,6 +1,7 @@
 //! `ringforge.v1.Invocations`: queries about build events, for commands and other nodes.
 
 use crate::services::ServiceContext;
+use builds::secrets::FINGERPRINTS_FILE;
 use net::auth::RequestHead;
 use proto::node::{
     ConsoleChunk, EventBatch, GetHistoryRequest, GetHistoryResponse, GetInvocationRequest,
@@ -47,6 +48,10 @@ impl Invocations for InvocationsService {
         &self,
         request: Request<ReadKeptFileRequest>,
     ) -> Result<Response<KeptFile>, Status> {
+        if request.get_ref().hash == FINGERPRINTS_FILE {
+            self.context
+                .check_is_peer(RequestHead::of(request.metadata(), request.extensions()))?;
+        }
         self.context.builds_for(&request)?.kept_file(request.into_inner()).await.map(Response::new)
     }
 

@@ -33,7 +33,7 @@ use tonic::Status;
 
 /// Longer requests are read, and longer uploads hashed, while they arrive.
 const WHOLE_BYTES_MAX: usize = 64 << 10;
-const BUILD_EVENTS_PATH: &str = "/google.devtools.build.v1.PublishBuildEvent/";
+pub(super) const BUILD_EVENTS_PATH: &str = "/google.devtools.build.v1.PublishBuildEvent/";
 
 /// What all calls with the same headers have in common.
 #[derive(Clone, Copy)]

@@ -217,6 +217,9 @@ impl CallRequest for Request<RequestBody> {
         call: &GrpcCall,
     ) -> Result<ServiceReply, Status> {
         let (mut parts, body) = self.into_parts();
+        if parts.uri.path().starts_with(pipeline::BUILD_EVENTS_PATH) {
+            parts.extensions.insert(body.low_watermark());
+        }
         let body = Either::Left(call.count_request_body(body));
         if let Some(encoding) = MessageEncoding::of_request(&parts.headers)? {
             // The message reader decompresses, so tonic must not try it.

@@ -21,6 +21,7 @@ use builds::explain::{
     differences::{ActionDifferences, DifferenceKind},
     logs,
 };
+use builds::secrets::Secrets;
 use clap::ValueHint;
 use proto::{
     node::{BuildExplanation, ExplainBuildRequest, builds_client::BuildsClient},
@@ -174,7 +175,8 @@ pub(crate) async fn compare_actions(
     (a, b): (&ActionAndCommand, &ActionAndCommand),
     budget: &mut FieldBudget,
 ) -> anyhow::Result<ActionDifferences> {
-    let mut differences = ActionDifferences::between([a, b].map(|one| (&one.action, &one.command)));
+    let sides = [a, b].map(|one| (&one.action, &one.command));
+    let mut differences = ActionDifferences::between(sides, &Secrets::default());
     let functions = [a, b].map(|one| Some(one.input_root.function().to_string()));
     differences.add(DifferenceKind::Other, "digest_function", functions);
     let roots = (a.input_root, b.input_root);

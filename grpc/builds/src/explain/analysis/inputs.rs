@@ -5,6 +5,7 @@ use crate::explain::{
     analysis::{Blobs, INPUTS_MISSING, variants::ActionIndex},
     causes::{CauseGraph, NodeId, NodeKind},
     directories::{DirectoryChange, changed_entries},
+    logs::LISTED_INPUTS_MAX,
     paths::{ANY_RUNFILES, is_generated, is_output},
 };
 use base::digest::Digest;
@@ -37,6 +38,7 @@ pub(super) struct InputComparisons {
     /// Nodes by the producer, by whether its output was added, and by the earlier content.
     outputs: HashMap<(usize, bool, Option<u64>), NodeId>,
     changed_outputs: Vec<ChangedOutput>,
+    listed_inputs: usize,
 }
 
 impl InputComparisons {
@@ -59,6 +61,29 @@ impl InputComparisons {
         self.trees.insert(key, node);
         self.waiting.push((node, path, digests));
         node
+    }
+
+    /// The node for the inputs that differ between two actions in execution logs, if any do.
+    pub(super) fn compare_logged(
+        &mut self,
+        blobs: Blobs<'_>,
+        graph: &mut CauseGraph,
+        index: &mut ActionIndex<'_>,
+        actions: [Digest; 2],
+    ) -> Option<NodeId> {
+        if graph.is_full() || self.listed_inputs > LISTED_INPUTS_MAX || blobs.reader.is_stopped() {
+            return Some(graph.cause(Kind::Unknown, "there are too many logged inputs to compare"));
+        }
+        let (changes, listed) = blobs.logs.changed_inputs(actions)?;
+        self.listed_inputs += listed;
+        if changes.is_empty() {
+            return None;
+        }
+        let nodes = changes.into_iter().filter_map(|change| self.change_node(graph, index, change));
+        let nodes = nodes.collect();
+        let node = graph.add(NodeKind::Inputs, nodes);
+        graph.update_weight(node);
+        Some(node)
     }
 
     /// The outputs that were found since the last call. Their nodes have no children yet.

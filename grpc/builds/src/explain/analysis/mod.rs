@@ -2,13 +2,14 @@
 //!
 //! 1. A miss that the records explain needs no comparison (`known_cause`).
 //! 2. `variants` finds the earlier actions with the same target and output.
-//! 3. Each is compared with the miss, and the one with the fewest changes is chosen. `inputs`
+//! 3. `pairs` compares each with the miss, and the one with the fewest changes is chosen. `inputs`
 //!    compares the input trees, and finds the actions that produced changed inputs.
 //! 4. Those actions go through steps 2 and 3 in the next round.
 //!
 //! Each step reads the blobs of many actions together.
 
 mod inputs;
+mod pairs;
 mod variants;
 
 use crate::explain::{
@@ -18,7 +19,7 @@ use crate::explain::{
     },
     causes::{CauseGraph, FAILED_BEFORE, NodeId, NodeKind, shorten},
     history::ActionHistory,
-    paths::split_configuration,
+    logs::uploaded::UploadedLogs,
     reader::Reader,
 };
 use base::digest::Digest;
@@ -26,7 +27,7 @@ use foldhash::HashMap;
 use net::protocol::reapi::digest_from_proto;
 use proto::{
     node::{BuildExplanation, CauseAction, build_action::Lookup, miss_cause::Kind},
-    reapi::{self, Action, Command},
+    reapi::{self, Action},
 };
 
 /// Actions that are compared together.
@@ -35,9 +36,11 @@ const BATCH_ACTIONS: usize = 1024;
 const ACTION_BYTES_MAX: u64 = 16 << 10;
 
 pub(super) const INPUTS_MISSING: &str = "inputs changed, but the node does not have them";
-const ACTION_MISSING: &str = "the action differs from earlier builds, but the node does not have \
-    both versions: they were evicted, or the client uploads no results. Compare execution logs \
-    (--logs)";
+pub(super) const ACTION_MISSING: &str = "the action differs from earlier builds, but the node \
+    does not have both versions: they were evicted, or the client uploads no results. Compare \
+    execution logs (--logs)";
+const STEP_MISSING: &str = "changed, and no execution log has the earlier run of the local step \
+    that writes it";
 const NOT_RECENT: &str = "none of the builds that were searched has an action with this output: \
     it is new, or was last built before them";
 const NEW: &str = "no earlier build on record has an action with this output: it is new, or this \
@@ -64,11 +67,12 @@ struct Comparison {
     variant: Option<usize>,
 }
 
-/// The CAS of the build's instance.
+/// The CAS of the build's instance, and the logs that stand in for what it lacks.
 #[derive(Clone, Copy)]
 struct Blobs<'a> {
     reader: &'a Reader,
     instance: &'a str,
+    logs: &'a UploadedLogs,
 }
 
 /// An Action whose references are valid.
@@ -99,8 +103,13 @@ impl Blobs<'_> {
 }
 
 impl<'a> Analysis<'a> {
-    pub(super) fn new(reader: &'a Reader, history: &'a ActionHistory, instance: &'a str) -> Self {
-        let blobs = Blobs { reader, instance };
+    pub(super) fn new(
+        reader: &'a Reader,
+        history: &'a ActionHistory,
+        instance: &'a str,
+        logs: &'a UploadedLogs,
+    ) -> Self {
+        let blobs = Blobs { reader, instance, logs };
         Self {
             blobs,
             history,
@@ -206,6 +215,11 @@ impl<'a> Analysis<'a> {
                 let name = (&*group.target, &*group.mnemonic);
                 let cause = self.graph.non_reproducible(name, &output.path, output.sides);
                 self.graph.add_action(action, vec![cause])
+            } else if variant.is_none() && self.history.actions[action].is_local_step {
+                // No log has the run that wrote the earlier version.
+                let summary = format!("{} {STEP_MISSING}", output.path);
+                let cause = self.graph.cause(Kind::Unknown, &summary);
+                self.graph.add_action(action, vec![cause])
             } else {
                 self.comparison_node(action, variant)
             };
@@ -247,10 +261,13 @@ impl<'a> Analysis<'a> {
         let changes = self.compare_pairs(&pairs);
         let compared: Vec<_> = nodes.into_iter().zip(pairs.into_iter().zip(changes)).collect();
         for variants in compared.chunk_by(|(one, _), (other, _)| one == other) {
-            let fewest = variants.iter().min_by_key(|(_, (_, changes))| self.graph.weight(changes));
+            // An older variant must not look similar only because it can't be read.
+            let older = variants[1..].iter().filter(|(_, (_, changes))| changes.is_complete);
+            let candidates = variants[..1].iter().chain(older);
+            let fewest = candidates.min_by_key(|(_, (_, one))| self.graph.weight(&one.nodes));
             if let Some((node, ([variant, action], changes))) = fewest {
                 self.counterparts.insert(*action, *variant);
-                self.graph.set_children(*node, changes.clone());
+                self.graph.set_children(*node, changes.nodes.clone());
             }
         }
     }
@@ -270,55 +287,6 @@ impl<'a> Analysis<'a> {
         }
     }
 
-    /// The changes between the two actions of each pair.
-    fn compare_pairs(&mut self, pairs: &[[usize; 2]]) -> Vec<Vec<NodeId>> {
-        let digests = pairs.as_flattened().iter().map(|&one| self.history.actions[one].digest);
-        let actions = self.blobs.read_actions(digests);
-        let mut changes = vec![Vec::new(); pairs.len()];
-        let (mut changed, mut commands) = (Vec::new(), Vec::new());
-        for (place, sides) in actions.chunks(2).enumerate() {
-            let [before, after] =
-                pairs[place].map(|one| self.history.actions[one].digest.function());
-            if before != after {
-                let [before, after] = [before, after].map(|function| function.name());
-                let summary = format!("the digest function changed from {before} to {after}");
-                changes[place].push(self.graph.cause(Kind::Configuration, &summary));
-                continue;
-            }
-            let [Some(a), Some(b)] = sides else {
-                changes[place].push(self.graph.cause(Kind::Unknown, ACTION_MISSING));
-                continue;
-            };
-            let configurations =
-                pairs[place].map(|one| split_configuration(self.index.output(one)).0);
-            let is_moved = configurations[0] != configurations[1];
-            if a.command != b.command || a.message != b.message {
-                changed.push((place, [a, b], is_moved));
-                commands.push([a.command, b.command]);
-            }
-            if a.input_root != b.input_root && !is_moved {
-                let roots = [a.input_root, b.input_root];
-                changes[place].push(self.inputs.tree_node(&mut self.graph, String::new(), roots));
-            }
-        }
-        let Blobs { reader, instance } = self.blobs;
-        reader.read(instance, &commands, |index, sides: [Option<&Command>; 2]| {
-            let (place, [a, b], is_moved) = changed[index];
-            let [Some(before), Some(after)] = sides else {
-                return changes[place].push(self.graph.cause(Kind::Unknown, ACTION_MISSING));
-            };
-            let sides = [(&a.message, before), (&b.message, after)];
-            if is_moved {
-                let names = pairs[place].map(|one| split_configuration(self.index.output(one)).0);
-                changes[place].push(self.graph.changed_configuration(names, sides));
-            } else {
-                changes[place].extend(self.graph.changed_command(sides));
-            }
-        });
-        self.inputs.compare_waiting(self.blobs, &mut self.graph, &mut self.index);
-        changes
-    }
-
     fn cause_action(&self, place: usize) -> CauseAction {
         let (history, action) = (self.history, &self.history.actions[place]);
         let group = &history.groups[action.group];
@@ -327,7 +295,7 @@ impl<'a> Analysis<'a> {
             target: group.target.to_string(),
             mnemonic: group.mnemonic.to_string(),
             output: shorten(self.index.output(place)),
-            digest: action.digest.to_string(),
+            digest: if action.is_local_step { String::new() } else { action.digest.to_string() },
             earlier_build: earlier.map(|build| history.builds[build].clone()).unwrap_or_default(),
         }
     }

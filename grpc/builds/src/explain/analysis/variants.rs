@@ -4,7 +4,7 @@
 use crate::explain::{
     analysis::{BATCH_ACTIONS, Blobs},
     causes::shorten,
-    history::ActionHistory,
+    history::{ActionHistory, RecordedAction},
     paths::{
         DISTINCTIVE_BYTES_MIN, first_segment, is_generated, is_test_report_generator, last_segment,
         runfile_origins, split_configuration, with_ancestors,
@@ -28,7 +28,7 @@ const OUTPUTS_MAX: usize = 3_000_000;
 enum Description {
     #[default]
     Unread,
-    /// The CAS lacks the action or its command.
+    /// The CAS lacks the action or its command, and no execution log has it.
     Missing,
     Read {
         first_output: Box<str>,
@@ -123,9 +123,20 @@ impl<'a> ActionIndex<'a> {
                     self.add(*action, command, parsed.message.do_not_cache);
                 }
             });
-            let missing: Vec<_> = batch.iter().filter(|&&one| !self.is_read(one)).collect();
-            let earlier = missing.into_iter().filter(|&&action| action >= history.current);
-            self.incomplete_groups.extend(earlier.map(|&action| history.actions[action].group));
+            let missing: Vec<_> = batch.iter().copied().filter(|&one| !self.is_read(one)).collect();
+            for action in missing {
+                let RecordedAction { digest, group, .. } = history.actions[action];
+                let logged = blobs.logs.messages(digest);
+                // A log may name the outputs of an action otherwise than its command does.
+                let may_hide_variant =
+                    logged.is_some() && !history.groups[group].earlier.is_empty();
+                if action >= history.current || may_hide_variant {
+                    self.incomplete_groups.insert(group);
+                }
+                if let Some((_, command)) = logged {
+                    self.add(action, &command, false);
+                }
+            }
         }
     }
 
@@ -216,6 +227,7 @@ impl<'a> ActionIndex<'a> {
     /// The variants that are worth a comparison.
     pub(super) fn best_variants(&self, action: usize) -> Vec<usize> {
         let mut variants = self.variants(action);
+        variants.retain(|&variant| !self.history.actions[variant].is_local_step);
         let best = variants.iter().map(|&variant| self.rank(action, variant)).min();
         variants.retain(|&variant| Some(self.rank(action, variant)) == best);
         variants.truncate(VARIANTS_COMPARED_MAX);

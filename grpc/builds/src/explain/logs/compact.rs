@@ -16,6 +16,8 @@ use std::{
 /// The first bytes of a zstd frame.
 pub(super) const MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 const ENTRY_BYTES_MAX: usize = 256 << 20;
+/// A decoded entry takes at most about this multiple of its size.
+const DECODED_FACTOR: usize = 40;
 
 #[derive(Message)]
 struct Entry {
@@ -133,6 +135,8 @@ struct Spawn {
     cacheable: bool,
     #[prost(bool, tag = "15")]
     remote_cacheable: bool,
+    #[prost(message, optional, tag = "16")]
+    digest: Option<Digest>,
     #[prost(int64, tag = "17")]
     timeout_millis: i64,
 }
@@ -143,17 +147,27 @@ struct LogReader<'a> {
     /// By the IDs in the file.
     entries: HashMap<u32, EntryId>,
     directories: HashMap<EntryId, String>,
+    bytes_max: usize,
 }
 
-pub(super) fn read(compressed: impl BufRead, texts: &mut LogTexts) -> io::Result<ExecutionLog> {
+/// Fails if the log and all texts would take more memory than `bytes_max`.
+pub(super) fn read(
+    compressed: impl BufRead,
+    texts: &mut LogTexts,
+    bytes_max: usize,
+) -> io::Result<ExecutionLog> {
     let mut stream = BufReader::new(zstd::Decoder::with_buffer(compressed)?);
-    let (entries, directories) = Default::default();
-    let mut reader = LogReader { log: ExecutionLog::default(), texts, entries, directories };
+    let (log, entries, directories) = Default::default();
+    let mut reader = LogReader { log, texts, entries, directories, bytes_max };
     let mut message = Vec::new();
     while !stream.fill_buf()?.is_empty() {
-        message.resize(read_length(&mut stream)?, 0);
+        let length = read_length(&mut stream)?;
+        reader.check_memory(length * DECODED_FACTOR)?;
+        // Repeated texts and unknown entries take no memory, but time.
+        reader.log.bytes += size_of::<[usize; 4]>() + length / 8;
+        message.resize(length, 0);
         stream.read_exact(&mut message)?;
-        reader.add(Entry::decode(&*message).map_err(io::Error::other)?);
+        reader.add(Entry::decode(&*message).map_err(io::Error::other)?)?;
     }
     Ok(reader.log)
 }
@@ -173,10 +187,19 @@ fn read_length(stream: &mut impl Read) -> io::Result<usize> {
 }
 
 impl LogReader<'_> {
-    fn add(&mut self, entry: Entry) {
+    fn check_memory(&self, added_bytes: usize) -> io::Result<()> {
+        match self.log.bytes + self.texts.bytes + added_bytes <= self.bytes_max {
+            true => Ok(()),
+            false => Err(io::ErrorKind::OutOfMemory.into()),
+        }
+    }
+
+    fn add(&mut self, entry: Entry) -> io::Result<()> {
         let added = if let Some(file) = entry.file {
             self.add_file(&file.path, &file)
         } else if let Some(Directory { path, files }) = entry.directory {
+            self.log.bytes += path.len();
+            self.check_memory(path.len() * files.len())?;
             let files =
                 files.iter().map(|file| self.add_file(&format!("{path}/{}", file.path), file));
             let files = files.collect();
@@ -198,11 +221,12 @@ impl LogReader<'_> {
             if let Some(NameAndValue { name: input, value: output }) = entry.symlink_action {
                 self.log.symlinks.insert(self.texts.share(&output), self.texts.share(&input));
             }
-            return entry.spawn.into_iter().for_each(|spawn| self.add_spawn(&spawn));
+            return entry.spawn.map_or(Ok(()), |spawn| self.add_spawn(&spawn));
         };
         if entry.id != 0 {
             self.entries.insert(entry.id, added);
         }
+        Ok(())
     }
 
     fn add_file(&mut self, path: &str, file: &File) -> EntryId {
@@ -214,7 +238,7 @@ impl LogReader<'_> {
         self.log.add_set(ids.iter().filter_map(|id| self.entries.get(id).copied()).collect())
     }
 
-    fn add_spawn(&mut self, spawn: &Spawn) {
+    fn add_spawn(&mut self, spawn: &Spawn) -> io::Result<()> {
         let id = |output: &Output| output.id | output.file | output.directory | output.symlink;
         let mut outputs = Vec::new();
         for output in &spawn.outputs {
@@ -222,7 +246,10 @@ impl LogReader<'_> {
                 let file = self.log.file(*entry).map(|(path, _)| &**path);
                 file.or_else(|| self.directories.get(entry).map(String::as_str))
             });
-            outputs.push(self.texts.share(path.unwrap_or(&output.missing_path)));
+            let path = self.texts.share(path.unwrap_or(&output.missing_path));
+            self.log.bytes += size_of::<[usize; 8]>() + path.len();
+            self.check_memory(0)?;
+            outputs.push(path);
         }
         outputs.sort();
         let platform = spawn.platform.as_ref().map_or(&[][..], |platform| &platform.properties);
@@ -230,6 +257,7 @@ impl LogReader<'_> {
             mnemonic: self.texts.share(&spawn.mnemonic),
             label: self.texts.share(&spawn.label),
             progress: String::new(),
+            hash: spawn.digest.clone().unwrap_or_default().hash,
             was_cached: spawn.cache_hit,
             is_cacheable: spawn.cacheable && spawn.remote_cacheable,
             has_failed: spawn.exit_code != 0,
@@ -242,5 +270,38 @@ impl LogReader<'_> {
             produced: self.add_set(&spawn.outputs.iter().map(id).collect::<Vec<_>>()),
         };
         self.log.add_action(action);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_small_file_that_expands_ends_at_the_memory_limit() {
+        let file = |number: u32| File { path: number.to_string(), digest: None };
+        let directory = |path: String| Entry {
+            id: 1,
+            directory: Some(Directory { path, files: (0..1000).map(file).collect() }),
+            ..Entry::default()
+        };
+        let spawn = || {
+            let outputs = vec![Output { id: 1, ..Output::default() }];
+            Entry { spawn: Some(Spawn { outputs, ..Spawn::default() }), ..Entry::default() }
+        };
+        for (name, first, repeated, count, fits) in [
+            ("an ordinary log", directory("a".into()), spawn(), 1, true),
+            ("empty entries", Entry::default(), Entry::default(), 100_000, false),
+            ("a long prefix", directory("a".repeat(10_000)), spawn(), 0, false),
+            ("a shared output", directory("a".into()), spawn(), 1000, false),
+        ] {
+            let [first, repeated] =
+                [first, repeated].map(|one| one.encode_length_delimited_to_vec());
+            let log = zstd::encode_all(&*[first, repeated.repeat(count)].concat(), 1).unwrap();
+            let error = read(&*log, &mut LogTexts::default(), 1 << 20).err();
+            let expected = (!fits).then_some(io::ErrorKind::OutOfMemory);
+            assert_eq!(error.map(|error| error.kind()), expected, "{name}");
+        }
     }
 }

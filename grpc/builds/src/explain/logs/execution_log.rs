@@ -11,6 +11,7 @@ use crate::{
     },
     label::{Label, is_target},
 };
+use base::digest::{Digest, DigestFunction};
 use foldhash::{HashMap, HashSet, quality::FixedState};
 use proto::reapi::{self, Action, Command, command::EnvironmentVariable, platform::Property};
 use serde::Deserialize;
@@ -23,25 +24,36 @@ use std::{
 
 /// Symlinks that are followed in search of the action that produced a file.
 const SYMLINKS_MAX: usize = 16;
+/// The estimated memory of a text beyond its length, and of an entry in a list and its indexes.
+const TEXT_BYTES: usize = 64;
+const ENTRY_BYTES: usize = 128;
 const EMPTY_FILE: &str = "empty file";
 
 /// The index of a file or a set. The members of a set come before it.
-pub(super) type EntryId = u32;
+pub(crate) type EntryId = u32;
 
 /// Texts of logs, each kept once: actions share most of their inputs.
 #[derive(Default)]
-pub(super) struct LogTexts(HashSet<Rc<str>>);
+pub(crate) struct LogTexts {
+    all: HashSet<Rc<str>>,
+    /// Their estimated memory.
+    pub(crate) bytes: usize,
+}
 
 #[derive(Default)]
-pub(super) struct ExecutionLog {
-    pub(super) actions: Vec<LoggedAction>,
-    pub(super) entries: Vec<LogEntry>,
+pub(crate) struct ExecutionLog {
+    pub(crate) actions: Vec<LoggedAction>,
+    pub(crate) entries: Vec<LogEntry>,
     /// For each entry, a hash of the paths in it.
-    pub(super) path_hashes: Vec<u64>,
+    pub(crate) path_hashes: Vec<u64>,
+    /// For each entry, a hash of the paths and contents in it.
+    content_hashes: Vec<u64>,
+    /// The estimated memory, without the shared texts. It also grows with any work on the log.
+    pub(crate) bytes: usize,
     /// The latest file with each path.
-    pub(super) files: HashMap<Rc<str>, EntryId>,
+    pub(crate) files: HashMap<Rc<str>, EntryId>,
     /// The targets of symlinks that Bazel made without a command.
-    pub(super) symlinks: HashMap<Rc<str>, Rc<str>>,
+    pub(crate) symlinks: HashMap<Rc<str>, Rc<str>>,
     /// Actions by each output, by the contents of each, and by the first without its configuration.
     by_output: HashMap<Rc<str>, usize>,
     by_content: HashMap<Rc<str>, usize>,
@@ -50,81 +62,94 @@ pub(super) struct ExecutionLog {
     by_relative_output: HashMap<Box<str>, usize>,
 }
 
-pub(super) enum LogEntry {
+pub(crate) enum LogEntry {
     File { path: Rc<str>, content: Rc<str> },
     Set(Box<[EntryId]>),
 }
 
 /// An action as Bazel logs it.
-pub(super) struct LoggedAction {
-    pub(super) mnemonic: Rc<str>,
+pub(crate) struct LoggedAction {
+    pub(crate) mnemonic: Rc<str>,
     /// Empty in logs of Bazel before version 5.
-    pub(super) label: Rc<str>,
+    pub(crate) label: Rc<str>,
     /// What Bazel shows while it runs, such as `Executing genrule //a:b`.
-    pub(super) progress: String,
-    pub(super) was_cached: bool,
-    pub(super) is_cacheable: bool,
-    pub(super) has_failed: bool,
-    pub(super) timeout_ms: i64,
-    pub(super) arguments: Vec<Rc<str>>,
-    pub(super) environment: Vec<[Rc<str>; 2]>,
-    pub(super) platform: Vec<[Rc<str>; 2]>,
+    pub(crate) progress: String,
+    /// The hash of its Action. Only compact logs have it, for actions that may be cached.
+    pub(crate) hash: String,
+    pub(crate) was_cached: bool,
+    pub(crate) is_cacheable: bool,
+    pub(crate) has_failed: bool,
+    pub(crate) timeout_ms: i64,
+    pub(crate) arguments: Vec<Rc<str>>,
+    pub(crate) environment: Vec<[Rc<str>; 2]>,
+    pub(crate) platform: Vec<[Rc<str>; 2]>,
     /// The declared outputs.
-    pub(super) outputs: Vec<Rc<str>>,
-    pub(super) inputs: EntryId,
-    pub(super) produced: EntryId,
+    pub(crate) outputs: Vec<Rc<str>>,
+    pub(crate) inputs: EntryId,
+    pub(crate) produced: EntryId,
 }
 
 #[derive(Deserialize, prost::Message)]
 #[serde(default)]
-pub(super) struct Platform {
+pub(crate) struct Platform {
     #[prost(message, repeated, tag = "1")]
-    pub(super) properties: Vec<NameAndValue>,
+    pub(crate) properties: Vec<NameAndValue>,
 }
 
 #[derive(Deserialize, prost::Message)]
 #[serde(default)]
-pub(super) struct NameAndValue {
+pub(crate) struct NameAndValue {
     #[prost(string, tag = "1")]
-    pub(super) name: String,
+    pub(crate) name: String,
     #[prost(string, tag = "2")]
-    pub(super) value: String,
+    pub(crate) value: String,
 }
 
 /// The content of a file as text. Bazel may omit the digest of an empty file.
-pub(super) fn file_text(hash: &str, size: i64) -> String {
+pub(crate) fn file_text(hash: &str, size: i64) -> String {
     if size == 0 { EMPTY_FILE.to_owned() } else { format!("file {hash}/{size}") }
 }
 
+/// The inverse of [`file_text`]. `None` for a symlink.
+pub(crate) fn file_digest(function: DigestFunction, content: &str) -> Option<Digest> {
+    if content == EMPTY_FILE {
+        return Some(function.digest(&[]));
+    }
+    let (hash, size) = content.strip_prefix("file ")?.split_once('/')?;
+    Digest::parse(function, hash, size.parse().ok()?).ok()
+}
+
 impl LogTexts {
-    pub(super) fn share(&mut self, text: &str) -> Rc<str> {
-        if let Some(known) = self.0.get(text) {
+    pub(crate) fn share(&mut self, text: &str) -> Rc<str> {
+        if let Some(known) = self.all.get(text) {
             return known.clone();
         }
         let new: Rc<str> = text.into();
-        self.0.insert(new.clone());
+        self.all.insert(new.clone());
+        self.bytes += TEXT_BYTES + text.len();
         new
     }
 
-    pub(super) fn share_all(&mut self, texts: &[String]) -> Vec<Rc<str>> {
+    pub(crate) fn share_all(&mut self, texts: &[String]) -> Vec<Rc<str>> {
         texts.iter().map(|text| self.share(text)).collect()
     }
 
-    pub(super) fn share_pairs(&mut self, pairs: &[NameAndValue]) -> Vec<[Rc<str>; 2]> {
+    pub(crate) fn share_pairs(&mut self, pairs: &[NameAndValue]) -> Vec<[Rc<str>; 2]> {
         pairs.iter().map(|pair| [self.share(&pair.name), self.share(&pair.value)]).collect()
     }
 }
 
 impl ExecutionLog {
     /// Reads a log in the compact format or in JSON.
-    pub(super) fn read(mut reader: impl BufRead, texts: &mut LogTexts) -> io::Result<Self> {
+    pub(crate) fn read(mut reader: impl BufRead, texts: &mut LogTexts) -> io::Result<Self> {
         match reader.fill_buf()?.starts_with(&compact::MAGIC) {
-            true => compact::read(reader, texts),
+            true => compact::read(reader, texts, usize::MAX),
             false => json::read(reader, texts),
         }
     }
 
-    pub(super) fn add_file(&mut self, texts: &mut LogTexts, path: &str, content: &str) -> EntryId {
+    pub(crate) fn add_file(&mut self, texts: &mut LogTexts, path: &str, content: &str) -> EntryId {
+        self.bytes += ENTRY_BYTES + path.len() / 8;
         let is_same =
             |entry: &&EntryId| self.file(**entry).is_some_and(|(_, old)| **old == *content);
         if let Some(&known) = self.files.get(path).filter(is_same) {
@@ -132,26 +157,35 @@ impl ExecutionLog {
         }
         let (path, entry) = (texts.share(path), self.entries.len() as EntryId);
         self.path_hashes.push(FixedState::default().hash_one(&path));
+        self.content_hashes.push(FixedState::default().hash_one((&path, content)));
         self.files.insert(path.clone(), entry);
         self.entries.push(LogEntry::File { path, content: texts.share(content) });
         entry
     }
 
-    pub(super) fn add_set(&mut self, members: Vec<EntryId>) -> EntryId {
-        let hashes = members.iter().map(|&member| self.path_hashes[member as usize]);
-        self.path_hashes.push(hashes.fold(0, u64::wrapping_add));
+    pub(crate) fn add_set(&mut self, members: Vec<EntryId>) -> EntryId {
+        for hashes in [&mut self.path_hashes, &mut self.content_hashes] {
+            let own = members.iter().map(|&member| hashes[member as usize]);
+            hashes.push(own.fold(0, u64::wrapping_add));
+        }
+        self.bytes += ENTRY_BYTES + size_of_val(&*members);
         self.entries.push(LogEntry::Set(members.into()));
         (self.entries.len() - 1) as EntryId
     }
 
-    pub(super) fn add_action(&mut self, action: LoggedAction) {
+    pub(crate) fn add_action(&mut self, action: LoggedAction) {
         let place = self.actions.len();
         self.by_output.extend(action.outputs.iter().map(|output| (output.clone(), place)));
         self.by_relative_output.insert(split_configuration(action.first_output()).1.into(), place);
         // A test's log is its standard output, and not among its declared outputs.
         let log = action.test_log().filter(|_| !action.is_test_report());
         self.by_output.extend(log.map(|log| (log.into(), place)));
-        for (path, content) in self.files_in(action.produced).0 {
+        let (produced, visited) = self.files_in(action.produced);
+        let texts = action.arguments.len() + 2 * (action.environment.len() + action.platform.len());
+        self.bytes += 2 * size_of_val(&action) + action.hash.len() + texts * size_of::<Rc<str>>();
+        self.bytes += visited * ENTRY_BYTES;
+        for (path, content) in produced {
+            self.bytes += path.len();
             let size = content.rsplit('/').next().and_then(|size| size.parse::<u64>().ok());
             if size.is_some_and(|size| size >= DISTINCTIVE_BYTES_MIN) {
                 self.by_content.entry(content).or_insert(place);
@@ -163,7 +197,7 @@ impl ExecutionLog {
     }
 
     /// The path and the content of an entry that is a file.
-    pub(super) fn file(&self, entry: EntryId) -> Option<(&Rc<str>, &Rc<str>)> {
+    pub(crate) fn file(&self, entry: EntryId) -> Option<(&Rc<str>, &Rc<str>)> {
         match &self.entries[entry as usize] {
             LogEntry::File { path, content } => Some((path, content)),
             LogEntry::Set(_) => None,
@@ -171,7 +205,7 @@ impl ExecutionLog {
     }
 
     /// The contents of the files in a set by their paths, and the number of entries visited.
-    pub(super) fn files_in(&self, set: EntryId) -> (HashMap<Rc<str>, Rc<str>>, usize) {
+    pub(crate) fn files_in(&self, set: EntryId) -> (HashMap<Rc<str>, Rc<str>>, usize) {
         let (mut files, mut seen, mut waiting) =
             (HashMap::default(), HashSet::default(), vec![set]);
         while let Some(entry) = waiting.pop() {
@@ -185,11 +219,24 @@ impl ExecutionLog {
         (files, seen.len())
     }
 
+    /// The path of a file behind the symlinks that Bazel made.
+    pub(crate) fn resolve<'a>(&'a self, path: &'a str) -> &'a str {
+        let targets = std::iter::successors(Some(path), |link| Some(&**self.symlinks.get(*link)?));
+        targets.take(SYMLINKS_MAX).last().unwrap_or(path)
+    }
+
+    /// A hash of an action's command and inputs.
+    pub(crate) fn identity(&self, action: &LoggedAction) -> u64 {
+        let LoggedAction { arguments, environment, platform, outputs, timeout_ms, .. } = action;
+        let inputs = self.content_hashes[action.inputs as usize];
+        let parts = (arguments, environment, platform, outputs, timeout_ms, inputs);
+        FixedState::default().hash_one(parts)
+    }
+
     /// The action that produced a file. The content identifies an output behind a symlink that is
     /// in no log.
-    pub(super) fn producer(&self, path: &str, content: &str) -> Option<usize> {
-        let targets = std::iter::successors(Some(path), |link| Some(&**self.symlinks.get(*link)?));
-        let path = targets.take(SYMLINKS_MAX).last().unwrap_or(path);
+    pub(crate) fn producer(&self, path: &str, content: &str) -> Option<usize> {
+        let path = self.resolve(path);
         let by_path = with_ancestors(path).find_map(|path| self.by_output.get(path));
         let by_name = || self.by_named_content.get(&(last_segment(path).into(), content.into()));
         let by_content = || self.by_content.get(content).or_else(by_name);
@@ -197,14 +244,14 @@ impl ExecutionLog {
     }
 
     /// The test whose log an action turns into a report, if that test has missed.
-    pub(super) fn missed_test_of_report(&self, action: &LoggedAction) -> Option<usize> {
+    pub(crate) fn missed_test_of_report(&self, action: &LoggedAction) -> Option<usize> {
         let log = action.test_log().filter(|_| action.is_test_report())?;
         let test = self.by_output.get(&*log).copied();
         test.filter(|test| !self.actions[*test].was_cached && !self.actions[*test].is_test_report())
     }
 
     /// The action with the same first output as an action of another log, in any configuration.
-    pub(super) fn counterpart(&self, action: &LoggedAction) -> Option<&LoggedAction> {
+    pub(crate) fn counterpart(&self, action: &LoggedAction) -> Option<&LoggedAction> {
         let output = action.first_output();
         let other_configuration = || self.by_relative_output.get(split_configuration(output).1);
         Some(&self.actions[*self.by_output.get(output).or_else(other_configuration)?])
@@ -212,7 +259,7 @@ impl ExecutionLog {
 
     /// The places of a target's actions. Where nothing says to which target an action belongs,
     /// those of the whole package.
-    pub(super) fn actions_of(&self, target: &str) -> Vec<usize> {
+    pub(crate) fn actions_of(&self, target: &str) -> Vec<usize> {
         let places = |is_wanted: &dyn Fn(&LoggedAction) -> bool| -> Vec<usize> {
             let actions = self.actions.iter().enumerate();
             actions.filter(|(_, action)| is_wanted(action)).map(|(place, _)| place).collect()
@@ -239,12 +286,12 @@ impl LoggedAction {
         Some(format!("{directory}/test.log"))
     }
 
-    pub(super) fn first_output(&self) -> &str {
+    pub(crate) fn first_output(&self) -> &str {
         self.outputs.first().map_or("", |output| output)
     }
 
     /// The parts that messages of the protocol hold.
-    pub(super) fn to_messages(&self) -> (Action, Command) {
+    pub(crate) fn to_messages(&self) -> (Action, Command) {
         let texts = |texts: &[Rc<str>]| texts.iter().map(ToString::to_string).collect();
         let variables = self.environment.iter().map(|[name, value]| EnvironmentVariable {
             name: name.to_string(),

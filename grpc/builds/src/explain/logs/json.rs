@@ -79,6 +79,7 @@ pub(super) fn read(reader: impl Read, texts: &mut LogTexts) -> io::Result<Execut
             mnemonic: texts.share(&spawn.mnemonic),
             label: texts.share(&spawn.target_label),
             progress: spawn.progress_message,
+            hash: String::new(),
             was_cached: spawn.cache_hit,
             is_cacheable: ![spawn.cacheable, spawn.remote_cacheable].contains(&Some(false)),
             has_failed: spawn.exit_code != 0,

@@ -6,8 +6,9 @@
 //!    if they have different paths.
 
 mod compact;
-mod execution_log;
+pub(super) mod execution_log;
 mod json;
+pub(super) mod uploaded;
 
 use crate::explain::{
     causes::{CauseGraph, FAILED_BEFORE, NodeId, NodeKind, shorten},
@@ -15,6 +16,7 @@ use crate::explain::{
     paths::{is_output, split_configuration},
     subject,
 };
+use crate::secrets::Secrets;
 use foldhash::HashMap;
 use proto::node::{BuildExplanation, CauseAction, miss_cause::Kind};
 use std::{
@@ -24,7 +26,7 @@ use std::{
 };
 
 /// Inputs that are listed in search of added and removed ones.
-const LISTED_INPUTS_MAX: usize = 200_000_000;
+pub(super) const LISTED_INPUTS_MAX: usize = 200_000_000;
 
 /// Explains the actions that missed in the second log. `target`: empty for all.
 ///
@@ -163,9 +165,9 @@ impl<'a> LogAnalysis<'a> {
         let sides = messages.each_ref().map(|(action, command)| (action, command));
         let names = [before, after].map(|action| split_configuration(action.first_output()).0);
         if names[0] != names[1] {
-            return vec![self.graph.changed_configuration(names, sides)];
+            return vec![self.graph.changed_configuration(names, sides, &Secrets::default())];
         }
-        let mut changes = self.graph.changed_command(sides);
+        let mut changes = self.graph.changed_command(sides, &Secrets::default());
         changes.extend(self.entries[after.inputs as usize]);
         if self.old.path_hashes[before.inputs as usize]
             != self.new.path_hashes[after.inputs as usize]

@@ -1,124 +1,50 @@
-//! Removes the secrets of one build from its console log, its messages and its kept files.
-//!
-//! 1. Values that the build's options or environment declare as secret are masked wherever they
-//!    appear, also across events. Quoting changes only quotes, backslashes, line ends and XML's
-//!    special characters, so each piece between those is masked by itself.
-//! 2. A stream that resumes at another node has not seen those options. So the places where Bazel
-//!    prints secrets are masked too: its options, and the environment of a command.
+//! Redacts Bazel's console output, which arrives in parts. Besides the known values, it masks the
+//! places where Bazel prints secrets: its options, and the environment of a command.
 
-use crate::redact::{
-    REDACTED, is_secret_name, redact_text, secret_starts, split_name, url_secrets,
+use crate::secrets::{
+    BYTES_MAX, Secrets,
+    patterns::{REDACTED, redact_text, split_name},
 };
-use aho_corasick::{AhoCorasick, MatchKind};
-use bytes::Bytes;
-use std::collections::BTreeSet;
-
-/// Shorter pieces would mask ordinary text.
-const PIECE_BYTES_MIN: usize = 6;
-/// The same for the value of a variable whose name does not mark it as secret.
-const UNMARKED_BYTES_MIN: usize = 20;
-/// The size of all pieces of a build.
-const BYTES_MAX: usize = 32 << 10;
-const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
-
-/// The secret values of a build.
-#[derive(Default)]
-pub(super) struct Secrets {
-    pieces: BTreeSet<String>,
-    bytes: usize,
-    searcher: Option<AhoCorasick>,
-}
 
 /// How far one output stream of Bazel is.
 #[derive(Default)]
-pub(super) struct ConsoleState {
+pub(crate) struct ConsoleState {
     /// The end of the last event, which may be the start of a secret.
-    pub(super) held_back: String,
+    pub(crate) held_back: String,
     is_in_environment: bool,
     /// Whether a variable's value goes on in the next line.
     is_in_value: bool,
 }
 
 impl Secrets {
-    /// Learns the values in options, which include `--client_env=NAME=VALUE`.
-    pub(super) fn learn(&mut self, options: &[String]) {
-        let known = self.pieces.len();
-        for (option, start) in options.iter().zip(secret_starts(options)) {
-            for secret in url_secrets(option) {
-                let is_login = option[secret.end..].starts_with('@');
-                match option[secret.clone()].split_once(':').filter(|_| is_login) {
-                    Some((_, password)) => self.add(password),
-                    // A login without a password is a user's name, or a token.
-                    None if is_login && secret.len() < UNMARKED_BYTES_MIN => {}
-                    None => self.add(&option[secret]),
-                }
-            }
-            let Some((name, value)) = start.map(|start| option.split_at(start)) else { continue };
-            let is_marked = !split_name(name).0.ends_with("_env") || is_secret_name(name);
-            let is_random = value.len() >= UNMARKED_BYTES_MIN && !value.contains(['/', ' ']);
-            let is_declared = !name.starts_with("--client_env");
-            // The paths of credentials are not secret, and switches are too common.
-            if is_marked && !value.starts_with('/')
-                || is_declared && (is_random || value.contains('\n'))
-            {
-                self.add(value.strip_prefix("Bearer ").unwrap_or(value));
-            }
-        }
-        if self.pieces.len() > known {
-            let mut builder = AhoCorasick::builder();
-            self.searcher = builder.match_kind(MatchKind::LeftmostLongest).build(&self.pieces).ok();
-        }
-    }
-
-    fn add(&mut self, value: &str) {
-        for piece in value.split(['\'', '"', '\\', '\r', '\n', '&', '<', '>']).map(str::trim) {
-            let is_wanted = piece.len() >= PIECE_BYTES_MIN && self.bytes + piece.len() <= BYTES_MAX;
-            if is_wanted && self.pieces.insert(piece.to_owned()) {
-                self.bytes += piece.len();
-            }
-        }
-    }
-
-    /// Replaces only the known values.
-    pub(super) fn mask(&self, text: &str) -> String {
-        let Some(searcher) = &self.searcher else { return text.to_owned() };
-        searcher.replace_all(text, &vec![REDACTED; self.pieces.len()])
-    }
-
-    /// Replaces the known values in a file, which may be XML. A compressed file stays intact.
-    pub(super) fn mask_file(&self, content: Bytes) -> Bytes {
-        match &self.searcher {
-            Some(searcher) if !content.starts_with(GZIP_MAGIC) && searcher.is_match(&content) => {
-                searcher.replace_all_bytes(&content, &vec!["[redacted]"; self.pieces.len()]).into()
-            }
-            _ => content,
-        }
-    }
-
     /// Redacts a complete text.
-    pub(super) fn redact(&self, text: &str) -> String {
+    pub(crate) fn redact(&self, text: &str) -> String {
         let mut state = ConsoleState::default();
         self.redact_next(&mut state, text) + &state.held_back
     }
 
     /// Redacts the next part of a stream.
-    pub(super) fn redact_next(&self, state: &mut ConsoleState, text: &str) -> String {
+    pub(crate) fn redact_next(&self, state: &mut ConsoleState, text: &str) -> String {
         let mut text = std::mem::take(&mut state.held_back) + text;
-        if self.searcher.is_some() {
+        if !self.is_empty() {
             text = self.mask(&text);
             state.held_back = text.split_off(text.len() - self.longest_start_at_end(&text));
         }
         text.split_inclusive('\n').map(|line| state.redact_line(line)).collect()
     }
 
-    /// The length of the longest start of a piece with which `text` ends.
+    /// The length of the longest end of `text` that may be the start of a piece.
     fn longest_start_at_end(&self, text: &str) -> usize {
-        let line = text.rsplit('\n').next().unwrap_or_default();
+        let line = text.rsplit(['\r', '\n']).next().unwrap_or_default();
+        if !self.fingerprints.is_empty() {
+            // A fingerprint matches only a whole piece, and no piece spans lines.
+            return line.len() - line.floor_char_boundary(line.len().saturating_sub(BYTES_MAX));
+        }
         let longest = |piece: &String| {
             let mut lengths = (1..piece.len().min(line.len() + 1)).rev();
             lengths.find(|length| piece.get(..*length).is_some_and(|start| line.ends_with(start)))
         };
-        self.pieces.iter().filter_map(longest).max().unwrap_or(0)
+        self.pieces.keys().filter_map(longest).max().unwrap_or(0)
     }
 }
 

@@ -1,9 +1,10 @@
-//! Recognizes secrets by their names and places: in options, arguments, variables and URLs. All
-//! pages and commands use these functions.
+//! Recognizes secrets by their names and places: in options, arguments, variables and URLs.
 
-use std::{borrow::Cow, ops::Range};
+use std::ops::Range;
 
 pub const REDACTED: &str = "<redacted>";
+/// What all kinds of private keys have in their PEM header.
+pub(super) const PRIVATE_KEY: &str = "PRIVATE KEY--";
 /// A name has a secret value if one of its words ends with one of these,
 const SECRET_ENDINGS: [&str; 5] = ["token", "apikey", "accesskey", "privatekey", "secretkey"];
 /// or is one of these,
@@ -23,18 +24,12 @@ pub(crate) fn is_secret_name(name: &str) -> bool {
     })
 }
 
-/// The value of a variable or a platform property, as it may be shown.
-pub fn redact_variable(name: &str, value: &str) -> String {
-    let is_secret = is_secret_name(name) && !value.is_empty() || value.contains("PRIVATE KEY--");
-    if is_secret { REDACTED.to_owned() } else { redact_text(value, false) }
-}
-
 /// Whether no part of a file may be shown.
 pub(crate) fn is_secret_file(path: &str, content: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or(path);
     is_secret_name(name)
         || name.split('.').skip(1).any(|extension| SECRET_EXTENSIONS.contains(&extension))
-        || content.contains("PRIVATE KEY--")
+        || content.contains(PRIVATE_KEY)
 }
 
 /// A line of a source or configuration file, without what follows a secret name and its separator.
@@ -51,17 +46,6 @@ pub(crate) fn redact_file_line(line: &str) -> String {
         }
     }
     redact_text(line, false)
-}
-
-/// The arguments of a command, or Bazel's options, as they may be shown.
-pub fn redact_arguments(arguments: &[String]) -> Vec<Cow<'_, str>> {
-    let starts = arguments.iter().zip(secret_starts(arguments));
-    let redact = starts.map(|(argument, start)| match start {
-        Some(start) => format!("{}{REDACTED}", &argument[..start]).into(),
-        None if argument.contains(['=', '@']) => redact_text(argument, false).into(),
-        None => Cow::Borrowed(&**argument),
-    });
-    redact.collect()
 }
 
 /// For each argument, where a secret begins that reaches to its end.
@@ -98,7 +82,7 @@ fn secret_start(option: &str) -> Option<usize> {
 }
 
 /// Splits a text after the name of an option or a variable.
-pub fn split_name(text: &str) -> (&str, &str) {
+pub(super) fn split_name(text: &str) -> (&str, &str) {
     let is_name = |byte: &u8| byte.is_ascii_alphanumeric() || b"_-./:@".contains(byte);
     text.split_at(text.bytes().take(NAME_BYTES_MAX).take_while(is_name).count())
 }
@@ -195,7 +179,8 @@ mod tests {
             ("--é", "--é"),
         ] {
             let options: Vec<_> = options.split('|').map(str::to_owned).collect();
-            assert_eq!(redact_arguments(&options).join("|"), expected.replace('*', REDACTED));
+            let shown = crate::secrets::Secrets::default().redact_arguments(&options);
+            assert_eq!(shown.join("|"), expected.replace('*', REDACTED));
         }
     }
 }
