@@ -2,10 +2,6 @@
 
 use crate::{BuildContext, events::summary::source, secrets::Secrets};
 use proto::node::{InvocationName, InvocationSource};
-use std::time::Duration;
-
-/// How long a stream waits for the fingerprints. A stalled disk must not stall a build.
-const SECRETS_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// The instance in which an earlier stream began this invocation; empty if no node knows.
 pub(super) async fn instance(context: &BuildContext, own: &InvocationSource) -> String {
@@ -20,10 +16,9 @@ pub(super) async fn instance(context: &BuildContext, own: &InvocationSource) -> 
 
 /// The values that the build has declared; none if no replica responds.
 pub(super) async fn secrets(context: &BuildContext, own: &InvocationSource) -> Secrets {
-    let found = context.secrets(&own.instance_name, &own.id);
-    let found = tokio::time::timeout(SECRETS_WAIT_MAX, found).await;
-    found.ok().and_then(Result::ok).unwrap_or_else(|| {
-        tracing::warn!(build = own.id, "a resumed build's secrets are masked only by their names");
+    context.secrets(&own.instance_name, &own.id).await.unwrap_or_else(|error| {
+        let error = error.message();
+        tracing::warn!(build = own.id, error, "secrets are masked only by their names");
         Secrets::default()
     })
 }

@@ -13,8 +13,11 @@ use proto::node::{
     InvocationFailure, InvocationFile, InvocationFilter, InvocationName, ListInvocationsRequest,
     ReadKeptFileRequest,
 };
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 use tonic::{Code, Status};
+
+/// A stalled disk must not stall a stream or the page of an action.
+const SECRETS_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// A build has at least one of the two.
 pub struct Build {
@@ -92,7 +95,9 @@ impl Builds {
 impl BuildContext {
     /// The secret values that a build has declared in its events.
     pub async fn secrets(&self, instance: &str, id: &str) -> Result<Secrets, Status> {
-        Ok(Secrets::with_fingerprints(self.fingerprints(instance, id).await?))
+        let found = tokio::time::timeout(SECRETS_WAIT_MAX, self.fingerprints(instance, id)).await;
+        let late = |_| Status::unavailable("the store of builds does not respond");
+        Ok(Secrets::with_fingerprints(found.map_err(late)??))
     }
 
     pub(crate) async fn fingerprints(

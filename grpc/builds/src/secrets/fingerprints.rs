@@ -11,7 +11,8 @@ use std::ops::Range;
 
 /// The name under which they are kept among the files of a build. No digest has it.
 pub const FINGERPRINTS_FILE: &str = "fingerprints";
-const PREFIX_BITS: u32 = 12;
+const PREFIX_BITS: u32 = 16;
+const FILTER_SLOTS: usize = 4096;
 /// A search hashes this many bytes for each byte of the text, and some in addition.
 const HASHED_BYTES_FACTOR: usize = 16;
 const HASHED_BYTES_MIN: usize = 1 << 20;
@@ -41,7 +42,8 @@ struct FingerprintList {
 pub(crate) struct Fingerprints {
     /// Sorted by prefix.
     all: Vec<Fingerprint>,
-    has_prefix: Vec<bool>,
+    /// Whether a prefix has this remainder.
+    has_prefix: Box<[bool; FILTER_SLOTS]>,
 }
 
 impl Fingerprint {
@@ -62,9 +64,9 @@ impl Fingerprints {
     pub(crate) fn decode(encoded: &[u8]) -> Option<Self> {
         let FingerprintList { mut all } = Message::decode(encoded).ok()?;
         all.sort_by_key(|one| one.prefix);
-        let mut has_prefix = vec![false; 1 << PREFIX_BITS];
+        let mut has_prefix = Box::new([false; FILTER_SLOTS]);
         for one in &all {
-            *has_prefix.get_mut(one.prefix as usize)? = true;
+            has_prefix[one.prefix as usize % FILTER_SLOTS] = true;
         }
         Some(Self { all, has_prefix })
     }
@@ -78,7 +80,7 @@ impl Fingerprints {
         let mut budget = HASHED_BYTES_MIN + HASHED_BYTES_FACTOR * text.len();
         for (start, window) in text.windows(PIECE_BYTES_MIN).enumerate() {
             let prefix = prefix_hash(window);
-            if !self.has_prefix[prefix as usize] {
+            if !self.has_prefix[prefix as usize % FILTER_SLOTS] {
                 continue;
             }
             let first = self.all.partition_point(|one| one.prefix < prefix);

@@ -17,7 +17,10 @@ pub use self::{fingerprints::FINGERPRINTS_FILE, patterns::REDACTED};
 
 use self::{
     fingerprints::{Fingerprint, Fingerprints},
-    patterns::{PRIVATE_KEY, is_secret_name, redact_text, secret_starts, split_name, url_secrets},
+    patterns::{
+        PRIVATE_KEY, is_revision_name, is_secret_name, redact_text, secret_starts, split_name,
+        url_secrets,
+    },
 };
 use aho_corasick::{AhoCorasick, MatchKind};
 use bytes::Bytes;
@@ -117,12 +120,12 @@ impl Secrets {
         let is_marked = !split_name(name).0.ends_with("_env")
             || is_secret_name(name)
             || value.contains(PRIVATE_KEY);
-        let is_random = value.len() >= RANDOM_BYTES_MIN && !value.contains(['/', ' ']);
+        let is_random = value.len() >= RANDOM_BYTES_MIN
+            && !value.contains(['/', ' '])
+            && !is_revision_name(name);
         let is_declared = variable.is_none() || is_inherited;
         // The paths of credentials are not secret, and switches are too common.
-        if is_marked && !value.starts_with('/')
-            || is_declared && (is_random || value.contains('\n'))
-        {
+        if is_marked && !is_path(value) || is_declared && (is_random || value.contains('\n')) {
             self.add(value.strip_prefix("Bearer ").unwrap_or(value), is_in_commands);
         }
     }
@@ -213,6 +216,14 @@ impl Secrets {
         self.fingerprints.iter().for_each(|set| set.find(text, &mut mark));
         marks
     }
+}
+
+/// One key in 64 begins with a slash if it is in Base64.
+fn is_path(value: &str) -> bool {
+    let is_base64 = value.len() >= RANDOM_BYTES_MIN
+        && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(&byte))
+        && value.bytes().filter(u8::is_ascii_uppercase).count() >= value.len() / 8;
+    value.starts_with('/') && !is_base64
 }
 
 fn is_command_option(option: &str) -> bool {

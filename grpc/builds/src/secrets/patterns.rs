@@ -11,6 +11,8 @@ const SECRET_ENDINGS: [&str; 5] = ["token", "apikey", "accesskey", "privatekey",
 const SECRET_WORDS: [&str; 6] = ["key", "auth", "pass", "pat", "cookie", "signature"];
 /// or contains one of these.
 const SECRET_PARTS: [&str; 5] = ["secret", "passw", "passphrase", "credential", "authorization"];
+/// A name with one of these words has a value that only looks random.
+const REVISION_WORDS: [&str; 6] = ["commit", "sha", "revision", "branch", "ref", "version"];
 /// Files with one of these extensions hold secrets under any name.
 const SECRET_EXTENSIONS: [&str; 6] = ["env", "netrc", "npmrc", "pypirc", "pgpass", "pem"];
 /// Longer names belong to no option or variable.
@@ -22,6 +24,11 @@ pub(crate) fn is_secret_name(name: &str) -> bool {
             || SECRET_WORDS.contains(&word)
             || SECRET_PARTS.iter().any(|part| word.contains(part))
     })
+}
+
+pub(super) fn is_revision_name(name: &str) -> bool {
+    let mut words = name.split(|letter: char| !letter.is_ascii_alphabetic());
+    words.any(|word| REVISION_WORDS.iter().any(|known| word.eq_ignore_ascii_case(known)))
 }
 
 /// Whether no part of a file may be shown.

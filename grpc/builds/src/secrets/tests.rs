@@ -26,6 +26,9 @@ fn a_password_has_a_fingerprint_only_if_the_cas_has_it_anyway() {
         ("--client_env=GITHUB_TOKEN=*", token, true),
         ("--client_env=DATA=*|--action_env=DATA", token, true),
         ("--client_env=DATA=*", token, false),
+        ("--client_env=GITHUB_SHA=*|--action_env=GITHUB_SHA", token, false),
+        ("--test_env=SECRET=*", "/wJa1rXUtnFE+MI/K7MDENGbPxRfiCY", true),
+        ("--test_env=SECRET=*", "/Users/alice/secrets/deploy2", false),
     ] {
         let secrets = restored(&options.replace('*', value));
         let almost = &value[..value.len() - 1];

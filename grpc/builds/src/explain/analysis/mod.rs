@@ -238,10 +238,12 @@ impl<'a> Analysis<'a> {
         let before = &history.actions[run];
         // The outputs of a hit are not recorded. Then only the lack of another version tells.
         let is_unknown = now.output_hashes.is_empty() || before.output_hashes.is_empty();
+        let is_only_version = self.index.variants(output.producer).is_empty()
+            && !self.index.may_have_variant(output.producer);
         has(run, 0)
             || before.is_unstable
             || now.has_other_outputs(&before.output_hashes)
-            || is_unknown && self.index.variants(output.producer).is_empty() && !has(run, 1)
+            || is_unknown && is_only_version && !has(run, 1)
     }
 
     /// Compares actions with their variants, and keeps the comparison with the fewest changes.
