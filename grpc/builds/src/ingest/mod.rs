@@ -153,7 +153,7 @@ struct Ingest {
     batch_bytes: usize,
     /// When the batch is stored, even if it is empty.
     due: Instant,
-    /// Whether small events wait in the request's body until then.
+    /// Whether the last batch was stored for its age.
     is_trickling: bool,
     /// Acknowledged events that no node has stored, which the next batch reports.
     lost: Option<SequenceRange>,
@@ -268,6 +268,7 @@ impl Ingest {
         let sequence = self.check_sequence(ordered.sequence_number)?;
         if self.batch.range.is_none() {
             self.due = self.due.min(Instant::now() + BATCH_AGE);
+            self.publisher.low_watermark.set(true);
         }
         let range =
             self.batch.range.get_or_insert(SequenceRange { first: sequence, last: sequence });

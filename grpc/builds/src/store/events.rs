@@ -203,7 +203,10 @@ impl BuildStore {
     pub(super) fn index_ended_streams(&self) -> io::Result<()> {
         let mut outcome = Ok(());
         for key in self.index.open_streams()? {
-            if let Some(part) = self.index.get(key, 0)?.and_then(Part::into_events) {
+            if let Some(part) = self.index.get(key, 0)?.and_then(Part::into_events)
+                && !summary::is_streaming(&part.summary, now_ms())
+            {
+                self.index.pause_for_scans();
                 outcome = self.derive_files(&part).and(outcome);
             }
         }

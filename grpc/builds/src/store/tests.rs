@@ -203,11 +203,29 @@ fn files_of_earlier_versions_are_found_damaged_ones_removed_and_unreadable_ones_
 }
 
 #[test]
+fn a_search_continues_across_long_runs_of_other_builds() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(directory.path());
+    for number in 0..18_000 {
+        let id = format!("{}-{number}", if number % 200 == 0 { "rare" } else { "other" });
+        let summary =
+            BuildSummary { id, started_ms: number / 300, record_id: 1, ..Default::default() };
+        let record = part::CallPart { summary, ..Default::default() };
+        store.index.put(&Part::Calls(Box::new(record))).unwrap();
+    }
+    let search = CallFilter { search: "rare".to_owned(), ..CallFilter::default() };
+    let found = store.list_records(&search, 1000, true).unwrap().into_iter().map(|one| one.id);
+    let expected = (0..90).rev().map(|number| format!("rare-{}", 200 * number));
+    assert_eq!(found.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+}
+
+#[test]
 fn a_search_finds_the_newest_matches_as_a_pass_over_all_builds_would() {
     let (directory, mut random) = (tempfile::tempdir().unwrap(), SeededRandom::new(1));
     let store = open(directory.path());
-    let word =
-        |random: &mut SeededRandom| random.choose(&["", "", "a", "A", "ab", "ü b"]).to_owned();
+    let word = |random: &mut SeededRandom| {
+        random.choose(&["", "", "a", "A", "ab", "ü b", "[a]", "a*", "?"]).to_owned()
+    };
     let mut all = Vec::new();
     for number in 0..400 {
         let [user, branch, commit] = [(); 3].map(|()| word(&mut random));

@@ -16,7 +16,7 @@ use std::{
     fs, io,
     path::PathBuf,
     sync::{
-        Condvar, Mutex, PoisonError,
+        Arc, Condvar, Mutex, PoisonError,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -36,6 +36,8 @@ pub(super) struct Index {
     connection: Mutex<Option<Connection>>,
     /// Threads that wait for the connection.
     waiting: AtomicUsize,
+    /// Each running scan holds a clone.
+    scans: Arc<()>,
     progress: Mutex<Progress>,
     progressed: Condvar,
     /// Whether a complete database was discarded.
@@ -59,6 +61,7 @@ impl Index {
             path,
             connection: Mutex::default(),
             waiting: AtomicUsize::new(0),
+            scans: Arc::default(),
             progress: Mutex::default(),
             progressed: Condvar::new(),
             is_newly_damaged: AtomicBool::new(false),
@@ -112,6 +115,13 @@ impl Index {
     /// each of its statements.
     pub(super) fn pause_for_others(&self) {
         if self.waiting.load(Relaxed) > 0 {
+            std::thread::sleep(PAUSE);
+        }
+    }
+
+    /// For background work, which would halve the speed of a list or search on the same CPU.
+    pub(super) fn pause_for_scans(&self) {
+        if Arc::strong_count(&self.scans) > 1 {
             std::thread::sleep(PAUSE);
         }
     }

@@ -9,8 +9,12 @@ use memchr::memmem::Finder;
 use std::{cmp::Reverse, io};
 
 /// Rows and candidates after which a scan lets other users of the database proceed.
-const SCANNED_ROWS_MAX: usize = 8192;
+const SCANNED_ROWS_MAX: i64 = 8192;
 const CANDIDATES_MAX: usize = 128;
+/// A scan also gets one row in this many that does not match, to know how far it is. It is a prime,
+/// because the rows of a list may be evenly spaced.
+const SAMPLE_ROWS: i64 = 251;
+const PATTERN_CHARS_MAX: usize = 100;
 /// Whole IDs in one search.
 const IDS_MAX: usize = 1000;
 
@@ -25,6 +29,15 @@ pub(in crate::store) struct Search<'a> {
     pub before_ms: i64,
     /// What the search text must contain.
     pub needles: Vec<String>,
+}
+
+impl Search<'_> {
+    /// A pattern that all matches have. SQLite skips a row faster than it returns one.
+    fn pattern(&self) -> String {
+        let longest = self.needles.iter().max_by_key(|needle| needle.len());
+        let letters = longest.into_iter().flat_map(|needle| needle.chars()).take(PATTERN_CHARS_MAX);
+        format!("*{}*", letters.collect::<String>().replace(['*', '['], "?"))
+    }
 }
 
 struct Candidate {
@@ -60,6 +73,7 @@ impl Index {
             }
             return Ok(items);
         }
+        let _scanning = self.scans.clone();
         let instances: Vec<String> = match search.instance {
             Some(instance) => vec![instance.to_owned()],
             None => self.select("SELECT DISTINCT instance FROM owners", [], |row| row.get(0))?,
@@ -115,9 +129,12 @@ impl Index {
             let mut statement = database.prepare_cached(
                 "SELECT search_text, started_ms, rowid FROM parts INDEXED BY by_start
                  WHERE list = ?1 AND instance = ?2 AND started_ms >= ?3 AND started_ms < ?4
+                   AND (search_text GLOB ?5 OR rowid % ?6 = 0)
                  ORDER BY started_ms DESC",
             )?;
-            let mut rows = statement.query((list, instance, search.since_ms, before_ms))?;
+            let values =
+                (list, instance, search.since_ms, before_ms, search.pattern(), SAMPLE_ROWS);
+            let mut rows = statement.query(values)?;
             let (mut positions, mut scanned, mut last_ms) = (Vec::new(), 0, None);
             while let Some(row) = rows.next()? {
                 // Rows with the same time stay together.
@@ -127,10 +144,11 @@ impl Index {
                         return Ok((positions, last_ms));
                     }
                 }
-                scanned += 1;
+                let position: i64 = row.get(2)?;
+                scanned += if position % SAMPLE_ROWS == 0 { SAMPLE_ROWS } else { 0 };
                 let text = row.get_ref(0)?.as_bytes()?;
                 if needles.iter().all(|needle| needle.find(text).is_some()) {
-                    positions.push(row.get(2)?);
+                    positions.push(position);
                 }
             }
             Ok((positions, None))
