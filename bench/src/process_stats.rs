@@ -55,7 +55,7 @@ pub(crate) fn tree_ticks(root: u32, all: &HashMap<u32, ProcessStat>) -> Option<u
 }
 
 /// All processes, by their ids.
-pub(crate) fn all_processes() -> Result<HashMap<u32, ProcessStat>> {
+fn all_processes() -> Result<HashMap<u32, ProcessStat>> {
     let mut all = HashMap::new();
     for entry in fs::read_dir("/proc").context("reading /proc")? {
         let name = entry.context("reading /proc")?.file_name();
