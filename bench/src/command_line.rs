@@ -18,7 +18,7 @@ use crate::{
     inputs, large_blobs, latency, monorepo, outputs,
     rows::{ROWS, unit_name},
     single_measurement::Server,
-    upstream,
+    tools, upstream,
 };
 
 /// Measures Remote Execution API servers: latency, rate, and CPU time of the server.
@@ -55,6 +55,8 @@ enum BenchCommand {
     Inputs(inputs::cost::CostOptions),
     /// Shows a node's disk and memory use over many actions with different input roots.
     InputsGrowth(inputs::growth::GrowthOptions),
+    /// Measures the wall time of real tools in a plain directory and on each server.
+    Tools(tools::wall_time::ToolsOptions),
     /// Generates a monorepo-like Bazel workspace, and optionally measures its build on a node.
     Monorepo(monorepo::MonorepoOptions),
     /// Measures how long a server takes to store the outputs of an action.
@@ -144,6 +146,9 @@ pub fn run() -> ExitCode {
         }
         BenchCommand::InputsGrowth(options) => {
             run_single_threaded(inputs::growth::run(&options)).map(|()| true)
+        }
+        BenchCommand::Tools(options) => {
+            run_single_threaded(tools::wall_time::run(&options)).map(|()| true)
         }
         BenchCommand::Monorepo(options) => {
             run_single_threaded(monorepo::run(&options)).map(|()| true)

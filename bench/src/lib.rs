@@ -36,6 +36,7 @@ mod scores;
 mod sequential_reader;
 mod setup;
 mod single_measurement;
+mod tools;
 mod upstream;
 mod wrong_bytes;
 
@@ -48,4 +49,5 @@ pub use crate::{
     rows::{CpuUnit, InputRootChange, OperationKind, Row},
     setup::Uploaded,
     single_measurement::{Measurement, Server, measure},
+    tools::{TOOLS, TargetOutcomes, Tool, ToolOutcome, ToolWorkload},
 };

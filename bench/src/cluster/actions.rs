@@ -104,19 +104,25 @@ fn parse_action_run(duration: Duration, operation: Bytes) -> Result<ActionRun> {
     })
 }
 
-/// The result of an operation, if the action was executed and exited with 0.
-pub(crate) fn successful_result(operation: Bytes) -> Result<reapi::ActionResult> {
+/// The response of an operation, if the action was executed.
+pub(crate) fn executed_response(operation: Bytes) -> Result<reapi::ExecuteResponse> {
     let operation = longrunning::Operation::decode(operation)?;
     let Some(longrunning::operation::Result::Response(any)) = operation.result else {
         anyhow::bail!("Execute ended without a response");
     };
     let response = reapi::ExecuteResponse::decode(any.value.as_slice())?;
-    let status = response.status.unwrap_or_default();
+    let status = response.status.clone().unwrap_or_default();
     ensure!(status.code == 0, "Execute ended with code {}: {}", status.code, status.message);
     ensure!(
         !response.cached_result,
         "Execute returned a cached result instead of running the action"
     );
+    Ok(response)
+}
+
+/// The result of an operation, if the action was executed and exited with 0.
+pub(crate) fn successful_result(operation: Bytes) -> Result<reapi::ActionResult> {
+    let response = executed_response(operation)?;
     let result = response.result.context("Execute returned no action result")?;
     ensure!(result.exit_code == 0, "the command exited with status {}", result.exit_code);
     Ok(result)

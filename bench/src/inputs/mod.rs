@@ -4,5 +4,5 @@
 pub(crate) mod cost;
 pub(crate) mod growth;
 mod shapes;
-mod tree;
+pub(crate) mod tree;
 mod workload;

@@ -14,13 +14,13 @@ use crate::{payload::Blob, setup::encode_message};
 
 /// The blobs that the server still needs. Like Bazel, the client uploads each blob once.
 #[derive(Default)]
-pub(super) struct Uploads {
+pub(crate) struct Uploads {
     known_hashes: HashSet<String>,
     pending: Vec<Blob>,
 }
 
 impl Uploads {
-    pub(super) fn add(&mut self, content: Bytes) -> reapi::Digest {
+    pub(crate) fn add(&mut self, content: Bytes) -> reapi::Digest {
         let blob = Blob::whole(content);
         let digest = blob.digest.clone();
         if self.known_hashes.insert(digest.hash.clone()) {
@@ -29,13 +29,13 @@ impl Uploads {
         digest
     }
 
-    pub(super) fn take(&mut self) -> Vec<Blob> {
+    pub(crate) fn take(&mut self) -> Vec<Blob> {
         std::mem::take(&mut self.pending)
     }
 }
 
 #[derive(Clone)]
-pub(super) enum Entry {
+pub(crate) enum Entry {
     File(reapi::Digest),
     Symlink(String),
     Directory(Tree),
@@ -43,7 +43,7 @@ pub(super) enum Entry {
 
 /// A directory that is copied on write.
 #[derive(Clone, Default)]
-pub(super) struct Tree(Rc<Directory>);
+pub(crate) struct Tree(Rc<Directory>);
 
 #[derive(Clone, Default)]
 struct Directory {
@@ -53,7 +53,7 @@ struct Directory {
 
 /// The digest of a tree, and its entries at all depths.
 #[derive(Clone, Debug, Default)]
-pub(super) struct EncodedTree {
+pub(crate) struct EncodedTree {
     pub digest: reapi::Digest,
     pub files: usize,
     pub symlinks: usize,
@@ -61,18 +61,18 @@ pub(super) struct EncodedTree {
 
 impl Tree {
     /// A tree that has only this entry and its parents.
-    pub(super) fn with(path: &str, entry: Entry) -> Self {
+    pub(crate) fn with(path: &str, entry: Entry) -> Self {
         let mut tree = Self::default();
         tree.insert(path, entry);
         tree
     }
 
     /// Adds or replaces an entry, and creates its parents.
-    pub(super) fn insert(&mut self, path: &str, entry: Entry) {
+    pub(crate) fn insert(&mut self, path: &str, entry: Entry) {
         self.set(path, Some(entry));
     }
 
-    pub(super) fn remove(&mut self, path: &str) {
+    pub(crate) fn remove(&mut self, path: &str) {
         self.set(path, None);
     }
 
@@ -97,7 +97,7 @@ impl Tree {
     }
 
     /// Adds the Directory messages that were not encoded before to `uploads`.
-    pub(super) fn encode(&self, uploads: &mut Uploads) -> &EncodedTree {
+    pub(crate) fn encode(&self, uploads: &mut Uploads) -> &EncodedTree {
         self.0.encoded.get_or_init(|| {
             let (mut message, mut files, mut symlinks) = (reapi::Directory::default(), 0, 0);
             for (name, entry) in &self.0.entries {
