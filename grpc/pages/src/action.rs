@@ -62,8 +62,9 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
         }
     };
     // The page has to work while the store of builds does not.
-    let secrets = pages.context.builds.secrets(&instance, &build).await.unwrap_or_default();
-    let secrets = secrets.with_commands(&command);
+    let secrets = pages.context.builds.secrets(&instance, &build).await;
+    let is_masking_partial = secrets.is_err();
+    let secrets = secrets.unwrap_or_default().with_commands(&command);
     let found = ActionDetails { digest, action, command, result, history };
     let root = found.action.as_ref().and_then(|action| action.input_root_digest.as_ref());
     let inputs = match found.parse_digest(root) {
@@ -84,6 +85,7 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
         "times": found.timestamps().as_ref().map(times_view),
         "command": found.command.as_ref().map(|command| found.command_view(command, &secrets)),
         "inputs": inputs,
+        "is_masking_partial": is_masking_partial,
         "stdout": stream_view(pages, stdout, &secrets).await,
         "stderr": stream_view(pages, stderr, &secrets).await,
     });

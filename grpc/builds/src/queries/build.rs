@@ -95,12 +95,19 @@ impl Builds {
 impl BuildContext {
     /// The secret values that a build has declared in its events.
     pub async fn secrets(&self, instance: &str, id: &str) -> Result<Secrets, Status> {
-        let found = tokio::time::timeout(SECRETS_WAIT_MAX, self.fingerprints(instance, id)).await;
-        let late = |_| Status::unavailable("the store of builds does not respond");
-        Ok(Secrets::with_fingerprints(found.map_err(late)??))
+        Ok(Secrets::with_fingerprints(self.fingerprints(instance, id).await?))
     }
 
     pub(crate) async fn fingerprints(
+        &self,
+        instance: &str,
+        id: &str,
+    ) -> Result<Option<Arc<Fingerprints>>, Status> {
+        let read = tokio::time::timeout(SECRETS_WAIT_MAX, self.read_fingerprints(instance, id));
+        read.await.map_err(|_| Status::unavailable("the store of builds does not respond"))?
+    }
+
+    async fn read_fingerprints(
         &self,
         instance: &str,
         id: &str,
