@@ -212,3 +212,14 @@ fn exit_statuses_are_those_that_the_help_promises() {
         assert_eq!(!stderr.is_empty(), has_error_message, "{arguments:?}: {stderr}");
     }
 }
+
+#[test]
+fn check_names_the_obsolete_settings_that_are_set() {
+    assert!(!stdout_of(&["check"]).contains("no effect"));
+    for (key, value) in [("input_erofs", "true"), ("tree_cache_memory_bytes_max", "1GiB")] {
+        let variable = format!("RINGFORGE__EXECUTION__{}", key.to_uppercase());
+        let output = Command::new(binary()).arg("check").env(variable, value).output().unwrap();
+        let stdout = String::from_utf8(output.stdout).unwrap();
+        assert!(stdout.contains(&format!("execution.{key} has no effect")), "{stdout}");
+    }
+}

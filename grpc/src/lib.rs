@@ -15,7 +15,6 @@ static ALLOCATOR: allocator::CachingAllocator = allocator::CachingAllocator;
 pub fn main() -> ExitCode {
     match std::env::args_os().nth(1) {
         Some(first) if first == sandbox::SPAWNER_ARGUMENT => sandbox::spawner_main(),
-        Some(first) if first == sandbox::MOUNTER_ARGUMENT => sandbox::mounter_main(),
         _ => {}
     }
     set_umask();

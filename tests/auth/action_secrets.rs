@@ -6,7 +6,7 @@ use proto::{
     reapi::{RequestMetadata, execution_stage::Value as Stage},
 };
 use ringforge_tests::{
-    action::Job,
+    action::{InputTree, Job},
     client::{Client, ExecutionStream, build_metadata, operation_metadata},
     cluster::{Cluster, assert_succeeded, worker_of},
     command, eventually, free_port, http, is_root,
@@ -100,6 +100,10 @@ async fn a_secret_reaches_its_action_and_no_data_directory_log_or_page() {
     assert_eq!(client.read(&result.stderr_digest.unwrap()).await.unwrap(), format!("{MASKED}\n"));
     assert!(client.run(&printing).await.cached_result);
     assert_eq!(client.stdout(&Job::shell("echo \"<$API_KEY>\"")).await, "<>\n");
+    let large = InputTree::new().file("large", vec![1; 300_000]);
+    let changing = with_secrets(Job::shell("echo >> large").inputs(large), "API_KEY");
+    let response = client.run(&changing).await;
+    assert!(!assert_succeeded(&response).message.contains("ran again"), "{response:?}");
 
     let failing = Job::shell("echo $API_KEY >out; echo $API_KEY; exit 3").outputs(&["out"]);
     let failing = with_secrets(failing, "API_KEY");

@@ -16,9 +16,9 @@ const SERIES: [&str; 6] = [
     "ringforge_trees_entries",
 ];
 
-/// Ten directories with a hundred files each; one of them can have one more.
+/// Eleven directories with a hundred files each; one of them can have one more.
 fn library(extra_file: Option<&str>) -> InputTree {
-    (0..10).fold(InputTree::new(), |library, at| {
+    (0..11).fold(InputTree::new(), |library, at| {
         let files = (0..100).fold(InputTree::new(), |files, n| {
             files.file(&format!("f{n}"), format!("{at} {n}").into_bytes())
         });
@@ -37,15 +37,15 @@ async fn the_second_action_with_the_same_inputs_stages_nothing() {
     let fixture = Fixture::start(&[]).await;
     let table = [
         // extra file, values of SERIES
-        (None, [1000.0, 1.0, 1.0, 0.0, 1.0, 1011.0]),
-        (None, [1000.0, 2.0, 1.0, 1.0, 1.0, 1011.0]),
-        (Some("1"), [1001.0, 3.0, 1.0, 2.0, 1.0, 1011.0]),
-        (Some("2"), [1002.0, 4.0, 1.0, 3.0, 1.0, 1011.0]),
+        (None, [1100.0, 1.0, 1.0, 0.0, 1.0, 1112.0]),
+        (None, [1100.0, 2.0, 1.0, 1.0, 1.0, 1112.0]),
+        (Some("1"), [1101.0, 3.0, 1.0, 2.0, 1.0, 1112.0]),
+        (Some("2"), [1102.0, 4.0, 1.0, 3.0, 1.0, 1112.0]),
     ];
     for (extra_file, expected) in table {
         let inputs = InputTree::new().directory("library", library(extra_file));
         let job = Job::shell("cat library/d3/f7; find . -type f | wc -l").inputs(inputs);
-        let count = 1000 + usize::from(extra_file.is_some());
+        let count = 1100 + usize::from(extra_file.is_some());
         assert_eq!(fixture.client.stdout(&job).await, format!("3 7{count}\n"));
         let page = fixture.metrics();
         assert_eq!(SERIES.map(|name| page.value(name).unwrap()), expected, "{extra_file:?}");

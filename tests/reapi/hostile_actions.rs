@@ -174,8 +174,6 @@ async fn start_node() -> ConnectedNode {
     own_node(&[
         ("SANDBOX__UID_FIRST", &uid_first),
         ("EXECUTION__SLOTS", &slots),
-        // Cached trees are on disk, where the test can look at them.
-        ("EXECUTION__TREE_CACHE_MEMORY_BYTES_MAX", "1"),
         ("EXECUTION__OUTPUT_BYTES_MAX", "4MiB"),
         ("EXECUTION__STREAM_BYTES_MAX", "64KiB"),
         ("SANDBOX__PROCESSES_MAX", "64"),

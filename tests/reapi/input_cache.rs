@@ -26,15 +26,8 @@ fn files(name: &str, count: usize) -> InputTree {
     (0..count).map(file).fold(InputTree::new(), |tree, (name, text)| tree.file(&name, text))
 }
 
-/// Enough files that a directory is cached when the node first sees it.
-const MANY: usize = 600;
-
-/// Keeps cached trees on disk, where a test can look at them.
-const TREES_ON_DISK: (&str, &str) = ("EXECUTION__TREE_CACHE_MEMORY_BYTES_MAX", "1");
-
-async fn node_with_trees_on_disk(settings: &[(&str, &str)]) -> ConnectedNode {
-    own_node(&[settings, &[TREES_ON_DISK]].concat()).await
-}
+/// Enough files for an overlay, and for a cached tree when the node first sees them.
+const MANY: usize = 1100;
 
 fn store_path(node: &ConnectedNode, path: &str) -> PathBuf {
     node.running.directory.path().join("store").join(path)
@@ -53,7 +46,7 @@ async fn equal_and_similar_directories_are_created_once_for_all_actions() {
     if !can_execute() {
         return;
     }
-    let node = node_with_trees_on_disk(&[]).await;
+    let node = own_node(&[]).await;
     let script = "find . -type f | wc -l; cat lib/big/f7 lib/f1; stat -c ' %i' lib/big/f7";
     let mut inodes = BTreeSet::new();
     for (beside, big) in [(3, MANY), (3, MANY), (4, MANY), (3, MANY + 1), (2, MANY - 1)] {
@@ -125,7 +118,7 @@ async fn an_input_cache_without_entries_keeps_nothing() {
     if !can_execute() {
         return;
     }
-    let node = node_with_trees_on_disk(&[("EXECUTION__TREE_CACHE_ENTRIES_MAX", "0")]).await;
+    let node = own_node(&[("EXECUTION__TREE_CACHE_ENTRIES_MAX", "0")]).await;
     let inputs = files("own", MANY).file("large", random_bytes("pinned", 100_000));
     node.expect_success(&Job::shell("echo mine > new; rm f0").inputs(inputs)).await;
     assert!(cached_trees(&node).is_empty());
@@ -134,8 +127,8 @@ async fn an_input_cache_without_entries_keeps_nothing() {
 
 /// Settings that leave room for two trees. A quarter of the store is for the input cache.
 const LIMITS: [&[(&str, &str)]; 2] = [
-    &[("EXECUTION__TREE_CACHE_ENTRIES_MAX", "1300")],
-    &[("STORE__BYTES_MAX", "24MiB"), ("STORE__SEGMENT_BYTES", "1MiB")],
+    &[("EXECUTION__TREE_CACHE_ENTRIES_MAX", "2300")],
+    &[("STORE__BYTES_MAX", "44MiB"), ("STORE__SEGMENT_BYTES", "1MiB")],
 ];
 
 #[tokio::test]
@@ -144,7 +137,7 @@ async fn the_input_cache_stays_within_each_limit() {
         return;
     }
     for settings in LIMITS {
-        let node = node_with_trees_on_disk(settings).await;
+        let node = own_node(settings).await;
         let mut seen = BTreeSet::new();
         for n in 0..5 {
             // The second use caches a tree that has the same names as another one.
@@ -174,8 +167,7 @@ async fn a_tree_that_is_slow_to_remove_evicts_no_other() {
         return;
     }
     for settings in LIMITS {
-        let settings = [settings, &[TREES_ON_DISK]].concat();
-        let node = own_node_with_command(with_slow_removal, &settings).await;
+        let node = own_node_with_command(with_slow_removal, settings).await;
         let mut cached = Vec::new();
         for n in 0..3 {
             for _ in 0..2 {
@@ -195,7 +187,7 @@ async fn concurrent_actions_share_equal_directories() {
     if !can_execute() {
         return;
     }
-    let node = node_with_trees_on_disk(&[("EXECUTION__SLOTS", "8")]).await;
+    let node = own_node(&[("EXECUTION__SLOTS", "8")]).await;
     let shared = files("common", MANY).directory("deep", files("deep", 60));
     let jobs: Vec<Job> = (0..24)
         .map(|n| {
@@ -208,7 +200,7 @@ async fn concurrent_actions_share_equal_directories() {
     let executions = jobs.iter().map(|job| node.stdout(job));
     let printed = futures_util::future::join_all(executions).await;
     for (n, printed) in printed.into_iter().enumerate() {
-        assert_eq!(printed, format!("own {n} 1deep 59662\n"));
+        assert_eq!(printed, format!("own {n} 1deep 591162\n"));
     }
     assert_eq!(cached_trees(&node).len(), 1);
 }
@@ -218,7 +210,7 @@ async fn cached_inputs_belong_to_root_and_large_ones_are_stored_once() {
     if !can_execute() {
         return;
     }
-    let node = node_with_trees_on_disk(&[]).await;
+    let node = own_node(&[]).await;
     let blob = random_bytes("kept", 300_000);
     let inputs = || {
         let small = files("kept", MANY).executable("x", "#!/bin/sh\n").file("empty", Bytes::new());

@@ -34,6 +34,7 @@ mod image_real_registry;
 mod image_registry;
 mod images;
 mod input_cache;
+mod input_pool;
 mod input_root_path;
 mod input_roots;
 mod instances;

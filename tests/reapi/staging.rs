@@ -23,7 +23,7 @@ const OBSERVE: &str = "
     find . -type f -exec sha256sum {} +
     find . -printf 'one inode %D %i\\n' | sort | uniq -d
     for path in $GONE; do if test -e $path -o -L $path; then echo exists $path; fi; done
-    find . -type f -name '*1' -exec truncate -s 3 {} +
+    find . -type f -name '*1' -exec $CHANGE {} +
     find . -name '*2' -prune -exec rm -r {} +";
 const OWNER_AND_TIME: &str = "1000 1000 946684800.0000000000";
 /// Roots for each seed.
@@ -69,12 +69,15 @@ fn actions(seed: u64) -> Vec<(Job, Vec<String>)> {
     let mut generator = Generator::new(seed);
     let first = generator.folder([900, 8, 200, 40][seed as usize % 4]);
     let mut root = first.clone();
-    let next = |_| {
+    let next = |number: usize| {
         let (mut gone, mut lines) = (Vec::new(), Vec::new());
         root.lacks(&first, ".", &mut gone);
         root.describe(".", &mut lines);
         lines.sort();
         let job = Job::shell(OBSERVE).inputs(root.input_tree()).variable("GONE", &gone.join(" "));
+        // A change in place discards a run on an overlay, and with it what that has observed.
+        let job =
+            job.variable("CHANGE", if number % 4 == 3 { "truncate -s 3" } else { "sed -i 1d" });
         (0..generator.below(6)).for_each(|_| generator.mutate(&mut root));
         (job, lines)
     };
@@ -100,7 +103,6 @@ async fn check_strategy(node: &Node, logged: &str) {
 }
 
 const SLOTS: (&str, &str) = ("EXECUTION__SLOTS", "2");
-const ON_DISK: (&str, &str) = ("EXECUTION__TREE_CACHE_MEMORY_BYTES_MAX", "1");
 const FEW_ENTRIES: (&str, &str) = ("EXECUTION__TREE_CACHE_ENTRIES_MAX", "1500");
 
 async fn check_as_root(settings: &[(&str, &str)], logged: &str) {
@@ -122,22 +124,16 @@ fn has_trees_on_disk(store: &Path) -> bool {
 }
 
 #[tokio::test]
-async fn with_trees_in_memory() {
+async fn with_overlays() {
     check_as_root(&[SLOTS], "an overlay captures").await;
 }
 
 #[tokio::test]
-async fn without_erofs() {
-    check_as_root(&[SLOTS, ("EXECUTION__INPUT_EROFS", "false")], "shared; an overlay captures")
-        .await;
-}
-
-#[tokio::test]
-async fn with_trees_on_disk_that_are_evicted() {
+async fn with_trees_that_are_evicted() {
     if can_execute() {
         let parent = tempfile::tempdir().unwrap();
         let store = parent.path().join("store");
-        let node = Node::start_with(&store, &[SLOTS, ON_DISK, FEW_ENTRIES]);
+        let node = Node::start_with(&store, &[SLOTS, FEW_ENTRIES]);
         check_strategy(&node, "an overlay captures").await;
         assert!(has_trees_on_disk(&store));
     }
@@ -150,12 +146,12 @@ async fn with_copies() {
 
 #[tokio::test]
 async fn without_root() {
-    check_without_root(&[SLOTS], "an overlay in a user namespace").await;
+    check_without_root(&[SLOTS], "pooled copies").await;
 }
 
 #[tokio::test]
 async fn without_root_with_trees_that_are_evicted() {
-    check_without_root(&[SLOTS, FEW_ENTRIES], "an overlay in a user namespace").await;
+    check_without_root(&[SLOTS, FEW_ENTRIES], "pooled copies").await;
 }
 
 #[tokio::test]
@@ -164,6 +160,6 @@ async fn as_root_without_cap_sys_admin() {
         let parent = tempfile::tempdir().unwrap();
         let store = parent.path().join("store");
         let node = rootless::start_without_cap_sys_admin(&store, &[SLOTS, FEW_ENTRIES]);
-        check_strategy(&node, "an overlay in a user namespace").await;
+        check_strategy(&node, "pooled copies").await;
     }
 }

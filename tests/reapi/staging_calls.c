@@ -1,13 +1,17 @@
 // Makes a seeded sequence of system calls on the files below its working directory, and prints
 // every result and then the tree. The output is the same on all file systems that behave alike.
 //
-// Usage: calls SEED LEVEL. Every level may do anything to files that it has created. Inputs are
+// A line that begins with ~ may differ on an overlay; docs/inputs.md gives the reasons.
+//
+// Usage: calls SEED LEVEL UNNAMED, where UNNAMED is 1 to use O_TMPFILE.
+// Every level may do anything to files that it has created. Inputs are
 // only read at level 0. Level 1 also changes their modes, times and links. Level 2 rarely does
 // anything else to them, and level 3 often.
 #define _GNU_SOURCE
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <libgen.h>
 #include <linux/fs.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -29,14 +33,17 @@ struct Path { char *name; int is_input, is_directory; };
 struct File { int fd, is_input; };
 
 static struct Path paths[PATHS_MAX];
-static int path_count, level, next_name;
+static int path_count, level, next_name, uses_unnamed_files;
+static const char *line_prefix = "";
 static struct File files[FILES];
 static uint64_t state;
 static dev_t root_device;
 // Inode numbers in the order of their first appearance.
 static ino_t inodes[2 * PATHS_MAX];
 static int inode_count;
-static struct { char *bytes; int fd; } mapping;
+static struct { char *bytes; int fd, number; } mapping;
+// What each mapping has shown, and whether its file has a name at the end.
+static struct { ino_t inode; unsigned long sum; int is_named; } mapped[CALLS + 1];
 
 static unsigned below(unsigned end) {
   state = state * 6364136223846793005u + 1442695040888963407u;
@@ -44,7 +51,7 @@ static unsigned below(unsigned end) {
 }
 
 static long report(const char *call, const char *path, long result) {
-  printf("%s %s: %ld %s\n", call, path, result, result < 0 ? strerrorname_np(errno) : "");
+  printf("%s%s %s: %ld %s\n", line_prefix, call, path, result, result < 0 ? strerrorname_np(errno) : "");
   return result;
 }
 
@@ -69,8 +76,8 @@ static void print_stat(const char *call, const char *path, int result, const str
   if (report(call, path, result) < 0) return;
   int is_directory = S_ISDIR(found->st_mode);
   long time = found->st_mtime == INPUT_TIME || found->st_mtime == SET_TIME ? found->st_mtime : 0;
-  printf("  inode %d, same device %d, mode %o, owner %d:%d, time %ld, links %ld, size %ld\n",
-         identity(found->st_ino), found->st_dev == root_device, found->st_mode, found->st_uid,
+  printf("%s  inode %d, same device %d, mode %o, owner %d:%d, time %ld, links %ld, size %ld\n",
+         line_prefix, identity(found->st_ino), found->st_dev == root_device, found->st_mode, found->st_uid,
          found->st_gid, time, is_directory ? 0 : (long)found->st_nlink,
          is_directory ? 0 : (long)found->st_size);
 }
@@ -87,8 +94,9 @@ static char *join(const char *directory, const char *name) {
   return path;
 }
 
+// The test adds "ballast" only to influence how the other inputs are staged.
 static int is_named(const struct dirent *entry) {
-  return strcmp(entry->d_name, ".") && strcmp(entry->d_name, "..");
+  return strcmp(entry->d_name, ".") && strcmp(entry->d_name, "..") && strcmp(entry->d_name, "ballast");
 }
 
 // Visits the entries of a directory in the order of their names.
@@ -108,7 +116,7 @@ static void print_entry(char *path, const struct dirent *entry) {
   struct stat found;
   int result = lstat(path, &found);
   print_stat("entry", path, result, &found);
-  if (result == 0) printf("  type %d, d_ino %d\n", entry->d_type, entry->d_ino == found.st_ino);
+  if (result == 0) printf("  type %d\n~  d_ino %d\n", entry->d_type, entry->d_ino == found.st_ino);
 }
 
 static void print_tree(char *path, const struct dirent *entry) {
@@ -118,6 +126,9 @@ static void print_tree(char *path, const struct dirent *entry) {
   unsigned long sum = hash(bytes, readlink(path, bytes, sizeof bytes), 0);
   int fd = open(path, O_RDONLY | O_NOFOLLOW);
   for (long length; (length = read(fd, bytes, sizeof bytes)) > 0;) sum = hash(bytes, length, sum);
+  struct stat found;
+  for (int at = 1; at <= mapping.number && fstat(fd, &found) == 0; at++)
+    mapped[at].is_named |= mapped[at].inode == found.st_ino;
   close(fd);
   printf("  content %lx\n", sum);
 }
@@ -182,13 +193,24 @@ static void create_unnamed(void) {
   keep_open(fd, 0);
 }
 
+// For the calls by which an overlay may renew a modification time although they change nothing.
+static void restore_time(const char *path, const struct stat *before) {
+  struct stat after;
+  int is_renewed = stat(path, &after) == 0 && memcmp(&after.st_mtim, &before->st_mtim, sizeof after.st_mtim);
+  printf("~  time renewed %d\n", is_renewed);
+  if (is_renewed) utimensat(AT_FDCWD, path, (struct timespec[]){{0, UTIME_OMIT}, before->st_mtim}, 0);
+}
+
 static void open_path(void) {
   static const int changing[] = {O_RDWR, O_RDWR, O_WRONLY | O_APPEND, O_RDWR | O_TRUNC};
   int flags = below(2) ? O_RDONLY : changing[below(4)];
   struct Path *path = pick(flags == O_RDONLY ? READ : CHANGE, 0);
   int is_direct = level >= 2 && below(40) == 0;
+  struct stat before;
+  stat(path->name, &before);
   int fd = open(path->name, flags | (is_direct ? O_DIRECT : 0));
   report("open", path->name, fd < 0 ? -1 : flags);
+  if (flags != O_RDONLY && !(flags & O_TRUNC) && fd >= 0) restore_time(path->name, &before);
   if (is_direct) close(fd); else keep_open(fd, path->is_input);
 }
 
@@ -197,8 +219,12 @@ static void move(void) {
   struct Path *from = pick(CHANGE, below(3) == 0);
   char *to = below(2) ? pick(CHANGE, 0)->name : new_name();
   unsigned flag = flags[below(4)];
+  char *parent = dirname(strdup(from->name));
+  struct stat before;
+  stat(parent, &before);
   int result = flag ? renameat2(AT_FDCWD, from->name, AT_FDCWD, to, flag) : rename(from->name, to);
   if (report(from->name, to, result) == 0) add_path(to, from->is_input, from->is_directory);
+  else if (errno == ENOTEMPTY) restore_time(parent, &before);
 }
 
 static void call_on_path(void) {
@@ -213,7 +239,7 @@ static void call_on_path(void) {
   case 2: name = pick(READ, 0)->name; report("access", name, access(name, below(8))); break;
   case 3: create(new_name()); break;
   case 4: make(new_name(), below(3) > 0); break;
-  case 5: if (below(8) == 0) create_unnamed(); break;
+  case 5: if (below(8) == 0 && uses_unnamed_files) create_unnamed(); break;
   case 6: case 7: case 8: case 9: open_path(); break;
   case 10: case 11: move(); break;
   case 12:
@@ -233,18 +259,19 @@ static void call_on_path(void) {
   }
 }
 
-static void map(int fd) {
+static void map(int fd, ino_t inode) {
   char *bytes = mmap(NULL, MAPPED_BYTES, PROT_READ, MAP_SHARED, fd, 0);
   if (report("mmap", "", bytes == MAP_FAILED ? -1 : 0) < 0) return;
   mapping.bytes = bytes;
   mapping.fd = dup(fd);
+  mapped[++mapping.number].inode = inode;
 }
 
-static void print_mapping(void) {
+static void read_mapping(void) {
   struct stat found;
   // Reading beyond the end of the file raises SIGBUS.
   if (mapping.bytes && fstat(mapping.fd, &found) == 0 && found.st_size > 0)
-    printf("mapping %lx\n", hash(mapping.bytes, MAPPED_BYTES, 0));
+    mapped[mapping.number].sum = hash(mapping.bytes, MAPPED_BYTES, mapped[mapping.number].sum);
 }
 
 static void copy(int from, int to) {
@@ -256,6 +283,14 @@ static void copy(int from, int to) {
   printf("  offsets %ld %ld\n", offsets[0], offsets[1]);
 }
 
+// Marks the lines of this call if the name by which a file was opened for reading is gone.
+static void tolerate_if_deleted(int fd) {
+  char link[32], path[4096] = "";
+  snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+  int is_deleted = readlink(link, path, sizeof path - 1) > 0 && strstr(path, " (deleted)");
+  if (is_deleted && (fcntl(fd, F_GETFL) & O_ACCMODE) == O_RDONLY) line_prefix = "~";
+}
+
 static void call_on_file(void) {
   struct File *file = &files[below(FILES)];
   struct flock lock = {.l_type = below(2) ? F_RDLCK : F_WRLCK};
@@ -264,27 +299,34 @@ static void call_on_file(void) {
   long result;
   int fd = file->fd, flags;
   // File systems differ in the position and size of a directory.
-  if (fstat(fd, &found) == 0 && S_ISDIR(found.st_mode)) return print_stat("fstat", "", 0, &found);
+  if (fstat(fd, &found) == 0 && S_ISDIR(found.st_mode)) {
+    tolerate_if_deleted(fd);
+    return print_stat("fstat", "", 0, &found);
+  }
   switch (below(13)) {
-  case 0: print_stat("fstat", "", fstat(fd, &found), &found); break;
+  case 0: tolerate_if_deleted(fd); print_stat("fstat", "", fstat(fd, &found), &found); break;
   case 1: result = report("read", "", read(fd, bytes, 7)); printf("  %lx\n", hash(bytes, result, 0)); break;
   case 2: report("write", "", pwrite(fd, "written", 7, below(12))); break;
   case 3: report("ftruncate", "", ftruncate(fd, below(30))); break;
   case 4: report("flock", "", flock(fd, LOCK_NB | (below(2) ? LOCK_SH : LOCK_EX))); break;
   case 5: report("lock", "", fcntl(fd, F_OFD_SETLK, &lock)); break;
-  case 6: map(fd); break;
+  case 6: map(fd, found.st_ino); break;
   case 7: case 8: case 9: copy(fd, files[below(FILES)].fd); break;
   case 10: report("flags", "", ioctl(fd, FS_IOC_GETFLAGS, &flags)); break;
   case 11: report("position", "", lseek(fd, 0, SEEK_CUR)); break;
-  case 12: if (!file->is_input || may_use_input(METADATA)) report("fchmod", "", fchmod(fd, 0700)); break;
+  case 12:
+    tolerate_if_deleted(fd);
+    if (!file->is_input || may_use_input(METADATA)) report("fchmod", "", fchmod(fd, 0700));
+    break;
   }
 }
 
 int main(int count, char **arguments) {
   struct stat root;
-  if (count != 3 || stat(".", &root) < 0) return 2;
+  if (count != 4 || stat(".", &root) < 0) return 2;
   state = strtoull(arguments[1], NULL, 10);
   level = atoi(arguments[2]);
+  uses_unnamed_files = atoi(arguments[3]);
   root_device = root.st_dev;
   for (int at = 0; at < FILES; at++) files[at].fd = -1;
   list(".", add_input);
@@ -292,8 +334,11 @@ int main(int count, char **arguments) {
   create("./own/file");
   for (int call = 0; call < CALLS; call++) {
     if (below(5) < 3) call_on_path(); else call_on_file();
-    print_mapping();
+    line_prefix = "";
+    read_mapping();
   }
   list(".", print_tree);
+  for (int at = 1; at <= mapping.number; at++)
+    printf("%smapping %d: %lx\n", mapped[at].is_named ? "" : "~", at, mapped[at].sum);
   return 0;
 }

@@ -21,8 +21,7 @@ use std::{collections::BTreeSet, fs, process::Command};
 /// A campaign reports this many differences before it stops.
 const DIFFERENCES_MAX: usize = 10;
 const ACTIONS_PER_SEED: u64 = 20;
-/// With some seeds the paths are so deep that hardly an action stays on an overlay. So a short
-/// campaign runs fewer actions of each seed.
+/// A short campaign runs fewer actions of each seed, so that it has several kinds of trees.
 const SEEDS_MIN: u64 = 5;
 /// In a larger tree, the calls would rarely meet at one file.
 const ENTRIES_MAX: usize = 80;
@@ -37,6 +36,12 @@ pub(crate) fn compile(source: &str, flags: &[&str]) -> Bytes {
     fs::read(directory.path().join("a.out")).unwrap().into()
 }
 
+fn kernel_version() -> [u32; 2] {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let mut numbers = release.split(['.', '-']).map(|number| number.trim().parse().unwrap());
+    [numbers.next().unwrap(), numbers.next().unwrap()]
+}
+
 /// The actions of a seed, each with its level.
 fn actions(seed: u64, program: &Bytes) -> Vec<(Job, u64)> {
     let mut generator = Generator::new(seed);
@@ -44,12 +49,17 @@ fn actions(seed: u64, program: &Bytes) -> Vec<(Job, u64)> {
     let mut deep = generator.folder(12);
     // The paths below these end on both sides of what an overlay can record.
     let names = ["d".repeat(200), "e".repeat(20 + generator.below(40))];
+    // This makes `tree` heavy enough for the pool, and gives every root a reason for an overlay.
+    let ballast = InputTree::new().file("large", vec![1; 66_000]);
+    let ballast = (0..120).fold(ballast, |tree, n| tree.symlink(&n.to_string(), "."));
+    let uses_unnamed_files = if kernel_version() >= [6, 10] { "1" } else { "0" };
     let action = |number: u64| {
         let nested = names
             .iter()
             .rfold(deep.input_tree(), |tree, name| InputTree::new().directory(name, tree));
-        let inputs =
-            nested.directory("tree", shallow.input_tree()).executable("calls", program.clone());
+        let inputs = nested
+            .directory("tree", shallow.input_tree().directory("ballast", ballast.clone()))
+            .executable("calls", program.clone());
         let seed: u64 = seed * ACTIONS_PER_SEED + number;
         let level: u64 = [0, 1, 0, 2, 1, 3, 2][number as usize % 7];
         for _ in 0..generator.below(4) {
@@ -61,16 +71,20 @@ fn actions(seed: u64, program: &Bytes) -> Vec<(Job, u64)> {
                 *folder = mutated;
             }
         }
-        (Job::new(&["./calls", &seed.to_string(), &level.to_string()]).inputs(inputs), level)
+        (
+            Job::new(&["./calls", &seed.to_string(), &level.to_string(), uses_unnamed_files])
+                .inputs(inputs),
+            level,
+        )
     };
     (0..ACTIONS_PER_SEED).map(action).collect()
 }
 
-/// A node under test, and how many actions of each level it has finished on an overlay.
+/// A node under test, and how many actions of each level it has finished in their first run.
 struct Strategy {
     name: &'static str,
     client: Client,
-    on_overlay: [u64; 4],
+    ran_once: [u64; 4],
     _node: Node,
 }
 
@@ -78,12 +92,7 @@ impl Strategy {
     fn new(name: &'static str, node: Node, logged: &str) -> Self {
         until(logged, || node.log().contains(logged));
         // Starting the next node blocks the runtime, which could not finish a handshake meanwhile.
-        Self {
-            name,
-            client: Client::connect_lazy(&node.address()),
-            on_overlay: [0; 4],
-            _node: node,
-        }
+        Self { name, client: Client::connect_lazy(&node.address()), ran_once: [0; 4], _node: node }
     }
 
     /// What the action prints, and whether its first run was kept.
@@ -102,11 +111,13 @@ fn variable(name: &str) -> Option<u64> {
 }
 
 /// The first line that differs, after all calls that precede it.
-fn difference(found: &str, expected: &str) -> Option<String> {
+fn difference(found: &str, expected: &str, is_overlay: bool) -> Option<String> {
+    let [found, expected] = [found, expected].map(|printed| {
+        printed.lines().filter(|line| !(is_overlay && line.starts_with('~'))).collect::<Vec<_>>()
+    });
     if found == expected {
         return None;
     }
-    let (found, expected): (Vec<_>, Vec<_>) = (found.lines().collect(), expected.lines().collect());
     let line = found.iter().zip(&expected).take_while(|(a, b)| a == b).count();
     let before = expected[..line].join("\n");
     Some(format!("{before}\nfound:    {:?}\nexpected: {:?}", found.get(line), expected.get(line)))
@@ -126,19 +137,10 @@ async fn every_call_has_the_same_result_as_on_copies() {
     let mut strategies = [
         Strategy::new(
             "root",
-            start("root", ("EXECUTION__INPUT_EROFS", "true")),
+            start("root", ("EXECUTION__INPUT_OVERLAY", "true")),
             "an overlay captures",
         ),
-        Strategy::new(
-            "no EROFS",
-            start("tmpfs", ("EXECUTION__INPUT_EROFS", "false")),
-            "shared; an overlay",
-        ),
-        Strategy::new(
-            "no root",
-            rootless::start(home.path(), &binary, &[slots]),
-            "in a user namespace",
-        ),
+        Strategy::new("no root", rootless::start(home.path(), &binary, &[slots]), "pooled copies"),
     ];
     let count = variable("RINGFORGE_STAGING_ACTIONS").unwrap_or(100);
     let first_seed = variable("RINGFORGE_STAGING_FIRST").unwrap_or(0) / ACTIONS_PER_SEED;
@@ -156,21 +158,23 @@ async fn every_call_has_the_same_result_as_on_copies() {
                 [&copies].into_iter().chain(&strategies).map(|strategy| strategy.run(&job, &blobs));
             let runs = join_all(runs).await;
             for (strategy, (printed, is_first_run)) in strategies.iter_mut().zip(&runs[1..]) {
-                if let Some(difference) = difference(printed, &runs[0].0) {
+                let has_overlays = strategy.name == "root";
+                assert!(*is_first_run || has_overlays, "{:?}", job.command.arguments);
+                if let Some(difference) =
+                    difference(printed, &runs[0].0, has_overlays && *is_first_run)
+                {
                     println!("{}, {:?}:\n{difference}", strategy.name, job.command.arguments);
                     differences += 1;
                     assert!(differences < DIFFERENCES_MAX);
                 }
-                strategy.on_overlay[level as usize] += u64::from(*is_first_run);
+                strategy.ran_once[level as usize] += u64::from(*is_first_run);
             }
         }
     }
     assert_eq!(differences, 0);
-    for Strategy { name, on_overlay, .. } in &strategies {
-        println!(
-            "{name}: no difference in {count} actions; kept on an overlay by level: {on_overlay:?}"
-        );
+    for Strategy { name, ran_once, .. } in &strategies {
+        println!("{name}: no difference in {count} actions; ran once, by level: {ran_once:?}");
         // A node that repeated every action with copies would pass as well.
-        assert!(on_overlay[0] > count / 20, "{name}: {on_overlay:?}");
+        assert!(ran_once[0] > count / 20, "{name}: {ran_once:?}");
     }
 }

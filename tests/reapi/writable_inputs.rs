@@ -78,13 +78,14 @@ fn files(name: &str, count: usize) -> InputTree {
     (0..count).map(file).fold(InputTree::new(), |tree, (name, text)| tree.file(&name, text))
 }
 
-/// Sources, and a library in two places.
+/// Sources, and a library in two places. Its large file gives the root an overlay.
 fn inputs() -> InputTree {
     let sources = InputTree::new()
         .file("main", "main\n")
         .file("Makefile", "built: main\n\t(cat main; echo built) > built\n")
         .executable("tool", "#!/bin/sh\necho tool\n");
-    let library = files("lib", 30).directory("deep", files("deep", 40));
+    let library =
+        files("lib", 30).directory("deep", files("deep", 39).file("f39", vec![1; 70_000]));
     InputTree::new()
         .directory("src", sources)
         .directory("lib", library.clone())
@@ -137,15 +138,12 @@ async fn check_changes(node: &Client, store: &Path, has_cache: bool) {
     }
 }
 
-/// Keeps cached trees where a test can look at them.
-const TREES_ON_DISK: (&str, &str) = ("EXECUTION__TREE_CACHE_MEMORY_BYTES_MAX", "1");
-
 #[tokio::test]
 async fn an_action_may_change_all_its_inputs() {
     if !can_execute() {
         return;
     }
-    let node = own_node(&[TREES_ON_DISK]).await;
+    let node = own_node(&[]).await;
     check_changes(&node, &node.running.directory.path().join("store"), true).await;
 }
 
@@ -155,8 +153,8 @@ async fn an_action_may_change_all_its_inputs_without_root() {
         return;
     }
     let (home, program) = rootless::create_home();
-    let node = rootless::start(home.path(), &program, &[TREES_ON_DISK]);
-    check_changes(&Client::connect(&node.address()).await, &home.path().join("store"), true).await;
+    let node = rootless::start(home.path(), &program, &[]);
+    check_changes(&Client::connect(&node.address()).await, &home.path().join("store"), false).await;
 }
 
 #[tokio::test]
@@ -167,27 +165,26 @@ async fn an_action_may_change_all_its_inputs_where_there_are_no_overlays() {
     let parent = tempfile::tempdir().unwrap();
     let store = parent.path().join("store");
     let node = rootless::start_without_cap_sys_admin(&store, &[("SANDBOX__USERS", "required")]);
-    until("the log says so", || node.log().contains("copied for each action"));
+    until("the log says so", || node.log().contains("pooled copies: no overlay"));
     check_changes(&Client::connect(&node.address()).await, &store, false).await;
 }
 
-/// The overlay's limit on paths includes the number of the action in its mount.
+/// An overlay can link and rename lower entries with paths of up to 250 bytes.
 #[tokio::test]
-async fn a_link_to_a_long_path_succeeds_after_many_actions() {
+async fn inputs_can_be_linked_and_renamed_at_every_path_length() {
     if !can_execute() {
         return;
     }
-    let node = own_node(&[("EXECUTION__SLOTS", "1")]).await;
-    let inputs = |name: &str| {
-        (0..30).fold(InputTree::new(), |tree, n| tree.file(&format!("{name}{n}"), "x"))
-    };
-    for number in 0..100 {
-        node.expect_success(&Job::shell(&format!("true {number}")).inputs(inputs("f"))).await;
-    }
-    for length in 237..243 {
-        let name = "f".repeat(length - 1);
-        let job = Job::shell(&format!("ln {name}0 out || true; cat out")).inputs(inputs(&name));
-        assert_eq!(node.stdout(&job).await, "x", "{length}");
+    let node = own_node(&[]).await;
+    let script = "mkdir new; ln f* new/file; perl -e 'rename glob(q(d*)), q(new/d) or die $!'; \
+                  ln new/d/f0 new; cat new/file new/f0; stat -f -c %T . | grep -c overlay || true";
+    let lengths = (245..=253).map(|length| (length, 20, "xd 01\n"));
+    for (length, count, expected) in lengths.chain([(253, 1100, "xd 00\n")]) {
+        let inputs = InputTree::new()
+            .file(&"f".repeat(length), "x")
+            .directory(&"d".repeat(length), files("d", count))
+            .file("large", vec![1; 100_000]);
+        assert_eq!(node.stdout(&Job::shell(script).inputs(inputs)).await, expected, "{length}");
     }
 }
 
@@ -221,7 +218,6 @@ async fn a_large_input_may_be_an_output_under_another_name_or_mode() {
     let node = own_node(&[]).await;
     let contents = ["a", "b", "c"].map(|name| (name, random_bytes(name, 1 << 20)));
     let large = contents.iter().fold(inputs(), |tree, (name, data)| tree.file(name, data.clone()));
-    // Only the first one stays on the overlay.
     for command in ["ln", "mv"] {
         let job =
             Job::shell(&format!("{command} a out/a; chmod +x b; ln c out/c")).inputs(large.clone());

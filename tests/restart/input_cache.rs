@@ -22,10 +22,6 @@ fn cached_files(store: &Path) -> usize {
     trees.map(|tree| entries(&tree.path().join("root"))).sum()
 }
 
-fn start(store: &Path) -> Node {
-    Node::start_with(store, &[("EXECUTION__TREE_CACHE_MEMORY_BYTES_MAX", "1")])
-}
-
 /// An input root with one directory that has the same blob under many names.
 fn inputs() -> InputTree {
     let many = (0..FILES).fold(InputTree::new(), |tree, n| {
@@ -48,7 +44,7 @@ async fn a_kill_while_inputs_are_created_leaves_no_partial_directory() {
         if interrupted == 2 {
             break;
         }
-        let node = start(&store);
+        let node = Node::start(&store);
         let client = Client::connect(&node.address()).await;
         let killed = job();
         client.put(killed.blobs()).await;
@@ -62,14 +58,14 @@ async fn a_kill_while_inputs_are_created_leaves_no_partial_directory() {
         interrupted += usize::from(cached_files(&store) < FILES);
     }
     assert_eq!(interrupted, 2, "each kill came too late");
-    let node = start(&store);
+    let node = Node::start(&store);
     let client = Client::connect(&node.address()).await;
     assert_eq!(client.stdout(&job()).await, format!("{FILES}\none of many\n"));
     eventually("the trash is empty", || entries(&store.join("trash")) == 0).await;
     assert_eq!(cached_files(&store), FILES);
     node.kill();
     // After a kill, complete directories are not used again either.
-    let node = start(&store);
+    let node = Node::start(&store);
     assert_eq!(cached_files(&store), 0);
     node.kill();
 }

@@ -254,8 +254,8 @@ impl Executions {
     #[must_use]
     pub fn input_totals(&self) -> InputTotals {
         let mut totals = self.input_counters.totals();
-        if let Some(disks) = self.contexts.upgrade().and_then(|contexts| contexts.disk_set()) {
-            disks.input_cache.iter().for_each(|input_cache| input_cache.add_totals(&mut totals));
+        if let Some(contexts) = self.contexts.upgrade() {
+            contexts.for_each_input_cache(|input_cache| input_cache.add_totals(&mut totals));
         }
         totals
     }

@@ -261,9 +261,7 @@ fn start_upkeep(
             && let Some(contexts) = contexts.upgrade()
         {
             contexts.node.oom_kills.refresh();
-            if let Some(disks) = contexts.disk_set() {
-                disks.input_cache.iter().for_each(|input_cache| input_cache.evict_unneeded());
-            }
+            contexts.for_each_input_cache(|input_cache| input_cache.evict_unneeded());
             if let Some(persistent_workers) = persistent_workers.upgrade() {
                 persistent_workers.end_idle();
             }

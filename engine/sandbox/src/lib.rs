@@ -41,7 +41,6 @@ pub use crate::{
         etc_files::read_account_file, mounts::is_grantable_device, writable_image::can_be_home,
     },
     node::{
-        call_watch::{Divergence, WatchedOverlay},
         file_lease::ensure_no_writer,
         probe::{ProbeError, landlock_enforced, probe_sandbox, user_namespaces_max},
         reserved_sandbox::ReservedSandbox,
@@ -50,19 +49,14 @@ pub use crate::{
         toolchain_mounts::ToolchainMounts,
     },
     overlay::{
-        HostUser, LayerMedium, OVERLAY_TREES_MAX, OverlayDirectories, OverlayDisk, OverlayKind,
-        OverlayLayers, OverlaySupport,
-        erofs::{ImageNode, LayerImage},
+        HostUser, OverlayDirectories, OverlaySupport,
         file_user::FileUser,
         marks::{
-            LowerLayers, create_whiteout, is_merged, is_redirected, is_stub, make_stub, set_opaque,
-            set_redirect,
+            LowerLayers, create_whiteout, is_copied_up, is_stub, make_stub, may_contain_inputs,
+            read_redirect, set_opaque, set_redirect,
         },
-        mounter::OverlayMounter,
+        mounter::{ActionOverlay, OverlayMounter, OwnLayers},
         probe::probe_overlay,
-        server::mounter_main,
-        service::OverlayService,
-        shared_mount::{ActionOverlay, RECORDED_PATH_BYTES_MAX},
     },
     sandbox_step::{SandboxStep, StepFailure},
     spawner::spawner_main,
@@ -77,9 +71,6 @@ pub use crate::{seccomp::denied_call_errnos, security_layer::SecurityLayer};
 
 /// The program becomes a spawner if this is its first argument: `main` then calls [`spawner_main`].
 pub const SPAWNER_ARGUMENT: &str = "sandbox-spawner";
-
-/// With this first argument, `main` calls [`mounter_main`].
-pub const MOUNTER_ARGUMENT: &str = "sandbox-mounter";
 
 /// Where an action sees its input root, unless it asks for another path.
 pub const EXEC_ROOT: &str = "/exec";

@@ -164,8 +164,6 @@ pub(crate) enum SandboxNotice {
     Unfit(String),
     /// The sandbox has an init. Comes with its pidfd and its command socket.
     Started,
-    /// On the command socket: the listener for the sandbox's watched calls comes with this.
-    Listening,
     /// The user namespace exists, and comes with this.
     RootMapped,
     /// The sandbox could not be built, or the action not started.

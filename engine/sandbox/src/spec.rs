@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use nix::libc;
 use serde::{Deserialize, Serialize};
 
-use crate::{EXEC_ROOT, INSIDE_ID, OverlaySupport};
+use crate::{EXEC_ROOT, INSIDE_ID};
 
 /// getrusage(2) counts in blocks of this many bytes on every disk.
 const BLOCK_BYTES: u64 = 512;
@@ -21,9 +21,6 @@ pub struct SandboxSpec {
     /// Absolute, with only normal segments, and outside of /dev, /exec, /proc and /sys. Such a
     /// sandbox runs one action. `None`: [`crate::EXEC_ROOT`], or `/` if the mode says so.
     pub exec_root_path: Option<PathBuf>,
-    /// Set if the action gets such an overlay, and its calls are to be watched. It then starts only
-    /// after [`SandboxedProcess::watch_calls`](crate::SandboxedProcess::watch_calls).
-    pub watched_overlay: Option<OverlaySupport>,
     /// Relative to the exec root and already validated. Empty means the exec root itself.
     pub working_directory: String,
     /// The first one is the program. It is looked up as a shell does, relative to the working
@@ -104,7 +101,6 @@ pub(crate) struct SandboxTemplate {
     pub(crate) exec_roots: PathBuf,
     pub(crate) mode: SandboxMode,
     pub(crate) exec_root_path: Option<PathBuf>,
-    pub(crate) watched_overlay: Option<OverlaySupport>,
     /// Whether the action runs as the node's own user.
     pub(crate) is_node_user: bool,
 }
@@ -116,7 +112,6 @@ impl SandboxSpec {
         SandboxSpec {
             exec_root,
             exec_root_path: None,
-            watched_overlay: None,
             working_directory: String::new(),
             arguments: Vec::new(),
             environment: Vec::new(),
@@ -157,7 +152,6 @@ impl SandboxSpec {
             exec_roots: self.exec_root.parent().filter(|parent| parent.is_absolute())?.to_owned(),
             mode: self.mode,
             exec_root_path: self.exec_root_path.clone(),
-            watched_overlay: self.watched_overlay,
             is_node_user: self.uid == rustix::process::geteuid().as_raw(),
         })
     }

@@ -11,8 +11,6 @@ mod host_files;
 mod image;
 #[path = "inputs.rs"]
 mod inputs;
-#[path = "layer_images.rs"]
-mod layer_images;
 #[path = "limits.rs"]
 mod limits;
 #[path = "modes.rs"]

@@ -1,8 +1,8 @@
 //! Inputs are shared with other actions, so an action must not change them for anybody but itself.
 
-use super::support::{SandboxFixture, WAIT_MAX, overlay_kinds, runs_as_root, shared_spawner};
+use super::support::{SandboxFixture, WAIT_MAX, runs_as_root, shared_spawner};
 use super::{assert_attempts, attempts};
-use sandbox::{LaunchOptions, OverlayKind, OverlaySupport, SandboxStep, WaitOutcome};
+use sandbox::{LaunchOptions, SandboxStep, WaitOutcome};
 use std::fs::{self, File};
 use std::os::fd::AsFd;
 
@@ -73,12 +73,11 @@ fn a_hard_linked_input_cannot_be_linked_again() {
 
 #[test]
 fn shared_inputs_can_be_changed_for_one_action_only() {
-    overlay_kinds().iter().copied().for_each(change_shared_inputs);
-}
-
-fn change_shared_inputs(support: OverlaySupport) {
-    let (mut fixture, kind) = (SandboxFixture::new(), support.kind);
-    fixture.share_inputs_by(support);
+    if !runs_as_root() {
+        return; // Overlays need root.
+    }
+    let mut fixture = SandboxFixture::new();
+    fixture.share_inputs();
     let before = fixture.shared_file_states();
     let changes = [
         "read",
@@ -111,8 +110,7 @@ fn change_shared_inputs(support: OverlaySupport) {
     };
     let mut expected = of_both(&changes, "ok");
     expected.extend(of_both(&["left"], "0"));
-    expected
-        .extend(of_both(&["move"], if kind == OverlayKind::Privileged { "ok" } else { "EXDEV" }));
+    expected.extend(of_both(&["move"], "ok"));
     let expected: Vec<_> = expected.iter().map(|(name, answer)| (&**name, *answer)).collect();
     // Each action finds the inputs as they were.
     for _ in 0..2 {
@@ -123,19 +121,15 @@ fn change_shared_inputs(support: OverlaySupport) {
 
 #[test]
 fn an_overlay_shows_nothing_but_the_actions_inputs() {
-    overlay_kinds().iter().copied().for_each(look_behind_overlay);
-}
-
-fn look_behind_overlay(support: OverlaySupport) {
-    let (mut fixture, kind) = (SandboxFixture::new(), support.kind);
-    fixture.share_inputs_by(support);
-    // In a user namespace, the kernel refuses that attribute or stores it under another name.
-    if kind == OverlayKind::Privileged {
-        assert_attempts(&fixture, &[("redirect-as-user-tree", "ok")]);
+    if !runs_as_root() {
+        return; // Overlays need root.
     }
+    let mut fixture = SandboxFixture::new();
+    fixture.share_inputs();
     assert_attempts(
         &fixture,
         &[
+            ("redirect-as-user-tree", "ok"),
             ("hide-tree", "EPERM"),
             ("redirect-tree", "EPERM"),
             ("redirected-tree", "0"),

@@ -124,6 +124,18 @@ pub struct NodeSettings {
 }
 
 impl NodeSettings {
+    /// A sentence for each setting of a removed mechanism that a file or variable sets.
+    pub fn obsolete_settings(&self) -> Vec<String> {
+        const OBSOLETE: [&str; 2] =
+            ["execution.input_erofs", "execution.tree_cache_memory_bytes_max"];
+        let describe = |key| {
+            let origin = &self.tree.entry(key)?.origin;
+            (*origin != tree::SettingOrigin::Default)
+                .then(|| format!("{key} has no effect ({origin})"))
+        };
+        OBSOLETE.into_iter().filter_map(describe).collect()
+    }
+
     /// Whether TLS admits only clients with a valid certificate.
     pub fn requires_verified_certificates(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.client_auth == ClientAuth::Verify)

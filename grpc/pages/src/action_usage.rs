@@ -34,6 +34,11 @@ pub(crate) fn usage_json(usage: &ActionUsage) -> Value {
             "forks_refused": bounds.forks_refused,
             "throttled_microseconds": bounds.throttled_microseconds,
         })),
+        "discarded_run": usage.discarded_run.as_ref().map(|run| json!({
+            "cause": run.cause,
+            "reason": run.reason,
+            "lost_microseconds": run.lost_microseconds,
+        })),
         "image_digest": usage.image_digest,
         "worker": usage.worker.map(|worker| json!({ "actions_before": worker.actions_before })),
     })

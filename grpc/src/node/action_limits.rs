@@ -129,14 +129,6 @@ pub(crate) fn action_limits(
     ResourceLimitSettings { default: default_action_limits(settings), max: most }
 }
 
-/// The memory for cached input trees. By default it is half of what actions leave to the node.
-pub(crate) fn input_cache_memory(execution: &ExecutionSettings) -> u64 {
-    match execution.tree_cache_memory_bytes_max {
-        0 => machine_memory().unwrap_or(0) / SYSTEM_MEMORY_DIVISOR / 2,
-        bytes => bytes,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

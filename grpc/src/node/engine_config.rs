@@ -173,7 +173,6 @@ fn input_cache_config(config: &NodeSettings) -> InputCacheConfig {
     let execution = &config.execution;
     InputCacheConfig {
         entries_max: execution.tree_cache_entries_max,
-        memory_bytes_max: action_limits::input_cache_memory(execution),
         // Most of the lease from the last lookup is still left then.
         lookup_valid_for: (config.store.lease / 4).max(INPUT_CACHE_TRUST_MIN),
         lease: config.store.lease,

@@ -72,7 +72,7 @@ pub(crate) fn open(
         let scratch = layout.exec_directory();
         Ok((sandbox_check::probe_sandbox(report, settings, &spawner, &scratch)?, spawner))
     });
-    let (overlays, spawner) = match probed {
+    let (input_sharing, spawner) = match probed {
         Ok(probed) => probed,
         Err(problem) if settings.execution.enabled == ExecutionMode::Required => {
             bail!("{problem}; or set execution.enabled: false")
@@ -96,5 +96,5 @@ pub(crate) fn open(
         report.add("secrets", action_secrets::check_directory(directory, sandbox)?);
     }
     report.add("cgroups", cgroups_summary);
-    Ok(Execution::Available(Box::new((Sandboxes { spawner, cgroups, overlays }, offers))))
+    Ok(Execution::Available(Box::new((Sandboxes { spawner, cgroups, input_sharing }, offers))))
 }

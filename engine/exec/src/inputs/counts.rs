@@ -1,5 +1,6 @@
 //! Counters for input staging.
 
+use crate::inputs::input_changes::RERUN_CAUSES;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Totals of a node since it started. All workers add to them.
@@ -10,7 +11,7 @@ pub(crate) struct InputCounters {
     pub(crate) created_directories: AtomicU64,
     pub(crate) reused_directories: AtomicU64,
     pub(crate) evicted_directories: AtomicU64,
-    pub(crate) repeated_runs: AtomicU64,
+    pub(crate) repeated_runs: [AtomicU64; RERUN_CAUSES.len()],
 }
 
 /// Totals since the start, and what the input cache holds now.
@@ -18,7 +19,7 @@ pub(crate) struct InputCounters {
 pub struct InputTotals {
     /// Files that were linked or copied, into execution roots and into the cache.
     pub linked_files: u64,
-    /// Cached directories that were mounted into execution roots.
+    /// Cached directories that were mounted or moved into execution roots.
     pub mounted_directories: u64,
     /// Directories that were added to the cache.
     pub created_directories: u64,
@@ -26,14 +27,12 @@ pub struct InputTotals {
     pub reused_directories: u64,
     /// Directories that were evicted from the cache.
     pub evicted_directories: u64,
-    /// Runs on an overlay that were repeated with copied inputs.
-    pub repeated_runs: u64,
+    /// Runs on an overlay that were repeated with copied inputs, for each of [`RERUN_CAUSES`].
+    pub repeated_runs: [u64; RERUN_CAUSES.len()],
     /// Directories in the cache.
     pub cached_directories: u64,
     /// Files, directories and symlinks in the cache.
     pub cached_entries: u64,
-    /// The memory that they take.
-    pub cached_memory_bytes: u64,
     /// The disk space that they take.
     pub cached_disk_bytes: u64,
 }
@@ -48,7 +47,7 @@ impl InputCounters {
             created_directories: read(&self.created_directories),
             reused_directories: read(&self.reused_directories),
             evicted_directories: read(&self.evicted_directories),
-            repeated_runs: read(&self.repeated_runs),
+            repeated_runs: self.repeated_runs.each_ref().map(read),
             ..InputTotals::default()
         }
     }
@@ -61,7 +60,7 @@ pub(crate) struct ActionInputCounts {
     pub(crate) linked: FileTotals,
     /// Files that were copied.
     pub(crate) copied: FileTotals,
-    /// Cached directories that were mounted.
+    /// Cached directories that were mounted or moved into its root.
     pub(crate) mounted_directories: u64,
     /// Directories that were found in the cache.
     pub(crate) reused_directories: u64,

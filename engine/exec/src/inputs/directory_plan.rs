@@ -16,13 +16,11 @@ pub(crate) struct DirectoryPlan<'a> {
     pub(crate) subdirectories: Vec<(&'a str, DirectoryPlan<'a>)>,
     /// All that is written, with this directory and its subdirectories.
     pub(crate) written: TreeSize,
-    /// Whether a cached tree could be shown at this path.
-    pub(crate) can_graft: bool,
 }
 
 impl<'a> DirectoryPlan<'a> {
     /// Writes the directory, and so far none of its entries.
-    pub(crate) const fn new(tree: &'a Arc<Tree>, lower: LowerLayers, can_graft: bool) -> Self {
+    pub(crate) const fn new(tree: &'a Arc<Tree>, lower: LowerLayers) -> Self {
         Self {
             tree,
             lower,
@@ -30,19 +28,36 @@ impl<'a> DirectoryPlan<'a> {
             leaves: Vec::new(),
             subdirectories: Vec::new(),
             written: TreeSize::EMPTY_DIRECTORY,
-            can_graft,
         }
     }
 
     /// Writes everything.
     pub(crate) fn whole(tree: &'a Arc<Tree>) -> Self {
-        let mut plan = Self::new(tree, LowerLayers::Merged, false);
+        let mut plan = Self::new(tree, LowerLayers::Merged);
         tree.entries.iter().for_each(|entry| plan.add_whole(entry));
         plan
     }
 
+    /// Writes the entries whose paths are longer than `bytes_max`, so that they hide those of lower
+    /// layers.
+    pub(crate) fn long_paths(tree: &'a Arc<Tree>, bytes_max: usize) -> Self {
+        let mut plan = Self::new(tree, LowerLayers::Merged);
+        for entry in tree.entries.iter().filter(|entry| entry.path_bytes() > bytes_max) {
+            let Some(child) = entry.node.directory() else {
+                plan.add_leaf(entry);
+                continue;
+            };
+            let below = match bytes_max.checked_sub(1 + entry.name.len()) {
+                Some(bytes_left) => Self::long_paths(child, bytes_left),
+                None => Self { lower: LowerLayers::Hidden, ..Self::whole(child) },
+            };
+            plan.add_subdirectory(&entry.name, below);
+        }
+        plan
+    }
+
     /// Writes an entry with everything below it.
-    pub(crate) fn add_whole(&mut self, entry: &'a Entry) {
+    fn add_whole(&mut self, entry: &'a Entry) {
         match entry.node.directory() {
             Some(child) => self.add_subdirectory(&entry.name, Self::whole(child)),
             None => self.add_leaf(entry),

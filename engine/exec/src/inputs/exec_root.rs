@@ -5,12 +5,12 @@ use crate::{
     ExecError,
     inputs::{
         blob_pins::BlobPins,
-        counts::FileTotals,
         directories::{DirectoryOwner, create_directory, open_directory},
+        footprint::Footprint,
         input_cache::CachedTree,
-        input_changes::find_changed_inputs,
-        tree::{SMALL_FILE_BYTES_MAX, Tree},
-        tree_writer::INPUT_TIMES,
+        input_changes::{RerunCause, find_changed_input},
+        pool::PooledRoot,
+        tree::Tree,
         unused::Sample,
     },
 };
@@ -18,7 +18,7 @@ use rustix::{
     fd::{AsFd, AsRawFd, OwnedFd},
     fs::{CWD, Mode, OFlags, ResolveFlags},
 };
-use sandbox::{ActionOverlay, SandboxSpec, WatchedOverlay};
+use sandbox::ActionOverlay;
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -36,8 +36,12 @@ pub(crate) struct ExecRoot {
     /// Where the action's own files lie on the disk.
     pub(crate) own_files: PathBuf,
     /// The inputs among them.
-    pub(crate) copied: FileTotals,
+    pub(crate) copied: Footprint,
     pub(crate) overlay: Option<InputOverlay>,
+    /// Whether it has only new copies, so that the slot can empty it for the next action.
+    pub(crate) is_reusable: bool,
+    /// Set until its inputs go back to the pool.
+    pub(crate) pooled: Option<PooledRoot>,
     /// Set if the run is sampled for unused inputs.
     pub(crate) sample: Option<Sample>,
 }
@@ -46,12 +50,10 @@ pub(crate) struct ExecRoot {
 #[derive(Debug)]
 pub(crate) struct InputOverlay {
     /// For the sandbox.
-    pub(crate) mount: ActionOverlay,
+    pub(crate) mount: OwnedFd,
     tree: Arc<Tree>,
-    /// The device number of its files.
-    device: u64,
     /// The directory on the disk that receives the action's changes.
-    changes: Arc<OwnedFd>,
+    changes: OwnedFd,
     /// `None` once the action's outputs are stored.
     inputs: Option<OverlayInputs>,
 }
@@ -60,7 +62,7 @@ pub(crate) struct InputOverlay {
 #[derive(Debug)]
 pub(crate) struct OverlayInputs {
     pub(crate) _trees: Vec<Arc<CachedTree>>,
-    pub(crate) _pins: Option<BlobPins>,
+    pub(crate) _pins: BlobPins,
 }
 
 impl ExecRoot {
@@ -72,8 +74,10 @@ impl ExecRoot {
         Ok(Self {
             directory: open_directory(CWD, &path)?,
             own_files: path,
-            copied: FileTotals::default(),
+            copied: Footprint::default(),
             overlay: None,
+            is_reusable: false,
+            pooled: None,
             sample: None,
         })
     }
@@ -96,48 +100,30 @@ impl ExecRoot {
     /// An overlay that shows `tree`.
     ///
     /// # Errors
-    /// As open(2), utimensat(2).
+    /// As open(2).
     pub(crate) fn with_overlay(
-        mount: ActionOverlay,
+        ActionOverlay { mount, changes }: ActionOverlay,
         tree: Arc<Tree>,
         inputs: OverlayInputs,
     ) -> Result<Self, ExecError> {
-        let own_files = mount.changes().to_owned();
-        let changes = Arc::new(open_directory(CWD, &own_files)?);
-        rustix::fs::futimens(&changes, &INPUT_TIMES)?;
+        let upper = Self::open(changes)?;
         let directory = open_directory(&mount, sandbox::OVERLAY_ROOT)?;
-        let device = rustix::fs::fstat(&directory)?.st_dev;
-        let overlay = Some(InputOverlay { mount, tree, device, changes, inputs: Some(inputs) });
-        Ok(Self { directory, own_files, copied: FileTotals::default(), overlay, sample: None })
+        let overlay = InputOverlay { mount, tree, changes: upper.directory, inputs: Some(inputs) };
+        Ok(Self { directory, overlay: Some(overlay), ..upper })
     }
 
-    /// Lets the input cache move or evict the inputs, and leaves the action's files in the slot's
-    /// exec root. None of them must be read afterwards.
-    pub(crate) fn release_inputs(&mut self) {
+    /// Lets the input cache evict the lower layers. No input must be read afterwards.
+    pub(crate) fn release_layers(&mut self) {
         if let Some(overlay) = &mut self.overlay {
             overlay.inputs = None;
-            overlay.mount.release();
         }
     }
 }
 
 impl InputOverlay {
-    /// What the node needs to examine the system calls of the action of `spec`.
-    pub(crate) fn watched(&self, spec: &SandboxSpec) -> WatchedOverlay {
-        let tree = self.tree.clone();
-        WatchedOverlay {
-            device: self.device,
-            exec_root: spec.visible_exec_root().to_owned(),
-            changes: self.changes.clone(),
-            is_input_directory: Box::new(move |path| Tree::directory_at(&tree, path).is_some()),
-            small_file_bytes_max: SMALL_FILE_BYTES_MAX,
-            file_bytes_max: spec.limits.file_bytes_max,
-        }
-    }
-
-    /// The inputs whose changes the overlay may have shown differently than a plain directory.
-    pub(crate) fn changed_inputs(&self) -> Vec<PathBuf> {
-        find_changed_inputs(self.changes.as_fd(), &self.tree)
+    /// Why the run may differ from one in a plain directory; see [`find_changed_input`].
+    pub(crate) fn rerun_cause(&self, is_running: bool) -> Option<RerunCause> {
+        find_changed_input(self.changes.as_fd(), &self.tree, is_running)
     }
 
     /// The directory on the disk that has the changes in `directory`, an open directory of the

@@ -1,80 +1,148 @@
-//! Finds the inputs that an action has changed on an overlay in a way that a plain directory would
-//! have shown differently. A changed file is a copy in the upper layer: mappings of the original
-//! stay old, and in a user namespace the copy is another inode.
+//! Finds an input whose bytes an action has changed in place on an overlay. The kernel copies a
+//! file to the upper layer when it is first opened for writing, and a mapping made before then
+//! keeps the old bytes. So the result of such a run may differ from that in a plain directory.
 //!
-//! Whatever an action does to an input leaves an entry in the upper layer, at the input's path or
-//! at that of a parent, and nothing removes that entry. Only these entries are harmless:
-//!
-//! * a directory that is still merged with the input directory;
-//! * a stub, which a new mode, time or link of an unchanged file leaves;
-//! * anything in the place of an empty directory, as Bazel sends for an output directory,
-//!   except that directory after a failed `rename`, for which ext4 changes the time of its parent.
-//!
-//! None is harmless at a path that the overlay can't record. It may be left from a `rename` or
-//! `link` that then failed with `EXDEV`.
+//! 1. List the upper layer. The action may have moved or linked an input into any directory.
+//! 2. Skip new files, also those that replace an input, and stubs.
+//! 3. Compare each remaining file with its input. SQLite, for one, opens files for writing that it
+//!    only reads. A file whose input is unknown counts as changed.
 
-use crate::inputs::{
-    staging_choice::COPIED_PATHS_MAX,
-    tree::{Entry, Node, Tree},
-};
+use crate::inputs::tree::{Node, Tree};
+use base::{digest::Digest, env::file_system::File as StoredFile};
+use foldhash::HashMap;
 use rustix::{
-    fd::{AsFd, BorrowedFd},
-    fs::{AtFlags, Dir, FileType, Mode, OFlags},
+    fd::{AsFd, BorrowedFd, OwnedFd},
+    fs::{Dir, FileType, Mode, OFlags},
 };
-use sandbox::RECORDED_PATH_BYTES_MAX;
-use std::path::{Path, PathBuf};
+use std::{collections::hash_map::Entry, ffi::CStr, fs::File, io};
 
-/// The paths of the changed inputs, up to one more than [`COPIED_PATHS_MAX`]. `upper` is the
-/// action's root in the upper layer. A directory that can't be read counts as changed.
-pub(crate) fn find_changed_inputs(upper: BorrowedFd<'_>, inputs: &Tree) -> Vec<PathBuf> {
-    let mut changed = Vec::new();
-    if add_changes(upper, inputs, Path::new(""), &mut changed).is_err() {
-        changed.push(PathBuf::new());
-    }
-    changed
+/// Levels of directories; each takes two file descriptors.
+const DEPTH_MAX: usize = 300;
+
+/// Why a run on an overlay is discarded.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum RerunCause {
+    #[error("it changed the input {0:?} in place")]
+    ChangedInput(String),
+    #[error("the node could not check whether it changed an input ({0})")]
+    Unchecked(String),
 }
 
-/// Adds the changed inputs below the directory at `path`.
-fn add_changes(
-    directory: BorrowedFd<'_>,
+/// The names of the causes of reruns, for metrics and results.
+pub const RERUN_CAUSES: [&str; 2] = ["changed_input", "unchecked"];
+
+impl RerunCause {
+    /// The position in [`RERUN_CAUSES`].
+    pub(crate) const fn index(&self) -> usize {
+        match self {
+            Self::ChangedInput(_) => 0,
+            Self::Unchecked(_) => 1,
+        }
+    }
+}
+
+/// `upper` is the action's root in the upper layer. While the action `is_running`, the search is
+/// incomplete: it stays in input directories and reads no large file.
+pub(crate) fn find_changed_input(
+    upper: BorrowedFd<'_>,
     inputs: &Tree,
-    path: &Path,
-    changed: &mut Vec<PathBuf>,
-) -> rustix::io::Result<()> {
-    for entry in Dir::read_from(directory)? {
-        if changed.len() > COPIED_PATHS_MAX {
-            break;
-        }
-        let Some(input) = inputs.entry(entry?.file_name().to_bytes()) else { continue };
-        let path = path.join(&*input.name);
-        if is_harmless(directory, input, &path, changed) != Ok(true) {
-            changed.push(path);
-        }
+    is_running: bool,
+) -> Option<RerunCause> {
+    let mut search = Search { inputs, is_running, hashed: HashMap::default() };
+    match search.directory(upper, Some(inputs), 0) {
+        Ok(path) => path.map(RerunCause::ChangedInput),
+        Err(_) if is_running => None,
+        Err(error) => Some(RerunCause::Unchecked(error.to_string())),
     }
-    Ok(())
 }
 
-/// Whether the upper layer's entry for `input` is harmless. Adds the changes below it.
-fn is_harmless(
-    parent: BorrowedFd<'_>,
-    input: &Entry,
-    path: &Path,
-    changed: &mut Vec<PathBuf>,
-) -> rustix::io::Result<bool> {
-    let stat = rustix::fs::statat(parent, &*input.name, AtFlags::SYMLINK_NOFOLLOW)?;
-    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let open = || rustix::fs::openat(parent, &*input.name, flags, Mode::empty());
-    Ok(match (&input.node, FileType::from_raw_mode(stat.st_mode)) {
-        _ if path.as_os_str().len() > RECORDED_PATH_BYTES_MAX => false,
-        (Node::File(_), FileType::RegularFile) => sandbox::is_stub(open()?),
-        (Node::Directory(inputs), kind) if inputs.entries.is_empty() => {
-            kind != FileType::Directory || !sandbox::is_redirected(open()?)
+struct Search<'a> {
+    inputs: &'a Tree,
+    is_running: bool,
+    /// By inode number, because a file may have many names.
+    hashed: HashMap<u64, Digest>,
+}
+
+impl<'a> Search<'a> {
+    /// The path of a changed input below `directory`. `inputs` is its original.
+    fn directory(
+        &mut self,
+        directory: BorrowedFd<'_>,
+        inputs: Option<&'a Tree>,
+        depth: usize,
+    ) -> io::Result<Option<String>> {
+        if depth > DEPTH_MAX {
+            return Err(io::Error::other("its directories are nested too deeply"));
         }
-        (Node::Directory(inputs), FileType::Directory) => {
-            let directory = open()?;
-            sandbox::is_merged(&directory)
-                && add_changes(directory.as_fd(), inputs, path, changed).is_ok()
+        let has_inputs = depth == 0 || sandbox::may_contain_inputs(directory)?;
+        for entry in Dir::read_from(directory)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            let is_new = || inputs.is_none_or(|inputs| inputs.entry(name.to_bytes()).is_none());
+            if name == c"." || name == c".." || self.is_running && is_new() {
+                continue;
+            }
+            let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+            let open = || rustix::fs::openat(directory, name, flags, Mode::empty());
+            match entry.file_type() {
+                FileType::Directory => {
+                    let child = open()?;
+                    let original = self.original(&child, inputs, name);
+                    let inputs = original.and_then(Node::directory).map(AsRef::as_ref);
+                    if let Some(path) = self.directory(child.as_fd(), inputs, depth + 1)? {
+                        return Ok(Some(format!("{}/{path}", name.to_string_lossy())));
+                    }
+                }
+                FileType::RegularFile
+                    if has_inputs && self.is_changed(open()?, inputs, name)? =>
+                {
+                    return Ok(Some(name.to_string_lossy().into_owned()));
+                }
+                FileType::Unknown => return Err(io::Error::other("the disk lists no file types")),
+                _ => {}
+            }
         }
-        _ => false,
-    })
+        Ok(None)
+    }
+
+    /// The input that `entry` stands for, if it stands for any. It is named `name` in a directory
+    /// whose original is `parent`.
+    fn original(&self, entry: &OwnedFd, parent: Option<&'a Tree>, name: &CStr) -> Option<&'a Node> {
+        let redirect = sandbox::read_redirect(entry);
+        let path = redirect.as_deref().unwrap_or(name.to_bytes());
+        if !path.starts_with(b"/") {
+            return Some(&parent?.entry(path)?.node);
+        }
+        // The first name is that of the action's root.
+        let mut names = path[1..].split(|byte| *byte == b'/').skip(1);
+        let first = &self.inputs.entry(names.next()?)?.node;
+        names.try_fold(first, |node, name| Some(&node.directory()?.entry(name)?.node))
+    }
+
+    fn is_changed(
+        &mut self,
+        file: OwnedFd,
+        parent: Option<&'a Tree>,
+        name: &CStr,
+    ) -> io::Result<bool> {
+        if !sandbox::is_copied_up(&file)? {
+            return Ok(false);
+        }
+        let Some(Node::File(input)) = self.original(&file, parent, name) else { return Ok(true) };
+        let stat = rustix::fs::fstat(&file)?;
+        let may_read = !self.is_running || !input.is_large();
+        Ok(stat.st_size.cast_unsigned() != input.digest.size()
+            || may_read && self.digest(file, stat.st_ino)? != input.digest)
+    }
+
+    fn digest(&mut self, file: OwnedFd, inode: u64) -> io::Result<Digest> {
+        let function = self.inputs.digest.function();
+        Ok(match self.hashed.entry(inode) {
+            Entry::Occupied(known) => *known.get(),
+            Entry::Vacant(unknown) => {
+                let file = StoredFile::from(File::from(file));
+                *unknown.insert(file.hash_content(function, |_| io::Result::Ok(()))?)
+            }
+        })
+    }
 }

@@ -1,5 +1,5 @@
 //! Stages an action's input root: as an overlay of cached trees and the difference from them, or as
-//! copies. [`stage`] has the steps.
+//! pooled or new copies. [`stage`] has the steps.
 
 pub(crate) mod blob_pins;
 pub(crate) mod changed_files;
@@ -9,13 +9,15 @@ pub(crate) mod directory_plan;
 pub(crate) mod directory_remover;
 pub(crate) mod exec_root;
 pub(crate) mod file_source;
-pub(crate) mod image_writer;
+pub(crate) mod footprint;
 pub(crate) mod input_cache;
 pub(crate) mod input_changes;
 pub(crate) mod leftover_remover;
+pub(crate) mod pool;
 pub(crate) mod sketch;
 pub(crate) mod stage;
 pub(crate) mod staging_choice;
+pub(crate) mod trash;
 pub(crate) mod tree;
 pub(crate) mod tree_reader;
 pub(crate) mod tree_writer;

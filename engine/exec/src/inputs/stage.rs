@@ -1,42 +1,44 @@
 //! Stages the inputs of one action.
 //!
 //! 1. Read the input root's messages, except those that the input cache has.
-//! 2. Copy a small root into a plain directory: an overlay would cost more. Also copy the root of
-//!    an action that is known to need a plain directory.
-//! 3. For any other root, let the input cache plan which cached directories it can use.
-//! 4. Write the rest into the action's diff layer, and mount the overlay.
-//!    Inputs that the action is known to change are left out, and then copied into the overlay.
+//! 2. Copy a small root into a plain directory: sharing would cost more.
+//! 3. If the action may have an overlay, let the input cache plan which cached directories it can
+//!    use. Write the rest into the diff layer, and mount the overlay. An overlay can't rename or
+//!    link a lower entry with a long path, so those are copied into the upper layer.
+//! 4. Otherwise assemble a plain directory from the pool, or else from new copies.
 //! 5. If the run is sampled, watch which inputs it opens.
 
 use crate::{
     ExecError,
     action::prepare::PreparedAction,
     inputs::{
+        blob_pins::BlobPins,
         counts::ActionInputCounts,
-        directories::open_directory,
         directory_plan::DirectoryPlan,
         exec_root::{ExecRoot, OverlayInputs},
-        image_writer::ImageWriter,
+        footprint::Footprint,
         input_cache::{InputCache, OverlayPlan},
-        staging_choice::Staging,
-        tree::Tree,
+        pool::InputPool,
+        staging_choice::{InputSharing, Staging},
+        tree::{BYTES_PER_WEIGHT, Tree},
         tree_reader::{fetch_files, read_input_root},
-        tree_writer::{INPUT_TIME, TreeWriter},
+        tree_writer::TreeWriter,
     },
     run::context::{WorkerContext, WorkerSlot},
 };
 use rustix::fd::AsFd;
-use sandbox::{LayerMedium, LowerLayers};
-use std::{
-    os::unix::ffi::OsStrExt,
-    path::{Path, PathBuf},
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use sandbox::{OverlayMounter, OverlaySupport};
+use std::sync::{Arc, atomic::Ordering};
 
 /// Roots up to this size are copied: an overlay costs as much as a dozen copied files.
 const SMALL_ROOT_ENTRIES_MAX: u64 = 12;
 const SMALL_ROOT_BYTES_MAX: u64 = 256 << 10;
+/// Without large files, a root up to this size gets pooled copies. Checking those costs about as
+/// much as a mount, and linking or changing them costs much less than on an overlay.
+const LIGHT_ROOT_ENTRIES_MAX: u64 = 1024;
+/// If the inputs with long paths weigh more, pooled copies of the whole root are faster than
+/// copying those for each action.
+const LONG_PATHS_WEIGHT_MAX: u64 = 1024;
 
 /// The staging of one action.
 pub(crate) struct InputStager<'a> {
@@ -52,17 +54,15 @@ impl InputStager<'_> {
     /// # Errors
     /// `MissingBlobs` with everything that is missing, `Invalid`, `TooLarge`; `Store` or `Disk` if
     /// the disk fails or is full.
-    pub(crate) fn stage(mut self, staging: &Staging) -> Result<ExecRoot, ExecError> {
+    pub(crate) fn stage(mut self, staging: Staging) -> Result<ExecRoot, ExecError> {
         let (context, action) = (self.context, self.action);
-        let input_cache = context.disks.input_cache.as_ref();
+        let input_cache = context.input_cache.as_ref();
         let tree = read_input_root(action, &context.limits, input_cache)?;
         let is_small =
             tree.size.entries <= SMALL_ROOT_ENTRIES_MAX && tree.size.bytes <= SMALL_ROOT_BYTES_MAX;
-        let staged = match (input_cache, staging) {
-            (Some(input_cache), Staging::Overlay(copied)) if !is_small => {
-                self.mount_with_copies(input_cache, &tree, copied)
-            }
-            _ => self.copy(&tree),
+        let staged = match input_cache.filter(|_| !is_small && staging != Staging::NewCopies) {
+            Some(input_cache) => self.share(input_cache, &tree, staging),
+            None => self.copy(&tree),
         };
         let (counters, counts) = (&context.input_counters, &self.counts);
         let files = counts.linked.count + counts.copied.count;
@@ -83,91 +83,83 @@ impl InputStager<'_> {
         }
     }
 
+    fn share(
+        &mut self,
+        input_cache: &InputCache,
+        tree: &Arc<Tree>,
+        staging: Staging,
+    ) -> Result<ExecRoot, ExecError> {
+        let is_light = tree.size.entries <= LIGHT_ROOT_ENTRIES_MAX && tree.size.large_bytes == 0;
+        if let InputSharing::Overlays(support) = self.context.sandboxes.input_sharing
+            && staging == Staging::Overlay
+            && !is_light
+        {
+            let upper = DirectoryPlan::long_paths(tree, support.path_bytes_max);
+            let weight = upper.written.entries + upper.written.bytes / BYTES_PER_WEIGHT;
+            if weight <= LONG_PATHS_WEIGHT_MAX {
+                let plan = input_cache.plan(tree, &self.action.blobs, self.counts)?;
+                return self.mount(input_cache, support, plan, &upper);
+            }
+        }
+        let has_parts = tree.is_part() || tree.has_parts || tree.size.large_bytes > 0;
+        match &input_cache.pool {
+            Some(pool) if has_parts => self.assemble(pool, tree),
+            _ => self.copy(tree),
+        }
+    }
+
+    fn writer<'w>(&'w mut self, pins: Option<&'w mut BlobPins>) -> TreeWriter<'w> {
+        TreeWriter {
+            blobs: &self.action.blobs,
+            known_files: &self.action.prefetched_root.files,
+            owner: self.context.slot_owner(self.slot.number).host_user(),
+            pins,
+            counts: self.counts,
+        }
+    }
+
     fn copy(&mut self, tree: &Arc<Tree>) -> Result<ExecRoot, ExecError> {
         let mut root = ExecRoot::open(self.context.create_root(self.slot)?)?;
         if self.action.sandbox.mode.containers {
             root.make_room_for_containers(self.context.slot_owner(self.slot.number))?;
         }
-        self.copy_into(&mut root, Path::new(""), &DirectoryPlan::whole(tree))?;
-        Ok(root)
+        self.writer(None).fill(root.directory.as_fd(), &DirectoryPlan::whole(tree))?;
+        Ok(ExecRoot { copied: Footprint::of_copy(&tree.size), is_reusable: true, ..root })
     }
 
-    /// Writes a plan into the directory at `path` of the action's root.
-    fn copy_into(
-        &mut self,
-        root: &mut ExecRoot,
-        path: &Path,
-        plan: &DirectoryPlan<'_>,
-    ) -> Result<(), ExecError> {
-        let before = self.counts.copied;
-        let writer = TreeWriter {
-            blobs: &self.action.blobs,
-            known_files: &self.action.prefetched_root.files,
-            owner: self.context.slot_owner(self.slot.number).host_user(),
-            pins: None,
-            counts: self.counts,
-        };
-        let below =
-            path.iter().next().map(|_| open_directory(&root.directory, path)).transpose()?;
-        writer.fill(below.as_ref().unwrap_or(&root.directory).as_fd(), plan)?;
-        root.copied.count += self.counts.copied.count - before.count;
-        root.copied.bytes += self.counts.copied.bytes - before.bytes;
-        Ok(())
+    fn assemble(&mut self, pool: &InputPool, tree: &Arc<Tree>) -> Result<ExecRoot, ExecError> {
+        self.context.discard_prepared_root(self.slot);
+        let name = self.slot.root_name();
+        let owner = self.context.slot_owner(self.slot.number);
+        let pooled = pool.assemble(&name, tree, owner, &self.action.blobs, self.counts)?;
+        let root = ExecRoot::open(self.context.roots_dir.join(name))?;
+        Ok(ExecRoot { copied: Footprint::of_copy(&tree.size), pooled, ..root })
     }
 
-    /// The overlay takes the inputs at the paths `copied` for files of the action's own.
-    fn mount_with_copies(
+    fn mount(
         &mut self,
         input_cache: &InputCache,
-        tree: &Arc<Tree>,
-        copied: &[PathBuf],
+        support: OverlaySupport,
+        OverlayPlan { diff, trees }: OverlayPlan<'_>,
+        upper: &DirectoryPlan<'_>,
     ) -> Result<ExecRoot, ExecError> {
-        let shared =
-            copied.iter().fold(tree.clone(), |tree, path| tree.without(path).unwrap_or(tree));
-        let mut root = self.mount(input_cache, &shared)?;
-        for (parent, name) in copied.iter().filter_map(|path| path.parent().zip(path.file_name())) {
-            let Some(directory) = Tree::directory_at(tree, parent) else { continue };
-            let Some(entry) = directory.entry(name.as_bytes()) else { continue };
-            let mut plan = DirectoryPlan::new(directory, LowerLayers::Merged, false);
-            plan.add_whole(entry);
-            self.copy_into(&mut root, parent, &plan)?;
-        }
-        Ok(root)
-    }
-
-    fn mount(&mut self, input_cache: &InputCache, tree: &Arc<Tree>) -> Result<ExecRoot, ExecError> {
-        let (context, blobs) = (self.context, &self.action.blobs);
-        let spawner = &context.sandboxes.spawner;
-        let failed = |error| ExecError::WorkerFailed(format!("mounting inputs: {error}"));
-        let service = input_cache.overlay_service(spawner).map_err(failed)?;
-        let OverlayPlan { diff, layers, trees } =
-            input_cache.plan(&service, tree, blobs, self.counts)?;
+        let context = self.context;
         let owner = context.slot_owner(self.slot.number).host_user();
-        let has_erofs = context.sandboxes.overlays.is_some_and(|overlays| overlays.erofs);
-        let mut mounter = match self.slot.mounter.take() {
-            Some((of, mounter)) if of.as_ptr() == Arc::as_ptr(&service) => mounter,
-            _ => service
-                .add_mounter(spawner, owner, has_erofs, context.disk_index)
-                .map_err(failed)?,
+        let start = || {
+            let directories = input_cache.overlay_directories();
+            OverlayMounter::start(&context.sandboxes.spawner, directories, support, owner)
+                .map_err(|error| ExecError::WorkerFailed(format!("mounting inputs: {error}")))
         };
+        let mounter = self.slot.mounter.take().map_or_else(start, Ok)?;
         context.discard_prepared_root(self.slot);
-        let (name, mut pins) = (self.slot.root_name(), input_cache.new_pins());
-        let counts = &mut *self.counts;
-        let mount = match pins.as_mut() {
-            // An image is encoded in memory.
-            Some(pins) if has_erofs && layers.diff == LayerMedium::Memory => {
-                let time = Duration::from_secs(INPUT_TIME.tv_sec.cast_unsigned());
-                mounter.mount_on_image(&name, time, |image| {
-                    ImageWriter { image, pins, counts }.encode(&diff, blobs)
-                })?
-            }
-            pins => {
-                let writer = TreeWriter { blobs, known_files: &[], owner, pins, counts };
-                mounter.mount(&name, layers, |layer| writer.fill_layer(layer, &diff))?
-            }
-        };
-        self.slot.mounter = Some((Arc::downgrade(&service), mounter));
+        let mut pins = input_cache.new_pins();
+        let overlay = mounter.mount(&self.slot.root_name(), |layers| {
+            self.writer(Some(&mut pins)).fill(layers.diff, &diff)?;
+            self.writer(None).fill(layers.upper, upper)
+        })?;
+        self.slot.mounter = Some(mounter);
         let inputs = OverlayInputs { _trees: trees, _pins: pins };
-        ExecRoot::with_overlay(mount, tree.clone(), inputs)
+        let root = ExecRoot::with_overlay(overlay, diff.tree.clone(), inputs)?;
+        Ok(ExecRoot { copied: Footprint::of_copy(&upper.written), ..root })
     }
 }

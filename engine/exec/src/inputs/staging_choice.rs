@@ -1,107 +1,85 @@
-//! Chooses which inputs of an action are copied, after a run on an overlay has diverged:
-//!
-//! 1. If the run only changed a few inputs, the next one gets an overlay with copies of those.
-//! 2. After any other divergence, and after the second one, all inputs are copied.
-//! 3. The choice is remembered for the command, also when its inputs differ.
+//! Chooses how an action gets its inputs, before it starts.
 
 use crate::action::prepare::PreparedAction;
 use foldhash::HashMap;
+use sandbox::OverlaySupport;
 use std::{
-    path::PathBuf,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{LazyLock, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-/// The limits of the paths that are copied one by one.
-pub(crate) const COPIED_PATHS_MAX: usize = 64;
-const COPIED_PATHS_BYTES_MAX: usize = 4096;
-/// Commands that are remembered. Forgetting one only costs another repeated run.
+/// Commands that are remembered. Forgetting one only costs another rerun.
 const COMMANDS_MAX: usize = 8192;
-/// After this time a command starts without copies again: it may no longer need them.
+/// After this time a command gets an overlay again: it may no longer change its inputs.
 const REMEMBERED_FOR: Duration = Duration::from_secs(24 * 3600);
 
-/// How an action gets its inputs.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Whether Landlock keeps actions from abstract sockets outside their sandbox, as from Linux 6.12.
+static HAS_SOCKET_SCOPES: LazyLock<bool> =
+    LazyLock::new(|| sandbox::landlock_enforced() >= Some(6));
+
+/// How the actions of a node can share staged inputs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InputSharing {
+    /// By overlays, and by pooled copies for the actions that can't have one.
+    Overlays(OverlaySupport),
+    /// By pooled copies.
+    Pool {
+        /// Whether all slots have the same user, so that no copy has to change its owner.
+        has_one_user: bool,
+    },
+    /// Each action gets new copies.
+    Off,
+}
+
+/// The most that an action may share. If the node can't provide that, it gets the next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Staging {
-    /// By an overlay, where that is possible and faster. The inputs at these paths are copied into
-    /// it. No path is below another one.
-    Overlay(Vec<PathBuf>),
-    Copies,
+    Overlay,
+    PooledCopies,
+    NewCopies,
 }
 
-impl Staging {
-    /// Also copies the inputs at the paths `changed`.
-    pub(crate) fn with_copies_of(self, changed: Vec<PathBuf>) -> Self {
-        let Self::Overlay(mut paths) = self else { return self };
-        if changed.len() > COPIED_PATHS_MAX {
-            return Self::Copies;
-        }
-        paths.extend(changed);
-        paths.sort_unstable();
-        paths.dedup_by(|path, previous| path.starts_with(previous));
-        let bytes: usize = paths.iter().map(|path| path.as_os_str().len()).sum();
-        let has_root = paths.first().is_some_and(|path| path.as_os_str().is_empty());
-        match has_root || paths.len() > COPIED_PATHS_MAX || bytes > COPIED_PATHS_BYTES_MAX {
-            true => Self::Copies,
-            false => Self::Overlay(paths),
-        }
-    }
-}
-
-/// The staging that commands have needed, and when by the node's clock.
+/// The commands that had to run again, and when by the node's clock.
 #[derive(Debug, Default)]
-pub(crate) struct LearnedStaging(Mutex<HashMap<u64, (Staging, Duration)>>);
+pub(crate) struct LearnedStaging(Mutex<HashMap<u64, Duration>>);
 
 impl LearnedStaging {
-    /// For the first run of an action. One that may mount could use its root as a layer of another
-    /// overlay, which the kernel refuses for an overlay.
     pub(crate) fn choose(&self, action: &PreparedAction, now: Duration) -> Staging {
-        if action.writable_inputs || action.sandbox.mode.namespaces {
-            return Staging::Copies;
+        let mode = action.sandbox.mode;
+        // Such an action could pass an open input to a process that outlives it.
+        let can_pass_files = action.network && !*HAS_SOCKET_SCOPES;
+        if action.writable_inputs || mode.containers || can_pass_files {
+            return Staging::NewCopies;
         }
-        match self.lock().get(&command_key(action)) {
-            Some((staging, time)) if now.saturating_sub(*time) < REMEMBERED_FOR => staging.clone(),
-            _ => Staging::Overlay(Vec::new()),
+        // A run on an overlay may be discarded, so it must have no effect outside its sandbox.
+        let has_effects = action.network
+            || !action.secrets.is_empty()
+            || action.devices.properties.contains(&true);
+        let rerun = self.lock().get(&command_key(action)).copied();
+        let changes_inputs = rerun.is_some_and(|time| now < time + REMEMBERED_FOR);
+        // The kernel refuses an overlay as the upper layer of one that the action mounts.
+        match has_effects || changes_inputs || mode.namespaces {
+            true => Staging::PooledCopies,
+            false => Staging::Overlay,
         }
     }
 
-    pub(crate) fn remember(&self, action: &PreparedAction, staging: Staging, now: Duration) {
+    /// Notes a rerun. It also applies to the same command with other inputs.
+    pub(crate) fn remember(&self, action: &PreparedAction, now: Duration) {
         let mut commands = self.lock();
-        if commands.len() == COMMANDS_MAX {
-            commands.clear();
+        if commands.len() == COMMANDS_MAX
+            && let Some((&oldest, _)) = commands.iter().min_by_key(|(_, time)| **time)
+        {
+            commands.remove(&oldest);
         }
-        commands.insert(command_key(action), (staging, now));
+        commands.insert(command_key(action), now);
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, (Staging, Duration)>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Duration>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 fn command_key(action: &PreparedAction) -> u64 {
     action.command_digest.hash_prefix() ^ action.platform_hash
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn paths(paths: &str) -> Vec<PathBuf> {
-        paths.split(' ').map(PathBuf::from).collect()
-    }
-
-    #[test]
-    fn a_few_changed_inputs_are_copied_alone() {
-        let many: Vec<_> = (0..COPIED_PATHS_MAX).map(|n| n.to_string()).collect();
-        for (changed, expected) in [
-            ("c", Staging::Overlay(paths("a/b c"))),
-            ("a/b/c a/b.txt", Staging::Overlay(paths("a/b a/b.txt"))),
-            ("a.txt a", Staging::Overlay(paths("a a.txt"))),
-            ("", Staging::Copies),
-            (&many.join(" "), Staging::Copies),
-            (&"long/".repeat(1000), Staging::Copies),
-        ] {
-            assert_eq!(Staging::Overlay(paths("a/b")).with_copies_of(paths(changed)), expected);
-        }
-    }
 }

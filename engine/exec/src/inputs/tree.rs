@@ -4,13 +4,19 @@
 use crate::inputs::sketch::Sketch;
 use base::digest::Digest;
 use compact_str::CompactString;
-use std::{cmp::Ordering, os::unix::ffi::OsStrExt, path::Path, sync::Arc};
+use std::{cmp::Ordering, sync::Arc};
 
 /// Files up to this size are always copied. That costs about as much as a stub, and reading a copy
 /// is faster.
 pub(crate) const SMALL_FILE_BYTES_MAX: u64 = 64 << 10;
 /// The unit in which file systems allocate space.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
+/// The weight of an entry is the time to copy it, in units of creating an empty file. This many
+/// bytes add one unit.
+pub(crate) const BYTES_PER_WEIGHT: u64 = 16 << 10;
+/// See [`Tree::is_part`]. With less, an action needs more renames; with more, it has to copy more
+/// beside its parts.
+const PART_WEIGHT_MIN: u64 = 128;
 
 /// A directory.
 #[derive(Debug)]
@@ -20,6 +26,12 @@ pub(crate) struct Tree {
     pub(crate) entries: Vec<Entry>,
     pub(crate) size: TreeSize,
     pub(crate) sketch: Sketch,
+    /// The longest path below it, with a slash before each name.
+    pub(crate) path_bytes: usize,
+    /// Its weight without that of the parts below it.
+    pub(crate) part_weight: u64,
+    /// Whether an entry below it is a part.
+    pub(crate) has_parts: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -65,8 +77,30 @@ impl Tree {
     /// `entries` must be sorted by name.
     pub(crate) fn new(digest: Digest, entries: Vec<Entry>) -> Self {
         let mut size = TreeSize::EMPTY_DIRECTORY;
-        entries.iter().for_each(|entry| size.add_child(entry.node.size()));
-        Self { digest, sketch: Sketch::of(&entries), entries, size }
+        let mut path_bytes = 0;
+        let mut part_weight = 1_u64;
+        let mut has_parts = false;
+        for entry in &entries {
+            size.add_child(entry.node.size());
+            path_bytes = path_bytes.max(entry.path_bytes());
+            part_weight = part_weight.saturating_add(entry.node.weight_in_parent());
+            has_parts |=
+                entry.node.is_part() || entry.node.directory().is_some_and(|tree| tree.has_parts);
+        }
+        Self {
+            digest,
+            sketch: Sketch::of(&entries),
+            entries,
+            size,
+            path_bytes,
+            part_weight,
+            has_parts,
+        }
+    }
+
+    /// Whether the [pool](super::pool) keeps copies of this directory apart from its parent.
+    pub(crate) const fn is_part(&self) -> bool {
+        self.part_weight >= PART_WEIGHT_MIN
     }
 
     /// Loads what a parent directory reads of a tree into the CPU's cache.
@@ -75,31 +109,12 @@ impl Tree {
         std::hint::black_box((Arc::strong_count(tree), tree.digest.hash_prefix(), entries, depth));
     }
 
+    pub(crate) fn position(&self, name: &[u8]) -> Option<usize> {
+        self.entries.binary_search_by(|entry| entry.name.as_bytes().cmp(name)).ok()
+    }
+
     pub(crate) fn entry(&self, name: &[u8]) -> Option<&Entry> {
-        let position = self.entries.binary_search_by(|entry| entry.name.as_bytes().cmp(name));
-        Some(&self.entries[position.ok()?])
-    }
-
-    /// The directory at a path of names below `tree`.
-    pub(crate) fn directory_at<'a>(tree: &'a Arc<Self>, path: &Path) -> Option<&'a Arc<Self>> {
-        path.iter().try_fold(tree, |tree, name| tree.entry(name.as_bytes())?.node.directory())
-    }
-
-    /// This tree without the entry at a path of names; `None` if it has no such entry. The
-    /// directories on the way get digests that identify them, but no blob.
-    pub(crate) fn without(&self, path: &Path) -> Option<Arc<Self>> {
-        let mut names = path.iter();
-        let name = names.next()?.as_bytes();
-        let position = self.entries.iter().position(|entry| entry.name.as_bytes() == name)?;
-        let mut entries = self.entries.clone();
-        if names.as_path().as_os_str().is_empty() {
-            entries.remove(position);
-        } else {
-            let node = &mut entries[position].node;
-            *node = Node::Directory(node.directory()?.without(names.as_path())?);
-        }
-        let digest = Digest::of(format!("{} without {}", self.digest, path.display()).as_bytes());
-        Some(Arc::new(Self::new(digest, entries)))
+        Some(&self.entries[self.position(name)?])
     }
 
     /// The entries of this directory and of `old`, paired by name.
@@ -120,7 +135,38 @@ impl Tree {
     }
 }
 
+impl Entry {
+    /// The longest path that begins with this entry, with a slash before each name.
+    pub(crate) fn path_bytes(&self) -> usize {
+        1 + self.name.len() + self.node.directory().map_or(0, |tree| tree.path_bytes)
+    }
+}
+
+impl InputFile {
+    pub(crate) fn is_large(&self) -> bool {
+        self.digest.size() > SMALL_FILE_BYTES_MAX
+    }
+}
+
 impl Node {
+    /// What it adds to [`Tree::part_weight`].
+    pub(crate) fn weight_in_parent(&self) -> u64 {
+        if self.is_part() { 0 } else { self.part_weight() }
+    }
+
+    /// As [`Tree::is_part`], also for a file.
+    pub(crate) fn is_part(&self) -> bool {
+        self.part_weight() >= PART_WEIGHT_MIN
+    }
+
+    fn part_weight(&self) -> u64 {
+        match self {
+            Self::File(file) => 1 + file.digest.size() / BYTES_PER_WEIGHT,
+            Self::Symlink(_) => 1,
+            Self::Directory(tree) => tree.part_weight,
+        }
+    }
+
     pub(crate) const fn directory(&self) -> Option<&Arc<Tree>> {
         match self {
             Self::Directory(tree) => Some(tree),

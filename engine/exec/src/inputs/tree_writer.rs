@@ -1,5 +1,5 @@
 //! Creates the entries of a [`DirectoryPlan`]. Cached trees, diff layers and plain exec roots are
-//! all written here or by [`image_writer`](super::image_writer), and look the same to an action:
+//! all written here, and look the same to an action:
 //!
 //! * Every file has an inode of its own, with one link.
 //! * Files have mode 0644 or 0755, directories 0755.
@@ -66,21 +66,6 @@ impl TreeWriter<'_> {
         self.fill_directory(directory, plan, &mut source, &user)
     }
 
-    /// Creates the action's root in an empty layer of an overlay.
-    ///
-    /// # Errors
-    /// As [`Self::fill`].
-    pub(crate) fn fill_layer(
-        self,
-        layer: BorrowedFd<'_>,
-        plan: &DirectoryPlan<'_>,
-    ) -> Result<(), ExecError> {
-        let user = FileUser::switch_to(self.owner);
-        rustix::fs::mkdirat(layer, sandbox::OVERLAY_ROOT, Mode::from_raw_mode(DIRECTORY_MODE))?;
-        drop(user);
-        self.fill(open_directory(layer, sandbox::OVERLAY_ROOT)?.as_fd(), plan)
-    }
-
     fn fill_directory(
         &mut self,
         directory: BorrowedFd<'_>,
@@ -95,21 +80,36 @@ impl TreeWriter<'_> {
         }
         plan.whiteouts.iter().try_for_each(|name| sandbox::create_whiteout(directory, name))?;
         for entry in &plan.leaves {
-            let name = &*entry.name;
-            if let Node::File(input) = &entry.node {
-                let file = create_file(directory, name, input.is_executable)?;
-                self.fill_file(&file, input, source, user)?;
-                rustix::fs::futimens(&file, &INPUT_TIMES)?;
-            } else if let Node::Symlink(target) = &entry.node {
-                rustix::fs::symlinkat(target, directory, name)?;
-                rustix::fs::utimensat(directory, name, &INPUT_TIMES, AtFlags::SYMLINK_NOFOLLOW)?;
-            }
+            self.write_leaf(directory, &entry.name, &entry.node, source, user)?;
         }
         for (name, plan) in &plan.subdirectories {
             rustix::fs::mkdirat(directory, *name, Mode::from_raw_mode(DIRECTORY_MODE))?;
             self.fill_directory(open_directory(directory, *name)?.as_fd(), plan, source, user)?;
         }
         Ok(rustix::fs::futimens(directory, &INPUT_TIMES)?)
+    }
+
+    /// Creates a symlink, or a file with the next content of `source`.
+    ///
+    /// # Errors
+    /// As [`Self::fill`].
+    pub(crate) fn write_leaf(
+        &mut self,
+        directory: BorrowedFd<'_>,
+        name: &str,
+        node: &Node,
+        source: &mut FileSource<'_>,
+        user: &FileUser,
+    ) -> Result<(), ExecError> {
+        if let Node::File(input) = node {
+            let file = create_file(directory, name, input.is_executable)?;
+            self.fill_file(&file, input, source, user)?;
+            rustix::fs::futimens(&file, &INPUT_TIMES)?;
+        } else if let Node::Symlink(target) = node {
+            rustix::fs::symlinkat(target, directory, name)?;
+            rustix::fs::utimensat(directory, name, &INPUT_TIMES, AtFlags::SYMLINK_NOFOLLOW)?;
+        }
+        Ok(())
     }
 
     fn fill_file(
@@ -143,17 +143,13 @@ impl TreeWriter<'_> {
     }
 }
 
-pub(crate) const fn file_mode(is_executable: bool) -> u16 {
-    if is_executable { 0o755 } else { 0o644 }
-}
-
 /// Creates an empty input file.
 ///
 /// # Errors
 /// As openat(2).
 pub(crate) fn create_file(directory: impl AsFd, name: &str, executable: bool) -> io::Result<File> {
     let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
-    let mode = Mode::from_raw_mode(file_mode(executable).into());
+    let mode = Mode::from_raw_mode(if executable { 0o755 } else { 0o644 });
     Ok(rustix::fs::openat(directory, name, flags, mode)?.into())
 }
 

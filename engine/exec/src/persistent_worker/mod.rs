@@ -9,5 +9,4 @@ pub(crate) mod pool;
 pub(crate) mod process;
 pub(crate) mod protocol;
 pub(crate) mod run_action;
-pub(crate) mod trash;
 pub(crate) mod workdir;

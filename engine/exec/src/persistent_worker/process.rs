@@ -2,11 +2,10 @@
 
 use crate::{
     action::persistent_worker_request::PersistentWorkerRequest,
-    inputs::directories::DirectoryOwner,
+    inputs::{directories::DirectoryOwner, trash::Trash},
     persistent_worker::{
         pipe::{RequestError, WaitLimits, WorkerPipe},
         pool::SlotNumber,
-        trash::WorkdirTrash,
         workdir::Workdir,
     },
     run::{disk_watch::WatchGuard, process_tree::cpu_time},
@@ -53,7 +52,7 @@ pub(crate) struct WorkerProcess {
     pub(crate) last_request: AtomicI32,
     /// Slots that it was given, for a multiplex worker.
     pub(crate) slots_created: AtomicU64,
-    pub(crate) trash: Arc<WorkdirTrash>,
+    pub(crate) trash: Arc<Trash>,
     /// The name of its execution root.
     pub(crate) root_name: String,
     pub(crate) root: OwnedFd,

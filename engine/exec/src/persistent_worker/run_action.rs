@@ -11,14 +11,13 @@
 
 use crate::{
     ExecError,
-    inputs::directories::open_directory,
+    inputs::{directories::open_directory, trash::Trash},
     outputs::collector::OutputCollector,
     persistent_worker::{
         command_line::{WorkerAction, worker_environment},
         pipe::{RequestError, WaitLimits, WorkerPipe},
         pool::{PersistentWorkerPool, SlotNumber, WorkerClaim},
         process::{ProcessSlot, WorkerProcess},
-        trash::WorkdirTrash,
         workdir::{Workdir, open_without_symlinks},
     },
     run::{
@@ -304,7 +303,7 @@ fn borrow_worker(
             Err(ExecError::NoWorker("its previous workers failed on their first action".to_owned()))
         }
         WorkerClaim::NewProcess(number) => {
-            let root = WorkdirTrash::next_name();
+            let root = Trash::next_name("persistent");
             let started = start_process(run, action, (number, &root));
             if started.is_err() {
                 context.remover.remove(&context.roots_dir, &root);

@@ -14,13 +14,11 @@ use crate::{
         counts::{ActionInputCounts, FileTotals},
         directories::{DIRECTORY_MODE, DirectoryOwner, create_directory},
         file_source::{FileContent, FileSource},
+        trash::{Trash, TrashDir},
         tree_writer::create_file,
     },
     outputs::collector::join_paths,
-    persistent_worker::{
-        manifest::{Manifest, ManifestEntry},
-        trash::{TrashDir, WorkdirTrash},
-    },
+    persistent_worker::manifest::{Manifest, ManifestEntry},
 };
 use base::digest::Digest;
 use cache::Cas;
@@ -123,7 +121,7 @@ impl Workdir {
         &mut self,
         wanted: Manifest,
         store: &Cas,
-        trash: &WorkdirTrash,
+        trash: &Trash,
         now: SystemTime,
     ) -> Result<(), ExecError> {
         self.remove_unwanted(&wanted, trash)?;
@@ -177,13 +175,9 @@ impl Workdir {
     }
 
     /// Removes the inputs that differ from those of `wanted`, directories with their contents.
-    fn remove_unwanted(
-        &mut self,
-        wanted: &Manifest,
-        trash: &WorkdirTrash,
-    ) -> Result<(), ExecError> {
+    fn remove_unwanted(&mut self, wanted: &Manifest, trash: &Trash) -> Result<(), ExecError> {
         let mut removed: HashSet<&str> = HashSet::new();
-        let mut trash_dir = None;
+        let mut trash = trash.directory();
         for (path, entry) in &self.manifest.entries {
             if wanted.entries.get(path) == Some(entry) {
                 continue;
@@ -191,7 +185,7 @@ impl Workdir {
             let (parent, name) = split_path(path);
             if !removed.contains(parent) {
                 let parent = open_without_symlinks(&self.root, parent)?;
-                trash.trash_dir(&mut trash_dir)?.move_in(&parent, name)?;
+                trash.move_in(&parent, name)?;
             }
             removed.insert(path);
             self.stamps.remove(path);
@@ -203,10 +197,10 @@ impl Workdir {
     ///
     /// # Errors
     /// As openat(2), mkdir(2), renameat(2).
-    pub(crate) fn remove_changes(&mut self, trash: &WorkdirTrash) -> Result<(), ExecError> {
+    pub(crate) fn remove_changes(&mut self, trash: &Trash) -> Result<(), ExecError> {
         rustix::fs::fchmod(&self.root, Mode::from_raw_mode(DIRECTORY_MODE))?;
         let staged = std::mem::take(&mut self.stamps);
-        let mut sweep = Sweep { staged, intact: &mut self.stamps, trash, trash_dir: None };
+        let mut sweep = Sweep { staged, intact: &mut self.stamps, trash: trash.directory() };
         sweep.directory(&self.root, "")?;
         for changed in sweep.staged.keys() {
             self.manifest.entries.remove(changed);
@@ -221,8 +215,7 @@ struct Sweep<'a> {
     /// The entries that were not yet found unchanged.
     staged: HashMap<String, Stamp>,
     intact: &'a mut HashMap<String, Stamp>,
-    trash: &'a WorkdirTrash,
-    trash_dir: Option<TrashDir<'a>>,
+    trash: TrashDir<'a>,
 }
 
 impl Sweep<'_> {
@@ -246,7 +239,7 @@ impl Sweep<'_> {
                     self.staged.remove(&path);
                     self.intact.insert(path, stamp);
                 }
-                None => self.trash.trash_dir(&mut self.trash_dir)?.move_in(directory, name)?,
+                None => self.trash.move_in(directory, name)?,
             }
         }
         Ok(())
@@ -312,7 +305,7 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let (remover, _removals) = DirectoryRemover::start().unwrap();
         let roots_dir = parent.path().to_owned();
-        let trash = WorkdirTrash { roots_dir, remover };
+        let trash = Trash { roots_dir, remover };
         let store = cache::Cache::stopped().cas("", cache::Access::Local);
         let root = parent.path().join("root");
         let directory = File::open(&parent).unwrap().into();

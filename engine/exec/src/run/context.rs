@@ -9,10 +9,12 @@ use crate::{
         directories::{DirectoryOwner, create_directory, open_directory},
         directory_remover::DirectoryRemover,
         exec_root::{ExecRoot, ROOT_BESIDE_CONTAINERS},
-        staging_choice::LearnedStaging,
+        input_cache::InputCache,
+        pool::{InputPool, ReleasedParts},
+        staging_choice::{InputSharing, LearnedStaging},
+        trash::Trash,
         unused::InputSampler,
     },
-    persistent_worker::trash::WorkdirTrash,
     run::{
         cpu_pool::{ActionCpus, CpuPool},
         device_pool::{ActionDevices, DevicePool},
@@ -30,15 +32,15 @@ use rustix::{
     fs::{CWD, Mode, OFlags},
 };
 use sandbox::{
-    CgroupLimits, EnforcedLimits, NodeCgroups, OverlayKind, OverlayMounter, OverlayService,
-    OverlaySupport, ReservedSandbox, SandboxSpec, SandboxedProcess, SlotCgroup, Spawner,
+    CgroupLimits, EnforcedLimits, NodeCgroups, OverlayMounter, ReservedSandbox, SandboxSpec,
+    SandboxedProcess, SlotCgroup, Spawner,
 };
 use std::{
     fs::File,
     io,
     ops::Deref,
     path::{Path, PathBuf},
-    sync::{Arc, Weak},
+    sync::Arc,
 };
 
 /// What starts sandboxes, and the cgroups that limit them.
@@ -48,9 +50,8 @@ pub struct Sandboxes {
     pub spawner: Spawner,
     /// `None` where this process may not create cgroups.
     pub cgroups: Option<NodeCgroups>,
-    /// The overlays by which actions get their inputs ([`sandbox::probe_overlay`]). With `None`
-    /// each action gets copies.
-    pub overlays: Option<OverlaySupport>,
+    /// How actions can share staged inputs.
+    pub input_sharing: InputSharing,
 }
 
 impl Sandboxes {
@@ -58,10 +59,6 @@ impl Sandboxes {
     #[must_use]
     pub fn enforced(&self) -> EnforcedLimits {
         self.cgroups.as_ref().map(NodeCgroups::enforced).unwrap_or_default()
-    }
-
-    pub(crate) fn mounts_in_user_namespace(&self) -> bool {
-        self.overlays.is_some_and(|overlays| overlays.kind == OverlayKind::UserNamespace)
     }
 
     /// The action's limits, as far as this node enforces them.
@@ -150,7 +147,9 @@ pub(crate) struct WorkerContext {
     /// Whether execution roots and output files can be used again there.
     pub(crate) can_reuse_inodes: bool,
     pub(crate) remover: DirectoryRemover,
-    pub(crate) trash: Arc<WorkdirTrash>,
+    pub(crate) trash: Arc<Trash>,
+    /// `None` with [`InputSharing::Off`].
+    pub(crate) input_cache: Option<InputCache>,
     pub(crate) disk_watch: Arc<DiskWatch>,
 }
 
@@ -163,6 +162,10 @@ impl Deref for WorkerContext {
 }
 
 impl WorkerContext {
+    pub(crate) fn input_pool(&self) -> Option<&InputPool> {
+        self.input_cache.as_ref()?.pool.as_ref()
+    }
+
     /// Changes when the files of a persistent worker may be damaged or out of service.
     pub(crate) fn files_generation(&self) -> u64 {
         self.store.loss_generation() + self.disks.generation
@@ -187,10 +190,9 @@ impl WorkerContext {
         self.store.loss_generation()
     }
 
-    /// The user under which the actions of a worker run. Overlays in a user namespace can't change
-    /// the owner of cached trees, so with them all workers have the same user.
+    /// The user under which the actions of a worker run.
     pub(crate) fn slot_owner(&self, slot: usize) -> DirectoryOwner {
-        let is_shared = self.sandboxes.mounts_in_user_namespace();
+        let is_shared = self.sandboxes.input_sharing == InputSharing::Pool { has_one_user: true };
         self.sandbox_config.user(if is_shared { 0 } else { slot })
     }
 
@@ -224,7 +226,6 @@ impl WorkerContext {
         SandboxSpec {
             exec_root: root.to_owned(),
             exec_root_path: action.sandbox.exec_root_path.clone(),
-            watched_overlay: None,
             working_directory: action.working_directory.clone(),
             arguments: action.arguments.clone(),
             environment: action.environment.clone(),
@@ -282,7 +283,7 @@ impl WorkerContext {
     pub(crate) fn prepare_next_root(&self, slot: &mut WorkerSlot) {
         // The next action most likely needs what the last one did. This also unmounts the overlay.
         let root = slot.previous_action.root.take();
-        if root.is_none_or(|root| root.overlay.is_none()) {
+        if root.is_none_or(|root| root.is_reusable) {
             match self.create_root(slot) {
                 Ok(_) => slot.prepared_root = PreparedRoot::Directory,
                 Err(_) => self.remove_root(slot),
@@ -316,13 +317,17 @@ impl WorkerContext {
         Ok(path)
     }
 
-    /// Keeps the execution root of an ended action for the next one, or has it removed.
+    /// Keeps the execution root of an ended action for the next one, or has it removed. Checks the
+    /// inputs that have gone back to the pool.
     pub(crate) fn leave_root(&self, slot: &mut WorkerSlot) {
         let previous = &mut slot.previous_action;
         let is_reusable = previous.is_alone && slot.new_root.is_some();
-        match previous.root.take_if(|root| is_reusable && root.overlay.is_none()) {
+        match previous.root.take_if(|root| is_reusable && root.is_reusable) {
             Some(root) => slot.prepared_root = PreparedRoot::Used(root.directory),
             None => self.remove_root(slot),
+        }
+        if let Some((pool, released)) = self.input_pool().zip(slot.released_parts.take()) {
+            pool.clean_up(&released);
         }
     }
 
@@ -339,10 +344,9 @@ impl WorkerContext {
         slot.reserved_sandbox = child.and_then(|child| self.sandboxes.spawner.reserve(child));
     }
 
-    /// Gives up the reserved sandbox, the prepared root and the last diff layer.
+    /// Gives up the reserved sandbox and the prepared root.
     pub(crate) fn release_reserved(&self, slot: &mut WorkerSlot) {
         slot.reserved_sandbox = None;
-        slot.mounter.iter_mut().for_each(|(_, mounter)| mounter.discard_image());
         self.remove_root(slot);
     }
 
@@ -373,8 +377,10 @@ pub(crate) struct WorkerSlot {
     pub(crate) reserved_sandbox: Option<ReservedSandbox>,
     /// The next action's execution root.
     pub(crate) prepared_root: PreparedRoot,
-    /// Started for the first action that needs it, by this server.
-    pub(crate) mounter: Option<(Weak<OverlayService>, OverlayMounter)>,
+    /// Started for the first action that needs it.
+    pub(crate) mounter: Option<OverlayMounter>,
+    /// Set from the end of an action until its result is reported.
+    pub(crate) released_parts: Option<ReleasedParts>,
     used_roots: u64,
     pub(crate) previous_action: PreviousAction,
 }
@@ -425,6 +431,7 @@ impl WorkerSlot {
             reserved_sandbox: None,
             prepared_root: PreparedRoot::Missing,
             mounter: None,
+            released_parts: None,
             used_roots: 0,
             previous_action: PreviousAction::default(),
         }

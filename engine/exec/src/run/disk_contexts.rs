@@ -1,5 +1,6 @@
 //! Spreads the workers over the disks in service. Each disk has its own execution roots, so that
-//! outputs can be linked into the store. All contexts are built anew when the disks change.
+//! outputs can be linked into the store, and its own input cache, so that an action sees one file
+//! system. All contexts are built anew when the disks change.
 
 use crate::{
     ExecError,
@@ -7,8 +8,9 @@ use crate::{
         changed_files::ChangedFiles,
         directory_remover::DirectoryRemover,
         input_cache::{CacheDisk, InputCache, InputCacheConfig, InputCacheContext},
+        staging_choice::InputSharing,
+        trash::Trash,
     },
-    persistent_worker::trash::WorkdirTrash,
     run::{
         context::{NodeContext, WorkerContext},
         disk_watch::{DiskUse, DiskWatch},
@@ -50,8 +52,6 @@ pub(crate) struct DiskSet {
     disks: Vec<Arc<OpenDisk>>,
     /// `None` where the kernel refuses to watch the store's files.
     pub(crate) changed_files: Option<ChangedFiles>,
-    /// `None` where there are no overlays.
-    pub(crate) input_cache: Option<InputCache>,
 }
 
 impl DiskSet {
@@ -87,7 +87,10 @@ impl DiskContexts {
         if current.0 != number || current.1.get().is_some_and(Result::is_err) {
             let (_, earlier) = std::mem::replace(&mut *current, (number, Generation::default()));
             if let Some(Ok(contexts)) = earlier.get() {
-                contexts[0].disks.input_cache.iter().for_each(InputCache::mark_replaced);
+                contexts
+                    .iter()
+                    .flat_map(|context| &context.input_cache)
+                    .for_each(InputCache::mark_replaced);
                 drop_in_background(earlier);
             }
         }
@@ -106,9 +109,11 @@ impl DiskContexts {
         }
     }
 
-    /// The current disks, if a worker has used them.
-    pub(crate) fn disk_set(&self) -> Option<Arc<DiskSet>> {
-        Some(self.current().1.get()?.as_ref().ok()?[0].disks.clone())
+    /// Visits the input caches of the current disks, if a worker has used them.
+    pub(crate) fn for_each_input_cache(&self, visit: impl FnMut(&InputCache)) {
+        if let Some(Ok(contexts)) = self.current().1.get() {
+            contexts.iter().flat_map(|context| &context.input_cache).for_each(visit);
+        }
     }
 
     /// The context of a worker.
@@ -138,34 +143,29 @@ impl DiskContexts {
         if let Err(error) = &changed_files {
             tracing::warn!(%error, "can't watch the store's files for external writes");
         }
-        // All layers of such an overlay are on one file system.
-        let used = if node.sandboxes.mounts_in_user_namespace() { 1 } else { disks.len() };
         let mut cache_disks = Vec::new();
-        for disk in &disks[..used] {
+        for disk in &disks {
             let (remover, thread) = DirectoryRemover::start()?;
             threads.push(thread);
             cache_disks.push(CacheDisk { disk: disk.clone(), remover });
         }
-        let input_cache = self.open_input_cache(&cache_disks)?;
-        let set =
-            Arc::new(DiskSet { generation, disks, changed_files: changed_files.ok(), input_cache });
+        let set = Arc::new(DiskSet { generation, disks, changed_files: changed_files.ok() });
         let mut contexts = Vec::new();
-        for (disk_index, CacheDisk { disk, remover }) in cache_disks.into_iter().enumerate() {
+        for (disk_index, CacheDisk { disk, remover }) in cache_disks.iter().enumerate() {
             let roots_dir = disk.layout().exec_directory();
             let (disk_watch, thread) =
                 DiskWatch::start(self.disk_max, &roots_dir, node.clock, disk.usage.clone())?;
             threads.push(thread);
+            let trash = Arc::new(Trash { roots_dir: roots_dir.clone(), remover: remover.clone() });
             contexts.push(Arc::new(WorkerContext {
                 node: node.clone(),
                 disks: set.clone(),
                 disk_index,
                 can_reuse_inodes: can_reuse_inodes(&roots_dir),
-                trash: Arc::new(WorkdirTrash {
-                    roots_dir: roots_dir.clone(),
-                    remover: remover.clone(),
-                }),
+                input_cache: self.open_input_cache(disk, &trash, &cache_disks)?,
+                trash,
                 roots_dir,
-                remover,
+                remover: remover.clone(),
                 disk_watch,
             }));
         }
@@ -173,20 +173,25 @@ impl DiskContexts {
         Ok(contexts)
     }
 
-    fn open_input_cache(&self, disks: &[CacheDisk]) -> Result<Option<InputCache>, ExecError> {
+    fn open_input_cache(
+        &self,
+        disk: &OpenDisk,
+        trash: &Arc<Trash>,
+        all_disks: &[CacheDisk],
+    ) -> Result<Option<InputCache>, ExecError> {
         let node = &self.node;
-        let open = |overlays: sandbox::OverlaySupport| {
-            let context = InputCacheContext {
-                kind: overlays.kind,
-                user: node.sandbox_config.user(0),
-                disks,
-                clock: node.clock,
-                counters: node.input_counters.clone(),
-                store: node.store.clone(),
-            };
-            InputCache::open(self.input_cache.clone(), context)
+        let sharing = node.sandboxes.input_sharing;
+        let context = InputCacheContext {
+            disk,
+            trash: trash.clone(),
+            all_disks,
+            has_overlays: matches!(sharing, InputSharing::Overlays(_)),
+            clock: node.clock,
+            counters: node.input_counters.clone(),
+            store: node.store.clone(),
         };
-        node.sandboxes.overlays.map(open).transpose()
+        let open = || InputCache::open(self.input_cache.clone(), context);
+        (sharing != InputSharing::Off).then(open).transpose()
     }
 }
 

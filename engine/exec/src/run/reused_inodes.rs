@@ -63,6 +63,14 @@ impl InodeState {
             attributes: ExtendedAttributes::of(&inode)?,
         })
     }
+
+    /// Whether two directories have the same mode, flags and extended attributes.
+    pub(crate) fn has_attributes_of(&self, other: &Self) -> bool {
+        /// ext4 sets these by the size of a directory: for an index, extents, and inline data.
+        const LAYOUT_FLAGS: u32 = 0x1000 | 0x8_0000 | 0x1000_0000;
+        let has_flags = (self.flags.bits() ^ other.flags.bits()) & !LAYOUT_FLAGS == 0;
+        has_flags && self.mode == other.mode && self.attributes == other.attributes
+    }
 }
 
 /// Whether the file system at this path is known well enough.

@@ -4,8 +4,8 @@
 //! 2. Start the command, in the reserved sandbox where it fits.
 //! 3. Wait for its end, a cancellation, or too much disk use, and sample its memory meanwhile.
 //!    At its timeout ask it to end, and kill it after a grace period.
-//! 4. If an overlay may have behaved unlike a plain directory, kill the command, and start again
-//!    with some or all inputs copied. The result of such a run is never used.
+//! 4. If the command has changed an input in place on an overlay, discard its run, and start it
+//!    again in a plain directory.
 //! 5. Store stdout, stderr and the declared outputs, also after a timeout: people look there for
 //!    the reason.
 //!
@@ -14,9 +14,10 @@
 use crate::{
     ExecError,
     inputs::{
-        counts::ActionInputCounts,
+        counts::{ActionInputCounts, FileTotals},
         directories::create_output_directories,
         exec_root::{ExecRoot, InputOverlay},
+        input_changes::{RERUN_CAUSES, RerunCause},
         stage::InputStager,
         staging_choice::Staging,
     },
@@ -34,10 +35,9 @@ use crate::{
 };
 use base::digest::digest_message;
 use bytes::Bytes;
-use proto::reapi::ActionResult;
+use proto::{node::DiscardedRun, reapi::ActionResult};
 use sandbox::{
-    Divergence, FileUser, LaunchOptions, SandboxSpec, SandboxedProcess, SlotCgroup, SpawnError,
-    Spawner, WaitOutcome,
+    LaunchOptions, SandboxSpec, SandboxedProcess, SlotCgroup, SpawnError, Spawner, WaitOutcome,
 };
 use std::{
     os::fd::AsFd,
@@ -53,15 +53,13 @@ const SHORT_RUN_MAX: Duration = OUTPUT_POLL_INTERVAL;
 struct RunEnd {
     outcome: Result<WaitOutcome, ExecError>,
     /// If set, the outcome is void.
-    divergence: Option<Divergence>,
+    rerun_cause: Option<RerunCause>,
 }
 
-/// The run of a command whose result counts.
-struct FinalRun {
-    root: ExecRoot,
-    outcome: Result<WaitOutcome, ExecError>,
-    /// Why the first run was void, if this is not the first.
-    repeated_for: Option<Divergence>,
+/// Why the worker ends a running command.
+enum Interruption {
+    Timeout,
+    Rerun(RerunCause),
 }
 
 /// An action that a worker runs, and what is known of it so far.
@@ -133,20 +131,17 @@ impl ActionRun<'_> {
         output: &mut Arc<OutputFiles>,
     ) -> Result<(), ExecError> {
         let action = &*self.job.attempt.action;
-        let FinalRun { mut root, outcome: ended, repeated_for } =
-            self.run_faithfully(slot, output)?;
+        let (mut root, ended) = self.run_faithfully(slot, output)?;
+        let are_processes_dead = ended.is_ok();
         let mut scratch_limit = None;
         if let Ok(WaitOutcome::Exited(report)) = &ended {
             scratch_limit = report.scratch_limit;
-            let time = |nanoseconds| SystemTime::UNIX_EPOCH + Duration::from_nanos(nanoseconds);
-            self.times.execution_start = Some(time(report.started_unix_nanoseconds));
-            self.times.execution_completed = Some(time(report.ended_unix_nanoseconds));
             self.result.exit_code = report.exit_code;
         }
         let ended = ended.and_then(|ended| self.check_limits(ended));
-        if let Some(divergence) = repeated_for {
+        if let Some(DiscardedRun { reason, .. }) = &self.usage.discarded_run {
             self.add_note(&format!(
-                "the action ran again with copied inputs, because {divergence}; the platform \
+                "the action ran again with copied inputs, because {reason}; the platform \
                  property writable-inputs=true saves the first run"
             ));
         }
@@ -166,45 +161,48 @@ impl ActionRun<'_> {
         let is_alone = ended.is_ok() && !action.network && !action.sandbox.mode.containers;
         let stored = self.store_outputs(&root, output, ended);
         self.record_sample(&mut root, stored.is_ok());
-        root.release_inputs();
+        root.release_layers();
+        let pooled =
+            self.context.input_pool().zip(root.pooled.take()).filter(|_| are_processes_dead);
+        slot.released_parts = pooled.map(|(pool, root)| pool.release(root));
         slot.engine_cgroup = None;
         (slot.previous_action.root, slot.previous_action.is_alone) = (Some(root), is_alone);
         stored
     }
 
-    /// Runs the command until a run does not diverge, at most three times.
+    /// Runs the command once, or twice if its run on an overlay is void. The execution stage then
+    /// covers both runs.
     fn run_faithfully(
         &mut self,
         slot: &mut WorkerSlot,
         output: &mut Arc<OutputFiles>,
-    ) -> Result<FinalRun, ExecError> {
+    ) -> Result<(ExecRoot, Result<WaitOutcome, ExecError>), ExecError> {
         let (context, action) = (self.context, &*self.job.attempt.action);
-        let mut staging = context.learned_staging.choose(action, context.clock.now());
-        let mut first = None;
-        loop {
-            let (root, end) = self.stage_and_run(slot, &staging, output)?;
-            let Some(divergence) = end.divergence else {
-                return Ok(FinalRun { root, outcome: end.outcome, repeated_for: first });
-            };
-            // The divergence names a path, which the action may have built from a secret.
-            let cause = self.secrets.is_none().then(|| divergence.to_string());
-            tracing::debug!(action = %action.digest, cause, "running again with copies");
-            context.input_counters.repeated_runs.fetch_add(1, Ordering::Relaxed);
-            staging = match (&divergence, &root.overlay, &first) {
-                (Divergence::ChangedInput(path), Some(overlay), None) => staging
-                    .with_copies_of(overlay.changed_inputs())
-                    .with_copies_of(vec![path.clone()]),
-                _ => Staging::Copies,
-            };
-            if divergence != Divergence::Interrupted {
-                context.learned_staging.remember(action, staging.clone(), context.clock.now());
-            }
-            first.get_or_insert(divergence);
-            drop(root);
-            context.remove_root(slot);
-            output.end(false);
-            *output = context.next_output(slot)?;
-        }
+        let staging = context.learned_staging.choose(action, context.clock.now());
+        let (root, end) = self.stage_and_run(slot, staging, output)?;
+        let Some(cause) = end.rerun_cause else { return Ok((root, end.outcome)) };
+        tracing::info!(action = %action.digest, %cause, "running an action again with copies");
+        context.input_counters.repeated_runs[cause.index()].fetch_add(1, Ordering::Relaxed);
+        context.learned_staging.remember(action, context.clock.now());
+        // Its sandbox may have been killed just after the command exited.
+        slot.previous_action.child = None;
+        drop(root);
+        context.remove_root(slot);
+        output.end(false);
+        *output = context.next_output(slot)?;
+        let first = self.times;
+        self.times.execution_completed = None;
+        let (root, end) = self.stage_and_run(slot, Staging::PooledCopies, output)?;
+        let starts = first.execution_start.zip(self.times.execution_start);
+        let lost = starts.and_then(|(first, second)| second.duration_since(first).ok());
+        self.times.input_fetch_completed = first.input_fetch_completed;
+        self.times.execution_start = first.execution_start;
+        self.usage.discarded_run = Some(DiscardedRun {
+            cause: RERUN_CAUSES[cause.index()].to_owned(),
+            reason: cause.to_string(),
+            lost_microseconds: lost.unwrap_or_default().as_micros() as u64,
+        });
+        Ok((root, end.outcome))
     }
 
     /// Records which inputs a sampled run has used. That includes those that became outputs.
@@ -223,7 +221,7 @@ impl ActionRun<'_> {
     fn stage_and_run(
         &mut self,
         slot: &mut WorkerSlot,
-        staging: &Staging,
+        staging: Staging,
         output: &Arc<OutputFiles>,
     ) -> Result<(ExecRoot, RunEnd), ExecError> {
         let (attempt, context) = (&self.job.attempt, self.context);
@@ -231,20 +229,18 @@ impl ActionRun<'_> {
         self.usage.inputs = ActionInputCounts::default();
         let (action, counts) = (&*attempt.action, &mut self.usage.inputs);
         let root = InputStager { context, slot, action, counts }.stage(staging)?;
-        let owner = context.slot_owner(slot.number);
-        // An overlay of a user namespace accepts new files only from the user that it maps.
-        let user = context
-            .sandboxes
-            .mounts_in_user_namespace()
-            .then(|| FileUser::switch_to(owner.host_user()));
-        create_output_directories(&root.directory, action, owner)?;
-        drop(user);
+        create_output_directories(&root.directory, action, context.slot_owner(slot.number))?;
         drop(span);
         self.times.input_fetch_completed = self.now();
         self.times.execution_start = self.now();
         let end = self.run_command(slot, &root, output);
-        let end = end.unwrap_or_else(|error| RunEnd { outcome: Err(error), divergence: None });
+        let end = end.unwrap_or_else(|error| RunEnd { outcome: Err(error), rerun_cause: None });
         self.times.execution_completed = self.now();
+        if let Ok(WaitOutcome::Exited(report)) = &end.outcome {
+            let time = |nanoseconds| SystemTime::UNIX_EPOCH + Duration::from_nanos(nanoseconds);
+            self.times.execution_start = Some(time(report.started_unix_nanoseconds));
+            self.times.execution_completed = Some(time(report.ended_unix_nanoseconds));
+        }
         Ok((root, end))
     }
 
@@ -293,7 +289,6 @@ impl ActionRun<'_> {
         let (mut spec, _devices) = context.sandbox_with_devices(slot, action)?;
         let cpus = context.take_cpus(action);
         spec.cpus.clone_from(&cpus.numbers);
-        spec.watched_overlay = root.overlay.as_ref().and(context.sandboxes.overlays);
         let owner = context.slot_owner(slot.number);
         let mut previous = std::mem::take(&mut slot.previous_action);
         let reserved =
@@ -307,7 +302,6 @@ impl ActionRun<'_> {
         let overlay = root.overlay.as_ref().map(|overlay| overlay.mount.as_fd());
         let options = LaunchOptions { reserved, overlay, ..LaunchOptions::default() };
         let mut child = spawn(spawner, &spec, &streams, options, &mut cgroup)?;
-        root.overlay.iter().for_each(|overlay| child.watch_calls(overlay.watched(&spec)));
         let counts_kills = cgroup.as_ref().is_some_and(|cgroup| cgroup.counts_oom_kills());
         let mut memory = MemoryWatch::new((!counts_kills).then_some(kills_before));
         drop(previous); // the worker had no idle time to do it in
@@ -316,49 +310,63 @@ impl ActionRun<'_> {
             true => Duration::ZERO,
             false => SHORT_RUN_MAX.min(action.timeout),
         };
-        let (mut watch, mut is_late) = (None, false);
+        let (mut watch, mut interruption) = (None, None);
         let ended = child.is_running_after(short_run, cancel).and_then(|is_running| {
             if is_running {
-                let watched =
-                    context.disk_watch.watch(&root.own_files, (owner, root.copied), &child);
+                let copied = FileTotals { count: root.copied.entries, bytes: root.copied.bytes };
+                let watched = context.disk_watch.watch(&root.own_files, (owner, copied), &child);
                 watch = Some(watched.map_err(SpawnError::Socket)?);
                 spawner.build_ahead(&child);
                 let live_output = LiveOutput::Local(output.clone());
                 (self.report)(AttemptProgress::Executing(self.times, live_output));
                 let (cgroup, overlay) = (cgroup.as_deref(), root.overlay.as_ref());
-                is_late =
-                    self.runs_until_timeout(&mut child, cgroup, overlay, started, &mut memory)?;
+                interruption = self.supervise(&mut child, cgroup, overlay, started, &mut memory)?;
             }
+            let is_late = matches!(interruption, Some(Interruption::Timeout));
             if is_late {
                 child.terminate();
             }
             child.wait_for_action(is_late.then_some(context.limits.timeout_grace), cancel)
         });
-        let divergence = find_divergence(&child, root, ended.as_ref().ok()).filter(|_| !is_late);
-        let ended = match (is_late, child.divergence()) {
-            (true, Some(_)) => Ok(self.end_late(WaitOutcome::TimedOut)),
-            (true, None) => ended.map(|ended| self.end_late(ended)),
-            (false, _) => ended,
-        };
+        let (ended, rerun_cause) = self.judge_end(ended, interruption, root);
         self.usage.disk_excess = watch.and_then(|watch| watch.release());
         self.usage.processes = child.usage();
         self.record_memory(cgroup, memory, ended.as_ref().ok());
         slot.previous_action.child =
             keep_or_end(child, ended.is_ok()).filter(|_| self.secrets.is_none());
         let outcome = ended.map_err(|error| ExecError::WorkerFailed(error.to_string()));
-        Ok(RunEnd { outcome, divergence })
+        Ok(RunEnd { outcome, rerun_cause })
     }
 
-    /// Samples the action's memory and its changes of inputs until it ends or is cancelled, or
-    /// until its timeout.
-    fn runs_until_timeout(
+    /// How a command has ended, and why its run is void, if it is.
+    fn judge_end(
+        &mut self,
+        ended: Result<WaitOutcome, SpawnError>,
+        interruption: Option<Interruption>,
+        root: &ExecRoot,
+    ) -> (Result<WaitOutcome, SpawnError>, Option<RerunCause>) {
+        let cause = match (&ended, interruption, &root.overlay) {
+            (_, Some(Interruption::Timeout), _) => {
+                return (ended.map(|ended| self.end_late(ended)), None);
+            }
+            (Err(_) | Ok(WaitOutcome::Cancelled), ..) => None,
+            (_, Some(Interruption::Rerun(cause)), _) => Some(cause),
+            (Ok(WaitOutcome::Exited(_)), None, Some(overlay)) => overlay.rerun_cause(false),
+            _ => None,
+        };
+        (ended, cause)
+    }
+
+    /// Samples the action's memory and its changes of inputs until it ends, is cancelled, or has
+    /// to be interrupted.
+    fn supervise(
         &self,
         child: &mut SandboxedProcess,
         cgroup: Option<&SlotCgroup>,
         overlay: Option<&InputOverlay>,
         started: Duration,
         memory: &mut MemoryWatch,
-    ) -> Result<bool, SpawnError> {
+    ) -> Result<Option<Interruption>, SpawnError> {
         let (timeout, context) = (self.attempt().action.timeout, self.context);
         let run_time = || context.clock.now().saturating_sub(started);
         let mut sample_time = Duration::ZERO;
@@ -366,16 +374,17 @@ impl ActionRun<'_> {
             let pause = MemoryWatch::pause(run_time(), sample_time);
             let pause = pause.min(timeout.saturating_sub(run_time()));
             if !child.is_running_after(pause, Some(self.job.cancel.as_fd()))? {
-                return Ok(false);
+                return Ok(None);
             }
             let sample_start = run_time();
             if sample_start >= timeout {
-                return Ok(true);
+                return Ok(Some(Interruption::Timeout));
             }
             memory
                 .add(|| MemorySample::take(child.as_fd(), cgroup), || context.oom_kills.refresh());
-            if let Some(path) = overlay.and_then(|overlay| overlay.changed_inputs().pop()) {
-                child.kill_diverged(Divergence::ChangedInput(path));
+            if let Some(cause) = overlay.and_then(|overlay| overlay.rerun_cause(true)) {
+                child.kill();
+                return Ok(Some(Interruption::Rerun(cause)));
             }
             sample_time = run_time().saturating_sub(sample_start);
             // Cgroup v1 kills only one process. The result is void, so the others need not go on.
@@ -496,21 +505,6 @@ fn spawn(
         child = spawner.spawn(spec, streams, LaunchOptions { overlay, ..LaunchOptions::default() });
     }
     child.map_err(|error| ExecError::WorkerFailed(error.to_string()))
-}
-
-/// Why the run of an ended command may differ from one in a plain directory.
-fn find_divergence(
-    child: &SandboxedProcess,
-    root: &ExecRoot,
-    ended: Option<&WaitOutcome>,
-) -> Option<Divergence> {
-    match (ended?, child.divergence()) {
-        (WaitOutcome::Cancelled, _) => None,
-        (WaitOutcome::Exited(_), None) => {
-            root.overlay.as_ref()?.changed_inputs().pop().map(Divergence::ChangedInput)
-        }
-        (_, divergence) => divergence.cloned(),
-    }
 }
 
 /// The sandbox of an action, for the next one. If the action is not known to have ended, this kills

@@ -12,7 +12,7 @@ use crate::{
 };
 use proto::{
     any,
-    node::{ActionBounds, ActionInputs, ActionUsage, ActionWorker},
+    node::{ActionBounds, ActionInputs, ActionUsage, ActionWorker, DiscardedRun},
     reapi::ExecutedActionMetadata,
 };
 use sandbox::{CgroupLimits, CgroupUsage, ExitReport, SandboxStep, WaitOutcome};
@@ -24,7 +24,7 @@ pub(crate) const KILLED_EXIT_CODE: i32 = 137;
 pub(crate) const TERMINATED_EXIT_CODE: i32 = 143;
 
 /// What is known of one action's resource use so far.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct MeasuredUsage {
     pub(crate) inputs: ActionInputCounts,
     /// `None` where no process ran, or its usage could not be read.
@@ -41,6 +41,8 @@ pub(crate) struct MeasuredUsage {
     pub(crate) disk_excess: Option<DiskExcess>,
     /// Set where a persistent worker ran the action: how many it had run before.
     pub(crate) persistent_worker_actions: Option<u64>,
+    /// Set if the command ran twice.
+    pub(crate) discarded_run: Option<DiscardedRun>,
 }
 
 /// What the limits mean for an action's result.
@@ -107,8 +109,10 @@ impl MeasuredUsage {
         ExecError::OutOfMemory { peak_bytes: self.peak_bytes, message }
     }
 
-    /// The size of an action whose command ran for `duration`.
+    /// The size of an action whose command ran for `duration`, including a discarded run.
     pub(crate) fn size(&self, duration: Duration) -> ActionSize {
+        let lost = self.discarded_run.as_ref().map_or(0, |run| run.lost_microseconds);
+        let duration = duration.saturating_sub(Duration::from_micros(lost));
         let processes = self.processes.unwrap_or_default();
         let cpu_microseconds =
             u128::from(processes.user_microseconds) + u128::from(processes.system_microseconds);
@@ -158,6 +162,7 @@ impl MeasuredUsage {
                 .persistent_worker_actions
                 .map(|actions_before| ActionWorker { actions_before }),
             image_digest: String::new(),
+            discarded_run: self.discarded_run.clone(),
         }
     }
 

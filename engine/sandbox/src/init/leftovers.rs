@@ -130,7 +130,7 @@ fn terminal_times() -> io::Result<[SystemTime; 2]> {
 
 fn directory_state(directory: &File) -> io::Result<DirectoryState> {
     let stat = rustix::fs::fstat(directory)?;
-    let flags = match crate::sys::get_flags_unwatched(directory) {
+    let flags = match rustix::fs::ioctl_getflags(directory) {
         // Before Linux 6.6 tmpfs had no inode flags.
         Err(Errno::NOTTY) => IFlags::empty(),
         outcome => outcome?,

@@ -56,10 +56,9 @@ use crate::{
         single_use::SingleUseSandbox, writable_image::WritableDirectories,
     },
     messages::{self, CgroupJoin, InitCommand, MonotonicInstant, SandboxNotice},
-    overlay::OverlaySupport,
     privileges,
     sandbox_step::{SandboxStep, StepContext, StepFailure},
-    seccomp::{SeccompFilters, watched_calls},
+    seccomp::SeccompFilters,
     security_layer::SecurityLayer,
     spec::{ExitReport, SandboxMode, ScratchLimit},
     sys,
@@ -146,8 +145,6 @@ struct BuiltSandbox {
     has_overlay: bool,
     /// None in the default mode.
     single_use: Option<SingleUseSandbox>,
-    /// How often the init has called the node; None if its calls are not watched.
-    checkpoints: Option<u64>,
 }
 
 /// Builds the sandbox and runs actions in it until it cannot be used again. Exits with 0 if its
@@ -237,7 +234,6 @@ fn build_sandbox(context: &InitContext<'_>) -> Result<BuiltSandbox, StepFailure>
         // What later steps need of the calls that it denies, they make with the secret.
         context.filter.install_for_sandbox(SandboxMode::default())?;
     }
-    let checkpoints = watch_calls(template.watched_overlay, context.command_socket)?;
     let preforked = if has_cgroup && !context.is_awaited && single_use.is_none() {
         Some(PreforkedAction::prefork(&scratch, &mut stack)?)
     } else {
@@ -252,30 +248,7 @@ fn build_sandbox(context: &InitContext<'_>) -> Result<BuiltSandbox, StepFailure>
         last_pid_file,
         has_overlay: false,
         single_use,
-        checkpoints,
     })
-}
-
-/// Installs the filter for an overlay, and gives its listener to the node. From here on the init
-/// must make no watched call between two actions, because nobody would answer.
-fn watch_calls(
-    overlay: Option<OverlaySupport>,
-    command_socket: BorrowedFd<'_>,
-) -> Result<Option<u64>, StepFailure> {
-    let Some(overlay) = overlay else { return Ok(None) };
-    let listener = watched_calls::install(overlay).at(SandboxStep::Seccomp)?;
-    messages::send(command_socket, &SandboxNotice::Listening, &[listener.as_fd()])
-        .at(SandboxStep::Seccomp)?;
-    Ok(Some(0))
-}
-
-impl BuiltSandbox {
-    /// Makes a watched call, by whose number the node sees whether it has missed any.
-    fn checkpoint(&mut self) -> Result<(), StepFailure> {
-        let Some(checkpoints) = &mut self.checkpoints else { return Ok(()) };
-        *checkpoints += 1;
-        sys::call_listener(watched_calls::CHECKPOINT).at(SandboxStep::Seccomp)
-    }
 }
 
 /// Builds the root. It contains nothing of any action.
@@ -306,9 +279,6 @@ fn run_action(
     if let Some(single_use) = &sandbox.single_use {
         single_use.isolate_exec_root(sandbox.has_overlay)?;
         context.filter.install_for_sandbox(single_use.mode)?;
-    }
-    if sandbox.checkpoints == Some(0) {
-        sandbox.checkpoint()?;
     }
     let started = SystemTime::now();
     // The init keeps no copy of the streams: who reads them sees at once when the action closes
@@ -341,7 +311,6 @@ fn run_action(
     let scratch_limit = scratch.and_then(reached_scratch_limit);
     // Before the report, on which the node goes on.
     let usage = reaper.kill_remaining().at(SandboxStep::Vanished)?;
-    sandbox.checkpoint()?;
     Ok(ExitReport {
         exit_code,
         usage,

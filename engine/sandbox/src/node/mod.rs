@@ -1,7 +1,6 @@
 //! The node's side of the sandbox: the handles to the spawner process and to the sandboxes that it
 //! creates.
 
-pub(crate) mod call_watch;
 pub(crate) mod file_lease;
 pub(crate) mod probe;
 pub(crate) mod reserved_sandbox;

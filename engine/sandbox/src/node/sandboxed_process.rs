@@ -20,11 +20,7 @@ use rustix::{
 
 use crate::{
     messages::{self, InitCommand, SandboxKey, SandboxNotice},
-    node::{
-        call_watch::{CallListener, Divergence, WatchedOverlay},
-        reserved_sandbox::ReservedSandbox,
-        spawner_handle::SpawnError,
-    },
+    node::{reserved_sandbox::ReservedSandbox, spawner_handle::SpawnError},
     sandbox_step::{SandboxStep, StepFailure},
     spec::{ExitReport, ResourceUsage},
 };
@@ -51,11 +47,6 @@ pub struct SandboxedProcess {
     is_idle: bool,
     /// It was told to end.
     is_terminated: bool,
-    /// Set while the calls of the action are watched.
-    overlay: Option<WatchedOverlay>,
-    /// None until the init has sent it.
-    listener: Option<CallListener>,
-    divergence: Option<Divergence>,
 }
 
 /// How a wait ended.
@@ -98,36 +89,14 @@ impl SandboxedProcess {
             usage_before,
             is_idle: false,
             is_terminated: false,
-            overlay: None,
-            listener: None,
-            divergence: None,
         }
-    }
-
-    /// Examines the watched calls of the action during all further waits. Required if its spec has
-    /// a [`watched_overlay`](crate::SandboxSpec::watched_overlay).
-    pub fn watch_calls(&mut self, overlay: WatchedOverlay) {
-        self.overlay = Some(overlay);
-    }
-
-    /// Kills the action, because its run may differ from one in a plain directory.
-    pub fn kill_diverged(&mut self, divergence: Divergence) {
-        self.overlay = None;
-        self.divergence.get_or_insert(divergence);
-        self.kill();
-    }
-
-    /// Why the action was killed for a divergence, if it was. The outcome of its wait is void then.
-    pub const fn divergence(&self) -> Option<&Divergence> {
-        self.divergence.as_ref()
     }
 
     /// The sandbox, for another action. None if its action is not known to have exited by itself,
     /// or if [`SandboxedProcess::wait_for_sandbox`] has ended the sandbox.
     #[must_use]
     pub fn into_reserved(self) -> Option<ReservedSandbox> {
-        let is_ending = self.is_terminated || self.divergence.is_some();
-        let is_usable = self.is_idle && !is_ending && self.command_socket.is_some();
+        let is_usable = self.is_idle && !self.is_terminated && self.command_socket.is_some();
         is_usable.then(|| ReservedSandbox::after_action(self))
     }
 
@@ -242,7 +211,6 @@ impl SandboxedProcess {
 
     fn record_exit(&mut self, report: ExitReport) -> WaitOutcome {
         (self.usage, self.is_idle) = (Some(report.usage), true);
-        self.overlay = None;
         WaitOutcome::Exited(report)
     }
 
@@ -285,20 +253,15 @@ impl SandboxedProcess {
         let _ = pidfd_send_signal(&self.pidfd, Signal::KILL);
     }
 
-    /// Serves the watched calls meanwhile.
     fn wait_for_event(
-        &mut self,
+        &self,
         deadline: Option<Duration>,
         cancel: Option<BorrowedFd<'_>>,
     ) -> io::Result<WakeReason> {
         let started = Instant::now();
         loop {
-            let calls = self.overlay.as_ref().and_then(|_| match &self.listener {
-                Some(listener) => Some(listener.as_fd()),
-                None => self.command_socket.as_ref().map(AsFd::as_fd),
-            });
             let always = [self.pidfd.as_fd(), self.report_socket.as_fd()];
-            let watched = always.into_iter().chain(cancel).chain(calls);
+            let watched = always.into_iter().chain(cancel);
             let mut watched: Vec<_> =
                 watched.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
             let time_left = deadline.map(|deadline| deadline.saturating_sub(started.elapsed()));
@@ -311,36 +274,9 @@ impl SandboxedProcess {
                 None => return Ok(WakeReason::TimedOut),
                 Some(0) => return Ok(WakeReason::InitEnded),
                 Some(1) => return Ok(WakeReason::Notified),
-                Some(2) if cancel.is_some() => return Ok(WakeReason::Cancelled),
-                // Calls without end must not postpone the deadline.
-                Some(_) if time_left == Some(Duration::ZERO) => return Ok(WakeReason::TimedOut),
-                Some(index) => {
-                    let is_readable = watched[index].revents().contains(PollFlags::IN);
-                    self.serve_call(is_readable)?;
-                }
+                Some(_) => return Ok(WakeReason::Cancelled),
             }
         }
-    }
-
-    /// Takes the listener from the init, or a call from the listener. Stops watching if the init
-    /// is ending.
-    fn serve_call(&mut self, is_readable: bool) -> io::Result<()> {
-        match (&mut self.listener, &self.overlay, &self.command_socket) {
-            (Some(listener), Some(overlay), _) if is_readable => {
-                if let Err(divergence) = listener.serve(overlay) {
-                    self.kill_diverged(divergence);
-                }
-            }
-            (None, _, Some(socket)) => match messages::try_receive(socket.as_fd())? {
-                Some((SandboxNotice::Listening, mut listener)) => {
-                    // The kernel drops it if this process has too many open files.
-                    self.listener = Some(CallListener::new(listener.pop().ok_or(Errno::MFILE)?));
-                }
-                _ => self.overlay = None,
-            },
-            _ => self.overlay = None,
-        }
-        Ok(())
     }
 }
 

@@ -209,11 +209,6 @@ impl Spawner {
         }
     }
 
-    /// The binary that runs the spawner.
-    pub(crate) fn program(&self) -> &Path {
-        &self.program
-    }
-
     /// The pid of the spawner.
     pub fn pid(&self) -> u32 {
         self.current_process().child.id()

@@ -1,6 +1,5 @@
 //! Lets one thread create files that belong to another user. A chown(2) afterwards would cost a
-//! further system call for each file, and a tmpfs of a user namespace accepts no files from users
-//! that the namespace does not have.
+//! further system call for each file.
 
 use std::{marker::PhantomData, sync::LazyLock};
 

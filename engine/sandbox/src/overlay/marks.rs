@@ -1,19 +1,21 @@
 //! The entries and attributes by which a layer tells overlayfs what to show from lower layers. Set
-//! them before the overlay is mounted. All but whiteouts need [`OverlayKind::Privileged`].
-//!
-//! [`OverlayKind::Privileged`]: crate::OverlayKind::Privileged
+//! them before the overlay is mounted.
 
 use std::{io, os::fd::AsFd};
 
-use rustix::fs::{FileType, Mode, XattrFlags};
+use rustix::{
+    fs::{FileType, Mode, XattrFlags},
+    io::Errno,
+};
 
-pub(super) const REDIRECT: &str = "trusted.overlay.redirect";
-pub(super) const OPAQUE: &str = "trusted.overlay.opaque";
-pub(super) const METACOPY: &str = "trusted.overlay.metacopy";
+const REDIRECT: &str = "trusted.overlay.redirect";
+const OPAQUE: &str = "trusted.overlay.opaque";
+const METACOPY: &str = "trusted.overlay.metacopy";
 const IMPURE: &str = "trusted.overlay.impure";
+const ORIGIN: &str = "trusted.overlay.origin";
 
-/// [`OPAQUE`] in a user namespace.
-const USER_OPAQUE: &str = "user.overlay.opaque";
+/// A redirect has to fit into the block for a file's extended attributes.
+pub(super) const REDIRECT_BYTES_MAX: usize = 2048;
 
 /// How a directory of a layer relates to the layers below it.
 #[derive(Debug, PartialEq, Eq)]
@@ -61,21 +63,37 @@ pub fn make_stub(file: impl AsFd, size: u64, path: &str) -> io::Result<()> {
     set_redirect(file, path)
 }
 
-/// Whether a directory of the upper layer still shows what lower layers have at its path. One that
-/// an action has created or moved there does not.
-pub fn is_merged(directory: impl AsFd) -> bool {
-    let has = |name| rustix::fs::fgetxattr(&directory, name, &mut [0_u8; 0]).is_ok();
-    ![OPAQUE, REDIRECT, USER_OPAQUE].into_iter().any(has)
+/// Whether a file of the upper layer is an input that the action has opened for writing.
+///
+/// # Errors
+/// As fgetxattr(2).
+pub fn is_copied_up(file: impl AsFd) -> io::Result<bool> {
+    Ok(!has_mark(&file, METACOPY)? && has_mark(&file, ORIGIN)?)
 }
 
-/// Whether an action has renamed this entry of the upper layer, or has tried to.
-pub fn is_redirected(entry: impl AsFd) -> bool {
-    rustix::fs::fgetxattr(entry, REDIRECT, &mut [0_u8; 0]).is_ok()
+/// Whether a directory of the upper layer is an input directory, or the action has moved or linked
+/// an input into it.
+///
+/// # Errors
+/// As fgetxattr(2).
+pub fn may_contain_inputs(directory: impl AsFd) -> io::Result<bool> {
+    Ok(has_mark(&directory, ORIGIN)? || has_mark(&directory, IMPURE)?)
 }
 
-/// Whether a directory of the upper layer has an entry that is, or links to, an input.
-pub(crate) fn is_impure(directory: impl AsFd) -> bool {
-    rustix::fs::fgetxattr(directory, IMPURE, &mut [0_u8; 0]).is_ok()
+/// Where lower layers have an entry that the action has renamed or linked: an absolute path, or a
+/// name in the same directory.
+pub fn read_redirect(entry: impl AsFd) -> Option<Vec<u8>> {
+    let mut path = [0_u8; REDIRECT_BYTES_MAX];
+    let length = rustix::fs::fgetxattr(entry, REDIRECT, &mut path).ok()?;
+    Some(path[..length].to_vec())
+}
+
+fn has_mark(entry: impl AsFd, name: &str) -> io::Result<bool> {
+    match rustix::fs::fgetxattr(entry, name, &mut [0_u8; 0]) {
+        Ok(_) => Ok(true),
+        Err(Errno::NODATA) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Whether a file of a layer is a stub. The kernel creates one in the upper layer when an action

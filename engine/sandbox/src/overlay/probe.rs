@@ -1,26 +1,25 @@
-//! Finds out at the start of a node which kind of overlay works on this machine.
+//! Finds out at the start of a node whether overlays work on this machine, and what they can do.
 
 use std::{
     fs::{self, File},
     io::{self, Read, Write},
-    os::{fd::BorrowedFd, unix::fs::PermissionsExt},
     path::Path,
-    thread,
-    time::Duration,
 };
 
 use rustix::fs::{Mode, OFlags};
 
 use crate::{
-    ActionOverlay, FileUser, HostUser, LayerImage, LayerMedium, LowerLayers, OVERLAY_ROOT,
-    OverlayDirectories, OverlayDisk, OverlayKind, OverlayLayers, OverlayMounter, OverlayService,
-    OverlaySupport, Spawner, make_stub, seccomp::watched_calls,
+    FileUser, HostUser, OVERLAY_ROOT, OverlayDirectories, OverlayMounter, OverlaySupport, Spawner,
+    is_copied_up, make_stub, overlay::marks::REDIRECT_BYTES_MAX,
 };
 
 const INPUT: &str = "input";
 
-/// Tries overlays for `user`, in a new directory below `scratch`. Returns the best that work;
-/// those with EROFS only if `try_erofs`.
+/// The kernel's limit for the old path that it records when an input is renamed or linked.
+const REDIRECT_MAX_FILE: &str = "/sys/module/overlay/parameters/redirect_max";
+const REDIRECT_MAX_DEFAULT: usize = 256;
+
+/// Tries an overlay for `user`, in a new directory below `scratch`.
 ///
 /// # Errors
 /// Why actions can't have overlays on this machine.
@@ -28,93 +27,51 @@ pub fn probe_overlay(
     spawner: &Spawner,
     scratch: &Path,
     user: HostUser,
-    try_erofs: bool,
 ) -> io::Result<OverlaySupport> {
-    let try_kind = |kind, erofs| {
+    if !rustix::process::geteuid().is_root() {
+        return Err(io::Error::other("it needs root"));
+    }
+    let probe = |data_only_layers| {
         let directory = scratch.join(format!("overlay-probe-{}", std::process::id()));
         fs::create_dir(&directory)?;
-        let support = OverlaySupport { kind, erofs, unnamed_files: false };
+        let support = OverlaySupport { data_only_layers, path_bytes_max: 0 };
         let outcome = change_input(spawner, support, &directory, user);
-        // Overlayfs creates this directory with mode 000.
-        let work = directory.join("exec/probe/work/work");
-        for closed in [work.clone(), work.join("incompat"), work.join("incompat/volatile")] {
-            let _ = fs::set_permissions(closed, fs::Permissions::from_mode(0o700));
-        }
-        let removed = fs::remove_dir_all(&directory);
-        let support = OverlaySupport { unnamed_files: outcome?, ..support };
-        removed.and_then(|()| watch_calls(support)).map(|()| support)
+        outcome.and(fs::remove_dir_all(&directory))?;
+        // The first mount may have loaded the module.
+        io::Result::Ok(OverlaySupport { path_bytes_max: path_bytes_max(), ..support })
     };
-    if rustix::process::geteuid().is_root()
-        && let Ok(support) = try_kind(OverlayKind::Privileged, false)
-    {
-        let with_erofs = try_erofs.then(|| try_kind(OverlayKind::Privileged, true));
-        return Ok(with_erofs.and_then(Result::ok).unwrap_or(support));
-    }
-    try_kind(OverlayKind::UserNamespace, false)
+    probe(true).or_else(|_| probe(false))
 }
 
-/// Tries the filter of a sandbox with overlays. A container manager may have taken the only
-/// listener that a process can have.
-fn watch_calls(support: OverlaySupport) -> io::Result<()> {
-    let install = move || {
-        rustix::thread::set_no_new_privs(true)?;
-        watched_calls::install(support).map(drop)
-    };
-    let installed = thread::Builder::new().spawn(install)?.join();
-    installed
-        .unwrap_or_else(|_| Err(io::ErrorKind::Other.into()))
-        .map_err(|error| io::Error::other(format!("no seccomp filter with a listener: {error}")))
-}
-
-/// Mounts an overlay whose root has the file `file` with the content [`INPUT`].
-fn mount_input(
-    mounter: &mut OverlayMounter,
-    support: OverlaySupport,
-    user: HostUser,
-) -> io::Result<ActionOverlay> {
-    if support.erofs {
-        let encode_diff = |image: &mut LayerImage| {
-            let stub = image.add_stub(0o644, INPUT.len() as u64, "/stored");
-            Ok(image.add_directory(&LowerLayers::Merged, vec![("file", stub)]))
-        };
-        return mounter.mount_on_image("probe", Duration::ZERO, encode_diff);
-    }
-    let write_diff = |layer: BorrowedFd<'_>| {
-        let _user = FileUser::switch_to(user);
-        rustix::fs::mkdirat(layer, OVERLAY_ROOT, Mode::from_raw_mode(0o755))?;
-        let (path, mode) = (format!("{OVERLAY_ROOT}/file"), Mode::from_raw_mode(0o644));
-        let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC;
-        let file = rustix::fs::openat(layer, path, flags, mode)?;
-        match support.kind {
-            OverlayKind::Privileged => make_stub(file, INPUT.len() as u64, "/stored"),
-            OverlayKind::UserNamespace => File::from(file).write_all(INPUT.as_bytes()),
-        }
-    };
-    let layers = OverlayLayers { diff: LayerMedium::Memory, trees: Vec::new() };
-    mounter.mount("probe", layers, write_diff)
+fn path_bytes_max() -> usize {
+    let text = fs::read_to_string(REDIRECT_MAX_FILE).unwrap_or_default();
+    let redirect_max = text.trim().parse().unwrap_or(REDIRECT_MAX_DEFAULT);
+    redirect_max.min(REDIRECT_BYTES_MAX).saturating_sub("/".len() + OVERLAY_ROOT.len())
 }
 
 /// Reads an input through an overlay and writes to it, which must not change the stored file.
-/// Returns whether the overlay supports unnamed files.
 fn change_input(
     spawner: &Spawner,
     support: OverlaySupport,
     directory: &Path,
     user: HostUser,
-) -> io::Result<bool> {
-    let paths = ["trees", "data", "exec", "shared"].map(|name| directory.join(name));
+) -> io::Result<()> {
+    let paths = ["trees", "data", "exec"].map(|name| directory.join(name));
     paths.iter().try_for_each(fs::create_dir)?;
-    let [trees, data, exec_roots, shared_mounts] = paths;
+    let [trees, data, exec_roots] = paths;
     let stored = data.join("stored");
     fs::write(&stored, INPUT)?;
-    let disks = vec![OverlayDisk { data, exec_roots, shared_mounts }];
-    let directories = OverlayDirectories { trees, disks };
-    let service = OverlayService::start(spawner, support.kind, &directories, user)?;
-    let mut mounter = service.add_mounter(spawner, user, support.erofs, 0)?;
-    let overlay = mount_input(&mut mounter, support, user)?;
-    let path = format!("{OVERLAY_ROOT}/file");
+    let directories = OverlayDirectories { exec_roots, trees, data: vec![data] };
+    let mounter = OverlayMounter::start(spawner, directories, support, user)?;
     let flags = OFlags::RDWR | OFlags::CLOEXEC;
-    let mut file = File::from(rustix::fs::openat(&overlay, &path, flags, Mode::empty())?);
+    let overlay = mounter.mount("probe", |layers| {
+        let _user = FileUser::switch_to(user);
+        let mode = Mode::from_raw_mode(0o644);
+        let file = rustix::fs::openat(layers.diff, "file", flags | OFlags::CREATE, mode)?;
+        make_stub(file, INPUT.len() as u64, "/stored")
+    })?;
+    let path = format!("{OVERLAY_ROOT}/file");
+    let mut file = File::from(rustix::fs::openat(&overlay.mount, &path, flags, Mode::empty())?);
     let mut content = String::new();
     file.read_to_string(&mut content)?;
     file.write_all(b", changed")?;
@@ -124,11 +81,8 @@ fn change_input(
     if fs::read_to_string(stored)? != INPUT {
         return Err(io::Error::other("a write through the overlay modified the stored file"));
     }
-    // Without extended attributes in the upper layer, overlayfs mounts but can't replace a
-    // directory.
-    if support.kind == OverlayKind::UserNamespace {
-        rustix::fs::fsetxattr(&file, "user.ringforge.probe", b"", rustix::fs::XattrFlags::empty())?;
+    if !is_copied_up(File::open(overlay.changes.join("file"))?)? {
+        return Err(io::Error::other("the overlay does not mark an input that was written"));
     }
-    let _user = FileUser::switch_to(user);
-    Ok(rustix::fs::openat(&overlay, OVERLAY_ROOT, flags | OFlags::TMPFILE, Mode::RUSR).is_ok())
+    Ok(())
 }

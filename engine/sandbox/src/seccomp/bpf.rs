@@ -36,8 +36,6 @@ pub(crate) enum CallVerdict {
     NoAccess,
     /// ENOSYS, as if the kernel did not have the call.
     Absent,
-    /// It waits until the filter's listener has answered.
-    Watched,
     /// The arguments decide, by a program of its own that does not check the architecture.
     ByArguments(BpfProgram),
 }
@@ -74,20 +72,11 @@ pub(super) fn without_arch_check(mut program: BpfProgram) -> Result<BpfProgram, 
     }
 }
 
-/// Makes a program notify its listener where it would notify a tracer. seccompiler has no action
-/// for a listener.
-pub(super) fn with_listener_as_tracer(mut program: BpfProgram) -> BpfProgram {
-    let is_trace =
-        |step: &&mut sock_filter| (step.code, step.k) == (RETURN, libc::SECCOMP_RET_TRACE);
-    program.iter_mut().filter(is_trace).for_each(|step| step.k = libc::SECCOMP_RET_USER_NOTIF);
-    program
-}
-
 /// Assembles the section of one architecture:
 ///
 /// ```text
 /// number < middle -> lower half; else -> upper half; ...
-/// allow | EPERM | ENOSYS | EACCES | notify | jump to part 1 | jump to part 2 | ...
+/// allow | EPERM | ENOSYS | EACCES | jump to part 1 | jump to part 2 | ...
 /// part 1 | part 2 | ... each checks the arguments
 /// ```
 ///
@@ -104,7 +93,6 @@ fn assemble_section(verdicts: BTreeMap<i64, CallVerdict>) -> Result<BpfProgram, 
     let errors = [libc::EPERM, libc::ENOSYS, libc::EACCES].map(error);
     program.push(instruction(RETURN, 0, 0, libc::SECCOMP_RET_ALLOW));
     program.extend(errors.map(|verdict| instruction(RETURN, 0, 0, verdict)));
-    program.push(instruction(RETURN, 0, 0, libc::SECCOMP_RET_USER_NOTIF));
     let mut distance = parts.len();
     for part in &parts {
         distance -= 1;
@@ -126,10 +114,9 @@ fn number_ranges(
         CallVerdict::Denied => 1,
         CallVerdict::Absent => 2,
         CallVerdict::NoAccess => 3,
-        CallVerdict::Watched => 4,
         CallVerdict::ByArguments(part) => {
             parts.push(part);
-            4 + parts.len()
+            3 + parts.len()
         }
     };
     let mut ranges = vec![(0, table_index(CallVerdict::Allowed))];

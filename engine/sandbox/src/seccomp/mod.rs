@@ -4,7 +4,6 @@
 
 pub(crate) mod bpf;
 mod compat;
-pub(crate) mod watched_calls;
 
 use std::collections::BTreeMap;
 
@@ -54,9 +53,15 @@ const PERSONALITY_QUERY: u32 = u32::MAX;
 /// The kernel loads these as modules, and most are drivers of modems.
 const TERMINAL_COMMANDS: [u64; 3] = [libc::TIOCSTI, libc::TIOCLINUX, libc::TIOCSETD];
 
-/// Commands that change the generation of an inode: `FS_IOC_SETVERSION`, and what ext4 calls so. A
-/// file that the next action gets would keep it. The last two are their 32-bit forms.
-const INODE_COMMANDS: [u64; 4] = [0x4008_7602, 0x4008_6604, 0x4004_7602, 0x4004_6604];
+/// Commands that change an inode in a way that the node would not notice, although the next action
+/// may get that inode. These are their low 16 bits; the others differ for 32-bit programs.
+const INODE_COMMANDS: [u64; 5] = [
+    0x7602, // FS_IOC_SETVERSION
+    0x6604, // EXT4_IOC_SETVERSION
+    0x6685, // FS_IOC_ENABLE_VERITY
+    0x660f, // EXT4_IOC_MOVE_EXT
+    0x586d, // XFS_IOC_SWAPEXT
+];
 
 /// The first argument with which socketcall(2) creates a socket.
 const SOCKETCALL_SOCKET: u64 = 1;
@@ -295,13 +300,11 @@ fn compile_argument_rules(
         RuleEffect::Deny => (allowed, denied),
         RuleEffect::Allow => (denied, allowed),
         RuleEffect::Absent => (allowed, SeccompAction::Errno(libc::ENOSYS as u32)),
-        RuleEffect::Watch => (allowed, SeccompAction::Trace(0)),
     };
     SeccompFilter::new([(number, rules)].into(), other, matched, arch()?)
         .and_then(BpfProgram::try_from)
         .map_err(|error| error.to_string())
         .and_then(bpf::without_arch_check)
-        .map(bpf::with_listener_as_tracer)
         .map(CallVerdict::ByArguments)
 }
 
@@ -316,8 +319,6 @@ enum RuleEffect {
     Allow,
     /// ENOSYS.
     Absent,
-    /// As [`CallVerdict::Watched`].
-    Watch,
 }
 
 type ArgumentRules = Vec<(i64, RuleEffect, Vec<SeccompRule>)>;
@@ -329,7 +330,11 @@ fn argument_rules() -> Result<ArgumentRules, seccompiler::BackendError> {
         |flags| SeccompRule::new(vec![argument_condition(0, SeccompCmpOp::MaskedEq(flags), 0)?]);
     let command =
         |command| SeccompRule::new(vec![argument_condition(1, SeccompCmpOp::Eq, command)?]);
-    let commands = TERMINAL_COMMANDS.into_iter().chain(INODE_COMMANDS).map(command);
+    let in_any_form = |low_bits| {
+        SeccompRule::new(vec![argument_condition(1, SeccompCmpOp::MaskedEq(0xffff), low_bits)?])
+    };
+    let commands =
+        TERMINAL_COMMANDS.map(command).into_iter().chain(INODE_COMMANDS.map(in_any_form));
     let commands = commands.collect::<Result<Vec<_>, _>>()?;
     let wide = |index, operator, value| {
         SeccompCondition::new(index, SeccompCmpArgLen::Qword, operator, value)
@@ -579,7 +584,8 @@ mod tests {
             (libc::SYS_prlimit64, [1, 0, above, 0, 0, 0], EPERM),
             (libc::SYS_fcntl, [0, libc::F_GETFL as u64, 0, 0, 0, 0], ALLOW),
             (libc::SYS_fcntl, [0, SET_LIFETIME_HINT, 0, 0, 0, 0], EPERM),
-            (libc::SYS_ioctl, [0, INODE_COMMANDS[0], 0, 0, 0, 0], EPERM),
+            (libc::SYS_ioctl, [0, libc::FS_IOC_SETVERSION, 0, 0, 0, 0], EPERM),
+            (libc::SYS_ioctl, [0, 0xc028_660f, 0, 0, 0, 0], EPERM), // EXT4_IOC_MOVE_EXT
             (libc::SYS_ioctl, [0, libc::TIOCSTI, 0, 0, 0, 0], EPERM),
             (libc::SYS_ioctl, [0, libc::TIOCSTI | above, 0, 0, 0, 0], EPERM),
             (libc::SYS_ioctl, [0, libc::TIOCSETD, 0, 0, 0, 0], EPERM),

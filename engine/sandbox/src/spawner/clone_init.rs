@@ -373,11 +373,7 @@ pub(crate) fn map_root_to(uid: u32) -> Result<File, StepFailure> {
 
 /// Maps the user and the group `inside` of a process's user namespace to a user and a group of the
 /// host.
-pub(crate) fn write_id_maps(
-    pid: Pid,
-    inside: InsideIds,
-    (uid, gid): (u32, u32),
-) -> Result<(), StepFailure> {
+fn write_id_maps(pid: Pid, inside: InsideIds, (uid, gid): (u32, u32)) -> Result<(), StepFailure> {
     // An unprivileged node may write gid_map only after this. It also keeps the action from
     // dropping a group that a file's mode shuts out.
     write_process_file(pid, "setgroups", "deny")?;

@@ -20,7 +20,6 @@ fn main() {
             remove_layer(&arguments[0]);
             sandbox::spawner_main()
         }
-        [sandbox::MOUNTER_ARGUMENT] => sandbox::mounter_main(),
         ["attempts", port] => attempts::try_everything(port.parse().expect("a port")),
         ["listen", port] => neighbours::listen_abstract(port.parse().expect("a port")),
         ["lock"] => neighbours::lock_input(),

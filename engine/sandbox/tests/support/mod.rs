@@ -14,15 +14,14 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use sandbox::{
-    HostMount, LaunchOptions, OverlaySupport, ReservedSandbox, SandboxLimits, SandboxSpec,
-    SandboxedProcess, SlotCgroup, SpawnError, Spawner, WaitOutcome,
+    HostMount, LaunchOptions, ReservedSandbox, SandboxLimits, SandboxSpec, SandboxedProcess,
+    SlotCgroup, SpawnError, Spawner, WaitOutcome,
 };
 use tempfile::TempDir;
 
 mod shared_inputs;
 
 use shared_inputs::SharedInputs;
-pub(crate) use shared_inputs::overlay_kinds;
 
 pub(crate) const PROBE: &str = env!("CARGO_BIN_EXE_sandbox-probe");
 
@@ -249,13 +248,9 @@ impl SandboxFixture {
         self.directory().join("store/input")
     }
 
-    /// Gives the following actions [`SharedInputs`], by the best kind of overlay.
+    /// Gives the following actions [`SharedInputs`]. Needs root.
     pub(crate) fn share_inputs(&mut self) {
-        self.share_inputs_by(overlay_kinds()[0]);
-    }
-
-    pub(crate) fn share_inputs_by(&mut self, support: OverlaySupport) {
-        self.shared_inputs = Some(SharedInputs::create(self, support));
+        self.shared_inputs = Some(SharedInputs::create(self));
     }
 
     /// The overlay of the next action; None if it shares no inputs.

@@ -59,13 +59,13 @@ pub struct ExecutionSettings {
     pub output_bytes_max: u64,
     /// Bytes of stdout, and of stderr, that are stored.
     pub stream_bytes_max: u64,
-    /// Whether actions get their inputs by an overlay.
+    /// Whether actions share staged inputs.
     pub input_overlay: bool,
-    /// Whether diff layers are EROFS images where the kernel supports that.
+    /// Obsolete.
     pub input_erofs: bool,
     /// Entries in the input cache.
     pub tree_cache_entries_max: u64,
-    /// Memory of the input cache; 0 = a share of the machine's.
+    /// Obsolete.
     pub tree_cache_memory_bytes_max: u64,
     /// Persistent workers; 0 = none.
     pub persistent_workers_max: usize,

@@ -6,7 +6,7 @@ use crate::metrics::{
 };
 use exec::{
     ACTION_ENDS, DurationHistogram, EndedActionCounts, ExecutionCounts, Executions, InputTotals,
-    STAGE_BUCKETS, STAGES, SchedulerCounts,
+    RERUN_CAUSES, STAGE_BUCKETS, STAGES, SchedulerCounts,
 };
 use proto::node::QueueSummary;
 use sandbox::SandboxStep;
@@ -23,8 +23,13 @@ fn write_execution_inbox_metrics(page: &mut MetricsPage, (waiting, limit): (usiz
 fn write_input_metrics(page: &mut MetricsPage, counts: &InputTotals) {
     page.counter("ringforge_inputs_linked_total", counts.linked_files)
         .help("Input files linked or copied.");
-    page.counter("ringforge_inputs_reruns_total", counts.repeated_runs)
+    page.counter("ringforge_inputs_reruns_total", counts.repeated_runs.iter().sum::<u64>())
         .help("Runs on an overlay that were repeated with copied inputs.");
+    for (cause, count) in RERUN_CAUSES.into_iter().zip(counts.repeated_runs) {
+        page.counter("ringforge_inputs_rerun_causes_total", count)
+            .labels(&[("cause", cause)])
+            .help("Repeated runs, by cause.");
+    }
     page.counter("ringforge_trees_bound_total", counts.mounted_directories)
         .help("Cached input directories mounted into actions.");
     page.counter("ringforge_trees_laid_out_total", counts.created_directories)
@@ -36,8 +41,8 @@ fn write_input_metrics(page: &mut MetricsPage, counts: &InputTotals) {
     page.gauge("ringforge_trees", counts.cached_directories).help("Cached input directories.");
     page.gauge("ringforge_trees_entries", counts.cached_entries)
         .help("Files, directories and symlinks in cached directories.");
-    page.gauge("ringforge_trees_memory_bytes", counts.cached_memory_bytes)
-        .help("Memory used by cached directories.");
+    page.gauge("ringforge_trees_memory_bytes", 0_u64)
+        .help("Always 0: cached directories are on disk.");
     page.gauge("ringforge_trees_disk_bytes", counts.cached_disk_bytes)
         .help("Disk space used by cached directories.");
 }

@@ -26,8 +26,7 @@ static NAMESPACE_SYSCTLS: [(&str, &str, &str); 3] = [
         "kernel.apparmor_restrict_unprivileged_userns = 0",
     ),
 ];
-const OVERLAY_REMEDY: &str = "keep the node's data on ext4, XFS or btrfs, and load the kernel \
-                              module overlay";
+const SHARING_FIX: &str = "keep the node's data on ext4, XFS or btrfs";
 
 /// Runs all checks; the complete sandbox needs a spawner and a directory.
 pub(crate) fn check(
@@ -128,17 +127,17 @@ fn run_in_sandbox(
 ) {
     let mut report = StartupReport::default();
     match node::probe_sandbox(&mut report, settings, spawner, scratch) {
-        Ok(overlays) => {
+        Ok(sharing) => {
             findings.ok("sandbox", report.value_of("sandbox"));
             match report.value_of("toolchain") {
                 "" => {}
                 text => findings.ok("toolchain", text),
             }
             match report.value_of("inputs") {
-                text if overlays.is_some() || !settings.execution.input_overlay => {
+                text if sharing != exec::InputSharing::Off || !settings.execution.input_overlay => {
                     findings.ok("inputs", text)
                 }
-                text => findings.warning("inputs", text, OVERLAY_REMEDY),
+                text => findings.warning("inputs", text, SHARING_FIX),
             }
         }
         Err(problem) => add_obstacle(findings, settings, "sandbox", problem),

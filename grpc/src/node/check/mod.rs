@@ -30,6 +30,7 @@ pub(crate) fn check_settings(settings: &NodeSettings) -> anyhow::Result<String> 
     errors.extend(settings.check_listener_addresses().err().map(|error| error.to_string()));
     let ignored = settings.ignored_variables.iter().map(|text| format!("variables  {text}"));
     lines.extend(ignored);
+    lines.extend(settings.obsolete_settings().iter().map(|text| format!("obsolete  {text}")));
     // Several parts may need the same file.
     errors.dedup();
     anyhow::ensure!(errors.is_empty(), errors.join("\n"));

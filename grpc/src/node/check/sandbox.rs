@@ -5,11 +5,9 @@ use crate::node::{
     startup_report::StartupReport,
 };
 use config::{ActionUserMode, ImageRoot, NodeSettings, SandboxSettings};
+use exec::InputSharing;
 use rustix::io::Errno;
-use sandbox::{
-    HostMount, HostUser, OverlayKind, OverlaySupport, ProbeError, SandboxStep, SpawnError, Spawner,
-    StepFailure,
-};
+use sandbox::{HostMount, HostUser, ProbeError, SandboxStep, SpawnError, Spawner, StepFailure};
 use std::{os::unix::fs::MetadataExt, path::Path};
 
 pub(crate) const LANDLOCK_FIX: &str = "run Linux 6.1 or later with landlock in the boot option \
@@ -42,8 +40,8 @@ fn is_root_of_the_machine() -> bool {
     rustix::process::geteuid().is_root() && map.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
-/// Runs `true` in a full sandbox, as an action would run. Returns the kind of overlay that
-/// actions get.
+/// Runs `true` in a full sandbox, as an action would run. Returns how actions can share
+/// their inputs.
 ///
 /// # Errors
 /// No action can run on this machine.
@@ -52,7 +50,7 @@ pub(crate) fn probe_sandbox(
     node: &NodeSettings,
     spawner: &Spawner,
     scratch: &Path,
-) -> Result<Option<OverlaySupport>, MachineProblem> {
+) -> Result<InputSharing, MachineProblem> {
     let settings = &node.sandbox;
     let mounts = settings.toolchain.iter().cloned().map(HostMount::of_toolchain).collect();
     let user = rustix::process::geteuid();
@@ -77,42 +75,36 @@ pub(crate) fn probe_sandbox(
         Err(error) => return Err(explain(error, settings, scratch)),
     }
     report.add("sandbox", summary);
-    let overlays = choose_overlays(node, spawner, scratch, HostUser { uid, gid });
-    let text = match &overlays {
-        Ok(OverlaySupport { erofs: true, .. }) => {
-            "inputs are shared, with EROFS; an overlay captures changes".to_owned()
-        }
-        Ok(OverlaySupport { kind: OverlayKind::Privileged, .. }) => {
-            "inputs are shared; an overlay captures changes".to_owned()
-        }
-        Ok(OverlaySupport { kind: OverlayKind::UserNamespace, .. }) => {
-            "inputs are shared copies, and all actions have one \
-            user; an overlay in a user namespace captures changes"
-                .to_owned()
-        }
-        Err(why) => format!("inputs are copied for each action: no overlay ({why})"),
-    };
+    let (sharing, text) = choose_input_sharing(node, spawner, scratch, HostUser { uid, gid });
     report.add("inputs", text);
-    Ok(overlays.ok())
+    Ok(sharing)
 }
 
-/// The best overlays that the machine and the configuration allow, or why there are none.
-fn choose_overlays(
+/// The best that the machine and the configuration allow, and its description.
+fn choose_input_sharing(
     node: &NodeSettings,
     spawner: &Spawner,
     scratch: &Path,
     user: HostUser,
-) -> Result<OverlaySupport, String> {
+) -> (InputSharing, String) {
+    let off = |why: &str| {
+        (InputSharing::Off, format!("inputs are copied for each action: no overlay ({why})"))
+    };
     if !node.execution.input_overlay {
-        return Err("execution.input_overlay is false".to_owned());
+        return off("execution.input_overlay is false");
     }
-    let overlays = sandbox::probe_overlay(spawner, scratch, user, node.execution.input_erofs);
-    let overlays = overlays.map_err(|error| error.to_string())?;
-    match overlays.kind {
-        OverlayKind::UserNamespace if node.sandbox.users == ActionUserMode::Required => {
-            Err("with sandbox.users: required, it needs CAP_SYS_ADMIN on the host".to_owned())
+    match sandbox::probe_overlay(spawner, scratch, user) {
+        Ok(support) => {
+            let text = "inputs are shared; an overlay captures changes";
+            (InputSharing::Overlays(support), text.to_owned())
         }
-        _ => Ok(overlays),
+        Err(error) if exec::can_pool_inputs(scratch) => {
+            let has_one_user = node.sandbox.users == ActionUserMode::Auto;
+            let users = if has_one_user { ", and all actions have one user" } else { "" };
+            let text = format!("inputs are pooled copies{users}: no overlay ({error})");
+            (InputSharing::Pool { has_one_user }, text)
+        }
+        Err(error) => off(&error.to_string()),
     }
 }
 

@@ -11,16 +11,16 @@
 
 use crate::inputs::{
     directory_plan::DirectoryPlan,
+    footprint::Footprint,
     input_cache::index::{SIMILAR_WEIGHT_MIN, TreeIndex},
     tree::Tree,
 };
-use sandbox::{LayerMedium, OverlayKind};
 use std::{collections::HashMap, sync::Arc};
 
 /// A new directory of this weight is admitted at once.
 const LARGE_WEIGHT_MIN: u64 = 512;
-/// In a user namespace, a tree needs one of few layers.
-const LAYER_WEIGHT_MIN: u64 = 128;
+/// So is one that takes this much space, even if it resembles a cached one.
+const LARGE_BYTES_MIN: u64 = 32 << 20;
 /// The weight that may be left out above the bulk of a directory.
 const PATH_WEIGHT_MAX: u64 = 24;
 /// When there are this many accounts, all start again.
@@ -36,33 +36,24 @@ impl Admission {
     /// Adds a planned diff layer to the accounts, and returns the directories to cache.
     pub(super) fn admit(&mut self, index: &TreeIndex, diff: &DirectoryPlan<'_>) -> Vec<Arc<Tree>> {
         let mut admitted = Vec::new();
-        self.visit(index, diff, diff.tree, &mut admitted);
+        self.visit(index, diff, &mut admitted);
         admitted
     }
 
-    /// `outer` is the nearest directory above at whose path a tree could be grafted.
     fn visit(
         &mut self,
         index: &TreeIndex,
         plan: &DirectoryPlan<'_>,
-        outer: &Arc<Tree>,
         admitted: &mut Vec<Arc<Tree>>,
     ) {
-        let (kind, written) = (index.kind, plan.written.weight(index.kind));
-        let weight_min = match kind {
-            OverlayKind::Privileged => SIMILAR_WEIGHT_MIN,
-            OverlayKind::UserNamespace => LAYER_WEIGHT_MIN,
-        };
-        if written < weight_min {
+        let written = plan.written.entries;
+        if written < SIMILAR_WEIGHT_MIN {
             return;
         }
-        let (outer, candidate) = match plan.can_graft {
-            true => (plan.tree, bulk_of(plan, kind, weight_min)),
-            false => (outer, outer),
-        };
-        let price = outer.size.weight(kind);
+        let candidate = bulk_of(plan);
+        let price = plan.tree.size.entries;
         let is_new = written >= price - price / 8
-            && (plan.written.diff_medium(kind) == LayerMedium::Disk
+            && (Footprint::of_layer(&plan.written).bytes >= LARGE_BYTES_MIN
                 || written >= LARGE_WEIGHT_MIN && index.similar(candidate).is_empty());
         if is_new || self.charge(plan.tree, written, price) {
             if !admitted.iter().any(|tree| tree.digest == candidate.digest) {
@@ -70,7 +61,7 @@ impl Admission {
             }
             return;
         }
-        plan.subdirectories.iter().for_each(|(_, plan)| self.visit(index, plan, outer, admitted));
+        plan.subdirectories.iter().for_each(|(_, plan)| self.visit(index, plan, admitted));
     }
 
     /// Whether the account of a directory has reached the amount for admission. That closes it.
@@ -88,11 +79,11 @@ impl Admission {
 }
 
 /// The deepest directory that has nearly all the weight of the planned one.
-fn bulk_of<'a>(plan: &DirectoryPlan<'a>, kind: OverlayKind, weight_min: u64) -> &'a Arc<Tree> {
-    let least = plan.tree.size.weight(kind).saturating_sub(PATH_WEIGHT_MAX).max(weight_min);
+fn bulk_of<'a>(plan: &DirectoryPlan<'a>) -> &'a Arc<Tree> {
+    let least = plan.tree.size.entries.saturating_sub(PATH_WEIGHT_MAX).max(SIMILAR_WEIGHT_MIN);
     let mut bulk = plan;
-    while let Some((_, child)) = (bulk.subdirectories.iter())
-        .find(|(_, child)| child.can_graft && child.tree.size.weight(kind) >= least)
+    while let Some((_, child)) =
+        bulk.subdirectories.iter().find(|(_, child)| child.tree.size.entries >= least)
     {
         bulk = child;
     }

@@ -2,27 +2,14 @@
 //! order.
 
 use crate::inputs::{
-    input_cache::{
-        CacheState, CachedTree, InputCache, TreeRecord, footprint::Footprint, index::TreeId,
-    },
-    tree::TreeSize,
+    footprint::Footprint,
+    input_cache::{CacheState, CachedTree, InputCache, TreeRecord, index::TreeId},
 };
 use cache::{SpaceAllowance, SpaceUsage};
-use sandbox::LayerMedium;
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{slice, sync::Arc, time::Duration};
 
-/// A tree in memory that was used this recently is not evicted for one that fits on the disk.
-const MEMORY_IDLE_MIN: Duration = Duration::from_secs(300);
-/// One tree may take this part of the memory limit.
-const MEMORY_SHARE_DIVISOR: u64 = 2;
-/// No tree is older. This frees the memory of an idle node, and limits how long a copy is used
-/// whose checksum nobody verifies.
+/// No tree is older. This frees the disk of an idle node, and limits how long a copy is used whose
+/// checksum is not verified.
 const TREE_AGE_MAX: Duration = Duration::from_secs(3600);
 
 /// What is counted twice while an action removes `evicted`. It writes `reserved` only afterwards,
@@ -57,33 +44,18 @@ impl StoreSpace {
 }
 
 impl InputCache {
-    /// Chooses the medium for a new tree, and adds the trees that have to make room to `evicted`.
-    /// `None` if it fits nowhere.
+    /// Returns whether a new tree fits, and adds the trees that have to make room to `evicted`.
     pub(super) fn make_room(
         &self,
         state: &mut CacheState,
-        (size, has_memory): (&TreeSize, bool),
+        added: Footprint,
         evicted: &mut Vec<Arc<CachedTree>>,
-    ) -> Option<LayerMedium> {
-        let in_memory = size.space(self.storage.kind, LayerMedium::Memory);
-        let fits_memory =
-            has_memory && in_memory <= self.config.memory_bytes_max / MEMORY_SHARE_DIVISOR;
-        let attempts = [
-            (LayerMedium::Memory, MEMORY_IDLE_MIN),
-            (LayerMedium::Disk, Duration::ZERO),
-            (LayerMedium::Memory, Duration::ZERO),
-        ];
-        for (medium, idle_min) in attempts {
-            if medium == LayerMedium::Memory && !fits_memory {
-                continue;
-            }
-            let excess = self.excess(state, medium, size, evicted);
-            if let (victims, true) = self.choose_victims(state, excess, idle_min) {
-                evicted.extend(victims.into_iter().filter_map(|id| self.take_tree(state, id)));
-                return Some(medium);
-            }
+    ) -> bool {
+        let (victims, fits) = choose_victims(state, self.excess(state, added, evicted));
+        if fits {
+            evicted.extend(victims.into_iter().filter_map(|id| self.take_tree(state, id)));
         }
-        None
+        fits
     }
 
     /// Removes trees that are too old or above a limit, and those whose blobs the store evicts. To
@@ -91,16 +63,18 @@ impl InputCache {
     pub(crate) fn evict_unneeded(&self) {
         let (config, now) = (&self.config, self.clock.now());
         let space = StoreSpace::of(&self.storage.all_usages);
+        let is_full = StoreSpace::of(slice::from_ref(&self.storage.usage)) == StoreSpace::Critical;
+        self.pool.iter().for_each(|pool| pool.evict_unneeded(is_full));
         let unused_max = match space {
             StoreSpace::Enough if config.unused_max.is_zero() => Duration::MAX,
             StoreSpace::Enough => config.lease.max(config.unused_max),
             StoreSpace::Short | StoreSpace::Critical => config.lease,
         };
         let has_expired = |record: &TreeRecord| {
-            let tree = &record.tree;
-            let uses_disk = tree.medium == LayerMedium::Disk || tree.root.size.large_bytes > 0;
+            let has_pins = record.tree.root.size.large_bytes > 0;
             let is_unneeded = now.saturating_sub(record.leased) > unused_max
-                || space == StoreSpace::Critical && uses_disk;
+                || is_full
+                || space == StoreSpace::Critical && has_pins;
             now.saturating_sub(record.created) > TREE_AGE_MAX || record.is_idle() && is_unneeded
         };
         let mut state = self.state();
@@ -108,64 +82,39 @@ impl InputCache {
         let mut unused: Vec<_> =
             state.retired.extract_if(.., |tree| Arc::strong_count(tree) == 1).collect();
         // The store lowers the limit on disk as it fills.
-        let excess = self.excess(&state, LayerMedium::Disk, &TreeSize::default(), &unused);
-        let (victims, _) = self.choose_victims(&state, excess, Duration::ZERO);
+        let excess = self.excess(&state, Footprint::default(), &unused);
+        let (victims, _) = choose_victims(&state, excess);
         unused.extend(victims.into_iter().filter_map(|id| self.take_tree(&mut state, id)));
         drop(state);
         drop(unused);
     }
 
-    /// What would be above the limits of `medium` with a further tree, once `removed` are gone.
+    /// What would be above the limits with a further tree, once `removed` are gone.
     fn excess(
         &self,
         state: &CacheState,
-        medium: LayerMedium,
-        added: &TreeSize,
+        added: Footprint,
         removed: &[Arc<CachedTree>],
     ) -> Footprint {
-        let (storage, disk) = (&self.storage, self.storage.store_usage.input_cache());
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let counted = Footprint {
-            entries: read(&storage.entries),
-            memory_bytes: read(&storage.memory_bytes),
-            disk_bytes: read(&disk.bytes),
-            disk_files: read(&disk.files),
-        };
+        let usage = &self.storage.usage;
         let overlap = Footprint::sum(state.overlaps.values().copied());
-        let limits = Footprint {
-            entries: self.config.entries_max,
-            memory_bytes: self.config.memory_bytes_max,
-            disk_bytes: read(&disk.bytes_max),
-            disk_files: read(&disk.files_max),
-        };
-        let added = Footprint::new(medium, added.entries, added.space(storage.kind, medium));
         let removed = Footprint::sum(removed.iter().map(|tree| tree.footprint()));
-        let needed = counted.minus(overlap).combine(added, u64::saturating_add);
-        needed.minus(limits).minus(removed).in_medium(medium)
+        let needed = Footprint::used(usage).minus(overlap).plus(added).minus(removed);
+        needed.minus(Footprint::limit(usage, self.config.entries_max))
     }
+}
 
-    /// Idle trees whose eviction reduces the excess, and whether it is gone then.
-    fn choose_victims(
-        &self,
-        state: &CacheState,
-        mut excess: Footprint,
-        idle_min: Duration,
-    ) -> (Vec<TreeId>, bool) {
-        let mut victims = Vec::new();
+/// Idle trees whose eviction reduces the excess, and whether it is gone then.
+fn choose_victims(state: &CacheState, mut excess: Footprint) -> (Vec<TreeId>, bool) {
+    let mut idle: Vec<_> = state.trees.values().filter(|record| record.is_idle()).collect();
+    idle.sort_unstable_by_key(|record| record.used);
+    let mut victims = Vec::new();
+    for TreeRecord { tree, .. } in idle {
         if excess == Footprint::default() {
-            return (victims, true);
+            break;
         }
-        let mut idle: Vec<_> = state.trees.values().filter(|record| record.is_idle()).collect();
-        idle.sort_unstable_by_key(|record| record.used);
-        let now = self.clock.now();
-        for TreeRecord { tree, used, .. } in idle {
-            let left = excess.minus(tree.footprint());
-            let frees_space = left != excess && now.saturating_sub(*used) >= idle_min;
-            if frees_space || excess.entries > 0 {
-                excess = left;
-                victims.push(tree.id);
-            }
-        }
-        (victims, excess == Footprint::default())
+        excess = excess.minus(tree.footprint());
+        victims.push(tree.id);
     }
+    (victims, excess == Footprint::default())
 }

@@ -3,7 +3,6 @@
 use crate::inputs::tree::Tree;
 use base::digest::Digest;
 use foldhash::HashMap;
-use sandbox::OverlayKind;
 use std::sync::Arc;
 
 /// A smaller directory is not looked for by similarity.
@@ -32,20 +31,14 @@ struct IndexedDirectory {
     entry: usize,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct TreeIndex {
-    pub(super) kind: OverlayKind,
     directories: HashMap<TreeId, Vec<IndexedDirectory>>,
     by_digest: HashMap<Digest, (Arc<Tree>, Vec<Place>)>,
     by_sketch: HashMap<u64, Vec<Place>>,
 }
 
 impl TreeIndex {
-    pub(super) fn new(kind: OverlayKind) -> Self {
-        let (directories, by_digest, by_sketch) = Default::default();
-        Self { kind, directories, by_digest, by_sketch }
-    }
-
     pub(super) fn insert(&mut self, id: TreeId, root: &Arc<Tree>) {
         let mut directories = Vec::new();
         let mut pending = vec![IndexedDirectory { tree: root.clone(), parent: 0, entry: 0 }];
@@ -63,7 +56,7 @@ impl TreeIndex {
             let equal =
                 self.by_digest.entry(tree.digest).or_insert_with(|| (tree.clone(), Vec::new()));
             add_place(&mut equal.1, place, EQUAL_PLACES_MAX);
-            if self.can_graft(place) && tree.size.weight(self.kind) >= SIMILAR_WEIGHT_MIN {
+            if tree.size.entries >= SIMILAR_WEIGHT_MIN {
                 for key in tree.sketch.keys() {
                     add_place(self.by_sketch.entry(key).or_default(), place, SIMILAR_PLACES_MAX);
                 }
@@ -83,11 +76,6 @@ impl TreeIndex {
                 }
             }
         }
-    }
-
-    /// Whether an overlay can show this directory without its parent.
-    pub(super) fn can_graft(&self, place: Place) -> bool {
-        self.kind == OverlayKind::Privileged || place.position == 0
     }
 
     pub(super) fn directory(&self, place: Place) -> &Arc<Tree> {

@@ -1,5 +1,5 @@
-//! The input cache: directories that are staged once, and appear in the overlays of many actions.
-//! A cached tree never changes. For each action:
+//! The input cache of one disk. It has the [pool](super::pool), and cached trees: directories that
+//! are staged once, never change, and appear in the overlays of many actions. For each overlay:
 //!
 //! 1. The [`planner`] finds cached directories that are equal or similar to the input root's.
 //! 2. [`admission`] chooses which of the remaining directories to cache. If another action is
@@ -13,9 +13,7 @@
 
 mod admission;
 mod cached_tree;
-mod cost;
 mod eviction;
-mod footprint;
 mod index;
 mod planner;
 mod recent_directories;
@@ -29,28 +27,28 @@ use crate::{
     inputs::{
         blob_pins::BlobPins,
         counts::{ActionInputCounts, InputCounters, InputTotals},
-        directories::DirectoryOwner,
         directory_plan::DirectoryPlan,
         directory_remover::DirectoryRemover,
+        footprint::Footprint,
         input_cache::{
             admission::Admission,
             cached_tree::TreeStorage,
-            footprint::Footprint,
             index::{TreeId, TreeIndex},
-            planner::{Graft, plan_diff},
+            planner::plan_diff,
             recent_directories::RecentDirectories,
         },
+        pool::{InputPool, PoolState, can_pool_inputs},
         sketch::Sketch,
+        trash::Trash,
         tree::Tree,
         tree_reader::renew_leases,
     },
 };
 use base::{digest::Digest, env::clock::Clock};
 use cache::{Cas, OpenDisk};
-use sandbox::{OverlayKind, OverlayLayers, OverlayService, Spawner};
+use sandbox::OverlayDirectories;
 use std::{
     collections::{BTreeSet, HashMap},
-    io,
     sync::{
         Arc, Condvar, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -65,10 +63,8 @@ const WAIT_TIME_MAX: Duration = Duration::from_secs(60);
 /// Settings of the input cache.
 #[derive(Clone, Debug)]
 pub struct InputCacheConfig {
-    /// Files, directories and symlinks of all cached trees.
+    /// Files, directories and symlinks on each disk.
     pub entries_max: u64,
-    /// Bytes of the trees in memory.
-    pub memory_bytes_max: u64,
     /// How long a tree is used after its files were looked up in the store.
     pub lookup_valid_for: Duration,
     /// The lease that the store gives to blobs which were looked up.
@@ -85,20 +81,20 @@ pub(crate) struct CacheDisk {
 
 /// The parts of a node that the input cache works with.
 pub(crate) struct InputCacheContext<'a> {
-    pub(crate) kind: OverlayKind,
-    /// A user of actions.
-    pub(crate) user: DirectoryOwner,
-    /// At least one.
-    pub(crate) disks: &'a [CacheDisk],
+    pub(crate) disk: &'a OpenDisk,
+    pub(crate) trash: Arc<Trash>,
+    pub(crate) all_disks: &'a [CacheDisk],
+    pub(crate) has_overlays: bool,
     pub(crate) clock: Clock,
     pub(crate) counters: Arc<InputCounters>,
     pub(crate) store: Cas,
 }
 
-/// The cached trees of a node.
+/// The cached trees and the pool of a disk.
 pub(crate) struct InputCache {
     config: InputCacheConfig,
-    user: DirectoryOwner,
+    /// `None` on a file system that can't have one.
+    pub(crate) pool: Option<InputPool>,
     /// Whether another cache has taken its place, because the disks have changed.
     is_replaced: AtomicBool,
     clock: Clock,
@@ -110,9 +106,8 @@ pub(crate) struct InputCache {
     written: Condvar,
 }
 
+#[derive(Default)]
 struct CacheState {
-    /// Started for the first overlay.
-    service: Option<Arc<OverlayService>>,
     trees: HashMap<TreeId, TreeRecord>,
     index: TreeIndex,
     recent: RecentDirectories,
@@ -126,18 +121,9 @@ struct CacheState {
     generation: u64,
 }
 
-impl CacheState {
-    /// Whether the trees are those that this server can mount.
-    fn has_service(&self, service: &Arc<OverlayService>) -> bool {
-        self.service.as_ref().is_some_and(|current| Arc::ptr_eq(current, service))
-    }
-}
-
 /// A tree that actions can get. The times are those of the clock.
 struct TreeRecord {
     tree: Arc<CachedTree>,
-    /// In a user namespace, the path of an action's root at which the tree appears.
-    path: String,
     created: Duration,
     used: Duration,
     /// When its files were last looked up in the store.
@@ -152,16 +138,20 @@ impl TreeRecord {
 }
 
 /// See [`InputCache::decoded`].
-pub(crate) struct DecodedDirectories<'a>(MutexGuard<'a, CacheState>);
+pub(crate) struct DecodedDirectories<'a> {
+    cache: MutexGuard<'a, CacheState>,
+    pool: Option<MutexGuard<'a, PoolState>>,
+}
 
 impl DecodedDirectories<'_> {
     pub(crate) fn get(&self, digest: &Digest) -> Option<&Arc<Tree>> {
-        self.0.index.decoded(digest).or_else(|| self.0.recent.get(digest))
+        let cached = self.cache.index.decoded(digest).or_else(|| self.cache.recent.get(digest));
+        cached.or_else(|| self.pool.as_ref()?.decoded(digest))
     }
 
     /// For [`Self::add_recent`]; to be taken before the messages are read.
     pub(crate) fn round(&self) -> u64 {
-        self.0.recent.round()
+        self.cache.recent.round()
     }
 
     /// Offers complete directories to later actions.
@@ -170,14 +160,13 @@ impl DecodedDirectories<'_> {
         round: u64,
         trees: impl Iterator<Item = &'t Arc<Tree>>,
     ) {
-        self.0.recent.add(round, trees);
+        self.cache.recent.add(round, trees);
     }
 }
 
 /// How an action gets its inputs.
 pub(crate) struct OverlayPlan<'a> {
     pub(crate) diff: DirectoryPlan<'a>,
-    pub(crate) layers: OverlayLayers,
     /// They stay as long as these are held.
     pub(crate) trees: Vec<Arc<CachedTree>>,
 }
@@ -191,22 +180,18 @@ impl InputCache {
         config: InputCacheConfig,
         context: InputCacheContext<'_>,
     ) -> Result<Self, ExecError> {
-        let InputCacheContext { kind, user, disks, clock, counters, store } = context;
-        let (storage, is_replaced) =
-            (TreeStorage::create(disks, kind, user)?, AtomicBool::new(false));
-        let state = Mutex::new(CacheState {
-            service: None,
-            trees: HashMap::new(),
-            index: TreeIndex::new(kind),
-            recent: RecentDirectories::default(),
-            admission: Admission::default(),
-            pending: HashMap::new(),
-            overlaps: HashMap::new(),
-            retired: Vec::new(),
-            generation: 0,
-        });
-        let (storage, written) = (Arc::new(storage), Condvar::new());
-        Ok(Self { config, user, is_replaced, clock, counters, store, storage, state, written })
+        let has_pool = can_pool_inputs(&context.trash.roots_dir);
+        Ok(Self {
+            storage: Arc::new(TreeStorage::create(&context)?),
+            pool: has_pool.then(|| InputPool::open(config.clone(), &context)).transpose()?,
+            config,
+            is_replaced: AtomicBool::new(false),
+            clock: context.clock,
+            counters: context.counters,
+            store: context.store,
+            state: Mutex::default(),
+            written: Condvar::new(),
+        })
     }
 
     /// Locks the state. If the store has lost a blob, all trees are retired first: one of them may
@@ -223,31 +208,19 @@ impl InputCache {
         state
     }
 
-    /// The server that mounts overlays. One that has ended is replaced, and its trees with it.
-    ///
-    /// # Errors
-    /// As [`OverlayService::start`].
-    pub(crate) fn overlay_service(&self, spawner: &Spawner) -> io::Result<Arc<OverlayService>> {
-        let mut state = self.state();
-        if let Some(service) = state.service.as_ref().filter(|service| !service.has_ended()) {
-            return Ok(service.clone());
-        }
-        self.retire(&mut state, |_| true);
-        let user = self.user.host_user();
-        let service =
-            OverlayService::start(spawner, self.storage.kind, &self.storage.directories, user)?;
-        Ok(state.service.insert(Arc::new(service)).clone())
+    pub(crate) fn overlay_directories(&self) -> OverlayDirectories {
+        self.storage.directories.clone()
     }
 
-    /// Pins for the stubs of a diff layer; `None` if large files have to be copied.
-    pub(crate) fn new_pins(&self) -> Option<BlobPins> {
+    /// Pins for the stubs of a diff layer.
+    pub(crate) fn new_pins(&self) -> BlobPins {
         self.storage.new_pins()
     }
 
-    /// The directories of all cached trees, and recent ones. The cache is locked until this is
-    /// dropped.
+    /// The directories of cached trees and of the pool, and recent ones. The cache is locked until
+    /// this is dropped.
     pub(crate) fn decoded(&self) -> DecodedDirectories<'_> {
-        DecodedDirectories(self.state())
+        DecodedDirectories { cache: self.state(), pool: self.pool.as_ref().map(InputPool::state) }
     }
 
     /// Plans the overlay of an input root, and caches the parts of it that are worth it.
@@ -256,7 +229,6 @@ impl InputCache {
     /// `MissingBlobs` with some missing files, `Store`, `Disk`.
     pub(crate) fn plan<'a>(
         &self,
-        service: &Arc<OverlayService>,
         root: &'a Arc<Tree>,
         blobs: &Cas,
         counts: &mut ActionInputCounts,
@@ -267,14 +239,7 @@ impl InputCache {
         loop {
             let mut state = self.state();
             held.clear();
-            if !state.has_service(service) {
-                return Err(ExecError::WorkerFailed("the overlay server has ended".to_owned()));
-            }
-            let is_available = |id, path: &str| {
-                let record: &TreeRecord = &state.trees[&id];
-                record.path == path || record.is_idle()
-            };
-            let (diff, grafts) = plan_diff(&state.index, &is_available, root);
+            let (diff, grafts) = plan_diff(&state.index, root);
             let CacheState { admission, index, pending, .. } = &mut *state;
             let admitted = if may_admit { admission.admit(index, &diff) } else { Vec::new() };
             let similar = pending_similar(pending, &admitted);
@@ -288,19 +253,19 @@ impl InputCache {
             }
             may_admit = false;
             if !admitted.is_empty() {
-                held.extend(grafts.iter().map(|graft| state.trees[&graft.tree].tree.clone()));
-                let added = self.add_trees(state, service, admitted, (blobs, counts))?;
+                held.extend(grafts.iter().map(|id| state.trees[id].tree.clone()));
+                let added = self.add_trees(state, admitted, blobs, counts)?;
                 created.extend(added.iter().map(|tree| tree.id));
                 held.extend(added);
                 continue;
             }
-            let Some([trees, due]) = self.use_trees(&mut state, &grafts) else { continue };
+            let [trees, due] = self.use_trees(&mut state, &grafts);
             drop(state);
             if self.renew_trees(&due, blobs)? {
-                let reused = grafts.iter().filter(|graft| !created.contains(&graft.tree));
+                let reused = grafts.iter().filter(|id| !created.contains(*id));
                 counts.reused_directories = reused.count() as u64;
                 counts.mounted_directories = grafts.len() as u64;
-                return Ok(OverlayPlan { layers: self.layers(&diff, &trees), diff, trees });
+                return Ok(OverlayPlan { diff, trees });
             }
         }
     }
@@ -309,16 +274,14 @@ impl InputCache {
     fn add_trees(
         &self,
         mut state: MutexGuard<'_, CacheState>,
-        service: &Arc<OverlayService>,
         admitted: Vec<Arc<Tree>>,
-        (blobs, counts): (&Cas, &mut ActionInputCounts),
+        blobs: &Cas,
+        counts: &mut ActionInputCounts,
     ) -> Result<Vec<Arc<CachedTree>>, ExecError> {
         let (mut evicted, mut reserved) = (Vec::new(), Vec::new());
-        let has_memory = service.memory_directory().is_some();
         for root in admitted {
-            if let Some(medium) = self.make_room(&mut state, (&root.size, has_memory), &mut evicted)
-            {
-                let tree = CachedTree::reserve(&self.storage, service, root, medium);
+            if self.make_room(&mut state, Footprint::of_layer(&root.size), &mut evicted) {
+                let tree = CachedTree::reserve(&self.storage, root);
                 state.pending.insert(tree.id, tree.root.sketch);
                 reserved.push(tree);
             }
@@ -328,15 +291,14 @@ impl InputCache {
         let written = reserved.iter_mut().try_for_each(|tree| tree.write(blobs, counts));
         let trees: Vec<_> = reserved.into_iter().map(Arc::new).collect();
         let (mut state, now) = (self.state(), self.clock.now());
-        let is_current = state.generation == generation && state.has_service(service);
+        let is_current = state.generation == generation;
         for tree in trees.iter().cloned() {
             state.pending.remove(&tree.id);
             if written.is_ok() && is_current {
                 state.index.insert(tree.id, &tree.root);
-                let (id, path) = (tree.id, String::new());
                 state
                     .trees
-                    .insert(id, TreeRecord { tree, path, created: now, used: now, leased: now });
+                    .insert(tree.id, TreeRecord { tree, created: now, used: now, leased: now });
                 self.counters.created_directories.fetch_add(1, Ordering::Relaxed);
                 counts.created_directories += 1;
             } else {
@@ -362,25 +324,12 @@ impl InputCache {
         self.state().overlaps.remove(&first);
     }
 
-    /// The trees of a plan, each once and at its path, and those whose leases have to be renewed.
-    /// `None` if one had to be retired.
-    fn use_trees(
-        &self,
-        state: &mut CacheState,
-        grafts: &[Graft],
-    ) -> Option<[Vec<Arc<CachedTree>>; 2]> {
+    /// The trees of a plan, each once, and those whose leases have to be renewed.
+    fn use_trees(&self, state: &mut CacheState, grafts: &[TreeId]) -> [Vec<Arc<CachedTree>>; 2] {
         let (mut seen, mut trees, mut due) = (BTreeSet::new(), Vec::new(), Vec::new());
         let now = self.clock.now();
-        for Graft { tree: id, path } in grafts.iter().filter(|graft| seen.insert(graft.tree)) {
-            let record = state.trees.get_mut(id)?;
-            if self.storage.kind == OverlayKind::UserNamespace && record.path != *path {
-                if let Err(error) = record.tree.relocate(&record.path, path) {
-                    tracing::warn!(tree = id, %error, "can't move a cached tree");
-                    self.retire(state, |record| record.tree.id == *id);
-                    return None;
-                }
-                record.path.clone_from(path);
-            }
+        for id in grafts.iter().filter(|id| seen.insert(**id)) {
+            let record = state.trees.get_mut(id).expect("the index has only cached trees");
             record.used = now;
             if now.saturating_sub(record.leased) > self.config.lookup_valid_for {
                 record.leased = now;
@@ -388,7 +337,7 @@ impl InputCache {
             }
             trees.push(record.tree.clone());
         }
-        Some([trees, due])
+        [trees, due]
     }
 
     /// Returns whether the CAS still has all files of these trees. The others are retired.
@@ -401,14 +350,6 @@ impl InputCache {
             }
         }
         Ok(are_complete)
-    }
-
-    fn layers(&self, diff: &DirectoryPlan<'_>, trees: &[Arc<CachedTree>]) -> OverlayLayers {
-        let kind = self.storage.kind;
-        // A tree inside another one is above it, in case that has a file of the same name.
-        let layers = trees.iter().rev().filter(|_| kind == OverlayKind::UserNamespace);
-        let trees = layers.map(|tree| tree.id.to_string()).collect();
-        OverlayLayers { diff: diff.written.diff_medium(kind), trees }
     }
 
     fn retire(&self, state: &mut CacheState, is_retired: impl Fn(&TreeRecord) -> bool) {
@@ -434,19 +375,21 @@ impl InputCache {
 
     /// Adds what the cache holds now.
     pub(crate) fn add_totals(&self, totals: &mut InputTotals) {
-        let (storage, counters) = (&self.storage, &self.counters);
-        let evicted = counters.evicted_directories.load(Ordering::Relaxed);
-        totals.cached_directories =
-            counters.created_directories.load(Ordering::Relaxed).saturating_sub(evicted);
-        totals.cached_entries = storage.entries.load(Ordering::Relaxed);
-        totals.cached_memory_bytes = storage.memory_bytes.load(Ordering::Relaxed);
-        totals.cached_disk_bytes = storage.store_usage.input_cache().bytes.load(Ordering::Relaxed);
+        let used = Footprint::used(&self.storage.usage);
+        totals.cached_directories += self.state().trees.len() as u64;
+        totals.cached_directories += self.pool.as_ref().map_or(0, InputPool::directories);
+        totals.cached_entries += used.entries;
+        totals.cached_disk_bytes += used.bytes;
     }
 }
 
 impl Drop for InputCache {
     fn drop(&mut self) {
-        self.storage.closing.store(!*self.is_replaced.get_mut(), Ordering::Relaxed);
+        let is_replaced = *self.is_replaced.get_mut();
+        self.storage.closing.store(!is_replaced, Ordering::Relaxed);
+        if let Some(pool) = self.pool.as_ref().filter(|_| is_replaced) {
+            pool.evict_unneeded(true);
+        }
         let trees = self.state.get_mut().unwrap_or_else(PoisonError::into_inner).trees.len();
         self.counters.evicted_directories.fetch_add(trees as u64, Ordering::Relaxed);
     }

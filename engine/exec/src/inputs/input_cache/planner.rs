@@ -7,9 +7,7 @@
 //! 4. Without a useful base, write all entries.
 //!
 //! An action claims each cached directory at most once, so that no file is visible at two paths.
-//!
-//! An overlay in a user namespace has no redirects and no opaque directories. There, a graft is a
-//! whole cached tree as an additional layer, at a path where no other layer has a directory.
+//! The weight of a directory is the number of its entries, because large files are only stubs.
 
 use crate::inputs::{
     directory_plan::DirectoryPlan,
@@ -17,16 +15,13 @@ use crate::inputs::{
     tree::{Node, Tree},
 };
 use foldhash::HashMap;
-use sandbox::{LowerLayers, OVERLAY_ROOT, OVERLAY_TREES_MAX, OverlayKind};
+use sandbox::{LowerLayers, OVERLAY_ROOT};
 use std::sync::Arc;
 
 /// A smaller directory is written as quickly as a redirect is followed.
 const GRAFT_WEIGHT_MIN: u64 = 4;
 /// The path of a graft has to fit into an extended attribute, and into PATH_MAX.
 const GRAFT_PATH_BYTES_MAX: usize = 2048;
-/// In a user namespace, this many of the layers are kept for heavy directories.
-const RESERVED_LAYERS: usize = 6;
-const HEAVY_WEIGHT_MIN: u64 = 2048;
 /// The factor by which the accepted difference from a base grows while no candidate is that close.
 const DIFFERENCE_GROWTH: i64 = 32;
 /// Limits the time for comparing candidates: entries compared per entry of the root, and in
@@ -34,58 +29,35 @@ const DIFFERENCE_GROWTH: i64 = 32;
 const COMPARISONS_PER_ENTRY: u64 = 8;
 const COMPARISONS_MIN: u64 = 100_000;
 
-/// A cached directory that an overlay shows at a path of the input root.
-#[derive(Debug)]
-pub(super) struct Graft {
-    pub(super) tree: TreeId,
-    /// With a slash before each name; empty for the root.
-    pub(super) path: String,
-}
-
-/// Returns the diff layer and the grafts; those of a parent come before those of its children.
-/// `is_available` says whether a tree that is a layer of its own can appear at a path.
+/// Returns the diff layer, and the tree of each graft.
 pub(super) fn plan_diff<'t>(
     index: &TreeIndex,
-    is_available: &dyn Fn(TreeId, &str) -> bool,
     root: &'t Arc<Tree>,
-) -> (DirectoryPlan<'t>, Vec<Graft>) {
-    let mut planner = Planner::new(index, is_available, root);
+) -> (DirectoryPlan<'t>, Vec<TreeId>) {
+    let mut planner = Planner::new(index, root);
     (planner.plan_directory(root, None), planner.grafts)
 }
 
 struct Planner<'a> {
     index: &'a TreeIndex,
-    is_available: &'a dyn Fn(TreeId, &str) -> bool,
     /// For each tree in use, which of its directories the overlay shows, by position.
     claimed: HashMap<TreeId, Vec<bool>>,
     /// The results of [`Self::saving`] by the addresses of both directories. Comparing a directory
     /// also compares the subdirectories that are planned next.
     savings: HashMap<(*const Tree, *const Tree), i64>,
-    grafts: Vec<Graft>,
-    /// Of the current directory.
-    path: String,
+    grafts: Vec<TreeId>,
     comparisons_left: u64,
 }
 
 impl<'a> Planner<'a> {
-    fn new(
-        index: &'a TreeIndex,
-        is_available: &'a dyn Fn(TreeId, &str) -> bool,
-        root: &Tree,
-    ) -> Self {
+    fn new(index: &'a TreeIndex, root: &Tree) -> Self {
         Self {
             index,
-            is_available,
             claimed: HashMap::default(),
             savings: HashMap::default(),
             grafts: Vec::new(),
-            path: String::new(),
             comparisons_left: COMPARISONS_MIN + COMPARISONS_PER_ENTRY * root.size.entries,
         }
-    }
-
-    fn has_redirects(&self) -> bool {
-        self.index.kind == OverlayKind::Privileged
     }
 
     /// `inherited` is the directory of this name in the parent's base.
@@ -94,25 +66,24 @@ impl<'a> Planner<'a> {
         tree: &'t Arc<Tree>,
         inherited: Option<Place>,
     ) -> DirectoryPlan<'t> {
-        let (index, weight) = (self.index, tree.size.weight(self.index.kind));
-        let can_graft = self.can_graft_here(weight, inherited);
-        if can_graft && weight >= GRAFT_WEIGHT_MIN {
+        let (index, weight) = (self.index, tree.size.entries);
+        if weight >= GRAFT_WEIGHT_MIN {
             for &place in index.equal(&tree.digest) {
                 if self.is_unclaimed(place, tree.size.directories)
                     && let Some(lower) = self.graft_mark(place)
                 {
                     self.graft(place, tree.size.directories);
-                    return DirectoryPlan::new(tree, lower, can_graft);
+                    return DirectoryPlan::new(tree, lower);
                 }
             }
         }
-        let (base, lower) = self.choose_base(tree, inherited, can_graft);
+        let (base, lower) = self.choose_base(tree, inherited);
         match base {
             Some(base) if Some(base) == inherited => self.claim(base, 1),
             Some(base) => self.graft(base, 1),
             None => {}
         }
-        let mut plan = DirectoryPlan::new(tree, lower, can_graft);
+        let mut plan = DirectoryPlan::new(tree, lower);
         self.plan_entries(&mut plan, base);
         plan
     }
@@ -140,10 +111,7 @@ impl<'a> Planner<'a> {
                     self.claim(place, child.size.directories);
                 }
                 (Node::Directory(child), _) => {
-                    let parent_length = self.path.len();
-                    self.path.extend(["/", &new.name]);
                     plan.add_subdirectory(&new.name, self.plan_directory(child, inherited));
-                    self.path.truncate(parent_length);
                 }
                 _ if is_equal => {}
                 _ => plan.add_leaf(new),
@@ -155,19 +123,15 @@ impl<'a> Planner<'a> {
         &mut self,
         tree: &Tree,
         inherited: Option<Place>,
-        can_graft: bool,
     ) -> (Option<Place>, LowerLayers) {
-        if inherited.is_some() && !self.has_redirects() {
-            return (inherited, LowerLayers::Merged);
-        }
-        let (index, weight) = (self.index, tree.size.weight(self.index.kind).cast_signed());
+        let (index, weight) = (self.index, tree.size.entries.cast_signed());
         let without_base = inherited.map_or(LowerLayers::Merged, |_| LowerLayers::Hidden);
         let unclaimed = inherited.filter(|place| self.is_unclaimed(*place, 1));
         let mut candidates = Vec::from_iter(unclaimed.map(|place| (place, LowerLayers::Merged)));
         // A candidate may only share the names of a large tree. So all are first compared up to a
         // small difference, and only if none is that close, up to a larger one.
         let mut written_max = SIMILAR_WEIGHT_MIN.cast_signed() - 1;
-        let mut has_similar = !can_graft;
+        let mut has_similar = false;
         loop {
             let (mut best, mut needed) = (None, (weight - written_max).max(1));
             for (position, (place, _)) in candidates.iter().enumerate() {
@@ -202,22 +166,21 @@ impl<'a> Planner<'a> {
             return (needed <= 0).then_some(0);
         };
         self.comparisons_left = left;
-        let (kind, has_redirects) = (self.index.kind, self.has_redirects());
         // What the remaining entries would save if they were all equal is included.
-        let mut saving = tree.size.weight(kind).cast_signed() - 1;
+        let mut saving = tree.size.entries.cast_signed() - 1;
         for (new, old) in tree.pair_with(&base.entries) {
             match (new.map(|new| &new.node), old.map(|old| &old.node)) {
                 (None, _) => saving -= 1,
                 (Some(new), Some(old)) if new == old => {}
                 (Some(Node::Directory(new)), Some(Node::Directory(old))) => {
-                    saving -= new.size.weight(kind).cast_signed();
-                    saving += match has_redirects && saving >= needed {
+                    saving -= new.size.entries.cast_signed();
+                    saving += match saving >= needed {
                         // The subdirectory can do without a base.
                         true => self.saving(new, old, 1).unwrap_or(0),
                         false => self.saving(new, old, needed - saving)?,
                     };
                 }
-                (Some(new), _) => saving -= new.size().weight(kind).cast_signed(),
+                (Some(new), _) => saving -= new.size().entries.cast_signed(),
             }
             if saving < needed {
                 return None;
@@ -227,26 +190,15 @@ impl<'a> Planner<'a> {
         (saving >= needed).then_some(saving)
     }
 
-    fn can_graft_here(&self, weight: u64, inherited: Option<Place>) -> bool {
-        let reserved = if weight < HEAVY_WEIGHT_MIN { RESERVED_LAYERS } else { 0 };
-        let has_layer = inherited.is_none() && self.grafts.len() + reserved < OVERLAY_TREES_MAX;
-        self.path.len() <= GRAFT_PATH_BYTES_MAX && (self.has_redirects() || has_layer)
-    }
-
     /// How the current directory would get the entries of `place`; `None` if it can't.
     fn graft_mark(&self, place: Place) -> Option<LowerLayers> {
-        if !self.has_redirects() {
-            let can_graft =
-                self.index.can_graft(place) && (self.is_available)(place.tree, &self.path);
-            return can_graft.then_some(LowerLayers::Merged);
-        }
         let path = format!("/{}/{OVERLAY_ROOT}{}", place.tree, self.index.path(place));
         (path.len() <= GRAFT_PATH_BYTES_MAX).then_some(LowerLayers::Redirected(path))
     }
 
     fn graft(&mut self, place: Place, directories: u64) {
         self.claim(place, directories);
-        self.grafts.push(Graft { tree: place.tree, path: self.path.clone() });
+        self.grafts.push(place.tree);
     }
 
     /// Whether this many directories from `place` on are not shown yet.
@@ -268,7 +220,7 @@ impl<'a> Planner<'a> {
 /// How many entries are compared to plan a root.
 #[cfg(test)]
 pub(super) fn count_comparisons(index: &TreeIndex, root: &Arc<Tree>) -> u64 {
-    let mut planner = Planner::new(index, &|_, _| true, root);
+    let mut planner = Planner::new(index, root);
     let before = planner.comparisons_left;
     planner.plan_directory(root, None);
     before - planner.comparisons_left

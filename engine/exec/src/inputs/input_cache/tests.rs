@@ -8,12 +8,10 @@ use super::{
 };
 use crate::inputs::tree::{InputFile, Node, Tree};
 use base::{digest::Digest, random::SeededRandom};
-use sandbox::{OVERLAY_TREES_MAX, OverlayKind};
 use std::sync::Arc;
 
-const KINDS: [OverlayKind; 2] = [OverlayKind::Privileged, OverlayKind::UserNamespace];
-
 /// The planner and admission, without limits.
+#[derive(Default)]
 struct Model {
     index: TreeIndex,
     admission: Admission,
@@ -21,21 +19,16 @@ struct Model {
 }
 
 impl Model {
-    fn new(kind: OverlayKind) -> Self {
-        Self { index: TreeIndex::new(kind), admission: Admission::default(), trees: 0 }
-    }
-
     /// The entries that are written for a root, into cached trees and its diff layer.
     fn stage(&mut self, root: &Arc<Tree>) -> u64 {
-        let (diff, _) = plan_diff(&self.index, &|_, _| true, root);
+        let (diff, _) = plan_diff(&self.index, root);
         let mut written = 0;
         for tree in self.admission.admit(&self.index, &diff) {
             self.index.insert(self.trees, &tree);
             self.trees += 1;
             written += tree.size.entries;
         }
-        let (diff, grafts) = plan_diff(&self.index, &|_, _| true, root);
-        assert!(self.index.kind == OverlayKind::Privileged || grafts.len() <= OVERLAY_TREES_MAX);
+        let (diff, _) = plan_diff(&self.index, root);
         written + diff.written.entries
     }
 }
@@ -78,26 +71,24 @@ fn each_action_writes_about_what_it_does_not_share() {
             3,
         ),
     ];
-    for (kind, (name, shape, most)) in KINDS.into_iter().flat_map(|k| shapes.map(|s| (k, s))) {
-        let mut model = Model::new(kind);
+    for (name, shape, most) in shapes {
+        let mut model = Model::default();
         model.stage(&shape(1));
         for n in 2..20 {
             let written = model.stage(&shape(n));
-            assert!(written <= most, "{kind:?}, {name}, action {n}: {written}");
+            assert!(written <= most, "{name}, action {n}: {written}");
         }
-        assert_eq!(model.trees, 1, "{kind:?}, {name}");
+        assert_eq!(model.trees, 1, "{name}");
     }
 }
 
 #[test]
 fn inputs_that_never_repeat_are_not_cached() {
-    for kind in KINDS {
-        let mut model = Model::new(kind);
-        for n in 0..20 {
-            model.stage(&root([("headers", files(&n.to_string(), 600))]));
-        }
-        assert_eq!(model.trees, 1, "{kind:?}: only the first one is admitted unseen");
+    let mut model = Model::default();
+    for n in 0..20 {
+        model.stage(&root([("headers", files(&n.to_string(), 600))]));
     }
+    assert_eq!(model.trees, 1, "only the first one is admitted unseen");
 }
 
 #[test]
@@ -113,12 +104,12 @@ fn the_cache_follows_lasting_changes() {
             with_source(n, [files("a", 2000), files(&format!("b {version}"), 600)])
         }),
     ];
-    for (kind, (name, shape)) in KINDS.into_iter().flat_map(|k| shapes.map(|s| (k, s))) {
-        let mut model = Model::new(kind);
+    for (name, shape) in shapes {
+        let mut model = Model::default();
         model.stage(&shape(0, 0));
         let written: Vec<u64> = (1..20).map(|n| model.stage(&shape(1, n))).collect();
-        assert!(written[12..].iter().all(|entries| *entries < 40), "{kind:?}, {name}: {written:?}");
-        assert_eq!(model.trees, 2, "{kind:?}, {name}");
+        assert!(written[12..].iter().all(|entries| *entries < 40), "{name}: {written:?}");
+        assert_eq!(model.trees, 2, "{name}");
     }
 }
 
@@ -128,45 +119,30 @@ fn a_tree_that_shares_only_its_names_is_not_compared_in_full() {
         let package = |n| files(&format!("{n} {version} {}", n == changed), 100);
         root((0..200).map(|n| (n, package(n))))
     };
-    for (kind, order) in KINDS.into_iter().flat_map(|k| [(k, ["a", "b"]), (k, ["b", "a"])]) {
-        let mut index = TreeIndex::new(kind);
+    for order in [["a", "b"], ["b", "a"]] {
+        let mut index = TreeIndex::default();
         (0..).zip(order).for_each(|(id, version)| index.insert(id, &tree(version, 200)));
         let similar = tree("a", 7);
-        assert_eq!(plan_diff(&index, &|_, _| true, &similar).0.written.entries, 102);
+        assert_eq!(plan_diff(&index, &similar).0.written.entries, 102);
         let comparisons = count_comparisons(&index, &similar);
-        assert!(comparisons < 5000, "{kind:?}, {order:?}: {comparisons} for 20,000 files");
+        assert!(comparisons < 5000, "{order:?}: {comparisons} for 20,000 files");
     }
 }
 
 #[test]
 fn a_cached_directory_is_shown_once() {
-    for kind in KINDS {
-        let mut model = Model::new(kind);
-        model.stage(&root([("a", files("x", 600))]));
-        let twice = root([("a", files("x", 600)), ("b", files("x", 600))]);
-        let (diff, grafts) = plan_diff(&model.index, &|_, _| true, &twice);
-        assert_eq!((grafts.len(), diff.written.entries), (1, 603), "{kind:?}");
-        let written: Vec<u64> = (0..3).map(|_| model.stage(&twice)).collect();
-        assert!(written[2] <= 3, "{kind:?}: {written:?}");
-    }
-}
-
-#[test]
-fn an_overlay_in_a_user_namespace_has_few_layers() {
-    let mut model = Model::new(OverlayKind::UserNamespace);
-    let library = |n: u64| directory((0..600).map(|f| (format!("{n} {f}"), file("x"))));
-    for n in 0..30 {
-        model.stage(&root([("l", library(n))]));
-    }
-    assert_eq!(model.trees, 30);
-    let all = root((0..30).map(|n| (n, library(n))));
-    let written: Vec<u64> = (0..6).map(|_| model.stage(&all)).collect();
-    assert_eq!(written[5], 1, "{written:?}");
+    let mut model = Model::default();
+    model.stage(&root([("a", files("x", 600))]));
+    let twice = root([("a", files("x", 600)), ("b", files("x", 600))]);
+    let (diff, grafts) = plan_diff(&model.index, &twice);
+    assert_eq!((grafts.len(), diff.written.entries), (1, 603));
+    let written: Vec<u64> = (0..3).map(|_| model.stage(&twice)).collect();
+    assert!(written[2] <= 3, "{written:?}");
 }
 
 #[test]
 fn the_index_forgets_removed_trees() {
-    let (mut index, mut random) = (TreeIndex::new(OverlayKind::Privileged), SeededRandom::new(1));
+    let (mut index, mut random) = (TreeIndex::default(), SeededRandom::new(1));
     for id in 0..20 {
         let changed = random.below(100);
         index.insert(id, &root([("m", packages(id, |p| p == changed)), ("f", files("f", 40))]));
