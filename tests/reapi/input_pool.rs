@@ -20,7 +20,7 @@ const OBSERVE: &str = r#"
     python3 -Sc 'import os; print([os.listxattr(path) for path in ("lib", "lib/sub", "lib/f1")])'"#;
 
 /// What an action does, and how many files the next one has to copy at most.
-const CHANGES: [(&str, u64); 19] = [
+const CHANGES: [(&str, u64); 20] = [
     ("cat lib/f1 lib/large huge > /dev/null", 0),
     ("mkdir -p lib/sub/a/b; echo > lib/new; mkfifo lib/sub/pipe; touch lib", 0),
     ("printf x 1<> lib/f1; touch -r lib/f2 lib/f1", 1),
@@ -42,6 +42,7 @@ const CHANGES: [(&str, u64); 19] = [
     ("mv lib/nested t; mkdir lib/nested; echo > lib/nested/f1", 130),
     ("mv lib/nested t; ln -s ../exec lib/nested", 130),
     ("mkdir lib/closed; chmod 0 lib/closed", 137),
+    ("cp -rl lib/nested out", 130),
     ("chmod -R a-w .", 268),
     ("rm -r *", 268),
 ];

@@ -78,7 +78,9 @@ const CASES: &[(&str, &str, bool)] = &[
     ("cp -p lib/f2 lib/f1; cat lib/f1", "2", true),
     ("mkdir -p a/b; mv lib/f1 a/b; printf x 1<> a/b/f1; touch -r lib/f2 a/b/f1", "", true),
     ("mv lib new; printf 2 1<> new/f1", "", true),
-    ("mkdir -p $(seq -s / 400)", "", true),
+    ("mv lib new; mkdir lib; printf 2 1<> new/f1", "", true),
+    ("mkdir -p $(seq -s / 400)", "", false),
+    ("mkdir -p $(seq -s / 400); rm lib/f1", "", true),
     // It ends only if the node does not wait for the end of the first run.
     (
         "python3 -Sc 'import mmap, time; m = mmap.mmap(0, 0, prot=mmap.PROT_READ)\n\

@@ -52,8 +52,8 @@ pub use crate::{
         HostUser, OverlayDirectories, OverlaySupport,
         file_user::FileUser,
         marks::{
-            LowerLayers, create_whiteout, is_copied_up, is_stub, make_stub, may_contain_inputs,
-            read_redirect, set_opaque, set_redirect,
+            LowerLayers, create_whiteout, is_copied_up, is_merged, is_stub, make_stub,
+            may_contain_inputs, read_redirect, set_opaque, set_redirect,
         },
         mounter::{ActionOverlay, OverlayMounter, OwnLayers},
         probe::probe_overlay,

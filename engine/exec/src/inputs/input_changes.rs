@@ -2,7 +2,8 @@
 //! file to the upper layer when it is first opened for writing, and a mapping made before then
 //! keeps the old bytes. So the result of such a run may differ from that in a plain directory.
 //!
-//! 1. List the upper layer. The action may have moved or linked an input into any directory.
+//! 1. List the input directories of the upper layer. Moving or linking an input leaves an entry at
+//!    its path or at that of a parent; only then list all other directories too.
 //! 2. Skip new files, also those that replace an input, and stubs.
 //! 3. Compare each remaining file with its input. SQLite, for one, opens files for writing that it
 //!    only reads. A file whose input is unknown counts as changed.
@@ -48,8 +49,19 @@ pub(crate) fn find_changed_input(
     inputs: &Tree,
     is_running: bool,
 ) -> Option<RerunCause> {
-    let mut search = Search { inputs, is_running, hashed: HashMap::default() };
-    match search.directory(upper, Some(inputs), 0) {
+    let mut search = Search {
+        inputs,
+        is_running,
+        includes_new: false,
+        may_have_moved: false,
+        hashed: HashMap::default(),
+    };
+    let mut found = search.directory(upper, Some(inputs), 0);
+    if matches!(found, Ok(None)) && search.may_have_moved && !is_running {
+        search.includes_new = true;
+        found = search.directory(upper, Some(inputs), 0);
+    }
+    match found {
         Ok(path) => path.map(RerunCause::ChangedInput),
         Err(_) if is_running => None,
         Err(error) => Some(RerunCause::Unchecked(error.to_string())),
@@ -59,6 +71,10 @@ pub(crate) fn find_changed_input(
 struct Search<'a> {
     inputs: &'a Tree,
     is_running: bool,
+    /// Whether it examines entries whose names no input has.
+    includes_new: bool,
+    /// Whether it has found a trace that moving or linking an input would leave.
+    may_have_moved: bool,
     /// By inode number, because a file may have many names.
     hashed: HashMap<u64, Digest>,
 }
@@ -79,14 +95,16 @@ impl<'a> Search<'a> {
             let entry = entry?;
             let name = entry.file_name();
             let is_new = || inputs.is_none_or(|inputs| inputs.entry(name.to_bytes()).is_none());
-            if name == c"." || name == c".." || self.is_running && is_new() {
+            if name == c"." || name == c".." || !self.includes_new && is_new() {
                 continue;
             }
             let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
             let open = || rustix::fs::openat(directory, name, flags, Mode::empty());
+            self.may_have_moved |= entry.file_type() != FileType::Directory;
             match entry.file_type() {
                 FileType::Directory => {
                     let child = open()?;
+                    self.may_have_moved = self.may_have_moved || !sandbox::is_merged(&child)?;
                     let original = self.original(&child, inputs, name);
                     let inputs = original.and_then(Node::directory).map(AsRef::as_ref);
                     if let Some(path) = self.directory(child.as_fd(), inputs, depth + 1)? {

@@ -80,6 +80,15 @@ pub fn may_contain_inputs(directory: impl AsFd) -> io::Result<bool> {
     Ok(has_mark(&directory, ORIGIN)? || has_mark(&directory, IMPURE)?)
 }
 
+/// Whether a directory of the upper layer is the input directory of its path. One that an action
+/// has created or moved there is not.
+///
+/// # Errors
+/// As fgetxattr(2).
+pub fn is_merged(directory: impl AsFd) -> io::Result<bool> {
+    Ok(has_mark(&directory, ORIGIN)? && !has_mark(&directory, REDIRECT)?)
+}
+
 /// Where lower layers have an entry that the action has renamed or linked: an absolute path, or a
 /// name in the same directory.
 pub fn read_redirect(entry: impl AsFd) -> Option<Vec<u8>> {

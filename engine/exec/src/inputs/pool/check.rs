@@ -5,6 +5,7 @@
 //! * A directory with its stamp has the same names and attributes as before.
 //! * Any other directory is kept only if it has the attributes of a new one. It is listed, and all
 //!   entries without a record are removed.
+//! * A directory in which most entries have changed is removed as a whole.
 //!
 //! No process of the action is alive, and no symlink is followed.
 
@@ -92,15 +93,21 @@ impl<'a> Check<'a> {
             }
             self.remove_unrecorded(directory, tree, record)?;
         }
+        let mut changed = Vec::new();
         for (name, node, entry) in record.entries_of(tree) {
             if let Some(staged) = entry
                 && !self.entry(directory.as_fd(), name, node, staged)?
             {
-                self.trash.move_in(directory, name)?;
+                changed.push(name);
                 *entry = None;
             }
             is_incomplete |= entry.as_ref().is_none_or(|staged| staged.is_incomplete);
         }
+        // Removing a file takes about as long as writing one.
+        if 2 * changed.len() as u64 > tree.part_weight {
+            return Ok(false);
+        }
+        changed.into_iter().try_for_each(|name| self.trash.move_in(directory, name))?;
         record.is_incomplete |= is_incomplete;
         Ok(true)
     }

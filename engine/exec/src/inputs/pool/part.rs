@@ -127,15 +127,22 @@ impl Part {
         self.delete(&mut self.lock(), pool);
     }
 
-    /// Deletes the part if it can't be checked.
+    /// Discards the part if it is unusable or can't be checked.
     fn check(&self, record: &mut Option<Record>, pool: &InputPool, owner: DirectoryOwner) {
         let new_owner = Some(owner).filter(|owner| owner.uid != self.owner.uid);
         if let Some(staged) = record
             && (new_owner.is_some() || !self.is_checked.load(Ordering::Relaxed))
         {
-            match Check::run(pool, new_owner, &self.id.to_string(), &self.node, staged) {
+            let name = self.id.to_string();
+            match Check::run(pool, new_owner, &name, &self.node, staged) {
                 Ok(true) => self.is_checked.store(true, Ordering::Relaxed),
-                Ok(false) | Err(_) => self.delete(record, pool),
+                // An action may be waiting for the lock, so the files are deleted in the background.
+                Ok(false) | Err(_) => {
+                    match pool.trash.directory().move_in(&pool.directory, &name) {
+                        Ok(()) => *record = None,
+                        Err(_) => self.delete(record, pool),
+                    }
+                }
             }
         }
     }
