@@ -13,9 +13,8 @@ use ringforge_tests::{
     action::{InputTree, Job},
     client::{Client, digest},
     ext4_mount::Ext4Mount,
-    free_port, random_bytes,
+    free_port, http, random_bytes,
 };
-use std::process::Command;
 
 /// Interrupts its own renames with a signal whose handler restarts no call.
 const SIGNALS: &str = r#"
@@ -177,10 +176,8 @@ async fn a_rerun_is_reported_and_not_repeated() {
         ("/metrics".to_owned(), "ringforge_inputs_rerun_causes_total{cause=\"changed_input\"} 1\n"),
         (format!("/action/{}/{}", action.hash, action.size_bytes), ">ran again<"),
     ] {
-        let page = Command::new("curl")
-            .args(["-sS", "--noproxy", "*", &format!("http://{address}{path}")])
-            .output();
-        let page = String::from_utf8(page.unwrap().stdout).unwrap();
+        let page = http::request(&address, &format!("GET {path}"), &[], &[]).await;
+        let page = String::from_utf8(page.unwrap().body).unwrap();
         assert!(page.contains(expected), "{expected} is not in {page}");
     }
 }

@@ -81,7 +81,7 @@ impl ToolWorkload {
         let action = reapi::Action {
             command_digest: Some(self.uploads.add(encode_message(&command))),
             input_root_digest: Some(root.clone()),
-            salt: Uuid::new_v4().as_bytes().to_vec().into(),
+            salt: Uuid::new_v4().as_bytes().to_vec(),
             ..Default::default()
         };
         let action = self.uploads.add(encode_message(&action));

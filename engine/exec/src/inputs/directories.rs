@@ -24,6 +24,7 @@ const ROOTS_DIR_MODE: u32 = 0o711;
 const REMOVAL_DEPTH_MAX: usize = 16;
 /// Entries that are read together and removed in inode order, which is cheaper on ext4.
 const SORTED_ENTRIES_MAX: usize = 8192;
+const RESOLVE_ATTEMPTS_MAX: usize = 10_000;
 
 /// The user that directories belong to.
 #[derive(Clone, Copy, Debug)]
@@ -147,9 +148,25 @@ fn create_directories(root: &OwnedFd, path: &str, owner: DirectoryOwner) -> Resu
 /// Opens the directory at a path, which no symlink may lead out of `root`.
 fn open_below(root: &OwnedFd, path: &str) -> rustix::io::Result<OwnedFd> {
     let path = if path.is_empty() { "." } else { path };
-    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-    rustix::fs::openat2(root, path, flags, Mode::empty(), resolve)
+    resolve_below(root, path, OFlags::DIRECTORY)
+}
+
+/// Opens a path with `O_PATH`. Symlinks may lead anywhere below `root`, but not out of it.
+///
+/// # Errors
+/// As openat2(2).
+pub(crate) fn resolve_below(
+    root: &OwnedFd,
+    path: &str,
+    flags: OFlags,
+) -> rustix::io::Result<OwnedFd> {
+    let flags = flags | OFlags::PATH | OFlags::CLOEXEC;
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS | ResolveFlags::NO_XDEV;
+    // The kernel gives up at `..` if anything on the machine is renamed or mounted meanwhile.
+    (0..RESOLVE_ATTEMPTS_MAX)
+        .map(|_| rustix::fs::openat2(root, path, flags, Mode::empty(), resolve))
+        .find(|opened| !matches!(opened, Err(Errno::AGAIN)))
+        .unwrap_or(Err(Errno::AGAIN))
 }
 
 /// Creates the directory of the execution roots, open for the users of actions.
@@ -318,6 +335,21 @@ mod tests {
         fs::{self, Permissions},
         os::unix::fs::{PermissionsExt, symlink},
     };
+
+    #[test]
+    fn a_path_with_dots_is_resolved_while_other_files_are_renamed() {
+        let directory = tempfile::tempdir().unwrap();
+        let [kept, one, other] = ["kept", "one", "other"].map(|name| directory.path().join(name));
+        fs::create_dir(kept).and_then(|()| fs::create_dir(&one)).unwrap();
+        let root = fs::File::open(&directory).unwrap().into();
+        let resolver = std::thread::spawn(move || {
+            (0..20_000).try_for_each(|_| open_below(&root, "kept/../kept").map(drop))
+        });
+        while !resolver.is_finished() {
+            fs::rename(&one, &other).and_then(|()| fs::rename(&other, &one)).unwrap();
+        }
+        assert_eq!(resolver.join().unwrap(), Ok(()));
+    }
 
     #[test]
     fn a_hostile_directory_is_removed_and_nothing_beside_it() {

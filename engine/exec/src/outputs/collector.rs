@@ -6,7 +6,7 @@
 use crate::{
     ExecError, ExecLimits,
     action::prepare::{OutputKind, OutputPath, PreparedAction},
-    inputs::exec_root::InputOverlay,
+    inputs::{directories::resolve_below, exec_root::InputOverlay},
     outputs::hash_large_files::{HashedFiles, LARGE_FILE_BYTES_MIN},
     run::secrets::SecretValues,
 };
@@ -17,7 +17,7 @@ use futures_lite::future::block_on;
 use proto::reapi::{ActionResult, OutputFile, OutputSymlink, command::OutputDirectoryFormat};
 use rustix::{
     fd::OwnedFd,
-    fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, Stat},
+    fs::{AtFlags, FileType, OFlags, Stat},
     io::Errno,
 };
 use std::{collections::HashSet, fmt, path::Path, sync::Arc};
@@ -283,9 +283,7 @@ impl<'a> OutputCollector<'a> {
         path: &'p str,
     ) -> Result<Option<(OwnedFd, &'p str)>, ExecError> {
         let (parent, name) = path.rsplit_once('/').unwrap_or((".", path));
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS | ResolveFlags::NO_XDEV;
-        match rustix::fs::openat2(self.root, parent, flags, Mode::empty(), resolve) {
+        match resolve_below(self.root, parent, OFlags::DIRECTORY) {
             Ok(parent) => Ok(Some((parent, name))),
             Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
             Err(Errno::XDEV | Errno::LOOP) => {
@@ -345,9 +343,7 @@ impl<'a> OutputCollector<'a> {
 
 /// The type of the file that a symlink leads to; `None` if it dangles or leads out of the root.
 fn symlink_target_type(root: &OwnedFd, output: &OutputPath) -> Result<Option<FileType>, ExecError> {
-    let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-    let target = rustix::fs::openat2(root, &output.location, flags, Mode::empty(), resolve);
+    let target = resolve_below(root, &output.location, OFlags::empty());
     let Ok(target) = target else { return Ok(None) };
     Ok(Some(FileType::from_raw_mode(rustix::fs::fstat(&target)?.st_mode)))
 }
