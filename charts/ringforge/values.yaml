@@ -480,16 +480,14 @@ config:
     output_bytes_max: 16GiB
     # Maximum size kept of an action's stdout, and of its stderr.
     stream_bytes_max: 64MiB
-    # Whether actions share staged inputs through an overlay file system. false = copy all inputs
-    # for each action.
+    # Whether actions share staged inputs, through an overlay file system or pooled copies. false =
+    # copy all inputs for each action.
     input_overlay: true
-    # Whether the inputs that an action does not share are an EROFS image, which needs root and
-    # Linux 6.12. false = create them one by one in a tmpfs.
+    # Obsolete: has no effect.
     input_erofs: true
-    # Maximum files, directories and symlinks in the input cache; 0 = cache nothing.
+    # Maximum files, directories and symlinks in the input cache of each disk; 0 = cache nothing.
     tree_cache_entries_max: 1000000
-    # Maximum memory of the input cache; 0 = 5 % of the machine's. Further trees are kept on disk,
-    # and count toward store.bytes_max.
+    # Obsolete: has no effect. The input cache is on disk, and counts toward store.bytes_max.
     tree_cache_memory_bytes_max: 0
     # Maximum Bazel persistent workers; 0 = disabled. An action may see state that earlier actions
     # of the same caller left in its worker.

@@ -130,7 +130,7 @@ async fn an_unprivileged_pod_runs_actions_with_every_sandbox_layer() {
     });
     let log = container.log();
     assert!(log.contains("all isolation layers are active"), "{log}");
-    assert!(log.contains("inputs are shared"), "{log}");
+    assert!(log.contains("inputs are pooled copies"), "{log}");
     let client = Client::connect(&format!("127.0.0.1:{port}")).await;
     let job = Job::shell("echo built; mkdir out; echo content >out/file").outputs(&["out"]);
     assert_eq!(client.stdout(&job).await, "built\n");
