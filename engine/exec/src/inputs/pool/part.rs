@@ -136,7 +136,7 @@ impl Part {
             let name = self.id.to_string();
             match Check::run(pool, new_owner, &name, &self.node, staged) {
                 Ok(true) => self.is_checked.store(true, Ordering::Relaxed),
-                // An action may be waiting for the lock, so the files are deleted in the background.
+                // An action may be waiting for the lock, so delete the files in the background.
                 Ok(false) | Err(_) => {
                     match pool.trash.directory().move_in(&pool.directory, &name) {
                         Ok(()) => *record = None,
