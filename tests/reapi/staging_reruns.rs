@@ -78,7 +78,6 @@ const CASES: &[(&str, &str, bool)] = &[
     ("mkdir -p a/b; mv lib/f1 a/b; printf x 1<> a/b/f1; touch -r lib/f2 a/b/f1", "", true),
     ("mv lib new; printf 2 1<> new/f1", "", true),
     ("mv lib new; mkdir lib; printf 2 1<> new/f1", "", true),
-    ("mkdir -p $(seq -s / 400)", "", false),
     ("mkdir -p $(seq -s / 400); rm lib/f1", "", true),
     // It ends only if the node does not wait for the end of the first run.
     (
@@ -128,6 +127,9 @@ async fn check_cases(client: &Client, has_overlays: bool) {
             "{script}: {response:?}"
         );
     }
+    // Without long paths or touched inputs, the node does not search new directories.
+    let large = InputTree::new().file("large", vec![1; 300_000]);
+    run_once(client, &Job::shell("mkdir -p $(seq -s / 400)").inputs(large)).await;
     let signals = inputs().executable("signals", compile(SIGNALS, &[]));
     run_once(client, &Job::new(&["./signals"]).inputs(signals)).await;
 }
