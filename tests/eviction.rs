@@ -340,7 +340,8 @@ async fn one_blob_may_be_more_inputs_than_a_file_has_links() {
     if !is_root("one_blob_may_be_more_inputs_than_a_file_has_links") {
         return;
     }
-    let mounted = Ext4Mount::new("256M", "20000");
+    // Each input takes an inode, as in a plain directory.
+    let mounted = Ext4Mount::new("2G", "300000");
     let node = Node::start_with(&mounted.directory.join("store"), &[]);
     let client = Client::connect(&node.address()).await;
     // The file system has no space for copies of this blob.
