@@ -282,6 +282,11 @@ async fn values_stay_masked_after_a_restart_and_in_what_comes_from_the_cas() {
             assert!(status == 200 && body.contains("got "), "{path}: {body}");
             texts.push((path, body));
         }
+        // Neither a missing log nor one that is too large to mask falls back to the raw blob.
+        for (size, expected) in [(1, 404), (33 << 20, 403)] {
+            let path = format!("/build/{id}/file/{}/{size}?name=test.log", log.hash);
+            assert_eq!(page(&pages, &path).await.0, expected, "{path}");
+        }
         secrets.extend(pieces);
         let request = ReadKeptFileRequest { name: name(&id), hash: "fingerprints".to_owned() };
         assert!(builds.queries().read_kept_file(request).await.is_err());

@@ -61,10 +61,10 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
             record.and_then(|record| record.writer).unwrap_or_default().build
         }
     };
-    // The page has to work while the store of builds does not.
-    let secrets = pages.context.builds.secrets(&instance, &build).await;
-    let is_masking_partial = secrets.is_err();
-    let secrets = secrets.unwrap_or_default().with_commands(&command);
+    // Without the build's secrets, the page withholds all text that might contain them.
+    let secrets = pages.context.builds.secrets(&instance, &build).await.ok();
+    let secrets = secrets.map(|secrets| secrets.with_commands(&command));
+    let secrets = secrets.as_ref();
     let found = ActionDetails { digest, action, command, result, history };
     let root = found.action.as_ref().and_then(|action| action.input_root_digest.as_ref());
     let inputs = match found.parse_digest(root) {
@@ -74,6 +74,7 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
     let flags = pages.access.command_flags(&instance);
     let can_rerun = pages.executions.is_some() && found.command.is_some();
     let [stdout, stderr] = found.streams();
+    let command = found.command.as_ref().zip(secrets);
     let view = json!({
         "digest": digest.to_string(),
         "instance": instance,
@@ -81,13 +82,13 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
         "run": found.history.as_deref().map(finished_view),
         "result": found.result.as_ref().map(|result| found.result_view(result)),
         "rerun": can_rerun.then(|| format!("ringforge run {flags} --again --action {digest}")),
-        "usage": found.resource_usage().as_ref().map(usage_json),
+        "usage": found.resource_usage(secrets).as_ref().map(usage_json),
         "times": found.timestamps().as_ref().map(times_view),
-        "command": found.command.as_ref().map(|command| found.command_view(command, &secrets)),
+        "command": command.map(|(command, secrets)| found.command_view(command, secrets)),
         "inputs": inputs,
-        "is_masking_partial": is_masking_partial,
-        "stdout": stream_view(pages, stdout, &secrets).await,
-        "stderr": stream_view(pages, stderr, &secrets).await,
+        "is_text_withheld": secrets.is_none(),
+        "stdout": stream_view(pages, stdout, secrets).await,
+        "stderr": stream_view(pages, stderr, secrets).await,
     });
     Page::view(template!("action.html"), view)
 }
@@ -127,10 +128,16 @@ impl ActionDetails {
         self.history.as_ref().map(|history| history.times).or(result.map(Timestamps::from_metadata))
     }
 
-    fn resource_usage(&self) -> Option<ActionUsage> {
+    fn resource_usage(&self, secrets: Option<&Secrets>) -> Option<ActionUsage> {
         let result = self.result.as_ref().and_then(|result| result.execution_metadata.as_ref());
         let history = self.history.as_ref().and_then(|history| history.usage.clone());
-        history.or_else(|| result.and_then(usage_from_metadata))
+        let mut usage = history.or_else(|| result.and_then(usage_from_metadata))?;
+        if let Some(run) = &mut usage.discarded_run {
+            let mask =
+                |secrets: &Secrets| secrets.mask_end(run.reason.as_bytes(), STREAM_SHOWN_MAX);
+            run.reason = secrets.map_or_else(|| format!("of {}", run.cause), mask);
+        }
+        Some(usage)
     }
 
     fn has_failed(&self) -> bool {
@@ -199,7 +206,7 @@ impl ActionDetails {
 async fn stream_view(
     pages: &StatusPages,
     (raw, digest): (Bytes, Option<Digest>),
-    secrets: &Secrets,
+    secrets: Option<&Secrets>,
 ) -> Value {
     let size = digest.map_or(raw.len() as u64, |digest| digest.size());
     let cas = pages.context.cache.cas("", Access::Operator);
@@ -212,7 +219,7 @@ async fn stream_view(
         "digest": digest.map(|digest| digest.to_string()),
         "size_bytes": size,
         "omitted_bytes": omitted,
-        "text": bytes.as_ref().map(|bytes| secrets.mask_end(bytes, STREAM_SHOWN_MAX)),
+        "text": bytes.zip(secrets).map(|(bytes, secrets)| secrets.mask_end(&bytes, STREAM_SHOWN_MAX)),
     })
 }
 

@@ -42,12 +42,12 @@ pub(crate) async fn download(pages: &StatusPages, request: &PageRequest) -> Page
     let is_log = LOG_NAMES.contains(&&*request.parameter("name"));
     let permits = build.reserve(digest.size()).await;
     let mut masked = build.read_kept(digest).await;
-    if masked.is_none()
-        && is_log
-        && digest.size() <= READ_BYTES_MAX
-        && !build.secrets().await?.is_empty()
-    {
+    if masked.is_none() && is_log && !build.secrets().await?.is_empty() {
         request.caller.check_permission(Permission::Read, &instance)?;
+        if digest.size() > READ_BYTES_MAX {
+            let message = "The log is withheld: secrets can't be masked in more than 32 MiB.";
+            return Err(Status::permission_denied(message).into());
+        }
         let unread = || Status::not_found("The log is no longer stored, or can't be read now.");
         masked = Some(build.read_from_cas(digest, &instance).await.ok_or_else(unread)?);
     }
