@@ -13,9 +13,8 @@ static ALLOCATOR: allocator::CachingAllocator = allocator::CachingAllocator;
 
 /// Reads the command line and runs the command that it names.
 pub fn main() -> ExitCode {
-    match std::env::args_os().nth(1) {
-        Some(first) if first == sandbox::SPAWNER_ARGUMENT => sandbox::spawner_main(),
-        _ => {}
+    if std::env::args_os().nth(1).is_some_and(|first| first == sandbox::SPAWNER_ARGUMENT) {
+        sandbox::spawner_main();
     }
     set_umask();
     abort_on_panic();

@@ -73,6 +73,8 @@ const CASES: &[(&str, &str, bool)] = &[
     ("ldd /bin/sh > /dev/null", "", false),
     ("cat <> lib/f1; stat -c %Y lib/f1", "1946684800\n", false),
     ("mv lib/f1 lib/g; mv lib new; ln new/f2 h; cat <> new/g; cat <> h", "12", false),
+    ("touch lib/f1 lib/f2; mkdir n; mv lib/f1 n; ln lib/f2 n; cat n/*", "12", false),
+    ("printf 2 1<> lib/f1; mv lib/f1 moved", "", true),
     ("printf x 1<> large; touch -r lib/f2 large", "", true),
     ("cp -p lib/f2 lib/f1; cat lib/f1", "2", true),
     ("mkdir -p a/b; mv lib/f1 a/b; printf x 1<> a/b/f1; touch -r lib/f2 a/b/f1", "", true),

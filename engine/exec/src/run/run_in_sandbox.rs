@@ -181,7 +181,8 @@ impl ActionRun<'_> {
         let staging = context.learned_staging.choose(action, context.clock.now());
         let (root, end) = self.stage_and_run(slot, staging, output)?;
         let Some(cause) = end.rerun_cause else { return Ok((root, end.outcome)) };
-        tracing::info!(action = %action.digest, %cause, "running an action again with copies");
+        let name = RERUN_CAUSES[cause.index()];
+        tracing::info!(action = %action.digest, cause = name, "running an action again with copies");
         context.input_counters.repeated_runs[cause.index()].fetch_add(1, Ordering::Relaxed);
         context.learned_staging.remember(action, context.clock.now());
         // Its sandbox may have been killed just after the command exited.
@@ -198,7 +199,7 @@ impl ActionRun<'_> {
         self.times.input_fetch_completed = first.input_fetch_completed;
         self.times.execution_start = first.execution_start;
         self.usage.discarded_run = Some(DiscardedRun {
-            cause: RERUN_CAUSES[cause.index()].to_owned(),
+            cause: name.to_owned(),
             reason: cause.to_string(),
             lost_microseconds: lost.unwrap_or_default().as_micros() as u64,
         });

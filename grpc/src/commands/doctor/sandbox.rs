@@ -27,6 +27,7 @@ static NAMESPACE_SYSCTLS: [(&str, &str, &str); 3] = [
     ),
 ];
 const SHARING_FIX: &str = "keep the node's data on ext4, XFS or btrfs";
+const OVERLAY_FIX: &str = "give the node CAP_SYS_ADMIN, and load the kernel module overlay";
 
 /// Runs all checks; the complete sandbox needs a spawner and a directory.
 pub(crate) fn check(
@@ -133,11 +134,15 @@ fn run_in_sandbox(
                 "" => {}
                 text => findings.ok("toolchain", text),
             }
-            match report.value_of("inputs") {
-                text if sharing != exec::InputSharing::Off || !settings.execution.input_overlay => {
-                    findings.ok("inputs", text)
+            let text = report.value_of("inputs");
+            match sharing {
+                exec::InputSharing::Off if settings.execution.input_overlay => {
+                    findings.warning("inputs", text, SHARING_FIX);
                 }
-                text => findings.warning("inputs", text, SHARING_FIX),
+                exec::InputSharing::Pool { .. } if rustix::process::geteuid().is_root() => {
+                    findings.warning("inputs", text, OVERLAY_FIX);
+                }
+                _ => findings.ok("inputs", text),
             }
         }
         Err(problem) => add_obstacle(findings, settings, "sandbox", problem),

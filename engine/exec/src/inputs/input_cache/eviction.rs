@@ -106,6 +106,9 @@ impl InputCache {
 
 /// Idle trees whose eviction reduces the excess, and whether it is gone then.
 fn choose_victims(state: &CacheState, mut excess: Footprint) -> (Vec<TreeId>, bool) {
+    if excess == Footprint::default() {
+        return (Vec::new(), true);
+    }
     let mut idle: Vec<_> = state.trees.values().filter(|record| record.is_idle()).collect();
     idle.sort_unstable_by_key(|record| record.used);
     let mut victims = Vec::new();

@@ -32,6 +32,9 @@ use std::{
     time::Duration,
 };
 
+/// Parts that are tried for one entry. A part is unusable if its last action has changed it.
+const CANDIDATES_MAX: usize = 3;
+
 /// Before Linux 6.13, file times advance only with the kernel's tick, every 1 to 10 ms.
 const TICK_POLL_INTERVAL: Duration = Duration::from_micros(500);
 const TICK_POLLS_MAX: usize = 40;
@@ -103,8 +106,10 @@ impl Placement<'_> {
         name: &str,
         wanted: &Node,
     ) -> Option<(Node, Record)> {
-        let part = self.pool.take(wanted, self.owner)?;
-        let record = part.move_to(self.pool, self.owner, parent, name)?;
+        let candidates = std::iter::from_fn(|| self.pool.take(wanted, self.owner));
+        let (record, part) = candidates
+            .take(CANDIDATES_MAX)
+            .find_map(|part| Some((part.move_to(self.pool, self.owner, parent, name)?, part)))?;
         self.age.created = self.age.created.min(part.age.created);
         self.age.leased = self.age.leased.min(part.age.leased);
         Some((part.node.clone(), Record { is_reused: true, ..record }))
