@@ -184,11 +184,13 @@ limits:
   # Memory for the index and request buffers, without actions; 0 = that of the node's cgroup or the
   # machine.
   memory_bytes_max: 0
-  # Maximum queued requests per data core.
-  inbox_len_max: 4096
+  # Maximum queued requests per data core; fewer if limits.memory_bytes_max is small. One Bazel sends
+  # up to 10,000 at a time.
+  inbox_len_max: 16384
   # Maximum concurrent requests per data core.
   in_flight_max: 512
-  # Maximum open uploads per data core; fewer if limits.memory_bytes_max is small.
+  # Maximum open uploads per data core; fewer if limits.memory_bytes_max is small. Further ByteStream
+  # writes wait for up to 30 seconds, as far as there is memory for them.
   uploads_max: 1024
   # How long an unfinished upload is kept without receiving data.
   upload_idle: 60s

@@ -55,7 +55,7 @@ async fn metrics_change_with_what_clients_do() {
     fixture.wait_for_value("ringforge_core_answering{core=\"1\"}", 1.0);
     let before = fixture.metrics();
     assert_eq!(before.sum("ringforge_core_blobs"), 0.0);
-    assert_eq!(before.value("ringforge_core_inbox_max{core=\"0\"}"), Some(4096.0));
+    assert_eq!(before.value("ringforge_core_inbox_max{core=\"0\"}"), Some(16384.0));
     assert_eq!(before.value("ringforge_connections_max"), Some(4096.0));
     assert!(!before.families.contains_key("ringforge_executions_slots"));
 

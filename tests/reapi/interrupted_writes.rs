@@ -309,6 +309,22 @@ async fn open_uploads_above_the_limit_are_refused() {
 }
 
 #[tokio::test]
+async fn a_burst_of_uploads_waits_for_slots_that_broken_uploads_release() {
+    let node = own_node(&[("LIMITS__UPLOADS_MAX", "2"), ("CPUS__SHARDS", "1")]).await;
+    let blob = |n: usize| random_bytes(&format!("burst {n}"), 100_000);
+    let name = |n: usize| write_name("u", &digest(&blob(n)));
+    for n in 0..2 {
+        let broken = OpenWrite::new(&node, &messages(&name(n), &blob(n), 50_000)[..1]).await;
+        wait_until_committed(&node, &name(n), 50_000).await;
+        broken.abort().await;
+    }
+    let writes = (2..200).map(|n| node.write(messages(&name(n), &blob(n), 16_000)));
+    for committed in futures_util::future::join_all(writes).await {
+        assert_eq!(committed.unwrap(), 100_000);
+    }
+}
+
+#[tokio::test]
 async fn a_write_that_another_node_has_begun_is_to_be_retried() {
     let node = shared_node().await;
     let blob = random_bytes("from the middle", 1000);

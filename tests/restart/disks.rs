@@ -285,6 +285,38 @@ async fn disks_are_added_and_drained_without_losing_anything() {
 }
 
 #[tokio::test]
+async fn writes_wait_while_all_disks_pause() {
+    if !is_root("writes_wait_while_all_disks_pause") {
+        return;
+    }
+    let machine = Machine::new(2);
+    let settings = [
+        ("STORE__DISKS", &*machine.disks[1].path()),
+        ("METRICS__LISTEN", &machine.metrics),
+        ("CPUS__SHARDS", "1"),
+        ("LIMITS__IN_FLIGHT_MAX", "4"),
+    ];
+    let node = Node::start_with(&machine.disks[0].directory, &settings);
+    let client = Client::connect(&node.address()).await;
+    machine.disks.iter().for_each(|disk| disk.set_frozen(true));
+    let address = node.address();
+    let writes = tokio::spawn(async move {
+        let client = Client::connect(&address).await;
+        let writes = (0..100).map(|number| client.put([blob(&number.to_string(), 1000)]));
+        futures_util::future::join_all(writes).await.concat()
+    });
+    eventually("most writes are queued", async || {
+        let metrics = String::from_utf8(machine.get("/metrics").await.body).unwrap();
+        let mut lines = metrics.lines();
+        let queued = lines.find_map(|line| line.strip_prefix("ringforge_core_inbox{core=\"0\"} "));
+        writes.is_finished() || queued.is_some_and(|queued| queued.parse::<u32>().unwrap() > 50)
+    })
+    .await;
+    machine.disks.iter().for_each(|disk| disk.set_frozen(false));
+    assert_eq!(count_missing(&client, &writes.await.unwrap()).await, 0);
+}
+
+#[tokio::test]
 async fn a_hung_disk_leaves_service_and_returns() {
     if !is_root("a_hung_disk_leaves_service_and_returns") {
         return;

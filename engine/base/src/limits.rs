@@ -11,6 +11,8 @@ pub struct Limits {
     pub in_flight_max: usize,
     /// Uploads that are open on one core.
     pub uploads_max: usize,
+    /// Memory for further uploads, which wait until one of those ends.
+    pub waiting_upload_bytes: usize,
     /// Bytes of uploads that one core has received and their owners have not yet written. Above
     /// it, uploads wait.
     pub upload_queue_bytes: u32,
@@ -30,6 +32,7 @@ impl Limits {
         inbox_len_max: 10_000,
         in_flight_max: 64,
         uploads_max: 16,
+        waiting_upload_bytes: 1 << 26,
         upload_queue_bytes: 1 << 26,
         upload_idle: Duration::from_secs(5),
         blob_bytes_max: 4 << 20,

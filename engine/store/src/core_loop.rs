@@ -17,6 +17,7 @@ use crate::{
     },
     shard::{LostBlobs, Shard},
     shard_set::{CONGESTED_AFTER, ShardSet},
+    upload_slots::UploadSlot,
 };
 use base::{
     digest::{Digest, HASH_BYTES},
@@ -67,6 +68,8 @@ struct OpenUpload {
     committed_bytes: Arc<AtomicU64>,
     /// Set while no connection has the upload, with the time since when.
     parked: Option<(UploadConnection, Duration)>,
+    /// Set while a client's connection has the upload.
+    slot: Option<UploadSlot>,
 }
 
 /// What the loop looks at first.
@@ -170,8 +173,8 @@ impl CoreLoop {
             };
             self.count_request(origin);
             match request {
-                Request::AttachUpload { name, digest, reply } => {
-                    if let Some(upload) = self.attach_upload(name, digest, reply) {
+                Request::AttachUpload { name, digest, slot, reply } => {
+                    if let Some(upload) = self.attach_upload(name, digest, slot, reply) {
                         uploads.push(self.as_upload(origin, span, upload));
                     }
                 }
@@ -399,11 +402,15 @@ impl CoreLoop {
         self: &Rc<Self>,
         name: UploadName,
         digest: Digest,
+        slot: Option<UploadSlot>,
         reply: Reply<Result<UploadConnection>>,
     ) -> Option<impl Future<Output = ()> + use<>> {
         let mut uploads = self.uploads.borrow_mut();
         if let Some(upload) = uploads.get_mut(&name) {
             let parked = upload.parked.take().map(|(connection, _)| connection);
+            if parked.is_some() {
+                upload.slot = slot;
+            }
             answer(reply, parked.ok_or(BlobError::Overloaded));
             return None;
         }
@@ -414,7 +421,7 @@ impl CoreLoop {
         let (chunks, receiver) = async_channel::bounded(UPLOAD_QUEUE_CHUNKS_MAX);
         let (finished, outcome) = watch::channel(None);
         let committed_bytes = Arc::new(AtomicU64::new(0));
-        let upload = OpenUpload { committed_bytes: committed_bytes.clone(), parked: None };
+        let upload = OpenUpload { committed_bytes: committed_bytes.clone(), parked: None, slot };
         uploads.insert(name.clone(), upload);
         let progress = Arc::new(watch::Sender::new(FillProgress::default()));
         let observer = FillObserver { progress: progress.clone(), pieces: None };
@@ -450,6 +457,7 @@ impl CoreLoop {
             && Arc::ptr_eq(&upload.committed_bytes, &connection.committed_bytes)
         {
             upload.parked = Some((connection, self.env.clock.now()));
+            upload.slot = None;
         }
     }
 

@@ -8,6 +8,7 @@ use crate::{
     inbox::{InboxReceiver, InboxSender, inbox},
     request::{CoreCounts, InboxCounts, OriginThread, QueuedRequest, Request, RequestOrigin},
     shard::{LostBlobCounter, LostBlobs, QuotaOwner, StoreUser},
+    upload_slots::UploadSlots,
 };
 use base::{digest::ShardId, limits::Limits};
 use std::sync::Arc;
@@ -24,25 +25,16 @@ pub struct Store {
 }
 
 /// What all handles have in common.
+#[derive(Clone)]
 pub(super) struct SharedHandle {
     pub(super) inboxes: Arc<[InboxSender<QueuedRequest>]>,
+    pub(super) upload_slots: Arc<[UploadSlots]>,
     pub(super) lost_blobs: LostBlobs,
     /// Bytes that the uploads of one core may still send before the owners have taken the earlier
     /// ones. Other threads have a budget of their own.
     pub(super) upload_budget: Arc<Semaphore>,
     /// All bytes of that budget.
     pub(super) upload_budget_bytes: u32,
-}
-
-impl SharedHandle {
-    fn new(
-        inboxes: Arc<[InboxSender<QueuedRequest>]>,
-        lost_blobs: LostBlobs,
-        upload_budget_bytes: u32,
-    ) -> Self {
-        let upload_budget = Arc::new(Semaphore::new(upload_budget_bytes as usize));
-        Self { inboxes, lost_blobs, upload_budget, upload_budget_bytes }
-    }
 }
 
 /// The receiving end of one core's requests.
@@ -62,7 +54,13 @@ impl Store {
             .map(|(shard, requests)| CoreInbox { requests, lost_blobs: lost_blobs.counter(shard) });
         let receivers = receivers.collect();
         let origin = RequestOrigin { thread: OriginThread::Other, user: StoreUser::default() };
-        let shared = SharedHandle::new(inboxes.into(), lost_blobs, limits.upload_queue_bytes);
+        let shared = SharedHandle {
+            inboxes: inboxes.into(),
+            upload_slots: (0..shards).map(|_| UploadSlots::new(limits)).collect(),
+            lost_blobs,
+            upload_budget: Arc::new(Semaphore::new(limits.upload_queue_bytes as usize)),
+            upload_budget_bytes: limits.upload_queue_bytes,
+        };
         (Self { shared: Arc::new(shared), origin }, receivers)
     }
 
@@ -70,8 +68,8 @@ impl Store {
     #[must_use]
     pub fn for_core(&self, core: u16) -> Self {
         let origin = RequestOrigin { thread: OriginThread::Core(core), ..self.origin };
-        let SharedHandle { inboxes, lost_blobs, upload_budget_bytes, .. } = &*self.shared;
-        let shared = SharedHandle::new(inboxes.clone(), lost_blobs.clone(), *upload_budget_bytes);
+        let upload_budget = Arc::new(Semaphore::new(self.shared.upload_budget_bytes as usize));
+        let shared = SharedHandle { upload_budget, ..SharedHandle::clone(&self.shared) };
         Self { shared: Arc::new(shared), origin }
     }
 

@@ -35,6 +35,7 @@ pub(crate) mod simulated_cores;
 pub(crate) mod start;
 pub mod streams;
 pub(crate) mod upload_requests;
+pub(crate) mod upload_slots;
 
 pub use crate::{
     blob_requests::BLOB_PARTS,

@@ -9,6 +9,7 @@ use crate::{
         CompletenessMark, MergeResults, ShardCounts, StoreUser, StoredActionResult,
         TemporaryRequest, TemporarySpace, files::compressed_uploads::UploadedStream,
     },
+    upload_slots::UploadSlot,
 };
 use base::{
     checksums::BlockChecksums,
@@ -86,6 +87,7 @@ pub(crate) enum Request {
     AttachUpload {
         name: UploadName,
         digest: Digest,
+        slot: Option<UploadSlot>,
         reply: Reply<Result<UploadConnection>>,
     },
     /// The client's connection ended before the upload did; another one may resume it.

@@ -9,6 +9,7 @@ use crate::{
     request::{Request, UploadConnection, UploadName},
     shard::{TemporaryRequest, TemporarySpace, files::compressed_uploads::UploadedStream},
     streams::blob_upload::BlobUpload,
+    upload_slots::UploadSlot,
 };
 use base::{
     digest::{Digest, HASH_BYTES, ShardId},
@@ -24,11 +25,32 @@ impl Store {
     /// `Overloaded` if too many uploads are open or another connection has this one; `TooLarge`,
     /// `Full`.
     pub async fn open_upload(&self, name: [u8; HASH_BYTES], digest: Digest) -> Result<BlobUpload> {
+        self.attach_upload(name, digest, None).await
+    }
+
+    /// Like [`Self::open_upload`], but waits while too many uploads are open. The caller sets the
+    /// timeout.
+    pub async fn open_client_upload(
+        &self,
+        name: [u8; HASH_BYTES],
+        digest: Digest,
+    ) -> Result<BlobUpload> {
+        let slots = &self.shared.upload_slots[usize::from(self.owner_shard(&digest).0)];
+        let slot = slots.acquire(digest.size()).await?;
+        self.attach_upload(name, digest, Some(slot)).await
+    }
+
+    async fn attach_upload(
+        &self,
+        name: [u8; HASH_BYTES],
+        digest: Digest,
+        slot: Option<UploadSlot>,
+    ) -> Result<BlobUpload> {
         let name: UploadName = Box::new(name);
         let span = trace::start_span_with_bytes("shard.upload", digest.size());
         let context = span.as_ref().map(|span| span.context().clone());
         let (owner, upload) = (self.owner_shard(&digest), name.clone());
-        let attach = |reply| Request::AttachUpload { name: upload, digest, reply };
+        let attach = |reply| Request::AttachUpload { name: upload, digest, slot, reply };
         let connection = self.send_request_in_span(context, owner, attach).await??;
         Ok(BlobUpload::new(self.clone(), name, digest, connection).with_span(span))
     }

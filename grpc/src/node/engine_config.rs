@@ -109,10 +109,12 @@ pub(crate) fn connections_max(server: &ServerSettings, cores: u16) -> usize {
 }
 
 pub(crate) fn engine_limits(config: &NodeSettings, memory: &MemoryBudget) -> Limits {
+    let uploads_max = config.limits.uploads_max.min(memory.uploads_max());
     Limits {
-        inbox_len_max: config.limits.inbox_len_max,
+        inbox_len_max: config.limits.inbox_len_max.min(memory.inbox_len_max()),
         in_flight_max: config.limits.in_flight_max,
-        uploads_max: config.limits.uploads_max.min(memory.uploads_max()),
+        uploads_max,
+        waiting_upload_bytes: memory.waiting_upload_bytes(uploads_max),
         upload_queue_bytes: memory.upload_queue_bytes(),
         upload_idle: config.limits.upload_idle,
         blob_bytes_max: config.store.blob_bytes_max,

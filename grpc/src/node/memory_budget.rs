@@ -4,6 +4,7 @@
 //! 2. Request buffers get half of the rest, but no more than the data cores can use.
 //! 3. Pages and queries about builds get a sixteenth of the rest, up to a limit.
 //! 4. The index gets the remainder, but at most three quarters. The page cache has what is unused.
+//! 5. Waiting uploads get what open uploads and the index leave of their shares.
 
 use config::{LimitSettings, text::format_size};
 use net::transport::CoreBufferLimits;
@@ -20,6 +21,8 @@ const CORE_BUFFER_BYTES_MAX: u64 = 2 << 30;
 const REPORT_BYTES_MAX: u64 = 1 << 30;
 /// An open upload has a window, a part of a message and a write buffer.
 const UPLOAD_BYTES: u64 = 400 << 10;
+/// A queued request may hold a small message.
+const QUEUED_REQUEST_BYTES: u64 = 64 << 10;
 /// A node that can't take this many uploads on each core is of no use to a build.
 const UPLOADS_MIN: u64 = 16;
 
@@ -33,6 +36,8 @@ pub(crate) struct MemoryBudget {
     pub(crate) reports: u64,
     /// Of each data core.
     core_buffers: u64,
+    /// What the index leaves.
+    spare: u64,
     shards: u64,
 }
 
@@ -50,13 +55,24 @@ impl MemoryBudget {
         let rest = total - (FIXED_BYTES + shards * FIXED_BYTES_PER_CORE).min(total / 2);
         let core_buffers = (rest / 2 / shards).min(CORE_BUFFER_BYTES_MAX);
         let reports = (rest / 16).min(REPORT_BYTES_MAX);
-        let index = (rest - reports - core_buffers * shards).min(rest / 4 * 3);
-        Self { total, index, reports, core_buffers, shards }
+        let remainder = rest - reports - core_buffers * shards;
+        let index = remainder.min(rest / 4 * 3);
+        Self { total, index, reports, core_buffers, spare: remainder - index, shards }
     }
 
     /// Open uploads of one core, which may have half of its buffers.
     pub(crate) fn uploads_max(&self) -> usize {
         (self.core_buffers / 2 / UPLOAD_BYTES).max(UPLOADS_MIN) as usize
+    }
+
+    /// The memory of one core's uploads that wait while `open` ones are being stored.
+    pub(crate) fn waiting_upload_bytes(&self, open: usize) -> usize {
+        let unused = (self.core_buffers / 2).saturating_sub(open as u64 * UPLOAD_BYTES);
+        (unused + self.spare / self.shards).min(CORE_BUFFER_BYTES_MAX) as usize
+    }
+
+    pub(crate) fn inbox_len_max(&self) -> usize {
+        ((self.total / self.shards).max(BYTES_PER_CORE_MIN) / QUEUED_REQUEST_BYTES) as usize
     }
 
     /// Received bytes of one core's uploads that wait for the disk.
@@ -115,7 +131,10 @@ mod tests {
         ] {
             let budget = MemoryBudget::divide(total << 20, shards);
             assert_eq!((budget.index >> 20, budget.uploads_max()), (index, uploads), "{budget}");
-            let shares = budget.index + budget.reports + budget.core_buffers * shards;
+            let shares = budget.index
+                + budget.reports
+                + budget.core_buffers * shards
+                + budget.waiting_upload_bytes(uploads) as u64 * shards;
             assert!(shares < budget.total, "{budget}");
         }
         assert!(MemoryBudget::divide(u64::MAX, 1).index > 1 << 62);

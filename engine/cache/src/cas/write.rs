@@ -114,10 +114,14 @@ impl Cas {
     }
 
     /// Starts an upload, or resumes the one with this name. Without a name it cannot be resumed.
-    /// Fails with `Overloaded` while another connection has it open.
+    /// With one, it waits while too many uploads are open, and fails with `Overloaded` while
+    /// another connection has it open.
     pub async fn upload(&self, name: Option<[u8; HASH_BYTES]>, digest: Digest) -> Result<Upload> {
-        let name = name.unwrap_or_else(|| *Digest::of(uuid::Uuid::new_v4().as_bytes()).hash());
-        let mut upload = self.store.open_upload(name, digest).await?;
+        let random_name = || *Digest::of(uuid::Uuid::new_v4().as_bytes()).hash();
+        let mut upload = match name {
+            Some(name) => self.store.open_client_upload(name, digest).await?,
+            None => self.store.open_upload(random_name(), digest).await?,
+        };
         if let Some(replicas) = self.other_nodes() {
             // Other errors end the upload at its first bytes.
             if let Err(BlobError::Full) = upload.wait_for_room().await {

@@ -110,7 +110,11 @@ impl ShardSet {
         disk: &DiskShard,
         operation: Pin<&mut impl Future<Output = Result<T>>>,
     ) -> Result<T> {
-        if disk.requests.get() >= self.requests_max && self.has_several_disks() && disk.is_stuck() {
+        // Refusing only helps the requests for other disks, and is not worth it for a short pause.
+        if disk.requests.get() >= self.requests_max
+            && disk.disk.device.is_slow()
+            && self.has_responsive_disk()
+        {
             return Err(BlobError::Overloaded);
         }
         let _request = Counted::new(&disk.requests);
@@ -124,6 +128,10 @@ impl ShardSet {
 
     pub(crate) fn has_several_disks(&self) -> bool {
         self.disks.borrow().len() > 1
+    }
+
+    fn has_responsive_disk(&self) -> bool {
+        self.disks.borrow().iter().any(|disk| !disk.is_stuck())
     }
 
     /// Requests that wait for a disk that does not respond. They must not keep out the others.

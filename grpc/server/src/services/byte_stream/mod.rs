@@ -52,6 +52,8 @@ const CLOSE_WAIT: Duration = Duration::from_secs(1);
 /// How long a write waits for an earlier call that has the same upload, before each new try.
 const EARLIER_CALL_WAITS: [Duration; 3] =
     [Duration::from_millis(2), Duration::from_millis(20), Duration::from_millis(200)];
+/// A write that has no slot by then learns the reason before Bazel's own timeout of a minute.
+const SLOT_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Largest request of the methods that send no blob.
 pub(crate) const PLAIN_MESSAGE_LIMIT: MessageLimit = MessageLimit::Fixed(16 << 10);
 /// Blobs up to this size are sent in one message, in bytes.
@@ -352,14 +354,28 @@ impl ByteStreamService {
         digest: Digest,
     ) -> Result<Upload, BlobError> {
         for wait in EARLIER_CALL_WAITS {
-            match blobs.upload(Some(key), digest).await {
+            match self.await_upload_slot(blobs, key, digest).await {
                 Err(BlobError::Overloaded) if blobs.upload_status(key, digest).await?.is_some() => {
                     self.core.env.timers.sleep(wait).await;
                 }
                 opened => return opened,
             }
         }
-        blobs.upload(Some(key), digest).await
+        self.await_upload_slot(blobs, key, digest).await
+    }
+
+    /// Opens an upload once its core has a slot for it.
+    async fn await_upload_slot(
+        &self,
+        blobs: &Cas,
+        key: [u8; HASH_BYTES],
+        digest: Digest,
+    ) -> Result<Upload, BlobError> {
+        let timeout = self.core.env.timers.sleep(SLOT_WAIT_MAX);
+        match select(pin!(blobs.upload(Some(key), digest)), pin!(timeout)).await {
+            Either::Left((opened, _)) => opened,
+            Either::Right(_) => Err(BlobError::Overloaded),
+        }
     }
 
     /// The next message of a client that has sent the whole blob without `finish_write`, as
@@ -412,7 +428,7 @@ impl ByteStreamService {
         key: [u8; HASH_BYTES],
         digest: Digest,
     ) -> Result<bool, Status> {
-        let upload = blobs.upload(Some(key), digest).await.map_err(blob_status)?;
+        let upload = self.await_upload_slot(blobs, key, digest).await.map_err(blob_status)?;
         match upload.finish().await {
             // Incomplete: another connection has ended the upload meanwhile, and this one was new.
             Ok(()) | Err(BlobError::Mismatch(_) | BlobError::Incomplete(_)) => {
