@@ -11,14 +11,14 @@ use tonic::{
 };
 
 use crate::{
-    build_events, cluster,
+    build_events, cluster, fairness, farm, inputs, large_blobs, latency, monorepo, outputs, tools,
+    upstream,
+};
+use load::{
     comparison::{ComparisonPlan, NamedServer, compare, options::ComparisonOptions, split_name},
-    fairness, farm,
     grpc_client::{endpoint, plain_endpoint},
-    inputs, large_blobs, latency, monorepo, outputs,
     rows::{ROWS, unit_name},
     single_measurement::Server,
-    tools, upstream,
 };
 
 /// Measures Remote Execution API servers: latency, rate, and CPU time of the server.

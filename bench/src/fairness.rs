@@ -25,7 +25,8 @@ use futures_util::{
 };
 use tokio::time::timeout;
 
-use crate::{
+use crate::sequential_reader::{HANGS, SLICE, SequentialReader, VERIFY_EVERY};
+use load::{
     call::{ExpectedReply, RpcCall},
     grpc_client::GrpcClient,
     numbers::{format_count, format_micros},
@@ -34,7 +35,6 @@ use crate::{
     request_loop::{LoopLimit, LoopOptions, LoopResult, run_requests},
     round::OVERTIME_MAX,
     rows::{InputRootChange, OperationKind, Row},
-    sequential_reader::{HANGS, SLICE, SequentialReader, VERIFY_EVERY},
     setup::ServerSetup,
 };
 

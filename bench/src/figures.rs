@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::numbers::{median, three_digits};
+use load::numbers::{median, three_digits};
 
 /// The values of each figure, in the order in which they were first added.
 #[derive(Default)]

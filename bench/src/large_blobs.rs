@@ -12,9 +12,9 @@ use clap::Args;
 use prost::Message;
 use proto::reapi::{self, chunking_function::Value as ChunkingFunction};
 
-use crate::{
+use crate::figures::Figures;
+use load::{
     call::{ExpectedReply, RpcCall},
-    figures::Figures,
     grpc_client::{GrpcClient, RpcMethod},
     machine::listening_process,
     payload::{Blob, BlobGenerator, PayloadSequence, Seed},

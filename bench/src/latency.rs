@@ -6,7 +6,7 @@
 
 use anyhow::{Context, Result, ensure};
 
-use crate::{
+use load::{
     arrivals::ArrivalRate,
     comparison::{NamedServer, options::ComparisonOptions},
     numbers::{format_micros, median},

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::payload::next_random;
+use load::payload::next_random;
 
 /// Makes a workload smaller, for tests.
 #[derive(Args, Clone, Copy)]

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use nix::{time::clock_getcpuclockid, unistd::Pid};
 
-use crate::{machine::listening_process, process_stats::process_tree_time};
+use load::{machine::listening_process, process_stats::process_tree_time};
 
 /// A node is idle if it uses less than [`IDLE_CPU_MAX`] in this time.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);

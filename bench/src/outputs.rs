@@ -13,9 +13,9 @@ use clap::Args;
 use prost::Message;
 use proto::reapi;
 
-use crate::{
+use crate::cluster::actions::successful_result;
+use load::{
     call::execute,
-    cluster::actions::successful_result,
     grpc_client::{GrpcClient, RpcMethod},
     numbers::median,
     payload::{Blob, PayloadSequence, Seed, sha256},

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use tokio::time::timeout;
 
-use crate::{
+use load::{
     grpc_client::GrpcClient,
     operations::RequestSupply,
     request_loop::{LoopLimit, LoopOptions, LoopResult, run_requests},

@@ -6,12 +6,13 @@ use crate::source::{code, has_word, is_word, lines_where};
 const COLUMNS_MAX: usize = 100;
 
 /// Where unsafe code lives, and what it does that safe code cannot.
-const UNSAFE_HOMES: [(&str, &str); 5] = [
+const UNSAFE_HOMES: [(&str, &str); 6] = [
     ("engine/allocator/src/lib.rs", "the global allocator"),
     ("engine/sandbox/src/sys.rs", "system calls"),
     ("engine/sha256/src/cpu.rs", "calls of functions for instructions that not every CPU has"),
     ("engine/uring/src/lib.rs", "lending buffers to the kernel"),
     ("engine/uring/src/page_cache.rs", "cachestat(2)"),
+    ("engine/uring/src/time_slices.rs", "sched_setattr(2)"),
 ];
 
 /// What a person leaves behind for later; in two parts, so that this file has none.
@@ -115,7 +116,7 @@ mod tests {
         let expect = "a.rs:2: unsafe code lives in engine/allocator/src/lib.rs and \
                       engine/sandbox/src/sys.rs and \
                       engine/sha256/src/cpu.rs and engine/uring/src/lib.rs and \
-                      engine/uring/src/page_cache.rs alone";
+                      engine/uring/src/page_cache.rs and engine/uring/src/time_slices.rs alone";
         check(unsafe_home, "a.rs", "// unsafe\nunsafe { f() }\n", &[expect]);
         check(unsafe_home, "a.rs", "#![forbid(unsafe_code)]\n", &[]);
         for (home, _) in UNSAFE_HOMES {

@@ -9,10 +9,12 @@ use crate::source::{code, has_word};
 const RESTRICTED: &[(&str, &[&str])] = &[
     // All other code reaches stored data through `Cas` and `ActionCache`.
     ("store", &["cache"]),
-    // A change to replication rebuilds only the binary.
-    ("replication", &["ringforge"]),
-    // Only the executor submits operations.
-    ("uring", &["base"]),
+    // A change to replication rebuilds only the node and its commands.
+    ("replication", &["node"]),
+    // Only the executor submits operations. The sandbox sets its time slices.
+    ("uring", &["base", "sandbox"]),
+    // The product does not compile the benchmarks.
+    ("bench", &["ringforge-tests"]),
     ("glommio", &["base", "uring"]),
     ("landlock", &["sandbox"]),
     ("memberlist", &["cluster"]),

@@ -5,17 +5,19 @@ pub(crate) mod generator;
 
 use crate::{
     build_events::generator::{GeneratedBuild, publish_events},
-    build_headers::METADATA_HEADER,
     figures::Figures,
+};
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use futures_util::{StreamExt, TryStreamExt, future::try_join_all, stream};
+use load::{
+    build_headers::METADATA_HEADER,
     grpc_client::plain_endpoint,
     machine::listening_process,
     process_stats::peak_resident_bytes,
     rows::select_rows,
     single_measurement::{Server, measure},
 };
-use anyhow::{Context, Result, ensure};
-use clap::Args;
-use futures_util::{StreamExt, TryStreamExt, future::try_join_all, stream};
 use prost::Message;
 use proto::reapi::{
     GetCapabilitiesRequest, RequestMetadata, capabilities_client::CapabilitiesClient,

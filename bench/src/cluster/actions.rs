@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 use proto::{longrunning, reapi};
 
-use crate::{
+use load::{
     call::execute,
     grpc_client::GrpcClient,
     payload::Blob,

@@ -17,15 +17,17 @@ use proto::node::CacheState;
 use crate::{
     cluster::{members, wait_for_members},
     figures::Figures,
+    sequential_reader::SequentialReader,
+    upstream::hits::send_signal,
+};
+use load::{
     grpc_client::GrpcClient,
     machine::listening_process,
     operations::RequestSupply,
     payload::{BlobGenerator, PayloadSequence, Seed},
     request_loop::LoopResult,
     rows::{OperationKind, Row, SMALL_LEN},
-    sequential_reader::SequentialReader,
     setup::ServerSetup,
-    upstream::hits::send_signal,
 };
 
 /// Blobs that are read again and again.

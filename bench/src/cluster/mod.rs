@@ -22,12 +22,14 @@ use crate::{
         utilization::worker_utilization,
     },
     figures::Figures,
+    upstream::hits::{restart_server, send_signal},
+};
+use load::{
     grpc_client::{GrpcClient, RpcMethod},
     numbers::median,
     payload::Seed,
     process_stats,
     setup::{ServerSetup, encode_message},
-    upstream::hits::{restart_server, send_signal},
 };
 
 /// Pause before the clocks are read.

@@ -24,13 +24,11 @@ use proto::reapi;
 use tokio::time::sleep;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-use crate::{
+use crate::{cluster::wait_for_members, figures::Figures, node_cpu::process_time};
+use load::{
     call::{ExpectedReply, RpcCall, RpcReply},
-    cluster::wait_for_members,
-    figures::Figures,
     grpc_client::{GrpcClient, RpcMethod, plain_endpoint},
     machine::listening_process,
-    node_cpu::process_time,
     numbers::{median, three_digits},
     payload::{Blob, BlobGenerator, PayloadSequence, Seed, digest_of},
     rows::{LARGE_LEN, SMALL_LEN},

@@ -6,8 +6,8 @@ use futures_util::future::try_join_all;
 use proto::reapi;
 use uuid::Uuid;
 
-use crate::{
-    cluster::actions::{ActionRun, run_action},
+use crate::cluster::actions::{ActionRun, run_action};
+use load::{
     grpc_client::GrpcClient,
     payload::{Blob, Seed},
     setup::{ServerSetup, encode_message},

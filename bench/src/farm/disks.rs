@@ -13,16 +13,16 @@ use futures_util::{
 use proto::reapi::Digest;
 use tokio::time::{interval, sleep};
 
-use crate::{
+use crate::farm::{
+    FarmOptions, Line, Unit,
+    loop_disks::LoopDisks,
+    membership::{is_hit, key_of},
+    nodes::{Farm, FarmPlan},
+    range,
+    scaling::{Call, Load},
+};
+use load::{
     call::{ExpectedReply, RpcCall},
-    farm::{
-        FarmOptions, Line, Unit,
-        loop_disks::LoopDisks,
-        membership::{is_hit, key_of},
-        nodes::{Farm, FarmPlan},
-        range,
-        scaling::{Call, Load},
-    },
     numbers::median,
     payload::{Blob, PayloadSequence, Seed},
     process_stats::process_tree_time,

@@ -5,13 +5,11 @@ use std::{collections::BTreeSet, time::Duration};
 use anyhow::{Result, ensure};
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::{
-    farm::{
-        FarmOptions, Line, Unit,
-        nodes::{Farm, FarmPlan},
-    },
-    payload::{Blob, PayloadSequence, Seed, next_random},
+use crate::farm::{
+    FarmOptions, Line, Unit,
+    nodes::{Farm, FarmPlan},
 };
+use load::payload::{Blob, PayloadSequence, Seed, next_random};
 
 /// The skewed workload: each step asks for some of the blobs, and uploads the missing ones.
 const BLOBS: u64 = 100_000;

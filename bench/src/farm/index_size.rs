@@ -5,11 +5,11 @@ use std::{ops::Range, time::Duration};
 use anyhow::{Result, ensure};
 use tokio::time::sleep;
 
-use crate::{
-    farm::{
-        FarmOptions, Line, Unit,
-        nodes::{Farm, FarmPlan},
-    },
+use crate::farm::{
+    FarmOptions, Line, Unit,
+    nodes::{Farm, FarmPlan},
+};
+use load::{
     payload::{BlobGenerator, PayloadSequence, Seed},
     process_stats::{peak_resident_bytes, resident_bytes},
 };

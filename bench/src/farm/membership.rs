@@ -6,11 +6,11 @@ use anyhow::{Result, ensure};
 use proto::reapi::{self, Digest};
 use tokio::time::sleep;
 
-use crate::{
-    farm::{
-        FarmOptions, Line, Unit,
-        nodes::{Farm, FarmPlan},
-    },
+use crate::farm::{
+    FarmOptions, Line, Unit,
+    nodes::{Farm, FarmPlan},
+};
+use load::{
     grpc_client::{RpcMethod, is_not_found},
     payload::{Blob, PayloadSequence, Seed},
     setup::{ServerSetup, encode_message, result_key},

@@ -5,15 +5,13 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::Result;
 use proto::reapi::{Platform, platform::Property};
 
-use crate::{
-    farm::{
-        FarmOptions, Line,
-        actions::Build,
-        nodes::{Farm, FarmPlan},
-        scheduling::{self, script, worst},
-    },
-    payload::{Seed, next_random},
+use crate::farm::{
+    FarmOptions, Line,
+    actions::Build,
+    nodes::{Farm, FarmPlan},
+    scheduling::{self, script, worst},
 };
+use load::payload::{Seed, next_random};
 
 const NODE_MEBIBYTES: u64 = 1000;
 const PLAN: FarmPlan = FarmPlan {

@@ -22,7 +22,7 @@ use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use tokio::time::timeout;
 
-use crate::payload::Seed;
+use load::payload::Seed;
 
 /// Timeout of one row, for each run that `--runs` asks for.
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);

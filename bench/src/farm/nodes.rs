@@ -17,10 +17,12 @@ use tonic::metadata::MetadataMap;
 use crate::{
     cluster::members,
     farm::{FarmOptions, metrics::Metrics, relay::Relay},
+    upstream::hits::send_signal,
+};
+use load::{
     grpc_client::{ClientStyle, GrpcClient, plain_endpoint},
     payload::Seed,
     setup::ServerSetup,
-    upstream::hits::send_signal,
 };
 
 /// Offsets of a node's other ports from its gRPC port.

@@ -13,15 +13,15 @@ use prost::Message;
 use proto::reapi::{FileNode, FindMissingBlobsRequest, FindMissingBlobsResponse};
 use tokio::time::sleep;
 
-use crate::{
+use crate::farm::{
+    FarmOptions, Line, Unit,
+    actions::Build,
+    index_size::{BLOBS, fill},
+    nodes::{Farm, FarmPlan},
+    thread_times::{CpuUse, ThreadTimes},
+};
+use load::{
     call::{ExpectedReply, RpcCall},
-    farm::{
-        FarmOptions, Line, Unit,
-        actions::Build,
-        index_size::{BLOBS, fill},
-        nodes::{Farm, FarmPlan},
-        thread_times::{CpuUse, ThreadTimes},
-    },
     grpc_client::RpcMethod,
     payload::{BlobGenerator, PayloadSequence, Seed},
     process_stats::process_tree_time,

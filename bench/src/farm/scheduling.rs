@@ -17,6 +17,8 @@ use crate::{
         nodes::{Farm, FarmPlan},
         range,
     },
+};
+use load::{
     numbers::median,
     payload::{Seed, next_random},
 };

@@ -14,6 +14,8 @@ use crate::{
         range,
         relay::Relay,
     },
+};
+use load::{
     numbers::median,
     payload::{Blob, PayloadSequence, Seed},
 };

@@ -18,8 +18,8 @@ use crate::{
     },
     layout::Scale,
     node_cpu::{CpuTime, NodeProcess},
-    numbers::{format_count, median},
 };
+use load::numbers::{format_count, median};
 
 /// The one-input row has this many times more actions, because all multiples depend on it.
 const BASELINE_FACTOR: usize = 10;

@@ -17,9 +17,8 @@ use crate::{
     },
     layout::Scale,
     node_cpu::NodeProcess,
-    numbers::format_count,
-    process_stats::resident_bytes,
 };
+use load::{numbers::format_count, process_stats::resident_bytes};
 
 const MIB: f64 = (1 << 20) as f64;
 

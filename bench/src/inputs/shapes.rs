@@ -8,8 +8,8 @@ use clap::ValueEnum;
 use crate::{
     inputs::tree::{Entry, Tree, Uploads},
     layout::{LayoutRandom, Scale, package_sizes, package_tree, uneven_tree},
-    payload::{PayloadSequence, Seed},
 };
+use load::payload::{PayloadSequence, Seed};
 
 const BIN: &str = "bazel-out/k8-fastbuild/bin";
 

@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use proto::reapi;
 
-use crate::{payload::Blob, setup::encode_message};
+use load::{payload::Blob, setup::encode_message};
 
 /// The blobs that the server still needs. Like Bazel, the client uploads each blob once.
 #[derive(Default)]

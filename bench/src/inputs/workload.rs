@@ -7,14 +7,16 @@ use bytes::Bytes;
 use proto::reapi;
 
 use crate::{
-    call::execute,
     cluster::actions::successful_result,
-    grpc_client::GrpcClient,
     inputs::{
         shapes::{FileGenerator, RootGenerator, Shape},
         tree::EncodedTree,
     },
     layout::Scale,
+};
+use load::{
+    call::execute,
+    grpc_client::GrpcClient,
     payload::Seed,
     rows::PROGRAM,
     setup::{ServerSetup, encode_message},

@@ -7,7 +7,8 @@ use std::{path::PathBuf, process::Command, time::Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
-use crate::{layout::Scale, node_cpu::NodeProcess, numbers::format_count};
+use crate::{layout::Scale, node_cpu::NodeProcess};
+use load::numbers::format_count;
 
 const HEADER: &str = "\
 | `bazel test //...` | remote actions | wall time, s | node CPU, ms per action \

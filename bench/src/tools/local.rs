@@ -20,10 +20,8 @@ use super::{
     outcome::{Output, Outputs, ToolOutcome},
     table::GENERATOR_PREAMBLE,
 };
-use crate::{
-    inputs::tree::{Entry, Tree, Uploads},
-    payload::digest_of,
-};
+use crate::inputs::tree::{Entry, Tree, Uploads};
+use load::payload::digest_of;
 
 /// The modification time of inputs on a node: 2000-01-01.
 const INPUT_TIME: Duration = Duration::from_secs(946_684_800);

@@ -25,9 +25,9 @@ pub use self::{
     outcome::ToolOutcome,
     table::{TOOLS, Tool},
 };
-use crate::{
+use crate::inputs::tree::{Entry, Tree, Uploads};
+use load::{
     grpc_client::GrpcClient,
-    inputs::tree::{Entry, Tree, Uploads},
     payload::{Blob, Seed},
     rows::PROGRAM,
     setup::{ServerSetup, encode_message},

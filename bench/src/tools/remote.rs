@@ -10,9 +10,9 @@ use prost::Message;
 use proto::{bytestream, reapi};
 
 use super::outcome::{Output, Outputs, ToolOutcome};
-use crate::{
+use crate::cluster::actions::executed_response;
+use load::{
     call::execute,
-    cluster::actions::executed_response,
     grpc_client::RpcMethod,
     payload::digest_of,
     setup::{ServerSetup, encode_message},

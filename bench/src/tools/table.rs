@@ -5,7 +5,7 @@
 //! file or directory. The output and stdout must be reproducible; anything else goes to stderr.
 
 use self::Input::{Shared, Source};
-use crate::rows::PROGRAM;
+use load::rows::PROGRAM;
 
 /// An action that runs a real tool.
 pub struct Tool {

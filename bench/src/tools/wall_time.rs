@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, builder::PossibleValuesParser, value_parser};
 
 use super::{TOOLS, Tool, ToolOutcome, ToolWorkload};
-use crate::{
+use load::{
     comparison::split_name,
     numbers::{format_count, median},
 };

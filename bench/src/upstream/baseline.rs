@@ -19,7 +19,7 @@ use rustix::{
     thread::sched_setaffinity,
 };
 
-use crate::{
+use load::{
     cpu_binding::{all_cpus, cpus_without_client},
     payload::{Blob, digest_from_hash, sha256},
 };

@@ -14,18 +14,18 @@ use prost::Message;
 use proto::reapi;
 use tokio::time::{sleep, timeout};
 
-use crate::{
+use crate::upstream::{
+    SETTLE_PAUSE, UpstreamOptions, batch_read_request,
+    ratios::{Ratios, Side},
+    side_order,
+};
+use load::{
     grpc_client::{GrpcClient, RpcMethod},
     operations::RequestSupply,
     payload::digest_of,
     request_loop::{LoopLimit, LoopOptions, run_requests},
     rows::{Row, select_rows as rows_named},
     setup::ServerSetup,
-    upstream::{
-        SETTLE_PAUSE, UpstreamOptions, batch_read_request,
-        ratios::{Ratios, Side},
-        side_order,
-    },
 };
 
 /// The rows of hits.

@@ -18,17 +18,17 @@ use prost::Message;
 use proto::{bytestream, reapi};
 use tokio::time::sleep;
 
-use crate::{
+use crate::upstream::{
+    baseline::HashThread,
+    ratios::{Ratios, Side},
+};
+use load::{
     call::{ExpectedReply, RpcReply},
     grpc_client::{GrpcClient, RpcMethod},
     numbers::median,
     payload::{Blob, BlobGenerator, PayloadSequence, Seed, digest_from_hash, sha256},
     process_stats,
     setup::{ServerSetup, encode_message},
-    upstream::{
-        baseline::HashThread,
-        ratios::{Ratios, Side},
-    },
 };
 
 /// Length of a small blob, in bytes.

@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use crate::numbers::{median, three_digits};
+use load::numbers::{median, three_digits};
 
 /// The side that a figure belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

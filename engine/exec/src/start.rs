@@ -280,7 +280,7 @@ fn start_worker(
         if let Err(error) = cpu_placement::bind_thread(&cpus) {
             tracing::warn!(%error, "can't pin a worker to its CPUs");
         }
-        sandbox::request_short_time_slices();
+        base::env::executor::request_short_time_slices();
         worker.run(&jobs);
         drop(alive);
     })

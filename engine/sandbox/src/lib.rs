@@ -64,7 +64,7 @@ pub use crate::{
         ExitReport, HostMount, InsideIds, InsideUser, ResourceUsage, SandboxLimits, SandboxMode,
         SandboxSpec, ScratchLimit,
     },
-    sys::{landlock_abi, request_short_time_slices},
+    sys::landlock_abi,
 };
 #[doc(hidden)]
 pub use crate::{seccomp::denied_call_errnos, security_layer::SecurityLayer};

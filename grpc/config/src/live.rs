@@ -1,5 +1,5 @@
 //! The settings that take effect without a restart, and the differences between two configurations.
-//! `node/reload.rs` applies them.
+//! The crate `node` applies them.
 
 use std::fmt;
 

@@ -84,7 +84,7 @@ const BLOCKED_SIGNALS: [Signal; 5] =
 /// Runs the spawner and never returns. `main` calls it before anything else if the first argument
 /// is [`crate::SPAWNER_ARGUMENT`]. Standard input is the control socket.
 pub fn spawner_main() -> ! {
-    sys::request_short_time_slices();
+    uring::time_slices::request_short_time_slices();
     let stdin = io::stdin();
     let control = stdin.as_fd();
     let outcome = match SpawnerServer::start() {

@@ -28,6 +28,8 @@ mod wake_set;
 
 pub use crate::env::executor::{run_queue::SchedulingClass, stream::CoreStream};
 
+pub use uring::time_slices::request_short_time_slices;
+
 use crate::{
     cpu_placement::{CoreCpus, bind_thread},
     env::executor::{
@@ -117,7 +119,7 @@ pub fn spawn_executor<T: Send + 'static, F: Future<Output = T> + 'static>(
         let finish_start = || -> io::Result<()> {
             // Not before the blocking threads exist, which would inherit both settings.
             cpus.iter().try_for_each(|cpus| bind_thread(&[cpus.own]))?;
-            sandbox::request_short_time_slices();
+            request_short_time_slices();
             // The caller waits for this message.
             let _ = started.send(());
             Ok(())

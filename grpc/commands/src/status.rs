@@ -1,0 +1,92 @@
+//! `ringforge status`: the node that commands use, and what it lets this caller do.
+
+use crate::{
+    node_client::{
+        self, NodeArguments, NodeClient,
+        capabilities::{may_execute, may_store_results},
+        credentials::connect_settings,
+        identity::{Identity, latest_build, pages_url},
+    },
+    output,
+};
+use anyhow::anyhow;
+use config::text::{align_columns, hide_user, printable};
+use proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
+use serde::Serialize;
+use std::time::Duration;
+use tonic::{Code, Status};
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The arguments of `ringforge status`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct StatusArguments {
+    #[command(flatten)]
+    node: NodeArguments,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Serialize)]
+struct NodeStatus {
+    node: String,
+    instance: String,
+    caller: Option<String>,
+    executes: bool,
+    stores_results: bool,
+    pages: Option<String>,
+    latest_build: Option<String>,
+}
+
+pub(crate) fn run(arguments: &StatusArguments) -> anyhow::Result<()> {
+    let url = hide_user(&connect_settings(&arguments.node.node, &arguments.node.tls)?.url);
+    let status = node_client::new_runtime()?.block_on(async {
+        let node = NodeClient::open(&arguments.node)?;
+        let status = tokio::time::timeout(RESPONSE_TIMEOUT, fetch(&node, url)).await;
+        let status = status.map_err(|_| anyhow!("{} does not respond", node.address))?;
+        status.map_err(|status| node.refusal_error(&status))
+    })?;
+    if arguments.json {
+        return output::print_text(&format!("{}\n", serde_json::to_string_pretty(&status)?));
+    }
+    let yes_or_no = |is_offered: bool| Some(if is_offered { "yes" } else { "no" }.to_owned());
+    let rows = [
+        ("node", Some(status.node)),
+        ("instance", Some(status.instance).filter(|name| !name.is_empty())),
+        ("caller", status.caller),
+        ("remote execution", yes_or_no(status.executes)),
+        ("upload of local results", yes_or_no(status.stores_results)),
+        ("pages", status.pages),
+        ("your latest build", status.latest_build),
+    ];
+    let rows =
+        rows.into_iter().filter_map(|(name, value)| Some([name.to_owned(), printable(&value?)]));
+    output::print_text(&align_columns(&rows.collect::<Vec<_>>()))
+}
+
+async fn fetch(node: &NodeClient, url: String) -> Result<NodeStatus, Status> {
+    let request = GetCapabilitiesRequest { instance_name: node.instance.clone() };
+    let mut client = CapabilitiesClient::new(node.connection.clone());
+    let capabilities = client.get_capabilities(request).await?.into_inner();
+    let identity = if_available(Identity::fetch(&node.connection).await)?;
+    let latest = if_available(latest_build(&node.connection, None).await)?;
+    Ok(NodeStatus {
+        pages: identity.as_ref().filter(|one| one.has_pages).map(|_| pages_url(&url)),
+        node: url,
+        instance: node.instance.clone(),
+        caller: identity.and_then(|one| one.caller),
+        executes: may_execute(&capabilities),
+        stores_results: may_store_results(&capabilities),
+        latest_build: latest.map(|build| build.id),
+    })
+}
+
+/// `None` if the server or the caller has no such builds.
+fn if_available<T>(outcome: Result<T, Status>) -> Result<Option<T>, Status> {
+    use Code::{FailedPrecondition, NotFound, PermissionDenied, Unimplemented};
+    outcome.map(Some).or_else(|status| match status.code() {
+        FailedPrecondition | NotFound | PermissionDenied | Unimplemented => Ok(None),
+        _ => Err(status),
+    })
+}

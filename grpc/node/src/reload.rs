@@ -1,0 +1,141 @@
+//! Reloads the configuration on SIGHUP and applies the settings that may change while the node
+//! runs; `live.rs` lists them:
+//!
+//! 1. Read and validate all sources again.
+//! 2. Combine the live settings of the new ones with the rest of the current ones, and validate the
+//!    result.
+//! 3. Apply it; no step can fail from here, so a change is applied whole or not at all.
+//! 4. Log which changes are in effect and which need a restart.
+
+use crate::{check::auth, engine_config, log::LogControl};
+use anyhow::Context;
+use cache::LiveSettings;
+use cluster::{Membership, Seed};
+use config::{NodeSettings, SettingDifference, SettingsArguments};
+use net::transport::ConnectionBalancer;
+use replication::CopyRate;
+use server::{metrics::SettingsReloads, services::ServiceContext};
+use std::{rc::Rc, sync::Arc, time::Duration};
+use tokio::{signal::unix::Signal, sync::watch, task::LocalSet};
+
+/// What a reload reads, and the signal that starts it.
+pub(crate) struct ReloadSources {
+    pub(crate) settings: SettingsArguments,
+    pub(crate) log: LogControl,
+    pub(crate) hangup_signal: Signal,
+}
+
+/// The parts of the node that take new settings.
+pub(crate) struct ReloadTargets {
+    /// Limits on requests, and identities.
+    pub(crate) node: ServiceContext,
+    pub(crate) store_settings: LiveSettings,
+    /// Open connections.
+    pub(crate) connections: ConnectionBalancer,
+    /// `None` without a cluster.
+    pub(crate) membership: Option<Rc<Membership>>,
+    /// `None` without a shared cache.
+    pub(crate) copy_rate: Option<Arc<CopyRate>>,
+}
+
+impl ReloadSources {
+    /// Starts a task in `local` that reloads on each signal. Returns the current `server.grace`.
+    pub(crate) fn start(
+        self,
+        local: &LocalSet,
+        current_settings: NodeSettings,
+        targets: ReloadTargets,
+        metrics: SettingsReloads,
+    ) -> watch::Receiver<Duration> {
+        let (grace, current_grace) = watch::channel(current_settings.server.grace);
+        let Self { settings, log, hangup_signal } = self;
+        let reloader = Reloader { settings, current_settings, log, grace, targets, metrics };
+        local.spawn_local(reloader.run(hangup_signal));
+        current_grace
+    }
+}
+
+/// The task that reloads, and the settings that are in effect.
+struct Reloader {
+    settings: SettingsArguments,
+    current_settings: NodeSettings,
+    log: LogControl,
+    grace: watch::Sender<Duration>,
+    targets: ReloadTargets,
+    metrics: SettingsReloads,
+}
+
+impl Reloader {
+    async fn run(mut self, mut hangup_signal: Signal) {
+        while hangup_signal.recv().await.is_some() {
+            match self.reload_once().await {
+                Ok(changes) if changes.is_empty() => {
+                    tracing::info!("configuration reloaded: no change");
+                    self.metrics.count_unchanged();
+                }
+                Ok(changes) => self.report_changes(&changes),
+                Err(error) => {
+                    // One event is one line.
+                    let error = format!("{error:#}").replace('\n', "; ");
+                    tracing::error!(
+                        error,
+                        "the new configuration is invalid; keeping the current one"
+                    );
+                    self.metrics.count_refused();
+                }
+            }
+        }
+    }
+
+    /// Returns the differences from the settings before.
+    async fn reload_once(&mut self) -> anyhow::Result<Vec<SettingDifference>> {
+        let arguments = self.settings.clone();
+        // This may resolve host names, which blocks.
+        let new = tokio::task::spawn_blocking(move || arguments.load()).await;
+        let new = new.context("reading the configuration")??;
+        let changes = self.current_settings.differences(&new);
+        // A rule may connect a live setting with one that needs a restart.
+        let next = self.current_settings.with_live_settings_of(&new)?;
+        auth::check_auth_change(&self.current_settings, &next)?;
+        let seeds = engine_config::cluster_seeds(&next.cluster)?;
+        self.apply(&next, seeds);
+        self.current_settings = next;
+        Ok(changes)
+    }
+
+    /// Applies settings that are valid. Nothing here can fail.
+    fn apply(&self, next: &NodeSettings, seeds: Vec<Seed>) {
+        let targets = &self.targets;
+        self.log.set_level(next.log.level);
+        targets.node.request_limits.replace(engine_config::live_request_limits(&next.server));
+        targets.store_settings.set(&next.store);
+        targets.copy_rate.iter().for_each(|rate| rate.set(next.cluster.copy_bytes_per_second));
+        let cores = targets.node.cache.monitor().shards();
+        targets
+            .connections
+            .set_connections_max(engine_config::connections_max(&next.server, cores));
+        self.grace.send_replace(next.server.grace);
+        let (auth, current) = (&next.auth, &self.current_settings.auth);
+        // Each change makes known callers prove their identity again.
+        if (&auth.grants, auth.caller_limits()) != (&current.grants, current.caller_limits()) {
+            targets.node.authenticator.apply_settings(&auth.grants, auth.caller_limits());
+        }
+        if let Some(membership) = &targets.membership
+            && self.current_settings.cluster.peers != next.cluster.peers
+        {
+            membership.set_seeds(seeds);
+        }
+    }
+
+    fn report_changes(&self, changes: &[SettingDifference]) {
+        let (live, waiting): (Vec<_>, Vec<_>) = changes.iter().partition(|change| change.is_live());
+        for change in live {
+            tracing::info!("applied: {change}");
+        }
+        for change in &waiting {
+            tracing::warn!("{} needs a restart: {change}", change.key);
+        }
+        // Counted last: whoever sees the metric finds the log lines.
+        self.metrics.count_applied(waiting.len());
+    }
+}
