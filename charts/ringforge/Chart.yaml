@@ -1,4 +1,4 @@
-# appVersion is the version of the workspace in Cargo.toml: tests/chart.rs compares them.
+# appVersion is the version of the workspace in Cargo.toml: tests/checks/chart.rs compares them.
 apiVersion: v2
 name: ringforge
 description: A remote cache and executor for the Remote Execution API.

@@ -1,5 +1,5 @@
 # Values of the chart. `config` mirrors the keys, comments and defaults of the repository's
-# config.yaml, except for execution.enabled; tests/chart.rs compares them. All other values concern
+# config.yaml, except for execution.enabled; tests/checks/chart.rs compares them. All other values concern
 # Kubernetes. README.md describes the installation.
 
 # Name of all objects; empty = the release name combined with the chart name.

@@ -1,6 +1,7 @@
 //! Runs build tools. Some start daemons, which may keep the tool's output open after it has exited,
 //! and outlive the test.
 
+use crate::{is_root, skip};
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs,
@@ -8,6 +9,17 @@ use std::{
     process::{Command, Output, Stdio},
 };
 use tempfile::NamedTempFile;
+
+/// Whether Debian's Bazel can build on a node here. If not, reports that the test is skipped.
+#[must_use]
+pub fn has_bazel() -> bool {
+    let paths = ["/usr/bin/bazel", "/usr/share/bazel/rules/java", "/usr/share/bazel/rules/proto"];
+    let is_installed = paths.iter().all(|path| Path::new(path).exists());
+    if !is_installed {
+        skip("run scripts/install bazel");
+    }
+    is_installed && is_root()
+}
 
 /// Runs a command until it has exited itself. It prints to files: a pipe would end only when all
 /// daemons have closed it too. The command needs a time limit, as timeout(1) sets it.

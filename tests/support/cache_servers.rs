@@ -130,14 +130,9 @@ pub fn installed_program(tool: &str, program: &str) -> PathBuf {
     found.unwrap_or_else(|| panic!("no {program}: run scripts/install {tool}"))
 }
 
-/// The program if `scripts/install TOOL` has installed it. Panics in the quick tier, so that a test
-/// in the wrong tier also fails on a machine that has the tool.
+/// The program if `scripts/install TOOL` has installed it.
 #[must_use]
 pub fn find_installed_program(tool: &str, program: &str) -> Option<PathBuf> {
-    assert!(
-        !std::env::var("TEST_TIER").is_ok_and(|tier| tier == "quick"),
-        "the quick tier does not install {tool}: exclude this test from quick_tier in scripts/test"
-    );
     let home = PathBuf::from(std::env::var_os("HOME")?);
     let installed = home.join(".local/share/ringforge").join(tool).join("bin").join(program);
     installed.is_file().then_some(installed)

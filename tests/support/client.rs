@@ -8,9 +8,9 @@ use proto::{
     longrunning::{Operation, operation, operations_client::OperationsClient},
     reapi::{
         ActionResult, BatchUpdateBlobsRequest, Digest, ExecuteOperationMetadata, ExecuteRequest,
-        ExecuteResponse, FindMissingBlobsRequest, GetCapabilitiesRequest, RequestMetadata,
-        action_cache_client::ActionCacheClient, batch_update_blobs_request,
-        capabilities_client::CapabilitiesClient,
+        ExecuteResponse, FindMissingBlobsRequest, GetActionResultRequest, GetCapabilitiesRequest,
+        RequestMetadata, UpdateActionResultRequest, action_cache_client::ActionCacheClient,
+        batch_update_blobs_request, capabilities_client::CapabilitiesClient,
         content_addressable_storage_client::ContentAddressableStorageClient,
         digest_function::Value as Function, execution_client::ExecutionClient,
         execution_stage::Value as Stage,
@@ -25,7 +25,7 @@ use std::{
     time::Duration,
 };
 use tonic::{
-    Request, Status, Streaming,
+    Code, Request, Status, Streaming,
     metadata::MetadataValue,
     transport::{Channel, ClientTlsConfig, Endpoint},
 };
@@ -256,11 +256,7 @@ impl Client {
 impl Client {
     /// Uploads a result, as a build with this metadata does.
     pub async fn put_result(&self, action: &Digest, result: ActionResult, from: &RequestMetadata) {
-        let mut request = Request::new(proto::reapi::UpdateActionResultRequest {
-            action_digest: Some(action.clone()),
-            action_result: Some(result),
-            ..Default::default()
-        });
+        let mut request = Request::new(update_request(action.clone(), result));
         add_request_metadata(&mut request, from);
         self.action_cache.clone().update_action_result(request).await.expect("it is stored");
     }
@@ -271,10 +267,7 @@ impl Client {
         action: &Digest,
         from: &RequestMetadata,
     ) -> Option<ActionResult> {
-        let mut request = Request::new(proto::reapi::GetActionResultRequest {
-            action_digest: Some(action.clone()),
-            ..Default::default()
-        });
+        let mut request = Request::new(get_request(action.clone()));
         add_request_metadata(&mut request, from);
         match self.action_cache.clone().get_action_result(request).await {
             Err(status) if status.code() == tonic::Code::NotFound => None,
@@ -438,4 +431,27 @@ pub fn digest(blob: &[u8]) -> Digest {
     let hash = sha2::Sha256::digest(blob);
     let hash = hash.iter().map(|byte| format!("{byte:02x}")).collect();
     Digest { hash, size_bytes: i64::try_from(blob.len()).expect("a test's blob") }
+}
+
+/// Asserts that a call failed with this code and a message.
+pub fn assert_refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, what: &str) {
+    let status = result.expect_err(what);
+    assert_eq!(status.code(), code, "{what}: {status:?}");
+    assert!(!status.message().is_empty(), "{what}: the status has a message");
+}
+
+/// The request that looks up the result of an action in the default instance.
+#[must_use]
+pub fn get_request(action: Digest) -> GetActionResultRequest {
+    GetActionResultRequest { action_digest: Some(action), ..Default::default() }
+}
+
+/// The request that stores the result of an action in the default instance.
+#[must_use]
+pub fn update_request(action: Digest, result: ActionResult) -> UpdateActionResultRequest {
+    UpdateActionResultRequest {
+        action_digest: Some(action),
+        action_result: Some(result),
+        ..Default::default()
+    }
 }

@@ -31,7 +31,8 @@ static PROCESS: LazyLock<(u32, File)> = LazyLock::new(|| {
 fn take_number(directory: &Path) -> Option<(u32, File)> {
     (0..PROCESSES_MAX).find_map(|number| {
         let path = directory.join(format!("ringforge-tests-{number}.lock"));
-        let file = File::options().write(true).create(true).truncate(false).open(path).ok()?;
+        // The file may belong to another user.
+        let file = File::open(&path).or_else(|_| File::create(&path)).ok()?;
         file.try_lock().ok()?;
         Some((number, file))
     })
@@ -43,10 +44,18 @@ pub fn free_port() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let first = PORT_FIRST + PROCESS.0 * PORTS_PER_PROCESS;
     let ports = (0..PORTS_PER_PROCESS)
-        .map(|_| first + NEXT.fetch_add(1, Ordering::Relaxed) % PORTS_PER_PROCESS)
+        // The pid makes it unlikely that a client of the previous process still uses the port.
+        .map(|_| std::process::id() + NEXT.fetch_add(1, Ordering::Relaxed))
+        .map(|number| first + number % PORTS_PER_PROCESS)
         .map(|port| port as u16);
     let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
     ports.into_iter().find(is_free).expect("loopback has a free port")
+}
+
+/// HOST:PORT of a [`free_port`].
+#[must_use]
+pub fn free_address() -> String {
+    format!("127.0.0.1:{}", free_port())
 }
 
 /// The first of `count` user ids for the actions of one node. They come again after 10,000.

@@ -1,5 +1,5 @@
 //! Runs real tools as actions, in a plain directory and on REAPI servers. The benchmark compares
-//! their times, and `tests/tools` their results.
+//! their times, and `tests/full/tools` their results.
 //!
 //! 1. Create the inputs that all targets of a tool share, from the files of this machine.
 //! 2. For each target, build an input root, write it to a new directory and upload it.

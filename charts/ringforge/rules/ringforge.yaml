@@ -1,5 +1,5 @@
 # Rules for Prometheus, for use as a file (rule_files) and by the chart (monitoring.rules). Each
-# alert links to its section in docs/alerts.md. tests/alerts.rs checks that a node has every series
+# alert links to its section in docs/alerts.md. tests/full/alerts.rs checks that a node has every series
 # used here.
 groups:
   - name: ringforge

@@ -215,11 +215,13 @@ async fn stream_view(
         _ => Some(raw),
     };
     let omitted = bytes.as_ref().map_or(0, |bytes| bytes.len().saturating_sub(STREAM_SHOWN_MAX));
+    let text =
+        bytes.zip(secrets).map(|(bytes, secrets)| secrets.mask_end(&bytes, STREAM_SHOWN_MAX));
     json!({
         "digest": digest.map(|digest| digest.to_string()),
         "size_bytes": size,
         "omitted_bytes": omitted,
-        "text": bytes.zip(secrets).map(|(bytes, secrets)| secrets.mask_end(&bytes, STREAM_SHOWN_MAX)),
+        "text": text,
     })
 }
 

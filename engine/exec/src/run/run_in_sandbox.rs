@@ -182,7 +182,7 @@ impl ActionRun<'_> {
         let (root, end) = self.stage_and_run(slot, staging, output)?;
         let Some(cause) = end.rerun_cause else { return Ok((root, end.outcome)) };
         let name = RERUN_CAUSES[cause.index()];
-        tracing::info!(action = %action.digest, cause = name, "running an action again with copies");
+        tracing::info!(action = %action.digest, cause = name, "running an action again");
         context.input_counters.repeated_runs[cause.index()].fetch_add(1, Ordering::Relaxed);
         context.learned_staging.remember(action, context.clock.now());
         // Its sandbox may have been killed just after the command exited.

@@ -2,7 +2,6 @@
 //! input, and a user that no other test has.
 #![expect(clippy::unwrap_used, reason = "a test's scene that cannot be set fails the test")]
 
-use std::fs::{self, File, Permissions};
 use std::io::{BufRead, BufReader, PipeReader, PipeWriter, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -11,6 +10,10 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
+use std::{
+    fs::{self, File, Permissions},
+    sync::LazyLock,
+};
 
 use rustix::process::{Pid, Signal, kill_process};
 use sandbox::{
@@ -36,8 +39,9 @@ const LINE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Nothing expires during a test, even if the machine stands still for seconds.
 const TIME_FACTOR: u32 = 30;
 
-/// Host users of the actions, far from those of any account.
-static NEXT_USER: AtomicU32 = AtomicU32::new(2_000_000);
+/// Host users of the actions, far from those of any account and of other test processes.
+static NEXT_USER: LazyLock<AtomicU32> =
+    LazyLock::new(|| AtomicU32::new(10_000_000 + std::process::id() * 100));
 
 pub(crate) struct SandboxFixture {
     directory: TempDir,

@@ -14,10 +14,14 @@ pub(crate) fn check(findings: &mut Findings, settings: &NodeSettings, in_use: bo
         TcpListener::bind(address)?;
         UdpSocket::bind(address).map(drop)
     };
-    let server = settings.server.listen;
-    report_port(findings, "server.listen", server, (tcp(server), in_use));
-    if let Some(address) = settings.metrics.listen {
-        report_port(findings, "metrics.listen", address, (tcp(address), in_use));
+    for (key, address) in [
+        ("server.listen", Some(settings.server.listen)),
+        ("http.listen", settings.http.listen),
+        ("metrics.listen", settings.metrics.listen),
+    ] {
+        if let Some(address) = address {
+            report_port(findings, key, address, (tcp(address), in_use));
+        }
     }
     if let Some(address) = settings.cluster.listen {
         report_port(findings, "cluster.listen", address, (both(address), in_use));

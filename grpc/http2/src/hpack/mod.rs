@@ -83,13 +83,6 @@ impl Decoder {
         Ok(bytes <= bytes_max)
     }
 
-    /// Decodes a block whose fields nobody needs. Returns how many there were.
-    pub fn count_fields(&mut self, block: &[u8]) -> Result<usize, InvalidBlock> {
-        let mut fields = Vec::new();
-        self.decode(block, &mut fields, usize::MAX)?;
-        Ok(fields.len())
-    }
-
     fn read_literal(
         &mut self,
         block: &mut &[u8],

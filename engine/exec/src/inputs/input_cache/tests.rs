@@ -1,5 +1,5 @@
 //! Tests of how much is written for a sequence of input roots, without a file system. That the
-//! kernel shows what was planned is tested in `tests/reapi/staging.rs`.
+//! kernel shows what was planned is tested in `tests/full/executor/staging.rs`.
 
 use super::{
     admission::Admission,

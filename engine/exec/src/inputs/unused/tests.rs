@@ -1,4 +1,4 @@
-//! The limits of samples, and lost events. tests/reapi/unused_inputs.rs has real actions.
+//! The limits of samples, and lost events. tests/full/executor/unused_inputs.rs has real actions.
 
 use super::{
     observation::Observation,

@@ -117,7 +117,7 @@ impl FakeServerState {
 pub(crate) fn free_port() -> u16 {
     const PORTS: Range<u16> = 10_000..15_000;
     static TAKEN: AtomicU16 = AtomicU16::new(0);
-    let first = std::process::id() * 50;
+    let first = std::process::id() * 53;
     let next = || first + u32::from(TAKEN.fetch_add(1, Ordering::Relaxed));
     std::iter::repeat_with(|| PORTS.start + (next() % PORTS.len() as u32) as u16)
         .take(PORTS.len())

@@ -1,0 +1,205 @@
+//! Remote workers on one node: who may be one, what they get, and how their results are checked.
+
+use crate::auth::{Fixture, bearer, connect};
+use prost::Message;
+use proto::{
+    longrunning::CancelOperationRequest,
+    node::{RecallRequest, RecallResponse},
+    reapi::{Command, ExecuteResponse, execution_stage::Value as Stage},
+    rpc,
+};
+use ringforge_tests::{
+    Node,
+    action::Job,
+    client::{Client, ExecutionStream},
+    cluster::{assert_succeeded, current_worker, worker_of},
+    eventually,
+    mock_worker::{MAC, MockWorker, response_with_output},
+    require_root,
+};
+use std::time::Duration;
+use tonic::Code;
+
+const ONLY_WORKERS: [(&str, &str); 2] =
+    [("EXECUTION__ENABLED", "false"), ("CLUSTER__POOLS", "mac")];
+
+fn mac_job() -> Job {
+    Job::shell("true").outputs(&["out"]).platform(&MAC)
+}
+
+async fn submit(client: &Client, job: &Job) -> ExecutionStream {
+    client.put(job.blobs()).await;
+    client.start(job.request()).await.unwrap()
+}
+
+async fn start(fixture: &Fixture, settings: &[(&str, &str)]) -> (Node, Client, MockWorker) {
+    let node = fixture.start_node(&[&ONLY_WORKERS, settings].concat());
+    let client = node.client().await;
+    client.put(["built".into()]).await;
+    let worker = MockWorker::new(&node.address(), "one");
+    (node, client, worker)
+}
+
+#[tokio::test]
+async fn a_worker_runs_actions_by_priority_and_identical_ones_once() {
+    let fixture = Fixture::new();
+    let (_node, client, mut worker) = start(&fixture, &[]).await;
+    let late = Job::shell("true").old_outputs(&["out"], &[]).platform(&MAC);
+    let urgent = mac_job().timeout(Duration::from_secs(77));
+    let waiting = submit(&client, &late).await;
+    client.put(urgent.blobs()).await;
+    let mut request = urgent.request();
+    request.execution_policy.get_or_insert_default().priority = -1;
+    let mut first = client.start(request).await.unwrap();
+    let work = worker.take_action().await;
+    let action = work.action.unwrap();
+    assert_eq!((work.action_digest, action.do_not_cache), (Some(urgent.digest()), true));
+    assert_eq!(action.timeout.map(|timeout| timeout.seconds), Some(77));
+    first.wait_for_stage(Stage::Executing).await;
+    assert_eq!(current_worker(&first), "worker:one");
+    let joined = submit(&client, &urgent).await;
+    worker.complete(response_with_output("built")).await;
+    for execution in [first, joined] {
+        assert_eq!(worker_of(assert_succeeded(&execution.finish().await.unwrap())), "worker:one");
+    }
+    assert!(client.run(&urgent).await.cached_result);
+
+    let command = worker.take_action().await.action.unwrap().command_digest.unwrap();
+    let command = Command::decode(client.read(&command).await.unwrap()).unwrap();
+    assert_eq!(command.output_paths, ["out"], "Buildbarn reads no other field");
+    let name = waiting.operation.name.clone();
+    client.operations.clone().cancel_operation(CancelOperationRequest { name }).await.unwrap();
+    worker.run_until_cancelled().await;
+}
+
+#[tokio::test]
+async fn a_bad_result_is_never_served_and_the_action_runs_again() {
+    let fixture = Fixture::new();
+    let (_node, client, mut worker) = start(&fixture, &[]).await;
+    let mut undeclared = response_with_output("built");
+    undeclared.result.as_mut().unwrap().output_files[0].path = "../out".to_owned();
+    let broken = rpc::Status { code: Code::Internal as i32, ..rpc::Status::default() };
+    let broken = ExecuteResponse { status: Some(broken), ..ExecuteResponse::default() };
+    let responses = [broken, ExecuteResponse::default(), undeclared, response_with_output("lost")];
+    let job = mac_job();
+    let execution = submit(&client, &job).await;
+    for response in responses {
+        worker.take_action().await;
+        worker.complete(response).await;
+    }
+    let status = execution.finish().await.unwrap().status.unwrap();
+    let is_explained = ["on worker:one", "has not uploaded"].map(|t| status.message.contains(t));
+    assert_eq!(is_explained, [true; 2], "{status:?}");
+    client.put(["lost".into()]).await;
+    let again = submit(&client, &job).await;
+    assert_eq!(worker.take_action().await.action_digest, Some(job.digest()));
+    worker.complete(response_with_output("built")).await;
+    assert!(!assert_succeeded(&again.finish().await.unwrap()).cached_result);
+}
+
+#[tokio::test]
+async fn the_action_of_a_restarted_or_silent_worker_runs_again() {
+    let fixture = Fixture::new();
+    let (node, client, mut worker) = start(&fixture, &[]).await;
+    let job = mac_job();
+    let execution = submit(&client, &job).await;
+    for _restart in 0..2 {
+        assert_eq!(worker.take_action().await.action_digest, Some(job.digest()));
+    }
+    let mut other = MockWorker::new(&node.address(), "two");
+    other.take_action().await;
+    other.complete(response_with_output("built")).await;
+    assert_eq!(worker_of(assert_succeeded(&execution.finish().await.unwrap())), "worker:two");
+    assert!(node.log().contains("has not called for 20s"), "{}", node.log());
+}
+
+#[tokio::test]
+async fn a_worker_needs_the_grant_for_its_pool_and_its_results_can_be_recalled() {
+    let fixture = Fixture::new();
+    let tokens = fixture.write_tokens(&["mac", "ci"]);
+    let grants = "anonymous main read+write_cas+execute, anonymous release read+write_cas+execute, \
+                  ci * all, mac main read+write_cas+worker:mac";
+    let node = fixture.start_node(
+        &[&ONLY_WORKERS[..], &[("AUTH__TOKENS", &tokens), ("AUTH__GRANTS", grants)]].concat(),
+    );
+    let mut worker = MockWorker::new(&node.address(), "one");
+    for (name, pool, code) in [
+        (None, "mac", Code::Unauthenticated),
+        (Some("ci"), "mac", Code::PermissionDenied),
+        (Some("mac"), "release", Code::PermissionDenied),
+    ] {
+        let mut other = worker.clone();
+        other.request.platform.as_mut().unwrap().properties[1].value = pool.to_owned();
+        other.authorization = name.map(bearer);
+        let refused = other.call().await.unwrap_err();
+        assert_eq!(refused.code(), code, "{refused:?}");
+        assert!(refused.message().contains(&format!("worker:{pool}")), "{refused:?}");
+    }
+    let (client, job) = (node.client().await, mac_job());
+    let ci = connect(&node, Some(&bearer("ci"))).await;
+    crate::auth::cluster::put(&ci, [job.blobs(), vec!["built".into()]].concat()).await;
+    let in_instance = |name: &str| proto::reapi::ExecuteRequest {
+        instance_name: name.to_owned(),
+        ..job.request()
+    };
+    let execution = client.start(in_instance("main")).await.unwrap();
+    worker.authorization = Some(bearer("mac"));
+    assert_eq!(worker.take_action().await.instance_name_suffix, "main");
+    let refused = client.execute_status(in_instance("release")).await;
+    assert!(refused.message.contains("do not serve this instance"), "{refused:?}");
+    worker.complete(response_with_output("built")).await;
+    assert_succeeded(&execution.finish().await.unwrap());
+    for (caller, node) in [("token:mac", ""), ("anonymous", ""), ("", "worker:one")] {
+        let (caller, node) = (caller.to_owned(), node.to_owned());
+        let recall = RecallRequest { caller, node, dry_run: true, ..RecallRequest::default() };
+        let found = ci.call("/ringforge.v1.Results/Recall", recall.encode_to_vec().into()).await;
+        assert_eq!(RecallResponse::decode(found.unwrap()).unwrap().selected, 1, "{recall:?}");
+    }
+}
+
+#[tokio::test]
+async fn malformed_and_oversized_calls_get_a_clear_error() {
+    let fixture = Fixture::new();
+    let (_node, _client, worker) = start(&fixture, &[]).await;
+    type Change = fn(&mut proto::remote_worker::SynchronizeRequest);
+    let cases: [(Change, &str); 7] = [
+        (|call| call.worker_id.clear(), "workerId must name the machine"),
+        (|call| drop(call.worker_id.insert("a".into(), "\n".into())), "control characters"),
+        (|call| drop(call.worker_id.insert("a".into(), "a".repeat(300))), "256 bytes"),
+        (|call| call.current_state = None, "current_state"),
+        (|call| call.instance_name_prefix = "a//b".into(), "not a valid instance name"),
+        (|call| call.platform.as_mut().unwrap().properties[0].value = "a".repeat(5000), "4096"),
+        (|call| call.instance_name_prefix = "a".repeat(9 << 20), "server.message_bytes_max"),
+    ];
+    for (change, expected) in cases {
+        let mut worker = worker.clone();
+        change(&mut worker.request);
+        let refused = worker.call().await.unwrap_err();
+        assert!(refused.message().contains(expected), "{refused:?}");
+    }
+    let fixture = Fixture::new();
+    let cache = fixture.start_node(&ONLY_WORKERS[..1]);
+    let refused = MockWorker::new(&cache.address(), "one").call().await.unwrap_err();
+    assert!(refused.message().contains("cluster.pools"), "{refused:?}");
+}
+
+#[tokio::test]
+async fn a_standalone_executor_takes_workers_without_a_setting_and_waits_for_them_to_stop() {
+    require_root!();
+    let fixture = Fixture::new();
+    let node = fixture.start_node(&[]);
+    let client = node.client().await;
+    client.put(["built".into()]).await;
+    assert_eq!(client.expect_failure(&mac_job()).await.code, Code::FailedPrecondition as i32);
+    let mut worker = MockWorker::new(&node.address(), "one");
+    worker.request.prefer_being_idle = true;
+    worker.call().await.unwrap();
+    worker.request.prefer_being_idle = false;
+    let execution = submit(&client, &mac_job()).await;
+    worker.take_action().await;
+    assert_eq!(client.stdout(&Job::shell("uname")).await, "Linux\n");
+    node.signal("TERM");
+    eventually("the node drains", async || node.log().contains("draining executions")).await;
+    worker.complete(response_with_output("built")).await;
+    assert_succeeded(&execution.finish().await.unwrap());
+}

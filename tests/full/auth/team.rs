@@ -1,0 +1,200 @@
+//! `ringforge init`, `invite`, `login` and the commands around them, without a build tool.
+
+use ringforge_tests::{
+    Node, binary,
+    docs::{Page, Shell},
+    free_port, require_root, until,
+};
+use std::{fs, net::SocketAddr, process::Command};
+
+/// The home directory is that of the operator and of the user.
+struct Team {
+    node: Node,
+    shell: Shell,
+}
+
+impl Team {
+    fn start(settings: &[(&str, &str)]) -> Self {
+        let shell = Shell::default();
+        let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
+        shell.run(&format!("ringforge init --host localhost --listen {address} >admin"));
+        let mut serve = Command::new(binary());
+        serve.current_dir(shell.home());
+        let settings = [&[("EXECUTION__ENABLED", "false")], settings].concat();
+        let node = Node::start_with_command(serve, &shell.home().join("data"), address, &settings);
+        Self { node, shell }
+    }
+
+    /// The output of a command that must fail.
+    fn error_of(&self, command: &str) -> String {
+        self.shell.run(&format!("! {{ {command}; }}"))
+    }
+
+    fn assert_errors(&self, rows: &[(&str, &str)]) {
+        for (command, expected) in rows {
+            let error = self.error_of(command);
+            assert!(error.contains(expected) && !error.contains("rf_"), "{command}: {error}");
+        }
+    }
+}
+
+#[test]
+fn init_writes_private_files_and_changes_nothing_if_it_fails() {
+    let shell = Shell::default();
+    shell.run("umask 0; ringforge init --host a.example");
+    let modes = shell.run("stat -c %a ringforge-config{,/*}");
+    assert_eq!(modes, format!("700\n{}", "600\n".repeat(6)));
+    shell.run("mkdir used; touch used/tokens");
+    let files = || shell.run("find . -type f -exec sha256sum {} + | sort; find . | sort");
+    let before = files();
+    let own = "--directory own --certificate ringforge-config/node.pem --key ringforge-config";
+    for (arguments, expected) in [
+        ("--host a.example", "config.yaml exists"),
+        ("--host a.example --directory used", "tokens exists"),
+        ("--host https://a --directory new", "without scheme or port"),
+        ("--host a.example --directory new >/dev/full", "No space left"),
+        (&format!("--host b.example {own}/node.key"), "is not valid for b.example"),
+        (&format!("--host a.example {own}/ca.key"), "is not the private key"),
+    ] {
+        let error = shell.run(&format!("! ringforge init {arguments}"));
+        assert!(error.contains(expected), "{arguments}: {error}");
+        assert_eq!(files(), before, "{arguments}");
+    }
+    let invitation = shell.run(&format!("ringforge init --host a.example {own}/node.key"));
+    assert!(invitation.starts_with("ringforge://a.example:8980/sha256-"), "{invitation}");
+}
+
+#[test]
+fn a_configuration_of_another_user_in_a_shared_directory_is_not_used() {
+    require_root!();
+    let shell = Shell::default();
+    for (setup, is_used) in [
+        ("ringforge init --host localhost", true),
+        ("chown 65534 ringforge-config", false),
+        ("chown 65534 .", true),
+    ] {
+        shell.run(setup);
+        assert_eq!(shell.run("ringforge config print").contains("node.pem"), is_used, "{setup}");
+    }
+}
+
+#[test]
+fn members_are_invited_listed_and_revoked_on_a_running_node() {
+    let team = Team::start(&[]);
+    team.shell.run(
+        "printf '# kept' >>ringforge-config/tokens; chmod 640 ringforge-config/tokens\n\
+         for n in $(seq 8); do ringforge invite ci$n --role ci >ci$n & done; wait\n\
+         printf 'build --jobs=1' >.bazelrc\n\
+         ringforge invite alice >alice; ringforge login <alice; ringforge login $(cat alice)",
+    );
+    let bazelrc = team.shell.run("cat .bazelrc .config/ringforge/bazelrc");
+    assert!(bazelrc.starts_with("build --jobs=1\ntry-import "), "{bazelrc}");
+    assert_eq!(bazelrc.matches("try-import").count(), 1);
+    assert!(bazelrc.contains("--remote_cache=grpcs://") && bazelrc.contains("--noremote_upload"));
+    assert!(team.shell.run("ringforge status").contains("token:alice"));
+    assert!(team.shell.run("ringforge doctor --node").contains("a blob was stored"));
+    team.assert_errors(&[
+        ("ringforge invite alice", "already has a token"),
+        ("ringforge invite bob --role owner", "admin, ci, developer, reader"),
+        ("ringforge invite 'a b'", "must not contain spaces"),
+        ("RINGFORGE__AUTH__GRANTS=[] ringforge invite bob", "every token may do everything"),
+        ("ringforge revoke bob", "bob has no token"),
+        ("ringforge cluster", "token:alice does not have admin"),
+        ("ringforge explain", "none of the recent builds is yours"),
+    ]);
+
+    let output = team.shell.run(&Page::read("docs/team.md").code("Maintenance", "sh").concat());
+    assert!(output.contains("alice  developer  read+write_cas+execute\n"), "{output}");
+    assert_eq!(output.matches(" ci ").count(), 8, "{output}");
+    until("alice is refused", || {
+        team.shell.run("ringforge status || true").contains("token is unknown")
+    });
+    until("the new certificate is loaded", || {
+        team.node.log().contains("reloaded the certificates")
+    });
+    assert!(team.shell.run("ringforge login <ci1").contains("as token:ci1"));
+    let file = team.shell.run("stat -c %a ringforge-config/tokens; cat ringforge-config/tokens");
+    assert!(file.starts_with("640\n") && file.contains("\n# kept\n"), "{file}");
+    assert_eq!(team.shell.run("ringforge logout >/dev/null; ls .config/ringforge"), "");
+}
+
+#[test]
+fn a_login_that_fails_names_the_cause_and_keeps_the_previous_one() {
+    let team = Team::start(&[("SERVER__INSTANCES", "main")]);
+    let listen = team.node.address();
+    team.shell.run(&format!(
+        "RINGFORGE__SERVER__INSTANCES=main ringforge invite alice | ringforge login\n\
+         ringforge init --host localhost --listen {listen} --directory other >other.txt"
+    ));
+    team.assert_errors(&[
+        ("ringforge login <other.txt", "the token was not sent"),
+        ("sed s/localhost/127.0.0.1/ admin | ringforge login", "use a host name from"),
+        ("sed -E 's/:[0-9]+/:1/' admin | ringforge login", "start the node"),
+        ("sed -E 's/sha256-[0-9a-f]+/tls/' admin | ringforge login", "--ca FILE"),
+        ("sed -E 's/rf_.{8}/rf_00000000/' admin | ringforge login", "was revoked"),
+        ("head -c 120 admin | ringforge login", "copy all of it"),
+        ("ringforge login localhost:8980", "not an invitation"),
+    ]);
+    let status = team.shell.run("ringforge status --json");
+    assert!(status.contains("token:alice") && status.contains(r#""instance": "main""#), "{status}");
+    fs::write(team.shell.home().join(".config/ringforge/login.json"), "{").unwrap();
+    team.assert_errors(&[("ringforge status", "it is damaged")]);
+    team.shell.run("ringforge logout");
+}
+
+#[test]
+fn a_token_goes_only_to_its_node_and_each_failure_names_its_remedy() {
+    let team = Team::start(&[]);
+    let port = team.node.port();
+    let digest = format!("{}/1", "0".repeat(64));
+    let commands = [
+        "status",
+        "build",
+        "explain",
+        "flaky",
+        "unused-inputs",
+        "cluster",
+        "drain",
+        "decommission n1",
+        "bench",
+        "run true",
+        &format!("explain {digest} {digest}"),
+        &format!("trace {digest}"),
+        &format!("delete {digest}"),
+    ];
+    for command in commands {
+        let (name, rest) = command.split_once(' ').unwrap_or((command, ""));
+        let separator = if name == "run" { "--" } else { "" };
+        let line = |flags: &str| format!("ringforge {name} --node {flags} {separator} {rest}");
+        team.assert_errors(&[
+            (&line("127.0.0.1:1"), "start the node"),
+            (&line(&format!("localhost:{port}")), "use grpcs://"),
+            (&line(&format!("grpcs://localhost:{port}")), "--ca FILE"),
+            (
+                &line(&format!("grpcs://localhost:{port} --ca ringforge-config/ca.pem")),
+                "--token-file",
+            ),
+        ]);
+    }
+
+    let variables = format!(
+        "export RINGFORGE_NODE=grpcs://localhost:{port} RINGFORGE_CA=ringforge-config/ca.pem \
+         RINGFORGE_TOKEN=$(sed 's,.*/,,' admin)"
+    );
+    team.shell.run("ringforge renew --host 127.0.0.1");
+    until("the new certificate is loaded", || {
+        team.node.log().contains("reloaded the certificates")
+    });
+    for setup in [&*variables, "ringforge login <admin"] {
+        assert!(team.shell.run(&format!("{setup}; ringforge status")).contains("token:admin"));
+        let other = format!(
+            "{setup}; ringforge status --node grpcs://127.0.0.1:{port} --ca ringforge-config/ca.pem"
+        );
+        team.assert_errors(&[(&other, "requires credentials")]);
+        let get = |uri: &str| {
+            team.shell.run(&format!(r#"{setup}; echo '{{"uri": "{uri}"}}' | ringforge get"#))
+        };
+        assert!(get(&format!("https://localhost:{port}/a.Service")).contains("Bearer rf_"));
+        assert!(get("https://localhost/file.zip").contains(r#""headers":{}"#));
+    }
+}

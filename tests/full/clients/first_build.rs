@@ -1,0 +1,121 @@
+//! From an empty directory to a build over TLS on another host and its page in a browser, with the
+//! commands of the README and docs/team.md. No file is edited.
+
+use crate::clients::bazel_9;
+use ringforge_tests::{
+    browser::Browser,
+    cache_servers::find_installed_program,
+    docs::{Page, Shell},
+    network::Network,
+    require_root, skip, until,
+};
+use std::fs;
+
+const BUILD: &str = r#"
+load("//:rules.bzl", "shell")
+shell(name = "main", src = "in.txt", command = "cp $2 $1")
+"#;
+
+fn without_comments(block: &str) -> Vec<&str> {
+    block.lines().map(|line| line.split('#').next().unwrap().trim()).collect()
+}
+
+fn word_after<'a>(text: &'a str, start: &str) -> &'a str {
+    let (_, rest) = text.split_once(start).unwrap_or_else(|| panic!("no {start} in {text}"));
+    rest.split_whitespace().next().unwrap()
+}
+
+fn write_workspace(laptop: &Shell) {
+    bazel_9::write_offline_workspace(|name, text| laptop.write(&format!("work/{name}"), text));
+    for (name, text) in
+        [("MODULE.bazel", ""), ("BUILD", ""), ("app/BUILD", BUILD), ("app/in.txt", "1")]
+    {
+        laptop.write(&format!("work/{name}"), text);
+    }
+}
+
+/// Returns the lines of the page `/setup`.
+fn log_in_with_browser(link: &str, invitation: &str) -> String {
+    let mut browser = Browser::start();
+    browser.accept_any_certificate();
+    browser.open(link);
+    browser.evaluate(&format!("document.querySelector('[type=password]').value = '{invitation}'"));
+    browser.click("form.login button");
+    assert_eq!(browser.evaluate("location.href"), link);
+    assert_eq!(
+        browser.evaluate("performance.getEntriesByType('navigation')[0].nextHopProtocol"),
+        "h2"
+    );
+    let text = browser.evaluate("document.body.innerText").to_string();
+    assert!(text.contains("//app:main") && text.contains("token:alice"), "{text}");
+    browser.click("a[href='/setup']");
+    assert_eq!(browser.errors, [""; 0]);
+    browser.evaluate("document.querySelector('pre').textContent").as_str().unwrap().to_owned()
+}
+
+#[test]
+fn four_commands_lead_to_a_build_over_tls_and_its_page() {
+    let Some(bazel) = find_installed_program("bazel-9", "bazel") else {
+        return skip("run scripts/install bazel-9");
+    };
+    require_root!();
+    let manual = Page::read("docs/team.md").code("Set up", "sh").concat();
+    let [init, serve, invite, login, build] = without_comments(&manual)[..] else {
+        panic!("{manual}")
+    };
+    assert_eq!(
+        without_comments(&Page::read("README.md").code("", "sh")[2]),
+        [init, serve, invite, login]
+    );
+
+    let network = Network::new(1);
+    let (server, laptop) = (Shell::default(), Shell::with_programs(&[bazel]));
+    let on_server = |script: &str| network.host(1).enter(|| server.run(script));
+    let on_laptop =
+        |script: &str| network.client().enter(|| laptop.run(&format!("cd work\n{script}")));
+    write_workspace(&laptop);
+
+    let host = network.host(1).v4().to_string();
+    on_server(&init.replace("cache.example", &host));
+    on_server(&format!("RINGFORGE__STORE__FREE_BYTES_MIN=0 {serve} >node.log 2>&1 &"));
+    let log = || fs::read_to_string(server.home().join("node.log")).unwrap_or_default();
+    until("the node serves", || log().contains(&format!("https://{host}:8980/")));
+    let invitation = on_server(invite).lines().next().unwrap().to_owned();
+    assert!(on_laptop(&login.replace("INVITATION", &invitation)).contains("as token:alice"));
+    let output = on_laptop(build);
+    assert!(output.contains("1 remote") && !output.contains("WARNING"), "{output}");
+    let link = word_after(&output, "Streaming build results to: ");
+    let token = invitation.rsplit('/').next().unwrap();
+    assert!(!on_laptop("cat ~/.bazelrc ~/.config/ringforge/bazelrc").contains(token));
+
+    // Its test action is no build of Alice's.
+    on_laptop("ringforge doctor --node");
+    let id = link.rsplit('/').next().unwrap();
+    for command in ["status", "build latest", &format!("build {link}"), "explain || test $? = 1"] {
+        assert!(on_laptop(&format!("ringforge {command}")).contains(id), "{command}");
+    }
+
+    let lines = network.client().enter(|| log_in_with_browser(link, &invitation));
+
+    // A role without uploads or execution gets the result, and its build has a page too.
+    let reader = on_server("ringforge invite bob --role reader").lines().next().unwrap().to_owned();
+    let output = on_laptop(&format!("ringforge login {reader}; bazel clean; {build}"));
+    assert!(
+        output.contains("1 remote cache hit") && output.contains("Streaming build"),
+        "{output}"
+    );
+
+    // Without the binary, as on macOS.
+    laptop.write("work/app/in.txt", "2");
+    laptop.write(".bazelrc", &lines.replace("TOKEN", token));
+    let output = on_laptop(&format!(
+        "curl -sSfk -H 'Authorization: Bearer {token}' -O https://{host}:8980/setup/ca.pem\n\
+         ringforge logout; bazel shutdown; {build}"
+    ));
+    assert!(output.contains("1 remote") && output.contains("Streaming build"), "{output}");
+
+    on_server("ringforge revoke alice");
+    until("the node reloads its tokens", || log().matches("reloaded tokens").count() == 3);
+    let output = on_laptop(&format!("echo 3 >app/in.txt; ! {build}"));
+    assert!(output.contains("the bearer token is unknown"), "{output}");
+}

@@ -1,0 +1,256 @@
+//! Tests of the shared cache while the cluster is not well: a node joins under load, the network
+//! splits, a node hangs or is full.
+
+use crate::cluster::shared_cache::{
+    BLOBS, CACHE_ONLY, assert_all_found, count_own, find_result, put_result, result_with, texts,
+    wait_until_shared,
+};
+use bytes::Bytes;
+use proto::{
+    bytestream::WriteRequest,
+    reapi::{Digest, SpliceBlobRequest, digest_function::Value as Function},
+};
+use ringforge_tests::{
+    Node,
+    client::{Client, blob_name, digest, digest_by},
+    cluster::{Cluster, Settings},
+    eventually, free_address,
+    network::Network,
+    random_bytes, require_root,
+};
+use tokio::sync::watch;
+
+/// Results that a test writes.
+const RESULTS: usize = 15;
+
+fn cache_only() -> Settings {
+    CACHE_ONLY.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
+}
+
+fn actions(of: &str) -> Vec<Digest> {
+    texts(of).iter().take(RESULTS).map(|text| digest(text)).collect()
+}
+
+/// Writes through one node, and asserts that a client of another one finds all of it at once. Goes
+/// on until it is stopped, and returns what it has written.
+async fn write_and_find(
+    name: &str,
+    writer: Client,
+    reader: Client,
+    stopped: watch::Receiver<bool>,
+) -> Vec<Digest> {
+    let mut written = Vec::new();
+    for round in 0.. {
+        if *stopped.borrow() {
+            break;
+        }
+        let blobs = (0..8).map(|number| Bytes::from(format!("{name} {round} {number}")));
+        let digests = writer.put(blobs).await;
+        let action = digest(format!("an action of {name} {round}").as_bytes());
+        put_result(&writer, "", &action, result_with(&digests[0], round)).await;
+        assert_eq!(find_result(&reader, "", &action).await, Some(round), "{name}");
+        assert_eq!(reader.find_missing(digests.clone()).await.unwrap(), [], "{name} {round}");
+        written.extend(digests);
+    }
+    written
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_joins_under_load_takes_its_part_and_nothing_is_missing_meanwhile() {
+    let mut cluster = Cluster::prepare(3, |_| cache_only());
+    cluster.restart(1);
+    cluster.restart(2);
+    wait_until_shared(&cluster).await;
+    let mut written = cluster.client(1).put(texts("before")).await;
+    let (stop, stopped) = watch::channel(false);
+    let clients = [("one", 1, 2), ("two", 2, 1)].map(|(name, writer, reader)| {
+        let (writer, reader) = (cluster.client(writer), cluster.client(reader));
+        tokio::spawn(write_and_find(name, writer, reader, stopped.clone()))
+    });
+    cluster.restart(3);
+    eventually("the new node has taken its part", async || {
+        count_own(&cluster.client(3), &written).await >= BLOBS as usize / 3
+    })
+    .await;
+    stop.send_replace(true);
+    for client in clients {
+        written.extend(client.await.expect("the client misses nothing"));
+    }
+    cluster.wait_until_copied().await;
+    for node in 1..=3 {
+        assert_eq!(cluster.client(node).find_missing(written.clone()).await.unwrap(), []);
+    }
+}
+
+#[test]
+fn both_sides_of_a_split_serve_and_the_newer_results_win_when_it_heals() {
+    require_root!();
+    let across = || [1, 2].into_iter().flat_map(|i| [3, 4, 5].map(|j| (i, j)));
+    let network = Network::new(5);
+    let cluster = Cluster::start_on_network_with(&network, 5, None, &CACHE_ONLY);
+    network.client().run(async || {
+        wait_until_shared(&cluster).await;
+        across().for_each(|(i, j)| network.cut_pair(i, j));
+        cluster.wait_until_copied_among(&[1, 2]).await;
+        cluster.wait_until_copied_among(&[3, 4, 5]).await;
+        let sides = [cluster.client(1), cluster.client(3)];
+        let outputs = [sides[0].put(texts("one")).await, sides[1].put(texts("other")).await];
+        let actions = actions("action");
+        // Each side is the last to write every second result.
+        let last_writer = |number: usize| number % 2;
+        for (number, action) in actions.iter().enumerate() {
+            for side in [1 - last_writer(number), last_writer(number)] {
+                let result = result_with(&outputs[side][number], i32::try_from(side).unwrap());
+                put_result(&sides[side], "", action, result).await;
+            }
+        }
+        for (side, node) in [(0, 2), (1, 4), (1, 5)] {
+            let client = cluster.client(node);
+            assert_all_found(&client, &outputs[side]).await;
+            for action in &actions {
+                let found = find_result(&client, "", action).await;
+                assert_eq!(found, i32::try_from(side).ok(), "n{node}");
+            }
+        }
+        across().for_each(|(i, j)| network.heal_pair(i, j));
+        cluster.wait_until_copied().await;
+        for node in 1..=5 {
+            let client = cluster.client(node);
+            assert_all_found(&client, &outputs.concat()).await;
+            for (number, action) in actions.iter().enumerate() {
+                let found = find_result(&client, "", action).await;
+                assert_eq!(found, i32::try_from(last_writer(number)).ok(), "n{node} {number}");
+            }
+        }
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_hangs_costs_no_hit() {
+    let cluster = Cluster::start(3, &CACHE_ONLY);
+    wait_until_shared(&cluster).await;
+    let first = cluster.client(1);
+    let digests = first.put(texts("before")).await;
+    let actions = actions("action");
+    for (action, output) in actions.iter().zip(&digests) {
+        put_result(&first, "", action, result_with(output, 7)).await;
+    }
+    cluster.wait_until_copied().await;
+    cluster.node(2).signal("STOP");
+    let third = cluster.client(3);
+    for action in &actions {
+        assert_eq!(find_result(&third, "", action).await, Some(7));
+    }
+    assert_all_found(&third, &digests).await;
+    // What is written meanwhile is found at once, and by the node that hung when it goes on.
+    let later = third.put(texts("meanwhile")).await;
+    assert_all_found(&first, &later).await;
+    cluster.node(2).signal("CONT");
+    cluster.wait_until_copied().await;
+    assert_all_found(&cluster.client(2), &[digests, later].concat()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_node_costs_no_hit() {
+    // No disk has so much free space, so the store of the third node accepts nothing.
+    let full = ("STORE__FREE_BYTES_MIN".to_owned(), "1000TiB".to_owned());
+    // Nor does the second one wait for its copies.
+    let waits = ("CLUSTER__WRITE".to_owned(), "sync".to_owned());
+    let cluster = Cluster::start_each(3, |i| match i {
+        2 => [cache_only(), vec![waits.clone()]].concat(),
+        3 => [cache_only(), vec![full.clone()]].concat(),
+        _ => cache_only(),
+    });
+    let clients = [1, 2, 3].map(|node| cluster.client(node));
+    let early = clients[0].put(texts("early")).await;
+    for client in &clients {
+        eventually("the nodes know each other", async || {
+            client.find_missing(early.clone()).await.unwrap().is_empty()
+        })
+        .await;
+    }
+    let actions = actions("action");
+    for (writer, of) in clients[..2].iter().zip(["one", "two"]) {
+        let digests = writer.put(texts(of)).await;
+        for (action, output) in actions.iter().zip(&digests) {
+            put_result(writer, of, action, result_with(output, 7)).await;
+        }
+        for client in &clients[..2] {
+            for action in &actions {
+                assert_eq!(find_result(client, of, action).await, Some(7));
+            }
+            assert_all_found(client, &digests).await;
+        }
+        assert_eq!(find_result(&clients[2], of, &actions[0]).await, Some(7));
+        assert_all_found(&clients[2], &digests).await;
+    }
+    // What clients of the full node write goes to the others.
+    let small = clients[2].put(texts("small")).await;
+    let large = random_bytes("large", 5_000_000);
+    write_large(&clients[2], &large).await;
+    let halves = [random_bytes("first half", 1_500_000), random_bytes("second half", 900_000)];
+    let spliced = Bytes::from(halves.concat());
+    let splice = SpliceBlobRequest {
+        blob_digest: Some(digest(&spliced)),
+        chunk_digests: clients[2].put(halves).await,
+        ..Default::default()
+    };
+    clients[2].cas.clone().splice_blob(splice).await.unwrap();
+    put_result(&clients[2], "full", &actions[0], result_with(&small[0], 7)).await;
+    for client in &clients {
+        assert_eq!(find_result(client, "full", &actions[0]).await, Some(7));
+        assert_all_found(client, &small).await;
+        for blob in [&large, &spliced] {
+            assert!(client.read(&digest(blob)).await.unwrap() == *blob);
+        }
+    }
+}
+
+/// A full node has nothing from which it could write upstream later.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_node_writes_upstream_what_it_forwards() {
+    let http = free_address();
+    let settings = [("HTTP__LISTEN", &*http), ("EXECUTION__ENABLED", "false")];
+    let upstream = Node::temporary(&settings);
+    let full = [("STORE__FREE_BYTES_MIN", "1000TiB"), ("BACKING__URL", &format!("http://{http}"))];
+    let full = full.map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let cluster = Cluster::start_each(2, |i| match i {
+        2 => [cache_only(), full.to_vec()].concat(),
+        _ => cache_only(),
+    });
+    let clients = [1, 2].map(|node| cluster.client(node));
+    let early = clients[0].put(texts("early")).await;
+    eventually("the full node knows the other one", async || {
+        clients[1].find_missing(early.clone()).await.unwrap().is_empty()
+    })
+    .await;
+    let blob = random_bytes("upstream", 3_000_000);
+    // An HTTP cache has no blobs by BLAKE3: only the nodes keep them.
+    for function in [Function::Sha256, Function::Blake3] {
+        write_large_by(function, &clients[1], &blob).await;
+        let written = digest_by(function, &blob);
+        assert!(clients[0].read_by(function, &written).await.unwrap() == blob, "{function:?}");
+    }
+    let upstream = Client::connect_lazy(&upstream.address());
+    assert!(upstream.read(&digest(&blob)).await.unwrap() == blob);
+}
+
+async fn write_large(client: &Client, blob: &Bytes) {
+    write_large_by(Function::Sha256, client, blob).await;
+}
+
+/// Uploads a blob in several messages.
+async fn write_large_by(function: Function, client: &Client, blob: &Bytes) {
+    let written = digest_by(function, blob);
+    let starts = (0..blob.len()).step_by(1 << 20);
+    let messages = starts.map(|start| {
+        let end = blob.len().min(start + (1 << 20));
+        WriteRequest {
+            resource_name: format!("uploads/u/{}", blob_name(function, &written)),
+            write_offset: i64::try_from(start).unwrap(),
+            finish_write: end == blob.len(),
+            data: blob.slice(start..end),
+        }
+    });
+    assert_eq!(client.write(messages.collect()).await.unwrap(), written.size_bytes);
+}

@@ -1,0 +1,146 @@
+//! A result that is deleted on one node is deleted on all.
+
+use crate::cluster::shared_cache::{
+    CACHE_ONLY, find_result, put_result, result_with, texts, wait_until_shared,
+};
+use bytes::Bytes;
+use proto::{
+    node::{DeleteResultsRequest, DeleteResultsResponse, results_client::ResultsClient},
+    reapi::{
+        ActionResult, Digest, GetActionResultRequest, OutputDirectory, OutputFile, Tree,
+        UpdateActionResultRequest,
+    },
+};
+use ringforge_tests::{
+    client::{Client, digest},
+    cluster::Cluster,
+    eventually,
+};
+use tonic::Code;
+
+async fn store(client: &Client, instance: &str, action: &Digest, result: &ActionResult) {
+    let request = UpdateActionResultRequest {
+        instance_name: instance.to_owned(),
+        action_digest: Some(action.clone()),
+        action_result: Some(result.clone()),
+        ..Default::default()
+    };
+    client.action_cache.clone().update_action_result(request).await.unwrap();
+}
+
+async fn is_stored(client: &Client, instance: &str, action: &Digest) -> bool {
+    let request = GetActionResultRequest {
+        instance_name: instance.to_owned(),
+        action_digest: Some(action.clone()),
+        ..Default::default()
+    };
+    match client.action_cache.clone().get_action_result(request).await {
+        Ok(_) => true,
+        Err(status) => {
+            assert_eq!(status.code(), Code::NotFound, "{status}");
+            false
+        }
+    }
+}
+
+async fn delete(client: &Client, request: DeleteResultsRequest) -> DeleteResultsResponse {
+    ResultsClient::new(client.channel.clone()).delete(request).await.unwrap().into_inner()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deleted_result_does_not_return_with_a_node_that_was_away() {
+    let mut cluster = Cluster::start(3, &CACHE_ONLY);
+    wait_until_shared(&cluster).await;
+    let first = cluster.client(1);
+    let output = first.put([Bytes::from_static(b"an output")]).await.remove(0);
+    // Enough that each node is a replica of some.
+    let actions: Vec<Digest> = texts("deleted").iter().take(12).map(|text| digest(text)).collect();
+    for action in &actions {
+        put_result(&first, "main", action, result_with(&output, 3)).await;
+    }
+    cluster.wait_until_copied().await;
+    cluster.kill(3);
+    for action in &actions {
+        let request = DeleteResultsRequest {
+            instance_name: "main".to_owned(),
+            action_digest: Some(action.clone()),
+            ..Default::default()
+        };
+        assert!(delete(&first, request).await.deleted > 0);
+    }
+    cluster.restart(3);
+    cluster.wait_until_copied().await;
+    for node in 1..=3 {
+        for action in &actions {
+            assert_eq!(find_result(&cluster.client(node), "main", action).await, None, "n{node}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn results_are_deleted_on_all_nodes() {
+    // Each node has its own, so that they can be counted.
+    let settings = [("EXECUTION__ENABLED", "false"), ("CLUSTER__SHARE", "false")];
+    let cluster = Cluster::start(3, &settings);
+    let clients = [1, 2, 3].map(|i| cluster.client(i));
+    let (bad, good) = (Bytes::from_static(b"a bad output"), Bytes::from_static(b"a good output"));
+    let file = |content: &Bytes| OutputFile {
+        path: "out".to_owned(),
+        digest: Some(digest(content)),
+        ..Default::default()
+    };
+    let with_file =
+        |content| ActionResult { output_files: vec![file(content)], ..Default::default() };
+    let mut tree = Tree::default();
+    tree.root.get_or_insert_default().files.push(proto::reapi::FileNode {
+        name: "out".to_owned(),
+        digest: Some(digest(&bad)),
+        ..Default::default()
+    });
+    for client in &clients {
+        client.put([bad.clone(), good.clone()]).await;
+    }
+    let one = digest(b"one action");
+    eventually("the first node deletes on the others", async || {
+        for client in &clients {
+            store(client, "main", &one, &with_file(&good)).await;
+        }
+        let request = DeleteResultsRequest {
+            instance_name: "main".to_owned(),
+            action_digest: Some(one.clone()),
+            ..Default::default()
+        };
+        let deletion = delete(&clients[0], request).await;
+        assert!(!is_stored(&clients[0], "main", &one).await);
+        // A node that was heard of and has not told its address yet.
+        deletion.failures.is_empty() && deletion.deleted == 3
+    })
+    .await;
+    for client in &clients {
+        assert!(!is_stored(client, "main", &one).await);
+    }
+
+    // By an output, which may be a file in a directory.
+    for client in &clients {
+        let tree = client.put_message(&tree).await;
+        let directory = OutputDirectory {
+            path: "dir".to_owned(),
+            tree_digest: Some(tree),
+            ..Default::default()
+        };
+        let with_tree =
+            ActionResult { output_directories: vec![directory], ..ActionResult::default() };
+        store(client, "", &digest(b"file"), &with_file(&bad)).await;
+        store(client, "main", &digest(b"tree"), &with_tree).await;
+        store(client, "", &digest(b"other"), &with_file(&good)).await;
+    }
+    let hash_alone = Digest { size_bytes: 0, ..digest(&bad) };
+    let request = DeleteResultsRequest { output_digest: Some(hash_alone), ..Default::default() };
+    let deletion = delete(&clients[1], request).await;
+    assert_eq!(deletion, DeleteResultsResponse { deleted: 6, failures: Vec::new() });
+    for client in &clients {
+        assert!(!is_stored(client, "", &digest(b"file")).await);
+        assert!(!is_stored(client, "main", &digest(b"tree")).await);
+        assert!(is_stored(client, "", &digest(b"other")).await);
+    }
+}

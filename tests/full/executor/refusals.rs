@@ -1,0 +1,35 @@
+//! The line with which the node explains that a command failed at a limit of its sandbox.
+
+use ringforge_tests::{
+    action::Job, cache_servers::installed_program, connected_node::own_node, require_root,
+};
+
+#[tokio::test]
+async fn a_full_tmp_and_a_refused_namespace_are_explained() {
+    require_root!();
+    installed_program("buildstream", "bwrap");
+    let limits = [("SANDBOX__TMP_BYTES_MAX", "1MiB"), ("SANDBOX__TMP_INODES_MAX", "16")];
+    let node = own_node(&limits).await;
+    let fill = "head -c 2M /dev/zero";
+    for (script, expected) in [
+        (format!("{fill} >/dev/shm/a 2>/dev/null"), "at most sandbox.tmp_bytes_max"),
+        ("cd /var/tmp; touch $(seq 99) 2>/dev/null".to_owned(), "at most sandbox.tmp_inodes_max"),
+        (format!("{fill} >/tmp/a || rm /tmp/a; exit 1"), "if /tmp was full"),
+        (format!("{fill} >/tmp/a || true"), ""),
+        ("touch /tmp/a; exit 1".to_owned(), ""),
+        ("unshare --net true".to_owned(), "can't create namespaces"),
+        ("bwrap --ro-bind / / true".to_owned(), "sandbox.namespaces_on_request"),
+        // As Bazel runs a test.
+        ("unshare --user true 2>&1".to_owned(), "can't create namespaces"),
+    ] {
+        let result = node.run(&Job::shell(&script)).await.result.unwrap();
+        let stderr = match &result.stderr_digest {
+            Some(digest) => node.read(digest).await.unwrap(),
+            None => Default::default(),
+        };
+        let stderr = String::from_utf8_lossy(&stderr);
+        let note = stderr.lines().last().and_then(|line| line.strip_prefix("ringforge: "));
+        assert_eq!(note.is_some(), !expected.is_empty(), "{script}: {stderr}");
+        assert!(note.unwrap_or_default().contains(expected), "{script}: {stderr}");
+    }
+}
