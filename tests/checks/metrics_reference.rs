@@ -75,6 +75,7 @@ fn start_with_tls(directory: &Path) -> Node {
         ("TLS__CERTIFICATE", &file("server.pem")),
         ("TLS__KEY", &file("server.key")),
         ("TLS__CLIENT_CA", &file("ca.pem")),
+        ("TLS__CLIENT_AUTH", "request"),
     ])
 }
 

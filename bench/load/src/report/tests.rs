@@ -52,7 +52,7 @@ fn result(target: &str, rounds: Vec<RoundFigures>, failure: Option<&str>) -> Row
 }
 
 /// A comparison of servers in one row.
-pub fn comparison(names: &[&str]) -> Comparison {
+pub(crate) fn comparison(names: &[&str]) -> Comparison {
     let server = |name: &&str| ServerSummary {
         name: (*name).to_owned(),
         address: "h:1".to_owned(),
