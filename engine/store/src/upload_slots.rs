@@ -24,11 +24,13 @@ pub(crate) struct UploadSlots {
 
 impl UploadSlots {
     pub(crate) fn new(limits: &Limits) -> Self {
-        // The rest is for uploads that don't wait, such as the outputs of actions and cache fills.
-        let slots = limits.uploads_max - limits.uploads_max / 8;
+        // These are for uploads that don't wait, such as the outputs of actions and cache fills.
+        // Even without spare memory, as many uploads of clients may wait instead.
+        let reserved = limits.uploads_max / 8;
+        let waiting_bytes = limits.waiting_upload_bytes.max(reserved * WAITING_BYTES_MAX as usize);
         Self {
-            free: Arc::new(Semaphore::new(slots)),
-            waiting_bytes: Semaphore::new(limits.waiting_upload_bytes),
+            free: Arc::new(Semaphore::new(limits.uploads_max - reserved)),
+            waiting_bytes: Semaphore::new(waiting_bytes),
         }
     }
 
