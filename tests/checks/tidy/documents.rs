@@ -2,7 +2,8 @@
 //! threats.
 
 use crate::tidy::files::File;
-use crate::tidy::source::has_word;
+use crate::tidy::source::is_word;
+use std::collections::HashSet;
 
 const RECORDS: &str = "docs/plan/";
 const RECORD_PARTS: [&str; 4] = ["Context", "Options", "Decision", "Consequences"];
@@ -73,6 +74,8 @@ pub(crate) fn threats(files: &[File]) -> Vec<String> {
 
 fn threats_of(argument: &File, files: &[File]) -> Vec<String> {
     let mut broken = Vec::new();
+    let functions = test_functions(files);
+    let is_function = |name: &str| functions.contains(name.rsplit("::").next().unwrap_or(name));
     let mut columns = None;
     for (at, line) in argument.text.lines().enumerate() {
         let cells: Vec<_> = line.trim().trim_matches('|').split('|').map(str::trim).collect();
@@ -94,7 +97,7 @@ fn threats_of(argument: &File, files: &[File]) -> Vec<String> {
                 }
             };
             row(file, &|name| is_barrier(files, name));
-            row(test, &|name| is_function(files, name) || is_barrier(files, name));
+            row(test, &|name| is_function(name) || is_barrier(files, name));
         }
     }
     broken
@@ -110,13 +113,15 @@ fn is_barrier(files: &[File], name: &str) -> bool {
     files.iter().any(|file| places.contains(&file.path))
 }
 
-fn is_function(files: &[File], name: &str) -> bool {
-    let name = format!("fn {}", name.rsplit("::").next().unwrap_or(name));
-    files.iter().any(|file| {
+/// The names of the functions in files with tests.
+fn test_functions(files: &[File]) -> HashSet<&str> {
+    let has_tests = |file: &&File| {
         let is_test_folder = file.path.starts_with(SANDBOX) || file.path.starts_with("tests/");
-        let has_tests = is_test_folder || file.text.contains("#[test]");
-        has_tests && file.is_rust() && has_word(&file.text, &name)
-    })
+        file.is_rust() && (is_test_folder || file.text.contains("#[test]"))
+    };
+    let definitions =
+        files.iter().filter(has_tests).flat_map(|file| file.text.split("fn ").skip(1));
+    definitions.filter_map(|rest| rest.split(|c| !is_word(c)).next()).collect()
 }
 
 #[cfg(test)]

@@ -283,6 +283,7 @@ async fn an_abandoned_upload_leaves_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: slow"]
 async fn open_uploads_above_the_limit_are_refused() {
     let settings = [("LIMITS__UPLOADS_MAX", "4"), ("CPUS__SHARDS", "1")];
     let node = own_node(&settings).await;

@@ -169,6 +169,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "full tier: slow"]
     fn a_start_goes_on_where_the_last_one_was_stopped() {
         let parent = tempfile::tempdir().unwrap();
         let (exec, trash) = (parent.path().join("exec"), parent.path().join("trash"));

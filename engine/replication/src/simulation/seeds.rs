@@ -28,6 +28,7 @@ fn play(seed: u64, is_printed: bool) -> bool {
 }
 
 #[test]
+#[ignore = "full tier: slow"]
 fn what_was_acknowledged_survives_the_loss_of_a_node() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let (first, count) = match number("SIM_SEED") {

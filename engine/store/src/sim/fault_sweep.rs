@@ -109,11 +109,13 @@ fn every_call_fails_once(durability: Durability, tight: bool) {
 }
 
 #[test]
+#[ignore = "full tier: slow"]
 fn every_system_call_can_fail_with_durability_sync() {
     every_call_fails_once(Durability::Sync, false);
 }
 
 #[test]
+#[ignore = "full tier: slow"]
 fn every_system_call_can_fail_in_a_full_store() {
     every_call_fails_once(Durability::Epoch, true);
 }

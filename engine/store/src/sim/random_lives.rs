@@ -190,6 +190,7 @@ pub(crate) fn env_number(variable: &str) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "full tier: slow"]
 fn the_store_keeps_its_promises_with_every_seed() {
     if let Some(seed) = env_number("SIM_SEED") {
         play_seed(seed, new_time());

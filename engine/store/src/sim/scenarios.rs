@@ -193,6 +193,7 @@ fn a_durable_blob_that_is_uploaded_again_during_failed_syncs_stays_durable() {
 }
 
 #[test]
+#[ignore = "full tier: slow"]
 fn a_write_during_a_failed_sync_is_refused_or_durable() {
     for mut scenario in Scenario::for_all_seeds(Epoch) {
         let blobs = random_blobs(&mut scenario.random.fork(), 60, false);
@@ -219,6 +220,7 @@ fn a_write_during_a_failed_sync_is_refused_or_durable() {
 }
 
 #[test]
+#[ignore = "full tier: slow"]
 fn an_interrupted_compaction_or_deletion_loses_no_other_blob() {
     for (power_fails, deletes) in [(false, false), (true, false), (false, true), (true, true)] {
         for at in 1.. {
@@ -262,6 +264,7 @@ fn an_interrupted_compaction_or_deletion_loses_no_other_blob() {
 const COMPRESSION_CALLS: u64 = 40;
 
 #[test]
+#[ignore = "full tier: slow"]
 fn a_blob_outlives_every_interruption_of_its_compression() {
     let blob = compressible_blob(5000);
     let found = interrupt_compression(std::slice::from_ref(&blob), false, |machine, layout| {
@@ -272,6 +275,7 @@ fn a_blob_outlives_every_interruption_of_its_compression() {
 }
 
 #[test]
+#[ignore = "full tier: slow"]
 fn a_blob_that_came_compressed_outlives_every_interruption() {
     let blob = compressible_blob(5000);
     let found = interrupt_compression(std::slice::from_ref(&blob), true, |machine, layout| {
@@ -281,6 +285,7 @@ fn a_blob_that_came_compressed_outlives_every_interruption() {
 }
 
 #[test]
+#[ignore = "full tier: slow"]
 fn small_blobs_outlive_every_interruption_of_their_compression() {
     let blobs: Vec<_> = (60..64).map(compressible_blob).collect();
     let found = interrupt_compression(&blobs, false, |machine, layout| {
@@ -354,6 +359,7 @@ fn interrupt_compression(
 const HALTED_CALLS: u64 = 60;
 
 #[test]
+#[ignore = "full tier: slow"]
 fn after_a_failed_sync_and_a_kill_every_present_blob_is_on_the_disk() {
     for at in 0..HALTED_CALLS {
         for mut scenario in Scenario::for_all_seeds(Epoch).take(12) {
@@ -371,6 +377,7 @@ fn after_a_failed_sync_and_a_kill_every_present_blob_is_on_the_disk() {
 }
 
 #[test]
+#[ignore = "full tier: slow"]
 fn a_start_during_failed_syncs_finds_only_durable_blobs() {
     for at in 0..HALTED_CALLS / 2 {
         for mut scenario in

@@ -199,6 +199,7 @@ pub(super) fn seeds() -> RangeInclusive<u64> {
 }
 
 #[test]
+#[ignore = "full tier: slow"]
 fn after_any_faults_every_client_gets_its_result_and_no_slot_stays_idle() {
     for seed in seeds() {
         // Captured by the test harness, and shown with the assertion that fails.

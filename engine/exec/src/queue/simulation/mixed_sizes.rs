@@ -98,6 +98,7 @@ impl Farm {
 }
 
 #[test]
+#[ignore = "full tier: slow"]
 fn no_action_starves_or_waits_beside_a_free_slot() {
     for seed in seeds().step_by(SEED_STEP) {
         // Captured by the test harness, and shown with the assertion that fails.

@@ -49,6 +49,7 @@ fn interrupt_at(disk: usize, call: u64) -> bool {
 }
 
 #[test]
+#[ignore = "full tier: slow"]
 fn an_interrupted_migration_loses_no_blob_and_no_result() {
     for disk in 0..2 {
         let calls = (1..).take_while(|call| interrupt_at(disk, *call)).count();

@@ -146,6 +146,7 @@ fn seeds_that_restart_just_after_a_failed_disk_has_left_the_settings() {
 }
 
 #[test]
+#[ignore = "full tier: slow"]
 fn a_store_with_several_disks_keeps_its_promises_with_every_seed() {
     if let Some(seed) = env_number("SIM_SEED") {
         play_seed(seed, new_time());
