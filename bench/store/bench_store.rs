@@ -94,6 +94,7 @@ const fn limits() -> Limits {
         inbox_len_max: INBOX_LEN_MAX,
         in_flight_max: 1024,
         uploads_max: 64,
+        waiting_upload_bytes: 0,
         upload_queue_bytes: 128 << 20,
         upload_idle: Duration::from_secs(60),
         blob_bytes_max: 1 << 30,
