@@ -19,7 +19,7 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// The port of a node on a host of a [`network::Network`].
+/// The port of a node on a host of a [`crate::network::Network`].
 pub const NODE_PORT: u16 = 8980;
 /// How long a node may take to exit after a signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(180);
