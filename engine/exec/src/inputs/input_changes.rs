@@ -6,12 +6,11 @@
 //!    its path or at that of a parent; only then list all other directories too.
 //! 2. Skip new files, also those that replace an input, and stubs.
 //! 3. Compare each remaining file with its input. SQLite, for one, opens files for writing that it
-//!    only reads. A file that was moved or linked after such an open names no input; it has to
-//!    equal one of the inputs whose paths have an entry in the upper layer.
+//!    only reads. A file whose input is unknown counts as changed.
 
 use crate::inputs::tree::{Node, Tree};
 use base::{digest::Digest, env::file_system::File as StoredFile};
-use foldhash::{HashMap, HashSet};
+use foldhash::HashMap;
 use rustix::{
     fd::{AsFd, BorrowedFd, OwnedFd},
     fs::{Dir, FileType, Mode, OFlags},
@@ -55,7 +54,6 @@ pub(crate) fn find_changed_input(
         is_running,
         includes_new: false,
         may_have_moved: false,
-        touched: HashSet::default(),
         hashed: HashMap::default(),
     };
     let mut found = search.directory(upper, Some(inputs), 0);
@@ -77,8 +75,6 @@ struct Search<'a> {
     includes_new: bool,
     /// Whether it has found a trace that moving or linking an input would leave.
     may_have_moved: bool,
-    /// The input files whose paths have an entry in the upper layer.
-    touched: HashSet<Digest>,
     /// By inode number, because a file may have many names.
     hashed: HashMap<u64, Digest>,
 }
@@ -98,12 +94,9 @@ impl<'a> Search<'a> {
         for entry in Dir::read_from(directory)? {
             let entry = entry?;
             let name = entry.file_name();
-            let input = inputs.and_then(|inputs| inputs.entry(name.to_bytes()));
-            if name == c"." || name == c".." || !self.includes_new && input.is_none() {
+            let is_new = || inputs.is_none_or(|inputs| inputs.entry(name.to_bytes()).is_none());
+            if name == c"." || name == c".." || !self.includes_new && is_new() {
                 continue;
-            }
-            if let Some(Node::File(file)) = input.map(|input| &input.node) {
-                self.touched.insert(file.digest);
             }
             let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
             let open = || rustix::fs::openat(directory, name, flags, Mode::empty());
@@ -153,14 +146,8 @@ impl<'a> Search<'a> {
         if !sandbox::is_copied_up(&file)? {
             return Ok(false);
         }
+        let Some(Node::File(input)) = self.original(&file, parent, name) else { return Ok(true) };
         let stat = rustix::fs::fstat(&file)?;
-        let Some(Node::File(input)) = self.original(&file, parent, name) else {
-            if self.is_running {
-                return Ok(false);
-            }
-            let digest = self.digest(file, stat.st_ino)?;
-            return Ok(!self.touched.contains(&digest));
-        };
         let may_read = !self.is_running || !input.is_large();
         Ok(stat.st_size.cast_unsigned() != input.digest.size()
             || may_read && self.digest(file, stat.st_ino)? != input.digest)
