@@ -76,14 +76,15 @@ impl GlommioExecutor {
     pub(super) fn run<T: 'static>(self, main: impl Future<Output = T> + 'static) -> T {
         let Self { executor, blocking, watchdog } = self;
         let _cache = allocator::ThreadCache::start();
-        // This polls the task at once.
-        let watchdog = executor.spawn(watchdog.into_task());
+        // This polls the task at once. The thread outlives it, because glommio may also sleep
+        // after the task is cancelled.
+        let woken_task = executor.spawn(watchdog.clone().into_task());
         executor.run(async move {
             let state = Rc::new(GlommioLoop::new(blocking));
             CURRENT.set(Some(state.clone()));
             let output = state.spawn_child(SchedulingClass::Requests, main).await;
             state.drop_all().await;
-            watchdog.cancel().await;
+            woken_task.cancel().await;
             CURRENT.set(None);
             output
         })
@@ -205,21 +206,38 @@ impl GlommioLoop {
 mod tests {
     use super::*;
     use crate::env::clock::Clock;
+    use std::{fs, sync::mpsc, thread};
 
-    /// The shorter the interval, the more often it ends before the first poll. Far below the first
-    /// interval that needs the watchdog it always does, so that no task could ever run.
+    fn wakeups_of(thread: rustix::thread::Pid) -> u64 {
+        let path = format!("/proc/self/task/{}/status", thread.as_raw_nonzero());
+        let status = fs::read_to_string(path).unwrap_or_default();
+        let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+        count.map_or(0, |count| count.trim().parse().unwrap())
+    }
+
+    /// The shorter the interval, the more often it ends before a poll. At some point it always
+    /// does, so that no task can run, but the executor still has to wake.
     #[test]
     fn an_executor_does_not_sleep_for_ever_before_its_first_task() {
-        let clock = Clock::start();
         let mut interval = PREEMPTION_INTERVAL;
         while interval > Duration::from_micros(1) {
-            let executor = GlommioExecutor::with_preemption(interval).unwrap();
-            let started = clock.now();
-            assert_eq!(executor.run(async { 7 }), 7);
-            if clock.now() - started >= TIMER_TICK / 2 {
-                break;
+            let (sender, id) = mpsc::channel();
+            let running = thread::spawn(move || {
+                let executor = GlommioExecutor::with_preemption(interval).unwrap();
+                sender.send(rustix::thread::gettid()).unwrap();
+                executor.run(async { 7 })
+            });
+            let id = id.recv().unwrap();
+            let clock = Clock::start();
+            while !running.is_finished() {
+                if wakeups_of(id) > 50 {
+                    return;
+                }
+                assert!(clock.now() < Duration::from_secs(60), "it sleeps with {interval:?}");
+                thread::yield_now();
             }
-            interval = interval.mul_f64(0.97);
+            assert_eq!(running.join().unwrap(), 7);
+            interval = interval.mul_f64(0.9);
         }
     }
 }

@@ -13,7 +13,8 @@ use std::{
     thread,
 };
 
-/// A thread that wakes an executor once per tick, until this is dropped.
+/// A thread that wakes an executor once per tick, until all clones of this are dropped.
+#[derive(Clone)]
 pub(super) struct Watchdog(SyncSender<Waker>);
 
 impl Watchdog {
