@@ -17,7 +17,7 @@ use crate::{
         operation::{OperationName, OperationState, OperationWatch},
         peer::PeerInfo,
         request::{ExecuteCall, ExecutionCounts, OutputRequest, REQUESTS_MAX, SchedulerRequest},
-        scheduler::SchedulerCounts,
+        scheduler_loop::SchedulerLoop, scheduler::SchedulerCounts,
     },
     run::disk_contexts::DiskContexts,
     run::{
@@ -133,8 +133,7 @@ impl Executions {
             self.record_disabled_worker_request();
         }
         let action = Arc::new(action);
-        let request = |reply| SchedulerRequest::Execute { name, action, call, reply };
-        self.send_request(request).await?
+self.send_request(move |queue, reply| queue.submit(name, action, call, reply)).await?
     }
 
     /// The client does not learn that its actions run without a worker, so tell the operator.
@@ -157,7 +156,7 @@ impl Executions {
     /// Records an action that was refused, for the log and the status page.
     pub fn record_refusal(&self, refused: RefusedAction) {
         // A full inbox loses it: the client has its answer.
-        drop(self.requests.try_send(SchedulerRequest::Refused(Box::new(refused))));
+        drop(self.requests.try_send(Box::new(|queue| queue.record_refusal(refused))));
     }
 
     /// Follows the load of this node.
@@ -170,29 +169,29 @@ impl Executions {
     /// disk hangs. To be called a few times a second.
     pub fn update_peers(&self, peers: Vec<PeerInfo>, is_stalled: bool) {
         // A full inbox loses the report: the next one is newer.
-        drop(self.requests.try_send(SchedulerRequest::UpdatePeers { peers, is_stalled }));
+        drop(self.requests.try_send(Box::new(move |queue| { queue.update_peers(peers); queue.set_stalled(is_stalled); })));
     }
 
     /// Starts the running actions again. They may hang on the disk that the store has lost.
     pub async fn restart_after_lost_disk(&self) {
         // An error means that the node stops.
-        drop(self.requests.send(SchedulerRequest::DiskLost).await);
+        drop(self.requests.send(Box::new(SchedulerLoop::restart_after_lost_disk)).await);
     }
 
     /// Demand and capacity of the whole cluster, by pool.
     pub async fn queue_summary(&self) -> Result<QueueSummary, ExecError> {
-        self.send_request(|reply| SchedulerRequest::Summary { reply }).await
+        self.query(|queue| queue.scheduler.summary()).await
     }
 
     /// Stops or resumes starting actions on this node. It still accepts them for other nodes.
     pub async fn set_paused(&self, is_paused: bool) -> Result<SchedulerCounts, ExecError> {
-        self.send_request(|reply| SchedulerRequest::Pause { is_paused, reply }).await
+        self.query(move |queue| queue.set_paused(is_paused)).await
     }
 
     /// Follows an operation by its name.
     pub async fn watch_operation(&self, name: &str) -> Result<OperationWatch, ExecError> {
-        let request = |reply| SchedulerRequest::Wait { name: name.to_owned(), reply };
-        let operation = self.send_request(request).await?;
+let wanted = name.to_owned();
+let operation = self.query(move |queue| queue.watch_operation(&wanted)).await?;
         operation.ok_or_else(|| ExecError::UnknownOperation(name.to_owned()))
     }
 
@@ -200,7 +199,7 @@ impl Executions {
     pub fn note_listener_left(&self, name: OperationName) {
         // A cancelled build drops thousands, which must not fill the inbox. A tick finds the rest.
         if self.requests.len() < REQUESTS_MAX / 2 {
-            drop(self.requests.try_send(SchedulerRequest::ListenerLeft { name }));
+            drop(self.requests.try_send(Box::new(move |queue| queue.note_listener_left(&name))));
         }
     }
 
@@ -217,22 +216,19 @@ impl Executions {
     ) -> Result<OperationOutput, ExecError> {
         let (operation, instance) = (operation.to_owned(), instance.to_owned());
         let output = OutputRequest { operation, instance, stream, range };
-        self.send_request(|reply| SchedulerRequest::Output { output, reply }).await?
+        self.query(move |queue| queue.operation_output(&output)).await?
     }
 
     /// Every live or remembered operation.
     pub async fn list_operations(&self) -> Result<Vec<OperationState>, ExecError> {
-        self.send_request(|reply| SchedulerRequest::List { reply }).await
+        self.query(|queue| queue.list_operations()).await
     }
 
     /// Cancels an operation. One that has ended stays as it is.
     pub async fn cancel_operation(&self, name: &str) -> Result<(), ExecError> {
-        let request = |reply| SchedulerRequest::Cancel { name: name.to_owned(), reply };
-        match self.send_request(request).await? {
-            true => Ok(()),
-            false => Err(ExecError::UnknownOperation(name.to_owned())),
-        }
-    }
+let name = name.to_owned();
+self.query(|queue| queue.cancel_operation(name)).await?
+}
 
     /// How many requests wait for the scheduler loop, and how many may.
     #[must_use]
@@ -242,12 +238,12 @@ impl Executions {
 
     /// Counts waiting, running and ended actions.
     pub async fn counts(&self) -> Result<ExecutionCounts, ExecError> {
-        self.send_request(|reply| SchedulerRequest::Counts { reply }).await
+        self.query(|queue| queue.counts()).await
     }
 
     /// Lists the first waiting and running actions, and the last that ended.
     pub async fn activity(&self) -> Result<Activity, ExecError> {
-        self.send_request(|reply| SchedulerRequest::Activity { reply }).await
+        self.query(|queue| queue.activity()).await
     }
 
     /// How actions got their inputs, and what the input cache holds.
@@ -278,14 +274,14 @@ impl Executions {
     /// Has the scheduler loop check its time limits. To be called about once a second.
     pub fn tick(&self) {
         // A full inbox loses it: the next one does the same.
-        drop(self.requests.try_send(SchedulerRequest::Tick));
+        drop(self.requests.try_send(Box::new(SchedulerLoop::tick)));
     }
 
     /// Shuts down: accepts nothing more, ends what waits, and returns once no action runs.
     pub async fn drain(&self) {
         self.limits.images.stop_fetching();
         let (idle, is_idle) = oneshot::channel();
-        if self.requests.send(SchedulerRequest::Drain { idle }).await.is_ok() {
+        if self.requests.send(Box::new(|queue| queue.drain(idle))).await.is_ok() {
             // An error means that the scheduler loop has ended, and all actions with it.
             drop(is_idle.await);
         }
@@ -296,12 +292,23 @@ impl Executions {
         self.requests.close();
     }
 
-    pub(crate) async fn send_request<T>(
+    /// Runs a function in the scheduler loop, and returns its output.
+    pub(crate) async fn query<T: Send + 'static>(
         &self,
-        request: impl FnOnce(oneshot::Sender<T>) -> SchedulerRequest,
+        query: impl FnOnce(&mut SchedulerLoop) -> T + Send + 'static,
+    ) -> Result<T, ExecError> {
+        // The caller may be gone.
+        self.send_request(|queue, reply| drop(reply.send(query(queue)))).await
+    }
+
+    /// As [`Self::query`], for a function that may reply later.
+    pub(crate) async fn send_request<T: Send + 'static>(
+        &self,
+        request: impl FnOnce(&mut SchedulerLoop, oneshot::Sender<T>) + Send + 'static,
     ) -> Result<T, ExecError> {
         let (reply, response) = oneshot::channel();
-        self.requests.try_send(request(reply)).map_err(|error| match error {
+        let sent = self.requests.try_send(Box::new(|queue| request(queue, reply)));
+sent.map_err(|error| match error {
             async_channel::TrySendError::Full(_) => ExecError::Overloaded,
             async_channel::TrySendError::Closed(_) => ExecError::Draining,
         })?;

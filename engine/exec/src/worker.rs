@@ -100,23 +100,22 @@ impl Worker {
     /// Runs one job. The queue is told of its end whatever happens.
     fn run_job(&mut self, job: &WorkerJob) {
         let (attempt, requests) = (job.attempt.id, self.requests.clone());
-        let report = |progress| {
-            // A closed inbox means that the node stops.
-            drop(requests.send_blocking(SchedulerRequest::AttemptProgress { attempt, progress }));
-        };
-        if let Some(outcome) = block_on(job.attempt.find_cached()).map(Box::new) {
-            drop(requests.send_blocking(SchedulerRequest::AttemptFinished { attempt, outcome }));
-            return;
+        // A closed inbox means that the node stops.
+        let send = |request: SchedulerRequest| drop(requests.send_blocking(request));
+        let report = |progress| send(Box::new(move |queue| queue.update_attempt(attempt, progress)));
+        let report_end = |outcome| send(Box::new(move |queue| queue.end_attempt(attempt, outcome)));
+        if let Some(outcome) = block_on(job.attempt.find_cached()) {
+            return report_end(outcome);
         }
         let span = job.attempt.enter_span();
         self.leave_replaced_disks();
         let context =
             self.context.clone().map_or_else(|| self.contexts.for_slot(self.slot.number), Ok);
         self.context = context.as_ref().ok().cloned();
-        let mut outcome = Box::new(match context {
+        let mut outcome = match context {
             Ok(context) => self.run_action(&context, job, &report),
             Err(error) => ExecuteOutcome { error: Some(error), ..ExecuteOutcome::default() },
-        });
+        };
         let limits = &self.contexts.node.limits;
         let tree_limits = TreeLimits {
             bytes_max: limits.tree_bytes_max,
@@ -129,7 +128,7 @@ impl Worker {
             &mut outcome,
         );
         drop(span);
-        drop(requests.send_blocking(SchedulerRequest::AttemptFinished { attempt, outcome }));
+        report_end(outcome);
         if let Some(cache_write) = cache_write {
             cache_write.finish();
         }

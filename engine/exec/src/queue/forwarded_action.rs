@@ -81,27 +81,15 @@ impl ForwardedAction {
     /// Reports how the action ended.
     pub async fn report_end(self, end: ForwardedActionEnd) {
         let (attempt, peer) = (self.attempt.id, self.peer);
-        let request = match end {
-            ForwardedActionEnd::Finished(outcome) => {
-                SchedulerRequest::AttemptFinished { attempt, outcome }
-            }
-            ForwardedActionEnd::Failed(why) => {
-                SchedulerRequest::AttemptFailed { attempt, why, peer }
-            }
-            ForwardedActionEnd::Unfit(error) => SchedulerRequest::PeerUnfit { attempt, error },
-            ForwardedActionEnd::Declined => SchedulerRequest::PeerDeclined { attempt },
-            ForwardedActionEnd::Orphaned => SchedulerRequest::AttemptOrphaned { attempt },
-            ForwardedActionEnd::Unreachable(why) => {
-                SchedulerRequest::PeerUnreachable { attempt, why, peer }
-            }
-        };
+let request: SchedulerRequest = Box::new(move |queue| queue.end_forwarded(attempt, &peer, end));
         // A closed inbox means that the node stops.
         drop(self.requests.send(request).await);
     }
 
     async fn report_progress(&self, progress: AttemptProgress) {
         let attempt = self.attempt.id;
-        drop(self.requests.send(SchedulerRequest::AttemptProgress { attempt, progress }).await);
+        let request: SchedulerRequest = Box::new(move |queue| queue.update_attempt(attempt, progress));
+drop(self.requests.send(request).await);
     }
 }
 

@@ -1,27 +1,13 @@
 //! Requests to the scheduler loop: from clients, and the reports of workers and peers.
 
 use crate::{
-    ExecError, ExecuteOutcome,
-    action::prepare::PreparedAction,
-    queue::{
-        history::{Activity, EndedActionCounts, RefusedAction},
-        operation::{OperationName, OperationState, OperationWatch},
-        peer::PeerInfo,
-        remote_workers::SyncReply,
-        scheduler::SchedulerCounts,
-        session::SessionId,
-    },
-    run::{
-        attempt::{AttemptId, AttemptProgress},
-        live_output::{OperationOutput, OutputRange, OutputStream},
-    },
+    queue::{history::EndedActionCounts, scheduler::SchedulerCounts, scheduler_loop::SchedulerLoop},
+    run::live_output::{OutputRange, OutputStream},
 };
-use proto::node::{
-    QueueEvent, QueueSummary, QueueUpdate, WorkerAssignment, WorkerCall, WorkerListener,
-    WorkerProgress,
-};
-use std::{sync::Arc, time::Duration};
-use tokio::sync::{mpsc, oneshot, watch};
+use std::time::Duration;
+
+/// The loop runs requests one at a time, in the order of their arrival.
+pub(crate) type SchedulerRequest = Box<dyn FnOnce(&mut SchedulerLoop) + Send>;
 
 /// Requests that may wait for the scheduler loop.
 pub(crate) const REQUESTS_MAX: usize = 8192;
@@ -55,123 +41,4 @@ pub(crate) struct OutputRequest {
     pub(crate) instance: String,
     pub(crate) stream: OutputStream,
     pub(crate) range: OutputRange,
-}
-
-pub(crate) enum SchedulerRequest {
-    Execute {
-        name: OperationName,
-        action: Arc<PreparedAction>,
-        call: ExecuteCall,
-        reply: oneshot::Sender<Result<OperationWatch, ExecError>>,
-    },
-    /// An action was refused before it got here.
-    Refused(Box<RefusedAction>),
-    UpdatePeers {
-        peers: Vec<PeerInfo>,
-        /// Whether this node's disk hangs.
-        is_stalled: bool,
-    },
-    DiskLost,
-    AttachToOwner {
-        reports: mpsc::Sender<Vec<QueueEvent>>,
-        reply: oneshot::Sender<SessionId>,
-    },
-    AttachMember {
-        node_id: Arc<str>,
-        updates: mpsc::Sender<QueueUpdate>,
-        reply: oneshot::Sender<SessionId>,
-    },
-    OwnerUpdate {
-        session: SessionId,
-        update: Box<QueueUpdate>,
-    },
-    MemberReport {
-        session: SessionId,
-        events: Vec<QueueEvent>,
-    },
-    SessionEnded {
-        session: SessionId,
-    },
-    SyncWorker {
-        call: Box<WorkerCall>,
-        reply: SyncReply,
-    },
-    RunOnWorker {
-        assignment: Box<WorkerAssignment>,
-        reply: oneshot::Sender<Option<watch::Receiver<WorkerProgress>>>,
-    },
-    CancelOnWorker(WorkerListener),
-    /// This node can't follow an attempt at a remote worker any more.
-    AttemptOrphaned {
-        attempt: AttemptId,
-    },
-    Summary {
-        reply: oneshot::Sender<QueueSummary>,
-    },
-    /// An operator drains or resumes the node.
-    Pause {
-        is_paused: bool,
-        reply: oneshot::Sender<SchedulerCounts>,
-    },
-    /// The peer failed an attempt.
-    AttemptFailed {
-        attempt: AttemptId,
-        why: String,
-        peer: Arc<str>,
-    },
-    /// The peer could not get the action's image.
-    PeerUnfit {
-        attempt: AttemptId,
-        error: ExecError,
-    },
-    /// The peer had no room for an attempt.
-    PeerDeclined {
-        attempt: AttemptId,
-    },
-    /// The peer could not be called, or accepts nothing from this node.
-    PeerUnreachable {
-        attempt: AttemptId,
-        why: String,
-        peer: Arc<str>,
-    },
-    /// A client has stopped following an operation.
-    ListenerLeft {
-        name: OperationName,
-    },
-    Wait {
-        name: String,
-        reply: oneshot::Sender<Option<OperationWatch>>,
-    },
-    Output {
-        output: OutputRequest,
-        reply: oneshot::Sender<Result<OperationOutput, ExecError>>,
-    },
-    List {
-        reply: oneshot::Sender<Vec<OperationState>>,
-    },
-    /// The reply says whether there is such an operation.
-    Cancel {
-        name: String,
-        reply: oneshot::Sender<bool>,
-    },
-    Counts {
-        reply: oneshot::Sender<ExecutionCounts>,
-    },
-    Activity {
-        reply: oneshot::Sender<Activity>,
-    },
-    Tick,
-    /// Shut down; `idle` is signalled once no action runs.
-    Drain {
-        idle: oneshot::Sender<()>,
-    },
-    AttemptProgress {
-        attempt: AttemptId,
-        progress: AttemptProgress,
-    },
-    /// A worker or a peer has an outcome.
-    AttemptFinished {
-        attempt: AttemptId,
-        outcome: Box<ExecuteOutcome>,
-    },
 }

@@ -1,7 +1,7 @@
 //! The two ends of a session between a node and the owner of the queue. Their holders connect them
 //! over the network.
 
-use crate::{ExecError, Executions, queue::request::SchedulerRequest};
+use crate::{ExecError, Executions, queue::{peer::PeerId, request::SchedulerRequest}};
 use proto::node::{QueueEvent, QueueUpdate};
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -31,21 +31,23 @@ pub struct SessionInbox {
 impl SessionInbox {
     /// Passes on a member's report.
     pub async fn report(&self, events: Vec<QueueEvent>) {
+let id = self.id;
         // A closed inbox means that the node stops.
-        drop(self.requests.send(SchedulerRequest::MemberReport { session: self.id, events }).await);
+        drop(self.requests.send(Box::new(move |queue| queue.receive_report(id, events))).await);
     }
 
     /// Passes on the owner's update.
     pub async fn update(&self, update: QueueUpdate) {
-        let (session, update) = (self.id, Box::new(update));
-        drop(self.requests.send(SchedulerRequest::OwnerUpdate { session, update }).await);
+        let id = self.id;
+        drop(self.requests.send(Box::new(move |queue| queue.receive_update(id, update))).await);
     }
 }
 
 impl Drop for SessionInbox {
     fn drop(&mut self) {
+let id = self.id;
         // If the inbox is full, the loop notices the end when it sends its next message.
-        drop(self.requests.try_send(SchedulerRequest::SessionEnded { session: self.id }));
+        drop(self.requests.try_send(Box::new(move |queue| queue.end_session(id))));
     }
 }
 
@@ -53,7 +55,7 @@ impl Executions {
     /// Makes this node report to a peer, until the session ends or another one replaces it.
     pub async fn attach_to_owner(&self) -> Result<QueueSession<Vec<QueueEvent>>, ExecError> {
         let (reports, outgoing) = mpsc::channel(MESSAGES_MAX);
-        let id = self.send_request(|reply| SchedulerRequest::AttachToOwner { reports, reply });
+        let id = self.query(|queue| queue.attach_to_owner(reports));
         Ok(self.session(id.await?, outgoing))
     }
 
@@ -64,7 +66,7 @@ impl Executions {
     ) -> Result<QueueSession<QueueUpdate>, ExecError> {
         let (updates, outgoing) = mpsc::channel(MESSAGES_MAX);
         let id =
-            self.send_request(|reply| SchedulerRequest::AttachMember { node_id, updates, reply });
+            self.query(move |queue| queue.attach_member(PeerId::of(&node_id), updates));
         Ok(self.session(id.await?, outgoing))
     }
 

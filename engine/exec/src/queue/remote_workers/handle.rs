@@ -13,8 +13,7 @@ impl Executions {
         &self,
         call: WorkerCall,
     ) -> Result<SynchronizeResponse, ExecError> {
-        let call = Box::new(call);
-        self.send_request(|reply| SchedulerRequest::SyncWorker { call, reply }).await?
+        self.send_request(|queue, reply| { queue.change_workers(|workers, time| workers.synchronize(call, reply, time)); }).await?
     }
 
     /// Gives an action to a worker, and follows it. `Overloaded` if the worker has no free thread.
@@ -22,14 +21,14 @@ impl Executions {
         &self,
         assignment: WorkerAssignment,
     ) -> Result<watch::Receiver<WorkerProgress>, ExecError> {
-        let assignment = Box::new(assignment);
-        let request = |reply| SchedulerRequest::RunOnWorker { assignment, reply };
-        self.send_request(request).await?.ok_or(ExecError::Overloaded)
+        let progress = self.query(|queue| queue.change_workers(|all, time| all.assign(assignment, time)));
+        progress.await?.ok_or(ExecError::Overloaded)
     }
 
     /// Stops following an action. It is cancelled unless another node follows it.
     pub async fn cancel_on_worker(&self, listener: WorkerListener) {
+let cancel: SchedulerRequest = Box::new(move |queue| queue.change_workers(|all, time| all.cancel(listener, time)));
         // A closed inbox means that the node stops.
-        drop(self.requests.send(SchedulerRequest::CancelOnWorker(listener)).await);
+        drop(self.requests.send(cancel).await);
     }
 }

@@ -48,8 +48,22 @@ impl SchedulerLoop {
         }
     }
 
-    /// The same for all attempts of this node's workers.
-    pub(super) fn note_local_failures(&mut self, why: &str) {
+    /// Records whether this node's disk hangs.
+    pub(crate) fn set_stalled(&mut self, is_stalled: bool) {
+        if std::mem::replace(&mut self.is_stalled, is_stalled) != is_stalled {
+            self.note_local_failures("the disk is stalled (server.stall_timeout)");
+            self.apply_event(Event::Stall { is_stalled }, None);
+        }
+    }
+
+    pub(crate) fn restart_after_lost_disk(&mut self) {
+        self.note_local_failures("a disk has failed");
+        self.apply_event(Event::Stall { is_stalled: true }, None);
+        self.apply_event(Event::Stall { is_stalled: self.is_stalled }, None);
+    }
+
+    /// Notes a failure for all attempts of this node's workers.
+    fn note_local_failures(&mut self, why: &str) {
         let local = self.attempts.iter().filter(|(_, one)| one.attempt.peer.is_none());
         for attempt in local.map(|(attempt, _)| *attempt).collect::<Vec<_>>() {
             self.note_failure(attempt, why);

@@ -2,7 +2,7 @@
 
 use crate::{
     queue::{
-        forwarded_action::{Cancellation, ForwardedAction, NodeLoad},
+        forwarded_action::{Cancellation, ForwardedAction, ForwardedActionEnd, NodeLoad},
         peer::{PeerId, PeerInfo},
         remote_workers::{Time, WorkerTable},
         request::SchedulerRequest,
@@ -138,8 +138,33 @@ impl SchedulerLoop {
         Some(())
     }
 
+    pub(crate) fn end_forwarded(&mut self, attempt: AttemptId, peer: &str, end: ForwardedActionEnd) {
+        let failure = match end {
+            ForwardedActionEnd::Finished(outcome) => return self.end_attempt(attempt, *outcome),
+            ForwardedActionEnd::Unfit(error) => return self.end_unfit_attempt(attempt, error),
+            ForwardedActionEnd::Failed(why) => {
+                self.note_failure(attempt, &why);
+                tracing::info!(why, %peer, "an attempt at a peer has failed");
+                Failure::Worker
+            }
+            ForwardedActionEnd::Declined => Failure::Declined,
+            ForwardedActionEnd::Orphaned => {
+                self.note_failure(attempt, "the queue's owner has changed or can't be reached");
+                Failure::Orphaned
+            }
+            ForwardedActionEnd::Unreachable(why) => {
+                if self.channels.peers.should_warn(peer, self.clock.now()) {
+                    tracing::warn!(why, %peer, "avoiding a peer that does not accept actions");
+                }
+                Failure::Unreachable
+            }
+        };
+        self.attempts.remove(&attempt);
+        self.apply_event(Event::Failed { attempt, failure }, None);
+    }
+
     /// Changes the table of remote workers, and tells the dispatcher.
-    pub(super) fn change_workers<T>(
+    pub(crate) fn change_workers<T>(
         &mut self,
         change: impl FnOnce(&mut WorkerTable, Time) -> T,
     ) -> T {

@@ -19,7 +19,7 @@ use crate::{
         remote_workers::{SILENCE_MAX, WorkerTable},
         request::{ExecuteCall, ExecutionCounts, OutputRequest, SchedulerRequest},
         scheduler::{
-            Scheduler, SchedulerConfig,
+            Scheduler, SchedulerConfig, SchedulerCounts,
             event::{
                 ActionKey, Effect, Event, ExecutionStage, FailReason, OperationId, RefuseReason,
                 RunRequest,
@@ -116,7 +116,7 @@ pub(crate) struct SchedulerChannels {
 /// The state behind [`Executions`](crate::Executions).
 pub(crate) struct SchedulerLoop {
     node_id: Arc<str>,
-    scheduler: Scheduler,
+    pub(crate) scheduler: Scheduler,
     clock: Clock,
     channels: SchedulerChannels,
     sessions: Sessions,
@@ -173,154 +173,68 @@ impl SchedulerLoop {
     /// Handles requests until the inbox is closed.
     pub(crate) async fn run(mut self, inbox: async_channel::Receiver<SchedulerRequest>) {
         while let Ok(request) = inbox.recv().await {
-            self.handle_request(request);
+            request(&mut self);
             self.send_messages();
             self.publish_load();
             if self.scheduler.is_idle() {
                 for waiter in self.idle_waiters.drain(..) {
-                    // The caller may have gone; so may every other one that gets a reply here.
+                    // The caller may have gone.
                     let _ = waiter.send(());
                 }
             }
         }
     }
 
-    #[expect(clippy::too_many_lines, reason = "one arm for each request")]
-    fn handle_request(&mut self, request: SchedulerRequest) {
-        match request {
-            SchedulerRequest::Execute { name, action, call, reply } => {
-                self.submit(name, action, call, reply);
-            }
-            SchedulerRequest::Refused(refused) => self.record_refusal(*refused),
-            SchedulerRequest::UpdatePeers { peers, is_stalled } => {
-                self.update_peers(peers);
-                if std::mem::replace(&mut self.is_stalled, is_stalled) != is_stalled {
-                    self.note_local_failures("the disk is stalled (server.stall_timeout)");
-                    self.apply_event(Event::Stall { is_stalled }, None);
-                }
-            }
-            SchedulerRequest::DiskLost => {
-                self.note_local_failures("a disk has failed");
-                self.apply_event(Event::Stall { is_stalled: true }, None);
-                self.apply_event(Event::Stall { is_stalled: self.is_stalled }, None);
-            }
-            SchedulerRequest::AttachToOwner { reports, reply } => {
-                let _ = reply.send(self.attach_to_owner(reports));
-            }
-            SchedulerRequest::AttachMember { node_id, updates, reply } => {
-                let _ = reply.send(self.attach_member(PeerId::of(&node_id), updates));
-            }
-            SchedulerRequest::OwnerUpdate { session, update } => {
-                self.receive_update(session, *update);
-            }
-            SchedulerRequest::MemberReport { session, events } => {
-                self.receive_report(session, events);
-            }
-            SchedulerRequest::SessionEnded { session } => self.end_session(session),
-            SchedulerRequest::SyncWorker { call, reply } => {
-                self.change_workers(|workers, time| workers.synchronize(*call, reply, time));
-            }
-            SchedulerRequest::RunOnWorker { assignment, reply } => {
-                drop(reply.send(self.change_workers(|all, time| all.assign(*assignment, time))));
-            }
-            SchedulerRequest::CancelOnWorker(listener) => {
-                self.change_workers(|workers, time| workers.cancel(listener, time));
-            }
-            SchedulerRequest::AttemptOrphaned { attempt } => {
-                self.note_failure(attempt, "the queue's owner has changed or can't be reached");
-                self.attempts.remove(&attempt);
-                self.apply_event(Event::Failed { attempt, failure: Failure::Orphaned }, None);
-            }
-            SchedulerRequest::Summary { reply } => drop(reply.send(self.scheduler.summary())),
-            SchedulerRequest::Pause { is_paused, reply } => {
-                if self.scheduler.counts().paused != is_paused {
-                    tracing::info!(
-                        drained = is_paused,
-                        "an operator has drained or resumed this node"
-                    );
-                    self.apply_event(Event::Pause { is_paused }, None);
-                }
-                let _ = reply.send(self.scheduler.counts());
-            }
-            SchedulerRequest::AttemptFailed { attempt, why, peer } => {
-                self.note_failure(attempt, &why);
-                self.attempts.remove(&attempt);
-                tracing::info!(why, %peer, "an attempt at a peer has failed");
-                self.apply_event(Event::Failed { attempt, failure: Failure::Worker }, None);
-            }
-            SchedulerRequest::PeerUnfit { attempt, error } => {
-                self.end_unfit_attempt(attempt, error)
-            }
-            SchedulerRequest::PeerDeclined { attempt } => {
-                self.attempts.remove(&attempt);
-                self.apply_event(Event::Failed { attempt, failure: Failure::Declined }, None);
-            }
-            SchedulerRequest::PeerUnreachable { attempt, why, peer } => {
-                self.attempts.remove(&attempt);
-                if self.channels.peers.should_warn(&peer, self.clock.now()) {
-                    tracing::warn!(why, %peer, "avoiding a peer that does not accept actions");
-                }
-                self.apply_event(Event::Failed { attempt, failure: Failure::Unreachable }, None);
-            }
-            SchedulerRequest::ListenerLeft { name } => {
-                self.names
-                    .get(&name)
-                    .copied()
-                    .into_iter()
-                    .for_each(|one| self.count_listeners(one));
-            }
-            SchedulerRequest::Wait { name, reply } => {
-                drop(reply.send(self.watch_operation(&name)));
-            }
-            SchedulerRequest::Output { output, reply } => {
-                drop(reply.send(self.operation_output(&output)));
-            }
-            SchedulerRequest::List { reply } => {
-                let states = self.operations.values().map(|entry| entry.state.borrow().clone());
-                drop(reply.send(states.collect()));
-            }
-            SchedulerRequest::Cancel { name, reply } => {
-                let operation = self.names.get(name.as_str()).copied();
-                if let Some(operation) = operation {
-                    self.apply_event(Event::Cancel { operation }, None);
-                }
-                let _ = reply.send(operation.is_some());
-            }
-            SchedulerRequest::Counts { reply } => {
-                let schedule = self.scheduler.counts();
-                let _ = reply.send(ExecutionCounts { schedule, ended: self.history.counts() });
-            }
-            SchedulerRequest::Activity { reply } => drop(reply.send(self.activity())),
-            SchedulerRequest::Tick => self.tick(),
-            SchedulerRequest::Drain { idle } => {
-                let before = self.scheduler.counts();
-                let (executing, queued) = (before.executing, before.queued);
-                tracing::info!(executing, queued, "draining executions");
-                self.apply_event(Event::Drain, None);
-                self.idle_waiters.push(idle);
-            }
-            SchedulerRequest::AttemptProgress { attempt, progress } => {
-                self.update_attempt(attempt, progress);
-            }
-            SchedulerRequest::AttemptFinished { attempt, outcome } => {
-                self.end_attempt(attempt, *outcome);
-            }
+    /// An operator drains or resumes the node.
+    pub(crate) fn set_paused(&mut self, is_paused: bool) -> SchedulerCounts {
+        if self.scheduler.counts().paused != is_paused {
+            tracing::info!(drained = is_paused, "an operator has drained or resumed this node");
+            self.apply_event(Event::Pause { is_paused }, None);
+        }
+        self.scheduler.counts()
+    }
+
+    /// Shuts down, and signals `idle` once no action runs.
+    pub(crate) fn drain(&mut self, idle: oneshot::Sender<()>) {
+        let SchedulerCounts { executing, queued, .. } = self.scheduler.counts();
+        tracing::info!(executing, queued, "draining executions");
+        self.apply_event(Event::Drain, None);
+        self.idle_waiters.push(idle);
+    }
+
+    pub(crate) fn counts(&self) -> ExecutionCounts {
+        ExecutionCounts { schedule: self.scheduler.counts(), ended: self.history.counts() }
+    }
+
+    pub(crate) fn list_operations(&self) -> Vec<OperationState> {
+        self.operations.values().map(|entry| entry.state.borrow().clone()).collect()
+    }
+
+    pub(crate) fn note_listener_left(&mut self, name: &str) {
+        if let Some(&operation) = self.names.get(name) {
+            self.count_listeners(operation);
         }
     }
 
-    fn watch_operation(&mut self, name: &str) -> Option<OperationWatch> {
+    pub(crate) fn cancel_operation(&mut self, name: String) -> Result<(), ExecError> {
+        let operation = *self.names.get(&*name).ok_or(ExecError::UnknownOperation(name))?;
+        self.apply_event(Event::Cancel { operation }, None);
+        Ok(())
+    }
+
+    pub(crate) fn watch_operation(&mut self, name: &str) -> Option<OperationWatch> {
         let operation = *self.names.get(name)?;
         // Some clients ask from time to time, instead of following the operation.
         self.apply_event(Event::Polled { operation }, None);
         Some(self.operations.get(&operation)?.state.subscribe())
     }
 
-    fn record_refusal(&mut self, refused: RefusedAction) {
+    pub(crate) fn record_refusal(&mut self, refused: RefusedAction) {
         let (at, now) = (self.clock.wall_time(), self.clock.now());
         self.history.record_refusal(refused, at, now);
     }
 
-    fn submit(
+    pub(crate) fn submit(
         &mut self,
         name: OperationName,
         action: Arc<PreparedAction>,
@@ -383,7 +297,7 @@ impl SchedulerLoop {
         self.apply_event(Event::Listeners { operation, count }, None);
     }
 
-    fn tick(&mut self) {
+    pub(crate) fn tick(&mut self) {
         let is_live =
             |entry: &OperationEntry| entry.state.borrow().stage != OperationStage::Completed;
         let live = self.operations.iter().filter(|(_, entry)| is_live(entry));
@@ -402,7 +316,7 @@ impl SchedulerLoop {
         }
     }
 
-    fn update_attempt(&mut self, attempt: AttemptId, progress: AttemptProgress) {
+    pub(crate) fn update_attempt(&mut self, attempt: AttemptId, progress: AttemptProgress) {
         let stage = match progress {
             AttemptProgress::Accepted => ExecutionStage::Queued,
             AttemptProgress::Executing(times, live_output) => {
@@ -416,7 +330,7 @@ impl SchedulerLoop {
     }
 
     /// Answers the clients first, then records the attempt.
-    fn end_attempt(&mut self, attempt: AttemptId, outcome: ExecuteOutcome) {
+    pub(crate) fn end_attempt(&mut self, attempt: AttemptId, outcome: ExecuteOutcome) {
         self.channels.followers.wake();
         let failure = self.failure_of(attempt, &outcome);
         if let (Some(Failure::Worker), Some(error)) = (failure, &outcome.error) {
@@ -650,7 +564,7 @@ impl SchedulerLoop {
     }
 
     /// The output of an operation's action. Operations of other instances are unknown here.
-    fn operation_output(&self, request: &OutputRequest) -> Result<OperationOutput, ExecError> {
+    pub(crate) fn operation_output(&self, request: &OutputRequest) -> Result<OperationOutput, ExecError> {
         let unknown = || ExecError::UnknownOperation(request.operation.clone());
         let operation = *self.names.get(request.operation.as_str()).ok_or_else(unknown)?;
         let entry = self.operations.get(&operation).ok_or_else(unknown)?;
@@ -678,7 +592,7 @@ impl SchedulerLoop {
     }
 
     /// The first actions that wait and run, and the last that ended.
-    fn activity(&self) -> Activity {
+    pub(crate) fn activity(&self) -> Activity {
         let operations = self.scheduler.waiting_operations().take(LISTED_ACTIONS_MAX);
         let entries = operations.filter_map(|operation| self.operations.get(&operation));
         let waiting = entries.filter_map(|entry| {

@@ -34,14 +34,14 @@ impl Sessions {
 }
 
 impl SchedulerLoop {
-    pub(super) fn attach_to_owner(&mut self, reports: mpsc::Sender<Vec<QueueEvent>>) -> SessionId {
+    pub(crate) fn attach_to_owner(&mut self, reports: mpsc::Sender<Vec<QueueEvent>>) -> SessionId {
         let id = self.sessions.new_id();
         self.sessions.owner = Some((id, reports));
         self.apply_event(Event::OwnerChanged { is_remote: true }, None);
         id
     }
 
-    pub(super) fn attach_member(
+    pub(crate) fn attach_member(
         &mut self,
         node: PeerId,
         updates: mpsc::Sender<QueueUpdate>,
@@ -55,19 +55,19 @@ impl SchedulerLoop {
         id
     }
 
-    pub(super) fn receive_update(&mut self, session: SessionId, update: QueueUpdate) {
+    pub(crate) fn receive_update(&mut self, session: SessionId, update: QueueUpdate) {
         if self.sessions.is_owner(session) {
             self.apply_event(Event::Update(update), None);
         }
     }
 
-    pub(super) fn receive_report(&mut self, session: SessionId, events: Vec<QueueEvent>) {
+    pub(crate) fn receive_report(&mut self, session: SessionId, events: Vec<QueueEvent>) {
         if let Some(&node) = self.sessions.nodes.get(&session) {
             self.apply_event(Event::MemberReport { node, events }, None);
         }
     }
 
-    pub(super) fn end_session(&mut self, session: SessionId) {
+    pub(crate) fn end_session(&mut self, session: SessionId) {
         if self.sessions.is_owner(session) {
             self.sessions.owner = None;
             self.apply_event(Event::OwnerChanged { is_remote: false }, None);

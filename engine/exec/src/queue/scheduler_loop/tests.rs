@@ -51,17 +51,14 @@ impl Rig {
     fn report_peers(&mut self, names: &[&str]) {
         let executor = LegacyExecutor { offer: offer(&[]), slots: 2, busy: 0 };
         let peer = |name: &&str| PeerInfo::legacy((*name).into(), executor.clone());
-        self.schedule.handle_request(SchedulerRequest::UpdatePeers {
-            peers: names.iter().map(peer).collect(),
-            is_stalled: false,
-        });
+        self.schedule.update_peers(names.iter().map(peer).collect());
         self.schedule.publish_load();
     }
 
     /// Ends a forwarded action, and handles its report.
     fn end(&mut self, forwarded: ForwardedAction, end: ForwardedActionEnd) {
         block_on(forwarded.report_end(end));
-        self.schedule.handle_request(self.requests.try_recv().unwrap());
+        self.requests.try_recv().unwrap()(&mut self.schedule);
         self.schedule.publish_load();
     }
 
@@ -72,28 +69,23 @@ impl Rig {
             ..PreparedAction::for_tests(digest)
         });
         let (reply, answer) = oneshot::channel();
-        let request = SchedulerRequest::Execute {
-            name: uuid::Uuid::new_v4().to_string().into(),
-            action: prepared.clone(),
-            call: ExecuteCall::default(),
-            reply,
-        };
-        self.schedule.handle_request(request);
+let name = uuid::Uuid::new_v4().to_string().into();
+self.schedule.submit(name, prepared.clone(), ExecuteCall::default(), reply);
         (answer, prepared)
     }
 
     fn execute(&mut self, number: usize) -> (OperationWatch, Arc<PreparedAction>) {
         let (mut answer, prepared) = self.ask(number, false);
         let answered = answer.try_recv().or_else(|_| {
-            self.schedule.handle_request(SchedulerRequest::Tick);
+            self.schedule.tick();
             answer.try_recv()
         });
         (answered.unwrap().unwrap(), prepared)
     }
 
     fn finish(&mut self, attempt: AttemptId) {
-        let outcome = Box::default();
-        self.schedule.handle_request(SchedulerRequest::AttemptFinished { attempt, outcome });
+let outcome = ExecuteOutcome::default();
+        self.schedule.end_attempt(attempt, outcome);
     }
 }
 
@@ -106,9 +98,8 @@ fn a_long_queue_without_workers_does_not_overflow_the_stack() {
     let first = rig.jobs.receive(None).unwrap();
     let Rig { mut schedule, jobs, .. } = rig;
     drop(jobs);
-    let outcome = Box::default();
-    schedule
-        .handle_request(SchedulerRequest::AttemptFinished { attempt: first.attempt.id, outcome });
+let outcome = ExecuteOutcome::default();
+    schedule.end_attempt(first.attempt.id, outcome);
     assert!(schedule.scheduler.is_idle());
     for (number, operation) in operation.iter().enumerate() {
         let state = operation.borrow();
@@ -124,15 +115,14 @@ fn a_long_queue_without_workers_does_not_overflow_the_stack() {
 
 #[test]
 fn a_call_for_an_action_that_starts_at_once_is_answered_with_its_first_progress() {
-    let executing = |attempt| {
+    let executing = |queue: &mut SchedulerLoop, attempt| {
         let progress = AttemptProgress::Executing(Timestamps::default(), LiveOutput::Unavailable);
-        SchedulerRequest::AttemptProgress { attempt, progress }
+        queue.update_attempt(attempt, progress);
     };
-    let finished = |attempt| SchedulerRequest::AttemptFinished { attempt, outcome: Box::default() };
-    let cases: [(&dyn Fn(AttemptId) -> SchedulerRequest, OperationStage); 3] = [
-        (&finished, OperationStage::Completed),
-        (&executing, OperationStage::Executing),
-        (&|_| SchedulerRequest::Tick, OperationStage::Queued),
+    let cases: [(fn(&mut SchedulerLoop, AttemptId), OperationStage); 3] = [
+        (|queue, id| queue.end_attempt(id, ExecuteOutcome::default()), OperationStage::Completed),
+        (executing, OperationStage::Executing),
+        (|queue, _| queue.tick(), OperationStage::Queued),
     ];
     for (news, stage) in cases {
         let mut rig = Rig::new(1);
@@ -141,7 +131,7 @@ fn a_call_for_an_action_that_starts_at_once_is_answered_with_its_first_progress(
         let (mut waits, _) = rig.ask(1, false);
         assert_eq!(waits.try_recv().unwrap().unwrap().borrow().stage, OperationStage::Queued);
         let attempt = rig.jobs.receive(None).unwrap().attempt.id;
-        rig.schedule.handle_request(news(attempt));
+        news(&mut rig.schedule, attempt);
         assert_eq!(starts.try_recv().unwrap().unwrap().borrow().stage, stage);
     }
 }
@@ -186,7 +176,7 @@ fn a_queued_action_runs_at_a_peer_and_ends_with_its_result() {
     );
     block_on(forwarded.report_executing(None, None));
     let report = rig.requests.try_recv().unwrap();
-    rig.schedule.handle_request(report);
+    report(&mut rig.schedule);
     assert_eq!(operation.borrow().stage, OperationStage::Executing);
     assert_eq!(operation.borrow().peer.as_deref(), Some("b"));
     rig.end(forwarded, ForwardedActionEnd::Finished(Box::default()));
@@ -227,8 +217,7 @@ fn a_cancelled_operation_cancels_its_forwarded_action() {
     rig.report_peers(&["b"]);
     let mut forwarded = rig.forwarded.try_recv().unwrap();
     let name = operation.borrow().name.to_string();
-    let (reply, _) = oneshot::channel();
-    rig.schedule.handle_request(SchedulerRequest::Cancel { name, reply });
+    rig.schedule.cancel_operation(name).unwrap();
     assert_eq!(block_on(forwarded.wait_for_cancel()), Cancellation::Unwanted);
     rig.end(forwarded, ForwardedActionEnd::Finished(Box::default()));
     assert_eq!(rig.load.borrow().forwarded, 0);
@@ -245,7 +234,7 @@ fn operations_that_join_a_forwarded_run_get_its_peer() {
     let forwarded = rig.forwarded.try_recv().unwrap();
     block_on(forwarded.report_executing(None, None));
     let report = rig.requests.try_recv().unwrap();
-    rig.schedule.handle_request(report);
+    report(&mut rig.schedule);
     let (joined, _) = rig.execute(1);
     for operation in [&first, &joined] {
         assert_eq!(operation.borrow().stage, OperationStage::Executing);
@@ -276,20 +265,15 @@ fn a_node_with_a_full_store_refuses_peers_and_reports_no_slots() {
     let (_, prepared) = rig.execute(0);
     let job = rig.jobs.receive(None).unwrap();
     let error = Some(ExecError::Store(BlobError::Full));
-    let outcome = Box::new(ExecuteOutcome { error, ..ExecuteOutcome::default() });
-    rig.schedule
-        .handle_request(SchedulerRequest::AttemptFinished { attempt: job.attempt.id, outcome });
+    let outcome = ExecuteOutcome { error, ..ExecuteOutcome::default() };
+    rig.schedule.end_attempt(job.attempt.id, outcome);
     rig.schedule.publish_load();
     assert_eq!(*rig.load.borrow(), NodeLoad { forwards: true, ..NodeLoad::default() });
     let mut submit = |forwarded| {
         let (reply, mut answer) = oneshot::channel();
         let prepared = Arc::new(PreparedAction { immediate_updates: true, ..(*prepared).clone() });
-        rig.schedule.handle_request(SchedulerRequest::Execute {
-            name: uuid::Uuid::new_v4().to_string().into(),
-            action: prepared,
-            call: ExecuteCall { forwarded, ..ExecuteCall::default() },
-            reply,
-        });
+let call = ExecuteCall { forwarded, ..ExecuteCall::default() };
+rig.schedule.submit(uuid::Uuid::new_v4().to_string().into(), prepared, call, reply);
         answer.try_recv().unwrap().map(drop)
     };
     assert!(matches!(submit(true), Err(ExecError::Overloaded)));
@@ -303,8 +287,8 @@ fn the_error_after_the_last_attempt_names_the_node_and_the_reason() {
     while operation.borrow().outcome.is_none() {
         let attempt = rig.jobs.receive(None).unwrap().attempt.id;
         let error = Some(ExecError::WorkerFailed("no spawner".to_owned()));
-        let outcome = Box::new(ExecuteOutcome { error, ..ExecuteOutcome::default() });
-        rig.schedule.handle_request(SchedulerRequest::AttemptFinished { attempt, outcome });
+        let outcome = ExecuteOutcome { error, ..ExecuteOutcome::default() };
+        rig.schedule.end_attempt(attempt, outcome);
     }
     let error = operation.borrow().outcome.clone().unwrap().error.clone().unwrap().to_string();
     assert!(error.ends_with("the last attempt failed on own: worker: no spawner"), "{error}");
@@ -315,7 +299,7 @@ fn an_action_does_not_start_after_its_last_listener_has_left() {
     let mut rig = Rig::new(1);
     let (_running, _) = rig.execute(0);
     let name = rig.execute(1).0.borrow().name.clone();
-    rig.schedule.handle_request(SchedulerRequest::ListenerLeft { name });
+    rig.schedule.note_listener_left(&name);
     let attempt = rig.jobs.receive(None).unwrap().attempt.id;
     rig.finish(attempt);
     assert_eq!(rig.schedule.scheduler.counts().executing, 0);
