@@ -52,7 +52,7 @@ impl Store {
     /// The open compressed file of a blob, if it has one.
     pub(crate) async fn get_compressed(&self, digest: Digest) -> Result<Option<OpenBlobFile>> {
         let owner = self.owner_shard(&digest);
-        self.send_request(owner, |reply| Request::GetCompressed { digest, reply }).await?
+        self.run(owner, "shard.get", async move |shards| shards.get_compressed(digest).await).await
     }
 
     /// The bytes of several blobs, in the order of `digests`. The caller bounds the sum of their
@@ -168,11 +168,8 @@ impl Store {
     /// protocols that name blobs without their size. Renews the lease, as `find_missing` does.
     pub async fn find_by_hash(&self, named: Digest) -> Result<Option<Digest>> {
         let owner = self.owner_shard(&named);
-        let find = |core: &CoreLoop| Some(core.shards().find_by_hash(&named));
-        let found = match self.call_directly(owner, read_work(1, 0), find) {
-            Some(found) => found,
-            None => self.send_request(owner, |reply| Request::FindByHash { named, reply }).await?,
-        };
+        let find = move |core: &CoreLoop| core.shards().find_by_hash(&named);
+        let found = self.call(owner, "shard.named", read_work(1, 0), find).await?;
         // The empty blob is never stored.
         let empty = named.function().digest(b"");
         Ok(found.or_else(|| (empty.hash() == named.hash()).then_some(empty)))
@@ -210,15 +207,8 @@ impl Store {
                 LeasedItem::ActionResult(key) => results.push(key),
             }
         }
-        let extend = |core: &CoreLoop| {
-            core.shards().extend_leases(&blobs, &results, seconds);
-            Some(())
-        };
-        if self.call_directly(owner, work, extend).is_some() {
-            return Ok(());
-        }
-        let request = |reply| Request::ExtendLeases { blobs, results, seconds, reply };
-        self.send_request(owner, request).await
+        let extend = move |core: &CoreLoop| core.shards().extend_leases(&blobs, &results, seconds);
+        self.call(owner, "shard.hold", work, extend).await
     }
 
     /// Notes that other nodes keep these blobs: unless they are used again, they are evicted before
@@ -233,14 +223,15 @@ impl Store {
     /// Ends the leases of those blobs that only one request has leased.
     pub fn release_leases(&self, digests: Vec<Digest>) {
         for (owner, digests) in self.group_by_owner(digests, Digest::hash) {
+let release = move |core: &CoreLoop| core.shards().release_leases(&digests);
             // If the inbox is full, the leases expire as usual.
-            drop(self.enqueue_request(owner, Request::ReleaseLeases { digests }));
+            drop(self.enqueue_request(owner, Request::Call("shard.hold", Box::new(release))));
         }
     }
 
     /// Whether the store is so full of leased blobs that any other one may be evicted at once.
     pub async fn may_evict_recent_blobs(&self) -> Result<bool> {
-        self.send_request(ShardId(0), |reply| Request::MayEvictRecent { reply }).await?
+        self.run(ShardId(0), "shard.reserve", async |shards| shards.may_evict_recent_blobs()).await
     }
 
     /// The blobs of these shards in some of [`BLOB_PARTS`] parts of about the same size, each with

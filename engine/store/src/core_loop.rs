@@ -262,23 +262,15 @@ impl CoreLoop {
                 shards.retain_missing(&mut digests);
                 answer(reply, Ok(digests));
             }
-            Request::FindByHash { named, reply } => answer(reply, shards.find_by_hash(&named)),
+            Request::Call(_, call) => call(self),
             Request::MarkSpare { digests } => shards.mark_spare(&digests),
-            Request::ReleaseLeases { digests } => shards.release_leases(&digests),
-            Request::MayEvictRecent { reply } => answer(reply, shards.may_evict_recent_blobs()),
             Request::ListBlobs { parts, reply } => answer(reply, shards.blobs_in_parts(parts)),
             Request::ListActionResults { parts, reply } => {
                 answer(reply, shards.action_results_in_parts(parts));
             }
-            Request::ExtendLeases { blobs, results, seconds, reply } => {
-                shards.extend_leases(&blobs, &results, seconds);
-                answer(reply, ());
-            }
             Request::MarkResultComplete { key, record, mark } => {
                 shards.mark_result_complete(&key, record, mark);
             }
-            Request::ParkUpload { name, connection } => self.park_upload(&name, connection),
-            Request::UploadStatus { name, reply } => answer(reply, self.committed_bytes(&name)),
             request if !may_read => return Some(request),
             Request::Get { digest, reply } => match shards.get_cached(&digest) {
                 Some(content) => answer(reply, content),
@@ -309,9 +301,6 @@ impl CoreLoop {
         let shards = &self.shards;
         match request {
             Request::Get { digest, reply } => answer(reply, shards.get(digest).await),
-            Request::GetCompressed { digest, reply } => {
-                answer(reply, Box::pin(shards.get_compressed(digest)).await);
-            }
             Request::GetMany { digests, reply } => answer(reply, shards.read_many(digests).await),
             Request::Put { digest, bytes, reply } => {
                 answer(reply, Box::pin(shards.put(digest, BlobSource::Bytes(bytes))).await);
@@ -328,29 +317,7 @@ impl CoreLoop {
             Request::AdoptFile { digest, checksums, file, reply } => {
                 answer(reply, Box::pin(shards.adopt_file((digest, checksums), *file)).await);
             }
-            Request::StartCompressedUpload { digest, reply } => {
-                answer(reply, Box::pin(shards.start_compressed_upload(&digest)).await);
-            }
-            Request::AdoptCompressedUpload { digest, stream, reply } => {
-                answer(reply, Box::pin(shards.adopt_compressed_upload(digest, *stream)).await);
-            }
-            Request::ReserveTemporary { request, reply } => {
-                answer(reply, Box::pin(shards.reserve_temporary(request)).await);
-            }
-            Request::RemoveUnusedCopies { digests, reply } => {
-                answer(reply, Box::pin(shards.remove_unused_copies(digests)).await);
-            }
-            Request::VerificationReport { digest, location, device, checksums } => {
-                Box::pin(shards.record_verification(
-                    (digest, location),
-                    device.as_ref(),
-                    checksums,
-                ))
-                .await;
-            }
-            Request::VerifyFile { digest, location, reply } => {
-                answer(reply, Box::pin(shards.verify_file(&digest, location)).await);
-            }
+            Request::Task(_, task) => task(shards).await,
             request => Box::pin(self.serve_result_request(request)).await,
         }
     }
@@ -450,7 +417,7 @@ impl CoreLoop {
         })
     }
 
-    fn park_upload(&self, name: &UploadName, connection: UploadConnection) {
+    pub(crate) fn park_upload(&self, name: &UploadName, connection: UploadConnection) {
         let mut uploads = self.uploads.borrow_mut();
         // If this upload was dropped, another one may have its name by now.
         if let Some(upload) = uploads.get_mut(name)

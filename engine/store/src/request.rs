@@ -9,7 +9,7 @@ use crate::{
         CompletenessMark, MergeResults, ShardCounts, StoreUser, StoredActionResult,
         TemporaryRequest, TemporarySpace, files::compressed_uploads::UploadedStream,
     },
-    upload_slots::UploadSlot,
+    core_loop::CoreLoop, shard_set::ShardSet, upload_slots::UploadSlot,
 };
 use base::{
     checksums::BlockChecksums,
@@ -18,6 +18,7 @@ use base::{
     trace::{self, Span, SpanContext},
 };
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use std::{
     ops::Range,
     sync::{Arc, atomic::AtomicU64},
@@ -34,24 +35,23 @@ pub(crate) type UploadName = Box<[u8; 32]>;
 /// The key of an action result: a hash of the instance and the action's digest.
 pub(crate) type ActionResultKey = Box<[u8; 32]>;
 
+type Task = Box<dyn FnOnce(&ShardSet) -> LocalBoxFuture<'_, ()> + Send>;
+
 /// A request to the core that owns a digest. The methods of [`Store`](crate::Store) say what
-/// each one does.
+/// each one does. A request has its own variant if it is frequent, if the loop itself serves it, or
+/// if the simulated store of a cluster has to.
 pub(crate) enum Request {
+    /// Runs as soon as the core receives it. The text is the name of its span.
+    Call(&'static str, Box<dyn FnOnce(&CoreLoop) + Send>),
+    /// Joins the work in flight.
+    Task(&'static str, Task),
     FindMissing {
         digests: Vec<Digest>,
         reply: Reply<Result<Vec<Digest>>>,
     },
-    FindByHash {
-        named: Digest,
-        reply: Reply<Option<Digest>>,
-    },
     Get {
         digest: Digest,
         reply: Reply<Result<BlobContent>>,
-    },
-    GetCompressed {
-        digest: Digest,
-        reply: Reply<Result<Option<OpenBlobFile>>>,
     },
     GetMany {
         digests: Vec<Digest>,
@@ -73,41 +73,12 @@ pub(crate) enum Request {
         size_max: u64,
         reply: Reply<Result<Bytes>>,
     },
-    ReleaseLeases {
-        digests: Vec<Digest>,
-    },
-    MayEvictRecent {
-        reply: Reply<Result<bool>>,
-    },
-    ReserveTemporary {
-        request: TemporaryRequest,
-        reply: Reply<Result<TemporarySpace>>,
-    },
     /// Starts or resumes an upload.
     AttachUpload {
         name: UploadName,
         digest: Digest,
         slot: Option<UploadSlot>,
         reply: Reply<Result<UploadConnection>>,
-    },
-    /// The client's connection ended before the upload did; another one may resume it.
-    ParkUpload {
-        name: UploadName,
-        connection: UploadConnection,
-    },
-    StartCompressedUpload {
-        digest: Digest,
-        reply: Reply<Result<Option<(UnnamedFile, u64)>>>,
-    },
-    AdoptCompressedUpload {
-        digest: Digest,
-        stream: Box<UploadedStream>,
-        reply: Reply<Result<()>>,
-    },
-    /// The store has these blobs in another way, too.
-    RemoveUnusedCopies {
-        digests: Vec<Digest>,
-        reply: Reply<Result<Vec<Digest>>>,
     },
     /// Stores a blob that arrives from an upstream cache.
     Fill {
@@ -123,24 +94,6 @@ pub(crate) enum Request {
     ListBlobs {
         parts: Range<usize>,
         reply: Reply<Vec<(Digest, u32)>>,
-    },
-    UploadStatus {
-        name: UploadName,
-        reply: Reply<Option<u64>>,
-    },
-    /// A reader has hashed a blob's file and found the right bytes.
-    VerificationReport {
-        digest: Digest,
-        location: BlobLocation,
-        /// The disk of the file.
-        device: Option<Device>,
-        checksums: BlockChecksums,
-    },
-    /// A reader has found other bytes in a blob's file.
-    VerifyFile {
-        digest: Digest,
-        location: BlobLocation,
-        reply: Reply<Result<()>>,
     },
     PrepareLinks {
         digests: Vec<Digest>,
@@ -184,12 +137,6 @@ pub(crate) enum Request {
         key: ActionResultKey,
         record: (u32, u32),
         mark: CompletenessMark,
-    },
-    ExtendLeases {
-        blobs: Vec<Digest>,
-        results: Vec<[u8; HASH_BYTES]>,
-        seconds: u32,
-        reply: Reply<()>,
     },
     CoreCounts {
         reply: Reply<CoreCounts>,
@@ -313,35 +260,32 @@ pub(crate) fn request_span(shard: ShardId, request: &Request) -> Option<Span> {
 }
 
 impl Request {
+    pub(crate) fn task(name: &'static str, task: impl AsyncFnOnce(&ShardSet) + Send + 'static) -> Self {
+        Self::Task(name, Box::new(|shards| Box::pin(async move { task(shards).await })))
+    }
+
     /// The name of the request's span. Users see these names in their traces.
     const fn span_name(&self) -> &'static str {
         match self {
             Self::FindMissing { .. } => "shard.find_missing",
-            Self::FindByHash { .. } => "shard.named",
-            Self::Get { .. } | Self::GetCompressed { .. } => "shard.get",
+            Self::Call(name, _) | Self::Task(name, _) => name,
+            Self::Get { .. } => "shard.get",
             Self::GetMany { .. } => "shard.get_many",
             Self::Put { .. } => "shard.put",
             Self::PutMany { .. } => "shard.put_many",
             Self::Read { .. } => "shard.read",
-            Self::AttachUpload { .. }
-            | Self::ParkUpload { .. }
-            | Self::StartCompressedUpload { .. } => "shard.upload",
+            Self::AttachUpload { .. } => "shard.upload",
             Self::Fill { .. } => "shard.fill",
             Self::MarkSpare { .. } => "shard.mark_spare",
-            Self::RemoveUnusedCopies { .. } => "shard.remove_copies",
             Self::ListBlobs { .. } => "shard.list_blobs",
-            Self::UploadStatus { .. } => "shard.upload_status",
-            Self::VerificationReport { .. } | Self::VerifyFile { .. } => "shard.checked",
             Self::PrepareLinks { .. } => "shard.link",
-            Self::AdoptFile { .. } | Self::AdoptCompressedUpload { .. } => "shard.adopt",
+            Self::AdoptFile { .. } => "shard.adopt",
             Self::GetActionResult { .. } => "shard.get_action",
             Self::PutActionResult { .. } => "shard.put_action",
             Self::PeekActionResult { .. } => "shard.peek_action",
             Self::DeleteActionResult { .. } => "shard.delete_action",
             Self::ListActionResults { .. } => "shard.list_actions",
             Self::MarkResultComplete { .. } => "shard.complete_action",
-            Self::MayEvictRecent { .. } | Self::ReserveTemporary { .. } => "shard.reserve",
-            Self::ExtendLeases { .. } | Self::ReleaseLeases { .. } => "shard.hold",
             Self::CoreCounts { .. } => "shard.count",
         }
     }

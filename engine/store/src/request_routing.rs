@@ -9,7 +9,7 @@ use crate::{
     blob::{BlobError, Result},
     core_loop::CoreLoop,
     handle::Store,
-    inbox::SendError,
+    shard_set::ShardSet, inbox::SendError,
     local_core::call_local_core,
     request::{OriginThread, QueuedRequest, Reply, Request, request_span},
 };
@@ -88,6 +88,36 @@ impl Store {
             }
             core.serve_directly(self.origin, work, serve)
         })
+    }
+
+    /// Has a core run a function that never waits, directly if possible. `name` is that of its span.
+    pub(super) async fn call<T: Send + 'static>(
+        &self,
+        owner: ShardId,
+        name: &'static str,
+        work: u64,
+        call: impl Fn(&CoreLoop) -> T + Send + 'static,
+    ) -> Result<T> {
+        if let Some(output) = self.call_directly(owner, work, |core| Some(call(core))) {
+            return Ok(output);
+        }
+        let request = |reply: Reply<T>| {
+            Request::Call(name, Box::new(move |core| drop(reply.send(call(core)))))
+        };
+        self.send_request(owner, request).await
+    }
+
+    /// Has a core run a task. `name` is that of its span.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        owner: ShardId,
+        name: &'static str,
+        task: impl AsyncFnOnce(&ShardSet) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let request = |reply: Reply<Result<T>>| {
+            Request::task(name, async move |shards| drop(reply.send(task(shards).await)))
+        };
+        self.send_request(owner, request).await?
     }
 
     /// Sends a request and awaits the reply.

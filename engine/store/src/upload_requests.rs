@@ -8,7 +8,7 @@ use crate::{
     local_core::read_work,
     request::{Request, UploadConnection, UploadName},
     shard::{TemporaryRequest, TemporarySpace, files::compressed_uploads::UploadedStream},
-    streams::blob_upload::BlobUpload,
+    shard_set::ShardSet, streams::blob_upload::BlobUpload,
     upload_slots::UploadSlot,
 };
 use base::{
@@ -62,19 +62,15 @@ impl Store {
         name: [u8; HASH_BYTES],
         digest: Digest,
     ) -> Result<Option<u64>> {
-        let owner = self.owner_shard(&digest);
-        let status = |core: &CoreLoop| Some(core.committed_bytes(&name));
-        if let Some(committed_bytes) = self.call_directly(owner, read_work(1, 0), status) {
-            return Ok(committed_bytes);
-        }
-        let name = Box::new(name);
-        self.send_request(owner, |reply| Request::UploadStatus { name, reply }).await
-    }
+let status = move |core: &CoreLoop| core.committed_bytes(&name);
+self.call(self.owner_shard(&digest), "shard.upload_status", read_work(1, 0), status).await
+}
 
     /// Reserves disk space for a temporary file, and waits for eviction if necessary.
     pub async fn reserve_temporary(&self, request: TemporaryRequest) -> Result<TemporarySpace> {
+let reserve = async move |shards: &ShardSet| shards.reserve_temporary(request).await;
         // Any shard will do: they share the limits.
-        self.send_request(ShardId(0), |reply| Request::ReserveTemporary { request, reply }).await?
+        self.run(ShardId(0), "shard.reserve", reserve).await
     }
 
     /// Gives an unfinished upload back to its owner, so that another connection can resume it.
@@ -85,8 +81,8 @@ impl Store {
         connection: UploadConnection,
     ) {
         // A full inbox drops the upload: the client starts again.
-        let request = Request::ParkUpload { name, connection };
-        drop(self.enqueue_request(self.owner_shard(digest), request));
+        let park = Box::new(move |core: &CoreLoop| core.park_upload(&name, connection));
+        drop(self.enqueue_request(self.owner_shard(digest), Request::Call("shard.upload", park)));
     }
 
     /// A file for the compressed bytes of an upload that begins, and the failure epoch of its
@@ -95,8 +91,8 @@ impl Store {
         &self,
         digest: Digest,
     ) -> Result<Option<(UnnamedFile, u64)>> {
-        let owner = self.owner_shard(&digest);
-        self.send_request(owner, |reply| Request::StartCompressedUpload { digest, reply }).await?
+let start = async move |shards: &ShardSet| shards.start_compressed_upload(&digest).await;
+self.run(self.owner_shard(&digest), "shard.upload", start).await
     }
 
     /// Has the owner keep the compressed bytes of an uploaded blob beside the blob.
@@ -105,9 +101,8 @@ impl Store {
         digest: Digest,
         stream: UploadedStream,
     ) -> Result<()> {
-        let (owner, stream) = (self.owner_shard(&digest), Box::new(stream));
-        let request = |reply| Request::AdoptCompressedUpload { digest, stream, reply };
-        self.send_request(owner, request).await?
+let adopt = async move |set: &ShardSet| set.adopt_compressed_upload(digest, stream).await;
+self.run(self.owner_shard(&digest), "shard.adopt", adopt).await
     }
 
     /// Waits until `length` more bytes may wait between connections and cores.
