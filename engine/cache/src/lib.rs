@@ -19,6 +19,7 @@ mod offline;
 mod outbox;
 mod recent_set;
 mod repair;
+mod request_pool;
 mod stored_blob;
 mod tier;
 mod transfer;
@@ -32,14 +33,17 @@ pub use self::{
     node::{Cache, CoreContext, CoreServer, StoreMonitor, UnstartedCores},
     offline::{OfflineCache, OfflineDeletion},
     outbox::Outbox,
+    request_pool::RequestPool,
     tier::{
-        BlobStream, ServerNumber, ShardedTier, Tier, TierError, TierResult, UnverifiedBlobStream,
+        BlobStream, ServerNumber, ShardedTier, Tier, TierError, TierProperties, TierResult,
+        UnverifiedBlobStream,
+        batcher::{Batcher, CallInFlight},
         batches::split_into_batches,
         combined_queries::CombinedQueries,
         completion_time,
+        context::TierConfig,
         counters::{Counter, TierCounters},
         handle::TierHandle,
-        request_loop::TierConfig,
         transfer_time,
     },
     transfer::{BlobSource, MemoryBlobs, Transfer, TransferReport},

@@ -5,6 +5,7 @@
 //! 3. Stop at the first request that fails as a whole. The caller decides whether to retry.
 
 use crate::{BlobStream, Cas, Tier, TierError, TierResult, split_into_batches};
+use async_trait::async_trait;
 use base::digest::Digest;
 use bytes::Bytes;
 use futures_util::{
@@ -18,21 +19,23 @@ use store::blob::{BlobError, Result};
 pub(crate) const STREAMED_BLOB_BYTES_MIN: u64 = 1 << 20;
 
 /// Where a transfer reads its blobs.
+#[async_trait]
 pub trait BlobSource: Send + Sync {
     /// Reads small blobs, and returns one result for each, in order.
-    fn read_blobs(&self, digests: Vec<Digest>) -> BoxFuture<'_, Result<Vec<Result<Bytes>>>>;
+    async fn read_blobs(&self, digests: Vec<Digest>) -> Result<Vec<Result<Bytes>>>;
 
     /// Streams a blob.
-    fn open_blob(&self, digest: Digest) -> BoxFuture<'_, Result<BlobStream>>;
+    async fn open_blob(&self, digest: Digest) -> Result<BlobStream>;
 }
 
+#[async_trait]
 impl BlobSource for Cas {
-    fn read_blobs(&self, digests: Vec<Digest>) -> BoxFuture<'_, Result<Vec<Result<Bytes>>>> {
-        Box::pin(self.get_many(digests))
+    async fn read_blobs(&self, digests: Vec<Digest>) -> Result<Vec<Result<Bytes>>> {
+        self.get_many(digests).await
     }
 
-    fn open_blob(&self, digest: Digest) -> BoxFuture<'_, Result<BlobStream>> {
-        Box::pin(self.stream(digest))
+    async fn open_blob(&self, digest: Digest) -> Result<BlobStream> {
+        self.stream(digest).await
     }
 }
 
@@ -45,13 +48,14 @@ impl MemoryBlobs {
     }
 }
 
+#[async_trait]
 impl BlobSource for MemoryBlobs {
-    fn read_blobs(&self, digests: Vec<Digest>) -> BoxFuture<'_, Result<Vec<Result<Bytes>>>> {
-        Box::pin(ready(Ok(digests.into_iter().map(|digest| self.get(digest)).collect())))
+    async fn read_blobs(&self, digests: Vec<Digest>) -> Result<Vec<Result<Bytes>>> {
+        ready(Ok(digests.into_iter().map(|digest| self.get(digest)).collect())).await
     }
 
-    fn open_blob(&self, digest: Digest) -> BoxFuture<'_, Result<BlobStream>> {
-        Box::pin(ready(self.get(digest).map(|bytes| stream::iter([Ok(bytes)]).boxed())))
+    async fn open_blob(&self, digest: Digest) -> Result<BlobStream> {
+        ready(self.get(digest).map(|bytes| stream::iter([Ok(bytes)]).boxed())).await
     }
 }
 
@@ -81,7 +85,7 @@ pub struct TransferReport {
 impl<'a> Transfer<'a> {
     /// A transfer of one request at a time, each as large as the tier allows.
     pub fn new(source: &'a dyn BlobSource, tier: &'a dyn Tier) -> Self {
-        let batch_bytes_max = tier.batch_bytes_max();
+        let batch_bytes_max = tier.properties().batch_bytes_max;
         let small_bytes_max = batch_bytes_max.min(STREAMED_BLOB_BYTES_MIN);
         Self { source, tier, small_bytes_max, batch_bytes_max, concurrency: 1 }
     }

@@ -1,27 +1,21 @@
 //! Spreads the bytes that a node exchanges with other caches over several threads.
 //!
-//! The tier thread combines small requests, and runs replication and the backlog. It passes
-//! each transfer of many bytes to the transfer thread that the blob's hash selects. Clients keep
+//! The tier thread combines small requests, and runs replication and the backlog. Each
+//! transfer of many bytes runs on the transfer thread that the blob's hash selects. Clients keep
 //! separate connections for each such thread ([`current_thread`]), so that sockets, TLS, encoding
 //! and checksums all run there. Without transfer threads, everything runs where it is called.
-//!
-//! A client's read or copy of many bytes skips the tier thread ([`TransferSlots`]).
 
 use crate::cluster::{requests_take_leases, with_leases};
 use base::{
     digest::{Digest, owner_of_hash},
-    trace,
+    trace::{self, SpanContext},
 };
+use futures_util::future::BoxFuture;
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
-    sync::{Arc, OnceLock},
 };
-use tokio::{
-    runtime::Handle,
-    sync::{OwnedSemaphorePermit, Semaphore},
-    task::AbortHandle,
-};
+use tokio::{runtime::Handle, task::AbortHandle};
 
 /// The largest number of transfer threads. Each has up to two connections to every peer.
 pub const THREADS_MAX: usize = 32;
@@ -57,54 +51,24 @@ pub fn thread_count() -> usize {
     RUNTIMES.with_borrow(Vec::len)
 }
 
-fn thread_of(digest: &Digest, bytes: u64) -> Option<usize> {
-    thread_among(thread_count(), digest, bytes)
-}
-
-fn thread_among(threads: usize, digest: &Digest, bytes: u64) -> Option<usize> {
-    (threads > 0 && bytes >= TRANSFER_BYTES_MIN)
-        .then(|| owner_of_hash(digest.hash(), threads as u16).0.into())
-}
-
-/// Lets any thread start a limited number of transfers on each transfer thread. Clones share it.
+/// On whose behalf a request is made.
 #[derive(Clone, Default)]
-pub struct TransferSlots(Arc<OnceLock<Vec<ThreadSlots>>>);
-
-struct ThreadSlots {
-    runtime: Handle,
-    free: Arc<Semaphore>,
+pub struct Caller {
+    /// The span to which its calls belong.
+    pub span: Option<SpanContext>,
+    /// Whether its calls lease blobs at other nodes.
+    pub takes_leases: bool,
 }
 
-/// The permission to start one transfer.
-pub struct TransferSlot<'a>(&'a Handle, OwnedSemaphorePermit);
-
-impl TransferSlots {
-    /// Creates this many slots on each transfer thread. Call it on the tier thread.
-    pub fn open(&self, per_thread: usize) {
-        let slots = |runtime: &Handle| ThreadSlots {
-            runtime: runtime.clone(),
-            free: Arc::new(Semaphore::new(per_thread)),
-        };
-        self.0.get_or_init(|| RUNTIMES.with_borrow(|all| all.iter().map(slots).collect()));
+impl Caller {
+    /// The caller of the running request.
+    pub(crate) fn current() -> Self {
+        Self { span: trace::current_context(), takes_leases: requests_take_leases() }
     }
 
-    /// `None` leaves the transfer to the tier thread: it is small, or its thread has no free slot.
-    #[must_use]
-    pub fn reserve(&self, TransferKey(chosen, bytes): TransferKey) -> Option<TransferSlot<'_>> {
-        let threads = self.0.get()?;
-        let thread = &threads[thread_among(threads.len(), &chosen?, bytes)?];
-        Some(TransferSlot(&thread.runtime, thread.free.clone().try_acquire_owned().ok()?))
-    }
-}
-
-impl TransferSlot<'_> {
-    /// Runs a transfer until it ends or the node stops.
-    pub fn spawn(self, transfer: impl Future<Output = ()> + Send + 'static) {
-        let Self(runtime, permit) = self;
-        runtime.spawn(async move {
-            transfer.await;
-            drop(permit);
-        });
+    /// Makes the calls of `request` belong to this caller.
+    pub(crate) fn scope<T: 'static>(self, request: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+        Box::pin(trace::in_context(self.span, with_leases(self.takes_leases, request)))
     }
 }
 
@@ -113,11 +77,20 @@ impl TransferSlot<'_> {
 pub struct TransferKey(Option<Digest>, u64);
 
 impl TransferKey {
+    /// For a request that moves few bytes.
+    pub const SMALL: Self = Self(None, 0);
+
+    /// `None` is the tier thread.
+    pub(crate) fn thread_among(self, threads: usize) -> Option<usize> {
+        let digest = self.0.filter(|_| threads > 0 && self.1 >= TRANSFER_BYTES_MIN)?;
+        Some(owner_of_hash(digest.hash(), threads as u16).0.into())
+    }
+
     /// For a transfer of these blobs.
     pub fn of<'a>(digests: impl IntoIterator<Item = &'a Digest>) -> Self {
         // Lists are often in the order of the shards, so the first would select the first thread.
         let end_of_hash = |digest: &Digest| digest.hash().last_chunk::<4>().copied();
-        digests.into_iter().fold(Self(None, 0), |Self(chosen, bytes), digest| {
+        digests.into_iter().fold(Self::SMALL, |Self(chosen, bytes), digest| {
             let chosen = chosen.into_iter().chain([*digest]).min_by_key(end_of_hash);
             Self(chosen, bytes.saturating_add(digest.size()))
         })
@@ -130,13 +103,12 @@ impl TransferKey {
     }
 }
 
-/// Runs a transfer on its thread, with the caller's trace context and lease mode. Dropping the
-/// future cancels it.
+/// Moves a part of the tier thread's work to its transfer thread. Dropping the future cancels it.
 pub async fn run_transfer<T: Send + 'static>(
-    TransferKey(chosen, bytes): TransferKey,
+    key: TransferKey,
     transfer: impl Future<Output = T> + Send + 'static,
 ) -> T {
-    run_on_thread(chosen.and_then(|chosen| thread_of(&chosen, bytes)), transfer).await
+    run_on_thread(key.thread_among(thread_count()), transfer).await
 }
 
 /// As [`run_transfer`], on a thread below [`thread_count`]. `None` is the calling thread.
@@ -145,8 +117,7 @@ pub async fn run_on_thread<T: Send + 'static>(
     transfer: impl Future<Output = T> + Send + 'static,
 ) -> T {
     let Some(thread) = thread else { return transfer.await };
-    let transfer = with_leases(requests_take_leases(), transfer);
-    let transfer = trace::in_context(trace::current_context(), transfer);
+    let transfer = Caller::current().scope(Box::pin(transfer));
     let task = RUNTIMES.with_borrow(|runtimes| runtimes[thread].spawn(transfer));
     let _cancel = CancelOnDrop(task.abort_handle());
     match task.await.map_err(tokio::task::JoinError::try_into_panic) {
@@ -171,19 +142,19 @@ impl Drop for CancelOnDrop {
 pub fn split_by_thread(digests: &[Digest]) -> Vec<Vec<usize>> {
     let mut groups: BTreeMap<Option<usize>, Vec<usize>> = BTreeMap::new();
     for (at, digest) in digests.iter().enumerate() {
-        groups.entry(thread_of(digest, digest.size())).or_default().push(at);
+        groups.entry(TransferKey::of([digest]).thread_among(thread_count())).or_default().push(at);
     }
     groups.into_values().collect()
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use base::digest::DigestFunction;
     use futures_util::FutureExt;
     use tokio::{runtime::Builder, sync::oneshot};
 
-    fn digest(first_byte: u8, size: u64) -> Digest {
+    pub(crate) fn digest(first_byte: u8, size: u64) -> Digest {
         Digest::from_parts(DigestFunction::Sha256, [first_byte; 32], size)
     }
 
@@ -195,12 +166,12 @@ mod tests {
             let mut digests: Vec<Digest> = (0..64).map(blob).collect();
             digests.sort_by_key(|digest| *digest.hash());
             let TransferKey(chosen, _) = TransferKey::of(&digests);
-            transfers[thread_among(transfers.len(), &chosen.unwrap(), u64::MAX).unwrap()] += 1;
+            transfers[TransferKey(chosen, u64::MAX).thread_among(transfers.len()).unwrap()] += 1;
         }
         assert!(transfers.iter().all(|count| (25..75).contains(count)), "{transfers:?}");
     }
 
-    fn start_threads(count: usize) {
+    pub(crate) fn start_threads(count: usize) {
         let start = |number| {
             let runtime = Builder::new_current_thread().build().unwrap();
             let handle = runtime.handle().clone();
@@ -235,25 +206,6 @@ mod tests {
             assert_eq!(run(digests).await, (thread, false), "{digests:?}");
         }
         assert_eq!(split_by_thread(&[high, small, low, high]), [&[1][..], &[2], &[0, 3]]);
-    }
-
-    #[tokio::test]
-    async fn each_thread_has_its_own_slots_for_large_blobs() {
-        let slots = TransferSlots::default();
-        let [low, high, small] = [digest(0, 1 << 20), digest(255, 1 << 20), digest(0, 100)]
-            .map(|digest| TransferKey::of([&digest]));
-        assert!(slots.reserve(high).is_none());
-        start_threads(2);
-        slots.open(1);
-        let slot = slots.reserve(high).unwrap();
-        assert!(slots.reserve(high).is_none() && slots.reserve(small).is_none());
-        assert!(slots.reserve(low).is_some());
-        let (sender, thread) = oneshot::channel();
-        slot.spawn(async { sender.send(current_thread()).unwrap() });
-        assert_eq!(thread.await.unwrap(), Some(1));
-        while slots.reserve(high).is_none() {
-            std::thread::yield_now();
-        }
     }
 
     #[tokio::test]

@@ -17,7 +17,8 @@ use crate::{
         operation::{OperationName, OperationState, OperationWatch},
         peer::PeerInfo,
         request::{ExecuteCall, ExecutionCounts, OutputRequest, REQUESTS_MAX, SchedulerRequest},
-        scheduler_loop::SchedulerLoop, scheduler::SchedulerCounts,
+        scheduler::SchedulerCounts,
+        scheduler_loop::SchedulerLoop,
     },
     run::disk_contexts::DiskContexts,
     run::{
@@ -133,7 +134,7 @@ impl Executions {
             self.record_disabled_worker_request();
         }
         let action = Arc::new(action);
-self.send_request(move |queue, reply| queue.submit(name, action, call, reply)).await?
+        self.send_request(move |queue, reply| queue.submit(name, action, call, reply)).await?
     }
 
     /// The client does not learn that its actions run without a worker, so tell the operator.
@@ -169,7 +170,10 @@ self.send_request(move |queue, reply| queue.submit(name, action, call, reply)).a
     /// disk hangs. To be called a few times a second.
     pub fn update_peers(&self, peers: Vec<PeerInfo>, is_stalled: bool) {
         // A full inbox loses the report: the next one is newer.
-        drop(self.requests.try_send(Box::new(move |queue| { queue.update_peers(peers); queue.set_stalled(is_stalled); })));
+        drop(self.requests.try_send(Box::new(move |queue| {
+            queue.update_peers(peers);
+            queue.set_stalled(is_stalled);
+        })));
     }
 
     /// Starts the running actions again. They may hang on the disk that the store has lost.
@@ -190,8 +194,8 @@ self.send_request(move |queue, reply| queue.submit(name, action, call, reply)).a
 
     /// Follows an operation by its name.
     pub async fn watch_operation(&self, name: &str) -> Result<OperationWatch, ExecError> {
-let wanted = name.to_owned();
-let operation = self.query(move |queue| queue.watch_operation(&wanted)).await?;
+        let wanted = name.to_owned();
+        let operation = self.query(move |queue| queue.watch_operation(&wanted)).await?;
         operation.ok_or_else(|| ExecError::UnknownOperation(name.to_owned()))
     }
 
@@ -226,9 +230,9 @@ let operation = self.query(move |queue| queue.watch_operation(&wanted)).await?;
 
     /// Cancels an operation. One that has ended stays as it is.
     pub async fn cancel_operation(&self, name: &str) -> Result<(), ExecError> {
-let name = name.to_owned();
-self.query(|queue| queue.cancel_operation(name)).await?
-}
+        let name = name.to_owned();
+        self.query(|queue| queue.cancel_operation(name)).await?
+    }
 
     /// How many requests wait for the scheduler loop, and how many may.
     #[must_use]
@@ -308,7 +312,7 @@ self.query(|queue| queue.cancel_operation(name)).await?
     ) -> Result<T, ExecError> {
         let (reply, response) = oneshot::channel();
         let sent = self.requests.try_send(Box::new(|queue| request(queue, reply)));
-sent.map_err(|error| match error {
+        sent.map_err(|error| match error {
             async_channel::TrySendError::Full(_) => ExecError::Overloaded,
             async_channel::TrySendError::Closed(_) => ExecError::Draining,
         })?;

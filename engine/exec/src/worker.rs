@@ -102,7 +102,8 @@ impl Worker {
         let (attempt, requests) = (job.attempt.id, self.requests.clone());
         // A closed inbox means that the node stops.
         let send = |request: SchedulerRequest| drop(requests.send_blocking(request));
-        let report = |progress| send(Box::new(move |queue| queue.update_attempt(attempt, progress)));
+        let report =
+            |progress| send(Box::new(move |queue| queue.update_attempt(attempt, progress)));
         let report_end = |outcome| send(Box::new(move |queue| queue.end_attempt(attempt, outcome)));
         if let Some(outcome) = block_on(job.attempt.find_cached()) {
             return report_end(outcome);

@@ -36,9 +36,12 @@ use self::{
     call_gate::CallGate,
     streams::{StartedRead, WriteProgress},
 };
+use async_trait::async_trait;
 use base::digest::Digest;
 use bytes::Bytes;
-use cache::{BlobStream, ShardedTier, Tier, TierError, TierResult, UnverifiedBlobStream};
+use cache::{
+    BlobStream, ShardedTier, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
+};
 use futures_util::future::BoxFuture;
 use proto::reapi::ActionResult;
 use std::{sync::Arc, time::Duration};
@@ -116,7 +119,7 @@ impl ResilientClient {
             written.map_err(|error| progress.source_error_or(error))
         };
         let stalled = async {
-            if gate.client.ends_stalled_writes() {
+            if gate.client.properties().ends_stalled_writes {
                 std::future::pending::<()>().await;
             }
             progress.wait_for_stall(gate, digest.size()).await
@@ -141,6 +144,7 @@ fn fail_if_all_outages<T>(answers: Vec<TierResult<T>>) -> TierResult<Vec<TierRes
     }
 }
 
+#[async_trait]
 impl Tier for ResilientClient {
     /// Counts a blob that failed its hash check elsewhere. Errors of the wrapped client
     /// ([`TierError::Corrupt`]) are counted already.
@@ -153,100 +157,83 @@ impl Tier for ResilientClient {
         self.gate.client.name()
     }
 
-    fn batch_bytes_max(&self) -> u64 {
-        self.gate.client.batch_bytes_max()
+    fn properties(&self) -> TierProperties {
+        self.gate.client.properties()
     }
 
     fn sharded(&self) -> Option<&dyn ShardedTier> {
         self.gate.client.sharded()
     }
 
-    fn probe(&self) -> BoxFuture<'_, TierResult<()>> {
-        Box::pin(async {
-            let call = self.gate.call((CallKind::Probe, 0), |client| client.probe());
-            call.await.map(finish_call)
-        })
+    async fn probe(&self) -> TierResult<()> {
+        let call = self.gate.call((CallKind::Probe, 0), |client| client.probe());
+        call.await.map(finish_call)
     }
 
-    fn find_missing(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<Digest>>> {
-        Box::pin(async move {
-            let call = self
-                .gate
-                .call((CallKind::FindMissing, 0), |client| client.find_missing(digests.clone()));
-            call.await.map(finish_call)
-        })
+    async fn find_missing(&self, digests: Vec<Digest>) -> TierResult<Vec<Digest>> {
+        let call = self
+            .gate
+            .call((CallKind::FindMissing, 0), |client| client.find_missing(digests.clone()));
+        call.await.map(finish_call)
     }
 
-    fn read(&self, digest: Digest, offset: u64) -> BoxFuture<'_, TierResult<UnverifiedBlobStream>> {
-        Box::pin(async move {
-            let call = self.gate.call((CallKind::Read, 0), |client| {
-                Box::pin(async move {
-                    StartedRead::wait_for_first_piece(client.read(digest, offset).await?).await
-                })
-            });
-            let (opened, permit) = call.await?;
-            Ok(opened.track(permit, digest.size().saturating_sub(offset)))
-        })
+    async fn read(&self, digest: Digest, offset: u64) -> TierResult<UnverifiedBlobStream> {
+        let call = self.gate.call((CallKind::Read, 0), |client| {
+            Box::pin(async move {
+                StartedRead::wait_for_first_piece(client.read(digest, offset).await?).await
+            })
+        });
+        let (opened, permit) = call.await?;
+        Ok(opened.track(permit, digest.size().saturating_sub(offset)))
     }
 
-    fn read_many(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<TierResult<Bytes>>>> {
-        Box::pin(async move {
-            let size = digests.iter().map(Digest::size).fold(0, u64::saturating_add);
-            let call = self.gate.call((CallKind::ReadMany, size), |client| {
-                let digests = digests.clone();
-                Box::pin(async move { fail_if_all_outages(client.read_many(digests).await?) })
-            });
-            let (answers, mut permit) = call.await?;
-            let bytes: usize = answers.iter().flatten().map(Bytes::len).sum();
-            self.gate.policy().add_bytes_in(bytes as u64);
-            permit.report_success(answers.iter().flatten().count());
-            let is_corrupt = |answer: &&_| matches!(answer, Err(TierError::Corrupt(_)));
-            answers.iter().filter(is_corrupt).for_each(|_| self.report_corrupt_blob());
-            Ok(answers)
-        })
+    async fn read_many(&self, digests: Vec<Digest>) -> TierResult<Vec<TierResult<Bytes>>> {
+        let size = digests.iter().map(Digest::size).fold(0, u64::saturating_add);
+        let call = self.gate.call((CallKind::ReadMany, size), |client| {
+            let digests = digests.clone();
+            Box::pin(async move { fail_if_all_outages(client.read_many(digests).await?) })
+        });
+        let (answers, mut permit) = call.await?;
+        let bytes: usize = answers.iter().flatten().map(Bytes::len).sum();
+        self.gate.policy().add_bytes_in(bytes as u64);
+        permit.report_success(answers.iter().flatten().count());
+        let is_corrupt = |answer: &&_| matches!(answer, Err(TierError::Corrupt(_)));
+        answers.iter().filter(is_corrupt).for_each(|_| self.report_corrupt_blob());
+        Ok(answers)
     }
 
-    fn write(&self, digest: Digest, bytes: BlobStream) -> BoxFuture<'_, TierResult<()>> {
-        Box::pin(self.write_once(digest, bytes))
+    async fn write(&self, digest: Digest, bytes: BlobStream) -> TierResult<()> {
+        self.write_once(digest, bytes).await
     }
 
-    fn write_many(
+    async fn write_many(&self, blobs: Vec<(Digest, Bytes)>) -> TierResult<Vec<TierResult<()>>> {
+        let bytes: usize = blobs.iter().map(|(_, bytes)| bytes.len()).sum();
+        let call = self.gate.call((CallKind::WriteMany, bytes as u64), |client| {
+            let blobs = blobs.clone();
+            self.gate.policy().add_bytes_out(bytes as u64);
+            Box::pin(async move { fail_if_all_outages(client.write_many(blobs).await?) })
+        });
+        call.await.map(finish_call)
+    }
+
+    async fn get_action_result(
         &self,
-        blobs: Vec<(Digest, Bytes)>,
-    ) -> BoxFuture<'_, TierResult<Vec<TierResult<()>>>> {
-        Box::pin(async move {
-            let bytes: usize = blobs.iter().map(|(_, bytes)| bytes.len()).sum();
-            let call = self.gate.call((CallKind::WriteMany, bytes as u64), |client| {
-                let blobs = blobs.clone();
-                self.gate.policy().add_bytes_out(bytes as u64);
-                Box::pin(async move { fail_if_all_outages(client.write_many(blobs).await?) })
-            });
-            call.await.map(finish_call)
-        })
-    }
-
-    fn get_action_result<'a>(
-        &'a self,
-        instance: &'a str,
+        instance: &str,
         action: Digest,
-    ) -> BoxFuture<'a, TierResult<Option<ActionResult>>> {
-        Box::pin(async move {
-            let call = move |client: &'a dyn Tier| client.get_action_result(instance, action);
-            self.gate.call((CallKind::GetActionResult, 0), call).await.map(finish_call)
-        })
+    ) -> TierResult<Option<ActionResult>> {
+        let call = move |client: &'a dyn Tier| client.get_action_result(instance, action);
+        self.gate.call((CallKind::GetActionResult, 0), call).await.map(finish_call)
     }
 
-    fn put_action_result<'a>(
-        &'a self,
-        instance: &'a str,
+    async fn put_action_result(
+        &self,
+        instance: &str,
         action: Digest,
         result: ActionResult,
-    ) -> BoxFuture<'a, TierResult<()>> {
-        Box::pin(async move {
-            let call =
-                |client: &'a dyn Tier| client.put_action_result(instance, action, result.clone());
-            self.gate.call((CallKind::PutActionResult, 0), call).await.map(finish_call)
-        })
+    ) -> TierResult<()> {
+        let call =
+            |client: &'a dyn Tier| client.put_action_result(instance, action, result.clone());
+        self.gate.call((CallKind::PutActionResult, 0), call).await.map(finish_call)
     }
 }
 

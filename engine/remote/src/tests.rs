@@ -1,8 +1,9 @@
 //! The resilient client around an upstream that follows a script, in virtual time.
 
 use crate::{call_policy::CallPolicy, *};
+use async_trait::async_trait;
 use base::random::SeededRandom;
-use cache::BlobError;
+use cache::{BlobError, TierProperties};
 use futures_util::{FutureExt as _, StreamExt as _, future::join_all, stream};
 use std::{
     collections::VecDeque,
@@ -138,95 +139,71 @@ impl ScriptedUpstream {
     }
 }
 
+#[async_trait]
 impl Tier for ScriptedUpstream {
     fn name(&self) -> &str {
         "grpc://scripted"
     }
 
-    fn batch_bytes_max(&self) -> u64 {
-        4096
-    }
-
-    fn probe(&self) -> BoxFuture<'_, TierResult<()>> {
-        async {
-            let _counted = InFlightCount::new(&self.probing);
-            assert_eq!(self.probing.load(Relaxed), 1, "two probes at once");
-            self.probes.fetch_add(1, Relaxed);
-            let takes = *self.probe_takes.lock().unwrap();
-            sleep(takes).await;
-            if self.dead.load(Relaxed) { Err(reset()) } else { Ok(()) }
+    fn properties(&self) -> TierProperties {
+        TierProperties {
+            ends_stalled_writes: self.ends_stalled_writes.load(Relaxed),
+            ..TierProperties::new(4096)
         }
-        .boxed()
     }
 
-    fn find_missing(&self, _: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<Digest>>> {
-        async { self.step().await.map(|_| Vec::new()) }.boxed()
+    async fn probe(&self) -> TierResult<()> {
+        let _counted = InFlightCount::new(&self.probing);
+        assert_eq!(self.probing.load(Relaxed), 1, "two probes at once");
+        self.probes.fetch_add(1, Relaxed);
+        let takes = *self.probe_takes.lock().unwrap();
+        sleep(takes).await;
+        if self.dead.load(Relaxed) { Err(reset()) } else { Ok(()) }
     }
 
-    fn read(&self, _: Digest, _: u64) -> BoxFuture<'_, TierResult<UnverifiedBlobStream>> {
-        async {
-            let (pieces, counted) = self.step().await?;
-            let pieces = stream::iter(pieces).then(move |(after, piece)| {
-                let _held = &counted;
-                async move {
-                    sleep(after).await;
-                    piece.map(Bytes::from_static)
-                }
-            });
-            Ok(pieces.boxed())
-        }
-        .boxed()
+    async fn find_missing(&self, _: Vec<Digest>) -> TierResult<Vec<Digest>> {
+        self.step().await.map(|_| Vec::new())
     }
 
-    fn read_many(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<TierResult<Bytes>>>> {
-        async move {
-            let (pieces, _counted) = self.step().await?;
-            let piece = |at: usize| pieces[at % pieces.len()].1.clone().map(Bytes::from_static);
-            Ok((0..digests.len()).map(piece).collect())
-        }
-        .boxed()
-    }
-
-    fn ends_stalled_writes(&self) -> bool {
-        self.ends_stalled_writes.load(Relaxed)
-    }
-
-    fn write(&self, _: Digest, bytes: BlobStream) -> BoxFuture<'_, TierResult<()>> {
-        async move {
-            let mut bytes = bytes;
-            while let Some(piece) = bytes.next().await {
-                piece.map_err(|_| reset())?; // a client library hides whose error it is
-                if self.takes_no_second_piece.load(Relaxed) {
-                    std::future::pending::<()>().await;
-                }
+    async fn read(&self, _: Digest, _: u64) -> TierResult<UnverifiedBlobStream> {
+        let (pieces, counted) = self.step().await?;
+        let pieces = stream::iter(pieces).then(move |(after, piece)| {
+            let _held = &counted;
+            async move {
+                sleep(after).await;
+                piece.map(Bytes::from_static)
             }
-            self.step().await.map(|_| ())
+        });
+        Ok(pieces.boxed())
+    }
+
+    async fn read_many(&self, digests: Vec<Digest>) -> TierResult<Vec<TierResult<Bytes>>> {
+        let (pieces, _counted) = self.step().await?;
+        let piece = |at: usize| pieces[at % pieces.len()].1.clone().map(Bytes::from_static);
+        Ok((0..digests.len()).map(piece).collect())
+    }
+
+    async fn write(&self, _: Digest, bytes: BlobStream) -> TierResult<()> {
+        let mut bytes = bytes;
+        while let Some(piece) = bytes.next().await {
+            piece.map_err(|_| reset())?; // a client library hides whose error it is
+            if self.takes_no_second_piece.load(Relaxed) {
+                std::future::pending::<()>().await;
+            }
         }
-        .boxed()
+        self.step().await.map(|_| ())
     }
 
-    fn write_many(
-        &self,
-        blobs: Vec<(Digest, Bytes)>,
-    ) -> BoxFuture<'_, TierResult<Vec<TierResult<()>>>> {
-        async move { self.step().await.map(|_| blobs.iter().map(|_| Ok(())).collect()) }.boxed()
+    async fn write_many(&self, blobs: Vec<(Digest, Bytes)>) -> TierResult<Vec<TierResult<()>>> {
+        self.step().await.map(|_| blobs.iter().map(|_| Ok(())).collect())
     }
 
-    fn get_action_result<'a>(
-        &'a self,
-        _: &'a str,
-        _: Digest,
-    ) -> BoxFuture<'a, TierResult<Option<ActionResult>>> {
-        async { self.step().await.map(|_| None) }.boxed()
+    async fn get_action_result(&self, _: &str, _: Digest) -> TierResult<Option<ActionResult>> {
+        self.step().await.map(|_| None)
     }
 
-    fn put_action_result<'a>(
-        &'a self,
-        _: &'a str,
-        _: Digest,
-        _: ActionResult,
-    ) -> BoxFuture<'a, TierResult<()>> {
-        async { self.step().await.map(|_| ()) }.boxed()
+    async fn put_action_result(&self, _: &str, _: Digest, _: ActionResult) -> TierResult<()> {
+        self.step().await.map(|_| ())
     }
 }
 

@@ -4,6 +4,7 @@
 //! the tier thread, which handles slow and dead nodes.
 
 use crate::placement::Placement;
+use async_trait::async_trait;
 use base::{digest::Digest, trace};
 use bytes::Bytes;
 use cache::cluster::{DirectCalls, DirectQuery, NodeQueries, NodeQuery, ResultKey};
@@ -132,17 +133,18 @@ impl DirectQueries {
     }
 }
 
+#[async_trait]
 impl DirectCalls for DirectQueries {
-    fn read_blobs<'a>(
-        &'a self,
-        digests: &'a [Digest],
-        is_read: &'a (dyn Fn(&Digest) -> bool + Sync),
-    ) -> BoxFuture<'a, Vec<Option<Bytes>>> {
-        Box::pin(self.read_small_blobs(digests, is_read))
+    async fn read_blobs(
+        &self,
+        digests: &[Digest],
+        is_read: &(dyn Fn(&Digest) -> bool + Sync),
+    ) -> Vec<Option<Bytes>> {
+        self.read_small_blobs(digests, is_read).await
     }
 
-    fn find_missing<'a>(&'a self, digests: &'a [Digest]) -> BoxFuture<'a, Option<Vec<Digest>>> {
-        Box::pin(self.find_missing_blobs(digests))
+    async fn find_missing(&self, digests: &[Digest]) -> Option<Vec<Digest>> {
+        self.find_missing_blobs(digests).await
     }
 }
 

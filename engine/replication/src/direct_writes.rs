@@ -2,16 +2,16 @@
 //!
 //! 1. The core sends each blob to all its replicas, once.
 //! 2. The client gets its response as soon as enough of them have the blobs.
-//! 3. When all requests have ended, the replication loop gets the blobs that a replica still lacks,
-//!    and with them the client if it still waits. The loop retries, and uses fallback nodes.
+//! 3. When all requests have ended, the blobs that a replica still lacks become a [`Write`], with
+//!    the client if it still waits. That retries, and uses fallback nodes.
 
 use crate::{
     CHECKED_BYTES_MIN,
     direct_queries::DirectQueries,
     fan_out::{Placed, Route},
     placement::Placement,
-    replication_loop::{Request, Write},
     writer::{Item, Key, Writer},
+    writes::Write,
 };
 use base::{digest::Digest, limits::RECEIVE_BUFFER_BYTES};
 use bytes::Bytes;
@@ -23,7 +23,7 @@ use cache::{
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-/// Memory that the writes of one core hold. Further writes go to the replication loop.
+/// Memory that the writes of one core hold. Further writes go to the tier thread.
 const MEMORY_BYTES_MAX: usize = 16 << 20;
 /// What a write counts in addition to its blobs, which keep their receive buffer in use.
 const WRITE_OVERHEAD_BYTES: u64 = RECEIVE_BUFFER_BYTES as u64;
@@ -35,7 +35,7 @@ const REQUEST_BYTES_MAX: u64 = 512 << 10;
 /// Starts the writes of one core.
 pub(super) struct DirectWrites {
     writer: Arc<Writer>,
-    requests: async_channel::Sender<Request>,
+    submit: Box<dyn Fn(Write) + Send + Sync>,
     route: Route,
     memory: Arc<Semaphore>,
 }
@@ -78,15 +78,15 @@ const fn counted_bytes(digest: &Digest) -> u64 {
 impl DirectWrites {
     pub(super) fn new(
         writer: Arc<Writer>,
-        requests: async_channel::Sender<Request>,
+        submit: impl Fn(Write) + Send + Sync + 'static,
         route: Route,
     ) -> Arc<Self> {
         let memory = Arc::new(Semaphore::new(MEMORY_BYTES_MAX));
-        Arc::new(Self { writer, requests, route, memory })
+        Arc::new(Self { writer, submit: Box::new(submit), route, memory })
     }
 
     /// Sends the small ones of `blobs`, and returns the client's response. `None` leaves them to
-    /// the replication loop.
+    /// the tier thread.
     pub(super) fn start(
         self: &Arc<Self>,
         queries: &DirectQueries,
@@ -187,7 +187,7 @@ impl DirectWrite {
 
 impl Drop for DirectWrite {
     fn drop(&mut self) {
-        let DirectWrites { writer, requests, route, .. } = &*self.core;
+        let DirectWrites { writer, submit, route, .. } = &*self.core;
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
         // Otherwise a blob may have a new replica, or one may have restarted without its disk.
         let is_current = writer.peers.placement.borrow().has_same_replicas(&self.placement);
@@ -197,8 +197,7 @@ impl Drop for DirectWrite {
         }
         if !now.is_empty() || !later.is_empty() {
             let reply = state.reply.take().unwrap_or_else(|| oneshot::channel().0);
-            let write = Write { now, later, outputs_of: None, route: *route, reply };
-            write.submit(requests, &writer.sender.counters);
+            submit(Write { now, later, outputs_of: None, route: *route, reply });
         }
         writer.sender.counters.requested.sub(1);
     }
@@ -229,7 +228,7 @@ mod tests {
         writes: Arc<DirectWrites>,
         queries: DirectQueries,
         sent: NodeQueries,
-        inbox: async_channel::Receiver<Request>,
+        inbox: async_channel::Receiver<Write>,
         placement: watch::Sender<Arc<Placement>>,
     }
 
@@ -242,7 +241,12 @@ mod tests {
             let writer = Writer::new(Peers::new(placement.subscribe(), Arc::new(NoNodes)), sender);
             let (requests, inbox) = async_channel::unbounded();
             let (queries, sent) = DirectQueries::new(placement.subscribe(), false);
-            let writes = DirectWrites::new(writer, requests, route);
+            let counters = writer.sender.counters.clone();
+            let submit = move |write| {
+                counters.requested.add(1);
+                requests.try_send(write).unwrap();
+            };
+            let writes = DirectWrites::new(writer, submit, route);
             Self { writes, queries, sent, inbox, placement }
         }
 
@@ -267,7 +271,7 @@ mod tests {
         /// The items that the loop gets, with and without a waiting client.
         fn left_to_loop(&self) -> (usize, usize) {
             match self.inbox.try_recv() {
-                Ok(Request::Replicate(write)) => (write.now.len(), write.later.len()),
+                Ok(write) => (write.now.len(), write.later.len()),
                 _ => (0, 0),
             }
         }

@@ -1,7 +1,7 @@
 //! [`ClusterCache`]: the caches of all nodes of a cluster as one.
 //!
 //! Every blob and action result has replicas, chosen by its hash (`placement/`). A node
-//! replicates what it stores (`replication_loop.rs`, `direct_writes.rs`, `large_writes.rs`), and
+//! replicates what it stores (`direct_writes.rs`, `writes.rs`, `outboxes.rs`), and
 //! queries the replicas for what it lacks (`reader.rs`, `result_lookups.rs`, `direct_queries.rs`).
 //! A full node forwards writes (`forwarding.rs`). When nodes join or leave, each sends its data to
 //! the new replicas (`rebalancing.rs`).
@@ -18,21 +18,21 @@ mod due;
 mod fan_out;
 mod forwarding;
 mod lanes;
-mod large_writes;
 mod members;
+mod outboxes;
 mod pace;
 mod placement;
 mod reader;
 mod rebalancing;
 mod recent_items;
 mod renewal;
-mod replication_loop;
 mod result_lookups;
 mod sender;
 #[cfg(test)]
 mod simulation;
 mod sources;
 mod writer;
+mod writes;
 
 pub use self::{
     counters::ReplicationCounters,
@@ -47,24 +47,27 @@ use self::{
     direct_queries::DirectQueries,
     direct_writes::{DirectWrites, is_small},
     fan_out::{Node, Route},
+    outboxes::Outboxes,
     rebalancing::Rebalancing,
-    replication_loop::{ReplicationLoop, Request, Write},
-    result_lookups::{ResultLookups, ResultQuery},
+    result_lookups::ResultQuery,
     sender::Sender,
     sources::SourceTracker,
-    writer::{ARRIVING_MAX, Item, Key, Writer},
+    writer::{Item, Key, Writer},
+    writes::{Write, Writes},
 };
+use async_trait::async_trait;
 use base::{digest::Digest, env::clock::Clock, trace};
 use bytes::Bytes;
 use cache::{
-    BlobError, BlobUpload, Result, TierError, TierHandle, TierResult,
+    Batcher, BlobError, BlobUpload, CombinedQueries, RequestPool, Result, TierError, TierHandle,
+    TierResult,
     cluster::{
         ClusterLeases, CopyMode, DirectCalls, LocalReplica, NodeQueries, Replicas,
-        ReplicationStatus, ResultKey, SourceQuery, with_leases,
+        ReplicationStatus, ResultKey, SourceQuery, WaitFor,
     },
-    transfer_threads::{TransferKey, TransferSlots},
+    transfer_threads::{Caller, TransferKey},
 };
-use futures_util::future::{BoxFuture, join3};
+use futures_util::future::{BoxFuture, join5};
 use std::{
     fmt,
     sync::{Arc, atomic::Ordering::Acquire},
@@ -72,8 +75,8 @@ use std::{
 };
 use tokio::sync::{Semaphore, oneshot, watch};
 
-/// Requests that wait for the loop.
-const REQUESTS_MAX: usize = 4096;
+/// Concurrent writes on each thread, and concurrent lookups.
+const REQUESTS_MAX: usize = 1024;
 /// How often a draining node checks whether replication has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Smaller blobs of clients are sent to a replica without a presence query.
@@ -104,13 +107,12 @@ pub struct ClusterCache {
     writer: Arc<Writer>,
     copy_rate: Arc<CopyRate>,
     tier: TierHandle,
-    requests: async_channel::Sender<Request>,
-    lookups: async_channel::Sender<ResultQuery>,
+    writes: Arc<Writes>,
+    /// Lookups have their own pool, so that slow writes delay none.
+    lookup_pool: RequestPool,
+    lookups: Arc<Batcher<ResultQuery>>,
     forwarded_uploads: Arc<Semaphore>,
     sources: Arc<SourceTracker>,
-    /// For the copies of stored blobs, and of those that still arrive.
-    write_slots: TransferSlots,
-    arriving_slots: TransferSlots,
     /// Set on a data core.
     direct: Option<(DirectQueries, Arc<DirectWrites>)>,
     /// The same cache for callers that take no leases. `None` if this is that cache.
@@ -132,46 +134,40 @@ impl ClusterCache {
         tier: TierHandle,
         peers: Peers,
     ) -> (Self, impl Future<Output = ()> + Send + use<>) {
-        let (requests, inbox) = async_channel::bounded(REQUESTS_MAX);
-        let (lookups, lookup_inbox) = async_channel::bounded(REQUESTS_MAX);
+        let (outboxes, inbox) = async_channel::bounded(REQUESTS_MAX);
+        let (write_pool, write_requests) = RequestPool::new(REQUESTS_MAX);
+        let (lookup_pool, lookup_requests) = RequestPool::new(REQUESTS_MAX);
         let (store, counters) = (store.for_background(), Arc::default());
         let sender = Sender { store, counters, checked_bytes_min: CHECKED_BYTES_MIN, pace: None };
         let writer = Writer::new(peers.clone(), sender);
         let copy_rate = Arc::<CopyRate>::default();
         copy_rate.set(config.rebalancing_bytes_per_second);
-        let work = join3(
-            ReplicationLoop::new(writer.clone()).run(inbox),
-            Rebalancing::new(writer.clone(), copy_rate.clone()).run(config.was_handed_off),
-            ResultLookups::new(peers).run(lookup_inbox),
-        );
-        let forwarded_uploads = Arc::new(Semaphore::new(FORWARDED_UPLOADS_MAX));
-        let (sources, write_slots, arriving_slots, direct, unleased) = Default::default();
+        let find = move |queries, call| peers.clone().find_together(queries, call);
+        let (lookups, lookup_calls) = Batcher::new(CombinedQueries::new(u64::MAX), find);
+        let sending = Outboxes::new(writer.clone()).run(inbox);
+        let rebalancing =
+            Rebalancing::new(writer.clone(), copy_rate.clone()).run(config.was_handed_off);
+        let work = join5(write_requests, sending, rebalancing, lookup_requests, lookup_calls);
         let cache = Self {
             config,
+            writes: Writes::new(writer.clone(), write_pool, outboxes),
             writer,
             copy_rate,
             tier,
-            requests,
-            lookups,
-            forwarded_uploads,
-            sources,
-            write_slots,
-            arriving_slots,
-            direct,
-            unleased,
+            lookup_pool,
+            lookups: lookups.into(),
+            forwarded_uploads: Arc::new(Semaphore::new(FORWARDED_UPLOADS_MAX)),
+            sources: Arc::default(),
+            direct: None,
+            unleased: None,
         };
-        let (write_slots, arriving_slots) =
-            (cache.write_slots.clone(), cache.arriving_slots.clone());
-        let work = async move {
-            write_slots.open(large_writes::SLOTS_PER_THREAD);
-            arriving_slots.open(ARRIVING_MAX);
-            work.await.0
-        };
-        (cache.with_direct_queries(None), work)
+        (cache.with_direct_queries(None), async { work.await.0 })
     }
 
     fn with_direct_queries(&self, direct: Option<&DirectQueries>) -> Self {
-        let writes = DirectWrites::new(self.writer.clone(), self.requests.clone(), self.route());
+        let writes = self.writes.clone();
+        let submit = move |write| writes.submit(write);
+        let writes = DirectWrites::new(self.writer.clone(), submit, self.route());
         let variant = |unleased: Option<Arc<Self>>| {
             let mut direct = direct.cloned();
             direct.iter_mut().for_each(|direct| direct.takes_leases = unleased.is_some());
@@ -235,55 +231,28 @@ impl ClusterCache {
         Item { key, takes_leases: self.unleased.is_some() }
     }
 
-    /// See [`Replicas::replicate`]. With `needs_other_node`, this node's own replica is not enough.
-    async fn write(
-        &self,
-        blobs: Vec<Digest>,
-        result: Option<ResultKey>,
-        needs_other_node: bool,
-    ) -> Result<()> {
-        let (placement, route) = (self.writer.peers.placement(), self.route());
-        if !placement.has_other_replicas() {
-            return Ok(());
-        }
-        let result = result.map(|key| self.item(Key::Result(key)));
-        let outputs_of = result.filter(|_| blobs.is_empty());
-        let blobs = blobs.into_iter().filter(|digest| !digest.is_empty());
-        let items = blobs.map(|digest| self.item(Key::Blob(digest))).chain(result);
-        let is_awaited = |item: &Item| needs_other_node || item.is_awaited(route, &placement);
-        let (now, later): (Vec<_>, Vec<_>) = items.partition(is_awaited);
-        let ((reply, written), waits) = (oneshot::channel(), !now.is_empty());
-        self.submit(Write { now, later, outputs_of, route, reply });
-        if waits { self.wait_for(written).await } else { Ok(()) }
-    }
-
     /// Waits for the outcome of a write, and returns the client's response.
     async fn wait_for(&self, written: oneshot::Receiver<TierResult<()>>) -> Result<()> {
         match (written.await, self.config.mode) {
             // The copy on this node is enough.
             (_, CopyMode::Async) => Ok(()),
             (Ok(written), CopyMode::Sync) => written.map_err(replication_error),
-            (Err(_), CopyMode::Sync) => Err(BlobError::Stopped),
+            // The pool has refused the write.
+            (Err(_), CopyMode::Sync) => Err(BlobError::Overloaded),
         }
     }
 
-    fn submit(&self, write: Write) {
-        if let Some(write) =
-            large_writes::start(&self.writer, &self.write_slots, &self.requests, write)
-        {
-            write.submit(&self.requests, self.counters());
-        }
+    const fn caller(&self) -> Caller {
+        Caller { span: None, takes_leases: self.unleased.is_some() }
     }
 
-    /// Starts work on the tier thread, and returns a future for its result. `None` if overloaded.
-    fn run<T: Send + 'static>(
+    /// Runs a request on the tier thread. `None` if the pool refuses it.
+    async fn run<T: Send + 'static>(
         &self,
-        work: impl Future<Output = T> + Send + 'static,
-    ) -> Option<oneshot::Receiver<T>> {
-        let (reply, result) = oneshot::channel();
-        // The caller may be gone.
-        let job = with_leases(self.unleased.is_some(), async { drop(reply.send(work.await)) });
-        self.requests.try_send(Request::Run(Box::pin(job))).ok().map(|()| result)
+        pool: &RequestPool,
+        request: impl Future<Output = T> + Send + 'static,
+    ) -> Option<T> {
+        pool.run(TransferKey::SMALL, self.caller(), request).ok()?.await.ok()
     }
 }
 
@@ -297,13 +266,10 @@ fn replication_error(error: TierError) -> BlobError {
     }
 }
 
+#[async_trait]
 impl Replicas for ClusterCache {
     fn is_alone(&self) -> bool {
         self.writer.peers.placement.borrow().is_alone()
-    }
-
-    fn has_other_replicas(&self) -> bool {
-        self.writer.peers.placement.borrow().has_other_replicas()
     }
 
     fn for_core(&self, has_upstream: bool) -> (Arc<dyn Replicas>, NodeQueries) {
@@ -333,6 +299,7 @@ impl Replicas for ClusterCache {
             refused: counters.refused.get(),
             uncopied: counters.uncopied(),
             is_rebalancing: counters.is_rebalancing(),
+            has_other_replicas: self.writer.peers.placement().has_other_replicas(),
         }
     }
 
@@ -349,106 +316,92 @@ impl Replicas for ClusterCache {
         self.writer.peers.placement.borrow().leases()
     }
 
-    fn find_result(&self, key: ResultKey) -> BoxFuture<'_, Option<Bytes>> {
-        Box::pin(async move {
-            let _span = trace::start_upstream_span("tier.get_action", self.tier.name(), 1);
-            if let Some((direct, _)) = &self.direct
-                && let Some(found) = direct.find_result(key).await
-            {
-                return found;
-            }
-            let ((reply, found), takes_leases) = (oneshot::channel(), self.unleased.is_some());
-            // If the queue is full, this node answers with what it has.
-            self.lookups.try_send(ResultQuery { key, takes_leases, reply }).ok()?;
-            found.await.ok().flatten()
-        })
+    async fn find_result(&self, key: ResultKey) -> Option<Bytes> {
+        let _span = trace::start_upstream_span("tier.get_action", self.tier.name(), 1);
+        if let Some((direct, _)) = &self.direct
+            && let Some(found) = direct.find_result(key).await
+        {
+            return found;
+        }
+        let find = self.writer.peers.clone().find_result(self.lookups.clone(), key);
+        // If the queue is full, this node answers with what it has.
+        self.run(&self.lookup_pool, find).await?
     }
 
-    fn find_by_hash(&self, named: Digest) -> BoxFuture<'_, Option<Digest>> {
+    async fn find_by_hash(&self, named: Digest) -> Option<Digest> {
         let peers = self.writer.peers.clone();
         let find =
             move |node: Node, _| async move { Ok(vec![node.cache.find_by_hash(named).await]) };
-        let found =
-            self.run(async move { peers.query(Route::Presence, &[named], find).await.pop() });
-        Box::pin(async { found?.await.ok()??.ok() })
+        let query = async move { peers.query(Route::Presence, &[named], find).await.pop() };
+        self.run(&self.lookup_pool, query).await??.ok()
     }
 
-    fn replicate(
+    async fn replicate(
         &self,
         blobs: Vec<Digest>,
         result: Option<ResultKey>,
-    ) -> BoxFuture<'_, Result<()>> {
-        Box::pin(self.write(blobs, result, false))
+        wait: WaitFor,
+    ) -> Result<()> {
+        let (placement, route) = (self.writer.peers.placement(), self.route());
+        if !placement.has_other_replicas() {
+            return Ok(());
+        }
+        let result = result.map(|key| self.item(Key::Result(key)));
+        let outputs_of = result.filter(|_| blobs.is_empty());
+        let blobs = blobs.into_iter().filter(|digest| !digest.is_empty());
+        let items = blobs.map(|digest| self.item(Key::Blob(digest))).chain(result);
+        let is_awaited = |item: &Item| match wait {
+            WaitFor::Nothing => false,
+            WaitFor::Replicas => item.is_awaited(route, &placement),
+            WaitFor::OtherNode => true,
+        };
+        let (now, later): (Vec<_>, Vec<_>) = items.partition(is_awaited);
+        let ((reply, written), waits) = (oneshot::channel(), !now.is_empty());
+        self.writes.submit(Write { now, later, outputs_of, route, reply });
+        if waits { self.wait_for(written).await } else { Ok(()) }
     }
 
-    fn replicate_contents(&self, blobs: Vec<(Digest, Bytes)>) -> BoxFuture<'_, Result<()>> {
+    async fn replicate_contents(&self, blobs: Vec<(Digest, Bytes)>) -> Result<()> {
         let direct = self.direct.as_ref();
         let small = direct.and_then(|(queries, writes)| writes.start(queries, &blobs));
         let digests = blobs.into_iter().map(|(digest, _)| digest);
         let rest: Vec<_> = digests.filter(|digest| small.is_none() || !is_small(digest)).collect();
-        Box::pin(async move {
-            if !rest.is_empty() {
-                self.write(rest, None, false).await?;
-            }
-            match small {
-                Some(written) => self.wait_for(written).await,
-                None => Ok(()),
-            }
-        })
-    }
-
-    fn replicate_elsewhere(
-        &self,
-        blobs: Vec<Digest>,
-        result: Option<ResultKey>,
-    ) -> BoxFuture<'_, Result<()>> {
-        Box::pin(self.write(blobs, result, true))
+        if !rest.is_empty() {
+            self.replicate(rest, None, WaitFor::Replicas).await?;
+        }
+        match small {
+            Some(written) => self.wait_for(written).await,
+            None => Ok(()),
+        }
     }
 
     fn assign_source(&self, reader: Arc<str>, query: SourceQuery) -> Option<Arc<str>> {
         self.sources.assign(reader, query)
     }
 
-    fn replicate_later(&self, key: ResultKey) {
-        let (result, route, reply) =
-            (self.item(Key::Result(key)), Route::WriteOne, oneshot::channel().0);
-        self.submit(Write {
-            now: Vec::new(),
-            later: vec![result],
-            outputs_of: Some(result),
-            route,
-            reply,
-        });
-    }
-
     fn replicate_upload(&self, upload: &BlobUpload) {
         let digest = upload.digest();
         if digest.size() >= ARRIVING_BYTES_MIN
-            && self.has_other_replicas()
+            && self.writer.peers.placement().has_other_replicas()
             && let Some(progress) = upload.progress()
         {
             let writer = self.writer.clone();
             let write = async move { writer.write_arriving(digest, progress).await };
-            match self.arriving_slots.reserve(TransferKey::of([&digest])) {
-                Some(slot) => slot.spawn(with_leases(self.unleased.is_some(), write)),
-                // If the loop is busy, the blob is replicated when it is complete.
-                None => drop(self.run(write)),
-            }
+            // If the pool is full, the blob is replicated when it is complete.
+            drop(self.writes.pool.run(TransferKey::of([&digest]), self.caller(), write));
         }
     }
 
-    fn forward_blobs(&self, blobs: Vec<(Digest, Bytes)>) -> BoxFuture<'_, Vec<bool>> {
+    async fn forward_blobs(&self, blobs: Vec<(Digest, Bytes)>) -> Vec<bool> {
         let (count, writer, mode) = (blobs.len(), self.writer.clone(), self.config.mode);
-        let written = self.run(async move { writer.forward_blobs(blobs, mode).await });
-        Box::pin(async move {
-            async { written?.await.ok() }.await.unwrap_or_else(|| vec![false; count])
-        })
+        let forward = async move { writer.forward_blobs(blobs, mode).await };
+        self.run(&self.writes.pool, forward).await.unwrap_or_else(|| vec![false; count])
     }
 
-    fn forward_result(&self, key: ResultKey, result: Bytes) -> BoxFuture<'_, bool> {
+    async fn forward_result(&self, key: ResultKey, result: Bytes) -> bool {
         let (writer, mode) = (self.writer.clone(), self.config.mode);
-        let written = self.run(async move { writer.forward_result(key, result, mode).await });
-        Box::pin(async { async { written?.await.ok() }.await == Some(true) })
+        let forward = async move { writer.forward_result(key, result, mode).await };
+        self.run(&self.writes.pool, forward).await == Some(true)
     }
 
     fn forward_upload(
@@ -463,12 +416,12 @@ impl Replicas for ClusterCache {
         let permit = self.forwarded_uploads.clone().try_acquire_owned();
         let permit = permit.map_err(|_| BlobError::Overloaded)?;
         let (upload, redirected) = refused.redirect();
-        let started = self.run(async move {
+        let started = self.writes.pool.run(TransferKey::SMALL, self.caller(), async move {
             let outcome = writer.forward_upload(digest, &redirected, upstream, mode).await;
             // The client may be gone.
             drop((redirected.outcome.send(Some(outcome)), permit));
         });
-        started.map(|_| upload).ok_or(BlobError::Overloaded)
+        started.map(|_| upload)
     }
 }
 

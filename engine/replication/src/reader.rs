@@ -6,10 +6,11 @@
 //!    promised, so the blob may still be on its way to its replicas.
 
 use crate::fan_out::{Node, Peers, Route, inconclusive};
+use async_trait::async_trait;
 use base::digest::Digest;
 use bytes::Bytes;
 use cache::{
-    ServerNumber, ShardedTier, Tier, TierError, TierResult, UnverifiedBlobStream,
+    ServerNumber, ShardedTier, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
     cluster::SourceQuery,
 };
 use futures_util::{
@@ -100,55 +101,49 @@ fn or_earlier<T>(read: TierResult<T>, earlier: TierResult<T>) -> TierResult<T> {
     }
 }
 
+#[async_trait]
 impl Tier for ReplicaReader {
     fn name(&self) -> &'static str {
         "home"
     }
 
-    fn batch_bytes_max(&self) -> u64 {
-        BATCH_BYTES_MAX
+    fn properties(&self) -> TierProperties {
+        TierProperties::new(BATCH_BYTES_MAX)
     }
 
     fn sharded(&self) -> Option<&dyn ShardedTier> {
         Some(self)
     }
 
-    fn probe(&self) -> BoxFuture<'_, TierResult<()>> {
-        Box::pin(async { Ok(()) })
+    async fn find_missing(&self, mut digests: Vec<Digest>) -> TierResult<Vec<Digest>> {
+        let mut are_found = vec![false; digests.len()];
+        self.find_each(&digests, &mut |at| are_found[at] = true).await;
+        let mut are_found = are_found.into_iter();
+        digests.retain(|_| are_found.next() == Some(false));
+        Ok(digests)
     }
 
-    fn find_missing(&self, mut digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<Digest>>> {
-        Box::pin(async move {
-            let mut are_found = vec![false; digests.len()];
-            self.find_each(&digests, &mut |at| are_found[at] = true).await;
-            let mut are_found = are_found.into_iter();
-            digests.retain(|_| are_found.next() == Some(false));
-            Ok(digests)
-        })
+    async fn read(&self, digest: Digest, offset: u64) -> TierResult<UnverifiedBlobStream> {
+        if offset == 0
+            && digest.size() >= RELAYED_BYTES_MIN
+            && let Some(bytes) = self.read_from_source(digest).await
+        {
+            return Ok(bytes);
+        }
+        let read = self.read_from_replicas(digest, offset).await;
+        let Err(error) = read else { return read };
+        let Some(node) = self.find_elsewhere(&[digest]).await.remove(0) else {
+            return Err(error);
+        };
+        or_earlier(node.cache.blobs().read(digest, offset).await, Err(error))
     }
 
-    fn read(&self, digest: Digest, offset: u64) -> BoxFuture<'_, TierResult<UnverifiedBlobStream>> {
-        Box::pin(async move {
-            if offset == 0
-                && digest.size() >= RELAYED_BYTES_MIN
-                && let Some(bytes) = self.read_from_source(digest).await
-            {
-                return Ok(bytes);
-            }
-            let read = self.read_from_replicas(digest, offset).await;
-            let Err(error) = read else { return read };
-            let Some(node) = self.find_elsewhere(&[digest]).await.remove(0) else {
-                return Err(error);
-            };
-            or_earlier(node.cache.blobs().read(digest, offset).await, Err(error))
-        })
-    }
-
-    fn read_many(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<TierResult<Bytes>>>> {
-        Box::pin(async move { Ok(self.0.query(Route::FirstRead, &digests, read_from).await) })
+    async fn read_many(&self, digests: Vec<Digest>) -> TierResult<Vec<TierResult<Bytes>>> {
+        Ok(self.0.query(Route::FirstRead, &digests, read_from).await)
     }
 }
 
+#[async_trait]
 impl ShardedTier for ReplicaReader {
     fn keeps(&self, digest: &Digest) -> bool {
         !self.0.placement.borrow().is_own(digest.hash())
@@ -158,48 +153,38 @@ impl ShardedTier for ReplicaReader {
         self.0.placement.borrow().first_to_query(digest.hash())
     }
 
-    fn find_each<'a>(
-        &'a self,
-        digests: &'a [Digest],
-        found: &'a mut (dyn FnMut(usize) + Send),
-    ) -> BoxFuture<'a, ()> {
+    async fn find_each(&self, digests: &[Digest], found: &mut (dyn FnMut(usize) + Send)) -> () {
         let find = |node: Node, digests| async move {
             let are_found = node.cache.find_blobs(digests).await?.into_iter();
             Ok(are_found
                 .map(|found| if found { Ok(()) } else { Err(TierError::NotFound) })
                 .collect())
         };
-        Box::pin(async move {
-            self.0.fan_out(Route::Presence, digests, find, |at, ()| found(at)).await;
-        })
+        self.0.fan_out(Route::Presence, digests, find, |at, ()| found(at)).await;
     }
 
-    fn may_proxy(&self, digest: Digest) -> BoxFuture<'_, bool> {
-        Box::pin(async move {
-            digest.size() < RELAYED_BYTES_MIN || self.find_source(digest, true).await.is_some()
-        })
+    async fn may_proxy(&self, digest: Digest) -> bool {
+        digest.size() < RELAYED_BYTES_MIN || self.find_source(digest, true).await.is_some()
     }
 
-    fn read_verified(&self, digest: Digest) -> BoxFuture<'_, TierResult<UnverifiedBlobStream>> {
-        Box::pin(self.read_from_replicas(digest, 0))
+    async fn read_verified(&self, digest: Digest) -> TierResult<UnverifiedBlobStream> {
+        self.read_from_replicas(digest, 0).await
     }
 
-    fn read_elsewhere(&self, digests: Vec<Digest>) -> BoxFuture<'_, Vec<TierResult<Bytes>>> {
-        Box::pin(async move {
-            let mut read = self.0.query(Route::FurtherRead, &digests, read_from).await;
-            let open: Vec<usize> = (0..read.len()).filter(|&at| read[at].is_err()).collect();
-            let missing: Vec<Digest> = open.iter().map(|&at| digests[at]).collect();
-            let nodes = self.find_elsewhere(&missing).await;
-            let reads = nodes.into_iter().zip(missing).map(|(node, digest)| async move {
-                let read = read_from(node.ok_or(TierError::NotFound)?, vec![digest]).await?.pop();
-                read.unwrap_or(Err(TierError::NotFound))
-            });
-            let reads: Vec<_> = reads.collect();
-            let results: Vec<_> = stream::iter(reads).buffered(READS_ELSEWHERE_MAX).collect().await;
-            for (at, result) in open.into_iter().zip(results) {
-                read[at] = or_earlier(result, read[at].clone());
-            }
-            read
-        })
+    async fn read_elsewhere(&self, digests: Vec<Digest>) -> Vec<TierResult<Bytes>> {
+        let mut read = self.0.query(Route::FurtherRead, &digests, read_from).await;
+        let open: Vec<usize> = (0..read.len()).filter(|&at| read[at].is_err()).collect();
+        let missing: Vec<Digest> = open.iter().map(|&at| digests[at]).collect();
+        let nodes = self.find_elsewhere(&missing).await;
+        let reads = nodes.into_iter().zip(missing).map(|(node, digest)| async move {
+            let read = read_from(node.ok_or(TierError::NotFound)?, vec![digest]).await?.pop();
+            read.unwrap_or(Err(TierError::NotFound))
+        });
+        let reads: Vec<_> = reads.collect();
+        let results: Vec<_> = stream::iter(reads).buffered(READS_ELSEWHERE_MAX).collect().await;
+        for (at, result) in open.into_iter().zip(results) {
+            read[at] = or_earlier(result, read[at].clone());
+        }
+        read
     }
 }

@@ -1,6 +1,7 @@
 //! [`Sender`]: sends blobs and action results to one other node, and counts them.
 
 use crate::{ReplicationCounters, fan_out::Node, pace::Pace};
+use async_trait::async_trait;
 use base::digest::Digest;
 use bytes::Bytes;
 use cache::{
@@ -48,20 +49,17 @@ pub(super) struct Sender {
     pub(super) pace: Option<Arc<Pace>>,
 }
 
+#[async_trait]
 impl BlobSource for Sender {
-    fn read_blobs(&self, digests: Vec<Digest>) -> BoxFuture<'_, Result<Vec<Result<Bytes>>>> {
-        Box::pin(async move {
-            let blobs = self.store.cas().get_many(digests).await?;
-            self.keep_pace(blobs.iter().flatten().map(|bytes| bytes.len() as u64).sum()).await;
-            Ok(blobs)
-        })
+    async fn read_blobs(&self, digests: Vec<Digest>) -> Result<Vec<Result<Bytes>>> {
+        let blobs = self.store.cas().get_many(digests).await?;
+        self.keep_pace(blobs.iter().flatten().map(|bytes| bytes.len() as u64).sum()).await;
+        Ok(blobs)
     }
 
-    fn open_blob(&self, digest: Digest) -> BoxFuture<'_, Result<BlobStream>> {
-        Box::pin(async move {
-            let bytes = self.store.cas().stream(digest).await?;
-            Ok(self.pace.iter().cloned().fold(bytes, |bytes, pace| pace.slow_down(bytes)))
-        })
+    async fn open_blob(&self, digest: Digest) -> Result<BlobStream> {
+        let bytes = self.store.cas().stream(digest).await?;
+        Ok(self.pace.iter().cloned().fold(bytes, |bytes, pace| pace.slow_down(bytes)))
     }
 }
 

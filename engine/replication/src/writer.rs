@@ -32,7 +32,7 @@ const KNOWN_COPIES_PARTS: usize = 256;
 /// A replica keeps a new copy for longer than two of these periods, even if it is nearly full.
 const KNOWN_COPIES_PERIOD: Duration = Duration::from_secs(60);
 /// Blobs that are replicated while they arrive. Each takes as long as its client.
-pub(super) const ARRIVING_MAX: usize = 64;
+const ARRIVING_MAX: usize = 64;
 /// A write of so many bytes gets this time to finish after its client has stopped waiting for it.
 const OVERTAKEN_BYTES_MIN: u64 = 256 << 10;
 const OVERTAKEN_WAIT: Duration = Duration::from_secs(2);

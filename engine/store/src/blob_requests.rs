@@ -223,7 +223,7 @@ impl Store {
     /// Ends the leases of those blobs that only one request has leased.
     pub fn release_leases(&self, digests: Vec<Digest>) {
         for (owner, digests) in self.group_by_owner(digests, Digest::hash) {
-let release = move |core: &CoreLoop| core.shards().release_leases(&digests);
+            let release = move |core: &CoreLoop| core.shards().release_leases(&digests);
             // If the inbox is full, the leases expire as usual.
             drop(self.enqueue_request(owner, Request::Call("shard.hold", Box::new(release))));
         }

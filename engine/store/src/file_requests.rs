@@ -4,7 +4,8 @@
 use crate::{
     blob::{BlobLocation, LinkSource, OpenBlobFile, Result},
     handle::Store,
-    shard_set::ShardSet, request::Request,
+    request::Request,
+    shard_set::ShardSet,
 };
 use base::{
     checksums::BlockChecksums,
@@ -41,8 +42,8 @@ impl Store {
     pub async fn remove_unused_copies(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
         let groups = self.group_by_owner(digests, Digest::hash).into_iter();
         let removed = groups.map(|(owner, digests)| {
-let remove = async move |shards: &ShardSet| shards.remove_unused_copies(digests).await;
-self.run(owner, "shard.remove_copies", remove)
+            let remove = async move |shards: &ShardSet| shards.remove_unused_copies(digests).await;
+            self.run(owner, "shard.remove_copies", remove)
         });
         Ok(try_join_all(removed).await?.concat())
     }
@@ -67,15 +68,17 @@ self.run(owner, "shard.remove_copies", remove)
     }
 
     async fn verify_file_of(&self, digest: Digest, location: BlobLocation) -> Result<()> {
-let verify = async move |shards: &ShardSet| shards.verify_file(&digest, location).await;
-self.run(self.owner_shard(&digest), "shard.checked", verify).await
+        let verify = async move |shards: &ShardSet| shards.verify_file(&digest, location).await;
+        self.run(self.owner_shard(&digest), "shard.checked", verify).await
     }
 
     /// Tells the owner that the file of a blob had the right bytes, with these checksums.
     pub(crate) fn report_verification(&self, blob: &OpenBlobFile, checksums: BlockChecksums) {
         let OpenBlobFile { digest, location, .. } = *blob;
         let device = blob.file.device().cloned();
-        let request = Request::task("shard.checked", async move |shards| { shards.record_verification((digest, location), device.as_ref(), checksums).await; });
+        let request = Request::task("shard.checked", async move |shards| {
+            shards.record_verification((digest, location), device.as_ref(), checksums).await;
+        });
         // If the inbox is full, the next reader verifies the file again.
         drop(self.enqueue_request(self.owner_shard(&digest), request));
     }

@@ -5,11 +5,13 @@ use crate::{
         BlobContent, BlobLocation, FillProgress, LinkSource, OpenBlobFile, Result,
         source::{FillObserver, UploadChunk},
     },
+    core_loop::CoreLoop,
     shard::{
         CompletenessMark, MergeResults, ShardCounts, StoreUser, StoredActionResult,
         TemporaryRequest, TemporarySpace, files::compressed_uploads::UploadedStream,
     },
-    core_loop::CoreLoop, shard_set::ShardSet, upload_slots::UploadSlot,
+    shard_set::ShardSet,
+    upload_slots::UploadSlot,
 };
 use base::{
     checksums::BlockChecksums,
@@ -260,7 +262,10 @@ pub(crate) fn request_span(shard: ShardId, request: &Request) -> Option<Span> {
 }
 
 impl Request {
-    pub(crate) fn task(name: &'static str, task: impl AsyncFnOnce(&ShardSet) + Send + 'static) -> Self {
+    pub(crate) fn task(
+        name: &'static str,
+        task: impl AsyncFnOnce(&ShardSet) + Send + 'static,
+    ) -> Self {
         Self::Task(name, Box::new(|shards| Box::pin(async move { task(shards).await })))
     }
 

@@ -9,9 +9,10 @@ use crate::{
     blob::{BlobError, Result},
     core_loop::CoreLoop,
     handle::Store,
-    shard_set::ShardSet, inbox::SendError,
+    inbox::SendError,
     local_core::call_local_core,
     request::{OriginThread, QueuedRequest, Reply, Request, request_span},
+    shard_set::ShardSet,
 };
 use base::{
     digest::{Digest, HASH_BYTES, ShardId, owner_of_hash},

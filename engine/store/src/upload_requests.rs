@@ -8,7 +8,8 @@ use crate::{
     local_core::read_work,
     request::{Request, UploadConnection, UploadName},
     shard::{TemporaryRequest, TemporarySpace, files::compressed_uploads::UploadedStream},
-    shard_set::ShardSet, streams::blob_upload::BlobUpload,
+    shard_set::ShardSet,
+    streams::blob_upload::BlobUpload,
     upload_slots::UploadSlot,
 };
 use base::{
@@ -62,13 +63,13 @@ impl Store {
         name: [u8; HASH_BYTES],
         digest: Digest,
     ) -> Result<Option<u64>> {
-let status = move |core: &CoreLoop| core.committed_bytes(&name);
-self.call(self.owner_shard(&digest), "shard.upload_status", read_work(1, 0), status).await
-}
+        let status = move |core: &CoreLoop| core.committed_bytes(&name);
+        self.call(self.owner_shard(&digest), "shard.upload_status", read_work(1, 0), status).await
+    }
 
     /// Reserves disk space for a temporary file, and waits for eviction if necessary.
     pub async fn reserve_temporary(&self, request: TemporaryRequest) -> Result<TemporarySpace> {
-let reserve = async move |shards: &ShardSet| shards.reserve_temporary(request).await;
+        let reserve = async move |shards: &ShardSet| shards.reserve_temporary(request).await;
         // Any shard will do: they share the limits.
         self.run(ShardId(0), "shard.reserve", reserve).await
     }
@@ -91,8 +92,8 @@ let reserve = async move |shards: &ShardSet| shards.reserve_temporary(request).a
         &self,
         digest: Digest,
     ) -> Result<Option<(UnnamedFile, u64)>> {
-let start = async move |shards: &ShardSet| shards.start_compressed_upload(&digest).await;
-self.run(self.owner_shard(&digest), "shard.upload", start).await
+        let start = async move |shards: &ShardSet| shards.start_compressed_upload(&digest).await;
+        self.run(self.owner_shard(&digest), "shard.upload", start).await
     }
 
     /// Has the owner keep the compressed bytes of an uploaded blob beside the blob.
@@ -101,8 +102,8 @@ self.run(self.owner_shard(&digest), "shard.upload", start).await
         digest: Digest,
         stream: UploadedStream,
     ) -> Result<()> {
-let adopt = async move |set: &ShardSet| set.adopt_compressed_upload(digest, stream).await;
-self.run(self.owner_shard(&digest), "shard.adopt", adopt).await
+        let adopt = async move |set: &ShardSet| set.adopt_compressed_upload(digest, stream).await;
+        self.run(self.owner_shard(&digest), "shard.adopt", adopt).await
     }
 
     /// Waits until `length` more bytes may wait between connections and cores.

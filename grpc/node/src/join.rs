@@ -276,8 +276,8 @@ fn open_shared_cache(
     let resilience = upstream::resilience_config(&config.backing);
     let client = ResilientClient::new(reader, resilience);
     let upstream_config = upstream::peer_tier_config(config);
-    let (replicas, request_loop) = store.open_tier(Arc::new(client.clone()), upstream_config);
-    tokio::spawn(request_loop);
+    let (replicas, requests) = store.open_tier(Arc::new(client.clone()), upstream_config);
+    tokio::spawn(requests);
     let cache_config = ClusterCacheConfig {
         mode: settings.write,
         rebalancing_bytes_per_second: settings.copy_bytes_per_second,

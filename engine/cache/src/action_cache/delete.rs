@@ -8,7 +8,11 @@
 use super::stored_result::{
     decode_stored, encode_tombstone, result_key, stored_function, stored_origin, tombstone_result,
 };
-use crate::{ActionCache, WriteMode, chunks::LISTS_INSTANCE, cluster::ResultKey};
+use crate::{
+    ActionCache, WriteMode,
+    chunks::LISTS_INSTANCE,
+    cluster::{ResultKey, WaitFor},
+};
 use base::digest::Digest;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -94,10 +98,10 @@ impl ActionCache<'_> {
         if let Some(replicas) = self.cas.replicas() {
             match self.store(key, encode_tombstone(origin, replicas.clock())).await {
                 Ok(true) => {
-                    replicas.replicate_later(key);
+                    replicas.replicate(Vec::new(), Some(key), WaitFor::Nothing).await?;
                     return Ok(());
                 }
-                Err(BlobError::Full) if !replicas.has_other_replicas() => {}
+                Err(BlobError::Full) if !replicas.status().has_other_replicas => {}
                 forwarded => return forwarded.map(drop),
             }
         }

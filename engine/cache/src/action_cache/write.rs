@@ -7,7 +7,7 @@ use super::stored_result::{
 use crate::{
     ActionCache, WriteMode,
     backlog::BacklogItem,
-    cluster::{Replicas, ResultKey},
+    cluster::{Replicas, ResultKey, WaitFor},
 };
 use base::{
     digest::{Digest, DigestFunction},
@@ -70,7 +70,9 @@ impl ActionCache<'_> {
         async move {
             cas.action_cache().store(key, encoded).await?;
             // A node may have joined meanwhile.
-            cas.other_nodes().inspect(|replicas| replicas.replicate_later(key));
+            if let Some(replicas) = cas.other_nodes() {
+                replicas.replicate(Vec::new(), Some(key), WaitFor::Nothing).await?;
+            }
             Ok(())
         }
     }

@@ -7,6 +7,7 @@ use crate::{
     BlobSource, Cas, TierHandle,
     action_cache::{decode_stored, result_key},
 };
+use async_trait::async_trait;
 use base::digest::Digest;
 use futures_util::future::BoxFuture;
 use proto::reapi::ActionResult;
@@ -20,12 +21,13 @@ pub(super) const LEASE_DURATION: Duration = Duration::from_secs(180);
 pub(super) type ResultWithBlobs = (ActionResult, Vec<Digest>);
 
 /// What the backlog needs of its node. Tests have a source that fails on command.
+#[async_trait]
 pub(crate) trait BacklogSource: Send + Sync + 'static {
     /// The blobs to upload.
     fn blobs(&self) -> &dyn BlobSource;
 
     /// Protects items from eviction for `LEASE_DURATION`.
-    fn extend_leases(&self, items: Vec<Arc<BacklogItem>>) -> BoxFuture<'_, ()>;
+    async fn extend_leases(&self, items: Vec<Arc<BacklogItem>>) -> ();
 
     /// Returns the blobs that are known to be corrupt upstream. They are written even where the
     /// upstream claims to have them.
@@ -35,11 +37,11 @@ pub(crate) trait BacklogSource: Send + Sync + 'static {
     fn mark_written_upstream(&self, digests: &[Digest]);
 
     /// Reads the result of an action; `None` where this node has none any more.
-    fn read_action_result<'a>(
-        &'a self,
-        instance: &'a str,
+    async fn read_action_result(
+        &self,
+        instance: &str,
         action: Digest,
-    ) -> BoxFuture<'a, Result<Option<ResultWithBlobs>>>;
+    ) -> Result<Option<ResultWithBlobs>>;
 }
 
 /// The CAS as the source of a backlog.
@@ -54,12 +56,13 @@ impl CasBacklogSource {
     }
 }
 
+#[async_trait]
 impl BacklogSource for CasBacklogSource {
     fn blobs(&self) -> &dyn BlobSource {
         &self.cas
     }
 
-    fn extend_leases(&self, items: Vec<Arc<BacklogItem>>) -> BoxFuture<'_, ()> {
+    async fn extend_leases(&self, items: Vec<Arc<BacklogItem>>) -> () {
         let (mut blobs, mut results) = (Vec::new(), Vec::new());
         for item in items {
             match &*item {
@@ -70,11 +73,9 @@ impl BacklogSource for CasBacklogSource {
             }
         }
         let seconds = u32::try_from(LEASE_DURATION.as_secs()).unwrap_or(u32::MAX);
-        Box::pin(async move {
-            if let Err(error) = self.cas.store.extend_leases(blobs, results, seconds).await {
-                tracing::debug!(%error, "can't extend the leases of pending items; trying again");
-            }
-        })
+        if let Err(error) = self.cas.store.extend_leases(blobs, results, seconds).await {
+            tracing::debug!(%error, "can't extend the leases of pending items; trying again");
+        }
     }
 
     fn find_corrupt_upstream(&self, digests: &[Digest]) -> Vec<Digest> {
@@ -85,16 +86,14 @@ impl BacklogSource for CasBacklogSource {
         self.upstream.mark_written(digests);
     }
 
-    fn read_action_result<'a>(
-        &'a self,
-        instance: &'a str,
+    async fn read_action_result(
+        &self,
+        instance: &str,
         action: Digest,
-    ) -> BoxFuture<'a, Result<Option<ResultWithBlobs>>> {
-        Box::pin(async move {
-            let stored = self.cas.store.peek_action_result(result_key(instance, action)).await?;
-            let Some(result) = stored.as_ref().and_then(decode_stored) else { return Ok(None) };
-            let outputs = self.cas.action_cache().outputs(action.function(), &result).await?;
-            Ok(outputs.map(|outputs| (result, outputs)))
-        })
+    ) -> Result<Option<ResultWithBlobs>> {
+        let stored = self.cas.store.peek_action_result(result_key(instance, action)).await?;
+        let Some(result) = stored.as_ref().and_then(decode_stored) else { return Ok(None) };
+        let outputs = self.cas.action_cache().outputs(action.function(), &result).await?;
+        Ok(outputs.map(|outputs| (result, outputs)))
     }
 }

@@ -1,7 +1,10 @@
 //! The whole backlog with real files and paused time. Its upstream fails on command.
 
 use super::{source::LEASE_DURATION, *};
-use crate::{BlobSource, BlobStream, Tier, TierError, TierResult, UnverifiedBlobStream};
+use crate::{
+    BlobSource, BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
+};
+use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream};
 use proto::reapi::ActionResult;
@@ -74,24 +77,22 @@ impl FakeBackend {
     }
 }
 
+#[async_trait]
 impl BlobSource for FakeBackend {
-    fn read_blobs(
-        &self,
-        digests: Vec<Digest>,
-    ) -> BoxFuture<'_, crate::Result<Vec<crate::Result<Bytes>>>> {
-        async { Ok(digests.into_iter().map(|digest| self.get(digest)).collect()) }.boxed()
+    async fn read_blobs(&self, digests: Vec<Digest>) -> crate::Result<Vec<crate::Result<Bytes>>> {
+        Ok(digests.into_iter().map(|digest| self.get(digest)).collect())
     }
 
-    fn open_blob(&self, digest: Digest) -> BoxFuture<'_, Result<BlobStream, BlobError>> {
-        async move { Ok(stream::iter([Ok(self.get(digest)?)]).boxed()) }.boxed()
+    async fn open_blob(&self, digest: Digest) -> Result<BlobStream, BlobError> {
+        Ok(stream::iter([Ok(self.get(digest)?)]).boxed())
     }
 }
 
+#[async_trait]
 impl BacklogSource for FakeBackend {
-    fn extend_leases(&self, items: Vec<Arc<BacklogItem>>) -> BoxFuture<'_, ()> {
+    async fn extend_leases(&self, items: Vec<Arc<BacklogItem>>) -> () {
         let now = tokio::time::Instant::now();
         self.with(|stores| stores.leased.extend(items.into_iter().map(|item| (now, item))));
-        async {}.boxed()
     }
 
     fn blobs(&self) -> &dyn BlobSource {
@@ -111,101 +112,82 @@ impl BacklogSource for FakeBackend {
         });
     }
 
-    fn read_action_result<'a>(
-        &'a self,
-        _: &'a str,
+    async fn read_action_result(
+        &self,
+        _: &str,
         action: Digest,
-    ) -> BoxFuture<'a, Result<Option<(ActionResult, Vec<Digest>)>, BlobError>> {
+    ) -> Result<Option<(ActionResult, Vec<Digest>)>, BlobError> {
         let needed = self.with(|stores| stores.results.get(&action).cloned());
-        async move { Ok(needed.map(|needed| (ActionResult::default(), needed))) }.boxed()
+        Ok(needed.map(|needed| (ActionResult::default(), needed)))
     }
 }
 
+#[async_trait]
 impl Tier for FakeBackend {
     fn name(&self) -> &'static str {
         "below"
     }
 
-    fn batch_bytes_max(&self) -> u64 {
-        BATCH_BYTES
+    fn properties(&self) -> TierProperties {
+        TierProperties::new(BATCH_BYTES)
     }
 
-    fn probe(&self) -> BoxFuture<'_, TierResult<()>> {
-        async { Ok(()) }.boxed()
+    async fn probe(&self) -> TierResult<()> {
+        Ok(())
     }
 
-    fn find_missing(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<Digest>>> {
-        async move {
-            tokio::time::sleep(Duration::from_millis(3)).await;
-            self.with(|stores| stores.find_missing_calls += 1);
-            self.call(|stores| {
-                Ok(digests.into_iter().filter(|digest| !stores.upstream.contains(digest)).collect())
-            })
+    async fn find_missing(&self, digests: Vec<Digest>) -> TierResult<Vec<Digest>> {
+        tokio::time::sleep(Duration::from_millis(3)).await;
+        self.with(|stores| stores.find_missing_calls += 1);
+        self.call(|stores| {
+            Ok(digests.into_iter().filter(|digest| !stores.upstream.contains(digest)).collect())
+        })
+    }
+
+    async fn read(&self, _: Digest, _: u64) -> TierResult<UnverifiedBlobStream> {
+        Err(TierError::NotFound)
+    }
+
+    async fn read_many(&self, _: Vec<Digest>) -> TierResult<Vec<TierResult<Bytes>>> {
+        Err(TierError::NotFound)
+    }
+
+    async fn write(&self, digest: Digest, mut bytes: BlobStream) -> TierResult<()> {
+        let mut whole = Vec::new();
+        while let Some(piece) = bytes.next().await {
+            whole.extend_from_slice(&piece?);
         }
-        .boxed()
+        assert!(whole.len() as u64 > BATCH_BYTES, "a small blob was written alone");
+        self.call(|stores| keep(stores, digest, &whole))
     }
 
-    fn read(&self, _: Digest, _: u64) -> BoxFuture<'_, TierResult<UnverifiedBlobStream>> {
-        async { Err(TierError::NotFound) }.boxed()
-    }
-
-    fn read_many(&self, _: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<TierResult<Bytes>>>> {
-        async { Err(TierError::NotFound) }.boxed()
-    }
-
-    fn write(&self, digest: Digest, mut bytes: BlobStream) -> BoxFuture<'_, TierResult<()>> {
-        async move {
-            let mut whole = Vec::new();
-            while let Some(piece) = bytes.next().await {
-                whole.extend_from_slice(&piece?);
+    async fn write_many(&self, blobs: Vec<(Digest, Bytes)>) -> TierResult<Vec<TierResult<()>>> {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        assert!(blobs.iter().map(|(digest, _)| digest.size()).sum::<u64>() <= BATCH_BYTES);
+        self.call(|stores| {
+            if blobs.iter().any(|(digest, _)| stores.batch_breakers.contains(digest)) {
+                return Err(TierError::Refused("not this batch".into()));
             }
-            assert!(whole.len() as u64 > BATCH_BYTES, "a small blob was written alone");
-            self.call(|stores| keep(stores, digest, &whole))
-        }
-        .boxed()
+            Ok(blobs.iter().map(|(digest, bytes)| keep(stores, *digest, bytes)).collect())
+        })
     }
 
-    fn write_many(
+    async fn get_action_result(&self, _: &str, _: Digest) -> TierResult<Option<ActionResult>> {
+        Ok(None)
+    }
+
+    async fn put_action_result(
         &self,
-        blobs: Vec<(Digest, Bytes)>,
-    ) -> BoxFuture<'_, TierResult<Vec<TierResult<()>>>> {
-        async move {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-            assert!(blobs.iter().map(|(digest, _)| digest.size()).sum::<u64>() <= BATCH_BYTES);
-            self.call(|stores| {
-                if blobs.iter().any(|(digest, _)| stores.batch_breakers.contains(digest)) {
-                    return Err(TierError::Refused("not this batch".into()));
-                }
-                Ok(blobs.iter().map(|(digest, bytes)| keep(stores, *digest, bytes)).collect())
-            })
-        }
-        .boxed()
-    }
-
-    fn get_action_result<'a>(
-        &'a self,
-        _: &'a str,
-        _: Digest,
-    ) -> BoxFuture<'a, TierResult<Option<ActionResult>>> {
-        async { Ok(None) }.boxed()
-    }
-
-    fn put_action_result<'a>(
-        &'a self,
-        instance: &'a str,
+        instance: &str,
         action: Digest,
         _: ActionResult,
-    ) -> BoxFuture<'a, TierResult<()>> {
-        async move {
-            self.call(|stores| {
-                let complete =
-                    stores.results[&action].iter().all(|it| stores.upstream.contains(it));
-                assert!(complete, "a result was written before its blobs");
-                stores.upstream_results.insert((instance.to_owned(), action));
-                Ok(())
-            })
-        }
-        .boxed()
+    ) -> TierResult<()> {
+        self.call(|stores| {
+            let complete = stores.results[&action].iter().all(|it| stores.upstream.contains(it));
+            assert!(complete, "a result was written before its blobs");
+            stores.upstream_results.insert((instance.to_owned(), action));
+            Ok(())
+        })
     }
 }
 

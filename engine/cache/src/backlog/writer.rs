@@ -47,7 +47,7 @@ impl BacklogWriter {
     /// Uploads the pending items from `source` to `client`. Returns when every [`super::Backlog`]
     /// is dropped. The next start finds in the log what is pending then.
     pub(crate) async fn run(self, client: Arc<dyn Tier>, source: Arc<dyn BacklogSource>) {
-        let batch_bytes_max = client.batch_bytes_max();
+        let batch_bytes_max = client.properties().batch_bytes_max;
         let small_bytes_max = batch_bytes_max.min(BLOB_READ_BYTES as u64);
         let config = QueueConfig {
             items_max: self.config.items_max,

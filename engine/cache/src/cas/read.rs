@@ -1,7 +1,8 @@
 //! How a [`Cas`] finds and reads blobs. A local hit is a direct call to the store.
 
 use crate::{
-    BlobStream, Cas, TierHandle, chunks, split_into_batches, stored_blob, tier::handle::BlobFetch,
+    BlobStream, Cas, TierHandle, chunks, cluster::WaitFor, split_into_batches, stored_blob,
+    tier::handle::BlobFetch,
 };
 use base::{digest::Digest, env::Env};
 use bytes::Bytes;
@@ -69,7 +70,7 @@ impl Cas {
             Err(error) if does_not_fit(&error) => {}
             Err(error) => return Err(error),
         }
-        tier.read_unstored(digest).await?.read_all().await
+        tier.read_unstored(digest)?.read_all().await
     }
 
     /// Reads a whole blob of up to `size_max` bytes.
@@ -150,7 +151,7 @@ impl Cas {
         if digest.size() <= SEGMENT_BLOB_BYTES || *range != (0..digest.size()) {
             return None;
         }
-        let (store, blob) = (self.store.clone(), tier.proxy_first_read(digest).await?);
+        let (store, blob) = (self.store.clone(), tier.proxy_first_read(digest)?);
         let reader = BlobReader::from_unstored_blob(store, env.clone(), blob, range.clone());
         reader.read_first().await.ok()
     }
@@ -168,7 +169,7 @@ impl Cas {
         };
         match opened.await {
             Err(error) if does_not_fit(&error) => {
-                let (store, blob) = (self.store.clone(), tier.read_unstored(digest).await?);
+                let (store, blob) = (self.store.clone(), tier.read_unstored(digest)?);
                 BlobReader::from_unstored_blob(store, env, blob, range).read_first().await
             }
             opened => opened,
@@ -300,7 +301,7 @@ impl Cas {
             fetched => fetched?,
         };
         if let Some(replicas) = self.other_nodes() {
-            replicas.replicate(only_upstream, None).await?;
+            replicas.replicate(only_upstream, None, WaitFor::Replicas).await?;
         }
         Ok(missing.is_empty())
     }
@@ -370,7 +371,7 @@ impl Cas {
 
 /// Returns when the first piece has arrived.
 async fn stream_from(tier: &TierHandle, digest: Digest) -> Result<BlobStream> {
-    let (mut blob, mut rest) = (tier.read_unstored(digest).await?, 0..digest.size());
+    let (mut blob, mut rest) = (tier.read_unstored(digest)?, 0..digest.size());
     let first = blob.next_of(&mut rest).await?;
     let others = stream::try_unfold((blob, rest), |(mut blob, mut rest)| async move {
         let piece = blob.next_of(&mut rest).await?;

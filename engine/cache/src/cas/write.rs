@@ -5,7 +5,11 @@
 //! 3. Write it to the upstream, or add it to the backlog, as the instance's write mode says.
 
 use super::{ReplicaUse, pending_writes::PendingWrite, read::SEGMENT_BLOB_BYTES};
-use crate::{Cas, WriteMode, backlog::BacklogItem, cluster::ResultKey};
+use crate::{
+    Cas, WriteMode,
+    backlog::BacklogItem,
+    cluster::{ResultKey, WaitFor},
+};
 use base::{
     digest::{BlobBatch, Digest, HASH_BYTES},
     env::Env,
@@ -212,9 +216,9 @@ impl Cas {
     ) -> Result<()> {
         match self.other_nodes() {
             Some(replicas) if self.replica_use == ReplicaUse::WriteElsewhere => {
-                replicas.replicate_elsewhere(blobs, record).await
+                replicas.replicate(blobs, record, WaitFor::OtherNode).await
             }
-            Some(replicas) => replicas.replicate(blobs, record).await,
+            Some(replicas) => replicas.replicate(blobs, record, WaitFor::Replicas).await,
             None => Ok(()),
         }
     }

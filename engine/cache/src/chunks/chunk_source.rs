@@ -2,7 +2,10 @@
 //! store, hashed on the way, and can be read while that happens.
 
 use super::chunk_list::{CHUNK_BYTES_MAX, StoredList};
-use crate::{Tier, TierConfig, TierError, TierHandle, TierResult, UnverifiedBlobStream};
+use crate::{
+    Tier, TierConfig, TierError, TierHandle, TierProperties, TierResult, UnverifiedBlobStream,
+};
+use async_trait::async_trait;
 use base::digest::Digest;
 use bytes::Bytes;
 use futures_util::{
@@ -51,33 +54,29 @@ impl ChunkSource {
     }
 }
 
+#[async_trait]
 impl Tier for ChunkSource {
     fn name(&self) -> &'static str {
         "chunks"
     }
 
-    fn batch_bytes_max(&self) -> u64 {
-        CHUNK_BYTES_MAX
+    fn properties(&self) -> TierProperties {
+        TierProperties {
+            blob_bytes_min: CHUNK_BYTES_MAX + 1,
+            ..TierProperties::new(CHUNK_BYTES_MAX)
+        }
     }
 
-    fn may_have(&self, digest: &Digest) -> bool {
-        digest.size() > CHUNK_BYTES_MAX
+    async fn find_missing(&self, digests: Vec<Digest>) -> TierResult<Vec<Digest>> {
+        Ok(super::find_missing(&self.store, digests).await?)
     }
 
-    fn probe(&self) -> BoxFuture<'_, TierResult<()>> {
-        Box::pin(async { Ok(()) })
+    async fn read(&self, digest: Digest, offset: u64) -> TierResult<UnverifiedBlobStream> {
+        self.read_blob(digest, offset).await
     }
 
-    fn find_missing(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<Digest>>> {
-        Box::pin(async move { Ok(super::find_missing(&self.store, digests).await?) })
-    }
-
-    fn read(&self, digest: Digest, offset: u64) -> BoxFuture<'_, TierResult<UnverifiedBlobStream>> {
-        Box::pin(self.read_blob(digest, offset))
-    }
-
-    fn read_many(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<TierResult<Bytes>>>> {
+    async fn read_many(&self, digests: Vec<Digest>) -> TierResult<Vec<TierResult<Bytes>>> {
         // Small blobs are always stored whole.
-        Box::pin(async move { Ok(digests.iter().map(|_| Err(TierError::NotFound)).collect()) })
+        Ok(digests.iter().map(|_| Err(TierError::NotFound)).collect())
     }
 }

@@ -16,6 +16,7 @@ pub use self::{
 };
 
 use crate::TierHandle;
+use async_trait::async_trait;
 use base::{digest::Digest, env::clock::Clock};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -50,15 +51,26 @@ pub struct ReplicationStatus {
     pub uncopied: usize,
     /// Whether this node is rebalancing.
     pub is_rebalancing: bool,
+    /// Whether another node accepts replicas.
+    pub has_other_replicas: bool,
+}
+
+/// What [`Replicas::replicate`] waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WaitFor {
+    /// Replication continues in the background.
+    Nothing,
+    /// As many replicas as the [`CopyMode`] requires.
+    Replicas,
+    /// Those, and another node even if this one is a replica.
+    OtherNode,
 }
 
 /// The other nodes of a cluster that shares its cache.
+#[async_trait]
 pub trait Replicas: Send + Sync {
     /// Whether no other node serves replicas.
     fn is_alone(&self) -> bool;
-
-    /// Whether another node accepts replicas.
-    fn has_other_replicas(&self) -> bool;
 
     /// The same cluster for one data core, and the queries that this core must send itself.
     fn for_core(&self, has_upstream: bool) -> (Arc<dyn Replicas>, NodeQueries);
@@ -85,41 +97,35 @@ pub trait Replicas: Send + Sync {
     fn leases(&self) -> ClusterLeases;
 
     /// The stored bytes of a record, if another node has it.
-    fn find_result(&self, key: ResultKey) -> BoxFuture<'_, Option<Bytes>>;
+    async fn find_result(&self, key: ResultKey) -> Option<Bytes>;
 
     /// The blob with the function and hash of `named`, if a replica has it.
-    fn find_by_hash(&self, named: Digest) -> BoxFuture<'_, Option<Digest>>;
+    async fn find_by_hash(&self, named: Digest) -> Option<Digest>;
 
-    /// Replicates blobs and a record of this node. Returns when enough nodes have them. Without
-    /// `blobs`, those that the record names are replicated, unless that was done a moment ago.
-    fn replicate(&self, blobs: Vec<Digest>, result: Option<ResultKey>)
-    -> BoxFuture<'_, Result<()>>;
-
-    /// As [`Self::replicate`], for non-empty blobs whose bytes the caller has in memory.
-    fn replicate_contents(&self, blobs: Vec<(Digest, Bytes)>) -> BoxFuture<'_, Result<()>>;
-
-    /// As [`Self::replicate`], but waits for another node even if this one is a replica.
-    fn replicate_elsewhere(
+    /// Replicates blobs and a record of this node. Without `blobs`, those that the record names
+    /// are replicated, unless that was done a moment ago.
+    async fn replicate(
         &self,
         blobs: Vec<Digest>,
         result: Option<ResultKey>,
-    ) -> BoxFuture<'_, Result<()>>;
+        wait: WaitFor,
+    ) -> Result<()>;
+
+    /// As [`Self::replicate`], for non-empty blobs whose bytes the caller has in memory.
+    async fn replicate_contents(&self, blobs: Vec<(Digest, Bytes)>) -> Result<()>;
 
     /// The node from which the node `reader` should read a large blob.
     fn assign_source(&self, reader: Arc<str>, query: SourceQuery) -> Option<Arc<str>>;
-
-    /// Replicates a record in the background.
-    fn replicate_later(&self, key: ResultKey);
 
     /// Starts to replicate a large blob while it arrives. [`Self::replicate`] waits for the rest.
     fn replicate_upload(&self, upload: &BlobUpload);
 
     /// Writes blobs that this node cannot store to their replicas. Returns for each whether enough
     /// replicas have it.
-    fn forward_blobs(&self, blobs: Vec<(Digest, Bytes)>) -> BoxFuture<'_, Vec<bool>>;
+    async fn forward_blobs(&self, blobs: Vec<(Digest, Bytes)>) -> Vec<bool>;
 
     /// As [`Self::forward_blobs`], for a record. It gets a later timestamp than those it replaces.
-    fn forward_result(&self, key: ResultKey, result: Bytes) -> BoxFuture<'_, bool>;
+    async fn forward_result(&self, key: ResultKey, result: Bytes) -> bool;
 
     /// Redirects an upload that this node has refused to its replicas, and to `upstream`.
     fn forward_upload(
@@ -131,14 +137,15 @@ pub trait Replicas: Send + Sync {
 
 /// Small requests that a data core sends to other nodes itself. Passing one to the tier thread and
 /// back would cost more CPU time than the request. `None` leaves a request to that thread.
+#[async_trait]
 pub trait DirectCalls: Send + Sync {
     /// Reads those small blobs that `is_read` allows, each from one replica.
-    fn read_blobs<'a>(
-        &'a self,
-        digests: &'a [Digest],
-        is_read: &'a (dyn Fn(&Digest) -> bool + Sync),
-    ) -> BoxFuture<'a, Vec<Option<Bytes>>>;
+    async fn read_blobs(
+        &self,
+        digests: &[Digest],
+        is_read: &(dyn Fn(&Digest) -> bool + Sync),
+    ) -> Vec<Option<Bytes>>;
 
     /// The blobs that no replica has.
-    fn find_missing<'a>(&'a self, digests: &'a [Digest]) -> BoxFuture<'a, Option<Vec<Digest>>>;
+    async fn find_missing(&self, digests: &[Digest]) -> Option<Vec<Digest>>;
 }

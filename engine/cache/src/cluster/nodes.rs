@@ -1,6 +1,7 @@
 //! The requests that a node sends to the caches of other nodes.
 
 use crate::{Tier, TierResult};
+use async_trait::async_trait;
 use base::{
     digest::{Digest, HASH_BYTES},
     trace::SpanContext,
@@ -42,6 +43,7 @@ pub trait ClusterNodes: Send + Sync + 'static {
 }
 
 /// The cache of one other node. It never queries a third node, so that requests cannot loop.
+#[async_trait]
 pub trait NodeCache: Send + Sync + 'static {
     /// Its blobs, for requests of clients.
     fn blobs(&self) -> &dyn Tier;
@@ -50,24 +52,24 @@ pub trait NodeCache: Send + Sync + 'static {
     fn blobs_in_background(&self) -> &dyn Tier;
 
     /// Returns for each blob whether the node has it, and leases those that it has.
-    fn find_blobs(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<bool>>>;
+    async fn find_blobs(&self, digests: Vec<Digest>) -> TierResult<Vec<bool>>;
 
     /// The blob with the function and hash of `named`. `NotFound` if the node has none.
-    fn find_by_hash(&self, named: Digest) -> BoxFuture<'_, TierResult<Digest>>;
+    async fn find_by_hash(&self, named: Digest) -> TierResult<Digest>;
 
     /// The node from which to read a large blob; `None` after any failure.
-    fn assign_source(&self, query: SourceQuery) -> BoxFuture<'_, Option<Arc<str>>>;
+    async fn assign_source(&self, query: SourceQuery) -> Option<Arc<str>>;
 
     /// Reads a result. Also `None` if the node's version lacks this RPC.
-    fn get_result(&self, key: ResultKey) -> BoxFuture<'_, TierResult<Option<Bytes>>> {
-        Box::pin(async move { Ok(self.get_results(vec![key]).await?.pop().flatten()) })
+    async fn get_result(&self, key: ResultKey) -> TierResult<Option<Bytes>> {
+        Ok(self.get_results(vec![key]).await?.pop().flatten())
     }
 
     /// Reads results; one answer for each, in order, as of [`Self::get_result`].
-    fn get_results(&self, keys: Vec<ResultKey>) -> BoxFuture<'_, TierResult<Vec<Option<Bytes>>>>;
+    async fn get_results(&self, keys: Vec<ResultKey>) -> TierResult<Vec<Option<Bytes>>>;
 
     /// Writes results. The node keeps its own if they are newer.
-    fn put_results(&self, results: Vec<ResultCopy>) -> BoxFuture<'_, TierResult<()>>;
+    async fn put_results(&self, results: Vec<ResultCopy>) -> TierResult<()>;
 }
 
 /// A query to one other node. It is dropped if there is no response.

@@ -2,7 +2,7 @@
 //!
 //! 1. A query to a server without a call in flight is sent immediately.
 //! 2. Others wait until a call ends, until they fill a call, or for [`WAIT_MAX`].
-//! 3. With [`CALLS_MAX`] calls in flight, all further queries wait.
+//! 3. At the limit of calls in flight, all further queries wait.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -14,6 +14,9 @@ use tokio::time::Instant;
 const WAIT_MAX: Duration = Duration::from_millis(5);
 /// Calls to one server that are in flight.
 const CALLS_MAX: usize = 8;
+/// That limit for a distant server. With one call per [`WAIT_MAX`], it lasts for a round trip of
+/// 320 ms.
+const DISTANT_CALLS_MAX: usize = 64;
 /// Queries that fill a call: a larger call would save little.
 const QUERIES_ENOUGH: usize = 64;
 /// Bytes to read that fill a call.
@@ -26,6 +29,7 @@ pub struct CombinedQueries<S, Q> {
     servers: BTreeMap<S, ServerQueries<Q>>,
     /// Bytes that one call reads. A larger query goes alone.
     call_bytes_max: u64,
+    calls_max: usize,
     waiting: usize,
 }
 
@@ -37,11 +41,11 @@ struct ServerQueries<Q> {
 }
 
 impl<Q> ServerQueries<Q> {
-    fn may_go(&self, now: Instant) -> bool {
+    fn may_go(&self, now: Instant, calls_max: usize) -> bool {
         let Some((_, _, since)) = self.waiting.front() else { return false };
         let is_enough = self.waiting.len() >= QUERIES_ENOUGH || self.waiting_bytes >= BYTES_ENOUGH;
         self.calls == 0
-            || self.calls < CALLS_MAX && (is_enough || now.duration_since(*since) >= WAIT_MAX)
+            || self.calls < calls_max && (is_enough || now.duration_since(*since) >= WAIT_MAX)
     }
 }
 
@@ -49,7 +53,12 @@ impl<S: Copy + Ord, Q> CombinedQueries<S, Q> {
     /// For calls that read at most so many bytes.
     #[must_use]
     pub const fn new(call_bytes_max: u64) -> Self {
-        Self { servers: BTreeMap::new(), call_bytes_max, waiting: 0 }
+        Self { servers: BTreeMap::new(), call_bytes_max, calls_max: CALLS_MAX, waiting: 0 }
+    }
+
+    /// Allows more calls in flight if the servers may be far away.
+    pub(crate) fn at_distance(self, is_distant: bool) -> Self {
+        Self { calls_max: if is_distant { DISTANT_CALLS_MAX } else { CALLS_MAX }, ..self }
     }
 
     /// Adds a query about this many bytes.
@@ -71,7 +80,8 @@ impl<S: Copy + Ord, Q> CombinedQueries<S, Q> {
             return None;
         }
         let mut servers = self.servers.iter_mut();
-        let (&server, queries) = servers.find(|(_, queries)| queries.may_go(now))?;
+        let (&server, queries) =
+            servers.find(|(_, queries)| queries.may_go(now, self.calls_max))?;
         let (mut call, mut call_bytes) = (Vec::new(), 0_u64);
         while let Some((_, bytes, _)) = queries.waiting.front()
             && (call.is_empty() || call_bytes.saturating_add(*bytes) <= self.call_bytes_max)
@@ -103,7 +113,7 @@ impl<S: Copy + Ord, Q> CombinedQueries<S, Q> {
         if self.waiting == 0 {
             return None;
         }
-        let servers = self.servers.values().filter(|queries| queries.calls < CALLS_MAX);
+        let servers = self.servers.values().filter(|queries| queries.calls < self.calls_max);
         let first = servers.filter_map(|queries| queries.waiting.front());
         first.map(|(_, _, since)| *since + WAIT_MAX).min()
     }

@@ -4,11 +4,11 @@
 //! replica is [proxied](super::proxy) instead.
 
 use crate::{
-    TierError, TierResult, UnverifiedBlobStream,
+    CallInFlight, TierError, TierResult, UnverifiedBlobStream,
     tier::{
+        context::TierContext,
         fetch_table::{FetchResult, SmallResponse},
         handle::{FetchPhase, Reply},
-        request_loop::TierContext,
     },
     transfer_threads::{TransferKey, run_transfer},
 };
@@ -19,7 +19,7 @@ use futures_util::{
     stream::{ReadyChunks, StreamExt},
 };
 use proto::reapi::ActionResult;
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, time::Duration};
 use store::{
     CacheFill,
     blob::{BlobError, Result},
@@ -53,11 +53,9 @@ type FetchedBlob = (usize, Digest, Bytes);
 pub(crate) async fn fetch_large(
     context: &TierContext,
     digest: Digest,
-    phase: &Arc<watch::Sender<FetchPhase>>,
+    phase: &watch::Sender<FetchPhase>,
 ) {
-    let (own_context, own_phase) = (context.clone(), phase.clone());
-    let fetch = async move { fetch_into_store(&own_context, digest, &own_phase).await };
-    let mut fetch = pin!(run_transfer(TransferKey::of([&digest]), fetch));
+    let mut fetch = pin!(fetch_into_store(context, digest, phase));
     let fetched = loop {
         if let Either::Left((fetched, _)) = select(&mut fetch, pin!(phase.closed())).await {
             break fetched;
@@ -67,23 +65,10 @@ pub(crate) async fn fetch_large(
             return;
         }
     };
-    let result = match &fetched {
-        Ok(()) => {
-            context.counters.count_fetched(digest);
-            mark_spare(context, vec![digest]);
-            FetchResult::Fetched
-        }
-        Err(TierError::NotFound) => {
-            context.counters.absent.add(1);
-            FetchResult::Absent
-        }
-        Err(TierError::Corrupt(_)) => {
-            count_corrupt(context, digest);
-            FetchResult::Corrupt
-        }
-        Err(_) => FetchResult::Unknown,
-    };
-    context.table.finish(digest, result);
+    if fetched.is_ok() {
+        mark_spare(context, vec![digest]);
+    }
+    record_end(context, digest, fetched.as_ref().err());
     if let Err(error) = fetched {
         let error = context.blob_error(digest, error);
         // A subscriber that already reads gets the error from the partial blob.
@@ -226,21 +211,21 @@ fn digests_of(fetches: &[SmallFetch]) -> Vec<Digest> {
     fetches.iter().map(|fetch| fetch.digest).collect()
 }
 
-/// Fetches small blobs in one call. Returns the fetches that further servers of the tier may
-/// answer; their requests still wait.
+/// Fetches small blobs in one call, and from further servers those that it does not supply.
 pub(crate) async fn fetch_small(
-    context: &TierContext,
+    context: TierContext,
     fetches: Vec<SmallFetch>,
-) -> Vec<SmallFetch> {
+    shared_call: Option<CallInFlight>,
+) {
     let key = TransferKey::of(fetches.iter().map(|fetch| &fetch.digest));
-    let context = context.clone();
     run_transfer(key, async move {
         let (answered, open) = read_small(&context, fetches).await;
-        let are_right = store_and_check(&context, &answered).await;
-        finish_fetches(&context, answered, are_right);
-        open
+        finish_fetches(&context, answered).await;
+        // The next call to this server does not wait for the search at other servers.
+        drop(shared_call);
+        fetch_elsewhere(&context, open).await;
     })
-    .await
+    .await;
 }
 
 /// Returns the answered fetches, and those for further servers.
@@ -263,11 +248,8 @@ async fn read_small(
 }
 
 /// Fetches the blobs that their first server did not supply.
-pub(crate) async fn fetch_elsewhere(context: &TierContext, fetches: Vec<SmallFetch>) {
-    if fetches.is_empty() {
-        return;
-    }
-    let read = match context.client.sharded() {
+async fn fetch_elsewhere(context: &TierContext, fetches: Vec<SmallFetch>) {
+    let read = match context.client.sharded().filter(|_| !fetches.is_empty()) {
         Some(tier) => Ok(tier.read_elsewhere(digests_of(&fetches)).await),
         None => Err(TierError::NotFound),
     };
@@ -277,8 +259,7 @@ pub(crate) async fn fetch_elsewhere(context: &TierContext, fetches: Vec<SmallFet
             *answer = Err(error);
         }
     }
-    let are_right = store_and_check(context, &answered).await;
-    finish_fetches(context, answered, are_right);
+    finish_fetches(context, answered).await;
 }
 
 /// The answer to each fetch. If the call failed, all have its error.
@@ -292,34 +273,16 @@ fn with_answers(
 }
 
 /// Answers the requests that wait for these blobs.
-fn finish_fetches(context: &TierContext, fetches: Vec<AnsweredFetch>, are_right: Vec<bool>) {
+async fn finish_fetches(context: &TierContext, fetches: Vec<AnsweredFetch>) {
+    let are_right = store_and_check(context, &fetches).await;
     for ((fetch, answer), is_right) in fetches.into_iter().zip(are_right) {
         let digest = fetch.digest;
-        let result = match &answer {
-            Ok(_) if is_right => {
-                context.counters.count_fetched(digest);
-                FetchResult::Fetched
-            }
-            Ok(_) | Err(TierError::Corrupt(_)) => {
-                if answer.is_ok() {
-                    context.client.report_corrupt_blob();
-                }
-                count_corrupt(context, digest);
-                FetchResult::Corrupt
-            }
-            Err(TierError::NotFound) => {
-                context.counters.absent.add(1);
-                FetchResult::Absent
-            }
-            Err(_) => FetchResult::Unknown,
+        let answer = match answer {
+            Ok(_) if !is_right => Err(report_corrupt(context, digest)),
+            answer => answer,
         };
-        let answer = answer.map_err(|error| context.blob_error(digest, error));
-        let answer = answer.and_then(|bytes| match result {
-            FetchResult::Fetched => Ok(bytes),
-            _ => Err(BlobError::NotFound(digest)),
-        });
-        context.table.finish(digest, result);
-        fetch.answer.send_replace(Some(answer));
+        record_end(context, digest, answer.as_ref().err());
+        fetch.answer.send_replace(Some(answer.map_err(|error| context.blob_error(digest, error))));
     }
 }
 
@@ -357,8 +320,7 @@ async fn store_and_check(context: &TierContext, fetches: &[AnsweredFetch]) -> Ve
         }
         mark_spare(context, kept);
     }
-    let key = TransferKey::of(unchecked.iter().map(|(_, digest, _)| digest));
-    for (at, is_right) in run_transfer(key, async move { check_each(&unchecked) }).await {
+    for (at, is_right) in check_each(&unchecked) {
         are_right[at] = is_right;
     }
     are_right
@@ -407,7 +369,23 @@ pub(crate) async fn fetch_action_result(
     }
 }
 
-fn count_corrupt(context: &TierContext, digest: Digest) {
-    context.counters.corrupt.add(1);
-    tracing::error!(tier = context.client.name(), %digest, "a tier sent a corrupt blob");
+/// Counts a fetch, and removes it from the table.
+fn record_end(context: &TierContext, digest: Digest, error: Option<&TierError>) {
+    let result = match error {
+        None => {
+            context.counters.count_fetched(digest);
+            FetchResult::Fetched
+        }
+        Some(TierError::NotFound) => {
+            context.counters.absent.add(1);
+            FetchResult::Absent
+        }
+        Some(TierError::Corrupt(_)) => {
+            context.counters.corrupt.add(1);
+            tracing::error!(tier = context.client.name(), %digest, "a tier sent a corrupt blob");
+            FetchResult::Corrupt
+        }
+        Some(_) => FetchResult::Unknown,
+    };
+    context.table.finish(digest, result);
 }

@@ -2,17 +2,18 @@
 //! transfer thread if the request has enough bytes.
 
 use crate::{
-    split_into_batches,
+    Batcher, split_into_batches,
     tier::{
+        context::TierContext,
         fetch::{self, SmallFetch},
         fetch_table::Admission,
         handle::{FetchOptions, FetchPhase, FetchSubscription, Reply},
-        request_loop::TierContext,
     },
+    transfer_threads::current_thread,
 };
 use base::digest::Digest;
 use bytes::Bytes;
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use store::blob::{BlobError, Result};
 use tokio::sync::watch;
@@ -52,21 +53,25 @@ pub(crate) async fn serve_large(
     }
 }
 
-/// Returns the fetches that the caller has to run, and a future that replies once these and the
-/// joined ones have ended.
-pub(crate) fn admit_small(
+/// Fetches small blobs or joins their fetches, and returns one result for each.
+pub(crate) async fn serve_small(
     context: &TierContext,
+    batcher: &Batcher<SmallFetch>,
     SmallRequest { digests, options, is_read }: SmallRequest,
-    reply: Reply<Vec<Result<Bytes>>>,
-) -> (Vec<SmallFetch>, impl Future<Output = ()> + Send + use<>) {
-    let mut fetches = Vec::new();
+) -> Vec<Result<Bytes>> {
+    let mut unshared = BTreeMap::<_, Vec<SmallFetch>>::new();
     let mut responses = Vec::with_capacity(digests.len());
     for digest in digests {
         let response = match context.table.admit_small(digest, options) {
             Admission::Start(answer, response) => {
                 let is_stored = !is_read || is_read_often(context, &digest);
                 let stored_for = is_stored.then_some(options.user);
-                fetches.push(SmallFetch { digest, stored_for, inconclusive: None, answer });
+                let fetch = SmallFetch { digest, stored_for, inconclusive: None, answer };
+                // A request on a transfer thread has enough bytes for calls of its own.
+                match (context.server_of(&digest), current_thread()) {
+                    (Some(server), None) => batcher.add(server, fetch, digest.size()),
+                    (server, _) => unshared.entry(server).or_default().push(fetch),
+                }
                 Ok(response)
             }
             Admission::Join(response) => {
@@ -85,39 +90,16 @@ pub(crate) fn admit_small(
             ended.ok().and_then(|blob| blob.clone()).unwrap_or(Err(BlobError::Stopped))
         });
     }
-    (fetches, async move { drop(reply.send(join_all(responses).await)) })
-}
-
-/// Serves a request with calls of its own, which other requests do not share.
-pub(crate) async fn serve_small(
-    context: TierContext,
-    request: SmallRequest,
-    reply: Reply<Vec<Result<Bytes>>>,
-) {
-    let (fetches, respond) = admit_small(&context, request, reply);
-    let mut by_server = BTreeMap::<_, Vec<SmallFetch>>::new();
-    for fetch in fetches {
-        let server = context.client.sharded().and_then(|tier| tier.server_of(&fetch.digest));
-        by_server.entry(server).or_default().push(fetch);
-    }
     let mut calls = Vec::new();
-    for fetches in by_server.into_values() {
-        for batch in into_batches(&context, fetches) {
-            calls.push(async {
-                let open = fetch::fetch_small(&context, batch).await;
-                fetch::fetch_elsewhere(&context, open).await;
-            });
+    let size = |fetch: &SmallFetch| fetch.digest.size();
+    for fetches in unshared.into_values() {
+        for batch in split_into_batches(fetches, size, context.client.properties().batch_bytes_max)
+        {
+            calls.push(fetch::fetch_small(context.clone(), batch, None));
         }
     }
-    join(join_all(calls), respond).await;
-}
-
-/// Divides fetches into the calls that the tier accepts.
-pub(crate) fn into_batches(
-    context: &TierContext,
-    fetches: Vec<SmallFetch>,
-) -> Vec<Vec<SmallFetch>> {
-    split_into_batches(fetches, |fetch| fetch.digest.size(), context.client.batch_bytes_max())
+    join_all(calls).await;
+    join_all(responses).await
 }
 
 /// Whether to store a blob that is read. Always store a blob that the tier may evict.

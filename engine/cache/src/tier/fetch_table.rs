@@ -7,9 +7,9 @@
 use crate::{
     tier::{
         absence_cache::AbsenceCache,
+        context::TierConfig,
         handle::{FetchOptions, FetchPhase, FetchSubscription},
         read_history::ReadHistory,
-        request_loop::TierConfig,
     },
     transfer::STREAMED_BLOB_BYTES_MIN,
     transfer_threads::THREADS_MAX,

@@ -1,18 +1,20 @@
-//! [`TierHandle`]: the handle to one tier, for any thread. It sends requests to the loop on the
-//! tier thread ([`crate::tier::request_loop`]) and waits for the responses. A read of many bytes
-//! starts on a transfer thread instead, while that has a free slot.
+//! [`TierHandle`]: the handle to one tier, for any thread. Each method runs its request in the
+//! tier's [`RequestPool`]. There, small reads and presence queries share calls by a [`Batcher`].
 
 use crate::{
-    BlobSource, Cas, MemoryBlobs, Tier,
-    cluster::{DirectCalls, with_leases},
+    Batcher, Cas, CombinedQueries, MemoryBlobs, RequestPool, Tier, TierError,
+    cluster::DirectCalls,
     tier::{
+        context::{TierConfig, TierContext},
         counters::TierCounters,
+        fetch::{self, SmallFetch},
         fetch_requests::{self, SmallRequest},
         fetch_table::FetchTable,
-        request_loop::{Caller, TierConfig, TierContext, TierLoop},
+        presence::{self, PRESENCE_CALL_BYTES_MAX, PresenceQuery},
+        proxy::proxy_to_reader,
     },
     transfer::STREAMED_BLOB_BYTES_MIN,
-    transfer_threads::{TransferKey, TransferSlot, TransferSlots},
+    transfer_threads::{Caller, TransferKey},
 };
 use base::{
     digest::Digest,
@@ -20,6 +22,7 @@ use base::{
     trace::{self, Span},
 };
 use bytes::Bytes;
+use futures_util::future::join3;
 use proto::reapi::ActionResult;
 use std::{sync::Arc, time::Duration};
 use store::{
@@ -30,13 +33,10 @@ use store::{
 };
 use tokio::sync::{oneshot, watch};
 
-/// Requests that wait for the loop; one more is refused with `Overloaded`.
-const REQUESTS_MAX: usize = 4096;
-
 /// Pieces of an [`UnstoredBlob`] that wait for its reader.
 const UNSTORED_PIECES_MAX: usize = 8;
-/// Reads that each transfer thread serves without the loop. Further ones go through it.
-const READ_SLOTS: usize = 32;
+/// How long another node waits for the first bytes of a fetch, which may itself wait for that node.
+const JOIN_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// How far the fetch of a large blob is.
 #[derive(Clone)]
@@ -61,55 +61,6 @@ pub(crate) struct FetchOptions {
     pub(crate) user: StoreUser,
     /// Whether to query the tier even if it lacked the blob a moment ago.
     pub(crate) bypass_absence_cache: bool,
-}
-
-/// What the loop can do.
-pub(crate) enum TierRequest {
-    Fetch {
-        digest: Digest,
-        options: FetchOptions,
-        reply: Reply<FetchSubscription>,
-    },
-    /// Subscribes to a running fetch, once its first bytes are here.
-    JoinFetch {
-        digest: Digest,
-        reply: Reply<FetchSubscription>,
-    },
-    /// Streams a blob to a reader.
-    ReadUnstored {
-        digest: Digest,
-        /// Whether a replica vouches for the bytes, so that the reader does not hash them.
-        is_proxied: bool,
-        pieces: async_channel::Sender<Result<Bytes>>,
-        reply: Reply<()>,
-    },
-    FetchMany {
-        request: SmallRequest,
-        reply: Reply<Vec<Result<Bytes>>>,
-    },
-    FindMissing {
-        digests: Vec<Digest>,
-        reply: Reply<Result<Vec<Digest>>>,
-    },
-    Write {
-        source: Box<dyn BlobSource>,
-        digests: Vec<Digest>,
-        /// Whether to skip the blobs that the tier has.
-        is_checked: bool,
-        reply: Reply<Vec<Result<()>>>,
-    },
-    GetActionResult {
-        instance: String,
-        action: Digest,
-        patience: Option<Duration>,
-        reply: Reply<Result<Option<ActionResult>>>,
-    },
-    PutActionResult {
-        instance: String,
-        action: Digest,
-        result: Box<ActionResult>,
-        reply: Reply<Result<()>>,
-    },
 }
 
 /// A large blob on its way to this node, which can be read while it arrives. Hold it as long as the
@@ -151,10 +102,10 @@ pub struct TierHandle {
 /// What the handles of one core have in common.
 #[derive(Clone)]
 struct SharedTier {
-    requests: async_channel::Sender<(Caller, TierRequest)>,
-    batch_bytes_max: u64,
     context: TierContext,
-    slots: TransferSlots,
+    pool: RequestPool,
+    small_reads: Arc<Batcher<SmallFetch>>,
+    presence: Arc<Batcher<PresenceQuery>>,
     /// Set on a data core, if the tier is the cluster.
     direct_calls: Option<Arc<dyn DirectCalls>>,
     /// Whether requests lease blobs at other nodes.
@@ -162,33 +113,39 @@ struct SharedTier {
 }
 
 impl TierHandle {
-    /// Returns the handle and its loop, which must run on the tier thread. `role` names the tier in
-    /// errors.
+    /// Returns the handle and its work, which must run on the tier thread and ends with the last
+    /// handle. `role` names the tier in errors.
     pub(crate) fn new(
         role: &'static str,
         client: Arc<dyn Tier>,
         store: Store,
         config: TierConfig,
     ) -> (Self, impl Future<Output = ()> + Send) {
-        let (requests, inbox) = async_channel::bounded(REQUESTS_MAX);
         let table = Arc::new(FetchTable::new(&config, Clock::start()));
-        let batch_bytes_max = client.batch_bytes_max();
-        let context = TierContext { role, client, store, counters: Arc::default(), table };
-        let request_loop = TierLoop::new(context.clone(), config.jobs_max);
-        let slots = TransferSlots::default();
-        let shared = SharedTier {
-            requests,
-            batch_bytes_max,
+        let properties = client.properties();
+        let is_distant = client.sharded().is_none();
+        let context =
+            TierContext { role, client, properties, store, counters: Arc::default(), table };
+        let (pool, requests) = RequestPool::new(config.jobs_max);
+        let reader = context.clone();
+        let (small_reads, read_calls) = Batcher::new(
+            CombinedQueries::new(properties.batch_bytes_max).at_distance(is_distant),
+            move |fetches, call| fetch::fetch_small(reader.clone(), fetches, Some(call)),
+        );
+        let finder = context.clone();
+        let (presence, presence_calls) = Batcher::new(
+            CombinedQueries::new(PRESENCE_CALL_BYTES_MAX).at_distance(is_distant),
+            move |queries, call| presence::query_together(finder.clone(), queries, call),
+        );
+        let shared = Arc::new(SharedTier {
             context,
-            slots: slots.clone(),
+            pool,
+            small_reads: small_reads.into(),
+            presence: presence.into(),
             direct_calls: None,
             takes_leases: true,
-        };
-        let run = async move {
-            slots.open(READ_SLOTS);
-            request_loop.run(inbox).await;
-        };
-        (Self { shared: Arc::new(shared) }, run)
+        });
+        (Self { shared }, async { join3(requests, read_calls, presence_calls).await.0 })
     }
 
     /// The same tier for one core. Cores that shared a reference count would contend for it.
@@ -228,14 +185,14 @@ impl TierHandle {
 
     /// Whether the tier can have such a blob at all.
     pub(crate) fn may_have(&self, digest: &Digest) -> bool {
-        self.shared.context.client.may_have(digest)
+        digest.size() >= self.shared.context.properties.blob_bytes_min
     }
 
     /// Whether to use [`TierHandle::fetch`] for a blob, instead of [`TierHandle::fetch_many`] and
     /// [`TierHandle::read_many`].
     #[must_use]
     pub fn is_large(&self, digest: &Digest) -> bool {
-        digest.size() > self.shared.batch_bytes_max.min(STREAMED_BLOB_BYTES_MIN)
+        digest.size() > self.shared.context.properties.batch_bytes_max.min(STREAMED_BLOB_BYTES_MIN)
     }
 
     /// Starts to fetch a large blob into the store, or joins a fetch that runs. Returns when the
@@ -248,16 +205,11 @@ impl TierHandle {
         if let Some(span) = &mut span {
             span.set("ringforge.bytes", digest.size());
         }
-        let mut subscription = if let Some(slot) = self.reserve_slot(&[digest]) {
-            let (reply, subscription) = oneshot::channel();
-            let context = self.shared.context.clone();
-            let serve = fetch_requests::serve_large(context, digest, options, reply);
-            self.spawn(slot, span.as_ref(), serve);
-            subscription.await.map_err(|_| BlobError::Stopped)?
-        } else {
-            let request = |reply| TierRequest::Fetch { digest, options, reply };
-            self.send_request(span.as_ref(), request).await?
-        };
+        let (reply, subscription) = oneshot::channel();
+        drop(self.run(TransferKey::of([&digest]), span.as_ref(), |tier| {
+            fetch_requests::serve_large(tier.context.clone(), digest, options, reply)
+        })?);
+        let mut subscription = subscription.await.map_err(|_| BlobError::Stopped)?;
         let answered = subscription.wait_for(|phase| !matches!(phase, FetchPhase::Requested)).await;
         let phase = answered.map(|phase| phase.clone()).map_err(|_| BlobError::Stopped)?;
         match phase {
@@ -271,8 +223,13 @@ impl TierHandle {
 
     /// Joins the fetch of a large blob, if one is running and gets its first bytes soon.
     pub(crate) async fn join_fetch(&self, digest: Digest) -> Option<BlobFetch> {
-        let request = |reply| TierRequest::JoinFetch { digest, reply };
-        let subscription = self.send_request(None, request).await.ok()?;
+        let mut subscription = self.shared.context.table.subscribe(&digest)?;
+        let waited = self.run(TransferKey::SMALL, None, |_| async move {
+            let started = subscription.wait_for(|phase| !matches!(phase, FetchPhase::Requested));
+            drop(tokio::time::timeout(JOIN_WAIT_MAX, started).await);
+            subscription
+        });
+        let subscription = waited.ok()?.await.ok()?;
         let FetchPhase::Receiving(partial_blob) = subscription.borrow().clone() else {
             return None;
         };
@@ -283,38 +240,36 @@ impl TierHandle {
     ///
     /// # Errors
     /// `Overloaded`. What else may fail is reported with the pieces.
-    pub(crate) async fn read_unstored(&self, digest: Digest) -> Result<UnstoredBlob> {
-        Ok(UnstoredBlob::new(digest, self.stream_pieces(digest, false).await?))
+    pub(crate) fn read_unstored(&self, digest: Digest) -> Result<UnstoredBlob> {
+        Ok(UnstoredBlob::new(digest, self.stream_pieces(digest, false)?))
     }
 
     /// Streams a large blob from its replica, which verifies it, without storing or hashing it.
     /// `None` unless this is the first read of a blob that other nodes keep: most are read once,
     /// and storing one costs more than reading it twice. If its first piece fails, fetch the blob.
-    pub(crate) async fn proxy_first_read(&self, digest: Digest) -> Option<UnstoredBlob> {
+    pub(crate) fn proxy_first_read(&self, digest: Digest) -> Option<UnstoredBlob> {
         let TierContext { table, client, .. } = &self.shared.context;
         if !client.sharded()?.keeps(&digest) || table.history.was_read(&digest) {
             return None;
         }
         table.history.note_read(&digest);
-        Some(UnstoredBlob::verified(digest, self.stream_pieces(digest, true).await.ok()?))
+        Some(UnstoredBlob::verified(digest, self.stream_pieces(digest, true).ok()?))
     }
 
-    async fn stream_pieces(
+    /// With `is_proxied`, a replica vouches for the bytes.
+    fn stream_pieces(
         &self,
         digest: Digest,
         is_proxied: bool,
     ) -> Result<async_channel::Receiver<Result<Bytes>>> {
         let span = self.start_span("tier.read", 1);
         let (sender, pieces) = async_channel::bounded(UNSTORED_PIECES_MAX);
-        if let Some(slot) = self.reserve_slot(&[digest]) {
-            let context = self.shared.context.clone();
-            let read = async move { context.read_unstored(digest, is_proxied, &sender).await };
-            self.spawn(slot, span.as_ref(), read);
-            return Ok(pieces);
-        }
-        let request =
-            |reply| TierRequest::ReadUnstored { digest, is_proxied, pieces: sender, reply };
-        self.send_request(span.as_ref(), request).await?;
+        drop(self.run(TransferKey::of([&digest]), span.as_ref(), |tier| async move {
+            match is_proxied {
+                true => proxy_to_reader(&tier.context, digest, &sender).await,
+                false => fetch::stream_to_reader(&tier.context, digest, &sender).await,
+            }
+        })?);
         Ok(pieces)
     }
 
@@ -336,15 +291,10 @@ impl TierHandle {
         span: Option<&Span>,
         request: SmallRequest,
     ) -> Result<Vec<Result<Bytes>>> {
-        let Some(slot) = self.reserve_slot(&request.digests) else {
-            return self
-                .send_request(span, |reply| TierRequest::FetchMany { request, reply })
-                .await;
-        };
-        let (reply, blobs) = oneshot::channel();
-        let context = self.shared.context.clone();
-        self.spawn(slot, span, fetch_requests::serve_small(context, request, reply));
-        blobs.await.map_err(|_| BlobError::Stopped)
+        let blobs = self.run(TransferKey::of(&request.digests), span, |tier| async move {
+            fetch_requests::serve_small(&tier.context, &tier.small_reads, request).await
+        });
+        blobs?.await
     }
 
     /// Reads small blobs; one answer for each, in order. A blob that the tier keeps is stored only
@@ -367,7 +317,7 @@ impl TierHandle {
         let Some((direct_calls, tier)) = direct_calls.as_ref().zip(client.sharded()) else {
             return request(digests).await;
         };
-        // The loop stores what is read again, and what belongs to this node.
+        // A direct read stores nothing, so it is only for the first read of another node's blob.
         let is_direct = |digest: &Digest| tier.keeps(digest) && !history.was_read(digest);
         let read = direct_calls.read_blobs(&digests, &is_direct).await;
         let mut others = Vec::new();
@@ -399,15 +349,17 @@ impl TierHandle {
     /// Returns the digests that the tier does not have.
     pub async fn find_missing(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
         let span = self.start_span("tier.find_missing", digests.len());
-        // Only the loop knows which blobs are reported present but cannot be read.
+        // A direct query does not know which blobs are reported present but cannot be read.
         if let Some(direct_calls) = &self.shared.direct_calls
             && !self.shared.context.table.history.has_failed(&digests)
             && let Some(missing) = direct_calls.find_missing(&digests).await
         {
             return Ok(missing);
         }
-        let request = |reply| TierRequest::FindMissing { digests, reply };
-        self.send_request(span.as_ref(), request).await?
+        let missing = self.run(TransferKey::SMALL, span.as_ref(), |tier| async move {
+            presence::find_missing(&tier.context, &tier.presence, digests).await
+        });
+        missing?.await?
     }
 
     /// Returns the blobs that are known to be corrupt upstream, or that the tier claims to have
@@ -417,15 +369,15 @@ impl TierHandle {
         self.shared.context.table.find_corrupt(digests)
     }
 
-    /// Records that these blobs were written upstream without the loop.
+    /// Records that these blobs were written upstream past this handle.
     pub fn mark_written(&self, digests: &[Digest]) {
         digests.iter().for_each(|digest| self.shared.context.table.mark_written(digest));
     }
 
-    /// The number of requests that wait for the loop, and its maximum.
+    /// The number of requests in the longest queue, and its limit.
     #[must_use]
     pub fn waiting_requests(&self) -> (usize, usize) {
-        (self.shared.requests.len(), REQUESTS_MAX)
+        self.shared.pool.waiting()
     }
 
     /// Writes those blobs of `source` that the tier lacks.
@@ -433,13 +385,14 @@ impl TierHandle {
     /// # Errors
     /// `Upstream`, `Overloaded`, and the store's.
     pub(crate) async fn write_missing(&self, source: Cas, mut digests: Vec<Digest>) -> Result<()> {
-        let (span, source) = (self.start_span("tier.write", digests.len()), Box::new(source));
+        let span = self.start_span("tier.write", digests.len());
         digests.sort_unstable();
         digests.dedup();
-        let request = |reply| TierRequest::Write { source, digests, is_checked: true, reply };
-        let results = self.send_request(span.as_ref(), request).await?;
+        let results = self.run(TransferKey::of(&digests), span.as_ref(), |tier| async move {
+            tier.context.write(&source, &digests, true).await
+        });
         // A failure of the tier outweighs a blob that the source lacks.
-        let errors = results.into_iter().filter_map(Result::err);
+        let errors = results?.await?.into_iter().filter_map(Result::err);
         errors.min_by_key(|error| matches!(error, BlobError::NotFound(_))).map_or(Ok(()), Err)
     }
 
@@ -449,10 +402,11 @@ impl TierHandle {
     /// `Overloaded` for the whole call; `Upstream` for one blob.
     pub async fn write_many(&self, blobs: Vec<(Digest, Bytes)>) -> Result<Vec<Result<()>>> {
         let span = self.start_span("tier.write_many", blobs.len());
-        let digests = blobs.iter().map(|(digest, _)| *digest).collect();
-        let source = Box::new(MemoryBlobs(blobs.into_iter().collect()));
-        let request = |reply| TierRequest::Write { source, digests, is_checked: false, reply };
-        self.send_request(span.as_ref(), request).await
+        let digests: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
+        let results = self.run(TransferKey::of(&digests), span.as_ref(), |tier| async move {
+            tier.context.write(&MemoryBlobs(blobs.into_iter().collect()), &digests, false).await
+        });
+        results?.await
     }
 
     /// Reads the result of an action, whose blobs may be missing. With `patience`, this fails
@@ -464,8 +418,11 @@ impl TierHandle {
         patience: Option<Duration>,
     ) -> Result<Option<ActionResult>> {
         let (instance, span) = (instance.to_owned(), self.start_span("tier.get_action", 1));
-        let request = |reply| TierRequest::GetActionResult { instance, action, patience, reply };
-        self.send_request(span.as_ref(), request).await?
+        let (reply, result) = oneshot::channel();
+        drop(self.run(TransferKey::SMALL, span.as_ref(), |tier| async move {
+            fetch::fetch_action_result(&tier.context, &instance, action, patience, reply).await;
+        })?);
+        result.await.map_err(|_| BlobError::Stopped)?
     }
 
     /// Stores the result of an action. The tier must have its blobs already.
@@ -475,15 +432,15 @@ impl TierHandle {
         action: Digest,
         result: &ActionResult,
     ) -> Result<()> {
-        let (instance, result) = (instance.to_owned(), Box::new(result.clone()));
+        let (instance, result) = (instance.to_owned(), result.clone());
         let span = self.start_span("tier.put_action", 1);
-        let request = |reply| TierRequest::PutActionResult { instance, action, result, reply };
-        self.send_request(span.as_ref(), request).await?
-    }
-
-    /// Refuses all further requests.
-    pub fn close(&self) {
-        self.shared.requests.close();
+        let stored = self.run(TransferKey::SMALL, span.as_ref(), |tier| async move {
+            match tier.context.client.put_action_result(&instance, action, result).await {
+                Err(TierError::Unsupported(_)) => Ok(()),
+                stored => stored.map_err(|error| tier.context.blob_error(action, error)),
+            }
+        });
+        stored?.await?
     }
 
     /// A span from the request to its answer, where the caller's request is traced.
@@ -491,37 +448,15 @@ impl TierHandle {
         trace::start_upstream_span(name, self.shared.context.client.name(), blobs)
     }
 
-    /// `None` leaves the request to the loop, which refuses it once the handle is closed.
-    fn reserve_slot(&self, digests: &[Digest]) -> Option<TransferSlot<'_>> {
-        let slot = self.shared.slots.reserve(TransferKey::of(digests));
-        slot.filter(|_| !self.shared.requests.is_closed())
-    }
-
-    fn spawn(
+    /// See [`RequestPool::run`].
+    fn run<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
         &self,
-        slot: TransferSlot<'_>,
+        key: TransferKey,
         span: Option<&Span>,
-        read: impl Future<Output = ()> + Send + 'static,
-    ) {
-        let read = with_leases(self.shared.takes_leases, read);
-        slot.spawn(trace::in_context(trace::context_of(span), read));
-    }
-
-    async fn send_request<T>(
-        &self,
-        span: Option<&Span>,
-        request: impl FnOnce(Reply<T>) -> TierRequest,
-    ) -> Result<T> {
-        use async_channel::TrySendError::{Closed, Full};
-        let (reply, answer) = oneshot::channel();
-        let caller =
-            Caller { span: trace::context_of(span), takes_leases: self.shared.takes_leases };
-        self.shared.requests.try_send((caller, request(reply))).map_err(
-            |refused| match refused {
-                Full(_) => BlobError::Overloaded,
-                Closed(_) => BlobError::Stopped,
-            },
-        )?;
-        answer.await.map_err(|_| BlobError::Stopped)
+        request: impl FnOnce(Arc<SharedTier>) -> F,
+    ) -> Result<impl Future<Output = Result<T>>> {
+        let takes_leases = self.shared.takes_leases;
+        let caller = Caller { span: trace::context_of(span), takes_leases };
+        self.shared.pool.run(key, caller, request(self.shared.clone()))
     }
 }

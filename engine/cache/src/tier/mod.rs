@@ -5,8 +5,10 @@
 //! error). Only absence is cached, or reported to a client as a miss.
 
 mod absence_cache;
+pub(crate) mod batcher;
 pub(crate) mod batches;
 pub(crate) mod combined_queries;
+pub(crate) mod context;
 pub(crate) mod counters;
 mod fetch;
 mod fetch_requests;
@@ -15,8 +17,8 @@ pub(crate) mod handle;
 mod presence;
 mod proxy;
 mod read_history;
-pub(crate) mod request_loop;
 
+use async_trait::async_trait;
 use base::digest::{Digest, DigestFunction};
 use bytes::Bytes;
 use futures_util::{future::BoxFuture, stream::BoxStream};
@@ -133,19 +135,37 @@ impl TierError {
     }
 }
 
+/// How callers have to treat a tier.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TierProperties {
+    /// Bytes of blobs that one `read_many` or `write_many` may carry.
+    pub batch_bytes_max: u64,
+    /// Whether many blobs take one request, so that callers gain by sharing calls.
+    pub has_batch_calls: bool,
+    /// The tier has no smaller blobs.
+    pub blob_bytes_min: u64,
+    /// Whether the client itself ends a write that makes no progress. Only it can tell if it sends
+    /// several pieces of a blob concurrently.
+    pub ends_stalled_writes: bool,
+}
+
+impl TierProperties {
+    /// The defaults, with this limit.
+    #[must_use]
+    pub fn new(batch_bytes_max: u64) -> Self {
+        Self { batch_bytes_max, ..Self::default() }
+    }
+}
+
 /// A client of another cache. All calls run in a tokio runtime, on the tier thread or on a
 /// transfer thread. Callers never request the empty blob. Dropping a future cancels its call.
+#[async_trait]
 pub trait Tier: Send + Sync + 'static {
     /// The name in logs and metrics: a URL without secrets.
     fn name(&self) -> &str;
 
-    /// Bytes of blobs that one `read_many` or `write_many` may carry.
-    fn batch_bytes_max(&self) -> u64;
-
-    /// Whether the tier can have such a blob at all.
-    fn may_have(&self, _: &Digest) -> bool {
-        true
-    }
+    /// Its limits and abilities.
+    fn properties(&self) -> TierProperties;
 
     /// The tier as a set of servers, if it has several.
     fn sharded(&self) -> Option<&dyn ShardedTier> {
@@ -153,63 +173,48 @@ pub trait Tier: Send + Sync + 'static {
     }
 
     /// A cheap call without side effects. A half-open circuit breaker sends it first.
-    fn probe(&self) -> BoxFuture<'_, TierResult<()>>;
+    async fn probe(&self) -> TierResult<()> {
+        Ok(())
+    }
 
     /// Returns the digests that the tier does not have.
-    fn find_missing(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<Digest>>>;
+    async fn find_missing(&self, digests: Vec<Digest>) -> TierResult<Vec<Digest>>;
 
     /// Reads a blob from byte `offset` on.
-    fn read(&self, digest: Digest, offset: u64) -> BoxFuture<'_, TierResult<UnverifiedBlobStream>>;
+    async fn read(&self, digest: Digest, offset: u64) -> TierResult<UnverifiedBlobStream>;
 
     /// Reads small blobs whole; one answer for each digest, in order. Their sizes add up to
     /// `batch_bytes_max` at most. Their hashes have not been checked.
-    fn read_many(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<TierResult<Bytes>>>>;
+    async fn read_many(&self, digests: Vec<Digest>) -> TierResult<Vec<TierResult<Bytes>>>;
 
     /// Writes a blob, and returns once the tier has stored it. It may have it already. Some
     /// tiers are only read.
-    fn write(&self, _: Digest, _: BlobStream) -> BoxFuture<'_, TierResult<()>> {
-        Box::pin(async { refuse_write() })
-    }
-
-    /// Whether the client itself ends a write that makes no progress. Only it can tell if it sends
-    /// several pieces of a blob concurrently.
-    fn ends_stalled_writes(&self) -> bool {
-        false
+    async fn write(&self, _: Digest, _: BlobStream) -> TierResult<()> {
+        refuse_write()
     }
 
     /// Writes small blobs; one answer for each, in order. The limit is that of `read_many`.
-    fn write_many(
-        &self,
-        _: Vec<(Digest, Bytes)>,
-    ) -> BoxFuture<'_, TierResult<Vec<TierResult<()>>>> {
-        Box::pin(async { refuse_write() })
+    async fn write_many(&self, _: Vec<(Digest, Bytes)>) -> TierResult<Vec<TierResult<()>>> {
+        refuse_write()
     }
 
     /// Reads the result of an action under an instance. Its blobs may be missing.
-    fn get_action_result<'a>(
-        &'a self,
-        _: &'a str,
-        _: Digest,
-    ) -> BoxFuture<'a, TierResult<Option<ActionResult>>> {
-        Box::pin(async { Ok(None) })
+    async fn get_action_result(&self, _: &str, _: Digest) -> TierResult<Option<ActionResult>> {
+        Ok(None)
     }
 
     /// Tells the client that a blob from this tier failed its hash check.
     fn report_corrupt_blob(&self) {}
 
     /// Stores the result of an action, and replaces an earlier one.
-    fn put_action_result<'a>(
-        &'a self,
-        _: &'a str,
-        _: Digest,
-        _: ActionResult,
-    ) -> BoxFuture<'a, TierResult<()>> {
-        Box::pin(async { refuse_write() })
+    async fn put_action_result(&self, _: &str, _: Digest, _: ActionResult) -> TierResult<()> {
+        refuse_write()
     }
 }
 
 /// A tier that spreads its blobs over several servers: the replicas in a cluster. Each server has
 /// its own limits and circuit breaker.
+#[async_trait]
 pub trait ShardedTier: Send + Sync {
     /// Whether the tier keeps a blob reliably, so that this node's copy may be evicted first.
     fn keeps(&self, digest: &Digest) -> bool;
@@ -219,23 +224,19 @@ pub trait ShardedTier: Send + Sync {
 
     /// Passes the position of each blob to `found` as soon as a server reports it. The others are
     /// absent or unknown; a client uploads them in both cases.
-    fn find_each<'a>(
-        &'a self,
-        digests: &'a [Digest],
-        found: &'a mut (dyn FnMut(usize) + Send),
-    ) -> BoxFuture<'a, ()>;
+    async fn find_each(&self, digests: &[Digest], found: &mut (dyn FnMut(usize) + Send)) -> ();
 
     /// Whether a blob may be read without storing it. Not if other nodes read it too, and could get
     /// it from this one.
-    fn may_proxy(&self, digest: Digest) -> BoxFuture<'_, bool>;
+    async fn may_proxy(&self, digest: Digest) -> bool;
 
     /// Reads a whole blob from a server that has verified it. If its bytes are wrong, the stream
     /// fails before the last of them.
-    fn read_verified(&self, digest: Digest) -> BoxFuture<'_, TierResult<UnverifiedBlobStream>>;
+    async fn read_verified(&self, digest: Digest) -> TierResult<UnverifiedBlobStream>;
 
     /// Reads from further servers the small blobs that [`Tier::read_many`] has not found. This is a
     /// separate call, so that requests for other blobs do not wait for it.
-    fn read_elsewhere(&self, digests: Vec<Digest>) -> BoxFuture<'_, Vec<TierResult<Bytes>>>;
+    async fn read_elsewhere(&self, digests: Vec<Digest>) -> Vec<TierResult<Bytes>>;
 }
 
 fn refuse_write<T>() -> TierResult<T> {

@@ -1,11 +1,10 @@
-//! Queries which blobs a tier lacks. Small requests to a sharded tier share calls, by server.
+//! Queries which blobs a tier lacks. Small requests share calls, by server.
 
-use crate::tier::request_loop::{Caller, SharedCalls, TierContext};
+use crate::{Batcher, CallInFlight, tier::context::TierContext};
 use base::digest::Digest;
-use futures_util::future::{Either, join_all};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use store::blob::{BlobError, Result};
-use tokio::{sync::oneshot, time::Instant};
+use tokio::sync::oneshot;
 
 /// Requests for more blobs are worth calls of their own.
 const COMBINED_BLOBS_MAX: usize = 64;
@@ -18,83 +17,78 @@ pub(crate) const PRESENCE_CALL_BYTES_MAX: u64 = 10_000 * DIGEST_BYTES;
 pub(crate) struct PresenceQuery {
     digests: Vec<Digest>,
     /// Gets those that are missing.
-    reply: oneshot::Sender<Vec<Digest>>,
+    reply: oneshot::Sender<Result<Vec<Digest>>>,
 }
 
-/// Returns the digests that the tier does not have: by its own call, or by queries that are added
-/// to `combined`.
-pub(crate) fn find_missing(
+/// Returns the digests that the tier lacks. Those that are corrupt there count as missing.
+pub(crate) async fn find_missing(
     context: &TierContext,
-    digests: Vec<Digest>,
-    caller: &Caller,
-    combined: &mut SharedCalls<PresenceQuery>,
-) -> impl Future<Output = Result<Vec<Digest>>> + Send + use<> {
+    batcher: &Batcher<PresenceQuery>,
+    mut digests: Vec<Digest>,
+) -> Result<Vec<Digest>> {
+    let corrupt: HashSet<Digest> = context.table.find_corrupt(&digests).into_iter().collect();
+    let corrupt: Vec<Digest> = digests.extract_if(.., |digest| corrupt.contains(digest)).collect();
+    let mut absent = context.table.find_absent(&digests);
+    let mut missing = Vec::new();
     let mut by_server = BTreeMap::<_, Vec<Digest>>::new();
-    if let Some(tier) = context.client.sharded().filter(|_| digests.len() <= COMBINED_BLOBS_MAX) {
-        for digest in &digests {
-            if let Some(server) = tier.server_of(digest) {
-                by_server.entry(server).or_default().push(*digest);
-            }
-        }
+    for digest in &digests {
+        let server = (digests.len() <= COMBINED_BLOBS_MAX).then(|| context.server_of(digest));
+        by_server.entry(server.flatten()).or_default().push(*digest);
     }
-    let count: usize = by_server.values().map(Vec::len).sum();
-    if count < digests.len() || digests.is_empty() {
-        let context = context.clone();
-        return Either::Left(async move {
-            let Some(&first) = digests.first() else { return Ok(digests) };
-            let missing = context.client.find_missing(digests).await;
-            missing.map_err(|error| context.blob_error(first, error))
-        });
-    }
-    let now = Instant::now();
-    let answers = by_server.into_iter().map(|(server, digests)| {
-        let (reply, answer) = oneshot::channel();
+    let mut responses = Vec::new();
+    // The query with a call of its own comes last, so that the others do not wait for it.
+    for (server, digests) in by_server.into_iter().rev() {
+        let Some(server) = server else {
+            missing = query(context, digests).await?;
+            continue;
+        };
+        let (reply, response) = oneshot::channel();
         let bytes = digests.len() as u64 * DIGEST_BYTES;
-        let query = (caller.clone(), PresenceQuery { digests, reply });
-        combined.add((server, caller.takes_leases), query, bytes, now);
-        answer
-    });
-    let answers: Vec<_> = answers.collect();
-    Either::Right(async move {
-        let mut missing = Vec::new();
-        for answer in join_all(answers).await {
-            missing.append(&mut answer.map_err(|_| BlobError::Stopped)?);
-        }
-        Ok(missing)
-    })
+        batcher.add(server, PresenceQuery { digests, reply }, bytes);
+        responses.push(response);
+    }
+    for response in responses {
+        missing.extend(response.await.map_err(|_| BlobError::Stopped)??);
+    }
+    missing.iter().for_each(|digest| _ = absent.remove(digest));
+    absent.into_iter().for_each(|digest| context.table.mark_reported(digest));
+    Ok([missing, corrupt].concat())
 }
 
-/// Sends these queries in one call. One whose blobs are all found does not wait for the others.
-pub(crate) async fn query_together(context: &TierContext, queries: Vec<PresenceQuery>) {
-    let Some(tier) = context.client.sharded() else { return };
-    let (mut digests, mut owners, mut open) = (Vec::new(), Vec::new(), Vec::new());
-    for (owner, PresenceQuery { digests: own, reply }) in queries.into_iter().enumerate() {
-        owners.extend(own.iter().map(|_| owner));
-        open.push((own.len(), Some(reply)));
-        digests.extend(own);
-    }
-    let mut is_found = vec![false; digests.len()];
+async fn query(context: &TierContext, digests: Vec<Digest>) -> Result<Vec<Digest>> {
+    let first = digests[0];
+    context.client.find_missing(digests).await.map_err(|error| context.blob_error(first, error))
+}
+
+/// Sends these queries in one call. In a cluster, one whose blobs are all found does not wait for
+/// the others.
+pub(crate) async fn query_together(
+    context: TierContext,
+    queries: Vec<PresenceQuery>,
+    _call: CallInFlight,
+) {
+    let digests: Vec<Digest> = queries.iter().flat_map(|query| &query.digests).copied().collect();
+    let owners = queries.iter().enumerate().flat_map(|(at, query)| vec![at; query.digests.len()]);
+    let owners: Vec<usize> = owners.collect();
+    let mut open: Vec<_> = queries.into_iter().map(Some).collect();
     let mut found = |position: usize| {
-        is_found[position] = true;
-        let (left, reply) = &mut open[owners[position]];
-        *left -= 1;
-        if *left == 0
-            && let Some(reply) = reply.take()
-        {
+        let query = &mut open[owners[position]];
+        query.iter_mut().for_each(|query| query.digests.retain(|one| *one != digests[position]));
+        if let Some(query) = query.take_if(|query| query.digests.is_empty()) {
             // The caller may be gone.
-            drop(reply.send(Vec::new()));
+            drop(query.reply.send(Ok(Vec::new())));
         }
     };
-    tier.find_each(&digests, &mut found).await;
-    let mut missing = vec![Vec::new(); open.len()];
-    for ((digest, owner), is_found) in digests.into_iter().zip(owners).zip(is_found) {
-        if !is_found {
-            missing[owner].push(digest);
-        }
+    let mut outcome = Ok(());
+    if let Some(tier) = context.client.sharded() {
+        tier.find_each(&digests, &mut found).await;
+    } else {
+        outcome = query(&context, digests.clone()).await.map(|missing| {
+            let missing: HashSet<Digest> = missing.into_iter().collect();
+            (0..digests.len()).filter(|at| !missing.contains(&digests[*at])).for_each(found);
+        });
     }
-    for ((_, reply), missing) in open.into_iter().zip(missing) {
-        if let Some(reply) = reply {
-            drop(reply.send(missing));
-        }
+    for PresenceQuery { digests, reply } in open.into_iter().flatten() {
+        drop(reply.send(outcome.clone().map(|()| digests)));
     }
 }

@@ -6,7 +6,7 @@
 
 use crate::{
     TierError, TierResult, UnverifiedBlobStream,
-    tier::{fetch::RESUMES_MAX, request_loop::TierContext},
+    tier::{context::TierContext, fetch::RESUMES_MAX},
 };
 use base::{
     checksums::{BlockChecksummer, BlockChecksums},

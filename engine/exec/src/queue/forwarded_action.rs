@@ -81,15 +81,17 @@ impl ForwardedAction {
     /// Reports how the action ended.
     pub async fn report_end(self, end: ForwardedActionEnd) {
         let (attempt, peer) = (self.attempt.id, self.peer);
-let request: SchedulerRequest = Box::new(move |queue| queue.end_forwarded(attempt, &peer, end));
+        let request: SchedulerRequest =
+            Box::new(move |queue| queue.end_forwarded(attempt, &peer, end));
         // A closed inbox means that the node stops.
         drop(self.requests.send(request).await);
     }
 
     async fn report_progress(&self, progress: AttemptProgress) {
         let attempt = self.attempt.id;
-        let request: SchedulerRequest = Box::new(move |queue| queue.update_attempt(attempt, progress));
-drop(self.requests.send(request).await);
+        let request: SchedulerRequest =
+            Box::new(move |queue| queue.update_attempt(attempt, progress));
+        drop(self.requests.send(request).await);
     }
 }
 

@@ -1,7 +1,9 @@
 //! Requests to the scheduler loop: from clients, and the reports of workers and peers.
 
 use crate::{
-    queue::{history::EndedActionCounts, scheduler::SchedulerCounts, scheduler_loop::SchedulerLoop},
+    queue::{
+        history::EndedActionCounts, scheduler::SchedulerCounts, scheduler_loop::SchedulerLoop,
+    },
     run::live_output::{OutputRange, OutputStream},
 };
 use std::time::Duration;

@@ -1,7 +1,10 @@
 //! The two ends of a session between a node and the owner of the queue. Their holders connect them
 //! over the network.
 
-use crate::{ExecError, Executions, queue::{peer::PeerId, request::SchedulerRequest}};
+use crate::{
+    ExecError, Executions,
+    queue::{peer::PeerId, request::SchedulerRequest},
+};
 use proto::node::{QueueEvent, QueueUpdate};
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -31,7 +34,7 @@ pub struct SessionInbox {
 impl SessionInbox {
     /// Passes on a member's report.
     pub async fn report(&self, events: Vec<QueueEvent>) {
-let id = self.id;
+        let id = self.id;
         // A closed inbox means that the node stops.
         drop(self.requests.send(Box::new(move |queue| queue.receive_report(id, events))).await);
     }
@@ -45,7 +48,7 @@ let id = self.id;
 
 impl Drop for SessionInbox {
     fn drop(&mut self) {
-let id = self.id;
+        let id = self.id;
         // If the inbox is full, the loop notices the end when it sends its next message.
         drop(self.requests.try_send(Box::new(move |queue| queue.end_session(id))));
     }
@@ -65,8 +68,7 @@ impl Executions {
         node_id: Arc<str>,
     ) -> Result<QueueSession<QueueUpdate>, ExecError> {
         let (updates, outgoing) = mpsc::channel(MESSAGES_MAX);
-        let id =
-            self.query(move |queue| queue.attach_member(PeerId::of(&node_id), updates));
+        let id = self.query(move |queue| queue.attach_member(PeerId::of(&node_id), updates));
         Ok(self.session(id.await?, outgoing))
     }
 

@@ -2,10 +2,12 @@
 //! before they arrive or after they were served, and some arrive a second time, much later. The
 //! network may be split in two.
 
+use async_trait::async_trait;
 use base::{digest::Digest, random::SeededRandom};
 use bytes::Bytes;
 use cache::{
-    BlobError, BlobStream, Tier, TierError, TierResult, UnverifiedBlobStream, action_cache,
+    BlobError, BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
+    action_cache,
     cluster::{
         ClusterNodes, DirectQuery, LocalReplica, NodeCache, NodeQueries, NodeQuery, ResultCopy,
         ResultKey, SourceQuery,
@@ -194,6 +196,7 @@ fn no_capacity() -> TierError {
     TierError::Full("free some space".to_owned())
 }
 
+#[async_trait]
 impl NodeCache for RemoteStore {
     fn blobs(&self) -> &dyn Tier {
         self
@@ -203,24 +206,22 @@ impl NodeCache for RemoteStore {
         self
     }
 
-    fn find_blobs(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<bool>>> {
-        Box::pin(async move {
-            let missing = self.find_missing(digests.clone()).await?;
-            Ok(digests.iter().map(|digest| !missing.contains(digest)).collect())
-        })
+    async fn find_blobs(&self, digests: Vec<Digest>) -> TierResult<Vec<bool>> {
+        let missing = self.find_missing(digests.clone()).await?;
+        Ok(digests.iter().map(|digest| !missing.contains(digest)).collect())
     }
 
-    fn find_by_hash(&self, _: Digest) -> BoxFuture<'_, TierResult<Digest>> {
+    async fn find_by_hash(&self, _: Digest) -> TierResult<Digest> {
         unreachable!("simulated clients know the sizes of their blobs")
     }
 
-    fn assign_source(&self, _: SourceQuery) -> BoxFuture<'_, Option<Arc<str>>> {
+    async fn assign_source(&self, _: SourceQuery) -> Option<Arc<str>> {
         // A simulated node can't relay a blob that is still arriving.
-        Box::pin(async { None })
+        None
     }
 
-    fn get_results(&self, keys: Vec<ResultKey>) -> BoxFuture<'_, TierResult<Vec<Option<Bytes>>>> {
-        Box::pin(self.call(move |store| {
+    async fn get_results(&self, keys: Vec<ResultKey>) -> TierResult<Vec<Option<Bytes>>> {
+        self.call(move |store| {
             let keys = keys.clone();
             async move {
                 let mut results = Vec::with_capacity(keys.len());
@@ -229,10 +230,11 @@ impl NodeCache for RemoteStore {
                 }
                 Ok(results)
             }
-        }))
+        })
+        .await
     }
 
-    fn put_results(&self, results: Vec<ResultCopy>) -> BoxFuture<'_, TierResult<()>> {
+    async fn put_results(&self, results: Vec<ResultCopy>) -> TierResult<()> {
         let call = self.call(move |store| {
             let results = results.clone();
             async move {
@@ -244,94 +246,83 @@ impl NodeCache for RemoteStore {
                 outcome
             }
         });
-        Box::pin(async move {
-            call.await.map_err(|error| match error {
-                TierError::Full(why) => TierError::Refused(why),
-                error => error,
-            })
+        call.await.map_err(|error| match error {
+            TierError::Full(why) => TierError::Refused(why),
+            error => error,
         })
     }
 }
 
+#[async_trait]
 impl Tier for RemoteStore {
     fn name(&self) -> &str {
         &self.node
     }
 
-    fn batch_bytes_max(&self) -> u64 {
-        1000
+    fn properties(&self) -> TierProperties {
+        TierProperties::new(1000)
     }
 
-    fn probe(&self) -> BoxFuture<'_, TierResult<()>> {
-        Box::pin(self.call(|_| async { Ok(()) }))
+    async fn probe(&self) -> TierResult<()> {
+        self.call(|_| async { Ok(()) }).await
     }
 
-    fn find_missing(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<Digest>>> {
-        Box::pin(self.call(move |store| {
+    async fn find_missing(&self, digests: Vec<Digest>) -> TierResult<Vec<Digest>> {
+        self.call(move |store| {
             let digests = digests.clone();
             async move { store.cas().find_missing(digests).await }
-        }))
+        })
+        .await
     }
 
-    fn read(&self, digest: Digest, _: u64) -> BoxFuture<'_, TierResult<UnverifiedBlobStream>> {
-        Box::pin(self.call(move |store| async move {
+    async fn read(&self, digest: Digest, _: u64) -> TierResult<UnverifiedBlobStream> {
+        self.call(move |store| async move {
             let bytes = store.cas().read(digest, u64::MAX).await?;
             Ok(stream::iter([Ok(bytes)]).boxed())
-        }))
+        })
+        .await
     }
 
-    fn read_many(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<TierResult<Bytes>>>> {
-        Box::pin(self.call(move |store| {
+    async fn read_many(&self, digests: Vec<Digest>) -> TierResult<Vec<TierResult<Bytes>>> {
+        self.call(move |store| {
             let digests = digests.clone();
             async move {
                 let read = store.cas().get_many(digests).await?.into_iter();
                 Ok(read.map(|read| read.map_err(|_| TierError::NotFound)).collect())
             }
-        }))
-    }
-
-    fn write(&self, digest: Digest, bytes: BlobStream) -> BoxFuture<'_, TierResult<()>> {
-        Box::pin(async move {
-            let pieces: Vec<Bytes> = bytes.try_collect().await?;
-            let blob = (digest, Bytes::from(pieces.concat()));
-            let call = self.call(move |store| {
-                let blobs = vec![blob.clone()];
-                async move {
-                    let answers = store.cas().put_many(blobs).await?.into_iter();
-                    answers.collect::<Result<(), BlobError>>()
-                }
-            });
-            call.await
         })
+        .await
     }
 
-    fn write_many(
-        &self,
-        blobs: Vec<(Digest, Bytes)>,
-    ) -> BoxFuture<'_, TierResult<Vec<TierResult<()>>>> {
-        Box::pin(self.call(move |store| {
+    async fn write(&self, digest: Digest, bytes: BlobStream) -> TierResult<()> {
+        let pieces: Vec<Bytes> = bytes.try_collect().await?;
+        let blob = (digest, Bytes::from(pieces.concat()));
+        let call = self.call(move |store| {
+            let blobs = vec![blob.clone()];
+            async move {
+                let answers = store.cas().put_many(blobs).await?.into_iter();
+                answers.collect::<Result<(), BlobError>>()
+            }
+        });
+        call.await
+    }
+
+    async fn write_many(&self, blobs: Vec<(Digest, Bytes)>) -> TierResult<Vec<TierResult<()>>> {
+        self.call(move |store| {
             let blobs = blobs.clone();
             async move {
                 let written = store.cas().put_many(blobs).await?.into_iter();
                 Ok(written.map(|written| written.map_err(|_| no_capacity())).collect())
             }
-        }))
+        })
+        .await
     }
 
-    fn get_action_result<'a>(
-        &'a self,
-        _: &'a str,
-        _: Digest,
-    ) -> BoxFuture<'a, TierResult<Option<ActionResult>>> {
+    async fn get_action_result(&self, _: &str, _: Digest) -> TierResult<Option<ActionResult>> {
         unreachable!("nodes read results by get_result")
     }
 
-    fn put_action_result<'a>(
-        &'a self,
-        _: &'a str,
-        _: Digest,
-        _: ActionResult,
-    ) -> BoxFuture<'a, TierResult<()>> {
+    async fn put_action_result(&self, _: &str, _: Digest, _: ActionResult) -> TierResult<()> {
         unreachable!("nodes write results by put_results")
     }
 }

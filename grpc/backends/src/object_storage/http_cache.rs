@@ -17,18 +17,20 @@ use crate::object_storage::{
     errors::request_error,
     find_missing_each,
     http_client::{SingleAttempt, StoreHttpClient, UploadProgress},
+    if_found,
     keys::RESULT_BYTES_MAX,
     multipart::{PART_BYTES_MIN, PartSplitter},
     settings,
 };
+use async_trait::async_trait;
 use base::digest::{Digest, DigestFunction, hex};
 use bytes::{Buf, Bytes};
 use cache::{
-    BlobStream, Tier, TierError, TierResult, UnverifiedBlobStream, action_cache::result_key,
-    completion_time, transfer_time,
+    BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
+    action_cache::result_key, completion_time, transfer_time,
 };
 use futures_util::{
-    StreamExt, TryStreamExt,
+    StreamExt, TryFutureExt, TryStreamExt,
     future::{BoxFuture, ready},
     stream,
 };
@@ -80,21 +82,20 @@ struct EarlierLayout {
 
 impl EarlierLayout {
     /// Awaits the answer of the earlier layout, if it is still asked.
-    async fn find<T>(&self, answer: impl Future<Output = TierResult<T>>) -> TierResult<T> {
+    async fn find<T>(
+        &self,
+        lookup: impl Future<Output = TierResult<Option<T>>>,
+    ) -> TierResult<Option<T>> {
         if self.misses.load(Ordering::Relaxed) >= EARLIER_MISSES_MAX {
-            return Err(TierError::NotFound);
+            return Ok(None);
         }
-        match answer.await {
-            Ok(found) => {
-                self.misses.store(0, Ordering::Relaxed);
-                Ok(found)
-            }
+        match lookup.await {
             // Some caches refuse paths that are not Bazel's.
-            Err(TierError::NotFound | TierError::Refused(_)) => {
+            Ok(None) | Err(TierError::NotFound | TierError::Refused(_)) => {
                 self.misses.fetch_add(1, Ordering::Relaxed);
-                Err(TierError::NotFound)
+                Ok(None)
             }
-            Err(error) => Err(error),
+            found => found.inspect(|_| self.misses.store(0, Ordering::Relaxed)),
         }
     }
 }
@@ -176,13 +177,8 @@ impl HttpCacheClient {
             self.make_directories(path).await;
             response = put().await?;
         }
-        match check_status(response) {
-            Ok(_) => Ok(()),
-            Err(TierError::NotFound) => {
-                Err(TierError::Refused("HTTP 404 in response to a write".to_owned()))
-            }
-            Err(error) => Err(error),
-        }
+        let refusal = || TierError::Refused("HTTP 404 in response to a write".to_owned());
+        if_found(check_status(response))?.map(drop).ok_or_else(refusal)
     }
 
     /// Makes the directories of a path, which a WebDAV server wants to have before a write. Other
@@ -214,79 +210,20 @@ impl HttpCacheClient {
             Err(TierError::Unreachable(why)) if why.starts_with("501") => head(Method::GET).await?,
             response => response?,
         };
-        match check_status(response) {
-            Ok(response) => {
-                Ok(content_length(response.headers()).is_none_or(|size| size == digest.size()))
-            }
-            Err(TierError::NotFound) => {
-                let earlier = async {
-                    let is_there = self.earlier.client.has_blob(digest).await?;
-                    is_there.then_some(()).ok_or(TierError::NotFound)
-                };
-                match self.earlier.find(earlier).await {
-                    Ok(()) => Ok(true),
-                    Err(TierError::NotFound) => Ok(false),
-                    Err(error) => Err(error),
-                }
-            }
-            Err(error) => Err(error),
+        if let Some(response) = if_found(check_status(response))? {
+            return Ok(content_length(response.headers()).is_none_or(|size| size == digest.size()));
         }
-    }
-
-    async fn open_blob(&self, digest: Digest, offset: u64) -> TierResult<UnverifiedBlobStream> {
-        let Some(left @ 1..) = digest.size().checked_sub(offset) else {
-            // An empty range can't be requested.
-            let there = offset == digest.size() && self.has_blob(digest).await?;
-            return if there { Ok(stream::empty().boxed()) } else { Err(TierError::NotFound) };
-        };
-        check_function(digest).map_err(|_| TierError::NotFound)?;
-        let path = blob_path(digest);
-        let response = match timeout(self.request_timeout, self.get(&path, offset)).await {
-            Ok(Err(TierError::NotFound)) => {
-                return self.earlier.find(self.earlier.client.open_blob(digest, offset)).await;
-            }
-            Ok(response) => response?,
-            Err(_) => return Err(TierError::TimedOut),
-        };
-        // A server may ignore the range, and send the whole.
-        let is_range = response.status() == StatusCode::PARTIAL_CONTENT;
-        let (expected, mut skipped) = if is_range { (left, 0) } else { (digest.size(), offset) };
-        if content_length(response.headers()).is_some_and(|size| size != expected) {
-            return Err(TierError::NotFound);
-        }
-        let bytes = response.into_body().bytes_stream().try_filter_map(move |mut piece: Bytes| {
-            let length = skipped.min(piece.len() as u64);
-            piece.advance(usize::try_from(length).unwrap_or(piece.len()));
-            skipped -= length;
-            ready(Ok((!piece.is_empty()).then_some(piece)))
-        });
-        let library_error =
-            |error| object_store::Error::Generic { store: "HTTP", source: Box::new(error) };
-        let bytes = bytes.map_err(library_error).boxed();
-        Ok(ObjectBody { digest, bytes, left, idle_timeout: self.idle_timeout }.into_stream())
+        let earlier = self.earlier.client.has_blob(digest).map_ok(|has| has.then_some(()));
+        Ok(self.earlier.find(earlier).await?.is_some())
     }
 
     async fn read_blob(&self, digest: Digest) -> TierResult<Bytes> {
         let whole = async {
-            let pieces = self.open_blob(digest, 0).await?;
-            let whole = pieces.try_fold(Vec::new(), |mut whole, piece| {
-                whole.extend_from_slice(&piece);
-                ready(Ok(whole))
-            });
-            whole.await.map(Bytes::from)
+            let pieces: Vec<Bytes> = self.read(digest, 0).await?.try_collect().await?;
+            Ok(pieces.concat().into())
         };
         let time = self.request_timeout + transfer_time(digest.size());
         timeout(time, whole).await.unwrap_or(Err(TierError::TimedOut))
-    }
-
-    async fn write_blob(&self, digest: Digest, bytes: BlobStream) -> TierResult<()> {
-        check_function(digest)?;
-        if digest.size() > PART_BYTES_MIN {
-            return self.write_stream(digest, bytes).await;
-        }
-        let mut splitter = PartSplitter::new(digest, bytes, u64::MAX);
-        let whole = splitter.next_part().await?.unwrap_or_default();
-        self.put(&blob_path(digest), whole).await
     }
 
     /// Writes a blob that memory should not hold. It can't be sent twice.
@@ -335,102 +272,116 @@ impl HttpCacheClient {
     }
 }
 
+#[async_trait]
 impl Tier for HttpCacheClient {
     fn name(&self) -> &str {
         &self.name
     }
 
-    fn batch_bytes_max(&self) -> u64 {
-        BATCH_BYTES_MAX
+    fn properties(&self) -> TierProperties {
+        TierProperties { ends_stalled_writes: true, ..TierProperties::new(BATCH_BYTES_MAX) }
     }
 
-    fn probe(&self) -> BoxFuture<'_, TierResult<()>> {
-        Box::pin(async {
-            let mut request = HttpRequest::new(HttpRequestBody::empty());
-            let url = self.url(&blob_path(Digest::of(b"")));
-            *request.method_mut() = Method::HEAD;
-            *request.uri_mut() =
-                url.parse().map_err(|_| TierError::Refused(format!("{url} is not a valid URL")))?;
-            request.extensions_mut().insert(SingleAttempt);
-            match self.http.execute(request).await.map_err(request_error).and_then(check_status) {
-                Ok(_) | Err(TierError::NotFound) => Ok(()),
-                Err(TierError::Refused(why)) if why.starts_with("405") => Ok(()),
-                Err(error) => Err(error),
+    async fn probe(&self) -> TierResult<()> {
+        let mut request = HttpRequest::new(HttpRequestBody::empty());
+        let url = self.url(&blob_path(Digest::of(b"")));
+        *request.method_mut() = Method::HEAD;
+        *request.uri_mut() =
+            url.parse().map_err(|_| TierError::Refused(format!("{url} is not a valid URL")))?;
+        request.extensions_mut().insert(SingleAttempt);
+        match self.http.execute(request).await.map_err(request_error).and_then(check_status) {
+            Ok(_) | Err(TierError::NotFound) => Ok(()),
+            Err(TierError::Refused(why)) if why.starts_with("405") => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn find_missing(&self, digests: Vec<Digest>) -> TierResult<Vec<Digest>> {
+        find_missing_each(digests, self.concurrency, |digest| self.has_blob(digest)).await
+    }
+
+    async fn read(&self, digest: Digest, offset: u64) -> TierResult<UnverifiedBlobStream> {
+        let Some(left @ 1..) = digest.size().checked_sub(offset) else {
+            // An empty range can't be requested.
+            let there = offset == digest.size() && self.has_blob(digest).await?;
+            return if there { Ok(stream::empty().boxed()) } else { Err(TierError::NotFound) };
+        };
+        check_function(digest).map_err(|_| TierError::NotFound)?;
+        let path = blob_path(digest);
+        let response = match timeout(self.request_timeout, self.get(&path, offset)).await {
+            Ok(Err(TierError::NotFound)) => {
+                let earlier = self.earlier.client.read(digest, offset).map_ok(Some);
+                return self.earlier.find(earlier).await?.ok_or(TierError::NotFound);
             }
-        })
+            Ok(response) => response?,
+            Err(_) => return Err(TierError::TimedOut),
+        };
+        // A server may ignore the range, and send the whole.
+        let is_range = response.status() == StatusCode::PARTIAL_CONTENT;
+        let (expected, mut skipped) = if is_range { (left, 0) } else { (digest.size(), offset) };
+        if content_length(response.headers()).is_some_and(|size| size != expected) {
+            return Err(TierError::NotFound);
+        }
+        let bytes = response.into_body().bytes_stream().try_filter_map(move |mut piece: Bytes| {
+            let length = skipped.min(piece.len() as u64);
+            piece.advance(usize::try_from(length).unwrap_or(piece.len()));
+            skipped -= length;
+            ready(Ok((!piece.is_empty()).then_some(piece)))
+        });
+        let library_error =
+            |error| object_store::Error::Generic { store: "HTTP", source: Box::new(error) };
+        let bytes = bytes.map_err(library_error).boxed();
+        Ok(ObjectBody { digest, bytes, left, idle_timeout: self.idle_timeout }.into_stream())
     }
 
-    fn find_missing(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<Digest>>> {
-        Box::pin(find_missing_each(digests, self.concurrency, |digest| self.has_blob(digest)))
-    }
-
-    fn read(&self, digest: Digest, offset: u64) -> BoxFuture<'_, TierResult<UnverifiedBlobStream>> {
-        Box::pin(self.open_blob(digest, offset))
-    }
-
-    fn read_many(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<TierResult<Bytes>>>> {
+    async fn read_many(&self, digests: Vec<Digest>) -> TierResult<Vec<TierResult<Bytes>>> {
         let reads = digests.into_iter().map(|digest| self.read_blob(digest));
         let reads = stream::iter(reads).buffered(self.concurrency);
-        Box::pin(async move { Ok(reads.collect().await) })
+        Ok(reads.collect().await)
     }
 
-    fn write(&self, digest: Digest, bytes: BlobStream) -> BoxFuture<'_, TierResult<()>> {
-        Box::pin(self.write_blob(digest, bytes))
+    async fn write(&self, digest: Digest, bytes: BlobStream) -> TierResult<()> {
+        check_function(digest)?;
+        if digest.size() > PART_BYTES_MIN {
+            return self.write_stream(digest, bytes).await;
+        }
+        let mut splitter = PartSplitter::new(digest, bytes, u64::MAX);
+        let whole = splitter.next_part().await?.unwrap_or_default();
+        self.put(&blob_path(digest), whole).await
     }
 
-    fn ends_stalled_writes(&self) -> bool {
-        true
-    }
-
-    fn write_many(
-        &self,
-        blobs: Vec<(Digest, Bytes)>,
-    ) -> BoxFuture<'_, TierResult<Vec<TierResult<()>>>> {
+    async fn write_many(&self, blobs: Vec<(Digest, Bytes)>) -> TierResult<Vec<TierResult<()>>> {
         let writes = blobs.into_iter().map(move |(digest, bytes)| async move {
             check_function(digest)?;
             self.put(&blob_path(digest), bytes.into()).await
         });
         let writes = stream::iter(writes).buffered(self.concurrency);
-        Box::pin(async move { Ok(writes.collect().await) })
+        Ok(writes.collect().await)
     }
 
-    fn get_action_result<'a>(
-        &'a self,
-        instance: &'a str,
+    async fn get_action_result(
+        &self,
+        instance: &str,
         action: Digest,
-    ) -> BoxFuture<'a, TierResult<Option<ActionResult>>> {
-        Box::pin(async move {
-            check_function(action)?;
-            match self.read_result(&self.result_path(instance, action)).await {
-                Ok(result) => Ok(Some(result)),
-                Err(TierError::NotFound) => {
-                    let earlier = async {
-                        let result =
-                            self.earlier.client.get_action_result(instance, action).await?;
-                        result.ok_or(TierError::NotFound)
-                    };
-                    match self.earlier.find(earlier).await {
-                        Ok(result) => Ok(Some(result)),
-                        Err(TierError::NotFound) => Ok(None),
-                        Err(error) => Err(error),
-                    }
-                }
-                Err(error) => Err(error),
+    ) -> TierResult<Option<ActionResult>> {
+        check_function(action)?;
+        match if_found(self.read_result(&self.result_path(instance, action)).await)? {
+            None => {
+                self.earlier.find(self.earlier.client.get_action_result(instance, action)).await
             }
-        })
+            found => Ok(found),
+        }
     }
 
-    fn put_action_result<'a>(
-        &'a self,
-        instance: &'a str,
+    async fn put_action_result(
+        &self,
+        instance: &str,
         action: Digest,
         result: ActionResult,
-    ) -> BoxFuture<'a, TierResult<()>> {
-        Box::pin(async move {
-            check_function(action)?;
-            let bytes = result.encode_to_vec();
-            self.put(&self.result_path(instance, action), bytes.into()).await
-        })
+    ) -> TierResult<()> {
+        check_function(action)?;
+        let bytes = result.encode_to_vec();
+        self.put(&self.result_path(instance, action), bytes.into()).await
     }
 }
 

@@ -24,9 +24,12 @@ use crate::object_storage::{
     keys::{ObjectKeys, RESULT_BYTES_MAX},
     multipart::{PART_BYTES_MIN, PARTS_IN_FLIGHT_MAX, PartSplitter, UnfinishedUpload},
 };
+use async_trait::async_trait;
 use base::digest::Digest;
 use bytes::Bytes;
-use cache::{BlobStream, Tier, TierError, TierResult, UnverifiedBlobStream, transfer_time};
+use cache::{
+    BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream, transfer_time,
+};
 use futures_util::{
     StreamExt, TryStreamExt,
     future::BoxFuture,
@@ -115,34 +118,8 @@ impl ObjectStorageClient {
     /// incomplete copy.
     async fn has_blob(&self, digest: Digest) -> TierResult<bool> {
         let key = self.keys.blob(digest);
-        match self.send_request(self.store.head(&key)).await {
-            Ok(meta) => Ok(meta.size == digest.size()),
-            Err(TierError::NotFound) => Ok(false),
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn open_blob(&self, digest: Digest, offset: u64) -> TierResult<UnverifiedBlobStream> {
-        let Some(left @ 1..) = digest.size().checked_sub(offset) else {
-            // An empty range can't be requested.
-            let there = offset == digest.size() && self.has_blob(digest).await?;
-            return if there { Ok(stream::empty().boxed()) } else { Err(TierError::NotFound) };
-        };
-        let key = self.keys.blob(digest);
-        let range = (offset > 0).then_some(GetRange::Offset(offset));
-        let options = GetOptions { range, ..GetOptions::default() };
-        let got = match self.send_request(self.store.get_opts(&key, options)).await {
-            // In a directory, a range beyond the end of a truncated file is no "not found".
-            Err(TierError::Unreachable(_)) if offset > 0 && !self.has_blob(digest).await? => {
-                return Err(TierError::NotFound);
-            }
-            got => got?,
-        };
-        if got.meta.size != digest.size() {
-            return Err(TierError::NotFound);
-        }
-        let bytes = got.into_stream();
-        Ok(ObjectBody { digest, bytes, left, idle_timeout: self.idle_timeout }.into_stream())
+        let meta = if_found(self.send_request(self.store.head(&key)).await)?;
+        Ok(meta.is_some_and(|meta| meta.size == digest.size()))
     }
 
     /// Reads a whole object, if `expected` accepts its size.
@@ -174,22 +151,6 @@ impl ObjectStorageClient {
     async fn put_object(&self, key: &Path, bytes: PutPayload) -> TierResult<()> {
         let put = self.send_write(self.store.put(key, bytes)).await;
         put.map(drop).map_err(missing_bucket_error)
-    }
-
-    async fn write_blob(&self, digest: Digest, bytes: BlobStream) -> TierResult<()> {
-        if digest.size() > PART_BYTES_MIN && self.supports_multipart {
-            return self.write_multipart(digest, bytes).await;
-        }
-        if digest.size() > SINGLE_PUT_BYTES_MAX {
-            let why = format!(
-                "the object store does not support multipart uploads, and a single upload is \
-                 limited to {SINGLE_PUT_BYTES_MAX} bytes"
-            );
-            return Err(TierError::Refused(why));
-        }
-        let mut splitter = PartSplitter::new(digest, bytes, u64::MAX);
-        let whole = splitter.next_part().await?.unwrap_or_default();
-        self.put_object(&self.keys.blob(digest), whole).await
     }
 
     async fn write_multipart(&self, digest: Digest, bytes: BlobStream) -> TierResult<()> {
@@ -232,99 +193,118 @@ impl ObjectStorageClient {
     }
 }
 
+#[async_trait]
 impl Tier for ObjectStorageClient {
     fn name(&self) -> &str {
         &self.name
     }
 
-    fn batch_bytes_max(&self) -> u64 {
-        BATCH_BYTES_MAX
+    fn properties(&self) -> TierProperties {
+        TierProperties {
+            ends_stalled_writes: !self.is_directory,
+            ..TierProperties::new(BATCH_BYTES_MAX)
+        }
     }
 
-    fn probe(&self) -> BoxFuture<'_, TierResult<()>> {
+    async fn probe(&self) -> TierResult<()> {
         // Not HEAD: only the body of a "not found" says whether the bucket or the object is
         // missing.
-        Box::pin(async {
-            let mut options = GetOptions::default();
-            options.extensions.insert(SingleAttempt);
-            match self.read_object(&self.keys.absent_object(), options, |_| false).await {
-                Ok(_) | Err(TierError::NotFound) => Ok(()),
-                Err(TierError::Refused(why)) if why == "AccessDenied" => {
-                    Err(TierError::Refused(MISSING_PERMISSION.to_owned()))
-                }
-                Err(error) => Err(error),
+        let mut options = GetOptions::default();
+        options.extensions.insert(SingleAttempt);
+        match self.read_object(&self.keys.absent_object(), options, |_| false).await {
+            Ok(_) | Err(TierError::NotFound) => Ok(()),
+            Err(TierError::Refused(why)) if why == "AccessDenied" => {
+                Err(TierError::Refused(MISSING_PERMISSION.to_owned()))
             }
-        })
+            Err(error) => Err(error),
+        }
     }
 
-    fn ends_stalled_writes(&self) -> bool {
-        !self.is_directory
+    async fn find_missing(&self, digests: Vec<Digest>) -> TierResult<Vec<Digest>> {
+        find_missing_each(digests, self.concurrency, |digest| self.has_blob(digest)).await
     }
 
-    fn find_missing(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<Digest>>> {
-        Box::pin(find_missing_each(digests, self.concurrency, |digest| self.has_blob(digest)))
+    async fn read(&self, digest: Digest, offset: u64) -> TierResult<UnverifiedBlobStream> {
+        let Some(left @ 1..) = digest.size().checked_sub(offset) else {
+            // An empty range can't be requested.
+            let there = offset == digest.size() && self.has_blob(digest).await?;
+            return if there { Ok(stream::empty().boxed()) } else { Err(TierError::NotFound) };
+        };
+        let key = self.keys.blob(digest);
+        let range = (offset > 0).then_some(GetRange::Offset(offset));
+        let options = GetOptions { range, ..GetOptions::default() };
+        let got = match self.send_request(self.store.get_opts(&key, options)).await {
+            // In a directory, a range beyond the end of a truncated file is no "not found".
+            Err(TierError::Unreachable(_)) if offset > 0 && !self.has_blob(digest).await? => {
+                return Err(TierError::NotFound);
+            }
+            got => got?,
+        };
+        if got.meta.size != digest.size() {
+            return Err(TierError::NotFound);
+        }
+        let bytes = got.into_stream();
+        Ok(ObjectBody { digest, bytes, left, idle_timeout: self.idle_timeout }.into_stream())
     }
 
-    fn read(&self, digest: Digest, offset: u64) -> BoxFuture<'_, TierResult<UnverifiedBlobStream>> {
-        Box::pin(self.open_blob(digest, offset))
-    }
-
-    fn read_many(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<TierResult<Bytes>>>> {
+    async fn read_many(&self, digests: Vec<Digest>) -> TierResult<Vec<TierResult<Bytes>>> {
         let reads = digests.into_iter().map(|digest| self.read_blob(digest));
         let reads = stream::iter(reads).buffered(self.concurrency);
-        Box::pin(async move { Ok(reads.collect().await) })
+        Ok(reads.collect().await)
     }
 
-    fn write(&self, digest: Digest, bytes: BlobStream) -> BoxFuture<'_, TierResult<()>> {
-        Box::pin(self.write_blob(digest, bytes))
+    async fn write(&self, digest: Digest, bytes: BlobStream) -> TierResult<()> {
+        if digest.size() > PART_BYTES_MIN && self.supports_multipart {
+            return self.write_multipart(digest, bytes).await;
+        }
+        if digest.size() > SINGLE_PUT_BYTES_MAX {
+            let why = format!(
+                "the object store does not support multipart uploads, and a single upload is \
+                 limited to {SINGLE_PUT_BYTES_MAX} bytes"
+            );
+            return Err(TierError::Refused(why));
+        }
+        let mut splitter = PartSplitter::new(digest, bytes, u64::MAX);
+        let whole = splitter.next_part().await?.unwrap_or_default();
+        self.put_object(&self.keys.blob(digest), whole).await
     }
 
-    fn write_many(
-        &self,
-        blobs: Vec<(Digest, Bytes)>,
-    ) -> BoxFuture<'_, TierResult<Vec<TierResult<()>>>> {
+    async fn write_many(&self, blobs: Vec<(Digest, Bytes)>) -> TierResult<Vec<TierResult<()>>> {
         let writes = blobs
             .into_iter()
-            .map(|(digest, bytes)| self.write_blob(digest, stream::iter([Ok(bytes)]).boxed()));
+            .map(|(digest, bytes)| self.write(digest, stream::iter([Ok(bytes)]).boxed()));
         let writes = stream::iter(writes).buffered(self.concurrency);
-        Box::pin(async move { Ok(writes.collect().await) })
+        Ok(writes.collect().await)
     }
 
-    fn get_action_result<'a>(
-        &'a self,
-        instance: &'a str,
+    async fn get_action_result(
+        &self,
+        instance: &str,
         action: Digest,
-    ) -> BoxFuture<'a, TierResult<Option<ActionResult>>> {
-        Box::pin(async move {
-            let key = self.keys.result(instance, action);
-            let is_small = |size| size <= RESULT_BYTES_MAX;
-            let sealed = match self.read_object(&key, GetOptions::default(), is_small).await {
-                Ok(sealed) => sealed,
-                Err(TierError::NotFound) => return Ok(None),
-                Err(error) => return Err(error),
-            };
-            let result = keys::decode_result(&sealed);
-            if result.is_none() {
-                tracing::warn!(tier = %self.name, %key, "a stored action result is corrupt");
-            }
-            Ok(result)
-        })
+    ) -> TierResult<Option<ActionResult>> {
+        let key = self.keys.result(instance, action);
+        let is_small = |size| size <= RESULT_BYTES_MAX;
+        let sealed = self.read_object(&key, GetOptions::default(), is_small).await;
+        let Some(sealed) = if_found(sealed)? else { return Ok(None) };
+        let result = keys::decode_result(&sealed);
+        if result.is_none() {
+            tracing::warn!(tier = %self.name, %key, "a stored action result is corrupt");
+        }
+        Ok(result)
     }
 
-    fn put_action_result<'a>(
-        &'a self,
-        instance: &'a str,
+    async fn put_action_result(
+        &self,
+        instance: &str,
         action: Digest,
         result: ActionResult,
-    ) -> BoxFuture<'a, TierResult<()>> {
-        Box::pin(async move {
-            let sealed = keys::encode_result(&result);
-            if sealed.len() as u64 > RESULT_BYTES_MAX {
-                let why = format!("an action result of {} bytes is too large", sealed.len());
-                return Err(TierError::Refused(why));
-            }
-            self.put_object(&self.keys.result(instance, action), sealed.into()).await
-        })
+    ) -> TierResult<()> {
+        let sealed = keys::encode_result(&result);
+        if sealed.len() as u64 > RESULT_BYTES_MAX {
+            let why = format!("an action result of {} bytes is too large", sealed.len());
+            return Err(TierError::Refused(why));
+        }
+        self.put_object(&self.keys.result(instance, action), sealed.into()).await
     }
 }
 
@@ -337,6 +317,14 @@ async fn find_missing_each<F: Future<Output = TierResult<bool>>>(
     let found = stream::iter(digests.clone()).map(has_blob).buffered(concurrency);
     let found: Vec<bool> = found.try_collect().await?;
     Ok(digests.into_iter().zip(found).filter(|(_, has)| !has).map(|(digest, _)| digest).collect())
+}
+
+/// Turns `NotFound` into `None`.
+fn if_found<T>(response: TierResult<T>) -> TierResult<Option<T>> {
+    match response {
+        Err(TierError::NotFound) => Ok(None),
+        response => response.map(Some),
+    }
 }
 
 /// The error of a write. "Not found" then means that the bucket is missing.

@@ -2,6 +2,7 @@
 //! blobs there are, by `ringforge.v1.NodeCache`.
 
 use crate::peers::{PeerConnection, PeerNetwork};
+use async_trait::async_trait;
 use base::digest::Digest;
 use bytes::Bytes;
 use cache::{
@@ -176,6 +177,7 @@ impl PeerConnection {
     }
 }
 
+#[async_trait]
 impl NodeCache for PeerConnection {
     fn blobs(&self) -> &dyn Tier {
         &self.client
@@ -185,81 +187,68 @@ impl NodeCache for PeerConnection {
         &self.background_client
     }
 
-    fn find_blobs(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<bool>>> {
-        Box::pin(async move {
-            if let Some(found) = self.find_packed_blobs(&digests).await? {
-                return Ok(found);
+    async fn find_blobs(&self, digests: Vec<Digest>) -> TierResult<Vec<bool>> {
+        if let Some(found) = self.find_packed_blobs(&digests).await? {
+            return Ok(found);
+        }
+        let missing = self.client.find_missing(digests.clone()).await?;
+        let missing: HashSet<Digest> = missing.into_iter().collect();
+        Ok(digests.iter().map(|digest| !missing.contains(digest)).collect())
+    }
+
+    async fn find_by_hash(&self, named: Digest) -> TierResult<Digest> {
+        let mut client = self.node_cache_client();
+        let request = FindBlobByHashRequest { digest: pack_digests(&[named]).into() };
+        let terms = (CallKind::FindMissing, CALL_TIMEOUT);
+        match self.call_node_cache(terms, client.find_blob_by_hash(request)).await? {
+            NodeAnswer::Message(found) => {
+                let size = found.size.ok_or(TierError::NotFound)?;
+                Ok(Digest::from_parts(named.function(), *named.hash(), size))
             }
-            let missing = self.client.find_missing(digests.clone()).await?;
-            let missing: HashSet<Digest> = missing.into_iter().collect();
-            Ok(digests.iter().map(|digest| !missing.contains(digest)).collect())
-        })
+            _ => Err(TierError::Inconclusive("the node's version is too old".to_owned())),
+        }
     }
 
-    fn find_by_hash(&self, named: Digest) -> BoxFuture<'_, TierResult<Digest>> {
-        Box::pin(async move {
-            let mut client = self.node_cache_client();
-            let request = FindBlobByHashRequest { digest: pack_digests(&[named]).into() };
-            let terms = (CallKind::FindMissing, CALL_TIMEOUT);
-            match self.call_node_cache(terms, client.find_blob_by_hash(request)).await? {
-                NodeAnswer::Message(found) => {
-                    let size = found.size.ok_or(TierError::NotFound)?;
-                    Ok(Digest::from_parts(named.function(), *named.hash(), size))
-                }
-                _ => Err(TierError::Inconclusive("the node's version is too old".to_owned())),
+    async fn assign_source(&self, query: SourceQuery) -> Option<Arc<str>> {
+        // Older versions lack the call.
+        self.shares_cache.then_some(())?;
+        let request = AssignSourceRequest {
+            digest: pack_digests(&[query.digest]).into(),
+            zone: query.zone.to_string(),
+            replicas: query.replicas.iter().map(ToString::to_string).collect(),
+            is_proxy: query.is_proxy,
+        };
+        // Every large blob makes this call, so it stays on the blob's transfer thread.
+        let mut client = NodeCacheClient::new(self.blob_client.call_connection());
+        let response = client.assign_source(request).await.ok()?;
+        Some(response.into_inner().node_id.into())
+    }
+
+    async fn get_results(&self, mut keys: Vec<ResultKey>) -> TierResult<Vec<Option<Bytes>>> {
+        let mut results = Vec::with_capacity(keys.len());
+        while keys.len() - results.len() > 1 {
+            let mut next = self.get_next_results(&keys[results.len()..]).await?;
+            if next.is_empty() {
+                break;
             }
-        })
+            results.append(&mut next);
+        }
+        let rest = stream::iter(keys.split_off(results.len()));
+        let rest = rest.map(|key| self.get_single_result(key)).buffered(SINGLE_CALLS_MAX);
+        results.extend(rest.try_collect::<Vec<_>>().await?);
+        Ok(results)
     }
 
-    fn assign_source(&self, query: SourceQuery) -> BoxFuture<'_, Option<Arc<str>>> {
-        Box::pin(async move {
-            // Older versions lack the call.
-            self.shares_cache.then_some(())?;
-            let request = AssignSourceRequest {
-                digest: pack_digests(&[query.digest]).into(),
-                zone: query.zone.to_string(),
-                replicas: query.replicas.iter().map(ToString::to_string).collect(),
-                is_proxy: query.is_proxy,
-            };
-            // Every large blob makes this call, so it stays on the blob's transfer thread.
-            let mut client = NodeCacheClient::new(self.blob_client.call_connection());
-            let response = client.assign_source(request).await.ok()?;
-            Some(response.into_inner().node_id.into())
-        })
-    }
-
-    fn get_results(
-        &self,
-        mut keys: Vec<ResultKey>,
-    ) -> BoxFuture<'_, TierResult<Vec<Option<Bytes>>>> {
-        Box::pin(async move {
-            let mut results = Vec::with_capacity(keys.len());
-            while keys.len() - results.len() > 1 {
-                let mut next = self.get_next_results(&keys[results.len()..]).await?;
-                if next.is_empty() {
-                    break;
-                }
-                results.append(&mut next);
-            }
-            let rest = stream::iter(keys.split_off(results.len()));
-            let rest = rest.map(|key| self.get_single_result(key)).buffered(SINGLE_CALLS_MAX);
-            results.extend(rest.try_collect::<Vec<_>>().await?);
-            Ok(results)
-        })
-    }
-
-    fn put_results(&self, results: Vec<ResultCopy>) -> BoxFuture<'_, TierResult<()>> {
-        Box::pin(async move {
-            let results = results.into_iter();
-            let results = results
-                .map(|copy| node::ResultCopy { key: copy.key.to_vec(), result: copy.bytes })
-                .collect();
-            let mut client = self.node_cache_client();
-            let call = client.put_results(PutResultCopiesRequest { results });
-            let terms = (CallKind::PutActionResult, CALL_TIMEOUT);
-            // A result that is too large for the other node would stop all copies behind it.
-            self.call_node_cache(terms, call).await.map(drop)
-        })
+    async fn put_results(&self, results: Vec<ResultCopy>) -> TierResult<()> {
+        let results = results.into_iter();
+        let results = results
+            .map(|copy| node::ResultCopy { key: copy.key.to_vec(), result: copy.bytes })
+            .collect();
+        let mut client = self.node_cache_client();
+        let call = client.put_results(PutResultCopiesRequest { results });
+        let terms = (CallKind::PutActionResult, CALL_TIMEOUT);
+        // A result that is too large for the other node would stop all copies behind it.
+        self.call_node_cache(terms, call).await.map(drop)
     }
 }
 

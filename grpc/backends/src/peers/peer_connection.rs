@@ -80,9 +80,9 @@ impl PeerConnection {
             .map(|target| Arc::new(ReapiClient::new(target, settings.clone())));
         let [client, background_client] = [blob_client.clone(), background_client]
             .map(|client| ResilientClient::new(client, config.resilience.clone()));
-        let (upstream, request_loop) =
+        let (upstream, requests) =
             config.store.open_tier(Arc::new(client.clone()), config.upstream.clone());
-        tokio::spawn(request_loop);
+        tokio::spawn(requests);
         Ok(Self {
             endpoint: endpoint.clone(),
             started: *started,
@@ -100,12 +100,5 @@ impl PeerConnection {
     /// Whether this connects to that process.
     pub(crate) fn is_to_process(&self, endpoint: &str, started: u64) -> bool {
         self.endpoint == endpoint && self.started == started
-    }
-}
-
-impl Drop for PeerConnection {
-    fn drop(&mut self) {
-        // Reads that run go on; the loop ends after the last one.
-        self.upstream.close();
     }
 }

@@ -14,10 +14,12 @@ mod write;
 use crate::reapi::{
     capabilities::CapabilitiesCache, digest_functions::call_each_function, errors::upstream_error,
 };
+use async_trait::async_trait;
 use base::digest::Digest;
 use bytes::Bytes;
 use cache::{
-    BlobStream, Tier, TierError, TierResult, UnverifiedBlobStream, transfer_threads, transfer_time,
+    BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
+    transfer_threads, transfer_time,
 };
 use futures_util::{FutureExt, future::BoxFuture};
 use net::transport::client::{GrpcConnection, GrpcTarget};
@@ -160,59 +162,60 @@ impl ReapiClient {
     }
 }
 
+#[async_trait]
 impl Tier for ReapiClient {
     fn name(&self) -> &str {
         &self.name
     }
 
-    fn batch_bytes_max(&self) -> u64 {
-        self.capabilities.features_or_basic().batch_bytes_max
+    fn properties(&self) -> TierProperties {
+        TierProperties {
+            has_batch_calls: true,
+            ..TierProperties::new(self.capabilities.features_or_basic().batch_bytes_max)
+        }
     }
 
-    fn probe(&self) -> BoxFuture<'_, TierResult<()>> {
-        self.request_capabilities().map(|features| features.map(drop)).boxed()
+    async fn probe(&self) -> TierResult<()> {
+        self.request_capabilities().await.map(drop)
     }
 
-    fn find_missing(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<Digest>>> {
-        self.find_missing_blobs(digests).boxed()
+    async fn find_missing(&self, digests: Vec<Digest>) -> TierResult<Vec<Digest>> {
+        self.find_missing_blobs(digests).await
     }
 
-    fn read(&self, digest: Digest, offset: u64) -> BoxFuture<'_, TierResult<UnverifiedBlobStream>> {
-        self.read_blob(digest, offset).boxed()
+    async fn read(&self, digest: Digest, offset: u64) -> TierResult<UnverifiedBlobStream> {
+        self.read_blob(digest, offset).await
     }
 
-    fn read_many(&self, digests: Vec<Digest>) -> BoxFuture<'_, TierResult<Vec<TierResult<Bytes>>>> {
+    async fn read_many(&self, digests: Vec<Digest>) -> TierResult<Vec<TierResult<Bytes>>> {
         let read = |function, digests| self.read_blobs(function, digests);
-        call_each_function(digests, Digest::function, read).boxed()
+        call_each_function(digests, Digest::function, read).await
     }
 
-    fn write(&self, digest: Digest, bytes: BlobStream) -> BoxFuture<'_, TierResult<()>> {
-        self.write_blob(digest, bytes).boxed()
+    async fn write(&self, digest: Digest, bytes: BlobStream) -> TierResult<()> {
+        self.write_blob(digest, bytes).await
     }
 
-    fn write_many(
-        &self,
-        blobs: Vec<(Digest, Bytes)>,
-    ) -> BoxFuture<'_, TierResult<Vec<TierResult<()>>>> {
+    async fn write_many(&self, blobs: Vec<(Digest, Bytes)>) -> TierResult<Vec<TierResult<()>>> {
         let write = |function, blobs| self.write_blobs(function, blobs);
-        call_each_function(blobs, |(digest, _)| digest.function(), write).boxed()
+        call_each_function(blobs, |(digest, _)| digest.function(), write).await
     }
 
-    fn get_action_result<'a>(
-        &'a self,
-        instance: &'a str,
+    async fn get_action_result(
+        &self,
+        instance: &str,
         action: Digest,
-    ) -> BoxFuture<'a, TierResult<Option<ActionResult>>> {
-        self.fetch_action_result(instance, action).boxed()
+    ) -> TierResult<Option<ActionResult>> {
+        self.fetch_action_result(instance, action).await
     }
 
-    fn put_action_result<'a>(
-        &'a self,
-        instance: &'a str,
+    async fn put_action_result(
+        &self,
+        instance: &str,
         action: Digest,
         result: ActionResult,
-    ) -> BoxFuture<'a, TierResult<()>> {
-        self.store_action_result(instance, action, result).boxed()
+    ) -> TierResult<()> {
+        self.store_action_result(instance, action, result).await
     }
 }
 

@@ -80,7 +80,7 @@ pub(crate) async fn upload(
     let bytes: u64 = missing.iter().map(|(digest, _)| digest.size()).sum();
     let meter =
         Arc::new(UploadProgress { progress: Progress::new(bytes), sent: AtomicU64::new(0) });
-    let jobs = split_into_batches(missing, node.blobs.batch_bytes_max());
+    let jobs = split_into_batches(missing, node.blobs.properties().batch_bytes_max);
     stream::iter(jobs)
         .map(|job| send_batch(node, job, &meter))
         .buffer_unordered(PARALLEL_REQUESTS)

@@ -13,7 +13,10 @@ impl Executions {
         &self,
         call: WorkerCall,
     ) -> Result<SynchronizeResponse, ExecError> {
-        self.send_request(|queue, reply| { queue.change_workers(|workers, time| workers.synchronize(call, reply, time)); }).await?
+        self.send_request(|queue, reply| {
+            queue.change_workers(|workers, time| workers.synchronize(call, reply, time));
+        })
+        .await?
     }
 
     /// Gives an action to a worker, and follows it. `Overloaded` if the worker has no free thread.
@@ -21,13 +24,15 @@ impl Executions {
         &self,
         assignment: WorkerAssignment,
     ) -> Result<watch::Receiver<WorkerProgress>, ExecError> {
-        let progress = self.query(|queue| queue.change_workers(|all, time| all.assign(assignment, time)));
+        let progress =
+            self.query(|queue| queue.change_workers(|all, time| all.assign(assignment, time)));
         progress.await?.ok_or(ExecError::Overloaded)
     }
 
     /// Stops following an action. It is cancelled unless another node follows it.
     pub async fn cancel_on_worker(&self, listener: WorkerListener) {
-let cancel: SchedulerRequest = Box::new(move |queue| queue.change_workers(|all, time| all.cancel(listener, time)));
+        let cancel: SchedulerRequest =
+            Box::new(move |queue| queue.change_workers(|all, time| all.cancel(listener, time)));
         // A closed inbox means that the node stops.
         drop(self.requests.send(cancel).await);
     }

@@ -138,7 +138,12 @@ impl SchedulerLoop {
         Some(())
     }
 
-    pub(crate) fn end_forwarded(&mut self, attempt: AttemptId, peer: &str, end: ForwardedActionEnd) {
+    pub(crate) fn end_forwarded(
+        &mut self,
+        attempt: AttemptId,
+        peer: &str,
+        end: ForwardedActionEnd,
+    ) {
         let failure = match end {
             ForwardedActionEnd::Finished(outcome) => return self.end_attempt(attempt, *outcome),
             ForwardedActionEnd::Unfit(error) => return self.end_unfit_attempt(attempt, error),

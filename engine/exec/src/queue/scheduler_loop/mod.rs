@@ -564,7 +564,10 @@ impl SchedulerLoop {
     }
 
     /// The output of an operation's action. Operations of other instances are unknown here.
-    pub(crate) fn operation_output(&self, request: &OutputRequest) -> Result<OperationOutput, ExecError> {
+    pub(crate) fn operation_output(
+        &self,
+        request: &OutputRequest,
+    ) -> Result<OperationOutput, ExecError> {
         let unknown = || ExecError::UnknownOperation(request.operation.clone());
         let operation = *self.names.get(request.operation.as_str()).ok_or_else(unknown)?;
         let entry = self.operations.get(&operation).ok_or_else(unknown)?;

@@ -69,8 +69,8 @@ impl Rig {
             ..PreparedAction::for_tests(digest)
         });
         let (reply, answer) = oneshot::channel();
-let name = uuid::Uuid::new_v4().to_string().into();
-self.schedule.submit(name, prepared.clone(), ExecuteCall::default(), reply);
+        let name = uuid::Uuid::new_v4().to_string().into();
+        self.schedule.submit(name, prepared.clone(), ExecuteCall::default(), reply);
         (answer, prepared)
     }
 
@@ -84,7 +84,7 @@ self.schedule.submit(name, prepared.clone(), ExecuteCall::default(), reply);
     }
 
     fn finish(&mut self, attempt: AttemptId) {
-let outcome = ExecuteOutcome::default();
+        let outcome = ExecuteOutcome::default();
         self.schedule.end_attempt(attempt, outcome);
     }
 }
@@ -98,7 +98,7 @@ fn a_long_queue_without_workers_does_not_overflow_the_stack() {
     let first = rig.jobs.receive(None).unwrap();
     let Rig { mut schedule, jobs, .. } = rig;
     drop(jobs);
-let outcome = ExecuteOutcome::default();
+    let outcome = ExecuteOutcome::default();
     schedule.end_attempt(first.attempt.id, outcome);
     assert!(schedule.scheduler.is_idle());
     for (number, operation) in operation.iter().enumerate() {
@@ -272,8 +272,8 @@ fn a_node_with_a_full_store_refuses_peers_and_reports_no_slots() {
     let mut submit = |forwarded| {
         let (reply, mut answer) = oneshot::channel();
         let prepared = Arc::new(PreparedAction { immediate_updates: true, ..(*prepared).clone() });
-let call = ExecuteCall { forwarded, ..ExecuteCall::default() };
-rig.schedule.submit(uuid::Uuid::new_v4().to_string().into(), prepared, call, reply);
+        let call = ExecuteCall { forwarded, ..ExecuteCall::default() };
+        rig.schedule.submit(uuid::Uuid::new_v4().to_string().into(), prepared, call, reply);
         answer.try_recv().unwrap().map(drop)
     };
     assert!(matches!(submit(true), Err(ExecError::Overloaded)));

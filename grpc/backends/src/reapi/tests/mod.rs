@@ -131,7 +131,7 @@ async fn answers_for_small_blobs_are_in_the_order_of_the_request() {
     blobs.push(blob_of(100_001, 9));
     let mut named: Vec<_> = blobs.iter().map(|blob| (Digest::of(blob), blob.clone())).collect();
     assert_eq!(words(&client.write_many(named.clone()).await.unwrap()), "+++++++");
-    assert_eq!(client.batch_bytes_max(), 100_000);
+    assert_eq!(client.properties().batch_bytes_max, 100_000);
     let absent = Digest::of(b"absent");
     let asked: Vec<_> = named.iter().map(|(digest, _)| *digest).chain([absent]).collect();
     let answers = client.read_many(asked.clone()).await.unwrap();
@@ -210,7 +210,7 @@ async fn a_batch_beyond_a_limit_that_was_not_announced_is_sent_in_halves() {
     let written = client.write_many(named.clone()).await.unwrap();
     assert!(written.iter().all(Result::is_ok), "{written:?}");
     let calls = server.take_requests().len();
-    assert!(client.batch_bytes_max() <= 100_000, "it remembers the limit");
+    assert!(client.properties().batch_bytes_max <= 100_000, "it remembers the limit");
     let digests: Vec<_> = named.iter().map(|(digest, _)| *digest).collect();
     for (read, blob) in client.read_many(digests.clone()).await.unwrap().iter().zip(&blobs) {
         assert_eq!(read.as_ref().unwrap(), blob);

@@ -353,26 +353,19 @@ impl ByteStreamService {
         key: [u8; HASH_BYTES],
         digest: Digest,
     ) -> Result<Upload, BlobError> {
-        for wait in EARLIER_CALL_WAITS {
-            match self.await_upload_slot(blobs, key, digest).await {
-                Err(BlobError::Overloaded) if blobs.upload_status(key, digest).await?.is_some() => {
-                    self.core.env.timers.sleep(wait).await;
+        let open = async {
+            for wait in EARLIER_CALL_WAITS {
+                let opened = blobs.upload(Some(key), digest).await;
+                if !matches!(opened, Err(BlobError::Overloaded))
+                    || blobs.upload_status(key, digest).await?.is_none()
+                {
+                    return opened;
                 }
-                opened => return opened,
+                self.core.env.timers.sleep(wait).await;
             }
-        }
-        self.await_upload_slot(blobs, key, digest).await
-    }
-
-    /// Opens an upload once its core has a slot for it.
-    async fn await_upload_slot(
-        &self,
-        blobs: &Cas,
-        key: [u8; HASH_BYTES],
-        digest: Digest,
-    ) -> Result<Upload, BlobError> {
-        let timeout = self.core.env.timers.sleep(SLOT_WAIT_MAX);
-        match select(pin!(blobs.upload(Some(key), digest)), pin!(timeout)).await {
+            blobs.upload(Some(key), digest).await
+        };
+        match select(pin!(open), pin!(self.core.env.timers.sleep(SLOT_WAIT_MAX))).await {
             Either::Left((opened, _)) => opened,
             Either::Right(_) => Err(BlobError::Overloaded),
         }

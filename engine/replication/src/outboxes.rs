@@ -1,21 +1,16 @@
-//! The loop behind a [`super::ClusterCache`], on the tier thread. It replicates what this node has
-//! stored, and runs other jobs that need the other nodes.
+//! Sends the copies that no client waits for, on the tier thread.
 //!
-//! 1. Items that a client waits for are written immediately, to one replica or to all.
-//! 2. The blobs that a result names are replicated with it.
-//! 3. All remaining copies go to the [`Outbox`] of their node, which sends one batch at a time.
-//! 4. When nodes join or leave, everything that waits is queued again for its new replicas.
+//! 1. Each copy goes to the [`Outbox`] of its node, which sends one batch at a time.
+//! 2. When nodes join or leave, everything that waits is queued again for its new replicas.
 
 use crate::{
-    ReplicationCounters,
-    fan_out::{Placed, Route, is_down},
+    fan_out::{Placed, is_down},
     placement::Placement,
     writer::{Copies, Item, Key, Writer},
 };
 use base::{backoff::Backoff, random::SeededRandom};
-use cache::{BlobError, Outbox, TierError, TierResult};
+use cache::{Outbox, TierError, TierResult};
 use futures_util::{
-    FutureExt,
     future::{BoxFuture, OptionFuture},
     stream::{FuturesUnordered, StreamExt},
 };
@@ -24,13 +19,8 @@ use std::{
     sync::{Arc, atomic::Ordering::Release},
     time::Duration,
 };
-use tokio::{
-    sync::oneshot,
-    time::{Instant, sleep_until},
-};
+use tokio::time::{Instant, sleep_until};
 
-/// Concurrent jobs; further requests wait in the inbox.
-const JOBS_MAX: usize = 1024;
 /// Items in the outbox of one node. Further ones are left to rebalancing.
 const QUEUED_MAX: usize = 100_000;
 /// Items in one batch.
@@ -40,47 +30,20 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from
 /// How often the log reports that a node is full.
 const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
-pub(super) enum Request {
-    /// Work that needs only the other nodes.
-    Run(BoxFuture<'static, ()>),
-    Replicate(Write),
+/// The items of a write, and the copies that it has made.
+pub(super) struct Written {
+    /// [`Writer::generation`] at its start.
+    pub(super) generation: u64,
+    pub(super) items: Vec<Item>,
+    pub(super) copies: Copies,
 }
 
-/// What one write of a client has stored.
-pub(super) struct Write {
-    /// The items that the client waits for, and those that it does not.
-    pub(super) now: Vec<Item>,
-    pub(super) later: Vec<Item>,
-    /// A result whose blobs are not among the items.
-    pub(super) outputs_of: Option<Item>,
-    pub(super) route: Route,
-    pub(super) reply: oneshot::Sender<TierResult<()>>,
-}
-
-impl Write {
-    /// Passes the write to the loop. If that is busy, rebalancing replicates the items.
-    pub(super) fn submit(
-        self,
-        requests: &async_channel::Sender<Request>,
-        counters: &ReplicationCounters,
-    ) {
-        counters.requested.add(1);
-        let refused = requests.try_send(Request::Replicate(self)).err();
-        if let Some(Request::Replicate(write)) = refused.map(|error| error.into_inner()) {
-            counters.request_rebalancing();
-            counters.requested.sub(1);
-            // The client may be gone.
-            drop(write.reply.send(Err(TierError::LocalStore(BlobError::Overloaded))));
-        }
-    }
-}
-
-enum JobResult {
-    /// The items of a [`Write`], and the copies that it has made.
-    Written(Vec<Item>, Copies),
-    /// A batch of a node's outbox, with one result for each item.
-    Sent(Arc<str>, Vec<Item>, Vec<TierResult<()>>),
-    Other,
+/// A batch of a node's outbox, with one result for each item.
+struct SentBatch {
+    generation: u64,
+    node: Arc<str>,
+    items: Vec<Item>,
+    results: Vec<TierResult<()>>,
 }
 
 /// What waits for one node.
@@ -91,21 +54,20 @@ struct NodeQueue {
     reported_full_at: Option<Instant>,
 }
 
-/// The state of the loop.
-pub(super) struct ReplicationLoop {
+/// The outboxes for all other nodes.
+pub(super) struct Outboxes {
     writer: Arc<Writer>,
     queues: BTreeMap<Arc<str>, NodeQueue>,
     /// The placement by which items are queued.
     placement: Arc<Placement>,
-    /// Each job has the [`Writer::generation`] of its start.
-    jobs: FuturesUnordered<BoxFuture<'static, (u64, JobResult)>>,
-    /// Batched items and writes that jobs hold.
+    jobs: FuturesUnordered<BoxFuture<'static, SentBatch>>,
+    /// Items that jobs hold.
     in_jobs: usize,
     started: Instant,
     random: SeededRandom,
 }
 
-impl ReplicationLoop {
+impl Outboxes {
     pub(super) fn new(writer: Arc<Writer>) -> Self {
         let (placement, started) = (writer.peers.placement(), Instant::now());
         let random = SeededRandom::new(placement.view().id);
@@ -114,67 +76,26 @@ impl ReplicationLoop {
     }
 
     /// Runs until the inbox is closed.
-    pub(super) async fn run(mut self, inbox: async_channel::Receiver<Request>) {
+    pub(super) async fn run(mut self, inbox: async_channel::Receiver<Written>) {
         let mut placement = self.writer.peers.placement.clone();
         loop {
             let pause = self.send_batches().map(|until| sleep_until(self.started + until));
             let mut writes = 0;
             tokio::select! {
                 biased;
-                Some((begun, result)) = self.jobs.next() => self.finish_job(begun, result),
+                Some(batch) = self.jobs.next() => self.finish_batch(batch),
                 Ok(()) = placement.changed() => self.requeue(),
-                request = inbox.recv(), if self.jobs.len() < JOBS_MAX => match request {
-                    Ok(Request::Run(work)) => self.start_job(work.map(|()| JobResult::Other)),
-                    Ok(Request::Replicate(write)) => {
-                        writes = 1;
-                        self.start_write(write);
-                    }
-                    Err(_) => return,
-                },
+                written = inbox.recv() => {
+                    let Ok(Written { generation, items, copies }) = written else { return };
+                    let is_current = generation == self.writer.generation();
+                    self.enqueue(items, &if is_current { copies } else { Copies::default() });
+                    writes = 1;
+                }
                 Some(()) = OptionFuture::from(pause) => {}
             }
             let queued: usize = self.queues.values().map(|queue| queue.outbox.items.len()).sum();
             self.writer.sender.counters.queued.set(queued + self.in_jobs);
             self.writer.sender.counters.requested.sub(writes);
-        }
-    }
-
-    fn start_job(&self, job: impl Future<Output = JobResult> + Send + 'static) {
-        let generation = self.writer.generation();
-        self.jobs.push(Box::pin(job.map(move |result| (generation, result))));
-    }
-
-    fn start_write(&mut self, Write { mut now, later, mut outputs_of, route, reply }: Write) {
-        if now.is_empty() && outputs_of.is_none() {
-            return self.enqueue(later, &Copies::default());
-        }
-        self.in_jobs += 1;
-        let writer = self.writer.clone();
-        self.start_job(async move {
-            if route == Route::WriteAll {
-                now.extend(writer.outputs_of(outputs_of.take()).await);
-            }
-            // The client may be gone.
-            let copies = writer.write(route, &now, |outcome| drop(reply.send(outcome))).await;
-            JobResult::Written([writer.outputs_of(outputs_of).await, now, later].concat(), copies)
-        });
-    }
-
-    fn finish_job(&mut self, generation: u64, result: JobResult) {
-        let is_current = generation == self.writer.generation();
-        match result {
-            JobResult::Written(items, copies) => {
-                self.in_jobs -= 1;
-                self.enqueue(items, &if is_current { copies } else { Copies::default() });
-            }
-            JobResult::Sent(node, items, results) => {
-                self.in_jobs -= items.len();
-                match is_current {
-                    true => self.finish_batch(&node, items, results),
-                    false => self.enqueue(items, &Copies::default()),
-                }
-            }
-            JobResult::Other => {}
         }
     }
 
@@ -211,19 +132,24 @@ impl ReplicationLoop {
         for (name, items) in batches {
             self.in_jobs += items.len();
             let writer = self.writer.clone();
-            self.start_job(async move {
+            let generation = writer.generation();
+            self.jobs.push(Box::pin(async move {
                 writer.wait_for_single_sends(&name, &items).await;
                 let results = match writer.peers.node(&name) {
                     Ok(node) => writer.send(&node, &items).await,
                     Err(error) => vec![Err(error); items.len()],
                 };
-                JobResult::Sent(name, items, results)
-            });
+                SentBatch { generation, node: name, items, results }
+            }));
         }
         self.queues.values().filter_map(|queue| queue.outbox.paused_until(now)).min()
     }
 
-    fn finish_batch(&mut self, node: &Arc<str>, items: Vec<Item>, results: Vec<TierResult<()>>) {
+    fn finish_batch(&mut self, SentBatch { generation, ref node, items, results }: SentBatch) {
+        self.in_jobs -= items.len();
+        if generation != self.writer.generation() {
+            return self.enqueue(items, &Copies::default());
+        }
         let Some(queue) = self.queues.get_mut(node) else { return };
         queue.outbox.end_batch();
         let Some(error) = results.iter().find_map(|sent| sent.as_ref().err()) else {
