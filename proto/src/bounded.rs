@@ -35,11 +35,16 @@ const FIRST_CAPACITY: usize = 4;
 const DEPTH_MAX: usize = 100;
 
 /// Why bytes were not decoded.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum BoundedDecodeError {
     /// They are not such a message.
+    #[error("{0}")]
     Malformed(DecodeError),
     /// The message has far more elements than a valid one of its size.
+    #[error(
+        "the message has {elements} list elements in {bytes} bytes, so most of them are empty or \
+         nearly so; check the client that wrote it"
+    )]
     TooManyElements {
         /// Of all repeated fields.
         elements: u64,
@@ -47,21 +52,6 @@ pub enum BoundedDecodeError {
         bytes: usize,
     },
 }
-
-impl std::fmt::Display for BoundedDecodeError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Malformed(error) => error.fmt(f),
-            Self::TooManyElements { elements, bytes } => write!(
-                f,
-                "the message has {elements} list elements in {bytes} bytes, so most of them are \
-                 empty or nearly so; check the client that wrote it"
-            ),
-        }
-    }
-}
-
-impl std::error::Error for BoundedDecodeError {}
 
 /// What an encoded message contains, up to its first malformed field: decoding ends there too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

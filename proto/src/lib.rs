@@ -9,6 +9,8 @@ mod wire {
 pub mod any;
 pub mod bounded;
 pub mod execution;
+pub mod message_fields;
+pub mod tree;
 
 pub use wire::{
     blaze::worker,

@@ -1,5 +1,6 @@
 //! Measures a row once, from the client's side alone.
 
+use futures_util::future::LocalBoxFuture;
 use std::{cell::Cell, rc::Rc, time::Duration};
 
 use anyhow::{Context, Result};
@@ -77,7 +78,17 @@ pub struct Measurement {
 ///
 /// # Errors
 /// The server can't be reached, refuses a request, or gives a wrong answer.
-pub async fn measure(server: &Server, row: &Row, time: Duration) -> Result<Measurement> {
+// The box makes the compiler optimize this with its own crate, not with that of the caller.
+#[inline(never)]
+pub fn measure<'a>(
+    server: &'a Server,
+    row: &'a Row,
+    time: Duration,
+) -> LocalBoxFuture<'a, Result<Measurement>> {
+    Box::pin(measure_row(server, row, time))
+}
+
+async fn measure_row(server: &Server, row: &Row, time: Duration) -> Result<Measurement> {
     let result = timeout(time + OVERTIME_MAX, run_loops(server, row, time)).await;
     let result = result.context("the server stopped responding: the row did not finish")??;
     let items = match row.unit {

@@ -27,6 +27,12 @@ impl Default for LogLimiter {
 }
 
 impl LogLimiter {
+    /// For lines that differ from each other, such as those about failed actions.
+    #[must_use]
+    pub fn for_bursts() -> Self {
+        Self::new(20, Duration::from_secs(10))
+    }
+
     /// An interval begins with its first line.
     #[must_use]
     pub fn new(lines_max: u64, interval: Duration) -> Self {
@@ -46,6 +52,19 @@ impl LogLimiter {
         }
         self.omitted.fetch_add(1, Relaxed);
         None
+    }
+
+    /// As [`Self::admit`], for callers that report omitted lines by [`Self::take_omitted`]. The next
+    /// interval begins only after that report.
+    pub fn admit_unless_omitting(&self, now: Duration) -> bool {
+        let count = |omitted| (omitted > 0).then_some(omitted + 1);
+        self.omitted.fetch_update(Relaxed, Relaxed, count).is_err() && self.admit(now).is_some()
+    }
+
+    /// The number of omitted lines, if there are any and their interval has ended.
+    pub fn take_omitted(&self, now: Duration) -> Option<u64> {
+        let has_ended = millis(now) >= self.interval_end_ms.load(Relaxed);
+        has_ended.then(|| self.omitted.swap(0, Relaxed)).filter(|omitted| *omitted > 0)
     }
 }
 
@@ -74,6 +93,18 @@ impl<K: Ord + Clone> LogLimiters<K> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lines_above_the_limit_are_counted_and_reported() {
+        let limit = LogLimiter::for_bursts();
+        let at = Duration::from_secs;
+        (0..27).for_each(|number| assert_eq!(limit.admit_unless_omitting(at(100)), number < 20));
+        assert_eq!(limit.take_omitted(at(105)), None);
+        assert!(!limit.admit_unless_omitting(at(111)));
+        assert_eq!(limit.take_omitted(at(111)), Some(8));
+        assert_eq!(limit.take_omitted(at(200)), None);
+        assert!(limit.admit_unless_omitting(at(112)));
+    }
 
     #[test]
     fn lines_above_the_limit_are_counted_in_the_next_interval() {

@@ -4,12 +4,9 @@
 
 use crate::env::clock::Clock;
 use crossbeam_utils::CachePadded;
+use parking_lot::{Mutex, MutexGuard};
 use std::{
-    ops::{Deref, DerefMut},
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -21,7 +18,7 @@ pub fn total_held_time() -> Duration {
     Duration::from_nanos(HELD_NANOSECONDS.load(Relaxed))
 }
 
-/// A mutex that ignores poisoning: a panic aborts the node.
+/// A mutex that counts the time for which it is held.
 #[derive(Debug, Default)]
 pub struct SharedLock<T>(Mutex<T>);
 
@@ -33,29 +30,18 @@ impl<T> SharedLock<T> {
 
     /// Waits for the lock. The wait is not counted.
     pub fn lock(&self) -> SharedLockGuard<'_, T> {
-        let guard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let guard = self.0.lock();
         SharedLockGuard { guard, held: Clock::start() }
     }
 }
 
 /// Holds a [`SharedLock`].
+#[derive(derive_more::Deref, derive_more::DerefMut)]
 pub struct SharedLockGuard<'a, T> {
+    #[deref(forward)]
+    #[deref_mut(forward)]
     guard: MutexGuard<'a, T>,
     held: Clock,
-}
-
-impl<T> Deref for SharedLockGuard<'_, T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.guard
-    }
-}
-
-impl<T> DerefMut for SharedLockGuard<'_, T> {
-    fn deref_mut(&mut self) -> &mut T {
-        &mut self.guard
-    }
 }
 
 impl<T> Drop for SharedLockGuard<'_, T> {

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use base::digest::Digest;
 use bytes::Bytes;
 use futures_util::{
-    future::{BoxFuture, ready},
+    future::ready,
     stream::{self, StreamExt},
 };
 use std::collections::{HashMap, HashSet};

@@ -34,7 +34,7 @@ pub use crate::{
 
 use memberlist::proto::SecretKey;
 use proto::node::{CacheState, NodeRole};
-use std::{fmt, net::SocketAddr, str::FromStr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, str::FromStr, sync::Arc, time::Duration};
 
 /// The version of everything that nodes send to each other: states, metadata and calls. Nodes
 /// refuse those with another version.
@@ -199,7 +199,8 @@ pub enum Recovery {
 }
 
 /// A key for gossip: AES-GCM with 128, 192 or 256 bits.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug)]
+#[debug("Key(…)")]
 pub struct GossipKey(SecretKey);
 
 impl FromStr for GossipKey {
@@ -220,12 +221,6 @@ impl FromStr for GossipKey {
 impl From<[u8; 32]> for GossipKey {
     fn from(bytes: [u8; 32]) -> Self {
         Self(SecretKey::Aes256(bytes))
-    }
-}
-
-impl fmt::Debug for GossipKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Key(…)")
     }
 }
 

@@ -2,12 +2,13 @@
 //! which has no tokio runtime.
 
 use crate::{DecommissionError, JoinState, Roster, StorageView};
+use parking_lot::{Mutex, MutexGuard};
 use proto::node::NodeState;
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Instant,
@@ -79,7 +80,7 @@ impl SharedRoster {
     }
 
     pub(crate) fn roster(&self) -> MutexGuard<'_, Roster> {
-        self.roster.lock().unwrap_or_else(PoisonError::into_inner)
+        self.roster.lock()
     }
 }
 

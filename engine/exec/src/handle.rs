@@ -16,7 +16,7 @@ use crate::{
         history::{Activity, RefusedAction},
         operation::{OperationName, OperationState, OperationWatch},
         peer::PeerInfo,
-        request::{ExecuteCall, ExecutionCounts, OutputRequest, REQUESTS_MAX, SchedulerRequest},
+        request::{ExecuteCall, ExecutionCounts, REQUESTS_MAX, SchedulerRequest},
         scheduler::SchedulerCounts,
         scheduler_loop::SchedulerLoop,
     },
@@ -219,8 +219,7 @@ impl Executions {
         range: OutputRange,
     ) -> Result<OperationOutput, ExecError> {
         let (operation, instance) = (operation.to_owned(), instance.to_owned());
-        let output = OutputRequest { operation, instance, stream, range };
-        self.query(move |queue| queue.operation_output(&output)).await?
+        self.query(move |queue| queue.read_output(&operation, &instance, stream, range)).await?
     }
 
     /// Every live or remembered operation.

@@ -32,6 +32,7 @@ pub use crate::{
         devices::{DeviceCounts, DeviceSettings, OfferedDevices},
         image_reference,
         message::{check_message_size, decode_message},
+        offer::DEFAULT_POOL,
         platform_properties::{NetworkAccess, PlatformProperties, machine_properties},
         prepare::{PreparedAction, find_working_directory, resolve_output_path},
         requester::Requester,
@@ -57,12 +58,11 @@ pub use crate::{
         forwarded_action::{Cancellation, ForwardedAction, ForwardedActionEnd, NodeLoad},
         history::{
             ACTION_ENDS, ActiveAction, Activity, EndedActionCounts, FinishedAction, RefusedAction,
-            log_limit::{LogDecision, LogLimit},
         },
         operation::{OperationName, OperationStage, OperationState, OperationWatch},
         peer::{LegacyExecutor, PeerInfo},
         request::{ExecuteCall, ExecutionCounts},
-        scheduler::{ForwardingCounts, SchedulerCounts},
+        scheduler::{ForwardingCounts, SchedulerConfig, SchedulerCounts},
         session::{QueueSession, SessionInbox},
     },
     run::{

@@ -11,7 +11,6 @@ use crate::{
     },
     persistent_worker::pool::{PersistentWorkerPool, PersistentWorkersConfig},
     queue::{
-        dispatcher::QueueConfig,
         forwarded_action::{FORWARDED_ACTIONS_MAX, ForwardedAction, NodeLoad},
         request::{REQUESTS_MAX, SchedulerRequest},
         scheduler::SchedulerConfig,
@@ -34,49 +33,26 @@ use crate::{
 use base::{cpu_placement, env::clock::Clock};
 use cache::{Cas, Disks};
 use futures_util::future::BoxFuture;
-use proto::node::ExecutorOffer;
 use std::{
     convert::Infallible,
     io,
-    sync::{Arc, PoisonError, Weak, mpsc},
+    sync::{Arc, Weak, mpsc},
     thread::{self, JoinHandle},
     time::Duration,
 };
 use tokio::sync::watch;
-
-/// How long the runs of a peer are left alone after gossip has dropped it, which takes 2 to 5 s.
-const PEER_LOST_AFTER: Duration = Duration::from_secs(4);
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Settings of a node's executions.
 #[derive(Clone, Debug)]
 pub struct ExecutionsConfig {
-    /// Actions that run at the same time.
-    pub slots: usize,
-    /// Memory, CPUs and devices that running actions may reserve together.
-    pub capacity: ComputeResources,
-    /// Whether the actions of this node's clients may run on peers and remote workers.
-    pub forwards: bool,
-    /// The settings of the cluster's queue.
-    pub queue: QueueConfig,
+    /// Those of the scheduler. Its offer is set at the start.
+    pub scheduler: SchedulerConfig,
     /// Keeps the learned sizes.
     pub size_file: SizeFile,
     /// Which runs are sampled for unused inputs.
     pub input_sampling: InputSamplingConfig,
-    /// Actions that may wait.
-    pub queue_max: usize,
-    /// Live operations, and ended operations that are remembered.
-    pub operations_max: usize,
-    /// How long an operation without listeners may wait. Clients that lost their connection come
-    /// back within seconds.
-    pub abandon_after: Duration,
-    /// Whether a running action goes on without listeners, if its result can be cached.
-    pub finish_abandoned: bool,
-    /// How long an ended operation is remembered.
-    pub remember_operations: Duration,
-    /// The first part of operation names.
-    pub node_id: Arc<str>,
     /// CPUs for workers and their actions.
     pub cpus: Vec<usize>,
     /// Has their NUMA nodes.
@@ -102,9 +78,7 @@ pub struct Workers {
 impl Workers {
     /// Waits until every thread has ended. They end when the scheduler loop does.
     pub fn join(self) {
-        let disk_threads = std::iter::once_with(|| {
-            std::mem::take(&mut *self.disk_threads.lock().unwrap_or_else(PoisonError::into_inner))
-        });
+        let disk_threads = std::iter::once_with(|| std::mem::take(&mut *self.disk_threads.lock()));
         for thread in self.threads.into_iter().chain(disk_threads.flatten()) {
             if thread.join().is_err() {
                 tracing::error!("a worker panicked");
@@ -137,16 +111,21 @@ pub fn start_executions(
 ) -> io::Result<StartedExecutions> {
     let clock = Clock::start();
     let (requests, inbox) = async_channel::bounded(REQUESTS_MAX);
-    let (jobs_sender, jobs) = job_queue::<WorkerJob>(config.slots);
+    let (jobs_sender, jobs) = job_queue::<WorkerJob>(config.scheduler.slots);
     let (followers, follower_inbox) = OutputFollowers::new();
-    let offer = sandboxes.as_ref().map(|_| Offer::encode(&config.limits, config.capacity));
-    let scheduler_config = scheduler_config(&config, offer.clone());
+    let offer =
+        sandboxes.as_ref().map(|_| Offer::encode(&config.limits, config.scheduler.capacity));
+    let mut scheduler_config = SchedulerConfig { offer: offer.clone(), ..config.scheduler.clone() };
+    if offer.is_none() {
+        scheduler_config.slots = 0;
+        scheduler_config.capacity = ComputeResources::default();
+    }
     let channels = WorkerChannels { requests: requests.clone(), jobs, follower_inbox, clock };
     let start = |sandboxes| start_workers(&config, store, sandboxes, disks, channels);
     let started = sandboxes.map(start).transpose()?.unwrap_or_default();
     let (load_sender, load) = watch::channel(NodeLoad {
         slots: scheduler_config.slots,
-        forwards: config.forwards,
+        forwards: config.scheduler.forwards,
         ..NodeLoad::default()
     });
     let (forwarded_sender, forwarded_actions) = async_channel::bounded(FORWARDED_ACTIONS_MAX);
@@ -160,7 +139,7 @@ pub fn start_executions(
     };
     let executions = Executions {
         requests,
-        node_id: config.node_id,
+        node_id: config.scheduler.node_id,
         limits: Arc::new(config.limits),
         offer: offer.map(decode).transpose()?,
         load,
@@ -208,14 +187,14 @@ fn start_workers(
 ) -> io::Result<StartedWorkers> {
     let WorkerChannels { requests, jobs, follower_inbox, clock } = channels;
     let persistent_workers =
-        PersistentWorkerPool::open(config.persistent_workers, config.slots, clock);
+        PersistentWorkerPool::open(config.persistent_workers, config.scheduler.slots, clock);
     let first_cpu = uuid::Uuid::new_v4().as_fields().0 as usize;
     let node = NodeContext {
         store,
         limits: config.limits.clone(),
         sandboxes: Arc::new(sandboxes),
         sandbox_config: config.sandbox.clone(),
-        node_id: config.node_id.clone(),
+        node_id: config.scheduler.node_id.clone(),
         clock,
         input_counters: Arc::default(),
         learned_staging: Default::default(),
@@ -233,7 +212,7 @@ fn start_workers(
         start_upkeep(Arc::downgrade(&contexts), pool.clone(), ended)?,
         live_output::start_follower(follower_inbox, clock)?,
     ];
-    for number in 0..config.slots {
+    for number in 0..config.scheduler.slots {
         let (contexts, persistent_workers) = (contexts.clone(), persistent_workers.clone());
         let (requests, slot) = (requests.clone(), WorkerSlot::new(number));
         let worker = Worker { contexts, context: None, persistent_workers, requests, slot };
@@ -284,22 +263,4 @@ fn start_worker(
         worker.run(&jobs);
         drop(alive);
     })
-}
-
-fn scheduler_config(config: &ExecutionsConfig, offer: Option<ExecutorOffer>) -> SchedulerConfig {
-    SchedulerConfig {
-        node_id: config.node_id.clone(),
-        slots: if offer.is_some() { config.slots } else { 0 },
-        capacity: if offer.is_some() { config.capacity } else { ComputeResources::default() },
-        offer,
-        forwards: config.forwards,
-        queue: config.queue.clone(),
-        queue_max: config.queue_max,
-        operations_max: config.operations_max,
-        lost_after: config.queue.scaled(PEER_LOST_AFTER),
-        abandon_after: config.abandon_after,
-        finish_abandoned: config.finish_abandoned,
-        remember_ended: config.remember_operations,
-        ended_max: config.operations_max,
-    }
 }

@@ -42,7 +42,6 @@ use bytes::Bytes;
 use cache::{
     BlobStream, ShardedTier, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
 };
-use futures_util::future::BoxFuture;
 use proto::reapi::ActionResult;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -221,8 +220,10 @@ impl Tier for ResilientClient {
         instance: &str,
         action: Digest,
     ) -> TierResult<Option<ActionResult>> {
-        let call = move |client: &'a dyn Tier| client.get_action_result(instance, action);
-        self.gate.call((CallKind::GetActionResult, 0), call).await.map(finish_call)
+        let call = self.gate.call((CallKind::GetActionResult, 0), |client| {
+            client.get_action_result(instance, action)
+        });
+        call.await.map(finish_call)
     }
 
     async fn put_action_result(
@@ -231,9 +232,10 @@ impl Tier for ResilientClient {
         action: Digest,
         result: ActionResult,
     ) -> TierResult<()> {
-        let call =
-            |client: &'a dyn Tier| client.put_action_result(instance, action, result.clone());
-        self.gate.call((CallKind::PutActionResult, 0), call).await.map(finish_call)
+        let call = self.gate.call((CallKind::PutActionResult, 0), |client| {
+            client.put_action_result(instance, action, result.clone())
+        });
+        call.await.map(finish_call)
     }
 }
 

@@ -8,9 +8,10 @@ use futures_util::{
     future::{Either, select},
     stream::{self, Stream, StreamExt},
 };
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     pin::{Pin, pin},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -142,7 +143,7 @@ impl WriteProgress {
     }
 
     fn stage(&self) -> MutexGuard<'_, WriteStage> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

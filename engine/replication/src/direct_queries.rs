@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use base::{digest::Digest, trace};
 use bytes::Bytes;
 use cache::cluster::{DirectCalls, DirectQuery, NodeQueries, NodeQuery, ResultKey};
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 
@@ -60,16 +60,35 @@ impl DirectQueries {
         drop(self.queries.try_send(DirectQuery { node, takes_leases, trace, query }));
     }
 
+    /// The stored bytes of a result, if one of its replicas has it. `None` if one has not answered,
+    /// or if all have to be queried for the newest one.
+    pub(super) async fn find_result(&self, key: ResultKey) -> Option<Option<Bytes>> {
+        let placement = self.placement();
+        if placement.pending().results {
+            return None;
+        }
+        for node in placement.nodes_to_query(&key) {
+            let found = self.send(node, |reply| NodeQuery::Result(key, reply)).await?;
+            if found.is_some() {
+                return Some(found);
+            }
+        }
+        Some(None)
+    }
+}
+
+#[async_trait]
+impl DirectCalls for DirectQueries {
     /// Reads small blobs that `is_read` allows, each from one replica.
-    async fn read_small_blobs(
+    async fn read_blobs(
         &self,
         digests: &[Digest],
-        is_read: impl Fn(&Digest) -> bool,
+        is_read: &(dyn Fn(Digest) -> bool + Sync),
     ) -> Vec<Option<Bytes>> {
         let placement = self.placement();
         let mut reads = Vec::with_capacity(digests.len());
         for &digest in digests {
-            let is_queried = digest.size() <= BLOB_BYTES_MAX && is_read(&digest);
+            let is_queried = digest.size() <= BLOB_BYTES_MAX && is_read(digest);
             let replica = placement.node_to_read(digest.hash()).filter(|_| is_queried);
             reads.push(
                 async move { self.send(replica?, |reply| NodeQuery::Blob(digest, reply)).await },
@@ -79,7 +98,7 @@ impl DirectQueries {
     }
 
     /// The blobs that no replica has. `None` if one has not answered.
-    async fn find_missing_blobs(&self, digests: &[Digest]) -> Option<Vec<Digest>> {
+    async fn find_missing(&self, digests: &[Digest]) -> Option<Vec<Digest>> {
         if !self.finds_missing || digests.len() > BLOBS_MAX {
             return None;
         }
@@ -114,37 +133,6 @@ impl DirectQueries {
             }
             rank += 1;
         }
-    }
-
-    /// The stored bytes of a result, if one of its replicas has it. `None` if one has not answered,
-    /// or if all have to be queried for the newest one.
-    pub(super) async fn find_result(&self, key: ResultKey) -> Option<Option<Bytes>> {
-        let placement = self.placement();
-        if placement.pending().results {
-            return None;
-        }
-        for node in placement.nodes_to_query(&key) {
-            let found = self.send(node, |reply| NodeQuery::Result(key, reply)).await?;
-            if found.is_some() {
-                return Some(found);
-            }
-        }
-        Some(None)
-    }
-}
-
-#[async_trait]
-impl DirectCalls for DirectQueries {
-    async fn read_blobs(
-        &self,
-        digests: &[Digest],
-        is_read: &(dyn Fn(&Digest) -> bool + Sync),
-    ) -> Vec<Option<Bytes>> {
-        self.read_small_blobs(digests, is_read).await
-    }
-
-    async fn find_missing(&self, digests: &[Digest]) -> Option<Vec<Digest>> {
-        self.find_missing_blobs(digests).await
     }
 }
 

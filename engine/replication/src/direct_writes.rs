@@ -20,7 +20,8 @@ use cache::{
     cluster::{BlobCopies, NodeQuery},
     split_into_batches,
 };
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 /// Memory that the writes of one core hold. Further writes go to the tier thread.
@@ -169,7 +170,7 @@ impl WriteState {
 impl DirectWrite {
     /// `stored` says for each of `positions` whether `node` has the blob now.
     fn record_response(&self, node: &str, positions: &[usize], stored: &[bool]) {
-        let state = &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = &mut *self.state.lock();
         let mut copied = Vec::with_capacity(positions.len());
         for (&at, _) in positions.iter().zip(stored).filter(|(_, is_stored)| **is_stored) {
             let blob = &mut state.blobs[at];
@@ -188,7 +189,7 @@ impl DirectWrite {
 impl Drop for DirectWrite {
     fn drop(&mut self) {
         let DirectWrites { writer, submit, route, .. } = &*self.core;
-        let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.get_mut();
         // Otherwise a blob may have a new replica, or one may have restarted without its disk.
         let is_current = writer.peers.placement.borrow().has_same_replicas(&self.placement);
         let (mut now, mut later) = (Vec::new(), Vec::new());

@@ -67,9 +67,8 @@ use cache::{
     },
     transfer_threads::{Caller, TransferKey},
 };
-use futures_util::future::{BoxFuture, join5};
+use futures_util::future::join5;
 use std::{
-    fmt,
     sync::{Arc, atomic::Ordering::Acquire},
     time::Duration,
 };
@@ -101,7 +100,8 @@ pub struct ClusterCacheConfig {
 }
 
 /// The caches of all nodes.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("ClusterCache({:?})", config.mode)]
 pub struct ClusterCache {
     config: ClusterCacheConfig,
     writer: Arc<Writer>,
@@ -117,12 +117,6 @@ pub struct ClusterCache {
     direct: Option<(DirectQueries, Arc<DirectWrites>)>,
     /// The same cache for callers that take no leases. `None` if this is that cache.
     unleased: Option<Arc<Self>>,
-}
-
-impl fmt::Debug for ClusterCache {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClusterCache").field("mode", &self.config.mode).finish_non_exhaustive()
-    }
 }
 
 impl ClusterCache {

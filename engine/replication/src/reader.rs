@@ -14,7 +14,7 @@ use cache::{
     cluster::SourceQuery,
 };
 use futures_util::{
-    future::{BoxFuture, join_all},
+    future::join_all,
     stream::{self, StreamExt, TryStreamExt},
 };
 use std::{sync::Arc, time::Duration};

@@ -11,10 +11,7 @@ use cache::{
     split_into_batches,
     transfer_threads::{TransferKey, run_transfer, split_by_thread},
 };
-use futures_util::{
-    future::BoxFuture,
-    stream::{self, StreamExt},
-};
+use futures_util::stream::{self, StreamExt};
 use std::sync::Arc;
 
 /// Bytes of results in one call.

@@ -15,10 +15,11 @@ use cache::{
     cluster::{ResultKey, with_leases},
 };
 use futures_util::{FutureExt, future::join_all};
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::HashMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering::SeqCst},
     },
     time::Duration,
@@ -92,10 +93,6 @@ pub(super) struct Writer {
     single_sends: SharedLock<SingleSends>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Writer {
     pub(super) fn new(peers: Peers, sender: Sender) -> Arc<Self> {
         let part = || RecentItems::new(KNOWN_COPIES_MAX / KNOWN_COPIES_PARTS, KNOWN_COPIES_PERIOD);
@@ -105,7 +102,7 @@ impl Writer {
     }
 
     fn known(&self, item: &Item) -> MutexGuard<'_, RecentItems> {
-        lock(&self.known[usize::from(item.hash_and_size().0[0])])
+        self.known[usize::from(item.hash_and_size().0[0])].lock()
     }
 
     pub(super) fn generation(&self) -> u64 {
@@ -166,7 +163,7 @@ impl Writer {
             };
             let send = send.boxed().shared();
             if bytes >= OVERTAKEN_BYTES_MIN {
-                lock(&large_sends).push(send.clone());
+                large_sends.lock().push(send.clone());
             }
             send
         };
@@ -174,7 +171,7 @@ impl Writer {
         let accept = |at: usize, node| _ = copies.insert((node, items[at]));
         reply(self.peers.fan_out(route, items, send, accept).await.into_iter().collect());
         // A write that a hedged one has overtaken goes on. The outbox would start it from zero.
-        let large_sends = large_sends.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let large_sends = large_sends.into_inner();
         drop(tokio::time::timeout(OVERTAKEN_WAIT, join_all(large_sends)).await);
         copies
     }

@@ -290,21 +290,6 @@ pub(crate) fn loopback_up(socket: BorrowedFd<'_>) -> io::Result<()> {
     if outcome == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Runs `start`, which executes a program, so that this program and its children get no huge pages.
-/// Huge pages make sparsely used memory larger, and every fork copies its page tables.
-///
-/// This only saves time. A program can enable huge pages again with [`allow_huge_pages`].
-pub(crate) fn without_huge_pages<T>(start: impl FnOnce() -> T) -> T {
-    // This affects the whole process, but only for a moment.
-    let has = matches!(rustix::thread::transparent_huge_pages_are_disabled(), Ok(false));
-    let is_changed = has && rustix::thread::disable_transparent_huge_pages(true).is_ok();
-    let started = start();
-    if is_changed {
-        allow_huge_pages();
-    }
-    started
-}
-
 /// Enables huge pages for this process as the host configures them.
 pub(crate) fn allow_huge_pages() {
     let _ = rustix::thread::disable_transparent_huge_pages(false);

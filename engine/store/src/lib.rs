@@ -51,7 +51,6 @@ pub use crate::{
         blob_reader::BlobReader,
         blob_upload::BlobUpload,
         blocking_reader::BlockingReader,
-        blocking_upload::BlockingUpload,
         cache_fill::{CacheFill, PartialBlob},
         compressed_reader::CompressedReader,
         compressed_upload::CompressedUpload,

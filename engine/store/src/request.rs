@@ -2,21 +2,18 @@
 
 use crate::{
     blob::{
-        BlobContent, BlobLocation, FillProgress, LinkSource, OpenBlobFile, Result,
+        BlobContent, FillProgress, LinkSource, Result,
         source::{FillObserver, UploadChunk},
     },
     core_loop::CoreLoop,
-    shard::{
-        CompletenessMark, MergeResults, ShardCounts, StoreUser, StoredActionResult,
-        TemporaryRequest, TemporarySpace, files::compressed_uploads::UploadedStream,
-    },
+    shard::{CompletenessMark, MergeResults, ShardCounts, StoreUser, StoredActionResult},
     shard_set::ShardSet,
     upload_slots::UploadSlot,
 };
 use base::{
     checksums::BlockChecksums,
     digest::{Digest, HASH_BYTES, ShardId},
-    env::{device::Device, disk::UnnamedFile, file_system::File, timers::StallCounts},
+    env::{file_system::File, timers::StallCounts},
     trace::{self, Span, SpanContext},
 };
 use bytes::Bytes;

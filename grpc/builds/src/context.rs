@@ -15,8 +15,9 @@ use crate::{
 use backends::peers::queries::Peers;
 use cache::Cache;
 use exec::Executions;
+use futures_util::FutureExt;
 use net::protocol::{connection_memory::MemoryBudget, error_status::stopping_status};
-use std::{io, ops::Deref, path::PathBuf, sync::Arc, time::Duration};
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{
     runtime::{self, Handle},
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -65,7 +66,8 @@ pub struct NodeParts {
 }
 
 /// Clones share one state.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Deref)]
+#[deref(forward)]
 pub struct BuildContext(Arc<SharedState>);
 
 pub struct SharedState {
@@ -81,14 +83,6 @@ pub struct SharedState {
     runtime: Handle,
     queries: Arc<Semaphore>,
     memory: MemoryBudget,
-}
-
-impl Deref for BuildContext {
-    type Target = SharedState;
-
-    fn deref(&self) -> &SharedState {
-        &self.0
-    }
 }
 
 impl BuildContext {
@@ -171,7 +165,7 @@ impl BuildContext {
         &self,
         work: impl Future<Output = Result<T, Status>> + Send + 'static,
     ) -> Result<T, Status> {
-        self.runtime.spawn(work).await.map_err(|_| stopping_status())?
+        self.runtime.spawn(work.boxed()).await.map_err(|_| stopping_status())?
     }
 
     /// Uses the local store on a blocking thread.

@@ -39,20 +39,11 @@ pub use crate::{
 };
 
 use base::env::clock::unix_ms;
-use std::{
-    fs, io,
-    path::Path,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::SystemTime,
-};
+use std::{fs, io, path::Path, time::SystemTime};
 use tonic::Status;
 
 fn now_ms() -> i64 {
     unix_ms(SystemTime::now())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn io_status(error: io::Error) -> Status {

@@ -6,17 +6,17 @@ use crate::{
         BuildKey, BuildLogs, CallLog, CallOrigin, LoggedCalls, filter, metadata::BuildMetadata,
         record::BuildRecord, recorded_instance, report::summarize,
     },
-    lock,
     store::{BuildStore, REFUSED_BUILDS_MAX},
 };
 use base::log_limiter::LogLimiter;
 use foldhash::HashMap;
 use net::protocol::reapi::decode_binary_header_into;
+use parking_lot::{Mutex, MutexGuard};
 use proto::node::{BuildSummary, CallFilter, StoredBuild};
 use std::{
     borrow::Cow,
     cmp::Reverse,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -122,7 +122,7 @@ impl Recorder {
 
     /// The builds, with all calls that the cores have logged.
     fn current(&self) -> MutexGuard<'_, LiveBuilds> {
-        let mut builds = lock(&self.builds);
+        let mut builds = self.builds.lock();
         let logs = self.calls.take();
         let all = || logs.iter().flat_map(CallLog::iter);
         self.change(&mut builds, all(), BuildRecord::add_calls);

@@ -4,17 +4,15 @@
 use crate::{
     build_events::{self, EventArguments, EventQueries, Report},
     node_client::{self, ClientTlsArguments, NodeAddress, identity::resolve_build},
-    output,
+    output::{self, format_millis, paragraphs, table},
 };
-use anyhow::anyhow;
 use builds::{
     calls::report::{action_digest, gaps_text, times},
     events::summary::source,
     queries::usage::cpu_ms,
 };
 use config::text::{
-    align_columns, format_count, format_duration, format_percent, format_size, hide_user,
-    printable, shell_word,
+    format_count, format_duration, format_percent, format_size, printable, shell_word,
 };
 use net::transport::client::GrpcConnection;
 use pages::message_json;
@@ -65,17 +63,7 @@ const TARGETS_SHOWN_MAX: usize = 20;
 /// # Errors
 /// One line: the node can't be reached, refuses, or remembers no such build.
 pub(crate) fn run(arguments: &BuildArguments) -> anyhow::Result<()> {
-    let text = node_client::new_runtime()?.block_on(async {
-        let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer_text(arguments)).await;
-        let late = |_| anyhow!("{} does not respond", hide_user(&arguments.node));
-        answer.map_err(late)?
-    })?;
-    output::print_text(&text)
-}
-
-async fn answer_text(arguments: &BuildArguments) -> anyhow::Result<String> {
-    let node = node_client::node_target(&arguments.node, &arguments.tls)?.open();
-    let report = async {
+    let report = async |node| {
         let (id, instance) = match &arguments.id {
             Some(id) => {
                 let (id, instance) = resolve_build(&node, id, arguments.instance.clone()).await?;
@@ -92,10 +80,9 @@ async fn answer_text(arguments: &BuildArguments) -> anyhow::Result<String> {
             (None, None) => list(arguments, BuildsClient::new(node), events).await,
         }
     };
-    let address = hide_user(&arguments.node);
-    let refused = |status| anyhow!("{address}: {}", node_client::failure_text(&address, &status));
-    let Report { json, text } = report.await.map_err(refused)?;
-    Ok(if arguments.json { format!("{json:#}\n") } else { text })
+    let Report { json, text } =
+        node_client::call_node(&arguments.node, &arguments.tls, ANSWER_TIMEOUT, report)?;
+    output::print_text(&if arguments.json { format!("{json:#}\n") } else { text })
 }
 
 async fn list(
@@ -123,7 +110,7 @@ async fn list(
     let with_events: HashSet<_> = invocations.iter().map(|one| &source(one).id).collect();
     builds.retain(|build| !with_events.contains(&build.id));
     let others = (!builds.is_empty() || invocations.is_empty()).then(|| list_text(&builds));
-    let text = build_events::paragraphs([
+    let text = paragraphs([
         build_events::list_text(&invocations),
         others.unwrap_or_default(),
         gaps_text(&gaps).map(|text| text + "\n").unwrap_or_default(),
@@ -163,7 +150,7 @@ async fn show(
         calls,
         gaps.map(|text| text + "\n"),
     ];
-    Ok(Report { json, text: build_events::paragraphs(texts.into_iter().flatten()) })
+    Ok(Report { json, text: paragraphs(texts.into_iter().flatten()) })
 }
 
 fn summary_json(build: &BuildSummary) -> Value {
@@ -251,13 +238,10 @@ fn list_text(builds: &[BuildSummary]) -> String {
         let [took, ago] = times(build).map(format_duration);
         let numbers = [counts.hits, counts.misses, build.failed, build.refused].map(format_count);
         let [hits, misses, failed, refused] = numbers;
-        let [id, tool, client] =
-            [&build.id, &build.tool, &build.client].map(|text| printable(text));
+        let [id, tool, client] = [&build.id, &build.tool, &build.client].map(String::clone);
         [id, format!("{ago} ago"), took, hits, misses, failed, refused, tool, client]
     };
-    let rows: Vec<_> =
-        [titles.map(str::to_owned)].into_iter().chain(builds.iter().map(row)).collect();
-    align_columns(&rows)
+    table(titles, builds.iter().map(row))
 }
 
 /// `node_flags`: how another command reaches the same node.
@@ -281,83 +265,53 @@ fn report_text(report: &BuildReport, node_flags: &str) -> String {
     );
     text.extend(gaps_text(&report.gaps).map(|text| text + "\n"));
     let missed = report.targets.iter().find(|one| one.misses > 0 && !one.name.is_empty());
-    add_table(&mut text, ["KIND", "HITS", "MISSES", "UPLOADED", "DOWNLOADED"], &report.kinds);
     let shown = &report.targets[..report.targets.len().min(TARGETS_SHOWN_MAX)];
-    add_table(&mut text, ["TARGET", "HITS", "MISSES", "UPLOADED", "DOWNLOADED"], shown);
+    let mut targets = counts_table("TARGET", shown);
     let more = (report.targets.len() - shown.len()) as u64 + report.more_targets;
     if more > 0 {
-        text.push_str(&format!("and {} more\n", format_count(more)));
+        targets += &format!("and {} more\n", format_count(more));
     }
-    add_actions(&mut text, "FAILED", &report.failed, |action| match &*action.error {
-        "" => format!("exit {}", action.exit_code),
-        error => printable(error),
-    });
-    add_failed_downloads(&mut text, &report.failed_downloads);
-    if !report.refused.is_empty() {
-        let rows = report.refused.iter().map(|refused| {
-            let [method, status, message] =
-                [&refused.method, &refused.status, &refused.message].map(|text| printable(text));
-            [method, format_count(refused.count), status, message]
-        });
-        let titles = ["REFUSED", "TIMES", "STATUS", "FIRST REASON"].map(str::to_owned);
-        text.push('\n');
-        text.push_str(&align_columns(&[titles].into_iter().chain(rows).collect::<Vec<_>>()));
-    }
-    add_actions(&mut text, "SLOWEST", &report.slowest, |action| {
-        format_duration(Duration::from_millis(action.run_ms))
-    });
-    if let Some(missed) = missed {
+    let downloads = report.failed_downloads.iter().cloned();
+    let downloads = downloads.map(|one| [one.url, format_count(one.count), one.reason]);
+    let refused = report.refused.iter().cloned();
+    let refused = refused.map(|one| [one.method, format_count(one.count), one.status, one.message]);
+    let advice = missed.map(|missed| {
         let name = shell_word(&printable(&missed.name));
         let id = shell_word(&printable(&build.id));
         let command = format!("ringforge explain --target {name} --build {id}{node_flags}");
-        text.push_str(&format!("\nWhy was it not cached? {command}\n"));
-    }
-    text
+        format!("Why was it not cached? {command}\n")
+    });
+    paragraphs([
+        text,
+        counts_table("KIND", &report.kinds),
+        targets,
+        actions_table("FAILED", &report.failed, |action| match &*action.error {
+            "" => format!("exit {}", action.exit_code),
+            error => error.to_owned(),
+        }),
+        table(["FAILED DOWNLOAD", "TIMES", "FIRST REASON"], downloads),
+        table(["REFUSED", "TIMES", "STATUS", "FIRST REASON"], refused),
+        actions_table("SLOWEST", &report.slowest, |action| format_millis(action.run_ms)),
+        advice.unwrap_or_default(),
+    ])
 }
 
-fn add_table(text: &mut String, titles: [&str; 5], rows: &[BuildCounts]) {
+fn counts_table(title: &str, rows: &[BuildCounts]) -> String {
     let row = |counts: &BuildCounts| {
         let name = if counts.name.is_empty() { "(no name)" } else { &counts.name };
         let [hits, misses] = [counts.hits, counts.misses].map(format_count);
         let [received, sent] = [counts.received_bytes, counts.sent_bytes].map(format_size);
-        [printable(name), hits, misses, received, sent]
+        [name.to_owned(), hits, misses, received, sent]
     };
-    let rows = [titles.map(str::to_owned)].into_iter().chain(rows.iter().map(row));
-    text.push('\n');
-    text.push_str(&align_columns(&rows.collect::<Vec<_>>()));
+    table([title, "HITS", "MISSES", "UPLOADED", "DOWNLOADED"], rows.iter().map(row))
 }
 
-fn add_failed_downloads(text: &mut String, downloads: &[FailedDownload]) {
-    if downloads.is_empty() {
-        return;
-    }
-    let row = |one: &FailedDownload| {
-        [printable(&one.url), format_count(one.count), printable(&one.reason)]
+fn actions_table(title: &str, rows: &[TargetAction], cell: fn(&BuildAction) -> String) -> String {
+    let row = |one: TargetAction| {
+        let action = one.action.unwrap_or_default();
+        [cell(&action), one.mnemonic, one.target, digest_text(&action)]
     };
-    let titles = ["FAILED DOWNLOAD", "TIMES", "FIRST REASON"].map(str::to_owned);
-    let rows = [titles].into_iter().chain(downloads.iter().map(row));
-    text.push('\n');
-    text.push_str(&align_columns(&rows.collect::<Vec<_>>()));
-}
-
-fn add_actions(
-    text: &mut String,
-    title: &str,
-    actions: &[TargetAction],
-    describe: impl Fn(&BuildAction) -> String,
-) {
-    if actions.is_empty() {
-        return;
-    }
-    let row = |one: &TargetAction| {
-        let action = one.action.clone().unwrap_or_default();
-        let [mnemonic, target] = [&one.mnemonic, &one.target].map(|text| printable(text));
-        [describe(&action), mnemonic, target, digest_text(&action)]
-    };
-    let titles = [title, "KIND", "TARGET", "ACTION"].map(str::to_owned);
-    let rows = [titles].into_iter().chain(actions.iter().map(row));
-    text.push('\n');
-    text.push_str(&align_columns(&rows.collect::<Vec<_>>()));
+    table([title, "KIND", "TARGET", "ACTION"], rows.iter().cloned().map(row))
 }
 
 #[cfg(test)]

@@ -1,11 +1,15 @@
 //! The parts of `ringforge build` that come from Bazel's build events.
 
-use crate::node_client::MESSAGE_BYTES_MAX;
+use crate::{
+    node_client::MESSAGE_BYTES_MAX,
+    output::{format_millis, paragraphs, table},
+};
+use base::env::clock::since_epoch;
 use builds::{
     calls::report::gaps_text,
     events::summary::{details, source},
 };
-use config::text::{align_columns, format_count, format_duration, format_percent, printable};
+use config::text::{format_count, format_duration, format_percent, printable};
 use net::transport::client::GrpcConnection;
 use pages::{message_json, plain_text};
 use proto::node::{
@@ -15,7 +19,7 @@ use proto::node::{
     invocation_target::Status as TargetStatus, invocations_client::InvocationsClient,
 };
 use serde_json::{Value, json};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 use tonic::Code;
 
 const STATUSES: [&str; 5] = ["running", "succeeded", "failed", "interrupted", "disconnected"];
@@ -176,7 +180,7 @@ impl<'a> EventQueries<'a> {
                 shard,
                 attempt,
                 target_status(one.status(), one.is_cached),
-                duration(one.duration_ms),
+                format_millis(one.duration_ms),
                 log,
             ]
         });
@@ -209,7 +213,14 @@ impl<'a> EventQueries<'a> {
                 (details(build), target_status(entry.status(), entry.is_cached));
             let [id, branch, commit] =
                 [&source(build).id, &details.branch, &details.commit].map(String::clone);
-            Some([id, ago(details.started_ms), status, duration(entry.duration_ms), branch, commit])
+            Some([
+                id,
+                ago(details.started_ms),
+                status,
+                format_millis(entry.duration_ms),
+                branch,
+                commit,
+            ])
         });
         let text = table(["BUILD", "STARTED", "STATUS", "TOOK", "BRANCH", "COMMIT"], rows);
         let text =
@@ -228,8 +239,16 @@ impl<'a> EventQueries<'a> {
                 format_count(day.invocations),
                 format_count(day.failed),
                 format_percent(day.cache_hits, day.cache_hits + day.cache_misses),
-                format!("{} / {}", duration(day.median_duration_ms), duration(day.p90_duration_ms)),
-                format!("{} / {}", duration(day.median_queue_ms), duration(day.p90_queue_ms)),
+                format!(
+                    "{} / {}",
+                    format_millis(day.median_duration_ms),
+                    format_millis(day.p90_duration_ms)
+                ),
+                format!(
+                    "{} / {}",
+                    format_millis(day.median_queue_ms),
+                    format_millis(day.p90_queue_ms)
+                ),
             ]
         });
         let text =
@@ -253,7 +272,7 @@ pub(super) fn list_text(builds: &[InvocationSummary]) -> String {
         [
             source(build).id.clone(),
             ago(details.started_ms),
-            duration(build.duration_ms),
+            format_millis(build.duration_ms),
             build.status().as_str_name().to_lowercase(),
             format_percent(build.cache_hits, build.cache_hits + build.cache_misses),
             details.user.clone(),
@@ -291,30 +310,19 @@ pub(super) fn invocation_text(invocation: &Invocation) -> String {
         [
             target.label.clone(),
             target_status(target.status(), target.is_cached),
-            if target.is_test { duration(target.duration_ms) } else { String::new() },
+            if target.is_test { format_millis(target.duration_ms) } else { String::new() },
         ]
     });
     let steps = invocation.timeline.iter().flat_map(|timeline| &timeline.critical_path);
-    let steps =
-        steps.map(|step| [step.name.clone(), duration(step.duration_ms), duration(step.queue_ms)]);
+    let steps = steps.map(|step| {
+        [step.name.clone(), format_millis(step.duration_ms), format_millis(step.queue_ms)]
+    });
     paragraphs([
         list_text(&[build]) + &totals,
         table(["FAILURE", "CAUSE"], failures),
         table(["TARGET", "STATUS", "TOOK"], targets),
         table(["CRITICAL PATH", "TOOK", "QUEUED"], steps),
     ])
-}
-
-/// Joins the texts that are not empty.
-pub(super) fn paragraphs(texts: impl IntoIterator<Item = String>) -> String {
-    texts.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join("\n")
-}
-
-/// Empty without rows.
-fn table<const N: usize>(titles: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
-    let rows = rows.map(|row| row.map(|cell| printable(&cell)));
-    let rows: Vec<_> = [titles.map(str::to_owned)].into_iter().chain(rows).collect();
-    if rows.len() > 1 { align_columns(&rows) } else { String::new() }
 }
 
 pub(super) const fn all_if_zero(count: u32) -> u32 {
@@ -331,12 +339,8 @@ fn digest_text(file: &InvocationFile) -> String {
         .map_or_else(|| "not uploaded".to_owned(), |one| format!("{}/{}", one.hash, one.size_bytes))
 }
 
-fn duration(millis: u64) -> String {
-    format_duration(Duration::from_millis(millis))
-}
-
 fn ago(unix_ms: i64) -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = since_epoch(SystemTime::now());
     format!(
         "{} ago",
         format_duration(now.saturating_sub(Duration::from_millis(unix_ms.unsigned_abs())))

@@ -39,7 +39,7 @@ const TITLES: [&str; COLUMNS] = [
 /// One line: the address is invalid, nobody answers, or the server has no such call.
 pub(crate) fn run(arguments: ClusterArguments) -> anyhow::Result<()> {
     let ClusterArguments { node, tls, json } = arguments;
-    let view = node_client::new_runtime()?.block_on(fetch_view(&node, &tls))?;
+    let view = node_client::block_on(fetch_view(&node, &tls))?;
     let text = if json { format!("{:#}\n", view_json(&view)) } else { view_table(&view) };
     output::print_text(&text)
 }
@@ -128,7 +128,7 @@ fn view_table(view: &ViewResponse) -> String {
         text.push_str("no cluster: this node is standalone (cluster.listen is empty)\n");
     }
     // A standalone node's row says it all, unless remote workers have joined it.
-    let has_workers = |pool: &PoolSummary| pool.name != "default" || pool.nodes > 1;
+    let has_workers = |pool: &PoolSummary| pool.name != exec::DEFAULT_POOL || pool.nodes > 1;
     let queue = view.queue.as_ref();
     let queue = queue.filter(|queue| view.clustered || queue.pools.iter().any(has_workers));
     text.extend(queue.map(queue_table));

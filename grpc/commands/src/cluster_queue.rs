@@ -1,17 +1,13 @@
 //! The part of `ringforge cluster` that shows the pools, and why actions wait.
 
-use config::text::{align_columns, format_duration, printable};
+use crate::output::{format_millis, table};
+use config::text::printable;
 use proto::node::{Member, PoolSummary, QueueSummary, WaitingActions};
 use serde_json::{Value, json};
-use std::time::Duration;
 
 const TITLES: [&str; 6] = ["POOL", "NODES", "SLOTS", "RUNNING", "QUEUED", "LONGEST WAIT"];
 /// The limit of `QueueSummary.missing`.
 const MISSING_LISTED_MAX: usize = 64;
-
-fn wait_text(millis: u64) -> String {
-    format_duration(Duration::from_millis(millis))
-}
 
 /// The pools that a node serves; `None` if it executes nothing, or its offer is not known.
 pub(super) fn node_pools<'a>(queue: &'a QueueSummary, member: &Member) -> Option<&'a [String]> {
@@ -37,18 +33,16 @@ pub(super) fn queue_table(queue: &QueueSummary) -> String {
     let row = |pool: &PoolSummary| {
         let numbers = [pool.nodes.into(), pool.slots, pool.running, pool.queued];
         let [nodes, slots, running, queued] = numbers.map(|number: u64| number.to_string());
-        let wait = if pool.queued > 0 { wait_text(pool.wait_millis) } else { "-".to_owned() };
-        [printable(&pool.name), nodes, slots, running, queued, wait]
+        let wait = if pool.queued > 0 { format_millis(pool.wait_millis) } else { "-".to_owned() };
+        [pool.name.clone(), nodes, slots, running, queued, wait]
     };
-    let rows: Vec<_> =
-        [TITLES.map(str::to_owned)].into_iter().chain(queue.pools.iter().map(row)).collect();
     let line = |WaitingActions { pool, platform, count, wait_millis, reason }: &WaitingActions| {
         let with = if platform.is_empty() { String::new() } else { format!(" with {platform}") };
-        let wait = wait_text(*wait_millis);
+        let wait = format_millis(*wait_millis);
         printable(&format!("{count} queued in {pool}{with} for up to {wait}: {reason}")) + "\n"
     };
     let waiting: String = queue.waiting.iter().map(line).collect();
-    format!("\n{}{waiting}", align_columns(&rows))
+    format!("\n{}{waiting}", table(TITLES, queue.pools.iter().map(row)))
 }
 
 pub(super) fn queue_json(queue: &QueueSummary) -> Value {

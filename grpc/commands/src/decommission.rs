@@ -33,7 +33,7 @@ pub(crate) struct DecommissionArguments {
 /// # Errors
 /// One line: the node can't be reached, or refuses.
 pub(crate) fn run(arguments: &DecommissionArguments) -> anyhow::Result<()> {
-    node_client::new_runtime()?.block_on(decommission(arguments))?;
+    node_client::block_on(decommission(arguments))?;
     output::print_text(&format!("decommissioned: {}\n", printable(&arguments.node_ids.join(", "))))
 }
 

@@ -1,6 +1,6 @@
 //! `ringforge delete`: deletes cached results on a running node, upstream and in its cluster.
 
-use crate::node_client::{self, NodeArguments, NodeClient};
+use crate::node_client::{self, NodeArguments};
 use anyhow::{Context, bail};
 use base::digest::DigestFunction;
 use config::text::{hide_user, printable};
@@ -9,7 +9,10 @@ use proto::{
     node::{DeleteResultsRequest, results_client::ResultsClient},
     reapi::Digest,
 };
-use std::io::{self, Write};
+use std::{
+    io::{self, Write},
+    time::Duration,
+};
 
 /// The arguments of `ringforge delete`.
 #[derive(Debug, clap::Args)]
@@ -44,18 +47,15 @@ pub(crate) fn run(arguments: &DeleteArguments) -> anyhow::Result<()> {
         output_digest: arguments.output.is_some().then_some(digest),
         digest_function: digest_function_to_proto(function),
     };
-    let deletion = node_client::new_runtime()?.block_on(async {
-        let node = NodeClient::open(&arguments.node)?;
-        let answer = ResultsClient::new(node.connection.clone()).delete(request).await;
-        answer.map_err(|status| node.refusal_error(&status))
-    })?;
-    let deletion = deletion.into_inner();
+    let NodeArguments { node, tls, .. } = &arguments.node;
+    let call = async |node| ResultsClient::new(node).delete(request).await;
+    let deletion = node_client::call_node(node, tls, Duration::MAX, call)?.into_inner();
     if !deletion.failures.is_empty() {
         let left = printable(&deletion.failures.join("; "));
         bail!("{} deleted, but some may remain: {left}", deletion.deleted);
     }
     if deletion.deleted == 0 {
-        bail!("{} has no such result", hide_user(&arguments.node.node));
+        bail!("{} has no such result", hide_user(node));
     }
     writeln!(io::stdout(), "{} deleted", deletion.deleted).context("printing")
 }

@@ -34,8 +34,7 @@ pub(crate) struct DrainArguments {
 /// # Errors
 /// One line: the node is unknown, runs no actions, or does not answer.
 pub(crate) fn run(arguments: &DrainArguments) -> anyhow::Result<()> {
-    let DrainResponse { node_id, running } =
-        node_client::new_runtime()?.block_on(drain(arguments))?;
+    let DrainResponse { node_id, running } = node_client::block_on(drain(arguments))?;
     let node_id = printable(&node_id);
     output::print_text(&match arguments.resume {
         true => format!("{node_id} takes actions\n"),

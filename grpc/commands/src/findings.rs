@@ -8,9 +8,8 @@ use crate::{
     },
     output,
 };
-use anyhow::anyhow;
 use builds::secrets::{self, Secrets};
-use config::text::{format_percent, hide_user, printable, shell_word};
+use config::text::{format_percent, printable, shell_word};
 use net::transport::client::GrpcConnection;
 use pages::message_json;
 use proto::{
@@ -50,10 +49,15 @@ impl ScopeArguments {
         NodeClient::open(&NodeArguments { node, instance: instance.to_owned(), tls })
     }
 
-    pub(crate) fn connect(&self) -> anyhow::Result<(NodeClient, ResultsClient<GrpcConnection>)> {
-        let node = self.open("")?;
-        let results = ResultsClient::new(node.connection.clone());
-        Ok((node, results.max_decoding_message_size(MESSAGE_BYTES_MAX)))
+    /// See [`node_client::call_node`].
+    pub(crate) fn call<T>(
+        &self,
+        timeout: Duration,
+        calls: impl AsyncFnOnce(ResultsClient<GrpcConnection>) -> tonic::Result<T>,
+    ) -> anyhow::Result<T> {
+        node_client::call_node(&self.node, &self.tls, timeout, async |node| {
+            calls(ResultsClient::new(node).max_decoding_message_size(MESSAGE_BYTES_MAX)).await
+        })
     }
 }
 
@@ -90,13 +94,6 @@ impl FindingsArguments {
             count_misses: true,
         }
     }
-
-    fn print(&self, text: impl Future<Output = anyhow::Result<String>>) -> anyhow::Result<()> {
-        let runtime = node_client::new_runtime()?;
-        let text = runtime.block_on(async { tokio::time::timeout(RESPONSE_TIMEOUT, text).await });
-        let late = |_| anyhow!("{} does not respond", hide_user(&self.scope.node));
-        output::print_text(&text.map_err(late)??)
-    }
 }
 
 /// Prints the non-reproducible actions.
@@ -104,10 +101,8 @@ impl FindingsArguments {
 /// # Errors
 /// One line: the node can't be reached, or refuses.
 pub(crate) fn run_non_reproducible(arguments: &FindingsArguments) -> anyhow::Result<()> {
-    arguments.print(async {
-        let (node, mut results) = arguments.scope.connect()?;
-        let response = results.list_non_reproducible(arguments.request()).await;
-        let response = response.map_err(|status| node.refusal_error(&status))?.into_inner();
+    output::print_text(&arguments.scope.call(RESPONSE_TIMEOUT, async |mut results| {
+        let response = results.list_non_reproducible(arguments.request()).await?.into_inner();
         if arguments.scope.json {
             return Ok(format!("{:#}\n", message_json(&response)));
         }
@@ -115,7 +110,7 @@ pub(crate) fn run_non_reproducible(arguments: &FindingsArguments) -> anyhow::Res
         let texts = response.actions.iter().map(|action| non_reproducible_text(action, &flags));
         let none = "No action produced different outputs from the same inputs.";
         Ok(list_text(texts.collect(), none, response.more, &response.gaps))
-    })
+    })?)
 }
 
 /// Prints the flaky tests.
@@ -123,16 +118,14 @@ pub(crate) fn run_non_reproducible(arguments: &FindingsArguments) -> anyhow::Res
 /// # Errors
 /// One line: the node can't be reached, or refuses.
 pub(crate) fn run_flaky(FlakyArguments { logs, findings }: &FlakyArguments) -> anyhow::Result<()> {
-    findings.print(async {
-        let (node, mut results) = findings.scope.connect()?;
-        let response = results.list_flaky_tests(findings.request()).await;
-        let response = response.map_err(|status| node.refusal_error(&status))?.into_inner();
+    output::print_text(&findings.scope.call(RESPONSE_TIMEOUT, async |mut results| {
+        let response = results.list_flaky_tests(findings.request()).await?.into_inner();
         if findings.scope.json {
             return Ok(format!("{:#}\n", message_json(&response)));
         }
         let mut texts = Vec::new();
         for test in &response.tests {
-            let reader = logs.then(|| findings.scope.open(&test.instance_name)).transpose()?;
+            let reader = logs.then(|| findings.scope.open(&test.instance_name).ok()).flatten();
             texts.push(flaky_text(test, reader.as_ref()).await);
         }
         texts.extend(response.reported.iter().map(|test| {
@@ -145,7 +138,7 @@ pub(crate) fn run_flaky(FlakyArguments { logs, findings }: &FlakyArguments) -> a
         }));
         let none = "No test both passed and failed with the same inputs.";
         Ok(list_text(texts, none, response.more, &response.gaps))
-    })
+    })?)
 }
 
 fn list_text(findings: Vec<String>, none: &str, more: u64, gaps: &[String]) -> String {

@@ -2,8 +2,11 @@
 //! control characters are escaped here, whatever the command has done about them.
 
 use anyhow::Context;
-use config::text::escape_controls;
-use std::io::{self, Write};
+use config::text::{align_columns, escape_controls, format_duration, printable};
+use std::{
+    io::{self, Write},
+    time::Duration,
+};
 
 /// Writes text or JSON to standard output.
 ///
@@ -19,4 +22,23 @@ pub(crate) fn print_message(message: &str) {
         // The reader may be gone: `ringforge check 2>&1 | head -1`.
         let _ = writeln!(io::stderr(), "ringforge: {line}");
     }
+}
+
+/// Joins the texts that are not empty.
+pub(crate) fn paragraphs(texts: impl IntoIterator<Item = String>) -> String {
+    texts.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join("\n")
+}
+
+/// Aligns rows below their titles, and makes them printable. Empty without rows.
+pub(crate) fn table<const N: usize>(
+    titles: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
+    let rows = rows.map(|row| row.map(|cell| printable(&cell)));
+    let rows: Vec<_> = [titles.map(str::to_owned)].into_iter().chain(rows).collect();
+    if rows.len() > 1 { align_columns(&rows) } else { String::new() }
+}
+
+pub(crate) fn format_millis(millis: u64) -> String {
+    format_duration(Duration::from_millis(millis))
 }

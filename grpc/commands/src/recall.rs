@@ -2,14 +2,14 @@
 
 use crate::{
     findings::{ScopeArguments, time_text, writer_text},
-    node_client, output, progress,
+    output, progress,
 };
 use anyhow::ensure;
 use clap::ArgGroup;
 use config::text::{align_columns, printable};
 use pages::message_json;
 use proto::node::{RecallRequest, RecallResponse};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Results that are printed; JSON has more.
 const RESULTS_SHOWN_MAX: usize = 50;
@@ -67,10 +67,9 @@ pub(crate) fn run(arguments: &RecallArguments) -> anyhow::Result<()> {
         include_unchecked: arguments.include_unchecked,
         dry_run: arguments.dry_run,
     };
-    let response = node_client::new_runtime()?.block_on(async {
-        let (node, mut results) = arguments.scope.connect()?;
+    let response = arguments.scope.call(Duration::MAX, async |mut results| {
         let _spinner = progress::spinner("searching the results of all nodes");
-        results.recall(request).await.map_err(|status| node.refusal_error(&status))
+        results.recall(request).await
     })?;
     let response = response.into_inner();
     output::print_text(&match arguments.scope.json {

@@ -2,15 +2,15 @@
 
 use crate::{
     node_client::{
-        self, NodeArguments, NodeClient,
+        self, NodeArguments,
         capabilities::{may_execute, may_store_results},
         credentials::connect_settings,
         identity::{Identity, latest_build, pages_url},
     },
     output,
 };
-use anyhow::anyhow;
 use config::text::{align_columns, hide_user, printable};
+use net::transport::client::GrpcConnection;
 use proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
 use serde::Serialize;
 use std::time::Duration;
@@ -40,13 +40,10 @@ struct NodeStatus {
 }
 
 pub(crate) fn run(arguments: &StatusArguments) -> anyhow::Result<()> {
-    let url = hide_user(&connect_settings(&arguments.node.node, &arguments.node.tls)?.url);
-    let status = node_client::new_runtime()?.block_on(async {
-        let node = NodeClient::open(&arguments.node)?;
-        let status = tokio::time::timeout(RESPONSE_TIMEOUT, fetch(&node, url)).await;
-        let status = status.map_err(|_| anyhow!("{} does not respond", node.address))?;
-        status.map_err(|status| node.refusal_error(&status))
-    })?;
+    let NodeArguments { node, tls, .. } = &arguments.node;
+    let url = hide_user(&connect_settings(node, tls)?.url);
+    let calls = async |node| fetch(&node, arguments.node.instance_name(), url).await;
+    let status = node_client::call_node(node, tls, RESPONSE_TIMEOUT, calls)?;
     if arguments.json {
         return output::print_text(&format!("{}\n", serde_json::to_string_pretty(&status)?));
     }
@@ -65,16 +62,16 @@ pub(crate) fn run(arguments: &StatusArguments) -> anyhow::Result<()> {
     output::print_text(&align_columns(&rows.collect::<Vec<_>>()))
 }
 
-async fn fetch(node: &NodeClient, url: String) -> Result<NodeStatus, Status> {
-    let request = GetCapabilitiesRequest { instance_name: node.instance.clone() };
-    let mut client = CapabilitiesClient::new(node.connection.clone());
+async fn fetch(node: &GrpcConnection, instance: String, url: String) -> Result<NodeStatus, Status> {
+    let request = GetCapabilitiesRequest { instance_name: instance.clone() };
+    let mut client = CapabilitiesClient::new(node.clone());
     let capabilities = client.get_capabilities(request).await?.into_inner();
-    let identity = if_available(Identity::fetch(&node.connection).await)?;
-    let latest = if_available(latest_build(&node.connection, None).await)?;
+    let identity = if_available(Identity::fetch(node).await)?;
+    let latest = if_available(latest_build(node, None).await)?;
     Ok(NodeStatus {
         pages: identity.as_ref().filter(|one| one.has_pages).map(|_| pages_url(&url)),
         node: url,
-        instance: node.instance.clone(),
+        instance,
         caller: identity.and_then(|one| one.caller),
         executes: may_execute(&capabilities),
         stores_results: may_store_results(&capabilities),

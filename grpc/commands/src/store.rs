@@ -295,14 +295,10 @@ fn find_blob(store: &OfflineCache, text: &str) -> anyhow::Result<Option<Digest>>
 /// Parses HASH or HASH/SIZE, which `blake3/` may precede. Returns the size where it is given.
 fn parse_digest(text: &str) -> anyhow::Result<(Digest, Option<i64>)> {
     let (function, name) = DigestFunction::split_name(text);
-    let (hash, length) = match name.split_once('/') {
-        Some((hash, length)) => (
-            hash,
-            Some(length.parse::<i64>().map_err(|_| anyhow!("{length:?} is not a valid size"))?),
-        ),
-        None => (name, None),
-    };
-    let parsed = Digest::parse(function, hash, length.unwrap_or(1));
+    let (hash, length) = name.split_once('/').unzip();
+    let parse = |text: &str| text.parse().map_err(|_| anyhow!("{text:?} is not a valid size"));
+    let length = length.map(parse).transpose()?;
+    let parsed = Digest::parse(function, hash.unwrap_or(name), length.unwrap_or(1));
     Ok((parsed.map_err(|error| anyhow!("{text:?}: {error}"))?, length))
 }
 

@@ -6,12 +6,13 @@ use crate::{
     output,
 };
 use anyhow::{Context, bail};
-use base::digest::{Digest, DigestFunction};
+use base::{
+    digest::{Digest, DigestFunction, digest_from_proto},
+    env::clock::since_epoch,
+};
 use config::text::{escape_controls, hide_user, printable};
 use exec::Timestamps;
-use net::protocol::reapi::{
-    digest_from_proto, digest_function_to_proto, digest_to_proto, parse_digest_function,
-};
+use net::protocol::reapi::{digest_function_to_proto, digest_to_proto, parse_digest_function};
 use prost::Message;
 use proto::{
     longrunning::{
@@ -26,7 +27,7 @@ use serde_json::{Map, Value, json};
 use std::{
     path::PathBuf,
     process::ExitCode,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime},
 };
 use tonic::{Code, Status};
 
@@ -74,7 +75,7 @@ pub(crate) fn run(arguments: TraceArguments) -> anyhow::Result<ExitCode> {
     let (hash, size) = parse_action(name)?;
     let lookup = ActionLookup { function, hash, size };
     let history = async { lookup.find(&NodeClient::open(&arguments.node)?).await };
-    let Some(history) = node_client::new_runtime()?.block_on(history)? else {
+    let Some(history) = node_client::block_on(history)? else {
         let hint = match size {
             Some(_) => "",
             None => "; give HASH/SIZE to also search the action cache",
@@ -268,8 +269,7 @@ fn trace_events(history: &ActionHistory) -> anyhow::Result<Value> {
 
 /// Microseconds since 1970, the unit of trace events.
 fn micros(at: SystemTime) -> u64 {
-    let duration = at.duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+    u64::try_from(since_epoch(at).as_micros()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

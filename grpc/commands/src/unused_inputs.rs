@@ -1,14 +1,11 @@
 //! `ringforge unused-inputs`: lists the inputs that the actions of each target never opened.
 
 use crate::{
-    node_client::{self, ClientTlsArguments, NodeAddress},
+    node_client::{ClientTlsArguments, MESSAGE_BYTES_MAX, NodeAddress, call_node},
     output,
 };
-use anyhow::anyhow;
 use builds::unused_inputs::{report_json, report_notes};
-use config::text::{
-    align_columns, format_count, format_duration, format_size, hide_user, printable,
-};
+use config::text::{format_count, format_size, printable};
 use proto::node::{
     TargetUnusedInputs, UnusedInput, UnusedInputsReport, UnusedInputsRequest,
     unused_inputs_client::UnusedInputsClient,
@@ -44,18 +41,10 @@ const INPUTS_SHOWN_MAX: usize = 20;
 /// # Errors
 /// One line: the node can't be reached, or refuses.
 pub(crate) fn run(arguments: &UnusedInputsArguments) -> anyhow::Result<()> {
-    let address = hide_user(&arguments.node);
-    let report = node_client::new_runtime()?.block_on(async {
-        let target = node_client::node_target(&arguments.node, &arguments.tls)?;
-        let mut node = UnusedInputsClient::new(target.open())
-            .max_decoding_message_size(node_client::MESSAGE_BYTES_MAX);
-        let target_prefix = arguments.prefix.clone().unwrap_or_default();
-        let call = node.get_unused_inputs(UnusedInputsRequest { target_prefix });
-        let response = tokio::time::timeout(RESPONSE_TIMEOUT, call).await;
-        let response = response.map_err(|_| anyhow!("{address} does not respond"))?;
-        response.map_err(|status| {
-            anyhow!("{address}: {}", node_client::failure_text(&address, &status))
-        })
+    let target_prefix = arguments.prefix.clone().unwrap_or_default();
+    let report = call_node(&arguments.node, &arguments.tls, RESPONSE_TIMEOUT, async |node| {
+        let mut node = UnusedInputsClient::new(node).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        node.get_unused_inputs(UnusedInputsRequest { target_prefix }).await
     })?;
     output::print_text(&match arguments.json {
         true => format!("{:#}\n", report_json(report.get_ref())),
@@ -81,11 +70,9 @@ fn target_text(target: &TargetUnusedInputs) -> String {
         return format!("{name}: not analyzed, because {}\n", printable(&target.problem));
     }
     let row = |UnusedInput { path, size_bytes, reruns }: &UnusedInput| {
-        [format!("  {}", printable(path)), format_size(*size_bytes), format_count(*reruns)]
+        [format!("  {path}"), format_size(*size_bytes), format_count(*reruns)]
     };
-    let titles = ["  UNUSED INPUT", "SIZE", "RERUNS"].map(str::to_owned);
     let shown = target.inputs.iter().take(INPUTS_SHOWN_MAX);
-    let rows: Vec<_> = [titles].into_iter().chain(shown.map(row)).collect();
     let more = match (target.inputs.len().saturating_sub(INPUTS_SHOWN_MAX), target.is_truncated) {
         (0, false) => String::new(),
         (0, true) => "  and possibly more\n".to_owned(),
@@ -94,12 +81,12 @@ fn target_text(target: &TargetUnusedInputs) -> String {
     };
     let time = match target.rerun_millis {
         0 => String::new(),
-        millis => format!(" ({})", format_duration(Duration::from_millis(millis))),
+        millis => format!(" ({})", output::format_millis(millis)),
     };
     format!(
         "{name}: unused inputs caused {} of {} sampled runs{time}\n{}{more}",
         format_count(target.reruns),
         format_count(target.sampled_runs),
-        align_columns(&rows),
+        output::table(["  UNUSED INPUT", "SIZE", "RERUNS"], shown.map(row)),
     )
 }

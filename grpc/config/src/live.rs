@@ -1,8 +1,6 @@
 //! The settings that take effect without a restart, and the differences between two configurations.
 //! The crate `node` applies them.
 
-use std::fmt;
-
 use crate::{
     NodeSettings,
     tree::{
@@ -37,7 +35,9 @@ pub(crate) const LIVE_SETTINGS: [&str; 20] = [
 ];
 
 /// A setting with different values in two configurations.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
+// `key: one -> other  # origin of the other`.
+#[display("{key}: {} -> {} # {origin}", values.0, values.1)]
 pub struct SettingDifference {
     /// The key with its section.
     pub key: String,
@@ -51,14 +51,6 @@ impl SettingDifference {
     /// Whether it takes effect without a restart.
     pub fn is_live(&self) -> bool {
         LIVE_SETTINGS.contains(&self.key.as_str())
-    }
-}
-
-/// `key: one -> other  # origin of the other`.
-impl fmt::Display for SettingDifference {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { key, values: (one, other), origin } = self;
-        write!(f, "{key}: {one} -> {other}  # {origin}")
     }
 }
 

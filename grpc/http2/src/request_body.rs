@@ -3,10 +3,11 @@
 
 use bytes::{Bytes, BytesMut};
 use http_body::{Body, Frame, SizeHint};
+use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, Waker},
 };
 
@@ -78,11 +79,6 @@ struct CreditState {
     connection: Option<Waker>,
 }
 
-/// Nobody panics while holding one of these locks.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Credits {
     pub(crate) fn new(window: usize) -> Self {
         Self { state: Arc::default(), window }
@@ -92,7 +88,7 @@ impl Credits {
         if bytes == 0 {
             return;
         }
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         match state.reported.by_stream.iter_mut().find(|(known, _)| *known == stream) {
             Some((_, credit)) => *credit += bytes,
             None => state.reported.by_stream.push((stream, bytes)),
@@ -105,19 +101,19 @@ impl Credits {
     }
 
     fn ask_for_growth(&self, stream: u32) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.reported.growing.push(stream);
         state.wake_connection();
     }
 
     /// Spares the connection a wake-up for what is read while it runs, until [`Self::take`].
     pub(crate) fn suspend_wakes(&self) {
-        lock(&self.state).connection = None;
+        self.state.lock().connection = None;
     }
 
     /// The credits since the last call. The connection is woken when there are enough new ones.
     pub(crate) fn take(&self, cx: &Context<'_>) -> TakenCredits {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.total = 0;
         state.connection = Some(cx.waker().clone());
         std::mem::take(&mut state.reported)
@@ -156,7 +152,7 @@ pub(crate) fn request_body(
 impl BodySender {
     /// Adds received bytes. Returns false if nobody reads them.
     pub(crate) fn send(&self, bytes: Bytes) -> bool {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         if state.is_dropped {
             return false;
         }
@@ -178,7 +174,7 @@ impl BodySender {
     }
 
     pub(crate) fn end(&self, end: Result<(), RequestCancelled>) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.end.get_or_insert(end);
         state.wake_reader();
     }
@@ -209,7 +205,7 @@ impl LowWatermark {
     /// While it is on, only some KiB or the end of the body wake the reader. The reader needs a
     /// timer for the rest, and has to poll after it turns this off.
     pub fn set(&self, is_on: bool) {
-        lock(&self.0).has_low_watermark = is_on;
+        self.0.lock().has_low_watermark = is_on;
     }
 }
 
@@ -241,7 +237,7 @@ impl Body for RequestBody {
         if this.until_growth.take_if(|left| *left == 0).is_some() {
             this.credits.ask_for_growth(this.stream);
         }
-        let mut state = lock(&this.state);
+        let mut state = this.state.lock();
         if state.pieces.is_empty() {
             state.seal_joined();
         }
@@ -262,7 +258,7 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.end == Some(Ok(())) && state.pieces.is_empty() && state.joined.is_empty()
     }
 
@@ -273,7 +269,7 @@ impl Body for RequestBody {
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.is_dropped = true;
         let unread = state.joined.len() + state.pieces.iter().map(Bytes::len).sum::<usize>();
         state.pieces.clear();
@@ -328,9 +324,9 @@ mod tests {
             let mut cx = Context::from_waker(Waker::noop());
             while Pin::new(&mut body).poll_frame(&mut cx).is_ready() {}
             assert!(later.iter().all(|&length| sender.send(vec![0; length].into())));
-            assert_eq!(lock(&body.state).reader.is_none(), wakes, "{first} {later:?}");
+            assert_eq!(body.state.lock().reader.is_none(), wakes, "{first} {later:?}");
             sender.end(Ok(()));
-            assert!(lock(&body.state).reader.is_none());
+            assert!(body.state.lock().reader.is_none());
         }
     }
 

@@ -18,7 +18,7 @@ use config::{
 use exec::{
     AllowedPrivileges, ComputeResources, ContainerImages, DiskUse, ExecLimits, ExecutionsConfig,
     InputCacheConfig, InputSamplingConfig, NetworkAccess, OfferedDevices, PersistentWorkersConfig,
-    QueueConfig, SandboxConfig, SizeFile,
+    QueueConfig, SandboxConfig, SchedulerConfig, SizeFile,
 };
 use net::{
     tls::Tls,
@@ -47,6 +47,9 @@ const CONNECTIONS_MIN: usize = 4096;
 /// The parts of the limit on open files that connections and open segments may use.
 const CONNECTION_DESCRIPTORS_DIVISOR: usize = 2;
 const SEGMENT_DESCRIPTORS_DIVISOR: usize = 4;
+
+/// How long the runs of a peer are left alone after gossip has dropped it, which takes 2 to 5 s.
+const PEER_LOST_AFTER: Duration = Duration::from_secs(4);
 
 /// The shortest time for which the input cache trusts a lookup in the store, even if leases are
 /// shorter.
@@ -182,6 +185,32 @@ fn input_cache_config(config: &NodeSettings) -> InputCacheConfig {
     }
 }
 
+fn scheduler_config(
+    config: &NodeSettings,
+    slots: usize,
+    capacity: ComputeResources,
+) -> SchedulerConfig {
+    let execution = &config.execution;
+    SchedulerConfig {
+        offer: None,
+        slots,
+        capacity,
+        forwards: match config.cluster.listen {
+            Some(_) => config.cluster.offload,
+            None => !config.cluster.pools.is_empty(),
+        },
+        queue: queue_config(&config.cluster),
+        lost_after: PEER_LOST_AFTER * config.cluster.timeout_scale,
+        queue_max: execution.queue_max,
+        operations_max: execution.operations_max,
+        abandon_after: execution.abandon_after,
+        finish_abandoned: execution.abandoned_runs == AbandonedActions::Finish,
+        ended_max: execution.operations_max,
+        remember_ended: execution.operations_kept,
+        node_id: execution.node_id.as_str().into(),
+    }
+}
+
 pub(crate) fn executions_config(
     config: &NodeSettings,
     store: &StoreContext,
@@ -195,24 +224,12 @@ pub(crate) fn executions_config(
     let capacity = ComputeResources { devices: devices.counts(), ..capacity };
     let privileges = allowed_privileges(&config.sandbox);
     ExecutionsConfig {
-        slots,
-        capacity,
-        forwards: match config.cluster.listen {
-            Some(_) => config.cluster.offload,
-            None => !config.cluster.pools.is_empty(),
-        },
-        queue: queue_config(&config.cluster),
+        scheduler: scheduler_config(config, slots, capacity),
         size_file: SizeFile::new(store.layout.root()),
         input_sampling: InputSamplingConfig {
             percent: config.builds.input_sample_percent,
             data_directory: store.layout.root().to_owned(),
         },
-        queue_max: execution.queue_max,
-        operations_max: execution.operations_max,
-        abandon_after: execution.abandon_after,
-        finish_abandoned: execution.abandoned_runs == AbandonedActions::Finish,
-        remember_operations: execution.operations_kept,
-        node_id: execution.node_id.as_str().into(),
         cpus: placement.actions.clone(),
         topology: placement.topology.clone(),
         limits: ExecLimits {

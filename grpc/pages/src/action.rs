@@ -8,12 +8,11 @@ use crate::{
     page::{Page, PageError, PageRequest, PageResult},
     templates::template,
 };
-use base::digest::Digest;
+use base::digest::{Digest, digest_from_proto};
 use builds::secrets::Secrets;
 use bytes::Bytes;
 use cache::Access;
 use exec::{FinishedAction, Timestamps, decode_message, usage_from_metadata};
-use net::protocol::reapi::digest_from_proto;
 use prost::Message;
 use proto::{
     node::ActionUsage,
@@ -210,7 +209,7 @@ async fn stream_view(
 ) -> Value {
     let size = digest.map_or(raw.len() as u64, |digest| digest.size());
     let cas = pages.context.cache.cas("", Access::Operator);
-    let bytes = match digest {
+    let bytes = match digest.filter(|_| secrets.is_some()) {
         Some(digest) if raw.is_empty() => cas.read(digest, STREAM_BYTES_MAX).await.ok(),
         _ => Some(raw),
     };

@@ -7,10 +7,8 @@ use crate::{
     page::{Page, PageError, PageRequest, PageResult},
     templates::template,
 };
-use base::digest::{Digest, DigestFunction};
-use net::protocol::reapi::digest_from_proto;
-use prost::Message;
-use proto::reapi::{Directory, Tree};
+use base::digest::{Digest, DigestFunction, digest_from_proto};
+use proto::{reapi::Directory, tree::EncodedTree};
 use serde::Serialize;
 use serde_json::json;
 use std::collections::HashMap;
@@ -48,7 +46,7 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
 /// All files of an output directory.
 pub(crate) async fn tree_page(pages: &StatusPages, request: &PageRequest) -> PageResult {
     let (digest, instance) = (request.digest()?, request.instance()?);
-    let tree: Tree = read_message(pages, digest).await.ok_or_else(|| {
+    let tree: EncodedTree = read_message(pages, digest).await.ok_or_else(|| {
         PageError::not_found("This node does not have the tree, or it is too large to show.")
     })?;
     let view = json!({
@@ -74,10 +72,8 @@ pub(crate) async fn list_directory(pages: &StatusPages, digest: Digest) -> Optio
     Some(listing)
 }
 
-fn list_tree(tree: &Tree, function: DigestFunction) -> Listing {
-    let children = tree.children.iter();
-    let children: HashMap<Digest, &Directory> =
-        children.map(|child| (function.digest(&child.encode_to_vec()), child)).collect();
+fn list_tree(tree: &EncodedTree, function: DigestFunction) -> Listing {
+    let children: HashMap<_, _> = tree.directories(|child| function.digest(child)).collect();
     let mut listing = Listing::default();
     let mut stack: Vec<_> = tree.root.iter().map(|root| (String::new(), root, 0)).collect();
     // A tree may name one directory many times, so the visits need a limit of their own.

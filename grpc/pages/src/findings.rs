@@ -7,7 +7,7 @@ use crate::{
     page::{Page, PageRequest, PageResult, message_json},
     templates::template,
 };
-use builds::findings::parse_digest_text;
+use base::digest::parse_digest_text;
 use cache::Access;
 use config::text::query_value;
 use net::auth::Permission;

@@ -5,9 +5,10 @@ use crate::{
     page::{Page, PageRequest, PageResult},
     snapshot::NodeSnapshot,
 };
+use base::env::clock::since_epoch;
 use exec::{Requester, STAGES, Timestamps};
 use serde_json::{Map, Value, json};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 pub(crate) async fn cores(pages: &StatusPages, _: &PageRequest) -> PageResult {
     let snapshot = pages.take_snapshot().await;
@@ -149,5 +150,5 @@ fn stage_seconds(times: &Timestamps) -> Value {
 
 /// Seconds since 1970 (UTC).
 fn unix_seconds(at: SystemTime) -> f64 {
-    at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
+    since_epoch(at).as_secs_f64()
 }

@@ -1,7 +1,7 @@
 //! What a page receives and returns.
 
 use crate::templates::Template;
-use base::digest::{Digest, DigestFunction};
+use base::digest::{Digest, parse_digest_text};
 use builds::Viewer;
 use bytes::Bytes;
 use config::text::query_value;
@@ -77,7 +77,7 @@ impl PageRequest {
     /// The last argument as a digest: HASH/SIZE or blake3/HASH/SIZE.
     pub(crate) fn digest(&self) -> Result<Digest, PageError> {
         let invalid = || PageError::bad_request("The URL must end in a digest: HASH/SIZE.");
-        self.arguments.last().and_then(|text| parse_digest(text)).ok_or_else(invalid)
+        self.arguments.last().and_then(|text| parse_digest_text(text)).ok_or_else(invalid)
     }
 
     /// The parameter `instance`, if the caller may read that instance.
@@ -99,12 +99,6 @@ impl PageRequest {
         request.extensions_mut().insert(self.caller.clone());
         request
     }
-}
-
-fn parse_digest(text: &str) -> Option<Digest> {
-    let (function, name) = DigestFunction::split_name(text);
-    let (hash, size) = name.split_once('/')?;
-    Digest::parse(function, hash, size.parse().ok()?).ok()
 }
 
 impl Page {
@@ -168,12 +162,13 @@ impl From<Status> for PageError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base::digest::DigestFunction;
 
     #[test]
     fn the_text_of_a_digest_leads_to_it() {
         for function in DigestFunction::ALL {
             let digest = function.digest(b"x");
-            assert_eq!(parse_digest(&digest.to_string()), Some(digest));
+            assert_eq!(parse_digest_text(&digest.to_string()), Some(digest));
         }
     }
 }

@@ -4,13 +4,14 @@
 //! token or a changed grant takes effect immediately. Browsers send cookies to every port of a
 //! host; the encryption keeps other servers there from learning the credentials.
 
+use base::env::clock::since_epoch;
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderValue, header::COOKIE};
 use ring::{
     aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
     rand::{SystemRandom, generate},
 };
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 const COOKIE_NAME: &str = "ringforge_session";
 const LIFETIME: Duration = Duration::from_secs(12 * 60 * 60);
@@ -40,7 +41,7 @@ impl Sessions {
     /// The value of a new cookie. `None` if the credentials are too long for one.
     pub(crate) fn seal(&self, authorization: &HeaderValue, now: SystemTime) -> Option<String> {
         let nonce: [u8; NONCE_LEN] = generate(&SystemRandom::new()).ok()?.expose();
-        let expiry = unix_seconds(now + LIFETIME).to_be_bytes();
+        let expiry = since_epoch(now + LIFETIME).as_secs().to_be_bytes();
         let mut sealed = [&expiry[..], authorization.as_bytes()].concat();
         let (key, unique) = (self.key.as_ref()?, Nonce::assume_unique_for_key(nonce));
         key.seal_in_place_append_tag(unique, Aad::empty(), &mut sealed).ok()?;
@@ -66,7 +67,7 @@ impl Sessions {
         let (expiry, authorization) = opened.split_first_chunk()?;
         let expiry = u64::from_be_bytes(*expiry);
         let authorization = HeaderValue::from_bytes(authorization).ok()?;
-        (unix_seconds(now) < expiry).then_some(Session { authorization, id, expiry })
+        (since_epoch(now).as_secs() < expiry).then_some(Session { authorization, id, expiry })
     }
 }
 
@@ -76,10 +77,6 @@ pub(crate) fn set_cookie(value: &str, is_https: bool) -> String {
     let seconds = if value.is_empty() { 0 } else { LIFETIME.as_secs() };
     let secure = if is_https { "; Secure" } else { "" };
     format!("{COOKIE_NAME}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}")
-}
-
-fn unix_seconds(at: SystemTime) -> u64 {
-    at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 #[cfg(test)]

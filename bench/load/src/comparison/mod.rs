@@ -8,6 +8,7 @@
 
 pub mod options;
 
+use futures_util::future::LocalBoxFuture;
 use std::{
     collections::HashMap,
     fs,
@@ -86,7 +87,16 @@ pub fn split_name(text: &str) -> (Option<&str>, &str) {
 ///
 /// # Errors
 /// The options are wrong, or a file can't be written. What goes wrong on a server is in the result.
-pub async fn compare(options: &ComparisonOptions, plan: ComparisonPlan) -> Result<Comparison> {
+// The box makes the compiler optimize this with its own crate, not with that of the caller.
+#[inline(never)]
+pub fn compare(
+    options: &ComparisonOptions,
+    plan: ComparisonPlan,
+) -> LocalBoxFuture<'_, Result<Comparison>> {
+    Box::pin(run_comparison(options, plan))
+}
+
+async fn run_comparison(options: &ComparisonOptions, plan: ComparisonPlan) -> Result<Comparison> {
     let mut run = Run::new(options, &plan)?;
     let (seconds, started_at) = (run.seconds, SystemTime::now());
     eprintln!("seed {}; {} rounds of {seconds:.1} s per row", run.seed.0, options.rounds);

@@ -11,6 +11,7 @@ pub use crate::digest::{
 };
 pub use sha256::has_instructions;
 
+use proto::reapi;
 use sha256::Sha256;
 use std::fmt;
 
@@ -18,8 +19,11 @@ use std::fmt;
 pub const HASH_BYTES: usize = 32;
 
 /// A digest function. Records on disk have its number.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Display,
+)]
 #[repr(u8)]
+#[display("{}", self.name())]
 pub enum DigestFunction {
     /// SHA-256 (FIPS 180-4), REAPI's default.
     #[default]
@@ -30,8 +34,22 @@ pub enum DigestFunction {
 
 /// A digest as a REAPI message.
 #[must_use]
-pub fn digest_message(digest: &Digest) -> proto::reapi::Digest {
-    proto::reapi::Digest { hash: digest.hex(), size_bytes: digest.size_i64() }
+pub fn digest_message(digest: &Digest) -> reapi::Digest {
+    reapi::Digest { hash: digest.hex(), size_bytes: digest.size_i64() }
+}
+
+/// The digest in a message, if there is a valid one.
+#[must_use]
+pub fn digest_from_proto(function: DigestFunction, wire: Option<&reapi::Digest>) -> Option<Digest> {
+    Digest::parse(function, &wire?.hash, wire?.size_bytes).ok()
+}
+
+/// Parses a digest as [`Digest`] displays it.
+#[must_use]
+pub fn parse_digest_text(text: &str) -> Option<Digest> {
+    let (function, name) = DigestFunction::split_name(text);
+    let (hash, size) = name.split_once('/')?;
+    Digest::parse(function, hash, size.parse().ok()?).ok()
 }
 
 /// The digest in a Digest message as nearly all clients encode it: a hash of the right length, then
@@ -158,12 +176,6 @@ impl DigestFunction {
             Self::Sha256 => &EMPTY_SHA256,
             Self::Blake3 => &EMPTY_BLAKE3,
         }
-    }
-}
-
-impl fmt::Display for DigestFunction {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
     }
 }
 

@@ -8,10 +8,16 @@ pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// The time from 1970 to `time`; zero if that is earlier.
+#[must_use]
+pub fn since_epoch(time: SystemTime) -> Duration {
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+}
+
 /// Milliseconds from 1970 to this time; 0 if it is earlier.
 #[must_use]
 pub fn unix_millis(time: SystemTime) -> u64 {
-    millis(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+    millis(since_epoch(time))
 }
 
 /// [`unix_millis`] as protobuf messages have it.
@@ -22,8 +28,7 @@ pub fn unix_ms(time: SystemTime) -> i64 {
 
 /// Seconds from 1970 to this time; 0 if it is earlier.
 pub fn unix_seconds(time: SystemTime) -> i64 {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
+    i64::try_from(since_epoch(time).as_secs()).unwrap_or(i64::MAX)
 }
 
 /// The value of [`Clock::seconds`] at the start, so that earlier uses have a time, too.

@@ -4,11 +4,12 @@
 //! previous read. Any other read restarts from the beginning.
 
 use crate::{checksums::BlockChecksums, limits::BLOB_READ_BYTES};
+use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
-    fmt, io,
+    io,
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
 };
 use zstd::stream::raw::{Decoder, InBuffer, Operation, OutBuffer};
 
@@ -60,6 +61,8 @@ impl WaitingPlaces {
 }
 
 /// A stream in a file that is open for reading.
+#[derive(derive_more::Debug)]
+#[debug("StoredStream({size}, {length})")]
 pub struct StoredStream {
     /// Size of the content.
     size: u64,
@@ -68,15 +71,6 @@ pub struct StoredStream {
     /// Of the stream, not of its content.
     checksums: BlockChecksums,
     decoder: Arc<WaitingPlace>,
-}
-
-impl fmt::Debug for StoredStream {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StoredStream")
-            .field("size", &self.size)
-            .field("length", &self.length)
-            .finish_non_exhaustive()
-    }
 }
 
 impl StoredStream {
@@ -117,7 +111,7 @@ impl StoredStream {
         if end.is_none_or(|end| end > self.size) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let waiting = lock(&self.decoder).take().filter(|decoder| decoder.position <= position);
+        let waiting = self.decoder.lock().take().filter(|decoder| decoder.position <= position);
         let mut decoder = match waiting {
             Some(decoder) => decoder,
             None => StreamDecoder::new()?,
@@ -138,15 +132,11 @@ impl StoredStream {
 
 /// Keeps a decoder for the next read, if there is a place for it.
 fn keep_waiting(place: &Arc<WaitingPlace>, decoder: StreamDecoder) {
-    *lock(place) = Some(decoder);
-    let displaced = lock(&WAITING_PLACES).add(Arc::downgrade(place));
+    *place.lock() = Some(decoder);
+    let displaced = WAITING_PLACES.lock().add(Arc::downgrade(place));
     if let Some(place) = displaced.and_then(|place| place.upgrade()) {
-        drop(lock(&place).take());
+        drop(place.lock().take());
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Decompresses a stream from its beginning.
@@ -309,7 +299,7 @@ mod tests {
             .map(|number| open(&stored, &directory.path().join(number.to_string())))
             .collect();
         let has_decoder = |file: &&File| match file.compressed_layout() {
-            Some(CompressedLayout::Stream(stream)) => lock(&stream.decoder).is_some(),
+            Some(CompressedLayout::Stream(stream)) => stream.decoder.lock().is_some(),
             _ => false,
         };
         for start in (0..content.len()).step_by(10_000) {

@@ -25,23 +25,18 @@ pub enum SpanKind {
 }
 
 /// The value of an attribute.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::From)]
 pub enum AttributeValue {
     /// A text, cut to the limit.
     Text(String),
     /// A number.
+    #[from]
     Number(i64),
 }
 
 impl From<&str> for AttributeValue {
     fn from(text: &str) -> Self {
         Self::Text(text.chars().take(TEXT_CHARS_MAX).collect())
-    }
-}
-
-impl From<i64> for AttributeValue {
-    fn from(number: i64) -> Self {
-        Self::Number(number)
     }
 }
 

@@ -1,8 +1,6 @@
 //! The `traceparent` header, which joins the spans of several programs to one trace (W3C Trace
 //! Context, level 1).
 
-use std::fmt;
-
 /// The header with the trace and the calling span.
 pub const TRACEPARENT: &str = "traceparent";
 /// The header in which tracing systems pass data to each other. It is forwarded unchanged.
@@ -13,7 +11,9 @@ const TRACEPARENT_BYTES: usize = 55;
 const SAMPLED_FLAG: u8 = 1;
 
 /// The calling span, as the header names it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+// The text of the header.
+#[display("00-{trace_id:032x}-{span_id:016x}-{:02x}", u8::from(*sampled))]
 pub struct TraceParent {
     /// The trace; never 0.
     pub trace_id: u128,
@@ -45,14 +45,6 @@ impl TraceParent {
         let flags = u8::try_from(parse_hex(parts.next()?, 2)?).ok()?;
         let whole = fits && parts.next().is_none() && trace != 0 && span != 0;
         whole.then_some(Self { trace_id: trace, span_id: span, sampled: flags & SAMPLED_FLAG != 0 })
-    }
-}
-
-/// The text of the header.
-impl fmt::Display for TraceParent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { trace_id: trace, span_id: span, sampled } = self;
-        write!(f, "00-{trace:032x}-{span:016x}-{:02x}", u8::from(*sampled))
     }
 }
 

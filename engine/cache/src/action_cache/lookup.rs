@@ -25,11 +25,12 @@ const REVALIDATION_WAIT_MAX: Duration = Duration::from_secs(2);
 const CLUSTER_GENERATION: u64 = 1 << 62;
 
 /// A result whose blobs are all available.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, derive_more::From)]
 pub enum CompleteResult {
     /// The encoded ActionResult. It was not decoded, because its blobs were checked recently.
     Encoded(Bytes),
     /// The decoded message.
+    #[from(ActionResult)]
     Decoded(Box<ActionResult>),
 }
 
@@ -41,12 +42,6 @@ impl CompleteResult {
             Self::Encoded(bytes) => proto::bounded::decode(bytes).ok(),
             Self::Decoded(result) => Some(*result),
         }
-    }
-}
-
-impl From<ActionResult> for CompleteResult {
-    fn from(result: ActionResult) -> Self {
-        Self::Decoded(Box::new(result))
     }
 }
 

@@ -61,16 +61,12 @@ pub enum UnusableResult {
 }
 
 /// Why the blobs of a result can't be listed.
+#[derive(derive_more::From)]
 enum ListingError {
     MissingTree,
+    #[from]
     Unusable(UnusableResult),
     Store(BlobError),
-}
-
-impl From<UnusableResult> for ListingError {
-    fn from(unusable: UnusableResult) -> Self {
-        Self::Unusable(unusable)
-    }
 }
 
 impl ActionCache<'_> {

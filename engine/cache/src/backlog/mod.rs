@@ -26,7 +26,7 @@ pub use self::writer::BacklogWriter;
 
 use self::log::{BacklogLog, LogDamage};
 use base::digest::Digest;
-use std::{fmt, io, path::Path, sync::Arc, time::Duration};
+use std::{io, path::Path, sync::Arc, time::Duration};
 use store::blob::BlobError;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -37,28 +37,19 @@ use tokio::{
 const ENQUEUE_REQUESTS_MAX: usize = 1024;
 
 /// What has to be written to the upstream. Blobs sort before results.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Display)]
 pub(crate) enum BacklogItem {
     /// A blob of this node's store.
+    #[display("blob {_0}")]
     Blob(Digest),
     /// The result that this node has stored for an action.
+    #[display("result of {action} in {instance:?}")]
     ActionResult {
         /// The instance under which it is stored.
         instance: String,
         /// The action.
         action: Digest,
     },
-}
-
-impl fmt::Display for BacklogItem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Blob(digest) => write!(f, "blob {digest}"),
-            Self::ActionResult { instance, action } => {
-                write!(f, "result of {action} in {instance:?}")
-            }
-        }
-    }
 }
 
 /// The limits of a backlog.

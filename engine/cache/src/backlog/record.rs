@@ -13,6 +13,7 @@
 
 use crate::backlog::BacklogItem;
 use base::digest::{Digest, DigestFunction, HASH_BYTES};
+use bytes::Buf;
 
 /// Bytes of a segment's header.
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 16;
@@ -178,13 +179,9 @@ fn decode_digest(payload: &[u8]) -> Option<Digest> {
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    let mut number = [0; 4];
-    number.copy_from_slice(&bytes[at..at + 4]);
-    u32::from_le_bytes(number)
+    (&bytes[at..]).get_u32_le()
 }
 
 fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    let mut number = [0; 8];
-    number.copy_from_slice(&bytes[at..at + 8]);
-    u64::from_le_bytes(number)
+    (&bytes[at..]).get_u64_le()
 }

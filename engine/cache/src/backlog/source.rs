@@ -9,7 +9,6 @@ use crate::{
 };
 use async_trait::async_trait;
 use base::digest::Digest;
-use futures_util::future::BoxFuture;
 use proto::reapi::ActionResult;
 use std::{sync::Arc, time::Duration};
 use store::blob::Result;

@@ -29,7 +29,7 @@ use crate::{
 };
 use base::digest::Digest;
 use proto::node::ResultWriter;
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 use store::Store;
 
 /// Who uses a [`Cas`]. This decides which tiers it reaches, whose quota pays, and whether it leases
@@ -67,7 +67,8 @@ enum ReplicaUse {
 }
 
 /// The content-addressable storage, for one caller in one instance. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Cas({instance:?})")]
 pub struct Cas {
     pub(crate) store: Store,
     pub(crate) tiers: Arc<Tiers>,
@@ -82,12 +83,6 @@ pub struct Cas {
     waits_for_writes: bool,
     /// Stored with each record that this handle writes.
     pub(crate) writer: Option<Arc<ResultWriter>>,
-}
-
-impl fmt::Debug for Cas {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Cas").field("instance", &self.instance).finish_non_exhaustive()
-    }
 }
 
 impl Cas {

@@ -5,12 +5,10 @@
 
 use base::digest::Digest;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst},
-    },
+    sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst},
 };
 use tokio::sync::watch;
 
@@ -25,12 +23,8 @@ struct Bucket {
 }
 
 impl Bucket {
-    fn writes(&self) -> MutexGuard<'_, Writes> {
-        self.writes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn change(&self, change: impl FnOnce(&mut Writes)) {
-        let mut writes = self.writes();
+        let mut writes = self.writes.lock();
         change(&mut writes);
         self.len.store(writes.len(), SeqCst);
     }
@@ -68,7 +62,7 @@ impl PendingWrites {
     pub(super) fn end_of(&self, digests: &[Digest]) -> Option<BoxFuture<'static, ()>> {
         let mut ends = Vec::new();
         for digest in digests.iter().filter(|digest| self.bucket(digest).len.load(SeqCst) > 0) {
-            let writes = self.bucket(digest).writes();
+            let writes = self.bucket(digest).writes.lock();
             let of_blob = writes.range((*digest, 0)..=(*digest, u64::MAX));
             ends.extend(of_blob.map(|(_, ended)| ended.clone()));
         }
@@ -118,6 +112,6 @@ mod tests {
         drop(second);
         assert!(end.now_or_never().is_some());
         drop(later);
-        assert!(all.buckets.iter().all(|bucket| bucket.writes().is_empty()));
+        assert!(all.buckets.iter().all(|bucket| bucket.writes.lock().is_empty()));
     }
 }

@@ -1,18 +1,22 @@
 //! Writes of blobs whose digest is known only at their end: HTTP bodies and downloads. The content
 //! goes to a temporary file, which counts toward the limits of the store as it grows.
 
-use crate::{Cas, stored_blob::read_piece};
+use crate::{Cas, MODE_PLAIN, stored_blob::read_piece};
 use base::{
-    digest::{Digest, DigestFunction},
-    env::{Env, file_system::File},
+    checksums::BlockChecksummer,
+    digest::{Digest, DigestFunction, Hasher},
+    env::{
+        Env,
+        file_system::{File, FileSystem},
+    },
     limits::BLOB_READ_BYTES,
 };
 use bytes::Bytes;
 use futures_lite::future::block_on;
 use std::{rc::Rc, sync::Arc};
 use store::{
-    BlockingUpload, UploadWithoutDigest,
-    blob::{BlobError, Result},
+    UploadWithoutDigest,
+    blob::{BlobError, HashedFile, Result},
     disks::OpenDisk,
     shard::{TemporaryRequest, TemporarySpace},
 };
@@ -45,6 +49,10 @@ impl Reservation {
     }
 
     async fn grow_to(&mut self, size: u64) -> Result<()> {
+        let size_max = self.cas.tiers.blob_bytes_max;
+        if size > size_max {
+            return Err(BlobError::TooLarge { size, size_max });
+        }
         if size <= self.bytes.max(UNRESERVED_BYTES) {
             return Ok(());
         }
@@ -119,7 +127,9 @@ impl Spool {
 
 /// As [`Spool`], for a thread that may block.
 pub struct BlockingSpool {
-    file: BlockingUpload,
+    file: File,
+    hasher: Hasher,
+    checksums: BlockChecksummer,
     space: Reservation,
 }
 
@@ -127,38 +137,49 @@ impl BlockingSpool {
     /// Starts a blob. `declared` is its size, if the sender has announced it.
     pub fn create(cas: &Cas, function: DigestFunction, declared: Option<u64>) -> Result<Self> {
         let space = Reservation::new(cas, declared)?;
-        let file = BlockingUpload::create(&space.disk, function, cas.tiers.blob_bytes_max)?;
-        Ok(Self { file, space })
+        let file = space.disk.files().create_unnamed(space.disk.layout().root())?;
+        Ok(Self { file, hasher: Hasher::new(function), checksums: Default::default(), space })
     }
 
     /// Appends bytes.
     pub fn write(&mut self, pieces: &[Bytes]) -> Result<()> {
         let length: u64 = pieces.iter().map(|piece| piece.len() as u64).sum();
-        block_on(self.space.grow_to(self.file.size() + length))?;
-        self.file.write(pieces)
+        block_on(self.space.grow_to(self.hasher.size() + length))?;
+        self.file.write_pieces_at(pieces, self.hasher.size())?;
+        for piece in pieces {
+            self.hasher.update(piece);
+            self.checksums.update(piece);
+        }
+        Ok(())
     }
 
     /// The digest of the bytes so far.
     #[must_use]
     pub fn digest(&self) -> Digest {
-        self.file.digest()
+        self.hasher.clone().finish()
     }
 
     /// Returns the content for reading, instead of storing it.
     pub fn into_file(self) -> Result<File> {
-        Ok(self.file.finish()?.file)
+        reopen_for_reading(self.file)
     }
 
     /// Writes the blob to the CAS. This does not block, and needs a tokio runtime.
     pub async fn finish(self) -> Result<Digest> {
-        let (cas, file) = (self.space.release(), self.file.finish()?);
-        let digest = file.digest;
+        let cas = self.space.release();
+        let digest = self.hasher.finish();
+        let file = reopen_for_reading(self.file)?;
         if digest.size() > BLOB_READ_BYTES as u64 {
-            cas.put_file(file).await?;
+            cas.put_file(HashedFile { digest, checksums: self.checksums.finish(), file }).await?;
         } else {
             // The store decides where it keeps a small blob.
-            cas.put(digest, read_piece(file.file.into(), 0, digest.size() as usize).await?).await?;
+            cas.put(digest, read_piece(file.into(), 0, digest.size() as usize).await?).await?;
         }
         Ok(digest)
     }
+}
+
+fn reopen_for_reading(file: File) -> Result<File> {
+    file.set_mode(MODE_PLAIN)?;
+    Ok(FileSystem::real().reopen(&file)?)
 }

@@ -8,10 +8,7 @@ use crate::{
 use async_trait::async_trait;
 use base::digest::Digest;
 use bytes::Bytes;
-use futures_util::{
-    future::BoxFuture,
-    stream::{self, StreamExt},
-};
+use futures_util::stream::{self, StreamExt};
 use std::sync::Arc;
 use store::{Store, blob::BlobError};
 

@@ -19,7 +19,6 @@ use crate::TierHandle;
 use async_trait::async_trait;
 use base::{digest::Digest, env::clock::Clock};
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use store::{BlobUpload, blob::Result};
 
@@ -143,7 +142,7 @@ pub trait DirectCalls: Send + Sync {
     async fn read_blobs(
         &self,
         digests: &[Digest],
-        is_read: &(dyn Fn(&Digest) -> bool + Sync),
+        is_read: &(dyn Fn(Digest) -> bool + Sync),
     ) -> Vec<Option<Bytes>>;
 
     /// The blobs that no replica has.

@@ -7,7 +7,6 @@ use base::{
     trace::SpanContext,
 };
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 

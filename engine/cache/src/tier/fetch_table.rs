@@ -19,9 +19,10 @@ use base::{
     env::clock::Clock,
 };
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::{HashMap, HashSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 use store::blob::{BlobError, Result};
 use tokio::sync::watch;
@@ -85,7 +86,7 @@ impl FetchTable {
 
     fn stripe(&self, digest: &Digest) -> MutexGuard<'_, Stripe> {
         let index = usize::from(owner_of_hash(digest.hash(), THREADS_MAX as u16).0);
-        self.stripes[index].lock().unwrap_or_else(PoisonError::into_inner)
+        self.stripes[index].lock()
     }
 
     fn is_known_absent(&self, stripe: &Stripe, digest: &Digest, options: FetchOptions) -> bool {

@@ -318,7 +318,7 @@ impl TierHandle {
             return request(digests).await;
         };
         // A direct read stores nothing, so it is only for the first read of another node's blob.
-        let is_direct = |digest: &Digest| tier.keeps(digest) && !history.was_read(digest);
+        let is_direct = |digest: Digest| tier.keeps(&digest) && !history.was_read(&digest);
         let read = direct_calls.read_blobs(&digests, &is_direct).await;
         let mut others = Vec::new();
         for (digest, blob) in digests.into_iter().zip(&read) {

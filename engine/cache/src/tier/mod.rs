@@ -21,7 +21,7 @@ mod read_history;
 use async_trait::async_trait;
 use base::digest::{Digest, DigestFunction};
 use bytes::Bytes;
-use futures_util::{future::BoxFuture, stream::BoxStream};
+use futures_util::stream::BoxStream;
 use proto::reapi::ActionResult;
 use std::time::Duration;
 use store::blob::BlobError;

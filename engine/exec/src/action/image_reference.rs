@@ -1,7 +1,5 @@
 //! Names of images in registries, such as `registry.example/team/tools:1@sha256:…`.
 
-use std::fmt;
-
 /// The registry of names that have none.
 pub const DEFAULT_REGISTRY: &str = "docker.io";
 /// Other names of Docker Hub. Only the first one serves the registry API for certain.
@@ -15,7 +13,9 @@ const NAME_BYTES_MAX: usize = 500;
 pub const DIGEST_ALGORITHM: &str = "sha256:";
 
 /// An image in a registry.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+// The canonical name, which is the same for all spellings.
+#[display("{registry}/{repository}{}{version}", if self.has_digest() { '@' } else { ':' })]
 pub struct ImageReference {
     /// The canonical name of its registry.
     pub registry: String,
@@ -70,14 +70,6 @@ impl ImageReference {
         }
         let rest = self.repository.strip_prefix(path)?;
         (path.is_empty() || rest.is_empty() || rest.starts_with('/')).then_some(path.len())
-    }
-}
-
-/// The canonical name, which is the same for all spellings.
-impl fmt::Display for ImageReference {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let separator = if self.has_digest() { '@' } else { ':' };
-        write!(formatter, "{}/{}{separator}{}", self.registry, self.repository, self.version)
     }
 }
 

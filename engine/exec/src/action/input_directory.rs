@@ -10,7 +10,8 @@ use crate::{
 };
 use base::digest::{Digest, DigestFunction, decode_plain_digest};
 use compact_str::CompactString;
-use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use proto::message_fields::MessageFields;
+use std::error::Error;
 
 /// The node property with which Bazel marks the files that a persistent worker is made of.
 const TOOL_PROPERTY: &[u8] = b"bazel_tool_input";
@@ -36,11 +37,13 @@ pub(crate) fn decode_directory(
     entries_left: &mut u64,
 ) -> Result<Vec<(CompactString, DirectoryEntry)>, ExecError> {
     check_message_size(&digest)?;
-    let invalid =
-        |why| ExecError::Invalid(format!("blob {digest} is not a valid Directory: {why}"));
-    let (mut fields, function) = (encoded, digest.function());
+    let invalid = |why: Box<dyn Error>| {
+        ExecError::Invalid(format!("blob {digest} is not a valid Directory: {why}"))
+    };
+    let function = digest.function();
     let mut entries = Vec::with_capacity(encoded.len() / ENTRY_BYTES_MIN);
-    while let Some((number, value)) = next_field(&mut fields).map_err(invalid)? {
+    for field in MessageFields::new(encoded) {
+        let (number, value) = field.map_err(|why| invalid(why.into()))?;
         let decode = match number {
             1 => decode_file,
             2 => decode_subdirectory,
@@ -50,8 +53,11 @@ pub(crate) fn decode_directory(
         *entries_left = entries_left.checked_sub(1).ok_or_else(|| {
             ExecError::TooLarge(format!("blob {digest}: the input root has too many entries"))
         })?;
-        let (name, entry) =
-            value.bytes().and_then(|node| decode(function, node)).map_err(invalid)?;
+        let (name, entry) = value
+            .bytes()
+            .map_err(Box::from)
+            .and_then(|node| decode(function, node))
+            .map_err(invalid)?;
         check_name(name)?;
         entries.push((CompactString::new(name), entry));
     }
@@ -68,74 +74,16 @@ pub(crate) fn decode_directory(
 }
 
 /// The error says what is wrong with the message.
-type Decoded<T> = Result<T, String>;
+type Decoded<T> = Result<T, Box<dyn Error>>;
 
-/// The value of a protobuf field.
-#[derive(Clone, Copy)]
-enum Value<'a> {
-    Varint(u64),
-    Bytes(&'a [u8]),
-    Other,
-}
-
-impl<'a> Value<'a> {
-    fn varint(self) -> Decoded<u64> {
-        if let Self::Varint(value) = self { Ok(value) } else { Err("wrong wire type".to_owned()) }
-    }
-
-    fn bytes(self) -> Decoded<&'a [u8]> {
-        if let Self::Bytes(bytes) = self { Ok(bytes) } else { Err("wrong wire type".to_owned()) }
-    }
-
-    #[inline]
-    fn text(self) -> Decoded<&'a str> {
-        str::from_utf8(self.bytes()?).map_err(|_| "a string is not UTF-8".to_owned())
-    }
-}
-
-/// Takes the first field of a message, with its number.
-#[inline(always)]
-fn next_field<'a>(fields: &mut &'a [u8]) -> Decoded<Option<(u32, Value<'a>)>> {
-    if fields.is_empty() {
-        return Ok(None);
-    }
-    // Nearly all fields are a key of one byte, and fewer than 128 bytes.
-    if let [key @ 8..0x80, length @ ..0x80, rest @ ..] = *fields
-        && key & 7 == WireType::LengthDelimited as u8
-        && let Some((bytes, rest)) = rest.split_at_checked(usize::from(*length))
-    {
-        *fields = rest;
-        return Ok(Some((u32::from(key >> 3), Value::Bytes(bytes))));
-    }
-    decode_field(fields).map(Some)
-}
-
-#[inline(never)]
-fn decode_field<'a>(fields: &mut &'a [u8]) -> Decoded<(u32, Value<'a>)> {
-    let describe = |error: prost::DecodeError| error.to_string();
-    let (number, wire_type) = decode_key(fields).map_err(describe)?;
-    let value = match wire_type {
-        WireType::Varint => Value::Varint(decode_varint(fields).map_err(describe)?),
-        WireType::LengthDelimited => {
-            let length = decode_varint(fields).map_err(describe)?;
-            let bytes = usize::try_from(length).ok().and_then(|length| fields.split_off(..length));
-            Value::Bytes(bytes.ok_or("a field is truncated")?)
-        }
-        _ => {
-            skip_field(wire_type, number, fields, DecodeContext::default()).map_err(describe)?;
-            Value::Other
-        }
-    };
-    Ok((number, value))
-}
-
-fn decode_file(function: DigestFunction, mut node: &[u8]) -> Decoded<(&str, DirectoryEntry)> {
+fn decode_file(function: DigestFunction, node: &[u8]) -> Decoded<(&str, DirectoryEntry)> {
     let (mut name, mut digest, mut is_executable, mut is_tool) = ("", None, false, false);
-    while let Some((number, value)) = next_field(&mut node)? {
+    for field in MessageFields::new(node) {
+        let (number, value) = field?;
         match number {
             1 => name = value.text()?,
             2 => digest = Some(value.bytes()?),
-            4 => is_executable = value.varint()? != 0,
+            4 => is_executable = value.flag()?,
             6 => is_tool |= has_tool_property(value.bytes()?)?,
             _ => {}
         }
@@ -144,12 +92,10 @@ fn decode_file(function: DigestFunction, mut node: &[u8]) -> Decoded<(&str, Dire
     Ok((name, DirectoryEntry::File(InputFile { digest, is_executable, is_tool })))
 }
 
-fn decode_subdirectory(
-    function: DigestFunction,
-    mut node: &[u8],
-) -> Decoded<(&str, DirectoryEntry)> {
+fn decode_subdirectory(function: DigestFunction, node: &[u8]) -> Decoded<(&str, DirectoryEntry)> {
     let (mut name, mut digest) = ("", None);
-    while let Some((number, value)) = next_field(&mut node)? {
+    for field in MessageFields::new(node) {
+        let (number, value) = field?;
         match number {
             1 => name = value.text()?,
             2 => digest = Some(value.bytes()?),
@@ -160,9 +106,10 @@ fn decode_subdirectory(
     Ok((name, DirectoryEntry::Directory(digest)))
 }
 
-fn decode_symlink(_: DigestFunction, mut node: &[u8]) -> Decoded<(&str, DirectoryEntry)> {
+fn decode_symlink(_: DigestFunction, node: &[u8]) -> Decoded<(&str, DirectoryEntry)> {
     let (mut name, mut target) = ("", "");
-    while let Some((number, value)) = next_field(&mut node)? {
+    for field in MessageFields::new(node) {
+        let (number, value) = field?;
         match number {
             1 => name = value.text()?,
             2 => target = value.text()?,
@@ -171,33 +118,36 @@ fn decode_symlink(_: DigestFunction, mut node: &[u8]) -> Decoded<(&str, Director
     }
     if target.len() > TARGET_BYTES_MAX || target.contains('\0') {
         let name: String = name.chars().take(80).collect();
-        return Err(format!("input symlink {name:?} has an invalid target"));
+        return Err(format!("input symlink {name:?} has an invalid target").into());
     }
     // Bazel writes `.` as an empty target.
     Ok((name, DirectoryEntry::Symlink(if target.is_empty() { "." } else { target }.to_owned())))
 }
 
 fn decode_digest(function: DigestFunction, message: Option<&[u8]>) -> Decoded<Digest> {
-    let (mut fields, mut hash, mut size) = (message.ok_or("the digest is missing")?, &[][..], 0);
+    let (fields, mut hash, mut size) = (message.ok_or("the digest is missing")?, &[][..], 0);
     if let Some(digest) = decode_plain_digest(fields, function) {
         return Ok(digest);
     }
-    while let Some((number, value)) = next_field(&mut fields)? {
+    for field in MessageFields::new(fields) {
+        let (number, value) = field?;
         match number {
             1 => hash = value.bytes()?,
-            2 => size = value.varint()?.cast_signed(),
+            2 => size = value.signed()?,
             _ => {}
         }
     }
-    Digest::parse(function, &String::from_utf8_lossy(hash), size).map_err(|why| why.to_string())
+    Ok(Digest::parse(function, &String::from_utf8_lossy(hash), size)?)
 }
 
 /// Reads a NodeProperties message.
-fn has_tool_property(mut properties: &[u8]) -> Decoded<bool> {
+fn has_tool_property(properties: &[u8]) -> Decoded<bool> {
     let mut is_tool = false;
-    while let Some((number, value)) = next_field(&mut properties)? {
-        let mut property = if number == 1 { value.bytes()? } else { &[] };
-        while let Some((number, value)) = next_field(&mut property)? {
+    for field in MessageFields::new(properties) {
+        let (number, value) = field?;
+        let property = if number == 1 { value.bytes()? } else { &[] };
+        for field in MessageFields::new(property) {
+            let (number, value) = field?;
             is_tool |= number == 1 && value.bytes()? == TOOL_PROPERTY;
         }
     }

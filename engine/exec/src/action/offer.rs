@@ -28,7 +28,7 @@ pub(crate) const POOL_PROPERTY: &str = "pool";
 /// Its spellings. An operator may declare any of them.
 const POOL_PROPERTIES: [&str; 3] = [POOL_PROPERTY, "Pool", "choose-queue"];
 /// The pool of an action that names none.
-pub(crate) const DEFAULT_POOL: &str = "default";
+pub const DEFAULT_POOL: &str = "default";
 /// Images that the description of an offer names.
 const DESCRIBED_IMAGES_MAX: usize = 3;
 

@@ -8,12 +8,13 @@
 
 use cache::{Cas, StoreLayout};
 use futures_lite::future::block_on;
+use parking_lot::Mutex;
 use rustix::{
     fd::OwnedFd,
     fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags},
     io::Errno,
 };
-use std::{io, mem::MaybeUninit, path::PathBuf, sync::Mutex};
+use std::{io, mem::MaybeUninit, path::PathBuf};
 
 /// Room for the events of one read, a few dozen.
 const EVENT_BYTES: usize = 4096;
@@ -45,7 +46,7 @@ impl ChangedFiles {
 
     /// Has the store verify the files that somebody has written to since the last call.
     pub(crate) fn verify(&self, store: &Cas) {
-        let events = self.events.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let events = self.events.lock();
         let mut buffer = [MaybeUninit::uninit(); EVENT_BYTES];
         let mut reader = Reader::new(&*events, &mut buffer);
         loop {
@@ -83,7 +84,7 @@ mod tests {
     /// Whether there are events.
     fn has_events(files: &ChangedFiles) -> bool {
         let mut buffer = [MaybeUninit::uninit(); EVENT_BYTES];
-        Reader::new(&*files.events.lock().unwrap(), &mut buffer).next().is_ok()
+        Reader::new(&*files.events.lock(), &mut buffer).next().is_ok()
     }
 
     #[test]

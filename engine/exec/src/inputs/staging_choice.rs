@@ -2,11 +2,9 @@
 
 use crate::action::prepare::PreparedAction;
 use foldhash::HashMap;
+use parking_lot::Mutex;
 use sandbox::OverlaySupport;
-use std::{
-    sync::{LazyLock, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::LazyLock, time::Duration};
 
 /// Commands that are remembered. Forgetting one only costs another rerun.
 const COMMANDS_MAX: usize = 8192;
@@ -55,7 +53,7 @@ impl LearnedStaging {
         let has_effects = action.network
             || !action.secrets.is_empty()
             || action.devices.properties.contains(&true);
-        let rerun = self.lock().get(&command_key(action)).copied();
+        let rerun = self.0.lock().get(&command_key(action)).copied();
         let changes_inputs = rerun.is_some_and(|time| now < time + REMEMBERED_FOR);
         // The kernel refuses an overlay as the upper layer of one that the action mounts.
         match has_effects || changes_inputs || mode.namespaces {
@@ -66,17 +64,13 @@ impl LearnedStaging {
 
     /// Notes a rerun. It also applies to the same command with other inputs.
     pub(crate) fn remember(&self, action: &PreparedAction, now: Duration) {
-        let mut commands = self.lock();
+        let mut commands = self.0.lock();
         if commands.len() == COMMANDS_MAX
             && let Some((&oldest, _)) = commands.iter().min_by_key(|(_, time)| **time)
         {
             commands.remove(&oldest);
         }
         commands.insert(command_key(action), now);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Duration>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -11,17 +11,12 @@ use base::{
     checksums::BlockChecksums,
     digest::{Digest, DigestFunction},
 };
+use parking_lot::Mutex;
 use rustix::{
     fd::{AsFd, OwnedFd},
     fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags},
 };
-use std::{
-    collections::HashMap,
-    fs::File,
-    num::NonZero,
-    sync::{Mutex, PoisonError},
-    thread,
-};
+use std::{collections::HashMap, fs::File, num::NonZero, thread};
 
 /// Smaller files are hashed in less time than it takes to start a thread.
 pub(crate) const LARGE_FILE_BYTES_MIN: u64 = 1 << 20;
@@ -60,7 +55,7 @@ impl OutputCollector<'_> {
         let threads = thread::available_parallelism().map_or(1, NonZero::get).min(files.len());
         let (function, cancel) = (self.function, self.cancel);
         let files = Mutex::new(files.into_iter());
-        let next_file = || files.lock().unwrap_or_else(PoisonError::into_inner).next();
+        let next_file = || files.lock().next();
         let hash_files = || {
             let mut hashed = HashedFiles::new();
             while let Some((path, _)) = next_file() {

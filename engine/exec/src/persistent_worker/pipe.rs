@@ -3,6 +3,7 @@
 
 use crate::action::persistent_worker_request::WorkerProtocol;
 use base::env::clock::Clock;
+use parking_lot::{Mutex, MutexGuard};
 use proto::worker::{WorkRequest, WorkResponse};
 use rustix::{
     event::{EventfdFlags, PollFd, PollFlags, Timespec, poll},
@@ -13,7 +14,7 @@ use rustix::{
 use std::{
     collections::HashMap,
     io::{self, PipeReader, PipeWriter, Read},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -190,7 +191,7 @@ impl WorkerPipe {
         mut bytes: &[u8],
         wait: impl Fn((BorrowedFd<'_>, PollFlags)) -> Result<WaitResult, RequestError>,
     ) -> Result<WaitResult, RequestError> {
-        let stdin = self.stdin.lock().unwrap_or_else(PoisonError::into_inner);
+        let stdin = self.stdin.lock();
         while !bytes.is_empty() {
             match rustix::io::write(&*stdin, bytes) {
                 Ok(written) => bytes = &bytes[written..],
@@ -265,7 +266,7 @@ impl WorkerPipe {
 
 impl PendingRequests {
     fn lock(&self) -> MutexGuard<'_, PendingState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn add(&self, id: i32, pending_request: PendingRequest) -> Result<(), RequestError> {

@@ -6,9 +6,10 @@ use crate::persistent_worker::{
     process::{ProcessSlot, WorkerProcess},
 };
 use base::{digest::Digest, env::clock::Clock};
+use parking_lot::Mutex;
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -84,7 +85,7 @@ pub(crate) struct SlotNumber {
 
 impl Drop for SlotNumber {
     fn drop(&mut self) {
-        self.slot_numbers.0.lock().unwrap_or_else(PoisonError::into_inner).push(self.number);
+        self.slot_numbers.0.lock().push(self.number);
     }
 }
 
@@ -124,19 +125,11 @@ impl PersistentWorkerPool {
         }))
     }
 
-    fn processes(&self) -> MutexGuard<'_, Vec<PooledProcess>> {
-        self.processes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn failed_starts(&self) -> MutexGuard<'_, FailedStarts> {
-        self.failed_starts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Counts a successful action of a worker, and returns how many it had run before.
     pub(crate) fn record_success(&self, process: &WorkerProcess) -> u64 {
         let before = process.actions_done.fetch_add(1, Ordering::Relaxed);
         if before == 0 {
-            self.failed_starts().clear(&process.key);
+            self.failed_starts.lock().clear(&process.key);
         }
         before
     }
@@ -145,7 +138,7 @@ impl PersistentWorkerPool {
     pub(crate) fn record_failure(&self, process: &WorkerProcess) {
         if process.actions_done.load(Ordering::Relaxed) == 0
             && !process.has_failed.swap(true, Ordering::Relaxed)
-            && self.failed_starts().record(process.key, self.clock.now())
+            && self.failed_starts.lock().record(process.key, self.clock.now())
         {
             tracing::warn!(
                 program = ?process.program,
@@ -160,11 +153,11 @@ impl PersistentWorkerPool {
     /// Finds a worker with this key, the last used one first. If the pool is full, an idle worker
     /// with another key is ended.
     pub(crate) fn claim(&self, key: &Digest, is_multiplex: bool, generation: u64) -> WorkerClaim {
-        let is_suspended = self.failed_starts().is_suspended(key, self.clock.now());
+        let is_suspended = self.failed_starts.lock().is_suspended(key, self.clock.now());
         loop {
             let removed;
             {
-                let mut processes = self.processes();
+                let mut processes = self.processes.lock();
                 let is_free = |worker: &PooledProcess| {
                     !worker.free_slots.is_empty()
                         || (is_multiplex && worker.busy_slots < PROCESS_SLOTS_MAX)
@@ -197,7 +190,7 @@ impl PersistentWorkerPool {
     }
 
     fn take_slot_number(&self) -> Option<SlotNumber> {
-        let number = self.slot_numbers.0.lock().unwrap_or_else(PoisonError::into_inner).pop()?;
+        let number = self.slot_numbers.0.lock().pop()?;
         Some(SlotNumber { number, slot_numbers: self.slot_numbers.clone() })
     }
 
@@ -205,7 +198,7 @@ impl PersistentWorkerPool {
     pub(crate) fn add_process(&self, process: Arc<WorkerProcess>) {
         self.counters.started.fetch_add(1, Ordering::Relaxed);
         let (free_slots, last_used) = (Vec::new(), self.clock.now());
-        self.processes().push(PooledProcess { process, free_slots, busy_slots: 1, last_used });
+        self.processes.lock().push(PooledProcess { process, free_slots, busy_slots: 1, last_used });
     }
 
     /// Takes a slot back. A worker that is not `reusable` is ended.
@@ -217,7 +210,7 @@ impl PersistentWorkerPool {
     ) {
         let removed;
         {
-            let mut workers = self.processes();
+            let mut workers = self.processes.lock();
             let index = workers.iter().position(|worker| Arc::ptr_eq(&worker.process, process));
             let Some(index) = index else { return };
             let worker = &mut workers[index];
@@ -245,7 +238,7 @@ impl PersistentWorkerPool {
             worker.busy_slots == 0
                 && (idle >= self.config.idle || !process.is_usable(process.generation))
         };
-        let removed: Vec<PooledProcess> = self.processes().extract_if(.., is_over).collect();
+        let removed: Vec<PooledProcess> = self.processes.lock().extract_if(.., is_over).collect();
         drop(removed);
     }
 
@@ -253,7 +246,7 @@ impl PersistentWorkerPool {
     pub(crate) fn counts(&self) -> PersistentWorkerCounts {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
         PersistentWorkerCounts {
-            running: self.processes().len() as u64,
+            running: self.processes.lock().len() as u64,
             started: read(&self.counters.started),
             failed: read(&self.counters.failed),
             done: read(&self.counters.done),

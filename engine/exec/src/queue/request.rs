@@ -1,10 +1,7 @@
 //! Requests to the scheduler loop: from clients, and the reports of workers and peers.
 
-use crate::{
-    queue::{
-        history::EndedActionCounts, scheduler::SchedulerCounts, scheduler_loop::SchedulerLoop,
-    },
-    run::live_output::{OutputRange, OutputStream},
+use crate::queue::{
+    history::EndedActionCounts, scheduler::SchedulerCounts, scheduler_loop::SchedulerLoop,
 };
 use std::time::Duration;
 
@@ -34,13 +31,4 @@ pub struct ExecuteCall {
     pub waited: Duration,
     /// For how long after its call the client would retry if this node stopped; `None` = always.
     pub retries_for: Option<Duration>,
-}
-
-/// Which part of which operation's output a client wants to read.
-pub(crate) struct OutputRequest {
-    pub(crate) operation: String,
-    /// Has to be the operation's instance.
-    pub(crate) instance: String,
-    pub(crate) stream: OutputStream,
-    pub(crate) range: OutputRange,
 }

@@ -38,7 +38,6 @@ use sandbox::{
 use std::{
     fs::File,
     io,
-    ops::Deref,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -137,7 +136,9 @@ pub(crate) struct NodeContext {
 }
 
 /// The same for the workers of one disk.
+#[derive(derive_more::Deref)]
 pub(crate) struct WorkerContext {
+    #[deref(forward)]
     pub(crate) node: Arc<NodeContext>,
     pub(crate) disks: Arc<DiskSet>,
     /// The position of its own disk among those.
@@ -151,14 +152,6 @@ pub(crate) struct WorkerContext {
     /// `None` with [`InputSharing::Off`].
     pub(crate) input_cache: Option<InputCache>,
     pub(crate) disk_watch: Arc<DiskWatch>,
-}
-
-impl Deref for WorkerContext {
-    type Target = NodeContext;
-
-    fn deref(&self) -> &NodeContext {
-        &self.node
-    }
 }
 
 impl WorkerContext {

@@ -3,10 +3,8 @@
 //! It stays within one NUMA node, unless it would have to share CPUs there that are free elsewhere.
 
 use base::cpu_placement::Topology;
-use std::{
-    collections::BTreeSet,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
 
 /// The CPUs for actions, and how much of each one running actions have reserved.
 #[derive(Debug)]
@@ -45,7 +43,7 @@ impl CpuPool {
         if visible_millis == 0 {
             return taken;
         }
-        let mut cpus = self.lock();
+        let mut cpus = self.0.lock();
         let count =
             usize::try_from(visible_millis.div_ceil(1000)).unwrap_or(usize::MAX).min(cpus.len());
         taken.millis_each = reserved_millis / count.max(1) as u64;
@@ -73,13 +71,9 @@ impl CpuPool {
         if numbers.is_empty() {
             return;
         }
-        for cpu in self.lock().iter_mut().filter(|cpu| numbers.contains(&cpu.number)) {
+        for cpu in self.0.lock().iter_mut().filter(|cpu| numbers.contains(&cpu.number)) {
             cpu.reserved_millis = change(cpu.reserved_millis);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Cpu>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -131,7 +125,7 @@ mod tests {
         assert_eq!(pool.take(1000, 1000).numbers, [2]);
         assert_eq!(pool.take(9000, 1000).numbers.len(), 4);
         drop((two, halves));
-        assert!(pool.lock().iter().all(|cpu| cpu.reserved_millis == 0));
+        assert!(pool.0.lock().iter().all(|cpu| cpu.reserved_millis == 0));
         assert_ne!(pool.take(1000, 0).numbers, pool.take(1000, 0).numbers);
     }
 }

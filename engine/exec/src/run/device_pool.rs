@@ -4,10 +4,8 @@ use crate::{
     ExecError,
     action::devices::{OfferedDevices, RequestedDevices},
 };
-use std::{
-    path::PathBuf,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use parking_lot::Mutex;
+use std::path::PathBuf;
 
 /// The devices that actions may own.
 pub(crate) struct DevicePool {
@@ -40,7 +38,7 @@ impl DevicePool {
         if requested.is_empty() {
             return Ok(ActionDevices { pool: self, owned: Vec::new(), paths: Vec::new() });
         }
-        let mut free = self.free();
+        let mut free = self.free.lock();
         if free.iter().enumerate().any(|(at, free)| free.len() < requested.owned.of_property(at)) {
             return Err(ExecError::WorkerFailed("a device is in use by another action".to_owned()));
         }
@@ -58,10 +56,6 @@ impl DevicePool {
         paths.dedup();
         Ok(ActionDevices { pool: self, owned, paths })
     }
-
-    fn free(&self) -> MutexGuard<'_, Vec<Vec<PathBuf>>> {
-        self.free.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for ActionDevices<'_> {
@@ -69,7 +63,7 @@ impl Drop for ActionDevices<'_> {
         if self.owned.is_empty() {
             return;
         }
-        let mut free = self.pool.free();
+        let mut free = self.pool.free.lock();
         self.owned.drain(..).for_each(|(at, path)| free[at].push(path));
     }
 }

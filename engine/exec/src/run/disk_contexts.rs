@@ -18,9 +18,10 @@ use crate::{
     },
 };
 use cache::{DiskCheck, Disks, OpenDisk};
+use parking_lot::Mutex;
 use std::{
     io,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -76,13 +77,9 @@ impl DiskContexts {
         Self { node: Arc::new(node), disks, disk_max, input_cache, current, threads }
     }
 
-    fn lock(&self) -> MutexGuard<'_, (u64, Generation)> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The number and the contexts of the current generation. Lets go of an earlier one.
     fn current(&self) -> (u64, Generation) {
-        let mut current = self.lock();
+        let mut current = self.current.lock();
         let number = self.disks.current().generation;
         if current.0 != number || current.1.get().is_some_and(Result::is_err) {
             let (_, earlier) = std::mem::replace(&mut *current, (number, Generation::default()));
@@ -169,7 +166,7 @@ impl DiskContexts {
                 disk_watch,
             }));
         }
-        *self.threads.lock().unwrap_or_else(PoisonError::into_inner) = threads;
+        *self.threads.lock() = threads;
         Ok(contexts)
     }
 

@@ -2,11 +2,8 @@
 //! crossbeam-channel first spins and yields, after each short action, on the CPU that the next one
 //! needs.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use parking_lot::{Condvar, Mutex};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 /// Creates a queue with room for `jobs_max` jobs.
 pub(crate) fn job_queue<T>(jobs_max: usize) -> (JobSender<T>, JobReceiver<T>) {
@@ -41,19 +38,13 @@ pub(crate) enum NoJob {
     Closed,
 }
 
-impl<T> JobQueue<T> {
-    fn state(&self) -> MutexGuard<'_, QueueState<T>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl<T> JobSender<T> {
     /// Adds a job.
     ///
     /// # Errors
     /// Gives the job back if the queue is full, or has no receiver.
     pub(crate) fn try_send(&self, job: T) -> Result<(), T> {
-        let mut state = self.0.state();
+        let mut state = self.0.state.lock();
         if state.receivers == 0 || state.jobs.len() >= self.0.jobs_max {
             return Err(job);
         }
@@ -66,7 +57,7 @@ impl<T> JobSender<T> {
 
 impl<T> Drop for JobSender<T> {
     fn drop(&mut self) {
-        self.0.state().has_sender = false;
+        self.0.state.lock().has_sender = false;
         self.0.changed.notify_all();
     }
 }
@@ -76,16 +67,8 @@ impl<T> JobReceiver<T> {
     pub(crate) fn receive(&self, time_max: Option<Duration>) -> Result<T, NoJob> {
         let queue = &*self.0;
         let is_waiting = |state: &mut QueueState<T>| state.jobs.is_empty() && state.has_sender;
-        let state = queue.state();
-        let mut state = match time_max {
-            None => {
-                queue.changed.wait_while(state, is_waiting).unwrap_or_else(PoisonError::into_inner)
-            }
-            Some(time_max) => {
-                let waited = queue.changed.wait_timeout_while(state, time_max, is_waiting);
-                waited.unwrap_or_else(PoisonError::into_inner).0
-            }
-        };
+        let mut state = queue.state.lock();
+        queue.changed.wait_while_for(&mut state, is_waiting, time_max.unwrap_or(Duration::MAX));
         match state.jobs.pop_front() {
             Some(job) => Ok(job),
             None if state.has_sender => Err(NoJob::TimedOut),
@@ -96,14 +79,14 @@ impl<T> JobReceiver<T> {
 
 impl<T> Clone for JobReceiver<T> {
     fn clone(&self) -> Self {
-        self.0.state().receivers += 1;
+        self.0.state.lock().receivers += 1;
         Self(self.0.clone())
     }
 }
 
 impl<T> Drop for JobReceiver<T> {
     fn drop(&mut self) {
-        self.0.state().receivers -= 1;
+        self.0.state.lock().receivers -= 1;
     }
 }
 

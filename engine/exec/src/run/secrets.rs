@@ -8,7 +8,6 @@ use crate::ExecError;
 use memchr::memmem;
 use rustix::fs::{Mode, OFlags};
 use std::{
-    fmt,
     fs::File,
     io::{self, Read},
     os::unix::fs::FileExt,
@@ -24,17 +23,13 @@ const MASKED_LINE_BYTES_MIN: usize = 16;
 const SEARCH_BYTES: usize = 1 << 20;
 const MASK: u8 = b'*';
 
+#[derive(derive_more::Debug)]
+#[debug("{:?}", Vec::from_iter(secrets.iter().map(|(name, _)| name)))]
 pub(crate) struct SecretValues {
     /// Names and values.
     secrets: Vec<(String, String)>,
     /// The values, their long lines, and both as messages quote them.
     masked_texts: Vec<String>,
-}
-
-impl fmt::Debug for SecretValues {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_list().entries(self.secrets.iter().map(|(name, _)| name)).finish()
-    }
 }
 
 impl SecretValues {

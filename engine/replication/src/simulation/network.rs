@@ -13,10 +13,7 @@ use cache::{
         ResultKey, SourceQuery,
     },
 };
-use futures_util::{
-    future::BoxFuture,
-    stream::{self, StreamExt, TryStreamExt},
-};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use proto::reapi::ActionResult;
 use std::{
     collections::{BTreeMap, BTreeSet},

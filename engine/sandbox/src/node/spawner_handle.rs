@@ -22,7 +22,6 @@ use crate::{
     node::{reserved_sandbox::ReservedSandbox, sandboxed_process::SandboxedProcess},
     sandbox_step::{SandboxStep, StepFailure},
     spec::SandboxSpec,
-    sys,
 };
 
 /// How long the spawner may take to start. The node sees at once if it ends instead.
@@ -241,7 +240,7 @@ impl SpawnerProcess {
         let mut command = Command::new(program);
         command.arg(crate::SPAWNER_ARGUMENT).env_clear();
         command.stdin(Stdio::from(spawner_end)).stdout(Stdio::null());
-        let child = sys::without_huge_pages(|| command.spawn()).map_err(SpawnError::Start)?;
+        let child = command.spawn().map_err(SpawnError::Start)?;
         let process = SpawnerProcess { control_socket: Some(own_end), child };
         process.wait_until_ready()?;
         Ok(process)

@@ -149,6 +149,8 @@ impl SpawnerServer {
     fn start() -> io::Result<SpawnerServer> {
         // Fails only if this process already leads a process group.
         let _ = rustix::process::setsid();
+        // Huge pages make sparsely used memory larger, and every fork copies its page tables.
+        sys::forbid_huge_pages();
         sys::close_range(3, u32::MAX)?;
         privileges::restrict_spawner()?;
         // Each worker slot needs about fifteen descriptors. Actions get their own limit.

@@ -4,7 +4,6 @@
 pub(crate) mod blob_reader;
 pub mod blob_upload;
 pub(crate) mod blocking_reader;
-pub(crate) mod blocking_upload;
 pub(crate) mod cache_fill;
 pub(crate) mod compressed_reader;
 pub(crate) mod compressed_upload;

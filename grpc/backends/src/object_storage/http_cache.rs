@@ -29,11 +29,7 @@ use cache::{
     BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
     action_cache::result_key, completion_time, transfer_time,
 };
-use futures_util::{
-    StreamExt, TryFutureExt, TryStreamExt,
-    future::{BoxFuture, ready},
-    stream,
-};
+use futures_util::{StreamExt, TryFutureExt, TryStreamExt, future::ready, stream};
 use http::{
     HeaderMap, HeaderValue, Method, StatusCode,
     header::{CONTENT_LENGTH, RANGE},

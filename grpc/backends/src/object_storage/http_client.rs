@@ -28,11 +28,8 @@ use object_store::{
         HttpResponseBody, HttpService,
     },
 };
-use std::{
-    error::Error,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use parking_lot::{Mutex, MutexGuard};
+use std::{error::Error, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Bytes of a body that are passed on at a time: few enough to see that a slow connection moves.
@@ -339,7 +336,7 @@ impl UploadProgress {
     }
 
     fn lock(&self) -> MutexGuard<'_, SentBytes> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

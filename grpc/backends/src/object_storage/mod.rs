@@ -32,7 +32,6 @@ use cache::{
 };
 use futures_util::{
     StreamExt, TryStreamExt,
-    future::BoxFuture,
     stream::{self, BoxStream, FuturesUnordered},
 };
 use object_store::{

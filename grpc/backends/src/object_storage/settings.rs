@@ -9,7 +9,7 @@ use object_store::{
     gcp::GoogleCloudStorageBuilder, http::HttpBuilder, local::LocalFileSystem, path::Path,
 };
 use reqwest::Url;
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 /// An option of `http` and `https`: the value of the header of that name. All other options are
 /// those of the library.
@@ -19,7 +19,8 @@ const AUTHORIZATION_OPTION: &str = "authorization";
 const SECRET_CHARS_MIN: usize = 6;
 
 /// Which object store to use, and how.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("{} {:?}", redact_url(url), Vec::from_iter(options.iter().map(|(name, _)| name)))]
 pub(crate) struct ObjectStorageSettings {
     /// `s3://bucket/prefix`, `gs://…`, `az://…`, `file:///directory`, `http(s)://host/prefix`.
     pub url: String,
@@ -47,19 +48,6 @@ impl ObjectStorageSettings {
             response: self.request_timeout,
             idle: self.idle_timeout,
         }
-    }
-}
-
-impl fmt::Debug for ObjectStorageSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ObjectSettings")
-            .field("url", &redact_url(&self.url))
-            .field("options", &self.options.iter().map(|(key, _)| key).collect::<Vec<_>>())
-            .field("concurrency", &self.concurrency)
-            .field("connect_timeout", &self.connect_timeout)
-            .field("request_timeout", &self.request_timeout)
-            .field("idle_timeout", &self.idle_timeout)
-            .finish_non_exhaustive()
     }
 }
 

@@ -7,12 +7,12 @@ use net::protocol::{
     encoded_message::{
         EncodedMessage, MessageWriter, bytes_len, digest_len, field_len, number_len, separate_bytes,
     },
-    message_fields::{InvalidMessage, MessageFields},
     packed_digests::pack_digests,
     reapi::{SentDigest, digest_function_to_proto, digest_to_proto},
 };
 use proto::{
     bounded,
+    message_fields::{InvalidMessage, MessageFields},
     node::{FindBlobsRequest, FindBlobsResponse, GetResultCopiesRequest, GetResultCopiesResponse},
     reapi::{BatchReadBlobsRequest, BatchReadBlobsResponse},
 };

@@ -1,7 +1,7 @@
 //! Decides what a peer's answer to a forwarded action means: the action has ended, it returns to
 //! the queue, or the peer never accepted it. A failure of the peer is no failure of the action.
 
-use base::digest::{Digest, DigestFunction};
+use base::digest::{Digest, parse_digest_text};
 use exec::{ExecError, ExecuteOutcome, ForwardedActionEnd};
 use net::protocol::error_status::{self, MESSAGE_SEPARATOR};
 use prost::Message;
@@ -86,12 +86,8 @@ pub(crate) fn end_of_response(response: ExecuteResponse) -> ForwardedActionEnd {
 /// The blobs that a status reports as missing; `None` where it reports something else.
 fn missing_blobs(status: &rpc::Status) -> Option<Vec<Digest>> {
     let failure: PreconditionFailure = find_detail(status)?;
-    let digests = failure.violations.iter().map(|violation| {
-        let (function, name) =
-            DigestFunction::split_name(violation.subject.strip_prefix("blobs/")?);
-        let (hash, size) = name.split_once('/')?;
-        Digest::parse(function, hash, size.parse().ok()?).ok()
-    });
+    let digests =
+        failure.violations.iter().map(|one| parse_digest_text(one.subject.strip_prefix("blobs/")?));
     digests.collect()
 }
 
@@ -109,6 +105,7 @@ fn find_detail<M: Message + Default + prost::Name>(status: &rpc::Status) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base::digest::DigestFunction;
     use cache::BlobError;
     use net::protocol::error_status::{blob_status, exec_status, status_to_proto};
 

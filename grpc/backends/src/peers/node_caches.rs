@@ -9,10 +9,7 @@ use cache::{
     Tier, TierError, TierResult,
     cluster::{ClusterNodes, NodeCache, ResultCopy, ResultKey, SourceQuery},
 };
-use futures_util::{
-    future::BoxFuture,
-    stream::{self, StreamExt, TryStreamExt},
-};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use net::protocol::packed_digests::{PACKED_DIGESTS_MAX, pack_digests};
 use proto::node::{
     self, AssignSourceRequest, FindBlobByHashRequest, FindBlobsRequest, GetResultCopiesRequest,

@@ -2,6 +2,7 @@
 //! (HMAC) of both names and the time, made with the secret that all nodes share. Without a secret,
 //! the certificate of the node identifies it.
 
+use base::env::clock::since_epoch;
 use net::{
     auth::{BACKGROUND_HEADER, PEER_HEADER, UNLEASED_HEADER},
     protocol::error_status,
@@ -9,7 +10,7 @@ use net::{
     transport::client::HeaderSource,
 };
 use ring::hmac;
-use std::{fmt, sync::Arc, time::SystemTime};
+use std::{sync::Arc, time::SystemTime};
 use tonic::{Status, metadata::MetadataValue};
 
 /// How far the clocks of two nodes may differ. A signature that was overheard is valid for as long.
@@ -18,14 +19,9 @@ const CLOCK_DIFFERENCE_SECONDS_MAX: u64 = 300;
 const NO_SIGNATURE: &str = "-";
 
 /// The secret that all nodes of a cluster share.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Secret(…)")]
 pub struct ClusterSecret(Option<hmac::Key>);
-
-impl fmt::Debug for ClusterSecret {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("Secret(…)")
-    }
-}
 
 impl ClusterSecret {
     /// From the settings. An empty text means no secret: every header is accepted.
@@ -44,7 +40,7 @@ impl ClusterSecret {
 
     /// Makes the header for a call from one node to another.
     pub(crate) fn sign(&self, from: &str, to: &str, now: SystemTime) -> String {
-        let seconds = unix_seconds(now);
+        let seconds = since_epoch(now).as_secs();
         let code = match &self.0 {
             Some(key) => {
                 let code = hmac::sign(key, signed_text(from, to, seconds).as_bytes());
@@ -73,7 +69,7 @@ impl ClusterSecret {
         };
         let Some(key) = &self.0 else { return Ok(from) };
         let Ok(seconds) = seconds.parse::<u64>() else { return denied("malformed time") };
-        if unix_seconds(now).abs_diff(seconds) > CLOCK_DIFFERENCE_SECONDS_MAX {
+        if since_epoch(now).as_secs().abs_diff(seconds) > CLOCK_DIFFERENCE_SECONDS_MAX {
             return denied("the clocks of the two nodes differ by more than five minutes");
         }
         match decode_hex(code) {
@@ -143,10 +139,6 @@ pub fn endpoint_host(endpoint: &str) -> &str {
 fn signed_text(from: &str, to: &str, seconds: u64) -> String {
     // Names contain no line breaks, which therefore separate the parts.
     format!("ringforge peer v1\n{from}\n{to}\n{seconds}")
-}
-
-fn unix_seconds(now: SystemTime) -> u64 {
-    now.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 fn decode_hex(text: &str) -> Option<Vec<u8>> {

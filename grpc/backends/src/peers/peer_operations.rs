@@ -4,7 +4,10 @@
 use crate::peers::{PeerConnection, PeerNetwork};
 use base::trace;
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt};
+use futures_util::{
+    FutureExt,
+    stream::{self, StreamExt},
+};
 use net::{auth::RequestHead, protocol::error_status};
 use proto::{
     bytestream::{ReadRequest, byte_stream_client::ByteStreamClient},
@@ -131,7 +134,9 @@ impl PeerNetwork {
         &self,
         call: impl Future<Output = Result<tonic::Response<T>, Status>> + Send + 'static,
     ) -> Result<tonic::Response<T>, Status> {
-        match self.runtime().spawn(trace::in_context(trace::current_context(), call)).await {
+        // Without the box, each call would compile its own copy of the runtime's task.
+        let call = trace::in_context(trace::current_context(), call).boxed();
+        match self.runtime().spawn(call).await {
             Ok(answer) => answer.map_err(|status| relay_status(&status)),
             // The runtime is shutting down, and with it this node.
             Err(_) => {

@@ -6,13 +6,13 @@ use crate::reapi::{
     errors::{batch_entry_error, may_be_too_large, upstream_error},
     is_stored_code,
 };
-use base::digest::{Digest, DigestFunction};
+use base::digest::{Digest, DigestFunction, digest_from_proto};
 use bytes::{Bytes, BytesMut};
 use cache::{TierError, TierResult, split_into_batches, transfer_time};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use net::protocol::{
     error_status,
-    reapi::{digest_from_proto, digest_function_to_proto, digest_to_proto},
+    reapi::{digest_function_to_proto, digest_to_proto},
 };
 use proto::{
     reapi::{

@@ -2,10 +2,7 @@
 //! cached until the connection breaks. Reads and writes work without them.
 
 use crate::reapi::{RECEIVED_MESSAGE_BYTES_MAX, ReapiClient, results::InstanceNames};
-use base::{
-    digest::DigestFunction,
-    shared_lock::{SharedLock, SharedLockGuard},
-};
+use base::{digest::DigestFunction, shared_lock::SharedLock};
 use cache::{TierError, TierResult};
 use net::protocol::reapi::digest_function_to_proto;
 use proto::reapi::{
@@ -67,19 +64,15 @@ impl CapabilitiesState {
 }
 
 impl CapabilitiesCache {
-    fn lock(&self) -> SharedLockGuard<'_, CapabilitiesState> {
-        self.state.lock()
-    }
-
     /// The cached features, or those of every server.
     pub(crate) fn features_or_basic(&self) -> ServerFeatures {
-        let state = self.lock();
+        let state = self.state.lock();
         state.with_limit(state.features.unwrap_or(BASIC_FEATURES))
     }
 
     /// What the server does with the names of instances.
     pub(crate) fn instance_names(&self) -> InstanceNames {
-        let state = self.lock();
+        let state = self.state.lock();
         let is_old = state.instance_names_since.is_none_or(|at| at.elapsed() >= NO_MARKER_KEPT);
         match state.instance_names {
             InstanceNames::NoMarker if is_old => InstanceNames::Unknown,
@@ -88,7 +81,7 @@ impl CapabilitiesCache {
     }
 
     pub(crate) fn set_instance_names(&self, names: InstanceNames) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.instance_names = names;
         state.instance_names_since = Some(Instant::now());
     }
@@ -100,14 +93,14 @@ impl CapabilitiesCache {
 
     /// The server took a batch of `accepted` bytes, and refused one of `refused`.
     pub(crate) fn limit_batches(&self, accepted: u64, refused: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let earlier = state.accepted_batch_bytes.filter(|earlier| *earlier < refused);
         state.accepted_batch_bytes = Some(accepted.max(earlier.unwrap_or_default()));
     }
 
     /// The features, if no call is needed now.
     fn cached_features(&self) -> Option<ServerFeatures> {
-        let state = self.lock();
+        let state = self.state.lock();
         let failed_lately = state.failed_at.is_some_and(|at| at.elapsed() < RETRY_INTERVAL);
         let features = state.features.or(failed_lately.then_some(BASIC_FEATURES));
         features.map(|features| state.with_limit(features))
@@ -116,7 +109,7 @@ impl CapabilitiesCache {
     /// Empties the cache after a broken connection: there may be another server now.
     pub(crate) fn forget_if_unreachable(&self, error: TierError) -> TierError {
         if matches!(error, TierError::Unreachable(_)) {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.features = None;
             state.instance_names = InstanceNames::Unknown;
         }
@@ -139,7 +132,7 @@ impl ReapiClient {
         if let Ok(features) = timeout(time, self.request_capabilities()).await {
             return features.unwrap_or(BASIC_FEATURES);
         }
-        self.capabilities.lock().failed_at = Some(Instant::now());
+        self.capabilities.state.lock().failed_at = Some(Instant::now());
         BASIC_FEATURES
     }
 
@@ -154,7 +147,7 @@ impl ReapiClient {
         let answer =
             self.await_response(client.get_capabilities(self.with_deadline(request))).await;
         let features = answer.and_then(|capabilities| parse_capabilities(&capabilities));
-        let mut state = self.capabilities.lock();
+        let mut state = self.capabilities.state.lock();
         match &features {
             Ok(features) => {
                 state.features = Some(*features);

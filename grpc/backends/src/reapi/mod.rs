@@ -21,7 +21,6 @@ use cache::{
     BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
     transfer_threads, transfer_time,
 };
-use futures_util::{FutureExt, future::BoxFuture};
 use net::transport::client::{GrpcConnection, GrpcTarget};
 use proto::reapi::{
     ActionResult, content_addressable_storage_client::ContentAddressableStorageClient,

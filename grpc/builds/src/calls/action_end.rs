@@ -1,8 +1,10 @@
 //! What the history of builds records when an action ends.
 
-use base::{digest::Digest, env::clock::unix_ms};
+use base::{
+    digest::{Digest, digest_from_proto},
+    env::clock::unix_ms,
+};
 use exec::{Timestamps, usage_from_metadata};
-use net::protocol::reapi::digest_from_proto;
 use proto::{node::build_action::Lookup, reapi::ActionResult};
 use std::time::{Duration, SystemTime};
 

@@ -12,12 +12,9 @@ use net::{
     auth::{Caller, InstanceObserver, PEER_HEADER, RequestHead},
     protocol::reapi::INSTANCE_BYTES_MAX,
 };
+use parking_lot::Mutex;
 use proto::node::{FailedDownload, RefusedCalls};
-use std::{
-    net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Instant,
-};
+use std::{net::IpAddr, sync::Arc, time::Instant};
 
 /// Longer request metadata is that of no build tool.
 const METADATA_BYTES_MAX: usize = 4096;
@@ -80,32 +77,28 @@ struct CallState {
 impl InstanceObserver for BuildCall {
     fn observe_instance(&self, instance: &str) {
         if instance.len() <= INSTANCE_BYTES_MAX {
-            self.state().origin.instance.get_or_insert_with(|| instance.into());
+            self.state.lock().origin.instance.get_or_insert_with(|| instance.into());
         }
     }
 }
 
 impl BuildCall {
-    fn state(&self) -> MutexGuard<'_, CallState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn set_caller(&self, caller: &Caller) {
-        self.state().origin.caller = Some(caller.clone());
+        self.state.lock().origin.caller = Some(caller.clone());
     }
 
     /// Counts the lookup of a result.
     pub fn count_lookup(&self, action: Digest, is_hit: bool) {
-        self.state().counts.lookup = Some((action, is_hit));
+        self.state.lock().counts.lookup = Some((action, is_hit));
     }
 
     pub fn count_received(&self, bytes: u64) {
-        self.state().counts.received_bytes += bytes;
+        self.state.lock().counts.received_bytes += bytes;
     }
 
     /// Ends the call. The received bytes are those that were not counted before.
     pub fn end(&self, now: Instant, (received, sent): (u64, u64), end: BuildCallEnd) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.counts.accepted = matches!(end, BuildCallEnd::Accepted).into();
         state.counts.received_bytes += received;
         state.counts.sent_bytes = sent;
@@ -119,14 +112,14 @@ impl BuildCall {
     /// Records that the call waits for an execution. `pool`: empty if it is not known.
     pub fn begin_wait(&self, action: Digest, pool: &str) {
         let event = Box::new(BuildEvent::WaitBegan { action, pool: clean_text(pool).into_owned() });
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.awaited = Some(action);
         self.append(&mut state, Instant::now(), Some(event));
     }
 
     /// Records the end of an action that was executed, or whose result the client has stored.
     pub fn end_action(&self, end: ActionEnd) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.awaited = None;
         self.append(&mut state, Instant::now(), Some(Box::new(BuildEvent::ActionEnded(end))));
     }
@@ -134,7 +127,7 @@ impl BuildCall {
     /// Records a Fetch request whose content the node could not download.
     pub fn fail_download(&self, download: FailedDownload) {
         let event = Box::new(BuildEvent::DownloadFailed(download));
-        self.append(&mut self.state(), Instant::now(), Some(event));
+        self.append(&mut self.state.lock(), Instant::now(), Some(event));
     }
 
     /// Each event takes the counts with it: the client may query its build as soon as it has a

@@ -6,11 +6,12 @@ use crate::calls::ActionEnd;
 use base::{digest::Digest, env::clock::unix_ms};
 use config::text::is_same_text;
 use net::auth::Caller;
+use parking_lot::{Mutex, MutexGuard};
 use proto::node::{FailedDownload, RefusedCalls};
 use std::{
     net::IpAddr,
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Instant, SystemTime},
 };
 use tokio::sync::Notify;
@@ -180,7 +181,7 @@ impl BuildLogs {
 
 impl CoreBuildLog {
     fn lock(&self) -> MutexGuard<'_, CallLog> {
-        self.0.log.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.log.lock()
     }
 
     fn take(&self) -> CallLog {

@@ -1,6 +1,6 @@
 //! What a build tool says about a request: the fields of a RequestMetadata, read where they lie.
 
-use net::protocol::message_fields::{InvalidMessage, MessageFields};
+use proto::message_fields::{InvalidMessage, MessageFields};
 use std::borrow::Cow;
 
 /// Longer texts are cut, in characters. Labels of targets are the longest.

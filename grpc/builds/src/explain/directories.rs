@@ -1,7 +1,6 @@
 //! Compares the entries of two Directory messages.
 
-use base::digest::{Digest, DigestFunction};
-use net::protocol::reapi::digest_from_proto;
+use base::digest::{Digest, DigestFunction, digest_from_proto};
 use proto::reapi::{self, Directory, DirectoryNode, FileNode, NodeProperties, SymlinkNode};
 use std::collections::BTreeMap;
 

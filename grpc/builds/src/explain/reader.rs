@@ -2,7 +2,7 @@
 //! block, and waits there for reads that run on the control runtime.
 
 use crate::{
-    Builds, lock,
+    Builds,
     queries::{RecordedBuild, add_gaps},
     secrets::{Secrets, fingerprints::Fingerprints},
 };
@@ -12,11 +12,12 @@ use cache::{Access, Cas};
 use exec::{check_message_size, decode_message};
 use foldhash::{HashMap, HashSet};
 use futures_lite::future::block_on;
-use net::protocol::reapi::{digest_from_proto, parse_digest_function};
+use net::protocol::reapi::file_digest;
+use parking_lot::Mutex;
 use prost::{Message, Name};
 use proto::node::{CallFilter, StoredBuild};
 use std::{
-    sync::{Arc, Mutex, Weak},
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 use tonic::Status;
@@ -65,7 +66,7 @@ impl Reader {
 
     /// The nodes that have failed to respond so far.
     pub(super) fn gaps(&self) -> Vec<String> {
-        lock(&self.gaps).clone()
+        self.gaps.lock().clone()
     }
 
     /// The newest builds that match, in the instances that the viewer may read.
@@ -78,7 +79,7 @@ impl Reader {
         let found =
             self.builds.context.run(async move { builds.find_builds(&filter, count).await });
         let (mut found, gaps) = block_on(found)?;
-        add_gaps(&mut lock(&self.gaps), gaps);
+        add_gaps(&mut self.gaps.lock(), gaps);
         found.retain(|RecordedBuild { summary, .. }| {
             !summary.without_instance && self.builds.viewer.may_see(&summary.instance_name)
         });
@@ -90,7 +91,7 @@ impl Reader {
         let (builds, build) = (self.builds.clone(), build.clone());
         let read = self.builds.context.run(async move { Ok(builds.read_records(&build).await) });
         let (encoded, gaps) = block_on(read).unwrap_or_default();
-        add_gaps(&mut lock(&self.gaps), gaps);
+        add_gaps(&mut self.gaps.lock(), gaps);
         encoded.into_iter().filter_map(|record| StoredBuild::decode(&*record).ok()).collect()
     }
 
@@ -100,7 +101,7 @@ impl Reader {
         instance: &str,
         builds: impl IntoIterator<Item = &'a str>,
     ) -> Secrets {
-        let mut known = lock(&self.fingerprints);
+        let mut known = self.fingerprints.lock();
         Secrets::with_fingerprints(builds.into_iter().filter_map(|id| {
             let read = || self.or_gap(id, block_on(self.builds.context.fingerprints(instance, id)));
             known.entry(id.to_owned()).or_insert_with(read).clone()
@@ -110,8 +111,7 @@ impl Reader {
     /// The digest of a build's execution log, if Bazel has uploaded one.
     pub(super) fn execution_log(&self, instance: &str, id: &str) -> Option<Digest> {
         let file = self.or_gap(id, block_on(self.builds.execution_log(instance, id)))?;
-        let function = parse_digest_function(file.digest_function).ok()?;
-        digest_from_proto(function, file.digest.as_ref())
+        file_digest(&file)
     }
 
     /// The memory that the execution logs of this analysis may take.
@@ -122,7 +122,7 @@ impl Reader {
     fn or_gap<T>(&self, build: &str, outcome: Result<Option<T>, Status>) -> Option<T> {
         outcome.unwrap_or_else(|error| {
             let gap = format!("the events of build {build}: {}", error.message());
-            add_gaps(&mut lock(&self.gaps), [gap]);
+            add_gaps(&mut self.gaps.lock(), [gap]);
             None
         })
     }

@@ -2,12 +2,12 @@
 
 use crate::{
     explain::reader::Reader,
-    findings::parse_digest_text,
     secrets::{
         Secrets,
         patterns::{is_secret_file, redact_file_line},
     },
 };
+use base::digest::parse_digest_text;
 use config::text::printable;
 use proto::node::{BuildSummary, MissCause, miss_cause::Kind};
 use similar::TextDiff;

@@ -3,19 +3,19 @@
 //! Only the contents of outputs count. Logs, times and permissions differ between honest runs:
 //! Bazel, for example, marks every file that it uploads as executable.
 
-use super::parse_digest_text;
-use base::digest::{Digest, DigestFunction};
+use base::digest::{Digest, DigestFunction, digest_from_proto, parse_digest_text};
 use cache::{
     Cas,
     action_cache::{ResultRecord, TEST_MNEMONIC},
 };
 use futures_lite::future::block_on;
-use net::protocol::{error_status::shorten_message, reapi::digest_from_proto};
+use net::protocol::error_status::shorten_message;
 use prost::Message;
 use proto::{
     bounded,
     node::{NonReproducibleAction, OutputVersion, result_writer::Kind},
-    reapi::{self, ActionResult, Directory, Tree},
+    reapi::{self, ActionResult, Directory},
+    tree::EncodedTree,
 };
 use std::collections::{BTreeMap, HashMap};
 
@@ -176,10 +176,8 @@ impl Comparison<'_> {
         let directory = match entry {
             Entry::File(_) | Entry::Symlink(_) => return None,
             Entry::Tree(digest) => {
-                let tree: Tree = self.read(parse_digest_text(digest)?)?;
-                for child in tree.children {
-                    self.directories.insert(self.function.digest(&child.encode_to_vec()), child);
-                }
+                let tree: EncodedTree = self.read(parse_digest_text(digest)?)?;
+                self.directories.extend(tree.directories(|child| self.function.digest(child)));
                 tree.root?
             }
             Entry::Directory(digest) => {

@@ -3,8 +3,8 @@
 //! When its result is replaced, the actions that depend on it get a new input. They miss in the
 //! build that wrote the later result, or in the first builds that get it from the cache.
 
-use super::parse_digest_text;
 use crate::{BuildContext, Builds, Viewer, calls::report::action_digest};
+use base::digest::parse_digest_text;
 use proto::node::{
     BuildExplanation, CausedMisses, ExplainBuildRequest, FindActionsRequest, NonReproducibleAction,
     build_action::Lookup, miss_cause::Kind,

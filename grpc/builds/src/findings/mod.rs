@@ -21,18 +21,15 @@ use self::{
 };
 use crate::blocking::run_blocking;
 use crate::recall::journal::RecallJournal;
-use base::digest::{Digest, DigestFunction};
+use base::digest::Digest;
 use cache::{
     Access, Cache, Cas,
     action_cache::{FinishedRun, ResultRecord, TEST_MNEMONIC},
 };
 use exec::Executions;
+use parking_lot::{Mutex, MutexGuard};
 use proto::node::{ActionRun, NonReproducibleAction};
-use std::{
-    path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{path::Path, sync::Arc, time::Duration};
 use tokio::{runtime::Handle, sync::Semaphore};
 
 const NON_REPRODUCIBLE_MAX: usize = 2_000;
@@ -114,7 +111,7 @@ impl Findings {
             let Some(with_passing) = save else { return };
             let mut files = runs.take_changes(with_passing);
             files.extend(table.take_changes());
-            let _saving = lock(&state.saving);
+            let _saving = state.saving.lock();
             drop((table, runs));
             files.into_iter().for_each(table::TableFile::write);
         })
@@ -138,7 +135,7 @@ impl State {
 
     /// The table, after all queued pairs were compared.
     fn current_non_reproducible(&self) -> MutexGuard<'_, Table<NonReproducibleAction>> {
-        let mut table = lock(&self.non_reproducible);
+        let mut table = self.non_reproducible.lock();
         for [one, other] in self.cache.result_events().take_pairs() {
             let is_newer = cache::action_cache::is_newer(&one, &other);
             let [earlier, later] = if is_newer { [other, one] } else { [one, other] };
@@ -157,7 +154,7 @@ impl State {
 
     /// The tables, after all queued runs were counted.
     fn current_runs(&self) -> MutexGuard<'_, RunTables> {
-        let mut tables = lock(&self.runs);
+        let mut tables = self.runs.lock();
         for run in self.cache.result_events().take_runs() {
             let is_test = run.run.writer.as_ref().is_some_and(|one| one.mnemonic == TEST_MNEMONIC);
             let is_sampled = run.action.hash_prefix() % 100 < self.rerun_percent;
@@ -170,20 +167,9 @@ impl State {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The run that produced a stored result.
 fn run_of(record: &ResultRecord) -> ActionRun {
     let run =
         FinishedRun::describe(record.action.function(), &record.result, record.writer.clone());
     ActionRun { time_ms: record.time_ms, ..run }
-}
-
-/// Parses a digest as `Digest` displays it.
-pub fn parse_digest_text(text: &str) -> Option<Digest> {
-    let (function, name) = DigestFunction::split_name(text);
-    let (hash, size) = name.split_once('/')?;
-    Digest::parse(function, hash, size.parse().ok()?).ok()
 }

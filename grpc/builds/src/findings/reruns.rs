@@ -5,7 +5,7 @@
 //! 3. Cancel it as soon as another action waits, and queue it again.
 //! 4. Compare its result with the cached one.
 
-use super::{Findings, difference::compare_results, lock, run_of};
+use super::{Findings, difference::compare_results, run_of};
 use base::digest::Digest;
 use cache::{Access, action_cache::ResultRecord};
 use exec::{
@@ -101,7 +101,9 @@ async fn rerun(
                 let key = (cached.instance.clone(), action.to_string());
                 state.current_runs().count_cached_pass(key, run_of(&cached));
             } else if let Some(found) = compare_results(&state.cas(""), cached, second) {
-                lock(&state.non_reproducible)
+                state
+                    .non_reproducible
+                    .lock()
                     .insert(NonReproducibleAction { is_rerun: true, ..found });
             }
         })

@@ -28,10 +28,7 @@ use futures_util::{
 use http2::LowWatermark;
 use net::{
     auth::{Caller, Permission},
-    protocol::{
-        error_status::stopping_status,
-        reapi::{digest_from_proto, parse_digest_function},
-    },
+    protocol::{error_status::stopping_status, reapi::file_digest},
 };
 use prost::Message;
 use proto::{
@@ -341,10 +338,7 @@ impl Ingest {
 
     /// `None` if the file is already kept, is beyond a limit, or can't be read.
     async fn read_file(&mut self, file: &InvocationFile) -> Option<StoredEvent> {
-        let digest = digest_from_proto(
-            parse_digest_function(file.digest_function).ok()?,
-            file.digest.as_ref(),
-        )?;
+        let digest = file_digest(file)?;
         // All files of one event share a batch, which has to fit a message between nodes.
         let bytes_max = KEPT_FILE_BYTES_MAX.saturating_sub(self.batch_bytes as u64);
         let is_wanted = self.source.is_some()

@@ -3,10 +3,9 @@
 //! Each directory is read once, however many actions share it. Blobs are identified by the first
 //! eight bytes of their hash; a collision can only recall a result too many.
 
-use base::digest::Digest;
+use base::digest::{Digest, digest_from_proto};
 use bytes::Bytes;
 use cache::Cas;
-use net::protocol::reapi::digest_from_proto;
 use proto::{
     bounded,
     reapi::{Action, Directory},

@@ -4,8 +4,7 @@ use super::{
     input_graph::InputGraph,
     selection::{NameSearch, is_selected},
 };
-use crate::findings::parse_digest_text;
-use base::digest::Digest;
+use base::digest::{Digest, parse_digest_text};
 use cache::Cas;
 use prost::Message;
 use proto::node::{

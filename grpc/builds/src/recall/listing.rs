@@ -1,12 +1,11 @@
 //! Lists the results that a node stores, a page at a time.
 
 use crate::BuildContext;
-use base::digest::Digest;
+use base::digest::{Digest, digest_from_proto};
 use cache::{
     ACTION_RESULT_PARTS, Access, Cas, Result,
     action_cache::{ResultRecord, UnusableRecord, directly_referenced_blobs},
 };
-use net::protocol::reapi::digest_from_proto;
 use prost::Message;
 use proto::node::{ListStoredResultsResponse, ListedResult, StoredResultsCursor};
 

@@ -21,10 +21,10 @@ use self::inventory::Inventory;
 use crate::{
     BuildContext,
     calls::report::merge_records,
-    findings::parse_digest_text,
     recall::deletion::delete_results,
     results_client::{call_peer, call_peers},
 };
+use base::digest::parse_digest_text;
 use cache::{Access, Cas};
 use futures_util::{
     future::join,

@@ -1,15 +1,16 @@
 //! Which nodes keep a build: those that the cache's ranking chooses for its key, so with its zones,
 //! weights and roster. Readers do not depend on it, because they query all nodes.
 
-use crate::{lock, nodes::Node, store::Key};
+use crate::{nodes::Node, store::Key};
 use backends::peers::PeerNetwork;
 use base::digest::Digest;
 use cluster::{Availability, NodeWeight, Ranking, StorageMember};
+use parking_lot::Mutex;
 use proto::node::{NodeRole, NodeState};
 use std::{
     collections::BTreeMap,
     fmt::Write,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -45,7 +46,7 @@ impl Members {
 
     /// A node that is down keeps its place for `out_after`, so that a restart moves nothing.
     fn unshared(&self, network: &PeerNetwork) -> Arc<[StorageMember]> {
-        let (mut known, snapshot) = (lock(&self.unshared), network.peers().snapshot());
+        let (mut known, snapshot) = (self.unshared.lock(), network.peers().snapshot());
         known.retain(|_, (_, seen)| seen.elapsed() < self.out_after);
         known.values_mut().for_each(|(member, _)| member.availability = Availability::Down);
         let stores =

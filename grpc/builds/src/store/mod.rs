@@ -20,13 +20,14 @@ pub(crate) use self::{
 };
 
 use self::index::Index;
-use crate::{io_status, lock, now_ms};
+use crate::{io_status, now_ms};
 use base::log_limiter::LogLimiter;
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     fs, io,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicI64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
@@ -155,7 +156,7 @@ impl BuildStore {
     }
 
     fn lock_for_writing(&self, key: Key) -> MutexGuard<'_, ()> {
-        lock(&self.write_locks[usize::from(key.0[0]) % WRITE_LOCKS])
+        self.write_locks[usize::from(key.0[0]) % WRITE_LOCKS].lock()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Checks the kernel: version, io_uring, clock, TCP congestion control and huge pages.
 
 use crate::doctor::findings::Findings;
-use base::env::ring_file::kernel_version;
+use base::env::{clock::since_epoch, ring_file::kernel_version};
 use config::IoBackendSetting;
 use node::check::io_backend;
 use std::{fs, time::SystemTime};
@@ -52,7 +52,7 @@ pub(crate) fn check_io_backend(findings: &mut Findings, setting: IoBackendSettin
 fn check_clock(findings: &mut Findings) {
     let now = SystemTime::now();
     let date = humantime::format_rfc3339_seconds(now);
-    let seconds = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+    let seconds = since_epoch(now).as_secs();
     if seconds < CLOCK_MIN {
         let remedy = "set the clock, and keep it synchronized with an NTP client (chrony, \
             systemd-timesyncd)";

@@ -35,13 +35,14 @@ pub(crate) fn check(findings: &mut Findings, settings: &NodeSettings) {
             findings.warning("images", text, remedy);
         }
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime {
+    match crate::node_client::new_runtime() {
         Ok(runtime) => runtime.block_on(async {
             check_upstream(findings, settings).await;
             check_peers(findings, settings).await;
         }),
-        Err(error) => findings.error("network", error.to_string(), "raise the limit on open files"),
+        Err(error) => {
+            findings.error("network", format!("{error:#}"), "raise the limit on open files")
+        }
     }
 }
 

@@ -88,8 +88,8 @@ pub(crate) fn run(arguments: &ExplainArguments) -> ExitCode {
             let target = arguments.target.as_deref().unwrap_or_default();
             logs::explain([old, new], target).map(text).map_err(anyhow::Error::from)
         }
-        (_, None) => in_runtime(explain_build(arguments)).map(text),
-        _ => in_runtime(compare_named_actions(arguments)),
+        (_, None) => node_client::block_on(explain_build(arguments)).map(text),
+        _ => node_client::block_on(compare_named_actions(arguments)),
     };
     let printed = explained.and_then(|(text, status)| {
         output::print_text(&text)?;
@@ -102,10 +102,6 @@ pub(crate) fn run(arguments: &ExplainArguments) -> ExitCode {
             ExitCode::from(EXIT_ERROR)
         }
     }
-}
-
-fn in_runtime<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    node_client::new_runtime()?.block_on(work)
 }
 
 fn explanation_text(arguments: &ExplainArguments, explanation: &BuildExplanation) -> (String, u8) {

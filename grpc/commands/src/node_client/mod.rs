@@ -24,11 +24,12 @@ use net::{
     transport::client::{GrpcConnection, GrpcTarget, error_chain},
 };
 use proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
-use std::{error::Error as _, ops::Deref, path::PathBuf, time::Duration};
+use std::{error::Error as _, path::PathBuf, time::Duration};
 use tonic::{Code, Status};
 
 /// The flag `--node`.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args, derive_more::Deref, derive_more::From)]
+#[deref(forward)]
 pub(crate) struct NodeAddress {
     /// Node address: HOST:PORT, or grpcs://HOST:PORT for TLS; put NAME:PASSWORD@ before the host
     /// for password authentication. Alias: --address
@@ -42,20 +43,6 @@ pub(crate) struct NodeAddress {
         value_hint = ValueHint::Hostname
     )]
     pub(crate) node: String,
-}
-
-impl Deref for NodeAddress {
-    type Target = str;
-
-    fn deref(&self) -> &str {
-        &self.node
-    }
-}
-
-impl From<String> for NodeAddress {
-    fn from(node: String) -> Self {
-        Self { node }
-    }
 }
 
 /// The node to call, and the instance name.
@@ -183,6 +170,28 @@ impl NodeClient {
 pub(crate) fn new_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.context("starting the runtime")
+}
+
+pub(crate) fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    new_runtime()?.block_on(work)
+}
+
+/// Makes the calls of a command to the node at `address`, within `timeout`.
+///
+/// # Errors
+/// One line: the address is invalid, or the node can't be reached, is too slow or refuses.
+pub(crate) fn call_node<T>(
+    address: &str,
+    tls: &ClientTlsArguments,
+    timeout: Duration,
+    calls: impl AsyncFnOnce(GrpcConnection) -> Result<T, Status>,
+) -> anyhow::Result<T> {
+    block_on(async {
+        let response = tokio::time::timeout(timeout, calls(node_target(address, tls)?.open()));
+        let address = hide_user(address);
+        let response = response.await.map_err(|_| anyhow!("{address} does not respond"))?;
+        response.map_err(|status| anyhow!("{address}: {}", failure_text(&address, &status)))
+    })
 }
 
 /// The address of a node, with the identity of the caller.

@@ -14,8 +14,10 @@ use base::digest::{Digest, DigestFunction, Hasher};
 use cache::Tier;
 use exec::resolve_output_path;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use prost::Message;
-use proto::reapi::{self, ActionResult, Directory, OutputDirectory, OutputSymlink, Tree};
+use proto::{
+    reapi::{self, ActionResult, Directory, OutputDirectory, OutputSymlink},
+    tree::EncodedTree,
+};
 use std::{
     cell::Cell,
     collections::{BTreeSet, HashMap},
@@ -124,6 +126,12 @@ async fn plan_download(
     Ok(plan)
 }
 
+/// An output directory.
+struct Tree {
+    root: Option<Directory>,
+    children: HashMap<Digest, Directory>,
+}
+
 /// Reads an output directory. A result that a client has uploaded may have its root alone.
 async fn read_tree(
     node: &NodeClient,
@@ -134,26 +142,28 @@ async fn read_tree(
         directory.root_directory_digest.as_ref().filter(|_| directory.tree_digest.is_none())
     else {
         let digest = parse_output_digest(function, directory.tree_digest.as_ref())?;
-        let tree: Option<Tree> = node.read_message(digest, budget).await?;
-        return tree.ok_or_else(|| anyhow!("the node does not have the tree {digest}"));
+        let tree: Option<EncodedTree> = node.read_message(digest, budget).await?;
+        let tree = tree.ok_or_else(|| anyhow!("the node does not have the tree {digest}"))?;
+        let children = tree.directories(|child| function.digest(child)).collect();
+        return Ok(Tree { root: tree.root, children });
     };
-    let mut pending = vec![parse_output_digest(function, Some(root))?];
-    let (mut seen, mut directories) = (BTreeSet::new(), Vec::new());
+    let root = parse_output_digest(function, Some(root))?;
+    let mut pending = vec![root];
+    let mut children = HashMap::new();
     while let Some(digest) = pending.pop() {
-        if !seen.insert(digest) {
+        if children.contains_key(&digest) {
             continue;
         }
-        ensure!(seen.len() <= ENTRIES_MAX, "more than {ENTRIES_MAX} outputs");
+        ensure!(children.len() < ENTRIES_MAX, "more than {ENTRIES_MAX} outputs");
         let found: Option<Directory> = node.read_message(digest, budget).await?;
         let found =
             found.ok_or_else(|| anyhow!("the node does not have the directory {digest}"))?;
         for child in &found.directories {
             pending.push(parse_output_digest(function, child.digest.as_ref())?);
         }
-        directories.push(found);
+        children.insert(digest, found);
     }
-    let mut directories = directories.into_iter();
-    Ok(Tree { root: directories.next(), children: directories.collect() })
+    Ok(Tree { root: children.get(&root).cloned(), children })
 }
 
 impl DownloadPlan {
@@ -185,9 +195,6 @@ impl DownloadPlan {
 
     fn add_tree(&mut self, path: PathBuf, tree: Tree) -> anyhow::Result<()> {
         let function = self.function;
-        let children =
-            tree.children.iter().map(|child| (function.digest(&child.encode_to_vec()), child));
-        let children: HashMap<Digest, &Directory> = children.collect();
         let root = tree.root.as_ref().ok_or_else(|| anyhow!("the tree has no root"))?;
         let mut directories = vec![(path, root, 0)];
         while let Some((path, directory, depth)) = directories.pop() {
@@ -201,7 +208,7 @@ impl DownloadPlan {
             }
             for child_node in &directory.directories {
                 let digest = parse_output_digest(function, child_node.digest.as_ref())?;
-                let child = children.get(&digest).copied();
+                let child = tree.children.get(&digest);
                 let child =
                     child.ok_or_else(|| anyhow!("the tree lacks its directory {digest}"))?;
                 directories.push((path.join(check_file_name(&child_node.name)?), child, depth + 1));
@@ -274,6 +281,7 @@ async fn download_file(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prost::Message;
     use proto::reapi::{DirectoryNode, FileNode};
 
     fn file(name: &str) -> FileNode {
@@ -285,7 +293,7 @@ mod tests {
     fn nothing_is_planned_outside_of_the_directory() {
         for bad in ["..", ".", "", "a/b", "/a", "a\0"] {
             let root = Directory { files: vec![file(bad)], ..Directory::default() };
-            let tree = Tree { root: Some(root), children: Vec::new() };
+            let tree = Tree { root: Some(root), children: HashMap::new() };
             assert!(DownloadPlan::default().add_tree("d".into(), tree).is_err(), "{bad:?}");
         }
         for bad in ["../a", "/a", "a/../../b", "", "."] {
@@ -305,7 +313,9 @@ mod tests {
             let directories = vec![node("a"), node("b")];
             children.push(Directory { directories, ..Directory::default() });
         }
-        let tree = Tree { root: children.pop(), children };
+        let root = children.pop();
+        let children = children.into_iter().map(|one| (Digest::of(&one.encode_to_vec()), one));
+        let tree = Tree { root, children: children.collect() };
         let error = DownloadPlan::default().add_tree(PathBuf::new(), tree).unwrap_err().to_string();
         assert!(error.contains("more than"), "{error}");
     }

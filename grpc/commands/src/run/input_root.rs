@@ -96,7 +96,7 @@ fn path_text(path: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use net::protocol::reapi::digest_from_proto;
+    use base::digest::digest_from_proto;
     use prost::Message;
 
     fn message(blobs: &BlobSources, digest: Digest) -> Directory {

@@ -20,8 +20,6 @@ use std::{
 
 /// Requests at the same time; each holds a batch or a part of a large blob in memory.
 const PARALLEL_REQUESTS: usize = 4;
-/// Blobs of one batch.
-const BATCH_BLOBS_MAX: usize = 1000;
 /// Blobs from this size on are uploaded as streams, in bytes.
 const LARGE_BYTES: u64 = 1 << 20;
 /// Bytes to read of a large blob at a time.
@@ -91,24 +89,10 @@ pub(crate) async fn upload(
 
 /// Puts small blobs together, as many as one message may hold.
 fn split_into_batches(missing: UploadBatch, batch_bytes_max: u64) -> Vec<UploadBatch> {
-    let mut jobs: Vec<UploadBatch> = Vec::new();
-    let (mut batch, mut bytes) = (Vec::new(), 0_u64);
-    for (digest, source) in missing {
-        if digest.size() >= LARGE_BYTES.min(batch_bytes_max) {
-            jobs.push(vec![(digest, source)]);
-            continue;
-        }
-        if bytes + digest.size() > batch_bytes_max || batch.len() == BATCH_BLOBS_MAX {
-            jobs.push(std::mem::take(&mut batch));
-            bytes = 0;
-        }
-        bytes += digest.size();
-        batch.push((digest, source));
-    }
-    if !batch.is_empty() {
-        jobs.push(batch);
-    }
-    jobs
+    let is_small = |digest: &Digest| digest.size() < LARGE_BYTES.min(batch_bytes_max);
+    let (small, large): (Vec<_>, Vec<_>) = missing.into_iter().partition(|blob| is_small(&blob.0));
+    let batches = cache::split_into_batches(small, |blob| blob.0.size(), batch_bytes_max);
+    large.into_iter().map(|blob| vec![blob]).chain(batches).collect()
 }
 
 async fn send_batch(
@@ -205,9 +189,9 @@ mod tests {
             sizes(split_into_batches(missing, 100)),
             [vec![2 << 20], vec![3, 4, 5], vec![90]]
         );
-        let many = vec![blob(1); BATCH_BLOBS_MAX + 1];
+        let many = vec![blob(1); 4001];
         let counts: Vec<usize> = split_into_batches(many, 1 << 20).iter().map(Vec::len).collect();
-        assert_eq!(counts, [BATCH_BLOBS_MAX, 1]);
+        assert_eq!(counts, [4000, 1]);
         assert!(split_into_batches(Vec::new(), 100).is_empty());
     }
 

@@ -1,6 +1,6 @@
 //! Section `cluster`: the other nodes, and how they know each other.
 
-use std::{fmt, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use cache::cluster::{COPIES_MAX, CopyMode};
 use cluster::{GOSSIP_KEYS_MAX, SEEDS_MAX, Seed};
@@ -20,8 +20,10 @@ const TIMEOUT_SCALE_MAX: u32 = 20;
 const SECRET_CHARS_MIN: usize = 16;
 
 /// The cluster of this node.
-#[derive(Clone, Deserialize)]
+#[derive(Clone, Deserialize, derive_more::Debug)]
 #[serde(deny_unknown_fields)]
+// Without keys and secret.
+#[debug("ClusterSettings({listen:?})")]
 pub struct ClusterSettings {
     /// The gossip address; `None` = no cluster.
     #[serde(deserialize_with = "optional_address")]
@@ -77,13 +79,6 @@ pub enum ClusterRole {
     Storage,
     Executor,
     Frontend,
-}
-
-/// Without keys and secret.
-impl fmt::Debug for ClusterSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClusterSettings").field("listen", &self.listen).finish_non_exhaustive()
-    }
 }
 
 impl ClusterSettings {

@@ -1,6 +1,6 @@
 //! Section `backing`: the upstream cache of this node.
 
-use std::{fmt, path::PathBuf, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
 use cache::WriteMode;
 use serde::{Deserialize, Deserializer, de::Error as _};
@@ -18,8 +18,10 @@ const TENTH_OF_SECOND: Duration = Duration::from_millis(100);
 const CIRCUIT_OPEN_MAX: Duration = Duration::from_secs(8);
 
 /// The upstream cache.
-#[derive(Clone, Deserialize)]
+#[derive(Clone, Deserialize, derive_more::Debug)]
 #[serde(deny_unknown_fields)]
+// Without options and headers, which may be secrets.
+#[debug("UpstreamSettings({:?})", hide_user(url))]
 pub struct UpstreamSettings {
     /// Its URL; empty = no upstream.
     pub url: String,
@@ -68,14 +70,6 @@ pub struct UpstreamSettings {
     pub hedge: bool,
     /// Blobs in the backlog of writes.
     pub backlog_max: usize,
-}
-
-/// Without options and headers, which may be secrets.
-impl fmt::Debug for UpstreamSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let url = hide_user(&self.url);
-        f.debug_struct("UpstreamSettings").field("url", &url).finish_non_exhaustive()
-    }
 }
 
 impl UpstreamSettings {

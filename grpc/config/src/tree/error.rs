@@ -140,7 +140,8 @@ impl fmt::Display for SettingsErrors {
 impl std::error::Error for SettingsErrors {}
 
 /// An invalid value of a key. Its origin is looked up in the tree later.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
+#[display("`{key}`: expected {expected}")]
 pub struct InvalidSetting {
     /// The key with its section.
     pub key: String,
@@ -181,12 +182,6 @@ impl InvalidSetting {
         let found = display_value(&self.key, found);
         let (key, expected) = (self.key.clone(), self.expected.clone());
         SettingsError::BadValue { origin, key, found, expected }
-    }
-}
-
-impl fmt::Display for InvalidSetting {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "`{}`: expected {}", self.key, self.expected)
     }
 }
 

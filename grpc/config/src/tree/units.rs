@@ -15,7 +15,8 @@ pub(crate) const CPU_MAX: usize = 1023;
 pub(crate) struct Size(pub(crate) u64);
 
 /// A length of time: `500ms`, `10m`, `1h 30m`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, derive_more::Display)]
+#[display("{}", humantime::format_duration(*_0))]
 pub(crate) struct Period(pub(crate) Duration);
 
 /// A whole number, zero or more.
@@ -51,12 +52,6 @@ impl fmt::Display for Size {
             Some((unit, bytes)) => write!(f, "{}{unit}", self.0 / bytes),
             None => write!(f, "{} bytes", self.0),
         }
-    }
-}
-
-impl fmt::Display for Period {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        humantime::format_duration(self.0).fmt(f)
     }
 }
 

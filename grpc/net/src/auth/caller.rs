@@ -8,7 +8,8 @@ use config::grants::{CallerKind, NamedPermission, Permission, PermissionsByInsta
 use std::{fmt, sync::Arc};
 
 /// An authenticated caller. The router adds it to the extensions of the request. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Caller({})", self.to_string())]
 pub struct Caller(Arc<CallerState>);
 
 struct CallerState {
@@ -17,12 +18,6 @@ struct CallerState {
     permissions: PermissionsByInstance,
     /// `None` if the settings limit nothing.
     usage: Option<Arc<CallerUsage>>,
-}
-
-impl fmt::Debug for Caller {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "Caller({self})")
-    }
 }
 
 /// `token:ci` or `anonymous`, for logs.

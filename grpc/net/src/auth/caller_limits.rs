@@ -8,7 +8,6 @@ use config::{
 };
 use std::{
     collections::HashMap,
-    fmt,
     net::{IpAddr, Ipv6Addr, SocketAddr},
     sync::{
         Arc, OnceLock,
@@ -56,6 +55,8 @@ impl CurrentLimits {
 }
 
 /// The usage of one caller.
+#[derive(derive_more::Debug)]
+#[debug("CallerUsage")]
 pub struct CallerUsage {
     limits: Arc<CurrentLimits>,
     started: Instant,
@@ -67,22 +68,12 @@ pub struct CallerUsage {
     rate_debt_until: AtomicU64,
 }
 
-impl fmt::Debug for CallerUsage {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("Account")
-    }
-}
-
 /// Counts one connection, request or queued action until it is dropped.
+#[derive(derive_more::Debug)]
+#[debug("CallerPermit")]
 pub struct CallerPermit {
     usage: Arc<CallerUsage>,
     counter: fn(&CallerUsage) -> &AtomicUsize,
-}
-
-impl fmt::Debug for CallerPermit {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("Place")
-    }
 }
 
 impl Drop for CallerPermit {

@@ -64,7 +64,6 @@ use config::{
 };
 use http::{Extensions, HeaderValue, Uri, header::AUTHORIZATION};
 use std::{
-    fmt,
     net::IpAddr,
     sync::{
         Arc,
@@ -96,18 +95,12 @@ impl Authentication {
 }
 
 /// Authenticates callers. Cheap to clone and usable on any thread.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Authenticator(enforced: {})", state.enforced)]
 pub struct Authenticator {
     state: Arc<AuthenticatorState>,
     /// The caller of all requests where neither credentials nor limits are set.
     unrestricted_caller: Caller,
-}
-
-impl fmt::Debug for Authenticator {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let enforced = self.state.enforced;
-        out.debug_struct("Identities").field("enforced", &enforced).finish_non_exhaustive()
-    }
 }
 
 pub(crate) struct AuthenticatorState {

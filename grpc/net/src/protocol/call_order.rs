@@ -1,10 +1,11 @@
 //! Keeps concurrent calls of one connection in the order in which they arrived, although their
 //! preparation takes different times.
 
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::BTreeMap,
     future::poll_fn,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Poll, Waker},
 };
 
@@ -30,7 +31,7 @@ impl CallOrder {
     }
 
     fn turns(&self) -> MutexGuard<'_, Turns> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -82,13 +83,13 @@ mod tests {
                 }
                 if !number.is_multiple_of(3) {
                     turn.wait().await;
-                    passed.lock().unwrap().push(number);
+                    passed.lock().push(number);
                 }
             }
         };
         block_on((0..50).map(call).collect::<FuturesUnordered<_>>().count());
         let expect: Vec<usize> = (0..50).filter(|number| number % 3 != 0).collect();
-        assert_eq!(*passed.lock().unwrap(), expect);
+        assert_eq!(*passed.lock(), expect);
         assert!(order.turns().open.is_empty());
     }
 }

@@ -5,11 +5,7 @@
 //! joined, because each piece costs memory of its own. The payload of a long WriteRequest is passed
 //! on before its end has arrived.
 
-use crate::protocol::{
-    connection_memory::MessageMemory,
-    grpc_compression::MessageEncoding,
-    message_fields::{InvalidMessage, MessageFields},
-};
+use crate::protocol::{connection_memory::MessageMemory, grpc_compression::MessageEncoding};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::stream::{self, TryStreamExt};
 use http::Extensions;
@@ -19,7 +15,10 @@ use prost::{
     Message,
     encoding::{WireType, encode_key, encode_varint},
 };
-use proto::bytestream::WriteRequest;
+use proto::{
+    bytestream::WriteRequest,
+    message_fields::{InvalidMessage, MessageFields},
+};
 use std::{collections::VecDeque, error::Error, iter, time::Instant};
 use tonic::Status;
 

@@ -9,7 +9,6 @@ pub mod error_status;
 pub mod grpc_compression;
 pub mod grpc_messages;
 pub mod grpc_reply;
-pub mod message_fields;
 pub mod packed_digests;
 pub mod reapi;
 pub mod resource_name;

@@ -1,12 +1,15 @@
 //! Parts of Remote Execution API messages that several services read and write: digests, and what a
 //! build tool says about itself beside a request.
 
-use crate::protocol::message_fields::{InvalidMessage, MessageFields};
-use base::digest::{Digest, DigestFunction};
+use base::digest::{Digest, DigestFunction, digest_from_proto};
 pub use base::digest::{decode_plain_digest, digest_message as digest_to_proto};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
-use proto::reapi;
+use proto::{
+    message_fields::{InvalidMessage, MessageFields},
+    node::InvocationFile,
+    reapi,
+};
 use tonic::Status;
 
 /// The longest instance name.
@@ -109,9 +112,7 @@ pub fn parse_digest<'a>(
     sent.into().parse(function)
 }
 
-/// The digest in a message that was stored, or that another server sent. `None` if it is absent or
-/// invalid. The message itself does not say the function.
-pub fn digest_from_proto(function: DigestFunction, wire: Option<&reapi::Digest>) -> Option<Digest> {
-    let wire = wire?;
-    Digest::parse(function, &wire.hash, wire.size_bytes).ok()
+/// The digest of a file that a build event names, if it was uploaded.
+pub fn file_digest(file: &InvocationFile) -> Option<Digest> {
+    digest_from_proto(parse_digest_function(file.digest_function).ok()?, file.digest.as_ref())
 }

@@ -7,6 +7,7 @@ use crate::tls::{
     pinned_ca::CaCertificate,
     server_identity::ServerIdentity,
 };
+use base::env::clock::since_epoch;
 use config::{ClientAuth, TlsSettings};
 use rustls::{
     CipherSuite, ClientConfig, Error, InconsistentKeys, RootCertStore, ServerConfig,
@@ -278,7 +279,7 @@ impl NodeCertificateCheck {
 }
 
 fn to_unix_time(time: SystemTime) -> UnixTime {
-    UnixTime::since_unix_epoch(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+    UnixTime::since_unix_epoch(since_epoch(time))
 }
 
 /// When the first certificate of a file expires.

@@ -13,7 +13,7 @@ use rustls::{
         danger::{ClientCertVerified, ClientCertVerifier},
     },
 };
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 type ChainVerifier = Arc<dyn ClientCertVerifier>;
 
@@ -25,7 +25,8 @@ pub(crate) struct ClientCertificateChecker {
 }
 
 /// A certificate signed by an authority of the settings. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("ClientCertificate(of node: {})", _0.has_node_ca)]
 pub struct ClientCertificate(Arc<CertificateDetails>);
 
 struct CertificateDetails {
@@ -37,12 +38,6 @@ struct CertificateDetails {
     names: Vec<String>,
     /// SHA-256 of the certificate.
     fingerprint: [u8; 32],
-}
-
-impl fmt::Debug for ClientCertificate {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("ClientCertificate").field("of_node", &self.0.has_node_ca).finish()
-    }
 }
 
 impl ClientCertificate {

@@ -29,7 +29,7 @@ use crate::tls::{
 };
 use config::{ClientAuth, TlsSettings};
 use rustls::{ClientConfig, ServerConfig, ServerConnection, pki_types::UnixTime};
-use std::{fmt, sync::Arc, time::SystemTime};
+use std::{sync::Arc, time::SystemTime};
 use tokio::sync::watch;
 
 /// gRPC needs HTTP/2.
@@ -38,16 +38,11 @@ pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
 const ALPN_HTTP: [&[u8]; 2] = [ALPN_GRPC, ALPN_HTTP1];
 
 /// The TLS configurations in use. Cheap to clone and usable on any thread.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Tls({client_auth:?})")]
 pub struct Tls {
     current: watch::Receiver<Arc<TlsConfigs>>,
     pub client_auth: ClientAuth,
-}
-
-impl fmt::Debug for Tls {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Tls").field("client_auth", &self.client_auth).finish_non_exhaustive()
-    }
 }
 
 /// Made from the files at one time.

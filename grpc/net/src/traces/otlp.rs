@@ -1,11 +1,14 @@
 //! Converts spans to messages of OTLP.
 
-use base::trace::{Attribute, AttributeValue, SpanKind, SpanRecord};
+use base::{
+    env::clock::since_epoch,
+    trace::{Attribute, AttributeValue, SpanKind, SpanRecord},
+};
 use proto::otlp::{
     self, AnyValue, ExportTraceServiceRequest, InstrumentationScope, KeyValue, Resource,
     ResourceSpans, ScopeSpans, Span, Status, StatusCode, any_value,
 };
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 /// From W3C Trace Context.
 const SAMPLED_FLAG: u32 = 1;
@@ -66,6 +69,5 @@ fn attribute_to_otlp((name, value): &Attribute) -> KeyValue {
 }
 
 fn unix_nanoseconds(at: SystemTime) -> u64 {
-    let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+    u64::try_from(since_epoch(at).as_nanos()).unwrap_or(u64::MAX)
 }

@@ -1,11 +1,12 @@
 //! Limits repeated warnings and errors, such as those of a disk that fails every request: a few of
 //! each kind are logged, then a count of the rest. Lines below a warning are never suppressed.
 
-use exec::{LogDecision, LogLimit};
+use base::log_limiter::LogLimiter;
+use parking_lot::Mutex;
 use std::{
     collections::HashMap,
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 use tracing::{
@@ -29,7 +30,7 @@ pub(crate) struct RepeatedLines {
 /// The lines of one place in the program.
 struct CallsiteLines {
     level: Level,
-    lines: LogLimit,
+    lines: LogLimiter,
     /// The message of the first suppressed line.
     first_suppressed: String,
 }
@@ -57,9 +58,9 @@ impl RepeatedLines {
     }
 
     fn take_suppressed(&self, now: Duration) -> Vec<(Level, String, u64)> {
-        let mut kinds = self.lock_callsites();
+        let mut kinds = self.by_callsite.lock();
         let told = kinds.values_mut().filter_map(|kind| {
-            let count = kind.lines.take_skipped(now)?;
+            let count = kind.lines.take_omitted(now)?;
             Some((kind.level, std::mem::take(&mut kind.first_suppressed), count))
         });
         told.collect()
@@ -71,21 +72,17 @@ impl RepeatedLines {
         if *metadata.level() > Level::WARN || metadata.module_path() == Some(module_path!()) {
             return true;
         }
-        let mut kinds = self.lock_callsites();
+        let mut kinds = self.by_callsite.lock();
         let kind = kinds.entry(metadata.callsite()).or_insert_with(|| CallsiteLines {
             level: *metadata.level(),
-            lines: LogLimit::default(),
+            lines: LogLimiter::for_bursts(),
             first_suppressed: String::new(),
         });
-        let due = kind.lines.check(now) == LogDecision::Write;
+        let due = kind.lines.admit_unless_omitting(now);
         if !due && kind.first_suppressed.is_empty() {
             event.record(&mut MessageText(&mut kind.first_suppressed));
         }
         due
-    }
-
-    fn lock_callsites(&self) -> MutexGuard<'_, HashMap<Identifier, CallsiteLines>> {
-        self.by_callsite.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -17,10 +17,7 @@ use builds::secrets::Secrets;
 use bytes::Bytes;
 use cache::Access;
 use futures_util::{StreamExt, stream};
-use net::{
-    auth::Permission,
-    protocol::reapi::{digest_from_proto, parse_digest_function},
-};
+use net::{auth::Permission, protocol::reapi::file_digest};
 use proto::node::{InvocationFailure, InvocationFile, ReadKeptFileRequest, TestAttempt};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
@@ -158,10 +155,6 @@ impl OpenBuild<'_> {
         let query = ReadKeptFileRequest { name: Some(self.name.clone()), hash: digest.hex() };
         Some(self.pages.builds(self.request).kept_file(query).await.ok()?.data)
     }
-}
-
-fn file_digest(file: &InvocationFile) -> Option<Digest> {
-    digest_from_proto(parse_digest_function(file.digest_function).ok()?, file.digest.as_ref())
 }
 
 fn file_size(file: &InvocationFile) -> u64 {

@@ -23,7 +23,7 @@ const RESULT_METHODS: HeaderValue = HeaderValue::from_static("GET, HEAD, PUT, DE
 /// Maven sends its credentials only after a Basic challenge. A token may be the password.
 const CHALLENGES: [&str; 2] = ["Basic realm=\"ringforge\"", "Bearer realm=\"ringforge\""];
 
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub enum HttpCacheError {
     Path(PathError),
     /// For a result of an action, or a raw entry.
@@ -43,22 +43,12 @@ pub enum HttpCacheError {
     NotFound,
     /// The size of the blob.
     RangeNotSatisfiable(u64),
+    #[from]
     Blob(BlobError),
     AccessDenied(AccessDenied),
     /// From code that the cache shares with the gRPC services.
+    #[from]
     Status(Status),
-}
-
-impl From<BlobError> for HttpCacheError {
-    fn from(error: BlobError) -> Self {
-        Self::Blob(error)
-    }
-}
-
-impl From<Status> for HttpCacheError {
-    fn from(status: Status) -> Self {
-        Self::Status(status)
-    }
 }
 
 impl HttpCacheError {

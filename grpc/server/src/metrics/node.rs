@@ -4,7 +4,7 @@ use crate::{
     http::health::Readiness,
     metrics::{Collector, exposition::MetricsPage},
 };
-use base::trace::TraceCounts;
+use base::{env::clock::since_epoch, trace::TraceCounts};
 use net::{
     auth::{Authenticator, DENIAL_REASONS},
     tls::Tls,
@@ -18,7 +18,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
-    time::{SystemTime, UNIX_EPOCH},
+    time::SystemTime,
 };
 
 /// Reads the numbers of this process from the kernel. A number that can't be read is left out.
@@ -37,7 +37,7 @@ impl Collector for ProcessCollector {
         page.gauge("ringforge_build_info", 1.0)
             .labels(&[("version", env!("CARGO_PKG_VERSION"))])
             .help("Always 1; labeled with the version.");
-        let started = self.started.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let started = since_epoch(self.started);
         page.gauge("ringforge_start_time_seconds", started)
             .help("Node start time, in Unix seconds.");
         if let Some(open) = open_files() {
@@ -98,7 +98,7 @@ impl Collector for ConnectionBalancer {
 
 impl Collector for Tls {
     fn collect(&self, page: &mut MetricsPage) {
-        let expires = self.current_configs().expires.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let expires = since_epoch(self.current_configs().expires);
         page.gauge("ringforge_certificate_expiry_timestamp_seconds", expires)
             .help("Expiry of the node's certificate, in Unix seconds.");
     }

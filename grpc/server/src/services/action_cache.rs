@@ -5,7 +5,7 @@ use crate::{
     metrics::LookupKind,
     services::{ServiceContext, legacy_symlinks::with_legacy_symlinks},
 };
-use base::digest::{Digest, DigestFunction};
+use base::digest::{Digest, DigestFunction, digest_from_proto};
 use builds::calls::{ActionEnd, BuildCall};
 use bytes::Bytes;
 use cache::{
@@ -17,7 +17,7 @@ use net::{
     auth::{AuditEntry, Caller, Permission, RequestHead},
     protocol::{
         error_status::{blob_status, exec_status, shorten_message, too_large_status},
-        reapi::{SentDigest, digest_from_proto, parse_digest, parse_digest_function},
+        reapi::{SentDigest, parse_digest, parse_digest_function},
     },
 };
 use prost::Message;

@@ -19,7 +19,7 @@ use backends::peers::forwarding::{
     SECRETS_GRANTED_HEADER, WAITED_HEADER, WORKER_OWNER_HEADER, WRITER_HEADER,
 };
 use base::{
-    digest::{Digest, DigestFunction},
+    digest::{Digest, DigestFunction, digest_from_proto},
     trace,
 };
 use builds::{
@@ -44,8 +44,8 @@ use net::{
             status_to_proto,
         },
         reapi::{
-            decode_binary_header, digest_from_proto, digest_function_to_proto, digest_to_proto,
-            parse_digest, parse_digest_function,
+            decode_binary_header, digest_function_to_proto, digest_to_proto, parse_digest,
+            parse_digest_function,
         },
         resource_name::ActionOutputName,
     },

@@ -5,8 +5,7 @@
 
 use cache::action_cache::CompleteResult;
 use exec::resolve_output_path;
-use net::protocol::message_fields::MessageFields;
-use proto::{any::of_any, node::ActionUsage, reapi::ActionResult};
+use proto::{any::of_any, message_fields::MessageFields, node::ActionUsage, reapi::ActionResult};
 use std::collections::HashSet;
 
 /// The number of the field `output_symlinks` in an ActionResult.

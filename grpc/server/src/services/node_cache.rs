@@ -13,16 +13,18 @@ use futures_util::future::join_all;
 use net::{
     auth::{AuditEntry, Permission, RequestHead},
     protocol::{
-        encoded_message::EncodedMessage, error_status::blob_status, message_fields::InvalidMessage,
-        packed_digests::unpack_digests,
+        encoded_message::EncodedMessage, error_status::blob_status, packed_digests::unpack_digests,
     },
 };
 use prost::Message;
-use proto::node::{
-    AssignSourceRequest, AssignSourceResponse, FindBlobByHashRequest, FindBlobByHashResponse,
-    FindBlobsRequest, FindBlobsResponse, GetResultCopiesRequest, GetResultCopiesResponse,
-    GetResultCopyRequest, GetResultCopyResponse, PutResultCopiesRequest, PutResultCopiesResponse,
-    node_cache_server::NodeCache,
+use proto::{
+    message_fields::InvalidMessage,
+    node::{
+        AssignSourceRequest, AssignSourceResponse, FindBlobByHashRequest, FindBlobByHashResponse,
+        FindBlobsRequest, FindBlobsResponse, GetResultCopiesRequest, GetResultCopiesResponse,
+        GetResultCopyRequest, GetResultCopyResponse, PutResultCopiesRequest,
+        PutResultCopiesResponse, node_cache_server::NodeCache,
+    },
 };
 use std::collections::HashSet;
 use tonic::{Request, Response, Status};

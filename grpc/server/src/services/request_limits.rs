@@ -1,7 +1,8 @@
 //! Limits of requests. A reload of the settings changes most of them while requests run.
 
+use parking_lot::RwLock;
 use std::sync::{
-    Arc, PoisonError, RwLock,
+    Arc,
     atomic::{AtomicUsize, Ordering},
 };
 
@@ -45,7 +46,7 @@ impl RequestLimits {
         reloadable.batch_bytes_max.store(batch_bytes_max, Ordering::Relaxed);
         reloadable.find_missing_digests_max.store(find_missing_digests_max, Ordering::Relaxed);
         // A panic can't leave the list half written.
-        let mut served = reloadable.instances.write().unwrap_or_else(PoisonError::into_inner);
+        let mut served = reloadable.instances.write();
         // Within the lock, so that the count always belongs to the list. It spares requests the
         // lock where all instances are served.
         reloadable.instances_count.store(instances.len(), Ordering::Release);
@@ -56,7 +57,7 @@ impl RequestLimits {
         if self.reloadable.instances_count.load(Ordering::Acquire) == 0 {
             return true;
         }
-        let served = self.reloadable.instances.read().unwrap_or_else(PoisonError::into_inner);
+        let served = self.reloadable.instances.read();
         served.is_empty() || served.iter().any(|name| name == instance)
     }
 

@@ -46,11 +46,12 @@ use crate::{
 };
 use base::{digest::Digest, env::clock::Clock};
 use cache::{Cas, OpenDisk};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use sandbox::OverlayDirectories;
 use std::{
     collections::{BTreeSet, HashMap},
     sync::{
-        Arc, Condvar, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -197,7 +198,7 @@ impl InputCache {
     /// Locks the state. If the store has lost a blob, all trees are retired first: one of them may
     /// have the damaged or deleted file.
     fn state(&self) -> MutexGuard<'_, CacheState> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let generation = self.store.loss_generation();
         if generation != state.generation {
             state.generation = generation;
@@ -248,7 +249,7 @@ impl InputCache {
                 let is_pending = |state: &mut CacheState| {
                     similar.iter().any(|id| state.pending.contains_key(id))
                 };
-                drop(self.written.wait_timeout_while(state, WAIT_TIME_MAX, is_pending));
+                self.written.wait_while_for(&mut state, is_pending, WAIT_TIME_MAX);
                 continue;
             }
             may_admit = false;
@@ -390,7 +391,7 @@ impl Drop for InputCache {
         if let Some(pool) = self.pool.as_ref().filter(|_| is_replaced) {
             pool.evict_unneeded(true);
         }
-        let trees = self.state.get_mut().unwrap_or_else(PoisonError::into_inner).trees.len();
+        let trees = self.state.get_mut().trees.len();
         self.counters.evicted_directories.fetch_add(trees as u64, Ordering::Relaxed);
     }
 }

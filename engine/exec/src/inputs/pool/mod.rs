@@ -35,11 +35,12 @@ use crate::{
 };
 use base::{digest::Digest, env::clock::Clock};
 use cache::{Cas, SpaceUsage};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::{fd::OwnedFd, fs::CWD};
 use std::{
     fs,
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, atomic::Ordering},
+    sync::{Arc, OnceLock, atomic::Ordering},
     time::Duration,
 };
 
@@ -124,7 +125,7 @@ impl InputPool {
     /// Locks the state. If the store has lost a blob, all parts are retired first: one of them may
     /// have the damaged or deleted file.
     pub(crate) fn state(&self) -> MutexGuard<'_, PoolState> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let generation = self.store.loss_generation();
         if generation != state.generation {
             state.generation = generation;

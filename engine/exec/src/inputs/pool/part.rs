@@ -9,16 +9,14 @@ use crate::{
         tree::{Node, Tree},
     },
 };
+use parking_lot::Mutex;
 use rustix::{
     fd::BorrowedFd,
     fs::{AtFlags, Stat},
     io::Errno,
 };
 use std::{
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
@@ -95,13 +93,9 @@ pub(super) struct Part {
 }
 
 impl Part {
-    fn lock(&self) -> MutexGuard<'_, Option<Record>> {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Removes the changes of the last action, unless another thread is working on the part.
     pub(super) fn check_unless_busy(&self, pool: &InputPool) {
-        if let Ok(mut record) = self.record.try_lock() {
+        if let Some(mut record) = self.record.try_lock() {
             self.check(&mut record, pool, self.owner);
         }
     }
@@ -114,7 +108,7 @@ impl Part {
         parent: BorrowedFd<'_>,
         name: &str,
     ) -> Option<Record> {
-        let mut record = self.lock();
+        let mut record = self.record.lock();
         self.check(&mut record, pool, owner);
         record.as_ref()?;
         if rustix::fs::renameat(&pool.directory, self.id.to_string(), parent, name).is_err() {
@@ -124,7 +118,7 @@ impl Part {
     }
 
     pub(super) fn remove(&self, pool: &InputPool) {
-        self.delete(&mut self.lock(), pool);
+        self.delete(&mut self.record.lock(), pool);
     }
 
     /// Discards the part if it is unusable or can't be checked.

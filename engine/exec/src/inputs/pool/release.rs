@@ -15,7 +15,7 @@ use crate::inputs::{
 };
 use rustix::fd::{AsFd, BorrowedFd};
 use std::sync::{
-    Arc, Mutex,
+    Arc,
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
@@ -135,7 +135,7 @@ impl Release<'_> {
             released: self.pool.clock.now(),
             is_reused: record.is_reused,
             is_checked: AtomicBool::new(false),
-            record: Mutex::new(Some(record)),
+            record: Some(record).into(),
         }));
         Some(())
     }

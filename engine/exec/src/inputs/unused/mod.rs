@@ -28,14 +28,9 @@ use crate::{
     },
     sizes::hash_parts,
 };
-use base::env::clock::Clock;
+use base::env::clock::{Clock, unix_ms};
 use proto::node::SampledRun;
-use std::{
-    os::fd::BorrowedFd,
-    path::PathBuf,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{os::fd::BorrowedFd, path::PathBuf, sync::Arc, time::Duration};
 
 /// Which runs a node samples.
 #[derive(Clone, Debug)]
@@ -107,7 +102,7 @@ impl InputSampler {
                 (Some(run), observation)
             }
         };
-        let now = unix_millis(&self.clock);
+        let now = unix_ms(self.clock.wall_time());
         self.table.update(&action.instance, &action.requester.target, |target| {
             samples::add(target, observation, run, now);
         });
@@ -128,7 +123,7 @@ impl InputSampler {
         let timeout = action.timeout.as_millis().to_le_bytes();
         SampledRun {
             action_key: hash_parts([output.unwrap_or(command)]),
-            ended_millis: unix_millis(&self.clock),
+            ended_millis: unix_ms(self.clock.wall_time()),
             fingerprint: hash_parts([command, &platform, &salt, &timeout]),
             skips_cache: action.skips_cache || !action.cacheable,
             ..SampledRun::default()
@@ -140,9 +135,4 @@ impl Drop for InputSampler {
     fn drop(&mut self) {
         self.table.save();
     }
-}
-
-fn unix_millis(clock: &Clock) -> i64 {
-    let since = clock.wall_time().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
 }

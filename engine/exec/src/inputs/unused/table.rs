@@ -2,6 +2,7 @@
 //! an `InputSampleList` and its CRC-32. Losing it only loses a report, so no error stops the node.
 
 use base::{env::clock::Clock, state_file::replace_file_synced};
+use parking_lot::Mutex;
 use prost::Message;
 use proto::node::{InputSampleList, InputSamples};
 use std::{
@@ -9,7 +10,7 @@ use std::{
     fs::File,
     io::{self, BufWriter, Read, Write},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -38,10 +39,6 @@ struct TableState {
     is_unsaved: bool,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn cost(samples: &InputSamples) -> usize {
     samples.encoded_len() + TARGET_OVERHEAD_BYTES
 }
@@ -62,13 +59,13 @@ impl InputSampleTable {
     /// The samples of one target.
     #[must_use]
     pub fn get(&self, instance: &str, target: &str) -> Option<Arc<InputSamples>> {
-        lock(&self.state).targets.get(&(instance.to_owned(), target.to_owned())).cloned()
+        self.state.lock().targets.get(&(instance.to_owned(), target.to_owned())).cloned()
     }
 
     /// The samples of all targets.
     #[must_use]
     pub fn all(&self) -> Vec<Arc<InputSamples>> {
-        lock(&self.state).targets.values().cloned().collect()
+        self.state.lock().targets.values().cloned().collect()
     }
 
     pub(super) fn update(
@@ -78,7 +75,7 @@ impl InputSampleTable {
         change: impl FnOnce(&mut InputSamples),
     ) {
         let (instance_name, target) = (instance.to_owned(), target.to_owned());
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let mut samples = match state.remove(&(instance_name.clone(), target.clone())) {
             Some(samples) => Arc::unwrap_or_clone(samples),
             None => InputSamples { instance_name, target, ..InputSamples::default() },
@@ -90,14 +87,14 @@ impl InputSampleTable {
 
     /// Saves changes, unless the last save was too recent. To be called about once a second.
     pub(crate) fn save_if_due(&self) {
-        if self.clock.now() >= *lock(&self.next_save) {
+        if self.clock.now() >= *self.next_save.lock() {
             self.save();
         }
     }
 
     pub(super) fn save(&self) {
-        let (mut next_save, started) = (lock(&self.next_save), self.clock.now());
-        if !std::mem::take(&mut lock(&self.state).is_unsaved) {
+        let (mut next_save, started) = (self.next_save.lock(), self.clock.now());
+        if !std::mem::take(&mut self.state.lock().is_unsaved) {
             return;
         }
         if let Err(error) = replace_file_synced(&self.path, |file| write_file(file, &self.all())) {

@@ -6,17 +6,13 @@
 //! node, so the node takes at most half of the instances and watches.
 
 use crate::inputs::tree::{InputFile, Node, Tree};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::{
     fd::{AsRawFd, BorrowedFd, OwnedFd},
     fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags},
     io::Errno,
 };
-use std::{
-    collections::HashSet,
-    fs,
-    mem::MaybeUninit,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::HashSet, fs, mem::MaybeUninit, sync::Arc};
 
 /// Linking or renaming a file uses its content without opening it.
 const USES: WatchFlags = WatchFlags::OPEN
@@ -76,7 +72,7 @@ impl Watchers {
     }
 
     fn available(&self) -> MutexGuard<'_, Available> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Watches all files of `tree`, which is staged in `root`. The error is for the report.

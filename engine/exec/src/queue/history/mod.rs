@@ -1,18 +1,16 @@
 //! The history of actions: counts by outcome, stage durations, the most recent actions, a log line
 //! for each failure, and trace spans.
 
-pub(crate) mod log_limit;
 #[cfg(test)]
 pub(crate) mod tests;
 
 use crate::{
     ExecError, ExecuteOutcome,
     action::{prepare::PreparedAction, requester::Requester},
-    queue::history::log_limit::{LogDecision, LogLimit},
     run::{attempt::Attempt, usage::usage_from_metadata},
     stages::{DurationHistogram, STAGES, Timestamps},
 };
-use base::{digest::Digest, trace::Attribute};
+use base::{digest::Digest, log_limiter::LogLimiter, trace::Attribute};
 use proto::{node::ActionUsage, reapi::Digest as WireDigest};
 use std::{
     collections::VecDeque,
@@ -226,7 +224,7 @@ pub(crate) struct ActionHistory {
     recent: VecDeque<Arc<FinishedAction>>,
     failed: VecDeque<Arc<FinishedAction>>,
     refused: VecDeque<Arc<FinishedAction>>,
-    log_limit: LogLimit,
+    log_limit: LogLimiter,
 }
 
 impl ActionHistory {
@@ -238,7 +236,7 @@ impl ActionHistory {
             recent: VecDeque::new(),
             failed: VecDeque::new(),
             refused: VecDeque::new(),
-            log_limit: LogLimit::default(),
+            log_limit: LogLimiter::for_bursts(),
         }
     }
 
@@ -321,15 +319,14 @@ impl ActionHistory {
     }
 
     fn log_within_limit(&mut self, record: &FinishedAction, now: Duration) {
-        match self.log_limit.check(now) {
-            LogDecision::Write => log_action(record),
-            LogDecision::Skip => {}
+        if self.log_limit.admit_unless_omitting(now) {
+            log_action(record);
         }
     }
 
     /// Logs how many lines the limit has suppressed. To be called about once a second.
     pub(crate) fn tick(&mut self, now: Duration) {
-        if let Some(count) = self.log_limit.take_skipped(now) {
+        if let Some(count) = self.log_limit.take_omitted(now) {
             tracing::info!(count, "more actions failed but were not logged");
         }
     }

@@ -58,31 +58,33 @@ pub(crate) const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// Limits of the scheduler.
 #[derive(Clone, Debug)]
-pub(crate) struct SchedulerConfig {
-    pub(crate) node_id: Arc<str>,
+pub struct SchedulerConfig {
+    /// The first part of operation names.
+    pub node_id: Arc<str>,
     /// What this node can run; `None` if it executes no actions.
-    pub(crate) offer: Option<ExecutorOffer>,
+    pub offer: Option<ExecutorOffer>,
     /// Runs that workers may have at the same time.
-    pub(crate) slots: usize,
+    pub slots: usize,
     /// Memory, CPUs and devices that those may reserve together.
-    pub(crate) capacity: ComputeResources,
+    pub capacity: ComputeResources,
     /// Whether the runs of its clients may go to peers.
-    pub(crate) forwards: bool,
-    pub(crate) queue: QueueConfig,
+    pub forwards: bool,
+    /// The settings of the cluster's queue.
+    pub queue: QueueConfig,
     /// How long gossip may not know a peer before its runs are taken back.
-    pub(crate) lost_after: Duration,
+    pub lost_after: Duration,
     /// Runs that may wait for a slot or be at peers. Further ones are refused.
-    pub(crate) queue_max: usize,
+    pub queue_max: usize,
     /// Live operations, and runs at peers. Further operations are refused.
-    pub(crate) operations_max: usize,
+    pub operations_max: usize,
     /// How long an operation may be without listeners before it is cancelled.
-    pub(crate) abandon_after: Duration,
+    pub abandon_after: Duration,
     /// Whether a running action goes on without listeners, if its result can be cached.
-    pub(crate) finish_abandoned: bool,
+    pub finish_abandoned: bool,
     /// How long an ended operation is remembered.
-    pub(crate) remember_ended: Duration,
+    pub remember_ended: Duration,
     /// Ended operations that are remembered.
-    pub(crate) ended_max: usize,
+    pub ended_max: usize,
 }
 
 /// The state machine.

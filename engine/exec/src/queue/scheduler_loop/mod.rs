@@ -17,7 +17,7 @@ use crate::{
         operation::{OperationName, OperationStage, OperationState, OperationWatch},
         peer::PeerId,
         remote_workers::{SILENCE_MAX, WorkerTable},
-        request::{ExecuteCall, ExecutionCounts, OutputRequest, SchedulerRequest},
+        request::{ExecuteCall, ExecutionCounts, SchedulerRequest},
         scheduler::{
             Scheduler, SchedulerConfig, SchedulerCounts,
             event::{
@@ -35,7 +35,7 @@ use crate::{
     run::{
         attempt::{Attempt, AttemptId, AttemptProgress, WorkerJob},
         job_queue::JobSender,
-        live_output::{LiveOutput, OperationOutput, OutputFollowers, OutputStream},
+        live_output::{LiveOutput, OperationOutput, OutputFollowers, OutputRange, OutputStream},
     },
     sizes::SizeFile,
     stages::Timestamps,
@@ -564,19 +564,22 @@ impl SchedulerLoop {
     }
 
     /// The output of an operation's action. Operations of other instances are unknown here.
-    pub(crate) fn operation_output(
+    pub(crate) fn read_output(
         &self,
-        request: &OutputRequest,
+        name: &str,
+        instance: &str,
+        stream: OutputStream,
+        range: OutputRange,
     ) -> Result<OperationOutput, ExecError> {
-        let unknown = || ExecError::UnknownOperation(request.operation.clone());
-        let operation = *self.names.get(request.operation.as_str()).ok_or_else(unknown)?;
+        let unknown = || ExecError::UnknownOperation(name.to_owned());
+        let operation = *self.names.get(name).ok_or_else(unknown)?;
         let entry = self.operations.get(&operation).ok_or_else(unknown)?;
         let state = entry.state.borrow();
-        if *state.instance != *request.instance {
+        if *state.instance != *instance {
             return Err(unknown());
         }
         if let Some(outcome) = &state.outcome {
-            let digest = outcome.result.as_ref().and_then(|result| match request.stream {
+            let digest = outcome.result.as_ref().and_then(|result| match stream {
                 OutputStream::Stdout => result.stdout_digest.as_ref(),
                 OutputStream::Stderr => result.stderr_digest.as_ref(),
             });
@@ -587,7 +590,7 @@ impl SchedulerLoop {
         match self.current_attempt(operation).map(|running| &running.live_output) {
             Some(LiveOutput::Local(files)) => {
                 let followers = &self.channels.followers;
-                let reader = followers.follow(files.clone(), request.stream, request.range)?;
+                let reader = followers.follow(files.clone(), stream, range)?;
                 Ok(OperationOutput::Live(reader))
             }
             _ => Err(unknown()),

@@ -119,7 +119,8 @@ fn a_call_for_an_action_that_starts_at_once_is_answered_with_its_first_progress(
         let progress = AttemptProgress::Executing(Timestamps::default(), LiveOutput::Unavailable);
         queue.update_attempt(attempt, progress);
     };
-    let cases: [(fn(&mut SchedulerLoop, AttemptId), OperationStage); 3] = [
+    type News = fn(&mut SchedulerLoop, AttemptId);
+    let cases: [(News, OperationStage); 3] = [
         (|queue, id| queue.end_attempt(id, ExecuteOutcome::default()), OperationStage::Completed),
         (executing, OperationStage::Executing),
         (|queue, _| queue.tick(), OperationStage::Queued),

@@ -14,6 +14,7 @@ use crate::{
 };
 use base::env::clock::Clock;
 use cache::SpaceUsage;
+use parking_lot::Mutex;
 use rustix::{
     fd::{AsFd, OwnedFd},
     process::{Signal, pidfd_send_signal},
@@ -22,7 +23,7 @@ use std::{
     convert::Infallible,
     fmt, io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -184,12 +185,8 @@ impl DiskWatch {
             last_measurement: Mutex::default(),
             state: Mutex::default(),
         });
-        self.actions().push(action.clone());
+        self.actions.lock().push(action.clone());
         Ok(WatchGuard { disk_watch: self.clone(), action })
-    }
-
-    fn actions(&self) -> MutexGuard<'_, Vec<Arc<WatchedAction>>> {
-        self.actions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Measures the running actions, if the disk use has grown enough.
@@ -212,7 +209,7 @@ impl DiskWatch {
         if !baseline.has_grown(others, max) && total.files > 0 {
             return Ok(());
         }
-        let actions = self.actions().clone();
+        let actions = self.actions.lock().clone();
         let limit = MeasureLimit { max, is_wanted };
         let measured = actions.iter().map(|action| action.measure(limit, clock));
         let measured =
@@ -238,9 +235,9 @@ impl WatchedAction {
     /// measurement, returns the last one.
     fn measure(&self, limit: MeasureLimit<'_>, clock: Clock) -> DiskUse {
         let started = clock.now();
-        let mut last = self.last_measurement.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_measurement.lock();
         if started >= last.next_at {
-            let inputs = *self.inputs();
+            let inputs = *self.inputs.lock();
             let max = limit.max.combine(inputs, u64::saturating_add);
             // Errors mean that the action has just ended.
             let named = measure::named_files(&self.root, self.owner, MeasureLimit { max, ..limit });
@@ -248,7 +245,7 @@ impl WatchedAction {
             let total =
                 named.unwrap_or_default().combine(unnamed.unwrap_or_default(), u64::saturating_add);
             // A persistent worker's inputs may have changed during the measurement.
-            let inputs = inputs.combine(*self.inputs(), u64::max);
+            let inputs = inputs.combine(*self.inputs.lock(), u64::max);
             last.disk_use = total.combine(inputs, u64::saturating_sub);
             let ended = clock.now();
             last.next_at = ended + ended.saturating_sub(started) * MEASURE_PAUSE_FACTOR;
@@ -261,7 +258,7 @@ impl WatchedAction {
 
     fn kill(&self, excess: DiskExcess) {
         // Locked until the signal is sent: whoever sees the action end then finds the reason.
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if *state == WatchState::Running {
             let root = self.root.display();
             tracing::info!(%root, %excess, "killing an action that exceeds its disk limit");
@@ -270,32 +267,24 @@ impl WatchedAction {
             *state = WatchState::Killed(excess);
         }
     }
-
-    fn inputs(&self) -> MutexGuard<'_, DiskUse> {
-        self.inputs.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn state(&self) -> MutexGuard<'_, WatchState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl WatchGuard {
     /// Exempts further copied inputs from the limit.
     pub(crate) fn add_inputs(&self, added: FileTotals) {
-        let mut inputs = self.action.inputs();
+        let mut inputs = self.action.inputs.lock();
         *inputs = inputs.combine(added.into(), u64::saturating_add);
     }
 
     /// Reverts [`Self::add_inputs`].
     pub(crate) fn remove_inputs(&self, removed: FileTotals) {
-        let mut inputs = self.action.inputs();
+        let mut inputs = self.action.inputs.lock();
         *inputs = inputs.combine(removed.into(), u64::saturating_sub);
     }
 
     /// Ends the watch, so that the action is not killed from here on. Returns the reason if it was.
     pub(crate) fn release(&self) -> Option<DiskExcess> {
-        match std::mem::replace(&mut *self.action.state(), WatchState::Released) {
+        match std::mem::replace(&mut *self.action.state.lock(), WatchState::Released) {
             WatchState::Killed(excess) => Some(excess),
             WatchState::Running | WatchState::Released => None,
         }
@@ -305,7 +294,7 @@ impl WatchGuard {
 impl Drop for WatchGuard {
     fn drop(&mut self) {
         self.release();
-        self.disk_watch.actions().retain(|other| !Arc::ptr_eq(other, &self.action));
+        self.disk_watch.actions.lock().retain(|other| !Arc::ptr_eq(other, &self.action));
     }
 }
 

@@ -128,7 +128,7 @@ fn only_the_action_that_uses_too_much_is_killed() {
     // Files that exist at the first check belong to no action.
     let mut baseline = DiskBaseline(Some(DiskUse::default()));
     disk.check_disk(&mut baseline, clock, &|| true).unwrap();
-    assert_eq!([&greedy, &modest].map(|one| *one.2.action.state()), [WatchState::Running; 2]);
+    assert_eq!([&greedy, &modest].map(|one| *one.2.action.state.lock()), [WatchState::Running; 2]);
     for number in 0..=1000 {
         fs::write(greedy.0.join(number.to_string()), "").unwrap();
     }
@@ -141,7 +141,7 @@ fn only_the_action_that_uses_too_much_is_killed() {
     disk.check_disk(&mut DiskBaseline(Some(DiskUse::default())), clock, &|| true).unwrap();
     assert_eq!(modest.1.0.try_wait().unwrap(), None);
     drop((greedy, modest));
-    assert!(disk.actions().is_empty());
+    assert!(disk.actions.lock().is_empty());
     drop(disk);
     thread.join().unwrap();
 }

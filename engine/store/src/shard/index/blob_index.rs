@@ -20,10 +20,7 @@ use base::{
     digest::{Digest, HASH_BYTES},
 };
 use futures_lite::future::yield_now;
-use std::{
-    collections::HashMap,
-    ops::{Deref, DerefMut},
-};
+use std::collections::HashMap;
 
 /// One for each value of [`PART_BYTE`].
 pub(crate) const INDEX_PARTS: usize = 256;
@@ -45,24 +42,13 @@ pub(crate) struct BlobIndex {
 
 /// An entry that is written back to the index when this is dropped. A change must not affect its
 /// [`IndexedBytes`].
+#[derive(derive_more::Deref, derive_more::DerefMut)]
 pub(crate) struct EntryMut<'a> {
     index: &'a mut BlobIndex,
     slot: Slot,
+    #[deref]
+    #[deref_mut]
     entry: BlobEntry,
-}
-
-impl Deref for EntryMut<'_> {
-    type Target = BlobEntry;
-
-    fn deref(&self) -> &BlobEntry {
-        &self.entry
-    }
-}
-
-impl DerefMut for EntryMut<'_> {
-    fn deref_mut(&mut self) -> &mut BlobEntry {
-        &mut self.entry
-    }
 }
 
 impl Drop for EntryMut<'_> {

@@ -34,12 +34,13 @@ use base::{
         file_system::{File, FileSystem},
     },
 };
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::HashMap,
     io,
     path::Path,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU32, Ordering},
     },
     thread,
@@ -209,7 +210,7 @@ impl Recovery<'_> {
             Ok(())
         })?;
         self.load_hints(&names)?;
-        let unlock = |shard: Mutex<_>| shard.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let unlock = |shard: Mutex<_>| shard.into_inner();
         Ok(self.shards.into_iter().map(unlock).collect())
     }
 
@@ -246,7 +247,7 @@ impl Recovery<'_> {
     }
 
     pub(crate) fn lock(&self, shard: usize) -> MutexGuard<'_, RecoveredShard> {
-        self.shards[shard].lock().unwrap_or_else(PoisonError::into_inner)
+        self.shards[shard].lock()
     }
 
     /// Runs `job` on this many threads for each shard, with the numbers of both. A simulation runs

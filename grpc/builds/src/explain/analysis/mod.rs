@@ -22,9 +22,8 @@ use crate::explain::{
     logs::uploaded::UploadedLogs,
     reader::Reader,
 };
-use base::digest::Digest;
+use base::digest::{Digest, digest_from_proto};
 use foldhash::HashMap;
-use net::protocol::reapi::digest_from_proto;
 use proto::{
     node::{BuildExplanation, CauseAction, build_action::Lookup, miss_cause::Kind},
     reapi::{self, Action},

@@ -10,13 +10,14 @@ mod search;
 pub(crate) use self::rows::Placed;
 pub(super) use self::search::Search;
 
-use crate::{lock, store::remove_file};
+use crate::store::remove_file;
+use parking_lot::{Condvar, Mutex};
 use rusqlite::{Connection, Error, ErrorCode, ffi::SQLITE_IOERR_READ};
 use std::{
     fs, io,
     path::PathBuf,
     sync::{
-        Arc, Condvar, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -80,19 +81,19 @@ impl Index {
     /// The argument for [`Self::finish_import`], if this process has yet to import the files.
     pub(super) fn unchecked_generation(&self) -> io::Result<Option<u64>> {
         self.with(|_| Ok(()))?;
-        let progress = lock(&self.progress);
+        let progress = self.progress.lock();
         Ok((!progress.is_checked).then_some(progress.generation))
     }
 
     pub(super) fn serve_if_complete(&self) {
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         progress.is_served = progress.is_complete;
         self.progressed.notify_all();
     }
 
     pub(super) fn finish_import(&self, generation: u64) -> io::Result<()> {
         self.with(|database| {
-            let mut progress = lock(&self.progress);
+            let mut progress = self.progress.lock();
             if progress.generation == generation {
                 database.execute_batch("PRAGMA user_version = 1")?;
                 (progress.is_complete, progress.is_checked) = (true, true);
@@ -107,8 +108,9 @@ impl Index {
     pub(super) fn wait_until_served(&self, timeout: Duration) -> io::Result<bool> {
         self.with(|_| Ok(()))?;
         let is_waiting = |progress: &mut Progress| !progress.is_served;
-        let waited = self.progressed.wait_timeout_while(lock(&self.progress), timeout, is_waiting);
-        Ok(waited.unwrap_or_else(PoisonError::into_inner).0.is_served)
+        let mut progress = self.progress.lock();
+        self.progressed.wait_while_for(&mut progress, is_waiting, timeout);
+        Ok(progress.is_served)
     }
 
     /// For a long loop. The mutex is not fair, so on one CPU a query would wait a time slice for
@@ -129,7 +131,7 @@ impl Index {
     /// Runs `work` in the current transaction.
     fn with<T>(&self, work: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> io::Result<T> {
         self.waiting.fetch_add(1, Relaxed);
-        let mut slot = lock(&self.connection);
+        let mut slot = self.connection.lock();
         self.waiting.fetch_sub(1, Relaxed);
         let database = match &mut *slot {
             Some(database) => database,
@@ -166,7 +168,7 @@ impl Index {
         database.execute_batch(SETTINGS)?;
         database.execute_batch(concat!("BEGIN;", include_str!("schema.sql"), "COMMIT;"))?;
         let is_complete = database.query_row("PRAGMA user_version", [], |row| row.get(0))?;
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         let (generation, is_served) = (progress.generation + 1, progress.is_served && is_complete);
         *progress = Progress { generation, is_complete, is_checked: false, is_served };
         Ok(database)
@@ -174,7 +176,7 @@ impl Index {
 
     fn discard(&self, error: &Error) {
         // The first error of a broken disk says enough.
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         if progress.is_complete || progress.generation == 0 {
             self.is_newly_damaged.store(true, Relaxed);
             let path = self.path.display();

@@ -29,13 +29,14 @@ use crate::images::{
     store::{record::ImageRecord, tags::Tags},
 };
 use exec::LocalImage;
+use parking_lot::Mutex;
 use rustix::fs::{CWD, Mode, OFlags};
 use std::{
     collections::{HashMap, HashSet},
     fs::{self, File},
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
 };
 
 /// All fetched images.
@@ -120,7 +121,7 @@ impl ImageStore {
 
     /// The image with this digest, if it is stored.
     pub(crate) fn find(&self, digest: &str) -> Option<FoundImage> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.uses += 1;
         let last_use = state.uses;
         let stored = state.images.get_mut(digest)?;
@@ -130,7 +131,7 @@ impl ImageStore {
 
     /// The layer with this digest, if it is stored.
     pub(crate) fn find_layer(&self, digest: &str) -> Option<Arc<Layer>> {
-        self.state().layers.get(digest).cloned()
+        self.state.lock().layers.get(digest).cloned()
     }
 
     /// The image that a tag named when it was last resolved, if it is still stored.
@@ -141,7 +142,7 @@ impl ImageStore {
     /// Records the digest of a tag on disk. A failure is logged: it matters only if the registry is
     /// down after a restart.
     pub(crate) fn set_tag(&self, name: &str, digest: &str) {
-        let is_stored = |digest: &str| self.state().images.contains_key(digest);
+        let is_stored = |digest: &str| self.state.lock().images.contains_key(digest);
         if let Err(error) = self.tags.set(name, digest, is_stored) {
             tracing::warn!(image = name, %error, "the digest of a tag can't be saved");
         }
@@ -157,8 +158,8 @@ impl ImageStore {
         config: ProcessConfig,
     ) -> io::Result<Arc<LocalImage>> {
         let directory = image.root.parent().ok_or(io::ErrorKind::NotFound)?;
-        let _one_writer = lock(&self.eviction);
-        let mut record = match self.state().images.get(&image.digest) {
+        let _one_writer = self.eviction.lock();
+        let mut record = match self.state.lock().images.get(&image.digest) {
             Some(stored) if stored.record.config.is_some() => return Ok(stored.image.clone()),
             Some(stored) => stored.record.clone(),
             None => return Err(io::ErrorKind::NotFound.into()),
@@ -166,7 +167,7 @@ impl ImageStore {
         record.config = Some(config);
         record.write(directory)?;
         let configured = Arc::new(record.describe(directory, &image.digest));
-        if let Some(stored) = self.state().images.get_mut(&image.digest) {
+        if let Some(stored) = self.state.lock().images.get_mut(&image.digest) {
             stored.unconfigured = Arc::downgrade(image);
             (stored.image, stored.record) = (configured.clone(), record);
         }
@@ -189,9 +190,9 @@ impl ImageStore {
 
     /// Takes this many bytes, and evicts for them. Returns false if that is not enough.
     fn take_space(&self, bytes: u64) -> bool {
-        let _eviction = lock(&self.eviction);
+        let _eviction = self.eviction.lock();
         loop {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if state.bytes.saturating_add(bytes) <= self.bytes_max {
                 state.bytes += bytes;
                 return true;
@@ -202,10 +203,6 @@ impl ImageStore {
             drop(state);
             remove(&directory);
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, StoreState> {
-        lock(&self.state)
     }
 }
 
@@ -269,10 +266,6 @@ impl StoreState {
         tracing::info!(digest, "evicted an image");
         stored.image.root.parent().map(Path::to_owned)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Removes a directory. If that is interrupted, the next start removes the rest.

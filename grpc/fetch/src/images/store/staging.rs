@@ -97,7 +97,7 @@ impl Staging {
         let directory = self.rename(LAYER_PREFIX, digest)?;
         let layer =
             Layer { digest: digest.to_owned(), directory: directory.clone(), bytes: self.bytes };
-        let mut state = self.store.state();
+        let mut state = self.store.state.lock();
         state.bytes = state.bytes.saturating_sub(std::mem::take(&mut self.bytes));
         let layer = state.add_layer(layer);
         drop(state);
@@ -125,7 +125,7 @@ impl Staging {
         let directory = self.rename("", digest)?;
         parent.sync_all()?;
         let image = record.describe(&directory, digest);
-        let mut state = self.store.state();
+        let mut state = self.store.state.lock();
         state.bytes = state.bytes.saturating_sub(std::mem::take(&mut self.bytes));
         let image = state.add_image(image, record, layers);
         drop(state);
@@ -149,7 +149,7 @@ impl Drop for Staging {
         if !self.is_complete {
             remove(&self.directory());
         }
-        let mut state = self.store.state();
+        let mut state = self.store.state.lock();
         state.bytes = state.bytes.saturating_sub(self.bytes);
     }
 }

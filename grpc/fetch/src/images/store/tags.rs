@@ -1,12 +1,12 @@
 //! The digest that each tag had when it was last resolved. It is kept on disk, so that a node that
 //! restarts while a registry is down still finds its images.
 
-use crate::images::store::{lock, record::replace_json};
+use crate::images::store::record::replace_json;
+use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
-    sync::Mutex,
 };
 
 const FILE_NAME: &str = "tags.json";
@@ -29,7 +29,7 @@ impl Tags {
     }
 
     pub(super) fn get(&self, name: &str) -> Option<String> {
-        lock(&self.digests).get(name).cloned()
+        self.digests.lock().get(name).cloned()
     }
 
     /// Sets a tag, and forgets the tags of images that are no longer stored.
@@ -42,14 +42,14 @@ impl Tags {
         if self.get(name).as_deref() == Some(digest) {
             return Ok(());
         }
-        let file = lock(&self.file);
-        let mut digests = lock(&self.digests).clone();
+        let file = self.file.lock();
+        let mut digests = self.digests.lock().clone();
         digests.retain(|other, digest| other != name && is_stored(digest));
         if digests.len() >= TAGS_MAX {
             digests.pop_first();
         }
         digests.insert(name.to_owned(), digest.to_owned());
-        lock(&self.digests).clone_from(&digests);
+        self.digests.lock().clone_from(&digests);
         replace_json(&file, &digests)
     }
 }

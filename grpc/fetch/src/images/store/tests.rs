@@ -41,7 +41,7 @@ fn contents(store: &ImageStore) -> (String, u64) {
     });
     let mut names: Vec<_> = names.collect();
     names.sort_unstable();
-    (names.into_iter().collect(), store.state().bytes)
+    (names.into_iter().collect(), store.state.lock().bytes)
 }
 
 #[test]

@@ -3,13 +3,14 @@
 
 use crate::auth::{access_denied::AccessDenied, caller::Caller};
 use crossbeam_utils::CachePadded;
+use parking_lot::Mutex;
 use ring::{
     digest::{Context, SHA256},
     rand::{SecureRandom, SystemRandom},
 };
 use std::{
     collections::{HashMap, VecDeque},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::SystemTime,
 };
 
@@ -42,13 +43,13 @@ pub struct VerdictMemo(Arc<Mutex<Option<CachedVerdict>>>);
 
 impl VerdictMemo {
     pub(crate) fn get(&self, generation: u64) -> Option<Result<Caller, AccessDenied>> {
-        let memo = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let memo = self.0.lock();
         let valid = memo.as_ref().filter(|cached| cached.is_valid(generation, SystemTime::now));
         valid.map(|cached| cached.verdict.clone())
     }
 
     pub(crate) fn set(&self, cached: Option<CachedVerdict>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = cached;
+        *self.0.lock() = cached;
     }
 }
 
@@ -88,13 +89,13 @@ impl CredentialCache {
         generation: u64,
         now: SystemTime,
     ) -> Option<CachedVerdict> {
-        let shard = self.shard(key).lock().unwrap_or_else(PoisonError::into_inner);
+        let shard = self.shard(key).lock();
         let verdict = shard.verdicts.get(key)?;
         verdict.is_valid(generation, || now).then(|| verdict.clone())
     }
 
     pub(crate) fn put(&self, key: CredentialKey, verdict: CachedVerdict) {
-        let mut shard = self.shard(&key).lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shard = self.shard(&key).lock();
         if shard.verdicts.insert(key, verdict).is_none() {
             shard.oldest_first.push_back(key);
         }
@@ -146,7 +147,7 @@ mod tests {
         assert_eq!(found, SHARDS * SHARD_LEN_MAX);
         assert!(cache.get(keys.last().unwrap(), 0, now).is_some());
         for shard in &cache.shards {
-            let shard = shard.lock().unwrap();
+            let shard = shard.lock();
             assert_eq!(shard.verdicts.len(), shard.oldest_first.len());
         }
     }

@@ -14,7 +14,7 @@ use base::trace::{self, SpanContext, TRACEPARENT, TRACESTATE};
 use config::text::hide_user;
 use http::{Uri, header::AUTHORIZATION};
 use hyper_util::client::legacy::connect::HttpConnector;
-use std::{error::Error, fmt, io, path::PathBuf, sync::Arc, time::Duration};
+use std::{error::Error, io, path::PathBuf, sync::Arc, time::Duration};
 use tonic::{
     Request, Status,
     metadata::{Ascii, MetadataKey, MetadataMap, MetadataValue},
@@ -70,7 +70,8 @@ const RESERVED_HEADERS: [&str; 9] = [
 pub type GrpcConnection = ValidDetails<InterceptedService<Channel, RequestHeaders>>;
 
 /// How to connect to a server.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("{} {:?}", hide_user(url), Vec::from_iter(headers.iter().map(|(name, _)| name)))]
 pub struct ConnectSettings {
     /// `grpc://host:port`, or `grpcs://host:port` for TLS; an IPv6 address in brackets. With
     /// `name:password@` before the host, each request has them as HTTP Basic.
@@ -85,20 +86,6 @@ pub struct ConnectSettings {
     pub headers: Vec<(String, String)>,
     /// The time for TCP and TLS together.
     pub connect_timeout: Duration,
-}
-
-impl fmt::Debug for ConnectSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names: Vec<_> = self.headers.iter().map(|(name, _)| name).collect();
-        f.debug_struct("ConnectSettings")
-            .field("url", &hide_user(&self.url))
-            .field("ca", &self.ca)
-            .field("certificate", &self.certificate)
-            .field("key", &self.key)
-            .field("headers", &names)
-            .field("connect_timeout", &self.connect_timeout)
-            .finish()
-    }
 }
 
 /// Why settings are invalid. They are checked when the node starts.
@@ -246,16 +233,11 @@ fn tcp_connector() -> HttpConnector {
 }
 
 /// Adds headers to each request.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("{:?}", Vec::from_iter(headers.iter().map(|(name, _)| name)))]
 pub struct RequestHeaders {
     headers: Vec<(MetadataKey<Ascii>, MetadataValue<Ascii>)>,
     source: Option<HeaderSource>,
-}
-
-impl fmt::Debug for RequestHeaders {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.headers.iter().map(|(name, _)| name.as_str())).finish()
-    }
 }
 
 impl RequestHeaders {

@@ -36,14 +36,16 @@ use net::{
         },
         grpc_messages::{GrpcMessageReader, MessageLimit, RawWriteRequest},
         grpc_reply::{Reply, read_response_frames},
-        message_fields::{InvalidMessage, MessageFields},
         resource_name::{ResourceName, parse_output_name, parse_read_name, parse_write_name},
         zstd_frame_start::with_window_for,
         zstd_stream::{DECOMPRESSION_BYTES_MAX, decompress_blob},
     },
 };
 use prost::Message;
-use proto::bytestream::{QueryWriteStatusRequest, QueryWriteStatusResponse, WriteResponse};
+use proto::{
+    bytestream::{QueryWriteStatusRequest, QueryWriteStatusResponse, WriteResponse},
+    message_fields::{InvalidMessage, MessageFields},
+};
 use std::{pin::pin, sync::Arc, time::Duration};
 use tonic::{Code, Status};
 
@@ -421,7 +423,7 @@ impl ByteStreamService {
         key: [u8; HASH_BYTES],
         digest: Digest,
     ) -> Result<bool, Status> {
-        let upload = self.await_upload_slot(blobs, key, digest).await.map_err(blob_status)?;
+        let upload = self.open_upload(blobs, key, digest).await.map_err(blob_status)?;
         match upload.finish().await {
             // Incomplete: another connection has ended the upload meanwhile, and this one was new.
             Ok(()) | Err(BlobError::Mismatch(_) | BlobError::Incomplete(_)) => {

@@ -14,11 +14,11 @@ use net::{
     protocol::{
         encoded_message::{EncodedMessage, MessageWriter, digest_len, field_len},
         error_status::{blob_status, status_to_proto},
-        message_fields::{InvalidMessage, MessageFields},
         reapi::SentDigest,
     },
 };
 use prost::Message;
+use proto::message_fields::{InvalidMessage, MessageFields};
 use std::rc::Rc;
 use tonic::Status;
 

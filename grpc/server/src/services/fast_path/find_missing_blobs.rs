@@ -8,10 +8,10 @@ use net::{
     protocol::{
         encoded_message::{EncodedMessage, MessageWriter, digest_len, field_len},
         error_status::blob_status,
-        message_fields::{InvalidMessage, read_fields},
         reapi::{SentDigest, decode_plain_digest, parse_digest_function},
     },
 };
+use proto::message_fields::{InvalidMessage, read_fields};
 use tonic::Status;
 
 /// Bytes of a request for each digest, at least.

@@ -12,10 +12,10 @@ use net::{
     protocol::{
         encoded_message::EncodedMessage,
         error_status::blob_status,
-        message_fields::{InvalidMessage, MessageFields},
         reapi::{SentDigest, parse_digest, parse_digest_function},
     },
 };
+use proto::message_fields::{InvalidMessage, MessageFields};
 use tonic::Status;
 
 /// The size in an action's digest with which bazel-remote asks for a result by the hash alone.

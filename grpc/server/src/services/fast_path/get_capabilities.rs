@@ -7,13 +7,10 @@ use base::{
 };
 use net::{
     auth::{Caller, Permission, RequestHead},
-    protocol::{
-        encoded_message::EncodedMessage,
-        message_fields::{InvalidMessage, MessageFields},
-        reapi::digest_function_to_proto,
-    },
+    protocol::{encoded_message::EncodedMessage, reapi::digest_function_to_proto},
 };
 use proto::{
+    message_fields::{InvalidMessage, MessageFields},
     reapi::{
         ActionCacheUpdateCapabilities, CacheCapabilities, ExecutionCapabilities, FastCdc2020Params,
         PriorityCapabilities, RepMaxCdcParams, ServerCapabilities, compressor,

@@ -12,12 +12,12 @@ use base::digest::DigestFunction;
 use bytes::Bytes;
 use net::protocol::{
     grpc_messages::RawWriteRequest,
-    message_fields::InvalidMessage,
     reapi::{SentDigest, decode_plain_digest},
 };
 use prost::Message;
 use proto::{
     bytestream::{ReadRequest, WriteRequest},
+    message_fields::InvalidMessage,
     reapi::{
         BatchReadBlobsRequest, BatchUpdateBlobsRequest, Digest, FindMissingBlobsRequest,
         GetActionResultRequest, GetCapabilitiesRequest, batch_update_blobs_request::Request,

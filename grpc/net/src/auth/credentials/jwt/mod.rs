@@ -5,6 +5,7 @@ pub(crate) mod fetch;
 pub(crate) mod verify;
 
 use crate::auth::{access_denied::AccessDenied, credentials::files::CredentialFileError};
+use base::env::clock::since_epoch;
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use config::{
     AuthSettings,
@@ -232,7 +233,7 @@ impl JwtValidator {
         else {
             return Err("lacks one of exp, iss and aud");
         };
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let now = since_epoch(SystemTime::now());
         let malformed = "is malformed";
         if seconds(expiry).ok_or(malformed)?.saturating_add(CLOCK_LEEWAY) < now {
             return Err("has expired (exp)");

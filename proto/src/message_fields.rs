@@ -9,7 +9,7 @@ use tonic::Status;
 /// So much is joined at least to find the end of a field, in bytes.
 const JOINED_BYTES_MIN: usize = 4 << 10;
 /// Bytes of the longest varint.
-pub(crate) const VARINT_BYTES_MAX: usize = 10;
+pub const VARINT_BYTES_MAX: usize = 10;
 /// Unknown groups may lie in one another so deep.
 const GROUP_DEPTH_MAX: usize = 100;
 
