@@ -34,7 +34,8 @@ impl BenchStore {
     /// Opens the store in a directory, or creates one there.
     pub(crate) fn open(root: &Path, durability: Durability) -> Outcome<Self> {
         let context = StoreContext::new(settings(root, durability));
-        let cpus = [CoreCpus { own: CORE_CPU, helpers: allowed_cpus()?.numbers() }];
+        let cpus =
+            [CoreCpus { own: CORE_CPU, helpers: allowed_cpus()?.numbers(), ..Default::default() }];
         let (now, progress) = (Clock::start().seconds(), Arc::new(RecoveryProgress::new(1)));
         let disks = ClaimedDisks::claim(&context, Arc::new(LocalDisks))?;
         let disks = disks.recover((&cpus, now), Duration::ZERO, &progress)?;

@@ -3,7 +3,7 @@
 
 use crate::memory_budget::machine_memory;
 use anyhow::{Context, bail};
-use base::cpu_placement::CpuPlacement;
+use base::cpu_placement::{CpuPlacement, Pinning};
 use config::{CgroupMode, ExecutionSettings, NodeSettings, SandboxSettings};
 use exec::{ComputeResources, ResourceLimitSettings};
 use sandbox::{CgroupLimits, EnforcedLimits, NodeCgroups};
@@ -67,7 +67,7 @@ pub(crate) fn open_node_cgroups(
     let (cgroups, mut summary) = open_cgroups(&settings.sandbox)?;
     if let Some(cgroups) = &cgroups {
         let cpus: BTreeSet<_> = placement.data.iter().chain(&placement.control).collect();
-        cgroups.set_node_cpu_weight(cpus.len());
+        cgroups.set_node_cpu_weight(cpus.len(), placement.pinning == Pinning::BeforeActions);
     }
     let defaults = default_action_limits(&settings.sandbox);
     let exceeding =
@@ -109,8 +109,11 @@ pub(crate) fn action_capacity(
     execution: &ExecutionSettings,
     placement: &CpuPlacement,
 ) -> ComputeResources {
-    let cpus =
-        if execution.cpus_max == 0 { placement.actions.len() as u64 } else { execution.cpus_max };
+    let cpus = if execution.cpus_max == 0 {
+        placement.action_cpu_count() as u64
+    } else {
+        execution.cpus_max
+    };
     let memory_bytes = match execution.memory_bytes_max {
         0 => machine_memory().map_or(u64::MAX, |bytes| bytes - bytes / SYSTEM_MEMORY_DIVISOR),
         bytes => bytes,

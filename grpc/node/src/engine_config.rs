@@ -55,13 +55,15 @@ const PEER_LOST_AFTER: Duration = Duration::from_secs(4);
 /// shorter.
 const INPUT_CACHE_TRUST_MIN: Duration = Duration::from_secs(1);
 
-/// Assigns the CPUs that this process may use.
+/// Assigns the CPUs that this process may use. Call it before the thread is pinned.
 ///
 /// # Errors
 /// The settings name another CPU.
 pub fn plan_placement(settings: &NodeSettings) -> anyhow::Result<CpuPlacement> {
     let allowed = allowed_cpus().context("reading the CPU affinity of this process")?;
-    let request = placement_request(settings);
+    // This knows the quotas of both cgroup versions, and rounds them down.
+    let usable = std::thread::available_parallelism().ok().map(usize::from);
+    let request = placement_request(settings, usable.filter(|cpus| *cpus < allowed.0.len()));
     let placement = plan_cpu_placement(&request, &allowed)?;
     let shards = MemoryBudget::cores_max(&settings.limits);
     if request.shards > 0 || !request.data.is_empty() || shards >= placement.shards.into() {
@@ -70,7 +72,7 @@ pub fn plan_placement(settings: &NodeSettings) -> anyhow::Result<CpuPlacement> {
     Ok(plan_cpu_placement(&CpuPlacementRequest { shards, ..request }, &allowed)?)
 }
 
-fn placement_request(settings: &NodeSettings) -> CpuPlacementRequest {
+fn placement_request(settings: &NodeSettings, quota: Option<usize>) -> CpuPlacementRequest {
     let cpus = &settings.cpus;
     let list = |choice: &CpuChoice| match choice {
         CpuChoice::Auto => Vec::new(),
@@ -81,6 +83,8 @@ fn placement_request(settings: &NodeSettings) -> CpuPlacementRequest {
         control: list(&cpus.control),
         actions: list(&cpus.actions),
         shards: cpus.shards,
+        quota,
+        busy_polls: !settings.server.busy_poll.is_zero(),
         work: match (settings.execution_off_reason(), settings.cluster.role) {
             (Some(_), _) => NodeWork::Cache,
             (None, ClusterRole::Executor) => NodeWork::Actions,
@@ -219,7 +223,7 @@ pub(crate) fn executions_config(
 ) -> ExecutionsConfig {
     let ActionOffers { devices, images } = offers;
     let execution = &config.execution;
-    let slots = if execution.slots == 0 { placement.actions.len() } else { execution.slots };
+    let slots = if execution.slots == 0 { placement.action_cpu_count() } else { execution.slots };
     let capacity = action_limits::action_capacity(execution, placement);
     let capacity = ComputeResources { devices: devices.counts(), ..capacity };
     let privileges = allowed_privileges(&config.sandbox);

@@ -7,6 +7,10 @@
 //! 4. The helper threads of the data cores, which write files and transfer blobs to other nodes,
 //!    get the data cores' sibling threads and all CPUs that are left. If those are too few, they
 //!    share the CPUs of actions, then those of the control core, and then those of the data cores.
+//! 5. If the settings list no CPUs, actions also use all other CPUs, at a lower priority.
+//!
+//! Under a CPU quota, the quota decides the number of data cores, and no thread is pinned: all such
+//! containers of a machine would choose the same CPUs.
 
 #[cfg(test)]
 mod tests;
@@ -26,6 +30,8 @@ const SEPARATE_CPUS_MIN: usize = 8;
 const WHOLE_CONTROL_CORE_CPUS_MIN: usize = 32;
 /// Data cores that one helper CPU can serve.
 const DATA_CORES_PER_HELPER_MAX: usize = 2;
+/// Gives a data core nine times the weight of an action on its CPU.
+const DATA_CORE_NICENESS: i32 = -10;
 
 /// CPUs by their number in the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,17 +46,35 @@ pub struct CpuPlacement {
     pub actions: Vec<usize>,
     /// The number of shards and data cores.
     pub shards: u16,
+    /// How the data cores use their CPUs.
+    pub pinning: Pinning,
+    /// See [`CpuPlacementRequest::quota`].
+    pub quota: Option<usize>,
     /// All CPUs that the process may use.
     pub topology: Topology,
 }
 
+/// How a data core uses its CPU.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Pinning {
+    /// It is pinned.
+    #[default]
+    Pinned,
+    /// It is pinned, and actions get the time that it leaves.
+    BeforeActions,
+    /// It runs on any CPU of its helpers.
+    Unpinned,
+}
+
 /// The CPUs of one data core.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CoreCpus {
     /// For its executor.
     pub own: usize,
     /// For its helper threads; in the same NUMA node if possible.
     pub helpers: Vec<usize>,
+    /// How it uses `own`.
+    pub pinning: Pinning,
 }
 
 /// What a node mostly does.
@@ -78,6 +102,10 @@ pub struct CpuPlacementRequest {
     pub shards: usize,
     /// Decides how many CPUs become data cores.
     pub work: NodeWork,
+    /// Whether data cores poll instead of sleeping, and so leave no time for actions.
+    pub busy_polls: bool,
+    /// The CPUs whose time the process may use, if it sees more.
+    pub quota: Option<usize>,
 }
 
 /// The settings name a CPU that this process may not use.
@@ -89,13 +117,33 @@ pub struct CpuNotAllowed {
     allowed: Vec<usize>,
 }
 
+impl CoreCpus {
+    /// Makes the calling thread this data core.
+    pub(crate) fn enter(&self) -> std::io::Result<()> {
+        if self.pinning == Pinning::BeforeActions {
+            // Without the privilege, the core relies on its short time slices.
+            let _ = rustix::process::nice(DATA_CORE_NICENESS);
+        }
+        if self.pinning == Pinning::Unpinned { Ok(()) } else { bind_thread(&[self.own]) }
+    }
+}
+
 impl CpuPlacement {
+    /// The number of CPUs that actions can keep busy.
+    #[must_use]
+    pub fn action_cpu_count(&self) -> usize {
+        self.actions.len().min(self.quota.unwrap_or(usize::MAX))
+    }
+
     /// The CPUs of each data core, in the order of the shards.
     #[must_use]
     pub fn cores(&self) -> Vec<CoreCpus> {
         let cpus = self.data.iter().cycle().take(self.shards.into());
-        cpus.map(|&own| CoreCpus { own, helpers: self.topology.nearest(&self.helpers, own) })
-            .collect()
+        let helpers = |own: usize| match self.pinning {
+            Pinning::Unpinned => self.helpers.clone(),
+            _ => self.topology.nearest(&self.helpers, own),
+        };
+        cpus.map(|&own| CoreCpus { own, helpers: helpers(own), pinning: self.pinning }).collect()
     }
 }
 
@@ -169,10 +217,29 @@ pub fn plan_cpu_placement(
         control,
         actions,
         shards: shards.min(SHARDS_MAX) as u16,
+        pinning: Pinning::Pinned,
+        quota: request.quota,
         topology: topology.clone(),
     };
     placement.helpers = choose_helpers(request, &placement);
+    share_unlisted_cpus(request, &mut placement);
     Ok(placement)
+}
+
+/// Step 5, and the rule for a quota.
+fn share_unlisted_cpus(request: &CpuPlacementRequest, placement: &mut CpuPlacement) {
+    if [&request.data, &request.control, &request.actions].iter().any(|cpus| !cpus.is_empty()) {
+        return;
+    }
+    let all = placement.topology.numbers();
+    if request.quota.is_some() {
+        placement.pinning = Pinning::Unpinned;
+        let CpuPlacement { data, helpers, control, actions, .. } = placement;
+        [data, helpers, control, actions].into_iter().for_each(|cpus| cpus.clone_from(&all));
+    } else if request.work != NodeWork::Cache && !request.busy_polls {
+        placement.pinning = Pinning::BeforeActions;
+        placement.actions = all;
+    }
 }
 
 /// Returns the CPUs of the data cores, and all CPUs of their physical cores.
@@ -187,6 +254,7 @@ fn choose_data_cores(
         NodeWork::Both => cores.len() / 4,
         NodeWork::Actions => cores.len() / 8,
     };
+    let wanted = wanted * request.quota.unwrap_or(cpus) / cpus;
     let limit = if request.shards == 0 { SHARDS_MAX } else { request.shards };
     let free = cores_without(cores, &[&request.control[..], &request.actions].concat());
     let candidates = if free.is_empty() { cores } else { &free };

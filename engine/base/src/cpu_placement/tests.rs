@@ -70,8 +70,13 @@ fn without_sysfs(cpus: &[usize]) -> Topology {
     Topology::read(Path::new("/absent"), cpus)
 }
 
+/// The placement before step 5.
 fn plan(work: NodeWork, topology: &Topology) -> CpuPlacement {
-    plan_cpu_placement(&CpuPlacementRequest { work, ..Default::default() }, topology).unwrap()
+    plan_cpu_placement(
+        &CpuPlacementRequest { work, busy_polls: true, ..Default::default() },
+        topology,
+    )
+    .unwrap()
 }
 
 /// How many of the CPUs each group has.
@@ -113,7 +118,7 @@ fn a_large_machine_is_used_whole_and_evenly() {
             let counts = sorted(counts(&topology, data, group));
             assert!(counts[counts.len() - 1] - counts[0] <= 1, "{counts:?}");
         }
-        for CoreCpus { own, helpers } in placement.cores() {
+        for CoreCpus { own, helpers, .. } in placement.cores() {
             assert!(helpers.iter().all(|cpu| topology.node_of(*cpu) == topology.node_of(own)));
         }
     }
@@ -156,7 +161,8 @@ fn listed_cpus_are_used_and_no_others() {
     ];
     for (work, lists, shards, helpers) in cases {
         let [data, control, actions] = lists.map(<[usize]>::to_vec);
-        let request = CpuPlacementRequest { data, control, actions, shards, work };
+        let request =
+            CpuPlacementRequest { data, control, actions, shards, work, ..Default::default() };
         let placement = plan_cpu_placement(&request, &topology).unwrap();
         assert_eq!([&placement.data, &placement.control], [&request.data, &request.control]);
         assert_eq!(placement.helpers, helpers, "{request:?}");
@@ -164,4 +170,25 @@ fn listed_cpus_are_used_and_no_others() {
     let request = CpuPlacementRequest { data: vec![1], ..Default::default() };
     let refused = plan_cpu_placement(&request, &without_sysfs(&[0])).unwrap_err();
     assert!(refused.to_string().contains("CPU 1"), "{refused}");
+}
+
+#[test]
+fn actions_get_all_cpu_time_unless_the_settings_reserve_some() {
+    use Pinning::{BeforeActions, Pinned, Unpinned};
+    let topology = TWO_SOCKETS.topology(|_| true);
+    for (work, data, quota, expected) in [
+        (Both, vec![], None, (16, 128, BeforeActions)),
+        (Actions, vec![], None, (8, 128, BeforeActions)),
+        (Both, vec![0, 64], None, (2, 124, Pinned)),
+        (Both, vec![], Some(16), (2, 16, Unpinned)),
+        (Cache, vec![], Some(16), (7, 16, Unpinned)),
+        (Actions, vec![], Some(1), (1, 1, Unpinned)),
+        (Both, vec![0, 1, 2], Some(16), (3, 16, Pinned)),
+    ] {
+        let request = CpuPlacementRequest { work, data, quota, ..Default::default() };
+        let placement = plan_cpu_placement(&request, &topology).unwrap();
+        let found = (placement.shards, placement.action_cpu_count(), placement.pinning);
+        assert_eq!(found, expected, "{request:?}");
+        assert_eq!(placement.cores()[0].helpers.len() == 128, found.2 == Unpinned);
+    }
 }

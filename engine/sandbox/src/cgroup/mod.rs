@@ -253,13 +253,18 @@ impl NodeCgroups {
     }
 
     /// Gives the node the CPU weight of one process on each of `cpus` CPUs. In version 2 all its
-    /// threads share one weight; in version 1 each has its own.
-    pub fn set_node_cpu_weight(&self, cpus: usize) {
+    /// threads share one weight; in version 1 each has its own. With `before_actions`, actions get
+    /// a tenth of their weight.
+    pub fn set_node_cpu_weight(&self, cpus: usize, before_actions: bool) {
         let parent = self.directories().next().and_then(Path::parent);
         if let (Some(parent), 2) = (parent, self.version) {
             let file = parent.join(delegation::NODE_LEAF).join("cpu.weight");
             // A node in the root cgroup has no leaf, and needs no weight.
-            let _ = fs::write(file, unified_cpu_weight(cpus).to_string());
+            if fs::write(file, unified_cpu_weight(cpus).to_string()).is_ok() && before_actions {
+                let all = std::thread::available_parallelism().map_or(1, usize::from);
+                let weight = (unified_cpu_weight(all) / 10).to_string();
+                self.directories().for_each(|own| drop(fs::write(own.join("cpu.weight"), &weight)));
+            }
         }
     }
 

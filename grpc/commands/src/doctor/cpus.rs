@@ -14,9 +14,13 @@ pub(crate) fn check(findings: &mut Findings, settings: &NodeSettings) {
     match node::plan_placement(settings) {
         Ok(placement) => {
             let allowed = placement.topology.0.len();
-            let placement = node::check::machine::placement_summary(&placement);
-            findings.ok("cpus", format!("{allowed} available; {placement}"));
-            check_quota(findings, allowed);
+            let summary = node::check::machine::placement_summary(&placement);
+            findings.ok("cpus", format!("{allowed} available; {summary}"));
+            if let Some(quota) = placement.quota {
+                let text = format!("{allowed} CPUs, but a quota of {quota}, which slots follow");
+                let remedy = "for low latency, pin the container to its CPUs (a static CPU policy)";
+                findings.warning("quota", text, remedy);
+            }
         }
         Err(error) => findings.error("cpus", error.to_string(), remedy),
     }
@@ -33,26 +37,6 @@ fn check_sha256(findings: &mut Findings) {
             these instructions since Ice Lake, AMD since Zen";
         findings.warning("hashing", "the CPU has no SHA-256 instructions", remedy);
     }
-}
-
-/// A container may have many CPUs but a small quota of their time.
-fn check_quota(findings: &mut Findings, allowed: usize) {
-    let Ok(max) = fs::read_to_string("/sys/fs/cgroup/cpu.max") else { return };
-    let Some(tenths) = tenths_of_cpus(&max) else { return };
-    let text = format!("a quota of {}.{} CPUs (cpu.max)", tenths / 10, tenths % 10);
-    if tenths < 10 * allowed as u64 {
-        let remedy = "give each data core a dedicated CPU: raise the quota, or pin the container \
-            to that many CPUs (a static CPU policy with whole CPUs)";
-        findings.warning("quota", format!("{allowed} CPUs, but {text}"), remedy);
-    } else {
-        findings.ok("quota", text);
-    }
-}
-
-/// `QUOTA PERIOD`, or `max PERIOD` where there is no bound.
-fn tenths_of_cpus(max: &str) -> Option<u64> {
-    let (quota, period) = max.trim().split_once(' ')?;
-    quota.parse::<u64>().ok()?.saturating_mul(10).checked_div(period.parse().ok()?)
 }
 
 /// Steal time: CPU time that the hypervisor gave to other machines.
@@ -87,15 +71,6 @@ mod tests {
 
     #[test]
     fn what_the_kernel_says_of_time_is_read() {
-        for (max, expect) in [
-            ("150000 100000\n", Some(15)),
-            ("max 100000\n", None),
-            ("400000 100000", Some(40)),
-            ("1 0", None),
-            ("", None),
-        ] {
-            assert_eq!(tenths_of_cpus(max), expect, "{max}");
-        }
         for (stat, expect) in [
             ("cpu  50 0 20 20 0 0 0 10 0 0\ncpu0 1 1 1 1 1 1 1 1", Some(10)),
             ("cpu  0 0 0 0 0 0 0 0 0 0", None),

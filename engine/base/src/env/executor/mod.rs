@@ -118,7 +118,7 @@ pub fn spawn_executor<T: Send + 'static, F: Future<Output = T> + 'static>(
         cpus.iter().try_for_each(|cpus| bind_thread(&cpus.helpers))?;
         let finish_start = || -> io::Result<()> {
             // Not before the blocking threads exist, which would inherit both settings.
-            cpus.iter().try_for_each(|cpus| bind_thread(&[cpus.own]))?;
+            cpus.iter().try_for_each(CoreCpus::enter)?;
             request_short_time_slices();
             // The caller waits for this message.
             let _ = started.send(());

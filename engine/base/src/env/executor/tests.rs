@@ -42,7 +42,8 @@ async fn always_have_more_to_do() {
 #[test]
 fn an_unavailable_cpu_is_an_error() {
     for (backend, cpu) in IoBackend::ALL.into_iter().flat_map(|b| [(b, 1000), (b, 100_000)]) {
-        let cpus = CoreCpus { own: cpu, helpers: allowed_cpus().unwrap().numbers() };
+        let cpus =
+            CoreCpus { own: cpu, helpers: allowed_cpus().unwrap().numbers(), ..Default::default() };
         let started = spawn_executor("nowhere", backend, Some(cpus), || async {});
         assert!(started.is_err(), "{backend:?} on CPU {cpu}");
     }
@@ -54,7 +55,7 @@ fn the_executor_and_its_blocking_threads_have_their_own_cpus() {
     let allowed = cpus();
     let (own, last) = (allowed[0], allowed[allowed.len() - 1]);
     for (backend, helpers) in IoBackend::ALL.into_iter().zip([allowed, vec![last], vec![last]]) {
-        let core = CoreCpus { own, helpers: helpers.clone() };
+        let core = CoreCpus { own, helpers: helpers.clone(), ..Default::default() };
         let thread = spawn_executor("core", backend, Some(core), move || async move {
             (cpus(), run_blocking_for(0, cpus).await)
         });
