@@ -19,6 +19,12 @@ const TEST_SIZE_VARIABLE: &str = "TEST_SIZE";
 pub struct SizeKeys(pub [u64; 3]);
 
 impl PreparedAction {
+    /// Whether Bazel only converts a test's log with it. That has the mnemonic of the test, takes
+    /// milliseconds, and precedes the test's verdict.
+    pub(crate) fn is_test_report(&self) -> bool {
+        self.arguments.first().is_some_and(|program| program.ends_with("/generate-xml.sh"))
+    }
+
     /// The keys of this action's size. Call it after [`PreparedAction::set_requester`].
     #[must_use]
     pub fn size_keys(&self) -> SizeKeys {
@@ -34,6 +40,7 @@ impl PreparedAction {
             output.map_or(0, |first| hash_parts([b"output", first.location.as_bytes(), platform]));
         let test_size = self.environment.iter().find(|(name, _)| name == TEST_SIZE_VARIABLE);
         let kind = match (&*self.requester.mnemonic, test_size.map_or("", |(_, size)| size)) {
+            _ if self.is_test_report() => hash_parts([&b"test report"[..]]),
             ("", "") => 0,
             (mnemonic, size) => hash_parts([&b"kind"[..], mnemonic.as_bytes(), size.as_bytes()]),
         };

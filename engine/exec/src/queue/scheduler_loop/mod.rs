@@ -248,7 +248,7 @@ impl SchedulerLoop {
             action: ActionKey(action_cache::result_key(&action.instance, action.digest)),
             instance: action.instance.clone(),
             hash_prefix: action.digest.hash_prefix(),
-            priority,
+            priority: priority.saturating_sub(action.is_test_report().into()),
             caller: action.caller_hash,
             build: action.requester.fair_share_key(),
             joinable: action.cacheable,

@@ -305,3 +305,17 @@ fn an_action_does_not_start_after_its_last_listener_has_left() {
     rig.finish(attempt);
     assert_eq!(rig.schedule.scheduler.counts().executing, 0);
 }
+
+#[test]
+fn the_report_of_a_test_takes_the_next_slot() {
+    let mut rig = Rig::new(1);
+    let [_running, (_waiting, test)] = [0, 1].map(|number| rig.execute(number));
+    let digest = Digest::of(b"report");
+    let arguments = vec!["external/bazel_tools/tools/test/generate-xml.sh".to_owned()];
+    let report = Arc::new(PreparedAction { digest, arguments, ..(*test).clone() });
+    let (reply, _operation) = oneshot::channel();
+    rig.schedule.submit("report".into(), report, ExecuteCall::default(), reply);
+    let first = rig.jobs.receive(None).unwrap().attempt.id;
+    rig.finish(first);
+    assert_eq!(rig.jobs.receive(None).unwrap().attempt.action.digest, digest);
+}
