@@ -6,6 +6,7 @@
 #![expect(unsafe_code, reason = "the kernel gets pointers to buffers")]
 
 pub mod page_cache;
+pub mod round_trip;
 pub mod time_slices;
 
 use bytes::Bytes;

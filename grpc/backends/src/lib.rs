@@ -18,10 +18,14 @@ use net::transport::client::{ConnectSettings, GrpcTarget};
 use std::sync::Arc;
 
 /// Makes the client for the configured upstream cache. Makes no call yet. Needs a tokio runtime.
+/// The windows of its reads may take `window_bytes` together.
 ///
 /// # Errors
 /// The settings are wrong.
-pub fn open_upstream_client(settings: &UpstreamSettings) -> anyhow::Result<Arc<dyn Tier>> {
+pub fn open_upstream_client(
+    settings: &UpstreamSettings,
+    window_bytes: u64,
+) -> anyhow::Result<Arc<dyn Tier>> {
     if settings.url.starts_with("grpc://") || settings.url.starts_with("grpcs://") {
         let connect = ConnectSettings {
             url: settings.url.clone(),
@@ -32,6 +36,7 @@ pub fn open_upstream_client(settings: &UpstreamSettings) -> anyhow::Result<Arc<d
             connect_timeout: settings.connect_timeout,
         };
         let target = GrpcTarget::new(&connect).context("backing")?;
+        let target = target.with_wide_windows(window_bytes, settings.concurrency_max);
         let remote = ReapiClientSettings {
             instance: settings.instance.clone(),
             default_instance: settings.default_instance.clone(),

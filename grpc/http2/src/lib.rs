@@ -21,6 +21,7 @@ pub use crate::{
     client::{CallReply, Client},
     connection::{
         Activity, ClientState, Config, Connection, ConnectionError, Socket, StreamError,
+        distance::DistantWindows,
         flow_control::{CONNECTION_CREDIT_BYTES, WindowBudget},
     },
     frame::ErrorCode,

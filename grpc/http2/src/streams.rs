@@ -123,6 +123,8 @@ pub(crate) struct Streams {
     /// The open streams that have a [`Stream::growth`], and its sum.
     pub(crate) growing: usize,
     pub(crate) growth: usize,
+    /// What wider initial windows take of the budget.
+    pub(crate) widening: usize,
     pub(crate) budget: crate::WindowBudget,
     /// The open streams that are [`Receiving::Answered`].
     answered: usize,
@@ -132,13 +134,14 @@ pub(crate) struct Streams {
 impl Drop for Streams {
     fn drop(&mut self) {
         self.budget.release(self.growing, self.growth);
+        self.budget.resize_widening(self.widening, 0);
     }
 }
 
 impl Streams {
     pub(crate) fn new(budget: crate::WindowBudget) -> Self {
         let (open, closed) = Default::default();
-        Self { open, last: 0, growing: 0, growth: 0, budget, answered: 0, closed }
+        Self { open, last: 0, growing: 0, growth: 0, widening: 0, budget, answered: 0, closed }
     }
 
     pub(crate) fn remove(&mut self, stream: u32, closed: Closed) -> Option<Stream> {

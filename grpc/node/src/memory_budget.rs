@@ -51,6 +51,11 @@ impl MemoryBudget {
         (total_bytes(limits) / BYTES_PER_CORE_MIN).max(1) as usize
     }
 
+    /// For the windows of reads from the upstream, which fill only if their readers stall.
+    pub(crate) fn upstream_windows(limits: &LimitSettings) -> u64 {
+        total_bytes(limits) / 8
+    }
+
     fn divide(total: u64, shards: u64) -> Self {
         let rest = total - (FIXED_BYTES + shards * FIXED_BYTES_PER_CORE).min(total / 2);
         let core_buffers = (rest / 2 / shards).min(CORE_BUFFER_BYTES_MAX);

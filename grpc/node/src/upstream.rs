@@ -1,6 +1,6 @@
 //! Opens the upstream cache and the tier of chunks, and starts their work on the tier thread.
 
-use crate::tier_threads::TierThreads;
+use crate::{memory_budget::MemoryBudget, tier_threads::TierThreads};
 use anyhow::Context;
 use base::env::clock::unix_millis;
 use cache::{
@@ -80,7 +80,8 @@ impl TierThreads {
 
 fn open_upstream(settings: &NodeSettings, directory: &Path) -> anyhow::Result<OpenedUpstream> {
     let backing = &settings.backing;
-    let client = backends::open_upstream_client(backing)?;
+    let client =
+        backends::open_upstream_client(backing, MemoryBudget::upstream_windows(&settings.limits))?;
     tokio::spawn(report_upstream(client.clone()));
     let config = BacklogConfig {
         items_max: backing.backlog_max,

@@ -75,13 +75,15 @@ fn check_clock(findings: &mut Findings) {
     }
 }
 
-/// Each connection is set to `cubic`; if that fails, it uses the default of the system.
+/// Near clients get cubic, and distant ones BBR. If that fails, they get the host's default.
 fn check_congestion_control(findings: &mut Findings) {
     let algorithms = fs::read_to_string("/proc/sys/net/ipv4/tcp_available_congestion_control");
     let Ok(algorithms) = algorithms else { return };
     let text = format!("congestion control: {}", algorithms.trim());
-    if algorithms.split_whitespace().any(|name| name == "cubic") {
-        findings.ok("tcp", text);
+    let has = |wanted: &str| algorithms.split_whitespace().any(|name| name == wanted);
+    if has("cubic") {
+        let advice = if has("bbr") { "" } else { "; `modprobe tcp_bbr` helps distant clients" };
+        findings.ok("tcp", text + advice);
     } else {
         let remedy = "load it (modprobe tcp_cubic); otherwise connections use the system default";
         findings.warning("tcp", format!("{text}; cubic is unavailable"), remedy);

@@ -52,7 +52,7 @@ async fn check_upstream(findings: &mut Findings, settings: &NodeSettings) {
         return;
     }
     // Errors in the settings are already reported.
-    let Ok(client) = backends::open_upstream_client(&settings.backing) else { return };
+    let Ok(client) = backends::open_upstream_client(&settings.backing, 0) else { return };
     let name = client.name().to_owned();
     let probe = tokio::time::timeout(ANSWER_TIMEOUT, client.probe()).await;
     let reason = match probe {

@@ -1,7 +1,8 @@
 //! Frames about the connection itself, and limits for clients that send nothing else.
 
 use super::{
-    ClientState, Config, Connection, ConnectionError, Shutdown, Socket, StreamError, refused,
+    ClientState, Config, Connection, ConnectionError, Shutdown, Socket, StreamError,
+    distance::DISTANCE_PING, refused,
 };
 use crate::{
     frame::{
@@ -188,6 +189,8 @@ impl<T: Socket, S: Service> Connection<T, S> {
     fn receive_ping(&mut self, head: FrameHead, data: [u8; 8]) {
         if !head.has(ACK) {
             self.wire.borrow_mut().write_frame(FrameHead::new(8, PING, ACK, 0), &data);
+        } else if data == DISTANCE_PING {
+            self.receive_distance();
         } else if data == SHUTDOWN_PING && self.shutdown == Shutdown::Pinged {
             self.shutdown = Shutdown::Final;
             self.write_goaway(self.streams.last, ErrorCode::NoError);

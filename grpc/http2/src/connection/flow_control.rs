@@ -29,6 +29,8 @@ struct SharedGrowth {
     bytes_max: usize,
     bytes: Cell<usize>,
     streams: Cell<usize>,
+    /// Of the initial windows of distant clients; at most half as much in addition.
+    widening: Cell<usize>,
 }
 
 impl WindowBudget {
@@ -40,7 +42,7 @@ impl WindowBudget {
 
     /// The growth that a stream may have, which has `current` now.
     fn share(&self, current: usize) -> usize {
-        let SharedGrowth { bytes_max, bytes, streams } = &*self.0;
+        let SharedGrowth { bytes_max, bytes, streams, .. } = &*self.0;
         (bytes_max / streams.get()).min(current + bytes_max - bytes.get())
     }
 
@@ -50,6 +52,14 @@ impl WindowBudget {
 
     fn resize(&self, from: usize, to: usize) {
         self.0.bytes.update(|bytes| bytes + to - from);
+    }
+
+    pub(super) fn may_widen(&self, from: usize, to: usize) -> bool {
+        self.0.widening.get() + to - from <= self.0.bytes_max / 2
+    }
+
+    pub(crate) fn resize_widening(&self, from: usize, to: usize) {
+        self.0.widening.update(|bytes| bytes + to - from);
     }
 
     /// Frees the growth of streams that have ended.
@@ -74,7 +84,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
     }
 
     fn credit_stream(&mut self, stream: u32, bytes: usize) {
-        let Self { streams, config, .. } = self;
+        let Self { streams, config, distance, .. } = self;
         let Some(open) = streams.open.get_mut(&stream) else { return };
         if matches!(open.receiving, Receiving::Ended) {
             return;
@@ -83,7 +93,9 @@ impl<T: Socket, S: Service> Connection<T, S> {
         if let Some(growth) = &mut open.growth {
             let shared = config.window_growth_max as usize;
             let others = streams.growth - *growth;
-            let wanted = config.stream_window_max.saturating_sub(config.stream_window) as usize;
+            let window_max =
+                distance.windows.map_or(config.stream_window_max, |far| far.stream_window_max);
+            let wanted = window_max.saturating_sub(config.stream_window) as usize;
             let share = wanted.min(shared / streams.growing).min(shared - others);
             let share = share.min(streams.budget.share(*growth));
             // What the client was already told can't be taken back.
@@ -102,6 +114,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
         if !self.has_bodies {
             return;
         }
+        self.review_wide_windows();
         let taken = self.credits.take(cx);
         for stream in taken.growing {
             if let Some(open) = self.streams.open.get_mut(&stream)
@@ -110,6 +123,8 @@ impl<T: Socket, S: Service> Connection<T, S> {
                 open.growth = Some(0);
                 self.streams.growing += 1;
                 self.streams.budget.add_stream();
+                // Before the credit, so that no data delays the response.
+                self.measure_distance();
                 self.credit_stream(stream, 0);
             }
         }

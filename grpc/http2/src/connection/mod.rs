@@ -5,6 +5,7 @@
 //! 3. send all that they have written, with one system call if it fits.
 
 pub(crate) mod control;
+pub(crate) mod distance;
 pub(crate) mod flow_control;
 mod requests;
 
@@ -72,6 +73,8 @@ pub struct Config {
     pub stream_window: u32,
     /// The window of a stream grows to this size while the service reads its body.
     pub stream_window_max: u32,
+    /// `None` treats all clients as near.
+    pub distant: Option<distance::DistantWindows>,
     /// Bytes by which the windows of all streams together may grow.
     pub window_growth_max: u32,
     /// The same for the streams of all connections that share it.
@@ -191,6 +194,7 @@ pub struct Connection<T, S: Service> {
     credits: Credits,
     /// Whether a body may have credits.
     has_bodies: bool,
+    distance: distance::Distance,
     /// Bytes that the client may still send on all streams.
     window: i64,
     /// Bytes that it may send again, and was not told yet.
@@ -227,6 +231,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
             calls: FuturesUnordered::new(),
             credits: Credits::new(config.stream_window.min(config.connection_window) as usize),
             has_bodies: false,
+            distance: distance::Distance::default(),
             window: i64::from(config.connection_window),
             credit: 0,
             client_window: DEFAULT_WINDOW,

@@ -277,6 +277,7 @@ impl<T: Socket, S: Service> Connection<T, S> {
         // The connection's window limits the memory, so a client that overruns the small window of
         // a new stream stalls only itself.
         let tolerated = self.config.stream_window_max.saturating_sub(self.config.stream_window);
+        let tolerated = tolerated + self.config.distant.map_or(0, |far| far.initial_extra);
         let is_over = open.window < -i64::from(tolerated);
         if is_over || !keeps_promise {
             self.credit(stream, padding_bytes + length);

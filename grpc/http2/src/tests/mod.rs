@@ -136,6 +136,7 @@ fn config() -> Config {
         long_headers_reply: HeaderMap::new(),
         stream_window: 100_000,
         stream_window_max: 160_000,
+        distant: None,
         window_growth_max: 100_000,
         window_budget: crate::WindowBudget::new(1 << 20),
         connection_window: 300_000,

@@ -12,6 +12,7 @@ use socket2::{SockRef, TcpKeepalive};
 use std::{
     io,
     net::TcpStream,
+    os::fd::AsFd,
     sync::{
         Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering},
@@ -22,6 +23,7 @@ use tokio::{
     net::{TcpListener, UnixListener},
     sync::watch,
 };
+use uring::round_trip::round_trip_time;
 
 /// After this time without data the kernel checks whether the client still exists.
 const KEEPALIVE: Duration = Duration::from_secs(60);
@@ -30,6 +32,8 @@ const KEEPALIVE: Duration = Duration::from_secs(60);
 const HTTP_SEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a failed accept(2), for example because the process has no free descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// A client within this time is in the same data center.
+const NEAR_ROUND_TRIP_MAX: Duration = Duration::from_millis(2);
 
 /// Distributes connections to the cores, and counts them.
 #[derive(Clone)]
@@ -207,8 +211,13 @@ fn set_socket_options(stream: &TcpStream, protocol: ListenerProtocol) -> io::Res
     if protocol == ListenerProtocol::Http {
         socket.set_tcp_user_timeout(Some(HTTP_SEND_TIMEOUT))?;
     }
-    // BBR, a common default, halves what one CPU can send on fast networks.
-    socket.set_tcp_congestion(b"cubic")
+    // Cubic collapses on a long line that loses packets, and BBR halves what one CPU can send on a
+    // fast network. If the kernel refuses the choice, the host's default stays.
+    match round_trip_time(stream.as_fd()) {
+        Some(time) if time < NEAR_ROUND_TRIP_MAX => socket.set_tcp_congestion(b"cubic"),
+        Some(_) => socket.set_tcp_congestion(b"bbr"),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,13 @@ use std::time::Duration;
 /// Bytes that a client may send on one stream before the node reads them. On the gRPC port, a
 /// stream's window grows to this size only while its call reads on.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// The same for all streams of a connection. On the gRPC port, this limits their growth.
+/// Most object files then take one round trip, and a stream carries 1.7 Gbit/s at 150 ms.
+pub(crate) const DISTANT_WINDOWS: http2::DistantWindows = http2::DistantWindows {
+    round_trip_min: Duration::from_millis(15),
+    initial_extra: 256 << 10,
+    stream_window_max: 32 << 20,
+};
+/// The window for all streams of a connection. On the gRPC port, this limits their growth.
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// The initial windows of all streams of a gRPC connection together: what calls that wait for
 /// memory can have buffered.

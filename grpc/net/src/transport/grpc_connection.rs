@@ -12,8 +12,8 @@ use crate::{
     },
     transport::{
         connection_config::{
-            CONNECTION_WINDOW_BYTES, ConnectionConfig, FRAME_BYTES_MAX, RESET_STREAMS_MAX,
-            STREAM_WINDOW_BYTES,
+            CONNECTION_WINDOW_BYTES, ConnectionConfig, DISTANT_WINDOWS, FRAME_BYTES_MAX,
+            RESET_STREAMS_MAX, STREAM_WINDOW_BYTES,
         },
         failure_log::ConnectionFailure,
         handshake::EstablishedConnection,
@@ -219,6 +219,7 @@ fn http2_config(config: ConnectionConfig, window_budget: WindowBudget) -> http2:
         long_headers_reply: reply_headers(status_trailers(&long_headers)),
         stream_window: config.initial_stream_window(),
         stream_window_max: STREAM_WINDOW_BYTES,
+        distant: Some(DISTANT_WINDOWS),
         window_growth_max: CONNECTION_WINDOW_BYTES,
         window_budget,
         connection_window: config.grpc_connection_window(),

@@ -141,7 +141,8 @@ fn traces_target_name(settings: &NodeSettings) -> anyhow::Result<String> {
 fn upstream_name(settings: &NodeSettings) -> anyhow::Result<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let _inside = runtime.enter();
-    let client = backends::open_upstream_client(&settings.backing).context("the upstream cache")?;
+    let client =
+        backends::open_upstream_client(&settings.backing, 0).context("the upstream cache")?;
     Ok(client.name().to_owned())
 }
 

@@ -24,6 +24,8 @@ use tonic::{
 
 /// Bytes of one stream that may be in flight: enough for 10 Gbit/s at a round trip of 3 ms.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+/// Enough for 900 Mbit/s at 150 ms.
+const WIDE_STREAM_WINDOW_BYTES: u32 = 16 << 20;
 /// Bytes of the largest frame. A frame is passed on when it is complete, so that large ones add
 /// delay. Each costs a system call, so that small ones cost time. HTTP/2 requires at least 16 KiB.
 const FRAME_BYTES_MAX: u32 = 64 << 10;
@@ -182,6 +184,20 @@ impl GrpcTarget {
             .http2_keep_alive_interval(PING_INTERVAL * timeout_scale)
             .keep_alive_timeout(PING_TIMEOUT * timeout_scale)
             .keep_alive_while_idle(false);
+        self
+    }
+
+    /// Widens the windows for a server that may be distant, as far as `streams` of them fit into
+    /// `memory_bytes`, and into the connection's window.
+    #[must_use]
+    pub fn with_wide_windows(mut self, memory_bytes: u64, streams: usize) -> Self {
+        let connection_window = u32::MAX >> 1;
+        let share = memory_bytes.min(connection_window.into()) / streams.max(1) as u64;
+        let window = (share as u32).clamp(STREAM_WINDOW_BYTES, WIDE_STREAM_WINDOW_BYTES);
+        self.endpoint = self
+            .endpoint
+            .initial_stream_window_size(window)
+            .initial_connection_window_size(connection_window);
         self
     }
 
