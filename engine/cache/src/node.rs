@@ -22,6 +22,10 @@ use store::{
     disks::{Disks, RecoveredDisks},
     shard::{LiveSettings, Quotas, StoreContext},
 };
+use tokio::sync::Semaphore;
+
+/// Each holds a batch or the window of a stream, so about 4 MiB.
+const EXTRA_FETCHES_MAX: usize = 28;
 
 /// The cache of a node. Cheap to clone.
 #[derive(Clone)]
@@ -41,6 +45,8 @@ pub(crate) struct Tiers {
     pub(crate) known_sizes: Arc<KnownSizes>,
     pub(crate) pending_writes: Arc<PendingWrites>,
     pub(crate) events: Arc<ResultEvents>,
+    /// Each permit lets one request run one more fetch concurrently.
+    pub(crate) extra_fetches: Arc<Semaphore>,
     pub(crate) quotas: Quotas,
     pub(crate) tree_limits: TreeLimits,
     pub(crate) blob_bytes_max: u64,
@@ -66,6 +72,7 @@ impl Cache {
             known_sizes: Arc::default(),
             pending_writes: Arc::default(),
             events: Arc::default(),
+            extra_fetches: Arc::new(Semaphore::new(EXTRA_FETCHES_MAX)),
             quotas,
             tree_limits: limits.into(),
             blob_bytes_max: limits.blob_bytes_max,

@@ -16,10 +16,10 @@ use store::{
     blob::{BlobError, Result},
 };
 
-/// Large blobs that one request fetches concurrently.
-const LARGE_FETCHES_MAX: usize = 4;
-/// Bytes of small blobs that one request holds in memory while it fetches them.
-const SMALL_FETCH_BYTES_MAX: u64 = 16 << 20;
+/// Batches and large blobs that any request may fetch concurrently.
+const FETCHES_MIN: usize = 4;
+/// Bytes of small blobs in one of these batches.
+const SMALL_FETCH_BYTES_MAX: u64 = 4 << 20;
 /// By default a blob up to this size is stored in a segment, and has no compressed file.
 pub(super) const SEGMENT_BLOB_BYTES: u64 = 64 << 10;
 
@@ -57,11 +57,12 @@ impl Cas {
         Ok(answers)
     }
 
+    async fn fetch_large(&self, tier: &TierHandle, digest: Digest) -> Result<()> {
+        tier.fetch(digest, self.fetch_options()).await?.wait_until_stored(digest).await
+    }
+
     async fn fetch_and_read(&self, tier: &TierHandle, digest: Digest) -> Result<Bytes> {
-        let stored = async {
-            tier.fetch(digest, self.fetch_options()).await?.wait_until_stored(digest).await
-        };
-        match stored.await {
+        match self.fetch_large(tier, digest).await {
             Ok(()) => match self.store.read(digest, digest.size()).await {
                 // The store has evicted it already, but the tier still has it.
                 Err(BlobError::NotFound(_)) => {}
@@ -329,23 +330,36 @@ impl Cas {
             if large.is_empty() && small.is_empty() {
                 continue;
             }
-            for batch in split_into_batches(small, Digest::size, SMALL_FETCH_BYTES_MAX) {
-                self.fetch_small(tier, batch).await?;
-            }
-            let fetch = |digest| async move {
-                let stored = match tier.fetch(digest, self.fetch_options()).await {
-                    Ok(fetch) => fetch.wait_until_stored(digest).await,
-                    Err(error) => Err(error),
-                };
-                skip_unavailable(stored).map(drop)
-            };
-            stream::iter(large).map(Ok).try_for_each_concurrent(LARGE_FETCHES_MAX, fetch).await?;
+            let mut fetches = split_into_batches(small, Digest::size, SMALL_FETCH_BYTES_MAX);
+            fetches.extend(large.into_iter().map(|digest| vec![digest]));
+            let try_acquire = |_| self.tiers.extra_fetches.try_acquire().ok();
+            let permits: Vec<_> = (FETCHES_MIN..fetches.len()).map_while(try_acquire).collect();
+            let fetches = stream::iter(fetches).map(Ok);
+            let fetch = |digests| self.fetch_into_store(tier, digests);
+            fetches.try_for_each_concurrent(FETCHES_MIN + permits.len(), fetch).await?;
             missing = self.store.find_missing(missing).await?;
         }
         Ok(missing)
     }
 
-    async fn fetch_small(&self, tier: &TierHandle, digests: Vec<Digest>) -> Result<()> {
+    /// Copies blobs that will be read soon to this node, in as few round trips as possible. Errors
+    /// are left to those reads.
+    pub async fn prefetch(&self, digests: impl Iterator<Item = Digest>) {
+        if self.remote_tiers().next().is_some() {
+            let mut digests: Vec<Digest> = digests.filter(|digest| !digest.is_empty()).collect();
+            digests.sort_unstable();
+            digests.dedup();
+            drop(Box::pin(self.fetch_missing(digests)).await);
+        }
+    }
+
+    /// Fetches one large blob, or small ones.
+    async fn fetch_into_store(&self, tier: &TierHandle, digests: Vec<Digest>) -> Result<()> {
+        if let [digest] = digests[..]
+            && tier.is_large(&digest)
+        {
+            return skip_unavailable(self.fetch_large(tier, digest).await).map(drop);
+        }
         let answers = tier.fetch_many(digests.clone(), self.fetch_options()).await?;
         // The tier returns a blob even if the store was too full to keep it.
         let missing = self.store.find_missing(digests.clone()).await?;

@@ -68,7 +68,8 @@ pub struct PreparedAction {
     pub cacheable: bool,
     /// The trace context of the request.
     pub(crate) trace: Option<SpanContext>,
-    pub(crate) input_root: Digest,
+    /// The root Directory of its inputs.
+    pub input_root: Digest,
     /// The parts of the input root that were read with the action.
     pub(crate) prefetched_root: PrefetchedRoot,
     pub(crate) timeout: Duration,

@@ -5,6 +5,7 @@
 //! 2. Assemble the [`Tree`] from the leaves up, and check its size before anything is created.
 //! 3. If messages are missing, report them together with all missing files, so that the client
 //!    uploads everything at once.
+//! 4. Otherwise fetch the files of the new directories that only other machines have, all at once.
 
 use crate::{
     ExecError, ExecLimits,
@@ -33,7 +34,7 @@ const FILE_BATCH_MAX: usize = 2000;
 /// Levels of an input root. This also limits the recursion of all functions over a [`Tree`].
 const INPUT_DEPTH_MAX: usize = 256;
 
-/// Reads the input root of an action. Its files are not looked up.
+/// Reads the input root of an action. Its files may be missing.
 ///
 /// # Errors
 /// `MissingBlobs` with everything that is missing, `Invalid` for malformed messages, `TooLarge`.
@@ -71,6 +72,11 @@ pub(crate) fn read_input_root(
         if let Some((cache, round)) = input_cache.zip(round) {
             cache.decoded().add_recent(round, reader.trees.values());
         }
+        let entries = reader.trees.values().flat_map(|tree| &tree.entries);
+        block_on(action.blobs.prefetch(entries.filter_map(|entry| match &entry.node {
+            Node::File(file) => Some(file.digest),
+            _ => None,
+        })));
         return Ok(tree);
     }
     reader.missing.extend(fetch_files(&tree, &action.blobs)?);

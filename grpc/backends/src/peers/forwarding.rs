@@ -11,6 +11,7 @@
 
 use crate::peers::{
     PeerConnection, PeerNetwork, forwarding_result,
+    input_hints::INPUT_HINTS_HEADER,
     remote_workers::{QueueOwner, run_on_worker},
 };
 use base::{digest::Digest, trace};
@@ -46,6 +47,8 @@ pub const WAITED_HEADER: &str = "ringforge-waited-micros";
 pub const SECRETS_GRANTED_HEADER: &str = "ringforge-secrets-granted";
 /// The time for a peer to answer a cancellation.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
+/// A slow disk of this node must not delay an action that runs elsewhere.
+const HINTS_TIMEOUT: Duration = Duration::from_millis(100);
 /// Bytes of the largest response: a result with all its outputs.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
@@ -81,23 +84,7 @@ pub async fn run_forwarded_actions(
 async fn forward_action(peer: &PeerConnection, action: &mut ForwardedAction) -> ForwardedActionEnd {
     let mut client =
         ExecutionClient::new(peer.connection.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let mut request = tonic::Request::new(execute_request(action));
-    if let Some(metadata) = action.attempt.action.requester.encode() {
-        request
-            .metadata_mut()
-            .insert_bin(REQUEST_METADATA_HEADER, MetadataValue::from_bytes(&metadata));
-    }
-    if let Some(owner) = action.attempt.action.caller.as_ref().filter(|owner| !owner.is_empty()) {
-        let owner = MetadataValue::from_bytes(owner.as_bytes());
-        request.metadata_mut().insert_bin(WORKER_OWNER_HEADER, owner);
-    }
-    let writer = MetadataValue::from_bytes(action.attempt.action.written_by.as_bytes());
-    request.metadata_mut().insert_bin(WRITER_HEADER, writer);
-    let waited = u64::try_from(action.attempt.waited().as_micros()).unwrap_or(u64::MAX);
-    request.metadata_mut().insert(WAITED_HEADER, waited.into());
-    if !action.attempt.action.secrets.is_empty() {
-        request.metadata_mut().insert(SECRETS_GRANTED_HEADER, MetadataValue::from_static("true"));
-    }
+    let request = request_with_headers(peer, action).await;
     let call = client.execute(request);
     let answer = match select(pin!(call), pin!(action.wait_for_cancel())).await {
         Either::Left((answer, _)) => answer,
@@ -127,6 +114,36 @@ async fn forward_action(peer: &PeerConnection, action: &mut ForwardedAction) -> 
         }
         other => other,
     }
+}
+
+async fn request_with_headers(
+    peer: &PeerConnection,
+    action: &ForwardedAction,
+) -> tonic::Request<ExecuteRequest> {
+    let mut request = tonic::Request::new(execute_request(action));
+    if let Some(metadata) = action.attempt.action.requester.encode() {
+        request
+            .metadata_mut()
+            .insert_bin(REQUEST_METADATA_HEADER, MetadataValue::from_bytes(&metadata));
+    }
+    if let Some(owner) = action.attempt.action.caller.as_ref().filter(|owner| !owner.is_empty()) {
+        let owner = MetadataValue::from_bytes(owner.as_bytes());
+        request.metadata_mut().insert_bin(WORKER_OWNER_HEADER, owner);
+    }
+    let writer = MetadataValue::from_bytes(action.attempt.action.written_by.as_bytes());
+    request.metadata_mut().insert_bin(WRITER_HEADER, writer);
+    let waited = u64::try_from(action.attempt.waited().as_micros()).unwrap_or(u64::MAX);
+    request.metadata_mut().insert(WAITED_HEADER, waited.into());
+    if !action.attempt.action.secrets.is_empty() {
+        request.metadata_mut().insert(SECRETS_GRANTED_HEADER, MetadataValue::from_static("true"));
+    }
+    let prepared = &action.attempt.action;
+    let local = prepared.blobs().local();
+    let hints = peer.input_hints.encode(&local, prepared.command_digest, prepared.input_root);
+    if let Ok(hints) = tokio::time::timeout(HINTS_TIMEOUT, hints).await {
+        request.metadata_mut().insert_bin(INPUT_HINTS_HEADER, MetadataValue::from_bytes(&hints));
+    }
+    request
 }
 
 fn execute_request(action: &ForwardedAction) -> ExecuteRequest {

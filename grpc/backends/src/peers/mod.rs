@@ -10,6 +10,7 @@ pub mod core_calls;
 mod core_messages;
 pub mod forwarding;
 pub(crate) mod forwarding_result;
+pub mod input_hints;
 pub(crate) mod link_check;
 pub mod node_caches;
 pub mod peer_auth;

@@ -1,7 +1,7 @@
 //! The connection to one process of another node. When that node restarts, it gets a new one.
 
 use crate::{
-    peers::{CALL_TIMEOUT, PeerNetworkConfig, peer_auth},
+    peers::{CALL_TIMEOUT, PeerNetworkConfig, input_hints::InputHints, peer_auth},
     reapi::{ReapiClient, ReapiClientSettings},
 };
 use cache::TierHandle;
@@ -39,6 +39,7 @@ pub struct PeerConnection {
     pub(crate) background_client: ResilientClient,
     /// Fetches its blobs into this node's store.
     pub upstream: TierHandle,
+    pub(super) input_hints: InputHints,
 }
 
 impl PeerConnection {
@@ -94,6 +95,7 @@ impl PeerConnection {
             client,
             background_client,
             upstream,
+            input_hints: InputHints::default(),
         })
     }
 

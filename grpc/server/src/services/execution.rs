@@ -15,8 +15,9 @@ use crate::{
         },
     },
 };
-use backends::peers::forwarding::{
-    SECRETS_GRANTED_HEADER, WAITED_HEADER, WORKER_OWNER_HEADER, WRITER_HEADER,
+use backends::peers::{
+    forwarding::{SECRETS_GRANTED_HEADER, WAITED_HEADER, WORKER_OWNER_HEADER, WRITER_HEADER},
+    input_hints::{INPUT_HINTS_HEADER, decode_input_hints},
 };
 use base::{
     digest::{Digest, DigestFunction, digest_from_proto},
@@ -211,6 +212,9 @@ impl ExecutionService {
             .caller()?
             .reserve_queue_place()
             .map_err(|denied| self.context.denial_status(&denied))?;
+        if peer.is_some() {
+            prefetch_hinted(head, &blobs, action).await;
+        }
         let instance = &request.instance_name;
         let prepared = executions.prepare(&blobs, instance, action, peer.is_some()).await;
         let mut prepared = match prepared {
@@ -407,6 +411,15 @@ fn is_abandoned(watch: &OperationWatch) -> bool {
     let state = watch.borrow();
     let error = state.outcome.as_ref().and_then(|outcome| outcome.error.as_ref());
     matches!(error, Some(ExecError::Abandoned))
+}
+
+/// Fetches a forwarded action together with the blobs that its sender has named.
+async fn prefetch_hinted(head: RequestHead<'_>, blobs: &Cas, action: Digest) {
+    if let Some(header) = head.header(INPUT_HINTS_HEADER).and_then(decode_binary_header) {
+        blobs
+            .prefetch(decode_input_hints(action.function(), &header).into_iter().chain([action]))
+            .await;
+    }
 }
 
 /// The authenticated client of an action. A peer has authenticated it, and passes its name on;
