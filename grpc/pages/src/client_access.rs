@@ -2,6 +2,7 @@
 //! node. They name a host of the node's current certificate, and every credential that a client
 //! needs.
 
+use crate::BazelFlags;
 use config::{ClientAuth, NodeSettings, text::shell_word};
 use net::tls::{Tls, pinned_ca::CaCertificate};
 use serde_json::{Value, json};
@@ -117,14 +118,19 @@ impl ClientAccess {
 
     /// The lines for `.bazelrc`, and what to replace in them.
     pub(crate) fn bazelrc_view(&self, executes: bool) -> Value {
-        let instance = format!("\nbuild --remote_instance_name={}", shell_word(&self.instance));
-        let lines = [
-            (!self.instance.is_empty(), instance.as_str()),
-            (self.needs_ca(), "\nbuild --tls_certificate=ca.pem"),
-            (self.needs_certificate(), "\nbuild --tls_client_certificate=client.pem"),
-            (self.needs_certificate(), "\nbuild --tls_client_key=client.key"),
-            (self.login == Login::Token, "\nbuild --remote_header=authorization=\"Bearer TOKEN\""),
-        ];
+        let file = |is_needed: bool, name: &str| is_needed.then(|| name.to_owned());
+        let flags = BazelFlags {
+            url: self.url(),
+            executes,
+            instance: (!self.instance.is_empty()).then(|| shell_word(&self.instance)),
+            tls_files: [
+                file(self.needs_ca(), "ca.pem"),
+                file(self.needs_certificate(), "client.pem"),
+                file(self.needs_certificate(), "client.key"),
+            ],
+            token: (self.login == Login::Token).then(|| "TOKEN".to_owned()),
+            ..BazelFlags::default()
+        };
         let notes = [
             (self.needs_ca(), "ca.pem is the CA certificate that signed this node's certificate. "),
             (
@@ -138,13 +144,10 @@ impl ClientAccess {
             (self.login == Login::Token, "Replace TOKEN with your token."),
             (self.login == Login::Password, "Replace NAME and PASSWORD with yours."),
         ];
-        let role = if executes { "executor" } else { "cache" };
-        // Bazel does not send `--remote_header` with its build events.
-        let header = "\nbuild --bes_header=authorization=\"Bearer TOKEN\"";
-        let header = needed(&[(self.login == Login::Token, header)]);
+        let lines = |flags: Vec<String>| format!("build {}", flags.join("\nbuild "));
         json!({
-            "event_lines": format!("build --bes_backend={}{header}", self.url()),
-            "lines": format!("build --remote_{role}={}{}", self.url(), needed(&lines)),
+            "event_lines": lines(flags.events()),
+            "lines": lines([flags.remote(), flags.speed()].concat()),
             "notes": needed(&notes).trim_end(),
         })
     }

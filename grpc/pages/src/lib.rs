@@ -19,6 +19,7 @@
 mod action;
 mod action_lists;
 mod action_usage;
+mod bazel_flags;
 mod build;
 mod client_access;
 mod directory;
@@ -46,7 +47,9 @@ mod templates;
 mod terminal;
 mod unused_inputs;
 
-pub use crate::{client_access::ClientAccess, page::message_json, terminal::plain_text};
+pub use crate::{
+    bazel_flags::BazelFlags, client_access::ClientAccess, page::message_json, terminal::plain_text,
+};
 
 use crate::{
     page::PageRequest,

@@ -20,6 +20,7 @@ use cache::Tier;
 use config::text::{hide_user, shell_word};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use net::protocol::reapi::digest_to_proto;
+use pages::BazelFlags;
 use proto::reapi::{
     ActionResult, BatchUpdateBlobsRequest, Digest as WireDigest, FindMissingBlobsRequest,
     GetActionResultRequest, GetCapabilitiesRequest, OutputFile, ServerCapabilities,
@@ -108,32 +109,24 @@ pub(crate) async fn check(findings: &mut Findings, arguments: &NodeArguments) {
 
 /// The flags that Bazel needs for this node.
 fn bazel_flags(arguments: &NodeArguments, executes: bool, has_pages: bool) -> String {
-    let flag = if executes { "--remote_executor" } else { "--remote_cache" };
     let scheme = if arguments.node.contains("://") { "" } else { "grpc://" };
-    let instance = match arguments.instance.as_str() {
-        "" => String::new(),
-        name => format!(" --remote_instance_name={name}"),
-    };
     let url = format!("{scheme}{}", hide_user(&arguments.node));
-    let mut flags = format!("{flag}={url}{instance}");
     let ClientTlsArguments { ca, cert, key, token_file } = &arguments.tls;
     // Bazel resolves relative paths from the workspace root.
     let absolute = |file: &PathBuf| {
         shell_word(&path::absolute(file).unwrap_or_else(|_| file.clone()).to_string_lossy())
     };
-    for (name, file) in [("certificate", ca), ("client_certificate", cert), ("client_key", key)] {
-        flags.extend(file.as_ref().map(|file| format!(" --tls_{name}={}", absolute(file))));
-    }
-    let header = |flag: &str| {
-        let file = absolute(token_file.as_ref()?);
-        Some(format!(" --{flag}=authorization=\"Bearer $(cat {file})\""))
+    let flags = BazelFlags {
+        executes,
+        instance: Some(arguments.instance.clone()).filter(|name| !name.is_empty()),
+        tls_files: [ca, cert, key].map(|file| file.as_ref().map(absolute)),
+        token: token_file.as_ref().map(|file| format!("$(cat {})", absolute(file))),
+        pages_url: Some(pages_url(&url)),
+        url,
+        ..BazelFlags::default()
     };
-    flags.extend(header("remote_header"));
-    if has_pages {
-        flags += &format!(" --bes_backend={url} --bes_results_url={}build/", pages_url(&url));
-        flags.extend(header("bes_header"));
-    }
-    flags
+    let events = if has_pages { flags.events() } else { Vec::new() };
+    [flags.remote(), events, flags.speed()].concat().join(" ")
 }
 
 /// Reports a refused call with a remedy.

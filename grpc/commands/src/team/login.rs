@@ -28,6 +28,7 @@ use net::{
     tls::pinned_ca::{CaCertificate, OTHER_CA_TEXT},
     transport::client::{GrpcTarget, error_chain},
 };
+use pages::BazelFlags;
 use proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
 use std::{
     env,
@@ -41,6 +42,9 @@ use tonic::Code;
 /// A node needs up to two seconds to load a new token.
 const NEW_TOKEN_WAIT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// A node that is further away is probably behind a line that is slower than zstd.
+const COMPRESSED_ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
+const ROUND_TRIP_SAMPLES: usize = 3;
 const INVITATION_BYTES_MAX: u64 = 4096;
 /// The files with fetched CAs begin with this. Each CA has its own.
 const CA_FILE_PREFIX: &str = "ca-";
@@ -75,6 +79,7 @@ struct Offer {
     stores_results: bool,
     /// `None` if the caller may not list builds.
     identity: Option<Identity>,
+    round_trip: Duration,
 }
 
 pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
@@ -202,7 +207,15 @@ async fn fetch_offer(login: &SavedLogin) -> anyhow::Result<Offer> {
         }
         Err(status) => bail!("{url}: {}", failure_text(url, &status)),
     };
+    let mut round_trip = Duration::MAX;
+    for _ in 0..ROUND_TRIP_SAMPLES {
+        let request = GetCapabilitiesRequest { instance_name: login.instance.clone() };
+        let sent = Instant::now();
+        drop(call_with_timeout(url, client.get_capabilities(request)).await?);
+        round_trip = round_trip.min(sent.elapsed());
+    }
     Ok(Offer {
+        round_trip,
         executes: may_execute(&capabilities),
         stores_results: may_store_results(&capabilities),
         identity,
@@ -216,39 +229,34 @@ impl Offer {
 }
 
 fn bazel_settings(login: &SavedLogin, offer: &Offer) -> anyhow::Result<String> {
-    let url = &login.node;
-    let role = if offer.executes { "executor" } else { "cache" };
-    let mut flags = vec![format!("--remote_{role}={url}")];
-    if !login.instance.is_empty() {
-        flags.push(format!("--remote_instance_name={}", login.instance));
-    }
-    if !offer.stores_results {
-        flags.push("--noremote_upload_local_results".to_owned());
-    }
-    let files = [
-        ("certificate", &login.ca),
-        ("client_certificate", &login.cert),
-        ("client_key", &login.key),
-    ];
-    for (name, file) in files {
-        flags.extend(file.as_ref().map(|file| format!("--tls_{name}={}", file.display())));
-    }
     // Bazel can't limit a helper to an IPv6 address. The helper checks the address itself.
     let host = login.authority().rsplit_once(':').map(|(host, _)| host);
     let scope = host.filter(|host| !host.contains([':', '_'])).map(|host| format!("{host}="));
-    flags.push(format!(
-        "--credential_helper={}{}",
-        scope.unwrap_or_default(),
-        own_path()?.display()
-    ));
-    if offer.identity.is_some() {
-        flags.push(format!("--bes_backend={url}"));
+    let files = [&login.ca, &login.cert, &login.key];
+    // The role `ci` may store results, and CI has no terminal.
+    let is_person =
+        variable("CI").is_none() && (io::stdout().is_terminal() || !offer.stores_results);
+    let flags = BazelFlags {
+        url: login.node.clone(),
+        executes: offer.executes,
+        instance: Some(login.instance.clone()).filter(|name| !name.is_empty()),
+        is_read_only: !offer.stores_results,
+        tls_files: files.map(|file| Some(file.as_ref()?.display().to_string())),
+        token: None,
+        credential_helper: Some(format!("{}{}", scope.unwrap_or_default(), own_path()?.display())),
+        pages_url: offer.has_pages().then(|| pages_url(&login.node)),
+        compresses: offer.round_trip >= COMPRESSED_ROUND_TRIP_MIN,
+        sends_events_later: is_person && offer.identity.is_some(),
+    };
+    let events = if offer.identity.is_some() { flags.events() } else { Vec::new() };
+    let mut text = "# Each `ringforge login` replaces this file.\n".to_owned();
+    // A project's `build` lines override `common` ones, although Bazel reads this file later.
+    for (command, flags) in
+        [("common", flags.speed()), ("build", [flags.remote(), events].concat())]
+    {
+        text.extend(flags.iter().map(|flag| format!("{command} {}\n", bazel_word(flag))));
     }
-    if offer.has_pages() {
-        flags.push(format!("--bes_results_url={}build/", pages_url(url)));
-    }
-    let lines: String = flags.iter().map(|flag| format!("build {}\n", bazel_word(flag))).collect();
-    Ok(format!("# Each `ringforge login` replaces this file.\n{lines}"))
+    Ok(text)
 }
 
 /// This binary, preferably by its path in `PATH`: a symlink there outlasts an upgrade.
