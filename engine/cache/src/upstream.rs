@@ -2,10 +2,16 @@
 //!
 //! A local hit never reaches the upstream, which would evict what builds use every day. So the node
 //! queries the upstream for the blobs that it serves, in batches, which renews them there. Action
-//! results are revalidated before they are served (`action_cache/lookup.rs`).
+//! results are revalidated before they are served (`action_cache/upstream_lookup.rs`).
 
-use crate::{Backlog, TierConfig, TierHandle, recent_set::RecentSet};
+use crate::{
+    Backlog, Counter, RequestPool, TierConfig, TierHandle,
+    action_cache::lookup_order::{LookupOrder, PREDICTED_MAX},
+    recent_set::RecentSet,
+};
 use base::{digest::Digest, env::clock::Clock};
+use futures_util::future::join;
+use parking_lot::Mutex;
 use std::{collections::HashMap, iter, sync::Arc, time::Duration};
 
 /// Blobs that wait for renewal. Further ones are renewed when they are next served.
@@ -14,6 +20,8 @@ const QUEUED_RENEWALS_MAX: usize = 100_000;
 const RENEWAL_BATCH_MAX: usize = 4000;
 /// How long a renewal waits for more blobs.
 const RENEWAL_DELAY: Duration = Duration::from_secs(1);
+/// Set in none of the generations of the store and the cluster.
+const UPSTREAM_GENERATION: u64 = 1 << 61;
 
 /// When a write to this node is also written to the upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
@@ -53,11 +61,17 @@ pub(crate) struct Upstream {
     pub(crate) config: Arc<UpstreamConfig>,
     /// The blobs and records that the upstream has seen within `revalidate_after`.
     pub(crate) fresh: Arc<RecentSet>,
+    pub(crate) lookup_order: Arc<Mutex<LookupOrder>>,
+    /// Revalidates results before clients look them up.
+    pub(crate) revalidations: RequestPool,
+    /// The actions for which that has begun within `revalidate_after`.
+    pub(crate) revalidated: Arc<RecentSet>,
+    failed_lookups: Arc<Counter>,
     renewals: async_channel::Sender<Digest>,
 }
 
 impl Upstream {
-    /// Also returns the loop that renews blobs.
+    /// Also returns its work, for the tier thread.
     pub(crate) fn new(
         tier: TierHandle,
         backlog: Backlog,
@@ -66,8 +80,31 @@ impl Upstream {
         let (renewals, queue) = async_channel::bounded(QUEUED_RENEWALS_MAX);
         let seconds = u32::try_from(config.revalidate_after.as_secs()).unwrap_or(u32::MAX);
         let fresh = Arc::new(RecentSet::new(Clock::start(), seconds));
-        let work = renew_blobs(tier.clone(), queue);
-        (Self { tier, backlog, config: Arc::new(config), fresh, renewals }, work)
+        let (revalidations, revalidating) = RequestPool::new(PREDICTED_MAX);
+        let work = join(renew_blobs(tier.clone(), queue), revalidating);
+        let upstream = Self {
+            tier,
+            backlog,
+            config: Arc::new(config),
+            fresh,
+            lookup_order: Arc::default(),
+            revalidations,
+            revalidated: Arc::new(RecentSet::new(Clock::start(), seconds)),
+            failed_lookups: Arc::default(),
+            renewals,
+        };
+        (upstream, async { work.await.0 })
+    }
+
+    /// Marks the results whose outputs the upstream has leased. It changes with any failed call or
+    /// missing blob, since the upstream may be down or have lost data.
+    pub(crate) fn lease_generation(&self) -> u64 {
+        let failed_calls = self.tier.counters().failed.get() + self.failed_lookups.get();
+        (self.tier.failed_reads() + failed_calls) | UPSTREAM_GENERATION
+    }
+
+    pub(crate) fn end_leases(&self) {
+        self.failed_lookups.add(1);
     }
 
     pub(crate) fn write_mode(&self, instance: &str) -> WriteMode {

@@ -41,6 +41,7 @@ use base::digest::Digest;
 use bytes::Bytes;
 use cache::{
     BlobStream, ShardedTier, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
+    action_cache::InlineOutputs,
 };
 use proto::reapi::ActionResult;
 use std::{sync::Arc, time::Duration};
@@ -219,9 +220,10 @@ impl Tier for ResilientClient {
         &self,
         instance: &str,
         action: Digest,
+        inline: Option<&InlineOutputs>,
     ) -> TierResult<Option<ActionResult>> {
         let call = self.gate.call((CallKind::GetActionResult, 0), |client| {
-            client.get_action_result(instance, action)
+            client.get_action_result(instance, action, inline)
         });
         call.await.map(finish_call)
     }

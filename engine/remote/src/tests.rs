@@ -3,7 +3,7 @@
 use crate::{call_policy::CallPolicy, *};
 use async_trait::async_trait;
 use base::random::SeededRandom;
-use cache::{BlobError, TierProperties};
+use cache::{BlobError, TierProperties, action_cache::InlineOutputs};
 use futures_util::{FutureExt as _, StreamExt as _, future::join_all, stream};
 use std::{
     collections::VecDeque,
@@ -198,7 +198,12 @@ impl Tier for ScriptedUpstream {
         self.step().await.map(|_| blobs.iter().map(|_| Ok(())).collect())
     }
 
-    async fn get_action_result(&self, _: &str, _: Digest) -> TierResult<Option<ActionResult>> {
+    async fn get_action_result(
+        &self,
+        _: &str,
+        _: Digest,
+        _: Option<&InlineOutputs>,
+    ) -> TierResult<Option<ActionResult>> {
         self.step().await.map(|_| None)
     }
 
@@ -312,7 +317,7 @@ async fn all_calls_but_streamed_writes_are_retried() {
     let upstream = outage();
     client_of(&upstream).read_many(vec![blob()]).await.unwrap();
     let upstream = outage();
-    client_of(&upstream).get_action_result("", blob()).await.unwrap();
+    client_of(&upstream).get_action_result("", blob(), None).await.unwrap();
     let upstream = outage();
     client_of(&upstream).put_action_result("", blob(), ActionResult::default()).await.unwrap();
     let upstream = outage();

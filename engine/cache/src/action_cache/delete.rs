@@ -133,7 +133,7 @@ impl ActionCache<'_> {
         // The node's own instances, whose names no client can use, never reach the upstream.
         let upstream = self.cas.upstream().filter(|_| !instance.starts_with('\0'));
         let Some(upstream) = upstream else { return Ok(false) };
-        let found = upstream.tier.get_action_result(instance, action, None).await;
+        let found = upstream.tier.get_action_result(instance, action, None, None).await;
         let found = found.map_err(|error| error.to_string())?;
         let is_found = found.is_some_and(|result| result != tombstone_result());
         if upstream.write_mode(instance) == WriteMode::LocalOnly {

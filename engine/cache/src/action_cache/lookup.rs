@@ -2,25 +2,15 @@
 //!
 //! 1. On this node, if it is a replica of the record. Any other node may have an outdated copy.
 //! 2. At the replicas. The newer record wins, and is stored on this node.
-//! 3. Upstream, after a miss. A hit is revalidated there once per `backing.revalidate_after`, so
-//!    that a record which was deleted or replaced upstream stops being served.
+//! 3. Upstream, after a miss or to revalidate a hit (`upstream_lookup.rs`).
 
-use super::stored_result::{
-    decode_stored, has_action_size, is_from_upstream, result_key, store_from_upstream,
-    without_origin, written_at,
-};
-use crate::{
-    ActionCache, backlog::BacklogItem, chunks::CHUNK_BYTES_MAX, cluster::ResultKey,
-    upstream::Upstream,
-};
+use super::stored_result::{decode_stored, has_action_size, result_key, without_origin};
+use crate::{ActionCache, chunks::CHUNK_BYTES_MAX, cluster::ResultKey};
 use base::digest::{Digest, DigestFunction};
 use bytes::Bytes;
 use proto::reapi::ActionResult;
-use std::time::Duration;
 use store::{blob::Result, shard::CompletenessMark};
 
-/// How long a hit waits for its revalidation. After that, the local copy is served.
-const REVALIDATION_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Set in the generation of a result with blobs on other nodes, and in none of the store's own.
 const CLUSTER_GENERATION: u64 = 1 << 62;
 
@@ -45,20 +35,31 @@ impl CompleteResult {
     }
 }
 
+/// The outputs that a client wants inside of a result.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct InlineOutputs {
+    /// Standard output.
+    pub stdout: bool,
+    /// Standard error.
+    pub stderr: bool,
+    /// Files, by their paths.
+    pub files: Vec<String>,
+}
+
 /// What the cluster has under a key.
 #[derive(Default)]
-struct Found {
-    stored: Option<Bytes>,
+pub(super) struct Found {
+    pub(super) stored: Option<Bytes>,
     /// The stored result, if its blobs are available.
-    hit: Option<CompleteResult>,
+    pub(super) hit: Option<CompleteResult>,
 }
 
 /// Checks a result from the upstream, which no node has validated.
-type Validator = fn(&ActionResult, DigestFunction) -> bool;
+pub(super) type Validator = fn(&ActionResult, DigestFunction) -> bool;
 
 /// Where the blobs of a result are.
 #[derive(PartialEq, Eq)]
-enum Outputs {
+pub(super) enum Outputs {
     Local,
     /// Some are only in other tiers.
     Remote,
@@ -72,6 +73,16 @@ impl ActionCache<'_> {
     /// The result of an action, if all its blobs are available. This leases them. A result from the
     /// upstream must also pass `is_valid`.
     pub async fn get(self, action: Digest, is_valid: Validator) -> Result<Option<CompleteResult>> {
+        self.get_for_client(action, is_valid, &InlineOutputs::default()).await
+    }
+
+    /// As [`Self::get`]. A result from the upstream brings the outputs in `inline` to this node.
+    pub async fn get_for_client(
+        self,
+        action: Digest,
+        is_valid: Validator,
+        inline: &InlineOutputs,
+    ) -> Result<Option<CompleteResult>> {
         let key = result_key(&self.cas.instance, action);
         let replicas = self.cas.other_nodes();
         let mut found = Found::default();
@@ -83,7 +94,10 @@ impl ActionCache<'_> {
         }
         match self.cas.upstream() {
             Some(upstream) if self.needs_upstream(upstream, &key, &found) => {
-                Box::pin(self.get_from_upstream(upstream, action, found, is_valid)).await
+                if found.hit.is_some() {
+                    self.revalidate_ahead(upstream, action, is_valid);
+                }
+                Box::pin(self.get_from_upstream(upstream, action, found, is_valid, inline)).await
             }
             _ => Ok(found.hit),
         }
@@ -111,7 +125,7 @@ impl ActionCache<'_> {
         Ok(found.and_then(CompleteResult::into_message).and_then(decode))
     }
 
-    async fn get_local(self, action: Digest, key: ResultKey) -> Result<Found> {
+    pub(super) async fn get_local(self, action: Digest, key: ResultKey) -> Result<Found> {
         let store = &self.cas.store;
         // Read before the blobs are checked: a blob lost meanwhile makes the mark stale, not wrong.
         let leased = store.loss_generation();
@@ -124,6 +138,9 @@ impl ActionCache<'_> {
             let generation = (leased + cluster.generation) | CLUSTER_GENERATION;
             is_checked = generation == stored.complete_at_generation;
             remote = Some(CompletenessMark { generation, lease_seconds_max: cluster.seconds });
+        }
+        if !is_checked && let Some(upstream) = self.cas.upstream() {
+            is_checked = upstream.lease_generation() == stored.complete_at_generation;
         }
         let mut hit = None;
         if is_checked
@@ -160,60 +177,12 @@ impl ActionCache<'_> {
         self.get_local(action, key).await
     }
 
-    /// Whether a lookup has missed, or has found a result that is due for revalidation.
-    fn needs_upstream(self, upstream: &Upstream, key: &ResultKey, found: &Found) -> bool {
-        let (Some(stored), Some(_)) = (&found.stored, &found.hit) else { return true };
-        // The upstream never had what is older than it, or what a local-only instance wrote.
-        let was_written = || {
-            self.cas.written_upstream().is_some()
-                && written_at(stored) >= upstream.config.since_micros
-        };
-        !upstream.config.revalidate_after.is_zero()
-            && !upstream.fresh.contains(key)
-            && (is_from_upstream(stored) || was_written())
-    }
-
-    async fn get_from_upstream(
-        self,
-        upstream: &Upstream,
-        action: Digest,
-        Found { stored, hit }: Found,
-        is_valid: Validator,
-    ) -> Result<Option<CompleteResult>> {
-        let (instance, key) = (&*self.cas.instance, result_key(&self.cas.instance, action));
-        let item = || BacklogItem::ActionResult { instance: instance.to_owned(), action };
-        if hit.is_some() && upstream.backlog.is_pending(item()).await {
-            return Ok(hit);
-        }
-        let patience = hit.as_ref().map(|_| REVALIDATION_WAIT_MAX);
-        let result = match upstream.tier.get_action_result(instance, action, patience).await {
-            Ok(Some(result)) if is_valid(&result, action.function()) => result,
-            // The local copy stays stored: the upstream may only lack one of its blobs for now.
-            Ok(_) => return Ok(None),
-            Err(error) => {
-                tracing::debug!(%action, %error, "the upstream did not answer a lookup");
-                return Ok(hit);
-            }
-        };
-        if hit.is_none() || stored.as_ref().and_then(decode_stored).as_ref() != Some(&result) {
-            if self.locate_outputs(action, &result).await? == Outputs::Incomplete {
-                return Ok(None);
-            }
-            upstream.tier.counters().action_results.add(1);
-            let store = &self.cas.store;
-            if let Err(error) =
-                store_from_upstream(store, (instance, action), &result, stored).await
-            {
-                tracing::debug!(%action, %error, "a result from the upstream was not stored");
-                return Ok(Some(result.into()));
-            }
-        }
-        upstream.fresh.insert(&key);
-        Ok(Some(result.into()))
-    }
-
     /// Also fetches the outputs, if `backing.copy_outputs` is set.
-    async fn locate_outputs(self, action: Digest, result: &ActionResult) -> Result<Outputs> {
+    pub(super) async fn locate_outputs(
+        self,
+        action: Digest,
+        result: &ActionResult,
+    ) -> Result<Outputs> {
         let outputs = self.outputs(action.function(), result).await?;
         let Some(outputs) = outputs else { return Ok(Outputs::Incomplete) };
         let remote = self.cas.store.find_missing(outputs).await?;

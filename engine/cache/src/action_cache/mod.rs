@@ -16,18 +16,22 @@
 mod asset;
 mod delete;
 mod events;
+mod hit_lease;
 mod lookup;
+pub(crate) mod lookup_order;
 mod provenance;
 mod raw;
 mod referenced_blobs;
 mod stored_result;
+mod upstream_lookup;
 mod write;
 
 pub use self::{
     asset::{AssetKind, AssetRecord},
     delete::ResultDeletion,
     events::{FinishedRun, ResultEvents, TEST_MNEMONIC},
-    lookup::CompleteResult,
+    hit_lease::{LEASE_HEADER, add_lease},
+    lookup::{CompleteResult, InlineOutputs},
     provenance::{ResultRecord, UnusableRecord},
     raw::RawEntry,
     referenced_blobs::{TreeLimits, UnusableResult, directly_referenced_blobs},

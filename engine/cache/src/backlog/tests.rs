@@ -3,6 +3,7 @@
 use super::{source::LEASE_DURATION, *};
 use crate::{
     BlobSource, BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
+    action_cache::InlineOutputs,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -172,7 +173,12 @@ impl Tier for FakeBackend {
         })
     }
 
-    async fn get_action_result(&self, _: &str, _: Digest) -> TierResult<Option<ActionResult>> {
+    async fn get_action_result(
+        &self,
+        _: &str,
+        _: Digest,
+        _: Option<&InlineOutputs>,
+    ) -> TierResult<Option<ActionResult>> {
         Ok(None)
     }
 

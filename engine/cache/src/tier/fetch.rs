@@ -5,6 +5,7 @@
 
 use crate::{
     CallInFlight, TierError, TierResult, UnverifiedBlobStream,
+    action_cache::InlineOutputs,
     tier::{
         context::TierContext,
         fetch_table::{FetchResult, SmallResponse},
@@ -349,10 +350,11 @@ pub(crate) async fn fetch_action_result(
     context: &TierContext,
     instance: &str,
     action: Digest,
+    inline: Option<InlineOutputs>,
     patience: Option<Duration>,
     reply: Reply<Result<Option<ActionResult>>>,
 ) {
-    let mut call = context.client.get_action_result(instance, action);
+    let mut call = context.client.get_action_result(instance, action, inline.as_ref());
     let answer = match patience {
         None => Ok((&mut call).await),
         Some(patience) => tokio::time::timeout(patience, &mut call).await,

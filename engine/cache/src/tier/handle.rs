@@ -3,6 +3,7 @@
 
 use crate::{
     Batcher, Cas, CombinedQueries, MemoryBlobs, RequestPool, Tier, TierError,
+    action_cache::InlineOutputs,
     cluster::DirectCalls,
     tier::{
         context::{TierConfig, TierContext},
@@ -341,6 +342,11 @@ impl TierHandle {
         Ok(read.into_iter().map(answer).collect())
     }
 
+    /// Whether the tier may report a blob present that it can't supply.
+    pub(crate) fn has_sent_corrupt_blobs(&self) -> bool {
+        self.counters().corrupt.get() > 0
+    }
+
     /// The reads of blobs that were missing or corrupt, since the start.
     pub(crate) fn failed_reads(&self) -> u64 {
         self.shared.context.table.history.failures()
@@ -415,12 +421,15 @@ impl TierHandle {
         &self,
         instance: &str,
         action: Digest,
+        inline: Option<&InlineOutputs>,
         patience: Option<Duration>,
     ) -> Result<Option<ActionResult>> {
         let (instance, span) = (instance.to_owned(), self.start_span("tier.get_action", 1));
+        let inline = inline.cloned();
         let (reply, result) = oneshot::channel();
         drop(self.run(TransferKey::SMALL, span.as_ref(), |tier| async move {
-            fetch::fetch_action_result(&tier.context, &instance, action, patience, reply).await;
+            fetch::fetch_action_result(&tier.context, &instance, action, inline, patience, reply)
+                .await;
         })?);
         result.await.map_err(|_| BlobError::Stopped)?
     }

@@ -18,6 +18,7 @@ mod presence;
 mod proxy;
 mod read_history;
 
+use crate::action_cache::InlineOutputs;
 use async_trait::async_trait;
 use base::digest::{Digest, DigestFunction};
 use bytes::Bytes;
@@ -198,8 +199,14 @@ pub trait Tier: Send + Sync + 'static {
         refuse_write()
     }
 
-    /// Reads the result of an action under an instance. Its blobs may be missing.
-    async fn get_action_result(&self, _: &str, _: Digest) -> TierResult<Option<ActionResult>> {
+    /// Reads the result of an action under an instance. Its blobs may be missing. With the last
+    /// argument, it also asks for these outputs and for a lease.
+    async fn get_action_result(
+        &self,
+        _: &str,
+        _: Digest,
+        _: Option<&InlineOutputs>,
+    ) -> TierResult<Option<ActionResult>> {
         Ok(None)
     }
 

@@ -7,7 +7,7 @@ use base::{digest::Digest, random::SeededRandom};
 use bytes::Bytes;
 use cache::{
     BlobError, BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
-    action_cache,
+    action_cache::{self, InlineOutputs},
     cluster::{
         ClusterNodes, DirectQuery, LocalReplica, NodeCache, NodeQueries, NodeQuery, ResultCopy,
         ResultKey, SourceQuery,
@@ -315,7 +315,12 @@ impl Tier for RemoteStore {
         .await
     }
 
-    async fn get_action_result(&self, _: &str, _: Digest) -> TierResult<Option<ActionResult>> {
+    async fn get_action_result(
+        &self,
+        _: &str,
+        _: Digest,
+        _: Option<&InlineOutputs>,
+    ) -> TierResult<Option<ActionResult>> {
         unreachable!("nodes read results by get_result")
     }
 

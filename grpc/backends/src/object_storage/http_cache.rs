@@ -27,7 +27,8 @@ use base::digest::{Digest, DigestFunction, hex};
 use bytes::{Buf, Bytes};
 use cache::{
     BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
-    action_cache::result_key, completion_time, transfer_time,
+    action_cache::{InlineOutputs, result_key},
+    completion_time, transfer_time,
 };
 use futures_util::{StreamExt, TryFutureExt, TryStreamExt, future::ready, stream};
 use http::{
@@ -359,11 +360,14 @@ impl Tier for HttpCacheClient {
         &self,
         instance: &str,
         action: Digest,
+        _: Option<&InlineOutputs>,
     ) -> TierResult<Option<ActionResult>> {
         check_function(action)?;
         match if_found(self.read_result(&self.result_path(instance, action)).await)? {
             None => {
-                self.earlier.find(self.earlier.client.get_action_result(instance, action)).await
+                self.earlier
+                    .find(self.earlier.client.get_action_result(instance, action, None))
+                    .await
             }
             found => Ok(found),
         }

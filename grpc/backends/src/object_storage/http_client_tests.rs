@@ -62,7 +62,7 @@ async fn each_kind_of_request_survives_a_busy_store() {
         assert_eq!(client.find_missing(vec![small, large]).await.unwrap(), [], "{name}");
         assert!(read_all(client.read(large, 0).await.unwrap()).await.unwrap() == many, "{name}");
         client.put_action_result("", small, result("x")).await.unwrap();
-        assert_eq!(client.get_action_result("", small).await.unwrap(), Some(result("x")));
+        assert_eq!(client.get_action_result("", small, None).await.unwrap(), Some(result("x")));
     }
 }
 

@@ -28,7 +28,8 @@ use async_trait::async_trait;
 use base::digest::Digest;
 use bytes::Bytes;
 use cache::{
-    BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream, transfer_time,
+    BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
+    action_cache::InlineOutputs, transfer_time,
 };
 use futures_util::{
     StreamExt, TryStreamExt,
@@ -280,6 +281,7 @@ impl Tier for ObjectStorageClient {
         &self,
         instance: &str,
         action: Digest,
+        _: Option<&InlineOutputs>,
     ) -> TierResult<Option<ActionResult>> {
         let key = self.keys.result(instance, action);
         let is_small = |size| size <= RESULT_BYTES_MAX;

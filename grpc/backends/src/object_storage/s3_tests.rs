@@ -214,7 +214,7 @@ async fn a_missing_bucket_is_an_error() {
     let errors = [
         client.probe().await.unwrap_err(),
         client.read(action, 0).await.err().unwrap(),
-        client.get_action_result("", action).await.unwrap_err(),
+        client.get_action_result("", action, None).await.unwrap_err(),
         client.put_action_result("", action, result("")).await.unwrap_err(),
         client.write(action, outgoing(&bytes)).await.unwrap_err(),
         client.write(small, outgoing(&few)).await.unwrap_err(),

@@ -107,13 +107,19 @@ async fn batches_answer_in_order(client: &impl Tier) {
 
 async fn results_belong_to_an_instance(client: &impl Tier) {
     let (action, _) = blob(100, 77);
-    assert_eq!(client.get_action_result("main", action).await.unwrap(), None);
+    assert_eq!(client.get_action_result("main", action, None).await.unwrap(), None);
     client.put_action_result("main", action, result("first")).await.unwrap();
     client.put_action_result("main", action, result("second")).await.unwrap();
     client.put_action_result("a/b ü", action, result("other")).await.unwrap();
-    assert_eq!(client.get_action_result("main", action).await.unwrap(), Some(result("second")));
-    assert_eq!(client.get_action_result("a/b ü", action).await.unwrap(), Some(result("other")));
-    assert_eq!(client.get_action_result("", action).await.unwrap(), None);
+    assert_eq!(
+        client.get_action_result("main", action, None).await.unwrap(),
+        Some(result("second"))
+    );
+    assert_eq!(
+        client.get_action_result("a/b ü", action, None).await.unwrap(),
+        Some(result("other"))
+    );
+    assert_eq!(client.get_action_result("", action, None).await.unwrap(), None);
     assert_eq!(client.find_missing(vec![action]).await.unwrap(), [action]);
 }
 
@@ -164,7 +170,7 @@ async fn the_names_of_objects_never_change() {
     directory.client.write(digest, outgoing(&Bytes::from_static(b"abc"))).await.unwrap();
     let hash = "6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85";
     assert_eq!(fs::read(root.join(format!("cas/blake3/64/{hash}-3"))).unwrap(), b"abc");
-    assert_eq!(directory.client.get_action_result("main", digest).await.unwrap(), None);
+    assert_eq!(directory.client.get_action_result("main", digest, None).await.unwrap(), None);
 }
 
 #[tokio::test]
@@ -210,12 +216,16 @@ async fn a_corrupt_action_result_counts_as_missing() {
     let whole = fs::read(&file).unwrap();
     for size in 0..whole.len() {
         fs::write(&file, &whole[..size]).unwrap();
-        assert_eq!(directory.client.get_action_result("", action).await.unwrap(), None, "{size}");
+        assert_eq!(
+            directory.client.get_action_result("", action, None).await.unwrap(),
+            None,
+            "{size}"
+        );
     }
     fs::write(&file, &whole).unwrap();
-    assert!(directory.client.get_action_result("", action).await.unwrap().is_some());
+    assert!(directory.client.get_action_result("", action, None).await.unwrap().is_some());
     fs::OpenOptions::new().write(true).open(&file).unwrap().set_len(RESULT_BYTES_MAX + 1).unwrap();
-    assert_eq!(directory.client.get_action_result("", action).await.unwrap(), None);
+    assert_eq!(directory.client.get_action_result("", action, None).await.unwrap(), None);
 }
 
 #[tokio::test]

@@ -19,7 +19,7 @@ use base::digest::Digest;
 use bytes::Bytes;
 use cache::{
     BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
-    transfer_threads, transfer_time,
+    action_cache::InlineOutputs, transfer_threads, transfer_time,
 };
 use net::transport::client::{GrpcConnection, GrpcTarget};
 use proto::reapi::{
@@ -204,8 +204,9 @@ impl Tier for ReapiClient {
         &self,
         instance: &str,
         action: Digest,
+        inline: Option<&InlineOutputs>,
     ) -> TierResult<Option<ActionResult>> {
-        self.fetch_action_result(instance, action).await
+        self.fetch_action_result(instance, action, inline).await
     }
 
     async fn put_action_result(

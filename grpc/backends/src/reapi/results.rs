@@ -12,7 +12,10 @@
 
 use crate::reapi::{RECEIVED_MESSAGE_BYTES_MAX, ReapiClient, SENT_MESSAGE_BYTES_MAX, errors};
 use base::digest::Digest;
-use cache::{TierError, TierResult, action_cache::result_key};
+use cache::{
+    TierError, TierResult,
+    action_cache::{InlineOutputs, LEASE_HEADER, result_key},
+};
 use net::{
     protocol::reapi::{digest_function_to_proto, digest_to_proto},
     transport::client::GrpcConnection,
@@ -55,16 +58,17 @@ impl ReapiClient {
         &self,
         instance: &str,
         action: Digest,
+        inline: Option<&InlineOutputs>,
     ) -> TierResult<Option<ActionResult>> {
         if !self.supports(action.function()).await {
             return Err(TierError::Unsupported(action.function()));
         }
         if instance == self.settings.default_instance {
-            return self.get_result(&self.settings.instance, action).await;
+            return self.get_result(&self.settings.instance, action, inline).await;
         }
         let names = self.instance_names_for_read().await?;
         let (name, key) = self.result_location(instance, action, names);
-        let result = self.get_result(&name, key).await?;
+        let result = self.get_result(&name, key, inline).await?;
         if result.is_none() || names != InstanceNames::NoMarker || key != action {
             return Ok(result);
         }
@@ -73,7 +77,7 @@ impl ReapiClient {
             return Ok(result);
         }
         let (name, key) = self.result_location(instance, action, names);
-        self.get_result(&name, key).await
+        self.get_result(&name, key, inline).await
     }
 
     pub(crate) async fn store_action_result(
@@ -178,9 +182,22 @@ impl ReapiClient {
         }
     }
 
-    async fn get_result(&self, name: &str, action: Digest) -> TierResult<Option<ActionResult>> {
+    async fn get_result(
+        &self,
+        name: &str,
+        action: Digest,
+        inline: Option<&InlineOutputs>,
+    ) -> TierResult<Option<ActionResult>> {
         let mut client = self.action_cache_client();
-        let call = client.get_action_result(self.with_deadline(result_request(name, action)));
+        let mut request = self.with_deadline(result_request(name, action));
+        if let Some(inline) = inline {
+            request.metadata_mut().insert(LEASE_HEADER, 1.into());
+            let message = request.get_mut();
+            message.inline_stdout = inline.stdout;
+            message.inline_stderr = inline.stderr;
+            message.inline_output_files.clone_from(&inline.files);
+        }
+        let call = client.get_action_result(request);
         match self.await_response(call).await {
             Ok(result) => Ok(Some(result)),
             Err(TierError::NotFound) => Ok(None),

@@ -10,7 +10,7 @@ use builds::calls::{ActionEnd, BuildCall};
 use bytes::Bytes;
 use cache::{
     Cas,
-    action_cache::{ACTION_SIZE_UNKNOWN, CompleteResult},
+    action_cache::{ACTION_SIZE_UNKNOWN, CompleteResult, InlineOutputs},
 };
 use exec::{Requester, find_working_directory, resolve_output_path};
 use net::{
@@ -38,14 +38,6 @@ pub(crate) const INLINE_TOTAL_BYTES_MAX: u64 = 3 << 20;
 #[derive(Clone)]
 pub(crate) struct ActionCacheService {
     pub context: ServiceContext,
-}
-
-/// The outputs that a client asks to have inside the result.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct InlineOutputs {
-    pub stdout: bool,
-    pub stderr: bool,
-    pub files: Vec<String>,
 }
 
 #[tonic::async_trait]
@@ -162,7 +154,7 @@ pub(crate) async fn get_complete_result(
     blobs: &Cas,
     action: Digest,
 ) -> Result<Option<ActionResult>, Status> {
-    let found = find_complete_result(context, blobs, action).await?;
+    let found = find_complete_result(context, blobs, action, &InlineOutputs::default()).await?;
     Ok(found.and_then(CompleteResult::into_message))
 }
 
@@ -176,8 +168,13 @@ pub(crate) async fn find_complete_result(
     context: &ServiceContext,
     blobs: &Cas,
     action: Digest,
+    inline: &InlineOutputs,
 ) -> Result<Option<CompleteResult>, Status> {
-    let found = blobs.action_cache().get(action, is_valid_result).await.map_err(blob_status)?;
+    let found = blobs
+        .action_cache()
+        .get_for_client(action, is_valid_result, inline)
+        .await
+        .map_err(blob_status)?;
     let found = found.and_then(with_legacy_symlinks);
     let hits = usize::from(found.is_some());
     context.lookups.add(LookupKind::Result, blobs.instance(), hits, 1 - hits);

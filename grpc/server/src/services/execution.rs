@@ -7,7 +7,7 @@ use crate::{
     metrics::LookupKind,
     services::{
         ServiceContext,
-        action_cache::{InlineOutputs, inline_outputs, is_valid_result},
+        action_cache::{inline_outputs, is_valid_result},
         legacy_symlinks::with_legacy_symlinks,
         operation_heartbeat::{
             OperationStream, WITHHOLD_TIME_MAX, start_with_heartbeat, start_withheld,
@@ -27,7 +27,10 @@ use builds::{
     calls::{ActionEnd, BuildCall},
     findings::queries::flakiness_note,
 };
-use cache::{Access, Cas, action_cache::CompleteResult};
+use cache::{
+    Access, Cas,
+    action_cache::{CompleteResult, InlineOutputs},
+};
 use exec::{
     ExecError, ExecuteCall, ExecuteOutcome, Executions, OperationName, OperationStage,
     OperationState, OperationWatch, PreparedAction, RefusedAction, Requester,

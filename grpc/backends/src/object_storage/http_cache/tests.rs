@@ -35,10 +35,10 @@ async fn blobs_and_results_lie_where_bazel_looks_for_them() {
     assert_eq!(ActionResult::decode(&**stored).unwrap(), result("by default"));
     assert_eq!(objects.len(), 3);
     for (instance, expect) in [("", "by default"), ("other", "by another")] {
-        let found = client.get_action_result(instance, digest).await.unwrap();
+        let found = client.get_action_result(instance, digest, None).await.unwrap();
         assert_eq!(found, Some(result(expect)));
     }
-    assert_eq!(client.get_action_result("third", digest).await.unwrap(), None);
+    assert_eq!(client.get_action_result("third", digest, None).await.unwrap(), None);
 }
 
 #[tokio::test]
@@ -56,7 +56,7 @@ async fn blobs_and_results_of_other_digest_functions_are_left_out() {
     }
     assert_eq!(client.find_missing(vec![digest]).await.unwrap(), [digest]);
     assert!(matches!(client.read(digest, 0).await, Err(TierError::NotFound)));
-    let lookup = client.get_action_result("", digest).await;
+    let lookup = client.get_action_result("", digest, None).await;
     assert!(matches!(lookup, Err(TierError::Unsupported(_))), "{lookup:?}");
     assert!(store.state.objects.lock().unwrap().is_empty());
 }
@@ -73,9 +73,9 @@ async fn objects_of_earlier_versions_are_still_found() {
     assert_eq!(client.find_missing(vec![digest]).await.unwrap(), []);
     assert!(read_all(client.read(digest, 10).await.unwrap()).await.unwrap() == bytes[10..]);
     assert_eq!(client.read_many(vec![digest]).await.unwrap().remove(0).unwrap(), bytes);
-    let found = client.get_action_result("main", digest).await.unwrap();
+    let found = client.get_action_result("main", digest, None).await.unwrap();
     assert_eq!(found, Some(result("earlier")));
-    assert_eq!(client.get_action_result("", digest).await.unwrap(), None);
+    assert_eq!(client.get_action_result("", digest, None).await.unwrap(), None);
 }
 
 #[tokio::test]
@@ -105,7 +105,7 @@ async fn every_request_has_the_credentials() {
         stranger.probe().await,
         stranger.write(digest, outgoing(&bytes)).await,
         stranger.find_missing(vec![digest]).await.map(drop),
-        stranger.get_action_result("", digest).await.map(drop),
+        stranger.get_action_result("", digest, None).await.map(drop),
     ] {
         assert!(matches!(refused, Err(TierError::Refused(_))), "{refused:?}");
     }

@@ -192,7 +192,7 @@ async fn blobs_of_both_digest_functions_go_where_the_server_supports_them() {
         let digest = DigestFunction::Blake3.digest(&large);
         let written = client.write(digest, outgoing(&large, 70_000)).await;
         let stored = client.put_action_result("", digest, ActionResult::default()).await;
-        let found = client.get_action_result("", digest).await;
+        let found = client.get_action_result("", digest, None).await;
         assert_eq!([written.is_ok(), stored.is_ok(), matches!(found, Ok(Some(_)))], [blake3; 3]);
         assert_eq!(matches!(found, Err(TierError::Unsupported(_))), !blake3);
         assert_eq!(whole(&client, digest, 0).await.ok(), blake3.then_some(large));
@@ -237,7 +237,7 @@ async fn results_of_instances_do_not_mix_where_the_server_ignores_their_names() 
     let action = Digest::of(b"action");
     let result = |exit_code| ActionResult { exit_code, ..Default::default() };
     let code = async |client: &ReapiClient, instance: &str| {
-        let found = client.get_action_result(instance, action).await.unwrap();
+        let found = client.get_action_result(instance, action, None).await.unwrap();
         found.map(|found| found.exit_code)
     };
     for ignores in [true, false] {
@@ -270,10 +270,10 @@ async fn a_result_that_an_earlier_version_stored_in_an_instance_is_still_found()
     let action = Digest::of(b"action");
     server.insert_result("main", action, ActionResult { exit_code: 4, ..Default::default() });
     let client = server.client(|_| ());
-    let found = client.get_action_result("main", action).await.unwrap();
+    let found = client.get_action_result("main", action, None).await.unwrap();
     assert_eq!(found.map(|found| found.exit_code), Some(4));
     assert_eq!(client.capabilities.instance_names(), InstanceNames::Respected);
-    assert_eq!(client.get_action_result("other", action).await.unwrap(), None);
+    assert_eq!(client.get_action_result("other", action, None).await.unwrap(), None);
 }
 
 #[tokio::test]
@@ -282,11 +282,11 @@ async fn results_of_two_instances_do_not_mix() {
     let client = server.client(|settings| settings.instance = "tier".to_owned());
     let action = Digest::of(b"action");
     let result = |exit_code| ActionResult { exit_code, ..Default::default() };
-    assert_eq!(client.get_action_result("a", action).await.unwrap(), None);
+    assert_eq!(client.get_action_result("a", action, None).await.unwrap(), None);
     client.put_action_result("a", action, result(1)).await.unwrap();
     client.put_action_result("", action, result(2)).await.unwrap();
     for (instance, expect) in [("a", Some(1)), ("", Some(2)), ("b", None)] {
-        let found = client.get_action_result(instance, action).await.unwrap();
+        let found = client.get_action_result(instance, action, None).await.unwrap();
         assert_eq!(found.map(|found| found.exit_code), expect, "{instance}");
     }
     assert!(server.take_requests().contains(&"put action tier/a".to_owned()));
@@ -341,7 +341,7 @@ async fn every_call_to_a_server_that_hangs_times_out() {
         timed_out(client.read_many(vec![one]).await.map(drop));
     }
     timed_out(client.write_many(vec![(digest, blob.slice(..9))]).await.map(drop));
-    timed_out(client.get_action_result("", digest).await.map(drop));
+    timed_out(client.get_action_result("", digest, None).await.map(drop));
     server.set_fault(ServerFault::HangsHalfway);
     timed_out(whole(&client, digest, 0).await.map(drop));
     server.set_fault(ServerFault::Trickles);

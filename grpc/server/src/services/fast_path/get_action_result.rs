@@ -2,11 +2,14 @@
 
 use crate::services::{
     ServiceContext,
-    action_cache::{InlineOutputs, find_complete_result, inline_outputs, parse_action_hash},
+    action_cache::{find_complete_result, inline_outputs, parse_action_hash},
 };
 use base::digest::Digest;
 use builds::calls::BuildCall;
-use cache::{Cas, action_cache::CompleteResult};
+use cache::{
+    Cas,
+    action_cache::{CompleteResult, InlineOutputs, LEASE_HEADER, add_lease},
+};
 use net::{
     auth::{Permission, RequestHead},
     protocol::{
@@ -47,7 +50,7 @@ pub(super) async fn serve(
     let request = ResultRequest::decode(message)?;
     let blobs = context.cas_for(head, request.instance, Permission::Read)?;
     let action = find_action(&blobs, &request).await?;
-    let found = find_complete_result(context, &blobs, action).await?;
+    let found = find_complete_result(context, &blobs, action, &request.inline).await?;
     if let Some(build) = build {
         build.count_lookup(action, found.is_some());
     }
@@ -60,13 +63,19 @@ pub(super) async fn serve(
         }
     }
     let no_result = || Status::not_found(NO_RESULT);
+    let is_for_edge = head.header(LEASE_HEADER).is_some();
     let mut result = match found.ok_or_else(no_result)? {
-        CompleteResult::Encoded(result) if !has_outputs_to_inline(&result, &request.inline) => {
+        CompleteResult::Encoded(result)
+            if !is_for_edge && !has_outputs_to_inline(&result, &request.inline) =>
+        {
             return Ok(EncodedMessage::from_encoded(result));
         }
         result => result.into_message().ok_or_else(no_result)?,
     };
     inline_outputs(&blobs, action.function(), &mut result, &request.inline).await;
+    if is_for_edge {
+        add_lease(&mut result, blobs.lease_of_hits(&context.store_settings));
+    }
     Ok(EncodedMessage::encode(&result))
 }
 

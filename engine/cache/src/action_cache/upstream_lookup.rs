@@ -1,0 +1,165 @@
+//! Looks up a record upstream.
+//!
+//! 1. After a miss, fetch the result with the outputs that the client wants inlined.
+//! 2. A ringforge upstream has checked the other outputs, and says how long it keeps them. For any
+//!    other upstream, check them at each hit.
+//! 3. Revalidate a hit once per `backing.revalidate_after`, so that a record which was deleted or
+//!    replaced upstream stops being served.
+//! 4. Together with it, revalidate the results that followed it in an earlier build. A chain of
+//!    actions then waits once, and not for each link.
+
+use super::{
+    hit_lease::take_lease,
+    lookup::{CompleteResult, Found, InlineOutputs, Outputs, Validator},
+    stored_result::{decode_stored, is_from_upstream, result_key, store_from_upstream, written_at},
+};
+use crate::{
+    ActionCache,
+    backlog::BacklogItem,
+    cluster::ResultKey,
+    transfer_threads::{Caller, TransferKey},
+    upstream::Upstream,
+};
+use base::digest::{Digest, DigestFunction, digest_from_proto};
+use proto::reapi::ActionResult;
+use std::time::Duration;
+use store::{blob::Result, shard::CompletenessMark};
+
+/// How long a hit waits for its revalidation. After that, the local copy is served.
+const REVALIDATION_WAIT_MAX: Duration = Duration::from_secs(2);
+
+impl ActionCache<'_> {
+    /// Whether a lookup has missed, or has found a result that is due for revalidation.
+    pub(super) fn needs_upstream(
+        self,
+        upstream: &Upstream,
+        key: &ResultKey,
+        found: &Found,
+    ) -> bool {
+        let (Some(stored), Some(_)) = (&found.stored, &found.hit) else { return true };
+        // The upstream never had what is older than it, or what a local-only instance wrote.
+        let was_written = || {
+            self.cas.written_upstream().is_some()
+                && written_at(stored) >= upstream.config.since_micros
+        };
+        !upstream.config.revalidate_after.is_zero()
+            && !upstream.fresh.contains(key)
+            && (is_from_upstream(stored) || was_written())
+    }
+
+    pub(super) async fn get_from_upstream(
+        self,
+        upstream: &Upstream,
+        action: Digest,
+        Found { stored, hit }: Found,
+        is_valid: Validator,
+        inline: &InlineOutputs,
+    ) -> Result<Option<CompleteResult>> {
+        let instance = &*self.cas.instance;
+        let item = || BacklogItem::ActionResult { instance: instance.to_owned(), action };
+        if hit.is_some() && upstream.backlog.is_pending(item()).await {
+            return Ok(hit);
+        }
+        // Read before the call: a failure meanwhile makes the mark stale, not wrong.
+        let generation = upstream.lease_generation();
+        let key = result_key(instance, action);
+        let patience = hit.as_ref().map(|_| REVALIDATION_WAIT_MAX);
+        let inline = if hit.is_some() { &InlineOutputs::default() } else { inline };
+        let response = upstream.tier.get_action_result(instance, action, Some(inline), patience);
+        let mut result = match response.await {
+            Ok(Some(result)) if is_valid(&result, action.function()) => result,
+            // The local copy stays stored: the upstream may only lack one of its blobs for now.
+            Ok(_) => return Ok(None),
+            Err(error) => {
+                tracing::debug!(%action, %error, "the upstream did not answer a lookup");
+                upstream.end_leases();
+                return self.recheck(action, hit).await;
+            }
+        };
+        let lease = take_lease(&mut result).filter(|_| !upstream.config.copies_outputs);
+        self.store_inlined(action.function(), &mut result, inline).await;
+        let lease = lease.filter(|_| !upstream.tier.has_sent_corrupt_blobs());
+        if hit.is_none() || stored.as_ref().and_then(decode_stored).as_ref() != Some(&result) {
+            if lease.is_none() && self.locate_outputs(action, &result).await? == Outputs::Incomplete
+            {
+                return Ok(None);
+            }
+            upstream.tier.counters().action_results.add(1);
+            let store = &self.cas.store;
+            if let Err(error) =
+                store_from_upstream(store, (instance, action), &result, stored).await
+            {
+                tracing::debug!(%action, %error, "a result from the upstream was not stored");
+                return Ok(Some(result.into()));
+            }
+        }
+        // A client may have replaced the record meanwhile.
+        if let Some(lease_seconds_max @ 1..) = lease
+            && let Some(stored) = self.cas.store.get_action_result(key).await?
+            && decode_stored(&stored.bytes).as_ref() == Some(&result)
+        {
+            let mark = CompletenessMark { generation, lease_seconds_max };
+            self.cas.store.mark_result_complete(key, &stored, mark);
+        }
+        upstream.fresh.insert(&key);
+        upstream.lookup_order.lock().add(action);
+        Ok(Some(result.into()))
+    }
+
+    /// Keeps a hit only if its outputs are available without the upstream's lease.
+    async fn recheck(
+        self,
+        action: Digest,
+        hit: Option<CompleteResult>,
+    ) -> Result<Option<CompleteResult>> {
+        let Some(result) = hit.and_then(CompleteResult::into_message) else { return Ok(None) };
+        let outputs = self.locate_outputs(action, &result).await?;
+        Ok((outputs != Outputs::Incomplete).then(|| result.into()))
+    }
+
+    /// Moves the requested outputs from the result to the store, which verifies them.
+    async fn store_inlined(
+        self,
+        function: DigestFunction,
+        result: &mut ActionResult,
+        inline: &InlineOutputs,
+    ) {
+        let files = result.output_files.iter_mut().filter(|_| !inline.files.is_empty());
+        let outputs = files
+            .map(|file| (&file.digest, &mut file.contents))
+            .chain(inline.stdout.then_some((&result.stdout_digest, &mut result.stdout_raw)))
+            .chain(inline.stderr.then_some((&result.stderr_digest, &mut result.stderr_raw)));
+        let mut blobs = Vec::new();
+        for (digest, content) in outputs.filter(|(_, content)| !content.is_empty()) {
+            let digest = digest_from_proto(function, digest.as_ref());
+            blobs.extend(digest.map(|digest| (digest, std::mem::take(content))));
+        }
+        // What the store refuses is read from the upstream.
+        drop(self.cas.store.put_many(blobs).await);
+    }
+
+    /// Step 4.
+    pub(super) fn revalidate_ahead(self, upstream: &Upstream, action: Digest, is_valid: Validator) {
+        let following = upstream.lookup_order.lock().after(&action);
+        upstream.revalidated.insert(action.hash());
+        for action in following.into_iter().filter(|one| !upstream.revalidated.contains(one.hash()))
+        {
+            upstream.revalidated.insert(action.hash());
+            let cas = self.cas.clone().for_other_threads();
+            let revalidate = async move { cas.action_cache().revalidate(action, is_valid).await };
+            // If the pool is full, the client's own lookup revalidates the result.
+            drop(upstream.revalidations.run(TransferKey::SMALL, Caller::default(), revalidate));
+        }
+    }
+
+    async fn revalidate(self, action: Digest, is_valid: Validator) -> Option<CompleteResult> {
+        let upstream = self.cas.upstream()?;
+        let key = result_key(&self.cas.instance, action);
+        let found = self.get_local(action, key).await.ok()?;
+        if found.hit.is_none() || !self.needs_upstream(upstream, &key, &found) {
+            return None;
+        }
+        let inline = InlineOutputs::default();
+        self.get_from_upstream(upstream, action, found, is_valid, &inline).await.ok()?
+    }
+}
