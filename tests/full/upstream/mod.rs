@@ -3,6 +3,7 @@
 
 mod authentication;
 mod contradictions;
+mod leased_hits;
 mod node;
 mod other_caches;
 mod outages;

@@ -1,7 +1,10 @@
 //! Frames made by hand: broken rules, and what the server answers.
 
 use super::{Echo, config, serve};
-use crate::{ClientState, Connection, ConnectionError, ErrorCode, Socket, frame::*};
+use crate::{
+    ClientState, Config, Connection, ConnectionError, DistantWindows, ErrorCode, Socket,
+    WindowBudget, frame::*,
+};
 use bytes::Bytes;
 use http::Extensions;
 use std::{
@@ -10,6 +13,7 @@ use std::{
     io::{self, IoSlice},
     rc::Rc,
     task::{Context, Poll, Waker},
+    time::Duration,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -29,6 +33,14 @@ fn headers(stream: u32, flags: u8) -> Vec<u8> {
 /// What the server does when it is sent these frames after preface and settings, in pieces of
 /// `cut`: its frames, and the end of the connection.
 async fn exchange(sent: &[Vec<u8>], cut: usize) -> (Vec<FrameSeen>, Result<(), ConnectionError>) {
+    exchange_with(config(), sent, cut).await
+}
+
+async fn exchange_with(
+    config: Config,
+    sent: &[Vec<u8>],
+    cut: usize,
+) -> (Vec<FrameSeen>, Result<(), ConnectionError>) {
     let (mut near, far) = tokio::io::duplex(1 << 20);
     let sent = [&[PREFACE.to_vec(), frame(SETTINGS, 0, 0, &[])], sent].concat().concat();
     let client = async move {
@@ -42,7 +54,7 @@ async fn exchange(sent: &[Vec<u8>], cut: usize) -> (Vec<FrameSeen>, Result<(), C
         near.read_to_end(&mut received).await.unwrap();
         received
     };
-    let (received, ended) = tokio::join!(client, serve(far, config()));
+    let (received, ended) = tokio::join!(client, serve(far, config));
     (split_frames(&received), ended)
 }
 
@@ -328,5 +340,31 @@ fn headers_wait_for_their_body_until_the_owner_streams_them() {
         assert_eq!(connection.has_waiting_requests(), waits, "{chunks:x?}");
         connection.stream_waiting(cx);
         assert!(!connection.has_waiting_requests());
+    }
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn a_distant_client_has_wider_windows_while_the_budget_pays_for_them() {
+    // It pays for the first request, two further ones, and one that has not begun.
+    let window_budget = WindowBudget::new(8000);
+    for (round_trip_min, further, expected) in [
+        (Duration::MAX, 0, &[][..]),
+        (Duration::ZERO, 3, &[101_000, 100_000]),
+        (Duration::ZERO, 2, &[101_000]),
+    ] {
+        let distant =
+            DistantWindows { round_trip_min, initial_extra: 1000, stream_window_max: 1 << 20 };
+        let config =
+            Config { distant: Some(distant), window_budget: window_budget.clone(), ..config() };
+        let room = |stream| frame(WINDOW_UPDATE, 0, stream, &(1_u32 << 20).to_be_bytes());
+        let mut sent = vec![headers(1, 0), room(0), room(1)];
+        let data = frame(DATA, 0, 1, &[0; 9000]);
+        sent.extend(vec![data.clone(); 10]);
+        sent.push(frame(PING, ACK, 0, b"how far?"));
+        sent.extend((0..further).map(|at| headers(3 + 2 * at, 0)).chain([data]));
+        let (seen, _) = exchange_with(config, &sent, 1000).await;
+        let settings = seen.iter().filter(|one| one.kind == SETTINGS && one.payload.len() == 6);
+        let windows = settings.map(|one| u32::from_be_bytes(*one.payload.last_chunk().unwrap()));
+        assert_eq!(Vec::from_iter(windows), expected, "{further}");
     }
 }

@@ -215,9 +215,7 @@ impl ExecutionService {
             .caller()?
             .reserve_queue_place()
             .map_err(|denied| self.context.denial_status(&denied))?;
-        if peer.is_some() {
-            prefetch_hinted(head, &blobs, action).await;
-        }
+        prefetch_hinted(head, &blobs, action).await;
         let instance = &request.instance_name;
         let prepared = executions.prepare(&blobs, instance, action, peer.is_some()).await;
         let mut prepared = match prepared {
@@ -418,7 +416,10 @@ fn is_abandoned(watch: &OperationWatch) -> bool {
 
 /// Fetches a forwarded action together with the blobs that its sender has named.
 async fn prefetch_hinted(head: RequestHead<'_>, blobs: &Cas, action: Digest) {
-    if let Some(header) = head.header(INPUT_HINTS_HEADER).and_then(decode_binary_header) {
+    // `requesting_peer` has verified that claim.
+    if head.claims_to_be_peer()
+        && let Some(header) = head.header(INPUT_HINTS_HEADER).and_then(decode_binary_header)
+    {
         blobs
             .prefetch(decode_input_hints(action.function(), &header).into_iter().chain([action]))
             .await;

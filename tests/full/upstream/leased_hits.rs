@@ -1,0 +1,93 @@
+//! Hits at an edge whose ringforge upstream has leased their outputs.
+
+use proto::reapi::{ActionResult, GetActionResultRequest, RequestMetadata};
+use ringforge_tests::{
+    Node,
+    client::{Client, digest, get_request, result_with_files},
+    free_address,
+    proxy::{Fault, FaultProxy},
+};
+
+struct Sites {
+    center: Node,
+    line: FaultProxy,
+    _edge: Node,
+    client: Client,
+}
+
+fn compiled() -> ActionResult {
+    result_with_files(&[("a.d", "headers"), ("a.o", "code")])
+}
+
+impl Sites {
+    /// The center has results for the actions 0 to 9.
+    async fn start(revalidate_after: &str) -> Self {
+        let center = Node::temporary(&[("METRICS__LISTEN", &free_address())]);
+        let writer = center.client().await;
+        writer.put(["headers".into(), "code".into()]).await;
+        for action in 0..10 {
+            writer.put_result(&digest(&[action]), compiled(), &RequestMetadata::default()).await;
+        }
+        let line = FaultProxy::start(center.address().parse().unwrap());
+        let url = format!("grpc://{}", line.address());
+        let edge = Node::temporary(&[
+            ("BACKING__URL", &url),
+            ("BACKING__REVALIDATE_AFTER", revalidate_after),
+        ]);
+        Self { center, line, client: edge.client().await, _edge: edge }
+    }
+
+    async fn look_up(&self, action: u8) -> Option<ActionResult> {
+        let inline_output_files = vec!["a.d".to_owned()];
+        let request =
+            GetActionResultRequest { inline_output_files, ..get_request(digest(&[action])) };
+        Some(self.client.action_cache.clone().get_action_result(request).await.ok()?.into_inner())
+    }
+
+    fn calls(&self, method: &str) -> usize {
+        let mut series = self.center.metrics().series;
+        series.retain(|name, _| {
+            name.starts_with("ringforge_requests_total") && name.contains(method)
+        });
+        series.values().sum::<f64>() as usize
+    }
+}
+
+/// Repeats a check until it holds. Each attempt waits for a node.
+async fn repeat_until(holds: impl AsyncFn() -> bool) {
+    let repeat = async { while !holds().await {} };
+    tokio::time::timeout(ringforge_tests::TIME_LIMIT, repeat).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_hit_takes_one_call_and_ends_with_a_failed_download() {
+    let sites = Sites::start("0s").await;
+    let mut expected = compiled();
+    expected.output_files[0].contents = "headers".into();
+    for _ in 0..3 {
+        assert_eq!(sites.look_up(0).await.as_ref(), Some(&expected));
+    }
+    assert_eq!(["GetActionResult", "FindMissing", "Read"].map(|name| sites.calls(name)), [1, 0, 0]);
+    sites.line.set(Fault::Refuse);
+    assert!(sites.client.read(&digest(b"code")).await.is_err());
+    assert_eq!(sites.look_up(0).await, None);
+}
+
+#[tokio::test]
+async fn a_hit_with_remote_outputs_ends_with_a_failed_revalidation() {
+    let sites = Sites::start("1s").await;
+    assert!(sites.look_up(0).await.is_some());
+    sites.line.set(Fault::Refuse);
+    repeat_until(async || sites.look_up(0).await.is_none()).await;
+}
+
+#[tokio::test]
+async fn later_results_are_revalidated_ahead_and_a_deleted_one_is_a_miss() {
+    let sites = Sites::start("1s").await;
+    for action in 0..10 {
+        assert!(sites.look_up(action).await.is_some());
+    }
+    assert_eq!(sites.center.run("delete", &[&digest(&[9]).hash]).0, Some(0));
+    repeat_until(async || sites.look_up(0).await.is_some() && sites.calls("NOT_FOUND") > 0).await;
+    assert_eq!(sites.look_up(9).await, None);
+}
