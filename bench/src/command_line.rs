@@ -59,6 +59,8 @@ enum BenchCommand {
     Tools(tools::wall_time::ToolsOptions),
     /// Generates a monorepo-like Bazel workspace, and optionally measures its build on a node.
     Monorepo(monorepo::MonorepoOptions),
+    /// Measures how long Bazel takes on each server, at several distances.
+    BuildTime(monorepo::build_time::BuildTimeOptions),
     /// Measures how long a server takes to store the outputs of an action.
     Outputs(outputs::OutputsOptions),
     /// Compares small reads on an idle server with reads during large uploads and many actions.
@@ -152,6 +154,9 @@ pub fn run() -> ExitCode {
         }
         BenchCommand::Monorepo(options) => {
             run_single_threaded(monorepo::run(&options)).map(|()| true)
+        }
+        BenchCommand::BuildTime(options) => {
+            run_single_threaded(monorepo::build_time::run(&options)).map(|()| true)
         }
         BenchCommand::Outputs(options) => {
             run_single_threaded(outputs::run(&options)).map(|()| true)

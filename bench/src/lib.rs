@@ -13,6 +13,7 @@ mod layout;
 mod monorepo;
 mod node_cpu;
 mod outputs;
+mod relay;
 mod sequential_reader;
 mod tools;
 mod upstream;

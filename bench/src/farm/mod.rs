@@ -10,7 +10,6 @@ mod membership;
 mod metrics;
 mod mixed_sizes;
 mod nodes;
-mod relay;
 mod scaling;
 mod scheduling;
 mod thread_times;

@@ -16,7 +16,8 @@ use tonic::metadata::MetadataMap;
 
 use crate::{
     cluster::members,
-    farm::{FarmOptions, metrics::Metrics, relay::Relay},
+    farm::{FarmOptions, metrics::Metrics},
+    relay::Relay,
     upstream::hits::send_signal,
 };
 use load::{
@@ -90,7 +91,7 @@ impl<'a> Farm<'a> {
         for node in self.len()..nodes {
             if self.plan.is_relayed {
                 let listen = self.address(node + RELAY_OFFSET);
-                self.relays.push(Relay::start(&listen, self.address(node)).await?);
+                self.relays.push(Relay::start(&listen, self.address(node), Duration::ZERO).await?);
             }
             self.processes.borrow_mut().push(self.spawn(node)?);
         }

@@ -12,8 +12,8 @@ use crate::{
         actions::Build,
         nodes::{Farm, FarmPlan},
         range,
-        relay::Relay,
     },
+    relay::Relay,
 };
 use load::{
     numbers::median,

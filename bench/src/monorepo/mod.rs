@@ -1,8 +1,13 @@
 //! Generates a monorepo-like Bazel workspace, and measures what building it costs a node.
 
+pub(crate) mod build_time;
 mod workspace;
 
-use std::{path::PathBuf, process::Command, time::Instant};
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+    time::Instant,
+};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
@@ -38,7 +43,7 @@ pub(crate) async fn run(options: &MonorepoOptions) -> Result<()> {
         workspace::change_npm_package(&options.directory)?;
         measure("one npm package changed", options, server, &node).await
     };
-    measured.await.and(bazel(options, &["shutdown"]).map(drop))
+    measured.await.and(bazel(&options.directory, &["shutdown"]).map(drop))
 }
 
 async fn measure(
@@ -49,7 +54,10 @@ async fn measure(
 ) -> Result<()> {
     let before = node.cpu_time_when_idle().await?;
     let started = Instant::now();
-    let log = bazel(options, &["test", &format!("--remote_executor=grpc://{server}"), "//..."])?;
+    let log = bazel(
+        &options.directory,
+        &["test", &format!("--remote_executor=grpc://{server}"), "//..."],
+    )?;
     let seconds = started.elapsed().as_secs_f64();
     let actions = remote_actions(&log).with_context(|| {
         format!("the node executed no action; use a node with an empty store:\n{log}")
@@ -61,11 +69,11 @@ async fn measure(
 }
 
 /// Runs Bazel in the workspace, and returns what it printed.
-fn bazel(options: &MonorepoOptions, arguments: &[&str]) -> Result<String> {
+fn bazel(workspace: &Path, arguments: &[&str]) -> Result<String> {
     let mut command = Command::new("bazel");
     // The user's flags could send the build to another server.
     command.args(["--nohome_rc", "--nosystem_rc"]).args(arguments);
-    let output = command.current_dir(&options.directory).output();
+    let output = command.current_dir(workspace).output();
     let output = output.context("running bazel; add Bazel 9 to PATH")?;
     let log = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     ensure!(output.status.success(), "bazel {}: {}\n{log}", arguments.join(" "), output.status);
