@@ -96,11 +96,12 @@ impl Upstream {
         (upstream, async { work.await.0 })
     }
 
-    /// Marks the results whose outputs the upstream has leased. It changes with any failed call or
-    /// missing blob, since the upstream may be down or have lost data.
+    /// Marks the results whose outputs the upstream has leased. It changes with any failed call,
+    /// missing blob or closed connection, since the upstream may be down or have lost data.
     pub(crate) fn lease_generation(&self) -> u64 {
         let failed_calls = self.tier.counters().failed.get() + self.failed_lookups.get();
-        (self.tier.failed_reads() + failed_calls) | UPSTREAM_GENERATION
+        (self.tier.failed_reads() + failed_calls + self.tier.closed_connections())
+            | UPSTREAM_GENERATION
     }
 
     pub(crate) fn end_leases(&self) {

@@ -161,6 +161,10 @@ impl Tier for ResilientClient {
         self.gate.client.properties()
     }
 
+    fn closed_connections(&self) -> u64 {
+        self.gate.client.closed_connections()
+    }
+
     fn sharded(&self) -> Option<&dyn ShardedTier> {
         self.gate.client.sharded()
     }

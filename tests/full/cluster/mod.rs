@@ -9,7 +9,7 @@ mod deletion;
 mod discovery;
 mod findings;
 mod forwarding;
-mod history;
+pub(crate) mod history;
 mod mixed_nodes;
 mod node_failures;
 mod one_cache;

@@ -82,6 +82,14 @@ async fn a_hit_with_remote_outputs_ends_with_a_failed_revalidation() {
 }
 
 #[tokio::test]
+async fn a_hit_with_remote_outputs_ends_with_the_upstream() {
+    let sites = Sites::start("0s").await;
+    assert!(sites.look_up(0).await.is_some());
+    sites.center.signal("KILL");
+    repeat_until(async || sites.look_up(0).await.is_none()).await;
+}
+
+#[tokio::test]
 async fn later_results_are_revalidated_ahead_and_a_deleted_one_is_a_miss() {
     let sites = Sites::start("1s").await;
     for action in 0..10 {

@@ -3,6 +3,7 @@
 
 mod authentication;
 mod contradictions;
+mod history;
 mod leased_hits;
 mod node;
 mod other_caches;

@@ -347,6 +347,10 @@ impl TierHandle {
         self.counters().corrupt.get() > 0
     }
 
+    pub(crate) fn closed_connections(&self) -> u64 {
+        self.shared.context.client.closed_connections()
+    }
+
     /// The reads of blobs that were missing or corrupt, since the start.
     pub(crate) fn failed_reads(&self) -> u64 {
         self.shared.context.table.history.failures()

@@ -168,6 +168,11 @@ pub trait Tier: Send + Sync + 'static {
     /// Its limits and abilities.
     fn properties(&self) -> TierProperties;
 
+    /// Grows whenever the server may have stopped. Needed only for one that leases its hits.
+    fn closed_connections(&self) -> u64 {
+        0
+    }
+
     /// The tier as a set of servers, if it has several.
     fn sharded(&self) -> Option<&dyn ShardedTier> {
         None
@@ -231,7 +236,7 @@ pub trait ShardedTier: Send + Sync {
 
     /// Passes the position of each blob to `found` as soon as a server reports it. The others are
     /// absent or unknown; a client uploads them in both cases.
-    async fn find_each(&self, digests: &[Digest], found: &mut (dyn FnMut(usize) + Send)) -> ();
+    async fn find_each(&self, digests: &[Digest], found: &mut (dyn FnMut(usize) + Send));
 
     /// Whether a blob may be read without storing it. Not if other nodes read it too, and could get
     /// it from this one.

@@ -167,6 +167,10 @@ impl Tier for ReapiClient {
         &self.name
     }
 
+    fn closed_connections(&self) -> u64 {
+        self.target.closed_connections()
+    }
+
     fn properties(&self) -> TierProperties {
         TierProperties {
             has_batch_calls: true,

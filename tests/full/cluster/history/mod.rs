@@ -38,10 +38,10 @@ const POOL: &str = "special";
 const CALLS_PER_STAGE: usize = 40;
 
 /// splitmix64.
-struct Random(u64);
+pub(crate) struct Random(pub u64);
 
 impl Random {
-    fn below(&mut self, limit: usize) -> usize {
+    pub(crate) fn below(&mut self, limit: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let word = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -232,7 +232,7 @@ async fn run_seed(network: &Network, seed: u64, write: &str) {
     );
 }
 
-fn seeds() -> RangeInclusive<u64> {
+pub(crate) fn seeds() -> RangeInclusive<u64> {
     let text = std::env::var("RINGFORGE_HISTORY_SEEDS").unwrap_or_else(|_| "1".to_owned());
     let (first, last) = text.split_once('-').unwrap_or((&text, &text));
     let parse = |seed: &str| seed.parse().expect("RINGFORGE_HISTORY_SEEDS is SEED or FIRST-LAST");
