@@ -37,7 +37,7 @@ pub(crate) const LIVE_SETTINGS: [&str; 20] = [
 /// A setting with different values in two configurations.
 #[derive(Debug, derive_more::Display)]
 // `key: one -> other  # origin of the other`.
-#[display("{key}: {} -> {} # {origin}", values.0, values.1)]
+#[display("{key}: {} -> {}  # {origin}", values.0, values.1)]
 pub struct SettingDifference {
     /// The key with its section.
     pub key: String,
