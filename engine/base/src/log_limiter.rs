@@ -54,8 +54,8 @@ impl LogLimiter {
         None
     }
 
-    /// As [`Self::admit`], for callers that report omitted lines by [`Self::take_omitted`]. The next
-    /// interval begins only after that report.
+    /// As [`Self::admit`], for callers that report omitted lines by [`Self::take_omitted`]. The
+    /// next interval begins only after that report.
     pub fn admit_unless_omitting(&self, now: Duration) -> bool {
         let count = |omitted| (omitted > 0).then_some(omitted + 1);
         self.omitted.fetch_update(Relaxed, Relaxed, count).is_err() && self.admit(now).is_some()

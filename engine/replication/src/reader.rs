@@ -153,7 +153,7 @@ impl ShardedTier for ReplicaReader {
         self.0.placement.borrow().first_to_query(digest.hash())
     }
 
-    async fn find_each(&self, digests: &[Digest], found: &mut (dyn FnMut(usize) + Send)) -> () {
+    async fn find_each(&self, digests: &[Digest], found: &mut (dyn FnMut(usize) + Send)) {
         let find = |node: Node, digests| async move {
             let are_found = node.cache.find_blobs(digests).await?.into_iter();
             Ok(are_found

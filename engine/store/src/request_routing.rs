@@ -91,7 +91,7 @@ impl Store {
         })
     }
 
-    /// Has a core run a function that never waits, directly if possible. `name` is that of its span.
+    /// Has a core run a function that never waits, directly if possible. `name` names its span.
     pub(super) async fn call<T: Send + 'static>(
         &self,
         owner: ShardId,

@@ -6,12 +6,13 @@ use crate::tidy::source::{code, has_word, is_word, lines_where};
 const COLUMNS_MAX: usize = 100;
 
 /// Where unsafe code lives, and what it does that safe code cannot.
-const UNSAFE_HOMES: [(&str, &str); 6] = [
+const UNSAFE_HOMES: [(&str, &str); 7] = [
     ("engine/allocator/src/lib.rs", "the global allocator"),
     ("engine/sandbox/src/sys.rs", "system calls"),
     ("engine/sha256/src/cpu.rs", "calls of functions for instructions that not every CPU has"),
     ("engine/uring/src/lib.rs", "lending buffers to the kernel"),
     ("engine/uring/src/page_cache.rs", "cachestat(2)"),
+    ("engine/uring/src/round_trip.rs", "TCP_INFO"),
     ("engine/uring/src/time_slices.rs", "sched_setattr(2)"),
 ];
 
@@ -116,7 +117,8 @@ mod tests {
         let expect = "a.rs:2: unsafe code lives in engine/allocator/src/lib.rs and \
                       engine/sandbox/src/sys.rs and \
                       engine/sha256/src/cpu.rs and engine/uring/src/lib.rs and \
-                      engine/uring/src/page_cache.rs and engine/uring/src/time_slices.rs alone";
+                      engine/uring/src/page_cache.rs and engine/uring/src/round_trip.rs and \
+                      engine/uring/src/time_slices.rs alone";
         check(unsafe_home, "a.rs", "// unsafe\nunsafe { f() }\n", &[expect]);
         check(unsafe_home, "a.rs", "#![forbid(unsafe_code)]\n", &[]);
         for (home, _) in UNSAFE_HOMES {

@@ -26,7 +26,7 @@ pub(crate) trait BacklogSource: Send + Sync + 'static {
     fn blobs(&self) -> &dyn BlobSource;
 
     /// Protects items from eviction for `LEASE_DURATION`.
-    async fn extend_leases(&self, items: Vec<Arc<BacklogItem>>) -> ();
+    async fn extend_leases(&self, items: Vec<Arc<BacklogItem>>);
 
     /// Returns the blobs that are known to be corrupt upstream. They are written even where the
     /// upstream claims to have them.
@@ -61,7 +61,7 @@ impl BacklogSource for CasBacklogSource {
         &self.cas
     }
 
-    async fn extend_leases(&self, items: Vec<Arc<BacklogItem>>) -> () {
+    async fn extend_leases(&self, items: Vec<Arc<BacklogItem>>) {
         let (mut blobs, mut results) = (Vec::new(), Vec::new());
         for item in items {
             match &*item {

@@ -91,7 +91,7 @@ impl BlobSource for FakeBackend {
 
 #[async_trait]
 impl BacklogSource for FakeBackend {
-    async fn extend_leases(&self, items: Vec<Arc<BacklogItem>>) -> () {
+    async fn extend_leases(&self, items: Vec<Arc<BacklogItem>>) {
         let now = tokio::time::Instant::now();
         self.with(|stores| stores.leased.extend(items.into_iter().map(|item| (now, item))));
     }

@@ -7,6 +7,7 @@ use crate::transport::{
     failure_log::{ConnectionFailure, FailureLog},
     listener::{AcceptedSocket, ListenSocket, ListenerProtocol},
 };
+use base::env::executor::round_trip_time;
 use crossbeam_utils::CachePadded;
 use socket2::{SockRef, TcpKeepalive};
 use std::{
@@ -23,7 +24,6 @@ use tokio::{
     net::{TcpListener, UnixListener},
     sync::watch,
 };
-use uring::round_trip::round_trip_time;
 
 /// After this time without data the kernel checks whether the client still exists.
 const KEEPALIVE: Duration = Duration::from_secs(60);

@@ -28,7 +28,7 @@ mod wake_set;
 
 pub use crate::env::executor::{run_queue::SchedulingClass, stream::CoreStream};
 
-pub use uring::time_slices::request_short_time_slices;
+pub use uring::{round_trip::round_trip_time, time_slices::request_short_time_slices};
 
 use crate::{
     cpu_placement::{CoreCpus, bind_thread},

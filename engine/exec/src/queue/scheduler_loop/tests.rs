@@ -308,7 +308,7 @@ fn an_action_does_not_start_after_its_last_listener_has_left() {
 
 #[test]
 fn the_report_of_a_test_takes_the_next_slot() {
-    let mut rig = Rig::new(1);
+    let mut rig = Rig::new(2);
     let [_running, (_waiting, test)] = [0, 1].map(|number| rig.execute(number));
     let digest = Digest::of(b"report");
     let arguments = vec!["external/bazel_tools/tools/test/generate-xml.sh".to_owned()];
