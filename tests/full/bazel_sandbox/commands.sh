@@ -17,7 +17,6 @@
 # | host name | the machine's | `sandbox` | |
 # | files of the machine | all | [those listed](#what-an-action-sees) | declare inputs, or extend `sandbox.toolchain` |
 # | `/proc` | own processes writable | read-only | |
-# | processors | all | `cpus.actions` | |
 # | limits | the machine's | on files, processes and `/tmp` | `sandbox` settings |
 # | sandboxes and containers | allowed | `EPERM` | [`namespaces: true`](security.md#root-and-nested-namespaces), or `--no-sandbox` |
 # | rare system calls | allowed | `io_uring`, message queues, kernel keys and some `netlink` return `EPERM` or `EACCES` | |
@@ -586,7 +585,6 @@ ulimit -v 100000; perl -e '$a = "x" x 2e8'; echo $?
 ## [bash] many open files
 ulimit -n 1024; for ((i = 10; i < 900; i++)); do eval "exec $i</dev/null"; done; ls /proc/self/fd | wc -l
 ## [nproc] processors that the action may use
-# differs: processors
 nproc
 ## [lscpu] processors of the machine
 getconf _NPROCESSORS_ONLN; grep -c ^processor /proc/cpuinfo; lscpu | grep '^CPU(s)'

@@ -105,7 +105,11 @@ async fn run_seed(seed: u64) {
         let before = check(&edge, &client, &outputs).await;
         match step {
             Step::Replace => write_result(&client, victim, "replacement").await,
-            Step::Recall => drop(upstream.run("recall", &["--build", &format!("Recall-{victim}")])),
+            Step::Recall => {
+                let mut recall = Command::new(binary());
+                recall.args(["recall", "--node", &address, "--build", &format!("Recall-{victim}")]);
+                assert!(recall.arg("--include-unchecked").status().unwrap().success());
+            }
             Step::Evict => {
                 for number in 0..2 * STORE_MIB {
                     upload(&client, random_bytes(&format!("filler {number}"), 1 << 20)).await;
