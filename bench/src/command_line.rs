@@ -3,7 +3,7 @@
 
 use std::{fs, path::PathBuf, process::ExitCode, rc::Rc};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, Parser, Subcommand};
 use tonic::{
     metadata::MetadataMap,
@@ -11,15 +11,19 @@ use tonic::{
 };
 
 use crate::{
-    build_events, cluster, fairness, farm, inputs, large_blobs, latency, monorepo, outputs, tools,
+    build_events, cluster, fairness, farm, inputs, large_blobs, monorepo, outputs, relay, tools,
     upstream,
 };
 use load::{
+    Curve,
     comparison::{ComparisonPlan, NamedServer, compare, options::ComparisonOptions, split_name},
     grpc_client::{endpoint, plain_endpoint},
     rows::{ROWS, unit_name},
     single_measurement::Server,
 };
+
+/// The default rates of `latency`, in requests per second.
+const LATENCY_RATES: [u32; 5] = [1000, 2000, 5000, 10_000, 20_000];
 
 /// Measures Remote Execution API servers: latency, rate, and CPU time of the server.
 #[derive(Parser)]
@@ -33,7 +37,7 @@ struct CommandLine {
 enum BenchCommand {
     /// Runs the rows in turn, round after round, and prints a Markdown table of medians.
     Table(TableOptions),
-    /// Measures latency at 10, 50 and 80 % of each server's capacity.
+    /// Measures latency at the same rates for all servers.
     Latency(LatencyOptions),
     /// Lists the rows and their loads.
     Rows,
@@ -61,6 +65,8 @@ enum BenchCommand {
     Monorepo(monorepo::MonorepoOptions),
     /// Measures how long Bazel takes on each server, at several distances.
     BuildTime(monorepo::build_time::BuildTimeOptions),
+    /// Puts a server at a distance, until it is stopped.
+    Relay(relay::RelayOptions),
     /// Measures how long a server takes to store the outputs of an action.
     Outputs(outputs::OutputsOptions),
     /// Compares small reads on an idle server with reads during large uploads and many actions.
@@ -122,10 +128,8 @@ pub fn run() -> ExitCode {
             Ok(true)
         }
         BenchCommand::Table(options) => run_single_threaded(run_table(&options)),
-        BenchCommand::Latency(LatencyOptions { servers, seconds, comparison }) => {
-            let measure = async { latency::run(servers.named()?, &comparison, seconds).await };
-            run_single_threaded(measure).map(|()| true)
-        }
+        BenchCommand::Latency(options) => run_single_threaded(run_latency(options)),
+        BenchCommand::Relay(options) => run_single_threaded(relay::run(options)).map(|()| true),
         BenchCommand::Tiers(options) => run_single_threaded(upstream::run(&options)).map(|()| true),
         BenchCommand::Cluster(options) => {
             run_single_threaded(cluster::run_rows(&options)).map(|()| true)
@@ -190,6 +194,7 @@ fn print_rows() {
 
 /// Runs the selected rows and prints the report; false if a row failed.
 async fn run_table(options: &TableOptions) -> Result<bool> {
+    ensure!(options.comparison.rates.is_empty(), "--rates needs `reapi-load latency`");
     let plan = ComparisonPlan {
         servers: options.servers.named()?,
         default_rows: &["all"],
@@ -206,6 +211,19 @@ async fn run_table(options: &TableOptions) -> Result<bool> {
         fs::write(path, json).with_context(|| format!("writing {}", path.display()))?;
     }
     Ok(comparison.is_complete())
+}
+
+async fn run_latency(mut options: LatencyOptions) -> Result<bool> {
+    let ComparisonOptions { rates, rate, .. } = &mut options.comparison;
+    rates.extend(rate.take());
+    if rates.is_empty() {
+        rates.extend(LATENCY_RATES);
+    }
+    let (servers, seconds) = (options.servers.named()?, Some(options.seconds));
+    let plan = ComparisonPlan { servers, default_rows: &[], seconds, time_max: None };
+    let curve = Curve::measure(&options.comparison, plan).await?;
+    print!("{}", curve.table());
+    Ok(curve.is_complete())
 }
 
 impl ServerOptions {

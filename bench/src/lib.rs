@@ -8,7 +8,6 @@ mod farm;
 mod figures;
 mod inputs;
 mod large_blobs;
-mod latency;
 mod layout;
 mod monorepo;
 mod node_cpu;

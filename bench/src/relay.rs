@@ -26,6 +26,23 @@ const BUFFER_LEN: usize = 256 * 1024;
 /// Reads in flight for each millisecond of delay.
 const READS_PER_MILLISECOND: usize = 32;
 
+/// The arguments of `reapi-load relay`.
+#[derive(clap::Args)]
+pub(crate) struct RelayOptions {
+    /// The relay's own address, as HOST:PORT.
+    listen: String,
+    /// The server, as HOST:PORT.
+    server: String,
+    /// In milliseconds.
+    round_trip: u16,
+}
+
+pub(crate) async fn run(RelayOptions { listen, server, round_trip }: RelayOptions) -> Result<()> {
+    let mut relay = Relay::start(&listen, server, Duration::from_millis(round_trip.into())).await?;
+    (&mut relay.acceptor).await?;
+    anyhow::bail!("cannot accept connections on {listen}")
+}
+
 /// Stops accepting connections when it is dropped.
 pub(crate) struct Relay {
     pub address: SocketAddr,

@@ -9,6 +9,7 @@ mod build_mix;
 pub mod call;
 pub mod comparison;
 pub mod cpu_binding;
+mod curve;
 pub mod grpc_client;
 mod http2;
 mod input_roots;
@@ -29,6 +30,7 @@ mod wrong_bytes;
 pub use crate::{
     call::ActionFailure,
     comparison::{ComparisonPlan, NamedServer, compare, options::ComparisonOptions, split_name},
+    curve::Curve,
     report::Comparison,
     rows::{CpuUnit, InputRootChange, OperationKind, Row},
     setup::Uploaded,

@@ -3,6 +3,8 @@
 //! 1. Cold: a clean build whose actions have a new variable, so that none is cached.
 //! 2. Cached: the same build again, after `bazel clean`.
 //! 3. Edited: the build after a line was added to one file.
+//!
+//! For an edge, the cold build goes to its upstream, and an unmeasured one warms the edge.
 
 use std::{
     fs::File,
@@ -13,6 +15,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, value_parser};
+use uuid::Uuid;
 
 use super::{bazel, workspace};
 use crate::{layout::Scale, relay::Relay};
@@ -38,6 +41,9 @@ pub(crate) struct BuildTimeOptions {
     /// Runs actions locally, for servers that only cache.
     #[arg(long)]
     cache_only: bool,
+    /// If the servers are edges: the upstream of each, as HOST:PORT.
+    #[arg(long, value_delimiter = ',', requires = "cache_only")]
+    upstreams: Vec<String>,
     /// The round-trip times between Bazel and the servers, in milliseconds.
     #[arg(long, value_delimiter = ',', default_value = "0,40,150")]
     round_trips: Vec<u16>,
@@ -53,6 +59,10 @@ pub(crate) struct BuildTimeOptions {
 
 /// Prints a Markdown table, with the `bazel` in PATH.
 pub(crate) async fn run(options: &BuildTimeOptions) -> Result<()> {
+    ensure!(
+        [0, options.servers.len()].contains(&options.upstreams.len()),
+        "--upstreams needs one address for each server"
+    );
     if options.edit.is_none() {
         workspace::generate(&options.workspace, options.scale)?;
     }
@@ -65,8 +75,9 @@ pub(crate) async fn run(options: &BuildTimeOptions) -> Result<()> {
 async fn print_table(options: &BuildTimeOptions, source: &File) -> Result<()> {
     let servers: Vec<_> = options.servers.iter().map(|server| split_name(server)).collect();
     // Warms up Bazel's JVM, and gives every server the sources.
-    for (_, address) in &servers {
-        Build::new(options, address).run_clean().await?;
+    for (at, (_, address)) in servers.iter().enumerate() {
+        let address = options.upstreams.get(at).map_or(*address, String::as_str);
+        Build::new(options, address, Uuid::new_v4()).run_clean().await?;
     }
     let names: Vec<&str> = servers.iter().map(|(name, address)| name.unwrap_or(address)).collect();
     println!("| build, s | round trip, ms | {} |", names.join(" | "));
@@ -77,7 +88,10 @@ async fn print_table(options: &BuildTimeOptions, source: &File) -> Result<()> {
             let round_trip = Duration::from_millis(millis.into());
             let relay =
                 Relay::start("127.0.0.1:0", servers[server].1.to_owned(), round_trip).await?;
-            let round = Build::new(options, &relay.address.to_string()).run_round(source).await;
+            let salt = Uuid::new_v4();
+            let upstream = options.upstreams.get(server).map(|one| Build::new(options, one, salt));
+            let build = Build::new(options, &relay.address.to_string(), salt);
+            let round = build.run_round(upstream, source).await;
             rounds[server].push(round.with_context(|| format!("on {}", names[server]))?);
         }
         for (build, name) in BUILDS.iter().enumerate() {
@@ -103,24 +117,28 @@ struct Build {
 }
 
 impl Build {
-    fn new(options: &BuildTimeOptions, address: &str) -> Self {
-        let (url, salt) = (format!("grpc://{address}"), uuid::Uuid::new_v4());
+    fn new(options: &BuildTimeOptions, address: &str, salt: Uuid) -> Self {
+        let url = format!("grpc://{address}");
         let mut flags = vec![format!("--remote_cache={url}"), "--disk_cache=".to_owned()];
-        if options.cache_only {
-            flags.push("--remote_executor=".to_owned());
-        } else {
-            flags.extend([format!("--remote_executor={url}"), "--jobs=200".to_owned()]);
-        }
+        let executor = if options.cache_only { "" } else { &url };
+        flags.extend([format!("--remote_executor={executor}"), "--jobs=200".to_owned()]);
         let scopes = ["action", "host_action", "test"];
         flags.extend(scopes.map(|scope| format!("--{scope}_env=BUILD_TIME_ROUND={salt}")));
         let arguments = [&options.command[..1], &flags, &options.command[1..]].concat();
         Self { workspace: options.workspace.clone(), arguments }
     }
 
-    async fn run_round(self, mut source: &File) -> Result<[f64; BUILDS.len()]> {
-        let (cold, log) = self.run_clean().await?;
+    async fn run_round(
+        self,
+        upstream: Option<Self>,
+        mut source: &File,
+    ) -> Result<[f64; BUILDS.len()]> {
+        let (cold, log) = upstream.as_ref().unwrap_or(&self).run_clean().await?;
         if let Some(line) = log.lines().find(|line| line.contains(CACHE_HIT)) {
             eprintln!("warning: some rules ignore --action_env, so a cold build had hits: {line}");
+        }
+        if upstream.is_some() {
+            self.run_clean().await?;
         }
         let (cached, log) = self.run_clean().await?;
         ensure!(log.contains(CACHE_HIT), "the cached build had no hit:\n{log}");

@@ -109,13 +109,24 @@ fn latency_has_a_figure_for_each_load() {
     // The second time limit is over before the first request.
     for seconds in ["--seconds=0.05", "--seconds=0.000001"] {
         let mut command = Command::new(built_binary("reapi-load"));
-        command.args(["latency", &node.address(), "--rounds=1", seconds]);
+        command.args(["latency", &node.address(), "--rounds=1", "--rates=100,200,400", seconds]);
         let (status, stdout, stderr) = status_and_output(&command.output().unwrap());
         assert_eq!(status, Some(0), "{stdout}{stderr}");
         let line =
             stdout.lines().find(|line| line.starts_with("| `action_hit_10` |")).expect(&stdout);
         assert_eq!(line.matches("s / ").count(), 3, "{line}");
     }
+}
+
+#[test]
+fn several_rates_give_a_curve_for_each_server() {
+    let node = Node::temporary(&[("EXECUTION__ENABLED", "false")]);
+    let arguments = ["--rows", "capab", "--rates", "200,100", "--svg", "curve.svg"];
+    let (status, stdout, stderr) = compare(&node, &arguments);
+    assert_eq!(status, Some(0), "{stdout}{stderr}");
+    assert!(stdout.contains("| server | 100/s | 200/s |"), "{stdout}");
+    let picture = fs::read_to_string(node.directory().join("curve.svg")).unwrap();
+    assert_eq!(picture.matches("<circle").count(), 8, "{picture}");
 }
 
 #[test]

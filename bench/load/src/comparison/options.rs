@@ -35,6 +35,12 @@ pub struct ComparisonOptions {
     /// scheduled send time
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub rate: Option<u32>,
+    /// Measure p50 and p99 at each of these rates, by default of `action_hit_10`. --svg draws the
+    /// curves
+    #[arg(long, value_delimiter = ',', value_name = "N,…",
+        value_parser = clap::value_parser!(u32).range(1..=10_000_000),
+        conflicts_with_all = ["rate", "pause_ms", "histogram"])]
+    pub rates: Vec<u32>,
     /// Requests in flight per connection, overriding the row's default
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub streams: Option<u32>,

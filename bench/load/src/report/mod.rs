@@ -1,6 +1,7 @@
 //! The result of a comparison: medians over the rounds of each row on each server. What was not
 //! measured is absent.
 
+pub(crate) mod curve_picture;
 pub(crate) mod histogram_file;
 pub(crate) mod picture;
 pub(crate) mod side_by_side;

@@ -11,7 +11,7 @@ use crate::{
 
 /// Width of the picture, and where its parts begin and end, in pixels.
 const WIDTH: f64 = 960.0;
-const MARGIN: f64 = 16.0;
+pub(super) const MARGIN: f64 = 16.0;
 const LATENCY: (f64, f64) = (170.0, 610.0);
 const CPU: (f64, f64) = (650.0, 850.0);
 /// Height of the title, the names of the servers and the axis.
@@ -21,7 +21,8 @@ const LINE: f64 = 15.0;
 const GAP: f64 = 10.0;
 
 /// Visible on white and on black, and different for people who can't tell red from green.
-const COLOURS: [&str; 6] = ["#3b82f6", "#f97316", "#14b8a6", "#ec4899", "#a16207", "#8b5cf6"];
+pub(super) const COLOURS: [&str; 6] =
+    ["#3b82f6", "#f97316", "#14b8a6", "#ec4899", "#a16207", "#8b5cf6"];
 
 const STYLE: &str = "<style>\
     text{font:12px system-ui,sans-serif;fill:#1f2328}\
@@ -40,7 +41,7 @@ const STYLE: &str = "<style>\
 
 /// A logarithmic axis, over whole powers of ten.
 #[derive(Debug, Clone, Copy, PartialEq)]
-struct LogAxis {
+pub(super) struct LogAxis {
     /// Powers of ten at both ends.
     first: i32,
     last: i32,
@@ -51,7 +52,7 @@ struct LogAxis {
 
 impl LogAxis {
     /// An axis that has room for all positive `values`.
-    fn new(values: impl Iterator<Item = f64>, (left, right): (f64, f64)) -> Self {
+    pub(super) fn new(values: impl Iterator<Item = f64>, (left, right): (f64, f64)) -> Self {
         let powers = values.filter(|value| *value > 0.0).map(f64::log10);
         let (low, high) = powers.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), power| {
             (low.min(power), high.max(power))
@@ -61,9 +62,15 @@ impl LogAxis {
         Self { first, last: last.max(first + 1), left, right }
     }
 
-    fn x(self, value: f64) -> f64 {
+    pub(super) fn position(self, value: f64) -> f64 {
         let share = (value.log10() - f64::from(self.first)) / f64::from(self.last - self.first);
         self.left + (self.right - self.left) * share.clamp(0.0, 1.0)
+    }
+
+    /// Each power of ten, and its position.
+    pub(super) fn ticks(self) -> impl Iterator<Item = (f64, f64)> {
+        let values = (self.first..=self.last).map(|power| 10_f64.powi(power));
+        values.map(move |value| (value, self.position(value)))
     }
 }
 
@@ -76,14 +83,7 @@ pub(crate) fn draw(comparison: &Comparison) -> String {
         .filter(|row| row.iter().any(|result| result.median.is_some()))
         .collect();
     let height = HEAD + rows.len() as f64 * (servers as f64 * LINE + GAP) + MARGIN;
-    let mut out = format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" \
-         width=\"{WIDTH}\" height=\"{height}\" role=\"img\">\n{STYLE}\
-         <rect class=\"paper\" width=\"{WIDTH}\" height=\"{height}\"/>\n"
-    );
-    let title = format!("{} UTC, {}", comparison.started_at, comparison.machine);
-    text(&mut out, (MARGIN, 22.0), "title", &title);
-    draw_servers(&mut out, comparison);
+    let mut out = begin_picture(comparison, height);
     let medians = rows.iter().flat_map(|row| row.iter()).filter_map(|result| result.median);
     let limits = rows.iter().filter_map(|row| row[0].limit).map(|limit| limit.time_us);
     let times = medians.flat_map(|median| [median.p50_us, median.p999_us]).chain(limits);
@@ -98,6 +98,23 @@ pub(crate) fn draw(comparison: &Comparison) -> String {
     out
 }
 
+/// The title and the names of the servers.
+pub(super) fn begin_picture(comparison: &Comparison, height: f64) -> String {
+    let mut out = format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" \
+         width=\"{WIDTH}\" height=\"{height}\" role=\"img\">\n{STYLE}\
+         <rect class=\"paper\" width=\"{WIDTH}\" height=\"{height}\"/>\n"
+    );
+    let title = format!("{} UTC, {}", comparison.started_at, comparison.machine);
+    text(&mut out, (MARGIN, 22.0), "title", &title);
+    draw_servers(&mut out, comparison);
+    out
+}
+
+pub(super) fn time_label(micros: f64) -> String {
+    format_micros(micros).replace(".00", "").replace(".0", "")
+}
+
 fn draw_servers(out: &mut String, comparison: &Comparison) {
     let mut x = MARGIN;
     for (server, colour) in comparison.servers.iter().zip(COLOURS.iter().cycle()) {
@@ -109,6 +126,9 @@ fn draw_servers(out: &mut String, comparison: &Comparison) {
         // The width of a letter is about 7 pixels.
         x += 35.0 + 7.0 * server.name.chars().count() as f64;
     }
+}
+
+fn draw_axis(out: &mut String, axis: LogAxis, height: f64) {
     text(
         out,
         (LATENCY.0, 62.0),
@@ -116,15 +136,10 @@ fn draw_servers(out: &mut String, comparison: &Comparison) {
         "latency: ● p50, bar to p99, line to p99.9, │ lower bound",
     );
     text(out, (CPU.0, 62.0), "soft", "server CPU, relative to the row's lowest");
-}
-
-fn draw_axis(out: &mut String, axis: LogAxis, height: f64) {
-    for power in axis.first..=axis.last {
-        let value = 10_f64.powi(power);
-        let (x, bottom) = (axis.x(value), height - MARGIN);
+    let bottom = height - MARGIN;
+    for (value, x) in axis.ticks() {
         let _ = writeln!(out, "<path class=\"grid\" d=\"M{x:.1} {:.1}V{bottom:.1}\"/>", HEAD - 4.0);
-        let label = format_micros(value).replace(".00", "").replace(".0", "");
-        text(out, (x - 12.0, HEAD - 8.0), "soft", &label);
+        text(out, (x - 12.0, HEAD - 8.0), "soft", &time_label(value));
     }
 }
 
@@ -143,7 +158,8 @@ fn draw_row(out: &mut String, axis: LogAxis, top: f64, row: &[RowResult]) {
             text(out, (LATENCY.0 + 4.0, y + 4.0), "soft", why);
             continue;
         };
-        let [p50, p99, p999] = [median.p50_us, median.p99_us, median.p999_us].map(|us| axis.x(us));
+        let [p50, p99, p999] =
+            [median.p50_us, median.p99_us, median.p999_us].map(|us| axis.position(us));
         let _ = writeln!(
             out,
             "<g stroke=\"{colour}\" fill=\"{colour}\"><path d=\"M{p50:.1} {y:.1}H{p999:.1}\"/>\
@@ -151,7 +167,7 @@ fn draw_row(out: &mut String, axis: LogAxis, top: f64, row: &[RowResult]) {
              <circle cx=\"{p50:.1}\" cy=\"{y:.1}\" r=\"4.5\"/></g>"
         );
         if let Some((cpu, least)) = cpu(result).zip(least).filter(|(_, least)| *least > 0.0) {
-            let end = cpu_axis.x(cpu / least).max(CPU.0 + 2.0);
+            let end = cpu_axis.position(cpu / least).max(CPU.0 + 2.0);
             let _ = writeln!(
                 out,
                 "<path stroke=\"{colour}\" stroke-width=\"9\" d=\"M{:.1} {y:.1}H{end:.1}\"/>",
@@ -161,12 +177,12 @@ fn draw_row(out: &mut String, axis: LogAxis, top: f64, row: &[RowResult]) {
         }
     }
     if let Some(limit) = row[0].limit {
-        let x = axis.x(limit.time_us);
+        let x = axis.position(limit.time_us);
         let _ = writeln!(out, "<path class=\"limit\" d=\"M{x:.1} {top:.1}v{height:.1}\"/>");
     }
 }
 
-fn text(out: &mut String, (x, y): (f64, f64), class: &str, text: &str) {
+pub(super) fn text(out: &mut String, (x, y): (f64, f64), class: &str, text: &str) {
     let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     let class = if class.is_empty() { String::new() } else { format!(" class=\"{class}\"") };
     let _ = writeln!(out, "<text x=\"{x:.1}\" y=\"{y:.1}\"{class}>{text}</text>");
@@ -192,7 +208,7 @@ mod tests {
         }
         let axis = LogAxis { first: 0, last: 2, left: 100.0, right: 200.0 };
         for (value, x) in [(1.0, 100.0), (10.0, 150.0), (100.0, 200.0), (1e9, 200.0)] {
-            assert!((axis.x(value) - x).abs() < 1e-9, "{value}");
+            assert!((axis.position(value) - x).abs() < 1e-9, "{value}");
         }
     }
 

@@ -14,7 +14,7 @@ use crate::{
 /// Above this part of one CPU the client is the limit of a rate.
 const CLIENT_SHARE_MAX: f64 = 0.9;
 /// A server that answers less than this part of a fixed rate can't keep up.
-const RATE_SHARE_MIN: f64 = 0.95;
+pub(crate) const RATE_SHARE_MIN: f64 = 0.95;
 /// Marks a server that keeps bytes under a wrong digest.
 const MARK: &str = " ⚠";
 

@@ -11,7 +11,7 @@ use crate::{
     output,
 };
 use config::text::hide_user;
-use load::{ComparisonOptions, ComparisonPlan, NamedServer, Server, compare, split_name};
+use load::{ComparisonOptions, ComparisonPlan, Curve, NamedServer, Server, compare, split_name};
 use std::{process::ExitCode, rc::Rc, time::Duration};
 
 /// The rows of a comparison. Those with thousands of inputs are left to `--rows`: they take minutes
@@ -82,6 +82,11 @@ async fn compare_servers(arguments: &BenchArguments) -> anyhow::Result<bool> {
         seconds: arguments.seconds.map(f64::from),
         time_max: arguments.seconds.is_none().then_some(TIME_MAX),
     };
+    if !arguments.comparison.rates.is_empty() {
+        let curve = Curve::measure(&arguments.comparison, plan).await?;
+        output::print_text(&if arguments.json { curve.json()? + "\n" } else { curve.table() })?;
+        return Ok(curve.is_complete());
+    }
     let comparison = compare(&arguments.comparison, plan).await?;
     let text = if arguments.json { comparison.json()? + "\n" } else { comparison.table() };
     output::print_text(&text)?;

@@ -41,3 +41,22 @@ fn a_monorepo_builds_as_it_does_locally() {
     let log = fixture.run(BAZEL, &script);
     assert!(log.contains("2 fail remotely"), "{log}");
 }
+
+#[test]
+fn build_time_measures_a_workspace_and_undoes_its_edit() {
+    if find_installed_program(BAZEL.0, "bazel").is_none() {
+        return skip("run scripts/install bazel-9");
+    }
+    require_root!();
+    let fixture = Fixture::with_settings(&[]);
+    super::write_workspace_for_tests(&fixture);
+    let build = "load(':rules.bzl', 'shell')\nshell(name = 'a', src = 'in', command = 'cp $2 $1')";
+    fixture.write("BUILD", build);
+    fixture.write("in", "source");
+    let (reapi_load, node) = (built_binary("reapi-load"), fixture.node.address());
+    let options = "--workspace . --edit in --rounds 1 --round-trips 40 -- build :a";
+    let measure = format!("'{}' build-time {node} {options}", reapi_load.display());
+    let table = fixture.run(BAZEL, &measure);
+    assert!(table.matches(" | 40 | ").count() == 3 && !table.contains("warning"), "{table}");
+    assert_eq!(std::fs::read_to_string(fixture.path("in")).unwrap(), "source");
+}
