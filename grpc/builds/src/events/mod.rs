@@ -5,6 +5,7 @@
 //! * `timeline.rs` and `target_index.rs` derive files from the log when the stream has ended.
 //! * `view.rs` answers a query with one pass over the log, which fills the table of `targets.rs`.
 
+mod bottleneck;
 pub(crate) mod limits;
 pub(crate) mod log;
 pub(crate) mod ranges;

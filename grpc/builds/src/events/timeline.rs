@@ -1,6 +1,7 @@
 //! Summarizes Bazel's profile: a JSON trace, usually gzipped, with one event on each line. Reading
 //! by line needs little memory, and also reads a profile that is cut off.
 
+use super::bottleneck::{ActionTimes, find_limit};
 use proto::node::{Timeline, TimelineSpan};
 use serde::Deserialize;
 use std::{
@@ -17,6 +18,8 @@ const LINE_BYTES_MAX: u64 = 64 << 10;
 const SPANS_MAX: usize = 500;
 /// Queue times that are matched to their actions. The total counts all.
 const WAITS_MAX: usize = 1_000_000;
+/// A build with more actions gets no limit named.
+const ACTIONS_MAX: usize = 1_000_000;
 const NAME_BYTES_MAX: usize = 300;
 
 #[derive(Default, Deserialize)]
@@ -47,6 +50,7 @@ struct Profile {
     waits: Vec<Interval>,
     /// Microseconds in the queue, in cache checks, uploads and downloads.
     totals: [u64; 4],
+    times: ActionTimes,
 }
 
 pub(crate) fn parse(bytes: &[u8]) -> Timeline {
@@ -73,7 +77,7 @@ impl Profile {
         let [start, duration] = [event.ts, event.dur].map(|micros| (micros as u64).min(1 << 42));
         let interval = Interval { thread: event.tid, start, duration };
         let name = || event.name[..event.name.floor_char_boundary(NAME_BYTES_MAX)].to_owned();
-        let timeline = &mut self.timeline;
+        let (timeline, times) = (&mut self.timeline, &mut self.times);
         timeline.duration_ms = timeline.duration_ms.max((start + duration) / 1000);
         let mut add_to =
             |total: usize| self.totals[total] = self.totals[total].saturating_add(duration);
@@ -88,6 +92,9 @@ impl Profile {
             }
             "action processing" => {
                 timeline.action_count += 1;
+                if times.actions.len() < ACTIONS_MAX {
+                    times.actions.push(start..start + duration);
+                }
                 self.longest.push(Reverse((duration, interval, name())));
                 if self.longest.len() > SPANS_MAX {
                     self.longest.pop();
@@ -100,6 +107,12 @@ impl Profile {
             "remote action cache check" => add_to(1),
             "Remote execution upload time" => add_to(2),
             "remote output download" => add_to(3),
+            "Remote execution process wall time" => {
+                times.remote_run = times.remote_run.saturating_add(duration);
+            }
+            "action resource lock" => {
+                times.local_waits = times.local_waits.saturating_add(duration);
+            }
             _ => {}
         }
     }
@@ -129,6 +142,12 @@ impl Profile {
         let mut end_ms = timeline.duration_ms;
         for phase in timeline.phases.iter_mut().rev() {
             (phase.duration_ms, end_ms) = (end_ms - phase.start_ms, phase.start_ms);
+        }
+        if timeline.critical_path.len() < SPANS_MAX {
+            self.times
+                .waits
+                .extend(self.waits.iter().map(|one| one.start..one.start + one.duration));
+            timeline.limit = find_limit(&timeline, &self.times);
         }
         timeline
     }

@@ -2,7 +2,10 @@
 
 use crate::{
     StatusPages,
-    build::{OpenBuild, build_name, calls, timeline::timeline_view},
+    build::{
+        OpenBuild, build_name, calls,
+        timeline::{limit_view, timeline_view},
+    },
     page::{Page, PageRequest, PageResult, message_json},
     templates::template,
 };
@@ -37,6 +40,7 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
         "targets": invocation.targets.iter().map(message_json).collect::<Value>(),
         "target_count": invocation.target_count,
         "timeline": invocation.timeline.as_ref().map(timeline_view),
+        "limit": limit_view(pages, invocation.timeline.as_ref()).await,
         "profile": invocation.profile.as_ref().map(message_json),
         "options": invocation.options,
         "are_options_cut": invocation.are_options_cut,

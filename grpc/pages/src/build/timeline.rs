@@ -1,7 +1,7 @@
-//! Lays out the actions of a build's timeline in lanes, so that no two overlap.
+//! The timeline of a build: its actions in lanes, so that no two overlap, and what limited it.
 
-use crate::page::message_json;
-use proto::node::Timeline;
+use crate::{StatusPages, page::message_json};
+use proto::node::{Timeline, build_limit::Kind};
 use serde_json::Value;
 
 /// The timeline, with a `lane` for each action and the number of `lanes`.
@@ -19,4 +19,16 @@ pub(super) fn timeline_view(timeline: &Timeline) -> Value {
     }
     view["lanes"] = lane_ends.len().into();
     view
+}
+
+/// What limited the build. More jobs help only if there are more slots, whichever pool it used.
+pub(super) async fn limit_view(pages: &StatusPages, timeline: Option<&Timeline>) -> Option<Value> {
+    let limit = timeline?.limit?;
+    let mut view = message_json(&limit);
+    if limit.kind() == Kind::Jobs {
+        let pools = pages.executions.as_ref()?.sample_queue().await?.pools;
+        let slots = pools.iter().map(|pool| pool.slots).min();
+        view["slots"] = slots.filter(|slots| *slots > limit.concurrent_actions)?.into();
+    }
+    Some(view)
 }
