@@ -5,12 +5,13 @@
 //! results are revalidated before they are served (`action_cache/upstream_lookup.rs`).
 
 use crate::{
-    Backlog, Counter, RequestPool, TierConfig, TierHandle,
+    Backlog, RequestPool, TierConfig, TierHandle,
     action_cache::lookup_order::{LookupOrder, PREDICTED_MAX},
+    lease_watch::LeaseWatch,
     recent_set::RecentSet,
 };
 use base::{digest::Digest, env::clock::Clock};
-use futures_util::future::join;
+use futures_util::future::join3;
 use parking_lot::Mutex;
 use std::{collections::HashMap, iter, sync::Arc, time::Duration};
 
@@ -66,7 +67,7 @@ pub(crate) struct Upstream {
     pub(crate) revalidations: RequestPool,
     /// The actions for which that has begun within `revalidate_after`.
     pub(crate) revalidated: Arc<RecentSet>,
-    failed_lookups: Arc<Counter>,
+    pub(crate) lease_watch: LeaseWatch,
     renewals: async_channel::Sender<Digest>,
 }
 
@@ -81,7 +82,8 @@ impl Upstream {
         let seconds = u32::try_from(config.revalidate_after.as_secs()).unwrap_or(u32::MAX);
         let fresh = Arc::new(RecentSet::new(Clock::start(), seconds));
         let (revalidations, revalidating) = RequestPool::new(PREDICTED_MAX);
-        let work = join(renew_blobs(tier.clone(), queue), revalidating);
+        let (lease_watch, watching) = LeaseWatch::new(tier.clone());
+        let work = join3(renew_blobs(tier.clone(), queue), revalidating, watching);
         let upstream = Self {
             tier,
             backlog,
@@ -90,22 +92,22 @@ impl Upstream {
             lookup_order: Arc::default(),
             revalidations,
             revalidated: Arc::new(RecentSet::new(Clock::start(), seconds)),
-            failed_lookups: Arc::default(),
+            lease_watch,
             renewals,
         };
         (upstream, async { work.await.0 })
     }
 
-    /// Marks the results whose outputs the upstream has leased. It changes with any failed call,
-    /// missing blob or closed connection, since the upstream may be down or have lost data.
-    pub(crate) fn lease_generation(&self) -> u64 {
-        let failed_calls = self.tier.counters().failed.get() + self.failed_lookups.get();
-        (self.tier.failed_reads() + failed_calls + self.tier.closed_connections())
-            | UPSTREAM_GENERATION
+    /// The failed calls and missing blobs so far. Each ends all leases, because the upstream may be
+    /// unable to deliver what it has.
+    pub(crate) fn failures(&self) -> u64 {
+        self.tier.failed_reads() + self.tier.counters().failed.get()
     }
 
-    pub(crate) fn end_leases(&self) {
-        self.failed_lookups.add(1);
+    /// Whether a result with this generation is still leased.
+    pub(crate) fn is_leased(&self, generation: u64) -> bool {
+        let epoch = self.lease_watch.epoch();
+        epoch.is_some_and(|epoch| lease_generation(epoch, self.failures()) == generation)
     }
 
     pub(crate) fn write_mode(&self, instance: &str) -> WriteMode {
@@ -128,6 +130,12 @@ impl Upstream {
     pub(crate) fn note_fresh<'a>(&self, digests: impl IntoIterator<Item = &'a Digest>) {
         digests.into_iter().for_each(|digest| self.fresh.insert(digest.hash()));
     }
+}
+
+/// Marks a result whose outputs the upstream has leased. Both numbers only grow, so their sum
+/// changes with either.
+pub(crate) const fn lease_generation(epoch: u64, failures: u64) -> u64 {
+    (epoch.wrapping_add(failures) % UPSTREAM_GENERATION) | UPSTREAM_GENERATION
 }
 
 async fn renew_blobs(tier: TierHandle, queue: async_channel::Receiver<Digest>) {

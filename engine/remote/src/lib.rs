@@ -43,6 +43,7 @@ use cache::{
     BlobStream, ShardedTier, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
     action_cache::InlineOutputs,
 };
+use futures_util::stream::BoxStream;
 use proto::reapi::ActionResult;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -161,8 +162,8 @@ impl Tier for ResilientClient {
         self.gate.client.properties()
     }
 
-    fn closed_connections(&self) -> u64 {
-        self.gate.client.closed_connections()
+    fn lease_epochs(&self) -> BoxStream<'static, u64> {
+        self.gate.client.lease_epochs()
     }
 
     fn sharded(&self) -> Option<&dyn ShardedTier> {

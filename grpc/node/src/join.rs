@@ -2,7 +2,9 @@
 //! other nodes are. A node without `cluster.listen` needs none of this.
 
 use crate::{
-    core_load, engine_config, introduction, queue,
+    core_load, engine_config, introduction,
+    memory_budget::MemoryBudget,
+    queue,
     roster_files::{RosterFiles, announced_store_id, read_roster},
     tier_threads::TierThreads,
     upstream,
@@ -151,6 +153,7 @@ pub(crate) async fn join_cluster(
         instance: config.server.instances.first().cloned().unwrap_or_default(),
         store: store.clone(),
         upstream: upstream::peer_tier_config(config),
+        window_bytes: MemoryBudget::upstream_windows(&config.limits),
         resilience: upstream::resilience_config(&config.backing),
         runtime: upstreams.runtime().clone(),
     });

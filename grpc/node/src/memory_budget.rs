@@ -51,7 +51,8 @@ impl MemoryBudget {
         (total_bytes(limits) / BYTES_PER_CORE_MIN).max(1) as usize
     }
 
-    /// For the windows of reads from the upstream, which fill only if their readers stall.
+    /// For the windows of reads from the upstream, and again for those from peers. They fill only
+    /// if their readers stall.
     pub(crate) fn upstream_windows(limits: &LimitSettings) -> u64 {
         total_bytes(limits) / 8
     }

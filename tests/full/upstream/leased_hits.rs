@@ -4,9 +4,12 @@ use proto::reapi::{ActionResult, GetActionResultRequest, RequestMetadata};
 use ringforge_tests::{
     Node,
     client::{Client, digest, get_request, result_with_files},
+    damage::damage,
     free_address,
     proxy::{Fault, FaultProxy},
 };
+
+const CODE: &str = "the machine code of a.o, which is large, and which no client downloads";
 
 struct Sites {
     center: Node,
@@ -16,7 +19,7 @@ struct Sites {
 }
 
 fn compiled() -> ActionResult {
-    result_with_files(&[("a.d", "headers"), ("a.o", "code")])
+    result_with_files(&[("a.d", "headers"), ("a.o", CODE)])
 }
 
 impl Sites {
@@ -24,7 +27,7 @@ impl Sites {
     async fn start(revalidate_after: &str) -> Self {
         let center = Node::temporary(&[("METRICS__LISTEN", &free_address())]);
         let writer = center.client().await;
-        writer.put(["headers".into(), "code".into()]).await;
+        writer.put(["headers".into(), CODE.into()]).await;
         for action in 0..10 {
             writer.put_result(&digest(&[action]), compiled(), &RequestMetadata::default()).await;
         }
@@ -69,7 +72,7 @@ async fn a_hit_takes_one_call_and_ends_with_a_failed_download() {
     }
     assert_eq!(["GetActionResult", "FindMissing", "Read"].map(|name| sites.calls(name)), [1, 0, 0]);
     sites.line.set(Fault::Refuse);
-    assert!(sites.client.read(&digest(b"code")).await.is_err());
+    assert!(sites.client.read(&digest(CODE.as_bytes())).await.is_err());
     assert_eq!(sites.look_up(0).await, None);
 }
 
@@ -87,6 +90,32 @@ async fn a_hit_with_remote_outputs_ends_with_the_upstream() {
     assert!(sites.look_up(0).await.is_some());
     sites.center.signal("KILL");
     repeat_until(async || sites.look_up(0).await.is_none()).await;
+}
+
+#[tokio::test]
+async fn a_hit_ends_when_a_running_upstream_loses_its_output() {
+    let sites = Sites::start("0s").await;
+    assert!(sites.look_up(0).await.is_some());
+    repeat_until(async || damage(sites.center.directory(), &CODE.into()) > 0).await;
+    assert!(sites.center.client().await.read(&digest(CODE.as_bytes())).await.is_err());
+    repeat_until(async || sites.look_up(0).await.is_none()).await;
+}
+
+#[tokio::test]
+async fn a_hit_with_remote_outputs_ends_when_the_upstream_falls_silent() {
+    let sites = Sites::start("0s").await;
+    assert!(sites.look_up(0).await.is_some());
+    sites.line.set(Fault::Hang);
+    repeat_until(async || sites.look_up(0).await.is_none()).await;
+}
+
+#[tokio::test]
+async fn concurrent_small_writes_share_calls_even_if_they_are_equal() {
+    let sites = Sites::start("0s").await;
+    let writes = (0..400).map(|number| sites.client.put([format!("blob {}", number / 2).into()]));
+    let digests = futures_util::future::join_all(writes).await.concat();
+    assert_eq!(sites.center.client().await.find_missing(digests).await.unwrap(), []);
+    assert!(sites.calls("BatchUpdateBlobs") < 400);
 }
 
 #[tokio::test]

@@ -140,7 +140,7 @@ impl ActionCache<'_> {
             remote = Some(CompletenessMark { generation, lease_seconds_max: cluster.seconds });
         }
         if !is_checked && let Some(upstream) = self.cas.upstream() {
-            is_checked = upstream.lease_generation() == stored.complete_at_generation;
+            is_checked = upstream.is_leased(stored.complete_at_generation);
         }
         let mut hit = None;
         if is_checked

@@ -30,7 +30,7 @@ pub use self::{
     asset::{AssetKind, AssetRecord},
     delete::ResultDeletion,
     events::{FinishedRun, ResultEvents, TEST_MNEMONIC},
-    hit_lease::{LEASE_HEADER, add_lease},
+    hit_lease::{HitLease, LEASE_HEADER, add_lease},
     lookup::{CompleteResult, InlineOutputs},
     provenance::{ResultRecord, UnusableRecord},
     raw::RawEntry,

@@ -9,7 +9,7 @@
 //!    actions then waits once, and not for each link.
 
 use super::{
-    hit_lease::take_lease,
+    hit_lease::{HitLease, take_lease},
     lookup::{CompleteResult, Found, InlineOutputs, Outputs, Validator},
     stored_result::{decode_stored, is_from_upstream, result_key, store_from_upstream, written_at},
 };
@@ -18,7 +18,7 @@ use crate::{
     backlog::BacklogItem,
     cluster::ResultKey,
     transfer_threads::{Caller, TransferKey},
-    upstream::Upstream,
+    upstream::{Upstream, lease_generation},
 };
 use base::digest::{Digest, DigestFunction, digest_from_proto};
 use proto::reapi::ActionResult;
@@ -61,7 +61,7 @@ impl ActionCache<'_> {
             return Ok(hit);
         }
         // Read before the call: a failure meanwhile makes the mark stale, not wrong.
-        let generation = upstream.lease_generation();
+        let failures = upstream.failures();
         let key = result_key(instance, action);
         let patience = hit.as_ref().map(|_| REVALIDATION_WAIT_MAX);
         let inline = if hit.is_some() { &InlineOutputs::default() } else { inline };
@@ -72,7 +72,6 @@ impl ActionCache<'_> {
             Ok(_) => return Ok(None),
             Err(error) => {
                 tracing::debug!(%action, %error, "the upstream did not answer a lookup");
-                upstream.end_leases();
                 return self.recheck(action, hit).await;
             }
         };
@@ -94,10 +93,12 @@ impl ActionCache<'_> {
             }
         }
         // A client may have replaced the record meanwhile.
-        if let Some(lease_seconds_max @ 1..) = lease
+        if let Some(HitLease { seconds: lease_seconds_max @ 1.., epoch }) = lease
             && let Some(stored) = self.cas.store.get_action_result(key).await?
             && decode_stored(&stored.bytes).as_ref() == Some(&result)
         {
+            upstream.lease_watch.start(epoch);
+            let generation = lease_generation(epoch, failures);
             let mark = CompletenessMark { generation, lease_seconds_max };
             self.cas.store.mark_result_complete(key, &stored, mark);
         }

@@ -93,8 +93,7 @@ pub(crate) async fn serve_small(
     let mut calls = Vec::new();
     let size = |fetch: &SmallFetch| fetch.digest.size();
     for fetches in unshared.into_values() {
-        for batch in split_into_batches(fetches, size, context.client.properties().batch_bytes_max)
-        {
+        for batch in split_into_batches(fetches, size, context.properties.batch_bytes_max) {
             calls.push(fetch::fetch_small(context.clone(), batch, None));
         }
     }

@@ -1,8 +1,8 @@
 //! [`TierHandle`]: the handle to one tier, for any thread. Each method runs its request in the
-//! tier's [`RequestPool`]. There, small reads and presence queries share calls by a [`Batcher`].
+//! tier's [`RequestPool`]. There, small requests share calls by a [`Batcher`].
 
 use crate::{
-    Batcher, Cas, CombinedQueries, MemoryBlobs, RequestPool, Tier, TierError,
+    Batcher, Cas, CombinedQueries, RequestPool, Tier, TierError,
     action_cache::InlineOutputs,
     cluster::DirectCalls,
     tier::{
@@ -13,6 +13,7 @@ use crate::{
         fetch_table::FetchTable,
         presence::{self, PRESENCE_CALL_BYTES_MAX, PresenceQuery},
         proxy::proxy_to_reader,
+        small_writes::{self, SmallWrite},
     },
     transfer::STREAMED_BLOB_BYTES_MIN,
     transfer_threads::{Caller, TransferKey},
@@ -23,7 +24,7 @@ use base::{
     trace::{self, Span},
 };
 use bytes::Bytes;
-use futures_util::future::join3;
+use futures_util::future::join4;
 use proto::reapi::ActionResult;
 use std::{sync::Arc, time::Duration};
 use store::{
@@ -106,6 +107,7 @@ struct SharedTier {
     context: TierContext,
     pool: RequestPool,
     small_reads: Arc<Batcher<SmallFetch>>,
+    small_writes: Arc<Batcher<SmallWrite>>,
     presence: Arc<Batcher<PresenceQuery>>,
     /// Set on a data core, if the tier is the cluster.
     direct_calls: Option<Arc<dyn DirectCalls>>,
@@ -133,6 +135,11 @@ impl TierHandle {
             CombinedQueries::new(properties.batch_bytes_max).at_distance(is_distant),
             move |fetches, call| fetch::fetch_small(reader.clone(), fetches, Some(call)),
         );
+        let writer = context.clone();
+        let (small_writes, write_calls) = Batcher::new(
+            CombinedQueries::new(properties.batch_bytes_max).at_distance(is_distant),
+            move |writes, call| small_writes::write_together(writer.clone(), writes, call),
+        );
         let finder = context.clone();
         let (presence, presence_calls) = Batcher::new(
             CombinedQueries::new(PRESENCE_CALL_BYTES_MAX).at_distance(is_distant),
@@ -142,11 +149,14 @@ impl TierHandle {
             context,
             pool,
             small_reads: small_reads.into(),
+            small_writes: small_writes.into(),
             presence: presence.into(),
             direct_calls: None,
             takes_leases: true,
         });
-        (Self { shared }, async { join3(requests, read_calls, presence_calls).await.0 })
+        (Self { shared }, async {
+            join4(requests, read_calls, write_calls, presence_calls).await.0
+        })
     }
 
     /// The same tier for one core. Cores that shared a reference count would contend for it.
@@ -347,10 +357,6 @@ impl TierHandle {
         self.counters().corrupt.get() > 0
     }
 
-    pub(crate) fn closed_connections(&self) -> u64 {
-        self.shared.context.client.closed_connections()
-    }
-
     /// The reads of blobs that were missing or corrupt, since the start.
     pub(crate) fn failed_reads(&self) -> u64 {
         self.shared.context.table.history.failures()
@@ -412,11 +418,11 @@ impl TierHandle {
     /// `Overloaded` for the whole call; `Upstream` for one blob.
     pub async fn write_many(&self, blobs: Vec<(Digest, Bytes)>) -> Result<Vec<Result<()>>> {
         let span = self.start_span("tier.write_many", blobs.len());
-        let digests: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
-        let results = self.run(TransferKey::of(&digests), span.as_ref(), |tier| async move {
-            tier.context.write(&MemoryBlobs(blobs.into_iter().collect()), &digests, false).await
+        let key = TransferKey::of(blobs.iter().map(|(digest, _)| digest));
+        let results = self.run(key, span.as_ref(), |tier| async move {
+            small_writes::write(&tier.context, &tier.small_writes, blobs).await
         });
-        results?.await
+        results?.await?
     }
 
     /// Reads the result of an action, whose blobs may be missing. With `patience`, this fails

@@ -17,12 +17,13 @@ pub(crate) mod handle;
 mod presence;
 mod proxy;
 mod read_history;
+mod small_writes;
 
 use crate::action_cache::InlineOutputs;
 use async_trait::async_trait;
 use base::digest::{Digest, DigestFunction};
 use bytes::Bytes;
-use futures_util::stream::BoxStream;
+use futures_util::stream::{self, BoxStream};
 use proto::reapi::ActionResult;
 use std::time::Duration;
 use store::blob::BlobError;
@@ -168,9 +169,9 @@ pub trait Tier: Send + Sync + 'static {
     /// Its limits and abilities.
     fn properties(&self) -> TierProperties;
 
-    /// Grows whenever the server may have stopped. Needed only for one that leases its hits.
-    fn closed_connections(&self) -> u64 {
-        0
+    /// Follows [`crate::Cas::lease_epoch`] of a server that leases its hits. Any error ends it.
+    fn lease_epochs(&self) -> BoxStream<'static, u64> {
+        Box::pin(stream::empty())
     }
 
     /// The tier as a set of servers, if it has several.

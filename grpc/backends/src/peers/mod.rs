@@ -67,6 +67,8 @@ pub struct PeerNetworkConfig {
     pub store: LocalReplica,
     /// The limits for fetching blobs from other nodes.
     pub upstream: TierConfig,
+    /// Memory for the windows of reads, which the peers share.
+    pub window_bytes: u64,
     pub resilience: ResilienceConfig,
     /// The runtime for calls to other nodes.
     pub runtime: tokio::runtime::Handle,

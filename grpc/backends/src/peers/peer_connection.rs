@@ -68,7 +68,9 @@ impl PeerConnection {
                 None => target,
             })
         };
-        let target = target_with(signer.clone())?;
+        let window_bytes = config.window_bytes / config.peers.snapshot().peers.len().max(1) as u64;
+        let target = target_with(signer.clone())?
+            .with_wide_windows(window_bytes, config.resilience.concurrency_max);
         let background_target = target_with(peer_auth::mark_as_background(signer))?;
         let settings = ReapiClientSettings {
             instance: config.instance.clone(),

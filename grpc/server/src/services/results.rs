@@ -1,7 +1,10 @@
 //! `ringforge.v1.Results`: checks and audits requests to delete and recall action results, and
 //! serves findings. `builds::recall` and `builds::findings` do the work.
 
-use crate::services::ServiceContext;
+use crate::services::{
+    ServiceContext,
+    lease_feed::{LeaseFeed, lease_feed},
+};
 use builds::{
     Viewer,
     blocking::run_blocking,
@@ -17,7 +20,7 @@ use proto::node::{
     DeleteResultsRequest, DeleteResultsResponse, FindConsumersRequest, ListBuildsResponse,
     ListFindingsRequest, ListFlakyTestsResponse, ListNonReproducibleResponse, ListRunsRequest,
     ListRunsResponse, ListStoredResultsResponse, RecallRequest, RecallResponse,
-    StoredResultsCursor, results_server::Results,
+    StoredResultsCursor, WatchLeasesRequest, results_server::Results,
 };
 use tonic::{Request, Response, Status};
 
@@ -28,6 +31,13 @@ pub struct ResultsService {
 
 #[tonic::async_trait]
 impl Results for ResultsService {
+    async fn watch_leases(
+        &self,
+        _: Request<WatchLeasesRequest>,
+    ) -> Result<Response<LeaseFeed>, Status> {
+        Ok(Response::new(lease_feed(self.context.clone())))
+    }
+
     async fn delete(
         &self,
         request: Request<DeleteResultsRequest>,

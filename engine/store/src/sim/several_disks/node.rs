@@ -48,7 +48,7 @@ impl Node {
     pub(super) fn start(rig: &Rc<Rig>, random: &mut SeededRandom) -> io::Result<Self> {
         let context = StoreContext::new(rig.settings.borrow().clone());
         let env = Env::simulated(rig.time, FileSystem::simulated(rig.machines[0].clone()));
-        let cpus = vec![CoreCpus { own: 0, helpers: Vec::new(), ..Default::default() }; rig.cores];
+        let cpus = vec![CoreCpus::default(); rig.cores];
         let host = SimulatedHost(rig.machines.clone(), rig.locks.borrow().clone());
         let disks = ClaimedDisks::claim(&context, Arc::new(host))?;
         let disks = disks.recover(

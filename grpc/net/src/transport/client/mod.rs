@@ -1,14 +1,10 @@
 //! gRPC connections to other servers. A connection is opened when it is first used, and again after
 //! it broke. Headers with secrets never appear in a log.
 
-mod counting_connector;
 mod node_connector;
 pub mod status_details;
 
-use self::{
-    counting_connector::CountingConnector, node_connector::NodeConnector,
-    status_details::ValidDetails,
-};
+use self::{node_connector::NodeConnector, status_details::ValidDetails};
 use crate::{
     auth::basic_authorization,
     protocol::error_status,
@@ -18,16 +14,7 @@ use base::trace::{self, SpanContext, TRACEPARENT, TRACESTATE};
 use config::text::hide_user;
 use http::{Uri, header::AUTHORIZATION};
 use hyper_util::client::legacy::connect::HttpConnector;
-use std::{
-    error::Error,
-    io,
-    path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{error::Error, io, path::PathBuf, sync::Arc, time::Duration};
 use tonic::{
     Request, Status,
     metadata::{Ascii, MetadataKey, MetadataMap, MetadataValue},
@@ -140,7 +127,6 @@ pub struct GrpcTarget {
     headers: RequestHeaders,
     /// For connections to other nodes by TLS.
     connector: Option<NodeConnector>,
-    closed: Arc<AtomicU64>,
 }
 
 /// Adds headers that differ from request to request.
@@ -181,7 +167,7 @@ impl GrpcTarget {
         }
         let name = format!("{}://{authority}", if tls { "grpcs" } else { "grpc" });
         let headers = RequestHeaders::new(&headers)?;
-        Ok(Self { name, endpoint, headers, connector: None, closed: Arc::default() })
+        Ok(Self { name, endpoint, headers, connector: None })
     }
 
     /// Adds headers that differ from request to request.
@@ -228,11 +214,6 @@ impl GrpcTarget {
         &self.name
     }
 
-    /// How many of its connections have closed, except those with the TLS of nodes.
-    pub fn closed_connections(&self) -> u64 {
-        self.closed.load(Ordering::Relaxed)
-    }
-
     /// The address with its TLS, and the headers of each request, for a client that opens
     /// connections of its own.
     pub fn endpoint_and_headers(&self) -> (Endpoint, MetadataMap) {
@@ -248,10 +229,7 @@ impl GrpcTarget {
     pub fn open(&self) -> GrpcConnection {
         let channel = match &self.connector {
             Some(connector) => self.endpoint.connect_with_connector_lazy(connector.clone()),
-            None => self.endpoint.connect_with_connector_lazy(CountingConnector {
-                tcp: tcp_connector(),
-                closed: Arc::clone(&self.closed),
-            }),
+            None => self.endpoint.connect_with_connector_lazy(tcp_connector()),
         };
         ValidDetails(InterceptedService::new(channel, self.headers.clone()))
     }

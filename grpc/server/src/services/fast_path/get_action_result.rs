@@ -50,6 +50,8 @@ pub(super) async fn serve(
     let request = ResultRequest::decode(message)?;
     let blobs = context.cas_for(head, request.instance, Permission::Read)?;
     let action = find_action(&blobs, &request).await?;
+    // Read before the lookup: a loss meanwhile makes the lease stale, not wrong.
+    let lease = head.header(LEASE_HEADER).map(|_| blobs.lease_of_hits(&context.store_settings));
     let found = find_complete_result(context, &blobs, action, &request.inline).await?;
     if let Some(build) = build {
         build.count_lookup(action, found.is_some());
@@ -63,18 +65,17 @@ pub(super) async fn serve(
         }
     }
     let no_result = || Status::not_found(NO_RESULT);
-    let is_for_edge = head.header(LEASE_HEADER).is_some();
     let mut result = match found.ok_or_else(no_result)? {
         CompleteResult::Encoded(result)
-            if !is_for_edge && !has_outputs_to_inline(&result, &request.inline) =>
+            if lease.is_none() && !has_outputs_to_inline(&result, &request.inline) =>
         {
             return Ok(EncodedMessage::from_encoded(result));
         }
         result => result.into_message().ok_or_else(no_result)?,
     };
     inline_outputs(&blobs, action.function(), &mut result, &request.inline).await;
-    if is_for_edge {
-        add_lease(&mut result, blobs.lease_of_hits(&context.store_settings));
+    if let Some(lease) = lease {
+        add_lease(&mut result, lease);
     }
     Ok(EncodedMessage::encode(&result))
 }
