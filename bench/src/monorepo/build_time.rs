@@ -124,6 +124,10 @@ impl Build {
         flags.extend([format!("--remote_executor={executor}"), "--jobs=200".to_owned()]);
         let scopes = ["action", "host_action", "test"];
         flags.extend(scopes.map(|scope| format!("--{scope}_env=BUILD_TIME_ROUND={salt}")));
+        if options.cache_only {
+            // Bazel's helper for local actions may need the libraries of its package.
+            flags.extend(scopes.map(|scope| format!("--{scope}_env=LD_LIBRARY_PATH")));
+        }
         let arguments = [&options.command[..1], &flags, &options.command[1..]].concat();
         Self { workspace: options.workspace.clone(), arguments }
     }

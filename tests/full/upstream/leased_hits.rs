@@ -23,8 +23,12 @@ fn compiled() -> ActionResult {
 }
 
 impl Sites {
-    /// The center has results for the actions 0 to 9.
     async fn start(revalidate_after: &str) -> Self {
+        Self::with_timeout(revalidate_after, "15s").await
+    }
+
+    /// The center has results for the actions 0 to 9.
+    async fn with_timeout(revalidate_after: &str, timeout: &str) -> Self {
         let center = Node::temporary(&[("METRICS__LISTEN", &free_address())]);
         let writer = center.client().await;
         writer.put(["headers".into(), CODE.into()]).await;
@@ -35,6 +39,7 @@ impl Sites {
         let url = format!("grpc://{}", line.address());
         let edge = Node::temporary(&[
             ("BACKING__URL", &url),
+            ("BACKING__TIMEOUT", timeout),
             ("BACKING__REVALIDATE_AFTER", revalidate_after),
         ]);
         Self { center, line, client: edge.client().await, _edge: edge }
@@ -103,7 +108,7 @@ async fn a_hit_ends_when_a_running_upstream_loses_its_output() {
 
 #[tokio::test]
 async fn a_hit_with_remote_outputs_ends_when_the_upstream_falls_silent() {
-    let sites = Sites::start("0s").await;
+    let sites = Sites::with_timeout("0s", "1s").await;
     assert!(sites.look_up(0).await.is_some());
     sites.line.set(Fault::Hang);
     repeat_until(async || sites.look_up(0).await.is_none()).await;
