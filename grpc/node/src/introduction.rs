@@ -27,12 +27,15 @@ pub(crate) async fn introduce(
 ) {
     // An error means that the node is stopping.
     let _ = network.peers().join_state().wait_for(|state| *state == JoinState::Joined).await;
-    if let Some(cache) = cache
-        && timeout(INTRODUCTION_WAIT, meet_storage_nodes(&network, &membership, &cache))
-            .await
-            .is_err()
-    {
-        tracing::warn!("some storage nodes have not acknowledged this node yet");
+    if let Some(cache) = cache {
+        let views = network.peers().storage();
+        let view = views.borrow().clone();
+        let meeting = meet_storage_nodes(&network, &membership, &view);
+        if timeout(INTRODUCTION_WAIT, meeting).await.is_err() {
+            tracing::warn!("some storage nodes have not acknowledged this node yet");
+        }
+        // This depends on no other node, and has no time limit: without it, all blobs seem missing.
+        wait_for_placement(&cache, &view, &views).await;
     }
     joined.send_replace(true);
 }
@@ -40,18 +43,23 @@ pub(crate) async fn introduce(
 async fn meet_storage_nodes(
     network: &Arc<PeerNetwork>,
     membership: &Membership,
-    cache: &ClusterCache,
+    view: &StorageView,
 ) {
-    let views = network.peers().storage();
-    let view = views.borrow().clone();
-    let mut unaware: Vec<_> = readable_members(&view).cloned().collect();
+    let mut unaware: Vec<_> = readable_members(view).cloned().collect();
     while !unaware.is_empty() {
         unaware = still_unaware(network, unaware).await;
         membership.introduce_to(&unaware).await;
     }
+}
+
+async fn wait_for_placement(
+    cache: &ClusterCache,
+    view: &StorageView,
+    views: &watch::Receiver<Arc<StorageView>>,
+) {
     // If many nodes start together, the placement lags behind the newest view for a while.
     let has_members = |known: &StorageView| {
-        readable_members(&view).all(|node_id| readable_members(known).any(|other| other == node_id))
+        readable_members(view).all(|node_id| readable_members(known).any(|other| other == node_id))
     };
     let mut placements = cache.placement();
     let is_complete = |known: &StorageView| has_members(known) || known.id == views.borrow().id;
@@ -94,7 +102,7 @@ pub(crate) async fn wait_for_first_attempt(
     // The state is checked below.
     drop(timeout(FIRST_ATTEMPT_WAIT, state.wait_for(|state| *state != JoinState::Starting)).await);
     if *state.borrow() == JoinState::Joined {
-        // The introduction has its own time limit.
+        // The introduction limits its wait for other nodes.
         let _ = joined.wait_for(|joined| *joined).await;
     }
 }
