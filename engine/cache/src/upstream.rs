@@ -62,6 +62,8 @@ pub(crate) struct Upstream {
     pub(crate) config: Arc<UpstreamConfig>,
     /// The blobs and records that the upstream has seen within `revalidate_after`.
     pub(crate) fresh: Arc<RecentSet>,
+    /// The hashes of local records that the upstream no longer had. An outage does not revive them.
+    pub(crate) withdrawn: Arc<RecentSet>,
     pub(crate) lookup_order: Arc<Mutex<LookupOrder>>,
     /// Revalidates results before clients look them up.
     pub(crate) revalidations: RequestPool,
@@ -89,6 +91,7 @@ impl Upstream {
             backlog,
             config: Arc::new(config),
             fresh,
+            withdrawn: Arc::new(RecentSet::new(Clock::start(), u32::MAX)),
             lookup_order: Arc::default(),
             revalidations,
             revalidated: Arc::new(RecentSet::new(Clock::start(), seconds)),

@@ -133,3 +133,14 @@ async fn later_results_are_revalidated_ahead_and_a_deleted_one_is_a_miss() {
     repeat_until(async || sites.look_up(0).await.is_some() && sites.calls("NOT_FOUND") > 0).await;
     assert_eq!(sites.look_up(9).await, None);
 }
+
+#[tokio::test]
+async fn an_outage_does_not_revive_a_deleted_result() {
+    let sites = Sites::start("1s").await;
+    assert!(sites.look_up(0).await.is_some());
+    sites.client.read(&digest(CODE.as_bytes())).await.unwrap();
+    assert_eq!(sites.center.run("delete", &[&digest(&[0]).hash]).0, Some(0));
+    repeat_until(async || sites.look_up(0).await.is_none()).await;
+    sites.line.set(Fault::Refuse);
+    assert_eq!(sites.look_up(0).await, None);
+}

@@ -85,6 +85,8 @@ impl ActionCache<'_> {
     ) -> Result<Option<CompleteResult>> {
         let key = result_key(&self.cas.instance, action);
         let replicas = self.cas.other_nodes();
+        // Read first: a concurrent revalidation may replace the record, and make its key fresh.
+        let is_fresh = self.cas.upstream().is_some_and(|upstream| upstream.fresh.contains(&key));
         let mut found = Found::default();
         if replicas.is_none_or(|replicas| replicas.has_newest_result(&key)) {
             found = self.get_local(action, key).await?;
@@ -93,7 +95,7 @@ impl ActionCache<'_> {
             found = Box::pin(self.get_from_replicas(action, key)).await?;
         }
         match self.cas.upstream() {
-            Some(upstream) if self.needs_upstream(upstream, &key, &found) => {
+            Some(upstream) if self.needs_upstream(upstream, is_fresh, &found) => {
                 if found.hit.is_some() {
                     self.revalidate_ahead(upstream, action, is_valid);
                 }

@@ -16,7 +16,6 @@ use super::{
 use crate::{
     ActionCache,
     backlog::BacklogItem,
-    cluster::ResultKey,
     transfer_threads::{Caller, TransferKey},
     upstream::{Upstream, lease_generation},
 };
@@ -30,12 +29,7 @@ const REVALIDATION_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl ActionCache<'_> {
     /// Whether a lookup has missed, or has found a result that is due for revalidation.
-    pub(super) fn needs_upstream(
-        self,
-        upstream: &Upstream,
-        key: &ResultKey,
-        found: &Found,
-    ) -> bool {
+    pub(super) fn needs_upstream(self, upstream: &Upstream, is_fresh: bool, found: &Found) -> bool {
         let (Some(stored), Some(_)) = (&found.stored, &found.hit) else { return true };
         // The upstream never had what is older than it, or what a local-only instance wrote.
         let was_written = || {
@@ -43,7 +37,7 @@ impl ActionCache<'_> {
                 && written_at(stored) >= upstream.config.since_micros
         };
         !upstream.config.revalidate_after.is_zero()
-            && !upstream.fresh.contains(key)
+            && !is_fresh
             && (is_from_upstream(stored) || was_written())
     }
 
@@ -66,10 +60,17 @@ impl ActionCache<'_> {
         let patience = hit.as_ref().map(|_| REVALIDATION_WAIT_MAX);
         let inline = if hit.is_some() { &InlineOutputs::default() } else { inline };
         let response = upstream.tier.get_action_result(instance, action, Some(inline), patience);
+        let copy = || stored.as_deref().map(|bytes| *Digest::of(bytes).hash());
         let mut result = match response.await {
             Ok(Some(result)) if is_valid(&result, action.function()) => result,
             // The local copy stays stored: the upstream may only lack one of its blobs for now.
-            Ok(_) => return Ok(None),
+            Ok(_) => {
+                copy().iter().for_each(|copy| upstream.withdrawn.insert(copy));
+                return Ok(None);
+            }
+            Err(_) if copy().is_some_and(|copy| upstream.withdrawn.contains(&copy)) => {
+                return Ok(None);
+            }
             Err(error) => {
                 tracing::debug!(%action, %error, "the upstream did not answer a lookup");
                 return self.recheck(action, hit).await;
@@ -157,7 +158,9 @@ impl ActionCache<'_> {
         let upstream = self.cas.upstream()?;
         let key = result_key(&self.cas.instance, action);
         let found = self.get_local(action, key).await.ok()?;
-        if found.hit.is_none() || !self.needs_upstream(upstream, &key, &found) {
+        if found.hit.is_none()
+            || !self.needs_upstream(upstream, upstream.fresh.contains(&key), &found)
+        {
             return None;
         }
         let inline = InlineOutputs::default();
