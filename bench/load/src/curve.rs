@@ -1,5 +1,5 @@
-//! Latency as a function of the load: one comparison for each rate, so that all servers get the same
-//! offered rates.
+//! Latency as a function of the load: one comparison for each rate, so that all servers get
+//! the same offered rates.
 
 use std::{collections::BTreeSet, fs};
 

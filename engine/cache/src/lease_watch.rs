@@ -1,5 +1,5 @@
-//! [`LeaseWatch`]: follows the lease epoch of a ringforge upstream. Only leases of the current epoch
-//! hold, and none while the upstream is silent.
+//! [`LeaseWatch`]: follows the lease epoch of a ringforge upstream. Only leases of the current
+//! epoch hold, and none while the upstream is silent.
 //!
 //! 1. A lease starts the watch, so other servers never get the call.
 //! 2. The upstream streams its epoch, after each change and as a heartbeat.

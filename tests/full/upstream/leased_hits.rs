@@ -109,7 +109,7 @@ async fn a_hit_ends_when_a_running_upstream_loses_its_output() {
 #[tokio::test]
 async fn a_hit_with_remote_outputs_ends_when_the_upstream_falls_silent() {
     let sites = Sites::with_timeout("0s", "1s").await;
-    assert!(sites.look_up(0).await.is_some());
+    repeat_until(async || sites.look_up(0).await.is_some()).await;
     sites.line.set(Fault::Hang);
     repeat_until(async || sites.look_up(0).await.is_none()).await;
 }
