@@ -13,7 +13,13 @@ use crate::{
 use base::{digest::Digest, env::clock::Clock};
 use futures_util::future::join3;
 use parking_lot::Mutex;
-use std::{collections::HashMap, iter, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    iter,
+    sync::Arc,
+    time::Duration,
+};
 
 /// Blobs that wait for renewal. Further ones are renewed when they are next served.
 const QUEUED_RENEWALS_MAX: usize = 100_000;
@@ -62,8 +68,6 @@ pub(crate) struct Upstream {
     pub(crate) config: Arc<UpstreamConfig>,
     /// The blobs and records that the upstream has seen within `revalidate_after`.
     pub(crate) fresh: Arc<RecentSet>,
-    /// The hashes of local records that the upstream no longer had. An outage does not revive them.
-    pub(crate) withdrawn: Arc<RecentSet>,
     pub(crate) lookup_order: Arc<Mutex<LookupOrder>>,
     /// Revalidates results before clients look them up.
     pub(crate) revalidations: RequestPool,
@@ -91,7 +95,6 @@ impl Upstream {
             backlog,
             config: Arc::new(config),
             fresh,
-            withdrawn: Arc::new(RecentSet::new(Clock::start(), u32::MAX)),
             lookup_order: Arc::default(),
             revalidations,
             revalidated: Arc::new(RecentSet::new(Clock::start(), seconds)),
@@ -135,10 +138,10 @@ impl Upstream {
     }
 }
 
-/// Marks a result whose outputs the upstream has leased. Both numbers only grow, so their sum
-/// changes with either.
-pub(crate) const fn lease_generation(epoch: u64, failures: u64) -> u64 {
-    (epoch.wrapping_add(failures) % UPSTREAM_GENERATION) | UPSTREAM_GENERATION
+/// Marks a result whose outputs the upstream has leased, in this epoch and after so many failures.
+pub(crate) fn lease_generation(epoch: u64, failures: u64) -> u64 {
+    let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one((epoch, failures));
+    (hash % UPSTREAM_GENERATION) | UPSTREAM_GENERATION
 }
 
 async fn renew_blobs(tier: TierHandle, queue: async_channel::Receiver<Digest>) {

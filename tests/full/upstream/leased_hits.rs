@@ -14,7 +14,7 @@ const CODE: &str = "the machine code of a.o, which is large, and which no client
 struct Sites {
     center: Node,
     line: FaultProxy,
-    _edge: Node,
+    edge: Node,
     client: Client,
 }
 
@@ -42,7 +42,13 @@ impl Sites {
             ("BACKING__TIMEOUT", timeout),
             ("BACKING__REVALIDATE_AFTER", revalidate_after),
         ]);
-        Self { center, line, client: edge.client().await, _edge: edge }
+        Self { center, line, client: edge.client().await, edge }
+    }
+
+    async fn restart_edge(self) -> Self {
+        let url = format!("grpc://{}", self.line.address());
+        let edge = self.edge.restart(&[("BACKING__URL", &url)]);
+        Self { client: edge.client().await, edge, ..self }
     }
 
     async fn look_up(&self, action: u8) -> Option<ActionResult> {
@@ -143,4 +149,14 @@ async fn an_outage_does_not_revive_a_deleted_result() {
     repeat_until(async || sites.look_up(0).await.is_none()).await;
     sites.line.set(Fault::Refuse);
     assert_eq!(sites.look_up(0).await, None);
+    let sites = sites.restart_edge().await;
+    assert_eq!(sites.look_up(0).await, None);
+    // The same result is written again, and then survives an outage.
+    let writer = sites.center.client().await;
+    writer.put_result(&digest(&[0]), compiled(), &RequestMetadata::default()).await;
+    sites.line.set(Fault::None);
+    repeat_until(async || sites.look_up(0).await.is_some()).await;
+    sites.line.set(Fault::Refuse);
+    let sites = sites.restart_edge().await;
+    assert!(sites.look_up(0).await.is_some());
 }

@@ -32,6 +32,8 @@ const TIME_TAG: [u8; 2] = [0xc9, 0x3e];
 const WRITER_SIZE_BYTES: usize = WRITER_SIZE_TAG.len() + 4;
 const WRITER_SIZE_TAG: [u8; 2] = [0xdd, 0x3e];
 const WRITER_FIELD: u32 = 1002;
+/// The field `is_withdrawn`, which precedes the time.
+const WITHDRAWN: [u8; 3] = [0xe0, 0x3e, 1];
 /// The timestamp of a new record from the upstream. Any record that a client writes is newer.
 const UPSTREAM_TIME: u64 = 1;
 
@@ -205,13 +207,44 @@ pub(super) async fn store_from_upstream(
     result: &ActionResult,
     known: Option<Bytes>,
 ) -> Result<()> {
-    let key = result_key(instance, action);
+    let record = encode_stored(instance, action, result, time_after(known.as_ref()));
+    replace_known(store, result_key(instance, action), known, record).await
+}
+
+/// Stores a newer record, if the local one is still `known`.
+pub(super) async fn replace_known(
+    store: &Store,
+    key: [u8; HASH_BYTES],
+    known: Option<Bytes>,
+    record: Bytes,
+) -> Result<()> {
     // Without a cluster, a deletion leaves no tombstone whose timestamp could be compared.
     if store.peek_action_result(key).await? != known {
         return Ok(());
     }
-    let time = time_after(known.as_ref());
-    store_copy(store, key, encode_stored(instance, action, result, time)).await.map(drop)
+    store_copy(store, key, record).await.map(drop)
+}
+
+/// Whether the upstream's last answer for this record was a miss.
+pub(super) fn is_withdrawn(stored: &Bytes) -> bool {
+    // Most hits need no decoding.
+    stored[..stored.len().saturating_sub(TIME_BYTES)].ends_with(&WITHDRAWN)
+        && StoredResult::decode(stored.clone()).is_ok_and(|stored| stored.is_withdrawn)
+}
+
+/// The record with or without that mark, a microsecond newer. `None` if nothing would change, and
+/// for tombstones and records without a time, which are never revalidated.
+pub(super) fn with_withdrawn(stored: &Bytes, withdrawn: bool) -> Option<Bytes> {
+    if is_withdrawn(stored) == withdrawn || written_at(stored) == 0 {
+        return None;
+    }
+    decode_stored(stored)?;
+    let (untimed, time) = stored.split_last_chunk::<TIME_BYTES>()?;
+    let record = match withdrawn {
+        true => [untimed, &WITHDRAWN, time].concat(),
+        false => [untimed.strip_suffix(&WITHDRAWN)?, time].concat(),
+    };
+    Some(newer_than(record.into(), stored))
 }
 
 /// Whether a result was copied from the upstream, and not written by a client.
@@ -332,6 +365,21 @@ mod tests {
             // An earlier version serves the bytes before this suffix without decoding them.
             let untimed = &stored[..stored.len() - TIME_BYTES];
             assert!(!untimed.ends_with(&encode_origin(Some(("main", action)), 0)));
+        }
+    }
+
+    #[test]
+    fn a_withdrawal_changes_nothing_else_and_can_be_undone() {
+        let (action, writer) = (Digest::of(b"an action"), ResultWriter::default());
+        let result = ActionResult { exit_code: 3, ..ActionResult::default() };
+        let at = |time| encode_with_writer("main", action, &result, Some(&writer), time);
+        let withdrawn = with_withdrawn(&at(7), true).unwrap();
+        assert!(is_withdrawn(&withdrawn));
+        assert_eq!(decode_stored(&withdrawn).as_ref(), Some(&result));
+        assert_eq!(without_origin(&withdrawn, "main", action), None);
+        assert_eq!(with_withdrawn(&withdrawn, false), Some(at(9)));
+        for unchanged in [withdrawn, at(0), encode_tombstone(None, Clock::start())] {
+            assert_eq!(with_withdrawn(&unchanged, true), None);
         }
     }
 

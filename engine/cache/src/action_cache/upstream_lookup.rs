@@ -11,15 +11,20 @@
 use super::{
     hit_lease::{HitLease, take_lease},
     lookup::{CompleteResult, Found, InlineOutputs, Outputs, Validator},
-    stored_result::{decode_stored, is_from_upstream, result_key, store_from_upstream, written_at},
+    stored_result::{
+        decode_stored, is_from_upstream, is_withdrawn, replace_known, result_key,
+        store_from_upstream, with_withdrawn, written_at,
+    },
 };
 use crate::{
     ActionCache,
     backlog::BacklogItem,
+    cluster::ResultKey,
     transfer_threads::{Caller, TransferKey},
     upstream::{Upstream, lease_generation},
 };
 use base::digest::{Digest, DigestFunction, digest_from_proto};
+use bytes::Bytes;
 use proto::reapi::ActionResult;
 use std::time::Duration;
 use store::{blob::Result, shard::CompletenessMark};
@@ -37,7 +42,7 @@ impl ActionCache<'_> {
                 && written_at(stored) >= upstream.config.since_micros
         };
         !upstream.config.revalidate_after.is_zero()
-            && !is_fresh
+            && (!is_fresh || is_withdrawn(stored))
             && (is_from_upstream(stored) || was_written())
     }
 
@@ -60,17 +65,14 @@ impl ActionCache<'_> {
         let patience = hit.as_ref().map(|_| REVALIDATION_WAIT_MAX);
         let inline = if hit.is_some() { &InlineOutputs::default() } else { inline };
         let response = upstream.tier.get_action_result(instance, action, Some(inline), patience);
-        let copy = || stored.as_deref().map(|bytes| *Digest::of(bytes).hash());
         let mut result = match response.await {
             Ok(Some(result)) if is_valid(&result, action.function()) => result,
             // The local copy stays stored: the upstream may only lack one of its blobs for now.
             Ok(_) => {
-                copy().iter().for_each(|copy| upstream.withdrawn.insert(copy));
+                self.set_withdrawn(key, stored, true).await;
                 return Ok(None);
             }
-            Err(_) if copy().is_some_and(|copy| upstream.withdrawn.contains(&copy)) => {
-                return Ok(None);
-            }
+            Err(_) if stored.as_ref().is_some_and(is_withdrawn) => return Ok(None),
             Err(error) => {
                 tracing::debug!(%action, %error, "the upstream did not answer a lookup");
                 return self.recheck(action, hit).await;
@@ -82,6 +84,7 @@ impl ActionCache<'_> {
         if hit.is_none() || stored.as_ref().and_then(decode_stored).as_ref() != Some(&result) {
             if lease.is_none() && self.locate_outputs(action, &result).await? == Outputs::Incomplete
             {
+                self.set_withdrawn(key, stored, true).await;
                 return Ok(None);
             }
             upstream.tier.counters().action_results.add(1);
@@ -92,20 +95,32 @@ impl ActionCache<'_> {
                 tracing::debug!(%action, %error, "a result from the upstream was not stored");
                 return Ok(Some(result.into()));
             }
+        } else {
+            self.set_withdrawn(key, stored, false).await;
         }
-        // A client may have replaced the record meanwhile.
-        if let Some(HitLease { seconds: lease_seconds_max @ 1.., epoch }) = lease
-            && let Some(stored) = self.cas.store.get_action_result(key).await?
+        // A client or another lookup may have replaced the record meanwhile.
+        if let Some(stored) = self.cas.store.get_action_result(key).await?
             && decode_stored(&stored.bytes).as_ref() == Some(&result)
         {
-            upstream.lease_watch.start(epoch);
-            let generation = lease_generation(epoch, failures);
-            let mark = CompletenessMark { generation, lease_seconds_max };
-            self.cas.store.mark_result_complete(key, &stored, mark);
+            if let Some(HitLease { seconds: lease_seconds_max @ 1.., epoch }) = lease {
+                upstream.lease_watch.start(epoch);
+                let generation = lease_generation(epoch, failures);
+                let mark = CompletenessMark { generation, lease_seconds_max };
+                self.cas.store.mark_result_complete(key, &stored, mark);
+            }
+            upstream.fresh.insert(&key);
         }
-        upstream.fresh.insert(&key);
         upstream.lookup_order.lock().add(action);
         Ok(Some(result.into()))
+    }
+
+    /// Stores the upstream's answer in the local copy, so that it holds during an outage.
+    async fn set_withdrawn(self, key: ResultKey, known: Option<Bytes>, withdrawn: bool) {
+        if let Some(record) = known.as_ref().and_then(|known| with_withdrawn(known, withdrawn))
+            && let Err(error) = replace_known(&self.cas.store, key, known, record).await
+        {
+            tracing::debug!(%error, "the upstream's answer for a result was not stored");
+        }
     }
 
     /// Keeps a hit only if its outputs are available without the upstream's lease.
