@@ -1,7 +1,7 @@
 //! Names what limited a build, if Bazel's profile proves it. A limit has to apply for most of the
 //! time in which actions were in progress, and for half of the whole build.
 
-use proto::node::{BuildLimit, Timeline, build_limit::Kind};
+use proto::node::{BuildLimit, OptionList, Timeline, build_limit::Kind};
 use std::ops::Range;
 
 /// A shorter limit is not worth a notice.
@@ -54,6 +54,18 @@ pub(super) fn find_limit(timeline: &Timeline, times: &ActionTimes) -> Option<Bui
     })
 }
 
+/// Whether Bazel's options agree with a limit. Exclusive and streamed tests run one at a time,
+/// however many jobs there are.
+pub(super) fn agrees_with_options(limit: &BuildLimit, list: &OptionList) -> bool {
+    let jobs = list.options.iter().rev().find_map(|option| option.strip_prefix("--jobs="));
+    let is_reached = match jobs.and_then(|jobs| jobs.parse::<u64>().ok()) {
+        Some(jobs) => limit.concurrent_actions == jobs,
+        // The number depends on the client's CPUs.
+        None => limit.concurrent_actions > 1,
+    };
+    limit.kind() != Kind::Jobs || (is_reached && !list.is_cut)
+}
+
 /// For how long exactly one of the intervals was open, exactly two, and so on.
 fn millis_by_concurrency(intervals: &[Range<u64>]) -> Vec<u64> {
     let intervals = intervals.iter().filter(|one| !one.is_empty());
@@ -101,6 +113,21 @@ mod tests {
             }
         }
         parse(lines.join("\n").as_bytes()).limit.map(|limit| limit.kind())
+    }
+
+    #[test]
+    fn jobs_are_the_limit_only_if_all_were_in_use() {
+        for (options, concurrent_actions, expected) in [
+            ("--jobs=200 --jobs=1", 1, true),
+            ("--jobs=4 --jobs=200", 4, false),
+            ("--jobs=auto", 8, true),
+            ("--keep_going", 1, false),
+        ] {
+            let limit = BuildLimit { kind: Kind::Jobs.into(), duration_ms: 0, concurrent_actions };
+            let options = options.split(' ').map(str::to_owned).collect();
+            let list = OptionList { options, ..OptionList::default() };
+            assert_eq!(agrees_with_options(&limit, &list), expected, "{list:?}");
+        }
     }
 
     #[test]

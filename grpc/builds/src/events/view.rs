@@ -1,6 +1,7 @@
 //! Queries about one invocation. Each makes one pass over the log, and then reads only the data
 //! that it returns. All functions block.
 
+use super::bottleneck::agrees_with_options;
 use crate::{
     events::{
         log::{DataSpan, EventLog},
@@ -93,7 +94,10 @@ impl Contents {
     pub(crate) fn read_timeline(&self, log: &EventLog) -> io::Result<Option<Timeline>> {
         let digest = self.profile.as_ref().and_then(|profile| profile.digest.as_ref());
         let profile = digest.map_or(Ok(None), |digest| find_kept_file(log, &digest.hash))?;
-        Ok(profile.map(|profile| timeline::parse(&profile)))
+        let Some(profile) = profile else { return Ok(None) };
+        let mut timeline = timeline::parse(&profile);
+        timeline.limit = timeline.limit.filter(|limit| agrees_with_options(limit, &self.options));
+        Ok(Some(timeline))
     }
 }
 
