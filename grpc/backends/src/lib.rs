@@ -36,7 +36,8 @@ pub fn open_upstream_client(
             connect_timeout: settings.connect_timeout,
         };
         let target = GrpcTarget::new(&connect).context("backing")?;
-        let target = target.with_wide_windows(window_bytes, settings.concurrency_max);
+        let target =
+            target.with_window(GrpcTarget::wide_window(window_bytes, settings.concurrency_max));
         let remote = ReapiClientSettings {
             instance: settings.instance.clone(),
             default_instance: settings.default_instance.clone(),

@@ -186,6 +186,7 @@ impl PeerNetwork {
         let mut connections = self.connections.lock();
         if let Some(connection) = connections.get(node_id)
             && connection.is_to_process(&state.endpoint, peer.started)
+            && connection.fits_budget(&self.config)
         {
             return Some(connection.clone());
         }

@@ -22,6 +22,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct PeerConnection {
     endpoint: String,
     started: u64,
+    window: u32,
     /// An instance that the node serves, for requests for blobs.
     pub(super) instance: String,
     /// For all calls but those for blobs.
@@ -68,9 +69,8 @@ impl PeerConnection {
                 None => target,
             })
         };
-        let window_bytes = config.window_bytes / config.peers.snapshot().peers.len().max(1) as u64;
-        let target = target_with(signer.clone())?
-            .with_wide_windows(window_bytes, config.resilience.concurrency_max);
+        let window = stream_window(config);
+        let target = target_with(signer.clone())?.with_window(window);
         let background_target = target_with(peer_auth::mark_as_background(signer))?;
         let settings = ReapiClientSettings {
             instance: config.instance.clone(),
@@ -89,6 +89,7 @@ impl PeerConnection {
         Ok(Self {
             endpoint: endpoint.clone(),
             started: *started,
+            window,
             shares_cache: state.shares_cache && config.peers.snapshot().own.shares_cache,
             instance: config.instance.clone(),
             connection: target.open(),
@@ -105,4 +106,15 @@ impl PeerConnection {
     pub(crate) fn is_to_process(&self, endpoint: &str, started: u64) -> bool {
         self.endpoint == endpoint && self.started == started
     }
+
+    /// False if its share of the memory has shrunk, because more nodes have joined.
+    pub(crate) fn fits_budget(&self, config: &PeerNetworkConfig) -> bool {
+        self.window <= stream_window(config)
+    }
+}
+
+/// The count of peers is rounded up, so that a growing cluster rarely replaces its connections.
+fn stream_window(config: &PeerNetworkConfig) -> u32 {
+    let peers = config.peers.snapshot().peers.len().next_power_of_two() as u64;
+    GrpcTarget::wide_window(config.window_bytes / peers, config.resilience.concurrency_max)
 }

@@ -26,6 +26,8 @@ use tonic::{
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// Enough for 900 Mbit/s at 150 ms.
 const WIDE_STREAM_WINDOW_BYTES: u32 = 16 << 20;
+/// The limit of HTTP/2.
+const WINDOW_BYTES_MAX: u32 = u32::MAX >> 1;
 /// Bytes of the largest frame. A frame is passed on when it is complete, so that large ones add
 /// delay. Each costs a system call, so that small ones cost time. HTTP/2 requires at least 16 KiB.
 const FRAME_BYTES_MAX: u32 = 64 << 10;
@@ -187,17 +189,20 @@ impl GrpcTarget {
         self
     }
 
-    /// Widens the windows for a server that may be distant, as far as `streams` of them fit into
-    /// `memory_bytes`, and into the connection's window.
+    /// The window of a stream from a server that may be distant: as wide as lets `streams` of them
+    /// fit into `memory_bytes`, and into the connection's window.
+    pub fn wide_window(memory_bytes: u64, streams: usize) -> u32 {
+        let share = memory_bytes.min(WINDOW_BYTES_MAX.into()) / streams.max(1) as u64;
+        (share as u32).clamp(STREAM_WINDOW_BYTES, WIDE_STREAM_WINDOW_BYTES)
+    }
+
+    /// Uses a window from [`Self::wide_window`].
     #[must_use]
-    pub fn with_wide_windows(mut self, memory_bytes: u64, streams: usize) -> Self {
-        let connection_window = u32::MAX >> 1;
-        let share = memory_bytes.min(connection_window.into()) / streams.max(1) as u64;
-        let window = (share as u32).clamp(STREAM_WINDOW_BYTES, WIDE_STREAM_WINDOW_BYTES);
+    pub fn with_window(mut self, window: u32) -> Self {
         self.endpoint = self
             .endpoint
             .initial_stream_window_size(window)
-            .initial_connection_window_size(connection_window);
+            .initial_connection_window_size(WINDOW_BYTES_MAX);
         self
     }
 
