@@ -17,7 +17,7 @@ use std::{
     process::{Command, Output},
 };
 
-const VERSIONS: [&str; 3] = ["7d8217f", "b26ff12a", "ae0ec03b"];
+const VERSIONS: [&str; 4] = ["7d8217f", "b26ff12a", "ae0ec03b", "dd0cacb7"];
 
 /// The data directory that a node of a released version left.
 struct ExampleStore {
@@ -134,6 +134,25 @@ fn a_store_of_an_earlier_version_opens_whole_with_any_shards() {
             let got = run(&["store", "--data", directory, "get", &digest]);
             assert_eq!(got.stdout, *bytes, "{name}: {digest}");
         }
+    }
+}
+
+#[test]
+fn a_store_with_several_disks_opens_whole() {
+    let place = tempfile::tempdir().unwrap();
+    let (store, http) = (place.path().join("store"), free_address());
+    unpack("dd0cacb7/disks.tar.gz", &store);
+    let disks = format!("{0}/b,{0}/c", store.display());
+    let settings =
+        [("STORE__DISKS", &*disks), ("HTTP__LISTEN", &http), ("EXECUTION__ENABLED", "false")];
+    // The second start reads the manifest that this version has written.
+    for _ in 0..2 {
+        let node = Node::start_with(&store.join("a"), &settings);
+        for number in 0..30 {
+            let expected = format!("new {number},").repeat(number * number * 20 + 1);
+            assert!(http_get(&http, &format!("/raw/{number}")) == expected, "entry {number}");
+        }
+        assert!(node.stop().success());
     }
 }
 
