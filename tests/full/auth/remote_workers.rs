@@ -98,6 +98,30 @@ async fn a_bad_result_is_never_served_and_the_action_runs_again() {
 }
 
 #[tokio::test]
+async fn an_action_that_a_worker_cannot_start_is_tried_on_each_other_one() {
+    let fixture = Fixture::new();
+    let (node, client, mut one) = start(&fixture, &[]).await;
+    let mut two = MockWorker::new(&node.address(), "two");
+    let lacks = |tool: &str| {
+        let (code, message) = (Code::FailedPrecondition as i32, format!("no {tool}"));
+        let status = Some(rpc::Status { code, message, details: Vec::new() });
+        ExecuteResponse { status, ..ExecuteResponse::default() }
+    };
+    let execution = submit(&client, &mac_job()).await;
+    one.take_action().await;
+    // The second worker is busy when the first one fails.
+    let _other = submit(&client, &mac_job().timeout(Duration::from_secs(77))).await;
+    two.take_action().await;
+    one.complete(lacks("Xcode")).await;
+    two.complete(response_with_output("built")).await;
+    two.take_action().await;
+    two.complete(lacks("SDK")).await;
+    let status = execution.finish().await.unwrap().status.unwrap();
+    assert_eq!(status.code, Code::FailedPrecondition as i32);
+    assert_eq!(status.message, "worker:two: no SDK; worker:one: no Xcode");
+}
+
+#[tokio::test]
 async fn the_action_of_a_restarted_or_silent_worker_runs_again() {
     let fixture = Fixture::new();
     let (node, client, mut worker) = start(&fixture, &[]).await;

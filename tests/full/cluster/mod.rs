@@ -24,3 +24,4 @@ mod remote_workers;
 mod rolling_update;
 mod secrets;
 mod shared_cache;
+mod unfit_executors;

@@ -23,9 +23,7 @@ pub(crate) fn end_of_refused_call(status: &Status, runs_here: bool) -> Forwarded
             ForwardedActionEnd::Finished(Box::new(ExecuteOutcome { error, ..Default::default() }))
         }
         // Another node may have the image, or a working registry.
-        _ if is_unoffered && !runs_here => {
-            ForwardedActionEnd::Unfit(ExecError::NoWorker(message()))
-        }
+        _ if is_unoffered && !runs_here => unfit_end(status.message()),
         _ if error_status::says_image_unavailable(&wire.details) => {
             ForwardedActionEnd::Unfit(ExecError::ImageUnavailable(message()))
         }
@@ -51,6 +49,8 @@ pub(crate) fn end_of_refused_call(status: &Status, runs_here: bool) -> Forwarded
 pub(crate) fn end_of_response(response: ExecuteResponse) -> ForwardedActionEnd {
     let status = response.status.unwrap_or_default();
     let message = status.message.clone();
+    let metadata = response.result.as_ref().and_then(|result| result.execution_metadata.as_ref());
+    let is_unstarted = metadata.is_some_and(|times| times.execution_start_timestamp.is_none());
     let error = match Code::from(status.code) {
         Code::Ok => None,
         Code::InvalidArgument => Some(ExecError::Invalid(message)),
@@ -60,6 +60,7 @@ pub(crate) fn end_of_response(response: ExecuteResponse) -> ForwardedActionEnd {
         }
         Code::FailedPrecondition => match missing_blobs(&status) {
             Some(missing) => Some(ExecError::MissingBlobs(missing)),
+            None if is_unstarted => return unfit_end(&message),
             None => Some(ExecError::InvalidOutput(message)),
         },
         code => {
@@ -81,6 +82,11 @@ pub(crate) fn end_of_response(response: ExecuteResponse) -> ForwardedActionEnd {
     let outcome =
         ExecuteOutcome { result: response.result, error, cached, note, ..Default::default() };
     ForwardedActionEnd::Finished(Box::new(outcome))
+}
+
+/// For a machine that lacks something which another one may have.
+pub(crate) fn unfit_end(why: &str) -> ForwardedActionEnd {
+    ForwardedActionEnd::Unfit(ExecError::NoWorker(error_status::shorten_message(why)))
 }
 
 /// The blobs that a status reports as missing; `None` where it reports something else.

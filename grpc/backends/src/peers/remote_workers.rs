@@ -12,7 +12,7 @@
 use crate::peers::{
     PeerConnection, PeerNetwork,
     forwarding::{MESSAGE_BYTES_MAX, cancelled_end, fetch_inputs},
-    forwarding_result::end_of_response,
+    forwarding_result::{end_of_response, unfit_end},
 };
 use exec::{ExecError, ExecuteOutcome, Executions, ForwardedAction, ForwardedActionEnd};
 use futures_util::stream::{self, BoxStream, StreamExt};
@@ -215,6 +215,10 @@ async fn finish(
         ForwardedActionEnd::Finished(outcome) => outcome,
         other => return other,
     };
+    // From Buildbarn, FAILED_PRECONDITION means that its runner could not start the command.
+    if let Some(ExecError::InvalidOutput(why)) = &outcome.error {
+        return unfit_end(why);
+    }
     if let Some(ExecError::MissingBlobs(missing)) = &outcome.error
         && fetch_inputs(action, missing.clone()).await
     {

@@ -24,7 +24,7 @@ impl Dispatcher {
         }
     }
 
-    /// Refuses a ticket if none of the nodes that take it could get its image.
+    /// Refuses a ticket if all nodes that take it have turned out to be unfit.
     pub(super) fn refuse_if_unfit(&mut self, key: TicketKey) {
         let Some(ticket) = self.waiting(key) else { return };
         let class = &self.classes.all[&ticket.class];
@@ -32,7 +32,7 @@ impl Dispatcher {
             ticket.unfit_at.iter().filter(|node| class.is_taken_by(**node, &self.executors));
         let unfit: Vec<_> = unfit.copied().collect();
         if !unfit.is_empty() && unfit.len() >= class.active_nodes(&self.executors) as usize {
-            let message = format!("the image can't be fetched on {}", self.list_names(unfit));
+            let message = format!("the action can't be prepared on {}", self.list_names(unfit));
             self.refuse(key, Reason::Unfit, message);
         }
     }

@@ -234,7 +234,7 @@ impl Scheduler {
             other => other,
         };
         let (reason, out_of_memory_bytes) = match failure {
-            Failure::Declined | Failure::Unreachable | Failure::Unfit if !is_forwarded => return,
+            Failure::Declined | Failure::Unreachable if !is_forwarded => return,
             Failure::Declined => {
                 self.counters.declined += 1;
                 (Reason::Declined, None)
@@ -257,7 +257,7 @@ impl Scheduler {
                 (Reason::Failed, None)
             }
         };
-        let node_failed = failure == Failure::Worker;
+        let node_failed = matches!(failure, Failure::Worker | Failure::Unfit);
         let ended = RunEnded { run: attempt.0, usage: None, out_of_memory_bytes, node_failed };
         if let Some((run_id, node)) = self.release(ended, reason) {
             self.retry(run_id, node, failure);

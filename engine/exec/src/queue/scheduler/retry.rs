@@ -25,7 +25,7 @@ pub(crate) const MEMORY_GROWTH: u64 = 2;
 pub(crate) const MEMORY_RETRIES_MAX: u32 = 8;
 /// Attempts that may end because their peers shut down.
 pub(crate) const STOPS_MAX: u32 = 32;
-/// Peers that may be asked in vain to fetch a run's image.
+/// Machines that may be unfit for a run.
 const UNFIT_NODES_MAX: usize = 16;
 /// How long a pending run waits for its peer, by the number of peers that it has left before.
 const PATIENCE: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(600));
@@ -42,7 +42,7 @@ pub(crate) enum Failure {
     /// The queue has moved, or its owner can't be reached. The remote worker probably still runs
     /// the action. This does not count against the run.
     Orphaned,
-    /// The peer could not get the action's image. The run does not go there again.
+    /// The machine lacks an image, a secret or a tool. The run does not go there again.
     Unfit,
     /// The store of this node was full. A peer can help if the outputs need not come back here.
     StoreFull { shares_cache: bool },

@@ -31,6 +31,9 @@ impl SchedulerLoop {
                 let shares_cache = blobs.is_some_and(|blobs| blobs.other_nodes().is_some());
                 Some(Failure::StoreFull { shares_cache })
             }
+            ExecError::NoWorker(_) => {
+                self.scheduler.has_executing_peers().then_some(Failure::Unfit)
+            }
             &ExecError::OutOfMemory { peak_bytes, .. } => Some(Failure::OutOfMemory { peak_bytes }),
             _ => None,
         }
@@ -78,8 +81,7 @@ impl SchedulerLoop {
         ExecError::WorkerFailed(format!("the action was requeued too many times{last}"))
     }
 
-    /// Handles a peer that could not get an action's image. If no other node can, the client gets
-    /// this error.
+    /// Handles a peer or a remote worker that could not start an action.
     pub(super) fn end_unfit_attempt(&mut self, attempt: AttemptId, mut error: ExecError) {
         let peer = self.attempts.remove(&attempt).and_then(|running| running.attempt.peer.clone());
         if let (ExecError::NoWorker(why) | ExecError::ImageUnavailable(why), Some(peer)) =
@@ -90,12 +92,22 @@ impl SchedulerLoop {
             }
             *why = format!("{peer}: {why}");
         }
-        for operation in self.scheduler.operations_of(attempt) {
-            self.operations
-                .entry(operation)
-                .and_modify(|one| one.unfit_error = Some(error.clone()));
-        }
+        self.note_unfit(attempt, &error);
         let outcome = Arc::new(ExecuteOutcome { error: Some(error), ..ExecuteOutcome::default() });
         self.apply_event(Event::Failed { attempt, failure: Failure::Unfit }, Some(outcome));
+    }
+
+    /// Adds a machine's reason to the error that the client gets if no machine can run its action.
+    pub(super) fn note_unfit(&mut self, attempt: AttemptId, error: &ExecError) {
+        for operation in self.scheduler.operations_of(attempt) {
+            let Some(operation) = self.operations.get_mut(&operation) else { continue };
+            let mut error = error.clone();
+            if let ExecError::NoWorker(why) | ExecError::ImageUnavailable(why) = &mut error
+                && let Some(earlier) = &operation.unfit_error
+            {
+                *why = format!("{why}; {earlier}");
+            }
+            operation.unfit_error = Some(error);
+        }
     }
 }

@@ -333,8 +333,10 @@ impl SchedulerLoop {
     pub(crate) fn end_attempt(&mut self, attempt: AttemptId, outcome: ExecuteOutcome) {
         self.channels.followers.wake();
         let failure = self.failure_of(attempt, &outcome);
-        if let (Some(Failure::Worker), Some(error)) = (failure, &outcome.error) {
-            self.note_failure(attempt, &error.to_string());
+        match (failure, &outcome.error) {
+            (Some(Failure::Worker), Some(error)) => self.note_failure(attempt, &error.to_string()),
+            (Some(Failure::Unfit), Some(error)) => self.note_unfit(attempt, error),
+            _ => {}
         }
         let running = self.attempts.remove(&attempt);
         let outcome = Arc::new(outcome);
