@@ -57,7 +57,7 @@ pub use store::{
     blob::{BlobError, FillProgress, HashedFile, LinkSource, Result, source::UploadChunk},
     disks::{
         ClaimedDisks, DISK_PATH_BYTES_MAX, DISKS_MAX, DiskCheck, DiskHost, DiskList, DiskLock,
-        DiskState, DiskStatus, Disks, OpenDisk, RecoveredDisks,
+        DiskState, DiskStatus, Disks, OpenDisk, RecoveredDisks, best_disks,
     },
     retention::Retention,
     shard::{

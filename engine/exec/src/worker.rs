@@ -25,7 +25,7 @@ use crate::{
     },
     stages::Timestamps,
 };
-use cache::action_cache::TreeLimits;
+use cache::{BlobError, action_cache::TreeLimits};
 use futures_lite::future::block_on;
 use proto::reapi::ActionResult;
 use std::{sync::Arc, time::Duration};
@@ -73,6 +73,17 @@ impl Worker {
         }
     }
 
+    fn choose_disk(&mut self) -> Result<Arc<WorkerContext>, ExecError> {
+        self.leave_replaced_disks();
+        let chosen = self.contexts.for_slot(self.slot.number)?;
+        if let Some(earlier) = self.context.replace(chosen.clone())
+            && !Arc::ptr_eq(&earlier, &chosen)
+        {
+            earlier.leave_disks(&mut self.slot);
+        }
+        Ok(chosen)
+    }
+
     /// Waits for a job, and prepares for it meanwhile. `None` once there will be no more.
     fn next_job(&mut self, jobs: &JobReceiver<WorkerJob>) -> Option<WorkerJob> {
         // Nothing is prepared before the first action, nor after one that needed nothing of it.
@@ -109,11 +120,7 @@ impl Worker {
             return report_end(outcome);
         }
         let span = job.attempt.enter_span();
-        self.leave_replaced_disks();
-        let context =
-            self.context.clone().map_or_else(|| self.contexts.for_slot(self.slot.number), Ok);
-        self.context = context.as_ref().ok().cloned();
-        let mut outcome = match context {
+        let mut outcome = match self.choose_disk() {
             Ok(context) => self.run_action(&context, job, &report),
             Err(error) => ExecuteOutcome { error: Some(error), ..ExecuteOutcome::default() },
         };
@@ -180,7 +187,7 @@ impl Worker {
         }
     }
 
-    /// Replaces the end of an action during which a disk has failed.
+    /// Replaces the end of an action during which a disk has failed or has become full.
     fn check_disks(
         &self,
         context: &WorkerContext,
@@ -197,6 +204,17 @@ impl Worker {
             return Err(ExecError::WorkerFailed(format!(
                 "a disk failed while the action ran: {error}"
             )));
+        }
+        let may_lack_room = match &ended {
+            Ok(()) => exit_code != 0,
+            Err(error) => matches!(error, ExecError::Disk(_) | ExecError::Store(BlobError::Full)),
+        };
+        if may_lack_room
+            && context.disk().is_full_now()
+            && self.contexts.for_slot(self.slot.number).is_ok_and(|next| !next.disk().is_full())
+        {
+            let path = context.disk().layout().root().display();
+            return Err(ExecError::WorkerFailed(format!("the disk {path} is full")));
         }
         ended
     }

@@ -19,7 +19,7 @@ use crate::{
     retention::Retention,
     shard::{SpaceAllowance, SpaceUsage, StoreContext},
 };
-use base::env::{Env, device::Device};
+use base::env::{Env, device::Device, file_system::FreeSpace};
 use std::{io, sync::atomic::Ordering, thread, time::Duration};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -47,6 +47,9 @@ const LEVELS_BYTES_MAX: u64 = 1 << 40;
 const RETENTION_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Files that others can still create on the file system.
 const FREE_FILES_MIN: u64 = 1024;
+/// With less than either, a file system is full, whatever `store.free_bytes_min` is.
+const FULL_BELOW_BYTES: u64 = 64 << 10;
+const FULL_BELOW_FILES: u64 = FREE_FILES_MIN / 4;
 
 /// Watches the space of one disk.
 #[derive(Debug)]
@@ -81,6 +84,19 @@ struct SpaceTargets {
     bytes: u64,
     files: u64,
     nearly_full: bool,
+}
+
+/// Also notes the result in `usage`.
+pub(crate) fn measure_free_space(
+    usage: &SpaceUsage,
+    context: &StoreContext,
+) -> io::Result<FreeSpace> {
+    let free = context.files.free_space(context.layout.root())?;
+    let is_full = free.bytes < context.live_settings.free_bytes_min().max(FULL_BELOW_BYTES)
+        || free.files.is_some_and(|files| files < FULL_BELOW_FILES);
+    usage.disk.free_bytes.store(free.bytes, Ordering::Relaxed);
+    usage.disk.is_full.store(is_full, Ordering::Relaxed);
+    Ok(free)
 }
 
 impl DiskSpaceMonitor {
@@ -155,8 +171,7 @@ impl DiskSpaceMonitor {
     /// # Errors
     /// As statvfs(3). The allowances stay as they are then.
     pub(crate) fn update_allowances(&mut self) -> io::Result<()> {
-        let free = self.context.files.free_space(self.context.layout.root())?;
-        self.usage.disk.free_bytes.store(free.bytes, Ordering::Relaxed);
+        let free = measure_free_space(&self.usage, &self.context)?;
         let shards: Vec<_> =
             (0..self.usage.shards()).map(|shard| self.usage.shard_bytes_and_files(shard)).collect();
         let sample = DiskSpaceSample {

@@ -1,6 +1,6 @@
 //! A node with several disks on loop devices, which fail, hang, are drained and are replaced.
 
-use crate::restart::{blob, output_of, put_result};
+use crate::restart::{blob, output_of, put_result, try_put_result};
 use bytes::Bytes;
 use proto::reapi::Digest;
 use ringforge_tests::{
@@ -302,6 +302,62 @@ async fn writes_wait_while_all_disks_pause() {
     .await;
     machine.disks.iter().for_each(|disk| disk.set_frozen(false));
     assert_eq!(count_missing(&client, &writes.await.unwrap()).await, 0);
+}
+
+#[tokio::test]
+async fn results_outlast_a_pause_of_most_disks() {
+    require_root!();
+    let machine = Machine::new(3);
+    let (_node, client) = machine.start(&machine.all_paths());
+    put_results(&client, "new").await;
+    machine.disks.iter().for_each(|disk| disk.set_frozen(true));
+    machine.wait_for_states(&["serving", "stalled", "stalled", "stalled"]).await;
+    machine.disks.iter().for_each(|disk| disk.set_frozen(false));
+    machine.wait_for_states(&["serving"; 4]).await;
+    assert_eq!(count_hits(&client, "new").await, RESULTS);
+}
+
+#[tokio::test]
+async fn a_snapshot_of_a_disk_brings_back_no_replaced_result() {
+    require_root!();
+    let machine = Machine::new(2);
+    let (disk, snapshot) = (machine.disks[0].path(), machine.directory.path().join("snapshot"));
+    let copy = |script: &str| {
+        let status = Command::new("sh").args(["-ec", script, &disk]).arg(&snapshot).status();
+        assert!(status.unwrap().success());
+    };
+    for (output, script) in [("old", "cp -a $0 $1"), ("new", "rm -r $0/*; cp -a $1/. $0")] {
+        let (node, client) = machine.start(&machine.all_paths());
+        put_results(&client, output).await;
+        assert!(node.stop().success());
+        copy(script);
+    }
+    for _ in 0..2 {
+        let (_node, client) = machine.start(&machine.all_paths());
+        assert!((50..=85).contains(&count_hits(&client, "new").await));
+    }
+}
+
+#[tokio::test]
+async fn results_and_actions_avoid_a_full_disk_and_actions_one_with_noexec() {
+    require_root!();
+    let machine = Machine::new(2);
+    let paths = machine.all_paths();
+    assert!(
+        Command::new("mount").args(["-o", "remount,noexec", &paths[0]]).status().unwrap().success()
+    );
+    let (_node, client) = machine.start(&paths);
+    let filler = machine.disks[1].directory.join("filler");
+    assert!(!Command::new("fallocate").args(["-l", "1G"]).arg(filler).status().unwrap().success());
+    let script = "cp /bin/true . && ./true && head -c 3000000 /dev/zero >large && sleep 0.5";
+    let run = async |_| client.expect_success(&Job::shell(script)).await;
+    futures_util::future::join_all((0..8).map(run)).await;
+    let output = client.put([Bytes::from("new")]).await.remove(0);
+    for number in 0..RESULTS {
+        let is_stored = async || try_put_result(&client, &action(number), &output).await.is_ok();
+        eventually("the result has a home with room", is_stored).await;
+    }
+    assert_eq!(count_hits(&client, "new").await, RESULTS);
 }
 
 #[tokio::test]

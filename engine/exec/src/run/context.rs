@@ -143,6 +143,8 @@ pub(crate) struct WorkerContext {
     pub(crate) disks: Arc<DiskSet>,
     /// The position of its own disk among those.
     pub(crate) disk_index: usize,
+    /// Whether that disk is mounted with `noexec`.
+    pub(crate) is_noexec: bool,
     /// Holds the execution roots.
     pub(crate) roots_dir: PathBuf,
     /// Whether execution roots and output files can be used again there.

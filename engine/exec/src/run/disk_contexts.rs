@@ -1,4 +1,4 @@
-//! Spreads the workers over the disks in service. Each disk has its own execution roots, so that
+//! Spreads the workers over the suitable disks. Each disk has its own execution roots, so that
 //! outputs can be linked into the store, and its own input cache, so that an action sees one file
 //! system. All contexts are built anew when the disks change.
 
@@ -17,10 +17,12 @@ use crate::{
         reused_inodes::can_reuse_inodes,
     },
 };
-use cache::{DiskCheck, Disks, OpenDisk};
+use cache::{DiskCheck, Disks, OpenDisk, best_disks};
 use parking_lot::Mutex;
+use rustix::fs::{StatVfsMountFlags, statvfs};
 use std::{
     io,
+    path::Path,
     sync::{Arc, OnceLock},
     thread::{self, JoinHandle},
     time::Duration,
@@ -63,6 +65,12 @@ impl DiskSet {
         let others =
             self.disks.iter().enumerate().filter(|(at, _)| *at != own_disk || has_action_failed);
         others.into_iter().try_for_each(|(_, disk)| disk.check(check))
+    }
+}
+
+impl WorkerContext {
+    pub(crate) fn disk(&self) -> &OpenDisk {
+        &self.disks.disks[self.disk_index]
     }
 }
 
@@ -113,25 +121,25 @@ impl DiskContexts {
         }
     }
 
-    /// The context of a worker.
+    /// The context for a worker's next action. It stays the same while the disks are healthy.
     ///
     /// # Errors
     /// `WorkerFailed` if no disk is in service, or one can't be prepared.
     pub(crate) fn for_slot(&self, slot: usize) -> Result<Arc<WorkerContext>, ExecError> {
         let (number, generation) = self.current();
         match generation.get_or_init(|| self.build(number).map_err(|error| error.to_string())) {
-            Ok(contexts) => Ok(contexts[slot % contexts.len()].clone()),
+            Ok(contexts) => {
+                let best = best_disks(contexts, |it| (it.is_noexec, it.disk().drawbacks()));
+                let usual = best.iter().find(|it| it.disk_index == slot % contexts.len());
+                Ok(Arc::clone(usual.unwrap_or(&best[slot / contexts.len() % best.len()])))
+            }
             Err(problem) => Err(ExecError::WorkerFailed(problem.clone())),
         }
     }
 
     fn build(&self, generation: u64) -> Result<Vec<Arc<WorkerContext>>, ExecError> {
         let (node, list, mut threads) = (&self.node, self.disks.current(), Vec::new());
-        let mut disks: Vec<_> =
-            list.open_disks().filter(|disk| !disk.is_draining()).cloned().collect();
-        if disks.is_empty() {
-            disks.extend(list.open_disks().cloned());
-        }
+        let disks = best_disks(list.open_disks().cloned(), |disk| disk.is_draining());
         if disks.is_empty() {
             return Err(io::Error::other("no disk is in service").into());
         }
@@ -158,6 +166,7 @@ impl DiskContexts {
                 node: node.clone(),
                 disks: set.clone(),
                 disk_index,
+                is_noexec: is_noexec(&roots_dir),
                 can_reuse_inodes: can_reuse_inodes(&roots_dir),
                 input_cache: self.open_input_cache(disk, &trash, &cache_disks)?,
                 trash,
@@ -190,6 +199,15 @@ impl DiskContexts {
         let open = || InputCache::open(self.input_cache.clone(), context);
         (sharing != InputSharing::Off).then(open).transpose()
     }
+}
+
+fn is_noexec(directory: &Path) -> bool {
+    let is_set = statvfs(directory).is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::NOEXEC));
+    if is_set {
+        let directory = directory.display();
+        tracing::warn!(%directory, "actions avoid this disk, because it is mounted with noexec");
+    }
+    is_set
 }
 
 /// Drops files of a disk that may hang.

@@ -103,6 +103,7 @@ mod tests {
         let ids: Vec<_> =
             (0..2 * DISKS_MAX).map(|at| manifest.admit(None, &path(at), u64::MAX)).collect();
         manifest.homes.fill(Some((ids[0], u32::MAX - 1)));
+        manifest.disks.iter_mut().for_each(|entry| entry.generation_min = u64::MAX);
         let label = DiskLabel { id: ids[0], manifest: Some(manifest) };
         assert_eq!(DiskLabel::read(&files, &layout).unwrap(), None);
         for (damaged, is_read) in

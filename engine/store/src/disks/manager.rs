@@ -5,12 +5,10 @@
 
 use crate::{
     disks::{
-        DISKS_MAX, DiskHost, DiskList, DiskState,
+        DISKS_MAX, DiskHost, DiskList, DiskState, OpenDisk, best_disks,
         homes::HomeMove,
-        label::DiskLabel,
         manifest::{Manifest, new_id},
         open_disk::RecoveredDisk,
-        probe::is_disk_error,
         supervisor::{DiskSlot, Member, SlotState},
     },
     shard::{DiskSetting, RecoveredShard, StoreContext, index::blob_index::INDEX_PARTS},
@@ -19,10 +17,7 @@ use crate::{
         results::{ResultHome, ResultRoute, ResultWrites},
     },
 };
-use base::{
-    cpu_placement::CoreCpus,
-    env::{Env, clock::unix_millis},
-};
+use base::{cpu_placement::CoreCpus, env::Env};
 use futures_lite::future::or;
 use futures_util::{
     future::{join_all, join3},
@@ -41,6 +36,8 @@ use tokio::sync::{Notify, oneshot};
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a move of results has failed.
 const MOVE_PAUSE: Duration = Duration::from_secs(30);
+/// How long a disk that was full gets no results, so that they do not move back and forth.
+const FULL_PAUSE: Duration = Duration::from_secs(60);
 /// Disks that are being drained count too.
 const SLOTS_MAX: usize = 2 * DISKS_MAX;
 
@@ -51,10 +48,10 @@ pub(super) struct Membership {
     pub(super) is_written: bool,
     /// The IDs of disks that no commit has listed yet.
     pub(super) new_disks: Vec<u64>,
-    committed: Option<Manifest>,
+    pub(super) committed: Option<Manifest>,
     /// For each part, whether its home is committed.
-    is_settled: Vec<bool>,
-    has_commit_failed: bool,
+    pub(super) is_settled: Vec<bool>,
+    pub(super) has_commit_failed: bool,
 }
 
 impl Default for Membership {
@@ -80,7 +77,7 @@ impl Membership {
         }
     }
 
-    fn needs_manifest(&self) -> bool {
+    pub(super) fn needs_manifest(&self) -> bool {
         self.is_written || self.manifest.disks.len() > 1
     }
 }
@@ -105,11 +102,12 @@ pub(super) struct RunningManager {
     pub(super) stall_timeout: Duration,
     /// Notified when there may be work for [`Self::reconcile`].
     pub(super) changes: Notify,
-    membership: RefCell<Membership>,
+    pub(super) membership: RefCell<Membership>,
     slots: RefCell<Vec<Rc<DiskSlot>>>,
     cores: Vec<CoreLink>,
     sent_routes: RefCell<Arc<[ResultRoute]>>,
     next_move_at: Cell<Duration>,
+    pub(super) next_renewal_at: Cell<Duration>,
 }
 
 impl DiskManager {
@@ -177,6 +175,7 @@ impl DiskManager {
             cores,
             sent_routes: RefCell::default(),
             next_move_at: Cell::default(),
+            next_renewal_at: Cell::default(),
         };
         let (added, to_supervise) = async_channel::bounded(SLOTS_MAX);
         let supervisors = stream::iter(slots).chain(to_supervise);
@@ -188,11 +187,11 @@ impl DiskManager {
 }
 
 impl RunningManager {
-    fn members(&self) -> Vec<Member> {
+    pub(super) fn members(&self) -> Vec<Member> {
         self.slots.borrow().iter().filter_map(|slot| slot.member()).collect()
     }
 
-    fn slot_of(&self, member: &Member) -> Option<Rc<DiskSlot>> {
+    pub(super) fn slot_of(&self, member: &Member) -> Option<Rc<DiskSlot>> {
         self.slots.borrow().iter().find(|slot| slot.number == member.disk.number).cloned()
     }
 
@@ -205,10 +204,11 @@ impl RunningManager {
         slot.number == 0 && !self.membership.borrow().is_written
     }
 
-    pub(super) fn can_spare_a_disk(&self) -> bool {
-        let membership = self.membership.borrow();
-        membership.is_written
-            && membership.manifest.is_quorum(self.members().len().saturating_sub(1))
+    /// Whether enough of the other disks respond. If all pause together, none is to blame.
+    pub(super) fn can_spare(&self, disk: &OpenDisk) -> bool {
+        let (membership, mut others) = (self.membership.borrow(), self.members());
+        others.retain(|it| it.disk.number != disk.number && !it.disk.device.is_slow());
+        membership.is_written && membership.manifest.is_quorum(others.len())
     }
 
     pub(super) fn publish(&self) {
@@ -289,6 +289,7 @@ impl RunningManager {
             self.admit_recovered().await;
             self.assign_homes();
             let is_committed = self.commit_changes().await;
+            self.renew_labels().await;
             self.send_routes(None).await;
             self.publish();
             if is_committed && (self.remove_drained().await || self.move_results().await) {
@@ -356,9 +357,15 @@ impl RunningManager {
 
     /// The IDs of the disks that should have results.
     fn home_candidates(&self) -> Vec<u64> {
-        let members = self.members();
-        let all_drain = members.iter().all(|member| member.disk.is_draining());
-        members.iter().filter(|it| all_drain || !it.disk.is_draining()).map(|it| it.id).collect()
+        let (now, slots) = (self.env.clock.now(), self.slots.borrow());
+        let members = slots.iter().filter_map(|slot| Some((slot, slot.member()?)));
+        let best = best_disks(members, |(slot, member)| {
+            if member.disk.is_full() {
+                slot.full_until.set(now + FULL_PAUSE);
+            }
+            (member.disk.is_draining(), now < slot.full_until.get())
+        });
+        best.iter().map(|(_, member)| member.id).collect()
     }
 
     fn assign_homes(&self) {
@@ -372,82 +379,6 @@ impl RunningManager {
             .assign_homes(&candidates, next_segment)
             .into_iter()
             .for_each(|part| is_settled[part] = false);
-    }
-
-    /// Returns whether the manifest is committed as it was when this was called.
-    async fn commit_changes(&self) -> bool {
-        let (needs_commit, mut manifest) = {
-            let membership = self.membership.borrow();
-            let is_changed = membership.committed.as_ref() != Some(&membership.manifest);
-            (membership.needs_manifest() && is_changed, membership.manifest.clone())
-        };
-        if needs_commit {
-            manifest.generation =
-                (manifest.generation + 1).max(unix_millis(self.env.clock.wall_time()));
-            self.membership.borrow_mut().manifest.generation = manifest.generation;
-        }
-        let is_committed = !needs_commit || self.write_manifest(&manifest).await;
-        let membership = &mut *self.membership.borrow_mut();
-        if std::mem::replace(&mut membership.has_commit_failed, !is_committed) == is_committed {
-            match is_committed {
-                true => tracing::info!("enough of the store's disks work again"),
-                false => {
-                    tracing::error!("too few of the store's disks work; this node is not ready")
-                }
-            }
-        }
-        if is_committed {
-            membership.is_settled.fill(true);
-            membership.new_disks.retain(|id| manifest.entry(*id).is_none());
-            membership.committed = Some(manifest);
-        }
-        is_committed
-    }
-
-    /// Labels the new disks, and then writes the manifest to the known disks and to the new ones.
-    /// In this order, a start after a crash recognizes every disk that any manifest lists.
-    async fn write_manifest(&self, manifest: &Manifest) -> bool {
-        let new_ids = self.membership.borrow().new_disks.clone();
-        let (new, known): (Vec<_>, Vec<_>) =
-            self.members().into_iter().partition(|it| new_ids.contains(&it.id));
-        let needs_known = manifest.disks.iter().any(|entry| !new_ids.contains(&entry.id));
-        if !manifest.has_quorum() || needs_known && known.is_empty() {
-            return false;
-        }
-        for member in &new {
-            self.write_label(member, None).await;
-        }
-        {
-            let membership = &mut *self.membership.borrow_mut();
-            membership.is_written = true;
-            membership.manifest.clear_absent_homes();
-        }
-        let mut written = 0;
-        for member in &known {
-            written += usize::from(self.write_label(member, Some(manifest.clone())).await);
-        }
-        if needs_known && written == 0 {
-            return false;
-        }
-        for member in &new {
-            written += usize::from(self.write_label(member, Some(manifest.clone())).await);
-        }
-        manifest.is_quorum(written)
-    }
-
-    async fn write_label(&self, member: &Member, manifest: Option<Manifest>) -> bool {
-        let (label, layout) = (DiskLabel { id: member.id, manifest }, member.disk.layout().clone());
-        let write = self.env.disk.run_on(member.disk.files().clone(), move |files| {
-            label.write(files, &layout)?;
-            if label.manifest.is_some() { layout.mark_shared(files) } else { Ok(()) }
-        });
-        let written = write.await;
-        if let (Err(error), Some(slot)) = (&written, self.slot_of(member))
-            && is_disk_error(error)
-        {
-            self.fail(&slot, member, error);
-        }
-        written.is_ok()
     }
 
     /// Moves some parts of the results, if that is due. Returns whether it has.

@@ -32,6 +32,9 @@ pub(super) struct ManifestEntry {
     pub(super) path: PathBuf,
     pub(super) capacity: u64,
     pub(super) is_present: bool,
+    /// A generation that the disk has stored. With an earlier one, it is an older copy.
+    #[serde(default)]
+    pub(super) generation_min: u64,
 }
 
 pub(super) fn new_id() -> u64 {
@@ -84,7 +87,13 @@ impl Manifest {
         let known = self.disks.iter().position(|entry| Some(entry.id) == id && !entry.is_present);
         let at_path = self.disks.iter().position(|entry| entry.path == path && !entry.is_present);
         let id = known.map_or_else(new_id, |at| self.disks[at].id);
-        let entry = ManifestEntry { id, path: path.to_owned(), capacity, is_present: true };
+        let entry = ManifestEntry {
+            id,
+            path: path.to_owned(),
+            capacity,
+            is_present: true,
+            generation_min: 0,
+        };
         match (known, at_path) {
             // If the disk has moved, the absent one takes its former path.
             (Some(known), Some(at_path)) => {

@@ -4,11 +4,12 @@
 //! 2. One task for each disk probes it, retires it when it fails, and opens it again
 //!    (`supervisor.rs`).
 //! 3. The manager adds and removes disks, assigns the homes of action results, commits the
-//!    manifest and tells the cores (`manager.rs`, `homes.rs`).
+//!    manifest and tells the cores (`manager.rs`, `homes.rs`, `commit.rs`).
 //!
 //! Blobs need no coordination: any copy of one is right. Action results can be replaced and
 //! deleted, so only the manifest's newest version says which of their records are valid.
 
+mod commit;
 mod homes;
 mod host;
 mod label;
@@ -150,7 +151,7 @@ impl Disks {
     /// No disk is in service.
     pub fn for_temporary_file(&self) -> Result<Arc<OpenDisk>> {
         let list = self.current();
-        let preferred = list.open_disks().filter(|disk| disk.is_preferred());
+        let preferred = best_disks(list.open_disks(), |disk| disk.drawbacks()).into_iter();
         let total: u128 = preferred.clone().map(|disk| u128::from(disk.weight())).sum();
         let fraction = self.next_choice.fetch_add(GOLDEN_STEP, Ordering::Relaxed) >> 32;
         let mut point = (total * u128::from(fraction)) >> 32;
@@ -159,6 +160,16 @@ impl Disks {
         });
         rest.next().or_else(|| list.open_disks().next()).cloned().ok_or_else(no_disk_error)
     }
+}
+
+/// The candidates that have the least against them, in their order.
+pub fn best_disks<T, D: Ord + Copy>(
+    candidates: impl IntoIterator<Item = T>,
+    drawbacks: impl Fn(&T) -> D,
+) -> Vec<T> {
+    let rated: Vec<(D, T)> = candidates.into_iter().map(|it| (drawbacks(&it), it)).collect();
+    let least = rated.iter().map(|(drawbacks, _)| *drawbacks).min();
+    rated.into_iter().filter(|(drawbacks, _)| Some(*drawbacks) == least).map(|it| it.1).collect()
 }
 
 /// The error of a write for which no disk is in service.

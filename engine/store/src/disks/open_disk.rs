@@ -1,7 +1,7 @@
 //! Takes one disk into service: locks it, and then recovers its shards. Both may block.
 
 use crate::{
-    disk_space_monitor::DiskSpaceMonitor,
+    disk_space_monitor::{DiskSpaceMonitor, measure_free_space},
     disks::{
         DiskHost, DiskLock,
         label::DiskLabel,
@@ -106,6 +106,24 @@ impl OpenDisk {
     #[must_use]
     pub fn is_preferred(&self) -> bool {
         !self.device.is_slow() && !self.is_draining()
+    }
+
+    /// Whether its file system was short of bytes or inodes when it was last measured.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.usage.disk.is_full.load(Ordering::Relaxed)
+    }
+
+    /// Measures the file system now. May block.
+    #[must_use]
+    pub fn is_full_now(&self) -> bool {
+        measure_free_space(&self.usage, &self.context).is_ok() && self.is_full()
+    }
+
+    /// The reasons against new files on it, the most serious first.
+    #[must_use]
+    pub fn drawbacks(&self) -> [bool; 3] {
+        [self.device.is_slow(), self.is_draining(), self.is_full()]
     }
 
     /// Finds a failure before the next probe does. May block.

@@ -189,7 +189,11 @@ impl ClaimedDisks {
                 }
             }
         }
-        let is_here = |id: u64| self.claims.iter().any(|claim| claim.0 == id);
+        let behind = self.find_older_copies(&before);
+        manifest.homes.iter_mut().for_each(|home| _ = home.take_if(|it| behind.contains(&it.0)));
+        // An older copy may have forgotten a commit, like a disk that is absent.
+        let is_here =
+            |id: u64| self.claims.iter().any(|claim| claim.0 == id) && !behind.contains(&id);
         let absent = before.disks.iter().filter(|entry| !is_here(entry.id));
         let (has_lost, absent) = (absent.clone().any(|entry| entry.is_present), absent.count());
         // An unknown disk may have a newer manifest, if an absent one had it first.
@@ -208,6 +212,21 @@ impl ClaimedDisks {
         let ids = self.claims.iter().map(|claim| claim.0);
         self.membership.new_disks = ids.filter(|id| before.entry(*id).is_none()).collect();
         (self.membership.manifest, self.membership.is_written) = (manifest, true);
+    }
+
+    /// The IDs of the disks that were restored from a snapshot.
+    fn find_older_copies(&self, manifest: &Manifest) -> Vec<u64> {
+        let mut behind = Vec::new();
+        for (id, claim) in &self.claims {
+            let own = claim.label.as_ref().and_then(|label| label.manifest.as_ref());
+            let generation = own.map_or(0, |own| own.generation);
+            if manifest.entry(*id).is_some_and(|entry| generation < entry.generation_min) {
+                let directory = claim.context.layout.root().display();
+                tracing::error!(%directory, "dropping a disk's results: it is an older copy");
+                behind.push(*id);
+            }
+        }
+        behind
     }
 
     /// The first disk that works. The node keeps its other files there.

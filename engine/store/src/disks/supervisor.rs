@@ -55,6 +55,8 @@ pub(super) struct DiskSlot {
     pub(super) state: RefCell<SlotState>,
     /// Set from the admission of the disk until the supervisor has seen it leave.
     pub(super) claim: RefCell<Option<(Member, ClaimedDisk)>>,
+    /// Until then the disk is avoided as a home of results.
+    pub(super) full_until: Cell<Duration>,
     is_stalled: Cell<bool>,
     errors: Arc<AtomicU64>,
     /// That of the last attempt to open the disk.
@@ -88,6 +90,7 @@ impl DiskSlot {
             problem: RefCell::default(),
             state: SlotState::Closed.into(),
             claim: RefCell::default(),
+            full_until: Cell::default(),
             is_stalled: false.into(),
             errors: Arc::default(),
             device: RefCell::default(),
@@ -244,19 +247,23 @@ impl RunningManager {
     /// Returns when a running probe is overdue and the store can do without the disk.
     async fn time_probe(&self, slot: &DiskSlot, disk: &OpenDisk) -> io::Error {
         let (mut waited, timeout) = (Duration::ZERO, self.stall_timeout);
+        // After a pause of all disks, this one gets time to follow the first that responds.
+        let mut waited_alone = Duration::ZERO;
         loop {
             self.env.timers.sleep(PROBE_STEP).await;
             waited += PROBE_STEP;
             if waited >= SLOW_AFTER {
                 disk.device.set_slow(true);
             }
+            let can_spare = self.can_spare(disk);
+            waited_alone += PROBE_STEP * u32::from(can_spare);
             if timeout.is_zero() || waited < timeout {
                 continue;
             }
-            if self.can_spare_a_disk() {
+            if can_spare && waited_alone >= timeout {
                 return io::Error::other("it does not respond (server.stall_timeout)");
             }
-            if !slot.is_stalled.replace(true) {
+            if !can_spare && !slot.is_stalled.replace(true) {
                 tracing::error!(
                     directory = %slot.path.display(),
                     ?timeout,

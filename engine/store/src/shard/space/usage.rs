@@ -27,6 +27,8 @@ pub(crate) struct DiskSpace {
     pub(crate) capacity: AtomicU64,
     /// Of the file system; written by the disk space monitor.
     pub(crate) free_bytes: AtomicU64,
+    /// Whether the file system is short of bytes or inodes; written with `free_bytes`.
+    pub(crate) is_full: AtomicBool,
     pub(crate) hint_bytes: AtomicU64,
 }
 
