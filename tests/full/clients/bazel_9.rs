@@ -95,11 +95,13 @@ fn write_workspace_for_tests(fixture: &Fixture) {
 
 /// Every flag with an underscore that a sentence or table names for Bazel is one of Bazel's.
 fn assert_flags_in_docs_exist(fixture: &Fixture) {
-    // The docs name the versions that have the first three. The last is a flag of workers.
-    const EXCEPTIONS: [&str; 4] = [
+    // The docs name the versions that have the first three, and the help hides the fourth. The last
+    // is a flag of workers.
+    const EXCEPTIONS: [&str; 5] = [
         "--experimental_remote_cache_chunking",
         "--experimental_remote_cache_compression",
         "--experimental_remote_grpc_log",
+        "--noexperimental_throttle_remote_action_building",
         "--persistent_worker",
     ];
     let help = fixture.run(BAZEL, "bazel help completion");
