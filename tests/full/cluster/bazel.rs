@@ -221,6 +221,8 @@ fn a_build_survives_a_destroyed_disk_and_peers_refill_its_replacement() {
         earlier
     });
     let mut build = bazel.build_through(&cluster, 1);
+    // Otherwise an action that ends just as it is restarted hits its own result.
+    build.arg("--noremote_accept_cached");
     build.stdout(Stdio::null()).stderr(Stdio::piped());
     let mut build = bazel.host.enter(|| build.spawn().unwrap());
     network.client().run(async || cluster.wait_until_runs_action(2).await);
