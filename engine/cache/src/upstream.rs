@@ -68,6 +68,8 @@ pub(crate) struct Upstream {
     pub(crate) config: Arc<UpstreamConfig>,
     /// The blobs and records that the upstream has seen within `revalidate_after`.
     pub(crate) fresh: Arc<RecentSet>,
+    /// Records for which the upstream's answer could not be stored. In an outage they are misses.
+    pub(crate) outdated: Arc<RecentSet>,
     pub(crate) lookup_order: Arc<Mutex<LookupOrder>>,
     /// Revalidates results before clients look them up.
     pub(crate) revalidations: RequestPool,
@@ -95,6 +97,7 @@ impl Upstream {
             backlog,
             config: Arc::new(config),
             fresh,
+            outdated: Arc::new(RecentSet::new(Clock::start(), u32::MAX)),
             lookup_order: Arc::default(),
             revalidations,
             revalidated: Arc::new(RecentSet::new(Clock::start(), seconds)),

@@ -330,10 +330,10 @@ impl CoreLoop {
                 let get = async |shard: &Shard| shard.get_action_result(&key).await;
                 answer(reply, shards.read_result(&key, get).await);
             }
-            Request::PutActionResult { key, bytes, merge, reply } => {
-                let put = async |shard: &Shard| match merge {
+            Request::PutActionResult { key, bytes, update, reply } => {
+                let put = async |shard: &Shard| match &update {
                     None => shard.put_action_result(&key, &bytes).await.map(|()| None),
-                    Some(merge) => shard.merge_action_result(&key, bytes.clone(), merge).await,
+                    Some(update) => shard.update_action_result(&key, bytes.clone(), update).await,
                 };
                 answer(reply, shards.write_result(&key, put).await);
             }

@@ -6,7 +6,9 @@ use crate::{
         source::{FillObserver, UploadChunk},
     },
     core_loop::CoreLoop,
-    shard::{CompletenessMark, MergeResults, ShardCounts, StoreUser, StoredActionResult},
+    shard::{
+        CompletenessMark, MergeResults, ShardCounts, StoreUser, StoredActionResult, UpdateResult,
+    },
     shard_set::ShardSet,
     upload_slots::UploadSlot,
 };
@@ -112,8 +114,8 @@ pub(crate) enum Request {
         key: ActionResultKey,
         bytes: Bytes,
         /// `None` replaces an earlier result.
-        merge: Option<MergeResults>,
-        /// With `merge`, the result that was stored before.
+        update: Option<UpdateResult>,
+        /// With `update`, the result that was stored before.
         reply: Reply<Result<Option<Bytes>>>,
     },
     /// Reads a result, which does not count as a use.

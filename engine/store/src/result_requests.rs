@@ -6,7 +6,10 @@ use crate::{
     handle::Store,
     local_core::read_work,
     request::Request,
-    shard::{CompletenessMark, MergeResults, StoredActionResult, index::blob_index::INDEX_PARTS},
+    shard::{
+        CompletenessMark, MergeResults, StoredActionResult, UpdateResult,
+        index::blob_index::INDEX_PARTS,
+    },
 };
 use base::digest::{HASH_BYTES, ShardId};
 use bytes::Bytes;
@@ -34,7 +37,7 @@ impl Store {
     /// Stores an action result under this key and replaces an earlier one.
     pub async fn put_action_result(&self, key: [u8; HASH_BYTES], bytes: Bytes) -> Result<()> {
         let (owner, key) = (self.owner_of_hash(&key), Box::new(key));
-        let request = |reply| Request::PutActionResult { key, bytes, merge: None, reply };
+        let request = |reply| Request::PutActionResult { key, bytes, update: None, reply };
         self.send_request(owner, request).await?.map(drop)
     }
 
@@ -49,8 +52,28 @@ impl Store {
         bytes: Bytes,
         merge: MergeResults,
     ) -> Result<Option<Bytes>> {
-        let (owner, key, merge) = (self.owner_of_hash(&key), Box::new(key), Some(merge));
-        let request = |reply| Request::PutActionResult { key, bytes, merge, reply };
+        self.update_action_result(key, bytes, UpdateResult::Merge(merge)).await
+    }
+
+    /// Stores an action result only if the key still has `known`.
+    pub async fn swap_action_result(
+        &self,
+        key: [u8; HASH_BYTES],
+        known: Option<Bytes>,
+        bytes: Bytes,
+    ) -> Result<()> {
+        let update = UpdateResult::IfUnchanged(known.into());
+        self.update_action_result(key, bytes, update).await.map(drop)
+    }
+
+    async fn update_action_result(
+        &self,
+        key: [u8; HASH_BYTES],
+        bytes: Bytes,
+        update: UpdateResult,
+    ) -> Result<Option<Bytes>> {
+        let (owner, key) = (self.owner_of_hash(&key), Box::new(key));
+        let request = |reply| Request::PutActionResult { key, bytes, update: Some(update), reply };
         self.send_request(owner, request).await?
     }
 

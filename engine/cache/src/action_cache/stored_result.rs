@@ -211,7 +211,7 @@ pub(super) async fn store_from_upstream(
     replace_known(store, result_key(instance, action), known, record).await
 }
 
-/// Stores a newer record, if the local one is still `known`.
+/// Stores a record, if the local one is still `known`. If that fails, an older record is deleted.
 pub(super) async fn replace_known(
     store: &Store,
     key: [u8; HASH_BYTES],
@@ -219,10 +219,11 @@ pub(super) async fn replace_known(
     record: Bytes,
 ) -> Result<()> {
     // Without a cluster, a deletion leaves no tombstone whose timestamp could be compared.
-    if store.peek_action_result(key).await? != known {
-        return Ok(());
+    let swapped = store.swap_action_result(key, known, record.clone()).await;
+    if swapped.is_err() {
+        forget_older(store, key, record).await?;
     }
-    store_copy(store, key, record).await.map(drop)
+    swapped
 }
 
 /// Whether the upstream's last answer for this record was a miss.
@@ -232,8 +233,9 @@ pub(super) fn is_withdrawn(stored: &Bytes) -> bool {
         && StoredResult::decode(stored.clone()).is_ok_and(|stored| stored.is_withdrawn)
 }
 
-/// The record with or without that mark, a microsecond newer. `None` if nothing would change, and
-/// for tombstones and records without a time, which are never revalidated.
+/// The record with or without that mark. Its time stays, so that it beats no newer record of
+/// another node; of two equal records the marked one wins. `None` if nothing would change, and for
+/// tombstones and records without a time, which are never revalidated.
 pub(super) fn with_withdrawn(stored: &Bytes, withdrawn: bool) -> Option<Bytes> {
     if is_withdrawn(stored) == withdrawn || written_at(stored) == 0 {
         return None;
@@ -244,7 +246,7 @@ pub(super) fn with_withdrawn(stored: &Bytes, withdrawn: bool) -> Option<Bytes> {
         true => [untimed, &WITHDRAWN, time].concat(),
         false => [untimed.strip_suffix(&WITHDRAWN)?, time].concat(),
     };
-    Some(newer_than(record.into(), stored))
+    Some(record.into())
 }
 
 /// Whether a result was copied from the upstream, and not written by a client.
@@ -377,7 +379,8 @@ mod tests {
         assert!(is_withdrawn(&withdrawn));
         assert_eq!(decode_stored(&withdrawn).as_ref(), Some(&result));
         assert_eq!(without_origin(&withdrawn, "main", action), None);
-        assert_eq!(with_withdrawn(&withdrawn, false), Some(at(9)));
+        assert_eq!(with_withdrawn(&withdrawn, false), Some(at(7)));
+        assert!(is_newer(&withdrawn, &at(7)) && is_newer(&at(8), &withdrawn));
         for unchanged in [withdrawn, at(0), encode_tombstone(None, Clock::start())] {
             assert_eq!(with_withdrawn(&unchanged, true), None);
         }

@@ -69,10 +69,11 @@ impl ActionCache<'_> {
             Ok(Some(result)) if is_valid(&result, action.function()) => result,
             // The local copy stays stored: the upstream may only lack one of its blobs for now.
             Ok(_) => {
-                self.set_withdrawn(key, stored, true).await;
+                self.set_withdrawn(upstream, key, stored, true).await;
                 return Ok(None);
             }
             Err(_) if stored.as_ref().is_some_and(is_withdrawn) => return Ok(None),
+            Err(_) if upstream.outdated.contains(&key) => return Ok(None),
             Err(error) => {
                 tracing::debug!(%action, %error, "the upstream did not answer a lookup");
                 return self.recheck(action, hit).await;
@@ -84,7 +85,7 @@ impl ActionCache<'_> {
         if hit.is_none() || stored.as_ref().and_then(decode_stored).as_ref() != Some(&result) {
             if lease.is_none() && self.locate_outputs(action, &result).await? == Outputs::Incomplete
             {
-                self.set_withdrawn(key, stored, true).await;
+                self.set_withdrawn(upstream, key, stored, true).await;
                 return Ok(None);
             }
             upstream.tier.counters().action_results.add(1);
@@ -93,10 +94,11 @@ impl ActionCache<'_> {
                 store_from_upstream(store, (instance, action), &result, stored).await
             {
                 tracing::debug!(%action, %error, "a result from the upstream was not stored");
+                upstream.outdated.insert(&key);
                 return Ok(Some(result.into()));
             }
         } else {
-            self.set_withdrawn(key, stored, false).await;
+            self.set_withdrawn(upstream, key, stored, false).await;
         }
         // A client or another lookup may have replaced the record meanwhile.
         if let Some(stored) = self.cas.store.get_action_result(key).await?
@@ -115,11 +117,18 @@ impl ActionCache<'_> {
     }
 
     /// Stores the upstream's answer in the local copy, so that it holds during an outage.
-    async fn set_withdrawn(self, key: ResultKey, known: Option<Bytes>, withdrawn: bool) {
+    async fn set_withdrawn(
+        self,
+        upstream: &Upstream,
+        key: ResultKey,
+        known: Option<Bytes>,
+        withdrawn: bool,
+    ) {
         if let Some(record) = known.as_ref().and_then(|known| with_withdrawn(known, withdrawn))
             && let Err(error) = replace_known(&self.cas.store, key, known, record).await
         {
             tracing::debug!(%error, "the upstream's answer for a result was not stored");
+            upstream.outdated.insert(&key);
         }
     }
 

@@ -94,7 +94,9 @@ impl Placement {
 
     /// How long the members keep a blob that they report present.
     pub(super) fn leases(&self) -> ClusterLeases {
-        ClusterLeases { generation: self.generation, seconds: self.view.leases.seconds }
+        // With one replica, a crash loses blobs seconds before any other node learns of it.
+        let seconds = if self.config.copies > 1 { self.view.leases.seconds } else { 0 };
+        ClusterLeases { generation: self.generation, seconds }
     }
 
     /// The storage nodes.

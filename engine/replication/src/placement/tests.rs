@@ -196,6 +196,15 @@ fn outputs_are_checked_again_only_if_one_may_be_lost() {
 }
 
 #[test]
+fn a_single_replica_is_never_leased() {
+    let mut placement = small_placement("a", members(&["a", "b", "c"]));
+    Arc::make_mut(&mut placement.view).leases.seconds = 600;
+    assert_eq!(placement.leases().seconds, 600);
+    placement.config.copies = 1;
+    assert_eq!(placement.leases().seconds, 0);
+}
+
+#[test]
 fn small_blobs_are_read_from_the_successor_if_all_other_nodes_own_them() {
     let zoned = |zones: [&str; 3]| -> Vec<StorageMember> {
         ["a", "b", "c"].iter().zip(zones).map(|(name, zone)| member(name, zone, 1 << 40)).collect()

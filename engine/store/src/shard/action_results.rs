@@ -16,6 +16,25 @@ use std::ops::Range;
 /// `None` leaves the stored one.
 pub type MergeResults = fn(Bytes, &Bytes) -> Option<Bytes>;
 
+/// How a write depends on the stored result.
+pub enum UpdateResult {
+    /// If there is one, the function says what is stored.
+    Merge(MergeResults),
+    /// Compare and swap: the write applies only if this is stored.
+    IfUnchanged(Box<Option<Bytes>>),
+}
+
+impl UpdateResult {
+    /// What to store, if anything.
+    pub(crate) fn apply(&self, new: Bytes, stored: Option<&Bytes>) -> Option<Bytes> {
+        match (self, stored) {
+            (Self::Merge(merge), Some(stored)) => merge(new, stored),
+            (Self::IfUnchanged(known), _) if Option::as_ref(known) != stored => None,
+            _ => Some(new),
+        }
+    }
+}
+
 /// An encoded ActionResult from the store.
 #[derive(Clone, Debug)]
 pub struct StoredActionResult {
@@ -172,24 +191,19 @@ impl Shard {
         self.write_action_result(key, bytes).await
     }
 
-    /// Stores a result. If there is one already, `merge` says what is stored. Nobody else can store
-    /// one meanwhile. Returns the result that was stored before.
-    pub(crate) async fn merge_action_result(
+    /// Reads and writes a result atomically. Returns the result that was stored before.
+    pub(crate) async fn update_action_result(
         &self,
         key: &[u8; HASH_BYTES],
         bytes: Bytes,
-        merge: MergeResults,
+        update: &UpdateResult,
     ) -> Result<Option<Bytes>> {
         let _share =
             self.reserve_space(format::record_bytes_with_footer(bytes.len() as u64)).await?;
         // The lock for removing is held by one request alone.
         let _merging = self.result_locks.lock_to_remove(key).await;
         let earlier = self.peek_action_result(key).await?;
-        let merged = match &earlier {
-            Some(stored) => merge(bytes, stored),
-            None => Some(bytes),
-        };
-        if let Some(bytes) = merged {
+        if let Some(bytes) = update.apply(bytes, earlier.as_ref()) {
             self.write_action_result(key, &bytes).await?;
         }
         Ok(earlier)

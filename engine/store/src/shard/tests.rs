@@ -501,16 +501,34 @@ fn results_that_come_together_are_merged_one_after_the_other() {
     let directory = tempfile::tempdir().unwrap();
     let config = config(directory.path());
     let key = [0x11; HASH_BYTES];
-    let keep_larger: MergeResults = |new, stored| (new > *stored).then_some(new);
+    let keep_larger = UpdateResult::Merge(|new, stored| (new > *stored).then_some(new));
     with_shards(config.clone(), 1, true, async move |shards| {
         let results = [3, 9, 1, 7, 2].map(|byte| Bytes::from(vec![byte; 100]));
-        let merges = results.map(|one| shards[0].merge_action_result(&key, one, keep_larger));
+        let merges = results.map(|one| shards[0].update_action_result(&key, one, &keep_larger));
         let earlier = futures_util::future::try_join_all(merges).await.unwrap();
         assert_eq!(earlier.iter().filter(|earlier| earlier.is_none()).count(), 1);
     });
     with_shards(config, 1, true, async move |shards| {
         let stored = shards[0].get_action_result(&key).await.unwrap().unwrap();
         assert_eq!(stored.bytes[..], [9; 100]);
+    });
+}
+
+#[test]
+fn a_swap_undoes_no_write_and_no_deletion() {
+    let directory = tempfile::tempdir().unwrap();
+    let key = [0x11; HASH_BYTES];
+    with_shards(config(directory.path()), 1, true, async move |shards| {
+        let swap = async |known: Option<&'static str>, new: &'static str| {
+            let update = UpdateResult::IfUnchanged(known.map(Bytes::from).into());
+            shards[0].update_action_result(&key, new.into(), &update).await.unwrap();
+            shards[0].peek_action_result(&key).await.unwrap()
+        };
+        assert_eq!(swap(None, "first").await.unwrap(), "first");
+        assert_eq!(swap(None, "second").await.unwrap(), "first");
+        assert_eq!(swap(Some("first"), "second").await.unwrap(), "second");
+        shards[0].delete_action_result(&key, None).await.unwrap();
+        assert_eq!(swap(Some("second"), "third").await, None);
     });
 }
 

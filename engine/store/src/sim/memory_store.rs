@@ -138,10 +138,10 @@ impl StoreContents {
             Request::PutActionResult { reply, .. } if self.is_full => {
                 drop(reply.send(Err(BlobError::Full)));
             }
-            Request::PutActionResult { key, bytes, merge, reply } => {
-                let earlier = merge.and(self.result(&key)).cloned();
-                let merged = match merge.zip(self.result(&key)) {
-                    Some((merge, stored)) => merge(bytes, stored),
+            Request::PutActionResult { key, bytes, update, reply } => {
+                let earlier = update.as_ref().and(self.result(&key)).cloned();
+                let merged = match update {
+                    Some(update) => update.apply(bytes, earlier.as_ref()),
                     None => Some(bytes),
                 };
                 if let Some(bytes) = merged {
