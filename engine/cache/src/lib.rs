@@ -56,8 +56,9 @@ pub use store::{
     CoreCounts, InboxCounts, RunningCores,
     blob::{BlobError, FillProgress, HashedFile, LinkSource, Result, source::UploadChunk},
     disks::{
-        ClaimedDisks, DISK_PATH_BYTES_MAX, DISKS_MAX, DiskCheck, DiskHost, DiskList, DiskLock,
-        DiskState, DiskStatus, Disks, OpenDisk, RecoveredDisks, best_disks,
+        ClaimedDisks, DISK_PATH_BYTES_MAX, DISKS_MAX, DiskCheck, DiskHold, DiskHost, DiskList,
+        DiskLock, DiskRoot, DiskState, DiskStatus, Disks, OpenDisk, RecoveredDisks, StateDisk,
+        best_disks,
     },
     retention::Retention,
     shard::{

@@ -176,7 +176,7 @@ impl Executions {
         })));
     }
 
-    /// Starts the running actions again. They may hang on the disk that the store has lost.
+    /// Starts the actions again that use a disk which has left service. They may hang on it.
     pub async fn restart_after_lost_disk(&self) {
         // An error means that the node stops.
         drop(self.requests.send(Box::new(SchedulerLoop::restart_after_lost_disk)).await);

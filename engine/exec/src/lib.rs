@@ -43,7 +43,7 @@ pub use crate::{
     handle::Executions,
     inputs::{
         counts::InputTotals,
-        directories::create_execution_roots,
+        directories::{create_execution_roots, create_input_cache},
         input_cache::InputCacheConfig,
         input_changes::RERUN_CAUSES,
         leftover_remover::LeftoverRemover,

@@ -73,6 +73,18 @@ impl Worker {
         }
     }
 
+    fn hold_image(&self, job: &WorkerJob) -> Result<(), ExecError> {
+        let action = &job.attempt.action;
+        let Some(image) = &action.image else { return Ok(()) };
+        block_on(self.contexts.node.limits.images.restore(image, &action.platform))?;
+        let Some(root) = &image.current().disk else { return Ok(()) };
+        let list = self.contexts.disks.current();
+        let disk = list.open_disks().find(|disk| disk.root == *root);
+        let failed = || ExecError::WorkerFailed("the disk of the image has failed".to_owned());
+        job.disks.add([disk.ok_or_else(failed)?]);
+        Ok(())
+    }
+
     fn choose_disk(&mut self) -> Result<Arc<WorkerContext>, ExecError> {
         self.leave_replaced_disks();
         let chosen = self.contexts.for_slot(self.slot.number)?;
@@ -120,7 +132,7 @@ impl Worker {
             return report_end(outcome);
         }
         let span = job.attempt.enter_span();
-        let mut outcome = match self.choose_disk() {
+        let mut outcome = match self.hold_image(job).and_then(|()| self.choose_disk()) {
             Ok(context) => self.run_action(&context, job, &report),
             Err(error) => ExecuteOutcome { error: Some(error), ..ExecuteOutcome::default() },
         };
@@ -163,10 +175,11 @@ impl Worker {
         run.times.input_fetch_start = run.now();
         // Given back before the queue is told of the end.
         let mut borrowed = None;
+        job.disks.add(&context.disks.disks);
         let generation = context.damage_generation();
         let ended = run.read_secrets().and_then(|()| self.run_somewhere(&mut run, &mut borrowed));
         let ended = run.mask_messages(ended);
-        let ended = self.check_disks(context, ended, run.result.exit_code);
+        let ended = self.check_disks(context, job, ended, run.result.exit_code);
         let ended = match context.damage_generation() == generation {
             true => ended,
             false => ended.and(Err(ExecError::WorkerFailed(DAMAGED_INPUTS.to_owned()))),
@@ -191,15 +204,14 @@ impl Worker {
     fn check_disks(
         &self,
         context: &WorkerContext,
+        job: &WorkerJob,
         ended: Result<(), ExecError>,
         exit_code: i32,
     ) -> Result<(), ExecError> {
         if matches!(ended, Err(ExecError::Cancelled)) {
             return ended;
         }
-        if let Err(error) =
-            context.disks.check(context.disk_index, ended.is_err() || exit_code != 0)
-        {
+        if let Err(error) = job.disks.check(context.disk(), ended.is_err() || exit_code != 0) {
             self.contexts.wait_for_change(context);
             return Err(ExecError::WorkerFailed(format!(
                 "a disk failed while the action ran: {error}"

@@ -161,7 +161,9 @@ impl DiskSpaceMonitor {
                 "the store is too small to keep unused blobs for store.lease_goal"
             );
         }
-        if let Err(error) = retention.save(&self.context.layout) {
+        if self.context.layout.exists()
+            && let Err(error) = retention.save(&self.context.layout)
+        {
             tracing::debug!(%error, "can't save the measured retention time");
         }
     }

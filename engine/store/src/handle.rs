@@ -146,6 +146,12 @@ impl Store {
         1 + self.shared.lost_blobs.total()
     }
 
+    /// As [`Self::loss_generation`], without the blobs of disks that leave service.
+    #[must_use]
+    pub fn damage_generation(&self) -> u64 {
+        self.shared.lost_blobs.damaged()
+    }
+
     /// As [`Self::loss_generation`], for blobs that were used without a lease. Never equals it.
     #[must_use]
     pub fn eviction_generation(&self) -> u64 {

@@ -5,29 +5,28 @@
 //! cores.
 
 use crate::{
-    blocking::run_blocking,
     calls::BuildLogs,
+    disk_builds::{DiskBuilds, THREADS},
     findings::Findings,
     recorder::Recorder,
     replication::Replicator,
     store::{BuildStore, Retention},
 };
 use backends::peers::queries::Peers;
-use cache::Cache;
+use cache::{Cache, DISKS_MAX, StateDisk};
 use exec::Executions;
 use futures_util::FutureExt;
 use net::protocol::{connection_memory::MemoryBudget, error_status::stopping_status};
-use std::{io, path::PathBuf, sync::Arc, time::Duration};
+use parking_lot::Mutex;
+use std::{io, sync::Arc, time::Duration};
 use tokio::{
     runtime::{self, Handle},
     sync::{OwnedSemaphorePermit, Semaphore},
 };
 use tonic::Status;
 
-/// Threads for file I/O. Queries may take [`QUERIES_MAX`] of them.
-const BLOCKING_THREADS: usize = 4;
-/// Concurrent queries that read a whole part of a build.
-const QUERIES_MAX: usize = 2;
+/// Those of a former state disk may hang. Each disk has one more to adopt builds.
+const BLOCKING_THREADS: usize = (THREADS + 1) * DISKS_MAX;
 /// Builds that are explained concurrently. Further requests wait.
 const ANALYSES_MAX: usize = 2;
 /// Streams beyond this number record only their summary and failures.
@@ -41,9 +40,7 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 const COLLECT_INTERVAL: Duration = Duration::from_millis(500);
 
 pub struct BuildsConfig {
-    pub events_directory: PathBuf,
-    /// For the records of calls, and the index.
-    pub records_directory: PathBuf,
+    pub state_disk: StateDisk,
     pub retention: Duration,
     pub bytes_max: u64,
     /// Replicas of each build.
@@ -78,10 +75,9 @@ pub struct SharedState {
     pub(crate) log_bytes_max: usize,
     pub(crate) full_streams: Arc<Semaphore>,
     pub(crate) kept_file_reads: Arc<Semaphore>,
-    store: Arc<BuildStore>,
-    recorder: Recorder,
-    runtime: Handle,
-    queries: Arc<Semaphore>,
+    pub(crate) state_disk: StateDisk,
+    pub(crate) disk_builds: Mutex<Arc<DiskBuilds>>,
+    pub(crate) runtime: Handle,
     memory: MemoryBudget,
 }
 
@@ -94,31 +90,32 @@ impl BuildContext {
             .max_blocking_threads(BLOCKING_THREADS)
             .build()?;
         let retention = Retention { age_max: config.retention, bytes_max: config.bytes_max };
-        let directories = [config.events_directory, config.records_directory];
-        let store = Arc::new(BuildStore::new(directories, node.node_id.clone(), retention));
+        let store = BuildStore::new(config.state_disk.current(), node.node_id.clone(), retention);
         let context = Self(Arc::new(SharedState {
             replicator: Replicator::new(config.copies, config.out_after),
             analyses: Arc::new(Semaphore::new(ANALYSES_MAX)),
             log_bytes_max: config.memory_bytes / ANALYSES_MAX,
             full_streams: Arc::new(Semaphore::new(FULL_STREAMS_MAX)),
             kept_file_reads: Arc::new(Semaphore::new(KEPT_FILE_READS_MAX)),
-            recorder: Recorder::new(node.calls.clone(), store.clone()),
-            store,
+            state_disk: config.state_disk,
+            disk_builds: Mutex::new(DiskBuilds::new(store, node.calls.clone())),
             runtime: runtime.handle().clone(),
-            queries: Arc::new(Semaphore::new(QUERIES_MAX)),
             memory: MemoryBudget::new(config.memory_bytes),
             node,
         }));
         runtime.spawn(context.clone().replicate_builds());
-        let store = context.store.clone();
+        let maintained = context.clone();
         std::thread::Builder::new().name("builds".to_owned()).spawn(move || {
             // On Linux this affects one thread, and those that it starts. It fails only if the
             // node already has a lower priority.
             let _ = rustix::process::setpriority_process(None, NICENESS);
             runtime.block_on(async {
                 loop {
-                    let store = store.clone();
-                    let _ = tokio::task::spawn_blocking(move || store.maintain()).await;
+                    let maintain = |store: &BuildStore| {
+                        store.maintain();
+                        Ok(())
+                    };
+                    let _ = maintained.with_store(maintain).await;
                     tokio::time::sleep(MAINTENANCE_INTERVAL).await;
                 }
             })
@@ -150,47 +147,11 @@ impl BuildContext {
         self.memory.reserve(usize::try_from(bytes).unwrap_or(usize::MAX)).await
     }
 
-    /// Returns the default value if the node is stopping.
-    pub(crate) async fn with_recorder<T: Default + Send + 'static>(
-        &self,
-        work: impl FnOnce(&Recorder) -> T + Send + 'static,
-    ) -> T {
-        let context = self.clone();
-        let done = run_blocking(&self.node.control_runtime, move || work(&context.recorder));
-        done.await.unwrap_or_default()
-    }
-
     /// Runs a future on the thread `builds`, away from the data and control cores.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, Status>> + Send + 'static,
     ) -> Result<T, Status> {
         self.runtime.spawn(work.boxed()).await.map_err(|_| stopping_status())?
-    }
-
-    /// Uses the local store on a blocking thread.
-    pub(crate) async fn with_store<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&BuildStore) -> Result<T, Status> + Send + 'static,
-    ) -> Result<T, Status> {
-        let store = self.store.clone();
-        run_blocking(&self.runtime, move || work(&store)).await.ok_or_else(stopping_status)?
-    }
-
-    /// As [`Self::with_store`] for a query, which leaves threads free for the streams.
-    pub(crate) async fn query_store<T: Send + 'static>(
-        &self,
-        memory_bytes: u64,
-        work: impl FnOnce(&BuildStore) -> Result<T, Status> + Send + 'static,
-    ) -> Result<T, Status> {
-        // A page that has reserved memory for a file must not wait for more to read it.
-        let memory =
-            if memory_bytes > 0 { Some(self.reserve_memory(memory_bytes).await) } else { None };
-        let permit = self.queries.clone().acquire_owned().await.map_err(|_| stopping_status())?;
-        self.with_store(move |store| {
-            let _permits = (memory, permit);
-            work(store)
-        })
-        .await
     }
 }

@@ -15,6 +15,7 @@
 pub mod blocking;
 pub mod calls;
 mod context;
+mod disk_builds;
 pub mod events;
 pub mod explain;
 pub mod findings;
@@ -35,11 +36,12 @@ pub use crate::{
     context::{BuildContext, BuildsConfig, NodeParts},
     nodes::MESSAGE_BYTES_MAX,
     queries::Builds,
+    store::{EVENTS_DIRECTORY, RECORDS_DIRECTORY},
     viewer::Viewer,
 };
 
 use base::env::clock::unix_ms;
-use std::{fs, io, path::Path, time::SystemTime};
+use std::{io, time::SystemTime};
 use tonic::Status;
 
 fn now_ms() -> i64 {
@@ -48,10 +50,4 @@ fn now_ms() -> i64 {
 
 fn io_status(error: io::Error) -> Status {
     Status::internal(format!("the stored builds can't be read or written: {error}"))
-}
-
-/// Replaces a file atomically, and creates its directory if needed.
-fn save_file(path: &Path, content: &[u8]) -> io::Result<()> {
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    base::state_file::replace_file(path, content)
 }

@@ -26,6 +26,7 @@ const QUIET_TIME: Duration = Duration::from_secs(2);
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// A record leaves the memory this long after its last call.
 const MEMORY_TIME: Duration = Duration::from_secs(60);
+const HANDOVER_WAIT: Duration = Duration::from_secs(1);
 /// Records in memory.
 const BUILDS_MAX: usize = 2000;
 /// Bytes of the finished builds in memory.
@@ -43,6 +44,8 @@ pub(crate) struct Recorder {
 
 #[derive(Default)]
 struct LiveBuilds {
+    /// Set once another recorder has taken over.
+    has_moved: bool,
     all: Vec<LiveBuild>,
     /// Positions in `all`.
     by_id: HashMap<Box<str>, Vec<usize>>,
@@ -85,6 +88,15 @@ impl Recorder {
         Self { calls, store, builds: Mutex::default(), started: Instant::now(), warnings }
     }
 
+    /// Takes the running builds from the recorder of the former state disk, unless that hangs.
+    pub(crate) fn take_over(&self, former: &Self) {
+        let Some(mut former) = former.builds.try_lock_for(HANDOVER_WAIT) else { return };
+        let moved = LiveBuilds { has_moved: true, ..LiveBuilds::default() };
+        let mut builds = std::mem::replace(&mut *former, moved);
+        builds.all.iter_mut().for_each(|build| build.is_changed = true);
+        *self.builds.lock() = builds;
+    }
+
     pub(crate) fn collect(&self) {
         drop(self.current());
     }
@@ -123,6 +135,9 @@ impl Recorder {
     /// The builds, with all calls that the cores have logged.
     fn current(&self) -> MutexGuard<'_, LiveBuilds> {
         let mut builds = self.builds.lock();
+        if builds.has_moved {
+            return builds;
+        }
         let logs = self.calls.take();
         let all = || logs.iter().flat_map(CallLog::iter);
         self.change(&mut builds, all(), BuildRecord::add_calls);
@@ -211,7 +226,8 @@ impl Recorder {
 
     /// Saves the records that have changed: all, or those that are due. Then applies the limits.
     fn save(&self, builds: &mut LiveBuilds, all: bool) {
-        let mut by_recency = std::mem::take(builds).all;
+        let mut by_recency = std::mem::take(&mut builds.all);
+        builds.by_id.clear();
         by_recency.sort_by_key(|build| Reverse(build.changed));
         let (mut memory_bytes, mut refused) = (0, 0);
         for mut build in by_recency {

@@ -2,18 +2,24 @@
 //! aside, and closes its directory to other users.
 
 use cache::{DiskHost, DiskLock, StoreLayout};
-use config::SandboxSettings;
+use config::NodeSettings;
 use exec::LeftoverRemover;
-use std::io;
+use std::{io, time::Duration};
 
 /// The disks of a node.
 pub(crate) struct DataDirectories {
     keeps_images: bool,
+    executes: bool,
+    mount_timeout: Duration,
 }
 
 impl DataDirectories {
-    pub(crate) fn new(sandbox: &SandboxSettings) -> Self {
-        Self { keeps_images: !sandbox.image_registries.is_empty() }
+    pub(crate) fn new(settings: &NodeSettings) -> Self {
+        Self {
+            keeps_images: !settings.sandbox.image_registries.is_empty(),
+            executes: settings.execution_off_reason().is_none(),
+            mount_timeout: settings.server.stall_timeout,
+        }
     }
 
     fn prepare(&self, layout: &StoreLayout, is_only_disk: bool) -> io::Result<DiskLock> {
@@ -36,11 +42,22 @@ impl DataDirectories {
             true => exec::create_execution_roots(&layout.exec_directory())?,
             false => std::fs::create_dir_all(layout.exec_directory())?,
         }
+        if self.executes {
+            exec::create_input_cache(layout.root())?;
+        }
         Ok(Box::new((leftover_remover, lock)))
     }
 }
 
 impl DiskHost for DataDirectories {
+    fn has_node_files(&self) -> bool {
+        true
+    }
+
+    fn mount_timeout(&self) -> Duration {
+        self.mount_timeout
+    }
+
     /// An error is one line with the directory, the cause and, where there is one, the fix.
     fn lock(&self, layout: &StoreLayout, is_only_disk: bool) -> io::Result<DiskLock> {
         self.prepare(layout, is_only_disk).map_err(|error| {

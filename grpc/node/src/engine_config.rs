@@ -229,10 +229,10 @@ pub(crate) fn executions_config(
     let privileges = allowed_privileges(&config.sandbox);
     ExecutionsConfig {
         scheduler: scheduler_config(config, slots, capacity),
-        size_file: SizeFile::new(store.layout.root()),
+        size_file: SizeFile::new(store.state_disk.clone()),
         input_sampling: InputSamplingConfig {
             percent: config.builds.input_sample_percent,
-            data_directory: store.layout.root().to_owned(),
+            disk: store.state_disk.clone(),
         },
         cpus: placement.actions.clone(),
         topology: placement.topology.clone(),
@@ -305,8 +305,7 @@ pub(crate) fn builds(
     memory: &MemoryBudget,
 ) -> BuildsConfig {
     BuildsConfig {
-        events_directory: store.layout.invocations_directory(),
-        records_directory: store.layout.builds_directory(),
+        state_disk: store.state_disk.clone(),
         retention: settings.builds.retention,
         bytes_max: settings.builds.disk_bytes_max(store.live_settings.bytes_max()),
         memory_bytes: memory.reports as usize,

@@ -12,7 +12,7 @@ use crate::{
 };
 use anyhow::{Context, bail};
 use base::cpu_placement::{self, CpuPlacement};
-use cache::StoreLayout;
+use cache::{StateDisk, StoreLayout};
 use config::{ExecutionMode, NodeSettings};
 use exec::Sandboxes;
 use sandbox::{NodeCgroups, Spawner};
@@ -60,7 +60,8 @@ pub(crate) fn open(
     pending: Option<PendingExecution>,
     report: &mut StartupReport,
     settings: &NodeSettings,
-    layout: &StoreLayout,
+    scratch: &StoreLayout,
+    state_disk: &StateDisk,
     placement: &CpuPlacement,
 ) -> anyhow::Result<Execution> {
     let Some(PendingExecution { cgroups, cgroups_summary, spawner }) = pending else {
@@ -69,7 +70,7 @@ pub(crate) fn open(
     };
     let sandbox = &settings.sandbox;
     let probed = spawner.and_then(|spawner| {
-        let scratch = layout.exec_directory();
+        let scratch = scratch.exec_directory();
         Ok((sandbox_check::probe_sandbox(report, settings, &spawner, &scratch)?, spawner))
     });
     let (input_sharing, spawner) = match probed {
@@ -84,12 +85,7 @@ pub(crate) fn open(
         }
     };
     let offers = ActionOffers {
-        images: images::open_images(
-            report,
-            sandbox,
-            layout.images_directory(),
-            &placement.helpers,
-        )?,
+        images: images::open_images(report, sandbox, state_disk.clone(), &placement.helpers)?,
         devices: devices::report_devices(report, sandbox)?,
     };
     if let Some(directory) = &settings.execution.secrets {

@@ -3,6 +3,7 @@
 
 use crate::startup_report::StartupReport;
 use anyhow::{Context, bail};
+use cache::StateDisk;
 use config::{ImageRoot, SandboxSettings, text_file::read_text_file};
 use exec::{ContainerImages, ImageProcess, LocalImage};
 use fetch::images::{self, process::ProcessConfig};
@@ -37,7 +38,7 @@ struct BundleUser {
     gid: u32,
 }
 
-/// The images that actions may ask for. Reports their names, if there are any. `directory` is for
+/// The images that actions may ask for. Reports their names, if there are any. `disk` is for
 /// those that are fetched, and `cpus` for the thread that does it.
 ///
 /// # Errors
@@ -45,14 +46,14 @@ struct BundleUser {
 pub(crate) fn open_images(
     report: &mut StartupReport,
     settings: &SandboxSettings,
-    directory: PathBuf,
+    disk: StateDisk,
     cpus: &[usize],
 ) -> anyhow::Result<ContainerImages> {
     let names = check_images(settings)?;
     if !names.is_empty() {
         report.add("images", names);
     }
-    let source = images::start_fetcher(settings, directory, cpus)?;
+    let source = images::start_fetcher(settings, disk, cpus)?;
     let mut named = Vec::new();
     for (name, root) in &settings.images {
         let image = match root {
@@ -121,7 +122,7 @@ fn open_image(directory: &Path) -> anyhow::Result<LocalImage> {
             read_bundle_process(&file, &root).with_context(|| file.display().to_string())?
         }
     };
-    Ok(LocalImage { root, digest: String::new(), process })
+    Ok(LocalImage { root, process, ..LocalImage::default() })
 }
 
 /// The environment and the user in the `config.json` of a bundle.

@@ -24,6 +24,7 @@ mod join;
 mod listeners;
 mod log;
 mod memory_budget;
+mod node_files;
 mod queue;
 mod readiness;
 mod recovery;
@@ -51,11 +52,13 @@ use crate::{
     listeners::Listeners,
     log::LogControl,
     memory_budget::MemoryBudget,
+    node_files::NodeFiles,
     readiness::ReadinessSources,
     reload::{ReloadSources, ReloadTargets},
     startup_report::StartupReport,
     systemd::{Notifier, Supervisor},
     tier_threads::TierThreads,
+    upstream::OpenedUpstream,
 };
 use anyhow::Context;
 use backends::peers::queries::Peers;
@@ -152,10 +155,8 @@ fn serve_with(
     report.add("placement", machine::placement_summary(&placement));
     let memory = MemoryBudget::new(&settings.limits, placement.shards);
     report.add("memory", memory.to_string());
-    let mut store = engine_config::store_context(&settings, &memory);
-    let disks = ClaimedDisks::claim(&store, Arc::new(DataDirectories::new(&settings.sandbox)))?;
-    store.layout = disks.home().clone();
-    machine::report_links(&mut report, store.layout.root())?;
+    let store = engine_config::store_context(&settings, &memory);
+    let disks = ClaimedDisks::claim(&store, Arc::new(DataDirectories::new(&settings)))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (mut stop_signals, hangups) = register_signals(&runtime)?;
     let mut addresses = StartupReport::default();
@@ -181,9 +182,21 @@ fn serve_with(
     };
     let disks = (disks, placement.cores(), settings.server.stall_timeout);
     let disks = recovery::recover_disks(&runtime, disks, announcements, &mut stop_signals)?;
+    let list = store.disks.current();
+    let state_disk = node_files::find_state_disk(&list).context("no disk is in service")?;
+    store.state_disk.set(state_disk.root.clone());
+    let scratch = node_files::best_disk(&list).unwrap_or(state_disk).layout().clone();
+    drop(list);
+    machine::report_links(&mut report, scratch.root());
     engine_config::report_store_contents(&mut report, &store, &disks);
-    let execution =
-        execution::open(pending_execution, &mut report, &settings, &store.layout, &placement)?;
+    let execution = execution::open(
+        pending_execution,
+        &mut report,
+        &settings,
+        &scratch,
+        &store.state_disk,
+        &placement,
+    )?;
 
     let [certificate_hangup, auth_hangup, notifier_hangup, hangup_signal] = hangups;
     report.add("callers", auth_tasks.summary.to_string());
@@ -257,6 +270,7 @@ impl PreparedNode {
         let (cache, cores) = Cache::new(&store_context, shard_count, &limits);
         let upstream = TierThreads::start(&placement)?;
         let opened_upstream = upstream.open_upstream(&settings, &store_context)?;
+        let backlog = opened_upstream.as_ref().map(OpenedUpstream::backlog);
         let mut cache = upstream.add_chunks(cache, &settings, &store_context)?;
         let (sandboxes, offers, cache_only_reason) = match self.execution {
             Execution::Available(parts) => (Some(parts.0), parts.1, String::new()),
@@ -296,7 +310,7 @@ impl PreparedNode {
         let peering = cluster.as_ref().map(|cluster| cluster.peers.clone());
         let findings = Findings::open(
             cache.clone(),
-            &store_context.layout.findings_directory(),
+            store_context.state_disk.clone(),
             settings.builds.rerun_percent,
             runtime.handle().clone(),
         );
@@ -381,6 +395,9 @@ impl PreparedNode {
         spawn_background_tasks(&local, cluster.as_ref(), executions.as_ref(), tasks);
         local.spawn_local(sources.report(report_readiness, health_reporter));
         let disks = store_context.disks.clone();
+        let state_disk = store_context.state_disk.clone();
+        let files = NodeFiles { disks: disks.clone(), state_disk, builds: builds.clone(), backlog };
+        local.spawn_local(files.run());
         local.spawn_local(disk_changes::follow_disks(disks, stalled.clone(), executions.clone()));
         Traces::start_export(traces.as_ref(), &local);
         local.spawn_local(builds.clone().record_calls());

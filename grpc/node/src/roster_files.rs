@@ -6,16 +6,12 @@
 //!   Without it, the node checks its whole store against the owners.
 
 use base::{random::SeededRandom, state_file::replace_file};
-use cache::{Disks, StoreContext};
+use cache::{DiskRoot, Disks, StateDisk, StoreContext};
 use cluster::ClusterPeers;
 use futures_util::future::join_all;
 use prost::Message;
 use proto::node::Roster;
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{fs, io, path::Path, time::Duration};
 
 /// How long the next save waits for a disk.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,7 +20,7 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub(crate) struct RosterFiles {
     /// Has `HANDED_OFF`.
-    directory: PathBuf,
+    state_disk: StateDisk,
     disks: Disks,
     /// Never 0, which marks older versions.
     pub(crate) store_id: u64,
@@ -45,7 +41,7 @@ impl RosterFiles {
         let directories = list.open_disks().map(|disk| disk.layout().root());
         for directory in directories.clone() {
             let was_there = fs::remove_file(directory.join("HANDED_OFF")).is_ok();
-            was_handed_off |= was_there && directory == store.layout.root();
+            was_handed_off |= was_there && directory == store.state_disk.current().path();
             if !holds_replicas {
                 // Usually there is none.
                 drop(fs::remove_file(directory.join("ROSTER")));
@@ -54,8 +50,8 @@ impl RosterFiles {
         let saved = read_roster(directories).map(|roster| SavedRoster { roster, was_handed_off });
         let new_id = || SeededRandom::unseeded().next_u64().max(1);
         let store_id = saved.as_ref().map_or_else(new_id, |saved| saved.roster.store_id);
-        let (directory, disks) = (store.layout.root().to_owned(), store.disks.clone());
-        (Self { directory, disks, store_id }, saved.unwrap_or_default())
+        let (state_disk, disks) = (store.state_disk.clone(), store.disks.clone());
+        (Self { state_disk, disks, store_id }, saved.unwrap_or_default())
     }
 
     /// Saves the roster whenever the members, the epochs or the disks change.
@@ -66,10 +62,10 @@ impl RosterFiles {
             let roster = Roster { store_id: self.store_id, ..peers.roster_for_restart() };
             let list = disks.borrow_and_update().clone();
             let saves = list.open_disks().map(|disk| {
-                let (directory, roster) = (disk.layout().root().to_owned(), roster.clone());
+                let (root, roster) = (disk.root.clone(), roster.clone());
                 // Gossip runs on this thread, and must not wait for the disk.
                 tokio::task::spawn_blocking(move || {
-                    if let Err(error) = save(&directory, &roster) {
+                    if let Err(error) = save(&root, &roster) {
                         tracing::debug!(%error, "can't save the roster");
                     }
                 })
@@ -86,7 +82,9 @@ impl RosterFiles {
 
     /// Notes that the next process need not check the store.
     pub(crate) fn mark_handed_off(&self) {
-        if let Err(error) = fs::write(self.directory.join("HANDED_OFF"), "") {
+        if let Err(error) =
+            self.state_disk.current().with_path("HANDED_OFF", |path| fs::write(path, ""))
+        {
             tracing::debug!(%error, "the next start will check the whole store");
         }
     }
@@ -104,6 +102,6 @@ pub(crate) fn announced_store_id(store_id: u64, loss_id: u64) -> u64 {
 }
 
 /// The file is not synced: losing it in a crash only costs a check of the store.
-fn save(directory: &Path, roster: &Roster) -> io::Result<()> {
-    replace_file(&directory.join("ROSTER"), &roster.encode_to_vec())
+fn save(root: &DiskRoot, roster: &Roster) -> io::Result<()> {
+    root.with_path("ROSTER", |path| replace_file(path, &roster.encode_to_vec()))
 }

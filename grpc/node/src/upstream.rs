@@ -2,24 +2,33 @@
 
 use crate::{memory_budget::MemoryBudget, tier_threads::TierThreads};
 use anyhow::Context;
-use base::env::clock::unix_millis;
+use base::{env::clock::unix_millis, state_file::replace_file_synced};
 use cache::{
-    Backlog, BacklogConfig, BacklogWriter, Cache, Durability, StoreContext, Tier, TierConfig,
-    UpstreamConfig,
+    Backlog, BacklogConfig, BacklogWriter, Cache, Durability, StoreContext, StoreLayout, Tier,
+    TierConfig, UpstreamConfig,
 };
 use config::{NodeSettings, UpstreamSettings};
 use remote::{BreakerConfig, HedgeConfig, ResilienceConfig, ResilientClient, RetryConfig};
 use server::metrics::MonitoredUpstream;
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{fs, io::Write, path::Path, sync::Arc, time::Duration};
 
 /// Concurrent uploads from the backlog.
 const BACKLOG_WRITES_MAX: usize = 8;
+/// Each disk has this file. A later time would exempt results from revalidation.
+const SINCE_FILE: &str = "UPSTREAM";
 
 /// The configured upstream and its backlog, before the cache uses them.
 pub(crate) struct OpenedUpstream {
     client: ResilientClient,
     config: UpstreamConfig,
     backlog: (Backlog, BacklogWriter),
+}
+
+impl OpenedUpstream {
+    /// Also returns [`UpstreamConfig::since_micros`].
+    pub(crate) fn backlog(&self) -> (Backlog, u64) {
+        (self.backlog.0.clone(), self.config.since_micros)
+    }
 }
 
 impl TierThreads {
@@ -31,7 +40,8 @@ impl TierThreads {
         settings: &NodeSettings,
         store: &StoreContext,
     ) -> anyhow::Result<Cache> {
-        if !store.layout.may_have_compressed_blobs().context("reading the store format")? {
+        let layout = StoreLayout::new(store.state_disk.current().path());
+        if !layout.may_have_compressed_blobs().context("reading the store format")? {
             return Ok(cache);
         }
         let is_shared = settings.cluster.listen.is_some() && settings.cluster.share;
@@ -50,7 +60,7 @@ impl TierThreads {
         store: &StoreContext,
     ) -> anyhow::Result<Option<OpenedUpstream>> {
         let _inside = self.runtime().enter();
-        let open = || open_upstream(settings, &store.layout.backlog_directory());
+        let open = || open_upstream(settings, store);
         (!settings.backing.url.is_empty())
             .then(open)
             .transpose()
@@ -78,7 +88,7 @@ impl TierThreads {
     }
 }
 
-fn open_upstream(settings: &NodeSettings, directory: &Path) -> anyhow::Result<OpenedUpstream> {
+fn open_upstream(settings: &NodeSettings, store: &StoreContext) -> anyhow::Result<OpenedUpstream> {
     let backing = &settings.backing;
     let client =
         backends::open_upstream_client(backing, MemoryBudget::upstream_windows(&settings.limits))?;
@@ -88,10 +98,11 @@ fn open_upstream(settings: &NodeSettings, directory: &Path) -> anyhow::Result<Op
         sync: settings.store.durability == Durability::Sync,
         in_flight_max: BACKLOG_WRITES_MAX,
     };
-    let backlog = Backlog::open(directory, config)
+    let directory = store.state_disk.current().path().join(Backlog::DIRECTORY);
+    let backlog = Backlog::open(store.state_disk.clone(), config)
         .with_context(|| format!("opening the write backlog: {}", directory.display()))?;
-    // The first start with an upstream has created the directory.
-    let created = directory.metadata().and_then(|metadata| metadata.created());
+    let list = store.disks.current();
+    let since = list.open_disks().filter_map(|disk| upstream_since(disk.root.path())).min();
     let config = UpstreamConfig {
         tier: TierConfig { absent_kept: backing.absent_kept, ..peer_tier_config(settings) },
         write_mode: backing.write,
@@ -99,10 +110,26 @@ fn open_upstream(settings: &NodeSettings, directory: &Path) -> anyhow::Result<Op
         copies_outputs: backing.copy_outputs,
         revalidate_after: backing.revalidate_after,
         renews_blobs: backing.url.starts_with("grpc") || backing.url.starts_with("http"),
-        since_micros: created.map_or(0, unix_millis) * 1000,
+        since_micros: since.unwrap_or(0),
     };
     let client = ResilientClient::new(client, resilience_config(backing));
     Ok(OpenedUpstream { client, config, backlog })
+}
+
+/// Without the file, it is when the first start with an upstream created the backlog.
+fn upstream_since(root: &Path) -> Option<u64> {
+    let saved = fs::read_to_string(root.join(SINCE_FILE)).ok().and_then(|text| text.parse().ok());
+    let created = fs::metadata(root.join(Backlog::DIRECTORY)).and_then(|backlog| backlog.created());
+    saved.or(created.ok().map(|created| unix_millis(created) * 1000))
+}
+
+pub(crate) fn save_upstream_since(root: &Path, micros: u64) {
+    let path = root.join(SINCE_FILE);
+    if fs::read_to_string(&path).ok() != Some(micros.to_string())
+        && let Err(error) = replace_file_synced(&path, |file| write!(file, "{micros}"))
+    {
+        tracing::warn!(%error, "can't save since when the store has an upstream");
+    }
 }
 
 /// Reports a wrong name or a missing permission at startup, before clients see errors. The node

@@ -1,7 +1,8 @@
-//! What ae0ec03b stored about builds: their events and calls, findings and input samples.
+//! What earlier versions stored beside blobs: builds, findings, input samples and the backlog.
 
 use crate::compatibility::{http_get, run, unpack};
-use ringforge_tests::{Node, free_address, require_root};
+use proto::reapi::{GetActionResultRequest, action_cache_client::ActionCacheClient};
+use ringforge_tests::{Node, client::digest, eventually, free_address, require_root};
 use serde_json::{Value, json};
 
 #[test]
@@ -49,5 +50,33 @@ fn builds_findings_and_samples_open_whole() {
         }
         assert!(!node.log().contains("can't"), "{}", node.log());
         node.stop();
+    }
+}
+
+#[tokio::test]
+async fn builds_and_backlog_open_whole_on_one_disk_and_on_swapped_ones() {
+    let place = tempfile::tempdir().unwrap();
+    let (stores, pages) = (place.path().join("stores"), free_address());
+    unpack("dd0cacb7/edges.tar.gz", &stores);
+    for (first, others) in [("one", String::new()), ("b", format!("{}/a", stores.display()))] {
+        let upstream = Node::temporary(&[("EXECUTION__ENABLED", "false")]);
+        let settings = [
+            ("METRICS__LISTEN", &*pages),
+            ("BUILDS__RETENTION", "3650d"),
+            ("EXECUTION__ENABLED", "false"),
+            ("STORE__DISKS", &others),
+            ("BACKING__URL", &format!("grpc://{}", upstream.address())),
+            ("BACKING__WRITE", "async"),
+        ];
+        let _node = Node::start_with(&stores.join(first), &settings);
+        assert!(http_get(&pages, "/builds?format=json").contains("stored-build"));
+        let client = upstream.client().await;
+        eventually("the upstream has the result", async || {
+            let action_digest = Some(digest(b"action"));
+            let request = GetActionResultRequest { action_digest, ..Default::default() };
+            ActionCacheClient::new(client.channel.clone()).get_action_result(request).await.is_ok()
+        })
+        .await;
+        assert_eq!(client.read(&digest(b"queued")).await.unwrap(), &b"queued"[..]);
     }
 }

@@ -3,6 +3,7 @@
 
 mod access;
 mod cluster;
+mod disks;
 mod limits;
 mod matrix;
 mod secrets;

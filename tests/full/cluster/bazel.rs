@@ -2,7 +2,10 @@
 //! hits, while each node is killed in turn and comes back without its data. Another build
 //! loses a disk.
 
-use crate::cluster::shared_cache::count_own;
+use crate::{
+    cluster::shared_cache::count_own,
+    executor::image_registry::{allow, tagged, tar},
+};
 use proto::reapi::Digest;
 use ringforge_tests::{
     Node,
@@ -11,8 +14,11 @@ use ringforge_tests::{
     cluster::{Cluster, wait_for_workers},
     eventually,
     ext4_mount::Ext4Mount,
+    image,
     network::{Host, Network},
-    random_bytes, repository_path,
+    random_bytes,
+    registry::Registry,
+    repository_path,
 };
 use std::{
     fmt::Write as _,
@@ -249,4 +255,53 @@ fn a_build_survives_a_destroyed_disk_and_peers_refill_its_replacement() {
     network
         .client()
         .run(async || assert_eq!(cluster.client(2).find_missing(earlier).await.unwrap(), []));
+}
+
+#[test]
+fn a_build_with_events_and_an_image_survives_the_first_disk_beside_a_full_one() {
+    if !has_bazel() {
+        return;
+    }
+    let network = Network::new(1);
+    let bazel = Bazel { directory: tempfile::tempdir().unwrap(), host: network.client() };
+    let directory = bazel.directory.path();
+    create_workspace(&directory.join("workspace"), 9);
+    image::create_with_programs(&directory.join("image"), &["bash", "cat", "sleep"]);
+    let disks = [(); 3].map(|()| Ext4Mount::new("256M", "8192"));
+    let first = &disks[0].directory;
+    bazel.host.run(async || {
+        let registry = Registry::start();
+        registry.add_image("1", &[tar(&directory.join("image"), &["."])]);
+        let settings = [
+            ("STORE__DISKS", &*format!("{},{}", disks[1].path(), disks[2].path())),
+            ("SANDBOX__IMAGE_REGISTRIES", &allow(&registry)),
+            ("EXECUTION__SLOTS", "4"),
+            ("EXECUTION__CPUS_MAX", "4"),
+        ];
+        let node = Node::start_with(first, &settings);
+        let filler = disks[1].directory.join("filler");
+        Command::new("fallocate").args(["-l", "1G"]).arg(filler).output().unwrap();
+        let mut build = self::bazel(directory, &["build", "--config=execute", "//many/..."]);
+        let services = ["remote_executor", "bes_backend"];
+        build.args(services.map(|flag| format!("--{flag}=grpc://{}", node.address())));
+        let image = tagged(&registry, "1");
+        build.arg(format!("--remote_default_exec_properties=container-image={image}"));
+        // Bazel's default. It uploads the lost inputs again.
+        build.args(["--remote_retries=5", "--noremote_accept_cached"]);
+        let mut build = build.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let outputs =
+            || fs::read_dir(directory.join("workspace/bazel-bin/many")).map_or(0, Iterator::count);
+        eventually("an action has ended", async || outputs() > 0).await;
+        disks[0].destroy();
+        eventually("the disk is retired", async || node.log().contains("out of service")).await;
+        disks[0].unmount();
+        assert!(build.try_wait().unwrap().is_none(), "the build still runs");
+        eventually("the mount point is refused", async || node.log().contains("mount its disk"))
+            .await;
+        assert_eq!(fs::read_dir(first).unwrap().count(), 0);
+        disks[0].mount_new_disk();
+        assert_built(directory, &build.wait_with_output().unwrap(), "remote", &node);
+        eventually("the new disk serves", async || node.log().contains("is in service")).await;
+        assert!(disks[2].directory.join("invocations").read_dir().unwrap().count() > 0);
+    });
 }

@@ -14,7 +14,7 @@ mod image_cache;
 mod image_formats;
 mod image_process;
 mod image_real_registry;
-mod image_registry;
+pub(crate) mod image_registry;
 mod images;
 mod input_cache;
 mod input_pool;

@@ -13,7 +13,13 @@ use ringforge_tests::{
     free_address, free_port, http, random_bytes, require_root,
 };
 use serde_json::Value;
-use std::{fs, os::unix::fs::MetadataExt, path::PathBuf, process::Command};
+use std::{
+    fs,
+    io::{BufRead, BufReader},
+    os::unix::fs::MetadataExt,
+    path::PathBuf,
+    process::{Command, Stdio},
+};
 use tempfile::TempDir;
 
 const RESULTS: usize = 100;
@@ -419,4 +425,67 @@ async fn inputs_and_outputs_of_all_disks_are_linked() {
     let inodes: Vec<_> =
         files_of(&output).iter().map(|file| format!("{}\n", file.ino() as u32)).collect();
     assert_eq!(inodes, [format!("{}\n", inode.trim().parse::<u64>().unwrap() as u32)]);
+}
+
+#[tokio::test]
+async fn only_the_runs_on_a_lost_disk_start_again() {
+    require_root!();
+    let machine = Machine::new(1);
+    let settings = [
+        ("STORE__DISKS", &*machine.disks[0].path()),
+        ("EXECUTION__SLOTS", "2"),
+        ("EXECUTION__CPUS_MAX", "2"),
+    ];
+    let first = Ext4Mount::new("256M", "8192");
+    let node = Node::start_with(&first.directory, &settings);
+    let client = node.client().await;
+    fill(&client, "on both disks").await;
+    let roots = |disk: &Ext4Mount| {
+        let roots = fs::read_dir(disk.directory.join("exec")).unwrap().flatten();
+        roots.map(|root| root.path()).filter(|root| root.join("mark").exists()).collect::<Vec<_>>()
+    };
+    let script = "touch mark; until [ -e end ]; do sleep 0.1; done; cat mark";
+    let run = async |number| client.stdout(&Job::shell(&format!("{script} # {number}"))).await;
+    let operate = async {
+        let both = [&first, &machine.disks[0]];
+        eventually("both run", async || both.iter().all(|disk| roots(disk).len() == 1)).await;
+        fs::write(roots(&first)[0].join("mark"), "first run").unwrap();
+        machine.disks[0].destroy();
+        eventually("both run on the first disk", async || roots(&first).len() == 2).await;
+        roots(&first).iter().for_each(|root| fs::write(root.join("end"), "").unwrap());
+    };
+    let (one, other, ()) = tokio::join!(run(1), run(2), operate);
+    assert_eq!(one + &other, "first run");
+}
+
+#[tokio::test]
+async fn a_late_mount_and_a_forgotten_disk_cost_nothing() {
+    require_root!();
+    let (first, second) = (Ext4Mount::new("64M", "4096"), Ext4Mount::new("64M", "4096"));
+    let settings = [
+        ("STORE__DISKS", &*second.path()),
+        ("STORE__BYTES_MAX", "12MiB"),
+        ("STORE__SEGMENT_BYTES", "1MiB"),
+        ("SERVER__STALL_TIMEOUT", "60s"),
+    ];
+    let node = Node::start_with(&first.directory, &settings);
+    let blobs = fill(&node.client().await, "first").await;
+    put_results(&node.client().await, "new").await;
+    assert!(node.stop().success());
+    second.unmount();
+    let port = free_port();
+    let mut late = command(&first.directory, port, &settings);
+    let mut late = late.stderr(Stdio::piped()).spawn().unwrap();
+    let mut log = BufReader::new(late.stderr.take().unwrap()).lines().map_while(Result::ok);
+    assert!(log.any(|line| line.contains("waiting for disks")));
+    second.mount();
+    let client = Client::connect_lazy(&format!("127.0.0.1:{port}"));
+    let has_started = async || client.find_missing(blobs.clone()).await.is_ok();
+    eventually("the node has started", has_started).await;
+    late.kill().and_then(|()| late.wait()).unwrap();
+    let node = Node::start_with(&first.directory, &settings[1..]);
+    assert!(node.log().contains("list it again"), "{}", node.log());
+    let client = node.client().await;
+    assert_eq!(count_missing(&client, &blobs).await, 0);
+    assert_eq!(count_hits(&client, "new").await, RESULTS);
 }

@@ -8,6 +8,7 @@
 //! 4. The queue ([`queue`]) decides what is uploaded next, when, and after which pause.
 //! 5. The uploader ([`uploader`]) writes blobs first, and a result only after all of its blobs.
 //! 6. Items that the upstream has leave the queue and the log.
+//! 7. When the state disk changes, the writer starts a log there with the items of its queue.
 //!
 //! Invariant: either all items of a call are in the log when it succeeds, or the caller gets an
 //! error and has to write them itself.
@@ -26,8 +27,11 @@ pub use self::writer::BacklogWriter;
 
 use self::log::{BacklogLog, LogDamage};
 use base::digest::Digest;
-use std::{io, path::Path, sync::Arc, time::Duration};
-use store::blob::BlobError;
+use std::{io, sync::Arc, time::Duration};
+use store::{
+    blob::BlobError,
+    disks::{DiskRoot, StateDisk},
+};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::Instant,
@@ -153,13 +157,18 @@ impl PublishedStatus {
 }
 
 impl Backlog {
-    /// Opens the log in `directory`, and creates it where it is missing. Nothing is uploaded, and
+    /// The directory of the log.
+    pub const DIRECTORY: &str = "backlog";
+
+    /// Opens the log on the state disk, and creates it if it is missing. Nothing is uploaded, and
     /// no call is answered, until [`BacklogWriter::run`] runs.
     ///
     /// # Errors
     /// The disk's; `InvalidData` where a later version of this program wrote the log.
-    pub fn open(directory: &Path, config: BacklogConfig) -> io::Result<(Self, BacklogWriter)> {
-        let (log, damage) = BacklogLog::open(directory, config.sync)?;
+    pub fn open(disk: StateDisk, config: BacklogConfig) -> io::Result<(Self, BacklogWriter)> {
+        let root = disk.current();
+        let directory = root.create_directory(Self::DIRECTORY)?;
+        let (log, damage) = BacklogLog::open(&directory, config.sync)?;
         let pending = log.pending_items();
         if damage != LogDamage::default() {
             tracing::error!(
@@ -186,7 +195,7 @@ impl Backlog {
         let (status_sender, status_receiver) =
             watch::channel(PublishedStatus { status, oldest_since });
         let (queries, query_inbox) = mpsc::channel(ENQUEUE_REQUESTS_MAX);
-        let writer = BacklogWriter { log, config, inbox, query_inbox, status_sender };
+        let writer = BacklogWriter { disk, root, log, config, inbox, query_inbox, status_sender };
         Ok((Self { requests, queries, status_receiver }, writer))
     }
 
@@ -200,6 +209,23 @@ impl Backlog {
         let request = EnqueueRequest { items, reply };
         self.requests.send(request).await.map_err(|_| BacklogError::Stopped)?;
         answer.await.map_err(|_| BacklogError::Stopped)?
+    }
+
+    /// Takes over the log of a former state disk, which can then be removed. Action results in it
+    /// that are no longer queued are left out: they may have been written and recalled since.
+    pub async fn adopt(&self, from: &DiskRoot) -> io::Result<()> {
+        // After this, the writer has left that log.
+        self.enqueue(Vec::new()).await.map_err(io::Error::other)?;
+        let from = from.clone();
+        let read = move || {
+            from.with_path(Self::DIRECTORY, |path| {
+                Ok(BacklogLog::open(path, false)?.0.pending_items())
+            })
+        };
+        let items = tokio::task::spawn_blocking(read).await??.into_iter();
+        let items = items.map(|(_, item)| Arc::unwrap_or_clone(item));
+        let blobs = items.filter(|item| matches!(item, BacklogItem::Blob(_)));
+        self.enqueue(blobs.collect()).await.map_err(io::Error::other)
     }
 
     /// Whether an item still has to be written to the upstream.

@@ -11,6 +11,7 @@ use futures_util::{FutureExt as _, StreamExt as _, stream};
 use proto::reapi::ActionResult;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    path::Path,
     sync::Mutex,
 };
 
@@ -208,7 +209,7 @@ fn with_backlog<T>(
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.unwrap().block_on(async {
         let config = BacklogConfig { items_max, sync: false, in_flight_max: 3 };
-        let (backlog, writer) = Backlog::open(at, config).unwrap();
+        let (backlog, writer) = Backlog::open(StateDisk::new(at), config).unwrap();
         let run = writer.run(Arc::new(backend.clone()), Arc::new(backend.clone()));
         tokio::select! {
             biased;
@@ -436,7 +437,7 @@ fn an_instance_name_that_is_too_long_is_an_error() {
 fn enqueue_fails_after_the_writer_has_ended() {
     let at = tempfile::tempdir().unwrap();
     let config = BacklogConfig { items_max: 1, sync: true, in_flight_max: 1 };
-    let (backlog, writer) = Backlog::open(at.path(), config).unwrap();
+    let (backlog, writer) = Backlog::open(StateDisk::new(at.path()), config).unwrap();
     drop(writer);
     let push = backlog.enqueue(vec![BacklogItem::Blob(Digest::of(b"a"))]);
     assert!(matches!(push.now_or_never(), Some(Err(BacklogError::Stopped))));

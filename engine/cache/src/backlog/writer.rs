@@ -2,8 +2,8 @@
 //! too: it does all work on the disk on other threads, so that no fetch waits for an fsync.
 
 use super::{
-    BacklogConfig, BacklogError, BacklogItem, BacklogSource, BacklogStatus, EnqueueRequest,
-    PendingQuery, PublishedStatus,
+    Backlog, BacklogConfig, BacklogError, BacklogItem, BacklogSource, BacklogStatus,
+    EnqueueRequest, PendingQuery, PublishedStatus,
     log::BacklogLog,
     queue::{
         BacklogQueue,
@@ -13,9 +13,10 @@ use super::{
     uploader::{BacklogUploader, UPLOAD_BATCH_LEN_MAX},
 };
 use crate::Tier;
-use base::limits::BLOB_READ_BYTES;
+use base::{env::device::retired_error, limits::BLOB_READ_BYTES};
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
+use store::disks::{DiskRoot, StateDisk};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::Instant,
@@ -36,6 +37,8 @@ type UploadFuture = BoxFuture<'static, Vec<(u64, UploadOutcome)>>;
 /// The writer of a backlog, before it runs. It can be dropped at any time, and so can the future of
 /// [`BacklogWriter::run`]: the items of answered calls are in the log.
 pub struct BacklogWriter {
+    pub(super) disk: StateDisk,
+    pub(super) root: DiskRoot,
     pub(super) log: BacklogLog,
     pub(super) config: BacklogConfig,
     pub(super) inbox: mpsc::Receiver<EnqueueRequest>,
@@ -60,8 +63,10 @@ impl BacklogWriter {
         let seed = uuid::Uuid::new_v4().as_u64_pair().1;
         let mut backlog_loop = BacklogLoop {
             queue: BacklogQueue::new(config, seed),
+            disk: self.disk,
+            root: self.root,
             log: Some(self.log),
-            items_max: self.config.items_max,
+            config: self.config,
             finished: Vec::new(),
             started: Instant::now(),
             sync_due: None,
@@ -77,9 +82,12 @@ impl BacklogWriter {
 
 struct BacklogLoop {
     queue: BacklogQueue,
-    /// `None` while another thread uses it.
+    disk: StateDisk,
+    /// The disk of the log.
+    root: DiskRoot,
+    /// `None` while another thread uses it, and after the loss of its disk.
     log: Option<BacklogLog>,
-    items_max: usize,
+    config: BacklogConfig,
     /// Items to remove from the log.
     finished: Vec<u64>,
     started: Instant,
@@ -101,7 +109,11 @@ impl BacklogLoop {
         self.handle_event(QueueEvent::ItemsLogged(pending));
         self.renew_leases_if_due().await;
         let mut requests = Vec::new();
+        let mut roots = self.disk.subscribe();
         loop {
+            if let Err(error) = self.follow_disk().await {
+                tracing::error!(%error, "can't move the backlog's log to another disk");
+            }
             self.remove_finished().await;
             self.publish_status();
             let due = self.next_due();
@@ -112,6 +124,7 @@ impl BacklogLoop {
                     }
                     self.enqueue(std::mem::take(&mut requests)).await;
                 }
+                _ = roots.changed() => {}
                 Some((item, reply)) = queries.recv() => {
                     // The caller may be gone.
                     let _ = reply.send(self.queue.contains(&item));
@@ -129,18 +142,39 @@ impl BacklogLoop {
         self.flush().await;
     }
 
+    /// Step 7. The log of a retired disk is closed even if no other disk can take it.
+    async fn follow_disk(&mut self) -> io::Result<()> {
+        let close = |log: BacklogLog| drop(tokio::task::spawn_blocking(move || drop(log)));
+        self.log.take_if(|_| self.root.is_retired()).into_iter().for_each(close);
+        let root = self.disk.current();
+        if root == self.root || root.is_retired() {
+            return Ok(());
+        }
+        let (target, sync, items) = (root.clone(), self.config.sync, self.queue.numbered_items());
+        let task = tokio::task::spawn_blocking(move || {
+            BacklogLog::create(&target.create_directory(Backlog::DIRECTORY)?, sync, &items)
+        });
+        let log = self.disk.unless_retired(&root, task).await???;
+        self.log.replace(log).into_iter().for_each(close);
+        self.root = root;
+        self.finished.clear();
+        Ok(())
+    }
+
     /// Uses the log on a thread that may block.
     async fn with_log<T: Send + 'static>(
         &mut self,
         operation: impl FnOnce(&mut BacklogLog) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let stopped = || io::Error::other("the node is stopping");
-        let mut log = self.log.take().ok_or_else(stopped)?;
+        let mut log = self.log.take().ok_or_else(retired_error)?;
+        let root = self.root.clone();
         let task = tokio::task::spawn_blocking(move || {
-            let result = operation(&mut log);
+            let result = root.run(|| operation(&mut log));
             (log, result)
         });
-        let (log, result) = task.await.map_err(|_| stopped())?;
+        let (log, result) =
+            self.disk.unless_retired(&self.root, task).await?.map_err(|_| stopped())?;
         self.log = Some(log);
         result
     }
@@ -166,8 +200,12 @@ impl BacklogLoop {
                 Err(error) => drop(reply.send(Err(error))),
             }
         }
-        let new_items = new_items.into_iter().map(Arc::new).collect();
-        let answer = self.append_to_log(new_items).await.map_err(|error| {
+        let new_items: Vec<_> = new_items.into_iter().map(Arc::new).collect();
+        let mut appended = self.append_to_log(new_items.clone()).await;
+        if appended.is_err() && self.disk.wait_for_successor(&self.root).await {
+            appended = self.append_to_log(new_items).await;
+        }
+        let answer = appended.map_err(|error| {
             tracing::error!(%error, "can't write the backlog's log");
             BacklogError::Disk(Arc::new(error))
         });
@@ -198,6 +236,7 @@ impl BacklogLoop {
     }
 
     async fn append_to_log(&mut self, new_items: Vec<Arc<BacklogItem>>) -> io::Result<()> {
+        self.follow_disk().await?;
         if !new_items.is_empty() {
             let items = new_items.clone();
             let numbered = self.with_log(|log| log.append(new_items)).await?;
@@ -283,7 +322,7 @@ impl BacklogLoop {
             action_results: self.queue.len() - blobs,
             refused: self.queue.refused(),
             oldest_age: None,
-            items_max: self.items_max,
+            items_max: self.config.items_max,
             disk_bytes: self.log.as_ref().map(BacklogLog::disk_bytes).unwrap_or_default(),
             attempts: counts.attempts,
             failures: counts.failures,

@@ -28,6 +28,12 @@ impl Cas {
         self.store.verify_file_of_hash((function, hash), executable).await
     }
 
+    /// A number that grows when a blob turns out to be damaged. Earlier reads may have been wrong.
+    #[must_use]
+    pub fn damage_generation(&self) -> u64 {
+        self.store.damage_generation()
+    }
+
     /// A number that grows when this node loses a leased blob. Linked inputs are valid until then.
     #[must_use]
     pub fn loss_generation(&self) -> u64 {

@@ -4,16 +4,18 @@
 use crate::{
     ExecError,
     action::{
+        foreign_properties::native_spelling,
         image_reference::ImageReference,
         platform_properties::{fingerprint_names, property_value},
     },
 };
+use cache::DiskRoot;
 use proto::reapi::Platform;
 use sandbox::InsideUser;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 use tokio::sync::oneshot;
 
@@ -27,7 +29,7 @@ const LISTED_IMAGES_MAX: usize = 10;
 const SHOWN_CHARS_MAX: usize = 200;
 
 /// An image whose files are on this node. A fetched one stays there as long as anybody holds this.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq)]
 pub struct LocalImage {
     /// The directory that becomes the root of an action.
     pub root: PathBuf,
@@ -35,6 +37,24 @@ pub struct LocalImage {
     pub digest: String,
     /// What its configuration says about the processes that run in it.
     pub process: ImageProcess,
+    /// The disk of a fetched image.
+    pub disk: Option<DiskRoot>,
+    /// The same image, fetched again after that disk has left service.
+    pub successor: OnceLock<Arc<Self>>,
+}
+
+impl LocalImage {
+    pub(crate) fn copies(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(Some(self), |image| image.successor.get().map(Arc::as_ref))
+    }
+
+    pub(crate) fn current(&self) -> &Self {
+        self.copies().last().unwrap_or(self)
+    }
+
+    pub(crate) fn is_lost(&self) -> bool {
+        self.disk.as_ref().is_some_and(DiskRoot::is_retired)
+    }
 }
 
 /// The environment and the user that an image gives its actions.
@@ -137,6 +157,26 @@ impl ContainerImages {
         fetched.map(Some).ok_or_else(unknown)
     }
 
+    /// Fetches the image of a queued action again, if its disk has left service.
+    pub(crate) async fn restore(
+        &self,
+        image: &LocalImage,
+        platform: &Platform,
+    ) -> Result<(), ExecError> {
+        let lost = image.current();
+        let Some(source) = self.source.as_ref().filter(|_| lost.is_lost()) else { return Ok(()) };
+        let mut properties = platform.properties.iter();
+        let property = properties.find(|one| native_spelling(&one.name) == IMAGE_PROPERTY);
+        let name = property.map_or("", |property| strip_scheme(&property.value));
+        // Its tag may have moved.
+        let name = format!("{}@{}", name.split('@').next().unwrap_or(name), lost.digest);
+        let fetched = source.fetch(&name).await?.filter(|fetched| !fetched.is_lost());
+        let no_disk = || ExecError::WorkerFailed("the disk of the image has failed".to_owned());
+        // Another worker may have been first.
+        drop(lost.successor.set(fetched.ok_or_else(no_disk)?));
+        Ok(())
+    }
+
     /// Ends the wait of all actions for images of registries, with `Draining`.
     pub(crate) fn stop_fetching(&self) {
         if let Some(source) = &self.source {
@@ -213,7 +253,7 @@ mod tests {
     }
 
     fn local(root: PathBuf) -> LocalImage {
-        LocalImage { root, digest: String::new(), process: ImageProcess::default() }
+        LocalImage { root, ..LocalImage::default() }
     }
 
     fn images_and(names: &[&str], source: Option<ImageSource>) -> ContainerImages {

@@ -26,7 +26,7 @@ use base::{
     trace::{self, SpanContext},
 };
 use bytes::Bytes;
-use cache::{BlobError, Cas};
+use cache::{BlobError, Cas, OpenDisk};
 use futures_util::future::join;
 use prost::Message;
 use proto::{
@@ -181,6 +181,12 @@ impl PreparedAction {
     /// The cache for a result that `node` has produced. It stores the provenance with the result.
     pub fn cache_for(&self, result: &ActionResult, node: &str) -> Cas {
         self.blobs.clone().with_writer(self.writer_of(result, node))
+    }
+
+    /// Whether a copy of its image is or was on this disk.
+    pub(crate) fn has_image_on(&self, disk: &OpenDisk) -> bool {
+        let mut copies = self.image.iter().flat_map(|image| image.copies());
+        copies.any(|image| image.disk.as_ref() == Some(&disk.root))
     }
 
     /// The provenance of a result that `node` has produced.

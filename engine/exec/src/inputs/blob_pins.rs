@@ -60,6 +60,10 @@ impl BlobPins {
         Ok(format!("/{path}"))
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.numbers.is_empty()
+    }
+
     /// Leaves the links on disk, for the next start to remove.
     pub(crate) fn leak(&mut self) {
         self.used_layers.clear();

@@ -169,6 +169,16 @@ pub(crate) fn resolve_below(
         .unwrap_or(Err(Errno::AGAIN))
 }
 
+pub(crate) const TREES_DIRECTORY: &str = "trees/laid";
+pub(crate) const PINS_DIRECTORY: &str = "trees/data";
+pub(crate) const POOL_DIRECTORY: &str = "trees/pool";
+
+/// Creates the directories of the input cache on a disk. Later, it may have no room for them.
+pub fn create_input_cache(disk: &Path) -> io::Result<()> {
+    let names = [TREES_DIRECTORY, PINS_DIRECTORY, POOL_DIRECTORY];
+    names.into_iter().try_for_each(|name| fs::create_dir_all(disk.join(name)))
+}
+
 /// Creates the directory of the execution roots, open for the users of actions.
 ///
 /// # Errors

@@ -61,11 +61,19 @@ pub(crate) struct InputOverlay {
 /// Keeps the lower layers of an overlay complete.
 #[derive(Debug)]
 pub(crate) struct OverlayInputs {
-    pub(crate) _trees: Vec<Arc<CachedTree>>,
-    pub(crate) _pins: BlobPins,
+    pub(crate) trees: Vec<Arc<CachedTree>>,
+    pub(crate) pins: BlobPins,
 }
 
 impl ExecRoot {
+    /// Whether the action reads files of the store. The overlay looks for each on all disks.
+    pub(crate) fn reads_store_files(&self) -> bool {
+        let inputs = self.overlay.as_ref().and_then(|overlay| overlay.inputs.as_ref());
+        inputs.is_some_and(|inputs| {
+            !inputs.pins.is_empty() || inputs.trees.iter().any(|tree| !tree.pins.is_empty())
+        })
+    }
+
     /// A directory with copies of the inputs.
     ///
     /// # Errors

@@ -10,6 +10,7 @@ use crate::{
 };
 use base::env::clock::Clock;
 use crossbeam_channel::RecvTimeoutError;
+use rustix::fs::statvfs;
 use std::{
     convert::Infallible,
     ffi::OsStr,
@@ -25,6 +26,8 @@ const STEP_ENTRIES: u64 = 200;
 const REST_FACTOR: u32 = 4;
 /// The lowest priority (nice(2)). Disk accesses get the lowest with it.
 const THREAD_PRIORITY: i32 = 19;
+/// With fewer free blocks or inodes, the start waits for the removal.
+const FREE_MIN: u64 = 256;
 
 /// The thread that removes leftovers. Dropping this ends it; the next start removes the rest.
 #[derive(Debug)]
@@ -43,6 +46,12 @@ impl LeftoverRemover {
         fs::create_dir_all(trash)?;
         for directory in directories {
             move_aside(directory, trash)?;
+        }
+        // A full disk needs the space for the new directories.
+        if statvfs(trash).is_ok_and(|free| {
+            free.f_bavail < FREE_MIN || free.f_files > 0 && free.f_favail < FREE_MIN
+        }) {
+            clear_directory(trash)?;
         }
         let (stop, ended) = crossbeam_channel::bounded(0);
         let trash = trash.to_owned();

@@ -158,7 +158,7 @@ impl InputStager<'_> {
             self.writer(None).fill(layers.upper, upper)
         })?;
         self.slot.mounter = Some(mounter);
-        let inputs = OverlayInputs { _trees: trees, _pins: pins };
+        let inputs = OverlayInputs { trees, pins };
         let root = ExecRoot::with_overlay(overlay, diff.tree.clone(), inputs)?;
         Ok(ExecRoot { copied: Footprint::of_copy(&upper.written), ..root })
     }

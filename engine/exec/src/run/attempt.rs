@@ -1,7 +1,9 @@
 //! One attempt at an action: what the queue gives to a worker or a peer, and what they report.
 
 use crate::{
-    ExecuteOutcome, action::prepare::PreparedAction, run::live_output::LiveOutput,
+    ExecuteOutcome,
+    action::prepare::PreparedAction,
+    run::{live_output::LiveOutput, used_disks::UsedDisks},
     stages::Timestamps,
 };
 use base::trace::{self, ContextGuard, RemoteSpan, SpanContext};
@@ -78,6 +80,7 @@ pub(crate) struct WorkerJob {
     pub(crate) attempt: Arc<Attempt>,
     /// An eventfd; readable once the worker has to end the action.
     pub(crate) cancel: Arc<OwnedFd>,
+    pub(crate) disks: UsedDisks,
 }
 
 /// What a worker or a peer reports during an attempt.

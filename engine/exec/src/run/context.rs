@@ -143,8 +143,6 @@ pub(crate) struct WorkerContext {
     pub(crate) disks: Arc<DiskSet>,
     /// The position of its own disk among those.
     pub(crate) disk_index: usize,
-    /// Whether that disk is mounted with `noexec`.
-    pub(crate) is_noexec: bool,
     /// Holds the execution roots.
     pub(crate) roots_dir: PathBuf,
     /// Whether execution roots and output files can be used again there.
@@ -182,7 +180,7 @@ impl WorkerContext {
         if let Some(changed_files) = &self.disks.changed_files {
             changed_files.verify(&self.store);
         }
-        self.store.loss_generation()
+        self.store.damage_generation()
     }
 
     /// The user under which the actions of a worker run.
@@ -226,7 +224,7 @@ impl WorkerContext {
             environment: action.environment.clone(),
             uid: owner.uid,
             gid: owner.host_user().gid,
-            image: action.image.as_ref().map(|image| image.root.clone()),
+            image: action.image.as_ref().map(|image| image.current().root.clone()),
             user: action.sandbox.user(action.image.as_ref().map(|image| &image.process.user)),
             // An image replaces the node's toolchain as a whole.
             mounts: match action.image {

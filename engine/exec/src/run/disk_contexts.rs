@@ -17,12 +17,10 @@ use crate::{
         reused_inodes::can_reuse_inodes,
     },
 };
-use cache::{DiskCheck, Disks, OpenDisk, best_disks};
+use cache::{Disks, OpenDisk, best_disks};
 use parking_lot::Mutex;
-use rustix::fs::{StatVfsMountFlags, statvfs};
 use std::{
     io,
-    path::Path,
     sync::{Arc, OnceLock},
     thread::{self, JoinHandle},
     time::Duration,
@@ -42,7 +40,7 @@ type Generation = Arc<OnceLock<Result<Vec<Arc<WorkerContext>>, String>>>;
 /// The contexts of all disks.
 pub(crate) struct DiskContexts {
     pub(crate) node: Arc<NodeContext>,
-    disks: Disks,
+    pub(crate) disks: Disks,
     disk_max: DiskUse,
     input_cache: InputCacheConfig,
     current: Mutex<(u64, Generation)>,
@@ -52,20 +50,9 @@ pub(crate) struct DiskContexts {
 /// What the contexts of one generation share.
 pub(crate) struct DiskSet {
     pub(crate) generation: u64,
-    disks: Vec<Arc<OpenDisk>>,
+    pub(crate) disks: Vec<Arc<OpenDisk>>,
     /// `None` where the kernel refuses to watch the store's files.
     pub(crate) changed_files: Option<ChangedFiles>,
-}
-
-impl DiskSet {
-    /// Finds a disk that has failed during an action, which may have got errors from it.
-    pub(crate) fn check(&self, own_disk: usize, has_action_failed: bool) -> io::Result<()> {
-        self.disks[own_disk].check(DiskCheck::OpenToWrite)?;
-        let check = if has_action_failed { DiskCheck::Read } else { DiskCheck::Open };
-        let others =
-            self.disks.iter().enumerate().filter(|(at, _)| *at != own_disk || has_action_failed);
-        others.into_iter().try_for_each(|(_, disk)| disk.check(check))
-    }
 }
 
 impl WorkerContext {
@@ -129,7 +116,7 @@ impl DiskContexts {
         let (number, generation) = self.current();
         match generation.get_or_init(|| self.build(number).map_err(|error| error.to_string())) {
             Ok(contexts) => {
-                let best = best_disks(contexts, |it| (it.is_noexec, it.disk().drawbacks()));
+                let best = best_disks(contexts, |it| (it.disk().is_noexec, it.disk().drawbacks()));
                 let usual = best.iter().find(|it| it.disk_index == slot % contexts.len());
                 Ok(Arc::clone(usual.unwrap_or(&best[slot / contexts.len() % best.len()])))
             }
@@ -150,6 +137,10 @@ impl DiskContexts {
         }
         let mut cache_disks = Vec::new();
         for disk in &disks {
+            if disk.is_noexec {
+                let directory = disk.root.path().display();
+                tracing::warn!(%directory, "actions avoid this disk: it is mounted with noexec");
+            }
             let (remover, thread) = DirectoryRemover::start()?;
             threads.push(thread);
             cache_disks.push(CacheDisk { disk: disk.clone(), remover });
@@ -166,7 +157,6 @@ impl DiskContexts {
                 node: node.clone(),
                 disks: set.clone(),
                 disk_index,
-                is_noexec: is_noexec(&roots_dir),
                 can_reuse_inodes: can_reuse_inodes(&roots_dir),
                 input_cache: self.open_input_cache(disk, &trash, &cache_disks)?,
                 trash,
@@ -199,15 +189,6 @@ impl DiskContexts {
         let open = || InputCache::open(self.input_cache.clone(), context);
         (sharing != InputSharing::Off).then(open).transpose()
     }
-}
-
-fn is_noexec(directory: &Path) -> bool {
-    let is_set = statvfs(directory).is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::NOEXEC));
-    if is_set {
-        let directory = directory.display();
-        tracing::warn!(%directory, "actions avoid this disk, because it is mounted with noexec");
-    }
-    is_set
 }
 
 /// Drops files of a disk that may hang.

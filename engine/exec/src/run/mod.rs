@@ -15,3 +15,4 @@ pub(crate) mod reused_inodes;
 pub(crate) mod run_in_sandbox;
 pub(crate) mod secrets;
 pub(crate) mod usage;
+pub(crate) mod used_disks;

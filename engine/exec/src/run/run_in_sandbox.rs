@@ -229,8 +229,14 @@ impl ActionRun<'_> {
         let span = attempt.enter_stage_span(INPUTS_STAGE);
         self.usage.inputs = ActionInputCounts::default();
         let (action, counts) = (&*attempt.action, &mut self.usage.inputs);
+        self.job.disks.add(&context.disks.disks);
         let root = InputStager { context, slot, action, counts }.stage(staging)?;
         create_output_directories(&root.directory, action, context.slot_owner(slot.number))?;
+        if !root.reads_store_files() {
+            self.job
+                .disks
+                .retain(|disk| disk.root == context.disk().root || action.has_image_on(disk));
+        }
         drop(span);
         self.times.input_fetch_completed = self.now();
         self.times.execution_start = self.now();

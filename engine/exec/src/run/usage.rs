@@ -225,7 +225,12 @@ mod tests {
             ..sandbox::ResourceUsage::default()
         });
         let process = crate::ImageProcess::default();
-        let image = LocalImage { root: "/x".into(), digest: "sha256:ab".to_owned(), process };
+        let image = LocalImage {
+            root: "/x".into(),
+            digest: "sha256:ab".to_owned(),
+            process,
+            ..LocalImage::default()
+        };
         used.add_to_metadata(Some(&image), &mut metadata);
         let found = usage_from_metadata(&metadata).unwrap();
         assert_eq!((found.user_microseconds, found.inputs.unwrap().linked_bytes), (3, 7));

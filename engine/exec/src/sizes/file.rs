@@ -3,36 +3,39 @@
 
 use crate::sizes::{SizeTable, samples::RECORD_BYTES, table::ENTRIES_MAX};
 use base::state_file::replace_file_synced;
+use cache::StateDisk;
 use std::{
     fs::File,
     io::{self, Read, Write},
-    path::{Path, PathBuf},
 };
 
-const FILE_NAME: &str = "SIZES";
 const FILE_BYTES_MAX: u64 = (ENTRIES_MAX * RECORD_BYTES) as u64;
 
 /// The file of learned sizes. Its methods block.
 #[derive(Clone, Debug)]
-pub struct SizeFile(PathBuf);
+pub struct SizeFile(StateDisk);
 
 impl SizeFile {
-    /// The file in a data directory. The store must exist there before the first save.
+    /// Its name on the state disk.
+    pub const NAME: &str = "SIZES";
+
+    /// The file on the state disk.
     #[must_use]
-    pub fn new(data_directory: &Path) -> Self {
-        Self(data_directory.join(FILE_NAME))
+    pub const fn new(disk: StateDisk) -> Self {
+        Self(disk)
     }
 
     /// The saved table, without corrupt entries; empty if there is no file.
     #[must_use]
     pub fn load(&self) -> SizeTable {
         let mut records = Vec::new();
-        let read = File::open(&self.0)
-            .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut records));
+        let path = self.0.current().path().join(Self::NAME);
+        let read =
+            File::open(&path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut records));
         if let Err(error) = read
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(path = %self.0.display(), %error, "can't read the learned sizes");
+            tracing::warn!(path = %path.display(), %error, "can't read the learned sizes");
         }
         let mut table = SizeTable::new();
         table.merge(&records);
@@ -45,6 +48,8 @@ impl SizeFile {
     /// # Errors
     /// As write(2), fsync(2), rename(2).
     pub fn save(&self, records: &[u8]) -> io::Result<()> {
-        replace_file_synced(&self.0, |file| file.write_all(records))
+        self.0
+            .current()
+            .with_path(Self::NAME, |path| replace_file_synced(path, |file| file.write_all(records)))
     }
 }

@@ -10,6 +10,7 @@ use crate::{
     action::prepare::{OutputKind, OutputPath},
 };
 use base::digest::Digest;
+use cache::StateDisk;
 use std::fs;
 
 const MIB: u64 = 1 << 20;
@@ -130,7 +131,7 @@ fn a_copy_follows_the_changes_in_batches() {
 #[test]
 fn the_file_keeps_every_entry_that_is_intact() {
     let directory = tempfile::tempdir().unwrap();
-    let file = SizeFile::new(directory.path());
+    let file = SizeFile::new(StateDisk::new(directory.path()));
     assert!(all_records(&file.load()).is_empty());
     let mut table = SizeTable::new();
     table.record(SizeKeys([1, 2, 3]), size(80, 4000, 2000));
@@ -147,5 +148,7 @@ fn the_file_keeps_every_entry_that_is_intact() {
     }
     file.save(&[0; 10 * RECORD_BYTES]).unwrap();
     assert!(all_records(&file.load()).is_empty());
-    assert!(SizeFile::new(&directory.path().join("missing")).save(&records).is_err());
+    assert!(
+        SizeFile::new(StateDisk::new(&directory.path().join("missing"))).save(&records).is_err()
+    );
 }

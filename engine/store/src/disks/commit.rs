@@ -49,14 +49,14 @@ impl RunningManager {
     /// If it is due, gives the disks a new generation, and then tells them which have stored it.
     pub(super) async fn renew_labels(&self) {
         let (now, members) = (self.env.clock.now(), self.members());
-        if now < self.next_renewal_at.get() || members.iter().any(|it| it.disk.device.is_slow()) {
+        if now < self.next_renewal_at.get() {
             return;
         }
         for _ in 0..2 {
             let Some(mut manifest) = self.unchanged_manifest() else { return };
             manifest.generation = self.next_generation();
             let mut written = Vec::new();
-            for member in &members {
+            for member in members.iter().filter(|it| !it.disk.device.is_slow()) {
                 let is_written = self.write_label(member, Some(manifest.clone())).await;
                 written.extend(is_written.then_some(member.id));
             }

@@ -2,7 +2,7 @@
 
 use crate::shard::{StoreLayout, disk_layout::MOUNT_MARKER};
 use base::env::file_system::FileSystem;
-use std::{fs, io, os::unix::fs::MetadataExt, path::Path};
+use std::{fs, io, os::unix::fs::MetadataExt, path::Path, time::Duration};
 
 /// Keeps a disk for this process until it is dropped, which may block.
 pub type DiskLock = Box<dyn Send>;
@@ -12,6 +12,16 @@ pub trait DiskHost: Send + Sync {
     /// The file system of a directory.
     fn files(&self, _directory: &Path) -> FileSystem {
         FileSystem::real()
+    }
+
+    /// Whether a node keeps files of its own on the disks.
+    fn has_node_files(&self) -> bool {
+        false
+    }
+
+    /// How long a start waits for a disk that was in service, and is not mounted yet.
+    fn mount_timeout(&self) -> Duration {
+        Duration::ZERO
     }
 
     /// Locks and prepares a disk. `is_only_disk`: see [`StoreLayout::check_is_mounted`]. May block.

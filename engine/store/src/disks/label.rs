@@ -68,7 +68,8 @@ impl DiskLabel {
         });
         overwritten.or_else(|_| {
             half.resize(HALF_BYTES, 0);
-            let file = files.create_unnamed(layout.root())?;
+            // A bare mount point lacks this directory.
+            let file = files.create_unnamed(&layout.segments_directory())?;
             file.write_all_at(&half.repeat(2), 0)?;
             file.fdatasync()?;
             files.name_file_over(&file, &layout.manifest_path())?;
@@ -98,6 +99,7 @@ mod tests {
     fn the_largest_label_survives_damage_to_either_half() {
         let directory = tempfile::tempdir().unwrap();
         let (files, layout) = (FileSystem::real(), StoreLayout::new(directory.path()));
+        fs::create_dir(layout.segments_directory()).unwrap();
         let path = |number: usize| PathBuf::from(format!("{number:0DISK_PATH_BYTES_MAX$}"));
         let mut manifest = Manifest::new();
         let ids: Vec<_> =

@@ -9,7 +9,7 @@ use crate::{
         homes::HomeMove,
         manifest::{Manifest, new_id},
         open_disk::RecoveredDisk,
-        supervisor::{DiskSlot, Member, SlotState},
+        supervisor::{DiskSlot, Member, SlotState, keep_unlisted_disks},
     },
     shard::{DiskSetting, RecoveredShard, StoreContext, index::blob_index::INDEX_PARTS},
     shard_set::{
@@ -148,6 +148,7 @@ impl DiskManager {
         for slot in slots.iter().filter(|slot| slot.member().is_none()) {
             slot.set_problem(&io::Error::other(slot.problem.take()));
         }
+        keep_unlisted_disks(&slots);
         if !self.membership.needs_manifest() {
             self.membership.is_settled.fill(true);
         }
@@ -223,6 +224,7 @@ impl RunningManager {
     pub(super) fn fail(&self, slot: &DiskSlot, member: &Member, problem: &io::Error) {
         if !member.disk.is_retired() {
             slot.set_problem(problem);
+            slot.count_failure(member.id, self.env.clock.now());
             self.membership.borrow_mut().lose(member.id);
             self.retire(slot, member, SlotState::Closed);
         }
@@ -348,6 +350,7 @@ impl RunningManager {
         if let Some(seen) = seen.filter(|seen| seen.store_id == manifest.store_id) {
             manifest.generation = manifest.generation.max(seen.generation);
         }
+        recovered.claim.warn_if_foreign(manifest.store_id);
         let id = manifest.admit(known, &slot.path, recovered.claim.capacity);
         if known != Some(id) {
             new_disks.push(id);
@@ -424,6 +427,7 @@ impl RunningManager {
             member.disk.is_draining()
                 && member.disk.drained_cores.iter().all(|core| core.load(Ordering::Acquire))
                 && !self.membership.borrow().manifest.has_homes_on(member.id)
+                && !(self.host.has_node_files() && member.disk.is_used_by_node())
         };
         let Some(member) = self.members().into_iter().find(is_drained) else { return false };
         let Some(slot) = self.slot_of(&member) else { return false };
@@ -431,6 +435,7 @@ impl RunningManager {
         without.disks.retain(|entry| entry.id != member.id);
         // A start drops the results unless it finds more than half of the disks.
         if 2 * (self.members().len() - 1) < without.disks.len() + 1 {
+            slot.explain_wait("too few disks would be left; replace or remove the failed ones");
             return false;
         }
         self.membership.borrow_mut().manifest = without;

@@ -92,7 +92,7 @@ impl Manifest {
             path: path.to_owned(),
             capacity,
             is_present: true,
-            generation_min: 0,
+            generation_min: known.map_or(0, |at| self.disks[at].generation_min),
         };
         match (known, at_path) {
             // If the disk has moved, the absent one takes its former path.

@@ -18,13 +18,15 @@ mod manifest;
 pub(crate) mod open_disk;
 mod probe;
 pub(crate) mod startup;
+mod state_disk;
 mod supervisor;
 
 pub use crate::disks::{
     host::{DiskHost, DiskLock, LocalDisks},
-    open_disk::OpenDisk,
+    open_disk::{DiskHold, OpenDisk},
     probe::DiskCheck,
     startup::{ClaimedDisks, RecoveredDisks},
+    state_disk::{DiskRoot, StateDisk},
 };
 
 use crate::blob::{BlobError, Result};
@@ -75,7 +77,7 @@ pub struct DiskStatus {
     pub path: PathBuf,
     /// What it does.
     pub state: DiskState,
-    /// Why it is out of service; otherwise empty.
+    /// Why it is out of service, or can't be drained; otherwise empty.
     pub problem: String,
     /// I/O errors since the start of the process.
     pub errors: Arc<AtomicU64>,

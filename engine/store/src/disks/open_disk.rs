@@ -3,7 +3,7 @@
 use crate::{
     disk_space_monitor::{DiskSpaceMonitor, measure_free_space},
     disks::{
-        DiskHost, DiskLock,
+        DiskHost, DiskLock, DiskRoot,
         label::DiskLabel,
         probe::{self, DiskCheck},
     },
@@ -13,6 +13,7 @@ use crate::{
     },
 };
 use base::env::{device::Device, file_system::FileSystem};
+use rustix::fs::{StatVfsMountFlags, statvfs};
 use std::{
     io,
     sync::{
@@ -28,6 +29,14 @@ pub struct OpenDisk {
     pub number: usize,
     /// What its shards use.
     pub usage: SpaceUsage,
+    /// For files that are not the store's.
+    pub root: DiskRoot,
+    /// Whether it is mounted with `noexec`.
+    pub is_noexec: bool,
+    /// Cleared by the node once it has moved its own files away. A drain waits for that.
+    pub may_have_node_files: AtomicBool,
+    /// Each [`DiskHold`] has a clone.
+    holds: Arc<()>,
     pub(crate) context: StoreContext,
     pub(crate) device: Device,
     /// The device number of its files.
@@ -38,6 +47,14 @@ pub struct OpenDisk {
     is_draining: AtomicBool,
     /// As of the last probe. Cores read it without touching the counters of all others.
     weight: AtomicU64,
+}
+
+/// Keeps a drain from ending, while an action uses the disk.
+#[derive(Debug)]
+pub struct DiskHold {
+    /// The disk.
+    pub disk: Arc<OpenDisk>,
+    _count: Arc<()>,
 }
 
 impl OpenDisk {
@@ -51,8 +68,15 @@ impl OpenDisk {
         let usage = shards[0].usage.clone();
         // If this fails, the monitor reports it.
         drop(DiskSpaceMonitor::new(usage.clone(), context.clone()).update_allowances());
+        let path = context.layout.root();
+        let is_noexec = context.files.is_real()
+            && statvfs(path).is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::NOEXEC));
         Self {
             number,
+            root: DiskRoot { path: path.into(), device: device.clone(), has_store: true },
+            is_noexec,
+            may_have_node_files: AtomicBool::new(true),
+            holds: Arc::default(),
             weight: usage.weight().into(),
             usage,
             context,
@@ -62,6 +86,16 @@ impl OpenDisk {
             next_segment: shards[0].next_segment.clone(),
             is_draining: AtomicBool::new(false),
         }
+    }
+
+    /// See [`DiskHold`].
+    #[must_use]
+    pub fn hold(self: &Arc<Self>) -> DiskHold {
+        DiskHold { disk: self.clone(), _count: self.holds.clone() }
+    }
+
+    pub(super) fn is_used_by_node(&self) -> bool {
+        Arc::strong_count(&self.holds) > 1 || self.may_have_node_files.load(Ordering::Relaxed)
     }
 
     /// Its paths.
@@ -202,6 +236,14 @@ impl ClaimedDisk {
             segment_bytes,
             context: StoreContext { live_settings, layout, files, ..store.clone() },
         })
+    }
+
+    pub(super) fn warn_if_foreign(&self, store_id: u64) {
+        let manifest = self.label.as_ref().and_then(|label| label.manifest.as_ref());
+        if manifest.is_some_and(|manifest| manifest.store_id != store_id) {
+            let directory = self.context.layout.root().display();
+            tracing::warn!(%directory, "adopting a disk of another store, without its results");
+        }
     }
 
     pub(super) fn recover(

@@ -15,7 +15,10 @@ use crate::{
     },
     shard_set::commands::CoreDisks,
 };
-use base::{cpu_placement::CoreCpus, env::device::Device};
+use base::{
+    cpu_placement::CoreCpus,
+    env::{clock::Clock, device::Device},
+};
 use std::{
     io,
     path::Path,
@@ -26,6 +29,7 @@ use std::{
 
 /// A start leaves out a disk that makes no progress for so long.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
+const MOUNT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The disks of a store, locked by this process.
 pub struct ClaimedDisks {
@@ -58,11 +62,16 @@ impl ClaimedDisks {
         let mut disks = Self { context, host, slots: Vec::new(), claims: Vec::new(), membership };
         let settings = disks.context.settings.all_disks();
         let is_only_disk = settings.len() == 1;
-        let mut errors = disks.claim_all(settings, is_only_disk);
+        let mut errors = disks.claim_all(settings.clone(), is_only_disk);
+        if disks.wait_for_mounts(&errors) {
+            disks.claims.clear();
+            disks.slots.clear();
+            errors = disks.claim_all(settings, is_only_disk);
+        }
         if let Some(at) =
             errors.iter().position(|(_, error)| error.kind() == io::ErrorKind::WouldBlock)
         {
-            return Err(errors.swap_remove(at).1);
+            return Err(disks.find_alias(errors[at].0).unwrap_or_else(|| errors.swap_remove(at).1));
         }
         match disks.newest_manifest() {
             Some((manifest, _)) => disks.claim_removed(&manifest),
@@ -77,6 +86,36 @@ impl ClaimedDisks {
         }
         check_quorum(&disks.membership.manifest, &disks.slots)?;
         Ok(disks)
+    }
+
+    /// Waits for disks that were in service, because a start without them costs action results.
+    /// Returns whether one has appeared.
+    fn wait_for_mounts(&self, errors: &[(usize, io::Error)]) -> bool {
+        let Some((manifest, _)) = self.newest_manifest() else { return false };
+        let absent = errors.iter().filter(|(_, error)| error.kind() == io::ErrorKind::NotFound);
+        let mut late: Vec<&Path> = absent.map(|(number, _)| &*self.slots[*number].path).collect();
+        late.retain(|path| manifest.disks.iter().any(|it| it.is_present && it.path == *path));
+        let timeout = self.host.mount_timeout();
+        if late.is_empty() || timeout.is_zero() {
+            return false;
+        }
+        tracing::warn!(?late, ?timeout, "waiting for disks to be mounted (server.stall_timeout)");
+        let is_mounted = |path: &&Path| StoreLayout::new(path).check_is_mounted(false).is_ok();
+        let clock = Clock::start();
+        while clock.now() < timeout && !late.iter().all(is_mounted) {
+            thread::sleep(MOUNT_CHECK_INTERVAL);
+        }
+        late.iter().any(is_mounted)
+    }
+
+    /// The error for a slot whose disk this process has locked under another path.
+    fn find_alias(&self, number: usize) -> Option<io::Error> {
+        let path = &self.slots[number].path;
+        let lock = self.host.files(path).open(&StoreLayout::new(path).lock_path()).ok()?;
+        let inode = lock.inode().ok()?;
+        let (_, claim) = self.claims.iter().find(|(_, claim)| claim.inode == inode)?;
+        let [one, other] = [path, claim.context.layout.root()].map(Path::display);
+        Some(io::Error::other(format!("{one} and {other} are the same disk (store.disks)")))
     }
 
     /// Adds a slot for each setting. Returns the errors, with the numbers of their slots.
@@ -189,6 +228,7 @@ impl ClaimedDisks {
                 }
             }
         }
+        self.claims.iter().for_each(|(_, claim)| claim.warn_if_foreign(before.store_id));
         let behind = self.find_older_copies(&before);
         manifest.homes.iter_mut().for_each(|home| _ = home.take_if(|it| behind.contains(&it.0)));
         // An older copy may have forgotten a commit, like a disk that is absent.
@@ -227,12 +267,6 @@ impl ClaimedDisks {
             }
         }
         behind
-    }
-
-    /// The first disk that works. The node keeps its other files there.
-    #[must_use]
-    pub fn home(&self) -> &StoreLayout {
-        &self.claims[0].1.context.layout
     }
 
     /// The disks that work.

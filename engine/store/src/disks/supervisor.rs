@@ -2,7 +2,7 @@
 //! it works.
 
 use crate::{
-    disk_space_monitor::DiskSpaceMonitor,
+    disk_space_monitor::{DiskSpaceMonitor, EVICT_TO_PERCENT, level},
     disks::{
         DiskState, DiskStatus, OpenDisk,
         manager::RunningManager,
@@ -41,6 +41,9 @@ const FAILED_SYNCS_MAX: u32 = 8;
 /// The pause before a disk is opened again. It doubles each time that the disk fails early.
 const REOPEN_PAUSE_MIN: Duration = Duration::from_secs(2);
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(120);
+/// A disk that fails so often within this time stays out until a reload.
+const FAILURES_MAX: usize = 3;
+const FAILURE_WINDOW: Duration = Duration::from_secs(3600);
 
 /// One path of the settings, and the disk that is there.
 pub(super) struct DiskSlot {
@@ -58,6 +61,10 @@ pub(super) struct DiskSlot {
     /// Until then the disk is avoided as a home of results.
     pub(super) full_until: Cell<Duration>,
     is_stalled: Cell<bool>,
+    /// Set for a disk that is not drained, although the settings of the start did not list it.
+    is_kept: Cell<bool>,
+    /// The ID of the disk and the time, for its latest failures.
+    failures: RefCell<Vec<(u64, Duration)>>,
     errors: Arc<AtomicU64>,
     /// That of the last attempt to open the disk.
     device: RefCell<Option<Device>>,
@@ -92,6 +99,8 @@ impl DiskSlot {
             claim: RefCell::default(),
             full_until: Cell::default(),
             is_stalled: false.into(),
+            is_kept: false.into(),
+            failures: RefCell::default(),
             errors: Arc::default(),
             device: RefCell::default(),
         }
@@ -108,10 +117,33 @@ impl DiskSlot {
     /// Applies the slot's entry in the settings. Without one, its disk is drained.
     pub(super) fn configure(&self, setting: Option<&DiskSetting>) {
         self.is_configured.set(setting.is_some());
-        self.drains.set(setting.is_none_or(|setting| setting.drains));
+        self.failures.take();
+        if setting.is_some() && self.member().is_some() {
+            self.is_kept.set(false);
+            self.problem.take();
+        }
+        self.drains.set(setting.map_or(!self.is_kept.get(), |setting| setting.drains));
         self.bytes_max.set(setting.map_or(self.bytes_max.get(), |setting| setting.bytes_max));
         if let Some(member) = self.member() {
             member.disk.apply(&self.setting());
+        }
+    }
+
+    pub(super) fn count_failure(&self, id: u64, now: Duration) {
+        let mut failures = self.failures.borrow_mut();
+        failures.insert(0, (id, now));
+        failures.retain(|(other, time)| *other == id && now - *time < FAILURE_WINDOW);
+        failures.truncate(FAILURES_MAX);
+    }
+
+    fn unreliable_disk(&self) -> Option<u64> {
+        self.failures.borrow().get(FAILURES_MAX - 1).map(|(id, _)| *id)
+    }
+
+    /// Shows why a drain does not go on, and logs a new reason.
+    pub(super) fn explain_wait(&self, reason: &str) {
+        if self.problem.replace(reason.to_owned()) != reason {
+            tracing::warn!(directory = %self.path.display(), reason, "the disk can't be drained");
         }
     }
 
@@ -153,6 +185,26 @@ impl DiskSlot {
     }
 }
 
+/// A start with a shorter list of disks may be a mistake. So it drains the others only if their
+/// content fits.
+pub(super) fn keep_unlisted_disks(slots: &[DiskSlot]) {
+    let (mut used, mut room) = (0_u64, 0_u64);
+    for Member { disk, .. } in slots.iter().filter_map(DiskSlot::member) {
+        used += disk.usage.bytes();
+        if !disk.is_draining() {
+            room = room.saturating_add(level(disk.limit(), EVICT_TO_PERCENT));
+        }
+    }
+    for slot in slots.iter().filter(|slot| used > room && !slot.is_configured.get()) {
+        slot.is_kept.set(true);
+        slot.configure(None);
+        slot.explain_wait(
+            "it is not in store.disks, and the others lack room for its blobs; list it again, as \
+             PATH=drain to drop what does not fit",
+        );
+    }
+}
+
 impl RunningManager {
     /// Returns when the slot's disk is out of service and no longer in the settings.
     pub(super) async fn supervise(&self, slot: Rc<DiskSlot>) {
@@ -164,7 +216,8 @@ impl RunningManager {
             if let Some((member, inode)) = claimed {
                 let opened_at = self.env.clock.now();
                 self.serve(&slot, &member, inode).await;
-                let has_lasted = self.env.clock.now() - opened_at > REOPEN_PAUSE_MAX;
+                let has_lasted = self.env.clock.now() - opened_at > REOPEN_PAUSE_MAX
+                    || matches!(*slot.state.borrow(), SlotState::Drained);
                 pause = if has_lasted { REOPEN_PAUSE_MIN } else { REOPEN_PAUSE_MAX.min(2 * pause) };
             }
             if !std::mem::take(&mut is_new) {
@@ -282,8 +335,16 @@ impl RunningManager {
         let files = host.files(&slot.path).on_device(identity.1.clone());
         let floor = if self.keeps_results(slot) { 0 } else { NO_SEGMENT };
         let (clock, disks) = (self.env.clock, context.disk_count() as u64);
+        let is_spare = context.disks.current().is_serving;
+        let unreliable = slot.unreliable_disk();
         let open = move |_: &_| {
             let claim = ClaimedDisk::claim((&*host, &context), &setting, identity, false)?;
+            if is_spare && claim.label.as_ref().is_some_and(|label| Some(label.id) == unreliable) {
+                return Err(io::Error::other(format!(
+                    "it has failed {FAILURES_MAX} times in an hour; replace it, or reload the \
+                     configuration to try it again"
+                )));
+            }
             let plan = RecoveryPlan {
                 shards: cpus.len() as u16,
                 cpus: &cpus,
@@ -306,6 +367,29 @@ impl RunningManager {
                 slot.set_problem(&problem);
                 self.publish();
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_unreliable_from_its_third_failure_in_an_hour_until_a_reload() {
+        for (failures, expected) in [
+            ([(7, 0), (7, 30), (7, 59)], Some(7)),
+            ([(7, 0), (7, 30), (7, 60)], None),
+            ([(7, 0), (7, 1), (8, 2)], None),
+        ] {
+            let slot =
+                DiskSlot::new(0, DiskSetting { path: "a".into(), bytes_max: 0, drains: false });
+            for (id, minute) in failures {
+                slot.count_failure(id, Duration::from_secs(60 * minute));
+            }
+            assert_eq!(slot.unreliable_disk(), expected, "{failures:?}");
+            slot.configure(Some(&slot.setting()));
+            assert_eq!(slot.unreliable_disk(), None);
         }
     }
 }

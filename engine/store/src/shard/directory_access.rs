@@ -137,10 +137,10 @@ impl StoreLayout {
             self.input_cache_directory(),
             self.images_directory(),
             self.trash_directory(),
-            self.backlog_directory(),
-            self.builds_directory(),
-            self.invocations_directory(),
-            self.findings_directory(),
+            self.root().join("backlog"),
+            self.root().join("builds"),
+            self.root().join("invocations"),
+            self.root().join("findings"),
         ]
     }
 

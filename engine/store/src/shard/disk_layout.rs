@@ -19,6 +19,7 @@
 //! DATA/images/         container images from registries, unpacked
 //! DATA/trash/          what an earlier process has left of both, until it is removed
 //! DATA/backlog/        uploads that an upstream cache still has to get
+//! DATA/UPSTREAM        since when the store has an upstream, in microseconds since 1970
 //! DATA/builds/         the calls of builds, and the index of all builds
 //! DATA/invocations/    the build events of Bazel
 //! DATA/findings/       non-reproducible actions, and runs of tests
@@ -82,30 +83,6 @@ impl StoreLayout {
     #[must_use]
     pub fn new(root: &Path) -> Self {
         Self { root: root.to_owned() }
-    }
-
-    /// Where the upload backlog lies. Its owner creates the directory.
-    #[must_use]
-    pub fn backlog_directory(&self) -> PathBuf {
-        self.root.join("backlog")
-    }
-
-    /// Where build events are stored. Its owner creates the directory.
-    #[must_use]
-    pub fn invocations_directory(&self) -> PathBuf {
-        self.root.join("invocations")
-    }
-
-    /// Where the calls of builds and their index are stored. Its owner creates the directory.
-    #[must_use]
-    pub fn builds_directory(&self) -> PathBuf {
-        self.root.join("builds")
-    }
-
-    /// The directory for non-reproducible actions and runs of tests. Its owner creates it.
-    #[must_use]
-    pub fn findings_directory(&self) -> PathBuf {
-        self.root.join("findings")
     }
 
     /// Whether there is a store, of any format.

@@ -1,7 +1,7 @@
 //! The settings of a store, and what all its shards share.
 
 use crate::{
-    disks::Disks,
+    disks::{Disks, StateDisk},
     shard::{disk_layout::StoreLayout, space::quotas::Quotas, verification::verify::LostEntries},
 };
 use base::env::file_system::FileSystem;
@@ -129,6 +129,8 @@ pub struct StoreContext {
     pub resources: StoreResources,
     /// The state of all disks.
     pub disks: Disks,
+    /// The disk with the node's other files.
+    pub state_disk: StateDisk,
     /// What damage has destroyed.
     pub lost_entries: LostEntries,
     pub(crate) files: FileSystem,
@@ -138,12 +140,14 @@ impl StoreContext {
     /// The context of a store with these settings.
     #[must_use]
     pub fn new(settings: StoreSettings) -> Self {
+        let state_disk = StateDisk::new(&settings.directory);
         Self {
             live_settings: LiveSettings::new(&settings),
             layout: StoreLayout::new(&absolute_path(&settings.directory)),
             quotas: Quotas::new(settings.bytes_max_by_instance.iter().cloned()),
             resources: StoreResources::default(),
-            disks: Disks::default(),
+            disks: state_disk.disks.clone(),
+            state_disk,
             lost_entries: LostEntries::default(),
             files: FileSystem::real(),
             settings: Arc::new(settings),

@@ -121,6 +121,8 @@ pub(crate) struct LostBlobs(Arc<[CachePadded<ShardLosses>]>);
 #[derive(Default)]
 struct ShardLosses {
     lost: AtomicU64,
+    /// The same without disks that have left service.
+    damaged: AtomicU64,
     /// Blobs without a lease that were evicted within `store.lease` of their last use.
     evicted_early: AtomicU64,
 }
@@ -151,6 +153,10 @@ impl LostBlobs {
         self.0.iter().map(|shard| shard.lost.load(Ordering::Acquire)).sum()
     }
 
+    pub(crate) fn damaged(&self) -> u64 {
+        self.0.iter().map(|shard| shard.damaged.load(Ordering::Acquire)).sum()
+    }
+
     /// Blobs that all shards have evicted early.
     pub(crate) fn evicted_early(&self) -> u64 {
         self.0.iter().map(|shard| shard.evicted_early.load(Ordering::Acquire)).sum()
@@ -165,6 +171,12 @@ impl LostBlobCounter {
 
     /// Counts a blob that clients may believe to be present and that is not any more.
     pub(crate) fn add(&self) {
+        self.add_unavailable();
+        self.all.0[usize::from(self.shard)].damaged.fetch_add(1, Ordering::Release);
+    }
+
+    /// Counts a loss that casts no doubt on earlier reads.
+    pub(crate) fn add_unavailable(&self) {
         self.all.0[usize::from(self.shard)].lost.fetch_add(1, Ordering::Release);
     }
 

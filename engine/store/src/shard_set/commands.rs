@@ -104,7 +104,7 @@ impl ShardSet {
             disks.iter().cloned().partition(|disk| disk.disk.device.is_retired());
         for disk in retired {
             if disk.shard.blob_count() > 0 {
-                self.core.lost_blobs.add();
+                self.core.lost_blobs.add_unavailable();
             }
             self.closed_counts.update(|counts| counts.plus(disk.shard.counts().counters()));
         }

@@ -46,8 +46,8 @@ pub(super) struct DiskLoad {
 /// The reasons against a disk, the most serious first.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Drawbacks {
-    is_slow: bool,
-    is_draining: bool,
+    /// Those that count for any use of the disk.
+    general: [bool; 3],
     stays_full: bool,
     is_full: bool,
     is_congested: bool,
@@ -77,8 +77,7 @@ impl DiskShard {
         let is_slow = self.disk.device.is_slow();
         let is_full = is_slow || self.shard.check_room(bytes).is_err();
         Drawbacks {
-            is_slow,
-            is_draining: self.disk.is_draining(),
+            general: self.disk.drawbacks(),
             stays_full: is_full
                 && (self.shard.is_eviction_futile() || bytes > self.disk.capacity()),
             is_full,
@@ -106,7 +105,8 @@ impl ShardSet {
         let number = recent.iter().rfind(|(other, _)| other == digest).map(|(_, number)| *number);
         let earlier = disks.iter().find(|disk| Some(disk.disk.number) == number);
         let is_usable = |disk: &&Rc<DiskShard>| {
-            disk.disk.is_preferred() && !disk.drawbacks(digest.size()).stays_full
+            let drawbacks = disk.drawbacks(digest.size());
+            !drawbacks.general.contains(&true) && !drawbacks.stays_full
         };
         if let Some(earlier) = earlier.filter(is_usable) {
             return Some(earlier.clone());

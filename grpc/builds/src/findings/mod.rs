@@ -21,17 +21,19 @@ use self::{
 };
 use crate::blocking::run_blocking;
 use crate::recall::journal::RecallJournal;
-use base::digest::Digest;
+use base::{digest::Digest, state_file::replace_file};
 use cache::{
-    Access, Cache, Cas,
+    Access, Cache, Cas, DiskRoot, StateDisk,
     action_cache::{FinishedRun, ResultRecord, TEST_MNEMONIC},
 };
 use exec::Executions;
 use parking_lot::{Mutex, MutexGuard};
 use proto::node::{ActionRun, NonReproducibleAction};
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 use tokio::{runtime::Handle, sync::Semaphore};
 
+/// Where the files are on the state disk.
+pub const DIRECTORY: &str = "findings";
 const NON_REPRODUCIBLE_MAX: usize = 2_000;
 /// How often queued events are analyzed.
 const TICK: Duration = Duration::from_secs(1);
@@ -50,7 +52,7 @@ pub struct Findings(Arc<State>);
 struct State {
     cache: Cache,
     control: Handle,
-    recall_journal: RecallJournal,
+    disk: StateDisk,
     non_reproducible: Mutex<Table<NonReproducibleAction>>,
     runs: Mutex<RunTables>,
     /// Held while files are written.
@@ -63,16 +65,17 @@ struct State {
 }
 
 impl Findings {
-    /// Reads what earlier processes saved in `directory`.
-    pub fn open(cache: Cache, directory: &Path, rerun_percent: u64, control: Handle) -> Self {
+    /// Reads what earlier processes saved.
+    pub fn open(cache: Cache, disk: StateDisk, rerun_percent: u64, control: Handle) -> Self {
         let (rerun_sender, rerun_receiver) = async_channel::bounded(RERUNS_MAX);
-        let non_reproducible = Table::open(directory.join("nonreproducible"), NON_REPRODUCIBLE_MAX);
+        let root = disk.current();
+        let non_reproducible = Table::open(&root, "nonreproducible", NON_REPRODUCIBLE_MAX);
         Self(Arc::new(State {
             cache,
             control,
-            recall_journal: RecallJournal(directory.join("recalled")),
+            disk,
             non_reproducible: Mutex::new(non_reproducible),
-            runs: Mutex::new(RunTables::open(directory)),
+            runs: Mutex::new(RunTables::open(&root)),
             saving: Mutex::default(),
             lookups: Semaphore::new(LOOKUPS_MAX),
             rerun_percent,
@@ -82,7 +85,7 @@ impl Findings {
     }
 
     pub(crate) fn recall_journal(&self) -> RecallJournal {
-        self.0.recall_journal.clone()
+        RecallJournal(self.0.disk.clone())
     }
 
     /// Analyzes events, saves the tables and reruns actions, for as long as the node lives.
@@ -106,16 +109,18 @@ impl Findings {
 
     /// `save`: whether to include the passing tests, if files are to be written.
     async fn analyze(&self, save: Option<bool>) {
-        self.blocking(move |state| {
+        let root = self.0.disk.current();
+        let analyzed = self.blocking(move |state| {
             let (mut table, mut runs) = (state.current_non_reproducible(), state.current_runs());
             let Some(with_passing) = save else { return };
             let mut files = runs.take_changes(with_passing);
             files.extend(table.take_changes());
-            let _saving = state.saving.lock();
+            // An earlier save may hang on a former state disk.
+            let _saving = (!files.is_empty()).then(|| state.saving.try_lock_for(TICK));
             drop((table, runs));
-            files.into_iter().for_each(table::TableFile::write);
-        })
-        .await;
+            files.into_iter().for_each(|file| file.write(&state.disk.current()));
+        });
+        drop(self.0.disk.unless_retired(&root, analyzed).await);
     }
 
     /// Runs `work` on a blocking thread. Returns the default value if the node is stopping.
@@ -172,4 +177,8 @@ fn run_of(record: &ResultRecord) -> ActionRun {
     let run =
         FinishedRun::describe(record.action.function(), &record.result, record.writer.clone());
     ActionRun { time_ms: record.time_ms, ..run }
+}
+
+pub(crate) fn save_file(root: &DiskRoot, name: &str, content: &[u8]) -> io::Result<()> {
+    replace_file(&root.create_directory(DIRECTORY)?.join(name), content)
 }

@@ -7,9 +7,11 @@ use super::{
     run_of,
     table::{Key, Row, Table, TableFile},
 };
-use cache::action_cache::{FinishedRun, ResultRecord, TEST_MNEMONIC};
+use cache::{
+    DiskRoot,
+    action_cache::{FinishedRun, ResultRecord, TEST_MNEMONIC},
+};
 use proto::node::{ActionRun, ActionRuns, ListRunsRequest, result_writer::Kind};
-use std::path::Path;
 
 const PASSING_MAX: usize = 20_000;
 const FAILING_MAX: usize = 5_000;
@@ -22,11 +24,11 @@ pub(super) struct RunTables {
 }
 
 impl RunTables {
-    pub(super) fn open(directory: &Path) -> Self {
+    pub(super) fn open(root: &DiskRoot) -> Self {
         Self {
-            passing: Table::open(directory.join("passing"), PASSING_MAX),
-            failing: Table::open(directory.join("failing"), FAILING_MAX),
-            flaky: Table::open(directory.join("flaky"), FLAKY_MAX),
+            passing: Table::open(root, "passing", PASSING_MAX),
+            failing: Table::open(root, "failing", FAILING_MAX),
+            flaky: Table::open(root, "flaky", FLAKY_MAX),
         }
     }
 

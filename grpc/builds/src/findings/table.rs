@@ -1,10 +1,11 @@
 //! A table of findings by instance and action, with a size limit and a file.
 
-use crate::save_file;
+use super::{DIRECTORY, save_file};
 use base::digest::Digest;
+use cache::DiskRoot;
 use prost::Message;
 use proto::node::{ActionRuns, NonReproducibleAction};
-use std::{collections::HashMap, fs, io, path::PathBuf};
+use std::{collections::HashMap, fs, io};
 
 /// An instance, and an action digest as text.
 pub(super) type Key = (String, String);
@@ -39,19 +40,20 @@ impl Row for ActionRuns {
 pub(super) struct Table<R> {
     rows: HashMap<Key, R>,
     rows_max: usize,
-    path: PathBuf,
+    name: &'static str,
     is_changed: bool,
 }
 
 /// The contents of a table, to be written without holding its lock.
 pub(super) struct TableFile {
-    path: PathBuf,
+    name: &'static str,
     rows: Vec<u8>,
 }
 
 impl<R: Row> Table<R> {
     /// Reads the file. A damaged one is ignored as a whole, so that no finding is made up.
-    pub(super) fn open(path: PathBuf, rows_max: usize) -> Self {
+    pub(super) fn open(root: &DiskRoot, name: &'static str, rows_max: usize) -> Self {
+        let path = root.path().join(DIRECTORY).join(name);
         let rows = match fs::read(&path).and_then(|file| decode_file(&file)) {
             Ok(rows) => rows,
             Err(error) if error.kind() == io::ErrorKind::NotFound => HashMap::new(),
@@ -60,7 +62,7 @@ impl<R: Row> Table<R> {
                 HashMap::new()
             }
         };
-        Self { rows, rows_max, path, is_changed: false }
+        Self { rows, rows_max, name, is_changed: false }
     }
 
     pub(super) fn get(&self, key: &Key) -> Option<&R> {
@@ -92,7 +94,7 @@ impl<R: Row> Table<R> {
     /// The file to write, if the table has changed since the last call.
     pub(super) fn take_changes(&mut self) -> Option<TableFile> {
         std::mem::take(&mut self.is_changed).then(|| TableFile {
-            path: self.path.clone(),
+            name: self.name,
             rows: self.rows().flat_map(Message::encode_length_delimited_to_vec).collect(),
         })
     }
@@ -100,11 +102,11 @@ impl<R: Row> Table<R> {
 
 impl TableFile {
     /// Replaces the file by the rows and their hash.
-    pub(super) fn write(mut self) {
+    pub(super) fn write(mut self, root: &DiskRoot) {
         let hash = *Digest::of(&self.rows).hash();
         self.rows.extend(hash);
-        if let Err(error) = save_file(&self.path, &self.rows) {
-            tracing::warn!(path = %self.path.display(), %error, "can't save findings");
+        if let Err(error) = save_file(root, self.name, &self.rows) {
+            tracing::warn!(file = self.name, %error, "can't save findings");
         }
     }
 }
@@ -129,16 +131,17 @@ mod tests {
     fn a_table_keeps_its_newest_rows_and_ignores_a_damaged_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("findings/runs");
-        let mut table = Table::open(path.clone(), 10);
+        let root = cache::StateDisk::new(directory.path()).current();
+        let mut table = Table::open(&root, "runs", 10);
         for time_ms in 0..25 {
             let last_pass = Some(ActionRun { time_ms, ..ActionRun::default() });
             let action = time_ms.to_string();
             table.insert(ActionRuns { action, last_pass, ..ActionRuns::default() });
         }
-        table.take_changes().unwrap().write();
+        table.take_changes().unwrap().write(&root);
         assert!(table.take_changes().is_none());
         let times = || {
-            let table = Table::<ActionRuns>::open(path.clone(), 10);
+            let table = Table::<ActionRuns>::open(&root, "runs", 10);
             table.rows().map(Row::time_ms).collect::<std::collections::BTreeSet<_>>()
         };
         assert!(times().into_iter().eq(15..25));

@@ -93,7 +93,20 @@ impl BuildContext {
         };
         let local = async {
             let stalled = |_| Status::unavailable("the disk does not respond");
-            tokio::time::timeout(DISK_TIMEOUT, self.append_events(own)).await.map_err(stalled)?
+            let append = async |batch| {
+                tokio::time::timeout(DISK_TIMEOUT, self.append_events(batch))
+                    .await
+                    .map_err(stalled)?
+            };
+            let root = self.state_disk.current();
+            let appended = append(own.clone()).await;
+            let code = appended.as_ref().map_or_else(Status::code, |_| Code::Ok);
+            if matches!(code, Code::Internal | Code::Unavailable)
+                && self.state_disk.wait_for_successor(&root).await
+            {
+                return append(own).await;
+            }
+            appended
         };
         let remote = |peer| async { events_client(peer).append_events(sent).await };
         self.call(node, local, remote).await.map_err(gap_status)

@@ -3,15 +3,15 @@
 
 use crate::{
     calls::{BuildKey, filter, recorded_instance, report::summarize},
-    io_status, save_file,
+    io_status,
     store::{
-        BuildStore, Key, Part,
+        BuildStore, Key, Part, RECORDS_DIRECTORY,
         index::{self, Search},
         part::{CallPart, own_file_name},
         remove_file, remove_unfinished,
     },
 };
-use base::digest::Digest;
+use base::{digest::Digest, state_file::replace_file};
 use prost::Message;
 use proto::node::{BuildSummary, CallFilter, StoredBuild};
 use std::{cmp::Reverse, fs, io, path::PathBuf};
@@ -31,7 +31,8 @@ impl BuildStore {
         let part = describe(record, content.len(), false);
         let key = Key::of_calls(BuildKey::of(&part.summary));
         let _writing = self.lock_for_writing(key);
-        save_file(&self.record_path(&part), &content)?;
+        self.root.create_directory(RECORDS_DIRECTORY)?;
+        replace_file(&self.record_path(&part), &content)?;
         // The recorder has begun a new record if it could not read the file.
         if let Some(old) = self.find_record(key, 0)?
             && old.summary.record_id != part.summary.record_id
@@ -58,7 +59,7 @@ impl BuildStore {
             if is_outdated || part.summary.ended_ms < self.retention.oldest_ms() {
                 return Ok(());
             }
-            save_file(&self.record_path(&part), content)?;
+            replace_file(&self.record_path(&part), content)?;
             self.index.put(&Part::Calls(Box::new(part)))?;
             self.commit()
         };
@@ -129,6 +130,23 @@ impl BuildStore {
         self.index.remove(Key::of_calls(BuildKey::of(&part.summary)), part.summary.record_id)
     }
 
+    /// Takes over a file of another disk. If this node has begun another record of the same build
+    /// meanwhile, the earlier one is kept like that of another node.
+    pub(super) fn adopt_record(&self, name: &str, content: &[u8]) -> io::Result<()> {
+        let Some(record) = self.decode_record(content) else { return Ok(()) };
+        let part = describe(&record, content.len(), false);
+        if replica_id(name).is_none() {
+            let key = Key::of_calls(BuildKey::of(&part.summary));
+            let _writing = self.lock_for_writing(key);
+            if self.find_record(key, 0)?.is_none() {
+                replace_file(&self.record_path(&part), content)?;
+                return self.index.put(&Part::Calls(Box::new(part)));
+            }
+        }
+        let record_id = replica_id(name).unwrap_or(part.summary.record_id);
+        self.save_replica(record_id, content).map_err(io::Error::other)
+    }
+
     /// Indexes a file unless its row is current. Removes a file that holds no record.
     pub(super) fn import_record_file(&self, name: &str) -> io::Result<()> {
         let path = self.records_directory.join(name);
@@ -144,7 +162,7 @@ impl BuildStore {
         let content = fs::read(&path)?;
         // A power failure may leave an empty file.
         let Some(record) = self.decode_record(&content) else { return remove_file(&path) };
-        let replica_id = name.split_once('-').and_then(|(_, id)| u64::from_str_radix(id, 16).ok());
+        let replica_id = replica_id(name);
         let mut part = describe(&record, content.len(), replica_id.is_some());
         part.summary.record_id = replica_id.unwrap_or(part.summary.record_id);
         let key = Key::of_calls(BuildKey::of(&part.summary));
@@ -208,6 +226,11 @@ impl BuildStore {
     fn record_path(&self, part: &CallPart) -> PathBuf {
         self.records_directory.join(part.file_name())
     }
+}
+
+/// `None` for the file of this node's own record.
+fn replica_id(name: &str) -> Option<u64> {
+    name.split_once('-').and_then(|(_, id)| u64::from_str_radix(id, 16).ok())
 }
 
 fn describe(record: &StoredBuild, file_bytes: usize, is_replica: bool) -> CallPart {

@@ -14,9 +14,13 @@ use crate::{
         summary::{self, Matcher, source},
         target_index, view,
     },
-    io_status, now_ms, save_file,
-    store::{BuildStore, EventPart, Key, Part, index::Search, remove_file, remove_unfinished},
+    io_status, now_ms,
+    store::{
+        BuildStore, EVENTS_DIRECTORY, EventPart, Key, Part, index::Search, remove_file,
+        remove_unfinished,
+    },
 };
+use base::state_file::replace_file;
 use prost::Message;
 use proto::node::{
     EventBatch, GetHistoryResponse, HistoryEntry, InvocationFilter, InvocationSource,
@@ -33,7 +37,7 @@ use tonic::Status;
 
 /// Separate ranges of sequence numbers in one invocation.
 const RANGES_MAX: usize = 100;
-const EXTENSIONS: [&str; 4] = ["log", "summary", "targets", "timeline"];
+pub(super) const EXTENSIONS: [&str; 4] = ["log", "summary", "targets", "timeline"];
 /// How long builds are searched for a target. Other nodes wait longer for this one.
 const HISTORY_TIME_MAX: Duration = Duration::from_secs(3);
 
@@ -233,16 +237,16 @@ impl BuildStore {
         };
         let Some(mut part) = self.current_events(key)?.filter(is_same) else { return Ok(()) };
         let (targets, timeline) = derived?;
-        save_file(&self.event_path(key, "targets"), &targets)?;
+        replace_file(&self.event_path(key, "targets"), &targets)?;
         part.index_bytes = 1 + targets.len() as u64;
         if let Some(timeline) = timeline {
-            save_file(&self.event_path(key, "timeline"), &timeline.encode_to_vec())?;
+            replace_file(&self.event_path(key, "timeline"), &timeline.encode_to_vec())?;
             part.index_bytes += timeline.encoded_len() as u64;
             part.summary.queue_ms = timeline.queue_ms;
         }
         let EventPart { summary, log_bytes, index_bytes } = part.clone();
         let stored = StoredInvocation { summary: Some(summary), log_bytes, index_bytes };
-        save_file(&self.event_path(key, "summary"), &stored.encode_to_vec())?;
+        replace_file(&self.event_path(key, "summary"), &stored.encode_to_vec())?;
         self.index.put(&Part::Events(Box::new(part)))
     }
 
@@ -260,8 +264,8 @@ impl BuildStore {
                 let _writing = self.lock_for_writing(key);
                 self.current_events(key).map(drop)
             }
-            Some((key, "new")) => {
-                remove_unfinished(&self.event_path(key, "new"), self.started.elapsed())
+            Some((key, extension)) if extension.ends_with("new") => {
+                remove_unfinished(&self.event_path(key, extension), self.started.elapsed())
             }
             _ => Ok(()),
         }
@@ -318,7 +322,7 @@ impl BuildStore {
 
     fn write_frame(&self, key: Key, frame: &[u8], position: u64) -> io::Result<()> {
         if position == 0 {
-            fs::create_dir_all(&self.events_directory)?;
+            self.root.create_directory(EVENTS_DIRECTORY)?;
         }
         let mut options = fs::File::options();
         options.write(true).create(position == 0).truncate(position == 0);

@@ -5,6 +5,7 @@
 //! files are written before its row, and removed before it. After a start, [`BuildStore::maintain`]
 //! adds what the index lacks, so a lost or damaged index costs only time.
 
+mod adoption;
 mod calls;
 mod events;
 mod index;
@@ -22,6 +23,7 @@ pub(crate) use self::{
 use self::index::Index;
 use crate::{io_status, now_ms};
 use base::log_limiter::LogLimiter;
+use cache::DiskRoot;
 use parking_lot::{Mutex, MutexGuard};
 use std::{
     fs, io,
@@ -34,6 +36,9 @@ use std::{
 };
 use tonic::Status;
 
+pub const EVENTS_DIRECTORY: &str = "invocations";
+/// For the records of calls, and the index.
+pub const RECORDS_DIRECTORY: &str = "builds";
 /// Builds that can be written concurrently.
 const WRITE_LOCKS: usize = 64;
 /// How long a list waits for the index to be complete. Other nodes wait longer for this one.
@@ -44,6 +49,9 @@ const IMPORT_BATCH: usize = 2000;
 const RETRY_MS: i64 = 60_000;
 
 pub(crate) struct BuildStore {
+    pub(crate) root: DiskRoot,
+    /// The disk whose builds are on their way here.
+    incoming: Mutex<Option<DiskRoot>>,
     events_directory: PathBuf,
     records_directory: PathBuf,
     node_id: Arc<str>,
@@ -58,15 +66,13 @@ pub(crate) struct BuildStore {
 
 impl BuildStore {
     /// Reads nothing yet.
-    pub(crate) fn new(
-        [events_directory, records_directory]: [PathBuf; 2],
-        node_id: Arc<str>,
-        retention: Retention,
-    ) -> Self {
+    pub(crate) fn new(root: DiskRoot, node_id: Arc<str>, retention: Retention) -> Self {
         Self {
-            index: Index::new(records_directory.join(index::FILE_NAME)),
-            events_directory,
-            records_directory,
+            index: Index::new(root.clone()),
+            events_directory: root.path().join(EVENTS_DIRECTORY),
+            records_directory: root.path().join(RECORDS_DIRECTORY),
+            root,
+            incoming: Mutex::default(),
             node_id,
             retention,
             write_locks: std::array::from_fn(|_| Mutex::new(())),
@@ -74,6 +80,16 @@ impl BuildStore {
             started: Instant::now(),
             warnings: LogLimiter::default(),
         }
+    }
+
+    /// The store that continues this one on another disk.
+    pub(crate) fn successor(&self, root: DiskRoot) -> Self {
+        let incoming = Mutex::new(Some(self.root.clone()));
+        Self { incoming, ..Self::new(root, self.node_id.clone(), self.retention) }
+    }
+
+    pub(crate) fn close(&self) {
+        self.index.close();
     }
 
     /// Completes the index, derives the files of streams that have ended, and applies retention.
@@ -149,6 +165,9 @@ impl BuildStore {
 
     /// A list from an incomplete index would be wrong without saying so.
     fn wait_for_index(&self) -> Result<(), Status> {
+        if self.incoming.lock().as_ref().is_some_and(|from| !from.is_retired()) {
+            return Err(Status::unavailable("the node is moving its builds to another disk"));
+        }
         if self.index.wait_until_served(IMPORT_WAIT).map_err(io_status)? {
             return Ok(());
         }

@@ -16,8 +16,8 @@ use proto::node::{
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 fn open_with(directory: &Path, bytes_max: u64) -> BuildStore {
-    let directories = ["invocations", "builds"].map(|name| directory.join(name));
-    let store = BuildStore::new(directories, "n1".into(), Retention { age_max: DAY, bytes_max });
+    let root = cache::StateDisk::new(directory).current();
+    let store = BuildStore::new(root, "n1".into(), Retention { age_max: DAY, bytes_max });
     store.maintain();
     store
 }
@@ -191,7 +191,8 @@ fn files_of_earlier_versions_are_found_damaged_ones_removed_and_unreadable_ones_
     let mut old = record("one", "", 0, 0);
     let summary = old.summary.as_mut().unwrap();
     (summary.record_id, summary.instance_name) = (0, "red".to_owned());
-    crate::save_file(&path(&Digest::of(b"one").hex()), &old.encode_to_vec()).unwrap();
+    fs::create_dir(path("")).unwrap();
+    fs::write(path(&Digest::of(b"one").hex()), old.encode_to_vec()).unwrap();
     fs::write(path("damaged"), b"\xff").unwrap();
     std::os::unix::fs::symlink("nowhere", path("unreadable")).unwrap();
     let store = open(directory.path());

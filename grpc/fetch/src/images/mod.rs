@@ -7,6 +7,7 @@
 //! 4. If the registry is unavailable, or does not respond within [`RESOLVE_WAIT`], the actions get
 //!    the image that the tag named last.
 //! 5. `store` keeps images and layers until others need the space.
+//! 6. When the state disk changes, images are fetched to the new one as actions need them.
 
 pub(crate) mod archive;
 pub(crate) mod challenge;
@@ -37,6 +38,7 @@ use base::{
     cpu_placement,
     single_flight::{Joined, SingleFlight},
 };
+use cache::StateDisk;
 use config::{ImageRegistry, SandboxSettings, text::format_duration};
 use exec::{ExecError, ImageRequest, ImageSource, LocalImage};
 use std::{
@@ -56,6 +58,8 @@ use tokio::{
     time::timeout,
 };
 
+/// Where images are on a disk.
+pub const DIRECTORY: &str = "images";
 /// Requests that the thread has not seen yet.
 const REQUESTS_MAX: usize = 1024;
 /// Images of one registry that are fetched or wait for that, and actions that wait for one of them.
@@ -76,10 +80,10 @@ type RegistryFetches = SingleFlight<String, Result<Option<Arc<LocalImage>>, Exec
 /// Starts the thread; `None` if the settings allow no registries.
 ///
 /// # Errors
-/// The directory, the client or the thread can't be made.
+/// The client or the thread can't be made.
 pub fn start_fetcher(
     settings: &SandboxSettings,
-    directory: PathBuf,
+    disk: StateDisk,
     cpus: &[usize],
 ) -> anyhow::Result<Option<ImageSource>> {
     if settings.image_registries.is_empty() {
@@ -99,34 +103,51 @@ pub fn start_fetcher(
             tracing::warn!(%error, "can't pin the image thread to its CPUs");
         }
         // It may have much to remove, for which the node does not wait.
-        let store = match ImageStore::open(directory, bytes_max) {
-            Ok(store) => Arc::new(store),
-            Err(error) => {
-                tracing::error!(%error, "can't open the image directory: not fetching images");
-                return runtime.block_on(refuse_all(inbox, error));
-            }
+        let open = || {
+            let root = disk.current();
+            let directory = root.create_directory(DIRECTORY)?;
+            let store = Arc::new(ImageStore::open(root, directory, bytes_max)?);
+            Ok(Fetcher {
+                client: client.clone(),
+                registries: registries.clone(),
+                credentials: credentials.clone(),
+                disk: disk.clone(),
+                puller: Puller::new(store.clone()),
+                store,
+                answers: RefCell::default(),
+                fetches: RefCell::default(),
+            })
         };
-        let fetcher = Fetcher {
-            client,
-            registries,
-            credentials,
-            puller: Puller::new(store.clone()),
-            store,
-            answers: RefCell::default(),
-            fetches: RefCell::default(),
-        };
-        LocalSet::new().block_on(&runtime, Rc::new(fetcher).run(inbox));
+        LocalSet::new().block_on(&runtime, serve_requests(inbox, &disk, open));
     })?;
     Ok(Some(source))
 }
 
-/// Tells each action why it gets no image, until the node drains. A closed inbox would say that it
-/// drains now.
-async fn refuse_all(inbox: async_channel::Receiver<ImageRequest>, error: io::Error) {
+/// Serves requests until the node drains. Then the thread ends, and with it all fetches.
+async fn serve_requests(
+    inbox: async_channel::Receiver<ImageRequest>,
+    disk: &StateDisk,
+    open: impl Fn() -> io::Result<Fetcher>,
+) {
+    // A disk may get the role back while actions hold its images, so its fetcher stays.
+    let mut fetchers: Vec<Rc<Fetcher>> = open().map(Rc::new).into_iter().collect();
     while let Ok(ImageRequest { name, reply }) = inbox.recv().await {
-        let message =
-            format!("the image {name:?} can't be fetched: can't open the image directory: {error}");
-        drop(reply.send(Err(ExecError::ImageUnavailable(message))));
+        let root = disk.current();
+        if root.is_retired() {
+            disk.wait_for_successor(&root).await;
+        }
+        fetchers.retain(|fetcher| !fetcher.store.disk.is_retired());
+        let known = fetchers.iter().find(|fetcher| fetcher.store.disk == disk.current()).cloned();
+        let add = || open().map(Rc::new).inspect(|fetcher| fetchers.push(fetcher.clone()));
+        match known.map_or_else(add, Ok) {
+            Ok(fetcher) => fetcher.serve(ImageRequest { name, reply }),
+            Err(error) => {
+                tracing::error!(%error, "can't open the image directory");
+                let cause = format!("can't open the image directory: {error}");
+                let message = format!("the image {name:?} can't be fetched: {cause}");
+                drop(reply.send(Err(ExecError::ImageUnavailable(message))));
+            }
+        }
     }
 }
 
@@ -141,6 +162,7 @@ struct Fetcher {
     client: HttpClient,
     registries: Vec<ImageRegistry>,
     credentials: Option<PathBuf>,
+    disk: StateDisk,
     store: Arc<ImageStore>,
     puller: Puller,
     /// Recent outcomes, by canonical name.
@@ -156,29 +178,26 @@ enum Resolved {
 }
 
 impl Fetcher {
-    /// Serves requests until the node drains. Then the thread ends, and with it all fetches.
-    async fn run(self: Rc<Self>, inbox: async_channel::Receiver<ImageRequest>) {
-        while let Ok(ImageRequest { name, reply }) = inbox.recv().await {
-            let reference = ImageReference::parse(&name);
-            let address = reference.as_ref().and_then(|one| find_repository(one, &self.registries));
-            let (Some(reference), Some(address)) = (reference, address) else {
-                // Whoever does not wait for the answer needs none. The same holds below.
-                drop(reply.send(Ok(None)));
-                continue;
-            };
-            let name = reference.to_string();
-            if let Some(answer) = self.known_answer(&name, &reference) {
-                drop(reply.send(answer.map(Some)));
-                continue;
+    fn serve(self: Rc<Self>, ImageRequest { name, reply }: ImageRequest) {
+        let reference = ImageReference::parse(&name);
+        let address = reference.as_ref().and_then(|one| find_repository(one, &self.registries));
+        let (Some(reference), Some(address)) = (reference, address) else {
+            // The caller may have gone.
+            drop(reply.send(Ok(None)));
+            return;
+        };
+        let name = reference.to_string();
+        if let Some(answer) = self.known_answer(&name, &reference) {
+            drop(reply.send(answer.map(Some)));
+            return;
+        }
+        let joined = self.fetches_from(&address.host).join(name, reply);
+        match joined {
+            Joined::First => {
+                drop(task::spawn_local(self.clone().fetch_for_all(reference, address)))
             }
-            let joined = self.fetches_from(&address.host).join(name, reply);
-            match joined {
-                Joined::First => {
-                    drop(task::spawn_local(self.clone().fetch_for_all(reference, address)))
-                }
-                Joined::Shared => {}
-                Joined::Refused(reply) => drop(reply.send(Err(ExecError::Overloaded))),
-            }
+            Joined::Shared => {}
+            Joined::Refused(reply) => drop(reply.send(Err(ExecError::Overloaded))),
         }
     }
 
@@ -225,8 +244,10 @@ impl Fetcher {
     async fn fetch_for_all(self: Rc<Self>, reference: ImageReference, address: RepositoryAddress) {
         let (name, host, started) = (reference.to_string(), address.host.clone(), Instant::now());
         let session = Session::new(&self.client, self.credentials.as_deref());
-        let fetched = match self.fetch(&reference, &host, &Repository::new(session, address)).await
-        {
+        let repository = Repository::new(session, address);
+        let fetch = Box::pin(self.fetch(&reference, &host, &repository));
+        let fetched = self.disk.unless_retired(&self.store.disk, fetch).await;
+        let fetched = match fetched.unwrap_or_else(|error| Err(error.into())) {
             Ok(image) => {
                 let (digest, took) = (&image.digest, format_duration(started.elapsed()));
                 tracing::info!(image = name, digest, took, "fetched an image");
@@ -348,7 +369,8 @@ mod tests {
         let (reply, answer) = oneshot::channel();
         requests.try_send(ImageRequest { name: "a".to_owned(), reply }).unwrap();
         requests.close();
-        block_on(refuse_all(inbox, io::Error::other("no directory")));
+        let disk = StateDisk::new("".as_ref());
+        block_on(serve_requests(inbox, &disk, || Err(io::Error::other("no directory"))));
         let refused = block_on(answer).unwrap().unwrap_err();
         assert!(matches!(refused, ExecError::ImageUnavailable(_)), "{refused:?}");
         assert!(refused.to_string().ends_with("no directory"), "{refused}");

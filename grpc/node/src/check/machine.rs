@@ -2,7 +2,6 @@
 //! later is reported now, with the remedy.
 
 use crate::{check::io_backend::select_io_backend, startup_report::StartupReport};
-use anyhow::Context;
 use base::{cpu_placement::CpuPlacement, env::executor::IoBackend};
 use config::IoBackendSetting;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -108,14 +107,9 @@ fn cpu_list(cpus: &[usize]) -> String {
 }
 
 /// Reports whether inputs can be links instead of copies.
-///
-/// # Errors
-/// The directory can't be written.
-pub(crate) fn report_links(report: &mut StartupReport, directory: &Path) -> anyhow::Result<()> {
-    let value = probe_link_support(directory);
-    let value = value.with_context(|| format!("{} can't be written", directory.display()))?;
-    report.add("links", value.to_string());
-    Ok(())
+pub(crate) fn report_links(report: &mut StartupReport, directory: &Path) {
+    let links = probe_link_support(directory).map(|links| links.to_string());
+    report.add("links", links.unwrap_or_else(|error| format!("not tested: {error}")));
 }
 
 /// What a file system can do to share content between files.

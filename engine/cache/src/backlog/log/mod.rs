@@ -34,8 +34,10 @@ use std::{
 pub(crate) const SEGMENT_BYTES: u64 = 1024 * 1024;
 /// Segments that are never too many, however few items are pending.
 const SEGMENTS_ALWAYS_KEPT: u64 = 8;
+/// Items that a new log takes over in one write.
+const COPY_BATCH_LEN: usize = 4096;
 
-/// An item with its number, which grows with each item and is never used twice.
+/// An item with its number, which grows with each item and is never used twice in one log.
 pub(crate) type NumberedItem = (u64, Arc<BacklogItem>);
 
 /// The log of one backlog.
@@ -86,7 +88,6 @@ impl BacklogLog {
     /// # Errors
     /// `InvalidData` where a later version of this program wrote a segment.
     pub(crate) fn open(directory: &Path, sync: bool) -> io::Result<(Self, LogDamage)> {
-        fs::create_dir_all(directory)?;
         let mut damage = LogDamage::default();
         let ids = segment_ids(directory, &mut damage)?;
         let mut log = Self {
@@ -107,6 +108,18 @@ impl BacklogLog {
         }
         log.delete_or_compact_segments()?;
         Ok((log, damage))
+    }
+
+    /// Continues the log of another disk, in place of any log in `directory`.
+    pub(crate) fn create(directory: &Path, sync: bool, items: &[NumberedItem]) -> io::Result<Self> {
+        for id in segment_ids(directory, &mut LogDamage::default())? {
+            fs::remove_file(segment_path(directory, id))?;
+        }
+        let (mut log, _) = Self::open(directory, sync)?;
+        log.sequence_next = items.last().map_or(1, |(last, _)| last + 1);
+        items.chunks(COPY_BATCH_LEN).try_for_each(|items| log.append_items(items))?;
+        log.flush()?;
+        Ok(log)
     }
 
     /// The pending items, the oldest first.

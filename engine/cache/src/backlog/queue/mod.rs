@@ -161,6 +161,11 @@ impl BacklogQueue {
         self.items.values().map(|entry| entry.item.clone()).collect()
     }
 
+    /// The pending items with their numbers, the oldest first.
+    pub(crate) fn numbered_items(&self) -> Vec<(u64, Arc<BacklogItem>)> {
+        self.items.keys().copied().zip(self.items()).collect()
+    }
+
     /// The number of pending items.
     pub(crate) fn len(&self) -> usize {
         self.items.len()

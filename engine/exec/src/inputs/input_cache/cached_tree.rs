@@ -10,7 +10,9 @@ use crate::{
     inputs::{
         blob_pins::{BlobPins, PinLayer},
         counts::ActionInputCounts,
-        directories::{DIRECTORY_MODE, open_directory, remove_directory},
+        directories::{
+            DIRECTORY_MODE, PINS_DIRECTORY, TREES_DIRECTORY, open_directory, remove_directory,
+        },
         directory_plan::DirectoryPlan,
         footprint::Footprint,
         input_cache::{InputCacheContext, index::TreeId},
@@ -51,15 +53,14 @@ impl TreeStorage {
     /// As mkdir(2).
     pub(super) fn create(context: &InputCacheContext<'_>) -> Result<Self, ExecError> {
         let create = |disk: &OpenDisk, name: &str| {
-            let path = disk.layout().input_cache_directory().join(name);
-            fs::create_dir_all(&path)?;
+            let path = disk.root.create_directory(name)?;
             // Clears an inherited setgid bit, which would show in the inputs.
             fs::set_permissions(&path, fs::Permissions::from_mode(DIRECTORY_MODE)).map(|()| path)
         };
         let mut pin_layers = Vec::new();
         for other in context.all_disks {
             pin_layers.push(PinLayer {
-                path: create(&other.disk, "data")?,
+                path: create(&other.disk, PINS_DIRECTORY)?,
                 blobs_directory: other.disk.layout().blobs_directory(),
                 remover: other.remover.clone(),
             });
@@ -67,7 +68,7 @@ impl TreeStorage {
         Ok(Self {
             directories: OverlayDirectories {
                 exec_roots: context.disk.layout().exec_directory(),
-                trees: create(context.disk, "laid")?,
+                trees: create(context.disk, TREES_DIRECTORY)?,
                 data: pin_layers.iter().map(|layer| layer.path.clone()).collect(),
             },
             pin_layers: pin_layers.into(),
@@ -89,7 +90,7 @@ pub(crate) struct CachedTree {
     pub(super) id: TreeId,
     pub(super) root: Arc<Tree>,
     storage: Arc<TreeStorage>,
-    pins: BlobPins,
+    pub(crate) pins: BlobPins,
 }
 
 impl CachedTree {

@@ -21,7 +21,7 @@ use crate::{
     ExecError,
     inputs::{
         counts::InputCounters,
-        directories::{DirectoryOwner, open_directory},
+        directories::{DirectoryOwner, POOL_DIRECTORY, open_directory},
         footprint::Footprint,
         input_cache::{InputCacheConfig, InputCacheContext},
         pool::{
@@ -105,8 +105,7 @@ impl InputPool {
         config: InputCacheConfig,
         context: &InputCacheContext<'_>,
     ) -> Result<Self, ExecError> {
-        let path = context.disk.layout().input_cache_directory().join("pool");
-        fs::create_dir_all(&path)?;
+        let path = context.disk.root.create_directory(POOL_DIRECTORY)?;
         Ok(Self {
             config,
             clock: context.clock,

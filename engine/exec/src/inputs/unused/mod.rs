@@ -29,8 +29,9 @@ use crate::{
     sizes::hash_parts,
 };
 use base::env::clock::{Clock, unix_ms};
+use cache::StateDisk;
 use proto::node::SampledRun;
-use std::{os::fd::BorrowedFd, path::PathBuf, sync::Arc, time::Duration};
+use std::{os::fd::BorrowedFd, sync::Arc, time::Duration};
 
 /// Which runs a node samples.
 #[derive(Clone, Debug)]
@@ -38,7 +39,7 @@ pub struct InputSamplingConfig {
     /// Percentage of a build's targets; 0 = none.
     pub percent: u64,
     /// Holds the file of samples.
-    pub data_directory: PathBuf,
+    pub disk: StateDisk,
 }
 
 /// Samples the runs of a node's workers. Dropping it saves the samples.
@@ -58,7 +59,7 @@ impl InputSampler {
         (config.percent > 0).then(|| Self {
             percent: config.percent,
             watchers: Arc::new(Watchers::new()),
-            table: Arc::new(InputSampleTable::load(&config.data_directory, clock)),
+            table: Arc::new(InputSampleTable::load(config.disk.clone(), clock)),
             clock,
         })
     }

@@ -2,6 +2,7 @@
 //! an `InputSampleList` and its CRC-32. Losing it only loses a report, so no error stops the node.
 
 use base::{env::clock::Clock, state_file::replace_file_synced};
+use cache::StateDisk;
 use parking_lot::Mutex;
 use prost::Message;
 use proto::node::{InputSampleList, InputSamples};
@@ -9,12 +10,11 @@ use std::{
     collections::BTreeMap,
     fs::File,
     io::{self, BufWriter, Read, Write},
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
 
-const FILE_NAME: &str = "INPUT_SAMPLES";
 /// The encoded size of all samples.
 pub(super) const TABLE_BYTES_MAX: usize = 32 << 20;
 /// What a target counts in addition, for its memory.
@@ -26,7 +26,7 @@ const SAVE_PAUSE_FACTOR: u32 = 100;
 #[derive(Debug)]
 pub struct InputSampleTable {
     state: Mutex<TableState>,
-    path: PathBuf,
+    disk: StateDisk,
     /// When the next save is due. Locked during a save.
     next_save: Mutex<Duration>,
     clock: Clock,
@@ -44,8 +44,12 @@ fn cost(samples: &InputSamples) -> usize {
 }
 
 impl InputSampleTable {
-    pub(super) fn load(data_directory: &Path, clock: Clock) -> Self {
-        let (path, mut state) = (data_directory.join(FILE_NAME), TableState::default());
+    /// The name of its file on the state disk.
+    pub const FILE_NAME: &str = "INPUT_SAMPLES";
+
+    pub(super) fn load(disk: StateDisk, clock: Clock) -> Self {
+        let (path, mut state) =
+            (disk.current().path().join(Self::FILE_NAME), TableState::default());
         match read_file(&path) {
             Ok(targets) => targets.into_iter().for_each(|samples| state.insert(samples)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -53,7 +57,7 @@ impl InputSampleTable {
                 tracing::warn!(path = %path.display(), %error, "can't read input samples")
             }
         }
-        Self { state: Mutex::new(state), path, next_save: Mutex::default(), clock }
+        Self { state: Mutex::new(state), disk, next_save: Mutex::default(), clock }
     }
 
     /// The samples of one target.
@@ -97,8 +101,9 @@ impl InputSampleTable {
         if !std::mem::take(&mut self.state.lock().is_unsaved) {
             return;
         }
-        if let Err(error) = replace_file_synced(&self.path, |file| write_file(file, &self.all())) {
-            tracing::warn!(path = %self.path.display(), %error, "can't save input samples");
+        let save = |path: &Path| replace_file_synced(path, |file| write_file(file, &self.all()));
+        if let Err(error) = self.disk.current().with_path(Self::FILE_NAME, save) {
+            tracing::warn!(%error, "can't save input samples");
         }
         let now = self.clock.now();
         *next_save = now + now.saturating_sub(started) * SAVE_PAUSE_FACTOR;

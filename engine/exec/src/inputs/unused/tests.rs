@@ -9,6 +9,7 @@ use super::{
 };
 use crate::inputs::tree::{InputFile, Node, Tree};
 use base::{digest::Digest, env::clock::Clock};
+use cache::StateDisk;
 use prost::Message;
 use proto::node::{InputSamples, SampledRun};
 use std::{fs, os::fd::AsFd, sync::Arc};
@@ -66,7 +67,7 @@ fn the_inputs_of_an_action_that_no_longer_runs_are_forgotten() {
 #[test]
 fn the_table_keeps_the_latest_targets_and_ignores_a_corrupt_file() {
     let directory = tempfile::tempdir().unwrap();
-    let load = || InputSampleTable::load(directory.path(), Clock::start());
+    let load = || InputSampleTable::load(StateDisk::new(directory.path()), Clock::start());
     let table = load();
     for time in 0..400 {
         table.update("", &time.to_string(), |target| {

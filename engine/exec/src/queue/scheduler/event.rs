@@ -114,6 +114,8 @@ pub(crate) enum Event {
     Pause { is_paused: bool },
     /// The node's disk has stopped or resumed responding.
     Stall { is_stalled: bool },
+    /// A disk that this attempt uses has left service.
+    DiskLost { attempt: AttemptId },
     /// From now on this node reports to a peer, or to its own dispatcher.
     OwnerChanged { is_remote: bool },
     /// A message from that peer.

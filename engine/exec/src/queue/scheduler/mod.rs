@@ -167,6 +167,7 @@ impl Scheduler {
             Event::Drain => self.drain(),
             Event::Pause { is_paused } => self.slots.is_paused = is_paused,
             Event::Stall { is_stalled } => self.set_stalled(is_stalled),
+            Event::DiskLost { attempt } => self.restart_attempts(|other| other == attempt),
             Event::OwnerChanged { is_remote } => self.change_owner(is_remote),
             Event::Update(update) => self.apply_update(update),
             Event::MemberAttached { node } => self.dispatcher.attach(node),
@@ -343,7 +344,12 @@ impl Scheduler {
     fn set_stalled(&mut self, is_stalled: bool) {
         self.slots.is_stalled = is_stalled;
         self.report_status();
-        for (attempt, run_id) in self.slots.runs().filter(|_| is_stalled).collect::<Vec<_>>() {
+        self.restart_attempts(|_| is_stalled);
+    }
+
+    fn restart_attempts(&mut self, is_affected: impl Fn(AttemptId) -> bool) {
+        let affected = self.slots.runs().filter(|(attempt, _)| is_affected(*attempt));
+        for (attempt, run_id) in affected.collect::<Vec<_>>() {
             self.kill_attempt(attempt);
             self.retry(run_id, self.own, Failure::Stalled);
         }

@@ -7,7 +7,7 @@ use crate::{
             event::{Event, OperationId},
             retry::Failure,
         },
-        scheduler_loop::SchedulerLoop,
+        scheduler_loop::{AttemptCancel, SchedulerLoop},
     },
     run::attempt::AttemptId,
 };
@@ -60,9 +60,13 @@ impl SchedulerLoop {
     }
 
     pub(crate) fn restart_after_lost_disk(&mut self) {
-        self.note_local_failures("a disk has failed");
-        self.apply_event(Event::Stall { is_stalled: true }, None);
-        self.apply_event(Event::Stall { is_stalled: self.is_stalled }, None);
+        let affected = self.attempts.iter().filter(|(_, one)| {
+            matches!(&one.cancel, AttemptCancel::Worker(_, disks) if disks.has_retired())
+        });
+        for attempt in affected.map(|(attempt, _)| *attempt).collect::<Vec<_>>() {
+            self.note_failure(attempt, "a disk has failed");
+            self.apply_event(Event::DiskLost { attempt }, None);
+        }
     }
 
     /// Notes a failure for all attempts of this node's workers.

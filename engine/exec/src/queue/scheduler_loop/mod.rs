@@ -36,6 +36,7 @@ use crate::{
         attempt::{Attempt, AttemptId, AttemptProgress, WorkerJob},
         job_queue::JobSender,
         live_output::{LiveOutput, OperationOutput, OutputFollowers, OutputRange, OutputStream},
+        used_disks::UsedDisks,
     },
     sizes::SizeFile,
     stages::Timestamps,
@@ -85,7 +86,7 @@ struct RunningAttempt {
 /// How an attempt is cancelled.
 enum AttemptCancel {
     /// By writing to this eventfd.
-    Worker(Arc<OwnedFd>),
+    Worker(Arc<OwnedFd>, UsedDisks),
     /// By dropping the sender, or sending another reason. `peer` is `None` for a remote worker.
     Peer { peer: Option<PeerId>, sender: oneshot::Sender<Cancellation> },
 }
@@ -507,9 +508,13 @@ impl SchedulerLoop {
             Ok(cancel) => Arc::new(cancel),
             Err(error) => return self.fail_start(id, operation, &error.to_string()),
         };
-        let running = RunningAttempt::new(attempt.clone(), AttemptCancel::Worker(cancel.clone()));
+        let disks = UsedDisks::default();
+        let running = RunningAttempt::new(
+            attempt.clone(),
+            AttemptCancel::Worker(cancel.clone(), disks.clone()),
+        );
         self.attempts.insert(id, running);
-        if self.channels.jobs.try_send(WorkerJob { attempt, cancel }).is_err() {
+        if self.channels.jobs.try_send(WorkerJob { attempt, cancel, disks }).is_err() {
             self.attempts.remove(&id);
             self.fail_start(id, operation, "no worker accepted it");
         }
@@ -556,7 +561,7 @@ impl SchedulerLoop {
 
     fn kill_attempt(&mut self, attempt: AttemptId) {
         match self.attempts.get(&attempt).map(|running| &running.cancel) {
-            Some(AttemptCancel::Worker(cancel)) => {
+            Some(AttemptCancel::Worker(cancel, _)) => {
                 // Can't fail: the counter of the eventfd is written once.
                 let _ = rustix::io::write(cancel, &1_u64.to_ne_bytes());
             }

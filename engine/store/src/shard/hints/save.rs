@@ -106,7 +106,8 @@ impl Shard {
 
     async fn replace_hint_file(&self) -> io::Result<()> {
         let (disk, root) = (&self.env.disk, self.context.layout.root());
-        let unnamed = disk.create_unnamed_file(root.to_owned()).await?;
+        // A bare mount point lacks this directory.
+        let unnamed = disk.create_unnamed_file(self.context.layout.segments_directory()).await?;
         let length = self.write_hints(&unnamed.file, 0, Some(0)).await?;
         disk.sync_unnamed_file(&unnamed).await?;
         let file = unnamed.file.clone();

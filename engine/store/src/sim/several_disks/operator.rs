@@ -143,6 +143,15 @@ pub(super) async fn heal_and_check(rig: Rc<Rig>, session: Session) {
             rig.machines[*disk].condition() != DiskCondition::Failed || is_closed(&list, *disk)
         };
         (0..DISKS).filter(can_heal).for_each(|disk| rig.heal(disk));
+        // An operator lets an unreliable disk back in, and confirms a drain that drops blobs.
+        let mut confirmed = rig.settings.borrow().clone();
+        let kept = list.disks.iter().filter(|disk| disk.problem.contains("PATH=drain"));
+        confirmed.disks.extend(kept.map(|disk| DiskSetting {
+            path: disk.path.clone(),
+            bytes_max: 0,
+            drains: true,
+        }));
+        session.context.live_settings.set(&confirmed);
         calm_looks = if is_done(&list) { calm_looks + 1 } else { 0 };
         timers.sleep(LOOK_INTERVAL).await;
     }

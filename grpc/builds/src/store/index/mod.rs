@@ -10,11 +10,12 @@ mod search;
 pub(crate) use self::rows::Placed;
 pub(super) use self::search::Search;
 
-use crate::store::remove_file;
+use crate::store::{RECORDS_DIRECTORY, remove_file};
+use cache::DiskRoot;
 use parking_lot::{Condvar, Mutex};
 use rusqlite::{Connection, Error, ErrorCode, ffi::SQLITE_IOERR_READ};
 use std::{
-    fs, io,
+    io,
     path::PathBuf,
     sync::{
         Arc,
@@ -33,7 +34,9 @@ const STATEMENTS_CACHED: usize = 32;
 const PAUSE: Duration = Duration::from_millis(5);
 
 pub(super) struct Index {
+    root: DiskRoot,
     path: PathBuf,
+    is_closed: AtomicBool,
     connection: Mutex<Option<Connection>>,
     /// Threads that wait for the connection.
     waiting: AtomicUsize,
@@ -57,9 +60,11 @@ struct Progress {
 }
 
 impl Index {
-    pub(super) fn new(path: PathBuf) -> Self {
+    pub(super) fn new(root: DiskRoot) -> Self {
         Self {
-            path,
+            path: root.path().join(RECORDS_DIRECTORY).join(FILE_NAME),
+            root,
+            is_closed: AtomicBool::new(false),
             connection: Mutex::default(),
             waiting: AtomicUsize::new(0),
             scans: Arc::default(),
@@ -72,6 +77,12 @@ impl Index {
     /// Whether a database that had worked was discarded since the last call.
     pub(super) fn take_first_damage(&self) -> bool {
         self.is_newly_damaged.swap(false, Relaxed)
+    }
+
+    /// Lets go of the disk for good. A later index there imports the files again.
+    pub(super) fn close(&self) {
+        self.is_closed.store(true, Relaxed);
+        *self.connection.lock() = None;
     }
 
     pub(super) fn commit(&self) -> io::Result<()> {
@@ -151,7 +162,10 @@ impl Index {
     }
 
     fn open_or_replace(&self) -> io::Result<Connection> {
-        self.path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        if self.is_closed.load(Relaxed) {
+            return Err(io::Error::other("the builds have moved to another disk"));
+        }
+        self.root.create_directory(RECORDS_DIRECTORY)?;
         let opened = self.open().or_else(|error| {
             if !is_damage(&error) {
                 return Err(error);

@@ -28,6 +28,7 @@ use crate::images::{
     process::ProcessConfig,
     store::{record::ImageRecord, tags::Tags},
 };
+use cache::DiskRoot;
 use exec::LocalImage;
 use parking_lot::Mutex;
 use rustix::fs::{CWD, Mode, OFlags};
@@ -42,6 +43,7 @@ use std::{
 /// All fetched images.
 #[derive(Debug)]
 pub(crate) struct ImageStore {
+    pub(crate) disk: DiskRoot,
     directory: PathBuf,
     bytes_max: u64,
     state: Mutex<StoreState>,
@@ -93,9 +95,8 @@ impl ImageStore {
     /// Finds the images of earlier processes, and removes what they have left unfinished.
     ///
     /// # Errors
-    /// As mkdir(2), readdir(3).
-    pub(crate) fn open(directory: PathBuf, bytes_max: u64) -> io::Result<Self> {
-        fs::create_dir_all(&directory)?;
+    /// As readdir(3).
+    pub(crate) fn open(disk: DiskRoot, directory: PathBuf, bytes_max: u64) -> io::Result<Self> {
         let mut entries = Vec::new();
         for entry in fs::read_dir(&directory)? {
             let entry = entry?;
@@ -106,14 +107,14 @@ impl ImageStore {
         entries.sort();
         let (mut state, mut kept) = (StoreState::default(), HashSet::new());
         for (_, path) in &entries {
-            if state.load_image(path).is_some() {
+            if state.load_image(&disk, path).is_some() {
                 kept.insert(path.clone());
             }
         }
         kept.extend(state.layers.values().map(|layer| layer.directory.clone()));
         entries.iter().filter(|(_, path)| !kept.contains(path)).for_each(|(_, path)| remove(path));
         let (tags, state) = (Tags::load(&directory), Mutex::new(state));
-        let store = Self { directory, bytes_max, state, eviction: Mutex::default(), tags };
+        let store = Self { disk, directory, bytes_max, state, eviction: Mutex::default(), tags };
         // The limit may be lower than before.
         store.take_space(0);
         Ok(store)
@@ -166,7 +167,7 @@ impl ImageStore {
         };
         record.config = Some(config);
         record.write(directory)?;
-        let configured = Arc::new(record.describe(directory, &image.digest));
+        let configured = Arc::new(record.describe(&self.disk, directory, &image.digest));
         if let Some(stored) = self.state.lock().images.get_mut(&image.digest) {
             stored.unconfigured = Arc::downgrade(image);
             (stored.image, stored.record) = (configured.clone(), record);
@@ -208,7 +209,7 @@ impl ImageStore {
 
 impl StoreState {
     /// Adds the image in a directory with its layers; `None` if there is no complete one.
-    fn load_image(&mut self, directory: &Path) -> Option<()> {
+    fn load_image(&mut self, disk: &DiskRoot, directory: &Path) -> Option<()> {
         let (digest, record) = ImageRecord::read(directory)?;
         let layers = record.find_layers(directory.parent()?)?;
         let is_other_copy = |layer: &Layer| {
@@ -218,7 +219,7 @@ impl StoreState {
             return None;
         }
         let layers = layers.into_iter().map(|layer| self.add_layer(layer)).collect();
-        self.add_image(record.describe(directory, &digest), record, layers);
+        self.add_image(record.describe(disk, directory, &digest), record, layers);
         Some(())
     }
 

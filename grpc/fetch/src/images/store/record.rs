@@ -7,6 +7,7 @@ use crate::images::{
     unpack::ensure_directory,
 };
 use base::state_file::replace_file_synced;
+use cache::DiskRoot;
 use exec::LocalImage;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -76,11 +77,17 @@ impl ImageRecord {
     }
 
     /// The image in `directory` as actions get it. Creates its home directory if it is missing.
-    pub(super) fn describe(&self, directory: &Path, digest: &str) -> LocalImage {
+    pub(super) fn describe(&self, disk: &DiskRoot, directory: &Path, digest: &str) -> LocalImage {
         let root = directory.join(ROOT_NAME);
         let prepare_home = |home: &Path| ensure_directory(&root, home).is_ok();
         let process = self.config.as_ref().map(|config| config.resolve(&root, prepare_home));
-        LocalImage { root, digest: digest.to_owned(), process: process.unwrap_or_default() }
+        LocalImage {
+            root,
+            digest: digest.to_owned(),
+            process: process.unwrap_or_default(),
+            disk: Some(disk.clone()),
+            ..LocalImage::default()
+        }
     }
 }
 

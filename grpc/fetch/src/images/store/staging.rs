@@ -124,7 +124,7 @@ impl Staging {
         rustix::fs::syncfs(&parent)?;
         let directory = self.rename("", digest)?;
         parent.sync_all()?;
-        let image = record.describe(&directory, digest);
+        let image = record.describe(&self.store.disk, &directory, digest);
         let mut state = self.store.state.lock();
         state.bytes = state.bytes.saturating_sub(std::mem::take(&mut self.bytes));
         let image = state.add_image(image, record, layers);

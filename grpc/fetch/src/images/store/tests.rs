@@ -4,7 +4,14 @@ use super::*;
 use crate::images::unpack::UnpackError;
 
 fn open(directory: &Path, bytes_max: u64) -> Arc<ImageStore> {
-    Arc::new(ImageStore::open(directory.to_owned(), bytes_max).unwrap())
+    Arc::new(
+        ImageStore::open(
+            cache::StateDisk::new(directory).current(),
+            directory.to_owned(),
+            bytes_max,
+        )
+        .unwrap(),
+    )
 }
 
 fn digest(name: char) -> String {
