@@ -3,7 +3,7 @@
 //! 1. Return a result that was cached while the action waited. Otherwise run the action in a
 //!    persistent worker, where it asks for one and one is free.
 //! 2. Else, or where that failed, run it in its own sandbox.
-//!    If the store has found damage or a disk has failed meanwhile, the action runs again.
+//!    If a disk that it uses has failed meanwhile, or its inputs may be damaged, it runs again.
 //! 3. Start to write the result to the action cache, and report it.
 //! 4. Prepare an execution root and a sandbox for the next action, if possible those of this one.
 
@@ -180,7 +180,8 @@ impl Worker {
         let ended = run.read_secrets().and_then(|()| self.run_somewhere(&mut run, &mut borrowed));
         let ended = run.mask_messages(ended);
         let ended = self.check_disks(context, job, ended, run.result.exit_code);
-        let ended = match context.damage_generation() == generation {
+        let is_intact = run.usage.inputs.are_verified || context.damage_generation() == generation;
+        let ended = match is_intact {
             true => ended,
             false => ended.and(Err(ExecError::WorkerFailed(DAMAGED_INPUTS.to_owned()))),
         };

@@ -430,13 +430,12 @@ async fn inputs_and_outputs_of_all_disks_are_linked() {
 #[tokio::test]
 async fn only_the_runs_on_a_lost_disk_start_again() {
     require_root!();
-    let machine = Machine::new(1);
+    let [first, second] = [(); 2].map(|()| Ext4Mount::new("256M", "8192"));
     let settings = [
-        ("STORE__DISKS", &*machine.disks[0].path()),
+        ("STORE__DISKS", &*second.path()),
         ("EXECUTION__SLOTS", "2"),
         ("EXECUTION__CPUS_MAX", "2"),
     ];
-    let first = Ext4Mount::new("256M", "8192");
     let node = Node::start_with(&first.directory, &settings);
     let client = node.client().await;
     fill(&client, "on both disks").await;
@@ -447,10 +446,10 @@ async fn only_the_runs_on_a_lost_disk_start_again() {
     let script = "touch mark; until [ -e end ]; do sleep 0.1; done; cat mark";
     let run = async |number| client.stdout(&Job::shell(&format!("{script} # {number}"))).await;
     let operate = async {
-        let both = [&first, &machine.disks[0]];
+        let both = [&first, &second];
         eventually("both run", async || both.iter().all(|disk| roots(disk).len() == 1)).await;
         fs::write(roots(&first)[0].join("mark"), "first run").unwrap();
-        machine.disks[0].destroy();
+        second.destroy();
         eventually("both run on the first disk", async || roots(&first).len() == 2).await;
         roots(&first).iter().for_each(|root| fs::write(root.join("end"), "").unwrap());
     };

@@ -56,6 +56,8 @@ impl InputCounters {
 /// How one action got its inputs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ActionInputCounts {
+    /// Whether all files are small. The store verifies those as they are copied.
+    pub(crate) are_verified: bool,
     /// Files that show the store's data without a copy.
     pub(crate) linked: FileTotals,
     /// Files that were copied.

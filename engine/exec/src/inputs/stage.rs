@@ -58,6 +58,7 @@ impl InputStager<'_> {
         let (context, action) = (self.context, self.action);
         let input_cache = context.input_cache.as_ref();
         let tree = read_input_root(action, &context.limits, input_cache)?;
+        self.counts.are_verified = tree.size.large_bytes == 0;
         let is_small =
             tree.size.entries <= SMALL_ROOT_ENTRIES_MAX && tree.size.bytes <= SMALL_ROOT_BYTES_MAX;
         let staged = match input_cache.filter(|_| !is_small && staging != Staging::NewCopies) {
