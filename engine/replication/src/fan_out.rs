@@ -217,7 +217,7 @@ pub(super) struct Node {
 #[derive(Clone)]
 pub struct Peers {
     pub(super) placement: watch::Receiver<Arc<Placement>>,
-    nodes: Arc<dyn ClusterNodes>,
+    pub(super) nodes: Arc<dyn ClusterNodes>,
     hedges: Arc<HedgeBudget>,
 }
 

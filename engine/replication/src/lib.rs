@@ -307,7 +307,9 @@ impl Replicas for ClusterCache {
     }
 
     fn leases(&self) -> ClusterLeases {
-        self.writer.peers.placement.borrow().leases()
+        let peers = &self.writer.peers;
+        let leases = peers.placement.borrow().leases();
+        ClusterLeases { generation: leases.generation + peers.nodes.disconnects(), ..leases }
     }
 
     async fn find_result(&self, key: ResultKey) -> Option<Bytes> {

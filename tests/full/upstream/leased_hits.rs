@@ -4,6 +4,7 @@ use proto::reapi::{ActionResult, GetActionResultRequest, RequestMetadata};
 use ringforge_tests::{
     Node,
     client::{Client, digest, get_request, result_with_files},
+    cluster::Cluster,
     damage::damage,
     free_address,
     proxy::{Fault, FaultProxy},
@@ -118,6 +119,30 @@ async fn a_hit_with_remote_outputs_ends_when_the_upstream_falls_silent() {
     repeat_until(async || sites.look_up(0).await.is_some()).await;
     sites.line.set(Fault::Hang);
     repeat_until(async || sites.look_up(0).await.is_none()).await;
+}
+
+#[tokio::test]
+async fn a_hit_ends_with_its_replicas_before_gossip_notices() {
+    let mut cluster = Cluster::start_each(3, |i| {
+        let role = if i == 1 { "frontend" } else { "storage" };
+        let settings = [("CLUSTER__ROLE", role), ("CLUSTER__TIMEOUT_SCALE", "20")];
+        settings.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
+    });
+    cluster.wait_until_copied().await;
+    let writer = cluster.client(2);
+    writer.put(["headers".into(), CODE.into()]).await;
+    writer.put_result(&digest(&[0]), compiled(), &RequestMetadata::default()).await;
+    cluster.wait_until_copied().await;
+    let url = format!("grpc://{}", cluster.node(1).address());
+    let edge = Node::temporary(&[("BACKING__URL", &url), ("BACKING__REVALIDATE_AFTER", "0s")]);
+    let results = edge.client().await.action_cache;
+    let is_hit =
+        async || results.clone().get_action_result(get_request(digest(&[0]))).await.is_ok();
+    assert!(is_hit().await);
+    cluster.kill(2);
+    cluster.kill(3);
+    repeat_until(async || !is_hit().await).await;
+    assert_eq!(cluster.metric(1, "ringforge_cluster_storage_nodes{state=\"up\"} "), Some(2));
 }
 
 #[tokio::test]

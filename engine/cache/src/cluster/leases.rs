@@ -19,7 +19,7 @@ pub fn requests_take_leases() -> bool {
 /// How long the blobs stay that other nodes report present.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterLeases {
-    /// Grows when a storage node announces a lost blob, and with any change of the storage nodes.
+    /// Grows when a storage node announces a lost blob or disconnects, and when they change.
     pub generation: u64,
     /// The shortest lease among the storage nodes; 0 if one of them promises nothing.
     pub seconds: u32,

@@ -39,6 +39,12 @@ pub struct SourceQuery {
 pub trait ClusterNodes: Send + Sync + 'static {
     /// `None` if the node has left, is stalled, or has not announced its address yet.
     fn find(&self, node_id: &str) -> Option<Arc<dyn NodeCache>>;
+
+    /// Grows when a connection ends on which a node has reported blobs present. A crash shows here
+    /// seconds before gossip notices it.
+    fn disconnects(&self) -> u64 {
+        0
+    }
 }
 
 /// The cache of one other node. It never queries a third node, so that requests cannot loop.

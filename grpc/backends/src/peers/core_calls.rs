@@ -186,6 +186,7 @@ impl CoreCalls {
             Either::Left((Err(error), _)) => return error,
             Either::Right(_) => return io::ErrorKind::TimedOut.into(),
         };
+        let _connected = self.network.disconnects.guard();
         *link.queries.borrow_mut() = Some(CombinedQueries::new(CALL_BYTES_MAX));
         let mut calls = LinkCalls {
             core: self,

@@ -30,7 +30,7 @@ use net::{
     auth::{PEER_HEADER, RequestHead},
     protocol::error_status,
     tls::Tls,
-    transport::client::ConnectSettingsError,
+    transport::client::{ConnectSettingsError, Disconnects},
 };
 use proto::node::NodeState;
 use remote::{ResilienceConfig, UpstreamHealth};
@@ -81,6 +81,8 @@ pub struct PeerNetwork {
     connections: SharedLock<HashMap<Arc<str>, Arc<PeerConnection>>>,
     /// The peer to whose queue this node reports; `None` while it reports to its own.
     queue_owner: watch::Sender<Option<String>>,
+    /// Of the connections that carry presence queries.
+    disconnects: Disconnects,
 }
 
 /// The time until the first answer to a call.
@@ -93,6 +95,7 @@ impl PeerNetwork {
             config,
             connections: SharedLock::default(),
             queue_owner: watch::Sender::default(),
+            disconnects: Disconnects::default(),
         })
     }
 
@@ -183,10 +186,11 @@ impl PeerNetwork {
     pub fn connection_to(&self, node_id: &str) -> Option<Arc<PeerConnection>> {
         let peer = self.config.peers.get(node_id)?;
         let state = peer.state?;
+        let window = peer_connection::stream_window(&self.config);
         let mut connections = self.connections.lock();
         if let Some(connection) = connections.get(node_id)
             && connection.is_to_process(&state.endpoint, peer.started)
-            && connection.fits_budget(&self.config)
+            && connection.fits_window(window)
         {
             return Some(connection.clone());
         }
@@ -207,6 +211,6 @@ impl PeerNetwork {
 
     fn connect(&self, state: &NodeState) -> Result<PeerConnection, ConnectSettingsError> {
         let _inside = self.config.runtime.enter();
-        PeerConnection::open(&self.config, state)
+        PeerConnection::open(&self.config, state, self.disconnects.clone())
     }
 }

@@ -10,7 +10,10 @@ use cache::{
     cluster::{ClusterNodes, NodeCache, ResultCopy, ResultKey, SourceQuery},
 };
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use net::protocol::packed_digests::{PACKED_DIGESTS_MAX, pack_digests};
+use net::{
+    protocol::packed_digests::{PACKED_DIGESTS_MAX, pack_digests},
+    transport::client::Disconnects,
+};
 use proto::node::{
     self, AssignSourceRequest, FindBlobByHashRequest, FindBlobsRequest, GetResultCopiesRequest,
     GetResultCopyRequest, PutResultCopiesRequest, node_cache_client::NodeCacheClient,
@@ -39,11 +42,12 @@ pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 pub struct PeerCaches {
     /// Weak, because the connections of the network hold upstreams too.
     peers: Weak<PeerNetwork>,
+    disconnects: Disconnects,
 }
 
 impl PeerCaches {
     pub fn new(peers: &Arc<PeerNetwork>) -> Self {
-        Self { peers: Arc::downgrade(peers) }
+        Self { peers: Arc::downgrade(peers), disconnects: peers.disconnects.clone() }
     }
 }
 
@@ -52,6 +56,10 @@ impl ClusterNodes for PeerCaches {
         let network = self.peers.upgrade()?;
         network.peers().get(node_id)?.state.filter(|state| !state.stalled)?;
         Some(network.connection_to(node_id)?)
+    }
+
+    fn disconnects(&self) -> u64 {
+        self.disconnects.count()
     }
 }
 
@@ -106,7 +114,7 @@ impl PeerConnection {
                 instance_name: self.instance.clone(),
                 digests: pack_digests(digests),
             };
-            let mut client = self.node_cache_client();
+            let mut client = NodeCacheClient::new(self.presence_connection.clone());
             let call = client.find_blobs(request);
             let terms = (CallKind::FindMissing, 2 * FIND_TIMEOUT);
             // Dropped before it times out: a node that waits for its upstream cache does not hang.

@@ -5,7 +5,9 @@ use crate::{
     reapi::{ReapiClient, ReapiClientSettings},
 };
 use cache::TierHandle;
-use net::transport::client::{ConnectSettings, ConnectSettingsError, GrpcConnection, GrpcTarget};
+use net::transport::client::{
+    ConnectSettings, ConnectSettingsError, Disconnects, GrpcConnection, GrpcTarget,
+};
 use proto::node::NodeState;
 use remote::ResilientClient;
 use std::{
@@ -27,6 +29,8 @@ pub struct PeerConnection {
     pub(super) instance: String,
     /// For all calls but those for blobs.
     pub connection: GrpcConnection,
+    /// For presence queries. Its end revokes all leases, which an executor that leaves must not.
+    pub(super) presence_connection: GrpcConnection,
     /// Set once the node has answered that it does not know the calls for many items.
     pub(super) is_older: AtomicBool,
     /// Both nodes share the cache, and the other one's version replicates the outputs of forwarded
@@ -49,6 +53,7 @@ impl PeerConnection {
     pub fn open(
         config: &PeerNetworkConfig,
         state: &NodeState,
+        disconnects: Disconnects,
     ) -> Result<Self, ConnectSettingsError> {
         let NodeState { node_id, endpoint, started, .. } = state;
         let connect = ConnectSettings {
@@ -93,6 +98,7 @@ impl PeerConnection {
             shares_cache: state.shares_cache && config.peers.snapshot().own.shares_cache,
             instance: config.instance.clone(),
             connection: target.open(),
+            presence_connection: target.open_counted(disconnects),
             is_older: AtomicBool::new(false),
             blob_client,
             client,
@@ -108,13 +114,13 @@ impl PeerConnection {
     }
 
     /// False if its share of the memory has shrunk, because more nodes have joined.
-    pub(crate) fn fits_budget(&self, config: &PeerNetworkConfig) -> bool {
-        self.window <= stream_window(config)
+    pub(crate) const fn fits_window(&self, window: u32) -> bool {
+        self.window <= window
     }
 }
 
 /// The count of peers is rounded up, so that a growing cluster rarely replaces its connections.
-fn stream_window(config: &PeerNetworkConfig) -> u32 {
+pub(super) fn stream_window(config: &PeerNetworkConfig) -> u32 {
     let peers = config.peers.snapshot().peers.len().next_power_of_two() as u64;
     GrpcTarget::wide_window(config.window_bytes / peers, config.resilience.concurrency_max)
 }

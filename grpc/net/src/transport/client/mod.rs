@@ -1,8 +1,11 @@
 //! gRPC connections to other servers. A connection is opened when it is first used, and again after
 //! it broke. Headers with secrets never appear in a log.
 
+mod disconnects;
 mod node_connector;
 pub mod status_details;
+
+pub use self::disconnects::{DisconnectGuard, Disconnects};
 
 use self::{node_connector::NodeConnector, status_details::ValidDetails};
 use crate::{
@@ -21,6 +24,7 @@ use tonic::{
     service::{Interceptor, interceptor::InterceptedService},
     transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity},
 };
+use tower::ServiceExt;
 
 /// Bytes of one stream that may be in flight: enough for 10 Gbit/s at a round trip of 3 ms.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -232,9 +236,20 @@ impl GrpcTarget {
     /// Makes a new connection, which is opened when it is first used. Needs a tokio runtime, in
     /// which a task owns the connection.
     pub fn open(&self) -> GrpcConnection {
-        let channel = match &self.connector {
-            Some(connector) => self.endpoint.connect_with_connector_lazy(connector.clone()),
-            None => self.endpoint.connect_with_connector_lazy(tcp_connector()),
+        self.open_counted(Disconnects::default())
+    }
+
+    /// As [`Self::open`], and counts each end of the connection.
+    pub fn open_counted(&self, disconnects: Disconnects) -> GrpcConnection {
+        let channel = match self.connector.clone() {
+            Some(connector) => {
+                let connector = connector.map_response(move |socket| disconnects.watch(socket));
+                self.endpoint.connect_with_connector_lazy(connector)
+            }
+            None => {
+                let connector = tcp_connector().map_response(move |tcp| disconnects.watch(tcp));
+                self.endpoint.connect_with_connector_lazy(connector)
+            }
         };
         ValidDetails(InterceptedService::new(channel, self.headers.clone()))
     }
