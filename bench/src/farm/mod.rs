@@ -67,6 +67,8 @@ enum FarmRow {
     Restart,
     /// The share of a node's CPU time that does not spread over its cores.
     Scaling,
+    /// Only the last line of scaling, which varies most.
+    Rebalancing,
     /// That share for a start with ten million blobs.
     Start,
     /// The memory of ten million blobs, and the longest turn of their core.
@@ -146,6 +148,7 @@ async fn measure(row: FarmRow, options: &FarmOptions, seed: Seed) -> Result<Vec<
         FarmRow::Growth => vec![membership::growth(options, seed).await?],
         FarmRow::Restart => vec![membership::rolling_restart(options, seed).await?],
         FarmRow::Scaling => scaling::measure(options, seed).await?,
+        FarmRow::Rebalancing => vec![scaling::measure_rebalancing(options, seed).await?],
         FarmRow::Start => vec![scaling::measure_start(options, seed).await?],
         FarmRow::Index => index_size::measure(options, seed).await?,
         FarmRow::DiskCpu => disks::cpu_time(options, seed).await?,

@@ -300,7 +300,7 @@ async fn measure_cluster(options: &FarmOptions, seed: Seed) -> Result<Vec<Line>>
 }
 
 /// The calls name no build, so that only blobs move.
-async fn measure_rebalancing(options: &FarmOptions, seed: Seed) -> Result<Line> {
+pub(super) async fn measure_rebalancing(options: &FarmOptions, seed: Seed) -> Result<Line> {
     let mut farm = Farm::start(options, FarmPlan { nodes: 2, ..PLAN }).await?;
     farm.client_style.bare_calls = true;
     for load in REBALANCED_LOADS {
