@@ -1,6 +1,6 @@
 //! One disk for as long as it is in service, and the errors that tell of its damage.
 //!
-//! Each disk has its own blocking threads on every core. Once it is retired, all operations on it
+//! Each disk has its own blocking threads. Once it is retired, all operations on it
 //! fail immediately, including those that wait for it. A disk that returns gets a new [`Device`].
 
 use rustix::io::Errno;

@@ -69,6 +69,13 @@ impl Timers {
         Sleep { timers: self.clone(), key: (until, number) }
     }
 
+    /// Ends at the clock's next multiple of `interval`, so that periodic jobs share one wakeup.
+    #[must_use]
+    pub fn next_period(&self, interval: Duration) -> Sleep {
+        let elapsed = self.0.clock.now().as_nanos() % interval.as_nanos();
+        self.sleep(interval - Duration::from_nanos(elapsed as u64))
+    }
+
     /// Wakes the tasks whose time has come; never returns. An executor runs only one table.
     pub async fn run(&self) {
         let timers = self.clone();

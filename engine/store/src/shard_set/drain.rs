@@ -26,7 +26,7 @@ impl ShardSet {
     pub(super) async fn drain_when_asked(&self, from: &DiskShard) {
         loop {
             let retired = self.env.disk.retirement(&from.disk.device);
-            futures_lite::future::or(retired, self.env.timers.sleep(PASS_INTERVAL)).await;
+            futures_lite::future::or(retired, self.env.timers.next_period(PASS_INTERVAL)).await;
             if from.disk.is_retired() {
                 return;
             }

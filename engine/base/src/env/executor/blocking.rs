@@ -1,23 +1,26 @@
 //! The threads on which an executor makes system calls that may block. They start with the
-//! executor, so that the store still works when the process can't create further threads. Each
-//! further disk gets threads of its own at its first use, so that a hung disk stalls no other.
+//! executor, so that the store still works when the process can't create further threads.
+//!
+//! Each further disk has other threads, so that a hung disk stalls no other. Executors on the same
+//! CPUs share those. A thread that takes a job starts another if none is idle, and spare ones end.
 //!
 //! These threads share their CPUs with actions, and may be preempted for milliseconds. So the
 //! executor takes no lock that they hold, unless the queue is full.
 
 use crate::env::executor::IoBackend;
 use crossbeam_queue::ArrayQueue;
+use parking_lot::{Mutex, RwLock};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::{
     cell::RefCell,
     io,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
-    rc::Rc,
     sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering, fence},
+        Arc, Weak,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence},
     },
-    thread::{self, JoinHandle},
+    thread::{self, JoinHandle, Thread},
+    time::Duration,
 };
 use tokio::sync::{Semaphore, oneshot};
 
@@ -28,53 +31,116 @@ const THREADS: usize = 4;
 const THREADS_WITHOUT_RING: usize = 16;
 /// Jobs that wait for a thread. Further callers wait for a place.
 const QUEUED_JOBS_MAX: usize = 4096;
-/// A further disk has this part of the threads, and an eighth of the places.
+/// Each executor raises the limit of a shared pool by this part of its own threads.
 const FURTHER_DISK_DIVISOR: usize = 2;
+/// The threads of a shared pool that never end.
+const SHARED_THREADS_MIN: usize = 2;
+const POOL_THREADS_MAX: usize = u64::BITS as usize;
+/// How long a spare thread waits for a job.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// The pools of further disks.
+static SHARED_POOLS: Mutex<Vec<Weak<BlockingPool>>> = Mutex::new(Vec::new());
 
 type Job = Box<dyn FnOnce() + Send>;
 
 /// The blocking threads of one executor.
 pub(super) struct BlockingPools {
     /// By the number of the disk.
-    pools: RefCell<Vec<Rc<BlockingPool>>>,
+    pools: RefCell<Vec<Arc<BlockingPool>>>,
     threads: usize,
-    cpus: CpuSet,
 }
 
 pub(super) struct BlockingPool {
     queue: Arc<JobQueue>,
-    threads: Vec<JoinHandle<()>>,
+    permanent_threads: Vec<JoinHandle<()>>,
 }
 
 struct JobQueue {
+    /// Of its threads.
+    name: String,
+    cpus: CpuSet,
     jobs: ArrayQueue<Job>,
     /// The free places in `jobs`.
     places: Semaphore,
-    /// One bit for each thread that is parked, or about to be.
-    idle_threads: AtomicU32,
+    /// Each thread takes its lock once, at its start.
+    threads: [Mutex<Option<Thread>>; POOL_THREADS_MAX],
+    threads_max: AtomicUsize,
+    /// One bit for each thread.
+    live_threads: AtomicU64,
+    /// One bit for each thread that is starting, parked, or about to be parked.
+    idle_threads: AtomicU64,
+    /// Each thread holds it for reading.
+    serving: RwLock<()>,
     is_closed: AtomicBool,
 }
 
 impl JobQueue {
-    /// Runs jobs until the queue is closed and empty.
-    fn serve(&self, thread_bit: u32) {
+    /// The caller has set the thread's bit in `live_threads`.
+    fn spawn(self: &Arc<Self>, number: usize, is_spare: bool) -> io::Result<JoinHandle<()>> {
+        let queue = self.clone();
+        let bit: u64 = 1 << number;
+        self.idle_threads.fetch_or(bit, Ordering::Relaxed);
+        let spawned = thread::Builder::new().name(self.name.clone()).spawn(move || {
+            // This fails only if the process has lost all of these CPUs.
+            let _ = sched_setaffinity(None, &queue.cpus);
+            *queue.threads[number].lock() = Some(thread::current());
+            queue.idle_threads.fetch_and(!bit, Ordering::AcqRel);
+            queue.serve(bit, is_spare);
+            queue.live_threads.fetch_and(!bit, Ordering::AcqRel);
+            // The others may have become busy while this one still counted toward the limit.
+            queue.keep_one_idle();
+        });
+        spawned.inspect_err(|_| {
+            self.idle_threads.fetch_and(!bit, Ordering::Relaxed);
+            self.live_threads.fetch_and(!bit, Ordering::AcqRel);
+        })
+    }
+
+    /// Runs jobs until the queue is closed and empty, or a spare thread is no longer needed.
+    fn serve(self: &Arc<Self>, bit: u64, is_spare: bool) {
+        let _serving = self.serving.read();
         loop {
             let is_closed = self.is_closed.load(Ordering::Acquire);
             if let Some(job) = self.jobs.pop() {
                 self.places.add_permits(1);
+                self.keep_one_idle();
                 job();
-            } else if is_closed {
+                continue;
+            }
+            if is_closed {
                 return;
-            } else {
-                self.idle_threads.fetch_or(thread_bit, Ordering::Relaxed);
-                // With the fence in `wake_thread`: either we see the job, or it sees us idle.
-                fence(Ordering::SeqCst);
-                if self.jobs.is_empty() {
-                    thread::park();
-                }
-                self.idle_threads.fetch_and(!thread_bit, Ordering::Relaxed);
+            }
+            self.idle_threads.fetch_or(bit, Ordering::AcqRel);
+            // With the fence in `wake_thread`: either we see the job, or it sees us idle.
+            fence(Ordering::SeqCst);
+            if self.jobs.is_empty() {
+                thread::park_timeout(if is_spare { IDLE_TIME_MAX } else { Duration::MAX });
+            }
+            let idle = self.idle_threads.fetch_and(!bit, Ordering::AcqRel);
+            let is_one_of_several_idle = idle & bit != 0 && idle != bit;
+            if is_spare && is_one_of_several_idle && self.jobs.is_empty() {
+                return;
             }
         }
+    }
+
+    fn keep_one_idle(self: &Arc<Self>) {
+        let limit = self.threads_max.load(Ordering::Relaxed);
+        let with_next =
+            |live: u64| ((live.count_ones() as usize) < limit).then(|| live | (live + 1));
+        if self.idle_threads.load(Ordering::Relaxed) == 0
+            && !self.is_closed.load(Ordering::Relaxed)
+            && let Ok(live) =
+                self.live_threads.fetch_update(Ordering::AcqRel, Ordering::Relaxed, with_next)
+        {
+            // Without it, the other threads do the work.
+            drop(self.spawn(live.trailing_ones() as usize, true));
+        }
+    }
+
+    fn unpark(&self, number: usize) {
+        self.threads[number].lock().iter().for_each(Thread::unpark);
     }
 }
 
@@ -82,43 +148,61 @@ impl BlockingPools {
     /// The threads get the name and the CPUs of the calling one.
     pub(super) fn start(backend: IoBackend) -> io::Result<Self> {
         let threads = if backend == IoBackend::Epoll { THREADS_WITHOUT_RING } else { THREADS };
-        let cpus = sched_getaffinity(None)?;
-        let first = Rc::new(BlockingPool::start(threads, QUEUED_JOBS_MAX, cpus)?);
-        Ok(Self { pools: RefCell::new(vec![first]), threads, cpus })
+        let name = thread::current().name().unwrap_or("core").to_owned();
+        let first = BlockingPool::start(name, sched_getaffinity(None)?, threads, threads)?;
+        Ok(Self { pools: RefCell::new(vec![first]), threads })
     }
 
     /// The first disk lends its threads while no others can be created.
-    pub(super) fn of_disk(&self, disk: usize) -> Rc<BlockingPool> {
+    pub(super) fn of_disk(&self, disk: usize) -> Arc<BlockingPool> {
         let mut pools = self.pools.borrow_mut();
-        let threads = self.threads / FURTHER_DISK_DIVISOR;
         while pools.len() <= disk
-            && let Ok(pool) = BlockingPool::start(threads, QUEUED_JOBS_MAX / 8, self.cpus)
+            && let Ok(pool) = self.join_shared(&pools[0].queue, pools.len())
         {
-            pools.push(Rc::new(pool));
+            pools.push(pool);
         }
         pools.get(disk).unwrap_or(&pools[0]).clone()
+    }
+
+    /// Only executors of one kind share a pool, so that probes do not queue behind requests.
+    fn join_shared(&self, own: &JobQueue, disk: usize) -> io::Result<Arc<BlockingPool>> {
+        let kind = own.name.split('-').next().unwrap_or_default();
+        let name = format!("{kind}-disk{disk}");
+        let threads = self.threads / FURTHER_DISK_DIVISOR;
+        let mut shared = SHARED_POOLS.lock();
+        shared.retain(|pool| pool.strong_count() > 0);
+        for pool in shared.iter().filter_map(Weak::upgrade) {
+            let limit = pool.queue.threads_max.load(Ordering::Relaxed) + threads;
+            if pool.queue.name == name && pool.queue.cpus == own.cpus && limit <= POOL_THREADS_MAX {
+                pool.queue.threads_max.store(limit, Ordering::Relaxed);
+                return Ok(pool);
+            }
+        }
+        let pool = BlockingPool::start(name, own.cpus, SHARED_THREADS_MIN, threads)?;
+        shared.push(Arc::downgrade(&pool));
+        Ok(pool)
     }
 }
 
 impl BlockingPool {
-    fn start(threads: usize, jobs_max: usize, cpus: CpuSet) -> io::Result<Self> {
+    fn start(name: String, cpus: CpuSet, threads: usize, limit: usize) -> io::Result<Arc<Self>> {
         let queue = Arc::new(JobQueue {
-            jobs: ArrayQueue::new(jobs_max),
-            places: Semaphore::new(jobs_max),
-            idle_threads: AtomicU32::new(0),
+            name,
+            cpus,
+            jobs: ArrayQueue::new(QUEUED_JOBS_MAX),
+            places: Semaphore::new(QUEUED_JOBS_MAX),
+            threads: std::array::from_fn(|_| Mutex::default()),
+            threads_max: AtomicUsize::new(limit),
+            live_threads: AtomicU64::new((1 << threads) - 1),
+            idle_threads: AtomicU64::new(0),
+            serving: RwLock::default(),
             is_closed: AtomicBool::new(false),
         });
-        let name = thread::current().name().unwrap_or("core").to_owned();
-        let mut pool = Self { queue, threads: Vec::with_capacity(threads) };
+        let mut pool = Self { queue, permanent_threads: Vec::with_capacity(threads) };
         for number in 0..threads {
-            let (queue, builder) = (pool.queue.clone(), thread::Builder::new().name(name.clone()));
-            pool.threads.push(builder.spawn(move || {
-                // This fails only if the process has lost all of these CPUs.
-                let _ = sched_setaffinity(None, &cpus);
-                queue.serve(1 << number);
-            })?);
+            pool.permanent_threads.push(pool.queue.spawn(number, false)?);
         }
-        Ok(pool)
+        Ok(Arc::new(pool))
     }
 
     /// Queues a job, or drops it if the queue is full.
@@ -149,12 +233,12 @@ impl BlockingPool {
     /// Wakes an idle thread, if there is one. A busy one looks at the queue after its job.
     fn wake_thread(&self) {
         fence(Ordering::SeqCst);
-        let without_first = |idle: u32| idle.checked_sub(1).map(|lower| idle & lower);
+        let without_first = |idle: u64| idle.checked_sub(1).map(|lower| idle & lower);
         let idle_threads = &self.queue.idle_threads;
         if let Ok(idle) =
-            idle_threads.fetch_update(Ordering::Relaxed, Ordering::Relaxed, without_first)
+            idle_threads.fetch_update(Ordering::AcqRel, Ordering::Relaxed, without_first)
         {
-            self.threads[idle.trailing_zeros() as usize].thread().unpark();
+            self.queue.unpark(idle.trailing_zeros() as usize);
         }
     }
 }
@@ -162,8 +246,10 @@ impl BlockingPool {
 impl Drop for BlockingPool {
     fn drop(&mut self) {
         self.queue.is_closed.store(true, Ordering::Release);
-        self.threads.iter().for_each(|thread| thread.thread().unpark());
-        self.threads.drain(..).for_each(|thread| drop(thread.join()));
+        (0..POOL_THREADS_MAX).for_each(|number| self.queue.unpark(number));
+        self.permanent_threads.drain(..).for_each(|thread| drop(thread.join()));
+        // Waits for the jobs of the spare threads.
+        drop(self.queue.serving.write());
     }
 }
 
@@ -172,7 +258,7 @@ mod tests {
     use super::*;
     use futures_lite::future::block_on;
     use futures_util::{FutureExt, future::join_all};
-    use std::sync::{Barrier, atomic::AtomicUsize};
+    use std::sync::Barrier;
 
     #[test]
     fn each_job_gets_a_thread_while_one_is_free() {
@@ -184,6 +270,29 @@ mod tests {
                 pool.run(move || barrier.wait().is_leader())
             });
             assert_eq!(block_on(join_all(jobs)).into_iter().filter(|leads| *leads).count(), 1);
+        }
+    }
+
+    #[test]
+    fn a_shared_pool_grows_with_its_blocked_jobs_and_shrinks_afterwards() {
+        let executors = [(); 8].map(|()| BlockingPools::start(IoBackend::IoUring).unwrap());
+        let pools = executors.each_ref().map(|executor| executor.of_disk(1));
+        assert!(pools.iter().all(|pool| Arc::ptr_eq(pool, &pools[0])));
+        assert!(!Arc::ptr_eq(&executors[0].of_disk(2), &pools[0]));
+        let queue = &pools[0].queue;
+        let live = || queue.live_threads.load(Ordering::Relaxed).count_ones() as usize;
+        let barrier = Arc::new(Barrier::new(16));
+        for _ in 0..50 {
+            block_on(join_all((0..16).map(|_| {
+                let barrier = barrier.clone();
+                pools[0].run(move || barrier.wait())
+            })));
+            assert!(live() <= 16);
+            while live() > SHARED_THREADS_MIN {
+                // As if their idle time were over.
+                (SHARED_THREADS_MIN..16).for_each(|number| queue.unpark(number));
+                thread::yield_now();
+            }
         }
     }
 

@@ -46,6 +46,7 @@ use std::{
     io,
     os::fd::AsFd,
     rc::Rc,
+    sync::Arc,
     sync::mpsc,
     thread::{self, Builder, JoinHandle},
     time::Duration,
@@ -233,7 +234,7 @@ pub(crate) fn pause_ticks(length: Duration) {
 }
 
 /// The blocking threads of the disk with this number; `None` without an executor.
-fn blocking_pool(disk: usize) -> Option<Rc<BlockingPool>> {
+fn blocking_pool(disk: usize) -> Option<Arc<BlockingPool>> {
     with_current(|own| own.blocking.of_disk(disk))
         .or_else(|| with_glommio(|glommio| glommio.blocking.of_disk(disk)))
 }

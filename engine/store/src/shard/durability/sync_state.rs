@@ -110,7 +110,7 @@ impl Shard {
     /// Syncs what was acknowledged once an epoch; never returns.
     pub(crate) async fn sync_epochs(&self) {
         loop {
-            self.env.timers.sleep(EPOCH_SYNC_INTERVAL).await;
+            self.env.timers.next_period(EPOCH_SYNC_INTERVAL).await;
             self.sync_epoch().await;
         }
     }

@@ -29,6 +29,9 @@ const MARKER_NAME: &str = "UNSYNCED";
 /// How often the marker is moved when nothing is written. Files change all the same: their ctime
 /// changes when actions link and unlink them.
 const MARKER_REFRESH_SECONDS: i64 = 10;
+/// The same once no entry has been used for a while. Only expiring inputs are unlinked then.
+const IDLE_REFRESH_SECONDS: i64 = 600;
+const IDLE_AFTER_SECONDS: u32 = 20;
 /// A file is in the index at most this long after it got its name.
 const INDEXED_WITHIN_SECONDS: i64 = 5;
 
@@ -164,7 +167,9 @@ impl Shard {
     /// Moves the marker if nothing was written for a while.
     pub(crate) async fn refresh_unsynced_marker(&self, segment: u32) {
         let since = unix_seconds(self.env.clock.wall_time()) - INDEXED_WITHIN_SECONDS;
-        if since - self.sync_state.unsynced_marker.since.get() >= MARKER_REFRESH_SECONDS {
+        let is_idle = self.env.clock.seconds() > self.hint_file.changed_at() + IDLE_AFTER_SECONDS;
+        let interval = if is_idle { IDLE_REFRESH_SECONDS } else { MARKER_REFRESH_SECONDS };
+        if since - self.sync_state.unsynced_marker.since.get() >= interval {
             self.move_unsynced_marker(UnsyncedRange {
                 first_segment: segment,
                 changed_since: since,

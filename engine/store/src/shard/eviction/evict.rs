@@ -96,7 +96,7 @@ impl Shard {
         let mut interval = EVICTION_CHECK_INTERVAL;
         loop {
             let eviction_needed = pin!(self.space.wait_for_eviction_need());
-            select(eviction_needed, pin!(self.env.timers.sleep(interval))).await;
+            select(eviction_needed, pin!(self.env.timers.next_period(interval))).await;
             let pause = (self.context.settings.unused_max / 16)
                 .clamp(*UNUSED_CHECK_INTERVAL.start(), *UNUSED_CHECK_INTERVAL.end());
             if self.env.clock.now().saturating_sub(last_unused_check) >= pause {

@@ -55,6 +55,10 @@ impl HintFile {
         }
     }
 
+    pub(crate) const fn changed_at(&self) -> u32 {
+        self.changed_at.get()
+    }
+
     /// Notes that an entry is used or written.
     #[inline]
     pub(crate) fn note_change(&self, now: u32) {

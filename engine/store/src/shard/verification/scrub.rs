@@ -64,7 +64,7 @@ impl Shard {
                 next_pass.await;
             } else {
                 // The setting can change.
-                self.env.timers.sleep(SCRUB_ENABLED_CHECK_INTERVAL).await;
+                self.env.timers.next_period(SCRUB_ENABLED_CHECK_INTERVAL).await;
             }
         }
     }
