@@ -403,7 +403,8 @@ pub async fn execute_with_retries(
     let started = Instant::now();
     for attempt in 0.. {
         let addresses = addresses();
-        let status = match try_execute(&addresses[attempt % addresses.len()], job).await {
+        let client = Client::connect_lazy(&addresses[attempt % addresses.len()]);
+        let status = match try_execute(&client, job).await {
             Ok(response) => return response,
             Err(status) => status,
         };
@@ -416,8 +417,8 @@ pub async fn execute_with_retries(
     unreachable!("attempts do not end")
 }
 
-async fn try_execute(address: &str, job: &Job) -> Result<ExecuteResponse, rpc::Status> {
-    let client = Client::connect_lazy(address);
+/// Uploads and executes a job once.
+pub async fn try_execute(client: &Client, job: &Job) -> Result<ExecuteResponse, rpc::Status> {
     let requests = job.blobs().into_iter().map(|data| batch_update_blobs_request::Request {
         digest: Some(super::client::digest(&data)),
         data,

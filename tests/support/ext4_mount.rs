@@ -66,6 +66,18 @@ impl Ext4Mount {
         run("losetup", &["--set-capacity", &device]);
     }
 
+    /// Takes all free space.
+    pub fn fill(&self) {
+        let mut fallocate = Command::new("fallocate");
+        let output = fallocate.args(["-l", "1G"]).arg(self.directory.join("filler")).output();
+        assert!(!output.expect("it runs").status.success(), "space is left");
+    }
+
+    /// Undoes [`Self::fill`].
+    pub fn free(&self) {
+        fs::remove_file(self.directory.join("filler")).expect("the disk was filled");
+    }
+
     /// Blocks all writes, or lets them continue.
     pub fn set_frozen(&self, is_frozen: bool) {
         run("fsfreeze", &[if is_frozen { "--freeze" } else { "--unfreeze" }, &self.path()]);

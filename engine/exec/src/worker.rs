@@ -40,6 +40,8 @@ const RESERVED_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// How often an idle worker looks whether it keeps files open on a disk that has left service.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// As shells report it.
+const NOT_EXECUTABLE_EXIT_CODE: i32 = 126;
 
 /// Why an action runs again whose inputs may have changed.
 const DAMAGED_INPUTS: &str = "the store detected corruption while the action ran";
@@ -218,6 +220,10 @@ impl Worker {
                 "a disk failed while the action ran: {error}"
             )));
         }
+        let path = context.disk().root.path().display();
+        if exit_code == NOT_EXECUTABLE_EXIT_CODE && context.disk().is_noexec {
+            return Err(ExecError::WorkerFailed(format!("{path} is mounted with noexec")));
+        }
         let may_lack_room = match &ended {
             Ok(()) => exit_code != 0,
             Err(error) => matches!(error, ExecError::Disk(_) | ExecError::Store(BlobError::Full)),
@@ -226,7 +232,6 @@ impl Worker {
             && context.disk().is_full_now()
             && self.contexts.for_slot(self.slot.number).is_ok_and(|next| !next.disk().is_full())
         {
-            let path = context.disk().layout().root().display();
             return Err(ExecError::WorkerFailed(format!("the disk {path} is full")));
         }
         ended

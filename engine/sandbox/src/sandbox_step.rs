@@ -59,6 +59,8 @@ pub enum SandboxStep {
     Exec,
     /// The sandbox died before it reported, killed from outside or by the OOM killer.
     Vanished,
+    /// The action's container engine did not start. The sandbox is intact, so no metric counts it.
+    StartEngine,
 }
 
 impl SandboxStep {
@@ -94,6 +96,7 @@ impl SandboxStep {
 impl fmt::Display for SandboxStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
+            SandboxStep::StartEngine => "start the container engine",
             SandboxStep::Admit => "admit the action",
             SandboxStep::CloneNamespaces => "clone into new namespaces",
             SandboxStep::JoinCgroup => "join the action's cgroup",

@@ -90,7 +90,13 @@ impl Recorder {
 
     /// Takes the running builds from the recorder of the former state disk, unless that hangs.
     pub(crate) fn take_over(&self, former: &Self) {
-        let Some(mut former) = former.builds.try_lock_for(HANDOVER_WAIT) else { return };
+        let mut former = loop {
+            match former.builds.try_lock_for(HANDOVER_WAIT) {
+                Some(builds) => break builds,
+                None if former.store.root.is_retired() => return,
+                None => {}
+            }
+        };
         let moved = LiveBuilds { has_moved: true, ..LiveBuilds::default() };
         let mut builds = std::mem::replace(&mut *former, moved);
         builds.all.iter_mut().for_each(|build| build.is_changed = true);

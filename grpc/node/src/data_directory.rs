@@ -1,6 +1,7 @@
 //! Prepares each disk when it enters service: locks it, moves the leftovers of an earlier process
 //! aside, and closes its directory to other users.
 
+use crate::start_reserve;
 use cache::{DiskHost, DiskLock, StoreLayout};
 use config::NodeSettings;
 use exec::LeftoverRemover;
@@ -25,6 +26,11 @@ impl DataDirectories {
     fn prepare(&self, layout: &StoreLayout, is_only_disk: bool) -> io::Result<DiskLock> {
         layout.check_is_mounted(is_only_disk)?;
         let lock = layout.lock()?;
+        if self.executes
+            && let Err(error) = start_reserve::release_or_create(layout.root())
+        {
+            tracing::debug!(%error, "can't change the reserve for a start on a full disk");
+        }
         let mut leftovers = vec![layout.exec_directory(), layout.input_cache_directory()];
         if !self.keeps_images {
             leftovers.push(layout.images_directory());

@@ -30,6 +30,7 @@ mod readiness;
 mod recovery;
 mod reload;
 mod roster_files;
+mod start_reserve;
 pub mod startup_report;
 mod stop;
 mod systemd;
@@ -185,7 +186,7 @@ fn serve_with(
     let list = store.disks.current();
     let state_disk = node_files::find_state_disk(&list).context("no disk is in service")?;
     store.state_disk.set(state_disk.root.clone());
-    let scratch = node_files::best_disk(&list).unwrap_or(state_disk).layout().clone();
+    let scratch = node_files::best_disk(&list, true).unwrap_or(state_disk).layout().clone();
     drop(list);
     machine::report_links(&mut report, scratch.root());
     engine_config::report_store_contents(&mut report, &store, &disks);
@@ -396,7 +397,14 @@ impl PreparedNode {
         local.spawn_local(sources.report(report_readiness, health_reporter));
         let disks = store_context.disks.clone();
         let state_disk = store_context.state_disk.clone();
-        let files = NodeFiles { disks: disks.clone(), state_disk, builds: builds.clone(), backlog };
+        let files = NodeFiles {
+            disks: disks.clone(),
+            state_disk,
+            builds: builds.clone(),
+            backlog,
+            has_images: !settings.sandbox.image_registries.is_empty(),
+            removing: Default::default(),
+        };
         local.spawn_local(files.run());
         local.spawn_local(disk_changes::follow_disks(disks, stalled.clone(), executions.clone()));
         Traces::start_export(traces.as_ref(), &local);

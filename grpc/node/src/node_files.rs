@@ -15,11 +15,12 @@ use std::{
     cmp::Reverse,
     fs::{self, File},
     io,
-    path::Path,
+    path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 use tokio::{
+    sync::Mutex,
     task::spawn_blocking,
     time::{Instant, sleep, timeout},
 };
@@ -37,13 +38,12 @@ const REPLACED_FILES: [&str; 3] =
 pub(crate) fn find_state_disk(list: &DiskList) -> Option<&Arc<OpenDisk>> {
     list.open_disks().min_by_key(|disk| {
         let records = fs::metadata(disk.root.path().join(RECORDS_DIRECTORY)).ok();
-        (Reverse(records.map(|it| it.created().ok())), disk.drawbacks(), disk.is_noexec)
+        (Reverse(records.map(|it| it.created().ok())), disk.drawbacks_for_node_files(true))
     })
 }
 
-/// The disk for new files that may be executed.
-pub(crate) fn best_disk(list: &DiskList) -> Option<&Arc<OpenDisk>> {
-    list.open_disks().min_by_key(|disk| (disk.drawbacks(), disk.is_noexec))
+pub(crate) fn best_disk(list: &DiskList, for_programs: bool) -> Option<&Arc<OpenDisk>> {
+    list.open_disks().min_by_key(|disk| disk.drawbacks_for_node_files(for_programs))
 }
 
 pub(crate) struct NodeFiles {
@@ -52,6 +52,9 @@ pub(crate) struct NodeFiles {
     pub(crate) builds: BuildContext,
     /// With the time since which the store has an upstream.
     pub(crate) backlog: Option<(Backlog, u64)>,
+    pub(crate) has_images: bool,
+    /// Held while files go to the trash. Their disk must not get the role back meanwhile.
+    pub(crate) removing: Mutex<()>,
 }
 
 impl NodeFiles {
@@ -82,12 +85,12 @@ impl NodeFiles {
         let mut lists = self.disks.subscribe();
         loop {
             let list = lists.borrow_and_update().clone();
-            let Some(best) = best_disk(&list) else { return root.clone() };
+            let Some(best) = best_disk(&list, self.has_images) else { return root.clone() };
             let own = list.open_disks().find(|disk| disk.root == *root);
             // A slow disk recovers or is retired soon.
             let may_leave = Instant::now() >= *stays_until;
             let faults = |disk: &OpenDisk| {
-                (disk.is_draining(), may_leave.then(|| (disk.is_full(), disk.is_noexec)))
+                (disk.is_draining(), self.has_images && disk.is_noexec, may_leave && disk.is_full())
             };
             if own.is_none_or(|own| faults(best) < faults(own)) {
                 if own.is_some_and(|own| own.is_full()) {
@@ -95,6 +98,7 @@ impl NodeFiles {
                 }
                 let directory = best.root.path().display();
                 tracing::info!(%directory, "builds, images and the backlog continue on this disk");
+                drop(self.removing.lock().await);
                 best.may_have_node_files.store(true, Relaxed);
                 return best.root.clone();
             }
@@ -168,7 +172,16 @@ impl NodeFiles {
             backlog.adopt(from).await?;
         }
         on_disk(to, |root| Ok(rustix::fs::syncfs(File::open(root)?)?)).await?;
-        on_disk(from, move |root| remove_all(root, &names)).await
+        let removing = self.removing.lock().await;
+        let directories = on_disk(from, move |root| move_to_trash(root, &names)).await?;
+        drop(removing);
+        let remove = move |root: &Path| {
+            let trash = StoreLayout::new(root).trash_directory();
+            // The next start removes what is left.
+            directories.into_iter().for_each(|name| drop(fs::remove_dir_all(trash.join(name))));
+            Ok(())
+        };
+        on_disk(from, remove).await
     }
 }
 
@@ -199,8 +212,8 @@ fn copy_newer(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// All go to the trash first, because the disk may get the role back during the removal.
-fn remove_all(root: &Path, names: &[&str]) -> io::Result<()> {
+/// Removes files, and returns the names of the directories in the trash.
+fn move_to_trash(root: &Path, names: &[&str]) -> io::Result<Vec<PathBuf>> {
     let trash = StoreLayout::new(root).trash_directory();
     let mut directories = Vec::new();
     for name in names {
@@ -209,11 +222,9 @@ fn remove_all(root: &Path, names: &[&str]) -> io::Result<()> {
             fs::remove_file(path)?;
             continue;
         }
-        let aside = trash.join(uuid::Uuid::new_v4().to_string());
-        fs::rename(path, &aside)?;
+        let aside = PathBuf::from(uuid::Uuid::new_v4().to_string());
+        fs::rename(path, trash.join(&aside))?;
         directories.push(aside);
     }
-    // The next start removes what is left.
-    directories.into_iter().for_each(|path| drop(fs::remove_dir_all(path)));
-    Ok(())
+    Ok(directories)
 }

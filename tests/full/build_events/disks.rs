@@ -93,8 +93,7 @@ async fn a_stream_and_the_backlog_outlast_a_disk_that_hangs_or_fills_up() {
         if hangs {
             edge.disks[0].set_frozen(true);
         } else {
-            let filler = edge.disks[0].directory.join("filler");
-            Command::new("fallocate").args(["-l", "1G"]).arg(filler).output().unwrap();
+            edge.disks[0].fill();
         }
         let (sent, more) =
             tokio::join!(builds.send(requests[10..].to_vec()), upload(&node, "then"));
@@ -106,5 +105,26 @@ async fn a_stream_and_the_backlog_outlast_a_disk_that_hangs_or_fills_up() {
         wait_until_vacated(&edge.disks[0]).await;
         builds.assert_same("split", "whole").await;
         edge.assert_delivered(node, blobs).await;
+    }
+}
+
+#[tokio::test]
+async fn the_builds_on_a_disk_of_another_store_are_set_aside() {
+    require_root!();
+    for had_several_disks in [true, false] {
+        let [mut own, mut other] = [Edge::new(), Edge::new()];
+        let (node, builds) = own.start([0, 1, 2], "");
+        builds.send(build("own").requests()).await.unwrap();
+        node.kill();
+        let (node, builds) = match had_several_disks {
+            true => other.start([0, 1, 2], ""),
+            false => start_node(&other.disks[0].directory, &[]),
+        };
+        builds.send(build("foreign").requests()).await.unwrap();
+        node.kill();
+        std::mem::swap(&mut own.disks[2], &mut other.disks[0]);
+        let (node, builds) = own.start([0, 1, 2], "");
+        assert!(node.log().contains("invocations.foreign-"), "{}", node.log());
+        assert_eq!(builds.ids(Default::default()).await, ["own"]);
     }
 }

@@ -279,8 +279,7 @@ fn a_build_with_events_and_an_image_survives_the_first_disk_beside_a_full_one() 
             ("EXECUTION__CPUS_MAX", "4"),
         ];
         let node = Node::start_with(first, &settings);
-        let filler = disks[1].directory.join("filler");
-        Command::new("fallocate").args(["-l", "1G"]).arg(filler).output().unwrap();
+        disks[1].fill();
         let mut build = self::bazel(directory, &["build", "--config=execute", "//many/..."]);
         let services = ["remote_executor", "bes_backend"];
         build.args(services.map(|flag| format!("--{flag}=grpc://{}", node.address())));

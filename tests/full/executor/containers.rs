@@ -43,9 +43,11 @@ async fn containers_need_the_setting_and_an_engine_that_starts() {
     assert!(refused.message.contains("sandbox.containers_on_request"), "{refused:?}");
     let node = node_with(&[]).await;
     let broken = job_with("#!/bin/sh\necho no storage driver; exit 1", "echo ran", &[]);
-    let result = node.run(&broken).await.result.unwrap();
+    let response = node.run(&broken).await;
+    let (status, result) = (response.status.unwrap(), response.result.unwrap());
+    assert!(status.message.contains("can't start dockerd: no storage driver"), "{status:?}");
     let errors = node.read(&result.stderr_digest.unwrap()).await.unwrap();
-    assert_eq!((result.exit_code, result.stdout_digest), (125, None));
+    assert_eq!((status.code, result.stdout_digest), (Code::FailedPrecondition as i32, None));
     assert_eq!(errors, "sandbox: dockerd did not start:\nno storage driver\n");
     let plain = Job::shell("id -u; ls -d /var/lib/docker /sys/class 2>/dev/null || true");
     assert_eq!(node.stdout(&plain).await, "1000\n");

@@ -1,6 +1,6 @@
 //! A node with several disks on loop devices, which fail, hang, are drained and are replaced.
 
-use crate::restart::{blob, output_of, put_result, try_put_result};
+use crate::restart::{blob, output_of, put_result};
 use bytes::Bytes;
 use proto::reapi::Digest;
 use ringforge_tests::{
@@ -8,6 +8,7 @@ use ringforge_tests::{
     action::{InputTree, Job},
     binary,
     client::{Client, digest},
+    cluster::try_execute,
     command, eventually,
     ext4_mount::Ext4Mount,
     free_address, free_port, http, random_bytes, require_root,
@@ -353,16 +354,11 @@ async fn results_and_actions_avoid_a_full_disk_and_actions_one_with_noexec() {
         Command::new("mount").args(["-o", "remount,noexec", &paths[0]]).status().unwrap().success()
     );
     let (_node, client) = machine.start(&paths);
-    let filler = machine.disks[1].directory.join("filler");
-    assert!(!Command::new("fallocate").args(["-l", "1G"]).arg(filler).status().unwrap().success());
+    machine.disks[1].fill();
+    put_results(&client, "new").await;
     let script = "cp /bin/true . && ./true && head -c 3000000 /dev/zero >large && sleep 0.5";
     let run = async |_| client.expect_success(&Job::shell(script)).await;
     futures_util::future::join_all((0..8).map(run)).await;
-    let output = client.put([Bytes::from("new")]).await.remove(0);
-    for number in 0..RESULTS {
-        let is_stored = async || try_put_result(&client, &action(number), &output).await.is_ok();
-        eventually("the result has a home with room", is_stored).await;
-    }
     assert_eq!(count_hits(&client, "new").await, RESULTS);
 }
 
@@ -487,4 +483,66 @@ async fn a_late_mount_and_a_forgotten_disk_cost_nothing() {
     let client = node.client().await;
     assert_eq!(count_missing(&client, &blobs).await, 0);
     assert_eq!(count_hits(&client, "new").await, RESULTS);
+}
+
+#[test]
+fn check_refuses_one_disk_under_two_paths() {
+    let machine = Machine::new(0);
+    let alias = machine.directory.path().join("alias");
+    fs::create_dir(machine.data()).unwrap();
+    std::os::unix::fs::symlink(machine.data(), &alias).unwrap();
+    machine.configure(&[alias.display().to_string()]);
+    let (is_valid, report) = machine.run(&["check"]);
+    assert!(!is_valid && report.contains("are the same disk"), "{report}");
+}
+
+#[tokio::test]
+async fn a_run_gives_no_result_after_the_disk_of_a_toolchain_has_failed() {
+    require_root!();
+    let [first, second] = [(); 2].map(|()| Ext4Mount::new("256M", "8192"));
+    let [data, tools] = ["data", "tools"].map(|name| format!("{}/{name}", second.path()));
+    [&data, &tools].into_iter().for_each(|directory| fs::create_dir(directory).unwrap());
+    fs::write(format!("{data}/.ismount"), "").unwrap();
+    ringforge_tests::image::create_with_programs(tools.as_ref(), &["sh"]);
+    let settings = [
+        ("STORE__DISKS", &*data),
+        ("SANDBOX__IMAGES", &format!("tools={tools}")),
+        ("EXECUTION__SLOTS", "1"),
+    ];
+    let node = Node::start_with(&first.directory, &settings);
+    let job = Job::shell(": >mark; until [ -e end ]; do :; done");
+    let job = job.platform(&[("container-image", "tools")]);
+    let root = || {
+        let roots = fs::read_dir(first.directory.join("exec")).unwrap().flatten();
+        roots.map(|root| root.path()).find(|root| root.join("mark").exists())
+    };
+    let operate = async {
+        eventually("it runs on the first disk", async || root().is_some()).await;
+        let root = root().unwrap();
+        second.unmount();
+        // The run may have been stopped already.
+        drop(fs::write(root.join("end"), ""));
+    };
+    let client = node.client().await;
+    let (status, ()) = tokio::join!(client.expect_failure(&job), operate);
+    assert_eq!(status.code, tonic::Code::Internal as i32, "{status:?}");
+}
+
+#[tokio::test]
+async fn an_executor_starts_on_a_full_disk_and_frees_space() {
+    require_root!();
+    let disk = Ext4Mount::new("64M", "4096");
+    let settings = [
+        ("EXECUTION__ENABLED", "true"),
+        ("STORE__LEASE", "1s"),
+        ("STORE__SEGMENT_BYTES", "1MiB"),
+        ("STORE__FREE_BYTES_MIN", "4MiB"),
+    ];
+    let node = Node::start_with(&disk.directory, &settings);
+    fill(&node.client().await, "first").await;
+    assert!(node.stop().success());
+    disk.fill();
+    let node = Node::start_with(&disk.directory, &settings);
+    let (client, job) = (node.client().await, Job::shell("true"));
+    eventually("an action runs", async || try_execute(&client, &job).await.is_ok()).await;
 }

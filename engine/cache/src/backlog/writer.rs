@@ -154,10 +154,11 @@ impl BacklogLoop {
         let task = tokio::task::spawn_blocking(move || {
             BacklogLog::create(&target.create_directory(Backlog::DIRECTORY)?, sync, &items)
         });
-        let log = self.disk.unless_retired(&root, task).await???;
+        let (log, added) = self.disk.unless_retired(&root, task).await???;
         self.log.replace(log).into_iter().for_each(close);
         self.root = root;
         self.finished.clear();
+        self.handle_event(QueueEvent::ItemsLogged(added));
         Ok(())
     }
 

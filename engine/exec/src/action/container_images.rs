@@ -116,6 +116,11 @@ impl ContainerImages {
         Self { named: Arc::new(named.collect()), source }
     }
 
+    /// The directories of the images in the settings.
+    pub(crate) fn directories(&self) -> impl Iterator<Item = &PathBuf> {
+        self.named.values().flatten().map(|image| &image.root)
+    }
+
     /// The names that this node accepts.
     pub(crate) fn names(&self) -> ImageNames {
         let registries = self.source.iter().flat_map(|source| source.registries.iter().cloned());

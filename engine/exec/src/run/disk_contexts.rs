@@ -21,6 +21,7 @@ use cache::{Disks, OpenDisk, best_disks};
 use parking_lot::Mutex;
 use std::{
     io,
+    os::unix::fs::MetadataExt,
     sync::{Arc, OnceLock},
     thread::{self, JoinHandle},
     time::Duration,
@@ -53,11 +54,24 @@ pub(crate) struct DiskSet {
     pub(crate) disks: Vec<Arc<OpenDisk>>,
     /// `None` where the kernel refuses to watch the store's files.
     pub(crate) changed_files: Option<ChangedFiles>,
+    /// The device numbers of the toolchain and of the images in the settings.
+    host_file_systems: OnceLock<Vec<u64>>,
 }
 
 impl WorkerContext {
     pub(crate) fn disk(&self) -> &OpenDisk {
         &self.disks.disks[self.disk_index]
+    }
+
+    /// Whether any action of this context may read from a disk, apart from its inputs.
+    pub(crate) fn depends_on(&self, disk: &OpenDisk) -> bool {
+        let find = || {
+            let toolchain = self.sandbox_config.mounts.get().iter().map(|mount| &mount.source);
+            let paths = toolchain.chain(self.limits.images.directories());
+            paths.filter_map(|path| Some(path.metadata().ok()?.dev())).collect()
+        };
+        disk.root == self.disk().root
+            || self.disks.host_file_systems.get_or_init(find).contains(&disk.file_system)
     }
 }
 
@@ -116,7 +130,7 @@ impl DiskContexts {
         let (number, generation) = self.current();
         match generation.get_or_init(|| self.build(number).map_err(|error| error.to_string())) {
             Ok(contexts) => {
-                let best = best_disks(contexts, |it| (it.disk().is_noexec, it.disk().drawbacks()));
+                let best = best_disks(contexts, |it| it.disk().drawbacks_for_node_files(true));
                 let usual = best.iter().find(|it| it.disk_index == slot % contexts.len());
                 Ok(Arc::clone(usual.unwrap_or(&best[slot / contexts.len() % best.len()])))
             }
@@ -145,7 +159,12 @@ impl DiskContexts {
             threads.push(thread);
             cache_disks.push(CacheDisk { disk: disk.clone(), remover });
         }
-        let set = Arc::new(DiskSet { generation, disks, changed_files: changed_files.ok() });
+        let set = Arc::new(DiskSet {
+            generation,
+            disks,
+            changed_files: changed_files.ok(),
+            host_file_systems: OnceLock::new(),
+        });
         let mut contexts = Vec::new();
         for (disk_index, CacheDisk { disk, remover }) in cache_disks.iter().enumerate() {
             let roots_dir = disk.layout().exec_directory();

@@ -37,10 +37,11 @@ use base::digest::digest_message;
 use bytes::Bytes;
 use proto::{node::DiscardedRun, reapi::ActionResult};
 use sandbox::{
-    LaunchOptions, SandboxSpec, SandboxedProcess, SlotCgroup, SpawnError, Spawner, WaitOutcome,
+    LaunchOptions, SandboxSpec, SandboxStep, SandboxedProcess, SlotCgroup, SpawnError, Spawner,
+    WaitOutcome,
 };
 use std::{
-    os::fd::AsFd,
+    os::{fd::AsFd, unix::fs::FileExt},
     sync::{Arc, atomic::Ordering},
     time::{Duration, SystemTime},
 };
@@ -48,6 +49,8 @@ use std::{
 /// An action that ends sooner is reported once, with its result. A client that reads its output
 /// would not have seen any of it sooner.
 const SHORT_RUN_MAX: Duration = OUTPUT_POLL_INTERVAL;
+/// Enough for the lines that the engine's start script prints.
+const ENGINE_LOG_BYTES_MAX: usize = 16 << 10;
 
 /// How one run of a command has ended.
 struct RunEnd {
@@ -138,7 +141,12 @@ impl ActionRun<'_> {
             scratch_limit = report.scratch_limit;
             self.result.exit_code = report.exit_code;
         }
-        let ended = ended.and_then(|ended| self.check_limits(ended));
+        let ended = ended.and_then(|ended| match ended {
+            WaitOutcome::Failed(failure) if failure.step == SandboxStep::StartEngine => {
+                Err(self.engine_error(output))
+            }
+            ended => self.check_limits(ended),
+        });
         if let Some(DiscardedRun { reason, .. }) = &self.usage.discarded_run {
             self.add_note(&format!(
                 "the action ran again with copied inputs, because {reason}; the platform \
@@ -170,6 +178,17 @@ impl ActionRun<'_> {
         stored
     }
 
+    /// The command has not started, and another machine may have a working engine.
+    fn engine_error(&mut self, output: &OutputFiles) -> ExecError {
+        self.times.execution_start = None;
+        self.times.execution_completed = None;
+        let mut log = [0; ENGINE_LOG_BYTES_MAX];
+        let length = output.stderr.read_at(&mut log, 0).unwrap_or(0);
+        let log = String::from_utf8_lossy(&log[..length]);
+        let cause = log.lines().last().unwrap_or_default();
+        ExecError::NoWorker(format!("{} can't start dockerd: {cause}", self.context.node_id))
+    }
+
     /// Runs the command once, or twice if its run on an overlay is void. The execution stage then
     /// covers both runs.
     fn run_faithfully(
@@ -191,6 +210,7 @@ impl ActionRun<'_> {
         context.remove_root(slot);
         output.end(false);
         *output = context.next_output(slot)?;
+        self.job.disks.add(&context.disks.disks);
         let first = self.times;
         self.times.execution_completed = None;
         let (root, end) = self.stage_and_run(slot, Staging::PooledCopies, output)?;
@@ -229,13 +249,10 @@ impl ActionRun<'_> {
         let span = attempt.enter_stage_span(INPUTS_STAGE);
         self.usage.inputs = ActionInputCounts::default();
         let (action, counts) = (&*attempt.action, &mut self.usage.inputs);
-        self.job.disks.add(&context.disks.disks);
         let root = InputStager { context, slot, action, counts }.stage(staging)?;
         create_output_directories(&root.directory, action, context.slot_owner(slot.number))?;
         if !root.reads_store_files() {
-            self.job
-                .disks
-                .retain(|disk| disk.root == context.disk().root || action.has_image_on(disk));
+            self.job.disks.retain(|disk| context.depends_on(disk) || action.has_image_on(disk));
         }
         drop(span);
         self.times.input_fetch_completed = self.now();

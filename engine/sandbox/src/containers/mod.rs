@@ -149,8 +149,7 @@ fn map_range(proc: &OwnedFd, pid: Pid, ids: InsideIds) -> rustix::io::Result<Fil
     rustix::fs::openat(proc, format!("{pid}/ns/user"), flags, Mode::empty()).map(File::from)
 }
 
-/// Starts the engine, and waits until it serves. If it does not, this process exits like the script
-/// that has told the user why.
+/// Starts the engine, and waits until it serves. If it does not, standard error has the cause.
 pub(crate) fn start_engine(environment: &[(String, String)]) -> Result<(), StepFailure> {
     const STEP: SandboxStep = SandboxStep::Fork;
     let path = environment.iter().filter(|(name, _)| name == "PATH").cloned().collect::<Vec<_>>();
@@ -161,8 +160,7 @@ pub(crate) fn start_engine(environment: &[(String, String)]) -> Result<(), StepF
     };
     match waitpid(script, None).at(STEP)? {
         WaitStatus::Exited(_, 0) => Ok(()),
-        WaitStatus::Exited(_, code) => sys::exit_now(code),
-        _ => sys::exit_now(1),
+        _ => Err(StepFailure::invalid(SandboxStep::StartEngine, "")),
     }
 }
 

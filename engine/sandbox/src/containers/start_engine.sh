@@ -5,9 +5,9 @@ PATH=/run/engine:$PATH:/usr/local/sbin:/usr/sbin:/sbin
 log=/run/engine/log
 if ! command -v dockerd >/dev/null; then
   echo "sandbox: init-dockerd needs dockerd in the action's PATH, from the toolchain or its image" >&2
-  exit 125
+  exit 1
 fi
-mkdir /run/engine || exit 125
+mkdir /run/engine || exit 1
 
 # A cgroup with processes can't give controllers to its children.
 has_cgroups() {
@@ -44,7 +44,7 @@ until grep -q 'API listen on' $log; do
   if ! kill -0 $! 2>/dev/null; then
     echo 'sandbox: dockerd did not start:' >&2
     tail -n 20 $log >&2
-    exit 125
+    exit 1
   fi
   sleep 0.02
 done

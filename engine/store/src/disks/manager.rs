@@ -350,7 +350,6 @@ impl RunningManager {
         if let Some(seen) = seen.filter(|seen| seen.store_id == manifest.store_id) {
             manifest.generation = manifest.generation.max(seen.generation);
         }
-        recovered.claim.warn_if_foreign(manifest.store_id);
         let id = manifest.admit(known, &slot.path, recovered.claim.capacity);
         if known != Some(id) {
             new_disks.push(id);

@@ -100,7 +100,12 @@ impl Manifest {
                 self.disks[at_path].path = self.disks[known].path.clone();
                 self.disks[known] = entry;
             }
-            (Some(at), None) | (None, Some(at)) => self.disks[at] = entry,
+            (Some(at), None) => self.disks[at] = entry,
+            (None, Some(at)) => {
+                self.disks[at] = entry;
+                // The remaining disks may have evicted what the peers sent after the failure.
+                self.loss_id = new_id();
+            }
             (None, None) => self.disks.push(entry),
         }
         id
@@ -125,5 +130,23 @@ impl Manifest {
 
     pub(super) fn capacity(&self) -> u64 {
         self.disks.iter().fold(0, |sum, entry| sum.saturating_add(entry.capacity))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_replacement_has_the_peers_repair_the_store_again() {
+        for (is_same_disk, path, repairs) in
+            [(true, "a", false), (false, "b", false), (false, "a", true)]
+        {
+            let mut manifest = Manifest::new();
+            let id = manifest.admit(None, Path::new("a"), 1);
+            manifest.mark_absent(id);
+            manifest.admit(is_same_disk.then_some(id), Path::new(path), 1);
+            assert_eq!(manifest.loss_id != 0, repairs, "{is_same_disk} {path}");
+        }
     }
 }

@@ -5,6 +5,7 @@ use crate::{
     disks::{
         DiskHost, DiskLock, DiskRoot,
         label::DiskLabel,
+        manifest::new_id,
         probe::{self, DiskCheck},
     },
     shard::{
@@ -15,7 +16,7 @@ use crate::{
 use base::env::{device::Device, file_system::FileSystem};
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use std::{
-    io,
+    fs, io,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
@@ -40,7 +41,7 @@ pub struct OpenDisk {
     pub(crate) context: StoreContext,
     pub(crate) device: Device,
     /// The device number of its files.
-    pub(crate) file_system: u64,
+    pub file_system: u64,
     /// For each core, whether the drain has left it nothing on this disk.
     pub(crate) drained_cores: Box<[AtomicBool]>,
     pub(super) next_segment: Arc<AtomicU32>,
@@ -69,8 +70,9 @@ impl OpenDisk {
         // If this fails, the monitor reports it.
         drop(DiskSpaceMonitor::new(usage.clone(), context.clone()).update_allowances());
         let path = context.layout.root();
+        let mount = || statvfs(context.layout.exec_directory()).or_else(|_| statvfs(path));
         let is_noexec = context.files.is_real()
-            && statvfs(path).is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::NOEXEC));
+            && mount().is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::NOEXEC));
         Self {
             number,
             root: DiskRoot { path: path.into(), device: device.clone(), has_store: true },
@@ -160,6 +162,12 @@ impl OpenDisk {
         [self.device.is_slow(), self.is_draining(), self.is_full()]
     }
 
+    /// As [`Self::drawbacks`], for files that stay in use, and are executed if `are_programs`.
+    #[must_use]
+    pub fn drawbacks_for_node_files(&self, are_programs: bool) -> impl Ord + Copy + use<> {
+        (self.is_draining(), are_programs && self.is_noexec, self.drawbacks())
+    }
+
     /// Finds a failure before the next probe does. May block.
     ///
     /// # Errors
@@ -238,12 +246,28 @@ impl ClaimedDisk {
         })
     }
 
-    pub(super) fn warn_if_foreign(&self, store_id: u64) {
-        let manifest = self.label.as_ref().and_then(|label| label.manifest.as_ref());
-        if manifest.is_some_and(|manifest| manifest.store_id != store_id) {
+    /// Keeps this node from showing the builds of another store, and from sending its backlog.
+    /// `is_origin`: the store began on this disk, which may have no label yet.
+    pub(super) fn set_foreign_files_aside(&self, store_id: u64, is_origin: bool) -> io::Result<()> {
+        let is_foreign = match self.label.as_ref().and_then(|label| label.manifest.as_ref()) {
+            Some(manifest) => manifest.store_id != store_id,
+            None => !is_origin && !self.was_shared,
+        };
+        if !is_foreign || !self.context.files.is_real() {
+            return Ok(());
+        }
+        if self.segment_bytes > 0 {
             let directory = self.context.layout.root().display();
             tracing::warn!(%directory, "adopting a disk of another store, without its results");
         }
+        for path in self.context.layout.history_directories() {
+            if path.try_exists()? {
+                let aside = path.with_extension(format!("foreign-{:x}", new_id()));
+                fs::rename(&path, &aside)?;
+                tracing::warn!(directory = %aside.display(), "set files of another store aside");
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn recover(

@@ -228,7 +228,6 @@ impl ClaimedDisks {
                 }
             }
         }
-        self.claims.iter().for_each(|(_, claim)| claim.warn_if_foreign(before.store_id));
         let behind = self.find_older_copies(&before);
         manifest.homes.iter_mut().for_each(|home| _ = home.take_if(|it| behind.contains(&it.0)));
         // An older copy may have forgotten a commit, like a disk that is absent.
@@ -310,13 +309,17 @@ impl ClaimedDisks {
         let all_bytes: u128 =
             claims.iter().map(|(_, claim)| u128::from(claim.segment_bytes) + 1).sum();
         let identities: Vec<_> = claims.iter().map(|(id, claim)| (*id, claim.number)).collect();
+        let first_used = claims.iter().find(|it| it.1.segment_bytes > 0).unwrap_or(&claims[0]).0;
+        let store_id = membership.manifest.store_id;
         let jobs = claims.into_iter().map(|(id, claim)| {
+            let is_origin = !membership.is_written && id == first_used;
             let share = u128::from(context.resources.index_bytes_max)
                 * (u128::from(claim.segment_bytes) + 1);
             let (index_bytes_max, result_floors) =
                 ((share / all_bytes) as u64, membership.manifest.floors_of(id));
             let (cpus, progress, shards) = (cpus.clone(), progress.clone(), cpus.len() as u16);
             (claim.device.clone(), move || {
+                claim.set_foreign_files_aside(store_id, is_origin)?;
                 claim.recover(
                     &RecoveryPlan { shards, cpus: &cpus, result_floors, index_bytes_max, now },
                     &progress,

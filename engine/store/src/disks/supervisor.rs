@@ -333,7 +333,9 @@ impl RunningManager {
         let (host, context, cpus) = (self.host.clone(), self.context.clone(), self.cpus.clone());
         let (setting, identity) = (slot.setting(), (slot.number, slot.new_device()));
         let files = host.files(&slot.path).on_device(identity.1.clone());
-        let floor = if self.keeps_results(slot) { 0 } else { NO_SEGMENT };
+        let is_origin = self.keeps_results(slot);
+        let store_id = self.membership.borrow().manifest.store_id;
+        let floor = if is_origin { 0 } else { NO_SEGMENT };
         let (clock, disks) = (self.env.clock, context.disk_count() as u64);
         let is_spare = context.disks.current().is_serving;
         let unreliable = slot.unreliable_disk();
@@ -345,6 +347,7 @@ impl RunningManager {
                      configuration to try it again"
                 )));
             }
+            claim.set_foreign_files_aside(store_id, is_origin)?;
             let plan = RecoveryPlan {
                 shards: cpus.len() as u16,
                 cpus: &cpus,

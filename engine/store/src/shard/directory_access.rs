@@ -129,19 +129,21 @@ impl StoreLayout {
         Ok(())
     }
 
-    fn subdirectories(&self) -> [PathBuf; 10] {
-        [
+    fn subdirectories(&self) -> Vec<PathBuf> {
+        let others = [
             self.segments_directory(),
             self.blobs_directory(),
             self.exec_directory(),
             self.input_cache_directory(),
             self.images_directory(),
             self.trash_directory(),
-            self.root().join("backlog"),
-            self.root().join("builds"),
-            self.root().join("invocations"),
-            self.root().join("findings"),
-        ]
+        ];
+        others.into_iter().chain(self.history_directories()).collect()
+    }
+
+    /// The node's own files that tell of its users.
+    pub(crate) fn history_directories(&self) -> [PathBuf; 4] {
+        ["backlog", "builds", "invocations", "findings"].map(|name| self.root().join(name))
     }
 
     fn rewritten_files(&self) -> [PathBuf; 3] {

@@ -36,6 +36,10 @@ use tokio::sync::Notify;
 
 /// How long a write waits for its home.
 const WAIT_FOR_HOME_MAX: Duration = Duration::from_secs(30);
+/// The same if its home is full. The move may be impossible.
+const WAIT_FOR_MOVE_MAX: Duration = Duration::from_secs(10);
+/// How often such a write checks whether a full home has space again.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Results that one core copies at a time.
 const COPIES_MAX: usize = 32;
 
@@ -141,20 +145,31 @@ impl ShardSet {
         Ok(None)
     }
 
-    /// Runs `write` on the home of a result, and on the next one if that disk leaves service.
+    /// Runs `write` on the home of a result, and on the next if that disk fails or is full.
     pub(crate) async fn write_result<T>(
         &self,
         key: &Key,
         write: impl AsyncFn(&Shard) -> Result<T>,
     ) -> Result<T> {
         let (part, results, mut deadline) = (index_part(key), &self.results, None);
+        let mut was_full = false;
         loop {
             let writes = results.routes.borrow()[part].writes;
-            match (writes, self.home_of(part)) {
+            let home = self.home_of(part).filter(|home| !(was_full && self.will_move_from(home)));
+            match (writes, home) {
                 (ResultWrites::Refused, _) => return Err(no_disk_error()),
                 (ResultWrites::Accepted, Some(home)) => {
                     let _running = Counted::new(&results.running_writes[part]);
                     let answer = self.run_on(&home, pin!(write(&home.shard))).await;
+                    if matches!(answer, Err(BlobError::Full)) && self.has_several_disks() {
+                        let disk = home.disk.clone();
+                        let measure = move |_: &_| Ok(disk.is_full_now());
+                        drop(self.env.disk.run_on(home.disk.files().clone(), measure).await);
+                        was_full = true;
+                        if self.will_move_from(&home) {
+                            continue;
+                        }
+                    }
                     if answer.is_ok() || !home.disk.device.is_retired() {
                         return answer;
                     }
@@ -162,16 +177,23 @@ impl ShardSet {
                 }
                 _ => {
                     let now = self.env.clock.now();
-                    let left = deadline.get_or_insert(now + WAIT_FOR_HOME_MAX).saturating_sub(now);
+                    let limit = if was_full { WAIT_FOR_MOVE_MAX } else { WAIT_FOR_HOME_MAX };
+                    let left = deadline.get_or_insert(now + limit).saturating_sub(now);
                     // Writes that wait must leave room for other requests.
                     if left.is_zero() || results.waiting_writes.get() > self.requests_max / 2 {
-                        return Err(BlobError::Overloaded);
+                        return Err(if was_full { BlobError::Full } else { BlobError::Overloaded });
                     }
                     let _waiting = Counted::new(&results.waiting_writes);
-                    select(pin!(results.changed.notified()), self.env.timers.sleep(left)).await;
+                    let pause = self.env.timers.sleep(left.min(SPACE_CHECK_INTERVAL));
+                    select(pin!(results.changed.notified()), pause).await;
                 }
             }
         }
+    }
+
+    fn will_move_from(&self, home: &DiskShard) -> bool {
+        let has_space = |other: &Rc<DiskShard>| !other.disk.drawbacks().contains(&true);
+        home.disk.is_full() && self.disks.borrow().iter().any(has_space)
     }
 
     /// Applies new routes. Afterwards no disk gets records of a part that it has given up.

@@ -4,10 +4,13 @@ use crate::{
     events::log::EventLog,
     store::{BuildStore, EVENTS_DIRECTORY, Key, RECORDS_DIRECTORY, events::EXTENSIONS, index},
 };
-use base::env::device::{is_damage, retired_error};
+use base::env::device::{is_unreadable, retired_error};
 use cache::DiskRoot;
 use proto::node::event_batch::StreamState;
-use std::{fs, io, path::Path};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
 use tonic::Code;
 
 impl BuildStore {
@@ -38,9 +41,7 @@ impl BuildStore {
                 }
                 let file = file?;
                 match adopt(self, &file.path(), &file.file_name().to_string_lossy()) {
-                    Err(error)
-                        if is_damage(&error) || error.kind() == io::ErrorKind::InvalidData =>
-                    {
+                    Err(error) if is_source_damaged(&file.path(), &error) => {
                         let path = from.path().join(name).join(file.file_name());
                         self.skip_unreadable(&path, Err(error));
                     }
@@ -102,4 +103,13 @@ impl BuildStore {
         }
         Ok(())
     }
+}
+
+/// An I/O error may also be the target's. Then the source is the only copy, and must stay.
+fn is_source_damaged(source: &Path, error: &io::Error) -> bool {
+    let read = |path: PathBuf| io::copy(&mut fs::File::open(path)?, &mut io::sink());
+    let derived = EXTENSIONS.map(|extension| source.with_extension(extension));
+    let mut reads = derived.into_iter().chain([source.to_owned()]).map(read);
+    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
+        || reads.any(|read| read.is_err_and(|error| is_unreadable(&error)))
 }

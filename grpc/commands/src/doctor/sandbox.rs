@@ -11,7 +11,10 @@ use node::{
     startup_report::StartupReport,
 };
 use sandbox::{SpawnError, Spawner};
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 /// Kernel settings that forbid user namespaces: file, forbidding value, and the remedy.
 static NAMESPACE_SYSCTLS: [(&str, &str, &str); 3] = [
@@ -41,6 +44,10 @@ pub(crate) fn check(
     if let Err(MachineProblem { what, remedy }) = check_action_users(&settings.sandbox) {
         findings.error("users", what, &remedy);
     }
+    if settings.sandbox.containers_on_request && !has_dockerd(&settings.sandbox.toolchain) {
+        let what = "the toolchain has no dockerd, so init-dockerd works only for actions with one";
+        findings.warning("containers", what, "install Docker, or add it to sandbox.toolchain");
+    }
     match machine::landlock_status() {
         Some(text) => findings.ok("landlock", text),
         None => {
@@ -60,6 +67,12 @@ pub(crate) fn check(
         // The reason is already reported, with the CPUs or the directory.
         (None, _) | (_, None) => {}
     }
+}
+
+fn has_dockerd(toolchain: &[PathBuf]) -> bool {
+    let names =
+        ["dockerd", "bin/dockerd", "sbin/dockerd", "local/bin/dockerd", "local/sbin/dockerd"];
+    toolchain.iter().any(|path| names.iter().any(|name| path.join(name).is_file()))
 }
 
 /// Adds a problem that prevents execution. It is an error only if it also prevents the start.

@@ -10,6 +10,7 @@ use crate::{devices, images, join};
 use anyhow::Context;
 use config::{NodeSettings, SettingsErrors};
 use net::{auth::credential_file_errors, tls::Tls, traces};
+use std::{collections::HashMap, os::unix::fs::MetadataExt};
 
 /// One part of a node by name, and the result of its check.
 pub(crate) type PartResult = (&'static str, anyhow::Result<String>);
@@ -28,6 +29,7 @@ pub fn check_settings(settings: &NodeSettings) -> anyhow::Result<String> {
         }
     }
     errors.extend(settings.check_listener_addresses().err().map(|error| error.to_string()));
+    errors.extend(find_disk_alias(settings));
     let ignored = settings.ignored_variables.iter().map(|text| format!("variables  {text}"));
     lines.extend(ignored);
     lines.extend(settings.obsolete_settings().iter().map(|text| format!("obsolete  {text}")));
@@ -55,6 +57,16 @@ pub fn all_errors(errors: &SettingsErrors) -> anyhow::Error {
     }
     lines.dedup();
     anyhow::Error::msg(lines.join("\n"))
+}
+
+fn find_disk_alias(settings: &NodeSettings) -> Option<String> {
+    let mut paths = HashMap::new();
+    settings.store.all_disks().into_iter().find_map(|disk| {
+        let directory = disk.path.metadata().ok()?;
+        let other = paths.insert((directory.dev(), directory.ino()), disk.path.clone())?;
+        let [one, other] = [disk.path.display(), other.display()];
+        Some(format!("{one} and {other} are the same disk (store.disks)"))
+    })
 }
 
 /// The sections of the settings that decide about a part.

@@ -7,7 +7,7 @@ use cache::{
     StoreMonitor,
 };
 use futures_util::future::join_all;
-use std::{cell::RefCell, sync::atomic::Ordering, time::Duration};
+use std::{cell::RefCell, collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 use tokio::time::timeout;
 
 fn write_request_metrics(page: &mut MetricsPage, sample: &CoreSample, inbox: &InboxCounts) {
@@ -182,9 +182,14 @@ impl StoreCollector {
     }
 
     pub fn store_space(&self, answers: &[CoreSample]) -> StoreDiskUsage {
-        let disks: Vec<_> = self.config.disks.current().disks.iter().map(DiskSample::of).collect();
+        let list = self.config.disks.current();
+        let disks: Vec<_> = list.disks.iter().map(DiskSample::of).collect();
         let sum = |bytes: fn(&DiskSample) -> u64| disks.iter().map(bytes).sum();
-        let (used, limit, free) = (sum(|it| it.used), sum(|it| it.limit), sum(|it| it.free));
+        // Directories on one file system share its free space.
+        let free = list.open_disks().map(|disk| (disk.file_system, disk.usage.free_bytes()));
+        let free: u64 = BTreeMap::from_iter(free).values().sum();
+        let used: u64 = sum(|it| it.used);
+        let limit = used.saturating_add(free).min(sum(|it| it.limit));
         let seconds = answers.iter().map(|core| core.counts.shard.retention_seconds);
         let retention = seconds.filter(|seconds| *seconds > 0).min().map(|seconds| {
             let time = Duration::from_secs(u64::from(seconds));

@@ -110,16 +110,26 @@ impl BacklogLog {
         Ok((log, damage))
     }
 
-    /// Continues the log of another disk, in place of any log in `directory`.
-    pub(crate) fn create(directory: &Path, sync: bool, items: &[NumberedItem]) -> io::Result<Self> {
+    /// Continues the log of another disk, in place of any log in `directory`. The other blobs of
+    /// that one are added, and returned.
+    pub(crate) fn create(
+        directory: &Path,
+        sync: bool,
+        items: &[NumberedItem],
+    ) -> io::Result<(Self, Vec<NumberedItem>)> {
+        let earlier = Self::open(directory, false)?.0.pending.into_values().map(|it| it.item);
+        let mut blobs: BTreeSet<_> =
+            earlier.filter(|it| matches!(**it, BacklogItem::Blob(_))).collect();
+        items.iter().for_each(|(_, item)| _ = blobs.remove(item));
         for id in segment_ids(directory, &mut LogDamage::default())? {
             fs::remove_file(segment_path(directory, id))?;
         }
         let (mut log, _) = Self::open(directory, sync)?;
         log.sequence_next = items.last().map_or(1, |(last, _)| last + 1);
         items.chunks(COPY_BATCH_LEN).try_for_each(|items| log.append_items(items))?;
+        let added = log.append(blobs.into_iter().collect())?;
         log.flush()?;
-        Ok(log)
+        Ok((log, added))
     }
 
     /// The pending items, the oldest first.

@@ -42,6 +42,15 @@ fn pending_items_are_found_again() {
 }
 
 #[test]
+fn a_log_that_replaces_another_keeps_its_blobs_and_not_its_results() {
+    let directory = tempfile::tempdir().unwrap();
+    open(directory.path()).0.append(vec![blob(1), action(2), blob(3)]).unwrap();
+    let (_, added) = BacklogLog::create(directory.path(), false, &[(1, blob(3))]).unwrap();
+    assert_eq!(added, [(2, blob(1))]);
+    assert_eq!(open(directory.path()).0.pending_items(), [(1, blob(3)), (2, blob(1))]);
+}
+
+#[test]
 fn a_file_truncated_at_any_byte_loses_only_its_last_record() {
     let directory = tempfile::tempdir().unwrap();
     let (mut log, _) = open(directory.path());

@@ -151,7 +151,12 @@ pub(super) async fn heal_and_check(rig: Rc<Rig>, session: Session) {
             bytes_max: 0,
             drains: true,
         }));
-        session.context.live_settings.set(&confirmed);
+        let asks = |words: &str| list.disks.iter().any(|disk| disk.problem.contains(words));
+        let is_unlisted = |path| settings.iter().all(|setting| setting.path != path);
+        let has_unlisted = list.disks.iter().any(|disk| is_unlisted(disk.path.as_path()));
+        if has_unlisted || asks("reload the configuration") {
+            session.context.live_settings.set(&confirmed);
+        }
         calm_looks = if is_done(&list) { calm_looks + 1 } else { 0 };
         timers.sleep(LOOK_INTERVAL).await;
     }
