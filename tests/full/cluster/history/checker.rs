@@ -1,6 +1,7 @@
 //! Compares a history of calls with the guarantees of docs/cluster.md, for two replicas and one
 //! fault at a time. A cluster is *settled* when all nodes know each other and have nothing left to
-//! replicate. A *disruption* lasts from a fault until then; adding nodes is not a disruption.
+//! replicate. A *disruption* lasts from a fault until then; new nodes, a full disk and a drain
+//! are none.
 //!
 //! 1. No response has wrong content.
 //! 2. A call fails only during a disruption, and only with a status that clients retry.
@@ -8,7 +9,7 @@
 //!    action result. It must then be found, except:
 //!    * through a node that is frozen or on the minority side of a partition;
 //!    * during a disruption, if it may have only one replica;
-//!    * after a wipe of the node that may have had the only replica.
+//!    * after the loss of the node or disk that may have had the only replica.
 //! 4. An action result must be a hit on the same terms, if its output must be found.
 //! 5. Once the cluster has settled after an overwrite or a deletion, the older result is gone.
 //!
@@ -34,6 +35,13 @@ pub(super) enum Fault {
     Add,
     /// The victims reach each other and the clients, but no other node.
     Partition,
+    /// The disk with the builds and the backlog is destroyed, and replaced.
+    LoseStateDisk,
+    LoseDisk,
+    HangDisk,
+    FillDisk,
+    /// A disk is drained, and replaced.
+    DrainDisk,
 }
 
 /// One fault. All times count from the start of the test.
@@ -87,7 +95,9 @@ pub(super) struct History {
 
 impl Round {
     fn disrupts(&self, call: &Call) -> bool {
-        self.fault != Fault::Add && call.start <= self.settled && call.end >= self.begin
+        !matches!(self.fault, Fault::Add | Fault::FillDisk | Fault::DrainDisk)
+            && call.start <= self.settled
+            && call.end >= self.begin
     }
 
     fn isolates(&self, call: &Call) -> bool {
@@ -158,8 +168,10 @@ impl History {
     /// Whether `query` must see what the `earlier` call wrote or found.
     fn must_see(&self, query: &Call, earlier: &Call) -> bool {
         let is_excused = |round: &Round| {
-            let may_be_wiped = round.fault == Fault::Wipe
-                && earlier.start <= round.injected
+            let may_be_wiped = matches!(
+                round.fault,
+                Fault::Wipe | Fault::LoseStateDisk | Fault::LoseDisk | Fault::HangDisk
+            ) && earlier.start <= round.injected
                 && query.end >= round.begin;
             round.isolates(query)
                 || (round.disrupts(query) || may_be_wiped) && !self.survives(earlier, round)

@@ -68,8 +68,8 @@ struct Target {
 
 /// Random calls in the background.
 pub(super) struct Load {
-    stop: oneshot::Sender<()>,
-    task: JoinHandle<()>,
+    pub stop: oneshot::Sender<()>,
+    pub task: JoinHandle<()>,
 }
 
 impl Load {
@@ -117,6 +117,12 @@ impl Clients {
 
     pub(super) fn disconnect(&self, node: usize) {
         self.targets.lock().unwrap().remove(&node);
+    }
+
+    /// The client of one node after the other, as `turn` grows.
+    pub(super) fn client(&self, turn: usize) -> Client {
+        let targets = self.targets();
+        targets[turn % targets.len()].client.clone()
     }
 
     pub(super) fn take_calls(&self) -> Vec<Call> {

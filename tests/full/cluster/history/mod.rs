@@ -1,5 +1,5 @@
 //! A black-box history test. Clients call all nodes of a farm with mixed roles while its nodes are
-//! killed, frozen, wiped, added and partitioned. Each fault is one round:
+//! killed, frozen, wiped, added and partitioned, or their [`disks`] fail. Each fault is one round:
 //!
 //! 1. Start the clients, inject the fault, and repair it, either soon or after the peers noticed.
 //! 2. Stop the clients, and wait until nothing is left to replicate.
@@ -9,11 +9,16 @@
 //! determines the faults and the random choices of the clients, but not the timing.
 //! `RINGFORGE_HISTORY_SEEDS=FIRST-LAST` selects other seeds; see `scripts/soak history`.
 
+mod builds;
 mod checker;
 mod clients;
+mod disks;
+mod growth;
 
+use builds::Builds;
 use checker::{Fault, History, Round};
 use clients::Clients;
+use disks::NodeDisks;
 use ringforge_tests::{
     cluster::{Cluster, Settings},
     eventually, http, is_root,
@@ -72,20 +77,28 @@ fn settings(node: u8, write: &str) -> Settings {
 
 /// The farm of one seed, and the faults that it has had.
 struct Farm<'a> {
-    network: &'a Network,
+    /// Without it the nodes are on loopback.
+    network: Option<&'a Network>,
     cluster: Cluster,
     clients: Arc<Clients>,
     random: Random,
     /// The nodes that have been started.
     nodes: Vec<usize>,
     rounds: Vec<Round>,
+    /// Of the first nodes. It comes after the cluster, so that the nodes end first.
+    disks: Vec<NodeDisks>,
 }
 
-impl Farm<'_> {
+impl<'a> Farm<'a> {
+    fn new(network: Option<&'a Network>, cluster: Cluster, random: Random) -> Self {
+        let (nodes, rounds, disks) = Default::default();
+        Self { network, cluster, clients: Arc::new(Clients::new()), random, nodes, rounds, disks }
+    }
+
     /// Starts nodes. Like a load balancer, the clients use each one as soon as it is ready.
     async fn start(&mut self, nodes: &[usize]) {
         for &node in nodes {
-            self.cluster.restart_on_network(Some(self.network), node);
+            self.cluster.restart_on_network(self.network, node);
         }
         for &node in nodes {
             let address = self.cluster.metrics_address(node);
@@ -108,6 +121,9 @@ impl Farm<'_> {
         let both = [self.random.choose(&storing), self.random.choose(&others)];
         match (fault, self.random.below(6)) {
             (Fault::Add, _) => (FIRST_NODES + 1..=NODES.len()).collect(),
+            // The first node has to last, for the check of its growth.
+            (Fault::Kill, choice) if !self.disks.is_empty() => vec![2 + choice % 2],
+            _ if !self.disks.is_empty() => both[..1].to_vec(),
             (_, 0) => both[1..].to_vec(),
             (_, 1 | 2) => both.to_vec(),
             _ => both[..1].to_vec(),
@@ -135,9 +151,12 @@ impl Farm<'_> {
                 victims.iter().for_each(|&node| self.cluster.node(node).signal("STOP"))
             }
             Fault::Partition => {
-                self.links_to(victims).into_iter().for_each(|(i, j)| self.network.cut_pair(i, j));
+                self.links_to(victims)
+                    .into_iter()
+                    .for_each(|(i, j)| self.network.unwrap().cut_pair(i, j));
             }
             Fault::Add => self.start(victims).await,
+            _ => self.disks[victims[0] - 1].inject(fault, &self.cluster, &mut self.random),
         }
     }
 
@@ -148,9 +167,12 @@ impl Farm<'_> {
                 victims.iter().for_each(|&node| self.cluster.node(node).signal("CONT"))
             }
             Fault::Partition => {
-                self.links_to(victims).into_iter().for_each(|(i, j)| self.network.heal_pair(i, j));
+                self.links_to(victims)
+                    .into_iter()
+                    .for_each(|(i, j)| self.network.unwrap().heal_pair(i, j));
             }
             Fault::Add => {}
+            _ => self.disks[victims[0] - 1].repair(fault, &self.cluster).await,
         }
     }
 
@@ -182,8 +204,14 @@ impl Farm<'_> {
         println!("{begin:.3?}: {fault:?} {victims:?}, until the peers notice: {is_long}");
         self.inject(fault, &victims).await;
         let injected = self.clients.now();
-        if is_long {
-            self.wait_until_noticed(&victims).await;
+        match fault {
+            Fault::Kill | Fault::Wipe | Fault::Freeze | Fault::Partition if is_long => {
+                self.wait_until_noticed(&victims).await;
+            }
+            Fault::HangDisk if is_long => {
+                self.disks[victims[0] - 1].wait_for_state("failed", &self.cluster).await;
+            }
+            _ => {}
         }
         self.clients.wait_for_calls(CALLS_PER_STAGE).await;
         println!("{:.3?}: repair", self.clients.now());
@@ -200,36 +228,62 @@ impl Farm<'_> {
         }
         self.clients.audit().await;
     }
+
+    async fn run_rounds(&mut self, mut faults: Vec<Fault>) {
+        while !faults.is_empty() {
+            let fault = faults.swap_remove(self.random.below(faults.len()));
+            self.run_round(fault).await;
+        }
+    }
+
+    fn check_history(&self, seed: u64, write: &str) {
+        let calls = self.clients.take_calls();
+        let history = History { is_sync: write == "sync", rounds: self.rounds.clone(), calls };
+        println!("{} events", history.calls.len());
+        let violations = history.violations();
+        let shown = violations[..violations.len().min(20)].join("\n");
+        let count = violations.len();
+        assert!(violations.is_empty(), "seed {seed}, {write}: {count} violations\n{shown}");
+    }
 }
 
 async fn run_seed(network: &Network, seed: u64, write: &str) {
     println!("seed {seed}, cluster.write: {write}");
     let count = NODES.len() as u8;
-    let mut farm = Farm {
-        network,
-        cluster: Cluster::prepare_on_network(network, count, None, |node| settings(node, write)),
-        clients: Arc::new(Clients::new()),
-        random: Random(2 * seed + u64::from(write == "sync")),
-        nodes: Vec::new(),
-        rounds: Vec::new(),
-    };
+    let cluster = Cluster::prepare_on_network(network, count, None, |node| settings(node, write));
+    let mut farm = Farm::new(Some(network), cluster, Random(2 * seed + u64::from(write == "sync")));
     farm.start(&(1..=FIRST_NODES).collect::<Vec<_>>()).await;
     farm.wait_until_settled().await;
-    let mut faults = vec![Fault::Kill, Fault::Freeze, Fault::Wipe, Fault::Add, Fault::Partition];
-    while !faults.is_empty() {
-        let fault = faults.swap_remove(farm.random.below(faults.len()));
-        farm.run_round(fault).await;
+    farm.run_rounds(vec![Fault::Kill, Fault::Freeze, Fault::Wipe, Fault::Add, Fault::Partition])
+        .await;
+    farm.check_history(seed, write);
+}
+
+/// Three storage nodes with three disks each and an executor, which also serve [`builds`].
+async fn run_seed_with_disks(seed: u64) {
+    use Fault::{DrainDisk, FillDisk, Freeze, HangDisk, Kill, LoseDisk, LoseStateDisk};
+    let write = if seed % 2 == 1 { "sync" } else { "async" };
+    println!("seed {seed}, cluster.write: {write}");
+    let builds = Builds::new();
+    let cluster = Cluster::prepare(4, |node| [settings(node, write), builds.settings()].concat());
+    let mut farm = Farm::new(None, cluster, Random(seed));
+    farm.disks = (1..=3).map(|node| NodeDisks::attach(&mut farm.cluster, node)).collect();
+    farm.start(&[1, 2, 3, 4]).await;
+    farm.wait_until_settled().await;
+    let before = growth::measure(farm.cluster.node(1));
+    let load = builds.start(farm.clients.clone());
+    let mut faults = vec![LoseStateDisk, HangDisk, FillDisk, DrainDisk];
+    if std::env::var_os("RINGFORGE_HISTORY_SEEDS").is_some() {
+        faults.extend([LoseDisk, Kill, Freeze]);
     }
-    let calls = farm.clients.take_calls();
-    let history = History { is_sync: write == "sync", rounds: farm.rounds.clone(), calls };
-    println!("{} events", history.calls.len());
-    let violations = history.violations();
-    let shown = violations[..violations.len().min(20)].join("\n");
-    assert!(
-        violations.is_empty(),
-        "seed {seed}, {write}: {} violations\n{shown}",
-        violations.len()
-    );
+    farm.run_rounds(faults).await;
+    load.stop().await;
+    farm.check_history(seed, write);
+    builds.check_upstream(&farm.rounds).await;
+    growth::check(farm.cluster.node(1), before);
+    for node in &farm.nodes {
+        assert!(!farm.cluster.node(*node).log().contains("panicked"), "n{node} has panicked");
+    }
 }
 
 pub(crate) fn seeds() -> RangeInclusive<u64> {
@@ -262,5 +316,14 @@ fn faults_cause_no_wrong_answer_and_no_broken_lease_with_async_writes() {
 fn faults_cause_no_wrong_answer_and_no_broken_lease_with_sync_writes() {
     if is_root() {
         run_seeds("sync");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn faults_of_disks_fail_no_build_and_cause_no_wrong_answer() {
+    if is_root() {
+        for seed in seeds() {
+            run_seed_with_disks(seed).await;
+        }
     }
 }
