@@ -497,35 +497,33 @@ fn check_refuses_one_disk_under_two_paths() {
 }
 
 #[tokio::test]
-async fn a_run_gives_no_result_after_the_disk_of_a_toolchain_has_failed() {
+async fn a_run_is_stopped_when_the_disk_of_its_configured_image_is_lost() {
     require_root!();
     let [first, second] = [(); 2].map(|()| Ext4Mount::new("256M", "8192"));
     let [data, tools] = ["data", "tools"].map(|name| format!("{}/{name}", second.path()));
     [&data, &tools].into_iter().for_each(|directory| fs::create_dir(directory).unwrap());
     fs::write(format!("{data}/.ismount"), "").unwrap();
-    ringforge_tests::image::create_with_programs(tools.as_ref(), &["sh"]);
+    ringforge_tests::image::create_with_programs(tools.as_ref(), &["sh", "sleep"]);
     let settings = [
         ("STORE__DISKS", &*data),
         ("SANDBOX__IMAGES", &format!("tools={tools}")),
         ("EXECUTION__SLOTS", "1"),
     ];
     let node = Node::start_with(&first.directory, &settings);
-    let job = Job::shell(": >mark; until [ -e end ]; do :; done");
+    let job = Job::shell(": >mark; sleep 907");
     let job = job.platform(&[("container-image", "tools")]);
     let root = || {
         let roots = fs::read_dir(first.directory.join("exec")).unwrap().flatten();
         roots.map(|root| root.path()).find(|root| root.join("mark").exists())
     };
-    let operate = async {
-        eventually("it runs on the first disk", async || root().is_some()).await;
-        let root = root().unwrap();
-        second.unmount();
-        // The run may have been stopped already.
-        drop(fs::write(root.join("end"), ""));
-    };
     let client = node.client().await;
-    let (status, ()) = tokio::join!(client.expect_failure(&job), operate);
-    assert_eq!(status.code, tonic::Code::Internal as i32, "{status:?}");
+    client.put(job.blobs()).await;
+    let _execution = client.start(job.request()).await.unwrap();
+    eventually("it runs on the first disk", async || root().is_some()).await;
+    let first_run = root().unwrap().join("first run");
+    fs::write(&first_run, "").unwrap();
+    second.unmount();
+    eventually("the first run is discarded", async || !first_run.exists()).await;
 }
 
 #[tokio::test]
