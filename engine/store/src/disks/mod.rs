@@ -62,7 +62,7 @@ pub struct DiskList {
     pub disks: Vec<DiskStatus>,
     /// Whether the store can take all requests.
     pub is_serving: bool,
-    /// Changes whenever the store loses a disk's content, and when that disk is replaced; 0 = never.
+    /// Changes when the store loses a disk's content, and when that disk is replaced; 0 = never.
     pub loss_id: u64,
     /// Bytes that the store may hold. Failed disks count until they are removed from the settings.
     pub capacity: u64,
