@@ -211,20 +211,13 @@ impl Backlog {
         answer.await.map_err(|_| BacklogError::Stopped)?
     }
 
-    /// Takes over the log of a former state disk, which can then be removed. Action results in it
-    /// that are no longer queued are left out: they may have been written and recalled since.
+    /// Takes over the blobs in the log of a former state disk, which can then be removed.
     pub async fn adopt(&self, from: &DiskRoot) -> io::Result<()> {
         // After this, the writer has left that log.
         self.enqueue(Vec::new()).await.map_err(io::Error::other)?;
         let from = from.clone();
-        let read = move || {
-            from.with_path(Self::DIRECTORY, |path| {
-                Ok(BacklogLog::open(path, false)?.0.pending_items())
-            })
-        };
-        let items = tokio::task::spawn_blocking(read).await??.into_iter();
-        let items = items.map(|(_, item)| Arc::unwrap_or_clone(item));
-        let blobs = items.filter(|item| matches!(item, BacklogItem::Blob(_)));
+        let read = move || from.with_path(Self::DIRECTORY, BacklogLog::read_blobs);
+        let blobs = tokio::task::spawn_blocking(read).await??.into_iter().map(Arc::unwrap_or_clone);
         self.enqueue(blobs.collect()).await.map_err(io::Error::other)
     }
 

@@ -90,7 +90,17 @@ impl BacklogLog {
     pub(crate) fn open(directory: &Path, sync: bool) -> io::Result<(Self, LogDamage)> {
         let mut damage = LogDamage::default();
         let ids = segment_ids(directory, &mut damage)?;
-        let mut log = Self {
+        let mut log = Self::after_segments(directory, sync, &ids);
+        for id in ids {
+            log.replay_segment(id, &mut damage)?;
+        }
+        log.delete_or_compact_segments()?;
+        Ok((log, damage))
+    }
+
+    /// An empty log whose segments follow those with these numbers.
+    fn after_segments(directory: &Path, sync: bool, ids: &[u64]) -> Self {
+        Self {
             directory: directory.to_owned(),
             sync,
             segments: VecDeque::new(),
@@ -102,12 +112,14 @@ impl BacklogLog {
             segment_unsynced: false,
             directory_unsynced: true,
             fsync_failed_segments: Vec::new(),
-        };
-        for id in ids {
-            log.replay_segment(id, &mut damage)?;
         }
-        log.delete_or_compact_segments()?;
-        Ok((log, damage))
+    }
+
+    /// The pending blobs of a log that is out of use. Its action results are left out: they may
+    /// have been written and recalled since.
+    pub(crate) fn read_blobs(directory: &Path) -> io::Result<BTreeSet<Arc<BacklogItem>>> {
+        let items = Self::open(directory, false)?.0.pending.into_values().map(|it| it.item);
+        Ok(items.filter(|item| matches!(**item, BacklogItem::Blob(_))).collect())
     }
 
     /// Continues the log of another disk, in place of any log in `directory`. The other blobs of
@@ -117,18 +129,19 @@ impl BacklogLog {
         sync: bool,
         items: &[NumberedItem],
     ) -> io::Result<(Self, Vec<NumberedItem>)> {
-        let earlier = Self::open(directory, false)?.0.pending.into_values().map(|it| it.item);
-        let mut blobs: BTreeSet<_> =
-            earlier.filter(|it| matches!(**it, BacklogItem::Blob(_))).collect();
+        let mut blobs = Self::read_blobs(directory).unwrap_or_else(|error| {
+            tracing::error!(%error, "dropping an earlier log of the backlog: it can't be read");
+            BTreeSet::new()
+        });
         items.iter().for_each(|(_, item)| _ = blobs.remove(item));
-        for id in segment_ids(directory, &mut LogDamage::default())? {
-            fs::remove_file(segment_path(directory, id))?;
-        }
-        let (mut log, _) = Self::open(directory, sync)?;
+        let earlier = segment_ids(directory, &mut LogDamage::default())?;
+        let mut log = Self::after_segments(directory, sync, &earlier);
         log.sequence_next = items.last().map_or(1, |(last, _)| last + 1);
         items.chunks(COPY_BATCH_LEN).try_for_each(|items| log.append_items(items))?;
         let added = log.append(blobs.into_iter().collect())?;
         log.flush()?;
+        earlier.into_iter().try_for_each(|id| log.delete_segment(id))?;
+        File::open(directory)?.sync_all()?;
         Ok((log, added))
     }
 

@@ -51,6 +51,22 @@ fn a_log_that_replaces_another_keeps_its_blobs_and_not_its_results() {
 }
 
 #[test]
+fn an_unreadable_log_is_replaced() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(segment_path(directory.path(), 7), header_of_another_version()).unwrap();
+    BacklogLog::create(directory.path(), false, &[(1, blob(3))]).unwrap();
+    assert_eq!(open(directory.path()).0.pending_items(), [(1, blob(3))]);
+}
+
+fn header_of_another_version() -> [u8; SEGMENT_HEADER_BYTES] {
+    let mut header = record::encode_segment_header();
+    header[8] = 2;
+    let crc = crc32fast::hash(&header[..12]);
+    header[12..].copy_from_slice(&crc.to_le_bytes());
+    header
+}
+
+#[test]
 fn a_file_truncated_at_any_byte_loses_only_its_last_record() {
     let directory = tempfile::tempdir().unwrap();
     let (mut log, _) = open(directory.path());
@@ -100,10 +116,7 @@ fn a_flipped_byte_loses_only_its_own_record() {
 #[test]
 fn a_segment_of_another_version_is_refused_and_left_alone() {
     let directory = tempfile::tempdir().unwrap();
-    let mut header = record::encode_segment_header();
-    header[8] = 2;
-    let crc = crc32fast::hash(&header[..12]);
-    header[12..].copy_from_slice(&crc.to_le_bytes());
+    let header = header_of_another_version();
     fs::write(segment_path(directory.path(), 7), header).unwrap();
     let error = BacklogLog::open(directory.path(), false).err().unwrap();
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
