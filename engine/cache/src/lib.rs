@@ -14,7 +14,6 @@ mod backlog;
 mod cas;
 pub mod chunks;
 pub mod cluster;
-mod lease_watch;
 mod node;
 mod offline;
 mod outbox;

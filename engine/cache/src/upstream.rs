@@ -6,20 +6,16 @@
 
 use crate::{
     Backlog, RequestPool, TierConfig, TierHandle,
-    action_cache::lookup_order::{LookupOrder, PREDICTED_MAX},
-    lease_watch::LeaseWatch,
+    action_cache::{
+        lookup_order::{LookupOrder, PREDICTED_MAX},
+        output_prefetch::OutputPrefetch,
+    },
     recent_set::RecentSet,
 };
 use base::{digest::Digest, env::clock::Clock};
 use futures_util::future::join3;
 use parking_lot::Mutex;
-use std::{
-    collections::HashMap,
-    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
-    iter,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::HashMap, iter, sync::Arc, time::Duration};
 
 /// Blobs that wait for renewal. Further ones are renewed when they are next served.
 const QUEUED_RENEWALS_MAX: usize = 100_000;
@@ -27,8 +23,6 @@ const QUEUED_RENEWALS_MAX: usize = 100_000;
 const RENEWAL_BATCH_MAX: usize = 4000;
 /// How long a renewal waits for more blobs.
 const RENEWAL_DELAY: Duration = Duration::from_secs(1);
-/// Set in none of the generations of the store and the cluster.
-const UPSTREAM_GENERATION: u64 = 1 << 61;
 
 /// When a write to this node is also written to the upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
@@ -75,7 +69,7 @@ pub(crate) struct Upstream {
     pub(crate) revalidations: RequestPool,
     /// The actions for which that has begun within `revalidate_after`.
     pub(crate) revalidated: Arc<RecentSet>,
-    pub(crate) lease_watch: LeaseWatch,
+    pub(crate) prefetch: OutputPrefetch,
     renewals: async_channel::Sender<Digest>,
 }
 
@@ -90,8 +84,8 @@ impl Upstream {
         let seconds = u32::try_from(config.revalidate_after.as_secs()).unwrap_or(u32::MAX);
         let fresh = Arc::new(RecentSet::new(Clock::start(), seconds));
         let (revalidations, revalidating) = RequestPool::new(PREDICTED_MAX);
-        let (lease_watch, watching) = LeaseWatch::new(tier.clone());
-        let work = join3(renew_blobs(tier.clone(), queue), revalidating, watching);
+        let (prefetch, prefetching) = OutputPrefetch::new();
+        let work = join3(renew_blobs(tier.clone(), queue), revalidating, prefetching);
         let upstream = Self {
             tier,
             backlog,
@@ -101,22 +95,10 @@ impl Upstream {
             lookup_order: Arc::default(),
             revalidations,
             revalidated: Arc::new(RecentSet::new(Clock::start(), seconds)),
-            lease_watch,
+            prefetch,
             renewals,
         };
         (upstream, async { work.await.0 })
-    }
-
-    /// The failed calls and missing blobs so far. Each ends all leases, because the upstream may be
-    /// unable to deliver what it has.
-    pub(crate) fn failures(&self) -> u64 {
-        self.tier.failed_reads() + self.tier.counters().failed.get()
-    }
-
-    /// Whether a result with this generation is still leased.
-    pub(crate) fn is_leased(&self, generation: u64) -> bool {
-        let epoch = self.lease_watch.epoch();
-        epoch.is_some_and(|epoch| lease_generation(epoch, self.failures()) == generation)
     }
 
     pub(crate) fn write_mode(&self, instance: &str) -> WriteMode {
@@ -139,12 +121,6 @@ impl Upstream {
     pub(crate) fn note_fresh<'a>(&self, digests: impl IntoIterator<Item = &'a Digest>) {
         digests.into_iter().for_each(|digest| self.fresh.insert(digest.hash()));
     }
-}
-
-/// Marks a result whose outputs the upstream has leased, in this epoch and after so many failures.
-pub(crate) fn lease_generation(epoch: u64, failures: u64) -> u64 {
-    let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one((epoch, failures));
-    (hash % UPSTREAM_GENERATION) | UPSTREAM_GENERATION
 }
 
 async fn renew_blobs(tier: TierHandle, queue: async_channel::Receiver<Digest>) {

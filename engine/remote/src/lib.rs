@@ -43,7 +43,6 @@ use cache::{
     BlobStream, ShardedTier, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
     action_cache::InlineOutputs,
 };
-use futures_util::stream::BoxStream;
 use proto::reapi::ActionResult;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -160,10 +159,6 @@ impl Tier for ResilientClient {
 
     fn properties(&self) -> TierProperties {
         self.gate.client.properties()
-    }
-
-    fn lease_epochs(&self) -> BoxStream<'static, u64> {
-        self.gate.client.lease_epochs()
     }
 
     fn sharded(&self) -> Option<&dyn ShardedTier> {

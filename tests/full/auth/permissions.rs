@@ -125,7 +125,6 @@ const METHODS: &[(&str, Requirement)] = &[
     ("/ringforge.v1.UnusedInputs/ListSampledTargets", ReadOrAdmin),
     ("/ringforge.v1.Results/FindConsumers", NodesOnly),
     ("/ringforge.v1.Results/ListFlakyTests", ReadOrAdmin),
-    ("/ringforge.v1.Results/WatchLeases", ReadOrAdmin),
     ("/ringforge.v1.Results/ListNonReproducible", ReadOrAdmin),
     ("/ringforge.v1.Results/ListRuns", NodesOnly),
     ("/ringforge.v1.Results/ListStoredResults", NodesOnly),

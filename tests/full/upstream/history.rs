@@ -1,7 +1,8 @@
 //! A history test of an edge. Its upstream replaces, recalls and evicts results, and restarts with
 //! and without its data. After each step, the edge is asked until it agrees with the upstream.
 //!
-//! 1. The upstream has the output of every hit.
+//! 1. The output of every hit can be read: a small one at the edge, and a large one, which the edge
+//!    does not copy, at the upstream.
 //! 2. A hit has the current result, or the previous one for at most [`STALE_MAX`].
 //! 3. In the end, the edge hits exactly where the upstream does.
 
@@ -43,8 +44,13 @@ fn start_upstream(data: &Path, address: &str) -> Node {
     Node::start_with_command(Command::new(binary()), data, address.parse().unwrap(), &settings)
 }
 
+fn has_large_output(key: usize) -> bool {
+    key % 2 == 1
+}
+
 async fn write_result(upstream: &Client, key: usize, build: &str) {
-    let content = format!("output {key} of {build}");
+    let content =
+        format!("output {key} of {build}").repeat(if has_large_output(key) { 64_000 } else { 1 });
     upload(upstream, content.clone().into()).await;
     let (result, from) = (result_with_files(&[("out", &content)]), build_metadata(build, "", ""));
     upstream.put_result(&digest(&[key as u8]), result, &from).await;
@@ -75,7 +81,8 @@ async fn check(
             let may_be_stale = changed.elapsed() < STALE_MAX;
             let found = output(edge, key).await;
             if let Some(blob) = &found {
-                assert!(upstream.read(blob).await.is_ok(), "the output of hit {key} is gone");
+                let holder = if has_large_output(key) { upstream } else { edge };
+                assert!(holder.read(blob).await.is_ok(), "the output of hit {key} is gone");
                 assert!(found == current || may_be_stale && found == *previous, "{key} is stale");
             }
             found == current

@@ -3,8 +3,8 @@
 
 mod authentication;
 mod contradictions;
+mod edge_hits;
 mod history;
-mod leased_hits;
 mod node;
 mod other_caches;
 mod outages;

@@ -141,9 +141,6 @@ impl ActionCache<'_> {
             is_checked = generation == stored.complete_at_generation;
             remote = Some(CompletenessMark { generation, lease_seconds_max: cluster.seconds });
         }
-        if !is_checked && let Some(upstream) = self.cas.upstream() {
-            is_checked = upstream.is_leased(stored.complete_at_generation);
-        }
         let mut hit = None;
         if is_checked
             && let Some(result) = without_origin(&stored.bytes, &self.cas.instance, action)

@@ -14,11 +14,12 @@
 //! too late to run the action. An incomplete record stays stored, because its blobs may return.
 
 mod asset;
+mod checked_hit;
 mod delete;
 mod events;
-mod hit_lease;
 mod lookup;
 pub(crate) mod lookup_order;
+pub(crate) mod output_prefetch;
 mod provenance;
 mod raw;
 mod referenced_blobs;
@@ -28,9 +29,9 @@ mod write;
 
 pub use self::{
     asset::{AssetKind, AssetRecord},
+    checked_hit::{EDGE_HEADER, add_confirmation},
     delete::ResultDeletion,
     events::{FinishedRun, ResultEvents, TEST_MNEMONIC},
-    hit_lease::{HitLease, LEASE_HEADER, add_lease},
     lookup::{CompleteResult, InlineOutputs},
     provenance::{ResultRecord, UnusableRecord},
     raw::RawEntry,

@@ -1,15 +1,15 @@
 //! Looks up a record upstream.
 //!
 //! 1. After a miss, fetch the result with the outputs that the client wants inlined.
-//! 2. A ringforge upstream has checked the other outputs, and says how long it keeps them. For any
-//!    other upstream, check them at each hit.
+//! 2. Check the other outputs, unless a ringforge upstream has just done so. Each later hit checks
+//!    those that this node lacks, so small ones are prefetched from such an upstream.
 //! 3. Revalidate a hit once per `backing.revalidate_after`, so that a record which was deleted or
 //!    replaced upstream stops being served.
 //! 4. Together with it, revalidate the results that followed it in an earlier build. A chain of
 //!    actions then waits once, and not for each link.
 
 use super::{
-    hit_lease::{HitLease, take_lease},
+    checked_hit::take_confirmation,
     lookup::{CompleteResult, Found, InlineOutputs, Outputs, Validator},
     stored_result::{
         decode_stored, is_from_upstream, is_withdrawn, replace_known, result_key,
@@ -21,13 +21,13 @@ use crate::{
     backlog::BacklogItem,
     cluster::ResultKey,
     transfer_threads::{Caller, TransferKey},
-    upstream::{Upstream, lease_generation},
+    upstream::Upstream,
 };
 use base::digest::{Digest, DigestFunction, digest_from_proto};
 use bytes::Bytes;
 use proto::reapi::ActionResult;
 use std::time::Duration;
-use store::{blob::Result, shard::CompletenessMark};
+use store::blob::Result;
 
 /// How long a hit waits for its revalidation. After that, the local copy is served.
 const REVALIDATION_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -59,8 +59,6 @@ impl ActionCache<'_> {
         if hit.is_some() && upstream.backlog.is_pending(item()).await {
             return Ok(hit);
         }
-        // Read before the call: a failure meanwhile makes the mark stale, not wrong.
-        let failures = upstream.failures();
         let key = result_key(instance, action);
         let patience = hit.as_ref().map(|_| REVALIDATION_WAIT_MAX);
         let inline = if hit.is_some() { &InlineOutputs::default() } else { inline };
@@ -79,12 +77,11 @@ impl ActionCache<'_> {
                 return self.recheck(action, hit).await;
             }
         };
-        let lease = take_lease(&mut result).filter(|_| !upstream.config.copies_outputs);
+        let is_confirmed = take_confirmation(&mut result) && !upstream.config.copies_outputs;
         self.store_inlined(action.function(), &mut result, inline).await;
-        let lease = lease.filter(|_| !upstream.tier.has_sent_corrupt_blobs());
+        let is_confirmed = is_confirmed && !upstream.tier.has_sent_corrupt_blobs();
         if hit.is_none() || stored.as_ref().and_then(decode_stored).as_ref() != Some(&result) {
-            if lease.is_none() && self.locate_outputs(action, &result).await? == Outputs::Incomplete
-            {
+            if !is_confirmed && self.locate_outputs(action, &result).await? == Outputs::Incomplete {
                 self.set_withdrawn(upstream, key, stored, true).await;
                 return Ok(None);
             }
@@ -104,11 +101,8 @@ impl ActionCache<'_> {
         if let Some(stored) = self.cas.store.get_action_result(key).await?
             && decode_stored(&stored.bytes).as_ref() == Some(&result)
         {
-            if let Some(HitLease { seconds: lease_seconds_max @ 1.., epoch }) = lease {
-                upstream.lease_watch.start(epoch);
-                let generation = lease_generation(epoch, failures);
-                let mark = CompletenessMark { generation, lease_seconds_max };
-                self.cas.store.mark_result_complete(key, &stored, mark);
+            if is_confirmed {
+                upstream.prefetch.start(self.cas, action);
             }
             upstream.fresh.insert(&key);
         }
@@ -132,7 +126,7 @@ impl ActionCache<'_> {
         }
     }
 
-    /// Keeps a hit only if its outputs are available without the upstream's lease.
+    /// Keeps a hit only if its outputs are still available after the upstream has failed.
     async fn recheck(
         self,
         action: Digest,

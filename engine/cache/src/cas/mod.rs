@@ -79,6 +79,7 @@ pub struct Cas {
     /// The node that sent an action or ran it, and whether to query it before the replicas.
     peer: Option<(TierHandle, bool)>,
     bypass_absence_cache: bool,
+    uses_cluster_leases: bool,
     /// Replication reads the blobs of [`PendingWrites`], and must not wait for itself.
     waits_for_writes: bool,
     /// Stored with each record that this handle writes.
@@ -109,6 +110,7 @@ impl Cas {
             write_mode: upstream.map(|upstream| upstream.write_mode(instance)),
             peer: None,
             bypass_absence_cache: false,
+            uses_cluster_leases: true,
             waits_for_writes: !is_local && tiers.replicas.is_some(),
             writer: None,
         }
@@ -161,6 +163,12 @@ impl Cas {
     #[must_use]
     pub fn without_absence_cache(self) -> Self {
         Self { bypass_absence_cache: true, ..self }
+    }
+
+    /// The same handle, whose hits always query other nodes for the outputs that this one lacks.
+    #[must_use]
+    pub fn without_cluster_leases(self) -> Self {
+        Self { uses_cluster_leases: false, ..self }
     }
 
     /// The same handle for this node alone. Outputs of an action are written this way, and then
@@ -229,7 +237,8 @@ impl Cas {
     /// loss, because it may come before the announcement.
     pub(crate) fn cluster_leases(&self) -> Option<ClusterLeases> {
         let has_other_tiers = self.peer.is_some() || self.upstream().is_some();
-        let replicas = self.other_nodes().filter(|_| !has_other_tiers)?;
+        let replicas =
+            self.other_nodes().filter(|_| self.uses_cluster_leases && !has_other_tiers)?;
         let ClusterLeases { generation, seconds } = replicas.leases();
         Some(ClusterLeases { generation: generation + replicas.tier().failed_reads(), seconds })
     }

@@ -23,7 +23,7 @@ use crate::action_cache::InlineOutputs;
 use async_trait::async_trait;
 use base::digest::{Digest, DigestFunction};
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream::BoxStream;
 use proto::reapi::ActionResult;
 use std::time::Duration;
 use store::blob::BlobError;
@@ -169,11 +169,6 @@ pub trait Tier: Send + Sync + 'static {
     /// Its limits and abilities.
     fn properties(&self) -> TierProperties;
 
-    /// Follows [`crate::Cas::lease_epoch`] of a server that leases its hits. Any error ends it.
-    fn lease_epochs(&self) -> BoxStream<'static, u64> {
-        Box::pin(stream::empty())
-    }
-
     /// The tier as a set of servers, if it has several.
     fn sharded(&self) -> Option<&dyn ShardedTier> {
         None
@@ -206,7 +201,7 @@ pub trait Tier: Send + Sync + 'static {
     }
 
     /// Reads the result of an action under an instance. Its blobs may be missing. With the last
-    /// argument, it also asks for these outputs and for a lease.
+    /// argument, it also asks for these outputs and for a check of the others.
     async fn get_action_result(
         &self,
         _: &str,

@@ -21,14 +21,11 @@ use cache::{
     BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
     action_cache::InlineOutputs, transfer_threads, transfer_time,
 };
-use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use net::transport::client::{GrpcConnection, GrpcTarget};
-use proto::{
-    node::{WatchLeasesRequest, results_client::ResultsClient},
-    reapi::{ActionResult, content_addressable_storage_client::ContentAddressableStorageClient},
+use proto::reapi::{
+    ActionResult, content_addressable_storage_client::ContentAddressableStorageClient,
 };
 use std::{
-    future::ready,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -168,14 +165,6 @@ impl ReapiClient {
 impl Tier for ReapiClient {
     fn name(&self) -> &str {
         &self.name
-    }
-
-    fn lease_epochs(&self) -> BoxStream<'static, u64> {
-        // On the connection of the lookups, a TCP load balancer chooses the same node.
-        let mut client = ResultsClient::new(self.call_connection());
-        let call = async move { client.watch_leases(WatchLeasesRequest {}).await };
-        let responses = stream::once(call).map_ok(Response::into_inner).try_flatten();
-        responses.scan((), |(), response| ready(response.ok().map(|one| one.epoch))).boxed()
     }
 
     fn properties(&self) -> TierProperties {

@@ -14,7 +14,7 @@ use crate::reapi::{RECEIVED_MESSAGE_BYTES_MAX, ReapiClient, SENT_MESSAGE_BYTES_M
 use base::digest::Digest;
 use cache::{
     TierError, TierResult,
-    action_cache::{InlineOutputs, LEASE_HEADER, result_key},
+    action_cache::{EDGE_HEADER, InlineOutputs, result_key},
 };
 use net::{
     protocol::reapi::{digest_function_to_proto, digest_to_proto},
@@ -191,7 +191,7 @@ impl ReapiClient {
         let mut client = self.action_cache_client();
         let mut request = self.with_deadline(result_request(name, action));
         if let Some(inline) = inline {
-            request.metadata_mut().insert(LEASE_HEADER, 1.into());
+            request.metadata_mut().insert(EDGE_HEADER, 1.into());
             let message = request.get_mut();
             message.inline_stdout = inline.stdout;
             message.inline_stderr = inline.stderr;

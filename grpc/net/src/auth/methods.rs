@@ -189,7 +189,6 @@ pub const METHODS: &[(&str, RequiredPermission)] = {
         ("/ringforge.v1.Results/Recall", AuditedInNamedInstance(Admin)),
         ("/ringforge.v1.Results/ListNonReproducible", ReadOrAdmin),
         ("/ringforge.v1.Results/ListFlakyTests", ReadOrAdmin),
-        ("/ringforge.v1.Results/WatchLeases", ReadOrAdmin),
         // The service refuses everybody but nodes.
         ("/ringforge.v1.Invocations/AppendEvents", NodeWrite),
         ("/ringforge.v1.Invocations/ReadEvents", AnyPermission),

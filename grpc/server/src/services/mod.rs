@@ -14,7 +14,6 @@ pub(crate) mod execution;
 pub(crate) mod fast_path;
 pub mod health;
 mod invocations;
-mod lease_feed;
 mod legacy_symlinks;
 pub(crate) mod node_cache;
 mod operation_heartbeat;

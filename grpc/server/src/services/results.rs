@@ -1,10 +1,7 @@
 //! `ringforge.v1.Results`: checks and audits requests to delete and recall action results, and
 //! serves findings. `builds::recall` and `builds::findings` do the work.
 
-use crate::services::{
-    ServiceContext,
-    lease_feed::{LeaseFeed, lease_feed},
-};
+use crate::services::ServiceContext;
 use builds::{
     Viewer,
     blocking::run_blocking,
@@ -20,7 +17,7 @@ use proto::node::{
     DeleteResultsRequest, DeleteResultsResponse, FindConsumersRequest, ListBuildsResponse,
     ListFindingsRequest, ListFlakyTestsResponse, ListNonReproducibleResponse, ListRunsRequest,
     ListRunsResponse, ListStoredResultsResponse, RecallRequest, RecallResponse,
-    StoredResultsCursor, WatchLeasesRequest, results_server::Results,
+    StoredResultsCursor, results_server::Results,
 };
 use tonic::{Request, Response, Status};
 
@@ -31,13 +28,6 @@ pub struct ResultsService {
 
 #[tonic::async_trait]
 impl Results for ResultsService {
-    async fn watch_leases(
-        &self,
-        _: Request<WatchLeasesRequest>,
-    ) -> Result<Response<LeaseFeed>, Status> {
-        Ok(Response::new(lease_feed(self.context.clone())))
-    }
-
     async fn delete(
         &self,
         request: Request<DeleteResultsRequest>,

@@ -8,7 +8,7 @@ use base::digest::Digest;
 use builds::calls::BuildCall;
 use cache::{
     Cas,
-    action_cache::{CompleteResult, InlineOutputs, LEASE_HEADER, add_lease},
+    action_cache::{CompleteResult, EDGE_HEADER, InlineOutputs, add_confirmation},
 };
 use net::{
     auth::{Permission, RequestHead},
@@ -50,8 +50,8 @@ pub(super) async fn serve(
     let request = ResultRequest::decode(message)?;
     let blobs = context.cas_for(head, request.instance, Permission::Read)?;
     let action = find_action(&blobs, &request).await?;
-    // Read before the lookup: a loss meanwhile makes the lease stale, not wrong.
-    let lease = head.header(LEASE_HEADER).map(|_| blobs.lease_of_hits(&context.store_settings));
+    let is_edge = head.header(EDGE_HEADER).is_some();
+    let blobs = if is_edge { blobs.without_cluster_leases() } else { blobs };
     let found = find_complete_result(context, &blobs, action, &request.inline).await?;
     if let Some(build) = build {
         build.count_lookup(action, found.is_some());
@@ -67,15 +67,15 @@ pub(super) async fn serve(
     let no_result = || Status::not_found(NO_RESULT);
     let mut result = match found.ok_or_else(no_result)? {
         CompleteResult::Encoded(result)
-            if lease.is_none() && !has_outputs_to_inline(&result, &request.inline) =>
+            if !is_edge && !has_outputs_to_inline(&result, &request.inline) =>
         {
             return Ok(EncodedMessage::from_encoded(result));
         }
         result => result.into_message().ok_or_else(no_result)?,
     };
     inline_outputs(&blobs, action.function(), &mut result, &request.inline).await;
-    if let Some(lease) = lease {
-        add_lease(&mut result, lease);
+    if is_edge {
+        add_confirmation(&mut result);
     }
     Ok(EncodedMessage::encode(&result))
 }

@@ -1,16 +1,19 @@
-//! Hits at an edge whose ringforge upstream has leased their outputs.
+//! Hits at an edge with a ringforge upstream.
 
+use bytes::Bytes;
 use proto::reapi::{ActionResult, GetActionResultRequest, RequestMetadata};
 use ringforge_tests::{
     Node,
     client::{Client, digest, get_request, result_with_files},
     cluster::Cluster,
     damage::damage,
-    free_address,
+    eventually, free_address,
     proxy::{Fault, FaultProxy},
 };
+use std::sync::LazyLock;
 
-const CODE: &str = "the machine code of a.o, which is large, and which no client downloads";
+/// An output that is too large for the edge to prefetch.
+static CODE: LazyLock<String> = LazyLock::new(|| "machine code ".repeat(100_000));
 
 struct Sites {
     center: Node,
@@ -20,7 +23,7 @@ struct Sites {
 }
 
 fn compiled() -> ActionResult {
-    result_with_files(&[("a.d", "headers"), ("a.o", CODE)])
+    result_with_files(&[("a.d", "headers"), ("a.o", &CODE)])
 }
 
 impl Sites {
@@ -32,7 +35,7 @@ impl Sites {
     async fn with_timeout(revalidate_after: &str, timeout: &str) -> Self {
         let center = Node::temporary(&[("METRICS__LISTEN", &free_address())]);
         let writer = center.client().await;
-        writer.put(["headers".into(), CODE.into()]).await;
+        writer.put(["headers".into(), CODE.clone().into()]).await;
         for action in 0..10 {
             writer.put_result(&digest(&[action]), compiled(), &RequestMetadata::default()).await;
         }
@@ -75,42 +78,59 @@ async fn repeat_until(holds: impl AsyncFn() -> bool) {
 }
 
 #[tokio::test]
-async fn a_hit_takes_one_call_and_ends_with_a_failed_download() {
+async fn each_hit_with_a_large_output_takes_one_call() {
     let sites = Sites::start("0s").await;
     let mut expected = compiled();
     expected.output_files[0].contents = "headers".into();
     for _ in 0..3 {
         assert_eq!(sites.look_up(0).await.as_ref(), Some(&expected));
     }
-    assert_eq!(["GetActionResult", "FindMissing", "Read"].map(|name| sites.calls(name)), [1, 0, 0]);
-    sites.line.set(Fault::Refuse);
-    assert!(sites.client.read(&digest(CODE.as_bytes())).await.is_err());
-    assert_eq!(sites.look_up(0).await, None);
+    assert_eq!(["GetActionResult", "FindMissing", "Read"].map(|name| sites.calls(name)), [1, 2, 0]);
 }
 
 #[tokio::test]
-async fn a_hit_with_remote_outputs_ends_with_a_failed_revalidation() {
+async fn a_hit_with_small_outputs_is_copied_and_needs_no_upstream() {
+    let sites = Sites::start("0s").await;
+    let writer = sites.center.client().await;
+    let outputs = writer.put(["little code".into()]).await;
+    let result = result_with_files(&[("a.o", "little code")]);
+    writer.put_result(&digest(&[10]), result.clone(), &RequestMetadata::default()).await;
+    let is_local_hit = async || {
+        let before = sites.calls("");
+        assert_eq!(sites.look_up(10).await.as_ref(), Some(&result));
+        sites.calls("") == before
+    };
+    eventually("a hit needs no call", is_local_hit).await;
+    sites.center.signal("KILL");
+    assert_eq!(sites.look_up(10).await, Some(result));
+    assert_eq!(sites.client.read(&outputs[0]).await.unwrap(), "little code".as_bytes());
+}
+
+#[tokio::test]
+async fn a_hit_with_remote_outputs_ends_with_the_line() {
     let sites = Sites::start("1s").await;
     assert!(sites.look_up(0).await.is_some());
     sites.line.set(Fault::Refuse);
-    repeat_until(async || sites.look_up(0).await.is_none()).await;
+    assert_eq!(sites.look_up(0).await, None);
 }
 
 #[tokio::test]
 async fn a_hit_with_remote_outputs_ends_with_the_upstream() {
     let sites = Sites::start("0s").await;
     assert!(sites.look_up(0).await.is_some());
-    sites.center.signal("KILL");
-    repeat_until(async || sites.look_up(0).await.is_none()).await;
+    sites.center.kill();
+    let mut results = sites.client.action_cache;
+    let missed = results.get_action_result(get_request(digest(&[0]))).await.unwrap_err();
+    assert_eq!(missed.code(), tonic::Code::NotFound);
 }
 
 #[tokio::test]
 async fn a_hit_ends_when_a_running_upstream_loses_its_output() {
     let sites = Sites::start("0s").await;
     assert!(sites.look_up(0).await.is_some());
-    repeat_until(async || damage(sites.center.directory(), &CODE.into()) > 0).await;
+    repeat_until(async || damage(sites.center.directory(), &Bytes::from(CODE.clone())) > 0).await;
     assert!(sites.center.client().await.read(&digest(CODE.as_bytes())).await.is_err());
-    repeat_until(async || sites.look_up(0).await.is_none()).await;
+    assert_eq!(sites.look_up(0).await, None);
 }
 
 #[tokio::test]
@@ -118,7 +138,7 @@ async fn a_hit_with_remote_outputs_ends_when_the_upstream_falls_silent() {
     let sites = Sites::with_timeout("0s", "1s").await;
     repeat_until(async || sites.look_up(0).await.is_some()).await;
     sites.line.set(Fault::Hang);
-    repeat_until(async || sites.look_up(0).await.is_none()).await;
+    assert_eq!(sites.look_up(0).await, None);
 }
 
 #[tokio::test]
@@ -130,7 +150,7 @@ async fn a_hit_ends_with_its_replicas_before_gossip_notices() {
     });
     cluster.wait_until_copied().await;
     let writer = cluster.client(2);
-    writer.put(["headers".into(), CODE.into()]).await;
+    writer.put(["headers".into(), CODE.clone().into()]).await;
     writer.put_result(&digest(&[0]), compiled(), &RequestMetadata::default()).await;
     cluster.wait_until_copied().await;
     let url = format!("grpc://{}", cluster.node(1).address());
@@ -139,9 +159,13 @@ async fn a_hit_ends_with_its_replicas_before_gossip_notices() {
     let is_hit =
         async || results.clone().get_action_result(get_request(digest(&[0]))).await.is_ok();
     assert!(is_hit().await);
+    let frontend = cluster.client(1).action_cache;
+    let look_up = async || frontend.clone().get_action_result(get_request(digest(&[0]))).await;
+    look_up().await.unwrap();
     cluster.kill(2);
     cluster.kill(3);
-    repeat_until(async || !is_hit().await).await;
+    assert!(!is_hit().await);
+    repeat_until(async || look_up().await.is_err()).await;
     assert_eq!(cluster.metric(1, "ringforge_cluster_storage_nodes{state=\"up\"} "), Some(2));
 }
 

@@ -1,0 +1,62 @@
+//! Copies the small outputs of an upstream's hit to this node in the background. Later hits then
+//! need no round trip, and do not depend on the upstream.
+
+use super::{
+    directly_referenced_blobs,
+    stored_result::{decode_stored, result_key},
+};
+use crate::{
+    ActionCache, Cas, RequestPool,
+    transfer_threads::{Caller, TransferKey},
+};
+use base::digest::Digest;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+
+/// For the outputs of one result, and for all that are in flight. A client's call on the same line
+/// waits for at most so many bytes.
+const BYTES_MAX: u32 = 1 << 20;
+/// Results whose outputs are copied at the same time.
+const RESULTS_MAX: usize = 128;
+
+#[derive(Clone)]
+pub(crate) struct OutputPrefetch {
+    pool: RequestPool,
+    bytes: Arc<Semaphore>,
+}
+
+impl OutputPrefetch {
+    /// Also returns its work, for the tier thread.
+    pub(crate) fn new() -> (Self, impl Future<Output = ()> + Send) {
+        let (pool, work) = RequestPool::new(RESULTS_MAX);
+        (Self { pool, bytes: Arc::new(Semaphore::new(BYTES_MAX as usize)) }, work)
+    }
+
+    /// After an error, or if the pool is full, the next revalidation tries again.
+    pub(super) fn start(&self, cas: &Cas, action: Digest) {
+        let cas = cas.clone().for_other_threads().without_leases();
+        let copy = async move { Box::pin(cas.action_cache().copy_outputs(action)).await };
+        drop(self.pool.run(TransferKey::SMALL, Caller::default(), copy));
+    }
+}
+
+impl ActionCache<'_> {
+    async fn copy_outputs(self, action: Digest) -> Option<()> {
+        let key = result_key(&self.cas.instance, action);
+        let result = decode_stored(&self.cas.store.peek_action_result(key).await.ok()??)?;
+        let named = directly_referenced_blobs(action.function(), &result)?;
+        self.copy_if_small(named.into_iter().collect()).await?;
+        if !result.output_directories.is_empty() {
+            self.copy_if_small(self.outputs(action.function(), &result).await.ok()??).await?;
+        }
+        Some(())
+    }
+
+    async fn copy_if_small(self, blobs: Vec<Digest>) -> Option<()> {
+        let missing = self.cas.store.find_missing(blobs).await.ok()?;
+        let bytes = missing.iter().map(Digest::size).fold(0, u64::saturating_add);
+        let bytes = u32::try_from(bytes).ok().filter(|bytes| *bytes <= BYTES_MAX)?;
+        let _permits = self.cas.upstream()?.prefetch.bytes.acquire_many(bytes).await.ok()?;
+        self.cas.fetch_missing(missing).await.ok()?.is_empty().then_some(())
+    }
+}
