@@ -198,6 +198,7 @@ fn start_workers(
         clock,
         input_counters: Arc::default(),
         learned_staging: Default::default(),
+        host_files: Default::default(),
         input_sampler: InputSampler::open(&config.input_sampling, clock),
         oom_kills: Arc::new(MachineOomKills::new()),
         cpus: CpuPool::new(&config.cpus, &config.topology, first_cpu),

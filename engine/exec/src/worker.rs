@@ -40,8 +40,6 @@ const RESERVED_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// How often an idle worker looks whether it keeps files open on a disk that has left service.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// As shells report it.
-const NOT_EXECUTABLE_EXIT_CODE: i32 = 126;
 
 /// Why an action runs again whose inputs may have changed.
 const DAMAGED_INPUTS: &str = "the store detected corruption while the action ran";
@@ -87,9 +85,10 @@ impl Worker {
         Ok(())
     }
 
-    fn choose_disk(&mut self) -> Result<Arc<WorkerContext>, ExecError> {
+    fn choose_disk(&mut self, job: &WorkerJob) -> Result<Arc<WorkerContext>, ExecError> {
         self.leave_replaced_disks();
-        let chosen = self.contexts.for_slot(self.slot.number)?;
+        let chosen = self.contexts.probed_for_slot(self.slot.number, &job.disks)?;
+        chosen.host_files.check(&self.contexts.disks.current(), &job.attempt.action)?;
         if let Some(earlier) = self.context.replace(chosen.clone())
             && !Arc::ptr_eq(&earlier, &chosen)
         {
@@ -134,7 +133,7 @@ impl Worker {
             return report_end(outcome);
         }
         let span = job.attempt.enter_span();
-        let mut outcome = match self.hold_image(job).and_then(|()| self.choose_disk()) {
+        let mut outcome = match self.hold_image(job).and_then(|()| self.choose_disk(job)) {
             Ok(context) => self.run_action(&context, job, &report),
             Err(error) => ExecuteOutcome { error: Some(error), ..ExecuteOutcome::default() },
         };
@@ -221,9 +220,6 @@ impl Worker {
             )));
         }
         let path = context.disk().root.path().display();
-        if exit_code == NOT_EXECUTABLE_EXIT_CODE && context.disk().is_noexec {
-            return Err(ExecError::WorkerFailed(format!("{path} is mounted with noexec")));
-        }
         let may_lack_room = match &ended {
             Ok(()) => exit_code != 0,
             Err(error) => matches!(error, ExecError::Disk(_) | ExecError::Store(BlobError::Full)),

@@ -65,9 +65,11 @@ fn assert_attempts(fixture: &SandboxFixture, expected: &[(&str, &str)]) {
 fn the_probe_at_the_start_of_a_node_succeeds() {
     let fixture = SandboxFixture::new();
     let spec = &fixture.spec;
-    let mounts = spec.mounts.clone();
-    sandbox::probe_sandbox(shared_spawner(), fixture.directory(), spec.uid, spec.gid, mounts)
-        .unwrap();
+    // The spawner builds sandboxes ahead for a kind that repeats.
+    for mounts in vec![spec.mounts.clone(); 20] {
+        sandbox::probe_sandbox(shared_spawner(), fixture.directory(), spec.uid, spec.gid, mounts)
+            .unwrap();
+    }
     assert!(sandbox::landlock_enforced().is_some());
     assert!(sandbox::landlock_enforced() <= sandbox::landlock_abi());
     assert!(sandbox::user_namespaces_max().is_none_or(|count| count > 0));

@@ -111,10 +111,12 @@ async fn a_stream_and_the_backlog_outlast_a_disk_that_hangs_or_fills_up() {
 #[tokio::test]
 async fn the_builds_on_a_disk_of_another_store_are_set_aside() {
     require_root!();
-    for had_several_disks in [true, false] {
+    for (had_several_disks, lost_label) in [(true, false), (true, true), (false, false)] {
         let [mut own, mut other] = [Edge::new(), Edge::new()];
         let (node, builds) = own.start([0, 1, 2], "");
         builds.send(build("own").requests()).await.unwrap();
+        let format = || fs::read_to_string(own.disks[0].directory.join("FORMAT")).unwrap();
+        eventually("the store has a manifest", async || format().contains("store 5")).await;
         node.kill();
         let (node, builds) = match had_several_disks {
             true => other.start([0, 1, 2], ""),
@@ -122,6 +124,9 @@ async fn the_builds_on_a_disk_of_another_store_are_set_aside() {
         };
         builds.send(build("foreign").requests()).await.unwrap();
         node.kill();
+        if lost_label {
+            fs::write(other.disks[0].directory.join("DISK"), [0; 64 << 10]).unwrap();
+        }
         std::mem::swap(&mut own.disks[2], &mut other.disks[0]);
         let (node, builds) = own.start([0, 1, 2], "");
         assert!(node.log().contains("invocations.foreign-"), "{}", node.log());

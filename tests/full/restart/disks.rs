@@ -17,7 +17,7 @@ use serde_json::Value;
 use std::{
     fs,
     io::{BufRead, BufReader},
-    os::unix::fs::MetadataExt,
+    os::unix::fs::{MetadataExt, PermissionsExt},
     path::PathBuf,
     process::{Command, Stdio},
 };
@@ -346,20 +346,95 @@ async fn a_snapshot_of_a_disk_brings_back_no_replaced_result() {
 }
 
 #[tokio::test]
+async fn a_label_from_just_before_a_stop_marks_its_disk_as_a_snapshot() {
+    require_root!();
+    let machine = Machine::new(2);
+    let (node, client) = machine.start(&machine.all_paths());
+    put_results(&client, "old").await;
+    let label = machine.disks[0].directory.join("DISK");
+    let snapshot = fs::read(&label).unwrap();
+    assert!(node.stop().success());
+    fs::write(&label, snapshot).unwrap();
+    let (node, _) = machine.start(&machine.all_paths());
+    assert!(node.log().contains("it is an older copy"), "{}", node.log());
+}
+
+#[tokio::test]
 async fn results_and_actions_avoid_a_full_disk_and_actions_one_with_noexec() {
     require_root!();
     let machine = Machine::new(2);
     let paths = machine.all_paths();
-    assert!(
-        Command::new("mount").args(["-o", "remount,noexec", &paths[0]]).status().unwrap().success()
-    );
+    mount(&["-o", "remount,noexec", &paths[0]]);
     let (_node, client) = machine.start(&paths);
     machine.disks[1].fill();
-    put_results(&client, "new").await;
     let script = "cp /bin/true . && ./true && head -c 3000000 /dev/zero >large && sleep 0.5";
     let run = async |_| client.expect_success(&Job::shell(script)).await;
-    futures_util::future::join_all((0..8).map(run)).await;
+    tokio::join!(futures_util::future::join_all((0..8).map(run)), put_results(&client, "new"));
+    assert!(machine.run(&["doctor"]).1.contains("it is mounted with noexec"));
     assert_eq!(count_hits(&client, "new").await, RESULTS);
+}
+
+fn mount(arguments: &[&str]) {
+    assert!(Command::new("mount").args(arguments).status().unwrap().success());
+}
+
+#[tokio::test]
+async fn noexec_on_the_only_disk_is_never_an_actions_result() {
+    require_root!();
+    let disk = Ext4Mount::new("64M", "4096");
+    let node = Node::start_with(&disk.directory, &[]);
+    let client = node.client().await;
+    let job = Job::shell("cp /bin/echo . && ./echo works || echo hidden");
+    mount(&["-o", "remount,noexec", &disk.path()]);
+    let status = try_execute(&client, &job).await.unwrap_err();
+    assert!(status.message.contains("mounted with noexec"), "{status:?}");
+    mount(&["-o", "remount,exec", &disk.path()]);
+    assert_eq!(client.stdout(&job).await, "works\n");
+}
+
+#[tokio::test]
+async fn actions_avoid_a_disk_on_which_no_sandbox_works() {
+    require_root!();
+    let machine = Machine::new(1);
+    // A sandbox can't pass the private directory of another user.
+    let private = machine.disks[0].directory.join("private");
+    fs::create_dir_all(private.join("data")).unwrap();
+    fs::write(private.join("data/.ismount"), "").unwrap();
+    fs::set_permissions(&private, fs::Permissions::from_mode(0o700)).unwrap();
+    std::os::unix::fs::chown(&private, Some(4711), Some(4711)).unwrap();
+    let (node, client) = machine.start(&[format!("{}/data", private.display())]);
+    let run = async |_| client.expect_success(&Job::shell("sleep 0.5")).await;
+    futures_util::future::join_all((0..8).map(run)).await;
+    assert!(node.log().contains("no sandbox works on"), "{}", node.log());
+}
+
+#[tokio::test]
+async fn a_start_with_one_disk_of_each_of_two_stores_is_refused_and_loses_nothing() {
+    require_root!();
+    let machines = [Machine::new(1), Machine::new(1), Machine::new(0)];
+    for machine in &machines {
+        let (node, client) = machine.start(&machine.all_paths());
+        put_results(&client, "new").await;
+        assert!(node.stop().success());
+    }
+    // Otherwise a start would find the disks that are missing from its list.
+    let hidden = machines[0].data().with_extension("hidden");
+    fs::rename(machines[0].data(), &hidden).unwrap();
+    machines[1].disks[0].unmount();
+    for machine in &machines[1..] {
+        let settings = [("STORE__DISKS", &*machines[0].disks[0].path())];
+        let refused = command(&machine.data(), free_port(), &settings).output().unwrap();
+        assert!(
+            String::from_utf8_lossy(&refused.stderr).contains("different stores"),
+            "{refused:?}"
+        );
+    }
+    fs::rename(hidden, machines[0].data()).unwrap();
+    machines[1].disks[0].mount();
+    for machine in &machines {
+        let (_node, client) = machine.start(&machine.all_paths());
+        assert_eq!(count_hits(&client, "new").await, RESULTS);
+    }
 }
 
 #[tokio::test]
@@ -524,6 +599,9 @@ async fn a_run_is_stopped_when_the_disk_of_its_configured_image_is_lost() {
     fs::write(&first_run, "").unwrap();
     second.unmount();
     eventually("the first run is discarded", async || !first_run.exists()).await;
+    let status = try_execute(&client, &job).await.unwrap_err();
+    assert!(status.message.contains(&format!("the disk of {tools} has failed")), "{status:?}");
+    client.expect_success(&Job::shell("true")).await;
 }
 
 #[tokio::test]

@@ -19,7 +19,9 @@ use crate::{
         cpu_pool::{ActionCpus, CpuPool},
         device_pool::{ActionDevices, DevicePool},
         disk_contexts::{DiskSet, drop_in_background},
+        disk_probe::DiskProbe,
         disk_watch::DiskWatch,
+        host_files::HostFiles,
         live_output::OutputFiles,
         memory_watch::MachineOomKills,
         reused_inodes::{InodeState, renew_directory, renew_file},
@@ -128,6 +130,7 @@ pub(crate) struct NodeContext {
     pub(crate) clock: Clock,
     pub(crate) input_counters: Arc<InputCounters>,
     pub(crate) learned_staging: LearnedStaging,
+    pub(crate) host_files: HostFiles,
     /// `None` where no runs are sampled for unused inputs.
     pub(crate) input_sampler: Option<InputSampler>,
     pub(crate) oom_kills: Arc<MachineOomKills>,
@@ -143,6 +146,7 @@ pub(crate) struct WorkerContext {
     pub(crate) disks: Arc<DiskSet>,
     /// The position of its own disk among those.
     pub(crate) disk_index: usize,
+    pub(crate) probe: DiskProbe,
     /// Holds the execution roots.
     pub(crate) roots_dir: PathBuf,
     /// Whether execution roots and output files can be used again there.

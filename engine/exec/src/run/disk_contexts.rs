@@ -4,6 +4,7 @@
 
 use crate::{
     ExecError,
+    action::prepare::PreparedAction,
     inputs::{
         changed_files::ChangedFiles,
         directory_remover::DirectoryRemover,
@@ -13,15 +14,17 @@ use crate::{
     },
     run::{
         context::{NodeContext, WorkerContext},
+        disk_probe::DiskProbe,
         disk_watch::{DiskUse, DiskWatch},
+        host_files::HostFiles,
         reused_inodes::can_reuse_inodes,
+        used_disks::UsedDisks,
     },
 };
 use cache::{Disks, OpenDisk, best_disks};
 use parking_lot::Mutex;
 use std::{
     io,
-    os::unix::fs::MetadataExt,
     sync::{Arc, OnceLock},
     thread::{self, JoinHandle},
     time::Duration,
@@ -54,8 +57,6 @@ pub(crate) struct DiskSet {
     pub(crate) disks: Vec<Arc<OpenDisk>>,
     /// `None` where the kernel refuses to watch the store's files.
     pub(crate) changed_files: Option<ChangedFiles>,
-    /// The device numbers of the toolchain and of the images in the settings.
-    host_file_systems: OnceLock<Vec<u64>>,
 }
 
 impl WorkerContext {
@@ -63,15 +64,11 @@ impl WorkerContext {
         &self.disks.disks[self.disk_index]
     }
 
-    /// Whether any action of this context may read from a disk, apart from its inputs.
-    pub(crate) fn depends_on(&self, disk: &OpenDisk) -> bool {
-        let find = || {
-            let toolchain = self.sandbox_config.mounts.get().iter().map(|mount| &mount.source);
-            let paths = toolchain.chain(self.limits.images.directories());
-            paths.filter_map(|path| Some(path.metadata().ok()?.dev())).collect()
-        };
+    /// Whether an action may read from a disk, apart from its inputs.
+    pub(crate) fn depends_on(&self, disk: &OpenDisk, action: &PreparedAction) -> bool {
         disk.root == self.disk().root
-            || self.disks.host_file_systems.get_or_init(find).contains(&disk.file_system)
+            || action.has_image_on(disk)
+            || self.host_files.are_on(disk, action)
     }
 }
 
@@ -130,12 +127,31 @@ impl DiskContexts {
         let (number, generation) = self.current();
         match generation.get_or_init(|| self.build(number).map_err(|error| error.to_string())) {
             Ok(contexts) => {
-                let best = best_disks(contexts, |it| it.disk().drawbacks_for_node_files(true));
+                let best = best_disks(contexts, |it| {
+                    (it.has_failed_probe(), it.disk().drawbacks_for_node_files(true))
+                });
                 let usual = best.iter().find(|it| it.disk_index == slot % contexts.len());
                 Ok(Arc::clone(usual.unwrap_or(&best[slot / contexts.len() % best.len()])))
             }
             Err(problem) => Err(ExecError::WorkerFailed(problem.clone())),
         }
+    }
+
+    /// As [`Self::for_slot`], but only a disk that passes its probe. That may block, so `used` gets
+    /// the disk first.
+    pub(crate) fn probed_for_slot(
+        &self,
+        slot: usize,
+        used: &UsedDisks,
+    ) -> Result<Arc<WorkerContext>, ExecError> {
+        let disks = self.disks.current().disks.len();
+        let probe_best = || {
+            let context = self.for_slot(slot)?;
+            used.add([&context.disks.disks[context.disk_index]]);
+            context.probe_disk(slot, disks == 1)?;
+            Ok(context)
+        };
+        (1..disks).fold(probe_best(), |probed, _| probed.or_else(|_| probe_best()))
     }
 
     fn build(&self, generation: u64) -> Result<Vec<Arc<WorkerContext>>, ExecError> {
@@ -144,6 +160,7 @@ impl DiskContexts {
         if disks.is_empty() {
             return Err(io::Error::other("no disk is in service").into());
         }
+        HostFiles::locate(node, &list);
         let changed_files =
             ChangedFiles::watch(disks.iter().map(|disk| disk.layout().blobs_directory()));
         if let Err(error) = &changed_files {
@@ -159,12 +176,7 @@ impl DiskContexts {
             threads.push(thread);
             cache_disks.push(CacheDisk { disk: disk.clone(), remover });
         }
-        let set = Arc::new(DiskSet {
-            generation,
-            disks,
-            changed_files: changed_files.ok(),
-            host_file_systems: OnceLock::new(),
-        });
+        let set = Arc::new(DiskSet { generation, disks, changed_files: changed_files.ok() });
         let mut contexts = Vec::new();
         for (disk_index, CacheDisk { disk, remover }) in cache_disks.iter().enumerate() {
             let roots_dir = disk.layout().exec_directory();
@@ -176,6 +188,7 @@ impl DiskContexts {
                 node: node.clone(),
                 disks: set.clone(),
                 disk_index,
+                probe: DiskProbe::default(),
                 can_reuse_inodes: can_reuse_inodes(&roots_dir),
                 input_cache: self.open_input_cache(disk, &trash, &cache_disks)?,
                 trash,

@@ -141,11 +141,11 @@ impl ActionRun<'_> {
             scratch_limit = report.scratch_limit;
             self.result.exit_code = report.exit_code;
         }
-        let ended = ended.and_then(|ended| match ended {
-            WaitOutcome::Failed(failure) if failure.step == SandboxStep::StartEngine => {
+        let ended = ended.and_then(|ended| match self.check_limits(ended) {
+            Err(ExecError::Sandbox(failure)) if failure.step == SandboxStep::StartEngine => {
                 Err(self.engine_error(output))
             }
-            ended => self.check_limits(ended),
+            checked => checked,
         });
         if let Some(DiscardedRun { reason, .. }) = &self.usage.discarded_run {
             self.add_note(&format!(
@@ -252,7 +252,7 @@ impl ActionRun<'_> {
         let root = InputStager { context, slot, action, counts }.stage(staging)?;
         create_output_directories(&root.directory, action, context.slot_owner(slot.number))?;
         if !root.reads_store_files() {
-            self.job.disks.retain(|disk| context.depends_on(disk) || action.has_image_on(disk));
+            self.job.disks.retain(|disk| context.depends_on(disk, action));
         }
         drop(span);
         self.times.input_fetch_completed = self.now();

@@ -69,6 +69,8 @@ impl MeasuredUsage {
             WaitOutcome::Exited(ExitReport { exit_code, .. }) => Some(*exit_code),
             // The sandbox's init process was killed with the action.
             WaitOutcome::Failed(failure) if failure.step == SandboxStep::Vanished => None,
+            // dockerd shares the action's limits.
+            WaitOutcome::Failed(failure) if failure.step == SandboxStep::StartEngine => None,
             // It may have waited for the process that it lost.
             WaitOutcome::TimedOut if is_machine_kill => return Err(self.out_of_memory_error()),
             // The action was cancelled, timed out, or never started.

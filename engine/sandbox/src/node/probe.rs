@@ -8,6 +8,7 @@ use std::{
         unix::fs::{PermissionsExt, chown},
     },
     path::Path,
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
@@ -58,7 +59,7 @@ pub fn probe_sandbox(
     gid: u32,
     mounts: Vec<HostMount>,
 ) -> Result<(), ProbeError> {
-    let roots = scratch.join(format!("sandbox-probe-{}", std::process::id()));
+    let roots = scratch.join(probe_name("sandbox"));
     let root = roots.join("root");
     let prepared = create_probe_root(&roots, &root, (uid, gid)).map_err(ProbeError::Scratch);
     let outcome = prepared.and_then(|()| {
@@ -78,6 +79,13 @@ pub fn probe_sandbox(
     });
     let removed = fs::remove_dir_all(&roots).map_err(ProbeError::Scratch);
     outcome.and(removed)
+}
+
+/// A new name for each probe: a sandbox that was built ahead keeps the removed directory of an
+/// earlier one mounted.
+pub(crate) fn probe_name(kind: &str) -> String {
+    static PROBES: AtomicU64 = AtomicU64::new(0);
+    format!("{kind}-probe-{}-{}", std::process::id(), PROBES.fetch_add(1, Ordering::Relaxed))
 }
 
 fn create_probe_root(roots: &Path, root: &Path, (uid, gid): (u32, u32)) -> io::Result<()> {

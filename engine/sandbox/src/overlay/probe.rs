@@ -10,7 +10,7 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::{
     FileUser, HostUser, OVERLAY_ROOT, OverlayDirectories, OverlayMounter, OverlaySupport, Spawner,
-    is_copied_up, make_stub, overlay::marks::REDIRECT_BYTES_MAX,
+    is_copied_up, make_stub, node::probe::probe_name, overlay::marks::REDIRECT_BYTES_MAX,
 };
 
 const INPUT: &str = "input";
@@ -32,7 +32,7 @@ pub fn probe_overlay(
         return Err(io::Error::other("it needs root"));
     }
     let probe = |data_only_layers| {
-        let directory = scratch.join(format!("overlay-probe-{}", std::process::id()));
+        let directory = scratch.join(probe_name("overlay"));
         fs::create_dir(&directory)?;
         let support = OverlaySupport { data_only_layers, path_bytes_max: 0 };
         let outcome = change_input(spawner, support, &directory, user);

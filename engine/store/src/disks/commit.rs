@@ -8,8 +8,11 @@ use crate::disks::{
 use base::env::clock::unix_millis;
 use std::time::Duration;
 
-/// A snapshot is recognized if the node has run for so long after it, or has restarted.
+/// A snapshot is recognized if the node has run for so long after it, or has stopped or started.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a stop waits for its renewal, and how often it looks.
+const LAST_RENEWAL_WAIT: Duration = Duration::from_secs(1);
+const LAST_RENEWAL_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 impl RunningManager {
     /// Returns whether the manifest is committed as it was when this was called.
@@ -70,6 +73,19 @@ impl RunningManager {
             }
         }
         self.next_renewal_at.set(now + RENEWAL_INTERVAL);
+    }
+
+    /// Makes a renewal due, and waits a while for it.
+    pub(super) async fn renew_labels_now(&self) {
+        let until = self.env.clock.now() + LAST_RENEWAL_WAIT;
+        self.next_renewal_at.set(Duration::ZERO);
+        self.changes.notify_one();
+        while self.members().len() > 1
+            && self.next_renewal_at.get().is_zero()
+            && self.env.clock.now() < until
+        {
+            self.env.timers.sleep(LAST_RENEWAL_CHECK_INTERVAL).await;
+        }
     }
 
     /// The manifest of a store with several disks, unless it needs a commit.

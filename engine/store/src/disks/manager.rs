@@ -182,6 +182,10 @@ impl DiskManager {
         let supervisors = stream::iter(slots).chain(to_supervise);
         let supervisors = supervisors.for_each_concurrent(None, |slot| manager.supervise(slot));
         let work = join3(manager.follow_settings(added), manager.reconcile(), supervisors);
+        let stop = async {
+            stop.await;
+            manager.renew_labels_now().await;
+        };
         or(stop, async { _ = work.await }).await;
         manager.members().iter().for_each(|member| member.disk.device.retire());
     }

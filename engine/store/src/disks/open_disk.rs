@@ -5,7 +5,7 @@ use crate::{
     disks::{
         DiskHost, DiskLock, DiskRoot,
         label::DiskLabel,
-        manifest::new_id,
+        manifest::{Manifest, new_id},
         probe::{self, DiskCheck},
     },
     shard::{
@@ -32,7 +32,7 @@ pub struct OpenDisk {
     pub usage: SpaceUsage,
     /// For files that are not the store's.
     pub root: DiskRoot,
-    /// Whether it is mounted with `noexec`.
+    /// Whether it was mounted with `noexec` when it entered service.
     pub is_noexec: bool,
     /// Cleared by the node once it has moved its own files away. A drain waits for that.
     pub may_have_node_files: AtomicBool,
@@ -70,13 +70,10 @@ impl OpenDisk {
         // If this fails, the monitor reports it.
         drop(DiskSpaceMonitor::new(usage.clone(), context.clone()).update_allowances());
         let path = context.layout.root();
-        let mount = || statvfs(context.layout.exec_directory()).or_else(|_| statvfs(path));
-        let is_noexec = context.files.is_real()
-            && mount().is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::NOEXEC));
         Self {
             number,
             root: DiskRoot { path: path.into(), device: device.clone(), has_store: true },
-            is_noexec,
+            is_noexec: is_noexec(&context),
             may_have_node_files: AtomicBool::new(true),
             holds: Arc::default(),
             weight: usage.weight().into(),
@@ -156,6 +153,12 @@ impl OpenDisk {
         measure_free_space(&self.usage, &self.context).is_ok() && self.is_full()
     }
 
+    /// Looks at the mount now. May block.
+    #[must_use]
+    pub fn is_noexec_now(&self) -> bool {
+        is_noexec(&self.context)
+    }
+
     /// The reasons against new files on it, the most serious first.
     #[must_use]
     pub fn drawbacks(&self) -> [bool; 3] {
@@ -191,6 +194,11 @@ impl OpenDisk {
     }
 }
 
+fn is_noexec(StoreContext { files, layout, .. }: &StoreContext) -> bool {
+    let mount = || statvfs(layout.exec_directory()).or_else(|_| statvfs(layout.root()));
+    files.is_real() && mount().is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::NOEXEC))
+}
+
 /// A disk that this process has locked.
 pub(crate) struct ClaimedDisk {
     pub(crate) context: StoreContext,
@@ -199,6 +207,8 @@ pub(crate) struct ClaimedDisk {
     pub(super) device: Device,
     pub(super) label: Option<DiskLabel>,
     pub(super) was_shared: bool,
+    /// Whether it has builds, findings or a backlog.
+    has_history: bool,
     /// Of the lock file. It changes if another file system appears at the disk's path.
     pub(super) inode: (u64, u64),
     /// Its limit, or the size of its file system.
@@ -239,6 +249,8 @@ impl ClaimedDisk {
             device,
             label: DiskLabel::read(&files, &layout)?,
             was_shared: layout.was_shared(&files)?,
+            has_history: files.is_real()
+                && layout.history_directories().iter().any(|it| it.exists()),
             inode: files.open(&layout.lock_path())?.inode()?,
             capacity,
             segment_bytes,
@@ -246,12 +258,28 @@ impl ClaimedDisk {
         })
     }
 
+    pub(super) fn manifest(&self) -> Option<&Manifest> {
+        self.label.as_ref()?.manifest.as_ref()
+    }
+
+    /// A new disk gets its ID before the manifest.
+    pub(super) fn belongs_to(&self, store: &Manifest) -> bool {
+        self.manifest().is_some_and(|own| own.store_id == store.store_id)
+            || self.label.as_ref().is_some_and(|label| store.entry(label.id).is_some())
+    }
+
+    /// Whether a node has used it as its only disk.
+    pub(super) const fn is_whole_store(&self) -> bool {
+        self.label.is_none() && !self.was_shared && self.has_history
+    }
+
     /// Keeps this node from showing the builds of another store, and from sending its backlog.
-    /// `is_origin`: the store began on this disk, which may have no label yet.
+    /// `is_origin`: the store began on this disk, which may have no label.
     pub(super) fn set_foreign_files_aside(&self, store_id: u64, is_origin: bool) -> io::Result<()> {
-        let is_foreign = match self.label.as_ref().and_then(|label| label.manifest.as_ref()) {
+        let is_foreign = match self.manifest() {
             Some(manifest) => manifest.store_id != store_id,
-            None => !is_origin && !self.was_shared,
+            // A disk whose label is lost may belong to any store.
+            None => !is_origin && (self.label.is_none() || !self.was_shared),
         };
         if !is_foreign || !self.context.files.is_real() {
             return Ok(());

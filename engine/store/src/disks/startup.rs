@@ -56,7 +56,7 @@ impl ClaimedDisks {
     /// were drained. May block.
     ///
     /// # Errors
-    /// Another process uses one of them, or too few work.
+    /// Another process uses one of them, too few work, or it is unclear whose they are.
     pub fn claim(context: &StoreContext, host: Arc<dyn DiskHost>) -> io::Result<Self> {
         let (context, membership) = (context.clone(), Membership::default());
         let mut disks = Self { context, host, slots: Vec::new(), claims: Vec::new(), membership };
@@ -81,7 +81,10 @@ impl ClaimedDisks {
             None => {}
         }
         match disks.newest_manifest() {
-            Some((manifest, has_diverged)) => disks.continue_manifest(manifest, has_diverged),
+            Some((manifest, has_diverged)) => {
+                disks.check_majority(&manifest)?;
+                disks.continue_manifest(manifest, has_diverged);
+            }
             None => disks.create_manifest()?,
         }
         check_quorum(&disks.membership.manifest, &disks.slots)?;
@@ -154,9 +157,24 @@ impl ClaimedDisks {
     }
 
     fn newest_manifest(&self) -> Option<(Manifest, bool)> {
-        let found =
-            self.claims.iter().filter_map(|(_, claim)| claim.label.as_ref()?.manifest.as_ref());
+        let found = self.claims.iter().filter_map(|(_, claim)| claim.manifest());
         Manifest::newest(&found.collect::<Vec<_>>())
+    }
+
+    /// Refuses to guess which store is this node's if another has as many of the disks.
+    fn check_majority(&self, own: &Manifest) -> io::Result<()> {
+        let claims = || self.claims.iter().map(|(_, claim)| claim);
+        let disks_of = |store: &Manifest| claims().filter(|it| it.belongs_to(store)).count();
+        let rival = claims().filter(|claim| !claim.belongs_to(own)).find(|claim| {
+            claim.manifest().map_or(claim.is_whole_store().into(), disks_of) >= disks_of(own)
+        });
+        let first = claims().find(|claim| claim.belongs_to(own));
+        let Some((one, other)) = first.zip(rival) else { return Ok(()) };
+        let [one, other] = [one, other].map(|claim| claim.context.layout.root().display());
+        Err(io::Error::other(format!(
+            "{one} and {other} belong to different stores; mount the right disk, or empty the one \
+             that is not this node's"
+        )))
     }
 
     /// Claims the manifest's other disks, to drain them. A copy of a disk at another path leaves
@@ -257,8 +275,7 @@ impl ClaimedDisks {
     fn find_older_copies(&self, manifest: &Manifest) -> Vec<u64> {
         let mut behind = Vec::new();
         for (id, claim) in &self.claims {
-            let own = claim.label.as_ref().and_then(|label| label.manifest.as_ref());
-            let generation = own.map_or(0, |own| own.generation);
+            let generation = claim.manifest().map_or(0, |own| own.generation);
             if manifest.entry(*id).is_some_and(|entry| generation < entry.generation_min) {
                 let directory = claim.context.layout.root().display();
                 tracing::error!(%directory, "dropping a disk's results: it is an older copy");
@@ -311,8 +328,12 @@ impl ClaimedDisks {
         let identities: Vec<_> = claims.iter().map(|(id, claim)| (*id, claim.number)).collect();
         let first_used = claims.iter().find(|it| it.1.segment_bytes > 0).unwrap_or(&claims[0]).0;
         let store_id = membership.manifest.store_id;
+        let has_manifest = claims.iter().any(|(_, claim)| claim.manifest().is_some());
         let jobs = claims.into_iter().map(|(id, claim)| {
-            let is_origin = !membership.is_written && id == first_used;
+            let is_origin = match membership.is_written {
+                true => !has_manifest && claim.was_shared,
+                false => id == first_used,
+            };
             let share = u128::from(context.resources.index_bytes_max)
                 * (u128::from(claim.segment_bytes) + 1);
             let (index_bytes_max, result_floors) =

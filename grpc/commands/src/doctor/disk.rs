@@ -8,7 +8,7 @@ use config::{
     text::{format_duration, retention_problem},
 };
 use node::check::machine;
-use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, StatVfs};
+use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, StatVfs, StatVfsMountFlags};
 use std::{
     fs::{self, File},
     io,
@@ -166,6 +166,15 @@ impl StoreDisk {
         match rustix::fs::statvfs(&self.existing_path) {
             Ok(stat) => self.check_free_space(findings, &stat),
             Err(error) => findings.error("room", error.to_string(), FILE_SYSTEM_REMEDY),
+        }
+    }
+
+    pub(crate) fn check_allows_programs(&self, findings: &mut Findings) {
+        let mount = rustix::fs::statvfs(&self.existing_path);
+        if mount.is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::NOEXEC)) {
+            let root = self.store.layout.root().display();
+            let text = format!("no action runs on {root}: it is mounted with noexec");
+            findings.warning("disks", text, "remount it with exec");
         }
     }
 

@@ -130,6 +130,9 @@ fn check_node_needs(
     let mut disks = StoreDisk::open_all(settings);
     disks.iter().for_each(|disk| disk.check(findings));
     StoreDisk::check_are_separate(&disks, findings);
+    if spawner.is_some() {
+        disks.iter().for_each(|disk| disk.check_allows_programs(findings));
+    }
     let disk = disks.swap_remove(disks.iter().position(StoreDisk::is_in_use).unwrap_or(0));
     sandbox::check(findings, settings, spawner, &disk);
     ports::check(findings, settings, disk.is_in_use());

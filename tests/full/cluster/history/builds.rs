@@ -5,7 +5,7 @@
 //! 2. The upstream gets each blob, unless a disk was lost in the round that wrote it.
 
 use super::{
-    checker::{Fault, Round},
+    checker::{Fault, RETRYABLE, Round},
     clients::{Clients, Load},
 };
 use crate::executor::image_registry::{allow, tagged, tar};
@@ -25,7 +25,7 @@ use std::{
     time::Duration,
 };
 use tokio::{sync::oneshot, time::timeout};
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 const BUILD_INTERVAL: Duration = Duration::from_millis(200);
 /// Bazel's `--remote_retries`, and its first pause, which doubles.
@@ -95,11 +95,23 @@ async fn build_with_retries(clients: &Clients, image: &str, number: usize) -> Di
     for retry in 0..=RETRIES_MAX {
         match build(clients.client(number + retry), image, number).await {
             Ok(blob) => return blob,
-            Err(status) => println!("{:.3?}: build {number}: {}", clients.now(), status.message()),
+            Err(status) => {
+                println!("{:.3?}: build {number}: {}", clients.now(), status.message());
+                assert!(is_retried(&status), "build {number} has failed: {status}");
+            }
         }
         tokio::time::sleep(RETRY_PAUSE * (1 << retry)).await;
     }
     panic!("build {number} has failed after its retries");
+}
+
+fn is_retried(status: &Status) -> bool {
+    match status.code() {
+        Code::Aborted | Code::ResourceExhausted => true,
+        // Bazel uploads missing inputs again.
+        Code::FailedPrecondition => status.message().contains("missing"),
+        code => RETRYABLE.contains(&code),
+    }
 }
 
 /// Returns the blob for the upstream.
@@ -109,7 +121,8 @@ async fn build(client: Client, image: &str, number: usize) -> Result<Digest, Sta
     let job = Job::shell("cat in | cat >out").inputs(InputTree::new().file("in", input.clone()));
     let job = job.outputs(&["out"]).platform(&[("container-image", image)]);
     let response = try_execute(&client, &job).await;
-    let result = response.map_err(|status| Status::unknown(status.message))?.result.unwrap();
+    let result =
+        response.map_err(|status| Status::new(status.code.into(), status.message))?.result.unwrap();
     let output = result.output_files.first().and_then(|file| file.digest.clone());
     assert_eq!((result.exit_code, output), (0, Some(digest(&input))), "build {number}");
 

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tonic::Code;
 
 /// Codes of a lost connection or an unreachable peer.
-const RETRYABLE: [Code; 5] =
+pub(super) const RETRYABLE: [Code; 5] =
     [Code::Unavailable, Code::Cancelled, Code::Unknown, Code::Internal, Code::DeadlineExceeded];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
