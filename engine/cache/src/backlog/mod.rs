@@ -216,7 +216,11 @@ impl Backlog {
         // After this, the writer has left that log.
         self.enqueue(Vec::new()).await.map_err(io::Error::other)?;
         let from = from.clone();
-        let read = move || from.with_path(Self::DIRECTORY, BacklogLog::read_blobs);
+        let read = move || {
+            from.with_path(Self::DIRECTORY, |path| {
+                Ok(BacklogLog::open(path, false)?.0.into_blobs())
+            })
+        };
         let blobs = tokio::task::spawn_blocking(read).await??.into_iter().map(Arc::unwrap_or_clone);
         self.enqueue(blobs.collect()).await.map_err(io::Error::other)
     }

@@ -117,9 +117,23 @@ impl BacklogLog {
 
     /// The pending blobs of a log that is out of use. Its action results are left out: they may
     /// have been written and recalled since.
-    pub(crate) fn read_blobs(directory: &Path) -> io::Result<BTreeSet<Arc<BacklogItem>>> {
-        let items = Self::open(directory, false)?.0.pending.into_values().map(|it| it.item);
-        Ok(items.filter(|item| matches!(**item, BacklogItem::Blob(_))).collect())
+    pub(crate) fn into_blobs(self) -> BTreeSet<Arc<BacklogItem>> {
+        let items = self.pending.into_values().map(|it| it.item);
+        items.filter(|item| matches!(**item, BacklogItem::Blob(_))).collect()
+    }
+
+    /// Opens the log, or a new one after renaming the segments of one that can't be read.
+    fn open_or_set_aside(directory: &Path) -> io::Result<Self> {
+        let opened = Self::open(directory, false).or_else(|error| {
+            let extension = format!("unreadable-{}", uuid::Uuid::new_v4());
+            tracing::error!(%error, extension, "setting an earlier log of the backlog aside");
+            for id in segment_ids(directory, &mut LogDamage::default())? {
+                let path = segment_path(directory, id);
+                fs::rename(&path, path.with_extension(&extension))?;
+            }
+            Self::open(directory, false)
+        });
+        Ok(opened?.0)
     }
 
     /// Continues the log of another disk, in place of any log in `directory`. The other blobs of
@@ -129,16 +143,16 @@ impl BacklogLog {
         sync: bool,
         items: &[NumberedItem],
     ) -> io::Result<(Self, Vec<NumberedItem>)> {
-        let mut blobs = Self::read_blobs(directory).unwrap_or_else(|error| {
-            tracing::error!(%error, "dropping an earlier log of the backlog: it can't be read");
-            BTreeSet::new()
-        });
+        let earlier = Self::open_or_set_aside(directory)?;
+        let sequence_next = items.last().map_or(1, |(last, _)| last + 1).max(earlier.sequence_next);
+        let mut blobs = earlier.into_blobs();
         items.iter().for_each(|(_, item)| _ = blobs.remove(item));
         let earlier = segment_ids(directory, &mut LogDamage::default())?;
         let mut log = Self::after_segments(directory, sync, &earlier);
-        log.sequence_next = items.last().map_or(1, |(last, _)| last + 1);
-        items.chunks(COPY_BATCH_LEN).try_for_each(|items| log.append_items(items))?;
+        log.sequence_next = sequence_next;
+        // These come first: after a crash, `items` replace the earlier ones with equal numbers.
         let added = log.append(blobs.into_iter().collect())?;
+        items.chunks(COPY_BATCH_LEN).try_for_each(|items| log.append_items(items))?;
         log.flush()?;
         earlier.into_iter().try_for_each(|id| log.delete_segment(id))?;
         File::open(directory)?.sync_all()?;

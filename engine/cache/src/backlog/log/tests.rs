@@ -46,16 +46,34 @@ fn a_log_that_replaces_another_keeps_its_blobs_and_not_its_results() {
     let directory = tempfile::tempdir().unwrap();
     open(directory.path()).0.append(vec![blob(1), action(2), blob(3)]).unwrap();
     let (_, added) = BacklogLog::create(directory.path(), false, &[(1, blob(3))]).unwrap();
-    assert_eq!(added, [(2, blob(1))]);
-    assert_eq!(open(directory.path()).0.pending_items(), [(1, blob(3)), (2, blob(1))]);
+    assert_eq!(added, [(4, blob(1))]);
+    assert_eq!(open(directory.path()).0.pending_items(), [(1, blob(3)), (4, blob(1))]);
 }
 
 #[test]
-fn an_unreadable_log_is_replaced() {
+fn a_crash_during_a_replacement_loses_no_earlier_blob() {
+    let directory = tempfile::tempdir().unwrap();
+    let [earlier, later] = [1, 2].map(|id| segment_path(directory.path(), id));
+    open(directory.path()).0.append(vec![blob(1), blob(2)]).unwrap();
+    let before = fs::read(&earlier).unwrap();
+    BacklogLog::create(directory.path(), false, &[(1, blob(3))]).unwrap();
+    let after = fs::read(&later).unwrap();
+    for length in 0..=after.len() {
+        fs::write(&earlier, &before).unwrap();
+        fs::write(&later, &after[..length]).unwrap();
+        let blobs = open(directory.path()).0.into_blobs();
+        assert!(blobs.contains(&blob(1)) && blobs.contains(&blob(2)), "{length}");
+    }
+}
+
+#[test]
+fn an_unreadable_log_is_set_aside() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(segment_path(directory.path(), 7), header_of_another_version()).unwrap();
     BacklogLog::create(directory.path(), false, &[(1, blob(3))]).unwrap();
     assert_eq!(open(directory.path()).0.pending_items(), [(1, blob(3))]);
+    let mut files = fs::read_dir(directory.path()).unwrap().flatten();
+    assert!(files.any(|file| fs::read(file.path()).unwrap() == header_of_another_version()));
 }
 
 fn header_of_another_version() -> [u8; SEGMENT_HEADER_BYTES] {
