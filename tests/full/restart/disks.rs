@@ -2,7 +2,11 @@
 
 use crate::restart::{blob, output_of, put_result};
 use bytes::Bytes;
-use proto::reapi::Digest;
+use futures_util::{FutureExt, StreamExt, stream};
+use proto::{
+    bytestream::{QueryWriteStatusRequest, WriteRequest},
+    reapi::Digest,
+};
 use ringforge_tests::{
     Node,
     action::{InputTree, Job},
@@ -372,6 +376,40 @@ async fn results_and_actions_avoid_a_full_disk_and_actions_one_with_noexec() {
     tokio::join!(futures_util::future::join_all((0..8).map(run)), put_results(&client, "new"));
     assert!(machine.run(&["doctor"]).1.contains("it is mounted with noexec"));
     assert_eq!(count_hits(&client, "new").await, RESULTS);
+}
+
+#[tokio::test]
+async fn open_uploads_outlast_a_disk_that_fills_up() {
+    require_root!();
+    let machine = Machine::new(1);
+    let (_node, client) = machine.start(&machine.all_paths());
+    let mut uploads = Vec::new();
+    // A record, a file in the page cache and direct I/O, each before and after the first bytes.
+    for number in 0..48 {
+        let content = blob(&format!("open {number}"), [60_000, 400_000, 2_200_000][number % 3]);
+        let name = format!("uploads/u/blobs/{}/{}", digest(&content).hash, content.len());
+        let sent = [0, 20_000][number / 24];
+        let [first, rest] = [0..sent, sent..content.len()].map(|range| WriteRequest {
+            resource_name: name.clone(),
+            write_offset: range.start as i64,
+            finish_write: range.end == content.len(),
+            data: content.slice(range),
+        });
+        let (resume, resumed) = tokio::sync::oneshot::channel::<()>();
+        let messages = stream::iter([first]).chain(resumed.map(|_| rest).into_stream());
+        let mut bytes = client.bytes.clone();
+        let written = tokio::spawn(async move { bytes.write(messages).await });
+        let query = QueryWriteStatusRequest { resource_name: name };
+        let is_open = async || client.bytes.clone().query_write_status(query.clone()).await.is_ok();
+        eventually("the upload is open", is_open).await;
+        uploads.push((content, resume, written));
+    }
+    machine.disks[0].fill();
+    for (content, resume, written) in uploads {
+        drop(resume);
+        written.await.unwrap().unwrap();
+        assert!(client.read(&digest(&content)).await.unwrap() == content);
+    }
 }
 
 fn mount(arguments: &[&str]) {

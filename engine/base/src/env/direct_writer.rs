@@ -54,6 +54,22 @@ impl Disk {
         })
         .await
     }
+
+    /// Takes space for a file without a direct writer, as much as that would take at first.
+    ///
+    /// # Errors
+    /// As fallocate(2), where the file system has it.
+    pub async fn allocate_ahead(&self, file: &UnnamedFile, size: u64) -> io::Result<()> {
+        let (file, bytes) = (file.file.clone(), size.min(ALLOCATION_STEP_BYTES));
+        self.run_blocking(move || {
+            let Some(real) = file.real() else { return Ok(()) };
+            match rustix::fs::fallocate(real, FallocateFlags::KEEP_SIZE, 0, bytes) {
+                Err(Errno::OPNOTSUPP) => Ok(()),
+                outcome => file.checked(outcome.map_err(io::Error::from)),
+            }
+        })
+        .await
+    }
 }
 
 impl DirectWriter {

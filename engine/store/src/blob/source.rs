@@ -26,6 +26,16 @@ pub enum BlobSource {
     Chunks(UploadReceiver),
 }
 
+impl BlobSource {
+    /// Whether another disk can still get all bytes after a failed write.
+    pub(crate) const fn can_be_repeated(&self) -> bool {
+        match self {
+            Self::Bytes(_) => true,
+            Self::Chunks(chunks) => chunks.is_at_start,
+        }
+    }
+}
+
 /// What an uploader sends to the core that owns the digest.
 #[derive(Debug)]
 pub enum UploadChunk {
@@ -186,6 +196,13 @@ pub struct UploadReceiver {
     idle_max: Duration,
     hasher: QueuedHasher,
     observer: Option<FillObserver>,
+    /// Hashed bytes that a disk did not take.
+    returned: Option<UploadPieces>,
+    /// Whether the next bytes are the first of the blob.
+    is_at_start: bool,
+    has_ended: bool,
+    /// Whether another disk could take the blob, so that a lack of space should show early.
+    pub(crate) has_other_disk: bool,
 }
 
 impl UploadReceiver {
@@ -198,7 +215,19 @@ impl UploadReceiver {
         idle_max: Duration,
     ) -> Self {
         let hasher = QueuedHasher::new(digest.function(), Rc::default());
-        Self { digest, chunks, following: None, timers, idle_max, hasher, observer: None }
+        Self {
+            digest,
+            chunks,
+            following: None,
+            timers,
+            idle_max,
+            hasher,
+            observer: None,
+            returned: None,
+            is_at_start: true,
+            has_ended: false,
+            has_other_disk: false,
+        }
     }
 
     /// The same upload, observed by clients that read the blob while it arrives.
@@ -208,11 +237,16 @@ impl UploadReceiver {
         self
     }
 
-    /// The same upload, hashed together with what else is in `queue`. No bytes were received yet.
-    #[must_use]
-    pub(crate) fn hashed_in(mut self, queue: &Rc<HashQueue>) -> Self {
-        self.hasher = QueuedHasher::new(self.digest.function(), queue.clone());
-        self
+    /// Hashes the upload together with what else is in `queue`, unless hashing has begun.
+    pub(crate) fn hash_in(&mut self, queue: &Rc<HashQueue>) {
+        if self.hasher.size() == 0 {
+            self.hasher = QueuedHasher::new(self.digest.function(), queue.clone());
+        }
+    }
+
+    /// Takes back all bytes that [`Self::next`] has returned.
+    pub(crate) fn rewind(&mut self, received: Option<UploadPieces>) {
+        (self.returned, self.is_at_start) = (received, true);
     }
 
     /// Whether the blob is fetched from another cache, for a client or an action that waits for it.
@@ -233,13 +267,17 @@ impl UploadReceiver {
     /// `Incomplete` if the sender left or sent nothing for too long, `Mismatch` if the bytes do not
     /// match the digest.
     pub async fn next(&mut self) -> Result<Option<UploadPieces>> {
+        self.is_at_start = false;
+        if self.returned.is_some() || self.has_ended {
+            return Ok(self.returned.take());
+        }
         match self.receive().await {
             None => Err(BlobError::Incomplete(self.digest)),
             Some(UploadChunk::Invalid) => Err(BlobError::Mismatch(self.digest)),
-            Some(UploadChunk::End) => match self.hasher.digest().await == self.digest {
-                true => Ok(None),
-                false => Err(BlobError::Mismatch(self.digest)),
-            },
+            Some(UploadChunk::End) => {
+                self.has_ended = self.hasher.digest().await == self.digest;
+                if self.has_ended { Ok(None) } else { Err(BlobError::Mismatch(self.digest)) }
+            }
             Some(UploadChunk::Bytes(mut pieces)) => {
                 // Some clients send 16 KiB at a time.
                 while pieces.length() < UPLOAD_PIECE_BYTES && self.following.is_none() {

@@ -50,9 +50,9 @@ impl Shard {
             // The batch does not fit as a whole, but some of its blobs may.
             others.append(&mut new);
         }
-        let single = others.iter().map(|&at| {
+        let single = others.iter().map(|&at| async move {
             let (digest, bytes) = blobs[at].clone();
-            self.put_unless_stored(digest, BlobSource::Bytes(bytes))
+            self.put_unless_stored(digest, &mut BlobSource::Bytes(bytes)).await
         });
         let (written, stored) = join(self.put_records(blobs, &new), join_all(single)).await;
         drop(reservation);

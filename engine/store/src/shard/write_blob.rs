@@ -39,12 +39,18 @@ use base::{
     trace,
 };
 use bytes::{Bytes, BytesMut};
+use std::borrow;
 
 impl Shard {
     /// Stores a blob if its bytes match the digest. After this returns, [`Self::get`] finds it
     /// until it is evicted.
-    pub(crate) async fn put(&self, digest: Digest, source: BlobSource) -> Result<()> {
-        if let BlobSource::Bytes(bytes) = &source {
+    pub(crate) async fn put(
+        &self,
+        digest: Digest,
+        mut source: impl borrow::BorrowMut<BlobSource>,
+    ) -> Result<()> {
+        let source = source.borrow_mut();
+        if let BlobSource::Bytes(bytes) = source {
             let hasher = self.core.hash_queue.add_blob(digest.function(), bytes.clone());
             if hasher.digest().await != digest {
                 return Err(BlobError::Mismatch(digest));
@@ -54,7 +60,11 @@ impl Shard {
     }
 
     /// Stores a blob whose bytes match the digest, or are compared with it as they arrive.
-    pub(crate) async fn put_unless_stored(&self, digest: Digest, source: BlobSource) -> Result<()> {
+    pub(crate) async fn put_unless_stored(
+        &self,
+        digest: Digest,
+        source: &mut BlobSource,
+    ) -> Result<()> {
         let size_max = self.context.settings.blob_bytes_max;
         if digest.size() > size_max {
             return Err(BlobError::TooLarge { size: digest.size(), size_max });
@@ -65,11 +75,11 @@ impl Shard {
         match source {
             // REAPI: the empty blob is always present, and the store never keeps it.
             BlobSource::Bytes(_) if digest.is_empty() => Ok(()),
-            BlobSource::Chunks(mut chunks) if digest.is_empty() => match chunks.next().await? {
+            BlobSource::Chunks(chunks) if digest.is_empty() => match chunks.next().await? {
                 Some(_) => Err(BlobError::Mismatch(digest)),
                 None => Ok(()),
             },
-            BlobSource::Bytes(bytes) => self.write_bytes(digest, bytes).await,
+            BlobSource::Bytes(bytes) => self.write_bytes(digest, bytes.clone()).await,
             BlobSource::Chunks(chunks) => self.write_chunks(digest, chunks).await,
         }
     }
@@ -101,8 +111,8 @@ impl Shard {
         self.publish_file(digest, file, checksums, epoch).await
     }
 
-    async fn write_chunks(&self, digest: Digest, chunks: UploadReceiver) -> Result<()> {
-        let mut chunks = chunks.hashed_in(&self.core.hash_queue);
+    async fn write_chunks(&self, digest: Digest, chunks: &mut UploadReceiver) -> Result<()> {
+        chunks.hash_in(&self.core.hash_queue);
         let _reservation = self.reserve_space(self.disk_bytes_needed(&digest)).await?;
         let progress = chunks.progress_reporter();
         progress.report_room();
@@ -111,23 +121,30 @@ impl Shard {
             while let Some(pieces) = chunks.next().await? {
                 pieces.iter().for_each(|piece| bytes.extend_from_slice(piece));
             }
-            return self.write_record(digest, &bytes).await;
+            let written = self.write_record(digest, &bytes).await;
+            if written.is_err() {
+                chunks.rewind(Some(UploadPieces::new(vec![bytes.freeze()], None)));
+            }
+            return written;
         }
         let epoch = self.sync_state.failure_epoch();
         // Taken before the file is created, so that a client that reads along gets the first bytes
         // sooner.
-        let mut next = chunks.next().await?;
+        let first = chunks.next().await?;
+        chunks.rewind(first);
         let _span = trace::start_span_with_bytes("disk.write", digest.size());
         let page_cache = if chunks.is_fill() { PageCache::Fill } else { PageCache::MayBypass };
         let writer = self.create_blob_file(&digest, page_cache).await?;
+        if chunks.has_other_disk && writer.direct.is_none() {
+            self.env.disk.allocate_ahead(&writer.file, digest.size()).await?;
+        }
         if progress.has_observer() {
             let is_direct = writer.direct.is_some();
             progress.report_file(self.env.disk.open_reader(&writer.file, is_direct).await?);
         }
         let send = async move |writes: &mut WriteQueue<'_>| {
-            while let Some(pieces) = next {
+            while let Some(pieces) = chunks.next().await? {
                 writes.push(pieces).await?;
-                next = chunks.next().await?;
             }
             Ok(())
         };

@@ -1,5 +1,6 @@
-//! Stores a blob on one of the disks. If that disk fails or is full, a blob whose bytes are still
-//! in memory goes to another one. The methods are those of [`Shard`](crate::shard::Shard).
+//! Stores a blob on one of the disks. If that disk fails or is full, the blob goes to another one,
+//! unless it is a stream of which a part was written. The methods are those of
+//! [`Shard`](crate::shard::Shard).
 
 use crate::{
     blob::{
@@ -25,33 +26,30 @@ use std::{pin::pin, rc::Rc, sync::Arc, time::Duration};
 const COPY_PIECES_MAX: usize = 2;
 
 impl ShardSet {
-    pub(crate) async fn put(&self, digest: Digest, source: BlobSource) -> Result<()> {
+    pub(crate) async fn put(&self, digest: Digest, mut source: BlobSource) -> Result<()> {
         let disk = self.destination(&digest).ok_or_else(no_disk_error)?;
-        let bytes = match &source {
-            BlobSource::Bytes(bytes) if self.has_several_disks() => Some(bytes.clone()),
-            _ => None,
-        };
-        let stored = self.run_on(&disk, pin!(disk.shard.put(digest, source))).await;
-        match (stored, bytes) {
-            (Err(error), Some(bytes)) => {
-                Box::pin(self.put_elsewhere((digest, bytes), &disk, error)).await
-            }
-            (stored, _) => stored,
+        if let BlobSource::Chunks(chunks) = &mut source {
+            chunks.has_other_disk = self.has_several_disks();
         }
+        let stored = self.run_on(&disk, pin!(disk.shard.put(digest, &mut source))).await;
+        let Err(error) = stored else { return stored };
+        Box::pin(self.put_elsewhere((digest, source), &disk, error)).await
     }
 
     /// Tries the other disks after `failed` has answered with `error`.
     async fn put_elsewhere(
         &self,
-        (digest, bytes): (Digest, Bytes),
+        (digest, mut source): (Digest, BlobSource),
         failed: &DiskShard,
         mut error: BlobError,
     ) -> Result<()> {
         let mut tried = TriedDisks::default();
         tried.add(failed);
-        while let Some(disk) = self.alternative(digest.size(), tried, &error) {
+        while source.can_be_repeated()
+            && let Some(disk) = self.alternative(digest.size(), tried, &error)
+        {
             tried.add(&disk);
-            let put = disk.shard.put(digest, BlobSource::Bytes(bytes.clone()));
+            let put = disk.shard.put(digest, &mut source);
             match self.run_on(&disk, pin!(put)).await {
                 Ok(()) => return Ok(()),
                 Err(next) => error = next,
@@ -132,8 +130,10 @@ impl ShardSet {
         let put = async { Ok(disk.shard.put_many(blobs, hashers).await) };
         let answers = self.run_on(&disk, pin!(put)).await;
         let mut answers = answers.unwrap_or_else(|error| vec![Err(error); blobs.len()]);
-        let retries = answers.iter_mut().zip(blobs).filter_map(|(answer, blob)| {
-            let retry = self.put_elsewhere(blob.clone(), &disk, answer.as_ref().err()?.clone());
+        let retries = answers.iter_mut().zip(blobs).filter_map(|(answer, (digest, bytes))| {
+            let error = answer.as_ref().err()?.clone();
+            let retry =
+                self.put_elsewhere((*digest, BlobSource::Bytes(bytes.clone())), &disk, error);
             Some(Box::pin(async move { *answer = retry.await }))
         });
         join_all(retries.collect::<Vec<_>>()).await;
