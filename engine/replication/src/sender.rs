@@ -74,11 +74,13 @@ impl Sender {
             let digests: Vec<Digest> = positions.iter().map(|&at| digests[at]).collect();
             let (sender, node) = (self.clone(), node.cache.clone());
             run_transfer(TransferKey::of(&digests), async move {
-                let tier = match urgency {
-                    Urgency::Foreground => node.blobs(),
-                    Urgency::Background => node.blobs_in_background(),
+                let sent = match urgency {
+                    Urgency::Foreground => {
+                        sender.send_blobs_from(&sender, node.blobs(), &digests).await
+                    }
+                    Urgency::Background => sender.send_in_background(&*node, &digests).await,
                 };
-                (positions, sender.send_blobs_from(&sender, tier, &digests).await)
+                (positions, sent)
             })
         };
         let mut sends = stream::iter(groups).map(send).buffer_unordered(PARALLEL_TRANSFERS_MAX);
@@ -89,6 +91,25 @@ impl Sender {
         results
     }
 
+    /// A new replica of a leased blob gets a lease, or a full node would evict it first. Existing
+    /// replicas get none: two nodes would renew each other's leases forever.
+    async fn send_in_background(
+        &self,
+        node: &dyn NodeCache,
+        digests: &[Digest],
+    ) -> Vec<TierResult<bool>> {
+        let (results, written) = self.transfer(self, node.blobs_in_background(), digests).await;
+        let leased = match self.store.find_leased(written).await {
+            Ok(leased) if leased.is_empty() => return results,
+            Ok(leased) => self.send_blobs_from(self, node.blobs(), &leased).await,
+            Err(error) => vec![Err(error.into())],
+        };
+        leased
+            .into_iter()
+            .find(TierResult::is_err)
+            .map_or(results, |error| vec![error; digests.len()])
+    }
+
     /// As [`Self::send_blobs`], from any source and on the calling thread.
     pub(super) async fn send_blobs_from(
         &self,
@@ -96,6 +117,16 @@ impl Sender {
         node: &dyn Tier,
         digests: &[Digest],
     ) -> Vec<TierResult<bool>> {
+        self.transfer(source, node, digests).await.0
+    }
+
+    /// Also returns the blobs that were written.
+    async fn transfer(
+        &self,
+        source: &dyn BlobSource,
+        node: &dyn Tier,
+        digests: &[Digest],
+    ) -> (Vec<TierResult<bool>>, Vec<Digest>) {
         let mut transfer = Transfer::new(source, node);
         if let Some(pace) = &self.pace {
             transfer.batch_bytes_max = pace.batch_bytes().min(transfer.batch_bytes_max);
@@ -110,12 +141,14 @@ impl Sender {
             TierError::Refused(_) => TierError::Inconclusive(error.to_string()),
             error => error,
         });
+        let written = digests.iter().zip(&blobs).filter(|(_, it)| matches!(it, Some(Ok(true))));
+        let written = written.map(|(digest, _)| *digest).collect();
         let results = digests.iter().zip(blobs).map(|(digest, result)| match result {
             Some(Ok(false)) => Ok(true),
             Some(result) => self.count_write(*digest, result.map(drop)),
             None => failure.clone().map_or(Ok(false), Err),
         });
-        results.collect()
+        (results.collect(), written)
     }
 
     /// Streams a blob at the pace of its client. Such a write must not hold a slot of the

@@ -211,6 +211,19 @@ impl Store {
         self.call(owner, "shard.hold", work, extend).await
     }
 
+    /// Those of the blobs that have a lease. This is no use of them.
+    pub async fn find_leased(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
+        let groups = self.group_by_owner(digests, Digest::hash).into_iter();
+        let leased = groups.map(|(owner, mut digests)| {
+            let work = read_work(digests.len(), 0);
+            self.call(owner, "shard.hold", work, move |core: &CoreLoop| {
+                digests.retain(|digest| core.shards().is_leased(digest));
+                digests
+            })
+        });
+        Ok(try_join_all(leased).await?.concat())
+    }
+
     /// Notes that other nodes keep these blobs: unless they are used again, they are evicted before
     /// others once their leases have ended.
     pub fn mark_spare(&self, digests: Vec<Digest>) {

@@ -4,9 +4,15 @@ use crate::matrix::{
     content::{KIB, MIB, text},
     nodes::{CACHE_ONLY, Settings, start_cluster},
 };
-use ringforge_tests::client::digest;
+use ringforge_tests::{client::digest, eventually};
 
 const SYNC: Settings = &[CACHE_ONLY, ("CLUSTER__SHARE", "true"), ("CLUSTER__WRITE", "sync")];
+const SMALL: Settings = &[
+    ("STORE__BYTES_MAX", "32MiB"),
+    ("STORE__SEGMENT_BYTES", "1MiB"),
+    ("STORE__LEASE", "1h"),
+    ("CPUS__SHARDS", "1"),
+];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn synchronous_writes_succeed_from_the_moment_a_replica_is_down() {
@@ -44,13 +50,7 @@ async fn every_node_finds_a_blob_by_its_hash() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raw_entries_lease_nothing_at_their_replicas() {
-    let small: Settings = &[
-        ("STORE__BYTES_MAX", "32MiB"),
-        ("STORE__SEGMENT_BYTES", "1MiB"),
-        ("STORE__LEASE", "1h"),
-        ("CPUS__SHARDS", "1"),
-    ];
-    let (_cluster, nodes) = start_cluster(SYNC, [small; 2]).await;
+    let (_cluster, nodes) = start_cluster(SYNC, [SMALL; 2]).await;
     for number in 0..40 {
         let (path, entry) = (format!("raw/{number}"), text(&format!("raw {number}"), MIB));
         nodes[0].http_put(&path, &entry).await.unwrap();
@@ -62,4 +62,21 @@ async fn raw_entries_lease_nothing_at_their_replicas() {
         nodes[1].put(std::slice::from_ref(&blob)).await.unwrap();
         assert!(nodes[1].has_file(&digest(&blob)), "blob {number}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repaired_replica_of_a_leased_blob_is_leased() {
+    let (mut cluster, nodes) = start_cluster(SYNC, [SMALL; 2]).await;
+    let blob = text("leased", MIB);
+    nodes[0].put(std::slice::from_ref(&blob)).await.unwrap();
+    cluster.kill(2);
+    cluster.erase(2);
+    cluster.restart(2);
+    eventually("the blob is repaired", async || nodes[1].has_file(&digest(&blob))).await;
+    cluster.wait_until_copied().await;
+    for number in 0..80 {
+        let (path, entry) = (format!("raw/{number}"), text(&format!("raw {number}"), MIB));
+        nodes[0].http_put(&path, &entry).await.unwrap();
+    }
+    assert!(nodes[1].has_file(&digest(&blob)));
 }

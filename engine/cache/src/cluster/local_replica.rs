@@ -69,6 +69,11 @@ impl LocalReplica {
         self.0.store.list_blobs(shards, parts).await
     }
 
+    /// Those of the blobs that have a lease on this node.
+    pub async fn find_leased(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
+        self.0.store.find_leased(digests).await
+    }
+
     /// As [`Self::list_blobs`], for the keys of records.
     pub async fn list_results(
         &self,

@@ -299,6 +299,11 @@ impl Shard {
         self.space.forget_failed_eviction();
     }
 
+    pub(crate) fn is_leased(&self, digest: &Digest) -> bool {
+        let now = self.env.clock.seconds();
+        self.index.borrow().get(digest).is_some_and(|entry| entry.lease_left(now) > 0)
+    }
+
     /// Visits the blobs in one part of the index, and lets other tasks run in between. It may miss
     /// a blob that they change, or visit it twice.
     pub(crate) async fn visit_blobs(&self, part: usize, mut visit: impl FnMut(&BlobEntry)) {

@@ -52,6 +52,10 @@ impl ShardSet {
         self.disks.borrow().iter().for_each(|disk| disk.shard.release_leases(digests));
     }
 
+    pub(crate) fn is_leased(&self, digest: &Digest) -> bool {
+        self.disks.borrow().iter().any(|disk| disk.shard.is_leased(digest))
+    }
+
     pub(crate) fn blobs_in_parts(&self, parts: Range<usize>) -> Vec<(Digest, u32)> {
         let (disks, mut all) = (self.disks.borrow(), Vec::new());
         for (at, disk) in disks.iter().enumerate() {
