@@ -1,7 +1,10 @@
 //! Hits at an edge with a ringforge upstream.
 
 use bytes::Bytes;
-use proto::reapi::{ActionResult, GetActionResultRequest, RequestMetadata};
+use proto::reapi::{
+    ActionResult, Directory, FileNode, GetActionResultRequest, OutputDirectory, RequestMetadata,
+    Tree,
+};
 use ringforge_tests::{
     Node,
     client::{Client, digest, get_request, result_with_files},
@@ -45,6 +48,9 @@ impl Sites {
             ("BACKING__URL", &url),
             ("BACKING__TIMEOUT", timeout),
             ("BACKING__REVALIDATE_AFTER", revalidate_after),
+            ("METRICS__LISTEN", &free_address()),
+            ("STORE__BYTES_MAX", "32MiB"),
+            ("STORE__SEGMENT_BYTES", "1MiB"),
         ]);
         Self { center, line, client: edge.client().await, edge }
     }
@@ -60,6 +66,10 @@ impl Sites {
         let request =
             GetActionResultRequest { inline_output_files, ..get_request(digest(&[action])) };
         Some(self.client.action_cache.clone().get_action_result(request).await.ok()?.into_inner())
+    }
+
+    fn blobs_at_edge(&self) -> usize {
+        self.edge.metrics().sum("ringforge_store_blobs") as usize
     }
 
     fn calls(&self, method: &str) -> usize {
@@ -86,15 +96,26 @@ async fn each_hit_with_a_large_output_takes_one_call() {
         assert_eq!(sites.look_up(0).await.as_ref(), Some(&expected));
     }
     assert_eq!(["GetActionResult", "FindMissing", "Read"].map(|name| sites.calls(name)), [1, 2, 0]);
+    sites.line.set(Fault::Refuse);
+    assert!(sites.client.read(&digest(CODE.as_bytes())).await.is_err());
+    assert_eq!(sites.look_up(0).await, None);
 }
 
 #[tokio::test]
 async fn a_hit_with_small_outputs_is_copied_and_needs_no_upstream() {
-    let sites = Sites::start("0s").await;
+    let sites = Sites::start("60s").await;
     let writer = sites.center.client().await;
-    let outputs = writer.put(["little code".into()]).await;
-    let result = result_with_files(&[("a.o", "little code")]);
+    let outputs = writer.put(["little code".into(), "in a directory".into()]).await;
+    let file =
+        FileNode { name: "b".into(), digest: Some(outputs[1].clone()), ..Default::default() };
+    let root = Some(Directory { files: vec![file], ..Default::default() });
+    let tree_digest = Some(writer.put_message(&Tree { root, children: Vec::new() }).await);
+    let mut result = result_with_files(&[("a.o", "little code")]);
+    let directory = OutputDirectory { path: "d".into(), tree_digest, ..Default::default() };
+    result.output_directories.push(directory);
     writer.put_result(&digest(&[10]), result.clone(), &RequestMetadata::default()).await;
+    assert_eq!(sites.look_up(10).await.as_ref(), Some(&result));
+    eventually("the outputs are copied", async || sites.blobs_at_edge() == 3).await;
     let is_local_hit = async || {
         let before = sites.calls("");
         assert_eq!(sites.look_up(10).await.as_ref(), Some(&result));
@@ -104,6 +125,27 @@ async fn a_hit_with_small_outputs_is_copied_and_needs_no_upstream() {
     sites.center.signal("KILL");
     assert_eq!(sites.look_up(10).await, Some(result));
     assert_eq!(sites.client.read(&outputs[0]).await.unwrap(), "little code".as_bytes());
+    assert_eq!(sites.client.read(&outputs[1]).await.unwrap(), "in a directory".as_bytes());
+}
+
+#[tokio::test]
+async fn copied_outputs_give_way_to_writes() {
+    let sites = Sites::start("60s").await;
+    let writer = sites.center.client().await;
+    for action in 10..36 {
+        let code = format!("object {action} ").repeat(100_000);
+        writer.put([code.clone().into()]).await;
+        let result = result_with_files(&[("a.o", &code)]);
+        writer.put_result(&digest(&[action]), result, &RequestMetadata::default()).await;
+        assert!(sites.look_up(action).await.is_some());
+    }
+    eventually("the outputs are copied", async || sites.blobs_at_edge() == 26).await;
+    for action in 10..36 {
+        assert!(sites.look_up(action).await.is_some());
+    }
+    for number in 0..20 {
+        sites.client.put([vec![number; 1 << 20].into()]).await;
+    }
 }
 
 #[tokio::test]

@@ -129,10 +129,11 @@ impl ActionCache<'_> {
 
     pub(super) async fn get_local(self, action: Digest, key: ResultKey) -> Result<Found> {
         let store = &self.cas.store;
+        let Some(stored) = store.get_action_result(key).await? else { return Ok(Found::default()) };
+        let takes_leases = self.cas.takes_leases() && !self.is_leased_upstream(&stored.bytes);
         // Read before the blobs are checked: a blob lost meanwhile makes the mark stale, not wrong.
         let leased = store.loss_generation();
-        let generation = if self.cas.takes_leases() { leased } else { store.eviction_generation() };
-        let Some(stored) = store.get_action_result(key).await? else { return Ok(Found::default()) };
+        let generation = if takes_leases { leased } else { store.eviction_generation() };
         let (mut is_checked, mut remote) =
             ([leased, generation].contains(&stored.complete_at_generation), None);
         if !is_checked && let Some(cluster) = self.cas.cluster_leases() {
@@ -148,9 +149,11 @@ impl ActionCache<'_> {
             hit = Some(CompleteResult::Encoded(result));
         } else if let Some(result) = decode_for(action, &stored.bytes) {
             if !is_checked {
-                let mark = match Box::pin(self.locate_outputs(action, &result)).await? {
+                let unleased = (!takes_leases).then(|| Box::new(self.cas.clone().without_leases()));
+                let cache = unleased.as_deref().unwrap_or(self.cas).action_cache();
+                let mark = match Box::pin(cache.locate_outputs(action, &result)).await? {
                     Outputs::Local => Some(CompletenessMark::local(generation)),
-                    Outputs::Remote => remote.filter(|_| self.cas.takes_leases()),
+                    Outputs::Remote => remote.filter(|_| takes_leases),
                     Outputs::RemoteLarge => None,
                     Outputs::Incomplete => return Ok(Found { stored: Some(stored.bytes), hit }),
                 };
@@ -192,6 +195,9 @@ impl ActionCache<'_> {
             return Ok(Outputs::Incomplete);
         }
         let has_large = remote.iter().any(|blob| blob.size() > CHUNK_BYTES_MAX);
+        if let Some(upstream) = self.cas.upstream() {
+            upstream.prefetch.start(self.cas, action, &remote);
+        }
         // What cannot be copied stays upstream, and the next lookup tries again.
         if self.cas.upstream().is_some_and(|upstream| upstream.config.copies_outputs)
             && let Err(error) = self.cas.fetch_missing(remote).await

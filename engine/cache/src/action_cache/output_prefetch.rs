@@ -3,14 +3,17 @@
 
 use super::{
     directly_referenced_blobs,
-    stored_result::{decode_stored, result_key},
+    stored_result::{decode_stored, is_from_upstream, result_key},
 };
 use crate::{
     ActionCache, Cas, RequestPool,
     transfer_threads::{Caller, TransferKey},
 };
 use base::digest::Digest;
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
 use tokio::sync::Semaphore;
 
 /// For the outputs of one result, and for all that are in flight. A client's call on the same line
@@ -23,27 +26,48 @@ const RESULTS_MAX: usize = 128;
 pub(crate) struct OutputPrefetch {
     pool: RequestPool,
     bytes: Arc<Semaphore>,
+    is_enabled: Arc<AtomicBool>,
 }
 
 impl OutputPrefetch {
     /// Also returns its work, for the tier thread.
     pub(crate) fn new() -> (Self, impl Future<Output = ()> + Send) {
         let (pool, work) = RequestPool::new(RESULTS_MAX);
-        (Self { pool, bytes: Arc::new(Semaphore::new(BYTES_MAX as usize)) }, work)
+        let bytes = Arc::new(Semaphore::new(BYTES_MAX as usize));
+        (Self { pool, bytes, is_enabled: Arc::default() }, work)
     }
 
-    /// After an error, or if the pool is full, the next revalidation tries again.
-    pub(super) fn start(&self, cas: &Cas, action: Digest) {
+    /// Follows whether the upstream keeps the outputs of its hits leased.
+    pub(super) fn set_enabled(&self, is_enabled: bool) {
+        self.is_enabled.store(is_enabled, Relaxed);
+    }
+
+    pub(super) fn is_enabled(&self) -> bool {
+        self.is_enabled.load(Relaxed)
+    }
+
+    /// `missing`: the outputs that this node is known to lack. After an error, or if the pool is
+    /// full, the next hit tries again.
+    pub(super) fn start(&self, cas: &Cas, action: Digest, missing: &[Digest]) {
+        if !self.is_enabled() || size_if_small(missing).is_none() {
+            return;
+        }
         let cas = cas.clone().for_other_threads().without_leases();
         let copy = async move { Box::pin(cas.action_cache().copy_outputs(action)).await };
         drop(self.pool.run(TransferKey::SMALL, Caller::default(), copy));
     }
 }
 
+fn size_if_small(blobs: &[Digest]) -> Option<u32> {
+    let bytes = blobs.iter().map(Digest::size).fold(0, u64::saturating_add);
+    u32::try_from(bytes).ok().filter(|bytes| *bytes <= BYTES_MAX)
+}
+
 impl ActionCache<'_> {
     async fn copy_outputs(self, action: Digest) -> Option<()> {
         let key = result_key(&self.cas.instance, action);
-        let result = decode_stored(&self.cas.store.peek_action_result(key).await.ok()??)?;
+        let stored = self.cas.store.peek_action_result(key).await.ok()??;
+        let result = decode_stored(&stored).filter(|_| is_from_upstream(&stored))?;
         let named = directly_referenced_blobs(action.function(), &result)?;
         self.copy_if_small(named.into_iter().collect()).await?;
         if !result.output_directories.is_empty() {
@@ -54,8 +78,7 @@ impl ActionCache<'_> {
 
     async fn copy_if_small(self, blobs: Vec<Digest>) -> Option<()> {
         let missing = self.cas.store.find_missing(blobs).await.ok()?;
-        let bytes = missing.iter().map(Digest::size).fold(0, u64::saturating_add);
-        let bytes = u32::try_from(bytes).ok().filter(|bytes| *bytes <= BYTES_MAX)?;
+        let bytes = size_if_small(&missing)?;
         let _permits = self.cas.upstream()?.prefetch.bytes.acquire_many(bytes).await.ok()?;
         self.cas.fetch_missing(missing).await.ok()?.is_empty().then_some(())
     }

@@ -31,8 +31,17 @@ use store::blob::Result;
 
 /// How long a hit waits for its revalidation. After that, the local copy is served.
 const REVALIDATION_WAIT_MAX: Duration = Duration::from_secs(2);
+/// With rarer revalidations, the leases that they take upstream may end before a hit is used.
+const LEASING_REVALIDATION_MAX: Duration = Duration::from_secs(60);
 
 impl ActionCache<'_> {
+    /// Whether revalidation keeps the outputs of a record leased upstream. A hit then takes no
+    /// leases here, so that prefetched outputs can't make a small store refuse writes.
+    pub(super) fn is_leased_upstream(self, stored: &Bytes) -> bool {
+        self.cas.upstream().is_some_and(|upstream| upstream.prefetch.is_enabled())
+            && is_from_upstream(stored)
+    }
+
     /// Whether a lookup has missed, or has found a result that is due for revalidation.
     pub(super) fn needs_upstream(self, upstream: &Upstream, is_fresh: bool, found: &Found) -> bool {
         let (Some(stored), Some(_)) = (&found.stored, &found.hit) else { return true };
@@ -78,6 +87,9 @@ impl ActionCache<'_> {
             }
         };
         let is_confirmed = take_confirmation(&mut result) && !upstream.config.copies_outputs;
+        let interval = upstream.config.revalidate_after;
+        let renews_leases = !interval.is_zero() && interval <= LEASING_REVALIDATION_MAX;
+        upstream.prefetch.set_enabled(is_confirmed && renews_leases);
         self.store_inlined(action.function(), &mut result, inline).await;
         let is_confirmed = is_confirmed && !upstream.tier.has_sent_corrupt_blobs();
         if hit.is_none() || stored.as_ref().and_then(decode_stored).as_ref() != Some(&result) {
@@ -94,6 +106,7 @@ impl ActionCache<'_> {
                 upstream.outdated.insert(&key);
                 return Ok(Some(result.into()));
             }
+            upstream.prefetch.start(self.cas, action, &[]);
         } else {
             self.set_withdrawn(upstream, key, stored, false).await;
         }
@@ -101,9 +114,6 @@ impl ActionCache<'_> {
         if let Some(stored) = self.cas.store.get_action_result(key).await?
             && decode_stored(&stored.bytes).as_ref() == Some(&result)
         {
-            if is_confirmed {
-                upstream.prefetch.start(self.cas, action);
-            }
             upstream.fresh.insert(&key);
         }
         upstream.lookup_order.lock().add(action);
@@ -126,7 +136,8 @@ impl ActionCache<'_> {
         }
     }
 
-    /// Keeps a hit only if its outputs are still available after the upstream has failed.
+    /// Keeps a hit only if its outputs are still available after the upstream has failed, and
+    /// leases them here.
     async fn recheck(
         self,
         action: Digest,
