@@ -214,11 +214,10 @@ impl Store {
     /// Those of the blobs that have a lease. This is no use of them.
     pub async fn find_leased(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
         let groups = self.group_by_owner(digests, Digest::hash).into_iter();
-        let leased = groups.map(|(owner, mut digests)| {
+        let leased = groups.map(|(owner, digests)| {
             let work = read_work(digests.len(), 0);
             self.call(owner, "shard.hold", work, move |core: &CoreLoop| {
-                digests.retain(|digest| core.shards().is_leased(digest));
-                digests
+                digests.iter().copied().filter(|it| core.shards().is_leased(it)).collect::<Vec<_>>()
             })
         });
         Ok(try_join_all(leased).await?.concat())

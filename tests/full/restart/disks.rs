@@ -397,10 +397,11 @@ async fn open_uploads_outlast_a_disk_that_fills_up() {
         });
         let (resume, resumed) = tokio::sync::oneshot::channel::<()>();
         let messages = stream::iter([first]).chain(resumed.map(|_| rest).into_stream());
-        let mut bytes = client.bytes.clone();
+        let mut bytes = client.byte_stream.clone();
         let written = tokio::spawn(async move { bytes.write(messages).await });
         let query = QueryWriteStatusRequest { resource_name: name };
-        let is_open = async || client.bytes.clone().query_write_status(query.clone()).await.is_ok();
+        let is_open =
+            async || client.byte_stream.clone().query_write_status(query.clone()).await.is_ok();
         eventually("the upload is open", is_open).await;
         uploads.push((content, resume, written));
     }

@@ -69,7 +69,7 @@ impl Sites {
     }
 
     fn blobs_at_edge(&self) -> usize {
-        self.edge.metrics().sum("ringforge_store_blobs") as usize
+        self.edge.metrics().sum("ringforge_core_blobs") as usize
     }
 
     fn calls(&self, method: &str) -> usize {
