@@ -215,10 +215,7 @@ impl Store {
     pub async fn find_leased(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
         let groups = self.group_by_owner(digests, Digest::hash).into_iter();
         let leased = groups.map(|(owner, digests)| {
-            let work = read_work(digests.len(), 0);
-            self.call(owner, "shard.hold", work, move |core: &CoreLoop| {
-                digests.iter().copied().filter(|it| core.shards().is_leased(it)).collect::<Vec<_>>()
-            })
+            self.send_request(owner, |reply| Request::FindLeased { digests, reply })
         });
         Ok(try_join_all(leased).await?.concat())
     }

@@ -264,6 +264,7 @@ impl CoreLoop {
             }
             Request::Call(_, call) => call(self),
             Request::MarkSpare { digests } => shards.mark_spare(&digests),
+            Request::FindLeased { digests, reply } => answer(reply, shards.find_leased(digests)),
             Request::ListBlobs { parts, reply } => answer(reply, shards.blobs_in_parts(parts)),
             Request::ListActionResults { parts, reply } => {
                 answer(reply, shards.action_results_in_parts(parts));

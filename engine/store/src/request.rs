@@ -91,6 +91,10 @@ pub(crate) enum Request {
     MarkSpare {
         digests: Vec<Digest>,
     },
+    FindLeased {
+        digests: Vec<Digest>,
+        reply: Reply<Vec<Digest>>,
+    },
     /// The blobs in some parts of the index, with the seconds since their last uses.
     ListBlobs {
         parts: Range<usize>,
@@ -281,7 +285,7 @@ impl Request {
             Self::AttachUpload { .. } => "shard.upload",
             Self::Fill { .. } => "shard.fill",
             Self::MarkSpare { .. } => "shard.mark_spare",
-            Self::ListBlobs { .. } => "shard.list_blobs",
+            Self::ListBlobs { .. } | Self::FindLeased { .. } => "shard.list_blobs",
             Self::PrepareLinks { .. } => "shard.link",
             Self::AdoptFile { .. } => "shard.adopt",
             Self::GetActionResult { .. } => "shard.get_action",

@@ -52,8 +52,10 @@ impl ShardSet {
         self.disks.borrow().iter().for_each(|disk| disk.shard.release_leases(digests));
     }
 
-    pub(crate) fn is_leased(&self, digest: &Digest) -> bool {
-        self.disks.borrow().iter().any(|disk| disk.shard.is_leased(digest))
+    pub(crate) fn find_leased(&self, mut digests: Vec<Digest>) -> Vec<Digest> {
+        let disks = self.disks.borrow();
+        digests.retain(|digest| disks.iter().any(|disk| disk.shard.is_leased(digest)));
+        digests
     }
 
     pub(crate) fn blobs_in_parts(&self, parts: Range<usize>) -> Vec<(Digest, u32)> {

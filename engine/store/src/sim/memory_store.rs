@@ -117,6 +117,11 @@ impl StoreContents {
                 let blobs = blobs.map(|(digest, (_, since))| (*digest, age_since(*since)));
                 drop(reply.send(blobs.collect()));
             }
+            Request::FindLeased { mut digests, reply } => {
+                // It has no leases, so half of the blobs count as leased.
+                digests.retain(|digest| digest.hash()[3].is_multiple_of(2));
+                drop(reply.send(digests));
+            }
             Request::MarkSpare { .. } => {}
             request => self.answer_about_results(request),
         }
