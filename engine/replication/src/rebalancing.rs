@@ -10,7 +10,7 @@
 //! A stopping node has little time. It sends blobs before results, and only those that no replica
 //! has. If another owner is up, it checks only the blobs that were used since the last renewal.
 //!
-//! Existing replicas keep their leases and LRU order. Each other node gets an equal share of the
+//! Rebalancing copies leases, and keeps the LRU order. Each other node gets an equal share of the
 //! bandwidth, so that all nodes together do not exceed it when they fill a new one.
 
 use crate::{

@@ -78,7 +78,10 @@ impl Sender {
                     Urgency::Foreground => {
                         sender.send_blobs_from(&sender, node.blobs(), &digests).await
                     }
-                    Urgency::Background => sender.send_in_background(&*node, &digests).await,
+                    Urgency::Background => {
+                        let sent = sender.send_in_background(&*node, &digests).await;
+                        sent.unwrap_or_else(|error| vec![Err(error); digests.len()])
+                    }
                 };
                 (positions, sent)
             })
@@ -91,23 +94,30 @@ impl Sender {
         results
     }
 
-    /// A new replica of a leased blob gets a lease, or a full node would evict it first. Existing
-    /// replicas get none: two nodes would renew each other's leases forever.
+    /// Also leases what is leased here. A full node would otherwise evict its new replicas first,
+    /// and those whose leases it has lost in a restart.
     async fn send_in_background(
         &self,
         node: &dyn NodeCache,
         digests: &[Digest],
-    ) -> Vec<TierResult<bool>> {
+    ) -> TierResult<Vec<TierResult<bool>>> {
+        // These leases end with this node's, or two nodes would renew each other's forever.
+        let leases = self.store.find_leased(digests.to_vec()).await?;
+        if !leases.is_empty()
+            && let Err(error) = node.copy_leases(&leases).await
+            && error.is_outage()
+        {
+            return Err(error);
+        }
         let (results, written) = self.transfer(self, node.blobs_in_background(), digests).await;
-        let leased = match self.store.find_leased(written).await {
-            Ok(leased) if leased.is_empty() => return results,
-            Ok(leased) => self.send_blobs_from(self, node.blobs(), &leased).await,
-            Err(error) => vec![Err(error.into())],
-        };
-        leased
-            .into_iter()
-            .find(TierResult::is_err)
-            .map_or(results, |error| vec![error; digests.len()])
+        let new: Vec<Digest> =
+            self.store.find_leased(written).await?.iter().map(|it| it.0).collect();
+        if !new.is_empty() {
+            // The query leases them, and finds those that were evicted already.
+            let sent = self.send_blobs_from(self, node.blobs(), &new).await;
+            sent.into_iter().try_for_each(|sent| sent.map(drop))?;
+        }
+        Ok(results)
     }
 
     /// As [`Self::send_blobs`], from any source and on the calling thread.

@@ -211,13 +211,23 @@ impl Store {
         self.call(owner, "shard.hold", work, extend).await
     }
 
-    /// Those of the blobs that have a lease. This is no use of them.
-    pub async fn find_leased(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
+    /// Those of the blobs that have a lease, with the seconds until it ends. This is no use.
+    pub async fn find_leased(&self, digests: Vec<Digest>) -> Result<Vec<(Digest, u32)>> {
         let groups = self.group_by_owner(digests, Digest::hash).into_iter();
         let leased = groups.map(|(owner, digests)| {
             self.send_request(owner, |reply| Request::FindLeased { digests, reply })
         });
         Ok(try_join_all(leased).await?.concat())
+    }
+
+    /// Leases each blob for so many seconds, but at most for `store.lease`. This is no use.
+    pub async fn add_leases(&self, leases: Vec<(Digest, u32)>) -> Result<()> {
+        let groups = self.group_by_owner(leases, |(digest, _)| digest.hash()).into_iter();
+        let added = groups.map(|(owner, leases)| {
+            let work = read_work(leases.len(), 0);
+            self.call(owner, "shard.hold", work, move |core| core.shards().add_leases(&leases))
+        });
+        try_join_all(added).await.map(drop)
     }
 
     /// Notes that other nodes keep these blobs: unless they are used again, they are evicted before

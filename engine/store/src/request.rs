@@ -93,7 +93,7 @@ pub(crate) enum Request {
     },
     FindLeased {
         digests: Vec<Digest>,
-        reply: Reply<Vec<Digest>>,
+        reply: Reply<Vec<(Digest, u32)>>,
     },
     /// The blobs in some parts of the index, with the seconds since their last uses.
     ListBlobs {

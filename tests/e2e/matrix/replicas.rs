@@ -65,18 +65,22 @@ async fn raw_entries_lease_nothing_at_their_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repaired_replica_of_a_leased_blob_is_leased() {
-    let (mut cluster, nodes) = start_cluster(SYNC, [SMALL; 2]).await;
-    let blob = text("leased", MIB);
-    nodes[0].put(std::slice::from_ref(&blob)).await.unwrap();
-    cluster.kill(2);
-    cluster.erase(2);
-    cluster.restart(2);
-    eventually("the blob is repaired", async || nodes[1].has_file(&digest(&blob))).await;
-    cluster.wait_until_copied().await;
-    for number in 0..80 {
-        let (path, entry) = (format!("raw/{number}"), text(&format!("raw {number}"), MIB));
-        nodes[0].http_put(&path, &entry).await.unwrap();
+async fn a_restarted_or_repaired_replica_gets_its_lease_back() {
+    for is_erased in [false, true] {
+        let (mut cluster, nodes) = start_cluster(SYNC, [SMALL; 2]).await;
+        let blob = text("leased", MIB);
+        nodes[0].put(std::slice::from_ref(&blob)).await.unwrap();
+        cluster.kill(2);
+        if is_erased {
+            cluster.erase(2);
+        }
+        cluster.restart(2);
+        eventually("the blob is repaired", async || nodes[1].has_file(&digest(&blob))).await;
+        cluster.wait_until_copied().await;
+        for number in 0..80 {
+            let (path, entry) = (format!("raw/{number}"), text(&format!("raw {number}"), MIB));
+            nodes[0].http_put(&path, &entry).await.unwrap();
+        }
+        assert!(nodes[1].has_file(&digest(&blob)), "erased: {is_erased}");
     }
-    assert!(nodes[1].has_file(&digest(&blob)));
 }

@@ -109,6 +109,7 @@ const METHODS: &[(&str, Requirement)] = &[
     ("/ringforge.v1.Invocations/ReadEvents", NodesOnly),
     ("/ringforge.v1.Invocations/ReadKeptFile", ReadOrAdmin),
     ("/ringforge.v1.NodeCache/AssignSource", NodesOnly),
+    ("/ringforge.v1.NodeCache/CopyLeases", NodesOnly),
     ("/ringforge.v1.NodeCache/FindBlobByHash", NodesOnly),
     ("/ringforge.v1.NodeCache/FindBlobs", NodesOnly),
     ("/ringforge.v1.NodeCache/GetResult", NodesOnly),

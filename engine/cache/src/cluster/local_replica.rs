@@ -69,9 +69,14 @@ impl LocalReplica {
         self.0.store.list_blobs(shards, parts).await
     }
 
-    /// Those of the blobs that have a lease on this node.
-    pub async fn find_leased(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
+    /// Those of the blobs that have a lease on this node, with the seconds until it ends.
+    pub async fn find_leased(&self, digests: Vec<Digest>) -> Result<Vec<(Digest, u32)>> {
         self.0.store.find_leased(digests).await
+    }
+
+    /// Takes over the leases of another replica.
+    pub async fn add_leases(&self, leases: Vec<(Digest, u32)>) -> Result<()> {
+        self.0.store.add_leases(leases).await
     }
 
     /// As [`Self::list_blobs`], for the keys of records.

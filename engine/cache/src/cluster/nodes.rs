@@ -62,6 +62,9 @@ pub trait NodeCache: Send + Sync + 'static {
     /// The blob with the function and hash of `named`. `NotFound` if the node has none.
     async fn find_by_hash(&self, named: Digest) -> TierResult<Digest>;
 
+    /// Leases each blob that the node has for so many seconds. An older version does nothing.
+    async fn copy_leases(&self, leases: &[(Digest, u32)]) -> TierResult<()>;
+
     /// The node from which to read a large blob; `None` after any failure.
     async fn assign_source(&self, query: SourceQuery) -> Option<Arc<str>>;
 

@@ -212,6 +212,11 @@ impl NodeCache for RemoteStore {
         unreachable!("simulated clients know the sizes of their blobs")
     }
 
+    async fn copy_leases(&self, _: &[(Digest, u32)]) -> TierResult<()> {
+        // The call can fail, but simulated stores have no leases.
+        self.call(|_| async { Ok(()) }).await
+    }
+
     async fn assign_source(&self, _: SourceQuery) -> Option<Arc<str>> {
         // A simulated node can't relay a blob that is still arriving.
         None

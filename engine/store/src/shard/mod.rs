@@ -299,9 +299,14 @@ impl Shard {
         self.space.forget_failed_eviction();
     }
 
-    pub(crate) fn is_leased(&self, digest: &Digest) -> bool {
-        let now = self.env.clock.seconds();
-        self.index.borrow().get(digest).is_some_and(|entry| entry.lease_left(now) > 0)
+    pub(crate) fn add_leases(&self, leases: &[(Digest, u32)]) {
+        let (now, seconds_max) = (self.env.clock.seconds(), self.lease_seconds());
+        let mut index = self.index.borrow_mut();
+        for (digest, seconds) in leases {
+            if let Some(mut entry) = index.get_mut(digest) {
+                entry.extend_lease(now.saturating_add(seconds_max.min(*seconds)));
+            }
+        }
     }
 
     /// Visits the blobs in one part of the index, and lets other tasks run in between. It may miss

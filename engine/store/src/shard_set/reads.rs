@@ -52,10 +52,17 @@ impl ShardSet {
         self.disks.borrow().iter().for_each(|disk| disk.shard.release_leases(digests));
     }
 
-    pub(crate) fn find_leased(&self, mut digests: Vec<Digest>) -> Vec<Digest> {
-        let disks = self.disks.borrow();
-        digests.retain(|digest| disks.iter().any(|disk| disk.shard.is_leased(digest)));
-        digests
+    pub(crate) fn find_leased(&self, digests: Vec<Digest>) -> Vec<(Digest, u32)> {
+        let (disks, now) = (self.disks.borrow(), self.env.clock.seconds());
+        let leases = digests.into_iter().filter_map(|digest| {
+            let entries = disks.iter().filter_map(|disk| disk.shard.peek_blob(&digest));
+            Some((digest, entries.map(|entry| entry.lease_left(now)).max()?))
+        });
+        leases.filter(|(_, seconds)| *seconds > 0).collect()
+    }
+
+    pub(crate) fn add_leases(&self, leases: &[(Digest, u32)]) {
+        self.disks.borrow().iter().for_each(|disk| disk.shard.add_leases(leases));
     }
 
     pub(crate) fn blobs_in_parts(&self, parts: Range<usize>) -> Vec<(Digest, u32)> {

@@ -120,7 +120,7 @@ impl StoreContents {
             Request::FindLeased { mut digests, reply } => {
                 // It has no leases, so half of the blobs count as leased.
                 digests.retain(|digest| digest.hash()[3].is_multiple_of(2));
-                drop(reply.send(digests));
+                drop(reply.send(digests.into_iter().map(|digest| (digest, 1)).collect()));
             }
             Request::MarkSpare { .. } => {}
             request => self.answer_about_results(request),

@@ -15,8 +15,9 @@ use net::{
     transport::client::Disconnects,
 };
 use proto::node::{
-    self, AssignSourceRequest, FindBlobByHashRequest, FindBlobsRequest, GetResultCopiesRequest,
-    GetResultCopyRequest, PutResultCopiesRequest, node_cache_client::NodeCacheClient,
+    self, AssignSourceRequest, CopyLeasesRequest, FindBlobByHashRequest, FindBlobsRequest,
+    GetResultCopiesRequest, GetResultCopyRequest, PutResultCopiesRequest,
+    node_cache_client::NodeCacheClient,
 };
 use remote::CallKind;
 use std::{
@@ -212,6 +213,18 @@ impl NodeCache for PeerConnection {
             }
             _ => Err(TierError::Inconclusive("the node's version is too old".to_owned())),
         }
+    }
+
+    async fn copy_leases(&self, leases: &[(Digest, u32)]) -> TierResult<()> {
+        // This keeps the calls on the transfer threads.
+        let mut client = NodeCacheClient::new(self.blob_client.call_connection());
+        for leases in leases.chunks(PACKED_DIGESTS_MAX) {
+            let (digests, seconds): (Vec<_>, _) = leases.iter().copied().unzip();
+            let request = CopyLeasesRequest { digests: pack_digests(&digests).into(), seconds };
+            let response = tokio::time::timeout(FIND_TIMEOUT, client.copy_leases(request)).await;
+            NodeAnswer::read(response.map_err(|_| TierError::TimedOut)?)?;
+        }
+        Ok(())
     }
 
     async fn assign_source(&self, query: SourceQuery) -> Option<Arc<str>> {

@@ -208,6 +208,7 @@ pub const METHODS: &[(&str, RequiredPermission)] = {
         ("/ringforge.v1.NodeCache/GetResults", AnyPermission),
         ("/ringforge.v1.NodeCache/PutResults", NodeWrite),
         ("/ringforge.v1.NodeCache/AssignSource", AnyPermission),
+        ("/ringforge.v1.NodeCache/CopyLeases", AnyPermission),
     ]
 };
 

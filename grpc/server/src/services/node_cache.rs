@@ -20,10 +20,11 @@ use prost::Message;
 use proto::{
     message_fields::InvalidMessage,
     node::{
-        AssignSourceRequest, AssignSourceResponse, FindBlobByHashRequest, FindBlobByHashResponse,
-        FindBlobsRequest, FindBlobsResponse, GetResultCopiesRequest, GetResultCopiesResponse,
-        GetResultCopyRequest, GetResultCopyResponse, PutResultCopiesRequest,
-        PutResultCopiesResponse, node_cache_server::NodeCache,
+        AssignSourceRequest, AssignSourceResponse, CopyLeasesRequest, CopyLeasesResponse,
+        FindBlobByHashRequest, FindBlobByHashResponse, FindBlobsRequest, FindBlobsResponse,
+        GetResultCopiesRequest, GetResultCopiesResponse, GetResultCopyRequest,
+        GetResultCopyResponse, PutResultCopiesRequest, PutResultCopiesResponse,
+        node_cache_server::NodeCache,
     },
 };
 use std::collections::HashSet;
@@ -130,6 +131,22 @@ impl NodeCache for NodeCacheService {
         let source = self.context.cache.replicas().and_then(|all| all.assign_source(reader, query));
         let source = source.ok_or_else(|| Status::not_found("no source is known"))?;
         Ok(Response::new(AssignSourceResponse { node_id: source.to_string() }))
+    }
+
+    async fn copy_leases(
+        &self,
+        request: Request<CopyLeasesRequest>,
+    ) -> Result<Response<CopyLeasesResponse>, Status> {
+        let (metadata, extensions, CopyLeasesRequest { digests, seconds }) = request.into_parts();
+        let replica = replica_for(&self.context, RequestHead::of(&metadata, &extensions))?;
+        let digests = unpack_digests(&digests).filter(|digests| digests.len() == seconds.len());
+        let digests =
+            digests.ok_or_else(|| Status::invalid_argument("the leases are malformed"))?;
+        replica
+            .add_leases(digests.into_iter().zip(seconds).collect())
+            .await
+            .map_err(blob_status)?;
+        Ok(Response::new(CopyLeasesResponse {}))
     }
 
     async fn get_result(
