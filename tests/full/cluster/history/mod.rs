@@ -203,6 +203,10 @@ impl<'a> Farm<'a> {
         let begin = self.clients.now();
         println!("{begin:.3?}: {fault:?} {victims:?}, until the peers notice: {is_long}");
         self.inject(fault, &victims).await;
+        if matches!(fault, Fault::LoseDisk | Fault::LoseStateDisk) {
+            // Until then, the page cache of the destroyed disk accepts writes.
+            self.disks[victims[0] - 1].wait_for_state("failed", &self.cluster).await;
+        }
         let injected = self.clients.now();
         match fault {
             Fault::Kill | Fault::Wipe | Fault::Freeze | Fault::Partition if is_long => {
