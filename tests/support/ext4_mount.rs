@@ -62,8 +62,12 @@ impl Ext4Mount {
     /// Erases the device, and fails all further I/O.
     pub fn destroy(&self) {
         let device = run("findmnt", &["-n", "-o", "SOURCE", &self.path()]);
-        run("truncate", &["-s", "0", &self.image()]);
-        run("losetup", &["--set-capacity", &device]);
+        // A write between the first two commands extends the image again.
+        crate::until("the device is empty", || {
+            run("truncate", &["-s", "0", &self.image()]);
+            run("losetup", &["--set-capacity", &device]);
+            run("blockdev", &["--getsize64", &device]) == "0"
+        });
     }
 
     /// Takes all free space.

@@ -317,9 +317,8 @@ fn remove_namespace(name: &str) {
         _ if !Path::new(NAMESPACE_DIR).join(name).exists() => {}
         failed => eprintln!("ip netns delete {name}: {failed:?}"),
     }
+    // Its parent stays: another test may be about to use it.
     let _ = fs::remove_dir_all(etc_dir(name));
-    // Fails if other namespaces have files there.
-    let _ = fs::remove_dir(NAMESPACE_ETC_DIR);
 }
 
 /// Removes the namespaces of processes that are gone.
