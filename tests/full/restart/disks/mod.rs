@@ -1,5 +1,7 @@
 //! A node with several disks on loop devices, which fail, hang, are drained and are replaced.
 
+mod actions;
+
 use crate::restart::{blob, output_of, put_result};
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
@@ -364,21 +366,6 @@ async fn a_label_from_just_before_a_stop_marks_its_disk_as_a_snapshot() {
 }
 
 #[tokio::test]
-async fn results_and_actions_avoid_a_full_disk_and_actions_one_with_noexec() {
-    require_root!();
-    let machine = Machine::new(2);
-    let paths = machine.all_paths();
-    mount(&["-o", "remount,noexec", &paths[0]]);
-    let (_node, client) = machine.start(&paths);
-    machine.disks[1].fill();
-    let script = "cp /bin/true . && ./true && head -c 3000000 /dev/zero >large && sleep 0.5";
-    let run = async |_| client.expect_success(&Job::shell(script)).await;
-    tokio::join!(futures_util::future::join_all((0..8).map(run)), put_results(&client, "new"));
-    assert!(machine.run(&["doctor"]).1.contains("it is mounted with noexec"));
-    assert_eq!(count_hits(&client, "new").await, RESULTS);
-}
-
-#[tokio::test]
 async fn open_uploads_outlast_a_disk_that_fills_up() {
     require_root!();
     let machine = Machine::new(1);
@@ -411,40 +398,6 @@ async fn open_uploads_outlast_a_disk_that_fills_up() {
         written.await.unwrap().unwrap();
         assert!(client.read(&digest(&content)).await.unwrap() == content);
     }
-}
-
-fn mount(arguments: &[&str]) {
-    assert!(Command::new("mount").args(arguments).status().unwrap().success());
-}
-
-#[tokio::test]
-async fn noexec_on_the_only_disk_is_never_an_actions_result() {
-    require_root!();
-    let disk = Ext4Mount::new("64M", "4096");
-    let node = Node::start_with(&disk.directory, &[]);
-    let client = node.client().await;
-    let job = Job::shell("cp /bin/echo . && ./echo works || echo hidden");
-    mount(&["-o", "remount,noexec", &disk.path()]);
-    let status = try_execute(&client, &job).await.unwrap_err();
-    assert!(status.message.contains("mounted with noexec"), "{status:?}");
-    mount(&["-o", "remount,exec", &disk.path()]);
-    assert_eq!(client.stdout(&job).await, "works\n");
-}
-
-#[tokio::test]
-async fn actions_avoid_a_disk_on_which_no_sandbox_works() {
-    require_root!();
-    let machine = Machine::new(1);
-    // A sandbox can't pass the private directory of another user.
-    let private = machine.disks[0].directory.join("private");
-    fs::create_dir_all(private.join("data")).unwrap();
-    fs::write(private.join("data/.ismount"), "").unwrap();
-    fs::set_permissions(&private, fs::Permissions::from_mode(0o700)).unwrap();
-    std::os::unix::fs::chown(&private, Some(4711), Some(4711)).unwrap();
-    let (node, client) = machine.start(&[format!("{}/data", private.display())]);
-    let run = async |_| client.expect_success(&Job::shell("sleep 0.5")).await;
-    futures_util::future::join_all((0..8).map(run)).await;
-    assert!(node.log().contains("no sandbox works on"), "{}", node.log());
 }
 
 #[tokio::test]
@@ -504,70 +457,6 @@ async fn a_hung_disk_leaves_service_and_returns() {
 }
 
 #[tokio::test]
-async fn inputs_and_outputs_of_all_disks_are_linked() {
-    require_root!();
-    let machine = Machine::new(3);
-    let (_node, client) = machine.start(&machine.all_paths());
-    let roots: Vec<PathBuf> =
-        machine.disks.iter().map(|it| it.directory.clone()).chain([machine.data()]).collect();
-    let files_of = |blob: &Digest| {
-        let paths =
-            roots.iter().map(|root| root.join("cas").join(&blob.hash[..2]).join(&blob.hash));
-        paths.filter_map(|path| path.metadata().ok()).collect::<Vec<_>>()
-    };
-    let inputs = (0..16).map(|at| (format!("in-{at}"), random_bytes(&at.to_string(), 200_000)));
-    let (mut tree, mut digests) = (InputTree::new(), Vec::new());
-    for (name, input) in inputs {
-        digests.extend(client.put([input.clone()]).await);
-        tree = tree.file(&name, input);
-    }
-    let script = "cat in-* > out; stat -c %i out; sleep 2";
-    let job = Job::shell(script).inputs(tree).outputs(&["out"]);
-    let are_linked = eventually("all inputs are linked", async || {
-        digests.iter().all(|input| files_of(input).iter().any(|file| file.nlink() > 1))
-    });
-    let (inode, ()) = tokio::join!(client.stdout(&job), are_linked);
-    let mut devices: Vec<u64> = digests.iter().flat_map(files_of).map(|file| file.dev()).collect();
-    devices.sort_unstable();
-    devices.dedup();
-    assert_eq!(devices.len(), 4);
-    let output = client.expect_success(&job).await.output_files.remove(0).digest.unwrap();
-    let inodes: Vec<_> =
-        files_of(&output).iter().map(|file| format!("{}\n", file.ino() as u32)).collect();
-    assert_eq!(inodes, [format!("{}\n", inode.trim().parse::<u64>().unwrap() as u32)]);
-}
-
-#[tokio::test]
-async fn only_the_runs_on_a_lost_disk_start_again() {
-    require_root!();
-    let [first, second] = [(); 2].map(|()| Ext4Mount::new("256M", "8192"));
-    let settings = [
-        ("STORE__DISKS", &*second.path()),
-        ("EXECUTION__SLOTS", "2"),
-        ("EXECUTION__CPUS_MAX", "2"),
-    ];
-    let node = Node::start_with(&first.directory, &settings);
-    let client = node.client().await;
-    fill(&client, "on both disks").await;
-    let roots = |disk: &Ext4Mount| {
-        let roots = fs::read_dir(disk.directory.join("exec")).unwrap().flatten();
-        roots.map(|root| root.path()).filter(|root| root.join("mark").exists()).collect::<Vec<_>>()
-    };
-    let script = "touch mark; until [ -e end ]; do sleep 0.1; done; cat mark";
-    let run = async |number| client.stdout(&Job::shell(&format!("{script} # {number}"))).await;
-    let operate = async {
-        let both = [&first, &second];
-        eventually("both run", async || both.iter().all(|disk| roots(disk).len() == 1)).await;
-        fs::write(roots(&first)[0].join("mark"), "first run").unwrap();
-        second.destroy();
-        eventually("both run on the first disk", async || roots(&first).len() == 2).await;
-        roots(&first).iter().for_each(|root| fs::write(root.join("end"), "").unwrap());
-    };
-    let (one, other, ()) = tokio::join!(run(1), run(2), operate);
-    assert_eq!(one + &other, "first run");
-}
-
-#[tokio::test]
 async fn a_late_mount_and_a_forgotten_disk_cost_nothing() {
     require_root!();
     let (first, second) = (Ext4Mount::new("64M", "4096"), Ext4Mount::new("64M", "4096"));
@@ -608,56 +497,4 @@ fn check_refuses_one_disk_under_two_paths() {
     machine.configure(&[alias.display().to_string()]);
     let (is_valid, report) = machine.run(&["check"]);
     assert!(!is_valid && report.contains("are the same disk"), "{report}");
-}
-
-#[tokio::test]
-async fn a_run_is_stopped_when_the_disk_of_its_configured_image_is_lost() {
-    require_root!();
-    let [first, second] = [(); 2].map(|()| Ext4Mount::new("256M", "8192"));
-    let [data, tools] = ["data", "tools"].map(|name| format!("{}/{name}", second.path()));
-    [&data, &tools].into_iter().for_each(|directory| fs::create_dir(directory).unwrap());
-    fs::write(format!("{data}/.ismount"), "").unwrap();
-    ringforge_tests::image::create_with_programs(tools.as_ref(), &["sh", "sleep"]);
-    let settings = [
-        ("STORE__DISKS", &*data),
-        ("SANDBOX__IMAGES", &format!("tools={tools}")),
-        ("EXECUTION__SLOTS", "1"),
-    ];
-    let node = Node::start_with(&first.directory, &settings);
-    let job = Job::shell(": >mark; sleep 907");
-    let job = job.platform(&[("container-image", "tools")]);
-    let root = || {
-        let roots = fs::read_dir(first.directory.join("exec")).unwrap().flatten();
-        roots.map(|root| root.path()).find(|root| root.join("mark").exists())
-    };
-    let client = node.client().await;
-    client.put(job.blobs()).await;
-    let _execution = client.start(job.request()).await.unwrap();
-    eventually("it runs on the first disk", async || root().is_some()).await;
-    let first_run = root().unwrap().join("first run");
-    fs::write(&first_run, "").unwrap();
-    second.unmount();
-    eventually("the first run is discarded", async || !first_run.exists()).await;
-    let status = try_execute(&client, &job).await.unwrap_err();
-    assert!(status.message.contains(&format!("the disk of {tools} has failed")), "{status:?}");
-    client.expect_success(&Job::shell("true")).await;
-}
-
-#[tokio::test]
-async fn an_executor_starts_on_a_full_disk_and_frees_space() {
-    require_root!();
-    let disk = Ext4Mount::new("64M", "4096");
-    let settings = [
-        ("EXECUTION__ENABLED", "true"),
-        ("STORE__LEASE", "1s"),
-        ("STORE__SEGMENT_BYTES", "1MiB"),
-        ("STORE__FREE_BYTES_MIN", "4MiB"),
-    ];
-    let node = Node::start_with(&disk.directory, &settings);
-    fill(&node.client().await, "first").await;
-    assert!(node.stop().success());
-    disk.fill();
-    let node = Node::start_with(&disk.directory, &settings);
-    let (client, job) = (node.client().await, Job::shell("true"));
-    eventually("an action runs", async || try_execute(&client, &job).await.is_ok()).await;
 }
