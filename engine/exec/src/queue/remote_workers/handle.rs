@@ -5,7 +5,7 @@ use proto::{
     node::{WorkerAssignment, WorkerCall, WorkerListener, WorkerProgress},
     remote_worker::SynchronizeResponse,
 };
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 impl Executions {
     /// Handles the call of a worker's thread. An idle thread waits here for an action.
@@ -13,10 +13,14 @@ impl Executions {
         &self,
         call: WorkerCall,
     ) -> Result<SynchronizeResponse, ExecError> {
-        self.send_request(|queue, reply| {
+        let (reply, response) = oneshot::channel();
+        self.query(|queue| {
             queue.change_workers(|workers, time| workers.synchronize(call, reply, time));
+            // Once a worker has its response, actions for its platform must be accepted.
+            queue.publish_load();
         })
-        .await?
+        .await?;
+        response.await.map_err(|_| ExecError::Draining)?
     }
 
     /// Gives an action to a worker, and follows it. `Overloaded` if the worker has no free thread.
