@@ -163,7 +163,14 @@ impl NodeFiles {
         let target = to.clone();
         let copied = on_disk(from, move |root| {
             let copy = |name| target.with_path(name, |path| copy_newer(&root.join(name), path));
-            REPLACED_FILES.into_iter().try_for_each(copy)
+            REPLACED_FILES.into_iter().try_for_each(copy)?;
+            let mut logs = Backlog::unreadable_logs(root).into_iter();
+            logs.try_for_each(|log| {
+                target.with_path(Backlog::DIRECTORY, |directory| {
+                    fs::create_dir_all(directory)?;
+                    copy_newer(&log.path(), &directory.join(log.file_name()))
+                })
+            })
         });
         copied.await.and(self.builds.adopt(from.clone()).await)?;
         if let Some((backlog, _)) = &self.backlog

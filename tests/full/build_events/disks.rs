@@ -69,10 +69,13 @@ async fn builds_and_backlog_are_found_in_any_order_and_move_with_a_drain() {
     let (node, builds) = edge.start([2, 0, 1], "");
     assert_eq!(builds.ids(Default::default()).await, ["early"]);
     node.kill();
+    let set_aside = |disk: &Ext4Mount| disk.directory.join("backlog/1.unreadable-1");
+    fs::write(set_aside(&edge.disks[0]), "for an operator").unwrap();
     let (node, builds) = edge.start([1, 2, 0], "=drain");
     eventually("the disk is drained", async || node.log().contains("the disk is drained")).await;
     builds.send(build("later").requests()).await.unwrap();
     builds.assert_same("early", "later").await;
+    assert!(edge.disks[1..].iter().any(|disk| set_aside(disk).exists()));
     let since = |disk: &Ext4Mount| fs::read(disk.directory.join("UPSTREAM")).unwrap();
     assert_eq!(since(&edge.disks[0]), since(&edge.disks[1]));
     edge.disks[0].unmount();

@@ -225,6 +225,13 @@ impl Backlog {
         self.enqueue(blobs.collect()).await.map_err(io::Error::other)
     }
 
+    /// The files on a disk that were set aside for an operator, because they could not be read.
+    #[must_use]
+    pub fn unreadable_logs(root: &std::path::Path) -> Vec<std::fs::DirEntry> {
+        let files = root.join(Self::DIRECTORY).read_dir().into_iter().flatten().flatten();
+        files.filter(|file| file.file_name().to_string_lossy().contains(log::UNREADABLE)).collect()
+    }
+
     /// Whether an item still has to be written to the upstream.
     pub(crate) async fn is_pending(&self, item: BacklogItem) -> bool {
         let (reply, answer) = oneshot::channel();

@@ -30,6 +30,8 @@ use std::{
     sync::Arc,
 };
 
+/// Starts the extension of a segment that was set aside.
+pub(super) const UNREADABLE: &str = "unreadable-";
 /// Bytes from which on a segment is sealed.
 pub(crate) const SEGMENT_BYTES: u64 = 1024 * 1024;
 /// Segments that are never too many, however few items are pending.
@@ -125,7 +127,7 @@ impl BacklogLog {
     /// Opens the log, or a new one after renaming the segments of one that can't be read.
     fn open_or_set_aside(directory: &Path) -> io::Result<Self> {
         let opened = Self::open(directory, false).or_else(|error| {
-            let extension = format!("unreadable-{}", uuid::Uuid::new_v4());
+            let extension = format!("{UNREADABLE}{}", uuid::Uuid::new_v4());
             tracing::error!(%error, extension, "setting an earlier log of the backlog aside");
             for id in segment_ids(directory, &mut LogDamage::default())? {
                 let path = segment_path(directory, id);
