@@ -49,6 +49,8 @@ pub struct UpstreamConfig {
     pub copies_outputs: bool,
     /// How long a local copy is served without a request to the upstream. Zero means forever.
     pub revalidate_after: Duration,
+    /// For the lease that this node promises.
+    pub store_settings: crate::LiveSettings,
     /// Whether a query renews a blob. It does not in an object store.
     pub renews_blobs: bool,
     /// When this store first had an upstream, in microseconds since 1970.

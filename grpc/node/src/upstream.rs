@@ -109,6 +109,7 @@ fn open_upstream(settings: &NodeSettings, store: &StoreContext) -> anyhow::Resul
         write_mode_by_instance: backing.write_by_instance.iter().cloned().collect(),
         copies_outputs: backing.copy_outputs,
         revalidate_after: backing.revalidate_after,
+        store_settings: store.live_settings.clone(),
         renews_blobs: backing.url.starts_with("grpc") || backing.url.starts_with("http"),
         since_micros: since.unwrap_or(0),
     };

@@ -1,6 +1,7 @@
 //! Hits at an edge with a ringforge upstream.
 
 use bytes::Bytes;
+use proto::bytestream::WriteRequest;
 use proto::reapi::{
     ActionResult, Directory, FileNode, GetActionResultRequest, OutputDirectory, RequestMetadata,
     Tree,
@@ -89,7 +90,7 @@ async fn repeat_until(holds: impl AsyncFn() -> bool) {
 
 #[tokio::test]
 async fn each_hit_with_a_large_output_takes_one_call() {
-    let sites = Sites::start("0s").await;
+    let sites = Sites::start("60s").await;
     let mut expected = compiled();
     expected.output_files[0].contents = "headers".into();
     for _ in 0..3 {
@@ -145,6 +146,55 @@ async fn copied_outputs_give_way_to_writes() {
     }
     for number in 0..20 {
         sites.client.put([vec![number; 1 << 20].into()]).await;
+    }
+}
+
+#[tokio::test]
+async fn hits_lease_locally_unless_the_upstream_grants_the_lease() {
+    let mut center = Node::temporary(&[]);
+    let (writer, mut outputs) = (center.client().await, Vec::new());
+    for action in 0..26 {
+        let code = format!("object {action:02} ").repeat(100_000);
+        outputs.extend(writer.put([code.clone().into()]).await);
+        let result = result_with_files(&[("a.o", &code)]);
+        writer.put_result(&digest(&[action]), result, &RequestMetadata::default()).await;
+    }
+    for (setting, leases_locally) in [
+        (("STORE__LEASE", "10m"), false),
+        (("STORE__LEASE", "9m"), true),
+        (("AUTH__GRANTS", "anonymous * read"), true),
+    ] {
+        center = center.restart(&[setting]);
+        let settings = [
+            ("BACKING__URL", &*format!("grpc://{}", center.address())),
+            ("BACKING__WRITE", "local-only"),
+            ("STORE__BYTES_MAX", "32MiB"),
+            ("STORE__SEGMENT_BYTES", "1MiB"),
+        ];
+        let edge = Node::temporary(&settings);
+        for output in &outputs {
+            edge.client().await.read(output).await.unwrap();
+        }
+        // This ends the leases of those reads.
+        let edge = edge.restart(&settings);
+        let mut client = edge.client().await;
+        for action in 0..26 {
+            client.action_cache.get_action_result(get_request(digest(&[action]))).await.unwrap();
+        }
+        let mut refusal = None;
+        for data in (0..20).map(|number| Bytes::from(vec![number; 1 << 20])) {
+            let resource_name = format!("uploads/1/blobs/{}/{}", digest(&data).hash, data.len());
+            let request = WriteRequest { resource_name, write_offset: 0, finish_write: true, data };
+            if let Err(status) = client.write(vec![request]).await {
+                refusal = Some(status.code());
+                break;
+            }
+        }
+        assert_eq!(
+            refusal,
+            leases_locally.then_some(tonic::Code::ResourceExhausted),
+            "{setting:?}"
+        );
     }
 }
 

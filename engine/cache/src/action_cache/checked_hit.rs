@@ -6,23 +6,25 @@ use proto::reapi::ActionResult;
 
 /// Asks for the confirmation. Other servers and earlier versions ignore it.
 pub const EDGE_HEADER: &str = "ringforge-check-outputs";
-/// Its value is a byte that says whether the result had execution metadata.
+/// Its value is a byte that says whether the result had execution metadata, and then the
+/// seconds of the lease, in four little-endian bytes.
 const CONFIRMATION_TYPE: &str = "ringforge/checked-hit";
 
-/// Adds the confirmation to a response.
-pub fn add_confirmation(result: &mut ActionResult) {
-    let value = vec![result.execution_metadata.is_some().into()];
+/// Adds the confirmation to a response whose outputs are leased for so many seconds.
+pub fn add_confirmation(result: &mut ActionResult, lease_seconds: u32) {
+    let mut value = vec![result.execution_metadata.is_some().into()];
+    value.extend(lease_seconds.to_le_bytes());
     let metadata = result.execution_metadata.get_or_insert_default();
     metadata.auxiliary_metadata.push(Any { type_url: CONFIRMATION_TYPE.to_owned(), value });
 }
 
-/// Undoes [`add_confirmation`], and returns whether there was one.
-pub(super) fn take_confirmation(result: &mut ActionResult) -> bool {
-    let Some(metadata) = &mut result.execution_metadata else { return false };
-    let confirmation = metadata.auxiliary_metadata.pop_if(|it| it.type_url == CONFIRMATION_TYPE);
-    let Some(confirmation) = confirmation else { return false };
-    result.execution_metadata.take_if(|_| confirmation.value == [0]);
-    true
+/// Undoes [`add_confirmation`], and returns the seconds of the lease if there was one.
+pub(super) fn take_confirmation(result: &mut ActionResult) -> Option<u32> {
+    let metadata = result.execution_metadata.as_mut()?;
+    let confirmation = metadata.auxiliary_metadata.pop_if(|it| it.type_url == CONFIRMATION_TYPE)?;
+    let (had_metadata, lease) = confirmation.value.split_first()?;
+    result.execution_metadata.take_if(|_| *had_metadata == 0);
+    Some(lease.first_chunk().copied().map_or(0, u32::from_le_bytes))
 }
 
 #[cfg(test)]
@@ -34,9 +36,9 @@ mod tests {
         for execution_metadata in [None, Some(Default::default())] {
             let original = ActionResult { execution_metadata, ..ActionResult::default() };
             let mut result = original.clone();
-            add_confirmation(&mut result);
-            assert!(take_confirmation(&mut result));
-            assert!(!take_confirmation(&mut result));
+            add_confirmation(&mut result, 600);
+            assert_eq!(take_confirmation(&mut result), Some(600));
+            assert_eq!(take_confirmation(&mut result), None);
             assert_eq!(result, original);
         }
     }

@@ -52,6 +52,8 @@ pub(super) struct Found {
     pub(super) stored: Option<Bytes>,
     /// The stored result, if its blobs are available.
     pub(super) hit: Option<CompleteResult>,
+    /// Whether the lookup has left those blobs without a lease.
+    pub(super) skipped_leases: bool,
 }
 
 /// Checks a result from the upstream, which no node has validated.
@@ -142,26 +144,28 @@ impl ActionCache<'_> {
             is_checked = generation == stored.complete_at_generation;
             remote = Some(CompletenessMark { generation, lease_seconds_max: cluster.seconds });
         }
-        let mut hit = None;
+        let (mut hit, skipped_leases) = (None, !takes_leases);
         if is_checked
             && let Some(result) = without_origin(&stored.bytes, &self.cas.instance, action)
         {
             hit = Some(CompleteResult::Encoded(result));
         } else if let Some(result) = decode_for(action, &stored.bytes) {
             if !is_checked {
-                let unleased = (!takes_leases).then(|| Box::new(self.cas.clone().without_leases()));
+                let unleased = skipped_leases.then(|| Box::new(self.cas.clone().without_leases()));
                 let cache = unleased.as_deref().unwrap_or(self.cas).action_cache();
                 let mark = match Box::pin(cache.locate_outputs(action, &result)).await? {
                     Outputs::Local => Some(CompletenessMark::local(generation)),
                     Outputs::Remote => remote.filter(|_| takes_leases),
                     Outputs::RemoteLarge => None,
-                    Outputs::Incomplete => return Ok(Found { stored: Some(stored.bytes), hit }),
+                    Outputs::Incomplete => {
+                        return Ok(Found { stored: Some(stored.bytes), hit, skipped_leases });
+                    }
                 };
                 mark.into_iter().for_each(|mark| store.mark_result_complete(key, &stored, mark));
             }
             hit = Some(result.into());
         }
-        Ok(Found { stored: Some(stored.bytes), hit })
+        Ok(Found { stored: Some(stored.bytes), hit, skipped_leases })
     }
 
     async fn get_from_replicas(self, action: Digest, key: ResultKey) -> Result<Found> {
@@ -173,7 +177,8 @@ impl ActionCache<'_> {
             tracing::debug!(%action, %error, "a result from a replica was not stored");
             let Some(result) = decode_for(action, &copy) else { return Ok(Found::default()) };
             if self.locate_outputs(action, &result).await? != Outputs::Incomplete {
-                return Ok(Found { stored: Some(copy), hit: Some(result.into()) });
+                let hit = Some(result.into());
+                return Ok(Found { stored: Some(copy), hit, ..Found::default() });
             }
         }
         self.get_local(action, key).await

@@ -6,27 +6,32 @@ use super::{
     stored_result::{decode_stored, is_from_upstream, result_key},
 };
 use crate::{
-    ActionCache, Cas, RequestPool,
+    ActionCache, Cas, RequestPool, UpstreamConfig,
     transfer_threads::{Caller, TransferKey},
 };
 use base::digest::Digest;
+use parking_lot::Mutex;
 use std::sync::{
     Arc,
     atomic::{AtomicBool, Ordering::Relaxed},
 };
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::Instant};
 
 /// For the outputs of one result, and for all that are in flight. A client's call on the same line
 /// waits for at most so many bytes.
 const BYTES_MAX: u32 = 1 << 20;
 /// Results whose outputs are copied at the same time.
 const RESULTS_MAX: usize = 128;
+/// A hit may come one revalidation interval after its lease began, so that must be a small part.
+const REVALIDATIONS_PER_LEASE_MIN: u64 = 10;
 
 #[derive(Clone)]
 pub(crate) struct OutputPrefetch {
     pool: RequestPool,
     bytes: Arc<Semaphore>,
     is_enabled: Arc<AtomicBool>,
+    /// Until then, a result that the upstream has not leased may be served without revalidation.
+    unleased_until: Arc<Mutex<Option<Instant>>>,
 }
 
 impl OutputPrefetch {
@@ -34,12 +39,23 @@ impl OutputPrefetch {
     pub(crate) fn new() -> (Self, impl Future<Output = ()> + Send) {
         let (pool, work) = RequestPool::new(RESULTS_MAX);
         let bytes = Arc::new(Semaphore::new(BYTES_MAX as usize));
-        (Self { pool, bytes, is_enabled: Arc::default() }, work)
+        (Self { pool, bytes, is_enabled: Arc::default(), unleased_until: Arc::default() }, work)
     }
 
-    /// Follows whether the upstream keeps the outputs of its hits leased.
-    pub(super) fn set_enabled(&self, is_enabled: bool) {
-        self.is_enabled.store(is_enabled, Relaxed);
+    /// Notes the lease of an upstream's hit, and returns whether it replaces this node's own. The
+    /// prefetch is enabled while all leases do. They may differ by instance.
+    pub(super) fn note_lease(&self, config: &UpstreamConfig, seconds: Option<u32>) -> bool {
+        let interval = config.revalidate_after;
+        let seconds_min = u64::from(config.store_settings.leases().lease)
+            .max(REVALIDATIONS_PER_LEASE_MIN * interval.as_secs());
+        let is_enough =
+            !interval.is_zero() && seconds.is_some_and(|seconds| u64::from(seconds) >= seconds_min);
+        let (mut unleased_until, now) = (self.unleased_until.lock(), Instant::now());
+        if !is_enough {
+            *unleased_until = Some(now + 2 * interval);
+        }
+        self.is_enabled.store(unleased_until.is_none_or(|until| until < now), Relaxed);
+        is_enough
     }
 
     pub(super) fn is_enabled(&self) -> bool {

@@ -31,8 +31,6 @@ use store::blob::Result;
 
 /// How long a hit waits for its revalidation. After that, the local copy is served.
 const REVALIDATION_WAIT_MAX: Duration = Duration::from_secs(2);
-/// With rarer revalidations, the leases that they take upstream may end before a hit is used.
-const LEASING_REVALIDATION_MAX: Duration = Duration::from_secs(60);
 
 impl ActionCache<'_> {
     /// Whether revalidation keeps the outputs of a record leased upstream. A hit then takes no
@@ -59,7 +57,7 @@ impl ActionCache<'_> {
         self,
         upstream: &Upstream,
         action: Digest,
-        Found { stored, hit }: Found,
+        Found { stored, hit, skipped_leases }: Found,
         is_valid: Validator,
         inline: &InlineOutputs,
     ) -> Result<Option<CompleteResult>> {
@@ -86,16 +84,23 @@ impl ActionCache<'_> {
                 return self.recheck(action, hit).await;
             }
         };
-        let is_confirmed = take_confirmation(&mut result) && !upstream.config.copies_outputs;
-        let interval = upstream.config.revalidate_after;
-        let renews_leases = !interval.is_zero() && interval <= LEASING_REVALIDATION_MAX;
-        upstream.prefetch.set_enabled(is_confirmed && renews_leases);
+        let lease = take_confirmation(&mut result).filter(|_| !upstream.config.copies_outputs);
+        let is_leased_upstream = upstream.prefetch.note_lease(&upstream.config, lease);
         self.store_inlined(action.function(), &mut result, inline).await;
-        let is_confirmed = is_confirmed && !upstream.tier.has_sent_corrupt_blobs();
-        if hit.is_none() || stored.as_ref().and_then(decode_stored).as_ref() != Some(&result) {
-            if !is_confirmed && self.locate_outputs(action, &result).await? == Outputs::Incomplete {
-                self.set_withdrawn(upstream, key, stored, true).await;
-                return Ok(None);
+        let is_confirmed = lease.is_some() && !upstream.tier.has_sent_corrupt_blobs();
+        let is_new =
+            hit.is_none() || stored.as_ref().and_then(decode_stored).as_ref() != Some(&result);
+        // The check also leases the outputs that this node has.
+        let needs_lease = !is_leased_upstream && self.cas.takes_leases();
+        let needs_check = if is_new { !is_confirmed } else { needs_lease && skipped_leases };
+        if needs_check && self.locate_outputs(action, &result).await? == Outputs::Incomplete {
+            self.set_withdrawn(upstream, key, stored, true).await;
+            return Ok(None);
+        }
+        if is_new {
+            if is_confirmed && needs_lease {
+                let local = self.cas.clone().without_upstream();
+                local.find_missing(self.known_outputs(action.function(), &result).await).await?;
             }
             upstream.tier.counters().action_results.add(1);
             let store = &self.cas.store;

@@ -75,9 +75,17 @@ pub(super) async fn serve(
     };
     inline_outputs(&blobs, action.function(), &mut result, &request.inline).await;
     if is_edge {
-        add_confirmation(&mut result);
+        add_confirmation(&mut result, lease_seconds(context, &blobs));
     }
     Ok(EncodedMessage::encode(&result))
+}
+
+/// How long the outputs of a hit stay for this caller.
+fn lease_seconds(context: &ServiceContext, blobs: &Cas) -> u32 {
+    let own = if blobs.takes_leases() { context.store_settings.leases().lease } else { 0 };
+    // Zero means that the other nodes do not announce their leases.
+    let others = blobs.other_nodes().map(|nodes| nodes.leases().seconds).filter(|it| *it > 0);
+    own.min(others.unwrap_or(own))
 }
 
 async fn find_action(blobs: &Cas, request: &ResultRequest<'_>) -> Result<Digest, Status> {
