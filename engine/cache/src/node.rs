@@ -2,11 +2,12 @@
 
 use crate::{
     Access, Backlog, BacklogWriter, Cas, Tier, TierConfig, TierHandle, UpstreamConfig,
-    action_cache::{ResultEvents, TreeLimits},
+    action_cache::{ResultEvents, TreeLimits, unstored_records::UnstoredRecords},
     backlog::CasBacklogSource,
     cas::{KnownSizes, PendingWrites},
     chunks,
     cluster::{LocalReplica, Replicas},
+    repair::MissingReplicas,
     upstream::Upstream,
 };
 use base::{
@@ -43,6 +44,8 @@ pub(crate) struct Tiers {
     pub(crate) replicas: Option<Arc<dyn Replicas>>,
     pub(crate) upstream: Option<Upstream>,
     pub(crate) known_sizes: Arc<KnownSizes>,
+    pub(crate) unstored_records: Arc<UnstoredRecords>,
+    pub(crate) missing_replicas: Arc<MissingReplicas>,
     pub(crate) pending_writes: Arc<PendingWrites>,
     pub(crate) events: Arc<ResultEvents>,
     /// Each permit lets one request run one more fetch concurrently.
@@ -70,6 +73,8 @@ impl Cache {
             replicas: None,
             upstream: None,
             known_sizes: Arc::default(),
+            unstored_records: Arc::default(),
+            missing_replicas: Arc::default(),
             pending_writes: Arc::default(),
             events: Arc::default(),
             extra_fetches: Arc::new(Semaphore::new(EXTRA_FETCHES_MAX)),

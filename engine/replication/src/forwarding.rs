@@ -3,6 +3,7 @@
 
 use crate::{
     fan_out::{Node, Placed, QUICK_BYTES_PER_MILLISECOND, Route},
+    sender::Sent,
     writer::{Writer, refusal_as_full},
 };
 use base::digest::{Digest, Hasher};
@@ -122,7 +123,7 @@ impl Writer {
             }
             None => {}
         }
-        let is_stored = written.iter().any(|written| matches!(written, Ok(true)));
+        let is_stored = written.iter().any(|written| matches!(written, Ok(Sent::Stored)));
         match written.into_iter().filter_map(TierResult::err).find(TierError::is_retryable) {
             Some(error) if mode == CopyMode::Sync => Err(crate::replication_error(error)),
             _ => is_stored.then_some(()).ok_or(BlobError::Full),
@@ -141,7 +142,7 @@ impl Writer {
             let sent = self.sender.send_blobs_from(source, node.cache.blobs(), &digests).await;
             Ok(sent
                 .into_iter()
-                .map(|sent| sent?.then_some(()).ok_or(TierError::NotFound))
+                .map(|sent| (sent? == Sent::Stored).then_some(()).ok_or(TierError::NotFound))
                 .collect())
         };
         self.forward(&digests, mode, send).await.iter().map(|nodes| !nodes.is_empty()).collect()

@@ -306,6 +306,13 @@ impl Replicas for ClusterCache {
         self.writer.peers.placement.borrow().is_found_here(digest.hash())
     }
 
+    fn expected_here(&self, digests: &[Digest]) -> Vec<Digest> {
+        let placement = self.writer.peers.placement.borrow();
+        let is_expected =
+            |blob: &Digest| !placement.pending().any && placement.is_owner(blob.hash());
+        digests.iter().copied().filter(is_expected).collect()
+    }
+
     fn leases(&self) -> ClusterLeases {
         let peers = &self.writer.peers;
         let leases = peers.placement.borrow().leases();

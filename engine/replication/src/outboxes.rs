@@ -6,6 +6,7 @@
 use crate::{
     fan_out::{Placed, is_down},
     placement::Placement,
+    sender::Sent,
     writer::{Copies, Item, Key, Writer},
 };
 use base::{backoff::Backoff, random::SeededRandom};
@@ -43,7 +44,7 @@ struct SentBatch {
     generation: u64,
     node: Arc<str>,
     items: Vec<Item>,
-    results: Vec<TierResult<()>>,
+    results: Vec<TierResult<Sent>>,
 }
 
 /// What waits for one node.

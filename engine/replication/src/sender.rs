@@ -12,7 +12,7 @@ use cache::{
     transfer_threads::{TransferKey, run_transfer, split_by_thread},
 };
 use futures_util::stream::{self, StreamExt};
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 /// Bytes of results in one call.
 const RESULT_BYTES_MAX: u64 = 1 << 20;
@@ -33,6 +33,17 @@ pub(super) enum Urgency {
     /// The copies of clients' writes.
     Foreground,
     Background,
+}
+
+/// The end of a transfer that is not worth a retry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sent {
+    /// The other node has the item.
+    Stored,
+    /// It will never take the item.
+    Refused,
+    /// This node has lost the item, or cannot read it.
+    Unreadable,
 }
 
 /// The source of the data, and how it is sent.
@@ -61,14 +72,13 @@ impl BlobSource for Sender {
 }
 
 impl Sender {
-    /// Writes the blobs that `node` lacks. Returns for each whether the node has it now, or an
-    /// error that is worth a retry. That is never `Refused`.
+    /// Writes the blobs that `node` lacks. An error is worth a retry, and is never `Refused`.
     pub(super) async fn send_blobs(
         &self,
         node: &Node,
         urgency: Urgency,
         digests: &[Digest],
-    ) -> Vec<TierResult<bool>> {
+    ) -> Vec<TierResult<Sent>> {
         let groups = split_by_thread(digests);
         let send = |positions: Vec<usize>| {
             let digests: Vec<Digest> = positions.iter().map(|&at| digests[at]).collect();
@@ -87,7 +97,7 @@ impl Sender {
             })
         };
         let mut sends = stream::iter(groups).map(send).buffer_unordered(PARALLEL_TRANSFERS_MAX);
-        let mut results = vec![Ok(false); digests.len()];
+        let mut results = vec![Ok(Sent::Unreadable); digests.len()];
         while let Some((positions, sent)) = sends.next().await {
             positions.into_iter().zip(sent).for_each(|(at, sent)| results[at] = sent);
         }
@@ -100,7 +110,7 @@ impl Sender {
         &self,
         node: &dyn NodeCache,
         digests: &[Digest],
-    ) -> TierResult<Vec<TierResult<bool>>> {
+    ) -> TierResult<Vec<TierResult<Sent>>> {
         // These leases end with this node's, or two nodes would renew each other's forever.
         let leases = self.store.find_leased(digests.to_vec()).await?;
         if !leases.is_empty()
@@ -110,8 +120,8 @@ impl Sender {
             return Err(error);
         }
         let (results, written) = self.transfer(self, node.blobs_in_background(), digests).await;
-        let new: Vec<Digest> =
-            self.store.find_leased(written).await?.iter().map(|it| it.0).collect();
+        let leased: HashSet<Digest> = leases.into_iter().map(|(digest, _)| digest).collect();
+        let new: Vec<Digest> = written.into_iter().filter(|blob| leased.contains(blob)).collect();
         if !new.is_empty() {
             // The query leases them, and finds those that were evicted already.
             let sent = self.send_blobs_from(self, node.blobs(), &new).await;
@@ -126,7 +136,7 @@ impl Sender {
         source: &dyn BlobSource,
         node: &dyn Tier,
         digests: &[Digest],
-    ) -> Vec<TierResult<bool>> {
+    ) -> Vec<TierResult<Sent>> {
         self.transfer(source, node, digests).await.0
     }
 
@@ -136,7 +146,7 @@ impl Sender {
         source: &dyn BlobSource,
         node: &dyn Tier,
         digests: &[Digest],
-    ) -> (Vec<TierResult<bool>>, Vec<Digest>) {
+    ) -> (Vec<TierResult<Sent>>, Vec<Digest>) {
         let mut transfer = Transfer::new(source, node);
         if let Some(pace) = &self.pace {
             transfer.batch_bytes_max = pace.batch_bytes().min(transfer.batch_bytes_max);
@@ -154,9 +164,9 @@ impl Sender {
         let written = digests.iter().zip(&blobs).filter(|(_, it)| matches!(it, Some(Ok(true))));
         let written = written.map(|(digest, _)| *digest).collect();
         let results = digests.iter().zip(blobs).map(|(digest, result)| match result {
-            Some(Ok(false)) => Ok(true),
+            Some(Ok(false)) => Ok(Sent::Stored),
             Some(result) => self.count_write(*digest, result.map(drop)),
-            None => failure.clone().map_or(Ok(false), Err),
+            None => failure.clone().map_or(Ok(Sent::Unreadable), Err),
         });
         (results.collect(), written)
     }
@@ -168,7 +178,7 @@ impl Sender {
         node: TierResult<Node>,
         digest: Digest,
         bytes: BlobStream,
-    ) -> TierResult<bool> {
+    ) -> TierResult<Sent> {
         let node = node?.cache;
         let write = async move { node.blobs_in_background().write(digest, bytes).await };
         self.count_write(digest, run_transfer(TransferKey::of([&digest]), write).await)
@@ -179,14 +189,15 @@ impl Sender {
         &self,
         node: &dyn NodeCache,
         keys: Vec<ResultKey>,
-    ) -> TierResult<()> {
-        let mut results = Vec::with_capacity(keys.len());
+    ) -> TierResult<Vec<Sent>> {
+        let (mut results, mut sent) = (Vec::with_capacity(keys.len()), Vec::new());
         let reads = stream::iter(keys).map(|key| async move {
             let stored = self.store.peek_result(key).await?;
             Ok::<_, BlobError>(stored.map(|bytes| ResultCopy { key, bytes }))
         });
         let mut reads = reads.buffered(READS_MAX);
         while let Some(read) = reads.next().await {
+            sent.push(if matches!(read, Ok(Some(_))) { Sent::Stored } else { Sent::Unreadable });
             match read {
                 Err(error) if is_unreadable(&error) => {
                     tracing::debug!(%error, "a result is not replicated");
@@ -195,7 +206,7 @@ impl Sender {
             }
         }
         let size = |result: &ResultCopy| result.bytes.len() as u64;
-        let mut outcome = Ok(());
+        let mut outcome = Ok(sent);
         for batch in split_into_batches(results, size, RESULT_BYTES_MAX) {
             let (count, bytes) = (batch.len() as u64, batch.iter().map(size).sum());
             self.keep_pace(bytes).await;
@@ -211,20 +222,19 @@ impl Sender {
         outcome
     }
 
-    /// Returns `false` for a blob that is given up: the node refuses it, or this one cannot read
-    /// it.
-    fn count_write(&self, digest: Digest, written: TierResult<()>) -> TierResult<bool> {
+    fn count_write(&self, digest: Digest, written: TierResult<()>) -> TierResult<Sent> {
         match written {
             Ok(()) => {
                 self.counters.count_blob(digest.size());
-                Ok(true)
+                Ok(Sent::Stored)
             }
             Err(error) if error.is_outage() => Err(error),
             Err(TierError::LocalStore(error)) if !is_unreadable(&error) => Err(error.into()),
             Err(error) => {
                 tracing::debug!(%digest, %error, "a blob is not replicated");
-                self.counters.refused.add((!matches!(error, TierError::LocalStore(_))).into());
-                Ok(false)
+                let is_refused = !matches!(error, TierError::LocalStore(_));
+                self.counters.refused.add(is_refused.into());
+                Ok(if is_refused { Sent::Refused } else { Sent::Unreadable })
             }
         }
     }

@@ -3,15 +3,16 @@
 use crate::{
     fan_out::{Node, Peers, Placed, Route},
     placement::Placement,
+    reader::ReplicaReader,
     recent_items::RecentItems,
-    sender::{Sender, Urgency},
+    sender::{Sender, Sent, Urgency},
 };
 use base::{
     digest::{Digest, HASH_BYTES},
     shared_lock::SharedLock,
 };
 use cache::{
-    FillProgress, TierError, TierResult,
+    FillProgress, Tier, TierError, TierResult,
     cluster::{ResultKey, with_leases},
 };
 use futures_util::{FutureExt, future::join_all};
@@ -158,7 +159,7 @@ impl Writer {
             let send = async move {
                 let results = self.send(&node, &items).await.into_iter();
                 Ok(results
-                    .map(|sent| sent.map(|()| node.name.clone()).map_err(refusal_as_full))
+                    .map(|sent| sent.map(|sent| (node.name.clone(), sent)).map_err(refusal_as_full))
                     .collect::<Vec<_>>())
             };
             let send = send.boxed().shared();
@@ -167,30 +168,55 @@ impl Writer {
             }
             send
         };
-        let mut copies = Copies::default();
-        let accept = |at: usize, node| _ = copies.insert((node, items[at]));
-        reply(self.peers.fan_out(route, items, send, accept).await.into_iter().collect());
+        let (mut copies, mut unreadable) = (Copies::default(), Vec::new());
+        let accept = |at: usize, (node, sent): (Arc<str>, Sent)| {
+            unreadable.extend((sent == Sent::Unreadable).then_some(items[at].key));
+            copies.insert((node, items[at]));
+        };
+        let mut outcome: TierResult<()> =
+            self.peers.fan_out(route, items, send, accept).await.into_iter().collect();
+        if route == Route::WriteAll && outcome.is_ok() && self.is_lost(items, unreadable).await {
+            let why = "this node lost the data before it was replicated";
+            outcome = Err(TierError::Inconclusive(why.to_owned()));
+        }
+        reply(outcome);
         // A write that a hedged one has overtaken goes on. The outbox would start it from zero.
         let large_sends = large_sends.into_inner();
         drop(tokio::time::timeout(OVERTAKEN_WAIT, join_all(large_sends)).await);
         copies
     }
 
+    /// Whether a write fails because of items that this node could not read. Blobs may be on other
+    /// nodes, and a result may name blobs that were never uploaded.
+    async fn is_lost(&self, items: &[Item], unreadable: Vec<Key>) -> bool {
+        let mut blobs = Vec::new();
+        for key in unreadable {
+            let Key::Blob(digest) = key else { return true };
+            blobs.push(digest);
+        }
+        if blobs.is_empty() || items.iter().any(|item| matches!(item.key, Key::Result(_))) {
+            return false;
+        }
+        let missing = ReplicaReader(self.peers.clone()).find_missing(blobs).await;
+        !missing.is_ok_and(|missing| missing.is_empty())
+    }
+
     /// Sends items to a node, and returns one result for each. An error is worth a retry.
-    pub(super) async fn send(&self, node: &Node, items: &[Item]) -> Vec<TierResult<()>> {
+    pub(super) async fn send(&self, node: &Node, items: &[Item]) -> Vec<TierResult<Sent>> {
         let generation = self.generation();
-        let mut results = vec![Ok(false); items.len()];
+        let mut results = vec![Ok(Sent::Unreadable); items.len()];
         for takes_leases in [true, false] {
             let send = self.send_selected(node, items, takes_leases, &mut results);
             with_leases(takes_leases, send).await;
         }
-        let copied = items.iter().zip(&results).filter(|(_, sent)| matches!(sent, Ok(true)));
+        let copied =
+            items.iter().zip(&results).filter(|(_, sent)| matches!(sent, Ok(Sent::Stored)));
         self.record_copies(generation, &node.name, copied.map(|(item, _)| *item).collect());
-        results.into_iter().map(|sent| sent.map(drop)).collect()
+        results
     }
 
     /// Sends one item past the node's outbox.
-    pub(super) async fn send_single(&self, node: &Arc<str>, item: Item) -> TierResult<()> {
+    pub(super) async fn send_single(&self, node: &Arc<str>, item: Item) -> TierResult<Sent> {
         let (key, node) = ((node.clone(), item), self.peers.node(node)?);
         let (_end, ended) = watch::channel(());
         self.single_sends.lock().insert(key.clone(), ended);
@@ -217,7 +243,7 @@ impl Writer {
         node: &Node,
         items: &[Item],
         takes_leases: bool,
-        results: &mut [TierResult<bool>],
+        results: &mut [TierResult<Sent>],
     ) {
         let (mut blobs, mut keys) = ((Vec::new(), Vec::new()), (Vec::new(), Vec::new()));
         for (at, item) in items.iter().enumerate() {
@@ -236,9 +262,11 @@ impl Writer {
         blobs.0.into_iter().zip(sent).for_each(|(at, sent)| results[at] = sent);
         let sent = match failure {
             Some(error) => Err(error),
-            None => self.sender.send_results(&*node.cache, keys.1).await.map(|()| true),
+            None => self.sender.send_results(&*node.cache, keys.1).await,
         };
-        keys.0.into_iter().for_each(|at| results[at] = sent.clone());
+        for (number, at) in keys.0.into_iter().enumerate() {
+            results[at] = sent.as_ref().map(|sent| sent[number]).map_err(TierError::clone);
+        }
     }
 
     /// Waits for the last bytes of those blobs that were streamed to a node while they arrived. It

@@ -84,3 +84,20 @@ async fn a_restarted_or_repaired_replica_gets_its_lease_back() {
         assert!(nodes[1].has_file(&digest(&blob)), "erased: {is_erased}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_query_brings_back_an_evicted_replica() {
+    let (cluster, nodes) = start_cluster(SYNC, [&[], SMALL]).await;
+    cluster.wait_until_copied().await;
+    let entries: Vec<_> = (0..40).map(|number| text(&format!("raw {number}"), MIB)).collect();
+    for (number, entry) in entries.iter().enumerate() {
+        nodes[0].http_put(&format!("raw/{number}"), entry).await.unwrap();
+    }
+    cluster.wait_until_copied().await;
+    let evicted = entries.iter().find(|entry| !nodes[1].has_file(&digest(entry))).unwrap();
+    eventually("the replica is back", async || {
+        nodes[1].expect_present(std::slice::from_ref(evicted)).await.unwrap();
+        nodes[1].has_file(&digest(evicted))
+    })
+    .await;
+}

@@ -24,6 +24,7 @@ mod provenance;
 mod raw;
 mod referenced_blobs;
 mod stored_result;
+pub(crate) mod unstored_records;
 mod upstream_lookup;
 mod write;
 

@@ -16,10 +16,7 @@ use proto::{
     reapi::{ActionResult, Digest as WireDigest, OutputFile},
 };
 use std::time::SystemTime;
-use store::{
-    Store,
-    blob::{BlobError, Result},
-};
+use store::{Store, blob::Result};
 
 /// The size in an action digest whose size is not known, as with HTTP clients. Some upstreams
 /// refuse zero, and no real action is this small.
@@ -167,8 +164,8 @@ pub(super) fn has_action_size(stored: &Bytes, action: Digest) -> bool {
     sizes[0] == sizes[1] || sizes.contains(&ACTION_SIZE_UNKNOWN)
 }
 
-/// Stores a record from another node, unless this node has a newer one. A full node deletes its
-/// older one instead. Returns the record that this node had, if that is another one.
+/// Stores a record from another node, unless this node has a newer one. Returns the record that
+/// this node had, if that is another one.
 pub(super) async fn store_copy(
     store: &Store,
     key: [u8; HASH_BYTES],
@@ -177,11 +174,7 @@ pub(super) async fn store_copy(
     let mut stored = store.peek_action_result(key).await?;
     if stored.as_ref().is_none_or(|stored| is_newer(&copy, stored)) {
         // Another record may arrive concurrently.
-        let merged = store.merge_action_result(key, copy.clone(), keep_newer).await;
-        if matches!(merged, Err(BlobError::Full)) {
-            forget_older(store, key, copy.clone()).await?;
-        }
-        stored = merged?;
+        stored = store.merge_action_result(key, copy.clone(), keep_newer).await?;
     }
     Ok(stored.filter(|stored| *stored != copy))
 }

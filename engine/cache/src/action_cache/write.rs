@@ -109,12 +109,30 @@ impl ActionCache<'_> {
         encode_with_writer(&self.cas.instance, action, result, writer, current_time(clock))
     }
 
-    /// Stores a record from another node, unless this node has a newer one.
+    /// Stores a record from another node, unless this node knows a newer one. A full node deletes
+    /// its older one instead.
     pub(crate) async fn store_copy(self, key: ResultKey, copy: Bytes) -> Result<()> {
-        if let Some(other) = store_copy(&self.cas.store, key, copy.clone()).await? {
-            self.cas.tiers.events.report_pair(other, copy);
+        let unstored = &self.cas.tiers.unstored_records;
+        let copy = unstored.newer_than(&key, &copy).unwrap_or(copy);
+        match store_copy(&self.cas.store, key, copy.clone()).await {
+            Ok(None) => {}
+            Ok(Some(other)) => self.cas.tiers.events.report_pair(other, copy.clone()),
+            Err(BlobError::Full) => {
+                return self.note_unstored(key, copy).await.and(Err(BlobError::Full));
+            }
+            Err(error) => return Err(error),
         }
-        Ok(())
+        // A newer one may have been refused while this one waited for space.
+        match unstored.newer_than(&key, &copy) {
+            Some(newer) => forget_older(&self.cas.store, key, newer).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Keeps this node from serving earlier versions of a record for which it has no space.
+    async fn note_unstored(self, key: ResultKey, record: Bytes) -> Result<()> {
+        self.cas.tiers.unstored_records.insert(key, &record);
+        forget_older(&self.cas.store, key, record).await
     }
 
     /// Stores a record on this node, or at its replicas if this node is full. Returns whether this
@@ -144,8 +162,7 @@ impl ActionCache<'_> {
         if !replicas.forward_result(key, record.clone()).await {
             return Err(BlobError::Full);
         }
-        // This node may be a replica itself, and must not serve the earlier record.
-        forget_older(store, key, record).await.map(|()| false)
+        self.note_unstored(key, record).await.map(|()| false)
     }
 
     async fn add_to_backlog(self, action: Digest) -> Result<()> {

@@ -241,7 +241,10 @@ impl Cas {
                 break;
             }
             match Box::pin(tier.find_missing(missing.clone())).await {
-                Ok(still_missing) => missing = still_missing,
+                Ok(still_missing) => {
+                    self.repair_found(&missing, &still_missing);
+                    missing = still_missing;
+                }
                 Err(error) => tracing::debug!(tier = tier.name(), %error, "a tier counts as empty"),
             }
         }
@@ -302,6 +305,9 @@ impl Cas {
             fetched => fetched?,
         };
         if let Some(replicas) = self.other_nodes() {
+            let unstored = self.store.find_missing(only_upstream.clone()).await?;
+            let unstored: HashSet<Digest> = unstored.into_iter().collect();
+            only_upstream.retain(|digest| !unstored.contains(digest));
             replicas.replicate(only_upstream, None, WaitFor::Replicas).await?;
         }
         Ok(missing.is_empty())

@@ -92,6 +92,9 @@ pub trait Replicas: Send + Sync {
     /// Whether all nodes find a blob that only this node has.
     fn is_found_here(&self, digest: &Digest) -> bool;
 
+    /// Those of the blobs that this node owns; none while rebalancing may still deliver them.
+    fn expected_here(&self, digests: &[Digest]) -> Vec<Digest>;
+
     /// How long the blobs stay that other nodes report present.
     fn leases(&self) -> ClusterLeases;
 

@@ -15,7 +15,8 @@ use base::{digest::Digest, random::SeededRandom};
 use bytes::Bytes;
 use cache::{
     BlobError, Cache, FillProgress, MemoryDisk, RedirectedUpload, TierError, UploadChunk,
-    UploadPieces, action_cache, cluster::CopyMode,
+    UploadPieces, action_cache,
+    cluster::{CopyMode, Replicas, WaitFor},
 };
 use futures_util::TryStreamExt;
 use proto::reapi::ActionResult;
@@ -141,6 +142,47 @@ async fn a_full_node_does_not_answer_with_results_that_were_replaced() {
                 assert_eq!(cluster.find_result(name, action).await, Some(number), "{name}");
             }
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_copy_does_not_replace_the_result_that_a_full_replica_has_forwarded() {
+    let mut cluster = three_nodes(CopyMode::Sync).await;
+    cluster.nodes["a"].disk.lock().is_full = true;
+    for (number, writer) in [(1, "b"), (2, "a")] {
+        for action in (0..30).map(action) {
+            cluster.next_time();
+            cluster.model.result_is_sent(action, number);
+            let result = ActionResult { exit_code: number, ..ActionResult::default() };
+            cluster.nodes[writer].blobs.action_cache().put(action, &result).await.unwrap();
+        }
+    }
+    cluster.nodes["a"].disk.lock().is_full = false;
+    cluster.settle().await;
+    for name in &NODES[..3] {
+        for action in (0..30).map(action) {
+            assert_eq!(cluster.find_result(name, action).await, Some(2), "{name}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_synchronous_write_fails_if_its_data_is_lost_before_replication() {
+    let mut cluster = three_nodes(CopyMode::Sync).await;
+    let (lost, replicated) = (Digest::of(b"lost"), cluster.put_blob_at("b").await.unwrap());
+    let Node { disk, cache, blobs, .. } = &cluster.nodes["a"];
+    disk.lock().evict(replicated.hash());
+    blobs.action_cache().put(action(0), &ActionResult::default()).await.unwrap();
+    let key = |number| Some(action_cache::result_key("", action(number)));
+    for (blobs, result, succeeds) in [
+        (vec![lost], None, false),
+        (vec![replicated, lost], None, false),
+        (vec![replicated], None, true),
+        (vec![lost], key(0), true),
+        (vec![], key(1), false),
+    ] {
+        let written = cache.replicate(blobs.clone(), result, WaitFor::Replicas).await;
+        assert_eq!(written.is_ok(), succeeds, "{blobs:?}, {result:?}: {written:?}");
     }
 }
 

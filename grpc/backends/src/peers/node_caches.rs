@@ -221,8 +221,8 @@ impl NodeCache for PeerConnection {
         for leases in leases.chunks(PACKED_DIGESTS_MAX) {
             let (digests, seconds): (Vec<_>, _) = leases.iter().copied().unzip();
             let request = CopyLeasesRequest { digests: pack_digests(&digests).into(), seconds };
-            let response = tokio::time::timeout(FIND_TIMEOUT, client.copy_leases(request)).await;
-            NodeAnswer::read(response.map_err(|_| TierError::TimedOut)?)?;
+            let call = async { NodeAnswer::read(client.copy_leases(request).await) };
+            self.background_client.call_once((CallKind::FindMissing, CALL_TIMEOUT), call).await?;
         }
         Ok(())
     }
