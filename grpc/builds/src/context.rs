@@ -49,6 +49,7 @@ pub struct BuildsConfig {
     pub out_after: Duration,
     /// Memory for what queries and pages read.
     pub memory_bytes: usize,
+    pub shown_variables: Vec<String>,
 }
 
 /// What the build features use of their node.
@@ -73,6 +74,7 @@ pub struct SharedState {
     pub(crate) analyses: Arc<Semaphore>,
     /// The memory for the execution logs of one analysis.
     pub(crate) log_bytes_max: usize,
+    pub(crate) shown_variables: Vec<String>,
     pub(crate) full_streams: Arc<Semaphore>,
     pub(crate) kept_file_reads: Arc<Semaphore>,
     pub(crate) state_disk: StateDisk,
@@ -95,6 +97,7 @@ impl BuildContext {
             replicator: Replicator::new(config.copies, config.out_after),
             analyses: Arc::new(Semaphore::new(ANALYSES_MAX)),
             log_bytes_max: config.memory_bytes / ANALYSES_MAX,
+            shown_variables: config.shown_variables,
             full_streams: Arc::new(Semaphore::new(FULL_STREAMS_MAX)),
             kept_file_reads: Arc::new(Semaphore::new(KEPT_FILE_READS_MAX)),
             state_disk: config.state_disk,

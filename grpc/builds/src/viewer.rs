@@ -25,6 +25,11 @@ impl Viewer {
         self.caller.has_permission(permission, instance)
     }
 
+    /// Whether it is the authenticated caller with this name.
+    pub(crate) fn is(&self, caller: &str) -> bool {
+        !self.caller.is_anonymous() && self.caller.to_string() == caller
+    }
+
     pub fn may_see(&self, instance: &str) -> bool {
         self.has_permission(Permission::Read, instance)
             || self.has_permission(Permission::Admin, instance)

@@ -26,7 +26,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The end of a log that is printed.
 const LOG_BYTES_MAX: usize = 16 << 10;
 /// A secret may begin before that end.
-const READ_BYTES_MAX: u64 = (LOG_BYTES_MAX + secrets::BYTES_MAX) as u64;
+const READ_BYTES_MAX: u64 = (LOG_BYTES_MAX + secrets::PIECE_BYTES_MAX) as u64;
 
 /// The node to call, one instance or all, and the format of the output.
 #[derive(Debug, clap::Args)]

@@ -309,6 +309,7 @@ pub(crate) fn builds(
         retention: settings.builds.retention,
         bytes_max: settings.builds.disk_bytes_max(store.live_settings.bytes_max()),
         memory_bytes: memory.reports as usize,
+        shown_variables: settings.builds.shown_variables.clone(),
         copies: settings.cluster.copies,
         out_after: settings.cluster.out_after,
     }

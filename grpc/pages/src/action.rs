@@ -9,7 +9,7 @@ use crate::{
     templates::template,
 };
 use base::digest::{Digest, digest_from_proto};
-use builds::secrets::Secrets;
+use builds::{findings::queries::build_of_failure, secrets::Secrets};
 use bytes::Bytes;
 use cache::Access;
 use exec::{FinishedAction, Timestamps, decode_message, usage_from_metadata};
@@ -54,14 +54,17 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
         return Err(PageError::not_found("This node has no record of this action."));
     }
     let build = match &history {
-        Some(history) => history.requester.invocation.clone(),
-        None => {
-            let record = cas.action_cache().find_record(digest).await.ok().flatten();
-            record.and_then(|record| record.writer).unwrap_or_default().build
-        }
+        Some(history) => Some(history.requester.invocation.clone()),
+        None => match cas.action_cache().find_record(digest).await {
+            Ok(Some(record)) => Some(record.writer.unwrap_or_default().build),
+            _ => build_of_failure(&pages.context.builds, &instance, digest).await,
+        },
     };
     // Without the build's secrets, the page withholds all text that might contain them.
-    let secrets = pages.context.builds.secrets(&instance, &build).await.ok();
+    let secrets = match build {
+        Some(build) => pages.context.builds.secrets(&instance, &build).await.ok(),
+        None => None,
+    };
     let secrets = secrets.map(|secrets| secrets.with_commands(&command));
     let secrets = secrets.as_ref();
     let found = ActionDetails { digest, action, command, result, history };
@@ -149,10 +152,7 @@ impl ActionDetails {
         let timeout = action.and_then(|action| Duration::try_from(action.timeout?).ok());
         let platform = action.and_then(|action| action.platform.as_ref()).or(platform_of(command));
         let properties = platform.map(|platform| &*platform.properties).unwrap_or_default();
-        let pair = |name: &str, value: &str| {
-            let value = secrets.redact_variable(name, value);
-            json!({"name": name, "value": value})
-        };
+        let pair = |name: &str, value: String| json!({"name": name, "value": value});
         let arguments = secrets.redact_arguments(&command.arguments);
         let variables = &command.environment_variables;
         json!({
@@ -160,8 +160,12 @@ impl ActionDetails {
             "working_directory": command.working_directory,
             "timeout_ms": timeout.map(|timeout| timeout.as_millis() as u64),
             "is_cacheable": action.is_some_and(|action| !action.do_not_cache),
-            "environment": limited(variables, |one| pair(&one.name, &one.value)),
-            "platform": limited(properties, |one| pair(&one.name, &one.value)),
+            "environment": limited(variables, |one| {
+                pair(&one.name, secrets.redact_variable(&one.name, &one.value))
+            }),
+            "platform": limited(properties, |one| {
+                pair(&one.name, secrets.redact_property(&one.name, &one.value))
+            }),
         })
     }
 

@@ -5,7 +5,7 @@ use crate::{
     page::{Page, PageRequest, PageResult},
     templates::template,
 };
-use builds::explain::{effect_text, explanation_json};
+use builds::explain::{DIFF_HIDDEN, effect_text, explanation_json};
 use config::text::query_value;
 use proto::node::ExplainBuildRequest;
 
@@ -20,6 +20,10 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
     view["target"] = request.parameter("target").into();
     for (place, cause) in explanation.causes.iter().enumerate() {
         view["causes"][place]["effect"] = effect_text(cause).into();
+        // Pages without a login give everybody all permissions.
+        if request.caller.is_anonymous() && !cause.diff.is_empty() {
+            view["causes"][place]["diff"] = vec![DIFF_HIDDEN].into();
+        }
     }
     Page::view(template!("explain.html"), view)
 }

@@ -1,7 +1,7 @@
 //! The differences between two actions and their commands. Of many differences the first ones are
 //! listed and the others counted.
 
-use crate::secrets::{REDACTED, Secrets};
+use crate::secrets::{REDACTED, Secrets, WITHHELD};
 use config::text::printable;
 use proto::reapi::{
     Action, Command, Platform,
@@ -185,7 +185,8 @@ impl ActionDifferences {
 
     /// Adds sides that differed before their secrets were removed.
     fn add_redacted(&mut self, kind: DifferenceKind, name: &str, [a, b]: [Option<String>; 2]) {
-        let b = if a == b { b.map(|text| text.replace(REDACTED, "<changed>")) } else { b };
+        let mark = |text: String| text.replace(WITHHELD, REDACTED).replace(REDACTED, "<changed>");
+        let b = if a == b { b.map(mark) } else { b };
         self.add(kind, name, [a, b]);
     }
 
@@ -208,7 +209,11 @@ impl ActionDifferences {
                 several => Some(format!("{several:?}")),
             };
             let redact = |values: Vec<&str>| {
-                values.iter().map(|one| secrets.redact_variable(name, one)).collect()
+                let shown = values.iter().map(|value| match kind {
+                    DifferenceKind::Platform => secrets.redact_property(name, value),
+                    _ => secrets.redact_variable(name, value),
+                });
+                shown.collect()
             };
             self.add_redacted(kind, name, sides.map(redact).map(text));
         }

@@ -19,6 +19,8 @@ mod paths;
 mod reader;
 mod text_diff;
 
+pub use self::text_diff::DIFF_HIDDEN;
+
 use crate::{
     Builds,
     blocking::run_blocking,
@@ -101,7 +103,7 @@ fn explain_blocking(
         notes.push(format!(
             "Actions that run on a client do not upload their inputs. To see which differ, run \
              both builds with --execution_log_compact_file=FILE and --bes_backend, which uploads \
-             the log. Or compare the files (before Bazel 7.1: --execution_log_json_file=FILE): \
+             the log. Or compare the files (before Bazel 7.4: --execution_log_json_file=FILE): \
              ringforge explain{flag} --logs OLD NEW"
         ));
     }

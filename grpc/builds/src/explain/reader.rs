@@ -12,10 +12,10 @@ use cache::{Access, Cas};
 use exec::{check_message_size, decode_message};
 use foldhash::{HashMap, HashSet};
 use futures_lite::future::block_on;
-use net::protocol::reapi::file_digest;
+use net::{auth::Permission, protocol::reapi::file_digest};
 use parking_lot::Mutex;
 use prost::{Message, Name};
-use proto::node::{CallFilter, StoredBuild};
+use proto::node::{BuildSummary, CallFilter, StoredBuild};
 use std::{
     sync::{Arc, Weak},
     time::{Duration, Instant},
@@ -102,10 +102,23 @@ impl Reader {
         builds: impl IntoIterator<Item = &'a str>,
     ) -> Secrets {
         let mut known = self.fingerprints.lock();
-        Secrets::with_fingerprints(builds.into_iter().filter_map(|id| {
-            let read = || self.or_gap(id, block_on(self.builds.context.fingerprints(instance, id)));
-            known.entry(id.to_owned()).or_insert_with(read).clone()
-        }))
+        let context = &self.builds.context;
+        Secrets::new(
+            &context.shown_variables,
+            builds.into_iter().map(|id| {
+                let read = || {
+                    let stored =
+                        self.or_gap(id, block_on(context.fingerprints(instance, id)).map(Some));
+                    stored.unwrap_or_else(|| Some(Fingerprints::unknown().into()))
+                };
+                known.entry(id.to_owned()).or_insert_with(read).clone()
+            }),
+        )
+    }
+
+    pub(super) fn may_see_diffs(&self, build: &BuildSummary) -> bool {
+        let viewer = &self.builds.viewer;
+        viewer.is(&build.caller) || viewer.has_permission(Permission::Admin, &build.instance_name)
     }
 
     /// The digest of a build's execution log, if Bazel has uploaded one.

@@ -3,7 +3,7 @@
 use crate::{
     explain::reader::Reader,
     secrets::{
-        Secrets,
+        Secrets, WITHHELD,
         patterns::{is_secret_file, redact_file_line},
     },
 };
@@ -13,6 +13,9 @@ use proto::node::{BuildSummary, MissCause, miss_cause::Kind};
 use similar::TextDiff;
 use std::time::Duration;
 
+/// Stands for a diff that the viewer may not see.
+pub const DIFF_HIDDEN: &str =
+    "(only the build's caller and administrators see the diff: log in, or use `ringforge explain`)";
 /// Causes that get a diff.
 const CAUSES_MAX: usize = 10;
 const FILE_BYTES_MAX: u64 = 256 << 10;
@@ -38,7 +41,10 @@ pub(super) fn add_diffs(reader: &Reader, build: &BuildSummary, causes: &mut [Mis
         {
             let earlier = cause.origins.iter().map(|origin| &*origin.earlier_build);
             let secrets = reader.secrets(instance, earlier.chain([&*build.id]));
-            cause.diff = diff(&file.name, &before, &after, &secrets);
+            cause.diff = match reader.may_see_diffs(build) {
+                true => diff(&file.name, &before, &after, &secrets),
+                false => vec![DIFF_HIDDEN.to_owned()],
+            };
         }
     }
 }
@@ -46,6 +52,9 @@ pub(super) fn add_diffs(reader: &Reader, build: &BuildSummary, causes: &mut [Mis
 fn diff(path: &str, before: &str, after: &str, secrets: &Secrets) -> Vec<String> {
     if is_secret_file(path, before) || is_secret_file(path, after) {
         return vec!["(not shown, because the file may hold secrets)".to_owned()];
+    }
+    if secrets.is_incomplete() {
+        return vec![WITHHELD.to_owned()];
     }
     let diff = TextDiff::configure().timeout(TIME_MAX).diff_lines(before, after);
     let text = diff.unified_diff().context_radius(CONTEXT_LINES).to_string();

@@ -197,6 +197,19 @@ pub async fn flakiness_note(
     ))
 }
 
+/// The build in which an action failed last, on any node.
+pub async fn build_of_failure(
+    context: &BuildContext,
+    instance: &str,
+    action: Digest,
+) -> Option<String> {
+    let actions =
+        vec![InstanceAction { instance_name: instance.to_owned(), action: action.to_string() }];
+    let mut sum = ClusterRuns::default();
+    sum.add(context, ListRunsRequest { actions, ..Default::default() }, NOTE_PEER_TIMEOUT).await;
+    Some(sum.runs.into_values().next()?.last_failure?.writer?.build)
+}
+
 /// The runs of an action, if one of them passed.
 async fn find_proof(
     context: &BuildContext,

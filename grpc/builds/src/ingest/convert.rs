@@ -80,7 +80,7 @@ pub(super) fn convert(event: bep::BuildEvent, facts: &mut StreamFacts) -> Conver
     let mut out = Converted { events: Vec::new(), files_to_keep: Vec::new(), facts };
     let id = event.id.and_then(|id| id.id);
     if let Some(Id::Pattern(pattern)) = &id {
-        let patterns = detail(&out.facts.secrets.mask(&pattern.pattern.join(" ")));
+        let patterns = detail(&pattern.pattern.join(" "));
         out.add_details(InvocationDetails { patterns, ..Default::default() });
         out.add(Content::Patterns(out.option_list(&pattern.pattern)));
     }
@@ -159,6 +159,8 @@ impl Converted<'_> {
 
     fn add_fingerprints(&mut self) {
         if let Some(fingerprints) = self.facts.secrets.take_fingerprints() {
+            let fingerprint_bytes = fingerprints.len() as u64;
+            self.add_details(InvocationDetails { fingerprint_bytes, ..Default::default() });
             self.add_with_data(Content::KeptFile(FINGERPRINTS_FILE.to_owned()), fingerprints);
         }
     }
@@ -223,7 +225,9 @@ impl Converted<'_> {
         let options = options.map(|option| name(&option)).collect();
         let is_altered =
             |one: &String| one.len() > NAME_BYTES_MAX || one.contains(char::is_control);
-        let is_cut = all.len() > OPTIONS_MAX || all.iter().any(is_altered);
+        let is_cut = all.len() > OPTIONS_MAX
+            || all.iter().any(is_altered)
+            || self.facts.secrets.is_incomplete();
         OptionList { options, explicit: None, is_cut }
     }
 
@@ -463,7 +467,7 @@ fn known_keys<'a>(
             }
             _ => continue,
         };
-        *field = detail(&secrets.redact(value));
+        *field = detail(&secrets.redact_field(value));
     }
     details
 }

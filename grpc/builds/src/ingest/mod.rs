@@ -16,6 +16,7 @@ use crate::{
     ingest::convert::{Converted, StreamFacts, convert, finish, remote_instance_name},
     nodes::Node,
     now_ms,
+    secrets::Secrets,
     store::Key,
 };
 use base::digest::Digest;
@@ -197,9 +198,10 @@ impl Ingest {
             }
         }
         let mut facts = StreamFacts::new(&own.instance_name);
-        if is_resumed && is_writable {
-            facts.secrets = resumed::secrets(&context, &own).await;
-        }
+        facts.secrets = match is_resumed && is_writable {
+            true => resumed::secrets(&context, &own).await,
+            false => Secrets::new(&context.shown_variables, []),
+        };
         Ok(Self {
             full_stream: context.full_streams.clone().try_acquire_owned().ok(),
             context,

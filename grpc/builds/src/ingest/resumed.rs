@@ -1,6 +1,10 @@
 //! What a stream that resumes has to know about its earlier events, which Bazel does not repeat.
 
-use crate::{BuildContext, events::summary::source, secrets::Secrets};
+use crate::{
+    BuildContext,
+    events::summary::source,
+    secrets::{Secrets, fingerprints::Fingerprints},
+};
 use proto::node::{InvocationName, InvocationSource};
 
 /// The instance in which an earlier stream began this invocation; empty if no node knows.
@@ -14,11 +18,11 @@ pub(super) async fn instance(context: &BuildContext, own: &InvocationSource) -> 
     replicas.first().map(|(_, summary)| source(summary).instance_name.clone()).unwrap_or_default()
 }
 
-/// The values that the build has declared; none if no replica responds.
+/// The values that the build has declared.
 pub(super) async fn secrets(context: &BuildContext, own: &InvocationSource) -> Secrets {
     context.secrets(&own.instance_name, &own.id).await.unwrap_or_else(|error| {
         let error = error.message();
-        tracing::warn!(build = own.id, error, "secrets are masked only by their names");
-        Secrets::default()
+        tracing::warn!(build = own.id, error, "the rest of a console log is withheld");
+        Secrets::new(&[], [Some(Fingerprints::unknown().into())])
     })
 }

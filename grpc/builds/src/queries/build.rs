@@ -3,15 +3,15 @@
 use crate::{
     BuildContext, Builds, Viewer,
     calls::report::action_digest,
-    events::summary::source,
+    events::summary::{details, source},
     queries::{add_gaps, no_such_build},
     secrets::{FINGERPRINTS_FILE, Secrets, fingerprints::Fingerprints},
 };
 use net::auth::Caller;
 use proto::node::{
     BuildReport, ExecutionFilter, GetBuildRequest, GetInvocationRequest, Invocation,
-    InvocationFailure, InvocationFile, InvocationFilter, InvocationName, ListInvocationsRequest,
-    ReadKeptFileRequest,
+    InvocationFailure, InvocationFile, InvocationFilter, InvocationName, InvocationSummary,
+    ListInvocationsRequest, ReadKeptFileRequest,
 };
 use std::{sync::Arc, time::Duration};
 use tonic::{Code, Status};
@@ -68,34 +68,41 @@ impl Builds {
         instance: &str,
         id: &str,
     ) -> Result<Option<InvocationFile>, Status> {
-        let Some(name) = self.events_name(instance, id).await? else { return Ok(None) };
+        let Some((name, _)) = self.find_events(instance, id).await? else { return Ok(None) };
         let request =
             GetInvocationRequest { name: Some(name), target_count: 1, ..Default::default() };
         Ok(found(self.invocation(request).await)?.and_then(|events| events.execution_log))
     }
 
     /// Finds the events of a build whose calls are in `instance`. `--bes_instance_name` may put
-    /// them in another one.
-    async fn events_name(
+    /// them in another one. Fails if only nodes that do not respond may have them.
+    async fn find_events(
         &self,
         instance: &str,
         id: &str,
-    ) -> Result<Option<InvocationName>, Status> {
+    ) -> Result<Option<(InvocationName, InvocationSummary)>, Status> {
         if id.is_empty() {
             return Ok(None);
         }
         let filter = Some(InvocationFilter { ids: vec![id.to_owned()], ..Default::default() });
         let list = self.list_invocations(ListInvocationsRequest { filter, count: 0 }).await?;
-        let instances = list.invocations.iter().map(|summary| &source(summary).instance_name);
-        let best = instances.min_by_key(|name| *name != instance).cloned();
-        Ok(best.map(|name| InvocationName { id: id.to_owned(), instance_name: Some(name) }))
+        let best =
+            list.invocations.into_iter().min_by_key(|it| source(it).instance_name != instance);
+        if best.is_none() && !list.unreachable_nodes.is_empty() {
+            let nodes = list.unreachable_nodes.join(", ");
+            return Err(Status::unavailable(format!("these nodes do not respond: {nodes}")));
+        }
+        Ok(best.map(|summary| {
+            let instance_name = Some(source(&summary).instance_name.clone());
+            (InvocationName { id: id.to_owned(), instance_name }, summary)
+        }))
     }
 }
 
 impl BuildContext {
     /// The secret values that a build has declared in its events.
     pub async fn secrets(&self, instance: &str, id: &str) -> Result<Secrets, Status> {
-        Ok(Secrets::with_fingerprints(self.fingerprints(instance, id).await?))
+        Ok(Secrets::new(&self.shown_variables, [self.fingerprints(instance, id).await?]))
     }
 
     pub(crate) async fn fingerprints(
@@ -114,11 +121,18 @@ impl BuildContext {
     ) -> Result<Option<Arc<Fingerprints>>, Status> {
         // A viewer who may not read the events must not see more for that.
         let builds = Builds::new(self.clone(), Viewer::new(Caller::peer(&self.node.node_id)));
-        let Some(name) = builds.events_name(instance, id).await? else { return Ok(None) };
+        let Some((name, summary)) = builds.find_events(instance, id).await? else {
+            return Ok(None);
+        };
         let request = ReadKeptFileRequest { name: Some(name), hash: FINGERPRINTS_FILE.to_owned() };
-        let Some(file) = found(builds.kept_file(request).await)? else { return Ok(None) };
+        let stored = found(builds.kept_file(request).await)?.unwrap_or_default().data;
         let damaged = || Status::data_loss("the fingerprints of this build's secrets are damaged");
-        Ok(Some(Arc::new(Fingerprints::decode(&file.data).ok_or_else(damaged)?)))
+        // The first events have the options.
+        let lacks_start = summary.received.first().is_some_and(|range| range.first > 1);
+        if lacks_start || (stored.len() as u64) < details(&summary).fingerprint_bytes {
+            return Err(damaged());
+        }
+        Ok(Some(Arc::new(Fingerprints::decode(&stored).ok_or_else(damaged)?)))
     }
 }
 

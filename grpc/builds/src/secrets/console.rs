@@ -2,7 +2,7 @@
 //! places where Bazel prints secrets: its options, and the environment of a command.
 
 use crate::secrets::{
-    BYTES_MAX, Secrets,
+    PIECE_BYTES_MAX, Secrets, WITHHELD,
     patterns::{REDACTED, redact_text, split_name},
 };
 
@@ -14,6 +14,7 @@ pub(crate) struct ConsoleState {
     is_in_environment: bool,
     /// Whether a variable's value goes on in the next line.
     is_in_value: bool,
+    is_withheld: bool,
 }
 
 impl Secrets {
@@ -26,6 +27,10 @@ impl Secrets {
     /// Redacts the next part of a stream.
     pub(crate) fn redact_next(&self, state: &mut ConsoleState, text: &str) -> String {
         let mut text = std::mem::take(&mut state.held_back) + text;
+        if self.is_incomplete && !text.is_empty() {
+            let has_notice = std::mem::replace(&mut state.is_withheld, true);
+            return if has_notice { String::new() } else { format!("{WITHHELD}\n") };
+        }
         if !self.is_empty() {
             text = self.mask(&text);
             state.held_back = text.split_off(text.len() - self.longest_start_at_end(&text));
@@ -38,7 +43,8 @@ impl Secrets {
         let line = text.rsplit(['\r', '\n']).next().unwrap_or_default();
         if !self.fingerprints.is_empty() {
             // A fingerprint matches only a whole piece, and no piece spans lines.
-            return line.len() - line.floor_char_boundary(line.len().saturating_sub(BYTES_MAX));
+            return line.len()
+                - line.floor_char_boundary(line.len().saturating_sub(PIECE_BYTES_MAX));
         }
         let longest = |piece: &String| {
             let mut lengths = (1..piece.len().min(line.len() + 1)).rev();

@@ -36,10 +36,20 @@ pub(super) struct Fingerprint {
 struct FingerprintList {
     #[prost(message, repeated, tag = "1")]
     all: Vec<Fingerprint>,
+    #[prost(string, repeated, tag = "2")]
+    allowed_variables: Vec<String>,
+    #[prost(bool, tag = "3")]
+    is_incomplete: bool,
+    /// Of the encoded fields above. Earlier versions wrote none.
+    #[prost(fixed32, optional, tag = "4")]
+    checksum: Option<u32>,
 }
 
 /// The fingerprints of one build.
 pub(crate) struct Fingerprints {
+    pub(super) allowed_variables: Vec<String>,
+    /// Whether the build has secrets that are not known.
+    pub(super) is_incomplete: bool,
     /// Sorted by prefix.
     all: Vec<Fingerprint>,
     /// Whether a prefix has this remainder.
@@ -55,20 +65,41 @@ impl Fingerprint {
     }
 }
 
-pub(super) fn encode(all: Vec<Fingerprint>) -> Vec<u8> {
-    FingerprintList { all }.encode_to_vec()
+pub(super) fn encode(
+    all: Vec<Fingerprint>,
+    allowed_variables: Vec<String>,
+    is_incomplete: bool,
+) -> Vec<u8> {
+    let mut list = FingerprintList { all, allowed_variables, is_incomplete, checksum: None };
+    list.checksum = Some(crc32fast::hash(&list.encode_to_vec()));
+    list.encode_to_vec()
 }
 
 impl Fingerprints {
     /// `None` if they are damaged.
     pub(crate) fn decode(encoded: &[u8]) -> Option<Self> {
-        let FingerprintList { mut all } = Message::decode(encoded).ok()?;
+        let mut list = FingerprintList::decode(encoded).ok()?;
+        if list.checksum.take().is_some_and(|sum| sum != crc32fast::hash(&list.encode_to_vec())) {
+            return None;
+        }
+        let FingerprintList { mut all, allowed_variables, is_incomplete, .. } = list;
         all.sort_by_key(|one| one.prefix);
         let mut has_prefix = Box::new([false; FILTER_SLOTS]);
         for one in &all {
             has_prefix[one.prefix as usize % FILTER_SLOTS] = true;
         }
-        Some(Self { all, has_prefix })
+        Some(Self { allowed_variables, is_incomplete, all, has_prefix })
+    }
+
+    /// Stands for those that could not be read.
+    pub(crate) fn unknown() -> Self {
+        let (allowed_variables, all) = Default::default();
+        Self {
+            allowed_variables,
+            is_incomplete: true,
+            all,
+            has_prefix: Box::new([false; FILTER_SLOTS]),
+        }
     }
 
     pub(super) fn all(&self) -> &[Fingerprint] {

@@ -8,21 +8,49 @@ pub(super) const PRIVATE_KEY: &str = "PRIVATE KEY--";
 /// A name has a secret value if one of its words ends with one of these,
 const SECRET_ENDINGS: [&str; 5] = ["token", "apikey", "accesskey", "privatekey", "secretkey"];
 /// or is one of these,
-const SECRET_WORDS: [&str; 6] = ["key", "auth", "pass", "pat", "cookie", "signature"];
+const SECRET_WORDS: [&str; 9] =
+    ["jwt", "key", "auth", "pass", "pat", "cookie", "signature", "sig", "creds"];
 /// or contains one of these.
 const SECRET_PARTS: [&str; 5] = ["secret", "passw", "passphrase", "credential", "authorization"];
 /// A name with one of these words has a value that only looks random.
 const REVISION_WORDS: [&str; 6] = ["commit", "sha", "revision", "branch", "ref", "version"];
 /// Files with one of these extensions hold secrets under any name.
 const SECRET_EXTENSIONS: [&str; 6] = ["env", "netrc", "npmrc", "pypirc", "pgpass", "pem"];
+/// Source code such as `auth.h` is about secrets, and holds none.
+const SOURCE_EXTENSIONS: [&str; 7] = ["c", "cc", "cpp", "h", "go", "java", "rs"];
 /// Longer names belong to no option or variable.
 const NAME_BYTES_MAX: usize = 200;
+const WORD_BYTES_MAX: usize = 15;
+const RANDOM_WORD_BYTES_MIN: usize = 12;
 
 pub(crate) fn is_secret_name(name: &str) -> bool {
     name.to_ascii_lowercase().split(|letter: char| !letter.is_ascii_alphabetic()).any(|word| {
         SECRET_ENDINGS.iter().any(|ending| word.ends_with(ending))
             || SECRET_WORDS.contains(&word)
             || SECRET_PARTS.iter().any(|part| word.contains(part))
+    })
+}
+
+/// Whether a variable is like `BUILDKITE_STEP_KEY=backend`: only the word `key` marks it, and its
+/// value consists of words and numbers.
+pub(super) fn is_identifier(name: &str, value: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let is_word = |word: &str| {
+        word.len() <= WORD_BYTES_MAX
+            && word.bytes().skip(1).all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
+            && (word.len() < 8 || !word.contains(|letter: char| letter.is_ascii_digit()))
+    };
+    // Without its underscores, `API_KEY` has a secret ending.
+    name.strip_suffix("_key").is_some_and(|start| !is_secret_name(start))
+        && !is_secret_name(&name.replace('_', ""))
+        && value.split(['-', '_', ':', '.', '/', ' ']).all(is_word)
+}
+
+/// Whether a value has a long word of letters and digits, as generated credentials do.
+pub(super) fn has_random_word(value: &str) -> bool {
+    value.split(|letter: char| !letter.is_ascii_alphanumeric()).any(|word| {
+        let digits = word.bytes().filter(u8::is_ascii_digit).count();
+        word.len() >= RANDOM_WORD_BYTES_MIN && (1..word.len()).contains(&digits)
     })
 }
 
@@ -34,7 +62,8 @@ pub(super) fn is_revision_name(name: &str) -> bool {
 /// Whether no part of a file may be shown.
 pub(crate) fn is_secret_file(path: &str, content: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or(path);
-    is_secret_name(name)
+    let is_source = name.rsplit_once('.').is_some_and(|(_, end)| SOURCE_EXTENSIONS.contains(&end));
+    is_secret_name(name) && !is_source
         || name.split('.').skip(1).any(|extension| SECRET_EXTENSIONS.contains(&extension))
         || content.contains(PRIVATE_KEY)
 }
@@ -118,6 +147,7 @@ pub(crate) fn redact_text(text: &str, lists_options: bool) -> String {
 /// Its name, and where its secret begins.
 fn first_secret_option(line: &str) -> Option<(&str, usize)> {
     line.match_indices("--")
+        .filter(|(at, _)| !line[at + 2..].starts_with("--"))
         .find_map(|(at, _)| Some((split_name(&line[at..]).0, at + secret_start(&line[at..])?)))
 }
 

@@ -8,7 +8,7 @@ fn restored(options: &str) -> Secrets {
     secrets.learn(&options.split('|').map(str::to_owned).collect::<Vec<_>>());
     let stored = secrets.take_fingerprints();
     assert!(secrets.take_fingerprints().is_none());
-    Secrets::with_fingerprints(stored.map(|stored| Fingerprints::decode(&stored).unwrap().into()))
+    Secrets::new(&[], [stored.map(|stored| Fingerprints::decode(&stored).unwrap().into())])
 }
 
 #[test]
@@ -51,4 +51,72 @@ fn a_search_that_reaches_its_limit_masks_the_rest() {
     let value = "a".repeat(10_000) + "b";
     let masked = restored(&format!("--test_env=TOKEN={value}")).mask(&("a".repeat(50_000) + "b"));
     assert_eq!(masked.trim_start_matches('a'), REDACTED);
+}
+
+#[test]
+fn large_values_are_masked_and_beyond_the_limit_all_text_is_withheld() {
+    for (words, expected) in [(3_000, "a <redacted> <redacted>"), (200_000, WITHHELD)] {
+        let mut random = base::random::SeededRandom::new(1);
+        let large: String = (0..words).map(|_| format!("{:016x}", random.next_u64())).collect();
+        let secrets = restored(&format!("--test_env=A_SECRET={large}|--test_env=TOKEN=hunter2"));
+        let text = format!("a {large} hunter2");
+        assert_eq!(secrets.mask(&text), expected);
+        assert_eq!(secrets.mask_end(text.as_bytes(), text.len()), expected);
+        assert_eq!(secrets.redact(&(text + "\n")).trim_end(), expected);
+    }
+}
+
+#[test]
+fn a_variable_is_shown_only_if_the_operator_or_all_its_builds_allow_it() {
+    let build = |list: &&str| {
+        let stored =
+            fingerprints::encode(Vec::new(), list.split(',').map(Into::into).collect(), false);
+        Fingerprints::decode(&stored).map(Arc::new)
+    };
+    for (name, builds, is_shown) in [
+        ("PATH", &[][..], true),
+        ("MODE", &[], false),
+        ("TEST_DB", &[], false),
+        ("TEAM_MODE", &[], true),
+        ("TEAM_TOKEN", &[], false),
+        ("MODE", &["A,MODE"], true),
+        ("MODE", &["MODE", "*"], true),
+        ("MODE", &["*", "A"], false),
+    ] {
+        let secrets = Secrets::new(&["TEAM_*".to_owned()], builds.iter().map(build));
+        let expected = if is_shown { "fast" } else { REDACTED };
+        assert_eq!(secrets.redact_variable(name, "fast"), expected, "{name}, {builds:?}");
+        let option = |value| [format!("--test_env={name}={value}")];
+        assert_eq!(secrets.redact_arguments(&option("fast")), option(expected));
+    }
+    assert_eq!(restored("--build_metadata=ALLOW_ENV=A, MODE").redact_variable("MODE", "a"), "a");
+}
+
+/// The names are those that GitHub Actions, GitLab and Buildkite document. `*` is a token.
+#[test]
+fn the_environments_of_ci_systems_lose_only_their_tokens() {
+    for environment in [
+        "GITHUB_TOKEN=ghs_* ACTIONS_RUNTIME_TOKEN=* ACTIONS_ID_TOKEN_REQUEST_TOKEN=* CI=true \
+         GITHUB_ACTOR=builder GITHUB_JOB=backend GITHUB_REF=refs/heads/backend-fix \
+         GITHUB_SHA=0a1b2c3d4e5f60718293a4b5c6d7e8f901234567 GITHUB_RUN_ID=1658821493 \
+         GITHUB_PATH=/home/runner/work/_temp/add_path GITHUB_REPOSITORY=shop/backend",
+        "CI_JOB_TOKEN=* CI_REGISTRY_PASSWORD=* CI_DEPENDENCY_PROXY_PASSWORD=* CI_JOB_JWT=* \
+         CI_REGISTRY_USER=gitlab-ci-token CI_COMMIT_AUTHOR=builder CI_PROJECT_PATH=shop/backend \
+         CI_REPOSITORY_URL=https://gitlab-ci-token:*@git.example/backend.git CI_JOB_NAME=backend \
+         POSTGRES_PASSWORD=postgres POSTGRES_HOST_AUTH_METHOD=trust",
+        "BUILDKITE_AGENT_ACCESS_TOKEN=* BUILDKITE_AGENT_JOB_API_TOKEN=* SIGNING_KEY=* \
+         BUILDKITE_STEP_KEY=backend BUILDKITE_GROUP_KEY=e2e-tests BUILDKITE_BRANCH=backend-fix \
+         BUILDKITE_SSH_KEYSCAN=true BUILDKITE_BUILD_AUTHOR=builder SSH_AUTH_SOCK=/run/agent.sock",
+    ] {
+        let token =
+            |variable: &str| base::digest::Digest::of(variable.as_bytes()).hex().to_string();
+        let real = |variable: &str| variable.replace('*', &token(variable));
+        let options = environment.split(' ').map(|one| format!("--client_env={}", real(one)));
+        let mut secrets = Secrets::default();
+        secrets.learn(&options.collect::<Vec<_>>());
+        for variable in environment.split(' ') {
+            let expected = variable.replace("ghs_", "").replace('*', REDACTED);
+            assert_eq!(secrets.mask(&real(variable)), expected);
+        }
+    }
 }

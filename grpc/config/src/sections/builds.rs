@@ -18,6 +18,8 @@ pub struct BuildSettings {
     pub input_sample_percent: u64,
     /// The share of executions that are run again on an idle slot.
     pub rerun_percent: u64,
+    /// Further variables whose values may be shown.
+    pub shown_variables: Vec<String>,
 }
 
 impl BuildSettings {
