@@ -111,6 +111,10 @@ fn response_text(response: &RecallResponse, is_dry_run: bool) -> String {
         ]
     });
     text += &align_columns(&builds.collect::<Vec<_>>());
+    if !response.results.is_empty() {
+        text +=
+            "Clients that wrote or hit them still have the files, and must run `bazel clean`.\n";
+    }
     text.extend(response.gaps.iter().map(|gap| format!("Not checked: {}\n", printable(gap))));
     text
 }

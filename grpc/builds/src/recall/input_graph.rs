@@ -20,8 +20,22 @@ const MESSAGE_BYTES_MAX: u64 = 16 << 20;
 const BATCH_BLOBS: usize = 256;
 const BATCH_BYTES: u64 = 4 << 20;
 
+/// Where Bazel and Buck2 keep generated files.
+const OUTPUT_ROOTS: [&str; 2] = ["bazel-out", "buck-out"];
+
+/// When each output was first produced, in Unix milliseconds.
+pub(super) type OutputTimes = HashMap<u64, i64>;
+
 #[derive(Default)]
 pub(super) struct InputGraph {
+    /// Set once all actions are added that came before the first selected result.
+    pub(super) has_earlier_actions: bool,
+    /// The inputs of those actions, which therefore are clean.
+    earlier_files: HashSet<u64>,
+    /// Directories with other files, each after the time by which results had produced them all.
+    with_new_files: Vec<(i64, u64)>,
+    /// Directories with one of the [`OUTPUT_ROOTS`] as their name.
+    output_roots: HashSet<u64>,
     /// For a file or directory, the directories that contain it; for an input root, its actions.
     parents: HashMap<u64, Vec<u64>>,
     edges: usize,
@@ -37,7 +51,7 @@ impl InputGraph {
         &mut self,
         cas: &Cas,
         actions: Vec<Digest>,
-        outputs: &HashSet<u64>,
+        outputs: &OutputTimes,
     ) {
         let (mut actions, mut directories) = (actions, Vec::new());
         while !actions.is_empty() {
@@ -59,14 +73,55 @@ impl InputGraph {
                 };
                 let parse = |wire: &Option<_>| digest_from_proto(digest.function(), wire.as_ref());
                 let files = directory.files.iter().filter_map(|file| parse(&file.digest));
-                for file in files.filter(|file| outputs.contains(&file.hash_prefix())) {
-                    self.add_edge(file, digest);
-                }
-                for child in directory.directories.iter().filter_map(|child| parse(&child.digest)) {
+                self.add_files(files, digest, outputs);
+                for entry in &directory.directories {
+                    let Some(child) = parse(&entry.digest) else { continue };
+                    if OUTPUT_ROOTS.contains(&&*entry.name) {
+                        self.output_roots.insert(child.hash_prefix());
+                    }
                     self.add_directory(child, digest, &mut directories);
                 }
             }
         }
+    }
+
+    fn add_files(
+        &mut self,
+        files: impl Iterator<Item = Digest>,
+        directory: Digest,
+        outputs: &OutputTimes,
+    ) {
+        let mut known_since = None;
+        for file in files {
+            let produced = outputs.get(&file.hash_prefix()).copied();
+            if produced.is_some() {
+                self.add_edge(file, directory);
+            }
+            if !self.has_earlier_actions && self.earlier_files.len() < EDGES_MAX {
+                self.earlier_files.insert(file.hash_prefix());
+            } else if !file.is_empty() && !self.earlier_files.contains(&file.hash_prefix()) {
+                known_since = known_since.max(Some(produced.unwrap_or(i64::MAX)));
+            }
+        }
+        self.with_new_files.extend(known_since.map(|time| (time, directory.hash_prefix())));
+    }
+
+    /// For actions with new inputs, the time by which results had produced all of those: of any
+    /// kind, and generated ones. An earlier action got one from a step that the node never saw.
+    pub(super) fn inputs_known_since(&self) -> [HashMap<u64, i64>; 2] {
+        let latest_below = |mut directories: Vec<(i64, u64)>| {
+            let (mut times, mut reached) = (HashMap::new(), HashSet::new());
+            directories.sort_unstable();
+            for (time, directory) in directories.into_iter().rev() {
+                let above = self.spread(vec![directory], &mut reached);
+                times.extend(above.into_iter().map(|blob| (blob, time)));
+            }
+            times
+        };
+        let all = latest_below(self.with_new_files.clone());
+        let roots = self.output_roots.iter().filter_map(|root| Some((*all.get(root)?, *root)));
+        let generated = latest_below(roots.collect());
+        [all, generated]
     }
 
     fn add_directory(&mut self, directory: Digest, parent: Digest, to_read: &mut Vec<Digest>) {

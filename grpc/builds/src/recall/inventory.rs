@@ -1,15 +1,15 @@
 //! [`Inventory`]: the results of all nodes, and which of them a recall deletes.
 
 use super::{
-    input_graph::InputGraph,
+    input_graph::{InputGraph, OutputTimes},
     selection::{NameSearch, is_selected},
 };
 use base::digest::{Digest, parse_digest_text};
 use cache::Cas;
 use prost::Message;
 use proto::node::{
-    ListStoredResultsResponse, ListedResult, RecallRequest, RecalledResult, ResultWriter,
-    recalled_result::Reason, result_writer::Kind,
+    BuildSummary, ListStoredResultsResponse, ListedResult, RecallRequest, RecalledResult,
+    ResultWriter, recalled_result::Reason, result_writer::Kind,
 };
 use std::collections::{HashMap, HashSet};
 
@@ -44,6 +44,11 @@ pub(super) struct Inventory {
     skipped: u64,
     unnamed: u64,
     names: NameSearch,
+    graph: InputGraph,
+    /// The blobs of the graph that contain an output of a marked result.
+    reached: HashSet<u64>,
+    /// When the first selected result was written.
+    first_time: Option<i64>,
     /// What could not be checked.
     pub(super) gaps: Vec<String>,
 }
@@ -105,38 +110,72 @@ impl Inventory {
     }
 
     /// Marks the results that were built from selected ones. `sources` has a CAS for each node.
-    pub(super) async fn find_dependents(&mut self, sources: &[Cas], include_unchecked: bool) {
+    pub(super) async fn find_dependents(&mut self, sources: &[Cas]) {
         let selected = self.all().filter(|(_, item)| item.reason.is_some());
-        let Some(first_time) = selected.map(|(_, item)| item.time_ms).min() else { return };
-        let outputs = self.all().flat_map(|(_, item)| item.outputs.iter().copied()).collect();
-        let mut actions = vec![Vec::new(); sources.len()];
-        for (action, item) in
-            self.all().filter(|(_, item)| item.reason.is_none() && item.is_action())
-        {
-            actions[item.source].push(*action);
+        self.first_time = selected.map(|(_, item)| item.time_ms).min();
+        let Some(first_time) = self.first_time else { return };
+        let mut outputs = OutputTimes::new();
+        for (_, item) in self.all() {
+            // A result without a time may be the latest.
+            let time = if item.time_ms == 0 { i64::MAX } else { item.time_ms };
+            for output in &item.outputs {
+                outputs
+                    .entry(*output)
+                    .and_modify(|first| *first = time.min(*first))
+                    .or_insert(time);
+            }
         }
-        let mut graph = InputGraph::default();
-        for (cas, actions) in sources.iter().zip(actions) {
-            graph.add_actions(cas, actions, &outputs).await;
+        for is_later in [false, true] {
+            let mut actions = vec![Vec::new(); sources.len()];
+            for (action, item) in
+                self.all().filter(|(_, item)| item.is_since(first_time) == is_later)
+            {
+                actions[item.source]
+                    .extend((item.reason.is_none() && item.is_action()).then_some(*action));
+            }
+            self.graph.has_earlier_actions = is_later;
+            for (cas, actions) in sources.iter().zip(actions) {
+                self.graph.add_actions(cas, actions, &outputs).await;
+            }
         }
-        let mut reached = HashSet::new();
-        self.follow_outputs(&graph, &mut reached);
-        let (incomplete, mut unchecked) = (graph.incomplete(), 0);
+        self.follow_outputs();
+    }
+
+    /// The instance and action of each marked result, also of those that are deleted already.
+    pub(super) fn marked(&self) -> Vec<(&str, Digest)> {
+        let marked = self.all().filter(|(_, item)| item.reason.is_some());
+        marked.map(|(action, item)| (&*item.instance, *action)).collect()
+    }
+
+    /// Marks the later results that can't be proved clean, or else reports them as a gap. Returns
+    /// whether it has marked any. `consumers`: the builds that had a hit for a marked result.
+    pub(super) fn find_unchecked(&mut self, consumers: &[BuildSummary], marks: bool) -> bool {
+        let Some(first_time) = self.first_time else { return false };
+        let writers = self.all().filter_map(|(_, item)| item.reason.and(item.build()));
+        let exposed: HashSet<String> =
+            writers.chain(consumers.iter().map(|build| &*build.id)).map(str::to_owned).collect();
+        let (incomplete, [any, generated]) =
+            (self.graph.incomplete(), self.graph.inputs_known_since());
+        let (mut unchecked, mut has_marked) = (0, false);
         for (action, item) in self.items.values_mut().flatten() {
-            let is_later = item.time_ms >= first_time || item.time_ms == 0;
-            if item.reason.is_none() && is_later && incomplete.contains(&action.hash_prefix()) {
-                item.reason = include_unchecked.then_some(Reason::Unchecked);
+            // Any build may have found a recalled file in its output base.
+            let is_exposed = item.build().is_some_and(|build| exposed.contains(build));
+            let known_since = if is_exposed { &any } else { &generated }.get(&action.hash_prefix());
+            let is_unproved = incomplete.contains(&action.hash_prefix())
+                || known_since.is_some_and(|time| *time >= item.time_ms);
+            if item.reason.is_none() && item.is_since(first_time) && is_unproved {
+                item.reason = marks.then_some(Reason::Unchecked);
+                has_marked = marks;
                 unchecked += u64::from(!item.is_deleted);
             }
         }
-        if include_unchecked {
-            self.follow_outputs(&graph, &mut reached);
+        if marks {
+            self.follow_outputs();
         } else if unchecked > 0 {
-            let why = match graph.is_full() {
+            let why = match self.graph.is_full() {
                 true => "there are too many input directories to read them all",
                 false => {
-                    "their Action or inputs were evicted, or a client ran them locally and \
-                     never uploaded these"
+                    "their inputs were evicted or never uploaded, or may come from a step on a client"
                 }
             };
             self.gaps.push(format!(
@@ -144,15 +183,16 @@ impl Inventory {
                  checked: {why} (--include-unchecked deletes them too)"
             ));
         }
+        has_marked
     }
 
     /// Marks the results that have an output of a marked one among their inputs, transitively.
-    fn follow_outputs(&mut self, graph: &InputGraph, reached: &mut HashSet<u64>) {
+    fn follow_outputs(&mut self) {
         let marked = self.all().filter(|(_, item)| item.reason.is_some());
         let mut outputs: Vec<u64> =
             marked.flat_map(|(_, item)| item.outputs.iter().copied()).collect();
         while !outputs.is_empty() {
-            for blob in graph.spread(std::mem::take(&mut outputs), reached) {
+            for blob in self.graph.spread(std::mem::take(&mut outputs), &mut self.reached) {
                 let items = self.items.get_mut(&blob).into_iter().flatten();
                 for (_, item) in items.filter(|(_, item)| item.reason.is_none()) {
                     item.reason = Some(Reason::Dependent);
@@ -223,6 +263,14 @@ impl Inventory {
 }
 
 impl Item {
+    const fn is_since(&self, time_ms: i64) -> bool {
+        self.time_ms >= time_ms || self.time_ms == 0
+    }
+
+    fn build(&self) -> Option<&str> {
+        self.writer.as_ref().map(|writer| &*writer.build).filter(|id| !id.is_empty())
+    }
+
     fn is_action(&self) -> bool {
         self.writer.as_ref().is_none_or(|writer| writer.kind() != Kind::Entry)
     }

@@ -5,8 +5,9 @@
 //! 1. List the results of every node (`listing.rs`), and select by provenance (`selection.rs`).
 //! 2. Read the input trees of all other results (`input_graph.rs`), and follow the outputs of the
 //!    selected ones through them (`inventory.rs`).
-//! 3. Unless this is a dry run, record the results (`journal.rs`) and delete them.
-//! 4. Ask every node for the builds that had a cache hit for one of them.
+//! 3. Ask every node for the builds that had a cache hit for one of them, and find the results that
+//!    can't be proved clean. If those are recalled too, repeat this.
+//! 4. Unless this is a dry run, record the results (`journal.rs`) and delete them.
 //!
 //! Whatever a step can't check is reported as a gap.
 
@@ -24,7 +25,7 @@ use crate::{
     recall::deletion::delete_results,
     results_client::{call_peer, call_peers},
 };
-use base::digest::parse_digest_text;
+use base::digest::{Digest, parse_digest_text};
 use cache::{Access, Cas};
 use futures_util::{
     future::join,
@@ -46,6 +47,8 @@ use tonic::{Code, Status};
 const LISTED_MAX: usize = 1_000;
 /// Gaps in a response. Further ones probably have the same cause.
 const GAPS_MAX: usize = 100;
+/// Repetitions of step 3.
+const ROUNDS_MAX: usize = 10;
 const CONCURRENT_DELETIONS: usize = 32;
 /// Actions in one request for consumers, which stays below 4 MiB.
 const ACTIONS_PER_REQUEST: usize = 40_000;
@@ -68,7 +71,21 @@ pub async fn recall(
     })?;
     let mut inventory = Inventory::default();
     let sources = list_cluster(context, request, &mut inventory).await?;
-    inventory.find_dependents(&sources, request.include_unchecked).await;
+    inventory.find_dependents(&sources).await;
+    let (mut gaps, mut consumers) = (BTreeSet::new(), Vec::new());
+    for round in 1..=ROUNDS_MAX {
+        consumers = find_consumers(context, inventory.marked(), request.since_ms, &mut gaps).await;
+        if !inventory.find_unchecked(&consumers, request.include_unchecked) {
+            break;
+        }
+        if round == ROUNDS_MAX {
+            gaps.insert("too many builds used each other's results; select by time".to_owned());
+        }
+    }
+    if consumers.len() > LISTED_MAX {
+        let older = consumers.drain(LISTED_MAX..).count();
+        gaps.insert(format!("{older} older builds also consumed recalled results"));
+    }
     if !request.dry_run
         && let Err(error) = context.node.findings.recall_journal().add(inventory.to_delete())
     {
@@ -77,13 +94,12 @@ pub async fn recall(
              built from them: {error}"
         ));
     }
-    let (mut results, gaps) = inventory.finish(request);
-    let mut gaps = BTreeSet::from_iter(gaps);
+    let (mut results, unchecked) = inventory.finish(request);
+    gaps.extend(unchecked);
     if context.node.cache.upstream().is_some() {
         gaps.insert("results that only the upstream cache has were not searched".to_owned());
     }
     let deleted = if request.dry_run { 0 } else { delete_all(context, &results, &mut gaps).await };
-    let consumers = find_consumers(context, &results, request.since_ms, &mut gaps).await;
     let count = |reason| results.iter().filter(|result| result.reason() == reason).count() as u64;
     let [selected, dependent, unchecked] =
         [Reason::Selected, Reason::Dependent, Reason::Unchecked].map(count);
@@ -163,18 +179,17 @@ async fn delete_all(
 /// `since_ms`: no selected result is older, and so none that was built from one.
 async fn find_consumers(
     context: &BuildContext,
-    results: &[RecalledResult],
+    mut results: Vec<(&str, Digest)>,
     since_ms: Option<i64>,
     gaps: &mut BTreeSet<String>,
 ) -> Vec<BuildSummary> {
-    let mut by_instance: Vec<&RecalledResult> = results.iter().collect();
-    by_instance.sort_by_key(|result| &result.instance_name);
-    let instances = by_instance.chunk_by(|one, other| one.instance_name == other.instance_name);
+    results.sort_unstable();
+    let instances = results.chunk_by(|one, other| one.0 == other.0);
     let mut consumers: Vec<BuildSummary> = Vec::new();
     for results in instances.flat_map(|results| results.chunks(ACTIONS_PER_REQUEST)) {
         let request = FindConsumersRequest {
-            instance_name: Some(results[0].instance_name.clone()),
-            actions: results.iter().map(|result| result.action.clone()).collect(),
+            instance_name: Some(results[0].0.to_owned()),
+            actions: results.iter().map(|(_, action)| action.to_string()).collect(),
             since_ms: since_ms.unwrap_or(0),
         };
         let others = call_peers(context, PEER_TIMEOUT, |mut peer| {
@@ -197,10 +212,6 @@ async fn find_consumers(
         consumers.extend(found.into_iter().map(|build| build.summary));
     }
     consumers.sort_by_key(|build| Reverse(build.started_ms));
-    if consumers.len() > LISTED_MAX {
-        let older = consumers.drain(LISTED_MAX..).count();
-        gaps.insert(format!("{older} older builds also consumed recalled results"));
-    }
     consumers
 }
 

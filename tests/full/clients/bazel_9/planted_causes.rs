@@ -24,6 +24,8 @@ struct Target {
     /// `None` for a test.
     command: Option<&'static str>,
     is_local: bool,
+    /// Whether the node never learns of it.
+    is_unseen: bool,
     dependencies: Vec<String>,
     word: String,
     mode: String,
@@ -78,6 +80,7 @@ impl Workspace {
             name: format!("t{number:02}"),
             command: (!is_test).then_some(command),
             is_local: !is_test && self.below(5) == 0,
+            is_unseen: false,
             dependencies,
             word: "word".to_owned(),
             mode: "mode".to_owned(),
@@ -89,11 +92,12 @@ impl Workspace {
     /// Returns the ID of the build, which is also the name of its execution log.
     fn build(&mut self, prefix: &str, command: &str) -> String {
         let rules = self.targets.iter().map(|target| {
-            let Target { name, command, is_local, dependencies, word, mode } = target;
+            let Target { name, command, is_local, is_unseen, dependencies, word, mode } = target;
             let shared = format!(
                 "name = {name:?}, mode = {mode:?}, srcs = {dependencies:?} + ['{name}.txt']"
             );
             let tags = if *is_local { "['no-remote-exec']" } else { "[]" };
+            let tags = if *is_unseen { "['no-remote']" } else { tags };
             match command {
                 Some(command) => format!(
                     "step({shared}, word = {word:?}, command = {command:?}, tags = {tags})\n"
@@ -107,10 +111,12 @@ impl Workspace {
         let (id, node) =
             (format!("00000000-0000-0000-0000-{:012}", self.builds), self.fixture.node.address());
         let service = if self.is_cache_only() { "cache" } else { "executor" };
-        let flags = format!(
-            "--remote_{service}=grpc://{node} --bes_backend=grpc://{node} --invocation_id={id} \
-             --execution_log_compact_file={id}"
+        let mut flags = format!(
+            "--remote_{service}=grpc://{node} --bes_backend=grpc://{node} --invocation_id={id}"
         );
+        if !self.targets.iter().any(|target| target.is_unseen) {
+            flags += &format!(" --execution_log_compact_file={id}");
+        }
         self.fixture.run(BAZEL, &format!("{prefix} bazel {command} {flags}"));
         id
     }
@@ -222,6 +228,14 @@ fn run_recall_trial(workspace: &mut Workspace) -> bool {
     let mixes: Vec<_> =
         (0..STEPS).filter(|at| workspace.targets[*at].command == Some(MIX)).collect();
     let at = mixes[workspace.below(mixes.len())];
+    // The bad output also passes through a step on the client, which no execution log has.
+    for is_unseen in [true, false] {
+        let input = if is_unseen { at } else { workspace.targets.len() - 1 };
+        workspace.add_target(false);
+        let target = workspace.targets.last_mut().unwrap();
+        (target.is_unseen, target.is_local, target.command) = (is_unseen, false, Some(MIX));
+        (target.word, target.dependencies) = (target.name.clone(), vec![format!("t{input:02}")]);
+    }
     let name = workspace.plant(Change::Source, at);
     let bad = workspace.build("", &format!("build //:{name}"));
     let later = workspace.build("", "test //:all");
