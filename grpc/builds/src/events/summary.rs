@@ -63,6 +63,8 @@ pub(crate) fn apply(summary: &mut InvocationSummary, batch: &EventBatch) {
         (Some(0), _) => Status::Succeeded,
         (Some(INTERRUPTED), _) => Status::Interrupted,
         (Some(_), _) => Status::Failed,
+        // After an error in its options or in MODULE.bazel, Bazel ends the stream without a result.
+        (None, _) if summary.is_complete && summary.missing_events == 0 => Status::Failed,
         (None, _) if summary.is_complete => Status::Disconnected,
         (None, StreamState::Broken) => Status::Disconnected,
         (None, _) => Status::Running,

@@ -76,15 +76,25 @@ impl Contents {
 
     /// Other commands have arguments that no stored event names.
     fn command_line(&self, command: &str) -> Option<String> {
-        let (options, patterns) = (self.options.explicit.as_ref()?, self.patterns.as_ref()?);
-        if options.is_cut || patterns.is_cut || !["build", "test", "coverage"].contains(&command) {
-            return None;
-        }
-        let has_negation = patterns.options.iter().any(|pattern| pattern.starts_with('-'));
+        let OptionList { arguments, explicit, .. } = &self.options;
+        let options = arguments.as_ref().or(explicit.as_ref()).filter(|list| !list.is_cut)?;
+        ["build", "test", "coverage"].contains(&command).then_some(())?;
+        let mut words: Vec<&str> = options.options.iter().map(String::as_str).collect();
         // With the same ID, the command would replace the page of this build.
-        let words = options.options.iter().filter(|option| !option.starts_with("--invocation_id="));
-        let words = words.map(String::as_str).chain(has_negation.then_some("--"));
-        let words = words.chain(patterns.options.iter().map(String::as_str)).map(|word| {
+        words.retain(|word| !word.starts_with("--invocation_id="));
+        // The reader may not have a pattern file, so its patterns replace it if they all fit.
+        let is_file = |word: &&str| word.starts_with("--target_pattern_file=");
+        let has_file = words.iter().any(is_file);
+        match self.patterns.as_ref().filter(|patterns| !patterns.is_cut) {
+            Some(patterns) if has_file || arguments.is_none() => {
+                words.retain(|word| !is_file(word) && *word != "--");
+                words.extend(patterns.options.iter().any(|it| it.starts_with('-')).then_some("--"));
+                words.extend(patterns.options.iter().map(String::as_str));
+            }
+            None if !has_file && arguments.is_none() => return None,
+            _ => {}
+        }
+        let words = words.into_iter().map(|word| {
             let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_=/.:,@+".contains(&byte);
             if word.bytes().all(is_plain) { word.to_owned() } else { shell_word(word) }
         });

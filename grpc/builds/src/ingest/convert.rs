@@ -1,7 +1,10 @@
 //! Turns Bazel's events into stored events. Only the fields that are named here reach the disk.
 
 use crate::{
-    ingest::ci::details_from_environment,
+    ingest::{
+        ci::details_from_environment,
+        command_line::{join_values, starlark_flags, typed_arguments},
+    },
     secrets::{FINGERPRINTS_FILE, Secrets, console::ConsoleState},
 };
 use base::digest::digest_message;
@@ -27,7 +30,7 @@ const CONSOLE_BYTES_MAX: usize = 8 << 20;
 const OPTIONS_MAX: usize = 500;
 const RUNNERS_MAX: usize = 12;
 /// Outputs of a test attempt besides its log and XML file, and file sets of a target.
-const OUTPUTS_MAX: usize = 20;
+const OUTPUTS_MAX: usize = 100;
 /// Files and sets in a set. Bazel sends up to 5,000.
 const SET_ENTRIES_MAX: usize = 10_000;
 /// Different messages of failed targets that are stored.
@@ -43,6 +46,10 @@ pub(super) struct StreamFacts {
     /// The instance of the build's files.
     instance: String,
     pub secrets: Secrets,
+    /// The words of the command, until its options are parsed.
+    arguments: Option<Vec<String>>,
+    /// The stored options, until the Starlark flags are known.
+    options: Option<OptionList>,
     /// Of stderr and stdout.
     consoles: [ConsoleState; 2],
     /// Hashes of the messages so far. Each target repeats that of its failed dependency.
@@ -75,7 +82,7 @@ pub(super) fn finish(facts: &mut StreamFacts) -> Vec<StoredEvent> {
 
 pub(super) fn convert(event: bep::BuildEvent, facts: &mut StreamFacts) -> Converted<'_> {
     if let Some(instance) = remote_instance_name(&event) {
-        instance.clone_into(&mut facts.instance);
+        facts.instance = instance;
     }
     let mut out = Converted { events: Vec::new(), files_to_keep: Vec::new(), facts };
     let id = event.id.and_then(|id| id.id);
@@ -133,11 +140,12 @@ pub(super) fn convert(event: bep::BuildEvent, facts: &mut StreamFacts) -> Conver
 }
 
 /// The `--remote_instance_name` of the first event of a build.
-pub(super) fn remote_instance_name(event: &bep::BuildEvent) -> Option<&str> {
+pub(super) fn remote_instance_name(event: &bep::BuildEvent) -> Option<String> {
     let Some(Payload::Started(started)) = &event.payload else { return None };
-    let words = started.options_description.split(' ').map(|word| word.trim_matches('\''));
-    let name = words.rev().find_map(|word| word.strip_prefix("--remote_instance_name="));
-    Some(name.unwrap_or_default().trim_matches('\''))
+    let words = shlex::Shlex::new(&started.options_description);
+    let names =
+        words.filter_map(|word| word.strip_prefix("--remote_instance_name=").map(str::to_owned));
+    Some(names.last().unwrap_or_default())
 }
 
 impl Converted<'_> {
@@ -181,15 +189,15 @@ impl Converted<'_> {
             }
             Payload::UnstructuredCommandLine(line) => {
                 self.facts.secrets.learn(&line.args);
+                // One word more than fits marks the list as cut.
+                let keep =
+                    |words: &[String]| words.iter().take(2 * OPTIONS_MAX + 1).cloned().collect();
+                self.facts.arguments = typed_arguments(&line.args).map(keep);
                 self.add_ci_details(&details_from_environment(&line.args));
             }
-            Payload::OptionsParsed(parsed) => {
-                self.facts.secrets.learn(&parsed.cmd_line);
-                let explicit = Some(Box::new(self.option_list(&parsed.explicit_cmd_line)));
-                self.add(Content::Options(OptionList {
-                    explicit,
-                    ..self.option_list(&parsed.cmd_line)
-                }));
+            Payload::OptionsParsed(parsed) => self.add_options(&parsed),
+            Payload::StructuredCommandLine(line) if line.command_line_label == "canonical" => {
+                self.add_starlark_flags(&starlark_flags(line));
             }
             Payload::WorkspaceStatus(status) => {
                 let items = status.item.iter().map(|item| (&item.key, &item.value));
@@ -220,6 +228,30 @@ impl Converted<'_> {
         }
     }
 
+    fn add_options(&mut self, parsed: &bep::OptionsParsed) {
+        self.facts.secrets.learn(&parsed.cmd_line);
+        let explicit = &parsed.explicit_cmd_line;
+        let arguments = self.facts.arguments.take().filter(|_| explicit.len() <= OPTIONS_MAX);
+        let options = OptionList {
+            explicit: Some(Box::new(self.option_list(explicit))),
+            arguments: arguments.map(|all| Box::new(self.option_list(&join_values(all, explicit)))),
+            ..self.option_list(&parsed.cmd_line)
+        };
+        self.facts.options = Some(options.clone());
+        self.add(Content::Options(options));
+    }
+
+    fn add_starlark_flags(&mut self, flags: &[String]) {
+        self.facts.secrets.learn(flags);
+        if let Some(mut all) = self.facts.options.take().filter(|_| !flags.is_empty()) {
+            let mut flags = self.option_list(flags);
+            flags.options.retain(|flag| !all.options.contains(flag));
+            all.options.extend(flags.options);
+            all.is_cut |= flags.is_cut;
+            self.add(Content::Options(all));
+        }
+    }
+
     fn option_list(&self, all: &[String]) -> OptionList {
         let options = self.facts.secrets.redact_arguments(all).into_iter().take(OPTIONS_MAX);
         let options = options.map(|option| name(&option)).collect();
@@ -228,7 +260,7 @@ impl Converted<'_> {
         let is_cut = all.len() > OPTIONS_MAX
             || all.iter().any(is_altered)
             || self.facts.secrets.is_incomplete();
-        OptionList { options, explicit: None, is_cut }
+        OptionList { options, is_cut, ..OptionList::default() }
     }
 
     /// `--build_metadata` overrides them, whichever event comes first.
@@ -240,7 +272,9 @@ impl Converted<'_> {
     }
 
     fn add_tool_logs(&mut self, logs: &[bep::File]) {
-        if let Some(profile) = logs.iter().find(|log| log.name.contains("profile")) {
+        // Bazel 7 uses the name of the file that `--profile` sets.
+        let is_profile = |name: &str| name.contains("profile") || name.ends_with(".json.gz");
+        if let Some(profile) = logs.iter().find(|log| is_profile(&log.name)) {
             self.files_to_keep.push(self.file(profile));
             self.add(Content::Profile(self.file(profile)));
         }
@@ -419,7 +453,7 @@ impl Converted<'_> {
                 _ if attempt.other_outputs.len() < OUTPUTS_MAX => {
                     attempt.other_outputs.push(self.file(output))
                 }
-                _ => {}
+                _ => attempt.more_outputs += 1,
             }
         }
         if status > Status::Passed {
@@ -499,7 +533,7 @@ fn detail(text: &str) -> String {
 }
 
 /// Some versions of Bazel send each byte of a UTF-8 text as one Latin-1 character.
-fn repair_utf8(text: &str) -> Cow<'_, str> {
+pub(crate) fn repair_utf8(text: &str) -> Cow<'_, str> {
     let repaired = || {
         let bytes = text.chars().map(|letter| u8::try_from(letter).ok());
         String::from_utf8(bytes.collect::<Option<_>>()?).ok()

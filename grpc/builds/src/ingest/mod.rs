@@ -7,7 +7,8 @@
 //!    stores it, they are acknowledged too and counted as dropped: a page must not fail a build.
 
 mod ci;
-mod convert;
+mod command_line;
+pub(crate) mod convert;
 mod resumed;
 
 use crate::{
@@ -190,7 +191,7 @@ impl Ingest {
                 let started =
                     if let Some(Event::BazelEvent(any)) = event { of_any(any) } else { None };
                 own.instance_name =
-                    started.as_ref().and_then(remote_instance_name).unwrap_or_default().to_owned();
+                    started.as_ref().and_then(remote_instance_name).unwrap_or_default();
                 check_access(&own.instance_name)?;
             } else {
                 own.instance_name = resumed::instance(&context, &own).await;

@@ -125,6 +125,19 @@ impl Workspace {
         assert!(page.contains("topic") && page.contains("Elapsed time"), "{page}");
     }
 
+    fn check_copied_command(&self) {
+        let rule = "def _check(ctx):\n  if not ctx.build_setting_value: fail('is off')\n\
+                    switch = rule(_check, build_setting = config.bool(flag = True))";
+        self.fixture.write("flags/switch.bzl", rule);
+        let target = "load(':switch.bzl', 'switch')\nswitch(name='on', build_setting_default=True)";
+        self.fixture.write("flags/BUILD", target);
+        self.fixture.write("affected.txt", "//flags:on\n");
+        let (events, _) = self.run("build --no//flags:on --target_pattern_file affected.txt", 1);
+        assert_eq!(events["command_line"], "bazel build --no//flags:on //flags:on");
+        assert!(events["options"].to_string().contains("--//flags:on=false"), "{events}");
+        self.run(events["command_line"].as_str().unwrap().strip_prefix("bazel ").unwrap(), 1);
+    }
+
     fn check_compile_error(&self) {
         let (events, page) = self.run("build --keep_going //:one //:broken", 1);
         assert_eq!(statuses(&events), json!({ "//:one": "BUILT", "//:broken": "FAILED_TO_BUILD" }));
@@ -205,6 +218,7 @@ impl Workspace {
     fn check_all(mut self) {
         self.check_green_build();
         self.check_compile_error();
+        self.check_copied_command();
         self.check_analysis_error();
         self.check_tests();
         self.check_interruption();
