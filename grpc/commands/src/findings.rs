@@ -184,7 +184,9 @@ fn non_reproducible_text(action: &NonReproducibleAction, node_flags: &str) -> St
 }
 
 async fn flaky_text(test: &ActionRuns, node_with_logs: Option<&NodeClient>) -> String {
-    let (failed, runs) = (test.failed, test.failed.saturating_add(test.passed));
+    // A node of an earlier version counts only one digest.
+    let failed = test.target_flakes.max(test.failed);
+    let runs = test.target_runs.max(test.failed.saturating_add(test.passed));
     let mut text = format!(
         "{}: failed in {failed} of {runs} runs ({})\n  action   {}\n",
         title(&test.target, &test.mnemonic, &test.instance_name),

@@ -111,6 +111,12 @@ impl ActionCache<'_> {
             timed_out,
             ..FinishedRun::describe(action.function(), result, writer)
         };
+        // Bazel makes a missing test.xml in an action with the test's mnemonic. A test has a log.
+        let is_report =
+            matches!(&result.output_files[..], [one] if one.path.ends_with("/test.xml"));
+        if is_report && run.log.is_empty() && run.exit_code == 0 && !timed_out {
+            return;
+        }
         let instance = self.cas.instance.to_string();
         let run = FinishedRun { instance, action, run, is_cached_execution };
         self.cas.tiers.events.runs.push(0, run);

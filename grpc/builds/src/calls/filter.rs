@@ -12,7 +12,7 @@ pub(crate) fn search_words(search: &str) -> Vec<String> {
 }
 
 pub(crate) fn search_text(build: &BuildSummary) -> String {
-    format!("{} {} {}", build.id, build.tool, build.client).to_lowercase()
+    format!("{} {} {} {}", build.id, build.tool, build.client, build.caller).to_lowercase()
 }
 
 /// Whether the filter selects the build by its instance and ID.
@@ -24,7 +24,9 @@ pub(crate) fn matches_key(filter: &CallFilter, key: BuildKey<'_>) -> bool {
 }
 
 pub(crate) fn matches(filter: &CallFilter, build: &BuildSummary) -> bool {
+    let is_named = !filter.id.is_empty() || !filter.ids.is_empty();
     matches_key(filter, BuildKey::of(build))
+        && (is_named || !build.is_only_capabilities)
         && build.started_ms >= filter.since_ms
         && (filter.before_ms == 0 || build.started_ms < filter.before_ms)
         && search_words(&filter.search).iter().all(|word| search_text(build).contains(word))

@@ -17,6 +17,8 @@ pub(crate) struct BuildMetadata<'a> {
     pub mnemonic: Cow<'a, str>,
     /// Whether the requests belong to one action.
     pub(crate) has_action: bool,
+    /// Whether Bazel asks for the capabilities, as each of its commands does.
+    pub(super) is_for_capabilities: bool,
 }
 
 impl<'a> BuildMetadata<'a> {
@@ -41,6 +43,7 @@ impl<'a> BuildMetadata<'a> {
             }
         }
         self.has_action = !action.is_empty();
+        self.is_for_capabilities = action == b"capabilities";
         if self.invocation.is_empty() {
             // Please names its build and its target only in these fields.
             let text = |bytes| clean_text(str::from_utf8(bytes).unwrap_or_default());

@@ -114,6 +114,7 @@ impl BuildRecord {
             client: origin.client.map(|client| client.to_string()).unwrap_or_default(),
             caller: origin.caller.as_ref().map(ToString::to_string).unwrap_or_default(),
             started_ms: i64::MAX,
+            is_only_capabilities: metadata.is_for_capabilities,
             ..key.to_summary()
         };
         Self {
@@ -134,6 +135,8 @@ impl BuildRecord {
         let LoggedCalls { counts, ended_ms, .. } = calls;
         self.extend_to(ended_ms);
         self.summary_mut().revision += 1;
+        self.summary_mut().is_only_capabilities &=
+            metadata.is_for_capabilities && counts.refusal.is_none();
         self.stored.accepted_calls += counts.accepted;
         if let Some(refusal) = &counts.refusal {
             self.add_refusal(refusal);

@@ -143,11 +143,12 @@ pub(crate) fn search_text(summary: &InvocationSummary) -> String {
     let has_tests = summary.passed_tests + summary.flaky_tests + summary.failed_tests > 0;
     let text = format!(
         "{} {host} {patterns} {USER}{user}{USER}{COMMAND}{command}{COMMAND}{BRANCH}{branch}{BRANCH}\
-         {COMMIT}{commit}{REPOSITORY}{repository}{REPOSITORY}{}{}{}",
+         {COMMIT}{commit}{REPOSITORY}{repository}{REPOSITORY}{}{}{} {}",
         source(summary).id,
         status_mark(summary.status()),
         if has_tests { HAS_TESTS } else { "" },
         if summary.flaky_tests > 0 { HAS_FLAKY_TESTS } else { "" },
+        source(summary).caller,
     );
     text.to_lowercase()
 }

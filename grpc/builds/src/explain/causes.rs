@@ -167,7 +167,8 @@ impl CauseGraph {
             [_, None] => ("was removed", path),
             _ => ("changed", path.rsplit('/').next().unwrap_or(path)),
         };
-        let note = match is_output(path) {
+        // An added output may come from a hit, or from an earlier build.
+        let note = match is_output(path) && sides[0].is_some() {
             true => ", and no recorded action produces it",
             false => "",
         };

@@ -2,7 +2,7 @@
 
 use super::{
     Findings, run_of,
-    runs::{merge_runs, single_run},
+    runs::{merge_runs, single_run, sum_by_target, target_key},
     table::{Key, Row},
 };
 use crate::{BuildContext, Builds, Viewer, results_client::call_peers};
@@ -116,13 +116,26 @@ pub async fn list_flaky_tests(
     let keys: Vec<_> =
         keys.map(|(instance_name, action)| InstanceAction { instance_name, action }).collect();
     for actions in keys.chunks(ACTIONS_PER_REQUEST).map(<[_]>::to_vec) {
-        let passed = ListRunsRequest { actions, omit_failed: true, all_failed: false };
+        let passed = ListRunsRequest { actions, omit_failed: true, ..Default::default() };
         sum.add(context, passed, PEER_TIMEOUT).await;
     }
     let mut tests: Vec<_> = sum.runs.into_values().filter(|runs| runs.passed > 0).collect();
     tests.sort_by_key(|test| Reverse(test.last_failure.as_ref().map(|run| run.time_ms)));
+    let flakes = sum_by_target(tests.iter(), |test| test.failed);
+    // A node of an earlier version does not count by target.
+    let runs_min = sum_by_target(tests.iter(), |test| test.passed.saturating_add(test.failed));
     let more = truncate(&mut tests, request);
+    let without_runs =
+        |test: ActionRuns| ActionRuns { last_pass: None, last_failure: None, ..test };
+    let targets: Vec<ActionRuns> = tests.iter().cloned().map(without_runs).collect();
+    sum.runs = BTreeMap::new();
+    if !targets.is_empty() {
+        sum.add(context, ListRunsRequest { targets, ..Default::default() }, PEER_TIMEOUT).await;
+    }
     for test in &mut tests {
+        let (key, counted) = (target_key(test), sum.runs.get(&test.key()));
+        test.target_flakes = flakes[&key];
+        test.target_runs = runs_min[&key].max(counted.map_or(0, |runs| runs.target_runs));
         for run in [&mut test.last_pass, &mut test.last_failure].into_iter().flatten() {
             redact(viewer, &test.instance_name, &mut run.writer);
         }

@@ -12,6 +12,7 @@ use cache::{
     action_cache::{FinishedRun, ResultRecord, TEST_MNEMONIC},
 };
 use proto::node::{ActionRun, ActionRuns, ListRunsRequest, result_writer::Kind};
+use std::collections::HashMap;
 
 const PASSING_MAX: usize = 20_000;
 const FAILING_MAX: usize = 5_000;
@@ -83,6 +84,14 @@ impl RunTables {
             let failing = self.failing.rows().filter(|runs| self.flaky.get(&runs.key()).is_none());
             return self.flaky.rows().chain(failing).cloned().collect();
         }
+        if !request.targets.is_empty() {
+            let all = [&self.flaky, &self.failing, &self.passing].into_iter().flat_map(Table::rows);
+            let sums = sum_by_target(all, |runs| runs.passed.saturating_add(runs.failed));
+            let count = |one: ActionRuns| {
+                Some(ActionRuns { target_runs: *sums.get(&target_key(&one))?, ..one })
+            };
+            return request.targets.into_iter().filter_map(count).collect();
+        }
         let keys = request.actions.into_iter().map(|one| (one.instance_name, one.action));
         let found = keys.filter_map(|key| self.get(&key));
         found.filter(|runs| !request.omit_failed || runs.failed == 0).cloned().collect()
@@ -94,6 +103,24 @@ impl RunTables {
         let tables = [&mut self.flaky, &mut self.failing].into_iter().chain(passing);
         tables.filter_map(Table::take_changes).collect()
     }
+}
+
+/// An action without a target stands alone.
+pub(super) fn target_key(runs: &ActionRuns) -> [String; 3] {
+    let name = if runs.target.is_empty() { &runs.action } else { &runs.target };
+    [&runs.instance_name, name, &runs.mnemonic].map(String::clone)
+}
+
+pub(super) fn sum_by_target<'a>(
+    all: impl Iterator<Item = &'a ActionRuns>,
+    count: fn(&ActionRuns) -> u64,
+) -> HashMap<[String; 3], u64> {
+    let mut sums = HashMap::<_, u64>::new();
+    for runs in all {
+        let sum = sums.entry(target_key(runs)).or_default();
+        *sum = sum.saturating_add(count(runs));
+    }
+    sums
 }
 
 pub(super) fn single_run((instance_name, action): Key, run: ActionRun) -> ActionRuns {
@@ -110,6 +137,7 @@ pub(super) fn single_run((instance_name, action): Key, run: ActionRun) -> Action
 pub(super) fn merge_runs(runs: &mut ActionRuns, other: ActionRuns) {
     runs.passed = runs.passed.saturating_add(other.passed);
     runs.failed = runs.failed.saturating_add(other.failed);
+    runs.target_runs = runs.target_runs.saturating_add(other.target_runs);
     if runs.target.is_empty() {
         (runs.target, runs.mnemonic) = (other.target, other.mnemonic);
     }

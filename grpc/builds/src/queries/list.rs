@@ -23,6 +23,7 @@ pub struct Row {
     commit: String,
     tool: String,
     client: String,
+    caller: String,
     pub started_ms: i64,
     duration_ms: u64,
     hits: u64,
@@ -114,6 +115,7 @@ impl Row {
             instance: build.instance_name.clone(),
             tool: build.tool.clone(),
             client: build.client.clone(),
+            caller: build.caller.clone(),
             started_ms: build.started_ms,
             duration_ms: build.ended_ms.saturating_sub(build.started_ms).max(0).unsigned_abs(),
             hits: counts.hits,
@@ -142,6 +144,7 @@ impl Row {
         Self {
             id: source.id,
             instance: source.instance_name,
+            caller: source.caller,
             status,
             user: details.user,
             command: details.command,

@@ -2,12 +2,16 @@
 //! length-delimited `ExecLogEntry` messages (Bazel, `spawn.proto`). An entry refers to earlier ones
 //! by their IDs. Only the fields that an explanation needs are declared here.
 
-use crate::explain::logs::execution_log::{
-    EntryId, ExecutionLog, LogTexts, LoggedAction, NameAndValue, Platform, file_text,
+use crate::{
+    explain::logs::execution_log::{
+        EntryId, ExecutionLog, LogTexts, LoggedAction, NameAndValue, Platform, file_text,
+    },
+    ingest::convert::repair_utf8,
 };
+use bytes::Bytes;
 use foldhash::HashMap;
 use prost::Message;
-use proto::reapi::Digest;
+use proto::{message_fields::MessageFields, reapi::Digest};
 use std::{
     collections::BTreeMap,
     io::{self, BufRead, BufReader, Read},
@@ -18,6 +22,9 @@ pub(super) const MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 const ENTRY_BYTES_MAX: usize = 256 << 20;
 /// A decoded entry takes at most about this multiple of its size.
 const DECODED_FACTOR: usize = 40;
+/// The field of an entry with a directory, and that of a directory with a file.
+const DIRECTORY_FIELD: u32 = 4;
+const FILE_FIELD: u32 = 2;
 
 #[derive(Message)]
 struct Entry {
@@ -25,8 +32,9 @@ struct Entry {
     id: u32,
     #[prost(message, optional, tag = "3")]
     file: Option<File>,
-    #[prost(message, optional, tag = "4")]
-    directory: Option<Directory>,
+    /// Encoded, because its files may be too many to decode at once.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    directory: Option<Bytes>,
     /// Its path and its target.
     #[prost(message, optional, tag = "5")]
     unresolved_symlink: Option<NameAndValue>,
@@ -55,8 +63,6 @@ struct File {
 struct Directory {
     #[prost(string, tag = "1")]
     path: String,
-    #[prost(message, repeated, tag = "2")]
-    files: Vec<File>,
 }
 
 /// Before Bazel 7.4, fields 1 to 3 took the place of `inputs`.
@@ -159,17 +165,23 @@ pub(super) fn read(
     let mut stream = BufReader::new(zstd::Decoder::with_buffer(compressed)?);
     let (log, entries, directories) = Default::default();
     let mut reader = LogReader { log, texts, entries, directories, bytes_max };
-    let mut message = Vec::new();
     while !stream.fill_buf()?.is_empty() {
         let length = read_length(&mut stream)?;
-        reader.check_memory(length * DECODED_FACTOR)?;
+        reader.check_memory(length)?;
         // Repeated texts and unknown entries take no memory, but time.
         reader.log.bytes += size_of::<[usize; 4]>() + length / 8;
-        message.resize(length, 0);
+        let mut message = vec![0; length];
         stream.read_exact(&mut message)?;
-        reader.add(Entry::decode(&*message).map_err(io::Error::other)?)?;
+        let directory = fields(&message, DIRECTORY_FIELD).next().unwrap_or_default();
+        reader.check_memory(length + (length - directory.len()) * DECODED_FACTOR)?;
+        reader.add(Entry::decode(Bytes::from(message)).map_err(io::Error::other)?)?;
     }
     Ok(reader.log)
+}
+
+fn fields(message: &[u8], number: u32) -> impl Iterator<Item = &[u8]> {
+    let all = MessageFields::new(message).map_while(Result::ok);
+    all.filter(move |field| field.0 == number).filter_map(|(_, value)| value.bytes().ok())
 }
 
 /// Reads the varint before an entry.
@@ -197,14 +209,17 @@ impl LogReader<'_> {
     fn add(&mut self, entry: Entry) -> io::Result<()> {
         let added = if let Some(file) = entry.file {
             self.add_file(&file.path, &file)
-        } else if let Some(Directory { path, files }) = entry.directory {
+        } else if let Some(encoded) = entry.directory {
+            let Directory { path } = Directory::decode(&*encoded)?;
             self.log.bytes += path.len();
-            self.check_memory(path.len() * files.len())?;
-            let files =
-                files.iter().map(|file| self.add_file(&format!("{path}/{}", file.path), file));
-            let files = files.collect();
+            let mut files = Vec::new();
+            for file in fields(&encoded, FILE_FIELD) {
+                self.check_memory(encoded.len() + path.len() + file.len())?;
+                let file = File::decode(file)?;
+                files.push(self.add_file(&format!("{path}/{}", file.path), &file));
+            }
             let set = self.log.add_set(files);
-            self.directories.insert(set, path);
+            self.directories.insert(set, repair_utf8(&path).into_owned());
             set
         } else if let Some(NameAndValue { name, value }) = entry.unresolved_symlink {
             self.log.add_file(self.texts, &name, &format!("symlink to {value:?}"))
@@ -219,7 +234,10 @@ impl LogReader<'_> {
             self.log.add_set(mapping.into_iter().chain([files]).collect())
         } else {
             if let Some(NameAndValue { name: input, value: output }) = entry.symlink_action {
-                self.log.symlinks.insert(self.texts.share(&output), self.texts.share(&input));
+                self.log.symlinks.insert(
+                    self.texts.share(&repair_utf8(&output)),
+                    self.texts.share(&repair_utf8(&input)),
+                );
             }
             return entry.spawn.map_or(Ok(()), |spawn| self.add_spawn(&spawn));
         };
@@ -231,7 +249,11 @@ impl LogReader<'_> {
 
     fn add_file(&mut self, path: &str, file: &File) -> EntryId {
         let digest = file.digest.clone().unwrap_or_default();
-        self.log.add_file(self.texts, path, &file_text(&digest.hash, digest.size_bytes))
+        self.log.add_file(
+            self.texts,
+            &repair_utf8(path),
+            &file_text(&digest.hash, digest.size_bytes),
+        )
     }
 
     fn add_set(&mut self, ids: &[u32]) -> EntryId {

@@ -30,6 +30,10 @@ pub(super) const FILE_NAME: &str = "index-1.sqlite";
 const SETTINGS: &str = "PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = WAL;
     PRAGMA synchronous = NORMAL; PRAGMA temp_store = MEMORY; PRAGMA cache_size = -4096;
     PRAGMA journal_size_limit = 8388608;";
+/// The search texts of 1.0.0 lack the caller. That version takes any number above 0 as complete.
+const ADD_CALLERS: &str =
+    "BEGIN; UPDATE parts SET search_text = search_text || ' ' || lower(caller)
+    WHERE caller GLOB '*:*'; PRAGMA user_version = 2; COMMIT;";
 const STATEMENTS_CACHED: usize = 32;
 const PAUSE: Duration = Duration::from_millis(5);
 
@@ -106,7 +110,7 @@ impl Index {
         self.with(|database| {
             let mut progress = self.progress.lock();
             if progress.generation == generation {
-                database.execute_batch("PRAGMA user_version = 1")?;
+                database.execute_batch("PRAGMA user_version = 2")?;
                 (progress.is_complete, progress.is_checked) = (true, true);
             }
             Ok(())
@@ -181,7 +185,11 @@ impl Index {
         database.set_prepared_statement_cache_capacity(STATEMENTS_CACHED);
         database.execute_batch(SETTINGS)?;
         database.execute_batch(concat!("BEGIN;", include_str!("schema.sql"), "COMMIT;"))?;
-        let is_complete = database.query_row("PRAGMA user_version", [], |row| row.get(0))?;
+        let version: i64 = database.query_row("PRAGMA user_version", [], |row| row.get(0))?;
+        if version == 1 {
+            database.execute_batch(ADD_CALLERS)?;
+        }
+        let is_complete = version > 0;
         let mut progress = self.progress.lock();
         let (generation, is_served) = (progress.generation + 1, progress.is_served && is_complete);
         *progress = Progress { generation, is_complete, is_checked: false, is_served };
@@ -208,9 +216,10 @@ impl Index {
     }
 }
 
+/// The index is derived data, so any error counts that a new file might not have.
 fn is_damage(error: &Error) -> bool {
+    use ErrorCode::{CannotOpen, DatabaseBusy, DiskFull, OutOfMemory, SystemIoFailure};
     let code = error.sqlite_error_code();
-    matches!(code, Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))
+    !matches!(code, Some(CannotOpen | DatabaseBusy | DiskFull | OutOfMemory | SystemIoFailure))
         || error.sqlite_error().is_some_and(|error| error.extended_code.get() == SQLITE_IOERR_READ)
-        || matches!(error, Error::FromSqlConversionFailure(..) | Error::InvalidColumnType(..))
 }
