@@ -11,6 +11,7 @@
 //! | `url` | text | a path segment or a query value |
 //! | `shell` | text | one word of a shell command |
 //! | `terminal` | text with escape sequences | spans for the macro `console` |
+//! | `terminal_lines` | the same | the spans of each line |
 
 use crate::terminal;
 use base::env::clock::unix_ms;
@@ -116,6 +117,9 @@ fn add_filters(environment: &mut Environment<'_>) {
     environment.add_filter("shell", |value: Value| shell_word(text(&value)));
     environment
         .add_filter("terminal", |value: Value| Value::from(Serde(terminal::spans(text(&value)))));
+    environment.add_filter("terminal_lines", |value: Value| {
+        Value::from(Serde(terminal::lines(text(&value))))
+    });
 }
 
 /// Zero for what is absent or negative.

@@ -10,6 +10,8 @@ use serde::Serialize;
 
 /// Text beyond this many spans has no style.
 const SPANS_MAX: usize = 20_000;
+/// Further lines count as one.
+const LINES_MAX: usize = 10_000;
 /// Cells that cursor movement and erasing may fill with spaces, in all.
 const BLANKS_MAX: usize = 256 << 10;
 
@@ -57,9 +59,42 @@ pub(crate) fn spans(output: &str) -> Vec<Span> {
     screen.into_spans()
 }
 
+/// The spans of each line.
+pub(crate) fn lines(output: &str) -> Vec<Vec<Span>> {
+    let (mut lines, mut line) = (Vec::new(), Vec::new());
+    for Span { class, text } in spans(output) {
+        let mut rest = &*text;
+        while let Some(end) = rest.find('\n').filter(|_| lines.len() < LINES_MAX) {
+            line.push(Span { class: class.clone(), text: rest[..=end].to_owned() });
+            lines.push(std::mem::take(&mut line));
+            rest = &rest[end + 1..];
+        }
+        line.extend((!rest.is_empty()).then(|| Span { class, text: rest.to_owned() }));
+    }
+    lines.extend((!line.is_empty()).then_some(line));
+    lines
+}
+
 /// The text that a terminal would keep, without its styles.
 pub fn plain_text(output: &[u8]) -> String {
     spans(&String::from_utf8_lossy(output)).into_iter().map(|span| span.text).collect()
+}
+
+/// All that a line prints, whatever the cursor does.
+pub(crate) fn without_escapes(line: &[u8]) -> String {
+    struct Printed(String);
+    impl Perform for Printed {
+        fn print(&mut self, letter: char) {
+            self.0.push(letter);
+        }
+
+        fn execute(&mut self, byte: u8) {
+            self.0.extend((byte == b'\t').then_some('\t'));
+        }
+    }
+    let (mut parser, mut printed) = (Parser::<Utf8Parser>::new(), Printed(String::new()));
+    line.iter().for_each(|byte| parser.advance(&mut printed, *byte));
+    printed.0
 }
 
 impl Screen {

@@ -5,15 +5,21 @@ use crate::{
     build::OpenBuild,
     page::{Page, PageError, PageRequest, PageResult},
     templates::template,
+    terminal::without_escapes,
 };
 use futures_util::{StreamExt, stream};
+use net::protocol::error_status::stopping_status;
 use proto::node::ReadConsoleRequest;
 use serde_json::{Value, json};
+use tokio::task::spawn_blocking;
 
 const PAGE_BYTES: u32 = 256 << 10;
 const DOWNLOAD_PIECE_BYTES: u32 = 1 << 20;
 /// How much the end of a log may be shortened, so that it begins with a whole line.
 const LINE_BYTES_MAX: usize = 1024;
+/// A search ends after so many pieces or matching lines, and offers to continue.
+const SEARCHED_PIECES_MAX: usize = 64;
+const MATCHES_MAX: usize = 200;
 
 /// `/build/ID/console?offset=BYTES`; the end of the log without an offset.
 pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResult {
@@ -22,8 +28,48 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
         "build": build.summary_view(),
         "console": build.console_view(request.number("offset")?, PAGE_BYTES).await?,
         "page_bytes": PAGE_BYTES,
+        "search": search(&build).await?,
     });
     Page::view(template!("build_console.html"), view)
+}
+
+/// The lines from `offset` on that contain the parameter `search`, in any case.
+async fn search(build: &OpenBuild<'_>) -> Result<Value, PageError> {
+    let text = build.request.parameter("search");
+    if text.is_empty() {
+        return Ok(Value::Null);
+    }
+    let (mut end, mut lines) = (build.request.number("offset")?.unwrap_or(0), Vec::new());
+    for _ in 0..SEARCHED_PIECES_MAX {
+        let (name, bytes_max) = (Some(build.name.clone()), DOWNLOAD_PIECE_BYTES);
+        let query = ReadConsoleRequest { name, offset: Some(end), bytes_max };
+        let piece = build.pages.builds(build.request).console(query).await?.data;
+        if piece.is_empty() || lines.len() == MATCHES_MAX {
+            break;
+        }
+        let wanted = text.to_lowercase();
+        let find = move || (find_lines(&piece, end, &wanted, &mut lines), lines);
+        (end, lines) = spawn_blocking(find).await.map_err(|_| stopping_status())?;
+    }
+    Ok(json!({"text": text, "lines": lines, "end": end}))
+}
+
+/// Returns the offset at which to continue. A line that the piece cuts is left for the next one.
+fn find_lines(piece: &[u8], mut offset: u64, wanted: &str, found: &mut Vec<Value>) -> u64 {
+    let whole = piece.iter().rposition(|byte| *byte == b'\n').map_or(piece, |end| &piece[..=end]);
+    for line in whole.split_inclusive(|byte| *byte == b'\n') {
+        if found.len() == MATCHES_MAX {
+            break;
+        }
+        let text = without_escapes(line);
+        if text.to_lowercase().contains(wanted) {
+            let (shown, rest) = text.split_at(text.floor_char_boundary(LINE_BYTES_MAX));
+            let text = shown.to_owned() + if rest.is_empty() { "" } else { "…" };
+            found.push(json!({"offset": offset, "text": text}));
+        }
+        offset += line.len() as u64;
+    }
+    offset
 }
 
 pub(crate) async fn download(pages: &StatusPages, request: &PageRequest) -> PageResult {
@@ -71,4 +117,16 @@ impl OpenBuild<'_> {
 /// Where the first whole line begins in text that was cut at an arbitrary byte.
 pub(super) fn line_start(text: &[u8]) -> usize {
     text.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n').map_or(0, |end| end + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_search_ignores_colors_and_leaves_a_cut_line_for_the_next_piece() {
+        let (piece, mut found) = (b"fine\n\x1b[31mERROR:\x1b[0m a\nerror: a", Vec::new());
+        assert_eq!(find_lines(piece, 100, "error: a", &mut found), 123);
+        assert_eq!(found, [json!({"offset": 105, "text": "ERROR: a"})]);
+    }
 }
