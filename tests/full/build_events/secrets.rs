@@ -319,3 +319,62 @@ async fn without_events_a_log_loses_the_values_that_its_command_names() {
         );
     }
 }
+
+/// Overwrites all files below a directory with zeros.
+fn erase(path: &Path) {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.for_each(|entry| erase(&entry.unwrap().path())),
+        Err(_) => fs::write(path, vec![0; path.metadata().unwrap().len() as usize]).unwrap(),
+    }
+}
+
+#[tokio::test]
+async fn values_of_harmless_names_stay_hidden_after_a_restart_and_with_unreadable_events() {
+    let (directory, pages) = (tempfile::tempdir().unwrap(), free_address());
+    let settings = [("METRICS__LISTEN", &*pages), ("BUILDS__SHOWN_VARIABLES", "TEAM")];
+    let (mut node, builds) = start_node(directory.path(), &settings);
+    let word = |seed: String| -> String {
+        random_bytes(&seed, 9).iter().map(|byte| char::from(b'a' + byte % 26)).collect()
+    };
+    let lists = ["/?", "/builds?", "/flaky?", "/nonreproducible?", "/tests?", "/usage?"];
+    let (mut paths, mut values) = (Vec::from(lists.map(str::to_owned)), Vec::new());
+    for seed in 0..3 {
+        let mut job = Job::new(&["test"]).outputs(&["out"]);
+        job = job.variable("MODE", "by-build").variable("TEAM", "by-operator");
+        let mut options = vec!["--build_metadata=ALLOW_ENV=MODE".to_owned()];
+        for number in 0..20 {
+            let name = word(format!("name {number}")).to_uppercase();
+            let value = word(format!("value {seed} {number}"));
+            // A rule sets the variables that no option has.
+            let option = ["test_env", "action_env", "client_env"].get(number % 4);
+            options.extend(option.map(|option| format!("--{option}={name}={value}")));
+            job = job.variable(&name, &value);
+            values.push(value);
+        }
+        let (id, action) = (format!("seed-{seed}"), job.digest());
+        upload_flaky_test(&node.client().await, &id, &job, "log").await;
+        let (stream, events) = (build(&id), events(seed, &options, "text"));
+        builds.send((1..).zip(events).map(|(at, event)| stream.request(at, event))).await.unwrap();
+        let own = ["?", "/explain?", "/executions?", "/targets?", "/compare?with=seed-0&"];
+        paths.extend(own.map(|path| format!("/build/{id}{path}")));
+        paths.push(format!("/action/{}/{}?", action.hash, action.size_bytes));
+    }
+    for state in ["new", "restarted", "unreadable"] {
+        if state == "restarted" {
+            node.stop();
+            node = start_node(directory.path(), &settings).0;
+        } else if state == "unreadable" {
+            erase(&directory.path().join("invocations"));
+        }
+        let mut all = String::new();
+        for path in &paths {
+            let (status, body) = page(&pages, &format!("{path}format=json")).await;
+            assert!(status == 200 || state == "unreadable", "{state}, {path}: {body}");
+            assert!(!values.iter().any(|value| body.contains(value)), "{state}, {path}: {body}");
+            all += &body;
+        }
+        assert!(all.contains("<changed>"), "{state}");
+        let shown = ["by-build", "by-operator"].map(|value| all.contains(value));
+        assert_eq!(shown, [state != "unreadable"; 2], "{state}");
+    }
+}

@@ -195,3 +195,46 @@ async fn results_are_recalled_by_image_and_by_time() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flake_rate_counts_all_runs_of_its_target() {
+    let node = Node::temporary(&[("EXECUTION__ENABLED", "false")]);
+    let (client, from) = (node.client().await, build_metadata("one", "//:a", "TestRunner"));
+    // Commit 0 is flaky, and commit 1 is broken.
+    for (commit, exit_code) in [(0, 1), (0, 0), (1, 1), (2, 0), (3, 0)] {
+        let result = ActionResult { exit_code, ..Default::default() };
+        client.put_result(&digest(&[commit]), result, &from).await;
+    }
+    client.put_result(&digest(b"report"), result_with_files(&[("a/test.xml", "")]), &from).await;
+    let text = node.run("flaky", &[]).1;
+    assert!(text.starts_with("//:a (TestRunner): failed in 1 of 5 runs"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recall_keeps_only_what_it_can_prove_clean() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    let mut jobs = Vec::new();
+    // Each action copies its input, so its own output must not count as the origin of that.
+    for (build, directory, input, stays) in [
+        ("earlier", "bazel-out", "old", true),
+        ("bad", "src", "bad", false),
+        ("other", "bazel-out", "signed", false),
+        ("third", "src", "new source", true),
+        ("third", "bazel-out", "old", true),
+        ("user", "bazel-out", "bad", false),
+        ("user", "gen", "stamped", false),
+    ] {
+        let inputs = InputTree::new().directory(directory, InputTree::new().file("in", input));
+        let job = Job::shell(&format!("cat */in > out # {build}")).inputs(inputs).outputs(&["out"]);
+        let from = build_metadata(build, "//:a", "");
+        client.run_again(&job, &from).await;
+        jobs.push((job, from, input, stays));
+    }
+    assert_eq!(node.run("recall", &["--build=bad"]).0, Some(1));
+    assert_eq!(node.run("recall", &["--build=bad", "--include-unchecked"]).0, Some(0));
+    for (job, from, input, stays) in jobs {
+        assert_eq!(client.get_result(&job.digest(), &from).await.is_some(), stays, "{input}");
+    }
+}

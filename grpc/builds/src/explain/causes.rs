@@ -236,7 +236,11 @@ impl CauseGraph {
             let describe = || (arguments_summary(&changes), arguments);
             nodes.push(self.keyed_cause(Kind::Command, &changes, describe));
         }
-        for difference in others {
+        // Bazel derives both the variable and the action's timeout from `--test_timeout`.
+        let has_variable = others.iter().any(|one| one.name == "TEST_TIMEOUT");
+        for difference in
+            others.into_iter().filter(|one| !(has_variable && one.kind == DifferenceKind::Timeout))
+        {
             let ActionDifference { kind, name, a, b } = &difference;
             nodes.push(self.keyed_cause(Kind::Command, (kind.word(), name, a, b), || {
                 let what = format!("{} {name}", kind.word());

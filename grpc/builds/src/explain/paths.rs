@@ -48,6 +48,18 @@ pub(super) fn is_test_report_generator(program: &str) -> bool {
     matches!(last_segment(program), "generate-xml.sh" | "test_xml_generator")
 }
 
+/// The argument after which an output is named, as `a.c` for `a.pic.o`.
+pub(super) fn main_source<'a>(arguments: &'a [String], output: &str) -> Option<&'a str> {
+    let stem = last_segment(output).split('.').next()?;
+    arguments.iter().map(String::as_str).find(|path| {
+        last_segment(path).split_once('.').is_some_and(|(start, _)| start == stem)
+            && !path.starts_with('-')
+            && !path.contains([' ', '='])
+            && !is_generated(path)
+            && is_output(output)
+    })
+}
+
 /// A path and the directories above it, the longest first. An output may be a directory.
 pub(super) fn with_ancestors(path: &str) -> impl Iterator<Item = &str> {
     std::iter::successors(Some(path), |path| Some(path.rsplit_once('/')?.0))

@@ -56,6 +56,9 @@ fn diff(path: &str, before: &str, after: &str, secrets: &Secrets) -> Vec<String>
     if secrets.is_incomplete() {
         return vec![WITHHELD.to_owned()];
     }
+    if before != after && before.lines().eq(after.lines()) {
+        return vec!["(only line ends differ)".to_owned()];
+    }
     let diff = TextDiff::configure().timeout(TIME_MAX).diff_lines(before, after);
     let text = diff.unified_diff().context_radius(CONTEXT_LINES).to_string();
     let mut lines = text.lines().map(|line| {
@@ -93,6 +96,7 @@ mod tests {
             ),
             ("a.h", "\n", "#define NPM_TOKEN \"x\"\n", "@@ -1 +1 @@|-|+#define NPM_TOKEN *"),
             ("a", "http://a:b@c\n", "\n", "@@ -1 +1 @@|-http://*@c|+"),
+            ("auth.h", "a\n", "a\r\n", "(only line ends differ)"),
             ("app/.env", "A=1\n", "A=2\n", hidden),
             ("deploy_key", "1\n", "2\n", hidden),
             ("a", "", "-----BEGIN PRIVATE KEY-----\n", hidden),

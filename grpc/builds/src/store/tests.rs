@@ -129,7 +129,15 @@ fn refused_calls_push_out_only_each_other() {
 
 #[test]
 fn a_lost_damaged_or_outdated_index_is_completed_from_the_files() {
-    let damages: [fn(&Path, Vec<u8>); 5] = [
+    fn flip(path: &Path, at: usize) {
+        let mut content = fs::read(path).unwrap();
+        content[at] ^= 1;
+        fs::write(path, content).unwrap();
+    }
+    let damages: [fn(&Path, Vec<u8>); 7] = [
+        // The number of the format, and the name of a column.
+        |path, _| flip(path, 47),
+        |path, old| flip(path, memchr::memmem::find(&old, b"content BLOB").unwrap()),
         |path, _| fs::remove_file(path).unwrap(),
         |path, _| fs::write(path, "not a database").unwrap(),
         |path, _| fs::write(path, &fs::read(path).unwrap()[..10_000]).unwrap(),

@@ -56,6 +56,8 @@ pub(super) struct Analysis<'a> {
     waiting: Vec<(Comparison, NodeId)>,
     /// The earlier action with which an action was compared.
     counterparts: HashMap<usize, usize>,
+    /// The causes of new actions whose outputs were added to the command of another.
+    added_sources: HashMap<usize, NodeId>,
 }
 
 /// Finds what changed in an action.
@@ -118,6 +120,7 @@ impl<'a> Analysis<'a> {
             comparisons: HashMap::default(),
             waiting: Vec::new(),
             counterparts: HashMap::default(),
+            added_sources: HashMap::default(),
         }
     }
 
@@ -132,6 +135,11 @@ impl<'a> Analysis<'a> {
                 self.compare(batch);
                 let outputs = self.inputs.take_changed_outputs();
                 self.follow(outputs);
+            }
+        }
+        for (action, node) in misses.iter().zip(&nodes) {
+            if let Some(cause) = self.added_sources.get(action) {
+                self.graph.set_children(*node, vec![*cause]);
             }
         }
         std::mem::take(&mut self.graph).explain(&nodes, |action| self.cause_action(action))
@@ -174,7 +182,8 @@ impl<'a> Analysis<'a> {
                 run if run.was_cached => (
                     Kind::Evicted,
                     "the same action was cached, but its result or an output was evicted or \
-                     deleted: `ringforge doctor` shows how long the store retains them",
+                     deleted, perhaps by a recall: `ringforge doctor` shows how long the store \
+                     retains them",
                 ),
                 run if run.has_failed => (Kind::Failed, FAILED_BEFORE),
                 _ => (
@@ -295,7 +304,8 @@ impl<'a> Analysis<'a> {
         CauseAction {
             target: group.target.to_string(),
             mnemonic: group.mnemonic.to_string(),
-            output: shorten(self.index.output(place)),
+            // That file is only the first that a test may write.
+            output: shorten(self.index.output(place).trim_end_matches("/test.exited_prematurely")),
             digest: if action.is_local_step { String::new() } else { action.digest.to_string() },
             earlier_build: earlier.map(|build| history.builds[build].clone()).unwrap_or_default(),
         }

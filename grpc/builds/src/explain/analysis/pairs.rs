@@ -3,10 +3,12 @@
 
 use crate::explain::{
     analysis::{ACTION_MISSING, Analysis, Blobs, ParsedAction},
-    causes::NodeId,
+    causes::{NodeId, NodeKind},
     paths::split_configuration,
 };
+use crate::secrets::Secrets;
 use base::digest::Digest;
+use foldhash::HashSet;
 use proto::{
     node::miss_cause::Kind,
     reapi::{Action, Command, Directory},
@@ -119,10 +121,36 @@ impl Analysis<'_> {
         let builds = pair.map(|one| &*self.history.builds[self.history.actions[one].build]);
         let secrets = self.blobs.reader.secrets(self.blobs.instance, builds);
         if !self.is_moved(pair) {
+            if let Some(nodes) = self.find_added_sources(sides, &secrets) {
+                return nodes;
+            }
             return self.graph.changed_command(sides, &secrets);
         }
         let names = pair.map(|one| split_configuration(self.index.output(one)).0);
         vec![self.graph.changed_configuration(names, sides, &secrets)]
+    }
+
+    /// The causes, if a command has only gained the outputs of new sources as arguments.
+    fn find_added_sources(
+        &mut self,
+        [before, after]: [(&Action, &Command); 2],
+        secrets: &Secrets,
+    ) -> Option<Vec<NodeId>> {
+        let known: HashSet<&String> = before.1.arguments.iter().collect();
+        let (arguments, added): (Vec<_>, Vec<_>) =
+            after.1.arguments.iter().cloned().partition(|one| known.contains(one));
+        if added.is_empty() || before != (after.0, &Command { arguments, ..after.1.clone() }) {
+            return None;
+        }
+        let producers: Option<Vec<_>> =
+            added.iter().map(|path| self.index.new_producer(path)).collect();
+        let nodes = producers?.into_iter().map(|(action, source)| {
+            let summary = format!("source {} was added", secrets.mask(&source));
+            let cause = self.graph.cause(Kind::New, &summary);
+            self.added_sources.insert(action, cause);
+            self.graph.add(NodeKind::Generated, vec![cause])
+        });
+        Some(nodes.collect())
     }
 
     /// Whether the outputs of two actions are in different configurations.

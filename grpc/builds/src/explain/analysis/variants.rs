@@ -7,7 +7,7 @@ use crate::explain::{
     history::{ActionHistory, RecordedAction},
     paths::{
         DISTINCTIVE_BYTES_MIN, first_segment, is_generated, is_test_report_generator, last_segment,
-        runfile_origins, split_configuration, with_ancestors,
+        main_source, runfile_origins, split_configuration, with_ancestors,
     },
 };
 use base::digest::Digest;
@@ -32,6 +32,7 @@ enum Description {
     Missing,
     Read {
         first_output: Box<str>,
+        source: Option<Box<str>>,
         is_uncacheable: bool,
         /// Whether it only makes the `test.xml` of a test that wrote none.
         is_test_report: bool,
@@ -82,6 +83,18 @@ impl<'a> ActionIndex<'a> {
             Description::Read { first_output, .. } => first_output,
             _ => "",
         }
+    }
+
+    /// The action that produces `path` and its source, if no earlier build has such an action.
+    pub(super) fn new_producer(&mut self, path: &str) -> Option<(usize, Box<str>)> {
+        let action = self.missed_producer(path)?;
+        self.find_variants(vec![action]);
+        let Description::Read { source, .. } = &self.descriptions[action] else { return None };
+        let is_new = self.variants(action).is_empty()
+            && !self.may_have_variant(action)
+            && !self.history.is_partial
+            && self.history.earlier_run(action).is_none();
+        Some((action, source.clone().filter(|_| is_new)?))
     }
 
     pub(super) fn is_uncacheable(&self, action: usize) -> bool {
@@ -144,11 +157,13 @@ impl<'a> ActionIndex<'a> {
     fn add(&mut self, action: usize, command: &Command, is_uncacheable: bool) {
         let lists = [&command.output_paths, &command.output_files, &command.output_directories];
         let outputs = || lists.into_iter().flatten();
-        let first_output = shorten(outputs().next().map_or("", |output| output)).into();
+        let first_output = outputs().next().map_or("", |output| output);
+        let source = main_source(&command.arguments, first_output).map(|path| shorten(path).into());
+        let first_output = shorten(first_output).into();
         let is_test_report =
             command.arguments.first().is_some_and(|program| is_test_report_generator(program));
         self.descriptions[action] =
-            Description::Read { first_output, is_uncacheable, is_test_report };
+            Description::Read { first_output, source, is_uncacheable, is_test_report };
         let names = outputs().take(OUTPUTS_MAX.saturating_sub(self.output_names.len()));
         self.output_names
             .extend(names.map(|path| self.hasher.hash_one((action, last_segment(path)))));
