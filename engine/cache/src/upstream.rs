@@ -5,7 +5,7 @@
 //! results are revalidated before they are served (`action_cache/upstream_lookup.rs`).
 
 use crate::{
-    Backlog, RequestPool, TierConfig, TierHandle,
+    Backlog, LiveSettings, RequestPool, TierConfig, TierHandle,
     action_cache::{
         lookup_order::{LookupOrder, PREDICTED_MAX},
         output_prefetch::OutputPrefetch,
@@ -50,7 +50,7 @@ pub struct UpstreamConfig {
     /// How long a local copy is served without a request to the upstream. Zero means forever.
     pub revalidate_after: Duration,
     /// For the lease that this node promises.
-    pub store_settings: crate::LiveSettings,
+    pub store_settings: LiveSettings,
     /// Whether a query renews a blob. It does not in an object store.
     pub renews_blobs: bool,
     /// When this store first had an upstream, in microseconds since 1970.

@@ -27,7 +27,7 @@ pub use self::writer::BacklogWriter;
 
 use self::log::{BacklogLog, LogDamage};
 use base::digest::Digest;
-use std::{io, sync::Arc, time::Duration};
+use std::{fs::DirEntry, io, path::Path, sync::Arc, time::Duration};
 use store::{
     blob::BlobError,
     disks::{DiskRoot, StateDisk},
@@ -227,7 +227,7 @@ impl Backlog {
 
     /// The files on a disk that were set aside for an operator, because they could not be read.
     #[must_use]
-    pub fn unreadable_logs(root: &std::path::Path) -> Vec<std::fs::DirEntry> {
+    pub fn unreadable_logs(root: &Path) -> Vec<DirEntry> {
         let files = root.join(Self::DIRECTORY).read_dir().into_iter().flatten().flatten();
         files.filter(|file| file.file_name().to_string_lossy().contains(log::UNREADABLE)).collect()
     }

@@ -79,6 +79,7 @@ pub(crate) fn add_usage(pools: &mut Vec<PoolUsage>, usage: &PoolUsage) {
         return pools.push(PoolUsage { pool: name.to_owned(), ..usage.clone() });
     };
     known.executions += usage.executions;
+    known.queue_ms = known.queue_ms.saturating_add(usage.queue_ms);
     known.cpu_microseconds = known.cpu_microseconds.saturating_add(usage.cpu_microseconds);
 }
 
@@ -98,8 +99,8 @@ fn add_run(action: &mut BuildAction, end: &ActionEnd) -> Option<PoolUsage> {
     action.worker = clean_text(&end.worker).into_owned();
     action.queue_ms = millis(end.queue_time);
     action.cpu_microseconds = end.cpu_microseconds;
-    let pool = action.pool.clone();
-    Some(PoolUsage { pool, executions: 1, cpu_microseconds: end.cpu_microseconds })
+    let (pool, queue_ms) = (action.pool.clone(), action.queue_ms);
+    Some(PoolUsage { pool, executions: 1, cpu_microseconds: end.cpu_microseconds, queue_ms })
 }
 
 impl BuildRecord {

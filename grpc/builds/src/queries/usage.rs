@@ -33,8 +33,10 @@ pub struct UsageReport {
 #[derive(Clone, Default, Serialize)]
 struct Usage {
     name: String,
-    /// Only of a build.
+    /// These three only of a build.
     instance: String,
+    caller: String,
+    started_ms: i64,
     builds: u64,
     executions: u64,
     cpu_ms: u64,
@@ -65,11 +67,18 @@ impl Builds {
                 add_gaps(&mut report.gaps, gaps);
                 cursor.advance(&mut page, |build| build.summary.started_ms);
                 for build in page.into_iter().filter(|build| !build.summary.pools.is_empty()) {
-                    let BuildSummary { id, instance_name, caller, pools: used, .. } = build.summary;
+                    let BuildSummary { id, instance_name, caller, started_ms, pools: used, .. } =
+                        build.summary;
                     report.total.add(&used);
                     row(&mut callers, &caller).add(&used);
                     used.chunks(1).for_each(|one| row(&mut pools, &one[0].pool).add(one));
-                    let mut own = Usage { name: id, instance: instance_name, ..Usage::default() };
+                    let mut own = Usage {
+                        name: id,
+                        instance: instance_name,
+                        caller,
+                        started_ms,
+                        ..Usage::default()
+                    };
                     own.add(&used);
                     report.builds.push(own);
                 }

@@ -12,12 +12,19 @@ use std::fmt::Write as _;
 
 /// One paragraph for each cause, which starts with the cause.
 pub(crate) fn text_by_cause(explanation: &BuildExplanation) -> String {
+    let mut previous = Vec::new();
     explanation_text(explanation, |cause| {
         let mut lines = vec![cause.summary.clone(), format!("  {}", effect_text(cause))];
+        let mut places = Vec::new();
         for (role, actions) in [("at", &cause.origins), ("followed by", &cause.followers)] {
             let line = |one: &CauseAction| format!("  {role} {}", action_name(one));
-            lines.extend(actions.iter().map(line));
+            places.extend(actions.iter().map(line));
         }
+        match places.len() > 1 && places == previous {
+            true => lines.push("  at the same actions".to_owned()),
+            false => lines.extend(places.clone()),
+        }
+        previous = places;
         lines.extend(difference_lines(cause).into_iter().map(|line| format!("  {line}")));
         lines
     })
@@ -41,7 +48,7 @@ pub(crate) fn text_by_action(explanation: &BuildExplanation) -> String {
 
 fn explanation_text(
     explanation: &BuildExplanation,
-    paragraph: impl Fn(&MissCause) -> Vec<String>,
+    paragraph: impl FnMut(&MissCause) -> Vec<String>,
 ) -> String {
     let mut paragraphs = vec![vec![explanation.subject.clone()]];
     paragraphs.extend(explanation.causes.iter().map(paragraph));

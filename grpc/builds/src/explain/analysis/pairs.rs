@@ -1,12 +1,14 @@
 //! Compares pairs of actions: from the CAS if it has both with their inputs, and else from the
 //! execution logs of their builds.
 
-use crate::explain::{
-    analysis::{ACTION_MISSING, Analysis, Blobs, ParsedAction},
-    causes::{NodeId, NodeKind},
-    paths::split_configuration,
+use crate::{
+    explain::{
+        analysis::{ACTION_MISSING, Analysis, Blobs, ParsedAction},
+        causes::{NodeId, NodeKind},
+        paths::split_configuration,
+    },
+    secrets::Secrets,
 };
-use crate::secrets::Secrets;
 use base::digest::Digest;
 use foldhash::HashSet;
 use proto::{
