@@ -9,7 +9,8 @@ use proto::{
     reapi::ActionResult,
 };
 use ringforge_tests::{
-    action::Job,
+    Node,
+    action::{InputTree, Job},
     binary,
     client::{Client, build_metadata, digest},
     free_address, random_bytes,
@@ -376,5 +377,21 @@ async fn values_of_harmless_names_stay_hidden_after_a_restart_and_with_unreadabl
         assert!(all.contains("<changed>"), "{state}");
         let shown = ["by-build", "by-operator"].map(|value| all.contains(value));
         assert_eq!(shown, [state != "unreadable"; 2], "{state}");
+    }
+}
+
+#[tokio::test]
+async fn a_diff_is_hidden_from_other_callers_and_from_pages_without_a_login() {
+    for (grants, is_admin) in [("anonymous * all", true), ("anonymous * read+write", false)] {
+        let pages = free_address();
+        let node = Node::temporary(&[("METRICS__LISTEN", &pages), ("AUTH__GRANTS", grants)]);
+        for (id, content) in [("old", "hunter1"), ("new", "hunter2")] {
+            let job = Job::new(&["test"]).inputs(InputTree::new().file("a.xml", content));
+            upload_flaky_test(&node.client().await, id, &job.outputs(&["out"]), "log").await;
+        }
+        let text = node.run("explain", &["--build=new"]).1;
+        assert!(text.contains("a.xml") && text.contains("+hunter2") == is_admin, "{text}");
+        let (_, body) = page(&pages, "/build/new/explain").await;
+        assert!(body.contains("a.xml") && !body.contains("hunter"), "{body}");
     }
 }

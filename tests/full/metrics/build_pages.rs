@@ -119,6 +119,7 @@ async fn a_browser_shows_every_page_of_a_build_and_client_text_stays_text() {
         for (width, scheme, scripts) in [(1280, "light", true), (400, "dark", false)] {
             browser.emulate(width, scheme, scripts);
             browser.open(&format!("http://{}{path}", fixture.metrics_address));
+            browser.evaluate("[...document.querySelectorAll('details')].map(it => it.open = true)");
             let shown = visible_text(&mut browser);
             let mut rest = &*shown;
             for text in expected {

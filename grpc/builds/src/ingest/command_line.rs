@@ -14,15 +14,11 @@ pub(super) fn typed_arguments(all: &[String]) -> Option<&[String]> {
 pub(super) fn join_values(words: Vec<String>, parsed: &[String]) -> Vec<String> {
     let mut joined: Vec<String> = Vec::new();
     for word in words {
+        // This also covers options that Bazel does not list, or lists by another name.
+        let is_assignment = word.contains('=') && !word.starts_with(['-', '/', ':', '@']);
         let is_value = |option: &&mut String| {
-            let is_pair = |parsed: &String| {
-                // An option may have been typed by its former name.
-                parsed.split_once('=').is_some_and(|(name, value)| {
-                    value == word
-                        && (name == **option || word.contains('=') && !word.starts_with('-'))
-                })
-            };
-            option.starts_with("--") && !option.contains('=') && parsed.iter().any(is_pair)
+            let lacks_value = option.len() > 2 && option.starts_with("--") && !option.contains('=');
+            lacks_value && (is_assignment || parsed.contains(&format!("{option}={word}")))
         };
         match joined.last_mut().filter(is_value) {
             Some(option) => *option += &format!("={word}"),

@@ -116,8 +116,8 @@ impl Inventory {
         let Some(first_time) = self.first_time else { return };
         let mut outputs = OutputTimes::new();
         for (_, item) in self.all() {
-            // A result without a time may be the latest.
-            let time = if item.time_ms == 0 { i64::MAX } else { item.time_ms };
+            // A result without a time may be the latest, and an entry has no known inputs.
+            let time = if item.time_ms == 0 || !item.is_action() { i64::MAX } else { item.time_ms };
             for output in &item.outputs {
                 outputs
                     .entry(*output)
@@ -127,11 +127,13 @@ impl Inventory {
         }
         for is_later in [false, true] {
             let mut actions = vec![Vec::new(); sources.len()];
-            for (action, item) in
-                self.all().filter(|(_, item)| item.is_since(first_time) == is_later)
-            {
-                actions[item.source]
-                    .extend((item.reason.is_none() && item.is_action()).then_some(*action));
+            for (action, item) in self.all().filter(|(_, item)| item.is_action()) {
+                let is_read = match item.reason {
+                    None => item.is_since(first_time) == is_later,
+                    // The inputs of the first selected result are older than all selected outputs.
+                    Some(_) => !is_later && item.time_ms == first_time && first_time > 0,
+                };
+                actions[item.source].extend(is_read.then_some(*action));
             }
             self.graph.has_earlier_actions = is_later;
             for (cas, actions) in sources.iter().zip(actions) {

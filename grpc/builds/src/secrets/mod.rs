@@ -30,7 +30,7 @@ use self::{
 };
 use aho_corasick::{AhoCorasick, AhoCorasickKind, MatchKind};
 use bytes::Bytes;
-use proto::reapi::{Command, EnvironmentVariable};
+use proto::reapi::{Command, command::EnvironmentVariable};
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Range,
@@ -105,11 +105,12 @@ impl Secrets {
         for command in commands {
             for EnvironmentVariable { name, value } in &command.environment_variables {
                 self.learn_urls(value, true);
-                let is_secret = is_secret_name(name) && !is_path(value)
-                    || value.contains(PRIVATE_KEY)
-                    || looks_generated(name, value);
-                if is_secret && !self.allowed.contains(name) {
-                    self.add(value, true);
+                if self.allowed.contains(name) {
+                    continue;
+                }
+                match is_secret_name(name) && !is_path(value) || value.contains(PRIVATE_KEY) {
+                    true => self.add(value, true),
+                    false => generated_parts(name, value).for_each(|part| self.add(part, true)),
                 }
             }
             for (argument, start) in command.arguments.iter().zip(secret_starts(&command.arguments))
@@ -201,12 +202,13 @@ impl Secrets {
             || value.contains(PRIVATE_KEY);
         let is_random = value.len() >= RANDOM_BYTES_MIN
             && !value.contains(['/', ' '])
-            && !is_revision_name(name)
-            || looks_generated(name, value);
+            && !is_revision_name(name);
         let is_declared = variable.is_none() || is_inherited;
         // The paths of credentials are not secret, and switches are too common.
         if is_marked && !is_path(value) || is_declared && (is_random || value.contains('\n')) {
             self.add(value, is_in_commands);
+        } else if is_declared {
+            generated_parts(name, value).for_each(|part| self.add(part, is_in_commands));
         }
     }
 
@@ -355,10 +357,12 @@ fn pieces_of(value: &str) -> Vec<&str> {
     pieces
 }
 
-/// Whether a value looks like a credential under any name. Paths and revisions have hashes too.
-fn looks_generated(name: &str, value: &str) -> bool {
-    let may_be_path = value.contains('/') && !value.contains("://");
-    has_random_word(value) && !may_be_path && !is_revision_name(name)
+/// What looks like a credential under any name. Paths and revisions have hashes too.
+fn generated_parts<'a>(name: &'a str, value: &'a str) -> impl Iterator<Item = &'a str> {
+    value.split_whitespace().filter(|part| {
+        let may_be_path = part.contains('/') && !part.contains("://");
+        has_random_word(part) && !may_be_path && !is_revision_name(name)
+    })
 }
 
 /// One key in 64 begins with a slash if it is in Base64.

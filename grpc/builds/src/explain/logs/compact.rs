@@ -300,12 +300,18 @@ impl LogReader<'_> {
 mod tests {
     use super::*;
 
+    fn encode_directory(path: String, files: Vec<File>) -> Bytes {
+        let mut encoded = Directory { path }.encode_to_vec();
+        prost::encoding::message::encode_repeated(FILE_FIELD, &files, &mut encoded);
+        encoded.into()
+    }
+
     #[test]
     fn a_small_file_that_expands_ends_at_the_memory_limit() {
         let file = |number: u32| File { path: number.to_string(), digest: None };
         let directory = |path: String| Entry {
             id: 1,
-            directory: Some(Directory { path, files: (0..1000).map(file).collect() }),
+            directory: Some(encode_directory(path, (0..1000).map(file).collect())),
             ..Entry::default()
         };
         let spawn = || {
