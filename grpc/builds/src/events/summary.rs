@@ -83,7 +83,6 @@ fn count_target(summary: &mut InvocationSummary, target: &InvocationTarget) {
         _ if target.attempt_count > 0 => return,
         (false, TargetStatus::Pending) => &mut summary.targets,
         (false, TargetStatus::FailedToBuild) => &mut summary.failed_targets,
-        (true, TargetStatus::Skipped) => &mut summary.skipped_tests,
         (true, TargetStatus::Passed) => &mut summary.passed_tests,
         (true, TargetStatus::Flaky) => &mut summary.flaky_tests,
         (true, status) if status > TargetStatus::Flaky => &mut summary.failed_tests,

@@ -309,6 +309,9 @@ impl Converted<'_> {
                 Some((name, count.parse::<u32>().ok()?.into()))
             }));
         }
+        if let Some(test_count) = test_count(text) {
+            self.add_details(InvocationDetails { test_count, ..Default::default() });
+        }
         let StreamFacts { secrets, consoles, .. } = &mut *self.facts;
         let text = secrets.redact_next(&mut consoles[stream], text);
         self.add_redacted_console(text);
@@ -463,6 +466,13 @@ impl Converted<'_> {
             InvocationTarget { is_test: true, attempt_count: 1, ..target(&id.label, status) };
         self.add_with_data(Content::Target(test), attempt.encode_to_vec());
     }
+}
+
+/// A test that fails to build has no event as a test, so only the console has the total.
+fn test_count(console: &str) -> Option<u64> {
+    let words: Vec<&str> = console.rsplit_once("Executed ")?.1.split(' ').take(5).collect();
+    let [_, "out", "of", total, "test:" | "tests:"] = words[..] else { return None };
+    total.parse::<u32>().ok().map(u64::from)
 }
 
 fn target(label: &str, status: Status) -> InvocationTarget {

@@ -85,6 +85,9 @@ impl Workspace {
                 .find_map(|count| count.strip_suffix(runner)?.trim().parse::<u64>().ok())
                 .unwrap_or(0)
         };
+        let tests = &summary["details"]["test_count"];
+        let has_tests = output.contains("\nExecuted ");
+        assert_eq!(output.contains(&format!(" out of {tests} test")), has_tests, "{output}");
         let recorded = [&summary["cache_hits"], &summary["cache_misses"]];
         assert_eq!(recorded, [count("remote cache hit"), count("local")], "{output}\n{summary}");
         (events, self.page(&format!("/build/{id}")))
