@@ -53,8 +53,11 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
     if action.is_none() && result.is_none() && history.is_none() {
         return Err(PageError::not_found("This node has no record of this action."));
     }
-    let build = match &history {
-        Some(history) => Some(history.requester.invocation.clone()),
+    let mut live = activity.running.iter().chain(&activity.waiting);
+    let live = live.find(|run| run.action == digest && run.instance == instance);
+    let build = match history.as_ref().map(|run| &run.requester).or(live.map(|run| &run.requester))
+    {
+        Some(requester) => Some(requester.invocation.clone()),
         None => match cas.action_cache().find_record(digest).await {
             Ok(Some(record)) => Some(record.writer.unwrap_or_default().build),
             _ => build_of_failure(&pages.context.builds, &instance, digest).await,

@@ -99,8 +99,7 @@ impl ActionCache<'_> {
         }
         if is_new {
             if is_confirmed && needs_lease {
-                let local = self.cas.clone().without_upstream();
-                local.find_missing(self.known_outputs(action.function(), &result).await).await?;
+                self.lease_local_outputs(action.function(), &result).await?;
             }
             upstream.tier.counters().action_results.add(1);
             let store = &self.cas.store;
@@ -123,6 +122,15 @@ impl ActionCache<'_> {
         }
         upstream.lookup_order.lock().add(action);
         Ok(Some(result.into()))
+    }
+
+    async fn lease_local_outputs(
+        self,
+        function: DigestFunction,
+        result: &ActionResult,
+    ) -> Result<()> {
+        let outputs = self.known_outputs(function, result).await;
+        self.cas.clone().without_upstream().find_missing(outputs).await.map(drop)
     }
 
     /// Stores the upstream's answer in the local copy, so that it holds during an outage.

@@ -20,9 +20,11 @@ pub(super) async fn instance(context: &BuildContext, own: &InvocationSource) -> 
 
 /// The values that the build has declared.
 pub(super) async fn secrets(context: &BuildContext, own: &InvocationSource) -> Secrets {
-    context.secrets(&own.instance_name, &own.id).await.unwrap_or_else(|error| {
-        let error = error.message();
+    let stored = context.fingerprints(&own.instance_name, &own.id).await;
+    let error = stored.as_ref().err().map_or("its first events are lost", |it| it.message());
+    let stored = stored.clone().ok().flatten().unwrap_or_else(|| {
         tracing::warn!(build = own.id, error, "the rest of a console log is withheld");
-        Secrets::new(&[], [Some(Fingerprints::unknown().into())])
-    })
+        Fingerprints::unknown().into()
+    });
+    Secrets::new(&context.shown_variables, [Some(stored)])
 }

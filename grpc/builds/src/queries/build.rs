@@ -105,6 +105,7 @@ impl BuildContext {
         Ok(Secrets::new(&self.shown_variables, [self.fingerprints(instance, id).await?]))
     }
 
+    /// `None` for a build without events.
     pub(crate) async fn fingerprints(
         &self,
         instance: &str,

@@ -144,9 +144,9 @@ impl Inventory {
     }
 
     /// The instance and action of each marked result, also of those that are deleted already.
-    pub(super) fn marked(&self) -> Vec<(&str, Digest)> {
+    pub(super) fn marked(&self) -> Vec<(String, Digest)> {
         let marked = self.all().filter(|(_, item)| item.reason.is_some());
-        marked.map(|(action, item)| (&*item.instance, *action)).collect()
+        marked.map(|(action, item)| (item.instance.clone(), *action)).collect()
     }
 
     /// Marks the later results that can't be proved clean, or else reports them as a gap. Returns

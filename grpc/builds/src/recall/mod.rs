@@ -82,10 +82,6 @@ pub async fn recall(
             gaps.insert("too many builds used each other's results; select by time".to_owned());
         }
     }
-    if consumers.len() > LISTED_MAX {
-        let older = consumers.drain(LISTED_MAX..).count();
-        gaps.insert(format!("{older} older builds also consumed recalled results"));
-    }
     if !request.dry_run
         && let Err(error) = context.node.findings.recall_journal().add(inventory.to_delete())
     {
@@ -94,12 +90,21 @@ pub async fn recall(
              built from them: {error}"
         ));
     }
+    let marked = inventory.marked();
     let (mut results, unchecked) = inventory.finish(request);
     gaps.extend(unchecked);
     if context.node.cache.upstream().is_some() {
         gaps.insert("results that only the upstream cache has were not searched".to_owned());
     }
     let deleted = if request.dry_run { 0 } else { delete_all(context, &results, &mut gaps).await };
+    if deleted > 0 {
+        // Further builds may have had hits meanwhile.
+        consumers = find_consumers(context, marked, request.since_ms, &mut gaps).await;
+    }
+    if consumers.len() > LISTED_MAX {
+        let older = consumers.drain(LISTED_MAX..).count();
+        gaps.insert(format!("{older} older builds also consumed recalled results"));
+    }
     let count = |reason| results.iter().filter(|result| result.reason() == reason).count() as u64;
     let [selected, dependent, unchecked] =
         [Reason::Selected, Reason::Dependent, Reason::Unchecked].map(count);
@@ -179,7 +184,7 @@ async fn delete_all(
 /// `since_ms`: no selected result is older, and so none that was built from one.
 async fn find_consumers(
     context: &BuildContext,
-    mut results: Vec<(&str, Digest)>,
+    mut results: Vec<(String, Digest)>,
     since_ms: Option<i64>,
     gaps: &mut BTreeSet<String>,
 ) -> Vec<BuildSummary> {
@@ -188,7 +193,7 @@ async fn find_consumers(
     let mut consumers: Vec<BuildSummary> = Vec::new();
     for results in instances.flat_map(|results| results.chunks(ACTIONS_PER_REQUEST)) {
         let request = FindConsumersRequest {
-            instance_name: Some(results[0].0.to_owned()),
+            instance_name: Some(results[0].0.clone()),
             actions: results.iter().map(|(_, action)| action.to_string()).collect(),
             since_ms: since_ms.unwrap_or(0),
         };

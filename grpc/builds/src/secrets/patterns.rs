@@ -112,6 +112,12 @@ fn secret_start(option: &str) -> Option<usize> {
         Some(secret) if sets_variable || is_secret_name(key) => secret,
         // `--action_env=NAME` has no value, but a malformed header may be all secret.
         None if has_ending(&["_header", "_headers"]) => value,
+        // A variable's name may have any character.
+        None if sets_variable && !after_key.starts_with([' ', '\'', '"']) => {
+            let name_bytes =
+                after_key.bytes().take(NAME_BYTES_MAX).position(|byte| byte == b'=')?;
+            &after_key[name_bytes + 1..]
+        }
         _ => return None,
     };
     Some(option.len() - secret.len())
@@ -195,6 +201,7 @@ mod tests {
             ("--remote_header=Authorization=Bearer a --b", "--remote_header=Authorization=*"),
             ("--bes_header=Bearer abc", "--bes_header=*"),
             ("--action_env=KEY=a b", "--action_env=KEY=*"),
+            ("--test_env=C++_ID=a|--test_env=Ü=b", "--test_env=C++_ID=*|--test_env=Ü=*"),
             ("--repo_env=PATH", "--repo_env=PATH"),
             ("--define=NPM_TOKEN=abc", "--define=NPM_TOKEN=*"),
             ("--define=AWS_ACCESS_KEY=abc", "--define=AWS_ACCESS_KEY=*"),
