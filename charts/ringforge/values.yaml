@@ -767,6 +767,9 @@ config:
     # Percentage of this node's executions that it runs again on an idle slot, to find
     # non-reproducible actions.
     rerun_percent: 0
+    # Environment variables whose values pages and reports show, in addition to PATH, LANG and their
+    # like. A name may end with *.
+    shown_variables: []
 
   # OpenTelemetry traces of requests and actions. See docs/traces.md.
   traces:
