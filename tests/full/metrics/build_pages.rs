@@ -137,7 +137,7 @@ async fn a_browser_shows_every_page_of_a_build_and_client_text_stays_text() {
     }
     assert!(links.iter().any(|link| link.contains("/file/")), "{links:?}");
     for link in &links {
-        assert_eq!(fixture.get(link).status, 200, "{link}");
+        assert_eq!(fixture.get(link.split('#').next().unwrap()).status, 200, "{link}");
     }
     browser.open(&format!("http://{}{build}", fixture.metrics_address));
     let color = "getComputedStyle(document.querySelector('.failure .console span')).color";

@@ -31,7 +31,11 @@ pub(super) fn join_values(words: Vec<String>, parsed: &[String]) -> Vec<String> 
 pub(super) fn starlark_flags(line: CommandLine) -> Vec<String> {
     let lists = line.sections.into_iter().filter_map(|section| section.option_list);
     let flags = lists.flat_map(|list| list.option).map(|flag| flag.combined_form);
-    flags.filter(|flag| flag.starts_with("--//") || flag.starts_with("--@")).collect()
+    flags.filter(|flag| is_starlark_flag(flag)).collect()
+}
+
+pub(super) fn is_starlark_flag(word: &str) -> bool {
+    ["--//", "--@", "--no//", "--no@"].iter().any(|start| word.starts_with(start))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use crate::{
     ingest::{
         ci::details_from_environment,
-        command_line::{join_values, starlark_flags, typed_arguments},
+        command_line::{is_starlark_flag, join_values, starlark_flags, typed_arguments},
     },
     secrets::{FINGERPRINTS_FILE, Secrets, console::ConsoleState},
 };
@@ -243,9 +243,14 @@ impl Converted<'_> {
 
     fn add_starlark_flags(&mut self, flags: &[String]) {
         self.facts.secrets.learn(flags);
-        if let Some(mut all) = self.facts.options.take().filter(|_| !flags.is_empty()) {
-            let mut flags = self.option_list(flags);
-            flags.options.retain(|flag| !all.options.contains(flag));
+        let Some(mut all) = self.facts.options.take() else { return };
+        let mut flags = self.option_list(flags);
+        // Bazel 4 reports none.
+        if let Some(typed) = all.arguments.as_ref().filter(|_| flags.options.is_empty()) {
+            flags.options.extend(typed.options.iter().filter(|it| is_starlark_flag(it)).cloned());
+        }
+        flags.options.retain(|flag| !all.options.contains(flag));
+        if !flags.options.is_empty() {
             all.options.extend(flags.options);
             all.is_cut |= flags.is_cut;
             self.add(Content::Options(all));

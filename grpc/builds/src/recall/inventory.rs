@@ -177,7 +177,7 @@ impl Inventory {
             let why = match self.graph.is_full() {
                 true => "there are too many input directories to read them all",
                 false => {
-                    "their inputs were evicted or never uploaded, or may come from a step on a client"
+                    "their inputs were evicted or never uploaded, or may come from a local step"
                 }
             };
             self.gaps.push(format!(

@@ -137,7 +137,8 @@ impl Workspace {
         self.fixture.write("affected.txt", "//flags:on\n");
         let (events, _) = self.run("build --no//flags:on --target_pattern_file affected.txt", 1);
         assert_eq!(events["command_line"], "bazel build --no//flags:on //flags:on");
-        assert!(events["options"].to_string().contains("--//flags:on=false"), "{events}");
+        let has = |flag| events["options"].to_string().contains(flag);
+        assert!(has("--//flags:on=false") || has("--no//flags:on"), "{events}");
         self.run(events["command_line"].as_str().unwrap().strip_prefix("bazel ").unwrap(), 1);
     }
 
