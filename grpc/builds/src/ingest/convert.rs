@@ -232,25 +232,24 @@ impl Converted<'_> {
         self.facts.secrets.learn(&parsed.cmd_line);
         let explicit = &parsed.explicit_cmd_line;
         let arguments = self.facts.arguments.take().filter(|_| explicit.len() <= OPTIONS_MAX);
-        let options = OptionList {
+        let mut options = OptionList {
             explicit: Some(Box::new(self.option_list(explicit))),
             arguments: arguments.map(|all| Box::new(self.option_list(&join_values(all, explicit)))),
             ..self.option_list(&parsed.cmd_line)
         };
+        // With Bazel 4, no later event has the Starlark flags.
+        let typed = options.arguments.iter().flat_map(|list| &list.options);
+        options.options.extend(typed.filter(|word| is_starlark_flag(word)).cloned());
         self.facts.options = Some(options.clone());
         self.add(Content::Options(options));
     }
 
+    /// These also include the flags from rc files.
     fn add_starlark_flags(&mut self, flags: &[String]) {
         self.facts.secrets.learn(flags);
-        let Some(mut all) = self.facts.options.take() else { return };
-        let mut flags = self.option_list(flags);
-        // Bazel 4 reports none.
-        if let Some(typed) = all.arguments.as_ref().filter(|_| flags.options.is_empty()) {
-            flags.options.extend(typed.options.iter().filter(|it| is_starlark_flag(it)).cloned());
-        }
-        flags.options.retain(|flag| !all.options.contains(flag));
-        if !flags.options.is_empty() {
+        if let Some(mut all) = self.facts.options.take().filter(|_| !flags.is_empty()) {
+            let flags = self.option_list(flags);
+            all.options.retain(|option| !is_starlark_flag(option));
             all.options.extend(flags.options);
             all.is_cut |= flags.is_cut;
             self.add(Content::Options(all));
