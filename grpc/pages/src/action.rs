@@ -64,10 +64,8 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
         },
     };
     // Without the build's secrets, the page withholds all text that might contain them.
-    let secrets = match build {
-        Some(build) => pages.context.builds.secrets(&instance, &build).await.ok(),
-        None => None,
-    };
+    let secrets =
+        pages.context.builds.secrets(&instance, build.as_deref().unwrap_or("")).await.ok();
     let secrets = secrets.map(|secrets| secrets.with_commands(&command));
     let secrets = secrets.as_ref();
     let found = ActionDetails { digest, action, command, result, history };
@@ -80,6 +78,9 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
     let can_rerun = pages.executions.is_some() && found.command.is_some();
     let [stdout, stderr] = found.streams();
     let command = found.command.as_ref().zip(secrets);
+    let is_known = build.is_some();
+    let command = command.map(|(command, secrets)| found.command_view(command, secrets, is_known));
+    let secrets = secrets.filter(|_| is_known);
     let view = json!({
         "digest": digest.to_string(),
         "instance": instance,
@@ -89,7 +90,7 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
         "rerun": can_rerun.then(|| format!("ringforge run {flags} --again --action {digest}")),
         "usage": found.resource_usage(secrets).as_ref().map(usage_json),
         "times": found.timestamps().as_ref().map(times_view),
-        "command": command.map(|(command, secrets)| found.command_view(command, secrets)),
+        "command": command,
         "inputs": inputs,
         "is_text_withheld": secrets.is_none(),
         "stdout": stream_view(pages, stdout, secrets).await,
@@ -150,13 +151,15 @@ impl ActionDetails {
         self.history.as_ref().map_or(exit_code != 0, |history| history.end != "success")
     }
 
-    fn command_view(&self, command: &Command, secrets: &Secrets) -> Value {
+    /// The allow list guards the variables, but only the build knows the secrets in arguments.
+    fn command_view(&self, command: &Command, secrets: &Secrets, knows_build: bool) -> Value {
         let action = self.action.as_ref();
         let timeout = action.and_then(|action| Duration::try_from(action.timeout?).ok());
         let platform = action.and_then(|action| action.platform.as_ref()).or(platform_of(command));
         let properties = platform.map(|platform| &*platform.properties).unwrap_or_default();
         let pair = |name: &str, value: String| json!({"name": name, "value": value});
-        let arguments = secrets.redact_arguments(&command.arguments);
+        let arguments =
+            secrets.redact_arguments(if knows_build { &command.arguments } else { &[] });
         let variables = &command.environment_variables;
         json!({
             "arguments": limited(&arguments, |argument| json!(argument)),

@@ -172,6 +172,10 @@ impl Sample {
                 tree
             }
             PageCommand | CommandExplain => {
+                // Pages show only allowed variables.
+                if reader == PageCommand {
+                    job = job.variable("LANG", &marker);
+                }
                 job = job.variable("PADDING", str::from_utf8(&text(&marker, size)).unwrap());
                 result = None;
                 job.encoded_command()
