@@ -60,6 +60,8 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
         Some(requester) => Some(requester.invocation.clone()),
         None => match cas.action_cache().find_record(digest).await {
             Ok(Some(record)) => Some(record.writer.unwrap_or_default().build),
+            // A result from the upstream names no build, and a full node has no record of it.
+            Ok(None) if result.is_some() => Some(String::new()),
             _ => build_of_failure(&pages.context.builds, &instance, digest).await,
         },
     };
