@@ -6,6 +6,10 @@
 
 #![expect(unsafe_code, reason = "implements GlobalAlloc")]
 
+mod release;
+
+pub use self::release::{discard, release_empty_pages};
+
 use mimalloc::MiMalloc;
 use std::{
     alloc::{GlobalAlloc, Layout},
@@ -128,8 +132,11 @@ unsafe impl GlobalAlloc for CachingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let class = SizeClass::of(layout.size(), layout.align());
         let cached = class.and_then(|class| FreeList::of(class).pop(class));
-        // SAFETY: rounding up keeps the size above zero.
-        cached.unwrap_or_else(|| unsafe { MiMalloc.alloc(inner_layout(layout)) })
+        cached.unwrap_or_else(|| {
+            release::release_if_due();
+            // SAFETY: rounding up keeps the size above zero.
+            unsafe { MiMalloc.alloc(inner_layout(layout)) }
+        })
     }
 
     #[inline]

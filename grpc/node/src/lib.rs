@@ -101,6 +101,8 @@ use tokio::{
 
 /// How often executions check their deadlines.
 const EXECUTIONS_TICK: Duration = Duration::from_secs(1);
+/// Memory that was not needed for this long returns to the kernel.
+const MEMORY_RELEASE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Serves until a signal ends the node. The exit code says whether everything stopped within the
 /// grace period.
@@ -499,6 +501,7 @@ fn spawn_background_tasks(
     if let Some(executions) = executions {
         local.spawn_local(tick_executions(executions.clone()));
     }
+    local.spawn_local(release_memory());
     tasks.into_iter().for_each(|task| drop(local.spawn_local(task)));
     if let Some(cluster) = cluster {
         local.spawn_local(cluster.run(executions.cloned()));
@@ -511,6 +514,13 @@ async fn renew_certificates(reload: Option<CertificateReload>, hangup: Signal) {
         Some(reload) => reload.run(hangup).await,
         // A task must listen for SIGHUP, or the signal would end the process.
         None => std::future::pending().await,
+    }
+}
+
+async fn release_memory() {
+    loop {
+        tokio::time::sleep(MEMORY_RELEASE_INTERVAL).await;
+        drop(tokio::task::spawn_blocking(base::env::buffer_pool::release_unused_memory).await);
     }
 }
 

@@ -4,7 +4,11 @@
 
 use bytes::Bytes;
 use crossbeam_queue::ArrayQueue;
-use std::sync::Arc;
+use parking_lot::Mutex;
+use std::sync::{
+    Arc, Weak,
+    atomic::{AtomicUsize, Ordering::Relaxed},
+};
 
 /// Buffers begin at a page.
 const ALIGNMENT: usize = 4096;
@@ -13,6 +17,16 @@ const ALIGNMENT: usize = 4096;
 const POOLED_BYTES_MAX: usize = 16 << 20;
 /// Bytes of those that are used first, so that the CPU's caches still have them.
 const RECENT_BYTES_MAX: usize = 512 << 10;
+
+static POOLS: Mutex<Vec<Weak<UnusedBuffers>>> = Mutex::new(Vec::new());
+
+/// Frees the buffers that no pool has needed since the last call, and the allocator's empty pages.
+/// Otherwise a node would keep the sum of the largest bursts of all its threads.
+pub fn release_unused_memory() {
+    let pools: Vec<_> = POOLS.lock().iter().filter_map(Weak::upgrade).collect();
+    pools.iter().for_each(|pool| pool.trim());
+    allocator::release_empty_pages();
+}
 
 /// A pool of buffers of one size. Any thread can return a buffer.
 #[derive(Clone)]
@@ -24,16 +38,30 @@ pub struct BufferPool {
 struct UnusedBuffers {
     recent: ArrayQueue<Vec<u8>>,
     others: ArrayQueue<Vec<u8>>,
+    /// The shortest that `others` has been since the last trim.
+    surplus: AtomicUsize,
 }
 
 impl UnusedBuffers {
     fn new(size: usize) -> Self {
         let queue = |bytes: usize| ArrayQueue::new((bytes / size).max(1));
-        Self { recent: queue(RECENT_BYTES_MAX), others: queue(POOLED_BYTES_MAX) }
+        Self { recent: queue(RECENT_BYTES_MAX), others: queue(POOLED_BYTES_MAX), surplus: 0.into() }
     }
 
     fn take(&self) -> Option<Vec<u8>> {
-        self.recent.pop().or_else(|| self.others.pop())
+        self.recent.pop().or_else(|| {
+            let buffer = self.others.pop();
+            self.surplus.fetch_min(self.others.len(), Relaxed);
+            buffer
+        })
+    }
+
+    fn trim(&self) {
+        for mut buffer in std::iter::from_fn(|| self.others.pop()).take(self.surplus.load(Relaxed))
+        {
+            allocator::discard(&mut buffer);
+        }
+        self.surplus.store(self.others.len(), Relaxed);
     }
 
     /// A full pool drops the buffer.
@@ -57,7 +85,11 @@ impl BufferPool {
     /// A pool of buffers for `size` bytes each.
     #[must_use]
     pub fn new(size: usize) -> Self {
-        Self { unused: Arc::new(UnusedBuffers::new(size)), size }
+        let unused = Arc::new(UnusedBuffers::new(size));
+        let mut pools = POOLS.lock();
+        pools.retain(|pool| pool.strong_count() > 0);
+        pools.push(Arc::downgrade(&unused));
+        Self { unused, size }
     }
 
     /// Takes an empty buffer.
@@ -147,6 +179,16 @@ mod tests {
         let again: Vec<_> = (0..2).map(|_| buffers.take()).collect();
         assert!(again.iter().any(|buffer| buffer.filled().as_ptr() == first));
         assert!(again.iter().all(|buffer| buffer.filled().is_empty()));
+    }
+
+    #[test]
+    fn a_trim_keeps_the_buffers_that_were_needed_since_the_last_one() {
+        let buffers = BufferPool::new(RECENT_BYTES_MAX);
+        for (needed, kept) in [(10, 10), (10, 10), (4, 4), (0, 1)] {
+            drop((0..needed).map(|_| buffers.take()).collect::<Vec<_>>());
+            buffers.unused.trim();
+            assert_eq!(buffers.unused.recent.len() + buffers.unused.others.len(), kept);
+        }
     }
 
     #[test]
