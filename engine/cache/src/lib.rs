@@ -56,8 +56,8 @@ pub use store::{
     blob::{BlobError, FillProgress, HashedFile, LinkSource, Result, source::UploadChunk},
     disks::{
         ClaimedDisks, DISK_PATH_BYTES_MAX, DISKS_MAX, DiskCheck, DiskHold, DiskHost, DiskList,
-        DiskLock, DiskRoot, DiskState, DiskStatus, Disks, OpenDisk, RecoveredDisks, StateDisk,
-        best_disks,
+        DiskLock, DiskRoot, DiskState, DiskStatus, Disks, OpenDisk, RecoveredDisks, Shortages,
+        StateDisk, best_disks,
     },
     retention::Retention,
     shard::{

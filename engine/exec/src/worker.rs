@@ -25,7 +25,7 @@ use crate::{
     },
     stages::Timestamps,
 };
-use cache::{BlobError, action_cache::TreeLimits};
+use cache::{BlobError, Shortages, action_cache::TreeLimits};
 use futures_lite::future::block_on;
 use proto::reapi::ActionResult;
 use std::{sync::Arc, time::Duration};
@@ -178,9 +178,11 @@ impl Worker {
         let mut borrowed = None;
         job.disks.add(&context.disks.disks);
         let generation = context.damage_generation();
+        let shortages = context.disk().shortages();
         let ended = run.read_secrets().and_then(|()| self.run_somewhere(&mut run, &mut borrowed));
         let ended = run.mask_messages(ended);
         let ended = self.check_disks(context, job, ended, run.result.exit_code);
+        let ended = self.check_space(context, shortages, ended, run.result.exit_code);
         let is_intact = run.usage.inputs.are_verified || context.damage_generation() == generation;
         let ended = match is_intact {
             true => ended,
@@ -202,7 +204,7 @@ impl Worker {
         }
     }
 
-    /// Replaces the end of an action during which a disk has failed or has become full.
+    /// Replaces the end of an action during which a disk has failed.
     fn check_disks(
         &self,
         context: &WorkerContext,
@@ -219,18 +221,32 @@ impl Worker {
                 "a disk failed while the action ran: {error}"
             )));
         }
-        let path = context.disk().root.path().display();
-        let may_lack_room = match &ended {
-            Ok(()) => exit_code != 0,
-            Err(error) => matches!(error, ExecError::Disk(_) | ExecError::Store(BlobError::Full)),
-        };
-        if may_lack_room
-            && context.disk().is_full_now()
+        ended
+    }
+
+    /// Replaces the end of an action that may have lacked space. Many scripts hide write errors, so
+    /// even a success is discarded if the disk had nothing left.
+    fn check_space(
+        &self,
+        context: &WorkerContext,
+        before: Shortages,
+        ended: Result<(), ExecError>,
+        exit_code: i32,
+    ) -> Result<(), ExecError> {
+        if !matches!(ended, Ok(()) | Err(ExecError::Disk(_) | ExecError::Store(BlobError::Full))) {
+            return ended;
+        }
+        let disk = context.disk();
+        let was_full = disk.is_full_now() || disk.shortages().full != before.full;
+        let was_exhausted = disk.shortages().exhausted != before.exhausted;
+        let has_failed = ended.is_err() || exit_code != 0;
+        if (was_exhausted || was_full && has_failed)
             && self.contexts.for_slot(self.slot.number).is_ok_and(|next| !next.disk().is_full())
         {
+            let path = disk.root.path().display();
             return Err(ExecError::WorkerFailed(format!("the disk {path} is full")));
         }
-        ended
+        if was_exhausted { ended.and(Err(ExecError::Store(BlobError::Full))) } else { ended }
     }
 
     fn run_somewhere(

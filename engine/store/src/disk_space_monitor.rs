@@ -94,6 +94,11 @@ pub(crate) fn measure_free_space(
     let free = context.files.free_space(context.layout.root())?;
     let is_full = free.bytes < context.live_settings.free_bytes_min().max(FULL_BELOW_BYTES)
         || free.files.is_some_and(|files| files < FULL_BELOW_FILES);
+    if is_full {
+        let is_exhausted = free.bytes < FULL_BELOW_BYTES || free.files == Some(0);
+        usage.disk.times_full.fetch_add(1, Ordering::Relaxed);
+        usage.disk.times_exhausted.fetch_add(is_exhausted.into(), Ordering::Relaxed);
+    }
     usage.disk.free_bytes.store(free.bytes, Ordering::Relaxed);
     usage.disk.is_full.store(is_full, Ordering::Relaxed);
     Ok(free)

@@ -58,6 +58,16 @@ pub struct DiskHold {
     _count: Arc<()>,
 }
 
+/// How often a disk was found short of space. Eviction may end a shortage within milliseconds, so
+/// only a change of these counts shows that there was one.
+#[derive(Clone, Copy, Debug)]
+pub struct Shortages {
+    /// See [`OpenDisk::is_full`].
+    pub full: u64,
+    /// Without any bytes or inodes, so that writes fail.
+    pub exhausted: u64,
+}
+
 impl OpenDisk {
     /// `context` has the disk's files, on `device`.
     pub(crate) fn new(
@@ -151,6 +161,15 @@ impl OpenDisk {
     #[must_use]
     pub fn is_full_now(&self) -> bool {
         measure_free_space(&self.usage, &self.context).is_ok() && self.is_full()
+    }
+
+    /// As of the last measurement.
+    #[must_use]
+    pub fn shortages(&self) -> Shortages {
+        Shortages {
+            full: self.usage.disk.times_full.load(Ordering::Relaxed),
+            exhausted: self.usage.disk.times_exhausted.load(Ordering::Relaxed),
+        }
     }
 
     /// Looks at the mount now. May block.

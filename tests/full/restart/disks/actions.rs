@@ -1,6 +1,7 @@
 //! Actions on a node whose disks are full, unfit or lost.
 
 use super::*;
+use ringforge_tests::pause_point::{NETWORK, PausePoint};
 
 #[tokio::test]
 async fn results_and_actions_avoid_a_full_disk_and_actions_one_with_noexec() {
@@ -15,6 +16,37 @@ async fn results_and_actions_avoid_a_full_disk_and_actions_one_with_noexec() {
     tokio::join!(futures_util::future::join_all((0..8).map(run)), put_results(&client, "new"));
     assert!(machine.run(&["doctor"]).1.contains("it is mounted with noexec"));
     assert_eq!(count_hits(&client, "new").await, RESULTS);
+}
+
+#[tokio::test]
+async fn an_action_runs_again_if_its_disk_was_full_for_a_moment() {
+    require_root!();
+    let (disk, pause) = (Ext4Mount::new("64M", "4096"), PausePoint::new());
+    let settings = [
+        ("EXECUTION__SLOTS", "2"),
+        ("EXECUTION__CPUS_MAX", "2"),
+        ("STORE__SEGMENT_BYTES", "1MiB"),
+        ("STORE__FREE_BYTES_MIN", "4MiB"),
+        NETWORK,
+    ];
+    let node = Node::start_with(&disk.directory, &settings);
+    let client = node.client().await;
+    for exit_code in [1, 0] {
+        let (job, other) = (pause.shell(&format!("exit {exit_code}")), pause.shell("true"));
+        client.put(job.blobs().into_iter().chain(other.blobs())).await;
+        let execution = client.start(job.request()).await.unwrap();
+        let first_run = pause.wait();
+        let other = client.start(other.request()).await.unwrap();
+        let other_run = pause.wait();
+        disk.fill();
+        drop(other_run);
+        let status = other.finish().await.unwrap().status.unwrap();
+        assert!(status.message.contains("full"), "{status:?}");
+        disk.free();
+        drop(first_run);
+        drop(pause.wait());
+        assert_eq!(execution.finish().await.unwrap().result.unwrap().exit_code, exit_code);
+    }
 }
 
 fn mount(arguments: &[&str]) {

@@ -29,6 +29,9 @@ pub(crate) struct DiskSpace {
     pub(crate) free_bytes: AtomicU64,
     /// Whether the file system is short of bytes or inodes; written with `free_bytes`.
     pub(crate) is_full: AtomicBool,
+    /// Measurements that found it full, and those that found nothing left.
+    pub(crate) times_full: AtomicU64,
+    pub(crate) times_exhausted: AtomicU64,
     pub(crate) hint_bytes: AtomicU64,
 }
 
