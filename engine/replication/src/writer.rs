@@ -146,11 +146,13 @@ impl Writer {
     }
 
     /// Writes items for a client that waits, and passes the first error to `reply`. Returns the
-    /// copies.
+    /// copies. Only the first `required` items have to exist: a client's result may name blobs that
+    /// were never uploaded.
     pub(super) async fn write(
         &self,
         route: Route,
         items: &[Item],
+        required: usize,
         reply: impl FnOnce(TierResult<()>),
     ) -> Copies {
         let large_sends = Mutex::new(Vec::new());
@@ -170,12 +172,12 @@ impl Writer {
         };
         let (mut copies, mut unreadable) = (Copies::default(), Vec::new());
         let accept = |at: usize, (node, sent): (Arc<str>, Sent)| {
-            unreadable.extend((sent == Sent::Unreadable).then_some(items[at].key));
+            unreadable.extend((sent == Sent::Unreadable && at < required).then_some(items[at].key));
             copies.insert((node, items[at]));
         };
         let mut outcome: TierResult<()> =
             self.peers.fan_out(route, items, send, accept).await.into_iter().collect();
-        if route == Route::WriteAll && outcome.is_ok() && self.is_lost(items, unreadable).await {
+        if route == Route::WriteAll && outcome.is_ok() && self.is_lost(unreadable).await {
             let why = "this node lost the data before it was replicated";
             outcome = Err(TierError::Inconclusive(why.to_owned()));
         }
@@ -187,14 +189,14 @@ impl Writer {
     }
 
     /// Whether a write fails because of items that this node could not read. Blobs may be on other
-    /// nodes, and a result may name blobs that were never uploaded.
-    async fn is_lost(&self, items: &[Item], unreadable: Vec<Key>) -> bool {
+    /// nodes.
+    async fn is_lost(&self, unreadable: Vec<Key>) -> bool {
         let mut blobs = Vec::new();
         for key in unreadable {
             let Key::Blob(digest) = key else { return true };
             blobs.push(digest);
         }
-        if blobs.is_empty() || items.iter().any(|item| matches!(item.key, Key::Result(_))) {
+        if blobs.is_empty() {
             return false;
         }
         let missing = ReplicaReader(self.peers.clone()).find_missing(blobs).await;

@@ -76,9 +76,10 @@ impl Writes {
         let generation = writer.generation();
         let mut copies = Copies::default();
         if !now.is_empty() {
+            let required = now.len();
             now.extend(writer.outputs_of(outputs_of.take_if(|_| route == Route::WriteAll)).await);
             // The client may be gone.
-            copies = writer.write(route, &now, |outcome| drop(reply.send(outcome))).await;
+            copies = writer.write(route, &now, required, |outcome| drop(reply.send(outcome))).await;
         }
         let items = [writer.outputs_of(outputs_of).await, now, later].concat();
         if let [item] = items[..]

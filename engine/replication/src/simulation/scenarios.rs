@@ -172,13 +172,16 @@ async fn a_synchronous_write_fails_if_its_data_is_lost_before_replication() {
     let (lost, replicated) = (Digest::of(b"lost"), cluster.put_blob_at("b").await.unwrap());
     let Node { disk, cache, blobs, .. } = &cluster.nodes["a"];
     disk.lock().evict(replicated.hash());
-    blobs.action_cache().put(action(0), &ActionResult::default()).await.unwrap();
+    let stdout_digest = Some(base::digest::digest_message(&lost));
+    let result = ActionResult { stdout_digest, ..ActionResult::default() };
+    blobs.action_cache().put(action(0), &result).await.unwrap();
     let key = |number| Some(action_cache::result_key("", action(number)));
     for (blobs, result, succeeds) in [
         (vec![lost], None, false),
         (vec![replicated, lost], None, false),
         (vec![replicated], None, true),
-        (vec![lost], key(0), true),
+        (vec![lost], key(0), false),
+        (vec![], key(0), true),
         (vec![], key(1), false),
     ] {
         let written = cache.replicate(blobs.clone(), result, WaitFor::Replicas).await;
@@ -240,7 +243,7 @@ async fn a_replica_that_is_slow_to_take_an_arriving_blob_does_not_hold_up_its_cl
     let _stream = writer.start_arriving(digest, watch::channel(uploaded).1, vec![first]).unwrap();
     let item = Item { key: Key::Blob(digest), takes_leases: true };
     assert_eq!(
-        writer.write(Route::WriteOne, &[item], drop).await,
+        writer.write(Route::WriteOne, &[item], 1, drop).await,
         Copies::from_iter([(second, item)])
     );
 }
