@@ -163,20 +163,15 @@ impl NodeFiles {
         let target = to.clone();
         let copied = on_disk(from, move |root| {
             let copy = |name| target.with_path(name, |path| copy_newer(&root.join(name), path));
-            REPLACED_FILES.into_iter().try_for_each(copy)?;
-            let mut logs = Backlog::unreadable_logs(root).into_iter();
-            logs.try_for_each(|log| {
-                target.with_path(Backlog::DIRECTORY, |directory| {
-                    fs::create_dir_all(directory)?;
-                    copy_newer(&log.path(), &directory.join(log.file_name()))
-                })
-            })
+            REPLACED_FILES.into_iter().try_for_each(copy)
         });
         copied.await.and(self.builds.adopt(from.clone()).await)?;
         if let Some((backlog, _)) = &self.backlog
             && names.contains(&Backlog::DIRECTORY)
         {
             backlog.adopt(from).await?;
+            let target = to.clone();
+            on_disk(from, move |root| copy_unreadable_logs(root, &target)).await?;
         }
         on_disk(to, |root| Ok(rustix::fs::syncfs(File::open(root)?)?)).await?;
         let removing = self.removing.lock().await;
@@ -211,12 +206,30 @@ fn copy_newer(from: &Path, to: &Path) -> io::Result<()> {
     if modified(from) > modified(to)
         && let Ok(content) = fs::read(from)
     {
-        // The owner may be writing the file with the extension `new`.
-        let copy = to.with_extension("copy");
-        fs::write(&copy, content)?;
-        fs::rename(&copy, to)?;
+        replace_file(to, &content)?;
     }
     Ok(())
+}
+
+/// They are the only record of their writes, so one that can't be copied keeps its disk in use.
+fn copy_unreadable_logs(root: &Path, to: &DiskRoot) -> io::Result<()> {
+    for log in Backlog::unreadable_logs(root) {
+        let content = fs::read(log.path()).map_err(|error| {
+            io::Error::other(format!("{}: {error}; move or delete it", log.path().display()))
+        })?;
+        to.with_path(Backlog::DIRECTORY, |directory| {
+            fs::create_dir_all(directory)?;
+            replace_file(&directory.join(log.file_name()), &content)
+        })?;
+    }
+    Ok(())
+}
+
+fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
+    // The owner may be writing the file with the extension `new`.
+    let copy = path.with_extension("copy");
+    fs::write(&copy, content)?;
+    fs::rename(&copy, path)
 }
 
 /// Removes files, and returns the names of the directories in the trash.
