@@ -12,7 +12,7 @@ pub(super) fn is_generated(path: &str) -> bool {
 }
 
 /// Whether a path is in the output tree of the build tool.
-pub(super) fn is_output(path: &str) -> bool {
+pub(crate) fn is_output(path: &str) -> bool {
     matches!(first_segment(path), "bazel-out" | "buck-out")
 }
 

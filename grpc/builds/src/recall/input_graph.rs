@@ -3,6 +3,7 @@
 //! Each directory is read once, however many actions share it. Blobs are identified by the first
 //! eight bytes of their hash; a collision can only recall a result too many.
 
+use crate::explain::paths::is_output;
 use base::digest::{Digest, digest_from_proto};
 use bytes::Bytes;
 use cache::Cas;
@@ -20,9 +21,6 @@ const MESSAGE_BYTES_MAX: u64 = 16 << 20;
 const BATCH_BLOBS: usize = 256;
 const BATCH_BYTES: u64 = 4 << 20;
 
-/// Where Bazel and Buck2 keep generated files.
-const OUTPUT_ROOTS: [&str; 2] = ["bazel-out", "buck-out"];
-
 /// When each output was first produced, in Unix milliseconds.
 pub(super) type OutputTimes = HashMap<u64, i64>;
 
@@ -34,7 +32,7 @@ pub(super) struct InputGraph {
     earlier_files: HashSet<u64>,
     /// Directories with other files, each after the time by which results had produced them all.
     with_new_files: Vec<(i64, u64)>,
-    /// Directories with one of the [`OUTPUT_ROOTS`] as their name.
+    /// Directories with the name of a build tool's output tree.
     output_roots: HashSet<u64>,
     /// For a file or directory, the directories that contain it; for an input root, its actions.
     parents: HashMap<u64, Vec<u64>>,
@@ -76,7 +74,7 @@ impl InputGraph {
                 self.add_files(files, digest, outputs);
                 for entry in &directory.directories {
                     let Some(child) = parse(&entry.digest) else { continue };
-                    if OUTPUT_ROOTS.contains(&&*entry.name) {
+                    if is_output(&entry.name) {
                         self.output_roots.insert(child.hash_prefix());
                     }
                     self.add_directory(child, digest, &mut directories);

@@ -45,6 +45,9 @@ pub(super) struct Inventory {
     unnamed: u64,
     names: NameSearch,
     graph: InputGraph,
+    /// What the graph's functions of these names return once it is complete.
+    incomplete: HashSet<u64>,
+    inputs_known_since: [HashMap<u64, i64>; 2],
     /// The blobs of the graph that contain an output of a marked result.
     reached: HashSet<u64>,
     /// When the first selected result was written.
@@ -140,6 +143,8 @@ impl Inventory {
                 self.graph.add_actions(cas, actions, &outputs).await;
             }
         }
+        self.incomplete = self.graph.incomplete();
+        self.inputs_known_since = self.graph.inputs_known_since();
         self.follow_outputs();
     }
 
@@ -156,14 +161,13 @@ impl Inventory {
         let writers = self.all().filter_map(|(_, item)| item.reason.and(item.build()));
         let exposed: HashSet<String> =
             writers.chain(consumers.iter().map(|build| &*build.id)).map(str::to_owned).collect();
-        let (incomplete, [any, generated]) =
-            (self.graph.incomplete(), self.graph.inputs_known_since());
+        let [any, generated] = &self.inputs_known_since;
         let (mut unchecked, mut has_marked) = (0, false);
         for (action, item) in self.items.values_mut().flatten() {
             // Any build may have found a recalled file in its output base.
             let is_exposed = item.build().is_some_and(|build| exposed.contains(build));
-            let known_since = if is_exposed { &any } else { &generated }.get(&action.hash_prefix());
-            let is_unproved = incomplete.contains(&action.hash_prefix())
+            let known_since = if is_exposed { any } else { generated }.get(&action.hash_prefix());
+            let is_unproved = self.incomplete.contains(&action.hash_prefix())
                 || known_since.is_some_and(|time| *time >= item.time_ms);
             if item.reason.is_none() && item.is_since(first_time) && is_unproved {
                 item.reason = marks.then_some(Reason::Unchecked);

@@ -8,6 +8,7 @@
 //! 3. Ask every node for the builds that had a cache hit for one of them, and find the results that
 //!    can't be proved clean. If those are recalled too, repeat this.
 //! 4. Unless this is a dry run, record the results (`journal.rs`) and delete them.
+//! 5. Search once more, because builds had hits for those results until they were deleted.
 //!
 //! Whatever a step can't check is reported as a gap.
 
@@ -69,19 +70,8 @@ pub async fn recall(
     let _running = RUNNING.try_acquire().map_err(|_| {
         retryable_status(Code::ResourceExhausted, "this node is running another recall".to_owned())
     })?;
-    let mut inventory = Inventory::default();
-    let sources = list_cluster(context, request, &mut inventory).await?;
-    inventory.find_dependents(&sources).await;
-    let (mut gaps, mut consumers) = (BTreeSet::new(), Vec::new());
-    for round in 1..=ROUNDS_MAX {
-        consumers = find_consumers(context, inventory.marked(), request.since_ms, &mut gaps).await;
-        if !inventory.find_unchecked(&consumers, request.include_unchecked) {
-            break;
-        }
-        if round == ROUNDS_MAX {
-            gaps.insert("too many builds used each other's results; select by time".to_owned());
-        }
-    }
+    let mut gaps = BTreeSet::new();
+    let (mut inventory, mut consumers) = search(context, request, &mut gaps).await?;
     if !request.dry_run
         && let Err(error) = context.node.findings.recall_journal().add(inventory.to_delete())
     {
@@ -100,6 +90,9 @@ pub async fn recall(
     if deleted > 0 {
         // Further builds may have had hits meanwhile.
         consumers = find_consumers(context, marked, request.since_ms, &mut gaps).await;
+        if gaps.is_empty() {
+            check_none_left(context, request, &mut gaps).await;
+        }
     }
     if consumers.len() > LISTED_MAX {
         let older = consumers.drain(LISTED_MAX..).count();
@@ -109,8 +102,49 @@ pub async fn recall(
     let [selected, dependent, unchecked] =
         [Reason::Selected, Reason::Dependent, Reason::Unchecked].map(count);
     results.truncate(LISTED_MAX);
-    let gaps = gaps.into_iter().take(GAPS_MAX).collect();
+    let more = (gaps.len() >= GAPS_MAX).then(|| "further gaps are not listed".to_owned());
+    let gaps = gaps.into_iter().take(GAPS_MAX).chain(more).collect();
     Ok(RecallResponse { selected, dependent, unchecked, deleted, results, consumers, gaps })
+}
+
+/// Steps 1 to 3. Also returns the builds that had hits for the marked results.
+async fn search(
+    context: &BuildContext,
+    request: &RecallRequest,
+    gaps: &mut BTreeSet<String>,
+) -> Result<(Inventory, Vec<BuildSummary>), Status> {
+    let mut inventory = Inventory::default();
+    let sources = list_cluster(context, request, &mut inventory).await?;
+    inventory.find_dependents(&sources).await;
+    let mut consumers = Vec::new();
+    for round in 1..=ROUNDS_MAX {
+        consumers = find_consumers(context, inventory.marked(), request.since_ms, gaps).await;
+        if !inventory.find_unchecked(&consumers, request.include_unchecked) {
+            break;
+        }
+        if round == ROUNDS_MAX {
+            gaps.insert("too many builds used each other's results; select by time".to_owned());
+        }
+    }
+    Ok((inventory, consumers))
+}
+
+/// Step 5.
+async fn check_none_left(
+    context: &BuildContext,
+    request: &RecallRequest,
+    gaps: &mut BTreeSet<String>,
+) {
+    match search(context, request, gaps).await {
+        Ok((inventory, _)) => {
+            let (left, unchecked) = inventory.finish(request);
+            gaps.extend(unchecked);
+            if !left.is_empty() {
+                gaps.insert(format!("{} more results arrived meanwhile; run it again", left.len()));
+            }
+        }
+        Err(error) => _ = gaps.insert(format!("the final check failed: {}", error.message())),
+    }
 }
 
 /// Adds the results of all nodes. Returns a handle for the blobs of each listed node.
