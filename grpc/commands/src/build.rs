@@ -266,11 +266,8 @@ fn report_text(report: &BuildReport, node_flags: &str) -> String {
     text.extend(gaps_text(&report.gaps).map(|text| text + "\n"));
     let missed = report.targets.iter().find(|one| one.misses > 0 && !one.name.is_empty());
     let shown = &report.targets[..report.targets.len().min(TARGETS_SHOWN_MAX)];
-    let mut targets = counts_table("TARGET", shown);
-    let more = (report.targets.len() - shown.len()) as u64 + report.more_targets;
-    if more > 0 {
-        targets += &format!("and {} more\n", format_count(more));
-    }
+    let target_count = report.targets.len() as u64 + report.more_targets;
+    let targets = counts_table("TARGET", shown) + &more_text(target_count, shown.len() as u64);
     let downloads = report.failed_downloads.iter().cloned();
     let downloads = downloads.map(|one| [one.url, format_count(one.count), one.reason]);
     let refused = report.refused.iter().cloned();
@@ -288,12 +285,25 @@ fn report_text(report: &BuildReport, node_flags: &str) -> String {
         actions_table("FAILED", &report.failed, |action| match &*action.error {
             "" => format!("exit {}", action.exit_code),
             error => error.to_owned(),
-        }),
-        table(["FAILED DOWNLOAD", "TIMES", "FIRST REASON"], downloads),
-        table(["REFUSED", "TIMES", "STATUS", "FIRST REASON"], refused),
+        }) + &more_text(build.failed, report.failed.len() as u64),
+        table(["FAILED DOWNLOAD", "TIMES", "FIRST REASON"], downloads)
+            + &more_text(
+                build.failed_download_count,
+                report.failed_downloads.iter().map(|one| one.count).sum(),
+            ),
+        table(["REFUSED", "TIMES", "STATUS", "FIRST REASON"], refused)
+            + &more_text(build.refused, report.refused.iter().map(|one| one.count).sum()),
         actions_table("SLOWEST", &report.slowest, |action| format_millis(action.run_ms)),
         advice.unwrap_or_default(),
     ])
+}
+
+/// The last line of a list, if the list is cut.
+pub(crate) fn more_text(total: u64, listed: u64) -> String {
+    match total.saturating_sub(listed) {
+        0 => String::new(),
+        more => format!("and {} more\n", format_count(more)),
+    }
 }
 
 fn counts_table(title: &str, rows: &[BuildCounts]) -> String {

@@ -1,5 +1,6 @@
 //! The parts of `ringforge build` that come from Bazel's build events.
 
+use crate::build::more_text;
 use crate::{
     node_client::MESSAGE_BYTES_MAX,
     output::{format_millis, paragraphs, table},
@@ -306,6 +307,10 @@ pub(super) fn invocation_text(invocation: &Invocation) -> String {
     });
     let targets =
         invocation.targets.iter().filter(|one| one.is_test || one.status() > TargetStatus::Passed);
+    let more_targets = match targets.clone().count() >= TARGETS_SHOWN_MAX {
+        true => more_text(invocation.target_count, TARGETS_SHOWN_MAX as u64),
+        false => String::new(),
+    };
     let targets = targets.take(TARGETS_SHOWN_MAX).map(|target| {
         [
             target.label.clone(),
@@ -319,8 +324,9 @@ pub(super) fn invocation_text(invocation: &Invocation) -> String {
     });
     paragraphs([
         list_text(&[build]) + &totals,
-        table(["FAILURE", "CAUSE"], failures),
-        table(["TARGET", "STATUS", "TOOK"], targets),
+        table(["FAILURE", "CAUSE"], failures)
+            + &more_text(invocation.failure_count, invocation.failures.len() as u64),
+        table(["TARGET", "STATUS", "TOOK"], targets) + &more_targets,
         table(["CRITICAL PATH", "TOOK", "QUEUED"], steps),
     ])
 }

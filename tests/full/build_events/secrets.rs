@@ -321,6 +321,34 @@ async fn without_events_a_log_loses_the_values_that_its_command_names() {
     }
 }
 
+#[tokio::test]
+async fn the_pages_of_a_build_lose_the_values_that_only_a_rule_sets() {
+    let (directory, pages) = (tempfile::tempdir().unwrap(), free_address());
+    let (node, builds) = start_node(directory.path(), &[("METRICS__LISTEN", &pages)]);
+    let (client, log) = (node.client().await, "got hunter2 here\n");
+    let job = Job::new(&["test"]).variable("DB_PASSWORD", "hunter2");
+    client.put(job.blobs().into_iter().chain([log.into()])).await;
+    let from = build_metadata("rule", "//:test", "TestRunner");
+    drop(client.get_result(&job.digest(), &from).await);
+    let failure = ActionResult { exit_code: 1, ..Default::default() };
+    client.put_result(&job.digest(), failure, &from).await;
+    let (stream, mut events) = (build("rule"), events(0, &[], log));
+    events.insert(events.len() - 1, passed_test(log));
+    builds.send((1..).zip(events).map(|(at, event)| stream.request(at, event))).await.unwrap();
+    let file = format!("/file/{}/{}?name=test.log", digest(log.as_bytes()).hash, log.len());
+    let mut paths = ["/console.log", "/console?search=got", "/target?label=//:test", &file, ""]
+        .map(str::to_owned)
+        .to_vec();
+    paths.extend((0..10).map(|offset| format!("/console?offset={offset}")));
+    for path in paths {
+        let (status, body) = page(&pages, &format!("/build/rule{path}")).await;
+        assert!(
+            status == 200 && body.contains("redacted") && !body.contains("r2 here"),
+            "{path}: {body}"
+        );
+    }
+}
+
 /// Overwrites all files below a directory with zeros.
 fn erase(path: &Path) {
     match fs::read_dir(path) {

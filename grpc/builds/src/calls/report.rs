@@ -40,7 +40,7 @@ const fn looked_up_ms(action: &BuildAction) -> i64 {
     action.looked_up_ms
 }
 
-pub(super) fn has_failed(action: &BuildAction) -> bool {
+pub(crate) fn has_failed(action: &BuildAction) -> bool {
     !action.refused && (action.exit_code != 0 || !action.error.is_empty())
 }
 

@@ -64,7 +64,11 @@ pub(crate) fn apply(summary: &mut InvocationSummary, batch: &EventBatch) {
         (Some(INTERRUPTED), _) => Status::Interrupted,
         (Some(_), _) => Status::Failed,
         // After an error in its options or in MODULE.bazel, Bazel ends the stream without a result.
-        (None, _) if summary.is_complete && summary.missing_events == 0 => Status::Failed,
+        (None, _)
+            if summary.is_complete && summary.missing_events + summary.dropped_events == 0 =>
+        {
+            Status::Failed
+        }
         (None, _) if summary.is_complete => Status::Disconnected,
         (None, StreamState::Broken) => Status::Disconnected,
         (None, _) => Status::Running,

@@ -32,6 +32,8 @@ const CONSOLE_BYTES_MAX: u64 = 2 << 20;
 const OUTPUTS_MAX: usize = 1000;
 /// File sets that are read for the outputs of one target.
 const FILE_SETS_MAX: usize = 10_000;
+/// The commands whose arguments are all options and target patterns.
+pub(crate) const BUILD_COMMANDS: [&str; 3] = ["build", "test", "coverage"];
 
 /// The length of a page of targets or of history.
 pub(crate) fn page_length(requested: u32) -> usize {
@@ -78,7 +80,7 @@ impl Contents {
     fn command_line(&self, command: &str) -> Option<String> {
         let OptionList { arguments, explicit, .. } = &self.options;
         let options = arguments.as_ref().or(explicit.as_ref()).filter(|list| !list.is_cut)?;
-        ["build", "test", "coverage"].contains(&command).then_some(())?;
+        BUILD_COMMANDS.contains(&command).then_some(())?;
         let mut words: Vec<&str> = options.options.iter().map(String::as_str).collect();
         // With the same ID, the command would replace the page of this build.
         words.retain(|word| !word.starts_with("--invocation_id="));

@@ -15,8 +15,8 @@ pub mod differences;
 pub mod directories;
 mod history;
 pub mod logs;
-mod paths;
-mod reader;
+pub(crate) mod paths;
+pub(crate) mod reader;
 mod text_diff;
 
 pub use self::text_diff::DIFF_HIDDEN;

@@ -8,7 +8,7 @@ use crate::{
 };
 use base::digest::Digest;
 use bytes::Bytes;
-use cache::{Access, Cas};
+use cache::{Access, BlobError, Cas};
 use exec::{check_message_size, decode_message};
 use foldhash::{HashMap, HashSet};
 use futures_lite::future::block_on;
@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use prost::{Message, Name};
 use proto::node::{BuildSummary, CallFilter, StoredBuild};
 use std::{
+    cell::Cell,
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };
@@ -30,18 +31,19 @@ const SEARCH_TIME_MAX: Duration = Duration::from_secs(60);
 const BATCH_BLOBS_MAX: usize = 1000;
 const BATCH_BYTES_MAX: u64 = 4 << 20;
 
-pub(super) struct Reader {
+pub(crate) struct Reader {
     builds: Builds,
     gaps: Mutex<Vec<String>>,
     /// By the ID of their build.
     fingerprints: Mutex<HashMap<String, Option<Arc<Fingerprints>>>>,
     started: Instant,
     caller: Weak<()>,
+    has_failed_read: Cell<bool>,
 }
 
 impl Reader {
     /// The reader stops when the second value is dropped.
-    pub(super) fn new(builds: Builds) -> (Self, Arc<()>) {
+    pub(crate) fn new(builds: Builds) -> (Self, Arc<()>) {
         let caller = Arc::new(());
         (
             Self {
@@ -50,13 +52,19 @@ impl Reader {
                 fingerprints: Mutex::default(),
                 started: Instant::now(),
                 caller: Arc::downgrade(&caller),
+                has_failed_read: Cell::new(false),
             },
             caller,
         )
     }
 
-    pub(super) fn is_stopped(&self) -> bool {
+    pub(crate) fn is_stopped(&self) -> bool {
         self.caller.strong_count() == 0 || self.started.elapsed() > TIME_MAX
+    }
+
+    /// Whether [`Self::read`] has left out a message that the CAS may have.
+    pub(crate) const fn has_failed_read(&self) -> bool {
+        self.has_failed_read.get()
     }
 
     /// Whether there is time to read the records of another build.
@@ -70,7 +78,7 @@ impl Reader {
     }
 
     /// The newest builds that match, in the instances that the viewer may read.
-    pub(super) fn builds(
+    pub(crate) fn builds(
         &self,
         filter: CallFilter,
         count: u32,
@@ -87,7 +95,7 @@ impl Reader {
     }
 
     /// The records of a build that can be read: one from each node that served it.
-    pub(super) fn records(&self, build: &RecordedBuild) -> Vec<StoredBuild> {
+    pub(crate) fn records(&self, build: &RecordedBuild) -> Vec<StoredBuild> {
         let (builds, build) = (self.builds.clone(), build.clone());
         let read = self.builds.context.run(async move { Ok(builds.read_records(&build).await) });
         let (encoded, gaps) = block_on(read).unwrap_or_default();
@@ -154,7 +162,7 @@ impl Reader {
 
     /// Reads groups of messages in batches, and passes each group to `visit` with its index. A
     /// message is `None` if it is missing or malformed.
-    pub(super) fn read<M: Message + Name + Default, const N: usize>(
+    pub(crate) fn read<M: Message + Name + Default, const N: usize>(
         &self,
         instance: &str,
         groups: &[[Digest; N]],
@@ -189,6 +197,8 @@ impl Reader {
         let cas = self.cas(instance);
         let wanted = stored.clone();
         let blobs = self.wait_for(async move { cas.get_many(wanted).await.unwrap_or_default() });
+        let answered = blobs.iter().filter(|it| matches!(it, Ok(_) | Err(BlobError::NotFound(_))));
+        self.has_failed_read.set(self.has_failed_read.get() || answered.count() < stored.len());
         let found = stored.into_iter().zip(blobs).filter_map(|(one, blob)| Some((one, blob.ok()?)));
         let decode = |(digest, blob): (Digest, Bytes)| {
             let mut fields_left = u64::MAX;

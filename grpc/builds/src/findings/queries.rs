@@ -216,11 +216,15 @@ pub async fn build_of_failure(
     instance: &str,
     action: Digest,
 ) -> Option<String> {
-    let actions =
-        vec![InstanceAction { instance_name: instance.to_owned(), action: action.to_string() }];
+    Some(runs_of(context, instance, action).await.last_failure?.writer?.build)
+}
+
+async fn runs_of(context: &BuildContext, instance: &str, action: Digest) -> ActionRuns {
+    let key = (instance.to_owned(), action.to_string());
+    let actions = vec![InstanceAction { instance_name: key.0.clone(), action: key.1.clone() }];
     let mut sum = ClusterRuns::default();
     sum.add(context, ListRunsRequest { actions, ..Default::default() }, NOTE_PEER_TIMEOUT).await;
-    Some(sum.runs.into_values().next()?.last_failure?.writer?.build)
+    sum.runs.remove(&key).unwrap_or_default()
 }
 
 /// The runs of an action, if one of them passed.
@@ -230,11 +234,7 @@ async fn find_proof(
     action: Digest,
 ) -> Option<ActionRuns> {
     let (findings, key) = (&context.node.findings, (instance.clone(), action.to_string()));
-    let actions = vec![InstanceAction { instance_name: instance.clone(), action: key.1.clone() }];
-    let mut sum = ClusterRuns::default();
-    sum.add(context, ListRunsRequest { actions, ..ListRunsRequest::default() }, NOTE_PEER_TIMEOUT)
-        .await;
-    let mut runs = sum.runs.remove(&key).unwrap_or_default();
+    let mut runs = runs_of(context, &instance, action).await;
     if runs.passed == 0 {
         // No node remembers a pass, but the action cache may.
         let cached = findings.0.cas(&instance).action_cache().find_record(action).await.ok()??;

@@ -1,11 +1,12 @@
 //! Finds what Bazel's `OptionsParsed` event leaves out, such as Starlark flags.
 
+use crate::events::view::BUILD_COMMANDS;
 use proto::bep::CommandLine;
 
 /// The words that the user typed after the command. They follow those that Bazel's client adds.
 /// Other commands may pass their arguments to any program.
 pub(super) fn typed_arguments(all: &[String]) -> Option<&[String]> {
-    all.first().filter(|command| ["build", "test", "coverage"].contains(&command.as_str()))?;
+    all.first().filter(|command| BUILD_COMMANDS.contains(&command.as_str()))?;
     let last_added = all.iter().position(|word| word.starts_with("--client_cwd="))?;
     Some(&all[last_added + 1..])
 }

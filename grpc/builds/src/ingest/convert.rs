@@ -4,6 +4,10 @@ use crate::{
     ingest::{
         ci::details_from_environment,
         command_line::{is_starlark_flag, join_values, starlark_flags, typed_arguments},
+        fields::{
+            DETAIL_BYTES_MAX, NAME_BYTES_MAX, detail, duration_ms, known_keys, name, repair_utf8,
+            shorten, time_ms,
+        },
     },
     secrets::{FINGERPRINTS_FILE, Secrets, console::ConsoleState},
 };
@@ -19,11 +23,8 @@ use proto::{
         stored_event::Content,
     },
 };
-use std::{borrow::Cow, hash::BuildHasher};
+use std::hash::BuildHasher;
 
-/// Limits in bytes: of a field of the summary, of a label, path or option, and of a message.
-const DETAIL_BYTES_MAX: usize = 200;
-const NAME_BYTES_MAX: usize = 1000;
 const MESSAGE_BYTES_MAX: usize = 8192;
 /// Of one progress event, only so many bytes at the end are kept. Bazel sends up to 1 MiB.
 const CONSOLE_BYTES_MAX: usize = 8 << 20;
@@ -87,7 +88,8 @@ pub(super) fn convert(event: bep::BuildEvent, facts: &mut StreamFacts) -> Conver
     let mut out = Converted { events: Vec::new(), files_to_keep: Vec::new(), facts };
     let id = event.id.and_then(|id| id.id);
     if let Some(Id::Pattern(pattern)) = &id {
-        let patterns = detail(&pattern.pattern.join(" "));
+        let all = name(&pattern.pattern.join(" "));
+        let patterns = detail(&all) + if all.len() > DETAIL_BYTES_MAX { "…" } else { "" };
         out.add_details(InvocationDetails { patterns, ..Default::default() });
         out.add(Content::Patterns(out.option_list(&pattern.pattern)));
     }
@@ -129,6 +131,7 @@ pub(super) fn convert(event: bep::BuildEvent, facts: &mut StreamFacts) -> Conver
         (Some(Payload::NamedSetOfFiles(set)), Some(Id::NamedSet(id))) => {
             let files = set.files.iter().take(SET_ENTRIES_MAX).map(|one| out.file(one)).collect();
             let file_sets = set.file_sets.iter().take(SET_ENTRIES_MAX).map(|set| detail(&set.id));
+            out.note_cut(set.files.len().max(set.file_sets.len()) > SET_ENTRIES_MAX);
             let set = FileSet { files, file_sets: file_sets.collect() };
             out.add_with_data(Content::FileSet(detail(&id.id)), set.encode_to_vec());
         }
@@ -163,6 +166,13 @@ impl Converted<'_> {
 
     fn add_details(&mut self, details: InvocationDetails) {
         self.add(Content::Details(details));
+    }
+
+    /// Pages and reports then say that the build is incomplete.
+    fn note_cut(&mut self, is_cut: bool) {
+        if is_cut {
+            self.add(Content::Dropped(1));
+        }
     }
 
     fn add_fingerprints(&mut self) {
@@ -381,8 +391,9 @@ impl Converted<'_> {
     ) {
         // Bazel's own groups begin with an underscore.
         let groups = completed.output_group.iter().filter(|group| !group.name.starts_with('_'));
-        let sets = groups.flat_map(|group| &group.file_sets).take(OUTPUTS_MAX);
-        let output_sets: Vec<String> = sets.map(|set| detail(&set.id)).collect();
+        let sets = groups.flat_map(|group| &group.file_sets);
+        self.note_cut(sets.clone().count() > OUTPUTS_MAX);
+        let output_sets: Vec<String> = sets.take(OUTPUTS_MAX).map(|set| detail(&set.id)).collect();
         let status = if completed.success { Status::Built } else { Status::FailedToBuild };
         if id.aspect.is_empty() || !completed.success || !output_sets.is_empty() {
             self.add(Content::Target(InvocationTarget {
@@ -494,72 +505,6 @@ const fn test_status(status: TestStatus) -> Status {
             Status::Skipped
         }
     }
-}
-
-/// The details in the workspace status or `--build_metadata`. Other keys may hold anything.
-fn known_keys<'a>(
-    items: impl IntoIterator<Item = (&'a String, &'a String)>,
-    secrets: &Secrets,
-) -> InvocationDetails {
-    let mut details = InvocationDetails::default();
-    for (key, value) in items {
-        let field = match key.strip_prefix("STABLE_").unwrap_or(key) {
-            "USER" | "BUILD_USER" => &mut details.user,
-            "HOST" | "BUILD_HOST" => &mut details.host,
-            "BRANCH_NAME" | "GIT_BRANCH" | "BUILD_SCM_BRANCH" => &mut details.branch,
-            "COMMIT_SHA" | "GIT_COMMIT" | "BUILD_SCM_REVISION" => &mut details.commit,
-            "REPO_URL" | "GIT_URL" | "BUILD_SCM_REMOTE" => &mut details.repository,
-            // A shortened link would lead elsewhere, and one with another scheme might run code.
-            "JOB_URL" if is_web_address(value) && value.len() <= DETAIL_BYTES_MAX => {
-                &mut details.job_url
-            }
-            _ => continue,
-        };
-        *field = detail(&secrets.redact_field(value));
-    }
-    details
-}
-
-fn is_web_address(text: &str) -> bool {
-    text.starts_with("https://") || text.starts_with("http://")
-}
-
-/// Newer versions of Bazel send a timestamp, and older ones milliseconds.
-fn time_ms(time: Option<prost_types::Timestamp>, millis: i64) -> i64 {
-    time.map_or(millis, |time| to_millis(time.seconds, time.nanos)).clamp(0, 1 << 47)
-}
-
-fn duration_ms(duration: Option<prost_types::Duration>, millis: i64) -> u64 {
-    let millis = duration.map_or(millis, |duration| to_millis(duration.seconds, duration.nanos));
-    millis.clamp(0, u32::MAX.into()).unsigned_abs()
-}
-
-fn to_millis(seconds: i64, nanos: i32) -> i64 {
-    seconds.saturating_mul(1000).saturating_add(i64::from(nanos) / 1_000_000)
-}
-
-fn shorten(text: &str, bytes_max: usize) -> String {
-    text[..text.floor_char_boundary(bytes_max)].to_owned()
-}
-
-fn detail(text: &str) -> String {
-    shorten(&name(text), DETAIL_BYTES_MAX)
-}
-
-/// Some versions of Bazel send each byte of a UTF-8 text as one Latin-1 character.
-pub(crate) fn repair_utf8(text: &str) -> Cow<'_, str> {
-    let repaired = || {
-        let bytes = text.chars().map(|letter| u8::try_from(letter).ok());
-        String::from_utf8(bytes.collect::<Option<_>>()?).ok()
-    };
-    if text.is_ascii() { text.into() } else { repaired().map_or(text.into(), Cow::Owned) }
-}
-
-/// One line that is safe to print on a terminal.
-fn name(text: &str) -> String {
-    let mut name = shorten(&repair_utf8(text), NAME_BYTES_MAX);
-    name.retain(|character| !character.is_control());
-    name
 }
 
 #[cfg(test)]

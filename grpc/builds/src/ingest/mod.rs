@@ -8,7 +8,8 @@
 
 mod ci;
 mod command_line;
-pub(crate) mod convert;
+mod convert;
+pub(crate) mod fields;
 mod resumed;
 
 use crate::{

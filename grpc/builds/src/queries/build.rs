@@ -1,13 +1,12 @@
 //! One build: its events joined with its calls, and what its events say about its actions.
 
 use crate::{
-    BuildContext, Builds, Viewer,
+    BuildContext, Builds,
     calls::report::action_digest,
     events::summary::{details, source},
     queries::{add_gaps, no_such_build},
     secrets::{FINGERPRINTS_FILE, Secrets, fingerprints::Fingerprints},
 };
-use net::auth::Caller;
 use proto::node::{
     BuildReport, ExecutionFilter, GetBuildRequest, GetInvocationRequest, Invocation,
     InvocationFailure, InvocationFile, InvocationFilter, InvocationName, InvocationSummary,
@@ -120,8 +119,7 @@ impl BuildContext {
         instance: &str,
         id: &str,
     ) -> Result<Option<Arc<Fingerprints>>, Status> {
-        // A viewer who may not read the events must not see more for that.
-        let builds = Builds::new(self.clone(), Viewer::new(Caller::peer(&self.node.node_id)));
+        let builds = Builds::of_node(self);
         let Some((name, summary)) = builds.find_events(instance, id).await? else {
             return Ok(None);
         };
@@ -133,7 +131,12 @@ impl BuildContext {
         if lacks_start || (stored.len() as u64) < details(&summary).fingerprint_bytes {
             return Err(damaged());
         }
-        Ok(Some(Arc::new(Fingerprints::decode(&stored).ok_or_else(damaged)?)))
+        let mut fingerprints = Fingerprints::decode(&stored).ok_or_else(damaged)?;
+        // A client of any other instance can publish events with this ID.
+        if source(&summary).instance_name != instance {
+            fingerprints.allowed_variables.clear();
+        }
+        Ok(Some(Arc::new(fingerprints)))
     }
 }
 

@@ -15,6 +15,7 @@ pub use self::build::Build;
 pub(crate) use self::calls::RecordedBuild;
 
 use crate::{BuildContext, Viewer, calls::report::gaps_text};
+use net::auth::Caller;
 use tonic::Status;
 
 /// The builds as one viewer may see them. It may be used on any thread.
@@ -29,6 +30,11 @@ pub struct Builds {
 impl Builds {
     pub const fn new(context: BuildContext, viewer: Viewer) -> Self {
         Self { context, viewer, is_from_peer: false }
+    }
+
+    /// For reading secrets: a viewer who may not read them must not see more for that.
+    pub(crate) fn of_node(context: &BuildContext) -> Self {
+        Self::new(context.clone(), Viewer::new(Caller::peer(&context.node.node_id)))
     }
 
     #[must_use]

@@ -3,7 +3,7 @@
 use crate::secrets::patterns::is_secret_name;
 
 /// What shells, toolchains and Bazel's test runner set.
-const DEFAULT_NAMES: [&str; 22] = [
+const DEFAULT_NAMES: [&str; 24] = [
     "CC",
     "CXX",
     "HOME",
@@ -16,6 +16,7 @@ const DEFAULT_NAMES: [&str; 22] = [
     "PWD",
     "RUNFILES_DIR",
     "TESTBRIDGE_TEST_ONLY",
+    "TEST_BINARY",
     "TEST_RANDOM_SEED",
     "TEST_RUN_NUMBER",
     "TEST_SHARD_INDEX",
@@ -23,6 +24,7 @@ const DEFAULT_NAMES: [&str; 22] = [
     "TEST_TARGET",
     "TEST_TIMEOUT",
     "TEST_TOTAL_SHARDS",
+    "TEST_WORKSPACE",
     "TMPDIR",
     "TZ",
     "USER",

@@ -47,7 +47,7 @@ struct FingerprintList {
 
 /// The fingerprints of one build.
 pub(crate) struct Fingerprints {
-    pub(super) allowed_variables: Vec<String>,
+    pub(crate) allowed_variables: Vec<String>,
     /// Whether the build has secrets that are not known.
     pub(super) is_incomplete: bool,
     /// Sorted by prefix.

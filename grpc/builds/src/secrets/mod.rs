@@ -14,6 +14,7 @@
 mod allow_list;
 pub(crate) mod console;
 pub(crate) mod fingerprints;
+mod of_actions;
 pub(crate) mod patterns;
 #[cfg(test)]
 mod tests;
@@ -103,16 +104,7 @@ impl Secrets {
     pub fn with_commands<'a>(mut self, commands: impl IntoIterator<Item = &'a Command>) -> Self {
         let known = self.pieces.len();
         for command in commands {
-            for EnvironmentVariable { name, value } in &command.environment_variables {
-                self.learn_urls(value, true);
-                if self.allowed.contains(name) {
-                    continue;
-                }
-                match is_secret_name(name) && !is_path(value) || value.contains(PRIVATE_KEY) {
-                    true => self.add(value, true),
-                    false => generated_parts(name, value).for_each(|part| self.add(part, true)),
-                }
-            }
+            self.learn_variables(command);
             for (argument, start) in command.arguments.iter().zip(secret_starts(&command.arguments))
             {
                 self.learn_option(argument, start);
@@ -120,6 +112,19 @@ impl Secrets {
         }
         self.update_searcher(known);
         self
+    }
+
+    fn learn_variables(&mut self, command: &Command) {
+        for EnvironmentVariable { name, value } in &command.environment_variables {
+            self.learn_urls(value, true);
+            if self.allowed.contains(name) {
+                continue;
+            }
+            match is_secret_name(name) && !is_path(value) || value.contains(PRIVATE_KEY) {
+                true => self.add(value, true),
+                false => generated_parts(name, value).for_each(|part| self.add(part, true)),
+            }
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -288,15 +293,20 @@ impl Secrets {
         }
     }
 
-    /// A field with a known meaning, such as a branch or a link. Only the login and the parameters
-    /// of a URL can be secret there.
+    /// A field with a known meaning, such as a branch or a link. Only the login, the parameters
+    /// and random segments of a URL can be secret there.
     pub(crate) fn redact_field(&self, value: &str) -> String {
         let (start, parameters) = value.split_at(value.find('?').unwrap_or(value.len()));
-        redact_text(&(start.to_owned() + &self.mask(parameters)), false)
+        let (path, fragment) = start.split_at(start.find('#').unwrap_or(start.len()));
+        let is_url = path.contains("://");
+        let segments = path.split_inclusive('/').map(|segment| {
+            if is_url && has_random_word(segment) { self.mask(segment) } else { segment.to_owned() }
+        });
+        redact_text(&(segments.collect::<String>() + fragment + &self.mask(parameters)), false)
     }
 
     /// Replaces only the known values.
-    pub(crate) fn mask(&self, text: &str) -> String {
+    pub fn mask(&self, text: &str) -> String {
         match self.replace(text.as_bytes(), REDACTED) {
             Some(masked) => String::from_utf8_lossy(&masked).into_owned(),
             None => text.to_owned(),
@@ -313,14 +323,17 @@ impl Secrets {
 
     /// The last `length` bytes of a log as masked text. A value may begin before them.
     pub fn mask_end(&self, log: &[u8], length: usize) -> String {
-        if self.is_incomplete {
-            return WITHHELD.to_owned();
-        }
         let log = &log[log.len().saturating_sub(length + PIECE_BYTES_MAX)..];
-        let start = log.len().saturating_sub(length);
-        let marks = self.find(log);
-        let masked = marks.map(|marks| replace_marked(&log[start..], &marks[start..], REDACTED));
-        String::from_utf8_lossy(masked.as_deref().unwrap_or(&log[start..])).into_owned()
+        self.mask_part(log, log.len().saturating_sub(length)..log.len())
+    }
+
+    /// A part of a log as masked text.
+    pub fn mask_part(&self, log: &[u8], part: Range<usize>) -> String {
+        let Some(text) = log.get(part.clone()).filter(|_| !self.is_incomplete) else {
+            return WITHHELD.to_owned();
+        };
+        let masked = self.find(log).map(|marks| replace_marked(text, &marks[part], REDACTED));
+        String::from_utf8_lossy(masked.as_deref().unwrap_or(text)).into_owned()
     }
 
     fn replace(&self, text: &[u8], replacement: &str) -> Option<Vec<u8>> {

@@ -12,11 +12,21 @@ const SECRET_WORDS: [&str; 9] =
     ["jwt", "key", "auth", "pass", "pat", "cookie", "signature", "sig", "creds"];
 /// or contains one of these.
 const SECRET_PARTS: [&str; 5] = ["secret", "passw", "passphrase", "credential", "authorization"];
+/// GitHub Actions and GitLab set these to public values. A runner's short token is part of paths.
+const PUBLIC_VARIABLES: [&str; 4] = [
+    "ACTIONS_ID_TOKEN_REQUEST_URL",
+    "APP_STORE_CONNECT_API_KEY_ISSUER_ID",
+    "APP_STORE_CONNECT_API_KEY_KEY_ID",
+    "CI_RUNNER_SHORT_TOKEN",
+];
+/// A name that ends with one of these describes a secret or its use.
+const DESCRIPTIVE_WORDS: [&str; 8] =
+    ["domain", "helper", "method", "mode", "name", "provider", "type", "user"];
 /// A name with one of these words has a value that only looks random.
 const REVISION_WORDS: [&str; 6] = ["commit", "sha", "revision", "branch", "ref", "version"];
 /// Files with one of these extensions hold secrets under any name.
 const SECRET_EXTENSIONS: [&str; 6] = ["env", "netrc", "npmrc", "pypirc", "pgpass", "pem"];
-/// Source code such as `auth.h` is about secrets, and holds none.
+/// Source code such as `auth.h` is about secrets. Only one like `secrets.h` holds them.
 const SOURCE_EXTENSIONS: [&str; 7] = ["c", "cc", "cpp", "h", "go", "java", "rs"];
 /// Longer names belong to no option or variable.
 const NAME_BYTES_MAX: usize = 200;
@@ -31,19 +41,29 @@ pub(crate) fn is_secret_name(name: &str) -> bool {
     })
 }
 
-/// Whether a variable is like `BUILDKITE_STEP_KEY=backend`: only the word `key` marks it, and its
-/// value consists of words and numbers.
+/// Whether a variable is like `BUILDKITE_STEP_KEY=backend` or `AUTH_MODE=internal`: its name may
+/// mean something else than a secret, and its value consists mostly of words.
 pub(super) fn is_identifier(name: &str, value: &str) -> bool {
+    if PUBLIC_VARIABLES.contains(&name) {
+        return true;
+    }
     let name = name.to_ascii_lowercase();
-    let is_word = |word: &str| {
-        word.len() <= WORD_BYTES_MAX
-            && word.bytes().skip(1).all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
-            && (word.len() < 8 || !word.contains(|letter: char| letter.is_ascii_digit()))
-    };
+    let (start, last) = name.rsplit_once('_').unwrap_or_default();
     // Without its underscores, `API_KEY` has a secret ending.
-    name.strip_suffix("_key").is_some_and(|start| !is_secret_name(start))
-        && !is_secret_name(&name.replace('_', ""))
-        && value.split(['-', '_', ':', '.', '/', ' ']).all(is_word)
+    let is_key = last == "key" && !is_secret_name(start) && !is_secret_name(&name.replace('_', ""));
+    let parts = || value.split(['-', '_', ':', '.', '/', ' ']);
+    let has_digit = |part: &str| part.contains(|letter: char| letter.is_ascii_digit());
+    let is_plain = |part: &str| {
+        part.len() <= WORD_BYTES_MAX
+            && part.bytes().skip(1).all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
+            && (part.len() < 8 || !has_digit(part))
+    };
+    // `python3` is a word, and `ab12` is not.
+    let words = parts().map(|part| part.trim_end_matches(|letter: char| letter.is_ascii_digit()));
+    let letters = words.filter(|word| word.len() > 2 && !has_digit(word)).map(str::len);
+    (is_key || DESCRIPTIVE_WORDS.contains(&last))
+        && parts().all(is_plain)
+        && 2 * letters.sum::<usize>() >= parts().map(str::len).sum()
 }
 
 /// Whether a value has a long word of letters and digits, as generated credentials do.
@@ -64,6 +84,7 @@ pub(crate) fn is_secret_file(path: &str, content: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or(path);
     let is_source = name.rsplit_once('.').is_some_and(|(_, end)| SOURCE_EXTENSIONS.contains(&end));
     is_secret_name(name) && !is_source
+        || SECRET_PARTS.iter().any(|part| name.to_ascii_lowercase().contains(part))
         || name.split('.').skip(1).any(|extension| SECRET_EXTENSIONS.contains(&extension))
         || content.contains(PRIVATE_KEY)
 }

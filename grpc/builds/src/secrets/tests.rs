@@ -92,31 +92,51 @@ fn a_variable_is_shown_only_if_the_operator_or_all_its_builds_allow_it() {
     assert_eq!(restored("--build_metadata=ALLOW_ENV=A, MODE").redact_variable("MODE", "a"), "a");
 }
 
-/// The names are those that GitHub Actions, GitLab and Buildkite document. `*` is a token.
+#[test]
+fn only_words_stay_readable_under_a_name_that_may_be_secret() {
+    for (variable, is_masked) in [
+        ("STEP_KEY=e2e-tests", false),
+        ("STEP_KEY=python3", false),
+        ("CACHE_KEY=linux-amd64-v2", false),
+        ("AUTH_MODE=internal", false),
+        ("LICENSE_KEY=ab12-cd34-ef56", true),
+        ("LICENSE_KEY=1234-5678", true),
+        ("API_KEY=backend", true),
+        ("DB_PASS=backend", true),
+    ] {
+        let mut secrets = Secrets::default();
+        secrets.learn(&[format!("--client_env={variable}")]);
+        assert_eq!(secrets.mask(variable) != variable, is_masked, "{variable}");
+    }
+    let files = ["auth.h", "secrets.h"].map(|name| patterns::is_secret_file(name, ""));
+    assert_eq!(files, [false, true]);
+}
+
+#[test]
+fn a_link_loses_a_token_in_its_path_but_no_word() {
+    let secrets = restored("--test_env=TOKEN=0123456789abcdef|--test_env=PASSWORD=backend");
+    let link = |token| format!("https://ci.example/backend/{token}/1");
+    assert_eq!(secrets.redact_field(&link("0123456789abcdef")), link(REDACTED));
+}
+
+/// `*` is a token. The last environment has what jobs commonly add.
 #[test]
 fn the_environments_of_ci_systems_lose_only_their_tokens() {
     for environment in [
-        "GITHUB_TOKEN=ghs_* ACTIONS_RUNTIME_TOKEN=* ACTIONS_ID_TOKEN_REQUEST_TOKEN=* CI=true \
-         GITHUB_ACTOR=builder GITHUB_JOB=backend GITHUB_REF=refs/heads/backend-fix \
-         GITHUB_SHA=0a1b2c3d4e5f60718293a4b5c6d7e8f901234567 GITHUB_RUN_ID=1658821493 \
-         GITHUB_PATH=/home/runner/work/_temp/add_path GITHUB_REPOSITORY=shop/backend",
-        "CI_JOB_TOKEN=* CI_REGISTRY_PASSWORD=* CI_DEPENDENCY_PROXY_PASSWORD=* CI_JOB_JWT=* \
-         CI_REGISTRY_USER=gitlab-ci-token CI_COMMIT_AUTHOR=builder CI_PROJECT_PATH=shop/backend \
-         CI_REPOSITORY_URL=https://gitlab-ci-token:*@git.example/backend.git CI_JOB_NAME=backend \
-         POSTGRES_PASSWORD=postgres POSTGRES_HOST_AUTH_METHOD=trust",
-        "BUILDKITE_AGENT_ACCESS_TOKEN=* BUILDKITE_AGENT_JOB_API_TOKEN=* SIGNING_KEY=* \
-         BUILDKITE_STEP_KEY=backend BUILDKITE_GROUP_KEY=e2e-tests BUILDKITE_BRANCH=backend-fix \
-         BUILDKITE_SSH_KEYSCAN=true BUILDKITE_BUILD_AUTHOR=builder SSH_AUTH_SOCK=/run/agent.sock",
+        include_str!("ci_environments/github.txt"),
+        include_str!("ci_environments/gitlab.txt"),
+        include_str!("ci_environments/buildkite.txt"),
+        "CI_JOB_JWT=*\nSIGNING_KEY=*\nBUILDKITE_AGENT_JOB_API_TOKEN=*\nPOSTGRES_PASSWORD=postgres\n\
+         POSTGRES_HOST_AUTH_METHOD=trust\nSSH_AUTH_SOCK=/run/agent.sock",
     ] {
+        let variables = environment.lines().filter(|line| !line.starts_with('#'));
         let token =
             |variable: &str| base::digest::Digest::of(variable.as_bytes()).hex().to_string();
         let real = |variable: &str| variable.replace('*', &token(variable));
-        let options = environment.split(' ').map(|one| format!("--client_env={}", real(one)));
+        let options = variables.clone().map(|one| format!("--client_env={}", real(one)));
         let mut secrets = Secrets::default();
         secrets.learn(&options.collect::<Vec<_>>());
-        for variable in environment.split(' ') {
-            let expected = variable.replace("ghs_", "").replace('*', REDACTED);
-            assert_eq!(secrets.mask(&real(variable)), expected);
-        }
+        let wrong = variables.filter(|one| secrets.mask(&real(one)) != one.replace('*', REDACTED));
+        assert_eq!(wrong.collect::<Vec<_>>(), [""; 0]);
     }
 }

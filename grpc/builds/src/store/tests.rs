@@ -114,6 +114,23 @@ fn words_are_searched_only_in_the_records_of_builds_without_events() {
 }
 
 #[test]
+fn callers_are_found_in_an_index_of_1_0_0() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(directory.path());
+    add_build(&store, "one", "token:Laptop", 0);
+    store.maintain();
+    drop(store);
+    let path = directory.path().join(RECORDS_DIRECTORY).join(index::FILE_NAME);
+    let database = rusqlite::Connection::open(path).unwrap();
+    let remove = "UPDATE parts SET search_text = replace(search_text, 'token:laptop', '')";
+    assert_eq!(database.execute(remove, []).unwrap(), 2);
+    database.execute_batch("PRAGMA user_version = 1").unwrap();
+    drop(database);
+    let filter = InvocationFilter { search: "laptop".to_owned(), ..InvocationFilter::default() };
+    assert_eq!(open(directory.path()).list_invocations(&filter, 10).unwrap().len(), 1);
+}
+
+#[test]
 fn refused_calls_push_out_only_each_other() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path());

@@ -21,7 +21,7 @@ pub(crate) fn text_by_cause(explanation: &BuildExplanation) -> String {
             places.extend(actions.iter().map(line));
         }
         match places.len() > 1 && places == previous {
-            true => lines.push("  at the same actions".to_owned()),
+            true => lines.push("  also at the actions above".to_owned()),
             false => lines.extend(places.clone()),
         }
         previous = places;
@@ -70,8 +70,13 @@ fn difference_lines(cause: &MissCause) -> Vec<String> {
     let mut lines = Vec::new();
     for MissDifference { kind, name, before, after } in &cause.differences {
         lines.push(format!("{kind} {name}").trim_end().to_owned());
+        // Bazel marks all inputs as executable, so only a change of that is worth a word.
+        let has_one_mode =
+            kind == "input" && before.iter().chain(after).all(|it| it.starts_with("executable "));
         for (side, value) in [("then", before), ("now ", after)] {
-            lines.push(format!("  {side}  {}", value.as_deref().unwrap_or("(absent)")));
+            let value = value.as_deref().unwrap_or("(absent)");
+            let value = value.replacen("executable", "file", has_one_mode.into());
+            lines.push(format!("  {side}  {value}"));
         }
     }
     if cause.more_differences > 0 {

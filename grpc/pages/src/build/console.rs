@@ -7,6 +7,7 @@ use crate::{
     templates::template,
     terminal::without_escapes,
 };
+use builds::secrets::{PIECE_BYTES_MAX, Secrets};
 use futures_util::{StreamExt, stream};
 use net::protocol::error_status::stopping_status;
 use proto::node::ReadConsoleRequest;
@@ -24,9 +25,11 @@ const MATCHES_MAX: usize = 200;
 /// `/build/ID/console?offset=BYTES`; the end of the log without an offset.
 pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResult {
     let build = OpenBuild::open_summary(pages, request).await?;
+    // A search shows only the size of the log.
+    let bytes_max = if request.parameter("search").is_empty() { PAGE_BYTES } else { 1 };
     let view = json!({
         "build": build.summary_view(),
-        "console": build.console_view(request.number("offset")?, PAGE_BYTES).await?,
+        "console": build.console_view(request.number("offset")?, bytes_max).await?,
         "page_bytes": PAGE_BYTES,
         "search": search(&build).await?,
     });
@@ -48,21 +51,27 @@ async fn search(build: &OpenBuild<'_>) -> Result<Value, PageError> {
             break;
         }
         let wanted = text.to_lowercase();
-        let find = move || (find_lines(&piece, end, &wanted, &mut lines), lines);
+        let secrets = build.secrets_of_actions().await.clone();
+        let find = move || (find_lines(&piece, end, &wanted, &secrets, &mut lines), lines);
         (end, lines) = spawn_blocking(find).await.map_err(|_| stopping_status())?;
     }
     Ok(json!({"text": text, "lines": lines, "end": end}))
 }
 
 /// Returns the offset at which to continue. A line that the piece cuts is left for the next one.
-fn find_lines(piece: &[u8], mut offset: u64, wanted: &str, found: &mut Vec<Value>) -> u64 {
-    let whole = piece.iter().rposition(|byte| *byte == b'\n').map_or(piece, |end| &piece[..=end]);
-    for line in whole.split_inclusive(|byte| *byte == b'\n') {
+fn find_lines(
+    piece: &[u8],
+    mut offset: u64,
+    wanted: &str,
+    secrets: &Secrets,
+    found: &mut Vec<Value>,
+) -> u64 {
+    for line in whole_lines(piece).split_inclusive(|byte| *byte == b'\n') {
         if found.len() == MATCHES_MAX {
             break;
         }
-        let text = without_escapes(line);
-        if text.to_lowercase().contains(wanted) {
+        let text = secrets.mask(&without_escapes(line));
+        if text.to_lowercase().contains(wanted) || secrets.is_incomplete() {
             let (shown, rest) = text.split_at(text.floor_char_boundary(LINE_BYTES_MAX));
             let text = shown.to_owned() + if rest.is_empty() { "" } else { "…" };
             found.push(json!({"offset": offset, "text": text}));
@@ -72,8 +81,15 @@ fn find_lines(piece: &[u8], mut offset: u64, wanted: &str, found: &mut Vec<Value
     offset
 }
 
+/// A piece without the line that it cuts, unless that is its only one.
+fn whole_lines(piece: &[u8]) -> &[u8] {
+    piece.iter().rposition(|byte| *byte == b'\n').map_or(piece, |end| &piece[..=end])
+}
+
 pub(crate) async fn download(pages: &StatusPages, request: &PageRequest) -> PageResult {
-    let OpenBuild { name, invocation, .. } = OpenBuild::open_summary(pages, request).await?;
+    let build = OpenBuild::open_summary(pages, request).await?;
+    let secrets = build.secrets_of_actions().await.clone();
+    let OpenBuild { name, invocation, .. } = build;
     // A running build's log grows. The download ends where the log ended at its start.
     let size = invocation.summary.unwrap_or_default().console_bytes;
     request.caller.charge_bytes(size)?;
@@ -83,13 +99,15 @@ pub(crate) async fn download(pages: &StatusPages, request: &PageRequest) -> Page
         let (name, bytes_max) = (Some(name.clone()), DOWNLOAD_PIECE_BYTES);
         let query = ReadConsoleRequest { name, offset: Some(offset), bytes_max };
         let service = service.clone();
+        let secrets = secrets.clone();
         async move {
             if offset >= size {
                 return Ok(None);
             }
             let data = service.console(query).await?.data;
+            let data = data.slice_ref(whole_lines(&data));
             let next = offset + data.len() as u64;
-            Ok((next > offset).then_some((data, next)))
+            Ok((next > offset).then(|| (secrets.mask_file(data), next)))
         }
     });
     Ok(Page::Download { name: file_name, size: None, content: pieces.boxed() })
@@ -101,13 +119,27 @@ impl OpenBuild<'_> {
         offset: Option<u64>,
         bytes_max: u32,
     ) -> Result<Value, PageError> {
-        let query = ReadConsoleRequest { name: Some(self.name.clone()), offset, bytes_max };
-        let chunk = self.pages.builds(self.request).console(query).await?;
+        let read = async |offset, bytes_max| {
+            let query = ReadConsoleRequest { name: Some(self.name.clone()), offset, bytes_max };
+            self.pages.builds(self.request).console(query).await
+        };
+        let chunk = read(offset, bytes_max).await?;
         let skipped =
             if offset.is_none() && chunk.offset > 0 { line_start(&chunk.data) } else { 0 };
+        let shown = &chunk.data[skipped..];
+        let start = chunk.offset + skipped as u64;
+        let secrets = self.secrets_of_actions().await;
+        let text = if secrets.is_empty() || shown.is_empty() {
+            String::from_utf8_lossy(shown).into_owned()
+        } else {
+            // A value may cross either end of the part.
+            let before = start.min(PIECE_BYTES_MAX as u64);
+            let wider = read(Some(start - before), bytes_max + 2 * PIECE_BYTES_MAX as u32).await?;
+            secrets.mask_part(&wider.data, before as usize..before as usize + shown.len())
+        };
         Ok(json!({
-            "text": String::from_utf8_lossy(&chunk.data[skipped..]),
-            "offset": chunk.offset + skipped as u64,
+            "text": text,
+            "offset": start,
             "end": chunk.offset + chunk.data.len() as u64,
             "total_bytes": chunk.total_bytes,
         }))
@@ -126,7 +158,7 @@ mod tests {
     #[test]
     fn a_search_ignores_colors_and_leaves_a_cut_line_for_the_next_piece() {
         let (piece, mut found) = (b"fine\n\x1b[31mERROR:\x1b[0m a\nerror: a", Vec::new());
-        assert_eq!(find_lines(piece, 100, "error: a", &mut found), 123);
+        assert_eq!(find_lines(piece, 100, "error: a", &Secrets::default(), &mut found), 123);
         assert_eq!(found, [json!({"offset": 105, "text": "ERROR: a"})]);
     }
 }

@@ -38,8 +38,9 @@ pub(crate) async fn download(pages: &StatusPages, request: &PageRequest) -> Page
     let instance = request.parameter("cas_instance");
     let is_log = LOG_NAMES.contains(&&*request.parameter("name"));
     let permits = build.reserve(digest.size()).await;
+    let of_actions = build.secrets_of_actions().await;
     let mut masked = build.read_kept(digest).await;
-    if masked.is_none() && is_log && !build.secrets().await?.is_empty() {
+    if masked.is_none() && is_log && !(build.secrets().await?.is_empty() && of_actions.is_empty()) {
         request.caller.check_permission(Permission::Read, &instance)?;
         if digest.size() > READ_BYTES_MAX {
             let message = "The log is withheld: secrets can't be masked in more than 32 MiB.";
@@ -117,6 +118,8 @@ impl OpenBuild<'_> {
 
     /// Waits until a file may be in memory, three times while it is masked.
     async fn reserve(&self, size: u64) -> impl Send + use<> {
+        // This reserves memory too, so it has to come first.
+        self.secrets_of_actions().await;
         let bytes = size.min(READ_BYTES_MAX);
         let place = FILES_IN_MEMORY.acquire().await;
         (place, self.pages.context.builds.reserve_memory(3 * bytes).await)
@@ -142,8 +145,8 @@ impl OpenBuild<'_> {
         }
         let cas = self.pages.context.cache.cas(instance, Access::Operator);
         let content = cas.read(digest, READ_BYTES_MAX).await.ok()?;
-        let secrets = self.secrets().await.ok()?.clone();
-        tokio::task::spawn_blocking(move || secrets.mask_file(content)).await.ok()
+        let content = mask_file(self.secrets().await.ok()?, content).await?;
+        mask_file(self.secrets_of_actions().await, content).await
     }
 
     async fn secrets(&self) -> Result<&Secrets, Status> {
@@ -153,8 +156,14 @@ impl OpenBuild<'_> {
 
     async fn read_kept(&self, digest: Digest) -> Option<Bytes> {
         let query = ReadKeptFileRequest { name: Some(self.name.clone()), hash: digest.hex() };
-        Some(self.pages.builds(self.request).kept_file(query).await.ok()?.data)
+        let content = self.pages.builds(self.request).kept_file(query).await.ok()?.data;
+        mask_file(self.secrets_of_actions().await, content).await
     }
+}
+
+async fn mask_file(secrets: &Secrets, content: Bytes) -> Option<Bytes> {
+    let secrets = secrets.clone();
+    tokio::task::spawn_blocking(move || secrets.mask_file(content)).await.ok()
 }
 
 fn file_size(file: &InvocationFile) -> u64 {

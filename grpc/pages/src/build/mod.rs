@@ -46,6 +46,8 @@ struct OpenBuild<'a> {
     invocation: Invocation,
     /// Read with the first file that comes from the CAS.
     secrets: OnceCell<Secrets>,
+    /// Read with the first log. Stored logs still have these values.
+    secrets_of_actions: OnceCell<Secrets>,
 }
 
 impl<'a> OpenBuild<'a> {
@@ -63,7 +65,14 @@ impl<'a> OpenBuild<'a> {
         let source = invocation.summary.as_ref().and_then(|summary| summary.source.clone());
         let source = source.unwrap_or_default();
         let name = InvocationName { id: source.id, instance_name: Some(source.instance_name) };
-        Self { pages, request, name, invocation, secrets: OnceCell::new() }
+        Self {
+            pages,
+            request,
+            name,
+            invocation,
+            secrets: OnceCell::new(),
+            secrets_of_actions: OnceCell::new(),
+        }
     }
 
     /// Opens it for a page that lists no targets.
@@ -75,9 +84,26 @@ impl<'a> OpenBuild<'a> {
         Self::open(pages, request, query).await
     }
 
+    /// Those of the failed actions, and with `?label=LABEL` those of that target.
+    async fn secrets_of_actions(&self) -> &Secrets {
+        let read = async || {
+            let target = self.request.parameter("label");
+            let has_no_failure = self.invocation.summary.as_ref().is_some_and(|summary| {
+                summary.status() == Status::Succeeded && summary.flaky_tests == 0
+            });
+            if target.is_empty() && has_no_failure {
+                return Secrets::default();
+            }
+            let builds = &self.pages.context.builds;
+            builds.secrets_of_actions(self.name.instance_name(), &self.name.id, &target).await
+        };
+        self.secrets_of_actions.get_or_init(read).await
+    }
+
     fn summary_view(&self) -> Value {
         let mut view = self.invocation.summary.as_ref().map(summary_view).unwrap_or_default();
         view["gaps"] = json!(self.invocation.gaps);
+        view["selected_target"] = self.request.parameter("label").into();
         view["has_coverage"] = self.invocation.coverage.is_some().into();
         view
     }

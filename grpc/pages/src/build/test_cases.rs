@@ -7,6 +7,7 @@ use quick_xml::{
     events::{BytesStart, Event},
 };
 use serde::Serialize;
+use std::borrow::Cow;
 
 /// Cases that are listed: so many failed ones, and so many others.
 const FAILED_LISTED_MAX: usize = 100;
@@ -15,6 +16,8 @@ const NAME_BYTES_MAX: usize = 500;
 const MESSAGE_BYTES_MAX: usize = 8 << 10;
 /// The reader keeps the names of all open elements.
 const DEPTH_MAX: usize = 100;
+/// U+FFFD has three bytes, so further invalid bytes become question marks.
+const REPLACEMENTS_MAX: usize = 10_000;
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct TestCases {
@@ -59,7 +62,7 @@ struct Position {
 
 pub(super) fn parse_test_cases(xml: &[u8]) -> TestCases {
     let (mut cases, mut position) = (TestCases::default(), Position::default());
-    cases.error = cases.read(&String::from_utf8_lossy(xml), &mut position).err().map(|error| {
+    cases.error = cases.read(&valid_text(xml), &mut position).err().map(|error| {
         let mut message = String::new();
         append(&mut message, &error.to_string(), NAME_BYTES_MAX);
         message
@@ -72,6 +75,20 @@ pub(super) fn parse_test_cases(xml: &[u8]) -> TestCases {
         .into_iter()
         .for_each(|case| cases.add(case));
     cases
+}
+
+fn valid_text(xml: &[u8]) -> Cow<'_, str> {
+    if let Ok(text) = str::from_utf8(xml) {
+        return text.into();
+    }
+    let mut text = String::with_capacity(xml.len() + 2 * REPLACEMENTS_MAX);
+    for (number, chunk) in xml.utf8_chunks().enumerate() {
+        text.push_str(chunk.valid());
+        if !chunk.invalid().is_empty() {
+            text.push(if number < REPLACEMENTS_MAX { '\u{fffd}' } else { '?' });
+        }
+    }
+    text.into()
 }
 
 impl Position {
@@ -228,5 +245,11 @@ mod tests {
             let message = cases.failed.first().map_or("", |case| &case.message);
             assert_eq!((cases.count, message, cases.error.is_some()), (count, failure, has_notice));
         }
+    }
+
+    #[test]
+    fn invalid_bytes_hardly_enlarge_a_file() {
+        assert_eq!(valid_text(b"a\xffb"), "a\u{fffd}b");
+        assert_eq!(valid_text(&vec![0xff; 100_000]).len(), 120_000);
     }
 }

@@ -6,7 +6,7 @@ use crate::{
     explain::logs::execution_log::{
         EntryId, ExecutionLog, LogTexts, LoggedAction, NameAndValue, Platform, file_text,
     },
-    ingest::convert::repair_utf8,
+    ingest::fields::repair_utf8,
 };
 use bytes::Bytes;
 use foldhash::HashMap;

@@ -31,9 +31,8 @@ const SETTINGS: &str = "PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = W
     PRAGMA synchronous = NORMAL; PRAGMA temp_store = MEMORY; PRAGMA cache_size = -4096;
     PRAGMA journal_size_limit = 8388608;";
 /// The search texts of 1.0.0 lack the caller. That version takes any number above 0 as complete.
-const ADD_CALLERS: &str =
-    "BEGIN; UPDATE parts SET search_text = search_text || ' ' || lower(caller)
-    WHERE caller GLOB '*:*'; PRAGMA user_version = 2; COMMIT;";
+const ADD_CALLERS: &str = "UPDATE parts SET search_text = search_text || ' ' || lower(caller)
+    WHERE caller GLOB '*:*'";
 const STATEMENTS_CACHED: usize = 32;
 const PAUSE: Duration = Duration::from_millis(5);
 
@@ -110,6 +109,9 @@ impl Index {
         self.with(|database| {
             let mut progress = self.progress.lock();
             if progress.generation == generation {
+                if version(database)? == 1 {
+                    database.execute_batch(ADD_CALLERS)?;
+                }
                 database.execute_batch("PRAGMA user_version = 2")?;
                 (progress.is_complete, progress.is_checked) = (true, true);
             }
@@ -185,11 +187,7 @@ impl Index {
         database.set_prepared_statement_cache_capacity(STATEMENTS_CACHED);
         database.execute_batch(SETTINGS)?;
         database.execute_batch(concat!("BEGIN;", include_str!("schema.sql"), "COMMIT;"))?;
-        let version: i64 = database.query_row("PRAGMA user_version", [], |row| row.get(0))?;
-        if version == 1 {
-            database.execute_batch(ADD_CALLERS)?;
-        }
-        let is_complete = version > 0;
+        let is_complete = version(&database)? > 0;
         let mut progress = self.progress.lock();
         let (generation, is_served) = (progress.generation + 1, progress.is_served && is_complete);
         *progress = Progress { generation, is_complete, is_checked: false, is_served };
@@ -214,6 +212,10 @@ impl Index {
     fn io_error(&self, error: &Error) -> io::Error {
         io::Error::other(format!("{}: {error}", self.path.display()))
     }
+}
+
+fn version(database: &Connection) -> rusqlite::Result<i64> {
+    database.query_row("PRAGMA user_version", [], |row| row.get(0))
 }
 
 /// The index is derived data, so any error counts that a new file might not have.
