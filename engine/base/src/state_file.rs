@@ -4,6 +4,7 @@
 use std::{
     fs::{self, File},
     io::{self, Write},
+    os::unix::fs::{MetadataExt, PermissionsExt, fchown},
     path::Path,
 };
 
@@ -24,6 +25,25 @@ pub fn replace_file_synced(
     write: impl FnOnce(&mut File) -> io::Result<()>,
 ) -> io::Result<()> {
     replace(path, |file| write(file).and_then(|()| file.sync_data()))
+}
+
+/// Replaces a file, also behind a symlink, and keeps its owner and mode. A new file is private.
+/// The old content does not return after a power failure.
+///
+/// # Errors
+/// As [`replace_file_synced`].
+pub fn rewrite_private_file(path: &Path, content: &str) -> io::Result<()> {
+    let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
+    let before = fs::metadata(&path).ok();
+    replace_file_synced(&path, |file| {
+        let mode = before.as_ref().map_or(0o600, MetadataExt::mode);
+        file.set_permissions(fs::Permissions::from_mode(mode))?;
+        if let Some(before) = &before {
+            fchown(&*file, Some(before.uid()), Some(before.gid()))?;
+        }
+        file.write_all(content.as_bytes())
+    })?;
+    File::open(path.parent().unwrap_or(&path))?.sync_all()
 }
 
 fn replace(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {

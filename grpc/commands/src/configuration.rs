@@ -63,7 +63,7 @@ impl ConfigDiffArguments {
 /// A line for each error in the settings: what is wrong, and where.
 pub(crate) fn run(command: ConfigCommand) -> anyhow::Result<()> {
     let text = match command {
-        ConfigCommand::Print(settings) => settings.load()?.printed_yaml,
+        ConfigCommand::Print(settings) => settings.load_installed()?.printed_yaml,
         ConfigCommand::Schema => format!("{:#}\n", json_schema()?),
         ConfigCommand::Reference => markdown_reference()?,
         ConfigCommand::Diff(files) => {

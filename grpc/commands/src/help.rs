@@ -4,7 +4,7 @@ use crate::Cli;
 use clap::{Command, CommandFactory};
 
 const GROUPS: [(&str, &[&str]); 5] = [
-    ("set up a node", &["serve", "init", "invite", "members", "revoke", "renew", "token"]),
+    ("set up a node", &["serve", "init", "invite", "join", "members", "revoke", "renew", "token"]),
     ("use a node", &["login", "logout", "status", "run"]),
     (
         "understand builds",
@@ -32,7 +32,7 @@ const EXAMPLES: &str = "Examples:
   ringforge serve                       a node for this machine, with pages
   ringforge init --host cache.example   before `serve`: TLS and tokens for a team
   ringforge invite alice                prints Alice's invitation
-  ringforge login INVITATION            on her machine: sets up Bazel
+  ringforge login INVITATION            in her workspace: sets up Bazel
   ringforge explain                     why her latest build missed the cache
 ";
 

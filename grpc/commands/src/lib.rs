@@ -44,7 +44,9 @@ use crate::{
     store::StoreArguments,
     team::{
         init::InitArguments,
+        join::JoinArguments,
         login::LoginArguments,
+        login_scope::LogoutArguments,
         members::{InviteArguments, MembersArguments, RevokeArguments},
         renew::RenewArguments,
     },
@@ -55,7 +57,7 @@ use crate::{
 use anyhow::Context;
 use clap::{FromArgMatches, Parser, Subcommand};
 use config::{SettingsArguments, arguments::INSTALLED_CONFIG};
-use net::auth;
+use net::auth::{self, invitation::Invitation};
 use std::{
     io::{self, Write},
     path::Path,
@@ -88,7 +90,9 @@ pub(crate) enum Command {
     Serve(SettingsArguments),
     /// Write a configuration for a team, with TLS and an administrator
     Init(InitArguments),
-    /// Give a person or a CI system access, and print the invitation
+    /// Write the configuration of a further node, from an invitation for machines
+    Join(JoinArguments),
+    /// Give a person, a CI system or machines access, and print the invitation
     Invite(InviteArguments),
     /// List who has a token, with role and permissions
     Members(MembersArguments),
@@ -99,7 +103,7 @@ pub(crate) enum Command {
     /// Accept an invitation, and set up Bazel and the other commands
     Login(LoginArguments),
     /// Remove your login and its Bazel settings from this machine
-    Logout,
+    Logout(LogoutArguments),
     /// Show which node you use, what it lets you do, and your latest build
     Status(StatusArguments),
     /// Give Bazel the token of your login; Bazel runs this as its credential helper
@@ -152,7 +156,14 @@ pub(crate) enum Command {
 /// Reads the command line and runs the command that it names. `version` includes the commit.
 pub fn main(version: &'static str) -> ExitCode {
     let arguments = config::home::expand_arguments(std::env::args_os());
-    let matches = help::command_with_groups().version(version).get_matches_from(arguments);
+    let matches = help::command_with_groups().version(version).try_get_matches_from(arguments);
+    let matches = matches.unwrap_or_else(|error| {
+        if error.use_stderr() && Invitation::may_be_in(&error.to_string()) {
+            let text = "only `ringforge login` and `ringforge join` take an invitation\n";
+            clap::Error::raw(error.kind(), text).exit();
+        }
+        error.exit()
+    });
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     run(cli, version).unwrap_or_else(|error| {
         output::print_message(&format!("{error:#}"));
@@ -174,12 +185,13 @@ fn run(cli: Cli, version: &'static str) -> anyhow::Result<ExitCode> {
             writeln!(io::stdout(), "{}", node::check_settings(&settings)?).context("printing")?;
         }
         Command::Init(arguments) => team::init::run(&arguments)?,
+        Command::Join(arguments) => team::join::run(&arguments)?,
         Command::Invite(arguments) => team::members::invite(&arguments)?,
         Command::Members(arguments) => team::members::list(&arguments)?,
         Command::Revoke(arguments) => team::members::revoke(&arguments)?,
         Command::Renew(arguments) => team::renew::run(&arguments)?,
         Command::Login(arguments) => team::login::log_in(&arguments)?,
-        Command::Logout => team::login::log_out()?,
+        Command::Logout(arguments) => team::login_scope::log_out(&arguments)?,
         Command::Status(arguments) => status::run(&arguments)?,
         Command::Get => team::credential_helper::run()?,
         Command::Doctor(arguments) => return doctor::run(arguments),

@@ -3,6 +3,7 @@
 
 use anyhow::Context;
 use config::text::{align_columns, escape_controls, format_duration, printable};
+use net::auth::invitation::Invitation;
 use std::{
     io::{self, Write},
     time::Duration,
@@ -16,9 +17,13 @@ pub(crate) fn print_text(text: &str) -> anyhow::Result<()> {
     io::stdout().write_all(escape_controls(text).as_bytes()).context("printing")
 }
 
-/// Writes a message to standard error, each line with the name of the binary.
+/// Writes a message to standard error, each line with the name of the binary. An invitation
+/// that a user has passed in the wrong place is left out.
 pub(crate) fn print_message(message: &str) {
     for line in escape_controls(message).lines() {
+        let has_token = |word: &str| Invitation::may_be_in(word) && word.contains('_');
+        let words = line.split(' ').map(|word| if has_token(word) { "INVITATION" } else { word });
+        let line = words.collect::<Vec<_>>().join(" ");
         // The reader may be gone: `ringforge check 2>&1 | head -1`.
         let _ = writeln!(io::stderr(), "ringforge: {line}");
     }

@@ -6,9 +6,12 @@ use crate::{
         capabilities::{may_execute, may_store_results},
         credentials::connect_settings,
         identity::{Identity, latest_build, pages_url},
+        saved_login::SavedLogin,
     },
     output,
+    team::login_scope,
 };
+use anyhow::anyhow;
 use config::text::{align_columns, hide_user, printable};
 use net::transport::client::GrpcConnection;
 use proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
@@ -43,7 +46,16 @@ pub(crate) fn run(arguments: &StatusArguments) -> anyhow::Result<()> {
     let NodeArguments { node, tls, .. } = &arguments.node;
     let url = hide_user(&connect_settings(node, tls)?.url);
     let calls = async |node| fetch(&node, arguments.node.instance_name(), url).await;
-    let status = node_client::call_node(node, tls, RESPONSE_TIMEOUT, calls)?;
+    let login = match SavedLogin::for_node(node)? {
+        Some(login) => format!("Bazel uses it {}", login_scope::describe(&login)),
+        None => {
+            let others =
+                SavedLogin::all().into_iter().map(|it| format!("; try --node {}", it.node));
+            format!("you are not logged in to this node{}", others.collect::<String>())
+        }
+    };
+    let status = node_client::call_node(node, tls, RESPONSE_TIMEOUT, calls);
+    let status = status.map_err(|error| anyhow!("{error:#}\n{login}"))?;
     if arguments.json {
         return output::print_text(&format!("{}\n", serde_json::to_string_pretty(&status)?));
     }
@@ -51,6 +63,7 @@ pub(crate) fn run(arguments: &StatusArguments) -> anyhow::Result<()> {
     let rows = [
         ("node", Some(status.node)),
         ("instance", Some(status.instance).filter(|name| !name.is_empty())),
+        ("login", Some(login)),
         ("caller", status.caller),
         ("remote execution", yes_or_no(status.executes)),
         ("upload of local results", yes_or_no(status.stores_results)),

@@ -102,8 +102,15 @@ impl NodeSettings {
 
     /// The number of settings that are not defaults.
     pub fn count_non_defaults(&self) -> usize {
-        let sections = self.tree.entries().iter();
-        let all = sections.flat_map(|section| section.value.entries());
-        all.filter(|entry| entry.origin != SettingOrigin::Default).count()
+        self.non_defaults().count()
+    }
+
+    /// Their keys, and their values in YAML. Secrets are not hidden.
+    pub fn non_defaults(&self) -> impl Iterator<Item = (String, String)> {
+        self.tree.entries().iter().flat_map(|section| {
+            let entries = section.value.entries().iter();
+            let set = entries.filter(|entry| entry.origin != SettingOrigin::Default);
+            set.map(|entry| (format!("{}.{}", section.key, entry.key), entry.value.to_string()))
+        })
     }
 }

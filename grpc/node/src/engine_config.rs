@@ -21,6 +21,7 @@ use exec::{
     QueueConfig, SandboxConfig, SchedulerConfig, SizeFile,
 };
 use net::{
+    auth::shared_state::{SharedFile, SharedState},
     tls::Tls,
     transport::{
         ConnectionConfig, HandshakeConfig, PeerTimeouts, ServedPorts, page_gateway::PageGateway,
@@ -285,8 +286,11 @@ pub(crate) fn live_request_limits(server: &ServerSettings) -> ReloadableRequestL
 }
 
 /// The addresses at which this node looks for other nodes.
-pub(crate) fn cluster_seeds(cluster: &ClusterSettings) -> anyhow::Result<Vec<Seed>> {
-    let seeds = cluster.peers.iter();
+pub(crate) fn cluster_seeds(settings: &NodeSettings) -> anyhow::Result<Vec<Seed>> {
+    let shared = SharedFile::find(&settings.auth).map(|file| file.read()).transpose()?;
+    let joined = shared.iter().flat_map(SharedState::machines).filter(|(_, it)| it.holds_replicas);
+    let joined = joined.map(|(_, machine)| machine.gossip.to_string());
+    let seeds = settings.cluster.peers.iter().cloned().chain(joined).take(cluster::SEEDS_MAX);
     seeds.map(|peer| peer.parse().with_context(|| format!("cluster.peers: {peer:?}"))).collect()
 }
 

@@ -97,7 +97,9 @@ fn readable_members(view: &StorageView) -> impl Iterator<Item = &Arc<str>> {
 pub(crate) async fn wait_for_first_attempt(
     network: &PeerNetwork,
     mut joined: watch::Receiver<bool>,
+    mut has_tokens: watch::Receiver<bool>,
 ) {
+    drop(timeout(FIRST_ATTEMPT_WAIT, has_tokens.wait_for(|has_tokens| *has_tokens)).await);
     let mut state = network.peers().join_state();
     // The state is checked below.
     drop(timeout(FIRST_ATTEMPT_WAIT, state.wait_for(|state| *state != JoinState::Starting)).await);

@@ -215,7 +215,7 @@ fn membership_config(
         listen,
         advertise: settings.advertise,
         endpoint,
-        seeds: engine_config::cluster_seeds(settings)?,
+        seeds: engine_config::cluster_seeds(config)?,
         resolve_every: settings.resolve_every,
         keys: gossip_keys(settings, secret)?,
         // Where the clock was set back, this process looks older than the previous one, until the

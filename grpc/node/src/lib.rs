@@ -62,7 +62,7 @@ use crate::{
     upstream::OpenedUpstream,
 };
 use anyhow::Context;
-use backends::peers::queries::Peers;
+use backends::{joined::JoinedNode, peers::queries::Peers};
 use base::{
     cpu_placement::{self, CpuPlacement},
     env::executor::IoBackend,
@@ -138,6 +138,7 @@ fn serve_with(
     version: &'static str,
 ) -> anyhow::Result<ExitCode> {
     settings.ignored_variables.iter().for_each(|text| tracing::warn!("{text}"));
+    settings.cluster.secret_warning().inspect(|text| tracing::warn!("{text}"));
     let tls = settings.tls.as_ref().map(Tls::open).transpose().context("tls")?;
     let (tls, certificate_reload) = tls.unzip();
     let mut report = StartupReport::new(version);
@@ -340,6 +341,7 @@ impl PreparedNode {
             cache: cache.clone(),
             limits: limits.clone(),
             request_limits: engine_config::request_limits(&settings.server),
+            joined: JoinedNode::new(&settings, &self.authenticator),
             authenticator: self.authenticator,
             store_settings: store_context.live_settings.clone(),
             peering,
@@ -356,7 +358,10 @@ impl PreparedNode {
         };
         let (health_reporter, health) = health_service();
         let [joined, stalled, stopping] = [cluster.is_none(), false, false].map(watch::Sender::new);
+        let has_tokens = context.joined.as_ref().map(|node| node.is_current());
+        let has_tokens = has_tokens.unwrap_or_else(|| watch::channel(true).1);
         let mut sources = ReadinessSources {
+            has_tokens: has_tokens.clone(),
             joined: joined.subscribe(),
             stalled: stalled.subscribe(),
             stopping: stopping.subscribe(),
@@ -431,7 +436,14 @@ impl PreparedNode {
         if let Some(cluster) = &cluster {
             cluster.start_storage_tasks(&local, joined.clone(), stalled.subscribe());
             local.spawn_local(cluster.yield_copies_to_clients(cache.monitor()));
-            let attempt = introduction::wait_for_first_attempt(&cluster.peers, joined.subscribe());
+            if let Some(node) = context.joined.clone() {
+                local.spawn_local(node.run(cluster.peers.peers().clone()));
+            }
+            let attempt = introduction::wait_for_first_attempt(
+                &cluster.peers,
+                joined.subscribe(),
+                has_tokens,
+            );
             local.block_on(runtime, attempt);
         }
         let sockets_to_keep = listeners.take_sockets_to_keep();

@@ -9,17 +9,20 @@ use tonic_health::{ServingStatus, server::HealthReporter};
 /// What readiness depends on.
 pub(crate) struct ReadinessSources {
     pub(crate) joined: watch::Receiver<bool>,
+    /// Whether it knows which tokens the cluster has revoked.
+    pub(crate) has_tokens: watch::Receiver<bool>,
     pub(crate) stalled: watch::Receiver<bool>,
     pub(crate) stopping: watch::Receiver<bool>,
 }
 
 impl ReadinessSources {
     pub(crate) fn current(&mut self) -> Readiness {
-        let sources = [&mut self.stopping, &mut self.stalled, &mut self.joined];
+        let sources =
+            [&mut self.stopping, &mut self.stalled, &mut self.joined, &mut self.has_tokens];
         match sources.map(|source| *source.borrow_and_update()) {
-            [true, _, _] => Readiness::Draining,
-            [_, true, _] => Readiness::Stalled,
-            [_, _, false] => Readiness::Joining,
+            [true, ..] => Readiness::Draining,
+            [_, true, ..] => Readiness::Stalled,
+            [_, _, false, _] | [.., false] => Readiness::Joining,
             _ => Readiness::Serving,
         }
     }
@@ -41,6 +44,7 @@ impl ReadinessSources {
             }
             tokio::select! {
                 Ok(()) = self.joined.changed() => {}
+                Ok(()) = self.has_tokens.changed() => {}
                 Ok(()) = self.stalled.changed() => {}
                 Ok(()) = self.stopping.changed() => {}
                 else => return,

@@ -97,7 +97,7 @@ impl Reloader {
         // A rule may connect a live setting with one that needs a restart.
         let next = self.current_settings.with_live_settings_of(&new)?;
         auth::check_auth_change(&self.current_settings, &next)?;
-        let seeds = engine_config::cluster_seeds(&next.cluster)?;
+        let seeds = engine_config::cluster_seeds(&next)?;
         self.apply(&next, seeds);
         self.current_settings = next;
         Ok(changes)

@@ -68,6 +68,19 @@ impl BazelFlags {
         flags.into_iter().flatten().collect()
     }
 
+    /// Undoes the others, for a build without the node.
+    pub fn offline() -> Vec<String> {
+        [
+            "--remote_executor=",
+            "--remote_cache=",
+            "--bes_backend=",
+            "--bes_results_url=",
+            "--jobs=auto",
+        ]
+        .map(str::to_owned)
+        .into()
+    }
+
     fn authorization(&self) -> Option<String> {
         self.token.as_ref().map(|token| format!("authorization=\"Bearer {token}\""))
     }

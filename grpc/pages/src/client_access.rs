@@ -25,6 +25,8 @@ pub struct ClientAccess {
 enum Login {
     Nothing,
     Token,
+    /// Bazel sends it to this address only, whereas any cache of a project gets a header.
+    TokenInUrl,
     Password,
 }
 
@@ -47,6 +49,11 @@ impl ClientAccess {
         // The empty name sorts first, and needs no flag.
         let instance = settings.server.instances.iter().min().cloned().unwrap_or_default();
         Self { host, port: address.port(), tls, login, instance }
+    }
+
+    pub(crate) fn with_token_in_url(&self) -> Self {
+        let login = if self.login == Login::Token { Login::TokenInUrl } else { self.login };
+        Self { login, ..self.clone() }
     }
 
     /// `HOST:PORT`.
@@ -82,7 +89,11 @@ impl ClientAccess {
 
     fn url(&self) -> String {
         let scheme = if self.tls.is_some() { "grpcs" } else { "grpc" };
-        let user = if self.login == Login::Password { "NAME:PASSWORD@" } else { "" };
+        let user = match self.login {
+            Login::Password => "NAME:PASSWORD@",
+            Login::TokenInUrl => "token:TOKEN@",
+            Login::Nothing | Login::Token => "",
+        };
         format!("{scheme}://{user}{}", self.authority())
     }
 
@@ -141,7 +152,10 @@ impl ClientAccess {
                 self.needs_ca() || self.needs_certificate(),
                 "Put the files in the workspace root, or use absolute paths. ",
             ),
-            (self.login == Login::Token, "Replace TOKEN with your token."),
+            (
+                matches!(self.login, Login::Token | Login::TokenInUrl),
+                "Replace TOKEN with your token.",
+            ),
             (self.login == Login::Password, "Replace NAME and PASSWORD with yours."),
         ];
         let lines = |flags: Vec<String>| format!("build {}", flags.join("\nbuild "));

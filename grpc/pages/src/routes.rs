@@ -58,7 +58,7 @@ const ROUTES: &[Route] = &[
     route!("/flaky", Readers, findings::flaky_page),
     route!("/nonreproducible", Readers, findings::non_reproducible_page),
     route!("/setup", Readers, setup::page),
-    route!("/setup/ca.pem", Readers, setup::ca_certificate),
+    route!("/setup/ca.pem", Anyone, setup::ca_certificate),
     route!("/status.css", Anyone, style),
     route!("/status.js", Anyone, script),
     route!("/tests", Readers, build::test_grid::page),

@@ -14,7 +14,7 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
     let may = |permission| request.caller.has_permission(permission, pages.access.instance());
     let executes = pages.context.executions.is_some() && may(Permission::Execute);
     let view = json!({
-        "bazelrc": pages.access.bazelrc_view(executes),
+        "bazelrc": pages.access.with_token_in_url().bazelrc_view(executes),
         "may_write_results": may(Permission::WriteAc),
         "has_ca": pages.access.private_ca().is_some(),
     });

@@ -8,7 +8,9 @@ fn ringforge_check_accepts_every_configuration_in_the_docs() {
     let (shell, mut count) = (Shell::default(), 0);
     for page in pages() {
         for block in page.blocks.iter().filter(|block| is_node_configuration(&page, block)) {
-            shell.write("node.yaml", &block.text);
+            // The placeholder is too short to be accepted.
+            assert_eq!(block.text.contains(" secret: "), block.text.contains(" secret: REPLACE "));
+            shell.write("node.yaml", &block.text.replace("REPLACE", "0123456789abcdef"));
             shell
                 .run(&format!("ringforge check --config node.yaml # {}:{}", page.path, block.line));
             count += 1;

@@ -3,6 +3,7 @@
 
 mod builds;
 mod records;
+mod team;
 
 use ringforge_tests::{
     Node, binary, client::digest, cluster::Cluster, eventually, free_address, repository_path,

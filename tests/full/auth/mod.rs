@@ -8,6 +8,7 @@ mod caller;
 mod certificates;
 mod cluster;
 mod identity_provider;
+mod join;
 mod limits;
 mod listeners;
 mod outputs;

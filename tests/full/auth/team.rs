@@ -198,3 +198,56 @@ fn a_token_goes_only_to_its_node_and_each_failure_names_its_remedy() {
         assert!(get("https://localhost/file.zip").contains(r#""headers":{}"#));
     }
 }
+
+#[test]
+fn each_workspace_uses_its_own_login() {
+    let [first, second] = [(); 2].map(|()| Team::start(&[]));
+    let laptop = &first.shell;
+    laptop.write("two", &second.shell.run("ringforge invite two 2>/dev/null"));
+    laptop.run(
+        "ringforge invite one >one; ringforge invite ci --role ci >ci\n\
+         for name in a b c; do mkdir -p $name/sub; echo 9.0.0 >$name/.bazelversion; \
+         touch $name/MODULE.bazel; done",
+    );
+    let address = format!("localhost:{}", first.node.port());
+    for (command, printed, callers) in [
+        ("cd a/sub; ringforge login <~/admin", "another checkout", "admin - -"),
+        ("cd a; ringforge login <~/one", "bazel shutdown", "one - -"),
+        ("ringforge login --bazelrc b/.bazelrc <two", "through", "one two -"),
+        ("! ringforge login <one", "would take over", "one two -"),
+        ("cd b; ringforge login </dev/null", "another checkout", "one two -"),
+        ("cd c; ! ringforge login </dev/null", "one of your nodes", "one two -"),
+        ("cd c; ringforge login <~/ci", "for every project", "ci two ci"),
+        ("! ringforge login --bazelrc c/.bazelrc <two", "would override", "ci two ci"),
+        ("cd a; ringforge login --this-project <~/one", "another checkout", "one two -"),
+        (
+            &format!("cd c; echo 6.5.0 >.bazelversion; ringforge login {address}"),
+            "Bazel 6",
+            "one two one",
+        ),
+        ("cd b; ringforge logout; ringforge logout", "not logged in", "one - one"),
+    ] {
+        let output = laptop.run(command);
+        assert!(output.contains(printed), "{command}: {output}");
+        let caller = |name| {
+            let status = laptop.run(&format!("cd {name}; ringforge status || true"));
+            let caller = status.lines().find_map(|line| line.split_once("token:"));
+            caller.map_or("-", |(_, name)| name).to_owned()
+        };
+        assert_eq!(["a", "b", "c"].map(caller).join(" "), callers, "{command}");
+    }
+    assert!(!laptop.run("cd a; git init -q; git status --porcelain").contains("ringforge"));
+    assert!(laptop.run("tail -n 1 .bazelrc").contains("%workspace%"));
+    let doctor = "cp $(which ringforge) copy; cd a; ../copy login </dev/null; rm ../copy; \
+        ringforge doctor --node";
+    assert!(laptop.run(doctor).contains("can't run its helper"));
+    first.assert_errors(&[
+        ("RINGFORGE_NODE=$(cat one) ringforge status", "is an invitation"),
+        ("RINGFORGE_TOKEN=$(cat one) ringforge status", "is an invitation"),
+        ("ringforge status $(cat one)", "take an invitation"),
+        ("ringforge revoke $(cat one)", "has no token"),
+        ("cd c; ln -sf ~/one .ringforge/bazelrc; ringforge login <~/one", "has a symlink"),
+    ]);
+    let curl = format!("curl -sSf --no-alpn --cacert ringforge-config/ca.pem https://{address}");
+    assert!(laptop.run(&format!("{curl}/setup/ca.pem")).contains("BEGIN CERTIFICATE"));
+}

@@ -86,7 +86,10 @@ fn four_commands_lead_to_a_build_over_tls_and_its_page() {
     assert!(output.contains("1 remote") && !output.contains("WARNING"), "{output}");
     let link = word_after(&output, "Streaming build results to: ");
     let token = invitation.rsplit('/').next().unwrap();
-    assert!(!on_laptop("cat ~/.bazelrc ~/.config/ringforge/bazelrc").contains(token));
+    assert!(
+        !on_laptop("cat ~/.bazelrc ~/.config/ringforge/nodes/*/bazelrc .ringforge/*")
+            .contains(token)
+    );
 
     // Its test action is no build of Alice's.
     on_laptop("ringforge doctor --node");
@@ -118,4 +121,70 @@ fn four_commands_lead_to_a_build_over_tls_and_its_page() {
     until("the node reloads its tokens", || log().matches("reloaded tokens").count() == 3);
     let output = on_laptop(&format!("echo 3 >app/in.txt; ! {build}"));
     assert!(output.contains("the bearer token is unknown"), "{output}");
+}
+
+#[test]
+fn three_empty_machines_become_a_cluster_that_shares_revocations() {
+    let Some(bazel) = find_installed_program("bazel-9", "bazel") else {
+        return skip("run scripts/install bazel-9");
+    };
+    require_root!();
+    let manual = Page::read("docs/team.md").code("Add machines", "sh").concat();
+    let [invite, join, serve] = without_comments(&manual)[..] else { panic!("{manual}") };
+    let network = Network::new(3);
+    let (machines, laptop) = (<[Shell; 3]>::default(), Shell::with_programs(&[bazel]));
+    let on =
+        |n: u8, script: &str| network.host(n).enter(|| machines[usize::from(n) - 1].run(script));
+    let first_line = |n, script: &str| on(n, script).lines().next().unwrap().to_owned();
+    let on_laptop =
+        |script: &str| network.client().enter(|| laptop.run(&format!("cd work\n{script}")));
+    let start = |n: u8| {
+        let settings =
+            format!("RINGFORGE__STORE__FREE_BYTES_MIN=0 RINGFORGE__SANDBOX__UID_FIRST=9{n}0000");
+        on(n, &format!(": >log; {settings} {serve} >log 2>&1 & echo $! >pid"));
+        until("the node serves", || on(n, "cat log").contains(":8980/"));
+    };
+    let stop = |n: u8, signal: &str| {
+        on(n, &format!("kill -{signal} $(cat pid)"));
+        until("the node has ended", || on(n, "readlink /proc/$(cat pid)/exe || true").is_empty());
+    };
+    let host = |n| network.host(n).v4().to_string();
+    write_workspace(&laptop);
+
+    let admin = first_line(1, &format!("ringforge init --host {}", host(1)));
+    let alice = first_line(1, "ringforge invite alice");
+    start(1);
+    let build = "bazel clean; bazel build //app:main";
+    assert!(on_laptop(&format!("ringforge login {alice}; {build}")).contains("1 remote."));
+    let join = join.replace("INVITATION", &first_line(1, invite));
+    stop(1, "TERM");
+    start(1);
+    for n in [2, 3] {
+        on(n, &join);
+        start(n);
+    }
+    on(1, &format!("ringforge login {admin}"));
+    until("all is replicated", || {
+        let report = on(1, "ringforge doctor --node || true");
+        report.contains("3 nodes")
+            && report.contains("0 errors")
+            && report.contains("no entry has only one")
+    });
+
+    // The login for every project leads to the dead node, and that of the workspace to a live one.
+    let bob = first_line(2, "ringforge invite bob");
+    on_laptop(&format!("ringforge login {bob}; ringforge login --all-projects {alice}"));
+    stop(1, "KILL");
+    assert!(on_laptop(build).contains("1 remote cache hit"));
+    assert!(on_laptop(&format!("echo 2 >app/in.txt; {build}")).contains("1 remote."));
+    let output = on_laptop(&format!("rm -r .ringforge; {build} --config=ringforge-offline"));
+    assert!(!output.contains("1 remote") && !output.contains("Streaming"), "{output}");
+
+    let output = on(3, "! ringforge revoke alice");
+    assert!(output.contains("revoked alice") && output.contains("were not reached"), "{output}");
+    start(1);
+    until("the returning node refuses the token", || {
+        on_laptop("! ringforge status").contains("token is unknown")
+    });
+    on_laptop(&format!("ringforge login {}", bob.replace(&host(2), &host(1))));
 }

@@ -37,7 +37,12 @@ impl PeerNetwork {
             let nodes = snapshot.peers.keys().take(NODES_MAX);
             let peers = join_all(nodes.map(|node| network.check_peer(node, depth - 1))).await;
             let missing_seeds = network.find_missing_seeds(&snapshot).await;
-            CheckResponse { unix_millis: unix_millis(SystemTime::now()), peers, missing_seeds }
+            CheckResponse {
+                unix_millis: unix_millis(SystemTime::now()),
+                peers,
+                missing_seeds,
+                tokens_checksum: None,
+            }
         };
         // An error means that this node stops.
         self.runtime().spawn(check).await.unwrap_or_default()
@@ -63,8 +68,8 @@ impl PeerNetwork {
             return PeerCheck { clock_ahead_millis, ..check };
         }
         match call_check(&peer, depth, CHECK_TIMEOUT).await {
-            Ok(CheckResponse { peers, missing_seeds, .. }) => {
-                PeerCheck { clock_ahead_millis, peers, missing_seeds, ..check }
+            Ok(CheckResponse { peers, missing_seeds, tokens_checksum, .. }) => {
+                PeerCheck { clock_ahead_millis, peers, missing_seeds, tokens_checksum, ..check }
             }
             Err(status) => failed(error_text(&status)),
         }
@@ -103,7 +108,7 @@ async fn call_check(
     Ok(answer.map_err(late)??.into_inner())
 }
 
-fn error_text(status: &Status) -> String {
+pub(crate) fn error_text(status: &Status) -> String {
     let cause = status.source().map(error_chain);
     shorten_message(cause.unwrap_or_else(|| status.message().to_owned()))
 }

@@ -72,6 +72,7 @@ fn report(findings: &mut Findings, view: &ViewResponse, check: &CheckResponse) {
     report_missing_nodes(findings, &view.node_id, check);
     report_links(findings, view, check);
     report_clocks(findings, check);
+    report_tokens(findings, &view.node_id, check);
     report_versions(findings, view);
     report_copies(findings, view);
 }
@@ -131,6 +132,18 @@ fn report_clocks(findings: &mut Findings, check: &CheckResponse) {
     }
     if wrong.is_empty() {
         findings.ok("clocks", "they differ by less than a second");
+    }
+}
+
+fn report_tokens(findings: &mut Findings, own: &str, check: &CheckResponse) {
+    let differs = |peer: &&PeerCheck| {
+        peer.tokens_checksum.zip(check.tokens_checksum).is_some_and(|(one, other)| one != other)
+    };
+    let names: Vec<&str> = check.peers.iter().filter(differs).map(|peer| &*peer.node_id).collect();
+    if !names.is_empty() {
+        let text = format!("these nodes accept other tokens than {own}: {}", names.join(", "));
+        let remedy = "give all nodes the same auth.tokens; until then, a revoked token may work";
+        findings.warning("tokens", text, remedy);
     }
 }
 

@@ -107,6 +107,9 @@ fn report_settings(findings: &mut Findings, settings: &NodeSettings) {
     };
     let file = settings.file.as_ref().map(|file| format!("{}: ", file.display()));
     findings.ok("settings", file.unwrap_or_default() + &text);
+    if let Some(text) = settings.cluster.secret_warning() {
+        findings.warning("secret", text, "use the output of `openssl rand -hex 32` on all nodes");
+    }
     for text in &settings.ignored_variables {
         findings.warning("variables", text, "correct its name, or remove it");
     }

@@ -9,9 +9,10 @@ use crate::{
         CONNECT_TIMEOUT, ClientTlsArguments, NodeArguments, NodeClient,
         capabilities::{may_execute, may_store_results},
         identity::{Identity, pages_url},
-        saved_login::{BAZELRC_FILE, SavedLogin, login_directory},
+        saved_login::SavedLogin,
         status_text,
     },
+    team::{bazel_check::find_bazel_problems, login_scope},
 };
 use anyhow::{Context, ensure};
 use base::digest::Digest;
@@ -94,10 +95,12 @@ pub(crate) async fn check(findings: &mut Findings, arguments: &NodeArguments) {
         ),
     }
     cluster::check(findings, &node).await;
-    match (SavedLogin::for_node(&arguments.node), login_directory()) {
-        (Ok(Some(_)), Ok(directory)) if arguments.tls.token_file.is_none() => {
-            let file = directory.join(BAZELRC_FILE);
-            findings.ok("bazel", format!("`ringforge login` has written {}", file.display()));
+    match SavedLogin::for_node(&arguments.node) {
+        Ok(Some(login)) if arguments.tls.token_file.is_none() => {
+            findings.ok("bazel", format!("it uses your login {}", login_scope::describe(&login)));
+            for (problem, remedy) in find_bazel_problems(&login) {
+                findings.warning("bazel", problem, remedy);
+            }
         }
         _ => {
             let identity = timeout(CALLS_TIMEOUT, Identity::fetch(&node.connection)).await;

@@ -9,7 +9,7 @@ use config::{
     ignored_variables::{CA_VARIABLE, NODE_VARIABLE, TOKEN_VARIABLE},
     text_file::read_text_file,
 };
-use net::transport::client::ConnectSettings;
+use net::{auth::invitation::Invitation, transport::client::ConnectSettings};
 use std::path::{Path, PathBuf};
 
 const LOCAL_NODE: &str = "127.0.0.1:8980";
@@ -22,7 +22,7 @@ pub(crate) fn variable(name: &str) -> Option<String> {
 
 /// The default of `--node`. [`connect_settings`] reports a damaged login.
 pub(crate) fn default_node() -> String {
-    let of_login = || Some(SavedLogin::read().ok()??.node);
+    let of_login = || Some(SavedLogin::current().ok()??.node);
     variable(NODE_VARIABLE).or_else(of_login).unwrap_or_else(|| LOCAL_NODE.to_owned())
 }
 
@@ -30,6 +30,8 @@ pub(crate) fn connect_settings(
     address: &str,
     flags: &ClientTlsArguments,
 ) -> anyhow::Result<ConnectSettings> {
+    let remedy = "pipe it into `ringforge login` instead";
+    ensure!(!Invitation::may_be_in(address), "the node's address is an invitation: {remedy}");
     let mut settings = match SavedLogin::for_node(address)? {
         Some(login) => login.connect_settings(),
         None => ConnectSettings {
@@ -46,6 +48,7 @@ pub(crate) fn connect_settings(
         let ca = variable(CA_VARIABLE).filter(|_| settings.url.starts_with("grpcs://"));
         settings.ca = ca.map(PathBuf::from).or(settings.ca);
         if let Some(token) = variable(TOKEN_VARIABLE).filter(|_| !address.contains('@')) {
+            ensure!(!Invitation::may_be_in(&token), "{TOKEN_VARIABLE} is an invitation: {remedy}");
             settings.headers = vec![bearer_header(&token)];
         }
     }

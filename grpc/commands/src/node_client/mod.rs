@@ -7,6 +7,7 @@ pub(crate) mod identity;
 pub(crate) mod messages;
 pub(crate) mod remedies;
 pub(crate) mod saved_login;
+pub(crate) mod workspace;
 
 pub(crate) use crate::node_client::messages::{FieldBudget, digest_function_parser, parse_digest};
 

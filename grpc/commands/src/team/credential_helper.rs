@@ -8,6 +8,7 @@ use crate::{
         saved_login::SavedLogin,
     },
     output,
+    team::netrc::netrc_authorization,
 };
 use anyhow::Context;
 use config::ignored_variables::NODE_VARIABLE;
@@ -33,11 +34,17 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let request = serde_json::from_reader(io::stdin().take(REQUEST_BYTES_MAX));
     let Request { uri } =
         request.context(r#"expected {"uri": …} on standard input, from Bazel"#)?;
-    let nodes = [variable(NODE_VARIABLE), SavedLogin::read()?.map(|login| login.node)];
-    let node = nodes.into_iter().flatten().find(|node| is_request_to(node, &uri));
-    let settings = node.map(|node| connect_settings(&node, &ClientTlsArguments::default()));
-    let headers = settings.transpose()?.into_iter().flat_map(|settings| settings.headers);
-    let headers: BTreeMap<_, _> = headers.map(|(name, value)| (name, [value])).collect();
+    let saved = SavedLogin::all().into_iter().map(|login| login.node);
+    let mut nodes = variable(NODE_VARIABLE).into_iter().chain(saved);
+    let headers = match nodes.find(|node| is_request_to(node, &uri)) {
+        Some(node) => connect_settings(&node, &ClientTlsArguments::default())?.headers,
+        None => {
+            let value = uri.parse::<Uri>().ok().and_then(|uri| netrc_authorization(uri.host()?));
+            Vec::from_iter(value.map(|value| ("Authorization".to_owned(), value)))
+        }
+    };
+    let headers: BTreeMap<_, _> =
+        headers.into_iter().map(|(name, value)| (name, [value])).collect();
     let expires = humantime::format_rfc3339_seconds(SystemTime::now() + CACHED_FOR).to_string();
     output::print_text(&format!("{}\n", json!({"headers": headers, "expires": expires})))
 }

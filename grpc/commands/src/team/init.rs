@@ -3,35 +3,31 @@
 use crate::{
     output,
     team::{
-        PRIVATE_FILE_MODE, create_private_directory,
+        machines::endpoint_text,
         members::{ADMIN_ROLE, new_invitation},
+        new_files::{NewFiles, start_advice},
+        yaml_text,
     },
 };
 use anyhow::{Context, ensure};
 use clap::ValueHint;
 use config::{
     NodeSettings, SettingsFlags,
-    arguments::{CONFIG_FILE_NAME, INSTALLED_CONFIG, LOCAL_CONFIG_DIRECTORY},
-    text::shell_word,
+    arguments::{CONFIG_FILE_NAME, LOCAL_CONFIG_DIRECTORY},
 };
 use net::{
     auth::{TokenLine, invitation::Invitation, new_token},
     tls::{
         Tls,
-        issuer::{create_certificates, parse_host},
+        issuer::{CA_KEY_FILE, create_certificates, parse_host},
     },
 };
-use serde_json::json;
 use std::{
-    fs::{self, File},
-    io::Write,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    os::unix::fs::OpenOptionsExt,
     path::{self, Path, PathBuf},
     time::SystemTime,
 };
 
-pub(super) const CA_KEY_FILE: &str = "ca.key";
 const DEFAULT_PORT: u16 = 8980;
 
 /// The arguments of `ringforge init`.
@@ -39,9 +35,12 @@ const DEFAULT_PORT: u16 = 8980;
 #[command(after_help = "Example: ringforge init --host cache.example\n\
     Prints the administrator's invitation on standard output. Overwrites no file.")]
 pub(crate) struct InitArguments {
-    /// DNS name or IP address by which clients reach the node; repeat it for each
+    /// DNS name, wildcard or IP address by which clients reach the node; repeat it for each
     #[arg(long, value_name = "NAME", required = true, value_parser = parse_host)]
     host: Vec<String>,
+    /// Further domain or public network in which the new CA may certify machines that join later
+    #[arg(long, value_name = "DOMAIN|CIDR", conflicts_with = "certificate")]
+    permit: Vec<String>,
     /// Directory for the files
     #[arg(
         long,
@@ -61,49 +60,6 @@ pub(crate) struct InitArguments {
     key: Option<PathBuf>,
 }
 
-/// Removes what it has created, unless the command succeeds.
-struct NewFiles {
-    directory: PathBuf,
-    is_new_directory: bool,
-    files: Vec<PathBuf>,
-    is_kept: bool,
-}
-
-impl NewFiles {
-    fn in_directory(directory: &Path) -> anyhow::Result<Self> {
-        let directory = path::absolute(directory)?;
-        ensure!(directory.to_str().is_some(), "the directory's path is not UTF-8");
-        let is_new_directory = !directory.exists();
-        create_private_directory(&directory)?;
-        Ok(Self { directory, is_new_directory, files: Vec::new(), is_kept: false })
-    }
-
-    fn write(&mut self, name: &str, content: &str) -> anyhow::Result<PathBuf> {
-        let path = self.directory.join(name);
-        ensure!(
-            path.symlink_metadata().is_err(),
-            "{} exists, so nothing was changed: move it away, or choose another --directory",
-            path.display()
-        );
-        let failed = || format!("can't write {}", path.display());
-        let file = File::options().write(true).create_new(true).mode(PRIVATE_FILE_MODE).open(&path);
-        let mut file = file.with_context(failed)?;
-        self.files.push(path.clone());
-        file.write_all(content.as_bytes()).and_then(|()| file.sync_all()).with_context(failed)?;
-        Ok(path)
-    }
-}
-
-impl Drop for NewFiles {
-    fn drop(&mut self) {
-        if !self.is_kept {
-            // The command already fails with the first error.
-            self.files.iter().for_each(|file| drop(fs::remove_file(file)));
-            let _ = self.is_new_directory.then(|| fs::remove_dir(&self.directory));
-        }
-    }
-}
-
 pub(crate) fn run(arguments: &InitArguments) -> anyhow::Result<()> {
     ensure!(
         arguments.listen.is_none_or(|address| address.port() != 0),
@@ -113,17 +69,11 @@ pub(crate) fn run(arguments: &InitArguments) -> anyhow::Result<()> {
     let invitation = write_files(arguments, &mut files)?;
     output::print_text(&format!("{invitation}\n"))?;
     files.is_kept = true;
-    let config = files.directory.join(CONFIG_FILE_NAME);
-    let start = match &*arguments.directory {
-        directory if directory == Path::new(LOCAL_CONFIG_DIRECTORY) => "ringforge serve".to_owned(),
-        _ if config == Path::new(INSTALLED_CONFIG) => "systemctl restart ringforge".to_owned(),
-        _ => format!("ringforge serve --config {}", shell_word(&config.to_string_lossy())),
-    };
     output::print_message(&format!(
-        "wrote {}; start the node with `{start}`\n\
+        "{}\n\
          the invitation above is the administrator's, and is not shown again: use it with \
          `ringforge login`",
-        config.display()
+        start_advice(&arguments.directory)?
     ));
     Ok(())
 }
@@ -142,7 +92,7 @@ fn write_files(arguments: &InitArguments, files: &mut NewFiles) -> anyhow::Resul
         files.write(".gitignore", "*\n")?;
     }
     if arguments.certificate.is_none() {
-        let made = create_certificates(hosts, SystemTime::now())?;
+        let made = create_certificates(hosts, &arguments.permit, SystemTime::now())?;
         files.write("ca.pem", &made.ca)?;
         files.write(CA_KEY_FILE, &made.ca_key)?;
         files.write("node.pem", &made.chain)?;
@@ -157,13 +107,13 @@ fn write_files(arguments: &InitArguments, files: &mut NewFiles) -> anyhow::Resul
         let is_valid = tls.current_configs().identity.is_valid_for(host);
         ensure!(is_valid, "{} is not valid for {host}", certificate.display());
     }
-    let host = hosts.first().context("--host is required")?;
-    let host = if host.contains(':') { format!("[{host}]") } else { host.clone() };
-    let url = format!("grpcs://{host}:{}", listen.port());
+    let host = hosts.iter().find(|host| !host.starts_with('*'));
+    let host = host.context("one --host must be no wildcard, because invitations contain it")?;
+    let url = format!("grpcs://{}", endpoint_text(host, listen.port()));
     new_invitation(&settings, Some(&url), token)
 }
 
-fn default_address(hosts: &[String]) -> SocketAddr {
+pub(super) fn default_address(hosts: &[String]) -> SocketAddr {
     let has_ipv6 = hosts.iter().any(|host| host.contains(':'));
     let all: IpAddr =
         if has_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
@@ -171,9 +121,8 @@ fn default_address(hosts: &[String]) -> SocketAddr {
 }
 
 fn config_text(listen: SocketAddr, certificate: &Path, key: &Path, tokens: &Path) -> String {
-    // A JSON string is valid YAML.
     let [certificate, key, tokens] =
-        [certificate, key, tokens].map(|path| json!(path.to_string_lossy()));
+        [certificate, key, tokens].map(|path| yaml_text(path.display()));
     format!(
         r#"# `ringforge config reference` describes every setting.
 server:

@@ -1,8 +1,8 @@
-//! `ringforge login` and `logout`.
+//! `ringforge login`.
 //!
 //! 1. Find the node's CA by the invitation's fingerprint. Until then nothing is sent.
 //! 2. Call the node with the token, to learn what the caller may do.
-//! 3. Store the login and the Bazel settings, and import those into a `.bazelrc`.
+//! 3. Store the login and its Bazel settings, and make Bazel import those (`login_scope.rs`).
 //!
 //! A login that fails leaves the previous one in place.
 
@@ -13,28 +13,32 @@ use crate::{
         credentials::variable,
         failure_text,
         identity::{Identity, pages_url},
-        remedies::known_remedy,
-        saved_login::{BAZELRC_FILE, LOGIN_FILE, SavedLogin, login_directory},
+        saved_login::{CA_FILE_PREFIX, SavedLogin, login_directory},
         status_text,
+        workspace::{bazel_word, find_workspace},
     },
     output,
-    team::{create_private_directory, rewrite_file},
+    team::{
+        bazel_check::find_bazel_problems,
+        create_private_directory,
+        invitation::{InvitationArgument, fetch_ca, parse_invitation},
+        login_scope::{self, Scope},
+        rewrite_file,
+    },
 };
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use clap::ValueHint;
-use config::text::{printable, shell_word};
-use net::{
-    auth::invitation::{Invitation, Trust},
-    tls::pinned_ca::{CaCertificate, OTHER_CA_TEXT},
-    transport::client::{GrpcTarget, error_chain},
-};
+use config::text::printable;
+use net::{auth::invitation::Trust, transport::client::GrpcTarget};
 use pages::BazelFlags;
-use proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
+use proto::{
+    node::{ViewRequest, cluster_client::ClusterClient},
+    reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient},
+};
 use std::{
     env,
-    fs::{self, File},
-    io::{self, BufRead, ErrorKind, IsTerminal, Read, Write},
-    path::{self, Path, PathBuf},
+    io::{self, IsTerminal},
+    path::{self, PathBuf},
     time::{Duration, Instant},
 };
 use tonic::Code;
@@ -45,21 +49,28 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that is further away is probably behind a line that is slower than zstd.
 const COMPRESSED_ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
 const ROUND_TRIP_SAMPLES: usize = 3;
-const INVITATION_BYTES_MAX: u64 = 4096;
-/// The files with fetched CAs begin with this. Each CA has its own.
-const CA_FILE_PREFIX: &str = "ca-";
+/// For Bazel's `--config`.
+const OFFLINE_CONFIG: &str = "ringforge-offline";
 
 /// The arguments of `ringforge login`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Stores the login in ~/.config/ringforge, and replaces an earlier one. Bazel \
-    7 or later gets the token from this binary, so no .bazelrc contains it."
+    after_help = "In a Bazel workspace, it sets up only that workspace. In another checkout, run \
+    it with the node's HOST:PORT, or with nothing, in place of the invitation. Outside a \
+    workspace, and for the role ci, it sets up every project.\n\
+    Stores one login for each node in ~/.config/ringforge. Bazel 7 or later gets the token from \
+    this binary, so no .bazelrc contains it."
 )]
 pub(crate) struct LoginArguments {
-    /// What `ringforge invite` has printed; omit it to read it from standard input
-    #[arg(value_name = "INVITATION")]
-    invitation: Option<String>,
-    /// File that imports the Bazel settings [default: ~/.bazelrc, for all your workspaces]
+    #[command(flatten)]
+    invitation: InvitationArgument,
+    /// Use the node for every project
+    #[arg(long, conflicts_with_all = ["bazelrc", "this_project"])]
+    all_projects: bool,
+    /// Use the node for this workspace, and no longer for every project
+    #[arg(long, conflicts_with = "bazelrc")]
+    this_project: bool,
+    /// Import the Bazel settings into this file instead
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     bazelrc: Option<PathBuf>,
     /// CA certificate that verifies the node (PEM), instead of public CAs
@@ -77,107 +88,89 @@ pub(crate) struct LoginArguments {
 struct Offer {
     executes: bool,
     stores_results: bool,
+    is_admin: bool,
     /// `None` if the caller may not list builds.
     identity: Option<Identity>,
     round_trip: Duration,
 }
 
 pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
-    let invitation = read_invitation(arguments)?;
-    let directory = login_directory()?;
-    create_private_directory(&directory)?;
-    let absolute = |file: &Option<PathBuf>| file.as_ref().map(path::absolute).transpose();
-    let runtime = node_client::new_runtime()?;
-    let ca = match (invitation.trust, &arguments.ca) {
-        (Trust::PinnedCa(fingerprint), None) => {
-            let ca = runtime.block_on(fetch_ca(&invitation, fingerprint))?;
-            let name = format!("{CA_FILE_PREFIX}{}.pem", base::digest::hex(&fingerprint));
-            rewrite_file(&directory.join(&name), &ca.pem())?;
-            Some(directory.join(name))
-        }
-        _ => absolute(&arguments.ca)?,
+    let mut login = find_login(arguments)?;
+    let offer = node_client::block_on(fetch_offer(&login));
+    let offer = offer.inspect_err(|_| drop(login_scope::remove_unused_cas()))?;
+    let is_ci = offer.stores_results && !offer.is_admin;
+    let scope = match (&arguments.bazelrc, find_workspace()) {
+        (Some(file), _) => Scope::of_file(file)?,
+        (_, None) if arguments.this_project => bail!("run this in a Bazel workspace"),
+        (_, Some(root)) if arguments.this_project => Scope::Workspace(root),
+        (_, Some(root)) if !arguments.all_projects && !is_ci => Scope::Workspace(root),
+        _ => Scope::AllProjects,
     };
-    let login = SavedLogin {
-        node: invitation.url(),
-        instance: invitation.instance,
-        token: invitation.token,
-        ca,
-        cert: absolute(&arguments.cert)?,
-        key: absolute(&arguments.key)?,
-    };
-    let offer = runtime.block_on(fetch_offer(&login))?;
-
-    let settings = directory.join(BAZELRC_FILE);
-    let bazelrc = arguments.bazelrc.clone().or_else(|| Some(env::home_dir()?.join(".bazelrc")));
-    let bazelrc = bazelrc.context("there is no home directory: pass --bazelrc FILE")?;
-    let settings_text = bazel_settings(&login, &offer)?;
-    rewrite_file(&directory.join(LOGIN_FILE), &serde_json::to_string_pretty(&login)?)?;
-    rewrite_file(&settings, &settings_text)?;
-    let import = format!("try-import {}", bazel_word(&settings.to_string_lossy()));
-    add_line(&bazelrc, &import).with_context(|| {
-        format!("logged in, but can't add the line `{import}` to {}", bazelrc.display())
-    })?;
+    let earlier = SavedLogin::for_node(&login.node).ok().flatten();
+    let has_new_token = earlier.as_ref().is_some_and(|earlier| earlier.token != login.token);
+    login.bazelrcs = earlier.map(|earlier| earlier.bazelrcs).unwrap_or_default();
+    let settings = bazel_settings(&login, &offer)?;
+    scope.save(&mut login, &settings)?;
+    if arguments.this_project {
+        login_scope::narrow(&login)?;
+    }
     let caller = offer.identity.as_ref().and_then(|identity| identity.caller.as_deref());
     let caller = caller.map(|name| format!(" as {}", printable(name))).unwrap_or_default();
     let mut text = format!("Logged in to {}{caller}.\n", login.node);
-    text += &format!("Bazel uses it through {}.\n", bazelrc.display());
+    text += &format!("Bazel uses it {}.\n", login_scope::describe(&login));
+    text += &format!("To build without the node, add --config={OFFLINE_CONFIG}\n");
     if offer.has_pages() {
         text += &format!("Your builds are at {}builds; ", pages_url(&login.node));
         text += "log in there with the same invitation.\n";
     }
-    output::print_text(&text)
-}
-
-/// The line in `.bazelrc` stays, and imports nothing.
-pub(crate) fn log_out() -> anyhow::Result<()> {
-    let directory = login_directory()?;
-    let had_login = directory.join(LOGIN_FILE).exists();
-    for file in fs::read_dir(&directory).into_iter().flatten() {
-        let file = file?;
-        let name = file.file_name().to_string_lossy().into_owned();
-        let is_ca = name.starts_with(CA_FILE_PREFIX) && name.len() == CA_FILE_PREFIX.len() + 68;
-        if is_ca || [LOGIN_FILE, BAZELRC_FILE].contains(&&*name) {
-            let path = file.path();
-            fs::remove_file(&path).with_context(|| format!("can't remove {}", path.display()))?;
-        }
+    if !offer.executes && !offer.stores_results {
+        text += "You can neither execute nor store results there, so your builds only read.\n";
     }
-    output::print_text(match had_login {
-        true => {
-            "Logged out. The invitation stays valid until it is revoked, and a running Bazel \
-            server keeps its token until `bazel shutdown`.\n"
-        }
-        false => "You are not logged in.\n",
-    })
-}
-
-fn read_invitation(arguments: &LoginArguments) -> anyhow::Result<Invitation> {
-    let mut text = arguments.invitation.clone().unwrap_or_default();
-    if arguments.invitation.is_none() {
-        let mut input = io::stdin().lock().take(INVITATION_BYTES_MAX);
-        if io::stdin().is_terminal() {
-            output::print_message("paste the invitation, and press Enter");
-            input.read_line(&mut text)
-        } else {
-            input.read_to_string(&mut text)
-        }
-        .context("reading the invitation")?;
+    if has_new_token {
+        text += "Run `bazel shutdown`: a running Bazel server keeps the old token.\n";
     }
-    text.parse().map_err(|why: &str| anyhow!("{why}"))
+    output::print_text(&text)?;
+    for (problem, remedy) in find_bazel_problems(&login) {
+        output::print_message(&format!("{problem}: {remedy}"));
+    }
+    Ok(())
 }
 
-async fn fetch_ca(invitation: &Invitation, fingerprint: [u8; 32]) -> anyhow::Result<CaCertificate> {
-    let url = invitation.url();
-    let ca = call_with_timeout(&url, CaCertificate::fetch(&invitation.authority, fingerprint));
-    ca.await?.map_err(|error| match printable(&error_chain(&error)) {
-        text if text.contains(OTHER_CA_TEXT) => anyhow!(
-            "{url}: {OTHER_CA_TEXT}, so the token was not sent; another server may have answered: \
-             ask for a new invitation"
-        ),
-        text => {
-            let remedy = known_remedy(&text).unwrap_or("check that this machine can reach it");
-            anyhow!("{url}: {text}; {remedy}")
+/// From an invitation, or the saved one that the user names.
+fn find_login(arguments: &LoginArguments) -> anyhow::Result<SavedLogin> {
+    let usual = SavedLogin::current().ok().flatten().or_else(SavedLogin::only);
+    let choice = usual.as_ref().map(|login| format!("; without one, {} is used", login.node));
+    let text = arguments.invitation.read(&choice.unwrap_or_default())?;
+    let saved = match text.trim() {
+        "" => usual,
+        address => SavedLogin::for_node(address).ok().flatten(),
+    };
+    let nodes: Vec<String> = SavedLogin::all().into_iter().map(|login| login.node).collect();
+    let absolute = |file: &Option<PathBuf>| file.as_ref().map(path::absolute).transpose();
+    let mut login = match saved {
+        Some(login) => login,
+        None if text.trim().is_empty() && !nodes.is_empty() => {
+            bail!("pass an invitation, or one of your nodes: {}", nodes.join(", "))
         }
-    })
+        None => accept_invitation(&text, arguments.ca.is_none())?,
+    };
+    login.ca = absolute(&arguments.ca)?.or(login.ca);
+    login.cert = absolute(&arguments.cert)?.or(login.cert);
+    login.key = absolute(&arguments.key)?.or(login.key);
+    Ok(login)
+}
+
+fn accept_invitation(text: &str, needs_ca: bool) -> anyhow::Result<SavedLogin> {
+    let invitation = parse_invitation(text)?;
+    ensure!(!invitation.is_for_machine(), "this invitation is for a machine: use `ringforge join`");
+    let mut login = SavedLogin { node: invitation.url(), ..SavedLogin::default() };
+    if needs_ca && let Trust::PinnedCa(fingerprint) = invitation.trust {
+        let ca = node_client::block_on(fetch_ca(&invitation, fingerprint))?;
+        let name = format!("{CA_FILE_PREFIX}{}.pem", base::digest::hex(&fingerprint));
+        create_private_directory(&login_directory()?)?;
+        rewrite_file(login.ca.insert(login_directory()?.join(name)), &ca.pem())?;
+    }
+    Ok(SavedLogin { instance: invitation.instance, token: invitation.token, ..login })
 }
 
 async fn fetch_offer(login: &SavedLogin) -> anyhow::Result<Offer> {
@@ -214,10 +207,15 @@ async fn fetch_offer(login: &SavedLogin) -> anyhow::Result<Offer> {
         drop(call_with_timeout(url, client.get_capabilities(request)).await?);
         round_trip = round_trip.min(sent.elapsed());
     }
+    let stores_results = may_store_results(&capabilities);
+    let mut cluster = ClusterClient::new(connection);
+    let is_admin =
+        stores_results && call_with_timeout(url, cluster.view(ViewRequest {})).await?.is_ok();
     Ok(Offer {
         round_trip,
         executes: may_execute(&capabilities),
-        stores_results: may_store_results(&capabilities),
+        stores_results,
+        is_admin,
         identity,
     })
 }
@@ -251,9 +249,11 @@ fn bazel_settings(login: &SavedLogin, offer: &Offer) -> anyhow::Result<String> {
     let events = if offer.identity.is_some() { flags.events() } else { Vec::new() };
     let mut text = "# Each `ringforge login` replaces this file.\n".to_owned();
     // A project's `build` lines override `common` ones, although Bazel reads this file later.
-    for (command, flags) in
-        [("common", flags.speed()), ("build", [flags.remote(), events].concat())]
-    {
+    for (command, flags) in [
+        ("common", flags.speed()),
+        ("build", [flags.remote(), events].concat()),
+        (&*format!("build:{OFFLINE_CONFIG}"), BazelFlags::offline()),
+    ] {
         text.extend(flags.iter().map(|flag| format!("{command} {}\n", bazel_word(flag))));
     }
     Ok(text)
@@ -268,28 +268,4 @@ fn own_path() -> anyhow::Result<PathBuf> {
     let is_own =
         |path: &PathBuf| path.is_absolute() && path.canonicalize().is_ok_and(|real| real == own);
     Ok(candidates.find(is_own).unwrap_or(own))
-}
-
-/// Quotes a word of a `.bazelrc` if needed. There, a backslash is an escape within quotes too.
-fn bazel_word(word: &str) -> String {
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_=:/.[]".contains(letter);
-    if word.chars().all(is_plain) {
-        word.to_owned()
-    } else {
-        shell_word(&word.replace('\\', r"\\"))
-    }
-}
-
-/// Appends a line, unless the file has it.
-fn add_line(file: &Path, line: &str) -> io::Result<()> {
-    let text = match fs::read(file) {
-        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-        read => String::from_utf8_lossy(&read?).into_owned(),
-    };
-    if text.lines().any(|other| other.trim() == line) {
-        return Ok(());
-    }
-    // The last line may lack its end, or continue on the next.
-    let separator = if text.is_empty() { "" } else { "\n" };
-    writeln!(File::options().create(true).append(true).open(file)?, "{separator}{line}")
 }

@@ -1,51 +1,55 @@
-//! `ringforge invite`, `members` and `revoke`. They change `auth.tokens`, which a running node
-//! reloads.
+//! `ringforge invite`, `members` and `revoke`. They change files that a running node reloads.
 
 use crate::{
     output,
-    team::{ConfigArgument, rewrite_file},
+    team::{
+        ConfigArgument,
+        machines::{self, MachineOptions},
+        token_files::{
+            TokenFile, check_may_change, publish_change, share_with_cluster, valid_tokens,
+        },
+    },
 };
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use config::{
     NodeSettings,
     grants::{Grant, PermissionsByInstance},
     text::{align_columns, printable},
-    text_file::read_text_file,
 };
 use net::{
     auth::{
         TokenLine, check_token_name,
         invitation::{Invitation, Trust, parse_authority},
         new_token,
+        shared_state::SharedFile,
     },
     tls::Tls,
 };
 use pages::ClientAccess;
 use serde_json::json;
-use std::{
-    collections::BTreeSet,
-    fs::{self, File},
-    path::PathBuf,
-};
+use std::collections::BTreeSet;
 
 pub(super) const ADMIN_ROLE: &str = "admin";
 
 /// The arguments of `ringforge invite`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  ringforge invite alice\n  ringforge invite jenkins --role ci\n\n\
+    after_help = "Examples:\n  ringforge invite alice\n  ringforge invite jenkins --role ci\n  \
+    ringforge invite --machine\n\n\
     Run it on the node's machine. The invitation contains a token, so send it privately."
 )]
 pub(crate) struct InviteArguments {
     /// Name of the person or system, as logs and pages show it
-    #[arg(value_name = "NAME")]
-    name: String,
+    #[arg(value_name = "NAME", required_unless_present = "machine")]
+    name: Option<String>,
     /// A role of auth.grants; `ringforge init` defines admin, ci, developer and reader
     #[arg(long, value_name = "ROLE", default_value = "developer")]
     role: String,
     /// Address for clients, if they reach the node through a proxy or load balancer
     #[arg(long, value_name = "grpcs://HOST:PORT")]
     url: Option<String>,
+    #[command(flatten)]
+    machine: MachineOptions,
     #[command(flatten)]
     config: ConfigArgument,
 }
@@ -63,73 +67,45 @@ pub(crate) struct MembersArguments {
 /// The arguments of `ringforge revoke`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "A running node refuses the tokens within seconds, also on open connections."
+    after_help = "A running node refuses the tokens within seconds, also on open connections. \
+    In a cluster of `ringforge join`, the exit status is 1 if a node was not reached."
 )]
 pub(crate) struct RevokeArguments {
     /// Name whose tokens are removed
     #[arg(value_name = "NAME")]
     name: String,
+    /// Forget the machine NAME instead, and end all invitations for machines
+    #[arg(long)]
+    machine: bool,
     #[command(flatten)]
     config: ConfigArgument,
 }
 
-/// The file of `auth.tokens`. Other commands wait while this value exists.
-struct TokenFile {
-    path: PathBuf,
-    /// Each line as written, so that comments stay.
-    lines: Vec<(String, Option<TokenLine>)>,
-    _lock: File,
-}
-
-impl TokenFile {
-    fn open(settings: &NodeSettings) -> anyhow::Result<Self> {
-        let path = settings.auth.tokens.as_ref().context(
-            "the configuration has no auth.tokens: name it with --config, or create one with \
-             `ringforge init`",
-        )?;
-        let unreadable = || format!("can't read {}", path.display());
-        let path = fs::canonicalize(path).with_context(unreadable)?;
-        // The file itself is replaced by each change.
-        let lock = File::open(path.parent().unwrap_or(&path)).with_context(unreadable)?;
-        lock.lock().with_context(unreadable)?;
-        let text = read_text_file(&path).with_context(unreadable)?;
-        let parse = |(line, number): (&str, u64)| match TokenLine::parse(line) {
-            Ok(token) => Ok((line.to_owned(), token)),
-            Err(why) => Err(anyhow!("{}, line {number}: {why}", path.display())),
-        };
-        let lines = text.lines().zip(1..).map(parse).collect::<anyhow::Result<_>>()?;
-        Ok(Self { path, lines, _lock: lock })
-    }
-
-    fn tokens(&self) -> impl Iterator<Item = &TokenLine> {
-        self.lines.iter().filter_map(|(_, token)| token.as_ref())
-    }
-
-    fn save(&self, settings: &NodeSettings) -> anyhow::Result<()> {
-        let text: String = self.lines.iter().flat_map(|(line, _)| [line, "\n"]).collect();
-        rewrite_file(&self.path, &text)?;
-        if settings.cluster.listen.is_some() {
-            let path = self.path.display();
-            output::print_message(&format!("copy {path} to the other nodes, unless they share it"));
-        }
-        Ok(())
-    }
-}
-
 pub(crate) fn invite(arguments: &InviteArguments) -> anyhow::Result<()> {
-    let InviteArguments { name, role, url, config } = arguments;
+    let InviteArguments { name, role, url, machine, config } = arguments;
+    let Some(name) = name else { return machines::invite(config, machine) };
     check_token_name(name)?;
     let settings = config.load()?;
+    check_may_change(&settings)?;
     let mut file = TokenFile::open(&settings)?;
     check_role(role, &settings.auth.grants)?;
-    ensure!(
-        file.tokens().all(|token| token.name != *name),
+    let taken = format!(
         "{name} already has a token: run `ringforge revoke {name}` first, or choose another name"
     );
+    ensure!(file.tokens().all(|token| token.name != *name), "{taken}");
     let invitation = new_invitation(&settings, url.as_deref(), new_token()?)?;
     let line = TokenLine::new(name, Some(role), &invitation.token);
-    file.lines.push((line.to_string(), None));
-    file.save(&settings)?;
+    if let Some(shared) = SharedFile::find(&settings.auth) {
+        drop(file);
+        shared.update(|state| {
+            ensure!(state.tokens().all(|token| token.name != *name), "{taken}");
+            state.add_tokens([line.clone()])
+        })?;
+    } else {
+        file.lines.push((line.to_string(), None));
+        file.save()?;
+    }
+    publish_change(&settings)?.iter().for_each(|text| output::print_message(text));
     let printed = output::print_text(&format!("{invitation}\n"));
     printed.with_context(|| format!("the invitation is lost, so run `ringforge revoke {name}`"))?;
     output::print_message(&format!(
@@ -201,13 +177,10 @@ pub(super) fn new_invitation(
 
 pub(crate) fn list(arguments: &MembersArguments) -> anyhow::Result<()> {
     let settings = arguments.config.load()?;
-    let file = TokenFile::open(&settings)?;
     let row = |token: &TokenLine| {
         [token.name.clone(), token.role.clone().unwrap_or_default(), permissions(token, &settings)]
     };
-    let rows: Vec<_> = file.tokens().map(row).collect();
-    // The reader of the output may be slow.
-    drop(file);
+    let rows: Vec<_> = valid_tokens(&settings)?.iter().map(row).collect();
     if arguments.json {
         let member =
             |row: &[String; 3]| json!({"name": row[0], "role": row[1], "permissions": row[2]});
@@ -218,10 +191,26 @@ pub(crate) fn list(arguments: &MembersArguments) -> anyhow::Result<()> {
     output::print_text(&align_columns(&[vec![titles], rows].concat()))
 }
 
-pub(crate) fn revoke(RevokeArguments { name, config }: &RevokeArguments) -> anyhow::Result<()> {
+pub(crate) fn revoke(arguments: &RevokeArguments) -> anyhow::Result<()> {
+    let RevokeArguments { name, machine, config } = arguments;
     let settings = config.load()?;
-    let mut file = TokenFile::open(&settings)?;
-    let has_name = |name: &str| file.tokens().any(|token| token.name == name);
+    check_may_change(&settings)?;
+    // This machine may have missed an invitation.
+    share_with_cluster(&settings)?;
+    match machine {
+        true => machines::remove(&settings, name)?,
+        false => revoke_tokens(&settings, name)?,
+    }
+    if let Some(text) = publish_change(&settings)? {
+        bail!("{text}\n`ringforge revoke --machine NAME` forgets one that is gone for good");
+    }
+    Ok(())
+}
+
+fn revoke_tokens(settings: &NodeSettings, name: &str) -> anyhow::Result<()> {
+    let mut tokens = valid_tokens(settings)?;
+    tokens.extend(TokenFile::open(settings)?.tokens().cloned());
+    let has_name = |name: &str| tokens.iter().any(|token| token.name == name);
     // Logs and pages show the name with its kind.
     let name = name.strip_prefix("token:").filter(|_| !has_name(name)).unwrap_or(name);
     ensure!(
@@ -229,7 +218,14 @@ pub(crate) fn revoke(RevokeArguments { name, config }: &RevokeArguments) -> anyh
         "{} has no token: `ringforge members` lists the names",
         printable(name)
     );
+    if let Some(shared) = SharedFile::find(&settings.auth) {
+        shared.update(|state| {
+            tokens.iter().filter(|token| token.name == name).for_each(|token| state.revoke(token));
+            Ok(())
+        })?;
+    }
+    let mut file = TokenFile::open(settings)?;
     file.lines.retain(|(_, token)| token.as_ref().is_none_or(|token| token.name != name));
-    file.save(&settings)?;
+    file.save()?;
     output::print_text(&format!("revoked {name}\n"))
 }

@@ -1,14 +1,22 @@
-//! The commands that give a team access. `init`, `renew` and `members` work on the node's files;
-//! `login` and `credential_helper` run on a client.
+//! The commands that give a team access. `login` and `credential_helper` run on a client; the
+//! others work on a node's files.
 
+pub(crate) mod bazel_check;
 pub(crate) mod credential_helper;
 pub(crate) mod init;
+mod invitation;
+pub(crate) mod join;
 pub(crate) mod login;
+pub(crate) mod login_scope;
+mod machines;
 pub(crate) mod members;
+mod netrc;
+mod new_files;
 pub(crate) mod renew;
+mod token_files;
 
 use anyhow::Context;
-use base::state_file::replace_file_synced;
+use base::state_file::rewrite_private_file;
 use clap::ValueHint;
 use config::{
     NodeSettings, SettingsFlags,
@@ -16,8 +24,7 @@ use config::{
 };
 use std::{
     fs,
-    io::Write,
-    os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown},
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
 
@@ -47,20 +54,11 @@ fn create_private_directory(path: &Path) -> anyhow::Result<()> {
     created.with_context(|| format!("can't create {}", path.display()))
 }
 
-/// Replaces a file, also behind a symlink, and keeps its owner and mode. A new file is private.
 fn rewrite_file(path: &Path, content: &str) -> anyhow::Result<()> {
-    let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let before = fs::metadata(&path).ok();
-    let written = replace_file_synced(&path, |file| {
-        let mode = before.as_ref().map_or(PRIVATE_FILE_MODE, MetadataExt::mode);
-        file.set_permissions(fs::Permissions::from_mode(mode))?;
-        if let Some(before) = &before {
-            fchown(&*file, Some(before.uid()), Some(before.gid()))?;
-        }
-        file.write_all(content.as_bytes())
-    });
-    // A revoked token must not return after a power failure.
-    let directory = path.parent().unwrap_or(&path);
-    let synced = written.and_then(|()| fs::File::open(directory)?.sync_all());
-    synced.with_context(|| format!("can't write {}", path.display()))
+    rewrite_private_file(path, content).with_context(|| format!("can't write {}", path.display()))
+}
+
+/// Text as a YAML string, which a JSON string is.
+fn yaml_text(text: impl ToString) -> String {
+    serde_json::Value::from(text.to_string()).to_string()
 }

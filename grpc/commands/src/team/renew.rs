@@ -1,14 +1,16 @@
-//! `ringforge renew`: replaces a certificate that `ringforge init` has issued.
+//! `ringforge renew`: replaces a certificate that `ringforge init` or `join` has written.
 
 use crate::{
+    node_client::block_on,
     output,
-    team::{ConfigArgument, init::CA_KEY_FILE, rewrite_file},
+    team::{ConfigArgument, rewrite_file},
 };
 use anyhow::Context;
+use backends::joined::Machines;
 use clap::ValueHint;
 use net::tls::{
     certificate_expiry,
-    issuer::{IssuedCertificate, parse_host},
+    issuer::{PrivateCa, ca_key_beside, parse_host, renewal_request},
 };
 use std::{path::PathBuf, time::SystemTime};
 
@@ -21,19 +23,26 @@ pub(crate) struct RenewArguments {
     /// Add a DNS name or IP address to the certificate
     #[arg(long, value_name = "NAME", value_parser = parse_host)]
     host: Vec<String>,
-    /// Private key of the CA [default: ca.key beside the certificate]
+    /// Private key of the CA [default: ca.key beside the certificate, here or on the first node]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     ca_key: Option<PathBuf>,
 }
 
 pub(crate) fn run(arguments: &RenewArguments) -> anyhow::Result<()> {
-    let tls = arguments.config.load()?.tls;
+    let settings = arguments.config.load()?;
+    let tls = settings.tls.as_ref();
     let tls = tls.context("the configuration has no tls.certificate: name it with --config")?;
     let chain = &tls.certificate;
-    let ca_key = arguments.ca_key.clone().unwrap_or_else(|| chain.with_file_name(CA_KEY_FILE));
     let now = SystemTime::now();
-    let issued = IssuedCertificate { chain, key: &tls.key, ca_key: &ca_key };
-    rewrite_file(chain, &issued.renew(&arguments.host, now)?)?;
+    if let Some(machines) = Machines::of(&settings).filter(|_| arguments.ca_key.is_none()) {
+        block_on(machines.renew_certificate(&arguments.host))?;
+    } else {
+        let ca_key = arguments.ca_key.clone().unwrap_or_else(|| ca_key_beside(chain));
+        let ca = PrivateCa::open(chain, &ca_key, now)?;
+        let mut request = renewal_request(chain, &tls.key)?;
+        request.hosts.extend_from_slice(&arguments.host);
+        rewrite_file(chain, &ca.issue(&request, now)?)?;
+    }
     let end = humantime::format_rfc3339_seconds(certificate_expiry(chain, now)?);
     output::print_text(&format!("{} is valid until {end}\n", chain.display()))
 }

@@ -87,6 +87,12 @@ impl ClusterSettings {
         self.share && matches!(self.role, ClusterRole::Both | ClusterRole::Storage)
     }
 
+    /// A warning, if the secret is the placeholder from the manual of 1.0.0.
+    pub fn secret_warning(&self) -> Option<&'static str> {
+        (self.secret == "put-the-output-of-openssl-rand-hex-32-here")
+            .then_some("cluster.secret is a public example, so anyone can act as a node")
+    }
+
     pub fn validate(&self) -> SettingResult<()> {
         let unreachable = |address: SocketAddr| address.ip().is_unspecified();
         if self.advertise.is_some_and(|address| unreachable(address) || address.port() == 0) {

@@ -1,12 +1,16 @@
-//! The string that `ringforge invite` prints and `ringforge login` reads:
+//! The string that `ringforge invite` prints and `ringforge login` or `join` reads:
 //! `ringforge://HOST:PORT/TRUST/TOKEN[/INSTANCE]`. It needs no quotes in a shell.
 
-use crate::auth::credentials::tokens::{TOKEN_LEN, TOKEN_PREFIX, parse_sha256_hex};
+use crate::auth::credentials::tokens::{
+    MACHINE_TOKEN_PREFIX, TOKEN_LEN, TOKEN_PREFIX, parse_sha256_hex,
+};
 use config::text::{decode_percent, is_control};
 use http::uri::Authority;
 use std::{fmt, str::FromStr};
 
 const SCHEME: &str = "ringforge://";
+/// A text is searched for so many invitations.
+const CANDIDATES_MAX: usize = 20;
 const FINGERPRINT_PREFIX: &str = "sha256-";
 
 /// How the client verifies the node.
@@ -30,6 +34,15 @@ pub struct Invitation {
 }
 
 impl Invitation {
+    /// Whether a text may contain one, and so must not be printed.
+    pub fn may_be_in(text: &str) -> bool {
+        text.to_ascii_lowercase().contains(SCHEME)
+    }
+
+    pub fn is_for_machine(&self) -> bool {
+        self.token.starts_with(MACHINE_TOKEN_PREFIX)
+    }
+
     /// The address for gRPC clients.
     pub fn url(&self) -> String {
         let scheme = if self.trust == Trust::Plaintext { "grpc" } else { "grpcs" };
@@ -57,7 +70,7 @@ impl fmt::Display for Invitation {
             out.write_str("/")?;
         }
         self.instance.bytes().try_for_each(|byte| {
-            match byte.is_ascii_alphanumeric() || b"/.-_".contains(&byte) {
+            match byte.is_ascii_alphanumeric() || b"/-_".contains(&byte) {
                 true => write!(out, "{}", char::from(byte)),
                 false => write!(out, "%{byte:02X}"),
             }
@@ -69,37 +82,67 @@ impl FromStr for Invitation {
     /// Never repeats the text.
     type Err = &'static str;
 
+    /// Finds the invitation in a message from a mail or chat program.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        // Mail and chat programs wrap long lines, and add quotes.
-        let text = text.split_whitespace().collect::<String>();
-        let text = text.trim_matches(['\u{feff}', '"', '\'', '`', '<', '>', '“', '”']);
-        let rest = text.strip_prefix(SCHEME).ok_or(
-            "this is not an invitation: `ringforge invite NAME` prints one, which begins with \
-             ringforge://",
-        )?;
-        let mut parts = rest.splitn(4, '/');
-        let mut parse = || {
-            let authority = parse_authority(parts.next()?)?;
-            let trust = match parts.next()? {
-                "tls" => Trust::KnownCa,
-                "plaintext" => Trust::Plaintext,
-                other => {
-                    Trust::PinnedCa(parse_sha256_hex(other.strip_prefix(FINGERPRINT_PREFIX)?)?)
-                }
-            };
-            let token = parts.next().filter(|token| is_whole_token(token))?.to_owned();
-            let instance = String::from_utf8(decode_percent(parts.next().unwrap_or_default()));
-            let instance = instance.ok().filter(|name| !name.contains(is_control))?;
-            Some(Self { authority, trust, token, instance })
-        };
-        parse().ok_or("the invitation is incomplete or damaged: copy all of it")
+        // Each letter that may belong to an invitation, and where it is in the text.
+        let (places, letters): (Vec<usize>, String) =
+            text.char_indices().filter(|(_, letter)| !is_inserted(*letter)).unzip();
+        let lower = letters.to_ascii_lowercase();
+        if !lower.contains(SCHEME) {
+            return Err("this is not an invitation: `ringforge invite NAME` prints one, which \
+                        begins with ringforge://");
+        }
+        let starts = lower.match_indices(SCHEME).take(CANDIDATES_MAX);
+        let mut found = starts.filter_map(|(start, _)| {
+            let (invitation, rest) = parse_up_to_token(&letters[start + SCHEME.len()..])?;
+            let after = &text[places[letters.len() - rest.len() - 1] + 1..];
+            if after.starts_with(|letter: char| letter.is_ascii_alphanumeric()) {
+                return None;
+            }
+            // In a longer message, the next line is no part of the instance.
+            let is_alone = start <= 1 && text.lines().all(|line| word_count(line) <= 1);
+            let rest = if is_alone { rest } else { after.trim_start_matches(is_inserted) };
+            Some(Self { instance: parse_instance(rest)?, ..invitation })
+        });
+        let first =
+            found.next().ok_or("the invitation is incomplete or damaged: copy all of it")?;
+        match found.all(|other| other.token == first.token) {
+            true => Ok(first),
+            false => Err("the text has several invitations: copy only yours"),
+        }
     }
 }
 
-fn is_whole_token(token: &str) -> bool {
-    token.len() == TOKEN_LEN
-        && token.starts_with(TOKEN_PREFIX)
-        && token.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+/// Line breaks, the marks of quoted and wrapped mail, Markdown's escapes, and invisible letters.
+fn is_inserted(letter: char) -> bool {
+    !letter.is_ascii_graphic() || matches!(letter, '>' | '\\' | '=')
+}
+
+fn word_count(line: &str) -> usize {
+    line.split_whitespace().filter(|word| !word.chars().all(is_inserted)).count()
+}
+
+/// Also returns what follows the token.
+fn parse_up_to_token(text: &str) -> Option<(Invitation, &str)> {
+    let mut parts = text.splitn(3, '/');
+    let authority = parse_authority(parts.next()?)?;
+    let trust = match parts.next()? {
+        "tls" => Trust::KnownCa,
+        "plaintext" => Trust::Plaintext,
+        other => Trust::PinnedCa(parse_sha256_hex(other.strip_prefix(FINGERPRINT_PREFIX)?)?),
+    };
+    let (token, rest) = parts.next()?.split_at_checked(TOKEN_LEN)?;
+    let is_token = [TOKEN_PREFIX, MACHINE_TOKEN_PREFIX].iter().any(|it| token.starts_with(it))
+        && token.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    let token = is_token.then(|| token.to_owned())?;
+    Some((Invitation { authority, trust, token, instance: String::new() }, rest))
+}
+
+fn parse_instance(after_token: &str) -> Option<String> {
+    let ends = |letter: char| !letter.is_ascii_alphanumeric() && !"/.-_%".contains(letter);
+    let name = after_token.strip_prefix('/').unwrap_or_default().split(ends).next()?;
+    let name = String::from_utf8(decode_percent(name.trim_end_matches(['.', '/'])));
+    name.ok().filter(|name| !name.contains(is_control))
 }
 
 #[cfg(test)]
@@ -121,7 +164,21 @@ mod tests {
         ] {
             let text = invitation.to_string();
             let wrapped = format!(" <{}\r\n  {}>\n", &text[..50], &text[50..]);
-            for text in [text, wrapped] {
+            let (start, end) = text.split_at(text.len() - 2);
+            for text in [
+                wrapped,
+                format!("{text}."),
+                format!("Hi! Run `ringforge login {text}`, please."),
+                format!("Here it is: {text}\nThanks"),
+                format!("\u{2018}{text}\u{2019}"),
+                format!("> {start}\n> {end}\n"),
+                format!("{start}\u{200b}{end}"),
+                format!("R{}", &text[1..]),
+                format!("[{}…]({text})", &text[..40]),
+                format!("<{text}|{text}>"),
+                text.replace('_', "\\_"),
+                text.clone(),
+            ] {
                 assert!(text.parse() == Ok(invitation.clone()), "{text}");
             }
         }
@@ -136,6 +193,8 @@ mod tests {
             text.replace("cache", "a'b"),
             text.replace(":8980", ""),
             format!("{text}/a%0Abuild"),
+            format!("{text}x"),
+            format!("{text} {}", invitation("other:1", Trust::KnownCa, "")),
         ];
         for text in cut.chain(altered) {
             assert!(text.parse::<Invitation>().is_err(), "{text}");

@@ -6,7 +6,7 @@ use config::grants::Permission;
 /// The permission that the router checks before it reads the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequiredPermission {
-    /// Health checks need no permission.
+    /// Health checks need no permission. The calls of joining have their proof in the message.
     Public,
     /// Any permission in any instance.
     AnyPermission,
@@ -185,6 +185,9 @@ pub const METHODS: &[(&str, RequiredPermission)] = {
         ("/ringforge.v1.Cluster/View", InAnyInstance(Admin)),
         ("/ringforge.v1.Cluster/Check", InAnyInstance(Admin)),
         ("/ringforge.v1.Cluster/Drain", InAnyInstance(Admin)),
+        ("/ringforge.v1.Cluster/Join", Public),
+        ("/ringforge.v1.Cluster/RenewCertificate", Public),
+        ("/ringforge.v1.Cluster/ShareState", Public),
         ("/ringforge.v1.Results/Delete", AuditedInNamedInstance(Admin)),
         ("/ringforge.v1.Results/Recall", AuditedInNamedInstance(Admin)),
         ("/ringforge.v1.Results/ListNonReproducible", ReadOrAdmin),

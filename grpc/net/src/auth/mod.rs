@@ -18,6 +18,7 @@ pub mod methods;
 pub(crate) mod recent_clients;
 pub(crate) mod reload;
 pub(crate) mod request_head;
+pub mod shared_state;
 
 pub use config::grants::Permission;
 
@@ -29,7 +30,7 @@ pub use crate::auth::{
     caller_limits::CallerPermit,
     credentials::{
         cache::VerdictMemo,
-        tokens::{TokenLine, check_token_name, make as make_token, new_token},
+        tokens::{TokenLine, check_token_name, make as make_token, new_machine_token, new_token},
     },
     methods::{RequiredPermission, required_permission},
     recent_clients::RecentClient,
@@ -49,9 +50,10 @@ use crate::{
             cache::{CachedVerdict, CredentialCache, CredentialKey},
             htpasswd::{BasicCredentials, Htpasswd, PasswordChecker, PendingPasswordCheck},
             jwt::{JwtError, JwtValidator, ProviderKeys},
-            tokens::BearerTokens,
+            tokens::{BearerTokens, TOKEN_PREFIX},
         },
         recent_clients::RecentClients,
+        shared_state::SharedState,
     },
     protocol::error_status::shorten_message,
     tls::ClientCertificate,
@@ -127,7 +129,12 @@ struct Credentials {
     /// Changes with every reload, which makes cached verdicts invalid.
     generation: u64,
     grants: Arc<[Grant]>,
+    /// Those of `auth.tokens` and of `shared`.
     tokens: Arc<BearerTokens>,
+    /// It only grows, also if its file is replaced by an old copy.
+    shared: Arc<SharedState>,
+    /// Whether tokens may have been revoked while this node was down.
+    are_tokens_outdated: bool,
     htpasswd: Arc<Htpasswd>,
     keys: Option<Arc<ProviderKeys>>,
 }
@@ -391,6 +398,7 @@ impl AuthenticatorState {
         // Gradle and others can only send a name and a password. The token alone names the caller.
         if let Some(token) = basic.as_ref().and_then(|basic| str::from_utf8(&basic.password).ok())
             && (credentials.tokens.find(token.as_bytes()).is_some()
+                || (self.passwords.is_none() && token.starts_with(TOKEN_PREFIX))
                 || (self.jwt_validator.is_some() && looks_like_jwt(token)))
         {
             return Authentication::Done(self.authenticate_token(key, token, &credentials));
@@ -413,7 +421,12 @@ impl AuthenticatorState {
         token: &str,
         credentials: &Credentials,
     ) -> Result<Caller, AccessDenied> {
-        if let Some(line) = credentials.tokens.find(token.as_bytes()) {
+        let line = credentials.tokens.find(token.as_bytes());
+        if credentials.are_tokens_outdated && (line.is_some() || !looks_like_jwt(token)) {
+            let why = "this node is starting, and waits for the tokens of the other nodes";
+            return Err(AccessDenied::TryLater(why.to_owned()));
+        }
+        if let Some(line) = line {
             let caller = self.caller_for(&line.identity(), None)?;
             self.cache_verdict(key, credentials.generation, &caller, None);
             return Ok(caller);

@@ -15,6 +15,7 @@ use crate::{
             tokens::BearerTokens,
         },
         recent_clients::RecentClients,
+        shared_state::{SharedFile, SharedState},
     },
     tls::file_changes::FileWatcher,
 };
@@ -32,6 +33,7 @@ use tokio::{
 
 struct CredentialFiles {
     tokens: Option<PathBuf>,
+    shared: Option<SharedFile>,
     htpasswd: Option<PathBuf>,
     jwks: Option<PathBuf>,
 }
@@ -79,13 +81,15 @@ impl CredentialFiles {
     fn new(settings: &AuthSettings) -> Self {
         Self {
             tokens: settings.tokens.clone(),
+            shared: settings.tokens.as_deref().map(SharedFile::beside),
             htpasswd: settings.htpasswd.clone(),
             jwks: settings.jwks_file(),
         }
     }
 
     fn paths(&self) -> impl Iterator<Item = &PathBuf> {
-        self.tokens.iter().chain(&self.htpasswd).chain(&self.jwks)
+        let shared = self.shared.iter().map(|file| &file.0);
+        self.tokens.iter().chain(shared).chain(&self.htpasswd).chain(&self.jwks)
     }
 
     fn is_empty(&self) -> bool {
@@ -95,12 +99,18 @@ impl CredentialFiles {
     /// Reads all files. Grants, and keys that come from a URL, stay as they were.
     fn load(&self, before: &Credentials) -> Result<Credentials, CredentialFileError> {
         let tokens = self.tokens.as_deref().map(BearerTokens::read).transpose()?;
+        let mut shared = SharedState::clone(&before.shared);
+        if let Some(file) = self.shared.as_ref().filter(|file| file.exists()) {
+            shared.merge(&file.read()?);
+        }
         let htpasswd = self.htpasswd.as_deref().map(Htpasswd::read).transpose()?;
         let provider_keys = self.jwks.as_deref().map(ProviderKeys::read).transpose()?;
         Ok(Credentials {
             generation: before.generation + 1,
             grants: before.grants.clone(),
-            tokens: Arc::new(tokens.unwrap_or_default()),
+            tokens: Arc::new(tokens.unwrap_or_default().with_shared(&shared)),
+            shared: Arc::new(shared),
+            are_tokens_outdated: before.are_tokens_outdated,
             htpasswd: Arc::new(htpasswd.unwrap_or_default()),
             keys: provider_keys.map(Arc::new).or_else(|| before.keys.clone()),
         })
@@ -112,6 +122,7 @@ pub fn credential_file_errors(settings: &AuthSettings) -> Vec<CredentialFileErro
     let files = CredentialFiles::new(settings);
     let errors = [
         files.tokens.as_deref().and_then(|file| BearerTokens::read(file).err()),
+        SharedFile::find(settings).and_then(|file| file.read().err()),
         files.htpasswd.as_deref().and_then(|file| Htpasswd::read(file).err()),
         files.jwks.as_deref().and_then(|file| ProviderKeys::read(file).err()),
     ];
@@ -123,12 +134,38 @@ impl Authenticator {
     /// change.
     pub fn apply_settings(&self, grants: &[Grant], limits: CallerLimits) {
         self.state.caller_usages.set_limits(limits);
-        self.state.credentials.send_modify(|current| {
-            *current = Arc::new(Credentials {
-                generation: current.generation + 1,
-                grants: grants.into(),
-                ..Credentials::clone(current)
+        self.change_credentials(|credentials| credentials.grants = grants.into());
+    }
+
+    pub fn shared_state(&self) -> Arc<SharedState> {
+        self.state.current_credentials().shared.clone()
+    }
+
+    /// Call it on the control core, which also reloads the files.
+    pub fn merge_shared_state(&self, other: &SharedState) {
+        if *self.shared_state() != *other {
+            self.change_credentials(|credentials| {
+                Arc::make_mut(&mut credentials.shared).merge(other);
+                credentials.tokens = Arc::new(credentials.tokens.with_shared(&credentials.shared));
             });
+        }
+    }
+
+    /// While they are, a call with a token gets UNAVAILABLE.
+    pub fn set_tokens_outdated(&self, are_outdated: bool) {
+        self.change_credentials(|credentials| credentials.are_tokens_outdated = are_outdated);
+    }
+
+    /// It is the same on nodes that accept the same tokens.
+    pub fn tokens_checksum(&self) -> u64 {
+        self.state.current_credentials().tokens.checksum()
+    }
+
+    fn change_credentials(&self, change: impl FnOnce(&mut Credentials)) {
+        self.state.credentials.send_modify(|current| {
+            let credentials = Arc::make_mut(current);
+            credentials.generation += 1;
+            change(credentials);
         });
     }
 }

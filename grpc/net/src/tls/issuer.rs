@@ -1,18 +1,26 @@
-//! A private CA and the node's certificate, for `ringforge init` and `ringforge renew`.
+//! A private CA and the certificates of nodes, for `ringforge init`, `join` and `renew`.
 
 use crate::tls::{
-    certificate_files::{parse_first, read_chain, read_private_key},
+    certificate_files::{crypto_provider, parse_first, read_chain, read_private_key},
     pinned_ca::CaCertificate,
     server_identity::ServerIdentity,
 };
 use anyhow::{Context, anyhow, ensure};
+use proto::node::CertificateRequest;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
+    BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    NameConstraints, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm,
 };
-use rustls::pki_types::ServerName;
+use rustls::{
+    RootCertStore,
+    client::verify_server_cert_signed_by_trust_anchor,
+    pki_types::{ServerName, UnixTime},
+    server::ParsedCertificate,
+};
 use std::{
-    path::Path,
+    net::IpAddr,
+    path::{Path, PathBuf},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 use uuid::Uuid;
@@ -23,6 +31,19 @@ const CA_DAYS: u32 = 20 * 365;
 const NODE_DAYS: u32 = 365;
 /// A random suffix follows, because browsers confuse CAs that have the same name.
 const CA_NAME_PREFIX: &str = "ringforge CA ";
+pub const CA_KEY_FILE: &str = "ca.key";
+/// Machines that join have addresses that no one knows beforehand. No public site has one of these.
+const PRIVATE_HOSTS: [&str; 8] = [
+    "localhost",
+    "10.0.0.0/8",
+    "100.64.0.0/10",
+    "127.0.0.0/8",
+    "172.16.0.0/12",
+    "192.168.0.0/16",
+    "::1",
+    "fc00::/7",
+];
+const HOSTS_MAX: usize = 100;
 
 /// In PEM.
 pub struct NewCertificates {
@@ -33,30 +54,82 @@ pub struct NewCertificates {
     pub key: String,
 }
 
-/// Creates a CA, and a certificate for these DNS names and IP addresses.
-pub fn create_certificates(hosts: &[String], now: SystemTime) -> anyhow::Result<NewCertificates> {
+/// Creates a CA, and a certificate for these DNS names and IP addresses. The CA can certify only
+/// them, their subdomains, private addresses, and the domains and networks in `permitted`.
+pub fn create_certificates(
+    hosts: &[String],
+    permitted: &[String],
+    now: SystemTime,
+) -> anyhow::Result<NewCertificates> {
     let ca_key = KeyPair::generate()?;
-    let ca_params = ca_params(&format!("{CA_NAME_PREFIX}{}", Uuid::new_v4().simple()), now)?;
-    let ca = ca_params.self_signed(&ca_key)?.pem();
+    let mut params = ca_params(&format!("{CA_NAME_PREFIX}{}", Uuid::new_v4().simple()), now)?;
+    let names = hosts.iter().chain(permitted).map(String::as_str).chain(PRIVATE_HOSTS);
+    params.name_constraints = Some(NameConstraints {
+        permitted_subtrees: names.map(subtree).collect::<anyhow::Result<_>>()?,
+        excluded_subtrees: Vec::new(),
+    });
+    let certificate = CaCertificate(params.self_signed(&ca_key)?.der().clone());
+    let ca_key_text = ca_key.serialize_pem();
+    let ca = PrivateCa { certificate, issuer: Issuer::new(params, ca_key) };
+    let (key, request) = create_key(hosts.to_vec())?;
+    let chain = ca.issue(&request, now)?;
+    Ok(NewCertificates { ca: ca.certificate.pem(), ca_key: ca_key_text, chain, key })
+}
+
+fn subtree(name: &str) -> anyhow::Result<GeneralSubtree> {
+    let invalid = || anyhow!("{name} is neither a domain nor a network such as 203.0.113.0/24");
+    let (address, bits) = name.split_once('/').map_or((name, None), |(ip, bits)| (ip, Some(bits)));
+    let Ok(address) = address.parse::<IpAddr>() else {
+        let domain = parse_host(name).map_err(|_| invalid())?;
+        return Ok(GeneralSubtree::DnsName(domain.trim_start_matches("*.").to_owned()));
+    };
+    let bits_max = if address.is_ipv4() { 32 } else { 128 };
+    let bits = bits.map_or(Ok(bits_max), str::parse).ok().filter(|bits| *bits <= bits_max);
+    Ok(GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(address, bits.ok_or_else(invalid)?)))
+}
+
+/// A new private key in PEM, and the request for its certificate.
+pub fn create_key(hosts: Vec<String>) -> anyhow::Result<(String, CertificateRequest)> {
     let key = KeyPair::generate()?;
-    let chain = issue(hosts, &key, &Issuer::new(ca_params, &ca_key), now)? + &ca;
-    Ok(NewCertificates { ca, ca_key: ca_key.serialize_pem(), chain, key: key.serialize_pem() })
+    Ok((key.serialize_pem(), CertificateRequest { public_key: key.der_bytes().to_vec(), hosts }))
 }
 
-/// The files of a certificate that [`create_certificates`] has made. It may have expired.
-pub struct IssuedCertificate<'a> {
-    pub chain: &'a Path,
-    pub key: &'a Path,
-    pub ca_key: &'a Path,
+/// The request for a certificate like the current one, which may have expired. The key stays, so
+/// that one file changes.
+pub fn renewal_request(chain: &Path, key: &Path) -> anyhow::Result<CertificateRequest> {
+    let hosts = ServerIdentity::of(&parse_first(chain, &read_chain(chain)?)?).hosts;
+    Ok(CertificateRequest { public_key: read_key(key)?.der_bytes().to_vec(), hosts })
 }
 
-impl IssuedCertificate<'_> {
-    /// A new chain for the same hosts and `more_hosts`. The key stays, so that one file changes.
-    pub fn renew(&self, more_hosts: &[String], now: SystemTime) -> anyhow::Result<String> {
-        let chain = read_chain(self.chain)?;
+pub fn ca_key_beside(chain: &Path) -> PathBuf {
+    chain.with_file_name(CA_KEY_FILE)
+}
+
+struct PublicKey<'a>(&'a [u8]);
+
+impl PublicKeyData for PublicKey<'_> {
+    fn der_bytes(&self) -> &[u8] {
+        self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
+}
+
+/// A CA that [`create_certificates`] has made.
+pub struct PrivateCa {
+    pub certificate: CaCertificate,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+impl PrivateCa {
+    /// `chain_file`: a certificate that it has issued.
+    pub fn open(chain_file: &Path, key_file: &Path, now: SystemTime) -> anyhow::Result<Self> {
+        let chain = read_chain(chain_file)?;
         let foreign = || {
-            let file = self.chain.display();
-            anyhow!("`ringforge init` did not issue {file}: get a new certificate from its CA")
+            let file = chain_file.display();
+            anyhow!("`ringforge init` did not issue {file}: get certificates from its CA")
         };
         let ca = CaCertificate::of_chain(&chain).ok_or_else(foreign)?;
         let (_, parsed_ca) = X509Certificate::from_der(&ca.0).map_err(|_| foreign())?;
@@ -67,30 +140,66 @@ impl IssuedCertificate<'_> {
             now + DAY * NODE_DAYS < UNIX_EPOCH + Duration::from_secs(ca_end),
             "the CA expires within a year: run `ringforge init` in a new directory"
         );
-        let ca_key = read_key(self.ca_key).context("the CA's key (--ca-key)")?;
+        let ca_key = read_key(key_file).context("the CA's key")?;
         ensure!(
             ca_key.subject_public_key_info() == parsed_ca.public_key().raw,
             "{} is not the key of the CA in {}",
-            self.ca_key.display(),
-            self.chain.display()
+            key_file.display(),
+            chain_file.display()
         );
-        let mut hosts = ServerIdentity::of(&parse_first(self.chain, &chain)?).hosts;
-        for host in more_hosts {
-            if !hosts.contains(host) {
-                hosts.push(host.clone());
-            }
+        let issuer = Issuer::new(ca_params(name, now)?, ca_key);
+        Ok(Self { certificate: ca.clone(), issuer })
+    }
+
+    /// A node's chain in PEM. Fails if clients would refuse it.
+    pub fn issue(&self, request: &CertificateRequest, now: SystemTime) -> anyhow::Result<String> {
+        ensure!((1..=HOSTS_MAX).contains(&request.hosts.len()), "expected 1 to {HOSTS_MAX} hosts");
+        let is_point = request.public_key.len() == 65 && request.public_key[0] == 4;
+        ensure!(is_point, "the node's key must be of the curve P-256");
+        let mut hosts = Vec::new();
+        for host in &request.hosts {
+            let host = parse_host(host).map_err(|why| anyhow!(why))?;
+            hosts.extend((!hosts.contains(&host)).then_some(host));
         }
-        let issuer = Issuer::new(ca_params(name, now)?, &ca_key);
-        Ok(issue(&hosts, &read_key(self.key)?, &issuer, now)? + &ca.pem())
+        let mut params = common_params(&hosts, "ringforge node", now, NODE_DAYS)?;
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        // Nodes of a cluster are each other's clients.
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.use_authority_key_identifier_extension = true;
+        let issued = params.signed_by(&PublicKey(&request.public_key), &self.issuer)?;
+        let mut roots = RootCertStore::empty();
+        roots.add(self.certificate.0.clone())?;
+        let verified = verify_server_cert_signed_by_trust_anchor(
+            &ParsedCertificate::try_from(issued.der())?,
+            &roots,
+            &[],
+            UnixTime::since_unix_epoch(now.duration_since(UNIX_EPOCH)?),
+            crypto_provider().signature_verification_algorithms.all,
+        );
+        verified.with_context(|| {
+            format!(
+                "the CA can't certify all of {}: it is limited to private addresses, and to what \
+                 `ringforge init` got as --host or --permit, with their subdomains",
+                hosts.join(", ")
+            )
+        })?;
+        Ok(issued.pem() + &self.certificate.pem())
     }
 }
 
-/// Checks a DNS name or an IP address, and returns it as a certificate has it.
+/// Checks a DNS name, a wildcard or an IP address, and returns it as a certificate has it.
 pub fn parse_host(host: &str) -> Result<String, &'static str> {
     let host = host.trim_start_matches('[').trim_end_matches([']', '.']).to_lowercase();
-    let name = ServerName::try_from(host);
+    let domain = host.strip_prefix("*.");
+    let name = ServerName::try_from(domain.unwrap_or(&host));
     let name = name.map_err(|_| "expected a DNS name or an IP address, without scheme or port")?;
-    Ok(name.to_str().into_owned())
+    match (domain, &name) {
+        (None, _) => Ok(name.to_str().into_owned()),
+        (Some(domain), ServerName::DnsName(_)) if domain.contains('.') => Ok(host.clone()),
+        _ => Err("expected a wildcard such as *.nodes.example"),
+    }
 }
 
 fn read_key(file: &Path) -> anyhow::Result<KeyPair> {
@@ -102,22 +211,6 @@ fn ca_params(name: &str, now: SystemTime) -> anyhow::Result<CertificateParams> {
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
-}
-
-fn issue(
-    hosts: &[String],
-    key: &KeyPair,
-    issuer: &Issuer<'_, &KeyPair>,
-    now: SystemTime,
-) -> anyhow::Result<String> {
-    let mut params = common_params(hosts, "ringforge node", now, NODE_DAYS)?;
-    params.is_ca = IsCa::ExplicitNoCa;
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    // Nodes of a cluster are each other's clients.
-    params.extended_key_usages =
-        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    params.use_authority_key_identifier_extension = true;
-    Ok(params.signed_by(key, issuer)?.pem())
 }
 
 fn common_params(
@@ -146,6 +239,24 @@ mod tests {
     use std::fs;
 
     #[test]
+    fn a_ca_certifies_no_unrelated_site() {
+        let (directory, now) = (tempfile::tempdir().unwrap(), SystemTime::now());
+        let hosts = ["a.example", "*.nodes.test"].map(str::to_owned);
+        let made = create_certificates(&hosts, &["203.0.113.0/24".into()], now).unwrap();
+        let [chain, key] = ["chain", "key"].map(|name| directory.path().join(name));
+        fs::write(&chain, made.chain).and(fs::write(&key, made.ca_key)).unwrap();
+        let ca = PrivateCa::open(&chain, &key, now).unwrap();
+        let issues =
+            |host: &&str| ca.issue(&create_key(vec![(*host).into()]).unwrap().1, now).is_ok();
+        assert!(
+            ["n2.a.example", "n.nodes.test", "10.1.2.3", "fd00::1", "203.0.113.9"]
+                .iter()
+                .all(issues)
+        );
+        assert!(!["b.example", "xa.example", "198.51.100.1", "2001:db8::1"].iter().any(issues));
+    }
+
+    #[test]
     fn an_expired_certificate_is_renewed_only_with_the_key_of_its_ca() {
         let directory = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| {
@@ -153,7 +264,7 @@ mod tests {
             directory.path().join(name)
         };
         let now = SystemTime::now();
-        let made = create_certificates(&["a.example".into()], now - DAY * 400).unwrap();
+        let made = create_certificates(&["a.example".into()], &[], now - DAY * 400).unwrap();
         let (chain, key) = (write("chain", &made.chain), write("key", &made.key));
         let files = CertificateFiles::new(&TlsSettings {
             certificate: chain.clone(),
@@ -164,7 +275,9 @@ mod tests {
         });
         assert!(files.load(now).is_err());
         let renew = |ca_key: &Path, now| {
-            IssuedCertificate { chain: &chain, key: &key, ca_key }.renew(&["::1".into()], now)
+            let mut request = renewal_request(&chain, &key)?;
+            request.hosts.push("::1".into());
+            PrivateCa::open(&chain, ca_key, now)?.issue(&request, now)
         };
         assert!(renew(&key, now).unwrap_err().to_string().contains("is not the key of the CA"));
         let ca_key = write("ca.key", &made.ca_key);

@@ -2,7 +2,7 @@
 //! handshakes is limited, so that slow or hostile clients do not lock out others.
 
 use crate::{
-    tls::{ALPN_GRPC, ALPN_HTTP1, ClientCertificate, Tls, TlsConfigs},
+    tls::{ALPN_GRPC, ClientCertificate, Tls, TlsConfigs},
     transport::{
         accept::ConnectionBalancer,
         failure_log::ConnectionFailure,
@@ -90,14 +90,12 @@ impl CoreHandshakes {
             });
         };
         let tls_configs = tls.current_configs();
-        let server = match protocol {
-            ListenerProtocol::Grpc if self.config.pages.is_none() => &tls_configs.grpc,
-            _ => &tls_configs.http,
-        };
+        let is_only_grpc = protocol == ListenerProtocol::Grpc && self.config.pages.is_none();
+        let server = if is_only_grpc { &tls_configs.grpc } else { &tls_configs.http };
         let tls_socket = TlsSocket::new(CoreSocket::new(stream), server.clone());
         let mut tls_socket = Box::new(tls_socket.ok()?);
         let refusal = match self.run_handshake(&mut tls_socket, timeout).await? {
-            Ok(()) => match check_client_certificate(&tls_socket, &tls_configs, protocol) {
+            Ok(()) => match check_client_certificate(&tls_socket, &tls_configs, is_only_grpc) {
                 Ok(certificate) => {
                     let wire = ConnectionSocket::Tls(tls_socket);
                     return Some(EstablishedConnection {
@@ -185,13 +183,11 @@ type HandshakeResult = Result<(), HandshakeError>;
 fn check_client_certificate(
     tls_socket: &TlsSocket,
     tls_configs: &TlsConfigs,
-    protocol: ListenerProtocol,
+    is_only_grpc: bool,
 ) -> Result<Option<ClientCertificate>, Error> {
     let session = tls_socket.session();
     // HTTP/1 clients may leave out ALPN.
-    if protocol == ListenerProtocol::Grpc
-        && !matches!(session.alpn_protocol(), Some(ALPN_GRPC | ALPN_HTTP1))
-    {
+    if is_only_grpc && session.alpn_protocol() != Some(ALPN_GRPC) {
         return Err(Error::NoApplicationProtocol);
     }
     let chain = session.peer_certificates().unwrap_or_default();

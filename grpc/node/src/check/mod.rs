@@ -33,6 +33,7 @@ pub fn check_settings(settings: &NodeSettings) -> anyhow::Result<String> {
     let ignored = settings.ignored_variables.iter().map(|text| format!("variables  {text}"));
     lines.extend(ignored);
     lines.extend(settings.obsolete_settings().iter().map(|text| format!("obsolete  {text}")));
+    lines.extend(settings.cluster.secret_warning().map(|text| format!("warning  {text}")));
     // Several parts may need the same file.
     errors.dedup();
     anyhow::ensure!(errors.is_empty(), errors.join("\n"));

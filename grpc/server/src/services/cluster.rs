@@ -1,18 +1,22 @@
-//! `ringforge.v1.Cluster`: shows the nodes and the queue of the cluster, and drains nodes.
+//! `ringforge.v1.Cluster`: shows the nodes and the queue of the cluster, and admits and drains nodes.
 
 use crate::services::ServiceContext;
-use backends::peers::PeerNetwork;
+use backends::{joined::JoinedNode, peers::PeerNetwork};
 use base::env::clock::millis;
 use net::{
-    auth::RequestHead,
-    protocol::error_status::{exec_status, shorten_message},
+    auth::{AuditEntry, RequestHead},
+    protocol::error_status::{exec_status, shorten_message, stopping_status},
 };
 use proto::node::{
     CheckRequest, CheckResponse, DecommissionRequest, DecommissionResponse, DrainRequest,
-    DrainResponse, Member, NodeState, PlatformProperty, ViewRequest, ViewResponse,
-    cluster_client::ClusterClient, cluster_server::Cluster,
+    DrainResponse, JoinRequest, JoinResponse, Member, NodeState, PlatformProperty,
+    RenewCertificateRequest, RenewCertificateResponse, ShareStateRequest, ShareStateResponse,
+    ViewRequest, ViewResponse, cluster_client::ClusterClient, cluster_server::Cluster,
 };
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 use tonic::{Request, Response, Status};
 
 /// The time for a peer to answer.
@@ -83,14 +87,56 @@ impl Cluster for ClusterService {
         &self,
         request: Request<CheckRequest>,
     ) -> Result<Response<CheckResponse>, Status> {
-        Ok(Response::new(match &self.context.peering {
-            Some(network) => network.check_links(request.into_inner().depth).await,
+        let depth = request.into_inner().depth;
+        let mut response = match &self.context.peering {
+            Some(network) => network.check_links(depth).await,
             None => CheckResponse::default(),
-        }))
+        };
+        response.tokens_checksum =
+            (depth > 0).then(|| self.context.authenticator.tokens_checksum());
+        Ok(Response::new(response))
+    }
+
+    async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
+        let (metadata, extensions, request) = request.into_parts();
+        let response = self.call_joined(|node| node.admit(request)).await;
+        let outcome = response.as_ref().map_or_else(Status::message, |_| "ok");
+        let entry = AuditEntry { method: "Join", instance: None, digest: None, outcome };
+        self.context.record_audit(RequestHead::of(&metadata, &extensions), entry);
+        response
+    }
+
+    async fn renew_certificate(
+        &self,
+        request: Request<RenewCertificateRequest>,
+    ) -> Result<Response<RenewCertificateResponse>, Status> {
+        self.call_joined(|node| node.renew_certificate(request.into_inner())).await
+    }
+
+    async fn share_state(
+        &self,
+        request: Request<ShareStateRequest>,
+    ) -> Result<Response<ShareStateResponse>, Status> {
+        self.call_joined(|node| node.share_state(request.into_inner())).await
     }
 }
 
 impl ClusterService {
+    /// Runs a call on the control core.
+    async fn call_joined<T, F>(
+        &self,
+        call: impl FnOnce(Arc<JoinedNode>) -> F,
+    ) -> Result<Response<T>, Status>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Status>> + Send + 'static,
+    {
+        let why = "this node admits no machines: restart it after `ringforge invite --machine`";
+        let node = self.context.joined.clone().ok_or_else(|| Status::failed_precondition(why))?;
+        let outcome = self.context.control_runtime.spawn(call(node)).await;
+        outcome.map_err(|_| stopping_status())?.map(Response::new)
+    }
+
     /// Passes the request on to the node that it names, unless a peer has passed it on already.
     async fn drain_peer(
         &self,

@@ -31,7 +31,10 @@ pub(crate) use crate::services::chunks::ChunkJobs;
 pub use crate::services::request_limits::{ReloadableRequestLimits, RequestLimits};
 
 use crate::metrics::{CoreCacheLookups, GrpcRequestBody};
-use backends::peers::{PeerConnection, PeerNetwork};
+use backends::{
+    joined::JoinedNode,
+    peers::{PeerConnection, PeerNetwork},
+};
 use base::limits::Limits;
 use builds::{BuildContext, Builds, Viewer};
 use bytes::Bytes;
@@ -68,6 +71,8 @@ pub struct ServiceContext {
     pub store_settings: LiveSettings,
     /// `None` outside of a cluster.
     pub peering: Option<Arc<PeerNetwork>>,
+    /// `None` unless the cluster is one of `ringforge join`.
+    pub joined: Option<Arc<JoinedNode>>,
     pub lookups: CoreCacheLookups,
     pub chunk_jobs: Arc<ChunkJobs>,
     /// `None` where this node downloads nothing for clients.

@@ -1,7 +1,11 @@
 //! Bearer tokens of `auth.tokens`. The file has only hashes of the tokens.
 
-use crate::auth::credentials::files::{CredentialFileError, read_lines};
+use crate::auth::{
+    credentials::files::{CredentialFileError, read_lines},
+    shared_state::SharedState,
+};
 use anyhow::{Context, bail, ensure};
+use base::digest::Digest;
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use config::{grants::ProvenIdentity, text::is_control};
 use ring::{
@@ -21,6 +25,8 @@ const HASH_PREFIX: &str = "sha256:";
 const ROLE_PREFIX: &str = "role=";
 /// What the tokens of [`new_token`] begin with, and their length.
 pub(crate) const TOKEN_PREFIX: &str = "rf_";
+/// A token with this prefix lets a machine join, and is no credential of a caller.
+pub(crate) const MACHINE_TOKEN_PREFIX: &str = "rm_";
 pub(crate) const TOKEN_LEN: usize = TOKEN_PREFIX.len() + (TOKEN_RANDOM_BYTES * 4).div_ceil(3);
 const TOKEN_RANDOM_BYTES: usize = 32;
 /// The hashes have no salt. Tokens chosen by people therefore have to be too long to guess.
@@ -28,7 +34,8 @@ const TOKEN_CHARS_MIN: usize = 20;
 const TOKEN_BYTES_MAX: u64 = 4096;
 
 /// A line `NAME HASH [role=ROLE] [# COMMENT]` of the file.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+#[serde(try_from = "String", into = "String")]
 pub struct TokenLine {
     pub name: String,
     pub role: Option<String>,
@@ -67,6 +74,10 @@ impl TokenLine {
         Ok(Some(Self { name: name.to_owned(), role, hash }))
     }
 
+    pub(crate) fn hash_text(&self) -> String {
+        base::digest::hex(&self.hash)
+    }
+
     pub fn identity(&self) -> ProvenIdentity {
         ProvenIdentity::of_token(&self.name, self.role.as_deref())
     }
@@ -74,8 +85,22 @@ impl TokenLine {
 
 impl fmt::Display for TokenLine {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{} {HASH_PREFIX}{}", self.name, base::digest::hex(&self.hash))?;
+        write!(out, "{} {HASH_PREFIX}{}", self.name, self.hash_text())?;
         self.role.iter().try_for_each(|role| write!(out, " {ROLE_PREFIX}{role}"))
+    }
+}
+
+impl TryFrom<String> for TokenLine {
+    type Error = &'static str;
+
+    fn try_from(line: String) -> Result<Self, Self::Error> {
+        Self::parse(&line)?.ok_or("expected NAME HASH")
+    }
+}
+
+impl From<TokenLine> for String {
+    fn from(line: TokenLine) -> Self {
+        line.to_string()
     }
 }
 
@@ -98,6 +123,18 @@ impl BearerTokens {
             }
         }
         Ok(Self(tokens))
+    }
+
+    /// Adds the cluster's tokens. A revocation also applies to a line of this node's own file.
+    pub(crate) fn with_shared(&self, shared: &SharedState) -> Self {
+        let lines = self.0.values().chain(shared.tokens()).filter(|line| !shared.is_revoked(line));
+        Self(lines.map(|line| (line.hash, line.clone())).collect())
+    }
+
+    /// It is the same on nodes that accept the same tokens.
+    pub(crate) fn checksum(&self) -> u64 {
+        let hash = |line: &TokenLine| Digest::of(line.to_string().as_bytes()).hash_prefix();
+        self.0.values().map(hash).fold(0, u64::wrapping_add)
     }
 
     /// The search compares hashes, so that its duration tells nothing about the tokens.
@@ -148,6 +185,10 @@ pub fn new_token() -> anyhow::Result<String> {
     let filled = SystemRandom::new().fill(&mut random);
     filled.ok().context("can't get random bytes from the kernel")?;
     Ok(format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(random)))
+}
+
+pub fn new_machine_token() -> anyhow::Result<String> {
+    Ok(new_token()?.replacen(TOKEN_PREFIX, MACHINE_TOKEN_PREFIX, 1))
 }
 
 pub(crate) fn token_file_line(name: &str, token: &str) -> String {

@@ -1,6 +1,6 @@
 //! The HTTP server of one core: HTTP/2 for gRPC, HTTP/1 and HTTP/2 for the HTTP cache.
 
-use crate::tls::ALPN_HTTP1;
+use crate::tls::ALPN_GRPC;
 use crate::transport::{
     accept::{ConnectionBalancer, SocketQueue},
     connection_config::{
@@ -183,7 +183,7 @@ async fn wait_for_opening(
     let client = connection.client_address;
     let socket = match &mut connection.socket {
         ConnectionSocket::Plaintext(socket) => socket,
-        ConnectionSocket::Tls(socket) if socket.session().alpn_protocol() == Some(ALPN_HTTP1) => {
+        ConnectionSocket::Tls(socket) if socket.session().alpn_protocol() != Some(ALPN_GRPC) => {
             return Opening::Http1;
         }
         ConnectionSocket::Tls(_) => return Opening::Http2,
