@@ -423,3 +423,26 @@ async fn a_diff_is_hidden_from_other_callers_and_from_pages_without_a_login() {
         assert!(body.contains("a.xml") && !body.contains("hunter"), "{body}");
     }
 }
+
+#[tokio::test]
+async fn a_diff_is_shown_to_the_builds_own_caller() {
+    let directory = tempfile::tempdir().unwrap();
+    let tokens = directory.path().join("tokens");
+    let line = |name: &str| format!("{name} {}\n", digest(name.as_bytes()).hash);
+    fs::write(&tokens, line("own") + &line("other")).unwrap();
+    let node = Node::temporary(&[
+        ("AUTH__TOKENS", tokens.to_str().unwrap()),
+        ("AUTH__GRANTS", "* * read+write"),
+    ]);
+    let client = Client::connect(&format!("token:own@{}", node.address())).await;
+    for (id, content) in [("old", "hunter1"), ("new", "hunter2")] {
+        let job = Job::new(&["test"]).inputs(InputTree::new().file("a.xml", content));
+        upload_flaky_test(&client, id, &job.outputs(&["out"]), "log").await;
+    }
+    for (token, is_shown) in [("own", true), ("other", false)] {
+        let output =
+            node.command("explain").arg("--build=new").env("RINGFORGE_TOKEN", token).output();
+        let text = String::from_utf8(output.unwrap().stdout).unwrap();
+        assert!(text.contains("a.xml") && text.contains("+hunter2") == is_shown, "{text}");
+    }
+}

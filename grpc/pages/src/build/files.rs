@@ -76,13 +76,19 @@ impl OpenBuild<'_> {
         view
     }
 
+    pub(super) async fn failure_message_view(&self, failure: &InvocationFailure) -> Value {
+        let mut view = message_json(failure);
+        view["message"] = self.secrets_of_actions().await.mask(&failure.message).into();
+        view
+    }
+
     /// A failure with the end of its output.
     pub(super) async fn failure_view(
         &self,
         failure: &InvocationFailure,
         bytes_max: usize,
     ) -> Value {
-        let mut view = message_json(failure);
+        let mut view = self.failure_message_view(failure).await;
         view["stderr"] = self.log_view(failure.stderr.as_ref(), bytes_max).await;
         view["stdout"] = self.log_view(failure.stdout.as_ref(), bytes_max).await;
         view

@@ -58,7 +58,7 @@ async fn failures_view(build: &OpenBuild<'_>) -> Vec<Value> {
             outputs_left -= 1;
             views.push(build.failure_view(failure, OUTPUT_BYTES_MAX).await);
         } else {
-            views.push(message_json(failure));
+            views.push(build.failure_message_view(failure).await);
         }
     }
     views
