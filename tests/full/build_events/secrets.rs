@@ -347,6 +347,8 @@ async fn the_pages_of_a_build_lose_the_values_that_only_a_rule_sets() {
             "{path}: {body}"
         );
     }
+    let (_, body) = page(&pages, "/build/rule/console?search=here&offset=6").await;
+    assert!(body.contains("No line matches"), "{body}");
 }
 
 /// Overwrites all files below a directory with zeros.

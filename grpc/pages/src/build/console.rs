@@ -42,7 +42,11 @@ async fn search(build: &OpenBuild<'_>) -> Result<Value, PageError> {
     if text.is_empty() {
         return Ok(Value::Null);
     }
-    let (mut end, mut lines) = (build.request.number("offset")?.unwrap_or(0), Vec::new());
+    let start: u64 = build.request.number("offset")?.unwrap_or(0);
+    let secrets = build.secrets_of_actions().await;
+    // A line that `start` cuts may begin within a value. One more byte shows whether it is cut.
+    let mut end = if secrets.is_empty() { start } else { start.saturating_sub(1) };
+    let mut lines = Vec::new();
     for _ in 0..SEARCHED_PIECES_MAX {
         let (name, bytes_max) = (Some(build.name.clone()), DOWNLOAD_PIECE_BYTES);
         let query = ReadConsoleRequest { name, offset: Some(end), bytes_max };
@@ -51,10 +55,11 @@ async fn search(build: &OpenBuild<'_>) -> Result<Value, PageError> {
             break;
         }
         let wanted = text.to_lowercase();
-        let secrets = build.secrets_of_actions().await.clone();
+        let secrets = secrets.clone();
         let find = move || (find_lines(&piece, end, &wanted, &secrets, &mut lines), lines);
         (end, lines) = spawn_blocking(find).await.map_err(|_| stopping_status())?;
     }
+    lines.retain(|line| line["offset"].as_u64() >= Some(start));
     Ok(json!({"text": text, "lines": lines, "end": end}))
 }
 
