@@ -738,6 +738,7 @@ config:
     # the same value on all nodes.
     out_after: 5m
     # How long a starting storage node that finds no peer stays unready before it serves alone.
+    # After `ringforge join`, it accepts tokens alone only if this is 0.
     join_timeout: 20s
     # Multiplies all timeouts that detect failed nodes; 1 to 20. Raise it where nodes pause for
     # seconds, as on overloaded machines. Use the same value on all nodes.

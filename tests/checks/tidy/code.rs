@@ -6,8 +6,9 @@ use crate::tidy::source::{code, has_word, is_word, lines_where};
 const COLUMNS_MAX: usize = 100;
 
 /// Where unsafe code lives, and what it does that safe code cannot.
-const UNSAFE_HOMES: [(&str, &str); 7] = [
+const UNSAFE_HOMES: [(&str, &str); 8] = [
     ("engine/allocator/src/lib.rs", "the global allocator"),
+    ("engine/allocator/src/release.rs", "mi_collect and madvise(2)"),
     ("engine/sandbox/src/sys.rs", "system calls"),
     ("engine/sha256/src/cpu.rs", "calls of functions for instructions that not every CPU has"),
     ("engine/uring/src/lib.rs", "lending buffers to the kernel"),
@@ -115,7 +116,7 @@ mod tests {
     #[test]
     fn unsafe_code_away_from_home_is_found() {
         let expect = "a.rs:2: unsafe code lives in engine/allocator/src/lib.rs and \
-                      engine/sandbox/src/sys.rs and \
+                      engine/allocator/src/release.rs and engine/sandbox/src/sys.rs and \
                       engine/sha256/src/cpu.rs and engine/uring/src/lib.rs and \
                       engine/uring/src/page_cache.rs and engine/uring/src/round_trip.rs and \
                       engine/uring/src/time_slices.rs alone";

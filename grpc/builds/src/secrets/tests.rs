@@ -115,7 +115,7 @@ fn only_words_stay_readable_under_a_name_that_may_be_secret() {
 #[test]
 fn a_link_loses_a_token_in_its_path_but_no_word() {
     let secrets = restored("--test_env=TOKEN=0123456789abcdef|--test_env=PASSWORD=backend");
-    let link = |token| format!("https://ci.example/backend/{token}/1");
+    let link = |token| format!("https://server/backend/{token}/1");
     assert_eq!(secrets.redact_field(&link("0123456789abcdef")), link(REDACTED));
 }
 

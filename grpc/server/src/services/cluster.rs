@@ -1,4 +1,4 @@
-//! `ringforge.v1.Cluster`: shows the nodes and the queue of the cluster, and admits and drains nodes.
+//! `ringforge.v1.Cluster`: shows the cluster's nodes and queue, and admits and drains nodes.
 
 use crate::services::ServiceContext;
 use backends::{joined::JoinedNode, peers::PeerNetwork};
