@@ -218,6 +218,7 @@ fn each_workspace_uses_its_own_login() {
         ("cd b; ringforge login </dev/null", "another checkout", "one two -"),
         ("cd c; ! ringforge login </dev/null", "one of your nodes", "one two -"),
         ("cd c; ringforge login <~/ci", "for every project", "ci two ci"),
+        ("cd b; ringforge status", "Every other project", "ci two ci"),
         ("! ringforge login --bazelrc c/.bazelrc <two", "would override", "ci two ci"),
         ("cd a; ringforge login --this-project <~/one", "another checkout", "one two -"),
         (

@@ -200,11 +200,19 @@ pub(crate) fn describe(login: &SavedLogin) -> String {
             && SavedLogin::of_workspace(root).is_some_and(|own| own.node == login.node)
     };
     let command = format!("`ringforge login {}`", login.authority());
-    match (find_workspace().filter(is_set_up), login.importing_files().last()) {
+    let own = match (find_workspace().filter(is_set_up), login.importing_files().last()) {
         (Some(root), _) => format!("in {}; in another checkout, run {command}", root.display()),
         (_, Some(file)) => format!("through {}", file.display()),
         _ if is_general(login) => "through the file that --bazelrc has named".to_owned(),
         _ => format!("only in workspaces in which you have run {command}"),
+    };
+    match SavedLogin::for_all_projects().ok().flatten().filter(|_| is_general_login_in_home()) {
+        Some(other) => format!(
+            "{own}. Every other project, and this one after `git clean -x`, uses {}; to narrow \
+             that, run {NARROW_COMMAND} in that node's workspaces",
+            other.node
+        ),
+        None => own,
     }
 }
 
