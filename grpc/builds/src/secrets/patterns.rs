@@ -20,8 +20,7 @@ const PUBLIC_VARIABLES: [&str; 4] = [
     "CI_RUNNER_SHORT_TOKEN",
 ];
 /// A name that ends with one of these describes a secret or its use.
-const DESCRIPTIVE_WORDS: [&str; 8] =
-    ["domain", "helper", "method", "mode", "name", "provider", "type", "user"];
+const DESCRIPTIVE_WORDS: [&str; 4] = ["method", "mode", "name", "type"];
 /// A name with one of these words has a value that only looks random.
 const REVISION_WORDS: [&str; 6] = ["commit", "sha", "revision", "branch", "ref", "version"];
 /// Files with one of these extensions hold secrets under any name.

@@ -103,6 +103,8 @@ fn only_words_stay_readable_under_a_name_that_may_be_secret() {
         ("LICENSE_KEY=1234-5678", true),
         ("API_KEY=backend", true),
         ("DB_PASS=backend", true),
+        ("PASSWORD_APP_USER=letmein", true),
+        ("PASSWORD_DOMAIN=letmein", true),
     ] {
         let mut secrets = Secrets::default();
         secrets.learn(&[format!("--client_env={variable}")]);
