@@ -83,6 +83,9 @@ pub(super) fn share_with_cluster(settings: &NodeSettings) -> anyhow::Result<Opti
     let mut state = machines.file.read()?;
     for _ in 0..ROUNDS_MAX {
         let is_new = |endpoint: &str| !called.contains(endpoint);
+        if !state.machines().any(|(endpoint, _)| is_new(endpoint)) {
+            break;
+        }
         let exchange = block_on(async { Ok(machines.exchange(&state, is_new).await) })?;
         called.extend(state.machines().map(|(endpoint, _)| endpoint.clone()));
         failures.extend(exchange.failures);
