@@ -56,7 +56,7 @@ pub use store::{
     blob::{BlobError, FillProgress, HashedFile, LinkSource, Result, source::UploadChunk},
     disks::{
         ClaimedDisks, DISK_PATH_BYTES_MAX, DISKS_MAX, DiskCheck, DiskHold, DiskHost, DiskList,
-        DiskLock, DiskRoot, DiskState, DiskStatus, Disks, OpenDisk, RecoveredDisks, Shortages,
+        DiskLock, DiskRoot, DiskState, DiskStatus, Disks, OpenDisk, RecoveredDisks, SpaceWatch,
         StateDisk, best_disks,
     },
     retention::Retention,

@@ -25,7 +25,7 @@ use crate::{
     },
     stages::Timestamps,
 };
-use cache::{BlobError, Shortages, action_cache::TreeLimits};
+use cache::{BlobError, SpaceWatch, action_cache::TreeLimits};
 use futures_lite::future::block_on;
 use proto::reapi::ActionResult;
 use std::{sync::Arc, time::Duration};
@@ -178,11 +178,11 @@ impl Worker {
         let mut borrowed = None;
         job.disks.add(&context.disks.disks);
         let generation = context.damage_generation();
-        let shortages = context.disk().shortages();
+        let space = context.disk().watch_space();
         let ended = run.read_secrets().and_then(|()| self.run_somewhere(&mut run, &mut borrowed));
         let ended = run.mask_messages(ended);
         let ended = self.check_disks(context, job, ended, run.result.exit_code);
-        let ended = self.check_space(context, shortages, ended, run.result.exit_code);
+        let ended = self.check_space(context, &space, ended, run.result.exit_code);
         let is_intact = run.usage.inputs.are_verified || context.damage_generation() == generation;
         let ended = match is_intact {
             true => ended,
@@ -225,11 +225,11 @@ impl Worker {
     }
 
     /// Replaces the end of an action that may have lacked space. Many scripts hide write errors, so
-    /// even a success is discarded if the disk had nothing left.
+    /// even a success is discarded if the disk had hardly anything left.
     fn check_space(
         &self,
         context: &WorkerContext,
-        before: Shortages,
+        space: &SpaceWatch<'_>,
         ended: Result<(), ExecError>,
         exit_code: i32,
     ) -> Result<(), ExecError> {
@@ -237,8 +237,8 @@ impl Worker {
             return ended;
         }
         let disk = context.disk();
-        let was_full = disk.is_full_now() || disk.shortages().full != before.full;
-        let was_exhausted = disk.shortages().exhausted != before.exhausted;
+        let was_full = disk.is_full_now() || space.was_full();
+        let was_exhausted = space.was_exhausted();
         let has_failed = ended.is_err() || exit_code != 0;
         if (was_exhausted || was_full && has_failed)
             && self.contexts.for_slot(self.slot.number).is_ok_and(|next| !next.disk().is_full())

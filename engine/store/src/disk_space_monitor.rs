@@ -1,8 +1,8 @@
 //! Computes each shard's allowance from the usage of all shards and the file system's free space.
 //! The shards choose what to evict (see `shard/eviction`).
 //!
-//! Ten times a second during writes and eviction, otherwise once a second, and whenever a write
-//! waits for space:
+//! Ten times a second during writes, eviction and actions, otherwise once a second, and whenever a
+//! write waits for space:
 //!
 //! 1. The capacity is what the shards use plus what is free beyond `free_bytes_min`, but at most
 //!    `bytes_max`.
@@ -50,6 +50,9 @@ const FREE_FILES_MIN: u64 = 1024;
 /// With less than either, a file system is full, whatever `store.free_bytes_min` is.
 const FULL_BELOW_BYTES: u64 = 64 << 10;
 const FULL_BELOW_FILES: u64 = FREE_FILES_MIN / 4;
+/// With half of `store.free_bytes_min` left, a disk may run out of space and recover before the
+/// next check. No disk takes this much in that time.
+const EXHAUSTED_BELOW_BYTES_MAX: u64 = 2 << 30;
 
 /// Watches the space of one disk.
 #[derive(Debug)]
@@ -92,10 +95,13 @@ pub(crate) fn measure_free_space(
     context: &StoreContext,
 ) -> io::Result<FreeSpace> {
     let free = context.files.free_space(context.layout.root())?;
-    let is_full = free.bytes < context.live_settings.free_bytes_min().max(FULL_BELOW_BYTES)
+    let reserve = context.live_settings.free_bytes_min();
+    let is_full = free.bytes < reserve.max(FULL_BELOW_BYTES)
         || free.files.is_some_and(|files| files < FULL_BELOW_FILES);
     if is_full {
-        let is_exhausted = free.bytes < FULL_BELOW_BYTES || free.files == Some(0);
+        let margin = (reserve / 2).clamp(FULL_BELOW_BYTES, EXHAUSTED_BELOW_BYTES_MAX);
+        let is_exhausted =
+            free.bytes < margin || free.files.is_some_and(|files| files < FULL_BELOW_FILES);
         usage.disk.times_full.fetch_add(1, Ordering::Relaxed);
         usage.disk.times_exhausted.fetch_add(is_exhausted.into(), Ordering::Relaxed);
     }
@@ -143,10 +149,14 @@ impl DiskSpaceMonitor {
                 next_report = checked_at + RETENTION_REPORT_INTERVAL;
                 self.report_retention(&retention, reported.replace(retention.time));
             }
+            // Set first: a watch that starts now either is counted, or wakes this loop.
             let is_idle = checked_at > busy_at + IDLE_AFTER;
+            usage.disk.is_monitor_idle.store(is_idle, Ordering::SeqCst);
+            let is_idle = is_idle && usage.disk.watches.load(Ordering::SeqCst) == 0;
             let interval = if is_idle { IDLE_CHECK_INTERVAL } else { CHECK_INTERVAL };
             let has_writes = timeout(interval, usage.wait_for_writes()).await.is_ok();
-            if has_writes || self.eviction != EvictionState::default() {
+            let has_actions = usage.disk.watches.load(Ordering::Relaxed) > 0;
+            if has_writes || has_actions || self.eviction != EvictionState::default() {
                 busy_at = Instant::now();
             }
             sleep_until(checked_at + CHECK_PAUSE_MIN).await;

@@ -23,7 +23,7 @@ mod supervisor;
 
 pub use crate::disks::{
     host::{DiskHost, DiskLock, LocalDisks},
-    open_disk::{DiskHold, OpenDisk, Shortages},
+    open_disk::{DiskHold, OpenDisk, SpaceWatch},
     probe::DiskCheck,
     startup::{ClaimedDisks, RecoveredDisks},
     state_disk::{DiskRoot, StateDisk},

@@ -58,14 +58,33 @@ pub struct DiskHold {
     _count: Arc<()>,
 }
 
-/// How often a disk was found short of space. Eviction may end a shortage within milliseconds, so
-/// only a change of these counts shows that there was one.
-#[derive(Clone, Copy, Debug)]
-pub struct Shortages {
+/// Tells whether a disk has been short of space since its creation. Eviction may end a shortage
+/// quickly, so the disk is measured at short intervals meanwhile.
+#[derive(Debug)]
+pub struct SpaceWatch<'a> {
+    usage: &'a SpaceUsage,
+    times_full: u64,
+    times_exhausted: u64,
+}
+
+impl SpaceWatch<'_> {
     /// See [`OpenDisk::is_full`].
-    pub full: u64,
-    /// Without any bytes or inodes, so that writes fail.
-    pub exhausted: u64,
+    #[must_use]
+    pub fn was_full(&self) -> bool {
+        self.usage.disk.times_full.load(Ordering::Relaxed) != self.times_full
+    }
+
+    /// Whether it had so few bytes or inodes that writes may have failed.
+    #[must_use]
+    pub fn was_exhausted(&self) -> bool {
+        self.usage.disk.times_exhausted.load(Ordering::Relaxed) != self.times_exhausted
+    }
+}
+
+impl Drop for SpaceWatch<'_> {
+    fn drop(&mut self) {
+        self.usage.disk.watches.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl OpenDisk {
@@ -163,13 +182,24 @@ impl OpenDisk {
         measure_free_space(&self.usage, &self.context).is_ok() && self.is_full()
     }
 
-    /// As of the last measurement.
+    /// May block while the disk is full.
     #[must_use]
-    pub fn shortages(&self) -> Shortages {
-        Shortages {
-            full: self.usage.disk.times_full.load(Ordering::Relaxed),
-            exhausted: self.usage.disk.times_exhausted.load(Ordering::Relaxed),
+    pub fn watch_space(&self) -> SpaceWatch<'_> {
+        let space = &self.usage.disk;
+        space.watches.fetch_add(1, Ordering::SeqCst);
+        if space.is_monitor_idle.load(Ordering::SeqCst) {
+            self.usage.note_writes();
         }
+        let watch = SpaceWatch {
+            usage: &self.usage,
+            times_full: space.times_full.load(Ordering::Relaxed),
+            times_exhausted: space.times_exhausted.load(Ordering::Relaxed),
+        };
+        // A shortage that has begun already may end before the next check.
+        if self.is_full() {
+            drop(measure_free_space(&self.usage, &self.context));
+        }
+        watch
     }
 
     /// Looks at the mount now. May block.

@@ -49,6 +49,17 @@ async fn an_action_runs_again_if_its_disk_was_full_for_a_moment() {
     }
 }
 
+#[tokio::test]
+async fn a_success_is_not_served_if_the_disk_may_have_run_out_between_two_measurements() {
+    require_root!();
+    let disk = Ext4Mount::new("64M", "4096");
+    let settings = [("STORE__SEGMENT_BYTES", "1MiB"), ("STORE__FREE_BYTES_MIN", "16MiB")];
+    let node = Node::start_with(&disk.directory, &settings);
+    let job = Job::shell("fallocate -l $(($(stat -fc '%a * %S' .) - 4000000)) large");
+    let status = try_execute(&node.client().await, &job).await.unwrap_err();
+    assert!(status.message.contains("full"), "{status:?}");
+}
+
 fn mount(arguments: &[&str]) {
     assert!(Command::new("mount").args(arguments).status().unwrap().success());
 }

@@ -29,9 +29,12 @@ pub(crate) struct DiskSpace {
     pub(crate) free_bytes: AtomicU64,
     /// Whether the file system is short of bytes or inodes; written with `free_bytes`.
     pub(crate) is_full: AtomicBool,
-    /// Measurements that found it full, and those that found nothing left.
+    /// Measurements that found it full, and those that found hardly anything left.
     pub(crate) times_full: AtomicU64,
     pub(crate) times_exhausted: AtomicU64,
+    /// The number of live `SpaceWatch` values.
+    pub(crate) watches: AtomicU64,
+    pub(crate) is_monitor_idle: AtomicBool,
     pub(crate) hint_bytes: AtomicU64,
 }
 
