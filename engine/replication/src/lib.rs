@@ -302,6 +302,11 @@ impl Replicas for ClusterCache {
         placement.is_owner(key) && !placement.pending().results
     }
 
+    fn only_caches_result(&self, key: &ResultKey) -> bool {
+        let placement = self.writer.peers.placement.borrow();
+        placement.has_other_replicas() && !placement.is_queried_here(key)
+    }
+
     fn is_found_here(&self, digest: &Digest) -> bool {
         self.writer.peers.placement.borrow().is_found_here(digest.hash())
     }

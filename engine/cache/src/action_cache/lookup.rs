@@ -5,7 +5,11 @@
 //! 3. Upstream, after a miss or to revalidate a hit (`upstream_lookup.rs`).
 
 use super::stored_result::{decode_stored, has_action_size, result_key, without_origin};
-use crate::{ActionCache, chunks::CHUNK_BYTES_MAX, cluster::ResultKey};
+use crate::{
+    ActionCache,
+    chunks::CHUNK_BYTES_MAX,
+    cluster::{Replicas, ResultKey},
+};
 use base::digest::{Digest, DigestFunction};
 use bytes::Bytes;
 use proto::reapi::ActionResult;
@@ -93,8 +97,8 @@ impl ActionCache<'_> {
         if replicas.is_none_or(|replicas| replicas.has_newest_result(&key)) {
             found = self.get_local(action, key).await?;
         }
-        if found.hit.is_none() && replicas.is_some() {
-            found = Box::pin(self.get_from_replicas(action, key)).await?;
+        if let Some(replicas) = replicas.filter(|_| found.hit.is_none()) {
+            found = Box::pin(self.get_from_replicas(replicas, action, key)).await?;
         }
         match self.cas.upstream() {
             Some(upstream) if self.needs_upstream(upstream, is_fresh, &found) => {
@@ -168,11 +172,19 @@ impl ActionCache<'_> {
         Ok(Found { stored: Some(stored.bytes), hit, skipped_leases })
     }
 
-    async fn get_from_replicas(self, action: Digest, key: ResultKey) -> Result<Found> {
-        if let Some(replicas) = self.cas.other_nodes()
-            && let Some(copy) = replicas.find_result(key).await
-            && let Err(error) = self.store_copy(key, copy.clone()).await
-        {
+    async fn get_from_replicas(
+        self,
+        replicas: &dyn Replicas,
+        action: Digest,
+        key: ResultKey,
+    ) -> Result<Found> {
+        let Some(copy) = replicas.find_result(key).await else {
+            // The replicas may have evicted a result that replaced this node's copy.
+            let own = self.get_local(action, key).await?;
+            let hit = own.hit.filter(|_| !replicas.only_caches_result(&key));
+            return Ok(Found { hit, ..own });
+        };
+        if let Err(error) = self.store_copy(key, copy.clone()).await {
             // A full store is no reason to run the action again.
             tracing::debug!(%action, %error, "a result from a replica was not stored");
             let Some(result) = decode_for(action, &copy) else { return Ok(Found::default()) };

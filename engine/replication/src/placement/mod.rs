@@ -267,7 +267,13 @@ impl Placement {
         self.others(self.table.queried.get(self.partition_of(hash)).iter().copied())
     }
 
-    /// The position of the first of them.
+    /// Whether other nodes query this one for a hash.
+    pub(super) fn is_queried_here(&self, hash: &[u8; HASH_BYTES]) -> bool {
+        let queried = self.table.queried.get(self.partition_of(hash));
+        self.is_own(hash) || self.own.is_some_and(|own| queried.contains(&own))
+    }
+
+    /// The position of the first node to query.
     pub(super) fn first_to_query(&self, hash: &[u8; HASH_BYTES]) -> Option<u16> {
         let queried = self.table.queried.get(self.partition_of(hash));
         queried.iter().copied().find(|at| Some(*at) != self.own)

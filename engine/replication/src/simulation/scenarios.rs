@@ -380,3 +380,20 @@ async fn a_blob_that_is_found_during_its_write_is_found_through_every_node() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_replaced_result_is_a_miss_once_the_replicas_have_evicted_the_newer_one() {
+    let mut cluster = three_nodes(CopyMode::Sync).await;
+    let key = cache::action_cache::result_key("", action(0));
+    let (replicas, others): (Vec<&str>, Vec<&str>) =
+        NODES[..3].iter().partition(|name| cluster.nodes[**name].placement().is_owner(&key));
+    for (exit_code, writer) in [(1, others[0]), (2, replicas[0])] {
+        cluster.next_time();
+        let result = ActionResult { exit_code, ..ActionResult::default() };
+        cluster.nodes[writer].blobs.action_cache().put(action(0), &result).await.unwrap();
+    }
+    replicas.iter().for_each(|name| cluster.nodes[*name].disk.lock().evict(&key));
+    let other = &cluster.nodes[others[0]];
+    assert!(other.disk.lock().result(&key).is_some());
+    assert_eq!(super::find_result(&other.blobs, action(0)).await, None);
+}
