@@ -132,6 +132,7 @@ pub fn start_executions(
     let peers = PeerDispatch::new(forwarded_sender, requests.clone(), load_sender);
     let channels = SchedulerChannels { jobs: jobs_sender, peers, followers };
     let mut scheduler_loop = SchedulerLoop::new(scheduler_config, channels, clock);
+    scheduler_loop.keep_workers_on(config.size_file.0.clone());
     scheduler_loop.keep_sizes_in(config.size_file);
     let decode = |encoded| {
         let offer = Offer::decode(&encoded).ok_or_else(|| io::Error::other("execution.platform"));

@@ -35,14 +35,14 @@ pub use crate::{
         CgroupError, CgroupLimits, CgroupMemory, CgroupUsage, EnforcedLimits, NodeCgroups,
         OomKillCounter, SlotCgroup, limits_of_new_node, limits_of_running_node, own_memory_limit,
     },
-    containers::CONTAINER_SCRATCH,
+    containers::{CONTAINER_SCRATCH, network::provide_tun_device},
     extended_attributes::ExtendedAttributes,
     init::{
         etc_files::read_account_file, mounts::is_grantable_device, writable_image::can_be_home,
     },
     node::{
         file_lease::ensure_no_writer,
-        probe::{ProbeError, landlock_enforced, probe_sandbox, user_namespaces_max},
+        probe::{ProbeError, landlock_enforced, probe_engine, probe_sandbox, user_namespaces_max},
         reserved_sandbox::ReservedSandbox,
         sandboxed_process::{SandboxedProcess, WaitOutcome},
         spawner_handle::{LaunchOptions, SpawnError, Spawner},
@@ -61,8 +61,8 @@ pub use crate::{
     sandbox_step::{SandboxStep, StepFailure},
     spawner::spawner_main,
     spec::{
-        ExitReport, HostMount, InsideIds, InsideUser, ResourceUsage, SandboxLimits, SandboxMode,
-        SandboxSpec, ScratchLimit,
+        ExitReport, HostMount, InsideIds, InsideUser, RelaySpec, ResourceUsage, SandboxLimits,
+        SandboxMode, SandboxSpec, ScratchLimit,
     },
     sys::landlock_abi,
 };

@@ -49,6 +49,8 @@ pub struct SandboxSpec {
     pub devices: Vec<PathBuf>,
     /// Whether the action uses the host's network.
     pub host_network: bool,
+    /// How an action with containers reaches the host's network.
+    pub relay: RelaySpec,
     /// What the action may use at most.
     pub limits: SandboxLimits,
     /// The CPUs on which the action starts. Empty: those of the spawner.
@@ -58,6 +60,15 @@ pub struct SandboxSpec {
     /// The only directories of the exec root in which the action may write, relative to it. None:
     /// it may write everywhere. Landlock enforces this, so [`SandboxMode::namespaces`] lifts it.
     pub writable_directories: Option<Vec<String>>,
+}
+
+/// The relay between the private network of an action with containers and the host's network.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RelaySpec {
+    /// Whether the action runs without a network if the relay does not start.
+    pub is_optional: bool,
+    /// TCP ports of the action's loopback that lead to those of the host's.
+    pub loopback_ports: Vec<u16>,
 }
 
 /// How a sandbox differs from the default one. Any combination is valid, except as stated.
@@ -73,8 +84,7 @@ pub struct SandboxMode {
     pub namespaces: bool,
     /// Root has 65,535 further IDs and its own network, and a container engine is started before
     /// the program. It needs `root_user`, `namespaces`, a node that is root, and
-    /// [`crate::CONTAINER_SCRATCH`]. It excludes `exec_root_is_root`, the host's network and an
-    /// overlay.
+    /// [`crate::CONTAINER_SCRATCH`]. It excludes `exec_root_is_root` and an overlay.
     pub containers: bool,
 }
 
@@ -122,6 +132,7 @@ impl SandboxSpec {
             mounts: Vec::new(),
             devices: Vec::new(),
             host_network: false,
+            relay: RelaySpec::default(),
             limits,
             cpus: Vec::new(),
             mode: SandboxMode::default(),

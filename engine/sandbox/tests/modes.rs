@@ -31,13 +31,26 @@ fn fixture_in(mode: SandboxMode) -> SandboxFixture {
     fixture
 }
 
-/// Fixtures with a plain exec root and with an overlay, and another exec root beside each.
+/// Containers with a network. The action chooses its relay, so that may be any script.
+fn fixture_with_relay(script: &str) -> SandboxFixture {
+    let mut fixture = fixture_in(CONTAINERS);
+    fixture.spec.host_network = true;
+    let relay = fixture.exec_root().join("pasta");
+    fs::write(&relay, format!("#!/bin/sh\n{script}")).expect("a file");
+    fs::set_permissions(relay, fs::Permissions::from_mode(0o755)).expect("a file");
+    let parent = fs::File::open(fixture.exec_root().join("..")).expect("a directory");
+    sandbox::provide_tun_device(&parent.into()).expect("/dev/net/tun");
+    fixture
+}
+
+/// Fixtures with a plain exec root and with an overlay or relay, and another exec root beside each.
 fn fixtures_in(mode: SandboxMode) -> Vec<SandboxFixture> {
     let mut fixtures = vec![fixture_in(mode)];
     if runs_as_root() && !mode.containers {
         fixtures.push(fixture_in(mode));
         fixtures[1].share_inputs();
     }
+    fixtures.extend(mode.containers.then(|| fixture_with_relay("")));
     for fixture in &fixtures {
         fs::create_dir(fixture.exec_root().with_file_name("beside")).expect("a directory");
     }
@@ -89,7 +102,7 @@ fn no_mode_lets_an_action_change_shared_files_or_reach_its_init() {
         return; // Without root no exec root has hard links to the store.
     }
     for mode in [ROOT, NAMESPACES, BOTH, CONTAINERS] {
-        for (fixture, has_overlay) in fixtures_in(mode).iter().zip([false, true]) {
+        for (fixture, has_overlay) in fixtures_in(mode).iter().zip([false, !mode.containers]) {
             let before = fixture.shared_file_states();
             // An action that succeeds with chroot(2) finds no /proc afterwards, and ends there.
             let seen = attempts_as_root(fixture, &["./probe", "attempts", "9"]);
@@ -140,9 +153,30 @@ fn root_of_containers_has_no_power_over_the_host() {
         try 'mount -t debugfs none /run'; try 'nsenter -t 1 -m true'; try 'chown 65536 /run'
         try 'umount -l /var/lib/docker'; try 'ls /exec/../scratch'; try 'cat /proc/1/environ'
         try 'mknod /run/whiteout c 0 0'; try 'chown 65535:65535 /run'";
-    let output = fixture_in(CONTAINERS).run(&["sh", "-c", script]);
-    let allowed = ["mknod /run/whiteout c 0 0", "chown 65535:65535 /run"];
-    assert_eq!(lines(&output.stdout), allowed, "{output:?}");
+    for fixture in fixtures_in(CONTAINERS) {
+        let output = fixture.run(&["sh", "-c", script]);
+        let allowed = ["mknod /run/whiteout c 0 0", "chown 65535:65535 /run"];
+        assert_eq!(lines(&output.stdout), allowed, "{output:?}");
+    }
+}
+
+#[test]
+fn the_relay_of_containers_has_the_hosts_network_and_no_privilege_in_it() {
+    if !runs_as_root() {
+        return; // Only root can map a range of IDs.
+    }
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let fixture = fixture_with_relay(&format!(
+        "try() {{ name=$1; shift; \"$@\" 2>/dev/null && echo $name ok || echo $name refused; }}
+        try connect bash -c ': >/dev/tcp/127.0.0.1/{port}'
+        try datagram perl -e 'exit !socket(S, 2, 2, 0)'
+        try raw perl -e 'exit !socket(S, 2, 3, 1)'; try packet perl -e 'exit !socket(S, 17, 3, 0)'
+        try configure test -w /proc/sys/net/ipv4/ip_forward; try init cat /proc/1/environ"
+    ));
+    let seen = attempts_as_root(&fixture, &["cat", "/run/engine/network.log"]);
+    assert_eq!(["connect", "datagram"].map(|name| &*seen[name]), ["ok"; 2]);
+    assert_eq!(["raw", "packet", "configure", "init"].map(|name| &*seen[name]), ["refused"; 4]);
 }
 
 #[test]

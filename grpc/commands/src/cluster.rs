@@ -1,7 +1,7 @@
 //! `ringforge cluster`: prints the nodes of a cluster as one of them sees it.
 
 use crate::{
-    cluster_queue::{node_pools, queue_json, queue_state, queue_table},
+    cluster_queue::{node_pools, queue_json, queue_state, queue_table, worker_json, workers_table},
     node_client::{self, ClientTlsArguments, NodeAddress},
     output,
 };
@@ -107,6 +107,7 @@ fn view_json(view: &ViewResponse) -> Value {
         "down": view.down,
         "members": members.collect::<Vec<_>>(),
         "queue": view.queue.as_ref().map(queue_json),
+        "workers": view.workers.iter().map(worker_json).collect::<Vec<_>>(),
     })
 }
 
@@ -132,6 +133,9 @@ fn view_table(view: &ViewResponse) -> String {
     let queue = view.queue.as_ref();
     let queue = queue.filter(|queue| view.clustered || queue.pools.iter().any(has_workers));
     text.extend(queue.map(queue_table));
+    if !view.workers.is_empty() {
+        text += &workers_table(&view.workers);
+    }
     text
 }
 
@@ -227,6 +231,7 @@ mod tests {
             ..NodeState::default()
         };
         ViewResponse {
+            workers: Vec::new(),
             down: Vec::new(),
             queue: None,
             node_id: "n1".to_owned(),

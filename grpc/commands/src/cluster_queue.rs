@@ -1,8 +1,8 @@
-//! The part of `ringforge cluster` that shows the pools, and why actions wait.
+//! The part of `ringforge cluster` that shows the pools, their workers, and why actions wait.
 
 use crate::output::{format_millis, table};
 use config::text::printable;
-use proto::node::{Member, PoolSummary, QueueSummary, WaitingActions};
+use proto::node::{Member, PoolSummary, QueueSummary, WaitingActions, WorkerSummary};
 use serde_json::{Value, json};
 
 const TITLES: [&str; 6] = ["POOL", "NODES", "SLOTS", "RUNNING", "QUEUED", "LONGEST WAIT"];
@@ -72,4 +72,19 @@ pub(super) fn queue_json(queue: &QueueSummary) -> Value {
         "pools": pools.collect::<Vec<_>>(),
         "waiting": waiting.collect::<Vec<_>>(),
     })
+}
+
+pub(super) fn workers_table(workers: &[WorkerSummary]) -> String {
+    let row = |worker: &WorkerSummary| {
+        let [threads, running] = [worker.threads, worker.running].map(|count| count.to_string());
+        let draining = if worker.drained { "yes" } else { "no" };
+        [worker.name.clone(), worker.pool.clone(), threads, running, draining.to_owned()]
+    };
+    let titles = ["WORKER", "POOL", "THREADS", "RUNNING", "DRAINING"];
+    format!("\n{}", table(titles, workers.iter().map(row)))
+}
+
+pub(super) fn worker_json(worker: &WorkerSummary) -> Value {
+    let WorkerSummary { name, pool, threads, running, drained } = worker;
+    json!({"name": name, "pool": pool, "threads": threads, "running": running, "drained": drained})
 }

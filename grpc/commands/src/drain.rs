@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The arguments of `ringforge drain`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DrainArguments {
-    /// ID of any node of the cluster [default: the node at --node]
+    /// ID of any node of the cluster, or worker:NAME [default: the node at --node]
     #[arg(value_name = "NODE_ID")]
     node_id: Option<String>,
     #[command(flatten)]

@@ -72,16 +72,19 @@ pub enum NamedPermission {
     Secret,
     /// To run the actions of this pool as a remote worker.
     Worker,
+    /// To run actions in this pool. Only a pool that some grant names needs it.
+    Pool,
 }
 
 impl NamedPermission {
-    const ALL: [Self; 2] = [Self::Secret, Self::Worker];
+    const ALL: [Self; 3] = [Self::Secret, Self::Worker, Self::Pool];
 
     /// As written in a grant, before the colon.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Secret => "secret",
             Self::Worker => "worker",
+            Self::Pool => "pool",
         }
     }
 }
@@ -182,7 +185,7 @@ pub enum GrantError {
     Form(String),
     #[error(
         "permissions from read, write_cas, write_ac, execute, admin, write (write_cas+write_ac), \
-         all, secret:NAME and worker:POOL, joined by + (not {0:?})"
+         all, secret:NAME, pool:NAME and worker:POOL, joined by + (not {0:?})"
     )]
     Permission(String),
 }
@@ -190,6 +193,13 @@ pub enum GrantError {
 impl Grant {
     pub fn is_for_anonymous(&self) -> bool {
         self.subject == GrantSubject::Anonymous
+    }
+
+    /// Whether it names a pool, which is then closed to all others. `pool:*` names none.
+    pub fn restricts_pool(&self, pool: &str) -> bool {
+        self.allowance.named.iter().any(|(kind, names)| {
+            *kind == NamedPermission::Pool && names.matches(pool) && !names.matches("")
+        })
     }
 
     pub fn role(&self) -> Option<&str> {
@@ -346,6 +356,14 @@ impl PermissionsByInstance {
     pub fn in_instance(&self, instance: &str) -> Permissions {
         let matching = self.0.iter().filter(|(pattern, _)| pattern.matches(instance));
         matching.fold(Permissions::default(), |all, (_, more)| all.union(more.permissions))
+    }
+
+    /// Whether it has the permission for any name, in any instance.
+    pub fn has_any_named(&self, permission: NamedPermission) -> bool {
+        self.0
+            .iter()
+            .flat_map(|(_, allowance)| &allowance.named)
+            .any(|(kind, _)| *kind == permission)
     }
 
     pub fn allows_named(&self, permission: NamedPermission, name: &str, instance: &str) -> bool {

@@ -17,7 +17,7 @@ use crate::{
 use cache::{Access, Cache};
 use config::{
     StatusPageAccess,
-    grants::{CallerKind, PermissionsByInstance},
+    grants::{PermissionsByInstance, ProvenIdentity},
     text::query_value,
 };
 use futures_util::future::LocalBoxFuture;
@@ -312,7 +312,7 @@ impl StatusServer {
         audience: Audience,
         site: &mut Site,
     ) -> Result<Caller, AccessDenied> {
-        let anonymous = |permissions| Caller::new(CallerKind::Anonymous, "", permissions, None);
+        let anonymous = |permissions| Caller::new(&ProvenIdentity::anonymous(), permissions, None);
         let (caller, has_session) = match site.has_login {
             _ if audience == Audience::Anyone => return Ok(anonymous(Default::default())),
             true => self.login.identify(head).await?,

@@ -73,11 +73,24 @@ async fn run_leaking_actions(client: &Client, build: &RequestMetadata) -> Vec<Jo
         ("mkdir out; touch out/$API_KEY", MASKED.to_owned()),
     ] {
         let job = with_secrets(Job::shell(script).outputs(&["out"]), "API_KEY");
-        let status = client.run_again(&job, build).await.status.unwrap();
+        let test = job.clone().variable("TEST_TARGET", "//a:b");
         let expected = format!("output {output:?} contains the value of the secret API_KEY");
-        assert_eq!(status.code, Code::FailedPrecondition as i32, "{script}: {status:?}");
-        assert!(status.message.starts_with(&expected), "{script}: {status:?}");
-        jobs.push(job);
+        for (job, exit_code) in [(job, 1), (test, 0)] {
+            let response = client.run_again(&job, build).await;
+            assert_eq!(response.status.unwrap_or_default().code, 0, "{script}");
+            let result = response.result.unwrap();
+            let errors = client.read(&result.stderr_digest.unwrap()).await.unwrap();
+            assert!(String::from_utf8_lossy(&errors).contains(&expected), "{script}: {errors:?}");
+            assert_eq!(result.exit_code, exit_code, "{script}");
+            assert_eq!(result.output_directories.len(), usize::from(script.contains("mkdir")));
+            let is_masked = exit_code == 0 && script.ends_with(">out");
+            assert_eq!(result.output_files.len(), usize::from(is_masked), "{script}");
+            for file in result.output_files {
+                let content = client.read(&file.digest.unwrap()).await.unwrap();
+                assert!(content.ends_with(format!("{MASKED}\n").as_bytes()), "{script}");
+            }
+            jobs.push(job);
+        }
     }
     jobs
 }

@@ -1,11 +1,17 @@
 //! Remote workers on one node: who may be one, what they get, and how their results are checked.
 
-use crate::auth::{Fixture, bearer, connect};
+use crate::{
+    auth::{Fixture, bearer, connect},
+    cluster::shared_cache::find_result,
+};
 use prost::Message;
 use proto::{
     longrunning::CancelOperationRequest,
     node::{RecallRequest, RecallResponse},
-    reapi::{Command, ExecuteResponse, execution_stage::Value as Stage},
+    reapi::{
+        Command, ExecuteResponse, RequestMetadata, execution_stage::Value as Stage,
+        platform::Property,
+    },
     rpc,
 };
 use ringforge_tests::{
@@ -53,7 +59,7 @@ async fn a_worker_runs_actions_by_priority_and_identical_ones_once() {
     let mut first = client.start(request).await.unwrap();
     let work = worker.take_action().await;
     let action = work.action.unwrap();
-    assert_eq!((work.action_digest, action.do_not_cache), (Some(urgent.digest()), true));
+    assert_eq!((work.action_digest, action.do_not_cache), (Some(urgent.digest()), false));
     assert_eq!(action.timeout.map(|timeout| timeout.seconds), Some(77));
     first.wait_for_stage(Stage::Executing).await;
     assert_eq!(current_worker(&first), "worker:one");
@@ -226,4 +232,67 @@ async fn a_standalone_executor_takes_workers_without_a_setting_and_waits_for_the
     eventually("the node drains", async || node.log().contains("draining executions")).await;
     worker.complete(response_with_output("built")).await;
     assert_succeeded(&execution.finish().await.unwrap());
+}
+
+#[tokio::test]
+async fn the_result_that_a_worker_uploads_itself_is_acknowledged_and_discarded() {
+    for (grant, is_marked) in [("read+write_cas+execute", false), ("all", true)] {
+        let fixture = Fixture::new();
+        let (tokens, grants) =
+            (fixture.write_tokens(&["ci"]), format!("anonymous * {grant}+worker:mac"));
+        let settings = [("AUTH__TOKENS", &*tokens), ("AUTH__GRANTS", &grants)];
+        let (_node, client, mut worker) = start(&fixture, &settings).await;
+        let (job, from) = (mac_job(), RequestMetadata::default());
+        let execution = submit(&client, &job).await;
+        let marks = worker.take_action().await.auxiliary_metadata;
+        let mut response = response_with_output("built");
+        let result = response.result.as_mut().unwrap();
+        if is_marked {
+            result.execution_metadata.get_or_insert_default().auxiliary_metadata = marks;
+        }
+        client.put_result(&job.digest(), result.clone(), &from).await;
+        assert_eq!(find_result(&client, "", &job.digest()).await, None);
+        worker.complete(response).await;
+        let result = execution.finish().await.unwrap().result.unwrap();
+        assert_eq!(result.execution_metadata.unwrap().auxiliary_metadata, []);
+        assert_eq!(find_result(&client, "", &job.digest()).await, Some(0));
+    }
+}
+
+#[tokio::test]
+async fn a_pool_that_a_grant_names_runs_only_the_actions_of_callers_with_that_grant() {
+    let fixture = Fixture::new();
+    let tokens = fixture.write_tokens(&["ci"]);
+    let grants = "anonymous * all+worker:mac, anonymous release pool:mac, ci * pool:*";
+    let settings = [("AUTH__TOKENS", &*tokens), ("AUTH__GRANTS", grants)];
+    let (_node, client, mut worker) = start(&fixture, &settings).await;
+    let job = mac_job();
+    assert!(client.expect_failure(&job).await.message.contains("pool:mac"));
+    let mut request = job.request();
+    request.instance_name = "release".to_owned();
+    let _execution = client.start(request).await.unwrap();
+    assert_eq!(worker.take_action().await.instance_name_suffix, "release");
+    let without_pool = client.expect_failure(&Job::shell("true").platform(&MAC[..1])).await;
+    assert_eq!(without_pool.code, Code::FailedPrecondition as i32, "{without_pool:?}");
+}
+
+#[tokio::test]
+async fn an_action_waits_for_the_workers_that_its_node_had_before_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let settings = [ONLY_WORKERS[0], ONLY_WORKERS[1], ("CLUSTER__DEFAULT_ISA", "x86-64")];
+    let node = Node::start_with(directory.path(), &settings);
+    let mut worker = MockWorker::new(&node.address(), "one");
+    let isa = Property { name: "ISA".to_owned(), value: "arm-a64".to_owned() };
+    worker.request.platform.as_mut().unwrap().properties.push(isa);
+    let _running = submit(&node.client().await, &mac_job()).await;
+    worker.take_action().await;
+    eventually("it is saved", async || directory.path().join("WORKERS").exists()).await;
+    node.kill();
+    let node = Node::start_with(directory.path(), &settings);
+    let job = Job::shell("true").platform(&[("OSFamily", "Darwin")]);
+    let _waiting = submit(&node.client().await, &job).await;
+    let view = format!("ringforge cluster --node {}", node.address());
+    assert!(ringforge_tests::docs::Shell::default().run(&view).contains("1 queued in mac"));
+    worker.reconnect(&node.address());
+    assert_eq!(worker.take_action().await.action_digest, Some(job.digest()));
 }

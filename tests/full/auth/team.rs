@@ -65,6 +65,18 @@ fn init_writes_private_files_and_changes_nothing_if_it_fails() {
 }
 
 #[test]
+fn renew_certifies_any_key_that_a_node_can_use() {
+    let shell = Shell::default();
+    shell.run("ringforge init --host a.example");
+    for kind in ["RSA", "ED25519", "EC -pkeyopt ec_paramgen_curve:P-384"] {
+        shell.run(&format!("openssl genpkey -algorithm {kind} -out ringforge-config/node.key"));
+        shell.run("ringforge renew");
+        let certified = shell.run("openssl x509 -in ringforge-config/node.pem -noout -pubkey");
+        assert_eq!(certified, shell.run("openssl pkey -in ringforge-config/node.key -pubout"));
+    }
+}
+
+#[test]
 fn a_configuration_of_another_user_in_a_shared_directory_is_not_used() {
     require_root!();
     let shell = Shell::default();
@@ -213,6 +225,8 @@ fn each_workspace_uses_its_own_login() {
     for (command, printed, callers) in [
         ("cd a/sub; ringforge login <~/admin", "another checkout", "admin - -"),
         ("cd a; ringforge login <~/one", "bazel shutdown", "one - -"),
+        ("cd c; ! true | ringforge login", "pass an invitation", "one - -"),
+        ("cd c; ! ringforge login '' </dev/null", "pass an invitation", "one - -"),
         ("ringforge login --bazelrc b/.bazelrc <two", "through", "one two -"),
         ("! ringforge login <one", "would take over", "one two -"),
         ("cd b; ringforge login </dev/null", "another checkout", "one two -"),

@@ -351,6 +351,36 @@ async fn the_pages_of_a_build_lose_the_values_that_only_a_rule_sets() {
     assert!(body.contains("No line matches"), "{body}");
 }
 
+#[tokio::test]
+async fn a_log_is_withheld_once_the_command_with_its_secrets_is_gone() {
+    ringforge_tests::require_root!();
+    let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let pages = free_address();
+    let settings = [("METRICS__LISTEN", &*pages), ("EXECUTION__ENABLED", "true")];
+    start_node(new.path(), &settings).0.stop();
+    let (node, builds) = start_node(old.path(), &settings);
+    let cases = [("DB_PASSWORD", "withheld"), ("COLOR", "got hunter2")];
+    for (name, _) in cases {
+        let job = Job::shell("false").variable(name, "hunter2");
+        node.client().await.run_again(&job, &build_metadata(name, "//:test", "TestRunner")).await;
+        let (stream, events) = (build(name), events(0, &[], "got hunter2\n"));
+        builds.send((1..).zip(events).map(|(at, event)| stream.request(at, event))).await.unwrap();
+    }
+    drop(builds);
+    node.stop();
+    for name in ["builds", "invocations"] {
+        drop(fs::remove_dir_all(new.path().join(name)));
+        fs::rename(old.path().join(name), new.path().join(name)).unwrap();
+    }
+    let _node = start_node(new.path(), &settings);
+    for (name, expected) in cases {
+        let path = format!("/build/{name}/console.log");
+        ringforge_tests::eventually(&path, async || page(&pages, &path).await.0 == 200).await;
+        let (_, body) = page(&pages, &path).await;
+        assert!(body.contains(expected), "{name}: {body}");
+    }
+}
+
 /// Overwrites all files below a directory with zeros.
 fn erase(path: &Path) {
     match fs::read_dir(path) {

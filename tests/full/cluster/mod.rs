@@ -23,5 +23,5 @@ mod remote_outputs;
 mod remote_workers;
 mod rolling_update;
 mod secrets;
-mod shared_cache;
+pub(crate) mod shared_cache;
 mod unfit_executors;

@@ -100,3 +100,23 @@ async fn a_worker_keeps_its_action_when_the_owner_or_the_clients_node_is_lost() 
         assert_eq!(worker_of(assert_succeeded(&execution.finish().await.unwrap())), "worker:one");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_node_lists_and_drains_a_worker() {
+    let (cluster, job) = start().await;
+    let mut worker = MockWorker::new(&cluster.node(2).address(), "one");
+    let _execution = submit(&cluster, 3, &job).await;
+    worker.take_action().await;
+    wait_until_running(&cluster, 3, &mut worker).await;
+    for (command, expected) in [
+        ("ringforge drain worker:one", "running actions: 1"),
+        ("ringforge cluster", "worker:one mac 1 1 yes"),
+        ("ringforge drain worker:one --resume", "takes actions"),
+        ("ringforge cluster", "worker:one mac 1 1 no"),
+        ("! ringforge drain worker:two", "is not connected"),
+    ] {
+        let script = format!("{command} --node {}", cluster.node(3).address());
+        let output = ringforge_tests::docs::Shell::default().run(&script);
+        assert!(Vec::from_iter(output.split_whitespace()).join(" ").contains(expected), "{output}");
+    }
+}

@@ -372,3 +372,26 @@ fn invalid_settings_are_reported_and_the_machine_is_checked_all_the_same() {
     let report = Report::run(&mut doctor(parent.path(), &[("CPUS__DATA", "1000")]));
     report.assert_finding("cpus", "error", &["CPU 1000", "auto"]);
 }
+
+#[test]
+fn the_engine_for_containers_is_started_once() {
+    use std::os::unix::fs::PermissionsExt;
+    require_root!();
+    let (directory, tools) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/opt").unwrap());
+    let toolchain = format!("{},/usr,/bin,/lib,/lib64", tools.path().display());
+    let settings =
+        [("SANDBOX__CONTAINERS_ON_REQUEST", "true"), ("SANDBOX__TOOLCHAIN", &*toolchain)];
+    for (script, state, words) in [
+        ("echo API listen on; exec sleep 1000", "ok", "dockerd starts"),
+        ("echo no storage driver", "error", "no storage driver"),
+    ] {
+        let engine = tools.path().join("dockerd");
+        fs::write(&engine, format!("#!/bin/sh\n{script}")).unwrap();
+        fs::set_permissions(engine, fs::Permissions::from_mode(0o755)).unwrap();
+        Report::run(&mut doctor(directory.path(), &settings)).assert_finding(
+            "containers",
+            state,
+            &[words],
+        );
+    }
+}

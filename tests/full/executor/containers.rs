@@ -64,7 +64,8 @@ async fn root_has_other_users_and_a_private_network_and_their_outputs_are_stored
         chmod 700 out; chown 999 out; {CONTAINER} sh -c 'umask 77; id -u >out/small
         head -c 2M /dev/zero >out/large'"
     );
-    let result = node.expect_success(&job(&script).outputs(&["out/large", "out/small"])).await;
+    let job = job_with(ENGINE, &script, &[("network", "false")]);
+    let result = node.expect_success(&job.outputs(&["out/large", "out/small"])).await;
     assert_eq!(node.read(&result.stdout_digest.unwrap()).await.unwrap(), "0\nlo\nlimited\n");
     let [large, small] = [0, 1].map(|at| result.output_files[at].digest.clone().unwrap());
     assert_eq!(node.read(&small).await.unwrap(), "999\n");
@@ -145,4 +146,19 @@ async fn a_container_that_exceeds_its_own_memory_limit_does_not_fail_the_action(
     for properties in [&[][..], &[("memory", "1GiB")]] {
         assert_eq!(node.stdout(&job_with(ENGINE, script, properties)).await, "137\n");
     }
+}
+
+#[tokio::test]
+async fn only_an_action_that_asks_for_a_network_fails_without_a_relay() {
+    require_root!();
+    let node = node_with(&[("SANDBOX__NETWORK", "true")]).await;
+    let relay = "#!/bin/sh\necho no route; exit 1";
+    let inputs = || InputTree::new().executable("dockerd", ENGINE).executable("pasta", relay);
+    assert_eq!(
+        node.stdout(&job("echo $TESTCONTAINERS_RYUK_DISABLED").inputs(inputs())).await,
+        "true\n"
+    );
+    let asking = job_with(ENGINE, "true", &[("network", "true")]).inputs(inputs());
+    let refused = node.expect_failure(&asking).await;
+    assert!(refused.message.contains("pasta, which did not start: no route"), "{refused:?}");
 }

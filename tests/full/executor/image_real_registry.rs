@@ -40,24 +40,28 @@ const PUSH: &str = r#"
         list docker://$REPOSITORY:index"#;
 
 /// A running docker-registry. It stops when this is dropped.
-struct RealRegistry {
+pub(crate) struct RealRegistry {
     process: Child,
-    address: SocketAddr,
+    pub(crate) address: SocketAddr,
 }
 
 impl RealRegistry {
     fn start(directory: &Path) -> Self {
-        let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
         drop(Certificates::new(&directory.join("tls")));
         shell(
             directory,
             "htpasswd -Bbc users me secret; mkdir trusted; cp tls/ca.pem trusted/ca.crt",
         );
+        let auth = "auth: {htpasswd: {realm: test, path: users}}";
+        Self::serve(directory, auth, "tls: {certificate: tls/server.pem, key: tls/server.key}")
+    }
+
+    /// Takes these two entries of its configuration, which may be empty.
+    pub(crate) fn serve(directory: &Path, auth: &str, tls: &str) -> Self {
+        let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
         let config = format!(
-            "version: 0.1\nstorage: {{filesystem: {{rootdirectory: registry}}}}\n\
-             auth: {{htpasswd: {{realm: test, path: users}}}}\n\
-             http: {{addr: '{address}', \
-             tls: {{certificate: tls/server.pem, key: tls/server.key}}}}\n"
+            "version: 0.1\nstorage: {{filesystem: {{rootdirectory: registry}}}}\n{auth}\n\
+             http: {{addr: '{address}', {tls}}}\n"
         );
         fs::write(directory.join("registry.yml"), config).unwrap();
         let home = PathBuf::from(std::env::var_os("HOME").unwrap());

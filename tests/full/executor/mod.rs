@@ -13,7 +13,7 @@ mod image_authentication;
 mod image_cache;
 mod image_formats;
 mod image_process;
-mod image_real_registry;
+pub(crate) mod image_real_registry;
 pub(crate) mod image_registry;
 mod images;
 mod input_cache;

@@ -121,6 +121,18 @@ impl ContainerImages {
         self.named.values().flatten().map(|image| &image.root)
     }
 
+    /// The ports of the registries on this machine's loopback.
+    pub(crate) fn loopback_ports(&self) -> Vec<u16> {
+        let port = |registry: &String| {
+            let (host, port) = registry.split('/').next()?.rsplit_once(':')?;
+            port.parse().ok().filter(|_| matches!(host, "localhost" | "127.0.0.1" | "[::1]"))
+        };
+        let mut ports: Vec<u16> = self.names().registries.iter().filter_map(port).collect();
+        ports.sort_unstable();
+        ports.dedup();
+        ports
+    }
+
     /// The names that this node accepts.
     pub(crate) fn names(&self) -> ImageNames {
         let registries = self.source.iter().flat_map(|source| source.registries.iter().cloned());

@@ -343,7 +343,7 @@ pub(crate) async fn prepare_action(
         platform: Arc::new(requested),
         runs_here: admitted.is_some(),
         image,
-        network: network && !sandbox.mode.containers,
+        network,
         sandbox,
         secrets,
         persistent_worker,
@@ -482,7 +482,10 @@ fn check_arguments(
     arguments: &[String],
     environment: &[(String, String)],
 ) -> Result<(), ExecError> {
-    let bad_name = |name: &str| name.is_empty() || name.contains('=') || name.contains('\0');
+    // Windows has names such as `=C:`.
+    let bad_name = |name: &str| {
+        name.is_empty() || name.bytes().skip(1).any(|byte| byte == b'=') || name.contains('\0')
+    };
     if arguments.iter().any(|argument| argument.contains('\0'))
         || environment.iter().any(|(name, value)| bad_name(name) || value.contains('\0'))
     {

@@ -94,6 +94,8 @@ pub(crate) struct SandboxRequest {
     pub(crate) writable_directories: Option<Vec<String>>,
     /// See [`sandbox::SandboxSpec::exec_root_path`].
     pub(crate) exec_root_path: Option<PathBuf>,
+    /// Whether it has containers, and has asked for a network instead of getting one by default.
+    pub(crate) needs_relay: bool,
     /// Never 0, for which `mode` stands. `None`: that of the image, or the default.
     uid: Option<u32>,
     gid: Option<u32>,
@@ -120,12 +122,10 @@ impl SandboxRequest {
         }
         let containers = flag(CONTAINERS_PROPERTY)? == Some(true) && allowed.containers;
         let names_other_user = wants_root == Some(false) || uid.or(gid).is_some_and(|id| id != 0);
-        let has_network = property_value(platform, NETWORK_PROPERTY) == Some("true");
-        if containers && (root.is_some() || names_other_user || has_network) {
+        if containers && (root.is_some() || names_other_user) {
             return Err(ExecError::Invalid(format!(
-                "an action with {CONTAINERS_PROPERTY:?} runs as root in a private network: it \
-                 can't have another user, the host's network, or its input root as /. Declare its \
-                 images as inputs"
+                "an action with {CONTAINERS_PROPERTY:?} runs as root: it can't have another user, \
+                 or its input root as /"
             )));
         }
         let mode = SandboxMode {
@@ -139,6 +139,7 @@ impl SandboxRequest {
             mode,
             writable_directories: root.and_then(|root| root.writable_directories),
             exec_root_path: None,
+            needs_relay: containers && property_value(platform, NETWORK_PROPERTY) == Some("true"),
             uid: uid.filter(|uid| *uid != 0),
             gid: gid.or(mode.root_user.then_some(0)),
         })
@@ -191,7 +192,7 @@ mod tests {
             (&[("init-dockerd", "true")], all, Some((true, true, (1000, 0)))),
             (&[("init-dockerd", "true")], none, Some((false, false, (1000, 1000)))),
             (&[("init-dockerd", "true"), ("unixUID", "7")], all, None),
-            (&[("init-dockerd", "true"), ("network", "true")], all, None),
+            (&[("init-dockerd", "true"), ("network", "true")], all, Some((true, true, (1000, 0)))),
             (&[("unixGID", "5"), ("unixUID", "0")], all, Some((true, false, (1000, 5)))),
             (&[("unixGID", "0"), ("unixUID", "7")], none, Some((false, false, (7, 0)))),
             (&[("dockerRunAsRoot", "true"), ("unixUID", "7")], all, None),

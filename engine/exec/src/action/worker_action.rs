@@ -8,17 +8,33 @@ use crate::{
 use base::digest::{Digest, digest_message};
 use bytes::Bytes;
 use prost::Message;
+use prost_types::Any;
 use proto::{
     reapi::{Action, ActionResult, Command},
     remote_worker::desired_state::Executing,
 };
 use std::collections::BTreeSet;
 
+/// A worker copies this into its result. It is a type that Buildbarn knows, so that it can log it.
+fn worker_mark() -> Any {
+    Any {
+        type_url: "type.googleapis.com/google.protobuf.StringValue".to_owned(),
+        value: "scheduled by ringforge".to_owned().encode_to_vec(),
+    }
+}
+
+/// Whether a remote worker of this cluster has made the result, and no node has checked it yet.
+#[must_use]
+pub fn is_unchecked_worker_result(result: &ActionResult) -> bool {
+    let mut entries = result.execution_metadata.iter().flat_map(|all| &all.auxiliary_metadata);
+    entries.any(|entry| *entry == worker_mark())
+}
+
 impl Attempt {
     /// What the worker has to do; `digest_function` is that of the action, as the wire has it.
     ///
-    /// The worker is told not to cache the result. It then needs no access to the action cache,
-    /// where it could replace the results of any pool.
+    /// Only a cacheable action gets the same directory in every run. The worker then uploads the
+    /// result itself, and the node discards that upload.
     ///
     /// # Errors
     /// Those of the store.
@@ -28,7 +44,7 @@ impl Attempt {
             command_digest: Some(digest_message(&prepared.command_with_output_paths().await?)),
             input_root_digest: Some(digest_message(&prepared.input_root)),
             timeout: prepared.timeout.try_into().ok(),
-            do_not_cache: true,
+            do_not_cache: !prepared.cacheable,
             platform: Some((*prepared.platform).clone()),
             ..Action::default()
         };
@@ -38,6 +54,7 @@ impl Attempt {
             queued_timestamp: Some(self.queued.into()),
             instance_name_suffix: String::new(),
             digest_function,
+            auxiliary_metadata: vec![worker_mark()],
         })
     }
 }
@@ -67,10 +84,10 @@ impl PreparedAction {
     /// What is wrong with the result.
     pub async fn check_worker_result(&self, result: &mut ActionResult) -> Result<(), String> {
         result.output_files.iter_mut().for_each(|file| file.contents.clear());
-        #[expect(deprecated, reason = "the fields of API 2.0")]
-        for symlinks in [&mut result.output_file_symlinks, &mut result.output_directory_symlinks] {
-            symlinks.clear();
+        if let Some(metadata) = &mut result.execution_metadata {
+            metadata.auxiliary_metadata.retain(|entry| *entry != worker_mark());
         }
+        self.fill_older_symlink_fields(result);
         let mut declared: BTreeSet<&str> =
             self.outputs.paths.iter().map(|output| &*output.path).collect();
         let files = result.output_files.iter().map(|file| &file.path);
@@ -95,6 +112,17 @@ impl PreparedAction {
         missing.first().map_or(Ok(()), |digest| {
             Err(format!("its result refers to {digest}, which it has not uploaded to this cache"))
         })
+    }
+
+    #[expect(deprecated, reason = "the fields of API 2.0")]
+    fn fill_older_symlink_fields(&self, result: &mut ActionResult) {
+        let declared_as = |kind| {
+            let outputs = self.outputs.paths.iter().filter(|output| output.kind == kind);
+            let paths: BTreeSet<&String> = outputs.map(|output| &output.path).collect();
+            result.output_symlinks.iter().filter(|it| paths.contains(&it.path)).cloned().collect()
+        };
+        result.output_file_symlinks = declared_as(OutputKind::File);
+        result.output_directory_symlinks = declared_as(OutputKind::Directory);
     }
 
     /// The time after which its command is ended.

@@ -1,7 +1,7 @@
 //! Which actions a remote worker can run.
 //!
 //! A worker gives an action nothing but its machine. So it must declare every property that the
-//! action asks for, also those that a node would act on, such as limits, images and the network.
+//! action asks for, also those that a node would act on, such as limits, images and isolation.
 
 use crate::{
     ExecError,
@@ -9,9 +9,11 @@ use crate::{
         foreign_properties::{self, native_spelling},
         offer::{DEFAULT_POOL, POOL_PROPERTY, is_pool_property, pool_of},
         persistent_worker_request,
-        platform_properties::{ISA_PROPERTIES, OS_FAMILY_PROPERTY, normalize_isa},
+        platform_properties::{
+            ISA_PROPERTIES, NETWORK_IF_ALLOWED, NETWORK_PROPERTY, OS_FAMILY_PROPERTY, normalize_isa,
+        },
         resource_limits::{RESERVED_CPUS_PROPERTY, RESERVED_MEMORY_PROPERTY},
-        sandbox_request::CONTAINERS_PROPERTY,
+        sandbox_request,
         secret_names::SECRETS_PROPERTY,
     },
 };
@@ -20,6 +22,9 @@ use proto::{
     reapi::{Platform, platform::Property},
 };
 use std::{collections::BTreeSet, fmt};
+
+/// The properties by which other servers select a kind of sandbox.
+const ISOLATION_PROPERTIES: [&str; 2] = ["workload-isolation-type", "dockerRuntime"];
 
 /// The pool of a remote worker with this platform.
 ///
@@ -56,7 +61,7 @@ impl RemoteOffer {
         Self { properties: declared.filter_map(normalize).collect(), encoded }
     }
 
-    fn pool(&self) -> &str {
+    pub(crate) fn pool(&self) -> &str {
         self.encoded.platform.as_ref().map_or(DEFAULT_POOL, pool_of)
     }
 
@@ -92,7 +97,11 @@ impl RemoteOffer {
         let pool = self.pool();
         let refusal =
             |why: &str| Err(ExecError::NoWorker(format!("the workers of pool {pool:?} {why}")));
-        if pool_of(platform) != pool {
+        // No node runs an action of another operating system, so it needs no pool.
+        let mut named = platform.properties.iter().filter_map(normalize);
+        let takes_any_pool = pool_of(platform) == DEFAULT_POOL
+            && named.any(|(name, value)| name == OS_FAMILY_PROPERTY && value != "linux");
+        if pool_of(platform) != pool && (!takes_any_pool || self.encoded.is_restricted) {
             return refusal("run no actions of other pools");
         }
         let is_granted = |pattern: &String| match pattern.strip_suffix('*') {
@@ -113,12 +122,14 @@ impl RemoteOffer {
         };
         let (declared, others): (Vec<_>, _) =
             platform.properties.iter().cloned().partition(is_declared);
-        let others = Platform { properties: others };
-        let others = foreign_properties::translate(Some(&others), |_| false)?.properties;
-        let is_unused = |one: &Property| one.name == CONTAINERS_PROPERTY && is_off(&one.value);
-        if let Some(lacking) = others.iter().find(|one| !is_hint(&one.name) && !is_unused(one)) {
-            let name: String = lacking.name.chars().take(40).collect();
-            return refusal(&format!("do not declare that value of the property {name:?}"));
+        for property in &others {
+            if !self.fulfills(property)? {
+                let name: String = property.name.chars().take(40).collect();
+                return refusal(&format!(
+                    "do not declare that value of the property {name:?} (platform, in the \
+                     configuration of bb_worker)"
+                ));
+            }
         }
         // An action without properties must not end up on another operating system.
         let named: BTreeSet<_> = declared.iter().filter_map(normalize).collect();
@@ -126,6 +137,33 @@ impl RemoteOffer {
             return refusal("run only actions that name all their properties");
         }
         Ok(())
+    }
+
+    /// Whether the worker has a property that it does not declare in these words.
+    fn fulfills(&self, property: &Property) -> Result<bool, ExecError> {
+        if ISOLATION_PROPERTIES.iter().any(|name| name.eq_ignore_ascii_case(&property.name)) {
+            return Ok(matches!(&*property.value, "" | "none"));
+        }
+        let declared = self.encoded.platform.iter().flat_map(|platform| &platform.properties);
+        let declared: Vec<Property> = declared.flat_map(translate).flatten().collect();
+        let is_fulfilled = |wanted: &Property| {
+            let is_declared = declared.iter().any(|one| one.name == wanted.name);
+            is_hint(&wanted.name) || declared.contains(wanted) || !is_declared && is_default(wanted)
+        };
+        Ok(translate(property)?.iter().all(is_fulfilled))
+    }
+}
+
+fn translate(property: &Property) -> Result<Vec<Property>, ExecError> {
+    let platform = Platform { properties: vec![property.clone()] };
+    Ok(foreign_properties::translate(Some(&platform), |_| false)?.properties)
+}
+
+/// Whether a bare machine has a native property: it has a network, and gives no privilege.
+fn is_default(Property { name, value }: &Property) -> bool {
+    match &**name {
+        NETWORK_PROPERTY => matches!(&**value, "true" | NETWORK_IF_ALLOWED),
+        name => sandbox_request::PROPERTIES.contains(&name) && is_off(value),
     }
 }
 
@@ -173,6 +211,7 @@ pub(crate) mod tests {
             platform: Some(platform(properties)),
             instance_prefix: prefix.to_owned(),
             granted_instances: vec![granted.to_owned()],
+            is_restricted: properties.contains("signing"),
         })
     }
 
@@ -185,7 +224,14 @@ pub(crate) mod tests {
             (mac, "Pool=mac OSFamily=Darwin Arch=arm64 xcode=26", true),
             (mac, "pool=mac EstimatedCPU=4 recycle-runner=true persistentWorkerKey=a", true),
             (mac, "", false),
-            (mac, "OSFamily=macos", false),
+            (mac, "OSFamily=Darwin", true),
+            ("pool=signing OSFamily=macos", "OSFamily=macos", false),
+            ("pool=other OSFamily=linux", "OSFamily=linux", false),
+            (mac, "pool=mac dockerNetwork=standard dockerRunAsRoot=false", true),
+            (mac, "pool=mac network=if-allowed workload-isolation-type=none", true),
+            (mac, "pool=mac workload-isolation-type=sandbox", false),
+            ("pool=mac block-network=true", "pool=mac dockerNetwork=off", true),
+            ("pool=mac block-network=true", "pool=mac network=true", false),
             (mac, "pool=release", false),
             (mac, "pool=mac OSFamily=linux", false),
             (mac, "pool=mac xcode=15", false),

@@ -122,6 +122,11 @@ impl InputStager<'_> {
     fn copy(&mut self, tree: &Arc<Tree>) -> Result<ExecRoot, ExecError> {
         let mut root = ExecRoot::open(self.context.create_root(self.slot)?)?;
         if self.action.sandbox.mode.containers {
+            if self.action.network
+                && let Err(error) = sandbox::provide_tun_device(&root.directory)
+            {
+                tracing::warn!(%error, "containers can't get /dev/net/tun, which a network needs");
+            }
             root.make_room_for_containers(self.context.slot_owner(self.slot.number))?;
         }
         self.writer(None).fill(root.directory.as_fd(), &DirectoryPlan::whole(tree))?;

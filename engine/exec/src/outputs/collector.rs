@@ -7,8 +7,10 @@ use crate::{
     ExecError, ExecLimits,
     action::prepare::{OutputKind, OutputPath, PreparedAction},
     inputs::{directories::resolve_below, exec_root::InputOverlay},
-    outputs::hash_large_files::{HashedFiles, LARGE_FILE_BYTES_MIN},
-    run::secrets::SecretValues,
+    outputs::{
+        hash_large_files::{HashedFiles, LARGE_FILE_BYTES_MIN},
+        secret_guard::SecretGuard,
+    },
 };
 use base::digest::{Digest, DigestFunction, HashedBlob, digest_message};
 use bytes::Bytes;
@@ -20,7 +22,7 @@ use rustix::{
     fs::{AtFlags, FileType, OFlags, Stat},
     io::Errno,
 };
-use std::{collections::HashSet, fmt, path::Path, sync::Arc};
+use std::{collections::HashSet, fmt, path::Path};
 
 /// Small files are sent to the store together, up to this size.
 const OUTPUT_BATCH_BYTES_MAX: u64 = 2 << 20;
@@ -58,8 +60,8 @@ pub(crate) struct OutputCollector<'a> {
     /// Size of all files so far.
     file_bytes: u64,
     pub(crate) left_out: LeftOutFiles,
-    /// An output that contains one of them is refused.
-    pub(crate) secrets: Option<Arc<SecretValues>>,
+    /// `None` if the action has none.
+    pub(crate) secrets: Option<SecretGuard>,
 }
 
 /// Files that no message of REAPI can describe: sockets, pipes and devices. A tool that leaves one
@@ -155,9 +157,9 @@ impl<'a> OutputCollector<'a> {
         Ok(())
     }
 
-    /// Refuses a secret in the content, the link target or the name of the output `name`.
-    pub(crate) fn check_secrets(&self, name: &str, bytes: &[u8]) -> Result<(), ExecError> {
-        self.secrets.as_ref().map_or(Ok(()), |secrets| secrets.check_output(name, bytes))
+    /// Whether the link target or the name of the output `name` has a secret.
+    pub(crate) fn has_secret(&mut self, name: &str, text: &str) -> bool {
+        self.secrets.as_mut().is_some_and(|guard| guard.finds(name, text.as_bytes()))
     }
 
     /// The limit for all files together: another action has to be able to use them as inputs.
@@ -234,7 +236,7 @@ impl<'a> OutputCollector<'a> {
     ) -> Result<(), ExecError> {
         match FileType::from_raw_mode(stat.st_mode) {
             FileType::RegularFile => {
-                result.output_files.push(self.collect_file(location, stat)?);
+                result.output_files.extend(self.collect_file(location, stat)?);
             }
             FileType::Directory => {
                 result.output_directories.push(self.collect_directory(location, format)?);
@@ -298,28 +300,30 @@ impl<'a> OutputCollector<'a> {
         &mut self,
         location: &OutputLocation<'_>,
         stat: &Stat,
-    ) -> Result<OutputFile, ExecError> {
+    ) -> Result<Option<OutputFile>, ExecError> {
         let OutputLocation { parent, name, output, .. } = location;
         if output.kind == OutputKind::Directory {
             return Err(wrong_kind_error(&output.path, "a file"));
         }
         let digest = self.store_file(parent, name, u64::try_from(stat.st_size).unwrap_or(0))?;
-        Ok(OutputFile {
+        Ok(digest.map(|digest| OutputFile {
             path: output.path.clone(),
             digest: Some(digest_message(&digest)),
             is_executable: self.is_executable(stat),
             ..OutputFile::default()
-        })
+        }))
     }
 
     fn collect_symlink(
-        &self,
+        &mut self,
         location: &OutputLocation<'_>,
         result: &mut ActionResult,
     ) -> Result<(), ExecError> {
         let OutputLocation { parent, name, output, .. } = location;
         let target = read_link(parent, name)?;
-        self.check_secrets(name, target.as_bytes())?;
+        if self.has_secret(name, &target) {
+            return Ok(());
+        }
         let symlink = OutputSymlink { path: output.path.clone(), target, ..Default::default() };
         let is_directory = match (output.kind, symlink_target_type(self.root, output)?) {
             (OutputKind::Any, target) => {

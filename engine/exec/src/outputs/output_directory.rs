@@ -106,6 +106,7 @@ impl OutputCollector<'_> {
                 FileType::RegularFile => {
                     let digest = match self.read_or_store_file(&fd, &name, size)? {
                         OutputContent::Stored(digest) => Some(digest_message(&digest)),
+                        OutputContent::Omitted => continue,
                         OutputContent::Read(bytes) => {
                             small_files.push((directory.files.len(), bytes));
                             None
@@ -127,7 +128,9 @@ impl OutputCollector<'_> {
                 }
                 FileType::Symlink => {
                     let target = read_link(&fd, &name)?;
-                    self.check_secrets(&name, target.as_bytes())?;
+                    if self.has_secret(&name, &target) {
+                        continue;
+                    }
                     directory.symlinks.push(SymlinkNode { name, target, ..Default::default() });
                 }
                 _ => self.left_out.add(&name, kind),
@@ -165,13 +168,15 @@ impl OutputCollector<'_> {
             let name = name.to_str().map_err(|_| {
                 ExecError::InvalidOutput(format!("output file name {name:?} is not UTF-8"))
             })?;
-            self.check_secrets(name, name.as_bytes())?;
             self.entries += 1;
             let files_max = self.limits.output_files_max;
             if self.entries > files_max {
                 return Err(ExecError::TooLarge(format!(
                     "more than {files_max} output files (execution.output_files_max)"
                 )));
+            }
+            if self.has_secret(name, name) {
+                continue;
             }
             let stat = rustix::fs::statat(fd, name, AtFlags::SYMLINK_NOFOLLOW)?;
             let kind = FileType::from_raw_mode(stat.st_mode);

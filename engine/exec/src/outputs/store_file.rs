@@ -4,7 +4,12 @@
 //! An inode is adopted only if no process can still write to it, and if it has no other name. In an
 //! overlay, that is the inode of the file that holds the action's changes.
 
-use crate::{ExecError, inputs::exec_root::InputOverlay, outputs::collector::OutputCollector};
+use crate::{
+    ExecError,
+    inputs::exec_root::InputOverlay,
+    outputs::collector::OutputCollector,
+    run::secrets::{SEARCH_BYTES, SecretValues},
+};
 use base::{
     checksums::{BlockChecksummer, BlockChecksums},
     digest::{Digest, DigestFunction},
@@ -22,7 +27,7 @@ use rustix::{
 use sandbox::HostUser;
 use std::{
     fs::File,
-    io::{self, Read, Seek},
+    io::{self, Read, Seek, Write},
 };
 
 /// Files up to this size are sent as bytes, together with others.
@@ -37,6 +42,8 @@ pub(crate) enum OutputContent {
     /// All bytes of a small one, which is not stored yet.
     Read(Bytes),
     Stored(Digest),
+    /// It contains a secret.
+    Omitted,
 }
 
 impl OutputCollector<'_> {
@@ -46,16 +53,17 @@ impl OutputCollector<'_> {
         stat.st_mode & EXECUTABLE_MODE != 0 || self.adopted_executables.contains(&stat.st_ino)
     }
 
-    /// Stores a regular file that was listed with this size.
+    /// Stores a regular file that was listed with this size. `None` if it is omitted.
     pub(crate) fn store_file(
         &mut self,
         parent: &OwnedFd,
         name: &str,
         size: u64,
-    ) -> Result<Digest, ExecError> {
+    ) -> Result<Option<Digest>, ExecError> {
         match self.read_or_store_file(parent, name, size)? {
-            OutputContent::Read(bytes) => self.store_bytes(bytes),
-            OutputContent::Stored(digest) => Ok(digest),
+            OutputContent::Read(bytes) => self.store_bytes(bytes).map(Some),
+            OutputContent::Stored(digest) => Ok(Some(digest)),
+            OutputContent::Omitted => Ok(None),
         }
     }
 
@@ -82,11 +90,25 @@ impl OutputCollector<'_> {
             // Fails if a persistent worker has shortened the file since it was listed.
             let mut bytes = vec![0; size as usize];
             file.read_exact(&mut bytes)?;
-            self.check_secrets(name, &bytes)?;
+            if let Some(guard) = &mut self.secrets
+                && guard.finds(name, &bytes)
+            {
+                if !guard.is_test {
+                    return Ok(OutputContent::Omitted);
+                }
+                bytes = guard.values.mask(&bytes);
+            }
             return Ok(OutputContent::Read(bytes.into()));
         }
-        if let Some(secrets) = &self.secrets {
-            secrets.check_output_file(name, &file, size, || is_cancelled(self.cancel))?;
+        if let Some(guard) = &mut self.secrets
+            && let values = guard.values.clone()
+            && let Some(secret) = values.find_in_file(&file, size, || is_cancelled(self.cancel))?
+        {
+            guard.record(name, secret);
+            return match guard.is_test {
+                true => self.store_masked(&file, size, &values).map(OutputContent::Stored),
+                false => Ok(OutputContent::Omitted),
+            };
         }
         self.store_large_file(file, size, (parent, name)).map(OutputContent::Stored)
     }
@@ -129,11 +151,33 @@ impl OutputCollector<'_> {
         Ok(digest)
     }
 
+    fn store_masked(
+        &self,
+        file: &File,
+        size: u64,
+        secrets: &SecretValues,
+    ) -> Result<Digest, ExecError> {
+        let mut copy = self.create_unnamed_file()?;
+        for offset in (0..size).step_by(SEARCH_BYTES) {
+            if is_cancelled(self.cancel) {
+                return Err(ExecError::Cancelled);
+            }
+            copy.write_all(&secrets.read_masked(file, offset, SEARCH_BYTES, false)?)?;
+        }
+        let file = copy.into();
+        let (digest, checksums) = hash_with_checksums(&file, self.function, self.cancel)?;
+        block_on(self.store.put_file(HashedFile { digest, checksums, file }))?;
+        Ok(digest)
+    }
+
+    fn create_unnamed_file(&self) -> Result<File, ExecError> {
+        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+        Ok(rustix::fs::open(self.copy_dir, flags, Mode::from_raw_mode(MODE_PLAIN))?.into())
+    }
+
     /// Copies a file to an unnamed one that only this process has open.
     fn copy_file(&self, mut file: &File, size: u64) -> Result<File, ExecError> {
-        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-        let mode = Mode::from_raw_mode(MODE_PLAIN);
-        let mut copy = File::from(rustix::fs::open(self.copy_dir, flags, mode)?);
+        let mut copy = self.create_unnamed_file()?;
         file.rewind()?;
         // No more than the size that was checked: the file may still grow.
         let mut left = size;

@@ -204,6 +204,15 @@ impl WorkerContext {
         root.extend(action.sandbox.mode.containers.then_some(ROOT_BESIDE_CONTAINERS));
         let mut spec = self.sandbox_spec(&root, action, self.slot_owner(slot.number));
         spec.devices.clone_from(&devices.paths);
+        if action.sandbox.mode.containers {
+            spec.relay.is_optional = !action.sandbox.needs_relay;
+            spec.relay.loopback_ports = self.limits.images.loopback_ports();
+            // Containers end with the action, so Testcontainers need not pull its cleaner.
+            const NO_CLEANER: &str = "TESTCONTAINERS_RYUK_DISABLED";
+            if spec.environment.iter().all(|(name, _)| name != NO_CLEANER) {
+                spec.environment.push((NO_CLEANER.to_owned(), true.to_string()));
+            }
+        }
         Ok((spec, devices))
     }
 
@@ -237,6 +246,7 @@ impl WorkerContext {
             },
             devices: Vec::new(),
             host_network: action.network,
+            relay: sandbox::RelaySpec::default(),
             limits: self.sandbox_config.limits,
             cpus: Vec::new(),
             mode: action.sandbox.mode,

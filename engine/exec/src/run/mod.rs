@@ -15,6 +15,7 @@ pub(crate) mod process_tree;
 pub(crate) mod refusals;
 pub(crate) mod reused_inodes;
 pub(crate) mod run_in_sandbox;
+mod secret_matcher;
 pub(crate) mod secrets;
 pub(crate) mod usage;
 pub(crate) mod used_disks;

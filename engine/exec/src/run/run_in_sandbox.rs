@@ -21,7 +21,7 @@ use crate::{
         stage::InputStager,
         staging_choice::Staging,
     },
-    outputs::collector::OutputCollector,
+    outputs::{collector::OutputCollector, secret_guard::SecretGuard},
     run::{
         attempt::{Attempt, AttemptProgress, WorkerJob},
         context::{WorkerContext, WorkerSlot},
@@ -285,13 +285,19 @@ impl ActionRun<'_> {
         // Over the host's network the action could pass a file to another one. Only root can take
         // that file away from their user.
         collector.may_adopt = !action.network || context.slot_owner(0).is_other_user();
-        collector.secrets = self.secrets.clone();
+        collector.secrets = self.secrets.clone().map(|values| SecretGuard::new(values, action));
         let collected = match &ended {
             Ok(()) | Err(ExecError::TimedOut) => collector.collect(action, &mut self.result),
             Err(_) => Ok(()),
         };
         let mut left_out = collector.left_out.to_string();
-        self.secrets.iter().for_each(|secrets| secrets.mask_text(&mut left_out));
+        if let Some(guard) = &collector.secrets {
+            add_sentence(&mut left_out, &guard.to_string());
+            guard.values.mask_text(&mut left_out);
+            if guard.fails_action() && self.result.exit_code == 0 {
+                self.result.exit_code = 1;
+            }
+        }
         let streams = self.store_output_streams(&mut collector, output, &left_out);
         self.add_note(&left_out);
         let collected = collected.or_else(|error| self.check_output_error(error));
@@ -475,10 +481,7 @@ impl ActionRun<'_> {
 
     /// Adds a sentence for people.
     fn add_note(&mut self, note: &str) {
-        if !self.note.is_empty() && !note.is_empty() {
-            self.note.push_str("; ");
-        }
-        self.note.push_str(note);
+        add_sentence(&mut self.note, note);
     }
 
     /// The outputs of an action that has failed are only for people, who first need to know why it
@@ -509,6 +512,13 @@ impl ActionRun<'_> {
             store_output_stream(collector, output, OutputStream::Stderr, left_out)?;
         Ok(())
     }
+}
+
+fn add_sentence(text: &mut String, sentence: &str) {
+    if !text.is_empty() && !sentence.is_empty() {
+        text.push_str("; ");
+    }
+    text.push_str(sentence);
 }
 
 /// Starts the command in `cgroup`. If the kernel refuses that and the action has no limits, starts

@@ -1,11 +1,12 @@
 //! [`SecretValues`]: the secrets of one run, which it reads from their files at its start.
 //!
-//! The values go into the action's environment. They are masked in text that leaves the run, and an
-//! output that contains one is refused. Masking keeps the length, so that offsets into live and
-//! stored output agree.
+//! The values go into the action's environment. They are masked in text that leaves the run.
+//! Masking keeps the length, so that offsets into live and stored output agree.
 
-use crate::ExecError;
-use memchr::memmem;
+use crate::{
+    ExecError,
+    run::secret_matcher::{PIECE_BYTES_MIN as VALUE_BYTES_MIN, SecretMatcher},
+};
 use rustix::fs::{Mode, OFlags};
 use std::{
     fs::File,
@@ -14,13 +15,9 @@ use std::{
     path::Path,
 };
 
-/// A shorter value would occur in outputs by chance.
-const VALUE_BYTES_MIN: usize = 8;
 const VALUE_BYTES_MAX: usize = 32 << 10;
-/// Lines of a value from this length on are also masked alone, because loggers prefix each line.
-const MASKED_LINE_BYTES_MIN: usize = 16;
 /// Bytes of an output that are searched together.
-const SEARCH_BYTES: usize = 1 << 20;
+pub(crate) const SEARCH_BYTES: usize = 1 << 20;
 const MASK: u8 = b'*';
 
 #[derive(derive_more::Debug)]
@@ -28,23 +25,14 @@ const MASK: u8 = b'*';
 pub(crate) struct SecretValues {
     /// Names and values.
     secrets: Vec<(String, String)>,
-    /// The values, their long lines, and both as messages quote them.
-    masked_texts: Vec<String>,
+    matcher: SecretMatcher,
 }
 
 impl SecretValues {
-    fn new(secrets: Vec<(String, String)>) -> Self {
-        let mut masked_texts = Vec::new();
-        for (_, value) in &secrets {
-            let lines = value.lines().map(str::trim);
-            for text in lines.filter(|line| line.len() >= MASKED_LINE_BYTES_MIN).chain([&**value]) {
-                let quoted = format!("{text:?}");
-                masked_texts.extend([text.to_owned(), quoted[1..quoted.len() - 1].to_owned()]);
-            }
-        }
-        masked_texts.sort_unstable();
-        masked_texts.dedup();
-        Self { secrets, masked_texts }
+    fn new(secrets: Vec<(String, String)>) -> Result<Self, String> {
+        let matcher = SecretMatcher::new(secrets.iter().map(|(_, value)| value.as_str()));
+        let matcher = matcher.map_err(|error| format!("the secrets can't be masked: {error}"))?;
+        Ok(Self { secrets, matcher })
     }
 
     /// Reads the file of each name.
@@ -59,7 +47,12 @@ impl SecretValues {
             }
             Err(error) => Err(format!("the secret {name} on {node} is unusable: {error}")),
         };
-        names.iter().map(read).collect::<Result<_, _>>().map(Self::new).map_err(ExecError::NoWorker)
+        names
+            .iter()
+            .map(read)
+            .collect::<Result<_, _>>()
+            .and_then(Self::new)
+            .map_err(ExecError::NoWorker)
     }
 
     /// Sets the variables, in the place of others with the same names.
@@ -68,43 +61,15 @@ impl SecretValues {
         environment.extend(self.secrets.iter().cloned());
     }
 
-    fn masked_texts(&self) -> impl Iterator<Item = &[u8]> {
-        self.masked_texts.iter().map(String::as_bytes)
-    }
-
-    /// The most bytes by which a value can extend beyond a part of a text that it overlaps.
-    fn margin(&self) -> usize {
-        self.masked_texts().map(|text| text.len() - 1).max().unwrap_or(0)
-    }
-
     /// Values may overlap, so all are searched in the unmasked text.
-    fn mask(&self, text: &[u8]) -> Vec<u8> {
+    pub(crate) fn mask(&self, text: &[u8]) -> Vec<u8> {
         let mut masked = text.to_vec();
-        for value in self.masked_texts() {
-            let finder = memmem::Finder::new(value);
-            let mut from = 0;
-            while let Some(found) = finder.find(&text[from..]) {
-                masked[from + found..][..value.len()].fill(MASK);
-                from += found + 1;
-            }
-        }
+        self.matcher.find(text).for_each(|(range, _)| masked[range].fill(MASK));
         masked
     }
 
     pub(crate) fn mask_text(&self, text: &mut String) {
         *text = String::from_utf8_lossy(&self.mask(text.as_bytes())).into_owned();
-    }
-
-    /// The length of the longest end of `text` that begins a value.
-    fn undecided_bytes(&self, text: &[u8]) -> usize {
-        let begun = |value: &[u8]| {
-            let mut lengths = (1..value.len().min(text.len() + 1)).rev();
-            lengths.find(|&length| {
-                let end = &text[text.len() - length..];
-                end[0] == value[0] && value.starts_with(end)
-            })
-        };
-        self.masked_texts().filter_map(begun).max().unwrap_or(0)
     }
 
     /// Reads and masks up to `length` bytes of a file. While the file may grow, an end that could
@@ -116,44 +81,36 @@ impl SecretValues {
         length: usize,
         may_grow: bool,
     ) -> io::Result<Vec<u8>> {
-        let margin = self.margin();
+        let margin = self.matcher.match_bytes_max;
         let before = offset.min(margin as u64) as usize;
         let window = read_up_to(file, offset - before as u64, before + length + margin)?;
-        let undecided = if may_grow { self.undecided_bytes(&window) } else { 0 };
+        let undecided = if may_grow { self.matcher.undecided_bytes(&window) } else { 0 };
         let end = (window.len() - undecided).min(before + length);
         Ok(self.mask(&window).get(before..end).unwrap_or_default().to_vec())
     }
 
-    /// # Errors
-    /// `InvalidOutput` if `content` has a value. It belongs to the output `name`.
-    pub(crate) fn check_output(&self, name: &str, content: &[u8]) -> Result<(), ExecError> {
-        let found = self
-            .secrets
-            .iter()
-            .find(|(_, value)| memmem::find(content, value.as_bytes()).is_some());
-        found.map_or(Ok(()), |(secret, _)| {
-            Err(ExecError::InvalidOutput(format!(
-                "output {name:?} contains the value of the secret {secret}, so it was not stored \
-                 and the result is not cached"
-            )))
-        })
+    /// The name of a secret that `content` has.
+    pub(crate) fn find(&self, content: &[u8]) -> Option<&str> {
+        self.matcher.find(content).next().map(|(_, value)| &*self.secrets[value].0)
     }
 
-    /// As [`Self::check_output`], for the first `size` bytes of a file.
-    pub(crate) fn check_output_file(
+    /// As [`Self::find`], for the first `size` bytes of a file.
+    pub(crate) fn find_in_file(
         &self,
-        name: &str,
         file: &File,
         size: u64,
         is_cancelled: impl Fn() -> bool,
-    ) -> Result<(), ExecError> {
+    ) -> Result<Option<&str>, ExecError> {
         for offset in (0..size).step_by(SEARCH_BYTES) {
             if is_cancelled() {
                 return Err(ExecError::Cancelled);
             }
-            self.check_output(name, &read_up_to(file, offset, SEARCH_BYTES + self.margin())?)?;
+            let window = read_up_to(file, offset, SEARCH_BYTES + self.matcher.match_bytes_max)?;
+            if let Some(name) = self.find(&window) {
+                return Ok(Some(name));
+            }
         }
-        Ok(())
+        Ok(None)
     }
 }
 
@@ -191,7 +148,9 @@ fn read_value(path: &Path) -> io::Result<String> {
         let why = format!("it is shorter than {VALUE_BYTES_MIN} bytes, so it cannot be masked");
         return Err(io::Error::other(why));
     }
-    Ok(value.to_owned())
+    // OpenSSH loads a key only with plain line ends, including the last.
+    let is_pem = value.contains("\n-----END ") && value.ends_with("-----");
+    Ok(if is_pem { value.replace("\r\n", "\n") + "\n" } else { value.to_owned() })
 }
 
 #[cfg(test)]
@@ -203,6 +162,7 @@ mod tests {
         SecretValues::new(
             values.iter().map(|value| ("NAME".to_owned(), (*value).to_owned())).collect(),
         )
+        .unwrap()
     }
 
     #[test]
@@ -223,6 +183,7 @@ mod tests {
             (b"hunter22\n", Ok("hunter22")),
             (b"\xef\xbb\xbfhunter22\r\n\r\n", Ok("hunter22")),
             (b" two\nlines \n", Ok(" two\nlines ")),
+            (b"a\r\n-----END KEY-----", Ok("a\n-----END KEY-----\n")),
             (b"hunter2\n", Err("shorter than 8")),
             (b"\xff\xfeh\0u\0n\0t\0e\0r\0", Err("not UTF-8")),
             (b"h\0u\0n\0t\0e\0r\0", Err("not UTF-8")),
@@ -285,11 +246,10 @@ mod tests {
         for at in SEARCH_BYTES - 9..=SEARCH_BYTES {
             let file = tempfile::tempfile().unwrap();
             file.set_len(2 * SEARCH_BYTES as u64).unwrap();
-            let check =
-                || secrets.check_output_file("out", &file, 2 * SEARCH_BYTES as u64, || false);
-            check().unwrap();
+            let check = || secrets.find_in_file(&file, 2 * SEARCH_BYTES as u64, || false);
+            assert_eq!(check().unwrap(), None);
             file.write_all_at(b"abcdefgh", at as u64).unwrap();
-            assert!(matches!(check(), Err(ExecError::InvalidOutput(_))), "{at}");
+            assert_eq!(check().unwrap(), Some("NAME"), "{at}");
         }
     }
 }

@@ -13,7 +13,7 @@ const FILE_BYTES_MAX: u64 = (ENTRIES_MAX * RECORD_BYTES) as u64;
 
 /// The file of learned sizes. Its methods block.
 #[derive(Clone, Debug)]
-pub struct SizeFile(StateDisk);
+pub struct SizeFile(pub(crate) StateDisk);
 
 impl SizeFile {
     /// Its name on the state disk.

@@ -93,7 +93,7 @@ impl PreparedProcess {
         pin_to_cpus(&spec.cpus);
         sys::allow_huge_pages(); // the spawner runs without them
         if spec.mode.containers {
-            containers::start_engine(&spec.environment)?;
+            containers::start_engine(spec)?;
         }
         exec::exec_first_candidate(&command)
     }

@@ -3,11 +3,14 @@
 //! 1. The spawner maps a range of further IDs into the sandbox's user namespace ([`id_map`]).
 //! 2. The init mounts directories of the disk where the engine keeps its files, and creates a user
 //!    namespace with the action's user as root, followed by the range ([`Containers::prepare`]).
-//! 3. The action's process enters that namespace, and creates a network, mounts and a view of its
-//!    cgroup that root may configure ([`Containers::enter`]).
-//! 4. It starts the engine, and then executes the action's program ([`start_engine`]).
+//! 3. The action's process enters that namespace, and creates mounts and a view of its cgroup that
+//!    root may configure ([`Containers::enter`]).
+//! 4. Once all its restrictions apply, it enters a private network (`network.rs`) and starts the
+//!    engine ([`start_engine`]). Then it executes the action's program.
 //!
 //! All containers are in the sandbox's pid namespace and cgroup, so they end with it.
+
+pub(crate) mod network;
 
 use std::{
     fs::{self, File},
@@ -34,9 +37,9 @@ use rustix::{
 use crate::{
     EXEC_ROOT,
     action::exec::{ExecArguments, exec_first_candidate},
-    init::{mount_point::create_mount_point, mounts, network, proc},
+    init::{mount_point::create_mount_point, mounts, proc},
     sandbox_step::{SandboxStep, StepContext, StepFailure},
-    spec::InsideIds,
+    spec::{InsideIds, SandboxSpec},
     sys::{self, CloneSide},
 };
 
@@ -57,7 +60,10 @@ const SANDBOX_IDS_FIRST: u32 = 1 << 31;
 const ENGINE_DIRECTORIES: [(&str, &str); 4] =
     [("/run", "run"), ("/var/run", "run"), ("/var/lib/docker", "data"), ("/etc/docker", "etc")];
 
+const HELPER_STACK_BYTES: usize = 256 << 10;
+
 const START_ENGINE: &str = include_str!("start_engine.sh");
+const RUNC_WRAPPER: &str = include_str!("runc.sh");
 
 /// The line of an ID map that gives a sandbox the range of its host user.
 pub(crate) fn id_map(host_uid: u32) -> String {
@@ -65,9 +71,23 @@ pub(crate) fn id_map(host_uid: u32) -> String {
     format!("{SANDBOX_IDS_FIRST} {first} {}", RANGE_IDS - 1)
 }
 
-/// A detached /sys of the sandbox's network. The kernel allows it only while a complete one is
-/// visible, and the same holds for those of the containers. Its files belong to the host's root.
-pub(crate) fn create_detached_sys() -> Result<OwnedFd, StepFailure> {
+/// A detached /sys. The kernel allows it only while a complete one is visible, and the same holds
+/// for those of the containers. Its files belong to the host's root.
+pub(crate) fn create_detached_sys(host_network: bool) -> Result<OwnedFd, StepFailure> {
+    const STEP: SandboxStep = SandboxStep::PlaceMounts;
+    if !host_network {
+        return create_sys_of_network();
+    }
+    // Only the owner of a network may mount its /sys, so a helper does it in an empty one.
+    let mut mount = Err(StepFailure::invalid(STEP, "/sys"));
+    let helper = sys::vfork_sharing_descriptors(&mut vec![0; HELPER_STACK_BYTES], || {
+        mount = unshare(CloneFlags::CLONE_NEWNET).at(STEP).and_then(|()| create_sys_of_network());
+    });
+    waitpid(helper.at(STEP)?, None).at(STEP)?;
+    mount
+}
+
+fn create_sys_of_network() -> Result<OwnedFd, StepFailure> {
     let attributes = MountAttrFlags::MOUNT_ATTR_NOSUID
         | MountAttrFlags::MOUNT_ATTR_NODEV
         | MountAttrFlags::MOUNT_ATTR_NOEXEC;
@@ -98,6 +118,10 @@ impl Containers {
                 std::io::Result::Ok(rustix::mount::mount_bind(&source, target)?)
             };
             bind().at_path(SandboxStep::PlaceMounts, target)?;
+            // Older versions of BuildKit fail where nosuid and nodev are locked. Neither protects
+            // anything here: the action can't create devices, and has no_new_privs. This fails if
+            // the host's mount has these flags.
+            let _ = rustix::mount::mount_remount(target, MountFlags::BIND, "");
         }
         const STEP: SandboxStep = SandboxStep::MapUser;
         // Only a dumpable process owns its files in /proc. No program runs in the sandbox yet.
@@ -122,20 +146,10 @@ impl Containers {
     pub(crate) fn enter(&self) -> Result<(), StepFailure> {
         setns(&self.user_namespace, CloneFlags::CLONE_NEWUSER).at(SandboxStep::BecomeUser)?;
         let owned = CloneFlags::CLONE_NEWNS
-            | CloneFlags::CLONE_NEWNET
             | CloneFlags::CLONE_NEWUTS
             | CloneFlags::CLONE_NEWIPC
             | CloneFlags::CLONE_NEWCGROUP;
-        unshare(owned).at(SandboxStep::CloneNamespaces)?;
-        network::set_up_network(false)?;
-        // On a host with version 1 this cgroup has no controllers, and root may not change it.
-        for (kind, path) in [("sysfs", "/sys"), ("cgroup2", mounts::CGROUP)] {
-            let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-            mounts::mount_filesystem(kind, path, flags, "")
-                .or_else(|_| mounts::mount_filesystem(kind, path, flags | MountFlags::RDONLY, ""))
-                .at_path(SandboxStep::PlaceMounts, path.as_ref())?;
-        }
-        Ok(())
+        unshare(owned).at(SandboxStep::CloneNamespaces)
     }
 }
 
@@ -150,17 +164,39 @@ fn map_range(proc: &OwnedFd, pid: Pid, ids: InsideIds) -> rustix::io::Result<Fil
 }
 
 /// Starts the engine, and waits until it serves. If it does not, standard error has the cause.
-pub(crate) fn start_engine(environment: &[(String, String)]) -> Result<(), StepFailure> {
-    const STEP: SandboxStep = SandboxStep::Fork;
-    let path = environment.iter().filter(|(name, _)| name == "PATH").cloned().collect::<Vec<_>>();
-    let command = ExecArguments::new(&["/bin/sh", "-c", START_ENGINE].map(str::to_owned), &path)?;
-    let Some(script) = sys::fork().at(STEP)? else {
-        drop(exec_first_candidate(&command));
-        sys::exit_now(1)
+pub(crate) fn start_engine(spec: &SandboxSpec) -> Result<(), StepFailure> {
+    fs::create_dir("/run/engine").at(SandboxStep::PlaceMounts)?;
+    network::enter(spec)?;
+    // On a host with version 1 this cgroup has no controllers, and root may not change it.
+    for (kind, path) in [("sysfs", "/sys"), ("cgroup2", mounts::CGROUP)] {
+        let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+        mounts::mount_filesystem(kind, path, flags, "")
+            .or_else(|_| mounts::mount_filesystem(kind, path, flags | MountFlags::RDONLY, ""))
+            .at_path(SandboxStep::PlaceMounts, path.as_ref())?;
+    }
+    run_script(START_ENGINE, &[RUNC_WRAPPER], spec)
+}
+
+/// Of the action's variables, the script gets only `PATH` and the proxies, for pulls.
+fn run_script(script: &str, arguments: &[&str], spec: &SandboxSpec) -> Result<(), StepFailure> {
+    let mut environment = spec.environment.clone();
+    environment.retain(|(name, _)| name == "PATH" || name.to_uppercase().ends_with("_PROXY"));
+    let words = ["/bin/sh", "-c", script, "sh"].into_iter().chain(arguments.iter().copied());
+    let command = ExecArguments::new(&words.map(str::to_owned).collect::<Vec<_>>(), &environment)?;
+    run_in_child(SandboxStep::StartEngine, || exec_first_candidate(&command).map(drop))
+}
+
+/// Fails at `step` unless the child succeeds.
+fn run_in_child(
+    step: SandboxStep,
+    work: impl FnOnce() -> Result<(), StepFailure>,
+) -> Result<(), StepFailure> {
+    let Some(child) = sys::fork().at(SandboxStep::Fork)? else {
+        sys::exit_now(work().is_err().into())
     };
-    match waitpid(script, None).at(STEP)? {
+    match waitpid(child, None).at(SandboxStep::Fork)? {
         WaitStatus::Exited(_, 0) => Ok(()),
-        _ => Err(StepFailure::invalid(SandboxStep::StartEngine, "")),
+        _ => Err(StepFailure::invalid(step, "")),
     }
 }
 

@@ -114,7 +114,11 @@ pub(crate) fn open_host_mounts(template: &SandboxTemplate) -> Result<HostMounts,
             toolchains.push((mount.source.clone(), source));
         }
     }
-    let sys = template.mode.containers.then(containers::create_detached_sys).transpose()?;
+    let sys = template
+        .mode
+        .containers
+        .then(|| containers::create_detached_sys(template.host_network))
+        .transpose()?;
     for directory in HARDWARE_DIRECTORIES.map(Path::new).into_iter().filter(|_| sys.is_none()) {
         // Which of them exist depends on the kernel and the machine.
         if let Some(source) = open_optional_entry(directory)? {
@@ -129,6 +133,9 @@ pub(crate) fn open_host_mounts(template: &SandboxTemplate) -> Result<HostMounts,
     }
     for path in &template.devices {
         devices.push((path.clone(), open_device(path)?));
+    }
+    if template.mode.containers && template.host_network {
+        devices.extend(containers::network::open_tun_device(&template.exec_roots));
     }
     Ok(HostMounts { exec_roots, toolchains, devices, sys, has_image: template.image.is_some() })
 }

@@ -13,12 +13,13 @@ use std::{
 };
 
 use crate::{
+    CONTAINER_SCRATCH,
     action::landlock::NEWEST_ABI,
     node::{
         sandboxed_process::WaitOutcome,
         spawner_handle::{LaunchOptions, SpawnError, Spawner},
     },
-    spec::{HostMount, SandboxLimits, SandboxSpec},
+    spec::{HostMount, SandboxLimits, SandboxMode, SandboxSpec},
     sys,
 };
 
@@ -59,10 +60,7 @@ pub fn probe_sandbox(
     gid: u32,
     mounts: Vec<HostMount>,
 ) -> Result<(), ProbeError> {
-    let roots = scratch.join(probe_name("sandbox"));
-    let root = roots.join("root");
-    let prepared = create_probe_root(&roots, &root, (uid, gid)).map_err(ProbeError::Scratch);
-    let outcome = prepared.and_then(|()| {
+    in_probe_root(scratch, (uid, gid), |root| {
         let limits = SandboxLimits {
             file_bytes_max: 1 << 20,
             open_files_max: 64,
@@ -73,10 +71,61 @@ pub fn probe_sandbox(
         let spec = SandboxSpec {
             arguments: vec!["true".to_owned()],
             mounts,
-            ..SandboxSpec::new(root.clone(), uid, gid, limits)
+            ..SandboxSpec::new(root.to_owned(), uid, gid, limits)
         };
-        run_true(spawner, &spec)
-    });
+        run_true(spawner, &spec, "/dev/null".as_ref())
+    })
+}
+
+/// Starts the container engine, as for an action with this `PATH`. `uid` is also its group.
+pub fn probe_engine(
+    spawner: &Spawner,
+    scratch: &Path,
+    uid: u32,
+    mounts: Vec<HostMount>,
+    path: String,
+) -> Result<(), ProbeError> {
+    in_probe_root(scratch, (uid, uid), |root| {
+        let files = root.with_file_name(CONTAINER_SCRATCH);
+        fs::create_dir(&files)
+            .and_then(|()| chown(&files, Some(uid), Some(uid)))
+            .map_err(ProbeError::Scratch)?;
+        let limits = SandboxLimits {
+            file_bytes_max: 1 << 30,
+            open_files_max: 4096,
+            processes_max: 4096,
+            tmp_bytes_max: 1 << 24,
+            tmp_inodes_max: 1024,
+        };
+        let spec = SandboxSpec {
+            arguments: vec!["true".to_owned()],
+            environment: vec![("PATH".to_owned(), path)],
+            mounts,
+            mode: SandboxMode {
+                root_user: true,
+                namespaces: true,
+                containers: true,
+                exec_root_is_root: false,
+            },
+            ..SandboxSpec::new(root.to_owned(), uid, uid, limits)
+        };
+        let log = root.with_file_name("log");
+        run_true(spawner, &spec, &log).map_err(|error| {
+            let log = fs::read_to_string(&log).unwrap_or_default();
+            log.lines().last().map_or(error, |cause| ProbeError::Program(cause.to_owned()))
+        })
+    })
+}
+
+fn in_probe_root(
+    scratch: &Path,
+    user: (u32, u32),
+    probe: impl FnOnce(&Path) -> Result<(), ProbeError>,
+) -> Result<(), ProbeError> {
+    let roots = scratch.join(probe_name("sandbox"));
+    let root = roots.join("root");
+    let prepared = create_probe_root(&roots, &root, user).map_err(ProbeError::Scratch);
+    let outcome = prepared.and_then(|()| probe(&root));
     let removed = fs::remove_dir_all(&roots).map_err(ProbeError::Scratch);
     outcome.and(removed)
 }
@@ -95,9 +144,9 @@ fn create_probe_root(roots: &Path, root: &Path, (uid, gid): (u32, u32)) -> io::R
     chown(root, Some(uid), Some(gid))
 }
 
-fn run_true(spawner: &Spawner, spec: &SandboxSpec) -> Result<(), ProbeError> {
-    let null = fs::File::options().write(true).open("/dev/null").map_err(ProbeError::Scratch)?;
-    let mut process = spawner.spawn(spec, [null.as_fd(); 2], LaunchOptions::default())?;
+fn run_true(spawner: &Spawner, spec: &SandboxSpec, log: &Path) -> Result<(), ProbeError> {
+    let log = fs::File::create(log).map_err(ProbeError::Scratch)?;
+    let mut process = spawner.spawn(spec, [log.as_fd(); 2], LaunchOptions::default())?;
     match process.wait_for_sandbox(Some(PROBE_TIME_MAX), None)? {
         WaitOutcome::Exited(report) if report.exit_code == 0 => Ok(()),
         WaitOutcome::Exited(report) if report.exit_code == EXIT_NOT_FOUND => {

@@ -307,7 +307,9 @@ fn try_network(port: u16) {
     let patience = Duration::from_secs(5);
     let connect = |address: SocketAddr| TcpStream::connect_timeout(&address, patience).map(drop);
     print_attempt("connect-host", connect(SocketAddr::from(([127, 0, 0, 1], port))));
-    print_attempt("connect-outside", connect(SocketAddr::from(([192, 0, 2, 1], 80))));
+    // This only looks for a route, and sends nothing.
+    let socket = std::net::UdpSocket::bind("0.0.0.0:0");
+    print_attempt("connect-outside", socket.and_then(|socket| socket.connect("192.0.2.1:80")));
     print_attempt("connect-by-name", crate::neighbours::connect_abstract(port));
     print_attempt("loopback", {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port of its own");

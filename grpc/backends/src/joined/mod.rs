@@ -46,6 +46,19 @@ pub struct Exchange {
     pub failures: Vec<(String, String)>,
 }
 
+impl Exchange {
+    /// The number of storage machines that have failed.
+    pub fn failed_storage_machines(&self) -> usize {
+        let has_failed = |endpoint| self.failures.iter().any(|(failed, _)| failed == endpoint);
+        self.state.storage_machines().filter(|(endpoint, _)| has_failed(*endpoint)).count()
+    }
+
+    /// Whether the storage machines that have failed could start without the others.
+    pub fn has_missed_majority(&self) -> bool {
+        2 * self.failed_storage_machines() > self.state.storage_machines().count()
+    }
+}
+
 impl Machines {
     /// `None` for a standalone node, and in a cluster that was set up otherwise.
     pub fn of(settings: &NodeSettings) -> Option<Self> {

@@ -76,11 +76,10 @@ impl JoinedNode {
             let is_other = |endpoint: &str| endpoint != self.machines.own_endpoint;
             let exchange = self.machines.exchange(&state, is_other).await;
             drop(self.merge(&exchange.state).await);
-            let storage: Vec<_> = state.machines().filter(|(_, it)| it.holds_replicas).collect();
-            let mut failures = exchange.failures;
-            failures.retain(|(failed, _)| storage.iter().any(|(endpoint, _)| *endpoint == failed));
+            let failed = exchange.failed_storage_machines();
             let is_late = started.elapsed() >= self.join_timeout;
-            let has_enough = failures.is_empty() || is_late && 2 * failures.len() < storage.len();
+            let has_enough =
+                failed == 0 || is_late && 2 * failed < state.storage_machines().count();
             // A new state may name further machines.
             let is_known = exchange.has_current || has_enough && exchange.state == *state;
             if is_known || self.join_timeout.is_zero() {
@@ -88,7 +87,7 @@ impl JoinedNode {
             }
             if is_late && !std::mem::replace(&mut has_warned, true) {
                 tracing::error!(
-                    ?failures,
+                    failures = ?exchange.failures,
                     "no token is accepted until other storage nodes respond, which may have \
                      revoked some; to serve alone, start with cluster.join_timeout set to 0s"
                 );
@@ -132,11 +131,7 @@ impl JoinedNode {
             return Ok(());
         }
         let (file, new) = (self.machines.file.clone(), state.clone());
-        let add = move |stored: &mut SharedState| {
-            stored.merge(&new);
-            Ok(())
-        };
-        spawn_blocking(move || file.update(add)).await?.inspect_err(|error| {
+        spawn_blocking(move || file.merge(&new)).await?.inspect_err(|error| {
             tracing::error!(error = format!("{error:#}"), "can't save the cluster's tokens");
         })?;
         *self.saved.lock() = state;

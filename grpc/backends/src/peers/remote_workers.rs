@@ -209,6 +209,11 @@ async fn finish(
     caller: String,
     records_run: bool,
 ) -> ForwardedActionEnd {
+    // A thread that has not called since the queue moved may still run the action there.
+    let why = response.status.as_ref().map_or("", |status| &status.message);
+    if why.contains("Failed to create build directory") && why.contains("exists") {
+        return ForwardedActionEnd::Orphaned;
+    }
     // The message is a link to a service that does not exist here.
     let response = ExecuteResponse { message: String::new(), cached_result: false, ..response };
     let mut outcome = match end_of_response(response) {

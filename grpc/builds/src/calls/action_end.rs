@@ -27,6 +27,8 @@ pub struct ActionEnd {
     pub error: String,
     /// Whether the node refused the action or its result.
     pub is_refused: bool,
+    /// See `BuildAction.has_secret_variables`.
+    pub has_secret_variables: bool,
     /// See `BuildAction.output_hashes`.
     pub output_hashes: Vec<u64>,
     /// Whether this cluster executed it. Only then can the next three be trusted.
@@ -56,6 +58,7 @@ impl ActionEnd {
         Self {
             action,
             is_refused: false,
+            has_secret_variables: false,
             output_hashes: outputs.map(|output| output.hash_prefix()).collect(),
             output: String::new(),
             lookup: None,

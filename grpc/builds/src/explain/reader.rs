@@ -73,7 +73,7 @@ impl Reader {
     }
 
     /// The nodes that have failed to respond so far.
-    pub(super) fn gaps(&self) -> Vec<String> {
+    pub(crate) fn gaps(&self) -> Vec<String> {
         self.gaps.lock().clone()
     }
 

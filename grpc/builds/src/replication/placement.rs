@@ -21,7 +21,7 @@ pub(crate) struct Placement {
     pub view: u64,
     members: Arc<[StorageMember]>,
     own_id: Arc<str>,
-    copies: usize,
+    pub(crate) copies: usize,
 }
 
 /// Follows the storage nodes.

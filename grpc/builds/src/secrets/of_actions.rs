@@ -7,10 +7,13 @@ use crate::{
     calls::report::{action_digest, has_failed},
     explain::reader::Reader,
     label::is_target,
+    queries::RecordedBuild,
     secrets::Secrets,
 };
 use base::digest::{Digest, digest_from_proto};
+use cache::Access;
 use proto::{
+    bounded::decode,
     node::CallFilter,
     reapi::{Action, Command},
 };
@@ -29,14 +32,37 @@ impl BuildContext {
         let permit = SEARCHES.acquire().await;
         let (reader, _caller) = Reader::new(Builds::of_node(self));
         let [id, target] = [id, target].map(str::to_owned);
+        let copies = self.placement().copies;
         let search = move || {
             let _permit = permit;
-            learn_commands(&reader, id, &target, &mut secrets)?;
+            let builds =
+                reader.builds(CallFilter { ids: vec![id], ..CallFilter::default() }, 1).ok()?;
+            // A record may be only on the nodes that do not respond.
+            let tolerated_gaps = if builds.is_empty() { 0 } else { copies.saturating_sub(1) };
+            if reader.gaps().len() > tolerated_gaps {
+                return None;
+            }
+            builds
+                .iter()
+                .try_for_each(|build| learn_commands(&reader, build, &target, &mut secrets))?;
             secrets.update_searcher(0);
             Some(secrets)
         };
         let found = run_blocking(&self.node.control_runtime, search).await.flatten();
         found.unwrap_or_else(|| Secrets { is_incomplete: true, ..Secrets::default() })
+    }
+
+    /// Whether the logs of an action can be masked only with its command.
+    pub async fn has_secret_variables(&self, instance: &str, action: Digest) -> bool {
+        let cas = self.node.cache.cas(instance, Access::Operator).for_other_threads();
+        let mut secrets = Secrets::new(&self.shown_variables, []);
+        let learn = async move {
+            let stored: Action = decode(cas.read(action, action.size()).await.ok()?).ok()?;
+            let command = digest_from_proto(action.function(), stored.command_digest.as_ref())?;
+            secrets.learn_variables(&decode(cas.read(command, command.size()).await.ok()?).ok()?);
+            Some(!secrets.is_empty())
+        };
+        self.node.control_runtime.spawn(learn).await.ok().flatten().unwrap_or(true)
     }
 }
 
@@ -46,28 +72,37 @@ impl Secrets {
     }
 }
 
-/// `None` after a failed read, and at the limit.
-fn learn_commands(reader: &Reader, id: String, target: &str, secrets: &mut Secrets) -> Option<()> {
-    for build in reader.builds(CallFilter { ids: vec![id], ..CallFilter::default() }, 1).ok()? {
-        let records = reader.records(&build);
-        let targets = records.iter().flat_map(|record| &record.targets);
-        let actions = targets.flat_map(|stored| {
-            let is_selected = !target.is_empty() && is_target(&stored.target, target);
-            stored.actions.iter().filter(move |action| is_selected || has_failed(action))
-        });
-        let actions: Vec<[Digest; 1]> = actions.filter_map(action_digest).map(|it| [it]).collect();
-        if records.len() < build.records.len() || actions.len() > ACTIONS_MAX {
-            return None;
-        }
-        let instance = &build.summary.instance_name;
-        let mut commands = Vec::new();
-        reader.read(instance, &actions, |at, [action]: [Option<&Action>; 1]| {
-            let command = action.and_then(|action| action.command_digest.as_ref());
-            commands.extend(digest_from_proto(actions[at][0].function(), command).map(|it| [it]));
-        });
-        reader.read(instance, &commands, |_, [command]: [Option<&Command>; 1]| {
-            command.into_iter().for_each(|command| secrets.learn_variables(command));
-        });
+/// `None` after a failed read, at the limit, and if a command with secrets has been evicted.
+fn learn_commands(
+    reader: &Reader,
+    build: &RecordedBuild,
+    target: &str,
+    secrets: &mut Secrets,
+) -> Option<()> {
+    let records = reader.records(build);
+    let targets = records.iter().flat_map(|record| &record.targets);
+    let actions = targets.flat_map(|stored| {
+        let is_selected = !target.is_empty() && is_target(&stored.target, target);
+        stored.actions.iter().filter(move |action| is_selected || has_failed(action))
+    });
+    let (actions, mut has_unknown_secrets): (Vec<[Digest; 1]>, Vec<bool>) =
+        actions.filter_map(|it| Some(([action_digest(it)?], it.has_secret_variables))).unzip();
+    if records.len() < build.records.len() || actions.len() > ACTIONS_MAX {
+        return None;
     }
-    (!reader.is_stopped() && !reader.has_failed_read()).then_some(())
+    let instance = &build.summary.instance_name;
+    let mut found = Vec::new();
+    reader.read(instance, &actions, |at, [action]: [Option<&Action>; 1]| {
+        let command = action.and_then(|action| action.command_digest.as_ref());
+        found.extend(digest_from_proto(actions[at][0].function(), command).map(|it| ([it], at)));
+    });
+    let (commands, places): (Vec<_>, Vec<usize>) = found.into_iter().unzip();
+    reader.read(instance, &commands, |at, [command]: [Option<&Command>; 1]| {
+        if let Some(command) = command {
+            secrets.learn_variables(command);
+            has_unknown_secrets[places[at]] = false;
+        }
+    });
+    let is_complete = !reader.is_stopped() && !reader.has_failed_read();
+    (is_complete && !has_unknown_secrets.contains(&true)).then_some(())
 }

@@ -5,6 +5,7 @@ pub(crate) mod certificates;
 pub(crate) mod cgroups;
 pub(crate) mod cluster;
 pub(crate) mod connection;
+mod containers;
 pub(crate) mod cpus;
 pub(crate) mod disk;
 pub(crate) mod findings;

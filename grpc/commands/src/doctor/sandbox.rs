@@ -1,7 +1,7 @@
 //! Checks what sandboxes need: cgroups, Landlock, user namespaces. Then it runs a program in a
 //! complete sandbox.
 
-use crate::doctor::{cgroups, disk::StoreDisk, findings::Findings};
+use crate::doctor::{cgroups, containers, disk::StoreDisk, findings::Findings};
 use config::{ExecutionMode, NodeSettings};
 use node::{
     check::{
@@ -11,10 +11,7 @@ use node::{
     startup_report::StartupReport,
 };
 use sandbox::{SpawnError, Spawner};
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{fs, path::Path};
 
 /// Kernel settings that forbid user namespaces: file, forbidding value, and the remedy.
 static NAMESPACE_SYSCTLS: [(&str, &str, &str); 3] = [
@@ -44,10 +41,6 @@ pub(crate) fn check(
     if let Err(MachineProblem { what, remedy }) = check_action_users(&settings.sandbox) {
         findings.error("users", what, &remedy);
     }
-    if settings.sandbox.containers_on_request && !has_dockerd(&settings.sandbox.toolchain) {
-        let what = "the toolchain has no dockerd, so init-dockerd works only for actions with one";
-        findings.warning("containers", what, "install Docker, or add it to sandbox.toolchain");
-    }
     match machine::landlock_status() {
         Some(text) => findings.ok("landlock", text),
         None => {
@@ -67,12 +60,6 @@ pub(crate) fn check(
         // The reason is already reported, with the CPUs or the directory.
         (None, _) | (_, None) => {}
     }
-}
-
-fn has_dockerd(toolchain: &[PathBuf]) -> bool {
-    let names =
-        ["dockerd", "bin/dockerd", "sbin/dockerd", "local/bin/dockerd", "local/sbin/dockerd"];
-    toolchain.iter().any(|path| names.iter().any(|name| path.join(name).is_file()))
 }
 
 /// Adds a problem that prevents execution. It is an error only if it also prevents the start.
@@ -143,6 +130,11 @@ fn run_in_sandbox(
             match report.value_of("toolchain") {
                 "" => {}
                 text => findings.ok("toolchain", text),
+            }
+            if settings.sandbox.containers_on_request
+                && check_action_users(&settings.sandbox).is_ok()
+            {
+                containers::check(findings, &settings.sandbox, spawner, scratch);
             }
             let text = report.value_of("inputs");
             match sharing {

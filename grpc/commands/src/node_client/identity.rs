@@ -4,7 +4,7 @@ use crate::{node_client::MESSAGE_BYTES_MAX, output};
 use builds::calls::report::gaps_text;
 use config::text::decode_percent;
 use net::{
-    auth::{CALLER_HEADER, PAGES_HEADER},
+    auth::{CALLER_HEADER, PAGES_HEADER, ROLE_HEADER},
     transport::client::GrpcConnection,
 };
 use proto::node::{
@@ -22,6 +22,8 @@ const SEARCHED_BUILDS: [u32; 2] = [100, 10_000];
 pub(crate) struct Identity {
     /// As in the node's log; `None` from an earlier version.
     pub caller: Option<String>,
+    /// That of its token; `None` from an earlier version.
+    pub role: Option<String>,
     /// Whether the node's address serves pages too.
     pub has_pages: bool,
 }
@@ -40,9 +42,13 @@ async fn list_builds(
     let filter = Some(CallFilter { instance_name, ..CallFilter::default() });
     let mut client = BuildsClient::new(node.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let response = client.list_builds(ListBuildsRequest { count, filter, record_count: 0 }).await?;
-    let caller = response.metadata().get_bin(CALLER_HEADER).and_then(|name| name.to_bytes().ok());
+    let text = |header: &str| {
+        let bytes = response.metadata().get_bin(header)?.to_bytes().ok()?;
+        Some(String::from_utf8_lossy(&bytes).into_owned())
+    };
     let identity = Identity {
-        caller: caller.map(|name| String::from_utf8_lossy(&name).into_owned()),
+        caller: text(CALLER_HEADER),
+        role: text(ROLE_HEADER),
         has_pages: response.metadata().contains_key(PAGES_HEADER),
     };
     Ok((identity, response.into_inner()))

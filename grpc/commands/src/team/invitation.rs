@@ -11,6 +11,7 @@ use net::{
     tls::pinned_ca::{CaCertificate, OTHER_CA_TEXT},
     transport::client::error_chain,
 };
+use rustix::fs::FileType;
 use std::io::{self, BufRead, IsTerminal, Read};
 
 /// Of a whole mail.
@@ -24,6 +25,13 @@ pub(super) struct InvitationArgument {
 }
 
 impl InvitationArgument {
+    /// Whether the caller has passed an argument, a pipe or a file, which may be empty.
+    pub(super) fn is_passed(&self) -> bool {
+        let input =
+            rustix::fs::fstat(io::stdin()).map(|stat| FileType::from_raw_mode(stat.st_mode));
+        !self.words.is_empty() || input != Ok(FileType::CharacterDevice)
+    }
+
     /// `choice` ends the prompt on a terminal.
     pub(super) fn read(&self, choice: &str) -> anyhow::Result<String> {
         if !self.words.is_empty() {

@@ -31,10 +31,7 @@ use clap::ValueHint;
 use config::text::printable;
 use net::{auth::invitation::Trust, transport::client::GrpcTarget};
 use pages::BazelFlags;
-use proto::{
-    node::{ViewRequest, cluster_client::ClusterClient},
-    reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient},
-};
+use proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
 use std::{
     env,
     io::{self, IsTerminal},
@@ -88,7 +85,6 @@ pub(crate) struct LoginArguments {
 struct Offer {
     executes: bool,
     stores_results: bool,
-    is_admin: bool,
     /// `None` if the caller may not list builds.
     identity: Option<Identity>,
     round_trip: Duration,
@@ -98,12 +94,11 @@ pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
     let mut login = find_login(arguments)?;
     let offer = node_client::block_on(fetch_offer(&login));
     let offer = offer.inspect_err(|_| drop(login_scope::remove_unused_cas()))?;
-    let is_ci = offer.stores_results && !offer.is_admin;
     let scope = match (&arguments.bazelrc, find_workspace()) {
         (Some(file), _) => Scope::of_file(file)?,
         (_, None) if arguments.this_project => bail!("run this in a Bazel workspace"),
         (_, Some(root)) if arguments.this_project => Scope::Workspace(root),
-        (_, Some(root)) if !arguments.all_projects && !is_ci => Scope::Workspace(root),
+        (_, Some(root)) if !arguments.all_projects && !offer.is_for_ci() => Scope::Workspace(root),
         _ => Scope::AllProjects,
     };
     let earlier = SavedLogin::for_node(&login.node).ok().flatten();
@@ -142,6 +137,8 @@ fn find_login(arguments: &LoginArguments) -> anyhow::Result<SavedLogin> {
     let choice = usual.as_ref().map(|login| format!("; without one, {} is used", login.node));
     let text = arguments.invitation.read(&choice.unwrap_or_default())?;
     let saved = match text.trim() {
+        // A script whose invitation is empty must not get the login of another project.
+        "" if arguments.invitation.is_passed() => None,
         "" => usual,
         address => SavedLogin::for_node(address).ok().flatten(),
     };
@@ -208,19 +205,17 @@ async fn fetch_offer(login: &SavedLogin) -> anyhow::Result<Offer> {
         round_trip = round_trip.min(sent.elapsed());
     }
     let stores_results = may_store_results(&capabilities);
-    let mut cluster = ClusterClient::new(connection);
-    let is_admin =
-        stores_results && call_with_timeout(url, cluster.view(ViewRequest {})).await?.is_ok();
-    Ok(Offer {
-        round_trip,
-        executes: may_execute(&capabilities),
-        stores_results,
-        is_admin,
-        identity,
-    })
+    Ok(Offer { round_trip, executes: may_execute(&capabilities), stores_results, identity })
 }
 
 impl Offer {
+    fn is_for_ci(&self) -> bool {
+        match self.identity.as_ref().and_then(|identity| identity.role.as_deref()) {
+            Some(role) => role == "ci",
+            None => self.stores_results && variable("CI").is_some(),
+        }
+    }
+
     fn has_pages(&self) -> bool {
         self.identity.as_ref().is_some_and(|identity| identity.has_pages)
     }

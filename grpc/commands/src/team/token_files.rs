@@ -2,7 +2,7 @@
 
 use crate::{node_client::block_on, output, team::rewrite_file};
 use anyhow::{Context, anyhow};
-use backends::joined::Machines;
+use backends::joined::{Exchange, Machines};
 use config::{NodeSettings, text::printable, text_file::read_text_file};
 use net::auth::{TokenLine, shared_state::SharedFile};
 use std::{
@@ -68,7 +68,7 @@ pub(super) fn valid_tokens(settings: &NodeSettings) -> anyhow::Result<Vec<TokenL
 pub(super) fn check_may_change(settings: &NodeSettings) -> anyhow::Result<()> {
     let Some(machines) = Machines::of(settings) else { return Ok(()) };
     let state = machines.file.read()?;
-    let storage: Vec<_> = state.machines().filter(|(_, it)| it.holds_replicas).collect();
+    let storage: Vec<_> = state.storage_machines().collect();
     let is_storage = storage.iter().any(|(endpoint, _)| **endpoint == machines.own_endpoint);
     match storage.first().filter(|_| !is_storage) {
         Some((_, other)) => Err(anyhow!("run this on a storage node, such as {}", other.name)),
@@ -91,15 +91,20 @@ pub(super) fn share_with_cluster(settings: &NodeSettings) -> anyhow::Result<Opti
         failures.extend(exchange.failures);
         state = exchange.state;
     }
-    machines.file.update(|stored| {
-        stored.merge(&state);
-        Ok(())
-    })?;
+    machines.file.merge(&state)?;
     // This machine's node reads the file.
     failures.retain(|(endpoint, _)| *endpoint != machines.own_endpoint);
     let lines: String = failures.iter().map(|(_, why)| format!("\n  {}", printable(why))).collect();
     let text = "these nodes were not reached, and get the change when they reach another node:";
-    Ok((!failures.is_empty()).then(|| format!("{text}{lines}")))
+    let all = Exchange { state, failures, has_current: false };
+    let warning = match all.has_missed_majority() {
+        true => {
+            "\nthe change is not final: most storage nodes lack it, and can start without \
+                 this one; keep this node running until they are back"
+        }
+        false => "",
+    };
+    Ok((!lines.is_empty()).then(|| format!("{text}{lines}{warning}")))
 }
 
 /// As [`share_with_cluster`], after a change. In other clusters, the operator has to do it.

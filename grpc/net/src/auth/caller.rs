@@ -4,7 +4,9 @@ use crate::auth::{
     access_denied::{ANY_PERMISSION, AccessDenied},
     caller_limits::{CallerPermit, CallerUsage, ClientConnection},
 };
-use config::grants::{CallerKind, NamedPermission, Permission, PermissionsByInstance};
+use config::grants::{
+    CallerKind, NamedPermission, Permission, PermissionsByInstance, ProvenIdentity,
+};
 use std::{fmt, sync::Arc};
 
 /// An authenticated caller. The router adds it to the extensions of the request. Cheap to clone.
@@ -15,6 +17,8 @@ pub struct Caller(Arc<CallerState>);
 struct CallerState {
     kind: CallerKind,
     name: Box<str>,
+    /// That of its token.
+    role: Option<Box<str>>,
     permissions: PermissionsByInstance,
     /// `None` if the settings limit nothing.
     usage: Option<Arc<CallerUsage>>,
@@ -33,23 +37,47 @@ impl fmt::Display for Caller {
 
 impl Caller {
     pub fn new(
-        kind: CallerKind,
-        name: &str,
+        identity: &ProvenIdentity,
         permissions: PermissionsByInstance,
         usage: Option<Arc<CallerUsage>>,
     ) -> Self {
-        Self(Arc::new(CallerState { kind, name: name.into(), permissions, usage }))
+        let kind = identity.kind;
+        let role = identity
+            .groups
+            .first()
+            .filter(|_| kind == CallerKind::Token)
+            .map(|role| role.as_str().into());
+        Self(Arc::new(CallerState {
+            kind,
+            name: identity.display_name().into(),
+            role,
+            permissions,
+            usage,
+        }))
     }
 
     /// A node of the cluster. It may do everything: it has checked the permissions of its own
     /// callers.
     pub fn peer(name: &str) -> Self {
-        Self::new(CallerKind::ClusterNode, name, PermissionsByInstance::all(), None)
+        Self::new(
+            &ProvenIdentity::with_name(CallerKind::ClusterNode, name),
+            PermissionsByInstance::all(),
+            None,
+        )
     }
 
     /// Whether both come from one authentication.
     pub fn is_clone_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    pub fn role(&self) -> Option<&str> {
+        self.0.role.as_deref()
+    }
+
+    /// Whether it may be a remote worker of any pool.
+    pub fn is_worker(&self) -> bool {
+        self.0.permissions.has_any_named(NamedPermission::Worker)
     }
 
     pub fn is_anonymous(&self) -> bool {

@@ -37,7 +37,7 @@ pub use crate::auth::{
     reload::{AuthTasks, credential_file_errors},
     request_head::{
         BACKGROUND_HEADER, CALLER_HEADER, InstanceObserver, PAGES_HEADER, PEER_HEADER,
-        RESOURCE_NAME_HEADER, RequestHead, UNLEASED_HEADER, has_rare_headers,
+        RESOURCE_NAME_HEADER, ROLE_HEADER, RequestHead, UNLEASED_HEADER, has_rare_headers,
     },
 };
 
@@ -160,7 +160,7 @@ impl Authenticator {
 
     fn new(state: Arc<AuthenticatorState>) -> Self {
         let all = PermissionsByInstance::all();
-        let unrestricted_caller = Caller::new(CallerKind::Anonymous, "", all, None);
+        let unrestricted_caller = Caller::new(&ProvenIdentity::anonymous(), all, None);
         Self { state, unrestricted_caller }
     }
 
@@ -197,6 +197,12 @@ impl Authenticator {
             self.record_audit(caller.as_ref().ok(), connection, entry);
         }
         Ok((caller?, permit?))
+    }
+
+    /// Whether only callers with the permission `pool:NAME` may run actions in a pool.
+    pub fn is_pool_restricted(&self, pool: &str) -> bool {
+        self.is_enforced()
+            && self.state.credentials.borrow().grants.iter().any(|grant| grant.restricts_pool(pool))
     }
 
     /// Checks that the caller may run `action` with a secret, and records that in the audit log.
@@ -313,12 +319,7 @@ impl AuthenticatorState {
         client_ip: Option<IpAddr>,
     ) -> Result<Caller, AccessDenied> {
         let usage = self.caller_usages.usage_if_limited(identity, client_ip)?;
-        Ok(Caller::new(
-            identity.kind,
-            identity.display_name(),
-            self.permissions_for(identity),
-            usage,
-        ))
+        Ok(Caller::new(identity, self.permissions_for(identity), usage))
     }
 
     fn permissions_for(&self, identity: &ProvenIdentity) -> PermissionsByInstance {

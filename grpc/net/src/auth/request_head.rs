@@ -22,6 +22,8 @@ pub const UNLEASED_HEADER: &str = "ringforge-unleased";
 /// The headers of the response to ListBuilds that tell a command who it is to the node, and whether
 /// the same address serves pages.
 pub const CALLER_HEADER: &str = "ringforge-caller-bin";
+/// In the same response: the role of the caller's token, or nothing.
+pub const ROLE_HEADER: &str = "ringforge-role-bin";
 pub const PAGES_HEADER: &str = "ringforge-pages";
 
 /// A client may repeat the name of a read or written blob in this header; the two have to be equal

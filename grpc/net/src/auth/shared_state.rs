@@ -105,6 +105,10 @@ impl SharedState {
         self.machines.iter().filter(|(_, machine)| !machine.is_removed)
     }
 
+    pub fn storage_machines(&self) -> impl Iterator<Item = (&String, &Machine)> {
+        self.machines().filter(|(_, machine)| machine.holds_replicas)
+    }
+
     /// Replaces a machine that had this endpoint.
     pub fn add_machine(&mut self, endpoint: String, machine: Machine) -> anyhow::Result<()> {
         let revision = self.machines.get(&endpoint).map_or(0, |old| old.revision.saturating_add(1));
@@ -161,6 +165,13 @@ impl SharedFile {
         SharedState::decode(&read_text(&self.0)?).map_err(|error| {
             let why = "it is damaged: copy the file from another node".to_owned();
             CredentialFileError::BadLine(self.0.clone(), error.line(), why)
+        })
+    }
+
+    pub fn merge(&self, other: &SharedState) -> anyhow::Result<SharedState> {
+        self.update(|stored| {
+            stored.merge(other);
+            Ok(())
         })
     }
 

@@ -10,7 +10,7 @@ use proto::node::CertificateRequest;
 use rcgen::{
     BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    NameConstraints, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm,
+    NameConstraints, PublicKeyData, SignatureAlgorithm,
 };
 use rustls::{
     RootCertStore,
@@ -105,7 +105,20 @@ pub fn ca_key_beside(chain: &Path) -> PathBuf {
     chain.with_file_name(CA_KEY_FILE)
 }
 
-struct PublicKey<'a>(&'a [u8]);
+struct PublicKey<'a>(&'a [u8], &'static SignatureAlgorithm);
+
+impl<'a> PublicKey<'a> {
+    fn parse(bytes: &'a [u8]) -> Option<Self> {
+        let algorithm = match (bytes.len(), bytes.first()?) {
+            (32, _) => &rcgen::PKCS_ED25519,
+            (65, 4) => &rcgen::PKCS_ECDSA_P256_SHA256,
+            (97, 4) => &rcgen::PKCS_ECDSA_P384_SHA384,
+            (256..=1100, 0x30) => &rcgen::PKCS_RSA_SHA256,
+            _ => return None,
+        };
+        Some(Self(bytes, algorithm))
+    }
+}
 
 impl PublicKeyData for PublicKey<'_> {
     fn der_bytes(&self) -> &[u8] {
@@ -113,7 +126,7 @@ impl PublicKeyData for PublicKey<'_> {
     }
 
     fn algorithm(&self) -> &'static SignatureAlgorithm {
-        &PKCS_ECDSA_P256_SHA256
+        self.1
     }
 }
 
@@ -154,8 +167,8 @@ impl PrivateCa {
     /// A node's chain in PEM. Fails if clients would refuse it.
     pub fn issue(&self, request: &CertificateRequest, now: SystemTime) -> anyhow::Result<String> {
         ensure!((1..=HOSTS_MAX).contains(&request.hosts.len()), "expected 1 to {HOSTS_MAX} hosts");
-        let is_point = request.public_key.len() == 65 && request.public_key[0] == 4;
-        ensure!(is_point, "the node's key must be of the curve P-256");
+        let key = PublicKey::parse(&request.public_key);
+        let key = key.context("the node's key must be of the type P-256, P-384, Ed25519 or RSA")?;
         let mut hosts = Vec::new();
         for host in &request.hosts {
             let host = parse_host(host).map_err(|why| anyhow!(why))?;
@@ -168,7 +181,7 @@ impl PrivateCa {
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
-        let issued = params.signed_by(&PublicKey(&request.public_key), &self.issuer)?;
+        let issued = params.signed_by(&key, &self.issuer)?;
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate.0.clone())?;
         let verified = verify_server_cert_signed_by_trust_anchor(

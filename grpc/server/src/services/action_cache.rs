@@ -48,6 +48,9 @@ impl ActionCache for ActionCacheService {
     ) -> Result<Response<ActionResult>, Status> {
         let (metadata, extensions, request) = request.into_parts();
         let head = RequestHead::of(&metadata, &extensions);
+        if is_from_worker(head.caller()?, &request) {
+            return Ok(Response::new(request.action_result.unwrap_or_default()));
+        }
         let instance = shorten_message(request.instance_name.clone());
         let action = request.action_digest.as_ref();
         let action =
@@ -119,6 +122,15 @@ impl ActionCacheService {
         check_uploaded_result(&self.context, &blobs, action, &result).await?;
         blobs.action_cache().put(action, &result).await.map_err(blob_status)?;
         Ok(result)
+    }
+}
+
+/// A remote worker uploads its result before it reports it, and fails the action if that is
+/// refused. The node discards the upload, and stores the report once it has checked it.
+fn is_from_worker(caller: &Caller, request: &UpdateActionResultRequest) -> bool {
+    match caller.has_permission(Permission::WriteAc, &request.instance_name) {
+        true => request.action_result.as_ref().is_some_and(exec::is_unchecked_worker_result),
+        false => caller.is_worker(),
     }
 }
 

@@ -2,7 +2,7 @@
 //! read, and administrators all.
 
 use crate::services::ServiceContext;
-use net::auth::{CALLER_HEADER, PAGES_HEADER, RequestHead};
+use net::auth::{CALLER_HEADER, PAGES_HEADER, ROLE_HEADER, RequestHead};
 use proto::node::{
     BuildExplanation, BuildReport, ExplainBuildRequest, FindActionsRequest, FindActionsResponse,
     GetBuildRecordRequest, GetBuildRecordResponse, GetBuildRequest, GetPlacedViewRequest,
@@ -23,10 +23,12 @@ impl Builds for BuildsService {
         request: Request<ListBuildsRequest>,
     ) -> Result<Response<ListBuildsResponse>, Status> {
         let caller = RequestHead::of(request.metadata(), request.extensions()).caller()?;
+        let role = MetadataValue::from_bytes(caller.role().unwrap_or_default().as_bytes());
         let caller = MetadataValue::from_bytes(caller.to_string().as_bytes());
         let builds = self.context.builds_for(&request)?.list_calls(request.into_inner()).await?;
         let mut response = Response::new(builds);
         response.metadata_mut().insert_bin(CALLER_HEADER, caller);
+        response.metadata_mut().insert_bin(ROLE_HEADER, role);
         if self.context.pages.is_some() {
             response.metadata_mut().insert(PAGES_HEADER, MetadataValue::from_static("true"));
         }

@@ -1,6 +1,6 @@
 //! `ringforge.v1.Cluster`: shows the cluster's nodes and queue, and admits and drains nodes.
 
-use crate::services::ServiceContext;
+use crate::services::{ServiceContext, remote_workers::WORKER_PREFIX};
 use backends::{joined::JoinedNode, peers::PeerNetwork};
 use base::env::clock::millis;
 use net::{
@@ -11,7 +11,8 @@ use proto::node::{
     CheckRequest, CheckResponse, DecommissionRequest, DecommissionResponse, DrainRequest,
     DrainResponse, JoinRequest, JoinResponse, Member, NodeState, PlatformProperty,
     RenewCertificateRequest, RenewCertificateResponse, ShareStateRequest, ShareStateResponse,
-    ViewRequest, ViewResponse, cluster_client::ClusterClient, cluster_server::Cluster,
+    ViewRequest, ViewResponse, WorkerSummary, cluster_client::ClusterClient,
+    cluster_server::Cluster,
 };
 use std::{
     sync::Arc,
@@ -21,6 +22,10 @@ use tonic::{Request, Response, Status};
 
 /// The time for a peer to answer.
 const PEER_TIMEOUT: Duration = Duration::from_secs(4);
+/// An operator needs the view most when a node hangs.
+const WORKERS_TIMEOUT: Duration = Duration::from_secs(1);
+
+type PeerClient = ClusterClient<net::transport::client::GrpcConnection>;
 
 #[derive(Clone)]
 pub(crate) struct ClusterService {
@@ -43,7 +48,7 @@ impl Cluster for ClusterService {
         Ok(Response::new(DecommissionResponse { done }))
     }
 
-    async fn view(&self, _: Request<ViewRequest>) -> Result<Response<ViewResponse>, Status> {
+    async fn view(&self, request: Request<ViewRequest>) -> Result<Response<ViewResponse>, Status> {
         let members = match &self.context.peering {
             Some(network) => cluster_members(network, Instant::now()),
             None => vec![self.single_member()],
@@ -51,6 +56,11 @@ impl Cluster for ClusterService {
         let queue = match self.context.executions() {
             Ok(executions) => Some(executions.queue_summary().await.map_err(exec_status)?),
             Err(_) => None,
+        };
+        let is_peer = RequestHead::of(request.metadata(), request.extensions()).claims_to_be_peer();
+        let workers = match &queue {
+            Some(queue) => self.workers(&queue.owner, is_peer).await.unwrap_or_default(),
+            None => Vec::new(),
         };
         let storage =
             self.context.peering.as_ref().map(|all| all.peers().storage().borrow().clone());
@@ -60,6 +70,7 @@ impl Cluster for ClusterService {
             node_id: self.context.node_id.to_string(),
             clustered: self.context.peering.is_some(),
             members,
+            workers,
         }))
     }
 
@@ -69,9 +80,18 @@ impl Cluster for ClusterService {
     ) -> Result<Response<DrainResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
         let node_id = self.context.node_id.to_string();
-        if !request.node_id.is_empty() && request.node_id != node_id {
+        let is_worker = request.node_id.starts_with(WORKER_PREFIX);
+        let target = match is_worker {
+            true => self.context.executions()?.queue_summary().await.map_err(exec_status)?.owner,
+            false => request.node_id.clone(),
+        };
+        if !target.is_empty() && target != node_id {
             let is_peer = RequestHead::of(&metadata, &extensions).claims_to_be_peer();
-            return self.drain_peer(request, is_peer).await;
+            let drain = |mut client: PeerClient| async move { client.drain(request).await };
+            return self.forward(&target, is_peer, drain).await.map(Response::new);
+        }
+        if is_worker {
+            return self.drain_worker(request).await.map(Response::new);
         }
         let executions = self.context.executions.as_ref().filter(|one| one.offer().is_some());
         let executions = executions.ok_or_else(|| {
@@ -137,27 +157,51 @@ impl ClusterService {
         outcome.map_err(|_| stopping_status())?.map(Response::new)
     }
 
-    /// Passes the request on to the node that it names, unless a peer has passed it on already.
-    async fn drain_peer(
+    /// Only the queue's owner knows the remote workers.
+    async fn workers(&self, owner: &str, is_peer: bool) -> Result<Vec<WorkerSummary>, Status> {
+        if *owner == *self.context.node_id {
+            return self.context.executions()?.list_workers().await.map_err(exec_status);
+        }
+        let view = |mut client: PeerClient| async move {
+            let response = tokio::time::timeout(WORKERS_TIMEOUT, client.view(ViewRequest {})).await;
+            response.map_err(|_| Status::unavailable("the queue's owner does not respond"))?
+        };
+        Ok(self.forward(owner, is_peer, view).await?.workers)
+    }
+
+    async fn drain_worker(&self, request: DrainRequest) -> Result<DrainResponse, Status> {
+        let DrainRequest { node_id, resume } = request;
+        let running = self.context.executions()?.drain_worker(node_id.clone(), !resume).await;
+        let unknown =
+            || Status::not_found(shorten_message(format!("{node_id:?} is not connected")));
+        Ok(DrainResponse { running: running.map_err(exec_status)?.ok_or_else(unknown)?, node_id })
+    }
+
+    /// Passes a request on to a node, unless a peer has passed it on already.
+    async fn forward<T, F>(
         &self,
-        request: DrainRequest,
+        node_id: &str,
         is_peer: bool,
-    ) -> Result<Response<DrainResponse>, Status> {
+        call: impl FnOnce(PeerClient) -> F,
+    ) -> Result<T, Status>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<Response<T>, Status>> + Send + 'static,
+    {
         let network = self.context.peering.as_ref().filter(|_| !is_peer);
-        let found = network.and_then(|all| Some((all, all.connection_to(&request.node_id)?)));
+        let found = network.and_then(|all| Some((all, all.connection_to(node_id)?)));
         let Some((network, peer)) = found else {
-            let message = format!("the cluster has no node {:?}", request.node_id);
+            let message = format!("the cluster has no node {node_id:?}");
             return Err(Status::not_found(shorten_message(message)));
         };
+        let call = call(ClusterClient::new(peer.connection.clone()));
         let call = async move {
-            let mut client = ClusterClient::new(peer.connection.clone());
-            let answer = tokio::time::timeout(PEER_TIMEOUT, client.drain(request)).await;
+            let answer = tokio::time::timeout(PEER_TIMEOUT, call).await;
             let answer = answer.map_err(|_| Status::unavailable("the node does not respond"))?;
             answer.map_err(|status| Status::new(status.code(), status.message()))
         };
         let answer = network.runtime().spawn(call).await;
-        let answer = answer.map_err(|_| Status::unavailable("this node is stopping"))??;
-        Ok(Response::new(answer.into_inner()))
+        Ok(answer.map_err(|_| stopping_status())??.into_inner())
     }
 
     /// This node, where it is in no cluster.

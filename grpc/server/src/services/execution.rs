@@ -31,6 +31,7 @@ use cache::{
     Access, Cas,
     action_cache::{CompleteResult, InlineOutputs},
 };
+use config::grants::NamedPermission;
 use exec::{
     ExecError, ExecuteCall, ExecuteOutcome, Executions, OperationName, OperationStage,
     OperationState, OperationWatch, PreparedAction, RefusedAction, Requester,
@@ -69,6 +70,17 @@ use std::{
     time::{Duration, Instant},
 };
 use tonic::{Code, Request, Response, Status};
+
+/// BuildBuddy changes the action by these headers. Ignoring one would cache a wrong result.
+const PLATFORM_HEADERS: [&str; 7] = [
+    "x-buildbuddy-platform.container-image",
+    "x-buildbuddy-platform.env-overrides",
+    "x-buildbuddy-platform.env-overrides-base64",
+    "x-buildbuddy-platform.extra-args",
+    "x-buildbuddy-platform.run-under",
+    "x-buildbuddy-platform.secret-env-overrides",
+    "x-buildbuddy-platform.secret-env-overrides-base64",
+];
 
 /// How long an action waits for the cache lookups of those that its client sent earlier.
 const ORDER_WAIT_MAX: Duration = Duration::from_millis(50);
@@ -222,7 +234,7 @@ impl ExecutionService {
             Err(error) => return Err(self.refusal_status(error, peer.is_some()).await),
             Ok(prepared) => prepared,
         };
-        self.authorize_secrets(head, &prepared, peer.is_some())?;
+        self.authorize_action(head, &prepared, peer.is_some())?;
         prepared.set_requester(requester);
         prepared.set_caller_name(&head.caller()?.to_string());
         prepared.written_by = client_name(head, peer.is_some())?;
@@ -242,8 +254,8 @@ impl ExecutionService {
         Ok(stream_operation(self.context.clone(), watch, inline, client))
     }
 
-    /// Checks the grants for the secrets of an action, before its caller starts or joins a run.
-    fn authorize_secrets(
+    /// Checks the grants for an action's pool and secrets, before its caller starts or joins a run.
+    fn authorize_action(
         &self,
         head: RequestHead<'_>,
         action: &PreparedAction,
@@ -254,6 +266,17 @@ impl ExecutionService {
                 "the client's node has not checked the grants for the action's secrets: update it, \
                  and remove env-secrets from its execution.platform",
             ));
+        }
+        if !is_peer && self.context.authenticator.is_pool_restricted(action.pool()) {
+            (head.caller()?)
+                .check_named_permission(NamedPermission::Pool, action.pool(), &action.instance)
+                .map_err(|denied| self.context.denial_status(&denied))?;
+        }
+        if let Some(name) = PLATFORM_HEADERS.iter().find(|name| head.header(name).is_some()) {
+            return Err(Status::failed_precondition(format!(
+                "the header {name} is not supported: use platform properties, and \"env-secrets\" \
+                 for secrets (execution.secrets)"
+            )));
         }
         for secret in action.secrets.iter().filter(|_| !is_peer) {
             let digest = action.digest.to_string();
@@ -473,13 +496,20 @@ struct WaitingBuild {
     /// The first output where the client names no target.
     output: String,
     is_cacheable: bool,
+    has_secret_variables: bool,
 }
 
 impl WaitingBuild {
     /// `lookup`: `None` if the build has counted the action before.
     fn of(head: RequestHead<'_>, lookup: Option<Lookup>) -> Option<Self> {
         let call = head.extension::<Arc<BuildCall>>()?.clone();
-        Some(Self { call, lookup, output: String::new(), is_cacheable: true })
+        Some(Self {
+            call,
+            lookup,
+            output: String::new(),
+            is_cacheable: true,
+            has_secret_variables: false,
+        })
     }
 
     fn for_action(self, action: &PreparedAction) -> Self {
@@ -498,6 +528,7 @@ impl WaitingBuild {
             output: self.output,
             lookup: self.lookup,
             is_remote: true,
+            has_secret_variables: self.has_secret_variables,
             is_stored: has_succeeded && self.is_cacheable,
             error: outcome.error.as_ref().map(ToString::to_string).unwrap_or_default(),
             ..end
@@ -554,8 +585,13 @@ fn stream_operation(
         let operation = make_operation(context, &state, &inline).await;
         client.permit = client.permit.filter(|_| state.stage == OperationStage::Queued);
         if operation.done
-            && let Some(build) = client.build.take()
+            && let Some(mut build) = client.build.take()
         {
+            let result = state.outcome.as_ref().and_then(|outcome| outcome.result.as_ref());
+            if result.is_some_and(|result| result.exit_code != 0) {
+                let read = context.builds.has_secret_variables(&state.instance, state.action);
+                build.has_secret_variables = Box::pin(read).await;
+            }
             build.end_action(&state);
         }
         let next = (!operation.done).then_some((listener, inline, client, false));

@@ -22,6 +22,8 @@ use proto::{
 use std::collections::BTreeMap;
 use tonic::{Code, Request, Response, Status};
 
+/// Begins the name of each worker, and of no node.
+pub(super) const WORKER_PREFIX: &str = "worker:";
 /// The key by which `bb_worker` tells its threads apart.
 const THREAD_KEY: &str = "thread";
 /// Bytes of all keys and values of a worker's ID.
@@ -84,6 +86,7 @@ impl RemoteWorkerService {
         }
         let pool = exec::worker_pool(&platform).map_err(exec_status)?;
         let caller = head.caller()?;
+        let is_restricted = self.context.authenticator.is_pool_restricted(pool);
         let granted_instances = match self.context.authenticator.is_enforced() {
             true => {
                 caller.worker_instances(pool).map_err(|why| self.context.denial_status(&why))?
@@ -102,6 +105,7 @@ impl RemoteWorkerService {
                 platform: Some(platform),
                 instance_prefix,
                 granted_instances,
+                is_restricted,
             }),
             thread: format!("{}/{thread}", request.size_class),
             state: request.current_state,
@@ -110,7 +114,7 @@ impl RemoteWorkerService {
     }
 }
 
-/// `worker:`, which no node's name has, and the values of the ID without the thread.
+/// The prefix, and the values of the ID without the thread.
 fn worker_name(id: &BTreeMap<String, String>) -> Result<String, Status> {
     let values = id.iter().filter(|(key, _)| *key != THREAD_KEY).map(|(_, value)| value.as_str());
     let name = values.collect::<Vec<_>>().join("/");
@@ -121,7 +125,7 @@ fn worker_name(id: &BTreeMap<String, String>) -> Result<String, Status> {
              {ID_BYTES_MAX} bytes and without control characters"
         )));
     }
-    Ok(format!("worker:{name}"))
+    Ok(format!("{WORKER_PREFIX}{name}"))
 }
 
 fn check_state(state: Option<&CurrentState>) -> Result<(), Status> {

@@ -1,14 +1,15 @@
-//! A Bazel test that starts PostgreSQL with Docker, from an image that is one of its inputs, and
-//! logs in with a secret.
+//! Bazel tests that start PostgreSQL with Docker: from an input with Docker 20.10, and from a
+//! registry with a current Docker, Testcontainers and Compose.
 
 use super::{BAZEL, write_workspace_for_tests};
-use crate::clients::Fixture;
+use crate::{clients::Fixture, executor::image_real_registry::RealRegistry};
 use ringforge_tests::{
     cache_servers::find_installed_program, docs::Page, image, require_root, skip,
 };
 use std::{fs, path::Path, process::Command};
 
 const PROGRAMS: &str = "usr/lib/postgresql/15/bin";
+const POOL: (&str, &str) = ("EXECUTION__PLATFORM", "pool=containers");
 const PASSWORD: &str = "planted-2c4e6a8b";
 
 const RULE: &str = r#"
@@ -27,6 +28,7 @@ script_test = rule(_script, test = True, attrs = {
 const TEST: &str = r#"#!/bin/sh -e
 docker load --input postgres.tar
 docker run --rm postgres sh -c '! test -e /deleted'
+printf 'FROM postgres\nRUN touch /built' | DOCKER_BUILDKIT=1 docker build -
 docker network create tests
 docker run --detach --name db --network tests --publish 5432:5432 --user 999:999 --env PASSWORD \
   postgres sh -c 'echo $PASSWORD >/tmp/word; initdb -A scram-sha-256 --pwfile /tmp/word /data
@@ -67,6 +69,52 @@ fn write_image(packages: &Path, archive: &Path) {
     assert!(pack.status().unwrap().success());
 }
 
+/// Writes the manual's target, with the image as an input, and `properties` in place of the network.
+fn write_target(fixture: &Fixture, properties: &str) {
+    let target = Page::read("docs/containers.md").code("Set up", "starlark").remove(0);
+    let target = target.replace("sh_test", "script_test");
+    let target = target.replace(
+        "srcs = [\"test.sh\"]",
+        "src = 'test.sh', data = ['postgres.tar'], size = 'large'",
+    );
+    let target = target.replace("\"test.network\": \"true\"", properties);
+    fixture.write("BUILD", &format!("load(':test.bzl', 'script_test')\n{target}"));
+    fixture.write("test.bzl", RULE);
+}
+
+#[test]
+fn testcontainers_and_compose_pull_and_build_images_with_a_current_docker() {
+    let tools = [BAZEL, ("containers", "pasta")].map(|(a, b)| find_installed_program(a, b));
+    let [Some(_), Some(pasta)] = tools else {
+        return skip("run scripts/install bazel-9 containers registry");
+    };
+    require_root!();
+    let packages = pasta.ancestors().nth(2).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let registry = RealRegistry::serve(directory.path(), "", "");
+    let address = registry.address;
+    let fixture = Fixture::with_settings(&[
+        POOL,
+        ("SANDBOX__CONTAINERS_ON_REQUEST", "true"),
+        ("SANDBOX__NETWORK_ON_REQUEST", "true"),
+        ("SANDBOX__IMAGES", &format!("docker={}/current", packages.display())),
+        ("SANDBOX__IMAGE_REGISTRIES", &format!("{address}=http://{address}")),
+    ]);
+    write_workspace_for_tests(&fixture);
+    write_image(packages, &fixture.path("postgres.tar"));
+    write_target(&fixture, "'test.network': 'true', 'test.container-image': 'docker'");
+    fixture.write("test.sh", include_str!("container_suite.sh"));
+    let script = format!(
+        "chmod +x test.sh; bazel test --remote_executor=grpc://{} --test_output=all \
+         --test_env=REGISTRY={address} --test_env=RYUK_CONTAINER_IMAGE={address}/ryuk //:all",
+        fixture.node.address()
+    );
+    let output = fixture.run(BAZEL, &script);
+    for line in ["from Testcontainers: 42", "from Compose: 42", "PASSED"] {
+        assert!(output.contains(line), "{output}");
+    }
+}
+
 #[test]
 fn a_test_queries_postgresql_in_a_container_from_a_declared_image() {
     let tools = [BAZEL, ("containers", "dockerd")].map(|(a, b)| find_installed_program(a, b));
@@ -78,18 +126,14 @@ fn a_test_queries_postgresql_in_a_container_from_a_declared_image() {
     let (tools, secrets) = (packages.display(), tempfile::tempdir().unwrap());
     fs::write(secrets.path().join("PASSWORD"), PASSWORD).unwrap();
     let fixture = Fixture::with_settings(&[
+        POOL,
         ("SANDBOX__CONTAINERS_ON_REQUEST", "true"),
         ("SANDBOX__TOOLCHAIN", &format!("/usr,/bin,/sbin,/lib,/lib64,{tools}")),
         ("EXECUTION__SECRETS", secrets.path().to_str().unwrap()),
     ]);
     write_workspace_for_tests(&fixture);
     write_image(packages, &fixture.path("postgres.tar"));
-    let target = Page::read("docs/containers.md").code("Set up", "starlark").remove(0);
-    let target =
-        target.replace("sh_test", "script_test").replace("srcs = [\"test.sh\"]", "src = 'test.sh'");
-    let target = target.replace("\"true\"", "'true', 'env-secrets': 'PASSWORD'");
-    fixture.write("BUILD", &format!("load(':test.bzl', 'script_test')\n{target}"));
-    fixture.write("test.bzl", RULE);
+    write_target(&fixture, "'test.env-secrets': 'PASSWORD'");
     fixture.write("test.sh", TEST);
     let script = format!(
         "chmod +x test.sh; bazel test --remote_executor=grpc://{} --test_output=all \

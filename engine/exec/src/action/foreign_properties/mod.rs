@@ -144,6 +144,11 @@ impl<'a> ForeignRequests<'a> {
                 Some(false) => Ok(()),
                 None => Err(malformed(property, "true or false")),
             },
+            Meaning::Containers => match parse_boolean(value) {
+                Some(true) => self.choose(CONTAINERS_PROPERTY, true.to_string(), property),
+                Some(false) => Ok(()),
+                None => Err(malformed(property, "true or false")),
+            },
             Meaning::User => self.add_user(value, property),
             Meaning::ReservedCpus => cpus(&mut self.reserved_cpu_millis),
             Meaning::CpuLimit => cpus(&mut self.cpu_millis_max),

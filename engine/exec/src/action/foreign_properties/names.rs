@@ -15,6 +15,8 @@ pub(super) enum Meaning {
     User,
     /// `true` for the user `nobody`.
     AsNobody,
+    /// `true` for a Docker engine.
+    Containers,
     /// The absolute path of the input root.
     InputRoot,
     ReservedCpus,
@@ -58,7 +60,7 @@ const NO_PRIVILEGES: Meaning = unsupported(
 const NO_OTHER_RUNTIME: Meaning = unsupported(
     &["oci", "podman", "docker", "sandbox", "runc"],
     "every action runs in a container of Linux namespaces, never in a virtual machine or on the \
-     bare host",
+     bare host; if that suffices, add the property and its value to execution.platform",
 );
 const NO_VARIABLES: Meaning = unsupported(
     &[],
@@ -120,7 +122,7 @@ const MEANINGS: &[(&str, Meaning)] = &[
     ("default-timeout", unsupported(&[], "the default timeout is execution.timeout_default")),
     // EngFlow
     ("dockerRuntime", NO_OTHER_RUNTIME),
-    ("dockerSiblingContainers", NO_DOCKER),
+    ("dockerSiblingContainers", Meaning::Containers),
     ("dockerPrivileged", NO_PRIVILEGES),
     ("dockerAddCapabilities", NO_PRIVILEGES),
     ("dockerDropCapabilities", Meaning::DropCapabilities),

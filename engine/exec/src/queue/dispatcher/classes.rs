@@ -12,7 +12,7 @@ use crate::{
         dispatcher::{
             QueueConfig,
             backlog::Backlog,
-            executors::{Executors, OfferId},
+            executors::{Executors, OfferGroup, OfferId},
             shares::ShareKey,
             tickets::Place,
         },
@@ -105,7 +105,7 @@ impl Class {
         let mut worker_error = None;
         for (id, group) in &executors.groups {
             match group.offer.reservation_for(&self.platform, &self.instance) {
-                Ok(declared) => admitting.push((*id, group.offer.isa(), declared)),
+                Ok(declared) => admitting.push((*id, group, declared)),
                 // That the workers of another pool refuse it explains nothing.
                 Err(_)
                     if group.offer.is_remote_worker() && !group.offer.serves_pool(&self.pool) => {}
@@ -118,15 +118,16 @@ impl Class {
         {
             errors = vec![error];
         }
+        // Workers of other pools stand in only if the action's own pool has none.
+        let is_own = |group: &OfferGroup| group.offer.serves_pool(&self.pool);
+        if admitting.iter().any(|(_, group, _)| is_own(group) && !group.has_departed) {
+            admitting.retain(|(_, group, _)| is_own(group));
+        }
         if self.only.is_none() && !names_isa(&self.platform) && !admitting.is_empty() {
-            let known = admitting.iter().map(|(_, isa, _)| *isa).filter(|isa| !isa.is_empty());
-            let isa = match config.default_isa.as_str() {
-                "" => known.min_by_key(|isa| (*isa != PREFERRED_ISA, *isa)).map(str::to_owned),
-                configured => Some(normalize_isa(configured)),
-            };
-            let isa = isa.unwrap_or_default();
+            let groups: Vec<&OfferGroup> = admitting.iter().map(|(_, group, _)| *group).collect();
+            let isa = choose_isa(&groups, &config.default_isa);
             // A remote worker need not name its instruction set.
-            admitting.retain(|(_, offered, _)| *offered == isa || offered.is_empty());
+            admitting.retain(|(_, group, _)| [&*isa, ""].contains(&group.offer.isa()));
             let why = format!("an action without ISA runs on {isa} (cluster.default_isa)");
             errors = vec![ExecError::NoWorker(why)];
         }
@@ -161,6 +162,22 @@ impl Class {
             false => format!("{why}; the cluster offers {}", listed.join(", ")),
         })
     }
+}
+
+/// The instruction set of an action that names none. The setting does not cut off a pool of remote
+/// workers that all have another one.
+fn choose_isa(admitting: &[&OfferGroup], configured: &str) -> String {
+    let configured = normalize_isa(configured);
+    let applies =
+        |group: &&OfferGroup| !group.offer.is_remote_worker() || group.offer.isa() == configured;
+    if !configured.is_empty() && admitting.iter().any(applies) {
+        return configured;
+    }
+    let known = admitting.iter().map(|group| (group.has_departed, group.offer.isa()));
+    let best = known
+        .filter(|(_, isa)| !isa.is_empty())
+        .min_by_key(|&(has_departed, isa)| (has_departed, isa != PREFERRED_ISA, isa));
+    best.map(|(_, isa)| isa.to_owned()).unwrap_or_default()
 }
 
 #[derive(Default)]

@@ -2,7 +2,7 @@
 
 use crate::{
     action::{offer::Offer, resource_limits::ComputeResources},
-    queue::{dispatcher::reservations::Reservation, peer::PeerId},
+    queue::{dispatcher::reservations::Reservation, peer::PeerId, remote_workers::RETURN_TIME_MAX},
 };
 use base::digest::Digest;
 use prost::Message;
@@ -30,6 +30,10 @@ pub(super) struct OfferGroup {
     /// When it is forgotten if it has no node by then.
     expires: Duration,
     nodes: u32,
+    /// Until then, remote workers that have called another dispatcher may come.
+    awaited_until: Duration,
+    /// Whether it is that of remote workers, of which none is connected or awaited.
+    pub(super) has_departed: bool,
     /// Nodes that take actions, and their slots.
     pub(super) active: u32,
     pub(super) slots: u64,
@@ -158,14 +162,26 @@ impl Executors {
     ) -> Option<OfferId> {
         let id = OfferId(Digest::of(&encoded.encode_to_vec()).hash_prefix());
         let expires = now + OFFER_MEMORY.saturating_sub(absent);
+        let awaited_until = if absent.is_zero() { now + RETURN_TIME_MAX } else { now };
         if let Some(group) = self.groups.get_mut(&id) {
+            group.awaited_until = awaited_until;
             group.expires = group.expires.max(expires);
             return Some(id);
         }
         let (offer, encoded) = (Offer::decode(encoded)?, encoded.clone());
         let free = BTreeSet::new();
-        let group =
-            OfferGroup { offer, encoded, expires, nodes: 0, active: 0, slots: 0, strays: 0, free };
+        let group = OfferGroup {
+            offer,
+            encoded,
+            expires,
+            nodes: 0,
+            awaited_until,
+            has_departed: false,
+            active: 0,
+            slots: 0,
+            strays: 0,
+            free,
+        };
         self.groups.insert(id, group);
         self.version += 1;
         Some(id)
@@ -195,6 +211,7 @@ impl Executors {
         let group = self.groups.get_mut(&executor.offer)?;
         group.uncount(node, &executor);
         (group.nodes, group.expires) = (group.nodes - 1, now + OFFER_MEMORY);
+        group.awaited_until = now;
         Some(executor)
     }
 
@@ -214,6 +231,11 @@ impl Executors {
             }
             now < *expires
         });
+        for group in self.groups.values_mut().filter(|group| group.offer.is_remote_worker()) {
+            let has_departed = group.nodes == 0 && now >= group.awaited_until;
+            self.version += u64::from(group.has_departed != has_departed);
+            group.has_departed = has_departed;
+        }
         let absent = self.groups.iter().filter(|(_, group)| group.nodes == 0);
         let mut absent: Vec<_> = absent.map(|(id, group)| (group.expires, *id)).collect();
         absent.sort_unstable();
@@ -233,7 +255,7 @@ impl Executors {
         let seen = |(id, group): (&OfferId, &OfferGroup)| SeenOffer {
             offer: Some(group.encoded.clone()),
             absent_seconds: match group.nodes {
-                0 => (now + OFFER_MEMORY).saturating_sub(group.expires).as_secs(),
+                0 => (now + OFFER_MEMORY).saturating_sub(group.expires).as_secs().max(1),
                 _ => 0,
             },
             nodes: nodes.remove(id).unwrap_or_default(),

@@ -7,7 +7,7 @@ use crate::queue::{
     dispatcher::{Dispatcher, tickets::TicketKey},
     peer::PeerId,
 };
-use proto::node::{ExecutorOffer, queue_event::Kind};
+use proto::node::{ExecutorOffer, SeenOffer, queue_event::Kind};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -56,6 +56,15 @@ impl Dispatcher {
     /// Whether a remote worker is connected, or has been recently.
     pub(crate) fn knows_remote_workers(&self) -> bool {
         self.executors.groups.values().any(|group| group.offer.is_remote_worker())
+    }
+
+    /// The offers of the workers that would call again after a restart.
+    pub(crate) fn worker_offers(&self) -> Vec<SeenOffer> {
+        let groups = self.executors.groups.values();
+        let present = groups.filter(|group| group.offer.is_remote_worker() && !group.has_departed);
+        present
+            .map(|group| SeenOffer { offer: Some(group.encoded.clone()), ..SeenOffer::default() })
+            .collect()
     }
 
     /// Grants a waiting ticket the worker that already runs its action.

@@ -3,7 +3,9 @@
 use crate::{
     action::resource_limits::{ComputeResources, format_bytes},
     queue::{
-        dispatcher::{Dispatcher, backlog::Backlog, classes::Class, tickets::TicketKey},
+        dispatcher::{
+            Dispatcher, backlog::Backlog, classes::Class, executors::OfferId, tickets::TicketKey,
+        },
         peer::PeerId,
     },
 };
@@ -32,12 +34,15 @@ impl Dispatcher {
             }
         }
         for job in self.jobs.iter() {
-            pools.entry(&job.action.pool).or_default().running += 1;
+            let offer = self.executors.get(job.executor).map(|executor| &executor.offer);
+            pools.entry(self.serving_pool(&job.action.pool, offer)).or_default().running += 1;
         }
         let mut waiting = BTreeMap::<_, (&Class, u64, u64)>::new();
         for (_, class) in self.classes.with_waiting().filter(|(_, one)| one.refusal.is_none()) {
             let (count, wait_millis) = self.count_waiting(class);
-            let pool = pools.entry(&class.pool).or_default();
+            let pool = pools
+                .entry(self.serving_pool(&class.pool, class.offers.keys().next()))
+                .or_default();
             (pool.queued, pool.wait_millis) =
                 (pool.queued + count, pool.wait_millis.max(wait_millis));
             // One row covers all instances.
@@ -48,7 +53,7 @@ impl Dispatcher {
         let mut waiting: Vec<_> = waiting.into_values().collect();
         waiting.sort_by_key(|(_, _, wait_millis)| Reverse(*wait_millis));
         let describe = |(class, count, wait_millis): (&Class, u64, u64)| WaitingActions {
-            pool: class.pool.to_string(),
+            pool: self.serving_pool(&class.pool, class.offers.keys().next()).to_owned(),
             platform: class.platform_text(),
             count,
             wait_millis,
@@ -64,6 +69,13 @@ impl Dispatcher {
             pools: pools.into_iter().take(POOLS_MAX).map(name_pool).collect(),
             waiting: waiting.into_iter().take(WAITING_MAX).map(describe).collect(),
         }
+    }
+
+    /// An action that only names its operating system is demand for the pool of those workers.
+    fn serving_pool<'a>(&'a self, named: &'a str, offer: Option<&OfferId>) -> &'a str {
+        let group = offer.and_then(|offer| self.executors.groups.get(offer));
+        let workers = group.filter(|group| group.offer.is_remote_worker());
+        workers.and_then(|group| group.offer.pools().next()).unwrap_or(named)
     }
 
     /// The pools of each known executor.

@@ -2,7 +2,7 @@
 
 use crate::{ExecError, Executions, queue::request::SchedulerRequest};
 use proto::{
-    node::{WorkerAssignment, WorkerCall, WorkerListener, WorkerProgress},
+    node::{WorkerAssignment, WorkerCall, WorkerListener, WorkerProgress, WorkerSummary},
     remote_worker::SynchronizeResponse,
 };
 use tokio::sync::{oneshot, watch};
@@ -31,6 +31,23 @@ impl Executions {
         let progress =
             self.query(|queue| queue.change_workers(|all, time| all.assign(assignment, time)));
         progress.await?.ok_or(ExecError::Overloaded)
+    }
+
+    /// The workers that call this node's queue.
+    pub async fn list_workers(&self) -> Result<Vec<WorkerSummary>, ExecError> {
+        self.query(|queue| queue.change_workers(|all, _| all.list())).await
+    }
+
+    /// Drains or resumes a worker. Returns the number of its actions; `None` for an unknown name.
+    pub async fn drain_worker(
+        &self,
+        name: String,
+        is_drained: bool,
+    ) -> Result<Option<u32>, ExecError> {
+        self.query(move |queue| {
+            queue.change_workers(|all, time| all.drain(&name, is_drained, time))
+        })
+        .await
     }
 
     /// Stops following an action. It is cancelled unless another node follows it.

@@ -11,6 +11,7 @@
 //!
 //! Like the dispatcher's state, this table is soft: the next calls of the workers restore it.
 
+pub(crate) mod file;
 mod handle;
 #[cfg(test)]
 mod tests;
@@ -30,12 +31,12 @@ use prost::Message;
 use proto::{
     node::{
         ExecutorStatus, WorkerAssignment, WorkerCall, WorkerListener, WorkerProgress,
-        queue_event::Kind,
+        WorkerSummary, queue_event::Kind,
     },
     remote_worker::SynchronizeResponse,
 };
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -44,6 +45,11 @@ use tokio::sync::{oneshot, watch};
 /// A thread that has not called for this long is lost. `bb_worker` pauses for up to 5 s after a
 /// failed call. An orphan and its ticket wait for each other as long.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(20);
+/// How long a worker may take to find a node that has restarted. gRPC waits up to 144 s between
+/// attempts to connect.
+pub(crate) const RETURN_TIME_MAX: Duration = Duration::from_secs(150);
+/// After a restart, all threads of a worker call within this time of its first one.
+const THREADS_RETURN_TIME: Duration = Duration::from_secs(6);
 const WORKERS_MAX: usize = 16_384;
 const THREADS_PER_WORKER_MAX: usize = 1024;
 
@@ -61,22 +67,45 @@ struct Worker {
     caller: String,
     offer: RemoteOffer,
     threads: BTreeMap<String, Thread>,
+    /// Before then it gets no new action, which one of its threads may already run.
+    opens: Duration,
     /// What the dispatcher was told last.
     slots: u32,
     orphans: Vec<u64>,
+}
+
+impl Worker {
+    fn is_open(&self, drained: &BTreeSet<Arc<str>>, now: Duration) -> bool {
+        now >= self.opens && !drained.contains(&self.name)
+    }
+
+    fn running(&self) -> u32 {
+        self.threads.values().filter_map(Thread::action).count() as u32
+    }
 }
 
 /// The workers that call this node's dispatcher.
 pub(crate) struct WorkerTable {
     workers: BTreeMap<PeerId, Worker>,
     silence_max: Duration,
+    /// Workers that join before then may have actions from before this node's restart.
+    pub(crate) awaited_until: Duration,
+    /// Names stay while their machines restart.
+    drained: BTreeSet<Arc<str>>,
     last_run: u64,
     events: Vec<(PeerId, WorkerEvent)>,
 }
 
 impl WorkerTable {
     pub(crate) const fn new(silence_max: Duration) -> Self {
-        Self { workers: BTreeMap::new(), silence_max, last_run: 0, events: Vec::new() }
+        Self {
+            workers: BTreeMap::new(),
+            silence_max,
+            awaited_until: Duration::ZERO,
+            drained: BTreeSet::new(),
+            last_run: 0,
+            events: Vec::new(),
+        }
     }
 
     /// What the dispatcher has to be told, after each other call.
@@ -107,7 +136,17 @@ impl WorkerTable {
             let joined =
                 WorkerEvent::Joined { name: Arc::clone(&name), offer: offer.encode().into() };
             self.events.push((id, joined));
-            Worker { name, caller, offer, threads: BTreeMap::new(), slots: 0, orphans: Vec::new() }
+            let is_returning = time.now < self.awaited_until;
+            let opens = if is_returning { time.now + THREADS_RETURN_TIME } else { time.now };
+            Worker {
+                name,
+                caller,
+                offer,
+                threads: BTreeMap::new(),
+                opens,
+                slots: 0,
+                orphans: Vec::new(),
+            }
         });
         self.change(id, time, |threads, context| {
             let state = state.unwrap_or_default();
@@ -124,12 +163,20 @@ impl WorkerTable {
     ) -> Option<watch::Receiver<WorkerProgress>> {
         let (listener, profile) = assignment.listener.zip(assignment.profile)?;
         let (id, mut work) = (PeerId(listener.worker), assignment.work?);
-        let suffix = self.workers.get(&id)?.offer.instance_suffix(&profile.instance)?;
+        let worker = self.workers.get(&id)?;
+        let is_open = worker.is_open(&self.drained, time.now);
+        // Two runs of a cacheable action would have the same directory.
+        if worker.threads.values().any(|thread| thread.action() == work.action_digest.as_ref()) {
+            work.action.iter_mut().for_each(|action| action.do_not_cache = true);
+        }
+        let suffix = worker.offer.instance_suffix(&profile.instance)?;
         work.instance_name_suffix = suffix.to_owned();
         self.last_run += 1;
         let run = self.last_run;
         self.change(id, time, |threads, context| {
-            let ranked = threads.values_mut().filter_map(|thread| {
+            let allowed =
+                threads.values_mut().filter(|thread| is_open || thread.action().is_some());
+            let ranked = allowed.filter_map(|thread| {
                 Some((thread.rank_for(&profile, work.action_digest.as_ref(), time.now)?, thread))
             });
             let (_, thread) = ranked.min_by_key(|(rank, _)| *rank)?;
@@ -144,6 +191,35 @@ impl WorkerTable {
         self.change(PeerId(listener.worker), time, |threads, context| {
             threads.values_mut().for_each(|thread| thread.cancel(listener.id, context));
         });
+    }
+
+    /// Stops or resumes giving actions to a machine. Returns how many it runs; `None` if it is
+    /// neither connected nor drained.
+    pub(crate) fn drain(&mut self, name: &str, is_drained: bool, time: Time) -> Option<u32> {
+        let named = self.workers.values().filter(|worker| *worker.name == *name);
+        let running = named.map(Worker::running).reduce(u32::saturating_add);
+        let was_drained = self.drained.remove(name);
+        let running = running.or(was_drained.then_some(0))?;
+        if self.drained.len() >= 2 * WORKERS_MAX {
+            let connected = self.workers.values().map(|worker| worker.name.clone());
+            self.drained = connected.filter(|name| self.drained.contains(name)).collect();
+        }
+        self.drained.extend(is_drained.then(|| name.into()));
+        self.tick(time);
+        Some(running)
+    }
+
+    pub(crate) fn list(&self) -> Vec<WorkerSummary> {
+        let summarize = |worker: &Worker| WorkerSummary {
+            name: worker.name.to_string(),
+            pool: worker.offer.pool().to_owned(),
+            threads: worker.threads.len() as u32,
+            running: worker.running(),
+            drained: self.drained.contains(&worker.name),
+        };
+        let mut all: Vec<_> = self.workers.values().map(summarize).collect();
+        all.sort_by(|one, other| one.name.cmp(&other.name));
+        all
     }
 
     /// Checks time limits. Call it once a second.
@@ -165,7 +241,9 @@ impl WorkerTable {
         let mut context = Context { time, silence_max, caller, reports: Vec::new() };
         let changed = change(&mut worker.threads, &mut context);
         let mut reports = context.reports;
-        let slots = worker.threads.values().filter(|one| one.is_slot(time.now)).count() as u32;
+        let is_open = worker.is_open(&self.drained, time.now);
+        let slots =
+            worker.threads.values().filter(|one| one.is_slot(is_open, time.now)).count() as u32;
         if std::mem::replace(&mut worker.slots, slots) != slots {
             reports.push(Kind::Status(ExecutorStatus { slots, store_full: false }));
         }

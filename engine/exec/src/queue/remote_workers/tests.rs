@@ -257,3 +257,29 @@ fn two_workers_with_one_id_are_told_so() {
     let (mut first, mut second) = (rig.call("idle"), rig.call("idle"));
     assert_eq!([response(&mut first), response(&mut second)], ["error", "waits"]);
 }
+
+#[test]
+fn a_drained_worker_finishes_its_action_and_stays_drained_while_it_restarts() {
+    let (mut rig, progress) = Rig::busy();
+    assert_eq!(rig.change(|table, time| table.drain("worker:a", true, time)), Some(1));
+    rig.report("completed a");
+    assert_eq!((end(&progress), rig.slots), ("response", 0));
+    rig.wait(30);
+    let _waiting = rig.call("idle");
+    assert!(rig.assign("b").is_none());
+    assert_eq!(rig.change(|table, time| table.drain("worker:a", false, time)), Some(0));
+    assert_eq!((rig.slots, rig.assign("b").is_some()), (1, true));
+}
+
+#[test]
+fn a_returning_worker_gets_no_new_action_until_all_its_threads_can_have_called() {
+    let mut rig = Rig::new();
+    rig.table.awaited_until = rig.now + RETURN_TIME_MAX;
+    rig.report("running a");
+    assert!(rig.assign("a").is_some_and(|_progress| rig.report("completed a") == "idle"));
+    let _waiting = rig.call("idle");
+    rig.wait(5);
+    assert_eq!((rig.slots, rig.assign("b").is_some()), (0, false));
+    rig.wait(1);
+    assert_eq!((rig.slots, rig.assign("b").is_some()), (1, true));
+}

@@ -88,8 +88,14 @@ pub(super) struct Thread {
 }
 
 impl Thread {
-    pub(super) fn is_slot(&self, now: Duration) -> bool {
-        self.run.as_ref().map_or_else(|| self.is_asking(now), |run| run.claim.is_some())
+    /// `is_open`: whether its worker gets new actions.
+    pub(super) fn is_slot(&self, is_open: bool, now: Duration) -> bool {
+        self.run.as_ref().map_or_else(|| is_open && self.is_asking(now), |run| run.claim.is_some())
+    }
+
+    /// The action that it has, even if that is cancelled.
+    pub(super) fn action(&self) -> Option<&Digest> {
+        self.run.as_ref().map(|run| &run.digest)
     }
 
     fn is_asking(&self, now: Duration) -> bool {
@@ -284,7 +290,10 @@ impl Thread {
     fn lose_run(&mut self, context: &mut Context<'_>) {
         let end = match self.run.as_ref().map(|run| &run.phase) {
             Some(Phase::Unsent(_)) => End::Declined(()),
-            _ => End::Failure("it has dropped the action; it may have restarted".to_owned()),
+            _ => End::Failure(
+                "it has dropped the action; it may have restarted, or share its workerId"
+                    .to_owned(),
+            ),
         };
         self.end_run(end, context);
     }

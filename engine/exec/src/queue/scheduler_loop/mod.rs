@@ -16,7 +16,7 @@ use crate::{
         history::{ActionHistory, ActiveAction, Activity, LISTED_ACTIONS_MAX, RefusedAction},
         operation::{OperationName, OperationStage, OperationState, OperationWatch},
         peer::PeerId,
-        remote_workers::{SILENCE_MAX, WorkerTable},
+        remote_workers::{RETURN_TIME_MAX, SILENCE_MAX, WorkerTable, file::WorkerFile},
         request::{ExecuteCall, ExecutionCounts, SchedulerRequest},
         scheduler::{
             Scheduler, SchedulerConfig, SchedulerCounts,
@@ -122,6 +122,7 @@ pub(crate) struct SchedulerLoop {
     channels: SchedulerChannels,
     sessions: Sessions,
     remote_workers: WorkerTable,
+    worker_file: Option<WorkerFile>,
     size_saver: Option<SizeSaver>,
     operations: BTreeMap<OperationId, OperationEntry>,
     names: HashMap<OperationName, OperationId>,
@@ -138,6 +139,9 @@ pub(crate) struct SchedulerLoop {
 
 impl Drop for SchedulerLoop {
     fn drop(&mut self) {
+        if let Some(file) = self.worker_file.as_mut().filter(|_| !self.is_stalled) {
+            file.finish(self.scheduler.dispatcher.worker_offers());
+        }
         if let Some(saver) = self.size_saver.as_mut().filter(|_| !self.is_stalled) {
             saver.finish(&self.scheduler.dispatcher.sizes);
         }
@@ -153,6 +157,7 @@ impl SchedulerLoop {
             clock,
             channels,
             sessions: Sessions::default(),
+            worker_file: None,
             size_saver: None,
             operations: BTreeMap::new(),
             names: HashMap::new(),
@@ -162,6 +167,18 @@ impl SchedulerLoop {
             pending_events: VecDeque::new(),
             last_operation: 0,
             idle_waiters: Vec::new(),
+        }
+    }
+
+    /// Awaits the remote workers that the node had before its restart, and keeps their list.
+    pub(crate) fn keep_workers_on(&mut self, disk: cache::StateDisk) {
+        let offers = self.worker_file.insert(WorkerFile::open(disk)).offers.clone();
+        if !offers.is_empty() {
+            let now = self.clock.now();
+            self.remote_workers.awaited_until = now + RETURN_TIME_MAX;
+            self.scheduler.dispatcher.advance(now);
+            self.scheduler.dispatcher.inherit(offers, &[]);
+            self.publish_load();
         }
     }
 
@@ -312,6 +329,9 @@ impl SchedulerLoop {
         self.apply_event(Event::Tick, None);
         self.end_silent_sessions();
         self.warn_of_missing_members();
+        if let Some(file) = &mut self.worker_file {
+            file.update(self.scheduler.dispatcher.worker_offers());
+        }
         if let Some(saver) = &mut self.size_saver {
             saver.tick(&self.scheduler.dispatcher.sizes, self.clock.now());
         }

@@ -113,11 +113,12 @@ impl CredentialCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use config::grants::{CallerKind, PermissionsByInstance};
+    use config::grants::{PermissionsByInstance, ProvenIdentity};
     use std::time::Duration;
 
     fn verdict_for(name: &str, until: Option<SystemTime>, generation: u64) -> CachedVerdict {
-        let caller = Caller::new(CallerKind::Token, name, PermissionsByInstance::all(), None);
+        let caller =
+            Caller::new(&ProvenIdentity::of_token(name, None), PermissionsByInstance::all(), None);
         CachedVerdict { verdict: Ok(caller), valid_until: until, generation }
     }
 
