@@ -217,6 +217,24 @@ async fn results_come_upstream_with_the_outputs_that_other_nodes_have() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_no_replica_serves_its_copy_of_an_upstream_result_in_an_outage() {
+    let upstream = Node::temporary(&[("EXECUTION__ENABLED", "false")]);
+    let url = format!("grpc://{}", upstream.address());
+    let own = [("BACKING__URL", &*url), ("CLUSTER__COPIES", "1")];
+    let cluster = Cluster::start(2, &[&CACHE_ONLY[..], &own].concat());
+    wait_until_shared(&cluster).await;
+    let actions: Vec<Digest> = texts("outage").iter().take(10).map(|text| digest(text)).collect();
+    for action in &actions {
+        put_result(&upstream.client().await, "", action, Default::default()).await;
+        assert_eq!(find_result(&cluster.client(1), "", action).await, Some(0));
+    }
+    upstream.kill();
+    for action in &actions {
+        assert_eq!(find_result(&cluster.client(1), "", action).await, Some(0));
+    }
+}
+
 fn copy(share: &str, number: u32) -> Job {
     let inputs = InputTree::new().file("in", format!("only upstream, {share} {number}"));
     Job::shell("sleep 0.3; cat in > out; echo more >> out").inputs(inputs).outputs(&["out"])

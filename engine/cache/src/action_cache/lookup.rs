@@ -4,7 +4,9 @@
 //! 2. At the replicas. The newer record wins, and is stored on this node.
 //! 3. Upstream, after a miss or to revalidate a hit (`upstream_lookup.rs`).
 
-use super::stored_result::{decode_stored, has_action_size, result_key, without_origin};
+use super::stored_result::{
+    decode_stored, has_action_size, is_from_upstream, result_key, without_origin,
+};
 use crate::{
     ActionCache,
     chunks::CHUNK_BYTES_MAX,
@@ -179,9 +181,11 @@ impl ActionCache<'_> {
         key: ResultKey,
     ) -> Result<Found> {
         let Some(copy) = replicas.find_result(key).await else {
-            // The replicas may have evicted a result that replaced this node's copy.
+            // The replicas may have evicted a result that replaced this node's copy. What came
+            // from the upstream is not replicated, and is revalidated there.
             let own = self.get_local(action, key).await?;
-            let hit = own.hit.filter(|_| !replicas.only_caches_result(&key));
+            let is_upstreams = own.stored.as_ref().is_some_and(is_from_upstream);
+            let hit = own.hit.filter(|_| is_upstreams || !replicas.only_caches_result(&key));
             return Ok(Found { hit, ..own });
         };
         if let Err(error) = self.store_copy(key, copy.clone()).await {

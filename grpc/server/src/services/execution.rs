@@ -587,8 +587,10 @@ fn stream_operation(
         if operation.done
             && let Some(mut build) = client.build.take()
         {
-            let result = state.outcome.as_ref().and_then(|outcome| outcome.result.as_ref());
-            if result.is_some_and(|result| result.exit_code != 0) {
+            if let Some(outcome) = &state.outcome
+                && let Some(result) = &outcome.result
+                && (result.exit_code != 0 || matches!(outcome.error, Some(ExecError::TimedOut)))
+            {
                 let read = context.builds.has_secret_variables(&state.instance, state.action);
                 build.has_secret_variables = Box::pin(read).await;
             }

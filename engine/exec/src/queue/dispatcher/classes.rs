@@ -120,7 +120,7 @@ impl Class {
         }
         // Workers of other pools stand in only if the action's own pool has none.
         let is_own = |group: &OfferGroup| group.offer.serves_pool(&self.pool);
-        if admitting.iter().any(|(_, group, _)| is_own(group) && !group.has_departed) {
+        if admitting.iter().any(|(_, group, _)| is_own(group)) {
             admitting.retain(|(_, group, _)| is_own(group));
         }
         if self.only.is_none() && !names_isa(&self.platform) && !admitting.is_empty() {
