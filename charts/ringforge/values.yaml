@@ -337,7 +337,8 @@ config:
     # only. required = always. none = never; every caller has full access.
     mode: auto
     # Grants, each as "NAME INSTANCE PERMISSION+PERMISSION". Permissions are read, write_cas,
-    # write_ac, execute, admin, write (both writes), all (these five), secret:NAME and worker:POOL.
+    # write_ac, execute, admin, write (both writes), all (these five), secret:NAME, pool:NAME and
+    # worker:POOL.
     # NAME may be * (any authenticated caller), anonymous (any caller) or group:NAME; INSTANCE may
     # be *. Empty = all for authenticated callers.
     grants: []

@@ -69,7 +69,7 @@ fn write_image(packages: &Path, archive: &Path) {
     assert!(pack.status().unwrap().success());
 }
 
-/// Writes the manual's target, with the image as an input, and `properties` in place of the network.
+/// Writes the manual's target, with the image as an input, and `properties` for its network.
 fn write_target(fixture: &Fixture, properties: &str) {
     let target = Page::read("docs/containers.md").code("Set up", "starlark").remove(0);
     let target = target.replace("sh_test", "script_test");
