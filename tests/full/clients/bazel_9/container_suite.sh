@@ -49,6 +49,7 @@ services:
 END
 docker compose run --rm --no-TTY client
 docker compose down --timeout 0
-# The registry is no database, so only the error shows that a container has reached it.
-docker run --rm "$image" psql -U any -h 169.254.2.2 -p "${REGISTRY#*:}" 2>&1 |
-  grep 'invalid response'
+
+# A container reaches the host's network too.
+docker run --rm "$image" bash -ec "exec 3<>/dev/tcp/169.254.2.2/${REGISTRY#*:}
+  printf 'GET /v2/ HTTP/1.0\n\n' >&3; cat <&3" | grep '200 OK'

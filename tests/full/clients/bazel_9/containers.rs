@@ -60,7 +60,7 @@ tar -cf "$3" manifest.json config.json 1.tar 2.tar
 fn write_image(packages: &Path, archive: &Path) {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path().join("root");
-    image::create(&root);
+    image::create_with_programs(&root, &["bash", "cat", "id", "sh", "touch"]);
     for program in ["postgres", "initdb", "psql"] {
         image::add_libraries(&root, &packages.join(PROGRAMS).join(program));
     }
