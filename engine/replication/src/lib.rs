@@ -302,9 +302,13 @@ impl Replicas for ClusterCache {
         placement.is_owner(key) && !placement.pending().results
     }
 
-    fn only_caches_result(&self, key: &ResultKey) -> bool {
-        let placement = self.writer.peers.placement.borrow();
-        placement.has_other_replicas() && !placement.is_queried_here(key)
+    async fn is_result_gone(&self, key: ResultKey) -> bool {
+        let placement = self.writer.peers.placement();
+        if !placement.has_other_replicas() || placement.is_queried_here(&key) {
+            return false;
+        }
+        let query = self.writer.peers.clone().all_lack_result(key);
+        self.run(&self.lookup_pool, query).await == Some(true)
     }
 
     fn is_found_here(&self, digest: &Digest) -> bool {

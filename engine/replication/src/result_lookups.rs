@@ -52,6 +52,19 @@ impl Peers {
         self.fan_out(Route::Lookup, &keys, get, answer).await;
     }
 
+    /// False if a replica fails or is slow: this node may have stored the result in its place.
+    pub(super) async fn all_lack_result(self, key: ResultKey) -> bool {
+        let nodes: Vec<Option<Node>> =
+            self.placement().nodes_to_query(&key).map(|node| self.node(node).ok()).collect();
+        for node in nodes {
+            let Some(node) = node else { return false };
+            if !matches!(timeout(NEWEST_ANSWER, node.cache.get_result(key)).await, Ok(Ok(None))) {
+                return false;
+            }
+        }
+        true
+    }
+
     /// The newest result that any of its replicas has, while results are being rebalanced.
     pub(super) async fn find_newest_result(&self, key: ResultKey) -> Option<Bytes> {
         let placement = self.placement();

@@ -117,6 +117,7 @@ impl ActionRun<'_> {
         secrets.mask_text(&mut self.note);
         if let Err(
             ExecError::InvalidOutput(text)
+            | ExecError::NoWorker(text)
             | ExecError::TooLarge(text)
             | ExecError::WorkerFailed(text),
         ) = &mut ended
