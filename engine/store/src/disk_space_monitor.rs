@@ -45,11 +45,11 @@ const INPUT_CACHE_PERCENT_MAX: u64 = 25;
 const LEVELS_BYTES_MAX: u64 = 1 << 40;
 /// The shortest time between two reports of how long unused blobs stay.
 const RETENTION_REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// Files that others can still create on the file system.
+/// The limits of [`reserved_files`].
 const FREE_FILES_MIN: u64 = 1024;
-/// With less than either, a file system is full, whatever `store.free_bytes_min` is.
+const FREE_FILES_MAX: u64 = 1 << 20;
+/// With less, a file system is full, whatever `store.free_bytes_min` is.
 const FULL_BELOW_BYTES: u64 = 64 << 10;
-const FULL_BELOW_FILES: u64 = FREE_FILES_MIN / 4;
 /// With half of `store.free_bytes_min` left, a disk may run out of space and recover before the
 /// next check. No disk takes this much in that time.
 const EXHAUSTED_BELOW_BYTES_MAX: u64 = 2 << 30;
@@ -79,6 +79,7 @@ struct DiskSpaceSample {
     free_bytes: u64,
     /// `None` if the file system does not count files.
     free_files: Option<u64>,
+    total_files: u64,
 }
 
 /// What all shards together may keep; `u64::MAX` is no limit.
@@ -89,6 +90,12 @@ struct SpaceTargets {
     nearly_full: bool,
 }
 
+/// The inodes that the store leaves to actions and other programs. A disk is full with a quarter
+/// of them left, which has to last from one check to the next.
+fn reserved_files(total_files: u64) -> u64 {
+    (total_files / 32).clamp(FREE_FILES_MIN, FREE_FILES_MAX)
+}
+
 /// Also notes the result in `usage`.
 pub(crate) fn measure_free_space(
     usage: &SpaceUsage,
@@ -96,12 +103,11 @@ pub(crate) fn measure_free_space(
 ) -> io::Result<FreeSpace> {
     let free = context.files.free_space(context.layout.root())?;
     let reserve = context.live_settings.free_bytes_min();
-    let is_full = free.bytes < reserve.max(FULL_BELOW_BYTES)
-        || free.files.is_some_and(|files| files < FULL_BELOW_FILES);
+    let lacks_files = free.files.is_some_and(|files| files < reserved_files(free.total_files) / 4);
+    let is_full = free.bytes < reserve.max(FULL_BELOW_BYTES) || lacks_files;
     if is_full {
         let margin = (reserve / 2).clamp(FULL_BELOW_BYTES, EXHAUSTED_BELOW_BYTES_MAX);
-        let is_exhausted =
-            free.bytes < margin || free.files.is_some_and(|files| files < FULL_BELOW_FILES);
+        let is_exhausted = free.bytes < margin || lacks_files;
         usage.disk.times_full.fetch_add(1, Ordering::Relaxed);
         usage.disk.times_exhausted.fetch_add(is_exhausted.into(), Ordering::Relaxed);
     }
@@ -197,6 +203,7 @@ impl DiskSpaceMonitor {
             used_files: shards.iter().map(|(_, files)| files).sum(),
             free_bytes: free.bytes,
             free_files: free.files,
+            total_files: free.total_files,
         };
         let targets = self.compute_targets(&sample);
         for (shard, (bytes, files)) in shards.into_iter().enumerate() {
@@ -243,8 +250,9 @@ impl DiskSpaceMonitor {
             input_cache.files_max.store(u64::MAX, Ordering::Relaxed);
             return u64::MAX;
         };
-        let available = free.saturating_sub(FREE_FILES_MIN);
-        let shortage = FREE_FILES_MIN.saturating_sub(free);
+        let reserve = reserved_files(sample.total_files);
+        let available = free.saturating_sub(reserve);
+        let shortage = reserve.saturating_sub(free);
         let capacity = sample.used_files.saturating_add(available).saturating_sub(shortage);
         let shared = capacity.saturating_add(input_cache.files.load(Ordering::Relaxed));
         input_cache
@@ -306,7 +314,14 @@ mod tests {
     }
 
     fn sample(used_bytes: u64, waiting_bytes: u64, free_bytes: u64) -> DiskSpaceSample {
-        DiskSpaceSample { used_bytes, waiting_bytes, used_files: 0, free_bytes, free_files: None }
+        DiskSpaceSample {
+            used_bytes,
+            waiting_bytes,
+            used_files: 0,
+            free_bytes,
+            free_files: None,
+            total_files: 0,
+        }
     }
 
     #[test]
@@ -414,6 +429,8 @@ mod tests {
             monitor.compute_targets(&files(10_000, Some(0))).files,
             (10_000 - FREE_FILES_MIN) * 9 / 10
         );
+        let large = DiskSpaceSample { total_files: 3_200_000, ..files(10_000, Some(100_000)) };
+        assert_eq!(monitor.compute_targets(&large).files, 9000);
     }
 
     #[test]

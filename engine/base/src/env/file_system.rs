@@ -91,6 +91,8 @@ pub struct FreeSpace {
     pub files: Option<u64>,
     /// The size of the whole file system.
     pub total_bytes: u64,
+    /// All its inodes; 0 if it does not count them.
+    pub total_files: u64,
 }
 
 impl FileSystem {
@@ -286,6 +288,7 @@ impl FileSystem {
                     bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
                     files: (stat.f_files > 0).then_some(stat.f_favail),
                     total_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
+                    total_files: stat.f_files,
                 })
             }
             #[cfg(any(test, feature = "simulation"))]

@@ -379,7 +379,12 @@ impl SimulatedMachine {
         kernel.check_call(SystemCall::Stat)?;
         let bytes = |pages: u64| pages * PAGE_BYTES as u64;
         let total_bytes = bytes(kernel.faults.disk_pages);
-        Ok(FreeSpace { bytes: bytes(kernel.free_pages()), files: None, total_bytes })
+        Ok(FreeSpace {
+            bytes: bytes(kernel.free_pages()),
+            files: None,
+            total_bytes,
+            total_files: 0,
+        })
     }
 
     /// The names and lengths of all files in a directory, without a system call.
