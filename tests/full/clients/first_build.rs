@@ -175,7 +175,8 @@ fn three_empty_machines_become_a_cluster_that_shares_revocations() {
     let bob = first_line(2, "ringforge invite bob");
     on_laptop(&format!("ringforge login {bob}; ringforge login --all-projects {alice}"));
     stop(1, "KILL");
-    assert!(on_laptop(build).contains("1 remote cache hit"));
+    let output = on_laptop(build);
+    assert!(output.contains("1 remote cache hit"), "{output}");
     assert!(on_laptop(&format!("echo 2 >app/in.txt; {build}")).contains("1 remote."));
     let output = on_laptop(&format!("rm -r .ringforge; {build} --config=ringforge-offline"));
     assert!(!output.contains("1 remote") && !output.contains("Streaming"), "{output}");

@@ -180,9 +180,15 @@ fn report_copies(findings: &mut Findings, view: &ViewResponse) {
         let text = format!("{} does not share its cache", state.node_id);
         findings.warning("copies", text, "set cluster.share on all nodes, or on none");
     }
+    // A node counts what it has to copy only some time after it has learned of a change.
+    let caches = || states().filter(|state| !state.stalled).flat_map(|state| &state.cache);
+    let views: BTreeSet<u64> = caches().filter(|it| it.store_id != 0).map(|it| it.view).collect();
     let single = states().filter_map(|state| {
-        let uncopied = state.cache.as_ref()?.uncopied;
-        (uncopied > 0).then(|| format!("{} of {}", uncopied, state.node_id))
+        let cache = state.cache.as_ref()?;
+        match cache.uncopied {
+            0 => (cache.moving || views.len() > 1).then(|| format!("some of {}", state.node_id)),
+            count => Some(format!("{count} of {}", state.node_id)),
+        }
     });
     let single: Vec<String> = single.take(FAULTS_MAX).collect();
     if single.is_empty() {
@@ -240,6 +246,21 @@ ok       copies    no entry has only one replica
             0 warnings
 ";
         assert_eq!(found(members, &check), expect);
+    }
+
+    #[test]
+    fn replicas_are_not_confirmed_before_rebalancing_has_counted_them() {
+        for (view, moving, is_confirmed) in [(1, false, true), (1, true, false), (2, false, false)]
+        {
+            let members = [("n1", view, moving), ("n2", 1, false)].map(|(name, view, moving)| {
+                let mut member = member(name, "0.1.0", None);
+                member.state.as_mut().unwrap().cache =
+                    Some(CacheState { store_id: 1, view, moving, ..CacheState::default() });
+                member
+            });
+            let found = found(members.into(), &CheckResponse::default());
+            assert_eq!(found.contains("no entry has only one"), is_confirmed, "{found}");
+        }
     }
 
     #[test]
