@@ -302,12 +302,12 @@ impl Replicas for ClusterCache {
         placement.is_owner(key) && !placement.pending().results
     }
 
-    async fn is_result_gone(&self, key: ResultKey) -> bool {
+    async fn may_serve_own_result(&self, key: ResultKey) -> bool {
         let placement = self.writer.peers.placement();
         if !placement.has_other_replicas() || placement.is_queried_here(&key) {
-            return false;
+            return true;
         }
-        let query = self.writer.peers.clone().all_lack_result(key);
+        let query = self.writer.peers.clone().are_unreachable(key);
         self.run(&self.lookup_pool, query).await == Some(true)
     }
 
@@ -336,7 +336,6 @@ impl Replicas for ClusterCache {
             return found;
         }
         let find = self.writer.peers.clone().find_result(self.lookups.clone(), key);
-        // If the queue is full, this node answers with what it has.
         self.run(&self.lookup_pool, find).await?
     }
 

@@ -52,13 +52,13 @@ impl Peers {
         self.fan_out(Route::Lookup, &keys, get, answer).await;
     }
 
-    /// False if a replica fails or is slow: this node may have stored the result in its place.
-    pub(super) async fn all_lack_result(self, key: ResultKey) -> bool {
-        let nodes: Vec<Option<Node>> =
-            self.placement().nodes_to_query(&key).map(|node| self.node(node).ok()).collect();
+    /// Whether none of a result's replicas can be reached. A slow one may have a newer result.
+    pub(super) async fn are_unreachable(self, key: ResultKey) -> bool {
+        let nodes: Vec<Node> =
+            self.placement().nodes_to_query(&key).filter_map(|node| self.node(node).ok()).collect();
         for node in nodes {
-            let Some(node) = node else { return false };
-            if !matches!(timeout(NEWEST_ANSWER, node.cache.get_result(key)).await, Ok(Ok(None))) {
+            let response = timeout(NEWEST_ANSWER, node.cache.get_result(key)).await;
+            if !matches!(response, Ok(Err(TierError::Unreachable(_)))) {
                 return false;
             }
         }

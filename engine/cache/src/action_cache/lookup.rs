@@ -185,8 +185,9 @@ impl ActionCache<'_> {
             // from the upstream is not replicated, and is revalidated there.
             let own = self.get_local(action, key).await?;
             let is_upstreams = own.stored.as_ref().is_some_and(is_from_upstream);
-            let is_gone = own.hit.is_some() && !is_upstreams && replicas.is_result_gone(key).await;
-            return Ok(Found { hit: own.hit.filter(|_| !is_gone), ..own });
+            let is_served =
+                own.hit.is_some() && (is_upstreams || replicas.may_serve_own_result(key).await);
+            return Ok(Found { hit: own.hit.filter(|_| is_served), ..own });
         };
         if let Err(error) = self.store_copy(key, copy.clone()).await {
             // A full store is no reason to run the action again.

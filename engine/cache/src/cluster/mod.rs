@@ -89,8 +89,8 @@ pub trait Replicas: Send + Sync {
     /// Whether this node is a replica of a record, and no newer version can be on its way.
     fn has_newest_result(&self, key: &ResultKey) -> bool;
 
-    /// Whether this node is no replica of a record, and all replicas respond that they lack it.
-    async fn is_result_gone(&self, key: ResultKey) -> bool;
+    /// Whether this node is a replica of a record, or will replace them because all are down.
+    async fn may_serve_own_result(&self, key: ResultKey) -> bool;
 
     /// Whether all nodes find a blob that only this node has.
     fn is_found_here(&self, digest: &Digest) -> bool;

@@ -396,4 +396,8 @@ async fn a_replaced_result_is_a_miss_once_the_replicas_have_evicted_the_newer_on
     let other = &cluster.nodes[others[0]];
     assert!(other.disk.lock().result(&key).is_some());
     assert_eq!(super::find_result(&other.blobs, action(0)).await, None);
+    cluster.network.disconnect(replicas[0]);
+    assert_eq!(super::find_result(&other.blobs, action(0)).await, None, "one replica is down");
+    cluster.network.set_frozen(replicas[1], true);
+    assert_eq!(super::find_result(&other.blobs, action(0)).await, None, "the other is slow");
 }
