@@ -102,7 +102,7 @@ fn no_restart_and_no_old_copy_brings_a_revoked_token_back() {
 }
 
 #[test]
-fn a_node_that_returns_alone_accepts_no_token_unless_the_operator_says_so() {
+fn a_majority_that_returns_alone_accepts_no_token_unless_the_operator_says_so() {
     require_root!();
     run(r#"
         export RINGFORGE__CLUSTER__JOIN_TIMEOUT=1s
@@ -112,13 +112,13 @@ fn a_node_that_returns_alone_accepts_no_token_unless_the_operator_says_so() {
         for n in 2 3; do join $n <machine; done
         stop 1
         fails 'were not reached' on 2 revoke alice
-        start 1
+        start 3; start 1
         eventually grep 'no token is accepted' 1.log
-        fails 'waits for the tokens' status 1 alice
+        for n in 1 3; do fails 'waits for the tokens' status $n alice; done
         start 2
         eventually status 1 admin
         fails 'token is unknown' status 1 alice
-        stop 1; stop 2
+        stop 1; stop 2; stop 3
         RINGFORGE__CLUSTER__JOIN_TIMEOUT=0s start 1
         eventually status 1 admin
     "#);

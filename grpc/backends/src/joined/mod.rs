@@ -47,15 +47,10 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    /// The number of storage machines that have failed.
-    pub fn failed_storage_machines(&self) -> usize {
+    /// Whether no storage machine has failed.
+    fn has_all_storage_machines(&self) -> bool {
         let has_failed = |endpoint| self.failures.iter().any(|(failed, _)| failed == endpoint);
-        self.state.storage_machines().filter(|(endpoint, _)| has_failed(*endpoint)).count()
-    }
-
-    /// Whether the storage machines that have failed could start without the others.
-    pub fn has_missed_majority(&self) -> bool {
-        2 * self.failed_storage_machines() > self.state.storage_machines().count()
+        !self.state.storage_machines().any(|(endpoint, _)| has_failed(endpoint))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Keeps a node's shared state and certificate current. All of it runs on the control core.
 //!
 //! 1. A starting node accepts no token until a serving node, or all storage nodes, have sent their
-//!    state. After `cluster.join_timeout`, a majority of those is enough.
+//!    state. Any one of those may be the only one that has a revocation.
 //! 2. Commands run on a storage node, and send each change to all nodes.
 //! 3. In case one was missed, each node compares its state with the live nodes in turn.
 
@@ -76,12 +76,10 @@ impl JoinedNode {
             let is_other = |endpoint: &str| endpoint != self.machines.own_endpoint;
             let exchange = self.machines.exchange(&state, is_other).await;
             drop(self.merge(&exchange.state).await);
-            let failed = exchange.failed_storage_machines();
             let is_late = started.elapsed() >= self.join_timeout;
-            let has_enough =
-                failed == 0 || is_late && 2 * failed < state.storage_machines().count();
             // A new state may name further machines.
-            let is_known = exchange.has_current || has_enough && exchange.state == *state;
+            let is_known = exchange.has_current
+                || exchange.has_all_storage_machines() && exchange.state == *state;
             if is_known || self.join_timeout.is_zero() {
                 return;
             }
@@ -89,7 +87,8 @@ impl JoinedNode {
                 tracing::error!(
                     failures = ?exchange.failures,
                     "no token is accepted until other storage nodes respond, which may have \
-                     revoked some; to serve alone, start with cluster.join_timeout set to 0s"
+                     revoked some; to serve without them, start one node with \
+                     cluster.join_timeout set to 0s"
                 );
             }
             sleep(if is_late { COMPARE_INTERVAL } else { START_RETRY_INTERVAL }).await;

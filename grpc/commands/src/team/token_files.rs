@@ -2,7 +2,7 @@
 
 use crate::{node_client::block_on, output, team::rewrite_file};
 use anyhow::{Context, anyhow};
-use backends::joined::{Exchange, Machines};
+use backends::joined::Machines;
 use config::{NodeSettings, text::printable, text_file::read_text_file};
 use net::auth::{TokenLine, shared_state::SharedFile};
 use std::{
@@ -96,15 +96,7 @@ pub(super) fn share_with_cluster(settings: &NodeSettings) -> anyhow::Result<Opti
     failures.retain(|(endpoint, _)| *endpoint != machines.own_endpoint);
     let lines: String = failures.iter().map(|(_, why)| format!("\n  {}", printable(why))).collect();
     let text = "these nodes were not reached, and get the change when they reach another node:";
-    let all = Exchange { state, failures, has_current: false };
-    let warning = match all.has_missed_majority() {
-        true => {
-            "\nthe change is not final: most storage nodes lack it, and can start without \
-                 this one; keep this node running until they are back"
-        }
-        false => "",
-    };
-    Ok((!lines.is_empty()).then(|| format!("{text}{lines}{warning}")))
+    Ok((!lines.is_empty()).then(|| format!("{text}{lines}")))
 }
 
 /// As [`share_with_cluster`], after a change. In other clusters, the operator has to do it.
