@@ -381,6 +381,23 @@ async fn a_log_is_withheld_once_the_command_with_its_secrets_is_gone() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_log_is_withheld_while_a_node_is_down_that_may_know_its_secrets() {
+    ringforge_tests::require_root!();
+    let mut cluster = ringforge_tests::cluster::Cluster::start(3, &[]);
+    cluster.wait_until_copied().await;
+    let metadata = build_metadata("split", "//:test", "TestRunner");
+    cluster.client(1).run_again(&Job::shell("true"), &metadata).await;
+    let (stream, events) = (build("split"), events(0, &[], "got hunter2\n"));
+    let requests = (1..).zip(events).map(|(at, event)| stream.request(at, event));
+    super::Builds::of(cluster.node(1)).send(requests).await.unwrap();
+    let job = Job::shell("false").variable("DB_PASSWORD", "hunter2");
+    cluster.client(3).run_again(&job, &metadata).await;
+    cluster.kill(3);
+    let (_, body) = page(&cluster.metrics_address(1), "/build/split/console.log").await;
+    assert!(body.contains("withheld") && !body.contains("hunter2"), "{body}");
+}
+
 /// Overwrites all files below a directory with zeros.
 fn erase(path: &Path) {
     match fs::read_dir(path) {

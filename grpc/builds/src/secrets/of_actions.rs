@@ -32,14 +32,12 @@ impl BuildContext {
         let permit = SEARCHES.acquire().await;
         let (reader, _caller) = Reader::new(Builds::of_node(self));
         let [id, target] = [id, target].map(str::to_owned);
-        let copies = self.placement().copies;
         let search = move || {
             let _permit = permit;
             let builds =
                 reader.builds(CallFilter { ids: vec![id], ..CallFilter::default() }, 1).ok()?;
-            // A record may be only on the nodes that do not respond.
-            let tolerated_gaps = if builds.is_empty() { 0 } else { copies.saturating_sub(1) };
-            if reader.gaps().len() > tolerated_gaps {
+            // A node may have failed before it replicated its record of the build.
+            if !reader.gaps().is_empty() {
                 return None;
             }
             builds
