@@ -73,9 +73,10 @@ async fn run_leaking_actions(client: &Client, build: &RequestMetadata) -> Vec<Jo
         ("mkdir out; touch out/$API_KEY", MASKED.to_owned()),
     ] {
         let job = with_secrets(Job::shell(script).outputs(&["out"]), "API_KEY");
-        let test = job.clone().variable("TEST_TARGET", "//a:b");
+        let test = job.clone().variable("TEST_UNDECLARED_OUTPUTS_DIR", "out");
+        let artifact = job.clone().variable("XML_OUTPUT_FILE", "test.xml");
         let expected = format!("output {output:?} contains the value of the secret API_KEY");
-        for (job, exit_code) in [(job, 1), (test, 0)] {
+        for (job, exit_code) in [(job, 1), (artifact, 1), (test, 0)] {
             let response = client.run_again(&job, build).await;
             assert_eq!(response.status.unwrap_or_default().code, 0, "{script}");
             let result = response.result.unwrap();

@@ -181,6 +181,9 @@ impl<'a> OutputCollector<'a> {
         let (mut are_hashed, mut collected) = (false, Ok(()));
         let mut last_parent = None;
         for (index, output) in outputs.paths.iter().enumerate() {
+            if let Some(guard) = &mut self.secrets {
+                guard.begin_output(action, &output.path);
+            }
             let found = self.find_output(output, &mut last_parent);
             if !are_hashed
                 && let Ok(Some((_, stat))) = &found

@@ -1,26 +1,44 @@
-//! Keeps secrets out of an action's outputs. Those of a test are logs, so they are masked. An
-//! artifact must not change, so it is omitted, and its action fails.
+//! Keeps secrets out of an action's outputs. A test's reports are masked. An artifact must not
+//! change, so it is omitted, and its action fails.
 
 use crate::{action::prepare::PreparedAction, run::secrets::SecretValues};
-use std::{fmt, sync::Arc};
+use std::{fmt, path::Path, sync::Arc};
 
-/// Bazel sets these for tests. Unlike the mnemonic, they are covered by the action's digest.
-const TEST_VARIABLES: [&str; 2] = ["TEST_TARGET", "XML_OUTPUT_FILE"];
+/// Bazel names a test's reports in these. Unlike the mnemonic, the action's digest covers them.
+const REPORT_VARIABLES: [&str; 9] = [
+    "TEST_INFRASTRUCTURE_FAILURE_FILE",
+    "TEST_LOGSPLITTER_OUTPUT_FILE",
+    "TEST_UNDECLARED_OUTPUTS_ANNOTATIONS",
+    "TEST_UNDECLARED_OUTPUTS_ANNOTATIONS_DIR",
+    "TEST_UNDECLARED_OUTPUTS_DIR",
+    "TEST_UNDECLARED_OUTPUTS_MANIFEST",
+    "TEST_UNDECLARED_OUTPUTS_ZIP",
+    "TEST_WARNINGS_OUTPUT_FILE",
+    "XML_OUTPUT_FILE",
+];
 
 /// The secrets of one run, and where they were found.
 pub(crate) struct SecretGuard {
     pub(crate) values: Arc<SecretValues>,
-    /// Whether files are masked instead of omitted.
-    pub(crate) is_test: bool,
-    /// The first output and its secret, for people.
+    /// Whether the files of the current output are masked instead of omitted.
+    pub(crate) is_report: bool,
+    /// Whether an artifact has a secret.
+    pub(crate) fails_action: bool,
+    /// The first artifact, or else the first report, and its secret.
     first: String,
     outputs: usize,
 }
 
 impl SecretGuard {
-    pub(crate) fn new(values: Arc<SecretValues>, action: &PreparedAction) -> Self {
-        let is_test = action.environment.iter().any(|(name, _)| TEST_VARIABLES.contains(&&**name));
-        Self { values, is_test, first: String::new(), outputs: 0 }
+    pub(crate) const fn new(values: Arc<SecretValues>) -> Self {
+        Self { values, is_report: false, fails_action: false, first: String::new(), outputs: 0 }
+    }
+
+    /// The following calls concern this declared output.
+    pub(crate) fn begin_output(&mut self, action: &PreparedAction, path: &str) {
+        self.is_report = action.environment.iter().any(|(name, value)| {
+            REPORT_VARIABLES.contains(&&**name) && Path::new(path) == Path::new(&**value)
+        });
     }
 
     /// Whether the content, the link target or the name of an output has a secret.
@@ -31,13 +49,10 @@ impl SecretGuard {
 
     pub(crate) fn record(&mut self, output: &str, secret: &str) {
         self.outputs += 1;
-        if self.first.is_empty() {
+        if self.first.is_empty() || !self.is_report && !self.fails_action {
             self.first = format!("output {output:?} contains the value of the secret {secret}");
         }
-    }
-
-    pub(crate) const fn fails_action(&self) -> bool {
-        self.outputs > 0 && !self.is_test
+        self.fails_action |= !self.is_report;
     }
 }
 
@@ -48,9 +63,9 @@ impl fmt::Display for SecretGuard {
             1 => out.write_str(&self.first)?,
             all => write!(out, "{} ({all} outputs have a secret)", self.first)?,
         }
-        out.write_str(match self.is_test {
-            true => ", so it is masked, or omitted if the value is in a name",
-            false => ", so it was not stored and the action fails",
+        out.write_str(match self.fails_action {
+            true => ", so it was not stored and the action fails",
+            false => ", so it is masked, or omitted if the value is in a name",
         })
     }
 }

@@ -93,7 +93,7 @@ impl OutputCollector<'_> {
             if let Some(guard) = &mut self.secrets
                 && guard.finds(name, &bytes)
             {
-                if !guard.is_test {
+                if !guard.is_report {
                     return Ok(OutputContent::Omitted);
                 }
                 bytes = guard.values.mask(&bytes);
@@ -105,7 +105,7 @@ impl OutputCollector<'_> {
             && let Some(secret) = values.find_in_file(&file, size, || is_cancelled(self.cancel))?
         {
             guard.record(name, secret);
-            return match guard.is_test {
+            return match guard.is_report {
                 true => self.store_masked(&file, size, &values).map(OutputContent::Stored),
                 false => Ok(OutputContent::Omitted),
             };

@@ -286,7 +286,7 @@ impl ActionRun<'_> {
         // Over the host's network the action could pass a file to another one. Only root can take
         // that file away from their user.
         collector.may_adopt = !action.network || context.slot_owner(0).is_other_user();
-        collector.secrets = self.secrets.clone().map(|values| SecretGuard::new(values, action));
+        collector.secrets = self.secrets.clone().map(SecretGuard::new);
         let collected = match &ended {
             Ok(()) | Err(ExecError::TimedOut) => collector.collect(action, &mut self.result),
             Err(_) => Ok(()),
@@ -295,7 +295,7 @@ impl ActionRun<'_> {
         if let Some(guard) = &collector.secrets {
             add_sentence(&mut left_out, &guard.to_string());
             guard.values.mask_text(&mut left_out);
-            if guard.fails_action() && self.result.exit_code == 0 {
+            if guard.fails_action && self.result.exit_code == 0 {
                 self.result.exit_code = 1;
             }
         }

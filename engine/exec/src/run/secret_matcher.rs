@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, ops::Range};
 
 /// A shorter piece would occur in outputs by chance.
 pub(super) const PIECE_BYTES_MIN: usize = 8;
-/// A line or a word of this length is a piece, whatever it looks like.
+/// A line of this length is a piece, and so is a word with a digit.
 const LONG_BYTES_MIN: usize = 16;
 /// A longer piece is divided, which limits the time of a comparison.
 const PIECE_CHARS_MAX: usize = 128;
@@ -21,7 +21,14 @@ const START_SPELLINGS_MAX: usize = 32;
 /// The first words of JWTs and OpenSSH keys, which all of them have.
 const PUBLIC_STARTS: [&str; 3] = ["eyJhbGci", "eyJ0eXAi", "b3BlbnNzaC1rZXktdjE"];
 /// Lines of a cloud's key file that the examples in its libraries have too.
-const PUBLIC_LINES: [&str; 4] = ["\"type\":", "_uri\":", "_cert_url\":", "_domain\":"];
+const PUBLIC_LINES: [&str; 2] =
+    [r#""type": "service_account""#, r#""universe_domain": "googleapis.com""#];
+/// The fields of such lines with URLs, and the URLs without their scheme.
+const PUBLIC_URLS: [(&str, &str); 3] = [
+    ("auth_uri", "accounts.google.com/o/oauth2/auth"),
+    ("token_uri", "oauth2.googleapis.com/token"),
+    ("auth_provider_x509_cert_url", "www.googleapis.com/oauth2/v1/certs"),
+];
 /// Ends of the names of JSON fields that hold a secret, even if it looks like a word.
 const SECRET_FIELDS: [&str; 7] = ["auth", "key", "pass", "phrase", "password", "secret", "token"];
 
@@ -151,8 +158,7 @@ fn pieces_of(value: &str) -> Vec<String> {
     };
     let json = serde_json::from_str(value).ok().filter(Value::is_object);
     let lines = value.lines().map(str::trim).filter(|line| line.len() >= LONG_BYTES_MIN);
-    let lines =
-        lines.filter(|line| line.contains('@') || !PUBLIC_LINES.iter().any(|it| line.contains(it)));
+    let lines = lines.filter(|line| !is_public_line(line.trim_end_matches(',')));
     let words = value.split(|char: char| !char.is_ascii_alphanumeric());
     let parts = lines.chain(words.filter(|word| looks_random(word))).chain(url_password(value));
     let pieces = parts.filter(|part| !is_public(part)).chain([value]);
@@ -160,6 +166,11 @@ fn pieces_of(value: &str) -> Vec<String> {
         pieces.filter(|it| it.len() >= PIECE_BYTES_MIN).map(str::to_owned).collect();
     json.iter().for_each(|json| add_fields("", json, &mut pieces));
     pieces
+}
+
+fn is_public_line(line: &str) -> bool {
+    PUBLIC_LINES.contains(&line)
+        || PUBLIC_URLS.iter().any(|(name, url)| line == format!(r#""{name}": "https://{url}""#))
 }
 
 /// The parser has limited the depth.
@@ -290,6 +301,7 @@ mod tests {
                 "\"type\": \"service_account\"",
                 "\"type\": \"service_account\"",
             ),
+            ("{\n\"hook_uri\": \"/open/sesame\"\n}", "\"hook_uri\": \"/open/sesame\"", ""),
             (&long, &long, ""),
         ] {
             assert_eq!(unmatched(value, text), left);
