@@ -149,16 +149,15 @@ async fn a_container_that_exceeds_its_own_memory_limit_does_not_fail_the_action(
 }
 
 #[tokio::test]
-async fn only_an_action_that_asks_for_a_network_fails_without_a_relay() {
+async fn a_relay_that_fails_is_never_the_result_of_the_action() {
     require_root!();
     let node = node_with(&[("SANDBOX__NETWORK", "true")]).await;
+    assert_eq!(node.stdout(&job("echo $TESTCONTAINERS_RYUK_DISABLED")).await, "true\n");
     let relay = "#!/bin/sh\necho no route; exit 1";
-    let inputs = || InputTree::new().executable("dockerd", ENGINE).executable("pasta", relay);
-    assert_eq!(
-        node.stdout(&job("echo $TESTCONTAINERS_RYUK_DISABLED").inputs(inputs())).await,
-        "true\n"
-    );
-    let asking = job_with(ENGINE, "true", &[("network", "true")]).inputs(inputs());
-    let refused = node.expect_failure(&asking).await;
-    assert!(refused.message.contains("pasta, which did not start: no route"), "{refused:?}");
+    for properties in [&[][..], &[("network", "true")]] {
+        let inputs = InputTree::new().executable("dockerd", ENGINE).executable("pasta", relay);
+        let refused =
+            node.expect_failure(&job_with(ENGINE, "true", properties).inputs(inputs)).await;
+        assert!(refused.message.contains("pasta, which did not start: no route"), "{refused:?}");
+    }
 }

@@ -1,6 +1,6 @@
 # shellcheck shell=sh
 # Connects the network /run/engine/network to the host's. The arguments are the ports of the host's
-# loopback to forward, and `true` if the action can do without a network.
+# loopback to forward, and `true` if the action can do without a network where pasta is absent.
 ports=${1:-none} is_optional=$2
 log=/run/engine/network.log
 fail() {
@@ -11,6 +11,7 @@ fail() {
 }
 command -v pasta >/dev/null ||
   fail "pasta (the package passt) in the action's PATH, from the toolchain or its image"
+is_optional=false
 true 2>/dev/null <>/dev/net/tun || fail 'the device /dev/net/tun, with the mode 0666'
 
 # Link-local addresses hide no host of the operator's network. No port of the action is published
