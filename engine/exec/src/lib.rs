@@ -38,7 +38,7 @@ pub use crate::{
         requester::Requester,
         resource_limits::{ComputeResources, ResourceLimitSettings},
         sandbox_request::AllowedPrivileges,
-        worker_action::is_unchecked_worker_result,
+        worker_action::{fill_older_symlink_fields, is_unchecked_worker_result},
         worker_offer::worker_pool,
     },
     handle::Executions,

@@ -108,6 +108,7 @@ fn view_json(view: &ViewResponse) -> Value {
         "members": members.collect::<Vec<_>>(),
         "queue": view.queue.as_ref().map(queue_json),
         "workers": view.workers.iter().map(worker_json).collect::<Vec<_>>(),
+        "workers_unknown": view.workers_unknown,
     })
 }
 
@@ -133,6 +134,9 @@ fn view_table(view: &ViewResponse) -> String {
     let queue = view.queue.as_ref();
     let queue = queue.filter(|queue| view.clustered || queue.pools.iter().any(has_workers));
     text.extend(queue.map(queue_table));
+    if view.workers_unknown {
+        text += "remote workers are not listed: the queue's owner did not respond\n";
+    }
     if !view.workers.is_empty() {
         text += &workers_table(&view.workers);
     }
@@ -232,6 +236,7 @@ mod tests {
         };
         ViewResponse {
             workers: Vec::new(),
+            workers_unknown: false,
             down: Vec::new(),
             queue: None,
             node_id: "n1".to_owned(),

@@ -2,7 +2,7 @@
 
 use crate::{
     ExecError,
-    action::prepare::{OutputKind, PreparedAction, parse_digest},
+    action::prepare::{OutputKind, PreparedAction, parse_digest, resolve_output_path},
     run::attempt::Attempt,
 };
 use base::digest::{Digest, digest_message};
@@ -28,6 +28,20 @@ fn worker_mark() -> Any {
 pub fn is_unchecked_worker_result(result: &ActionResult) -> bool {
     let mut entries = result.execution_metadata.iter().flat_map(|all| &all.auxiliary_metadata);
     entries.any(|entry| *entry == worker_mark())
+}
+
+/// Repeats `output_symlinks` in the fields of API 2.0. Without the action's files, a symlink leads
+/// to a directory if it is among `declared_directories`, or if its target is an output directory.
+#[expect(deprecated, reason = "what clients of API 2.0 read")]
+pub fn fill_older_symlink_fields(result: &mut ActionResult, declared_directories: &BTreeSet<&str>) {
+    let directories: BTreeSet<_> = result.output_directories.iter().map(|one| &*one.path).collect();
+    (result.output_directory_symlinks, result.output_file_symlinks) =
+        result.output_symlinks.iter().cloned().partition(|symlink| {
+            let parent = symlink.path.rsplit_once('/').map_or("", |(parent, _)| parent);
+            declared_directories.contains(&*symlink.path)
+                || resolve_output_path(parent, &symlink.target)
+                    .is_ok_and(|target| directories.contains(&*target))
+        });
 }
 
 impl Attempt {
@@ -87,7 +101,8 @@ impl PreparedAction {
         if let Some(metadata) = &mut result.execution_metadata {
             metadata.auxiliary_metadata.retain(|entry| *entry != worker_mark());
         }
-        self.fill_older_symlink_fields(result);
+        let directories = self.outputs.paths.iter().filter(|it| it.kind == OutputKind::Directory);
+        fill_older_symlink_fields(result, &directories.map(|it| &*it.path).collect());
         let mut declared: BTreeSet<&str> =
             self.outputs.paths.iter().map(|output| &*output.path).collect();
         let files = result.output_files.iter().map(|file| &file.path);
@@ -114,20 +129,34 @@ impl PreparedAction {
         })
     }
 
-    #[expect(deprecated, reason = "the fields of API 2.0")]
-    fn fill_older_symlink_fields(&self, result: &mut ActionResult) {
-        let declared_as = |kind| {
-            let outputs = self.outputs.paths.iter().filter(|output| output.kind == kind);
-            let paths: BTreeSet<&String> = outputs.map(|output| &output.path).collect();
-            result.output_symlinks.iter().filter(|it| paths.contains(&it.path)).cloned().collect()
-        };
-        result.output_file_symlinks = declared_as(OutputKind::File);
-        result.output_directory_symlinks = declared_as(OutputKind::Directory);
-    }
-
     /// The time after which its command is ended.
     #[must_use]
     pub const fn timeout(&self) -> std::time::Duration {
         self.timeout
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::reapi::{OutputDirectory, OutputSymlink};
+
+    #[test]
+    #[expect(deprecated, reason = "the fields of API 2.0")]
+    fn each_symlink_is_in_one_of_the_older_fields() {
+        let links = [("a/declared", "x"), ("a/inferred", "../out"), ("a/file", "out")];
+        let links = links.map(|(path, target)| OutputSymlink {
+            path: path.into(),
+            target: target.into(),
+            ..Default::default()
+        });
+        let mut result = ActionResult {
+            output_symlinks: links.to_vec(),
+            output_directories: vec![OutputDirectory { path: "out".into(), ..Default::default() }],
+            ..Default::default()
+        };
+        fill_older_symlink_fields(&mut result, &["a/declared"].into());
+        assert_eq!(result.output_directory_symlinks, links[..2]);
+        assert_eq!(result.output_file_symlinks, links[2..]);
     }
 }

@@ -53,12 +53,17 @@ pub(crate) struct RemoteOffer {
     encoded: WorkerOffer,
     /// Without the pool.
     properties: BTreeSet<(String, String)>,
+    /// The same in native names.
+    translated: Vec<Property>,
 }
 
 impl RemoteOffer {
     pub(crate) fn new(encoded: WorkerOffer) -> Self {
         let declared = encoded.platform.iter().flat_map(|platform| &platform.properties);
-        Self { properties: declared.filter_map(normalize).collect(), encoded }
+        // One by one, because a worker may offer several values for a name.
+        let translated =
+            declared.clone().flat_map(|one| translate(vec![one.clone()])).flatten().collect();
+        Self { properties: declared.filter_map(normalize).collect(), translated, encoded }
     }
 
     pub(crate) fn pool(&self) -> &str {
@@ -131,6 +136,8 @@ impl RemoteOffer {
                 ));
             }
         }
+        // Each is fulfilled, but they may contradict each other.
+        translate(others)?;
         // An action without properties must not end up on another operating system.
         let named: BTreeSet<_> = declared.iter().filter_map(normalize).collect();
         if pool == DEFAULT_POOL && named != self.properties {
@@ -144,18 +151,17 @@ impl RemoteOffer {
         if ISOLATION_PROPERTIES.iter().any(|name| name.eq_ignore_ascii_case(&property.name)) {
             return Ok(matches!(&*property.value, "" | "none"));
         }
-        let declared = self.encoded.platform.iter().flat_map(|platform| &platform.properties);
-        let declared: Vec<Property> = declared.flat_map(translate).flatten().collect();
+        let declared = &self.translated;
         let is_fulfilled = |wanted: &Property| {
             let is_declared = declared.iter().any(|one| one.name == wanted.name);
             is_hint(&wanted.name) || declared.contains(wanted) || !is_declared && is_default(wanted)
         };
-        Ok(translate(property)?.iter().all(is_fulfilled))
+        Ok(translate(vec![property.clone()])?.iter().all(is_fulfilled))
     }
 }
 
-fn translate(property: &Property) -> Result<Vec<Property>, ExecError> {
-    let platform = Platform { properties: vec![property.clone()] };
+fn translate(properties: Vec<Property>) -> Result<Vec<Property>, ExecError> {
+    let platform = Platform { properties };
     Ok(foreign_properties::translate(Some(&platform), |_| false)?.properties)
 }
 
@@ -232,6 +238,8 @@ pub(crate) mod tests {
             (mac, "pool=mac workload-isolation-type=sandbox", false),
             ("pool=mac block-network=true", "pool=mac dockerNetwork=off", true),
             ("pool=mac block-network=true", "pool=mac network=true", false),
+            ("pool=a network=true network=false", "pool=a block-network=true", true),
+            ("pool=a network=true network=false", "pool=a block-network=true Network=host", false),
             (mac, "pool=release", false),
             (mac, "pool=mac OSFamily=linux", false),
             (mac, "pool=mac xcode=15", false),

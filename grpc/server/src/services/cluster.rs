@@ -59,8 +59,8 @@ impl Cluster for ClusterService {
         };
         let is_peer = RequestHead::of(request.metadata(), request.extensions()).claims_to_be_peer();
         let workers = match &queue {
-            Some(queue) => self.workers(&queue.owner, is_peer).await.unwrap_or_default(),
-            None => Vec::new(),
+            Some(queue) => self.workers(&queue.owner, is_peer).await.ok(),
+            None => Some(Vec::new()),
         };
         let storage =
             self.context.peering.as_ref().map(|all| all.peers().storage().borrow().clone());
@@ -70,7 +70,8 @@ impl Cluster for ClusterService {
             node_id: self.context.node_id.to_string(),
             clustered: self.context.peering.is_some(),
             members,
-            workers,
+            workers_unknown: workers.is_none(),
+            workers: workers.unwrap_or_default(),
         }))
     }
 

@@ -4,9 +4,9 @@
 //! Results that a client has uploaded are served unchanged.
 
 use cache::action_cache::CompleteResult;
-use exec::resolve_output_path;
+use exec::fill_older_symlink_fields;
 use proto::{any::of_any, message_fields::MessageFields, node::ActionUsage, reapi::ActionResult};
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 
 /// The number of the field `output_symlinks` in an ActionResult.
 const OUTPUT_SYMLINKS: u32 = 12;
@@ -32,12 +32,5 @@ fn add_legacy_symlinks(result: &mut ActionResult) {
     {
         return;
     }
-    // The action's files are gone, so only a declared output is known to be a directory.
-    let directories: HashSet<_> = result.output_directories.iter().map(|one| &*one.path).collect();
-    (result.output_directory_symlinks, result.output_file_symlinks) =
-        result.output_symlinks.iter().cloned().partition(|symlink| {
-            let parent = symlink.path.rsplit_once('/').map_or("", |(parent, _)| parent);
-            resolve_output_path(parent, &symlink.target)
-                .is_ok_and(|target| directories.contains(&*target))
-        });
+    fill_older_symlink_fields(result, &BTreeSet::new());
 }
