@@ -17,6 +17,7 @@ mod invocations;
 mod legacy_symlinks;
 pub(crate) mod node_cache;
 mod operation_heartbeat;
+mod operation_stream;
 pub(crate) mod operations;
 mod pipeline;
 pub(crate) mod queue;

@@ -1,7 +1,7 @@
 //! `google.longrunning.Operations`: lists, follows and cancels the executions of this node, and
 //! forwards requests for operations of other nodes.
 
-use crate::services::{ServiceContext, execution::operation_without_outputs};
+use crate::services::{ServiceContext, operation_stream::operation_without_outputs};
 use backends::peers::PeerConnection;
 use exec::OperationStage;
 use futures_util::future::{Either, select};
