@@ -181,12 +181,13 @@ fn report_copies(findings: &mut Findings, view: &ViewResponse) {
         findings.warning("copies", text, "set cluster.share on all nodes, or on none");
     }
     // A node counts what it has to copy only some time after it has learned of a change.
-    let caches = || states().filter(|state| !state.stalled).flat_map(|state| &state.cache);
-    let views: BTreeSet<u64> = caches().filter(|it| it.store_id != 0).map(|it| it.view).collect();
+    let caches = states().flat_map(|state| &state.cache).filter(|cache| cache.store_id != 0);
+    let views: BTreeSet<u64> = caches.map(|cache| cache.view).collect();
+    let is_changing = views.len() > 1 || states().count() < view.members.len();
     let single = states().filter_map(|state| {
         let cache = state.cache.as_ref()?;
         match cache.uncopied {
-            0 => (cache.moving || views.len() > 1).then(|| format!("some of {}", state.node_id)),
+            0 => (cache.moving || is_changing).then(|| format!("some of {}", state.node_id)),
             count => Some(format!("{count} of {}", state.node_id)),
         }
     });
