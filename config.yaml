@@ -68,13 +68,13 @@ server:
   # without it, the node reports itself unready and peers avoid it. 0 = never.
   stall_timeout: 10s
 
-# The HTTP cache, for Bazel's --remote_cache=http://, ccache and others. See docs/http.md.
+# The HTTP cache, for Bazel's --remote_cache=http://, ccache and others. See docs/reference/http.md.
 http:
   # HOST:PORT; empty = disabled. Uses TLS if tls.certificate is set.
   listen: ""
 
 # TLS for server.listen, http.listen and traffic between nodes. Changed files are reloaded. See
-# docs/security.md.
+# docs/reference/security.md.
 tls:
   # PEM file with this node's certificate and chain; empty = no TLS.
   certificate: ""
@@ -86,7 +86,7 @@ tls:
   # any issuer; verify = required and signed by client_ca.
   client_auth: none
 
-# Authentication and authorization. Changed files are reloaded. See docs/security.md.
+# Authentication and authorization. Changed files are reloaded. See docs/reference/security.md.
 auth:
   # Whether callers must authenticate. auto = yes if tls.client_auth is verify or credentials are
   # configured below; otherwise every caller has full access and the node listens on loopback
@@ -95,10 +95,11 @@ auth:
   # Grants, each as "NAME INSTANCE PERMISSION+PERMISSION". Permissions are read, write_cas,
   # write_ac, execute, admin, write (both writes), all (these five), secret:NAME, pool:NAME and
   # worker:POOL.
-  # NAME may be * (any authenticated caller), anonymous (any caller) or group:NAME; INSTANCE may
-  # be *. Empty = all for authenticated callers.
+  # NAME may be * (any authenticated caller), anonymous (any caller), role:NAME or group:NAME;
+  # INSTANCE may be *. Empty = all for authenticated callers.
   grants: []
-  # File of bearer tokens, one NAME HASH per line, as printed by `ringforge token`; empty = none.
+  # File of bearer tokens, one NAME HASH [role=ROLE] per line, as `ringforge token` prints them
+  # and `ringforge invite` writes them; empty = none.
   tokens: ""
   # Password file for HTTP Basic authentication, as written by htpasswd -B; empty = none.
   htpasswd: ""
@@ -130,12 +131,12 @@ auth:
   # node's log, or empty = none.
   audit: ""
 
-# The CAS and the action cache on disk. See docs/storage.md.
+# The CAS and the action cache on disk. See docs/reference/storage.md.
 store:
   # Data directory; created if missing.
   directory: ./data
   # Mount points of further disks. PATH=SIZE sets a disk's own limit; PATH=drain empties it. See
-  # docs/disks.md.
+  # docs/reference/disks.md.
   disks: []
   # Maximum size of the store on each disk; 0 = the whole disk except free_bytes_min.
   bytes_max: 0
@@ -200,7 +201,7 @@ limits:
   # Maximum directories per GetTree or action.
   tree_directories_max: 100000
 
-# Remote execution. See docs/execution.md.
+# Remote execution. See docs/reference/execution.md.
 execution:
   # auto = execute actions if the sandbox works on this machine; true = refuse to start without a
   # sandbox; false = a cache only.
@@ -322,7 +323,7 @@ sandbox:
   # /var/lib, such as Java's configuration.
   toolchain_links: true
   # Local images for the platform property container-image: IMAGE=DIRECTORY, or IMAGE=toolchain
-  # for the host toolchain. See docs/images.md.
+  # for the host toolchain. See docs/reference/images.md.
   images: []
   # Registries from which the node pulls other images: HOST, HOST/PATH for a path prefix, or
   # HOST=URL for a mirror.
@@ -337,7 +338,7 @@ sandbox:
   devices: []
   # Whether concurrent actions run as separate users. auto = yes if the node is root on the host;
   # otherwise all have one user, so that they can share inputs. required = refuse to start without
-  # root, and copy inputs if that is the price.
+  # root, and keep users separate even where each action then needs new copies of its inputs.
   users: auto
   # First user ID for actions if the node runs as root. Each slot and persistent worker takes one.
   uid_first: 900000
@@ -370,13 +371,13 @@ sandbox:
   # Whether actions with the platform property dockerRunAsRoot run as root of a user namespace.
   root_on_request: false
   # Whether actions with the platform property namespaces may create namespaces, as bubblewrap
-  # does. This exposes much more of the kernel to them; see docs/security.md.
+  # does. This exposes much more of the kernel to them; see docs/reference/security.md.
   namespaces_on_request: false
   # Whether actions with the platform property init-dockerd get a container engine. This needs
-  # root, and exposes even more of the kernel; see docs/containers.md.
+  # root, and exposes even more of the kernel; see docs/reference/containers.md.
   containers_on_request: false
 
-# The upstream cache. See docs/tiers.md.
+# The upstream cache. See docs/reference/upstream.md.
 backing:
   # grpc://HOST:PORT or grpcs://HOST:PORT for a REAPI server; http(s)://HOST/PREFIX for a Bazel
   # HTTP cache; s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY
@@ -402,7 +403,7 @@ backing:
   # Whether to compress large blobs in transit if the upstream supports it. Helps only below 1
   # Gbit/s.
   compression: false
-  # Whether an upstream action cache hit also fetches all its blobs. See docs/migration.md.
+  # Whether an upstream action cache hit also fetches all its blobs. See docs/operations.md.
   copy_outputs: false
   # When a write is acknowledged: sync = once the upstream also has it; async = once this node has
   # it, with the upstream written later; local-only = the upstream is never written.
@@ -433,7 +434,7 @@ backing:
   backlog_max: 1000000
 
 # Downloads on behalf of clients (Remote Asset API), as for Bazel's
-# --experimental_remote_downloader. See docs/downloads.md.
+# --experimental_remote_downloader. See docs/reference/downloads.md.
 assets:
   # Allowed hosts: HOST, HOST:PORT, *.DOMAIN, or * for any public address. Private addresses must
   # be listed explicitly. Empty = none.
@@ -443,7 +444,7 @@ assets:
   # Timeout per download, including mirrors and retries.
   timeout: 10m
 
-# Cluster membership, replication and action forwarding. See docs/cluster.md.
+# Cluster membership, replication and action forwarding. See docs/reference/cluster.md.
 cluster:
   # Gossip address (TCP and UDP), as HOST:PORT; empty = no cluster.
   listen: ""
@@ -495,7 +496,8 @@ cluster:
   # the same value on all nodes.
   out_after: 5m
   # How long a starting storage node that finds no peer stays unready before it serves alone.
-  # After `ringforge join`, it accepts tokens alone only if this is 0.
+  # After `ringforge join`, only 0 lets it accept tokens before it has reached a serving node or
+  # all storage nodes.
   join_timeout: 20s
   # Multiplies all timeouts that detect failed nodes; 1 to 20. Raise it where nodes pause for
   # seconds, as on overloaded machines. Use the same value on all nodes.
@@ -513,7 +515,7 @@ metrics:
   # all = any client; none = disabled.
   pages: local
 
-# What the node records about builds. See docs/builds.md.
+# What the node records about builds. See docs/reference/builds.md.
 builds:
   # How long a build is kept, with its events and its cache statistics.
   retention: 30d
@@ -529,7 +531,7 @@ builds:
   # like. A name may end with *.
   shown_variables: []
 
-# OpenTelemetry traces of requests and actions. See docs/traces.md.
+# OpenTelemetry traces of requests and actions. See docs/reference/traces.md.
 traces:
   # OTLP gRPC collector: grpc://HOST:PORT, or grpcs://HOST:PORT for TLS; empty = disabled.
   endpoint: ""

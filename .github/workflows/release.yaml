@@ -1,5 +1,5 @@
 # Builds a tag with scripts/release, and publishes the binaries, packages, image and chart.
-# docs/release.md has the steps before the tag.
+# docs/development/release.md has the steps before the tag.
 name: release
 
 on:

@@ -1,4 +1,5 @@
-# Runs the checks and the quick tier. The full tier needs a whole machine: see docs/hacking.md.
+# Runs the checks and the quick tier. The full tier needs a whole machine: see
+# docs/development/hacking.md.
 name: test
 
 on:

@@ -1,6 +1,6 @@
 # Values of the chart. `config` mirrors the keys, comments and defaults of the repository's
 # config.yaml, except for execution.enabled; tests/checks/chart.rs compares them. All other values concern
-# Kubernetes. README.md describes the installation.
+# Kubernetes. docs/kubernetes.md describes the installation.
 
 # Name of all objects; empty = the release name combined with the chart name.
 fullnameOverride: ""
@@ -84,7 +84,7 @@ storage:
   # What happens to the claims when the release is deleted or scaled down: Retain or Delete.
   retention: {whenDeleted: Retain, whenScaled: Retain}
   path: /var/lib/ringforge
-  # Further disks of each node (docs/disks.md), as {name: NAME}. Each is a claim like the first, or
+  # Further disks of each node (docs/reference/disks.md), as {name: NAME}. Each is a claim like the first, or
   # for hostPath has a `path`, the disk's mount point. `drain: true` empties one.
   disks: []
 
@@ -173,7 +173,7 @@ monitoring:
   rules:
     enabled: false
     labels: {}
-    # Base URL at which this repository can be read. Alerts link to BASE/docs/alerts.md#…
+    # Base URL at which this repository can be read. Alerts link to BASE/docs/reference/alerts.md#…
     runbooks: ""
   # A ConfigMap for Grafana's sidecar.
   dashboards:
@@ -312,13 +312,13 @@ config:
     # without it, the node reports itself unready and peers avoid it. 0 = never.
     stall_timeout: 10s
 
-  # The HTTP cache, for Bazel's --remote_cache=http://, ccache and others. See docs/http.md.
+  # The HTTP cache, for Bazel's --remote_cache=http://, ccache and others. See docs/reference/http.md.
   http:
     # HOST:PORT; empty = disabled. Uses TLS if tls.certificate is set.
     listen: ""
 
   # TLS for server.listen, http.listen and traffic between nodes. Changed files are reloaded. See
-  # docs/security.md.
+  # docs/reference/security.md.
   tls:
     # PEM file with this node's certificate and chain; empty = no TLS.
     certificate: ""
@@ -330,7 +330,7 @@ config:
     # any issuer; verify = required and signed by client_ca.
     client_auth: none
 
-  # Authentication and authorization. Changed files are reloaded. See docs/security.md.
+  # Authentication and authorization. Changed files are reloaded. See docs/reference/security.md.
   auth:
     # Whether callers must authenticate. auto = yes if tls.client_auth is verify or credentials are
     # configured below; otherwise every caller has full access and the node listens on loopback
@@ -374,12 +374,12 @@ config:
     # node's log, or empty = none.
     audit: ""
 
-  # The CAS and the action cache on disk. See docs/storage.md.
+  # The CAS and the action cache on disk. See docs/reference/storage.md.
   store:
     # Data directory; created if missing.
     directory: ./data
     # Mount points of further disks. PATH=SIZE sets a disk's own limit; PATH=drain empties it. See
-    # docs/disks.md.
+    # docs/reference/disks.md.
     disks: []
     # Maximum size of the store on each disk; 0 = the whole disk except free_bytes_min.
     bytes_max: 0
@@ -444,7 +444,7 @@ config:
     # Maximum directories per GetTree or action.
     tree_directories_max: 100000
 
-  # Remote execution. See docs/execution.md.
+  # Remote execution. See docs/reference/execution.md.
   execution:
     # auto = execute actions if the sandbox works on this machine; true = refuse to start without a
     # sandbox; false = a cache only.
@@ -566,7 +566,7 @@ config:
     # /var/lib, such as Java's configuration.
     toolchain_links: true
     # Local images for the platform property container-image: IMAGE=DIRECTORY, or IMAGE=toolchain
-    # for the host toolchain. See docs/images.md.
+    # for the host toolchain. See docs/reference/images.md.
     images: []
     # Registries from which the node pulls other images: HOST, HOST/PATH for a path prefix, or
     # HOST=URL for a mirror.
@@ -614,13 +614,13 @@ config:
     # Whether actions with the platform property dockerRunAsRoot run as root of a user namespace.
     root_on_request: false
     # Whether actions with the platform property namespaces may create namespaces, as bubblewrap
-    # does. This exposes much more of the kernel to them; see docs/security.md.
+    # does. This exposes much more of the kernel to them; see docs/reference/security.md.
     namespaces_on_request: false
     # Whether actions with the platform property init-dockerd get a container engine. This needs
-    # root, and exposes even more of the kernel; see docs/containers.md.
+    # root, and exposes even more of the kernel; see docs/reference/containers.md.
     containers_on_request: false
 
-  # The upstream cache. See docs/tiers.md.
+  # The upstream cache. See docs/reference/upstream.md.
   backing:
     # grpc://HOST:PORT or grpcs://HOST:PORT for a REAPI server; http(s)://HOST/PREFIX for a Bazel
     # HTTP cache; s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY
@@ -646,7 +646,7 @@ config:
     # Whether to compress large blobs in transit if the upstream supports it. Helps only below 1
     # Gbit/s.
     compression: false
-    # Whether an upstream action cache hit also fetches all its blobs. See docs/migration.md.
+    # Whether an upstream action cache hit also fetches all its blobs. See docs/operations.md.
     copy_outputs: false
     # When a write is acknowledged: sync = once the upstream also has it; async = once this node has
     # it, with the upstream written later; local-only = the upstream is never written.
@@ -677,7 +677,7 @@ config:
     backlog_max: 1000000
 
   # Downloads on behalf of clients (Remote Asset API), as for Bazel's
-  # --experimental_remote_downloader. See docs/downloads.md.
+  # --experimental_remote_downloader. See docs/reference/downloads.md.
   assets:
     # Allowed hosts: HOST, HOST:PORT, *.DOMAIN, or * for any public address. Private addresses must
     # be listed explicitly. Empty = none.
@@ -687,7 +687,7 @@ config:
     # Timeout per download, including mirrors and retries.
     timeout: 10m
 
-  # Cluster membership, replication and action forwarding. See docs/cluster.md.
+  # Cluster membership, replication and action forwarding. See docs/reference/cluster.md.
   cluster:
     # Gossip address (TCP and UDP), as HOST:PORT; empty = no cluster.
     listen: ""
@@ -757,7 +757,7 @@ config:
     # all = any client; none = disabled.
     pages: local
 
-  # What the node records about builds. See docs/builds.md.
+  # What the node records about builds. See docs/reference/builds.md.
   builds:
     # How long a build is kept, with its events and its cache statistics.
     retention: 30d
@@ -773,7 +773,7 @@ config:
     # like. A name may end with *.
     shown_variables: []
 
-  # OpenTelemetry traces of requests and actions. See docs/traces.md.
+  # OpenTelemetry traces of requests and actions. See docs/reference/traces.md.
   traces:
     # OTLP gRPC collector: grpc://HOST:PORT, or grpcs://HOST:PORT for TLS; empty = disabled.
     endpoint: ""

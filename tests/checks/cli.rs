@@ -1,5 +1,5 @@
-//! The command line: docs/cli.md has the help texts, each command has completions and a manual
-//! page, and exit statuses are as the help promises.
+//! The command line: docs/reference/cli.md has the help texts, each command has completions and a
+//! manual page, and exit statuses are as the help promises.
 
 use ringforge_tests::{binary, check_generated_part, command, free_port, until};
 use std::{
@@ -57,10 +57,15 @@ fn docs_cli_has_the_help_text_of_every_command() {
     let rows = commands.iter().flat_map(|(_, help)| help.lines().filter_map(option_row));
     let rows: Vec<String> = rows.collect();
     let is_shared = |row: &String| rows.iter().filter(|other| *other == row).count() >= 3;
-    let mut page = "## Options of several commands\n\n| Option | Meaning |\n|---|---|\n".to_owned();
+    let mut page =
+        "## Options of several commands\n\n| Option | Meaning | Of |\n|---|---|---|\n".to_owned();
     for (at, row) in rows.iter().enumerate() {
         if is_shared(row) && !rows[..at].contains(row) {
-            let _ = writeln!(page, "{row}");
+            let has_row = |help: &str| help.lines().filter_map(option_row).any(|one| one == *row);
+            let paths = commands.iter().filter(|(_, help)| has_row(help)).map(|(path, _)| path);
+            let mut names: Vec<&str> = paths.filter_map(|path| Some(&**path.first()?)).collect();
+            names.dedup();
+            let _ = writeln!(page, "{row} {} |", names.join(", "));
         }
     }
     for (path, help) in &commands {
@@ -79,7 +84,7 @@ fn docs_cli_has_the_help_text_of_every_command() {
             let _ = writeln!(page, "\nAlso {}.", shared.join(", "));
         }
     }
-    check_generated_part("docs/cli.md", &page);
+    check_generated_part("docs/reference/cli.md", &page);
 }
 
 #[test]

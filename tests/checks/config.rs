@@ -1,5 +1,6 @@
 //! The settings, by `ringforge config`: where a value comes from, which errors are reported, and
-//! that config.yaml, the schema and docs/configuration.md describe every key with its default.
+//! that config.yaml, the schema and docs/reference/configuration.md describe every key with its
+//! default.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -224,7 +225,7 @@ fn config(arguments: &[&str], directory: &Path) -> String {
 #[test]
 fn the_reference_in_the_docs_is_current() {
     ringforge_tests::check_generated_part(
-        "docs/configuration.md",
+        "docs/reference/configuration.md",
         &config(&["reference"], repository()),
     );
 }
@@ -275,7 +276,8 @@ fn the_schema_has_every_key_with_its_default_and_a_description() {
 #[test]
 fn docs_configuration_has_a_row_with_the_default_for_every_key() {
     let printed = stdout(&config_print(repository(), &[], &[]));
-    let document = fs::read_to_string(repository().join("docs/configuration.md")).unwrap();
+    let document =
+        fs::read_to_string(repository().join("docs/reference/configuration.md")).unwrap();
     let rows: Vec<_> = document.lines().filter(|line| line.starts_with("| `")).collect();
     let mut section = "";
     let mut keys = 0;

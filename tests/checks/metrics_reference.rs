@@ -1,4 +1,4 @@
-//! docs/metrics.md describes every metric of a node, and no other.
+//! docs/reference/metrics.md describes every metric of a node, and no other.
 
 use ringforge_tests::{
     Node, certificates::Certificates, client::digest, eventually, free_port, is_generating,
@@ -11,7 +11,7 @@ use std::{
 };
 use tonic::Code;
 
-const DOCUMENT: &str = "docs/metrics.md";
+const DOCUMENT: &str = "docs/reference/metrics.md";
 const METRICS: (&str, &str) = ("METRICS__LISTEN", "127.0.0.1:0");
 
 fn document() -> PathBuf {

@@ -246,11 +246,11 @@ fn every_alert_has_a_summary_a_severity_and_a_section_in_the_docs() {
         assert_eq!(anchor, name.to_lowercase());
         assert!(names.insert(name.to_owned()), "two alerts are called {name}");
     }
-    let alerts = fs::read_to_string(repository_path("docs/alerts.md")).unwrap();
+    let alerts = fs::read_to_string(repository_path("docs/reference/alerts.md")).unwrap();
     let described = alerts.lines().filter_map(|line| line.strip_prefix("## ")).map(str::to_owned);
     assert_eq!(
         described.collect::<BTreeSet<_>>(),
         names,
-        "docs/alerts.md describes exactly the alerts that exist"
+        "docs/reference/alerts.md describes exactly the alerts that exist"
     );
 }

@@ -44,7 +44,7 @@ fn curl_stores_reads_and_deletes() {
          curl() {{ command curl --fail --silent --show-error \"$@\"; }}\n{}\
          cmp file copy\ncurl http://127.0.0.1:8981/raw/notes\n\
          command curl --silent --head http://127.0.0.1:8981/ac/$action",
-        commands("docs/http.md", "curl")
+        commands("docs/reference/http.md", "curl")
     );
     let output = run_with_node(&Shell::default(), &script);
     let expected = ["\n36\n3HTTP", "content-length: 3893", "outputFiles", "a note", " 404 "];
@@ -54,9 +54,9 @@ fn curl_stores_reads_and_deletes() {
 #[test]
 fn three_nodes_on_one_machine_form_a_cluster() {
     require_root!();
-    let start = commands("docs/cluster.md", "Start a cluster");
+    let start = commands("docs/reference/cluster.md", "Start a cluster");
     let (definitions, _) = start.split_once("node 1").expect("the line that starts a node");
-    let look = commands("docs/cluster.md", "Inspect a cluster");
+    let look = commands("docs/reference/cluster.md", "Inspect a cluster");
     let script = format!(
         "{definitions}for n in 1 2 3; do node $n >n$n.log 2>&1 & wait_for n$n.log; done\n\
          look() {{\n{look}}}\n\
@@ -68,7 +68,7 @@ fn three_nodes_on_one_machine_form_a_cluster() {
 #[test]
 fn one_node_grows_into_a_farm() {
     require_root!();
-    let script = commands("docs/cluster.md", "From one node to a farm");
+    let script = commands("docs/reference/cluster.md", "From one node to a farm");
     let output = Shell::default().run_in_own_network(&script);
     assert_contains(&output, &["ran on n3", "ran on n4", "n4 is drained"]);
 }
@@ -81,7 +81,8 @@ fn an_action_is_traced_and_its_result_deleted() {
     let deletions = deletions.lines().flat_map(|line| [RUN_ACTION, line, "\n"]);
     let script = [
         RUN_ACTION,
-        &commands("docs/traces.md", "One action as a timeline").replace("b00bc5b8…/142", "$action"),
+        &commands("docs/reference/traces.md", "One action as a timeline")
+            .replace("b00bc5b8…/142", "$action"),
         "cat action.json\n",
         &commands(page, "No cache hits and no errors"),
         &deletions.collect::<String>().replace("ACTION", "$action").replace("DIGEST", "$output"),
@@ -96,7 +97,7 @@ fn the_store_of_a_stopped_node_is_read_and_changed() {
     require_root!();
     let shell = Shell::default();
     run_with_node(&shell, RUN_ACTION);
-    let script = commands("docs/storage.md", "Commands for a stopped node")
+    let script = commands("docs/reference/storage.md", "Commands for a stopped node")
         .replace("HASH[/SIZE]", "$(echo built | sha256sum | cut -c -64)")
         .replace("[FILE]", "FILE");
     let output = shell.run(&format!("{}cat FILE", script.replace("DIR", "data")));
@@ -106,9 +107,17 @@ fn the_store_of_a_stopped_node_is_read_and_changed() {
 #[test]
 fn profiles_are_downloaded() {
     require_root!();
-    let script = commands("docs/status.md", "CPU profile").replace("seconds=30", "seconds=1");
+    let script =
+        commands("docs/reference/status.md", "CPU profile").replace("seconds=30", "seconds=1");
     let script = script.replace("curl ", "curl --fail ");
     run_with_node(&Shell::default(), &format!("{script}test -s profile"));
+}
+
+#[test]
+fn a_command_is_tried_in_the_sandbox() {
+    require_root!();
+    let output = run_with_node(&Shell::default(), &commands("docs/execution.md", ""));
+    assert_contains(&output, &["Free Software Foundation", "\n1\n"]);
 }
 
 #[test]
@@ -126,11 +135,13 @@ fn an_action_is_executed_by_hand() {
 #[test]
 fn doctor_says_whether_the_old_cache_answers() {
     require_root!();
-    let (shell, page) = (Shell::default(), Page::read("docs/migration.md"));
-    let config =
-        page.code("The cache", "yaml").concat().replace("old-cache.example:9092", "127.0.0.1:8980");
+    let (shell, page) = (Shell::default(), Page::read("docs/operations.md"));
+    let config = page
+        .code("Move from another cache", "yaml")
+        .concat()
+        .replace("old-cache.example:9092", "127.0.0.1:8980");
     shell.write("node.yaml", &config);
-    let doctor = page.spans.iter().find(|span| span.starts_with("ringforge doctor"));
+    let doctor = page.spans.iter().find(|span| span.starts_with("ringforge doctor --config"));
     // The old cache has the default port and directory. Other findings depend on the machine.
     let flags = "--listen 127.0.0.1:8990 --data new";
     let output = run_with_node(&shell, &format!("{} {flags} || true", doctor.expect("a command")));
@@ -144,14 +155,14 @@ fn grpcurl_calls_a_node_by_reflection() {
         return skip("run scripts/install grpcurl");
     };
     if is_root() {
-        let script = commands("docs/clients.md", "Others");
+        let script = commands("docs/reference/clients.md", "Others");
         assert_contains(&run_with_node(&Shell::with_programs(&[grpcurl]), &script), &["SHA256"]);
     }
 }
 
 #[test]
 fn the_commands_for_editors_shells_and_manuals_write_their_files() {
-    let (shell, page) = (Shell::default(), Page::read("docs/cli.md"));
+    let (shell, page) = (Shell::default(), Page::read("docs/reference/cli.md"));
     shell.write("node.yaml", "log: {level: debug}\n");
     shell.run("mkdir -p etc/bash_completion.d usr/local/share/man/man1");
     for start in ["config diff FILE", "config schema", "completions bash", "man /"] {
@@ -165,7 +176,7 @@ fn the_commands_for_editors_shells_and_manuals_write_their_files() {
 fn promtool_accepts_the_configuration_for_prometheus() {
     let shell = Shell::with_programs(&[installed_program("prometheus", "promtool")]);
     let chart = repository_path("charts/ringforge").display().to_string();
-    let config = Page::read("docs/dashboards.md").code("Prometheus", "yml").concat();
+    let config = Page::read("docs/operations.md").code("Monitor", "yml").concat();
     shell.write("prometheus.yml", &config.replace("/usr/share/ringforge", &chart));
     let output = shell.run("promtool check config prometheus.yml");
     assert!(output.contains("1 rule files found"), "{output}");

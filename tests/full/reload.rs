@@ -66,9 +66,9 @@ impl Fixture {
     }
 }
 
-/// The keys that docs/configuration.md marks as live.
+/// The keys that docs/reference/configuration.md marks as live.
 fn live_keys() -> BTreeSet<String> {
-    let path = repository_path("docs/configuration.md");
+    let path = repository_path("docs/reference/configuration.md");
     let text = fs::read_to_string(path).unwrap();
     let rows = text.lines().filter(|line| line.starts_with("| `") && line.contains("**Live.**"));
     rows.map(|row| row.split('`').nth(1).unwrap().to_owned()).collect()

@@ -20,7 +20,7 @@ pub(crate) enum ConfigCommand {
     Diff(ConfigDiffArguments),
     /// Print the JSON Schema of a configuration file, for editors
     Schema,
-    /// Print the configuration reference in Markdown, as in docs/configuration.md
+    /// Print the configuration reference in Markdown, as in docs/reference/configuration.md
     Reference,
 }
 

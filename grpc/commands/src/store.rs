@@ -141,8 +141,12 @@ const fn running_node_hint(command: &StoreCommand) -> &'static str {
         StoreCommand::Verify { .. } => {
             "a running node verifies its own store; see store.scrub_bytes_per_second"
         }
-        StoreCommand::Get { .. } => "or download the blob from the node; see docs/http.md for curl",
-        StoreCommand::Put { .. } => "or upload the blob to the node; see docs/http.md for curl",
+        StoreCommand::Get { .. } => {
+            "or download the blob from the node; see docs/reference/http.md for curl"
+        }
+        StoreCommand::Put { .. } => {
+            "or upload the blob to the node; see docs/reference/http.md for curl"
+        }
         StoreCommand::Delete { .. } => {
             "clients rely on its blobs; ringforge delete deletes results on a running node"
         }

@@ -91,7 +91,7 @@ pub fn markdown_reference() -> Result<String, SettingsError> {
     Ok(text)
 }
 
-/// Turns names of documents into links to the files beside the reference.
+/// Turns names of documents into links from docs/reference.
 fn link_documents(text: &str) -> String {
     let mut linked = String::new();
     for (n, word) in text.split(' ').enumerate() {
@@ -102,7 +102,10 @@ fn link_documents(text: &str) -> String {
         match file {
             Some((rest, end)) => {
                 let (file, after) = rest.split_at(end);
-                let _ = write!(linked, "[{file}]({file}){after}");
+                let _ = match file.strip_prefix("reference/") {
+                    Some(file) => write!(linked, "[{file}]({file}){after}"),
+                    None => write!(linked, "[{file}](../{file}){after}"),
+                };
             }
             None => linked.push_str(word),
         }
@@ -222,8 +225,8 @@ mod tests {
     #[test]
     fn names_of_documents_become_links() {
         for (text, expect) in [
-            ("See docs/tiers.md.", "See [tiers.md](tiers.md)."),
-            ("docs/a.md says more.", "[a.md](a.md) says more."),
+            ("See docs/reference/upstream.md.", "See [upstream.md](upstream.md)."),
+            ("docs/team.md says more.", "[team.md](../team.md) says more."),
             ("docs alone, a/docs/a.md", "docs alone, a/docs/a.md"),
         ] {
             assert_eq!(link_documents(text), expect);

@@ -21,7 +21,7 @@ fn ringforge_check_accepts_every_configuration_in_the_docs() {
 
 #[test]
 fn yaml_toml_and_variables_give_the_same_settings() {
-    let (shell, page) = (Shell::default(), Page::read("docs/configuration.md"));
+    let (shell, page) = (Shell::default(), Page::read("docs/reference/configuration.md"));
     let first = |language: &str| {
         let block = page.blocks.iter().find(|block| block.language == language);
         block.expect("an example").text.as_str()

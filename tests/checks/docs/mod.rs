@@ -14,9 +14,10 @@ fn repository() -> &'static Path {
 
 /// The pages for users, operators and developers. Plans, research and retrospectives are no manual.
 fn pages() -> Vec<Page> {
-    let entries = fs::read_dir(repository().join("docs")).expect("docs/ can be listed");
-    let names = entries.map(|entry| entry.expect("an entry").file_name());
-    let in_docs = names.map(|name| format!("docs/{}", name.display()));
+    let in_docs = ["docs", "docs/reference", "docs/development"].into_iter().flat_map(|folder| {
+        let entries = fs::read_dir(repository().join(folder)).expect("it can be listed");
+        entries.map(move |entry| format!("{folder}/{}", entry.unwrap().file_name().display()))
+    });
     let readmes = ["README.md", "charts/ringforge/README.md"].map(str::to_owned);
     let mut paths: Vec<_> = in_docs.filter(|path| path.ends_with(".md")).chain(readmes).collect();
     paths.sort();
@@ -24,8 +25,8 @@ fn pages() -> Vec<Page> {
 }
 
 /// Whether a block is a whole configuration of a node. Other YAML is tagged `yml` or `text`, except
-/// on the page about clients.
+/// on the pages about clients.
 fn is_node_configuration(page: &Page, block: &Block) -> bool {
-    let has_other_yaml = page.path == "docs/clients.md" || page.path.starts_with("charts/");
+    let has_other_yaml = page.path.ends_with("/clients.md") || page.path.starts_with("charts/");
     block.language == "yaml" && !has_other_yaml
 }

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 const RECORDS: &str = "docs/plan/";
 const RECORD_PARTS: [&str; 4] = ["Context", "Options", "Decision", "Consequences"];
 
-const THREATS: [&str; 2] = ["engine/sandbox/README.md", "docs/security.md"];
+const THREATS: [&str; 2] = ["engine/sandbox/README.md", "docs/development/threats.md"];
 const SANDBOX: &str = "engine/sandbox/";
 
 /// Folders of sources that documents name.

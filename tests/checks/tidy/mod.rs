@@ -10,6 +10,7 @@ mod code;
 mod dependencies;
 mod documents;
 mod files;
+mod links;
 mod scripts;
 mod source;
 
@@ -78,6 +79,11 @@ fn every_decision_record_has_its_four_parts() {
 #[test]
 fn documents_name_sources_that_exist() {
     none(&documents::paths(&REPOSITORY));
+}
+
+#[test]
+fn every_link_leads_to_its_page_and_heading() {
+    none(&links::broken(&REPOSITORY));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Moves a build to a new node as docs/migration.md says: the node reads through the old cache,
+//! Moves a build to a new node as docs/operations.md says: the node reads through the old cache,
 //! which is then switched off.
 
 use crate::bazel::{

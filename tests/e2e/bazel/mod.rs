@@ -216,7 +216,7 @@ fn test_first_project(bazel: &Bazel, node: &Node) {
     fs::write(package.join("BUILD"), part("echo '", "' >BUILD")).unwrap();
     for runner in [REMOTE, HIT] {
         bazel.clean();
-        let build = ["build", part("bazel build ", " //..."), "//hello:all"];
+        let build = ["build", part("\nbuild ", "\n"), "//hello:all"];
         let output = String::from_utf8(bazel.succeed(&build).stderr).unwrap();
         let processes = output.lines().find(|line| line.contains(" process")).unwrap();
         assert_eq!(printed_counts(processes), BTreeMap::from([(runner.to_owned(), 1)]), "{output}");

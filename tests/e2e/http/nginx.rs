@@ -1,4 +1,4 @@
-//! A node behind nginx, with the settings of docs/http.md.
+//! A node behind nginx, with the settings of docs/reference/proxies.md.
 
 use crate::http::{Connection, Fixture, cas_path};
 use ringforge_tests::{cache_servers::CacheServer, random_bytes};
@@ -8,9 +8,9 @@ use std::fs;
 #[ignore = "full tier: needs nginx"]
 fn a_node_behind_nginx_serves_all_that_it_serves_itself() {
     let fixture = Fixture::start(&[("STORE__BLOB_BYTES_MAX", "8MiB")]);
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/http.md");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/proxies.md");
     let page = fs::read_to_string(page).unwrap();
-    let (_, rest) = page.split_once("```nginx\n").unwrap();
+    let (_, rest) = page.rsplit_once("```nginx\n").unwrap();
     let (location, _) = rest.split_once("```\n").unwrap();
     assert!(location.contains("127.0.0.1:8981/;"), "{location}");
     let as_in_docs = location.replace("127.0.0.1:8981", &fixture.http_address);

@@ -61,7 +61,7 @@ impl OrdinaryCommand {
     }
 }
 
-/// The table of differences, as docs/execution.md has it.
+/// The table of differences, as docs/reference/execution.md has it.
 pub(crate) fn table() -> String {
     let rows = COMMANDS.lines().filter_map(|line| line.strip_prefix("# |"));
     rows.map(|row| format!("|{row}\n")).collect()

@@ -18,7 +18,7 @@
 # | files of the machine | all | [those listed](#what-an-action-sees) | declare inputs, or extend `sandbox.toolchain` |
 # | `/proc` | own processes writable | read-only | |
 # | limits | the machine's | on files, processes and `/tmp` | `sandbox` settings |
-# | sandboxes and containers | allowed | `EPERM` | [`namespaces: true`](security.md#root-and-nested-namespaces), or `--no-sandbox` |
+# | sandboxes and containers | allowed | `EPERM` | [`namespaces: true`](security.md#root-and-nested-namespaces), or [`init-dockerd: true`](containers.md) |
 # | rare system calls | allowed | `io_uring`, message queues, kernel keys and some `netlink` return `EPERM` or `EACCES` | |
 
 #### C and C++

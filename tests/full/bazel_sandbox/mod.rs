@@ -1,5 +1,5 @@
 //! Runs ordinary commands in Bazel's own sandbox and on a node. Exit code, output and files have to
-//! be the same, except for the differences that `commands.sh` and docs/execution.md list.
+//! be the same, except for the differences that `commands.sh` and docs/reference/execution.md list.
 //!
 //! 1. `machine` starts a node on this machine, as a developer has it.
 //! 2. `bazel.sh` runs each command there in Bazel's sandbox, with inputs as Bazel lays them out.
@@ -67,10 +67,13 @@ async fn compare(machine: &Machine, command: OrdinaryCommand) -> Option<String> 
 
 #[test]
 fn the_manual_has_the_differences_that_the_commands_have() {
-    let manual = repository_path("docs/execution.md");
+    let manual = repository_path("docs/reference/execution.md");
     let manual = fs::read_to_string(manual).unwrap();
     let table = commands::table();
-    assert!(manual.contains(&format!("\n\n{table}\n")), "docs/execution.md lacks this:\n{table}");
+    assert!(
+        manual.contains(&format!("\n\n{table}\n")),
+        "docs/reference/execution.md lacks this:\n{table}"
+    );
     let listed = OrdinaryCommand::all();
     for row in table.lines().skip(2) {
         let name = row.split('|').nth(1).unwrap().trim();

@@ -106,9 +106,10 @@ fn assert_flags_in_docs_exist(fixture: &Fixture) {
     ];
     let help = fixture.run(BAZEL, "bazel help completion");
     let known: Vec<&str> = help.split(['\n', '=', '"']).chain(EXCEPTIONS).collect();
-    for page in
-        ["builds", "clients", "security", "team", "troubleshooting", "migration", "execution"]
-    {
+    let both = ["builds", "clients", "security", "execution"];
+    let guides = both.into_iter().chain(["team", "troubleshooting", "operations"]);
+    let references = both.into_iter().chain(["platform-properties"]);
+    for page in guides.map(str::to_owned).chain(references.map(|it| format!("reference/{it}"))) {
         let spans = Page::read(&format!("docs/{page}.md")).spans.join(" ");
         let flags =
             spans.split([' ', '=']).filter(|word| word.starts_with("--") && word.contains('_'));

@@ -9,7 +9,7 @@ fn moon_gets_outputs_from_the_node_after_its_own_cache_is_removed() {
     // As in the docs, without and with the compression that they recommend for a remote node.
     for (more_settings, largest_share) in [("", 1.1), ("  cache: {compression: zstd}\n", 0.7)] {
         let fixture = Fixture::new();
-        let remote = fixture.snippet("clients.md", "moon", "yaml");
+        let remote = fixture.snippet("reference/clients.md", "moon", "yaml");
         fixture.write(".moon/workspace.yml", &format!("projects: [app]\n{remote}{more_settings}"));
         let text: String = (0..50_000).map(|line| format!("{line}\n")).collect();
         fixture.write("app/in.txt", &text);
@@ -34,7 +34,7 @@ fn moon_gets_outputs_from_the_node_after_its_own_cache_is_removed() {
 #[test]
 fn moon_uses_http_with_results_in_json() {
     let fixture = Fixture::new();
-    let remote = fixture.snippet("clients.md", "moon", "yml");
+    let remote = fixture.snippet("reference/clients.md", "moon", "yml");
     fixture.write(".moon/workspace.yml", &format!("projects: [app]\n{remote}"));
     fixture.write("app/in.txt", "in\n");
     let task = "command: cp in.txt out.txt, inputs: [in.txt], outputs: [out.txt]";
@@ -53,7 +53,8 @@ fn ccache_gets_objects_from_the_node_and_counts_its_errors() {
     let fixture = Fixture::new();
     // ccache gives up a connection after 100 ms, which a busy machine may need.
     let patient = "/raw/ccache\\|connect-timeout=60000\\|operation-timeout=60000";
-    let compile = fixture.snippet("clients.md", "ccache", "sh").replace("/raw/ccache", patient);
+    let compile =
+        fixture.snippet("reference/clients.md", "ccache", "sh").replace("/raw/ccache", patient);
     fixture.write("hello.c", "int hello(void) { return 1; }\n");
     let run = |directory: &str, compile: &str| {
         let settings = format!("export CCACHE_DIR=$PWD/{directory} CCACHE_LOGFILE=$PWD/log\n");
@@ -76,7 +77,7 @@ fn ccache_gets_objects_from_the_node_and_counts_its_errors() {
 #[test]
 fn sccache_gets_objects_from_the_node_and_shows_its_refusal() {
     let run = |fixture: &Fixture, directory: &str, more: &str| {
-        let compile = fixture.snippet("clients.md", "sccache", "sh");
+        let compile = fixture.snippet("reference/clients.md", "sccache", "sh");
         fixture.write("hello.c", "int hello(void) { return 1; }\n");
         let port = free_port();
         let settings = format!("export SCCACHE_DIR=$PWD/{directory} SCCACHE_SERVER_PORT={port}\n");
@@ -150,7 +151,7 @@ fn buildbox_casd_sends_and_fetches_only_the_chunks_that_changed() {
     fs::write(fixture.path("first"), &first).unwrap();
     fs::write(fixture.path("second"), &second).unwrap();
     fixture.write("ask.py", ASK_CASD);
-    let start = fixture.snippet("clients.md", "buildbox-casd", "sh");
+    let start = fixture.snippet("reference/clients.md", "buildbox-casd", "sh");
     // On one machine, then on another.
     let run = |machine: &str, question: &str| {
         let port = free_port().to_string();

@@ -14,7 +14,7 @@ const CACHE_HITS: &str =
 fn recc_compiles_at_the_node_and_finds_the_result_the_second_time() {
     require_root!();
     let fixture = Fixture::new();
-    let compile = fixture.snippet("clients.md", "recc", "sh");
+    let compile = fixture.snippet("reference/clients.md", "recc", "sh");
     fixture.write("hello.h", "inline const char* hello() { return \"hello\"; }\n");
     let source = "#include \"hello.h\"\n#include <cstdio>\nint main() { std::puts(hello()); }\n";
     fixture.write("hello.cc", source);

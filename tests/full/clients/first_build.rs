@@ -1,8 +1,9 @@
 //! From an empty directory to a build over TLS on another host and its page in a browser, with the
-//! commands of the README and docs/team.md. No file is edited.
+//! commands of the README and the guides. No file is edited.
 
 use crate::clients::bazel_9;
 use ringforge_tests::{
+    assert_contains,
     browser::Browser,
     cache_servers::find_installed_program,
     docs::{Page, Shell},
@@ -51,6 +52,35 @@ fn log_in_with_browser(link: &str, invitation: &str) -> String {
     browser.click("a[href='/setup']");
     assert_eq!(browser.errors, [""; 0]);
     browser.evaluate("document.querySelector('pre').textContent").as_str().unwrap().to_owned()
+}
+
+#[test]
+fn a_first_build_prints_its_link_and_a_ci_job_logs_in_and_out() {
+    let Some(bazel) = find_installed_program("bazel-9", "bazel") else {
+        return skip("run scripts/install bazel-9");
+    };
+    require_root!();
+    let shell = Shell::with_programs(&[bazel]);
+    write_workspace(&shell);
+    let build = &Page::read("docs/getting-started.md").code("2. Build", "sh")[1];
+    assert!(build.starts_with(&Page::read("README.md").code("", "sh")[1]));
+    let questions = Page::read("docs/builds.md").code("", "sh").concat();
+    let job = Page::read("docs/team.md").code("CI", "yml").concat();
+    let steps: Vec<_> = job.lines().filter_map(|it| it.trim().strip_prefix("- run: ")).collect();
+    let script = format!(
+        "ringforge serve >open.log 2>&1 & wait_for open.log\n\
+         cd work\n{build}{questions}\
+         kill $!; wait; echo 2 >app/in.txt; cd\n\
+         ringforge init --host 127.0.0.1; INVITATION=$(ringforge invite ci --role ci)\n\
+         ringforge serve >team.log 2>&1 & wait_for team.log\n\
+         cd work\n{}\nif grep -rs rf_ ~/.config; then exit 1; fi",
+        steps.join("\n")
+    );
+    // The workspace also has the stand-ins for Bazel's modules.
+    let output = shell.run_in_own_network(&script.replace("//...", "//app/..."));
+    let links = ["to: http://127.0.0.1:8980/build/", "to: https://127.0.0.1:8980/build/"];
+    assert_contains(&output, &links);
+    assert_contains(&output, &["1 remote.", "1 remote cache hit", "as token:ci"]);
 }
 
 #[test]
@@ -129,7 +159,7 @@ fn three_empty_machines_become_a_cluster_that_shares_revocations() {
         return skip("run scripts/install bazel-9");
     };
     require_root!();
-    let manual = Page::read("docs/team.md").code("Add machines", "sh").concat();
+    let manual = Page::read("docs/cluster.md").code("Add machines", "sh").concat();
     let [invite, join, serve] = without_comments(&manual)[..] else { panic!("{manual}") };
     let network = Network::new(3);
     let (machines, laptop) = (<[Shell; 3]>::default(), Shell::with_programs(&[bazel]));

@@ -28,7 +28,7 @@ fn nx_gets_outputs_from_the_node_and_shows_why_a_token_is_refused() {
         "project.json",
         &format!(r#"{{"name": "web", "targets": {{"build": {{{target}}}}}}}"#),
     );
-    let lines = fixture.snippet("clients.md", "Nx", "sh");
+    let lines = fixture.snippet("reference/clients.md", "Nx", "sh");
     let build = |token: &str, ending: &str| {
         let script = format!(
             "export CI=true NX_DAEMON=false NX_NO_CLOUD=true NX_ISOLATE_PLUGINS=false\n\
@@ -64,7 +64,7 @@ fn turborepo_gets_signed_artifacts_of_its_team() {
     fixture.write("turbo.json", &config);
     let author = "git -c user.name=test -c user.email=test@localhost";
     fixture.run(("nx", "turbo"), &format!("git init -q; git add .; {author} commit -qm first"));
-    let lines = fixture.snippet("clients.md", "Turborepo", "sh");
+    let lines = fixture.snippet("reference/clients.md", "Turborepo", "sh");
     let build = |token: &str, team: &str, flags: &str| {
         let script = format!(
             "export TURBO_TELEMETRY_DISABLED=1 TURBO_NO_UPDATE_NOTIFIER=1\n\

@@ -13,11 +13,12 @@ fn gradle_gets_classes_from_the_node() {
         return skip("run scripts/install gradle");
     }
     let fixture = Fixture::with_tokens();
-    fixture.write("settings.gradle.kts", &fixture.snippet("clients.md", "Gradle", "kotlin"));
+    fixture
+        .write("settings.gradle.kts", &fixture.snippet("reference/clients.md", "Gradle", "kotlin"));
     fixture.write("build.gradle", "plugins { id 'java' }\n");
     fixture.write("gradle.properties", &format!("org.gradle.jvmargs=-Xmx512m {QUICK_JVM}\n"));
     fixture.write(SOURCE.0, SOURCE.1);
-    let command = fixture.snippet("clients.md", "Gradle", "sh");
+    let command = fixture.snippet("reference/clients.md", "Gradle", "sh");
     let build = |variables: &str| {
         let script = format!(
             "export GRADLE_USER_HOME=~/.gradle GRADLE_OPTS='{QUICK_JVM}' {variables}\n\
@@ -43,7 +44,7 @@ fn maven_gets_a_jar_from_the_node() {
     };
     let fixture = Fixture::with_tokens();
     let files = [".mvn/extensions.xml", ".mvn/maven-build-cache-config.xml", "../.m2/settings.xml"];
-    for (file, text) in files.iter().zip(fixture.snippets("clients.md", "Maven", "xml")) {
+    for (file, text) in files.iter().zip(fixture.snippets("reference/clients.md", "Maven", "xml")) {
         fixture.write(file, &text);
     }
     let repository = maven.ancestors().nth(2).unwrap().join("repository");
@@ -65,7 +66,7 @@ fn maven_gets_a_jar_from_the_node() {
         );
         fixture.run(("gradle", "mvn"), &script)
     };
-    let output = build(WRITER, &fixture.snippet("clients.md", "Maven", "sh"));
+    let output = build(WRITER, &fixture.snippet("reference/clients.md", "Maven", "sh"));
     assert!(
         output.contains("Compiling 1 source") && output.contains("Saved to remote"),
         "{output}"

@@ -1,4 +1,4 @@
-//! The pages behind oauth2-proxy, as in docs/team.md, with a mock OpenID Connect provider.
+//! The pages behind oauth2-proxy, as in docs/security.md, with a mock OpenID Connect provider.
 
 use ringforge_tests::{
     cache_servers::installed_program,
@@ -45,7 +45,7 @@ fn a_group_of_the_provider_may_read_the_pages() {
         installed_program("oidc-provider", "oidc-provider-mock"),
     ]);
     for (file, language) in [("auth.yaml", "yaml"), ("proxy.sh", "sh")] {
-        let text = Page::read("docs/team.md").code("Single sign-on", language).concat();
+        let text = Page::read("docs/security.md").code("Single sign-on", language).concat();
         let text = ADDRESSES
             .iter()
             .fold(text, |text, (host, local)| text.replace(&format!("https://{host}"), local));

@@ -1,6 +1,6 @@
 //! A team whose certificates and tokens are made by hand, with a real Bazel: the lines that the
-//! node's pages and commands offer for copying, and the credentials of docs/security.md. The
-//! certificate is valid for `localhost`, not for the node's address.
+//! node's pages and commands offer for copying, and the credentials of docs/reference/security.md.
+//! The certificate is valid for `localhost`, not for the node's address.
 
 use crate::clients::bazel_9;
 use ringforge_tests::{
@@ -137,7 +137,7 @@ fn assert_explains(team: &Team, command: &str) {
 }
 
 fn test_troubleshooting(team: &Team) {
-    let blocks = team.code("troubleshooting.md", "Why was this not cached?", "sh");
+    let blocks = team.code("builds.md", "Why was this not cached?", "sh");
     let (build, explain) = blocks[1].split_once('\n').unwrap();
     team.assert_builds(build);
     team.assert_builds(&build.replace("old.json", "new.json"));
@@ -175,7 +175,7 @@ fn test_pages_and_administrator(team: &Team) {
 
 fn test_other_credentials(team: &Team) {
     let home = team.shell.home().to_str().unwrap();
-    let [token, helper, password] = &team.code("security.md", "Callers", "sh")[..] else {
+    let [token, helper, password] = &team.code("reference/security.md", "Callers", "sh")[..] else {
         panic!("three scripts")
     };
     team.shell.write("work/tools/cache-token", helper);
@@ -188,7 +188,7 @@ fn test_other_credentials(team: &Team) {
         password.replacen("htpasswd ", "htpasswd -i ", 1)
     ));
     let (htpasswd, ca) = (format!("{home}/htpasswd"), format!("{home}/ca.pem"));
-    team.shell.write("tls.yaml", &team.code("security.md", "TLS", "text").concat());
+    team.shell.write("tls.yaml", &team.code("reference/security.md", "TLS", "text").concat());
     team.shell
         .run("mkdir tls; cp node.pem tls/tls.crt; cp node.key tls/tls.key; cp ca.pem tls/ca.crt");
     team.shell.run("ringforge check --config tls.yaml");
@@ -198,11 +198,11 @@ fn test_other_credentials(team: &Team) {
         client_ca,
         ("TLS__CLIENT_AUTH", "request"),
     ]);
-    let tls = team.code("security.md", "TLS", "bazelrc").concat();
+    let tls = team.code("reference/security.md", "TLS", "bazelrc").concat();
     let tls = tls.replace("/etc/ssl/our-ca.pem", &ca).replace("/home/me", home);
     team.assert_builds_with(&tls);
     let (without_certificate, _) = tls.split_once("build --tls_client_certificate").unwrap();
-    let logins = team.code("security.md", "Callers", "bazelrc").concat();
+    let logins = team.code("reference/security.md", "Callers", "bazelrc").concat();
     let logins = logins.replace("rf_…", team.shell.run("cat .config/cache-token").trim());
     let logins = logins.replace("YWxpY2U6…", "YWxpY2U6c2VjcmV0");
     let (helpers, headers): (Vec<_>, Vec<_>) =

@@ -111,7 +111,7 @@ async fn put_delete_and_compact_change_the_store_of_a_stopped_node_only() {
         .try_into()
         .unwrap();
     for (arguments, remedy) in [
-        (&["put", "/etc/hostname"][..], "docs/http.md"),
+        (&["put", "/etc/hostname"][..], "docs/reference/http.md"),
         (&["delete", &first.hash], "clients rely on"),
         (&["compact"], "compacts its own store"),
     ] {

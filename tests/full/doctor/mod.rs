@@ -344,7 +344,11 @@ fn missing_toolchains_and_incomplete_images_are_reported() {
     );
     let report = Report::run(&mut doctor(&store, &[settings[0], ("SANDBOX__IMAGES", &images)]));
     report.assert_finding("toolchain", "ok", &["container-image"]);
-    report.assert_finding("images", "warning", &["a has neither bin nor usr", "docs/images.md"]);
+    report.assert_finding(
+        "images",
+        "warning",
+        &["a has neither bin nor usr", "docs/reference/images.md"],
+    );
 }
 
 /// As where root tries the node in the home directory of another user.

@@ -18,7 +18,7 @@ use std::{
 };
 use tempfile::TempDir;
 
-const DOCS: &str = include_str!("../../../docs/images.md");
+const DOCS: &str = include_str!("../../../docs/reference/images.md");
 
 /// Builds two images with a common layer, and pushes them in several formats.
 const PUSH: &str = r#"

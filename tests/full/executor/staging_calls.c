@@ -1,7 +1,7 @@
 // Makes a seeded sequence of system calls on the files below its working directory, and prints
 // every result and then the tree. The output is the same on all file systems that behave alike.
 //
-// A line that begins with ~ may differ on an overlay; docs/inputs.md gives the reasons.
+// A line that begins with ~ may differ on an overlay; docs/reference/inputs.md gives the reasons.
 //
 // Usage: calls SEED LEVEL UNNAMED, where UNNAMED is 1 to use O_TMPFILE.
 // Every level may do anything to files that it has created. Inputs are

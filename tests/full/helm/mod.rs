@@ -333,6 +333,9 @@ fn alerts_link_to_their_runbooks() {
     assert!(!alerts.is_empty());
     for alert in alerts {
         let link = alert["annotations"]["runbook_url"].as_str().unwrap_or_default();
-        assert!(link.starts_with("file:///usr/share/doc/ringforge/docs/alerts.md#"), "{alert}");
+        assert!(
+            link.starts_with("file:///usr/share/doc/ringforge/docs/reference/alerts.md#"),
+            "{alert}"
+        );
     }
 }

@@ -57,7 +57,7 @@ async fn thousands_of_idle_connections_cost_little() {
 #[tokio::test]
 async fn thousands_of_slow_readers_stay_within_a_bound() {
     const READERS: usize = 2000;
-    /// How much the node may grow for each of them. docs/operations.md promises it.
+    /// How much the node may grow for each of them. docs/reference/machines.md promises it.
     const GROWTH_MAX: u64 = 800 << 10;
     raise_file_limit();
     let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Decides which disks are in service. `docs/disks.md` has the operator's view.
+//! Decides which disks are in service. `docs/reference/disks.md` has the operator's view.
 //!
 //! 1. A start locks all disks and reads their manifests (`startup.rs`, `manifest.rs`).
 //! 2. One task for each disk probes it, retires it when it fails, and opens it again

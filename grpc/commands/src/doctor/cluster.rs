@@ -201,7 +201,7 @@ fn report_copies(findings: &mut Findings, view: &ViewResponse) {
     let text =
         format!("blobs and action results that may have only one replica: {}", single.join(", "));
     let remedy = "if a node has just joined or left, wait for rebalancing; otherwise see \
-        RingforgeSingleCopies in docs/alerts.md";
+        RingforgeSingleCopies in docs/reference/alerts.md";
     findings.warning("copies", text, remedy);
 }
 

@@ -19,11 +19,14 @@ pub(crate) fn check(findings: &mut Findings, settings: &NodeSettings) {
     for (part, result) in node::checked_parts(settings) {
         if let Err(error) = result {
             let remedy = match part {
-                "images" => "use directories that contain an unpacked image (docs/images.md)",
-                "devices" => {
-                    "load their drivers, or list other devices (docs/execution.md#devices)"
+                "images" => {
+                    "use directories that contain an unpacked image (docs/reference/images.md)"
                 }
-                _ => "correct these settings and files (docs/security.md)",
+                "devices" => {
+                    "load their drivers, or list other devices \
+                     (docs/reference/platform-properties.md#devices)"
+                }
+                _ => "correct these settings and files (docs/reference/security.md)",
             };
             findings.error(part, format!("{error:#}"), remedy);
         }
@@ -31,7 +34,7 @@ pub(crate) fn check(findings: &mut Findings, settings: &NodeSettings) {
     if settings.execution_off_reason().is_none() {
         for name in node::images_without_programs(&settings.sandbox) {
             let text = format!("sandbox.images: {name} has neither bin nor usr");
-            let remedy = "use the root file system of an image (docs/images.md)";
+            let remedy = "use the root file system of an image (docs/reference/images.md)";
             findings.warning("images", text, remedy);
         }
     }

@@ -55,7 +55,7 @@ pub(super) fn invite(config: &ConfigArgument, options: &MachineOptions) -> anyho
     ensure!(*options.expires <= LIFE_MAX, "an invitation lasts at most 365 days");
     let mut settings = config.load()?;
     let tls = settings.tls.as_ref().context("the node has no TLS: run `ringforge init` first")?;
-    let by_hand = "add nodes by hand, as docs/cluster.md describes";
+    let by_hand = "add nodes by hand, as docs/reference/cluster.md describes";
     ensure!(
         matches!(tls.client_auth, ClientAuth::None | ClientAuth::Request),
         "a new machine has no client certificate (tls.client_auth): {by_hand}"

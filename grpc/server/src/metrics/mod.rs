@@ -1,7 +1,7 @@
 //! Metrics for Prometheus. `counters` are written while requests run; a [`Collector`] reads them,
 //! and the numbers of other parts, at each scrape.
 //!
-//! `docs/metrics.md` lists all metrics. A test compares it with the page.
+//! `docs/reference/metrics.md` lists all metrics. A test compares it with the page.
 
 pub(crate) mod cache_lookups;
 pub(crate) mod cluster;

@@ -71,7 +71,7 @@ fn write_image(packages: &Path, archive: &Path) {
 
 /// Writes the manual's target, with the image as an input, and `properties` for its network.
 fn write_target(fixture: &Fixture, properties: &str) {
-    let target = Page::read("docs/containers.md").code("Set up", "starlark").remove(0);
+    let target = Page::read("docs/reference/containers.md").code("Set up", "starlark").remove(0);
     let target = target.replace("sh_test", "script_test");
     let target = target.replace(
         "srcs = [\"test.sh\"]",

@@ -79,7 +79,8 @@ fn uploaded_logs_explain_what_ran_on_the_client() {
     fixture.write("MODULE.bazel", "");
     let node = fixture.node.address();
     fixture.write("events.bazelrc", &fixture.snippet("builds.md", "Build events", "bazelrc"));
-    fixture.write("logs.bazelrc", &fixture.snippet("builds.md", "Local actions", "bazelrc"));
+    fixture
+        .write("logs.bazelrc", &fixture.snippet("reference/builds.md", "Local actions", "bazelrc"));
     let local = BUILD.replace("src = \"in", "tags = ['no-remote'], src = \"in");
     let stamped = BUILD.replace("src = \"BUILD", "tags = ['no-remote'], src = \"BUILD");
     let [cache, executor] =

@@ -1,5 +1,5 @@
-//! Ways to a node besides a direct TCP connection: nginx and HAProxy as docs/clients.md configures
-//! them, and a Unix socket.
+//! Ways to a node besides a direct TCP connection: nginx and HAProxy as docs/reference/proxies.md
+//! configures them, and a Unix socket.
 
 use super::{BAZEL, PAGE, assert_built, create_workspace};
 use crate::clients::Fixture;
@@ -35,7 +35,7 @@ impl Proxy {
         let config = format!(
             "daemon off; master_process off; pid nginx.pid; error_log stderr; events {{}}\n\
              http {{\naccess_log off;\n{temporary}{}}}\n",
-            fixture.snippet("clients.md", "nginx", "nginx")
+            fixture.snippet("reference/proxies.md", "nginx", "nginx")
         );
         let mut command = Command::new(installed_program("ccache", "nginx"));
         command.args(["-e", "stderr", "-p"]).arg(fixture.path("")).arg("-c");
@@ -48,7 +48,7 @@ impl Proxy {
 
     /// HAProxy with the `server` line of the docs for each of these addresses.
     pub(super) fn haproxy_before(fixture: &Fixture, nodes: &[String]) -> Self {
-        let snippet = fixture.snippet("clients.md", "HAProxy", "haproxy");
+        let snippet = fixture.snippet("reference/proxies.md", "HAProxy", "haproxy");
         let (config, server) = snippet.trim_end().rsplit_once('\n').unwrap();
         let original = format!("node1 {}", fixture.node.address());
         assert!(server.contains(&original), "{server}");

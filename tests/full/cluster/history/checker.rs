@@ -1,7 +1,7 @@
-//! Compares a history of calls with the guarantees of docs/cluster.md, for two replicas and one
-//! fault at a time. A cluster is *settled* when all nodes know each other and have nothing left to
-//! replicate. A *disruption* lasts from a fault until then; new nodes, a full disk and a drain
-//! are none.
+//! Compares a history of calls with the guarantees of docs/reference/cluster.md, for two replicas
+//! and one fault at a time. A cluster is *settled* when all nodes know each other and have nothing
+//! left to replicate. A *disruption* lasts from a fault until then; new nodes, a full disk and a
+//! drain are none.
 //!
 //! 1. No response has wrong content.
 //! 2. A call fails only during a disruption, and only with a status that clients retry.

@@ -5,8 +5,8 @@
 //! 2. Stop the clients, and wait until nothing is left to replicate.
 //! 3. Audit: ask every node for every blob and action result, and execute an action through it.
 //!
-//! [`checker`] then compares the recorded calls with the guarantees of docs/cluster.md. A seed
-//! determines the faults and the random choices of the clients, but not the timing.
+//! [`checker`] then compares the recorded calls with the guarantees of docs/reference/cluster.md. A
+//! seed determines the faults and the random choices of the clients, but not the timing.
 //! `RINGFORGE_HISTORY_SEEDS=FIRST-LAST` selects other seeds; see `scripts/soak history`.
 
 mod builds;

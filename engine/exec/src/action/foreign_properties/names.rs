@@ -1,5 +1,5 @@
 //! The platform properties of Bazel, BuildBuddy, EngFlow, Buildfarm and Google's service, and what
-//! each one means here. docs/migration.md lists them for users.
+//! each one means here. docs/reference/platform-properties.md lists them for users.
 
 use crate::action::secret_names::SECRETS_PROPERTY;
 
