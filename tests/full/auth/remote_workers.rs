@@ -296,3 +296,16 @@ async fn an_action_waits_for_the_workers_that_its_node_had_before_a_restart() {
     worker.reconnect(&node.address());
     assert_eq!(worker.take_action().await.action_digest, Some(job.digest()));
 }
+
+#[tokio::test]
+async fn a_variable_of_windows_is_accepted_and_one_in_a_platform_header_is_refused() {
+    let fixture = Fixture::new();
+    let (_node, client, mut worker) = start(&fixture, &[]).await;
+    let job = mac_job().variable("=C:", "C:/work");
+    let _waiting = submit(&client, &job).await;
+    assert_eq!(worker.take_action().await.action_digest, Some(job.digest()));
+    let mut request = tonic::Request::new(job.request());
+    request.metadata_mut().insert("x-buildbuddy-platform.env-overrides", "A=b".parse().unwrap());
+    let refused = client.execution.clone().execute(request).await.unwrap_err();
+    assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
+}

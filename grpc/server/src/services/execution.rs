@@ -50,7 +50,7 @@ use net::{
 };
 use proto::{
     any::any,
-    longrunning::{Operation, operation},
+    longrunning::Operation,
     node::build_action::Lookup,
     reapi::{
         ExecuteOperationMetadata, ExecuteRequest, ExecutionPolicy, WaitExecutionRequest,

@@ -50,6 +50,7 @@ fn foreign_names_become_native_ones() {
         ("dockerDropCapabilities=NET_RAW", ""),
         ("label:action_default=1 InputRootAbsolutePath=/b/src", "input-root=/b/src"),
         ("execroot-path=/a input-root=/b", "input-root=/b"),
+        ("dockerSiblingContainers=True", "init-dockerd=true"),
         ("as-nobody=true", "unixGID=65534 unixUID=65534"),
         ("as-nobody=false retry=true process-wrapper=true termination-grace-period=9s", ""),
         ("osfamily=Linux ARCH=arm64 POOL=a", "Arch=arm64 OSFamily=Linux pool=a"),
