@@ -137,7 +137,7 @@ impl RemoteOffer {
             }
         }
         // Each is fulfilled, but they may contradict each other.
-        translate(others)?;
+        translate(others.into_iter().filter(|one| !is_isolation(one)).collect())?;
         // An action without properties must not end up on another operating system.
         let named: BTreeSet<_> = declared.iter().filter_map(normalize).collect();
         if pool == DEFAULT_POOL && named != self.properties {
@@ -148,7 +148,7 @@ impl RemoteOffer {
 
     /// Whether the worker has a property that it does not declare in these words.
     fn fulfills(&self, property: &Property) -> Result<bool, ExecError> {
-        if ISOLATION_PROPERTIES.iter().any(|name| name.eq_ignore_ascii_case(&property.name)) {
+        if is_isolation(property) {
             return Ok(matches!(&*property.value, "" | "none"));
         }
         let declared = &self.translated;
@@ -158,6 +158,10 @@ impl RemoteOffer {
         };
         Ok(translate(vec![property.clone()])?.iter().all(is_fulfilled))
     }
+}
+
+fn is_isolation(property: &Property) -> bool {
+    ISOLATION_PROPERTIES.iter().any(|name| name.eq_ignore_ascii_case(&property.name))
 }
 
 fn translate(properties: Vec<Property>) -> Result<Vec<Property>, ExecError> {
