@@ -339,10 +339,11 @@ config:
     # Grants, each as "NAME INSTANCE PERMISSION+PERMISSION". Permissions are read, write_cas,
     # write_ac, execute, admin, write (both writes), all (these five), secret:NAME, pool:NAME and
     # worker:POOL.
-    # NAME may be * (any authenticated caller), anonymous (any caller) or group:NAME; INSTANCE may
-    # be *. Empty = all for authenticated callers.
+    # NAME may be * (any authenticated caller), anonymous (any caller), role:NAME or group:NAME;
+    # INSTANCE may be *. Empty = all for authenticated callers.
     grants: []
-    # File of bearer tokens, one NAME HASH per line, as printed by `ringforge token`; empty = none.
+    # File of bearer tokens, one NAME HASH [role=ROLE] per line, as `ringforge token` prints them
+    # and `ringforge invite` writes them; empty = none.
     tokens: ""
     # Password file for HTTP Basic authentication, as written by htpasswd -B; empty = none.
     htpasswd: ""
@@ -581,7 +582,7 @@ config:
     devices: []
     # Whether concurrent actions run as separate users. auto = yes if the node is root on the host;
     # otherwise all have one user, so that they can share inputs. required = refuse to start without
-    # root, and copy inputs if that is the price.
+    # root, and keep users separate even where each action then needs new copies of its inputs.
     users: auto
     # First user ID for actions if the node runs as root. Each slot and persistent worker takes one.
     uid_first: 900000
@@ -739,7 +740,8 @@ config:
     # the same value on all nodes.
     out_after: 5m
     # How long a starting storage node that finds no peer stays unready before it serves alone.
-    # After `ringforge join`, it accepts tokens alone only if this is 0.
+    # After `ringforge join`, only 0 lets it accept tokens before it has reached a serving node or
+    # all storage nodes.
     join_timeout: 20s
     # Multiplies all timeouts that detect failed nodes; 1 to 20. Raise it where nodes pause for
     # seconds, as on overloaded machines. Use the same value on all nodes.
