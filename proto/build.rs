@@ -23,6 +23,7 @@ const ROOTS: &[&str] = &[
     "ringforge/v1/node_state.proto",
     "ringforge/v1/queue.proto",
     "ringforge/v1/results.proto",
+    "ringforge/v1/reuse.proto",
     "ringforge/v1/stored_asset.proto",
     "ringforge/v1/unused_inputs.proto",
     "worker_protocol.proto",

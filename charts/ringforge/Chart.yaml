@@ -3,6 +3,6 @@ apiVersion: v2
 name: ringforge
 description: A remote cache and executor for the Remote Execution API.
 type: application
-version: 1.0.0
-appVersion: "1.0.0"
+version: 1.1.0
+appVersion: "1.1.0"
 kubeVersion: ">=1.27.0-0"

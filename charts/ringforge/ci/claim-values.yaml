@@ -1,7 +1,7 @@
 # A cache on a claim that exists, with an image of a private registry, settings from a secret, and a
 # container beside the node.
 storage: {existingClaim: build-cache}
-image: {repository: registry.example/ringforge, tag: "1.0.0"}
+image: {repository: registry.example/ringforge, tag: "1.1.0"}
 imagePullSecrets: [registry, {name: mirror}]
 envFrom:
   - secretRef: {name: upstream}

@@ -20,6 +20,7 @@ use crate::{
         scheduler::SchedulerCounts,
         scheduler_loop::SchedulerLoop,
     },
+    reuse::counts::ReuseCounters,
     run::disk_contexts::DiskContexts,
     run::{
         context::Sandboxes,
@@ -49,6 +50,7 @@ pub struct Executions {
     pub(crate) offer: Option<Arc<(Offer, ExecutorOffer)>>,
     pub(crate) load: watch::Receiver<NodeLoad>,
     pub(crate) input_counters: Arc<InputCounters>,
+    pub(crate) reuse_counters: Arc<ReuseCounters>,
     pub(crate) input_samples: Option<Arc<InputSampleTable>>,
     // The workers own these, so that they end with the workers.
     pub(crate) contexts: Weak<DiskContexts>,
@@ -69,6 +71,12 @@ impl Executions {
     #[must_use]
     pub fn input_samples(&self) -> Option<Arc<InputSampleTable>> {
         self.input_samples.clone()
+    }
+
+    /// How often results were reused.
+    #[must_use]
+    pub fn reuse_counters(&self) -> &ReuseCounters {
+        &self.reuse_counters
     }
 
     /// The limits of one action.

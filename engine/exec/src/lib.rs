@@ -3,7 +3,8 @@
 //! ```text
 //! handle ──> action: read and check what is asked
 //!        ──> queue: the scheduler decides when and where it runs
-//!              ├─> worker ──> inputs: lay out the input root
+//!              ├─> worker ──> reuse: look for a run that used the same inputs
+//!              │          ──> inputs: stage the input root
 //!              │          ──> run: run the command in a sandbox, or in a persistent_worker
 //!              │          ──> outputs: store the outputs and the result
 //!              ├─> a peer, by its own Execute
@@ -19,6 +20,7 @@ pub(crate) mod outcome;
 pub(crate) mod outputs;
 pub(crate) mod persistent_worker;
 pub(crate) mod queue;
+pub(crate) mod reuse;
 pub(crate) mod run;
 pub(crate) mod sizes;
 pub(crate) mod stages;
@@ -66,6 +68,7 @@ pub use crate::{
         scheduler::{ForwardingCounts, SchedulerConfig, SchedulerCounts},
         session::{QueueSession, SessionInbox},
     },
+    reuse::{ReuseConfig, counts::ReuseCounters, toolchain_scan::ToolchainScan},
     run::{
         attempt::Attempt,
         context::{SandboxConfig, Sandboxes},

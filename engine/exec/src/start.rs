@@ -16,6 +16,7 @@ use crate::{
         scheduler::SchedulerConfig,
         scheduler_loop::{SchedulerChannels, SchedulerLoop, forward::PeerDispatch},
     },
+    reuse::{Reuse, ReuseConfig, counts::ReuseCounters},
     run::{
         attempt::WorkerJob,
         context::{NodeContext, SandboxConfig, Sandboxes, WorkerSlot},
@@ -53,6 +54,8 @@ pub struct ExecutionsConfig {
     pub size_file: SizeFile,
     /// Which runs are sampled for unused inputs.
     pub input_sampling: InputSamplingConfig,
+    /// Applies if the limits allow reuse.
+    pub reuse: ReuseConfig,
     /// CPUs for workers and their actions.
     pub cpus: Vec<usize>,
     /// Has their NUMA nodes.
@@ -145,6 +148,7 @@ pub fn start_executions(
         offer: offer.map(decode).transpose()?,
         load,
         input_counters: started.input_counters,
+        reuse_counters: started.reuse_counters,
         contexts: started.contexts,
         input_samples: started.input_samples,
         sandboxes: started.sandboxes,
@@ -172,6 +176,7 @@ struct WorkerChannels {
 struct StartedWorkers {
     threads: Vec<JoinHandle<()>>,
     input_counters: Arc<InputCounters>,
+    reuse_counters: Arc<ReuseCounters>,
     disk_threads: DiskThreads,
     contexts: Weak<DiskContexts>,
     input_samples: Option<Arc<InputSampleTable>>,
@@ -190,6 +195,9 @@ fn start_workers(
     let persistent_workers =
         PersistentWorkerPool::open(config.persistent_workers, config.scheduler.slots, clock);
     let first_cpu = uuid::Uuid::new_v4().as_fields().0 as usize;
+    let reuses = config.limits.reuses_results && sandboxes.input_sharing.can_observe();
+    let reuse = reuses.then(|| Reuse::start(config));
+    let reuse_counters = reuse.as_ref().map(|reuse| reuse.counters.clone()).unwrap_or_default();
     let node = NodeContext {
         store,
         limits: config.limits.clone(),
@@ -201,6 +209,7 @@ fn start_workers(
         learned_staging: Default::default(),
         host_files: Default::default(),
         input_sampler: InputSampler::open(&config.input_sampling, clock),
+        reuse,
         oom_kills: Arc::new(MachineOomKills::new()),
         cpus: CpuPool::new(&config.cpus, &config.topology, first_cpu),
         devices: DevicePool::new(config.limits.devices.clone()),
@@ -224,6 +233,7 @@ fn start_workers(
         threads,
         disk_threads: contexts.threads.clone(),
         input_counters: contexts.node.input_counters.clone(),
+        reuse_counters,
         contexts: Arc::downgrade(&contexts),
         input_samples: contexts.node.input_sampler.as_ref().map(|sampler| sampler.table.clone()),
         sandboxes: Arc::downgrade(&contexts.node.sandboxes),

@@ -1,7 +1,7 @@
 //! A worker thread: takes one job after the other, and reports each result to the queue.
 //!
-//! 1. Return a result that was cached while the action waited. Otherwise run the action in a
-//!    persistent worker, where it asks for one and one is free.
+//! 1. Return a result that was cached while the action waited, or reuse one. Otherwise run the
+//!    action in a persistent worker, where it asks for one and one is free.
 //! 2. Else, or where that failed, run it in its own sandbox.
 //!    If a disk that it uses has failed meanwhile, or its inputs may be damaged, it runs again.
 //! 3. Start to write the result to the action cache, and report it.
@@ -15,6 +15,7 @@ use crate::{
         run_action::{BorrowedWorker, run_in_persistent_worker},
     },
     queue::request::SchedulerRequest,
+    reuse::Candidate,
     run::{
         attempt::{AttemptProgress, WorkerJob},
         context::{PreviousAction, WorkerContext, WorkerSlot},
@@ -137,6 +138,9 @@ impl Worker {
             Ok(context) => self.run_action(&context, job, &report),
             Err(error) => ExecuteOutcome { error: Some(error), ..ExecuteOutcome::default() },
         };
+        if outcome.cached {
+            return report_end(outcome);
+        }
         let limits = &self.contexts.node.limits;
         let tree_limits = TreeLimits {
             bytes_max: limits.tree_bytes_max,
@@ -162,18 +166,25 @@ impl Worker {
         job: &WorkerJob,
         report: &dyn Fn(AttemptProgress),
     ) -> ExecuteOutcome {
+        let started = Some(context.clock.wall_time());
+        let mut reuse = context.reuse.as_ref().and_then(|it| it.look_up(context, &job.attempt));
+        if let Some(outcome) = reuse.as_mut().and_then(Candidate::reuse_result) {
+            return outcome;
+        }
         let mut run = ActionRun {
             context,
             job,
             report,
             times: Timestamps::queued_at(job.attempt.queued),
-            usage: MeasuredUsage::default(),
+            usage: MeasuredUsage { may_be_reused: context.reuse.is_some(), ..Default::default() },
             result: ActionResult::default(),
             note: String::new(),
             secrets: None,
+            reuse: reuse.as_ref(),
+            used_inputs: None,
         };
-        run.times.worker_start = run.now();
-        run.times.input_fetch_start = run.now();
+        run.times.worker_start = started;
+        run.times.input_fetch_start = started;
         // Given back before the queue is told of the end.
         let mut borrowed = None;
         job.disks.add(&context.disks.disks);
@@ -195,13 +206,17 @@ impl Worker {
         let (start, end) = (run.times.execution_start, run.times.execution_completed);
         let duration = start.zip(end).and_then(|(start, end)| end.duration_since(start).ok());
         let has_run = matches!(ended, Ok(()) | Err(ExecError::TimedOut));
-        ExecuteOutcome {
+        let outcome = ExecuteOutcome {
             measured: duration.filter(|_| has_run).map(|duration| run.usage.size(duration)),
             result: Some(run.result),
             error: ended.err(),
             note: run.note,
             ..ExecuteOutcome::default()
+        };
+        if let Some(candidate) = run.reuse {
+            candidate.record(run.used_inputs, &outcome);
         }
+        outcome
     }
 
     /// Replaces the end of an action during which a disk has failed.

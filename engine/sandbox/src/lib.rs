@@ -51,6 +51,7 @@ pub use crate::{
     overlay::{
         HostUser, OverlayDirectories, OverlaySupport,
         file_user::FileUser,
+        lookups::{cache_absence, is_absence_cached, was_never_looked_up},
         marks::{
             LowerLayers, create_whiteout, is_copied_up, is_merged, is_stub, make_stub,
             may_contain_inputs, read_redirect, set_opaque, set_redirect,

@@ -169,6 +169,8 @@ fn summary_json(build: &BuildSummary) -> Value {
         "failed": build.failed,
         "refused": build.refused,
         "failed_download_count": build.failed_download_count,
+        "reused": build.reused,
+        "saved_ms": build.saved_ms,
         "cpu_ms": cpu_ms(&build.pools),
     })
 }

@@ -42,6 +42,7 @@ pub(crate) fn run(arguments: &DeleteArguments) -> anyhow::Result<()> {
     let (function, name) = DigestFunction::split_name(named);
     let digest = parse_digest(name)?;
     let request = DeleteResultsRequest {
+        only_copies: false,
         instance_name: arguments.node.instance_name(),
         action_digest: arguments.action.is_some().then(|| digest.clone()),
         output_digest: arguments.output.is_some().then_some(digest),

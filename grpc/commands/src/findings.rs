@@ -169,7 +169,8 @@ fn non_reproducible_text(action: &NonReproducibleAction, node_flags: &str) -> St
         printable(&action.action)
     );
     let later = if action.is_rerun { "rerun" } else { "later" };
-    for (name, version) in [("earlier", &action.earlier), (later, &action.later)] {
+    let earlier = if action.is_wrong_reuse { "reused" } else { "earlier" };
+    for (name, version) in [(earlier, &action.earlier), (later, &action.later)] {
         let version = version.clone().unwrap_or_default();
         let content = if version.content.is_empty() { "missing" } else { &version.content };
         let writer = writer_text(version.writer.as_ref(), version.time_ms);

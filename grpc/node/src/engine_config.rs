@@ -18,7 +18,7 @@ use config::{
 use exec::{
     AllowedPrivileges, ComputeResources, ContainerImages, DiskUse, ExecLimits, ExecutionsConfig,
     InputCacheConfig, InputSamplingConfig, NetworkAccess, OfferedDevices, PersistentWorkersConfig,
-    QueueConfig, SandboxConfig, SchedulerConfig, SizeFile,
+    QueueConfig, ReuseConfig, SandboxConfig, SchedulerConfig, SizeFile,
 };
 use net::{
     auth::shared_state::{SharedFile, SharedState},
@@ -235,6 +235,10 @@ pub(crate) fn executions_config(
             percent: config.builds.input_sample_percent,
             disk: store.state_disk.clone(),
         },
+        reuse: ReuseConfig {
+            is_in_cluster: config.cluster.listen.is_some(),
+            is_valid_result: server::services::action_cache::is_valid_result,
+        },
         cpus: placement.actions.clone(),
         topology: placement.topology.clone(),
         limits: ExecLimits {
@@ -257,6 +261,7 @@ pub(crate) fn executions_config(
             devices,
             network: network_access(&config.sandbox),
             is_pool_only: execution.pool_only,
+            reuses_results: execution.reuse_results,
             secrets_directory: execution.secrets.clone(),
         },
         sandbox: sandbox_config(&config.sandbox, execution.output_bytes_max),

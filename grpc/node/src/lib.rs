@@ -416,7 +416,7 @@ impl PreparedNode {
         local.spawn_local(disk_changes::follow_disks(disks, stalled.clone(), executions.clone()));
         Traces::start_export(traces.as_ref(), &local);
         local.spawn_local(builds.clone().record_calls());
-        local.spawn_local(findings.run(executions.clone()));
+        local.spawn_local(findings.run(builds.clone()));
         let homes = cluster.as_ref().and_then(JoinedCluster::upstream_metrics);
         let status = StatusSources {
             context: context.clone(),

@@ -3,6 +3,7 @@
 use crate::{
     StatusPages,
     action_lists::{finished_view, times_view},
+    action_reuse::reuse_view,
     action_usage::usage_json,
     directory::{Entry, Listing, list_directory},
     page::{Page, PageError, PageRequest, PageResult},
@@ -11,8 +12,8 @@ use crate::{
 use base::digest::{Digest, digest_from_proto};
 use builds::{findings::queries::build_of_failure, secrets::Secrets};
 use bytes::Bytes;
-use cache::Access;
-use exec::{FinishedAction, Timestamps, decode_message, usage_from_metadata};
+use cache::{Access, Cas, action_cache::reused_run};
+use exec::{FinishedAction, Requester, Timestamps, decode_message, usage_from_metadata};
 use prost::Message;
 use proto::{
     node::ActionUsage,
@@ -44,10 +45,8 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
     let (digest, instance) = (request.digest()?, request.instance()?);
     let (action, command) = read_action(pages, digest).await;
     let activity = pages.activity().await;
-    let ended = activity.failed.iter().chain(&activity.recent).chain(&activity.refused);
-    let mut matching =
-        ended.filter(|history| history.action == digest && history.instance == instance);
-    let history = matching.next().cloned();
+    let mut ended = activity.failed.iter().chain(&activity.recent).chain(&activity.refused);
+    let history = ended.find(|run| run.action == digest && run.instance == instance).cloned();
     let cas = pages.context.cache.cas(&instance, Access::Operator);
     let result = cas.action_cache().inspect(digest, is_valid_result).await.ok().flatten();
     if action.is_none() && result.is_none() && history.is_none() {
@@ -55,15 +54,14 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
     }
     let mut live = activity.running.iter().chain(&activity.waiting);
     let live = live.find(|run| run.action == digest && run.instance == instance);
-    let build = match history.as_ref().map(|run| &run.requester).or(live.map(|run| &run.requester))
-    {
-        Some(requester) => Some(requester.invocation.clone()),
-        None => match cas.action_cache().find_record(digest).await {
-            Ok(Some(record)) => Some(record.writer.unwrap_or_default().build),
-            // A result from the upstream names no build, and a full node has no record of it.
-            Ok(None) if result.is_some() => Some(String::new()),
-            _ => build_of_failure(&pages.context.builds, &instance, digest).await,
-        },
+    let requester = history.as_ref().map(|run| &*run.requester).or(live.map(|run| &*run.requester));
+    let reused = match &history {
+        Some(run) => run.usage.as_ref().and_then(|usage| usage.reused.clone()),
+        None => result.as_ref().and_then(reused_run),
+    };
+    let build = match &reused {
+        Some(run) => Some(run.build.clone()),
+        None => find_build(pages, &cas, digest, requester, result.is_some()).await,
     };
     // Without the build's secrets, the page withholds all text that might contain them.
     let secrets =
@@ -76,6 +74,7 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
         Some(root) => json!({"listing": list_directory(pages, root).await}),
         None => Value::Null,
     };
+    let reused = reuse_view(pages, reused.as_ref(), found.parse_digest(root)).await;
     let flags = pages.access.command_flags(&instance);
     let can_rerun = pages.executions.is_some() && found.command.is_some();
     let [stdout, stderr] = found.streams();
@@ -92,6 +91,7 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
         "rerun": can_rerun.then(|| format!("ringforge run {flags} --again --action {digest}")),
         "usage": found.resource_usage(secrets).as_ref().map(usage_json),
         "times": found.timestamps().as_ref().map(times_view),
+        "reused": reused,
         "command": command,
         "inputs": inputs,
         "is_text_withheld": secrets.is_none(),
@@ -99,6 +99,25 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
         "stderr": stream_view(pages, stderr, secrets).await,
     });
     Page::view(template!("action.html"), view)
+}
+
+/// The build that ran an action; empty if it named none, and `None` if that is unknown.
+async fn find_build(
+    pages: &StatusPages,
+    cas: &Cas,
+    action: Digest,
+    requester: Option<&Requester>,
+    has_result: bool,
+) -> Option<String> {
+    if let Some(requester) = requester {
+        return Some(requester.invocation.clone());
+    }
+    match cas.action_cache().find_record(action).await {
+        Ok(Some(record)) => Some(record.writer.unwrap_or_default().build),
+        // A result from the upstream names no build, and a full node has no record of it.
+        Ok(None) if has_result => Some(String::new()),
+        _ => build_of_failure(&pages.context.builds, cas.instance(), action).await,
+    }
 }
 
 /// An action and its command, as far as the CAS has them.

@@ -18,6 +18,7 @@
 
 mod action;
 mod action_lists;
+mod action_reuse;
 mod action_usage;
 mod bazel_flags;
 mod build;

@@ -30,6 +30,8 @@ mod random_trees;
 mod refusals;
 mod repositories;
 mod resource_limits;
+mod reuse;
+mod reuse_differential;
 mod rootless;
 mod sandbox_modes;
 mod staging;

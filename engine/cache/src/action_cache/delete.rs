@@ -10,6 +10,7 @@ use super::stored_result::{
 };
 use crate::{
     ActionCache, WriteMode,
+    action_cache::shared_original,
     chunks::LISTS_INSTANCE,
     cluster::{ResultKey, WaitFor},
 };
@@ -25,6 +26,15 @@ use store::{
 const READS_MAX: usize = 32;
 /// Failures that are reported. Further ones probably have the same cause.
 const FAILURES_MAX: usize = 10;
+
+/// The results that a search deletes.
+#[derive(Clone, Copy)]
+enum Search {
+    /// Those of any instance that name this blob, directly or in one of their directories.
+    Naming(Digest),
+    /// Those of the handle's instance that come from a run of this action.
+    CopiesOf(Digest),
+}
 
 /// The outcome of a deletion.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,11 +76,19 @@ impl ActionCache<'_> {
     /// As [`Self::delete`], for the results of all instances on this node that name a blob. The
     /// size of `output` does not matter. After an error, some of them may be deleted.
     pub async fn delete_naming(self, output: Digest) -> Result<ResultDeletion> {
+        self.delete_found(Search::Naming(output)).await
+    }
+
+    /// As [`Self::delete_naming`], for the reused copies of an action's result.
+    pub async fn delete_copies(self, action: Digest) -> Result<ResultDeletion> {
+        self.delete_found(Search::CopiesOf(action)).await
+    }
+
+    async fn delete_found(self, search: Search) -> Result<ResultDeletion> {
         let (cas, mut deletion) = (self.cas.clone().without_upstream(), ResultDeletion::default());
         for part in 0..ACTION_RESULT_PARTS {
             let keys = cas.store.list_action_results(0..cas.store.shards(), part..part + 1).await?;
-            let reads =
-                keys.into_iter().map(|(key, _)| cas.action_cache().find_naming(key, output));
+            let reads = keys.into_iter().map(|(key, _)| cas.action_cache().find(key, search));
             let found = stream::iter(reads.collect::<Vec<_>>()).buffer_unordered(READS_MAX);
             let found: Vec<_> = found.try_collect().await?;
             for (key, stored) in found.into_iter().flatten() {
@@ -108,13 +126,19 @@ impl ActionCache<'_> {
         self.cas.store.delete_action_result(key).await.map(drop)
     }
 
-    /// The result under this key, if it names the blob directly or in one of its directories.
-    async fn find_naming(
-        self,
-        key: ResultKey,
-        output: Digest,
-    ) -> Result<Option<(ResultKey, Bytes)>> {
+    /// The result under this key, if the search is for it.
+    async fn find(self, key: ResultKey, search: Search) -> Result<Option<(ResultKey, Bytes)>> {
         let Some(stored) = self.cas.store.peek_action_result(key).await? else { return Ok(None) };
+        let output = match search {
+            Search::Naming(output) => output,
+            Search::CopiesOf(wanted) => {
+                let original = stored_origin(&stored)
+                    .filter(|(instance, _)| **instance == *self.cas.instance)
+                    .and_then(|(_, action)| shared_original(action, &decode_stored(&stored)?));
+                let is_copy = original.is_some_and(|action| action.hash() == wanted.hash());
+                return Ok(is_copy.then_some((key, stored)));
+            }
+        };
         // A chunk list is not an action result, and the blob may need it.
         let is_list = stored_origin(&stored).is_some_and(|(name, _)| name == LISTS_INSTANCE);
         let is_candidate = !is_list && stored_function(&stored) == output.function();

@@ -65,6 +65,7 @@ impl FinishedRun {
 pub struct ResultEvents {
     pairs: Queue<[Bytes; 2]>,
     runs: Queue<FinishedRun>,
+    reuses: Queue<(String, Digest)>,
 }
 
 impl ResultEvents {
@@ -83,16 +84,25 @@ impl ResultEvents {
         self.runs.take()
     }
 
+    /// Takes the instances and actions that got a reused result.
+    pub fn take_reuses(&self) -> impl Iterator<Item = (String, Digest)> {
+        self.reuses.take()
+    }
+
     /// Whether nothing is queued.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.pairs.receiver.is_empty() && self.runs.receiver.is_empty()
+        self.pairs.receiver.is_empty()
+            && self.runs.receiver.is_empty()
+            && self.reuses.receiver.is_empty()
     }
 
     /// The events that were dropped since the node started.
     #[must_use]
     pub fn dropped(&self) -> u64 {
-        self.pairs.dropped.load(Relaxed) + self.runs.dropped.load(Relaxed)
+        self.pairs.dropped.load(Relaxed)
+            + self.runs.dropped.load(Relaxed)
+            + self.reuses.dropped.load(Relaxed)
     }
 }
 
@@ -120,6 +130,11 @@ impl ActionCache<'_> {
         let instance = self.cas.instance.to_string();
         let run = FinishedRun { instance, action, run, is_cached_execution };
         self.cas.tiers.events.runs.push(0, run);
+    }
+
+    /// Reports that an action has got the result of another one.
+    pub fn report_reuse(self, action: Digest) {
+        self.cas.tiers.events.reuses.push(0, (self.cas.instance.to_string(), action));
     }
 
     /// An uploaded result is a run too. Only those of tests and failures are worth the cost.

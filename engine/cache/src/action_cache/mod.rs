@@ -6,6 +6,7 @@
 //! | raw entry of the HTTP cache | instance and path | `raw.rs` |
 //! | asset | instance, URI and qualifiers | `asset.rs` |
 //! | chunk list | blob and chunking function | `../chunks/chunk_list.rs` |
+//! | observed runs | instance and action, without its inputs | `reuse.rs` |
 //! | tombstone | that of the deleted record | `delete.rs` |
 //!
 //! Every record is encoded as an ActionResult that names its blobs as outputs (`stored_result.rs`),
@@ -23,6 +24,7 @@ pub(crate) mod output_prefetch;
 mod provenance;
 mod raw;
 mod referenced_blobs;
+mod reuse;
 mod stored_result;
 pub(crate) mod unstored_records;
 mod upstream_lookup;
@@ -37,6 +39,7 @@ pub use self::{
     provenance::{ResultRecord, UnusableRecord},
     raw::RawEntry,
     referenced_blobs::{TreeLimits, UnusableResult, directly_referenced_blobs},
+    reuse::{reused_run, shared_original},
     stored_result::{
         ACTION_SIZE_UNKNOWN, decode_stored, is_copy_for, is_newer, newer_than, result_key,
     },

@@ -64,6 +64,8 @@ pub struct ExecLimits {
     pub is_pool_only: bool,
     /// Holds one file for each secret that actions may ask for.
     pub secrets_directory: Option<PathBuf>,
+    /// Whether an action may get the result of one that used the same inputs.
+    pub reuses_results: bool,
 }
 
 impl ExecLimits {
@@ -87,6 +89,7 @@ impl ExecLimits {
             network: NetworkAccess::default(),
             is_pool_only: false,
             secrets_directory: None,
+            reuses_results: false,
         }
     }
 }

@@ -32,6 +32,8 @@ pub(crate) const NETWORK_PROPERTY: &str = "network";
 pub(crate) const NETWORK_IF_ALLOWED: &str = "if-allowed";
 /// `true` or `false`: whether the action gets plain copies of its inputs, on every node.
 const WRITABLE_INPUTS_PROPERTY: &str = "writable-inputs";
+/// `false` excludes the action from reuse by observed inputs.
+const REUSE_PROPERTY: &str = "reuse-results";
 
 /// Entries that the settings may declare.
 const ENTRIES_MAX: usize = 100;
@@ -75,6 +77,7 @@ fn is_built_in_property(name: &str) -> bool {
         || matches!(
             name,
             WRITABLE_INPUTS_PROPERTY
+                | REUSE_PROPERTY
                 | container_images::IMAGE_PROPERTY
                 | NETWORK_PROPERTY
                 | INPUT_ROOT_PROPERTY
@@ -319,6 +322,14 @@ fn boolean_property(platform: Option<&Platform>, name: &str) -> Result<Option<bo
 /// `Invalid` for a value that is neither true nor false.
 pub(crate) fn wants_writable_inputs(platform: Option<&Platform>) -> Result<bool, ExecError> {
     Ok(boolean_property(platform, WRITABLE_INPUTS_PROPERTY)?.unwrap_or(false))
+}
+
+/// Whether the action accepts a reused result.
+///
+/// # Errors
+/// `Invalid` for a value that is neither true nor false.
+pub(crate) fn allows_reuse(platform: Option<&Platform>) -> Result<bool, ExecError> {
+    Ok(boolean_property(platform, REUSE_PROPERTY)?.unwrap_or(true))
 }
 
 /// Which actions use the host's network.

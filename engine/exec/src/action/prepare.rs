@@ -11,13 +11,14 @@ use crate::{
         message::{MESSAGE_BYTES_MAX, check_message_size, decode_message},
         offer::{Admitted, Offer, pool_of},
         persistent_worker_request::{self, PersistentWorkerRequest, requested_worker},
-        platform_properties::{is_network_allowed, wants_writable_inputs},
+        platform_properties::{allows_reuse, is_network_allowed, wants_writable_inputs},
         prefetched_root::PrefetchedRoot,
         requester::{Requester, clean_text},
         resource_limits::{self, ComputeResources},
         sandbox_request::SandboxRequest,
         secret_names::requested_secrets,
     },
+    reuse::key::command_key,
     run::usage::usage_from_metadata,
     sizes::{hash_platform, hash_salt},
 };
@@ -26,7 +27,7 @@ use base::{
     trace::{self, SpanContext},
 };
 use bytes::Bytes;
-use cache::{BlobError, Cas, OpenDisk};
+use cache::{BlobError, Cas, OpenDisk, action_cache::reused_run};
 use futures_util::future::join;
 use prost::Message;
 use proto::{
@@ -113,8 +114,12 @@ pub struct PreparedAction {
     pub(crate) caller_hash: u64,
     /// The authenticated client, for the provenance of the result; empty if unknown.
     pub written_by: Box<str>,
-    /// Whether the client accepts no cached result.
+    /// Whether the caller wants no lookup in the action cache. A peer may just have made one.
     pub skips_cache: bool,
+    /// Whether the client demands a real run.
+    pub is_forced: bool,
+    /// The key of its command's observed runs; `None` if reuse is off for it.
+    pub reuse_key: Option<Digest>,
     /// Why this node could not get its image, and leaves it to its peers.
     pub(crate) image_error: Option<String>,
 }
@@ -180,7 +185,13 @@ impl PreparedAction {
 
     /// The cache for a result that `node` has produced. It stores the provenance with the result.
     pub fn cache_for(&self, result: &ActionResult, node: &str) -> Cas {
-        self.blobs.clone().with_writer(self.writer_of(result, node))
+        let mut writer = self.writer_of(result, node);
+        if let Some((run, metadata)) = reused_run(result).zip(result.execution_metadata.as_ref()) {
+            // The result belongs to the earlier run, whose caller it does not name.
+            let node = metadata.worker.clone();
+            writer = ResultWriter { caller: String::new(), build: run.build, node, ..writer };
+        }
+        self.blobs.clone().with_writer(writer)
     }
 
     /// Whether a copy of its image is or was on this disk.
@@ -295,6 +306,7 @@ pub(crate) async fn prepare_action(
     let secrets = requested_secrets(&requested, &limits.platform_properties)?;
     let devices = limits.devices.requested(platform);
     let writable_inputs = wants_writable_inputs(platform)?;
+    let reuses = allows_reuse(platform)? && limits.reuses_results;
     let resource_limits = resource_limits::requested_limits(platform, &limits.resource_limits)?;
     let network = is_network_allowed(platform, limits.network)?;
     let timeout = action_timeout(&action, limits)?;
@@ -352,6 +364,8 @@ pub(crate) async fn prepare_action(
         caller_hash: 0,
         written_by: Box::default(),
         skips_cache: false,
+        is_forced: false,
+        reuse_key: reuses.then(|| command_key(instance, &action, function)),
         image_error: None,
     })
 }
@@ -656,6 +670,8 @@ mod tests {
                 caller_hash: 0,
                 written_by: Box::default(),
                 skips_cache: false,
+                is_forced: false,
+                reuse_key: None,
                 image_error: None,
             }
         }

@@ -10,8 +10,12 @@ use crate::{
         input_cache::CachedTree,
         input_changes::{RerunCause, find_changed_input},
         pool::PooledRoot,
-        tree::Tree,
+        tree::{Tree, TreeSize},
         unused::Sample,
+    },
+    reuse::{
+        key::UsedInputs,
+        observer::{Layers, Observer},
     },
 };
 use rustix::{
@@ -22,7 +26,7 @@ use sandbox::ActionOverlay;
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
 };
 
 /// The execution root of an action with containers, in the directory of its own files.
@@ -44,6 +48,8 @@ pub(crate) struct ExecRoot {
     pub(crate) pooled: Option<PooledRoot>,
     /// Set if the run is sampled for unused inputs.
     pub(crate) sample: Option<Sample>,
+    /// Set if the run is observed for reuse, which then provides the sample.
+    pub(crate) observer: Option<Observer>,
 }
 
 /// An overlay. It is unmounted once this is dropped and the sandbox has let it go.
@@ -56,6 +62,9 @@ pub(crate) struct InputOverlay {
     changes: OwnedFd,
     /// `None` once the action's outputs are stored.
     inputs: Option<OverlayInputs>,
+    /// Whether the node has looked for an unchanged input in the upper layer. That caches its
+    /// absence again, so the [`Observer`] may miss its use.
+    pub(crate) has_missed_in_upper: AtomicBool,
 }
 
 /// Keeps the lower layers of an overlay complete.
@@ -87,6 +96,7 @@ impl ExecRoot {
             is_reusable: false,
             pooled: None,
             sample: None,
+            observer: None,
         })
     }
 
@@ -116,8 +126,39 @@ impl ExecRoot {
     ) -> Result<Self, ExecError> {
         let upper = Self::open(changes)?;
         let directory = open_directory(&mount, sandbox::OVERLAY_ROOT)?;
-        let overlay = InputOverlay { mount, tree, changes: upper.directory, inputs: Some(inputs) };
+        let overlay = InputOverlay {
+            mount,
+            tree,
+            changes: upper.directory,
+            inputs: Some(inputs),
+            has_missed_in_upper: false.into(),
+        };
         Ok(Self { directory, overlay: Some(overlay), ..upper })
+    }
+
+    fn layers(&self) -> Option<Layers<'_>> {
+        let upper = self.overlay.as_ref()?.changes.as_fd();
+        Some(Layers { merged: self.directory.as_fd(), upper })
+    }
+
+    /// Starts to observe the inputs, if they are on an overlay.
+    pub(crate) fn observe(&mut self, observer: Observer) {
+        let Some(layers) = self.layers() else { return };
+        let started = observer.start(layers);
+        let directories = observer.size().directories;
+        let copied = TreeSize { entries: directories, directories, ..TreeSize::default() };
+        self.copied = self.copied.plus(Footprint::of_layer(&copied));
+        match started {
+            Ok(()) => self.observer = Some(observer),
+            Err(error) => tracing::debug!(%error, "can't observe the inputs of an action"),
+        }
+    }
+
+    /// The inputs of an observed run, and those that it has used.
+    pub(crate) fn end_observation(&mut self) -> Option<(Arc<Tree>, UsedInputs)> {
+        let observer = self.observer.take()?;
+        let used = observer.finish(self.layers()?);
+        Some((observer.tree, used))
     }
 
     /// Lets the input cache evict the lower layers. No input must be read afterwards.

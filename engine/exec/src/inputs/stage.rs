@@ -6,7 +6,8 @@
 //!    use. Write the rest into the diff layer, and mount the overlay. An overlay can't rename or
 //!    link a lower entry with a long path, so those are copied into the upper layer.
 //! 4. Otherwise assemble a plain directory from the pool, or else from new copies.
-//! 5. If the run is sampled, watch which inputs it opens.
+//! 5. If the run is observed or sampled, watch which inputs it uses. Observing needs an overlay,
+//!    however small the root is.
 
 use crate::{
     ExecError,
@@ -24,6 +25,7 @@ use crate::{
         tree_reader::{fetch_files, read_input_root},
         tree_writer::TreeWriter,
     },
+    reuse::Candidate,
     run::context::{WorkerContext, WorkerSlot},
 };
 use rustix::fd::AsFd;
@@ -46,6 +48,7 @@ pub(crate) struct InputStager<'a> {
     pub(crate) slot: &'a mut WorkerSlot,
     pub(crate) action: &'a PreparedAction,
     pub(crate) counts: &'a mut ActionInputCounts,
+    pub(crate) reuse: Option<&'a Candidate<'a>>,
 }
 
 impl InputStager<'_> {
@@ -57,12 +60,17 @@ impl InputStager<'_> {
     pub(crate) fn stage(mut self, staging: Staging) -> Result<ExecRoot, ExecError> {
         let (context, action) = (self.context, self.action);
         let input_cache = context.input_cache.as_ref();
-        let tree = read_input_root(action, &context.limits, input_cache)?;
+        let tree = match self.reuse {
+            Some(candidate) => candidate.tree.clone(),
+            None => read_input_root(action, &context.limits, input_cache)?,
+        };
+        let observer = self.reuse.and_then(|candidate| candidate.observer(staging));
         self.counts.are_verified = tree.size.large_bytes == 0;
         let is_small =
             tree.size.entries <= SMALL_ROOT_ENTRIES_MAX && tree.size.bytes <= SMALL_ROOT_BYTES_MAX;
-        let staged = match input_cache.filter(|_| !is_small && staging != Staging::NewCopies) {
-            Some(input_cache) => self.share(input_cache, &tree, staging),
+        let is_shared = observer.is_some() || !is_small && staging != Staging::NewCopies;
+        let staged = match input_cache.filter(|_| is_shared) {
+            Some(input_cache) => self.share(input_cache, &tree, staging, observer.is_some()),
             None => self.copy(&tree),
         };
         let (counters, counts) = (&context.input_counters, &self.counts);
@@ -77,7 +85,11 @@ impl InputStager<'_> {
             }
             Err(error) => Err(error),
             Ok(mut root) => {
-                let (sampler, directory) = (context.input_sampler.as_ref(), root.directory.as_fd());
+                if let Some(observer) = observer {
+                    root.observe(observer);
+                }
+                let sampler = context.input_sampler.as_ref().filter(|_| root.observer.is_none());
+                let directory = root.directory.as_fd();
                 root.sample = sampler.and_then(|sampler| sampler.start(action, &tree, directory));
                 Ok(root)
             }
@@ -89,11 +101,12 @@ impl InputStager<'_> {
         input_cache: &InputCache,
         tree: &Arc<Tree>,
         staging: Staging,
+        is_observed: bool,
     ) -> Result<ExecRoot, ExecError> {
         let is_light = tree.size.entries <= LIGHT_ROOT_ENTRIES_MAX && tree.size.large_bytes == 0;
         if let InputSharing::Overlays(support) = self.context.sandboxes.input_sharing
             && staging == Staging::Overlay
-            && !is_light
+            && (is_observed || !is_light)
         {
             let upper = DirectoryPlan::long_paths(tree, support.path_bytes_max);
             let weight = upper.written.entries + upper.written.bytes / BYTES_PER_WEIGHT;

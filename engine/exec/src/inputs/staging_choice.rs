@@ -29,6 +29,14 @@ pub enum InputSharing {
     Off,
 }
 
+impl InputSharing {
+    /// Whether the node can observe which inputs a run uses.
+    #[must_use]
+    pub const fn can_observe(self) -> bool {
+        matches!(self, Self::Overlays(OverlaySupport { reveals_lookups: true, .. }))
+    }
+}
+
 /// The most that an action may share. If the node can't provide that, it gets the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Staging {

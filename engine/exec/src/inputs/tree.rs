@@ -2,9 +2,12 @@
 //! between actions and the input cache.
 
 use crate::inputs::sketch::Sketch;
-use base::digest::Digest;
+use base::digest::{Digest, HASH_BYTES};
 use compact_str::CompactString;
-use std::{cmp::Ordering, sync::Arc};
+use std::{
+    cmp::Ordering,
+    sync::{Arc, OnceLock},
+};
 
 /// Files up to this size are always copied. That costs about as much as a stub, and reading a copy
 /// is faster.
@@ -32,6 +35,8 @@ pub(crate) struct Tree {
     pub(crate) part_weight: u64,
     /// Whether an entry below it is a part.
     pub(crate) has_parts: bool,
+    /// A hash of all but the contents of its files, once reuse has needed it.
+    pub(crate) shape: OnceLock<[u8; HASH_BYTES]>,
 }
 
 #[derive(Clone, Debug)]
@@ -95,6 +100,7 @@ impl Tree {
             path_bytes,
             part_weight,
             has_parts,
+            shape: OnceLock::new(),
         }
     }
 
@@ -107,6 +113,15 @@ impl Tree {
     pub(crate) fn prefetch(tree: &Arc<Self>) {
         let TreeSize { entries, depth, .. } = tree.size;
         std::hint::black_box((Arc::strong_count(tree), tree.digest.hash_prefix(), entries, depth));
+    }
+
+    /// Its entries with their numbers in a preorder of the whole input root, which itself is 0.
+    pub(crate) fn numbered_entries(&self, own_number: u64) -> impl Iterator<Item = (u64, &Entry)> {
+        self.entries.iter().scan(own_number + 1, |next, entry| {
+            let number = *next;
+            *next += entry.node.directory().map_or(1, |child| child.size.entries);
+            Some((number, entry))
+        })
     }
 
     pub(crate) fn position(&self, name: &[u8]) -> Option<usize> {

@@ -28,6 +28,7 @@ use sandbox::HostUser;
 use std::{
     fs::File,
     io::{self, Read, Seek, Write},
+    sync::atomic::Ordering::Relaxed,
 };
 
 /// Files up to this size are sent as bytes, together with others.
@@ -197,7 +198,9 @@ impl OutputCollector<'_> {
 /// Opens the file on the disk that an overlay shows; `None` for an input with unchanged content.
 fn open_changed(overlay: &InputOverlay, parent: &OwnedFd, name: &str) -> Option<File> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let file = rustix::fs::openat(overlay.changes_in(parent)?, name, flags, Mode::empty()).ok()?;
+    let file = rustix::fs::openat(overlay.changes_in(parent)?, name, flags, Mode::empty());
+    overlay.has_missed_in_upper.fetch_or(file.is_err(), Relaxed);
+    let file = file.ok()?;
     (!sandbox::is_stub(&file)).then(|| file.into())
 }
 

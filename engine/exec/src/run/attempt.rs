@@ -36,6 +36,8 @@ pub struct Attempt {
     /// Whether to look into the action cache again: a result may have arrived since the client's
     /// call, and all its clients accept one.
     pub checks_cache: bool,
+    /// Whether all its clients accept the result of another run.
+    pub accepts_reuse: bool,
     /// Its trace span, where the caller sent a trace context.
     pub trace: Option<RemoteSpan>,
 }

@@ -15,6 +15,7 @@ use crate::{
         trash::Trash,
         unused::InputSampler,
     },
+    reuse::Reuse,
     run::{
         cpu_pool::{ActionCpus, CpuPool},
         device_pool::{ActionDevices, DevicePool},
@@ -133,6 +134,8 @@ pub(crate) struct NodeContext {
     pub(crate) host_files: HostFiles,
     /// `None` where no runs are sampled for unused inputs.
     pub(crate) input_sampler: Option<InputSampler>,
+    /// `None` where reuse is off, or runs can't be observed.
+    pub(crate) reuse: Option<Reuse>,
     pub(crate) oom_kills: Arc<MachineOomKills>,
     pub(crate) cpus: CpuPool,
     pub(crate) devices: DevicePool,

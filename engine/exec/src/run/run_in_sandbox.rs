@@ -22,6 +22,7 @@ use crate::{
         staging_choice::Staging,
     },
     outputs::{collector::OutputCollector, secret_guard::SecretGuard},
+    reuse::{Candidate, key::UsedInputs},
     run::{
         attempt::{Attempt, AttemptProgress, WorkerJob},
         context::{WorkerContext, WorkerSlot},
@@ -78,6 +79,10 @@ pub(crate) struct ActionRun<'a> {
     pub(crate) note: String,
     /// `None` if the action has none.
     pub(crate) secrets: Option<Arc<SecretValues>>,
+    /// `None` if the action takes no part in reuse.
+    pub(crate) reuse: Option<&'a Candidate<'a>>,
+    /// Set after a run that was observed completely.
+    pub(crate) used_inputs: Option<UsedInputs>,
 }
 
 impl ActionRun<'_> {
@@ -169,7 +174,7 @@ impl ActionRun<'_> {
         output.end(is_whole);
         let is_alone = ended.is_ok() && !action.network && !action.sandbox.mode.containers;
         let stored = self.store_outputs(&root, output, ended);
-        self.record_sample(&mut root, stored.is_ok());
+        self.record_used_inputs(&mut root, stored.is_ok());
         root.release_layers();
         let pooled =
             self.context.input_pool().zip(root.pooled.take()).filter(|_| are_processes_dead);
@@ -227,16 +232,21 @@ impl ActionRun<'_> {
         Ok((root, end.outcome))
     }
 
-    /// Records which inputs a sampled run has used. That includes those that became outputs.
-    fn record_sample(&self, root: &mut ExecRoot, has_result: bool) {
-        let Some((sampler, sample)) = self.context.input_sampler.as_ref().zip(root.sample.take())
-        else {
-            return;
-        };
+    /// Records which inputs the run has used. That includes those that became outputs.
+    fn record_used_inputs(&mut self, root: &mut ExecRoot, has_result: bool) {
         let times = self.times.execution_start.zip(self.times.execution_completed);
         let run_time = times.map(|(start, end)| end.duration_since(start).unwrap_or_default());
         let has_succeeded = has_result && self.result.exit_code == 0;
-        sampler.finish(&self.attempt().action, sample, run_time.filter(|_| has_succeeded));
+        let run_time = run_time.filter(|_| has_succeeded);
+        let action = &self.job.attempt.action;
+        let sampler = self.context.input_sampler.as_ref();
+        if let Some((tree, used)) = root.end_observation() {
+            sampler.inspect(|sampler| sampler.add_observed(action, &tree, &used, run_time));
+            let is_doubtful = |it: &InputOverlay| it.has_missed_in_upper.load(Ordering::Relaxed);
+            self.used_inputs = (!root.overlay.iter().any(is_doubtful)).then_some(used);
+        } else if let Some((sampler, sample)) = sampler.zip(root.sample.take()) {
+            sampler.finish(action, sample, run_time);
+        }
     }
 
     /// Fails if the inputs can't be staged. Otherwise returns them, and how the command ended.
@@ -250,7 +260,8 @@ impl ActionRun<'_> {
         let span = attempt.enter_stage_span(INPUTS_STAGE);
         self.usage.inputs = ActionInputCounts::default();
         let (action, counts) = (&*attempt.action, &mut self.usage.inputs);
-        let root = InputStager { context, slot, action, counts }.stage(staging)?;
+        let root =
+            InputStager { context, slot, action, counts, reuse: self.reuse }.stage(staging)?;
         create_output_directories(&root.directory, action, context.slot_owner(slot.number))?;
         if !root.reads_store_files() {
             self.job.disks.retain(|disk| context.depends_on(disk, action));

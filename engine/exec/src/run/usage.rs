@@ -43,6 +43,7 @@ pub(crate) struct MeasuredUsage {
     pub(crate) persistent_worker_actions: Option<u64>,
     /// Set if the command ran twice.
     pub(crate) discarded_run: Option<DiscardedRun>,
+    pub(crate) may_be_reused: bool,
 }
 
 /// What the limits mean for an action's result.
@@ -165,6 +166,8 @@ impl MeasuredUsage {
                 .map(|actions_before| ActionWorker { actions_before }),
             image_digest: String::new(),
             discarded_run: self.discarded_run.clone(),
+            may_be_reused: self.may_be_reused,
+            reused: None,
         }
     }
 

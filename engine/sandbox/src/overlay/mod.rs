@@ -15,6 +15,7 @@
 //! inode of a layer may be visible at two paths.
 
 pub(crate) mod file_user;
+pub(crate) mod lookups;
 pub(crate) mod marks;
 pub(crate) mod mounter;
 mod namespace;
@@ -35,6 +36,8 @@ pub struct OverlaySupport {
     /// The longest path in a lower layer that an action can rename or link, from its root and with
     /// a slash before each name. For a longer one these calls fail with `EXDEV`.
     pub path_bytes_max: usize,
+    /// Whether [`was_never_looked_up`](crate::was_never_looked_up) works on this kernel.
+    pub reveals_lookups: bool,
 }
 
 /// A user and a group of the host.

@@ -6,11 +6,12 @@ use std::{
     path::Path,
 };
 
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{AtFlags, Mode, OFlags};
 
 use crate::{
     FileUser, HostUser, OVERLAY_ROOT, OverlayDirectories, OverlayMounter, OverlaySupport, Spawner,
-    is_copied_up, make_stub, node::probe::probe_name, overlay::marks::REDIRECT_BYTES_MAX,
+    cache_absence, is_absence_cached, is_copied_up, make_stub, node::probe::probe_name,
+    overlay::marks::REDIRECT_BYTES_MAX,
 };
 
 const INPUT: &str = "input";
@@ -34,11 +35,18 @@ pub fn probe_overlay(
     let probe = |data_only_layers| {
         let directory = scratch.join(probe_name("overlay"));
         fs::create_dir(&directory)?;
-        let support = OverlaySupport { data_only_layers, path_bytes_max: 0 };
+        let support =
+            OverlaySupport { data_only_layers, path_bytes_max: 0, reveals_lookups: false };
         let outcome = change_input(spawner, support, &directory, user);
-        outcome.and(fs::remove_dir_all(&directory))?;
+        let removed = fs::remove_dir_all(&directory);
+        let reveals_lookups = outcome?;
+        removed?;
         // The first mount may have loaded the module.
-        io::Result::Ok(OverlaySupport { path_bytes_max: path_bytes_max(), ..support })
+        io::Result::Ok(OverlaySupport {
+            path_bytes_max: path_bytes_max(),
+            reveals_lookups,
+            ..support
+        })
     };
     probe(true).or_else(|_| probe(false))
 }
@@ -50,12 +58,13 @@ fn path_bytes_max() -> usize {
 }
 
 /// Reads an input through an overlay and writes to it, which must not change the stored file.
+/// Returns whether the first lookup of that input could be detected.
 fn change_input(
     spawner: &Spawner,
     support: OverlaySupport,
     directory: &Path,
     user: HostUser,
-) -> io::Result<()> {
+) -> io::Result<bool> {
     let paths = ["trees", "data", "exec"].map(|name| directory.join(name));
     paths.iter().try_for_each(fs::create_dir)?;
     let [trees, data, exec_roots] = paths;
@@ -71,6 +80,10 @@ fn change_input(
         make_stub(file, INPUT.len() as u64, "/stored")
     })?;
     let path = format!("{OVERLAY_ROOT}/file");
+    let upper = File::open(&overlay.changes)?;
+    let was_cached = cache_absence(&upper, "file") && is_absence_cached(&upper, "file");
+    rustix::fs::statat(&overlay.mount, &path, AtFlags::empty())?;
+    let reveals_lookups = was_cached && !is_absence_cached(&upper, "file");
     let mut file = File::from(rustix::fs::openat(&overlay.mount, &path, flags, Mode::empty())?);
     let mut content = String::new();
     file.read_to_string(&mut content)?;
@@ -84,5 +97,5 @@ fn change_input(
     if !is_copied_up(File::open(overlay.changes.join("file"))?)? {
         return Err(io::Error::other("the overlay does not mark an input that was written"));
     }
-    Ok(())
+    Ok(reveals_lookups)
 }

@@ -45,6 +45,8 @@ pub const WAITED_HEADER: &str = "ringforge-waited-micros";
 /// Says that the client has a grant for each secret of a forwarded action. Earlier versions forward
 /// actions without that check, and lack this header.
 pub const SECRETS_GRANTED_HEADER: &str = "ringforge-secrets-granted";
+/// Says that no client of a forwarded action demands a real run, whatever `skip_cache_lookup` is.
+pub const ACCEPTS_REUSE_HEADER: &str = "ringforge-accepts-reuse";
 /// The time for a peer to answer a cancellation.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A slow disk of this node must not delay an action that runs elsewhere.
@@ -134,6 +136,9 @@ async fn request_with_headers(
     request.metadata_mut().insert_bin(WRITER_HEADER, writer);
     let waited = u64::try_from(action.attempt.waited().as_micros()).unwrap_or(u64::MAX);
     request.metadata_mut().insert(WAITED_HEADER, waited.into());
+    if action.attempt.accepts_reuse {
+        request.metadata_mut().insert(ACCEPTS_REUSE_HEADER, MetadataValue::from_static("true"));
+    }
     if !action.attempt.action.secrets.is_empty() {
         request.metadata_mut().insert(SECRETS_GRANTED_HEADER, MetadataValue::from_static("true"));
     }

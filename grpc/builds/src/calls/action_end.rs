@@ -22,6 +22,8 @@ pub struct ActionEnd {
     pub is_stored: bool,
     /// Zero if it is not known.
     pub run_time: Duration,
+    /// See `BuildAction.saved_ms`.
+    pub saved_ms: u64,
     pub exit_code: i32,
     /// Why there is no result; may be empty.
     pub error: String,
@@ -64,6 +66,7 @@ impl ActionEnd {
             lookup: None,
             is_stored: false,
             run_time,
+            saved_ms: 0,
             is_remote: false,
             worker: metadata.map(|metadata| metadata.worker.clone()).unwrap_or_default(),
             queue_time,

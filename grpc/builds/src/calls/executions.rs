@@ -1,4 +1,4 @@
-//! Lists the actions of a build that ran or are running.
+//! Lists the actions of a build that ran, are running or reused a run.
 
 use crate::calls::{
     filter::search_words,
@@ -31,6 +31,7 @@ pub(super) fn rank(action: &BuildAction) -> impl Ord + use<> {
 fn has_run(action: &BuildAction) -> bool {
     action.waiting_since_ms > 0
         || action.run_ms > 0
+        || action.saved_ms > 0
         || !action.worker.is_empty()
         || has_failed(action)
 }

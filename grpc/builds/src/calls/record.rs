@@ -216,6 +216,7 @@ impl BuildRecord {
         let bytes_before = variable_bytes(action);
         action.stored |= end.is_stored;
         action.has_secret_variables |= end.has_secret_variables;
+        action.saved_ms = action.saved_ms.max(end.saved_ms);
         action.refused = end.is_refused;
         action.exit_code = end.exit_code;
         if has_room || end.error.is_empty() {

@@ -51,6 +51,8 @@ pub(crate) fn summarize(build: &StoredBuild) -> BuildSummary {
     BuildSummary {
         in_progress: actions.clone().filter(|action| action.waiting_since_ms > 0).count() as u64,
         counts: Some(counts),
+        reused: actions.clone().filter(|action| action.saved_ms > 0).count() as u64,
+        saved_ms: actions.clone().map(|action| action.saved_ms).fold(0, u64::saturating_add),
         failed: actions.filter(|action| has_failed(action)).count() as u64,
         refused: build.refused.iter().map(|refused| refused.count).sum(),
         ..build.summary.clone().unwrap_or_default()
@@ -221,6 +223,8 @@ fn merge_summary(known: &mut BuildSummary, other: &BuildSummary) {
     known.refused += other.refused;
     known.in_progress += other.in_progress;
     other.pools.iter().for_each(|usage| add_usage(&mut known.pools, usage));
+    known.reused += other.reused;
+    known.saved_ms = known.saved_ms.saturating_add(other.saved_ms);
     known.failed_download_count += other.failed_download_count;
     let counts = other.counts.clone().unwrap_or_default();
     add_counts(known.counts.get_or_insert_default(), &counts);

@@ -70,7 +70,7 @@ pub(super) fn compare_results(
 }
 
 /// Test logs and reports contain times. Some clients send no mnemonic that would identify a test.
-fn is_test_report(path: &str, mnemonic: &str) -> bool {
+pub(super) fn is_test_report(path: &str, mnemonic: &str) -> bool {
     let name = path.rsplit('/').next();
     path.split('/').any(|part| part == "testlogs")
         || (mnemonic.is_empty() && matches!(name, Some("test.log" | "test.xml")))

@@ -12,6 +12,7 @@ mod difference;
 pub mod misses;
 pub mod queries;
 mod reruns;
+mod reuse_check;
 mod runs;
 mod table;
 
@@ -19,14 +20,12 @@ use self::{
     runs::RunTables,
     table::{Row, Table},
 };
-use crate::blocking::run_blocking;
-use crate::recall::journal::RecallJournal;
+use crate::{BuildContext, blocking::run_blocking, recall::journal::RecallJournal};
 use base::{digest::Digest, state_file::replace_file};
 use cache::{
     Access, Cache, Cas, DiskRoot, StateDisk,
     action_cache::{FinishedRun, ResultRecord, TEST_MNEMONIC},
 };
-use exec::Executions;
 use parking_lot::{Mutex, MutexGuard};
 use proto::node::{ActionRun, NonReproducibleAction};
 use std::{io, sync::Arc, time::Duration};
@@ -42,6 +41,8 @@ const SAVE_TICKS: u64 = 5;
 const SAVE_PASSING_TICKS: u64 = 60;
 /// Sampled actions that wait for an idle slot. Further ones are not rerun.
 const RERUNS_MAX: usize = 1_000;
+/// Reused results are checked even where no executions are rerun.
+const CHECKED_REUSES_PERCENT_MIN: u64 = 1;
 /// Failures whose earlier runs are looked up concurrently. Further ones get no note.
 const LOOKUPS_MAX: usize = 256;
 
@@ -89,7 +90,7 @@ impl Findings {
     }
 
     /// Analyzes events, saves the tables and reruns actions, for as long as the node lives.
-    pub async fn run(self, executions: Option<Executions>) {
+    pub async fn run(self, context: BuildContext) {
         let analyze = async {
             for tick in 1_u64.. {
                 tokio::time::sleep(TICK).await;
@@ -99,7 +100,7 @@ impl Findings {
                 }
             }
         };
-        tokio::join!(analyze, reruns::rerun_sampled_actions(&self, executions));
+        tokio::join!(analyze, reruns::rerun_sampled_actions(&context));
     }
 
     /// Analyzes what is queued and saves everything. Call it before the cache closes.
@@ -167,6 +168,11 @@ impl State {
                 drop(self.rerun_sender.try_send((run.instance.clone(), run.action)));
             }
             tables.count(run);
+        }
+        for (instance, action) in self.cache.result_events().take_reuses() {
+            if action.hash_prefix() % 100 < self.rerun_percent.max(CHECKED_REUSES_PERCENT_MIN) {
+                drop(self.rerun_sender.try_send((instance, action)));
+            }
         }
         tables
     }

@@ -3,13 +3,18 @@
 //! 1. Wait until this node has a free slot and no action waits anywhere in the cluster.
 //! 2. Run the action here as uncacheable, so that no client joins it and the cached result stays.
 //! 3. Cancel it as soon as another action waits, and queue it again.
-//! 4. Compare its result with the cached one.
+//! 4. Compare its result with the cached one. A reused one has [its own check](super::reuse_check).
 
-use super::{Findings, difference::compare_results, run_of};
+use super::{difference::compare_results, reuse_check, run_of};
+use crate::BuildContext;
 use base::digest::Digest;
-use cache::{Access, action_cache::ResultRecord};
+use cache::{
+    Access,
+    action_cache::{ResultRecord, reused_run},
+};
 use exec::{
-    ExecError, ExecuteCall, ExecuteOutcome, Executions, NodeLoad, OperationWatch, Requester,
+    ExecError, ExecuteCall, ExecuteOutcome, Executions, NodeLoad, OperationWatch, PreparedAction,
+    Requester,
 };
 use proto::node::{NonReproducibleAction, ResultWriter, result_writer::Kind};
 use std::{sync::Arc, time::Duration};
@@ -17,13 +22,14 @@ use std::{sync::Arc, time::Duration};
 /// How often the queue of the cluster is checked.
 const POLL: Duration = Duration::from_millis(250);
 
-pub(super) async fn rerun_sampled_actions(findings: &Findings, executions: Option<Executions>) {
-    let Some(executions) = executions else { return };
+pub(super) async fn rerun_sampled_actions(context: &BuildContext) {
+    let findings = &context.node.findings;
+    let Some(executions) = &context.node.executions else { return };
     while let Ok((instance, action)) = findings.0.rerun_receiver.recv().await {
-        while !is_idle(&executions).await {
+        while !is_idle(executions).await {
             tokio::time::sleep(POLL).await;
         }
-        match rerun(findings, &executions, &instance, action).await {
+        match rerun(context, executions, &instance, action).await {
             Ok(()) => {}
             Err(ExecError::Overloaded | ExecError::Cancelled) => {
                 drop(findings.0.rerun_sender.try_send((instance, action)));
@@ -49,11 +55,12 @@ async fn has_waiting_actions(executions: &Executions) -> bool {
 }
 
 async fn rerun(
-    findings: &Findings,
+    context: &BuildContext,
     executions: &Executions,
     instance: &str,
     action: Digest,
 ) -> Result<(), ExecError> {
+    let findings = &context.node.findings;
     let cas = findings.0.cache.cas(instance, Access::Client);
     let cas = cas.for_other_threads().without_upstream().without_leases();
     let Some(cached) = cas.action_cache().find_record(action).await? else { return Ok(()) };
@@ -65,38 +72,16 @@ async fn rerun(
         return Ok(());
     }
     prepared.cacheable = false;
-    prepared.set_requester(Requester {
-        target: target.clone(),
-        mnemonic: mnemonic.clone(),
-        ..Requester::default()
-    });
-    let name = executions.new_operation_name();
-    let call = ExecuteCall { priority: i32::MAX, forwarded: true, ..ExecuteCall::default() };
-    let watch = executions.execute(name.clone(), prepared, call).await?;
-    let outcome = tokio::select! {
-        outcome = wait_for_outcome(watch.clone()) => outcome?,
-        () = wait_for_other_work(executions) => {
-            // If the scheduler is overloaded, the operation is abandoned instead.
-            drop(executions.cancel_operation(&name).await);
-            return Err(ExecError::Cancelled);
-        }
-    };
-    if let Some(error) = outcome.error.clone().filter(|error| !matches!(error, ExecError::TimedOut))
-    {
-        return Err(error);
+    prepared.set_requester(Requester { target, mnemonic, ..Requester::default() });
+    let rerun = Rerun { executions, action: prepared, cached };
+    if reused_run(&rerun.cached.result).is_some() {
+        return reuse_check::check(context, &rerun).await;
     }
-    let (kind, node) = (Kind::Executed.into(), executions.node_id().to_owned());
-    let second = ResultRecord {
-        instance: instance.to_owned(),
-        action,
-        result: outcome.result.clone().unwrap_or_default(),
-        writer: Some(ResultWriter { kind, node, target, mnemonic, ..ResultWriter::default() }),
-        time_ms: crate::now_ms(),
-    };
-    let has_failed = outcome.error.is_some() || second.result.exit_code != 0;
+    let second = rerun.run().await?;
+    let cached = rerun.cached;
     findings
         .blocking(move |state| {
-            if has_failed {
+            if second.result.exit_code != 0 {
                 // The worker has reported the failure.
                 let key = (cached.instance.clone(), action.to_string());
                 state.current_runs().count_cached_pass(key, run_of(&cached));
@@ -109,6 +94,48 @@ async fn rerun(
         })
         .await;
     Ok(())
+}
+
+/// An action whose cached result is compared with new runs.
+pub(super) struct Rerun<'a> {
+    pub(super) executions: &'a Executions,
+    pub(super) action: PreparedAction,
+    pub(super) cached: ResultRecord,
+}
+
+impl Rerun<'_> {
+    /// Steps 2 and 3. After a timeout the exit code is not 0.
+    pub(super) async fn run(&self) -> Result<ResultRecord, ExecError> {
+        let Self { executions, action, .. } = self;
+        let name = executions.new_operation_name();
+        let call = ExecuteCall { priority: i32::MAX, forwarded: true, ..ExecuteCall::default() };
+        let watch = executions.execute(name.clone(), action.clone(), call).await?;
+        let outcome = tokio::select! {
+            outcome = wait_for_outcome(watch.clone()) => outcome?,
+            () = wait_for_other_work(executions) => {
+                // If the scheduler is overloaded, the operation is abandoned instead.
+                drop(executions.cancel_operation(&name).await);
+                return Err(ExecError::Cancelled);
+            }
+        };
+        if let Some(error) = outcome.error.clone().filter(|it| !matches!(it, ExecError::TimedOut)) {
+            return Err(error);
+        }
+        let writer = ResultWriter {
+            kind: Kind::Executed.into(),
+            node: executions.node_id().to_owned(),
+            target: action.requester.target.clone(),
+            mnemonic: action.requester.mnemonic.clone(),
+            ..ResultWriter::default()
+        };
+        Ok(ResultRecord {
+            instance: action.instance.clone(),
+            action: action.digest,
+            result: outcome.result.clone().unwrap_or_default(),
+            writer: Some(writer),
+            time_ms: crate::now_ms(),
+        })
+    }
 }
 
 async fn wait_for_outcome(mut watch: OperationWatch) -> Result<Arc<ExecuteOutcome>, ExecError> {

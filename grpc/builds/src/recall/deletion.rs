@@ -2,11 +2,11 @@
 
 use crate::{BuildContext, results_client::call_peer};
 use base::digest::{Digest, DigestFunction};
-use cache::{Access, Cas};
+use cache::{Access, Cas, action_cache::shared_original};
 use futures_util::future::join_all;
 use net::protocol::{
     error_status::{blob_status, stopping_status},
-    reapi::{parse_digest, parse_digest_function},
+    reapi::{digest_function_to_proto, digest_to_proto, parse_digest, parse_digest_function},
 };
 use proto::{
     node::{DeleteResultsRequest, DeleteResultsResponse},
@@ -17,6 +17,56 @@ use tonic::Status;
 
 /// How long another node may search its results.
 const PEER_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The request that deletes the result of one action.
+pub fn deletion_of(instance: &str, action: Digest) -> DeleteResultsRequest {
+    DeleteResultsRequest {
+        instance_name: instance.to_owned(),
+        action_digest: Some(digest_to_proto(&action)),
+        digest_function: digest_function_to_proto(action.function()),
+        ..DeleteResultsRequest::default()
+    }
+}
+
+/// As [`delete_results`]. If several actions share the result by reuse, it is deleted for all:
+/// first the original, so that no further copies are made.
+///
+/// # Errors
+/// As [`delete_results`].
+pub async fn delete_with_copies(
+    context: &BuildContext,
+    request: DeleteResultsRequest,
+) -> Result<DeleteResultsResponse, Status> {
+    let request = DeleteResultsRequest { only_copies: false, ..request };
+    let (Some(named), None) = (&request.action_digest, &request.output_digest) else {
+        return delete_results(context, request, false).await;
+    };
+    let instance = &request.instance_name;
+    let cas = context.node.cache.cas(instance, Access::Operator).for_other_threads();
+    let action = find_digest(&cas, parse_digest_function(request.digest_function)?, named).await?;
+    let record = cas.action_cache().find_record(action).await.map_err(blob_status)?;
+    // Copies may outlive their original.
+    let reuses = context.node.executions.iter().any(|all| all.limits().reuses_results);
+    let original = record.and_then(|record| shared_original(action, &record.result));
+    let Some(original) = original.or(reuses.then_some(action)) else {
+        return delete_results(context, request, false).await;
+    };
+    let search = DeleteResultsRequest { only_copies: true, ..deletion_of(instance, original) };
+    let first = (original != action).then(|| deletion_of(instance, original));
+    let runtime = &context.node.control_runtime;
+    let context = context.clone();
+    let delete = async move {
+        let mut total = DeleteResultsResponse::default();
+        for request in first.into_iter().chain([request, search]) {
+            let mut response = delete_results(&context, request, false).await?;
+            response.failures.retain(|why| !total.failures.contains(why));
+            total.deleted += response.deleted;
+            total.failures.extend(response.failures);
+        }
+        Ok(total)
+    };
+    runtime.spawn(delete).await.map_err(|_| stopping_status())?
+}
 
 /// Deletes results for a caller who may do so. `is_from_peer`: the other nodes and the upstream
 /// cache are left to the node that sends the request.
@@ -29,7 +79,9 @@ pub async fn delete_results(
     is_from_peer: bool,
 ) -> Result<DeleteResultsResponse, Status> {
     let cas = context.node.cache.cas(&request.instance_name, Access::Operator).for_other_threads();
-    let cas = if is_from_peer { cas.without_upstream() } else { cas };
+    // Only this node may know the copies that it finds.
+    let only_copies = request.only_copies;
+    let cas = if is_from_peer && !only_copies { cas.without_upstream() } else { cas };
     let function = parse_digest_function(request.digest_function)?;
     let (named, is_action) = match (&request.action_digest, &request.output_digest) {
         (Some(action), None) => (action, true),
@@ -39,7 +91,11 @@ pub async fn delete_results(
     let digest = find_digest(&cas, function, named).await?;
     let delete = async move {
         let results = cas.action_cache();
-        if is_action { results.delete(digest).await } else { results.delete_naming(digest).await }
+        match is_action {
+            true if only_copies => results.delete_copies(digest).await,
+            true => results.delete(digest).await,
+            false => results.delete_naming(digest).await,
+        }
     };
     // It goes on if the client goes away: half a deletion helps nobody.
     let deletion = context.node.control_runtime.spawn(delete).await;
@@ -47,9 +103,12 @@ pub async fn delete_results(
     let mut response =
         DeleteResultsResponse { deleted: deletion.deleted, failures: deletion.failures };
     if let Some(network) = context.node.peers.0.as_ref().filter(|_| !is_from_peer) {
-        // A node that is down gets the tombstone when it returns.
-        let live = network.peers().snapshot().peers.keys().cloned().collect();
-        delete_on_peers(context, live, &request, &mut response).await;
+        // A node that is down gets the tombstone when it returns, but may have unknown copies.
+        let nodes = match only_copies {
+            true => context.node.peers.names().into_iter().collect(),
+            false => network.peers().snapshot().peers.keys().cloned().collect(),
+        };
+        delete_on_peers(context, nodes, &request, &mut response).await;
         response.deleted = response.deleted.max(deletion.was_at_replica.into());
     }
     Ok(response)

@@ -9,7 +9,7 @@ use cache::Cas;
 use prost::Message;
 use proto::node::{
     BuildSummary, ListStoredResultsResponse, ListedResult, RecallRequest, RecalledResult,
-    ResultWriter, recalled_result::Reason, result_writer::Kind,
+    ResultWriter, ReusedRun, recalled_result::Reason, result_writer::Kind,
 };
 use std::collections::{HashMap, HashSet};
 
@@ -27,6 +27,7 @@ struct Item {
     time_ms: i64,
     outputs: Vec<u64>,
     lacks_outputs: bool,
+    reused: Option<Box<ReusedRun>>,
     has_unknown_writer: bool,
     /// Whether an earlier recall has deleted it. Its outputs are still followed.
     is_deleted: bool,
@@ -86,6 +87,7 @@ impl Inventory {
                 time_ms: listed.time_ms,
                 outputs: listed.outputs,
                 lacks_outputs: listed.lacks_outputs,
+                reused: listed.reused.map(Box::new),
                 has_unknown_writer: selected.is_none() && !is_deleted,
                 is_deleted,
                 source,
@@ -112,10 +114,20 @@ impl Inventory {
         self.items.values().flatten()
     }
 
+    /// Since when the outputs of a result exist. A copy stands in for an original that is gone.
+    fn produced_ms(&self, item: &Item) -> i64 {
+        let Some(run) = &item.reused else { return item.time_ms };
+        let original = parse_digest_text(&run.action).map(|action| action.hash_prefix());
+        let mut versions = original.and_then(|key| self.items.get(&key)).into_iter().flatten();
+        let is_listed =
+            versions.any(|(_, other)| other.reason.is_some() && other.time_ms <= item.time_ms);
+        if is_listed { item.time_ms } else { run.ended_ms.min(item.time_ms) }
+    }
+
     /// Marks the results that were built from selected ones. `sources` has a CAS for each node.
     pub(super) async fn find_dependents(&mut self, sources: &[Cas]) {
         let selected = self.all().filter(|(_, item)| item.reason.is_some());
-        self.first_time = selected.map(|(_, item)| item.time_ms).min();
+        self.first_time = selected.map(|(_, item)| self.produced_ms(item)).min();
         let Some(first_time) = self.first_time else { return };
         let mut outputs = OutputTimes::new();
         for (_, item) in self.all() {
@@ -206,6 +218,18 @@ impl Inventory {
                 }
             }
         }
+        self.mark_copies();
+    }
+
+    /// Marks the reused copies of marked results. Their outputs are those of the originals.
+    fn mark_copies(&mut self) {
+        let marked: HashSet<_> = self.marked().into_iter().collect();
+        for (_, item) in self.items.values_mut().flatten() {
+            let original = item.reused.as_ref().and_then(|run| parse_digest_text(&run.action));
+            if original.is_some_and(|action| marked.contains(&(item.instance.clone(), action))) {
+                item.reason.get_or_insert(Reason::Dependent);
+            }
+        }
     }
 
     /// The results to delete, for the journal. The selected ones come first.
@@ -220,6 +244,7 @@ impl Inventory {
             time_ms: item.time_ms,
             outputs: item.outputs.clone(),
             lacks_outputs: item.lacks_outputs,
+            reused: item.reused.as_deref().cloned(),
         });
         listed.collect()
     }

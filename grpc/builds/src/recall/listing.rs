@@ -4,7 +4,7 @@ use crate::BuildContext;
 use base::digest::{Digest, digest_from_proto};
 use cache::{
     ACTION_RESULT_PARTS, Access, Cas, Result,
-    action_cache::{ResultRecord, UnusableRecord, directly_referenced_blobs},
+    action_cache::{ResultRecord, UnusableRecord, directly_referenced_blobs, reused_run},
 };
 use prost::Message;
 use proto::node::{ListStoredResultsResponse, ListedResult, StoredResultsCursor};
@@ -72,5 +72,6 @@ async fn describe(cas: &Cas, record: ResultRecord) -> ListedResult {
         time_ms,
         outputs: outputs.iter().map(Digest::hash_prefix).collect(),
         lacks_outputs,
+        reused: reused_run(&result),
     }
 }

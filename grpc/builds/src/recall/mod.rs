@@ -23,7 +23,7 @@ use self::inventory::Inventory;
 use crate::{
     BuildContext,
     calls::report::merge_records,
-    recall::deletion::delete_results,
+    recall::deletion::{delete_results, deletion_of},
     results_client::{call_peer, call_peers},
 };
 use base::digest::{Digest, parse_digest_text};
@@ -32,13 +32,10 @@ use futures_util::{
     future::join,
     stream::{self, StreamExt},
 };
-use net::protocol::{
-    error_status::{blob_status, retryable_status, shorten_message},
-    reapi::{digest_function_to_proto, digest_to_proto},
-};
+use net::protocol::error_status::{blob_status, retryable_status, shorten_message};
 use proto::node::{
-    BuildSummary, DeleteResultsRequest, FindConsumersRequest, ListBuildsResponse, RecallRequest,
-    RecallResponse, RecalledResult, StoredResultsCursor, recalled_result::Reason,
+    BuildSummary, FindConsumersRequest, ListBuildsResponse, RecallRequest, RecallResponse,
+    RecalledResult, StoredResultsCursor, recalled_result::Reason,
 };
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 use tokio::sync::Semaphore;
@@ -193,13 +190,7 @@ async fn delete_all(
     gaps: &mut BTreeSet<String>,
 ) -> u64 {
     let requests = results.iter().filter_map(|result| {
-        let action = parse_digest_text(&result.action)?;
-        Some(DeleteResultsRequest {
-            instance_name: result.instance_name.clone(),
-            action_digest: Some(digest_to_proto(&action)),
-            output_digest: None,
-            digest_function: digest_function_to_proto(action.function()),
-        })
+        Some(deletion_of(&result.instance_name, parse_digest_text(&result.action)?))
     });
     let deletions = stream::iter(requests).map(|request| delete_results(context, request, false));
     let (mut deletions, mut deleted) = (deletions.buffer_unordered(CONCURRENT_DELETIONS), 0);

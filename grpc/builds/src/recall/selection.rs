@@ -92,9 +92,19 @@ fn names_writer(request: &RecallRequest) -> bool {
         .any(|one| !one.is_empty())
 }
 
-/// Whether a result meets all conditions; `None` if that depends on something unknown.
+/// Whether a result meets all conditions; `None` if that depends on something unknown. A reused
+/// result has two times: its own, and that of its run.
 pub(super) fn is_selected(request: &RecallRequest, result: &ListedResult) -> Option<bool> {
-    let (writer, time) = (result.writer.as_ref(), Some(result.time_ms).filter(|time| *time > 0));
+    let selected = is_selected_at(request, result, result.time_ms);
+    match &result.reused {
+        Some(run) if selected == Some(false) => is_selected_at(request, result, run.ended_ms),
+        _ => selected,
+    }
+}
+
+fn is_selected_at(request: &RecallRequest, result: &ListedResult, time_ms: i64) -> Option<bool> {
+    let writer = result.writer.as_ref();
+    let time = Some(time_ms).filter(|time| *time > 0);
     // A node of an earlier version forwards an action without its caller.
     let caller = writer.map(|writer| caller_of(request, writer)).filter(|name| !name.is_empty());
     let equals = |wanted: &String, value: Option<&String>| {

@@ -146,8 +146,32 @@ fn run_in_sandbox(
                 }
                 _ => findings.ok("inputs", text),
             }
+            if settings.execution.reuse_results {
+                check_reuse(findings, settings, sharing, report.value_of("reuse"));
+            }
         }
         Err(problem) => add_obstacle(findings, settings, "sandbox", problem),
+    }
+}
+
+fn check_reuse(
+    findings: &mut Findings,
+    settings: &NodeSettings,
+    sharing: exec::InputSharing,
+    text: &str,
+) {
+    if !sharing.can_observe() {
+        let fix = "run the node as root with execution.input_overlay and a store on ext4, XFS or \
+            btrfs, or unset execution.reuse_results";
+        return findings.warning("reuse", text, fix);
+    }
+    match exec::ToolchainScan::new(settings.sandbox.toolchain.clone()) {
+        Ok(_) => findings.ok("reuse", text),
+        Err(error) => findings.warning(
+            "reuse",
+            format!("only in images from registries: can't watch {error}"),
+            "keep sandbox.toolchain on a local disk, and raise fs.inotify.max_user_watches",
+        ),
     }
 }
 

@@ -59,6 +59,8 @@ pub struct ExecutionSettings {
     pub output_bytes_max: u64,
     /// Bytes of stdout, and of stderr, that are stored.
     pub stream_bytes_max: u64,
+    /// Whether results are reused by observed inputs.
+    pub reuse_results: bool,
     /// Whether actions share staged inputs.
     pub input_overlay: bool,
     /// Obsolete.

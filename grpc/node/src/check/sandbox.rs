@@ -77,6 +77,14 @@ pub fn probe_sandbox(
     report.add("sandbox", summary);
     let (sharing, text) = choose_input_sharing(node, spawner, scratch, HostUser { uid, gid });
     report.add("inputs", text);
+    if node.execution.reuse_results {
+        let text = match sharing {
+            _ if sharing.can_observe() => "results are reused if only unread inputs have changed",
+            InputSharing::Overlays(_) => "off: this kernel does not reveal lookups on an overlay",
+            _ => "off: runs can be observed only on an overlay",
+        };
+        report.add("reuse", text);
+    }
     Ok(sharing)
 }
 

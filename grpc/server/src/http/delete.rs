@@ -7,10 +7,8 @@ use crate::http::{
     turborepo,
 };
 use base::digest::Digest;
-use builds::recall::deletion::delete_results;
+use builds::recall::deletion::{delete_results, delete_with_copies, deletion_of};
 use cache::action_cache::RawEntry;
-use net::protocol::reapi::{digest_function_to_proto, digest_to_proto};
-use proto::node::DeleteResultsRequest;
 use tonic::Status;
 
 impl HttpCacheService {
@@ -41,13 +39,11 @@ impl HttpCacheService {
         path: &CachePath,
         action: Digest,
     ) -> Result<bool, HttpCacheError> {
-        let request = DeleteResultsRequest {
-            instance_name: path.instance.clone(),
-            action_digest: Some(digest_to_proto(&action)),
-            output_digest: None,
-            digest_function: digest_function_to_proto(action.function()),
+        let request = deletion_of(&path.instance, action);
+        let deletion = match path.entry {
+            HttpCacheEntry::Raw(_) => delete_results(&self.context.builds, request, false).await?,
+            _ => delete_with_copies(&self.context.builds, request).await?,
         };
-        let deletion = delete_results(&self.context.builds, request, false).await?;
         if !deletion.failures.is_empty() {
             let message = format!("the result may still exist: {}", deletion.failures.join("; "));
             return Err(Status::unavailable(message).into());

@@ -6,11 +6,14 @@ use crate::metrics::{
 };
 use exec::{
     ACTION_ENDS, DurationHistogram, EndedActionCounts, ExecutionCounts, Executions, InputTotals,
-    RERUN_CAUSES, STAGE_BUCKETS, STAGES, SchedulerCounts,
+    RERUN_CAUSES, ReuseCounters, STAGE_BUCKETS, STAGES, SchedulerCounts,
 };
 use proto::node::QueueSummary;
 use sandbox::SandboxStep;
-use std::cell::RefCell;
+use std::{
+    cell::RefCell,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+};
 use tokio::time::timeout;
 
 /// Requests that wait for the scheduler, and how many may.
@@ -45,6 +48,24 @@ fn write_input_metrics(page: &mut MetricsPage, counts: &InputTotals) {
         .help("Always 0: cached directories are on disk.");
     page.gauge("ringforge_trees_disk_bytes", counts.cached_disk_bytes)
         .help("Disk space used by cached directories.");
+}
+
+fn write_reuse_metrics(page: &mut MetricsPage, counts: &ReuseCounters) {
+    let seconds = |microseconds: &AtomicU64| microseconds.load(Relaxed) as f64 / 1e6;
+    page.counter("ringforge_reuse_observed_total", counts.observed.load(Relaxed))
+        .help("Runs whose used inputs were recorded.");
+    page.counter("ringforge_reuse_lookups_total", counts.lookups.load(Relaxed))
+        .help("Searches for a result to reuse.");
+    page.counter("ringforge_reuse_lookup_seconds_total", seconds(&counts.lookup_microseconds))
+        .help("Time spent searching for results to reuse.");
+    page.counter("ringforge_reuse_hits_total", counts.reused.load(Relaxed))
+        .help("Actions that got a reused result.");
+    page.counter("ringforge_reuse_saved_seconds_total", seconds(&counts.saved_microseconds))
+        .help("Run time of reused results.");
+    page.counter("ringforge_reuse_checked_total", counts.checked.load(Relaxed))
+        .help("Reused results that were compared with real runs.");
+    page.counter("ringforge_reuse_wrong_total", counts.wrong.load(Relaxed))
+        .help("Reused results that differed from two real runs.");
 }
 
 fn write_persistent_worker_metrics(page: &mut MetricsPage, executions: &Executions) {
@@ -158,6 +179,7 @@ impl ExecutionCollector {
     pub async fn collect(&self, page: &mut MetricsPage) {
         write_execution_inbox_metrics(page, self.executions.inbox_usage());
         write_input_metrics(page, &self.executions.input_totals());
+        write_reuse_metrics(page, self.executions.reuse_counters());
         write_persistent_worker_metrics(page, &self.executions);
         let (enforced, replaced) = self.executions.sandbox_status();
         for (bound, held) in enforced.by_name() {

@@ -19,7 +19,10 @@ use crate::{
     },
 };
 use backends::peers::{
-    forwarding::{SECRETS_GRANTED_HEADER, WAITED_HEADER, WORKER_OWNER_HEADER, WRITER_HEADER},
+    forwarding::{
+        ACCEPTS_REUSE_HEADER, SECRETS_GRANTED_HEADER, WAITED_HEADER, WORKER_OWNER_HEADER,
+        WRITER_HEADER,
+    },
     input_hints::{INPUT_HINTS_HEADER, decode_input_hints},
 };
 use base::{
@@ -229,9 +232,7 @@ impl ExecutionService {
         };
         self.authorize_action(head, &prepared, peer.is_some())?;
         prepared.set_requester(requester);
-        prepared.set_caller_name(&head.caller()?.to_string());
-        prepared.written_by = client_name(head, peer.is_some())?;
-        prepared.skips_cache = request.skip_cache_lookup;
+        set_client(&mut prepared, head, request, peer.is_some())?;
         prepared.caller = self.persistent_worker_owner(head, instance, peer.is_some());
         // A forwarding node has to know quickly whether the action is accepted. A limited caller
         // gets its place in the queue back when the action starts.
@@ -403,6 +404,21 @@ impl ExecutionService {
             })),
         }))
     }
+}
+
+/// Notes who asks for an action, and which results that client accepts.
+fn set_client(
+    action: &mut PreparedAction,
+    head: RequestHead<'_>,
+    request: &ExecuteRequest,
+    is_peer: bool,
+) -> Result<(), Status> {
+    action.set_caller_name(&head.caller()?.to_string());
+    action.written_by = client_name(head, is_peer)?;
+    action.skips_cache = request.skip_cache_lookup;
+    let accepts_reuse = is_peer && head.header(ACCEPTS_REUSE_HEADER).is_some();
+    action.is_forced = request.skip_cache_lookup && !accepts_reuse;
+    Ok(())
 }
 
 /// What the queue needs to know of a call that arrived at `called`.

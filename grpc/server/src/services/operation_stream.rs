@@ -8,7 +8,10 @@ use builds::{
     calls::{ActionEnd, BuildCall},
     findings::queries::flakiness_note,
 };
-use cache::{Access, action_cache::InlineOutputs};
+use cache::{
+    Access,
+    action_cache::{InlineOutputs, reused_run},
+};
 use exec::{
     ExecError, ExecuteOutcome, Executions, OperationName, OperationStage, OperationState,
     OperationWatch, PreparedAction,
@@ -75,9 +78,12 @@ impl WaitingBuild {
         let result = outcome.result.as_ref().unwrap_or(&nothing);
         let end = ActionEnd::with_result(state.action, result);
         let has_succeeded = outcome.error.is_none() && result.exit_code == 0;
+        let is_late_hit = outcome.cached && self.lookup != Some(Lookup::Hit);
+        let reused = is_late_hit.then(|| reused_run(result)).flatten();
         self.call.end_action(ActionEnd {
             output: self.output,
-            lookup: self.lookup,
+            lookup: if is_late_hit { Some(Lookup::Hit) } else { self.lookup },
+            saved_ms: reused.map_or(0, |run| (run.saved_microseconds / 1000).max(1)),
             is_remote: true,
             has_secret_variables: self.has_secret_variables,
             is_stored: has_succeeded && self.is_cacheable,

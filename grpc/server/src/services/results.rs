@@ -6,7 +6,10 @@ use builds::{
     Viewer,
     blocking::run_blocking,
     findings::{misses::count_misses, queries},
-    recall::{self, deletion::delete_results},
+    recall::{
+        self,
+        deletion::{delete_results, delete_with_copies},
+    },
 };
 use futures_lite::future::block_on;
 use net::{
@@ -203,6 +206,9 @@ impl ResultsService {
             allowed.map_err(|denied| self.context.denial_status(&denied))?;
         }
         self.context.check_instance(&request.instance_name)?;
-        delete_results(&self.context.builds, request, head.claims_to_be_peer()).await
+        match head.claims_to_be_peer() {
+            true => delete_results(&self.context.builds, request, true).await,
+            false => delete_with_copies(&self.context.builds, request).await,
+        }
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! 1. Decide by build and target whether to sample a run, so that all nodes sample the same
 //!    targets of a build, with all of their actions.
-//! 2. Watch each input file while the action runs ([`watch`]).
+//! 2. Watch each input file while the action runs ([`watch`]), unless reuse observes the run.
 //! 3. Add what it opened, and what it did not, to the samples of its target ([`samples`]). A run
 //!    that can't be watched completely is recorded as such, and hides the target's unused inputs.
 //! 4. Keep the samples of the latest targets in memory and in a file ([`table`]).
@@ -24,8 +24,12 @@ use crate::{
     PreparedAction,
     inputs::{
         tree::Tree,
-        unused::{observation::Observation, watch::Watchers},
+        unused::{
+            observation::{Observation, WatchedInput, list_inputs},
+            watch::Watchers,
+        },
     },
+    reuse::key::UsedInputs,
     sizes::hash_parts,
 };
 use base::env::clock::{Clock, unix_ms};
@@ -64,7 +68,7 @@ impl InputSampler {
         })
     }
 
-    fn is_sampled(&self, action: &PreparedAction) -> bool {
+    pub(crate) fn is_sampled(&self, action: &PreparedAction) -> bool {
         let (target, build) = (&action.requester.target, &action.requester.invocation);
         let build = if build.is_empty() { &action.digest.hash()[..] } else { build.as_bytes() };
         !target.is_empty() && hash_parts([build, target.as_bytes()]) % 100 < self.percent
@@ -92,8 +96,30 @@ impl InputSampler {
         sample: Sample,
         run_time: Option<Duration>,
     ) {
+        self.add(action, sample.and_then(InputWatch::finish), run_time);
+    }
+
+    /// As [`Self::finish`], for a run that was observed for reuse.
+    pub(crate) fn add_observed(
+        &self,
+        action: &PreparedAction,
+        tree: &Tree,
+        used: &UsedInputs,
+        run_time: Option<Duration>,
+    ) {
+        if self.is_sampled(action) {
+            self.add(action, Ok(list_inputs(tree, &|number| used.contains(number))), run_time);
+        }
+    }
+
+    fn add(
+        &self,
+        action: &PreparedAction,
+        inputs: Result<Vec<WatchedInput>, String>,
+        run_time: Option<Duration>,
+    ) {
         let mut run = self.new_run(action);
-        let inputs = sample.and_then(InputWatch::finish).map(|inputs| Observation::of(&inputs));
+        let inputs = inputs.map(|inputs| Observation::of(&inputs));
         let (run, observation) = match (inputs, run_time) {
             (Err(problem), _) => (Some(SampledRun { problem, ..run }), Observation::default()),
             (Ok(observation), None) => (None, observation),
@@ -126,7 +152,7 @@ impl InputSampler {
             action_key: hash_parts([output.unwrap_or(command)]),
             ended_millis: unix_ms(self.clock.wall_time()),
             fingerprint: hash_parts([command, &platform, &salt, &timeout]),
-            skips_cache: action.skips_cache || !action.cacheable,
+            skips_cache: action.is_forced || !action.cacheable,
             ..SampledRun::default()
         }
     }

@@ -2,7 +2,7 @@
 //! must not depend on the process that computes them.
 
 use crate::{
-    inputs::unused::watch::{InputKind, WatchedInput},
+    inputs::tree::{InputFile, Node, Tree},
     sizes::hash_parts,
 };
 use proto::node::UnusedInput;
@@ -12,6 +12,43 @@ use std::collections::HashSet;
 const IMPLICIT_DIRECTORIES: [&str; 2] = ["/bazel_tools/", "local_config_cc/"];
 const IMPLICIT_SUFFIXES: [&str; 5] =
     [".cppmap", ".repo_mapping", "/_repo_mapping", ".runfiles/MANIFEST", ".runfiles_manifest"];
+
+/// An entry of the input root.
+#[derive(Debug)]
+pub(super) struct WatchedInput {
+    pub(super) path: String,
+    pub(super) kind: InputKind,
+}
+
+#[derive(Debug)]
+pub(super) enum InputKind {
+    File { file: InputFile, is_used: bool },
+    Symlink(String),
+    EmptyDirectory,
+}
+
+/// The files, symlinks and empty directories. `is_used` takes the number of a file or directory.
+pub(super) fn list_inputs(root: &Tree, is_used: &dyn Fn(u64) -> bool) -> Vec<WatchedInput> {
+    let mut inputs = Vec::new();
+    let mut pending = vec![(String::new(), root, 0, is_used(0))];
+    while let Some((prefix, tree, own_number, are_all_used)) = pending.pop() {
+        for (number, entry) in tree.numbered_entries(own_number) {
+            let path = format!("{prefix}{}", entry.name);
+            let is_used = are_all_used || is_used(number);
+            let kind = match &entry.node {
+                Node::File(file) => InputKind::File { file: *file, is_used },
+                Node::Symlink(target) => InputKind::Symlink(target.clone()),
+                Node::Directory(child) if child.entries.is_empty() => InputKind::EmptyDirectory,
+                Node::Directory(child) => {
+                    pending.push((path + "/", child, number, is_used));
+                    continue;
+                }
+            };
+            inputs.push(WatchedInput { path, kind });
+        }
+    }
+    inputs
+}
 
 /// What one run did with its inputs.
 #[derive(Default)]

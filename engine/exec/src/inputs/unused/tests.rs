@@ -1,11 +1,11 @@
 //! The limits of samples, and lost events. tests/full/executor/unused_inputs.rs has real actions.
 
 use super::{
-    observation::Observation,
+    observation::{InputKind, Observation, WatchedInput},
     report::find_unused_inputs,
     samples::{self, OPENED_MAX, RUN_AGE_MAX_MILLIS, TARGET_BYTES_MAX, UNOPENED_MAX},
     table::{InputSampleTable, TABLE_BYTES_MAX},
-    watch::{InputKind, WatchedInput, Watchers},
+    watch::Watchers,
 };
 use crate::inputs::tree::{InputFile, Node, Tree};
 use base::{digest::Digest, env::clock::Clock};

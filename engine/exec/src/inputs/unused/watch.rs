@@ -5,7 +5,10 @@
 //! fit the kernel's queue and are read at its end. Actions share the limits of inotify with the
 //! node, so the node takes at most half of the instances and watches.
 
-use crate::inputs::tree::{InputFile, Node, Tree};
+use crate::inputs::{
+    tree::Tree,
+    unused::observation::{InputKind, WatchedInput, list_inputs},
+};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::{
     fd::{AsRawFd, BorrowedFd, OwnedFd},
@@ -46,20 +49,6 @@ pub(crate) struct InputWatch {
     descriptors: Vec<i32>,
 }
 
-/// An entry of the input root.
-#[derive(Debug)]
-pub(super) struct WatchedInput {
-    pub(super) path: String,
-    pub(super) kind: InputKind,
-}
-
-#[derive(Debug)]
-pub(super) enum InputKind {
-    File { file: InputFile, is_used: bool },
-    Symlink(String),
-    EmptyDirectory,
-}
-
 impl Watchers {
     pub(super) fn new() -> Self {
         let half = |name: &str, default: u64| {
@@ -83,10 +72,11 @@ impl Watchers {
     ) -> Result<InputWatch, String> {
         let reserved_watches = tree.size.entries.saturating_sub(tree.size.directories);
         let instance = Some(self.available().take(reserved_watches)?);
-        let (inputs, descriptors) = Default::default();
+        let inputs = list_inputs(tree, &|_| false);
+        let descriptors = Vec::new();
         let mut watch =
             InputWatch { watchers: self.clone(), instance, reserved_watches, inputs, descriptors };
-        let added = watch.add_directory(&format!("/proc/self/fd/{}", root.as_raw_fd()), "", tree);
+        let added = watch.add_watches(&format!("/proc/self/fd/{}", root.as_raw_fd()));
         added.map_err(|error| format!("an input could not be watched: {error}"))?;
         Ok(watch)
     }
@@ -120,26 +110,11 @@ impl InputWatch {
         self.instance.as_ref().expect("only drop takes it")
     }
 
-    /// `prefix` is the path of `tree` below `root`, with a final slash unless it is empty.
-    fn add_directory(&mut self, root: &str, prefix: &str, tree: &Tree) -> Result<(), Errno> {
-        for entry in &tree.entries {
-            let path = format!("{prefix}{}", entry.name);
-            let kind = match &entry.node {
-                Node::File(file) => {
-                    let flags = USES | WatchFlags::ONESHOT | WatchFlags::DONT_FOLLOW;
-                    let added =
-                        inotify::add_watch(self.instance(), format!("{root}/{path}"), flags);
-                    self.descriptors.push(added?);
-                    InputKind::File { file: *file, is_used: false }
-                }
-                Node::Symlink(target) => InputKind::Symlink(target.clone()),
-                Node::Directory(tree) if tree.entries.is_empty() => InputKind::EmptyDirectory,
-                Node::Directory(tree) => {
-                    self.add_directory(root, &format!("{path}/"), tree)?;
-                    continue;
-                }
-            };
-            self.inputs.push(WatchedInput { path, kind });
+    fn add_watches(&mut self, root: &str) -> Result<(), Errno> {
+        let flags = USES | WatchFlags::ONESHOT | WatchFlags::DONT_FOLLOW;
+        for file in self.inputs.iter().filter(|it| matches!(it.kind, InputKind::File { .. })) {
+            let added = inotify::add_watch(self.instance(), format!("{root}/{}", file.path), flags);
+            self.descriptors.push(added?);
         }
         Ok(())
     }

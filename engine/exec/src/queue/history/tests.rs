@@ -21,6 +21,7 @@ fn record(history: &mut ActionHistory, number: usize, outcome: &ExecuteOutcome) 
         started: time,
         peer: None,
         checks_cache: false,
+        accepts_reuse: false,
         trace: None,
     };
     history.record_attempt(&attempt, outcome, time, Duration::ZERO);

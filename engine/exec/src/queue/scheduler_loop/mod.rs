@@ -552,12 +552,13 @@ impl SchedulerLoop {
             || joins
             || entry.last_failure.is_some()
             || waited >= RECHECK_CACHE_AFTER;
-        let accepts_cached = |operation| {
+        let mut checks_cache = may_be_cached;
+        let mut accepts_reuse = !action.is_forced && action.cacheable;
+        for operation in self.scheduler.operations_of(id) {
             let action = self.operations.get(&operation).and_then(|entry| entry.action.as_ref());
-            action.is_some_and(|action| action.cacheable && !action.skips_cache)
-        };
-        let checks_cache =
-            may_be_cached && self.scheduler.operations_of(id).into_iter().all(accepts_cached);
+            checks_cache &= action.is_some_and(|action| action.cacheable && !action.skips_cache);
+            accepts_reuse &= action.is_some_and(|action| !action.is_forced);
+        }
         Some(Attempt {
             id,
             trace: Attempt::start_span(&action),
@@ -567,6 +568,7 @@ impl SchedulerLoop {
             started,
             peer: None,
             checks_cache,
+            accepts_reuse,
         })
     }
 

@@ -1,0 +1,267 @@
+//! Gives an action the result of an earlier one that differs only in files which it never looked
+//! up. Before the inputs are staged, a worker does this:
+//!
+//! 1. Read the observed runs of the command. Find one with the same [`toolchain`], the same shape
+//!    of inputs, and the same contents of those that it used ([`key`]).
+//! 2. If that run's result is still cached and unchanged, store a copy under the new action.
+//! 3. Look the original up again. A deletion searches for copies after it has removed the original,
+//!    so either it finds this copy, or this step does not find the original.
+//! 4. Otherwise run the action, with an [`observer`] if the [`budget`] allows that, and record it.
+//!
+//! After any error the action simply runs.
+
+mod budget;
+pub(crate) mod counts;
+pub(crate) mod key;
+pub(crate) mod observer;
+mod toolchain;
+pub(crate) mod toolchain_scan;
+
+use crate::{
+    ExecuteOutcome, PreparedAction,
+    inputs::{staging_choice::Staging, tree::Tree, tree_reader::read_input_root},
+    reuse::{
+        budget::Budget,
+        counts::ReuseCounters,
+        key::{UsedInputs, environment_hash, shape},
+        observer::Observer,
+        toolchain::HostToolchain,
+        toolchain_scan::ToolchainScan,
+    },
+    run::{attempt::Attempt, context::WorkerContext},
+    stages::Timestamps,
+    start::ExecutionsConfig,
+    usage_from_metadata,
+};
+use base::{
+    digest::{Digest, DigestFunction, parse_digest_text},
+    env::clock::unix_ms,
+};
+use futures_lite::future::block_on;
+use prost::Message;
+use proto::{
+    any::any,
+    node::{ActionUsage, ObservedRun, ReusedRun},
+    reapi::ActionResult,
+};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+/// Runs that are kept of one command, and their encoded size.
+const RUNS_MAX: usize = 16;
+const RUNS_BYTES_MAX: usize = 128 << 10;
+
+/// What reuse needs to know of its node.
+#[derive(Clone, Copy, Debug)]
+pub struct ReuseConfig {
+    /// Whether other nodes read its records.
+    pub is_in_cluster: bool,
+    /// Checks a result from the upstream.
+    pub is_valid_result: fn(&ActionResult, DigestFunction) -> bool,
+}
+
+/// What the workers of a node share.
+pub(crate) struct Reuse {
+    config: ReuseConfig,
+    toolchain: Arc<HostToolchain>,
+    budget: Budget,
+    pub(crate) counters: Arc<ReuseCounters>,
+}
+
+/// An action that may reuse a result, or leave one for reuse.
+pub(crate) struct Candidate<'a> {
+    reuse: &'a Reuse,
+    context: &'a WorkerContext,
+    action: &'a PreparedAction,
+    command: Digest,
+    pub(crate) tree: Arc<Tree>,
+    /// `None` for a fetched image.
+    host_files: Option<Arc<ToolchainScan>>,
+    /// The run time of the command's latest observed run.
+    last_run_time: Option<Duration>,
+    /// The run that step 1 has found, and its result.
+    found: Option<(ObservedRun, ActionResult)>,
+}
+
+impl PreparedAction {
+    /// Whether nothing but its command, toolchain and inputs can affect its result.
+    fn is_isolated(&self) -> bool {
+        let mode = self.sandbox.mode;
+        !self.network
+            && self.secrets.is_empty()
+            && self.devices.is_empty()
+            && !mode.containers
+            && !mode.namespaces
+            && self.persistent_worker.is_none()
+    }
+}
+
+impl Reuse {
+    pub(crate) fn start(config: &ExecutionsConfig) -> Self {
+        Self {
+            config: config.reuse,
+            toolchain: HostToolchain::start(config),
+            budget: Budget::new(),
+            counters: Arc::default(),
+        }
+    }
+
+    /// Step 1. `None` if the action takes no part in reuse.
+    pub(crate) fn look_up<'a>(
+        &'a self,
+        context: &'a WorkerContext,
+        attempt: &'a Attempt,
+    ) -> Option<Candidate<'a>> {
+        let action = &*attempt.action;
+        let command = action.reuse_key.filter(|_| attempt.accepts_reuse && action.is_isolated())?;
+        let started = context.clock.now();
+        let is_fetched = action.image.as_ref().is_some_and(|image| !image.digest.is_empty());
+        let host_files = if is_fetched { None } else { Some(self.toolchain.current()?) };
+        let cache = action.blobs.action_cache();
+        let runs = block_on(cache.get_observed_runs(command)).ok()?.runs;
+        let mut candidate = Candidate {
+            reuse: self,
+            context,
+            action,
+            command,
+            tree: read_input_root(action, &context.limits, context.input_cache.as_ref()).ok()?,
+            host_files,
+            last_run_time: runs.first().map(|run| Duration::from_micros(run.run_microseconds)),
+            found: None,
+        };
+        candidate.found = candidate.find_among(runs);
+        let is_excluded =
+            candidate.found.is_some() && block_on(cache.is_excluded_from_reuse(command)).ok()?;
+        let time = context.clock.now().saturating_sub(started);
+        self.counters.lookups.fetch_add(1, Relaxed);
+        self.counters.lookup_microseconds.fetch_add(time.as_micros() as u64, Relaxed);
+        (!is_excluded).then_some(candidate)
+    }
+}
+
+impl Candidate<'_> {
+    fn toolchains(&self) -> Vec<Vec<u8>> {
+        let limits = self.context.sandbox_config.limits;
+        let hash = |toolchain: &[u8]| environment_hash(self.action, limits, toolchain);
+        match &self.host_files {
+            Some(scan) => {
+                [&scan.inodes].into_iter().chain(scan.contents.get()).map(|it| hash(it)).collect()
+            }
+            None => self.action.image.iter().map(|image| hash(image.digest.as_bytes())).collect(),
+        }
+    }
+
+    fn find_among(&self, runs: Vec<ObservedRun>) -> Option<(ObservedRun, ActionResult)> {
+        let toolchains = self.toolchains();
+        let own = self.action.digest.to_string();
+        let mut matching = runs.into_iter().filter(|run| {
+            run.action != own
+                && run.toolchains.iter().any(|hash| toolchains.contains(hash))
+                && run.shape == shape(&self.tree)
+                && run.contents == UsedInputs::from_differences(&run.used).contents(&self.tree)
+        });
+        matching.find_map(|run| self.result_of(&run).map(|result| (run, result)))
+    }
+
+    /// `None` if it was evicted, deleted or overwritten, or lacks an output.
+    fn result_of(&self, run: &ObservedRun) -> Option<ActionResult> {
+        let cache = self.action.blobs.action_cache();
+        let found = cache.get(parse_digest_text(&run.action)?, self.reuse.config.is_valid_result);
+        let result = block_on(found).ok()??.into_message()?;
+        (hash_result(&result) == run.result).then_some(result)
+    }
+
+    /// Steps 2 and 3.
+    pub(crate) fn reuse_result(&mut self) -> Option<ExecuteOutcome> {
+        let (run, mut result) = self.found.take()?;
+        let writer = run.writer.clone()?;
+        let metadata = result.execution_metadata.as_mut()?;
+        let reused = Some(ReusedRun {
+            action: run.action.clone(),
+            build: writer.build.clone(),
+            ended_ms: unix_ms(Timestamps::from_metadata(metadata).worker_completed?),
+            saved_microseconds: run.run_microseconds,
+        });
+        let usage = ActionUsage { reused, ..usage_from_metadata(metadata)? };
+        metadata.auxiliary_metadata = vec![any(&usage)];
+        let cas = self.action.blobs.clone().with_writer(writer);
+        let digest = self.action.digest;
+        if let Err(error) = block_on(cas.action_cache().put(digest, &result)) {
+            tracing::warn!(action = %digest, %error, "can't cache a reused result");
+        }
+        if self.result_of(&run).is_none() {
+            if let Err(error) = block_on(cas.action_cache().delete(digest)) {
+                tracing::error!(action = %digest, %error, "the copy of a deleted result remains");
+            }
+            return None;
+        }
+        cas.action_cache().report_reuse(digest);
+        let Reuse { counters, budget, .. } = self.reuse;
+        counters.reused.fetch_add(1, Relaxed);
+        counters.saved_microseconds.fetch_add(run.run_microseconds, Relaxed);
+        budget.account(self.action).add_saving(Duration::from_micros(run.run_microseconds));
+        Some(ExecuteOutcome { result: Some(result), cached: true, ..ExecuteOutcome::default() })
+    }
+
+    /// The observer for a run, unless it is not worth its cost.
+    pub(crate) fn observer(&self, staging: Staging) -> Option<Observer> {
+        let account = self.reuse.budget.account(self.action);
+        let has_files = self.tree.size.entries > self.tree.size.directories;
+        if staging != Staging::Overlay || !has_files || !account.is_positive() {
+            return None;
+        }
+        let is_sampled = self.context.input_sampler.iter().any(|it| it.is_sampled(self.action));
+        let observer = Observer::new(self.tree.clone(), is_sampled);
+        let cost = budget::cost(observer.size());
+        // One in 16 is observed anyway, because the command may have become slower.
+        let is_too_short = self.last_run_time.is_some_and(|time| time < cost);
+        if is_too_short && !self.action.digest.hash_prefix().is_multiple_of(16) {
+            return None;
+        }
+        account.spend(cost);
+        Some(observer)
+    }
+
+    /// Step 4, after the run. `used` is `None` unless it was observed completely.
+    pub(crate) fn record(&self, used: Option<UsedInputs>, outcome: &ExecuteOutcome) {
+        let run_time = outcome.measured.map(|size| size.duration).unwrap_or_default();
+        self.reuse.budget.account(self.action).add_run(run_time);
+        let Some((used, result)) = used.zip(outcome.result.as_ref()) else { return };
+        let has_succeeded = outcome.error.is_none() && result.exit_code == 0;
+        if !has_succeeded || self.host_files.as_ref().is_some_and(|scan| !scan.is_current()) {
+            return;
+        }
+        let run = ObservedRun {
+            shape: shape(&self.tree).to_vec(),
+            used: used.to_differences(),
+            contents: used.contents(&self.tree).to_vec(),
+            toolchains: self.toolchains(),
+            action: self.action.digest.to_string(),
+            result: hash_result(result),
+            writer: Some(self.action.writer_of(result, &self.context.node_id)),
+            run_microseconds: run_time.as_micros() as u64,
+        };
+        match block_on(self.add_run(run)) {
+            Ok(()) => _ = self.reuse.counters.observed.fetch_add(1, Relaxed),
+            Err(error) => tracing::debug!(%error, "can't record an observed run"),
+        }
+    }
+
+    /// A concurrent update may be lost, which only costs a run.
+    async fn add_run(&self, run: ObservedRun) -> cache::Result<()> {
+        let cache = self.action.blobs.action_cache();
+        let mut record = cache.get_observed_runs(self.command).await?;
+        record.runs.retain(|earlier| earlier.action != run.action);
+        record.runs.insert(0, run);
+        while record.runs.len() > RUNS_MAX || record.encoded_len() > RUNS_BYTES_MAX {
+            record.runs.pop();
+        }
+        cache.put_observed_runs(self.command, &record).await
+    }
+}
+
+fn hash_result(result: &ActionResult) -> Vec<u8> {
+    Digest::of(&result.encode_to_vec()).hash().to_vec()
+}

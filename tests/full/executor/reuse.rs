@@ -1,0 +1,240 @@
+//! Reuse by observed inputs, and the features that it meets.
+
+use crate::executor::persistent_workers::worker_job;
+use proto::{
+    any::of_any,
+    node::ActionUsage,
+    reapi::{ActionResult, ExecuteResponse, RequestMetadata},
+};
+use ringforge_tests::{
+    Node,
+    action::{InputTree, Job},
+    assert_contains, binary,
+    build_tools::run_to_exit,
+    client::{
+        Client, ExecutionStream, add_request_metadata, build_metadata, digest, get_request,
+        result_with_files,
+    },
+    cluster::Cluster,
+    connected_node::own_node,
+    eventually, http, require_root, rootless, status_and_output, until,
+};
+use std::{fs, os::unix::fs::PermissionsExt, process::Command};
+use tonic::Request;
+
+pub(super) const REUSE: (&str, &str) = ("EXECUTION__REUSE_RESULTS", "true");
+const METRICS: (&str, &str) = ("METRICS__LISTEN", "127.0.0.1:0");
+/// Other tests may write to other parts of /usr, such as Python's caches.
+const TOOLCHAIN: &str = "/bin,/lib,/lib64,/usr/bin,/usr/lib64,/usr/lib/x86_64-linux-gnu,\
+    /usr/lib/aarch64-linux-gnu,/usr/lib/ld-linux-aarch64.so.1";
+pub(super) const SMALL_TOOLCHAIN: (&str, &str) = ("SANDBOX__TOOLCHAIN", TOOLCHAIN);
+pub(super) const NO_LINKS: (&str, &str) = ("SANDBOX__TOOLCHAIN_LINKS", "false");
+const SETTINGS: [(&str, &str); 4] = [REUSE, METRICS, SMALL_TOOLCHAIN, NO_LINKS];
+
+pub(super) async fn run_for(client: &Client, job: &Job, from: &RequestMetadata) -> ExecuteResponse {
+    let blobs: Vec<_> = job.blobs().into_iter().map(|blob| (digest(&blob), blob)).collect();
+    let missing = client.find_missing(blobs.iter().map(|it| it.0.clone()).collect()).await.unwrap();
+    for (_, blob) in blobs.into_iter().filter(|(digest, _)| missing.contains(digest)) {
+        client.put([blob]).await;
+    }
+    let mut request = Request::new(job.request());
+    add_request_metadata(&mut request, from);
+    let stream = client.execution.clone().execute(request).await.unwrap().into_inner();
+    ExecutionStream::new(stream).await.unwrap().finish().await.unwrap()
+}
+
+/// The action whose run produced a reused result.
+pub(super) fn reused_from(result: &ActionResult) -> Option<String> {
+    let metadata = &result.execution_metadata.as_ref()?.auxiliary_metadata;
+    Some(metadata.iter().find_map(of_any::<ActionUsage>)?.reused?.action)
+}
+
+/// It runs long enough to be worth observing.
+fn reader() -> Job {
+    Job::shell("sleep 0.02; cat pkg/used >out").outputs(&["out"])
+}
+
+/// The job with one version of an input that it does not read.
+fn version(job: &Job, number: usize) -> Job {
+    let package = InputTree::new().file("<other>", number.to_string()).file("used", "used");
+    job.clone().inputs(InputTree::new().directory("pkg", package))
+}
+
+fn name(job: &Job) -> String {
+    format!("{}/{}", job.digest().hash, job.digest().size_bytes)
+}
+
+/// Runs a version in the build `bNUMBER`.
+async fn is_reused(client: &Client, job: &Job, number: usize) -> bool {
+    let from = build_metadata(&format!("b{number}"), "//:t", "Make");
+    let response = run_for(client, &version(job, number), &from).await;
+    assert_eq!(response.status.clone().unwrap_or_default().code, 0, "{response:?}");
+    assert_eq!(reused_from(&response.result.unwrap()).is_some(), response.cached_result);
+    response.cached_result
+}
+
+async fn is_cached(client: &Client, job: &Job) -> bool {
+    client.action_cache.clone().get_action_result(get_request(job.digest())).await.is_ok()
+}
+
+async fn page(node: &Node, path: &str) -> String {
+    let response = http::request(&node.address(), &format!("GET {path}"), &[], b"").await;
+    String::from_utf8(response.unwrap().success().unwrap().body).unwrap()
+}
+
+#[tokio::test]
+async fn a_reused_result_is_cached_shown_and_counted_also_after_a_restart() {
+    require_root!();
+    let settings = [&SETTINGS[..], &[("BUILDS__INPUT_SAMPLE_PERCENT", "100")]].concat();
+    let node = Node::temporary(&settings);
+    let job = reader();
+    assert!(!is_reused(&node.client().await, &job, 0).await);
+    let node = node.restart(&settings);
+    let client = node.client().await;
+    assert!(is_reused(&client, &job, 1).await);
+    assert!(is_cached(&client, &version(&job, 1)).await);
+    let action = page(&node, &format!("/action/{}", name(&version(&job, 1)))).await;
+    let original = name(&version(&job, 0));
+    assert_contains(&action, &["Reused", &original, "/build/b0", "<code>pkg/&lt;other&gt;</code>"]);
+    assert!(!action.contains("<code>pkg/used</code></li>") && !action.contains("incomplete"));
+    assert_contains(&page(&node, "/build/b1").await, &["reused", "run time saved"]);
+    assert_contains(&page(&node, "/build/b1/executions").await, &[">reused<", "saved "]);
+    assert_eq!(node.metrics().value("ringforge_reuse_hits_total"), Some(1.0));
+    assert!(node.metrics().value("ringforge_reuse_saved_seconds_total") >= Some(0.02));
+    let (_, unused, _) = node.run("unused-inputs", &[]);
+    assert!(unused.contains("pkg/<other>") && !unused.contains("pkg/used"), "{unused}");
+}
+
+#[tokio::test]
+async fn only_successes_of_isolated_actions_are_reused() {
+    require_root!();
+    let secrets = tempfile::tempdir().unwrap();
+    fs::write(secrets.path().join("TOKEN"), "a value that is secret").unwrap();
+    let offers = [
+        ("SANDBOX__NETWORK_ON_REQUEST", "true"),
+        ("SANDBOX__NAMESPACES_ON_REQUEST", "true"),
+        ("AUTH__GRANTS", "anonymous * all+secret:TOKEN"),
+        ("EXECUTION__SECRETS", secrets.path().to_str().unwrap()),
+    ];
+    let node = own_node(&[&SETTINGS[..], &offers].concat()).await;
+    let mut in_worker = reader();
+    in_worker.action.platform = worker_job(&[]).action.platform;
+    for (job, expected) in [
+        (reader().platform(&[("reuse-results", "true")]), true),
+        (reader().platform(&[("reuse-results", "false")]), false),
+        (reader().platform(&[("network", "true")]), false),
+        (reader().platform(&[("namespaces", "true")]), false),
+        (reader().platform(&[("env-secrets", "TOKEN")]), false),
+        (reader().do_not_cache(), false),
+        (in_worker, false),
+        (Job::shell("false"), false),
+        (Job::shell("echo >>pkg/used"), false),
+    ] {
+        assert!(!is_reused(&node, &job, 0).await);
+        assert_eq!(is_reused(&node, &job, 1).await, expected, "{:?}", job.action);
+    }
+}
+
+#[tokio::test]
+async fn nothing_is_reused_by_default_or_without_root() {
+    require_root!();
+    let (home, program) = rootless::create_home();
+    let without_root = rootless::start(home.path(), &program, &[REUSE]);
+    assert_contains(&without_root.log(), &["runs can be observed only on an overlay"]);
+    for node in [Node::temporary(&[]), without_root] {
+        let client = node.client().await;
+        let job = reader();
+        assert!(!is_reused(&client, &job, 0).await && !is_reused(&client, &job, 1).await);
+    }
+}
+
+#[tokio::test]
+async fn a_result_that_a_client_has_overwritten_is_not_reused() {
+    require_root!();
+    let node = own_node(&SETTINGS).await;
+    let job = reader();
+    let real = node.expect_success(&version(&job, 0)).await;
+    node.put(["forged".into()]).await;
+    let output_files = result_with_files(&[("out", "forged")]).output_files;
+    let forged = ActionResult { output_files, ..real };
+    node.put_result(&version(&job, 0).digest(), forged, &RequestMetadata::default()).await;
+    assert!(!is_reused(&node, &job, 1).await);
+}
+
+#[tokio::test]
+async fn a_changed_toolchain_ends_reuse_until_a_new_run_is_observed() {
+    require_root!();
+    let tools = tempfile::tempdir_in("/opt").unwrap();
+    fs::set_permissions(&tools, fs::Permissions::from_mode(0o755)).unwrap();
+    let compiler = tools.path().join("compiler");
+    fs::write(&compiler, "old").unwrap();
+    let toolchain = format!("{TOOLCHAIN},{}", tools.path().display());
+    let node = own_node(&[REUSE, NO_LINKS, (SMALL_TOOLCHAIN.0, &toolchain)]).await;
+    let job = Job::shell(&format!("sleep 0.2; cat {}", compiler.display()));
+    assert!(!is_reused(&node, &job, 0).await && is_reused(&node, &job, 1).await);
+    fs::write(&compiler, "new").unwrap();
+    let mut number = 1;
+    eventually("results are reused again", async || {
+        number += 1;
+        let is_reused = is_reused(&node, &job, number).await;
+        assert_eq!(node.stdout(&version(&job, number)).await, "new");
+        is_reused
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn executors_share_runs_and_a_deletion_or_recall_reaches_every_copy() {
+    require_root!();
+    let cluster = Cluster::start_each(3, |number| {
+        let own = match number {
+            1 => [("EXECUTION__ENABLED", "false")].to_vec(),
+            _ => [REUSE, SMALL_TOOLCHAIN, NO_LINKS].to_vec(),
+        };
+        own.into_iter().map(|(name, value)| (name.into(), value.into())).collect()
+    });
+    cluster.wait_until_copied().await;
+    for number in [2, 3] {
+        until("the toolchain is hashed", || cluster.node(number).log().contains("share observed"));
+    }
+    let front = cluster.client(1);
+    for (command, deleted) in [("delete", 0), ("delete", 1), ("recall", 0)] {
+        let job = reader();
+        assert!(!is_reused(&cluster.client(2), &job, 0).await);
+        cluster.wait_until_copied().await;
+        assert!(is_reused(&cluster.client(3), &job, 1).await && is_reused(&front, &job, 2).await);
+        assert!(!front.run_again(&version(&job, 9), &Default::default()).await.cached_result);
+        cluster.wait_until_copied().await;
+        let action = name(&version(&job, deleted));
+        let argument = if command == "delete" { &action } else { "--build=b0" };
+        let arguments = [command, argument, "--node", &cluster.node(1).address()];
+        let (_, output, errors) =
+            status_and_output(&run_to_exit(Command::new(binary()).args(arguments)));
+        for (node, number) in (1..=3).flat_map(|node| [(node, 0), (node, 1), (node, 2)]) {
+            let remains = is_cached(&cluster.client(node), &version(&job, number)).await;
+            assert!(!remains, "{command}: version {number} on node {node}: {output}{errors}");
+        }
+        assert!(command == "delete" || output.contains("b2"), "a consumer is missing: {output}");
+        assert!(!is_reused(&front, &job, 3).await);
+    }
+}
+
+#[tokio::test]
+async fn only_a_difference_on_which_two_real_runs_agree_turns_reuse_off() {
+    require_root!();
+    let node = Node::temporary(&[&SETTINGS[..], &[("BUILDS__RERUN_PERCENT", "100")]].concat());
+    let client = node.client().await;
+    // So few inputs are on an overlay only in an observed run.
+    let [random, wrong] = ["head -c9 /dev/urandom", "stat -fc %T ."]
+        .map(|script| Job::shell(&format!("sleep 0.02; {script} >out")).outputs(&["out"]));
+    for job in [&random, &wrong] {
+        assert!(!is_reused(&client, job, 0).await);
+    }
+    assert!(is_reused(&client, &random, 1).await && is_reused(&client, &wrong, 1).await);
+    node.wait_for_metric("ringforge_reuse_checked_total", 2.0);
+    assert_eq!(node.metrics().value("ringforge_reuse_wrong_total"), Some(1.0));
+    assert!(!is_cached(&client, &version(&wrong, 1)).await);
+    assert!(!is_reused(&client, &wrong, 2).await && !is_reused(&client, &wrong, 3).await);
+    assert!(is_reused(&client, &random, 2).await);
+    assert_contains(&page(&node, "/nonreproducible").await, &["no longer reused"]);
+}
