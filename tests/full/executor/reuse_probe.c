@@ -1,4 +1,4 @@
-// Usage: probe HOW PATH. Accesses a file in one way from a second thread, and prints what it learns.
+// Usage: probe HOW PATH. Accesses a file from a second thread, and prints what it learns.
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
