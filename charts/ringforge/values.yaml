@@ -484,6 +484,9 @@ config:
     output_bytes_max: 16GiB
     # Maximum size kept of an action's stdout, and of its stderr.
     stream_bytes_max: 64MiB
+    # Whether an action gets the result of an earlier one that differs only in files which it never
+    # read. Needs root. See docs/reference/reuse.md.
+    reuse_results: false
     # Whether actions share staged inputs, through an overlay file system or pooled copies. false =
     # copy all inputs for each action.
     input_overlay: true
