@@ -2,7 +2,7 @@
 //! bytes unchanged or not at all.
 
 use bytes::Bytes;
-use rustix::net::sockopt::set_socket_linger;
+use rustix::net::sockopt::{set_socket_linger, set_socket_recv_buffer_size};
 use std::{
     io,
     net::SocketAddr,
@@ -29,6 +29,9 @@ use tokio::{
 const CHUNK_BYTES: usize = 16 << 10;
 /// How many chunks of one direction of a connection a delay keeps in flight.
 const CHUNKS_MAX: usize = 64;
+/// The size of a socket's buffer. On loopback the kernel would let it grow to many megabytes, which
+/// a slow connection needs longer to forward than a node waits for the response behind them.
+pub(crate) const SOCKET_BUFFER_BYTES: usize = 256 << 10;
 /// How many connections the kernel keeps until they are accepted.
 const BACKLOG: u32 = 1024;
 /// How many times a second a slow connection forwards something.
@@ -272,8 +275,12 @@ async fn handle_connection(
         }
         let Ok(mut server) = TcpStream::connect(target).await else { return };
         server.set_zero_linger().expect("an option that every socket has");
-        // Only the fault adds latency.
-        let _ = (client.set_nodelay(true), server.set_nodelay(true));
+        for stream in [&client, &server] {
+            // Only the fault adds latency.
+            let _ = stream.set_nodelay(true);
+            set_socket_recv_buffer_size(stream, SOCKET_BUFFER_BYTES)
+                .expect("an option that every socket has");
+        }
         let (from_client, to_client) = client.split();
         let (from_server, to_server) = server.split();
         let there =

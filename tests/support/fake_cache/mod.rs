@@ -1,7 +1,7 @@
 //! A small REAPI cache in memory, as the upstream of a node. It works correctly until a test sets
 //! faults: wrong answers, failing calls, delays. It knows SHA-256 only, and no compression.
 
-use super::client::digest;
+use super::{client::digest, proxy::SOCKET_BUFFER_BYTES};
 use bytes::Bytes;
 use prost::Message;
 use proto::{
@@ -14,6 +14,7 @@ use proto::{
     },
     rpc,
 };
+use rustix::net::sockopt::set_socket_send_buffer_size;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
@@ -228,6 +229,9 @@ impl FakeCache {
             runtime.block_on(async move {
                 let listener = TcpListener::bind(options.listen).await;
                 let listener = listener.expect("the address of the fake cache");
+                // Its connections inherit this.
+                set_socket_send_buffer_size(&listener, SOCKET_BUFFER_BYTES)
+                    .expect("an option that every socket has");
                 let address = listener.local_addr().expect("a bound socket");
                 let server = serve(own, &options, listener);
                 ready.send(address).expect("the starter waits");
