@@ -127,6 +127,8 @@ struct Progress {
     /// Nodes that were tried: of the route, and after those.
     tried: u8,
     fallbacks: u8,
+    /// Whether any node has succeeded.
+    is_accepted: bool,
     error: Option<TierError>,
 }
 
@@ -183,10 +185,11 @@ impl Progress {
     }
 
     fn outcome(self, placement: &Placement, route: Route) -> TierResult<()> {
+        let is_stored = route == Route::WriteAll || (route == Route::Forward && self.is_accepted);
         match self.error {
             _ if self.wanted == 0 => Ok(()),
             // Every live node has the item, as it will when the others are declared dead.
-            Some(error) if route.is_to_all() && is_down(&error) && placement.ranks_all() => Ok(()),
+            Some(error) if is_stored && is_down(&error) && placement.ranks_all() => Ok(()),
             Some(error) => Err(error),
             None if self.active + self.slow > 0 => Err(TierError::TimedOut),
             None => Err(TierError::NotFound),
@@ -379,6 +382,7 @@ impl<'a, I: Placed> Round<'a, I> {
                 _ if wanted == 0 => {}
                 Ok(found) => {
                     item.wanted -= 1;
+                    item.is_accepted = true;
                     accept(at, found);
                 }
                 Err(error) => {

@@ -67,20 +67,21 @@ impl PieceReaders {
 
 impl Writer {
     /// Sends items to their replicas, or to the next nodes. Returns for each item the responses of
-    /// the nodes that accepted it, or none if they are not enough.
+    /// the nodes that accepted it, or an error if they are not enough.
     async fn forward<I: Placed, T, F: Future<Output = TierResult<Vec<TierResult<T>>>>>(
         &self,
         items: &[I],
         mode: CopyMode,
         send: impl Fn(Node, Vec<I>) -> F,
-    ) -> Vec<Vec<T>> {
+    ) -> Vec<Result<Vec<T>>> {
         let mut accepted: Vec<Vec<T>> = items.iter().map(|_| Vec::new()).collect();
         let accept = |at: usize, response| accepted[at].push(response);
         let outcomes = self.peers.fan_out(Route::Forward, items, send, accept).await;
-        for (accepted, outcome) in accepted.iter_mut().zip(outcomes) {
-            accepted.retain(|_| outcome.is_ok() || mode == CopyMode::Async);
-        }
-        accepted
+        let result = |(accepted, outcome): (Vec<T>, TierResult<()>)| {
+            let is_enough = !accepted.is_empty() && (outcome.is_ok() || mode == CopyMode::Async);
+            if is_enough { Ok(accepted) } else { Err(forwarding_error(outcome.err())) }
+        };
+        accepted.into_iter().zip(outcomes).map(result).collect()
     }
 
     /// Streams an upload to its replicas while it arrives.
@@ -97,7 +98,7 @@ impl Writer {
         };
         let nodes = self.forward(&[*digest.hash()], mode, probe).await.remove(0);
         let (mut replicas, mut writes) = (Vec::new(), Vec::new());
-        for node in nodes {
+        for node in nodes.iter().flatten().cloned() {
             let (reader, pieces) = async_channel::bounded(1);
             replicas.push(reader);
             writes.push(self.sender.stream(Ok(node), digest, pieces.boxed()));
@@ -123,19 +124,20 @@ impl Writer {
             }
             None => {}
         }
+        nodes?;
         let is_stored = written.iter().any(|written| matches!(written, Ok(Sent::Stored)));
         match written.into_iter().filter_map(TierResult::err).find(TierError::is_retryable) {
-            Some(error) if mode == CopyMode::Sync => Err(crate::replication_error(error)),
-            _ => is_stored.then_some(()).ok_or(BlobError::Full),
+            error if is_stored && (error.is_none() || mode == CopyMode::Async) => Ok(()),
+            error => Err(forwarding_error(error)),
         }
     }
 
-    /// Writes blobs to their replicas. Returns for each whether enough nodes have it.
+    /// Writes blobs to their replicas. Each succeeds if enough nodes have it.
     pub(super) async fn forward_blobs(
         &self,
         blobs: Vec<(Digest, Bytes)>,
         mode: CopyMode,
-    ) -> Vec<bool> {
+    ) -> Vec<Result<()>> {
         let digests: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
         let source = &MemoryBlobs(blobs.into_iter().collect());
         let send = |node: Node, digests: Vec<Digest>| async move {
@@ -145,16 +147,16 @@ impl Writer {
                 .map(|sent| (sent? == Sent::Stored).then_some(()).ok_or(TierError::NotFound))
                 .collect())
         };
-        self.forward(&digests, mode, send).await.iter().map(|nodes| !nodes.is_empty()).collect()
+        self.forward(&digests, mode, send).await.into_iter().map(|nodes| nodes.map(drop)).collect()
     }
 
-    /// Replaces a result at its replicas. Returns whether enough nodes have it.
+    /// Replaces a result at its replicas. Succeeds if enough nodes have it.
     pub(super) async fn forward_result(
         &self,
         key: ResultKey,
         mut result: Bytes,
         mode: CopyMode,
-    ) -> bool {
+    ) -> Result<()> {
         // The result that it replaces may not have reached its replicas yet.
         if self.peers.placement().pending().results
             && let Some(newest) = self.peers.find_newest_result(key).await
@@ -167,15 +169,21 @@ impl Writer {
                 node.cache.put_results(vec![copy.clone()]).await.map_err(refusal_as_full)?;
                 Ok(vec![node.cache.get_result(key).await?.ok_or(TierError::NotFound)])
             };
-            let stored = self.forward(&[key], mode, send).await.remove(0);
+            let stored = self.forward(&[key], mode, send).await.remove(0)?;
             match stored.iter().find(|other| action_cache::is_newer(other, &result)) {
                 // The clock of the node that wrote it is ahead.
                 Some(newer) => result = action_cache::newer_than(result, newer),
-                None => return stored.contains(&result),
+                None if stored.contains(&result) => return Ok(()),
+                None => break,
             }
         }
-        false
+        Err(BlobError::Full)
     }
+}
+
+/// Clients repeat a write whose replicas did not respond, but give up on a full store.
+fn forwarding_error(cause: Option<TierError>) -> BlobError {
+    cause.filter(TierError::is_retryable).map_or(BlobError::Full, crate::replication_error)
 }
 
 /// Sends the pieces of an upload to its readers, and then an error if the digest does not match.

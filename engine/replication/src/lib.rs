@@ -403,16 +403,17 @@ impl Replicas for ClusterCache {
         }
     }
 
-    async fn forward_blobs(&self, blobs: Vec<(Digest, Bytes)>) -> Vec<bool> {
+    async fn forward_blobs(&self, blobs: Vec<(Digest, Bytes)>) -> Vec<Result<()>> {
         let (count, writer, mode) = (blobs.len(), self.writer.clone(), self.config.mode);
         let forward = async move { writer.forward_blobs(blobs, mode).await };
-        self.run(&self.writes.pool, forward).await.unwrap_or_else(|| vec![false; count])
+        let written = self.run(&self.writes.pool, forward).await;
+        written.unwrap_or_else(|| vec![Err(BlobError::Overloaded); count])
     }
 
-    async fn forward_result(&self, key: ResultKey, result: Bytes) -> bool {
+    async fn forward_result(&self, key: ResultKey, result: Bytes) -> Result<()> {
         let (writer, mode) = (self.writer.clone(), self.config.mode);
         let forward = async move { writer.forward_result(key, result, mode).await };
-        self.run(&self.writes.pool, forward).await == Some(true)
+        self.run(&self.writes.pool, forward).await.unwrap_or(Err(BlobError::Overloaded))
     }
 
     fn forward_upload(

@@ -20,7 +20,8 @@ use store::blob::{BlobError, Result};
 impl ActionCache<'_> {
     /// Stores a result whose blobs were written before, and replaces an earlier one.
     pub async fn put(self, action: Digest, result: &ActionResult) -> Result<()> {
-        self.put_with_blobs(action, result, Vec::new()).await?;
+        let is_stored = self.store_result(action, result).await?;
+        self.publish_result(action, result, is_stored, Vec::new()).await?;
         self.report_upload(action, result);
         Ok(())
     }
@@ -46,7 +47,11 @@ impl ActionCache<'_> {
     ) -> Result<()> {
         let outputs = self.known_outputs(function, result).await;
         let written = match action {
-            Some(action) => self.put_with_blobs(action, result, outputs.clone()).await,
+            Some(action) => {
+                // The backlog cannot make up for a result that is stored nowhere.
+                let is_stored = self.store_result(action, result).await?;
+                self.publish_result(action, result, is_stored, outputs.clone()).await
+            }
             None => self.cas.publish(outputs.clone()).await,
         };
         match (written, action) {
@@ -77,16 +82,23 @@ impl ActionCache<'_> {
         }
     }
 
-    /// `blobs` are replicated together with the record.
-    async fn put_with_blobs(
+    /// As [`Self::store`], for a result that a client or an executor has written.
+    async fn store_result(self, action: Digest, result: &ActionResult) -> Result<bool> {
+        let key = result_key(&self.cas.instance, action);
+        self.cas.upstream().inspect(|upstream| upstream.fresh.insert(&key));
+        self.store(key, self.encode(action, result)).await
+    }
+
+    /// Replicates a result together with `blobs`, and writes it upstream. `is_stored` is false if
+    /// only its replicas have it.
+    async fn publish_result(
         self,
         action: Digest,
         result: &ActionResult,
+        is_stored: bool,
         blobs: Vec<Digest>,
     ) -> Result<()> {
         let (cas, key) = (self.cas, result_key(&self.cas.instance, action));
-        cas.upstream().inspect(|upstream| upstream.fresh.insert(&key));
-        let is_stored = self.store(key, self.encode(action, result)).await?;
         cas.replicate(blobs, is_stored.then_some(key)).await?;
         let Some((upstream, mode)) = cas.written_upstream() else { return Ok(()) };
         // This also fetches the trees that only the upstream has, which the backlog reads.
@@ -159,9 +171,7 @@ impl ActionCache<'_> {
         if let Some(earlier) = store.peek_action_result(key).await? {
             record = newer_than(record, &earlier);
         }
-        if !replicas.forward_result(key, record.clone()).await {
-            return Err(BlobError::Full);
-        }
+        replicas.forward_result(key, record.clone()).await?;
         self.note_unstored(key, record).await.map(|()| false)
     }
 

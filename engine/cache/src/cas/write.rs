@@ -91,10 +91,8 @@ impl Cas {
         }
         drop(write);
         if let Some(replicas) = self.other_nodes().filter(|_| !forwarded.is_empty()) {
-            let are_taken = replicas.forward_blobs(contents(&forwarded)).await;
-            for (&at, _) in forwarded.iter().zip(are_taken).filter(|(_, is_taken)| *is_taken) {
-                answers[at] = Ok(());
-            }
+            let written = replicas.forward_blobs(contents(&forwarded)).await;
+            forwarded.iter().zip(written).for_each(|(&at, answer)| answers[at] = answer);
         }
         forwarded.retain(|&at| answers[at].is_ok());
         if let Some((upstream, mode)) = self.written_upstream() {

@@ -125,12 +125,12 @@ pub trait Replicas: Send + Sync {
     /// Starts to replicate a large blob while it arrives. [`Self::replicate`] waits for the rest.
     fn replicate_upload(&self, upload: &BlobUpload);
 
-    /// Writes blobs that this node cannot store to their replicas. Returns for each whether enough
-    /// replicas have it.
-    async fn forward_blobs(&self, blobs: Vec<(Digest, Bytes)>) -> Vec<bool>;
+    /// Writes blobs that this node cannot store to their replicas. Each succeeds if enough
+    /// replicas have it, and fails with `Full` only if a retry would not help.
+    async fn forward_blobs(&self, blobs: Vec<(Digest, Bytes)>) -> Vec<Result<()>>;
 
     /// As [`Self::forward_blobs`], for a record. It gets a later timestamp than those it replaces.
-    async fn forward_result(&self, key: ResultKey, result: Bytes) -> bool;
+    async fn forward_result(&self, key: ResultKey, result: Bytes) -> Result<()>;
 
     /// Redirects an upload that this node has refused to its replicas, and to `upstream`.
     fn forward_upload(

@@ -422,14 +422,16 @@ impl Cluster {
                 reaches_all = false;
                 continue;
             }
-            let Node { blobs, .. } = &self.nodes[name];
+            let Node { blobs, disk, .. } = &self.nodes[name];
             match blobs.action_cache().delete(action).await {
                 Ok(deletion) => {
                     assert_eq!(deletion.failures, [""; 0]);
                     is_deleted = true;
                 }
                 // No replica has taken what this node has no capacity for.
-                Err(BlobError::Full) => reaches_all = false,
+                Err(BlobError::Full | BlobError::Upstream(_)) if disk.lock().is_full => {
+                    reaches_all = false;
+                }
                 Err(error) => panic!("{name}: {error}"),
             }
         }

@@ -107,6 +107,30 @@ async fn writes_that_wait_for_all_copies_do_not_wait_for_a_full_replica() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_full_node_tells_silent_replicas_from_full_ones() {
+    let (bytes, result) = (Bytes::from_static(b"forwarded"), ActionResult::default());
+    for mode in [CopyMode::Async, CopyMode::Sync] {
+        for are_silent in [true, false] {
+            let cluster = three_nodes(mode).await;
+            cluster.nodes["a"].disk.lock().is_full = true;
+            for other in ["b", "c"] {
+                cluster.network.set_frozen(other, are_silent);
+                cluster.nodes[other].disk.lock().is_full = !are_silent;
+            }
+            let blobs = &cluster.nodes["a"].blobs;
+            let blob = blobs.put(Digest::of(&bytes), bytes.clone()).await;
+            for written in [blob, blobs.action_cache().put(action(0), &result).await] {
+                match written {
+                    Err(BlobError::Upstream(_)) if are_silent => {}
+                    Err(BlobError::Full) if !are_silent => {}
+                    other => panic!("{mode:?}, silent: {are_silent}: {other:?}"),
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_full_node_streams_large_blobs_from_the_others() {
     let cluster = three_nodes(CopyMode::Async).await;
     let placement = cluster.nodes["a"].placement();
