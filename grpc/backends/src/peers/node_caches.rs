@@ -98,9 +98,10 @@ impl PeerConnection {
     /// Waits for the answer to a call. The circuit breaker of the node's blobs counts it too.
     async fn call_node_cache<T>(
         &self,
-        terms: (CallKind, Duration),
+        (kind, time): (CallKind, Duration),
         call: impl Future<Output = Result<tonic::Response<T>, Status>> + Send,
     ) -> TierResult<NodeAnswer<T>> {
+        let terms = (kind, time * self.timeout_scale);
         self.client.call_once(terms, async { NodeAnswer::read(call.await) }).await
     }
 
@@ -119,7 +120,8 @@ impl PeerConnection {
             let call = client.find_blobs(request);
             let terms = (CallKind::FindMissing, 2 * FIND_TIMEOUT);
             // Dropped before it times out: a node that waits for its upstream cache does not hang.
-            let call = tokio::time::timeout(FIND_TIMEOUT, self.call_node_cache(terms, call));
+            let call = self.call_node_cache(terms, call);
+            let call = tokio::time::timeout(FIND_TIMEOUT * self.timeout_scale, call);
             let answer = match call.await.map_err(|_| TierError::TimedOut)?? {
                 NodeAnswer::Message(answer) => answer,
                 NodeAnswer::UnknownCall => {
@@ -222,7 +224,8 @@ impl NodeCache for PeerConnection {
             let (digests, seconds): (Vec<_>, _) = leases.iter().copied().unzip();
             let request = CopyLeasesRequest { digests: pack_digests(&digests).into(), seconds };
             let call = async { NodeAnswer::read(client.copy_leases(request).await) };
-            self.background_client.call_once((CallKind::FindMissing, CALL_TIMEOUT), call).await?;
+            let terms = (CallKind::FindMissing, CALL_TIMEOUT * self.timeout_scale);
+            self.background_client.call_once(terms, call).await?;
         }
         Ok(())
     }

@@ -25,6 +25,8 @@ pub struct PeerConnection {
     endpoint: String,
     started: u64,
     window: u32,
+    /// `cluster.timeout_scale`.
+    pub(super) timeout_scale: u32,
     /// An instance that the node serves, for requests for blobs.
     pub(super) instance: String,
     /// For all calls but those for blobs.
@@ -95,6 +97,7 @@ impl PeerConnection {
             endpoint: endpoint.clone(),
             started: *started,
             window,
+            timeout_scale: config.timeout_scale,
             shares_cache: state.shares_cache && config.peers.snapshot().own.shares_cache,
             instance: config.instance.clone(),
             connection: target.open(),
