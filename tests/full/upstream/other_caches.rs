@@ -6,13 +6,16 @@ use crate::upstream::node::{
 };
 use bytes::Bytes;
 use ringforge_tests::{
+    Node,
     action::{InputTree, Job},
+    binary,
     cache_servers::{BUCKET, CacheServer},
     client::digest,
     eventually,
     fake_cache::FakeCache,
     free_address, is_root, random_bytes,
 };
+use std::process::Command;
 use tonic::Code;
 
 /// The settings of a node with this upstream.
@@ -169,6 +172,28 @@ async fn a_wrong_bucket_is_named_in_the_log() {
         node.node.as_ref().unwrap().log().contains("there is no such bucket")
     })
     .await;
+}
+
+#[tokio::test]
+async fn plain_http_needs_no_ca_certificates() {
+    let (http, blob) = (free_address(), Bytes::from_static(b"without certificates"));
+    let upstream = Node::temporary(&[("HTTP__LISTEN", &http), ("EXECUTION__ENABLED", "false")]);
+    upstream.client().await.put([blob.clone()]).await;
+    let without_certificates = |_: &_| {
+        let mut command = Command::new(binary());
+        command.env("SSL_CERT_FILE", "/dev/null").env_remove("SSL_CERT_DIR");
+        command
+    };
+    let url = format!("http://{http}");
+    let settings = [
+        ("BACKING__URL", &*url),
+        ("BACKING__TIMEOUT", "1m"),
+        ("ASSETS__HOSTS", &http),
+        ("SANDBOX__IMAGE_REGISTRIES", &format!("{http}={url}")),
+    ];
+    let node = Node::temporary_with_command(without_certificates, &settings);
+    assert_eq!(node.client().await.read(&digest(&blob)).await.unwrap(), blob);
+    assert_eq!(node.log().matches("install ca-certificates").count(), 1, "{}", node.log());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

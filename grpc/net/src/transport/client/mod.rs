@@ -17,7 +17,13 @@ use base::trace::{self, SpanContext, TRACEPARENT, TRACESTATE};
 use config::text::hide_user;
 use http::{Uri, header::AUTHORIZATION};
 use hyper_util::client::legacy::connect::HttpConnector;
-use std::{error::Error, io, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    error::Error,
+    io,
+    path::PathBuf,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 use tonic::{
     Request, Status,
     metadata::{Ascii, MetadataKey, MetadataMap, MetadataValue},
@@ -456,8 +462,22 @@ pub fn error_chain(error: &dyn Error) -> String {
 pub fn http_client_builder() -> reqwest::ClientBuilder {
     // reqwest panics without a default provider. An error means that one is installed already.
     let _already = rustls::crypto::ring::default_provider().install_default();
-    reqwest::Client::builder().user_agent(concat!("ringforge/", env!("CARGO_PKG_VERSION")))
+    let builder =
+        reqwest::Client::builder().user_agent(concat!("ringforge/", env!("CARGO_PKG_VERSION")));
+    // reqwest would refuse to build the client, although plain HTTP needs no certificates.
+    if *HAS_SYSTEM_CERTIFICATES { builder } else { builder.tls_certs_only([]) }
 }
+
+static HAS_SYSTEM_CERTIFICATES: LazyLock<bool> = LazyLock::new(|| {
+    let has_any = !rustls_native_certs::load_native_certs().certs.is_empty();
+    if !has_any {
+        tracing::warn!(
+            "this system has no CA certificates, so it trusts no HTTPS server: install \
+             ca-certificates, or set SSL_CERT_FILE"
+        );
+    }
+    has_any
+});
 
 #[cfg(test)]
 mod tests;
