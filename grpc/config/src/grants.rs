@@ -1,7 +1,7 @@
 //! The setting `auth.grants`: which callers have which permissions in which instances, as lines
 //! `NAME INSTANCE PERMISSION+PERMISSION`.
 
-use std::{fmt, str::FromStr};
+use std::{collections::BTreeSet, fmt, str::FromStr};
 
 /// A permission in an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -175,6 +175,16 @@ impl NamePattern {
         match self {
             Self::Exact(matching) => crate::text::is_same_text(matching, text),
             Self::Prefix(matching) => matching.is_empty() || text.starts_with(&**matching),
+        }
+    }
+}
+
+/// As written in a grant.
+impl fmt::Display for NamePattern {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Exact(text) => out.write_str(text),
+            Self::Prefix(text) => write!(out, "{text}*"),
         }
     }
 }
@@ -372,11 +382,7 @@ impl PermissionsByInstance {
 
     /// The instances with a permission for this name, as grants write them.
     pub fn instances_with(&self, permission: NamedPermission, name: &str) -> Vec<String> {
-        let text = |pattern: &NamePattern| match pattern {
-            NamePattern::Exact(text) => text.to_string(),
-            NamePattern::Prefix(text) => format!("{text}*"),
-        };
-        self.patterns_with(permission, name).map(text).collect()
+        self.patterns_with(permission, name).map(NamePattern::to_string).collect()
     }
 
     fn patterns_with(
@@ -399,6 +405,15 @@ impl PermissionsByInstance {
     pub fn in_any_instance(&self) -> Permissions {
         self.0.iter().fold(Permissions::default(), |all, (_, more)| all.union(more.permissions))
     }
+
+    /// All that it has in any instance, also the named permissions, as written in a grant.
+    pub fn summary(&self) -> String {
+        let named = self.0.iter().flat_map(|(_, allowance)| &allowance.named);
+        let named: BTreeSet<String> =
+            named.map(|(kind, names)| format!("{}:{names}", kind.as_str())).collect();
+        let plain = Some(self.in_any_instance().to_string()).filter(|text| !text.is_empty());
+        plain.into_iter().chain(named).collect::<Vec<_>>().join("+")
+    }
 }
 
 #[cfg(test)]
@@ -412,6 +427,19 @@ mod tests {
     fn identity(kind: CallerKind, names: &[&str], groups: &[&str]) -> ProvenIdentity {
         let owned = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
         ProvenIdentity { kind, names: owned(names), groups: owned(groups) }
+    }
+
+    #[test]
+    fn a_summary_has_the_named_permissions_once() {
+        for (grants, expected) in [
+            (&["a * read"][..], "read"),
+            (&["a * worker:mac*"], "worker:mac*"),
+            (&["a x read+secret:K", "a y secret:K+execute", "b * pool:p"], "read+execute+secret:K"),
+        ] {
+            let grants: Vec<Grant> = grants.iter().map(|grant| grant.parse().unwrap()).collect();
+            let caller = ProvenIdentity::of_token("a", None);
+            assert_eq!(PermissionsByInstance::from_grants(&caller, &grants).summary(), expected);
+        }
     }
 
     #[test]

@@ -13,7 +13,7 @@ use crate::{
 use anyhow::{Context, bail, ensure};
 use config::{
     NodeSettings,
-    grants::{Grant, PermissionsByInstance},
+    grants::{Grant, NamedPermission, PermissionsByInstance},
     text::{align_columns, printable},
 };
 use net::{
@@ -108,10 +108,13 @@ pub(crate) fn invite(arguments: &InviteArguments) -> anyhow::Result<()> {
     publish_change(&settings)?.iter().for_each(|text| output::print_message(text));
     let printed = output::print_text(&format!("{invitation}\n"));
     printed.with_context(|| format!("the invitation is lost, so run `ringforge revoke {name}`"))?;
-    output::print_message(&format!(
-        "send this privately to {name} ({}), who runs `ringforge login INVITATION`",
-        permissions(&line, &settings)
-    ));
+    let granted = permissions(&line, &settings);
+    let usage = match granted.has_any_named(NamedPermission::Worker) {
+        true => "whose workers need the token in it",
+        false => "who runs `ringforge login INVITATION`",
+    };
+    let granted = granted.summary();
+    output::print_message(&format!("send this privately to {name} ({granted}), {usage}"));
     Ok(())
 }
 
@@ -133,10 +136,9 @@ fn check_role(role: &str, grants: &[Grant]) -> anyhow::Result<()> {
     }
 }
 
-/// In any instance, by the role and by grants for the name.
-fn permissions(token: &TokenLine, settings: &NodeSettings) -> String {
-    let granted = PermissionsByInstance::from_grants(&token.identity(), &settings.auth.grants);
-    granted.in_any_instance().to_string()
+/// By the role and by grants for the name.
+fn permissions(token: &TokenLine, settings: &NodeSettings) -> PermissionsByInstance {
+    PermissionsByInstance::from_grants(&token.identity(), &settings.auth.grants)
 }
 
 /// `url` is `None` for the node's own address.
@@ -178,7 +180,8 @@ pub(super) fn new_invitation(
 pub(crate) fn list(arguments: &MembersArguments) -> anyhow::Result<()> {
     let settings = arguments.config.load()?;
     let row = |token: &TokenLine| {
-        [token.name.clone(), token.role.clone().unwrap_or_default(), permissions(token, &settings)]
+        let granted = permissions(token, &settings).summary();
+        [token.name.clone(), token.role.clone().unwrap_or_default(), granted]
     };
     let rows: Vec<_> = valid_tokens(&settings)?.iter().map(row).collect();
     if arguments.json {
