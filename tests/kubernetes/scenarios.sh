@@ -4,7 +4,7 @@
 scenarios=(defaults volumes io-uring tls team gateway replicas executor farm stuck-upgrade build)
 
 # The last commit whose chart was released.
-previous_release=ae0ec03b
+previous_release=dd0cacb7
 # The default pod of this chart cannot start without a seccomp profile on the node.
 stuck_release=b26ff12a
 chart=charts/ringforge
@@ -192,9 +192,11 @@ is_refused() { grep -i 'token' <<<"$(! as_person "$1" status 2>&1)"; } # NAME
 scenario_team() {
   local files=$state/admin/ringforge-config admin alice
   step "team: with the files of ringforge init, an invited person logs in and finds the pages"
-  admin=$(as_person admin init --host "$(service)")
+  admin=$(as_person admin init --host "$(service)" --host "ringforge.$namespace.svc" \
+    --host "*.ringforge-nodes.$namespace.svc" --host "*.ringforge-executors.$namespace.svc")
   alice=$(as_person admin invite alice)
-  kubectl create secret tls ringforge-tls --cert "$files/node.pem" --key "$files/node.key"
+  kubectl create secret generic ringforge-tls --from-file "tls.crt=$files/node.pem" \
+    --from-file "tls.key=$files/node.key" --from-file "ca.crt=$files/ca.pem"
   apply_tokens
   install_release "${small[@]}" "${no_drain_delay[@]}" --set storage.kind=emptyDir \
     --values "$chart/ci/invitations-values.yaml"
@@ -209,7 +211,17 @@ scenario_team() {
   eventually is_refused alice
   as_person admin status
   expect "$(pod_field ringforge-0 '.status.containerStatuses[0].restartCount')" 0
+  step "team: the node becomes a cluster of three, with TLS between the nodes"
+  kubectl create secret generic ringforge-cluster "--from-literal=secret=$(openssl rand -hex 32)"
+  upgrade_release --reuse-values --set replicas=3 --set clusterSecret=ringforge-cluster \
+    --set config.cluster.ca=/etc/ringforge-tls/ca.crt
+  eventually team_has_three_nodes
   uninstall_release
+}
+
+team_has_three_nodes() {
+  local report
+  report=$(as_person admin doctor --node) && grep '3 nodes' <<<"$report"
 }
 
 gateway_serves() { "$binary" doctor --node "$node_address:8000"; }

@@ -1,4 +1,4 @@
-# The certificate, tokens and roles of `ringforge init`; see docs/team.md.
+# The certificate, tokens and roles of `ringforge init`; see docs/kubernetes.md.
 tlsSecret: ringforge-tls
 authSecret: ringforge-auth
 config:
