@@ -150,13 +150,13 @@ impl Writer {
         self.forward(&digests, mode, send).await.into_iter().map(|nodes| nodes.map(drop)).collect()
     }
 
-    /// Replaces a result at its replicas. Succeeds if enough nodes have it.
+    /// Replaces a result at its replicas. Returns it as stored, if enough nodes have it.
     pub(super) async fn forward_result(
         &self,
         key: ResultKey,
         mut result: Bytes,
         mode: CopyMode,
-    ) -> Result<()> {
+    ) -> Result<Bytes> {
         // The result that it replaces may not have reached its replicas yet.
         if self.peers.placement().pending().results
             && let Some(newest) = self.peers.find_newest_result(key).await
@@ -173,7 +173,7 @@ impl Writer {
             match stored.iter().find(|other| action_cache::is_newer(other, &result)) {
                 // The clock of the node that wrote it is ahead.
                 Some(newer) => result = action_cache::newer_than(result, newer),
-                None if stored.contains(&result) => return Ok(()),
+                None if stored.contains(&result) => return Ok(result),
                 None => break,
             }
         }

@@ -410,7 +410,7 @@ impl Replicas for ClusterCache {
         written.unwrap_or_else(|| vec![Err(BlobError::Overloaded); count])
     }
 
-    async fn forward_result(&self, key: ResultKey, result: Bytes) -> Result<()> {
+    async fn forward_result(&self, key: ResultKey, result: Bytes) -> Result<Bytes> {
         let (writer, mode) = (self.writer.clone(), self.config.mode);
         let forward = async move { writer.forward_result(key, result, mode).await };
         self.run(&self.writes.pool, forward).await.unwrap_or(Err(BlobError::Overloaded))

@@ -192,7 +192,7 @@ impl Sender {
     ) -> TierResult<Vec<Sent>> {
         let (mut results, mut sent) = (Vec::with_capacity(keys.len()), Vec::new());
         let reads = stream::iter(keys).map(|key| async move {
-            let stored = self.store.peek_result(key).await?;
+            let stored = self.store.result_to_replicate(key).await?;
             Ok::<_, BlobError>(stored.map(|bytes| ResultCopy { key, bytes }))
         });
         let mut reads = reads.buffered(READS_MAX);

@@ -1,5 +1,6 @@
 //! The records that this node was too full to store. When it has space again, another node may
-//! still deliver an older version, which must not win for lack of the newer one.
+//! still deliver an older version, which must not win for lack of the newer one. The outboxes also
+//! read them from here, for a replica that has missed a forwarded write.
 
 use super::stored_result::is_newer;
 use crate::cluster::ResultKey;
@@ -36,8 +37,11 @@ impl UnstoredRecords {
         new.records.insert(key, Bytes::copy_from_slice(record));
     }
 
+    pub(crate) fn get(&self, key: &ResultKey) -> Option<Bytes> {
+        self.0.get()?.lock().iter().find_map(|all| all.records.get(key).cloned())
+    }
+
     pub(super) fn newer_than(&self, key: &ResultKey, record: &Bytes) -> Option<Bytes> {
-        let known = self.0.get()?.lock().iter().find_map(|all| all.records.get(key).cloned());
-        known.filter(|known| is_newer(known, record))
+        self.get(key).filter(|known| is_newer(known, record))
     }
 }

@@ -171,8 +171,10 @@ impl ActionCache<'_> {
         if let Some(earlier) = store.peek_action_result(key).await? {
             record = newer_than(record, &earlier);
         }
-        replicas.forward_result(key, record.clone()).await?;
-        self.note_unstored(key, record).await.map(|()| false)
+        let record = replicas.forward_result(key, record).await?;
+        self.note_unstored(key, record).await?;
+        // A replica that has missed it would go on serving the earlier version.
+        replicas.replicate(Vec::new(), Some(key), WaitFor::Nothing).await.map(|()| false)
     }
 
     async fn add_to_backlog(self, action: Digest) -> Result<()> {

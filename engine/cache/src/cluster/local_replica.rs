@@ -113,6 +113,11 @@ impl LocalReplica {
         self.0.store.peek_action_result(key).await
     }
 
+    /// As [`Self::peek_result`], or the record that this node was too full to store.
+    pub async fn result_to_replicate(&self, key: ResultKey) -> Result<Option<Bytes>> {
+        Ok(self.peek_result(key).await?.or_else(|| self.0.tiers.unstored_records.get(&key)))
+    }
+
     /// Stores a record from another node, unless this node has a newer one. A full node forgets its
     /// older one.
     pub async fn merge_result(&self, key: ResultKey, record: Bytes) -> Result<()> {

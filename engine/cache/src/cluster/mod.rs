@@ -129,8 +129,9 @@ pub trait Replicas: Send + Sync {
     /// replicas have it, and fails with `Full` only if a retry would not help.
     async fn forward_blobs(&self, blobs: Vec<(Digest, Bytes)>) -> Vec<Result<()>>;
 
-    /// As [`Self::forward_blobs`], for a record. It gets a later timestamp than those it replaces.
-    async fn forward_result(&self, key: ResultKey, result: Bytes) -> Result<()>;
+    /// As [`Self::forward_blobs`], for a record. It gets a later timestamp than those it replaces,
+    /// with which it is returned.
+    async fn forward_result(&self, key: ResultKey, result: Bytes) -> Result<Bytes>;
 
     /// Redirects an upload that this node has refused to its replicas, and to `upstream`.
     fn forward_upload(

@@ -131,6 +131,27 @@ async fn a_full_node_tells_silent_replicas_from_full_ones() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_replica_that_has_missed_a_forwarded_result_gets_it_before_any_renewal() {
+    let mut cluster = three_nodes(CopyMode::Async).await;
+    let actions = || (0..30).map(action);
+    for (number, writer) in [(1, "b"), (2, "a")] {
+        cluster.nodes["a"].disk.lock().is_full = number == 2;
+        cluster.network.set_frozen("c", number == 2);
+        for action in actions() {
+            cluster.next_time();
+            cluster.model.result_is_sent(action, number);
+            let result = ActionResult { exit_code: number, ..ActionResult::default() };
+            cluster.nodes[writer].blobs.action_cache().put(action, &result).await.unwrap();
+        }
+        cluster.network.set_frozen("c", false);
+        tokio::time::sleep(Duration::from_secs(120)).await;
+    }
+    for action in actions() {
+        assert_eq!(cluster.find_result("c", action).await, Some(2), "{action}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_full_node_streams_large_blobs_from_the_others() {
     let cluster = three_nodes(CopyMode::Async).await;
     let placement = cluster.nodes["a"].placement();
