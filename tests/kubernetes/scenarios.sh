@@ -198,8 +198,8 @@ scenario_team() {
   kubectl create secret generic ringforge-tls --from-file "tls.crt=$files/node.pem" \
     --from-file "tls.key=$files/node.key" --from-file "ca.crt=$files/ca.pem"
   apply_tokens
-  install_release "${small[@]}" "${no_drain_delay[@]}" --set storage.kind=emptyDir \
-    --values "$chart/ci/invitations-values.yaml"
+  install_release "${small[@]}" "${no_drain_delay[@]}" --set storage.kind=emptyDir
+  upgrade_release --reuse-values --values "$chart/ci/invitations-values.yaml"
   eventually service_accepts
   as_person admin login "$admin"
   as_person alice login "$alice"
