@@ -349,6 +349,11 @@ impl Pass {
         }
     }
 
+    fn due_results(&self, listed: Vec<(ResultKey, u32)>) -> impl Iterator<Item = ResultKey> {
+        let due = listed.into_iter().filter(|(key, age)| self.is_due(key, *age, Due::Nothing));
+        due.map(|(key, _)| key)
+    }
+
     /// The blobs of this node that have to be checked.
     pub(super) async fn count_blobs(self: &Arc<Self>) -> BTreeMap<BlobGroup, usize> {
         let lanes =
@@ -430,13 +435,14 @@ impl Pass {
             }
             Step::Results { parts } => {
                 let mut keys = Vec::new();
+                // Records that are only in memory belong to no shard or part.
+                if shards.start == 0 && parts.start == 0 {
+                    keys.extend(self.due_results(store.list_unstored_results()));
+                }
                 let list = |parts| store.list_results(shards.clone(), parts);
                 let mut lists = pin!(list_parts(parts.clone(), list));
                 while let Some(listed) = lists.try_next().await? {
-                    let due = listed
-                        .into_iter()
-                        .filter(|(key, age)| self.is_due(key, *age, Due::Nothing));
-                    keys.extend(due.map(|(key, _)| key));
+                    keys.extend(self.due_results(listed));
                 }
                 self.send_results(&keys).await?;
                 Ok(Checked::default())

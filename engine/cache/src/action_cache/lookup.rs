@@ -189,6 +189,8 @@ impl ActionCache<'_> {
                 own.hit.is_some() && (is_upstreams || replicas.may_serve_own_result(key).await);
             return Ok(Found { hit: own.hit.filter(|_| is_served), ..own });
         };
+        // The replica that answered may have missed what this node has forwarded.
+        let copy = self.cas.tiers.unstored_records.newer_than(&key, &copy).unwrap_or(copy);
         if let Err(error) = self.store_copy(key, copy.clone()).await {
             // A full store is no reason to run the action again.
             tracing::debug!(%action, %error, "a result from a replica was not stored");

@@ -20,8 +20,8 @@ use store::blob::{BlobError, Result};
 impl ActionCache<'_> {
     /// Stores a result whose blobs were written before, and replaces an earlier one.
     pub async fn put(self, action: Digest, result: &ActionResult) -> Result<()> {
-        let is_stored = self.store_result(action, result).await?;
-        self.publish_result(action, result, is_stored, Vec::new()).await?;
+        let stored = self.store_result(action, result).await?;
+        self.publish_result(action, result, stored, Vec::new()).await?;
         self.report_upload(action, result);
         Ok(())
     }
@@ -49,8 +49,8 @@ impl ActionCache<'_> {
         let written = match action {
             Some(action) => {
                 // The backlog cannot make up for a result that is stored nowhere.
-                let is_stored = self.store_result(action, result).await?;
-                self.publish_result(action, result, is_stored, outputs.clone()).await
+                let stored = self.store_result(action, result).await?;
+                self.publish_result(action, result, stored, outputs.clone()).await
             }
             None => self.cas.publish(outputs.clone()).await,
         };
@@ -82,28 +82,33 @@ impl ActionCache<'_> {
         }
     }
 
-    /// As [`Self::store`], for a result that a client or an executor has written.
-    async fn store_result(self, action: Digest, result: &ActionResult) -> Result<bool> {
+    /// As [`Self::store`], for a result that a client or an executor has written. Returns its
+    /// key if this node has it.
+    async fn store_result(
+        self,
+        action: Digest,
+        result: &ActionResult,
+    ) -> Result<Option<ResultKey>> {
         let key = result_key(&self.cas.instance, action);
         self.cas.upstream().inspect(|upstream| upstream.fresh.insert(&key));
-        self.store(key, self.encode(action, result)).await
+        Ok(self.store(key, self.encode(action, result)).await?.then_some(key))
     }
 
-    /// Replicates a result together with `blobs`, and writes it upstream. `is_stored` is false if
+    /// Replicates a result together with `blobs`, and writes it upstream. `stored` is `None` if
     /// only its replicas have it.
     async fn publish_result(
         self,
         action: Digest,
         result: &ActionResult,
-        is_stored: bool,
+        stored: Option<ResultKey>,
         blobs: Vec<Digest>,
     ) -> Result<()> {
-        let (cas, key) = (self.cas, result_key(&self.cas.instance, action));
-        cas.replicate(blobs, is_stored.then_some(key)).await?;
+        let cas = self.cas;
+        cas.replicate(blobs, stored).await?;
         let Some((upstream, mode)) = cas.written_upstream() else { return Ok(()) };
         // This also fetches the trees that only the upstream has, which the backlog reads.
         let outputs = self.outputs(action.function(), result).await?;
-        if mode == WriteMode::Async && is_stored {
+        if mode == WriteMode::Async && stored.is_some() {
             return self.add_to_backlog(action).await;
         }
         // A result with missing blobs would never be a hit upstream.
@@ -134,6 +139,7 @@ impl ActionCache<'_> {
             }
             Err(error) => return Err(error),
         }
+        unstored.remove_older(&key, &copy);
         // A newer one may have been refused while this one waited for space.
         match unstored.newer_than(&key, &copy) {
             Some(newer) => forget_older(&self.cas.store, key, newer).await,
@@ -150,7 +156,10 @@ impl ActionCache<'_> {
     /// Stores a record on this node, or at its replicas if this node is full. Returns whether this
     /// node has it.
     pub(super) async fn store(self, key: ResultKey, mut record: Bytes) -> Result<bool> {
-        let store = &self.cas.store;
+        let (store, unstored) = (&self.cas.store, &self.cas.tiers.unstored_records);
+        if let Some(earlier) = unstored.get(&key) {
+            record = newer_than(record, &earlier);
+        }
         let is_compared = self.cas.writer.as_ref().is_some_and(|one| one.kind() != Kind::Entry);
         let stored = match self.cas.replicas() {
             Some(_) => store_as_newest(store, key, record.clone()).await,
@@ -161,6 +170,7 @@ impl ActionCache<'_> {
             None => store.put_action_result(key, record.clone()).await.map(|()| None),
         };
         let stored = stored.map(|earlier| {
+            unstored.remove_older(&key, &record);
             if let Some(earlier) = earlier.filter(|_| is_compared) {
                 self.cas.tiers.events.report_pair(earlier, record.clone());
             }

@@ -88,6 +88,12 @@ impl LocalReplica {
         self.0.store.list_action_results(shards, parts).await
     }
 
+    /// As [`Self::list_results`], for all records that this node was too full to store.
+    #[must_use]
+    pub fn list_unstored_results(&self) -> Vec<(ResultKey, u32)> {
+        self.0.tiers.unstored_records.list()
+    }
+
     /// Streams a blob while a client uploads it. The last piece follows the check of its digest.
     #[must_use]
     pub fn stream_arriving(

@@ -133,20 +133,14 @@ async fn a_full_node_tells_silent_replicas_from_full_ones() {
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_has_missed_a_forwarded_result_gets_it_before_any_renewal() {
     let mut cluster = three_nodes(CopyMode::Async).await;
-    let actions = || (0..30).map(action);
     for (number, writer) in [(1, "b"), (2, "a")] {
         cluster.nodes["a"].disk.lock().is_full = number == 2;
         cluster.network.set_frozen("c", number == 2);
-        for action in actions() {
-            cluster.next_time();
-            cluster.model.result_is_sent(action, number);
-            let result = ActionResult { exit_code: number, ..ActionResult::default() };
-            cluster.nodes[writer].blobs.action_cache().put(action, &result).await.unwrap();
-        }
+        put_results(&mut cluster, writer, number).await;
         cluster.network.set_frozen("c", false);
         tokio::time::sleep(Duration::from_secs(120)).await;
     }
-    for action in actions() {
+    for action in (0..30).map(action) {
         assert_eq!(cluster.find_result("c", action).await, Some(2), "{action}");
     }
 }
@@ -169,24 +163,12 @@ async fn a_full_node_streams_large_blobs_from_the_others() {
 #[tokio::test(start_paused = true)]
 async fn a_full_node_does_not_answer_with_results_that_were_replaced() {
     let mut cluster = three_nodes(CopyMode::Async).await;
-    // Enough that each node is a replica of some.
-    let actions = || (0..30).map(action);
     for (number, writer) in [(1, "b"), (2, "b"), (3, "a")] {
         cluster.nodes["a"].disk.lock().is_full = number > 1;
-        for action in actions() {
-            cluster.next_time();
-            cluster.model.result_is_sent(action, number);
-            let result = ActionResult { exit_code: number, ..ActionResult::default() };
-            let blobs = &cluster.nodes[writer].blobs;
-            blobs.action_cache().put(action, &result).await.unwrap();
-        }
+        put_results(&mut cluster, writer, number).await;
         // After a refusal, the other nodes wait for some seconds before they tell it more.
         tokio::time::sleep(Duration::from_secs(60)).await;
-        for name in &NODES[..3] {
-            for action in actions() {
-                assert_eq!(cluster.find_result(name, action).await, Some(number), "{name}");
-            }
-        }
+        assert_results(&cluster, number).await;
     }
 }
 
@@ -194,19 +176,76 @@ async fn a_full_node_does_not_answer_with_results_that_were_replaced() {
 async fn a_late_copy_does_not_replace_the_result_that_a_full_replica_has_forwarded() {
     let mut cluster = three_nodes(CopyMode::Sync).await;
     cluster.nodes["a"].disk.lock().is_full = true;
-    for (number, writer) in [(1, "b"), (2, "a")] {
-        for action in (0..30).map(action) {
-            cluster.next_time();
-            cluster.model.result_is_sent(action, number);
-            let result = ActionResult { exit_code: number, ..ActionResult::default() };
-            cluster.nodes[writer].blobs.action_cache().put(action, &result).await.unwrap();
-        }
-    }
+    put_results(&mut cluster, "b", 1).await;
+    put_results(&mut cluster, "a", 2).await;
     cluster.nodes["a"].disk.lock().is_full = false;
     cluster.settle().await;
-    for name in &NODES[..3] {
+    assert_results(&cluster, 2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forwarded_result_survives_the_only_replica_that_had_space() {
+    let mut cluster = three_nodes(CopyMode::Async).await;
+    put_results(&mut cluster, "b", 1).await;
+    cluster.settle().await;
+    cluster.nodes["a"].disk.lock().is_full = true;
+    put_results(&mut cluster, "a", 2).await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    cluster.end_node("c", true);
+    cluster.nodes["a"].disk.lock().is_full = false;
+    cluster.publish_members();
+    cluster.settle().await;
+    assert_results(&cluster, 2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forwarded_result_is_not_replicated_after_it_was_replaced() {
+    for writer in ["a", "b"] {
+        let mut cluster = three_nodes(CopyMode::Sync).await;
+        let disk = cluster.nodes["a"].disk.clone();
+        disk.lock().is_full = true;
+        put_results(&mut cluster, "a", 1).await;
+        disk.lock().is_full = false;
+        put_results(&mut cluster, writer, 2).await;
+        cluster.settle().await;
+        let replica = cluster.nodes["a"].cache.writer.sender.store.clone();
+        let keys = (0..30).map(|number| action_cache::result_key("", action(number)));
+        let stored: Vec<_> = keys.filter(|key| disk.lock().result(key).is_some()).collect();
+        assert!(!stored.is_empty());
+        for key in stored {
+            disk.lock().evict(&key);
+            assert_eq!(replica.result_to_replicate(key).await.unwrap(), None, "{writer}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_replaces_a_forwarded_result_whose_time_is_ahead() {
+    let mut cluster = three_nodes(CopyMode::Sync).await;
+    cluster.nodes.get_mut("b").unwrap().ahead = Duration::from_secs(60);
+    put_results(&mut cluster, "b", 1).await;
+    for number in [2, 3] {
+        cluster.nodes["a"].disk.lock().is_full = number == 2;
+        put_results(&mut cluster, "a", number).await;
+    }
+    cluster.settle().await;
+    assert_results(&cluster, 3).await;
+}
+
+/// Writes the results of 30 actions: enough that each node is a replica of some.
+async fn put_results(cluster: &mut Cluster, writer: &str, number: i32) {
+    for action in (0..30).map(action) {
+        cluster.next_time();
+        cluster.model.result_is_sent(action, number);
+        let result = ActionResult { exit_code: number, ..ActionResult::default() };
+        cluster.nodes[writer].blobs.action_cache().put(action, &result).await.unwrap();
+    }
+}
+
+async fn assert_results(cluster: &Cluster, number: i32) {
+    for name in cluster.nodes.keys() {
         for action in (0..30).map(action) {
-            assert_eq!(cluster.find_result(name, action).await, Some(2), "{name}");
+            assert_eq!(cluster.find_result(name, action).await, Some(number), "{name}: {action}");
         }
     }
 }
