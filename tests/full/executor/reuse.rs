@@ -225,16 +225,21 @@ async fn only_a_difference_on_which_two_real_runs_agree_turns_reuse_off() {
     let node = Node::temporary(&[&SETTINGS[..], &[("BUILDS__RERUN_PERCENT", "100")]].concat());
     let client = node.client().await;
     // So few inputs are on an overlay only in an observed run.
+    let set_mode = "stat -fc %T . | grep -q overlay && chmod +x out; true";
+    let mode = Job::shell(&format!("sleep 0.02; echo >out; {set_mode}")).outputs(&["out"]);
     let [random, wrong] = ["head -c9 /dev/urandom", "stat -fc %T ."]
         .map(|script| Job::shell(&format!("sleep 0.02; {script} >out")).outputs(&["out"]));
-    for job in [&random, &wrong] {
-        assert!(!is_reused(&client, job, 0).await);
+    for number in [0, 1] {
+        for job in [&random, &wrong, &mode] {
+            assert_eq!(is_reused(&client, job, number).await, number == 1);
+        }
     }
-    assert!(is_reused(&client, &random, 1).await && is_reused(&client, &wrong, 1).await);
-    node.wait_for_metric("ringforge_reuse_checked_total", 2.0);
-    assert_eq!(node.metrics().value("ringforge_reuse_wrong_total"), Some(1.0));
-    assert!(!is_cached(&client, &version(&wrong, 1)).await);
-    assert!(!is_reused(&client, &wrong, 2).await && !is_reused(&client, &wrong, 3).await);
+    node.wait_for_metric("ringforge_reuse_checked_total", 3.0);
+    assert_eq!(node.metrics().value("ringforge_reuse_wrong_total"), Some(2.0));
+    for job in [&wrong, &mode] {
+        assert!(!is_cached(&client, &version(job, 1)).await);
+        assert!(!is_reused(&client, job, 2).await && !is_reused(&client, job, 3).await);
+    }
     assert!(is_reused(&client, &random, 2).await);
     assert_contains(&page(&node, "/nonreproducible").await, &["no longer reused"]);
 }

@@ -93,6 +93,10 @@ fn parts(ResultRecord { action, result, writer, .. }: &ResultRecord) -> BTreeMap
         parts.insert("(stdout)".to_owned(), text(&result.stdout_digest));
     }
     parts.retain(|path, _| !is_test_report(path, mnemonic));
+    for file in result.output_files.iter().filter(|file| !is_test_report(&file.path, mnemonic)) {
+        let mode = if file.is_executable { "executable" } else { "not executable" };
+        parts.insert(format!("{} (mode)", file.path), mode.to_owned());
+    }
     parts.insert("(exit code)".to_owned(), result.exit_code.to_string());
     parts
 }
