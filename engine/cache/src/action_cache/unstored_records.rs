@@ -1,6 +1,6 @@
 //! The records that this node was too full to store. When it has space again, another node may
-//! still deliver an older version, which must not win for lack of the newer one. They are replicated
-//! like stored records, because no other node may have them.
+//! still deliver an older version, which must not win for lack of the newer one. They are
+//! replicated like stored records, because no other node may have them.
 
 use super::stored_result::is_newer;
 use crate::cluster::ResultKey;
