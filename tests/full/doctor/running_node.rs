@@ -132,3 +132,13 @@ fn the_check_of_the_action_cache_relies_on_no_inline_data() {
     assert!(result.stdout_raw.is_empty() && result.stderr_raw.is_empty(), "{result:?}");
     assert!(matches!(&result.output_files[..], [file] if file.contents.is_empty()), "{result:?}");
 }
+
+#[test]
+fn a_cluster_of_caches_passes_right_after_its_start() {
+    for number in [1, 2] {
+        let cluster = Cluster::start(2, &[("EXECUTION__ENABLED", "false")]);
+        let report = Report::run(&mut doctor(&cluster.node(number).address()));
+        report.assert_finding("actions", "ok", &["not offered"]);
+        report.assert_finding("bazel", "ok", &["--remote_cache="]);
+    }
+}

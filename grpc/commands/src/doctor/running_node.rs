@@ -34,7 +34,7 @@ use std::{
     pin::pin,
     time::{Duration, Instant},
 };
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 use uuid::Uuid;
 
@@ -48,6 +48,8 @@ const CALLS_TIMEOUT: Duration = Duration::from_secs(15);
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit of the test action, which waits in the queue like any other.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long after a failed test action the node may still turn out to be only a cache.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Makes all calls that a build makes.
 pub(crate) async fn check(findings: &mut Findings, arguments: &NodeArguments) {
@@ -84,15 +86,15 @@ pub(crate) async fn check(findings: &mut Findings, arguments: &NodeArguments) {
     if timeout(CALLS_TIMEOUT, check_action_cache(findings, &node, &capabilities)).await.is_err() {
         report_timeout(findings, "results", CALLS_TIMEOUT);
     }
-    let executes = may_execute(&capabilities);
+    let mut executes = may_execute(&capabilities);
     match executes {
-        true if may_write => check_execution(findings, &node, arguments).await,
+        true if may_write => executes = check_execution(findings, &node, arguments).await,
         true => findings.ok("actions", "offered, but not tested, because uploads are refused"),
-        false => findings.ok(
-            "actions",
-            "not offered: the node is only a cache, or this caller \
-                                         may not execute",
-        ),
+        false => {}
+    }
+    if !executes {
+        let text = "not offered: the node is only a cache, or this caller may not execute";
+        findings.ok("actions", text);
     }
     cluster::check(findings, &node).await;
     match SavedLogin::for_node(&arguments.node) {
@@ -308,7 +310,12 @@ async fn check_action_cache(
     }
 }
 
-async fn check_execution(findings: &mut Findings, node: &NodeClient, arguments: &NodeArguments) {
+/// Runs an action. Returns whether the node still offers execution.
+async fn check_execution(
+    findings: &mut Findings,
+    node: &NodeClient,
+    arguments: &NodeArguments,
+) -> bool {
     /// The exit code of an action whose program does not exist.
     const NOT_FOUND: i32 = 127;
     let exit_code = |error: &anyhow::Error| {
@@ -322,7 +329,8 @@ async fn check_execution(findings: &mut Findings, node: &NodeClient, arguments: 
         let text = format!("a test action did not finish within {ACTION_TIMEOUT:?}{reason}");
         let remedy = "start or resume an executor of the default pool, or wait if all are busy; \
                       `ringforge cluster` shows the pools and why actions wait";
-        return findings.warning("actions", text, remedy);
+        findings.warning("actions", text, remedy);
+        return true;
     };
     match outcome {
         Ok(duration) => findings.ok("actions", format!("/bin/true ran in {duration:.1?}")),
@@ -332,9 +340,22 @@ async fn check_execution(findings: &mut Findings, node: &NodeClient, arguments: 
                           a sandbox.toolchain";
             findings.warning("actions", text, remedy);
         }
+        Err(_) if stops_offering_execution(node).await => return false,
         Err(error) => {
             let remedy = "run ringforge doctor on the node's machine to check its sandbox";
             findings.error("actions", format!("{error:#}"), remedy);
         }
     }
+    true
+}
+
+/// A cache in a cluster that has just started offers execution until it knows that there is no
+/// executor. Its capabilities may change a moment after it has refused an action.
+async fn stops_offering_execution(node: &NodeClient) -> bool {
+    let withdrawn = async {
+        while get_capabilities(node).await.ok().is_none_or(|offered| may_execute(&offered)) {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(WITHDRAWAL_TIMEOUT, withdrawn).await.is_ok()
 }
