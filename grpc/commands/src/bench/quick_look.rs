@@ -2,7 +2,7 @@
 
 use crate::{
     bench::{BenchArguments, report, server_to_measure},
-    node_client::{CONNECT_TIMEOUT, NodeArguments, NodeClient},
+    node_client::{CONNECT_TIMEOUT, NodeArguments, NodeClient, capabilities::may_execute},
 };
 use anyhow::Context;
 use config::text::printable;
@@ -137,5 +137,5 @@ async fn offers_execution(node: &NodeClient) -> anyhow::Result<bool> {
     let answer = timeout(CONNECT_TIMEOUT, client.get_capabilities(request)).await;
     let answer = answer.with_context(|| format!("{} does not respond", node.address))?;
     let capabilities = answer.map_err(|status| node.refusal_error(&status))?.into_inner();
-    Ok(capabilities.execution_capabilities.is_some_and(|offered| offered.exec_enabled))
+    Ok(may_execute(&capabilities))
 }
