@@ -91,10 +91,11 @@ impl Executions {
         self.offer.as_deref().map(|(_, encoded)| encoded)
     }
 
-    /// Whether neither this node nor any other can run the actions of its clients.
+    /// Whether neither this node nor any other can run the actions of its clients. `None` while a
+    /// node that has not reported yet may be the only executor.
     #[must_use]
-    pub fn is_cache_only(&self) -> bool {
-        self.offer.is_none() && self.load.borrow().is_cache_only
+    pub fn is_cache_only(&self) -> Option<bool> {
+        self.load.borrow().is_cache_only
     }
 
     /// Reads and checks an action. One that this node can't run is accepted if a peer may run it.

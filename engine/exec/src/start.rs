@@ -126,17 +126,14 @@ pub fn start_executions(
     let channels = WorkerChannels { requests: requests.clone(), jobs, follower_inbox, clock };
     let start = |sandboxes| start_workers(&config, store, sandboxes, disks, channels);
     let started = sandboxes.map(start).transpose()?.unwrap_or_default();
-    let (load_sender, load) = watch::channel(NodeLoad {
-        slots: scheduler_config.slots,
-        forwards: config.scheduler.forwards,
-        ..NodeLoad::default()
-    });
+    let (load_sender, load) = watch::channel(NodeLoad::default());
     let (forwarded_sender, forwarded_actions) = async_channel::bounded(FORWARDED_ACTIONS_MAX);
     let peers = PeerDispatch::new(forwarded_sender, requests.clone(), load_sender);
     let channels = SchedulerChannels { jobs: jobs_sender, peers, followers };
     let mut scheduler_loop = SchedulerLoop::new(scheduler_config, channels, clock);
     scheduler_loop.keep_workers_on(config.size_file.0.clone());
     scheduler_loop.keep_sizes_in(config.size_file);
+    scheduler_loop.publish_load();
     let decode = |encoded| {
         let offer = Offer::decode(&encoded).ok_or_else(|| io::Error::other("execution.platform"));
         offer.map(|offer| Arc::new((offer, encoded)))

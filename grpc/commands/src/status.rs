@@ -3,7 +3,7 @@
 use crate::{
     node_client::{
         self, NodeArguments,
-        capabilities::{may_execute, may_store_results},
+        capabilities::{Capabilities, UNSETTLED_TEXT},
         credentials::connect_settings,
         identity::{Identity, latest_build, pages_url},
         saved_login::SavedLogin,
@@ -14,7 +14,6 @@ use crate::{
 use anyhow::anyhow;
 use config::text::{align_columns, hide_user, printable};
 use net::transport::client::GrpcConnection;
-use proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
 use serde::Serialize;
 use std::time::Duration;
 use tonic::{Code, Status};
@@ -76,9 +75,11 @@ pub(crate) fn run(arguments: &StatusArguments) -> anyhow::Result<()> {
 }
 
 async fn fetch(node: &GrpcConnection, instance: String, url: String) -> Result<NodeStatus, Status> {
-    let request = GetCapabilitiesRequest { instance_name: instance.clone() };
-    let mut client = CapabilitiesClient::new(node.clone());
-    let capabilities = client.get_capabilities(request).await?.into_inner();
+    let capabilities = Capabilities::fetch(node, &instance).await?;
+    let capabilities = capabilities.await_final(node, &instance).await;
+    if capabilities.is_provisional {
+        output::print_message(UNSETTLED_TEXT);
+    }
     let identity = if_available(Identity::fetch(node).await)?;
     let latest = if_available(latest_build(node, None).await)?;
     Ok(NodeStatus {
@@ -86,8 +87,8 @@ async fn fetch(node: &GrpcConnection, instance: String, url: String) -> Result<N
         node: url,
         instance,
         caller: identity.and_then(|one| one.caller),
-        executes: may_execute(&capabilities),
-        stores_results: may_store_results(&capabilities),
+        executes: capabilities.may_execute,
+        stores_results: capabilities.may_store_results,
         latest_build: latest.map(|build| build.id),
     })
 }

@@ -394,7 +394,7 @@ impl PreparedNode {
             ClientAccess::new(&settings, listeners.serving_address(&settings), tls.clone());
         let mut report = self.report;
         if has_pages {
-            report.add_first_steps(&settings, &access, executions.is_some());
+            report.add_first_steps(&settings, &access, context.is_cache_only());
         }
         report.publish(settings.log.format);
 

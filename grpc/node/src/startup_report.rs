@@ -41,14 +41,14 @@ impl StartupReport {
         &mut self,
         settings: &NodeSettings,
         access: &ClientAccess,
-        executes: bool,
+        is_cache_only: Option<bool>,
     ) {
         self.add("pages", access.pages_url());
         self.advice = match settings.auth.tokens {
             Some(_) => {
                 "\n`ringforge invite NAME` gives a person or a CI system access.\n".to_owned()
             }
-            None => format!("\nAdd to .bazelrc:\n\n{}\n", access.bazelrc(executes)),
+            None => format!("\nAdd to .bazelrc:\n\n{}\n", access.bazelrc(is_cache_only)),
         };
     }
 

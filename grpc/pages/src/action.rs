@@ -76,7 +76,7 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
     };
     let reused = reuse_view(pages, reused.as_ref(), found.parse_digest(root)).await;
     let flags = pages.access.command_flags(&instance);
-    let can_rerun = pages.executions.is_some() && found.command.is_some();
+    let can_rerun = pages.context.executions().is_ok() && found.command.is_some();
     let [stdout, stderr] = found.streams();
     let command = found.command.as_ref().zip(secrets);
     let is_known = build.is_some();

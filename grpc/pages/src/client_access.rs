@@ -8,6 +8,9 @@ use net::tls::{Tls, pinned_ca::CaCertificate};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 
+const UNKNOWN_EXECUTION_NOTE: &str = "This node knows no executor yet. If its cluster has one, \
+    write --remote_executor for --remote_cache. ";
+
 /// How clients reach the node.
 #[derive(Clone, Debug)]
 pub struct ClientAccess {
@@ -81,10 +84,13 @@ impl ClientAccess {
     }
 
     /// All lines for `.bazelrc`, if the gRPC port serves the pages.
-    pub fn bazelrc(&self, executes: bool) -> String {
-        let view = self.bazelrc_view(executes);
+    pub fn bazelrc(&self, is_cache_only: Option<bool>) -> String {
+        let view = self.bazelrc_view(is_cache_only);
         let [lines, events] = ["lines", "event_lines"].map(|key| view[key].as_str().unwrap_or(""));
-        format!("{lines}\n{events}\nbuild --bes_results_url={}build/\n", self.pages_url())
+        let note =
+            is_cache_only.is_none().then(|| format!("# {}\n", UNKNOWN_EXECUTION_NOTE.trim_end()));
+        note.unwrap_or_default()
+            + &format!("{lines}\n{events}\nbuild --bes_results_url={}build/\n", self.pages_url())
     }
 
     fn url(&self) -> String {
@@ -128,11 +134,11 @@ impl ClientAccess {
     }
 
     /// The lines for `.bazelrc`, and what to replace in them.
-    pub(crate) fn bazelrc_view(&self, executes: bool) -> Value {
+    pub(crate) fn bazelrc_view(&self, is_cache_only: Option<bool>) -> Value {
         let file = |is_needed: bool, name: &str| is_needed.then(|| name.to_owned());
         let flags = BazelFlags {
             url: self.url(),
-            executes,
+            executes: is_cache_only == Some(false),
             instance: (!self.instance.is_empty()).then(|| shell_word(&self.instance)),
             tls_files: [
                 file(self.needs_ca(), "ca.pem"),
@@ -143,6 +149,7 @@ impl ClientAccess {
             ..BazelFlags::default()
         };
         let notes = [
+            (is_cache_only.is_none(), UNKNOWN_EXECUTION_NOTE),
             (self.needs_ca(), "ca.pem is the CA certificate that signed this node's certificate. "),
             (
                 self.needs_certificate(),

@@ -12,9 +12,10 @@ use serde_json::json;
 
 pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResult {
     let may = |permission| request.caller.has_permission(permission, pages.access.instance());
-    let executes = pages.context.executions.is_some() && may(Permission::Execute);
+    let is_cache_only =
+        if may(Permission::Execute) { pages.context.is_cache_only() } else { Some(true) };
     let view = json!({
-        "bazelrc": pages.access.with_token_in_url().bazelrc_view(executes),
+        "bazelrc": pages.access.with_token_in_url().bazelrc_view(is_cache_only),
         "may_write_results": may(Permission::WriteAc),
         "has_ca": pages.access.private_ca().is_some(),
     });

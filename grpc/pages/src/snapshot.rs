@@ -57,7 +57,7 @@ impl CoreLoad {
 impl StatusPages {
     pub(crate) async fn take_snapshot(&self) -> NodeSnapshot {
         let cores = self.store.sample_cores().await;
-        let executions = self.executions.as_ref().filter(|one| !one.executions().is_cache_only());
+        let executions = self.executions.as_ref().filter(|_| self.context.executions().is_ok());
         let (counts, queue) = match executions {
             Some(executions) => (executions.sample_counts().await, executions.sample_queue().await),
             None => (None, None),

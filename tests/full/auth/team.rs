@@ -15,9 +15,13 @@ struct Team {
 
 impl Team {
     fn start(settings: &[(&str, &str)]) -> Self {
+        Self::start_at("localhost", settings)
+    }
+
+    fn start_at(host: &str, settings: &[(&str, &str)]) -> Self {
         let shell = Shell::default();
         let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
-        shell.run(&format!("ringforge init --host localhost --listen {address} >admin"));
+        shell.run(&format!("ringforge init --host {host} --listen {address} >admin"));
         let mut serve = Command::new(binary());
         serve.current_dir(shell.home());
         let settings = [&[("EXECUTION__ENABLED", "false")], settings].concat();
@@ -128,6 +132,28 @@ fn members_are_invited_listed_and_revoked_on_a_running_node() {
     let file = team.shell.run("stat -c %a ringforge-config/tokens; cat ringforge-config/tokens");
     assert!(file.starts_with("640\n") && file.contains("\n# kept\n"), "{file}");
     assert_eq!(team.shell.run("ringforge logout >/dev/null; ls .config/ringforge"), "");
+}
+
+#[test]
+fn a_cluster_of_caches_is_taken_for_a_cache_right_after_its_start() {
+    let gossip = format!("127.0.0.1:{}", free_port());
+    let team = Team::start_at(
+        "127.0.0.1",
+        &[
+            ("CLUSTER__LISTEN", &gossip),
+            ("CLUSTER__SECRET", "the secret of these nodes"),
+            ("CLUSTER__CA", "ringforge-config/ca.pem"),
+        ],
+    );
+    team.shell.run(
+        "ringforge login <admin &\n\
+         RINGFORGE_TOKEN=$(sed 's,.*/,,' admin) ringforge status --json \
+         --node grpcs://$(cut -d/ -f3 admin) --ca ringforge-config/ca.pem >status\n\
+         wait $!",
+    );
+    let saved = team.shell.run("cat .config/ringforge/bazelrc status");
+    assert!(saved.contains("--remote_cache=") && !saved.contains("executor=grpc"), "{saved}");
+    assert!(saved.contains(r#""executes": false"#), "{saved}");
 }
 
 #[test]

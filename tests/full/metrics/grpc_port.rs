@@ -2,7 +2,7 @@
 
 use crate::metrics::login::{self, token};
 use ringforge_tests::{
-    Node, binary, client::digest, free_port, network::Network, random_bytes, require_root,
+    Node, binary, client::digest, free_port, network::Network, random_bytes, require_root, until,
 };
 use std::{net::SocketAddr, process::Command};
 
@@ -45,6 +45,25 @@ fn server_pages_decides_who_gets_pages_on_the_grpc_port() {
                 let rebound = request(&node, path, &[version, "-H", "Host: rebound.example"]);
                 assert_eq!(rebound.0, by_name, "{setting:?} {path} {version}");
             }
+        }
+    }
+}
+
+#[test]
+fn a_node_suggests_execution_only_if_it_expects_an_executor() {
+    const NOTE: &str = "knows no executor yet";
+    for (pools, flag) in [("[]", "build --remote_cache="), ("large", "build --remote_executor=")] {
+        let gossip = format!("127.0.0.1:{}", free_port());
+        let node =
+            Node::temporary(&[CACHE_ONLY, ("CLUSTER__LISTEN", &gossip), ("CLUSTER__POOLS", pools)]);
+        let log = node.log();
+        assert!(log.contains(flag) && log.contains(NOTE) == (pools == "[]"), "{log}");
+        for path in ["/", "/setup"] {
+            until("the node knows whether its cluster executes", || {
+                let page = request(&node, path, &[]).1;
+                assert!(page.contains(flag), "{page}");
+                !page.contains(NOTE)
+            });
         }
     }
 }

@@ -110,8 +110,8 @@ pub struct NodeLoad {
     pub draining: bool,
     /// Whether an operator has drained it.
     pub paused: bool,
-    /// Whether neither this node nor any other can run the actions of its clients.
-    pub is_cache_only: bool,
+    /// Whether no node can run the actions of its clients, if that is known.
+    pub is_cache_only: Option<bool>,
     /// Whether the actions of its clients may run on other executors.
     pub forwards: bool,
     /// Whether any peer takes actions.

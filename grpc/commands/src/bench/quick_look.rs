@@ -2,12 +2,11 @@
 
 use crate::{
     bench::{BenchArguments, report, server_to_measure},
-    node_client::{CONNECT_TIMEOUT, NodeArguments, NodeClient, capabilities::may_execute},
+    node_client::{CONNECT_TIMEOUT, NodeArguments, NodeClient, capabilities::Capabilities},
 };
 use anyhow::Context;
 use config::text::printable;
 use load::{CpuUnit, InputRootChange, Measurement, OperationKind, Row, Server, measure};
-use proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
 use std::{
     io::{self, Write},
     time::{Duration, Instant},
@@ -132,10 +131,9 @@ pub(crate) async fn measure_action(node: &NodeArguments) -> anyhow::Result<Durat
 
 /// Whether the node executes actions.
 async fn offers_execution(node: &NodeClient) -> anyhow::Result<bool> {
-    let mut client = CapabilitiesClient::new(node.connection.clone());
-    let request = GetCapabilitiesRequest { instance_name: node.instance.clone() };
-    let answer = timeout(CONNECT_TIMEOUT, client.get_capabilities(request)).await;
+    let answer =
+        timeout(CONNECT_TIMEOUT, Capabilities::fetch(&node.connection, &node.instance)).await;
     let answer = answer.with_context(|| format!("{} does not respond", node.address))?;
-    let capabilities = answer.map_err(|status| node.refusal_error(&status))?.into_inner();
-    Ok(may_execute(&capabilities))
+    let capabilities = answer.map_err(|status| node.refusal_error(&status))?;
+    Ok(capabilities.await_final(&node.connection, &node.instance).await.may_execute)
 }

@@ -3,11 +3,11 @@
 
 use crate::node_client::{
     CONNECT_TIMEOUT, NodeArguments, NodeClient,
+    capabilities::Capabilities,
     remedies::{NO_TLS_TEXT, known_remedy},
     status_text,
 };
 use config::text::hide_user;
-use proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
 use std::error::Error as _;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -45,9 +45,7 @@ async fn speaks_tls(arguments: &NodeArguments) -> bool {
     let (instance, tls) = (arguments.instance.clone(), arguments.tls.clone());
     let with_tls = NodeArguments { node: format!("grpcs://{address}").into(), instance, tls };
     let Ok(node) = NodeClient::open(&with_tls) else { return false };
-    let request = GetCapabilitiesRequest { instance_name: node.instance.clone() };
-    let mut client = CapabilitiesClient::new(node.connection.clone());
-    match timeout(CONNECT_TIMEOUT, client.get_capabilities(request)).await {
+    match timeout(CONNECT_TIMEOUT, Capabilities::fetch(&node.connection, &node.instance)).await {
         Ok(Ok(_)) => true,
         Ok(Err(status)) => is_answer_by_tls(&status),
         Err(_) => false,

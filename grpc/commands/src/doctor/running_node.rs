@@ -7,7 +7,7 @@ use crate::{
     doctor::{cluster, connection, findings::Findings},
     node_client::{
         CONNECT_TIMEOUT, ClientTlsArguments, NodeArguments, NodeClient,
-        capabilities::{may_execute, may_store_results},
+        capabilities::Capabilities,
         identity::{Identity, pages_url},
         saved_login::SavedLogin,
         status_text,
@@ -24,9 +24,8 @@ use net::protocol::reapi::digest_to_proto;
 use pages::BazelFlags;
 use proto::reapi::{
     ActionResult, BatchUpdateBlobsRequest, Digest as WireDigest, FindMissingBlobsRequest,
-    GetActionResultRequest, GetCapabilitiesRequest, OutputFile, ServerCapabilities,
-    UpdateActionResultRequest, action_cache_client::ActionCacheClient, batch_update_blobs_request,
-    capabilities_client::CapabilitiesClient,
+    GetActionResultRequest, OutputFile, UpdateActionResultRequest,
+    action_cache_client::ActionCacheClient, batch_update_blobs_request,
     content_addressable_storage_client::ContentAddressableStorageClient,
 };
 use std::{
@@ -34,7 +33,7 @@ use std::{
     pin::pin,
     time::{Duration, Instant},
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
@@ -48,8 +47,6 @@ const CALLS_TIMEOUT: Duration = Duration::from_secs(15);
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit of the test action, which waits in the queue like any other.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long after a failed test action the node may still turn out to be only a cache.
-const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Makes all calls that a build makes.
 pub(crate) async fn check(findings: &mut Findings, arguments: &NodeArguments) {
@@ -83,18 +80,18 @@ pub(crate) async fn check(findings: &mut Findings, arguments: &NodeArguments) {
     if may_write && timeout(STREAM_TIMEOUT, check_large_blob(findings, &node)).await.is_err() {
         report_timeout(findings, "stream", STREAM_TIMEOUT);
     }
-    if timeout(CALLS_TIMEOUT, check_action_cache(findings, &node, &capabilities)).await.is_err() {
+    let capabilities = capabilities.await_final(&node.connection, &node.instance).await;
+    if timeout(CALLS_TIMEOUT, check_action_cache(findings, &node, capabilities)).await.is_err() {
         report_timeout(findings, "results", CALLS_TIMEOUT);
     }
-    let mut executes = may_execute(&capabilities);
+    let executes = capabilities.may_execute;
     match executes {
-        true if may_write => executes = check_execution(findings, &node, arguments).await,
+        true if may_write => check_execution(findings, &node, arguments).await,
         true => findings.ok("actions", "offered, but not tested, because uploads are refused"),
-        false => {}
-    }
-    if !executes {
-        let text = "not offered: the node is only a cache, or this caller may not execute";
-        findings.ok("actions", text);
+        false => {
+            let text = "not offered: the node is only a cache, or this caller may not execute";
+            findings.ok("actions", text);
+        }
     }
     cluster::check(findings, &node).await;
     match SavedLogin::for_node(&arguments.node) {
@@ -171,13 +168,12 @@ fn report_timeout(findings: &mut Findings, topic: &'static str, limit: Duration)
     findings.error(topic, format!("the check did not finish within {limit:?}"), remedy);
 }
 
-async fn get_capabilities(node: &NodeClient) -> Result<ServerCapabilities, Status> {
-    let mut client = CapabilitiesClient::new(node.connection.clone());
-    let request = GetCapabilitiesRequest { instance_name: node.instance.clone() };
-    let answer = timeout(CONNECT_TIMEOUT, client.get_capabilities(request)).await;
+async fn get_capabilities(node: &NodeClient) -> Result<Capabilities, Status> {
+    let answer =
+        timeout(CONNECT_TIMEOUT, Capabilities::fetch(&node.connection, &node.instance)).await;
     let timeout_error =
         |_| Status::deadline_exceeded(format!("no response within {CONNECT_TIMEOUT:?}"));
-    answer.map_err(timeout_error)?.map(tonic::Response::into_inner)
+    answer.map_err(timeout_error)?
 }
 
 /// Checks an upload, and that only absent blobs are reported missing.
@@ -260,10 +256,10 @@ async fn check_large_blob(findings: &mut Findings, node: &NodeClient) {
 async fn check_action_cache(
     findings: &mut Findings,
     node: &NodeClient,
-    capabilities: &ServerCapabilities,
+    capabilities: Capabilities,
 ) {
-    if !may_store_results(capabilities) {
-        if may_execute(capabilities) {
+    if !capabilities.may_store_results {
+        if capabilities.may_execute {
             let text = "this caller may not store action results, but the node stores those of \
                 its remote actions; use Bazel's --noremote_upload_local_results";
             return findings.ok("results", text);
@@ -310,12 +306,7 @@ async fn check_action_cache(
     }
 }
 
-/// Runs an action. Returns whether the node still offers execution.
-async fn check_execution(
-    findings: &mut Findings,
-    node: &NodeClient,
-    arguments: &NodeArguments,
-) -> bool {
+async fn check_execution(findings: &mut Findings, node: &NodeClient, arguments: &NodeArguments) {
     /// The exit code of an action whose program does not exist.
     const NOT_FOUND: i32 = 127;
     let exit_code = |error: &anyhow::Error| {
@@ -329,8 +320,7 @@ async fn check_execution(
         let text = format!("a test action did not finish within {ACTION_TIMEOUT:?}{reason}");
         let remedy = "start or resume an executor of the default pool, or wait if all are busy; \
                       `ringforge cluster` shows the pools and why actions wait";
-        findings.warning("actions", text, remedy);
-        return true;
+        return findings.warning("actions", text, remedy);
     };
     match outcome {
         Ok(duration) => findings.ok("actions", format!("/bin/true ran in {duration:.1?}")),
@@ -340,22 +330,9 @@ async fn check_execution(
                           a sandbox.toolchain";
             findings.warning("actions", text, remedy);
         }
-        Err(_) if stops_offering_execution(node).await => return false,
         Err(error) => {
             let remedy = "run ringforge doctor on the node's machine to check its sandbox";
             findings.error("actions", format!("{error:#}"), remedy);
         }
     }
-    true
-}
-
-/// A cache in a cluster that has just started offers execution until it knows that there is no
-/// executor. Its capabilities may change a moment after it has refused an action.
-async fn stops_offering_execution(node: &NodeClient) -> bool {
-    let withdrawn = async {
-        while get_capabilities(node).await.ok().is_none_or(|offered| may_execute(&offered)) {
-            sleep(Duration::from_millis(100)).await;
-        }
-    };
-    timeout(WITHDRAWAL_TIMEOUT, withdrawn).await.is_ok()
 }

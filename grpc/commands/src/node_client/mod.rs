@@ -12,6 +12,7 @@ pub(crate) mod workspace;
 pub(crate) use crate::node_client::messages::{FieldBudget, digest_function_parser, parse_digest};
 
 use crate::node_client::{
+    capabilities::Capabilities,
     credentials::{connect_settings, default_node},
     remedies::remedy,
     saved_login::SavedLogin,
@@ -24,7 +25,6 @@ use net::{
     protocol::error_status,
     transport::client::{GrpcConnection, GrpcTarget, error_chain},
 };
-use proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
 use std::{error::Error as _, path::PathBuf, time::Duration};
 use tonic::{Code, Status};
 
@@ -153,9 +153,8 @@ impl NodeClient {
 
     /// Explains a failed transfer of blobs, whose error tells too little, by another call.
     pub(crate) async fn explain_failure(&self, error: anyhow::Error) -> anyhow::Error {
-        let mut client = CapabilitiesClient::new(self.connection.clone());
-        let request = GetCapabilitiesRequest { instance_name: self.instance.clone() };
-        match call_with_timeout(&self.address, client.get_capabilities(request)).await {
+        let call = Capabilities::fetch(&self.connection, &self.instance);
+        match call_with_timeout(&self.address, call).await {
             Ok(Err(status)) if let Some(remedy) = remedy(&self.address, &status) => {
                 anyhow!("{error:#}; {remedy}")
             }

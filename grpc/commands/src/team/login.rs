@@ -9,7 +9,7 @@
 use crate::{
     node_client::{
         self, call_with_timeout,
-        capabilities::{may_execute, may_store_results},
+        capabilities::{Capabilities, UNSETTLED_TEXT},
         credentials::variable,
         failure_text,
         identity::{Identity, pages_url},
@@ -31,7 +31,6 @@ use clap::ValueHint;
 use config::text::printable;
 use net::{auth::invitation::Trust, transport::client::GrpcTarget};
 use pages::BazelFlags;
-use proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
 use std::{
     env,
     io::{self, IsTerminal},
@@ -173,12 +172,11 @@ fn accept_invitation(text: &str, needs_ca: bool) -> anyhow::Result<SavedLogin> {
 async fn fetch_offer(login: &SavedLogin) -> anyhow::Result<Offer> {
     let url = &login.node;
     let connection = GrpcTarget::new(&login.connect_settings())?.open();
-    let mut client = CapabilitiesClient::new(connection.clone());
+    let fetch = || call_with_timeout(url, Capabilities::fetch(&connection, &login.instance));
     let started = Instant::now();
     let capabilities = loop {
-        let request = GetCapabilitiesRequest { instance_name: login.instance.clone() };
-        match call_with_timeout(url, client.get_capabilities(request)).await? {
-            Ok(capabilities) => break capabilities.into_inner(),
+        match fetch().await? {
+            Ok(capabilities) => break capabilities.await_final(&connection, &login.instance).await,
             Err(status) if status.code() != Code::Unauthenticated => {
                 bail!("{url}: {}", failure_text(url, &status))
             }
@@ -190,6 +188,7 @@ async fn fetch_offer(login: &SavedLogin) -> anyhow::Result<Offer> {
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     };
+    ensure!(!capabilities.is_provisional, "{url}: {UNSETTLED_TEXT}");
     let identity = match call_with_timeout(url, Identity::fetch(&connection)).await? {
         Ok(identity) => Some(identity),
         Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) => {
@@ -199,13 +198,12 @@ async fn fetch_offer(login: &SavedLogin) -> anyhow::Result<Offer> {
     };
     let mut round_trip = Duration::MAX;
     for _ in 0..ROUND_TRIP_SAMPLES {
-        let request = GetCapabilitiesRequest { instance_name: login.instance.clone() };
         let sent = Instant::now();
-        drop(call_with_timeout(url, client.get_capabilities(request)).await?);
+        drop(fetch().await?);
         round_trip = round_trip.min(sent.elapsed());
     }
-    let stores_results = may_store_results(&capabilities);
-    Ok(Offer { round_trip, executes: may_execute(&capabilities), stores_results, identity })
+    let stores_results = capabilities.may_store_results;
+    Ok(Offer { round_trip, executes: capabilities.may_execute, stores_results, identity })
 }
 
 impl Offer {

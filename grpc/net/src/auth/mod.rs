@@ -37,7 +37,8 @@ pub use crate::auth::{
     reload::{AuthTasks, credential_file_errors},
     request_head::{
         BACKGROUND_HEADER, CALLER_HEADER, InstanceObserver, PAGES_HEADER, PEER_HEADER,
-        RESOURCE_NAME_HEADER, ROLE_HEADER, RequestHead, UNLEASED_HEADER, has_rare_headers,
+        PROVISIONAL_HEADER, RESOURCE_NAME_HEADER, ROLE_HEADER, RequestHead, UNLEASED_HEADER,
+        has_rare_headers,
     },
 };
 

@@ -26,6 +26,9 @@ pub const CALLER_HEADER: &str = "ringforge-caller-bin";
 pub const ROLE_HEADER: &str = "ringforge-role-bin";
 pub const PAGES_HEADER: &str = "ringforge-pages";
 
+/// A trailer of GetCapabilities: the node offers execution, but knows no executor yet.
+pub const PROVISIONAL_HEADER: &str = "ringforge-provisional";
+
 /// A client may repeat the name of a read or written blob in this header; the two have to be equal
 /// (REAPI, ByteStream headers).
 pub const RESOURCE_NAME_HEADER: &str = "build.bazel.remote.execution.v2.resource-name";

@@ -22,7 +22,7 @@ pub(crate) type ReplyFrames = Pin<Box<dyn Stream<Item = Result<Frame<Bytes>, Inf
 /// What a call that succeeded sends before its status.
 pub enum Reply {
     Message(EncodedMessage),
-    /// The messages of a blob that is read while it is sent, and the status.
+    /// The messages and the status, such as those of a blob that is read while it is sent.
     Stream(ReplyFrames),
 }
 
@@ -79,17 +79,18 @@ where
 }
 
 /// A message and the status that it ends with.
-fn message_frames(message: EncodedMessage) -> ReplyFrames {
-    let end = iter::once_with(|| Frame::trailers(status_trailers(&Status::ok(""))));
+pub fn message_frames(message: EncodedMessage, status: Status) -> ReplyFrames {
+    let end = iter::once_with(move || Frame::trailers(status_trailers(&status)));
     Box::pin(stream::iter(message.into_pieces().map(Frame::data).chain(end).map(Ok)))
 }
 
 /// The response for a call that succeeded.
 pub fn reply_response(reply: Reply) -> Response<GrpcReplyBody> {
-    match reply {
-        Reply::Message(message) => response(HeaderMap::new(), Some(message_frames(message))),
-        Reply::Stream(frames) => response(HeaderMap::new(), Some(frames)),
-    }
+    let frames = match reply {
+        Reply::Message(message) => message_frames(message, Status::ok("")),
+        Reply::Stream(frames) => frames,
+    };
+    response(HeaderMap::new(), Some(frames))
 }
 
 /// A reply that is only a status.

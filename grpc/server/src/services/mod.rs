@@ -270,10 +270,15 @@ impl ServiceContext {
         Ok(connection.map(|connection| (peers, connection)))
     }
 
+    /// Whether neither this node nor its cluster executes actions, if that is known.
+    pub fn is_cache_only(&self) -> Option<bool> {
+        self.executions.as_ref().map_or(Some(true), Executions::is_cache_only)
+    }
+
     /// # Errors
     /// UNIMPLEMENTED where neither this node nor its cluster executes actions.
     pub fn executions(&self) -> Result<&Executions, Status> {
-        self.executions.as_ref().filter(|executions| !executions.is_cache_only()).ok_or_else(|| {
+        self.executions.as_ref().filter(|one| one.is_cache_only() != Some(true)).ok_or_else(|| {
             let reason = &self.cache_only_reason;
             Status::unimplemented(format!("this node does not execute actions: {reason}"))
         })

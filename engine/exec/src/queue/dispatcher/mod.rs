@@ -284,7 +284,7 @@ impl Dispatcher {
     }
 
     /// Whether all nodes of the cluster report here, as far as this one can know.
-    fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         let has_discovered = self.started.is_some_and(|at| self.now - at >= DISCOVERY_TIME);
         !self.config.is_clustered || (has_discovered && self.have_all_attached())
     }
@@ -302,9 +302,9 @@ impl Dispatcher {
         self.now < self.takeover_ends && !self.have_all_attached()
     }
 
-    /// Whether the cluster has no executor, and expects none.
-    pub(crate) fn has_no_pools(&self) -> bool {
-        self.executors.groups.is_empty() && self.config.pools.is_empty() && self.is_settled()
+    /// Whether the cluster has an executor, or expects one.
+    pub(crate) fn has_pools(&self) -> bool {
+        !self.executors.groups.is_empty() || !self.config.pools.is_empty()
     }
 
     /// Whether nothing waits, and nothing is reserved.

@@ -64,14 +64,20 @@ impl Scheduler {
         QueueSummary { executors: self.dispatcher.executor_pools(), ..summary }
     }
 
-    /// Whether neither this node nor any other can run the actions of its clients.
-    pub(crate) fn is_cache_only(&self) -> bool {
-        let has_no_pools = || match &self.link.summary {
-            Some(summary) if self.link.is_remote => summary.settled && summary.pools.is_empty(),
-            _ => self.dispatcher.has_no_pools(),
+    /// Whether neither this node nor any other can run the actions of its clients. `None` while a
+    /// node that has not reported yet may be the only executor.
+    pub(crate) fn is_cache_only(&self) -> Option<bool> {
+        if self.config.offer.is_some() || !self.config.forwards {
+            return Some(self.config.offer.is_none());
+        }
+        let (has_pools, is_settled) = match &self.link.summary {
+            Some(summary) if self.link.is_remote => (!summary.pools.is_empty(), summary.settled),
+            _ => (self.dispatcher.has_pools(), self.dispatcher.is_settled()),
         };
-        self.config.offer.is_none()
-            && (!self.config.forwards || (!self.has_executing_peers && has_no_pools()))
+        if has_pools || self.has_executing_peers {
+            return Some(false);
+        }
+        is_settled.then_some(true)
     }
 
     /// Whether the runs of its clients may go to other executors. A standalone node has those once

@@ -178,7 +178,6 @@ impl SchedulerLoop {
             self.remote_workers.awaited_until = now + RETURN_TIME_MAX;
             self.scheduler.dispatcher.advance(now);
             self.scheduler.dispatcher.inherit(offers, &[]);
-            self.publish_load();
         }
     }
 

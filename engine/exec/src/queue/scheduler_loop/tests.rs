@@ -24,6 +24,11 @@ fn config(queue_max: usize) -> SchedulerConfig {
 
 type Reply = oneshot::Receiver<Result<OperationWatch, ExecError>>;
 
+/// The load of an executor without slots, actions and peers.
+fn executor_load() -> NodeLoad {
+    NodeLoad { is_cache_only: Some(false), forwards: true, ..NodeLoad::default() }
+}
+
 struct Rig {
     schedule: SchedulerLoop,
     jobs: JobReceiver<WorkerJob>,
@@ -168,11 +173,10 @@ fn a_queued_action_runs_at_a_peer_and_ends_with_its_result() {
         *rig.load.borrow(),
         NodeLoad {
             slots: 1,
-            forwards: true,
             running: 1,
             forwarded: 1,
             has_executing_peers: true,
-            ..NodeLoad::default()
+            ..executor_load()
         }
     );
     block_on(forwarded.report_executing(None, None));
@@ -195,10 +199,7 @@ fn actions_of_a_peer_that_is_gone_come_back() {
     assert!(!forwarded.attempt.checks_cache);
     rig.report_peers(&[]);
     assert_eq!(block_on(forwarded.wait_for_cancel()), Cancellation::PeerLost);
-    assert_eq!(
-        *rig.load.borrow(),
-        NodeLoad { slots: 1, running: 1, queued: 1, forwards: true, ..NodeLoad::default() }
-    );
+    assert_eq!(*rig.load.borrow(), NodeLoad { slots: 1, running: 1, queued: 1, ..executor_load() });
     // A late report changes nothing.
     rig.end(forwarded, ForwardedActionEnd::Finished(Box::default()));
     assert_eq!(operation.borrow().stage, OperationStage::Queued);
@@ -269,7 +270,7 @@ fn a_node_with_a_full_store_refuses_peers_and_reports_no_slots() {
     let outcome = ExecuteOutcome { error, ..ExecuteOutcome::default() };
     rig.schedule.end_attempt(job.attempt.id, outcome);
     rig.schedule.publish_load();
-    assert_eq!(*rig.load.borrow(), NodeLoad { forwards: true, ..NodeLoad::default() });
+    assert_eq!(*rig.load.borrow(), executor_load());
     let mut submit = |forwarded| {
         let (reply, mut answer) = oneshot::channel();
         let prepared = Arc::new(PreparedAction { immediate_updates: true, ..(*prepared).clone() });

@@ -1,4 +1,7 @@
 //! GetCapabilities: what this node supports, and what the client may do.
+//!
+//! A node that does not know yet whether its cluster has an executor offers execution, so that no
+//! build fails or waits for that. It marks such a response as provisional.
 
 use crate::services::ServiceContext;
 use base::{
@@ -6,8 +9,12 @@ use base::{
     digest::DigestFunction,
 };
 use net::{
-    auth::{Caller, Permission, RequestHead},
-    protocol::{encoded_message::EncodedMessage, reapi::digest_function_to_proto},
+    auth::{Caller, PROVISIONAL_HEADER, Permission, RequestHead},
+    protocol::{
+        encoded_message::EncodedMessage,
+        grpc_reply::{Reply, message_frames},
+        reapi::digest_function_to_proto,
+    },
 };
 use proto::{
     message_fields::{InvalidMessage, MessageFields},
@@ -18,20 +25,28 @@ use proto::{
     },
     semver::SemVer,
 };
-use tonic::Status;
+use tonic::{Status, metadata::MetadataValue};
 
 pub(super) fn serve(
     context: &ServiceContext,
     head: RequestHead<'_>,
     message: &[u8],
-) -> Result<EncodedMessage, Status> {
+) -> Result<Reply, Status> {
     let instance = decode_instance(message)?;
     head.report_instance(instance);
     let caller = head.caller()?;
     let permitted = caller.check_any_permission(Some(instance));
     permitted.map_err(|denied| context.denial_status(&denied))?;
     context.check_instance(instance)?;
-    Ok(EncodedMessage::encode(&server_capabilities(context, caller, instance)))
+    let is_cache_only = context.is_cache_only();
+    let capabilities = server_capabilities(context, caller, instance, is_cache_only != Some(true));
+    let response = EncodedMessage::encode(&capabilities);
+    if is_cache_only.is_some() {
+        return Ok(Reply::Message(response));
+    }
+    let mut status = Status::ok("");
+    status.metadata_mut().insert(PROVISIONAL_HEADER, MetadataValue::from_static("1"));
+    Ok(Reply::Stream(message_frames(response, status)))
 }
 
 /// Decodes a GetCapabilitiesRequest.
@@ -49,6 +64,7 @@ fn server_capabilities(
     context: &ServiceContext,
     caller: &Caller,
     instance: &str,
+    offers_execution: bool,
 ) -> ServerCapabilities {
     let functions = || DigestFunction::ALL.map(digest_function_to_proto).to_vec();
     let bytes = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
@@ -80,7 +96,7 @@ fn server_capabilities(
             horizon_size_bytes: REP_MAX_CDC_HORIZON_BYTES as u64,
         }),
     };
-    let execution = context.executions().ok().map(|_| ExecutionCapabilities {
+    let execution = offers_execution.then(|| ExecutionCapabilities {
         digest_function: digest_function_to_proto(DigestFunction::Sha256),
         // False makes clients say that their account may not execute.
         exec_enabled: caller.has_permission(Permission::Execute, instance),

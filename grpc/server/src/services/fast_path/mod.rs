@@ -120,7 +120,7 @@ pub(crate) async fn serve(
         FastPathCall::GetActionResult => {
             Box::pin(get_action_result::serve(context, head, build, &whole())).await
         }
-        FastPathCall::GetCapabilities => get_capabilities::serve(context, head, &whole()),
+        FastPathCall::GetCapabilities => return get_capabilities::serve(context, head, &whole()),
         FastPathCall::FindBlobs => Box::pin(node_cache::find_blobs(context, head, whole())).await,
         FastPathCall::GetResults => Box::pin(node_cache::get_results(context, head, whole())).await,
         FastPathCall::QueryWriteStatus => {

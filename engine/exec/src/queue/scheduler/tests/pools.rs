@@ -4,7 +4,7 @@ use super::{
     forwarding::{P, Q, send},
     *,
 };
-use crate::queue::peer::PeerId;
+use crate::queue::peer::{PeerId, PeerInfo};
 use proto::node::{QueueSummary, QueueUpdate, ticket_refusal::Reason};
 
 /// A node that runs no actions.
@@ -137,6 +137,24 @@ fn nothing_is_refused_for_good_before_all_nodes_have_reported() {
             let effects = bench.tick_after(Duration::from_secs(10));
             assert_eq!(refusal(&effects).unwrap().0, Reason::Unsettled);
         }
+    }
+}
+
+#[test]
+fn a_node_knows_that_it_is_only_a_cache_once_all_nodes_have_reported() {
+    for (pools, peers, at_first, later) in [
+        (vec![], &[][..], None, Some(true)),
+        (vec![], &[P], None, None),
+        (vec!["mac".to_owned()], &[P], Some(false), Some(false)),
+    ] {
+        let mut bench = frontend(QueueConfig { is_clustered: true, pools, ..config().queue });
+        let caches = peers.iter().map(|&peer| PeerInfo::new(peer.into(), 0, 0)).collect();
+        bench.tell(Event::Peers { peers: caches });
+        assert_eq!(bench.scheduler.is_cache_only(), at_first, "{peers:?}");
+        bench.tick_after(Duration::from_secs(60));
+        assert_eq!(bench.scheduler.is_cache_only(), later, "{peers:?}");
+        bench.gossip(&[P]);
+        assert_eq!(bench.scheduler.is_cache_only(), Some(false), "{peers:?}");
     }
 }
 
