@@ -219,6 +219,11 @@ fn a_token_goes_only_to_its_node_and_each_failure_names_its_remedy() {
         "export RINGFORGE_NODE=grpcs://localhost:{port} RINGFORGE_CA=ringforge-config/ca.pem \
          RINGFORGE_TOKEN=$(sed 's,.*/,,' admin)"
     );
+    let without_scheme = variables.replace("grpcs://", "");
+    team.assert_errors(&[(&format!("{without_scheme}; ringforge status"), "be sent without TLS")]);
+    // Bazel makes its own connection.
+    let get = format!(r#"echo '{{"uri": "https://localhost:{port}/"}}' | ringforge get"#);
+    assert!(team.shell.run(&format!("{without_scheme}; {get}")).contains("Bearer rf_"));
     team.shell.run("ringforge renew --host 127.0.0.1");
     until("the new certificate is loaded", || {
         team.node.log().contains("reloaded the certificates")

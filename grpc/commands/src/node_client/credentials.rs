@@ -43,8 +43,7 @@ pub(crate) fn connect_settings(
             connect_timeout: CONNECT_TIMEOUT,
         },
     };
-    // The variables belong together, so another `--node` does not get this token.
-    if variable(NODE_VARIABLE).is_none_or(|node| with_scheme(&node) == with_scheme(address)) {
+    if variables_apply_to(address) {
         let ca = variable(CA_VARIABLE).filter(|_| settings.url.starts_with("grpcs://"));
         settings.ca = ca.map(PathBuf::from).or(settings.ca);
         if let Some(token) = variable(TOKEN_VARIABLE).filter(|_| !address.contains('@')) {
@@ -61,6 +60,24 @@ pub(crate) fn connect_settings(
         settings.headers = vec![bearer_header(&read_token(file)?)];
     }
     Ok(settings)
+}
+
+/// Refuses to send credentials without TLS if the user has named a CA, but not the scheme.
+pub(crate) fn check_scheme(address: &str, settings: &ConnectSettings) -> anyhow::Result<()> {
+    let has_ca = variable(CA_VARIABLE).is_some() && variables_apply_to(address);
+    let lacks_scheme = !address.contains("://") && address != LOCAL_NODE;
+    let has_credentials = !settings.headers.is_empty() || address.contains('@');
+    ensure!(
+        !(has_ca && lacks_scheme && has_credentials && settings.url.starts_with("grpc://")),
+        "{CA_VARIABLE} is set, but the credentials would be sent without TLS: begin the node's \
+         address with grpcs://, or with grpc:// if it has no TLS"
+    );
+    Ok(())
+}
+
+/// The variables belong together, so another `--node` does not get their token.
+fn variables_apply_to(address: &str) -> bool {
+    variable(NODE_VARIABLE).is_none_or(|node| with_scheme(&node) == with_scheme(address))
 }
 
 fn with_scheme(address: &str) -> String {

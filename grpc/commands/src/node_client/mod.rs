@@ -13,7 +13,7 @@ pub(crate) use crate::node_client::messages::{FieldBudget, digest_function_parse
 
 use crate::node_client::{
     capabilities::Capabilities,
-    credentials::{connect_settings, default_node},
+    credentials::{check_scheme, connect_settings, default_node},
     remedies::remedy,
     saved_login::SavedLogin,
 };
@@ -199,7 +199,9 @@ pub(crate) fn call_node<T>(
 /// # Errors
 /// One line: the address is invalid, or a file can't be read.
 pub(crate) fn node_target(address: &str, tls: &ClientTlsArguments) -> anyhow::Result<GrpcTarget> {
-    Ok(GrpcTarget::new(&connect_settings(address, tls)?)?)
+    let settings = connect_settings(address, tls)?;
+    check_scheme(address, &settings)?;
+    Ok(GrpcTarget::new(&settings)?)
 }
 
 /// Awaits a short call. [`CONNECT_TIMEOUT`] covers the connection and the call.
