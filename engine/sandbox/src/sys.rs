@@ -4,6 +4,7 @@
 #![expect(unsafe_code, reason = "the one place where the repository talks to the kernel directly")]
 
 use std::{
+    convert::Infallible,
     ffi::CStr,
     io,
     os::{
@@ -361,13 +362,31 @@ pub(crate) fn is_terminated() -> bool {
     IS_TERMINATED.load(Ordering::Relaxed)
 }
 
-/// Undoes [`pass_on_termination`] in the process that becomes the action: from here on SIGTERM ends
-/// it. If the node has told the action to end before, it ends now: the init passes the signal on
-/// only once, so the program would not get it.
-pub(crate) fn end_on_termination() -> nix::Result<()> {
+/// execve(2) for the process that becomes the action. It returns only if that fails.
+///
+/// SIGTERM ends the process only during the call. The process shares the init's heap, which would
+/// be corrupt if it died within an allocation. If the node has told the action to end before, it
+/// ends now: the init passes the signal on only once, so the program would not get it.
+pub(crate) fn exec_unless_terminated(
+    path: &CStr,
+    arguments: &[impl AsRef<CStr>],
+    environment: &[impl AsRef<CStr>],
+) -> nix::Result<Infallible> {
+    fn pointers(strings: &[impl AsRef<CStr>]) -> Vec<*const libc::c_char> {
+        strings.iter().map(|string| string.as_ref().as_ptr()).chain([std::ptr::null()]).collect()
+    }
+    let (arguments, environment) = (pointers(arguments), pointers(environment));
     // SAFETY: SIG_DFL installs no code of this program.
     unsafe { nix::sys::signal::signal(Signal::SIGTERM, SigHandler::SigDfl) }?;
-    if is_terminated() { nix::sys::signal::kill(Pid::this(), Signal::SIGTERM) } else { Ok(()) }
+    if is_terminated() {
+        nix::sys::signal::kill(Pid::this(), Signal::SIGTERM)?;
+    }
+    // SAFETY: both arrays end with a null pointer, and their strings live until the call returns.
+    unsafe { libc::execve(path.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
+    let error = nix::errno::Errno::last();
+    // SAFETY: SIG_IGN installs no code of this program.
+    unsafe { nix::sys::signal::signal(Signal::SIGTERM, SigHandler::SigIgn) }?;
+    Err(error)
 }
 
 /// Counts the System V shared memory segments, semaphore sets and message queues in this process's

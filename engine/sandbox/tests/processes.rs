@@ -5,7 +5,7 @@ use super::support::{
     RunOptions, SandboxFixture, WAIT_MAX, count_processes, live_processes, new_spawner,
     runs_as_root, shared_spawner, wait_until,
 };
-use sandbox::{LaunchOptions, SandboxStep, WaitOutcome};
+use sandbox::{LaunchOptions, ReservedSandbox, SandboxStep, WaitOutcome};
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::AsFd;
@@ -108,8 +108,11 @@ fn every_process_can_end_by_itself_when_the_node_asks() {
 fn an_action_ends_when_the_node_asks_while_it_starts() {
     let fixture = SandboxFixture::new();
     let null = File::options().write(true).open("/dev/null").unwrap();
-    let spec = fixture.spec_of(&["sleep", "600"]);
-    for step in 0..40 {
+    let mut spec = fixture.spec_of(&["sleep", "600"]);
+    // The process allocates memory for each, on the heap that it shares with the init.
+    spec.environment
+        .extend((0..1000).map(|number| (format!("V{number}"), "x".repeat(number % 200))));
+    for step in 0..200 {
         let mut action =
             shared_spawner().spawn(&spec, [null.as_fd(); 2], LaunchOptions::default()).unwrap();
         std::thread::sleep(Duration::from_micros(50 * step)); // so that it is at any step
@@ -118,6 +121,21 @@ fn an_action_ends_when_the_node_asks_while_it_starts() {
         let is_terminated =
             matches!(&ended, WaitOutcome::Exited(report) if report.exit_code == EXIT_BY_SIGTERM);
         assert!(is_terminated, "{step}: {ended:?}");
+    }
+}
+
+/// The kernel may kill the process for lack of memory while it still shares the init's heap.
+#[test]
+fn the_sandbox_of_a_killed_action_is_not_used_again() {
+    let (spawner, fixture) = (new_spawner(), SandboxFixture::new());
+    let null = File::options().write(true).open("/dev/null").unwrap();
+    for (script, is_reusable) in [("exit 1", true), ("kill -KILL $$", false)] {
+        let spec = fixture.spec_of(&["sh", "-c", script]);
+        let mut action = spawner.spawn(&spec, [null.as_fd(); 2], LaunchOptions::default()).unwrap();
+        let ended = action.wait_for_action(Some(WAIT_MAX), None).unwrap();
+        assert!(matches!(ended, WaitOutcome::Exited(_)), "{ended:?}");
+        let sandbox = action.into_reserved().and_then(ReservedSandbox::wait_until_reusable);
+        assert_eq!(sandbox.is_some(), is_reusable, "{script}");
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
     os::unix::ffi::OsStrExt,
 };
 
-use nix::{errno::Errno, unistd::execve};
+use nix::errno::Errno;
 
 use crate::{
     DEFAULT_HOME, DEFAULT_PATH,
@@ -84,7 +84,8 @@ fn candidate_path(folder: &str, program: &str) -> Result<CString, NulError> {
 pub(crate) fn exec_first_candidate(command: &ExecArguments) -> Result<Infallible, StepFailure> {
     let mut error_shown = Errno::ENOENT;
     for candidate in &command.candidates {
-        let Err(error) = execve(candidate, &command.arguments, &command.environment);
+        let Err(error) =
+            sys::exec_unless_terminated(candidate, &command.arguments, &command.environment);
         match error {
             // Remember that the program was found but may not be executed; a later candidate may
             // still work.
@@ -119,7 +120,7 @@ fn exec_as_script(program: &CStr, command: &ExecArguments) {
     if read_start(program).is_some_and(is_script) {
         let mut arguments = vec![c"/bin/sh", program];
         arguments.extend(command.arguments.iter().skip(1).map(CString::as_c_str));
-        let Err(_) = execve(c"/bin/sh", &arguments, &command.environment);
+        let Err(_) = sys::exec_unless_terminated(c"/bin/sh", &arguments, &command.environment);
     }
 }
 

@@ -82,7 +82,6 @@ impl PreparedProcess {
         [stdin, stdout, stderr]: [BorrowedFd<'_>; 3],
     ) -> Result<Infallible, StepFailure> {
         let streams = (stdout, stderr);
-        sys::end_on_termination().at(SandboxStep::Session)?;
         // Only descriptors 0, 1 and 2 survive the exec.
         redirect_streams(stdin, streams).at(SandboxStep::Session)?;
         let directory = spec.visible_exec_root().join(&spec.working_directory);

@@ -81,6 +81,10 @@ const REUSE_CHECK_DELAY: Duration = Duration::from_micros(500);
 const LEAKED_BYTES_PER_ACTION: i64 = 1 << 10;
 const LEAKED_BYTES_MAX: i64 = 1 << 19;
 
+/// After this exit code the sandbox ends. The kernel may have killed the process for lack of memory
+/// within an allocation, while it still shared the init's heap.
+const EXIT_BY_SIGKILL: i32 = 128 + libc::SIGKILL;
+
 /// Written to `ns_last_pid`, so that the next process gets the same pid as in a new sandbox.
 const FIRST_PID: &[u8] = b"1";
 
@@ -164,7 +168,7 @@ pub(crate) fn run(context: &InitContext<'_>) -> ! {
             Ok(sandbox) => run_action(sandbox, &mut action, context),
             Err(failure) => Err(failure.clone()),
         };
-        let has_ended = outcome.is_ok();
+        let is_intact = outcome.as_ref().is_ok_and(|report| report.exit_code != EXIT_BY_SIGKILL);
         let notice = outcome.map_or_else(SandboxNotice::Failed, SandboxNotice::Ended);
         // If nobody listens, there is nobody to tell. The same holds below.
         let _ = messages::send(action.report.as_fd(), &notice, &[]);
@@ -173,7 +177,7 @@ pub(crate) fn run(context: &InitContext<'_>) -> ! {
         leaked_bytes =
             leaked_bytes.saturating_add(LEAKED_BYTES_PER_ACTION).saturating_add(spec_bytes);
         let is_reusable =
-            has_ended && leaked_bytes < LEAKED_BYTES_MAX && Instant::now() < context.good_until;
+            is_intact && leaked_bytes < LEAKED_BYTES_MAX && Instant::now() < context.good_until;
         let reusable = sandbox.as_mut().ok().filter(|_| is_reusable);
         let good_until = reusable.and_then(|sandbox| reset_sandbox(sandbox, context).ok()?);
         let _ = messages::send(action.report.as_fd(), &SandboxNotice::Reusable(good_until), &[]);
