@@ -74,8 +74,10 @@ async fn folded_stacks_name_what_a_core_does() {
     assert!(text.lines().map(samples).sum::<u64>() > 0);
     let core: Vec<_> = text.lines().filter(|line| line.starts_with("core-0")).collect();
     let named = |function: &str| core.iter().any(|line| line.contains(function));
+    // Most samples have each of these, so none is missed by chance. `run` is the event loop.
     assert!(named("store::start::"), "{text}");
-    assert!(named("executor::event_loop"), "{text}");
+    assert!(named(";run<(), base::env::executor::"), "{text}");
+    assert!(named(";http2::connection::"), "{text}");
     // The profiler's own frames are left out.
     assert!(!text.contains("perf_signal_handler"), "{text}");
     // The node still serves: the profiler's signals have not interrupted a call.
