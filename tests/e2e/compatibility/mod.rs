@@ -3,6 +3,7 @@
 
 mod builds;
 mod records;
+mod reuse;
 mod team;
 
 use ringforge_tests::{
@@ -18,7 +19,7 @@ use std::{
     process::{Command, Output},
 };
 
-const VERSIONS: [&str; 4] = ["7d8217f", "b26ff12a", "ae0ec03b", "dd0cacb7"];
+const VERSIONS: [&str; 5] = ["7d8217f", "b26ff12a", "ae0ec03b", "dd0cacb7", "ba114e3f"];
 
 /// The data directory that a node of a released version left.
 struct ExampleStore {
