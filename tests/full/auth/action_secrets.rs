@@ -9,7 +9,9 @@ use ringforge_tests::{
     action::{InputTree, Job},
     client::{Client, ExecutionStream, build_metadata, operation_metadata},
     cluster::{Cluster, assert_succeeded, worker_of},
-    command, eventually, free_port, http,
+    command,
+    connected_node::own_node,
+    eventually, free_port, http,
     pause_point::{NETWORK, PausePoint},
     require_root,
 };
@@ -219,4 +221,41 @@ async fn a_node_without_secrets_refuses_the_action_and_one_that_exposes_them_doe
         let error = String::from_utf8(output.stderr).unwrap();
         assert!(error.contains("execution.secrets") && error.contains(text), "{error}");
     }
+}
+
+#[tokio::test]
+async fn text_of_the_command_or_the_inputs_fails_no_action_and_base64_is_masked() {
+    require_root!();
+    let fixture = Fixture::new();
+    let secrets = write_secrets(&fixture);
+    const HOST: &str = "k3jd8slq0zx7wm2p";
+    fixture.write_file("secrets/API_FILE", &format!("host = {HOST}.example\npassword = {VALUE}"));
+    let node = own_node(&[
+        ("EXECUTION__SECRETS", &secrets),
+        ("AUTH__GRANTS", "anonymous * all+secret:API_*"),
+    ])
+    .await;
+    let print_host = "echo \"$API_FILE\" | head -n 1 >out";
+    let large = [vec![0; 2_000_000], HOST.into()].concat();
+    let with_input = |script: &str, content: &[u8]| {
+        let directory = InputTree::new().file("in", content.to_vec());
+        Job::shell(script).inputs(InputTree::new().directory("d", directory))
+    };
+    for (job, exit_code) in [
+        (Job::shell(print_host), 1),
+        (Job::shell(&format!("{print_host} # {HOST}")), 0),
+        (Job::shell(print_host).variable("HOST", HOST), 0),
+        (with_input(print_host, HOST.as_bytes()), 0),
+        (with_input("cp d/in out", &large), 0),
+        (with_input("echo $API_FILE >out", HOST.as_bytes()), 1),
+        (with_input("echo $API_FILE | tee d/in >out", b""), 1),
+        (Job::shell("echo \"x$API_FILE\" | base64 >out"), 1),
+    ] {
+        let job = with_secrets(job.outputs(&["out"]), "API_FILE");
+        let result = node.run(&job).await.result.unwrap();
+        let found = (result.exit_code, result.output_files.len());
+        assert_eq!(found, (exit_code, usize::from(exit_code == 0)), "{:?}", job.command);
+    }
+    let header = with_secrets(Job::shell("printf ci:$API_KEY | base64"), "API_KEY");
+    assert_eq!(node.stdout(&header).await, format!("Y2k6{}Q==\n", "*".repeat(21)));
 }

@@ -61,7 +61,7 @@ pub(crate) struct OutputCollector<'a> {
     file_bytes: u64,
     pub(crate) left_out: LeftOutFiles,
     /// `None` if the action has none.
-    pub(crate) secrets: Option<SecretGuard>,
+    pub(crate) secrets: Option<SecretGuard<'a>>,
 }
 
 /// Files that no message of REAPI can describe: sockets, pipes and devices. A tool that leaves one
@@ -158,8 +158,8 @@ impl<'a> OutputCollector<'a> {
     }
 
     /// Whether the link target or the name of the output `name` has a secret.
-    pub(crate) fn has_secret(&mut self, name: &str, text: &str) -> bool {
-        self.secrets.as_mut().is_some_and(|guard| guard.finds(name, text.as_bytes()))
+    pub(crate) fn has_secret(&mut self, name: &str, text: &str) -> Result<bool, ExecError> {
+        self.secrets.as_mut().map_or(Ok(false), |guard| guard.finds(name, text.as_bytes()))
     }
 
     /// The limit for all files together: another action has to be able to use them as inputs.
@@ -324,7 +324,7 @@ impl<'a> OutputCollector<'a> {
     ) -> Result<(), ExecError> {
         let OutputLocation { parent, name, output, .. } = location;
         let target = read_link(parent, name)?;
-        if self.has_secret(name, &target) {
+        if self.has_secret(name, &target)? {
             return Ok(());
         }
         let symlink = OutputSymlink { path: output.path.clone(), target, ..Default::default() };

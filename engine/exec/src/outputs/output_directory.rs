@@ -128,7 +128,7 @@ impl OutputCollector<'_> {
                 }
                 FileType::Symlink => {
                     let target = read_link(&fd, &name)?;
-                    if self.has_secret(&name, &target) {
+                    if self.has_secret(&name, &target)? {
                         continue;
                     }
                     directory.symlinks.push(SymlinkNode { name, target, ..Default::default() });
@@ -175,7 +175,7 @@ impl OutputCollector<'_> {
                     "more than {files_max} output files (execution.output_files_max)"
                 )));
             }
-            if self.has_secret(name, name) {
+            if self.has_secret(name, name)? {
                 continue;
             }
             let stat = rustix::fs::statat(fd, name, AtFlags::SYMLINK_NOFOLLOW)?;

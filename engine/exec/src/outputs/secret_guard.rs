@@ -1,8 +1,22 @@
 //! Keeps secrets out of an action's outputs. A test's reports are masked. An artifact must not
 //! change, so it is omitted, and its action fails.
+//!
+//! Text that the action's command or inputs have is public already, and counts as no secret. They
+//! are searched only once an output has a match.
 
-use crate::{action::prepare::PreparedAction, run::secrets::SecretValues};
-use std::{fmt, path::Path, sync::Arc};
+use crate::{
+    ExecError,
+    action::prepare::PreparedAction,
+    inputs::{
+        file_source::{FileContent, FileSource},
+        tree::{Node, Tree},
+        tree_reader::read_input_root,
+    },
+    outputs::store_file::is_cancelled,
+    run::{attempt::WorkerJob, context::WorkerContext, secrets::SecretValues},
+};
+use foldhash::HashSet;
+use std::{fmt, fs::File, path::Path, sync::Arc};
 
 /// Bazel names a test's reports in these. Unlike the mnemonic, the action's digest covers them.
 const REPORT_VARIABLES: [&str; 9] = [
@@ -18,8 +32,12 @@ const REPORT_VARIABLES: [&str; 9] = [
 ];
 
 /// The secrets of one run, and where they were found.
-pub(crate) struct SecretGuard {
+pub(crate) struct SecretGuard<'a> {
+    context: &'a WorkerContext,
+    job: &'a WorkerJob,
     pub(crate) values: Arc<SecretValues>,
+    /// Whether the public pieces have been removed from `values`.
+    has_searched_inputs: bool,
     /// Whether the files of the current output are masked instead of omitted.
     pub(crate) is_report: bool,
     /// Whether an artifact has a secret.
@@ -29,9 +47,22 @@ pub(crate) struct SecretGuard {
     outputs: usize,
 }
 
-impl SecretGuard {
-    pub(crate) const fn new(values: Arc<SecretValues>) -> Self {
-        Self { values, is_report: false, fails_action: false, first: String::new(), outputs: 0 }
+impl<'a> SecretGuard<'a> {
+    pub(crate) const fn new(
+        context: &'a WorkerContext,
+        job: &'a WorkerJob,
+        values: Arc<SecretValues>,
+    ) -> Self {
+        Self {
+            context,
+            job,
+            values,
+            has_searched_inputs: false,
+            is_report: false,
+            fails_action: false,
+            first: String::new(),
+            outputs: 0,
+        }
     }
 
     /// The following calls concern this declared output.
@@ -42,12 +73,85 @@ impl SecretGuard {
     }
 
     /// Whether the content, the link target or the name of an output has a secret.
-    pub(crate) fn finds(&mut self, output: &str, bytes: &[u8]) -> bool {
-        let values = self.values.clone();
-        values.find(bytes).map(|secret| self.record(output, secret)).is_some()
+    pub(crate) fn finds(&mut self, output: &str, bytes: &[u8]) -> Result<bool, ExecError> {
+        self.search(output, |values| Ok(values.find(bytes).map(str::to_owned)))
     }
 
-    pub(crate) fn record(&mut self, output: &str, secret: &str) {
+    /// As [`Self::finds`], for the first `size` bytes of a file.
+    pub(crate) fn finds_in_file(
+        &mut self,
+        output: &str,
+        file: &File,
+        size: u64,
+    ) -> Result<bool, ExecError> {
+        let cancel = &self.job.cancel;
+        self.search(output, |values| {
+            Ok(values.find_in_file(file, size, || is_cancelled(cancel))?.map(str::to_owned))
+        })
+    }
+
+    /// `find` returns the name of a secret.
+    fn search(
+        &mut self,
+        output: &str,
+        find: impl Fn(&SecretValues) -> Result<Option<String>, ExecError>,
+    ) -> Result<bool, ExecError> {
+        let mut found = find(&self.values)?;
+        if found.is_some() && !self.has_searched_inputs {
+            self.values = Arc::new(self.values.without(&self.public_pieces()?)?);
+            self.has_searched_inputs = true;
+            found = find(&self.values)?;
+        }
+        Ok(found.map(|secret| self.record(output, &secret)).is_some())
+    }
+
+    /// The pieces that the command or the inputs have. Those come from the CAS, because the action
+    /// may have written a secret into its own copies.
+    fn public_pieces(&self) -> Result<HashSet<usize>, ExecError> {
+        let Self { context, job, values, .. } = self;
+        let action: &PreparedAction = &job.attempt.action;
+        let variables = action.environment.iter().flat_map(|(name, value)| [name, value]);
+        let outputs = action.outputs.paths.iter().map(|output| &output.location);
+        let texts = action.arguments.iter().chain(variables).chain(outputs);
+        let mut public: HashSet<_> =
+            texts.flat_map(|text| values.pieces_in(text.as_bytes())).collect();
+        let root = read_input_root(action, &context.limits, context.input_cache.as_ref())?;
+        let mut pending: Vec<&Tree> = vec![&root];
+        let mut seen = HashSet::default();
+        let mut files = Vec::new();
+        while let Some(tree) = pending.pop() {
+            for entry in &tree.entries {
+                public.extend(values.pieces_in(entry.name.as_bytes()));
+                match &entry.node {
+                    Node::File(file) => files.push(file.digest),
+                    Node::Symlink(target) => public.extend(values.pieces_in(target.as_bytes())),
+                    Node::Directory(child) => {
+                        pending.extend(seen.insert(child.digest).then_some(&**child))
+                    }
+                }
+            }
+        }
+        files.sort_unstable();
+        files.dedup();
+        let mut source = FileSource::new(&action.blobs, files.clone(), &[]);
+        for digest in files {
+            if is_cancelled(&job.cancel) {
+                return Err(ExecError::Cancelled);
+            }
+            match source.next()? {
+                FileContent::Bytes(bytes) => public.extend(values.pieces_in(&bytes)),
+                FileContent::Stored(path) => {
+                    let file = source.use_stored(digest, &path, |path| File::open(path))?;
+                    for window in values.windows(&file, digest.size()) {
+                        public.extend(values.pieces_in(&window?));
+                    }
+                }
+            }
+        }
+        Ok(public)
+    }
+
+    fn record(&mut self, output: &str, secret: &str) {
         self.outputs += 1;
         if self.first.is_empty() || !self.is_report && !self.fails_action {
             self.first = format!("output {output:?} contains the value of the secret {secret}");
@@ -56,7 +160,7 @@ impl SecretGuard {
     }
 }
 
-impl fmt::Display for SecretGuard {
+impl fmt::Display for SecretGuard<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.outputs {
             0 => return Ok(()),

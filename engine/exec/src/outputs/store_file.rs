@@ -92,7 +92,7 @@ impl OutputCollector<'_> {
             let mut bytes = vec![0; size as usize];
             file.read_exact(&mut bytes)?;
             if let Some(guard) = &mut self.secrets
-                && guard.finds(name, &bytes)
+                && guard.finds(name, &bytes)?
             {
                 if !guard.is_report {
                     return Ok(OutputContent::Omitted);
@@ -102,10 +102,9 @@ impl OutputCollector<'_> {
             return Ok(OutputContent::Read(bytes.into()));
         }
         if let Some(guard) = &mut self.secrets
-            && let values = guard.values.clone()
-            && let Some(secret) = values.find_in_file(&file, size, || is_cancelled(self.cancel))?
+            && guard.finds_in_file(name, &file, size)?
         {
-            guard.record(name, secret);
+            let values = guard.values.clone();
             return match guard.is_report {
                 true => self.store_masked(&file, size, &values).map(OutputContent::Stored),
                 false => Ok(OutputContent::Omitted),
@@ -249,7 +248,7 @@ fn hash_file(
     })
 }
 
-fn is_cancelled(cancel: &OwnedFd) -> bool {
+pub(super) fn is_cancelled(cancel: &OwnedFd) -> bool {
     let no_wait = Timespec { tv_sec: 0, tv_nsec: 0 };
     // After an error the next piece asks again.
     poll(&mut [PollFd::new(cancel, PollFlags::IN)], Some(&no_wait)).is_ok_and(|ready| ready > 0)

@@ -16,6 +16,7 @@ pub(crate) mod refusals;
 pub(crate) mod reused_inodes;
 pub(crate) mod run_in_sandbox;
 mod secret_matcher;
+mod secret_pieces;
 pub(crate) mod secrets;
 pub(crate) mod usage;
 pub(crate) mod used_disks;

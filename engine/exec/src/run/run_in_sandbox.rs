@@ -297,15 +297,15 @@ impl ActionRun<'_> {
         // Over the host's network the action could pass a file to another one. Only root can take
         // that file away from their user.
         collector.may_adopt = !action.network || context.slot_owner(0).is_other_user();
-        collector.secrets = self.secrets.clone().map(SecretGuard::new);
+        collector.secrets = self.secrets.clone().map(|it| SecretGuard::new(context, job, it));
         let collected = match &ended {
             Ok(()) | Err(ExecError::TimedOut) => collector.collect(action, &mut self.result),
             Err(_) => Ok(()),
         };
         let mut left_out = collector.left_out.to_string();
-        if let Some(guard) = &collector.secrets {
+        if let Some((guard, secrets)) = collector.secrets.as_ref().zip(self.secrets.as_ref()) {
             add_sentence(&mut left_out, &guard.to_string());
-            guard.values.mask_text(&mut left_out);
+            secrets.mask_text(&mut left_out);
             if guard.fails_action && self.result.exit_code == 0 {
                 self.result.exit_code = 1;
             }

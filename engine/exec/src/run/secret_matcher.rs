@@ -1,41 +1,42 @@
 //! Finds the values of secrets in text, also where a tool has quoted or indented them.
 //!
-//! 1. Each value is divided into the pieces that give it away ([`pieces_of`]).
-//! 2. Each character of a piece matches itself or any of its escapes ([`spellings_of`]).
-//! 3. One automaton finds the spellings of each piece's first characters, and the rest is compared
-//!    at those places.
+//! 1. Each value is divided into the [pieces](super::secret_pieces) that give it away.
+//! 2. Each piece has a pattern for its text, and for its base64 at each alignment.
+//! 3. Each character of a pattern matches itself or any of its escapes ([`spellings_of`]).
+//! 4. One automaton finds the spellings of each pattern's first characters, and the rest is
+//!    compared at those places.
 
+use crate::run::secret_pieces::{PIECE_BYTES_MIN, looks_random, parts_of};
 use aho_corasick::{AhoCorasick, BuildError};
-use foldhash::HashMap;
-use serde_json::Value;
-use std::{collections::BTreeMap, ops::Range};
+use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD};
+use foldhash::{HashMap, HashSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
-/// A shorter piece would occur in outputs by chance.
-pub(super) const PIECE_BYTES_MIN: usize = 8;
-/// A line of this length is a piece, and so is a word with a digit.
-const LONG_BYTES_MIN: usize = 16;
-/// A longer piece is divided, which limits the time of a comparison.
-const PIECE_CHARS_MAX: usize = 128;
-/// With so many spellings, the start of a piece gets no further character.
+/// A longer random piece is divided, so that a truncated copy is found too.
+const RANDOM_CHARS_MAX: usize = 128;
+/// With so many spellings, the start of a pattern gets no further character.
 const START_SPELLINGS_MAX: usize = 32;
-/// The first words of JWTs and OpenSSH keys, which all of them have.
-const PUBLIC_STARTS: [&str; 3] = ["eyJhbGci", "eyJ0eXAi", "b3BlbnNzaC1rZXktdjE"];
-/// Lines of a cloud's key file that the examples in its libraries have too.
-const PUBLIC_LINES: [&str; 2] =
-    [r#""type": "service_account""#, r#""universe_domain": "googleapis.com""#];
-/// The fields of such lines with URLs, and the URLs without their scheme.
-const PUBLIC_URLS: [(&str, &str); 3] = [
-    ("auth_uri", "accounts.google.com/o/oauth2/auth"),
-    ("token_uri", "oauth2.googleapis.com/token"),
-    ("auth_provider_x509_cert_url", "www.googleapis.com/oauth2/v1/certs"),
-];
-/// Ends of the names of JSON fields that hold a secret, even if it looks like a word.
-const SECRET_FIELDS: [&str; 7] = ["auth", "key", "pass", "phrase", "password", "secret", "token"];
+/// What tools put between the lines of base64.
+const LINE_BREAKS: [&str; 2] = ["\n", "\r\n"];
 
-struct Piece {
-    /// The position of its value.
+/// A piece in one encoding.
+struct Pattern {
+    /// The positions of its value and of its piece.
     value: usize,
+    piece: usize,
     chars: Vec<char>,
+    is_base64: bool,
+}
+
+/// A place at which a text has a piece.
+pub(super) struct Match {
+    pub(super) range: Range<usize>,
+    /// The positions of the value and of the piece.
+    pub(super) value: usize,
+    pub(super) piece: usize,
 }
 
 /// How a piece compares with the start of a text.
@@ -48,60 +49,59 @@ struct Comparison {
 }
 
 pub(super) struct SecretMatcher {
-    pieces: Vec<Piece>,
+    patterns: Vec<Pattern>,
     spellings: HashMap<char, Vec<String>>,
     starts: AhoCorasick,
-    /// The position of the piece of each start.
-    start_pieces: Vec<usize>,
+    /// The position of the pattern of each start.
+    start_patterns: Vec<usize>,
     /// The length of the longest possible match.
     pub(super) match_bytes_max: usize,
 }
 
 impl SecretMatcher {
-    pub(super) fn new<'a>(values: impl Iterator<Item = &'a str>) -> Result<Self, BuildError> {
-        let mut distinct = BTreeMap::new();
+    /// `public` has the positions of pieces to leave out, from a matcher for the same values.
+    pub(super) fn new<'a>(
+        values: impl Iterator<Item = &'a str>,
+        public: &HashSet<usize>,
+    ) -> Result<Self, BuildError> {
+        let mut pieces = BTreeMap::new();
         for (value, text) in values.enumerate() {
-            for piece in pieces_of(text.trim_end_matches('\n')) {
-                let chars: Vec<char> = piece.chars().collect();
-                let length = chars.len().div_ceil(chars.len().div_ceil(PIECE_CHARS_MAX));
-                let parts = chars.chunks_exact(length).chain(chars.rchunks_exact(length).take(1));
-                distinct.extend(parts.map(|part| (part.to_vec(), value)));
+            let whole = text.trim_end_matches('\n');
+            let all = parts_of(whole).into_iter().chain([whole.to_owned()]);
+            pieces.extend(all.flat_map(divide).map(|piece| (piece, value)));
+        }
+        let mut patterns = Vec::new();
+        for (piece, (text, value)) in pieces.into_iter().enumerate() {
+            let encoded = base64_forms(&text).into_iter().map(|form| (form, true));
+            for (form, is_base64) in encoded.chain([(text, false)]) {
+                patterns.push(Pattern { value, piece, chars: form.chars().collect(), is_base64 });
             }
         }
-        let pieces: Vec<_> =
-            distinct.into_iter().map(|(chars, value)| Piece { value, chars }).collect();
+        patterns.retain(|pattern| !public.contains(&pattern.piece));
         let mut spellings = HashMap::default();
         let mut starts = Vec::new();
         let mut match_bytes_max = 0;
-        for (position, piece) in pieces.iter().enumerate() {
-            let mut own_starts = vec![String::new()];
+        for (position, pattern) in patterns.iter().enumerate() {
             let mut bytes_max = 0;
-            for (at, &char) in piece.chars.iter().enumerate() {
+            for &char in &pattern.chars {
                 let ways: &Vec<String> =
                     spellings.entry(char).or_insert_with(|| spellings_of(char));
                 bytes_max += ways.iter().map(String::len).max().unwrap_or(0);
-                if at < PIECE_BYTES_MIN && own_starts.len() < START_SPELLINGS_MAX {
-                    let extend = |start: String| ways.iter().map(move |way| start.clone() + way);
-                    own_starts = own_starts.into_iter().flat_map(extend).collect();
-                }
+                bytes_max += pattern.line_breaks().last().map_or(0, |longest| longest.len());
             }
-            starts.extend(own_starts.into_iter().map(|start| (start, position)));
+            starts.extend(pattern.starts(&spellings).into_iter().map(|start| (start, position)));
             match_bytes_max = match_bytes_max.max(bytes_max);
         }
-        let (starts, start_pieces): (Vec<String>, _) = starts.into_iter().unzip();
-        Ok(Self {
-            pieces,
-            spellings,
-            starts: AhoCorasick::new(starts)?,
-            start_pieces,
-            match_bytes_max,
-        })
+        let (starts, start_patterns): (Vec<String>, _) = starts.into_iter().unzip();
+        let starts = AhoCorasick::new(starts)?;
+        Ok(Self { patterns, spellings, starts, start_patterns, match_bytes_max })
     }
 
-    /// All matches, each with the position of its value. They may overlap.
-    pub(super) fn find(&self, text: &[u8]) -> impl Iterator<Item = (Range<usize>, usize)> {
-        self.candidates(text).filter_map(move |(at, piece)| {
-            Some((at..at + self.compare(piece, &text[at..]).length?, piece.value))
+    /// All matches. They may overlap.
+    pub(super) fn find(&self, text: &[u8]) -> impl Iterator<Item = Match> {
+        self.candidates(text).filter_map(move |(at, pattern)| {
+            let range = at..at + self.compare(pattern, &text[at..]).length?;
+            Some(Match { range, value: pattern.value, piece: pattern.piece })
         })
     }
 
@@ -110,32 +110,34 @@ impl SecretMatcher {
         let text = &text[text.len().saturating_sub(self.match_bytes_max)..];
         // The automaton does not find a start that is cut off.
         let last = text.len().saturating_sub(self.starts.max_pattern_len())..text.len();
-        let cut = last.flat_map(|at| self.pieces.iter().map(move |piece| (at, piece)));
+        let cut = last.flat_map(|at| self.patterns.iter().map(move |pattern| (at, pattern)));
         let open = self
             .candidates(text)
             .chain(cut)
-            .filter(|(at, piece)| self.compare(piece, &text[*at..]).is_open);
+            .filter(|(at, pattern)| self.compare(pattern, &text[*at..]).is_open);
         open.map(|(at, _)| text.len() - at).max().unwrap_or(0)
     }
 
-    fn candidates(&self, text: &[u8]) -> impl Iterator<Item = (usize, &Piece)> {
+    fn candidates(&self, text: &[u8]) -> impl Iterator<Item = (usize, &Pattern)> {
         let found = self.starts.find_overlapping_iter(text);
-        found.map(|start| (start.start(), &self.pieces[self.start_pieces[start.pattern()]]))
+        found.map(|start| (start.start(), &self.patterns[self.start_patterns[start.pattern()]]))
     }
 
-    fn compare(&self, piece: &Piece, text: &[u8]) -> Comparison {
+    fn compare(&self, pattern: &Pattern, text: &[u8]) -> Comparison {
         let mut comparison = Comparison::default();
+        let mut step = |end: usize, way: &str| {
+            let is_match = text[end..].starts_with(way.as_bytes());
+            comparison.is_open |= !is_match && way.as_bytes().starts_with(&text[end..]);
+            is_match.then_some(end + way.len())
+        };
         // One spelling may begin another, as `&` and `&amp;` do.
         let mut ends = vec![0];
         let mut next = Vec::new();
-        for char in &piece.chars {
+        for char in &pattern.chars {
             for end in ends.drain(..) {
-                for way in self.spellings[char].iter().map(String::as_bytes) {
-                    match text[end..].starts_with(way) {
-                        true => next.push(end + way.len()),
-                        false => comparison.is_open |= way.starts_with(&text[end..]),
-                    }
-                }
+                let mut breaks = pattern.line_breaks().iter().filter(|_| end > 0);
+                let end = breaks.find_map(|way| step(end, way)).unwrap_or(end);
+                next.extend(self.spellings[char].iter().filter_map(|way| step(end, way)));
             }
             if next.is_empty() {
                 return comparison;
@@ -148,59 +150,56 @@ impl SecretMatcher {
     }
 }
 
-/// The value, and those of its parts that tools print alone. An ordinary word is no piece, because
-/// an artifact that has a piece fails its action.
-fn pieces_of(value: &str) -> Vec<String> {
-    let is_public = |text: &str| {
-        let is_pem_boundary = text.starts_with("-----") && text.matches("-----").count() == 2;
-        is_pem_boundary
-            || !text.contains('.') && PUBLIC_STARTS.iter().any(|it| text.starts_with(it))
-    };
-    let json = serde_json::from_str(value).ok().filter(Value::is_object);
-    let lines = value.lines().map(str::trim).filter(|line| line.len() >= LONG_BYTES_MIN);
-    let lines = lines.filter(|line| !is_public_line(line.trim_end_matches(',')));
-    let words = value.split(|char: char| !char.is_ascii_alphanumeric());
-    let parts = lines.chain(words.filter(|word| looks_random(word))).chain(url_password(value));
-    let pieces = parts.filter(|part| !is_public(part)).chain([value]);
-    let mut pieces: Vec<String> =
-        pieces.filter(|it| it.len() >= PIECE_BYTES_MIN).map(str::to_owned).collect();
-    json.iter().for_each(|json| add_fields("", json, &mut pieces));
-    pieces
-}
+impl Pattern {
+    /// What may stand between two of its characters.
+    const fn line_breaks(&self) -> &'static [&'static str] {
+        if self.is_base64 { &LINE_BREAKS } else { &[] }
+    }
 
-fn is_public_line(line: &str) -> bool {
-    PUBLIC_LINES.contains(&line)
-        || PUBLIC_URLS.iter().any(|(name, url)| line == format!(r#""{name}": "https://{url}""#))
-}
-
-/// The parser has limited the depth.
-fn add_fields(name: &str, json: &Value, pieces: &mut Vec<String>) {
-    match json {
-        Value::Object(fields) => fields.iter().for_each(|(name, it)| add_fields(name, it, pieces)),
-        Value::Array(items) => items.iter().for_each(|item| add_fields(name, item, pieces)),
-        Value::String(text)
-            if SECRET_FIELDS.iter().any(|end| name.to_lowercase().ends_with(end)) =>
-        {
-            pieces.extend(pieces_of(text.trim()));
+    /// The spellings of its first characters.
+    fn starts(&self, spellings: &HashMap<char, Vec<String>>) -> Vec<String> {
+        let first = &self.chars[..self.chars.len().min(PIECE_BYTES_MIN)];
+        let mut starts = vec![String::new()];
+        for ways in first.iter().map(|char| &spellings[char]) {
+            if starts.len() < START_SPELLINGS_MAX {
+                let extend = |start: String| ways.iter().map(move |way| start.clone() + way);
+                starts = starts.into_iter().flat_map(extend).collect();
+            }
         }
-        _ => {}
+        for (line_break, at) in
+            self.line_breaks().iter().flat_map(|it| (1..first.len()).map(move |at| (it, at)))
+        {
+            starts.push(
+                String::from_iter(&first[..at]) + line_break + &String::from_iter(&first[at..]),
+            );
+        }
+        starts
     }
 }
 
-/// A name such as `AccountName` or `postgres15` changes its kind of character at most twice, not
-/// counting the step from a capital to a small letter.
-fn looks_random(word: &str) -> bool {
-    let is_change = |pair: &&[u8]| {
-        pair[0].is_ascii_digit() != pair[1].is_ascii_digit()
-            || pair[0].is_ascii_lowercase() && pair[1].is_ascii_uppercase()
-    };
-    let changes = word.as_bytes().windows(2).filter(is_change).count();
-    changes > 2 || word.len() >= LONG_BYTES_MIN && word.contains(|it: char| it.is_ascii_digit())
+/// Divides a long random piece. Any other stays whole, because a part of it may be public.
+fn divide(piece: String) -> Vec<String> {
+    let chars: Vec<char> = piece.chars().collect();
+    if chars.len() <= RANDOM_CHARS_MAX {
+        return vec![piece];
+    }
+    let length = chars.len().div_ceil(chars.len().div_ceil(RANDOM_CHARS_MAX));
+    let parts = chars.chunks_exact(length).chain(chars.rchunks_exact(length).take(1));
+    let parts: Vec<_> = parts.map(String::from_iter).collect();
+    let is_random = |part: &String| !part.contains(char::is_whitespace) && looks_random(part);
+    if parts.iter().all(is_random) { parts } else { vec![piece] }
 }
 
-fn url_password(value: &str) -> Option<&str> {
-    let (login, _) = value.split_once("://")?.1.split('/').next()?.rsplit_once('@')?;
-    login.split_once(':').filter(|(user, password)| user != password).map(|(_, password)| password)
+/// The base64 of `text` at each position within a longer text, in both alphabets. The characters at
+/// the edges are left out, because they also depend on the neighbours.
+fn base64_forms(text: &str) -> BTreeSet<String> {
+    let mut forms = BTreeSet::new();
+    for offset in 0..3_usize {
+        let encoded = BASE64_STANDARD_NO_PAD.encode([&[0; 2][..offset], text.as_bytes()].concat());
+        let own = &encoded[(offset * 8).div_ceil(6)..(offset + text.len()) * 8 / 6];
+        forms.extend([own.to_owned(), own.replace('+', "-").replace('/', "_")]);
+    }
+    forms
 }
 
 /// The ways in which JSON, XML, URLs, shells and the literals of languages write a character.
@@ -249,18 +248,21 @@ fn spellings_of(char: char) -> Vec<String> {
 mod tests {
     use super::*;
 
+    fn matcher(value: &str) -> SecretMatcher {
+        SecretMatcher::new([value].into_iter(), &HashSet::default()).unwrap()
+    }
+
     /// What is left of the text without its matches.
     fn unmatched(value: &str, text: &str) -> String {
-        let matcher = SecretMatcher::new([value].into_iter()).unwrap();
-        let found: Vec<_> = matcher.find(text.as_bytes()).collect();
-        let is_left = |at: &usize| found.iter().all(|(range, _)| !range.contains(at));
+        let found: Vec<_> = matcher(value).find(text.as_bytes()).collect();
+        let is_left = |at: &usize| found.iter().all(|found| !found.range.contains(at));
         text.char_indices().filter(|(at, _)| is_left(at)).map(|(_, char)| char).collect()
     }
 
     #[test]
     fn a_value_is_found_as_tools_quote_it_and_each_start_of_that_is_held_back() {
         let value = "a&b \"c'/é\\<";
-        let matcher = SecretMatcher::new([value].into_iter()).unwrap();
+        let matcher = matcher(value);
         for quoted in [
             value,
             r#"a\u0026b \"c'\/\u00e9\\\u003c"#,
@@ -278,11 +280,33 @@ mod tests {
     }
 
     #[test]
+    fn base64_is_found_at_any_offset_and_across_lines() {
+        let value = "k3Jd8sLq0Zx7Wm2P??>>Rt9Yb4Nc6Hg1Fa";
+        let matcher = matcher(value);
+        for before in 0..60 {
+            let plain = BASE64_STANDARD_NO_PAD.encode(" ".repeat(before) + value + " ");
+            let lines: Vec<_> = plain.as_bytes().chunks(76).map(String::from_utf8_lossy).collect();
+            let for_urls = plain.replace('+', "-").replace('/', "_");
+            let escaped = plain.replace('+', "%2B").replace('/', "%2F");
+            for text in [lines.join("\n"), lines.join("\r\n"), for_urls, escaped] {
+                let left = unmatched(value, &text).replace(['\r', '\n'], "");
+                assert!(left.len() <= before * 4 / 3 + 4, "{before}: {text} leaves {left}");
+                let found = matcher.find(text.as_bytes()).map(|it| it.range).max_by_key(Range::len);
+                let Range { start, end } = found.unwrap();
+                for cut in start + 1..end {
+                    assert!(matcher.undecided_bytes(&text.as_bytes()[..cut]) >= cut - start);
+                }
+            }
+        }
+    }
+
+    #[test]
     fn secret_parts_are_found_alone_and_ordinary_ones_are_not() {
         let json = r#"{"type": "service_account", "db": {"password": "correct-horse"}}"#;
         let key = "-----BEGIN PRIVATE KEY-----\nabcd+efgh/ijkl+mnop\n-----END PRIVATE KEY-----\n";
         let jwt = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiIxIn0.k3Jd8sLq0";
         let long: String = (0..700).map(|number| format!("{number}-")).collect();
+        let file = "<setting>public</setting>\n".repeat(20) + "<password>opensesame</password>";
         for (value, text, left) in [
             (json, "service_account password correct-horse", "service_account password "),
             (
@@ -301,8 +325,10 @@ mod tests {
                 "\"type\": \"service_account\"",
                 "\"type\": \"service_account\"",
             ),
-            ("{\n\"hook_uri\": \"/open/sesame\"\n}", "\"hook_uri\": \"/open/sesame\"", ""),
+            ("{\n\"hook_uri\": \"/open/sesame\"\n}", "/open/sesame", ""),
             (&long, &long, ""),
+            (&file, &file, ""),
+            (&file, &file[..300], &file[..300]),
         ] {
             assert_eq!(unmatched(value, text), left);
         }

@@ -5,8 +5,9 @@
 
 use crate::{
     ExecError,
-    run::secret_matcher::{PIECE_BYTES_MIN as VALUE_BYTES_MIN, SecretMatcher},
+    run::{secret_matcher::SecretMatcher, secret_pieces::PIECE_BYTES_MIN as VALUE_BYTES_MIN},
 };
+use foldhash::HashSet;
 use rustix::fs::{Mode, OFlags};
 use std::{
     fs::File,
@@ -29,8 +30,8 @@ pub(crate) struct SecretValues {
 }
 
 impl SecretValues {
-    fn new(secrets: Vec<(String, String)>) -> Result<Self, String> {
-        let matcher = SecretMatcher::new(secrets.iter().map(|(_, value)| value.as_str()));
+    fn new(secrets: Vec<(String, String)>, public: &HashSet<usize>) -> Result<Self, String> {
+        let matcher = SecretMatcher::new(secrets.iter().map(|(_, value)| value.as_str()), public);
         let matcher = matcher.map_err(|error| format!("the secrets can't be masked: {error}"))?;
         Ok(Self { secrets, matcher })
     }
@@ -51,8 +52,18 @@ impl SecretValues {
             .iter()
             .map(read)
             .collect::<Result<_, _>>()
-            .and_then(Self::new)
+            .and_then(|secrets| Self::new(secrets, &HashSet::default()))
             .map_err(ExecError::NoWorker)
+    }
+
+    /// The same secrets, of which these [pieces](Self::pieces_in) are not searched for.
+    pub(crate) fn without(&self, public: &HashSet<usize>) -> Result<Self, ExecError> {
+        Self::new(self.secrets.clone(), public).map_err(ExecError::WorkerFailed)
+    }
+
+    /// The numbers of the pieces that `text` has, in any spelling or encoding.
+    pub(crate) fn pieces_in(&self, text: &[u8]) -> impl Iterator<Item = usize> {
+        self.matcher.find(text).map(|found| found.piece)
     }
 
     /// Sets the variables, in the place of others with the same names.
@@ -64,7 +75,7 @@ impl SecretValues {
     /// Values may overlap, so all are searched in the unmasked text.
     pub(crate) fn mask(&self, text: &[u8]) -> Vec<u8> {
         let mut masked = text.to_vec();
-        self.matcher.find(text).for_each(|(range, _)| masked[range].fill(MASK));
+        self.matcher.find(text).for_each(|found| masked[found.range].fill(MASK));
         masked
     }
 
@@ -91,7 +102,7 @@ impl SecretValues {
 
     /// The name of a secret that `content` has.
     pub(crate) fn find(&self, content: &[u8]) -> Option<&str> {
-        self.matcher.find(content).next().map(|(_, value)| &*self.secrets[value].0)
+        self.matcher.find(content).next().map(|found| &*self.secrets[found.value].0)
     }
 
     /// As [`Self::find`], for the first `size` bytes of a file.
@@ -101,16 +112,25 @@ impl SecretValues {
         size: u64,
         is_cancelled: impl Fn() -> bool,
     ) -> Result<Option<&str>, ExecError> {
-        for offset in (0..size).step_by(SEARCH_BYTES) {
+        for window in self.windows(file, size) {
             if is_cancelled() {
                 return Err(ExecError::Cancelled);
             }
-            let window = read_up_to(file, offset, SEARCH_BYTES + self.matcher.match_bytes_max)?;
-            if let Some(name) = self.find(&window) {
+            if let Some(name) = self.find(&window?) {
                 return Ok(Some(name));
             }
         }
         Ok(None)
+    }
+
+    /// Reads the first `size` bytes of a file in overlapping windows, so that one has each match.
+    pub(crate) fn windows(
+        &self,
+        file: &File,
+        size: u64,
+    ) -> impl Iterator<Item = io::Result<Vec<u8>>> {
+        let length = SEARCH_BYTES + self.matcher.match_bytes_max;
+        (0..size).step_by(SEARCH_BYTES).map(move |offset| read_up_to(file, offset, length))
     }
 }
 
@@ -161,6 +181,7 @@ mod tests {
     fn secrets(values: &[&str]) -> SecretValues {
         SecretValues::new(
             values.iter().map(|value| ("NAME".to_owned(), (*value).to_owned())).collect(),
+            &HashSet::default(),
         )
         .unwrap()
     }
@@ -201,13 +222,13 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_values_and_long_lines_are_masked() {
-        let key = "0123456789abcdef\nend";
+    fn overlapping_values_and_random_lines_are_masked() {
+        let key = "9f86d081884c7d65\nend";
         for (values, text, expected) in [
             (&["abcdefgh"][..], "<abcdefgh> abcdefg", "<********> abcdefg"),
             (&["abcdefgh", "efghijkl"], "abcdefghijkl.", "************."),
             (&["abababab"], "ababababab.", "**********."),
-            (&[key], "1: 0123456789abcdef\n2: end", "1: ****************\n2: end"),
+            (&[key], "1: 9f86d081884c7d65\n2: end", "1: ****************\n2: end"),
         ] {
             let mut text = text.to_owned();
             secrets(values).mask_text(&mut text);

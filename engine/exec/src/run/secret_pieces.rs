@@ -1,0 +1,243 @@
+//! Divides the value of a secret into the pieces that give it away. An artifact that has a piece
+//! fails its action, and a secret file is mostly public text, so each piece needs evidence:
+//!
+//! * It is the whole value.
+//! * It follows a name such as `password`, or is the password of a URL.
+//! * It is a line of a private key.
+//! * It looks random ([`looks_random`]).
+
+use serde_json::Value;
+
+/// A shorter piece would occur in outputs by chance.
+pub(super) const PIECE_BYTES_MIN: usize = 8;
+/// A word of this length may be random with only one kind of character.
+const LONG_WORD_BYTES_MIN: usize = 16;
+/// Words that are joined by these characters are also judged together, from this length.
+const JOINING_CHARS: [char; 4] = ['+', '-', '/', '_'];
+const JOINED_BYTES_MIN: usize = 24;
+/// The first words of JWTs and OpenSSH keys, which all of them have.
+const PUBLIC_STARTS: [&str; 3] = ["eyJhbGci", "eyJ0eXAi", "b3BlbnNzaC1rZXktdjE"];
+/// Ends of the names of fields that hold a secret, even if it looks like a word.
+const SECRET_NAMES: [&str; 10] = [
+    "auth",
+    "authorization",
+    "key",
+    "pass",
+    "passwd",
+    "password",
+    "phrase",
+    "pwd",
+    "secret",
+    "token",
+];
+
+/// The parts of `value` that tools may print alone.
+pub(super) fn parts_of(value: &str) -> Vec<String> {
+    let mut parts = Vec::new();
+    match serde_json::from_str(value).ok().filter(Value::is_object) {
+        Some(json) => add_json("", &json, &mut parts),
+        None => add_text(value, &mut parts),
+    }
+    parts.retain(|part| part.len() >= PIECE_BYTES_MIN && !is_public(part));
+    parts
+}
+
+fn is_public(text: &str) -> bool {
+    let is_placeholder = text.starts_with("${") && text.ends_with('}');
+    is_placeholder || !text.contains('.') && PUBLIC_STARTS.iter().any(|it| text.starts_with(it))
+}
+
+fn is_secret_name(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    // The URL of a webhook is its credential.
+    name.contains("hook_ur")
+        || name.ends_with("webhook")
+        || !name.contains("public") && SECRET_NAMES.iter().any(|end| name.ends_with(end))
+}
+
+/// The parser has limited the depth.
+fn add_json(name: &str, json: &Value, parts: &mut Vec<String>) {
+    match json {
+        Value::Object(fields) => fields.iter().for_each(|(name, it)| add_json(name, it, parts)),
+        Value::Array(items) => items.iter().for_each(|item| add_json(name, item, parts)),
+        Value::String(text) => {
+            parts.extend(is_secret_name(name).then(|| text.trim().to_owned()));
+            add_text(text, parts);
+        }
+        _ => {}
+    }
+}
+
+fn add_text(text: &str, parts: &mut Vec<String>) {
+    let is_netrc = text.split_whitespace().any(|word| word == "login");
+    let mut pem_block = "";
+    for line in text.lines().map(str::trim) {
+        if let Some(boundary) = line.strip_prefix("-----") {
+            pem_block = boundary.strip_prefix("BEGIN ").unwrap_or_default();
+            if line.matches("-----").count() == 2 {
+                continue;
+            }
+        }
+        let is_pem_body = !pem_block.is_empty() && !line.contains([' ', ':']);
+        if is_pem_body && (pem_block.starts_with("CERTIFICATE") || pem_block.contains("PUBLIC")) {
+            continue;
+        }
+        parts.extend((is_pem_body && line.len() >= LONG_WORD_BYTES_MIN).then(|| line.to_owned()));
+        add_named_values(line, is_netrc, parts);
+        parts.extend(line.split("://").skip(1).filter_map(url_password).map(str::to_owned));
+        add_random_words(line, parts);
+    }
+}
+
+/// Finds `NAME=VALUE`, `NAME: VALUE`, `<NAME>VALUE<`, `key="NAME" value="VALUE"` and, in a .netrc,
+/// `password VALUE`.
+fn add_named_values(line: &str, is_netrc: bool, parts: &mut Vec<String>) {
+    let is_in_name = |char: char| char.is_ascii_alphanumeric() || char == '_';
+    let mut rest = line;
+    while let Some(start) = rest.find(is_in_name) {
+        let length = rest[start..].find(|char| !is_in_name(char)).unwrap_or(rest.len() - start);
+        let (name, after) = rest[start..].split_at(length);
+        let is_closing_tag = rest[..start].ends_with("</");
+        rest = after;
+        // In XML and YAML, `key` alone introduces the name of an entry.
+        if !is_secret_name(name) || name == "key" || is_closing_tag {
+            continue;
+        }
+        let after = after.trim_start_matches(['"', '\'']).trim_start();
+        if let Some(content) = after.strip_prefix('>') {
+            parts.push(unescape_xml(content.split("</").next().unwrap_or_default().trim()));
+        } else if let Some(value) = after.strip_prefix("value=") {
+            parts.extend(quoted(value).map(unescape_xml));
+        } else if let Some(value) = after.strip_prefix(['=', ':']).map(str::trim_start) {
+            // A bare value ends with the line, or with its field of a connection string.
+            let first = value.split([';', '&', ',', ' ']).next();
+            let bare = [Some(value), first].into_iter().filter(|_| quoted(value).is_none());
+            parts.extend(bare.chain([quoted(value)]).flatten().map(str::to_owned));
+        } else if is_netrc && name == "password" {
+            parts.extend(quoted(after).or(after.split_whitespace().next()).map(str::to_owned));
+        }
+    }
+}
+
+/// What is between the quotes with which `text` begins.
+fn quoted(text: &str) -> Option<&str> {
+    let quote = text.chars().next().filter(|first| matches!(first, '"' | '\''))?;
+    text[1..].split(quote).next()
+}
+
+fn unescape_xml(text: &str) -> String {
+    let section = text.strip_prefix("<![CDATA[").and_then(|text| text.strip_suffix("]]>"));
+    let entities =
+        [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&apos;", "'"), ("&amp;", "&")];
+    let unescape =
+        || entities.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to));
+    section.map_or_else(unescape, str::to_owned)
+}
+
+/// `address` is what follows the scheme of a URL.
+fn url_password(address: &str) -> Option<&str> {
+    let (login, _) = address.split(['/', ' ']).next()?.rsplit_once('@')?;
+    login.split_once(':').filter(|(user, password)| user != password).map(|(_, password)| password)
+}
+
+fn add_random_words(line: &str, parts: &mut Vec<String>) {
+    let is_in_token = |char: char| char.is_ascii_alphanumeric() || JOINING_CHARS.contains(&char);
+    for token in line.split(|char| !is_in_token(char)) {
+        let is_random = |word: &&str| word.len() >= PIECE_BYTES_MIN && looks_random(word);
+        let words: Vec<_> = token.split(JOINING_CHARS).filter(is_random).collect();
+        if !words.is_empty() || token.len() >= JOINED_BYTES_MIN && looks_random(token) {
+            parts.push(token.to_owned());
+        }
+        parts.extend(words.into_iter().map(str::to_owned));
+    }
+}
+
+/// Whether a third of the letters and digits change the kind of character, or a quarter are neither
+/// in a pronounceable word nor predictable from their neighbour. Short names such as `x86` pass
+/// these tests too, so the text must also be one long word, or have three such changes.
+pub(super) fn looks_random(text: &str) -> bool {
+    let is_change = |one: &u8, next: &u8| {
+        one.is_ascii_digit() != next.is_ascii_digit()
+            || one.is_ascii_lowercase() && next.is_ascii_uppercase()
+    };
+    let words: Vec<_> = text.as_bytes().split(|byte| !byte.is_ascii_alphanumeric()).collect();
+    let runs = words.iter().flat_map(|word| word.chunk_by(|one, next| !is_change(one, next)));
+    let changes = runs.clone().count() - words.iter().filter(|word| !word.is_empty()).count();
+    let length: usize = runs.clone().map(<[u8]>::len).sum();
+    let is_long_word = words.len() == 1 && length >= LONG_WORD_BYTES_MIN;
+    let is_surprise = |pair: &&[u8]| !matches!(pair[1].wrapping_sub(pair[0]), 0 | 1);
+    let surprises = |run: &[u8]| 1 + run.windows(2).filter(is_surprise).count();
+    let random: usize = runs.filter(|run| !is_pronounceable(run)).map(surprises).sum();
+    (changes >= 3 || is_long_word) && (random * 4 > length || changes * 3 > length)
+}
+
+/// Whether at least every fifth letter is a vowel, and no five consonants are in a row.
+fn is_pronounceable(run: &[u8]) -> bool {
+    // An acronym may precede a word, as in `XMLSchema`.
+    let capitals = run.iter().take_while(|byte| byte.is_ascii_uppercase()).count();
+    let word = if capitals + 4 <= run.len() { &run[capitals.saturating_sub(1)..] } else { run };
+    let consonants = word.split(|byte| b"aeiouy".contains(&byte.to_ascii_lowercase()));
+    let vowels = consonants.clone().count() - 1;
+    let has_one_case = word[1..].iter().all(u8::is_ascii_lowercase) || capitals == run.len();
+    word.len() >= 3
+        && has_one_case
+        && vowels * 5 >= word.len()
+        && consonants.clone().all(|row| row.len() < 5)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base::digest::Digest;
+
+    #[test]
+    fn a_secret_file_has_only_its_credentials_as_parts() {
+        let maven = r#"<?xml version="1.0" encoding="UTF-8"?>
+            <settings xmlns="http://example.com/SETTINGS/1.0.0"
+              xmlns:xsi="http://example.com/2001/XMLSchema-instance">
+            <id>Log4j2ConfigurationFactory</id><passphrase>${env.PASSPHRASE}</passphrase>
+            <password>salt &amp; pepper</password></settings>"#;
+        let pem = "-----BEGIN CERTIFICATE-----\nk3Jd8sLq0Zx7Wm2P\n-----END CERTIFICATE-----\n\
+            -----BEGIN PRIVATE KEY-----\nabcd+efgh/ijkl+mnop\n-----END PRIVATE KEY-----";
+        for (value, expected) in [
+            (maven, &["salt & pepper"][..]),
+            (pem, &["abcd+efgh/ijkl+mnop"]),
+            (r#"<add key="ClearTextPassword" value="opensesame" />"#, &["opensesame"]),
+            ("<key>CFBundleIdentifier</key>", &[]),
+            ("always-auth=true\n//npm.example/:_authToken=opensesame", &["opensesame"]),
+            ("machine repository.example login ci password opensesame", &["opensesame"]),
+            ("# the password authentication\nuser = administrator", &[]),
+            ("org.gradle.jvmargs=-Xmx2048m\nsigning.password = 'open sesame'", &["open sesame"]),
+            ("apiVersion: v1\ncurrent-context: production\n  token: opensesame", &["opensesame"]),
+            ("Server=db;Pwd=opensesame;Tls=1", &["opensesame", "opensesame;Tls=1"]),
+            ("[a]\nindex = https://ci:opensesame@pypi.example/simple", &["opensesame"]),
+            ("target: x86_64-unknown-linux-gnu\ndigits: 0123456789abcdef", &[]),
+            ("id: 123e4567-e89b-12d3-a456", &[]),
+            ("value: hvs-k3Jd8sLq0Zx7", &["hvs-k3Jd8sLq0Zx7", "k3Jd8sLq0Zx7"]),
+            (r#"{"token_uri": "https://example.com/token", "key": "a\tsecret"}"#, &["a\tsecret"]),
+        ] {
+            let mut parts = parts_of(value);
+            parts.sort_unstable();
+            parts.dedup();
+            assert_eq!(parts, expected, "{value}");
+        }
+    }
+
+    #[test]
+    fn nearly_all_generated_tokens_look_random() {
+        const BASE62: &[u8] = b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
+        for (symbols, length, missed_max) in
+            [(62, 16, 100), (62, 32, 10), (36, 32, 100), (16, 32, 10)]
+        {
+            let token = |seed: u32| -> String {
+                let hash = *Digest::of(&seed.to_le_bytes()).hash();
+                hash[..length]
+                    .iter()
+                    .map(|it| char::from(BASE62[usize::from(*it) % symbols]))
+                    .collect()
+            };
+            let missed = (0..10_000).filter(|seed| !looks_random(&token(*seed))).count();
+            assert!(missed <= missed_max, "{missed} of 10000 with {length} of {symbols} symbols");
+        }
+    }
+}
