@@ -68,7 +68,10 @@ pub use crate::{
         scheduler::{ForwardingCounts, SchedulerConfig, SchedulerCounts},
         session::{QueueSession, SessionInbox},
     },
-    reuse::{ReuseConfig, counts::ReuseCounters, toolchain_scan::ToolchainScan},
+    reuse::{
+        ReuseConfig, counts::ReuseCounters, evidence::supersede_by_upload,
+        toolchain_scan::ToolchainScan,
+    },
     run::{
         attempt::Attempt,
         context::{SandboxConfig, Sandboxes},

@@ -15,7 +15,7 @@ use crate::{
         run_action::{BorrowedWorker, run_in_persistent_worker},
     },
     queue::request::SchedulerRequest,
-    reuse::Candidate,
+    reuse::{Candidate, evidence::EndedRun},
     run::{
         attempt::{AttemptProgress, WorkerJob},
         context::{PreviousAction, WorkerContext, WorkerSlot},
@@ -213,9 +213,10 @@ impl Worker {
             note: run.note,
             ..ExecuteOutcome::default()
         };
-        if let Some(candidate) = run.reuse {
-            candidate.record(run.used_inputs, &outcome);
-        }
+        let observed = run.reuse.and_then(|it| it.observed_run(run.used_inputs, &outcome));
+        let tree = run.reuse.map(|candidate| candidate.tree.clone());
+        EndedRun { context, action: &job.attempt.action, outcome: &outcome, tree, observed }
+            .record();
         outcome
     }
 

@@ -220,26 +220,88 @@ async fn executors_share_runs_and_a_deletion_or_recall_reaches_every_copy() {
 }
 
 #[tokio::test]
-async fn only_a_difference_on_which_two_real_runs_agree_turns_reuse_off() {
+async fn only_a_difference_that_reuse_has_caused_turns_it_off() {
     require_root!();
     let node = Node::temporary(&[&SETTINGS[..], &[("BUILDS__RERUN_PERCENT", "100")]].concat());
     let client = node.client().await;
-    // So few inputs are on an overlay only in an observed run.
+    // So few inputs are on an overlay only in an observed run, or if one of them is large.
+    let large = |job: &Job| {
+        let package = InputTree::new().file("<other>", vec![0; 300_000]).file("used", "used");
+        job.clone().inputs(InputTree::new().directory("pkg", package))
+    };
     let set_mode = "stat -fc %T . | grep -q overlay && chmod +x out; true";
     let mode = Job::shell(&format!("sleep 0.02; echo >out; {set_mode}")).outputs(&["out"]);
-    let [random, wrong] = ["head -c9 /dev/urandom", "stat -fc %T ."]
+    let [random, wrong, changed] = ["head -c9 /dev/urandom", "stat -fc %T .", "stat -fc %T ."]
         .map(|script| Job::shell(&format!("sleep 0.02; {script} >out")).outputs(&["out"]));
-    for number in [0, 1] {
-        for job in [&random, &wrong, &mode] {
-            assert_eq!(is_reused(&client, job, number).await, number == 1);
-        }
+    for job in [large(&random), large(&wrong), large(&mode), version(&changed, 0)] {
+        client.expect_success(&job).await;
     }
-    node.wait_for_metric("ringforge_reuse_checked_total", 3.0);
+    for job in [&random, &wrong, &mode, &changed] {
+        assert!(is_reused(&client, job, 1).await);
+    }
+    node.wait_for_metric("ringforge_reuse_checked_total", 4.0);
     assert_eq!(node.metrics().value("ringforge_reuse_wrong_total"), Some(2.0));
     for job in [&wrong, &mode] {
         assert!(!is_cached(&client, &version(job, 1)).await);
         assert!(!is_reused(&client, job, 2).await && !is_reused(&client, job, 3).await);
     }
     assert!(is_reused(&client, &random, 2).await);
+    // Its original now gives the new output too, as with a timestamp.
+    assert!(!is_reused(&client, &changed, 2).await && is_reused(&client, &changed, 3).await);
     assert_contains(&page(&node, "/nonreproducible").await, &["no longer reused"]);
+}
+
+#[tokio::test]
+async fn a_forced_run_or_an_upload_with_another_result_supersedes_the_observed_run() {
+    require_root!();
+    let node = own_node(&SETTINGS).await;
+    let from = RequestMetadata::default();
+    let script = |script: &str| Job::shell(&format!("sleep 0.02; {script}")).outputs(&["out"]);
+    let random = || script("head -c9 /dev/urandom >out");
+    // An action that must not be cached is not observed, so it has no overlay.
+    let fails_uncached = script("stat -fc %T . | grep -q overlay");
+    let [repaired, confirmed, uploaded] = [random(), reader(), reader()];
+    for job in [&repaired, &confirmed, &uploaded, &fails_uncached] {
+        assert!(!is_reused(&node, job, 0).await && is_reused(&node, job, 1).await);
+    }
+    let original_of = async |job: &Job| reused_from(&node.expect_success(&version(job, 3)).await);
+    for (job, original) in [(&repaired, 1), (&confirmed, 0)] {
+        assert!(!node.run_again(&version(job, 1), &from).await.cached_result);
+        assert_eq!(original_of(job).await, Some(name(&version(job, original))));
+    }
+    let failure = node.run(&version(&fails_uncached, 2).do_not_cache()).await;
+    assert_eq!(failure.result.unwrap().exit_code, 1);
+    assert_eq!(original_of(&fails_uncached).await, None);
+    // A client that runs an action itself uploads it without its inputs.
+    let local = version(&uploaded, 2);
+    node.put([local.encoded(), "local".into()]).await;
+    node.put_result(&local.digest(), result_with_files(&[("out", "local")]), &from).await;
+    assert_eq!(original_of(&uploaded).await, None);
+}
+
+#[tokio::test]
+async fn a_mount_in_the_toolchain_or_an_edit_of_its_source_ends_reuse() {
+    require_root!();
+    let (tools, outside) = (tempfile::tempdir_in("/opt").unwrap(), tempfile::tempdir().unwrap());
+    fs::set_permissions(&tools, fs::Permissions::from_mode(0o755)).unwrap();
+    let [tool, source] = [tools.path().join("a tool"), outside.path().join("source")];
+    for path in [&tool, &source] {
+        fs::write(path, "old").unwrap();
+    }
+    let mount = || {
+        assert!(
+            Command::new("mount").arg("--bind").args([&source, &tool]).status().unwrap().success()
+        )
+    };
+    let toolchain = format!("{TOOLCHAIN},{}", tools.path().display());
+    let mut reused = Vec::new();
+    for change in [&mount as &dyn Fn(), &|| fs::write(&source, "new").unwrap()] {
+        let node = own_node(&[REUSE, NO_LINKS, (SMALL_TOOLCHAIN.0, &toolchain)]).await;
+        let job = reader();
+        reused.extend([is_reused(&node, &job, 0).await, is_reused(&node, &job, 1).await]);
+        change();
+        reused.push(is_reused(&node, &job, 2).await);
+    }
+    assert!(Command::new("umount").arg("--lazy").arg(&tool).status().unwrap().success());
+    assert_eq!(reused, [false, true, false].repeat(2));
 }

@@ -39,7 +39,7 @@ pub use self::{
     provenance::{ResultRecord, UnusableRecord},
     raw::RawEntry,
     referenced_blobs::{TreeLimits, UnusableResult, directly_referenced_blobs},
-    reuse::{reused_run, shared_original},
+    reuse::{command_key, reused_run, shared_original},
     stored_result::{
         ACTION_SIZE_UNKNOWN, decode_stored, is_copy_for, is_newer, newer_than, result_key,
     },

@@ -2,16 +2,18 @@
 //! reach the upstream.
 
 use crate::{ActionCache, Cas};
-use base::digest::{Digest, parse_digest_text};
+use base::digest::{Digest, DigestFunction, parse_digest_text};
+use prost::Message;
 use proto::{
     any::{any, of_any},
-    node::{ActionUsage, ObservedRuns, ReusedRun},
-    reapi::{ActionResult, ExecutedActionMetadata},
+    node::{ActionUsage, ObservedRun, ObservedRuns, ReusedRun},
+    reapi::{Action, ActionResult, ExecutedActionMetadata},
 };
 use store::blob::Result;
 
 const RUNS_INSTANCE: &str = "\0observed";
-/// Apart from the runs, so that a concurrent update of those can't erase an exclusion.
+/// The marks of excluded commands and superseded runs. They are records of their own, so that a
+/// concurrent update of the runs can't erase one.
 const EXCLUSIONS_INSTANCE: &str = "\0not-reused";
 
 impl ActionCache<'_> {
@@ -45,9 +47,49 @@ impl ActionCache<'_> {
         Ok(records.action_cache().get_record(command, Some).await?.is_some())
     }
 
+    /// Ends the reuse of a run, because a newer result contradicts it.
+    pub async fn supersede_run(self, run: &ObservedRun) -> Result<()> {
+        let records = self.internal(EXCLUSIONS_INSTANCE);
+        records.action_cache().put_entry(run_key(run), &ActionResult::default()).await
+    }
+
+    /// Whether [`Self::supersede_run`] was called for a run.
+    pub async fn is_superseded(self, run: &ObservedRun) -> Result<bool> {
+        self.is_excluded_from_reuse(run_key(run)).await
+    }
+
+    /// Ends the reuse of the runs of a command for which `is_superseded` holds.
+    pub async fn supersede_runs(
+        self,
+        command: Digest,
+        is_superseded: impl Fn(&ObservedRun) -> bool,
+    ) -> Result<()> {
+        let all = self.get_observed_runs(command).await?.runs;
+        let (superseded, runs): (Vec<_>, _) = all.into_iter().partition(is_superseded);
+        if superseded.is_empty() {
+            return Ok(());
+        }
+        for run in &superseded {
+            self.supersede_run(run).await?;
+        }
+        self.put_observed_runs(command, &ObservedRuns { runs }).await
+    }
+
     fn internal(self, instance: &str) -> Cas {
         self.cas.in_instance(instance).without_upstream()
     }
+}
+
+/// The key of a command's observed runs: the digest of an action without its inputs.
+/// Bazel sets `do_not_cache` for a forced rerun of a test, which is evidence on the same command.
+#[must_use]
+pub fn command_key(instance: &str, action: &Action, function: DigestFunction) -> Digest {
+    let rest = Action { input_root_digest: None, do_not_cache: false, ..action.clone() };
+    Digest::of(&[instance.as_bytes(), &[0, function as u8], &rest.encode_to_vec()].concat())
+}
+
+fn run_key(run: &ObservedRun) -> Digest {
+    Digest::of(&[run.action.as_bytes(), &run.result].concat())
 }
 
 fn usage_of(result: &ActionResult) -> Option<ActionUsage> {

@@ -18,7 +18,6 @@ use crate::{
         sandbox_request::SandboxRequest,
         secret_names::requested_secrets,
     },
-    reuse::key::command_key,
     run::usage::usage_from_metadata,
     sizes::{hash_platform, hash_salt},
 };
@@ -27,7 +26,10 @@ use base::{
     trace::{self, SpanContext},
 };
 use bytes::Bytes;
-use cache::{BlobError, Cas, OpenDisk, action_cache::reused_run};
+use cache::{
+    BlobError, Cas, OpenDisk,
+    action_cache::{command_key, reused_run},
+};
 use futures_util::future::join;
 use prost::Message;
 use proto::{
@@ -37,7 +39,7 @@ use proto::{
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// Fields of an Action or a Command, repetitions included.
-const MESSAGE_FIELDS_MAX: u64 = 500_000;
+pub(crate) const MESSAGE_FIELDS_MAX: u64 = 500_000;
 /// Size of the platform properties. The queue keeps a copy, and sends it between nodes.
 const PLATFORM_BYTES_MAX: usize = 256 << 10;
 /// Size of a command's arguments and environment, as the kernel counts them. Linux never accepts

@@ -6,17 +6,9 @@ use crate::{
     inputs::tree::{Node, Tree},
 };
 use base::digest::{Digest, DigestFunction, HASH_BYTES, Hasher};
-use prost::Message;
-use proto::reapi::Action;
-use sandbox::SandboxLimits;
+use sandbox::{EXEC_ROOT, SandboxLimits};
 
 pub(crate) type Hash = [u8; HASH_BYTES];
-
-/// The digest of all that an action states besides its inputs: command, platform, timeout and salt.
-pub(crate) fn command_key(instance: &str, action: &Action, function: DigestFunction) -> Digest {
-    let rest = Action { input_root_digest: None, ..action.clone() }.encode_to_vec();
-    Digest::of(&[instance.as_bytes(), &[0, function as u8], &rest].concat())
-}
 
 /// Combines a hash of the toolchain with what else the node decides about an action's sandbox.
 pub(super) fn environment_hash(
@@ -29,7 +21,8 @@ pub(super) fn environment_hash(
     let created: Vec<_> = outputs.map(|it| it.directory_to_create(&action.requester)).collect();
     let PreparedAction { timeout, resource_limits, sandbox, .. } = action;
     let text = format!(
-        "{} {} {directory:?} {created:?} {timeout:?} {resource_limits:?} {limits:?} {sandbox:?}\0",
+        "{} {} {EXEC_ROOT} {directory:?} {created:?} {timeout:?} {resource_limits:?} {limits:?} \
+         {sandbox:?}\0",
         env!("CARGO_PKG_VERSION"),
         std::env::consts::ARCH,
     );

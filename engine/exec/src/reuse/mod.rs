@@ -6,15 +6,18 @@
 //! 2. If that run's result is still cached and unchanged, store a copy under the new action.
 //! 3. Look the original up again. A deletion searches for copies after it has removed the original,
 //!    so either it finds this copy, or this step does not find the original.
-//! 4. Otherwise run the action, with an [`observer`] if the [`budget`] allows that, and record it.
+//! 4. Otherwise run the action, with an [`observer`] if the [`budget`] allows that. Record it, and
+//!    let it supersede the runs that it contradicts ([`evidence`]). A forced run starts here.
 //!
 //! After any error the action simply runs.
 
 mod budget;
 pub(crate) mod counts;
+pub(crate) mod evidence;
 pub(crate) mod key;
 pub(crate) mod observer;
 mod toolchain;
+mod toolchain_mount_points;
 pub(crate) mod toolchain_scan;
 
 use crate::{
@@ -75,7 +78,6 @@ pub(crate) struct Candidate<'a> {
     reuse: &'a Reuse,
     context: &'a WorkerContext,
     action: &'a PreparedAction,
-    command: Digest,
     pub(crate) tree: Arc<Tree>,
     /// `None` for a fetched image.
     host_files: Option<Arc<ToolchainScan>>,
@@ -108,6 +110,10 @@ impl Reuse {
         }
     }
 
+    fn count_observed(&self) {
+        self.counters.observed.fetch_add(1, Relaxed);
+    }
+
     /// Step 1. `None` if the action takes no part in reuse.
     pub(crate) fn look_up<'a>(
         &'a self,
@@ -115,7 +121,7 @@ impl Reuse {
         attempt: &'a Attempt,
     ) -> Option<Candidate<'a>> {
         let action = &*attempt.action;
-        let command = action.reuse_key.filter(|_| attempt.accepts_reuse && action.is_isolated())?;
+        let command = action.reuse_key.filter(|_| action.cacheable && action.is_isolated())?;
         let started = context.clock.now();
         let is_fetched = action.image.as_ref().is_some_and(|image| !image.digest.is_empty());
         let host_files = if is_fetched { None } else { Some(self.toolchain.current()?) };
@@ -125,13 +131,15 @@ impl Reuse {
             reuse: self,
             context,
             action,
-            command,
             tree: read_input_root(action, &context.limits, context.input_cache.as_ref()).ok()?,
             host_files,
             last_run_time: runs.first().map(|run| Duration::from_micros(run.run_microseconds)),
             found: None,
         };
-        candidate.found = candidate.find_among(runs);
+        if !attempt.accepts_reuse {
+            return Some(candidate);
+        }
+        candidate.found = candidate.find_equivalent(runs);
         let is_excluded =
             candidate.found.is_some() && block_on(cache.is_excluded_from_reuse(command)).ok()?;
         let time = context.clock.now().saturating_sub(started);
@@ -153,24 +161,25 @@ impl Candidate<'_> {
         }
     }
 
-    fn find_among(&self, runs: Vec<ObservedRun>) -> Option<(ObservedRun, ActionResult)> {
+    fn find_equivalent(&self, runs: Vec<ObservedRun>) -> Option<(ObservedRun, ActionResult)> {
         let toolchains = self.toolchains();
         let own = self.action.digest.to_string();
         let mut matching = runs.into_iter().filter(|run| {
             run.action != own
                 && run.toolchains.iter().any(|hash| toolchains.contains(hash))
-                && run.shape == shape(&self.tree)
-                && run.contents == UsedInputs::from_differences(&run.used).contents(&self.tree)
+                && has_equal_inputs(run, &self.tree)
         });
         matching.find_map(|run| self.result_of(&run).map(|result| (run, result)))
     }
 
-    /// `None` if it was evicted, deleted or overwritten, or lacks an output.
+    /// `None` if it was evicted, deleted, overwritten or superseded, or lacks an output.
     fn result_of(&self, run: &ObservedRun) -> Option<ActionResult> {
         let cache = self.action.blobs.action_cache();
         let found = cache.get(parse_digest_text(&run.action)?, self.reuse.config.is_valid_result);
         let result = block_on(found).ok()??.into_message()?;
-        (hash_result(&result) == run.result).then_some(result)
+        let is_current =
+            hash_result(&result) == run.result && !block_on(cache.is_superseded(run)).ok()?;
+        is_current.then_some(result)
     }
 
     /// Steps 2 and 3.
@@ -224,16 +233,18 @@ impl Candidate<'_> {
         Some(observer)
     }
 
-    /// Step 4, after the run. `used` is `None` unless it was observed completely.
-    pub(crate) fn record(&self, used: Option<UsedInputs>, outcome: &ExecuteOutcome) {
+    /// What step 4 records of the run. `used` is `None` unless it was observed completely.
+    pub(crate) fn observed_run(
+        &self,
+        used: Option<UsedInputs>,
+        outcome: &ExecuteOutcome,
+    ) -> Option<ObservedRun> {
         let run_time = outcome.measured.map(|size| size.duration).unwrap_or_default();
         self.reuse.budget.account(self.action).add_run(run_time);
-        let Some((used, result)) = used.zip(outcome.result.as_ref()) else { return };
+        let (used, result) = used.zip(outcome.result.as_ref())?;
         let has_succeeded = outcome.error.is_none() && result.exit_code == 0;
-        if !has_succeeded || self.host_files.as_ref().is_some_and(|scan| !scan.is_current()) {
-            return;
-        }
-        let run = ObservedRun {
+        let is_toolchain_known = self.host_files.as_ref().is_none_or(|scan| scan.is_current());
+        (has_succeeded && is_toolchain_known).then(|| ObservedRun {
             shape: shape(&self.tree).to_vec(),
             used: used.to_differences(),
             contents: used.contents(&self.tree).to_vec(),
@@ -242,24 +253,14 @@ impl Candidate<'_> {
             result: hash_result(result),
             writer: Some(self.action.writer_of(result, &self.context.node_id)),
             run_microseconds: run_time.as_micros() as u64,
-        };
-        match block_on(self.add_run(run)) {
-            Ok(()) => _ = self.reuse.counters.observed.fetch_add(1, Relaxed),
-            Err(error) => tracing::debug!(%error, "can't record an observed run"),
-        }
+        })
     }
+}
 
-    /// A concurrent update may be lost, which only costs a run.
-    async fn add_run(&self, run: ObservedRun) -> cache::Result<()> {
-        let cache = self.action.blobs.action_cache();
-        let mut record = cache.get_observed_runs(self.command).await?;
-        record.runs.retain(|earlier| earlier.action != run.action);
-        record.runs.insert(0, run);
-        while record.runs.len() > RUNS_MAX || record.encoded_len() > RUNS_BYTES_MAX {
-            record.runs.pop();
-        }
-        cache.put_observed_runs(self.command, &record).await
-    }
+/// Whether `tree` differs from the inputs of a run only in the contents of unused files.
+fn has_equal_inputs(run: &ObservedRun, tree: &Tree) -> bool {
+    run.shape == shape(tree)
+        && run.contents == UsedInputs::from_differences(&run.used).contents(tree)
 }
 
 fn hash_result(result: &ActionResult) -> Vec<u8> {

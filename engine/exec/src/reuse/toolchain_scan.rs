@@ -1,6 +1,6 @@
 //! Hashes the host's files that actions see, and notices when one of them changes.
 
-use crate::reuse::key::Hash;
+use crate::reuse::{key::Hash, toolchain_mount_points::ToolchainMountPoints};
 use base::{
     digest::{DigestFunction, Hasher},
     env::file_system::File as StoredFile,
@@ -48,6 +48,7 @@ pub struct ToolchainScan {
     roots: Vec<PathBuf>,
     /// No watched directory reports that a root was replaced.
     root_inodes: Hash,
+    mounts: ToolchainMountPoints,
     /// It is never read, so the first event ends this state for good.
     events: OwnedFd,
     /// Covers inode numbers and change times, so other machines have another one.
@@ -64,12 +65,15 @@ impl ToolchainScan {
     pub fn new(roots: Vec<PathBuf>) -> io::Result<Self> {
         let events = inotify::init(CreateFlags::CLOEXEC)?;
         let root_inodes = hash_roots(&roots);
+        let mounts = ToolchainMountPoints::below(&roots)?;
         let limit = fs::read_to_string("/proc/sys/fs/inotify/max_user_watches")?;
         // The other half is left to the machine's other programs.
         let mut watches_left = limit.trim().parse::<u64>().map_err(io::Error::other)? / 2;
         let inodes = hash_all(&roots, |path, metadata, hasher| {
-            add_inode(metadata, hasher);
-            if !metadata.is_dir() {
+            // A directory reports only the changes that are made through it.
+            let has_other_paths = || metadata.nlink() > 1 || mounts.has_mount_at(path);
+            if !(metadata.is_dir() || metadata.is_file() && has_other_paths()) {
+                add_inode(metadata, hasher);
                 return Ok(());
             }
             if !LOCAL_FILE_SYSTEMS.contains(&(rustix::fs::statfs(path)?.f_type as u32)) {
@@ -78,15 +82,18 @@ impl ToolchainScan {
             let too_many = || io::Error::other("it exceeds half of fs.inotify.max_user_watches");
             watches_left = watches_left.checked_sub(1).ok_or_else(too_many)?;
             inotify::add_watch(&events, path, CHANGES | WatchFlags::ONESHOT)?;
+            // It may have changed before the watch began.
+            add_inode(&path.symlink_metadata()?, hasher);
             Ok(())
         })?;
-        Ok(Self { roots, root_inodes, events, inodes, contents: OnceLock::new() })
+        Ok(Self { roots, root_inodes, mounts, events, inodes, contents: OnceLock::new() })
     }
 
     /// Whether nothing has changed since the scan began.
     pub(super) fn is_current(&self) -> bool {
         rustix::io::ioctl_fionread(&self.events) == Ok(0)
             && hash_roots(&self.roots) == self.root_inodes
+            && self.mounts.are_current(&self.roots)
     }
 
     /// Reads all files, and sets [`Self::contents`]. Stops if one changes meanwhile.
@@ -183,6 +190,7 @@ mod tests {
             ("mv t/d/f t/d/g", false, false),
             ("ln -sfn d t/l", false, false),
             ("touch optional", false, false),
+            ("echo 2 >outside", false, false),
         ] {
             let directory = tempfile::tempdir().unwrap();
             let scan_after = |script| {
@@ -194,7 +202,9 @@ mod tests {
                 scan.hash_contents().unwrap();
                 scan
             };
-            let before = scan_after("mkdir -p t/d; echo 1 >t/d/f; ln -s d/f t/l");
+            let before = scan_after(
+                "mkdir -p t/d; echo 1 >t/d/f; ln -s d/f t/l; touch outside; ln outside t/h",
+            );
             let after = scan_after(script);
             assert_eq!(before.is_current(), is_current, "{script}");
             assert_eq!(before.contents == after.contents, has_same_contents, "{script}");

@@ -9,7 +9,7 @@ use super::{difference::compare_results, reuse_check, run_of};
 use crate::BuildContext;
 use base::digest::Digest;
 use cache::{
-    Access,
+    Access, Cas,
     action_cache::{ResultRecord, reused_run},
 };
 use exec::{
@@ -64,26 +64,34 @@ async fn rerun(
     let cas = findings.0.cache.cas(instance, Access::Client);
     let cas = cas.for_other_threads().without_upstream().without_leases();
     let Some(cached) = cas.action_cache().find_record(action).await? else { return Ok(()) };
-    let ResultWriter { target, mnemonic, .. } = cached.writer.clone().unwrap_or_default();
-    // Like an action of a peer, it starts on this node immediately or is refused.
-    let mut prepared = executions.prepare(&cas, instance, action, true).await?;
-    if !prepared.secrets.is_empty() {
+    let rerun = Rerun::prepare(executions, &cas, action, cached).await?;
+    if !rerun.action.secrets.is_empty() {
         // No caller has a grant for this run, and the action may have side effects.
         return Ok(());
     }
-    prepared.cacheable = false;
-    prepared.set_requester(Requester { target, mnemonic, ..Requester::default() });
-    let rerun = Rerun { executions, action: prepared, cached };
-    if reused_run(&rerun.cached.result).is_some() {
-        return reuse_check::check(context, &rerun).await;
+    if let Some(original) = reused_run(&rerun.cached.result) {
+        return reuse_check::check(context, &rerun, &original.action).await;
     }
     let second = rerun.run().await?;
-    let cached = rerun.cached;
+    if second.result.exit_code != 0 {
+        rerun.supersede(&action.to_string()).await?;
+    }
+    report_difference(context, rerun.cached, second).await;
+    Ok(())
+}
+
+/// Step 4.
+pub(super) async fn report_difference(
+    context: &BuildContext,
+    cached: ResultRecord,
+    second: ResultRecord,
+) {
+    let findings = &context.node.findings;
     findings
         .blocking(move |state| {
             if second.result.exit_code != 0 {
                 // The worker has reported the failure.
-                let key = (cached.instance.clone(), action.to_string());
+                let key = (cached.instance.clone(), cached.action.to_string());
                 state.current_runs().count_cached_pass(key, run_of(&cached));
             } else if let Some(found) = compare_results(&state.cas(""), cached, second) {
                 state
@@ -93,7 +101,6 @@ async fn rerun(
             }
         })
         .await;
-    Ok(())
 }
 
 /// An action whose cached result is compared with new runs.
@@ -101,9 +108,34 @@ pub(super) struct Rerun<'a> {
     pub(super) executions: &'a Executions,
     pub(super) action: PreparedAction,
     pub(super) cached: ResultRecord,
+    /// The key of its command's observed runs.
+    pub(super) command: Option<Digest>,
 }
 
-impl Rerun<'_> {
+impl<'a> Rerun<'a> {
+    pub(super) async fn prepare(
+        executions: &'a Executions,
+        cas: &Cas,
+        action: Digest,
+        cached: ResultRecord,
+    ) -> Result<Self, ExecError> {
+        let ResultWriter { target, mnemonic, .. } = cached.writer.clone().unwrap_or_default();
+        // Like an action of a peer, it starts on this node immediately or is refused.
+        let mut action = executions.prepare(cas, &cached.instance, action, true).await?;
+        action.cacheable = false;
+        action.set_requester(Requester { target, mnemonic, ..Requester::default() });
+        // Otherwise each sample of an action with a timestamp would end its reuse.
+        let command = action.reuse_key.take();
+        Ok(Self { executions, action, cached, command })
+    }
+
+    /// Ends the reuse of the run of `original`.
+    pub(super) async fn supersede(&self, original: &str) -> cache::Result<()> {
+        let Some(command) = self.command else { return Ok(()) };
+        let cache = self.action.blobs().action_cache();
+        cache.supersede_runs(command, |run| run.action == original).await
+    }
+
     /// Steps 2 and 3. After a timeout the exit code is not 0.
     pub(super) async fn run(&self) -> Result<ResultRecord, ExecError> {
         let Self { executions, action, .. } = self;

@@ -1,73 +1,167 @@
 //! Checks a reused result against real runs of its action.
 //!
 //! 1. Run the action. If its exit code and outputs equal the reused ones, stop.
-//! 2. Run it again. What differs between the two runs says nothing about reuse.
-//! 3. If they agree on something else than the reused result, turn reuse off for the command,
-//!    delete the result with its original and all copies, and report it.
+//! 2. Run the original action, and then this one again. Only a part in which all runs of this one
+//!    agree, and each run of the original differs, is due to reuse. A timestamp never passes that
+//!    test, and a random part only by chance, so repeat it a few times.
+//! 3. If such a part remains, turn reuse off for the command, delete the result with its original
+//!    and all copies, and report it.
+//! 4. Otherwise report an action that is not reproducible. If its runs fail, or agree on something
+//!    else than the reused result, they supersede the original.
 
-use super::{difference::is_test_report, reruns::Rerun};
+use super::{
+    difference::is_test_report,
+    reruns::{Rerun, report_difference},
+};
 use crate::{
     BuildContext,
     recall::deletion::{delete_with_copies, deletion_of},
 };
-use base::digest::digest_from_proto;
+use base::digest::{digest_from_proto, parse_digest_text};
 use cache::action_cache::{ResultRecord, TEST_MNEMONIC};
 use exec::ExecError;
 use net::protocol::error_status::shorten_message;
 use proto::node::{NonReproducibleAction, OutputVersion};
-use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::Ordering::Relaxed,
+};
 
-pub(super) async fn check(context: &BuildContext, rerun: &Rerun<'_>) -> Result<(), ExecError> {
+/// Repetitions of step 2. An output that is one of two by chance passes them in 1 of 512 checks.
+const ROUNDS: usize = 4;
+
+type Parts = BTreeMap<String, String>;
+
+/// What the runs of step 2 have shown.
+enum Verdict {
+    /// Reuse has caused the difference in this part.
+    Wrong(String),
+    /// The runs agree with each other, but so does the original now.
+    Changed,
+    /// The runs agree with each other, and the original can no longer run.
+    Unexplained,
+    /// The runs differ from each other.
+    Varies,
+}
+
+pub(super) async fn check(
+    context: &BuildContext,
+    rerun: &Rerun<'_>,
+    original: &str,
+) -> Result<(), ExecError> {
     let counters = rerun.executions.reuse_counters();
-    let reused = parts(&rerun.cached);
     let run = rerun.run().await?;
-    let first = parts(&run);
-    let second = if first == reused { first.clone() } else { parts(&rerun.run().await?) };
-    let differs = |name: &&String| {
-        first.get(*name) == second.get(*name) && first.get(*name) != reused.get(*name)
-    };
-    if let Some(name) = first.keys().chain(reused.keys()).find(differs) {
-        let version = |parts: &BTreeMap<String, String>, record: &ResultRecord| {
-            let content = shorten_message(parts.get(name).cloned().unwrap_or_default());
-            Some(OutputVersion { content, writer: record.writer.clone(), time_ms: record.time_ms })
-        };
-        let writer = run.writer.clone().unwrap_or_default();
-        let found = NonReproducibleAction {
-            instance_name: run.instance.clone(),
-            action: run.action.to_string(),
-            target: writer.target,
-            mnemonic: writer.mnemonic,
-            output: shorten_message(name.clone()),
-            earlier: version(&reused, &rerun.cached),
-            later: version(&first, &run),
-            is_rerun: true,
-            is_wrong_reuse: true,
-            misses: Vec::new(),
-        };
-        tracing::error!(
-            action = found.action,
-            output = found.output,
-            "a reused result differs from two real runs; its command is no longer reused"
-        );
-        let findings = &context.node.findings;
-        findings.blocking(|state| state.non_reproducible.lock().insert(found)).await;
-        withdraw(context, rerun).await;
-        counters.wrong.fetch_add(1, Relaxed);
+    if parts(&run) != parts(&rerun.cached) {
+        if run.result.exit_code != 0 {
+            rerun.supersede(original).await?;
+        }
+        match find_cause(rerun, &parts(&run), original).await? {
+            Verdict::Wrong(part) => {
+                report_wrong_reuse(context, &rerun.cached, &run, &part).await;
+                exclude_command(rerun).await;
+                delete_result(context, rerun).await;
+                counters.wrong.fetch_add(1, Relaxed);
+            }
+            verdict => {
+                match verdict {
+                    Verdict::Changed => rerun.supersede(original).await?,
+                    Verdict::Unexplained => delete_result(context, rerun).await,
+                    _ => {}
+                }
+                report_difference(context, rerun.cached.clone(), run).await;
+            }
+        }
     }
     counters.checked.fetch_add(1, Relaxed);
     Ok(())
 }
 
-async fn withdraw(context: &BuildContext, Rerun { action, .. }: &Rerun<'_>) {
-    let mut failures = Vec::new();
-    if let Some(command) = action.reuse_key {
-        let excluded = action.blobs().action_cache().exclude_from_reuse(command).await;
-        failures.extend(excluded.err().map(|error| error.to_string()));
+/// Step 2. `first` is from the run of step 1.
+async fn find_cause(
+    rerun: &Rerun<'_>,
+    first: &Parts,
+    original: &str,
+) -> Result<Verdict, ExecError> {
+    let reused = parts(&rerun.cached);
+    let names = first.keys().chain(reused.keys());
+    let mut stable: BTreeSet<_> = names.filter(|it| first.get(*it) != reused.get(*it)).collect();
+    let mut suspects = stable.clone();
+    let mut has_control = true;
+    for _ in 0..ROUNDS {
+        let control = run_original(rerun, original).await?;
+        let again = parts(&rerun.run().await?);
+        has_control &= control.is_some();
+        stable.retain(|name| again.get(*name) == first.get(*name));
+        let differs = |name: &String| control.iter().any(|it| it.get(name) != first.get(name));
+        suspects.retain(|name| stable.contains(name) && differs(name));
+        if suspects.is_empty() {
+            break;
+        }
     }
-    match delete_with_copies(context, deletion_of(&action.instance, action.digest)).await {
-        Ok(deletion) => failures.extend(deletion.failures),
-        Err(error) => failures.push(error.message().to_owned()),
+    Ok(match suspects.first() {
+        Some(part) => Verdict::Wrong((*part).clone()),
+        None if stable.is_empty() => Verdict::Varies,
+        None if has_control => Verdict::Changed,
+        None => Verdict::Unexplained,
+    })
+}
+
+/// `None` if its inputs were evicted.
+async fn run_original(rerun: &Rerun<'_>, original: &str) -> Result<Option<Parts>, ExecError> {
+    let Some(original) = parse_digest_text(original) else { return Ok(None) };
+    let (cas, cached) = (rerun.action.blobs(), rerun.cached.clone());
+    let run = async { Rerun::prepare(rerun.executions, cas, original, cached).await?.run().await };
+    match run.await {
+        Ok(record) => Ok(Some(parts(&record))),
+        Err(ExecError::MissingBlobs(_)) => Ok(None),
+        Err(error) => Err(error),
     }
+}
+
+async fn report_wrong_reuse(
+    context: &BuildContext,
+    reused: &ResultRecord,
+    run: &ResultRecord,
+    part: &str,
+) {
+    let version = |record: &ResultRecord| {
+        let content = shorten_message(parts(record).remove(part).unwrap_or_default());
+        Some(OutputVersion { content, writer: record.writer.clone(), time_ms: record.time_ms })
+    };
+    let writer = run.writer.clone().unwrap_or_default();
+    let found = NonReproducibleAction {
+        instance_name: run.instance.clone(),
+        action: run.action.to_string(),
+        target: writer.target,
+        mnemonic: writer.mnemonic,
+        output: shorten_message(part.to_owned()),
+        earlier: version(reused),
+        later: version(run),
+        is_rerun: true,
+        is_wrong_reuse: true,
+        misses: Vec::new(),
+    };
+    tracing::error!(
+        action = found.action,
+        output = found.output,
+        "a reused result differs from real runs; its command is no longer reused"
+    );
+    let findings = &context.node.findings;
+    findings.blocking(|state| state.non_reproducible.lock().insert(found)).await;
+}
+
+async fn exclude_command(Rerun { action, command, .. }: &Rerun<'_>) {
+    if let Some(command) = command
+        && let Err(error) = action.blobs().action_cache().exclude_from_reuse(*command).await
+    {
+        tracing::error!(action = %action.digest, %error, "can't turn reuse off for a command");
+    }
+}
+
+/// Deletes the reused result, its original and all other copies.
+async fn delete_result(context: &BuildContext, Rerun { action, .. }: &Rerun<'_>) {
+    let deletion = delete_with_copies(context, deletion_of(&action.instance, action.digest)).await;
+    let failures = deletion.map_or_else(|error| vec![error.message().to_owned()], |it| it.failures);
     if !failures.is_empty() {
         tracing::error!(action = %action.digest, ?failures, "a wrong reused result may remain");
     }
@@ -75,7 +169,7 @@ async fn withdraw(context: &BuildContext, Rerun { action, .. }: &Rerun<'_>) {
 
 /// The parts of a result by their names. Logs contain durations, which two runs may share by
 /// chance, so standard output counts only if there is nothing else.
-fn parts(ResultRecord { action, result, writer, .. }: &ResultRecord) -> BTreeMap<String, String> {
+fn parts(ResultRecord { action, result, writer, .. }: &ResultRecord) -> Parts {
     let mnemonic = writer.as_ref().map_or("", |writer| &writer.mnemonic);
     let text = |wire: &Option<_>| {
         let digest = digest_from_proto(action.function(), wire.as_ref());

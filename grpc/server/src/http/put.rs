@@ -11,7 +11,7 @@ use crate::{
         path::{CachePath, HttpCacheEntry},
         turborepo,
     },
-    services::action_cache::check_uploaded_result,
+    services::action_cache::accept_uploaded_result,
 };
 use base::{
     digest::{Digest, DigestFunction, Hasher},
@@ -42,7 +42,7 @@ impl HttpCacheService {
             HttpCacheEntry::ActionResult(named) => {
                 let action = action_digest(blobs, *named).await?;
                 let result = self.read_result(headers, body).await?;
-                check_uploaded_result(&self.context, blobs, action, &result).await?;
+                accept_uploaded_result(&self.context, blobs, action, &result).await?;
                 Ok(blobs.action_cache().put(action, &result).await?)
             }
             HttpCacheEntry::Raw(key) => {

@@ -65,7 +65,7 @@ fn write_reuse_metrics(page: &mut MetricsPage, counts: &ReuseCounters) {
     page.counter("ringforge_reuse_checked_total", counts.checked.load(Relaxed))
         .help("Reused results that were compared with real runs.");
     page.counter("ringforge_reuse_wrong_total", counts.wrong.load(Relaxed))
-        .help("Reused results that differed from two real runs.");
+        .help("Reused results that real runs proved wrong.");
 }
 
 fn write_persistent_worker_metrics(page: &mut MetricsPage, executions: &Executions) {

@@ -119,7 +119,7 @@ impl ActionCacheService {
             .ok_or_else(|| Status::invalid_argument("action_result is missing"))?;
         let action = request.action_digest.as_ref().map(SentDigest::from);
         let action = Self::action_to_update(&blobs, action, &result, function).await?;
-        check_uploaded_result(&self.context, &blobs, action, &result).await?;
+        accept_uploaded_result(&self.context, &blobs, action, &result).await?;
         blobs.action_cache().put(action, &result).await.map_err(blob_status)?;
         Ok(result)
     }
@@ -193,9 +193,23 @@ pub(crate) async fn find_complete_result(
     Ok(found)
 }
 
+/// Takes the steps that precede storing a client's result.
+pub(crate) async fn accept_uploaded_result(
+    context: &ServiceContext,
+    blobs: &Cas,
+    action: Digest,
+    result: &ActionResult,
+) -> Result<(), Status> {
+    check_uploaded_result(context, blobs, action, result).await?;
+    if context.executions.iter().any(|all| all.limits().reuses_results) {
+        exec::supersede_by_upload(blobs, action).await.map_err(blob_status)?;
+    }
+    Ok(())
+}
+
 /// Refuses results that could never be returned, and results that would harm the client that reads
 /// them.
-pub(crate) async fn check_uploaded_result(
+async fn check_uploaded_result(
     context: &ServiceContext,
     blobs: &Cas,
     action: Digest,
