@@ -44,6 +44,8 @@ static int inode_count;
 static struct { char *bytes; int fd, number; } mapping;
 // What each mapping has shown, and whether its file has a name at the end.
 static struct { ino_t inode; unsigned long sum; int is_named; } mapped[CALLS + 1];
+// Whether truncate(2) has succeeded, which changes a file without opening it.
+static int has_truncated;
 
 static unsigned below(unsigned end) {
   state = state * 6364136223846793005u + 1442695040888963407u;
@@ -253,7 +255,7 @@ static void call_on_path(void) {
     break;
   case 14: name = pick(METADATA, 0)->name; report("chmod", name, chmod(name, modes[below(5)])); break;
   case 15: name = pick(METADATA, 0)->name; report("times", name, utimensat(AT_FDCWD, name, times, 0)); break;
-  case 16: name = pick(CHANGE, 0)->name; report("truncate", name, truncate(name, below(20))); break;
+  case 16: name = pick(CHANGE, 0)->name; has_truncated |= !report("truncate", name, truncate(name, below(20))); break;
   case 17: name = pick(METADATA, 0)->name; report("setxattr", name, setxattr(name, "user.a", "1", 1, 0)); break;
   case 18: name = pick(READ, 0)->name; report("getxattr", name, getxattr(name, "user.a", value, 8)); break;
   }
@@ -339,6 +341,6 @@ int main(int count, char **arguments) {
   }
   list(".", print_tree);
   for (int at = 1; at <= mapping.number; at++)
-    printf("%smapping %d: %lx\n", mapped[at].is_named ? "" : "~", at, mapped[at].sum);
+    printf("%smapping %d: %lx\n", mapped[at].is_named || !has_truncated ? "" : "~", at, mapped[at].sum);
   return 0;
 }

@@ -77,6 +77,16 @@ const CASES: &[(&str, &str, bool)] = &[
     ("mv lib new; printf 2 1<> new/f1", "", true),
     ("mv lib new; mkdir lib; printf 2 1<> new/f1", "", true),
     ("mkdir -p $(seq -s / 400); rm lib/f1", "", true),
+    ("echo x >> lib/f1; rm lib/f1", "", true),
+    ("printf x 1<> large; rm large", "", true),
+    ("echo x >> lib/f1; echo 2 > new; mv new lib/f1", "", true),
+    ("mv lib/f1 moved; echo x >> moved; rm -r moved lib", "", true),
+    ("printf x 1<> lib/f1; printf 1 1<> lib/f1; touch -r lib/f2 lib/f1", "", true),
+    ("python3 -Sc 'import mmap; mmap.mmap(0, 0)[0] = 0' <> lib/f1; rm lib/f1", "", true),
+    ("python3 -Sc 'import mmap; mmap.mmap(0, 0)[0] ^= 1' <> large; sleep 0.3; rm large", "", true),
+    ("touch lib/f1 large; rm lib/f1 large", "", false),
+    ("cat <> lib/f1; rm lib/f1; echo 2 > lib/f1; sed -i s/2/3/ lib/f1; rm lib/f1", "1", false),
+    ("rm lib/f1; for n in $(seq 20000); do echo > n$n; done; rm n*", "", false),
     // It ends only if the node does not wait for the end of the first run.
     (
         "python3 -Sc 'import mmap, time; m = mmap.mmap(0, 0, prot=mmap.PROT_READ)\n\

@@ -22,7 +22,7 @@ use rustix::{
     fd::{AsFd, AsRawFd, OwnedFd},
     fs::{CWD, Mode, OFlags, ResolveFlags},
 };
-use sandbox::ActionOverlay;
+use sandbox::{ActionOverlay, WriteQueue, WriteWatch};
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -60,6 +60,7 @@ pub(crate) struct InputOverlay {
     tree: Arc<Tree>,
     /// The directory on the disk that receives the action's changes.
     changes: OwnedFd,
+    writes: WriteWatch,
     /// `None` once the action's outputs are stored.
     inputs: Option<OverlayInputs>,
     /// Whether the node has looked for an unchanged input in the upper layer. That caches its
@@ -118,11 +119,12 @@ impl ExecRoot {
     /// An overlay that shows `tree`.
     ///
     /// # Errors
-    /// As open(2).
+    /// As open(2), fanotify_mark(2).
     pub(crate) fn with_overlay(
         ActionOverlay { mount, changes }: ActionOverlay,
         tree: Arc<Tree>,
         inputs: OverlayInputs,
+        write_queue: &Arc<WriteQueue>,
     ) -> Result<Self, ExecError> {
         let upper = Self::open(changes)?;
         let directory = open_directory(&mount, sandbox::OVERLAY_ROOT)?;
@@ -130,6 +132,7 @@ impl ExecRoot {
             mount,
             tree,
             changes: upper.directory,
+            writes: write_queue.watch(&directory)?,
             inputs: Some(inputs),
             has_missed_in_upper: false.into(),
         };
@@ -172,7 +175,7 @@ impl ExecRoot {
 impl InputOverlay {
     /// Why the run may differ from one in a plain directory; see [`find_changed_input`].
     pub(crate) fn rerun_cause(&self, is_running: bool) -> Option<RerunCause> {
-        find_changed_input(self.changes.as_fd(), &self.tree, is_running)
+        find_changed_input(self.changes.as_fd(), &self.writes, &self.tree, is_running)
     }
 
     /// The directory on the disk that has the changes in `directory`, an open directory of the

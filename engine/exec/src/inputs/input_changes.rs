@@ -7,14 +7,23 @@
 //! 2. Skip new files, also those that replace an input, and stubs.
 //! 3. Compare each remaining file with its input. SQLite, for one, opens files for writing that it
 //!    only reads. A file whose input is unknown counts as changed.
+//! 4. If an input was touched at all, ask the [`WriteWatch`]. It also knows of one that the action
+//!    has written and then deleted, replaced or restored.
 
-use crate::inputs::tree::{Node, Tree};
-use base::{digest::Digest, env::file_system::File as StoredFile};
+use crate::inputs::{
+    tree::{Node, Tree},
+    tree_writer::INPUT_TIME,
+};
+use base::{
+    digest::{Digest, DigestFunction},
+    env::file_system::File as StoredFile,
+};
 use foldhash::HashMap;
 use rustix::{
     fd::{AsFd, BorrowedFd, OwnedFd},
     fs::{Dir, FileType, Mode, OFlags},
 };
+use sandbox::{InputMark, WriteWatch};
 use std::{collections::hash_map::Entry, ffi::CStr, fs::File, io};
 
 /// Levels of directories; each takes two file descriptors.
@@ -46,6 +55,7 @@ impl RerunCause {
 /// incomplete: it stays in input directories and reads no large file.
 pub(crate) fn find_changed_input(
     upper: BorrowedFd<'_>,
+    writes: &WriteWatch,
     inputs: &Tree,
     is_running: bool,
 ) -> Option<RerunCause> {
@@ -61,6 +71,11 @@ pub(crate) fn find_changed_input(
         search.includes_new = true;
         found = search.directory(upper, Some(inputs), 0);
     }
+    // Reading the events of many outputs takes time, which the client need not wait for. During a
+    // run it frees the deleted files that they keep alive.
+    if (search.may_have_moved || is_running) && !matches!(found, Ok(Some(_))) {
+        found = writes.written_input().and_then(|path| path.map_or(found, |path| Ok(Some(path))));
+    }
     match found {
         Ok(path) => path.map(RerunCause::ChangedInput),
         Err(_) if is_running => None,
@@ -68,12 +83,30 @@ pub(crate) fn find_changed_input(
     }
 }
 
+/// The digest function, and the start of the hash.
+pub(crate) fn mark_of(digest: Digest) -> InputMark {
+    let mut mark = digest.hash_prefix().to_le_bytes();
+    mark[0] = u8::from(digest.function() == DigestFunction::Blake3);
+    mark
+}
+
+/// Whether the bytes of an input that was open for writing have changed.
+pub(crate) fn differs_from_mark(file: BorrowedFd<'_>, mark: InputMark) -> io::Result<bool> {
+    if rustix::fs::fstat(file)?.st_mtime == INPUT_TIME.tv_sec {
+        return Ok(false);
+    }
+    let function = if mark[0] == 0 { DigestFunction::Sha256 } else { DigestFunction::Blake3 };
+    let file = StoredFile::from(File::from(file.try_clone_to_owned()?));
+    Ok(mark_of(file.hash_content(function, |_| io::Result::Ok(()))?) != mark)
+}
+
 struct Search<'a> {
     inputs: &'a Tree,
     is_running: bool,
     /// Whether it examines entries whose names no input has.
     includes_new: bool,
-    /// Whether it has found a trace that moving or linking an input would leave.
+    /// Whether it has found a trace that moving, linking, deleting or opening an input for writing
+    /// would leave.
     may_have_moved: bool,
     /// By inode number, because a file may have many names.
     hashed: HashMap<u64, Digest>,

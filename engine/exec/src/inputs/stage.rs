@@ -171,6 +171,7 @@ impl InputStager<'_> {
         };
         let mounter = self.slot.mounter.take().map_or_else(start, Ok)?;
         context.discard_prepared_root(self.slot);
+        let write_queue = context.write_queue(self.slot.number)?;
         let mut pins = input_cache.new_pins();
         let overlay = mounter.mount(&self.slot.root_name(), |layers| {
             self.writer(Some(&mut pins)).fill(layers.diff, &diff)?;
@@ -178,7 +179,7 @@ impl InputStager<'_> {
         })?;
         self.slot.mounter = Some(mounter);
         let inputs = OverlayInputs { trees, pins };
-        let root = ExecRoot::with_overlay(overlay, diff.tree.clone(), inputs)?;
+        let root = ExecRoot::with_overlay(overlay, diff.tree.clone(), inputs, &write_queue)?;
         Ok(ExecRoot { copied: Footprint::of_copy(&upper.written), ..root })
     }
 }

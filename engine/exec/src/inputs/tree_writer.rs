@@ -15,6 +15,7 @@ use crate::{
         directories::{DIRECTORY_MODE, open_directory},
         directory_plan::DirectoryPlan,
         file_source::{FileContent, FileSource},
+        input_changes::mark_of,
         tree::{InputFile, Node},
     },
 };
@@ -44,7 +45,7 @@ pub(crate) struct TreeWriter<'a> {
     pub(crate) known_files: &'a [(Digest, Bytes)],
     /// The owner of all that is created.
     pub(crate) owner: HostUser,
-    /// With these, large files become stubs. Otherwise they are copied.
+    /// Set for a lower layer of an overlay, in which large files become stubs instead of copies.
     pub(crate) pins: Option<&'a mut BlobPins>,
     pub(crate) counts: &'a mut ActionInputCounts,
 }
@@ -123,6 +124,9 @@ impl TreeWriter<'_> {
             true => source.next()?,
             false => user.as_this_process(|| source.next())?,
         };
+        if self.pins.is_some() {
+            sandbox::mark_input(file, mark_of(digest))?;
+        }
         match (content, &mut self.pins) {
             (FileContent::Bytes(bytes), _) => file.write_all(&bytes)?,
             (FileContent::Stored(path), None) => {

@@ -10,6 +10,7 @@ use crate::{
         directory_remover::DirectoryRemover,
         exec_root::{ExecRoot, ROOT_BESIDE_CONTAINERS},
         input_cache::InputCache,
+        input_changes::differs_from_mark,
         pool::{InputPool, ReleasedParts},
         staging_choice::{InputSharing, LearnedStaging},
         trash::Trash,
@@ -30,13 +31,14 @@ use crate::{
 };
 use base::env::clock::Clock;
 use cache::Cas;
+use parking_lot::Mutex;
 use rustix::{
     fd::OwnedFd,
     fs::{CWD, Mode, OFlags},
 };
 use sandbox::{
     CgroupLimits, EnforcedLimits, NodeCgroups, OverlayMounter, ReservedSandbox, SandboxSpec,
-    SandboxedProcess, SlotCgroup, Spawner,
+    SandboxedProcess, SlotCgroup, Spawner, WriteQueue,
 };
 use std::{
     fs::File,
@@ -44,6 +46,9 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
+
+/// The queues in which the kernel reports writes on overlays. More slots share them.
+const WRITE_QUEUES: usize = 16;
 
 /// What starts sandboxes, and the cgroups that limit them.
 #[derive(Debug)]
@@ -131,6 +136,8 @@ pub(crate) struct NodeContext {
     pub(crate) clock: Clock,
     pub(crate) input_counters: Arc<InputCounters>,
     pub(crate) learned_staging: LearnedStaging,
+    /// Each is created for the first overlay that needs it.
+    pub(crate) write_queues: [Mutex<Option<Arc<WriteQueue>>>; WRITE_QUEUES],
     pub(crate) host_files: HostFiles,
     /// `None` where no runs are sampled for unused inputs.
     pub(crate) input_sampler: Option<InputSampler>,
@@ -164,6 +171,12 @@ pub(crate) struct WorkerContext {
 impl WorkerContext {
     pub(crate) fn input_pool(&self) -> Option<&InputPool> {
         self.input_cache.as_ref()?.pool.as_ref()
+    }
+
+    pub(crate) fn write_queue(&self, slot: usize) -> io::Result<Arc<WriteQueue>> {
+        let mut queue = self.write_queues[slot % WRITE_QUEUES].lock();
+        let created = queue.take().map_or_else(|| WriteQueue::new(differs_from_mark), Ok)?;
+        Ok(queue.insert(created).clone())
     }
 
     /// Changes when the files of a persistent worker may be damaged or out of service.

@@ -13,6 +13,9 @@ const OPAQUE: &str = "trusted.overlay.opaque";
 const METACOPY: &str = "trusted.overlay.metacopy";
 const IMPURE: &str = "trusted.overlay.impure";
 const ORIGIN: &str = "trusted.overlay.origin";
+/// Unlike the overlay's own attributes, root can read this one through the overlay. It is short, so
+/// that it fits into the inode.
+const INPUT: &str = "trusted.in";
 
 /// A redirect has to fit into the block for a file's extended attributes.
 pub(super) const REDIRECT_BYTES_MAX: usize = 2048;
@@ -61,6 +64,27 @@ pub fn make_stub(file: impl AsFd, size: u64, path: &str) -> io::Result<()> {
     rustix::fs::ftruncate(&file, size)?;
     rustix::fs::fsetxattr(&file, METACOPY, b"", XattrFlags::empty())?;
     set_redirect(file, path)
+}
+
+/// What identifies the content of an input.
+pub type InputMark = [u8; 8];
+
+/// Marks a file of a lower layer as an input.
+///
+/// # Errors
+/// As fsetxattr(2).
+pub fn mark_input(file: impl AsFd, mark: InputMark) -> io::Result<()> {
+    Ok(rustix::fs::fsetxattr(file, INPUT, &mark, XattrFlags::empty())?)
+}
+
+/// `None` for a file that an action has created.
+pub(super) fn read_input_mark(file: impl AsFd) -> io::Result<Option<InputMark>> {
+    let mut mark = InputMark::default();
+    match rustix::fs::fgetxattr(file, INPUT, &mut mark) {
+        Ok(_) => Ok(Some(mark)),
+        Err(Errno::NODATA) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Whether a file of the upper layer is an input that the action has opened for writing.

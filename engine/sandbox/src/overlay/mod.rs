@@ -20,6 +20,7 @@ pub(crate) mod marks;
 pub(crate) mod mounter;
 mod namespace;
 pub(crate) mod probe;
+pub(crate) mod writes;
 
 use std::path::PathBuf;
 

@@ -9,9 +9,9 @@ use std::{
 use rustix::fs::{AtFlags, Mode, OFlags};
 
 use crate::{
-    FileUser, HostUser, OVERLAY_ROOT, OverlayDirectories, OverlayMounter, OverlaySupport, Spawner,
-    cache_absence, is_absence_cached, is_copied_up, make_stub, node::probe::probe_name,
-    overlay::marks::REDIRECT_BYTES_MAX,
+    FileUser, HostUser, InputMark, OVERLAY_ROOT, OverlayDirectories, OverlayMounter,
+    OverlaySupport, Spawner, WriteQueue, cache_absence, is_absence_cached, is_copied_up, make_stub,
+    mark_input, node::probe::probe_name, overlay::marks::REDIRECT_BYTES_MAX,
 };
 
 const INPUT: &str = "input";
@@ -77,8 +77,10 @@ fn change_input(
         let _user = FileUser::switch_to(user);
         let mode = Mode::from_raw_mode(0o644);
         let file = rustix::fs::openat(layers.diff, "file", flags | OFlags::CREATE, mode)?;
+        mark_input(&file, InputMark::default())?;
         make_stub(file, INPUT.len() as u64, "/stored")
     })?;
+    let writes = WriteQueue::new(|_, _| Ok(false))?.watch(&overlay.mount)?;
     let path = format!("{OVERLAY_ROOT}/file");
     let upper = File::open(&overlay.changes)?;
     let was_cached = cache_absence(&upper, "file") && is_absence_cached(&upper, "file");
@@ -96,6 +98,10 @@ fn change_input(
     }
     if !is_copied_up(File::open(overlay.changes.join("file"))?)? {
         return Err(io::Error::other("the overlay does not mark an input that was written"));
+    }
+    drop(file);
+    if writes.written_input()?.is_none() {
+        return Err(io::Error::other("fanotify does not report an input that was written"));
     }
     Ok(reveals_lookups)
 }
