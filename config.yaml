@@ -354,7 +354,7 @@ sandbox:
   # Maximum files and directories in an action's /tmp.
   tmp_inodes_max: 1000000
   # Maximum space that an action may use on the store's disk, excluding inputs; above it, the
-  # action is killed. 0 = a quarter of the disk.
+  # action is killed. 0 = a quarter of the largest disk.
   disk_bytes_max: 0
   # Maximum files and directories that an action may keep on the store's disk.
   disk_files_max: 1000000

@@ -114,6 +114,8 @@ pub struct ExecuteOutcome {
     pub error: Option<ExecError>,
     /// Whether the result came from the action cache.
     pub cached: bool,
+    /// Whether the result must not be cached, because a shortage of space may have affected it.
+    pub is_doubtful: bool,
     /// A message for people, such as which limit the action hit; may be empty.
     pub note: String,
     /// What the command used, if a worker of this node ran it to its exit or its timeout.

@@ -64,7 +64,7 @@ pub struct ExecutionsConfig {
     pub limits: ExecLimits,
     /// Settings of every action's sandbox.
     pub sandbox: SandboxConfig,
-    /// How much disk one action may use; 0 bytes = a quarter of the disk.
+    /// How much disk one action may use; 0 bytes = a quarter of the largest disk.
     pub disk_max: DiskUse,
     /// The cache of input directories.
     pub input_cache: InputCacheConfig,

@@ -179,6 +179,7 @@ impl Worker {
             usage: MeasuredUsage { may_be_reused: context.reuse.is_some(), ..Default::default() },
             result: ActionResult::default(),
             note: String::new(),
+            is_doubtful: false,
             secrets: None,
             reuse: reuse.as_ref(),
             used_inputs: None,
@@ -211,6 +212,7 @@ impl Worker {
             result: Some(run.result),
             error: ended.err(),
             note: run.note,
+            is_doubtful: run.is_doubtful,
             ..ExecuteOutcome::default()
         };
         let observed = run.reuse.and_then(|it| it.observed_run(run.used_inputs, &outcome));
@@ -256,9 +258,11 @@ impl Worker {
         let was_full = disk.is_full_now() || space.was_full();
         let was_exhausted = space.was_exhausted();
         let has_failed = ended.is_err() || exit_code != 0;
-        if (was_exhausted || was_full && has_failed)
-            && self.contexts.for_slot(self.slot.number).is_ok_and(|next| !next.disk().is_full())
-        {
+        if !(was_exhausted || was_full && has_failed) {
+            return ended;
+        }
+        context.note_shortage();
+        if self.contexts.for_slot(self.slot.number).is_ok_and(|next| !next.disk().is_full()) {
             let path = disk.root.path().display();
             return Err(ExecError::WorkerFailed(format!("the disk {path} is full")));
         }

@@ -18,8 +18,9 @@
 use crate::{
     retention::Retention,
     shard::{SpaceAllowance, SpaceUsage, StoreContext},
+    shortage_sampler::sample_during_watches,
 };
-use base::env::{Env, device::Device, file_system::FreeSpace};
+use base::env::{Env, device::Device, executor::request_short_time_slices, file_system::FreeSpace};
 use std::{io, sync::atomic::Ordering, thread, time::Duration};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -51,7 +52,7 @@ const FREE_FILES_MAX: u64 = 1 << 20;
 /// With less, a file system is full, whatever `store.free_bytes_min` is.
 const FULL_BELOW_BYTES: u64 = 64 << 10;
 /// With half of `store.free_bytes_min` left, a disk may run out of space and recover before the
-/// next check. No disk takes this much in that time.
+/// next measurement.
 const EXHAUSTED_BELOW_BYTES_MAX: u64 = 2 << 30;
 
 /// Watches the space of one disk.
@@ -132,7 +133,12 @@ impl DiskSpaceMonitor {
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         let thread = thread::Builder::new().name("disk-space".to_owned());
-        thread.spawn(move || runtime.block_on(self.run()))?;
+        let sampler = sample_during_watches(self.usage.clone(), self.context.clone());
+        let run = async {
+            request_short_time_slices();
+            tokio::select! { () = self.run() => {}, never = sampler => match never {} }
+        };
+        thread.spawn(move || runtime.block_on(run))?;
         std::future::pending().await
     }
 

@@ -28,6 +28,7 @@ pub(crate) mod result_requests;
 pub mod retention;
 pub mod shard;
 pub(crate) mod shard_set;
+mod shortage_sampler;
 #[cfg(any(test, feature = "simulation"))]
 pub mod sim;
 #[cfg(any(test, feature = "simulation"))]

@@ -15,7 +15,9 @@ async fn a_full_tmp_and_a_refused_namespace_are_explained() {
         (format!("{fill} >/dev/shm/a 2>/dev/null"), "at most sandbox.tmp_bytes_max"),
         ("cd /var/tmp; touch $(seq 99) 2>/dev/null".to_owned(), "at most sandbox.tmp_inodes_max"),
         (format!("{fill} >/tmp/a || rm /tmp/a; exit 1"), "if /tmp was full"),
-        (format!("{fill} >/tmp/a || true"), ""),
+        (format!("{fill} >/tmp/a || true"), "at most sandbox.tmp_bytes_max"),
+        ("fallocate -l 2G a".to_owned(), "at most 1 GiB with one call"),
+        ("fallocate -l 1M a".to_owned(), ""),
         ("touch /tmp/a; exit 1".to_owned(), ""),
         ("unshare --net true".to_owned(), "can't create namespaces"),
         ("bwrap --ro-bind / / true".to_owned(), "sandbox.namespaces_on_request"),
@@ -31,5 +33,20 @@ async fn a_full_tmp_and_a_refused_namespace_are_explained() {
         let note = stderr.lines().last().and_then(|line| line.strip_prefix("ringforge: "));
         assert_eq!(note.is_some(), !expected.is_empty(), "{script}: {stderr}");
         assert!(note.unwrap_or_default().contains(expected), "{script}: {stderr}");
+    }
+}
+
+#[tokio::test]
+async fn a_success_that_hides_a_full_tmp_is_not_cached() {
+    require_root!();
+    let node = own_node(&[("SANDBOX__TMP_BYTES_MAX", "1MiB")]).await;
+    for (script, exit_code, is_cached) in [
+        ("seq 1000000 >/tmp/a 2>/dev/null || true; wc -l </tmp/a", 1, false),
+        ("seq 1000000 | sort -S 1M | wc -l", 0, false),
+        ("seq 1000 | sort -S 1M | wc -l", 0, true),
+    ] {
+        let job = Job::shell(script);
+        assert_eq!(node.run(&job).await.result.unwrap().exit_code, exit_code, "{script}");
+        assert_eq!(node.run(&job).await.cached_result, is_cached, "{script}");
     }
 }

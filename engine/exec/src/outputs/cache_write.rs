@@ -34,7 +34,8 @@ pub(crate) fn start_cache_write<'a>(
     tree_limits: TreeLimits,
     outcome: &mut ExecuteOutcome,
 ) -> Option<PendingCacheWrite<'a>> {
-    let (result, mut is_complete) = (outcome.result.as_ref()?, outcome.error.is_none());
+    let result = outcome.result.as_ref()?;
+    let mut is_complete = outcome.error.is_none() && !outcome.is_doubtful;
     if is_complete
         && action.cache_key(result).is_some()
         && let Some(unusable) = find_unusable(action, result, tree_limits)

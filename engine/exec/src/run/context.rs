@@ -45,6 +45,7 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 /// The queues in which the kernel reports writes on overlays. More slots share them.
@@ -157,6 +158,8 @@ pub(crate) struct WorkerContext {
     /// The position of its own disk among those.
     pub(crate) disk_index: usize,
     pub(crate) probe: DiskProbe,
+    /// Until when actions avoid the disk after a shortage, by the node's clock.
+    pub(crate) short_until: Mutex<Duration>,
     /// Holds the execution roots.
     pub(crate) roots_dir: PathBuf,
     /// Whether execution roots and output files can be used again there.

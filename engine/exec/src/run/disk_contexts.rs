@@ -14,6 +14,7 @@ use crate::{
     },
     run::{
         context::{NodeContext, WorkerContext},
+        disk_choice,
         disk_probe::DiskProbe,
         disk_watch::{DiskUse, DiskWatch},
         host_files::HostFiles,
@@ -126,13 +127,7 @@ impl DiskContexts {
     pub(crate) fn for_slot(&self, slot: usize) -> Result<Arc<WorkerContext>, ExecError> {
         let (number, generation) = self.current();
         match generation.get_or_init(|| self.build(number).map_err(|error| error.to_string())) {
-            Ok(contexts) => {
-                let best = best_disks(contexts, |it| {
-                    (it.has_failed_probe(), it.disk().drawbacks_for_node_files(true))
-                });
-                let usual = best.iter().find(|it| it.disk_index == slot % contexts.len());
-                Ok(Arc::clone(usual.unwrap_or(&best[slot / contexts.len() % best.len()])))
-            }
+            Ok(contexts) => Ok(disk_choice::choose(contexts, slot).clone()),
             Err(problem) => Err(ExecError::WorkerFailed(problem.clone())),
         }
     }
@@ -177,11 +172,12 @@ impl DiskContexts {
             cache_disks.push(CacheDisk { disk: disk.clone(), remover });
         }
         let set = Arc::new(DiskSet { generation, disks, changed_files: changed_files.ok() });
+        let disk_max = self.disk_max.for_all(&set.disks)?;
         let mut contexts = Vec::new();
         for (disk_index, CacheDisk { disk, remover }) in cache_disks.iter().enumerate() {
             let roots_dir = disk.layout().exec_directory();
             let (disk_watch, thread) =
-                DiskWatch::start(self.disk_max, &roots_dir, node.clock, disk.usage.clone())?;
+                DiskWatch::start(disk_max, &roots_dir, node.clock, disk.usage.clone())?;
             threads.push(thread);
             let trash = Arc::new(Trash { roots_dir: roots_dir.clone(), remover: remover.clone() });
             contexts.push(Arc::new(WorkerContext {
@@ -189,6 +185,7 @@ impl DiskContexts {
                 disks: set.clone(),
                 disk_index,
                 probe: DiskProbe::default(),
+                short_until: Mutex::default(),
                 can_reuse_inodes: can_reuse_inodes(&roots_dir),
                 input_cache: self.open_input_cache(disk, &trash, &cache_disks)?,
                 trash,

@@ -4,6 +4,7 @@ pub(crate) mod attempt;
 pub(crate) mod context;
 pub(crate) mod cpu_pool;
 pub(crate) mod device_pool;
+mod disk_choice;
 pub(crate) mod disk_contexts;
 mod disk_probe;
 pub(crate) mod disk_watch;

@@ -53,6 +53,11 @@ const TMP_PERHAPS: &str = "if /tmp was full: /tmp, /var/tmp and /dev/shm togethe
                            sandbox.tmp_bytes_max and sandbox.tmp_inodes_max; raise them, or write \
                            to the working directory";
 
+/// EOPNOTSUPP as glibc and musl print it, in lowercase.
+const UNSUPPORTED_ERROR: &str = "not supported";
+const LONG_ALLOCATION: &str = "an action may preallocate at most 1 GiB with one call: use \
+                               `fallocate --posix` or `truncate`";
+
 /// EMFILE, in lowercase. ENFILE, the limit of the machine, continues with "in system".
 const OPEN_FILES_ERROR: &str = "too many open files";
 const OPEN_FILES: &str = "a process may have at most sandbox.open_files_max files open; raise it";
@@ -110,6 +115,20 @@ pub(crate) fn note_refusal(stdout: &File, stderr: &File, end: CommandEnd) -> io:
     }
 }
 
+/// Appends a line to the standard error of a command that succeeded, if it says that /tmp was full.
+/// Returns whether it does. In `sort | uniq`, for one, the shell hides that failure.
+pub(crate) fn note_hidden_shortage(stderr: &File) -> io::Result<bool> {
+    let (errors, length) = read_tail(stderr)?;
+    let lowercase = String::from_utf8_lossy(&errors).to_ascii_lowercase();
+    let is_shortage = |line: &str| line.contains("/tmp/") && contains_any(line, &NO_SPACE_ERRORS);
+    let has_shortage = lowercase.lines().any(is_shortage);
+    if has_shortage {
+        let note = format!("this result is not cached, because it may be wrong {TMP_PERHAPS}");
+        stderr.write_all_at(node_line(&errors, &note).as_bytes(), length)?;
+    }
+    Ok(has_shortage)
+}
+
 /// The last bytes of a file, and its length.
 fn read_tail(file: &File) -> io::Result<(Vec<u8>, u64)> {
     let length = file.metadata()?.len();
@@ -125,6 +144,8 @@ fn find_refusal(output: &str, end: CommandEnd) -> Option<&'static str> {
         |line| contains_any(line, &NO_SPACE_ERRORS) && !line.contains("/dev/full");
     let is_out_of_files =
         |line: &str| line.contains(OPEN_FILES_ERROR) && !line.contains("in system");
+    let lacks_fallocate =
+        |line: &str| line.contains("fallocate") && line.contains(UNSUPPORTED_ERROR);
     let lacks_socketcall = |line: &str| {
         cfg!(target_arch = "x86_64")
             && line.contains("socket")
@@ -137,6 +158,7 @@ fn find_refusal(output: &str, end: CommandEnd) -> Option<&'static str> {
         _ if contains_any(&lowercase, &NAMESPACE_LIMIT_ERRORS) => Some(NAMESPACE_LIMIT),
         _ if !end.mode.namespaces && lacks_namespace(&lowercase) => Some(NO_NAMESPACES),
         _ if lowercase.lines().any(is_out_of_space) => Some(TMP_PERHAPS),
+        _ if lowercase.lines().any(lacks_fallocate) => Some(LONG_ALLOCATION),
         _ if lowercase.lines().any(lacks_socketcall) => Some(NO_32_BIT_SOCKETS),
         _ if lowercase.lines().any(is_out_of_files) => Some(OPEN_FILES),
         _ if contains_any(&lowercase, &FORK_ERRORS) => Some(PROCESSES),

@@ -28,7 +28,7 @@ use crate::{
         context::{WorkerContext, WorkerSlot},
         live_output::{LiveOutput, OUTPUT_POLL_INTERVAL, OutputFiles, OutputStream, node_line},
         memory_watch::{MemorySample, MemoryWatch},
-        refusals::{CommandEnd, note_refusal},
+        refusals::{CommandEnd, note_hidden_shortage, note_refusal},
         secrets::SecretValues,
         usage::{KILLED_EXIT_CODE, MeasuredUsage, TERMINATED_EXIT_CODE, end_to_result},
     },
@@ -77,6 +77,8 @@ pub(crate) struct ActionRun<'a> {
     pub(crate) result: ActionResult,
     /// For people: which limit the action hit.
     pub(crate) note: String,
+    /// See [`ExecuteOutcome::is_doubtful`](crate::ExecuteOutcome::is_doubtful).
+    pub(crate) is_doubtful: bool,
     /// `None` if the action has none.
     pub(crate) secrets: Option<Arc<SecretValues>>,
     /// `None` if the action takes no part in reuse.
@@ -145,7 +147,9 @@ impl ActionRun<'_> {
         let mut scratch_limit = None;
         if let Ok(WaitOutcome::Exited(report)) = &ended {
             scratch_limit = report.scratch_limit;
-            self.result.exit_code = report.exit_code;
+            // Scripts may hide write errors, so a success with a full /tmp is not believed.
+            let was_full = report.exit_code == 0 && scratch_limit.is_some();
+            self.result.exit_code = if was_full { 1 } else { report.exit_code };
         }
         let ended = ended.and_then(|ended| match self.check_limits(ended) {
             Err(ExecError::Sandbox(failure)) if failure.step == SandboxStep::StartEngine => {
@@ -170,6 +174,8 @@ impl ActionRun<'_> {
             let end =
                 CommandEnd { exit_code, has_network, scratch_limit, mode: action.sandbox.mode };
             let _ = note_refusal(&output.stdout, &output.stderr, end);
+            self.is_doubtful =
+                exit_code == 0 && note_hidden_shortage(&output.stderr).unwrap_or(true);
         }
         output.end(is_whole);
         let is_alone = ended.is_ok() && !action.network && !action.sandbox.mode.containers;

@@ -311,8 +311,7 @@ fn run_action(
     let exit_code = reaper.wait_for_exit_code(program).at(SandboxStep::Vanished)?;
     let ended = SystemTime::now();
     // Before the other processes are killed, which frees their unnamed files.
-    let scratch = sandbox.scratch.first().filter(|_| exit_code != 0);
-    let scratch_limit = scratch.and_then(reached_scratch_limit);
+    let scratch_limit = sandbox.scratch.first().and_then(reached_scratch_limit);
     // Before the report, on which the node goes on.
     let usage = reaper.kill_remaining().at(SandboxStep::Vanished)?;
     Ok(ExitReport {

@@ -60,6 +60,14 @@ impl CompatAbi {
         }
     }
 
+    /// fallocate(2), whose arguments are not at their native positions.
+    pub(super) const fn fallocate(self) -> i64 {
+        match self {
+            Self::I386 => 324,
+            Self::Arm => 352,
+        }
+    }
+
     /// socketcall(2), which multiplexes all socket calls. The other multiplexer, ipc(2), needs no
     /// rule: every System V IPC call is allowed.
     pub(super) fn socketcall(self) -> Option<i64> {

@@ -186,7 +186,9 @@ impl OpenDisk {
     #[must_use]
     pub fn watch_space(&self) -> SpaceWatch<'_> {
         let space = &self.usage.disk;
-        space.watches.fetch_add(1, Ordering::SeqCst);
+        if space.watches.fetch_add(1, Ordering::SeqCst) == 0 {
+            space.watch_started.notify_one();
+        }
         if space.is_monitor_idle.load(Ordering::SeqCst) {
             self.usage.note_writes();
         }

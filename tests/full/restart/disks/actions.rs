@@ -60,6 +60,29 @@ async fn a_success_is_not_served_if_the_disk_may_have_run_out_between_two_measur
     assert!(status.message.contains("full"), "{status:?}");
 }
 
+#[tokio::test]
+async fn a_shortage_of_a_few_milliseconds_is_noticed() {
+    require_root!();
+    let disk = Ext4Mount::new("64M", "4096");
+    let settings = [("STORE__SEGMENT_BYTES", "1MiB"), ("STORE__FREE_BYTES_MIN", "16MiB")];
+    let node = Node::start_with(&disk.directory, &settings);
+    let job = Job::shell("fallocate -l 1G large || sleep 0.02; rm large");
+    let status = try_execute(&node.client().await, &job).await.unwrap_err();
+    assert!(status.message.contains("full"), "{status:?}");
+}
+
+#[tokio::test]
+async fn actions_and_their_outputs_avoid_a_much_smaller_disk() {
+    require_root!();
+    let machine = Machine::new(0);
+    let [small, limited] = ["32M", "256M"].map(|size| Ext4Mount::new(size, "8192"));
+    let (_node, client) = machine.start(&[small.path(), format!("{}=8MiB", limited.path())]);
+    let script = "head -c 40000000 /dev/zero >scratch; sleep 1.5; stat -c %d .";
+    let run = async |_| client.stdout(&Job::shell(script)).await;
+    let devices = futures_util::future::join_all((0..4).map(run)).await;
+    assert_eq!(devices, vec![format!("{}\n", machine.data().metadata().unwrap().dev()); 4]);
+}
+
 fn mount(arguments: &[&str]) {
     assert!(Command::new("mount").args(arguments).status().unwrap().success());
 }

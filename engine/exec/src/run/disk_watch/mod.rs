@@ -13,7 +13,7 @@ use crate::{
     inputs::{counts::FileTotals, directories::DirectoryOwner},
 };
 use base::env::clock::Clock;
-use cache::SpaceUsage;
+use cache::{OpenDisk, SpaceUsage};
 use parking_lot::Mutex;
 use rustix::{
     fd::{AsFd, OwnedFd},
@@ -31,7 +31,7 @@ use std::{
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After a measurement an action is left alone for this many times as long as it took.
 const MEASURE_PAUSE_FACTOR: u32 = 9;
-/// Without a limit in the settings, an action may use the disk's size divided by this.
+/// Without a limit in the settings, an action may use the largest disk's size divided by this.
 const DISK_SHARE: u64 = 4;
 /// Stands for more files than can be counted.
 const UNCOUNTED_FILES: u64 = 1 << 60;
@@ -52,6 +52,17 @@ impl From<FileTotals> for DiskUse {
 }
 
 impl DiskUse {
+    /// Makes a limit the same on all of several disks, so that it does not depend on the slot.
+    pub(crate) fn for_all(mut self, disks: &[Arc<OpenDisk>]) -> io::Result<Self> {
+        if self.bytes == 0 && disks.len() > 1 {
+            for disk in disks {
+                let stat = rustix::fs::statvfs(disk.root.path())?;
+                self.bytes = self.bytes.max(stat.f_blocks * stat.f_frsize / DISK_SHARE);
+            }
+        }
+        Ok(self)
+    }
+
     const fn exceeds(self, max: Self) -> bool {
         self.bytes > max.bytes || self.files > max.files
     }

@@ -34,6 +34,7 @@ pub(crate) struct DiskSpace {
     pub(crate) times_exhausted: AtomicU64,
     /// The number of live `SpaceWatch` values.
     pub(crate) watches: AtomicU64,
+    pub(crate) watch_started: Notify,
     pub(crate) is_monitor_idle: AtomicBool,
     pub(crate) hint_bytes: AtomicU64,
 }
