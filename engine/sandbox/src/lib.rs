@@ -18,6 +18,7 @@ mod action;
 mod cgroup;
 mod containers;
 mod extended_attributes;
+mod identity;
 mod init;
 mod messages;
 mod node;
@@ -37,6 +38,7 @@ pub use crate::{
     },
     containers::{CONTAINER_SCRATCH, network::provide_tun_device},
     extended_attributes::ExtendedAttributes,
+    identity::{DEFAULT_HOME, EXEC_ROOT, EXEC_ROOT_LINK},
     init::{
         etc_files::read_account_file, mounts::is_grantable_device, writable_image::can_be_home,
     },
@@ -63,8 +65,8 @@ pub use crate::{
     sandbox_step::{SandboxStep, StepFailure},
     spawner::spawner_main,
     spec::{
-        ExitReport, HostMount, InsideIds, InsideUser, RelaySpec, ResourceUsage, SandboxLimits,
-        SandboxMode, SandboxSpec, ScratchLimit,
+        ExitReport, HostMount, InsideIds, InsideUser, KILLED_EXIT_CODE, RelaySpec, ResourceUsage,
+        SandboxLimits, SandboxMode, SandboxSpec, ScratchLimit,
     },
     sys::landlock_abi,
 };
@@ -73,9 +75,6 @@ pub use crate::{seccomp::denied_call_errnos, security_layer::SecurityLayer};
 
 /// The program becomes a spawner if this is its first argument: `main` then calls [`spawner_main`].
 pub const SPAWNER_ARGUMENT: &str = "sandbox-spawner";
-
-/// Where an action sees its input root, unless it asks for another path.
-pub const EXEC_ROOT: &str = "/exec";
 
 /// The directories that an exec root must have to become `/`. The sandbox mounts its own over them.
 pub const ROOT_MOUNT_POINTS: [&str; 3] = ["dev", "proc", "tmp"];
@@ -88,6 +87,3 @@ pub const INSIDE_ID: u32 = 1000;
 
 /// PATH of a command that sets none, as in a login shell.
 pub const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
-
-/// HOME of a command that sets none, as /etc/passwd has it.
-pub const DEFAULT_HOME: &str = "/tmp";

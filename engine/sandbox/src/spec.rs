@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use nix::libc;
 use serde::{Deserialize, Serialize};
 
-use crate::{EXEC_ROOT, INSIDE_ID};
+use crate::{DEFAULT_HOME, EXEC_ROOT, INSIDE_ID, identity::USER_NAME};
 
 /// getrusage(2) counts in blocks of this many bytes on every disk.
 const BLOCK_BYTES: u64 = 512;
@@ -18,8 +18,8 @@ pub struct SandboxSpec {
     /// write to it. The action's user must have access to the directory that contains it, but not
     /// to that directory's parents. An action with an overlay sees that instead.
     pub exec_root: PathBuf,
-    /// Absolute, with only normal segments, and outside of /dev, /exec, /proc and /sys. Such a
-    /// sandbox runs one action. `None`: [`crate::EXEC_ROOT`], or `/` if the mode says so.
+    /// Absolute, with only normal segments, and not in /dev, /proc, /sys or [`EXEC_ROOT`]. Such a
+    /// sandbox runs one action. `None`: [`EXEC_ROOT`], or `/` if the mode says so.
     pub exec_root_path: Option<PathBuf>,
     /// Relative to the exec root and already validated. Empty means the exec root itself.
     pub working_directory: String,
@@ -149,6 +149,11 @@ impl SandboxSpec {
         }
     }
 
+    /// HOME if the command sets none. An exec root that is `/` lacks the usual directory.
+    pub(crate) const fn default_home(&self) -> &'static str {
+        if self.mode.exec_root_is_root { "/tmp" } else { DEFAULT_HOME }
+    }
+
     /// None if the exec root has no absolute parent.
     pub(crate) fn template(&self) -> Option<SandboxTemplate> {
         let has_toolchain = !self.mode.exec_root_is_root;
@@ -177,13 +182,13 @@ pub struct InsideUser {
     /// Its user and group ID.
     pub ids: InsideIds,
     /// A directory of the image of which the action gets a writable copy. None: its home directory
-    /// is [`crate::DEFAULT_HOME`].
+    /// is [`DEFAULT_HOME`].
     pub home: Option<PathBuf>,
 }
 
 impl Default for InsideUser {
     fn default() -> InsideUser {
-        InsideUser { name: "action".to_owned(), ids: InsideIds::default(), home: None }
+        InsideUser { name: USER_NAME.to_owned(), ids: InsideIds::default(), home: None }
     }
 }
 
@@ -241,11 +246,14 @@ pub struct SandboxLimits {
     pub open_files_max: u64,
     /// Processes and threads of the action, including its init.
     pub processes_max: u64,
-    /// Bytes in /tmp, /var/tmp and /dev/shm together.
+    /// Bytes in /tmp, /var/tmp, /dev/shm and the home directory together.
     pub tmp_bytes_max: u64,
-    /// Files in /tmp, /var/tmp and /dev/shm together.
+    /// Files in those directories together.
     pub tmp_inodes_max: u64,
 }
+
+/// The exit code of a program that SIGKILL has ended.
+pub const KILLED_EXIT_CODE: i32 = 128 + libc::SIGKILL;
 
 /// How an action exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -258,7 +266,7 @@ pub struct ExitReport {
     pub started_unix_nanoseconds: u64,
     /// Wall clock after it had exited, in nanoseconds since 1970.
     pub ended_unix_nanoseconds: u64,
-    /// The limit of the scratch directories that was reached when a program failed.
+    /// The limit of the scratch directories that was reached when the program exited.
     pub scratch_limit: Option<ScratchLimit>,
 }
 

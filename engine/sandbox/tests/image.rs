@@ -38,12 +38,13 @@ fn an_action_sees_its_image_and_nothing_of_the_host() {
     assert_eq!(run_shell(&fixture, "cat /etc/image /file"), "oneof the image");
     assert_eq!(
         run_shell(&fixture, "ls /"),
-        "bin\ndev\netc\nexec\nfile\nlib\nlib64\nopt\nproc\nrun\nsys\ntmp\nusr\nvar\n"
+        "bin\ndev\netc\nexec\nfile\nlib\nlib64\nopt\nproc\nrf-exec-7q2k\nrf-home-7q2k\n\
+         run\nsys\ntmp\nusr\nvar\n"
     );
     assert_eq!(run_shell(&fixture, "ls /opt /var/lib /tmp /var/tmp | cat"), ONLY_IMAGE_ENTRIES);
     assert_eq!(
         run_shell(&fixture, "id -un; ls /usr/bin | cat"),
-        "action\ncat\nenv\nid\nls\nsh\ntouch\n"
+        "rf-user-7q2k\ncat\nenv\nid\nls\nsh\ntouch\n"
     );
     assert_eq!(
         run_shell(&fixture, "cat input; touch made /run/of-image/made /tmp/made /var/tmp/made"),

@@ -72,7 +72,10 @@ fn root_has_power_over_its_own_files_only() {
     let script = "id -un; stat -c %u .; echo ~root; echo a >own; chmod 0 own; chown 0 own; cat own
         perl -MIO::Socket::INET -e 'IO::Socket::INET->new(Listen => 1, LocalPort => 80) or die'";
     let output = fixture.run(&["sh", "-ec", script]);
-    assert_eq!((output.exit_code(), lines(&output.stdout)), (0, vec!["root", "0", "/tmp", "a"]));
+    assert_eq!(
+        (output.exit_code(), lines(&output.stdout)),
+        (0, vec!["root", "0", "/rf-home-7q2k", "a"])
+    );
     assert_attempts(
         &fixture,
         &[

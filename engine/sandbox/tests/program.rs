@@ -17,7 +17,7 @@ fn the_environment_is_the_declared_one_plus_path_and_home() {
     let mut fixture = SandboxFixture::new();
     fixture.spec.environment = vec![("A".to_owned(), "1 2".to_owned())];
     let output = fixture.run(&["./probe", "environment"]);
-    assert_eq!(output.stdout, "A=1 2\nPATH=/usr/local/bin:/usr/bin:/bin\nHOME=/tmp\n");
+    assert_eq!(output.stdout, "A=1 2\nPATH=/usr/local/bin:/usr/bin:/bin\nHOME=/rf-home-7q2k\n");
 }
 
 #[test]
@@ -30,7 +30,7 @@ fn the_working_directory_is_honoured() {
     let mut fixture = SandboxFixture::new();
     fs::create_dir_all(fixture.exec_root().join("a/b")).unwrap();
     fixture.spec.working_directory = "a/b".to_owned();
-    assert_eq!(fixture.run(&["pwd"]).stdout, "/exec/a/b\n");
+    assert_eq!(fixture.run(&["pwd"]).stdout, "/rf-exec-7q2k/a/b\n");
     fixture.spec.working_directory = "a/missing".to_owned();
     match fixture.run(&["pwd"]).ended {
         WaitOutcome::Failed(failure) => {
@@ -95,7 +95,7 @@ fn exit_codes_are_those_of_a_shell() {
 fn a_program_that_the_kernel_refuses_exits_as_in_a_shell() {
     let fixture = SandboxFixture::new();
     let program = fixture.exec_root().join("own-interpreter");
-    fs::write(&program, "#!/exec/own-interpreter\n").unwrap();
+    fs::write(&program, "#!/rf-exec-7q2k/own-interpreter\n").unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     let long = "x".repeat(10 << 20);
     for (arguments, reason) in [

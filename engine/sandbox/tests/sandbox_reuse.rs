@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 /// Prints everything that an action could see of an earlier one.
 const OBSERVE_SANDBOX: &str = "\
-    for d in /tmp /var/tmp /dev/shm; do stat -c '%n %A %u %g %h %s' $d; ls -A $d; done; \
+    for d in /tmp /var/tmp /dev/shm ~; do stat -c '%n %A %u %g %h %s' $d; ls -A $d; done; \
     ls -A / /exec /var /dev /dev/pts; \
     ls -d /proc/[0-9]*; ls /proc/self/fd; wc -l < /proc/self/mountinfo; \
     ipcs; ulimit -Sa; ulimit -Ha; nice; taskset -p $$; chrt -p $$; ionice -p $$; \
@@ -36,7 +36,8 @@ const CLEAN_SCRIPTS: [&str; 11] = [
 ];
 
 /// Scripts that leave something behind, and what that is.
-const LEFTOVER_SCRIPTS: [(&str, &str); 8] = [
+const LEFTOVER_SCRIPTS: [(&str, &str); 9] = [
+    ("a file at home", "echo > ~/left"),
     ("a file", "echo > /tmp/left"),
     ("a directory", "mkdir /var/tmp/left"),
     ("a link", "ln -s / /dev/shm/left"),
@@ -152,7 +153,7 @@ fn an_action_does_not_see_inputs_of_the_previous_one() {
     let (mut sandbox, mut shared) = (None, fixture.shared_inputs.take());
     for shares in [true, true, false, true, false] {
         fixture.shared_inputs = if shares { shared.take() } else { None };
-        let look = "find /tmp /exec -type f | sort; rm -rf /exec/tree; \
+        let look = "find /tmp /exec/ -type f | sort; rm -rf /exec/tree; \
                     (echo > /exec/input) 2> /dev/null || true";
         let (child, observed) = run_in_reused(&spawner, &fixture, sandbox, look);
         let inner = ["/exec/tree/inner/input", "/exec/tree/inner/other"];

@@ -12,14 +12,15 @@ use std::time::Duration;
 /// Lists everything in the root, with all that can be seen without opening it, except directories
 /// that each action has for itself. Any terminal on the machine sets the access and modification
 /// times of /dev/tty. An action that set them would also change the ctime.
-const LIST_ROOT: &str = "find / -xdev -path /proc -prune -o -path /exec -prune \
-    -o -path /tmp -prune -o -path /var/tmp -prune -o -path /dev/shm -prune \
+const LIST_ROOT: &str = "find / -xdev -path /proc -prune -o -path /rf-exec-7q2k -prune \
+    -o -path /tmp -prune -o -path /var/tmp -prune -o -path /dev/shm -prune -o -path ~ -prune \
     -o -path /dev/tty -printf '%p %D %y %m %U %G %s %n %C@\\n' \
     -o -printf '%p %D %y %m %U %G %s %n %l %A@ %T@ %C@\\n' | sort";
 
 /// Tries to leave something in each of them.
-const MODIFY_ROOT: &str = "for f in $(find / -xdev -path /proc -prune -o -path /exec -prune \
-    -o -path /tmp -prune -o -path /var/tmp -prune -o -path /dev/shm -prune -o -print); do \
+const MODIFY_ROOT: &str = "for f in $(find / -xdev -path /proc -prune -o -path $PWD -prune \
+    -o -path /tmp -prune -o -path /var/tmp -prune -o -path /dev/shm -prune -o -path ~ -prune \
+    -o -print); do \
     touch $f; chmod a+w $f; mkdir $f/left; true > $f/left; ln -s x $f/left; mv $f $f.left; \
     rm -f $f; test -f $f && cat $f >/dev/null && echo left >> $f; done 2>/dev/null";
 

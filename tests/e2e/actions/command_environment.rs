@@ -24,7 +24,7 @@ async fn the_environment_is_the_declared_variables_path_and_home() {
     let printed = node.stdout(&job).await;
     let path = printed.lines().find(|line| line.starts_with("PATH=")).expect("a PATH").to_owned();
     assert!(path.contains("/usr/bin") && path.contains(":/bin"), "{path}");
-    let expected = ["A=1", "B=two words = $HOME", &path, "HOME=/tmp"];
+    let expected = ["A=1", "B=two words = $HOME", &path, "HOME=/rf-home-7q2k"];
     assert_eq!(lines(&printed), expected.into_iter().collect());
     let job = Job::new(&["/usr/bin/env"]).variable("PATH", "/nowhere").variable("HOME", "");
     let printed = node.stdout(&job).await;

@@ -13,8 +13,8 @@
 # |---|---|---|---|
 # | inputs | read-only symlinks | [writable files](inputs.md) with a fixed time | |
 # | pipes, sockets | kept as outputs | omitted, and named in stderr | |
-# | variables | adds `TMPDIR=/tmp` | adds `HOME=/tmp` | `--action_env` |
-# | host name | the machine's | `sandbox` | |
+# | variables | adds `TMPDIR=/tmp` | adds `HOME` | `--action_env` |
+# | host name | the machine's | fixed | |
 # | files of the machine | all | [those listed](#what-an-action-sees) | declare inputs, or extend `sandbox.toolchain` |
 # | `/proc` | own processes writable | read-only | |
 # | limits | the machine's | on files, processes and `/tmp` | `sandbox` settings |

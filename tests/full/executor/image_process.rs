@@ -36,7 +36,7 @@ async fn variables_of_the_image_apply_unless_the_command_sets_them() {
     let node = own_node(&[("SANDBOX__IMAGE_REGISTRIES", &allow(&registry))]).await;
     let job = Job::new(&["tool"]).variable("B", "command").variable("C", "");
     let printed = node.stdout(&in_image(job, &tagged(&registry, "1"))).await;
-    assert_eq!(printed, "B=command\nC=\nA=image\nHOME=/tmp\nPATH=/sdk/bin\n");
+    assert_eq!(printed, "B=command\nC=\nA=image\nHOME=/rf-home-7q2k\nPATH=/sdk/bin\n");
     let own_path = in_image(Job::new(&["tool"]).variable("PATH", "/bin"), &tagged(&registry, "1"));
     assert_eq!(node.run(&own_path).await.result.unwrap().exit_code, 127);
 }
@@ -84,10 +84,10 @@ async fn actions_run_as_the_user_of_the_image_with_and_without_root() {
     for client in [&*with_root, &Client::connect(&without_root.address()).await] {
         for (number, (user, expected)) in [
             ("ci", "ci 1234 staff /home/ci 1000\n"),
-            ("", "action 1000 action /root 1000\n"),
+            ("", "rf-user-7q2k 1000 rf-user-7q2k /root 1000\n"),
             ("1234:audio", "ci 1234 audio /home/ci 1000\n"),
             ("first", "first 1000 first /home/first 1000\n"),
-            ("4321", "action 4321 root /tmp 1000\n"),
+            ("4321", "rf-user-7q2k 4321 root /rf-home-7q2k 1000\n"),
         ]
         .into_iter()
         .enumerate()

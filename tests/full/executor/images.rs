@@ -54,9 +54,10 @@ async fn an_action_runs_in_the_requested_image() {
         assert_eq!(node.stdout(&job).await, root, "{name}");
     }
     let process = Job::shell("echo $TOOL $(id -u) $(id -g) $HOME; touch /run/lock");
-    for (name, expected) in
-        [("plain", "1000 1000 /tmp\n"), ("registry.example/tools:1@sha256:abc", "7 1234 55 /tmp\n")]
-    {
+    for (name, expected) in [
+        ("plain", "1000 1000 /rf-home-7q2k\n"),
+        ("registry.example/tools:1@sha256:abc", "7 1234 55 /rf-home-7q2k\n"),
+    ] {
         assert_eq!(node.stdout(&with_image(process.clone(), name)).await, expected);
     }
     // Without an image, or with one that the settings map to `toolchain`, an action has the node's

@@ -34,7 +34,7 @@ async fn check_paths(client: &Client) {
     let next = Job::shell(
         "pwd; test ! -e /b -a ! -e /tmp/checkout -a ! -e /usr/local/team -a -f /usr/bin/yes",
     );
-    assert_eq!(client.stdout(&next).await, "/exec\n");
+    assert_eq!(client.stdout(&next).await, "/rf-exec-7q2k\n");
 }
 
 #[tokio::test]

@@ -37,6 +37,7 @@ mod sandbox_modes;
 mod staging;
 mod staging_calls;
 mod staging_reruns;
+mod surroundings;
 mod unused_inputs;
 mod unusual_outputs;
 mod usage;

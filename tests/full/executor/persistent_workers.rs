@@ -64,6 +64,18 @@ async fn run_successfully(node: &ConnectedNode, job: &Job) -> Option<u64> {
 }
 
 #[tokio::test]
+async fn each_path_of_the_input_root_has_its_own_worker() {
+    require_root!();
+    let node = node("2").await;
+    for (path, expected) in [("/exec", 0), ("/rf-exec-7q2k", 0), ("/exec", 1)] {
+        let job =
+            Job::new(&["./tool", "@args"]).inputs(inputs(TOOL, &[&format!("copy {path}/args o")]));
+        let job = with_worker_key(job.outputs(&["o"]), &[("input-root", path)]);
+        assert_eq!(run_successfully(&node, &job).await, Some(expected), "{path}");
+    }
+}
+
+#[tokio::test]
 async fn a_worker_gives_the_same_results_as_separate_processes() {
     require_root!();
     let (node, without_worker) = (node("1").await, own_node(&[]).await);

@@ -71,7 +71,7 @@ const CASES: [ProgramCase; 15] = [
     ProgramCase {
         needs: "true",
         script: "cd; pwd; echo x >~/x && cat ~/x; getent passwd $(id -un) | cut -d: -f6",
-        prints: "/tmp\nx\n/tmp",
+        prints: "/rf-home-7q2k\nx\n/rf-home-7q2k",
     },
     ProgramCase {
         needs: "git --version",

@@ -1,4 +1,4 @@
-//! Decides where an action sees its input root: at `/exec`, at a path of its choice, or as `/`.
+//! Decides where an action sees its input root: at the default path, at another, or as `/`.
 //!
 //! REAPI has no field for this. Any client can set the platform property `input-root`. BuildStream
 //! sets none, and relies on workers that always use `/`, so its actions are recognized by their
@@ -21,14 +21,14 @@ use crate::{
     },
 };
 use proto::reapi::{Directory, Platform, command::OutputDirectoryFormat};
-use sandbox::{EXEC_ROOT, ROOT_MOUNT_POINTS};
-use std::path::PathBuf;
+use sandbox::{EXEC_ROOT, EXEC_ROOT_LINK, ROOT_MOUNT_POINTS};
+use std::path::{Path, PathBuf};
 
 /// Where the action sees its input root: an absolute path.
 pub(crate) const INPUT_ROOT_PROPERTY: &str = "input-root";
 
 /// Directories of the sandbox that can't hold an input root.
-const RESERVED_DIRECTORIES: [&str; 4] = ["dev", "exec", "proc", "sys"];
+const RESERVED_DIRECTORIES: [&str; 5] = ["/dev", "/proc", "/sys", EXEC_ROOT, EXEC_ROOT_LINK];
 /// The limits of that path, and of a name in it.
 const PATH_BYTES_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 255;
@@ -68,7 +68,7 @@ impl RootPlacement {
             None if has(OS_FAMILY_PROPERTY) && has(ISA_PROPERTIES[0]) && !has(IMAGE_PROPERTY) => {
                 Ok(Self::RootIfBuildStream)
             }
-            None | Some(EXEC_ROOT) => Ok(Self::ExecRoot),
+            None => Ok(Self::ExecRoot),
             Some(path) => {
                 let is_name = |name: &str| {
                     !matches!(name, "" | "." | "..")
@@ -81,16 +81,19 @@ impl RootPlacement {
                 let Some(names) = names.filter(is_plain) else {
                     return invalid("is not an absolute path of up to 1024 bytes without . and ..");
                 };
-                match names.split('/').next().filter(|top| RESERVED_DIRECTORIES.contains(top)) {
-                    Some(_) if names == &EXEC_ROOT[1..] => Ok(Self::ExecRoot),
-                    Some(top) => invalid(&format!("can't be in /{top}, which the sandbox mounts")),
-                    None => Ok(Self::Path(format!("/{names}").into())),
+                let path = Path::new("/").join(names);
+                match RESERVED_DIRECTORIES.into_iter().find(|top| path.starts_with(top)) {
+                    _ if path == Path::new(EXEC_ROOT) => Ok(Self::ExecRoot),
+                    Some(top) if path != Path::new(EXEC_ROOT_LINK) => {
+                        invalid(&format!("can't be in {top}, which the sandbox mounts"))
+                    }
+                    _ => Ok(Self::Path(path)),
                 }
             }
         }
     }
 
-    /// Returns `None` if the input root stays at `/exec`.
+    /// Returns `None` if the input root does not become `/`.
     ///
     /// # Errors
     /// `Invalid` if the root lacks a mount point, or a mount would cover the working directory or
@@ -159,16 +162,17 @@ mod tests {
             (&[os], Some(ExecRoot)),
             (&[isa, os], Some(RootIfBuildStream)),
             (&[isa, os, image], Some(ExecRoot)),
-            (&[isa, os, ("input-root", "/exec")], Some(ExecRoot)),
+            (&[isa, os, ("input-root", EXEC_ROOT)], Some(ExecRoot)),
             (&[("input-root", "/")], Some(Root)),
             (&[("input-root", "/"), image], None),
             (&[("input-root", "/b/src/"), image], Some(RootPlacement::Path("/b/src".into()))),
-            (&[("input-root", "/exec/")], Some(ExecRoot)),
+            (&[("input-root", "/exec/")], Some(RootPlacement::Path("/exec".into()))),
             (&[("input-root", "src")], None),
             (&[("input-root", "//")], None),
             (&[("input-root", "/b/../proc")], None),
             (&[("input-root", "/proc/1")], None),
             (&[("input-root", "/exec/src")], None),
+            (&[("input-root", "/rf-exec-7q2k/src")], None),
         ] {
             let found = RootPlacement::of(Some(&platform_of(properties))).ok();
             assert_eq!(found, expected, "{properties:?}");

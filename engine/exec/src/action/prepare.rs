@@ -318,9 +318,8 @@ pub(crate) async fn prepare_action(
         Some(_) => read_sandbox(blobs, input_root, platform, &command, &outputs, limits).await?,
         None => SandboxRequest::default(),
     };
-    // A persistent worker has the default sandbox, and would keep devices and secrets.
-    let fits_worker =
-        devices.is_empty() && secrets.is_empty() && sandbox == SandboxRequest::default();
+    // A persistent worker has an ordinary sandbox, and would keep devices and secrets.
+    let fits_worker = devices.is_empty() && secrets.is_empty() && sandbox.is_ordinary();
     let persistent_worker = requested_worker(platform)?.filter(|_| fits_worker);
     // Last, because it may take minutes. What was looked up before is too old then.
     let image = limits.images.find(platform).await?;

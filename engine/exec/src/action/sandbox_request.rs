@@ -102,6 +102,11 @@ pub(crate) struct SandboxRequest {
 }
 
 impl SandboxRequest {
+    /// Whether it is the default one, apart from the path of the input root.
+    pub(crate) fn is_ordinary(&self) -> bool {
+        Self { exec_root_path: None, ..self.clone() } == Self::default()
+    }
+
     /// Reads the platform properties of an admitted action.
     ///
     /// # Errors

@@ -171,7 +171,7 @@ fn worker_key(
     add(caller.as_bytes());
     add(format!("{requested:?} {:?} {:?}", action.resource_limits, action.reservation).as_bytes());
     let image = action.image.as_ref().map(|image| (&image.current().root, &image.process));
-    add(format!("{image:?} {}", action.network).as_bytes());
+    add(format!("{image:?} {} {:?}", action.network, action.sandbox.exec_root_path).as_bytes());
     add(action.working_directory.as_bytes());
     add(&(program.len() as u64).to_be_bytes());
     program.iter().for_each(|argument| add(argument.as_bytes()));

@@ -25,7 +25,6 @@ use crate::{
         live_output::{LiveOutput, OutputFiles, truncation_note},
         memory_watch::MemorySample,
         run_in_sandbox::ActionRun,
-        usage::KILLED_EXIT_CODE,
     },
     stages::{INPUTS_STAGE, OUTPUTS_STAGE},
 };
@@ -33,7 +32,7 @@ use base::digest::digest_message;
 use bytes::Bytes;
 use proto::{reapi::ActionResult, worker::WorkResponse};
 use rustix::fs::CWD;
-use sandbox::{LaunchOptions, NodeCgroups, SlotCgroup};
+use sandbox::{KILLED_EXIT_CODE, LaunchOptions, NodeCgroups, SlotCgroup};
 use std::{
     io::{self, Write},
     os::fd::AsFd,

@@ -18,8 +18,9 @@
 //!
 //! A wrong attribution costs one more run. A missed one could put a wrong result in the cache.
 
-use crate::run::{process_tree, usage::KILLED_EXIT_CODE};
+use crate::run::process_tree;
 use rustix::fd::BorrowedFd;
+use sandbox::KILLED_EXIT_CODE;
 use sandbox::{OomKillCounter, ResourceUsage, SlotCgroup};
 use std::{
     fs,

@@ -30,7 +30,7 @@ use crate::{
         memory_watch::{MemorySample, MemoryWatch},
         refusals::{CommandEnd, note_hidden_shortage, note_refusal},
         secrets::SecretValues,
-        usage::{KILLED_EXIT_CODE, MeasuredUsage, TERMINATED_EXIT_CODE, end_to_result},
+        usage::{MeasuredUsage, TERMINATED_EXIT_CODE, end_to_result},
     },
     stages::{INPUTS_STAGE, OUTPUTS_STAGE, Timestamps},
 };
@@ -38,8 +38,8 @@ use base::digest::digest_message;
 use bytes::Bytes;
 use proto::{node::DiscardedRun, reapi::ActionResult};
 use sandbox::{
-    LaunchOptions, SandboxSpec, SandboxStep, SandboxedProcess, SlotCgroup, SpawnError, Spawner,
-    WaitOutcome,
+    KILLED_EXIT_CODE, LaunchOptions, SandboxSpec, SandboxStep, SandboxedProcess, SlotCgroup,
+    SpawnError, Spawner, WaitOutcome,
 };
 use std::{
     os::{fd::AsFd, unix::fs::FileExt},

@@ -15,11 +15,9 @@ use proto::{
     node::{ActionBounds, ActionInputs, ActionUsage, ActionWorker, DiscardedRun},
     reapi::ExecutedActionMetadata,
 };
-use sandbox::{CgroupLimits, CgroupUsage, ExitReport, SandboxStep, WaitOutcome};
+use sandbox::{CgroupLimits, CgroupUsage, ExitReport, KILLED_EXIT_CODE, SandboxStep, WaitOutcome};
 use std::time::Duration;
 
-/// The exit code of a killed program: 128 + SIGKILL.
-pub(crate) const KILLED_EXIT_CODE: i32 = 137;
 /// The same for SIGTERM.
 pub(crate) const TERMINATED_EXIT_CODE: i32 = 143;
 

@@ -12,7 +12,7 @@ use std::{
 use nix::errno::Errno;
 
 use crate::{
-    DEFAULT_HOME, DEFAULT_PATH,
+    DEFAULT_PATH,
     sandbox_step::{SandboxStep, StepFailure},
     sys,
 };
@@ -36,11 +36,12 @@ impl ExecArguments {
     pub(crate) fn new(
         arguments: &[String],
         environment: &[(String, String)],
+        default_home: &str,
     ) -> Result<ExecArguments, StepFailure> {
         let Some(program) = arguments.first().filter(|program| !program.is_empty()) else {
             return Err(StepFailure::invalid(SandboxStep::Exec, "no program"));
         };
-        ExecArguments::encode(program, arguments, environment)
+        ExecArguments::encode(program, arguments, environment, default_home)
             .map_err(|_| StepFailure::invalid(SandboxStep::Exec, "NUL in an argument or variable"))
     }
 
@@ -48,13 +49,14 @@ impl ExecArguments {
         program: &str,
         arguments: &[String],
         variables: &[(String, String)],
+        default_home: &str,
     ) -> Result<ExecArguments, NulError> {
         let path = variables.iter().rev().find(|(name, _)| name == "PATH");
         let mut environment = variables
             .iter()
             .map(|(name, value)| CString::new(format!("{name}={value}")))
             .collect::<Result<Vec<_>, _>>()?;
-        for (name, value) in [("PATH", DEFAULT_PATH), ("HOME", DEFAULT_HOME)] {
+        for (name, value) in [("PATH", DEFAULT_PATH), ("HOME", default_home)] {
             if !variables.iter().any(|(declared, _)| declared == name) {
                 environment.push(CString::new(format!("{name}={value}"))?);
             }
@@ -153,7 +155,7 @@ mod tests {
         let arguments: Vec<_> = arguments.iter().map(ToString::to_string).collect();
         let variables =
             environment.iter().map(|(name, value)| (name.to_string(), value.to_string()));
-        ExecArguments::new(&arguments, &variables.collect::<Vec<_>>())
+        ExecArguments::new(&arguments, &variables.collect::<Vec<_>>(), crate::DEFAULT_HOME)
     }
 
     fn candidates(program: &str, environment: &[(&str, &str)]) -> Vec<String> {
@@ -180,7 +182,7 @@ mod tests {
         };
         assert_eq!(environment(&[("HOME", "/a"), ("PATH", "")]), "HOME=/a PATH=");
         assert_eq!(environment(&[("HOME", "")]), "HOME= PATH=/usr/local/bin:/usr/bin:/bin");
-        let both = "A=1 PATH=/usr/local/bin:/usr/bin:/bin HOME=/tmp";
+        let both = "A=1 PATH=/usr/local/bin:/usr/bin:/bin HOME=/rf-home-7q2k";
         assert_eq!(environment(&[("A", "1")]), both);
     }
 

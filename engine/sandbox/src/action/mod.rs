@@ -71,7 +71,7 @@ pub(crate) fn prepare_process(setup: ProcessSetup<'_>) -> Result<PreparedProcess
 pub(crate) fn prefault_memory() {
     let arguments = ["/bin/true", "-", "-"].map(str::to_owned);
     let environment = [("PATH".to_owned(), DEFAULT_PATH.to_owned())];
-    std::hint::black_box(ExecArguments::new(&arguments, &environment).is_ok());
+    std::hint::black_box(ExecArguments::new(&arguments, &environment, "/").is_ok());
 }
 
 impl PreparedProcess {
@@ -86,7 +86,7 @@ impl PreparedProcess {
         redirect_streams(stdin, streams).at(SandboxStep::Session)?;
         let directory = spec.visible_exec_root().join(&spec.working_directory);
         rustix::process::chdir(&directory).at_path(SandboxStep::WorkingDirectory, &directory)?;
-        let command = ExecArguments::new(&spec.arguments, &spec.environment)?;
+        let command = ExecArguments::new(&spec.arguments, &spec.environment, spec.default_home())?;
         self.landlock.enforce(spec, streams)?;
         rlimits::set_rlimits(&spec.limits)?; // after the sandbox's own last open(2)
         pin_to_cpus(&spec.cpus);

@@ -182,7 +182,8 @@ fn run_script(script: &str, arguments: &[&str], spec: &SandboxSpec) -> Result<()
     let mut environment = spec.environment.clone();
     environment.retain(|(name, _)| name == "PATH" || name.to_uppercase().ends_with("_PROXY"));
     let words = ["/bin/sh", "-c", script, "sh"].into_iter().chain(arguments.iter().copied());
-    let command = ExecArguments::new(&words.map(str::to_owned).collect::<Vec<_>>(), &environment)?;
+    let words: Vec<_> = words.map(str::to_owned).collect();
+    let command = ExecArguments::new(&words, &environment, spec.default_home())?;
     run_in_child(SandboxStep::StartEngine, || exec_first_candidate(&command).map(drop))
 }
 

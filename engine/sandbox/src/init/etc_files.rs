@@ -15,7 +15,7 @@ use rustix::{
 };
 
 use crate::{
-    DEFAULT_HOME,
+    identity::{DEFAULT_HOME, HOST_NAME, MACHINE_ID},
     spec::{InsideIds, InsideUser, SandboxTemplate},
 };
 
@@ -24,11 +24,8 @@ use crate::{
 const PASSWD: [&str; 2] =
     ["root:x:0:0:root:/root:/bin/sh", "nobody:x:65534:65534:nobody:/nonexistent:/bin/false"];
 const GROUP: [&str; 2] = ["root:x:0:", "nogroup:x:65534:"];
-const HOSTS: &str = "127.0.0.1 localhost sandbox\n::1 localhost\n";
 const NSSWITCH: &str = "passwd: files\ngroup: files\nhosts: files dns\n\
     services: files\nprotocols: files\n";
-/// The same everywhere: no result depends on the machine. D-Bus does not start without one.
-const MACHINE_ID: &str = "0123456789abcdef0123456789abcdef\n";
 
 /// Largest file that is copied from the host, in bytes.
 const COPIED_BYTES_MAX: usize = 16 * 1024;
@@ -72,7 +69,10 @@ impl EtcFiles {
                 &of_image("group"),
                 [GROUP[0], &format!("{name}:x:{gid}:"), GROUP[1]],
             ),
-            hosts: HOSTS.to_owned() + &read("/etc/hosts"),
+            hosts: format!(
+                "127.0.0.1 localhost {HOST_NAME}\n::1 localhost\n{}",
+                read("/etc/hosts")
+            ),
             resolver: read("/etc/resolv.conf"),
         }
     }
@@ -80,7 +80,8 @@ impl EtcFiles {
     /// Writes the files into the new root. Must come before the mounts, which may cover /etc.
     pub(crate) fn write(&self) -> io::Result<()> {
         let EtcFiles { passwd, group, hosts, resolver } = self;
-        let texts = [&**passwd, group, hosts, "sandbox\n", MACHINE_ID, NSSWITCH, resolver];
+        let [host_name, machine_id] = [HOST_NAME, MACHINE_ID].map(|text| format!("{text}\n"));
+        let texts = [&**passwd, group, hosts, &host_name, &machine_id, NSSWITCH, resolver];
         fs::create_dir("/etc")?;
         FILE_NAMES
             .iter()

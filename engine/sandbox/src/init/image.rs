@@ -16,6 +16,7 @@ use rustix::{
 };
 
 use crate::{
+    DEFAULT_HOME, EXEC_ROOT, EXEC_ROOT_LINK,
     init::{
         etc_files,
         mounts::{HostEntry, open_host_entry},
@@ -24,7 +25,8 @@ use crate::{
 };
 
 /// Entries of the root that always come from the sandbox.
-const SANDBOX_DIRECTORIES: [&str; 5] = ["dev", "exec", "proc", "sys", "tmp"];
+const SANDBOX_DIRECTORIES: [&str; 7] =
+    ["/dev", "/proc", "/sys", "/tmp", DEFAULT_HOME, EXEC_ROOT, EXEC_ROOT_LINK];
 
 /// Directories that hold entries of both the image and the sandbox, with the names that belong to
 /// the sandbox. The other entries are mounted one by one.
@@ -84,7 +86,7 @@ fn collect_entries(
 }
 
 fn is_named(name: &CStr, other: &str) -> bool {
-    name.to_bytes() == other.as_bytes()
+    name.to_bytes() == other.trim_start_matches('/').as_bytes()
 }
 
 fn open_directory(

@@ -60,7 +60,7 @@ use crate::{
     sandbox_step::{SandboxStep, StepContext, StepFailure},
     seccomp::SeccompFilters,
     security_layer::SecurityLayer,
-    spec::{ExitReport, SandboxMode, ScratchLimit},
+    spec::{ExitReport, KILLED_EXIT_CODE, SandboxMode, ScratchLimit},
     sys,
 };
 
@@ -80,10 +80,6 @@ const REUSE_CHECK_DELAY: Duration = Duration::from_micros(500);
 /// the sum for all actions exceeds the maximum, because it counts as memory of the next action.
 const LEAKED_BYTES_PER_ACTION: i64 = 1 << 10;
 const LEAKED_BYTES_MAX: i64 = 1 << 19;
-
-/// After this exit code the sandbox ends. The kernel may have killed the process for lack of memory
-/// within an allocation, while it still shared the init's heap.
-const EXIT_BY_SIGKILL: i32 = 128 + libc::SIGKILL;
 
 /// Written to `ns_last_pid`, so that the next process gets the same pid as in a new sandbox.
 const FIRST_PID: &[u8] = b"1";
@@ -168,7 +164,9 @@ pub(crate) fn run(context: &InitContext<'_>) -> ! {
             Ok(sandbox) => run_action(sandbox, &mut action, context),
             Err(failure) => Err(failure.clone()),
         };
-        let is_intact = outcome.as_ref().is_ok_and(|report| report.exit_code != EXIT_BY_SIGKILL);
+        // The kernel may have killed the process for lack of memory within an allocation, while it
+        // still shared the init's heap.
+        let is_intact = outcome.as_ref().is_ok_and(|report| report.exit_code != KILLED_EXIT_CODE);
         let notice = outcome.map_or_else(SandboxNotice::Failed, SandboxNotice::Ended);
         // If nobody listens, there is nobody to tell. The same holds below.
         let _ = messages::send(action.report.as_fd(), &notice, &[]);

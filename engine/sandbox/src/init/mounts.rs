@@ -23,7 +23,7 @@ use rustix::{
 };
 
 use crate::{
-    EXEC_ROOT, OVERLAY_ROOT, containers,
+    DEFAULT_HOME, EXEC_ROOT, EXEC_ROOT_LINK, OVERLAY_ROOT, containers,
     init::{
         image,
         writable_image::{RUN_DIRECTORIES, WritableDirectories},
@@ -64,15 +64,16 @@ const HARDWARE_DIRECTORIES: [&str; 4] = [
 /// Where runtimes look for the limits of their cgroup.
 pub(crate) const CGROUP: &str = "/sys/fs/cgroup";
 
-/// Directories that an action may write besides its exec root. One tmpfs backs all three, with one
+/// Directories that an action may write besides its exec root. One tmpfs backs them all, with one
 /// size limit.
-pub(crate) const SCRATCH_DIRECTORIES: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
+pub(crate) const SCRATCH_DIRECTORIES: [&str; 4] = ["/tmp", "/var/tmp", DEFAULT_HOME, "/dev/shm"];
 
 /// An empty directory in which nothing can be created.
 pub(crate) const EMPTY_DIRECTORY: &str = "/var/empty";
 
 /// Directories that belong to the sandbox, or (/run) that no action may see.
-const RESERVED_DIRECTORIES: [&str; 7] = ["dev", "exec", "proc", "run", "sys", "tmp", "var"];
+const RESERVED_DIRECTORIES: [&str; 9] =
+    ["/dev", "/proc", "/run", "/sys", "/tmp", "/var", DEFAULT_HOME, EXEC_ROOT, EXEC_ROOT_LINK];
 
 /// The part of a reserved directory in which toolchains have databases.
 const DATABASES: &str = "/var/lib";
@@ -82,9 +83,10 @@ const ROOT_INODES: u64 = 256;
 const ROOT_BYTES: u64 = 1 << 20;
 
 /// Where the tmpfs of the scratch directories is mounted until one of them covers it, and their
-/// names in it.
-const SCRATCH_TMPFS: &str = SCRATCH_DIRECTORIES[2];
-const SCRATCH_NAMES: [&str; 3] = ["tmp", "var-tmp", "dev-shm"];
+/// names and modes in it.
+const SCRATCH_TMPFS: &str = SCRATCH_DIRECTORIES[3];
+const SCRATCH_ENTRIES: [(&str, u32); 4] =
+    [("tmp", 0o1777), ("var-tmp", 0o1777), ("home", 0o755), ("dev-shm", 0o1777)];
 
 /// Detached copies of everything that comes from the host.
 pub(crate) struct HostMounts {
@@ -223,6 +225,7 @@ pub(crate) fn place_host_mounts(host_mounts: &HostMounts) -> Result<(), StepFail
     // every CPU.
     place_directory(EXEC_ROOT.as_ref(), host_mounts.exec_roots.as_fd())
         .at_path(STEP, EXEC_ROOT.as_ref())?;
+    rustix::fs::symlink(EXEC_ROOT, EXEC_ROOT_LINK).at_path(STEP, EXEC_ROOT_LINK.as_ref())?;
     // Mounts on top of the root keep their attributes.
     set_root_writable(false).at(SandboxStep::MakeRootReadOnly)
 }
@@ -254,9 +257,9 @@ pub(crate) fn mount_scratch(
     rustix::process::umask(Mode::empty());
     let mut directories = writable.copy_to(SCRATCH_TMPFS.as_ref()).at(STEP)?;
     // The last one covers the tmpfs itself.
-    for (name, target) in SCRATCH_NAMES.into_iter().zip(SCRATCH_DIRECTORIES) {
+    for ((name, mode), target) in SCRATCH_ENTRIES.into_iter().zip(SCRATCH_DIRECTORIES) {
         let source = Path::new(SCRATCH_TMPFS).join(name);
-        rustix::fs::mkdir(&source, Mode::from_raw_mode(0o1777)).at(STEP)?;
+        rustix::fs::mkdir(&source, Mode::from_raw_mode(mode)).at(STEP)?;
         directories.push((source, target.into()));
     }
     let mut mounts = Vec::new();
@@ -427,10 +430,9 @@ pub(crate) fn open_host_entry(
 fn is_mountable(path: &Path) -> bool {
     let mut parts = path.components();
     let is_absolute = parts.next() == Some(Component::RootDir);
-    let first = parts.clone().next();
-    let is_plain = parts.all(|part| matches!(part, Component::Normal(_)));
-    let is_free = first
-        .is_some_and(|first| !RESERVED_DIRECTORIES.iter().any(|name| first.as_os_str() == *name))
+    let is_plain =
+        path.parent().is_some() && parts.all(|part| matches!(part, Component::Normal(_)));
+    let is_free = !RESERVED_DIRECTORIES.iter().any(|reserved| path.starts_with(reserved))
         || path.strip_prefix(DATABASES).is_ok_and(|rest| rest != Path::new(""));
     is_absolute && is_plain && is_free
 }
@@ -521,6 +523,8 @@ mod tests {
             "/run/x",
             "/dev",
             "/exec/a",
+            EXEC_ROOT,
+            DEFAULT_HOME,
             "/var/lib",
             "/var/tmp",
             "/var/lib/../tmp",

@@ -9,13 +9,11 @@ use std::{
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 
 use crate::{
+    identity::HOST_NAME,
     sandbox_step::{SandboxStep, StepContext, StepFailure},
     security_layer::SecurityLayer,
     sys,
 };
-
-/// Every sandbox has this host name, because output must not depend on the machine.
-const HOST_NAME: &str = "sandbox";
 
 /// Largest sockstat file, in bytes. It usually has about 200.
 const SOCKSTAT_BYTES_MAX: usize = 2048;

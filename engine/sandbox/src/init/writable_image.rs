@@ -25,6 +25,7 @@ use rustix::{
 };
 
 use crate::{
+    DEFAULT_HOME, EXEC_ROOT, EXEC_ROOT_LINK,
     init::mounts::{CLONE_TREE, EMPTY_DIRECTORY, attach_mount},
     spec::SandboxTemplate,
 };
@@ -38,8 +39,17 @@ const BYTES_MAX: u64 = 4 << 20;
 pub(crate) const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Directories that belong to the sandbox with everything below them.
-const SANDBOX_TREES: [&str; 7] =
-    ["/dev", "/exec", "/proc", "/sys", "/tmp", "/var/tmp", EMPTY_DIRECTORY];
+const SANDBOX_TREES: [&str; 9] = [
+    "/dev",
+    "/proc",
+    "/sys",
+    "/tmp",
+    "/var/tmp",
+    DEFAULT_HOME,
+    EMPTY_DIRECTORY,
+    EXEC_ROOT,
+    EXEC_ROOT_LINK,
+];
 
 /// Whether a directory of an image can become the writable home directory of its actions: the path
 /// is absolute, has no `..`, and neither contains nor lies in a directory of the sandbox.

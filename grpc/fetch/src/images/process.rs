@@ -99,24 +99,27 @@ mod tests {
     #[test]
     fn users_and_groups_are_names_or_numbers() {
         for (requested, name, (uid, gid), home) in [
-            ("", "action", (1000, 1000), Some("/root")),
-            ("root", "action", (1000, 1000), Some("/root")),
-            ("0:0", "action", (1000, 1000), Some("/root")),
+            ("", "rf-user-7q2k", (1000, 1000), Some("/root")),
+            ("root", "rf-user-7q2k", (1000, 1000), Some("/root")),
+            ("0:0", "rf-user-7q2k", (1000, 1000), Some("/root")),
             ("ci", "ci", (1234, 50), Some("/home/ci")),
             ("1234", "ci", (1234, 50), Some("/home/ci")),
             ("ci:staff", "ci", (1234, 60), Some("/home/ci")),
             ("1234:7", "ci", (1234, 7), Some("/home/ci")),
-            ("4321", "action", (4321, 0), None),
+            ("4321", "rf-user-7q2k", (4321, 0), None),
             ("daemon", "daemon", (1, 1), None),
             ("broken", "broken", (2, 2), None),
-            ("unknown", "action", (1000, 1000), None),
-            ("4294967295", "action", (1000, 1000), None),
+            ("unknown", "rf-user-7q2k", (1000, 1000), None),
+            ("4294967295", "rf-user-7q2k", (1000, 1000), None),
         ] {
             let ImageProcess { environment, user } = resolve(requested, &[]);
             let ids = InsideIds::new(uid, gid).unwrap();
             let expected = InsideUser { name: name.to_owned(), ids, home: home.map(Into::into) };
             assert_eq!(user, expected, "{requested}");
-            assert_eq!(environment[0], ("HOME".to_owned(), home.unwrap_or("/tmp").to_owned()));
+            assert_eq!(
+                environment[0],
+                ("HOME".to_owned(), home.unwrap_or("/rf-home-7q2k").to_owned())
+            );
         }
     }
 

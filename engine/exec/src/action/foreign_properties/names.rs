@@ -138,7 +138,7 @@ const MEANINGS: &[(&str, Meaning)] = &[
     ("min-mem", Meaning::ReservedMemory),
     ("max-mem", Meaning::MemoryLimit),
     ("env-vars", NO_VARIABLES),
-    ("fake-hostname", unsupported(OFF, "the host name of an action is always \"sandbox\"")),
+    ("fake-hostname", unsupported(OFF, "the host name of an action is fixed")),
     ("debug-before-execution", NO_DEBUGGER),
     ("debug-after-execution", NO_DEBUGGER),
 ];
