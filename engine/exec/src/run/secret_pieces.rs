@@ -193,8 +193,8 @@ mod tests {
     #[test]
     fn a_secret_file_has_only_its_credentials_as_parts() {
         let maven = r#"<?xml version="1.0" encoding="UTF-8"?>
-            <settings xmlns="http://example.com/SETTINGS/1.0.0"
-              xmlns:xsi="http://example.com/2001/XMLSchema-instance">
+            <settings xmlns="http://www.apache.org/SETTINGS/1.0.0"
+              xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance">
             <id>Log4j2ConfigurationFactory</id><passphrase>${env.PASSPHRASE}</passphrase>
             <password>salt &amp; pepper</password></settings>"#;
         let pem = "-----BEGIN CERTIFICATE-----\nk3Jd8sLq0Zx7Wm2P\n-----END CERTIFICATE-----\n\
@@ -214,7 +214,7 @@ mod tests {
             ("target: x86_64-unknown-linux-gnu\ndigits: 0123456789abcdef", &[]),
             ("id: 123e4567-e89b-12d3-a456", &[]),
             ("value: hvs-k3Jd8sLq0Zx7", &["hvs-k3Jd8sLq0Zx7", "k3Jd8sLq0Zx7"]),
-            (r#"{"token_uri": "https://example.com/token", "key": "a\tsecret"}"#, &["a\tsecret"]),
+            (r#"{"token_uri": "https://oauth2/token", "key": "a\tsecret"}"#, &["a\tsecret"]),
         ] {
             let mut parts = parts_of(value);
             parts.sort_unstable();
