@@ -204,7 +204,6 @@ fn start_workers(
         clock,
         input_counters: Arc::default(),
         learned_staging: Default::default(),
-        write_queues: Default::default(),
         host_files: Default::default(),
         input_sampler: InputSampler::open(&config.input_sampling, clock),
         reuse,

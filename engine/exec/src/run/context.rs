@@ -48,7 +48,7 @@ use std::{
     time::Duration,
 };
 
-/// The queues in which the kernel reports writes on overlays. More slots share them.
+/// The queues in which the kernel reports writes on the overlays of all disks. Slots share them.
 const WRITE_QUEUES: usize = 16;
 
 /// What starts sandboxes, and the cgroups that limit them.
@@ -137,8 +137,6 @@ pub(crate) struct NodeContext {
     pub(crate) clock: Clock,
     pub(crate) input_counters: Arc<InputCounters>,
     pub(crate) learned_staging: LearnedStaging,
-    /// Each is created for the first overlay that needs it.
-    pub(crate) write_queues: [Mutex<Option<Arc<WriteQueue>>>; WRITE_QUEUES],
     pub(crate) host_files: HostFiles,
     /// `None` where no runs are sampled for unused inputs.
     pub(crate) input_sampler: Option<InputSampler>,
@@ -169,6 +167,9 @@ pub(crate) struct WorkerContext {
     /// `None` with [`InputSharing::Off`].
     pub(crate) input_cache: Option<InputCache>,
     pub(crate) disk_watch: Arc<DiskWatch>,
+    /// Each is created for the first overlay that needs it. Reading one opens files, so a hung disk
+    /// must not share it with others.
+    pub(crate) write_queues: [Mutex<Option<Arc<WriteQueue>>>; WRITE_QUEUES],
 }
 
 impl WorkerContext {
@@ -177,7 +178,8 @@ impl WorkerContext {
     }
 
     pub(crate) fn write_queue(&self, slot: usize) -> io::Result<Arc<WriteQueue>> {
-        let mut queue = self.write_queues[slot % WRITE_QUEUES].lock();
+        let disks = self.disks.disks.len();
+        let mut queue = self.write_queues[slot / disks % WRITE_QUEUES.div_ceil(disks)].lock();
         let created = queue.take().map_or_else(|| WriteQueue::new(differs_from_mark), Ok)?;
         Ok(queue.insert(created).clone())
     }

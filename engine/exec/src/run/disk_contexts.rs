@@ -192,6 +192,7 @@ impl DiskContexts {
                 roots_dir,
                 remover: remover.clone(),
                 disk_watch,
+                write_queues: Default::default(),
             }));
         }
         *self.threads.lock() = threads;

@@ -10,7 +10,7 @@
 use std::{
     collections::HashMap,
     fs, io,
-    os::fd::{AsFd, AsRawFd, BorrowedFd},
+    os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -45,6 +45,8 @@ type Finding = Result<Option<String>, String>;
 pub struct WriteWatch {
     queue: Arc<WriteQueue>,
     device: u64,
+    /// Keeps the overlay, so that no other one gets its device number.
+    _directory: OwnedFd,
 }
 
 impl WriteQueue {
@@ -56,7 +58,10 @@ impl WriteQueue {
         // The kernel merges the events of a file, and the queue is read while actions run.
         let flags =
             InitFlags::FAN_CLOEXEC | InitFlags::FAN_NONBLOCK | InitFlags::FAN_UNLIMITED_QUEUE;
-        let events = Fanotify::init(flags, EventFFlags::O_CLOEXEC | EventFFlags::O_LARGEFILE)
+        // Opening a file on which an action has a lease must not block.
+        let file_flags =
+            EventFFlags::O_CLOEXEC | EventFFlags::O_LARGEFILE | EventFFlags::O_NONBLOCK;
+        let events = Fanotify::init(flags, file_flags)
             .map_err(|error| io::Error::other(format!("can't use fanotify: {error}")))?;
         Ok(Arc::new(Self { events, has_changed, overlays: Mutex::default() }))
     }
@@ -66,12 +71,13 @@ impl WriteQueue {
     /// # Errors
     /// As fanotify_mark(2).
     pub fn watch(self: &Arc<Self>, directory: impl AsFd) -> io::Result<WriteWatch> {
+        let directory = directory.as_fd().try_clone_to_owned()?;
         let device = rustix::fs::fstat(&directory)?.st_dev;
         let flags = MarkFlags::FAN_MARK_ADD | MarkFlags::FAN_MARK_FILESYSTEM;
         let mask = MaskFlags::FAN_MODIFY | MaskFlags::FAN_CLOSE_WRITE;
-        self.events.mark(flags, mask, directory, Some("."))?;
+        self.events.mark(flags, mask, &directory, Some("."))?;
         self.overlays().insert(device, Ok(None));
-        Ok(WriteWatch { queue: self.clone(), device })
+        Ok(WriteWatch { queue: self.clone(), device, _directory: directory })
     }
 
     fn overlays(&self) -> MutexGuard<'_, HashMap<u64, Finding>> {
@@ -133,7 +139,9 @@ impl WriteWatch {
     /// # Errors
     /// An event was lost.
     pub fn written_input(&self) -> io::Result<Option<String>> {
-        self.queue.read().get(&self.device).cloned().unwrap_or(Ok(None)).map_err(io::Error::other)
+        let finding =
+            self.queue.read().get(&self.device).cloned().ok_or(io::ErrorKind::NotFound)?;
+        finding.map_err(io::Error::other)
     }
 }
 
