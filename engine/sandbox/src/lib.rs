@@ -66,7 +66,7 @@ pub use crate::{
     spawner::spawner_main,
     spec::{
         ExitReport, HostMount, InsideIds, InsideUser, KILLED_EXIT_CODE, RelaySpec, ResourceUsage,
-        SandboxLimits, SandboxMode, SandboxSpec, ScratchLimit,
+        SandboxLimits, SandboxMode, SandboxSpec, ScratchLimit, ScratchUse,
     },
     sys::landlock_abi,
 };

@@ -266,8 +266,17 @@ pub struct ExitReport {
     pub started_unix_nanoseconds: u64,
     /// Wall clock after it had exited, in nanoseconds since 1970.
     pub ended_unix_nanoseconds: u64,
-    /// The limit of the scratch directories that was reached when the program exited.
-    pub scratch_limit: Option<ScratchLimit>,
+    /// How full its scratch directories were.
+    pub scratch: ScratchUse,
+}
+
+/// What the measurements of the scratch directories have shown during a run and at its end.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScratchUse {
+    /// A limit that was reached.
+    pub limit: Option<ScratchLimit>,
+    /// Whether so little was left that one may have been reached between two measurements.
+    pub was_nearly_full: bool,
 }
 
 /// A limit of the tmpfs behind /tmp, /var/tmp and /dev/shm.

@@ -14,7 +14,7 @@ async fn a_full_tmp_and_a_refused_namespace_are_explained() {
     for (script, expected) in [
         (format!("{fill} >/dev/shm/a 2>/dev/null"), "at most sandbox.tmp_bytes_max"),
         ("cd /var/tmp; touch $(seq 99) 2>/dev/null".to_owned(), "at most sandbox.tmp_inodes_max"),
-        (format!("{fill} >/tmp/a || rm /tmp/a; exit 1"), "if /tmp was full"),
+        ("echo No space left on device >&2; exit 1".to_owned(), "if /tmp was full"),
         (format!("{fill} >/tmp/a || true"), "at most sandbox.tmp_bytes_max"),
         ("fallocate -l 2G a".to_owned(), "at most 1 GiB with one call"),
         ("fallocate -l 1M a".to_owned(), ""),
@@ -42,7 +42,9 @@ async fn a_success_that_hides_a_full_tmp_is_not_cached() {
     let node = own_node(&[("SANDBOX__TMP_BYTES_MAX", "1MiB")]).await;
     for (script, exit_code, is_cached) in [
         ("seq 1000000 >/tmp/a 2>/dev/null || true; wc -l </tmp/a", 1, false),
-        ("seq 1000000 | sort -S 1M | wc -l", 0, false),
+        ("seq 1000000 >/tmp/a 2>/dev/null || sleep 0.2; rm /tmp/a", 1, false),
+        ("head -c 1000000 /dev/zero >/tmp/a; sleep 0.2; rm /tmp/a", 0, false),
+        ("echo sort: write failed: /tmp/a: No space left on device >&2", 0, false),
         ("seq 1000 | sort -S 1M | wc -l", 0, true),
     ] {
         let job = Job::shell(script);

@@ -2,7 +2,7 @@
 //! kernel reports denials only to the program, so the node matches its messages.
 
 use crate::run::live_output::node_line;
-use sandbox::{SandboxMode, ScratchLimit};
+use sandbox::{SandboxMode, ScratchLimit, ScratchUse};
 use std::{fs::File, io, os::unix::fs::FileExt};
 
 /// How much of the end of each output stream is searched, in bytes.
@@ -115,13 +115,13 @@ pub(crate) fn note_refusal(stdout: &File, stderr: &File, end: CommandEnd) -> io:
     }
 }
 
-/// Appends a line to the standard error of a command that succeeded, if it says that /tmp was full.
-/// Returns whether it does. In `sort | uniq`, for one, the shell hides that failure.
-pub(crate) fn note_hidden_shortage(stderr: &File) -> io::Result<bool> {
+/// Appends a line to the standard error of a command that succeeded, if /tmp may have been full.
+/// Returns whether it has. In `sort | uniq`, for one, the shell hides that failure.
+pub(crate) fn note_hidden_shortage(stderr: &File, scratch: ScratchUse) -> io::Result<bool> {
     let (errors, length) = read_tail(stderr)?;
     let lowercase = String::from_utf8_lossy(&errors).to_ascii_lowercase();
     let is_shortage = |line: &str| line.contains("/tmp/") && contains_any(line, &NO_SPACE_ERRORS);
-    let has_shortage = lowercase.lines().any(is_shortage);
+    let has_shortage = scratch.was_nearly_full || lowercase.lines().any(is_shortage);
     if has_shortage {
         let note = format!("this result is not cached, because it may be wrong {TMP_PERHAPS}");
         stderr.write_all_at(node_line(&errors, &note).as_bytes(), length)?;

@@ -38,8 +38,8 @@ use base::digest::digest_message;
 use bytes::Bytes;
 use proto::{node::DiscardedRun, reapi::ActionResult};
 use sandbox::{
-    KILLED_EXIT_CODE, LaunchOptions, SandboxSpec, SandboxStep, SandboxedProcess, SlotCgroup,
-    SpawnError, Spawner, WaitOutcome,
+    KILLED_EXIT_CODE, LaunchOptions, SandboxSpec, SandboxStep, SandboxedProcess, ScratchUse,
+    SlotCgroup, SpawnError, Spawner, WaitOutcome,
 };
 use std::{
     os::{fd::AsFd, unix::fs::FileExt},
@@ -144,11 +144,11 @@ impl ActionRun<'_> {
         let action = &*self.job.attempt.action;
         let (mut root, ended) = self.run_faithfully(slot, output)?;
         let are_processes_dead = ended.is_ok();
-        let mut scratch_limit = None;
+        let mut scratch = ScratchUse::default();
         if let Ok(WaitOutcome::Exited(report)) = &ended {
-            scratch_limit = report.scratch_limit;
-            // Scripts may hide write errors, so a success with a full /tmp is not believed.
-            let was_full = report.exit_code == 0 && scratch_limit.is_some();
+            scratch = report.scratch;
+            // Scripts may hide write errors, so a success is not believed if /tmp was full.
+            let was_full = report.exit_code == 0 && scratch.limit.is_some();
             self.result.exit_code = if was_full { 1 } else { report.exit_code };
         }
         let ended = ended.and_then(|ended| match self.check_limits(ended) {
@@ -171,11 +171,15 @@ impl ActionRun<'_> {
         if is_whole {
             // Without the note the result is as good.
             let (exit_code, has_network) = (self.result.exit_code, action.network);
-            let end =
-                CommandEnd { exit_code, has_network, scratch_limit, mode: action.sandbox.mode };
+            let end = CommandEnd {
+                exit_code,
+                has_network,
+                scratch_limit: scratch.limit,
+                mode: action.sandbox.mode,
+            };
             let _ = note_refusal(&output.stdout, &output.stderr, end);
             self.is_doubtful =
-                exit_code == 0 && note_hidden_shortage(&output.stderr).unwrap_or(true);
+                exit_code == 0 && note_hidden_shortage(&output.stderr, scratch).unwrap_or(true);
         }
         output.end(is_whole);
         let is_alone = ended.is_ok() && !action.network && !action.sandbox.mode.containers;

@@ -25,6 +25,7 @@ pub(crate) mod mounts;
 pub(crate) mod network;
 pub(crate) mod proc;
 pub(crate) mod reaper;
+mod scratch_watch;
 pub(crate) mod single_use;
 pub(crate) mod writable_image;
 
@@ -53,14 +54,15 @@ use crate::{
     cgroup,
     init::{
         etc_files::EtcFiles, leftovers::CleanState, mounts::HostMounts, reaper::Reaper,
-        single_use::SingleUseSandbox, writable_image::WritableDirectories,
+        scratch_watch::measure_scratch, single_use::SingleUseSandbox,
+        writable_image::WritableDirectories,
     },
     messages::{self, CgroupJoin, InitCommand, MonotonicInstant, SandboxNotice},
     privileges,
     sandbox_step::{SandboxStep, StepContext, StepFailure},
     seccomp::SeccompFilters,
     security_layer::SecurityLayer,
-    spec::{ExitReport, KILLED_EXIT_CODE, SandboxMode, ScratchLimit},
+    spec::{ExitReport, KILLED_EXIT_CODE, SandboxMode, ScratchUse},
     sys,
 };
 
@@ -306,10 +308,12 @@ fn run_action(
     };
     drop((stdin, stdout, stderr));
     let mut reaper = Reaper::new();
-    let exit_code = reaper.wait_for_exit_code(program).at(SandboxStep::Vanished)?;
+    let mut scratch = ScratchUse::default();
+    let measure = || measure_scratch(&sandbox.scratch, &mut scratch);
+    let exit_code = reaper.wait_for_exit_code(program, measure).at(SandboxStep::Vanished)?;
     let ended = SystemTime::now();
     // Before the other processes are killed, which frees their unnamed files.
-    let scratch_limit = sandbox.scratch.first().and_then(reached_scratch_limit);
+    measure_scratch(&sandbox.scratch, &mut scratch);
     // Before the report, on which the node goes on.
     let usage = reaper.kill_remaining().at(SandboxStep::Vanished)?;
     Ok(ExitReport {
@@ -317,17 +321,8 @@ fn run_action(
         usage,
         started_unix_nanoseconds: unix_nanoseconds(started),
         ended_unix_nanoseconds: unix_nanoseconds(ended),
-        scratch_limit,
+        scratch,
     })
-}
-
-fn reached_scratch_limit(scratch: &OwnedFd) -> Option<ScratchLimit> {
-    let stat = rustix::fs::fstatvfs(scratch).ok()?;
-    match (stat.f_bavail, stat.f_ffree) {
-        (0, _) => Some(ScratchLimit::Bytes),
-        (_, 0) => Some(ScratchLimit::Inodes),
-        _ => None,
-    }
 }
 
 /// Joins the action's cgroup. In version 2 the action can read its limits.

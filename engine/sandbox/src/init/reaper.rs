@@ -1,15 +1,19 @@
 //! Waits for an action's main process, kills and reaps all others, and adds up what they used.
 
+use std::{io, os::fd::AsFd, time::Duration};
+
 use nix::{
     libc,
     sys::{
         ptrace,
-        signal::{Signal, kill},
+        signal::{SigSet, Signal, kill},
+        signalfd::{SfdFlags, SignalFd},
     },
     unistd::Pid,
 };
 
 use crate::{
+    messages,
     spec::ResourceUsage,
     sys::{self, ReapedChild},
 };
@@ -23,16 +27,29 @@ impl Reaper {
         Reaper(ResourceUsage::default())
     }
 
-    /// Reaps processes until `main` has exited. Gives its exit code as a shell does.
-    pub(crate) fn wait_for_exit_code(&mut self, main: Pid) -> nix::Result<i32> {
+    /// Reaps processes until `main` has exited. Gives its exit code as a shell does. `meanwhile`
+    /// returns the time after which it is called again.
+    pub(crate) fn wait_for_exit_code(
+        &mut self,
+        main: Pid,
+        mut meanwhile: impl FnMut() -> Duration,
+    ) -> io::Result<i32> {
+        let child_signal = SigSet::from(Signal::SIGCHLD);
+        child_signal.thread_block()?;
+        let exits =
+            SignalFd::with_flags(&child_signal, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
         loop {
-            match self.reap(0) {
+            match self.reap(libc::WNOHANG) {
                 Ok(Some((pid, status))) if pid == main => {
                     let signal = libc::WTERMSIG(status);
                     return Ok(if signal == 0 { libc::WEXITSTATUS(status) } else { 128 + signal });
                 }
+                Ok(None) => {
+                    messages::wait_readable(exits.as_fd(), Some(meanwhile()))?;
+                    exits.read_signal()?;
+                }
                 Ok(_) | Err(nix::Error::EINTR) => {}
-                Err(error) => return Err(error),
+                Err(error) => return Err(error.into()),
             }
         }
     }
