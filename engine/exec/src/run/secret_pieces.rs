@@ -5,7 +5,9 @@
 //! * It follows a name such as `password`, or is the password of a URL.
 //! * It is a line of a private key.
 //! * It looks random ([`looks_random`]).
+//! * It is a login or a private key that one of these has in base64.
 
+use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD};
 use serde_json::Value;
 
 /// A shorter piece would occur in outputs by chance.
@@ -17,6 +19,9 @@ const JOINING_CHARS: [char; 4] = ['+', '-', '/', '_'];
 const JOINED_BYTES_MIN: usize = 24;
 /// The first words of JWTs and OpenSSH keys, which all of them have.
 const PUBLIC_STARTS: [&str; 3] = ["eyJhbGci", "eyJ0eXAi", "b3BlbnNzaC1rZXktdjE"];
+/// Defaults and fillers that many programs contain.
+const PUBLIC_PASSWORDS: [&str; 5] =
+    ["changeit", "changeme", "password", "postgres", "x-oauth-basic"];
 /// Ends of the names of fields that hold a secret, even if it looks like a word.
 const SECRET_NAMES: [&str; 10] = [
     "auth",
@@ -38,13 +43,16 @@ pub(super) fn parts_of(value: &str) -> Vec<String> {
         Some(json) => add_json("", &json, &mut parts),
         None => add_text(value, &mut parts),
     }
+    parts.clone().iter().for_each(|part| add_decoded(part, &mut parts));
     parts.retain(|part| part.len() >= PIECE_BYTES_MIN && !is_public(part));
     parts
 }
 
 fn is_public(text: &str) -> bool {
-    let is_placeholder = text.starts_with("${") && text.ends_with('}');
-    is_placeholder || !text.contains('.') && PUBLIC_STARTS.iter().any(|it| text.starts_with(it))
+    let is_placeholder = text.starts_with("${") && text.contains('}');
+    is_placeholder
+        || PUBLIC_PASSWORDS.contains(&text)
+        || !text.contains('.') && PUBLIC_STARTS.iter().any(|it| text.starts_with(it))
 }
 
 fn is_secret_name(name: &str) -> bool {
@@ -71,7 +79,8 @@ fn add_json(name: &str, json: &Value, parts: &mut Vec<String>) {
 fn add_text(text: &str, parts: &mut Vec<String>) {
     let is_netrc = text.split_whitespace().any(|word| word == "login");
     let mut pem_block = "";
-    for line in text.lines().map(str::trim) {
+    let mut lines = text.lines().map(str::trim).peekable();
+    while let Some(line) = lines.next() {
         if let Some(boundary) = line.strip_prefix("-----") {
             pem_block = boundary.strip_prefix("BEGIN ").unwrap_or_default();
             if line.matches("-----").count() == 2 {
@@ -83,15 +92,34 @@ fn add_text(text: &str, parts: &mut Vec<String>) {
             continue;
         }
         parts.extend((is_pem_body && line.len() >= LONG_WORD_BYTES_MIN).then(|| line.to_owned()));
-        add_named_values(line, is_netrc, parts);
-        parts.extend(line.split("://").skip(1).filter_map(url_password).map(str::to_owned));
+        add_named_values(line, lines.peek().copied().unwrap_or_default(), is_netrc, parts);
+        for password in line.split("://").skip(1).filter_map(url_password) {
+            parts.extend([password.to_owned(), decode_percents(password)]);
+        }
+        // A line of a .pgpass is HOST:PORT:DATABASE:USER:PASSWORD.
+        if let [_, port, _, _, password] = line.splitn(5, ':').collect::<Vec<_>>()[..]
+            && (port == "*" || port.parse::<u16>().is_ok())
+        {
+            parts.push(unescape_backslashes(password));
+        }
         add_random_words(line, parts);
     }
 }
 
+/// Adds the login or the private key that a part has in base64, as in Docker's and kubectl's files.
+fn add_decoded(part: &str, parts: &mut Vec<String>) {
+    let bytes = BASE64_STANDARD_NO_PAD.decode(part.trim_end_matches('=')).unwrap_or_default();
+    let Ok(text) = String::from_utf8(bytes) else { return };
+    if text.contains("-----BEGIN ") {
+        add_text(&text, parts);
+    } else if text.chars().all(|char| char.is_ascii_graphic()) && !text.starts_with('{') {
+        parts.push(text.split_once(':').map_or(&*text, |(_, password)| password).to_owned());
+    }
+}
+
 /// Finds `NAME=VALUE`, `NAME: VALUE`, `<NAME>VALUE<`, `key="NAME" value="VALUE"` and, in a .netrc,
-/// `password VALUE`.
-fn add_named_values(line: &str, is_netrc: bool, parts: &mut Vec<String>) {
+/// `password VALUE`. In XML and YAML, the value may be on the `next` line.
+fn add_named_values(line: &str, next: &str, is_netrc: bool, parts: &mut Vec<String>) {
     let is_in_name = |char: char| char.is_ascii_alphanumeric() || char == '_';
     let mut rest = line;
     while let Some(start) = rest.find(is_in_name) {
@@ -99,30 +127,66 @@ fn add_named_values(line: &str, is_netrc: bool, parts: &mut Vec<String>) {
         let (name, after) = rest[start..].split_at(length);
         let is_closing_tag = rest[..start].ends_with("</");
         rest = after;
+        // These name a login as USER:PASSWORD, in the files of curl and Yarn.
+        let is_login = name == "user" || name.ends_with("AuthIdent");
         // In XML and YAML, `key` alone introduces the name of an entry.
-        if !is_secret_name(name) || name == "key" || is_closing_tag {
+        if !(is_secret_name(name) || is_login) || name == "key" || is_closing_tag {
             continue;
         }
         let after = after.trim_start_matches(['"', '\'']).trim_start();
-        if let Some(content) = after.strip_prefix('>') {
-            parts.push(unescape_xml(content.split("</").next().unwrap_or_default().trim()));
-        } else if let Some(value) = after.strip_prefix("value=") {
-            parts.extend(quoted(value).map(unescape_xml));
-        } else if let Some(value) = after.strip_prefix(['=', ':']).map(str::trim_start) {
-            // A bare value ends with the line, or with its field of a connection string.
-            let first = value.split([';', '&', ',', ' ']).next();
-            let bare = [Some(value), first].into_iter().filter(|_| quoted(value).is_none());
-            parts.extend(bare.chain([quoted(value)]).flatten().map(str::to_owned));
-        } else if is_netrc && name == "password" {
-            parts.extend(quoted(after).or(after.split_whitespace().next()).map(str::to_owned));
-        }
+        let values = match after.strip_prefix(['=', ':']).map(str::trim_start) {
+            Some("|" | "|-" | ">" | ">-") => vec![next.to_owned()],
+            Some(value) => assigned_values(value),
+            None if after.starts_with('>') => {
+                let content = if after == ">" { next } else { &after[1..] };
+                let content = content.split("</").next().unwrap_or_default().trim();
+                let is_text = !content.starts_with('<') || content.starts_with("<![");
+                Vec::from_iter(is_text.then(|| unescape_xml(content)))
+            }
+            None if is_netrc && name == "password" => {
+                let first = || after.split_whitespace().next().map(str::to_owned);
+                Vec::from_iter(quoted(rest.trim_start()).or_else(first))
+            }
+            None => Vec::from_iter(
+                after.strip_prefix("value=").and_then(quoted).map(|it| unescape_xml(&it)),
+            ),
+        };
+        parts.extend(values.iter().filter_map(|value| match is_login {
+            true => value.split_once(':').map(|(_, password)| password.to_owned()),
+            false => Some(value.clone()),
+        }));
     }
 }
 
-/// What is between the quotes with which `text` begins.
-fn quoted(text: &str) -> Option<&str> {
+/// The readings of what follows `=` or `:`. A bare value ends with the line, or with its field of a
+/// connection string.
+fn assigned_values(text: &str) -> Vec<String> {
+    let first = text.split([';', '&', ',', ' ']).next().unwrap_or_default();
+    let written =
+        quoted(text).map_or_else(|| vec![text.to_owned(), first.to_owned()], |it| vec![it]);
+    written.into_iter().flat_map(|value| [unescape_backslashes(&value), value]).collect()
+}
+
+/// What is between the quotes with which `text` begins. A doubled quote stands for one.
+fn quoted(text: &str) -> Option<String> {
     let quote = text.chars().next().filter(|first| matches!(first, '"' | '\''))?;
-    text[1..].split(quote).next()
+    let mut chars = text[1..].chars().peekable();
+    let mut value = String::new();
+    while let Some(char) = chars.next() {
+        if char == quote && !value.ends_with('\\') && chars.next_if_eq(&quote).is_none() {
+            break;
+        }
+        value.push(char);
+    }
+    Some(value)
+}
+
+fn unescape_backslashes(text: &str) -> String {
+    text.split("\\\\").map(|part| part.replace('\\', "")).collect::<Vec<_>>().join("\\")
+}
+
+fn decode_percents(text: &str) -> String {
+    percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 fn unescape_xml(text: &str) -> String {
@@ -203,6 +267,21 @@ mod tests {
             (maven, &["salt & pepper"][..]),
             (pem, &["abcd+efgh/ijkl+mnop"]),
             (r#"<add key="ClearTextPassword" value="opensesame" />"#, &["opensesame"]),
+            ("<password>\n  opensesame\n</password>", &["opensesame"]),
+            ("<auth>\n<mechanism>plain</mechanism>\n<privateKey>${user.home}/id</privateKey>", &[]),
+            ("password: >-\n  open sesame\nuser: administrator", &["open sesame"]),
+            ("token: 'it''s secret'\nstorePassword=changeit", &["it's secret"]),
+            (r"pass=open\:sesame", &["open:sesame", r"open\:sesame"]),
+            (
+                "user = \"ci:opensesame\"\nnpmAuthIdent: ci:sesameopen",
+                &["opensesame", "sesameopen"],
+            ),
+            ("db:5432:*:ci:opensesame\ntime: 12:00:00:00:seconds", &["opensesame"]),
+            ("url=https://ci:open%40sesame@db", &["open%40sesame", "open@sesame"]),
+            (
+                r#"{"auth": "Y2k6b3BlbnNlc2FtZQ=="}"#,
+                &["Y2k6b3BlbnNlc2FtZQ", "Y2k6b3BlbnNlc2FtZQ==", "opensesame"],
+            ),
             ("<key>CFBundleIdentifier</key>", &[]),
             ("always-auth=true\n//npm.example/:_authToken=opensesame", &["opensesame"]),
             ("machine repository.example login ci password opensesame", &["opensesame"]),

@@ -70,14 +70,6 @@ const SOCKETCALL_SOCKET: u64 = 1;
 /// file, too.
 const SET_LIFETIME_HINT: u64 = 1036;
 
-/// The longest range that fallocate(2) may allocate, which is the default of
-/// `store.free_bytes_min`. A longer one could take all free space before the store can evict.
-/// Linkers and glibc fall back to writing the blocks.
-const ALLOCATED_BYTES_MAX: u64 = 1 << 30;
-/// The modes of that call which allocate nothing.
-const MODES_WITHOUT_ALLOCATION: i32 =
-    libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_COLLAPSE_RANGE | libc::FALLOC_FL_INSERT_RANGE;
-
 /// The pid of an init in its sandbox.
 const INIT_PID: u64 = 1;
 
@@ -227,9 +219,6 @@ fn native_rules(init_secret: u64) -> Result<ArgumentRules, seccompiler::BackendE
     let mut rules = argument_rules()?;
     #[cfg(target_arch = "x86_64")]
     rules.push((libc::SYS_mknod, RuleEffect::Deny, device_node_rules(1)?));
-    let is_long =
-        SeccompCondition::new(3, SeccompCmpArgLen::Qword, SeccompCmpOp::Gt, ALLOCATED_BYTES_MAX)?;
-    rules.push((libc::SYS_fallocate, RuleEffect::Unsupported, vec![allocation_rule(is_long)?]));
     let is_secret = SeccompCondition::new(
         SECRET_INDEX,
         SeccompCmpArgLen::Qword,
@@ -267,12 +256,6 @@ fn compat_verdicts(abi: CompatAbi) -> Result<Verdicts, String> {
 /// 32-bit calls too. socket(2) itself works.
 fn compat_only_rules(abi: CompatAbi) -> Result<ArgumentRules, seccompiler::BackendError> {
     let mut rules = vec![(compat::MKNOD, RuleEffect::Deny, device_node_rules(1)?)];
-    // The length is in two arguments, the low half first.
-    let long_allocations = vec![
-        allocation_rule(argument_condition(4, SeccompCmpOp::Gt, ALLOCATED_BYTES_MAX)?)?,
-        allocation_rule(argument_condition(5, SeccompCmpOp::Ne, 0)?)?,
-    ];
-    rules.push((abi.fallocate(), RuleEffect::Unsupported, long_allocations));
     if let Some(socketcall) = abi.socketcall() {
         let creates_socket = argument_condition(0, SeccompCmpOp::Eq, SOCKETCALL_SOCKET)?;
         rules.push((socketcall, RuleEffect::Absent, vec![SeccompRule::new(vec![creates_socket])?]));
@@ -317,7 +300,6 @@ fn compile_argument_rules(
         RuleEffect::Deny => (allowed, denied),
         RuleEffect::Allow => (denied, allowed),
         RuleEffect::Absent => (allowed, SeccompAction::Errno(libc::ENOSYS as u32)),
-        RuleEffect::Unsupported => (allowed, SeccompAction::Errno(libc::EOPNOTSUPP as u32)),
     };
     SeccompFilter::new([(number, rules)].into(), other, matched, arch()?)
         .and_then(BpfProgram::try_from)
@@ -337,8 +319,6 @@ enum RuleEffect {
     Allow,
     /// ENOSYS.
     Absent,
-    /// EOPNOTSUPP.
-    Unsupported,
 }
 
 type ArgumentRules = Vec<(i64, RuleEffect, Vec<SeccompRule>)>;
@@ -381,12 +361,6 @@ fn argument_rules() -> Result<ArgumentRules, seccompiler::BackendError> {
         (libc::SYS_socket, RuleEffect::Deny, socket_rules()?),
         (libc::SYS_mknodat, RuleEffect::Deny, device_node_rules(2)?),
     ]))
-}
-
-/// Matches a call of fallocate(2) that allocates a range for which `is_long` holds.
-fn allocation_rule(is_long: SeccompCondition) -> Result<SeccompRule, seccompiler::BackendError> {
-    let mode_bits = SeccompCmpOp::MaskedEq(MODES_WITHOUT_ALLOCATION as u64);
-    SeccompRule::new(vec![argument_condition(1, mode_bits, 0)?, is_long])
 }
 
 fn socket_rules() -> Result<Vec<SeccompRule>, seccompiler::BackendError> {
@@ -635,29 +609,6 @@ mod tests {
         for (number, arguments, answer) in cases {
             let judged = run_both_filters(&filter, NATIVE, number, arguments);
             assert_eq!(judged, answer, "{number} {arguments:x?}");
-        }
-    }
-
-    #[test]
-    fn only_a_long_allocation_is_unsupported() {
-        let unsupported = libc::SECCOMP_RET_ERRNO | libc::EOPNOTSUPP as u32;
-        let punch = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u64;
-        for abi in [CompatAbi::I386, CompatAbi::Arm] {
-            let filter = SeccompFilters::compile_with(SECRET, Some(abi)).unwrap();
-            for (mode, length, expected) in [
-                (0, 1 << 30, ALLOW),
-                (0, (1 << 30) + 1, unsupported),
-                (libc::FALLOC_FL_KEEP_SIZE as u64, 1 << 32, unsupported),
-                (punch, 1 << 32, ALLOW),
-            ] {
-                let native = (NATIVE, libc::SYS_fallocate, [3, mode, 1 << 40, length, 0, 0]);
-                let halves = [3, mode, 0, 1 << 8, length & 0xFFFF_FFFF, length >> 32];
-                for (arch, number, arguments) in
-                    [native, (abi.audit_arch(), abi.fallocate(), halves)]
-                {
-                    assert_eq!(run_both_filters(&filter, arch, number, arguments), expected);
-                }
-            }
         }
     }
 
