@@ -179,6 +179,7 @@ impl Worker {
             usage: MeasuredUsage { may_be_reused: context.reuse.is_some(), ..Default::default() },
             result: ActionResult::default(),
             note: String::new(),
+            space: Default::default(),
             is_doubtful: false,
             secrets: None,
             reuse: reuse.as_ref(),
@@ -194,7 +195,7 @@ impl Worker {
         let ended = run.read_secrets().and_then(|()| self.run_somewhere(&mut run, &mut borrowed));
         let ended = run.mask_messages(ended);
         let ended = self.check_disks(context, job, ended, run.result.exit_code);
-        let ended = self.check_space(context, &space, ended, run.result.exit_code);
+        let ended = self.check_space(&run, &space, ended);
         let is_intact = run.usage.inputs.are_verified || context.damage_generation() == generation;
         let ended = match is_intact {
             true => ended,
@@ -246,23 +247,29 @@ impl Worker {
     /// even a success is discarded if the disk had hardly anything left.
     fn check_space(
         &self,
-        context: &WorkerContext,
+        run: &ActionRun<'_>,
         space: &SpaceWatch<'_>,
         ended: Result<(), ExecError>,
-        exit_code: i32,
     ) -> Result<(), ExecError> {
         if !matches!(ended, Ok(()) | Err(ExecError::Disk(_) | ExecError::Store(BlobError::Full))) {
             return ended;
         }
+        let context = run.context;
         let disk = context.disk();
+        let lacked_bytes = run.space.lacked_disk_bytes;
         let was_full = disk.is_full_now() || space.was_full();
-        let was_exhausted = space.was_exhausted();
-        let has_failed = ended.is_err() || exit_code != 0;
+        let was_exhausted = space.was_exhausted() || lacked_bytes > 0;
+        let has_failed = ended.is_err() || run.result.exit_code != 0;
         if !(was_exhausted || was_full && has_failed) {
             return ended;
         }
         context.note_shortage();
-        if self.contexts.for_slot(self.slot.number).is_ok_and(|next| !next.disk().is_full()) {
+        let has_space = |next: Arc<WorkerContext>| {
+            let is_other = next.disk().root != disk.root;
+            !next.disk().is_full()
+                && (is_other || lacked_bytes == 0 || disk.evict_for_action(lacked_bytes))
+        };
+        if self.contexts.for_slot(self.slot.number).is_ok_and(has_space) {
             let path = disk.root.path().display();
             return Err(ExecError::WorkerFailed(format!("the disk {path} is full")));
         }

@@ -66,7 +66,7 @@ pub use crate::{
     spawner::spawner_main,
     spec::{
         ExitReport, HostMount, InsideIds, InsideUser, KILLED_EXIT_CODE, RelaySpec, ResourceUsage,
-        SandboxLimits, SandboxMode, SandboxSpec, ScratchLimit, ScratchUse,
+        SandboxLimits, SandboxMode, SandboxSpec, ScratchLimit, SpaceReport,
     },
     sys::landlock_abi,
 };

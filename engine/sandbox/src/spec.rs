@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DEFAULT_HOME, EXEC_ROOT, INSIDE_ID, identity::USER_NAME};
 
-/// getrusage(2) counts in blocks of this many bytes on every disk.
-const BLOCK_BYTES: u64 = 512;
+/// getrusage(2) and stat(2) count in blocks of this many bytes on every disk.
+pub(crate) const BLOCK_BYTES: u64 = 512;
 
 /// Everything about one action. Nothing else decides what it sees.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +53,8 @@ pub struct SandboxSpec {
     pub relay: RelaySpec,
     /// What the action may use at most.
     pub limits: SandboxLimits,
+    /// Free space of the exec root's disk that fallocate(2) must leave to other actions.
+    pub disk_margin_bytes: u64,
     /// The CPUs on which the action starts. Empty: those of the spawner.
     pub cpus: Vec<usize>,
     /// How the sandbox differs from the default one.
@@ -134,6 +136,7 @@ impl SandboxSpec {
             host_network: false,
             relay: RelaySpec::default(),
             limits,
+            disk_margin_bytes: 0,
             cpus: Vec::new(),
             mode: SandboxMode::default(),
             writable_directories: None,
@@ -266,17 +269,19 @@ pub struct ExitReport {
     pub started_unix_nanoseconds: u64,
     /// Wall clock after it had exited, in nanoseconds since 1970.
     pub ended_unix_nanoseconds: u64,
-    /// How full its scratch directories were.
-    pub scratch: ScratchUse,
+    /// Whether it has lacked space.
+    pub space: SpaceReport,
 }
 
-/// What the measurements of the scratch directories have shown during a run and at its end.
+/// What the init has seen of an action's space during a run and at its end.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ScratchUse {
-    /// A limit that was reached.
-    pub limit: Option<ScratchLimit>,
+pub struct SpaceReport {
+    /// A limit of the scratch directories that was reached.
+    pub scratch_limit: Option<ScratchLimit>,
     /// Whether so little was left that one may have been reached between two measurements.
-    pub was_nearly_full: bool,
+    pub was_scratch_nearly_full: bool,
+    /// If fallocate(2) was refused, how many more free bytes the disk would have needed.
+    pub lacked_disk_bytes: u64,
 }
 
 /// A limit of the tmpfs behind /tmp, /var/tmp and /dev/shm.

@@ -329,6 +329,42 @@ pub(crate) fn reset_signals() -> nix::Result<()> {
     Ok(())
 }
 
+/// Installs a seccomp filter, and returns its listener. Once the listener has received a call, only
+/// a fatal signal interrupts that call.
+pub(crate) fn install_listener(steps: &[seccompiler::sock_filter]) -> io::Result<OwnedFd> {
+    let len = u16::try_from(steps.len()).map_err(io::Error::other)?;
+    let program = libc::sock_fprog { len, filter: steps.as_ptr().cast_mut().cast() };
+    let flags =
+        libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV;
+    let (call, operation) = (libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER);
+    // SAFETY: the kernel only reads `program` and its `len` steps, which have the layout of
+    // sock_filter. Both live until the call returns.
+    match unsafe { libc::syscall(call, operation, flags, &raw const program) } {
+        -1 => Err(io::Error::last_os_error()),
+        // SAFETY: with this flag the call returns a new descriptor that nothing else owns.
+        listener => Ok(unsafe { OwnedFd::from_raw_fd(listener as RawFd) }),
+    }
+}
+
+/// Takes a stopped call from a listener that is readable.
+pub(crate) fn receive_call(listener: BorrowedFd<'_>) -> io::Result<libc::seccomp_notif> {
+    // SAFETY: a seccomp_notif consists of numbers, for which zero is valid.
+    let mut call: libc::seccomp_notif = unsafe { std::mem::zeroed() };
+    let (fd, command) = (listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_RECV);
+    // SAFETY: the command writes one seccomp_notif.
+    check(unsafe { libc::ioctl(fd, command, &raw mut call) }.into())?;
+    Ok(call)
+}
+
+/// Fails a received call with `errno`, or with `None` lets the kernel make it.
+pub(crate) fn answer_call(listener: BorrowedFd<'_>, id: u64, errno: Option<i32>) -> io::Result<()> {
+    let flags = if errno.is_none() { libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32 } else { 0 };
+    let answer = libc::seccomp_notif_resp { id, val: 0, error: -errno.unwrap_or(0), flags };
+    let (fd, command) = (listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SEND);
+    // SAFETY: the command reads one seccomp_notif_resp.
+    check(unsafe { libc::ioctl(fd, command, &raw const answer) }.into())
+}
+
 /// Whether the handler of [`pass_on_termination`] has run.
 static IS_TERMINATED: AtomicBool = AtomicBool::new(false);
 

@@ -97,6 +97,11 @@ fn reserved_files(total_files: u64) -> u64 {
     (total_files / 32).clamp(FREE_FILES_MIN, FREE_FILES_MAX)
 }
 
+/// With less free space, writes may have failed. `reserve` is `store.free_bytes_min`.
+pub(crate) fn margin_bytes(reserve: u64) -> u64 {
+    (reserve / 2).clamp(FULL_BELOW_BYTES, EXHAUSTED_BELOW_BYTES_MAX)
+}
+
 /// Also notes the result in `usage`.
 pub(crate) fn measure_free_space(
     usage: &SpaceUsage,
@@ -107,8 +112,7 @@ pub(crate) fn measure_free_space(
     let lacks_files = free.files.is_some_and(|files| files < reserved_files(free.total_files) / 4);
     let is_full = free.bytes < reserve.max(FULL_BELOW_BYTES) || lacks_files;
     if is_full {
-        let margin = (reserve / 2).clamp(FULL_BELOW_BYTES, EXHAUSTED_BELOW_BYTES_MAX);
-        let is_exhausted = free.bytes < margin || lacks_files;
+        let is_exhausted = free.bytes < margin_bytes(reserve) || lacks_files;
         usage.disk.times_full.fetch_add(1, Ordering::Relaxed);
         usage.disk.times_exhausted.fetch_add(is_exhausted.into(), Ordering::Relaxed);
     }
@@ -205,7 +209,8 @@ impl DiskSpaceMonitor {
             (0..self.usage.shards()).map(|shard| self.usage.shard_bytes_and_files(shard)).collect();
         let sample = DiskSpaceSample {
             used_bytes: shards.iter().map(|(bytes, _)| bytes).sum(),
-            waiting_bytes: self.usage.waiting_bytes(),
+            waiting_bytes: self.usage.waiting_bytes()
+                + self.usage.disk.wanted_by_actions.load(Ordering::Relaxed),
             used_files: shards.iter().map(|(_, files)| files).sum(),
             free_bytes: free.bytes,
             free_files: free.files,

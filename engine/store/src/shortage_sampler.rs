@@ -10,7 +10,8 @@ use crate::{
 use base::env::file_system::FreeSpace;
 use std::{convert::Infallible, sync::atomic::Ordering, thread, time::Duration};
 
-/// Several times the rates at which programs take space. fallocate(2) reaches 700 GB/s on ext4.
+/// Several times the rates at which programs take space. fallocate(2) reaches 700 GB/s on ext4,
+/// and the sandbox checks only the calls of actions.
 const BYTES_PER_MICROSECOND_MAX: u64 = 4 << 20;
 const FILES_PER_MICROSECOND_MAX: u64 = 4;
 /// The limits of the time between two measurements. One takes a few microseconds.

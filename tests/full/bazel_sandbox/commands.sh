@@ -13,7 +13,7 @@
 # |---|---|---|---|
 # | inputs | read-only symlinks | [writable files](inputs.md) with a fixed time | |
 # | pipes, sockets | kept as outputs | omitted, and named in stderr | |
-# | variables | adds `TMPDIR=/tmp` | adds `HOME` | `--action_env` |
+# | variables | adds `TMPDIR=/tmp` | adds `HOME`, and `PATH` if the command has none | `--action_env` |
 # | host name | the machine's | fixed | |
 # | files of the machine | all | [those listed](#what-an-action-sees) | declare inputs, or extend `sandbox.toolchain` |
 # | `/proc` | own processes writable | read-only | |

@@ -16,8 +16,9 @@ async fn a_full_tmp_and_a_refused_namespace_are_explained() {
         ("cd /var/tmp; touch $(seq 99) 2>/dev/null".to_owned(), "at most sandbox.tmp_inodes_max"),
         ("echo No space left on device >&2; exit 1".to_owned(), "if /tmp was full"),
         (format!("{fill} >/tmp/a || true"), "at most sandbox.tmp_bytes_max"),
-        ("fallocate -l 2G a".to_owned(), "at most 1 GiB with one call"),
-        ("fallocate -l 1M a".to_owned(), ""),
+        ("fallocate -l 2M /dev/shm/a || true".to_owned(), "at most sandbox.tmp_bytes_max"),
+        ("fallocate -l 1500M a; fallocate -l 100K /tmp/a".to_owned(), ""),
+        ("PYTHONHOME=. python3 -c ''".to_owned(), "if Python was started through a symlink"),
         ("touch /tmp/a; exit 1".to_owned(), ""),
         ("unshare --net true".to_owned(), "can't create namespaces"),
         ("bwrap --ro-bind / / true".to_owned(), "sandbox.namespaces_on_request"),
@@ -44,7 +45,9 @@ async fn a_success_that_hides_a_full_tmp_is_not_cached() {
         ("seq 1000000 >/tmp/a 2>/dev/null || true; wc -l </tmp/a", 1, false),
         ("seq 1000000 >/tmp/a 2>/dev/null || sleep 0.2; rm /tmp/a", 1, false),
         ("head -c 1000000 /dev/zero >/tmp/a; sleep 0.2; rm /tmp/a", 0, false),
-        ("echo sort: write failed: /tmp/a: No space left on device >&2", 0, false),
+        ("echo seq: write error: No space left on device >&2", 0, false),
+        ("echo sort: write failed: /tmp/a: No space left on device", 0, false),
+        ("echo ok: handles No space left on device", 0, true),
         ("seq 1000 | sort -S 1M | wc -l", 0, true),
     ] {
         let job = Job::shell(script);

@@ -269,6 +269,7 @@ impl WorkerContext {
             host_network: action.network,
             relay: sandbox::RelaySpec::default(),
             limits: self.sandbox_config.limits,
+            disk_margin_bytes: self.disk().margin_bytes(),
             cpus: Vec::new(),
             mode: action.sandbox.mode,
             writable_directories: action.sandbox.writable_directories.clone(),

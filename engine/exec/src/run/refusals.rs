@@ -1,8 +1,8 @@
 //! Adds a note to an action's standard error when the sandbox deliberately denied it something. The
 //! kernel reports denials only to the program, so the node matches its messages.
 
-use crate::run::live_output::node_line;
-use sandbox::{SandboxMode, ScratchLimit, ScratchUse};
+use crate::run::live_output::{OutputFiles, node_line};
+use sandbox::{SandboxMode, ScratchLimit, SpaceReport};
 use std::{fs::File, io, os::unix::fs::FileExt};
 
 /// How much of the end of each output stream is searched, in bytes.
@@ -53,10 +53,11 @@ const TMP_PERHAPS: &str = "if /tmp was full: /tmp, /var/tmp and /dev/shm togethe
                            sandbox.tmp_bytes_max and sandbox.tmp_inodes_max; raise them, or write \
                            to the working directory";
 
-/// EOPNOTSUPP as glibc and musl print it, in lowercase.
-const UNSUPPORTED_ERROR: &str = "not supported";
-const LONG_ALLOCATION: &str = "an action may preallocate at most 1 GiB with one call: use \
-                               `fallocate --posix` or `truncate`";
+/// What Python says if it does not find its library beside its executable.
+const PYTHON_HOME_ERROR: &str = "No module named 'encodings'";
+const SYMLINK_AS_FILE: &str = "if Python was started through a symlink: Bazel sends those of \
+    ctx.actions.symlink as files, so Python looks for its library in the wrong place; run the \
+    action locally, or turn off rules_python's precompile";
 
 /// EMFILE, in lowercase. ENFILE, the limit of the machine, continues with "in system".
 const OPEN_FILES_ERROR: &str = "too many open files";
@@ -117,14 +118,19 @@ pub(crate) fn note_refusal(stdout: &File, stderr: &File, end: CommandEnd) -> io:
 
 /// Appends a line to the standard error of a command that succeeded, if /tmp may have been full.
 /// Returns whether it has. In `sort | uniq`, for one, the shell hides that failure.
-pub(crate) fn note_hidden_shortage(stderr: &File, scratch: ScratchUse) -> io::Result<bool> {
-    let (errors, length) = read_tail(stderr)?;
-    let lowercase = String::from_utf8_lossy(&errors).to_ascii_lowercase();
-    let is_shortage = |line: &str| line.contains("/tmp/") && contains_any(line, &NO_SPACE_ERRORS);
-    let has_shortage = scratch.was_nearly_full || lowercase.lines().any(is_shortage);
+pub(crate) fn note_hidden_shortage(output: &OutputFiles, space: SpaceReport) -> io::Result<bool> {
+    let (errors, length) = read_tail(&output.stderr)?;
+    let reports = |tail: &[u8], place: &str| {
+        let lowercase = String::from_utf8_lossy(tail).to_ascii_lowercase();
+        lowercase.lines().any(|line| is_out_of_space(line) && line.contains(place))
+    };
+    // Tests of error handling print such lines too, and Bazel sends those to standard output.
+    let has_shortage = space.was_scratch_nearly_full
+        || reports(&errors, "")
+        || reports(&read_tail(&output.stdout)?.0, " /tmp/");
     if has_shortage {
         let note = format!("this result is not cached, because it may be wrong {TMP_PERHAPS}");
-        stderr.write_all_at(node_line(&errors, &note).as_bytes(), length)?;
+        output.stderr.write_all_at(node_line(&errors, &note).as_bytes(), length)?;
     }
     Ok(has_shortage)
 }
@@ -140,12 +146,8 @@ fn read_tail(file: &File) -> io::Result<(Vec<u8>, u64)> {
 
 fn find_refusal(output: &str, end: CommandEnd) -> Option<&'static str> {
     let lowercase = output.to_ascii_lowercase();
-    let is_out_of_space =
-        |line| contains_any(line, &NO_SPACE_ERRORS) && !line.contains("/dev/full");
     let is_out_of_files =
         |line: &str| line.contains(OPEN_FILES_ERROR) && !line.contains("in system");
-    let lacks_fallocate =
-        |line: &str| line.contains("fallocate") && line.contains(UNSUPPORTED_ERROR);
     let lacks_socketcall = |line: &str| {
         cfg!(target_arch = "x86_64")
             && line.contains("socket")
@@ -158,7 +160,7 @@ fn find_refusal(output: &str, end: CommandEnd) -> Option<&'static str> {
         _ if contains_any(&lowercase, &NAMESPACE_LIMIT_ERRORS) => Some(NAMESPACE_LIMIT),
         _ if !end.mode.namespaces && lacks_namespace(&lowercase) => Some(NO_NAMESPACES),
         _ if lowercase.lines().any(is_out_of_space) => Some(TMP_PERHAPS),
-        _ if lowercase.lines().any(lacks_fallocate) => Some(LONG_ALLOCATION),
+        _ if output.contains(PYTHON_HOME_ERROR) => Some(SYMLINK_AS_FILE),
         _ if lowercase.lines().any(lacks_socketcall) => Some(NO_32_BIT_SOCKETS),
         _ if lowercase.lines().any(is_out_of_files) => Some(OPEN_FILES),
         _ if contains_any(&lowercase, &FORK_ERRORS) => Some(PROCESSES),
@@ -168,6 +170,10 @@ fn find_refusal(output: &str, end: CommandEnd) -> Option<&'static str> {
         _ if output.contains(LIBRARY_ERROR) => Some(HIDDEN_LIBRARY),
         _ => None,
     }
+}
+
+fn is_out_of_space(line: &str) -> bool {
+    contains_any(line, &NO_SPACE_ERRORS) && !line.contains("/dev/full")
 }
 
 fn contains_any(text: &str, parts: &[&str]) -> bool {

@@ -38,8 +38,8 @@ use base::digest::digest_message;
 use bytes::Bytes;
 use proto::{node::DiscardedRun, reapi::ActionResult};
 use sandbox::{
-    KILLED_EXIT_CODE, LaunchOptions, SandboxSpec, SandboxStep, SandboxedProcess, ScratchUse,
-    SlotCgroup, SpawnError, Spawner, WaitOutcome,
+    KILLED_EXIT_CODE, LaunchOptions, SandboxSpec, SandboxStep, SandboxedProcess, SlotCgroup,
+    SpaceReport, SpawnError, Spawner, WaitOutcome,
 };
 use std::{
     os::{fd::AsFd, unix::fs::FileExt},
@@ -77,6 +77,7 @@ pub(crate) struct ActionRun<'a> {
     pub(crate) result: ActionResult,
     /// For people: which limit the action hit.
     pub(crate) note: String,
+    pub(crate) space: SpaceReport,
     /// See [`ExecuteOutcome::is_doubtful`](crate::ExecuteOutcome::is_doubtful).
     pub(crate) is_doubtful: bool,
     /// `None` if the action has none.
@@ -144,11 +145,10 @@ impl ActionRun<'_> {
         let action = &*self.job.attempt.action;
         let (mut root, ended) = self.run_faithfully(slot, output)?;
         let are_processes_dead = ended.is_ok();
-        let mut scratch = ScratchUse::default();
         if let Ok(WaitOutcome::Exited(report)) = &ended {
-            scratch = report.scratch;
+            self.space = report.space;
             // Scripts may hide write errors, so a success is not believed if /tmp was full.
-            let was_full = report.exit_code == 0 && scratch.limit.is_some();
+            let was_full = report.exit_code == 0 && report.space.scratch_limit.is_some();
             self.result.exit_code = if was_full { 1 } else { report.exit_code };
         }
         let ended = ended.and_then(|ended| match self.check_limits(ended) {
@@ -174,12 +174,12 @@ impl ActionRun<'_> {
             let end = CommandEnd {
                 exit_code,
                 has_network,
-                scratch_limit: scratch.limit,
+                scratch_limit: self.space.scratch_limit,
                 mode: action.sandbox.mode,
             };
             let _ = note_refusal(&output.stdout, &output.stderr, end);
             self.is_doubtful =
-                exit_code == 0 && note_hidden_shortage(&output.stderr, scratch).unwrap_or(true);
+                exit_code == 0 && note_hidden_shortage(output, self.space).unwrap_or(true);
         }
         output.end(is_whole);
         let is_alone = ended.is_ok() && !action.network && !action.sandbox.mode.containers;

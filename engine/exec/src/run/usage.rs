@@ -246,7 +246,7 @@ mod tests {
             usage: sandbox::ResourceUsage::default(),
             started_unix_nanoseconds: 0,
             ended_unix_nanoseconds: 0,
-            scratch: Default::default(),
+            space: Default::default(),
         })
     }
 

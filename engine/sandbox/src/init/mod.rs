@@ -25,8 +25,8 @@ pub(crate) mod mounts;
 pub(crate) mod network;
 pub(crate) mod proc;
 pub(crate) mod reaper;
-mod scratch_watch;
 pub(crate) mod single_use;
+pub(crate) mod space_watch;
 pub(crate) mod writable_image;
 
 use std::{
@@ -54,15 +54,14 @@ use crate::{
     cgroup,
     init::{
         etc_files::EtcFiles, leftovers::CleanState, mounts::HostMounts, reaper::Reaper,
-        scratch_watch::measure_scratch, single_use::SingleUseSandbox,
-        writable_image::WritableDirectories,
+        single_use::SingleUseSandbox, space_watch::SpaceWatch, writable_image::WritableDirectories,
     },
     messages::{self, CgroupJoin, InitCommand, MonotonicInstant, SandboxNotice},
     privileges,
     sandbox_step::{SandboxStep, StepContext, StepFailure},
     seccomp::SeccompFilters,
     security_layer::SecurityLayer,
-    spec::{ExitReport, KILLED_EXIT_CODE, SandboxMode, ScratchUse},
+    spec::{ExitReport, KILLED_EXIT_CODE, SandboxMode},
     sys,
 };
 
@@ -145,6 +144,8 @@ struct BuiltSandbox {
     last_pid_file: Option<File>,
     /// Whether the last action had an overlay.
     has_overlay: bool,
+    /// See [`SpaceWatch::allocations`].
+    allocations: Option<OwnedFd>,
     /// None in the default mode.
     single_use: Option<SingleUseSandbox>,
 }
@@ -234,9 +235,10 @@ fn build_sandbox(context: &InitContext<'_>) -> Result<BuiltSandbox, StepFailure>
     if has_cgroup {
         enter_cgroup(context, &[])?;
     }
+    let mut allocations = None;
     if single_use.is_none() {
         // What later steps need of the calls that it denies, they make with the secret.
-        context.filter.install_for_sandbox(SandboxMode::default())?;
+        allocations = context.filter.install_for_sandbox(SandboxMode::default())?;
     }
     let preforked = if has_cgroup && !context.is_awaited && single_use.is_none() {
         Some(PreforkedAction::prefork(&scratch, &mut stack)?)
@@ -251,6 +253,7 @@ fn build_sandbox(context: &InitContext<'_>) -> Result<BuiltSandbox, StepFailure>
         clean_state,
         last_pid_file,
         has_overlay: false,
+        allocations,
         single_use,
     })
 }
@@ -282,8 +285,9 @@ fn run_action(
     mounts::mount_exec_root(&spec, action.overlay.take(), context.filter.init_secret)?;
     if let Some(single_use) = &sandbox.single_use {
         single_use.isolate_exec_root(sandbox.has_overlay)?;
-        context.filter.install_for_sandbox(single_use.mode)?;
+        sandbox.allocations = context.filter.install_for_sandbox(single_use.mode)?;
     }
+    let mut space = SpaceWatch::new(&spec, &sandbox.scratch, sandbox.allocations.as_ref());
     let started = SystemTime::now();
     // The init keeps no copy of the streams: who reads them sees at once when the action closes
     // them.
@@ -308,12 +312,10 @@ fn run_action(
     };
     drop((stdin, stdout, stderr));
     let mut reaper = Reaper::new();
-    let mut scratch = ScratchUse::default();
-    let measure = || measure_scratch(&sandbox.scratch, &mut scratch);
-    let exit_code = reaper.wait_for_exit_code(program, measure).at(SandboxStep::Vanished)?;
+    let exit_code = reaper.wait_for_exit_code(program, &mut space).at(SandboxStep::Vanished)?;
     let ended = SystemTime::now();
     // Before the other processes are killed, which frees their unnamed files.
-    measure_scratch(&sandbox.scratch, &mut scratch);
+    space.measure_scratch();
     // Before the report, on which the node goes on.
     let usage = reaper.kill_remaining().at(SandboxStep::Vanished)?;
     Ok(ExitReport {
@@ -321,7 +323,7 @@ fn run_action(
         usage,
         started_unix_nanoseconds: unix_nanoseconds(started),
         ended_unix_nanoseconds: unix_nanoseconds(ended),
-        scratch,
+        space: space.report,
     })
 }
 

@@ -1,6 +1,6 @@
 //! Waits for an action's main process, kills and reaps all others, and adds up what they used.
 
-use std::{io, os::fd::AsFd, time::Duration};
+use std::{io, os::fd::AsFd};
 
 use nix::{
     libc,
@@ -13,6 +13,7 @@ use nix::{
 };
 
 use crate::{
+    init::space_watch::SpaceWatch,
     messages,
     spec::ResourceUsage,
     sys::{self, ReapedChild},
@@ -27,12 +28,11 @@ impl Reaper {
         Reaper(ResourceUsage::default())
     }
 
-    /// Reaps processes until `main` has exited. Gives its exit code as a shell does. `meanwhile`
-    /// returns the time after which it is called again.
+    /// Reaps processes until `main` has exited. Gives its exit code as a shell does.
     pub(crate) fn wait_for_exit_code(
         &mut self,
         main: Pid,
-        mut meanwhile: impl FnMut() -> Duration,
+        space: &mut SpaceWatch<'_>,
     ) -> io::Result<i32> {
         let child_signal = SigSet::from(Signal::SIGCHLD);
         child_signal.thread_block()?;
@@ -45,7 +45,16 @@ impl Reaper {
                     return Ok(if signal == 0 { libc::WEXITSTATUS(status) } else { 128 + signal });
                 }
                 Ok(None) => {
-                    messages::wait_readable(exits.as_fd(), Some(meanwhile()))?;
+                    let pause = Some(space.measure_scratch());
+                    match space.allocations {
+                        Some(calls)
+                            if messages::wait_first_readable(calls, exits.as_fd(), pause)? =>
+                        {
+                            space.answer_allocation();
+                        }
+                        Some(_) => {}
+                        None => _ = messages::wait_readable(exits.as_fd(), pause)?,
+                    }
                     exits.read_signal()?;
                 }
                 Ok(_) | Err(nix::Error::EINTR) => {}

@@ -1,9 +1,25 @@
-//! Measures the tmpfs behind /tmp while an action runs. Compilers and `sort` delete their temporary
-//! files when a write fails, so a look at the end would miss that.
+//! Notices when an action lacks space. A failed write leaves no trace, and scripts hide its error.
+//!
+//! * The tmpfs behind /tmp is measured while the action runs. Compilers and `sort` delete their
+//!   temporary files when a write fails, so a look at the end would miss that.
+//! * Each long fallocate(2) is checked before the kernel makes it. On ext4, one that does not fit
+//!   takes all free space, which fails the writes of other actions. On XFS it takes none, so no
+//!   measurement of the disk would show it.
 
-use std::{os::fd::OwnedFd, time::Duration};
+use std::{
+    os::fd::{AsFd, BorrowedFd, OwnedFd},
+    path::PathBuf,
+    time::Duration,
+};
 
-use crate::spec::{ScratchLimit, ScratchUse};
+use nix::libc;
+use rustix::fs::{Stat, StatVfs};
+
+use crate::{
+    seccomp::allocations::Allocation,
+    spec::{BLOCK_BYTES, SandboxSpec, ScratchLimit, SpaceReport},
+    sys,
+};
 
 /// With less than this part of its bytes or inodes free, the tmpfs is nearly full.
 const MARGIN_DIVISOR: u64 = 8;
@@ -14,17 +30,82 @@ const INODES_PER_MICROSECOND_MAX: u64 = 4;
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// Adds a measurement to `found`, and returns the time until the next one.
-pub(crate) fn measure_scratch(scratch: &[OwnedFd], found: &mut ScratchUse) -> Duration {
-    let Some(Ok(stat)) = scratch.first().map(rustix::fs::fstatvfs) else { return PAUSE_MAX };
-    found.limit = found.limit.or(match (stat.f_bavail, stat.f_ffree) {
-        (0, _) => Some(ScratchLimit::Bytes),
-        (_, 0) => Some(ScratchLimit::Inodes),
-        _ => None,
-    });
-    found.was_nearly_full |= stat.f_bavail < stat.f_blocks / MARGIN_DIVISOR
-        || stat.f_ffree < stat.f_files / MARGIN_DIVISOR;
-    let for_bytes = stat.f_bavail.saturating_mul(stat.f_frsize) / BYTES_PER_MICROSECOND_MAX;
-    let microseconds = for_bytes.min(stat.f_ffree / INODES_PER_MICROSECOND_MAX);
-    Duration::from_micros(microseconds).clamp(PAUSE_MIN, PAUSE_MAX)
+/// The watch of one run.
+pub(crate) struct SpaceWatch<'a> {
+    scratch: Option<BorrowedFd<'a>>,
+    /// Readable while a call of fallocate(2) waits. `None` where those are not stopped.
+    pub(crate) allocations: Option<BorrowedFd<'a>>,
+    exec_root: PathBuf,
+    disk_margin_bytes: u64,
+    file_bytes_max: u64,
+    pub(crate) report: SpaceReport,
+}
+
+impl<'a> SpaceWatch<'a> {
+    pub(crate) fn new(
+        spec: &SandboxSpec,
+        scratch: &'a [OwnedFd],
+        allocations: Option<&'a OwnedFd>,
+    ) -> Self {
+        Self {
+            scratch: scratch.first().map(AsFd::as_fd),
+            allocations: allocations.map(AsFd::as_fd),
+            exec_root: spec.visible_exec_root().to_owned(),
+            disk_margin_bytes: spec.disk_margin_bytes,
+            file_bytes_max: spec.limits.file_bytes_max,
+            report: SpaceReport::default(),
+        }
+    }
+
+    /// Measures the tmpfs, and returns the time until the next measurement.
+    pub(crate) fn measure_scratch(&mut self) -> Duration {
+        let Some(Ok(stat)) = self.scratch.map(rustix::fs::fstatvfs) else { return PAUSE_MAX };
+        let report = &mut self.report;
+        report.scratch_limit = report.scratch_limit.or(match (stat.f_bavail, stat.f_ffree) {
+            (0, _) => Some(ScratchLimit::Bytes),
+            (_, 0) => Some(ScratchLimit::Inodes),
+            _ => None,
+        });
+        report.was_scratch_nearly_full |= stat.f_bavail < stat.f_blocks / MARGIN_DIVISOR
+            || stat.f_ffree < stat.f_files / MARGIN_DIVISOR;
+        let for_bytes = stat.f_bavail.saturating_mul(stat.f_frsize) / BYTES_PER_MICROSECOND_MAX;
+        let microseconds = for_bytes.min(stat.f_ffree / INODES_PER_MICROSECOND_MAX);
+        Duration::from_micros(microseconds).clamp(PAUSE_MIN, PAUSE_MAX)
+    }
+
+    /// Lets a waiting call continue, or fails it with `ENOSPC`. An error means that the caller has
+    /// got a signal.
+    pub(crate) fn answer_allocation(&mut self) {
+        let Some(listener) = self.allocations else { return };
+        let Ok(call) = sys::receive_call(listener) else { return };
+        let lacked = self.lacked_bytes(call.pid, &Allocation::of(&call.data)).unwrap_or(0);
+        self.report.lacked_disk_bytes = self.report.lacked_disk_bytes.max(lacked);
+        drop(sys::answer_call(listener, call.id, (lacked > 0).then_some(libc::ENOSPC)));
+    }
+
+    /// How much more free space the disk needs to keep its margin after the call.
+    fn lacked_bytes(&mut self, pid: u32, call: &Allocation) -> Option<u64> {
+        let end = call.offset.saturating_add(call.length);
+        if end > self.file_bytes_max && !call.keeps_size || i64::try_from(end).is_err() {
+            // The kernel refuses it on any disk.
+            return None;
+        }
+        // A process that is not dumpable hides its files, which are most likely on the disk.
+        let file = rustix::fs::stat(format!("/proc/{pid}/fd/{}", call.fd)).ok();
+        let allocated = file.map_or(0, |file| file.st_blocks as u64 * BLOCK_BYTES);
+        let needed = call.length.min(end.saturating_sub(allocated));
+        let free = |stat: StatVfs| stat.f_bavail.saturating_mul(stat.f_frsize);
+        let is_on = |directory: Stat| file.is_none_or(|file| file.st_dev == directory.st_dev);
+        if needed > 0 && is_on(rustix::fs::stat(&self.exec_root).ok()?) {
+            let free = free(rustix::fs::statvfs(&self.exec_root).ok()?);
+            return Some(needed.saturating_add(self.disk_margin_bytes).saturating_sub(free));
+        }
+        let scratch = self.scratch?;
+        if is_on(rustix::fs::fstat(scratch).ok()?)
+            && needed > free(rustix::fs::fstatvfs(scratch).ok()?)
+        {
+            self.report.scratch_limit = Some(ScratchLimit::Bytes);
+        }
+        None
+    }
 }

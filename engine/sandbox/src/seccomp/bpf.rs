@@ -10,7 +10,7 @@ const LOAD: u16 = 0x20;
 const JUMP: u16 = 0x05;
 const EQUAL: u16 = 0x15;
 const AT_LEAST: u16 = 0x35;
-const RETURN: u16 = 0x06;
+pub(super) const RETURN: u16 = 0x06;
 const ARCH_OFFSET: u32 = 4;
 
 /// Marks calls of the x32 convention, which has the architecture of x86-64 but other numbers.

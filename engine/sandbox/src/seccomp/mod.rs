@@ -2,10 +2,11 @@
 //! compilers and test runners use nearly every call. 32-bit programs get the same rules under their
 //! own call numbers ([`compat`]). x32 calls fail with ENOSYS.
 
+pub(crate) mod allocations;
 pub(crate) mod bpf;
 mod compat;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, os::fd::OwnedFd};
 
 use nix::libc;
 use seccompiler::{
@@ -126,6 +127,8 @@ pub(crate) struct SeccompFilters {
     /// Replaces that for containers. It allows whiteouts, and makes keyrings seem absent: container
     /// runtimes do without them only then.
     sandbox_with_containers: BpfProgram,
+    /// Installed by each init beside one of those.
+    allocations: BpfProgram,
     /// With this an init may make the [`INIT_CALLS`]. No action can learn it: the kernel shows
     /// neither filters nor the init's memory to one.
     pub(crate) init_secret: u64,
@@ -165,6 +168,7 @@ impl SeccompFilters {
             sandbox: for_sandbox(build_calls)?,
             sandbox_with_namespaces: for_sandbox(with_namespaces)?,
             sandbox_with_containers: for_sandbox(with_containers)?,
+            allocations: allocations::compile(abi)?,
             init_secret,
         })
     }
@@ -174,13 +178,19 @@ impl SeccompFilters {
         install_filter(&self.spawner)
     }
 
-    /// Installs the additional filter that an init and all its processes have.
-    pub(crate) fn install_for_sandbox(&self, mode: SandboxMode) -> Result<(), StepFailure> {
+    /// Installs the additional filter that an init and all its processes have. Returns the
+    /// listener for [`allocations`]. Containers get none: the init can't answer while their engine
+    /// starts, and a container may need a listener of its own.
+    pub(crate) fn install_for_sandbox(
+        &self,
+        mode: SandboxMode,
+    ) -> Result<Option<OwnedFd>, StepFailure> {
         install_filter(match mode {
             SandboxMode { containers: true, .. } => &self.sandbox_with_containers,
             SandboxMode { namespaces: true, .. } => &self.sandbox_with_namespaces,
             _ => &self.sandbox,
-        })
+        })?;
+        if mode.containers { Ok(None) } else { allocations::install(&self.allocations) }
     }
 }
 
@@ -300,6 +310,7 @@ fn compile_argument_rules(
         RuleEffect::Deny => (allowed, denied),
         RuleEffect::Allow => (denied, allowed),
         RuleEffect::Absent => (allowed, SeccompAction::Errno(libc::ENOSYS as u32)),
+        RuleEffect::Notify => (allowed, SeccompAction::Trace(0)),
     };
     SeccompFilter::new([(number, rules)].into(), other, matched, arch()?)
         .and_then(BpfProgram::try_from)
@@ -319,6 +330,8 @@ enum RuleEffect {
     Allow,
     /// ENOSYS.
     Absent,
+    /// The call waits for the filter's listener.
+    Notify,
 }
 
 type ArgumentRules = Vec<(i64, RuleEffect, Vec<SeccompRule>)>;
@@ -609,6 +622,29 @@ mod tests {
         for (number, arguments, answer) in cases {
             let judged = run_both_filters(&filter, NATIVE, number, arguments);
             assert_eq!(judged, answer, "{number} {arguments:x?}");
+        }
+    }
+
+    #[test]
+    fn only_a_long_allocation_waits_for_the_init() {
+        let punch = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u64;
+        for abi in [CompatAbi::I386, CompatAbi::Arm] {
+            let filter = allocations::compile(Some(abi)).unwrap();
+            for (mode, length, expected) in [
+                (0, 1 << 16, ALLOW),
+                (0, (1 << 16) + 1, libc::SECCOMP_RET_USER_NOTIF),
+                (libc::FALLOC_FL_KEEP_SIZE as u64, 1 << 32, libc::SECCOMP_RET_USER_NOTIF),
+                (punch, 1 << 32, ALLOW),
+            ] {
+                let native = [3, mode, 1 << 40, length, 0, 0];
+                let halves = [3, mode, 0, 1 << 8, length & 0xFFFF_FFFF, length >> 32];
+                assert_eq!(run_filter(&filter, NATIVE, libc::SYS_fallocate, native), expected);
+                assert_eq!(
+                    run_filter(&filter, abi.audit_arch(), abi.fallocate(), halves),
+                    expected
+                );
+                assert_eq!(run_filter(&filter, NATIVE, libc::SYS_write, native), ALLOW);
+            }
         }
     }
 

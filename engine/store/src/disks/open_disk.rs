@@ -1,7 +1,7 @@
 //! Takes one disk into service: locks it, and then recovers its shards. Both may block.
 
 use crate::{
-    disk_space_monitor::{DiskSpaceMonitor, measure_free_space},
+    disk_space_monitor::{DiskSpaceMonitor, margin_bytes, measure_free_space},
     disks::{
         DiskHost, DiskLock, DiskRoot,
         label::DiskLabel,
@@ -57,6 +57,10 @@ pub struct DiskHold {
     pub disk: Arc<OpenDisk>,
     _count: Arc<()>,
 }
+
+/// How often, and how many times, an action looks whether eviction has made space for it.
+const EVICTION_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
+const EVICTION_CHECKS: u32 = 100;
 
 /// Tells whether a disk has been short of space since its creation. Eviction may end a shortage
 /// quickly, so the disk is measured at short intervals meanwhile.
@@ -202,6 +206,32 @@ impl OpenDisk {
             drop(measure_free_space(&self.usage, &self.context));
         }
         watch
+    }
+
+    /// With less free space, a [`SpaceWatch`] reports it as exhausted.
+    #[must_use]
+    pub fn margin_bytes(&self) -> u64 {
+        margin_bytes(self.context.live_settings.free_bytes_min())
+    }
+
+    /// Evicts blobs until `lacked` more bytes are free, and returns whether they are. It gives up
+    /// at once if that would take more than half of the store. Blocks.
+    #[must_use]
+    pub fn evict_for_action(&self, lacked: u64) -> bool {
+        let usage = &self.usage;
+        let goal = usage.free_bytes().saturating_add(lacked);
+        if lacked > usage.bytes() / 2 {
+            return false;
+        }
+        let wanted = goal.saturating_sub(self.context.live_settings.free_bytes_min());
+        usage.disk.wanted_by_actions.fetch_add(wanted, Ordering::Relaxed);
+        usage.note_writes();
+        let has_space = (0..EVICTION_CHECKS).any(|_| {
+            std::thread::sleep(EVICTION_CHECK_INTERVAL);
+            usage.free_bytes() >= goal
+        });
+        usage.disk.wanted_by_actions.fetch_sub(wanted, Ordering::Relaxed);
+        has_space
     }
 
     /// Looks at the mount now. May block.

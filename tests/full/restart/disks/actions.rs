@@ -61,14 +61,49 @@ async fn a_success_is_not_served_if_the_disk_may_have_run_out_between_two_measur
 }
 
 #[tokio::test]
-async fn a_shortage_of_a_few_milliseconds_is_noticed() {
+async fn an_allocation_that_does_not_fit_decides_no_result_and_spares_its_neighbour() {
     require_root!();
-    let disk = Ext4Mount::new("64M", "4096");
-    let settings = [("STORE__SEGMENT_BYTES", "1MiB"), ("STORE__FREE_BYTES_MIN", "16MiB")];
+    let (disk, pause) = (Ext4Mount::new("64M", "4096"), PausePoint::new());
+    let settings = [
+        ("EXECUTION__SLOTS", "2"),
+        ("EXECUTION__CPUS_MAX", "2"),
+        ("STORE__SEGMENT_BYTES", "1MiB"),
+        ("STORE__FREE_BYTES_MIN", "16MiB"),
+        NETWORK,
+    ];
     let node = Node::start_with(&disk.directory, &settings);
-    let job = Job::shell("fallocate -l 1G large || sleep 0.02; rm large");
-    let status = try_execute(&node.client().await, &job).await.unwrap_err();
-    assert!(status.message.contains("full"), "{status:?}");
+    let client = node.client().await;
+    let neighbour = pause.shell("true");
+    client.put(neighbour.blobs()).await;
+    let execution = client.start(neighbour.request()).await.unwrap();
+    let only_run = pause.wait();
+    for script in
+        ["fallocate -l 1G a || true; rm a", "while fallocate -l 5M $((n += 1)); do :; done; rm *"]
+    {
+        let status = try_execute(&client, &Job::shell(script)).await.unwrap_err();
+        assert!(status.message.contains("full"), "{script}: {status:?}");
+    }
+    client.expect_success(&Job::shell("fallocate -l 12M a; fallocate -l 12M a")).await;
+    drop(only_run);
+    assert_eq!(execution.finish().await.unwrap().result.unwrap().exit_code, 0);
+}
+
+#[tokio::test]
+async fn blobs_are_evicted_for_an_allocation() {
+    require_root!();
+    let disk = Ext4Mount::new("256M", "4096");
+    let settings = [
+        ("STORE__SEGMENT_BYTES", "1MiB"),
+        ("STORE__FREE_BYTES_MIN", "16MiB"),
+        ("STORE__LEASE", "1s"),
+    ];
+    let node = Node::start_with(&disk.directory, &settings);
+    let client = node.client().await;
+    for number in 0..90 {
+        client.put([random_bytes(&number.to_string(), 2 << 20)]).await;
+    }
+    let job = Job::shell("fallocate -l 55M a");
+    client.expect_success(&job).await;
 }
 
 #[tokio::test]

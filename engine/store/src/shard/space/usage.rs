@@ -35,6 +35,8 @@ pub(crate) struct DiskSpace {
     /// The number of live `SpaceWatch` values.
     pub(crate) watches: AtomicU64,
     pub(crate) watch_started: Notify,
+    /// Free bytes beyond the reserve that actions wait for.
+    pub(crate) wanted_by_actions: AtomicU64,
     pub(crate) is_monitor_idle: AtomicBool,
     pub(crate) hint_bytes: AtomicU64,
 }
