@@ -43,9 +43,22 @@ pub(super) fn parts_of(value: &str) -> Vec<String> {
         Some(json) => add_json("", &json, &mut parts),
         None => add_text(value, &mut parts),
     }
-    parts.clone().iter().for_each(|part| add_decoded(part, &mut parts));
+    parts.extend(login_password(value).map(str::to_owned));
+    for part in parts.clone() {
+        let token = ["Basic ", "Bearer "].iter().find_map(|scheme| part.strip_prefix(scheme));
+        parts.extend(token.map(str::to_owned));
+        add_decoded(token.unwrap_or(&part), &mut parts);
+    }
     parts.retain(|part| part.len() >= PIECE_BYTES_MIN && !is_public(part));
     parts
+}
+
+/// The password of a value that is USER:PASSWORD.
+fn login_password(value: &str) -> Option<&str> {
+    let (user, password) = value.split_once(':')?;
+    let is_name = user.chars().all(|char| char.is_ascii_alphanumeric() || "-.@_".contains(char));
+    let is_password = !password.starts_with("//") && !password.contains(char::is_whitespace);
+    (is_name && is_password).then_some(password)
 }
 
 fn is_public(text: &str) -> bool {
@@ -282,6 +295,8 @@ mod tests {
                 r#"{"auth": "Y2k6b3BlbnNlc2FtZQ=="}"#,
                 &["Y2k6b3BlbnNlc2FtZQ", "Y2k6b3BlbnNlc2FtZQ==", "opensesame"],
             ),
+            ("ci:opensesame", &["opensesame"]),
+            ("token = \"Bearer opensesame\"", &["Bearer opensesame", "opensesame"]),
             ("<key>CFBundleIdentifier</key>", &[]),
             ("always-auth=true\n//npm.example/:_authToken=opensesame", &["opensesame"]),
             ("machine repository.example login ci password opensesame", &["opensesame"]),
