@@ -263,11 +263,13 @@ impl Worker {
         if !(was_exhausted || was_full && has_failed) {
             return ended;
         }
-        context.note_shortage();
+        let has_evicted = lacked_bytes > 0 && disk.evict_for_action(lacked_bytes);
+        if !has_evicted {
+            context.note_shortage();
+        }
+        let may_fit_here = lacked_bytes == 0 || has_evicted;
         let has_space = |next: Arc<WorkerContext>| {
-            let is_other = next.disk().root != disk.root;
-            !next.disk().is_full()
-                && (is_other || lacked_bytes == 0 || disk.evict_for_action(lacked_bytes))
+            !next.disk().is_full() && (may_fit_here || next.disk().root != disk.root)
         };
         if self.contexts.for_slot(self.slot.number).is_ok_and(has_space) {
             let path = disk.root.path().display();

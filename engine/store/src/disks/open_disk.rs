@@ -21,6 +21,8 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
+    thread,
+    time::Duration,
 };
 
 /// A disk for as long as it is in service.
@@ -59,7 +61,7 @@ pub struct DiskHold {
 }
 
 /// How often, and how many times, an action looks whether eviction has made space for it.
-const EVICTION_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
+const EVICTION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const EVICTION_CHECKS: u32 = 100;
 
 /// Tells whether a disk has been short of space since its creation. Eviction may end a shortage
@@ -227,7 +229,7 @@ impl OpenDisk {
         usage.disk.wanted_by_actions.fetch_add(wanted, Ordering::Relaxed);
         usage.note_writes();
         let has_space = (0..EVICTION_CHECKS).any(|_| {
-            std::thread::sleep(EVICTION_CHECK_INTERVAL);
+            thread::sleep(EVICTION_CHECK_INTERVAL);
             usage.free_bytes() >= goal
         });
         usage.disk.wanted_by_actions.fetch_sub(wanted, Ordering::Relaxed);
