@@ -84,6 +84,7 @@ const CASES: &[(&str, &str, bool)] = &[
     ("printf x 1<> lib/f1; printf 1 1<> lib/f1; touch -r lib/f2 lib/f1", "", true),
     ("python3 -Sc 'import mmap; mmap.mmap(0, 0)[0] = 0' <> lib/f1; rm lib/f1", "", true),
     ("python3 -Sc 'import mmap; mmap.mmap(0, 0)[0] ^= 1' <> large; sleep 0.3; rm large", "", true),
+    ("rm lib/f1; timeout 2 dd if=/dev/zero of=out bs=1 || true", "", false),
     ("touch lib/f1 large; rm lib/f1 large", "", false),
     ("cat <> lib/f1; rm lib/f1; echo 2 > lib/f1; sed -i s/2/3/ lib/f1; rm lib/f1", "1", false),
     ("rm lib/f1; for n in $(seq 20000); do echo > n$n; done; rm n*", "", false),

@@ -16,13 +16,11 @@ use std::{
 
 use nix::{
     errno::Errno,
+    libc,
     sys::fanotify::{EventFFlags, Fanotify, FanotifyEvent, InitFlags, MarkFlags, MaskFlags},
 };
 
 use crate::{InputMark, OVERLAY_ROOT, overlay::marks::read_input_mark};
-
-/// Reads of the queue, of up to 170 events each, after which it counts as endless.
-const READS_MAX: usize = 100_000;
 
 /// A queue of events. Slots share them, because a user may have only 128.
 #[derive(Debug)]
@@ -84,7 +82,7 @@ impl WriteQueue {
         self.overlays.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Empties the queue, and returns the findings.
+    /// Reads the queue, and returns the findings.
     fn read(&self) -> MutexGuard<'_, HashMap<u64, Finding>> {
         let mut overlays = self.overlays();
         if let Err(error) = self.read_into(&mut overlays) {
@@ -96,15 +94,15 @@ impl WriteQueue {
     }
 
     fn read_into(&self, overlays: &mut HashMap<u64, Finding>) -> io::Result<()> {
-        for _ in 0..READS_MAX {
-            match self.events.read_events() {
-                Ok(events) => events.iter().try_for_each(|event| self.examine(event, overlays))?,
-                Err(Errno::EAGAIN) => return Ok(()),
-                Err(Errno::EINTR) => {}
-                Err(error) => return Err(error.into()),
-            }
+        // Only those that are queued now, because an action that writes in a loop keeps it filled.
+        let queued_bytes = rustix::io::ioctl_fionread(&self.events)?;
+        let mut left = queued_bytes as usize / size_of::<libc::fanotify_event_metadata>();
+        while left > 0 {
+            let events = self.events.read_events()?;
+            left = left.saturating_sub(events.len().max(1));
+            events.iter().try_for_each(|event| self.examine(event, overlays))?;
         }
-        Err(io::Error::other("actions write files faster than they can be checked"))
+        Ok(())
     }
 
     fn examine(
