@@ -138,7 +138,8 @@ impl Scenario {
 /// Returns how many results were reused.
 async fn check_seed(client: &Client, seed: u64, probe: &Bytes) -> u64 {
     let random = &mut Generator::new(seed);
-    let mut script = "echo $VARIABLE $PWD\n".to_owned();
+    // A command that ends faster than its observation is rarely observed.
+    let mut script = "sleep 0.005; echo $VARIABLE $PWD\n".to_owned();
     for _ in 0..=random.below(4) {
         let step = STEPS[random.below(STEPS.len())];
         let step = step.replace('F', &random_path(random)).replace('G', &random_path(random));
