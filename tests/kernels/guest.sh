@@ -20,6 +20,7 @@ prepare_machine() {
   mount --mkdir /dev/vdc "$TMPDIR"
   chmod 1777 "$TMPDIR" /tmp
   ip link set lo up
+  modprobe tun # for containers with a network; the machine has no udev to load it
   if grep -qw security=selinux /proc/cmdline; then
     # Without a policy, inodes have no labels.
     [[ $(</sys/fs/selinux/enforce) == 0 && $(stat -c %C "$TMPDIR") == *_t:* ]]
