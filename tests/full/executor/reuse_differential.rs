@@ -138,12 +138,12 @@ impl Scenario {
 /// Returns how many results were reused.
 async fn check_seed(client: &Client, seed: u64, probe: &Bytes) -> u64 {
     let random = &mut Generator::new(seed);
-    // A command that ends faster than its observation is rarely observed.
-    let mut script = "sleep 0.005; echo $VARIABLE $PWD\n".to_owned();
+    let mut script = "echo $VARIABLE $PWD\n".to_owned();
     for _ in 0..=random.below(4) {
         let step = STEPS[random.below(STEPS.len())];
         let step = step.replace('F', &random_path(random)).replace('G', &random_path(random));
-        script += &format!("({}) 2>&1\n", step.replace('D', DIRECTORIES[random.below(3)]));
+        script +=
+            &format!("({}) 2>&1 || echo $?\n", step.replace('D', DIRECTORIES[random.below(3)]));
     }
     let output = ["out", "out", "out", "q", "p/a"][random.below(5)];
     let base = Job::shell(&format!("{script}true")).outputs(&[output]);
