@@ -62,7 +62,11 @@ fn login_password(value: &str) -> Option<&str> {
 }
 
 fn is_public(text: &str) -> bool {
-    let is_placeholder = text.starts_with("${") && text.contains('}');
+    let is_in_name = |char: char| char.is_ascii_alphanumeric() || "._".contains(char);
+    let variable = text.strip_prefix("${").and_then(|rest| rest.split_once('}'));
+    let is_placeholder = variable.is_some_and(|(name, path)| {
+        name.chars().all(is_in_name) && (path.is_empty() || path.starts_with('/'))
+    });
     is_placeholder
         || PUBLIC_PASSWORDS.contains(&text)
         || !text.contains('.') && PUBLIC_STARTS.iter().any(|it| text.starts_with(it))
@@ -92,8 +96,8 @@ fn add_json(name: &str, json: &Value, parts: &mut Vec<String>) {
 fn add_text(text: &str, parts: &mut Vec<String>) {
     let is_netrc = text.split_whitespace().any(|word| word == "login");
     let mut pem_block = "";
-    let mut lines = text.lines().map(str::trim).peekable();
-    while let Some(line) = lines.next() {
+    let lines: Vec<_> = text.lines().collect();
+    for (index, line) in lines.iter().map(|line| line.trim()).enumerate() {
         if let Some(boundary) = line.strip_prefix("-----") {
             pem_block = boundary.strip_prefix("BEGIN ").unwrap_or_default();
             if line.matches("-----").count() == 2 {
@@ -105,7 +109,7 @@ fn add_text(text: &str, parts: &mut Vec<String>) {
             continue;
         }
         parts.extend((is_pem_body && line.len() >= LONG_WORD_BYTES_MIN).then(|| line.to_owned()));
-        add_named_values(line, lines.peek().copied().unwrap_or_default(), is_netrc, parts);
+        add_named_values(&lines, index, is_netrc, parts);
         for password in line.split("://").skip(1).filter_map(url_password) {
             parts.extend([password.to_owned(), decode_percents(password)]);
         }
@@ -131,8 +135,11 @@ fn add_decoded(part: &str, parts: &mut Vec<String>) {
 }
 
 /// Finds `NAME=VALUE`, `NAME: VALUE`, `<NAME>VALUE<`, `key="NAME" value="VALUE"` and, in a .netrc,
-/// `password VALUE`. In XML and YAML, the value may be on the `next` line.
-fn add_named_values(line: &str, next: &str, is_netrc: bool, parts: &mut Vec<String>) {
+/// `password VALUE`, for the names in the line at `index`. In XML and YAML, the value may be on the
+/// following lines.
+fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Vec<String>) {
+    let (line, following) = (lines[index], &lines[index + 1..]);
+    let next = following.first().map_or("", |next| next.trim());
     let is_in_name = |char: char| char.is_ascii_alphanumeric() || char == '_';
     let mut rest = line;
     while let Some(start) = rest.find(is_in_name) {
@@ -142,19 +149,24 @@ fn add_named_values(line: &str, next: &str, is_netrc: bool, parts: &mut Vec<Stri
         rest = after;
         // These name a login as USER:PASSWORD, in the files of curl and Yarn.
         let is_login = name == "user" || name.ends_with("AuthIdent");
-        // In XML and YAML, `key` alone introduces the name of an entry.
-        if !(is_secret_name(name) || is_login) || name == "key" || is_closing_tag {
+        // In XML, and in YAML before `value`, `key` alone introduces the name of an entry.
+        let is_entry_name =
+            name == "key" && (line.trim_start().starts_with('<') || next.starts_with("value:"));
+        if !(is_secret_name(name) || is_login) || is_entry_name || is_closing_tag {
             continue;
         }
         let after = after.trim_start_matches(['"', '\'']).trim_start();
         let values = match after.strip_prefix(['=', ':']).map(str::trim_start) {
-            Some("|" | "|-" | ">" | ">-") => vec![next.to_owned()],
+            Some("|" | "|-" | "|+" | ">" | ">-" | ">+") => block_scalar(line, following),
             Some(value) => assigned_values(value),
-            None if after.starts_with('>') => {
-                let content = if after == ">" { next } else { &after[1..] };
-                let content = content.split("</").next().unwrap_or_default().trim();
-                let is_text = !content.starts_with('<') || content.starts_with("<![");
-                Vec::from_iter(is_text.then(|| unescape_xml(content)))
+            None if after.starts_with('>') => element_text(&after[1..], following),
+            None if after.trim_end() == "</key>" => {
+                let content = next.strip_prefix("<string>");
+                content.map(|content| element_text(content, &following[1..])).unwrap_or_default()
+            }
+            None if after.is_empty() => {
+                let value = next.strip_prefix("value:");
+                value.map(|value| assigned_values(value.trim())).unwrap_or_default()
             }
             None if is_netrc && name == "password" => {
                 let first = || after.split_whitespace().next().map(str::to_owned);
@@ -169,6 +181,31 @@ fn add_named_values(line: &str, next: &str, is_netrc: bool, parts: &mut Vec<Stri
             false => Some(value.clone()),
         }));
     }
+}
+
+/// The lines of a YAML block that begins after `line`. Those of a PEM block are judged by its label.
+fn block_scalar(line: &str, following: &[&str]) -> Vec<String> {
+    let indent = |line: &str| line.len() - line.trim_start().len();
+    let filled = following.iter().filter(|next| !next.trim().is_empty());
+    let block = filled.take_while(|next| indent(next) > indent(line)).map(|next| next.trim());
+    block.take_while(|next| !next.starts_with("-----BEGIN ")).map(str::to_owned).collect()
+}
+
+/// The lines of an XML element's text, which begins with `first`.
+fn element_text(first: &str, following: &[&str]) -> Vec<String> {
+    let mut texts = Vec::new();
+    for line in std::iter::once(&first).chain(following).map(|line| line.trim()) {
+        let content = line.split("</").next().unwrap_or_default().trim();
+        let is_element = content.starts_with('<') && !content.starts_with("<![");
+        if is_element || content.starts_with("-----BEGIN ") {
+            break;
+        }
+        texts.push(unescape_xml(content));
+        if line.contains('<') {
+            break;
+        }
+    }
+    texts
 }
 
 /// The readings of what follows `=` or `:`. A bare value ends with the line, or with its field of a
@@ -298,6 +335,22 @@ mod tests {
             ("ci:opensesame", &["opensesame"]),
             ("token = \"Bearer opensesame\"", &["Bearer opensesame", "opensesame"]),
             ("<key>CFBundleIdentifier</key>", &[]),
+            (r#"<add key="repository" value="packages" />"#, &[]),
+            ("[client]\nkey = opensesame", &["opensesame"]),
+            ("signing:\n  key: opensesame", &["opensesame"]),
+            ("- key: dedicated\n  value: executors", &[]),
+            ("- name: DB_PASSWORD\n  value: opensesame", &["opensesame"]),
+            ("<key>Password</key>\n<string>opensesame</string>", &["opensesame"]),
+            (
+                "token: |+\n  first line\n\n  second line\nuser: nobody-else",
+                &["first line", "second line"],
+            ),
+            (
+                "<token>\nfirst line\nsecond line</token>\nthird line",
+                &["first line", "second line"],
+            ),
+            ("privateKey: |\n  -----BEGIN PRIVATE KEY-----\n  -----END PRIVATE KEY-----", &[]),
+            ("password=${open}sesame", &["${open}sesame"]),
             ("always-auth=true\n//npm.example/:_authToken=opensesame", &["opensesame"]),
             ("machine repository.example login ci password opensesame", &["opensesame"]),
             ("# the password authentication\nuser = administrator", &[]),
