@@ -42,7 +42,8 @@ const NO_32_BIT_SOCKETS: &str = "a 32-bit x86 program can't create sockets throu
                                  as glibc and Go do: use a 64-bit build, or run the action locally";
 
 /// ENOSPC as C, Go and Node.js print it, in lowercase.
-const NO_SPACE_ERRORS: [&str; 2] = ["no space left on device", "enospc"];
+const NO_SPACE_MESSAGE: &str = "no space left on device";
+const NO_SPACE_ERRORS: [&str; 2] = [NO_SPACE_MESSAGE, "enospc"];
 const TMP_BYTES: &str = "/tmp is full: /tmp, /var/tmp and /dev/shm together hold at most \
                          sandbox.tmp_bytes_max; raise it, or write to the working directory";
 const TMP_INODES: &str = "/tmp is full: /tmp, /var/tmp and /dev/shm together hold at most \
@@ -122,7 +123,9 @@ pub(crate) fn note_hidden_shortage(output: &OutputFiles, space: SpaceReport) -> 
     let (errors, length) = read_tail(&output.stderr)?;
     let reports = |tail: &[u8], place: &str| {
         let lowercase = String::from_utf8_lossy(tail).to_ascii_lowercase();
-        lowercase.lines().any(|line| is_out_of_space(line) && line.contains(place))
+        // The constant's name alone may be source code that a compiler quotes in a warning.
+        let is_error = |line: &str| is_out_of_space(line) && line.contains(NO_SPACE_MESSAGE);
+        lowercase.lines().any(|line| is_error(line) && line.contains(place))
     };
     // Tests of error handling print such lines too, and Bazel sends those to standard output.
     let has_shortage = space.was_scratch_nearly_full
@@ -253,6 +256,23 @@ mod tests {
             let added = whole.strip_prefix(stderr).unwrap().trim();
             assert_eq!(added.strip_prefix("ringforge: ").unwrap_or_default(), note, "{whole:.200}");
             assert!(note.is_empty() || whole.lines().last().unwrap().ends_with(note));
+        }
+    }
+
+    #[test]
+    fn a_success_is_doubted_only_after_an_error_about_space() {
+        for (stderr, is_doubted) in [
+            ("", false),
+            ("sort: write failed: /tmp/sortX: No space left on device", true),
+            ("Error: ENOSPC: no space left on device, write", true),
+            ("a.c:7:5: warning: this statement may fall through\n 7 | case ENOSPC:", false),
+            ("compiling tests/enospc.c", false),
+        ] {
+            let [stdout, mut errors] = [(); 2].map(|()| tempfile::tempfile().unwrap());
+            errors.write_all(stderr.as_bytes()).unwrap();
+            let output = OutputFiles::new(stdout, errors, u64::MAX);
+            let has_note = note_hidden_shortage(&output, SpaceReport::default()).unwrap();
+            assert_eq!(has_note, is_doubted, "{stderr}");
         }
     }
 
