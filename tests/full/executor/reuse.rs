@@ -252,6 +252,20 @@ async fn only_a_difference_that_reuse_has_caused_turns_it_off() {
 }
 
 #[tokio::test]
+async fn a_check_that_ends_with_an_error_supersedes_the_observed_run() {
+    require_root!();
+    let node = Node::temporary(&[&SETTINGS[..], &[("BUILDS__RERUN_PERCENT", "100")]].concat());
+    let client = node.client().await;
+    // Only an observed run has an overlay. The others make a directory for the file.
+    let script = "sleep 0.02; stat -fc %T . | grep -q overlay && echo >out || mkdir out";
+    let job = Job::shell(script).old_outputs(&["out"], &[]);
+    client.expect_success(&version(&job, 0)).await;
+    assert!(is_reused(&client, &job, 1).await);
+    node.wait_for_metric("ringforge_reuse_checked_total", 1.0);
+    assert!(!is_reused(&client, &job, 2).await);
+}
+
+#[tokio::test]
 async fn a_forced_run_or_an_upload_with_another_result_supersedes_the_observed_run() {
     require_root!();
     let node = own_node(&SETTINGS).await;

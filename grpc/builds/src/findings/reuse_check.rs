@@ -7,7 +7,7 @@
 //! 3. If such a part remains, turn reuse off for the command, delete the result with its original
 //!    and all copies, and report it.
 //! 4. Otherwise report an action that is not reproducible. If its runs fail, or agree on something
-//!    else than the reused result, they supersede the original.
+//!    else than the reused result, they supersede the original. So does a check that can't finish.
 
 use super::{
     difference::is_test_report,
@@ -49,18 +49,34 @@ pub(super) async fn check(
     rerun: &Rerun<'_>,
     original: &str,
 ) -> Result<(), ExecError> {
-    let counters = rerun.executions.reuse_counters();
+    let compared = compare(context, rerun, original).await;
+    match &compared {
+        Ok(()) => {}
+        // The caller queues the check again.
+        Err(ExecError::Overloaded | ExecError::Cancelled) => return compared,
+        Err(_) => rerun.supersede(original).await?,
+    }
+    rerun.executions.reuse_counters().checked.fetch_add(1, Relaxed);
+    compared
+}
+
+async fn compare(
+    context: &BuildContext,
+    rerun: &Rerun<'_>,
+    original: &str,
+) -> Result<(), ExecError> {
     let run = rerun.run().await?;
-    if parts(&run) != parts(&rerun.cached) {
+    let (first, reused) = (parts(&run), parts(&rerun.cached));
+    if first != reused {
         if run.result.exit_code != 0 {
             rerun.supersede(original).await?;
         }
-        match find_cause(rerun, &parts(&run), original).await? {
+        match find_cause(rerun, &first, &reused, original).await? {
             Verdict::Wrong(part) => {
                 report_wrong_reuse(context, &rerun.cached, &run, &part).await;
                 exclude_command(rerun).await;
                 delete_result(context, rerun).await;
-                counters.wrong.fetch_add(1, Relaxed);
+                rerun.executions.reuse_counters().wrong.fetch_add(1, Relaxed);
             }
             verdict => {
                 match verdict {
@@ -72,7 +88,6 @@ pub(super) async fn check(
             }
         }
     }
-    counters.checked.fetch_add(1, Relaxed);
     Ok(())
 }
 
@@ -80,9 +95,9 @@ pub(super) async fn check(
 async fn find_cause(
     rerun: &Rerun<'_>,
     first: &Parts,
+    reused: &Parts,
     original: &str,
 ) -> Result<Verdict, ExecError> {
-    let reused = parts(&rerun.cached);
     let names = first.keys().chain(reused.keys());
     let mut stable: BTreeSet<_> = names.filter(|it| first.get(*it) != reused.get(*it)).collect();
     let mut suspects = stable.clone();
