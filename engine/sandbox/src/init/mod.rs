@@ -54,7 +54,8 @@ use crate::{
     cgroup,
     init::{
         etc_files::EtcFiles, leftovers::CleanState, mounts::HostMounts, reaper::Reaper,
-        single_use::SingleUseSandbox, space_watch::SpaceWatch, writable_image::WritableDirectories,
+        single_use::SingleUseSandbox, space_watch::ShortageWatch,
+        writable_image::WritableDirectories,
     },
     messages::{self, CgroupJoin, InitCommand, MonotonicInstant, SandboxNotice},
     privileges,
@@ -144,7 +145,7 @@ struct BuiltSandbox {
     last_pid_file: Option<File>,
     /// Whether the last action had an overlay.
     has_overlay: bool,
-    /// See [`SpaceWatch::allocations`].
+    /// See [`ShortageWatch::allocations`].
     allocations: Option<OwnedFd>,
     /// None in the default mode.
     single_use: Option<SingleUseSandbox>,
@@ -287,7 +288,7 @@ fn run_action(
         single_use.isolate_exec_root(sandbox.has_overlay)?;
         sandbox.allocations = context.filter.install_for_sandbox(single_use.mode)?;
     }
-    let mut space = SpaceWatch::new(&spec, &sandbox.scratch, sandbox.allocations.as_ref());
+    let mut space = ShortageWatch::new(&spec, &sandbox.scratch, sandbox.allocations.as_ref());
     let started = SystemTime::now();
     // The init keeps no copy of the streams: who reads them sees at once when the action closes
     // them.

@@ -13,7 +13,7 @@ use nix::{
 };
 
 use crate::{
-    init::space_watch::SpaceWatch,
+    init::space_watch::ShortageWatch,
     messages,
     spec::ResourceUsage,
     sys::{self, ReapedChild},
@@ -32,7 +32,7 @@ impl Reaper {
     pub(crate) fn wait_for_exit_code(
         &mut self,
         main: Pid,
-        space: &mut SpaceWatch<'_>,
+        space: &mut ShortageWatch<'_>,
     ) -> io::Result<i32> {
         let child_signal = SigSet::from(Signal::SIGCHLD);
         child_signal.thread_block()?;

@@ -31,7 +31,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// The watch of one run.
-pub(crate) struct SpaceWatch<'a> {
+pub(crate) struct ShortageWatch<'a> {
     scratch: Option<BorrowedFd<'a>>,
     /// Readable while a call of fallocate(2) waits. `None` where those are not stopped.
     pub(crate) allocations: Option<BorrowedFd<'a>>,
@@ -41,7 +41,7 @@ pub(crate) struct SpaceWatch<'a> {
     pub(crate) report: SpaceReport,
 }
 
-impl<'a> SpaceWatch<'a> {
+impl<'a> ShortageWatch<'a> {
     pub(crate) fn new(
         spec: &SandboxSpec,
         scratch: &'a [OwnedFd],
@@ -96,8 +96,9 @@ impl<'a> SpaceWatch<'a> {
         let needed = call.length.min(end.saturating_sub(allocated));
         let free = |stat: StatVfs| stat.f_bavail.saturating_mul(stat.f_frsize);
         let is_on = |directory: Stat| file.is_none_or(|file| file.st_dev == directory.st_dev);
-        if needed > 0 && is_on(rustix::fs::stat(&self.exec_root).ok()?) {
-            let free = free(rustix::fs::statvfs(&self.exec_root).ok()?);
+        // A disk that can't be measured has no space.
+        if needed > 0 && rustix::fs::stat(&self.exec_root).map_or(true, is_on) {
+            let free = rustix::fs::statvfs(&self.exec_root).map_or(0, free);
             return Some(needed.saturating_add(self.disk_margin_bytes).saturating_sub(free));
         }
         let scratch = self.scratch?;
@@ -107,5 +108,24 @@ impl<'a> SpaceWatch<'a> {
             self.report.scratch_limit = Some(ScratchLimit::Bytes);
         }
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_allocation_is_refused_if_the_disk_cannot_be_measured() {
+        let mut watch = ShortageWatch {
+            scratch: None,
+            allocations: None,
+            exec_root: "/proc/self/absent".into(),
+            disk_margin_bytes: 0,
+            file_bytes_max: u64::MAX,
+            report: SpaceReport::default(),
+        };
+        let call = Allocation { fd: 0, offset: 0, length: 1 << 20, keeps_size: false };
+        assert_eq!(watch.lacked_bytes(0, &call), Some(1 << 20));
     }
 }
