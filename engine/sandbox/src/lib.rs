@@ -21,6 +21,7 @@ mod extended_attributes;
 mod identity;
 mod init;
 mod messages;
+mod mount_table;
 mod node;
 mod overlay;
 mod privileges;
@@ -42,6 +43,7 @@ pub use crate::{
     init::{
         etc_files::read_account_file, mounts::is_grantable_device, writable_image::can_be_home,
     },
+    mount_table::{MOUNT_TABLE, MountEntry, parse_mount_table},
     node::{
         file_lease::ensure_no_writer,
         probe::{ProbeError, landlock_enforced, probe_engine, probe_sandbox, user_namespaces_max},

@@ -3,22 +3,21 @@
 
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use sandbox::{MOUNT_TABLE, MountEntry, parse_mount_table};
 use std::{
-    collections::BTreeSet,
-    ffi::OsStr,
+    collections::BTreeMap,
     fs::{self, File},
     io,
-    os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
 };
 
-const MOUNT_TABLE: &str = "/proc/self/mountinfo";
+/// The mounts at each path.
+type Mounts = BTreeMap<PathBuf, Vec<MountEntry>>;
 
 /// The mounts at one moment.
 #[derive(Debug)]
 pub(super) struct ToolchainMountPoints {
-    /// The path of each, and its ID, device and source.
-    mounts: BTreeSet<(PathBuf, Vec<u8>)>,
+    mounts: Mounts,
     /// The mount table, which `poll` reports once after any change. `None` once these mounts have
     /// changed.
     table: Mutex<Option<File>>,
@@ -31,7 +30,7 @@ impl ToolchainMountPoints {
     }
 
     pub(super) fn has_mount_at(&self, path: &Path) -> bool {
-        self.mounts.iter().any(|(mount_point, _)| mount_point == path)
+        self.mounts.contains_key(path)
     }
 
     /// Whether nothing was mounted or unmounted below `roots` since.
@@ -46,30 +45,17 @@ impl ToolchainMountPoints {
     }
 }
 
-/// See proc_pid_mountinfo(5). Each path begins with one of `roots`, which may be behind a symlink.
-fn read_mounts(roots: &[PathBuf]) -> io::Result<BTreeSet<(PathBuf, Vec<u8>)>> {
+/// Each path begins with one of `roots`, which may be behind a symlink.
+fn read_mounts(roots: &[PathBuf]) -> io::Result<Mounts> {
     let resolved: Vec<_> =
         roots.iter().filter_map(|root| Some((root, root.canonicalize().ok()?))).collect();
-    let mut mounts = BTreeSet::new();
-    for line in fs::read(MOUNT_TABLE)?.split(|byte| *byte == b'\n') {
-        let fields: Vec<_> = line.split(|byte| *byte == b' ').take(5).collect();
-        let [source @ .., mount_point] = &fields[..] else { continue };
-        let mount_point = unescape(mount_point);
+    let mut mounts = Mounts::new();
+    for mount in parse_mount_table(&fs::read(MOUNT_TABLE)?) {
         for (root, resolved) in &resolved {
-            let inside = mount_point.strip_prefix(resolved).ok();
-            mounts.extend(inside.map(|inside| (root.join(inside), source.join(&b' '))));
+            if let Ok(inside) = mount.mount_point.strip_prefix(resolved) {
+                mounts.entry(root.join(inside)).or_default().push(mount.clone());
+            }
         }
     }
     Ok(mounts)
-}
-
-/// The kernel writes white space and backslashes as a backslash and three octal digits.
-fn unescape(field: &[u8]) -> PathBuf {
-    let mut parts = field.split(|byte| *byte == b'\\');
-    let mut path = parts.next().unwrap_or_default().to_vec();
-    for (digits, rest) in parts.filter_map(|part| part.split_at_checked(3)) {
-        path.push(digits.iter().fold(0, |byte, digit| byte << 3 | digit & 7));
-        path.extend_from_slice(rest);
-    }
-    OsStr::from_bytes(&path).into()
 }

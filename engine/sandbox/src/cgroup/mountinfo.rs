@@ -1,5 +1,6 @@
 //! Finds this process's own cgroups in /proc/self/cgroup and /proc/self/mountinfo.
 
+use crate::mount_table::{MountEntry, parse_mount_table};
 use std::path::{Path, PathBuf};
 
 /// A cgroup controller that can limit actions, by the kernel's name.
@@ -32,7 +33,9 @@ impl Controller {
 /// the text of /proc/self/cgroup, `mounts` that of /proc/self/mountinfo.
 pub(crate) fn find_v2(cgroups: &str, mounts: &str) -> Option<PathBuf> {
     let path = cgroups.lines().find_map(|line| line.strip_prefix("0::"))?;
-    parse_mountinfo(mounts).find(|mount| mount.filesystem == "cgroup2")?.cgroup_directory(path)
+    parse_mount_table(mounts.as_bytes())
+        .find(|mount| mount.filesystem == "cgroup2")?
+        .cgroup_directory(path)
 }
 
 /// The directories of this process's cgroups in version 1, one for each mounted controller.
@@ -44,41 +47,19 @@ pub(crate) fn find_v1(cgroups: &str, mounts: &str) -> Vec<(Controller, PathBuf)>
             let (list, path) = rest.split_once(':')?;
             has(list).then_some(path)
         })?;
-        let mount = parse_mountinfo(mounts)
-            .find(|mount| mount.filesystem == "cgroup" && has(mount.options))?;
+        let mount = parse_mount_table(mounts.as_bytes())
+            .find(|mount| mount.filesystem == "cgroup" && has(&mount.options))?;
         Some((controller, mount.cgroup_directory(path)?))
     };
     Controller::ALL.into_iter().filter_map(find_one).collect()
 }
 
-/// A line of mountinfo (proc_pid_mountinfo(5)).
-struct MountinfoLine<'a> {
-    /// The directory of the file system that is mounted.
-    root: &'a str,
-    mount_point: &'a str,
-    filesystem: &'a str,
-    options: &'a str,
-}
-
-fn parse_mountinfo(mounts: &str) -> impl Iterator<Item = MountinfoLine<'_>> {
-    mounts.lines().filter_map(|line| {
-        let (place, source) = line.split_once(" - ")?;
-        let mut place = place.split(' ').skip(3);
-        let (root, mount_point) = (place.next()?, place.next()?);
-        let mut source = source.split(' ');
-        let (filesystem, options) = (source.next()?, source.nth(1)?);
-        Some(MountinfoLine { root, mount_point, filesystem, options })
-    })
-}
-
-impl MountinfoLine<'_> {
+impl MountEntry {
     /// The directory of the cgroup `path`; None if this mount does not show it.
     fn cgroup_directory(&self, path: &str) -> Option<PathBuf> {
-        let below = Path::new(path).strip_prefix(self.root).ok()?;
+        let below = Path::new(path).strip_prefix(&self.root).ok()?;
         let is_plain = below.components().all(|part| part.as_os_str() != "..");
-        // mountinfo escapes blanks and similar characters. Nobody mounts cgroups at such a path.
-        (is_plain && !self.mount_point.contains('\\'))
-            .then(|| Path::new(self.mount_point).join(below))
+        is_plain.then(|| self.mount_point.join(below))
     }
 }
 
@@ -120,11 +101,11 @@ mod tests {
         for own in ["0::/b\n", "0::/a/../b\n", "0::/../x\n", "1:cpu:/a\n", ""] {
             assert_eq!(find_v2(own, mounts), None, "{own}");
         }
-        for mounts in
-            ["", "x", "1 2 3\n - cgroup2", "1 2 0:1 / /with\\040blank rw - cgroup2 c rw\n"]
-        {
+        for mounts in ["", "x", "1 2 3\n - cgroup2"] {
             assert_eq!(find_v2("0::/\n", mounts), None, "{mounts}");
         }
+        let escaped = "1 2 0:1 / /with\\040blank rw - cgroup2 c rw\n";
+        assert_eq!(find_v2("0::/\n", escaped).unwrap(), Path::new("/with blank"));
     }
 
     #[test]
