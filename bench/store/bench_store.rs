@@ -2,15 +2,19 @@
 
 use super::{Outcome, thread_cpu};
 use base::{
-    cpu_placement::{CoreCpus, allowed_cpus},
-    env::{clock::Clock, executor::IoBackend},
+    clock::Clock,
     limits::Limits,
+    settings::store::{Durability, StoreSettings},
+};
+use runtime::{
+    cpu_placement::{CoreCpus, allowed_cpus},
+    executor::IoBackend,
 };
 use std::{fs, path::Path, sync::Arc, time::Duration};
 use store::{
     RunningCores, Store,
     disks::{ClaimedDisks, LocalDisks},
-    shard::{Durability, RecoveryProgress, StoreContext, StoreSettings},
+    shard::{RecoveryProgress, StoreContext},
 };
 
 /// The CPU on which the core runs.

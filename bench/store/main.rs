@@ -9,10 +9,9 @@ mod loads;
 mod restart;
 mod thread_cpu;
 
-use base::chunking::ChunkingFunction;
+use base::{chunking::ChunkingFunction, settings::store::Durability};
 use bench_store::BenchStore;
 use std::{error::Error, path::PathBuf};
-use store::shard::Durability;
 
 /// Measures one round over a store: its number of blobs, and the number of the round.
 type Measurement = fn(&BenchStore, u64, u32) -> Outcome<loads::RoundResult>;

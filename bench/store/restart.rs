@@ -10,6 +10,7 @@ use super::{
 use base::{
     checksums::BlockChecksums,
     digest::{Digest, DigestFunction, HASH_BYTES},
+    settings::store::Durability,
 };
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -20,7 +21,7 @@ use std::{
     process::Command,
     time::Instant,
 };
-use store::{Store, shard::Durability};
+use store::Store;
 
 /// Minimum size, maximum size, and how many of 10,000 blobs are in that range. The figures are
 /// those of a production cache, published by BuildBuddy with its load generator (tools/cacheload).

@@ -1,6 +1,6 @@
 //! Limits log lines that clients or other nodes can cause at any rate.
 
-use crate::env::clock::millis;
+use crate::clock::millis;
 use std::{
     collections::BTreeMap,
     sync::atomic::{AtomicU64, Ordering::Relaxed},

@@ -2,7 +2,7 @@
 //!
 //! Work under such a lock does not multiply with the cores, so its time is measured.
 
-use crate::env::clock::Clock;
+use crate::clock::Clock;
 use crossbeam_utils::CachePadded;
 use parking_lot::{Mutex, MutexGuard};
 use std::{

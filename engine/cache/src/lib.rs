@@ -47,23 +47,22 @@ pub use self::{
         transfer_time,
     },
     transfer::{BlobSource, MemoryBlobs, Transfer, TransferReport},
-    upstream::{UpstreamConfig, WriteMode},
+    upstream::UpstreamConfig,
 };
 // Only values and handles that cannot read or write arbitrary data.
 pub use store::{
     ACTION_RESULT_PARTS, BLOB_PARTS, BlobReader, BlobUpload, CompressedReader, CompressedUpload,
     CoreCounts, InboxCounts, RunningCores,
-    blob::{BlobError, FillProgress, HashedFile, LinkSource, Result, source::UploadChunk},
+    blob::{FillProgress, HashedFile, LinkSource, Result, source::UploadChunk},
     disks::{
-        ClaimedDisks, DISK_PATH_BYTES_MAX, DISKS_MAX, DiskCheck, DiskHold, DiskHost, DiskList,
-        DiskLock, DiskRoot, DiskState, DiskStatus, Disks, OpenDisk, RecoveredDisks, SpaceWatch,
-        StateDisk, best_disks,
+        ClaimedDisks, DiskCheck, DiskHold, DiskHost, DiskList, DiskLock, DiskRoot, DiskState,
+        DiskStatus, Disks, OpenDisk, RecoveredDisks, SpaceWatch, StateDisk, best_disks,
     },
-    retention::Retention,
+    retention::{Retention, retention_problem},
     shard::{
-        CompactionReport, DiskSetting, Durability, LiveSettings, Quotas, RecoveryProgress,
-        SpaceAllowance, SpaceUsage, StoreContext, StoreLayout, StoreLock, StoreResources,
-        StoreSettings, StoreStatistics, VerifyReport, disk_layout::MODE_PLAIN,
+        CompactionReport, LiveSettings, Quotas, RecoveryProgress, SpaceAllowance, SpaceUsage,
+        StoreContext, StoreLayout, StoreLock, StoreResources, StoreStatistics, VerifyReport,
+        disk_layout::MODE_PLAIN,
     },
     streams::blob_upload::RedirectedUpload,
 };

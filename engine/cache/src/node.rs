@@ -10,12 +10,9 @@ use crate::{
     repair::MissingReplicas,
     upstream::Upstream,
 };
-use base::{
-    cpu_placement::CoreCpus,
-    env::{Env, executor::IoBackend},
-    limits::Limits,
-};
+use base::limits::Limits;
 use futures_util::future::{LocalBoxFuture, OptionFuture, join, join3};
+use runtime::{Env, cpu_placement::CoreCpus, executor::IoBackend};
 use std::{rc::Rc, sync::Arc};
 use store::{
     CoreCounts, CoreFrontend, InboxCounts, RunningCores, StartError, Store,

@@ -1,7 +1,7 @@
 //! A lock-free set of the hashes that were seen recently. It is a set-associative cache of fixed
 //! size, so it may forget a hash early.
 
-use base::{digest::HASH_BYTES, env::clock::Clock};
+use base::{clock::Clock, digest::HASH_BYTES};
 use std::{
     hash::{BuildHasher, RandomState},
     sync::{

@@ -9,12 +9,13 @@
 //! Each tier has its own pool, so a tier that hangs delays no other.
 
 use crate::transfer_threads::{Caller, TransferKey, run_on_thread, thread_count};
+use base::blob_error::BlobError;
 use futures_util::{
     FutureExt, StreamExt,
     future::{BoxFuture, join, join_all},
 };
 use std::sync::{Arc, OnceLock};
-use store::blob::{BlobError, Result};
+use store::blob::Result;
 use tokio::sync::oneshot;
 
 /// Requests that wait for one thread. Callers that race may exceed it by one each.

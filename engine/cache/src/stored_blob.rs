@@ -1,13 +1,14 @@
 //! Reads the files of stored blobs on a tokio runtime.
 
 use crate::BlobStream;
-use base::{digest::Digest, env::file_system::File, limits::BLOB_READ_BYTES};
+use base::{blob_error::BlobError, digest::Digest, limits::BLOB_READ_BYTES};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
+use runtime::file_system::File;
 use std::{io::ErrorKind, sync::Arc};
 use store::{
     Store,
-    blob::{BlobContent, BlobError, Result},
+    blob::{BlobContent, Result},
 };
 
 /// Streams a blob of this node. Files are read on the runtime's blocking threads.

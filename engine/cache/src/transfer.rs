@@ -6,14 +6,14 @@
 
 use crate::{BlobStream, Cas, Tier, TierError, TierResult, split_into_batches};
 use async_trait::async_trait;
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 use bytes::Bytes;
 use futures_util::{
     future::ready,
     stream::{self, StreamExt},
 };
 use std::collections::{HashMap, HashSet};
-use store::blob::{BlobError, Result};
+use store::blob::Result;
 
 /// Larger blobs are streamed, each in its own request: in a batch they would delay the others.
 pub(crate) const STREAMED_BLOB_BYTES_MIN: u64 = 1 << 20;

@@ -12,7 +12,7 @@ use crate::{
     },
     recent_set::RecentSet,
 };
-use base::{digest::Digest, env::clock::Clock};
+use base::{clock::Clock, digest::Digest, settings::upstream::WriteMode};
 use futures_util::future::join3;
 use parking_lot::Mutex;
 use std::{collections::HashMap, iter, sync::Arc, time::Duration};
@@ -23,18 +23,6 @@ const QUEUED_RENEWALS_MAX: usize = 100_000;
 const RENEWAL_BATCH_MAX: usize = 4000;
 /// How long a renewal waits for more blobs.
 const RENEWAL_DELAY: Duration = Duration::from_secs(1);
-
-/// When a write to this node is also written to the upstream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum WriteMode {
-    /// Before the client gets its response.
-    Sync,
-    /// Later, from the backlog on this node's disk.
-    Async,
-    /// Never.
-    LocalOnly,
-}
 
 /// How a node uses its upstream.
 #[derive(Debug)]

@@ -14,7 +14,6 @@ mod membership;
 mod peer_table;
 mod rendezvous;
 mod roster;
-mod seeds;
 mod snapshot;
 mod storage_view;
 #[cfg(test)]
@@ -27,11 +26,14 @@ pub use crate::{
     peer_table::NODES_MAX,
     rendezvous::Ranking,
     roster::{DecommissionError, Roster},
-    seeds::{Seed, SeedError},
     snapshot::{ClusterCounters, ClusterPeers, ClusterSnapshot, Peer},
     storage_view::{Availability, BlobLeases, Epoch, NodeWeight, StorageMember, StorageView},
 };
 
+use base::settings::{
+    cluster::{GOSSIP_KEYS_MAX, NODE_ID_BYTES_MAX, SEEDS_MAX},
+    seeds::Seed,
+};
 use memberlist::proto::SecretKey;
 use proto::node::{CacheState, NodeRole};
 use std::{net::SocketAddr, str::FromStr, sync::Arc, time::Duration};
@@ -39,15 +41,6 @@ use std::{net::SocketAddr, str::FromStr, sync::Arc, time::Duration};
 /// The version of everything that nodes send to each other: states, metadata and calls. Nodes
 /// refuse those with another version.
 pub const CLUSTER_WIRE_VERSION: u32 = 1;
-
-/// Keys at the same time: the current one, the previous one, and some for a slow rollout.
-pub const GOSSIP_KEYS_MAX: usize = 8;
-
-/// Seeds of one node.
-pub const SEEDS_MAX: usize = 64;
-
-/// Bytes of a node's name, which is the prefix of every operation name.
-pub const NODE_ID_BYTES_MAX: usize = 128;
 
 /// The configuration of membership.
 #[derive(Clone, Debug)]

@@ -2,7 +2,7 @@
 //! own state to them. Requests read the last snapshot, and never wait for this loop.
 
 use crate::{
-    ClusterConfig, ClusterError, OwnLoad, Recovery, Roster, Seed, StorageView,
+    ClusterConfig, ClusterError, OwnLoad, Recovery, Roster, StorageView,
     discovery::NameConflictRetry,
     gossip::{GossipEvent, STATE_BYTES_MAX, StateBroadcast, parse_member},
     gossip_transport::GossipFilter,
@@ -12,6 +12,7 @@ use crate::{
     snapshot::{ClusterCounters, ClusterPeers, ClusterSnapshot, SharedRoster, now},
     warnings::{ClusterWarning, WarningLimiter},
 };
+use base::settings::seeds::Seed;
 use bytes::Bytes;
 use futures_util::future::join4;
 use memberlist::proto::MaybeResolvedAddress;

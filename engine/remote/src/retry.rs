@@ -86,8 +86,7 @@ impl CallBudget {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::digest::Digest;
-    use cache::BlobError;
+    use base::{blob_error::BlobError, digest::Digest};
 
     const CONFIG: RetryConfig = RetryConfig {
         attempts_max: 3,

@@ -6,12 +6,16 @@ use crate::{
     sender::Sent,
     writer::{Writer, refusal_as_full},
 };
-use base::digest::{Digest, Hasher};
+use base::{
+    blob_error::BlobError,
+    digest::{Digest, Hasher},
+    settings::cluster::CopyMode,
+};
 use bytes::Bytes;
 use cache::{
-    BlobError, MemoryBlobs, RedirectedUpload, Result, TierError, TierHandle, TierResult,
-    UploadChunk, action_cache,
-    cluster::{CopyMode, ResultCopy, ResultKey},
+    MemoryBlobs, RedirectedUpload, Result, TierError, TierHandle, TierResult, UploadChunk,
+    action_cache,
+    cluster::{ResultCopy, ResultKey},
 };
 use futures_util::{
     future::{OptionFuture, join, join_all, join3},

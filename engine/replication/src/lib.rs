@@ -56,14 +56,15 @@ use self::{
     writes::{Write, Writes},
 };
 use async_trait::async_trait;
-use base::{digest::Digest, env::clock::Clock, trace};
+use base::{
+    blob_error::BlobError, clock::Clock, digest::Digest, settings::cluster::CopyMode, trace,
+};
 use bytes::Bytes;
 use cache::{
-    Batcher, BlobError, BlobUpload, CombinedQueries, RequestPool, Result, TierError, TierHandle,
-    TierResult,
+    Batcher, BlobUpload, CombinedQueries, RequestPool, Result, TierError, TierHandle, TierResult,
     cluster::{
-        ClusterLeases, CopyMode, DirectCalls, LocalReplica, NodeQueries, Replicas,
-        ReplicationStatus, ResultKey, SourceQuery, WaitFor,
+        ClusterLeases, DirectCalls, LocalReplica, NodeQueries, Replicas, ReplicationStatus,
+        ResultKey, SourceQuery, WaitFor,
     },
     transfer_threads::{Caller, TransferKey},
 };

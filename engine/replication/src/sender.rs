@@ -2,11 +2,10 @@
 
 use crate::{ReplicationCounters, fan_out::Node, pace::Pace};
 use async_trait::async_trait;
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 use bytes::Bytes;
 use cache::{
-    BlobError, BlobSource, BlobStream, Result, Tier, TierError, TierResult, Transfer,
-    TransferReport,
+    BlobSource, BlobStream, Result, Tier, TierError, TierResult, Transfer, TransferReport,
     cluster::{LocalReplica, NodeCache, ResultCopy, ResultKey},
     split_into_batches,
     transfer_threads::{TransferKey, run_transfer, split_by_thread},

@@ -12,8 +12,8 @@
 //!
 //! An assignment is only a hint: if its source fails, the reader turns to the replicas.
 
-use base::{digest::Digest, shared_lock::SharedLock};
-use cache::cluster::{COPIES_MAX, SourceQuery};
+use base::{digest::Digest, settings::cluster::COPIES_MAX, shared_lock::SharedLock};
+use cache::cluster::SourceQuery;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 

@@ -1,14 +1,17 @@
 //! Requests about blobs: their bytes, their presence, their leases.
 
 use crate::{
-    blob::{BlobContent, BlobError, OpenBlobFile, Result},
+    blob::{BlobContent, OpenBlobFile, Result},
     core_loop::CoreLoop,
     handle::Store,
     local_core::read_work,
     request::Request,
     shard::index::blob_index::INDEX_PARTS,
 };
-use base::digest::{BlobBatch, Digest, HASH_BYTES, ShardId};
+use base::{
+    blob_error::BlobError,
+    digest::{BlobBatch, Digest, HASH_BYTES, ShardId},
+};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use std::ops::Range;

@@ -4,7 +4,7 @@
 
 use crate::{
     blob::{
-        BlobError, BlobSource, FillProgress, Result,
+        BlobSource, FillProgress, Result,
         hash_queue::QueuedHasher,
         source::{FillObserver, UploadChunk, UploadReceiver},
     },
@@ -20,18 +20,19 @@ use crate::{
     upload_slots::UploadSlot,
 };
 use base::{
+    blob_error::BlobError,
     digest::{Digest, HASH_BYTES},
-    env::{
-        Env,
-        executor::{self, SchedulingClass},
-        timers::Sleep,
-    },
     limits::{Limits, UPLOAD_QUEUE_CHUNKS_MAX},
     trace::{self, SpanContext},
 };
 use futures_util::{
     future::{Either, LocalBoxFuture},
     stream::{FuturesUnordered, Stream, StreamExt},
+};
+use runtime::{
+    Env,
+    executor::{self, SchedulingClass},
+    timers::Sleep,
 };
 use std::{
     cell::{Cell, RefCell},

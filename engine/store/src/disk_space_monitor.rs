@@ -20,7 +20,7 @@ use crate::{
     shard::{SpaceAllowance, SpaceUsage, StoreContext},
     shortage_sampler::sample_during_watches,
 };
-use base::env::{Env, device::Device, executor::request_short_time_slices, file_system::FreeSpace};
+use runtime::{Env, device::Device, executor::request_short_time_slices, file_system::FreeSpace};
 use std::{io, sync::atomic::Ordering, thread, time::Duration};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -306,7 +306,8 @@ fn shard_target(target: u64, used: u64, total: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shard::{StoreSettings, tests::config_with};
+    use crate::shard::tests::config_with;
+    use base::settings::store::StoreSettings;
     use std::path::Path;
 
     const ALL: u64 = u64::MAX;

@@ -10,9 +10,9 @@ use crate::{
 use base::{
     checksums::BlockChecksums,
     digest::{Digest, DigestFunction},
-    env::file_system::File,
 };
 use futures_util::future::try_join_all;
+use runtime::file_system::File;
 
 impl Store {
     /// The files of these blobs, for actions to link or copy. Fails if one of them can't be had.

@@ -15,11 +15,11 @@ use crate::{
 use base::{
     checksums::BlockChecksums,
     digest::{Digest, HASH_BYTES, ShardId},
-    env::{file_system::File, timers::StallCounts},
     trace::{self, Span, SpanContext},
 };
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use runtime::{file_system::File, timers::StallCounts};
 use std::{
     ops::Range,
     sync::{Arc, atomic::AtomicU64},

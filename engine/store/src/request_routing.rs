@@ -6,7 +6,7 @@
 //! lives across an await and the futures are `Send`, as tonic needs them.
 
 use crate::{
-    blob::{BlobError, Result},
+    blob::Result,
     core_loop::CoreLoop,
     handle::Store,
     inbox::SendError,
@@ -15,6 +15,7 @@ use crate::{
     shard_set::ShardSet,
 };
 use base::{
+    blob_error::BlobError,
     digest::{Digest, HASH_BYTES, ShardId, owner_of_hash},
     trace::{self, SpanContext},
 };

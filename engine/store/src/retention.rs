@@ -3,6 +3,7 @@
 //! `ringforge doctor` can report it.
 
 use crate::shard::{SpaceUsage, StoreLayout};
+use base::text::{format_duration, format_size};
 use std::{fs, io, time::Duration};
 
 /// What the last eviction for lack of space has shown.
@@ -43,6 +44,16 @@ impl Retention {
     }
 }
 
+/// Says that unused blobs stay for less than `goal`, and what size the store needs.
+pub fn retention_problem(retention: &Retention, goal: Duration) -> String {
+    format!(
+        "unused blobs are retained for {}, less than store.lease_goal ({}), which needs about {}",
+        format_duration(retention.time),
+        format_duration(goal),
+        format_size(retention.bytes_for(goal)),
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -69,5 +80,15 @@ mod tests {
             fs::write(layout.retention_path(), damaged).unwrap();
             assert_eq!(Retention::load(&layout), None, "{damaged:?}");
         }
+    }
+
+    #[test]
+    fn a_store_that_is_too_small_is_told_its_size() {
+        let retention = Retention { time: Duration::from_secs(2400), bytes: 100 << 30 };
+        assert_eq!(
+            retention_problem(&retention, Duration::from_secs(10_800)),
+            "unused blobs are retained for 40 min 0 s, less than store.lease_goal (3 h 0 min), \
+             which needs about 450.0 GiB"
+        );
     }
 }

@@ -7,7 +7,7 @@ use crate::{
     disk_space_monitor::measure_free_space,
     shard::{SpaceUsage, StoreContext},
 };
-use base::env::file_system::FreeSpace;
+use runtime::file_system::FreeSpace;
 use std::{convert::Infallible, sync::atomic::Ordering, thread, time::Duration};
 
 /// Several times the rates at which programs take space. fallocate(2) reaches 700 GB/s on ext4,

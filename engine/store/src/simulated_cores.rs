@@ -6,8 +6,9 @@ use crate::{
     local_core::LocalCore,
     shard_set::{ShardSet, commands::CoreDisks},
 };
-use base::{env::Env, limits::Limits};
+use base::limits::Limits;
 use futures_util::future::LocalBoxFuture;
+use runtime::Env;
 use std::{future::poll_fn, pin::pin, rc::Rc};
 
 /// One core without connections.

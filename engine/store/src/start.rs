@@ -9,15 +9,13 @@ use crate::{
     local_core::LocalCore,
     shard_set::{ShardSet, commands::CoreDisks},
 };
-use base::{
-    cpu_placement::CoreCpus,
-    env::{
-        Env,
-        executor::{self, ExecutorThread, IoBackend, SchedulingClass},
-    },
-    limits::Limits,
-};
+use base::limits::Limits;
 use futures_util::future::{LocalBoxFuture, join, select};
+use runtime::{
+    Env,
+    cpu_placement::CoreCpus,
+    executor::{self, ExecutorThread, IoBackend, SchedulingClass},
+};
 use std::{
     pin::pin,
     rc::Rc,

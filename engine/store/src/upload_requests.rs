@@ -14,9 +14,9 @@ use crate::{
 };
 use base::{
     digest::{Digest, HASH_BYTES, ShardId},
-    env::disk::UnnamedFile,
     trace,
 };
+use runtime::disk::UnnamedFile;
 use tokio::sync::OwnedSemaphorePermit;
 
 impl Store {

@@ -4,8 +4,8 @@
 //! An upload has its slot until it is stored, dropped or parked. That never depends on another
 //! node, so nodes that replicate to each other can't deadlock.
 
-use crate::blob::{BlobError, Result};
-use base::limits::Limits;
+use crate::blob::Result;
+use base::{blob_error::BlobError, limits::Limits};
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

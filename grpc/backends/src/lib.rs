@@ -3,6 +3,7 @@
 
 #![expect(missing_docs, reason = "used only by the binary; a comment must add to the name")]
 
+pub mod execution_status;
 pub mod joined;
 pub(crate) mod object_storage;
 pub mod peers;

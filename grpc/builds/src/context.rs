@@ -13,11 +13,12 @@ use crate::{
     store::{BuildStore, Retention},
 };
 use backends::peers::queries::Peers;
-use cache::{Cache, DISKS_MAX, StateDisk};
-use exec::Executions;
+use base::settings::store::DISKS_MAX;
+use cache::{Cache, StateDisk};
 use futures_util::FutureExt;
 use net::protocol::{connection_memory::MemoryBudget, error_status::stopping_status};
 use parking_lot::Mutex;
+use scheduler::Executions;
 use std::{io, sync::Arc, time::Duration};
 use tokio::{
     runtime::{self, Handle},

@@ -40,7 +40,7 @@ pub use crate::{
     viewer::Viewer,
 };
 
-use base::env::clock::unix_ms;
+use base::clock::unix_ms;
 use std::{io, time::SystemTime};
 use tonic::Status;
 

@@ -7,12 +7,12 @@
 
 use crate::{BuildContext, Viewer, blocking::run_blocking};
 use backends::peers::queries::QUERY_TIMEOUT;
-use exec::{InputSampleTable, find_unused_inputs};
 use futures_util::future::join;
 use proto::node::{
     GetInputSamplesRequest, InputSampleList, InputSamples, TargetUnusedInputs, UnusedInput,
     UnusedInputsReport, UnusedInputsRequest, unused_inputs_client::UnusedInputsClient,
 };
+use scheduler::{InputSampleTable, find_unused_inputs};
 use serde_json::{Value, json};
 use std::{
     cmp::Reverse,

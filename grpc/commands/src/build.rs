@@ -6,13 +6,13 @@ use crate::{
     node_client::{self, ClientTlsArguments, NodeAddress, identity::resolve_build},
     output::{self, format_millis, paragraphs, table},
 };
+use base::text::{
+    format_count, format_duration, format_percent, format_size, printable, shell_word,
+};
 use builds::{
     calls::report::{action_digest, gaps_text, times},
     events::summary::source,
     queries::usage::cpu_ms,
-};
-use config::text::{
-    format_count, format_duration, format_percent, format_size, printable, shell_word,
 };
 use net::transport::client::GrpcConnection;
 use pages::message_json;

@@ -1,16 +1,18 @@
 //! The parts of `ringforge build` that come from Bazel's build events.
 
-use crate::build::more_text;
 use crate::{
+    build::more_text,
     node_client::MESSAGE_BYTES_MAX,
     output::{format_millis, paragraphs, table},
 };
-use base::env::clock::since_epoch;
+use base::{
+    clock::since_epoch,
+    text::{format_count, format_duration, format_percent, printable},
+};
 use builds::{
     calls::report::gaps_text,
     events::summary::{details, source},
 };
-use config::text::{format_count, format_duration, format_percent, printable};
 use net::transport::client::GrpcConnection;
 use pages::{message_json, plain_text};
 use proto::node::{

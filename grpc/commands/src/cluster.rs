@@ -6,7 +6,7 @@ use crate::{
     output,
 };
 use anyhow::anyhow;
-use config::text::{align_columns, format_duration, format_size, hide_user, printable};
+use base::text::{align_columns, format_duration, format_size, hide_user, printable};
 use proto::node::{
     CacheState, Member, NodeRole, PoolSummary, ViewRequest, ViewResponse,
     cluster_client::ClusterClient,
@@ -130,7 +130,8 @@ fn view_table(view: &ViewResponse) -> String {
         text.push_str("no cluster: this node is standalone (cluster.listen is empty)\n");
     }
     // A standalone node's row says it all, unless remote workers have joined it.
-    let has_workers = |pool: &PoolSummary| pool.name != exec::DEFAULT_POOL || pool.nodes > 1;
+    let has_workers =
+        |pool: &PoolSummary| pool.name != action::offer::DEFAULT_POOL || pool.nodes > 1;
     let queue = view.queue.as_ref();
     let queue = queue.filter(|queue| view.clustered || queue.pools.iter().any(has_workers));
     text.extend(queue.map(queue_table));

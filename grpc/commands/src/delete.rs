@@ -2,8 +2,10 @@
 
 use crate::node_client::{self, NodeArguments};
 use anyhow::{Context, bail};
-use base::digest::DigestFunction;
-use config::text::{hide_user, printable};
+use base::{
+    digest::DigestFunction,
+    text::{hide_user, printable},
+};
 use net::protocol::reapi::digest_function_to_proto;
 use proto::{
     node::{DeleteResultsRequest, results_client::ResultsClient},

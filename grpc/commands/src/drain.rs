@@ -5,7 +5,7 @@ use crate::{
     output, progress,
 };
 use anyhow::anyhow;
-use config::text::{hide_user, printable};
+use base::text::{hide_user, printable};
 use proto::node::{DrainRequest, DrainResponse, cluster_client::ClusterClient};
 use std::time::Duration;
 use tonic::Code;

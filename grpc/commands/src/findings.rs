@@ -8,8 +8,8 @@ use crate::{
     },
     output,
 };
+use base::text::{format_percent, printable, shell_word};
 use builds::secrets::{self, Secrets};
-use config::text::{format_percent, printable, shell_word};
 use net::transport::client::GrpcConnection;
 use pages::message_json;
 use proto::{

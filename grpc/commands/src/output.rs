@@ -2,7 +2,7 @@
 //! control characters are escaped here, whatever the command has done about them.
 
 use anyhow::Context;
-use config::text::{align_columns, escape_controls, format_duration, printable};
+use base::text::{align_columns, escape_controls, format_duration, printable};
 use net::auth::invitation::Invitation;
 use std::{
     io::{self, Write},

@@ -5,8 +5,8 @@ use crate::{
     output, progress,
 };
 use anyhow::ensure;
+use base::text::{align_columns, printable};
 use clap::ArgGroup;
-use config::text::{align_columns, printable};
 use pages::message_json;
 use proto::node::{RecallRequest, RecallResponse};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

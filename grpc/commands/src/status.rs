@@ -12,7 +12,7 @@ use crate::{
     team::login_scope,
 };
 use anyhow::anyhow;
-use config::text::{align_columns, hide_user, printable};
+use base::text::{align_columns, hide_user, printable};
 use net::transport::client::GrpcConnection;
 use serde::Serialize;
 use std::time::Duration;

@@ -2,10 +2,13 @@
 
 use crate::{node_client::digest_function_parser, output, progress::Progress};
 use anyhow::{Context, anyhow, bail};
-use base::digest::{Digest, DigestFunction};
+use base::{
+    digest::{Digest, DigestFunction},
+    text::format_size,
+};
 use cache::{CompactionReport, OfflineCache, StoreContext, StoreStatistics, VerifyReport};
 use clap::{Subcommand, ValueHint};
-use config::{NodeSettings, SettingsArguments, SettingsErrors, SettingsFlags, text::format_size};
+use config::{NodeSettings, SettingsArguments, SettingsErrors, SettingsFlags};
 use serde_json::json;
 use std::{
     fmt::Write as _,

@@ -7,11 +7,11 @@ use crate::{
 };
 use anyhow::{Context, bail};
 use base::{
+    clock::since_epoch,
     digest::{Digest, DigestFunction, digest_from_proto},
-    env::clock::since_epoch,
+    reapi::stages::Timestamps,
+    text::{escape_controls, hide_user, printable},
 };
-use config::text::{escape_controls, hide_user, printable};
-use exec::Timestamps;
 use net::protocol::reapi::{digest_function_to_proto, digest_to_proto, parse_digest_function};
 use prost::Message;
 use proto::{

@@ -4,8 +4,8 @@ use crate::{
     node_client::{ClientTlsArguments, MESSAGE_BYTES_MAX, NodeAddress, call_node},
     output,
 };
+use base::text::{format_count, format_size, printable};
 use builds::unused_inputs::{report_json, report_notes};
-use config::text::{format_count, format_size, printable};
 use proto::node::{
     TargetUnusedInputs, UnusedInput, UnusedInputsReport, UnusedInputsRequest,
     unused_inputs_client::UnusedInputsClient,

@@ -173,7 +173,7 @@ impl NamePattern {
 
     fn matches(&self, text: &str) -> bool {
         match self {
-            Self::Exact(matching) => crate::text::is_same_text(matching, text),
+            Self::Exact(matching) => base::text::is_same_text(matching, text),
             Self::Prefix(matching) => matching.is_empty() || text.starts_with(&**matching),
         }
     }

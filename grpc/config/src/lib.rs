@@ -19,8 +19,6 @@ pub(crate) mod reference;
 pub(crate) mod sections;
 pub(crate) mod sources;
 pub(crate) mod systemd_defaults;
-pub mod text;
-pub mod text_file;
 pub(crate) mod tree;
 pub(crate) mod value_kinds;
 
@@ -58,7 +56,7 @@ pub use crate::{
 };
 pub(crate) use crate::{sections::server::HttpSettings, tree::error::SettingsError};
 
-use cache::StoreSettings;
+use base::settings::store::StoreSettings;
 
 use crate::{
     ignored_variables::ignored_variables,

@@ -10,13 +10,13 @@ use std::{net::Ipv6Addr, path::Path, sync::Arc};
 use crate::{
     SettingsFlags, home,
     systemd_defaults::systemd_defaults,
-    text_file::{TextFileError, read_text_file},
     tree::{
         SettingEntry, SettingOrigin, SettingValue,
         error::{SettingsError, VARIABLE_PREFIX},
         parse,
     },
 };
+use base::text_file::{TextFileError, read_text_file};
 
 /// The defaults, with their documentation.
 pub(crate) const DEFAULT_YAML: &str = include_str!("../../../config.yaml");

@@ -1,6 +1,6 @@
 //! Tests from the text of a person to the settings of a node.
 
-use cache::Durability;
+use base::settings::store::Durability;
 use std::{fs, path::PathBuf, time::Duration};
 
 use crate::{tree::SettingOrigin, *};
@@ -157,7 +157,7 @@ fn a_variable_is_typed_by_its_key() {
 
 #[test]
 fn a_name_of_a_node_is_as_long_as_the_cluster_takes_it() {
-    let longest = "n".repeat(cluster::NODE_ID_BYTES_MAX);
+    let longest = "n".repeat(base::settings::cluster::NODE_ID_BYTES_MAX);
     assert!(variable("RINGFORGE__EXECUTION__NODE_ID", &longest).is_ok());
     assert!(variable("RINGFORGE__EXECUTION__NODE_ID", &format!("{longest}n")).is_err());
 }

@@ -2,10 +2,10 @@
 //! them.
 
 use crate::memory_budget::machine_memory;
+use action::resource_limits::{ComputeResources, ResourceLimitSettings};
 use anyhow::{Context, bail};
-use base::cpu_placement::{CpuPlacement, Pinning};
 use config::{CgroupMode, ExecutionSettings, NodeSettings, SandboxSettings};
-use exec::{ComputeResources, ResourceLimitSettings};
+use runtime::cpu_placement::{CpuPlacement, Pinning};
 use sandbox::{CgroupLimits, EnforcedLimits, NodeCgroups};
 use std::collections::BTreeSet;
 

@@ -4,7 +4,7 @@
 use crate::start_reserve;
 use cache::{DiskHost, DiskLock, StoreLayout};
 use config::NodeSettings;
-use exec::LeftoverRemover;
+use executor::LeftoverRemover;
 use std::{io, time::Duration};
 
 /// The disks of a node.
@@ -45,11 +45,11 @@ impl DataDirectories {
         }
         // Only the actions of root run as other users, which have to pass through this directory.
         match rustix::process::geteuid().is_root() {
-            true => exec::create_execution_roots(&layout.exec_directory())?,
+            true => executor::create_execution_roots(&layout.exec_directory())?,
             false => std::fs::create_dir_all(layout.exec_directory())?,
         }
         if self.executes {
-            exec::create_input_cache(layout.root())?;
+            executor::create_input_cache(layout.root())?;
         }
         Ok(Box::new((leftover_remover, lock)))
     }

@@ -1,8 +1,8 @@
 //! The configured devices: finds them at startup, and reports which ones actions may request.
 
 use crate::startup_report::StartupReport;
+use action::devices::OfferedDevices;
 use config::SandboxSettings;
-use exec::OfferedDevices;
 
 /// Looks for the devices, and reports them if there are any.
 ///
@@ -24,5 +24,5 @@ pub(crate) fn report_devices(
 /// # Errors
 /// A line for each entry of the settings without a device that actions can use.
 pub(crate) fn find_devices(settings: &SandboxSettings) -> anyhow::Result<OfferedDevices> {
-    settings.devices.find().map_err(anyhow::Error::msg)
+    OfferedDevices::find(&settings.devices).map_err(anyhow::Error::msg)
 }

@@ -1,7 +1,7 @@
 //! Tells the rest of the node when the store can't serve, and when it has lost a disk.
 
 use cache::Disks;
-use exec::Executions;
+use scheduler::Executions;
 use tokio::sync::watch;
 
 /// Runs as long as the store does.

@@ -1,24 +1,25 @@
 //! Turns the settings into the configuration of the engine, the services and the transport.
 
 use crate::{action_limits, memory_budget::MemoryBudget, startup_report::StartupReport};
-use anyhow::Context;
-use base::{
-    cpu_placement::{
-        CpuPlacement, CpuPlacementRequest, NodeWork, allowed_cpus, plan_cpu_placement,
-    },
-    limits::Limits,
+use action::{
+    ExecLimits,
+    container_images::ContainerImages,
+    devices::OfferedDevices,
+    platform_properties::{NetworkAccess, PlatformProperties},
+    resource_limits::ComputeResources,
+    sandbox_request::AllowedPrivileges,
 };
+use anyhow::Context;
+use base::{limits::Limits, settings::seeds::Seed, text::format_size};
 use builds::BuildsConfig;
 use cache::{RecoveredDisks, StoreContext, StoreResources};
-use cluster::Seed;
 use config::{
     AbandonedActions, ClientAuth, ClusterRole, ClusterSettings, CpuChoice, MetricsSettings,
-    MetricsTls, NodeSettings, SandboxSettings, ServerSettings, text::format_size,
+    MetricsTls, NodeSettings, SandboxSettings, ServerSettings,
 };
-use exec::{
-    AllowedPrivileges, ComputeResources, ContainerImages, DiskUse, ExecLimits, ExecutionsConfig,
-    InputCacheConfig, InputSamplingConfig, NetworkAccess, OfferedDevices, PersistentWorkersConfig,
-    QueueConfig, ReuseConfig, SandboxConfig, SchedulerConfig, SizeFile,
+use executor::{
+    DiskUse, ExecutionsConfig, InputCacheConfig, InputSamplingConfig, PersistentWorkersConfig,
+    ReuseConfig, SandboxConfig,
 };
 use net::{
     auth::shared_state::{SharedFile, SharedState},
@@ -28,8 +29,12 @@ use net::{
     },
 };
 use pages::metrics_port::StatusListener;
+use runtime::cpu_placement::{
+    CpuPlacement, CpuPlacementRequest, NodeWork, allowed_cpus, plan_cpu_placement,
+};
 use rustix::process::{Resource, getrlimit};
 use sandbox::ToolchainMounts;
+use scheduler::{QueueConfig, SchedulerConfig, SizeFile};
 use server::{
     metrics::StoreMetricsConfig,
     services::{ReloadableRequestLimits, RequestLimits},
@@ -254,8 +259,7 @@ pub(crate) fn executions_config(
             tree_directories_max: limits.tree_directories_max,
             resource_limits: action_limits::action_limits(&config.sandbox, capacity),
             images,
-            platform_properties: execution
-                .platform
+            platform_properties: PlatformProperties::new(execution.platform.clone())
                 .with_devices(&devices)
                 .with_privileges(privileges),
             devices,
@@ -295,7 +299,13 @@ pub(crate) fn cluster_seeds(settings: &NodeSettings) -> anyhow::Result<Vec<Seed>
     let shared = SharedFile::find(&settings.auth).map(|file| file.read()).transpose()?;
     let joined = shared.iter().flat_map(SharedState::machines).filter(|(_, it)| it.holds_replicas);
     let joined = joined.map(|(_, machine)| machine.gossip.to_string());
-    let seeds = settings.cluster.peers.iter().cloned().chain(joined).take(cluster::SEEDS_MAX);
+    let seeds = settings
+        .cluster
+        .peers
+        .iter()
+        .cloned()
+        .chain(joined)
+        .take(base::settings::cluster::SEEDS_MAX);
     seeds.map(|peer| peer.parse().with_context(|| format!("cluster.peers: {peer:?}"))).collect()
 }
 

@@ -11,10 +11,10 @@ use crate::{
     startup_report::StartupReport,
 };
 use anyhow::{Context, bail};
-use base::cpu_placement::{self, CpuPlacement};
 use cache::{StateDisk, StoreLayout};
 use config::{ExecutionMode, NodeSettings};
-use exec::Sandboxes;
+use executor::Sandboxes;
+use runtime::cpu_placement::{self, CpuPlacement};
 use sandbox::{NodeCgroups, Spawner};
 
 /// The cgroups of actions and the spawner of sandboxes, before the sandbox was tried.

@@ -2,10 +2,11 @@
 //! from which registries others come.
 
 use crate::startup_report::StartupReport;
+use action::container_images::{ContainerImages, ImageProcess, LocalImage};
 use anyhow::{Context, bail};
+use base::text_file::read_text_file;
 use cache::StateDisk;
-use config::{ImageRoot, SandboxSettings, text_file::read_text_file};
-use exec::{ContainerImages, ImageProcess, LocalImage};
+use config::{ImageRoot, SandboxSettings};
 use fetch::images::{self, process::ProcessConfig};
 use serde::Deserialize;
 use std::{

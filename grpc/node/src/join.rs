@@ -16,7 +16,7 @@ use backends::peers::{
     peer_auth::{self, ClusterSecret},
     queue_session,
 };
-use base::env::clock::{Clock, unix_millis};
+use base::clock::{Clock, unix_millis};
 use cache::{
     ClaimedDisks, DiskState, Disks, LiveSettings, StoreContext, StoreMonitor, Tier, TierHandle,
     cluster::LocalReplica,
@@ -26,7 +26,6 @@ use cluster::{
     Recovery,
 };
 use config::{ClusterRole, ClusterSettings, NodeSettings};
-use exec::{Executions, ForwardedAction};
 use net::tls::Tls;
 use proto::node::NodeRole;
 use remote::ResilientClient;
@@ -34,6 +33,7 @@ use replication::{
     ClusterCache, ClusterCacheConfig, CopyRate, Peers, Placement, PlacementConfig, ReplicaReader,
     ReplicationCounters,
 };
+use scheduler::{Executions, ForwardedAction};
 use server::metrics::MonitoredUpstream;
 use std::{
     net::{IpAddr, SocketAddr},

@@ -63,14 +63,9 @@ use crate::{
 };
 use anyhow::Context;
 use backends::{joined::JoinedNode, peers::queries::Peers};
-use base::{
-    cpu_placement::{self, CpuPlacement},
-    env::executor::IoBackend,
-};
 use builds::{BuildContext, NodeParts, findings::Findings};
 use cache::{Access, Cache, ClaimedDisks, RecoveredDisks, StoreContext};
 use config::{LogFormat, LogLevel, LogSettings, NodeSettings, SettingsArguments, StatusPageAccess};
-use exec::Executions;
 use fetch::assets::Downloads;
 use futures_util::future::LocalBoxFuture;
 use net::{
@@ -85,6 +80,11 @@ use pages::{
     http_server::{StatusSources, is_served_path, serve_status},
     metrics_port::StatusListener,
 };
+use runtime::{
+    cpu_placement::{self, CpuPlacement},
+    executor::IoBackend,
+};
+use scheduler::Executions;
 use server::{
     core_server::{CoreServerParts, core_server},
     http::HttpCacheConfig,
@@ -152,7 +152,7 @@ fn serve_with(
     let placement = plan_placement(&settings)?;
     let pending_execution = execution::prepare(&settings, &placement)?;
     cpu_placement::bind_thread(&placement.control).context("pinning to the control CPUs")?;
-    base::env::executor::request_short_time_slices();
+    runtime::executor::request_short_time_slices();
     let (authenticator, auth_tasks) = check::auth::open_identities(&settings).context("auth")?;
     let io_backend = machine::check_machine(&mut report, settings.server.io_backend)?;
 
@@ -288,10 +288,10 @@ impl PreparedNode {
             let config =
                 engine_config::executions_config(&settings, &store_context, machine, &limits);
             let store = cache.cas("", Access::Local);
-            exec::start_executions(config, store, sandboxes, store_context.disks.clone())
+            executor::start_executions(config, store, sandboxes, store_context.disks.clone())
         });
         let started = started.transpose()?;
-        let executions = started.as_ref().map(|started| started.executions.clone());
+        let executions = started.as_ref().map(|(started, _)| started.executions.clone());
         let local = LocalSet::new();
         let join = JoinContext {
             config: &settings,
@@ -487,9 +487,9 @@ impl PreparedNode {
 /// that this node forwards. Returns the workers.
 fn start_schedule(
     local: &LocalSet,
-    started: exec::StartedExecutions,
+    (started, workers): (scheduler::StartedScheduler, executor::Workers),
     cluster: Option<&JoinedCluster>,
-) -> exec::Workers {
+) -> executor::Workers {
     local.spawn_local(started.schedule);
     match cluster {
         Some(cluster) => cluster.join_queue(started.executions, started.forwarded_actions),
@@ -500,7 +500,7 @@ fn start_schedule(
             ));
         }
     }
-    started.workers
+    workers
 }
 
 /// Starts the tasks that the control core runs beside the scheduler.
@@ -532,7 +532,7 @@ async fn renew_certificates(reload: Option<CertificateReload>, hangup: Signal) {
 async fn release_memory() {
     loop {
         tokio::time::sleep(MEMORY_RELEASE_INTERVAL).await;
-        drop(tokio::task::spawn_blocking(base::env::buffer_pool::release_unused_memory).await);
+        drop(tokio::task::spawn_blocking(runtime::buffer_pool::release_unused_memory).await);
     }
 }
 

@@ -6,7 +6,8 @@
 //! 4. The index gets the remainder, but at most three quarters. The page cache has what is unused.
 //! 5. Waiting uploads get what open uploads and the index leave of their shares.
 
-use config::{LimitSettings, text::format_size};
+use base::text::format_size;
+use config::LimitSettings;
 use net::transport::CoreBufferLimits;
 use std::{fmt, fs};
 

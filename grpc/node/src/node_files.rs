@@ -9,8 +9,8 @@
 use crate::upstream::save_upstream_since;
 use builds::{BuildContext, EVENTS_DIRECTORY, RECORDS_DIRECTORY, findings};
 use cache::{Backlog, DiskList, DiskRoot, Disks, OpenDisk, StateDisk, StoreLayout};
-use exec::{InputSampleTable, SizeFile};
 use fetch::images;
+use scheduler::{InputSampleTable, SizeFile};
 use std::{
     cmp::Reverse,
     fs::{self, File},

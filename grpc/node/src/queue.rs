@@ -2,8 +2,8 @@
 
 use backends::peers::queue_session::succession;
 use cluster::{ClusterPeers, ClusterSnapshot, OwnLoad};
-use exec::{Executions, LegacyExecutor, NodeLoad, PeerInfo};
 use proto::node::{ExecutorOffer, NodeState, Resources};
+use scheduler::{Executions, LegacyExecutor, NodeLoad, PeerInfo};
 use std::time::Duration;
 use tokio::{sync::watch, time::MissedTickBehavior};
 
@@ -12,7 +12,10 @@ const PEER_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What a node announces before its scheduler runs.
 pub(super) fn first_load() -> OwnLoad {
-    OwnLoad { platform: exec::machine_properties().into_iter().collect(), ..OwnLoad::default() }
+    OwnLoad {
+        platform: action::platform_properties::machine_properties().into_iter().collect(),
+        ..OwnLoad::default()
+    }
 }
 
 /// Sends this node's load to the others, and the peers to the scheduler. Never ends.

@@ -3,10 +3,11 @@
 
 use crate::{join, stop::StopSignals, systemd::Notifier};
 use anyhow::Context;
-use base::{cpu_placement::CoreCpus, env::clock::Clock};
+use base::clock::Clock;
 use cache::{ClaimedDisks, RecoveredDisks, RecoveryProgress};
 use cluster::{ClusterConfig, OwnLoad, Recovery};
 use pages::{metrics_port::StatusListener, starting::serve_while_starting};
+use runtime::cpu_placement::CoreCpus;
 use std::{future::pending, sync::Arc, thread, time::Duration};
 use tokio::{
     runtime::Runtime,

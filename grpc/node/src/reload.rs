@@ -9,8 +9,9 @@
 
 use crate::{check::auth, engine_config, log::LogControl};
 use anyhow::Context;
+use base::settings::seeds::Seed;
 use cache::LiveSettings;
-use cluster::{Membership, Seed};
+use cluster::Membership;
 use config::{NodeSettings, SettingDifference, SettingsArguments};
 use net::transport::ConnectionBalancer;
 use replication::CopyRate;

@@ -18,12 +18,13 @@ use crate::{
     systemd::Notifier,
 };
 use anyhow::bail;
+use base::text::format_duration;
 use builds::BuildContext;
 use cache::{Cache, RunningCores};
 use cluster::Membership;
-use config::text::format_duration;
-use exec::{Executions, Workers};
+use executor::Workers;
 use net::transport::ConnectionBalancer;
+use scheduler::Executions;
 use std::{
     process::ExitCode,
     rc::Rc,

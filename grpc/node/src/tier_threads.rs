@@ -2,14 +2,17 @@
 //! data core waits for the network. The tier thread runs on the control CPUs. A node with several
 //! data cores also has a transfer thread for each, on the helper CPUs.
 
-use base::cpu_placement::{self, CpuPlacement};
 use cache::transfer_threads;
+use runtime::cpu_placement::{self, CpuPlacement};
 use std::{
     io,
     thread::{self, JoinHandle},
     time::Duration,
 };
-use tokio::{runtime, sync::oneshot};
+use tokio::{
+    runtime::{Builder, Handle},
+    sync::oneshot,
+};
 
 /// How long a stopping node waits for disk writes, which cannot be cancelled.
 const STOP_TIME_MAX: Duration = Duration::from_secs(5);
@@ -38,7 +41,7 @@ impl TierThreads {
     }
 
     /// The runtime of the tier thread.
-    pub(crate) const fn runtime(&self) -> &runtime::Handle {
+    pub(crate) const fn runtime(&self) -> &Handle {
         &self.tiers.runtime
     }
 
@@ -51,7 +54,7 @@ impl TierThreads {
 
 /// A thread with a tokio runtime of its own.
 struct RuntimeThread {
-    runtime: runtime::Handle,
+    runtime: Handle,
     thread: JoinHandle<()>,
     stop: oneshot::Sender<()>,
 }
@@ -63,14 +66,14 @@ impl RuntimeThread {
         cpus: Vec<usize>,
         prepare: impl FnOnce() + Send + 'static,
     ) -> io::Result<Self> {
-        let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel::<()>();
         let thread = thread::Builder::new().name(name).spawn(move || {
             if let Err(error) = cpu_placement::bind_thread(&cpus) {
                 tracing::warn!(%error, ?cpus, "can't pin a thread to its CPUs");
             }
-            base::env::executor::request_short_time_slices();
+            runtime::executor::request_short_time_slices();
             let _cache = allocator::ThreadCache::start();
             prepare();
             // An error means that the sender was dropped, which stops the thread too.

@@ -2,10 +2,10 @@
 
 use crate::{memory_budget::MemoryBudget, tier_threads::TierThreads};
 use anyhow::Context;
-use base::{env::clock::unix_millis, state_file::replace_file_synced};
+use base::{clock::unix_millis, settings::store::Durability, state_file::replace_file_synced};
 use cache::{
-    Backlog, BacklogConfig, BacklogWriter, Cache, Durability, StoreContext, StoreLayout, Tier,
-    TierConfig, UpstreamConfig,
+    Backlog, BacklogConfig, BacklogWriter, Cache, StoreContext, StoreLayout, Tier, TierConfig,
+    UpstreamConfig,
 };
 use config::{NodeSettings, UpstreamSettings};
 use remote::{BreakerConfig, HedgeConfig, ResilienceConfig, ResilientClient, RetryConfig};

@@ -9,16 +9,23 @@ use crate::{
     page::{Page, PageError, PageRequest, PageResult},
     templates::template,
 };
-use base::digest::{Digest, digest_from_proto};
+use base::{
+    digest::{Digest, digest_from_proto},
+    reapi::{
+        message::decode_message,
+        requester::Requester,
+        stages::{Timestamps, usage_from_metadata},
+    },
+};
 use builds::{findings::queries::build_of_failure, secrets::Secrets};
 use bytes::Bytes;
 use cache::{Access, Cas, action_cache::reused_run};
-use exec::{FinishedAction, Requester, Timestamps, decode_message, usage_from_metadata};
 use prost::Message;
 use proto::{
     node::ActionUsage,
     reapi::{self, Action, ActionResult, Command, Platform},
 };
+use scheduler::FinishedAction;
 use serde_json::{Value, json};
 use server::services::action_cache::is_valid_result;
 use std::{sync::Arc, time::Duration};

@@ -1,7 +1,13 @@
 //! Views of queued, running and finished actions, and of their stages.
 
-use base::env::clock::unix_ms;
-use exec::{ActiveAction, FinishedAction, Requester, STAGES, Timestamps};
+use base::{
+    clock::unix_ms,
+    reapi::{
+        requester::Requester,
+        stages::{STAGES, Timestamps},
+    },
+};
+use scheduler::{ActiveAction, FinishedAction};
 use serde_json::{Value, json};
 
 fn requester_view(requester: &Requester) -> Value {

@@ -3,7 +3,8 @@
 //! needs.
 
 use crate::BazelFlags;
-use config::{ClientAuth, NodeSettings, text::shell_word};
+use base::text::shell_word;
+use config::{ClientAuth, NodeSettings};
 use net::tls::{Tls, pinned_ca::CaCertificate};
 use serde_json::{Value, json};
 use std::net::SocketAddr;

@@ -4,9 +4,9 @@ use crate::{
     StatusPages,
     page::{Page, PageError, PageRequest, PageResult},
 };
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 use bytes::Bytes;
-use cache::{Access, BlobError};
+use cache::Access;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use net::{auth::Permission, protocol::error_status::blob_status};
 

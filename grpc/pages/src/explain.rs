@@ -5,8 +5,8 @@ use crate::{
     page::{Page, PageRequest, PageResult},
     templates::template,
 };
+use base::text::query_value;
 use builds::explain::{DIFF_HIDDEN, effect_text, explanation_json};
-use config::text::query_value;
 use proto::node::ExplainBuildRequest;
 
 pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResult {

@@ -7,9 +7,8 @@ use crate::{
     page::{Page, PageRequest, PageResult, message_json},
     templates::template,
 };
-use base::digest::parse_digest_text;
+use base::{digest::parse_digest_text, text::query_value};
 use cache::Access;
-use config::text::query_value;
 use net::auth::Permission;
 use proto::node::{ListFindingsRequest, results_server::Results};
 use serde_json::json;

@@ -14,11 +14,11 @@ use crate::{
     session::Sessions,
     templates::url_encode,
 };
+use base::text::query_value;
 use cache::{Access, Cache};
 use config::{
     StatusPageAccess,
     grants::{PermissionsByInstance, ProvenIdentity},
-    text::query_value,
 };
 use futures_util::future::LocalBoxFuture;
 use http::{

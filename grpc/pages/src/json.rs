@@ -5,8 +5,13 @@ use crate::{
     page::{Page, PageRequest, PageResult},
     snapshot::NodeSnapshot,
 };
-use base::env::clock::since_epoch;
-use exec::{Requester, STAGES, Timestamps};
+use base::{
+    clock::since_epoch,
+    reapi::{
+        requester::Requester,
+        stages::{STAGES, Timestamps},
+    },
+};
 use serde_json::{Map, Value, json};
 use std::time::SystemTime;
 
@@ -102,8 +107,8 @@ fn action_views(snapshot: &NodeSnapshot) -> Value {
         value.insert("seconds".to_owned(), stage_seconds(&action.times));
         value
     });
-    let ended = |all: &[std::sync::Arc<exec::FinishedAction>]| -> Vec<Map<String, Value>> {
-        let action = |action: &std::sync::Arc<exec::FinishedAction>| {
+    let ended = |all: &[std::sync::Arc<scheduler::FinishedAction>]| -> Vec<Map<String, Value>> {
+        let action = |action: &std::sync::Arc<scheduler::FinishedAction>| {
             let mut value = named(action.action.to_string(), &action.instance, &action.requester);
             value.insert("peer".to_owned(), json!(action.peer.as_deref()));
             value.insert("ended".to_owned(), json!(unix_seconds(action.ended)));

@@ -10,8 +10,8 @@ use crate::{
     session::{Sessions, set_cookie},
     templates::template,
 };
+use base::text::query_value;
 use base64::{Engine, engine::general_purpose::STANDARD};
-use config::text::query_value;
 use http::{
     HeaderMap, HeaderValue, Method, StatusCode,
     header::{AUTHORIZATION, HOST, ORIGIN, SET_COOKIE},

@@ -9,10 +9,10 @@ use crate::{
     snapshot::NodeSnapshot,
     templates::template,
 };
-use base::env::clock::unix_ms;
-use config::text::retention_problem;
-use exec::{ActiveAction, FinishedAction};
+use base::clock::unix_ms;
+use cache::retention_problem;
 use remote::BreakerState;
+use scheduler::{ActiveAction, FinishedAction};
 use serde_json::{Value, json};
 use server::metrics::LOOKUP_KINDS;
 use std::sync::Arc;

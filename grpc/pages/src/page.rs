@@ -1,10 +1,12 @@
 //! What a page receives and returns.
 
 use crate::templates::Template;
-use base::digest::{Digest, parse_digest_text};
+use base::{
+    digest::{Digest, parse_digest_text},
+    text::query_value,
+};
 use builds::Viewer;
 use bytes::Bytes;
-use config::text::query_value;
 use futures_util::stream::BoxStream;
 use http::StatusCode;
 use net::auth::{AccessDenied, Caller, Permission};

@@ -1,7 +1,7 @@
 //! Requests, hits and bytes of the last ten minutes as small graphs. The node takes a sample of its
 //! counters every few seconds, and a page adds the latest.
 
-use config::text::{format_count, format_size};
+use base::text::{format_count, format_size};
 use serde::Serialize;
 use server::metrics::{CacheLookups, RequestMetrics, RequestTotals};
 use std::{

@@ -4,8 +4,8 @@ use crate::{
     page::{FileContent, Page, PageError, PageResult},
     templates::{self, Template, template, url_encode},
 };
+use base::text::escape_controls;
 use bytes::Bytes;
-use config::text::escape_controls;
 use futures_util::{TryStreamExt, stream};
 use http::{
     HeaderName, HeaderValue, Response, StatusCode,

@@ -5,7 +5,7 @@ use crate::{
     page::{Page, PageRequest, PageResult},
     setup, unused_inputs,
 };
-use config::text::decode_percent;
+use base::text::decode_percent;
 use futures_util::future::LocalBoxFuture;
 
 /// Who may see a page if the pages have a login.

@@ -4,7 +4,7 @@
 //! token or a changed grant takes effect immediately. Browsers send cookies to every port of a
 //! host; the encryption keeps other servers there from learning the credentials.
 
-use base::env::clock::since_epoch;
+use base::clock::since_epoch;
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderValue, header::COOKIE};
 use ring::{

@@ -1,8 +1,8 @@
 //! Samples the state of the node's cores, store and scheduler for one page.
 
 use crate::StatusPages;
-use exec::{Activity, ExecutionCounts};
 use proto::node::QueueSummary;
+use scheduler::{Activity, ExecutionCounts};
 use server::metrics::{CoreSample, StoreDiskUsage};
 use std::time::{Duration, Instant};
 use tokio::time::timeout;

@@ -14,9 +14,9 @@
 //! | `terminal_lines` | the same | the spans of each line |
 
 use crate::terminal;
-use base::env::clock::unix_ms;
-use config::text::{
-    format_count, format_duration, format_percent, format_size, is_control, shell_word,
+use base::{
+    clock::unix_ms,
+    text::{format_count, format_duration, format_percent, format_size, is_control, shell_word},
 };
 use minijinja::{
     AutoEscape, Environment, Error, Output, State, UndefinedBehavior, Value, syntax::SyntaxConfig,
@@ -175,7 +175,7 @@ pub(crate) fn url_encode(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use config::text::query_value;
+    use base::text::query_value;
     use serde_json::json;
 
     #[test]

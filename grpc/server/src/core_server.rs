@@ -6,13 +6,14 @@ use crate::{
     services::{ServiceContext, health::NodeHealth, router::GrpcService},
 };
 use backends::peers::core_calls;
-use base::{env::executor, trace::Tracer};
+use base::trace::Tracer;
 use cache::CoreServer;
 use futures_util::future::select;
 use net::transport::{
     ConnectionBalancer, ConnectionConfig, ConnectionTimers, ControlTimer, CoreListener,
     HandshakeConfig, ProtocolServices, SocketQueue, serve_connections,
 };
+use runtime::executor;
 use std::{pin::pin, time::Duration};
 use tokio::sync::watch;
 use tonic_health::pb::health_server::HealthServer;

@@ -11,11 +11,31 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     ("store", &["cache"]),
     // A change to replication rebuilds only the node and its commands.
     ("replication", &["node"]),
+    // So does a change to staging.
+    ("executor", &["commands", "node"]),
+    // The configuration and the network layer know nothing of stored data or of actions.
+    (
+        "cache",
+        &[
+            "action",
+            "backends",
+            "builds",
+            "commands",
+            "executor",
+            "fetch",
+            "node",
+            "pages",
+            "remote",
+            "replication",
+            "scheduler",
+            "server",
+        ],
+    ),
     // Only the executor submits operations. The sandbox sets its time slices.
-    ("uring", &["base", "sandbox"]),
+    ("uring", &["runtime", "sandbox"]),
     // The product does not compile the benchmarks.
     ("bench", &["ringforge-tests"]),
-    ("glommio", &["base", "uring"]),
+    ("glommio", &["runtime", "uring"]),
     ("landlock", &["sandbox"]),
     ("memberlist", &["cluster"]),
     ("object_store", &["backends"]),

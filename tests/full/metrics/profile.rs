@@ -76,7 +76,7 @@ async fn folded_stacks_name_what_a_core_does() {
     let named = |function: &str| core.iter().any(|line| line.contains(function));
     // Most samples have each of these, so none is missed by chance. `run` is the event loop.
     assert!(named("store::start::"), "{text}");
-    assert!(named(";run<(), base::env::executor::"), "{text}");
+    assert!(named(";run<(), runtime::executor::"), "{text}");
     assert!(named(";http2::connection::"), "{text}");
     // The profiler's own frames are left out.
     assert!(!text.contains("perf_signal_handler"), "{text}");

@@ -2,7 +2,7 @@
 //! their parent.
 
 use crate::{
-    env::clock::Clock,
+    clock::Clock,
     trace::{
         span::{Attribute, Span, SpanKind, SpanRecord},
         traceparent::TraceParent,

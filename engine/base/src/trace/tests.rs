@@ -1,6 +1,6 @@
 //! Spans end once, in the trace of their caller, and never more of them than there is room for.
 
-use crate::{env::clock::Clock, trace::*};
+use crate::{clock::Clock, trace::*};
 use futures_lite::future::{block_on, yield_now};
 
 fn drain_records(tracer: &Tracer) -> Vec<SpanRecord> {

@@ -2,7 +2,7 @@
 //! buffer of fixed size without a lock.
 
 use crate::{
-    env::clock::Clock,
+    clock::Clock,
     random::SeededRandom,
     trace::{
         context::{CallTrace, SpanContext},

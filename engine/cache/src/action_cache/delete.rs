@@ -9,18 +9,15 @@ use super::stored_result::{
     decode_stored, encode_tombstone, result_key, stored_function, stored_origin, tombstone_result,
 };
 use crate::{
-    ActionCache, WriteMode,
+    ActionCache,
     action_cache::shared_original,
     chunks::LISTS_INSTANCE,
     cluster::{ResultKey, WaitFor},
 };
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest, settings::upstream::WriteMode};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use store::{
-    ACTION_RESULT_PARTS,
-    blob::{BlobError, Result},
-};
+use store::{ACTION_RESULT_PARTS, blob::Result};
 
 /// Results that a search reads concurrently.
 const READS_MAX: usize = 32;

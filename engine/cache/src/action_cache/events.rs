@@ -5,8 +5,8 @@
 use super::stored_result::current_time;
 use crate::ActionCache;
 use base::{
+    clock::Clock,
     digest::{Digest, DigestFunction},
-    env::clock::Clock,
 };
 use bytes::Bytes;
 use proto::{

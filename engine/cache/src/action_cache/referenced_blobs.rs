@@ -2,6 +2,7 @@
 
 use crate::{ActionCache, Cas};
 use base::{
+    blob_error::BlobError,
     digest::{Digest, DigestFunction},
     limits::Limits,
 };
@@ -11,7 +12,7 @@ use proto::{
     reapi::{ActionResult, Digest as WireDigest, Directory, Tree},
 };
 use std::collections::BTreeSet;
-use store::blob::{BlobError, Result};
+use store::blob::Result;
 
 /// The limits for the trees that a result refers to.
 #[derive(Clone, Copy, Debug)]

@@ -5,8 +5,8 @@
 //! nodes cannot restore a deleted record. Tombstones are evicted in LRU order like any record.
 
 use base::{
+    clock::Clock,
     digest::{Digest, DigestFunction, HASH_BYTES},
-    env::clock::Clock,
 };
 use bytes::Bytes;
 use prost::Message;

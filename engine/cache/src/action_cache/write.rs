@@ -5,17 +5,19 @@ use super::stored_result::{
     store_copy,
 };
 use crate::{
-    ActionCache, WriteMode,
+    ActionCache,
     backlog::BacklogItem,
     cluster::{Replicas, ResultKey, WaitFor},
 };
 use base::{
+    blob_error::BlobError,
+    clock::Clock,
     digest::{Digest, DigestFunction},
-    env::clock::Clock,
+    settings::upstream::WriteMode,
 };
 use bytes::Bytes;
 use proto::{node::result_writer::Kind, reapi::ActionResult};
-use store::blob::{BlobError, Result};
+use store::blob::Result;
 
 impl ActionCache<'_> {
     /// Stores a result whose blobs were written before, and replaces an earlier one.

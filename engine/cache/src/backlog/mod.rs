@@ -26,12 +26,9 @@ pub(crate) use self::source::{BacklogSource, CasBacklogSource};
 pub use self::writer::BacklogWriter;
 
 use self::log::{BacklogLog, LogDamage};
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 use std::{fs::DirEntry, io, path::Path, sync::Arc, time::Duration};
-use store::{
-    blob::BlobError,
-    disks::{DiskRoot, StateDisk},
-};
+use store::disks::{DiskRoot, StateDisk};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::Instant,

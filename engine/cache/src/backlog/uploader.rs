@@ -6,9 +6,8 @@ use crate::{
     Tier, TierError, Transfer, TransferReport,
     transfer_threads::{TransferKey, run_transfer},
 };
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 use std::sync::Arc;
-use store::blob::BlobError;
 
 /// Blobs in one call.
 pub(super) const UPLOAD_BATCH_LEN_MAX: usize = 512;

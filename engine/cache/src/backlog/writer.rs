@@ -13,8 +13,9 @@ use super::{
     uploader::{BacklogUploader, UPLOAD_BATCH_LEN_MAX},
 };
 use crate::Tier;
-use base::{env::device::retired_error, limits::BLOB_READ_BYTES};
+use base::limits::BLOB_READ_BYTES;
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use runtime::device::retired_error;
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 use store::disks::{DiskRoot, StateDisk};
 use tokio::{

@@ -2,13 +2,14 @@
 
 use crate::{Cas, stored_blob::read_piece};
 use base::{
+    blob_error::BlobError,
     digest::{Digest, DigestFunction},
-    env::file_system::File,
     limits::BLOB_READ_BYTES,
 };
 use bytes::Bytes;
+use runtime::file_system::File;
 use std::sync::Arc;
-use store::blob::{BlobError, HashedFile, LinkSource, Result};
+use store::blob::{HashedFile, LinkSource, Result};
 
 impl Cas {
     /// The files of these blobs, for actions to link or copy. The blobs must be on this node

@@ -12,6 +12,7 @@ mod known_sizes;
 mod pending_writes;
 mod read;
 mod spool;
+mod tier_search;
 mod write;
 
 pub(crate) use self::{known_sizes::KnownSizes, pending_writes::PendingWrites};
@@ -21,13 +22,13 @@ pub use self::{
 };
 
 use crate::{
-    ActionCache, Cache, TierHandle, WriteMode,
+    ActionCache, Cache, TierHandle,
     cluster::{ClusterLeases, Replicas},
     node::Tiers,
     tier::handle::FetchOptions,
     upstream::Upstream,
 };
-use base::digest::Digest;
+use base::{digest::Digest, settings::upstream::WriteMode};
 use proto::node::ResultWriter;
 use std::sync::Arc;
 use store::Store;

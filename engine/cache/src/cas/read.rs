@@ -1,20 +1,24 @@
 //! How a [`Cas`] finds and reads blobs. A local hit is a direct call to the store.
 
 use crate::{
-    BlobStream, Cas, TierHandle, chunks, cluster::WaitFor, split_into_batches, stored_blob,
+    BlobStream, Cas, TierHandle,
+    cas::tier_search::{
+        is_unavailable, search_tiers, search_tiers_for_missing, search_tiers_for_one,
+    },
+    chunks,
+    cluster::WaitFor,
+    split_into_batches, stored_blob,
     tier::handle::BlobFetch,
 };
-use base::{digest::Digest, env::Env};
+use base::{blob_error::BlobError, digest::Digest};
 use bytes::Bytes;
 use futures_util::{
     future::{BoxFuture, OptionFuture},
     stream::{self, StreamExt, TryStreamExt},
 };
+use runtime::Env;
 use std::{collections::HashSet, ops::Range, rc::Rc};
-use store::{
-    BlobReader, CompressedReader,
-    blob::{BlobError, Result},
-};
+use store::{BlobReader, CompressedReader, blob::Result};
 
 /// Batches and large blobs that any request may fetch concurrently.
 const FETCHES_MIN: usize = 4;
@@ -37,22 +41,28 @@ impl Cas {
             upstream.renew(found(true).map(|(digest, _)| digest));
             upstream.note_fresh(found(false).map(|(digest, _)| digest));
         }
-        for tier in self.all_tiers() {
-            let (large, small): (Vec<_>, Vec<_>) = (0..answers.len())
-                .filter(|&at| answers[at].as_ref().is_err_and(is_unavailable))
-                .filter(|&at| tier.may_have(&digests[at]))
-                .partition(|&at| tier.is_large(&digests[at]));
-            if !small.is_empty() {
-                let small_digests = small.iter().map(|&at| digests[at]).collect();
-                let fetched = tier.read_many(small_digests, self.fetch_options()).await?;
-                for (at, fetched) in small.into_iter().zip(fetched) {
-                    answers[at] = merge_answers(answers[at].as_ref().err(), fetched);
-                }
-            }
-            for at in large {
-                let fetched = self.fetch_and_read(tier, digests[at]).await;
-                answers[at] = merge_answers(answers[at].as_ref().err(), fetched);
-            }
+        let read = |tier, digests| self.read_whole(tier, digests);
+        search_tiers(self.all_tiers(), &digests, &mut answers, read).await?;
+        Ok(answers)
+    }
+
+    /// Reads the small blobs in one request, and then the large ones.
+    async fn read_whole(
+        &self,
+        tier: &TierHandle,
+        digests: Vec<Digest>,
+    ) -> Result<Vec<Result<Bytes>>> {
+        let small: Vec<_> = digests.iter().copied().filter(|it| !tier.is_large(it)).collect();
+        let mut small = match small.is_empty() {
+            true => Vec::new().into_iter(),
+            false => tier.read_many(small, self.fetch_options()).await?.into_iter(),
+        };
+        let mut answers = Vec::with_capacity(digests.len());
+        for digest in digests {
+            answers.push(match tier.is_large(&digest) {
+                true => self.fetch_and_read(tier, digest).await,
+                false => small.next().unwrap_or(Err(BlobError::NotFound(digest))),
+            });
         }
         Ok(answers)
     }
@@ -120,25 +130,27 @@ impl Cas {
             return Ok(reader);
         }
         self.upstream().inspect(|upstream| upstream.note_fresh([&digest]));
-        let mut answer = Err(error);
-        for tier in self.all_tiers().filter(|tier| tier.may_have(&digest)) {
-            if !answer.as_ref().is_err_and(is_unavailable) {
-                break;
-            }
-            if let Some(reader) = self.open_proxied(tier, &env, digest, &range).await {
-                return Ok(reader);
-            }
-            let fetched = if tier.is_large(&digest) {
-                self.fetch_and_open(tier, env.clone(), digest, range.clone()).await
-            } else {
-                let (store, env) = (self.store.clone(), env.clone());
-                let fetched = tier.read_many(vec![digest], self.fetch_options()).await?.pop();
-                let bytes = fetched.unwrap_or(Err(BlobError::NotFound(digest)));
-                bytes.map(|bytes| BlobReader::from_bytes(store, env, &bytes, &range))
-            };
-            answer = merge_answers(answer.as_ref().err(), fetched);
+        let open = |tier| self.open_in_tier(tier, env.clone(), digest, range.clone());
+        search_tiers_for_one(self.all_tiers(), digest, error, open).await
+    }
+
+    /// Proxies the blob, or fetches it into the store.
+    async fn open_in_tier(
+        &self,
+        tier: &TierHandle,
+        env: Rc<Env>,
+        digest: Digest,
+        range: Range<u64>,
+    ) -> Result<BlobReader> {
+        if let Some(reader) = self.open_proxied(tier, &env, digest, &range).await {
+            return Ok(reader);
         }
-        answer
+        if tier.is_large(&digest) {
+            return self.fetch_and_open(tier, env, digest, range).await;
+        }
+        let fetched = tier.read_many(vec![digest], self.fetch_options()).await?.pop();
+        let bytes = fetched.unwrap_or(Err(BlobError::NotFound(digest)))?;
+        Ok(BlobReader::from_bytes(self.store.clone(), env, &bytes, &range))
     }
 
     /// See [`TierHandle::proxy_first_read`]. Small blobs are cheaper in shared calls.
@@ -211,15 +223,13 @@ impl Cas {
 
     /// Streams a blob on a tokio runtime, without storing it. Returns once the blob is found.
     pub async fn stream(&self, digest: Digest) -> Result<BlobStream> {
-        let mut answer = stored_blob::stream_stored_blob(&self.store, digest).await;
-        for tier in self.all_tiers().filter(|tier| tier.may_have(&digest)) {
-            if !answer.as_ref().is_err_and(is_unavailable) {
-                break;
+        match stored_blob::stream_stored_blob(&self.store, digest).await {
+            Err(error) => {
+                let stream = |tier| stream_from(tier, digest);
+                search_tiers_for_one(self.all_tiers(), digest, error, stream).await
             }
-            let streamed = stream_from(tier, digest).await;
-            answer = merge_answers(answer.as_ref().err(), streamed);
+            stored => stored,
         }
-        answer
     }
 
     /// Returns the digests that no tier has, and renews the leases of the others. A tier that fails
@@ -228,7 +238,7 @@ impl Cas {
         // A peer may ask in order to replicate the same blob, so the two would wait for each other.
         let waits = self.other_nodes().is_some();
         let queried = if waits || self.upstream().is_some() { digests.clone() } else { Vec::new() };
-        let mut missing = self.find_missing_locally(digests).await?;
+        let missing = self.find_missing_locally(digests).await?;
         if waits {
             self.wait_for_writes(&queried).await;
         }
@@ -236,19 +246,28 @@ impl Cas {
             let missing: HashSet<&Digest> = missing.iter().collect();
             upstream.renew(queried.iter().filter(|digest| !missing.contains(digest)));
         }
-        for tier in self.remote_tiers() {
-            if missing.is_empty() {
-                break;
+        if missing.is_empty() || self.remote_tiers().next().is_none() {
+            return Ok(missing);
+        }
+        let query = |tier, digests| self.find_missing_in(tier, digests);
+        Box::pin(search_tiers_for_missing(self.remote_tiers(), missing, query)).await
+    }
+
+    async fn find_missing_in(
+        &self,
+        tier: &TierHandle,
+        digests: Vec<Digest>,
+    ) -> Result<Vec<Digest>> {
+        match tier.find_missing(digests.clone()).await {
+            Ok(missing) => {
+                self.repair_found(&digests, &missing);
+                Ok(missing)
             }
-            match Box::pin(tier.find_missing(missing.clone())).await {
-                Ok(still_missing) => {
-                    self.repair_found(&missing, &still_missing);
-                    missing = still_missing;
-                }
-                Err(error) => tracing::debug!(tier = tier.name(), %error, "a tier counts as empty"),
+            Err(error) => {
+                tracing::debug!(tier = tier.name(), %error, "a tier counts as empty");
+                Ok(digests)
             }
         }
-        Ok(missing)
     }
 
     /// Returns the digests that this node has neither whole nor as chunks.
@@ -325,27 +344,25 @@ impl Cas {
 
     /// Copies the blobs that this node lacks to its store. Returns those that no tier has.
     pub async fn fetch_missing(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
-        let mut missing = self.store.find_missing(digests).await?;
+        let missing = self.store.find_missing(digests).await?;
         if let Some(upstream) = self.upstream() {
             upstream.note_fresh(&missing);
         }
-        for tier in self.all_tiers() {
-            let (large, small): (Vec<_>, Vec<_>) = (missing.iter().copied())
-                .filter(|digest| tier.may_have(digest))
-                .partition(|digest| tier.is_large(digest));
-            if large.is_empty() && small.is_empty() {
-                continue;
-            }
-            let mut fetches = split_into_batches(small, Digest::size, SMALL_FETCH_BYTES_MAX);
-            fetches.extend(large.into_iter().map(|digest| vec![digest]));
-            let try_acquire = |_| self.tiers.extra_fetches.try_acquire().ok();
-            let permits: Vec<_> = (FETCHES_MIN..fetches.len()).map_while(try_acquire).collect();
-            let fetches = stream::iter(fetches).map(Ok);
-            let fetch = |digests| self.fetch_into_store(tier, digests);
-            fetches.try_for_each_concurrent(FETCHES_MIN + permits.len(), fetch).await?;
-            missing = self.store.find_missing(missing).await?;
-        }
-        Ok(missing)
+        let fetch = |tier, digests| self.fetch_from(tier, digests);
+        search_tiers_for_missing(self.all_tiers(), missing, fetch).await
+    }
+
+    /// Copies blobs from one tier to the store. Returns those that the store still lacks.
+    async fn fetch_from(&self, tier: &TierHandle, digests: Vec<Digest>) -> Result<Vec<Digest>> {
+        let (large, small): (Vec<_>, Vec<_>) = digests.iter().partition(|it| tier.is_large(it));
+        let mut fetches = split_into_batches(small, Digest::size, SMALL_FETCH_BYTES_MAX);
+        fetches.extend(large.into_iter().map(|digest| vec![digest]));
+        let try_acquire = |_| self.tiers.extra_fetches.try_acquire().ok();
+        let permits: Vec<_> = (FETCHES_MIN..fetches.len()).map_while(try_acquire).collect();
+        let fetches = stream::iter(fetches).map(Ok);
+        let fetch = |digests| self.fetch_into_store(tier, digests);
+        fetches.try_for_each_concurrent(FETCHES_MIN + permits.len(), fetch).await?;
+        self.store.find_missing(digests).await
     }
 
     /// Copies blobs that will be read soon to this node, in as few round trips as possible. Errors
@@ -400,22 +417,9 @@ async fn stream_from(tier: &TierHandle, digest: Digest) -> Result<BlobStream> {
     Ok(stream::iter(first.map(Ok)).chain(others).boxed())
 }
 
-/// Whether the next tier may have the blob.
-const fn is_unavailable(error: &BlobError) -> bool {
-    matches!(error, BlobError::NotFound(_) | BlobError::Upstream(_))
-}
-
 /// Whether the store cannot keep a blob that the caller can still read.
 const fn does_not_fit(error: &BlobError) -> bool {
     matches!(error, BlobError::Full | BlobError::TooLarge { .. })
-}
-
-/// The result after one more tier was queried. It is `NotFound` only if no tier has failed.
-fn merge_answers<T>(earlier_error: Option<&BlobError>, answer: Result<T>) -> Result<T> {
-    match (earlier_error, answer) {
-        (Some(failed @ BlobError::Upstream(_)), Err(BlobError::NotFound(_))) => Err(failed.clone()),
-        (_, answer) => answer,
-    }
 }
 
 /// Returns `None` if the next tier may have the blob. An error of the store ends the search.

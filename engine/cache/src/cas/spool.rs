@@ -3,20 +3,21 @@
 
 use crate::{Cas, MODE_PLAIN, stored_blob::read_piece};
 use base::{
+    blob_error::BlobError,
     checksums::BlockChecksummer,
     digest::{Digest, DigestFunction, Hasher},
-    env::{
-        Env,
-        file_system::{File, FileSystem},
-    },
     limits::BLOB_READ_BYTES,
 };
 use bytes::Bytes;
 use futures_lite::future::block_on;
+use runtime::{
+    Env,
+    file_system::{File, FileSystem},
+};
 use std::{rc::Rc, sync::Arc};
 use store::{
     UploadWithoutDigest,
-    blob::{BlobError, HashedFile, Result},
+    blob::{HashedFile, Result},
     disks::OpenDisk,
     shard::{TemporaryRequest, TemporarySpace},
 };

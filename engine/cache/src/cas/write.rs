@@ -6,20 +6,19 @@
 
 use super::{ReplicaUse, pending_writes::PendingWrite, read::SEGMENT_BLOB_BYTES};
 use crate::{
-    Cas, WriteMode,
+    Cas,
     backlog::BacklogItem,
     cluster::{ResultKey, WaitFor},
 };
 use base::{
+    blob_error::BlobError,
     digest::{BlobBatch, Digest, HASH_BYTES},
-    env::Env,
+    settings::upstream::WriteMode,
 };
 use bytes::Bytes;
+use runtime::Env;
 use std::rc::Rc;
-use store::{
-    BlobUpload, CompressedUpload,
-    blob::{BlobError, Result},
-};
+use store::{BlobUpload, CompressedUpload, blob::Result};
 
 /// A blob that arrives in pieces. If it is dropped before its end, a client can resume it.
 pub struct Upload {

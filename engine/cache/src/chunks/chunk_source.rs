@@ -6,11 +6,11 @@ use crate::{
     Tier, TierConfig, TierError, TierHandle, TierProperties, TierResult, UnverifiedBlobStream,
 };
 use async_trait::async_trait;
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use std::sync::Arc;
-use store::{Store, blob::BlobError};
+use store::Store;
 
 /// Opens the tier. The future must run on the tier thread.
 pub(crate) fn open_chunk_source(

@@ -6,14 +6,10 @@
 //! 3. Mark their chunks as used. They are now evicted in place of the blob, which had no lease.
 
 use super::chunk_list::{CHUNK_BYTES_MAX, StoredList};
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use std::time::Duration;
-use store::{
-    BLOB_PARTS, Store,
-    blob::{BlobError, Result},
-    shard::LiveSettings,
-};
+use store::{BLOB_PARTS, Store, blob::Result, shard::LiveSettings};
 
 /// The shortest pause between two passes.
 const PASS_PAUSE_MIN: Duration = Duration::from_secs(2);

@@ -21,16 +21,14 @@ pub(crate) use self::{
 use self::chunk_list::{StoredList, decode_list, encode_list, list_key};
 use crate::{Cas, Upload};
 use base::{
+    blob_error::BlobError,
     chunking::{Chunker, ChunkingFunction},
     digest::{Digest, DigestFunction, HashedBlob},
 };
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use std::collections::HashSet;
-use store::{
-    BlockingReader, Store,
-    blob::{BlobError, Result},
-};
+use store::{BlockingReader, Store, blob::Result};
 
 /// Blobs whose chunks are looked up concurrently.
 const LOOKUPS_MAX: usize = 32;
@@ -284,12 +282,9 @@ fn with_likely_function(list: ChunkList) -> ChunkList {
 mod tests {
     use super::{chunk_source::ChunkSource, copy_removal::remove_once, *};
     use crate::{Access, Cache, Tier, TierError};
-    use base::digest::HASH_BYTES;
+    use base::{digest::HASH_BYTES, settings::store::Durability};
     use futures_util::stream::TryStreamExt;
-    use store::{
-        shard::Durability,
-        sim::{scenario::Scenario, settings::LEASE},
-    };
+    use store::sim::{scenario::Scenario, settings::LEASE};
 
     fn chunked(store: &Store) -> ChunkedBlobs {
         ChunkedBlobs::new(Cache::simulated(store.clone()).cas("", Access::Client))

@@ -3,11 +3,11 @@
 //! client.
 
 use crate::{BlobStream, stored_blob::read_piece};
-use base::{digest::Digest, limits::BLOB_READ_BYTES};
+use base::{blob_error::BlobError, digest::Digest, limits::BLOB_READ_BYTES};
 use futures_util::stream::{self, StreamExt};
 use store::{
     Store,
-    blob::{BlobContent, BlobError, FillProgress},
+    blob::{BlobContent, FillProgress},
 };
 use tokio::sync::watch;
 
@@ -63,9 +63,9 @@ pub(super) fn stream_arriving_blob(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::env::file_system::FileSystem;
     use bytes::Bytes;
     use futures_util::{FutureExt, TryStreamExt};
+    use runtime::file_system::FileSystem;
     use std::{io::Write as _, sync::Arc};
 
     #[tokio::test]

@@ -17,23 +17,10 @@ pub use self::{
 
 use crate::TierHandle;
 use async_trait::async_trait;
-use base::{digest::Digest, env::clock::Clock};
+use base::{clock::Clock, digest::Digest};
 use bytes::Bytes;
 use std::sync::Arc;
 use store::{BlobUpload, blob::Result};
-
-/// The largest replication factor.
-pub const COPIES_MAX: usize = 8;
-
-/// Which replicas a write waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum CopyMode {
-    /// One replica. The others follow.
-    Async,
-    /// All replicas, or the next nodes in place of those that are down.
-    Sync,
-}
 
 /// What this node has replicated since it started, and what is left.
 #[derive(Clone, Copy, Debug)]

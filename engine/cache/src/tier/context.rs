@@ -4,12 +4,9 @@ use crate::{
     BlobSource, ServerNumber, Tier, TierError, TierProperties, Transfer, TransferReport,
     tier::{counters::TierCounters, fetch_table::FetchTable},
 };
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 use std::{sync::Arc, time::Duration};
-use store::{
-    Store,
-    blob::{BlobError, Result},
-};
+use store::{Store, blob::Result};
 
 /// Batches and large blobs that one request writes concurrently.
 const WRITES_MAX: usize = 4;

@@ -13,7 +13,10 @@ use crate::{
     },
     transfer_threads::{TransferKey, run_transfer},
 };
-use base::digest::{Digest, Hasher};
+use base::{
+    blob_error::BlobError,
+    digest::{Digest, Hasher},
+};
 use bytes::Bytes;
 use futures_util::{
     future::{Either, select},
@@ -21,11 +24,7 @@ use futures_util::{
 };
 use proto::reapi::ActionResult;
 use std::{pin::pin, time::Duration};
-use store::{
-    CacheFill,
-    blob::{BlobError, Result},
-    shard::StoreUser,
-};
+use store::{CacheFill, blob::Result, shard::StoreUser};
 use tokio::sync::watch;
 
 /// How often one fetch resumes after its stream broke.

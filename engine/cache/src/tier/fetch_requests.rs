@@ -11,11 +11,11 @@ use crate::{
     },
     transfer_threads::current_thread,
 };
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
-use store::blob::{BlobError, Result};
+use store::blob::Result;
 use tokio::sync::watch;
 
 /// A request for small blobs.

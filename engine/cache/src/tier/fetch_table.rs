@@ -15,8 +15,9 @@ use crate::{
     transfer_threads::THREADS_MAX,
 };
 use base::{
+    blob_error::BlobError,
+    clock::Clock,
     digest::{Digest, owner_of_hash},
-    env::clock::Clock,
 };
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -24,7 +25,7 @@ use std::{
     collections::{HashMap, HashSet},
     sync::Arc,
 };
-use store::blob::{BlobError, Result};
+use store::blob::Result;
 use tokio::sync::watch;
 
 /// The content of a small blob, once its fetch has ended.

@@ -19,8 +19,9 @@ use crate::{
     transfer_threads::{Caller, TransferKey},
 };
 use base::{
+    blob_error::BlobError,
+    clock::Clock,
     digest::Digest,
-    env::clock::Clock,
     trace::{self, Span},
 };
 use bytes::Bytes;
@@ -28,10 +29,7 @@ use futures_util::future::join4;
 use proto::reapi::ActionResult;
 use std::{sync::Arc, time::Duration};
 use store::{
-    PartialBlob, Store,
-    blob::{BlobError, Result},
-    shard::StoreUser,
-    streams::unstored_blob::UnstoredBlob,
+    PartialBlob, Store, blob::Result, shard::StoreUser, streams::unstored_blob::UnstoredBlob,
 };
 use tokio::sync::{oneshot, watch};
 

@@ -21,12 +21,14 @@ mod small_writes;
 
 use crate::action_cache::InlineOutputs;
 use async_trait::async_trait;
-use base::digest::{Digest, DigestFunction};
+use base::{
+    blob_error::BlobError,
+    digest::{Digest, DigestFunction},
+};
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use proto::reapi::ActionResult;
 use std::time::Duration;
-use store::blob::BlobError;
 
 /// The result of a call to a tier.
 pub type TierResult<T> = Result<T, TierError>;

@@ -1,9 +1,9 @@
 //! Queries which blobs a tier lacks. Small requests share calls, by server.
 
 use crate::{Batcher, CallInFlight, tier::context::TierContext};
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 use std::collections::{BTreeMap, HashSet};
-use store::blob::{BlobError, Result};
+use store::blob::Result;
 use tokio::sync::oneshot;
 
 /// Requests for more blobs are worth calls of their own.

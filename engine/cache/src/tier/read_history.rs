@@ -2,7 +2,7 @@
 //! All threads use it without a lock.
 
 use crate::{recent_set::RecentSet, tier::absence_cache::CORRUPT_TTL};
-use base::{digest::Digest, env::clock::Clock};
+use base::{clock::Clock, digest::Digest};
 use std::sync::atomic::{
     AtomicU32, AtomicU64,
     Ordering::{Acquire, Release},
@@ -64,7 +64,7 @@ impl ReadHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::env::simulated::SimulatedTime;
+    use base::clock::SimulatedTime;
     use std::time::Duration;
 
     #[test]

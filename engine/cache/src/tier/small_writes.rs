@@ -6,9 +6,9 @@ use crate::{
     tier::{batcher::CallInFlight, context::TierContext, handle::Reply},
     transfer_threads::current_thread,
 };
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 use bytes::Bytes;
-use store::blob::{BlobError, Result};
+use store::blob::Result;
 use tokio::sync::oneshot;
 
 /// The blobs of one request.

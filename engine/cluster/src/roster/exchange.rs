@@ -5,7 +5,7 @@ use crate::{
     NODES_MAX,
     storage_view::{Availability, Epoch, NodeWeight, StorageMember},
 };
-use base::env::clock::millis;
+use base::clock::millis;
 use proto::node::{self, EpochMember, RosterEntry};
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -4,8 +4,7 @@
 use super::{
     Cluster, GOSSIP_INTERVAL, NO_FAULTS, OUT_AFTER, action, find_result, network::Network, now,
 };
-use base::{digest::Digest, random::SeededRandom};
-use cache::cluster::CopyMode;
+use base::{digest::Digest, random::SeededRandom, settings::cluster::CopyMode};
 use proto::reapi::ActionResult;
 use std::time::Duration;
 use tokio::time::sleep;

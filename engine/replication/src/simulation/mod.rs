@@ -23,13 +23,14 @@ use super::{
     renewal::RENEWAL_INTERVAL,
 };
 use base::{
+    blob_error::BlobError,
+    clock::{Clock, SimulatedTime},
     digest::{Digest, DigestFunction},
-    env::{clock::Clock, simulated::SimulatedTime},
     random::SeededRandom,
 };
 use bytes::Bytes;
 use cache::{
-    Access, BlobError, Cache, Cas, MemoryDisk, TierConfig,
+    Access, Cache, Cas, MemoryDisk, TierConfig,
     action_cache::{self, CompleteResult},
     cluster::Replicas,
 };

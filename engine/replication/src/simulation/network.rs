@@ -3,10 +3,10 @@
 //! network may be split in two.
 
 use async_trait::async_trait;
-use base::{digest::Digest, random::SeededRandom};
+use base::{blob_error::BlobError, digest::Digest, random::SeededRandom};
 use bytes::Bytes;
 use cache::{
-    BlobError, BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
+    BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
     action_cache::{self, InlineOutputs},
     cluster::{
         ClusterNodes, DirectQuery, LocalReplica, NodeCache, NodeQueries, NodeQuery, ResultCopy,

@@ -11,12 +11,14 @@ use crate::{
     sender::Sender,
     writer::{Copies, Item, Key, Writer},
 };
-use base::{digest::Digest, random::SeededRandom};
+use base::{
+    blob_error::BlobError, digest::Digest, random::SeededRandom, settings::cluster::CopyMode,
+};
 use bytes::Bytes;
 use cache::{
-    BlobError, Cache, FillProgress, MemoryDisk, RedirectedUpload, TierError, UploadChunk,
-    UploadPieces, action_cache,
-    cluster::{CopyMode, Replicas, WaitFor},
+    Cache, FillProgress, MemoryDisk, RedirectedUpload, TierError, UploadChunk, UploadPieces,
+    action_cache,
+    cluster::{Replicas, WaitFor},
 };
 use futures_util::TryStreamExt;
 use proto::reapi::ActionResult;

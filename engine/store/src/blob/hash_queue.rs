@@ -9,12 +9,10 @@
 //!
 //! A single BLAKE3 blob saturates a CPU, so it has its own queue, and takes turns.
 
-use base::{
-    digest::{Digest, DigestFunction, Hasher},
-    env::executor::current_poll,
-};
+use base::digest::{Digest, DigestFunction, Hasher};
 use bytes::Bytes;
 use futures_lite::future::yield_now;
+use runtime::executor::current_poll;
 use std::{
     cell::{Cell, RefCell, RefMut},
     collections::VecDeque,

@@ -2,16 +2,13 @@
 //! and reports an error at the end if they do not match the digest.
 
 use crate::blob::{
-    BlobError, Result,
+    Result,
     hash_queue::{HashQueue, QueuedHasher},
 };
-use base::{
-    digest::Digest,
-    env::{file_system::File, timers::Timers},
-    limits::UPLOAD_PIECE_BYTES,
-};
+use base::{blob_error::BlobError, digest::Digest, limits::UPLOAD_PIECE_BYTES};
 use bytes::Bytes;
 use futures_util::future::{Either, select};
+use runtime::{file_system::File, timers::Timers};
 use std::{collections::VecDeque, ops::Range, pin::pin, rc::Rc, sync::Arc, time::Duration};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 

@@ -5,7 +5,7 @@ use crate::disks::{
     label::DiskLabel, manager::RunningManager, manifest::Manifest, probe::is_disk_error,
     supervisor::Member,
 };
-use base::env::clock::unix_millis;
+use base::clock::unix_millis;
 use std::time::Duration;
 
 /// A snapshot is recognized if the node has run for so long after it, or has stopped or started.

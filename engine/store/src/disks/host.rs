@@ -1,7 +1,7 @@
 //! How the store gets a disk from its machine, and how it tells a disk from an empty mount point.
 
 use crate::shard::{StoreLayout, disk_layout::MOUNT_MARKER};
-use base::env::file_system::FileSystem;
+use runtime::file_system::FileSystem;
 use std::{fs, io, os::unix::fs::MetadataExt, path::Path, time::Duration};
 
 /// Keeps a disk for this process until it is dropped, which may block.

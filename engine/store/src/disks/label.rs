@@ -9,11 +9,11 @@
 //! is intact after a crash or with a bad block.
 
 use crate::{disks::manifest::Manifest, shard::StoreLayout};
-use base::env::{
+use bytes::{Buf, BufMut};
+use runtime::{
     device::is_damage,
     file_system::{File, FileSystem},
 };
-use bytes::{Buf, BufMut};
 use serde::{Deserialize, Serialize};
 use std::io;
 
@@ -92,7 +92,7 @@ fn read_half(file: &File, position: u64) -> io::Result<Option<DiskLabel>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disks::{DISK_PATH_BYTES_MAX, DISKS_MAX};
+    use base::settings::store::{DISK_PATH_BYTES_MAX, DISKS_MAX};
     use std::{fs, path::PathBuf};
 
     #[test]

@@ -5,24 +5,25 @@
 
 use crate::{
     disks::{
-        DISKS_MAX, DiskHost, DiskList, DiskState, OpenDisk, best_disks,
+        DiskHost, DiskList, DiskState, OpenDisk, best_disks,
         homes::HomeMove,
         manifest::{Manifest, new_id},
         open_disk::RecoveredDisk,
         supervisor::{DiskSlot, Member, SlotState, keep_unlisted_disks},
     },
-    shard::{DiskSetting, RecoveredShard, StoreContext, index::blob_index::INDEX_PARTS},
+    shard::{RecoveredShard, StoreContext, index::blob_index::INDEX_PARTS},
     shard_set::{
         commands::{CoreDisks, CoreLink, DiskCommand},
         results::{ResultHome, ResultRoute, ResultWrites},
     },
 };
-use base::{cpu_placement::CoreCpus, env::Env};
+use base::settings::store::{DISKS_MAX, DiskSetting};
 use futures_lite::future::or;
 use futures_util::{
     future::{join_all, join3},
     stream::{self, StreamExt},
 };
+use runtime::{Env, cpu_placement::CoreCpus};
 use std::{
     cell::{Cell, RefCell},
     io,

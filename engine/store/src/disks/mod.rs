@@ -29,7 +29,8 @@ pub use crate::disks::{
     state_disk::{DiskRoot, StateDisk},
 };
 
-use crate::blob::{BlobError, Result};
+use crate::blob::Result;
+use base::blob_error::BlobError;
 use std::{
     io,
     path::PathBuf,
@@ -39,11 +40,6 @@ use std::{
     },
 };
 use tokio::sync::watch;
-
-/// The disks that one store can have.
-pub const DISKS_MAX: usize = 24;
-/// The longest path of a disk. The manifest has room for all of them.
-pub const DISK_PATH_BYTES_MAX: usize = 200;
 
 /// 2⁶⁴ divided by the golden ratio. Its multiples are spread evenly.
 const GOLDEN_STEP: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -9,11 +9,12 @@ use crate::{
         probe::{self, DiskCheck},
     },
     shard::{
-        DiskSetting, RecoveredShard, RecoveryProgress, SpaceUsage, StoreContext, StoreLayout,
+        RecoveredShard, RecoveryProgress, SpaceUsage, StoreContext, StoreLayout,
         recovery::recover::{RecoveryPlan, recover},
     },
 };
-use base::env::{device::Device, file_system::FileSystem};
+use base::settings::store::DiskSetting;
+use runtime::{device::Device, file_system::FileSystem};
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use std::{
     fs, io,

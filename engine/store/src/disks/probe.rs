@@ -2,7 +2,7 @@
 //! a disk still serves reads. All tests may block.
 
 use crate::shard::{StoreLayout, disk_layout::BLOCK_BYTES};
-use base::env::{
+use runtime::{
     device::is_unreadable,
     file_system::{File, FileSystem},
 };

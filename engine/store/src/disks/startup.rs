@@ -10,15 +10,13 @@ use crate::{
         supervisor::DiskSlot,
     },
     shard::{
-        DiskSetting, RecoveredShard, RecoveryProgress, StoreContext, StoreLayout,
+        RecoveredShard, RecoveryProgress, StoreContext, StoreLayout,
         index::action_result_index::ResultFloors, recovery::recover::RecoveryPlan,
     },
     shard_set::commands::CoreDisks,
 };
-use base::{
-    cpu_placement::CoreCpus,
-    env::{clock::Clock, device::Device},
-};
+use base::{clock::Clock, settings::store::DiskSetting};
+use runtime::{cpu_placement::CoreCpus, device::Device};
 use std::{
     io,
     path::Path,

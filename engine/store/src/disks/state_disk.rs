@@ -5,8 +5,8 @@
 //! the backlog. Any disk can have that role, and it can pass to another at any time.
 
 use crate::{disks::Disks, shard::StoreLayout};
-use base::env::device::{Device, retired_error};
 use futures_lite::future::or;
+use runtime::device::{Device, retired_error};
 use std::{
     fs::{self, File},
     io,

@@ -10,14 +10,15 @@ use crate::{
         probe,
     },
     shard::{
-        DiskSetting, RecoveryProgress,
+        RecoveryProgress,
         index::{action_result_index::ResultFloors, blob_entry::NO_SEGMENT},
         recovery::recover::RecoveryPlan,
     },
 };
-use base::env::device::Device;
+use base::settings::store::DiskSetting;
 use futures_lite::future::or;
 use futures_util::future::{Either, select};
+use runtime::device::Device;
 use std::{
     cell::{Cell, RefCell},
     io,

@@ -11,9 +11,10 @@ use crate::{
         *,
     },
 };
-use base::{checksums::BlockChecksums, env::compressed_file::stream_table};
+use base::checksums::BlockChecksums;
 use bytes::Bytes;
 use futures_lite::future::poll_once;
+use runtime::compressed_file::stream_table;
 use std::{
     fs,
     os::unix::fs::PermissionsExt,

@@ -2,16 +2,17 @@
 
 use crate::{
     blob::{
-        BlobContent, BlobError, BlobSource,
+        BlobContent, BlobSource,
         source::{UploadChunk, UploadPieces, UploadReceiver},
     },
     shard::Shard,
 };
 use base::{
+    blob_error::BlobError,
     digest::{Digest, DigestFunction},
-    env::Env,
 };
 use bytes::Bytes;
+use runtime::Env;
 use std::time::Duration;
 
 /// Sizes on both sides of each limit that decides where a blob is stored.

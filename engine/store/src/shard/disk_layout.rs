@@ -26,10 +26,8 @@
 //! ```
 
 use crate::{blob::BlobLocation, shard::directory_access::create_private_directory};
-use base::{
-    digest::{Digest, DigestFunction},
-    env::{device::is_unreadable, file_system::FileSystem},
-};
+use base::digest::{Digest, DigestFunction};
+use runtime::{device::is_unreadable, file_system::FileSystem};
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use std::{
     fs::{self, File},

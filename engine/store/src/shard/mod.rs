@@ -39,9 +39,7 @@ pub use crate::shard::{
         offline_store::{OfflineStore, StoreStatistics, USE_BUCKETS, VerifyReport},
     },
     recovery::progress::RecoveryProgress,
-    settings::{
-        DiskSetting, Durability, LiveSettings, StoreContext, StoreResources, StoreSettings,
-    },
+    settings::{LiveSettings, StoreContext, StoreResources},
     shard_counts::ShardCounts,
     space::{
         quotas::{Quota, QuotaOwner, Quotas},
@@ -65,7 +63,7 @@ pub use crate::shard::space::{
 };
 
 use crate::{
-    blob::{BlobError, Result},
+    blob::Result,
     shard::{
         direct_reads::MissHistory,
         durability::sync_state::SyncState,
@@ -84,13 +82,14 @@ use crate::{
     },
 };
 use base::{
+    blob_error::BlobError,
     digest::{Digest, HASH_BYTES},
-    env::{
-        Env,
-        executor::{self, SchedulingClass},
-    },
 };
 use futures_util::future::{join, join5};
+use runtime::{
+    Env,
+    executor::{self, SchedulingClass},
+};
 use std::{
     cell::{Cell, RefCell},
     ops::Range,
@@ -314,7 +313,7 @@ impl Shard {
     pub(crate) async fn visit_blobs(&self, part: usize, mut visit: impl FnMut(&BlobEntry)) {
         for table in 0..index::blob_tables::TABLES_PER_PART {
             self.index.borrow().table(part, table).for_each(|entry| visit(&entry));
-            base::env::executor::yield_if_needed().await;
+            runtime::executor::yield_if_needed().await;
         }
     }
 

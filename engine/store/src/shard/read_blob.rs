@@ -7,7 +7,7 @@
 //! same checksums.
 
 use crate::{
-    blob::{BlobContent, BlobError, BlobLocation, OpenBlobFile, Result},
+    blob::{BlobContent, BlobLocation, OpenBlobFile, Result},
     shard::{
         PREFETCHED_MAX, Shard, UseTimes,
         direct_reads::PageCache,
@@ -19,16 +19,17 @@ use crate::{
     },
 };
 use base::{
+    blob_error::BlobError,
     checksums::BlockChecksums,
     digest::{Digest, HASH_BYTES},
-    env::{
-        compressed_stream::STREAM_CONTENT_BYTES_MAX,
-        device::{is_damage, is_unreadable},
-        file_system::File,
-    },
     trace,
 };
 use bytes::{Bytes, BytesMut};
+use runtime::{
+    compressed_stream::STREAM_CONTENT_BYTES_MAX,
+    device::{is_damage, is_unreadable},
+    file_system::File,
+};
 use std::{io, ops::Range, sync::Arc};
 
 /// Bytes between two records that are read without need if that saves a call. A call takes as long

@@ -1,7 +1,7 @@
 //! A store that outgrows the descriptors or the memory of its process.
 
 use crate::{
-    blob::{BlobError, BlobSource},
+    blob::BlobSource,
     shard::{
         eviction_tests::{blobs, check_present, put_all},
         index::blob_entry::BLOB_ENTRY_MEMORY_BYTES,
@@ -9,7 +9,7 @@ use crate::{
         *,
     },
 };
-use base::digest::owner_of_hash;
+use base::{blob_error::BlobError, digest::owner_of_hash};
 use futures_util::future::select;
 use std::{fs, path::Path, pin::pin, time::Duration};
 

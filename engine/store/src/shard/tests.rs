@@ -10,9 +10,10 @@ use crate::{
         *,
     },
 };
-use base::env::executor::{IoBackend, spawn_executor};
+use base::settings::store::{Durability, StoreSettings};
 use bytes::Bytes;
 use futures_util::future::{Either, join, select};
+use runtime::executor::{IoBackend, spawn_executor};
 use std::{
     fs::{self, OpenOptions},
     io::Write,

@@ -2,16 +2,17 @@
 //! all of them, are appended together; the others are stored like single ones.
 
 use crate::{
-    blob::{BlobError, BlobSource, Result, hash_queue::QueuedHasher},
+    blob::{BlobSource, Result, hash_queue::QueuedHasher},
     shard::{
         Shard,
         index::blob_entry::BlobEntry,
         segments::format::{self, Record},
     },
 };
-use base::{digest::Digest, env::executor::yield_if_needed};
+use base::{blob_error::BlobError, digest::Digest};
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
+use runtime::executor::yield_if_needed;
 
 /// Bytes of records that are appended together. The settings allow batches that are larger than
 /// what may wait for a write.

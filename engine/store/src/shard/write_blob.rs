@@ -17,11 +17,11 @@
 
 use crate::{
     blob::{
-        BlobError, BlobLocation, BlobSource, Result,
+        BlobLocation, BlobSource, Result,
         source::{ProgressReporter, UploadPieces, UploadReceiver},
     },
     shard::{
-        Durability, QuotaOwner, Shard,
+        QuotaOwner, Shard,
         direct_reads::PageCache,
         disk_layout::MODE_PLAIN,
         files::{
@@ -33,12 +33,11 @@ use crate::{
     },
 };
 use base::{
-    checksums::BlockChecksums,
-    digest::Digest,
-    env::{disk::UnnamedFile, file_system::File},
+    blob_error::BlobError, checksums::BlockChecksums, digest::Digest, settings::store::Durability,
     trace,
 };
 use bytes::{Bytes, BytesMut};
+use runtime::{disk::UnnamedFile, file_system::File};
 use std::borrow;
 
 impl Shard {

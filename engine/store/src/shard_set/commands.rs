@@ -9,13 +9,13 @@ use crate::{
         results::{ResultRoute, ResultRouting},
     },
 };
-use base::env::{
-    Env,
-    executor::{self, SchedulingClass},
-};
 use futures_util::{
     future::{join, join_all, select},
     stream::StreamExt,
+};
+use runtime::{
+    Env,
+    executor::{self, SchedulingClass},
 };
 use std::{cell::Cell, future::pending, pin::pin, rc::Rc, sync::Arc};
 use tokio::sync::{Notify, oneshot};

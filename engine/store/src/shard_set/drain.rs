@@ -2,14 +2,14 @@
 //! durable. If the other disks have no room, blobs without a lease are dropped.
 
 use crate::{
-    blob::{BlobContent, BlobError, BlobSource, Result},
+    blob::{BlobContent, BlobSource, Result},
     shard::{
         StoreUser,
         index::{blob_entry::BlobEntry, blob_index::INDEX_PARTS},
     },
     shard_set::{DiskShard, ShardSet},
 };
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 use futures_util::stream::{self, StreamExt};
 use std::{pin::pin, rc::Rc, sync::atomic::Ordering, time::Duration};
 

@@ -13,7 +13,7 @@ mod writes;
 pub(crate) use crate::shard_set::placement::CONGESTED_AFTER;
 
 use crate::{
-    blob::{BlobError, Result},
+    blob::Result,
     disks::OpenDisk,
     shard::{CoreShared, Shard, ShardCounts},
     shard_set::{
@@ -21,10 +21,8 @@ use crate::{
         results::ResultRouting,
     },
 };
-use base::{
-    digest::Digest,
-    env::{Env, device::retired_error},
-};
+use base::{blob_error::BlobError, digest::Digest};
+use runtime::{Env, device::retired_error};
 use std::{
     cell::{Cell, RefCell},
     pin::Pin,

@@ -4,17 +4,18 @@
 //! other is read.
 
 use crate::{
-    blob::{BlobContent, BlobError, BlobLocation, LinkSource, OpenBlobFile, Result},
+    blob::{BlobContent, BlobLocation, LinkSource, OpenBlobFile, Result},
     shard::Shard,
     shard_set::{ShardSet, TriedDisks},
 };
 use base::{
+    blob_error::BlobError,
     checksums::BlockChecksums,
     digest::{Digest, HASH_BYTES},
-    env::device::Device,
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
+use runtime::device::Device;
 use std::{ops::Range, pin::pin};
 
 /// The answer for a blob that no disk has. The empty blob is always present.

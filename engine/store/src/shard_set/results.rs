@@ -3,7 +3,7 @@
 //! [`Shard`].
 
 use crate::{
-    blob::{BlobError, Result},
+    blob::Result,
     disks::no_disk_error,
     shard::{
         CompletenessMark, Shard, StoredActionResult,
@@ -14,15 +14,13 @@ use crate::{
     },
     shard_set::{Counted, DiskShard, ShardSet},
 };
-use base::{
-    digest::HASH_BYTES,
-    env::{device::Device, timers::TIMER_TICK},
-};
+use base::{blob_error::BlobError, digest::HASH_BYTES};
 use bytes::Bytes;
 use futures_util::{
     future::select,
     stream::{self, StreamExt},
 };
+use runtime::{device::Device, timers::TIMER_TICK};
 use std::{
     cell::{Cell, RefCell},
     future::ready,

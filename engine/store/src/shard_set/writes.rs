@@ -4,7 +4,7 @@
 
 use crate::{
     blob::{
-        BlobError, BlobSource, Result,
+        BlobSource, Result,
         hash_queue::QueuedHasher,
         source::{UploadChunk, UploadPieces, UploadReceiver},
     },
@@ -13,13 +13,11 @@ use crate::{
     shard_set::{DiskShard, ShardSet, TriedDisks},
 };
 use base::{
-    checksums::BlockChecksums,
-    digest::Digest,
-    env::{device::retired_error, disk::UnnamedFile, file_system::File},
-    limits::BLOB_READ_BYTES,
+    blob_error::BlobError, checksums::BlockChecksums, digest::Digest, limits::BLOB_READ_BYTES,
 };
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
+use runtime::{device::retired_error, disk::UnnamedFile, file_system::File};
 use std::{pin::pin, rc::Rc, sync::Arc, time::Duration};
 
 /// Pieces of a copy that are read ahead.

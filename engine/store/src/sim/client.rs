@@ -2,19 +2,16 @@
 
 use crate::{
     BlobReader, CompressedReader, CompressedUpload, Store, UploadWithoutDigest,
-    blob::{BlobError, HashedFile, Result},
+    blob::{HashedFile, Result},
     sim::oracle::{Oracle, RequestKind, action_key},
     simulated_cores::SimulatedCoreHandle,
 };
-use base::{
-    digest::Digest,
-    env::{
-        Env,
-        simulated::{ActionLink, SimulatedMachine, SimulatedTime},
-    },
-    random::SeededRandom,
-};
+use base::{blob_error::BlobError, clock::SimulatedTime, digest::Digest, random::SeededRandom};
 use bytes::Bytes;
+use runtime::{
+    Env,
+    simulated::{ActionLink, SimulatedMachine},
+};
 use std::{
     cell::{Cell, RefCell},
     collections::VecDeque,

@@ -1,14 +1,9 @@
 //! Polls tasks in an order that a seed decides, on one thread. Time passes only when no task can
 //! continue. Fails if the tasks wait for something that can't happen.
 
-use base::{
-    env::{
-        Env,
-        simulated::{SimulatedMachine, SimulatedTime},
-    },
-    random::SeededRandom,
-};
+use base::{clock::SimulatedTime, random::SeededRandom};
 use futures_util::future::LocalBoxFuture;
+use runtime::{Env, simulated::SimulatedMachine};
 use std::{
     rc::Rc,
     sync::{

@@ -1,19 +1,14 @@
 //! Lets each system call of a short run fail, with one error after the other. The store must answer
 //! with a documented error, lose nothing that it acknowledged, and go on.
 
-use crate::{
-    shard::Durability,
-    sim::{
-        executor::RunOutcome,
-        node::{SimulatedNode, Testbed},
-        random_lives::{env_number, new_time},
-        settings::{FaultKind, SimulationSettings},
-    },
+use crate::sim::{
+    executor::RunOutcome,
+    node::{SimulatedNode, Testbed},
+    random_lives::{env_number, new_time},
+    settings::{FaultKind, SimulationSettings},
 };
-use base::{
-    env::simulated::{Fault, FaultPlan, SystemCall},
-    random::SeededRandom,
-};
+use base::{random::SeededRandom, settings::store::Durability};
+use runtime::simulated::{Fault, FaultPlan, SystemCall};
 use rustix::io::Errno;
 
 /// All errors.

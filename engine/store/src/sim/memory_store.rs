@@ -2,10 +2,11 @@
 
 use crate::{
     ACTION_RESULT_PARTS, BLOB_PARTS, Store, StoredActionResult,
-    blob::{BlobContent, BlobError},
+    blob::BlobContent,
     request::{QueuedRequest, Request},
 };
 use base::{
+    blob_error::BlobError,
     digest::{Digest, HASH_BYTES},
     limits::Limits,
 };

@@ -20,16 +20,9 @@ use crate::{
     },
     simulated_cores::simulated_cores,
 };
-use base::{
-    env::{
-        Env,
-        device::Device,
-        file_system::FileSystem,
-        simulated::{SimulatedMachine, SimulatedTime},
-    },
-    random::SeededRandom,
-};
+use base::{clock::SimulatedTime, random::SeededRandom};
 use futures_util::future::LocalBoxFuture;
+use runtime::{Env, device::Device, file_system::FileSystem, simulated::SimulatedMachine};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,

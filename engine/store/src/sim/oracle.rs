@@ -1,12 +1,10 @@
 //! Remembers what the store told its clients, and checks that later answers agree with it. It knows
 //! the store only by its answers.
 
-use crate::{
-    blob::BlobError,
-    shard::Durability,
-    sim::settings::{FaultKind, LEASE, SimulationSettings, TestBlob},
+use crate::sim::settings::{FaultKind, LEASE, SimulationSettings, TestBlob};
+use base::{
+    blob_error::BlobError, clock::SimulatedTime, digest::owner_of_hash, settings::store::Durability,
 };
-use base::{digest::owner_of_hash, env::simulated::SimulatedTime};
 use std::time::Duration;
 
 /// A power failure may lose the writes of this time, and of the sync after it.

@@ -7,10 +7,8 @@ use crate::sim::{
     oracle::Oracle,
     settings::{FaultKind, SimulationSettings, random_blobs},
 };
-use base::{
-    env::simulated::{FaultPlan, SimulatedMachine, SimulatedTime},
-    random::SeededRandom,
-};
+use base::{clock::SimulatedTime, random::SeededRandom};
+use runtime::simulated::{FaultPlan, SimulatedMachine};
 use std::{
     cell::RefCell,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},

@@ -4,7 +4,6 @@
 use crate::{
     UploadWithoutDigest,
     blob::{HashedFile, Result},
-    shard::Durability,
     sim::{
         client::ClientSession,
         executor::RunOutcome,
@@ -13,8 +12,9 @@ use crate::{
         settings::{FaultKind, SimulationSettings, random_blobs},
     },
 };
-use base::{digest::Digest, env::simulated::FaultPlan, random::SeededRandom};
+use base::{digest::Digest, random::SeededRandom, settings::store::Durability};
 use bytes::Bytes;
+use runtime::simulated::FaultPlan;
 use std::{cell::Cell, rc::Rc, time::Duration};
 
 /// The number of seeds.

@@ -4,9 +4,7 @@ use crate::{
     blob::BlobContent,
     local_core::DIRECT_WORK_MAX,
     shard::{
-        Durability::{Epoch, Sync},
-        StoreContext, StoreLayout,
-        index::action_result_index::ResultFloors,
+        StoreContext, StoreLayout, index::action_result_index::ResultFloors,
         offline::offline_disk::OfflineDisk,
     },
     sim::{
@@ -20,13 +18,14 @@ use crate::{
 };
 use base::{
     digest::Digest,
-    env::{
-        file_system::FileSystem,
-        simulated::{FaultPlan, SimulatedMachine},
-    },
+    settings::store::Durability::{Epoch, Sync},
 };
 use bytes::Bytes;
 use futures_util::FutureExt;
+use runtime::{
+    file_system::FileSystem,
+    simulated::{FaultPlan, SimulatedMachine},
+};
 use std::{collections::BTreeSet, time::Duration};
 
 #[test]

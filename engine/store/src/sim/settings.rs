@@ -1,13 +1,14 @@
 //! The random settings of a simulation: those of the store, its blobs, and the faults.
 
-use crate::shard::{Durability, StoreContext, StoreSettings};
+use crate::shard::StoreContext;
 use base::{
     digest::{Digest, DigestFunction},
-    env::simulated::FaultPlan,
     limits::Limits,
     random::SeededRandom,
+    settings::store::{Durability, StoreSettings},
 };
 use bytes::Bytes;
+use runtime::simulated::FaultPlan;
 use std::time::Duration;
 
 /// The lease of the simulated stores.

@@ -6,7 +6,7 @@
 //! that no client takes a damaged blob for complete.
 
 use crate::{
-    blob::{BlobContent, BlobError, BlobLocation, OpenBlobFile, Result},
+    blob::{BlobContent, BlobLocation, OpenBlobFile, Result},
     handle::Store,
     streams::{
         cache_fill::{PartialBlob, PartialBlobReader, PartialRead},
@@ -14,14 +14,15 @@ use crate::{
     },
 };
 use base::{
+    blob_error::BlobError,
     checksums::BlockChecksummer,
     digest::{Digest, Hasher},
-    env::{Env, device::Device},
     limits::BLOB_READ_BYTES,
     trace::{self, Span},
 };
 use bytes::Bytes;
 use futures_lite::future::yield_now;
+use runtime::{Env, device::Device};
 use std::{io, ops::Range, rc::Rc};
 
 /// A range of a blob that is being read.

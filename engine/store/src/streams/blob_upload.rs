@@ -2,13 +2,13 @@
 
 use crate::{
     blob::{
-        BlobError, FillProgress, Result,
+        FillProgress, Result,
         source::{UploadChunk, UploadPieces},
     },
     handle::Store,
     request::{UploadConnection, UploadName},
 };
-use base::{digest::Digest, trace::Span};
+use base::{blob_error::BlobError, digest::Digest, trace::Span};
 use bytes::Bytes;
 use std::sync::{Arc, atomic::Ordering};
 use tokio::sync::watch;

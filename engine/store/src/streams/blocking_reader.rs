@@ -1,12 +1,13 @@
 //! Like `blob_reader`, for a thread that is not a data core and may block. It reads whole blobs.
 
 use crate::{
-    blob::{BlobContent, BlobError, OpenBlobFile, Result},
+    blob::{BlobContent, OpenBlobFile, Result},
     handle::Store,
     streams::blob_reader::FileHashing,
 };
-use base::{digest::Digest, env::device::is_damage, limits::BLOB_READ_BYTES};
+use base::{blob_error::BlobError, digest::Digest, limits::BLOB_READ_BYTES};
 use bytes::Bytes;
+use runtime::device::is_damage;
 
 /// A blob that is being read from its first byte to its last.
 pub struct BlockingReader {

@@ -7,18 +7,19 @@
 
 use crate::{
     blob::{
-        BlobError, FillProgress, Result,
+        FillProgress, Result,
         source::{FillObserver, UploadChunk, UploadPieces},
     },
     handle::Store,
     request::Request,
 };
 use base::{
+    blob_error::BlobError,
     digest::Digest,
-    env::Env,
     limits::{BLOB_READ_BYTES, UPLOAD_QUEUE_CHUNKS_MAX},
 };
 use bytes::Bytes;
+use runtime::Env;
 use std::{
     collections::VecDeque,
     ops::Range,

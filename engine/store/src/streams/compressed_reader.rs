@@ -2,15 +2,13 @@
 //! reading an uncompressed one: each part is compared with its checksum and sent.
 
 use crate::{
-    blob::{BlobError, OpenBlobFile, Result},
+    blob::{OpenBlobFile, Result},
     handle::Store,
     streams::blob_reader::damage_error,
 };
-use base::{
-    digest::Digest,
-    env::{Env, device::is_damage, file_system::File},
-};
+use base::{blob_error::BlobError, digest::Digest};
 use bytes::{Bytes, BytesMut};
+use runtime::{Env, device::is_damage, file_system::File};
 use std::{rc::Rc, sync::Arc};
 
 /// The zstd frames of a blob, from a position on.

@@ -3,16 +3,13 @@
 //! what happens to the two files.
 
 use crate::{
-    blob::{BlobError, Result},
+    blob::Result,
     handle::Store,
     shard::files::{compressed_uploads::UploadedStream, compression::saves_enough},
     streams::unnamed_file_writer::UnnamedFileWriter,
 };
-use base::{
-    checksums::BlockChecksummer,
-    digest::Digest,
-    env::{Env, compressed_file::stream_table},
-};
+use base::{blob_error::BlobError, checksums::BlockChecksummer, digest::Digest};
+use runtime::{Env, compressed_file::stream_table};
 use std::rc::Rc;
 
 /// The compressed bytes of a blob that is being uploaded. If this is dropped before its end, it

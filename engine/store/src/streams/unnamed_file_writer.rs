@@ -1,10 +1,8 @@
 //! Gathers bytes and writes them to a file without a name, on the core that serves the connection.
 
 use crate::blob::Result;
-use base::{
-    checksums::{BlockChecksummer, BlockChecksums},
-    env::{Env, buffer_pool::PooledBuffer, disk::UnnamedFile},
-};
+use base::checksums::{BlockChecksummer, BlockChecksums};
+use runtime::{Env, buffer_pool::PooledBuffer, disk::UnnamedFile};
 use std::rc::Rc;
 
 /// A file that is being written. If it is dropped, it leaves nothing.

@@ -1,10 +1,10 @@
 //! A blob from another machine that this node does not store. One reader gets its pieces.
 
-use crate::{
-    blob::{BlobError, Result},
-    streams::cache_fill::slice_piece,
+use crate::{blob::Result, streams::cache_fill::slice_piece};
+use base::{
+    blob_error::BlobError,
+    digest::{Digest, Hasher},
 };
-use base::digest::{Digest, Hasher};
 use bytes::{Bytes, BytesMut};
 use std::ops::Range;
 

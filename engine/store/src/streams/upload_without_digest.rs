@@ -3,14 +3,15 @@
 //! at the end the owner links the file.
 
 use crate::{
-    blob::{BlobError, HashedFile, Result},
+    blob::{HashedFile, Result},
     shard::disk_layout::MODE_PLAIN,
     streams::unnamed_file_writer::UnnamedFileWriter,
 };
 use base::{
+    blob_error::BlobError,
     digest::{Digest, DigestFunction, Hasher},
-    env::Env,
 };
+use runtime::Env;
 use std::{path::PathBuf, rc::Rc};
 
 /// An upload without a digest. If it is dropped before its end, it leaves nothing.

@@ -3,7 +3,7 @@
 
 use crate::joined::JoinedNode;
 use anyhow::{Context, ensure};
-use base::env::clock::unix_millis;
+use base::clock::unix_millis;
 use config::{NodeSettings, SettingsFlags};
 use net::{
     auth::{

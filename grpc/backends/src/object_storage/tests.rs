@@ -2,7 +2,7 @@
 //! directory allows; and invalid settings.
 
 use crate::object_storage::*;
-use cache::BlobError;
+use base::blob_error::BlobError;
 use std::{fs, path::PathBuf};
 use tempfile::TempDir;
 

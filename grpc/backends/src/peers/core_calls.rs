@@ -12,15 +12,7 @@ use crate::peers::{
     core_messages::{answer_call, encode_call, kind_and_bytes},
     peer_auth,
 };
-use base::{
-    backoff::Backoff,
-    env::{
-        buffer_pool::BufferPool,
-        timers::{Sleep, Timers},
-    },
-    limits::RECEIVE_BUFFER_BYTES,
-    trace::TRACEPARENT,
-};
+use base::{backoff::Backoff, limits::RECEIVE_BUFFER_BYTES, trace::TRACEPARENT};
 use cache::{
     CombinedQueries,
     cluster::{DirectQuery, NodeQueries, NodeQuery},
@@ -38,6 +30,10 @@ use net::{
         socket::{ConnectionSocket, CoreSocket, PooledSocket},
         tls_socket::TlsSocket,
     },
+};
+use runtime::{
+    buffer_pool::BufferPool,
+    timers::{Sleep, Timers},
 };
 use rustls::pki_types::ServerName;
 use std::{

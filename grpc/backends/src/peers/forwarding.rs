@@ -14,11 +14,8 @@ use crate::peers::{
     input_hints::INPUT_HINTS_HEADER,
     remote_workers::{QueueOwner, run_on_worker},
 };
+use action::{ExecError, ExecuteOutcome, PreparedAction};
 use base::{digest::Digest, trace};
-use exec::{
-    Cancellation, ExecError, ExecuteOutcome, Executions, ForwardedAction, ForwardedActionEnd,
-    PreparedAction,
-};
 use futures_util::future::{Either, select};
 use net::protocol::{
     error_status,
@@ -32,6 +29,7 @@ use proto::{
         execution_client::ExecutionClient, execution_stage::Value as Stage,
     },
 };
+use scheduler::{Cancellation, Executions, ForwardedAction, ForwardedActionEnd};
 use std::{pin::pin, sync::Arc, time::Duration};
 use tonic::{Streaming, metadata::MetadataValue};
 

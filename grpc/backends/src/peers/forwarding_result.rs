@@ -1,14 +1,16 @@
 //! Decides what a peer's answer to a forwarded action means: the action has ended, it returns to
 //! the queue, or the peer never accepted it. A failure of the peer is no failure of the action.
 
+use crate::execution_status::{out_of_memory_error, says_image_unavailable};
+use action::{ExecError, ExecuteOutcome};
 use base::digest::{Digest, parse_digest_text};
-use exec::{ExecError, ExecuteOutcome, ForwardedActionEnd};
 use net::protocol::error_status::{self, MESSAGE_SEPARATOR};
 use prost::Message;
 use proto::{
     reapi::ExecuteResponse,
     rpc::{self, PreconditionFailure, RetryInfo},
 };
+use scheduler::ForwardedActionEnd;
 use tonic::{Code, Status};
 
 /// For a call that the peer refused, or that did not reach it. Unless the action `runs_here`, the
@@ -24,7 +26,7 @@ pub(crate) fn end_of_refused_call(status: &Status, runs_here: bool) -> Forwarded
         }
         // Another node may have the image, or a working registry.
         _ if is_unoffered && !runs_here => unfit_end(status.message()),
-        _ if error_status::says_image_unavailable(&wire.details) => {
+        _ if says_image_unavailable(&wire.details) => {
             ForwardedActionEnd::Unfit(ExecError::ImageUnavailable(message()))
         }
         // The peer is full or stops, and has not accepted the action.
@@ -56,7 +58,7 @@ pub(crate) fn end_of_response(response: ExecuteResponse) -> ForwardedActionEnd {
         Code::InvalidArgument => Some(ExecError::Invalid(message)),
         Code::DeadlineExceeded => Some(ExecError::TimedOut),
         Code::ResourceExhausted if !has_detail::<RetryInfo>(&status) => {
-            error_status::out_of_memory_error(&status).or(Some(ExecError::TooLarge(message)))
+            out_of_memory_error(&status).or(Some(ExecError::TooLarge(message)))
         }
         Code::FailedPrecondition => match missing_blobs(&status) {
             Some(missing) => Some(ExecError::MissingBlobs(missing)),
@@ -111,9 +113,9 @@ fn find_detail<M: Message + Default + prost::Name>(status: &rpc::Status) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::digest::DigestFunction;
-    use cache::BlobError;
-    use net::protocol::error_status::{blob_status, exec_status, status_to_proto};
+    use crate::execution_status::exec_status;
+    use base::{blob_error::BlobError, digest::DigestFunction};
+    use net::protocol::error_status::{blob_status, status_to_proto};
 
     fn response(error: &ExecError) -> ExecuteResponse {
         let status = Some(status_to_proto(&exec_status(error)));

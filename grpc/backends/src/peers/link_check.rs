@@ -2,7 +2,7 @@
 //! of them do the same.
 
 use crate::peers::{PeerConnection, PeerNetwork};
-use base::env::clock::unix_millis;
+use base::clock::unix_millis;
 use cluster::ClusterSnapshot;
 use futures_util::future::join_all;
 use net::{protocol::error_status::shorten_message, transport::client::error_chain};

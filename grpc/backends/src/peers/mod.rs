@@ -23,9 +23,9 @@ pub mod remote_workers;
 pub use crate::peers::peer_connection::PeerConnection;
 
 use crate::peers::peer_auth::ClusterSecret;
-use base::shared_lock::SharedLock;
+use base::{settings::seeds::Seed, shared_lock::SharedLock};
 use cache::{TierConfig, cluster::LocalReplica};
-use cluster::{ClusterPeers, Seed};
+use cluster::ClusterPeers;
 use net::{
     auth::{PEER_HEADER, RequestHead},
     protocol::error_status,

@@ -2,7 +2,7 @@
 //! (HMAC) of both names and the time, made with the secret that all nodes share. Without a secret,
 //! the certificate of the node identifies it.
 
-use base::env::clock::since_epoch;
+use base::clock::since_epoch;
 use net::{
     auth::{BACKGROUND_HEADER, PEER_HEADER, UNLEASED_HEADER},
     protocol::error_status,

@@ -7,13 +7,13 @@
 use crate::peers::PeerNetwork;
 use base::backoff::Backoff;
 use cluster::ClusterSnapshot;
-use exec::{Executions, QueueSession};
 use futures_util::stream;
 use net::protocol::error_status::shorten_message;
 use prost::Message;
 use proto::node::{
     NodeRole, NodeState, QueueEvent, QueueReport, QueueUpdate, queue_client::QueueClient,
 };
+use scheduler::{Executions, QueueSession};
 use std::{collections::HashMap, sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc,

@@ -9,15 +9,18 @@
 //! If the owner changes or fails meanwhile, the action is not cancelled. It returns to the queue,
 //! and the next owner lets it adopt its own run.
 
-use crate::peers::{
-    PeerConnection, PeerNetwork,
-    forwarding::{MESSAGE_BYTES_MAX, cancelled_end, fetch_inputs},
-    forwarding_result::{end_of_response, unfit_end},
+use crate::{
+    execution_status::exec_status,
+    peers::{
+        PeerConnection, PeerNetwork,
+        forwarding::{MESSAGE_BYTES_MAX, cancelled_end, fetch_inputs},
+        forwarding_result::{end_of_response, unfit_end},
+    },
 };
-use exec::{ExecError, ExecuteOutcome, Executions, ForwardedAction, ForwardedActionEnd};
+use action::{ExecError, ExecuteOutcome};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use net::protocol::{
-    error_status::{exec_status, retryable_status, shorten_message},
+    error_status::{retryable_status, shorten_message},
     reapi::digest_function_to_proto,
 };
 use proto::{
@@ -28,6 +31,7 @@ use proto::{
     reapi::{ActionResult, ExecuteResponse},
     remote_worker::SynchronizeResponse,
 };
+use scheduler::{Executions, ForwardedAction, ForwardedActionEnd};
 use std::{pin::pin, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tonic::{Code, Status};
@@ -138,7 +142,7 @@ pub(super) async fn run_on_worker(
         return ForwardedActionEnd::Finished(Box::new(outcome));
     }
     let function = digest_function_to_proto(attempt.action.digest.function());
-    let work = match attempt.work_for_worker(function).await {
+    let work = match attempt.action.work_for_worker(attempt.queued, function).await {
         Ok(work) => Some(work),
         Err(error) => {
             let outcome = ExecuteOutcome { error: Some(error), ..ExecuteOutcome::default() };

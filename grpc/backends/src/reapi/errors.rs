@@ -132,7 +132,7 @@ fn is_local_timeout(status: &Status) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cache::BlobError;
+    use base::blob_error::BlobError;
     use net::protocol::error_status::{
         blob_status, detailed_status, retryable_status, status_to_proto,
     };

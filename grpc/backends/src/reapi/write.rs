@@ -4,9 +4,9 @@
 use crate::reapi::{
     ReapiClient, errors::upstream_error, is_stored_code, progress_timeout::ProgressTimeout,
 };
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 use bytes::Bytes;
-use cache::{BlobError, BlobStream, TierError, TierResult, completion_time};
+use cache::{BlobStream, TierError, TierResult, completion_time};
 use futures_util::{StreamExt, stream};
 use http::Request;
 use http_body_util::StreamBody;

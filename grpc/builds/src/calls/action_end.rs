@@ -1,10 +1,10 @@
 //! What the history of builds records when an action ends.
 
 use base::{
+    clock::unix_ms,
     digest::{Digest, digest_from_proto},
-    env::clock::unix_ms,
+    reapi::stages::{Timestamps, usage_from_metadata},
 };
-use exec::{Timestamps, usage_from_metadata};
 use proto::{node::build_action::Lookup, reapi::ActionResult};
 use std::time::{Duration, SystemTime};
 

@@ -3,8 +3,7 @@
 //! here and both threads access memory in sequence. The RequestMetadata stays encoded.
 
 use crate::calls::ActionEnd;
-use base::{digest::Digest, env::clock::unix_ms};
-use config::text::is_same_text;
+use base::{clock::unix_ms, digest::Digest, text::is_same_text};
 use net::auth::Caller;
 use parking_lot::{Mutex, MutexGuard};
 use proto::node::{FailedDownload, RefusedCalls};

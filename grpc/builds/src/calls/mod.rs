@@ -21,8 +21,7 @@ pub use self::{
 };
 
 use self::{log::are_same, metadata::clean_text};
-use base::digest::Digest;
-use config::text::is_same_text;
+use base::{digest::Digest, text::is_same_text};
 use proto::node::BuildSummary;
 use std::borrow::Cow;
 

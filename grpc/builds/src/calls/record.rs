@@ -4,7 +4,7 @@ use crate::calls::{
     ActionEnd, BuildEvent, BuildKey, CallOrigin, LoggedCalls,
     metadata::{BuildMetadata, clean_text},
 };
-use base::{digest::Digest, env::clock::millis};
+use base::{clock::millis, digest::Digest};
 use foldhash::{HashMap, quality::RandomState};
 use net::protocol::reapi::digest_function_to_proto;
 use proto::node::{

@@ -5,8 +5,7 @@ use crate::{
     calls::{BuildKey, executions, record::add_usage},
     label::is_target,
 };
-use base::{digest::Digest, env::clock::unix_ms};
-use config::text::printable;
+use base::{clock::unix_ms, digest::Digest, text::printable};
 use net::protocol::reapi::parse_digest_function;
 use proto::node::{
     BuildAction, BuildCounts, BuildReport, BuildSummary, ExecutionFilter, StoredBuild,

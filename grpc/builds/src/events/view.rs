@@ -12,8 +12,8 @@ use crate::{
     io_status,
     label::label_parts,
 };
+use base::text::shell_word;
 use bytes::Bytes;
-use config::text::shell_word;
 use foldhash::HashMap;
 use proto::node::{
     ConsoleChunk, FileSet, GetInvocationRequest, Invocation, InvocationFailure, InvocationFile,

@@ -11,7 +11,7 @@ use crate::{
     },
     secrets::Secrets,
 };
-use config::text::printable;
+use base::text::printable;
 use foldhash::{HashMap, HashSet, quality::RandomState};
 use proto::{
     node::{BuildExplanation, CauseAction, MissCause, MissDifference, miss_cause::Kind},

@@ -2,7 +2,7 @@
 //! listed and the others counted.
 
 use crate::secrets::{REDACTED, Secrets, WITHHELD};
-use config::text::printable;
+use base::text::printable;
 use proto::reapi::{
     Action, Command, Platform,
     command::{EnvironmentVariable, OutputDirectoryFormat},

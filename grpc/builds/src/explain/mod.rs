@@ -31,7 +31,7 @@ use crate::{
     label::is_target,
     queries::{no_such_build, with_gaps},
 };
-use config::text::{format_count, format_duration, printable, shell_word};
+use base::text::{format_count, format_duration, printable, shell_word};
 use net::protocol::error_status::stopping_status;
 use proto::node::{
     BuildExplanation, BuildSummary, CallFilter, CauseAction, ExplainBuildRequest, MissCause,

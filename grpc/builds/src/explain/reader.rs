@@ -6,10 +6,13 @@ use crate::{
     queries::{RecordedBuild, add_gaps},
     secrets::{Secrets, fingerprints::Fingerprints},
 };
-use base::digest::Digest;
+use base::{
+    blob_error::BlobError,
+    digest::Digest,
+    reapi::message::{check_message_size, decode_message},
+};
 use bytes::Bytes;
-use cache::{Access, BlobError, Cas};
-use exec::{check_message_size, decode_message};
+use cache::{Access, Cas};
 use foldhash::{HashMap, HashSet};
 use futures_lite::future::block_on;
 use net::{auth::Permission, protocol::reapi::file_digest};

@@ -7,8 +7,7 @@ use crate::{
         patterns::{is_secret_file, redact_file_line},
     },
 };
-use base::digest::parse_digest_text;
-use config::text::printable;
+use base::{digest::parse_digest_text, text::printable};
 use proto::node::{BuildSummary, MissCause, miss_cause::Kind};
 use similar::TextDiff;
 use std::time::Duration;

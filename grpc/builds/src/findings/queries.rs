@@ -6,8 +6,7 @@ use super::{
     table::{Key, Row},
 };
 use crate::{BuildContext, Builds, Viewer, results_client::call_peers};
-use base::digest::Digest;
-use config::text::format_percent;
+use base::{digest::Digest, text::format_percent};
 use net::auth::Permission;
 use proto::node::{
     ActionRuns, InstanceAction, ListFindingsRequest, ListFlakyTestsResponse,

@@ -7,16 +7,14 @@
 
 use super::{difference::compare_results, reuse_check, run_of};
 use crate::BuildContext;
-use base::digest::Digest;
+use action::{ExecError, ExecuteOutcome, PreparedAction};
+use base::{digest::Digest, reapi::requester::Requester};
 use cache::{
     Access, Cas,
     action_cache::{ResultRecord, reused_run},
 };
-use exec::{
-    ExecError, ExecuteCall, ExecuteOutcome, Executions, NodeLoad, OperationWatch, PreparedAction,
-    Requester,
-};
 use proto::node::{NonReproducibleAction, ResultWriter, result_writer::Kind};
+use scheduler::{ExecuteCall, Executions, NodeLoad, OperationWatch};
 use std::{sync::Arc, time::Duration};
 
 /// How often the queue of the cluster is checked.

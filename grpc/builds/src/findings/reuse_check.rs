@@ -17,9 +17,9 @@ use crate::{
     BuildContext,
     recall::deletion::{delete_with_copies, deletion_of},
 };
+use action::ExecError;
 use base::digest::{digest_from_proto, parse_digest_text};
 use cache::action_cache::{ResultRecord, TEST_MNEMONIC};
-use exec::ExecError;
 use net::protocol::error_status::shorten_message;
 use proto::node::{NonReproducibleAction, OutputVersion};
 use std::{

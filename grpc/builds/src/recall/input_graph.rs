@@ -155,7 +155,7 @@ impl InputGraph {
         for digest in batch {
             let bytes = match responses.next() {
                 Some(Ok(bytes)) => Some(bytes),
-                Some(Err(cache::BlobError::NotFound(_))) => None,
+                Some(Err(base::blob_error::BlobError::NotFound(_))) => None,
                 // A batch has only small blobs.
                 _ => cas.read(digest, MESSAGE_BYTES_MAX).await.ok(),
             };

@@ -4,9 +4,9 @@ use crate::{
     events::log::EventLog,
     store::{BuildStore, EVENTS_DIRECTORY, Key, RECORDS_DIRECTORY, events::EXTENSIONS, index},
 };
-use base::env::device::{is_unreadable, retired_error};
 use cache::DiskRoot;
 use proto::node::event_batch::StreamState;
+use runtime::device::{is_unreadable, retired_error};
 use std::{
     fs, io,
     path::{Path, PathBuf},

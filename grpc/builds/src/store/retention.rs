@@ -5,7 +5,7 @@ use crate::{
     now_ms,
     store::{BuildStore, Key, Part},
 };
-use base::env::clock::millis;
+use base::clock::millis;
 use std::{io, time::Duration};
 
 /// Records all of whose calls were refused. Any client can send such calls, and they must not push

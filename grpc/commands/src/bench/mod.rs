@@ -10,7 +10,7 @@ use crate::{
     node_client::{self, NodeArguments, node_target},
     output,
 };
-use config::text::hide_user;
+use base::text::hide_user;
 use load::{ComparisonOptions, ComparisonPlan, Curve, NamedServer, Server, compare, split_name};
 use std::{process::ExitCode, rc::Rc, time::Duration};
 

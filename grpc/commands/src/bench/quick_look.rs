@@ -5,7 +5,7 @@ use crate::{
     node_client::{CONNECT_TIMEOUT, NodeArguments, NodeClient, capabilities::Capabilities},
 };
 use anyhow::Context;
-use config::text::printable;
+use base::text::printable;
 use load::{CpuUnit, InputRootChange, Measurement, OperationKind, Row, Server, measure};
 use std::{
     io::{self, Write},

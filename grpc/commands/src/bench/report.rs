@@ -1,7 +1,7 @@
 //! The quick look at a node as text and as JSON.
 
 use crate::bench::{BenchArguments, quick_look::RowResult};
-use config::text::{format_latency, format_size, hide_user};
+use base::text::{format_latency, format_size, hide_user};
 use load::{Measurement, Uploaded};
 use serde_json::json;
 use std::time::Duration;

@@ -7,7 +7,7 @@ use crate::node_client::{
     remedies::{NO_TLS_TEXT, known_remedy},
     status_text,
 };
-use config::text::hide_user;
+use base::text::hide_user;
 use std::error::Error as _;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

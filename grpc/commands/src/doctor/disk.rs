@@ -2,11 +2,12 @@
 //! Tests use a directory of their own, which is removed.
 
 use crate::doctor::findings::Findings;
-use cache::{DiskSetting, Retention, StoreContext, StoreSettings};
-use config::{
-    NodeSettings,
-    text::{format_duration, retention_problem},
+use base::{
+    settings::store::{DiskSetting, StoreSettings},
+    text::format_duration,
 };
+use cache::{Retention, StoreContext, retention_problem};
+use config::NodeSettings;
 use node::check::machine;
 use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, StatVfs, StatVfsMountFlags};
 use std::{

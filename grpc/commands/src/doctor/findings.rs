@@ -1,6 +1,6 @@
 //! The findings of `ringforge doctor`, printed as a table or as JSON.
 
-use config::text::printable;
+use base::text::printable;
 use node::check::machine::MachineProblem;
 use serde_json::json;
 use std::fmt;

@@ -1,9 +1,10 @@
 //! Checks the kernel: version, io_uring, clock, TCP congestion control and huge pages.
 
 use crate::doctor::findings::Findings;
-use base::env::{clock::since_epoch, ring_file::kernel_version};
+use base::clock::since_epoch;
 use config::IoBackendSetting;
 use node::check::io_backend;
+use runtime::ring_file::kernel_version;
 use std::{fs, time::SystemTime};
 
 /// The first Linux that has the system calls that the store and io_uring backend use.

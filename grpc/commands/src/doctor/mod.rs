@@ -21,9 +21,9 @@ use crate::{
 };
 use ::sandbox::{SpawnError, Spawner};
 use anyhow::Context;
-use base::cpu_placement;
 use config::{IoBackendSetting, NodeSettings, SettingsArguments};
 use node::check::machine;
+use runtime::cpu_placement;
 use std::{
     io::{self, Write},
     process::ExitCode,

@@ -3,7 +3,7 @@
 
 use crate::doctor::findings::Findings;
 use anyhow::Context;
-use cluster::Seed;
+use base::settings::seeds::Seed;
 use config::NodeSettings;
 use std::{net::SocketAddr, time::Duration};
 use tokio::net::TcpStream;

@@ -15,10 +15,12 @@ use crate::{
     team::{bazel_check::find_bazel_problems, login_scope},
 };
 use anyhow::{Context, ensure};
-use base::digest::Digest;
+use base::{
+    digest::Digest,
+    text::{hide_user, shell_word},
+};
 use bytes::Bytes;
 use cache::Tier;
-use config::text::{hide_user, shell_word};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use net::protocol::reapi::digest_to_proto;
 use pages::BazelFlags;

@@ -138,10 +138,10 @@ fn run_in_sandbox(
             }
             let text = report.value_of("inputs");
             match sharing {
-                exec::InputSharing::Off if settings.execution.input_overlay => {
+                executor::InputSharing::Off if settings.execution.input_overlay => {
                     findings.warning("inputs", text, SHARING_FIX);
                 }
-                exec::InputSharing::Pool { .. } if rustix::process::geteuid().is_root() => {
+                executor::InputSharing::Pool { .. } if rustix::process::geteuid().is_root() => {
                     findings.warning("inputs", text, OVERLAY_FIX);
                 }
                 _ => findings.ok("inputs", text),
@@ -157,7 +157,7 @@ fn run_in_sandbox(
 fn check_reuse(
     findings: &mut Findings,
     settings: &NodeSettings,
-    sharing: exec::InputSharing,
+    sharing: executor::InputSharing,
     text: &str,
 ) {
     if !sharing.can_observe() {
@@ -165,7 +165,7 @@ fn check_reuse(
             btrfs, or unset execution.reuse_results";
         return findings.warning("reuse", text, fix);
     }
-    match exec::ToolchainScan::new(settings.sandbox.toolchain.clone()) {
+    match executor::ToolchainScan::new(settings.sandbox.toolchain.clone()) {
         Ok(_) => findings.ok("reuse", text),
         Err(error) => findings.warning(
             "reuse",

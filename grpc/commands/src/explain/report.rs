@@ -1,11 +1,11 @@
 //! Prints differences and explanations as text and as JSON.
 
+use base::text::printable;
 use builds::explain::{
     self,
     differences::{ActionDifference, ActionDifferences},
     effect_text,
 };
-use config::text::printable;
 use proto::node::{BuildExplanation, CauseAction, MissCause, MissDifference};
 use serde_json::{Value, json};
 use std::fmt::Write as _;

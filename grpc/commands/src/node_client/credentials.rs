@@ -5,10 +5,8 @@ use crate::node_client::{
     saved_login::{SavedLogin, bearer_header},
 };
 use anyhow::{Context, ensure};
-use config::{
-    ignored_variables::{CA_VARIABLE, NODE_VARIABLE, TOKEN_VARIABLE},
-    text_file::read_text_file,
-};
+use base::text_file::read_text_file;
+use config::ignored_variables::{CA_VARIABLE, NODE_VARIABLE, TOKEN_VARIABLE};
 use net::{auth::invitation::Invitation, transport::client::ConnectSettings};
 use std::path::{Path, PathBuf};
 

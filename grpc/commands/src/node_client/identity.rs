@@ -1,8 +1,8 @@
 //! Who the caller is to a node, and which of its builds is the latest.
 
 use crate::{node_client::MESSAGE_BYTES_MAX, output};
+use base::text::decode_percent;
 use builds::calls::report::gaps_text;
-use config::text::decode_percent;
 use net::{
     auth::{CALLER_HEADER, PAGES_HEADER, ROLE_HEADER},
     transport::client::GrpcConnection,
@@ -116,7 +116,7 @@ fn parse_page_url(url: &str) -> Option<(String, Option<String>)> {
     let (_, path) = path.split_once("://")?;
     let id = path.split_once("/build/")?.1.split('/').next().filter(|id| !id.is_empty())?;
     let id = String::from_utf8_lossy(&decode_percent(id)).into_owned();
-    Some((id, config::text::query_value(query, "instance")))
+    Some((id, base::text::query_value(query, "instance")))
 }
 
 /// The address of the pages of a node that serves them at `grpc://…` or `grpcs://…`.

@@ -2,12 +2,14 @@
 
 use crate::node_client::NodeClient;
 use anyhow::{Context, anyhow, ensure};
-use base::digest::{Digest, DigestFunction};
+use base::{
+    digest::{Digest, DigestFunction},
+    reapi::message::{check_message_size, decode_message},
+    text::printable,
+};
 use bytes::Bytes;
 use cache::{Tier, TierError};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use config::text::printable;
-use exec::{check_message_size, decode_message};
 use prost::Message;
 
 /// Blobs in one read request.

@@ -19,8 +19,8 @@ use crate::node_client::{
 };
 use anyhow::{Context, anyhow};
 use backends::reapi::{ReapiClient, ReapiClientSettings};
+use base::text::{hide_user, printable, shell_word};
 use clap::ValueHint;
-use config::text::{hide_user, printable, shell_word};
 use net::{
     protocol::error_status,
     transport::client::{GrpcConnection, GrpcTarget, error_chain},

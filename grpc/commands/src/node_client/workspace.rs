@@ -1,6 +1,6 @@
 //! The Bazel workspace in which a command runs, and the imports in its rc files.
 
-use config::text::shell_word;
+use base::text::shell_word;
 use std::{
     env, fs,
     path::{Path, PathBuf},

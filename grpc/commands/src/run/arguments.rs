@@ -2,9 +2,11 @@
 
 use crate::node_client::{NodeArguments, digest_function_parser, parse_digest};
 use anyhow::{anyhow, ensure};
-use base::digest::{Digest, DigestFunction};
+use base::{
+    digest::{Digest, DigestFunction},
+    reapi::paths::resolve_output_path,
+};
 use clap::ValueHint;
-use exec::resolve_output_path;
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 /// The arguments of `ringforge run`.

@@ -10,9 +10,11 @@ use crate::{
     progress::Progress,
 };
 use anyhow::{Context, anyhow, bail, ensure};
-use base::digest::{Digest, DigestFunction, Hasher};
+use base::{
+    digest::{Digest, DigestFunction, Hasher},
+    reapi::paths::resolve_output_path,
+};
 use cache::Tier;
-use exec::resolve_output_path;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use proto::{
     reapi::{self, ActionResult, Directory, OutputDirectory, OutputSymlink},

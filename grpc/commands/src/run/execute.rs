@@ -13,9 +13,7 @@ use crate::{
     run::output_stream::StreamPrinter,
 };
 use anyhow::anyhow;
-use base::digest::DigestFunction;
-use config::text::printable;
-use exec::OutputStream;
+use base::{digest::DigestFunction, reapi::output_stream::OutputStream, text::printable};
 use futures_util::future::select;
 use proto::{
     execution::{ExecutionError, ExecutionUpdate, next_update},

@@ -5,12 +5,10 @@ use crate::run::{
     upload::{BlobSource, BlobSources},
 };
 use anyhow::{Context, anyhow, bail, ensure};
-use base::{
-    digest::{Digest, DigestFunction},
-    env::file_system::File,
-};
+use base::digest::{Digest, DigestFunction};
 use net::protocol::reapi::digest_to_proto;
 use proto::reapi::{Directory, DirectoryNode, FileNode, SymlinkNode};
+use runtime::file_system::File;
 use std::{
     collections::BTreeMap,
     fs::{self, FileType},

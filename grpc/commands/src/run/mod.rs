@@ -20,9 +20,8 @@ use crate::{
     },
 };
 use anyhow::Context;
-use base::digest::Digest;
+use base::{digest::Digest, text::printable};
 use cache::TierError;
-use config::text::printable;
 use net::protocol::reapi::{digest_function_to_proto, digest_to_proto};
 use prost::Message;
 use proto::{

@@ -3,10 +3,12 @@
 
 use crate::{node_client::NodeClient, output::print_message};
 use anyhow::Context;
-use base::digest::{Digest, DigestFunction};
+use base::{
+    digest::{Digest, DigestFunction},
+    reapi::output_stream::OutputStream,
+};
 use bytes::Bytes;
 use cache::Tier;
-use exec::OutputStream;
 use futures_util::TryStreamExt;
 use proto::{
     bytestream::{ReadRequest, byte_stream_client::ByteStreamClient},

@@ -2,8 +2,10 @@
 //! reports.
 
 use crate::run::upload::UploadSummary;
-use config::text::{format_latency, format_size, printable};
-use exec::{STAGES, Timestamps};
+use base::{
+    reapi::stages::{STAGES, Timestamps},
+    text::{format_latency, format_size, printable},
+};
 use proto::reapi::{ExecuteResponse, ExecutedActionMetadata};
 use std::time::Duration;
 

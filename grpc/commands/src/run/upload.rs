@@ -2,9 +2,9 @@
 
 use crate::{node_client::NodeClient, progress::Progress};
 use anyhow::{Context, anyhow, ensure};
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 use bytes::Bytes;
-use cache::{BlobError, BlobStream, Tier};
+use cache::{BlobStream, Tier};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::{
     collections::BTreeMap,

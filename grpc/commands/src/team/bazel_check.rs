@@ -3,7 +3,7 @@
 use crate::node_client::{
     credentials::variable, saved_login::SavedLogin, workspace::find_workspace,
 };
-use config::text_file::read_text_file;
+use base::text_file::read_text_file;
 use net::tls::certificate_expiry;
 use rustix::fs::{Access, access};
 use std::{

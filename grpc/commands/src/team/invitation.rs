@@ -5,7 +5,7 @@ use crate::{
     output,
 };
 use anyhow::{Context, anyhow};
-use config::text::printable;
+use base::text::printable;
 use net::{
     auth::invitation::Invitation,
     tls::pinned_ca::{CaCertificate, OTHER_CA_TEXT},

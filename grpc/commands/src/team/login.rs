@@ -27,8 +27,8 @@ use crate::{
     },
 };
 use anyhow::{Context, bail, ensure};
+use base::text::printable;
 use clap::ValueHint;
-use config::text::printable;
 use net::{auth::invitation::Trust, transport::client::GrpcTarget};
 use pages::BazelFlags;
 use std::{

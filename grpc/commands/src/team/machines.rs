@@ -18,8 +18,8 @@ use crate::{
 };
 use anyhow::{Context, ensure};
 use backends::joined::Machines;
-use base::env::clock::unix_millis;
-use config::{ClientAuth, NodeSettings, SettingsFlags, text::printable, text_file::read_text_file};
+use base::{clock::unix_millis, text::printable, text_file::read_text_file};
+use config::{ClientAuth, NodeSettings, SettingsFlags};
 use net::{
     auth::{
         new_machine_token, new_token,

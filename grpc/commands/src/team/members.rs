@@ -11,10 +11,10 @@ use crate::{
     },
 };
 use anyhow::{Context, bail, ensure};
+use base::text::{align_columns, printable};
 use config::{
     NodeSettings,
     grants::{Grant, NamedPermission, PermissionsByInstance},
-    text::{align_columns, printable},
 };
 use net::{
     auth::{

@@ -2,8 +2,8 @@
 //! credential helper, so the helper has to read it.
 
 use crate::node_client::credentials::variable;
+use base::text_file::read_text_file;
 use base64::{Engine, engine::general_purpose::STANDARD};
-use config::text_file::read_text_file;
 use std::path::PathBuf;
 
 /// The value of the header `authorization`.

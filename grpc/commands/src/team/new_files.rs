@@ -2,10 +2,8 @@
 
 use crate::team::{PRIVATE_FILE_MODE, create_private_directory};
 use anyhow::{Context, ensure};
-use config::{
-    arguments::{CONFIG_FILE_NAME, INSTALLED_CONFIG, LOCAL_CONFIG_DIRECTORY},
-    text::shell_word,
-};
+use base::text::shell_word;
+use config::arguments::{CONFIG_FILE_NAME, INSTALLED_CONFIG, LOCAL_CONFIG_DIRECTORY};
 use std::{
     fs::{self, File},
     io::Write,

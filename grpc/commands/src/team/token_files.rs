@@ -3,7 +3,8 @@
 use crate::{node_client::block_on, output, team::rewrite_file};
 use anyhow::{Context, anyhow};
 use backends::joined::Machines;
-use config::{NodeSettings, text::printable, text_file::read_text_file};
+use base::{text::printable, text_file::read_text_file};
+use config::NodeSettings;
 use net::auth::{TokenLine, shared_state::SharedFile};
 use std::{
     collections::BTreeSet,

@@ -2,8 +2,10 @@
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
-use cache::cluster::{COPIES_MAX, CopyMode};
-use cluster::{GOSSIP_KEYS_MAX, SEEDS_MAX, Seed};
+use base::settings::{
+    cluster::{COPIES_MAX, CopyMode, GOSSIP_KEYS_MAX, SEEDS_MAX},
+    seeds::Seed,
+};
 use serde::Deserialize;
 
 use crate::sections::{

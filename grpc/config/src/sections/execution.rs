@@ -5,8 +5,9 @@ use std::{
     time::Duration,
 };
 
-use cluster::NODE_ID_BYTES_MAX;
-use exec::{DeviceSettings, PlatformProperties};
+use base::settings::{
+    cluster::NODE_ID_BYTES_MAX, devices::DeviceSettings, platform::DeclaredProperties,
+};
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 use crate::{
@@ -36,7 +37,7 @@ pub struct ExecutionSettings {
     pub cpus_max: u64,
     /// Platform properties that this node offers beside the built-in ones.
     #[serde(deserialize_with = "platform")]
-    pub platform: PlatformProperties,
+    pub platform: DeclaredProperties,
     /// Whether only actions that name one of its pools run here.
     pub pool_only: bool,
     /// The directory with the secrets that actions may ask for.
@@ -185,8 +186,8 @@ impl ExecutionSettings {
     }
 }
 
-fn platform<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PlatformProperties, D::Error> {
-    PlatformProperties::new(&Vec::deserialize(deserializer)?).map_err(D::Error::custom)
+fn platform<'de, D: Deserializer<'de>>(deserializer: D) -> Result<DeclaredProperties, D::Error> {
+    DeclaredProperties::new(&Vec::deserialize(deserializer)?).map_err(D::Error::custom)
 }
 
 fn devices<'de, D: Deserializer<'de>>(deserializer: D) -> Result<DeviceSettings, D::Error> {

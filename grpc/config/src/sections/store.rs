@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use cache::{DISK_PATH_BYTES_MAX, DISKS_MAX, Quotas, StoreSettings};
+use base::settings::store::{DISK_PATH_BYTES_MAX, DISKS_MAX, QUOTAS_MAX, StoreSettings};
 use serde::Deserialize;
 
 use crate::{
@@ -55,8 +55,8 @@ pub(crate) fn validate_store(settings: &StoreSettings) -> SettingResult<()> {
         ("unused_max", settings.unused_max, Duration::ZERO..=DAY * 3650),
     ])?;
     let quotas = &settings.bytes_max_by_instance;
-    if quotas.len() > Quotas::INSTANCES_MAX {
-        let expected = format!("at most {} instances", Quotas::INSTANCES_MAX);
+    if quotas.len() > QUOTAS_MAX {
+        let expected = format!("at most {} instances", QUOTAS_MAX);
         return Err(invalid_setting("bytes_max_by_instance", expected));
     }
     for (_, bytes) in quotas {

@@ -2,16 +2,13 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use cache::WriteMode;
+use base::settings::upstream::WriteMode;
 use serde::{Deserialize, Deserializer, de::Error as _};
 
-use crate::{
-    sections::{
-        DAY, MILLION, MINUTE, SettingResult, check_counts, check_list, check_periods,
-        invalid_setting,
-    },
-    text::hide_user,
+use crate::sections::{
+    DAY, MILLION, MINUTE, SettingResult, check_counts, check_list, check_periods, invalid_setting,
 };
+use base::text::hide_user;
 
 const TENTH_OF_SECOND: Duration = Duration::from_millis(100);
 /// An upstream that recovers is used again within ten seconds.

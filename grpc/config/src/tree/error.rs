@@ -7,10 +7,9 @@ use serde::{Deserialize, de};
 
 use crate::{
     LogFormat, NodeSettings,
-    text::hide_user,
-    text_file::TextFileError,
     tree::{KeyedValue, SettingOrigin, SettingValue},
 };
+use base::{text::hide_user, text_file::TextFileError};
 
 /// The prefix of our variables. It has two underscores because Kubernetes names variables after
 /// services: a service `ringforge` makes `RINGFORGE_PORT`.

@@ -4,12 +4,12 @@
 //! decoded.
 
 use crate::assets::{origin::OriginError, received_content::ReceivedContent};
-use base::{env::file_system::File, limits::BLOB_WRITE_BYTES};
+use base::{blob_error::BlobError, limits::BLOB_WRITE_BYTES};
 use bytes::Bytes;
-use cache::BlobError;
 use flate2::bufread::GzDecoder;
 use http::{HeaderMap, header::CONTENT_ENCODING};
 use reqwest::Url;
+use runtime::file_system::File;
 use std::io::{self, BufRead, BufReader, Read};
 use tokio::task::spawn_blocking;
 

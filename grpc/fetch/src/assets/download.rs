@@ -15,9 +15,9 @@ use crate::assets::{
     received_content::{CompleteContent, ReceivedContent},
     request::{AssetRequest, DownloadUrl},
 };
-use base::{backoff::Backoff, digest::Digest};
+use base::{backoff::Backoff, blob_error::BlobError, digest::Digest};
 use cache::{
-    BlobError, BlockingSpool, Cas,
+    BlockingSpool, Cas,
     action_cache::{AssetKind, AssetRecord},
 };
 use http::{

@@ -30,9 +30,10 @@ use crate::assets::{download::Downloader, hosts::HostPolicy, origin::OriginClien
 use base::{
     digest::Digest,
     single_flight::{Joined, SingleFlight},
+    text::printable,
 };
 use cache::Counter;
-use config::{AssetSettings, text::printable};
+use config::AssetSettings;
 use futures_util::{
     future::{BoxFuture, FutureExt},
     stream::{FuturesUnordered, StreamExt},

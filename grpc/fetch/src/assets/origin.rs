@@ -5,7 +5,7 @@ use crate::assets::{
     hosts::HostPolicy,
     http_client::{HttpClient, HttpError},
 };
-use cache::BlobError;
+use base::blob_error::BlobError;
 use http::{HeaderMap, StatusCode, header::LOCATION};
 use reqwest::{Method, RequestBuilder, Response, Url};
 use tonic::Code;

@@ -2,9 +2,9 @@
 //! it.
 
 use crate::assets::checksum::{Checksum, ChecksumHasher};
-use base::{digest::DigestFunction, limits::BLOB_WRITE_BYTES};
+use base::{blob_error::BlobError, digest::DigestFunction, limits::BLOB_WRITE_BYTES};
 use bytes::Bytes;
-use cache::{BlobError, BlockingSpool, Cas};
+use cache::{BlockingSpool, Cas};
 use std::mem;
 use tokio::task::spawn_blocking;
 

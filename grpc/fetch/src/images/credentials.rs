@@ -9,8 +9,8 @@
 
 use crate::images::reference::canonical_registry;
 use anyhow::Context;
+use base::text_file::read_text_file;
 use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD};
-use config::text_file::read_text_file;
 use serde::Deserialize;
 use std::{collections::BTreeMap, path::Path};
 

@@ -33,14 +33,18 @@ use crate::{
         store::{FoundImage, ImageStore},
     },
 };
+use action::{
+    ExecError,
+    container_images::{ImageRequest, ImageSource, LocalImage},
+};
 use anyhow::Context;
 use base::{
-    cpu_placement,
     single_flight::{Joined, SingleFlight},
+    text::format_duration,
 };
 use cache::StateDisk;
-use config::{ImageRegistry, SandboxSettings, text::format_duration};
-use exec::{ExecError, ImageRequest, ImageSource, LocalImage};
+use config::{ImageRegistry, SandboxSettings};
+use runtime::cpu_placement;
 use std::{
     cell::{RefCell, RefMut},
     collections::HashMap,
@@ -53,7 +57,7 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::{
-    runtime,
+    runtime::Builder,
     task::{self, LocalSet},
     time::timeout,
 };
@@ -97,7 +101,7 @@ pub fn start_fetcher(
     let (registries, credentials) =
         (settings.image_registries.clone(), settings.image_credentials.clone());
     let (bytes_max, cpus) = (settings.image_bytes_max, cpus.to_vec());
-    let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = Builder::new_current_thread().enable_all().build()?;
     thread::Builder::new().name("images".to_owned()).spawn(move || {
         if let Err(error) = cpu_placement::bind_thread(&cpus) {
             tracing::warn!(%error, "can't pin the image thread to its CPUs");

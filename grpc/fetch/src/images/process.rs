@@ -2,7 +2,7 @@
 //! configuration and its `/etc/passwd`, as containerd and runc do. One thing differs: no action is
 //! root. An image that runs as root gets the sandbox's default user, with root's home directory.
 
-use exec::ImageProcess;
+use action::container_images::ImageProcess;
 use sandbox::{DEFAULT_HOME, InsideIds, InsideUser, can_be_home, read_account_file};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, path::Path};

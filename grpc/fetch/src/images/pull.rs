@@ -17,8 +17,8 @@ use crate::images::{
     store::{ImageSize, ImageStore, Layer, Staging},
     unpack::{UnpackError, apply_layer},
 };
-use config::text::printable;
-use exec::{ExecError, LocalImage};
+use action::{ExecError, container_images::LocalImage};
+use base::text::printable;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::{
     cell::RefCell,

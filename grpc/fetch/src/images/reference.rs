@@ -1,11 +1,11 @@
 //! Finds where the settings allow an image to be fetched.
 
-use base::digest::Digest;
-use config::ImageRegistry;
-use exec::image_reference::{DEFAULT_REGISTRY, DOCKER_HUB_HOSTS};
-pub(crate) use exec::image_reference::{
+use action::image_reference::{DEFAULT_REGISTRY, DOCKER_HUB_HOSTS};
+pub(crate) use action::image_reference::{
     DIGEST_ALGORITHM, ImageReference, canonical_registry, is_digest,
 };
+use base::digest::Digest;
+use config::ImageRegistry;
 
 /// Where the settings say that the image may be fetched; `None` if they allow it nowhere. The
 /// longest name that fits counts.

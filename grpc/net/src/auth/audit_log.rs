@@ -4,8 +4,8 @@
 
 use crate::auth::{caller::Caller, caller_limits::ClientConnection};
 use anyhow::Context;
-use base::log_limiter::LogLimiter;
-use config::{AuditTarget, text::escape_controls};
+use base::{log_limiter::LogLimiter, text::escape_controls};
+use config::AuditTarget;
 use std::{
     fs::{File, OpenOptions},
     io::Write,

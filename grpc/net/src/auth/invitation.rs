@@ -4,7 +4,7 @@
 use crate::auth::credentials::tokens::{
     MACHINE_TOKEN_PREFIX, TOKEN_LEN, TOKEN_PREFIX, parse_sha256_hex,
 };
-use config::text::{decode_percent, is_control};
+use base::text::{decode_percent, is_control};
 use http::uri::Authority;
 use std::{fmt, str::FromStr};
 

@@ -59,11 +59,11 @@ use crate::{
     protocol::error_status::shorten_message,
     tls::ClientCertificate,
 };
+use base::text::decode_percent;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use config::{
     AuthSettings,
     grants::{CallerKind, Grant, NamedPermission, PermissionsByInstance, ProvenIdentity},
-    text::decode_percent,
 };
 use http::{Extensions, HeaderValue, Uri, header::AUTHORIZATION};
 use std::{

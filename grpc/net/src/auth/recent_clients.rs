@@ -3,7 +3,7 @@
 
 use crate::auth::{RequestHead, caller_limits::ClientConnection};
 use async_channel::{Receiver, Sender};
-use exec::Requester;
+use base::reapi::requester::Requester;
 use http::header::USER_AGENT;
 use std::{
     collections::BTreeMap,

@@ -4,33 +4,30 @@
 #![deny(clippy::wildcard_enum_match_arm)]
 
 use crate::protocol::{resource_name::ResourceNameError, zstd_stream::ZstdError};
-use base::digest::{Digest, DigestFunction};
-use cache::BlobError;
-use config::text::escape_controls;
-use exec::ExecError;
+use base::{
+    blob_error::BlobError,
+    digest::{Digest, DigestFunction},
+    text::escape_controls,
+};
 use prost::Message;
 use proto::{
-    any::{any, of_any},
+    any::any,
     rpc::{self, precondition_failure::Violation},
 };
 use std::{borrow::Borrow, time::Duration};
 use tonic::{Code, Status};
 
 /// After this time a client may retry where the node was overloaded or unavailable.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+pub const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Missing blobs that one status names, so that it fits into a message. The client uploads these,
 /// executes again and is told the rest.
 const VIOLATIONS_MAX: usize = 10_000;
 /// Missing chunks that a status names. It travels in headers, of which clients take 8 KiB.
 const MISSING_CHUNKS_MAX: usize = 40;
 
-/// The ErrorInfo of an action that was killed for lack of memory, and the key of its peak memory.
-const OUT_OF_MEMORY_REASON: &str = "OUT_OF_MEMORY";
-const PEAK_BYTES_KEY: &str = "peak_bytes";
-
 /// Bytes of one message. A status travels in HTTP headers, twice: as text with escapes, and in its
 /// details as base64. grpc-java and gRPC's C library take 8 KiB of headers.
-const MESSAGE_BYTES_MAX: usize = 1000;
+pub const MESSAGE_BYTES_MAX: usize = 1000;
 
 /// Between the message of a status and a note of the node, in the message of an ExecuteResponse.
 pub const MESSAGE_SEPARATOR: &str = "; ";
@@ -51,7 +48,7 @@ pub fn shorten_message(text: impl Into<String>) -> String {
 }
 
 /// What to do about a blob that is gone while a client relies on it.
-const EVICTION_REMEDY: &str = "If the cache evicted it during the build: with Bazel, retry \
+pub const EVICTION_REMEDY: &str = "If the cache evicted it during the build: with Bazel, retry \
     automatically with --experimental_remote_cache_eviction_retries=5, and set \
     --experimental_remote_cache_ttl below store.lease. With Buck2, run `buck2 kill`, then set \
     cas_ttl_secs and ttl_refresh_enabled. A larger store evicts less";
@@ -98,51 +95,9 @@ pub fn blob_status(error: impl Borrow<BlobError>) -> Status {
     }
 }
 
-pub fn exec_status(error: impl Borrow<ExecError>) -> Status {
-    let error = error.borrow();
-    let message = shorten_message(error.to_string());
-    match error {
-        ExecError::Invalid(_) => Status::invalid_argument(message),
-        ExecError::TooLarge(_) => Status::resource_exhausted(message),
-        ExecError::MissingBlobs(digests) => missing_inputs_status(message, digests),
-        ExecError::NoWorker(_) | ExecError::InvalidOutput(_) => {
-            Status::failed_precondition(message)
-        }
-        ExecError::TimedOut => Status::deadline_exceeded(message),
-        ExecError::OutOfMemory { peak_bytes, .. } => out_of_memory_status(message, *peak_bytes),
-        ExecError::Cancelled | ExecError::Abandoned => Status::cancelled(message),
-        ExecError::Overloaded => retryable_status(Code::ResourceExhausted, message),
-        ExecError::Draining | ExecError::Unsettled(_) => {
-            retryable_status(Code::Unavailable, message)
-        }
-        ExecError::ImageUnavailable(_) => {
-            let details = vec![retry_info(RETRY_AFTER), image_unavailable_info()];
-            detailed_status(Code::Unavailable, message, details)
-        }
-        ExecError::UnknownOperation(_) => Status::not_found(message),
-        ExecError::WorkerFailed(_) | ExecError::Sandbox(_) => Status::internal(message),
-        ExecError::Store(error) => blob_status(error),
-        ExecError::Disk(_) => retryable_status(Code::Unavailable, message),
-    }
-}
-
-/// Has no RetryInfo: the scheduler has already retried the action with more memory.
-fn out_of_memory_status(message: String, peak_bytes: u64) -> Status {
-    let info = error_info(OUT_OF_MEMORY_REASON, [(PEAK_BYTES_KEY, peak_bytes.to_string())]);
-    detailed_status(Code::ResourceExhausted, message, vec![info])
-}
-
-/// The [`ExecError::OutOfMemory`] that another node reported; `None` for any other status.
-pub fn out_of_memory_error(status: &rpc::Status) -> Option<ExecError> {
-    let mut infos = status.details.iter().filter_map(of_any::<rpc::ErrorInfo>);
-    let info = infos.find(|info| info.reason == OUT_OF_MEMORY_REASON)?;
-    let peak_bytes = info.metadata.get(PEAK_BYTES_KEY)?.parse().ok()?;
-    Some(ExecError::OutOfMemory { peak_bytes, message: shorten_message(status.message.clone()) })
-}
-
 /// FAILED_PRECONDITION with a violation `MISSING` for each blob that the client has to upload
 /// (REAPI, Execute).
-fn missing_inputs_status(message: String, digests: &[Digest]) -> Status {
+pub fn missing_inputs_status(message: String, digests: &[Digest]) -> Status {
     let message = format!("{message}. The client has to upload them again. {EVICTION_REMEDY}");
     let details = vec![missing_blobs_detail(digests, VIOLATIONS_MAX)];
     detailed_status(Code::FailedPrecondition, message, details)
@@ -211,7 +166,7 @@ pub(crate) fn retry_after_status(code: Code, message: String, after: Duration) -
     detailed_status(code, message, vec![retry_info(after)])
 }
 
-fn retry_info(after: Duration) -> prost_types::Any {
+pub fn retry_info(after: Duration) -> prost_types::Any {
     let delay = prost_types::Duration {
         seconds: i64::try_from(after.as_secs()).unwrap_or(i64::MAX),
         nanos: i32::try_from(after.subsec_nanos()).unwrap_or(0),
@@ -219,7 +174,7 @@ fn retry_info(after: Duration) -> prost_types::Any {
     any(&rpc::RetryInfo { retry_delay: Some(delay) })
 }
 
-fn error_info(
+pub fn error_info(
     reason: &str,
     metadata: impl IntoIterator<Item = (&'static str, String)>,
 ) -> prost_types::Any {
@@ -233,15 +188,6 @@ fn error_info(
 /// Says that the store is full. Other nodes wait for one that is only busy.
 fn no_room_info() -> prost_types::Any {
     error_info("STORE_FULL", [])
-}
-
-fn image_unavailable_info() -> prost_types::Any {
-    error_info("IMAGE_UNAVAILABLE", [])
-}
-
-/// Whether a node has answered that it can't fetch an action's image now.
-pub fn says_image_unavailable(details: &[prost_types::Any]) -> bool {
-    details.contains(&image_unavailable_info())
 }
 
 /// Whether a node has answered that its store is full.
@@ -265,15 +211,6 @@ pub fn stopping_status() -> Status {
 mod tests {
     use super::*;
     use base::digest::{Digest, DigestFunction};
-
-    #[test]
-    fn a_kill_for_memory_is_recognized_by_another_node() {
-        let error = ExecError::OutOfMemory { peak_bytes: 7, message: "out of memory".to_owned() };
-        let status = status_to_proto(&exec_status(&error));
-        assert_eq!(status.code, Code::ResourceExhausted as i32);
-        assert_eq!(format!("{:?}", out_of_memory_error(&status)), format!("{:?}", Some(error)));
-        assert!(out_of_memory_error(&status_to_proto(&blob_status(BlobError::Full))).is_none());
-    }
 
     #[test]
     fn errors_map_to_status_codes() {
@@ -307,55 +244,6 @@ mod tests {
                 assert!(text.starts_with("what ") && text.ends_with(" to do"), "{text}");
             }
         }
-    }
-
-    /// Headers of a response that clients take (grpc-java, `DEFAULT_MAX_HEADER_LIST_SIZE`).
-    const HEADER_BYTES_MAX: usize = 8 << 10;
-
-    #[test]
-    fn a_status_with_a_long_message_fits_into_headers() {
-        let long = "ü".repeat(100_000);
-        let name = ResourceNameError::Form(long.clone(), "no");
-        let statuses = [
-            exec_status(ExecError::Invalid(long.clone())),
-            exec_status(ExecError::UnknownOperation(long.clone())),
-            retryable_status(Code::Unavailable, long.clone()),
-            resource_name_status(&name),
-            missing_chunks_status(&[DigestFunction::Blake3.digest(&[7; 1000]); 1000]),
-        ];
-        for status in statuses {
-            assert!(status_to_proto(&status).message.len() <= MESSAGE_BYTES_MAX);
-            let mut headers = http::HeaderMap::new();
-            status.add_header(&mut headers).unwrap();
-            let bytes = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 32);
-            assert!(bytes.sum::<usize>() < HEADER_BYTES_MAX / 4 * 3, "{status:?}");
-        }
-    }
-
-    #[test]
-    fn missing_inputs_are_reported_as_reapi_requires() {
-        let digest = Digest::of(b"x");
-        let status = exec_status(ExecError::MissingBlobs(vec![digest]));
-        assert_eq!(status.code(), Code::FailedPrecondition);
-        let wire = status_to_proto(&status);
-        let failure = rpc::PreconditionFailure::decode(&*wire.details[0].value).unwrap();
-        assert_eq!(failure.violations[0].r#type, "MISSING");
-        assert_eq!(failure.violations[0].subject, format!("blobs/{}/1", digest.hex()));
-    }
-
-    #[test]
-    fn a_blob_that_is_gone_comes_with_what_to_do() {
-        let digest = Digest::of(b"x");
-        let [read, execute] = [
-            read_status(BlobError::NotFound(digest)),
-            exec_status(ExecError::MissingBlobs(vec![digest; 1000])),
-        ];
-        assert_eq!((read.code(), execute.code()), (Code::NotFound, Code::FailedPrecondition));
-        for status in [read, execute] {
-            assert!(status.message().contains(&digest.hex()), "{status:?}");
-            assert!(status.message().ends_with(EVICTION_REMEDY), "{status:?}");
-        }
-        assert_eq!(read_status(BlobError::Full).code(), Code::ResourceExhausted);
     }
 
     #[test]

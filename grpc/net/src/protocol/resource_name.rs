@@ -3,9 +3,11 @@
 //! An instance name may be empty or have several segments, but none of the reserved ones. The
 //! parser therefore takes everything before the first reserved segment as the instance.
 
-use base::digest::{Digest, DigestFunction, InvalidDigest};
+use base::{
+    digest::{Digest, DigestFunction, InvalidDigest},
+    reapi::output_stream::OutputStream,
+};
 use config::RESERVED_SEGMENTS;
-use exec::OutputStream;
 
 const RESOURCE_NAME_BYTES_MAX: usize = 4096;
 

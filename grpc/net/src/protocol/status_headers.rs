@@ -74,14 +74,13 @@ fn whole_fields_within(message: &[u8], bytes_max: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::{error_status::exec_status, grpc_reply::status_trailers};
+    use crate::protocol::{error_status::missing_inputs_status, grpc_reply::status_trailers};
     use base::digest::Digest;
-    use exec::ExecError;
     use proto::rpc::PreconditionFailure;
 
     #[test]
     fn a_long_status_keeps_its_code_its_ends_and_its_first_violations() {
-        let missing = exec_status(ExecError::MissingBlobs(vec![Digest::of(b"x"); 5000]));
+        let missing = missing_inputs_status(String::new(), &vec![Digest::of(b"x"); 5000]);
         let long = Status::invalid_argument(format!("what {} to do", "ü".repeat(100_000)));
         let [missing, long] = [missing, long].map(|status| {
             let headers = status_trailers(&status);

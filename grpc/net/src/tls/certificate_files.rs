@@ -7,7 +7,7 @@ use crate::tls::{
     pinned_ca::CaCertificate,
     server_identity::ServerIdentity,
 };
-use base::env::clock::since_epoch;
+use base::clock::since_epoch;
 use config::{ClientAuth, TlsSettings};
 use rustls::{
     CipherSuite, ClientConfig, Error, InconsistentKeys, RootCertStore, ServerConfig,

@@ -210,7 +210,7 @@ fn is_retryable(status: &Status) -> bool {
 mod tests {
     use super::*;
     use crate::transport::client::ConnectSettings;
-    use base::env::clock::Clock;
+    use base::clock::Clock;
 
     fn test_exporter() -> SpanExporter {
         let connect = ConnectSettings {

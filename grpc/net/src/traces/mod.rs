@@ -15,7 +15,7 @@ pub use crate::traces::request_spans::{
 
 use crate::transport::client::{ConnectSettings, GrpcTarget};
 use anyhow::Context;
-use base::{env::clock::Clock, trace::Tracer};
+use base::{clock::Clock, trace::Tracer};
 use config::TraceSettings;
 use std::{path::Path, sync::Arc, time::Duration};
 use tokio::task::LocalSet;

@@ -1,7 +1,7 @@
 //! Converts spans to messages of OTLP.
 
 use base::{
-    env::clock::since_epoch,
+    clock::since_epoch,
     trace::{Attribute, AttributeValue, SpanKind, SpanRecord},
 };
 use proto::otlp::{

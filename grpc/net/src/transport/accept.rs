@@ -7,8 +7,8 @@ use crate::transport::{
     failure_log::{ConnectionFailure, FailureLog},
     listener::{AcceptedSocket, ListenSocket, ListenerProtocol},
 };
-use base::env::executor::round_trip_time;
 use crossbeam_utils::CachePadded;
+use runtime::executor::round_trip_time;
 use socket2::{SockRef, TcpKeepalive};
 use std::{
     io,

@@ -21,10 +21,7 @@ use crate::{
         socket::PooledSocket,
     },
 };
-use base::{
-    env::{buffer_pool::BufferPool, timers::Timers},
-    limits::RECEIVE_BUFFER_BYTES,
-};
+use base::limits::RECEIVE_BUFFER_BYTES;
 use futures_lite::future::yield_now;
 use futures_util::{
     future::{LocalBoxFuture, select},
@@ -32,6 +29,7 @@ use futures_util::{
 };
 use http::{Extensions, HeaderName};
 use http2::{ClientState, Connection, ConnectionError, Service, Socket, StreamError, WindowBudget};
+use runtime::{buffer_pool::BufferPool, timers::Timers};
 use std::{
     future::poll_fn,
     pin::pin,

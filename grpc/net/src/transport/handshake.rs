@@ -12,8 +12,8 @@ use crate::{
         tls_socket::{HandshakeError, TlsSocket},
     },
 };
-use base::env::{executor::CoreStream, timers::Timers};
 use futures_util::future::{Either, select};
+use runtime::{executor::CoreStream, timers::Timers};
 use rustls::{Error, pki_types::UnixTime};
 use std::{
     cell::{Cell, RefCell},
@@ -197,7 +197,7 @@ fn check_client_certificate(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::env::{
+    use runtime::{
         Env,
         executor::{IoBackend, spawn_executor},
     };

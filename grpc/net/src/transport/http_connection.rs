@@ -13,7 +13,6 @@ use crate::{
         wrong_port::GrpcRefusal,
     },
 };
-use base::env::{executor, timers::Timers};
 use futures_util::future::{Either, LocalBoxFuture, select};
 use http::{HeaderValue, Version, header::CONNECTION};
 use http_body::Body;
@@ -22,6 +21,7 @@ use hyper::{
     service::Service,
 };
 use hyper_util::server::conn::auto;
+use runtime::{executor, timers::Timers};
 use std::{
     cell::Cell,
     error::Error,

@@ -1,6 +1,6 @@
 //! When the node closes a connection whose client was asked to leave.
 
-use base::env::timers::Timers;
+use runtime::timers::Timers;
 use std::time::Duration;
 
 /// While the node drains, a connection without a request is closed after this time. Data may still

@@ -10,7 +10,6 @@ use crate::{
         server::ConnectionTimers,
     },
 };
-use base::env::timers::Timers;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use http::{
@@ -20,6 +19,7 @@ use http::{
 use http_body::{Body, Frame};
 use http_body_util::{BodyExt, Limited};
 use hyper::{body::Incoming, ext::ReasonPhrase, server::conn::http1, service::service_fn};
+use runtime::timers::Timers;
 use std::{
     convert::Infallible,
     error::Error,

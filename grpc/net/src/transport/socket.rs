@@ -1,12 +1,10 @@
 //! Connects a data core's sockets to our HTTP/2 server and to hyper, with and without TLS.
 
 use crate::transport::tls_socket::TlsSocket;
-use base::{
-    env::{buffer_pool::BufferPool, executor::CoreStream},
-    limits::RECEIVE_BUFFER_BYTES,
-};
+use base::limits::RECEIVE_BUFFER_BYTES;
 use bytes::Bytes;
 use hyper::rt::Write;
+use runtime::{buffer_pool::BufferPool, executor::CoreStream};
 use std::{
     cell::Cell,
     io::{self, IoSlice},

@@ -2,8 +2,8 @@
 //! without further copies.
 
 use crate::transport::socket::{CoreSocket, TLS_HANDSHAKE_RECORD};
-use base::env::buffer_pool::BufferPool;
 use bytes::Bytes;
+use runtime::buffer_pool::BufferPool;
 use rustls::{
     ClientConfig, ClientConnection, Connection, ServerConfig, ServerConnection,
     pki_types::ServerName,

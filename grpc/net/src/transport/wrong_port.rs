@@ -9,10 +9,10 @@ use crate::{
         socket::{CoreSocket, TLS_HANDSHAKE_RECORD},
     },
 };
-use base::env::timers::Timers;
 use futures_lite::future::yield_now;
 use futures_util::future::select;
 use http::{HeaderMap, header::CONTENT_TYPE};
+use runtime::timers::Timers;
 use std::{
     future::poll_fn,
     io::{self, IoSlice},

@@ -1,9 +1,9 @@
 //! Selects the I/O backend of the data cores: io_uring if this process may use it, otherwise epoll.
 
 use crate::check::machine::{MachineProblem, limit_text, raise_limit};
-use base::env::executor::IoBackend;
 use config::IoBackendSetting;
 use io_uring::{IoUring, Probe};
+use runtime::executor::IoBackend;
 use rustix::{io::Errno, process::Resource};
 use std::{fs, io};
 

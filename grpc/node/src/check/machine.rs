@@ -2,8 +2,8 @@
 //! later is reported now, with the remedy.
 
 use crate::{check::io_backend::select_io_backend, startup_report::StartupReport};
-use base::{cpu_placement::CpuPlacement, env::executor::IoBackend};
 use config::IoBackendSetting;
+use runtime::{cpu_placement::CpuPlacement, executor::IoBackend};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::{fmt, fs, io, path::Path};
 

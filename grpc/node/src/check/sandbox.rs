@@ -5,7 +5,7 @@ use crate::{
     startup_report::StartupReport,
 };
 use config::{ActionUserMode, ImageRoot, NodeSettings, SandboxSettings};
-use exec::InputSharing;
+use executor::InputSharing;
 use rustix::io::Errno;
 use sandbox::{HostMount, HostUser, ProbeError, SandboxStep, SpawnError, Spawner, StepFailure};
 use std::{os::unix::fs::MetadataExt, path::Path};
@@ -106,7 +106,7 @@ fn choose_input_sharing(
             let text = "inputs are shared; an overlay captures changes";
             (InputSharing::Overlays(support), text.to_owned())
         }
-        Err(error) if exec::can_pool_inputs(scratch) => {
+        Err(error) if executor::can_pool_inputs(scratch) => {
             let has_one_user = node.sandbox.users == ActionUserMode::Auto;
             let users = if has_one_user { ", and all actions have one user" } else { "" };
             let text = format!("inputs are pooled copies{users}: no overlay ({error})");

@@ -1,7 +1,7 @@
 //! The fields of an event without those that are empty, on one line for text and as an object for
 //! JSON.
 
-use config::text::{escape_controls, printable};
+use base::text::{escape_controls, printable};
 use serde_json::{Map, Value, json};
 use std::fmt::{self, Write as _};
 use tracing::{

@@ -1,8 +1,8 @@
 //! What the REAPI calls of a build reveal: cache statistics, failed actions and refusals.
 
 use crate::{StatusPages, build::is_recent, page::message_json};
+use base::text::shell_word;
 use builds::{calls::report::action_digest, queries::usage::cpu_ms};
-use config::text::shell_word;
 use proto::node::{BuildReport, TargetAction};
 use serde_json::{Value, json};
 

@@ -20,9 +20,8 @@ use crate::{
     StatusPages,
     page::{PageError, PageRequest, message_json},
 };
-use base::env::clock::unix_ms;
+use base::{clock::unix_ms, text::query_value};
 use builds::secrets::Secrets;
-use config::text::query_value;
 use proto::node::{
     GetInvocationRequest, Invocation, InvocationFilter, InvocationName, InvocationSummary,
     invocation_summary::Status,

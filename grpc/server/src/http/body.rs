@@ -1,9 +1,9 @@
 //! Request and reply bodies of the HTTP cache. Large blobs pass through piece by piece.
 
 use crate::{http::error::HttpCacheError, metrics::CoreHttpRequestMetrics};
-use base::env::Env;
+use base::blob_error::BlobError;
 use bytes::{Bytes, BytesMut};
-use cache::{BlobError, BlobReader};
+use cache::BlobReader;
 use futures_util::{
     future::{Either, select},
     stream::{self, Stream},
@@ -16,6 +16,7 @@ use hyper::{
     rt::Executor,
 };
 use net::transport::http_connection::LocalExecutor;
+use runtime::Env;
 use std::{
     pin::{Pin, pin},
     rc::Rc,

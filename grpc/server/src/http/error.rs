@@ -5,10 +5,8 @@
 #![deny(clippy::wildcard_enum_match_arm)]
 
 use crate::http::path::PathError;
-use base::digest::DigestFunction;
+use base::{blob_error::BlobError, digest::DigestFunction, text::printable};
 use bytes::Bytes;
-use cache::BlobError;
-use config::text::printable;
 use http::{
     HeaderValue, Response, StatusCode,
     header::{ALLOW, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE},

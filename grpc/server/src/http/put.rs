@@ -14,11 +14,12 @@ use crate::{
     services::action_cache::accept_uploaded_result,
 };
 use base::{
+    blob_error::BlobError,
     digest::{Digest, DigestFunction, Hasher},
     limits::BLOB_READ_BYTES,
 };
 use bytes::BytesMut;
-use cache::{BlobError, Cas, Spool, action_cache::RawEntry};
+use cache::{Cas, Spool, action_cache::RawEntry};
 use http::{HeaderMap, header::CONTENT_TYPE};
 use proto::{bounded, reapi::ActionResult};
 

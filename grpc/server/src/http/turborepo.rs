@@ -16,9 +16,8 @@ use crate::http::{
     error::HttpCacheError,
     path::{CachePath, HttpCacheEntry, PathError, parse_path},
 };
-use base::digest::DigestFunction;
+use base::{digest::DigestFunction, text::query_value};
 use bytes::Bytes;
-use config::text::query_value;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode,

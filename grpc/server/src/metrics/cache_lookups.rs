@@ -4,7 +4,7 @@
 use crate::metrics::{
     Collector, counters::SingleWriterCounter, exposition::MetricsPage, recent_misses::RecentMisses,
 };
-use config::text::is_same_text;
+use base::text::is_same_text;
 use crossbeam_utils::CachePadded;
 use std::sync::{Arc, OnceLock};
 

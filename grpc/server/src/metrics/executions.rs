@@ -4,12 +4,13 @@ use crate::metrics::{
     ANSWER_WAIT,
     exposition::{HistogramValues, MetricsPage},
 };
-use exec::{
-    ACTION_ENDS, DurationHistogram, EndedActionCounts, ExecutionCounts, Executions, InputTotals,
-    RERUN_CAUSES, ReuseCounters, STAGE_BUCKETS, STAGES, SchedulerCounts,
-};
+use base::reapi::stages::{DurationHistogram, STAGE_BUCKETS, STAGES};
 use proto::node::QueueSummary;
 use sandbox::SandboxStep;
+use scheduler::{
+    ACTION_ENDS, EndedActionCounts, ExecutionCounts, Executions, InputTotals, RERUN_CAUSES,
+    ReuseCounters, SchedulerCounts,
+};
 use std::{
     cell::RefCell,
     sync::atomic::{AtomicU64, Ordering::Relaxed},

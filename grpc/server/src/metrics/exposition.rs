@@ -1,6 +1,6 @@
 //! Collects the values of all metrics, and writes them in the text format of Prometheus.
 
-use config::text::escape_controls;
+use base::text::escape_controls;
 use prometheus::{
     TextEncoder,
     proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType},

@@ -5,10 +5,12 @@ use crate::metrics::{
     counters::{DurationCounters, SingleWriterCounter},
     exposition::MetricsPage,
 };
-use base::trace::{self, Span};
+use base::{
+    text::decode_percent,
+    trace::{self, Span},
+};
 use builds::calls::{BuildCall, BuildCallEnd};
 use bytes::Bytes;
-use config::text::decode_percent;
 use crossbeam_utils::CachePadded;
 use http::{HeaderMap, Response, StatusCode};
 use http_body::Body;

@@ -4,7 +4,7 @@ use crate::{
     http::health::Readiness,
     metrics::{Collector, exposition::MetricsPage},
 };
-use base::{env::clock::since_epoch, trace::TraceCounts};
+use base::{clock::since_epoch, trace::TraceCounts};
 use net::{
     auth::{Authenticator, DENIAL_REASONS},
     tls::Tls,

@@ -5,18 +5,22 @@ use crate::{
     metrics::LookupKind,
     services::{ServiceContext, legacy_symlinks::with_legacy_symlinks},
 };
-use base::digest::{Digest, DigestFunction, digest_from_proto};
+use action::prepare::find_working_directory;
+use backends::execution_status::message_status;
+use base::{
+    digest::{Digest, DigestFunction, digest_from_proto},
+    reapi::{paths::resolve_output_path, requester::Requester},
+};
 use builds::calls::{ActionEnd, BuildCall};
 use bytes::Bytes;
 use cache::{
     Cas,
     action_cache::{ACTION_SIZE_UNKNOWN, CompleteResult, InlineOutputs},
 };
-use exec::{Requester, find_working_directory, resolve_output_path};
 use net::{
     auth::{AuditEntry, Caller, Permission, RequestHead},
     protocol::{
-        error_status::{blob_status, exec_status, shorten_message, too_large_status},
+        error_status::{blob_status, shorten_message, too_large_status},
         reapi::{SentDigest, parse_digest, parse_digest_function},
     },
 };
@@ -129,7 +133,10 @@ impl ActionCacheService {
 /// refused. The node discards the upload, and stores the report once it has checked it.
 fn is_from_worker(caller: &Caller, request: &UpdateActionResultRequest) -> bool {
     match caller.has_permission(Permission::WriteAc, &request.instance_name) {
-        true => request.action_result.as_ref().is_some_and(exec::is_unchecked_worker_result),
+        true => request
+            .action_result
+            .as_ref()
+            .is_some_and(action::worker_action::is_unchecked_worker_result),
         false => caller.is_worker(),
     }
 }
@@ -202,7 +209,7 @@ pub(crate) async fn accept_uploaded_result(
 ) -> Result<(), Status> {
     check_uploaded_result(context, blobs, action, result).await?;
     if context.executions.iter().any(|all| all.limits().reuses_results) {
-        exec::supersede_by_upload(blobs, action).await.map_err(blob_status)?;
+        action::uploaded_result::supersede_by_upload(blobs, action).await.map_err(blob_status)?;
     }
     Ok(())
 }
@@ -276,7 +283,7 @@ fn check_output_paths(result: &ActionResult, working_directory: &str) -> Result<
     let old_symlinks = [&result.output_file_symlinks, &result.output_directory_symlinks];
     let (mut seen, mut has_duplicate) = (BTreeSet::new(), false);
     let mut check = |path: &str, may_be_empty: bool| -> Result<bool, Status> {
-        resolve_output_path(working_directory, path).map_err(exec_status)?;
+        resolve_output_path(working_directory, path).map_err(message_status)?;
         if path.is_empty() && !may_be_empty {
             return Err(Status::invalid_argument("an output has no path"));
         }

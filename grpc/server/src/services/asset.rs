@@ -2,22 +2,23 @@
 //! allowed, and remembers what clients push. `assets` does the work.
 
 use crate::services::ServiceContext;
-use base::digest::{Digest, DigestFunction};
+use action::ExecError;
+use backends::execution_status::exec_status;
+use base::{
+    digest::{Digest, DigestFunction},
+    text::printable,
+};
 use builds::calls::BuildCall;
 use cache::{
     Cas,
     action_cache::{AssetKind, AssetRecord},
 };
-use config::text::printable;
-use exec::ExecError;
 use fetch::assets::{AssetKey, AssetRequest, DownloadError, DownloadJob};
 use futures_util::future::{Either, select};
 use net::{
     auth::{AuditEntry, Permission, RequestHead},
     protocol::{
-        error_status::{
-            blob_status, exec_status, retryable_status, shorten_message, status_to_proto,
-        },
+        error_status::{blob_status, retryable_status, shorten_message, status_to_proto},
         reapi::{
             decode_binary_header, digest_function_to_proto, digest_to_proto, parse_digest,
             parse_digest_function,

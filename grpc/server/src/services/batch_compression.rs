@@ -1,8 +1,10 @@
 //! Compressed blobs in BatchUpdateBlobs and BatchReadBlobs.
 
-use base::digest::{Digest, DigestFunction};
+use base::{
+    blob_error::BlobError,
+    digest::{Digest, DigestFunction},
+};
 use bytes::Bytes;
-use cache::BlobError;
 use futures_lite::future::yield_now;
 use net::protocol::{
     error_status::blob_status,

@@ -2,17 +2,19 @@
 //! `fast_path` finds, reads and writes them.
 
 use crate::services::{ServiceContext, chunks};
+use backends::execution_status::message_status;
 use base::{
+    blob_error::BlobError,
     digest::{Digest, DigestFunction},
     limits::Limits,
+    reapi::message::{check_message_size, decode_message},
 };
-use cache::{BlobError, Cas, action_cache::TreeLimits};
-use exec::{check_message_size, decode_message};
+use cache::{Cas, action_cache::TreeLimits};
 use futures_util::stream::{self, Stream, StreamExt};
 use net::{
     auth::{Permission, RequestHead},
     protocol::{
-        error_status::{blob_status, exec_status},
+        error_status::blob_status,
         reapi::{parse_digest, parse_digest_function},
     },
 };
@@ -128,7 +130,7 @@ async fn read_tree(
         bytes = level.iter().fold(bytes, |sum, digest| sum.saturating_add(digest.size()));
         limits_of_tree.check(bytes, seen.len()).map_err(Status::invalid_argument)?;
         let sizes = level.iter().try_for_each(check_message_size);
-        sizes.map_err(exec_status)?;
+        sizes.map_err(message_status)?;
         let read = blobs.get_many(level.clone()).await;
         let read = read.map_err(blob_status)?;
         for (digest, encoded) in level.into_iter().zip(read) {
@@ -138,7 +140,7 @@ async fn read_tree(
                 Err(error) => return Err(blob_status(&error)),
             };
             let directory: Directory =
-                decode_message(digest, encoded, &mut room).map_err(exec_status)?;
+                decode_message(digest, encoded, &mut room).map_err(message_status)?;
             for child in &directory.directories {
                 let child = parse_digest(child.digest.as_ref(), function)?;
                 if seen.insert(child) {

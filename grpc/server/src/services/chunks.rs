@@ -8,6 +8,7 @@
 
 use crate::services::ServiceContext;
 use base::{
+    blob_error::BlobError,
     chunking::ChunkingFunction,
     digest::Digest,
     shared_lock::{SharedLock, SharedLockGuard},
@@ -16,7 +17,7 @@ use base::{
 };
 use builds::blocking::run_blocking;
 use cache::{
-    BlobError, Result as BlobResult,
+    Result as BlobResult,
     chunks::{CHUNKS_MAX, ChunkList, ChunkedBlobs, can_be_split},
 };
 use futures_lite::future::block_on;

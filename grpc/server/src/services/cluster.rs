@@ -1,11 +1,11 @@
 //! `ringforge.v1.Cluster`: shows the cluster's nodes and queue, and admits and drains nodes.
 
 use crate::services::{ServiceContext, remote_workers::WORKER_PREFIX};
-use backends::{joined::JoinedNode, peers::PeerNetwork};
-use base::env::clock::millis;
+use backends::{execution_status::exec_status, joined::JoinedNode, peers::PeerNetwork};
+use base::clock::millis;
 use net::{
     auth::{AuditEntry, RequestHead},
-    protocol::error_status::{exec_status, shorten_message, stopping_status},
+    protocol::error_status::{shorten_message, stopping_status},
 };
 use proto::node::{
     CheckRequest, CheckResponse, DecommissionRequest, DecommissionResponse, DrainRequest,
@@ -210,7 +210,7 @@ impl ClusterService {
         let load = self.context.executions.as_ref().map(|executions| *executions.load().borrow());
         let load = load.unwrap_or_default();
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        let platform = exec::machine_properties().into_iter();
+        let platform = action::platform_properties::machine_properties().into_iter();
         let state = NodeState {
             node_id: self.context.node_id.to_string(),
             slots: count(load.slots),

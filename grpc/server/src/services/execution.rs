@@ -18,15 +18,20 @@ use crate::{
         },
     },
 };
-use backends::peers::{
-    forwarding::{
-        ACCEPTS_REUSE_HEADER, SECRETS_GRANTED_HEADER, WAITED_HEADER, WORKER_OWNER_HEADER,
-        WRITER_HEADER,
+use action::{ExecError, ExecuteOutcome, PreparedAction};
+use backends::{
+    execution_status::exec_status,
+    peers::{
+        forwarding::{
+            ACCEPTS_REUSE_HEADER, SECRETS_GRANTED_HEADER, WAITED_HEADER, WORKER_OWNER_HEADER,
+            WRITER_HEADER,
+        },
+        input_hints::{INPUT_HINTS_HEADER, decode_input_hints},
     },
-    input_hints::{INPUT_HINTS_HEADER, decode_input_hints},
 };
 use base::{
     digest::{Digest, digest_from_proto},
+    reapi::requester::Requester,
     trace,
 };
 use builds::calls::{ActionEnd, BuildCall};
@@ -35,10 +40,6 @@ use cache::{
     action_cache::{CompleteResult, InlineOutputs},
 };
 use config::grants::NamedPermission;
-use exec::{
-    ExecError, ExecuteCall, ExecuteOutcome, Executions, OperationName, OperationStage,
-    OperationState, OperationWatch, PreparedAction, RefusedAction, Requester,
-};
 use futures_util::{
     future::select,
     stream::{self, StreamExt},
@@ -47,7 +48,7 @@ use net::{
     auth::{Permission, RequestHead},
     protocol::{
         call_order::{CallOrder, Turn},
-        error_status::{blob_status, exec_status, shorten_message},
+        error_status::{blob_status, shorten_message},
         reapi::{decode_binary_header, parse_digest, parse_digest_function},
     },
 };
@@ -59,6 +60,10 @@ use proto::{
         ExecuteOperationMetadata, ExecuteRequest, ExecutionPolicy, WaitExecutionRequest,
         execution_server::Execution, execution_stage,
     },
+};
+use scheduler::{
+    ExecuteCall, Executions, OperationName, OperationStage, OperationState, OperationWatch,
+    RefusedAction,
 };
 use std::{
     pin::pin,

@@ -3,8 +3,8 @@
 //!
 //! Results that a client has uploaded are served unchanged.
 
+use action::worker_action::fill_older_symlink_fields;
 use cache::action_cache::CompleteResult;
-use exec::fill_older_symlink_fields;
 use proto::{any::of_any, message_fields::MessageFields, node::ActionUsage, reapi::ActionResult};
 use std::collections::BTreeSet;
 

@@ -41,7 +41,6 @@ use builds::{BuildContext, Builds, Viewer};
 use bytes::Bytes;
 use cache::{Access, Cache, Cas, LiveSettings};
 use config::RESERVED_SEGMENTS;
-use exec::Executions;
 use fetch::assets::Downloads;
 use http_body_util::{Either, Full};
 use net::{
@@ -54,6 +53,7 @@ use net::{
     },
     transport::page_gateway::PageGateway,
 };
+use scheduler::Executions;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tonic::{Request, Status};

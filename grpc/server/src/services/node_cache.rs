@@ -3,10 +3,13 @@
 //! clients use, too.
 
 use crate::{metrics::LookupKind, services::ServiceContext};
-use base::digest::{Digest, HASH_BYTES};
+use base::{
+    blob_error::BlobError,
+    digest::{Digest, HASH_BYTES},
+};
 use bytes::Bytes;
 use cache::{
-    BlobError, action_cache,
+    action_cache,
     cluster::{LocalReplica, ResultKey, SourceQuery},
 };
 use futures_util::future::join_all;

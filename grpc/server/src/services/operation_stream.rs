@@ -3,6 +3,8 @@
 use crate::services::{
     ServiceContext, action_cache::inline_outputs, operation_heartbeat::OperationStream,
 };
+use action::{ExecError, ExecuteOutcome, PreparedAction};
+use backends::execution_status::exec_status;
 use base::digest::DigestFunction;
 use builds::{
     calls::{ActionEnd, BuildCall},
@@ -12,15 +14,11 @@ use cache::{
     Access,
     action_cache::{InlineOutputs, reused_run},
 };
-use exec::{
-    ExecError, ExecuteOutcome, Executions, OperationName, OperationStage, OperationState,
-    OperationWatch, PreparedAction,
-};
 use futures_util::stream::{self, StreamExt};
 use net::{
     auth::{CallerPermit, RequestHead},
     protocol::{
-        error_status::{MESSAGE_SEPARATOR, exec_status, retryable_status, status_to_proto},
+        error_status::{MESSAGE_SEPARATOR, retryable_status, status_to_proto},
         reapi::{digest_function_to_proto, digest_to_proto},
         resource_name::ActionOutputName,
     },
@@ -31,6 +29,7 @@ use proto::{
     node::build_action::Lookup,
     reapi::{ActionResult, ExecuteOperationMetadata, ExecuteResponse, execution_stage},
 };
+use scheduler::{Executions, OperationName, OperationStage, OperationState, OperationWatch};
 use std::sync::Arc;
 use tonic::Status;
 
@@ -229,7 +228,11 @@ pub(super) async fn make_operation(
 fn output_stream_names(state: &OperationState) -> [String; 2] {
     let output_operation =
         state.output_operation.as_ref().filter(|_| state.stage == OperationStage::Executing);
-    [exec::OutputStream::Stdout, exec::OutputStream::Stderr].map(|stream| {
+    [
+        base::reapi::output_stream::OutputStream::Stdout,
+        base::reapi::output_stream::OutputStream::Stderr,
+    ]
+    .map(|stream| {
         output_operation.map_or_else(String::new, |operation| {
             let (instance, operation) = (state.instance.to_string(), operation.to_string());
             ActionOutputName { instance, operation, stream }.to_string()

@@ -2,17 +2,15 @@
 //! forwards requests for operations of other nodes.
 
 use crate::services::{ServiceContext, operation_stream::operation_without_outputs};
-use backends::peers::PeerConnection;
-use exec::OperationStage;
+use backends::{execution_status::exec_status, peers::PeerConnection};
 use futures_util::future::{Either, select};
-use net::{
-    auth::RequestHead, protocol::error_status::exec_status, transport::client::GrpcConnection,
-};
+use net::{auth::RequestHead, transport::client::GrpcConnection};
 use proto::longrunning::{
     CancelOperationRequest, DeleteOperationRequest, GetOperationRequest, ListOperationsRequest,
     ListOperationsResponse, Operation, WaitOperationRequest, operations_client::OperationsClient,
     operations_server::Operations,
 };
+use scheduler::OperationStage;
 use std::{pin::pin, time::Duration};
 use tonic::{Request, Response, Status};
 

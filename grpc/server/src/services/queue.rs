@@ -1,16 +1,19 @@
 //! `ringforge.v1.Queue`: the calls of the nodes that take this one for the owner of the queue.
 
 use crate::services::ServiceContext;
-use backends::peers::remote_workers::{ProgressStream, run_locally};
-use exec::Executions;
+use backends::{
+    execution_status::exec_status,
+    peers::remote_workers::{ProgressStream, run_locally},
+};
 use futures_util::stream::{self, BoxStream, StreamExt};
-use net::{auth::RequestHead, protocol::error_status::exec_status};
+use net::auth::RequestHead;
 use proto::{
     node::{
         QueueReport, QueueUpdate, WorkerAssignment, WorkerCall, WorkerListener, queue_server::Queue,
     },
     remote_worker::SynchronizeResponse,
 };
+use scheduler::Executions;
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
 

@@ -2,14 +2,11 @@
 //! it to the queue's owner.
 
 use crate::services::ServiceContext;
-use backends::peers::remote_workers::QueueOwner;
+use backends::{execution_status::exec_status, peers::remote_workers::QueueOwner};
 use base::digest::DigestFunction;
 use net::{
     auth::RequestHead,
-    protocol::{
-        error_status::{exec_status, retryable_status},
-        reapi::parse_digest,
-    },
+    protocol::{error_status::retryable_status, reapi::parse_digest},
 };
 use prost::Message;
 use proto::{
@@ -84,7 +81,7 @@ impl RemoteWorkerService {
                  characters"
             )));
         }
-        let pool = exec::worker_pool(&platform).map_err(exec_status)?;
+        let pool = action::worker_offer::worker_pool(&platform).map_err(exec_status)?;
         let caller = head.caller()?;
         let is_restricted = self.context.authenticator.is_pool_restricted(pool);
         let granted_instances = match self.context.authenticator.is_enforced() {

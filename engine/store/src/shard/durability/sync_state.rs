@@ -3,14 +3,12 @@
 use crate::{
     blob::{BlobLocation, Result},
     shard::{
-        Durability, Shard,
+        Shard,
         durability::unsynced_marker::{UnsyncedMarker, UnsyncedRange},
     },
 };
-use base::{
-    digest::Digest,
-    env::{clock::unix_seconds, file_system::File},
-};
+use base::{clock::unix_seconds, digest::Digest, settings::store::Durability};
+use runtime::file_system::File;
 use std::{
     cell::{Cell, RefCell},
     collections::HashSet,

@@ -10,13 +10,10 @@ use crate::{
     blob::BlobLocation,
     shard::{Shard, StoreLayout},
 };
-use base::{
-    digest::Digest,
-    env::{
-        clock::unix_seconds,
-        device::{is_damage, is_unreadable},
-        file_system::FileSystem,
-    },
+use base::{clock::unix_seconds, digest::Digest};
+use runtime::{
+    device::{is_damage, is_unreadable},
+    file_system::FileSystem,
 };
 use std::{
     cell::{Cell, RefCell},

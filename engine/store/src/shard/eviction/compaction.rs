@@ -24,8 +24,8 @@ use crate::{
         },
     },
 };
-use base::env::executor::yield_if_needed;
 use futures_lite::future::yield_now;
+use runtime::executor::yield_if_needed;
 use std::sync::Arc;
 
 /// Records that are looked up in the index before other tasks get a turn.

@@ -12,7 +12,7 @@
 //! Each step looks at one part of the index at a time, so that the core serves requests in between.
 
 use crate::{
-    blob::{BlobError, BlobLocation},
+    blob::BlobLocation,
     shard::{
         Shard,
         eviction::{
@@ -23,7 +23,10 @@ use crate::{
         segments::format::FOOTER_ENTRY_BYTES,
     },
 };
-use base::digest::{Digest, HASH_BYTES};
+use base::{
+    blob_error::BlobError,
+    digest::{Digest, HASH_BYTES},
+};
 use foldhash::HashMap;
 use futures_lite::future::yield_now;
 use futures_util::future::select;

@@ -1,9 +1,9 @@
 //! Moves records from a segment that is being compacted to the active segment.
 
 use crate::{
-    blob::{BlobError, Result},
+    blob::Result,
     shard::{
-        Durability, Shard,
+        Shard,
         eviction::{
             compaction::{RECORDS_PER_TURN, SegmentCompaction},
             segment_compression::CopiedPayload,
@@ -20,13 +20,14 @@ use crate::{
         },
     },
 };
-use base::env::{device::is_damage, executor::yield_if_needed};
+use base::{blob_error::BlobError, settings::store::Durability};
 use bytes::Bytes;
 use futures_lite::future::yield_now;
 use futures_util::{
     future::join_all,
     stream::{FuturesOrdered, StreamExt},
 };
+use runtime::{device::is_damage, executor::yield_if_needed};
 
 /// Records that are copied together, in one write of the active segment.
 const BATCH_RECORDS_MAX: usize = 128;

@@ -2,22 +2,20 @@
 //! when compaction copies their records anyway. The most compressible segments are also rewritten
 //! just for this, while nothing needs their space.
 
-use crate::{
-    blob::BlobError,
-    shard::{
-        Shard,
-        eviction::eviction_plan::EvictionPlan,
-        index::blob_index::INDEX_PARTS,
-        segments::{
-            format::{self, RECORD_HEADER_BYTES, RecordEntry, RecordKind},
-            payload::{COMPRESSIBLE_SIZES, PayloadCompressor},
-        },
-        verification::scrub::ReadPacer,
+use crate::shard::{
+    Shard,
+    eviction::eviction_plan::EvictionPlan,
+    index::blob_index::INDEX_PARTS,
+    segments::{
+        format::{self, RECORD_HEADER_BYTES, RecordEntry, RecordKind},
+        payload::{COMPRESSIBLE_SIZES, PayloadCompressor},
     },
+    verification::scrub::ReadPacer,
 };
-use base::env::file_system::File;
+use base::blob_error::BlobError;
 use bytes::Bytes;
 use futures_lite::future::yield_now;
+use runtime::file_system::File;
 use std::{collections::HashMap, io, sync::Arc};
 
 /// What a copy of a record has as its payload.

@@ -8,17 +8,15 @@
 //! 3. If clients have read both, both stay until the lease ends (`compression.rs`).
 
 use crate::{
-    blob::{BlobError, BlobLocation, Result},
+    blob::{BlobLocation, Result},
     shard::{
         Shard,
         files::compression::saves_enough,
         index::{blob_entry::BlobEntry, blob_index::disk_bytes},
     },
 };
-use base::{
-    digest::Digest,
-    env::{compressed_stream::STREAM_CONTENT_BYTES_MAX, disk::UnnamedFile},
-};
+use base::{blob_error::BlobError, digest::Digest};
+use runtime::{compressed_stream::STREAM_CONTENT_BYTES_MAX, disk::UnnamedFile};
 use std::{cell::RefCell, collections::BTreeMap};
 
 /// Uploads of one shard whose files are looked at again. Of further ones both files stay until the

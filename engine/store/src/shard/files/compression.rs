@@ -12,7 +12,7 @@
 //! (`compressed_uploads.rs`).
 
 use crate::{
-    blob::{BlobError, BlobLocation, Result},
+    blob::{BlobLocation, Result},
     shard::{
         Shard,
         disk_layout::MODE_PLAIN,
@@ -23,15 +23,12 @@ use crate::{
         verification::scrub::ReadPacer,
     },
 };
-use base::{
-    digest::Digest,
-    env::{
-        clock::unix_seconds,
-        compressed_file::{CONTENT_BYTES_MAX, CompressedContent, FRAME_BYTES, FileCompressor},
-        disk::UnnamedFile,
-    },
-};
+use base::{blob_error::BlobError, clock::unix_seconds, digest::Digest};
 use futures_lite::future::yield_now;
+use runtime::{
+    compressed_file::{CONTENT_BYTES_MAX, CompressedContent, FRAME_BYTES, FileCompressor},
+    disk::UnnamedFile,
+};
 use std::{future::pending, time::Duration};
 
 /// The shortest pause between two passes.

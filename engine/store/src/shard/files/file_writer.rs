@@ -6,21 +6,22 @@
 //!   form the next. Only the last partial page goes through the page cache.
 
 use crate::blob::{
-    BlobError, Result,
+    Result,
     source::{ProgressReporter, UploadPieces},
 };
 use base::{
+    blob_error::BlobError,
     checksums::{BlockChecksummer, BlockChecksums},
-    env::{
-        buffer_pool::PooledBuffer,
-        direct_writer::{DIRECT_WRITE_ALIGNMENT, DirectWriter},
-        disk::{Disk, UnnamedFile},
-        executor::yield_if_needed,
-    },
     limits::BLOB_WRITE_BYTES,
 };
 use bytes::Bytes;
 use futures_util::future::try_join;
+use runtime::{
+    buffer_pool::PooledBuffer,
+    direct_writer::{DIRECT_WRITE_ALIGNMENT, DirectWriter},
+    disk::{Disk, UnnamedFile},
+    executor::yield_if_needed,
+};
 use std::{collections::VecDeque, sync::Arc};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

@@ -4,18 +4,16 @@
 //! Older stores also have [`BlobLocation::ExecutableFile`]s, which serve equally well.
 
 use crate::{
-    blob::{BlobError, BlobLocation, LinkSource, Result},
+    blob::{BlobLocation, LinkSource, Result},
     shard::{
-        Durability, Shard,
+        Shard,
         direct_reads::PageCache,
         disk_layout::MODE_PLAIN,
         index::{blob_entry::BlobEntry, blob_index::disk_bytes},
     },
 };
-use base::{
-    digest::Digest,
-    env::device::{is_damage, is_unreadable},
-};
+use base::{blob_error::BlobError, digest::Digest, settings::store::Durability};
+use runtime::device::{is_damage, is_unreadable};
 use std::io;
 
 impl Shard {

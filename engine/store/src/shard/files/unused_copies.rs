@@ -1,10 +1,10 @@
 //! Removes the files of large blobs that are also stored as chunks (`upstream::chunked_blobs`).
 
 use crate::{
-    blob::{BlobError, BlobLocation, Result},
+    blob::{BlobLocation, Result},
     shard::{Shard, index::blob_entry::BlobEntry},
 };
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 
 impl Shard {
     /// Removes the files of these blobs, except those that somebody uses. Returns the digests of

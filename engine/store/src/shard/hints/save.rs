@@ -10,7 +10,8 @@ use crate::shard::{
     index::blob_index::INDEX_PARTS,
     verification::scrub::ScrubPosition,
 };
-use base::env::{clock::unix_seconds, file_system::File};
+use base::clock::unix_seconds;
+use runtime::file_system::File;
 use std::{
     cell::{Cell, RefCell},
     io,

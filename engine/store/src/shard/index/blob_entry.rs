@@ -12,12 +12,13 @@ use crate::{
             format::{self, RecordEntry, RecordKind, RecordLocation, UnusedTime},
             payload::COMPRESSIBLE_SIZES,
         },
-        space::quotas::{QuotaOwner, Quotas},
+        space::quotas::QuotaOwner,
     },
 };
 use base::{
     checksums::CHECKSUM_BLOCK_BYTES,
     digest::{Digest, DigestFunction, HASH_BYTES},
+    settings::store::QUOTAS_MAX,
 };
 
 /// A blob that is used again after this time counts as reused. Earlier uses usually belong to the
@@ -78,7 +79,7 @@ const STALE_FILES_BIT: u8 = 1 << 7;
 /// The bits for the digest function.
 const FUNCTION_BITS: u32 = 2;
 const _: () = assert!((DigestFunction::Blake3 as u8) < 1 << FUNCTION_BITS);
-const _: () = assert!(Quotas::INSTANCES_MAX < 1 << (u8::BITS - FUNCTION_BITS));
+const _: () = assert!(QUOTAS_MAX < 1 << (u8::BITS - FUNCTION_BITS));
 const _: () = assert!(LOCATION_BITS < 1 << VERIFIED_SHIFT);
 
 /// A size in six bytes, which is more than any file can have. A larger size becomes one that no

@@ -26,11 +26,12 @@ use crate::{
     },
 };
 use base::{
+    clock::Clock,
     digest::{Digest, DigestFunction, HASH_BYTES, Hasher},
-    env::{clock::Clock, device::is_damage},
     limits::BLOB_READ_BYTES,
 };
 use bytes::Bytes;
+use runtime::device::is_damage;
 use std::{
     collections::{HashMap, HashSet},
     io::{self, Read},

@@ -15,11 +15,9 @@ use crate::{
         },
     },
 };
-use base::{
-    digest::{Digest, HASH_BYTES, Hasher},
-    env::file_system::{File, FileSystem},
-};
+use base::digest::{Digest, HASH_BYTES, Hasher};
 use bytes::Bytes;
+use runtime::file_system::{File, FileSystem};
 use std::{
     collections::HashMap,
     io::{self, Write},

@@ -9,12 +9,10 @@ use crate::{
         recovery::recover::{Recovery, remove_file},
     },
 };
-use base::{
-    digest::{Digest, HASH_BYTES},
-    env::{
-        device::is_unreadable,
-        file_system::{BLOB_FILE_TIME, DirectoryEntry},
-    },
+use base::digest::{Digest, HASH_BYTES};
+use runtime::{
+    device::is_unreadable,
+    file_system::{BLOB_FILE_TIME, DirectoryEntry},
 };
 use std::io;
 

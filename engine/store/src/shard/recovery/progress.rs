@@ -1,6 +1,6 @@
 //! Counts the steps of a recovery, and logs them if it takes long.
 
-use base::env::clock::Clock;
+use base::clock::Clock;
 use std::{
     fmt,
     sync::atomic::{AtomicU64, AtomicUsize, Ordering},

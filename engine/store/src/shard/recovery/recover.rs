@@ -13,7 +13,7 @@
 //! unverified until it is read for the first time. Damaged and unreadable files are skipped.
 
 use crate::shard::{
-    Durability, StoreContext,
+    StoreContext,
     disk_layout::StoreLayout,
     durability::unsynced_marker::{UnsyncedMarker, UnsyncedRange},
     hints::load::RecoveredHints,
@@ -26,15 +26,16 @@ use crate::shard::{
     space::usage::SpaceUsage,
 };
 use base::{
-    cpu_placement::{CoreCpus, bind_thread},
+    clock::{Clock, unix_seconds},
     digest::{HASH_BYTES, owner_of_hash},
-    env::{
-        clock::{Clock, unix_seconds},
-        device::is_unreadable,
-        file_system::{File, FileSystem},
-    },
+    settings::store::Durability,
 };
 use parking_lot::{Mutex, MutexGuard};
+use runtime::{
+    cpu_placement::{CoreCpus, bind_thread},
+    device::is_unreadable,
+    file_system::{File, FileSystem},
+};
 use std::{
     collections::HashMap,
     io,

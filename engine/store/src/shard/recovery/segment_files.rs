@@ -21,7 +21,7 @@ use crate::shard::{
         segment_set::{SegmentFile, ShardSegment},
     },
 };
-use base::env::device::is_unreadable;
+use runtime::device::is_unreadable;
 use rustix::fs::Advice;
 use std::{io, sync::atomic::Ordering};
 

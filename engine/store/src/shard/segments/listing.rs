@@ -8,8 +8,9 @@ use crate::shard::{
         read_segment::read_listed_records,
     },
 };
-use base::{digest::DigestFunction, env::file_system::File};
+use base::digest::DigestFunction;
 use futures_lite::future::yield_now;
+use runtime::file_system::File;
 use std::{io, sync::Arc};
 
 impl Shard {

@@ -4,7 +4,7 @@ use crate::shard::{
     disk_layout::BLOCK_BYTES,
     segments::format::{self, HEADER_BYTES, RecordEntry, SegmentNonce, TRAILER_BYTES},
 };
-use base::env::{
+use runtime::{
     device::{is_damage, is_unreadable},
     file_system::{File, FileSystem},
 };

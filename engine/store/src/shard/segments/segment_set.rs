@@ -4,7 +4,7 @@
 //! Only recently read segments stay open, so that a store of any size needs few descriptors. They
 //! are closed by the CLOCK algorithm.
 
-use base::env::{device::is_unreadable, direct_file::DirectFile, disk::Disk, file_system::File};
+use runtime::{device::is_unreadable, direct_file::DirectFile, disk::Disk, file_system::File};
 use std::{
     cell::RefCell,
     collections::{HashMap, VecDeque},

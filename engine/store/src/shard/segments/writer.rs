@@ -8,9 +8,9 @@
 //! - A segment can be compacted only when all of its records are in the index.
 
 use crate::{
-    blob::{BlobError, Result},
+    blob::Result,
     shard::{
-        Durability, StoreContext,
+        StoreContext,
         segments::{
             format::{
                 self, HEADER_BYTES, RECORD_HEADER_BYTES, Record, RecordEntry, RecordLocation,
@@ -22,10 +22,9 @@ use crate::{
     },
 };
 use base::{
-    env::{Env, disk::AppendFile},
-    limits::SEGMENT_BATCH_BYTES_MAX,
-    trace,
+    blob_error::BlobError, limits::SEGMENT_BATCH_BYTES_MAX, settings::store::Durability, trace,
 };
+use runtime::{Env, disk::AppendFile};
 use std::{
     cell::{Cell, RefCell},
     collections::HashMap,

@@ -1,6 +1,7 @@
 //! Quotas of instances. A blob counts for the instance that stored it until another instance uses
 //! it; from then on it belongs to all. `eviction/quota_eviction.rs` enforces them.
 
+use base::settings::store::QUOTAS_MAX;
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering},
@@ -73,15 +74,12 @@ impl Quota {
 }
 
 impl Quotas {
-    /// The largest number of quotas.
-    pub const INSTANCES_MAX: usize = 63;
-
-    /// Quotas by instance name, in bytes. Those beyond [`Self::INSTANCES_MAX`] are ignored.
+    /// Quotas by instance name, in bytes. Those beyond [`QUOTAS_MAX`] are ignored.
     #[must_use]
     pub fn new(quotas: impl IntoIterator<Item = (String, u64)>) -> Self {
         let quota =
             |(instance, bytes_max)| Quota { instance, bytes_max, used_bytes: AtomicU64::new(0) };
-        Self(quotas.into_iter().take(Self::INSTANCES_MAX).map(quota).collect())
+        Self(quotas.into_iter().take(QUOTAS_MAX).map(quota).collect())
     }
 
     /// The owner of what this instance stores.

@@ -3,10 +3,11 @@
 //! everything left is leased or nothing is left, the write is refused.
 
 use crate::{
-    blob::{BlobError, Result},
+    blob::Result,
     disk_space_monitor::{EVICT_TO_PERCENT, level},
     shard::{Shard, space::usage::SpaceUsage},
 };
+use base::blob_error::BlobError;
 use futures_util::future::select;
 use std::{cell::Cell, pin::pin, time::Duration};
 use tokio::sync::Notify;

@@ -4,10 +4,8 @@
 //! Content of unknown size may never end. It gets the free part of the store, or a quarter of a
 //! full one, so that it cannot empty the cache before it fails.
 
-use crate::{
-    blob::{BlobError, Result},
-    shard::Shard,
-};
+use crate::{blob::Result, shard::Shard};
+use base::blob_error::BlobError;
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering},

@@ -7,10 +7,10 @@
 //! 3. Any other stale file is read when the next action needs it.
 
 use crate::{
-    blob::{BlobError, BlobLocation, Result},
+    blob::{BlobLocation, Result},
     shard::{Shard, index::blob_index::INDEX_PARTS, verification::scrub::ReadPacer},
 };
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 use futures_lite::future::yield_now;
 use std::time::Duration;
 

@@ -5,7 +5,7 @@
 //! position is saved with the hints, so that it continues after a restart.
 
 use crate::{
-    blob::{BlobError, BlobLocation, Result},
+    blob::{BlobLocation, Result},
     shard::{
         Shard,
         disk_layout::BLOCK_BYTES,
@@ -16,11 +16,9 @@ use crate::{
         },
     },
 };
-use base::{
-    digest::Digest,
-    env::{device::is_damage, executor::yield_if_needed, file_system::File},
-};
+use base::{blob_error::BlobError, digest::Digest};
 use bytes::Bytes;
+use runtime::{device::is_damage, executor::yield_if_needed, file_system::File};
 use std::{io, sync::Arc, time::Duration};
 
 /// Bytes of a segment that are read at once, unless one record is larger.

@@ -4,15 +4,16 @@
 //! nothing about the blob, such as a lack of descriptors or memory, never removes it.
 
 use crate::{
-    blob::{BlobError, BlobLocation, Result},
+    blob::{BlobLocation, Result},
     shard::{Shard, segments::format::RecordLocation},
 };
 use base::{
+    blob_error::BlobError,
     checksums::BlockChecksums,
     digest::{Digest, HASH_BYTES},
-    env::file_system::File,
 };
 use futures_lite::future::yield_now;
+use runtime::file_system::File;
 use std::sync::Arc;
 
 /// Lost entries that wait for their repair. Further ones are fetched when a client needs them.

@@ -2,7 +2,7 @@
 
 use crate::{
     UploadWithoutDigest,
-    blob::{BlobError, HashedFile, Result},
+    blob::{HashedFile, Result},
     sim::{
         oracle::action_key,
         several_disks::{
@@ -12,7 +12,7 @@ use crate::{
         },
     },
 };
-use base::random::SeededRandom;
+use base::{blob_error::BlobError, random::SeededRandom};
 use bytes::Bytes;
 use std::{rc::Rc, time::Duration};
 

@@ -4,7 +4,7 @@
 //!   durability `epoch`, a power failure may undo what was not synced.
 //! * Whatever was acknowledged stays until a disk has trouble.
 
-use crate::shard::Durability;
+use base::settings::store::Durability;
 use std::time::Duration;
 
 pub(super) const ACTIONS: usize = 8;

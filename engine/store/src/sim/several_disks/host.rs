@@ -2,19 +2,21 @@
 
 use crate::{
     disks::{DiskHost, DiskLock},
-    shard::{DiskSetting, Durability, StoreLayout, StoreSettings, disk_layout::STORE_FORMAT},
+    shard::{StoreLayout, disk_layout::STORE_FORMAT},
     sim::{
         settings::{SimulationSettings, TestBlob},
         several_disks::history::{History, Trouble},
     },
 };
 use base::{
+    clock::SimulatedTime,
     digest::DigestFunction,
-    env::{
-        file_system::FileSystem,
-        simulated::{DiskCondition, SimulatedMachine, SimulatedTime},
-    },
     random::SeededRandom,
+    settings::store::{DiskSetting, Durability, StoreSettings},
+};
+use runtime::{
+    file_system::FileSystem,
+    simulated::{DiskCondition, SimulatedMachine},
 };
 use std::{
     cell::{Cell, RefCell},

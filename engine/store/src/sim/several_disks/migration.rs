@@ -1,20 +1,18 @@
 //! Interrupts the step from one disk to three at every system call.
 
-use crate::{
-    shard::Durability,
-    sim::{
-        executor::RunOutcome,
-        random_lives::new_time,
-        several_disks::{
-            client::Client,
-            history::{ACTIONS, Trouble},
-            host::{Rig, setting_of},
-            node::Node,
-            operator::heal_and_check,
-        },
+use crate::sim::{
+    executor::RunOutcome,
+    random_lives::new_time,
+    several_disks::{
+        client::Client,
+        history::{ACTIONS, Trouble},
+        host::{Rig, setting_of},
+        node::Node,
+        operator::heal_and_check,
     },
 };
-use base::{env::simulated::FaultPlan, random::SeededRandom};
+use base::{random::SeededRandom, settings::store::Durability};
+use runtime::simulated::FaultPlan;
 use std::time::Duration;
 
 /// Returns whether the node was still migrating at that call of that disk.

@@ -11,7 +11,6 @@ mod operator;
 
 use crate::{
     disks::DiskState,
-    shard::Durability,
     sim::{
         executor::RunOutcome,
         random_lives::{env_number, new_time, play_seeds},
@@ -22,10 +21,8 @@ use crate::{
         },
     },
 };
-use base::{
-    env::simulated::{FaultPlan, SimulatedTime},
-    random::SeededRandom,
-};
+use base::{clock::SimulatedTime, random::SeededRandom, settings::store::Durability};
+use runtime::simulated::FaultPlan;
 use std::{
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     rc::Rc,

@@ -12,15 +12,12 @@ use crate::{
     },
     simulated_cores::simulated_cores,
 };
-use base::{
-    cpu_placement::CoreCpus,
-    env::{Env, file_system::FileSystem},
-    random::SeededRandom,
-};
+use base::random::SeededRandom;
 use futures_util::{
     FutureExt,
     future::{AbortHandle, abortable},
 };
+use runtime::{Env, cpu_placement::CoreCpus, file_system::FileSystem};
 use std::{future::pending, io, rc::Rc, sync::Arc, time::Duration};
 
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(2);

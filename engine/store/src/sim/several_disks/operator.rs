@@ -2,7 +2,6 @@
 
 use crate::{
     disks::{DiskList, DiskState},
-    shard::DiskSetting,
     sim::several_disks::{
         client::Client,
         history::{ACTIONS, Trouble},
@@ -10,7 +9,8 @@ use crate::{
         node::Session,
     },
 };
-use base::{env::simulated::DiskCondition, random::SeededRandom};
+use base::{random::SeededRandom, settings::store::DiskSetting};
+use runtime::simulated::DiskCondition;
 use std::{rc::Rc, time::Duration};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);

@@ -8,9 +8,12 @@ use crate::reapi::{
     results::{InstanceNames, join_instances},
     tests::server::{FakeServer, ServerFault, client_for, free_port},
 };
-use base::digest::{Digest, DigestFunction};
+use base::{
+    blob_error::BlobError,
+    digest::{Digest, DigestFunction},
+};
 use bytes::{Bytes, BytesMut};
-use cache::{BlobError, BlobStream, Tier, TierError, TierResult};
+use cache::{BlobStream, Tier, TierError, TierResult};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use net::protocol::reapi::digest_function_to_proto;
 use proto::reapi::ActionResult;

@@ -26,11 +26,12 @@ use crate::assets::{
     received_content::ReceivedContent,
 };
 use base::{
+    blob_error::BlobError,
     digest::{Digest, DigestFunction},
-    env::file_system::File,
 };
-use cache::{BlobError, Cas, Counter};
+use cache::{Cas, Counter};
 use reqwest::Url;
+use runtime::file_system::File;
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 /// One pack is read at a time, because its index and its largest files are in memory.

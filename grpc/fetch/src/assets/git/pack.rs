@@ -6,9 +6,9 @@
 //!
 //! The sizes in a pack are what a server claims, so memory grows only with what is really there.
 
-use base::env::file_system::File;
 use flate2::{Decompress, FlushDecompress, Status};
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
+use runtime::file_system::File;
 use std::{collections::HashMap, io};
 
 /// The SHA-1 by which git names an object.

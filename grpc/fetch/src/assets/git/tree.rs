@@ -2,8 +2,11 @@
 //! a thread that may block.
 
 use crate::assets::git::pack::{ObjectId, ObjectKind, Pack, PackError};
-use base::digest::{Digest, DigestFunction, HashedBlob};
-use cache::{BlobError, Cas};
+use base::{
+    blob_error::BlobError,
+    digest::{Digest, DigestFunction, HashedBlob},
+};
+use cache::Cas;
 use futures_lite::future::block_on;
 use net::protocol::reapi::digest_to_proto;
 use prost::Message;

@@ -28,8 +28,8 @@ use crate::images::{
     process::ProcessConfig,
     store::{record::ImageRecord, tags::Tags},
 };
+use action::container_images::LocalImage;
 use cache::DiskRoot;
-use exec::LocalImage;
 use parking_lot::Mutex;
 use rustix::fs::{CWD, Mode, OFlags};
 use std::{

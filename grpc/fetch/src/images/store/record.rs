@@ -6,9 +6,9 @@ use crate::images::{
     store::Layer,
     unpack::ensure_directory,
 };
+use action::container_images::LocalImage;
 use base::state_file::replace_file_synced;
 use cache::DiskRoot;
-use exec::LocalImage;
 use serde::{Deserialize, Serialize};
 use std::{
     fs,

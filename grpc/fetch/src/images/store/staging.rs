@@ -11,7 +11,7 @@ use crate::images::{
     },
     unpack::{UnpackError, open_root},
 };
-use exec::LocalImage;
+use action::container_images::LocalImage;
 use std::{
     fs::{self, File},
     io,

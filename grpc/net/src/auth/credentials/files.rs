@@ -1,6 +1,6 @@
 //! Reads credential files. Error messages never contain their content, which may be secret.
 
-use config::text_file::{TextFileError, read_text_file};
+use base::text_file::{TextFileError, read_text_file};
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, thiserror::Error)]

@@ -5,9 +5,9 @@ use crate::auth::{
     shared_state::SharedState,
 };
 use anyhow::{Context, bail, ensure};
-use base::digest::Digest;
+use base::{digest::Digest, text::is_control};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use config::{grants::ProvenIdentity, text::is_control};
+use config::grants::ProvenIdentity;
 use ring::{
     digest::{SHA256, digest},
     rand::{SecureRandom, SystemRandom},

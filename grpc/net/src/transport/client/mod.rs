@@ -13,8 +13,10 @@ use crate::{
     protocol::error_status,
     tls::{Tls, certificate_files::unindent},
 };
-use base::trace::{self, SpanContext, TRACEPARENT, TRACESTATE};
-use config::text::hide_user;
+use base::{
+    text::hide_user,
+    trace::{self, SpanContext, TRACEPARENT, TRACESTATE},
+};
 use http::{Uri, header::AUTHORIZATION};
 use hyper_util::client::legacy::connect::HttpConnector;
 use std::{

@@ -4,14 +4,14 @@ use crate::{
     tls::{Tls, tests::open_test_tls},
     transport::{PeerTimeouts, ServedPorts, server::*},
 };
-use base::env::{
-    Env,
-    executor::{IoBackend, spawn_executor},
-};
 use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, pending};
 use http_body_util::Empty;
 use hyper::{body::Incoming, service::Service};
+use runtime::{
+    Env,
+    executor::{IoBackend, spawn_executor},
+};
 use std::{
     convert::Infallible,
     io::{Read, Write},

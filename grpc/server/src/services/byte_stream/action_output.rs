@@ -4,18 +4,18 @@ use crate::services::{
     ServiceContext,
     byte_stream::{ByteStreamService, SentReadRequest},
 };
+use backends::execution_status::exec_status;
 use bytes::Bytes;
-use exec::{LiveReader, OperationOutput, OutputRange};
 use futures_util::stream::{self, Stream, StreamExt};
 use net::{
     auth::{Caller, Permission, RequestHead},
     protocol::{
-        error_status::exec_status,
         grpc_reply::{Reply, read_response_frames},
         resource_name::{ActionOutputName, ResourceName},
     },
 };
 use proto::bytestream::ReadRequest;
+use scheduler::{LiveReader, OperationOutput, OutputRange};
 use std::sync::Arc;
 use tonic::Status;
 

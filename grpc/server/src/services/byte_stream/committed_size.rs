@@ -5,7 +5,7 @@
 //! * siso accepts the size of the blob, and -1 only if the node has interrupted its sending
 //!   (`reapi/bytestreamio/bytestreamio.go`).
 
-use exec::Requester;
+use base::reapi::requester::Requester;
 use net::{auth::RequestHead, protocol::resource_name::ResourceName};
 use proto::bytestream::WriteResponse;
 

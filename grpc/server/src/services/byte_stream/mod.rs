@@ -19,9 +19,12 @@ use crate::{
         },
     },
 };
-use base::digest::{Digest, DigestFunction, HASH_BYTES, Hasher};
+use base::{
+    blob_error::BlobError,
+    digest::{Digest, DigestFunction, HASH_BYTES, Hasher},
+};
 use bytes::{Bytes, BytesMut};
-use cache::{BlobError, BlobReader, Cas, CoreContext, Upload};
+use cache::{BlobReader, Cas, CoreContext, Upload};
 use futures_util::{
     future::{Either, select},
     stream::{self, Stream},

@@ -1,8 +1,8 @@
 //! Receives a blob that a client uploads in several messages, and decompresses it where needed.
 
-use base::digest::Digest;
+use base::{blob_error::BlobError, digest::Digest};
 use bytes::{Buf, Bytes};
-use cache::{BlobError, CompressedUpload, Upload};
+use cache::{CompressedUpload, Upload};
 use net::protocol::{
     connection_memory::{ConnectionMemory, MemoryBudget},
     error_status::{blob_status, retryable_status},

@@ -8,9 +8,9 @@ use crate::{
         fast_path::blobs_request::{BlobsRequest, FieldNumbers, check_batch_bytes},
     },
 };
-use base::{digest::Digest, env::Env};
+use base::{blob_error::BlobError, digest::Digest};
 use bytes::Bytes;
-use cache::{BlobError, Cas};
+use cache::Cas;
 use net::{
     auth::{Permission, RequestHead},
     protocol::{
@@ -24,6 +24,7 @@ use net::{
 };
 use prost::Message;
 use proto::reapi::compressor::Value as Compressor;
+use runtime::Env;
 use std::rc::Rc;
 use tonic::Status;
 

@@ -5,9 +5,8 @@ use crate::services::{
     batch_compression::{BatchDecompressor, UploadedBlob, declared_bytes},
     fast_path::blobs_request::{BlobsRequest, FieldNumbers, check_batch_bytes},
 };
-use base::env::Env;
+use base::blob_error::BlobError;
 use bytes::Bytes;
-use cache::BlobError;
 use futures_util::future::join_all;
 use net::{
     auth::{Permission, RequestHead},
@@ -19,6 +18,7 @@ use net::{
 };
 use prost::Message;
 use proto::message_fields::{InvalidMessage, MessageFields};
+use runtime::Env;
 use std::rc::Rc;
 use tonic::Status;
 

@@ -5,7 +5,7 @@ pub(crate) mod fetch;
 pub(crate) mod verify;
 
 use crate::auth::{access_denied::AccessDenied, credentials::files::CredentialFileError};
-use base::env::clock::since_epoch;
+use base::clock::since_epoch;
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use config::{
     AuthSettings,

@@ -1,0 +1,92 @@
+//! Updates the observed runs of a command after a real run or an upload. The new result supersedes
+//! each equivalent run that has another one, so that the next commit undoes no repair or failure.
+
+use super::{RUNS_BYTES_MAX, RUNS_MAX, has_equal_inputs, hash_result};
+use crate::{
+    inputs::{tree::Tree, tree_reader::InputReader},
+    reuse::Reuse,
+};
+use action::{ExecError, ExecuteOutcome, PreparedAction};
+use base::digest::parse_digest_text;
+use futures_lite::future::block_on;
+use prost::Message;
+use proto::{node::ObservedRun, reapi::ActionResult};
+use std::sync::Arc;
+
+/// A run that has ended on this node.
+pub(crate) struct EndedRun<'a> {
+    /// `None` on a node that reuses nothing.
+    pub(crate) reuse: Option<&'a Reuse>,
+    pub(crate) inputs: InputReader<'a>,
+    pub(crate) action: &'a PreparedAction,
+    pub(crate) outcome: &'a ExecuteOutcome,
+    /// Its inputs, if reuse has read them already.
+    pub(crate) tree: Option<Arc<Tree>>,
+    /// Set if it has succeeded, and was observed completely.
+    pub(crate) observed: Option<ObservedRun>,
+}
+
+impl EndedRun<'_> {
+    /// Call it before the client learns of the end. It also works on a node that reuses nothing.
+    pub(crate) fn record(self) {
+        let action = self.action.digest;
+        if let Err(error) = self.update_runs() {
+            tracing::warn!(%action, %error, "can't update the observed runs of a command");
+        }
+    }
+
+    fn update_runs(self) -> Result<(), ExecError> {
+        let Self { reuse, inputs, action, outcome, tree, observed } = self;
+        let has_run = matches!(outcome.error, None | Some(ExecError::TimedOut));
+        let Some(command) = action.reuse_key.filter(|_| has_run && action.is_isolated()) else {
+            return Ok(());
+        };
+        let cache = action.blobs.action_cache();
+        let mut record = block_on(cache.get_observed_runs(command))?;
+        let count = record.runs.len();
+        let mut is_confirmed = false;
+        if count > 0 {
+            let tree = tree.map_or_else(|| inputs.read(action), Ok)?;
+            for run in std::mem::take(&mut record.runs) {
+                let is_equivalent = has_equal_inputs(&run, &tree);
+                if is_equivalent && !agrees(action, outcome, &run) {
+                    block_on(cache.supersede_run(&run))?;
+                    continue;
+                }
+                let is_same_toolchain = |new: &ObservedRun| new.toolchains == run.toolchains;
+                is_confirmed |= is_equivalent && observed.as_ref().is_some_and(is_same_toolchain);
+                record.runs.push(run);
+            }
+        }
+        let observed = observed.filter(|_| !is_confirmed);
+        if observed.is_none() && record.runs.len() == count {
+            return Ok(());
+        }
+        let is_new = observed.is_some();
+        record.runs.splice(..0, observed);
+        while record.runs.len() > RUNS_MAX || record.encoded_len() > RUNS_BYTES_MAX {
+            record.runs.pop();
+        }
+        // A concurrent update may be lost. That only costs a run, because superseded ones are
+        // marked apart from this record.
+        block_on(cache.put_observed_runs(command, &record))?;
+        reuse.iter().filter(|_| is_new).for_each(|reuse| reuse.count_observed());
+        Ok(())
+    }
+}
+
+/// Whether an observed run can still be reused, and has the result of the new one.
+fn agrees(action: &PreparedAction, outcome: &ExecuteOutcome, run: &ObservedRun) -> bool {
+    // The new result replaces an earlier one of the same action.
+    let original = parse_digest_text(&run.action).filter(|digest| *digest != action.digest);
+    let (Some(original), Some(new), None) = (original, &outcome.result, &outcome.error) else {
+        return false;
+    };
+    let cache = action.blobs.action_cache();
+    let earlier = block_on(cache.find_record(original)).ok().flatten().map(|record| record.result);
+    let without_metadata =
+        |it: &ActionResult| ActionResult { execution_metadata: None, ..it.clone() };
+    earlier.is_some_and(|earlier| {
+        hash_result(&earlier) == run.result && without_metadata(&earlier) == without_metadata(new)
+    }) && matches!(block_on(cache.is_superseded(run)), Ok(false))
+}

@@ -1,0 +1,20 @@
+//! Runs one action: its sandbox, its limits, its live output, and what it used.
+
+pub(crate) mod context;
+pub(crate) mod cpu_pool;
+pub(crate) mod device_pool;
+mod disk_choice;
+pub(crate) mod disk_contexts;
+mod disk_probe;
+pub(crate) mod disk_watch;
+mod host_files;
+pub(crate) mod memory_watch;
+pub(crate) mod process_tree;
+pub(crate) mod refusals;
+mod run_command;
+pub(crate) mod run_in_sandbox;
+pub(crate) mod sandboxes;
+pub(crate) mod slot;
+pub(crate) mod stage_inputs;
+mod store_outputs;
+pub(crate) mod usage;

@@ -1,0 +1,305 @@
+//! Runs one action in its own sandbox.
+//!
+//! 1. Stage the inputs ([`InputStager`]).
+//! 2. Start the command, in the reserved sandbox where it fits.
+//! 3. Wait for its end, a cancellation, or too much disk use, and sample its memory meanwhile.
+//!    At its timeout ask it to end, and kill it after a grace period.
+//! 4. If the command has changed an input in place on an overlay, discard its run, and start it
+//!    again in a plain directory.
+//! 5. Store stdout, stderr and the declared outputs, also after a timeout: people look there for
+//!    the reason.
+//!
+//! Outputs are read only after every process of the action is dead, so that they can't change.
+
+use crate::{
+    inputs::{
+        counts::ActionInputCounts,
+        directories::create_output_directories,
+        exec_root::{ExecRoot, InputOverlay},
+        input_changes::RerunCause,
+        staging_choice::Staging,
+        used_inputs::UsedInputs,
+    },
+    reuse::Candidate,
+    run::{
+        context::WorkerContext,
+        refusals::{CommandEnd, note_hidden_shortage, note_refusal},
+        slot::WorkerSlot,
+        stage_inputs::InputStager,
+        usage::{MeasuredUsage, end_to_result},
+    },
+};
+use action::{ExecError, secrets::SecretValues};
+use base::reapi::stages::{INPUTS_STAGE, Timestamps};
+use proto::{node::DiscardedRun, reapi::ActionResult};
+use sandbox::{KILLED_EXIT_CODE, SandboxStep, SpaceReport, WaitOutcome};
+use scheduler::{Attempt, AttemptProgress, OutputFiles, RERUN_CAUSES, WorkerJob};
+use std::{
+    os::unix::fs::FileExt,
+    sync::{Arc, atomic::Ordering},
+    time::{Duration, SystemTime},
+};
+
+/// Enough for the lines that the engine's start script prints.
+const ENGINE_LOG_BYTES_MAX: usize = 16 << 10;
+
+/// How one run of a command has ended.
+pub(super) struct RunEnd {
+    pub(super) outcome: Result<WaitOutcome, ExecError>,
+    /// If set, the outcome is void.
+    pub(super) rerun_cause: Option<RerunCause>,
+}
+
+/// An action that a worker runs, and what is known of it so far.
+pub(crate) struct ActionRun<'a> {
+    pub(crate) context: &'a WorkerContext,
+    pub(crate) job: &'a WorkerJob,
+    /// Tells the queue how far the action is.
+    pub(crate) report: &'a dyn Fn(AttemptProgress),
+    pub(crate) times: Timestamps,
+    pub(crate) usage: MeasuredUsage,
+    pub(crate) result: ActionResult,
+    /// For people: which limit the action hit.
+    pub(crate) note: String,
+    pub(crate) space: SpaceReport,
+    /// See [`ExecuteOutcome::is_doubtful`](action::ExecuteOutcome::is_doubtful).
+    pub(crate) is_doubtful: bool,
+    /// `None` if the action has none.
+    pub(crate) secrets: Option<Arc<SecretValues>>,
+    /// `None` if the action takes no part in reuse.
+    pub(crate) reuse: Option<&'a Candidate<'a>>,
+    /// Set after a run that was observed completely.
+    pub(crate) used_inputs: Option<UsedInputs>,
+}
+
+impl ActionRun<'_> {
+    pub(crate) fn attempt(&self) -> &Attempt {
+        &self.job.attempt
+    }
+
+    pub(crate) fn now(&self) -> Option<SystemTime> {
+        Some(self.context.clock.wall_time())
+    }
+
+    pub(crate) fn read_secrets(&mut self) -> Result<(), ExecError> {
+        let names = &self.job.attempt.action.secrets;
+        // An action with secrets is admitted only where the directory is set.
+        if let Some(directory) = &self.context.limits.secrets_directory
+            && !names.is_empty()
+        {
+            self.secrets =
+                Some(SecretValues::read(directory, names, &self.context.node_id)?.into());
+        }
+        Ok(())
+    }
+
+    /// Masks secrets in the note and the error, which may quote names that the action has chosen.
+    pub(crate) fn mask_messages(
+        &mut self,
+        mut ended: Result<(), ExecError>,
+    ) -> Result<(), ExecError> {
+        let Some(secrets) = &self.secrets else { return ended };
+        secrets.mask_text(&mut self.note);
+        if let Err(
+            ExecError::InvalidOutput(text)
+            | ExecError::NoWorker(text)
+            | ExecError::TooLarge(text)
+            | ExecError::WorkerFailed(text),
+        ) = &mut ended
+        {
+            secrets.mask_text(text);
+        }
+        ended
+    }
+
+    /// Runs the action from its inputs to its stored outputs. If it runs again, `output` is
+    /// replaced.
+    pub(crate) fn run_in_sandbox(
+        &mut self,
+        slot: &mut WorkerSlot,
+        output: &mut Arc<OutputFiles>,
+    ) -> Result<(), ExecError> {
+        let action = &*self.job.attempt.action;
+        let (mut root, ended) = self.run_faithfully(slot, output)?;
+        let are_processes_dead = ended.is_ok();
+        if let Ok(WaitOutcome::Exited(report)) = &ended {
+            self.space = report.space;
+            // Scripts may hide write errors, so a success is not believed if /tmp was full.
+            let was_full = report.exit_code == 0 && report.space.scratch_limit.is_some();
+            self.result.exit_code = if was_full { 1 } else { report.exit_code };
+        }
+        let ended = ended.and_then(|ended| match self.check_limits(ended) {
+            Err(ExecError::Sandbox(failure)) if failure.step == SandboxStep::StartEngine => {
+                Err(self.engine_error(output))
+            }
+            checked => checked,
+        });
+        if let Some(DiscardedRun { reason, .. }) = &self.usage.discarded_run {
+            self.add_note(&format!(
+                "the action ran again with copied inputs, because {reason}; the platform \
+                 property writable-inputs=true saves the first run"
+            ));
+        }
+        // After a failure of the node the action may run again elsewhere: its output is not whole.
+        let is_whole = !matches!(
+            ended,
+            Err(ExecError::WorkerFailed(_) | ExecError::Sandbox(_) | ExecError::OutOfMemory { .. })
+        );
+        if is_whole {
+            // Without the note the result is as good.
+            let (exit_code, has_network) = (self.result.exit_code, action.network);
+            let end = CommandEnd {
+                exit_code,
+                has_network,
+                scratch_limit: self.space.scratch_limit,
+                mode: action.sandbox.mode,
+            };
+            let _ = note_refusal(&output.stdout, &output.stderr, end);
+            self.is_doubtful =
+                exit_code == 0 && note_hidden_shortage(output, self.space).unwrap_or(true);
+        }
+        output.end(is_whole);
+        let is_alone = ended.is_ok() && !action.network && !action.sandbox.mode.containers;
+        let stored = self.store_outputs(&root, output, ended);
+        self.record_used_inputs(&mut root, stored.is_ok());
+        root.release_layers();
+        let pooled =
+            self.context.input_pool().zip(root.pooled.take()).filter(|_| are_processes_dead);
+        slot.released_parts = pooled.map(|(pool, root)| pool.release(root));
+        slot.engine_cgroup = None;
+        (slot.previous_action.root, slot.previous_action.is_alone) = (Some(root), is_alone);
+        stored
+    }
+
+    /// The command has not started, and another machine may have a working engine.
+    fn engine_error(&mut self, output: &OutputFiles) -> ExecError {
+        self.times.execution_start = None;
+        self.times.execution_completed = None;
+        let mut log = [0; ENGINE_LOG_BYTES_MAX];
+        let length = output.stderr.read_at(&mut log, 0).unwrap_or(0);
+        let log = String::from_utf8_lossy(&log[..length]);
+        let cause = log.lines().last().unwrap_or_default();
+        ExecError::NoWorker(format!("{} can't start dockerd: {cause}", self.context.node_id))
+    }
+
+    /// Runs the command once, or twice if its run on an overlay is void. The execution stage then
+    /// covers both runs.
+    fn run_faithfully(
+        &mut self,
+        slot: &mut WorkerSlot,
+        output: &mut Arc<OutputFiles>,
+    ) -> Result<(ExecRoot, Result<WaitOutcome, ExecError>), ExecError> {
+        let (context, action) = (self.context, &*self.job.attempt.action);
+        let staging = context.learned_staging.choose(action, context.clock.now());
+        let (root, end) = self.stage_and_run(slot, staging, output)?;
+        let Some(cause) = end.rerun_cause else { return Ok((root, end.outcome)) };
+        let name = RERUN_CAUSES[cause.index()];
+        tracing::info!(action = %action.digest, cause = name, "running an action again");
+        context.input_counters.repeated_runs[cause.index()].fetch_add(1, Ordering::Relaxed);
+        context.learned_staging.remember(action, context.clock.now());
+        // Its sandbox may have been killed just after the command exited.
+        slot.previous_action.child = None;
+        drop(root);
+        context.remove_root(slot);
+        output.end(false);
+        *output = context.next_output(slot)?;
+        self.job.disks.add(&context.disks.disks);
+        let first = self.times;
+        self.times.execution_completed = None;
+        let (root, end) = self.stage_and_run(slot, Staging::PooledCopies, output)?;
+        let starts = first.execution_start.zip(self.times.execution_start);
+        let lost = starts.and_then(|(first, second)| second.duration_since(first).ok());
+        self.times.input_fetch_completed = first.input_fetch_completed;
+        self.times.execution_start = first.execution_start;
+        self.usage.discarded_run = Some(DiscardedRun {
+            cause: name.to_owned(),
+            reason: cause.to_string(),
+            lost_microseconds: lost.unwrap_or_default().as_micros() as u64,
+        });
+        Ok((root, end.outcome))
+    }
+
+    /// Records which inputs the run has used. That includes those that became outputs.
+    fn record_used_inputs(&mut self, root: &mut ExecRoot, has_result: bool) {
+        let times = self.times.execution_start.zip(self.times.execution_completed);
+        let run_time = times.map(|(start, end)| end.duration_since(start).unwrap_or_default());
+        let has_succeeded = has_result && self.result.exit_code == 0;
+        let run_time = run_time.filter(|_| has_succeeded);
+        let action = &self.job.attempt.action;
+        let sampler = self.context.input_sampler.as_ref();
+        if let Some((tree, used)) = root.end_observation() {
+            sampler.inspect(|sampler| sampler.add_observed(action, &tree, &used, run_time));
+            let is_doubtful = |it: &InputOverlay| it.has_missed_in_upper.load(Ordering::Relaxed);
+            self.used_inputs = (!root.overlay.iter().any(is_doubtful)).then_some(used);
+        } else if let Some((sampler, sample)) = sampler.zip(root.sample.take()) {
+            sampler.finish(action, sample, run_time);
+        }
+    }
+
+    /// Fails if the inputs can't be staged. Otherwise returns them, and how the command ended.
+    fn stage_and_run(
+        &mut self,
+        slot: &mut WorkerSlot,
+        staging: Staging,
+        output: &Arc<OutputFiles>,
+    ) -> Result<(ExecRoot, RunEnd), ExecError> {
+        let (attempt, context) = (&self.job.attempt, self.context);
+        let span = attempt.enter_stage_span(INPUTS_STAGE);
+        self.usage.inputs = ActionInputCounts::default();
+        let (action, counts) = (&*attempt.action, &mut self.usage.inputs);
+        let root =
+            InputStager { context, slot, action, counts, reuse: self.reuse }.stage(staging)?;
+        create_output_directories(&root.directory, action, context.slot_owner(slot.number))?;
+        if !root.reads_store_files() {
+            self.job.disks.retain(|disk| context.depends_on(disk, action));
+        }
+        drop(span);
+        self.times.input_fetch_completed = self.now();
+        self.times.execution_start = self.now();
+        let end = self.run_command(slot, &root, output);
+        let end = end.unwrap_or_else(|error| RunEnd { outcome: Err(error), rerun_cause: None });
+        self.times.execution_completed = self.now();
+        if let Ok(WaitOutcome::Exited(report)) = &end.outcome {
+            let time = |nanoseconds| SystemTime::UNIX_EPOCH + Duration::from_nanos(nanoseconds);
+            self.times.execution_start = Some(time(report.started_unix_nanoseconds));
+            self.times.execution_completed = Some(time(report.ended_unix_nanoseconds));
+        }
+        Ok((root, end))
+    }
+
+    /// Turns the end of the command into a result, or an error, by the limits that it hit.
+    fn check_limits(&mut self, ended: WaitOutcome) -> Result<(), ExecError> {
+        let verdict = self.usage.check_limits(&ended);
+        let verdict = verdict.inspect_err(|_| self.result.exit_code = KILLED_EXIT_CODE)?;
+        self.note = verdict.note;
+        if ended == WaitOutcome::TimedOut {
+            self.note_timeout();
+        }
+        match verdict.exit_code {
+            Some(exit_code) => {
+                self.result.exit_code = exit_code;
+                Ok(())
+            }
+            None => end_to_result(ended),
+        }
+    }
+
+    pub(crate) fn note_timeout(&mut self) {
+        let timeout = self.attempt().action.timeout;
+        self.add_note(&format!(
+            "the action timed out after {timeout:?}; its partial outputs are kept"
+        ));
+    }
+
+    /// Adds a sentence for people.
+    pub(super) fn add_note(&mut self, note: &str) {
+        add_sentence(&mut self.note, note);
+    }
+}
+
+pub(super) fn add_sentence(text: &mut String, sentence: &str) {
+    if !text.is_empty() && !sentence.is_empty() {
+        text.push_str("; ");
+    }
+    text.push_str(sentence);
+}
