@@ -261,6 +261,18 @@ impl Client {
         self.action_cache.clone().update_action_result(request).await.expect("it is stored");
     }
 
+    /// Uploads a result to an instance, without metadata. The error is the node's refusal.
+    pub async fn update_result(
+        &self,
+        instance: &str,
+        action: &Digest,
+        result: ActionResult,
+    ) -> Result<(), Status> {
+        let mut request = update_request(action.clone(), result);
+        request.instance_name = instance.to_owned();
+        self.action_cache.clone().update_action_result(request).await.map(drop)
+    }
+
     /// Looks up a result, as a build with this metadata does.
     pub async fn get_result(
         &self,

@@ -11,7 +11,7 @@ use proto::{
     reapi::{ActionResult, Digest, ExecutedActionMetadata, OutputFile},
 };
 use ringforge_tests::{
-    client::{Client, digest, get_request, update_request},
+    client::{Client, digest, get_request},
     connected_node::own_node,
     random_bytes,
 };
@@ -89,11 +89,6 @@ async fn get(client: &Client, action: Digest) -> Result<ActionResult, Status> {
     Ok(client.action_cache.clone().get_action_result(request).await?.into_inner())
 }
 
-async fn put(client: &Client, action: &Digest, result: &ActionResult) -> Result<(), Status> {
-    let request = update_request(action.clone(), result.clone());
-    client.action_cache.clone().update_action_result(request).await.map(drop)
-}
-
 fn result_of(output: &Bytes) -> ActionResult {
     let worker = "a worker".to_owned();
     ActionResult {
@@ -122,7 +117,9 @@ async fn its_results_are_found_by_every_client() {
         }
         let action = digest(&action);
         let size_bytes = i64::try_from(result.encoded_len()).unwrap();
-        put(&node, &Digest { size_bytes, ..action.clone() }, &result).await.unwrap();
+        node.update_result("", &Digest { size_bytes, ..action.clone() }, result.clone())
+            .await
+            .unwrap();
         for size_bytes in [-1, action.size_bytes] {
             let found = get(&node, Digest { size_bytes, ..action.clone() }).await;
             assert_eq!(found.unwrap(), result, "{case}: {size_bytes}");
@@ -137,14 +134,14 @@ async fn a_result_has_one_size_of_its_action() {
     let node = own_node(&[]).await;
     let result = result_of(&Bytes::new());
     let [alone, stored] = [&b"an action alone"[..], b"a stored action"].map(digest);
-    put(&node, &alone, &result).await.unwrap();
+    node.update_result("", &alone, result.clone()).await.unwrap();
     let wrong = |digest: &Digest| Digest { size_bytes: digest.size_bytes + 1, ..digest.clone() };
     assert_eq!(get(&node, wrong(&alone)).await.unwrap_err().code(), Code::NotFound);
     assert_eq!(get(&node, alone).await.unwrap(), result);
     node.put([Bytes::from_static(b"a stored action")]).await;
-    let refused = put(&node, &wrong(&stored), &result).await.unwrap_err();
+    let refused = node.update_result("", &wrong(&stored), result.clone()).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
-    put(&node, &stored, &result).await.unwrap();
+    node.update_result("", &stored, result.clone()).await.unwrap();
     assert_eq!(get(&node, stored).await.unwrap(), result);
 }
 

@@ -145,7 +145,9 @@ impl Upload {
             Write => node.write("blobs", &key, blob).await?,
             WriteZstd => node.write("compressed-blobs/zstd", &key, &compressed()?).await?,
             SpliceBlob => node.put_in_chunks(blob).await?,
-            UpdateActionResult | HttpPutAc => written.action = Some(self.put_result(node).await?),
+            UpdateActionResult | HttpPutAc => {
+                written.action = Some(self.put_blob_and_result(node).await?)
+            }
             HttpPutCas | HttpPutRaw | Turborepo => node.http_put(&self.path(), blob).await?,
             HttpPutCasWithoutLength | HttpPutRawWithoutLength => {
                 node.http_put_chunked(&self.path(), blob).await?;
@@ -178,7 +180,7 @@ impl Upload {
         format!("urn:test:{}", self.name)
     }
 
-    async fn put_result(&self, node: &Target) -> Outcome<Digest> {
+    async fn put_blob_and_result(&self, node: &Target) -> Outcome<Digest> {
         let (action, result) = (digest(self.name.as_bytes()), result_with(&self.blob));
         node.put(std::slice::from_ref(&self.blob)).await?;
         if self.writer == HttpPutAc {

@@ -2,7 +2,7 @@
 //! splits, a node hangs or is full.
 
 use crate::cluster::shared_cache::{
-    BLOBS, CACHE_ONLY, assert_all_found, count_own, find_result, put_result, result_with, texts,
+    BLOBS, CACHE_ONLY, assert_all_found, count_own, find_result, result_with, texts,
     wait_until_shared,
 };
 use bytes::Bytes;
@@ -47,7 +47,7 @@ async fn write_and_find(
         let blobs = (0..8).map(|number| Bytes::from(format!("{name} {round} {number}")));
         let digests = writer.put(blobs).await;
         let action = digest(format!("an action of {name} {round}").as_bytes());
-        put_result(&writer, "", &action, result_with(&digests[0], round)).await;
+        writer.update_result("", &action, result_with(&digests[0], round)).await.unwrap();
         assert_eq!(find_result(&reader, "", &action).await, Some(round), "{name}");
         assert_eq!(reader.find_missing(digests.clone()).await.unwrap(), [], "{name} {round}");
         written.extend(digests);
@@ -101,7 +101,7 @@ fn both_sides_of_a_split_serve_and_the_newer_results_win_when_it_heals() {
         for (number, action) in actions.iter().enumerate() {
             for side in [1 - last_writer(number), last_writer(number)] {
                 let result = result_with(&outputs[side][number], i32::try_from(side).unwrap());
-                put_result(&sides[side], "", action, result).await;
+                sides[side].update_result("", action, result).await.unwrap();
             }
         }
         for (side, node) in [(0, 2), (1, 4), (1, 5)] {
@@ -133,7 +133,7 @@ async fn a_node_that_hangs_costs_no_hit() {
     let digests = first.put(texts("before")).await;
     let actions = actions("action");
     for (action, output) in actions.iter().zip(&digests) {
-        put_result(&first, "", action, result_with(output, 7)).await;
+        first.update_result("", action, result_with(output, 7)).await.unwrap();
     }
     cluster.wait_until_copied().await;
     cluster.node(2).signal("STOP");
@@ -173,7 +173,7 @@ async fn a_full_node_costs_no_hit() {
     for (writer, of) in clients[..2].iter().zip(["one", "two"]) {
         let digests = writer.put(texts(of)).await;
         for (action, output) in actions.iter().zip(&digests) {
-            put_result(writer, of, action, result_with(output, 7)).await;
+            writer.update_result(of, action, result_with(output, 7)).await.unwrap();
         }
         for client in &clients[..2] {
             for action in &actions {
@@ -196,7 +196,7 @@ async fn a_full_node_costs_no_hit() {
         ..Default::default()
     };
     clients[2].cas.clone().splice_blob(splice).await.unwrap();
-    put_result(&clients[2], "full", &actions[0], result_with(&small[0], 7)).await;
+    clients[2].update_result("full", &actions[0], result_with(&small[0], 7)).await.unwrap();
     for client in &clients {
         assert_eq!(find_result(client, "full", &actions[0]).await, Some(7));
         assert_all_found(client, &small).await;

@@ -1,15 +1,12 @@
 //! A result that is deleted on one node is deleted on all.
 
 use crate::cluster::shared_cache::{
-    CACHE_ONLY, find_result, put_result, result_with, texts, wait_until_shared,
+    CACHE_ONLY, find_result, result_with, texts, wait_until_shared,
 };
 use bytes::Bytes;
 use proto::{
     node::{DeleteResultsRequest, DeleteResultsResponse, results_client::ResultsClient},
-    reapi::{
-        ActionResult, Digest, GetActionResultRequest, OutputDirectory, OutputFile, Tree,
-        UpdateActionResultRequest,
-    },
+    reapi::{ActionResult, Digest, GetActionResultRequest, OutputDirectory, OutputFile, Tree},
 };
 use ringforge_tests::{
     client::{Client, digest},
@@ -17,16 +14,6 @@ use ringforge_tests::{
     eventually,
 };
 use tonic::Code;
-
-async fn store(client: &Client, instance: &str, action: &Digest, result: &ActionResult) {
-    let request = UpdateActionResultRequest {
-        instance_name: instance.to_owned(),
-        action_digest: Some(action.clone()),
-        action_result: Some(result.clone()),
-        ..Default::default()
-    };
-    client.action_cache.clone().update_action_result(request).await.unwrap();
-}
 
 async fn is_stored(client: &Client, instance: &str, action: &Digest) -> bool {
     let request = GetActionResultRequest {
@@ -56,7 +43,7 @@ async fn a_deleted_result_does_not_return_with_a_node_that_was_away() {
     // Enough that each node is a replica of some.
     let actions: Vec<Digest> = texts("deleted").iter().take(12).map(|text| digest(text)).collect();
     for action in &actions {
-        put_result(&first, "main", action, result_with(&output, 3)).await;
+        first.update_result("main", action, result_with(&output, 3)).await.unwrap();
     }
     cluster.wait_until_copied().await;
     cluster.kill(3);
@@ -103,7 +90,7 @@ async fn results_are_deleted_on_all_nodes() {
     let one = digest(b"one action");
     eventually("the first node deletes on the others", async || {
         for client in &clients {
-            store(client, "main", &one, &with_file(&good)).await;
+            client.update_result("main", &one, with_file(&good)).await.unwrap();
         }
         let request = DeleteResultsRequest {
             instance_name: "main".to_owned(),
@@ -130,9 +117,9 @@ async fn results_are_deleted_on_all_nodes() {
         };
         let with_tree =
             ActionResult { output_directories: vec![directory], ..ActionResult::default() };
-        store(client, "", &digest(b"file"), &with_file(&bad)).await;
-        store(client, "main", &digest(b"tree"), &with_tree).await;
-        store(client, "", &digest(b"other"), &with_file(&good)).await;
+        client.update_result("", &digest(b"file"), with_file(&bad)).await.unwrap();
+        client.update_result("main", &digest(b"tree"), with_tree).await.unwrap();
+        client.update_result("", &digest(b"other"), with_file(&good)).await.unwrap();
     }
     let hash_alone = Digest { size_bytes: 0, ..digest(&bad) };
     let request = DeleteResultsRequest { output_digest: Some(hash_alone), ..Default::default() };

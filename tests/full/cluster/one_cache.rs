@@ -2,7 +2,7 @@
 //! the nodes, and stay available when a node is lost. Also of a common upstream.
 
 use crate::cluster::shared_cache::{
-    CACHE_ONLY, OUT_IMMEDIATELY, assert_all_found, find_result, put_result, result_with, texts,
+    CACHE_ONLY, OUT_IMMEDIATELY, assert_all_found, find_result, result_with, texts,
     wait_until_shared,
 };
 use bytes::Bytes;
@@ -79,7 +79,7 @@ async fn a_lost_node_costs_no_hit() {
         let actions = texts("action");
         let actions: Vec<Digest> = actions.iter().take(15).map(|text| digest(text)).collect();
         for (action, output) in actions.iter().zip(&digests) {
-            put_result(&first, "", action, result_with(output, 7)).await;
+            first.update_result("", action, result_with(output, 7)).await.unwrap();
         }
         if write == "async" {
             cluster.wait_until_copied().await;
@@ -109,7 +109,7 @@ async fn the_newer_result_wins_in_its_instance() {
         let action = digest(text);
         for (round, writer) in clients.iter().enumerate() {
             let exit_code = number * 10 + i32::try_from(round).unwrap();
-            put_result(writer, "main", &action, result_with(&output, exit_code)).await;
+            writer.update_result("main", &action, result_with(&output, exit_code)).await.unwrap();
             for client in &clients {
                 eventually("the newer result is everywhere", async || {
                     find_result(client, "main", &action).await == Some(exit_code)
@@ -206,7 +206,11 @@ async fn results_come_upstream_with_the_outputs_that_other_nodes_have() {
         let actions: Vec<Digest> =
             texts(instance).iter().take(10).map(|text| digest(text)).collect();
         for (action, output) in actions.iter().zip(&outputs) {
-            put_result(&cluster.client(2), instance, action, result_with(output, 7)).await;
+            cluster
+                .client(2)
+                .update_result(instance, action, result_with(output, 7))
+                .await
+                .unwrap();
         }
         for action in &actions {
             eventually("the result is upstream, and its output", async || {
@@ -226,7 +230,7 @@ async fn a_node_that_is_no_replica_serves_its_copy_of_an_upstream_result_in_an_o
     wait_until_shared(&cluster).await;
     let actions: Vec<Digest> = texts("outage").iter().take(10).map(|text| digest(text)).collect();
     for action in &actions {
-        put_result(&upstream.client().await, "", action, Default::default()).await;
+        upstream.client().await.update_result("", action, Default::default()).await.unwrap();
         assert_eq!(find_result(&cluster.client(1), "", action).await, Some(0));
     }
     upstream.kill();

@@ -1,7 +1,7 @@
 //! Tests of where data is while the cluster changes: roles, growth, restarts and decommissioning.
 
 use crate::cluster::shared_cache::{
-    BLOBS, assert_all_found, count_own, find_result, put_result, result_with, settings, texts,
+    BLOBS, assert_all_found, count_own, find_result, result_with, settings, texts,
 };
 use proto::reapi::Digest;
 use ringforge_tests::{binary, client::digest, cluster::Cluster, eventually, random_bytes};
@@ -67,7 +67,7 @@ async fn nothing_is_missing_while_the_cluster_grows() {
     let stored = cluster.client(7).put(blobs).await;
     let actions: Vec<Digest> = texts("action").iter().take(20).map(|text| digest(text)).collect();
     for (action, output) in actions.iter().zip(&stored) {
-        put_result(&cluster.client(7), "", action, result_with(output, 7)).await;
+        cluster.client(7).update_result("", action, result_with(output, 7)).await.unwrap();
     }
     cluster.stop(7);
     for i in 3..=6 {

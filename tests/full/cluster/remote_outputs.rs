@@ -1,7 +1,7 @@
 //! Tests of action cache lookups whose outputs are on other nodes. A node remembers that it has
 //! checked them, until one may be lost.
 
-use crate::cluster::shared_cache::{CACHE_ONLY, find_result, put_result, result_with, settings};
+use crate::cluster::shared_cache::{CACHE_ONLY, find_result, result_with, settings};
 use bytes::Bytes;
 use proto::reapi::Digest;
 use ringforge_tests::{client::digest, cluster::Cluster, damage::damage, eventually, random_bytes};
@@ -26,7 +26,7 @@ impl Farm {
         let (action, output) = (digest(b"action"), random_bytes("output", output_bytes));
         let client = cluster.client(STORAGE);
         let stored = client.put([output.clone()]).await.remove(0);
-        put_result(&client, "", &action, result_with(&stored, 0)).await;
+        client.update_result("", &action, result_with(&stored, 0)).await.unwrap();
         let farm = Self { cluster, action, output };
         eventually("the frontend has a hit", async || farm.is_hit().await).await;
         farm

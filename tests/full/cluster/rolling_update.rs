@@ -3,7 +3,7 @@
 
 use crate::cluster::{
     node_failures::ActionLoad,
-    shared_cache::{assert_all_found, find_result, put_result, result_with, texts},
+    shared_cache::{assert_all_found, find_result, result_with, texts},
 };
 use proto::reapi::Digest;
 use ringforge_tests::{
@@ -23,7 +23,7 @@ impl Written {
         let mut written = Vec::new();
         for output in client.put(texts(name)).await {
             let action = digest(format!("an action with {}", output.hash).as_bytes());
-            put_result(client, "", &action, result_with(&output, 7)).await;
+            client.update_result("", &action, result_with(&output, 7)).await.unwrap();
             written.push((output, action));
         }
         Self(written)

@@ -4,7 +4,6 @@
 use bytes::Bytes;
 use proto::reapi::{
     ActionResult, Digest, FindMissingBlobsRequest, GetActionResultRequest, OutputFile,
-    UpdateActionResultRequest,
 };
 use ringforge_tests::{
     client::{Client, digest},
@@ -77,21 +76,6 @@ pub(crate) fn result_with(output: &Digest, exit_code: i32) -> ActionResult {
         ..OutputFile::default()
     };
     ActionResult { output_files: vec![output], exit_code, ..ActionResult::default() }
-}
-
-pub(crate) async fn put_result(
-    client: &Client,
-    instance: &str,
-    action: &Digest,
-    result: ActionResult,
-) {
-    let request = UpdateActionResultRequest {
-        instance_name: instance.to_owned(),
-        action_digest: Some(action.clone()),
-        action_result: Some(result),
-        ..Default::default()
-    };
-    client.action_cache.clone().update_action_result(request).await.unwrap();
 }
 
 /// The exit code of the cached result.

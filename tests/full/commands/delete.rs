@@ -1,7 +1,7 @@
 //! `ringforge delete`, with and without the permission that it needs.
 
 use bytes::Bytes;
-use proto::reapi::{ActionResult, Digest, OutputFile, UpdateActionResultRequest};
+use proto::reapi::{ActionResult, Digest, OutputFile};
 use ringforge_tests::{
     Node,
     client::{Client, digest},
@@ -20,13 +20,8 @@ pub(crate) async fn store_result(
         digest: Some(output.clone()),
         ..OutputFile::default()
     };
-    let request = UpdateActionResultRequest {
-        instance_name: instance.to_owned(),
-        action_digest: Some(action.clone()),
-        action_result: Some(ActionResult { output_files: vec![file], ..Default::default() }),
-        ..Default::default()
-    };
-    client.action_cache.clone().update_action_result(request).await.unwrap();
+    let result = ActionResult { output_files: vec![file], ..Default::default() };
+    client.update_result(instance, action, result).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

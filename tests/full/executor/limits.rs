@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use prost::Message;
 use proto::reapi::{
-    ActionResult, BatchReadBlobsRequest, Digest, Directory, GetActionResultRequest, GetTreeRequest,
-    OutputDirectory, OutputFile, Tree, UpdateActionResultRequest,
+    ActionResult, BatchReadBlobsRequest, Digest, Directory, GetTreeRequest, OutputDirectory,
+    OutputFile, Tree, UpdateActionResultRequest,
 };
 use ringforge_tests::{
     action::{InputTree, Job},
-    client::{assert_refused, digest},
-    connected_node::{ConnectedNode, own_node},
+    client::{assert_refused, digest, get_request},
+    connected_node::own_node,
     random_bytes,
     raw_codec::call,
     require_root,
@@ -32,12 +32,6 @@ fn of_size(size_bytes: i64) -> Digest {
 fn nested(depth: usize) -> InputTree {
     (1..depth)
         .fold(InputTree::new().file("f", "x"), |tree, _| InputTree::new().directory("d", tree))
-}
-
-async fn put_result(node: &ConnectedNode, result: ActionResult) -> Result<(), Status> {
-    let (action_digest, action_result) = (Some(digest(b"an action")), Some(result));
-    let request = UpdateActionResultRequest { action_digest, action_result, ..Default::default() };
-    node.action_cache.clone().update_action_result(request).await.map(drop)
 }
 
 fn with_tree(tree: Option<Digest>, root: Option<Digest>) -> ActionResult {
@@ -96,8 +90,9 @@ async fn a_result_that_can_never_be_a_hit_is_refused_and_replaces_nothing() {
         ("LIMITS__TREE_DIRECTORIES_MAX", "3"),
     ])
     .await;
+    let action = digest(b"an action");
     let earlier = ActionResult { exit_code: 7, ..Default::default() };
-    put_result(&node, earlier.clone()).await.unwrap();
+    node.update_result("", &action, earlier.clone()).await.unwrap();
     let wide = Tree { root: None, children: vec![Directory::default(); 4] };
     let (wide, deep) = (node.put_message(&wide).await, nested(7));
     node.put(deep.blobs.iter().cloned().chain([deep.encoded()])).await;
@@ -111,15 +106,15 @@ async fn a_result_that_can_never_be_a_hit_is_refused_and_replaces_nothing() {
         (with_tree(malformed, None), "not a valid description"),
         (ActionResult { output_files: vec![file], ..Default::default() }, "store.blob_bytes_max"),
     ] {
-        let refused = put_result(&node, result).await;
+        let refused = node.update_result("", &action, result).await;
         assert_refused(refused.clone(), Code::InvalidArgument, cause);
         assert_names(refused, cause);
     }
-    let action_digest = Some(digest(b"an action"));
-    let request = GetActionResultRequest { action_digest, ..Default::default() };
-    let found = node.action_cache.clone().get_action_result(request).await.unwrap();
+    let found =
+        node.action_cache.clone().get_action_result(get_request(action.clone())).await.unwrap();
     assert_eq!(found.into_inner(), earlier);
-    put_result(&node, with_tree(Some(of_size(100)), None)).await.expect("the tree may still come");
+    let incomplete = with_tree(Some(of_size(100)), None);
+    node.update_result("", &action, incomplete).await.expect("the tree may still come");
 }
 
 #[tokio::test]
@@ -179,7 +174,8 @@ async fn messages_of_empty_elements_are_refused_before_they_are_decoded() {
         assert_names(call(&node.channel, &format!("{REAPI}.{method}"), &message).await, "elements");
     }
     let tree = node.put([empty_elements.into()]).await.pop();
-    assert_names(put_result(&node, with_tree(tree, None)).await, "not a valid description");
+    let refused = node.update_result("", &digest(b"an action"), with_tree(tree, None)).await;
+    assert_names(refused, "not a valid description");
     let growth = peak_memory() - before;
     assert!(growth < 100 << 20, "{} MiB", growth >> 20);
 }

@@ -1,7 +1,7 @@
 //! Tests of a disk that changes bytes of a running node, after the node has read them once. Nobody
 //! gets such bytes: neither clients, nor actions, nor cached results.
 
-use crate::restart::{output_of, put_result};
+use crate::restart::{output_of, set_output};
 use bytes::Bytes;
 use proto::reapi::{BatchReadBlobsRequest, Digest, ExecuteResponse};
 use ringforge_tests::{
@@ -50,7 +50,7 @@ async fn changed_bytes_are_missing_and_can_be_uploaded_again() {
         for how in [Read::Whole, Read::Range, Read::Batch] {
             let blob = random_bytes(&format!("{size} {how:?}"), size);
             let digest = client.put([blob.clone()]).await.remove(0);
-            put_result(&client, &digest, &digest).await;
+            set_output(&client, &digest, &digest).await.unwrap();
             let good = read(&client, how, &digest).await.unwrap();
             assert_eq!(damage(&store, &blob), 1, "{size} {how:?}");
             let code = read(&client, how, &digest).await.expect_err("other bytes are sent").code();

@@ -1,6 +1,6 @@
 //! Tests of SIGKILL: no acknowledged write is lost, and no corrupt or partial blob is read.
 
-use crate::restart::{blob, eventually, output_of, put_result};
+use crate::restart::{blob, eventually, output_of, set_output};
 use bytes::Bytes;
 use proto::{
     bytestream::{QueryWriteStatusRequest, WriteRequest},
@@ -50,7 +50,7 @@ async fn acknowledged_writes_survive_kills() {
         // One of the two results replaces that of the round before.
         for (action, output) in [(b"same".to_vec(), 0), (format!("{round}").into_bytes(), 5)] {
             let action = digest(&action);
-            put_result(&client, &action, &digests[output]).await;
+            set_output(&client, &action, &digests[output]).await.unwrap();
             actions.retain(|(known, _)| *known != action);
             actions.push((action, digests[output].clone()));
         }

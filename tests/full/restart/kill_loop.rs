@@ -2,7 +2,7 @@
 //! nothing is lost if everything fits into the store, nothing is corrupt, and no result is older
 //! than the acknowledged one. `scripts/soak kill` runs more cycles.
 
-use crate::restart::{blob, output_of, try_put_result};
+use crate::restart::{blob, output_of, set_output};
 use bytes::Bytes;
 use proto::reapi::Digest;
 use ringforge_tests::{
@@ -83,7 +83,7 @@ impl Writer {
         let output = digest.clone();
         self.written.lock().unwrap().results.entry(action).or_default().outputs.push(output);
         let name = action_name(action);
-        try_put_result(&self.client, &name, &digest).await.ok()?;
+        set_output(&self.client, &name, &digest).await.ok()?;
         let result = WrittenResult { acknowledged: true, outputs: vec![digest] };
         self.written.lock().unwrap().results.insert(action, result);
         Some(())

@@ -18,7 +18,8 @@ mod without_sandbox;
 
 use bytes::Bytes;
 use proto::reapi::{ActionResult, Digest, OutputFile};
-use ringforge_tests::client::{Client, get_request, update_request};
+use ringforge_tests::client::{Client, get_request};
+use tonic::Status;
 
 /// A blob that repeats its name up to `size`.
 fn blob(name: &str, size: usize) -> Bytes {
@@ -27,27 +28,14 @@ fn blob(name: &str, size: usize) -> Bytes {
 }
 
 /// Stores an action result with this output.
-async fn put_result(client: &Client, action: &Digest, output: &Digest) {
-    try_put_result(client, action, output).await.unwrap();
-}
-
-/// Like [`put_result`], for a node that may be killed meanwhile.
-async fn try_put_result(
-    client: &Client,
-    action: &Digest,
-    output: &Digest,
-) -> Result<(), tonic::Status> {
-    let file =
-        OutputFile { path: "o".to_owned(), digest: Some(output.clone()), ..Default::default() };
-    let request = update_request(
-        action.clone(),
-        ActionResult { output_files: vec![file], ..Default::default() },
-    );
-    client.action_cache.clone().update_action_result(request).await.map(drop)
+async fn set_output(client: &Client, action: &Digest, output: &Digest) -> Result<(), Status> {
+    let file = OutputFile { path: "o".into(), digest: Some(output.clone()), ..Default::default() };
+    let result = ActionResult { output_files: vec![file], ..Default::default() };
+    client.update_result("", action, result).await
 }
 
 /// The digest of the output in an action result.
-async fn output_of(client: &Client, action: &Digest) -> Result<Digest, tonic::Status> {
+async fn output_of(client: &Client, action: &Digest) -> Result<Digest, Status> {
     let request = get_request(action.clone());
     let result = client.action_cache.clone().get_action_result(request).await?.into_inner();
     Ok(result.output_files[0].digest.clone().unwrap())

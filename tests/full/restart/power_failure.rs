@@ -9,7 +9,7 @@
 //!
 //! `scripts/soak power` runs more cycles.
 
-use crate::restart::{blob, output_of, try_put_result};
+use crate::restart::{blob, output_of, set_output};
 use bytes::Bytes;
 use proto::{bytestream::WriteRequest, reapi::Digest};
 use ringforge_tests::{
@@ -164,7 +164,7 @@ async fn write_one(
     let action = step % (ACTIONS / WRITERS) + writer * (ACTIONS / WRITERS);
     let output = digest.clone();
     written.lock().unwrap().results.entry(action).or_default().outputs.push(output);
-    let put = try_put_result(client, &action_name(action), &digest).await;
+    let put = set_output(client, &action_name(action), &digest).await;
     put.ok()?;
     let mut written = written.lock().unwrap();
     let results = written.results.get_mut(&action).unwrap();

@@ -1,6 +1,6 @@
 //! Tests of stores with several shards, whose number may change between two starts.
 
-use crate::restart::{blob, output_of, put_result};
+use crate::restart::{blob, output_of, set_output};
 use bytes::Bytes;
 use proto::reapi::Digest;
 use ringforge_tests::{
@@ -35,7 +35,7 @@ async fn the_number_of_shards_may_change_between_starts() {
             // Every second result replaces that of the round before.
             let name = if n % 2 == 0 { format!("{round} {n}") } else { format!("{n}") };
             let action = digest(name.as_bytes());
-            put_result(&client, &action, output).await;
+            set_output(&client, &action, output).await.unwrap();
             actions.retain(|(known, _)| *known != action);
             actions.push((action, output.clone()));
         }

@@ -1,7 +1,7 @@
 //! Tests of TLS, client certificates and headers between a node and its upstream.
 
 use crate::upstream::node::{
-    SHORT_PAUSES, TestNode, put, put_result, read, result_of, write_large,
+    SHORT_PAUSES, TestNode, put, read, result_of, update_in_time, write_large,
 };
 use ringforge_tests::{
     certificates::Certificates,
@@ -84,7 +84,7 @@ async fn configured_headers_are_sent_with_every_call() {
     let blob = random_bytes("token", 100);
     assert_eq!(put(&node, "", &blob).await, Code::Ok);
     write_large(&node, &random_bytes("token large", 5 << 20)).await.unwrap();
-    put_result(&node, "", &digest(b"token"), result_of(&digest(&blob))).await.unwrap();
+    update_in_time(&node, "", &digest(b"token"), result_of(&digest(&blob))).await.unwrap();
     assert!(upstream.blobs().len() == 3 && upstream.results().len() == 1);
     let stranger = TestNode::with_upstream(upstream.address(), &SHORT_PAUSES).await;
     assert_eq!(read(&stranger, &upstream_blob).await.unwrap_err().code(), Code::Unavailable);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use proto::reapi::{ActionResult, Digest, Directory, FileNode, OutputDirectory, Tree};
 use ringforge_tests::{
     action::{InputTree, Job},
-    client::{digest, update_request},
+    client::digest,
     fake_cache::{CallFailure, FailedCalls, FakeCache, WrongBytes, WrongMissing},
     require_root, until,
 };
@@ -188,7 +188,6 @@ async fn a_result_whose_tree_is_only_upstream_is_written_there() {
     let directory = OutputDirectory { path: "d".into(), tree_digest, ..Default::default() };
     let result = ActionResult { output_directories: vec![directory], ..Default::default() };
     let action = digest(b"an action with a tree");
-    let request = update_request(action.clone(), result.clone());
-    node.action_cache.clone().update_action_result(request).await.unwrap();
+    node.update_result("", &action, result.clone()).await.unwrap();
     until("the upstream has the result", || upstream.results().get(&action.hash) == Some(&result));
 }

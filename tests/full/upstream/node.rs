@@ -5,7 +5,7 @@ use proto::{
     bytestream::WriteRequest,
     reapi::{
         ActionResult, BatchReadBlobsRequest, BatchUpdateBlobsRequest, Digest,
-        GetActionResultRequest, OutputFile, UpdateActionResultRequest, batch_update_blobs_request,
+        GetActionResultRequest, OutputFile, batch_update_blobs_request,
     },
 };
 use ringforge_tests::{
@@ -172,21 +172,14 @@ pub(crate) fn result_of(output: &Digest) -> ActionResult {
     ActionResult { output_files: vec![file], ..Default::default() }
 }
 
-/// Stores an action result.
-pub(crate) async fn put_result(
+/// Stores an action result within [`TIMEOUT`].
+pub(crate) async fn update_in_time(
     client: &Client,
     instance: &str,
     action: &Digest,
     result: ActionResult,
 ) -> Result<(), Status> {
-    let request = UpdateActionResultRequest {
-        instance_name: instance.to_owned(),
-        action_digest: Some(action.clone()),
-        action_result: Some(result),
-        ..Default::default()
-    };
-    let mut cache = client.action_cache.clone();
-    with_timeout("a result", cache.update_action_result(request)).await.map(drop)
+    with_timeout("a result", client.update_result(instance, action, result)).await
 }
 
 /// Gets an action result.

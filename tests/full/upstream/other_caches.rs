@@ -2,7 +2,7 @@
 //! another one writes, synchronously and asynchronously, with actions and during an outage.
 
 use crate::upstream::node::{
-    SHORT_PAUSES, TestNode, get_result, put, put_result, read, result_of, write_large,
+    SHORT_PAUSES, TestNode, get_result, put, read, result_of, update_in_time, write_large,
 };
 use bytes::Bytes;
 use ringforge_tests::{
@@ -52,7 +52,7 @@ async fn test_blobs_and_results(settings: &Settings) {
     let action = digest(b"an action of others");
     assert_eq!(get_result(&other, "", &action).await.unwrap_err().code(), Code::NotFound);
     let result = result_of(&digest(&blobs[2]));
-    put_result(&one, "", &action, result.clone()).await.unwrap();
+    update_in_time(&one, "", &action, result.clone()).await.unwrap();
     assert_eq!(get_result(&other, "", &action).await.unwrap().output_files, result.output_files);
     // An asynchronous write arrives later.
     let later = start_node(settings, &[("BACKING__WRITE", "async")]).await;
@@ -126,7 +126,7 @@ async fn an_http_cache_works_as_upstream() {
     let output = random_bytes("in Bazel's layout", 3 << 20);
     write_large(&old, &output).await.unwrap();
     let action = digest(b"in Bazel's layout");
-    put_result(&old, "", &action, result_of(&digest(&output))).await.unwrap();
+    update_in_time(&old, "", &action, result_of(&digest(&output))).await.unwrap();
     let settings = vec![("BACKING__URL", format!("http://{listen}"))];
     let new = start_node(&settings, &[]).await;
     assert!(get_result(&new, "", &action).await.is_ok());
@@ -135,7 +135,7 @@ async fn an_http_cache_works_as_upstream() {
     let output = random_bytes("by the new node", 12 << 20);
     write_large(&new, &output).await.unwrap();
     let action = digest(b"by the new node");
-    put_result(&new, "", &action, result_of(&digest(&output))).await.unwrap();
+    update_in_time(&new, "", &action, result_of(&digest(&output))).await.unwrap();
     assert!(get_result(&old, "", &action).await.is_ok());
     test_blobs_and_results(&settings).await;
 }
@@ -148,7 +148,7 @@ async fn instances_stay_apart_with_an_upstream_that_ignores_their_names() {
     let address = upstream.address();
     let node = TestNode::with_upstream(address, &[]).await;
     let action = digest(b"by a pull request");
-    put_result(&node, "pull-requests", &action, result_of(&digest(b""))).await.unwrap();
+    update_in_time(&node, "pull-requests", &action, result_of(&digest(b""))).await.unwrap();
     let other = TestNode::with_upstream(address, &[]).await;
     for node in [&node, &other] {
         assert!(get_result(node, "pull-requests", &action).await.is_ok());
@@ -208,7 +208,7 @@ async fn a_directory_works_as_upstream() {
         write_large(&node, blob).await.unwrap();
     }
     let action = digest(b"dir");
-    put_result(&node, "one", &action, result_of(&digest(&blobs[1]))).await.unwrap();
+    update_in_time(&node, "one", &action, result_of(&digest(&blobs[1]))).await.unwrap();
     let other = TestNode::start_with(&[("BACKING__URL", &url)]).await;
     let absent = digest(b"nowhere");
     let missing =

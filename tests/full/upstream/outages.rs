@@ -2,8 +2,8 @@
 //! UNAVAILABLE, no call hangs, and everything works again after the outage.
 
 use crate::upstream::node::{
-    SHORT_PAUSES, SHORT_TIMEOUTS, TestNode, get_result, put, put_result, read, read_batch,
-    result_of, with_timeout,
+    SHORT_PAUSES, SHORT_TIMEOUTS, TestNode, get_result, put, read, read_batch, result_of,
+    update_in_time, with_timeout,
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -46,7 +46,7 @@ impl Fixture {
         eventually("the node has the blob", async || put(&node, "", &local_blob).await == Code::Ok)
             .await;
         eventually("the node has the result", async || {
-            put_result(&node, "", &action, result.clone()).await.is_ok()
+            update_in_time(&node, "", &action, result.clone()).await.is_ok()
         })
         .await;
         let sizes = [3000, 3 << 20];

@@ -2,7 +2,7 @@
 //! them.
 
 use crate::upstream::node::{
-    TestNode, get_result, put_result, read, read_batch, read_name, result_of, write_large,
+    TestNode, get_result, read, read_batch, read_name, result_of, update_in_time, write_large,
 };
 use bytes::Bytes;
 use proto::reapi::{GetTreeRequest, OutputDirectory, Tree};
@@ -190,7 +190,7 @@ async fn instances_do_not_see_each_others_upstream_results() {
     let plain = TestNode::with_upstream(upstream.address(), &[]).await;
     let output = node.put([random_bytes("instances", 100)]).await.remove(0);
     let action = digest(b"of one instance");
-    put_result(&node, "one", &action, result_of(&output)).await.unwrap();
+    update_in_time(&node, "one", &action, result_of(&output)).await.unwrap();
     assert!(get_result(&other, "one", &action).await.is_ok());
     assert!(get_result(&upstream, "team/one", &action).await.is_ok());
     for (client, instance) in

@@ -1,7 +1,7 @@
 //! Tests of the write modes of an upstream: synchronous, asynchronous and local only.
 
 use crate::upstream::node::{
-    SHORT_PAUSES, TestNode, get_result, put, put_result, read, result_of, write, write_large,
+    SHORT_PAUSES, TestNode, get_result, put, read, result_of, update_in_time, write, write_large,
 };
 use bytes::Bytes;
 use proto::reapi::digest_function::Value as Function;
@@ -39,11 +39,11 @@ async fn an_acknowledged_synchronous_write_is_upstream() {
     let result = result_of(&digest(&blobs[0]));
     // A blob that the upstream has lost is written again before the result.
     assert!(upstream.remove(&digest(&blobs[0])));
-    put_result(&node, "", &action, result.clone()).await.unwrap();
+    update_in_time(&node, "", &action, result.clone()).await.unwrap();
     assert!(is_upstream(&blobs[0]));
     assert_eq!(upstream.results()[&action.hash], result);
     let incomplete = digest(b"incomplete");
-    put_result(&node, "", &incomplete, result_of(&digest(b"nowhere"))).await.unwrap();
+    update_in_time(&node, "", &incomplete, result_of(&digest(b"nowhere"))).await.unwrap();
     assert!(
         !upstream.results().contains_key(&incomplete.hash),
         "a result with a missing output is not written upstream"
@@ -67,12 +67,12 @@ async fn a_synchronous_write_fails_during_an_outage_and_can_be_repeated() {
         let refused = write(&node, "", &large, part).await.unwrap_err();
         assert_eq!(refused.code(), Code::Unavailable, "{part}");
     }
-    let refused = put_result(&node, "", &action, result_of(&digest(&small))).await;
+    let refused = update_in_time(&node, "", &action, result_of(&digest(&small))).await;
     assert_eq!(refused.unwrap_err().code(), Code::Unavailable);
     proxy.set(Fault::None);
     eventually("a write", async || put(&node, "", &small).await == Code::Ok).await;
     write_large(&node, &large).await.unwrap();
-    put_result(&node, "", &action, result_of(&digest(&small))).await.unwrap();
+    update_in_time(&node, "", &action, result_of(&digest(&small))).await.unwrap();
     assert!(upstream.blobs().len() == 2 && upstream.results().len() == 1);
 }
 
@@ -89,7 +89,7 @@ async fn an_asynchronous_write_arrives_after_an_outage() {
         write_large(&node, blob).await.unwrap();
     }
     let action = digest(b"asynchronous");
-    put_result(&node, "", &action, result_of(&digest(&blobs[1]))).await.unwrap();
+    update_in_time(&node, "", &action, result_of(&digest(&blobs[1]))).await.unwrap();
     assert_eq!(read(&node, &digest(&blobs[2])).await.unwrap(), blobs[2]);
     assert!(get_result(&node, "", &action).await.is_ok(), "the result is stored locally");
     assert!(upstream.blobs().is_empty());
@@ -119,7 +119,7 @@ async fn the_backlog_survives_a_kill() {
         write_large(&node, &output).await.unwrap();
         count += 1;
         let action = digest(format!("action {count}").as_bytes());
-        put_result(&node, "", &action, result_of(&digest(&output))).await.unwrap();
+        update_in_time(&node, "", &action, result_of(&digest(&output))).await.unwrap();
         node.kill();
         node.restart(&settings).await;
     }
@@ -147,7 +147,7 @@ async fn a_full_backlog_refuses_writes_and_loses_nothing() {
         assert_eq!(put(&node, "", &batched).await, Code::ResourceExhausted);
         let refused = write(&node, "", &streamed, 50).await.unwrap_err();
         assert_eq!(refused.code(), Code::ResourceExhausted);
-        let refused = put_result(&node, "", &digest(b"full"), result_of(&digest(b""))).await;
+        let refused = update_in_time(&node, "", &digest(b"full"), result_of(&digest(b""))).await;
         assert_eq!(refused.unwrap_err().code(), Code::ResourceExhausted);
     }
     proxy.set(Fault::None);
@@ -169,7 +169,7 @@ async fn each_instance_has_its_own_write_mode() {
     assert_eq!(put(&node, "private", &private).await, Code::Ok);
     let streamed = random_bytes("private streamed", 2 << 20);
     write(&node, "private", &streamed, 1 << 20).await.unwrap();
-    put_result(&node, "private", &action, result_of(&digest(&private))).await.unwrap();
+    update_in_time(&node, "private", &action, result_of(&digest(&private))).await.unwrap();
     assert!(get_result(&node, "private", &action).await.is_ok());
     assert!(upstream.blobs().is_empty() && upstream.results().is_empty());
     // A synchronous write is sent upstream although another instance has stored the blob locally.

@@ -2,8 +2,8 @@
 //! repairs it.
 
 use crate::upstream::node::{
-    SHORT_PAUSES, TestNode, get_result, put, put_result, read, read_batch, read_name, result_of,
-    write_large,
+    SHORT_PAUSES, TestNode, get_result, put, read, read_batch, read_name, result_of,
+    update_in_time, write_large,
 };
 use bytes::Bytes;
 use prost::Message;
@@ -150,6 +150,6 @@ async fn an_upstream_that_claims_to_have_no_blob_is_still_read() {
         "the node asks the upstream nevertheless"
     );
     let action = digest(b"denied");
-    put_result(&node, "", &action, result_of(&digest(&blob))).await.unwrap();
+    update_in_time(&node, "", &action, result_of(&digest(&blob))).await.unwrap();
     assert!(get_result(&node, "", &action).await.is_ok());
 }

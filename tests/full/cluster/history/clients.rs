@@ -19,7 +19,7 @@ use proto::{
 };
 use ringforge_tests::{
     action::{InputTree, Job},
-    client::{Client, digest, execute_response, status_to_proto, update_request},
+    client::{Client, digest, execute_response, status_to_proto},
     eventually, random_bytes,
 };
 use std::{
@@ -184,7 +184,7 @@ impl Clients {
             15 => self.upload_large(target).await,
             16..35 => self.find(target, (0..10).map(|_| any_blob()).collect()).await,
             35..55 => self.read(target, any_blob()).await,
-            55..67 => self.put_result(target, key).await,
+            55..67 => self.put_and_record_result(target, key).await,
             67..69 => self.delete_result(target, key).await,
             69..90 => self.get_result(target, key).await,
             90..97 => self.execute(target, self.new_name()).await,
@@ -300,14 +300,14 @@ impl Clients {
         self.record(&[target.node], start, [event]);
     }
 
-    async fn put_result(&self, target: &Target, key: usize) {
+    async fn put_and_record_result(&self, target: &Target, key: usize) {
         let output = self.new_blob(100);
         if !self.upload(target, vec![output.clone()]).await {
             return;
         }
-        let request = update_request(key_digest(key), result_with(&digest(&output), 0));
+        let result = result_with(&digest(&output), 0);
         let (output, start) = (Some(self.number(&digest(&output))), self.now());
-        let response = target.client.action_cache.clone().update_action_result(request).await;
+        let response = target.client.update_result("", &key_digest(key), result).await;
         let put = Event::Put { key, output, is_acknowledged: response.is_ok() };
         self.record(&[target.node], start, response.err().iter().map(failed).chain([put]));
     }

@@ -2,7 +2,7 @@
 
 mod actions;
 
-use crate::restart::{blob, output_of, put_result};
+use crate::restart::{blob, output_of, set_output};
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use proto::{
@@ -129,7 +129,7 @@ fn action(number: usize) -> Digest {
 async fn put_results(client: &Client, output: &'static str) -> Digest {
     let output = client.put([Bytes::from(output)]).await.remove(0);
     for number in 0..RESULTS {
-        put_result(client, &action(number), &output).await;
+        set_output(client, &action(number), &output).await.unwrap();
     }
     output
 }
