@@ -7,8 +7,8 @@ use ringforge_tests::{random_bytes, until};
 fn http_reads_from_the_upstream_and_writes_to_it() {
     let upstream = Fixture::start(&[]);
     let url = format!("grpc://{}", upstream.node.address());
-    let start_node = || Fixture::start(&[("BACKING__URL", &url)]);
-    let first = start_node();
+    let start_edge = || Fixture::start(&[("BACKING__URL", &url)]);
+    let first = start_edge();
     let (small, large) = (random_bytes("small", 1000), random_bytes("large", 2_000_000));
     for output in [&small, &large] {
         assert_eq!(first.put(&cas_path(output), output).status, 200);
@@ -21,7 +21,7 @@ fn http_reads_from_the_upstream_and_writes_to_it() {
     assert!(first.node.stop().success());
 
     // A second node, whose own store is empty.
-    let second = start_node();
+    let second = start_edge();
     assert_eq!(second.get(&ac_path("large")).status, 200);
     assert!(
         second.get(&cas_path(&large)).body == large,
@@ -46,9 +46,9 @@ fn http_reads_from_the_upstream_and_writes_to_it() {
 fn what_is_deleted_is_gone_upstream_too() {
     let upstream = Fixture::start(&[]);
     let url = format!("grpc://{}", upstream.node.address());
-    let start_node = |mode| Fixture::start(&[("BACKING__URL", &url), ("BACKING__WRITE", mode)]);
+    let start_edge = |mode| Fixture::start(&[("BACKING__URL", &url), ("BACKING__WRITE", mode)]);
     let (first, second, reader) =
-        (start_node("sync"), start_node("async"), start_node("local-only"));
+        (start_edge("sync"), start_edge("async"), start_edge("local-only"));
     let output = random_bytes("bad output", 1000);
     for (name, node) in [("a", &first), ("b", &second)] {
         assert_eq!(node.put(&cas_path(&output), &output).status, 200);

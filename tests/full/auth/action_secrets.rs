@@ -6,6 +6,7 @@ use proto::{
     reapi::{RequestMetadata, execution_stage::Value as Stage},
 };
 use ringforge_tests::{
+    Node,
     action::{InputTree, Job},
     client::{Client, ExecutionStream, build_metadata, operation_metadata},
     cluster::{Cluster, assert_succeeded, worker_of},
@@ -186,7 +187,7 @@ async fn only_a_caller_with_the_grant_starts_or_joins_a_run() {
 async fn live_output_is_masked_and_a_changed_file_applies_to_the_next_run() {
     require_root!();
     let fixture = Fixture::new();
-    let node = fixture.start_node(&[("EXECUTION__SECRETS", &write_secrets(&fixture)), NETWORK]);
+    let node = Node::temporary(&[("EXECUTION__SECRETS", &write_secrets(&fixture)), NETWORK]);
     let (client, pause_point) = (node.client().await, PausePoint::new());
     let (head, tail) = VALUE.split_at(9);
     let job = pause_point.job(&format!("begun {head}"), &format!("{tail} ended"));
@@ -211,7 +212,7 @@ async fn live_output_is_masked_and_a_changed_file_applies_to_the_next_run() {
 async fn a_node_without_secrets_refuses_the_action_and_one_that_exposes_them_does_not_start() {
     require_root!();
     let fixture = Fixture::new();
-    let node = fixture.start_node(&[]);
+    let node = Node::temporary(&[]);
     let client = node.client().await;
     let refused = client.expect_failure(&with_secrets(Job::shell("true"), "API_KEY")).await;
     assert!(refused.message.contains("no worker has secrets"), "{refused:?}");

@@ -7,7 +7,7 @@ use proto::{
     node::{DeleteResultsRequest, ViewRequest},
     reapi::{ActionResult, UpdateActionResultRequest},
 };
-use ringforge_tests::{client::digest, eventually, free_address, metrics::scrape};
+use ringforge_tests::{Node, client::digest, eventually, free_address, metrics::scrape};
 use serde_json::Value;
 use std::{fs, os::unix::fs::PermissionsExt};
 use tonic::Code;
@@ -44,7 +44,7 @@ async fn the_audit_log_has_granted_and_denied_calls() {
     let fixture = Fixture::new();
     let tokens = fixture.write_tokens(&["ci", "reader", "root"]);
     let audit = fixture.path("audit.log");
-    let node = fixture.start_node(&[
+    let node = Node::temporary(&[
         ("AUTH__TOKENS", &tokens),
         (
             "AUTH__GRANTS",
@@ -96,7 +96,7 @@ async fn every_refused_write_has_one_line_in_the_audit_log() {
     let fixture = Fixture::new();
     let tokens = fixture.write_tokens(&["reader", "elsewhere"]);
     let audit = fixture.path("audit.log");
-    let node = fixture.start_node(&[
+    let node = Node::temporary(&[
         ("AUTH__TOKENS", &tokens),
         ("AUTH__GRANTS", "reader * read, elsewhere other all"),
         ("AUTH__AUDIT", audit.to_str().unwrap()),
@@ -148,7 +148,7 @@ async fn refusals_are_counted_by_reason() {
     let fixture = Fixture::new();
     let tokens = fixture.write_tokens(&["ci"]);
     let metrics = free_address();
-    let node = fixture.start_node(&[
+    let node = Node::temporary(&[
         ("AUTH__TOKENS", &tokens),
         ("AUTH__GRANTS", "ci main read, anonymous open read"),
         ("AUTH__AUDIT", "log"),

@@ -5,7 +5,10 @@ use proto::{
     node::{ExplainBuildRequest, GetBuildRequest, builds_client::BuildsClient},
     reapi::{FindMissingBlobsRequest, GetActionResultRequest, RequestMetadata},
 };
-use ringforge_tests::client::{add_request_metadata, digest};
+use ringforge_tests::{
+    Node,
+    client::{add_request_metadata, digest},
+};
 use tonic::{Code, Request};
 
 fn authorized<T>(message: T, caller: &str) -> Request<T> {
@@ -33,7 +36,7 @@ async fn a_caller_neither_reads_nor_changes_the_builds_of_another_instance() {
     let grants = "red red read, blue blue read, guest '' read, ci * read";
     let settings =
         [("AUTH__TOKENS", &*tokens), ("AUTH__GRANTS", grants), ("EXECUTION__ENABLED", "false")];
-    let node = fixture.start_node(&settings);
+    let node = Node::temporary(&settings);
     let mut client = node.client().await;
     for (caller, instance, target, expected) in [
         ("blue", "blue", "//blue:a", Code::NotFound),

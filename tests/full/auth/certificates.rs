@@ -3,17 +3,13 @@
 use crate::auth::{Fixture, bearer, caller::Caller};
 use ringforge_tests::{Node, certificates::Certificates};
 
-fn start_node(
-    fixture: &Fixture,
-    certificates: &Certificates,
-    more_settings: &[(&str, &str)],
-) -> Node {
+fn start_with_tls(certificates: &Certificates, more_settings: &[(&str, &str)]) -> Node {
     let path = |name: &str| certificates.path(name).to_str().unwrap().to_owned();
     let [certificate, key, ca] = ["server.pem", "server.key", "ca.pem"].map(path);
     let mut settings =
         vec![("TLS__CERTIFICATE", &*certificate), ("TLS__KEY", &*key), ("TLS__CLIENT_CA", &*ca)];
     settings.extend(more_settings);
-    fixture.start_node(&settings)
+    Node::temporary(&settings)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -24,7 +20,7 @@ async fn a_certificate_names_its_caller_unless_a_token_comes_with_the_call() {
     let grants = "cert:person.example main read, localhost main write_cas, token:ci other read";
     let settings =
         [("TLS__CLIENT_AUTH", "request"), ("AUTH__TOKENS", &tokens), ("AUTH__GRANTS", grants)];
-    let node = start_node(&fixture, &certificates, &settings);
+    let node = start_with_tls(&certificates, &settings);
     let connect_with = |authority: &str, name: Option<&str>| {
         Caller::connect_with_tls(&node.address(), certificates.client_config(authority, name))
     };
@@ -58,7 +54,7 @@ async fn a_certificate_names_its_caller_unless_a_token_comes_with_the_call() {
 async fn without_grants_a_verified_certificate_allows_everything() {
     let fixture = Fixture::new();
     let certificates = Certificates::new(&fixture.path("certificates"));
-    let node = start_node(&fixture, &certificates, &[("TLS__CLIENT_AUTH", "verify")]);
+    let node = start_with_tls(&certificates, &[("TLS__CLIENT_AUTH", "verify")]);
     let person =
         Caller::connect_with_tls(&node.address(), certificates.client_config("ca", Some("person")));
     let capabilities = person.capabilities("any").await.unwrap();

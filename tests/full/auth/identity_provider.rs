@@ -9,7 +9,7 @@ use ring::{
     rand::SystemRandom,
     signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair},
 };
-use ringforge_tests::{certificates::Certificates, command, eventually, free_port};
+use ringforge_tests::{Node, certificates::Certificates, command, eventually, free_port};
 use serde_json::{Value, json};
 use std::{
     fs,
@@ -151,7 +151,7 @@ async fn signed_tokens_of_each_algorithm_are_accepted_and_invalid_ones_rejected(
     let jwks = fixture.write_file("jwks.json", &json!({ "keys": jwks }).to_string());
     let mut settings = settings(&jwks);
     settings.push(("AUTH__GRANTS", "jwt:alice main read, group:builders main execute"));
-    let node = fixture.start_node(&settings);
+    let node = Node::temporary(&settings);
     let anonymous = connect(&node, None).await;
     for (id, key) in &keys {
         let alice = anonymous.with_authorization(Some(&key.token(id, &claims("alice"))));
@@ -222,13 +222,12 @@ fn serve_text(text: Arc<Mutex<String>>) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_node_fetches_new_keys_and_keeps_the_old_ones_during_an_outage() {
-    let fixture = Fixture::new();
     let (first, second) = (Key::ecdsa(), Key::ed25519());
     let jwks = Arc::new(Mutex::new(String::new()));
     let url = serve_text(jwks.clone());
     let mut settings = settings(&url);
     settings.push(("AUTH__JWKS_REFRESH", "1s"));
-    let node = fixture.start_node(&settings);
+    let node = Node::temporary(&settings);
     // The provider is down: the node serves, but it can't verify any token yet.
     let alice = connect(&node, Some(&first.token("1", &claims("alice")))).await;
     let status = alice.capabilities_status("").await;
@@ -298,8 +297,7 @@ async fn keys_are_fetched_only_from_a_server_with_a_trusted_certificate() {
     for (ca, is_trusted) in [(right, true), (wrong, false)] {
         let mut settings = settings(&url);
         settings.push(("AUTH__JWKS_CA", ca.to_str().unwrap()));
-        let node_fixture = Fixture::new();
-        let node = node_fixture.start_node(&settings);
+        let node = Node::temporary(&settings);
         let alice = connect(&node, Some(&key.token("1", &claims("alice")))).await;
         if is_trusted {
             eventually("the node has fetched the keys", async || {

@@ -25,9 +25,9 @@ const EXECUTE: &str = "/build.bazel.remote.execution.v2.Execution/Execute";
 const WAIT: &str = "/build.bazel.remote.execution.v2.Execution/WaitExecution";
 const UPDATE: &str = "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchUpdateBlobs";
 
-fn start_node(fixture: &Fixture, limit: (&str, &str)) -> Node {
+fn start_with_limit(fixture: &Fixture, limit: (&str, &str)) -> Node {
     let tokens = fixture.write_tokens(&["a", "b"]);
-    fixture.start_node(&[("AUTH__TOKENS", &tokens), limit])
+    Node::temporary(&[("AUTH__TOKENS", &tokens), limit])
 }
 
 async fn put(caller: &Caller, blobs: Vec<Bytes>) -> Result<(), Status> {
@@ -52,7 +52,7 @@ fn assert_limited_by(status: &Status, setting: &str) -> RetryInfo {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_of_one_caller_are_limited() {
     let fixture = Fixture::new();
-    let node = start_node(&fixture, ("AUTH__CONNECTIONS_MAX", "2"));
+    let node = start_with_limit(&fixture, ("AUTH__CONNECTIONS_MAX", "2"));
     let [a, b] = ["a", "b"].map(bearer);
     let mut connections = Vec::new();
     for _ in 0..2 {
@@ -73,7 +73,7 @@ async fn connections_of_one_caller_are_limited() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bytes_of_one_caller_are_limited_and_the_refusal_says_when_to_retry() {
     let fixture = Fixture::new();
-    let node = start_node(&fixture, ("AUTH__BYTES_PER_SECOND", "1000"));
+    let node = start_with_limit(&fixture, ("AUTH__BYTES_PER_SECOND", "1000"));
     let [a, b] = ["a", "b"].map(bearer);
     let a = connect(&node, Some(&a)).await;
     let blob = Bytes::from(vec![7; 1_000_000]);
@@ -96,7 +96,7 @@ async fn requests_and_queued_actions_of_one_caller_are_limited() {
     require_root!();
     let fixture = Fixture::new();
     let tokens = fixture.write_tokens(&["a", "b"]);
-    let node = fixture.start_node(&[
+    let node = Node::temporary(&[
         ("AUTH__TOKENS", &tokens),
         ("AUTH__REQUESTS_MAX", "3"),
         ("AUTH__QUEUED_MAX", "1"),

@@ -1,7 +1,7 @@
 //! Beyond the loopback a node listens only if `auth` says who may use it.
 
 use crate::auth::{Fixture, connect};
-use ringforge_tests::binary;
+use ringforge_tests::{Node, binary};
 use std::process::Command;
 
 /// Runs `ringforge check` with these settings: its stdout, or its stderr if it fails.
@@ -58,8 +58,7 @@ fn only_a_node_with_auth_settings_listens_beyond_the_loopback() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn on_the_loopback_credentials_are_ignored() {
-    let fixture = Fixture::new();
-    let node = fixture.start_node(&[]);
+    let node = Node::temporary(&[]);
     for header in [None, Some("Bearer whatever"), Some("nonsense")] {
         let capabilities = connect(&node, header).await.capabilities("main").await.unwrap();
         assert!(capabilities.execution_capabilities.unwrap().exec_enabled, "{header:?}");
@@ -70,8 +69,7 @@ async fn on_the_loopback_credentials_are_ignored() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn anonymous_callers_can_have_grants() {
-    let fixture = Fixture::new();
-    let node = fixture.start_node(&[("AUTH__GRANTS", "anonymous public* read")]);
+    let node = Node::temporary(&[("AUTH__GRANTS", "anonymous public* read")]);
     let anonymous = connect(&node, None).await;
     let capabilities = anonymous.capabilities("public/a").await.unwrap();
     let cache = capabilities.cache_capabilities.unwrap();

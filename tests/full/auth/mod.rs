@@ -30,7 +30,7 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// A directory for the store of a node and for its files of credentials.
+/// A directory for the credential files of a node.
 struct Fixture {
     directory: TempDir,
 }
@@ -57,10 +57,6 @@ impl Fixture {
     fn write_tokens(&self, names: &[&str]) -> String {
         let lines: Vec<String> = names.iter().map(|name| token_line(name)).collect();
         self.write_file("tokens", &lines.concat())
-    }
-
-    fn start_node(&self, settings: &[(&str, &str)]) -> Node {
-        Node::start_with(&self.path("store"), settings)
     }
 }
 

@@ -11,6 +11,7 @@ use proto::{
     },
 };
 use ringforge_tests::{
+    Node,
     client::{digest, operation_metadata},
     pause_point::PausePoint,
     require_root,
@@ -27,7 +28,7 @@ async fn only_callers_with_read_in_the_instance_get_live_output() {
     let fixture = Fixture::new();
     let tokens = fixture.write_tokens(&["runner", "reader", "stranger"]);
     let grants = "runner main execute+write_cas, reader main read, stranger other all";
-    let node = fixture.start_node(&[
+    let node = Node::temporary(&[
         ("AUTH__TOKENS", &tokens),
         ("AUTH__GRANTS", grants),
         ("SANDBOX__NETWORK", "true"),

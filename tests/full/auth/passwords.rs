@@ -3,7 +3,7 @@
 use crate::auth::{Fixture, bearer, caller::Caller, connect};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use futures_util::future::join_all;
-use ringforge_tests::{binary, command};
+use ringforge_tests::{Node, binary, command};
 use std::process::Command;
 
 fn basic_header(name_and_password: &str) -> String {
@@ -24,7 +24,7 @@ async fn callers_in_an_htpasswd_file_authenticate_with_their_passwords() {
     htpasswd(&file, &["-bB", "-C", "10"], "alice", "pass:wörd");
     htpasswd(&file, &["-bB"], "bob", "builder");
     let tokens = fixture.write_tokens(&["ci"]);
-    let node = fixture.start_node(&[
+    let node = Node::temporary(&[
         ("AUTH__HTPASSWD", &file),
         ("AUTH__TOKENS", &tokens),
         ("AUTH__GRANTS", "basic:alice main read, ci main read"),
@@ -57,8 +57,7 @@ async fn callers_in_an_htpasswd_file_authenticate_with_their_passwords() {
     // first. This hash takes long to check.
     let costly = fixture.write_file("dear", "");
     htpasswd(&costly, &["-bB", "-C", "14"], "dora", "x");
-    let other_fixture = Fixture::new();
-    let other_node = other_fixture.start_node(&[("AUTH__HTPASSWD", &costly)]);
+    let other_node = Node::temporary(&[("AUTH__HTPASSWD", &costly)]);
     let dora = connect(&other_node, Some(&basic_header("dora:x"))).await;
     let statuses = join_all((0..64).map(|_| dora.capabilities_status("main"))).await;
     assert!(statuses.iter().all(|status| status == "ok"), "{statuses:?}");
@@ -72,8 +71,7 @@ async fn name_and_password_may_be_part_of_the_address() {
     let fixture = Fixture::new();
     let file = fixture.write_file("htpasswd", "");
     htpasswd(&file, &["-bB"], "alice", "pa@ss");
-    let node =
-        fixture.start_node(&[("AUTH__HTPASSWD", &file), ("AUTH__GRANTS", "basic:alice * all")]);
+    let node = Node::temporary(&[("AUTH__HTPASSWD", &file), ("AUTH__GRANTS", "basic:alice * all")]);
     let address = node.address();
     for (user, expected) in
         [("alice:pa%40ss@", "ok"), ("alice:pa%40s@", "Unauthenticated: wrong name or password")]

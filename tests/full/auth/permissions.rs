@@ -9,7 +9,10 @@ use proto::{
     node::{FindActionsRequest, GetBuildRequest, ListBuildsRequest, builds_client::BuildsClient},
     reapi::{GetActionResultRequest, RequestMetadata, action_cache_client::ActionCacheClient},
 };
-use ringforge_tests::client::{add_request_metadata, digest};
+use ringforge_tests::{
+    Node,
+    client::{add_request_metadata, digest},
+};
 use std::collections::BTreeSet;
 use tonic::{Code, Request, transport::Channel};
 
@@ -200,8 +203,7 @@ async fn each_method_is_allowed_by_its_own_permission_only() {
         .iter()
         .map(|permission| format!("token:{permission} main {permission}"))
         .collect();
-    let node =
-        fixture.start_node(&[("AUTH__TOKENS", &tokens), ("AUTH__GRANTS", &grants.join(","))]);
+    let node = Node::temporary(&[("AUTH__TOKENS", &tokens), ("AUTH__GRANTS", &grants.join(","))]);
     let anonymous = connect(&node, None).await;
     for &(path, requirement) in METHODS {
         let code = status_code(&anonymous, path, "main").await;
@@ -256,7 +258,7 @@ async fn capabilities_depend_on_the_grants_of_the_caller() {
     let fixture = Fixture::new();
     let tokens = fixture.write_tokens(&["reader", "ci", "nobody"]);
     let grants = "reader * read, ci main read+write+execute, ci other read, anonymous open read";
-    let node = fixture.start_node(&[("AUTH__TOKENS", &tokens), ("AUTH__GRANTS", grants)]);
+    let node = Node::temporary(&[("AUTH__TOKENS", &tokens), ("AUTH__GRANTS", grants)]);
     let anonymous = connect(&node, None).await;
     for (name, instance, expected) in [
         (Some("reader"), "main", Some((false, false))),
@@ -300,7 +302,7 @@ async fn readers_see_the_builds_of_their_instances_and_administrators_all() {
     let grants = "ci * read, alice main read, operator none admin";
     let settings =
         [("AUTH__TOKENS", &*tokens), ("AUTH__GRANTS", grants), ("EXECUTION__ENABLED", "false")];
-    let node = fixture.start_node(&settings);
+    let node = Node::temporary(&settings);
     let channel = Channel::from_shared(format!("http://{}", node.address())).unwrap();
     let channel = channel.connect().await.unwrap();
     for instance in ["main", "other"] {

@@ -4,6 +4,7 @@
 use crate::auth::{Fixture, bearer, caller::Caller, cluster::execute};
 use proto::{any, node::ActionUsage, reapi::ExecuteResponse};
 use ringforge_tests::{
+    Node,
     action::{InputTree, Job},
     cluster::Cluster,
     require_root,
@@ -33,7 +34,7 @@ async fn a_persistent_worker_serves_one_caller_who_may_write_results() {
         ("AUTH__GRANTS", grants),
         ("EXECUTION__PERSISTENT_WORKERS_MAX", "4"),
     ];
-    let node = fixture.start_node(&settings);
+    let node = Node::temporary(&settings);
     let farm = Cluster::start_each(2, |i| {
         let role = ("CLUSTER__ROLE", if i == 1 { "storage" } else { "executor" });
         let cluster =
@@ -57,7 +58,7 @@ async fn an_action_with_a_secret_uses_no_persistent_worker() {
     require_root!();
     let fixture = Fixture::new();
     fixture.write_file("KEY", "a value of the secret");
-    let node = fixture.start_node(&[
+    let node = Node::temporary(&[
         ("EXECUTION__SECRETS", fixture.path("").to_str().unwrap()),
         ("EXECUTION__PERSISTENT_WORKERS_MAX", "4"),
     ]);

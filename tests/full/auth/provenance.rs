@@ -11,6 +11,7 @@ use proto::{
     reapi::{ActionResult, GetActionResultRequest, UpdateActionResultRequest},
 };
 use ringforge_tests::{
+    Node,
     action::Job,
     client::{digest, result_with_files},
     cluster::{Cluster, worker_of},
@@ -52,7 +53,7 @@ async fn upload(caller: &Caller, action: &[u8], result: &ActionResult) {
 async fn writers_are_authenticated_and_findings_stay_in_their_instance() {
     let fixture = Fixture::new();
     let (names, audit) = (["ci", "other", "admin"], fixture.path("audit.log"));
-    let node = fixture.start_node(&[
+    let node = Node::temporary(&[
         ("AUTH__TOKENS", &fixture.write_tokens(&names)),
         ("AUTH__GRANTS", "ci main write+read, other other read+admin, admin main admin"),
         ("AUTH__AUDIT", audit.to_str().unwrap()),

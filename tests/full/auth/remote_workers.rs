@@ -38,8 +38,8 @@ async fn submit(client: &Client, job: &Job) -> ExecutionStream {
     client.start(job.request()).await.unwrap()
 }
 
-async fn start(fixture: &Fixture, settings: &[(&str, &str)]) -> (Node, Client, MockWorker) {
-    let node = fixture.start_node(&[&ONLY_WORKERS, settings].concat());
+async fn start(settings: &[(&str, &str)]) -> (Node, Client, MockWorker) {
+    let node = Node::temporary(&[&ONLY_WORKERS, settings].concat());
     let client = node.client().await;
     client.put(["built".into()]).await;
     let worker = MockWorker::new(&node.address(), "one");
@@ -48,8 +48,7 @@ async fn start(fixture: &Fixture, settings: &[(&str, &str)]) -> (Node, Client, M
 
 #[tokio::test]
 async fn a_worker_runs_actions_by_priority_and_identical_ones_once() {
-    let fixture = Fixture::new();
-    let (_node, client, mut worker) = start(&fixture, &[]).await;
+    let (_node, client, mut worker) = start(&[]).await;
     let late = Job::shell("true").old_outputs(&["out"], &[]).platform(&MAC);
     let urgent = mac_job().timeout(Duration::from_secs(77));
     let waiting = submit(&client, &late).await;
@@ -80,8 +79,7 @@ async fn a_worker_runs_actions_by_priority_and_identical_ones_once() {
 
 #[tokio::test]
 async fn a_bad_result_is_never_served_and_the_action_runs_again() {
-    let fixture = Fixture::new();
-    let (_node, client, mut worker) = start(&fixture, &[]).await;
+    let (_node, client, mut worker) = start(&[]).await;
     let mut undeclared = response_with_output("built");
     undeclared.result.as_mut().unwrap().output_files[0].path = "../out".to_owned();
     let broken = rpc::Status { code: Code::Internal as i32, ..rpc::Status::default() };
@@ -105,8 +103,7 @@ async fn a_bad_result_is_never_served_and_the_action_runs_again() {
 
 #[tokio::test]
 async fn an_action_that_a_worker_cannot_start_is_tried_on_each_other_one() {
-    let fixture = Fixture::new();
-    let (node, client, mut one) = start(&fixture, &[]).await;
+    let (node, client, mut one) = start(&[]).await;
     let mut two = MockWorker::new(&node.address(), "two");
     let lacks = |tool: &str| {
         let (code, message) = (Code::FailedPrecondition as i32, format!("no {tool}"));
@@ -129,8 +126,7 @@ async fn an_action_that_a_worker_cannot_start_is_tried_on_each_other_one() {
 
 #[tokio::test]
 async fn the_action_of_a_restarted_or_silent_worker_runs_again() {
-    let fixture = Fixture::new();
-    let (node, client, mut worker) = start(&fixture, &[]).await;
+    let (node, client, mut worker) = start(&[]).await;
     let job = mac_job();
     let execution = submit(&client, &job).await;
     for _restart in 0..2 {
@@ -149,7 +145,7 @@ async fn a_worker_needs_the_grant_for_its_pool_and_its_results_can_be_recalled()
     let tokens = fixture.write_tokens(&["mac", "ci"]);
     let grants = "anonymous main read+write_cas+execute, anonymous release read+write_cas+execute, \
                   ci * all, mac main read+write_cas+worker:mac";
-    let node = fixture.start_node(
+    let node = Node::temporary(
         &[&ONLY_WORKERS[..], &[("AUTH__TOKENS", &tokens), ("AUTH__GRANTS", grants)]].concat(),
     );
     let mut worker = MockWorker::new(&node.address(), "one");
@@ -189,8 +185,7 @@ async fn a_worker_needs_the_grant_for_its_pool_and_its_results_can_be_recalled()
 
 #[tokio::test]
 async fn malformed_and_oversized_calls_get_a_clear_error() {
-    let fixture = Fixture::new();
-    let (_node, _client, worker) = start(&fixture, &[]).await;
+    let (_node, _client, worker) = start(&[]).await;
     type Change = fn(&mut proto::remote_worker::SynchronizeRequest);
     let cases: [(Change, &str); 7] = [
         (|call| call.worker_id.clear(), "workerId must name the machine"),
@@ -207,8 +202,7 @@ async fn malformed_and_oversized_calls_get_a_clear_error() {
         let refused = worker.call().await.unwrap_err();
         assert!(refused.message().contains(expected), "{refused:?}");
     }
-    let fixture = Fixture::new();
-    let cache = fixture.start_node(&ONLY_WORKERS[..1]);
+    let cache = Node::temporary(&ONLY_WORKERS[..1]);
     let refused = MockWorker::new(&cache.address(), "one").call().await.unwrap_err();
     assert!(refused.message().contains("cluster.pools"), "{refused:?}");
 }
@@ -216,8 +210,7 @@ async fn malformed_and_oversized_calls_get_a_clear_error() {
 #[tokio::test]
 async fn a_standalone_executor_takes_workers_without_a_setting_and_waits_for_them_to_stop() {
     require_root!();
-    let fixture = Fixture::new();
-    let node = fixture.start_node(&[]);
+    let node = Node::temporary(&[]);
     let client = node.client().await;
     client.put(["built".into()]).await;
     assert_eq!(client.expect_failure(&mac_job()).await.code, Code::FailedPrecondition as i32);
@@ -241,7 +234,7 @@ async fn the_result_that_a_worker_uploads_itself_is_acknowledged_and_discarded()
         let (tokens, grants) =
             (fixture.write_tokens(&["ci"]), format!("anonymous * {grant}+worker:mac"));
         let settings = [("AUTH__TOKENS", &*tokens), ("AUTH__GRANTS", &grants)];
-        let (_node, client, mut worker) = start(&fixture, &settings).await;
+        let (_node, client, mut worker) = start(&settings).await;
         let (job, from) = (mac_job(), RequestMetadata::default());
         let execution = submit(&client, &job).await;
         let marks = worker.take_action().await.auxiliary_metadata;
@@ -265,7 +258,7 @@ async fn a_pool_that_a_grant_names_runs_only_the_actions_of_callers_with_that_gr
     let tokens = fixture.write_tokens(&["ci"]);
     let grants = "anonymous * all+worker:mac, anonymous release pool:mac, ci * pool:*";
     let settings = [("AUTH__TOKENS", &*tokens), ("AUTH__GRANTS", grants)];
-    let (_node, client, mut worker) = start(&fixture, &settings).await;
+    let (_node, client, mut worker) = start(&settings).await;
     let job = mac_job();
     assert!(client.expect_failure(&job).await.message.contains("pool:mac"));
     let mut request = job.request();
@@ -299,8 +292,7 @@ async fn an_action_waits_for_the_workers_that_its_node_had_before_a_restart() {
 
 #[tokio::test]
 async fn a_variable_of_windows_is_accepted_and_one_in_a_platform_header_is_refused() {
-    let fixture = Fixture::new();
-    let (_node, client, mut worker) = start(&fixture, &[]).await;
+    let (_node, client, mut worker) = start(&[]).await;
     let job = mac_job().variable("=C:", "C:/work");
     let _waiting = submit(&client, &job).await;
     assert_eq!(worker.take_action().await.action_digest, Some(job.digest()));

@@ -13,7 +13,7 @@ async fn a_token_made_by_ringforge_token_is_accepted_and_others_are_not() {
     assert!(token.starts_with("rf_") && token.len() >= 43, "{token}");
     assert!(line.starts_with("ci sha256:") && !line.contains(&token), "{line}");
     let fixture = Fixture::new();
-    let node = fixture.start_node(&[("AUTH__TOKENS", &fixture.write_file("tokens", &line))]);
+    let node = Node::temporary(&[("AUTH__TOKENS", &fixture.write_file("tokens", &line))]);
     let ci = connect(&node, Some(&format!("Bearer {token}"))).await;
     assert_eq!(ci.capabilities_status("main").await, "ok");
     for (header, expected) in [
@@ -67,7 +67,7 @@ async fn replace_tokens(node: &Node, fixture: &Fixture, text: &str, message: &st
 async fn the_node_reads_changed_tokens_again_and_ignores_an_invalid_file() {
     let fixture = Fixture::new();
     let tokens = fixture.write_tokens(&["old"]);
-    let node = fixture.start_node(&[("AUTH__TOKENS", &tokens)]);
+    let node = Node::temporary(&[("AUTH__TOKENS", &tokens)]);
     let old = connect(&node, Some(&bearer("old"))).await;
     let new = old.with_authorization(Some(&bearer("new")));
     assert_eq!(old.capabilities_status("").await, "ok");

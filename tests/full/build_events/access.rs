@@ -1,6 +1,6 @@
 //! Builds stay inside their instance, and belong to the caller that began them.
 
-use crate::build_events::{Builds, build, name, start_node};
+use crate::build_events::{Builds, build, name, start_cache};
 use bench::GeneratedBuild;
 use proto::{
     any::any,
@@ -28,7 +28,7 @@ fn start(directory: &Path) -> (Node, [Builds; 3]) {
     fs::write(&tokens, TOKENS.map(line).concat()).unwrap();
     let grants = "red red read+write, blue blue read+write+admin, guest red read";
     let settings = [("AUTH__TOKENS", tokens.to_str().unwrap()), ("AUTH__GRANTS", grants)];
-    let (node, _) = start_node(&directory.join("store"), &settings);
+    let (node, _) = start_cache(&directory.join("store"), &settings);
     let clients = TOKENS.map(|token| Builds { token: Some(token), ..Builds::of(&node) });
     (node, clients)
 }

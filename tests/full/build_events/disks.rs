@@ -1,6 +1,6 @@
 //! Builds and the backlog of a node whose first disk fails, hangs, fills up, moves or is drained.
 
-use crate::build_events::{Builds, CACHE_ONLY, build, start_node};
+use crate::build_events::{Builds, CACHE_ONLY, build, start_cache};
 use proto::reapi::Digest;
 use ringforge_tests::{
     Node, binary, eventually, ext4_mount::Ext4Mount, free_port, random_bytes, require_root,
@@ -29,7 +29,7 @@ impl Edge {
             ("BACKING__URL", &format!("grpc://127.0.0.1:{}", self.upstream_port)),
             ("BACKING__WRITE", "async"),
         ];
-        start_node(Path::new(&first), &settings)
+        start_cache(Path::new(&first), &settings)
     }
 
     /// Restarts with an upstream, which has to get the blobs.
@@ -123,7 +123,7 @@ async fn the_builds_on_a_disk_of_another_store_are_set_aside() {
         node.kill();
         let (node, builds) = match had_several_disks {
             true => other.start([0, 1, 2], ""),
-            false => start_node(&other.disks[0].directory, &[]),
+            false => start_cache(&other.disks[0].directory, &[]),
         };
         builds.send(build("foreign").requests()).await.unwrap();
         node.kill();

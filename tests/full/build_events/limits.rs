@@ -1,6 +1,6 @@
 //! Bad streams get a clear error, and limits drop events without failing the build.
 
-use crate::build_events::{build, start_node};
+use crate::build_events::{build, start_cache};
 use bench::GeneratedBuild;
 use prost_types::Any;
 use proto::{
@@ -23,7 +23,7 @@ fn bazel_event(value: Vec<u8>) -> Event {
 #[tokio::test]
 async fn a_bad_stream_is_refused_with_its_cause_and_keeps_its_earlier_events() {
     let directory = tempfile::tempdir().unwrap();
-    let (_node, builds) = start_node(directory.path(), &[]);
+    let (_node, builds) = start_cache(directory.path(), &[]);
     let numbered = |number| build("any").request(number, bazel_event(Vec::new()));
     let oversized = build("any").request(31, bazel_event(vec![0; 65 << 20]));
     for (id, bad, cause) in [
@@ -57,7 +57,7 @@ async fn a_bad_stream_is_refused_with_its_cause_and_keeps_its_earlier_events() {
 #[tokio::test]
 async fn an_event_that_cannot_be_decoded_is_acknowledged_and_counted() {
     let directory = tempfile::tempdir().unwrap();
-    let (_node, builds) = start_node(directory.path(), &[]);
+    let (_node, builds) = start_cache(directory.path(), &[]);
     let mut requests: Vec<_> = build("../odd").requests().collect();
     requests[1] = build("../odd").request(2, bazel_event(vec![0xff; 3]));
     builds.send(requests).await.unwrap();
@@ -71,7 +71,7 @@ async fn an_event_that_cannot_be_decoded_is_acknowledged_and_counted() {
 #[tokio::test]
 async fn a_build_beyond_its_limit_keeps_its_failures_and_its_result() {
     let directory = tempfile::tempdir().unwrap();
-    let (_node, builds) = start_node(directory.path(), &[("BUILDS__BYTES_MAX", "1MiB")]);
+    let (_node, builds) = start_cache(directory.path(), &[("BUILDS__BYTES_MAX", "1MiB")]);
     let failed_log = Some("file:///log".to_owned());
     let large =
         GeneratedBuild { targets: 2000, console_bytes: 4 << 20, failed_log, ..build("large") };
@@ -93,7 +93,7 @@ async fn a_build_beyond_its_limit_keeps_its_failures_and_its_result() {
 #[tokio::test]
 async fn a_build_succeeds_if_its_events_cannot_be_written() {
     let directory = tempfile::tempdir().unwrap();
-    let (node, builds) = start_node(directory.path(), &[]);
+    let (node, builds) = start_cache(directory.path(), &[]);
     let events = directory.path().join("invocations");
     // Whether the node has created it depends on the mode of the data directory.
     drop(fs::remove_dir(&events));
@@ -105,7 +105,7 @@ async fn a_build_succeeds_if_its_events_cannot_be_written() {
 #[tokio::test]
 async fn builds_expire_by_size_and_by_age() {
     let directory = tempfile::tempdir().unwrap();
-    let (node, builds) = start_node(directory.path(), &[("BUILDS__BYTES_MAX", "1MiB")]);
+    let (node, builds) = start_cache(directory.path(), &[("BUILDS__BYTES_MAX", "1MiB")]);
     for id in ["a", "b", "c", "d", "e"] {
         builds
             .send(GeneratedBuild { console_bytes: 300_000, ..build(id) }.requests())
@@ -116,7 +116,7 @@ async fn builds_expire_by_size_and_by_age() {
     eventually("the oldest builds expire", async || builds.ids(all()).await == ["c", "d", "e"])
         .await;
     node.kill();
-    let (_node, builds) = start_node(directory.path(), &[("BUILDS__RETENTION", "1s")]);
+    let (_node, builds) = start_cache(directory.path(), &[("BUILDS__RETENTION", "1s")]);
     let files = || fs::read_dir(directory.path().join("invocations")).unwrap().count();
     eventually("all builds expire", async || builds.ids(all()).await.is_empty() && files() == 0)
         .await;

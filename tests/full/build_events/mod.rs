@@ -24,7 +24,8 @@ use tonic::{Status, transport::Channel};
 
 const CACHE_ONLY: (&str, &str) = ("EXECUTION__ENABLED", "false");
 
-fn start_node(directory: &Path, settings: &[(&str, &str)]) -> (Node, Builds) {
+/// Starts a node that executes no actions, and connects to its build services.
+fn start_cache(directory: &Path, settings: &[(&str, &str)]) -> (Node, Builds) {
     let node = Node::start_with(directory, &[&[CACHE_ONLY], settings].concat());
     let builds = Builds::of(&node);
     (node, builds)

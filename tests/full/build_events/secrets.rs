@@ -1,6 +1,6 @@
 //! Random secret values, in every option that can carry one, reach neither the disk nor a page.
 
-use crate::build_events::{build, name, page, start_node};
+use crate::build_events::{build, name, page, start_cache};
 use proto::{
     any::any,
     bep::{self, build_event::Payload, build_event_id as ids},
@@ -151,7 +151,7 @@ fn read_all(path: &Path, found: &mut Vec<(String, String)>) {
 #[tokio::test]
 async fn no_secret_value_reaches_the_disk_a_page_or_the_log() {
     let (directory, pages) = (tempfile::tempdir().unwrap(), free_address());
-    let (node, builds) = start_node(directory.path(), &[("METRICS__LISTEN", &pages)]);
+    let (node, builds) = start_cache(directory.path(), &[("METRICS__LISTEN", &pages)]);
     let client = node.client().await;
     let (mut secrets, mut texts) = (Vec::new(), Vec::new());
     for seed in 0..SEEDS {
@@ -246,7 +246,7 @@ async fn upload_flaky_test(client: &Client, build: &str, job: &Job, log: &str) {
 #[tokio::test]
 async fn values_stay_masked_after_a_restart_and_in_what_comes_from_the_cas() {
     let (directory, pages) = (tempfile::tempdir().unwrap(), free_address());
-    let start = || start_node(directory.path(), &[("METRICS__LISTEN", &pages)]);
+    let start = || start_cache(directory.path(), &[("METRICS__LISTEN", &pages)]);
     let (mut node, mut builds) = start();
     let (mut secrets, mut texts) = (Vec::new(), Vec::new());
     for seed in 0..SEEDS / 2 {
@@ -302,7 +302,7 @@ async fn values_stay_masked_after_a_restart_and_in_what_comes_from_the_cas() {
 #[tokio::test]
 async fn without_events_a_log_loses_the_values_that_its_command_names() {
     let (directory, pages) = (tempfile::tempdir().unwrap(), free_address());
-    let (node, _) = start_node(directory.path(), &[("METRICS__LISTEN", &pages)]);
+    let (node, _) = start_cache(directory.path(), &[("METRICS__LISTEN", &pages)]);
     let job = Job::new(&["test", "--token", "hunter1", "hunter2"]).variable("PASSWORD", "hunter2");
     let client = node.client().await;
     upload_flaky_test(&client, "buck2", &job, "got hunter1 and hunter2").await;
@@ -324,7 +324,7 @@ async fn without_events_a_log_loses_the_values_that_its_command_names() {
 #[tokio::test]
 async fn the_pages_of_a_build_lose_the_values_that_only_a_rule_sets() {
     let (directory, pages) = (tempfile::tempdir().unwrap(), free_address());
-    let (node, builds) = start_node(directory.path(), &[("METRICS__LISTEN", &pages)]);
+    let (node, builds) = start_cache(directory.path(), &[("METRICS__LISTEN", &pages)]);
     let (client, log) = (node.client().await, "got hunter2 here\n");
     let job = Job::new(&["test"]).variable("DB_PASSWORD", "hunter2");
     client.put(job.blobs().into_iter().chain([log.into()])).await;
@@ -357,8 +357,8 @@ async fn a_log_is_withheld_once_the_command_with_its_secrets_is_gone() {
     let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let pages = free_address();
     let settings = [("METRICS__LISTEN", &*pages), ("EXECUTION__ENABLED", "true")];
-    start_node(new.path(), &settings).0.stop();
-    let (node, builds) = start_node(old.path(), &settings);
+    start_cache(new.path(), &settings).0.stop();
+    let (node, builds) = start_cache(old.path(), &settings);
     let cases = [("DB_PASSWORD", "withheld"), ("COLOR", "got hunter2")];
     for (name, _) in cases {
         let job = Job::shell("false").variable(name, "hunter2");
@@ -372,7 +372,7 @@ async fn a_log_is_withheld_once_the_command_with_its_secrets_is_gone() {
         drop(fs::remove_dir_all(new.path().join(name)));
         fs::rename(old.path().join(name), new.path().join(name)).unwrap();
     }
-    let _node = start_node(new.path(), &settings);
+    let _node = start_cache(new.path(), &settings);
     for (name, expected) in cases {
         let path = format!("/build/{name}/console.log");
         ringforge_tests::eventually(&path, async || page(&pages, &path).await.0 == 200).await;
@@ -410,7 +410,7 @@ fn erase(path: &Path) {
 async fn values_of_harmless_names_stay_hidden_after_a_restart_and_with_unreadable_events() {
     let (directory, pages) = (tempfile::tempdir().unwrap(), free_address());
     let settings = [("METRICS__LISTEN", &*pages), ("BUILDS__SHOWN_VARIABLES", "TEAM")];
-    let (mut node, builds) = start_node(directory.path(), &settings);
+    let (mut node, builds) = start_cache(directory.path(), &settings);
     let word = |seed: String| -> String {
         random_bytes(&seed, 9).iter().map(|byte| char::from(b'a' + byte % 26)).collect()
     };
@@ -440,7 +440,7 @@ async fn values_of_harmless_names_stay_hidden_after_a_restart_and_with_unreadabl
     for state in ["new", "restarted", "unreadable"] {
         if state == "restarted" {
             node.stop();
-            node = start_node(directory.path(), &settings).0;
+            node = start_cache(directory.path(), &settings).0;
         } else if state == "unreadable" {
             erase(&directory.path().join("invocations"));
         }

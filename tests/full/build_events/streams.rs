@@ -1,6 +1,6 @@
 //! What a node makes of whole, repeated and interrupted streams.
 
-use crate::build_events::{Builds, build, name, start_node};
+use crate::build_events::{Builds, build, name, start_cache};
 use bench::GeneratedBuild;
 use futures_util::{StreamExt, stream};
 use proto::{
@@ -22,7 +22,7 @@ fn failing(id: &str, uri: &str) -> GeneratedBuild {
 #[tokio::test]
 async fn builds_can_be_listed_searched_and_read_in_pages() {
     let directory = tempfile::tempdir().unwrap();
-    let (_node, builds) = start_node(directory.path(), &[]);
+    let (_node, builds) = start_cache(directory.path(), &[]);
     builds.send(build("green").requests()).await.unwrap();
     builds.send(failing("red", "file:///log").requests()).await.unwrap();
     let search = |words: &str| InvocationFilter { search: words.to_owned(), ..Default::default() };
@@ -74,7 +74,7 @@ async fn builds_can_be_listed_searched_and_read_in_pages() {
 #[tokio::test]
 async fn history_and_trends_are_available_by_rpc_and_by_command() {
     let directory = tempfile::tempdir().unwrap();
-    let (node, builds) = start_node(directory.path(), &[]);
+    let (node, builds) = start_cache(directory.path(), &[]);
     builds.send(build("green").requests()).await.unwrap();
     builds.send(failing("red", "file:///log").requests()).await.unwrap();
     let request =
@@ -113,7 +113,7 @@ async fn history_and_trends_are_available_by_rpc_and_by_command() {
 #[tokio::test]
 async fn a_stream_resumes_anywhere_after_a_crash_and_repeated_events_count_once() {
     let directory = tempfile::tempdir().unwrap();
-    let (node, builds) = start_node(directory.path(), &[]);
+    let (node, builds) = start_cache(directory.path(), &[]);
     builds.send(build("whole").requests()).await.unwrap();
     let cuts = [(30, 30), (30, 10), (1, 0), (60, 0)];
     for (number, (sent, _)) in cuts.into_iter().enumerate() {
@@ -129,7 +129,7 @@ async fn a_stream_resumes_anywhere_after_a_crash_and_repeated_events_count_once(
             log.write_all(b"\x05\0\0\0\0\0\0\0not a checksum").unwrap();
         }
     }
-    let (_node, builds) = start_node(directory.path(), &[]);
+    let (_node, builds) = start_cache(directory.path(), &[]);
     for (number, (_, acknowledged)) in cuts.into_iter().enumerate() {
         let id = format!("cut-{number}");
         builds.send(build(&id).requests().skip(acknowledged)).await.unwrap();
@@ -141,7 +141,7 @@ async fn a_stream_resumes_anywhere_after_a_crash_and_repeated_events_count_once(
 #[tokio::test]
 async fn a_client_that_waits_for_acknowledgements_gets_them_without_closing_its_stream() {
     let directory = tempfile::tempdir().unwrap();
-    let (node, builds) = start_node(directory.path(), &[]);
+    let (node, builds) = start_cache(directory.path(), &[]);
     let requests: Vec<_> = build("slow").requests().collect();
     let (sender, receiver) = tokio::sync::mpsc::unbounded_channel();
     sender.send(requests[0].clone()).unwrap();
@@ -160,7 +160,7 @@ async fn a_client_that_waits_for_acknowledgements_gets_them_without_closing_its_
 #[tokio::test]
 async fn a_running_build_is_visible_and_does_not_hold_up_a_stopping_node() {
     let directory = tempfile::tempdir().unwrap();
-    let (node, builds) = start_node(directory.path(), &[("SERVER__GRACE", "1h")]);
+    let (node, builds) = start_cache(directory.path(), &[("SERVER__GRACE", "1h")]);
     let requests = stream::iter(build("open").requests().take(30)).chain(stream::pending());
     let mut client = PublishBuildEventClient::new(Builds::of(&node).channel);
     let mut responses =
@@ -182,7 +182,7 @@ async fn a_running_build_is_visible_and_does_not_hold_up_a_stopping_node() {
 #[tokio::test]
 async fn the_log_of_a_failure_outlasts_the_cas_and_its_host_is_not_contacted() {
     let directory = tempfile::tempdir().unwrap();
-    let (node, builds) = start_node(directory.path(), &[]);
+    let (node, builds) = start_cache(directory.path(), &[]);
     let log = Client::connect_lazy(&node.address()).put(["it failed".into()]).await.remove(0);
     let host = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = host.local_addr().unwrap();
@@ -191,7 +191,7 @@ async fn the_log_of_a_failure_outlasts_the_cas_and_its_host_is_not_contacted() {
     builds.send(failing("http", &format!("http://{address}/log")).requests()).await.unwrap();
     node.kill();
     fs::remove_dir_all(directory.path().join("segments")).unwrap();
-    let (node, builds) = start_node(directory.path(), &[]);
+    let (node, builds) = start_cache(directory.path(), &[]);
     assert!(Client::connect_lazy(&node.address()).read(&log).await.is_err());
     let request = ReadKeptFileRequest { name: name("red"), hash: log.hash };
     assert_eq!(builds.queries().read_kept_file(request).await.unwrap().get_ref().data, "it failed");
@@ -202,7 +202,7 @@ async fn the_log_of_a_failure_outlasts_the_cas_and_its_host_is_not_contacted() {
 #[tokio::test]
 async fn a_later_command_with_the_same_invocation_id_replaces_the_earlier_one() {
     let directory = tempfile::tempdir().unwrap();
-    let (_node, builds) = start_node(directory.path(), &[]);
+    let (_node, builds) = start_cache(directory.path(), &[]);
     builds.send(build("whole").requests()).await.unwrap();
     builds.send(failing("job", "file:///log").requests()).await.unwrap();
     let retry = build("job").requests().map(|mut request| {

@@ -51,7 +51,7 @@ impl Team {
         Page::read(&format!("docs/{page}")).code(heading, language).iter().map(adapt).collect()
     }
 
-    fn start_node(&self, settings: &[(&str, &str)]) -> Node {
+    fn start_with_config(&self, settings: &[(&str, &str)]) -> Node {
         let mut serve = Command::new("sh");
         serve.args(["-c", r#"exec "$0" "$@" --config config.yaml"#]).arg(binary());
         serve.current_dir(self.shell.home());
@@ -104,7 +104,7 @@ fn a_team_builds_with_the_lines_of_the_docs_and_of_the_pages() {
 
     let checked = team.shell.run(&SETUP.replace("METRICS_PORT", &team.metrics_port.to_string()));
     assert!(checked.contains("4 tokens") && checked.contains("3 grants"), "{checked}");
-    let node = team.start_node(&[]);
+    let node = team.start_with_config(&[]);
     let doctor =
         team.on_page("/", "To find out why, run <code>", '<').replace("FILE", "alice.token");
     team.shell.run(&doctor);
@@ -193,7 +193,7 @@ fn test_other_credentials(team: &Team) {
         .run("mkdir tls; cp node.pem tls/tls.crt; cp node.key tls/tls.key; cp ca.pem tls/ca.crt");
     team.shell.run("ringforge check --config tls.yaml");
     let client_ca = ("TLS__CLIENT_CA", &*ca);
-    let node = team.start_node(&[
+    let node = team.start_with_config(&[
         ("AUTH__HTPASSWD", &htpasswd),
         client_ca,
         ("TLS__CLIENT_AUTH", "request"),
@@ -213,12 +213,12 @@ fn test_other_credentials(team: &Team) {
     assert!(node.stop().success());
 
     let settings = [client_ca, ("TLS__CLIENT_AUTH", "verify"), ("SERVER__INSTANCES", "main")];
-    let node = team.start_node(&settings);
+    let node = team.start_with_config(&settings);
     team.assert_builds_with(&team.line_to_copy("/"));
     assert!(node.stop().success());
 
     // Last, because a Bazel server goes on sending what a credential helper has returned.
-    let node = team.start_node(&[]);
+    let node = team.start_with_config(&[]);
     team.assert_builds_with(&format!("{without_certificate}{}", helpers.concat()));
     assert!(node.stop().success());
 }

@@ -3,9 +3,10 @@
 use crate::executor::assets::{code, fetch};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use ringforge_tests::{
-    Node, binary,
+    binary,
     certificates::Certificates,
-    client::{Client, digest},
+    client::digest,
+    connected_node::{ConnectedNode, own_node_with_command},
     free_address, free_port,
     origin::{Origin, OriginResponse},
     until,
@@ -13,8 +14,7 @@ use ringforge_tests::{
 use std::{
     fs,
     io::{self, BufRead, BufReader, Write},
-    net::{Shutdown, SocketAddr, TcpListener, TcpStream},
-    path::Path,
+    net::{Shutdown, TcpListener, TcpStream},
     process::{Child, Command, Stdio},
     thread,
 };
@@ -27,14 +27,11 @@ fn authorization() -> String {
     format!("Basic {}", STANDARD.encode("me:p@ss/word"))
 }
 
-async fn start_node(store: &Path, hosts: &str, variables: &[(&str, &str)]) -> (Node, Client) {
+async fn start_with_environment(hosts: &str, variables: &[(&str, &str)]) -> ConnectedNode {
     let mut command = Command::new(binary());
     command.envs(variables.iter().copied());
-    let listen = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let settings = [("ASSETS__HOSTS", hosts), ("EXECUTION__ENABLED", "false")];
-    let node = Node::start_with_command(command, store, listen, &settings);
-    let client = node.client().await;
-    (node, client)
+    own_node_with_command(|_| command, &settings).await
 }
 
 #[tokio::test]
@@ -51,7 +48,6 @@ async fn http_goes_through_the_proxy_unless_the_host_is_exempt_or_not_allowed() 
         "absent" => OriginResponse::new(404, ""),
         _ => OriginResponse::new(200, "proxied"),
     });
-    let directory = tempfile::tempdir().unwrap();
     let hosts = format!("*,{behind},{}", direct.address());
     let proxy_url = format!("http://{LOGIN}@{}", proxy.address());
     let variables = [
@@ -59,7 +55,7 @@ async fn http_goes_through_the_proxy_unless_the_host_is_exempt_or_not_allowed() 
         ("https_proxy", &proxy_url.replace("http", "socks5")),
         ("no_proxy", &format!("other.example, {}", direct.address())),
     ];
-    let (node, client) = start_node(&directory.path().join("store"), &hosts, &variables).await;
+    let node = start_with_environment(&hosts, &variables).await;
     for (url, expected) in [
         (format!("http://{behind}/file"), Ok("proxied")),
         (format!("http://{}/file", direct.address()), Ok("direct")),
@@ -70,7 +66,7 @@ async fn http_goes_through_the_proxy_unless_the_host_is_exempt_or_not_allowed() 
         (format!("http://{}/file", behind.replace("127.0.0.1", "localhost")), Err("private")),
         (format!("https://{behind}/file"), Err("https_proxy in the node's environment")),
     ] {
-        let response = fetch(&client, &[&url], &[]).await.unwrap();
+        let response = fetch(&node, &[&url], &[]).await.unwrap();
         let message = response.status.unwrap_or_default().message;
         assert_eq!(
             response.blob_digest,
@@ -83,7 +79,7 @@ async fn http_goes_through_the_proxy_unless_the_host_is_exempt_or_not_allowed() 
     let requests = proxy.requests();
     assert!(requests.iter().all(|one| one.path.starts_with(&format!("http://{behind}/"))));
     assert!(direct.requests().iter().all(|one| !one.headers.contains_key("proxy-authorization")));
-    assert!(!node.log().contains("word@"), "{}", node.log());
+    assert!(!node.process.log().contains("word@"), "{}", node.process.log());
 }
 
 /// Serves one CONNECT request. It connects only to `server`.
@@ -137,15 +133,15 @@ async fn https_goes_through_a_tunnel_of_the_proxy() {
 
     let authority = certificates.path("ca.pem");
     let blocked = free_address();
-    for (name, login, host, expected, message) in [
-        ("a", LOGIN, &server, Code::Ok, ""),
-        ("b", "me:wrong", &server, Code::PermissionDenied, "407"),
-        ("c", LOGIN, &blocked, Code::Unavailable, "did not open a tunnel"),
+    for (login, host, expected, message) in [
+        (LOGIN, &server, Code::Ok, ""),
+        ("me:wrong", &server, Code::PermissionDenied, "407"),
+        (LOGIN, &blocked, Code::Unavailable, "did not open a tunnel"),
     ] {
         let proxy = format!("{login}@{proxy}");
         let variables = [("https_proxy", &*proxy), ("SSL_CERT_FILE", authority.to_str().unwrap())];
-        let (_node, client) = start_node(&directory.path().join(name), host, &variables).await;
-        let response = fetch(&client, &[&format!("https://{host}/file")], &[]).await.unwrap();
+        let node = start_with_environment(host, &variables).await;
+        let response = fetch(&node, &[&format!("https://{host}/file")], &[]).await.unwrap();
         assert_eq!(code(&response), expected, "{response:?}");
         assert_eq!(response.blob_digest, message.is_empty().then(|| digest(b"tunneled")));
         assert!(response.status.unwrap_or_default().message.contains(message), "{message}");

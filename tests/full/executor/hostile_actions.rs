@@ -169,7 +169,7 @@ async fn run_concurrently(
     futures_util::future::join_all((0..CONCURRENT_ACTIONS).map(|_| run_client())).await;
 }
 
-async fn start_node() -> ConnectedNode {
+async fn start_with_tight_limits() -> ConnectedNode {
     let (uid_first, slots) = (UID_FIRST.to_string(), SLOTS.to_string());
     own_node(&[
         ("SANDBOX__UID_FIRST", &uid_first),
@@ -189,7 +189,7 @@ async fn start_node() -> ConnectedNode {
 #[tokio::test]
 async fn hostile_actions_change_nothing_and_leave_nothing() {
     require_root!();
-    let (node, scripts, inputs) = (start_node().await, hostile_scripts(), inputs());
+    let (node, scripts, inputs) = (start_with_tight_limits().await, hostile_scripts(), inputs());
     let normal_script = "cat one big x kept/* | sha256sum; ls | wc -l; echo made > out; cat out";
     let normal_job = || Job::shell(normal_script).inputs(inputs.clone()).outputs(&["out"]);
     let expected = node.expect_success(&normal_job()).await.stdout_digest;
@@ -237,7 +237,7 @@ async fn hostile_actions_change_nothing_and_leave_nothing() {
 #[tokio::test]
 async fn a_just_uploaded_tool_can_be_executed() {
     require_root!();
-    let node = start_node().await;
+    let node = start_with_tight_limits().await;
     let actions = count("FRESH_TOOLS", TOOLS).div_ceil(TOOLS_PER_ACTION);
     run_concurrently(&node, actions, async |client, number| {
         let tools = (0..TOOLS_PER_ACTION).fold(InputTree::new(), |tree, tool| {

@@ -14,7 +14,7 @@ use std::{
 #[tokio::test]
 async fn clients_with_the_wrong_protocol_are_refused_with_one_warning_that_names_the_remedy() {
     let fixture = Fixture::new();
-    let with_tls = fixture.start_node(&fixture.settings("server", "none"));
+    let with_tls = fixture.start_with_tls("server", "none", &[]);
     let without_tls = Node::start(&fixture.directory.path().join("clear"));
     let tls = fixture.certificates.client_config("ca", None);
     for _ in 0..5 {
@@ -38,9 +38,7 @@ async fn clients_with_the_wrong_protocol_are_refused_with_one_warning_that_names
 #[tokio::test]
 async fn unfinished_handshakes_do_not_keep_other_clients_out() {
     let fixture = Fixture::new();
-    let mut settings = fixture.settings("server", "none");
-    settings.push(("SERVER__CONNECTIONS_MAX".to_owned(), "20".to_owned()));
-    let node = fixture.start_node(&settings);
+    let node = fixture.start_with_tls("server", "none", &[("SERVER__CONNECTIONS_MAX", "20")]);
     let client =
         Client::connect_tls(&node.address(), fixture.certificates.client_config("ca", None));
     let mut streams = Vec::new();
@@ -67,7 +65,7 @@ async fn unfinished_handshakes_do_not_keep_other_clients_out() {
 #[test]
 fn bytes_that_are_no_handshake_are_a_warning_and_an_early_close_is_not() {
     let fixture = Fixture::new();
-    let mut node = fixture.start_node(&fixture.settings("server", "verify"));
+    let mut node = fixture.start_with_tls("server", "verify", &[]);
     for sent in [&b""[..], b"\x16", b"\x16\x03\x01"] {
         let mut stream = TcpStream::connect(node.address()).unwrap();
         stream.write_all(sent).unwrap();

@@ -27,7 +27,7 @@ fn change_and_wait(node: &Node, line: &str, change: impl FnOnce()) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_connections_get_the_renewed_certificate_and_old_ones_go_on() {
     let fixture = Fixture::new();
-    let node = fixture.start_node(&fixture.settings("server", "none"));
+    let node = fixture.start_with_tls("server", "none", &[]);
     let client_trusting = |ca: &str| {
         Client::connect_tls(&node.address(), fixture.certificates.client_config(ca, None))
     };
@@ -74,7 +74,7 @@ async fn new_connections_get_the_renewed_certificate_and_old_ones_go_on() {
 #[tokio::test]
 async fn the_authority_of_clients_is_read_again_too() {
     let fixture = Fixture::new();
-    let node = fixture.start_node(&fixture.settings("server", "verify"));
+    let node = fixture.start_with_tls("server", "verify", &[]);
     let client = |name| {
         Client::connect_tls(&node.address(), fixture.certificates.client_config("ca", Some(name)))
     };

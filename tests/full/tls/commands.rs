@@ -7,7 +7,7 @@ use std::process::Command;
 #[test]
 fn ringforge_cluster_needs_the_certificates_that_the_node_asks_for() {
     let fixture = Fixture::new();
-    let node = fixture.start_node(&fixture.settings("server", "verify"));
+    let node = fixture.start_with_tls("server", "verify", &[]);
     let url = format!("grpcs://{}", node.address());
     let [ca, cert, key, other] = ["ca.pem", "client.pem", "client.key", "other-ca.pem"]
         .map(|name| fixture.certificate_path(name));
@@ -35,7 +35,7 @@ fn ringforge_cluster_needs_the_certificates_that_the_node_asks_for() {
 #[test]
 fn ringforge_explain_needs_the_certificates_that_the_node_asks_for() {
     let fixture = Fixture::new();
-    let node = fixture.start_node(&fixture.settings("server", "verify"));
+    let node = fixture.start_with_tls("server", "verify", &[]);
     let url = format!("grpcs://{}", node.address());
     let [ca, cert, key, other] = ["ca.pem", "client.pem", "client.key", "other-ca.pem"]
         .map(|name| fixture.certificate_path(name));

@@ -10,7 +10,7 @@ const MODES: [&str; 4] = ["none", "request", "require", "verify"];
 async fn each_mode_accepts_the_certificates_that_it_should() {
     for mode in MODES {
         let fixture = Fixture::new();
-        let mut node = fixture.start_node(&fixture.settings("server", mode));
+        let mut node = fixture.start_with_tls("server", mode, &[]);
         for (identity, accepting_modes) in [
             (None, &["none", "request"][..]),
             (Some("client"), &MODES),
@@ -43,7 +43,7 @@ async fn each_mode_accepts_the_certificates_that_it_should() {
 #[tokio::test]
 async fn a_refused_client_gets_the_reason() {
     let fixture = Fixture::new();
-    let node = fixture.start_node(&fixture.settings("server", "verify"));
+    let node = fixture.start_with_tls("server", "verify", &[]);
     for (identity, expected) in [
         (None, "CertificateRequired"),
         (Some("expired-client"), "CertificateExpired"),
@@ -64,7 +64,7 @@ async fn a_client_refuses_a_node_with_an_untrusted_certificate() {
     for (name, authority, expected) in
         [("server", "other-ca", "UnknownIssuer"), ("other-server", "ca", "UnknownIssuer")]
     {
-        let node = fixture.start_node(&fixture.settings(name, "none"));
+        let node = fixture.start_with_tls(name, "none", &[]);
         let client = Client::connect_tls(
             &node.address(),
             fixture.certificates.client_config(authority, None),
@@ -77,7 +77,7 @@ async fn a_client_refuses_a_node_with_an_untrusted_certificate() {
 #[tokio::test]
 async fn blobs_of_every_size_survive_a_round_trip() {
     let fixture = Fixture::new();
-    let node = fixture.start_node(&fixture.settings("server", "verify"));
+    let node = fixture.start_with_tls("server", "verify", &[]);
     let tls = fixture.certificates.client_config("ca", Some("client"));
     let client = Client::connect_tls(&node.address(), tls);
     for size in [0_usize, 1, 16_383, 16_384, 16_385, 1 << 20, 3 << 20] {
@@ -90,7 +90,7 @@ async fn blobs_of_every_size_survive_a_round_trip() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stalled_stream_does_not_block_the_others() {
     let fixture = Fixture::new();
-    let node = fixture.start_node(&fixture.settings("server", "none"));
+    let node = fixture.start_with_tls("server", "none", &[]);
     let client =
         Client::connect_tls(&node.address(), fixture.certificates.client_config("ca", None));
     let blob = vec![7_u8; 3 << 20];
@@ -119,7 +119,7 @@ async fn health_and_reflection_work_with_tls() {
         server_reflection_response::MessageResponse::ListServicesResponse,
     };
     let fixture = Fixture::new();
-    let node = fixture.start_node(&fixture.settings("server", "verify"));
+    let node = fixture.start_with_tls("server", "verify", &[]);
     let tls = fixture.certificates.client_config("ca", Some("client"));
     let channel = Client::connect_tls(&node.address(), tls).channel;
     let request = HealthCheckRequest::default();

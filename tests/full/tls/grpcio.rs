@@ -21,7 +21,7 @@ fn grpcio_is_accepted_by_the_right_modes_and_reads_back_its_blob() {
     let script = repository_path("tests/full/tls/grpcio.py");
     for mode in MODES {
         let fixture = Fixture::new();
-        let node = fixture.start_node(&fixture.settings("server", mode));
+        let node = fixture.start_with_tls("server", mode, &[]);
         for (identity, accepting_modes) in [
             (None, &["none", "request"][..]),
             (Some("client"), &MODES),

@@ -41,9 +41,11 @@ impl Fixture {
         settings
     }
 
-    /// Starts a node with these settings.
-    fn start_node(&self, settings: &[(String, String)]) -> Node {
-        let settings: Vec<_> = settings.iter().map(|(key, value)| (&**key, &**value)).collect();
+    /// Starts a node with the certificate `name`.
+    fn start_with_tls(&self, name: &str, client_auth: &str, more: &[(&str, &str)]) -> Node {
+        let tls = self.settings(name, client_auth);
+        let mut settings: Vec<_> = tls.iter().map(|(key, value)| (&**key, &**value)).collect();
+        settings.extend(more);
         Node::start_with(&self.directory.path().join("store"), &settings)
     }
 }

@@ -13,7 +13,7 @@ use ringforge_tests::{
 use tonic::{Code, Status};
 
 /// Starts a node that remembers absent blobs of the upstream for longer than a test runs.
-async fn start_node(upstream: &FakeCache, settings: &[(&str, &str)]) -> TestNode {
+async fn start_caching_misses(upstream: &FakeCache, settings: &[(&str, &str)]) -> TestNode {
     // A hedged read could get the wrong answer twice.
     let own = [("BACKING__ABSENT_KEPT", "1m"), ("BACKING__HEDGE", "false")];
     let settings = [&own, settings].concat();
@@ -42,7 +42,7 @@ fn blobs(name: &str) -> [Bytes; 2] {
 async fn a_write_is_stored_locally_although_the_upstream_claims_to_have_the_blob() {
     let upstream = FakeCache::start();
     upstream.set_faults(|faults| faults.wrong_missing = Some(WrongMissing::Nothing));
-    let node = start_node(&upstream, &[]).await;
+    let node = start_caching_misses(&upstream, &[]).await;
     for blob in blobs("claimed") {
         assert_eq!(write(&node, &blob).await.unwrap(), digest(&blob).size_bytes);
         assert!(read(&node, &digest(&blob)).await.unwrap() == blob, "{}", blob.len());
@@ -52,7 +52,7 @@ async fn a_write_is_stored_locally_although_the_upstream_claims_to_have_the_blob
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_local_only_write_makes_no_upstream_call() {
     let upstream = FakeCache::start();
-    let node = start_node(&upstream, &[("BACKING__WRITE", "local-only")]).await;
+    let node = start_caching_misses(&upstream, &[("BACKING__WRITE", "local-only")]).await;
     // At its start the node asks whether the upstream answers.
     until("the node asks", || upstream.call_count("GetCapabilities") == 1);
     for blob in blobs("private") {
@@ -65,7 +65,7 @@ async fn a_local_only_write_makes_no_upstream_call() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_blob_that_appears_upstream_is_read_once_it_is_reported_as_present() {
     let upstream = FakeCache::start();
-    let node = start_node(&upstream, &[]).await;
+    let node = start_caching_misses(&upstream, &[]).await;
     for blob in blobs("late") {
         let blob_digest = digest(&blob);
         assert_eq!(read(&node, &blob_digest).await, Err(Code::NotFound));
@@ -84,7 +84,7 @@ async fn a_blob_that_appears_upstream_is_read_once_it_is_reported_as_present() {
 async fn a_blob_that_the_upstream_claims_but_never_returns_becomes_missing() {
     let upstream = FakeCache::start();
     upstream.set_faults(|faults| faults.wrong_missing = Some(WrongMissing::Nothing));
-    let node = start_node(&upstream, &[]).await;
+    let node = start_caching_misses(&upstream, &[]).await;
     for blob in blobs("promised") {
         let blob_digest = digest(&blob);
         assert_eq!(read(&node, &blob_digest).await, Err(Code::NotFound));
@@ -112,7 +112,7 @@ async fn a_blob_that_the_upstream_claims_but_never_returns_becomes_missing() {
 async fn an_action_finds_inputs_that_were_uploaded_elsewhere_after_a_refusal() {
     require_root!();
     let upstream = FakeCache::start();
-    let node = start_node(&upstream, &[]).await;
+    let node = start_caching_misses(&upstream, &[]).await;
     let [small, large] = blobs("elsewhere");
     let inputs =
         InputTree::new().directory("d", InputTree::new().file("small", small).file("large", large));
@@ -136,7 +136,7 @@ async fn an_action_finds_inputs_that_were_uploaded_elsewhere_after_a_refusal() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_corrupt_upstream_blob_is_overwritten_after_a_failed_attempt() {
     let upstream = FakeCache::start();
-    let node = start_node(&upstream, &[]).await;
+    let node = start_caching_misses(&upstream, &[]).await;
     for (blob, method) in blobs("wrong").into_iter().zip(["BatchUpdateBlobs", "Write"]) {
         let blob_digest = upstream.put(blob.clone());
         upstream.set_faults(|faults| faults.all_wrong_bytes = Some(WrongBytes::LastByte));
@@ -160,7 +160,7 @@ async fn a_corrupt_upstream_blob_is_overwritten_after_a_failed_attempt() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_corrupt_upstream_blob_is_overwritten_asynchronously() {
     let upstream = FakeCache::start();
-    let node = start_node(&upstream, &[("BACKING__WRITE", "async")]).await;
+    let node = start_caching_misses(&upstream, &[("BACKING__WRITE", "async")]).await;
     for (blob, method) in blobs("wrong later").into_iter().zip(["BatchUpdateBlobs", "Write"]) {
         let blob_digest = upstream.put(blob.clone());
         upstream.set_faults(|faults| faults.all_wrong_bytes = Some(WrongBytes::LastByte));
@@ -179,7 +179,7 @@ async fn a_corrupt_upstream_blob_is_overwritten_asynchronously() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_result_whose_tree_is_only_upstream_is_written_there() {
     let upstream = FakeCache::start();
-    let node = start_node(&upstream, &[("BACKING__WRITE", "async")]).await;
+    let node = start_caching_misses(&upstream, &[("BACKING__WRITE", "async")]).await;
     let file = upstream.put("a file that somebody else made");
     let file_node = FileNode { name: "f".into(), digest: Some(file), ..Default::default() };
     let root = Directory { files: vec![file_node], ..Default::default() };

@@ -21,7 +21,7 @@ use tonic::Code;
 /// The settings of a node with this upstream.
 type Settings = Vec<(&'static str, String)>;
 
-async fn start_node(settings: &Settings, more: &[(&str, &str)]) -> TestNode {
+async fn start_patient(settings: &Settings, more: &[(&str, &str)]) -> TestNode {
     let own = settings.iter().map(|(key, value)| (*key, value.as_str()));
     // These servers are slow on a busy machine.
     let patient = [
@@ -35,7 +35,7 @@ async fn start_node(settings: &Settings, more: &[(&str, &str)]) -> TestNode {
 
 /// One node writes blobs and results, another one reads them.
 async fn test_blobs_and_results(settings: &Settings) {
-    let (one, other) = (start_node(settings, &[]).await, start_node(settings, &[]).await);
+    let (one, other) = (start_patient(settings, &[]).await, start_patient(settings, &[]).await);
     let sizes = [1, 5000, 300_000, (1 << 20) + 1, 12 << 20];
     let blobs = sizes.map(|size| random_bytes(&format!("by others {size}"), size));
     for blob in &blobs {
@@ -55,7 +55,7 @@ async fn test_blobs_and_results(settings: &Settings) {
     update_in_time(&one, "", &action, result.clone()).await.unwrap();
     assert_eq!(get_result(&other, "", &action).await.unwrap().output_files, result.output_files);
     // An asynchronous write arrives later.
-    let later = start_node(settings, &[("BACKING__WRITE", "async")]).await;
+    let later = start_patient(settings, &[("BACKING__WRITE", "async")]).await;
     let blob = random_bytes("by others later", 3 << 20);
     write_large(&later, &blob).await.unwrap();
     eventually("the blob is upstream", async || read(&other, &digest(&blob)).await.is_ok()).await;
@@ -63,7 +63,7 @@ async fn test_blobs_and_results(settings: &Settings) {
 
 /// One node gets the inputs, the second one runs the action, and the third one reads its outputs.
 async fn test_actions(settings: &Settings) {
-    let (one, other) = (start_node(settings, &[]).await, start_node(settings, &[]).await);
+    let (one, other) = (start_patient(settings, &[]).await, start_patient(settings, &[]).await);
     let text = random_bytes("an input by others", 2 << 20);
     let inputs = InputTree::new().directory("deep", InputTree::new().file("in", text.clone()));
     let job = Job::shell("cp deep/in out; mkdir d; echo told > d/f; echo said")
@@ -73,7 +73,7 @@ async fn test_actions(settings: &Settings) {
     let response = other.execute(job.request()).await.unwrap();
     let result = response.result.expect("it ran");
     assert_eq!(result.exit_code, 0, "{:?}", response.status);
-    let third = start_node(settings, &[("EXECUTION__ENABLED", "false")]).await;
+    let third = start_patient(settings, &[("EXECUTION__ENABLED", "false")]).await;
     let action = job.request().action_digest.unwrap();
     let cached = get_result(&third, "", &action).await.unwrap();
     assert_eq!(cached.output_files, result.output_files);
@@ -85,7 +85,7 @@ async fn test_actions(settings: &Settings) {
 
 /// Kills the upstream: local blobs are served, other calls fail with UNAVAILABLE.
 async fn test_outage(settings: &Settings, server: &mut CacheServer) {
-    let node = start_node(settings, &SHORT_PAUSES).await;
+    let node = start_patient(settings, &SHORT_PAUSES).await;
     let local_blob = random_bytes("here before others went", 5000);
     assert_eq!(put(&node, "", &local_blob).await, Code::Ok);
     server.kill();
@@ -128,7 +128,7 @@ async fn an_http_cache_works_as_upstream() {
     let action = digest(b"in Bazel's layout");
     update_in_time(&old, "", &action, result_of(&digest(&output))).await.unwrap();
     let settings = vec![("BACKING__URL", format!("http://{listen}"))];
-    let new = start_node(&settings, &[]).await;
+    let new = start_patient(&settings, &[]).await;
     assert!(get_result(&new, "", &action).await.is_ok());
     assert!(read(&new, &digest(&output)).await.unwrap() == output);
     // What the new node stores is there for clients of the old one.
