@@ -17,6 +17,7 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpListener,
 };
+use tonic::{Code, Status};
 
 /// Far more than the store and all socket buffers hold.
 const ENDLESS_BYTES: usize = 256 * MIB;
@@ -50,7 +51,8 @@ async fn a_pushed_asset_stays_in_its_instance() {
     };
     PushClient::new(other.client.channel.clone()).push_blob(request).await.unwrap();
     other.fetch_blob("urn:test:tool", &[]).await.unwrap();
-    main.fetch_blob("urn:test:tool", &[]).await.unwrap_err();
+    let error = main.fetch_blob("urn:test:tool", &[]).await.unwrap_err();
+    assert_eq!(error.downcast_ref::<Status>().map(Status::code), Some(Code::NotFound), "{error}");
 }
 
 /// Answers one request with a body without Content-Length. Returns the bytes that the node took.
