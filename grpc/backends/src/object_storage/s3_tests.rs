@@ -294,7 +294,6 @@ fn serve_one_answer(answer: &'static str) -> u16 {
 }
 
 #[tokio::test]
-#[ignore = "full tier: needs moto"]
 async fn a_busy_store_is_called_once_and_can_ask_for_a_pause() {
     let port = serve_one_answer(
         "HTTP/1.1 503 Slow Down\r\nRetry-After: 3\r\nContent-Length: 36\r\n\r\n\
