@@ -28,6 +28,8 @@ fn cut_under_load(cut: fn(&Network), heal: fn(&Network), heal_first: bool) {
         cluster.wait_until_runs_action(2).await;
         cut(&network);
         if heal_first {
+            // The length of the fault. The isolated node has to time out too, and the test can't
+            // reach it to see when it has.
             tokio::time::sleep(FAILURE_DETECTION).await;
             heal(&network);
         }

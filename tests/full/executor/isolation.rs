@@ -11,6 +11,13 @@ use ringforge_tests::{
 };
 use std::{fs, os::unix::fs::MetadataExt};
 
+/// Whether the command line of any process contains `text`. Each argument ends with a NUL.
+fn is_running(text: &str) -> bool {
+    let processes = fs::read_dir("/proc").unwrap().flatten();
+    let mut lines = processes.filter_map(|process| fs::read(process.path().join("cmdline")).ok());
+    lines.any(|line| String::from_utf8_lossy(&line).contains(text))
+}
+
 #[tokio::test]
 async fn changed_inputs_are_changed_for_one_action_only() {
     require_root!();
@@ -73,17 +80,18 @@ async fn an_action_finds_its_files_as_new() {
 async fn an_output_cannot_be_changed_after_its_action() {
     require_root!();
     let node = own_node(&[]).await;
-    // Daemons that would change the file later if they survived.
-    let script = "head -c 300000 /dev/zero > o; \
-                  (setsid sh -c 'exec 9<> o; while :; do echo bad >&9; sleep 0.01; done' &) ; \
-                  (setsid sh -c 'sleep 0.3; echo bad > o' &) ; sleep 0.1; true";
-    let result = node.expect_success(&Job::shell(script).outputs(&["o"])).await;
+    // Daemons that would change the file later if they survived. Their `$0` identifies them.
+    let name = format!("late-writer-{}", std::process::id());
+    let script = format!(
+        "head -c 300000 /dev/zero > o; \
+         (setsid sh -c 'exec 9<> o; while :; do echo bad >&9; sleep 0.01; done' {name} &) ; \
+         (setsid sh -c 'sleep 0.3; echo bad > o' {name} &) ; sleep 0.1; true"
+    );
+    let result = node.expect_success(&Job::shell(&script).outputs(&["o"])).await;
     let output = result.output_files[0].digest.clone().unwrap();
-    for _ in 0..2 {
-        let blob = node.read(&output).await.unwrap();
-        assert_eq!(digest(&blob), output);
-        tokio::time::sleep(std::time::Duration::from_millis(400)).await;
-    }
+    assert_eq!(digest(&node.read(&output).await.unwrap()), output);
+    eventually("the daemons have ended", async || !is_running(&name)).await;
+    assert_eq!(digest(&node.read(&output).await.unwrap()), output);
 }
 
 #[tokio::test]
@@ -110,12 +118,7 @@ async fn no_process_outlives_its_action() {
          (trap '' TERM HUP INT; exec setsid sleep {seconds}) & sleep 0.1; echo end"
     );
     assert_eq!(node.stdout(&Job::shell(&script)).await, "end\n");
-    let alive = fs::read_dir("/proc")
-        .unwrap()
-        .flatten()
-        .filter_map(|process| fs::read(process.path().join("cmdline")).ok())
-        .any(|line| line.starts_with(format!("sleep\0{seconds}\0").as_bytes()));
-    assert!(!alive);
+    assert!(!is_running(&format!("sleep\0{seconds}\0")));
 }
 
 #[tokio::test]
