@@ -1,4 +1,4 @@
-//! The calls that Bazel 9 makes to a remote cache for one action. bench/README.md says where the
+//! The calls that Bazel 9 makes to a remote cache for one action. bench/method.md says where the
 //! numbers come from.
 
 use std::rc::Rc;

@@ -1,4 +1,4 @@
-//! The shapes of the input roots that Bazel sends for a large monorepo. `bench/README.md` lists
+//! The shapes of the input roots that Bazel sends for a large monorepo. `bench/method.md` lists
 //! them.
 
 use std::fmt;
