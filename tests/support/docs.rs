@@ -3,9 +3,11 @@
 use crate::{
     binary,
     build_tools::{kill_daemons, run_to_exit},
+    built_binary,
 };
 use std::{
     fs,
+    os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -106,6 +108,8 @@ impl Page {
 pub struct Shell {
     home: TempDir,
     programs: Vec<PathBuf>,
+    /// Has the link by which a laptop finds the small binary.
+    links: Option<TempDir>,
 }
 
 impl Default for Shell {
@@ -119,7 +123,19 @@ impl Shell {
     #[must_use]
     pub fn with_programs(programs: &[PathBuf]) -> Self {
         let programs = [binary()].into_iter().chain(programs.iter().cloned()).collect();
-        Self { home: tempfile::tempdir().expect("a directory"), programs }
+        Self { home: tempfile::tempdir().expect("a directory"), programs, links: None }
+    }
+
+    /// As [`Self::with_programs`], but its `ringforge` is the small binary.
+    #[must_use]
+    pub fn laptop(programs: &[PathBuf]) -> Self {
+        let links = tempfile::tempdir().expect("a directory");
+        let link = links.path().join("ringforge");
+        symlink(built_binary("ringforge-client"), &link).expect("a link");
+        let mut shell = Self::with_programs(programs);
+        shell.programs[0] = link;
+        shell.links = Some(links);
+        shell
     }
 
     /// The home directory, in which scripts start.

@@ -4,7 +4,6 @@
 use std::{
     fs::{self, File},
     io::{self, Write},
-    os::unix::fs::{MetadataExt, PermissionsExt, fchown},
     path::Path,
 };
 
@@ -32,7 +31,9 @@ pub fn replace_file_synced(
 ///
 /// # Errors
 /// As [`replace_file_synced`].
+#[cfg(unix)]
 pub fn rewrite_private_file(path: &Path, content: &str) -> io::Result<()> {
+    use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
     let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
     let before = fs::metadata(&path).ok();
     replace_file_synced(&path, |file| {
@@ -44,6 +45,16 @@ pub fn rewrite_private_file(path: &Path, content: &str) -> io::Result<()> {
         file.write_all(content.as_bytes())
     })?;
     File::open(path.parent().unwrap_or(&path))?.sync_all()
+}
+
+/// On Windows the new file inherits the access list of its directory.
+///
+/// # Errors
+/// As [`replace_file_synced`].
+#[cfg(windows)]
+pub fn rewrite_private_file(path: &Path, content: &str) -> io::Result<()> {
+    let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
+    replace_file_synced(&path, |file| file.write_all(content.as_bytes()))
 }
 
 fn replace(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {

@@ -1,7 +1,7 @@
 //! [`Cache`]: assembles the store and the tiers of a node, and starts its data cores.
 
 use crate::{
-    Access, Backlog, BacklogWriter, Cas, Tier, TierConfig, TierHandle, UpstreamConfig,
+    Access, Backlog, BacklogWriter, Cas, TierConfig, TierHandle, UpstreamConfig,
     action_cache::{ResultEvents, TreeLimits, unstored_records::UnstoredRecords},
     backlog::CasBacklogSource,
     cas::{KnownSizes, PendingWrites},
@@ -10,7 +10,7 @@ use crate::{
     repair::MissingReplicas,
     upstream::Upstream,
 };
-use base::limits::Limits;
+use base::{limits::Limits, tier::Tier};
 use futures_util::future::{LocalBoxFuture, OptionFuture, join, join3};
 use runtime::{Env, cpu_placement::CoreCpus, executor::IoBackend};
 use std::{rc::Rc, sync::Arc};

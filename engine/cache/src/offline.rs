@@ -1,12 +1,13 @@
 //! [`OfflineCache`]: maintenance of the store while no node uses it.
 
 use crate::{
-    action_cache::{
-        add_tree, directly_referenced_blobs, result_key, stored_function, stored_origin,
-    },
+    action_cache::{add_tree, directly_referenced_blobs, stored_function, stored_origin},
     chunks::{decode_stored_list, list_keys},
 };
-use base::digest::{Digest, DigestFunction};
+use base::{
+    digest::{Digest, DigestFunction},
+    tier::results::result_key,
+};
 use prost::Message;
 use proto::reapi::ActionResult;
 use std::{

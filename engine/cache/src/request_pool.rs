@@ -91,11 +91,9 @@ mod tests {
     use super::*;
     use crate::{
         cluster::requests_take_leases,
-        transfer_threads::{
-            current_thread,
-            tests::{digest, start_threads},
-        },
+        transfer_threads::tests::{digest, start_threads},
     };
+    use base::tier::threads::current_thread;
     use std::future::pending;
 
     #[tokio::test]

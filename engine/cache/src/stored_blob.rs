@@ -1,7 +1,6 @@
 //! Reads the files of stored blobs on a tokio runtime.
 
-use crate::BlobStream;
-use base::{blob_error::BlobError, digest::Digest, limits::BLOB_READ_BYTES};
+use base::{blob_error::BlobError, digest::Digest, limits::BLOB_READ_BYTES, tier::BlobStream};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use runtime::file_system::File;

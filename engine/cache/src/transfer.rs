@@ -4,9 +4,13 @@
 //! 2. Write small blobs in batches, and stream each large one.
 //! 3. Stop at the first request that fails as a whole. The caller decides whether to retry.
 
-use crate::{BlobStream, Cas, Tier, TierError, TierResult, split_into_batches};
+use crate::Cas;
 use async_trait::async_trait;
-use base::{blob_error::BlobError, digest::Digest};
+use base::{
+    blob_error::BlobError,
+    digest::Digest,
+    tier::{BlobStream, Tier, TierError, TierResult, batches::split_into_batches},
+};
 use bytes::Bytes;
 use futures_util::{
     future::ready,

@@ -2,7 +2,7 @@
 //!
 //! The tier thread combines small requests, and runs replication and the backlog. Each
 //! transfer of many bytes runs on the transfer thread that the blob's hash selects. Clients keep
-//! separate connections for each such thread ([`current_thread`]), so that sockets, TLS, encoding
+//! separate connections for each such thread ([`base::tier::threads`]), so that sockets, TLS, encoding
 //! and checksums all run there. Without transfer threads, everything runs where it is called.
 
 use crate::cluster::{requests_take_leases, with_leases};
@@ -11,38 +11,20 @@ use base::{
     trace::{self, SpanContext},
 };
 use futures_util::future::BoxFuture;
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeMap,
-};
+use std::{cell::RefCell, collections::BTreeMap};
 use tokio::{runtime::Handle, task::AbortHandle};
 
-/// The largest number of transfer threads. Each has up to two connections to every peer.
-pub const THREADS_MAX: usize = 32;
 /// For fewer bytes, the two changes of thread would cost more than they take off the tier thread.
 const TRANSFER_BYTES_MIN: u64 = 64 << 10;
 
 thread_local! {
     /// Empty except on the tier thread.
     static RUNTIMES: RefCell<Vec<Handle>> = const { RefCell::new(Vec::new()) };
-    static NUMBER: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
 /// Lets the calling thread pass its transfers to these runtimes.
 pub fn pass_transfers_to(runtimes: Vec<Handle>) {
     RUNTIMES.set(runtimes);
-}
-
-/// Declares the calling thread to be the transfer thread with this number.
-pub fn set_current_thread(number: usize) {
-    NUMBER.set(Some(number));
-}
-
-/// The number of the calling transfer thread, which is below [`THREADS_MAX`]. `None` on any other
-/// thread.
-#[must_use]
-pub fn current_thread() -> Option<usize> {
-    NUMBER.get()
 }
 
 /// The number of threads to which the calling thread can pass transfers.
@@ -151,6 +133,7 @@ pub fn split_by_thread(digests: &[Digest]) -> Vec<Vec<usize>> {
 pub(crate) mod tests {
     use super::*;
     use base::digest::DigestFunction;
+    use base::tier::threads::{current_thread, set_current_thread};
     use futures_util::FutureExt;
     use tokio::{runtime::Builder, sync::oneshot};
 

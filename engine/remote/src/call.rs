@@ -4,7 +4,7 @@ use crate::{
     call_gate::{AbandonReason, CallGate, CallPermit},
     call_policy::CallKind,
 };
-use cache::{Tier, TierError, TierResult, transfer_time};
+use base::tier::{Tier, TierError, TierResult, transfer_time};
 use futures_util::future::{BoxFuture, Either, select};
 use std::{future::Future, pin::pin, sync::Arc};
 use tokio::time::{Instant, sleep};

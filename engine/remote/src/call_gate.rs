@@ -6,8 +6,10 @@ use crate::{
     call_policy::{CallKind, CallPolicy},
     circuit_breaker::{BreakerDecision, BreakerEpoch},
 };
-use base::shared_lock::{SharedLock, SharedLockGuard};
-use cache::{Tier, TierError, TierResult};
+use base::{
+    shared_lock::{SharedLock, SharedLockGuard},
+    tier::{Tier, TierError, TierResult},
+};
 use futures_util::future::{Either, select};
 use std::{
     pin::pin,

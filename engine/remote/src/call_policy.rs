@@ -7,8 +7,7 @@ use crate::{
     latency::LatencySamples,
     retry::{CallBudget, retry_delay},
 };
-use base::random::SeededRandom;
-use cache::TierError;
+use base::{random::SeededRandom, tier::TierError};
 use std::time::Duration;
 
 /// Bytes of the last error that are kept, for the calls that an open circuit refuses.

@@ -37,12 +37,14 @@ use self::{
     streams::{StartedRead, WriteProgress},
 };
 use async_trait::async_trait;
-use base::digest::Digest;
-use bytes::Bytes;
-use cache::{
-    BlobStream, ShardedTier, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
-    action_cache::InlineOutputs,
+use base::{
+    digest::Digest,
+    tier::{
+        BlobStream, ShardedTier, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
+        results::InlineOutputs,
+    },
 };
+use bytes::Bytes;
 use proto::reapi::ActionResult;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;

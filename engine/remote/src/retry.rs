@@ -1,7 +1,6 @@
 //! Whether and when a failed call is repeated, and the budget for that.
 
-use base::{backoff::Backoff, random::SeededRandom};
-use cache::TierError;
+use base::{backoff::Backoff, random::SeededRandom, tier::TierError};
 use std::time::Duration;
 
 /// How failed calls are retried.

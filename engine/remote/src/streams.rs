@@ -2,9 +2,11 @@
 //! where the tier stalls. The tier is not blamed for a slow reader or a slow source.
 
 use crate::call_gate::{AbandonReason, CallGate, CallPermit};
-use base::blob_error::BlobError;
+use base::{
+    blob_error::BlobError,
+    tier::{BlobStream, TierError, TierResult, UnverifiedBlobStream, completion_time},
+};
 use bytes::Bytes;
-use cache::{BlobStream, TierError, TierResult, UnverifiedBlobStream, completion_time};
 use futures_util::{
     future::{Either, select},
     stream::{self, Stream, StreamExt},

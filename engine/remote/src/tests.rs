@@ -2,8 +2,11 @@
 
 use crate::{call_policy::CallPolicy, *};
 use async_trait::async_trait;
-use base::{blob_error::BlobError, random::SeededRandom};
-use cache::{TierProperties, action_cache::InlineOutputs};
+use base::{
+    blob_error::BlobError,
+    random::SeededRandom,
+    tier::{TierProperties, results::InlineOutputs},
+};
 use futures_util::{FutureExt as _, StreamExt as _, future::join_all, stream};
 use std::{
     collections::VecDeque,

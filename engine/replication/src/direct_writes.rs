@@ -13,13 +13,13 @@ use crate::{
     writer::{Item, Key, Writer},
     writes::Write,
 };
-use base::{digest::Digest, limits::RECEIVE_BUFFER_BYTES};
-use bytes::Bytes;
-use cache::{
-    TierResult,
-    cluster::{BlobCopies, NodeQuery},
-    split_into_batches,
+use base::{
+    digest::Digest,
+    limits::RECEIVE_BUFFER_BYTES,
+    tier::{TierResult, batches::split_into_batches},
 };
+use bytes::Bytes;
+use cache::cluster::{BlobCopies, NodeQuery};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};

@@ -7,12 +7,11 @@
 //!    use the same order, so a write to a fallback node is visible.
 
 use crate::placement::Placement;
-use base::digest::{Digest, HASH_BYTES};
-use cache::{
-    TierError, TierResult,
-    cluster::{ClusterNodes, NodeCache, ResultKey},
-    transfer_time,
+use base::{
+    digest::{Digest, HASH_BYTES},
+    tier::{TierError, TierResult, transfer_time},
 };
+use cache::cluster::{ClusterNodes, NodeCache, ResultKey};
 use futures_util::{
     future::Either,
     stream::{FuturesUnordered, StreamExt},

@@ -10,11 +10,11 @@ use base::{
     blob_error::BlobError,
     digest::{Digest, Hasher},
     settings::cluster::CopyMode,
+    tier::{TierError, TierResult},
 };
 use bytes::Bytes;
 use cache::{
-    MemoryBlobs, RedirectedUpload, Result, TierError, TierHandle, TierResult, UploadChunk,
-    action_cache,
+    MemoryBlobs, RedirectedUpload, Result, TierHandle, UploadChunk, action_cache,
     cluster::{ResultCopy, ResultKey},
 };
 use futures_util::{

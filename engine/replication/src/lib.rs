@@ -57,11 +57,16 @@ use self::{
 };
 use async_trait::async_trait;
 use base::{
-    blob_error::BlobError, clock::Clock, digest::Digest, settings::cluster::CopyMode, trace,
+    blob_error::BlobError,
+    clock::Clock,
+    digest::Digest,
+    settings::cluster::CopyMode,
+    tier::{TierError, TierResult},
+    trace,
 };
 use bytes::Bytes;
 use cache::{
-    Batcher, BlobUpload, CombinedQueries, RequestPool, Result, TierError, TierHandle, TierResult,
+    Batcher, BlobUpload, CombinedQueries, RequestPool, Result, TierHandle,
     cluster::{
         ClusterLeases, DirectCalls, LocalReplica, NodeQueries, Replicas, ReplicationStatus,
         ResultKey, SourceQuery, WaitFor,

@@ -9,8 +9,12 @@ use crate::{
     sender::Sent,
     writer::{Copies, Item, Key, Writer},
 };
-use base::{backoff::Backoff, random::SeededRandom};
-use cache::{Outbox, TierError, TierResult};
+use base::{
+    backoff::Backoff,
+    random::SeededRandom,
+    tier::{TierError, TierResult},
+};
+use cache::Outbox;
 use futures_util::{
     future::{BoxFuture, OptionFuture},
     stream::{FuturesUnordered, StreamExt},

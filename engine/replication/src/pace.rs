@@ -3,9 +3,9 @@
 use base::{
     limits::BLOB_READ_BYTES,
     shared_lock::{SharedLock, SharedLockGuard},
+    tier::BlobStream,
 };
 use bytes::Bytes;
-use cache::BlobStream;
 use futures_util::stream::{self, StreamExt};
 use std::{
     sync::{

@@ -7,12 +7,15 @@
 
 use crate::fan_out::{Node, Peers, Route, inconclusive};
 use async_trait::async_trait;
-use base::digest::Digest;
-use bytes::Bytes;
-use cache::{
-    ServerNumber, ShardedTier, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
-    cluster::SourceQuery,
+use base::{
+    digest::Digest,
+    tier::{
+        ServerNumber, ShardedTier, Tier, TierError, TierProperties, TierResult,
+        UnverifiedBlobStream,
+    },
 };
+use bytes::Bytes;
+use cache::cluster::SourceQuery;
 use futures_util::{
     future::join_all,
     stream::{self, StreamExt, TryStreamExt},

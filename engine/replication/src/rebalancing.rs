@@ -25,8 +25,9 @@ use crate::{
 use base::{
     backoff::Backoff,
     digest::{Digest, HASH_BYTES},
+    tier::{TierError, TierResult},
 };
-use cache::{ACTION_RESULT_PARTS, BLOB_PARTS, TierError, TierResult, cluster::ResultKey};
+use cache::{ACTION_RESULT_PARTS, BLOB_PARTS, cluster::ResultKey};
 use cluster::{Availability, PendingRebalancing, RebalancingEstimate};
 use futures_util::{
     future::{join_all, try_join_all},

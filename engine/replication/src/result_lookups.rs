@@ -2,8 +2,9 @@
 //! calls.
 
 use crate::fan_out::{Node, Peers, Route};
+use base::tier::TierError;
 use bytes::Bytes;
-use cache::{Batcher, CallInFlight, TierError, action_cache, cluster::ResultKey};
+use cache::{Batcher, CallInFlight, action_cache, cluster::ResultKey};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::oneshot, time::timeout};

@@ -2,12 +2,15 @@
 
 use crate::{ReplicationCounters, fan_out::Node, pace::Pace};
 use async_trait::async_trait;
-use base::{blob_error::BlobError, digest::Digest};
+use base::{
+    blob_error::BlobError,
+    digest::Digest,
+    tier::{BlobStream, Tier, TierError, TierResult, batches::split_into_batches},
+};
 use bytes::Bytes;
 use cache::{
-    BlobSource, BlobStream, Result, Tier, TierError, TierResult, Transfer, TransferReport,
+    BlobSource, Result, Transfer, TransferReport,
     cluster::{LocalReplica, NodeCache, ResultCopy, ResultKey},
-    split_into_batches,
     transfer_threads::{TransferKey, run_transfer, split_by_thread},
 };
 use futures_util::stream::{self, StreamExt};

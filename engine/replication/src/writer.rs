@@ -10,9 +10,10 @@ use crate::{
 use base::{
     digest::{Digest, HASH_BYTES},
     shared_lock::SharedLock,
+    tier::{Tier, TierError, TierResult},
 };
 use cache::{
-    FillProgress, Tier, TierError, TierResult,
+    FillProgress,
     cluster::{ResultKey, with_leases},
 };
 use futures_util::{FutureExt, future::join_all};

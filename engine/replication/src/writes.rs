@@ -12,9 +12,13 @@ use crate::{
     placement::Placement,
     writer::{Copies, Item, Key, Writer},
 };
+use base::tier::{
+    TierResult,
+    threads::{THREADS_MAX, current_thread},
+};
 use cache::{
-    RequestPool, TierResult,
-    transfer_threads::{Caller, THREADS_MAX, TransferKey, current_thread},
+    RequestPool,
+    transfer_threads::{Caller, TransferKey},
 };
 use futures_util::future::join_all;
 use std::sync::Arc;

@@ -3,11 +3,11 @@
 
 use action::ExecError;
 use base::reapi::message::MessageError;
-use net::protocol::error_status::{
+use proto::{any::of_any, rpc};
+use protocol::error_status::{
     RETRY_AFTER, blob_status, detailed_status, error_info, missing_inputs_status, retry_info,
     retryable_status, shorten_message,
 };
-use proto::{any::of_any, rpc};
 use std::borrow::Borrow;
 use tonic::{Code, Status};
 
@@ -77,14 +77,14 @@ mod tests {
         blob_error::BlobError,
         digest::{Digest, DigestFunction},
     };
-    use net::protocol::{
+    use prost::Message;
+    use protocol::{
         error_status::{
             EVICTION_REMEDY, MESSAGE_BYTES_MAX, missing_chunks_status, read_status,
             resource_name_status, status_to_proto,
         },
         resource_name::ResourceNameError,
     };
-    use prost::Message;
 
     #[test]
     fn a_kill_for_memory_is_recognized_by_another_node() {

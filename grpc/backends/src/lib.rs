@@ -7,16 +7,15 @@ pub mod execution_status;
 pub mod joined;
 pub(crate) mod object_storage;
 pub mod peers;
-pub mod reapi;
 
-use crate::{
-    object_storage::{HttpCacheClient, ObjectStorageClient, ObjectStorageSettings},
-    reapi::{ReapiClient, ReapiClientSettings},
-};
+use crate::object_storage::{HttpCacheClient, ObjectStorageClient, ObjectStorageSettings};
 use anyhow::Context;
-use cache::Tier;
+use base::tier::Tier;
 use config::UpstreamSettings;
-use net::transport::client::{ConnectSettings, GrpcTarget};
+use protocol::{
+    connection::{ConnectSettings, GrpcTarget},
+    reapi_client::{ReapiClient, ReapiClientSettings},
+};
 use std::sync::Arc;
 
 /// Makes the client for the configured upstream cache. Makes no call yet. Needs a tokio runtime.

@@ -16,8 +16,9 @@ use backends::peers::queries::Peers;
 use base::settings::store::DISKS_MAX;
 use cache::{Cache, StateDisk};
 use futures_util::FutureExt;
-use net::protocol::{connection_memory::MemoryBudget, error_status::stopping_status};
+use net::protocol::connection_memory::MemoryBudget;
 use parking_lot::Mutex;
+use protocol::error_status::stopping_status;
 use scheduler::Executions;
 use std::{io, sync::Arc, time::Duration};
 use tokio::{

@@ -6,7 +6,7 @@ use crate::{
     store::BuildStore,
 };
 use cache::DiskRoot;
-use net::protocol::error_status::stopping_status;
+use protocol::error_status::stopping_status;
 use std::{io, sync::Arc};
 use tokio::sync::Semaphore;
 use tonic::Status;

@@ -12,6 +12,7 @@
 
 #![expect(missing_docs, reason = "used only by the binary; a comment must add to the name")]
 
+pub(crate) mod action_secrets;
 pub mod blocking;
 pub mod calls;
 mod context;
@@ -20,14 +21,12 @@ pub mod events;
 pub mod explain;
 pub mod findings;
 pub mod ingest;
-pub mod label;
 mod nodes;
 pub mod queries;
 pub mod recall;
 mod recorder;
 mod replication;
 mod results_client;
-pub mod secrets;
 mod store;
 pub mod unused_inputs;
 mod viewer;

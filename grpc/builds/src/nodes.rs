@@ -3,8 +3,8 @@
 use crate::BuildContext;
 use backends::peers::queries::{Gap, QUERY_TIMEOUT};
 use futures_util::future::join;
-use net::transport::client::GrpcConnection;
 use proto::node::{builds_client::BuildsClient, invocations_client::InvocationsClient};
+use protocol::connection::GrpcConnection;
 use std::sync::Arc;
 use tonic::{Response, Status};
 

@@ -10,9 +10,9 @@ use crate::{
 };
 use base::log_limiter::LogLimiter;
 use foldhash::HashMap;
-use net::protocol::reapi::decode_binary_header_into;
 use parking_lot::{Mutex, MutexGuard};
 use proto::node::{BuildSummary, CallFilter, StoredBuild};
+use protocol::reapi::decode_binary_header_into;
 use std::{
     borrow::Cow,
     cmp::Reverse,

@@ -4,8 +4,8 @@ use crate::{
     BuildContext,
     nodes::{MESSAGE_BYTES_MAX, gap_texts},
 };
-use net::transport::client::GrpcConnection;
 use proto::node::results_client::ResultsClient;
+use protocol::connection::GrpcConnection;
 use std::{sync::Arc, time::Duration};
 use tonic::{Response, Status};
 

@@ -1,12 +1,14 @@
 //! `ringforge cluster`: prints the nodes of a cluster as one of them sees it.
 
-use crate::{
-    cluster_queue::{node_pools, queue_json, queue_state, queue_table, worker_json, workers_table},
-    node_client::{self, ClientTlsArguments, NodeAddress},
-    output,
+use crate::cluster_queue::{
+    node_pools, queue_json, queue_state, queue_table, worker_json, workers_table,
 };
 use anyhow::anyhow;
 use base::text::{align_columns, format_duration, format_size, hide_user, printable};
+use client::{
+    node_client::{self, ClientTlsArguments, NodeAddress},
+    output,
+};
 use proto::node::{
     CacheState, Member, NodeRole, PoolSummary, ViewRequest, ViewResponse,
     cluster_client::ClusterClient,

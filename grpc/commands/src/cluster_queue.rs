@@ -1,7 +1,7 @@
 //! The part of `ringforge cluster` that shows the pools, their workers, and why actions wait.
 
-use crate::output::{format_millis, table};
 use base::text::printable;
+use client::output::{format_millis, table};
 use proto::node::{Member, PoolSummary, QueueSummary, WaitingActions, WorkerSummary};
 use serde_json::{Value, json};
 

@@ -1,11 +1,11 @@
 //! `ringforge decommission`: removes storage nodes from a cluster for good.
 
-use crate::{
+use anyhow::anyhow;
+use base::text::{hide_user, printable};
+use client::{
     node_client::{self, ClientTlsArguments, NodeAddress},
     output, progress,
 };
-use anyhow::anyhow;
-use base::text::{hide_user, printable};
 use proto::node::{DecommissionRequest, cluster_client::ClusterClient};
 use std::time::Duration;
 use tonic::Code;

@@ -1,16 +1,16 @@
 //! `ringforge delete`: deletes cached results on a running node, upstream and in its cluster.
 
-use crate::node_client::{self, NodeArguments};
 use anyhow::{Context, bail};
 use base::{
     digest::DigestFunction,
     text::{hide_user, printable},
 };
-use net::protocol::reapi::digest_function_to_proto;
+use client::node_client::{self, NodeArguments};
 use proto::{
     node::{DeleteResultsRequest, results_client::ResultsClient},
     reapi::Digest,
 };
+use protocol::reapi::digest_function_to_proto;
 use std::{
     io::{self, Write},
     time::Duration,

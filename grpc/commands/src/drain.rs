@@ -1,11 +1,11 @@
 //! `ringforge drain`: makes a node start no further actions, or resumes it.
 
-use crate::{
+use anyhow::anyhow;
+use base::text::{hide_user, printable};
+use client::{
     node_client::{self, ClientTlsArguments, NodeAddress},
     output, progress,
 };
-use anyhow::anyhow;
-use base::text::{hide_user, printable};
 use proto::node::{DrainRequest, DrainResponse, cluster_client::ClusterClient};
 use std::time::Duration;
 use tonic::Code;

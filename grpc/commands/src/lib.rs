@@ -1,8 +1,6 @@
 //! The commands of the binary. Each has a folder or a file here.
 
 mod bench;
-mod build;
-mod build_events;
 mod cluster;
 mod cluster_queue;
 mod completions_man;
@@ -11,15 +9,7 @@ mod decommission;
 mod delete;
 mod doctor;
 mod drain;
-mod explain;
-mod findings;
-mod help;
-mod node_client;
-mod output;
-mod progress;
 mod recall;
-mod run;
-mod status;
 mod store;
 mod team;
 mod token;
@@ -28,7 +18,6 @@ mod unused_inputs;
 
 use crate::{
     bench::BenchArguments,
-    build::BuildArguments,
     cluster::ClusterArguments,
     completions_man::{CompletionsArguments, ManArguments},
     configuration::ConfigCommand,
@@ -36,17 +25,11 @@ use crate::{
     delete::DeleteArguments,
     doctor::DoctorArguments,
     drain::DrainArguments,
-    explain::ExplainArguments,
-    findings::{FindingsArguments, FlakyArguments},
     recall::RecallArguments,
-    run::arguments::RunArguments,
-    status::StatusArguments,
     store::StoreArguments,
     team::{
         init::InitArguments,
         join::JoinArguments,
-        login::LoginArguments,
-        login_scope::LogoutArguments,
         members::{InviteArguments, MembersArguments, RevokeArguments},
         renew::RenewArguments,
     },
@@ -55,9 +38,10 @@ use crate::{
     unused_inputs::UnusedInputsArguments,
 };
 use anyhow::Context;
-use clap::{FromArgMatches, Parser, Subcommand};
+use clap::{Parser, Subcommand};
+use client::{ClientCommand, arguments::run_command_line, output};
 use config::{SettingsArguments, arguments::INSTALLED_CONFIG};
-use net::auth::{self, invitation::Invitation};
+use net::auth;
 use std::{
     io::{self, Write},
     path::Path,
@@ -100,15 +84,8 @@ pub(crate) enum Command {
     Revoke(RevokeArguments),
     /// Renew the node's certificate for another year
     Renew(RenewArguments),
-    /// Accept an invitation, and set up Bazel and the other commands
-    Login(LoginArguments),
-    /// Remove your login and its Bazel settings from this machine
-    Logout(LogoutArguments),
-    /// Show which node you use, what it lets you do, and your latest build
-    Status(StatusArguments),
-    /// Give Bazel the token of your login; Bazel runs this as its credential helper
-    #[command(hide = true)]
-    Get,
+    #[command(flatten)]
+    Client(ClientCommand),
     /// Validate the configuration and referenced files without starting a node
     Check(SettingsArguments),
     /// Diagnose this machine and configuration, or a running node, and suggest fixes
@@ -119,17 +96,6 @@ pub(crate) enum Command {
     Drain(DrainArguments),
     /// Remove storage nodes for good, and wait until the other nodes have their data
     Decommission(DecommissionArguments),
-    /// Execute an action or a command on a running node and show its output
-    Run(Box<RunArguments>),
-    /// List recent builds, or show one build's cache hits and misses
-    #[command(visible_alias = "builds")]
-    Build(BuildArguments),
-    /// Show why a build or target was not cached, or what differs between two actions
-    Explain(ExplainArguments),
-    /// List actions that produced different outputs from the same inputs
-    Nonreproducible(FindingsArguments),
-    /// List tests that both passed and failed with the same inputs
-    Flaky(FlakyArguments),
     /// Delete cached action results on a running node
     Delete(DeleteArguments),
     /// List the inputs that actions never opened, and the reruns that they caused
@@ -155,20 +121,7 @@ pub(crate) enum Command {
 
 /// Reads the command line and runs the command that it names. `version` includes the commit.
 pub fn main(version: &'static str) -> ExitCode {
-    let arguments = config::home::expand_arguments(std::env::args_os());
-    let matches = help::command_with_groups().version(version).try_get_matches_from(arguments);
-    let matches = matches.unwrap_or_else(|error| {
-        if error.use_stderr() && Invitation::may_be_in(&error.to_string()) {
-            let text = "only `ringforge login` and `ringforge join` take an invitation\n";
-            clap::Error::raw(error.kind(), text).exit();
-        }
-        error.exit()
-    });
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    run(cli, version).unwrap_or_else(|error| {
-        output::print_message(&format!("{error:#}"));
-        ExitCode::FAILURE
-    })
+    run_command_line(version, |cli: Cli| run(cli, version))
 }
 
 fn run(cli: Cli, version: &'static str) -> anyhow::Result<ExitCode> {
@@ -190,22 +143,14 @@ fn run(cli: Cli, version: &'static str) -> anyhow::Result<ExitCode> {
         Command::Members(arguments) => team::members::list(&arguments)?,
         Command::Revoke(arguments) => team::members::revoke(&arguments)?,
         Command::Renew(arguments) => team::renew::run(&arguments)?,
-        Command::Login(arguments) => team::login::log_in(&arguments)?,
-        Command::Logout(arguments) => team::login_scope::log_out(&arguments)?,
-        Command::Status(arguments) => status::run(&arguments)?,
-        Command::Get => team::credential_helper::run()?,
+        Command::Client(command) => return command.run(),
         Command::Doctor(arguments) => return doctor::run(arguments),
         Command::Cluster(arguments) => cluster::run(arguments)?,
         Command::Drain(arguments) => drain::run(&arguments)?,
-        Command::Run(arguments) => return Ok(run::run(&arguments)),
-        Command::Build(arguments) => build::run(&arguments)?,
-        Command::Explain(arguments) => return Ok(explain::run(&arguments)),
         Command::Decommission(arguments) => decommission::run(&arguments)?,
         Command::Delete(arguments) => delete::run(&arguments)?,
         Command::UnusedInputs(arguments) => unused_inputs::run(&arguments)?,
         Command::Recall(arguments) => recall::run(&arguments)?,
-        Command::Nonreproducible(arguments) => findings::run_non_reproducible(&arguments)?,
-        Command::Flaky(arguments) => findings::run_flaky(&arguments)?,
         Command::Bench(arguments) => return bench::run(&arguments),
         Command::Trace(arguments) => return trace::run(arguments),
         Command::Token(arguments) => auth::make_token(&arguments.name, arguments.stdin)?,
@@ -215,4 +160,22 @@ fn run(cli: Cli, version: &'static str) -> anyhow::Result<ExitCode> {
         Command::Man(arguments) => completions_man::write_manual(arguments, version)?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::{Command, CommandFactory};
+    use client::help::GROUPS;
+
+    #[test]
+    fn each_command_is_in_one_group() {
+        let command = Cli::command();
+        let visible = command.get_subcommands().filter(|one| !one.is_hide_set());
+        let mut names: Vec<&str> = visible.map(Command::get_name).collect();
+        let mut grouped = GROUPS.map(|(_, names)| names).concat();
+        names.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, names);
+    }
 }

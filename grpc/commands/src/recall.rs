@@ -1,14 +1,14 @@
 //! `ringforge recall`: deletes the results of a writer, and what was built from them.
 
-use crate::{
-    findings::{ScopeArguments, time_text, writer_text},
-    output, progress,
-};
 use anyhow::ensure;
 use base::text::{align_columns, printable};
 use clap::ArgGroup;
-use pages::message_json;
+use client::{
+    findings::{ScopeArguments, time_text, writer_text},
+    output, progress,
+};
 use proto::node::{RecallRequest, RecallResponse};
+use reports::message_json::message_json;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Results that are printed; JSON has more.

@@ -1,6 +1,5 @@
 //! `ringforge store`: inspects or changes the store of a stopped node. It never creates a store.
 
-use crate::{node_client::digest_function_parser, output, progress::Progress};
 use anyhow::{Context, anyhow, bail};
 use base::{
     digest::{Digest, DigestFunction},
@@ -8,6 +7,7 @@ use base::{
 };
 use cache::{CompactionReport, OfflineCache, StoreContext, StoreStatistics, VerifyReport};
 use clap::{Subcommand, ValueHint};
+use client::{node_client::digest_function_parser, output, progress::Progress};
 use config::{NodeSettings, SettingsArguments, SettingsErrors, SettingsFlags};
 use serde_json::json;
 use std::{

@@ -1,10 +1,6 @@
 //! `ringforge trace`: writes the timeline of an action, as the node remembers it, in the trace
 //! event format of Perfetto and Chrome.
 
-use crate::{
-    node_client::{self, MESSAGE_BYTES_MAX, NodeArguments, NodeClient},
-    output,
-};
 use anyhow::{Context, bail};
 use base::{
     clock::since_epoch,
@@ -12,7 +8,10 @@ use base::{
     reapi::stages::Timestamps,
     text::{escape_controls, hide_user, printable},
 };
-use net::protocol::reapi::{digest_function_to_proto, digest_to_proto, parse_digest_function};
+use client::{
+    node_client::{self, MESSAGE_BYTES_MAX, NodeArguments, NodeClient},
+    output,
+};
 use prost::Message;
 use proto::{
     longrunning::{
@@ -23,6 +22,7 @@ use proto::{
         GetActionResultRequest, action_cache_client::ActionCacheClient,
     },
 };
+use protocol::reapi::{digest_function_to_proto, digest_to_proto, parse_digest_function};
 use serde_json::{Map, Value, json};
 use std::{
     path::PathBuf,

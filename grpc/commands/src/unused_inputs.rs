@@ -1,11 +1,11 @@
 //! `ringforge unused-inputs`: lists the inputs that the actions of each target never opened.
 
-use crate::{
+use base::text::{format_count, format_size, printable};
+use builds::unused_inputs::{report_json, report_notes};
+use client::{
     node_client::{ClientTlsArguments, MESSAGE_BYTES_MAX, NodeAddress, call_node},
     output,
 };
-use base::text::{format_count, format_size, printable};
-use builds::unused_inputs::{report_json, report_notes};
 use proto::node::{
     TargetUnusedInputs, UnusedInput, UnusedInputsReport, UnusedInputsRequest,
     unused_inputs_client::UnusedInputsClient,

@@ -1,10 +1,7 @@
 //! Paths that begin with `~/`. A shell expands them only where they begin a word, so neither after
 //! `--data=` nor in a file.
 
-use std::{
-    ffi::{OsStr, OsString},
-    os::unix::ffi::{OsStrExt, OsStringExt},
-};
+use base::home::expand_path;
 
 use crate::tree::{
     SettingValue,
@@ -53,47 +50,5 @@ fn expand_list_entry(text: &mut String) {
     let Some((name, path)) = start.and_then(|start| text.split_at_checked(start)) else { return };
     if let Some(Ok(path)) = expand_path(path.as_bytes()).map(String::from_utf8) {
         *text = format!("{name}{path}");
-    }
-}
-
-/// Expands `--flag=~/FILE` before the arguments are parsed. What follows `--` is a command.
-pub fn expand_arguments(
-    arguments: impl Iterator<Item = OsString>,
-) -> impl Iterator<Item = OsString> {
-    let mut is_own = true;
-    arguments.map(move |argument| {
-        is_own &= argument != "--";
-        let bytes = argument.as_bytes();
-        let start = bytes.windows(3).position(|three| three == b"=~/").map(|at| at + 1);
-        match start.filter(|_| is_own && bytes.starts_with(b"--")) {
-            Some(start) => {
-                let (flag, path) = bytes.split_at(start);
-                let path = expand_path(path).unwrap_or_else(|| path.to_owned());
-                OsString::from_vec([flag, &path].concat())
-            }
-            None => argument,
-        }
-    })
-}
-
-/// The path with the home directory in place of `~`; `None` for that of another user, and if no
-/// home directory is known.
-fn expand_path(path: &[u8]) -> Option<Vec<u8>> {
-    let rest = path.strip_prefix(b"~").filter(|rest| rest.is_empty() || rest.starts_with(b"/"))?;
-    let home = std::env::home_dir().filter(|home| home.is_absolute())?;
-    Some([home.as_os_str(), OsStr::from_bytes(rest)].map(OsStr::as_bytes).concat())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn flags_with_a_path_in_the_home_directory_are_expanded() {
-        let home = std::env::home_dir().unwrap().display().to_string();
-        let arguments = ["serve", "--data=~/cache", "--listen=~", "~/x", "--", "cc", "--ld=~/ld"];
-        let expanded: Vec<_> = expand_arguments(arguments.into_iter().map(Into::into)).collect();
-        let data = format!("--data={home}/cache");
-        assert_eq!(expanded, ["serve", &data, "--listen=~", "~/x", "--", "cc", "--ld=~/ld"]);
     }
 }

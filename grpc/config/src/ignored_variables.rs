@@ -5,14 +5,10 @@ use crate::tree::{
     SettingValue,
     error::{VARIABLE_PREFIX, nearest_key, variable_name},
 };
+use base::settings::{CA_VARIABLE, NODE_VARIABLE, TOKEN_VARIABLE};
 
 /// What settings, and variables that only look like them, begin with.
 const NAME_PREFIX: &str = "RINGFORGE_";
-
-/// The variables that replace the flags of the commands that call a node.
-pub const NODE_VARIABLE: &str = "RINGFORGE_NODE";
-pub const CA_VARIABLE: &str = "RINGFORGE_CA";
-pub const TOKEN_VARIABLE: &str = "RINGFORGE_TOKEN";
 
 /// A sentence for each variable without an effect, sorted by name.
 pub(crate) fn ignored_variables(env: &[(String, String)], settings: &SettingValue) -> Vec<String> {

@@ -12,7 +12,7 @@
 
 pub mod arguments;
 pub mod grants;
-pub mod home;
+mod home;
 pub mod ignored_variables;
 pub(crate) mod live;
 pub(crate) mod reference;
@@ -46,7 +46,7 @@ pub use crate::{
             LogFormat, LogLevel, LogSettings, MetricsSettings, MetricsTls, StatusPageAccess,
             TraceSettings,
         },
-        server::{IoBackendSetting, RESERVED_SEGMENTS, ServerSettings},
+        server::{IoBackendSetting, ServerSettings},
         store::{CpuSettings, LimitSettings},
         tls::{ClientAuth, TlsSettings},
         upstream::UpstreamSettings,

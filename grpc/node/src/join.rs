@@ -16,9 +16,12 @@ use backends::peers::{
     peer_auth::{self, ClusterSecret},
     queue_session,
 };
-use base::clock::{Clock, unix_millis};
+use base::{
+    clock::{Clock, unix_millis},
+    tier::Tier,
+};
 use cache::{
-    ClaimedDisks, DiskState, Disks, LiveSettings, StoreContext, StoreMonitor, Tier, TierHandle,
+    ClaimedDisks, DiskState, Disks, LiveSettings, StoreContext, StoreMonitor, TierHandle,
     cluster::LocalReplica,
 };
 use cluster::{

@@ -2,6 +2,7 @@
 //! data core waits for the network. The tier thread runs on the control CPUs. A node with several
 //! data cores also has a transfer thread for each, on the helper CPUs.
 
+use base::tier::threads;
 use cache::transfer_threads;
 use runtime::cpu_placement::{self, CpuPlacement};
 use std::{
@@ -27,9 +28,9 @@ impl TierThreads {
     pub(crate) fn start(placement: &CpuPlacement) -> io::Result<Self> {
         let mut cores = placement.cores();
         // A single transfer thread would only add two changes of thread to each transfer.
-        cores.truncate(if cores.len() > 1 { transfer_threads::THREADS_MAX } else { 0 });
+        cores.truncate(if cores.len() > 1 { threads::THREADS_MAX } else { 0 });
         let transfers = cores.into_iter().enumerate().map(|(number, cpus)| {
-            let set_number = move || transfer_threads::set_current_thread(number);
+            let set_number = move || threads::set_current_thread(number);
             RuntimeThread::start(format!("transfer-{number}"), cpus.helpers, set_number)
         });
         let transfers: Vec<RuntimeThread> = transfers.collect::<io::Result<_>>()?;

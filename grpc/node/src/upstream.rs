@@ -2,9 +2,11 @@
 
 use crate::{memory_budget::MemoryBudget, tier_threads::TierThreads};
 use anyhow::Context;
-use base::{clock::unix_millis, settings::store::Durability, state_file::replace_file_synced};
+use base::{
+    clock::unix_millis, settings::store::Durability, state_file::replace_file_synced, tier::Tier,
+};
 use cache::{
-    Backlog, BacklogConfig, BacklogWriter, Cache, StoreContext, StoreLayout, Tier, TierConfig,
+    Backlog, BacklogConfig, BacklogWriter, Cache, StoreContext, StoreLayout, TierConfig,
     UpstreamConfig,
 };
 use config::{NodeSettings, UpstreamSettings};

@@ -17,7 +17,7 @@ use base::{
         stages::{Timestamps, usage_from_metadata},
     },
 };
-use builds::{findings::queries::build_of_failure, secrets::Secrets};
+use builds::findings::queries::build_of_failure;
 use bytes::Bytes;
 use cache::{Access, Cas, action_cache::reused_run};
 use prost::Message;
@@ -25,6 +25,7 @@ use proto::{
     node::ActionUsage,
     reapi::{self, Action, ActionResult, Command, Platform},
 };
+use reports::secrets::Secrets;
 use scheduler::FinishedAction;
 use serde_json::{Value, json};
 use server::services::action_cache::is_valid_result;

@@ -1,11 +1,12 @@
 //! The part of an action's page that names the run which it reused, and the files that differ.
 
-use crate::{StatusPages, action::read_message, page::message_json};
+use crate::{StatusPages, action::read_message};
 use base::digest::{Digest, digest_from_proto, parse_digest_text};
 use proto::{
     node::ReusedRun,
     reapi::{Action, Directory},
 };
+use reports::message_json::message_json;
 use serde_json::Value;
 use std::collections::HashMap;
 

@@ -2,10 +2,11 @@
 //! node. They name a host of the node's current certificate, and every credential that a client
 //! needs.
 
-use crate::BazelFlags;
 use base::text::shell_word;
 use config::{ClientAuth, NodeSettings};
-use net::tls::{Tls, pinned_ca::CaCertificate};
+use net::tls::Tls;
+use protocol::pinned_ca::CaCertificate;
+use reports::bazel_flags::BazelFlags;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 

@@ -8,7 +8,8 @@ use base::{blob_error::BlobError, digest::Digest};
 use bytes::Bytes;
 use cache::Access;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use net::{auth::Permission, protocol::error_status::blob_status};
+use net::auth::Permission;
+use protocol::error_status::blob_status;
 
 /// `/blob/HASH/SIZE?instance=NAME&name=FILE`
 pub(crate) async fn blob(pages: &StatusPages, request: &PageRequest) -> PageResult {

@@ -6,8 +6,9 @@ use crate::{
     templates::template,
 };
 use base::text::query_value;
-use builds::explain::{DIFF_HIDDEN, effect_text, explanation_json};
+use builds::explain::DIFF_HIDDEN;
 use proto::node::ExplainBuildRequest;
+use reports::explain::{effect_text, explanation_json};
 
 pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResult {
     let query = ExplainBuildRequest {

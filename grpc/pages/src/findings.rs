@@ -4,13 +4,14 @@
 use crate::{
     StatusPages,
     action::read_action,
-    page::{Page, PageRequest, PageResult, message_json},
+    page::{Page, PageRequest, PageResult},
     templates::template,
 };
 use base::{digest::parse_digest_text, text::query_value};
 use cache::Access;
 use net::auth::Permission;
 use proto::node::{ListFindingsRequest, results_server::Results};
+use reports::message_json::message_json;
 use serde_json::json;
 use server::services::results::ResultsService;
 

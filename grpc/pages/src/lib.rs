@@ -20,7 +20,6 @@ mod action;
 mod action_lists;
 mod action_reuse;
 mod action_usage;
-mod bazel_flags;
 mod build;
 mod client_access;
 mod directory;
@@ -45,12 +44,9 @@ mod setup;
 mod snapshot;
 pub mod starting;
 mod templates;
-mod terminal;
 mod unused_inputs;
 
-pub use crate::{
-    bazel_flags::BazelFlags, client_access::ClientAccess, page::message_json, terminal::plain_text,
-};
+pub use crate::client_access::ClientAccess;
 
 use crate::{
     page::PageRequest,

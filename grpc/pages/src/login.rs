@@ -19,7 +19,8 @@ use http::{
 };
 use http_body::Body;
 use http_body_util::{BodyExt, Limited};
-use net::auth::{AccessDenied, Authenticator, Caller, RequestHead, invitation::Invitation};
+use net::auth::{AccessDenied, Authenticator, Caller, RequestHead};
+use protocol::invitation::Invitation;
 use serde_json::json;
 use std::{error::Error, time::SystemTime};
 

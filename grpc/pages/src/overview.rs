@@ -4,7 +4,7 @@ use crate::{
     StatusPages,
     action_lists::{active_view, finished_view},
     json::{core_views, disk_views},
-    page::{Page, PageRequest, PageResult, message_json},
+    page::{Page, PageRequest, PageResult},
     refusals::refusals_view,
     snapshot::NodeSnapshot,
     templates::template,
@@ -12,6 +12,7 @@ use crate::{
 use base::clock::unix_ms;
 use cache::retention_problem;
 use remote::BreakerState;
+use reports::message_json::message_json;
 use scheduler::{ActiveAction, FinishedAction};
 use serde_json::{Value, json};
 use server::metrics::LOOKUP_KINDS;

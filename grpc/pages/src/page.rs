@@ -10,11 +10,8 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use http::StatusCode;
 use net::auth::{AccessDenied, Caller, Permission};
-use prost::Name;
-use prost_reflect::{DynamicMessage, SerializeOptions};
 use serde::Serialize;
 use serde_json::Value;
-use server::http::json::descriptor;
 use std::str::FromStr;
 use tonic::{Code, Status};
 
@@ -108,21 +105,6 @@ impl Page {
         let view = serde_json::to_value(view).map_err(PageError::internal)?;
         Ok(Self::View { template, view })
     }
-}
-
-/// A protobuf message as a view: fields by their protobuf names, also those with default values;
-/// integers as numbers, enums by name, and bytes in base64. Unset message fields are absent.
-pub fn message_json<M: Name>(message: &M) -> Value {
-    let options = SerializeOptions::new()
-        .use_proto_field_name(true)
-        .skip_default_fields(false)
-        .stringify_64_bit_integers(false);
-    let convert = || {
-        let bytes = message.encode_to_vec();
-        let message = DynamicMessage::decode(descriptor::<M>().ok()?, &*bytes).ok()?;
-        message.serialize_with_options(serde_json::value::Serializer, &options).ok()
-    };
-    convert().unwrap_or_default()
 }
 
 impl PageError {

@@ -13,7 +13,6 @@
 //! | `terminal` | text with escape sequences | spans for the macro `console` |
 //! | `terminal_lines` | the same | the spans of each line |
 
-use crate::terminal;
 use base::{
     clock::unix_ms,
     text::{format_count, format_duration, format_percent, format_size, is_control, shell_word},
@@ -22,6 +21,7 @@ use minijinja::{
     AutoEscape, Environment, Error, Output, State, UndefinedBehavior, Value, syntax::SyntaxConfig,
     value::Serde,
 };
+use reports::terminal;
 use std::{
     fmt::Write,
     sync::LazyLock,

@@ -11,7 +11,25 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     ("store", &["cache"]),
     // A change to replication rebuilds only the node and its commands.
     ("replication", &["node"]),
-    // So does a change to staging.
+    // The client depends on nothing of a node, and only the commands on it.
+    ("client", &["commands", "ringforge"]),
+    (
+        "runtime",
+        &[
+            "backends",
+            "builds",
+            "cache",
+            "commands",
+            "executor",
+            "fetch",
+            "net",
+            "node",
+            "replication",
+            "server",
+            "store",
+        ],
+    ),
+    // A change to staging rebuilds only the node and its commands.
     ("executor", &["commands", "node"]),
     // The configuration and the network layer know nothing of stored data or of actions.
     (
@@ -25,7 +43,6 @@ const RESTRICTED: &[(&str, &[&str])] = &[
             "fetch",
             "node",
             "pages",
-            "remote",
             "replication",
             "scheduler",
             "server",
@@ -60,8 +77,12 @@ fn manifests(files: &[File]) -> Vec<Manifest> {
         let directory = file.path.strip_suffix("Cargo.toml")?;
         let table: Table = toml::from_str(&file.text).expect("a manifest is TOML");
         let kinds = ["dependencies", "dev-dependencies", "build-dependencies"];
-        let keys = |kind: &&str| table.get(*kind).and_then(toml::Value::as_table).map(Table::keys);
-        let mut dependencies: Vec<_> = kinds.iter().filter_map(keys).flatten().cloned().collect();
+        let targets = table.get("target").and_then(toml::Value::as_table).map(Table::values);
+        let tables =
+            targets.into_iter().flatten().filter_map(toml::Value::as_table).chain([&table]);
+        let lists =
+            tables.flat_map(|table| kinds.iter().filter_map(|kind| table.get(*kind)?.as_table()));
+        let mut dependencies: Vec<_> = lists.flat_map(Table::keys).cloned().collect();
         dependencies.sort();
         dependencies.dedup();
         let package = table.get("package")?.get("name")?.as_str()?.to_owned();

@@ -99,7 +99,7 @@ fn four_commands_lead_to_a_build_over_tls_and_its_page() {
     );
 
     let network = Network::new(1);
-    let (server, laptop) = (Shell::default(), Shell::with_programs(&[bazel]));
+    let (server, laptop) = (Shell::default(), Shell::laptop(&[bazel]));
     let on_server = |script: &str| network.host(1).enter(|| server.run(script));
     let on_laptop =
         |script: &str| network.client().enter(|| laptop.run(&format!("cd work\n{script}")));
@@ -138,7 +138,7 @@ fn four_commands_lead_to_a_build_over_tls_and_its_page() {
         "{output}"
     );
 
-    // Without the binary, as on macOS.
+    // Without the binary.
     laptop.write("work/app/in.txt", "2");
     laptop.write(".bazelrc", &lines.replace("TOKEN", token));
     let output = on_laptop(&format!(
@@ -162,7 +162,7 @@ fn three_empty_machines_become_a_cluster_that_shares_revocations() {
     let manual = Page::read("docs/cluster.md").code("Add machines", "sh").concat();
     let [invite, join, serve] = without_comments(&manual)[..] else { panic!("{manual}") };
     let network = Network::new(3);
-    let (machines, laptop) = (<[Shell; 3]>::default(), Shell::with_programs(&[bazel]));
+    let (machines, laptop) = (<[Shell; 3]>::default(), Shell::laptop(&[bazel]));
     let on =
         |n: u8, script: &str| network.host(n).enter(|| machines[usize::from(n) - 1].run(script));
     let first_line = |n, script: &str| on(n, script).lines().next().unwrap().to_owned();
@@ -218,4 +218,39 @@ fn three_empty_machines_become_a_cluster_that_shares_revocations() {
         on_laptop("! ringforge status").contains("token is unknown")
     });
     on_laptop(&format!("ringforge login {}", bob.replace(&host(2), &host(1))));
+}
+
+#[test]
+fn a_mac_uses_the_cache_and_builds_for_linux_on_request() {
+    let Some(bazel) = find_installed_program("bazel-9", "bazel") else {
+        return skip("run scripts/install bazel-9");
+    };
+    require_root!();
+    let network = Network::new(1);
+    let (server, laptop) = (Shell::default(), Shell::laptop(&[bazel]));
+    let on_server = |script: &str| network.host(1).enter(|| server.run(script));
+    let on_laptop =
+        |script: &str| network.client().enter(|| laptop.run(&format!("cd work\n{script}")));
+    write_workspace(&laptop);
+    for (setting, value) in [("os", "linux"), ("cpu", std::env::consts::ARCH)] {
+        let build = format!(
+            "package(default_visibility = ['//visibility:public'])\n\
+             constraint_setting(name = '{setting}')\n\
+             constraint_value(name = '{value}', constraint_setting = '{setting}')"
+        );
+        laptop.write(&format!("work/modules/platforms/{setting}/BUILD"), &build);
+    }
+    let invitation = on_server(&format!("ringforge init --host {}", network.host(1).v4()));
+    on_server("RINGFORGE__STORE__FREE_BYTES_MIN=0 ringforge serve >log 2>&1 &");
+    until("the node serves", || on_server("cat log").contains(":8980/"));
+
+    let invitation = invitation.lines().next().unwrap();
+    let output = on_laptop(&format!("ringforge login --system macos {invitation}"));
+    assert_contains(&output, &["use only its cache", "--config=ringforge-linux"]);
+    assert_contains(&on_laptop("! ringforge build latest"), &["none of the recent builds"]);
+    let build = "bazel clean; bazel build //app:main //.ringforge/...";
+    assert!(!on_laptop(build).contains("1 remote"));
+    assert_contains(&on_laptop(build), &["1 remote cache hit"]);
+    assert_contains(&on_laptop(&format!("{build} --config=ringforge-linux")), &["1 remote."]);
+    assert!(!on_laptop(&format!("{build} --config=ringforge-offline")).contains("1 remote"));
 }

@@ -48,3 +48,14 @@ pub fn check_name(name: &str) -> Result<(), MessageError> {
     }
     Ok(())
 }
+
+/// Segments that REAPI forbids in an instance name.
+pub const RESERVED_SEGMENTS: [&str; 7] = [
+    "blobs",
+    "uploads",
+    "actions",
+    "actionResults",
+    "operations",
+    "capabilities",
+    "compressed-blobs",
+];

@@ -4,8 +4,6 @@
 use prost_types::Any;
 use proto::reapi::ActionResult;
 
-/// Asks for the confirmation. Other servers and earlier versions ignore it.
-pub const EDGE_HEADER: &str = "ringforge-check-outputs";
 /// Its value is a byte that says whether the result had execution metadata, and then the
 /// seconds of the lease, in four little-endian bytes.
 const CONFIRMATION_TYPE: &str = "ringforge/checked-hit";

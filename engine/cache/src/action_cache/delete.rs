@@ -6,7 +6,7 @@
 //!    cluster the tombstone is stored and replicated, and wins over the older copies.
 
 use super::stored_result::{
-    decode_stored, encode_tombstone, result_key, stored_function, stored_origin, tombstone_result,
+    decode_stored, encode_tombstone, stored_function, stored_origin, tombstone_result,
 };
 use crate::{
     ActionCache,
@@ -14,7 +14,9 @@ use crate::{
     chunks::LISTS_INSTANCE,
     cluster::{ResultKey, WaitFor},
 };
-use base::{blob_error::BlobError, digest::Digest, settings::upstream::WriteMode};
+use base::{
+    blob_error::BlobError, digest::Digest, settings::upstream::WriteMode, tier::results::result_key,
+};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use store::{ACTION_RESULT_PARTS, blob::Result};

@@ -4,15 +4,16 @@
 //! 2. At the replicas. The newer record wins, and is stored on this node.
 //! 3. Upstream, after a miss or to revalidate a hit (`upstream_lookup.rs`).
 
-use super::stored_result::{
-    decode_stored, has_action_size, is_from_upstream, result_key, without_origin,
-};
+use super::stored_result::{decode_stored, has_action_size, is_from_upstream, without_origin};
 use crate::{
     ActionCache,
     chunks::CHUNK_BYTES_MAX,
     cluster::{Replicas, ResultKey},
 };
-use base::digest::{Digest, DigestFunction};
+use base::{
+    digest::{Digest, DigestFunction},
+    tier::results::{InlineOutputs, result_key},
+};
 use bytes::Bytes;
 use proto::reapi::ActionResult;
 use store::{blob::Result, shard::CompletenessMark};
@@ -39,17 +40,6 @@ impl CompleteResult {
             Self::Decoded(result) => Some(*result),
         }
     }
-}
-
-/// The outputs that a client wants inside of a result.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct InlineOutputs {
-    /// Standard output.
-    pub stdout: bool,
-    /// Standard error.
-    pub stderr: bool,
-    /// Files, by their paths.
-    pub files: Vec<String>,
 }
 
 /// What the cluster has under a key.

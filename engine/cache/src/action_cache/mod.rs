@@ -32,17 +32,15 @@ mod write;
 
 pub use self::{
     asset::{AssetKind, AssetRecord},
-    checked_hit::{EDGE_HEADER, add_confirmation},
+    checked_hit::add_confirmation,
     delete::ResultDeletion,
     events::{FinishedRun, ResultEvents, TEST_MNEMONIC},
-    lookup::{CompleteResult, InlineOutputs},
+    lookup::CompleteResult,
     provenance::{ResultRecord, UnusableRecord},
     raw::RawEntry,
     referenced_blobs::{TreeLimits, UnusableResult, directly_referenced_blobs},
     reuse::{command_key, reused_run, shared_original},
-    stored_result::{
-        ACTION_SIZE_UNKNOWN, decode_stored, is_copy_for, is_newer, newer_than, result_key,
-    },
+    stored_result::{ACTION_SIZE_UNKNOWN, decode_stored, is_copy_for, is_newer, newer_than},
 };
 pub(crate) use self::{
     referenced_blobs::add_tree,

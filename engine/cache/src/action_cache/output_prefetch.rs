@@ -3,13 +3,13 @@
 
 use super::{
     directly_referenced_blobs,
-    stored_result::{decode_stored, is_from_upstream, result_key},
+    stored_result::{decode_stored, is_from_upstream},
 };
 use crate::{
     ActionCache, Cas, RequestPool, UpstreamConfig,
     transfer_threads::{Caller, TransferKey},
 };
-use base::digest::Digest;
+use base::{digest::Digest, tier::results::result_key};
 use parking_lot::Mutex;
 use std::sync::{
     Arc,

@@ -1,8 +1,8 @@
 //! Reads records together with their action, writer and time.
 
-use super::stored_result::{decode_stored, is_from_upstream, result_key, stored_origin};
+use super::stored_result::{decode_stored, is_from_upstream, stored_origin};
 use crate::ActionCache;
-use base::digest::Digest;
+use base::{digest::Digest, tier::results::result_key};
 use bytes::Bytes;
 use prost::Message;
 use proto::{

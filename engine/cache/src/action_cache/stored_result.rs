@@ -7,6 +7,7 @@
 use base::{
     clock::Clock,
     digest::{Digest, DigestFunction, HASH_BYTES},
+    tier::results::result_key,
 };
 use bytes::Bytes;
 use prost::Message;
@@ -33,15 +34,6 @@ const WRITER_FIELD: u32 = 1002;
 const WITHDRAWN: [u8; 3] = [0xe0, 0x3e, 1];
 /// The timestamp of a new record from the upstream. Any record that a client writes is newer.
 const UPSTREAM_TIME: u64 = 1;
-
-/// The key of a result in the store. Instances do not share results. The size of the action is not
-/// part of the key: some clients name an action by its hash alone.
-#[must_use]
-pub fn result_key(instance: &str, action: Digest) -> [u8; HASH_BYTES] {
-    // An instance name contains no NUL byte, which therefore ends it.
-    let named = [instance.as_bytes(), &[0, action.function() as u8], action.hash()].concat();
-    *Digest::of(&named).hash()
-}
 
 /// A record without a writer.
 pub(super) fn encode_stored(

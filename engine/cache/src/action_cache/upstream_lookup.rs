@@ -10,10 +10,10 @@
 
 use super::{
     checked_hit::take_confirmation,
-    lookup::{CompleteResult, Found, InlineOutputs, Outputs, Validator},
+    lookup::{CompleteResult, Found, Outputs, Validator},
     stored_result::{
-        decode_stored, is_from_upstream, is_withdrawn, replace_known, result_key,
-        store_from_upstream, with_withdrawn, written_at,
+        decode_stored, is_from_upstream, is_withdrawn, replace_known, store_from_upstream,
+        with_withdrawn, written_at,
     },
 };
 use crate::{
@@ -23,7 +23,10 @@ use crate::{
     transfer_threads::{Caller, TransferKey},
     upstream::Upstream,
 };
-use base::digest::{Digest, DigestFunction, digest_from_proto};
+use base::{
+    digest::{Digest, DigestFunction, digest_from_proto},
+    tier::results::{InlineOutputs, result_key},
+};
 use bytes::Bytes;
 use proto::reapi::ActionResult;
 use std::time::Duration;

@@ -1,8 +1,7 @@
 //! Writes a record: to this node, to its replicas, and to the upstream after its blobs.
 
 use super::stored_result::{
-    current_time, encode_with_writer, forget_older, newer_than, result_key, store_as_newest,
-    store_copy,
+    current_time, encode_with_writer, forget_older, newer_than, store_as_newest, store_copy,
 };
 use crate::{
     ActionCache,
@@ -14,6 +13,7 @@ use base::{
     clock::Clock,
     digest::{Digest, DigestFunction},
     settings::upstream::WriteMode,
+    tier::results::result_key,
 };
 use bytes::Bytes;
 use proto::{node::result_writer::Kind, reapi::ActionResult};

@@ -3,12 +3,9 @@
 //! another.
 
 use super::BacklogItem;
-use crate::{
-    BlobSource, Cas, TierHandle,
-    action_cache::{decode_stored, result_key},
-};
+use crate::{BlobSource, Cas, TierHandle, action_cache::decode_stored};
 use async_trait::async_trait;
-use base::digest::Digest;
+use base::{digest::Digest, tier::results::result_key};
 use proto::reapi::ActionResult;
 use std::{sync::Arc, time::Duration};
 use store::blob::Result;

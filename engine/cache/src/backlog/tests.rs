@@ -1,11 +1,12 @@
 //! The whole backlog with real files and paused time. Its upstream fails on command.
 
 use super::{source::LEASE_DURATION, *};
-use crate::{
-    BlobSource, BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
-    action_cache::InlineOutputs,
-};
+use crate::BlobSource;
 use async_trait::async_trait;
+use base::tier::{
+    BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
+    results::InlineOutputs,
+};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use proto::reapi::ActionResult;

@@ -3,10 +3,14 @@
 
 use super::{BacklogItem, BacklogSource, log::NumberedItem, queue::event::UploadOutcome};
 use crate::{
-    Tier, TierError, Transfer, TransferReport,
+    Transfer, TransferReport,
     transfer_threads::{TransferKey, run_transfer},
 };
-use base::{blob_error::BlobError, digest::Digest};
+use base::{
+    blob_error::BlobError,
+    digest::Digest,
+    tier::{Tier, TierError},
+};
 use std::sync::Arc;
 
 /// Blobs in one call.

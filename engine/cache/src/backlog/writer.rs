@@ -12,8 +12,7 @@ use super::{
     record::INSTANCE_BYTES_MAX,
     uploader::{BacklogUploader, UPLOAD_BATCH_LEN_MAX},
 };
-use crate::Tier;
-use base::limits::BLOB_READ_BYTES;
+use base::{limits::BLOB_READ_BYTES, tier::Tier};
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use runtime::device::retired_error;
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};

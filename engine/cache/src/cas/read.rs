@@ -1,16 +1,20 @@
 //! How a [`Cas`] finds and reads blobs. A local hit is a direct call to the store.
 
 use crate::{
-    BlobStream, Cas, TierHandle,
+    Cas, TierHandle,
     cas::tier_search::{
         is_unavailable, search_tiers, search_tiers_for_missing, search_tiers_for_one,
     },
     chunks,
     cluster::WaitFor,
-    split_into_batches, stored_blob,
+    stored_blob,
     tier::handle::BlobFetch,
 };
-use base::{blob_error::BlobError, digest::Digest};
+use base::{
+    blob_error::BlobError,
+    digest::Digest,
+    tier::{BlobStream, batches::split_into_batches},
+};
 use bytes::Bytes;
 use futures_util::{
     future::{BoxFuture, OptionFuture},

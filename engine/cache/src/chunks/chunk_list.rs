@@ -1,9 +1,10 @@
 //! The chunk list of a blob: a record that names the blob and its chunks as outputs.
 
-use crate::action_cache::{decode_stored, result_key};
+use crate::action_cache::decode_stored;
 use base::{
     chunking::ChunkingFunction,
     digest::{Digest, DigestFunction, HASH_BYTES, Hasher, digest_message},
+    tier::results::result_key,
 };
 use bytes::Bytes;
 use futures_util::future::try_join_all;

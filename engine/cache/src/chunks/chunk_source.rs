@@ -2,11 +2,13 @@
 //! store, hashed on the way, and can be read while that happens.
 
 use super::chunk_list::{CHUNK_BYTES_MAX, StoredList};
-use crate::{
-    Tier, TierConfig, TierError, TierHandle, TierProperties, TierResult, UnverifiedBlobStream,
-};
+use crate::{TierConfig, TierHandle};
 use async_trait::async_trait;
-use base::{blob_error::BlobError, digest::Digest};
+use base::{
+    blob_error::BlobError,
+    digest::Digest,
+    tier::{Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream},
+};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use std::sync::Arc;

@@ -281,8 +281,12 @@ fn with_likely_function(list: ChunkList) -> ChunkList {
 #[cfg(test)]
 mod tests {
     use super::{chunk_source::ChunkSource, copy_removal::remove_once, *};
-    use crate::{Access, Cache, Tier, TierError};
-    use base::{digest::HASH_BYTES, settings::store::Durability};
+    use crate::{Access, Cache};
+    use base::{
+        digest::HASH_BYTES,
+        settings::store::Durability,
+        tier::{Tier, TierError},
+    };
     use futures_util::stream::TryStreamExt;
     use store::sim::{scenario::Scenario, settings::LEASE};
 

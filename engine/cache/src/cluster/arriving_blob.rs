@@ -2,8 +2,8 @@
 //! the store's latest buffers, or else from its file, so that a slow node does not slow down the
 //! client.
 
-use crate::{BlobStream, stored_blob::read_piece};
-use base::{blob_error::BlobError, digest::Digest, limits::BLOB_READ_BYTES};
+use crate::stored_blob::read_piece;
+use base::{blob_error::BlobError, digest::Digest, limits::BLOB_READ_BYTES, tier::BlobStream};
 use futures_util::stream::{self, StreamExt};
 use store::{
     Store,

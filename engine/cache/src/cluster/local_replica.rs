@@ -2,10 +2,13 @@
 
 use super::{ResultKey, arriving_blob::stream_arriving_blob};
 use crate::{
-    BlobStream, Cas, Tier, TierConfig, TierHandle,
+    Cas, TierConfig, TierHandle,
     action_cache::{decode_stored, stored_function},
 };
-use base::digest::Digest;
+use base::{
+    digest::Digest,
+    tier::{BlobStream, Tier},
+};
 use bytes::Bytes;
 use std::{ops::Range, sync::Arc};
 use store::blob::{FillProgress, Result};

@@ -1,9 +1,9 @@
 //! The requests that a node sends to the caches of other nodes.
 
-use crate::{Tier, TierResult};
 use async_trait::async_trait;
 use base::{
     digest::{Digest, HASH_BYTES},
+    tier::{Tier, TierResult},
     trace::SpanContext,
 };
 use bytes::Bytes;

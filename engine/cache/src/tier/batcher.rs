@@ -1,6 +1,7 @@
 //! [`Batcher`]: sends small queries in shared calls, at the times that [`CombinedQueries`] chooses.
 
-use crate::{CombinedQueries, ServerNumber, transfer_threads::Caller};
+use crate::{CombinedQueries, transfer_threads::Caller};
+use base::tier::ServerNumber;
 use futures_util::{
     future::{FutureExt, OptionFuture},
     stream::{FuturesUnordered, StreamExt},

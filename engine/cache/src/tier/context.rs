@@ -1,10 +1,14 @@
 //! [`TierContext`]: what every request to a tier needs.
 
 use crate::{
-    BlobSource, ServerNumber, Tier, TierError, TierProperties, Transfer, TransferReport,
+    BlobSource, Transfer, TransferReport,
     tier::{counters::TierCounters, fetch_table::FetchTable},
 };
-use base::{blob_error::BlobError, digest::Digest};
+use base::{
+    blob_error::BlobError,
+    digest::Digest,
+    tier::{ServerNumber, Tier, TierError, TierProperties},
+};
 use std::{sync::Arc, time::Duration};
 use store::{Store, blob::Result};
 

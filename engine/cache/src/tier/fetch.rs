@@ -4,8 +4,7 @@
 //! replica is [proxied](super::proxy) instead.
 
 use crate::{
-    CallInFlight, TierError, TierResult, UnverifiedBlobStream,
-    action_cache::InlineOutputs,
+    CallInFlight,
     tier::{
         context::TierContext,
         fetch_table::{FetchResult, SmallResponse},
@@ -16,6 +15,7 @@ use crate::{
 use base::{
     blob_error::BlobError,
     digest::{Digest, Hasher},
+    tier::{TierError, TierResult, UnverifiedBlobStream, results::InlineOutputs},
 };
 use bytes::Bytes;
 use futures_util::{

@@ -2,16 +2,19 @@
 //! transfer thread if the request has enough bytes.
 
 use crate::{
-    Batcher, split_into_batches,
+    Batcher,
     tier::{
         context::TierContext,
         fetch::{self, SmallFetch},
         fetch_table::Admission,
         handle::{FetchOptions, FetchPhase, FetchSubscription, Reply},
     },
-    transfer_threads::current_thread,
 };
-use base::{blob_error::BlobError, digest::Digest};
+use base::{
+    blob_error::BlobError,
+    digest::Digest,
+    tier::{batches::split_into_batches, threads::current_thread},
+};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;

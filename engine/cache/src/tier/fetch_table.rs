@@ -12,12 +12,12 @@ use crate::{
         read_history::ReadHistory,
     },
     transfer::STREAMED_BLOB_BYTES_MIN,
-    transfer_threads::THREADS_MAX,
 };
 use base::{
     blob_error::BlobError,
     clock::Clock,
     digest::{Digest, owner_of_hash},
+    tier::threads::THREADS_MAX,
 };
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};

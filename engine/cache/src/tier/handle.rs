@@ -2,8 +2,7 @@
 //! tier's [`RequestPool`]. There, small requests share calls by a [`Batcher`].
 
 use crate::{
-    Batcher, Cas, CombinedQueries, RequestPool, Tier, TierError,
-    action_cache::InlineOutputs,
+    Batcher, Cas, CombinedQueries, RequestPool,
     cluster::DirectCalls,
     tier::{
         context::{TierConfig, TierContext},
@@ -22,6 +21,7 @@ use base::{
     blob_error::BlobError,
     clock::Clock,
     digest::Digest,
+    tier::{Tier, TierError, results::InlineOutputs},
     trace::{self, Span},
 };
 use bytes::Bytes;

@@ -4,13 +4,11 @@
 //! breaks vouches for nothing. So after a break the blob is read again from its start, and the
 //! bytes that the reader already has are compared by their checksums instead of being sent.
 
-use crate::{
-    TierError, TierResult, UnverifiedBlobStream,
-    tier::{context::TierContext, fetch::RESUMES_MAX},
-};
+use crate::tier::{context::TierContext, fetch::RESUMES_MAX};
 use base::{
     checksums::{BlockChecksummer, BlockChecksums},
     digest::Digest,
+    tier::{TierError, TierResult, UnverifiedBlobStream},
 };
 use bytes::Bytes;
 use futures_util::stream::StreamExt;

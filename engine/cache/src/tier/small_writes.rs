@@ -4,9 +4,8 @@
 use crate::{
     Batcher, MemoryBlobs,
     tier::{batcher::CallInFlight, context::TierContext, handle::Reply},
-    transfer_threads::current_thread,
 };
-use base::{blob_error::BlobError, digest::Digest};
+use base::{blob_error::BlobError, digest::Digest, tier::threads::current_thread};
 use bytes::Bytes;
 use store::blob::Result;
 use tokio::sync::oneshot;

@@ -217,7 +217,7 @@ async fn an_executor_that_learns_of_a_new_node_late_sends_it_its_last_writes() {
     farm.cluster.settle().await;
     let placement = farm.cluster.placement();
     for action in &farm.actions {
-        let key = cache::action_cache::result_key("", *action);
+        let key = base::tier::results::result_key("", *action);
         for replica in placement.replicas(placement.partition_of(&key)) {
             let disk = &farm.cluster.nodes[&**replica].disk;
             assert!(disk.lock().result(&key).is_some(), "{action} at {replica}");

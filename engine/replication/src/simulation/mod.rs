@@ -27,6 +27,7 @@ use base::{
     clock::{Clock, SimulatedTime},
     digest::{Digest, DigestFunction},
     random::SeededRandom,
+    tier::results::result_key,
 };
 use bytes::Bytes;
 use cache::{
@@ -647,7 +648,7 @@ impl Cluster {
             }
         }
         for action in (0..ACTIONS).map(action) {
-            let key = action_cache::result_key("", action);
+            let key = result_key("", action);
             let stored: Vec<Option<Bytes>> = replicas_of(&key)
                 .into_iter()
                 .map(|(_, disk)| disk.lock().result(&key).cloned())

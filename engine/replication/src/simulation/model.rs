@@ -1,11 +1,8 @@
 //! What clients of a simulated cluster may expect.
 
-use base::{digest::Digest, random::SeededRandom};
+use base::{digest::Digest, random::SeededRandom, tier::results::result_key};
 use bytes::Bytes;
-use cache::{
-    MemoryDisk,
-    action_cache::{self, decode_stored},
-};
+use cache::{MemoryDisk, action_cache::decode_stored};
 use proto::reapi::ActionResult;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -88,7 +85,7 @@ impl Model {
             is_left
         });
         for (action, result) in &mut self.results {
-            let key = action_cache::result_key("", *action);
+            let key = result_key("", *action);
             let newest_at = |disk: &MemoryDisk| disk.lock().result(&key).cloned();
             let is_unseen =
                 |stored: &Bytes| others.iter().all(|disk| newest_at(disk).as_ref() != Some(stored));
@@ -108,7 +105,7 @@ impl Model {
     /// later time than all that was written since.
     pub(super) fn node_has_returned_with_skew(&mut self, disk: &MemoryDisk) {
         for (action, result) in &mut self.results {
-            let stored = disk.lock().result(&action_cache::result_key("", *action)).cloned();
+            let stored = disk.lock().result(&result_key("", *action)).cloned();
             if let Some(unseen) = stored.filter(|stored| result.unseen.contains(stored)) {
                 result.newest.insert(decode_stored(&unseen).map(|result| result.exit_code));
             }

@@ -3,11 +3,18 @@
 //! network may be split in two.
 
 use async_trait::async_trait;
-use base::{blob_error::BlobError, digest::Digest, random::SeededRandom};
+use base::{
+    blob_error::BlobError,
+    digest::Digest,
+    random::SeededRandom,
+    tier::{
+        BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
+        results::InlineOutputs,
+    },
+};
 use bytes::Bytes;
 use cache::{
-    BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
-    action_cache::{self, InlineOutputs},
+    action_cache,
     cluster::{
         ClusterNodes, DirectQuery, LocalReplica, NodeCache, NodeQueries, NodeQuery, ResultCopy,
         ResultKey, SourceQuery,

@@ -12,12 +12,15 @@ use crate::{
     writer::{Copies, Item, Key, Writer},
 };
 use base::{
-    blob_error::BlobError, digest::Digest, random::SeededRandom, settings::cluster::CopyMode,
+    blob_error::BlobError,
+    digest::Digest,
+    random::SeededRandom,
+    settings::cluster::CopyMode,
+    tier::{TierError, results::result_key},
 };
 use bytes::Bytes;
 use cache::{
-    Cache, FillProgress, MemoryDisk, RedirectedUpload, TierError, UploadChunk, UploadPieces,
-    action_cache,
+    Cache, FillProgress, MemoryDisk, RedirectedUpload, UploadChunk, UploadPieces,
     cluster::{Replicas, WaitFor},
 };
 use futures_util::TryStreamExt;
@@ -35,7 +38,7 @@ async fn what_is_in_use_comes_back_to_replicas_that_have_evicted_it() {
     cluster.settle().await;
     let placement = cluster.placement();
     let blobs = cluster.model.blobs().map(|(digest, _)| *digest.hash());
-    let results = (0..ACTIONS).map(|number| action_cache::result_key("", action(number)));
+    let results = (0..ACTIONS).map(|number| result_key("", action(number)));
     for hash in blobs.chain(results) {
         let replica = placement.replicas(placement.partition_of(&hash)).next().unwrap();
         cluster.nodes[&**replica].disk.lock().evict(&hash);
@@ -211,7 +214,7 @@ async fn a_forwarded_result_is_not_replicated_after_it_was_replaced() {
         put_results(&mut cluster, writer, 2).await;
         cluster.settle().await;
         let replica = cluster.nodes["a"].cache.writer.sender.store.clone();
-        let keys = (0..30).map(|number| action_cache::result_key("", action(number)));
+        let keys = (0..30).map(|number| result_key("", action(number)));
         let stored: Vec<_> = keys.filter(|key| disk.lock().result(key).is_some()).collect();
         assert!(!stored.is_empty());
         for key in stored {
@@ -261,7 +264,7 @@ async fn a_synchronous_write_fails_if_its_data_is_lost_before_replication() {
     let stdout_digest = Some(base::digest::digest_message(&lost));
     let result = ActionResult { stdout_digest, ..ActionResult::default() };
     blobs.action_cache().put(action(0), &result).await.unwrap();
-    let key = |number| Some(action_cache::result_key("", action(number)));
+    let key = |number| Some(result_key("", action(number)));
     for (blobs, result, succeeds) in [
         (vec![lost], None, false),
         (vec![replicated, lost], None, false),
@@ -470,7 +473,7 @@ async fn a_blob_that_is_found_during_its_write_is_found_through_every_node() {
 #[tokio::test(start_paused = true)]
 async fn a_replaced_result_is_a_miss_once_the_replicas_have_evicted_the_newer_one() {
     let mut cluster = three_nodes(CopyMode::Sync).await;
-    let key = cache::action_cache::result_key("", action(0));
+    let key = base::tier::results::result_key("", action(0));
     let (replicas, others): (Vec<&str>, Vec<&str>) =
         NODES[..3].iter().partition(|name| cluster.nodes[**name].placement().is_owner(&key));
     for (exit_code, writer) in [(1, others[0]), (2, replicas[0])] {

@@ -36,8 +36,8 @@ use action::{ExecError, ExecuteOutcome, PreparedAction, prepare::parse_digest};
 use base::{
     clock::Clock,
     reapi::{output_stream::OutputStream, stages::Timestamps},
+    tier::results::result_key,
 };
-use cache::action_cache;
 use proto::node::{TicketRefusal, ticket_refusal::Reason};
 use rustix::{event::EventfdFlags, fd::OwnedFd};
 use std::{
@@ -257,7 +257,7 @@ impl SchedulerLoop {
         self.last_operation += 1;
         let operation = OperationId(self.last_operation);
         let request = RunRequest {
-            action: ActionKey(action_cache::result_key(&action.instance, action.digest)),
+            action: ActionKey(result_key(&action.instance, action.digest)),
             instance: action.instance.clone(),
             hash_prefix: action.digest.hash_prefix(),
             priority: priority.saturating_sub(action.is_test_report().into()),

@@ -6,15 +6,15 @@ use anyhow::{Context, ensure};
 use base::clock::unix_millis;
 use config::{NodeSettings, SettingsFlags};
 use net::{
-    auth::{
-        invitation::parse_authority,
-        shared_state::{Machine, SharedState},
-    },
-    protocol::error_status::{shorten_message, stopping_status},
+    auth::shared_state::{Machine, SharedState},
     tls::issuer::renewal_request,
 };
 use proto::node::{
     JoinRequest, JoinResponse, NodeRole, RenewCertificateRequest, RenewCertificateResponse,
+};
+use protocol::{
+    error_status::{shorten_message, stopping_status},
+    invitation::parse_authority,
 };
 use std::{net::IpAddr, sync::Arc, time::SystemTime};
 use tokio::task::spawn_blocking;

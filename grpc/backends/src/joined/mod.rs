@@ -17,9 +17,9 @@ use futures_util::{StreamExt, stream};
 use net::{
     auth::shared_state::{SharedFile, SharedState},
     tls::issuer::{PrivateCa, ca_key_beside, renewal_request},
-    transport::client::{ConnectSettings, GrpcConnection, GrpcTarget},
 };
 use proto::node::{RenewCertificateRequest, ShareStateRequest, cluster_client::ClusterClient};
+use protocol::connection::{ConnectSettings, GrpcConnection, GrpcTarget};
 use std::time::{Duration, SystemTime};
 use tonic::{Response, Status};
 

@@ -8,12 +8,10 @@
 use crate::joined::Machines;
 use cluster::ClusterPeers;
 use config::NodeSettings;
-use net::{
-    auth::{Authenticator, shared_state::SharedState},
-    tls::certificate_expiry,
-};
+use net::auth::{Authenticator, shared_state::SharedState};
 use parking_lot::Mutex;
 use proto::node::{ShareStateRequest, ShareStateResponse};
+use protocol::pem_files::certificate_expiry;
 use std::{
     path::PathBuf,
     sync::Arc,

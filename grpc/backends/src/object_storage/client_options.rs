@@ -1,7 +1,7 @@
 //! Builds the HTTP client from the library's options. The library's own client does not expose a
 //! request's progress.
 
-use net::transport::client::http_client_builder;
+use net::transport::http_client::http_client_builder;
 use object_store::{ClientConfigKey, ClientOptions};
 use reqwest::{
     Certificate, Client, NoProxy, Proxy,

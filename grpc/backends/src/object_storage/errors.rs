@@ -1,9 +1,9 @@
 //! Maps the errors of an object store to an [`TierError`].
 
-use cache::TierError;
+use base::tier::TierError;
 use http::{Method, StatusCode, header::RETRY_AFTER};
-use net::transport::client::causes;
 use object_store::client::{HttpError, HttpErrorKind};
+use protocol::connection::causes;
 use std::{error::Error, time::Duration};
 
 /// Bytes of an error's body that are read.

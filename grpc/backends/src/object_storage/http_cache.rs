@@ -23,13 +23,16 @@ use crate::object_storage::{
     settings,
 };
 use async_trait::async_trait;
-use base::digest::{Digest, DigestFunction, hex};
-use bytes::{Buf, Bytes};
-use cache::{
-    BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
-    action_cache::{InlineOutputs, result_key},
-    completion_time, transfer_time,
+use base::{
+    digest::{Digest, DigestFunction, hex},
+    tier::{
+        BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
+        completion_time,
+        results::{InlineOutputs, result_key},
+        transfer_time,
+    },
 };
+use bytes::{Buf, Bytes};
 use futures_util::{StreamExt, TryFutureExt, TryStreamExt, future::ready, stream};
 use http::{
     HeaderMap, HeaderValue, Method, StatusCode,

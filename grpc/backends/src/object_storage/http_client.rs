@@ -12,9 +12,12 @@ use crate::object_storage::{
     client_options::reqwest_client,
     errors::{HttpFailure, find_cause, is_handled_by_library},
 };
-use base::{backoff::Backoff, random::SeededRandom};
+use base::{
+    backoff::Backoff,
+    random::SeededRandom,
+    tier::{TierError, transfer_time},
+};
 use bytes::Bytes;
-use cache::{TierError, transfer_time};
 use futures_util::{
     TryStreamExt,
     stream::{self, Stream},

@@ -12,8 +12,10 @@
 //! share their action results. The directories of two letters are for file systems. The size is
 //! part of the name, so that an object with a wrong size does not hide the right one.
 
-use base::digest::{Digest, DigestFunction, HASH_BYTES, hex};
-use cache::action_cache;
+use base::{
+    digest::{Digest, DigestFunction, HASH_BYTES, hex},
+    tier::results::result_key,
+};
 use object_store::path::Path;
 use prost::Message;
 use proto::reapi::ActionResult;
@@ -42,7 +44,7 @@ impl ObjectKeys {
     /// The name of an action result. It is the hash of instance and action, so that it is short,
     /// has no special characters, and belongs to one instance.
     pub(super) fn result(&self, instance: &str, action: Digest) -> Path {
-        let key = hex(&action_cache::result_key(instance, action));
+        let key = hex(&result_key(instance, action));
         self.object_path("ac", action.function(), &key, key.clone())
     }
 

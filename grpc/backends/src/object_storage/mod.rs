@@ -25,12 +25,14 @@ use crate::object_storage::{
     multipart::{PART_BYTES_MIN, PARTS_IN_FLIGHT_MAX, PartSplitter, UnfinishedUpload},
 };
 use async_trait::async_trait;
-use base::digest::Digest;
-use bytes::Bytes;
-use cache::{
-    BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
-    action_cache::InlineOutputs, transfer_time,
+use base::{
+    digest::Digest,
+    tier::{
+        BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
+        results::InlineOutputs, transfer_time,
+    },
 };
+use bytes::Bytes;
 use futures_util::{
     StreamExt, TryStreamExt,
     stream::{self, BoxStream, FuturesUnordered},

@@ -1,8 +1,11 @@
 //! Multipart uploads. An object becomes visible only when all of its parts are there. Memory holds
 //! the parts that are being sent, and the next one.
 
-use base::{blob_error::BlobError, digest::Digest};
-use cache::{BlobStream, TierError, TierResult};
+use base::{
+    blob_error::BlobError,
+    digest::Digest,
+    tier::{BlobStream, TierError, TierResult},
+};
 use futures_util::StreamExt;
 use object_store::{MultipartUpload, PutPayload};
 use std::time::Duration;

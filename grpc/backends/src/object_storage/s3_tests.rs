@@ -1,13 +1,11 @@
 //! The client with an S3 server (moto, installed by scripts/install s3): signatures, multipart
 //! uploads, ranges over HTTP, and a store that refuses requests, is down or hangs.
 
-use crate::{
-    object_storage::{
-        tests::{blob, check_client_contract, outgoing, read_all, result, settings},
-        *,
-    },
-    reapi::tests::server::free_port,
+use crate::object_storage::{
+    tests::{blob, check_client_contract, outgoing, read_all, result, settings},
+    *,
 };
+use ringforge_tests::free_port;
 use std::{
     io::{BufRead, BufReader, Read, Write},
     net::{TcpListener, TcpStream},
@@ -305,7 +303,6 @@ async fn a_busy_store_is_called_once_and_can_ask_for_a_pause() {
 }
 
 #[tokio::test]
-#[ignore = "full tier: needs moto"]
 async fn a_blob_that_stalls_times_out() {
     let port = serve_one_answer(
         "HTTP/1.1 200 OK\r\nLast-Modified: Tue, 01 Jan 2030 00:00:00 GMT\r\nETag: \"x\"\r\n\

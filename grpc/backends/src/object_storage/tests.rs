@@ -162,7 +162,7 @@ async fn the_names_of_objects_never_change() {
     let root = directory.place.path().join("new directory");
     let hash = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
     assert_eq!(fs::read(root.join(format!("cas/sha256/ba/{hash}-3"))).unwrap(), b"abc");
-    let key = base::digest::hex(&cache::action_cache::result_key("main", digest));
+    let key = base::digest::hex(&base::tier::results::result_key("main", digest));
     assert!(root.join(format!("ac/sha256/{}/{key}", &key[..2])).is_file());
 
     let digest = base::digest::DigestFunction::Blake3.digest(b"abc");

@@ -8,7 +8,6 @@ use net::protocol::{
         EncodedMessage, MessageWriter, bytes_len, digest_len, field_len, number_len, separate_bytes,
     },
     packed_digests::pack_digests,
-    reapi::{SentDigest, digest_function_to_proto, digest_to_proto},
 };
 use proto::{
     bounded,
@@ -16,6 +15,7 @@ use proto::{
     node::{FindBlobsRequest, FindBlobsResponse, GetResultCopiesRequest, GetResultCopiesResponse},
     reapi::{BatchReadBlobsRequest, BatchReadBlobsResponse},
 };
+use protocol::reapi::{SentDigest, digest_function_to_proto, digest_to_proto};
 use std::error::Error;
 
 const READ_PATH: &str = "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchReadBlobs";
@@ -170,7 +170,6 @@ pub(super) fn answer_call(queries: Vec<NodeQuery>, message: Bytes) -> Result<(),
 mod tests {
     use super::*;
     use base::digest::DigestFunction;
-    use net::protocol::grpc_messages::encode_message;
     use prost::Message;
     use proto::{
         node::GetResultCopyResponse,
@@ -180,6 +179,7 @@ mod tests {
         },
         rpc,
     };
+    use protocol::framing::encode_message;
     use tokio::sync::oneshot;
 
     #[test]

@@ -17,10 +17,6 @@ use crate::peers::{
 use action::{ExecError, ExecuteOutcome, PreparedAction};
 use base::{digest::Digest, trace};
 use futures_util::future::{Either, select};
-use net::protocol::{
-    error_status,
-    reapi::{REQUEST_METADATA_HEADER, digest_function_to_proto, digest_to_proto},
-};
 use proto::{
     execution::next_update,
     longrunning::{CancelOperationRequest, Operation, operations_client::OperationsClient},
@@ -28,6 +24,10 @@ use proto::{
         ActionResult, ExecuteRequest, ExecuteResponse, ExecutionPolicy,
         execution_client::ExecutionClient, execution_stage::Value as Stage,
     },
+};
+use protocol::{
+    error_status,
+    reapi::{REQUEST_METADATA_HEADER, digest_function_to_proto, digest_to_proto},
 };
 use scheduler::{Cancellation, Executions, ForwardedAction, ForwardedActionEnd};
 use std::{pin::pin, sync::Arc, time::Duration};

@@ -4,12 +4,12 @@
 use crate::execution_status::{out_of_memory_error, says_image_unavailable};
 use action::{ExecError, ExecuteOutcome};
 use base::digest::{Digest, parse_digest_text};
-use net::protocol::error_status::{self, MESSAGE_SEPARATOR};
 use prost::Message;
 use proto::{
     reapi::ExecuteResponse,
     rpc::{self, PreconditionFailure, RetryInfo},
 };
+use protocol::error_status::{self, MESSAGE_SEPARATOR};
 use scheduler::ForwardedActionEnd;
 use tonic::{Code, Status};
 
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
     use crate::execution_status::exec_status;
     use base::{blob_error::BlobError, digest::DigestFunction};
-    use net::protocol::error_status::{blob_status, status_to_proto};
+    use protocol::error_status::{blob_status, status_to_proto};
 
     fn response(error: &ExecError) -> ExecuteResponse {
         let status = Some(status_to_proto(&exec_status(error)));

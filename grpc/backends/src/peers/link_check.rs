@@ -5,8 +5,8 @@ use crate::peers::{PeerConnection, PeerNetwork};
 use base::clock::unix_millis;
 use cluster::ClusterSnapshot;
 use futures_util::future::join_all;
-use net::{protocol::error_status::shorten_message, transport::client::error_chain};
 use proto::node::{CheckRequest, CheckResponse, PeerCheck, cluster_client::ClusterClient};
+use protocol::{connection::error_chain, error_status::shorten_message};
 use std::{
     collections::BTreeSet,
     error::Error as _,

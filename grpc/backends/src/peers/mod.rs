@@ -28,11 +28,13 @@ use cache::{TierConfig, cluster::LocalReplica};
 use cluster::ClusterPeers;
 use net::{
     auth::{PEER_HEADER, RequestHead},
-    protocol::error_status,
     tls::Tls,
-    transport::client::{ConnectSettingsError, Disconnects},
 };
 use proto::node::NodeState;
+use protocol::{
+    connection::{ConnectSettingsError, Disconnects},
+    error_status,
+};
 use remote::{ResilienceConfig, UpstreamHealth};
 use std::{
     collections::HashMap,

@@ -3,22 +3,20 @@
 
 use crate::peers::{PeerConnection, PeerNetwork};
 use async_trait::async_trait;
-use base::digest::Digest;
+use base::{
+    digest::Digest,
+    tier::{Tier, TierError, TierResult},
+};
 use bytes::Bytes;
-use cache::{
-    Tier, TierError, TierResult,
-    cluster::{ClusterNodes, NodeCache, ResultCopy, ResultKey, SourceQuery},
-};
+use cache::cluster::{ClusterNodes, NodeCache, ResultCopy, ResultKey, SourceQuery};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use net::{
-    protocol::packed_digests::{PACKED_DIGESTS_MAX, pack_digests},
-    transport::client::Disconnects,
-};
+use net::protocol::packed_digests::{PACKED_DIGESTS_MAX, pack_digests};
 use proto::node::{
     self, AssignSourceRequest, CopyLeasesRequest, FindBlobByHashRequest, FindBlobsRequest,
     GetResultCopiesRequest, GetResultCopyRequest, PutResultCopiesRequest,
     node_cache_client::NodeCacheClient,
 };
+use protocol::connection::Disconnects;
 use remote::CallKind;
 use std::{
     collections::HashSet,
@@ -180,7 +178,7 @@ impl PeerConnection {
             .is_some_and(|status| status.code() == Code::Unavailable && status.source().is_none())
     }
 
-    fn node_cache_client(&self) -> NodeCacheClient<net::transport::client::GrpcConnection> {
+    fn node_cache_client(&self) -> NodeCacheClient<protocol::connection::GrpcConnection> {
         NodeCacheClient::new(self.connection.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 }

@@ -5,10 +5,9 @@
 use base::clock::since_epoch;
 use net::{
     auth::{BACKGROUND_HEADER, PEER_HEADER, UNLEASED_HEADER},
-    protocol::error_status,
     tls::ClientCertificate,
-    transport::client::HeaderSource,
 };
+use protocol::{connection::HeaderSource, error_status};
 use ring::hmac;
 use std::{sync::Arc, time::SystemTime};
 use tonic::{Status, metadata::MetadataValue};

@@ -1,14 +1,12 @@
 //! The connection to one process of another node. When that node restarts, it gets a new one.
 
-use crate::{
-    peers::{CALL_TIMEOUT, PeerNetworkConfig, input_hints::InputHints, peer_auth},
-    reapi::{ReapiClient, ReapiClientSettings},
-};
+use crate::peers::{CALL_TIMEOUT, PeerNetworkConfig, input_hints::InputHints, peer_auth};
 use cache::TierHandle;
-use net::transport::client::{
-    ConnectSettings, ConnectSettingsError, Disconnects, GrpcConnection, GrpcTarget,
-};
 use proto::node::NodeState;
+use protocol::{
+    connection::{ConnectSettings, ConnectSettingsError, Disconnects, GrpcConnection, GrpcTarget},
+    reapi_client::{ReapiClient, ReapiClientSettings},
+};
 use remote::ResilientClient;
 use std::{
     sync::{Arc, atomic::AtomicBool},
@@ -72,7 +70,7 @@ impl PeerConnection {
                 .with_header_source(headers)
                 .with_pings(config.timeout_scale);
             Ok(match &config.tls {
-                Some(tls) => target.with_node_tls(tls.clone()),
+                Some(tls) => target.with_node_tls(tls.for_nodes()),
                 None => target,
             })
         };

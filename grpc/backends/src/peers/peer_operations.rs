@@ -8,12 +8,13 @@ use futures_util::{
     FutureExt,
     stream::{self, StreamExt},
 };
-use net::{auth::RequestHead, protocol::error_status};
+use net::auth::RequestHead;
 use proto::{
     bytestream::{ReadRequest, byte_stream_client::ByteStreamClient},
     longrunning::Operation,
     reapi::{WaitExecutionRequest, execution_client::ExecutionClient},
 };
+use protocol::error_status;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tonic::{Code, Status};

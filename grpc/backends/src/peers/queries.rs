@@ -2,7 +2,7 @@
 
 use crate::peers::PeerNetwork;
 use futures_util::future::join_all;
-use net::{protocol::error_status::shorten_message, transport::client::GrpcConnection};
+use protocol::{connection::GrpcConnection, error_status::shorten_message};
 use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 use tonic::{Code, Response, Status};
 

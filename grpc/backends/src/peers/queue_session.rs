@@ -8,11 +8,11 @@ use crate::peers::PeerNetwork;
 use base::backoff::Backoff;
 use cluster::ClusterSnapshot;
 use futures_util::stream;
-use net::protocol::error_status::shorten_message;
 use prost::Message;
 use proto::node::{
     NodeRole, NodeState, QueueEvent, QueueReport, QueueUpdate, queue_client::QueueClient,
 };
+use protocol::error_status::shorten_message;
 use scheduler::{Executions, QueueSession};
 use std::{collections::HashMap, sync::Arc, time::Duration};
 use tokio::{

@@ -19,10 +19,6 @@ use crate::{
 };
 use action::{ExecError, ExecuteOutcome};
 use futures_util::stream::{self, BoxStream, StreamExt};
-use net::protocol::{
-    error_status::{retryable_status, shorten_message},
-    reapi::digest_function_to_proto,
-};
 use proto::{
     node::{
         ActionProfile, ResultWriter, WorkerAssignment, WorkerCall, WorkerListener, WorkerProgress,
@@ -30,6 +26,10 @@ use proto::{
     },
     reapi::{ActionResult, ExecuteResponse},
     remote_worker::SynchronizeResponse,
+};
+use protocol::{
+    error_status::{retryable_status, shorten_message},
+    reapi::digest_function_to_proto,
 };
 use scheduler::{Executions, ForwardedAction, ForwardedActionEnd};
 use std::{pin::pin, sync::Arc, time::Duration};

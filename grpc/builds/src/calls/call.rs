@@ -8,12 +8,10 @@ use crate::calls::{
 use base::digest::Digest;
 use http::HeaderValue;
 use http2::Head;
-use net::{
-    auth::{Caller, InstanceObserver, PEER_HEADER, RequestHead},
-    protocol::reapi::INSTANCE_BYTES_MAX,
-};
+use net::auth::{Caller, InstanceObserver, PEER_HEADER, RequestHead};
 use parking_lot::Mutex;
 use proto::node::{FailedDownload, RefusedCalls};
+use protocol::reapi::INSTANCE_BYTES_MAX;
 use std::{net::IpAddr, sync::Arc, time::Instant};
 
 /// Longer request metadata is that of no build tool.

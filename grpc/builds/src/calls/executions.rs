@@ -2,9 +2,10 @@
 
 use crate::calls::{
     filter::search_words,
-    report::{action_digest, has_failed, target_action},
+    report::{has_failed, target_action},
 };
 use proto::node::{BuildAction, ExecutionFilter, StoredBuild, StoredTarget, TargetAction};
+use reports::summaries::action_digest;
 use std::cmp::Reverse;
 
 const LISTED_MAX: u32 = 10_000;

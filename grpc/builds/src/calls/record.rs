@@ -6,11 +6,11 @@ use crate::calls::{
 };
 use base::{clock::millis, digest::Digest};
 use foldhash::{HashMap, quality::RandomState};
-use net::protocol::reapi::digest_function_to_proto;
 use proto::node::{
     BuildAction, BuildSummary, FailedDownload, PoolUsage, RefusedCalls, StoredBuild, StoredTarget,
     build_action::Lookup,
 };
+use protocol::reapi::digest_function_to_proto;
 use std::hash::BuildHasher;
 
 /// Targets that are told apart, each kind of their actions for itself.

@@ -1,21 +1,13 @@
 //! What people want to know of a build, from its record; and of a build that several nodes served,
 //! from their reports.
 
-use crate::{
-    calls::{BuildKey, executions, record::add_usage},
-    label::is_target,
-};
-use base::{clock::unix_ms, digest::Digest, text::printable};
-use net::protocol::reapi::parse_digest_function;
+use crate::calls::{BuildKey, executions, record::add_usage};
 use proto::node::{
     BuildAction, BuildCounts, BuildReport, BuildSummary, ExecutionFilter, StoredBuild,
     StoredTarget, TargetAction,
 };
-use std::{
-    cmp::Reverse,
-    collections::BTreeMap,
-    time::{Duration, SystemTime},
-};
+use reports::label::is_target;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 /// Targets in a report.
 const TARGETS_MAX: usize = 500;
@@ -98,13 +90,6 @@ pub(crate) fn report(build: &StoredBuild, filter: Option<&ExecutionFilter>) -> B
     report
 }
 
-/// The digest of an action. `None` where a later version knows its digest function.
-pub fn action_digest(action: &BuildAction) -> Option<Digest> {
-    let function = parse_digest_function(action.digest_function).ok()?;
-    let hash = action.hash.as_slice().try_into().ok()?;
-    Some(Digest::from_parts(function, hash, action.size_bytes))
-}
-
 /// The actions of a target, the latest last.
 pub(crate) fn actions_of(build: &StoredBuild, asked: &str) -> Vec<TargetAction> {
     let targets = build.targets.iter().filter(|target| is_target(&target.target, asked));
@@ -112,21 +97,6 @@ pub(crate) fn actions_of(build: &StoredBuild, asked: &str) -> Vec<TargetAction> 
         target.actions.iter().map(move |action| target_action(build, target, action))
     });
     actions.collect()
-}
-
-/// The warning of a report with these gaps.
-pub fn gaps_text(gaps: &[String]) -> Option<String> {
-    let nodes = printable(&gaps.join("; "));
-    (!gaps.is_empty()).then(|| format!("This may be incomplete ({nodes})."))
-}
-
-/// How long a build took until its last call, and how long ago that was.
-pub fn times(build: &BuildSummary) -> [Duration; 2] {
-    let millis = |from: i64, to: i64| {
-        Duration::from_millis(u64::try_from(to.saturating_sub(from)).unwrap_or_default())
-    };
-    let now = unix_ms(SystemTime::now());
-    [millis(build.started_ms, build.ended_ms), millis(build.ended_ms, now)]
 }
 
 pub(super) fn target_action(

@@ -3,11 +3,12 @@
 use crate::{calls::filter::search_words, events::ranges, now_ms};
 use prost::Message;
 use proto::node::{
-    EventBatch, InvocationDetails, InvocationFilter, InvocationSource, InvocationSummary,
-    InvocationTarget, event_batch::StreamState, invocation_summary::Status,
+    EventBatch, InvocationDetails, InvocationFilter, InvocationSummary, InvocationTarget,
+    event_batch::StreamState, invocation_summary::Status,
     invocation_target::Status as TargetStatus, stored_event::Content,
 };
-use std::{cmp::Reverse, sync::LazyLock};
+use reports::summaries::{details, source};
+use std::cmp::Reverse;
 
 /// An open stream reports every 30 s. After this time without a report, its node has died.
 const SILENCE_MS_MAX: i64 = 100_000;
@@ -15,16 +16,6 @@ const SILENCE_MS_MAX: i64 = 100_000;
 const INTERRUPTED: i32 = 8;
 /// Runners that did not look in the remote cache.
 const OTHER_RUNNERS: [&str; 3] = ["internal", "action cache hit", "disk cache hit"];
-
-pub fn source(summary: &InvocationSummary) -> &InvocationSource {
-    static NONE: LazyLock<InvocationSource> = LazyLock::new(InvocationSource::default);
-    summary.source.as_ref().unwrap_or(&NONE)
-}
-
-pub fn details(summary: &InvocationSummary) -> &InvocationDetails {
-    static NONE: LazyLock<InvocationDetails> = LazyLock::new(InvocationDetails::default);
-    summary.details.as_ref().unwrap_or(&NONE)
-}
 
 /// Adds a batch, none of whose events the summary has seen.
 pub(crate) fn apply(summary: &mut InvocationSummary, batch: &EventBatch) {

@@ -4,9 +4,9 @@
 //! A record has the hash (8 bytes), the duration in milliseconds (u32 LE), the status, and whether
 //! the result was cached.
 
-use crate::label::label_parts;
 use base::digest::Digest;
 use proto::node::HistoryEntry;
+use reports::label::label_parts;
 use std::{cmp::Ordering, fs::File, io, os::unix::fs::FileExt, path::Path};
 
 const RECORD_BYTES: usize = 14;

@@ -5,12 +5,10 @@ use super::bottleneck::agrees_with_options;
 use crate::{
     events::{
         log::{DataSpan, EventLog},
-        summary::details,
         targets::Targets,
         timeline,
     },
     io_status,
-    label::label_parts,
 };
 use base::text::shell_word;
 use bytes::Bytes;
@@ -20,6 +18,7 @@ use proto::node::{
     InvocationSummary, KeptFile, ListOutputsResponse, OptionList, ReadConsoleRequest, Timeline,
     stored_event::Content,
 };
+use reports::{label::label_parts, summaries::details};
 use std::io;
 use tonic::Status;
 

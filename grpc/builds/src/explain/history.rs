@@ -1,15 +1,15 @@
 //! The actions of one build, and the distinct actions of earlier builds in its instance.
 
-use crate::{
-    calls::{BuildKey, report::action_digest},
-    explain::{causes::shorten, reader::Reader},
-    label::{is_target, without_configuration},
-    queries::RecordedBuild,
-};
+use crate::{calls::BuildKey, explain::reader::Reader, queries::RecordedBuild};
 use base::digest::Digest;
 use foldhash::{HashMap, HashSet, quality::RandomState};
 use proto::node::{
     BuildAction, BuildSummary, CallFilter, StoredBuild, StoredTarget, build_action::Lookup,
+};
+use reports::{
+    explain::causes::shorten,
+    label::{is_target, without_configuration},
+    summaries::action_digest,
 };
 use std::{cmp::Reverse, hash::BuildHasher, ops::Range, rc::Rc};
 use tonic::Status;

@@ -2,42 +2,39 @@
 //!
 //! 1. `history` loads the actions of the build, and those of earlier builds in its instance.
 //! 2. `analysis` finds the most similar earlier action for each miss, and compares the two.
-//!    `differences` compares commands, and `directories` input trees.
 //! 3. If a changed input is the output of another action, that action is compared too.
-//! 4. `causes` holds the results as a graph, and counts the misses that each root cause reaches.
+//! 4. [`reports::explain`] counts the misses that each root cause reaches.
 //!
-//! Actions that run on a client upload no inputs. `logs` reads those from Bazel's execution logs:
-//! from the ones that builds have uploaded, or from two files.
+//! Actions that run on a client upload no inputs. `uploaded_logs` reads those from the execution
+//! logs that Bazel has uploaded.
 
 mod analysis;
-mod causes;
-pub mod differences;
-pub mod directories;
 mod history;
-pub mod logs;
-pub(crate) mod paths;
 pub(crate) mod reader;
 mod text_diff;
+pub(super) mod uploaded_logs;
 
 pub use self::text_diff::DIFF_HIDDEN;
 
 use crate::{
     Builds,
     blocking::run_blocking,
-    calls::report,
     explain::{
-        analysis::Analysis, history::ActionHistory, logs::uploaded::UploadedLogs, reader::Reader,
+        analysis::Analysis, history::ActionHistory, reader::Reader, uploaded_logs::UploadedLogs,
     },
-    label::is_target,
     queries::{no_such_build, with_gaps},
 };
 use base::text::{format_count, format_duration, printable, shell_word};
-use net::protocol::error_status::stopping_status;
 use proto::node::{
-    BuildExplanation, BuildSummary, CallFilter, CauseAction, ExplainBuildRequest, MissCause,
-    StoredBuild, miss_cause::Kind,
+    BuildExplanation, BuildSummary, CallFilter, ExplainBuildRequest, MissCause, StoredBuild,
+    miss_cause::Kind,
 };
-use serde_json::{Value, json};
+use protocol::error_status::stopping_status;
+use reports::{
+    explain::{paths, subject},
+    label::is_target,
+    summaries::{gaps_text, times},
+};
 use tonic::Status;
 
 /// Builds that are searched for one that a request names by a prefix or a target.
@@ -54,7 +51,7 @@ impl Builds {
             let _permit = permit;
             let explained = explain_blocking(&reader, &request);
             let mut explanation = explained.map_err(|error| with_gaps(error, &reader.gaps()))?;
-            explanation.notes.extend(report::gaps_text(&reader.gaps()));
+            explanation.notes.extend(gaps_text(&reader.gaps()));
             Ok(explanation)
         });
         explained.await.ok_or_else(stopping_status)?
@@ -108,7 +105,7 @@ fn explain_blocking(
         ));
     }
     explanation.notes.extend(notes);
-    let [_, ago] = report::times(build);
+    let [_, ago] = times(build);
     let place = format!("build {} ({} ago)", build.id, format_duration(ago));
     let subject = subject(explanation.misses, target, &place);
     Ok(BuildExplanation { build: Some(build.clone()), subject, ..explanation })
@@ -185,64 +182,5 @@ fn select_build(
              them and, with an ID, their targets. HTTP clients and some tools report no targets",
             printable(target).chars().take(300).collect::<String>()
         ))
-    })
-}
-
-/// `2 actions of //a:b missed the cache in PLACE`.
-fn subject(misses: u64, target: &str, place: &str) -> String {
-    let count = if misses == 0 { "No action".to_owned() } else { count_actions(misses) };
-    let of_target = if target.is_empty() { String::new() } else { format!(" of {target}") };
-    printable(&format!("{count}{of_target} missed the cache in {place}"))
-}
-
-fn count_actions(count: u64) -> String {
-    format!("{} action{}", format_count(count), if count == 1 { "" } else { "s" })
-}
-
-/// How many misses a cause has: `3 actions missed, and 212 actions followed`.
-pub fn effect_text(cause: &MissCause) -> String {
-    match [cause.direct, cause.followed].map(|count| (count > 0).then(|| count_actions(count))) {
-        [Some(direct), Some(followed)] => format!("{direct} missed, and {followed} followed"),
-        [None, Some(followed)] => format!("{followed} followed"),
-        [direct, None] => format!("{} missed", direct.unwrap_or_default()),
-    }
-}
-
-/// An explanation as the command and the page return it.
-pub fn explanation_json(explanation: &BuildExplanation) -> Value {
-    let action = |action: &CauseAction| {
-        json!({
-            "target": action.target,
-            "mnemonic": action.mnemonic,
-            "output": action.output,
-            "action": action.digest,
-            "earlier_build": action.earlier_build,
-        })
-    };
-    let cause = |cause: &MissCause| {
-        let differences = cause.differences.iter().map(
-            |one| json!({ "kind": one.kind, "name": one.name, "a": one.before, "b": one.after }),
-        );
-        json!({
-            "kind": cause.kind().as_str_name().to_lowercase(),
-            "summary": cause.summary,
-            "misses": cause.direct + cause.followed,
-            "direct": cause.direct,
-            "followed": cause.followed,
-            "differences": differences.collect::<Vec<_>>(),
-            "left_out": cause.more_differences,
-            "diff": cause.diff,
-            "origins": cause.origins.iter().map(action).collect::<Vec<_>>(),
-            "followers": cause.followers.iter().map(action).collect::<Vec<_>>(),
-        })
-    };
-    json!({
-        "build": explanation.build.as_ref().map(|build| &build.id),
-        "instance": explanation.build.as_ref().map(|build| &build.instance_name),
-        "subject": explanation.subject,
-        "misses": explanation.misses,
-        "causes": explanation.causes.iter().map(cause).collect::<Vec<_>>(),
-        "left_out": explanation.more_causes,
-        "advice": explanation.notes.join("\n"),
     })
 }

@@ -4,7 +4,6 @@
 use crate::{
     Builds,
     queries::{RecordedBuild, add_gaps},
-    secrets::{Secrets, fingerprints::Fingerprints},
 };
 use base::{
     blob_error::BlobError,
@@ -15,10 +14,12 @@ use bytes::Bytes;
 use cache::{Access, Cas};
 use foldhash::{HashMap, HashSet};
 use futures_lite::future::block_on;
-use net::{auth::Permission, protocol::reapi::file_digest};
+use net::auth::Permission;
 use parking_lot::Mutex;
 use prost::{Message, Name};
 use proto::node::{BuildSummary, CallFilter, StoredBuild};
+use protocol::reapi::file_digest;
+use reports::secrets::{Secrets, fingerprints::Fingerprints};
 use std::{
     cell::Cell,
     sync::{Arc, Weak},

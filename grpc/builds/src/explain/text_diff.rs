@@ -1,14 +1,12 @@
 //! Shows how a text file changed, for the causes that name one.
 
-use crate::{
-    explain::reader::Reader,
-    secrets::{
-        Secrets, WITHHELD,
-        patterns::{is_secret_file, redact_file_line},
-    },
-};
+use crate::explain::reader::Reader;
 use base::{digest::parse_digest_text, text::printable};
 use proto::node::{BuildSummary, MissCause, miss_cause::Kind};
+use reports::secrets::{
+    Secrets, WITHHELD,
+    patterns::{is_secret_file, redact_file_line},
+};
 use similar::TextDiff;
 use std::time::Duration;
 

@@ -9,7 +9,6 @@ use cache::{
     action_cache::{ResultRecord, TEST_MNEMONIC},
 };
 use futures_lite::future::block_on;
-use net::protocol::error_status::shorten_message;
 use prost::Message;
 use proto::{
     bounded,
@@ -17,6 +16,7 @@ use proto::{
     reapi::{self, ActionResult, Directory},
     tree::EncodedTree,
 };
+use protocol::error_status::shorten_message;
 use std::collections::{BTreeMap, HashMap};
 
 /// Bytes of Tree and Directory messages that one comparison reads.

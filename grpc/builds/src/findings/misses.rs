@@ -3,12 +3,13 @@
 //! When its result is replaced, the actions that depend on it get a new input. They miss in the
 //! build that wrote the later result, or in the first builds that get it from the cache.
 
-use crate::{BuildContext, Builds, Viewer, calls::report::action_digest};
+use crate::{BuildContext, Builds, Viewer};
 use base::digest::parse_digest_text;
 use proto::node::{
     BuildExplanation, CausedMisses, ExplainBuildRequest, FindActionsRequest, NonReproducibleAction,
     build_action::Lookup, miss_cause::Kind,
 };
+use reports::summaries::action_digest;
 use std::collections::HashMap;
 
 /// Actions of one response whose misses are counted.

@@ -20,8 +20,8 @@ use crate::{
 use action::ExecError;
 use base::digest::{digest_from_proto, parse_digest_text};
 use cache::action_cache::{ResultRecord, TEST_MNEMONIC};
-use net::protocol::error_status::shorten_message;
 use proto::node::{NonReproducibleAction, OutputVersion};
+use protocol::error_status::shorten_message;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::atomic::Ordering::Relaxed,

@@ -1,19 +1,14 @@
 //! Turns Bazel's events into stored events. Only the fields that are named here reach the disk.
 
-use crate::{
-    ingest::{
-        ci::details_from_environment,
-        command_line::{is_starlark_flag, join_values, starlark_flags, typed_arguments},
-        fields::{
-            DETAIL_BYTES_MAX, NAME_BYTES_MAX, detail, duration_ms, known_keys, name, repair_utf8,
-            shorten, time_ms,
-        },
+use crate::ingest::{
+    ci::details_from_environment,
+    command_line::{is_starlark_flag, join_values, starlark_flags, typed_arguments},
+    fields::{
+        DETAIL_BYTES_MAX, NAME_BYTES_MAX, detail, duration_ms, known_keys, name, shorten, time_ms,
     },
-    secrets::{FINGERPRINTS_FILE, Secrets, console::ConsoleState},
 };
 use base::digest::digest_message;
 use foldhash::{HashSet, quality::RandomState};
-use net::protocol::{reapi::digest_function_to_proto, resource_name::parse_read_name};
 use prost::Message;
 use proto::{
     bep::{self, TestStatus, aborted::AbortReason, build_event::Payload, build_event_id::Id},
@@ -22,6 +17,11 @@ use proto::{
         OptionList, RunnerCount, StoredEvent, TestAttempt, invocation_target::Status,
         stored_event::Content,
     },
+};
+use protocol::{reapi::digest_function_to_proto, resource_name::parse_read_name};
+use reports::{
+    secrets::{FINGERPRINTS_FILE, Secrets, console::ConsoleState},
+    terminal::repair_utf8,
 };
 use std::hash::BuildHasher;
 

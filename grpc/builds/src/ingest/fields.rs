@@ -1,8 +1,7 @@
 //! Turns a client's texts and times into fields that are safe to store and to print.
 
-use crate::secrets::Secrets;
 use proto::node::InvocationDetails;
-use std::borrow::Cow;
+use reports::{secrets::Secrets, terminal::repair_utf8};
 
 /// Limits in bytes: of a field of the summary, and of a label, path or option.
 pub(super) const DETAIL_BYTES_MAX: usize = 200;
@@ -56,15 +55,6 @@ pub(super) fn shorten(text: &str, bytes_max: usize) -> String {
 
 pub(super) fn detail(text: &str) -> String {
     shorten(&name(text), DETAIL_BYTES_MAX)
-}
-
-/// Some versions of Bazel send each byte of a UTF-8 text as one Latin-1 character.
-pub(crate) fn repair_utf8(text: &str) -> Cow<'_, str> {
-    let repaired = || {
-        let bytes = text.chars().map(|letter| u8::try_from(letter).ok());
-        String::from_utf8(bytes.collect::<Option<_>>()?).ok()
-    };
-    if text.is_ascii() { text.into() } else { repaired().map_or(text.into(), Cow::Owned) }
 }
 
 /// One line that is safe to print on a terminal.

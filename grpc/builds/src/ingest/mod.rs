@@ -18,7 +18,6 @@ use crate::{
     ingest::convert::{Converted, StreamFacts, convert, finish, remote_instance_name},
     nodes::Node,
     now_ms,
-    secrets::Secrets,
     store::Key,
 };
 use base::digest::Digest;
@@ -29,10 +28,7 @@ use futures_util::{
     stream::{self, BoxStream, StreamExt},
 };
 use http2::LowWatermark;
-use net::{
-    auth::{Caller, Permission},
-    protocol::{error_status::stopping_status, reapi::file_digest},
-};
+use net::auth::{Caller, Permission};
 use prost::Message;
 use proto::{
     any::of_any,
@@ -46,6 +42,8 @@ use proto::{
         event_batch::StreamState, stored_event::Content,
     },
 };
+use protocol::{error_status::stopping_status, reapi::file_digest};
+use reports::secrets::Secrets;
 use std::time::Duration;
 use tokio::{
     sync::{OwnedSemaphorePermit, mpsc, watch},

@@ -1,11 +1,11 @@
 //! What a stream that resumes has to know about its earlier events, which Bazel does not repeat.
 
-use crate::{
-    BuildContext,
-    events::summary::source,
-    secrets::{Secrets, fingerprints::Fingerprints},
-};
+use crate::BuildContext;
 use proto::node::{InvocationName, InvocationSource};
+use reports::{
+    secrets::{Secrets, fingerprints::Fingerprints},
+    summaries::source,
+};
 
 /// The instance in which an earlier stream began this invocation; empty if no node knows.
 pub(super) async fn instance(context: &BuildContext, own: &InvocationSource) -> String {

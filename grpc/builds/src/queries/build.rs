@@ -2,15 +2,16 @@
 
 use crate::{
     BuildContext, Builds,
-    calls::report::action_digest,
-    events::summary::{details, source},
     queries::{add_gaps, no_such_build},
-    secrets::{FINGERPRINTS_FILE, Secrets, fingerprints::Fingerprints},
 };
 use proto::node::{
     BuildReport, ExecutionFilter, GetBuildRequest, GetInvocationRequest, Invocation,
     InvocationFailure, InvocationFile, InvocationFilter, InvocationName, InvocationSummary,
     ListInvocationsRequest, ReadKeptFileRequest,
+};
+use reports::{
+    secrets::{FINGERPRINTS_FILE, Secrets, fingerprints::Fingerprints},
+    summaries::{action_digest, details, source},
 };
 use std::{sync::Arc, time::Duration};
 use tonic::{Code, Status};

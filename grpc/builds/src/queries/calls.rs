@@ -12,12 +12,12 @@ use crate::{
 };
 use backends::peers::queries::Gap;
 use futures_util::{StreamExt, stream};
-use net::transport::client::GrpcConnection;
 use proto::node::{
     BuildReport, BuildSummary, CallFilter, ExecutionFilter, FindActionsRequest,
     FindActionsResponse, GetBuildRecordRequest, GetBuildRequest, ListBuildsRequest,
     ListBuildsResponse,
 };
+use protocol::connection::GrpcConnection;
 use std::{cmp::Reverse, collections::BTreeSet};
 use tonic::{Response, Status};
 

@@ -2,23 +2,20 @@
 
 use crate::{
     Builds,
-    events::{
-        summary::{merge_replicas, source},
-        targets::TARGET_BYTES,
-        view,
-    },
+    events::{summary::merge_replicas, targets::TARGET_BYTES, view},
     nodes::{Gathered, events_client, gap_status, gap_texts},
     queries::{add_gaps, with_gaps},
     store::BuildStore,
 };
 use backends::peers::queries::Gap;
-use net::transport::client::GrpcConnection;
 use proto::node::{
     ConsoleChunk, GetHistoryRequest, GetHistoryResponse, GetInvocationRequest, Invocation,
     InvocationFilter, InvocationName, InvocationSource, InvocationSummary, KeptFile,
     ListInvocationsRequest, ListInvocationsResponse, ListOutputsRequest, ListOutputsResponse,
     ReadConsoleRequest, ReadKeptFileRequest,
 };
+use protocol::connection::GrpcConnection;
+use reports::summaries::source;
 use tonic::{Response, Status};
 
 const LISTED_MAX: u32 = 20_000;

@@ -2,10 +2,10 @@
 
 use crate::{
     Builds,
-    events::summary::source,
-    queries::{RecordedBuild, add_gaps, usage::cpu_ms},
+    queries::{RecordedBuild, add_gaps},
 };
 use proto::node::{BuildSummary, CallFilter, InvocationFilter, InvocationSummary};
+use reports::summaries::{cpu_ms, source};
 use serde::Serialize;
 use std::{cmp::Reverse, collections::HashSet};
 use tonic::Status;

@@ -2,10 +2,7 @@
 
 use crate::{
     BuildContext,
-    calls::{
-        BuildKey,
-        report::{self, action_digest},
-    },
+    calls::{BuildKey, report},
     queries::{
         calls::RECENT_BUILDS,
         cursor::{Cursor, PAGE_BUILDS},
@@ -19,6 +16,7 @@ use proto::node::{
     BuildReport, BuildSummary, CallFilter, GetBuildRecordRequest, GetBuildRequest,
     ListBuildsResponse, StoredBuild, TargetAction, build_action::Lookup,
 };
+use reports::summaries::action_digest;
 use std::{
     cmp::Reverse,
     collections::{HashMap, HashSet},

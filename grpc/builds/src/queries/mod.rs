@@ -14,8 +14,9 @@ pub mod usage;
 pub use self::build::Build;
 pub(crate) use self::calls::RecordedBuild;
 
-use crate::{BuildContext, Viewer, calls::report::gaps_text};
+use crate::{BuildContext, Viewer};
 use net::auth::Caller;
+use reports::summaries::gaps_text;
 use tonic::Status;
 
 /// The builds as one viewer may see them. It may be used on any thread.

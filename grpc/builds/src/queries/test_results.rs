@@ -1,15 +1,11 @@
 //! Test results across builds: a grid of tests by commit, and Bazel's FLAKY verdicts.
 
-use crate::{
-    Builds,
-    events::summary::{details, source},
-    nodes::gap_texts,
-    queries::add_gaps,
-};
+use crate::{Builds, nodes::gap_texts, queries::add_gaps};
 use proto::node::{
     GetInvocationRequest, InvocationFilter, InvocationName, InvocationSummary, ListFindingsRequest,
     ReportedFlakyTest, invocation_target::Status as TestStatus,
 };
+use reports::summaries::{details, source};
 use serde::Serialize;
 use std::{
     cmp::Reverse,

@@ -2,7 +2,6 @@
 
 use crate::{
     Builds,
-    events::summary::details,
     queries::{
         add_gaps,
         cursor::{Cursor, PAGE_BUILDS},
@@ -12,6 +11,7 @@ use proto::node::{
     GetTrendsRequest, GetTrendsResponse, InvocationFilter, InvocationSummary, TrendDay,
     invocation_summary::Status,
 };
+use reports::summaries::details;
 use std::{collections::BTreeMap, time::Duration};
 
 const DAY_MS: i64 = 24 * 60 * 60 * 1000;

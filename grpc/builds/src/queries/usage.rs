@@ -8,6 +8,7 @@ use crate::{
     },
 };
 use proto::node::{BuildSummary, CallFilter, PoolUsage};
+use reports::summaries::cpu_ms;
 use serde::Serialize;
 use std::{cmp::Reverse, collections::HashMap, time::Duration};
 use tonic::Status;
@@ -40,10 +41,6 @@ struct Usage {
     builds: u64,
     executions: u64,
     cpu_ms: u64,
-}
-
-pub fn cpu_ms(pools: &[PoolUsage]) -> u64 {
-    pools.iter().map(|pool| pool.cpu_microseconds).fold(0, u64::saturating_add) / 1000
 }
 
 impl Usage {

@@ -4,13 +4,13 @@ use crate::{BuildContext, results_client::call_peer};
 use base::digest::{Digest, DigestFunction};
 use cache::{Access, Cas, action_cache::shared_original};
 use futures_util::future::join_all;
-use net::protocol::{
-    error_status::{blob_status, stopping_status},
-    reapi::{digest_function_to_proto, digest_to_proto, parse_digest, parse_digest_function},
-};
 use proto::{
     node::{DeleteResultsRequest, DeleteResultsResponse},
     reapi,
+};
+use protocol::{
+    error_status::{blob_status, stopping_status},
+    reapi::{digest_function_to_proto, digest_to_proto, parse_digest, parse_digest_function},
 };
 use std::{sync::Arc, time::Duration};
 use tonic::Status;

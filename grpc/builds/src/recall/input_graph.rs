@@ -3,7 +3,6 @@
 //! Each directory is read once, however many actions share it. Blobs are identified by the first
 //! eight bytes of their hash; a collision can only recall a result too many.
 
-use crate::explain::paths::is_output;
 use base::digest::{Digest, digest_from_proto};
 use bytes::Bytes;
 use cache::Cas;
@@ -11,6 +10,7 @@ use proto::{
     bounded,
     reapi::{Action, Directory},
 };
+use reports::explain::paths::is_output;
 use std::collections::{HashMap, HashSet};
 
 /// Edges of the graph, which takes up to about 100 bytes for each.

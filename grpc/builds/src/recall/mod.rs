@@ -32,11 +32,11 @@ use futures_util::{
     future::join,
     stream::{self, StreamExt},
 };
-use net::protocol::error_status::{blob_status, retryable_status, shorten_message};
 use proto::node::{
     BuildSummary, FindConsumersRequest, ListBuildsResponse, RecallRequest, RecallResponse,
     RecalledResult, StoredResultsCursor, recalled_result::Reason,
 };
+use protocol::error_status::{blob_status, retryable_status, shorten_message};
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};

@@ -4,7 +4,7 @@ use crate::{
     BuildContext,
     events::{
         ranges,
-        summary::{self, Matcher, source},
+        summary::{self, Matcher},
     },
     nodes::{Gathered, Node, events_client, gap_status},
 };
@@ -12,6 +12,7 @@ use proto::node::{
     EventBatch, InvocationFilter, InvocationName, InvocationSource, InvocationSummary,
     ListInvocationsRequest, ReadEventsRequest, ReadEventsResponse, event_batch::StreamState,
 };
+use reports::summaries::source;
 use std::{cmp::Reverse, time::Duration};
 use tonic::{Code, Status};
 

@@ -11,7 +11,7 @@ use crate::{
         limits::drop_excess_events,
         log::{EventLog, encode_frame},
         ranges,
-        summary::{self, Matcher, source},
+        summary::{self, Matcher},
         target_index, view,
     },
     io_status, now_ms,
@@ -27,6 +27,7 @@ use proto::node::{
     InvocationSummary, ReadEventsRequest, ReadEventsResponse, StoredInvocation, Timeline,
     event_batch::StreamState,
 };
+use reports::summaries::source;
 use std::{
     fs, io,
     os::unix::fs::FileExt,

@@ -2,11 +2,12 @@
 
 use crate::{
     calls::{BuildKey, filter},
-    events::summary::{self, details, source},
+    events::summary,
 };
 use base::digest::{Digest, DigestFunction, HASH_BYTES};
 use prost::Message;
 use proto::node::{BuildSummary, InvocationSource, InvocationSummary};
+use reports::summaries::{details, source};
 
 /// The estimated disk use of a part's files and row beyond their lengths.
 const EVENTS_OVERHEAD_BYTES: u64 = 16 << 10;

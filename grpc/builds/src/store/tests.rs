@@ -1,10 +1,7 @@
 //! Tests of the store with real files: its index, its retention, and their recovery.
 
 use super::*;
-use crate::{
-    calls::BuildKey,
-    events::summary::{Matcher, details, source},
-};
+use crate::{calls::BuildKey, events::summary::Matcher};
 use base::{digest::Digest, random::SeededRandom};
 use prost::Message;
 use proto::node::{
@@ -12,6 +9,7 @@ use proto::node::{
     InvocationSummary, SequenceRange, StoredBuild, StoredEvent, event_batch::StreamState,
     invocation_summary::Status as BuildStatus, stored_event::Content,
 };
+use reports::summaries::{details, source};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 

@@ -4,13 +4,11 @@
 mod quick_look;
 mod report;
 
-pub(crate) use crate::bench::quick_look::measure_action;
-
-use crate::{
+use base::text::hide_user;
+use client::{
     node_client::{self, NodeArguments, node_target},
     output,
 };
-use base::text::hide_user;
 use load::{ComparisonOptions, ComparisonPlan, Curve, NamedServer, Server, compare, split_name};
 use std::{process::ExitCode, rc::Rc, time::Duration};
 

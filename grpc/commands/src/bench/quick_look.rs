@@ -1,11 +1,9 @@
 //! `ringforge bench` without servers: uploads, downloads, lookups and actions on one node, once.
 
-use crate::{
-    bench::{BenchArguments, report, server_to_measure},
-    node_client::{CONNECT_TIMEOUT, NodeArguments, NodeClient, capabilities::Capabilities},
-};
+use crate::bench::{BenchArguments, report, server_to_measure};
 use anyhow::Context;
 use base::text::printable;
+use client::node_client::{CONNECT_TIMEOUT, NodeClient, capabilities::Capabilities};
 use load::{CpuUnit, InputRootChange, Measurement, OperationKind, Row, Server, measure};
 use std::{
     io::{self, Write},
@@ -17,8 +15,6 @@ use tokio::time::timeout;
 const LARGE_BYTES: usize = 64 << 20;
 /// Large blobs to upload at most. With the one to download, no more than 1 GiB stays on the node.
 const LARGE_UPLOADS_MAX: u64 = 15;
-/// The most time that a single action is waited for.
-const SINGLE_ACTION_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The result of one row.
 pub(crate) struct RowResult {
@@ -109,24 +105,6 @@ async fn measure_row(server: &Server, row: &Row, time: Duration) -> RowResult {
         CpuUnit::SecondsPerGigabyte => "blobs",
     };
     RowResult { name: row.name, unit, measurement, failure }
-}
-
-/// Measures one action that does nothing.
-///
-/// # Errors
-/// Why it failed.
-pub(crate) async fn measure_action(node: &NodeArguments) -> anyhow::Result<Duration> {
-    let row = Row {
-        is_bare: false,
-        name: "action",
-        kind: TRUE_ACTION,
-        streams: 1,
-        connections: 1,
-        ops_max: 1,
-        unit: CpuUnit::Micros { items: 1, name: "actions" },
-    };
-    let server = server_to_measure(&node.node, node)?;
-    Ok(measure(&server, &row, SINGLE_ACTION_TIME_MAX).await?.max)
 }
 
 /// Whether the node executes actions.

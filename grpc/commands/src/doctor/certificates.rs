@@ -1,8 +1,8 @@
 //! Checks that the certificates in the settings can be used, and when they expire.
 
-use crate::doctor::findings::Findings;
+use client::doctor::findings::Findings;
 use config::NodeSettings;
-use net::tls;
+use protocol::pem_files::certificate_expiry;
 use std::{
     path::Path,
     time::{Duration, SystemTime},
@@ -30,7 +30,7 @@ pub(crate) fn check(findings: &mut Findings, config: &NodeSettings) {
 }
 
 fn check_expiry(findings: &mut Findings, key: &'static str, file: &Path, now: SystemTime) {
-    let expiry = match tls::certificate_expiry(file, now) {
+    let expiry = match certificate_expiry(file, now) {
         Ok(expiry) => expiry,
         Err(error) => {
             let remedy = format!("set {key} to a PEM file with a valid certificate");

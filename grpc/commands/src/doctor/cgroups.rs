@@ -1,7 +1,7 @@
 //! Checks whether cgroups limit actions. In version 2 that depends on how a node is started, so the
 //! cgroup of this command says nothing about a service.
 
-use crate::doctor::findings::Findings;
+use client::doctor::findings::Findings;
 use config::{CgroupMode, SandboxSettings};
 use sandbox::EnforcedLimits;
 

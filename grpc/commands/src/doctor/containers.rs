@@ -1,6 +1,6 @@
 //! Starts the toolchain's Docker once, as an action with `init-dockerd` would.
 
-use crate::doctor::findings::Findings;
+use client::doctor::findings::Findings;
 use config::SandboxSettings;
 use sandbox::{HostMount, ProbeError, Spawner};
 use std::path::{Path, PathBuf};

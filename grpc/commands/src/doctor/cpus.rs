@@ -1,7 +1,7 @@
 //! Checks the CPUs: which this process may use, their placement, their quota and steal time.
 
-use crate::doctor::findings::Findings;
 use base::digest;
+use client::doctor::findings::Findings;
 use config::NodeSettings;
 use std::fs;
 

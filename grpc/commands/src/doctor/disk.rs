@@ -1,12 +1,12 @@
 //! Checks each disk of the store: its owner, the features of the file system, and free space.
 //! Tests use a directory of their own, which is removed.
 
-use crate::doctor::findings::Findings;
 use base::{
     settings::store::{DiskSetting, StoreSettings},
     text::format_duration,
 };
 use cache::{Retention, StoreContext, retention_problem};
+use client::doctor::findings::Findings;
 use config::NodeSettings;
 use node::check::machine;
 use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, StatVfs, StatVfsMountFlags};

@@ -1,7 +1,8 @@
 //! Checks the kernel: version, io_uring, clock, TCP congestion control and huge pages.
 
-use crate::doctor::findings::Findings;
+use crate::doctor::add_result;
 use base::clock::since_epoch;
+use client::doctor::findings::Findings;
 use config::IoBackendSetting;
 use node::check::io_backend;
 use runtime::ring_file::kernel_version;
@@ -44,7 +45,7 @@ pub(crate) fn check_io_backend(findings: &mut Findings, setting: IoBackendSettin
                 let problem = io_backend::with_fallback(problem);
                 findings.warning(topic, problem.what, &problem.remedy);
             }
-            result => findings.add_result(topic, result.map_err(io_backend::without_fallback)),
+            result => add_result(findings, topic, result.map_err(io_backend::without_fallback)),
         }
     }
 }

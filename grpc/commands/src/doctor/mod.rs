@@ -3,64 +3,30 @@
 
 pub(crate) mod certificates;
 pub(crate) mod cgroups;
-pub(crate) mod cluster;
-pub(crate) mod connection;
 mod containers;
 pub(crate) mod cpus;
 pub(crate) mod disk;
-pub(crate) mod findings;
 pub(crate) mod kernel;
 pub(crate) mod network;
 pub(crate) mod ports;
-pub(crate) mod running_node;
 pub(crate) mod sandbox;
 
-use crate::{
-    doctor::{disk::StoreDisk, findings::Findings},
-    node_client::{self, ClientTlsArguments, NodeArguments},
-};
+use crate::doctor::disk::StoreDisk;
 use ::sandbox::{SpawnError, Spawner};
-use anyhow::Context;
+use client::doctor::{NodeCheckArguments, findings::Findings};
 use config::{IoBackendSetting, NodeSettings, SettingsArguments};
-use node::check::machine;
+use node::check::machine::{self, MachineProblem};
 use runtime::cpu_placement;
-use std::{
-    io::{self, Write},
-    process::ExitCode,
-};
+use std::process::ExitCode;
 
 /// The arguments of `ringforge doctor`.
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("node", |node| node.conflicts_with_all(["config", "listen", "data", "auth"])))]
 pub(crate) struct DoctorArguments {
     #[command(flatten)]
-    pub(crate) settings: SettingsArguments,
-    /// Check a running node instead, as a client: HOST:PORT or grpcs://HOST:PORT; without an
-    /// address, that of your login
-    #[arg(
-        long,
-        value_name = "ADDRESS",
-        num_args = 0..=1,
-        default_missing_value = "",
-        conflicts_with_all = ["config", "listen", "data", "auth"]
-    )]
-    node: Option<String>,
-    /// Instance name on that node
-    #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
-    instance: String,
+    settings: SettingsArguments,
     #[command(flatten)]
-    tls: ClientTlsArguments,
-    /// Print JSON
-    #[arg(long)]
-    pub(crate) json: bool,
-}
-
-impl DoctorArguments {
-    /// The running node to check; `None` = this machine.
-    pub(crate) fn node(&self) -> Option<NodeArguments> {
-        let node = Some(self.node.clone()?).filter(|node| !node.is_empty());
-        let node = node.unwrap_or_else(node_client::credentials::default_node).into();
-        Some(NodeArguments { node, instance: self.instance.clone(), tls: self.tls.clone() })
-    }
+    check: NodeCheckArguments,
 }
 
 /// Runs all checks and prints the findings; fails if one is an error.
@@ -68,16 +34,21 @@ impl DoctorArguments {
 /// # Errors
 /// The output can't be printed.
 pub(crate) fn run(arguments: DoctorArguments) -> anyhow::Result<ExitCode> {
-    let mut findings = Findings::default();
-    match arguments.node() {
-        Some(node) => {
-            node_client::new_runtime()?.block_on(running_node::check(&mut findings, &node))
-        }
-        None => check_this_machine(&mut findings, arguments.settings),
+    let DoctorArguments { settings, check } = arguments;
+    if check.node.is_some() {
+        return check.print(&check.check()?);
     }
-    let text = if arguments.json { findings.json() } else { findings.to_string() };
-    io::stdout().write_all(text.as_bytes()).context("printing")?;
-    Ok(if findings.has_no_errors() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let mut findings = Findings::default();
+    check_this_machine(&mut findings, settings);
+    check.print(&findings)
+}
+
+/// Adds a result as ok or as an error.
+fn add_result(findings: &mut Findings, topic: &'static str, text: Result<String, MachineProblem>) {
+    match text {
+        Ok(text) => findings.ok(topic, text),
+        Err(MachineProblem { what, remedy }) => findings.error(topic, what, &remedy),
+    }
 }
 
 /// Checks this machine for a node with these settings.
@@ -119,9 +90,9 @@ fn report_settings(findings: &mut Findings, settings: &NodeSettings) {
 /// Checks that also run if the settings are invalid.
 fn check_kernel_and_limits(findings: &mut Findings, backend: IoBackendSetting) {
     kernel::check(findings);
-    findings.add_result("sysfs", machine::check_sysfs());
+    add_result(findings, "sysfs", machine::check_sysfs());
     kernel::check_io_backend(findings, backend);
-    findings.add_result("nofile", machine::raise_open_files_limit());
+    add_result(findings, "nofile", machine::raise_open_files_limit());
 }
 
 /// Checks that depend on the settings.

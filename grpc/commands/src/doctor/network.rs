@@ -1,9 +1,9 @@
 //! Checks what a node connects to: whether the settings agree with each other, whether the upstream
 //! cache answers, and whether the peers can be reached. It changes nothing there.
 
-use crate::doctor::findings::Findings;
 use anyhow::Context;
 use base::settings::seeds::Seed;
+use client::doctor::findings::Findings;
 use config::NodeSettings;
 use std::{net::SocketAddr, time::Duration};
 use tokio::net::TcpStream;
@@ -38,7 +38,7 @@ pub(crate) fn check(findings: &mut Findings, settings: &NodeSettings) {
             findings.warning("images", text, remedy);
         }
     }
-    match crate::node_client::new_runtime() {
+    match client::node_client::new_runtime() {
         Ok(runtime) => runtime.block_on(async {
             check_upstream(findings, settings).await;
             check_peers(findings, settings).await;

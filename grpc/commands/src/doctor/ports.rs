@@ -1,6 +1,6 @@
 //! Checks that the ports of a node are free and their addresses belong to this machine.
 
-use crate::doctor::findings::Findings;
+use client::doctor::findings::Findings;
 use config::NodeSettings;
 use std::{
     io,

@@ -1,7 +1,8 @@
 //! Checks what sandboxes need: cgroups, Landlock, user namespaces. Then it runs a program in a
 //! complete sandbox.
 
-use crate::doctor::{cgroups, containers, disk::StoreDisk, findings::Findings};
+use crate::doctor::{cgroups, containers, disk::StoreDisk};
+use client::doctor::findings::Findings;
 use config::{ExecutionMode, NodeSettings};
 use node::{
     check::{

@@ -1,27 +1,26 @@
 //! `ringforge init`: writes the configuration of a node with TLS, roles and an administrator.
 
-use crate::{
-    output,
-    team::{
-        machines::endpoint_text,
-        members::{ADMIN_ROLE, new_invitation},
-        new_files::{NewFiles, start_advice},
-        yaml_text,
-    },
+use crate::team::{
+    machines::endpoint_text,
+    members::{ADMIN_ROLE, new_invitation},
+    new_files::{NewFiles, start_advice},
+    yaml_text,
 };
 use anyhow::{Context, ensure};
 use clap::ValueHint;
+use client::output;
 use config::{
     NodeSettings, SettingsFlags,
     arguments::{CONFIG_FILE_NAME, LOCAL_CONFIG_DIRECTORY},
 };
 use net::{
-    auth::{TokenLine, invitation::Invitation, new_token},
+    auth::{TokenLine, new_token},
     tls::{
         Tls,
         issuer::{CA_KEY_FILE, create_certificates, parse_host},
     },
 };
+use protocol::invitation::Invitation;
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::{self, Path, PathBuf},

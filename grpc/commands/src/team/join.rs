@@ -4,32 +4,33 @@
 //! 2. Create a private key, and send the invitation's token with the public key.
 //! 3. Write the files. The configuration comes last, so an interrupted join can be repeated.
 
-use crate::{
-    node_client::{CONNECT_TIMEOUT, block_on, call_with_timeout, status_text},
-    output,
-    team::{
-        init::default_address,
-        invitation::{InvitationArgument, fetch_ca, parse_invitation},
-        machines::{GOSSIP_PORT, check_gossip_address, endpoint_text, source_address},
-        new_files::{NewFiles, start_advice},
-        yaml_text,
-    },
+use crate::team::{
+    init::default_address,
+    machines::{GOSSIP_PORT, check_gossip_address, endpoint_text, source_address},
+    new_files::{NewFiles, start_advice},
+    yaml_text,
 };
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::ValueHint;
+use client::{
+    login::invitation::{InvitationArgument, fetch_ca, parse_invitation},
+    node_client::{CONNECT_TIMEOUT, block_on, call_with_timeout, status_text},
+    output,
+    private_files::rewrite_file,
+};
 use config::{
     NodeSettings, SettingsFlags,
     arguments::{CONFIG_FILE_NAME, LOCAL_CONFIG_DIRECTORY},
 };
 use net::{
-    auth::{
-        invitation::{Invitation, Trust},
-        shared_state::SharedState,
-    },
+    auth::shared_state::SharedState,
     tls::issuer::{create_key, parse_host},
-    transport::client::{ConnectSettings, GrpcTarget},
 };
 use proto::node::{JoinRequest, JoinResponse, NodeRole, cluster_client::ClusterClient};
+use protocol::{
+    connection::{ConnectSettings, GrpcTarget},
+    invitation::{Invitation, Trust},
+};
 use std::{
     collections::BTreeMap,
     fs,
@@ -126,7 +127,7 @@ pub(crate) fn run(arguments: &JoinArguments) -> anyhow::Result<()> {
     files.write("tokens.shared", &SharedState::decode(&response.state)?.encode())?;
     settings.extend(response.settings);
     settings.insert("execution.node_id".to_owned(), yaml_text(&response.node_id));
-    super::rewrite_file(&config, &config_text(&settings))?;
+    rewrite_file(&config, &config_text(&settings))?;
     node::check_settings(&load()?)?;
     fs::rename(&config, config.with_file_name(CONFIG_FILE_NAME))?;
     files.is_kept = true;

@@ -6,19 +6,16 @@
 //! 2. Move its tokens to the state that nodes share.
 //! 3. Add the cluster's settings to its configuration.
 
-use crate::{
-    output,
-    team::{
-        ConfigArgument,
-        members::new_invitation,
-        rewrite_file,
-        token_files::{TokenFile, share_with_cluster},
-        yaml_text,
-    },
+use crate::team::{
+    ConfigArgument,
+    members::new_invitation,
+    token_files::{TokenFile, share_with_cluster},
+    yaml_text,
 };
 use anyhow::{Context, ensure};
 use backends::joined::Machines;
 use base::{clock::unix_millis, text::printable, text_file::read_text_file};
+use client::{output, private_files::rewrite_file};
 use config::{ClientAuth, NodeSettings, SettingsFlags};
 use net::{
     auth::{

@@ -1,31 +1,23 @@
 //! `ringforge invite`, `members` and `revoke`. They change files that a running node reloads.
 
-use crate::{
-    output,
-    team::{
-        ConfigArgument,
-        machines::{self, MachineOptions},
-        token_files::{
-            TokenFile, check_may_change, publish_change, share_with_cluster, valid_tokens,
-        },
-    },
+use crate::team::{
+    ConfigArgument,
+    machines::{self, MachineOptions},
+    token_files::{TokenFile, check_may_change, publish_change, share_with_cluster, valid_tokens},
 };
 use anyhow::{Context, bail, ensure};
 use base::text::{align_columns, printable};
+use client::output;
 use config::{
     NodeSettings,
     grants::{Grant, NamedPermission, PermissionsByInstance},
 };
 use net::{
-    auth::{
-        TokenLine, check_token_name,
-        invitation::{Invitation, Trust, parse_authority},
-        new_token,
-        shared_state::SharedFile,
-    },
+    auth::{TokenLine, check_token_name, new_token, shared_state::SharedFile},
     tls::Tls,
 };
 use pages::ClientAccess;
+use protocol::invitation::{Invitation, Trust, parse_authority};
 use serde_json::json;
 use std::collections::BTreeSet;
 

@@ -1,36 +1,23 @@
 //! The commands that give a team access. `login` and `credential_helper` run on a client; the
 //! others work on a node's files.
 
-pub(crate) mod bazel_check;
-pub(crate) mod credential_helper;
 pub(crate) mod init;
-mod invitation;
 pub(crate) mod join;
-pub(crate) mod login;
-pub(crate) mod login_scope;
 mod machines;
 pub(crate) mod members;
-mod netrc;
 mod new_files;
 pub(crate) mod renew;
 mod token_files;
 
-use anyhow::Context;
-use base::state_file::rewrite_private_file;
 use clap::ValueHint;
 use config::{
     NodeSettings, SettingsFlags,
     arguments::{INSTALLED_CONFIG, local_config},
 };
-use std::{
-    fs,
-    os::unix::fs::DirBuilderExt,
-    path::{Path, PathBuf},
-};
+use std::path::PathBuf;
 
 /// For files and directories with secrets.
 const PRIVATE_FILE_MODE: u32 = 0o600;
-const PRIVATE_DIRECTORY_MODE: u32 = 0o700;
 
 /// The configuration of the node on this machine.
 #[derive(Debug, clap::Args)]
@@ -47,15 +34,6 @@ impl ConfigArgument {
         let file = self.config.clone().or_else(local_config).or_else(installed);
         Ok(NodeSettings::load(file.as_deref(), SettingsFlags::default(), config::environment())?)
     }
-}
-
-fn create_private_directory(path: &Path) -> anyhow::Result<()> {
-    let created = fs::DirBuilder::new().recursive(true).mode(PRIVATE_DIRECTORY_MODE).create(path);
-    created.with_context(|| format!("can't create {}", path.display()))
-}
-
-fn rewrite_file(path: &Path, content: &str) -> anyhow::Result<()> {
-    rewrite_private_file(path, content).with_context(|| format!("can't write {}", path.display()))
 }
 
 /// Text as a YAML string, which a JSON string is.

@@ -1,8 +1,9 @@
 //! The directory that `ringforge init` or `join` fills.
 
-use crate::team::{PRIVATE_FILE_MODE, create_private_directory};
+use crate::team::PRIVATE_FILE_MODE;
 use anyhow::{Context, ensure};
 use base::text::shell_word;
+use client::private_files::create_private_directory;
 use config::arguments::{CONFIG_FILE_NAME, INSTALLED_CONFIG, LOCAL_CONFIG_DIRECTORY};
 use std::{
     fs::{self, File},

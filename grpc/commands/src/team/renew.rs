@@ -1,17 +1,12 @@
 //! `ringforge renew`: replaces a certificate that `ringforge init` or `join` has written.
 
-use crate::{
-    node_client::block_on,
-    output,
-    team::{ConfigArgument, rewrite_file},
-};
+use crate::team::ConfigArgument;
 use anyhow::Context;
 use backends::joined::Machines;
 use clap::ValueHint;
-use net::tls::{
-    certificate_expiry,
-    issuer::{PrivateCa, ca_key_beside, parse_host, renewal_request},
-};
+use client::{node_client::block_on, output, private_files::rewrite_file};
+use net::tls::issuer::{PrivateCa, ca_key_beside, parse_host, renewal_request};
+use protocol::pem_files::certificate_expiry;
 use std::{path::PathBuf, time::SystemTime};
 
 /// The arguments of `ringforge renew`.

@@ -1,9 +1,9 @@
 //! The tokens of this machine's node: those of `auth.tokens`, and those that its cluster shares.
 
-use crate::{node_client::block_on, output, team::rewrite_file};
 use anyhow::{Context, anyhow};
 use backends::joined::Machines;
 use base::{text::printable, text_file::read_text_file};
+use client::{node_client::block_on, output, private_files::rewrite_file};
 use config::NodeSettings;
 use net::auth::{TokenLine, shared_state::SharedFile};
 use std::{

@@ -1,5 +1,6 @@
 //! Section `server`: the gRPC listener and the limits on requests. Section `http`: the HTTP cache.
 
+use base::reapi::paths::RESERVED_SEGMENTS;
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Deserializer, de::Error as _};
@@ -12,16 +13,6 @@ use crate::{
     tree::units::{AutoBool, Size},
 };
 
-/// Segments that REAPI forbids in an instance name.
-pub const RESERVED_SEGMENTS: [&str; 7] = [
-    "blobs",
-    "uploads",
-    "actions",
-    "actionResults",
-    "operations",
-    "capabilities",
-    "compressed-blobs",
-];
 /// Instance names in one list.
 const INSTANCES_MAX: usize = 1000;
 /// Bytes of one instance name, as for a host name.

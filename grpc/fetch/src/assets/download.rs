@@ -24,7 +24,7 @@ use http::{
     HeaderMap, HeaderValue, StatusCode,
     header::{ACCEPT_ENCODING, CONTENT_RANGE, ETAG, IF_RANGE, LAST_MODIFIED, RANGE},
 };
-use net::protocol::error_status::shorten_message;
+use protocol::error_status::shorten_message;
 use reqwest::{Response, Url};
 use std::{
     sync::Arc,

@@ -11,7 +11,8 @@ use crate::assets::{
     hosts::{HostPolicy, RefusedHost, host_of},
     proxy::{InvalidProxy, NoProxy, ProxyAddress},
 };
-use net::transport::client::{causes, http_client_builder};
+use net::transport::http_client::http_client_builder;
+use protocol::connection::causes;
 use reqwest::{
     Client, ClientBuilder, Method, Proxy, RequestBuilder, Response, StatusCode, Url,
     redirect::Policy,

@@ -6,12 +6,12 @@ use crate::assets::{
 };
 use cache::action_cache::AssetKind;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use net::protocol::error_status::detailed_status;
 use proto::{
     any::any,
     asset::Qualifier,
     rpc::{BadRequest, bad_request::FieldViolation},
 };
+use protocol::error_status::detailed_status;
 use reqwest::Url;
 use std::collections::BTreeMap;
 use tonic::{Code, Status};

@@ -6,7 +6,7 @@
 //! without padding, and a size on an entry that has no content.
 
 use flate2::bufread::MultiGzDecoder;
-use net::protocol::zstd_stream::UPSTREAM_WINDOW_LOG_MAX;
+use protocol::zstd_stream::UPSTREAM_WINDOW_LOG_MAX;
 use serde::{Deserialize, Serialize};
 use std::{
     cell::RefCell,

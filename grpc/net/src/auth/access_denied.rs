@@ -1,8 +1,8 @@
 //! Why a caller is refused, and the gRPC and HTTP statuses for it. The messages never contain what
 //! a caller sent as a secret.
 
-use crate::protocol::error_status::{retry_after_status, retryable_status, shorten_message};
 use http::{HeaderValue, StatusCode};
+use protocol::error_status::{retry_after_status, retryable_status, shorten_message};
 use std::time::Duration;
 use tonic::{Code, Status};
 
@@ -129,10 +129,10 @@ fn in_instance_text(instance: Option<&str>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::error_status::status_to_proto;
     use config::grants::Permission;
     use prost::Message;
     use proto::rpc;
+    use protocol::error_status::status_to_proto;
 
     #[test]
     fn a_missing_permission_comes_with_what_to_do() {

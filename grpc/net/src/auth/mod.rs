@@ -13,7 +13,6 @@ pub(crate) mod audit_log;
 pub(crate) mod caller;
 pub(crate) mod caller_limits;
 pub(crate) mod credentials;
-pub mod invitation;
 pub mod methods;
 pub(crate) mod recent_clients;
 pub(crate) mod reload;
@@ -36,9 +35,8 @@ pub use crate::auth::{
     recent_clients::RecentClient,
     reload::{AuthTasks, credential_file_errors},
     request_head::{
-        BACKGROUND_HEADER, CALLER_HEADER, InstanceObserver, PAGES_HEADER, PEER_HEADER,
-        PROVISIONAL_HEADER, RESOURCE_NAME_HEADER, ROLE_HEADER, RequestHead, UNLEASED_HEADER,
-        has_rare_headers,
+        BACKGROUND_HEADER, InstanceObserver, PEER_HEADER, RESOURCE_NAME_HEADER, RequestHead,
+        UNLEASED_HEADER, has_rare_headers,
     },
 };
 
@@ -51,21 +49,22 @@ use crate::{
             cache::{CachedVerdict, CredentialCache, CredentialKey},
             htpasswd::{BasicCredentials, Htpasswd, PasswordChecker, PendingPasswordCheck},
             jwt::{JwtError, JwtValidator, ProviderKeys},
-            tokens::{BearerTokens, TOKEN_PREFIX},
+            tokens::BearerTokens,
         },
         recent_clients::RecentClients,
         shared_state::SharedState,
     },
-    protocol::error_status::shorten_message,
     tls::ClientCertificate,
 };
-use base::text::decode_percent;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use config::{
     AuthSettings,
     grants::{CallerKind, Grant, NamedPermission, PermissionsByInstance, ProvenIdentity},
 };
 use http::{Extensions, HeaderValue, Uri, header::AUTHORIZATION};
+use protocol::{
+    error_status::shorten_message, headers::basic_authorization, token_format::TOKEN_PREFIX,
+};
 use std::{
     net::IpAddr,
     sync::{
@@ -504,11 +503,6 @@ pub fn mark_upload(extensions: &mut Extensions, required: RequiredPermission, ur
     if required.is_write() || uri.path().starts_with("/build.bazel.remote.asset.v1.Fetch/") {
         extensions.insert(AuditedMethod(methods::audited_method_name(uri.path())));
     }
-}
-
-/// The header `authorization` for the user part of a URL, `NAME:PASSWORD` with escapes.
-pub(crate) fn basic_authorization(user: &str) -> String {
-    format!("Basic {}", STANDARD.encode(decode_percent(user)))
 }
 
 /// The header `authorization` for a client that was given `grpc://NAME:PASSWORD@HOST`. Bazel sends

@@ -2,11 +2,11 @@
 
 use crate::{
     auth::{caller::Caller, caller_limits::ClientConnection},
-    protocol::reapi::{decode_binary_header, request_metadata_value},
     tls::ClientCertificate,
 };
 use bytes::Bytes;
 use http::{Extensions, HeaderMap, HeaderValue};
+use protocol::reapi::{decode_binary_header, request_metadata_value};
 use std::{net::SocketAddr, sync::Arc};
 use tonic::{Status, metadata::MetadataMap};
 
@@ -18,16 +18,6 @@ pub const BACKGROUND_HEADER: &str = "ringforge-background";
 
 /// The header of a node's request whose client takes no leases. Older nodes ignore it.
 pub const UNLEASED_HEADER: &str = "ringforge-unleased";
-
-/// The headers of the response to ListBuilds that tell a command who it is to the node, and whether
-/// the same address serves pages.
-pub const CALLER_HEADER: &str = "ringforge-caller-bin";
-/// In the same response: the role of the caller's token, or nothing.
-pub const ROLE_HEADER: &str = "ringforge-role-bin";
-pub const PAGES_HEADER: &str = "ringforge-pages";
-
-/// A trailer of GetCapabilities: the node offers execution, but knows no executor yet.
-pub const PROVISIONAL_HEADER: &str = "ringforge-provisional";
 
 /// A client may repeat the name of a read or written blob in this header; the two have to be equal
 /// (REAPI, ByteStream headers).

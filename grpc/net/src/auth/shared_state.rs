@@ -6,14 +6,12 @@
 
 use crate::auth::{
     TokenLine,
-    credentials::{
-        files::{CredentialFileError, read_text},
-        tokens::sha256,
-    },
+    credentials::files::{CredentialFileError, read_text},
 };
 use anyhow::{Context, ensure};
 use base::{digest::hex, state_file::rewrite_private_file};
 use config::AuthSettings;
+use protocol::token_format::sha256;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -16,12 +16,10 @@
 //!    won't hold it for long: short ones, and those of a connection whose last long message arrived
 //!    quickly. They would otherwise wait behind all slow uploads.
 
-use crate::{
-    protocol::{error_status::retryable_status, zstd_stream::DECOMPRESSION_BYTES_MAX},
-    transport::grpc_connection::PeerMark,
-};
+use crate::transport::grpc_connection::PeerMark;
 use futures_lite::future::{or, poll_once};
 use http::Extensions;
+use protocol::{error_status::retryable_status, zstd_stream::DECOMPRESSION_BYTES_MAX};
 use std::{
     pin::pin,
     sync::{

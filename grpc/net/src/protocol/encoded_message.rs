@@ -4,11 +4,11 @@
 //! The bytes equal those of prost, which the tests compare: fields in the order of their numbers,
 //! and none that is empty or zero.
 
-use crate::protocol::grpc_messages::{MESSAGE_PREFIX_BYTES, encode_message};
 use base::digest::HASH_BYTES;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::{Message, length_delimiter_len};
 use proto::message_fields::VARINT_BYTES_MAX;
+use protocol::framing::{MESSAGE_PREFIX_BYTES, encode_message};
 use std::iter;
 
 /// Up to this size a blob is copied behind what precedes it: a copy is cheaper than another piece.

@@ -61,11 +61,12 @@ impl MessageEncoding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::grpc_messages::{GrpcMessageReader, MessageLimit, message_prefix};
+    use crate::protocol::grpc_messages::{GrpcMessageReader, MessageLimit};
     use flate2::{Compression, GzBuilder, bufread::ZlibEncoder};
     use futures_lite::future::block_on;
     use http::Extensions;
     use http_body_util::{BodyExt, Full};
+    use protocol::framing::message_prefix;
 
     type Compress = fn(&[u8]) -> Vec<u8>;
 

@@ -6,24 +6,16 @@
 //! on before its end has arrived.
 
 use crate::protocol::{connection_memory::MessageMemory, grpc_compression::MessageEncoding};
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, TryStreamExt};
 use http::Extensions;
 use http_body::{Body, Frame};
 use http_body_util::{BodyExt, StreamBody};
-use prost::{
-    Message,
-    encoding::{WireType, encode_key, encode_varint},
-};
-use proto::{
-    bytestream::WriteRequest,
-    message_fields::{InvalidMessage, MessageFields},
-};
+use proto::message_fields::{InvalidMessage, MessageFields};
+use protocol::framing::{MESSAGE_PREFIX_BYTES, message_prefix};
 use std::{collections::VecDeque, error::Error, iter, time::Instant};
 use tonic::Status;
 
-/// gRPC's prefix of a message: a compression flag and four bytes of length.
-pub(crate) const MESSAGE_PREFIX_BYTES: usize = 5;
 /// Pieces below this size, in bytes, are joined: each costs some hundred bytes of bookkeeping, and
 /// a sender may cut its frames as small as it likes.
 const SMALL_PIECE_BYTES: usize = 4 << 10;
@@ -463,38 +455,6 @@ fn body_status(error: Box<dyn Error + Send + Sync>) -> Status {
     }
 }
 
-/// The prefix of a message that is not compressed.
-pub(crate) fn message_prefix(length: usize) -> Bytes {
-    let mut prefix = BytesMut::with_capacity(MESSAGE_PREFIX_BYTES);
-    prefix.put_u8(0);
-    prefix.put_u32(u32::try_from(length).expect("messages are far below 4 GiB"));
-    prefix.freeze()
-}
-
-/// A message with its prefix.
-pub fn encode_message(message: &impl Message) -> Bytes {
-    let length = message.encoded_len();
-    let mut bytes = BytesMut::with_capacity(MESSAGE_PREFIX_BYTES + length);
-    bytes.put_u8(0);
-    bytes.put_u32(u32::try_from(length).expect("replies are small"));
-    // Can't fail: the buffer grows.
-    let _ = message.encode(&mut bytes);
-    bytes.freeze()
-}
-
-/// A WriteRequest with its prefix, in two pieces. The second is its payload, which is not copied.
-pub fn encode_write_request(mut request: WriteRequest) -> [Bytes; 2] {
-    let (length, payload) = (request.encoded_len(), std::mem::take(&mut request.data));
-    let mut head = BytesMut::from(&*message_prefix(length));
-    // Can't fail: the buffer grows.
-    let _ = request.encode(&mut head);
-    if !payload.is_empty() {
-        encode_key(10, WireType::LengthDelimited, &mut head);
-        encode_varint(payload.len() as u64, &mut head);
-    }
-    [head.freeze(), payload]
-}
-
 /// The message of a body, if there is one alone that is not compressed.
 pub fn single_message(body: &Bytes) -> Option<Bytes> {
     let (&[is_compressed, length @ ..], message) =
@@ -507,6 +467,8 @@ pub fn single_message(body: &Bytes) -> Option<Bytes> {
 mod tests {
     use super::*;
     use futures_lite::future::block_on;
+    use proto::bytestream::WriteRequest;
+    use protocol::framing::{encode_message, encode_write_request};
 
     #[test]
     fn a_write_request_in_pieces_is_what_prost_encodes() {

@@ -1,13 +1,13 @@
 //! Keeps every status within the header size that clients accept. grpc-java and gRPC's C library
 //! reset the stream above 8 KiB, and then show neither the code nor the message.
 
-use crate::protocol::error_status::{shorten_message, status_to_proto};
 use http::{HeaderMap, Response};
 use http_body_util::BodyExt;
 use prost::{
     Message,
     encoding::{DecodeContext, decode_key, skip_field},
 };
+use protocol::error_status::{shorten_message, status_to_proto};
 use tonic::{Status, body::Body};
 
 const MESSAGE: &str = "grpc-message";
@@ -74,9 +74,10 @@ fn whole_fields_within(message: &[u8], bytes_max: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::{error_status::missing_inputs_status, grpc_reply::status_trailers};
+    use crate::protocol::grpc_reply::status_trailers;
     use base::digest::Digest;
     use proto::rpc::PreconditionFailure;
+    use protocol::error_status::missing_inputs_status;
 
     #[test]
     fn a_long_status_keeps_its_code_its_ends_and_its_first_violations() {

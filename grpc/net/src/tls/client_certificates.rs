@@ -1,7 +1,8 @@
 //! Checks certificates of clients and nodes against the authorities of the settings.
 
-use crate::tls::{certificate_files::crypto_provider, certificate_names};
+use crate::tls::certificate_names;
 use config::ClientAuth;
+use protocol::pem_files::crypto_provider;
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
     SignatureScheme,

@@ -1,12 +1,12 @@
 //! A private CA and the certificates of nodes, for `ringforge init`, `join` and `renew`.
 
-use crate::tls::{
-    certificate_files::{crypto_provider, parse_first, read_chain, read_private_key},
-    pinned_ca::CaCertificate,
-    server_identity::ServerIdentity,
-};
+use crate::tls::server_identity::ServerIdentity;
 use anyhow::{Context, anyhow, ensure};
 use proto::node::CertificateRequest;
+use protocol::{
+    pem_files::{crypto_provider, parse_first, read_chain, read_private_key},
+    pinned_ca::CaCertificate,
+};
 use rcgen::{
     BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose,

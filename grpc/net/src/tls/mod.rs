@@ -11,29 +11,25 @@ pub(crate) mod certificate_names;
 pub(crate) mod client_certificates;
 pub(crate) mod file_changes;
 pub mod issuer;
-pub mod pinned_ca;
 pub(crate) mod reload;
 pub(crate) mod server_identity;
 
-pub(crate) use crate::tls::{
-    certificate_files::CertificateFileError, client_certificates::ClientCertificateChecker,
-};
-pub use crate::tls::{
-    certificate_files::certificate_expiry, client_certificates::ClientCertificate,
-    reload::CertificateReload,
-};
+pub(crate) use crate::tls::client_certificates::ClientCertificateChecker;
+pub use crate::tls::{client_certificates::ClientCertificate, reload::CertificateReload};
 
 use crate::tls::{
-    certificate_files::CertificateFiles, file_changes::FileWatcher, pinned_ca::CaCertificate,
-    server_identity::ServerIdentity,
+    certificate_files::CertificateFiles, file_changes::FileWatcher, server_identity::ServerIdentity,
 };
 use config::{ClientAuth, TlsSettings};
+use protocol::{
+    connection::TlsSource,
+    pem_files::CertificateFileError,
+    pinned_ca::{ALPN_GRPC, CaCertificate},
+};
 use rustls::{ClientConfig, ServerConfig, ServerConnection, pki_types::UnixTime};
 use std::{sync::Arc, time::SystemTime};
 use tokio::sync::watch;
 
-/// gRPC needs HTTP/2.
-pub(crate) const ALPN_GRPC: &[u8] = b"h2";
 pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
 const ALPN_HTTP: [&[u8]; 2] = [ALPN_GRPC, ALPN_HTTP1];
 
@@ -89,6 +85,17 @@ impl MetricsTlsConfigs {
 }
 
 impl Tls {
+    /// For connections to other nodes.
+    pub fn for_nodes(&self) -> TlsSource {
+        const NO_CA: &str =
+            "neither cluster.ca nor tls.client_ca provides a CA for node certificates";
+        let tls = self.clone();
+        Arc::new(move || match &tls.current_configs().node_tls {
+            Some(nodes) => Ok(nodes.client.clone()),
+            None => Err(std::io::Error::other(NO_CA)),
+        })
+    }
+
     /// Reads the files.
     ///
     /// # Errors

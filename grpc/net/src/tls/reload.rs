@@ -1,11 +1,8 @@
 //! Reads the certificates again when their files change or on SIGHUP. The old ones stay in use if
 //! the new ones are invalid.
 
-use crate::tls::{
-    TlsConfigs,
-    certificate_files::{CertificateFileError, CertificateFiles, shown},
-    file_changes::FileWatcher,
-};
+use crate::tls::{TlsConfigs, certificate_files::CertificateFiles, file_changes::FileWatcher};
+use protocol::pem_files::{CertificateFileError, shown};
 use std::{
     sync::Arc,
     time::{Duration, SystemTime},

@@ -1,6 +1,7 @@
 //! Invalid files, and what valid certificates prove.
 
 use crate::tls::*;
+use protocol::pem_files::{certificate_expiry, shown};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose as Usage, IsCa, Issuer,
     KeyPair, date_time_ymd,
@@ -169,7 +170,7 @@ fn the_expiry_of_a_certificate_is_known() {
     let authority_file = authority.file("version-1.pem", WITHOUT_EXTENSIONS);
     let year_2033 = SystemTime::UNIX_EPOCH + Duration::from_secs(2_000_000_000);
     let ends = certificate_expiry(&authority_file, year_2033).unwrap();
-    assert!(certificate_files::shown(ends).starts_with("2126-11-27T"), "{ends:?}");
+    assert!(shown(ends).starts_with("2126-11-27T"), "{ends:?}");
 }
 
 #[test]

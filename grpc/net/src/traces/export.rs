@@ -1,19 +1,19 @@
 //! Exports spans to an OTLP collector: moves them from the buffers of the cores to a queue, and
 //! sends them in batches. If the collector is slow or down, spans are dropped and counted.
 
-use crate::{
-    protocol::error_status,
-    traces::otlp,
-    transport::client::{
-        GrpcConnection, GrpcTarget,
-        status_details::{details_of, retry_delay},
-    },
-};
+use crate::traces::otlp;
 use base::{
     backoff::Backoff,
     trace::{SpanRecord, Tracer},
 };
 use proto::otlp::trace_service_client::TraceServiceClient;
+use protocol::{
+    connection::{
+        GrpcConnection, GrpcTarget,
+        status_details::{details_of, retry_delay},
+    },
+    error_status,
+};
 use std::{
     cell::RefCell,
     collections::VecDeque,
@@ -209,8 +209,8 @@ fn is_retryable(status: &Status) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transport::client::ConnectSettings;
     use base::clock::Clock;
+    use protocol::connection::ConnectSettings;
 
     fn test_exporter() -> SpanExporter {
         let connect = ConnectSettings {

@@ -13,10 +13,10 @@ pub use crate::traces::request_spans::{
     HttpOutcome, begin_grpc_span, begin_http_span, end_grpc_span, end_http_span,
 };
 
-use crate::transport::client::{ConnectSettings, GrpcTarget};
 use anyhow::Context;
 use base::{clock::Clock, trace::Tracer};
 use config::TraceSettings;
+use protocol::connection::{ConnectSettings, GrpcTarget};
 use std::{path::Path, sync::Arc, time::Duration};
 use tokio::task::LocalSet;
 

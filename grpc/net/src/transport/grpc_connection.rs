@@ -8,7 +8,6 @@ use crate::{
         connection_memory::{ConnectionMemory, CoreMemory, PROGRESS_CHECK_INTERVAL, ProgressCheck},
         deadline::TIMEOUT_HEADER,
         grpc_reply::{reply_headers, status_trailers},
-        reapi::REQUEST_METADATA_HEADER,
     },
     transport::{
         connection_config::{
@@ -29,6 +28,7 @@ use futures_util::{
 };
 use http::{Extensions, HeaderName};
 use http2::{ClientState, Connection, ConnectionError, Service, Socket, StreamError, WindowBudget};
+use protocol::reapi::REQUEST_METADATA_HEADER;
 use runtime::{buffer_pool::BufferPool, timers::Timers};
 use std::{
     future::poll_fn,

@@ -2,7 +2,7 @@
 //! handshakes is limited, so that slow or hostile clients do not lock out others.
 
 use crate::{
-    tls::{ALPN_GRPC, ClientCertificate, Tls, TlsConfigs},
+    tls::{ClientCertificate, Tls, TlsConfigs},
     transport::{
         accept::ConnectionBalancer,
         failure_log::ConnectionFailure,
@@ -13,6 +13,7 @@ use crate::{
     },
 };
 use futures_util::future::{Either, select};
+use protocol::pinned_ca::ALPN_GRPC;
 use runtime::{executor::CoreStream, timers::Timers};
 use rustls::{Error, pki_types::UnixTime};
 use std::{

@@ -5,12 +5,12 @@
 //! requests of browsers. `client` connects to other servers.
 
 pub(crate) mod accept;
-pub mod client;
 pub(crate) mod connection_config;
 pub(crate) mod control_timer;
 pub(crate) mod failure_log;
 pub mod grpc_connection;
 pub(crate) mod handshake;
+pub mod http_client;
 pub mod http_connection;
 pub(crate) mod idle;
 pub(crate) mod listener;

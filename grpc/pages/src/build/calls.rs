@@ -1,9 +1,12 @@
 //! What the REAPI calls of a build reveal: cache statistics, failed actions and refusals.
 
-use crate::{StatusPages, build::is_recent, page::message_json};
+use crate::{StatusPages, build::is_recent};
 use base::text::shell_word;
-use builds::{calls::report::action_digest, queries::usage::cpu_ms};
 use proto::node::{BuildReport, TargetAction};
+use reports::{
+    message_json::message_json,
+    summaries::{action_digest, cpu_ms},
+};
 use serde_json::{Value, json};
 
 const TARGETS_SHOWN_MAX: usize = 100;

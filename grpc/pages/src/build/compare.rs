@@ -6,13 +6,13 @@ use crate::{
     page::{Page, PageError, PageRequest, PageResult},
     templates::template,
 };
-use builds::{
-    events::summary::{details, source},
-    secrets::REDACTED,
-};
 use proto::node::{
     GetInvocationRequest, Invocation, InvocationDetails, InvocationFilter, InvocationName,
     ListInvocationsRequest,
+};
+use reports::{
+    secrets::REDACTED,
+    summaries::{details, source},
 };
 use serde_json::{Value, json};
 use similar::{Algorithm, ChangeTag, capture_diff_slices};

@@ -5,12 +5,14 @@ use crate::{
     build::OpenBuild,
     page::{Page, PageError, PageRequest, PageResult},
     templates::template,
+};
+use futures_util::{StreamExt, stream};
+use proto::node::ReadConsoleRequest;
+use protocol::error_status::stopping_status;
+use reports::{
+    secrets::{PIECE_BYTES_MAX, Secrets},
     terminal::without_escapes,
 };
-use builds::secrets::{PIECE_BYTES_MAX, Secrets};
-use futures_util::{StreamExt, stream};
-use net::protocol::error_status::stopping_status;
-use proto::node::ReadConsoleRequest;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 

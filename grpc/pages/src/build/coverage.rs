@@ -3,9 +3,10 @@
 use crate::{
     StatusPages,
     build::OpenBuild,
-    page::{Page, PageError, PageRequest, PageResult, message_json},
+    page::{Page, PageError, PageRequest, PageResult},
     templates::template,
 };
+use reports::message_json::message_json;
 use serde::Serialize;
 use serde_json::json;
 use std::cmp::Reverse;

@@ -10,15 +10,16 @@ use crate::{
         test_cases::{TestCases, parse_test_cases},
     },
     download::download_blob,
-    page::{Page, PageRequest, PageResult, message_json},
+    page::{Page, PageRequest, PageResult},
 };
 use base::digest::Digest;
-use builds::secrets::Secrets;
 use bytes::Bytes;
 use cache::Access;
 use futures_util::{StreamExt, stream};
-use net::{auth::Permission, protocol::reapi::file_digest};
+use net::auth::Permission;
 use proto::node::{InvocationFailure, InvocationFile, ReadKeptFileRequest, TestAttempt};
+use protocol::reapi::file_digest;
+use reports::{message_json::message_json, secrets::Secrets};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tonic::Status;

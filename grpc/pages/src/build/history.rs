@@ -3,10 +3,11 @@
 use crate::{
     StatusPages,
     build::parse_filter,
-    page::{Page, PageRequest, PageResult, message_json},
+    page::{Page, PageRequest, PageResult},
     templates::template,
 };
 use proto::node::GetHistoryRequest;
+use reports::message_json::message_json;
 use serde_json::{Value, json};
 
 const ENTRIES_MAX: u32 = 100;

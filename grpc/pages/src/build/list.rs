@@ -3,9 +3,10 @@
 use crate::{
     StatusPages,
     build::parse_filter,
-    page::{Page, PageRequest, PageResult, message_json},
+    page::{Page, PageRequest, PageResult},
     templates::{template, url_encode},
 };
+use reports::message_json::message_json;
 use serde_json::json;
 
 const PAGE_ROWS: u32 = 100;

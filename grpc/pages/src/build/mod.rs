@@ -18,14 +18,14 @@ pub(super) mod usage;
 
 use crate::{
     StatusPages,
-    page::{PageError, PageRequest, message_json},
+    page::{PageError, PageRequest},
 };
 use base::{clock::unix_ms, text::query_value};
-use builds::secrets::Secrets;
 use proto::node::{
     GetInvocationRequest, Invocation, InvocationFilter, InvocationName, InvocationSummary,
     invocation_summary::Status,
 };
+use reports::{message_json::message_json, secrets::Secrets};
 use serde_json::{Value, json};
 use std::{ops::Range, time::SystemTime};
 use tokio::sync::OnceCell;

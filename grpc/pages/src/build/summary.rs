@@ -6,11 +6,12 @@ use crate::{
         OpenBuild, build_name, calls,
         timeline::{limit_view, timeline_view},
     },
-    page::{Page, PageRequest, PageResult, message_json},
+    page::{Page, PageRequest, PageResult},
     templates::template,
 };
 use builds::queries::Build;
 use proto::node::{GetInvocationRequest, invocation_target::Status};
+use reports::message_json::message_json;
 use serde_json::{Value, json};
 
 const TARGETS_LISTED_MAX: u32 = 50;

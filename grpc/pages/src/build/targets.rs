@@ -3,10 +3,11 @@
 use crate::{
     StatusPages,
     build::OpenBuild,
-    page::{Page, PageError, PageRequest, PageResult, message_json},
+    page::{Page, PageError, PageRequest, PageResult},
     templates::template,
 };
 use proto::node::{GetInvocationRequest, ListOutputsRequest};
+use reports::message_json::message_json;
 use serde_json::{Value, json};
 
 const PAGE_ROWS: u32 = 200;

@@ -1,11 +1,11 @@
 //! Reads the test cases in a `test.xml` file, which has JUnit's format.
 
-use crate::terminal::plain_text;
 use quick_xml::{
     Reader, XmlVersion,
     escape::resolve_xml_entity,
     events::{BytesStart, Event},
 };
+use reports::terminal::plain_text;
 use serde::Serialize;
 use std::borrow::Cow;
 

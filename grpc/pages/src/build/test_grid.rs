@@ -3,9 +3,10 @@
 use crate::{
     StatusPages,
     build::parse_filter,
-    page::{Page, PageRequest, PageResult, message_json},
+    page::{Page, PageRequest, PageResult},
     templates::template,
 };
+use reports::message_json::message_json;
 use serde_json::json;
 
 /// `/tests?label=TEXT`, with the filters of `/builds`.

@@ -1,7 +1,8 @@
 //! The timeline of a build: its actions in lanes, so that no two overlap, and what limited it.
 
-use crate::{StatusPages, page::message_json};
+use crate::StatusPages;
 use proto::node::{Timeline, build_limit::Kind};
+use reports::message_json::message_json;
 use serde_json::Value;
 
 /// The timeline, with a `lane` for each action and the number of `lanes`.

@@ -3,10 +3,11 @@
 use crate::{
     StatusPages,
     build::{parse_days, parse_filter},
-    page::{Page, PageRequest, PageResult, message_json},
+    page::{Page, PageRequest, PageResult},
     templates::template,
 };
 use proto::node::{GetTrendsRequest, InvocationFilter};
+use reports::message_json::message_json;
 use serde_json::{Value, json};
 use std::ops::Range;
 

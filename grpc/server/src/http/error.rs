@@ -11,7 +11,8 @@ use http::{
     HeaderValue, Response, StatusCode,
     header::{ALLOW, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE},
 };
-use net::{auth::AccessDenied, protocol::error_status::shorten_message};
+use net::auth::AccessDenied;
+use protocol::error_status::shorten_message;
 use tonic::{Code, Status};
 
 /// After this time a client may retry where the node was overloaded or full.

@@ -3,18 +3,10 @@
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName};
-use prost::{Message, Name};
-use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor};
+use prost::Message;
+use prost_reflect::{DeserializeOptions, DynamicMessage};
 use proto::reapi::ActionResult;
-use std::sync::LazyLock;
-
-static DESCRIPTORS: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET).unwrap_or_default());
-
-pub fn descriptor<M: Name>() -> Result<MessageDescriptor, String> {
-    let name = M::full_name();
-    DESCRIPTORS.get_message_by_name(&name).ok_or_else(|| format!("the descriptors lack {name}"))
-}
+use reports::message_json::descriptor;
 
 /// Whether a header, `Accept` or `Content-Type`, names JSON.
 pub fn is_named(headers: &HeaderMap, header: HeaderName) -> bool {

@@ -39,9 +39,9 @@ use http::{
 use hyper::{body::Incoming, service::Service};
 use net::{
     auth::{AccessDenied, AuditEntry, Caller, CallerPermit, Permission, RequestHead},
-    protocol::error_status::shorten_message,
     traces,
 };
+use protocol::error_status::shorten_message;
 use std::{convert::Infallible, rc::Rc, sync::Arc};
 use tokio::sync::{Semaphore, watch};
 

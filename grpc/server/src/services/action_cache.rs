@@ -10,24 +10,23 @@ use backends::execution_status::message_status;
 use base::{
     digest::{Digest, DigestFunction, digest_from_proto},
     reapi::{paths::resolve_output_path, requester::Requester},
+    tier::results::InlineOutputs,
 };
 use builds::calls::{ActionEnd, BuildCall};
 use bytes::Bytes;
 use cache::{
     Cas,
-    action_cache::{ACTION_SIZE_UNKNOWN, CompleteResult, InlineOutputs},
+    action_cache::{ACTION_SIZE_UNKNOWN, CompleteResult},
 };
-use net::{
-    auth::{AuditEntry, Caller, Permission, RequestHead},
-    protocol::{
-        error_status::{blob_status, shorten_message, too_large_status},
-        reapi::{SentDigest, parse_digest, parse_digest_function},
-    },
-};
+use net::auth::{AuditEntry, Caller, Permission, RequestHead};
 use prost::Message;
 use proto::{
     node::{ResultWriter, result_writer::Kind},
     reapi::{ActionResult, UpdateActionResultRequest, action_cache_server::ActionCache},
+};
+use protocol::{
+    error_status::{blob_status, shorten_message, too_large_status},
+    reapi::{SentDigest, parse_digest, parse_digest_function},
 };
 use std::{
     collections::{BTreeSet, HashSet},

@@ -15,16 +15,7 @@ use cache::{
 };
 use fetch::assets::{AssetKey, AssetRequest, DownloadError, DownloadJob};
 use futures_util::future::{Either, select};
-use net::{
-    auth::{AuditEntry, Permission, RequestHead},
-    protocol::{
-        error_status::{blob_status, retryable_status, shorten_message, status_to_proto},
-        reapi::{
-            decode_binary_header, digest_function_to_proto, digest_to_proto, parse_digest,
-            parse_digest_function,
-        },
-    },
-};
+use net::auth::{AuditEntry, Permission, RequestHead};
 use prost::Message;
 use proto::{
     asset::{
@@ -34,6 +25,13 @@ use proto::{
     },
     node::FailedDownload,
     reapi, rpc,
+};
+use protocol::{
+    error_status::{blob_status, retryable_status, shorten_message, status_to_proto},
+    reapi::{
+        decode_binary_header, digest_function_to_proto, digest_to_proto, parse_digest,
+        parse_digest_function,
+    },
 };
 use std::{
     borrow::Cow,

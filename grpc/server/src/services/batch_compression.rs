@@ -6,12 +6,12 @@ use base::{
 };
 use bytes::Bytes;
 use futures_lite::future::yield_now;
-use net::protocol::{
+use proto::reapi::compressor::Value as Compressor;
+use protocol::{
     error_status::blob_status,
     reapi::{SentDigest, parse_digest},
     zstd_stream::{DecompressedBlob, ZstdFrameCompressor, decompress_blob},
 };
-use proto::reapi::compressor::Value as Compressor;
 use tonic::Status;
 
 /// Smaller blobs are sent uncompressed: compression would save less than a packet.

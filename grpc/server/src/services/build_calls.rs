@@ -2,13 +2,14 @@
 //! read, and administrators all.
 
 use crate::services::ServiceContext;
-use net::auth::{CALLER_HEADER, PAGES_HEADER, ROLE_HEADER, RequestHead};
+use net::auth::RequestHead;
 use proto::node::{
     BuildExplanation, BuildReport, ExplainBuildRequest, FindActionsRequest, FindActionsResponse,
     GetBuildRecordRequest, GetBuildRecordResponse, GetBuildRequest, GetPlacedViewRequest,
     GetPlacedViewResponse, ListBuildsRequest, ListBuildsResponse, PutBuildRecordRequest,
     PutBuildRecordResponse, builds_server::Builds,
 };
+use protocol::headers::{CALLER_HEADER, PAGES_HEADER, ROLE_HEADER};
 use tonic::{Request, Response, Status, metadata::MetadataValue};
 
 #[derive(Clone)]

@@ -11,19 +11,17 @@ use base::{
 };
 use cache::{Cas, action_cache::TreeLimits};
 use futures_util::stream::{self, Stream, StreamExt};
-use net::{
-    auth::{Permission, RequestHead},
-    protocol::{
-        error_status::blob_status,
-        reapi::{parse_digest, parse_digest_function},
-    },
-};
+use net::auth::{Permission, RequestHead};
 use prost::Message;
 use proto::reapi::{
     Directory, GetChunkMappingRequest, GetChunkMappingResponse, GetTreeRequest, GetTreeResponse,
     RegisterChunkMappingRequest, RegisterChunkMappingResponse, SpliceBlobRequest,
     SpliceBlobResponse, SplitBlobRequest, SplitBlobResponse,
     content_addressable_storage_server::ContentAddressableStorage,
+};
+use protocol::{
+    error_status::blob_status,
+    reapi::{parse_digest, parse_digest_function},
 };
 use std::{collections::HashSet, pin::Pin};
 use tonic::{Request, Response, Status, Streaming};

@@ -21,17 +21,15 @@ use cache::{
     chunks::{CHUNKS_MAX, ChunkList, ChunkedBlobs, can_be_split},
 };
 use futures_lite::future::block_on;
-use net::{
-    auth::{Permission, RequestHead},
-    protocol::{
-        error_status::{blob_status, missing_chunks_status, read_status, too_large_status},
-        reapi::{digest_to_proto, parse_digest, parse_digest_function},
-    },
-};
+use net::auth::{Permission, RequestHead};
 use proto::reapi::{
     GetChunkMappingRequest, GetChunkMappingResponse, RegisterChunkMappingRequest,
     RegisterChunkMappingResponse, SpliceBlobRequest, SpliceBlobResponse, SplitBlobRequest,
     SplitBlobResponse, chunking_function::Value as WireFunction,
+};
+use protocol::{
+    error_status::{blob_status, missing_chunks_status, read_status, too_large_status},
+    reapi::{digest_to_proto, parse_digest, parse_digest_function},
 };
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};

@@ -3,10 +3,7 @@
 use crate::services::{ServiceContext, remote_workers::WORKER_PREFIX};
 use backends::{execution_status::exec_status, joined::JoinedNode, peers::PeerNetwork};
 use base::clock::millis;
-use net::{
-    auth::{AuditEntry, RequestHead},
-    protocol::error_status::{shorten_message, stopping_status},
-};
+use net::auth::{AuditEntry, RequestHead};
 use proto::node::{
     CheckRequest, CheckResponse, DecommissionRequest, DecommissionResponse, DrainRequest,
     DrainResponse, JoinRequest, JoinResponse, Member, NodeState, PlatformProperty,
@@ -14,6 +11,7 @@ use proto::node::{
     ViewRequest, ViewResponse, WorkerSummary, cluster_client::ClusterClient,
     cluster_server::Cluster,
 };
+use protocol::error_status::{shorten_message, stopping_status};
 use std::{
     sync::Arc,
     time::{Duration, Instant},
@@ -25,7 +23,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(4);
 /// An operator needs the view most when a node hangs.
 const WORKERS_TIMEOUT: Duration = Duration::from_secs(1);
 
-type PeerClient = ClusterClient<net::transport::client::GrpcConnection>;
+type PeerClient = ClusterClient<protocol::connection::GrpcConnection>;
 
 #[derive(Clone)]
 pub(crate) struct ClusterService {

@@ -32,13 +32,11 @@ use backends::{
 use base::{
     digest::{Digest, digest_from_proto},
     reapi::requester::Requester,
+    tier::results::InlineOutputs,
     trace,
 };
 use builds::calls::{ActionEnd, BuildCall};
-use cache::{
-    Cas,
-    action_cache::{CompleteResult, InlineOutputs},
-};
+use cache::{Cas, action_cache::CompleteResult};
 use config::grants::NamedPermission;
 use futures_util::{
     future::select,
@@ -46,11 +44,7 @@ use futures_util::{
 };
 use net::{
     auth::{Permission, RequestHead},
-    protocol::{
-        call_order::{CallOrder, Turn},
-        error_status::{blob_status, shorten_message},
-        reapi::{decode_binary_header, parse_digest, parse_digest_function},
-    },
+    protocol::call_order::{CallOrder, Turn},
 };
 use proto::{
     any::any,
@@ -60,6 +54,10 @@ use proto::{
         ExecuteOperationMetadata, ExecuteRequest, ExecutionPolicy, WaitExecutionRequest,
         execution_server::Execution, execution_stage,
     },
+};
+use protocol::{
+    error_status::{blob_status, shorten_message},
+    reapi::{decode_binary_header, parse_digest, parse_digest_function},
 };
 use scheduler::{
     ExecuteCall, Executions, OperationName, OperationStage, OperationState, OperationWatch,

@@ -1,7 +1,6 @@
 //! `ringforge.v1.Invocations`: queries about build events, for commands and other nodes.
 
 use crate::services::ServiceContext;
-use builds::secrets::FINGERPRINTS_FILE;
 use net::auth::RequestHead;
 use proto::node::{
     ConsoleChunk, EventBatch, GetHistoryRequest, GetHistoryResponse, GetInvocationRequest,
@@ -10,6 +9,7 @@ use proto::node::{
     ReadConsoleRequest, ReadEventsRequest, ReadEventsResponse, ReadKeptFileRequest,
     invocations_server::Invocations,
 };
+use reports::secrets::FINGERPRINTS_FILE;
 use tonic::{Request, Response, Status};
 
 #[derive(Clone)]

@@ -36,22 +36,21 @@ use backends::{
     joined::JoinedNode,
     peers::{PeerConnection, PeerNetwork},
 };
-use base::limits::Limits;
+use base::{limits::Limits, reapi::paths::RESERVED_SEGMENTS};
 use builds::{BuildContext, Builds, Viewer};
 use bytes::Bytes;
 use cache::{Access, Cache, Cas, LiveSettings};
-use config::RESERVED_SEGMENTS;
 use fetch::assets::Downloads;
 use http_body_util::{Either, Full};
 use net::{
     auth::{
         AccessDenied, AuditEntry, Authentication, Authenticator, Caller, Permission, RequestHead,
     },
-    protocol::{
-        error_status::{retryable_status, shorten_message},
-        reapi::INSTANCE_BYTES_MAX,
-    },
     transport::page_gateway::PageGateway,
+};
+use protocol::{
+    error_status::{retryable_status, shorten_message},
+    reapi::INSTANCE_BYTES_MAX,
 };
 use scheduler::Executions;
 use std::{sync::Arc, time::Duration};

@@ -15,9 +15,7 @@ use cache::{
 use futures_util::future::join_all;
 use net::{
     auth::{AuditEntry, Permission, RequestHead},
-    protocol::{
-        encoded_message::EncodedMessage, error_status::blob_status, packed_digests::unpack_digests,
-    },
+    protocol::{encoded_message::EncodedMessage, packed_digests::unpack_digests},
 };
 use prost::Message;
 use proto::{
@@ -30,6 +28,7 @@ use proto::{
         node_cache_server::NodeCache,
     },
 };
+use protocol::error_status::blob_status;
 use std::collections::HashSet;
 use tonic::{Request, Response, Status};
 

@@ -5,29 +5,24 @@ use crate::services::{
 };
 use action::{ExecError, ExecuteOutcome, PreparedAction};
 use backends::execution_status::exec_status;
-use base::digest::DigestFunction;
+use base::{digest::DigestFunction, tier::results::InlineOutputs};
 use builds::{
     calls::{ActionEnd, BuildCall},
     findings::queries::flakiness_note,
 };
-use cache::{
-    Access,
-    action_cache::{InlineOutputs, reused_run},
-};
+use cache::{Access, action_cache::reused_run};
 use futures_util::stream::{self, StreamExt};
-use net::{
-    auth::{CallerPermit, RequestHead},
-    protocol::{
-        error_status::{MESSAGE_SEPARATOR, retryable_status, status_to_proto},
-        reapi::{digest_function_to_proto, digest_to_proto},
-        resource_name::ActionOutputName,
-    },
-};
+use net::auth::{CallerPermit, RequestHead};
 use proto::{
     any::any,
     longrunning::{Operation, operation},
     node::build_action::Lookup,
     reapi::{ActionResult, ExecuteOperationMetadata, ExecuteResponse, execution_stage},
+};
+use protocol::{
+    error_status::{MESSAGE_SEPARATOR, retryable_status, status_to_proto},
+    reapi::{digest_function_to_proto, digest_to_proto},
+    resource_name::ActionOutputName,
 };
 use scheduler::{Executions, OperationName, OperationStage, OperationState, OperationWatch};
 use std::sync::Arc;

@@ -4,12 +4,13 @@
 use crate::services::{ServiceContext, operation_stream::operation_without_outputs};
 use backends::{execution_status::exec_status, peers::PeerConnection};
 use futures_util::future::{Either, select};
-use net::{auth::RequestHead, transport::client::GrpcConnection};
+use net::auth::RequestHead;
 use proto::longrunning::{
     CancelOperationRequest, DeleteOperationRequest, GetOperationRequest, ListOperationsRequest,
     ListOperationsResponse, Operation, WaitOperationRequest, operations_client::OperationsClient,
     operations_server::Operations,
 };
+use protocol::connection::GrpcConnection;
 use scheduler::OperationStage;
 use std::{pin::pin, time::Duration};
 use tonic::{Request, Response, Status};

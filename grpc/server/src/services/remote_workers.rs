@@ -4,10 +4,7 @@
 use crate::services::ServiceContext;
 use backends::{execution_status::exec_status, peers::remote_workers::QueueOwner};
 use base::digest::DigestFunction;
-use net::{
-    auth::RequestHead,
-    protocol::{error_status::retryable_status, reapi::parse_digest},
-};
+use net::auth::RequestHead;
 use prost::Message;
 use proto::{
     node::{WorkerCall, WorkerOffer},
@@ -16,6 +13,7 @@ use proto::{
         operation_queue_server::OperationQueue,
     },
 };
+use protocol::{error_status::retryable_status, reapi::parse_digest};
 use std::collections::BTreeMap;
 use tonic::{Code, Request, Response, Status};
 

@@ -12,16 +12,14 @@ use builds::{
     },
 };
 use futures_lite::future::block_on;
-use net::{
-    auth::{AuditEntry, Permission, RequestHead},
-    protocol::error_status::{blob_status, shorten_message, stopping_status},
-};
+use net::auth::{AuditEntry, Permission, RequestHead};
 use proto::node::{
     DeleteResultsRequest, DeleteResultsResponse, FindConsumersRequest, ListBuildsResponse,
     ListFindingsRequest, ListFlakyTestsResponse, ListNonReproducibleResponse, ListRunsRequest,
     ListRunsResponse, ListStoredResultsResponse, RecallRequest, RecallResponse,
     StoredResultsCursor, results_server::Results,
 };
+use protocol::error_status::{blob_status, shorten_message, stopping_status};
 use tonic::{Request, Response, Status};
 
 #[derive(Clone)]

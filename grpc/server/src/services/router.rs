@@ -43,7 +43,6 @@ use net::{
     },
     protocol::{
         deadline::{Deadline, DeadlineBody, TIMEOUT_HEADER},
-        error_status::shorten_message,
         grpc_compression::{ENCODING_HEADER, MessageEncoding},
         grpc_messages::{GrpcMessageReader, MessageLimit},
         grpc_reply::{GrpcReplyBody, reply_response, status_reply},
@@ -68,6 +67,7 @@ use proto::{
     },
     remote_worker::operation_queue_server::OperationQueueServer,
 };
+use protocol::error_status::shorten_message;
 use std::{future::poll_fn, rc::Rc, sync::Arc, time::Duration};
 use tonic::{Status, body::Body, service::Routes};
 use tonic_health::pb::health_server::HealthServer;

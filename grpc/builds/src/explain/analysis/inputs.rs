@@ -1,16 +1,16 @@
 //! Compares the input trees of many actions, level by level. It reads only directories whose
 //! digests differ, and each pair of them once.
 
-use crate::explain::{
-    analysis::{Blobs, INPUTS_MISSING, variants::ActionIndex},
+use crate::explain::analysis::{Blobs, INPUTS_MISSING, variants::ActionIndex};
+use base::digest::Digest;
+use foldhash::{HashMap, quality::RandomState};
+use proto::{node::miss_cause::Kind, reapi::Directory};
+use reports::explain::{
     causes::{CauseGraph, NodeId, NodeKind},
     directories::{DirectoryChange, changed_entries},
     logs::LISTED_INPUTS_MAX,
     paths::{ANY_RUNFILES, is_generated, is_output},
 };
-use base::digest::Digest;
-use foldhash::{HashMap, quality::RandomState};
-use proto::{node::miss_cause::Kind, reapi::Directory};
 use std::hash::BuildHasher;
 
 /// Directories that wait for their comparison.

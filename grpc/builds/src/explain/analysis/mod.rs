@@ -17,10 +17,9 @@ use crate::explain::{
         inputs::{ChangedOutput, InputComparisons},
         variants::ActionIndex,
     },
-    causes::{CauseGraph, FAILED_BEFORE, NodeId, NodeKind, shorten},
     history::ActionHistory,
-    logs::uploaded::UploadedLogs,
     reader::Reader,
+    uploaded_logs::UploadedLogs,
 };
 use base::digest::{Digest, digest_from_proto};
 use foldhash::HashMap;
@@ -28,6 +27,7 @@ use proto::{
     node::{BuildExplanation, CauseAction, build_action::Lookup, miss_cause::Kind},
     reapi::{self, Action},
 };
+use reports::explain::causes::{CauseGraph, FAILED_BEFORE, NodeId, NodeKind, shorten};
 
 /// Actions that are compared together.
 const BATCH_ACTIONS: usize = 1024;

@@ -1,19 +1,19 @@
 //! Compares pairs of actions: from the CAS if it has both with their inputs, and else from the
 //! execution logs of their builds.
 
-use crate::{
-    explain::{
-        analysis::{ACTION_MISSING, Analysis, Blobs, ParsedAction},
-        causes::{NodeId, NodeKind},
-        paths::split_configuration,
-    },
-    secrets::Secrets,
-};
+use crate::explain::analysis::{ACTION_MISSING, Analysis, Blobs, ParsedAction};
 use base::digest::Digest;
 use foldhash::HashSet;
 use proto::{
     node::miss_cause::Kind,
     reapi::{Action, Command, Directory},
+};
+use reports::{
+    explain::{
+        causes::{NodeId, NodeKind},
+        paths::split_configuration,
+    },
+    secrets::Secrets,
 };
 
 const NOT_LOGGED: &str = "the action changed in a way that the execution logs do not show";

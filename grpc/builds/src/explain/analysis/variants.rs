@@ -3,16 +3,18 @@
 
 use crate::explain::{
     analysis::{BATCH_ACTIONS, Blobs},
-    causes::shorten,
     history::{ActionHistory, RecordedAction},
+};
+use base::digest::Digest;
+use foldhash::{HashMap, HashSet, quality::RandomState};
+use proto::reapi::Command;
+use reports::explain::{
+    causes::shorten,
     paths::{
         DISTINCTIVE_BYTES_MIN, first_segment, is_generated, is_test_report_generator, last_segment,
         main_source, runfile_origins, split_configuration, with_ancestors,
     },
 };
-use base::digest::Digest;
-use foldhash::{HashMap, HashSet, quality::RandomState};
-use proto::reapi::Command;
 use std::hash::BuildHasher;
 
 /// Earlier variants with which an action is compared.

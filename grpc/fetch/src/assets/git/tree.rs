@@ -8,9 +8,9 @@ use base::{
 };
 use cache::Cas;
 use futures_lite::future::block_on;
-use net::protocol::reapi::digest_to_proto;
 use prost::Message;
 use proto::reapi::{Directory, DirectoryNode, FileNode, SymlinkNode};
+use protocol::reapi::digest_to_proto;
 use std::collections::{HashMap, HashSet};
 
 /// Directories inside one another.

@@ -8,10 +8,10 @@ use anyhow::{Context, bail, ensure};
 use base::{digest::Digest, text::is_control};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use config::grants::ProvenIdentity;
-use ring::{
-    digest::{SHA256, digest},
-    rand::{SecureRandom, SystemRandom},
+use protocol::token_format::{
+    MACHINE_TOKEN_PREFIX, TOKEN_PREFIX, TOKEN_RANDOM_BYTES, parse_sha256_hex, sha256,
 };
+use ring::rand::{SecureRandom, SystemRandom};
 use std::{
     collections::HashMap,
     fmt,
@@ -23,12 +23,6 @@ const TOKENS_MAX: usize = 100_000;
 /// Optional before a hash.
 const HASH_PREFIX: &str = "sha256:";
 const ROLE_PREFIX: &str = "role=";
-/// What the tokens of [`new_token`] begin with, and their length.
-pub(crate) const TOKEN_PREFIX: &str = "rf_";
-/// A token with this prefix lets a machine join, and is no credential of a caller.
-pub(crate) const MACHINE_TOKEN_PREFIX: &str = "rm_";
-pub(crate) const TOKEN_LEN: usize = TOKEN_PREFIX.len() + (TOKEN_RANDOM_BYTES * 4).div_ceil(3);
-const TOKEN_RANDOM_BYTES: usize = 32;
 /// The hashes have no salt. Tokens chosen by people therefore have to be too long to guess.
 const TOKEN_CHARS_MIN: usize = 20;
 const TOKEN_BYTES_MAX: u64 = 4096;
@@ -193,24 +187,6 @@ pub fn new_machine_token() -> anyhow::Result<String> {
 
 pub(crate) fn token_file_line(name: &str, token: &str) -> String {
     TokenLine::new(name, None, token).to_string()
-}
-
-pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
-    let mut hash = [0; 32];
-    hash.copy_from_slice(digest(&SHA256, bytes).as_ref());
-    hash
-}
-
-pub(crate) fn parse_sha256_hex(text: &str) -> Option<[u8; 32]> {
-    let digits = text.as_bytes();
-    if digits.len() != 64 || !digits.iter().all(u8::is_ascii_hexdigit) {
-        return None;
-    }
-    let mut bytes = [0; 32];
-    for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?;
-    }
-    Some(bytes)
 }
 
 #[cfg(test)]

@@ -1,29 +1,27 @@
 //! The HTTP server of one core: HTTP/2 for gRPC, HTTP/1 and HTTP/2 for the HTTP cache.
 
-use crate::{
-    tls::ALPN_GRPC,
-    transport::{
-        accept::{ConnectionBalancer, SocketQueue},
-        connection_config::{
-            CONNECTION_WINDOW_BYTES, ConnectionConfig, FRAME_BYTES_MAX, RESET_STREAMS_MAX,
-            STREAM_WINDOW_BYTES,
-        },
-        control_timer::ControlTimer,
-        failure_log::ConnectionFailure,
-        grpc_connection::{CoreBuffers, CoreResources, serve_grpc_connection},
-        handshake::{CoreHandshakes, EstablishedConnection, HandshakeConfig},
-        http_connection::{
-            LocalExecutor, RequestService, StreamCount, StreamCountingService, protocol_violation,
-            run_connection,
-        },
-        listener::{AcceptedSocket, ListenerProtocol},
-        page_gateway::PageGateway,
-        socket::ConnectionSocket,
-        wrong_port::{GrpcRefusal, Opening, read_opening},
+use crate::transport::{
+    accept::{ConnectionBalancer, SocketQueue},
+    connection_config::{
+        CONNECTION_WINDOW_BYTES, ConnectionConfig, FRAME_BYTES_MAX, RESET_STREAMS_MAX,
+        STREAM_WINDOW_BYTES,
     },
+    control_timer::ControlTimer,
+    failure_log::ConnectionFailure,
+    grpc_connection::{CoreBuffers, CoreResources, serve_grpc_connection},
+    handshake::{CoreHandshakes, EstablishedConnection, HandshakeConfig},
+    http_connection::{
+        LocalExecutor, RequestService, StreamCount, StreamCountingService, protocol_violation,
+        run_connection,
+    },
+    listener::{AcceptedSocket, ListenerProtocol},
+    page_gateway::PageGateway,
+    socket::ConnectionSocket,
+    wrong_port::{GrpcRefusal, Opening, read_opening},
 };
 use futures_util::future::{Either, select};
 use hyper_util::server::conn::auto;
+use protocol::pinned_ca::ALPN_GRPC;
 use runtime::{executor, timers::Timers};
 use std::{cell::Cell, pin::pin, rc::Rc};
 use tokio::sync::{Notify, watch};

@@ -9,12 +9,10 @@ use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt};
 use net::{
     auth::{Caller, Permission, RequestHead},
-    protocol::{
-        grpc_reply::{Reply, read_response_frames},
-        resource_name::{ActionOutputName, ResourceName},
-    },
+    protocol::grpc_reply::{Reply, read_response_frames},
 };
 use proto::bytestream::ReadRequest;
+use protocol::resource_name::{ActionOutputName, ResourceName};
 use scheduler::{LiveReader, OperationOutput, OutputRange};
 use std::sync::Arc;
 use tonic::Status;

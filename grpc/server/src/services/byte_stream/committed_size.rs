@@ -6,8 +6,9 @@
 //!   (`reapi/bytestreamio/bytestreamio.go`).
 
 use base::reapi::requester::Requester;
-use net::{auth::RequestHead, protocol::resource_name::ResourceName};
+use net::auth::RequestHead;
 use proto::bytestream::WriteResponse;
+use protocol::resource_name::ResourceName;
 
 /// How a write has ended without an error.
 #[derive(Clone, Copy)]

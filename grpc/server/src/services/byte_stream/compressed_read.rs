@@ -4,7 +4,7 @@ use bytes::Bytes;
 use cache::CompressedReader;
 use futures_lite::future::yield_now;
 use futures_util::stream::{self, Stream, StreamExt};
-use net::protocol::{
+use protocol::{
     error_status::blob_status,
     zstd_stream::{FRAME_BYTES, ZstdFrameCompressor},
 };

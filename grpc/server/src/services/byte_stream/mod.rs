@@ -34,20 +34,22 @@ use net::{
     protocol::{
         connection_memory::{ConnectionMemory, MemoryBudget},
         encoded_message::EncodedMessage,
-        error_status::{
-            blob_status, read_status, resource_name_status, retryable_status, too_large_status,
-        },
         grpc_messages::{GrpcMessageReader, MessageLimit, RawWriteRequest},
         grpc_reply::{Reply, read_response_frames},
-        resource_name::{ResourceName, parse_output_name, parse_read_name, parse_write_name},
-        zstd_frame_start::with_window_for,
-        zstd_stream::{DECOMPRESSION_BYTES_MAX, decompress_blob},
     },
 };
 use prost::Message;
 use proto::{
     bytestream::{QueryWriteStatusRequest, QueryWriteStatusResponse, WriteResponse},
     message_fields::{InvalidMessage, MessageFields},
+};
+use protocol::{
+    error_status::{
+        blob_status, read_status, resource_name_status, retryable_status, too_large_status,
+    },
+    resource_name::{ResourceName, parse_output_name, parse_read_name, parse_write_name},
+    zstd_frame_start::with_window_for,
+    zstd_stream::{DECOMPRESSION_BYTES_MAX, decompress_blob},
 };
 use std::{pin::pin, sync::Arc, time::Duration};
 use tonic::{Code, Status};

@@ -3,8 +3,8 @@
 use base::{blob_error::BlobError, digest::Digest};
 use bytes::{Buf, Bytes};
 use cache::{CompressedUpload, Upload};
-use net::protocol::{
-    connection_memory::{ConnectionMemory, MemoryBudget},
+use net::protocol::connection_memory::{ConnectionMemory, MemoryBudget};
+use protocol::{
     error_status::{blob_status, retryable_status},
     zstd_stream::{CLIENT_WINDOW_LOG_MAX, ZstdDecompressor},
 };

@@ -13,17 +13,16 @@ use bytes::Bytes;
 use cache::Cas;
 use net::{
     auth::{Permission, RequestHead},
-    protocol::{
-        encoded_message::{
-            EncodedMessage, MessageWriter, bytes_len, digest_len, field_len, number_len,
-            separate_bytes,
-        },
-        error_status::{blob_status, status_to_proto},
-        reapi::SentDigest,
+    protocol::encoded_message::{
+        EncodedMessage, MessageWriter, bytes_len, digest_len, field_len, number_len, separate_bytes,
     },
 };
 use prost::Message;
 use proto::reapi::compressor::Value as Compressor;
+use protocol::{
+    error_status::{blob_status, status_to_proto},
+    reapi::SentDigest,
+};
 use runtime::Env;
 use std::rc::Rc;
 use tonic::Status;
@@ -150,11 +149,11 @@ fn encode_response(responses: &[BlobResponse<'_>]) -> EncodedMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use net::protocol::grpc_messages::encode_message;
     use proto::{
         reapi::{self, BatchReadBlobsResponse, batch_read_blobs_response::Response},
         rpc,
     };
+    use protocol::framing::encode_message;
 
     #[test]
     fn a_response_equals_that_of_prost() {

@@ -10,14 +10,14 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use net::{
     auth::{Permission, RequestHead},
-    protocol::{
-        encoded_message::{EncodedMessage, MessageWriter, digest_len, field_len},
-        error_status::{blob_status, status_to_proto},
-        reapi::SentDigest,
-    },
+    protocol::encoded_message::{EncodedMessage, MessageWriter, digest_len, field_len},
 };
 use prost::Message;
 use proto::message_fields::{InvalidMessage, MessageFields};
+use protocol::{
+    error_status::{blob_status, status_to_proto},
+    reapi::SentDigest,
+};
 use runtime::Env;
 use std::rc::Rc;
 use tonic::Status;
@@ -117,11 +117,11 @@ fn encode_response(responses: &[BlobResponse<'_>]) -> EncodedMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use net::protocol::grpc_messages::encode_message;
     use proto::{
         reapi::{BatchUpdateBlobsResponse, Digest, batch_update_blobs_response::Response},
         rpc,
     };
+    use protocol::framing::encode_message;
 
     #[test]
     fn a_response_equals_that_of_prost() {

@@ -4,8 +4,8 @@
 use crate::services::RequestLimits;
 use base::digest::DigestFunction;
 use bytes::Bytes;
-use net::protocol::reapi::parse_digest_function;
 use proto::{message_fields::read_fields, reapi::compressor::Value as Compressor};
+use protocol::reapi::parse_digest_function;
 use tonic::Status;
 
 /// The numbers of the fields that differ between the messages.

@@ -5,13 +5,13 @@ use base::digest::{Digest, DigestFunction, HASH_BYTES};
 use bytes::Bytes;
 use net::{
     auth::{Permission, RequestHead},
-    protocol::{
-        encoded_message::{EncodedMessage, MessageWriter, digest_len, field_len},
-        error_status::blob_status,
-        reapi::{SentDigest, decode_plain_digest, parse_digest_function},
-    },
+    protocol::encoded_message::{EncodedMessage, MessageWriter, digest_len, field_len},
 };
 use proto::message_fields::{InvalidMessage, read_fields};
+use protocol::{
+    error_status::blob_status,
+    reapi::{SentDigest, decode_plain_digest, parse_digest_function},
+};
 use tonic::Status;
 
 /// Bytes of a request for each digest, at least.
@@ -114,9 +114,9 @@ fn encode_response(missing: &[Digest]) -> EncodedMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use net::protocol::{grpc_messages::encode_message, reapi::digest_to_proto};
     use prost::Message;
     use proto::reapi::FindMissingBlobsResponse;
+    use protocol::{framing::encode_message, reapi::digest_to_proto};
 
     #[test]
     fn usual_digests_are_decoded_at_once() {

@@ -4,21 +4,24 @@ use crate::services::{
     ServiceContext,
     action_cache::{find_complete_result, inline_outputs, parse_action_hash},
 };
-use base::digest::Digest;
+use base::{
+    digest::Digest,
+    tier::results::{EDGE_HEADER, InlineOutputs},
+};
 use builds::calls::BuildCall;
 use cache::{
     Cas,
-    action_cache::{CompleteResult, EDGE_HEADER, InlineOutputs, add_confirmation},
+    action_cache::{CompleteResult, add_confirmation},
 };
 use net::{
     auth::{Permission, RequestHead},
-    protocol::{
-        encoded_message::EncodedMessage,
-        error_status::blob_status,
-        reapi::{SentDigest, parse_digest, parse_digest_function},
-    },
+    protocol::encoded_message::EncodedMessage,
 };
 use proto::message_fields::{InvalidMessage, MessageFields};
+use protocol::{
+    error_status::blob_status,
+    reapi::{SentDigest, parse_digest, parse_digest_function},
+};
 use tonic::Status;
 
 /// The size in an action's digest with which bazel-remote asks for a result by the hash alone.

@@ -9,11 +9,10 @@ use base::{
     digest::DigestFunction,
 };
 use net::{
-    auth::{Caller, PROVISIONAL_HEADER, Permission, RequestHead},
+    auth::{Caller, Permission, RequestHead},
     protocol::{
         encoded_message::EncodedMessage,
         grpc_reply::{Reply, message_frames},
-        reapi::digest_function_to_proto,
     },
 };
 use proto::{
@@ -25,6 +24,7 @@ use proto::{
     },
     semver::SemVer,
 };
+use protocol::{headers::PROVISIONAL_HEADER, reapi::digest_function_to_proto};
 use tonic::{Status, metadata::MetadataValue};
 
 pub(super) fn serve(

@@ -10,10 +10,7 @@ use super::{
 use crate::services::byte_stream::SentReadRequest;
 use base::digest::DigestFunction;
 use bytes::Bytes;
-use net::protocol::{
-    grpc_messages::RawWriteRequest,
-    reapi::{SentDigest, decode_plain_digest},
-};
+use net::protocol::grpc_messages::RawWriteRequest;
 use prost::Message;
 use proto::{
     bytestream::{ReadRequest, WriteRequest},
@@ -24,6 +21,7 @@ use proto::{
         compressor::Value as Compressor,
     },
 };
+use protocol::reapi::{SentDigest, decode_plain_digest};
 use std::slice;
 
 const ZSTD: i32 = Compressor::Zstd as i32;

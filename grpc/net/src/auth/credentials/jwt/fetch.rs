@@ -1,7 +1,7 @@
 //! Fetches the keys of an identity provider, regularly and when a token has an unknown key.
 //! Requests do not wait for it.
 
-use crate::{auth::credentials::jwt::ProviderKeys, transport::client::http_client_builder};
+use crate::{auth::credentials::jwt::ProviderKeys, transport::http_client::http_client_builder};
 use anyhow::{Context, bail};
 use base::backoff::Backoff;
 use reqwest::{Client, redirect::Policy};

@@ -1,0 +1,81 @@
+//! `ringforge get`: Bazel runs its credential helper with this argument, writes a URI to it, and
+//! reads the headers for that URI.
+
+use crate::{
+    login::netrc::netrc_authorization,
+    node_client::{
+        ClientTlsArguments,
+        credentials::{connect_settings, variable},
+        saved_login::SavedLogin,
+    },
+    output,
+};
+use anyhow::Context;
+use base::settings::NODE_VARIABLE;
+use serde::Deserialize;
+use serde_json::json;
+use std::{
+    collections::BTreeMap,
+    io::{self, Read},
+    time::{Duration, SystemTime},
+};
+use tonic::transport::Uri;
+
+/// A running Bazel server uses a new login after this time, instead of half an hour.
+const CACHED_FOR: Duration = Duration::from_secs(60);
+const REQUEST_BYTES_MAX: u64 = 64 << 10;
+
+#[derive(Deserialize)]
+struct Request {
+    uri: String,
+}
+
+pub(crate) fn run() -> anyhow::Result<()> {
+    let request = serde_json::from_reader(io::stdin().take(REQUEST_BYTES_MAX));
+    let Request { uri } =
+        request.context(r#"expected {"uri": …} on standard input, from Bazel"#)?;
+    let saved = SavedLogin::all().into_iter().map(|login| login.node);
+    let mut nodes = variable(NODE_VARIABLE).into_iter().chain(saved);
+    let headers = match nodes.find(|node| is_request_to(node, &uri)) {
+        Some(node) => connect_settings(&node, &ClientTlsArguments::default())?.headers,
+        None => {
+            let value = uri.parse::<Uri>().ok().and_then(|uri| netrc_authorization(uri.host()?));
+            Vec::from_iter(value.map(|value| ("Authorization".to_owned(), value)))
+        }
+    };
+    let headers: BTreeMap<_, _> =
+        headers.into_iter().map(|(name, value)| (name, [value])).collect();
+    let expires = humantime::format_rfc3339_seconds(SystemTime::now() + CACHED_FOR).to_string();
+    output::print_text(&format!("{}\n", json!({"headers": headers, "expires": expires})))
+}
+
+/// Bazel also asks for downloads from the node's host, which other servers may serve. For gRPC it
+/// names the scheme `https`, with or without TLS.
+fn is_request_to(node: &str, uri: &str) -> bool {
+    let (Ok(node), Ok(uri)) = (node.parse::<Uri>(), uri.parse::<Uri>()) else { return false };
+    let host = |uri: &Uri| uri.host().map(str::to_lowercase);
+    matches!(uri.scheme_str(), Some("https" | "grpc" | "grpcs"))
+        && host(&node) == host(&uri)
+        && node.port_u16() == uri.port_u16().or(Some(443))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_node_gets_the_token() {
+        for (node, uri, is_node) in [
+            ("grpcs://cache:8980", "https://Cache:8980/a.Service", true),
+            ("cache:8980", "https://cache:8980/a.Service", true),
+            ("grpcs://cache:443", "https://cache/a.Service", true),
+            ("grpcs://[::1]:8980", "https://[::1]:8980/a.Service", true),
+            ("grpcs://cache:8980", "https://cache/archive.zip", false),
+            ("grpcs://cache:8980", "http://cache:8980/archive.zip", false),
+            ("grpcs://cache:8980", "https://cache:8980@other:8980/", false),
+            ("grpcs://cache:8980", "", false),
+        ] {
+            assert_eq!(is_request_to(node, uri), is_node, "{node} {uri}");
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! `ringforge login`.
+//!
+//! 1. Find the node's CA by the invitation's fingerprint. Until then nothing is sent.
+//! 2. Call the node with the token, to learn what the caller may do.
+//! 3. Store the login and its Bazel settings, and make Bazel import those (`scope.rs`).
+//!
+//! A login that fails leaves the previous one in place.
+
+pub mod bazel_check;
+pub mod credential_helper;
+mod cross_build;
+pub mod invitation;
+pub mod netrc;
+pub mod scope;
+
+use crate::{
+    login::{
+        bazel_check::find_bazel_problems,
+        cross_build::{EXECUTOR_CONFIG, ExecutorCpu, LINUX_CONFIG},
+        invitation::{InvitationArgument, fetch_ca, parse_invitation},
+        scope::Scope,
+    },
+    node_client::{
+        self, NodeClient, call_with_timeout,
+        capabilities::{Capabilities, UNSETTLED_TEXT},
+        credentials::variable,
+        failure_text,
+        identity::{Identity, pages_url},
+        saved_login::{CA_FILE_PREFIX, SavedLogin, login_directory},
+        status_text,
+        workspace::{bazel_path, bazel_word, find_workspace},
+    },
+    output,
+    private_files::{create_private_directory, rewrite_file},
+    system::System,
+};
+use anyhow::{Context, bail, ensure};
+use base::text::printable;
+use clap::ValueHint;
+use protocol::{connection::GrpcTarget, invitation::Trust};
+use reports::bazel_flags::BazelFlags;
+use std::{
+    env,
+    io::{self, IsTerminal},
+    path::{self, PathBuf},
+    time::{Duration, Instant},
+};
+use tonic::Code;
+
+/// A node needs up to two seconds to load a new token.
+const NEW_TOKEN_WAIT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// A node that is further away is probably behind a line that is slower than zstd.
+const COMPRESSED_ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
+const ROUND_TRIP_SAMPLES: usize = 3;
+/// For Bazel's `--config`.
+const OFFLINE_CONFIG: &str = "ringforge-offline";
+
+/// The arguments of `ringforge login`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "In a Bazel workspace, it sets up only that workspace. In another checkout, run \
+    it with the node's HOST:PORT, or with nothing, in place of the invitation. Outside a \
+    workspace, and for the role ci, it sets up every project.\n\
+    Stores one login for each node in ~/.config/ringforge (Windows: %LOCALAPPDATA%\\ringforge). \
+    Bazel 7 or later gets the token from this binary, so no .bazelrc contains it."
+)]
+pub struct LoginArguments {
+    #[command(flatten)]
+    invitation: InvitationArgument,
+    /// Use the node for every project
+    #[arg(long, conflicts_with_all = ["bazelrc", "this_project"])]
+    all_projects: bool,
+    /// Use the node for this workspace, and no longer for every project
+    #[arg(long, conflicts_with = "bazelrc")]
+    this_project: bool,
+    /// Import the Bazel settings into this file instead
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    bazelrc: Option<PathBuf>,
+    /// CA certificate that verifies the node (PEM), instead of public CAs
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    ca: Option<PathBuf>,
+    /// Client certificate, if the node requires one (PEM)
+    #[arg(long, value_name = "FILE", requires = "key", value_hint = ValueHint::FilePath)]
+    cert: Option<PathBuf>,
+    /// Private key of the client certificate (PEM)
+    #[arg(long, value_name = "FILE", requires = "cert", value_hint = ValueHint::FilePath)]
+    key: Option<PathBuf>,
+    /// Set Bazel up as on this system; for tests
+    #[arg(long, hide = true, value_enum, default_value_t = System::CURRENT)]
+    system: System,
+}
+
+/// What the node offers this caller.
+struct Offer {
+    executes: bool,
+    stores_results: bool,
+    /// `None` if the caller may not list builds.
+    identity: Option<Identity>,
+    round_trip: Duration,
+    /// Set if the executors have another system than this machine.
+    foreign_executors: Option<ExecutorCpu>,
+}
+
+pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
+    let mut login = find_login(arguments)?;
+    let offer = node_client::block_on(fetch_offer(&login, arguments.system));
+    let offer = offer.inspect_err(|_| drop(scope::remove_unused_cas()))?;
+    let scope = match (&arguments.bazelrc, find_workspace()) {
+        (Some(file), _) => Scope::of_file(file)?,
+        (_, None) if arguments.this_project => bail!("run this in a Bazel workspace"),
+        (_, Some(root)) if arguments.this_project => Scope::Workspace(root),
+        (_, Some(root)) if !arguments.all_projects && !offer.is_for_ci() => Scope::Workspace(root),
+        _ => Scope::AllProjects,
+    };
+    let earlier = SavedLogin::for_node(&login.node).ok().flatten();
+    let has_new_token = earlier.as_ref().is_some_and(|earlier| earlier.token != login.token);
+    login.bazelrcs = earlier.map(|earlier| earlier.bazelrcs).unwrap_or_default();
+    let settings = bazel_settings(&login, &offer)?;
+    scope.save(&mut login, &settings, offer.foreign_executors)?;
+    if arguments.this_project {
+        scope::narrow(&login)?;
+    }
+    let caller = offer.identity.as_ref().and_then(|identity| identity.caller.as_deref());
+    let caller = caller.map(|name| format!(" as {}", printable(name))).unwrap_or_default();
+    let mut text = format!("Logged in to {}{caller}.\n", login.node);
+    text += &format!("Bazel uses it {}.\n", scope::describe(&login));
+    text += &format!("To build without the node, add --config={OFFLINE_CONFIG}\n");
+    if offer.foreign_executors.is_some() {
+        text +=
+            "Its executors run Linux, so builds for this system use only its cache. To build for ";
+        text += &match scope {
+            Scope::Workspace(_) => format!("Linux on them, add --config={LINUX_CONFIG}\n"),
+            _ => "Linux on them, run `ringforge login --this-project` in a workspace.\n".to_owned(),
+        };
+    }
+    if offer.has_pages() {
+        text += &format!("Your builds are at {}builds; ", pages_url(&login.node));
+        text += "log in there with the same invitation.\n";
+    }
+    if !offer.executes && !offer.stores_results {
+        text += "You can neither execute nor store results there, so your builds only read.\n";
+    }
+    if has_new_token {
+        text += "Run `bazel shutdown`: a running Bazel server keeps the old token.\n";
+    }
+    output::print_text(&text)?;
+    for (problem, remedy) in find_bazel_problems(&login) {
+        output::print_message(&format!("{problem}: {remedy}"));
+    }
+    Ok(())
+}
+
+/// From an invitation, or the saved one that the user names.
+fn find_login(arguments: &LoginArguments) -> anyhow::Result<SavedLogin> {
+    let usual = SavedLogin::current().ok().flatten().or_else(SavedLogin::only);
+    let choice = usual.as_ref().map(|login| format!("; without one, {} is used", login.node));
+    let text = arguments.invitation.read(&choice.unwrap_or_default())?;
+    let saved = match text.trim() {
+        // A script whose invitation is empty must not get the login of another project.
+        "" if arguments.invitation.is_passed() => None,
+        "" => usual,
+        address => SavedLogin::for_node(address).ok().flatten(),
+    };
+    let nodes: Vec<String> = SavedLogin::all().into_iter().map(|login| login.node).collect();
+    let absolute = |file: &Option<PathBuf>| file.as_ref().map(path::absolute).transpose();
+    let mut login = match saved {
+        Some(login) => login,
+        None if text.trim().is_empty() && !nodes.is_empty() => {
+            bail!("pass an invitation, or one of your nodes: {}", nodes.join(", "))
+        }
+        None => accept_invitation(&text, arguments.ca.is_none())?,
+    };
+    login.ca = absolute(&arguments.ca)?.or(login.ca);
+    login.cert = absolute(&arguments.cert)?.or(login.cert);
+    login.key = absolute(&arguments.key)?.or(login.key);
+    Ok(login)
+}
+
+fn accept_invitation(text: &str, needs_ca: bool) -> anyhow::Result<SavedLogin> {
+    let invitation = parse_invitation(text)?;
+    ensure!(!invitation.is_for_machine(), "this invitation is for a machine: use `ringforge join`");
+    let mut login = SavedLogin { node: invitation.url(), ..SavedLogin::default() };
+    if needs_ca && let Trust::PinnedCa(fingerprint) = invitation.trust {
+        let ca = node_client::block_on(fetch_ca(&invitation, fingerprint))?;
+        let name = format!("{CA_FILE_PREFIX}{}.pem", base::digest::hex(&fingerprint));
+        create_private_directory(&login_directory()?)?;
+        rewrite_file(login.ca.insert(login_directory()?.join(name)), &ca.pem())?;
+    }
+    Ok(SavedLogin { instance: invitation.instance, token: invitation.token, ..login })
+}
+
+async fn fetch_offer(login: &SavedLogin, system: System) -> anyhow::Result<Offer> {
+    let url = &login.node;
+    let node = NodeClient::of_target(
+        &GrpcTarget::new(&login.connect_settings())?,
+        url,
+        login.instance.clone(),
+    );
+    let connection = node.connection.clone();
+    let fetch = || call_with_timeout(url, Capabilities::fetch(&connection, &login.instance));
+    let started = Instant::now();
+    let capabilities = loop {
+        match fetch().await? {
+            Ok(capabilities) => break capabilities.await_final(&connection, &login.instance).await,
+            Err(status) if status.code() != Code::Unauthenticated => {
+                bail!("{url}: {}", failure_text(url, &status))
+            }
+            Err(status) => ensure!(
+                started.elapsed() < NEW_TOKEN_WAIT,
+                "{url}: {}; the invitation was revoked, or has not reached this node",
+                status_text(&status)
+            ),
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    };
+    ensure!(!capabilities.is_provisional, "{url}: {UNSETTLED_TEXT}");
+    let identity = match call_with_timeout(url, Identity::fetch(&connection)).await? {
+        Ok(identity) => Some(identity),
+        Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) => {
+            None
+        }
+        Err(status) => bail!("{url}: {}", failure_text(url, &status)),
+    };
+    let mut round_trip = Duration::MAX;
+    for _ in 0..ROUND_TRIP_SAMPLES {
+        let sent = Instant::now();
+        drop(fetch().await?);
+        round_trip = round_trip.min(sent.elapsed());
+    }
+    let stores_results = capabilities.may_store_results;
+    let executes = capabilities.may_execute;
+    let is_foreign = executes && system != System::Linux;
+    let foreign_executors = if is_foreign { Some(ExecutorCpu::of_node(&node).await) } else { None };
+    Ok(Offer { round_trip, executes, stores_results, identity, foreign_executors })
+}
+
+impl Offer {
+    fn is_for_ci(&self) -> bool {
+        match self.identity.as_ref().and_then(|identity| identity.role.as_deref()) {
+            Some(role) => role == "ci",
+            None => self.stores_results && variable("CI").is_some(),
+        }
+    }
+
+    fn has_pages(&self) -> bool {
+        self.identity.as_ref().is_some_and(|identity| identity.has_pages)
+    }
+}
+
+fn bazel_settings(login: &SavedLogin, offer: &Offer) -> anyhow::Result<String> {
+    // Bazel can't limit a helper to an IPv6 address. The helper checks the address itself.
+    let host = login.authority().rsplit_once(':').map(|(host, _)| host);
+    let scope = host.filter(|host| !host.contains([':', '_'])).map(|host| format!("{host}="));
+    let files = [&login.ca, &login.cert, &login.key];
+    // The role `ci` may store results, and CI has no terminal.
+    let is_person =
+        variable("CI").is_none() && (io::stdout().is_terminal() || !offer.stores_results);
+    let flags = BazelFlags {
+        url: login.node.clone(),
+        executes: offer.executes && offer.foreign_executors.is_none(),
+        instance: Some(login.instance.clone()).filter(|name| !name.is_empty()),
+        is_read_only: !offer.stores_results,
+        tls_files: files.map(|file| file.as_deref().map(bazel_path)),
+        token: None,
+        credential_helper: Some(format!(
+            "{}{}",
+            scope.unwrap_or_default(),
+            bazel_path(&own_path()?)
+        )),
+        pages_url: offer.has_pages().then(|| pages_url(&login.node)),
+        compresses: offer.round_trip >= COMPRESSED_ROUND_TRIP_MIN,
+        sends_events_later: is_person && offer.identity.is_some(),
+    };
+    let events = if offer.identity.is_some() { flags.events() } else { Vec::new() };
+    let mut text = "# Each `ringforge login` replaces this file.\n".to_owned();
+    // A project's `build` lines override `common` ones, although Bazel reads this file later.
+    for (command, flags) in [
+        ("common", flags.speed()),
+        ("build", [flags.remote(), events].concat()),
+        (&*format!("build:{OFFLINE_CONFIG}"), BazelFlags::offline()),
+    ] {
+        text.extend(flags.iter().map(|flag| format!("{command} {}\n", bazel_word(flag))));
+    }
+    if offer.foreign_executors.is_some() {
+        text += &format!("build:{EXECUTOR_CONFIG} --remote_executor={}\n", login.node);
+    }
+    Ok(text)
+}
+
+/// This binary, preferably by its path in `PATH`: a symlink there outlasts an upgrade.
+fn own_path() -> anyhow::Result<PathBuf> {
+    let own = env::current_exe().context("can't find the path of this binary")?;
+    let resolved = own.canonicalize().ok();
+    let directories = variable("PATH").unwrap_or_default();
+    let mut candidates = env::split_paths(&directories)
+        .map(|directory| directory.join(System::CURRENT.binary_name()));
+    let is_own = |path: &PathBuf| {
+        path.is_absolute() && path.canonicalize().is_ok_and(|real| Some(real) == resolved)
+    };
+    Ok(candidates.find(is_own).unwrap_or(own))
+}

@@ -1,0 +1,103 @@
+//! `ringforge status`: the node that commands use, and what it lets this caller do.
+
+use crate::{
+    login::scope,
+    node_client::{
+        self, NodeArguments,
+        capabilities::{Capabilities, UNSETTLED_TEXT},
+        credentials::connect_settings,
+        identity::{Identity, latest_build, pages_url},
+        saved_login::SavedLogin,
+    },
+    output,
+};
+use anyhow::anyhow;
+use base::text::{align_columns, hide_user, printable};
+use protocol::connection::GrpcConnection;
+use serde::Serialize;
+use std::time::Duration;
+use tonic::{Code, Status};
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The arguments of `ringforge status`.
+#[derive(Debug, clap::Args)]
+pub struct StatusArguments {
+    #[command(flatten)]
+    node: NodeArguments,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Serialize)]
+struct NodeStatus {
+    node: String,
+    instance: String,
+    caller: Option<String>,
+    executes: bool,
+    stores_results: bool,
+    pages: Option<String>,
+    latest_build: Option<String>,
+}
+
+pub(crate) fn run(arguments: &StatusArguments) -> anyhow::Result<()> {
+    let NodeArguments { node, tls, .. } = &arguments.node;
+    let url = hide_user(&connect_settings(node, tls)?.url);
+    let calls = async |node| fetch(&node, arguments.node.instance_name(), url).await;
+    let login = match SavedLogin::for_node(node)? {
+        Some(login) => format!("Bazel uses it {}", scope::describe(&login)),
+        None => {
+            let others =
+                SavedLogin::all().into_iter().map(|it| format!("; try --node {}", it.node));
+            format!("you are not logged in to this node{}", others.collect::<String>())
+        }
+    };
+    let status = node_client::call_node(node, tls, RESPONSE_TIMEOUT, calls);
+    let status = status.map_err(|error| anyhow!("{error:#}\n{login}"))?;
+    if arguments.json {
+        return output::print_text(&format!("{}\n", serde_json::to_string_pretty(&status)?));
+    }
+    let yes_or_no = |is_offered: bool| Some(if is_offered { "yes" } else { "no" }.to_owned());
+    let rows = [
+        ("node", Some(status.node)),
+        ("instance", Some(status.instance).filter(|name| !name.is_empty())),
+        ("login", Some(login)),
+        ("caller", status.caller),
+        ("remote execution", yes_or_no(status.executes)),
+        ("upload of local results", yes_or_no(status.stores_results)),
+        ("pages", status.pages),
+        ("your latest build", status.latest_build),
+    ];
+    let rows =
+        rows.into_iter().filter_map(|(name, value)| Some([name.to_owned(), printable(&value?)]));
+    output::print_text(&align_columns(&rows.collect::<Vec<_>>()))
+}
+
+async fn fetch(node: &GrpcConnection, instance: String, url: String) -> Result<NodeStatus, Status> {
+    let capabilities = Capabilities::fetch(node, &instance).await?;
+    let capabilities = capabilities.await_final(node, &instance).await;
+    if capabilities.is_provisional {
+        output::print_message(UNSETTLED_TEXT);
+    }
+    let identity = if_available(Identity::fetch(node).await)?;
+    let latest = if_available(latest_build(node, None).await)?;
+    Ok(NodeStatus {
+        pages: identity.as_ref().filter(|one| one.has_pages).map(|_| pages_url(&url)),
+        node: url,
+        instance,
+        caller: identity.and_then(|one| one.caller),
+        executes: capabilities.may_execute,
+        stores_results: capabilities.may_store_results,
+        latest_build: latest.map(|build| build.id),
+    })
+}
+
+/// `None` if the server or the caller has no such builds.
+fn if_available<T>(outcome: Result<T, Status>) -> Result<Option<T>, Status> {
+    use Code::{FailedPrecondition, NotFound, PermissionDenied, Unimplemented};
+    outcome.map(Some).or_else(|status| match status.code() {
+        FailedPrecondition | NotFound | PermissionDenied | Unimplemented => Ok(None),
+        _ => Err(status),
+    })
+}
