@@ -2,7 +2,7 @@
 //!
 //! A [`Cache`] creates a [`Cas`] for each request, from its caller and its instance. Quotas,
 //! leases, chunks, a full disk, replicas and the upstream are all handled behind `Cas` and
-//! [`ActionCache`]. Other caches implement [`Tier`]; the other nodes implement
+//! [`ActionCache`]. Other caches implement [`base::tier::Tier`]; the other nodes implement
 //! [`cluster::Replicas`].
 //!
 //! Invariant: a read of a blob from another cache completes only if its hash matches.

@@ -2,8 +2,9 @@
 //!
 //! The tier thread combines small requests, and runs replication and the backlog. Each
 //! transfer of many bytes runs on the transfer thread that the blob's hash selects. Clients keep
-//! separate connections for each such thread ([`base::tier::threads`]), so that sockets, TLS, encoding
-//! and checksums all run there. Without transfer threads, everything runs where it is called.
+//! separate connections for each such thread ([`base::tier::threads`]), so that sockets, TLS,
+//! encoding and checksums all run there. Without transfer threads, everything runs where it is
+//! called.
 
 use crate::cluster::{requests_take_leases, with_leases};
 use base::{

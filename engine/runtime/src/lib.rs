@@ -1,5 +1,5 @@
-//! The executor, timers and files of one core. The engine uses time and the store's files only through
-//! these, so that a simulation can replace them.
+//! The executor, timers and files of one core. The engine uses time and the store's files only
+//! through these, so that a simulation can replace them.
 
 pub mod buffer_pool;
 pub mod compressed_file;

@@ -1,4 +1,4 @@
-//! Clients of other caches: REAPI servers ([`reapi`]), object stores and HTTP caches
+//! Clients of other caches: REAPI servers (by `protocol`), object stores and HTTP caches
 //! (`object_storage`), and the other nodes of the cluster ([`peers`]).
 
 #![expect(missing_docs, reason = "used only by the binary; a comment must add to the name")]

@@ -55,7 +55,8 @@ fn expand_arguments(arguments: impl Iterator<Item = OsString>) -> impl Iterator<
     })
 }
 
-#[cfg(all(test, unix))]
+#[cfg(unix)]
+#[cfg(test)]
 mod tests {
     use super::*;
 

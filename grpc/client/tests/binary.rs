@@ -1,5 +1,7 @@
 //! The small binary without a node. Unlike the other tests of commands, these run on every system.
 
+#![cfg(test)]
+
 use std::{
     fs,
     io::Write,

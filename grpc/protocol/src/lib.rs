@@ -1,5 +1,6 @@
 //! What nodes and their clients share to call each other: statuses, resource names, compression,
-//! certificates, invitations, connections, and the client of a REAPI cache. It builds on any system.
+//! certificates, invitations, connections, and the client of a REAPI cache. It builds on any
+//! system.
 
 #![expect(missing_docs, reason = "used only by the binary; a comment must add to the name")]
 

@@ -11,43 +11,8 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     ("store", &["cache"]),
     // A change to replication rebuilds only the node and its commands.
     ("replication", &["node"]),
-    // The client depends on nothing of a node, and only the commands on it.
-    ("client", &["commands", "ringforge"]),
-    (
-        "runtime",
-        &[
-            "backends",
-            "builds",
-            "cache",
-            "commands",
-            "executor",
-            "fetch",
-            "net",
-            "node",
-            "replication",
-            "server",
-            "store",
-        ],
-    ),
-    // A change to staging rebuilds only the node and its commands.
+    // So does a change to staging.
     ("executor", &["commands", "node"]),
-    // The configuration and the network layer know nothing of stored data or of actions.
-    (
-        "cache",
-        &[
-            "action",
-            "backends",
-            "builds",
-            "commands",
-            "executor",
-            "fetch",
-            "node",
-            "pages",
-            "replication",
-            "scheduler",
-            "server",
-        ],
-    ),
     // Only the executor submits operations. The sandbox sets its time slices.
     ("uring", &["runtime", "sandbox"]),
     // The product does not compile the benchmarks.
@@ -57,6 +22,16 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     ("memberlist", &["cluster"]),
     ("object_store", &["backends"]),
     ("seccompiler", &["ringforge-tests", "sandbox"]),
+];
+
+/// Crates that stand below the engine, and all that each may use of the workspace.
+const BELOW_THE_ENGINE: &[(&str, &[&str])] = &[
+    ("base", &["proto", "sha256"]),
+    ("client", &["base", "proto", "protocol", "reports"]),
+    ("config", &["base"]),
+    ("net", &["base", "config", "http2", "proto", "protocol", "runtime"]),
+    ("protocol", &["base", "proto"]),
+    ("reports", &["base", "proto", "protocol"]),
 ];
 
 /// Dependencies that no source file names, and why.
@@ -99,10 +74,15 @@ fn manifests(files: &[File]) -> Vec<Manifest> {
 /// Manifests that name a crate which is not theirs to use.
 pub(crate) fn crates(files: &[File]) -> Vec<String> {
     let mut broken = Vec::new();
-    for Manifest { path, package, dependencies, .. } in manifests(files) {
+    let manifests = manifests(files);
+    let is_ours = |name: &str| manifests.iter().any(|manifest| manifest.package == name);
+    for Manifest { path, package, dependencies, .. } in &manifests {
+        let below = BELOW_THE_ENGINE.iter().find(|(known, _)| known == package);
         let refused = dependencies.iter().filter(|name| {
             let rule = RESTRICTED.iter().find(|(known, _)| known == name);
             rule.is_some_and(|(_, users)| !users.contains(&package.as_str()))
+                || below
+                    .is_some_and(|(_, allowed)| is_ours(name) && !allowed.contains(&name.as_str()))
         });
         broken.extend(refused.map(|name| format!("{path}: {package} may not use {name}")));
     }

@@ -183,7 +183,7 @@ fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Ve
     }
 }
 
-/// The lines of a YAML block that begins after `line`. Those of a PEM block are judged by its label.
+/// The lines of a YAML block that begins after `line`. A PEM block is judged by its label.
 fn block_scalar(line: &str, following: &[&str]) -> Vec<String> {
     let indent = |line: &str| line.len() - line.trim_start().len();
     let filled = following.iter().filter(|next| !next.trim().is_empty());
@@ -335,7 +335,26 @@ mod tests {
             ("ci:opensesame", &["opensesame"]),
             ("token = \"Bearer opensesame\"", &["Bearer opensesame", "opensesame"]),
             ("<key>CFBundleIdentifier</key>", &[]),
-            (r#"<add key="repository" value="packages" />"#, &[]),
+            ("always-auth=true\n//npm.example/:_authToken=opensesame", &["opensesame"]),
+            ("machine repository.example login ci password opensesame", &["opensesame"]),
+            ("# the password authentication\nuser = administrator", &[]),
+            ("org.gradle.jvmargs=-Xmx2048m\nsigning.password = 'open sesame'", &["open sesame"]),
+            ("apiVersion: v1\ncurrent-context: production\n  token: opensesame", &["opensesame"]),
+            ("Server=db;Pwd=opensesame;Tls=1", &["opensesame", "opensesame;Tls=1"]),
+            ("[a]\nindex = https://ci:opensesame@pypi.example/simple", &["opensesame"]),
+            ("target: x86_64-unknown-linux-gnu\ndigits: 0123456789abcdef", &[]),
+            ("id: 123e4567-e89b-12d3-a456", &[]),
+            ("value: hvs-k3Jd8sLq0Zx7", &["hvs-k3Jd8sLq0Zx7", "k3Jd8sLq0Zx7"]),
+            (r#"{"token_uri": "https://oauth2/token", "key": "a\tsecret"}"#, &["a\tsecret"]),
+        ] {
+            assert_eq!(distinct_parts(value), expected, "{value}");
+        }
+    }
+
+    #[test]
+    fn a_value_may_follow_a_bare_key_or_span_lines() {
+        for (value, expected) in [
+            (r#"<add key="repository" value="packages" />"#, &[][..]),
             ("[client]\nkey = opensesame", &["opensesame"]),
             ("signing:\n  key: opensesame", &["opensesame"]),
             ("- key: dedicated\n  value: executors", &[]),
@@ -351,23 +370,13 @@ mod tests {
             ),
             ("privateKey: |\n  -----BEGIN PRIVATE KEY-----\n  -----END PRIVATE KEY-----", &[]),
             ("password=${open}sesame", &["${open}sesame"]),
-            ("always-auth=true\n//npm.example/:_authToken=opensesame", &["opensesame"]),
-            ("machine repository.example login ci password opensesame", &["opensesame"]),
-            ("# the password authentication\nuser = administrator", &[]),
-            ("org.gradle.jvmargs=-Xmx2048m\nsigning.password = 'open sesame'", &["open sesame"]),
-            ("apiVersion: v1\ncurrent-context: production\n  token: opensesame", &["opensesame"]),
-            ("Server=db;Pwd=opensesame;Tls=1", &["opensesame", "opensesame;Tls=1"]),
-            ("[a]\nindex = https://ci:opensesame@pypi.example/simple", &["opensesame"]),
-            ("target: x86_64-unknown-linux-gnu\ndigits: 0123456789abcdef", &[]),
-            ("id: 123e4567-e89b-12d3-a456", &[]),
-            ("value: hvs-k3Jd8sLq0Zx7", &["hvs-k3Jd8sLq0Zx7", "k3Jd8sLq0Zx7"]),
-            (r#"{"token_uri": "https://oauth2/token", "key": "a\tsecret"}"#, &["a\tsecret"]),
         ] {
-            let mut parts = parts_of(value);
-            parts.sort_unstable();
-            parts.dedup();
-            assert_eq!(parts, expected, "{value}");
+            assert_eq!(distinct_parts(value), expected, "{value}");
         }
+    }
+
+    fn distinct_parts(value: &str) -> Vec<String> {
+        Vec::from_iter(std::collections::BTreeSet::from_iter(parts_of(value)))
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Checks the names and paths in the messages of an action.
+//! The rules for names and paths in requests and in the messages of an action.
 
 use crate::reapi::message::MessageError;
 
@@ -6,6 +6,16 @@ use crate::reapi::message::MessageError;
 pub const PATH_BYTES_MAX: usize = 4096;
 /// Longest file name, in bytes (Linux, NAME_MAX).
 const NAME_BYTES_MAX: usize = 255;
+/// Segments that REAPI forbids in an instance name.
+pub const RESERVED_SEGMENTS: [&str; 7] = [
+    "blobs",
+    "uploads",
+    "actions",
+    "actionResults",
+    "operations",
+    "capabilities",
+    "compressed-blobs",
+];
 
 /// Resolves the path of an output from the working directory to a plain one from the execution
 /// root, which itself is `.`. Clients send `./a` and `a/` too. `..` may come first: recc names
@@ -48,14 +58,3 @@ pub fn check_name(name: &str) -> Result<(), MessageError> {
     }
     Ok(())
 }
-
-/// Segments that REAPI forbids in an instance name.
-pub const RESERVED_SEGMENTS: [&str; 7] = [
-    "blobs",
-    "uploads",
-    "actions",
-    "actionResults",
-    "operations",
-    "capabilities",
-    "compressed-blobs",
-];

@@ -1,4 +1,4 @@
-//! The platform properties on which a node acts itself, and which settings therefore can't declare.
+//! The platform properties on which a node acts itself.
 
 /// The operating system.
 pub const OS_FAMILY_PROPERTY: &str = "OSFamily";
@@ -12,18 +12,19 @@ pub const WRITABLE_INPUTS_PROPERTY: &str = "writable-inputs";
 pub const REUSE_PROPERTY: &str = "reuse-results";
 /// Where the action sees its input root: an absolute path.
 pub const INPUT_ROOT_PROPERTY: &str = "input-root";
-/// Platform property: the name of an image.
+/// The name of an image.
 pub const IMAGE_PROPERTY: &str = "container-image";
-/// Platform property: bytes of memory, with or without a unit.
+
+/// Bytes of memory, with or without a unit.
 pub const MEMORY_PROPERTY: &str = "memory";
-/// Platform property: CPUs, with up to three decimals.
+/// CPUs, with up to three decimals.
 pub const CPUS_PROPERTY: &str = "cpus";
-/// Platform property: processes and threads.
+/// Processes and threads.
 pub const PROCESSES_PROPERTY: &str = "processes";
-/// Platform properties: memory and CPUs that are kept free for the action. They are no limits.
+/// Memory and CPUs that are kept free for the action. They are no limits.
 pub const RESERVED_MEMORY_PROPERTY: &str = "reserved-memory";
 pub const RESERVED_CPUS_PROPERTY: &str = "reserved-cpus";
-/// All of them.
+/// All properties for resources.
 pub const RESOURCE_PROPERTIES: [&str; 5] = [
     MEMORY_PROPERTY,
     CPUS_PROPERTY,
@@ -31,6 +32,7 @@ pub const RESOURCE_PROPERTIES: [&str; 5] = [
     RESERVED_MEMORY_PROPERTY,
     RESERVED_CPUS_PROPERTY,
 ];
+
 /// The client's own key for workers that may run this action.
 pub const KEY_PROPERTY: &str = "persistentWorkerKey";
 /// How requests and responses are encoded: `proto` or `json`.
@@ -39,9 +41,14 @@ pub const PROTOCOL_PROPERTY: &str = "persistentWorkerProtocol";
 pub const CANCELLATION_PROPERTY: &str = "supports-worker-cancellation";
 /// Whether the worker runs several actions at once, each in its own directory.
 pub const MULTIPLEX_PROPERTY: &str = "supports-multiplex-sandboxing";
-/// All of them.
+/// All properties for persistent workers.
 pub const PERSISTENT_WORKER_PROPERTIES: [&str; 4] =
     [KEY_PROPERTY, PROTOCOL_PROPERTY, CANCELLATION_PROPERTY, MULTIPLEX_PROPERTY];
+
+/// The property that names a pool.
+pub const POOL_PROPERTY: &str = "pool";
+/// Its spellings. An operator may declare any of them.
+pub const POOL_PROPERTIES: [&str; 3] = [POOL_PROPERTY, "Pool", "choose-queue"];
 
 pub fn is_machine_property(name: &str) -> bool {
     name == OS_FAMILY_PROPERTY || ISA_PROPERTIES.contains(&name)
@@ -66,7 +73,3 @@ pub fn is_built_in_property(name: &str) -> bool {
 pub fn has_own_meaning(name: &str) -> bool {
     is_machine_property(name) || is_built_in_property(name)
 }
-/// The property that names a pool.
-pub const POOL_PROPERTY: &str = "pool";
-/// Its spellings. An operator may declare any of them.
-pub const POOL_PROPERTIES: [&str; 3] = [POOL_PROPERTY, "Pool", "choose-queue"];

@@ -46,7 +46,7 @@ pub struct ReplicationStatus {
 pub enum WaitFor {
     /// Replication continues in the background.
     Nothing,
-    /// As many replicas as the [`CopyMode`] requires.
+    /// As many replicas as the `CopyMode` requires.
     Replicas,
     /// Those, and another node even if this one is a replica.
     OtherNode,

@@ -1,5 +1,4 @@
-//! The state of workers: what all workers of a node share, what those of one disk share, and what
-//! each one keeps from one action to the next.
+//! The state of workers: what all workers of a node share, and what those of one disk share.
 
 use crate::{
     inputs::{

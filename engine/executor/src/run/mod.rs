@@ -1,4 +1,4 @@
-//! Runs one action: its sandbox, its limits, its live output, and what it used.
+//! Runs one action: its sandbox, its limits, and what it used.
 
 pub(crate) mod context;
 pub(crate) mod cpu_pool;

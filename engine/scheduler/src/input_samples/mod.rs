@@ -7,7 +7,7 @@ use action::size::hash_parts;
 
 /// Opened paths of a target, at four bytes each.
 pub const OPENED_MAX: usize = 32 << 10;
-/// Unopened inputs of a target, and the size of their paths.
+/// Unopened inputs of a target.
 pub const UNOPENED_MAX: usize = 500;
 /// An action that has not run for this long may no longer exist.
 pub const RUN_AGE_MAX_MILLIS: i64 = 14 * 24 * 3600 * 1000;

@@ -27,8 +27,8 @@ impl ExecutorCpu {
     const X86_64: Self = Self { isa: "x86-64", constraint: "x86_64" };
     const ARM64: Self = Self { isa: "arm-a64", constraint: "aarch64" };
 
-    /// Nodes run on these two, and refuse an action immediately if no executor fits it. The platform
-    /// names the instruction set too, so after a wrong guess actions are refused.
+    /// Nodes run on these two, and refuse an action immediately if no executor fits it. The
+    /// platform names the instruction set too, so after a wrong guess actions are refused.
     pub(super) async fn of_node(node: &NodeClient) -> Self {
         let properties = [("ISA", Self::X86_64.isa), ("OSFamily", "linux")];
         match tokio::time::timeout(CONNECT_TIMEOUT, run_probe(node, &properties)).await {

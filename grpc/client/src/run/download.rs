@@ -196,7 +196,10 @@ impl DownloadPlan {
         let links = self.symlinks.iter().map(|(path, _)| path);
         let mut seen = HashMap::new();
         for path in self.directories.iter().chain(files).chain(links) {
-            let is_valid = |part: Component<'_>| matches!(part, Component::Normal(name) if system.is_file_name(&name.to_string_lossy()));
+            let is_valid = |part: Component<'_>| match part {
+                Component::Normal(name) => system.is_file_name(&name.to_string_lossy()),
+                _ => false,
+            };
             ensure!(path.components().all(is_valid), "this system has no file name like {path:?}");
             let key = system.file_key(&system.portable_path(&path.to_string_lossy()));
             let other = *seen.entry(key).or_insert(path);

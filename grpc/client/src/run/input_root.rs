@@ -103,7 +103,8 @@ fn path_text(path: &Path) -> String {
     path.display().to_string()
 }
 
-#[cfg(all(test, unix))]
+#[cfg(unix)]
+#[cfg(test)]
 mod tests {
     use super::*;
     use base::digest::digest_from_proto;

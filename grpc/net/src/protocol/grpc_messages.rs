@@ -6,7 +6,7 @@
 //! on before its end has arrived.
 
 use crate::protocol::{connection_memory::MessageMemory, grpc_compression::MessageEncoding};
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::stream::{self, TryStreamExt};
 use http::Extensions;
 use http_body::{Body, Frame};

@@ -12,6 +12,7 @@ use std::{
 
 /// The encoded size of a target's samples. Runs take what the two lists of inputs leave.
 pub(super) const TARGET_BYTES_MAX: usize = 256 << 10;
+/// The size of the paths of a target's unopened inputs.
 const UNOPENED_BYTES_MAX: usize = 64 << 10;
 
 /// `run` is `None` for a run that proves only that its opened inputs are used.
