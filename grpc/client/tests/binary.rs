@@ -40,13 +40,13 @@ fn a_command_of_the_full_binary_says_where_it_is_available() {
 #[test]
 fn the_helper_gives_a_saved_token_until_the_logout() {
     let home = tempfile::tempdir().unwrap();
-    let name = if cfg!(windows) { "cache.example+8980" } else { "cache.example:8980" };
+    let name = if cfg!(windows) { "cache+8980" } else { "cache:8980" };
     let directory = home.path().join("ringforge/nodes").join(name);
     fs::create_dir_all(&directory).unwrap();
-    let login = r#"{"node": "grpcs://cache.example:8980", "instance": "", "token": "rf_a"}"#;
+    let login = r#"{"node": "grpcs://cache:8980", "instance": "", "token": "rf_a"}"#;
     fs::write(directory.join("login.json"), login).unwrap();
-    let get = || run(home.path(), &["get"], r#"{"uri": "https://cache.example:8980/a.B"}"#).1;
+    let get = || run(home.path(), &["get"], r#"{"uri": "https://cache:8980/a.B"}"#).1;
     assert!(get().contains("Bearer rf_a"), "{}", get());
-    assert_eq!(run(home.path(), &["logout", "cache.example:8980"], "").0, 0);
+    assert_eq!(run(home.path(), &["logout", "cache:8980"], "").0, 0);
     assert!(get().contains(r#""headers":{}"#), "{}", get());
 }

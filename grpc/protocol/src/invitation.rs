@@ -146,10 +146,12 @@ fn parse_instance(after_token: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::token_format::sha256;
+    use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 
     fn invitation(authority: &str, trust: Trust, instance: &str) -> Invitation {
+        let token = TOKEN_PREFIX.to_owned() + &URL_SAFE_NO_PAD.encode(sha256(authority.as_bytes()));
         let authority = parse_authority(authority).unwrap();
-        let token = format!("{TOKEN_PREFIX}Zq3-x_9KfT0bLm7WcV2dHs5NaR8uYe1GjP4oXi6BnCw");
         Invitation { authority, trust, token, instance: instance.to_owned() }
     }
 
