@@ -7,8 +7,25 @@
 use crate::TierHandle;
 use base::{blob_error::BlobError, digest::Digest};
 use futures_util::{FutureExt, TryFutureExt};
-use std::collections::HashSet;
 use store::blob::Result;
+
+/// Returns the items that no tier has supplied. `visit` returns those that remain after one tier.
+async fn visit_tiers<'a, Item, F: Future<Output = Result<Vec<Item>>>>(
+    tiers: impl Iterator<Item = &'a TierHandle>,
+    mut pending: Vec<Item>,
+    digest_of: impl Fn(&Item) -> Digest,
+    visit: impl Fn(&'a TierHandle, Vec<Item>) -> F,
+) -> Result<Vec<Item>> {
+    for tier in tiers {
+        let skipped: Vec<Item> =
+            pending.extract_if(.., |it| !tier.may_have(&digest_of(it))).collect();
+        if !pending.is_empty() {
+            pending = visit(tier, pending).await?;
+        }
+        pending.extend(skipped);
+    }
+    Ok(pending)
+}
 
 /// Replaces `answers`, one for each digest, with those of the tiers. `read` returns one answer for
 /// each digest that it gets, in order.
@@ -18,23 +35,32 @@ pub(super) async fn search_tiers<'a, T, F: Future<Output = Result<Vec<Result<T>>
     answers: &mut [Result<T>],
     read: impl Fn(&'a TierHandle, Vec<Digest>) -> F,
 ) -> Result<()> {
-    for tier in tiers {
-        let is_wanted = |at: &usize| {
-            answers[*at].as_ref().is_err_and(is_unavailable) && tier.may_have(&digests[*at])
-        };
-        let wanted: Vec<usize> = (0..answers.len()).filter(is_wanted).collect();
-        if wanted.is_empty() {
-            continue;
-        }
-        let read = read(tier, wanted.iter().map(|at| digests[*at]).collect()).await?;
-        for (at, answer) in wanted.into_iter().zip(read) {
-            let has_failed = matches!(answers[at], Err(BlobError::Upstream(_)));
-            if !(has_failed && matches!(answer, Err(BlobError::NotFound(_)))) {
-                answers[at] = answer;
-            }
+    let all = digests.iter().copied().zip(answers);
+    let pending: Vec<_> = all.filter(|(_, answer)| is_pending(answer)).collect();
+    let visit = |tier, pending: Vec<_>| {
+        let digests = pending.iter().map(|(digest, _)| *digest).collect();
+        read(tier, digests).map_ok(|read| merge_answers(pending, read))
+    };
+    visit_tiers(tiers, pending, |(digest, _)| *digest, visit).await.map(drop)
+}
+
+/// Step 3. Returns those that are still pending.
+fn merge_answers<T>(
+    mut pending: Vec<(Digest, &mut Result<T>)>,
+    read: Vec<Result<T>>,
+) -> Vec<(Digest, &mut Result<T>)> {
+    for ((_, answer), new) in pending.iter_mut().zip(read) {
+        let has_failed = matches!(answer, Err(BlobError::Upstream(_)));
+        if !(has_failed && matches!(new, Err(BlobError::NotFound(_)))) {
+            **answer = new;
         }
     }
-    Ok(())
+    pending.retain(|(_, answer)| is_pending(answer));
+    pending
+}
+
+fn is_pending<T>(answer: &Result<T>) -> bool {
+    answer.as_ref().is_err_and(is_unavailable)
 }
 
 /// Searches for a blob that the store has failed to supply with `error`.
@@ -57,17 +83,7 @@ pub(super) async fn search_tiers_for_missing<'a, F: Future<Output = Result<Vec<D
     missing: Vec<Digest>,
     query: impl Fn(&'a TierHandle, Vec<Digest>) -> F,
 ) -> Result<Vec<Digest>> {
-    let mut answers: Vec<_> = missing.iter().map(|it| Err(BlobError::NotFound(*it))).collect();
-    let read = |tier, digests: Vec<Digest>| {
-        query(tier, digests.clone()).map_ok(move |remaining| {
-            let remaining: HashSet<Digest> = remaining.into_iter().collect();
-            let answer =
-                |it| if remaining.contains(&it) { Err(BlobError::NotFound(it)) } else { Ok(()) };
-            digests.into_iter().map(answer).collect()
-        })
-    };
-    search_tiers(tiers, &missing, &mut answers, read).await?;
-    Ok(missing.into_iter().zip(answers).filter(|it| it.1.is_err()).map(|it| it.0).collect())
+    visit_tiers(tiers, missing, |digest| *digest, query).await
 }
 
 /// Whether the next tier may have the blob.
