@@ -3,6 +3,7 @@
 //! The values go into the action's environment. They are masked in text that leaves the run.
 //! Masking keeps the length, so that offsets into live and stored output agree.
 
+mod documents;
 mod pieces;
 
 mod matcher;

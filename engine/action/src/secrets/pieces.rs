@@ -5,10 +5,11 @@
 //! * It follows a name such as `password`, or is the password of a URL.
 //! * It is a line of a private key.
 //! * It looks random ([`looks_random`]).
-//! * It is a login or a private key that one of these has in base64.
+//! * It is one of these within base64, or the base64 of a password decodes to it.
 
+use crate::secrets::documents::{named_texts, unescape_xml};
 use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD};
-use serde_json::Value;
+use std::collections::BTreeSet;
 
 /// A shorter piece would occur in outputs by chance.
 pub(super) const PIECE_BYTES_MIN: usize = 8;
@@ -23,32 +24,43 @@ const PUBLIC_STARTS: [&str; 3] = ["eyJhbGci", "eyJ0eXAi", "b3BlbnNzaC1rZXktdjE"]
 const PUBLIC_PASSWORDS: [&str; 5] =
     ["changeit", "changeme", "password", "postgres", "x-oauth-basic"];
 /// Ends of the names of fields that hold a secret, even if it looks like a word.
-const SECRET_NAMES: [&str; 10] = [
+const SECRET_NAMES: [&str; 14] = [
     "auth",
     "authorization",
     "key",
+    "key_base",
     "pass",
     "passwd",
     "password",
+    "passwords",
     "phrase",
+    "psk",
     "pwd",
     "secret",
     "token",
+    "tokens",
 ];
 
 /// The parts of `value` that tools may print alone.
 pub(super) fn parts_of(value: &str) -> Vec<String> {
     let mut parts = Vec::new();
-    match serde_json::from_str(value).ok().filter(Value::is_object) {
-        Some(json) => add_json("", &json, &mut parts),
-        None => add_text(value, &mut parts),
+    let texts = named_texts(value);
+    // The escapes of JSON would become parts of its own, and it has nothing beside its texts.
+    if !serde_json::from_str(value).is_ok_and(|json: serde_json::Value| json.is_object()) {
+        add_text(value, &mut parts);
+    }
+    for (name, text) in &texts {
+        add_text(text, &mut parts);
+        if is_secret_name(name) && !text.contains("-----BEGIN ") {
+            parts.extend(text.lines().map(|line| line.trim().to_owned()));
+        }
     }
     parts.extend(login_password(value).map(str::to_owned));
     for part in parts.clone() {
         let token = ["Basic ", "Bearer "].iter().find_map(|scheme| part.strip_prefix(scheme));
         parts.extend(token.map(str::to_owned));
-        add_decoded(token.unwrap_or(&part), &mut parts);
     }
+    add_decoded(value, &texts, &mut parts);
     parts.retain(|part| part.len() >= PIECE_BYTES_MIN && !is_public(part));
     parts
 }
@@ -77,20 +89,9 @@ fn is_secret_name(name: &str) -> bool {
     // The URL of a webhook is its credential.
     name.contains("hook_ur")
         || name.ends_with("webhook")
-        || !name.contains("public") && SECRET_NAMES.iter().any(|end| name.ends_with(end))
-}
-
-/// The parser has limited the depth.
-fn add_json(name: &str, json: &Value, parts: &mut Vec<String>) {
-    match json {
-        Value::Object(fields) => fields.iter().for_each(|(name, it)| add_json(name, it, parts)),
-        Value::Array(items) => items.iter().for_each(|item| add_json(name, item, parts)),
-        Value::String(text) => {
-            parts.extend(is_secret_name(name).then(|| text.trim().to_owned()));
-            add_text(text, parts);
-        }
-        _ => {}
-    }
+        || !name.contains("public")
+            && !name.ends_with("bypass")
+            && SECRET_NAMES.iter().any(|end| name.ends_with(end))
 }
 
 fn add_text(text: &str, parts: &mut Vec<String>) {
@@ -123,23 +124,39 @@ fn add_text(text: &str, parts: &mut Vec<String>) {
     }
 }
 
-/// Adds the login or the private key that a part has in base64, as in Docker's and kubectl's files.
-fn add_decoded(part: &str, parts: &mut Vec<String>) {
-    let bytes = BASE64_STANDARD_NO_PAD.decode(part.trim_end_matches('=')).unwrap_or_default();
-    let Ok(text) = String::from_utf8(bytes) else { return };
-    if text.contains("-----BEGIN ") {
-        add_text(&text, parts);
-    } else if text.chars().all(|char| char.is_ascii_graphic()) && !text.starts_with('{') {
-        parts.push(text.split_once(':').map_or(&*text, |(_, password)| password).to_owned());
+/// Adds what the value has in base64, as in the files of Docker and Kubernetes. The recursion ends
+/// because each decoded text is shorter.
+fn add_decoded(value: &str, texts: &[(String, String)], parts: &mut Vec<String>) {
+    let is_base64 = |char: char| char.is_ascii_alphanumeric() || "+/".contains(char);
+    let sources = texts.iter().map(|(_, text)| text.as_str()).chain([value]);
+    let words: BTreeSet<_> = sources.flat_map(|it| it.split(|char| !is_base64(char))).collect();
+    for word in words.into_iter().filter(|word| word.len() > PIECE_BYTES_MIN) {
+        let bytes = BASE64_STANDARD_NO_PAD.decode(word).unwrap_or_default();
+        let Ok(text) = String::from_utf8(bytes) else { continue };
+        // The claims of a JWT are public.
+        let is_claim = value.contains(&format!(".{word}")) && word.starts_with("eyJ");
+        if is_claim || text.contains(|char: char| char.is_control() && !char.is_whitespace()) {
+            continue;
+        }
+        let text = text.trim();
+        parts.extend(parts_of(text));
+        let is_public_field = |(name, field): &(String, String)| {
+            field.trim_end_matches('=') == word && !is_secret_name(name)
+        };
+        let is_part = parts.iter().any(|part| part.trim_end_matches('=') == word);
+        let is_password = !text.contains(['\n', '{']) && login_password(text).is_none();
+        if is_part && is_password && !texts.iter().any(is_public_field) {
+            parts.push(text.to_owned());
+        }
     }
 }
 
-/// Finds `NAME=VALUE`, `NAME: VALUE`, `<NAME>VALUE<`, `key="NAME" value="VALUE"` and, in a .netrc,
-/// `password VALUE`, for the names in the line at `index`. In XML and YAML, the value may be on the
-/// following lines.
+/// Finds `NAME=VALUE`, `NAME: VALUE`, `<NAME>VALUE<`, `key="NAME" value="VALUE"` and `NAME VALUE`
+/// in the line at `index`. This covers the formats that have no parser here, and damaged documents.
 fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Vec<String>) {
-    let (line, following) = (lines[index], &lines[index + 1..]);
-    let next = following.first().map_or("", |next| next.trim());
+    let (line, next_line) = (lines[index], lines.get(index + 1).copied().unwrap_or_default());
+    let next = next_line.trim();
+    let is_pair = line.split_whitespace().count() == 2 && !line.contains(['=', ':', '#', '<']);
     let is_in_name = |char: char| char.is_ascii_alphanumeric() || char == '_';
     let mut rest = line;
     while let Some(start) = rest.find(is_in_name) {
@@ -157,18 +174,16 @@ fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Ve
         }
         let after = after.trim_start_matches(['"', '\'']).trim_start();
         let values = match after.strip_prefix(['=', ':']).map(str::trim_start) {
-            Some("|" | "|-" | "|+" | ">" | ">-" | ">+") => block_scalar(line, following),
+            // An INI file continues a value on an indented line.
+            Some("") if after.starts_with('=') && next_line.starts_with([' ', '\t']) => {
+                vec![next.to_owned()]
+            }
             Some(value) => assigned_values(value),
-            None if after.starts_with('>') => element_text(&after[1..], following),
-            None if after.trim_end() == "</key>" => {
-                let content = next.strip_prefix("<string>");
-                content.map(|content| element_text(content, &following[1..])).unwrap_or_default()
+            None if after.starts_with('>') => {
+                let content = after[1..].split('<').next().unwrap_or_default();
+                vec![unescape_xml(content.trim())]
             }
-            None if after.is_empty() => {
-                let value = next.strip_prefix("value:");
-                value.map(|value| assigned_values(value.trim())).unwrap_or_default()
-            }
-            None if is_netrc && name == "password" => {
+            None if is_pair || is_netrc && name == "password" => {
                 let first = || after.split_whitespace().next().map(str::to_owned);
                 Vec::from_iter(quoted(rest.trim_start()).or_else(first))
             }
@@ -181,31 +196,6 @@ fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Ve
             false => Some(value.clone()),
         }));
     }
-}
-
-/// The lines of a YAML block that begins after `line`. A PEM block is judged by its label.
-fn block_scalar(line: &str, following: &[&str]) -> Vec<String> {
-    let indent = |line: &str| line.len() - line.trim_start().len();
-    let filled = following.iter().filter(|next| !next.trim().is_empty());
-    let block = filled.take_while(|next| indent(next) > indent(line)).map(|next| next.trim());
-    block.take_while(|next| !next.starts_with("-----BEGIN ")).map(str::to_owned).collect()
-}
-
-/// The lines of an XML element's text, which begins with `first`.
-fn element_text(first: &str, following: &[&str]) -> Vec<String> {
-    let mut texts = Vec::new();
-    for line in std::iter::once(&first).chain(following).map(|line| line.trim()) {
-        let content = line.split("</").next().unwrap_or_default().trim();
-        let is_element = content.starts_with('<') && !content.starts_with("<![");
-        if is_element || content.starts_with("-----BEGIN ") {
-            break;
-        }
-        texts.push(unescape_xml(content));
-        if line.contains('<') {
-            break;
-        }
-    }
-    texts
 }
 
 /// The readings of what follows `=` or `:`. A bare value ends with the line, or with its field of a
@@ -237,15 +227,6 @@ fn unescape_backslashes(text: &str) -> String {
 
 fn decode_percents(text: &str) -> String {
     percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
-}
-
-fn unescape_xml(text: &str) -> String {
-    let section = text.strip_prefix("<![CDATA[").and_then(|text| text.strip_suffix("]]>"));
-    let entities =
-        [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&apos;", "'"), ("&amp;", "&")];
-    let unescape =
-        || entities.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to));
-    section.map_or_else(unescape, str::to_owned)
 }
 
 /// `address` is what follows the scheme of a URL.
@@ -372,6 +353,36 @@ mod tests {
             ("password=${open}sesame", &["${open}sesame"]),
         ] {
             assert_eq!(distinct_parts(value), expected, "{value}");
+        }
+    }
+
+    #[test]
+    fn a_password_is_found_in_any_syntax_and_in_an_encoded_file() {
+        let encoded = |text: &str| BASE64_STANDARD_NO_PAD.encode(text);
+        let login = format!(r#"{{"auths": {{"a": {{"auth": "{}"}}}}}}"#, encoded("ci:open-sesame"));
+        for value in [
+            "a: 1\n---\npassword: &anchor open-sesame",
+            "password: !!str open-sesame",
+            "password:\n  value: open-sesame",
+            "tokens:\n  - open-sesame",
+            r#"<password encrypted="false">open-sesame</password>"#,
+            "<p><name>db.password</name><value>open-sesame</value></p>",
+            r#"<string name="api_token" translatable="false">open-sesame</string>"#,
+            "<password>open&#45;sesame</password>",
+            "[db]\npassword =\n    open-sesame",
+            "db.password open-sesame",
+            r#"password = """open-sesame""""#,
+            "[\n  {\n    \"name\": \"DB_PASSWORD\",\n    \"value\": \"open-sesame\"\n  }\n]",
+            "SECRET_KEY_BASE=open-sesame",
+            &format!("data:\n  password: {}", encoded("open-sesame\n")),
+            &format!("data:\n  .dockerconfigjson: {}", encoded(&login)),
+            &format!("URL: {}", encoded("postgres://app:open-sesame@db/app")),
+            &format!("config.ini: {}", encoded("[db]\npassword = open-sesame\n")),
+        ] {
+            assert!(parts_of(value).contains(&"open-sesame".to_owned()), "{value}");
+        }
+        for value in ["proxy_bypass: administrator", "username: YWRtaW5pc3RyYXRvcg=="] {
+            assert!(!parts_of(value).contains(&"administrator".to_owned()), "{value}");
         }
     }
 

@@ -1,0 +1,95 @@
+//! Parses a secret that is a JSON, YAML, TOML or XML document, and lists its texts by their names.
+
+use quick_xml::{
+    Reader,
+    escape::unescape,
+    events::{BytesStart, Event},
+};
+use serde_json::Value;
+
+/// In an entry such as `{name: DB_PASSWORD, value: …}`, one of these fields has the name.
+const NAME_FIELDS: [&str; 2] = ["name", "key"];
+/// The fields and elements that take the name of their entry.
+const VALUE_FIELDS: [&str; 3] = ["value", "string", "data"];
+
+/// Each text of the document with its name. Empty if the value is no such document.
+pub(super) fn named_texts(value: &str) -> Vec<(String, String)> {
+    let mut texts = Vec::new();
+    if value.trim_start().starts_with('<') {
+        add_elements(value, &mut texts);
+        return texts;
+    }
+    let json = serde_json::from_str(value).ok();
+    let documents = json.or_else(|| toml::from_str(value).ok()).map(|document| vec![document]);
+    let documents: Option<Vec<Value>> =
+        documents.or_else(|| serde_saphyr::from_multiple(value).ok());
+    let is_structured = |document: &&Value| document.is_object() || document.is_array();
+    for document in documents.iter().flatten().filter(is_structured) {
+        add_fields("", document, &mut texts);
+    }
+    texts
+}
+
+/// The parsers have limited the depth.
+fn add_fields(name: &str, value: &Value, texts: &mut Vec<(String, String)>) {
+    match value {
+        Value::Object(fields) => {
+            let entry = NAME_FIELDS.iter().find_map(|field| fields.get(*field)?.as_str());
+            let entry = entry.filter(|_| fields.contains_key(VALUE_FIELDS[0]));
+            for (field, value) in fields {
+                let name = match field.as_str() {
+                    "value" => entry.unwrap_or(name),
+                    field if entry.is_some() && NAME_FIELDS.contains(&field) => "",
+                    field => field,
+                };
+                add_fields(name, value, texts);
+            }
+        }
+        Value::Array(items) => items.iter().for_each(|item| add_fields(name, item, texts)),
+        Value::String(text) => texts.push((name.to_owned(), text.clone())),
+        _ => {}
+    }
+}
+
+/// Adds the elements without children, up to the first error.
+fn add_elements(xml: &str, texts: &mut Vec<(String, String)>) {
+    let mut reader = Reader::from_str(xml);
+    let mut entry = String::new();
+    while let Ok(event) = reader.read_event() {
+        let element = match event {
+            Event::Start(element) => element,
+            Event::Eof => break,
+            _ => continue,
+        };
+        let rest = xml.get(reader.buffer_position() as usize..).unwrap_or_default();
+        let Some(text) = leaf_text(rest) else { continue };
+        let tag = String::from_utf8_lossy(element.local_name().as_ref()).into_owned();
+        if NAME_FIELDS.contains(&&*tag) {
+            entry = text;
+            continue;
+        }
+        let entry = std::mem::take(&mut entry);
+        let name = if VALUE_FIELDS.contains(&&*tag) { entry } else { tag };
+        texts.extend(name_attribute(&element).map(|name| (name, text.clone())));
+        texts.push((name, text));
+    }
+}
+
+fn name_attribute(element: &BytesStart<'_>) -> Option<String> {
+    let attribute = NAME_FIELDS.iter().find_map(|name| element.try_get_attribute(name).ok()?)?;
+    Some(String::from_utf8_lossy(&attribute.value).into_owned())
+}
+
+/// The text of the element whose content begins `rest`; `None` if it has children.
+fn leaf_text(rest: &str) -> Option<String> {
+    if let Some(section) = rest.trim_start().strip_prefix("<![CDATA[") {
+        return Some(section.split("]]>").next()?.to_owned());
+    }
+    let (text, after) = rest.split_once('<')?;
+    after.starts_with('/').then(|| unescape_xml(text))
+}
+
+/// A malformed entity leaves the text unchanged.
+pub(super) fn unescape_xml(text: &str) -> String {
+    unescape(text).unwrap_or(text.into()).into_owned()
+}
