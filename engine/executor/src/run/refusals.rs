@@ -118,8 +118,12 @@ pub(crate) fn note_refusal(stdout: &File, stderr: &File, end: CommandEnd) -> io:
 }
 
 /// Appends a line to the standard error of a command that succeeded, if /tmp may have been full.
-/// Returns whether it has. In `sort | uniq`, for one, the shell hides that failure.
+/// Returns whether the result is in doubt. In `sort | uniq`, the shell hides that failure.
 pub(crate) fn note_hidden_shortage(output: &OutputFiles, space: SpaceReport) -> io::Result<bool> {
+    if space.lacked_disk_bytes > 0 {
+        // The disk has caused the errors, and the run is discarded.
+        return Ok(true);
+    }
     let (errors, length) = read_tail(&output.stderr)?;
     let reports = |tail: &[u8], place: &str| {
         let lowercase = String::from_utf8_lossy(tail).to_ascii_lowercase();

@@ -4,7 +4,7 @@
 //!   temporary files when a write fails, so a look at the end would miss that.
 //! * Each long fallocate(2) is checked before the kernel makes it. On ext4, one that does not fit
 //!   takes all free space, which fails the writes of other actions. On XFS it takes none, so no
-//!   measurement of the disk would show it.
+//!   measurement of the disk would show it. Calls of several threads count together.
 
 use std::{
     os::fd::{AsFd, BorrowedFd, OwnedFd},
@@ -38,7 +38,30 @@ pub(crate) struct ShortageWatch<'a> {
     exec_root: PathBuf,
     disk_margin_bytes: u64,
     file_bytes_max: u64,
+    /// The last allowed call of each thread, while it may not have taken its space yet.
+    allowed: Vec<AllowedCall>,
     pub(crate) report: SpaceReport,
+}
+
+/// A call of fallocate(2) that the kernel may still be making.
+struct AllowedCall {
+    thread: u32,
+    /// The path of its file in /proc.
+    file: String,
+    /// The bytes that the file will occupy.
+    target_bytes: u64,
+}
+
+impl AllowedCall {
+    /// 0 once the file is closed.
+    fn pending_bytes(&self) -> u64 {
+        let pending = |file| self.target_bytes.saturating_sub(allocated_bytes(&file));
+        rustix::fs::stat(&self.file).map_or(0, pending)
+    }
+}
+
+const fn allocated_bytes(file: &Stat) -> u64 {
+    file.st_blocks as u64 * BLOCK_BYTES
 }
 
 impl<'a> ShortageWatch<'a> {
@@ -53,6 +76,7 @@ impl<'a> ShortageWatch<'a> {
             exec_root: spec.visible_exec_root().to_owned(),
             disk_margin_bytes: spec.disk_margin_bytes,
             file_bytes_max: spec.limits.file_bytes_max,
+            allowed: Vec::new(),
             report: SpaceReport::default(),
         }
     }
@@ -91,15 +115,26 @@ impl<'a> ShortageWatch<'a> {
             return None;
         }
         // A process that is not dumpable hides its files, which are most likely on the disk.
-        let file = rustix::fs::stat(format!("/proc/{pid}/fd/{}", call.fd)).ok();
-        let allocated = file.map_or(0, |file| file.st_blocks as u64 * BLOCK_BYTES);
+        let path = format!("/proc/{pid}/fd/{}", call.fd);
+        let file = rustix::fs::stat(&path).ok();
+        let allocated = file.as_ref().map_or(0, allocated_bytes);
         let needed = call.length.min(end.saturating_sub(allocated));
         let free = |stat: StatVfs| stat.f_bavail.saturating_mul(stat.f_frsize);
         let is_on = |directory: Stat| file.is_none_or(|file| file.st_dev == directory.st_dev);
         // A disk that can't be measured has no space.
         if needed > 0 && rustix::fs::stat(&self.exec_root).map_or(true, is_on) {
-            let free = rustix::fs::statvfs(&self.exec_root).map_or(0, free);
-            return Some(needed.saturating_add(self.disk_margin_bytes).saturating_sub(free));
+            self.allowed.retain(|call| call.thread != pid && call.pending_bytes() > 0);
+            // Before the disk is measured, so that space which is taken in between counts twice.
+            let pending = self.allowed.iter().map(AllowedCall::pending_bytes);
+            let wanted =
+                pending.chain([needed, self.disk_margin_bytes]).fold(0, u64::saturating_add);
+            let lacked =
+                wanted.saturating_sub(rustix::fs::statvfs(&self.exec_root).map_or(0, free));
+            if lacked == 0 {
+                let target_bytes = allocated.saturating_add(needed);
+                self.allowed.push(AllowedCall { thread: pid, file: path, target_bytes });
+            }
+            return Some(lacked);
         }
         let scratch = self.scratch?;
         if is_on(rustix::fs::fstat(scratch).ok()?)
@@ -123,6 +158,7 @@ mod tests {
             exec_root: "/proc/self/absent".into(),
             disk_margin_bytes: 0,
             file_bytes_max: u64::MAX,
+            allowed: Vec::new(),
             report: SpaceReport::default(),
         };
         let call = Allocation { fd: 0, offset: 0, length: 1 << 20, keeps_size: false };

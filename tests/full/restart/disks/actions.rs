@@ -89,6 +89,28 @@ async fn an_allocation_that_does_not_fit_decides_no_result_and_spares_its_neighb
 }
 
 #[tokio::test]
+async fn allocations_of_several_threads_count_together() {
+    require_root!();
+    let disk = Ext4Mount::new("1G", "4096");
+    let node = Node::start_with(&disk.directory, &[("STORE__FREE_BYTES_MIN", "100MiB")]);
+    let client = node.client().await;
+    let program = "import os, threading\n\
+        barrier = threading.Barrier(2)\n\
+        def allocate(name):\n \
+            with open(name, 'w') as file:\n  \
+                barrier.wait()\n  \
+                try: os.posix_fallocate(file.fileno(), 0, 600 << 20); barrier.wait()\n  \
+                except OSError: file.truncate(0); barrier.wait()\n \
+            os.unlink(name)\n\
+        for name in 'ab': threading.Thread(target=allocate, args=name).start()";
+    for round in 0..10 {
+        let job = Job::new(&["/usr/bin/python3", "-c", program, &round.to_string()]);
+        let status = try_execute(&client, &job).await.unwrap_err();
+        assert!(status.message.contains("full"), "{status:?}");
+    }
+}
+
+#[tokio::test]
 async fn blobs_are_evicted_for_an_allocation() {
     require_root!();
     let disk = Ext4Mount::new("256M", "4096");
