@@ -245,6 +245,8 @@ fn a_mac_uses_the_cache_and_builds_for_linux_on_request() {
     until("the node serves", || on_server("cat log").contains(":8980/"));
 
     let invitation = invitation.lines().next().unwrap();
+    let node = network.host(1).v4();
+    on_laptop(&format!("echo build --remote_executor=grpcs://{node}:8980 >>.bazelrc"));
     let output = on_laptop(&format!("ringforge login --system macos {invitation}"));
     assert_contains(&output, &["use only its cache", "--config=ringforge-linux"]);
     assert_contains(&on_laptop("! ringforge build latest"), &["none of the recent builds"]);

@@ -116,7 +116,7 @@ pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
     let earlier = SavedLogin::for_node(&login.node).ok().flatten();
     let has_new_token = earlier.as_ref().is_some_and(|earlier| earlier.token != login.token);
     login.bazelrcs = earlier.map(|earlier| earlier.bazelrcs).unwrap_or_default();
-    let settings = bazel_settings(&login, &offer)?;
+    let settings = bazel_settings(&login, &offer, arguments.system)?;
     scope.save(&mut login, &settings, offer.foreign_executors)?;
     if arguments.this_project {
         scope::narrow(&login)?;
@@ -248,7 +248,7 @@ impl Offer {
     }
 }
 
-fn bazel_settings(login: &SavedLogin, offer: &Offer) -> anyhow::Result<String> {
+fn bazel_settings(login: &SavedLogin, offer: &Offer, system: System) -> anyhow::Result<String> {
     // Bazel can't limit a helper to an IPv6 address. The helper checks the address itself.
     let host = login.authority().rsplit_once(':').map(|(host, _)| host);
     let scope = host.filter(|host| !host.contains([':', '_'])).map(|host| format!("{host}="));
@@ -283,6 +283,11 @@ fn bazel_settings(login: &SavedLogin, offer: &Offer) -> anyhow::Result<String> {
         text.extend(flags.iter().map(|flag| format!("{command} {}\n", bazel_word(flag))));
     }
     if offer.foreign_executors.is_some() {
+        // The project may name an executor itself.
+        text += "build --remote_executor=\n";
+    }
+    // Also for a role that may not execute, because other checkouts may refer to it.
+    if system != System::Linux {
         text += &format!("build:{EXECUTOR_CONFIG} --remote_executor={}\n", login.node);
     }
     Ok(text)
