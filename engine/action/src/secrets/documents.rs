@@ -15,9 +15,9 @@ const VALUE_FIELDS: [&str; 3] = ["value", "string", "data"];
 /// Each text of the document with its name. Empty if the value is no such document.
 pub(super) fn named_texts(value: &str) -> Vec<(String, String)> {
     let mut texts = Vec::new();
-    if value.trim_start().starts_with('<') {
+    // XML may also be a part of another format, such as a script.
+    if value.contains("</") {
         add_elements(value, &mut texts);
-        return texts;
     }
     let json = serde_json::from_str(value).ok();
     let documents = json.or_else(|| toml::from_str(value).ok()).map(|document| vec![document]);
@@ -39,7 +39,8 @@ fn add_fields(name: &str, value: &Value, texts: &mut Vec<(String, String)>) {
             for (field, value) in fields {
                 let name = match field.as_str() {
                     "value" => entry.unwrap_or(name),
-                    field if entry.is_some() && NAME_FIELDS.contains(&field) => "",
+                    // A word such as `dedicated` is the entry's name. Other keys may be secret.
+                    "key" if entry.is_some() && value.as_str().is_some_and(is_identifier) => "",
                     field => field,
                 };
                 add_fields(name, value, texts);
@@ -47,19 +48,31 @@ fn add_fields(name: &str, value: &Value, texts: &mut Vec<(String, String)>) {
         }
         Value::Array(items) => items.iter().for_each(|item| add_fields(name, item, texts)),
         Value::String(text) => texts.push((name.to_owned(), text.clone())),
+        Value::Number(number) => texts.push((name.to_owned(), number.to_string())),
         _ => {}
     }
 }
 
-/// Adds the elements without children, up to the first error.
-fn add_elements(xml: &str, texts: &mut Vec<(String, String)>) {
+fn is_identifier(text: &str) -> bool {
+    text.chars().all(|char| char.is_ascii_alphabetic() || "-./_".contains(char))
+}
+
+/// Adds the elements without children. After an error, a new reader starts at the next tag.
+fn add_elements(mut xml: &str, texts: &mut Vec<(String, String)>) {
     let mut reader = Reader::from_str(xml);
     let mut entry = String::new();
-    while let Ok(event) = reader.read_event() {
-        let element = match event {
-            Event::Start(element) => element,
-            Event::Eof => break,
-            _ => continue,
+    loop {
+        let start = reader.buffer_position() as usize;
+        let element = match reader.read_event() {
+            Ok(Event::Start(element)) if !element.contains(&b'<') => element,
+            Ok(Event::Eof) => break,
+            Ok(Event::Start(_)) | Err(_) => {
+                let tag = xml.bytes().skip(start + 1).position(|byte| byte == b'<');
+                xml = tag.map_or("", |tag| &xml[start + 1 + tag..]);
+                reader = Reader::from_str(xml);
+                continue;
+            }
+            Ok(_) => continue,
         };
         let rest = xml.get(reader.buffer_position() as usize..).unwrap_or_default();
         let Some(text) = leaf_text(rest) else { continue };

@@ -154,8 +154,8 @@ fn add_decoded(value: &str, texts: &[(String, String)], parts: &mut Vec<String>)
 /// Finds `NAME=VALUE`, `NAME: VALUE`, `<NAME>VALUE<`, `key="NAME" value="VALUE"` and `NAME VALUE`
 /// in the line at `index`. This covers the formats that have no parser here, and damaged documents.
 fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Vec<String>) {
-    let (line, next_line) = (lines[index], lines.get(index + 1).copied().unwrap_or_default());
-    let next = next_line.trim();
+    let line = lines[index];
+    let next = lines.get(index + 1).map_or("", |next| next.trim());
     let is_pair = line.split_whitespace().count() == 2 && !line.contains(['=', ':', '#', '<']);
     let is_in_name = |char: char| char.is_ascii_alphanumeric() || char == '_';
     let mut rest = line;
@@ -166,6 +166,10 @@ fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Ve
         rest = after;
         // These name a login as USER:PASSWORD, in the files of curl and Yarn.
         let is_login = name == "user" || name.ends_with("AuthIdent");
+        let entry_value = next.strip_prefix("value:").filter(|_| rest.trim_end().len() <= 1);
+        if let Some(value) = entry_value.filter(|_| is_secret_name(name) && name != "key") {
+            parts.extend(assigned_values(value.trim_start()));
+        }
         // In XML, and in YAML before `value`, `key` alone introduces the name of an entry.
         let is_entry_name =
             name == "key" && (line.trim_start().starts_with('<') || next.starts_with("value:"));
@@ -174,10 +178,19 @@ fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Ve
         }
         let after = after.trim_start_matches(['"', '\'']).trim_start();
         let values = match after.strip_prefix(['=', ':']).map(str::trim_start) {
-            // An INI file continues a value on an indented line.
-            Some("") if after.starts_with('=') && next_line.starts_with([' ', '\t']) => {
-                vec![next.to_owned()]
+            // INI and YAML continue a value on an indented line, where YAML may also have fields.
+            Some("") => {
+                let mut values = indented_lines(lines, index);
+                values.retain(|it| {
+                    after.starts_with('=') || !it.contains(": ") && !it.ends_with(':')
+                });
+                values
+                    .iter()
+                    .flat_map(|it| assigned_values(it.trim_start_matches("- ")))
+                    .take(2)
+                    .collect()
             }
+            Some(value) if is_yaml_block(value) => indented_lines(lines, index),
             Some(value) => assigned_values(value),
             None if after.starts_with('>') => {
                 let content = after[1..].split('<').next().unwrap_or_default();
@@ -196,6 +209,20 @@ fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Ve
             false => Some(value.clone()),
         }));
     }
+}
+
+/// Whether this is the header of a block scalar, such as `|` or `>-`.
+fn is_yaml_block(text: &str) -> bool {
+    text.starts_with(['|', '>']) && text.trim_end().len() <= 3
+}
+
+/// The lines below the one at `index` that are indented further, up to a PEM block.
+fn indented_lines(lines: &[&str], index: usize) -> Vec<String> {
+    let indent = |line: &str| line.len() - line.trim_start().len();
+    let below = lines[index + 1..].iter().filter(|line| !line.trim().is_empty());
+    let block = below.take_while(|line| indent(line) > indent(lines[index]));
+    let block = block.map(|line| line.trim().to_owned());
+    block.take_while(|line| !line.starts_with("-----BEGIN ")).collect()
 }
 
 /// The readings of what follows `=` or `:`. A bare value ends with the line, or with its field of a
@@ -384,6 +411,22 @@ mod tests {
         for value in ["proxy_bypass: administrator", "username: YWRtaW5pc3RyYXRvcg=="] {
             assert!(!parts_of(value).contains(&"administrator".to_owned()), "{value}");
         }
+    }
+
+    #[test]
+    fn a_password_is_found_in_a_document_that_does_not_parse() {
+        for value in [
+            "{{- if .Values.db }}\npassword: |\n  first\n  open-sesame\n{{- end }}",
+            "{{- if .Values.db }}\npassword:\n  'open-sesame'\n{{- end }}",
+            "{{- if .Values.db }}\n- name: DB_PASSWORD\n  value: open-sesame\n{{- end }}",
+            "cat <<EOF\ndb:\n  token: >-\n    open-sesame\nEOF",
+            "<a></b>\n<password>\n  open-sesame\n</password>",
+            "cat >settings.xml <<EOF\n<password>\n  open-sesame\n</password>\nEOF",
+        ] {
+            assert!(parts_of(value).contains(&"open-sesame".to_owned()), "{value}");
+        }
+        assert_eq!(distinct_parts(r#"{"password": 4711081542}"#), ["4711081542"]);
+        assert_eq!(distinct_parts(r#"{"key": "open sesame 7", "value": "a"}"#), ["open sesame 7"]);
     }
 
     fn distinct_parts(value: &str) -> Vec<String> {
