@@ -134,6 +134,7 @@ impl SandboxRequest {
             namespaces: containers
                 || (flag(NAMESPACES_PROPERTY)? == Some(true) && allowed.namespaces),
             containers,
+            unchecked_allocations: false,
         };
         Ok(Self {
             mode,

@@ -177,6 +177,7 @@ impl Worker {
             result: ActionResult::default(),
             note: String::new(),
             space: Default::default(),
+            has_unchecked_allocations: false,
             is_doubtful: false,
             secrets: None,
             reuse: reuse.as_ref(),

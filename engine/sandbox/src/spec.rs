@@ -88,6 +88,8 @@ pub struct SandboxMode {
     /// the program. It needs `root_user`, `namespaces`, a node that is root, and
     /// [`crate::CONTAINER_SCRATCH`]. It excludes `exec_root_is_root` and an overlay.
     pub containers: bool,
+    /// Long calls of fallocate(2) do not wait for a check of the free space.
+    pub unchecked_allocations: bool,
 }
 
 impl SandboxMode {
@@ -282,6 +284,9 @@ pub struct SpaceReport {
     pub was_scratch_nearly_full: bool,
     /// If fallocate(2) was refused, how many more free bytes the disk would have needed.
     pub lacked_disk_bytes: u64,
+    /// Whether a signal has ended a call of fallocate(2) while it waited for its check. The program
+    /// may have seen `EINTR`, which it would not get from a local disk.
+    pub was_allocation_interrupted: bool,
 }
 
 /// A limit of the tmpfs behind /tmp, /var/tmp and /dev/shm.

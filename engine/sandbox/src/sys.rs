@@ -11,7 +11,9 @@ use std::{
         fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd},
         unix::net::UnixDatagram,
     },
+    ptr::null_mut,
     sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
 };
 
 use nix::{
@@ -346,7 +348,8 @@ pub(crate) fn install_listener(steps: &[seccompiler::sock_filter]) -> io::Result
     }
 }
 
-/// Takes a stopped call from a listener that is readable.
+/// Takes a stopped call from a listener, and blocks if there is none. It fails with `ENOENT` once
+/// for each call that a signal has ended before it was received.
 pub(crate) fn receive_call(listener: BorrowedFd<'_>) -> io::Result<libc::seccomp_notif> {
     // SAFETY: a seccomp_notif consists of numbers, for which zero is valid.
     let mut call: libc::seccomp_notif = unsafe { std::mem::zeroed() };
@@ -354,6 +357,32 @@ pub(crate) fn receive_call(listener: BorrowedFd<'_>) -> io::Result<libc::seccomp
     // SAFETY: the command writes one seccomp_notif.
     check(unsafe { libc::ioctl(fd, command, &raw mut call) }.into())?;
     Ok(call)
+}
+
+/// Runs `work`, in which a blocking call fails with `EINTR` after `first`, or else after a multiple
+/// of `interval`. Both are less than a second.
+pub(crate) fn with_interruptions<T>(
+    first: Duration,
+    interval: Duration,
+    work: impl FnOnce() -> T,
+) -> io::Result<T> {
+    extern "C" fn interrupt(_: libc::c_int) {}
+    let set_timer = |first: Duration, interval: Duration| {
+        let time = |it: Duration| libc::timeval { tv_sec: 0, tv_usec: it.subsec_micros().into() };
+        let timer = libc::itimerval { it_value: time(first), it_interval: time(interval) };
+        // SAFETY: the call only reads `timer`.
+        check(unsafe { libc::setitimer(libc::ITIMER_REAL, &raw const timer, null_mut()) }.into())
+    };
+    let action = SigAction::new(SigHandler::Handler(interrupt), SaFlags::empty(), SigSet::empty());
+    // SAFETY: the handler does nothing.
+    let previous = unsafe { nix::sys::signal::sigaction(Signal::SIGALRM, &action) }?;
+    SigSet::from(Signal::SIGALRM).thread_unblock()?;
+    set_timer(first, interval)?;
+    let outcome = work();
+    set_timer(Duration::ZERO, Duration::ZERO)?;
+    // SAFETY: this disposition was in effect before.
+    unsafe { nix::sys::signal::sigaction(Signal::SIGALRM, &previous) }?;
+    Ok(outcome)
 }
 
 /// Fails a received call with `errno`, or with `None` lets the kernel make it.

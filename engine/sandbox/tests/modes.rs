@@ -9,8 +9,13 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::process::Command;
 
-const ROOT: SandboxMode =
-    SandboxMode { exec_root_is_root: false, root_user: true, namespaces: false, containers: false };
+const ROOT: SandboxMode = SandboxMode {
+    exec_root_is_root: false,
+    root_user: true,
+    namespaces: false,
+    containers: false,
+    unchecked_allocations: false,
+};
 const NAMESPACES: SandboxMode = SandboxMode { root_user: false, namespaces: true, ..ROOT };
 const BOTH: SandboxMode = SandboxMode { namespaces: true, ..ROOT };
 const CONTAINERS: SandboxMode = SandboxMode { containers: true, ..BOTH };

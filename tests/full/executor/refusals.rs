@@ -55,3 +55,27 @@ async fn a_success_that_hides_a_full_tmp_is_not_cached() {
         assert_eq!(node.run(&job).await.cached_result, is_cached, "{script}");
     }
 }
+
+#[tokio::test]
+async fn no_result_has_an_allocation_that_a_signal_interrupted() {
+    let node = own_node(&[]).await;
+    // Python's own function would retry. The signal comes about when the call begins.
+    let program = "import ctypes, signal, sys\n\
+        libc = ctypes.CDLL(None, use_errno=True)\n\
+        signal.signal(signal.SIGALRM, lambda *_: None)\n\
+        signal.setitimer(signal.ITIMER_REAL, 1e-4, 1e-4)\n\
+        file, length = open('a', 'w'), ctypes.c_long(1 << 17)\n\
+        for _ in range(int(sys.argv[1])):\n \
+            if libc.fallocate(file.fileno(), 0, ctypes.c_long(0), length): sys.exit(ctypes.get_errno())\n\
+        signal.setitimer(signal.ITIMER_REAL, 0)";
+    let mut reruns = 0;
+    for calls in 5000..5005 {
+        let job = Job::new(&["/usr/bin/python3", "-c", program, &calls.to_string()]);
+        let response = node.run(&job).await;
+        assert_eq!(response.result.unwrap().exit_code, 0, "{}", response.message);
+        reruns += usize::from(response.message.contains("interrupted the check of fallocate"));
+    }
+    assert!(reruns > 0, "no call was interrupted");
+    let response = node.run(&Job::shell("fallocate -l 1M a")).await;
+    assert!(!response.message.contains("ran again"), "{}", response.message);
+}

@@ -62,6 +62,8 @@ pub(crate) struct ActionRun<'a> {
     /// For people: which limit the action hit.
     pub(crate) note: String,
     pub(crate) space: SpaceReport,
+    /// Set for the run after one in which the check of fallocate(2) was interrupted.
+    pub(crate) has_unchecked_allocations: bool,
     /// See [`ExecuteOutcome::is_doubtful`](action::ExecuteOutcome::is_doubtful).
     pub(crate) is_doubtful: bool,
     /// `None` if the action has none.
@@ -140,6 +142,11 @@ impl ActionRun<'_> {
                  property writable-inputs=true saves the first run"
             ));
         }
+        if self.has_unchecked_allocations {
+            self.add_note(
+                "the action ran again, because a signal interrupted the check of fallocate",
+            );
+        }
         // After a failure of the node the action may run again elsewhere: its output is not whole.
         let is_whole = !matches!(
             ended,
@@ -182,21 +189,53 @@ impl ActionRun<'_> {
         ExecError::NoWorker(format!("{} can't start dockerd: {cause}", self.context.node_id))
     }
 
-    /// Runs the command once, or twice if its run on an overlay is void. The execution stage then
-    /// covers both runs.
+    /// Runs the command, and again if the sandbox may have changed what it did. Each of the two
+    /// causes occurs at most once. The execution stage covers all runs.
     fn run_faithfully(
         &mut self,
         slot: &mut WorkerSlot,
         output: &mut Arc<OutputFiles>,
     ) -> Result<(ExecRoot, Result<WaitOutcome, ExecError>), ExecError> {
         let (context, action) = (self.context, &*self.job.attempt.action);
-        let staging = context.learned_staging.choose(action, context.clock.now());
-        let (root, end) = self.stage_and_run(slot, staging, output)?;
-        let Some(cause) = end.rerun_cause else { return Ok((root, end.outcome)) };
-        let name = RERUN_CAUSES[cause.index()];
-        tracing::info!(action = %action.digest, cause = name, "running an action again");
-        context.input_counters.repeated_runs[cause.index()].fetch_add(1, Ordering::Relaxed);
-        context.learned_staging.remember(action, context.clock.now());
+        let mut staging = context.learned_staging.choose(action, context.clock.now());
+        let (mut root, mut end) = self.stage_and_run(slot, staging, output)?;
+        if let Some(cause) = end.rerun_cause.take() {
+            let name = RERUN_CAUSES[cause.index()];
+            tracing::info!(action = %action.digest, cause = name, "running an action again");
+            context.input_counters.repeated_runs[cause.index()].fetch_add(1, Ordering::Relaxed);
+            context.learned_staging.remember(action, context.clock.now());
+            staging = Staging::PooledCopies;
+            let lost;
+            (root, end, lost) = self.run_again(slot, root, staging, output)?;
+            self.usage.discarded_run = Some(DiscardedRun {
+                cause: name.to_owned(),
+                reason: cause.to_string(),
+                lost_microseconds: lost.as_micros() as u64,
+            });
+        }
+        if let Ok(WaitOutcome::Exited(report)) = &end.outcome
+            && report.space.was_allocation_interrupted
+            && report.space.lacked_disk_bytes == 0
+        {
+            tracing::info!(action = %action.digest, cause = "fallocate", "running an action again");
+            self.has_unchecked_allocations = true;
+            if staging == Staging::Overlay {
+                staging = Staging::PooledCopies;
+            }
+            (root, end, _) = self.run_again(slot, root, staging, output)?;
+        }
+        Ok((root, end.outcome))
+    }
+
+    /// Discards a run and its `root`, and starts another. Also returns the time that was lost.
+    fn run_again(
+        &mut self,
+        slot: &mut WorkerSlot,
+        root: ExecRoot,
+        staging: Staging,
+        output: &mut Arc<OutputFiles>,
+    ) -> Result<(ExecRoot, RunEnd, Duration), ExecError> {
+        let context = self.context;
         // Its sandbox may have been killed just after the command exited.
         slot.previous_action.child = None;
         drop(root);
@@ -206,17 +245,12 @@ impl ActionRun<'_> {
         self.job.disks.add(&context.disks.disks);
         let first = self.times;
         self.times.execution_completed = None;
-        let (root, end) = self.stage_and_run(slot, Staging::PooledCopies, output)?;
+        let (root, end) = self.stage_and_run(slot, staging, output)?;
         let starts = first.execution_start.zip(self.times.execution_start);
         let lost = starts.and_then(|(first, second)| second.duration_since(first).ok());
         self.times.input_fetch_completed = first.input_fetch_completed;
         self.times.execution_start = first.execution_start;
-        self.usage.discarded_run = Some(DiscardedRun {
-            cause: name.to_owned(),
-            reason: cause.to_string(),
-            lost_microseconds: lost.unwrap_or_default().as_micros() as u64,
-        });
-        Ok((root, end.outcome))
+        Ok((root, end, lost.unwrap_or_default()))
     }
 
     /// Records which inputs the run has used. That includes those that became outputs.

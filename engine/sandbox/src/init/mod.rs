@@ -62,7 +62,7 @@ use crate::{
     sandbox_step::{SandboxStep, StepContext, StepFailure},
     seccomp::SeccompFilters,
     security_layer::SecurityLayer,
-    spec::{ExitReport, KILLED_EXIT_CODE, SandboxMode},
+    spec::{ExitReport, KILLED_EXIT_CODE},
     sys,
 };
 
@@ -239,7 +239,7 @@ fn build_sandbox(context: &InitContext<'_>) -> Result<BuiltSandbox, StepFailure>
     let mut allocations = None;
     if single_use.is_none() {
         // What later steps need of the calls that it denies, they make with the secret.
-        allocations = context.filter.install_for_sandbox(SandboxMode::default())?;
+        allocations = context.filter.install_for_sandbox(template.mode)?;
     }
     let preforked = if has_cgroup && !context.is_awaited && single_use.is_none() {
         Some(PreforkedAction::prefork(&scratch, &mut stack)?)
@@ -319,6 +319,7 @@ fn run_action(
     space.measure_scratch();
     // Before the report, on which the node goes on.
     let usage = reaper.kill_remaining().at(SandboxStep::Vanished)?;
+    space.find_interruptions().at(SandboxStep::Vanished)?;
     Ok(ExitReport {
         exit_code,
         usage,

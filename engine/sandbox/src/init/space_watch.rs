@@ -5,8 +5,10 @@
 //! * Each long fallocate(2) is checked before the kernel makes it. On ext4, one that does not fit
 //!   takes all free space, which fails the writes of other actions. On XFS it takes none, so no
 //!   measurement of the disk would show it. Calls of several threads count together.
+//! * A signal can interrupt a call that waits for this check. That is reported too.
 
 use std::{
+    io,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
     path::PathBuf,
     time::Duration,
@@ -29,6 +31,10 @@ const INODES_PER_MICROSECOND_MAX: u64 = 4;
 /// The limits of the time between two measurements.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// The listener has no call that does not block, so a timer ends the last one. It repeats, in case
+/// it expires before that call begins.
+const LISTEN_TIME: Duration = Duration::from_micros(10);
+const LISTEN_TIME_AGAIN: Duration = Duration::from_millis(1);
 
 /// The watch of one run.
 pub(crate) struct ShortageWatch<'a> {
@@ -97,14 +103,28 @@ impl<'a> ShortageWatch<'a> {
         Duration::from_micros(microseconds).clamp(PAUSE_MIN, PAUSE_MAX)
     }
 
-    /// Lets a waiting call continue, or fails it with `ENOSPC`. An error means that the caller has
-    /// got a signal.
+    /// Lets a waiting call continue, or fails it with `ENOSPC`.
     pub(crate) fn answer_allocation(&mut self) {
         let Some(listener) = self.allocations else { return };
-        let Ok(call) = sys::receive_call(listener) else { return };
+        let Ok(call) = sys::receive_call(listener) else {
+            self.report.was_allocation_interrupted = true;
+            return;
+        };
         let lacked = self.lacked_bytes(call.pid, &Allocation::of(&call.data)).unwrap_or(0);
         self.report.lacked_disk_bytes = self.report.lacked_disk_bytes.max(lacked);
         drop(sys::answer_call(listener, call.id, (lacked > 0).then_some(libc::ENOSPC)));
+    }
+
+    /// Finds the calls that were interrupted before the listener was seen readable. Call it when no
+    /// process of the action is left.
+    pub(crate) fn find_interruptions(&mut self) -> io::Result<()> {
+        let Some(listener) = self.allocations else { return Ok(()) };
+        let is_gone = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
+        sys::with_interruptions(LISTEN_TIME, LISTEN_TIME_AGAIN, || {
+            while sys::receive_call(listener).is_err_and(is_gone) {
+                self.report.was_allocation_interrupted = true;
+            }
+        })
     }
 
     /// How much more free space the disk needs to keep its margin after the call.
@@ -123,11 +143,13 @@ impl<'a> ShortageWatch<'a> {
         let is_on = |directory: Stat| file.is_none_or(|file| file.st_dev == directory.st_dev);
         // A disk that can't be measured has no space.
         if needed > 0 && rustix::fs::stat(&self.exec_root).map_or(true, is_on) {
-            self.allowed.retain(|call| call.thread != pid && call.pending_bytes() > 0);
+            let mut wanted = needed.saturating_add(self.disk_margin_bytes);
             // Before the disk is measured, so that space which is taken in between counts twice.
-            let pending = self.allowed.iter().map(AllowedCall::pending_bytes);
-            let wanted =
-                pending.chain([needed, self.disk_margin_bytes]).fold(0, u64::saturating_add);
+            self.allowed.retain(|call| {
+                let pending = if call.thread == pid { 0 } else { call.pending_bytes() };
+                wanted = wanted.saturating_add(pending);
+                pending > 0
+            });
             let lacked =
                 wanted.saturating_sub(rustix::fs::statvfs(&self.exec_root).map_or(0, free));
             if lacked == 0 {

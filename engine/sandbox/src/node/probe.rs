@@ -105,7 +105,7 @@ pub fn probe_engine(
                 root_user: true,
                 namespaces: true,
                 containers: true,
-                exec_root_is_root: false,
+                ..SandboxMode::default()
             },
             ..SandboxSpec::new(root.to_owned(), uid, uid, limits)
         };

@@ -190,7 +190,8 @@ impl SeccompFilters {
             SandboxMode { namespaces: true, .. } => &self.sandbox_with_namespaces,
             _ => &self.sandbox,
         })?;
-        if mode.containers { Ok(None) } else { allocations::install(&self.allocations) }
+        let is_unchecked = mode.containers || mode.unchecked_allocations;
+        if is_unchecked { Ok(None) } else { allocations::install(&self.allocations) }
     }
 }
 
