@@ -746,6 +746,9 @@ config:
     # After `ringforge join`, only 0 lets it accept tokens before it has reached a serving node or
     # all storage nodes.
     join_timeout: 20s
+    # Whether a node stays ready when most storage nodes vanish together. It can't tell whether it is
+    # the last survivor or cut off, in which case it would report the cluster's blobs as missing.
+    ready_when_isolated: false
     # Multiplies all timeouts that detect failed nodes; 1 to 20. Raise it where nodes pause for
     # seconds, as on overloaded machines. Use the same value on all nodes.
     timeout_scale: 1

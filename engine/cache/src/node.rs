@@ -2,15 +2,16 @@
 
 use crate::{
     Access, Backlog, BacklogWriter, Cas, TierConfig, TierHandle, UpstreamConfig,
-    action_cache::{ResultEvents, TreeLimits, unstored_records::UnstoredRecords},
+    action_cache::{DeletionSet, ResultEvents, TreeLimits},
     backlog::CasBacklogSource,
     cas::{KnownSizes, PendingWrites},
     chunks,
     cluster::{LocalReplica, Replicas},
+    recent_set::RecentSet,
     repair::MissingReplicas,
     upstream::Upstream,
 };
-use base::{limits::Limits, tier::Tier};
+use base::{clock::Clock, limits::Limits, tier::Tier};
 use futures_util::future::{LocalBoxFuture, OptionFuture, join, join3};
 use runtime::{Env, cpu_placement::CoreCpus, executor::IoBackend};
 use std::{rc::Rc, sync::Arc};
@@ -41,7 +42,11 @@ pub(crate) struct Tiers {
     pub(crate) replicas: Option<Arc<dyn Replicas>>,
     pub(crate) upstream: Option<Upstream>,
     pub(crate) known_sizes: Arc<KnownSizes>,
-    pub(crate) unstored_records: Arc<UnstoredRecords>,
+    pub(crate) deletions: Arc<DeletionSet>,
+    /// Records whose outputs were found and leased in the cluster.
+    pub(crate) checked_results: Arc<RecentSet>,
+    /// Blobs of this node that were found and leased at their replicas.
+    pub(crate) confirmed_blobs: Arc<RecentSet>,
     pub(crate) missing_replicas: Arc<MissingReplicas>,
     pub(crate) pending_writes: Arc<PendingWrites>,
     pub(crate) events: Arc<ResultEvents>,
@@ -70,7 +75,9 @@ impl Cache {
             replicas: None,
             upstream: None,
             known_sizes: Arc::default(),
-            unstored_records: Arc::default(),
+            deletions: Arc::default(),
+            checked_results: Arc::new(RecentSet::large(Clock::start())),
+            confirmed_blobs: Arc::new(RecentSet::large(Clock::start())),
             missing_replicas: Arc::default(),
             pending_writes: Arc::default(),
             events: Arc::default(),
@@ -123,7 +130,7 @@ impl Cache {
             config.tier.clone(),
         );
         let source = CasBacklogSource::new(&self.cas("", Access::Operator), tier.clone());
-        let (upstream, renewals) = Upstream::new(tier, backlog, config);
+        let (upstream, renewals) = Upstream::new(tier, backlog, config, Clock::start());
         let work = join3(requests, writer.run(client, Arc::new(source)), renewals);
         (self.with_tiers(|tiers| tiers.upstream = Some(upstream)), async move { work.await.0 })
     }
@@ -138,6 +145,12 @@ impl Cache {
     #[must_use]
     pub fn replica(&self) -> LocalReplica {
         LocalReplica::new(self.cas("", Access::Local))
+    }
+
+    /// The results that were deleted in the cluster.
+    #[must_use]
+    pub fn deletions(&self) -> &Arc<DeletionSet> {
+        &self.tiers.deletions
     }
 
     /// The other nodes, if the cache is shared.
@@ -174,17 +187,33 @@ impl Cache {
 impl Cache {
     /// A cache on a simulated store.
     #[must_use]
-    pub fn simulated(store: Store) -> Self {
+    pub fn simulated(store: Store, clock: Clock) -> Self {
         let limits = store::sim::settings::SimulationSettings::limits();
         let limits = Limits { tree_bytes_max: 1 << 20, tree_directories_max: 1000, ..limits };
-        Self::of_store(store, Quotas::default(), Disks::default(), &limits)
+        Self::of_store(store, Quotas::default(), Disks::default(), &limits).with_tiers(|tiers| {
+            tiers.checked_results = Arc::new(RecentSet::small(clock));
+            tiers.confirmed_blobs = Arc::new(RecentSet::small(clock));
+        })
+    }
+
+    /// As [`Self::with_upstream`], without a backlog, whose log needs a real disk.
+    pub fn with_simulated_upstream(
+        self,
+        client: Arc<dyn Tier>,
+        config: UpstreamConfig,
+        clock: Clock,
+    ) -> (Self, impl Future<Output = ()> + Send) {
+        let (tier, requests) = TierHandle::new("", client, self.store.clone(), config.tier.clone());
+        let (upstream, renewals) = Upstream::new(tier, Backlog::stopped(), config, clock);
+        let work = async move { join(requests, renewals).await.0 };
+        (self.with_tiers(|tiers| tiers.upstream = Some(upstream)), work)
     }
 
     /// A cache whose store has stopped, for tests that never reach it.
     #[must_use]
     pub fn stopped() -> Self {
         let limits = Limits { inbox_len_max: 1, ..Limits::FOR_TESTS };
-        Self::simulated(store::prepare_cores(1, &limits).store())
+        Self::simulated(store::prepare_cores(1, &limits).store(), Clock::start())
     }
 }
 

@@ -69,10 +69,11 @@ impl Upstream {
         tier: TierHandle,
         backlog: Backlog,
         config: UpstreamConfig,
+        clock: Clock,
     ) -> (Self, impl Future<Output = ()> + Send) {
         let (renewals, queue) = async_channel::bounded(QUEUED_RENEWALS_MAX);
         let seconds = u32::try_from(config.revalidate_after.as_secs()).unwrap_or(u32::MAX);
-        let fresh = Arc::new(RecentSet::new(Clock::start(), seconds));
+        let fresh = Arc::new(RecentSet::new(clock, seconds));
         let (revalidations, revalidating) = RequestPool::new(PREDICTED_MAX);
         let (prefetch, prefetching) = OutputPrefetch::new();
         let work = join3(renew_blobs(tier.clone(), queue), revalidating, prefetching);
@@ -81,10 +82,10 @@ impl Upstream {
             backlog,
             config: Arc::new(config),
             fresh,
-            outdated: Arc::new(RecentSet::new(Clock::start(), u32::MAX)),
+            outdated: Arc::new(RecentSet::new(clock, u32::MAX)),
             lookup_order: Arc::default(),
             revalidations,
-            revalidated: Arc::new(RecentSet::new(Clock::start(), seconds)),
+            revalidated: Arc::new(RecentSet::new(clock, seconds)),
             prefetch,
             renewals,
         };

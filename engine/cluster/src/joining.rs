@@ -69,7 +69,7 @@ impl Attempt {
 }
 
 impl Membership {
-    /// Advances the [`JoinState`]. It never goes back: an isolated node keeps serving.
+    /// Advances the [`JoinState`]. It never goes back; the roster reports later isolation.
     pub(crate) fn update_join_state(&self) {
         if *self.join_state.borrow() == JoinState::Joined || self.is_recovering() {
             return;

@@ -73,6 +73,8 @@ pub struct ClusterConfig {
     pub out_after: Duration,
     /// How long the node looks for peers before it serves alone.
     pub join_timeout: Duration,
+    /// Whether the node stays ready after most storage nodes have vanished.
+    pub is_ready_when_isolated: bool,
     /// The factor on the timeouts of probes, and so on the time until a node counts as dead.
     pub timeout_scale: u32,
     /// The roster of the node's previous process.
@@ -180,6 +182,8 @@ pub struct OwnLoad {
     pub cache: Option<OwnCache>,
     /// `None` once the node has read its store.
     pub recovery: Option<Recovery>,
+    /// The node that is first in line to own the queue, if it responds slowly; otherwise empty.
+    pub slow_owner: String,
 }
 
 /// The state of a node that is reading its store. It serves nothing yet.

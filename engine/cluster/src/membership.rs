@@ -101,6 +101,9 @@ pub async fn start_membership(
     }
     let generation = Cell::new(first_state.generation);
     let mut roster = Roster::new(config.node_id.clone(), config.out_after, now());
+    if config.is_ready_when_isolated {
+        roster.ignore_isolation();
+    }
     roster.merge(&config.saved_roster, now());
     roster.update(&[&first_state], now());
     let storage = Arc::new(SharedRoster::new(roster));
@@ -167,6 +170,7 @@ fn encode_own_state(config: &ClusterConfig, own: &OwnLoad, generation: u64) -> N
         role: config.role.into(),
         shares_cache: config.shares_cache,
         stalled: own.recovery.is_some(),
+        slow_owner: own.slow_owner.clone(),
         recovering: own.recovery == Some(Recovery::Progressing),
         ..NodeState::default()
     }

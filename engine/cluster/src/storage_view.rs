@@ -84,6 +84,10 @@ pub struct StorageView {
     pub reassignments: u64,
     /// The shortest lease of the live members, and the sum of their losses.
     pub leases: BlobLeases,
+    /// The storage nodes that gossip lacks, and that are only down or may be serving elsewhere.
+    pub absent: Arc<[Arc<str>]>,
+    /// Whether most storage nodes have vanished together, so that this node may be cut off.
+    pub is_isolated: bool,
 }
 
 impl StorageView {

@@ -76,6 +76,7 @@ fn config(id: &str, listen: SocketAddr, seeds: &[SocketAddr]) -> ClusterConfig {
         shares_cache: false,
         out_after: Duration::from_secs(300),
         join_timeout: Duration::from_secs(20),
+        is_ready_when_isolated: false,
         timeout_scale: 1,
         saved_roster: proto::node::Roster::default(),
         wire_version: CLUSTER_WIRE_VERSION,
@@ -122,6 +123,7 @@ fn states_and_departures_reach_all_nodes() {
         for running in 1..50 {
             let platform = platform.clone();
             c.own.send_replace(OwnLoad {
+                slow_owner: String::new(),
                 drained: false,
                 slots: 8,
                 running,

@@ -56,6 +56,8 @@ pub struct ReplicationCounters {
     /// Whether the next process must check the store, because copies were left out.
     pub(super) has_skipped_copies: AtomicBool,
     pub(super) rebalancing_request: Notify,
+    /// Whether this node has the deletions of the storage nodes that are up.
+    pub(super) has_deletions: watch::Sender<bool>,
 }
 
 impl ReplicationCounters {

@@ -1,10 +1,10 @@
-//! Forwards what clients write to a full node: to the replicas, and to the upstream if the instance
-//! writes there. This node keeps nothing.
+//! Forwards the blobs that clients write to a full node: to the replicas, and to the upstream if
+//! the instance writes there. This node keeps nothing.
 
 use crate::{
     fan_out::{Node, Placed, QUICK_BYTES_PER_MILLISECOND, Route},
     sender::Sent,
-    writer::{Writer, refusal_as_full},
+    writer::Writer,
 };
 use base::{
     blob_error::BlobError,
@@ -13,10 +13,7 @@ use base::{
     tier::{TierError, TierResult},
 };
 use bytes::Bytes;
-use cache::{
-    MemoryBlobs, RedirectedUpload, Result, TierHandle, UploadChunk, action_cache,
-    cluster::{ResultCopy, ResultKey},
-};
+use cache::{MemoryBlobs, RedirectedUpload, Result, TierHandle, UploadChunk};
 use futures_util::{
     future::{OptionFuture, join, join_all, join3},
     stream::{FuturesUnordered, StreamExt},
@@ -28,8 +25,6 @@ use tokio::time::{Instant, timeout};
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// How far a replica may fall behind the others, in addition to the time for bytes.
 const LAG_MAX: Duration = Duration::from_secs(5);
-/// Attempts to write a result whose replicas have a newer one.
-const RESULT_TRIES: usize = 3;
 
 type PieceSender = async_channel::Sender<Result<Bytes>>;
 
@@ -152,36 +147,6 @@ impl Writer {
                 .collect())
         };
         self.forward(&digests, mode, send).await.into_iter().map(|nodes| nodes.map(drop)).collect()
-    }
-
-    /// Replaces a result at its replicas. Returns it as stored, if enough nodes have it.
-    pub(super) async fn forward_result(
-        &self,
-        key: ResultKey,
-        mut result: Bytes,
-        mode: CopyMode,
-    ) -> Result<Bytes> {
-        // The result that it replaces may not have reached its replicas yet.
-        if self.peers.placement().pending().results
-            && let Some(newest) = self.peers.find_newest_result(key).await
-        {
-            result = action_cache::newer_than(result, &newest);
-        }
-        for _ in 0..RESULT_TRIES {
-            let copy = &ResultCopy { key, bytes: result.clone() };
-            let send = |node: Node, _| async move {
-                node.cache.put_results(vec![copy.clone()]).await.map_err(refusal_as_full)?;
-                Ok(vec![node.cache.get_result(key).await?.ok_or(TierError::NotFound)])
-            };
-            let stored = self.forward(&[key], mode, send).await.remove(0)?;
-            match stored.iter().find(|other| action_cache::is_newer(other, &result)) {
-                // The clock of the node that wrote it is ahead.
-                Some(newer) => result = action_cache::newer_than(result, newer),
-                None if stored.contains(&result) => return Ok(result),
-                None => break,
-            }
-        }
-        Err(BlobError::Full)
     }
 }
 

@@ -7,11 +7,12 @@
 //! the new replicas (`rebalancing.rs`).
 //!
 //! A write is acknowledged when one replica has it, or all with `cluster.write: sync`. Of two
-//! results for one action the newer one wins, and a tombstone counts as a result.
+//! results for one action the newer one wins. Deletions go to all nodes (`deletions.rs`).
 //!
 //! Invariant: a node serves another one from its own store, and queries no third node for it.
 
 mod counters;
+mod deletions;
 mod direct_queries;
 mod direct_writes;
 mod due;
@@ -69,11 +70,11 @@ use cache::{
     Batcher, BlobUpload, CombinedQueries, RequestPool, Result, TierHandle,
     cluster::{
         ClusterLeases, DirectCalls, LocalReplica, NodeQueries, Replicas, ReplicationStatus,
-        ResultKey, SourceQuery, WaitFor,
+        ResultKey, Role, ShareError, SourceQuery, WaitFor,
     },
     transfer_threads::{Caller, TransferKey},
 };
-use futures_util::future::join5;
+use futures_util::{StreamExt, future::join5};
 use std::{
     sync::{Arc, atomic::Ordering::Acquire},
     time::Duration,
@@ -111,6 +112,7 @@ pub struct ClusterCacheConfig {
 pub struct ClusterCache {
     config: ClusterCacheConfig,
     writer: Arc<Writer>,
+    witnesses: Arc<deletions::Witnesses>,
     copy_rate: Arc<CopyRate>,
     tier: TierHandle,
     writes: Arc<Writes>,
@@ -140,6 +142,7 @@ impl ClusterCache {
         let (store, counters) = (store.for_background(), Arc::default());
         let sender = Sender { store, counters, checked_bytes_min: CHECKED_BYTES_MIN, pace: None };
         let writer = Writer::new(peers.clone(), sender);
+        writer.sender.store.deletions().mark_outdated();
         let copy_rate = Arc::<CopyRate>::default();
         copy_rate.set(config.rebalancing_bytes_per_second);
         let find = move |queries, call| peers.clone().find_together(queries, call);
@@ -151,6 +154,7 @@ impl ClusterCache {
         let cache = Self {
             config,
             writes: Writes::new(writer.clone(), write_pool, outboxes),
+            witnesses: Arc::new(deletions::Witnesses::of(&writer.peers.placement())),
             writer,
             copy_rate,
             tier,
@@ -177,6 +181,19 @@ impl ClusterCache {
             Self { tier, direct, unleased, ..self.clone() }
         };
         variant(Some(Arc::new(variant(None))))
+    }
+
+    /// Catches up with the cluster's deletions, and stays current. Run it on the tier thread, once
+    /// this node knows the storage nodes.
+    pub fn follow_deletions(&self) -> impl Future<Output = ()> + Send + use<> {
+        let (writer, witnesses) = (self.writer.clone(), self.witnesses.clone());
+        async move { writer.follow_deletions(&witnesses).await }
+    }
+
+    /// Whether this node has the deletions of the storage nodes that are up.
+    #[must_use]
+    pub fn has_deletions(&self) -> watch::Receiver<bool> {
+        self.counters().has_deletions.subscribe()
     }
 
     /// Announces that this node is stopping, and waits until its data is readable without it.
@@ -303,18 +320,24 @@ impl Replicas for ClusterCache {
         }
     }
 
-    fn has_newest_result(&self, key: &ResultKey) -> bool {
+    fn role(&self, key: &ResultKey) -> Role {
         let placement = self.writer.peers.placement.borrow();
-        placement.is_owner(key) && !placement.pending().results
+        // Without any storage node, each node has only its own cache.
+        if placement.is_owner(key) && !placement.pending().results
+            || placement.view().members.is_empty()
+        {
+            Role::Owner
+        } else if placement.is_queried_here(key) {
+            Role::Replica
+        } else {
+            Role::Other
+        }
     }
 
-    async fn may_serve_own_result(&self, key: ResultKey) -> bool {
-        let placement = self.writer.peers.placement();
-        if !placement.has_other_replicas() || placement.is_queried_here(&key) {
-            return true;
-        }
-        let query = self.writer.peers.clone().are_unreachable(key);
-        self.run(&self.lookup_pool, query).await == Some(true)
+    fn owned_elsewhere(&self, digests: &[Digest]) -> Vec<Digest> {
+        let placement = self.writer.peers.placement.borrow();
+        let is_foreign = |blob: &Digest| !blob.is_empty() && !placement.is_own(blob.hash());
+        digests.iter().copied().filter(is_foreign).collect()
     }
 
     fn is_found_here(&self, digest: &Digest) -> bool {
@@ -416,10 +439,20 @@ impl Replicas for ClusterCache {
         written.unwrap_or_else(|| vec![Err(BlobError::Overloaded); count])
     }
 
-    async fn forward_result(&self, key: ResultKey, result: Bytes) -> Result<Bytes> {
-        let (writer, mode) = (self.writer.clone(), self.config.mode);
-        let forward = async move { writer.forward_result(key, result, mode).await };
-        self.run(&self.writes.pool, forward).await.unwrap_or(Err(BlobError::Overloaded))
+    fn pass_on(&self, key: ResultKey) {
+        let (later, route) = (vec![self.item(Key::Result(key))], self.route());
+        let (reply, _) = oneshot::channel();
+        self.writes.submit(Write { now: Vec::new(), later, outputs_of: None, route, reply });
+    }
+
+    async fn share_deletions(&self, nodes: Vec<Arc<str>>) -> Vec<(Arc<str>, ShareError)> {
+        let (writer, all) = (self.writer.clone(), nodes.clone());
+        let share = async move { writer.share_deletions(all).collect::<Vec<_>>().await };
+        let Some(responses) = self.run(&self.writes.pool, share).await else {
+            let overloaded = ShareError::Failed("this node is too busy to call it".to_owned());
+            return nodes.into_iter().map(|node| (node, overloaded.clone())).collect();
+        };
+        responses.into_iter().filter_map(|(node, shared)| Some((node, shared.err()?))).collect()
     }
 
     fn forward_upload(

@@ -1,6 +1,7 @@
 //! Sends the copies that no client waits for, on the tier thread.
 //!
-//! 1. Each copy goes to the [`Outbox`] of its node, which sends one batch at a time.
+//! 1. Each copy goes to the [`Outbox`] of its node, which sends one batch at a time. Results have
+//!    their own, so that a replica does not serve an older one while blobs are on their way.
 //! 2. When nodes join or leave, everything that waits is queued again for its new replicas.
 
 use crate::{
@@ -43,10 +44,13 @@ pub(super) struct Written {
     pub(super) copies: Copies,
 }
 
+/// The name of a node, and whether the outbox is that for its blobs.
+type QueueKey = (Arc<str>, bool);
+
 /// A batch of a node's outbox, with one result for each item.
 struct SentBatch {
     generation: u64,
-    node: Arc<str>,
+    key: QueueKey,
     items: Vec<Item>,
     results: Vec<TierResult<Sent>>,
 }
@@ -62,7 +66,7 @@ struct NodeQueue {
 /// The outboxes for all other nodes.
 pub(super) struct Outboxes {
     writer: Arc<Writer>,
-    queues: BTreeMap<Arc<str>, NodeQueue>,
+    queues: BTreeMap<QueueKey, NodeQueue>,
     /// The placement by which items are queued.
     placement: Arc<Placement>,
     jobs: FuturesUnordered<BoxFuture<'static, SentBatch>>,
@@ -114,11 +118,13 @@ impl Outboxes {
                 {
                     continue;
                 }
-                let queue = self.queues.entry(node.clone()).or_insert_with(|| NodeQueue {
-                    outbox: Outbox::new(1, BACKOFF, self.random.next_u64()),
-                    batch_len: BATCH_LEN_MAX,
-                    reported_full_at: None,
-                });
+                debug_assert!(**node != *self.placement.config().node_id, "a copy for this node");
+                let queue =
+                    self.queues.entry((node.clone(), is_blob)).or_insert_with(|| NodeQueue {
+                        outbox: Outbox::new(1, BACKOFF, self.random.next_u64()),
+                        batch_len: BATCH_LEN_MAX,
+                        reported_full_at: None,
+                    });
                 match queue.outbox.items.len() < QUEUED_MAX {
                     true => queue.outbox.items.push_back(item),
                     false => self.writer.sender.counters.request_rebalancing(),
@@ -130,32 +136,34 @@ impl Outboxes {
     /// Starts the batches that are due. Returns when the first pause ends.
     fn send_batches(&mut self) -> Option<Duration> {
         let (now, mut batches) = (self.started.elapsed(), Vec::new());
-        for (node, NodeQueue { outbox, batch_len, .. }) in &mut self.queues {
+        for (key, NodeQueue { outbox, batch_len, .. }) in &mut self.queues {
             let take = |all: &mut VecDeque<Item>| all.drain(..all.len().min(*batch_len)).collect();
-            batches.extend(outbox.start_batch(now, take).map(|items| (node.clone(), items)));
+            batches.extend(outbox.start_batch(now, take).map(|items| (key.clone(), items)));
         }
-        for (name, items) in batches {
+        for (key, items) in batches {
             self.in_jobs += items.len();
             let writer = self.writer.clone();
             let generation = writer.generation();
             self.jobs.push(Box::pin(async move {
-                writer.wait_for_single_sends(&name, &items).await;
-                let results = match writer.peers.node(&name) {
+                writer.wait_for_single_sends(&key.0, &items).await;
+                let results = match writer.peers.node(&key.0) {
                     Ok(node) => writer.send(&node, &items).await,
                     Err(error) => vec![Err(error); items.len()],
                 };
-                SentBatch { generation, node: name, items, results }
+                SentBatch { generation, key, items, results }
             }));
         }
         self.queues.values().filter_map(|queue| queue.outbox.paused_until(now)).min()
     }
 
-    fn finish_batch(&mut self, SentBatch { generation, ref node, items, results }: SentBatch) {
+    fn finish_batch(&mut self, SentBatch { generation, key, items, results }: SentBatch) {
+        let node = &key.0;
+        assert_eq!(items.len(), results.len(), "a copy would be dropped without a retry");
         self.in_jobs -= items.len();
         if generation != self.writer.generation() {
             return self.enqueue(items, &Copies::default());
         }
-        let Some(queue) = self.queues.get_mut(node) else { return };
+        let Some(queue) = self.queues.get_mut(&key) else { return };
         queue.outbox.end_batch();
         let Some(error) = results.iter().find_map(|sent| sent.as_ref().err()) else {
             queue.batch_len = BATCH_LEN_MAX.min(2 * queue.batch_len);
@@ -170,7 +178,7 @@ impl Outboxes {
             queue.reported_full_at = Some(Instant::now());
             tracing::warn!(%node, "a node is full; writes do not wait for its replicas");
         }
-        // Failed items go last, so that a full node learns of all new results.
+        // Failed items go last, so that they block no others.
         let failed = items.into_iter().zip(&results).filter(|(_, sent)| sent.is_err());
         queue.outbox.items.extend(failed.map(|(item, _)| item));
         let counters = &self.writer.sender.counters;

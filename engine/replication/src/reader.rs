@@ -5,7 +5,7 @@
 //! 3. If they lack a blob, a read queries the other nodes too. Clients read only what they were
 //!    promised, so the blob may still be on its way to its replicas.
 
-use crate::fan_out::{Node, Peers, Route, inconclusive};
+use crate::fan_out::{Node, Peers, Route, inconclusive, is_down};
 use async_trait::async_trait;
 use base::{
     digest::Digest,
@@ -20,7 +20,13 @@ use futures_util::{
     future::join_all,
     stream::{self, StreamExt, TryStreamExt},
 };
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 use tokio::time::timeout;
 
 /// Bytes of blobs in one request, to all nodes together.
@@ -120,7 +126,7 @@ impl Tier for ReplicaReader {
 
     async fn find_missing(&self, mut digests: Vec<Digest>) -> TierResult<Vec<Digest>> {
         let mut are_found = vec![false; digests.len()];
-        self.find_each(&digests, &mut |at| are_found[at] = true).await;
+        self.find_each(&digests, &mut |at| are_found[at] = true).await?;
         let mut are_found = are_found.into_iter();
         digests.retain(|_| are_found.next() == Some(false));
         Ok(digests)
@@ -156,14 +162,31 @@ impl ShardedTier for ReplicaReader {
         self.0.placement.borrow().first_to_query(digest.hash())
     }
 
-    async fn find_each(&self, digests: &[Digest], found: &mut (dyn FnMut(usize) + Send)) {
+    async fn find_each(
+        &self,
+        digests: &[Digest],
+        found: &mut (dyn FnMut(usize) + Send),
+    ) -> TierResult<()> {
+        let has_response = &AtomicBool::new(false);
         let find = |node: Node, digests| async move {
             let are_found = node.cache.find_blobs(digests).await?.into_iter();
+            has_response.store(true, Relaxed);
             Ok(are_found
                 .map(|found| if found { Ok(()) } else { Err(TierError::NotFound) })
                 .collect())
         };
-        self.0.fan_out(Route::Presence, digests, find, |at, ()| found(at)).await;
+        let outcomes = self.0.fan_out(Route::Presence, digests, find, |at, ()| found(at)).await;
+        let placement = self.0.placement();
+        for (digest, outcome) in digests.iter().zip(outcomes) {
+            if let Err(error) = outcome
+                && is_down(&error)
+                && !has_response.load(Relaxed)
+                && !placement.is_owner(digest.hash())
+            {
+                return Err(inconclusive(error));
+            }
+        }
+        Ok(())
     }
 
     async fn may_proxy(&self, digest: Digest) -> bool {

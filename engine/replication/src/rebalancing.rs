@@ -201,7 +201,7 @@ impl Rebalancing {
         } else if placement.config().holds_replicas || pause > SETTLING {
             tokio::time::sleep(pause).await;
         }
-        Pass::new(self, placement, due.partitions()).run().await;
+        Pass::new(self, placement, due.partitions(), false).run().await;
     }
 
     /// The time since the last renewal. At most a day, because a replica may be full for long.
@@ -221,6 +221,8 @@ pub(super) struct Pass {
     writer: Arc<Writer>,
     placement: Arc<Placement>,
     due: Vec<Due>,
+    /// Renewal sends only the results of which this node is a replica. Others may be outdated.
+    is_renewal: bool,
     lanes: Vec<Lane>,
     /// By the name of the node that gets the copies.
     senders: BTreeMap<Arc<str>, Sender>,
@@ -237,6 +239,7 @@ impl Pass {
         rebalancing: &Rebalancing,
         placement: &Arc<Placement>,
         due: &[Due],
+        is_renewal: bool,
     ) -> Arc<Self> {
         let writer = rebalancing.writer.clone();
         let nodes = placement.other_replicas_count().max(1) as u64;
@@ -256,6 +259,7 @@ impl Pass {
             writer,
             placement: placement.clone(),
             due: due.to_vec(),
+            is_renewal,
             senders,
             started_at: Instant::now(),
             blobs_due,
@@ -352,7 +356,7 @@ impl Pass {
 
     fn due_results(&self, listed: Vec<(ResultKey, u32)>) -> impl Iterator<Item = ResultKey> {
         let due = listed.into_iter().filter(|(key, age)| self.is_due(key, *age, Due::Nothing));
-        due.map(|(key, _)| key)
+        due.map(|(key, _)| key).filter(|key| !self.is_renewal || self.placement.is_own(key))
     }
 
     /// The blobs of this node that have to be checked.
@@ -436,10 +440,6 @@ impl Pass {
             }
             Step::Results { parts } => {
                 let mut keys = Vec::new();
-                // Records that are only in memory belong to no shard or part.
-                if shards.start == 0 && parts.start == 0 {
-                    keys.extend(self.due_results(store.list_unstored_results()));
-                }
                 let list = |parts| store.list_results(shards.clone(), parts);
                 let mut lists = pin!(list_parts(parts.clone(), list));
                 while let Some(listed) = lists.try_next().await? {

@@ -26,7 +26,7 @@ impl Rebalancing {
             tokio::time::sleep_until(next).await;
             let (started_at, mut is_complete) = (Instant::now(), true);
             let due = vec![Due::last(self.recent_time()); placement.partitions()];
-            let pass = Pass::new(self, placement, &due);
+            let pass = Pass::new(self, placement, &due, true);
             for step in pass.steps(&pass.count_blobs().await, false) {
                 if let Err(error) = pass.take_step(&step).await {
                     tracing::debug!(?step, %error, "data was not renewed at a replica");

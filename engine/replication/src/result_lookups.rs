@@ -53,21 +53,8 @@ impl Peers {
         self.fan_out(Route::Lookup, &keys, get, answer).await;
     }
 
-    /// Whether none of a result's replicas can be reached. A slow one may have a newer result.
-    pub(super) async fn are_unreachable(self, key: ResultKey) -> bool {
-        let nodes: Vec<Node> =
-            self.placement().nodes_to_query(&key).filter_map(|node| self.node(node).ok()).collect();
-        for node in nodes {
-            let response = timeout(NEWEST_ANSWER, node.cache.get_result(key)).await;
-            if !matches!(response, Ok(Err(TierError::Unreachable(_)))) {
-                return false;
-            }
-        }
-        true
-    }
-
     /// The newest result that any of its replicas has, while results are being rebalanced.
-    pub(super) async fn find_newest_result(&self, key: ResultKey) -> Option<Bytes> {
+    async fn find_newest_result(&self, key: ResultKey) -> Option<Bytes> {
         let placement = self.placement();
         let nodes = placement.nodes_to_query(&key).filter_map(|node| self.node(node).ok());
         let get = |node: Node| async move { node.cache.get_result(key).await };

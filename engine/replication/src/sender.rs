@@ -194,12 +194,14 @@ impl Sender {
     ) -> TierResult<Vec<Sent>> {
         let (mut results, mut sent) = (Vec::with_capacity(keys.len()), Vec::new());
         let reads = stream::iter(keys).map(|key| async move {
-            let stored = self.store.result_to_replicate(key).await?;
-            Ok::<_, BlobError>(stored.map(|bytes| ResultCopy { key, bytes }))
+            let stored = self.store.result_to_replicate(key).await;
+            (key, stored.map(|stored| stored.map(|bytes| ResultCopy { key, bytes })))
         });
         let mut reads = reads.buffered(READS_MAX);
-        while let Some(read) = reads.next().await {
-            sent.push(if matches!(read, Ok(Some(_))) { Sent::Stored } else { Sent::Unreadable });
+        while let Some((key, read)) = reads.next().await {
+            // A deletion may have overtaken the write.
+            let is_intact = matches!(read, Ok(Some(_))) || self.store.deletions().contains(&key);
+            sent.push(if is_intact { Sent::Stored } else { Sent::Unreadable });
             match read {
                 Err(error) if is_unreadable(&error) => {
                     tracing::debug!(%error, "a result is not replicated");

@@ -258,7 +258,7 @@ impl Writer {
         }
         self.wait_for_arriving(&node.name, &blobs.1).await;
         let sent = self.sender.send_blobs(node, Urgency::Foreground, &blobs.1).await;
-        // A full node must still learn of new results, so that it deletes its older ones.
+        // A full node still takes results.
         let mut errors = sent.iter().filter_map(|sent| sent.as_ref().err());
         let failure =
             errors.find(|e| !matches!(e, TierError::Busy { .. } | TierError::Full(_))).cloned();
@@ -326,9 +326,9 @@ impl Writer {
     }
 }
 
-/// A full node refuses results with the status that also means a lack of permission. Only results
-/// fail with `Refused` ([`Sender::send_blobs`]).
-pub(super) fn refusal_as_full(error: TierError) -> TierError {
+/// A node without space for results refuses them with the status that also means a lack of
+/// permission. Only results fail with `Refused` ([`Sender::send_blobs`]).
+fn refusal_as_full(error: TierError) -> TierError {
     match error {
         TierError::Refused(why) => TierError::Full(why),
         error => error,

@@ -6,9 +6,7 @@ use crate::{
         source::{FillObserver, UploadChunk},
     },
     core_loop::CoreLoop,
-    shard::{
-        CompletenessMark, MergeResults, ShardCounts, StoreUser, StoredActionResult, UpdateResult,
-    },
+    shard::{MergeResults, ShardCounts, StoreUser, StoredActionResult, UpdateResult},
     shard_set::ShardSet,
     upload_slots::UploadSlot,
 };
@@ -141,7 +139,7 @@ pub(crate) enum Request {
     MarkResultComplete {
         key: ActionResultKey,
         record: (u32, u32),
-        mark: CompletenessMark,
+        generation: u64,
     },
     CoreCounts {
         reply: Reply<CoreCounts>,

@@ -6,10 +6,7 @@ use crate::{
     handle::Store,
     local_core::read_work,
     request::Request,
-    shard::{
-        CompletenessMark, MergeResults, StoredActionResult, UpdateResult,
-        index::blob_index::INDEX_PARTS,
-    },
+    shard::{MergeResults, StoredActionResult, UpdateResult, index::blob_index::INDEX_PARTS},
 };
 use base::digest::{HASH_BYTES, ShardId};
 use bytes::Bytes;
@@ -137,15 +134,15 @@ impl Store {
         &self,
         key: [u8; HASH_BYTES],
         stored: &StoredActionResult,
-        mark: CompletenessMark,
+        generation: u64,
     ) {
         let (owner, record) = (self.owner_of_hash(&key), stored.record);
         let set = |core: &CoreLoop| {
-            core.shards().mark_result_complete(&key, record, mark);
+            core.shards().mark_result_complete(&key, record, generation);
             Some(())
         };
         if self.call_directly(owner, read_work(1, 0), set).is_none() {
-            let request = Request::MarkResultComplete { key: Box::new(key), record, mark };
+            let request = Request::MarkResultComplete { key: Box::new(key), record, generation };
             // A full inbox loses the note, which only saves work.
             drop(self.enqueue_request(owner, request));
         }

@@ -36,6 +36,9 @@ pub(crate) async fn introduce(
         }
         // This depends on no other node, and has no time limit: without it, all blobs seem missing.
         wait_for_placement(&cache, &view, &views).await;
+        network.runtime().spawn(cache.follow_deletions());
+        // Readiness waits for longer. Here, the other nodes may be waiting for this one.
+        drop(timeout(PROBE_TIMEOUT, cache.has_deletions().wait_for(|has_them| *has_them)).await);
     }
     joined.send_replace(true);
 }

@@ -14,7 +14,7 @@ use backends::peers::{
     PeerNetwork, PeerNetworkConfig, forwarding,
     node_caches::PeerCaches,
     peer_auth::{self, ClusterSecret},
-    queue_session,
+    queue_session, succession,
 };
 use base::{
     clock::{Clock, unix_millis},
@@ -229,6 +229,7 @@ fn membership_config(
         shares_cache: settings.share,
         out_after: settings.out_after,
         join_timeout: settings.join_timeout,
+        is_ready_when_isolated: settings.ready_when_isolated,
         timeout_scale: settings.timeout_scale,
         saved_roster: proto::node::Roster::default(),
         wire_version: CLUSTER_WIRE_VERSION,
@@ -343,6 +344,10 @@ impl JoinedCluster {
     ) {
         let runtime = self.peers.runtime();
         runtime.spawn(queue_session::report_to_owner(self.peers.clone(), executions.clone()));
+        let (peers, own_load) = (self.peers.clone(), self.own_load.clone());
+        let announce =
+            move |node: &str| own_load.send_modify(|own| node.clone_into(&mut own.slow_owner));
+        runtime.spawn(async move { succession::judge_owner(&peers, announce).await });
         runtime.spawn(forwarding::run_forwarded_actions(
             actions,
             executions,

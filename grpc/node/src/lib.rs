@@ -14,6 +14,7 @@ mod action_secrets;
 pub mod check;
 mod core_load;
 mod data_directory;
+mod deletion_files;
 mod devices;
 mod disk_changes;
 mod engine_config;
@@ -89,7 +90,7 @@ use server::{
     core_server::{CoreServerParts, core_server},
     http::HttpCacheConfig,
     metrics::RequestMetrics,
-    services::{ServiceContext, health::health_service},
+    services::{ServiceContext, failover::Isolation, health::health_service},
 };
 use std::{process::ExitCode, sync::Arc, time::Duration};
 use tokio::{
@@ -272,6 +273,7 @@ impl PreparedNode {
         let shard_count = placement.shards;
         let limits = Arc::new(engine_config::engine_limits(&settings, &self.memory));
         let (cache, cores) = Cache::new(&store_context, shard_count, &limits);
+        deletion_files::load(cache.deletions(), &store_context.disks);
         let upstream = TierThreads::start(&placement)?;
         let opened_upstream = upstream.open_upstream(&settings, &store_context)?;
         let backlog = opened_upstream.as_ref().map(OpenedUpstream::backlog);
@@ -303,6 +305,8 @@ impl PreparedNode {
         let cluster = local.block_on(runtime, join::join_cluster(join, tls.as_ref()))?;
         if let Some(shared) = cluster.as_ref().and_then(|cluster| cluster.cache.as_ref()) {
             cache = cache.with_replicas(Arc::new(shared.cache.clone()));
+            let (deletions, disks) = (cache.deletions().clone(), store_context.disks.clone());
+            local.spawn_local(deletion_files::keep_saved(deletions, disks));
         }
         let cluster_cache = cache.clone();
         let (cache, monitored_upstream) = upstream.add_upstream(cache, opened_upstream);
@@ -331,6 +335,7 @@ impl PreparedNode {
         let builds = BuildContext::start(builds, parts).context("starting the thread `builds`")?;
         let traces = Traces::open(&settings.traces, &settings.execution.node_id, shard_count)?;
         let (drain, draining) = watch::channel(false);
+        let (report_isolation, isolation) = watch::channel(Isolation::None);
         let page_access = listeners.page_access(&settings);
         let has_pages = page_access != StatusPageAccess::Nobody;
         let (pages, page_calls) = has_pages.then(|| PageGateway::new(is_served_path)).unzip();
@@ -353,6 +358,7 @@ impl PreparedNode {
             executions: executions.clone(),
             cache_only_reason: cache_only_reason.into(),
             closing: draining.clone(),
+            isolation: isolation.clone(),
             pages: pages.clone(),
             control_runtime: runtime.handle().clone(),
         };
@@ -363,6 +369,9 @@ impl PreparedNode {
         let mut sources = ReadinessSources {
             has_tokens: has_tokens.clone(),
             joined: joined.subscribe(),
+            has_deletions: (cluster.as_ref().and_then(|cluster| cluster.cache.as_ref()))
+                .map_or_else(|| watch::channel(true).1, |shared| shared.cache.has_deletions()),
+            isolation,
             stalled: stalled.subscribe(),
             stopping: stopping.subscribe(),
         };
@@ -435,6 +444,16 @@ impl PreparedNode {
         local.spawn_local(serve_status(self.status_listener, grpc_port, status));
         if let Some(cluster) = &cluster {
             cluster.start_storage_tasks(&local, joined.clone(), stalled.subscribe());
+            if cluster.cache.is_some() {
+                let (views, balancer) = (cluster.peers.peers().storage(), balancer.clone());
+                let joined = joined.subscribe();
+                local.spawn_local(readiness::follow_isolation(
+                    joined,
+                    views,
+                    report_isolation,
+                    balancer,
+                ));
+            }
             local.spawn_local(cluster.yield_copies_to_clients(cache.monitor()));
             if let Some(node) = context.joined.clone() {
                 local.spawn_local(node.run(cluster.peers.peers().clone()));

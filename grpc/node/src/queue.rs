@@ -1,6 +1,6 @@
 //! Connects the scheduler with gossip: announces this node's load, and passes on the peers.
 
-use backends::peers::queue_session::succession;
+use backends::peers::succession::succession;
 use cluster::{ClusterPeers, ClusterSnapshot, OwnLoad};
 use proto::node::{ExecutorOffer, NodeState, Resources};
 use scheduler::{Executions, LegacyExecutor, NodeLoad, PeerInfo};

@@ -129,7 +129,11 @@ async fn tombstones_and_newer_results_win_over_a_node_that_was_away() {
         unpack(&format!("b26ff12a/cluster-n{i}.tar.gz"), &cluster.data_directory(i));
         cluster.restart(i);
         if i == 2 {
-            assert_eq!(cached_output(&cluster.client(2), "deleted").await, old, "the example");
+            let client = cluster.client(2);
+            eventually("the example is served", async || {
+                cached_output(&client, "deleted").await == old
+            })
+            .await;
         }
     }
     cluster.wait_until_copied().await;

@@ -134,7 +134,7 @@ async fn only_at_replicas_of_a_full_node() {
         start_cluster(&[("CLUSTER__WRITE", "sync")], [&[CACHE_ONLY], &[CACHE_ONLY], &[FULL]]).await;
     let samples = samples(&[SMALL, LARGE], |reader| !reader.runs_action());
     store_all(&replica, &samples, false).await;
-    assert_eq!(node.stored_items().await, 0);
+    assert_eq!(node.stored_blobs().await, 0);
     read_all(&node, &samples, Place::Cluster).await;
 }
 

@@ -167,7 +167,7 @@ async fn a_full_node_forwards_every_write_to_the_replicas() {
     let mut report = Report::default();
     uploads.write(&mut report, &node, &[&node, &second, &third]).await;
     report.finish();
-    assert_eq!(node.stored_items().await, 0);
+    assert_eq!(node.stored_blobs().await, 0);
 }
 
 #[tokio::test]

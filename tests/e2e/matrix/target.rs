@@ -283,8 +283,11 @@ impl Target {
 
     /// How many blobs and action cache records the node itself stores.
     pub(crate) async fn stored_items(&self) -> usize {
+        self.stored_blobs().await + self.metric("ringforge_core_results", "").await
+    }
+
+    pub(crate) async fn stored_blobs(&self) -> usize {
         self.metric("ringforge_core_blobs", "").await
-            + self.metric("ringforge_core_results", "").await
     }
 
     /// Runs a subcommand of `ringforge` against the node.

@@ -121,6 +121,7 @@ const METHODS: &[(&str, Requirement)] = &[
     ("/ringforge.v1.NodeCache/GetResult", NodesOnly),
     ("/ringforge.v1.NodeCache/GetResults", NodesOnly),
     ("/ringforge.v1.NodeCache/PutResults", NodesOnly),
+    ("/ringforge.v1.NodeCache/ShareDeletions", NodesOnly),
     ("/ringforge.v1.Queue/Attach", NodesOnly),
     ("/ringforge.v1.Queue/CancelOnWorker", NodesOnly),
     ("/ringforge.v1.Queue/RunOnWorker", NodesOnly),
@@ -161,7 +162,7 @@ fn message(path: &str, instance: &str) -> Bytes {
         }
         _ if path.starts_with("/ringforge.v1.Invocations/") => Bytes::new(),
         "Synchronize" | "CancelOnWorker" | "RunOnWorker" => Bytes::new(),
-        "ListRuns" | "ListStoredResults" => Bytes::new(),
+        "ListRuns" | "ListStoredResults" | "ShareDeletions" => Bytes::new(),
         // list_services
         "ServerReflectionInfo" => Bytes::from_static(&[0x3a, 0]),
         _ => first_field(instance),

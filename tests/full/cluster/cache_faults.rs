@@ -87,7 +87,8 @@ fn both_sides_of_a_split_serve_and_the_newer_results_win_when_it_heals() {
     require_root!();
     let across = || [1, 2].into_iter().flat_map(|i| [3, 4, 5].map(|j| (i, j)));
     let network = Network::new(5);
-    let cluster = Cluster::start_on_network_with(&network, 5, None, &CACHE_ONLY);
+    let settings = [&CACHE_ONLY[..], &[("CLUSTER__READY_WHEN_ISOLATED", "true")]].concat();
+    let cluster = Cluster::start_on_network_with(&network, 5, None, &settings);
     network.client().run(async || {
         wait_until_shared(&cluster).await;
         across().for_each(|(i, j)| network.cut_pair(i, j));

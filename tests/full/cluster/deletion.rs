@@ -9,10 +9,12 @@ use proto::{
     reapi::{ActionResult, Digest, GetActionResultRequest, OutputDirectory, OutputFile, Tree},
 };
 use ringforge_tests::{
+    binary,
     client::{Client, digest},
     cluster::Cluster,
     eventually,
 };
+use std::process::Command;
 use tonic::Code;
 
 async fn is_stored(client: &Client, instance: &str, action: &Digest) -> bool {
@@ -34,6 +36,16 @@ async fn delete(client: &Client, request: DeleteResultsRequest) -> DeleteResults
     ResultsClient::new(client.channel.clone()).delete(request).await.unwrap().into_inner()
 }
 
+pub(super) async fn delete_action(
+    client: &Client,
+    instance: &str,
+    action: &Digest,
+) -> DeleteResultsResponse {
+    let (instance_name, action_digest) = (instance.to_owned(), Some(action.clone()));
+    delete(client, DeleteResultsRequest { instance_name, action_digest, ..Default::default() })
+        .await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deleted_result_does_not_return_with_a_node_that_was_away() {
     let mut cluster = Cluster::start(3, &CACHE_ONLY);
@@ -48,19 +60,64 @@ async fn a_deleted_result_does_not_return_with_a_node_that_was_away() {
     cluster.wait_until_copied().await;
     cluster.kill(3);
     for action in &actions {
-        let request = DeleteResultsRequest {
-            instance_name: "main".to_owned(),
-            action_digest: Some(action.clone()),
-            ..Default::default()
-        };
-        assert!(delete(&first, request).await.deleted > 0);
+        let deletion = delete_action(&first, "main", action).await;
+        assert!(deletion.deleted > 0);
+        assert!(deletion.failures.iter().any(|why| why.starts_with("n3: ")), "{deletion:?}");
     }
-    cluster.restart(3);
+    // Only the files have the deletions then.
+    (1..=2).for_each(|node| cluster.kill(node));
+    for node in [3, 1, 2] {
+        cluster.restart(node);
+        for action in &actions {
+            assert_eq!(find_result(&cluster.client(3), "main", action).await, None, "n{node}");
+        }
+    }
     cluster.wait_until_copied().await;
     for node in 1..=3 {
         for action in &actions {
             assert_eq!(find_result(&cluster.client(node), "main", action).await, None, "n{node}");
         }
+    }
+    let action = &actions[0];
+    assert_eq!(delete_action(&cluster.client(2), "main", action).await.failures, [""; 0]);
+    cluster.client(3).update_result("main", action, result_with(&output, 4)).await.unwrap();
+    cluster.wait_until_copied().await;
+    for node in 1..=3 {
+        assert_eq!(find_result(&cluster.client(node), "main", action).await, Some(4), "n{node}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_decommissioned_node_does_not_take_an_erased_one_for_its_cluster() {
+    let mut cluster = Cluster::start(3, &CACHE_ONLY);
+    wait_until_shared(&cluster).await;
+    let first = cluster.client(1);
+    let actions: Vec<Digest> = texts("deleted").iter().take(12).map(|text| digest(text)).collect();
+    for action in &actions {
+        first.update_result("main", action, ActionResult::default()).await.unwrap();
+    }
+    cluster.wait_until_copied().await;
+    cluster.kill(3);
+    let mut command = Command::new(binary());
+    command.args(["decommission", "n3", "--node", &cluster.node(1).address()]);
+    assert!(command.status().unwrap().success());
+    for action in &actions {
+        assert_eq!(delete_action(&first, "main", action).await.failures, [""; 0]);
+    }
+    (1..=2).for_each(|node| cluster.kill(node));
+    cluster.erase(2);
+    (2..=3).for_each(|node| cluster.restart(node));
+    let has_decided = async || cluster.node(3).log().contains("those may know of deletions");
+    eventually("n3 has called all that it can", has_decided).await;
+    for node in 2..=3 {
+        let client = cluster.client(node);
+        for action in &actions {
+            assert!(!is_stored(&client, "main", action).await, "n{node}");
+        }
+        // Both can still be used.
+        let action = digest(format!("later at n{node}").as_bytes());
+        client.update_result("main", &action, ActionResult::default()).await.unwrap();
+        assert!(is_stored(&client, "main", &action).await, "n{node}");
     }
 }
 

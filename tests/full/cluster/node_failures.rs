@@ -33,7 +33,7 @@ impl ActionLoad {
         Self::start_anywhere(cluster.addresses())
     }
 
-    fn start_anywhere(addresses: Vec<String>) -> Self {
+    pub(crate) fn start_anywhere(addresses: Vec<String>) -> Self {
         let addresses = Arc::new(Mutex::new(addresses));
         Self::spawn(addresses.clone(), move || {
             let addresses = addresses.clone();

@@ -88,6 +88,7 @@ async fn any_node_serves_the_operations_of_the_others() {
                 cancel(&client, name).await.unwrap_err().code(),
             ];
             assert!(codes.iter().all(|code| allowed.contains(code)), "{codes:?}");
+            assert_eq!(codes[1], Code::NotFound, "a client's retries do not outlast gossip");
             codes == [Code::NotFound; 3]
         })
         .await;

@@ -6,8 +6,9 @@ use crate::cluster::{
     shared_cache::{assert_all_found, settings, texts, wait_until_shared},
 };
 use ringforge_tests::{
-    cluster::{Cluster, GOSSIP_PORT, TIMEOUT_SCALE, wait_for_workers},
-    is_root,
+    action::Job,
+    cluster::{Cluster, GOSSIP_PORT, TIMEOUT_SCALE, try_execute, wait_for_workers},
+    eventually, is_root,
     network::Network,
     require_root,
 };
@@ -91,9 +92,16 @@ fn both_sides_of_a_partition_continue_and_merge_again() {
     network.client().run(async || {
         wait_for_workers(&cluster.client(1), 5).await;
         let (one, other) = (cluster.client(1), cluster.client(5));
-        let loads = [ActionLoad::start_at(&one), ActionLoad::start_at(&other)];
+        // The smaller side first sends its clients to other nodes, and then serves those that stay.
+        let staying = ActionLoad::start_anywhere(vec![cluster.node(1).address()]);
+        let loads = [staying, ActionLoad::start_at(&other)];
         cluster.wait_until_runs_action(4).await;
         across().for_each(|(i, j)| network.cut_pair(i, j));
+        cluster.wait_until_copied_among(&[1, 2]).await;
+        eventually("n1 accepts uploads", async || {
+            try_execute(&one, &Job::shell("true")).await.is_ok()
+        })
+        .await;
         for load in loads {
             load.stop().await;
         }

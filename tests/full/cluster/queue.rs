@@ -1,19 +1,27 @@
 //! Tests of the cluster's queue: pools behind one address, one order, one run of each action, the
 //! loss of the queue's owner, executors that stall or can't fetch an image, and draining.
 
+use crate::cluster::shared_cache::settings;
 use proto::reapi::{ExecuteRequest, ExecutionPolicy, execution_stage::Value as Stage};
 use ringforge_tests::{
     action::Job,
     binary,
     client::{Client, ExecutionStream},
-    cluster::{Cluster, OccupiedSlot, assert_succeeded, current_worker, worker_of},
-    eventually,
+    cluster::{
+        Cluster, OccupiedSlot, assert_succeeded, current_worker, execute_with_retries, worker_of,
+    },
+    eventually, free_address,
+    network::Network,
     pause_point::{NETWORK, PausePoint},
+    proxy::{Fault, FaultProxy},
     registry::Registry,
     require_root,
 };
 use serde_json::Value;
-use std::{process::Command, time::SystemTime};
+use std::{
+    process::Command,
+    time::{Duration, SystemTime},
+};
 use tonic::Code;
 
 const FRONTEND: (&str, &str) = ("CLUSTER__ROLE", "frontend");
@@ -160,6 +168,44 @@ async fn actions_start_while_the_queues_owner_is_frozen() {
     assert_eq!(worker_of(assert_succeeded(&response)), "n3");
     eventually("n1 owns the queue again", async || view(&cluster, 3)["queue"]["owner"] == "n1")
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_owner_gives_up_the_queue_and_doctor_names_it() {
+    let endpoint = free_address();
+    let fast = [FRONTEND, ("CLUSTER__POOLS", "default")];
+    let slow = [&fast[..], &[("CLUSTER__ENDPOINT", &endpoint)]].concat();
+    let mut cluster = prepare(&[&slow, &fast, &fast]);
+    cluster.restart(1);
+    let target = cluster.node(1).address().parse().unwrap();
+    let proxy = FaultProxy::start_on(endpoint.parse().unwrap(), target);
+    (2..=3).for_each(|i| cluster.restart(i));
+    let wait_for_owner = async |owner: &str| {
+        let has_owner = |i| view(&cluster, i)["queue"]["owner"] == owner;
+        eventually(&format!("{owner} owns the queue"), async || (1..=3).all(has_owner)).await;
+    };
+    wait_for_owner("n1").await;
+    proxy.set(Fault::Delay { latency: Duration::from_millis(400) });
+    wait_for_owner("n2").await;
+    let (_, findings) = command(&cluster, 2, &["doctor"]);
+    assert!(findings.contains("n1 takes ") && !findings.contains("n3 takes "), "{findings}");
+    proxy.set(Fault::None);
+    wait_for_owner("n1").await;
+}
+
+#[test]
+fn an_executor_that_has_never_reached_the_queues_owner_gets_actions() {
+    require_root!();
+    let network = Network::new(3);
+    let role = |i| if i == 3 { "executor" } else { "storage" };
+    let settings = |i| settings(&[("CLUSTER__ROLE", role(i)), ("CLUSTER__POOLS", "default")]);
+    let mut cluster = Cluster::prepare_on_network(&network, 3, None, settings);
+    network.cut_pair(1, 3);
+    (1..=3).for_each(|i| cluster.restart_on_network(Some(&network), i));
+    let response = network.client().run(async || {
+        execute_with_retries(|| vec![cluster.node(2).address()], &Job::shell("true")).await
+    });
+    assert_eq!(worker_of(assert_succeeded(&response)), "n3");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

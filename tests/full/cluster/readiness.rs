@@ -1,8 +1,12 @@
 //! Tests of readiness: a node is ready when it has joined, and while its disk responds.
 
 use crate::cluster::shared_cache::{BLOBS, assert_all_found, count_own, settings, texts};
-use ringforge_tests::{cluster::Cluster, eventually, ext4_mount::Ext4Mount, http, require_root};
+use ringforge_tests::{
+    binary, client::digest, cluster::Cluster, eventually, ext4_mount::Ext4Mount, free_address,
+    http, require_root,
+};
 use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
+use tonic::Code;
 use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
@@ -43,6 +47,41 @@ async fn a_node_that_expects_peers_is_ready_only_when_it_has_found_one() {
         wait_for_readiness(&cluster, 2, "serving").await;
         assert_all_found(&cluster.client(2), &stored).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_survivor_denies_no_blob_until_the_others_are_decommissioned() {
+    let listeners = [(); 4].map(|()| free_address());
+    let mut cluster = Cluster::start_each(4, |i| {
+        let role = if i == 4 { "frontend" } else { "storage" };
+        settings(&[
+            ("HTTP__LISTEN", &listeners[usize::from(i) - 1]),
+            ("CLUSTER__ROLE", role),
+            ("CLUSTER__READY_WHEN_ISOLATED", &(i == 4).to_string()),
+        ])
+    });
+    cluster.wait_until_copied().await;
+    (2..=3).for_each(|i| cluster.kill(i));
+    wait_for_readiness(&cluster, 1, "isolated").await;
+    let (client, absent) = (cluster.client(1), digest(b"absent"));
+    let (read, missing) =
+        tokio::join!(client.read(&absent), client.find_missing(vec![absent.clone()]));
+    assert_eq!([read.unwrap_err().code(), missing.unwrap_err().code()], [Code::Unavailable; 2]);
+    let get = format!("GET /cas/{}", absent.hash);
+    assert_eq!(http::request(&listeners[0], &get, &[], b"").await.unwrap().status, 503);
+    eventually("it serves its remaining clients", async || {
+        client.find_missing(vec![absent.clone()]).await.is_ok()
+    })
+    .await;
+    assert_all_found(&client, &client.put(texts("later")).await).await;
+    assert_eq!(readiness(&cluster, 1).await, "isolated");
+    assert_eq!(readiness(&cluster, 4).await, "serving");
+
+    let mut command = Command::new(binary());
+    command.args(["decommission", "n2", "n3", "--node", &cluster.node(1).address()]);
+    assert!(command.status().unwrap().success());
+    wait_for_readiness(&cluster, 1, "serving").await;
+    assert_eq!(client.read(&absent).await.unwrap_err().code(), Code::NotFound);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,6 +2,7 @@
 //! them. Needs the program of the earlier version: `scripts/soak rolling-update PROGRAM`.
 
 use crate::cluster::{
+    deletion::delete_action,
     node_failures::ActionLoad,
     shared_cache::{assert_all_found, find_result, result_with, texts},
 };
@@ -27,6 +28,35 @@ impl Written {
             written.push((output, action));
         }
         Self(written)
+    }
+
+    /// Deletes some results through each node, and writes one of them again.
+    async fn delete(cluster: &Cluster, name: &str, deleted: &mut Vec<(Digest, Option<i32>)>) {
+        let mut written = Self::through(&cluster.client(1), name).await.0.into_iter();
+        cluster.wait_until_copied().await;
+        for (deleter, writer) in (1..=3).flat_map(|i| (0..=3).map(move |j| (i, j))) {
+            let (output, action) = written.next().unwrap();
+            let deletion = delete_action(&cluster.client(deleter), "", &action).await;
+            assert!(deletion.deleted > 0 && deletion.failures.is_empty(), "{deletion:?}");
+            if writer > 0 {
+                cluster
+                    .client(writer)
+                    .update_result("", &action, result_with(&output, 8))
+                    .await
+                    .unwrap();
+            }
+            deleted.push((action, (writer > 0).then_some(8)));
+        }
+        cluster.wait_until_copied().await;
+        for node in 1..=3 {
+            for (action, expected) in &*deleted {
+                assert_eq!(
+                    find_result(&cluster.client(node), "", action).await,
+                    *expected,
+                    "{name}"
+                );
+            }
+        }
     }
 
     async fn assert_found(&self, client: &Client) {
@@ -64,6 +94,8 @@ async fn replace_all(settings: &[(&str, &str)]) {
     for i in 1..=3 {
         written.push(Written::through(&cluster.client(i), &format!("before {i}")).await);
     }
+    let mut deleted = Vec::new();
+    Written::delete(&cluster, "deleted before", &mut deleted).await;
     for i in 1..=3 {
         let load = ActionLoad::start(&cluster);
         cluster.wait_until_runs_action(i).await;
@@ -78,6 +110,7 @@ async fn replace_all(settings: &[(&str, &str)]) {
         for (node, written) in (1..).zip(&written) {
             written.assert_found(&cluster.client(node)).await;
         }
+        Written::delete(&cluster, &format!("deleted after {i}"), &mut deleted).await;
         println!("n{i} is replaced");
     }
     cluster.wait_until_copied().await;

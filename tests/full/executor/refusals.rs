@@ -66,7 +66,8 @@ async fn no_result_has_an_allocation_that_a_signal_interrupted() {
         signal.setitimer(signal.ITIMER_REAL, 1e-4, 1e-4)\n\
         file, length = open('a', 'w'), ctypes.c_long(1 << 17)\n\
         for _ in range(int(sys.argv[1])):\n \
-            if libc.fallocate(file.fileno(), 0, ctypes.c_long(0), length): sys.exit(ctypes.get_errno())\n\
+            if libc.fallocate(file.fileno(), 0, ctypes.c_long(0), length):\n  \
+                sys.exit(ctypes.get_errno())\n\
         signal.setitimer(signal.ITIMER_REAL, 0)";
     let mut reruns = 0;
     for calls in 5000..5005 {

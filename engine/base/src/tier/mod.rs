@@ -222,8 +222,12 @@ pub trait ShardedTier: Send + Sync {
     fn server_of(&self, digest: &Digest) -> Option<ServerNumber>;
 
     /// Passes the position of each blob to `found` as soon as a server reports it. The others are
-    /// absent or unknown; a client uploads them in both cases.
-    async fn find_each(&self, digests: &[Digest], found: &mut (dyn FnMut(usize) + Send));
+    /// absent at each server that has responded. It fails if none has.
+    async fn find_each(
+        &self,
+        digests: &[Digest],
+        found: &mut (dyn FnMut(usize) + Send),
+    ) -> TierResult<()>;
 
     /// Whether a blob may be read without storing it. Not if other nodes read it too, and could get
     /// it from this one.

@@ -2,26 +2,32 @@
 //!
 //! 1. Replace the record upstream by a tombstone: a result that names a blob which cannot exist.
 //!    Cache protocols have no deletion, but a result with a missing blob is a miss everywhere.
-//! 2. Delete it on this node. In the other order, a lookup could restore it from the upstream. In a
-//!    cluster the tombstone is stored and replicated, and wins over the older copies.
+//! 2. Delete it in the cluster. In the other order, a lookup could restore it from the upstream.
+//!
+//! [`ActionCache::delete_everywhere`] adds to the [`DeletionSet`](super::DeletionSet) of all nodes.
+//! The other methods cover one node, which stores and replicates a tombstone. They serve searches,
+//! raw entries, and clusters in which a node has no such set.
 
 use super::stored_result::{
-    decode_stored, encode_tombstone, stored_function, stored_origin, tombstone_result,
+    current_time, decode_stored, encode_tombstone, stored_function, stored_origin,
+    tombstone_result, with_deletion, written_at,
 };
 use crate::{
     ActionCache,
-    action_cache::shared_original,
+    action_cache::{ResultRecord, shared_original},
     chunks::LISTS_INSTANCE,
-    cluster::{ResultKey, WaitFor},
+    cluster::{ResultKey, ShareError, WaitFor},
 };
 use base::{
     blob_error::BlobError, digest::Digest, settings::upstream::WriteMode, tier::results::result_key,
 };
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use proto::node::result_writer::Kind;
+use std::sync::Arc;
 use store::{ACTION_RESULT_PARTS, blob::Result};
 
-/// Results that a search reads concurrently.
+/// Results that are read, or deleted upstream, concurrently.
 const READS_MAX: usize = 32;
 /// Failures that are reported. Further ones probably have the same cause.
 const FAILURES_MAX: usize = 10;
@@ -55,21 +61,66 @@ impl ResultDeletion {
 }
 
 impl ActionCache<'_> {
+    /// Deletes results, each named by its instance and action, upstream, on this node and on
+    /// `nodes`. Returns `None`, and has deleted nothing, if one of those has no deletion set.
+    pub async fn delete_everywhere(
+        self,
+        results: Vec<(String, Digest)>,
+        mut nodes: Vec<Arc<str>>,
+    ) -> Result<Option<ResultDeletion>> {
+        let Some(replicas) = self.cas.replicas() else { return Ok(None) };
+        // A deletion must be later than all earlier ones of its key.
+        let mut unreached = replicas.share_deletions(nodes.clone()).await;
+        if unreached.iter().any(|(_, error)| matches!(error, ShareError::Unsupported)) {
+            return Ok(None);
+        }
+        nodes.retain(|node| unreached.iter().all(|(other, _)| other != node));
+        let keys: Vec<_> = results.iter().map(|(name, action)| result_key(name, *action)).collect();
+        // The caller has found the results of a batch in the cluster.
+        let is_stored = match &results[..] {
+            [(instance, action)] => {
+                let stored =
+                    self.cas.in_instance(instance).action_cache().find_stored(*action).await;
+                stored?.as_ref().and_then(decode_stored).is_some()
+            }
+            _ => true,
+        };
+        let upstream = stream::iter(results).map(|(instance, action)| async move {
+            self.delete_upstream(&instance, action, is_stored).await
+        });
+        let (mut upstream, mut deletion) =
+            (upstream.buffered(READS_MAX), ResultDeletion::default());
+        while let Some(was_upstream) = upstream.next().await {
+            let was_upstream = was_upstream.map_err(|why| deletion.add_failure(why)) == Ok(true);
+            deletion.deleted += u64::from(is_stored || was_upstream);
+        }
+        let time = current_time(replicas.clock());
+        self.cas.tiers.deletions.add(&self.cas.store, &keys, time, false).await;
+        unreached.extend(replicas.share_deletions(nodes).await);
+        deletion.failures.extend(unreached.iter().map(|(node, error)| format!("{node}: {error}")));
+        Ok(Some(self.save(deletion).await))
+    }
+
     /// Deletes the result of an action upstream and on this node. The caller also sends the request
     /// to the other nodes, which may have copies.
     pub async fn delete(self, action: Digest) -> Result<ResultDeletion> {
         let (instance, mut deletion) = (&*self.cas.instance, ResultDeletion::default());
         let key = result_key(instance, action);
         let is_result = |stored: Option<Bytes>| stored.as_ref().and_then(decode_stored).is_some();
-        let was_here = is_result(self.cas.store.peek_action_result(key).await?);
+        let was_here = is_result(self.peek(key).await?);
         let was_upstream = self.delete_upstream(instance, action, was_here).await;
         let was_upstream = was_upstream.map_err(|why| deletion.add_failure(why)) == Ok(true);
-        if let Some(replicas) = self.cas.other_nodes().filter(|_| !was_here) {
-            deletion.was_at_replica = is_result(replicas.find_result(key).await);
-        }
+        deletion.was_at_replica = !was_here && is_result(self.find_stored(action).await?);
         self.delete_stored(key, Some((instance, action))).await?;
         deletion.deleted = u64::from(was_here || was_upstream);
-        Ok(deletion)
+        Ok(self.save(deletion).await)
+    }
+
+    async fn save(self, mut deletion: ResultDeletion) -> ResultDeletion {
+        if self.cas.replicas().is_some() {
+            deletion.failures.extend(self.cas.tiers.deletions.wait_until_saved().await.err());
+        }
+        deletion
     }
 
     /// As [`Self::delete`], for the results of all instances on this node that name a blob. The
@@ -108,26 +159,33 @@ impl ActionCache<'_> {
                 deletion.deleted += 1;
             }
         }
-        Ok(deletion)
+        Ok(self.save(deletion).await)
     }
 
     async fn delete_stored(self, key: ResultKey, origin: Option<(&str, Digest)>) -> Result<()> {
-        if let Some(replicas) = self.cas.replicas() {
-            match self.store(key, encode_tombstone(origin, replicas.clock())).await {
-                Ok(true) => {
-                    replicas.replicate(Vec::new(), Some(key), WaitFor::Nothing).await?;
-                    return Ok(());
-                }
-                Err(BlobError::Full) if !replicas.status().has_other_replicas => {}
-                forwarded => return forwarded.map(drop),
-            }
+        let (store, deletions) = (&self.cas.store, &self.cas.tiers.deletions);
+        let Some(replicas) = self.cas.replicas() else {
+            return store.delete_action_result(key).await.map(drop);
+        };
+        let stored = self.peek(key).await?;
+        let time = current_time(replicas.clock()).max(stored.as_ref().map_or(0, written_at));
+        // Clients delete raw entries all the time, and would fill the set.
+        let is_result =
+            |record: ResultRecord| record.writer.is_none_or(|it| it.kind() != Kind::Entry);
+        if stored.is_some_and(|stored| ResultRecord::decode(&stored).is_ok_and(is_result)) {
+            deletions.add(store, &[key], time, true).await;
         }
-        self.cas.store.delete_action_result(key).await.map(drop)
+        let tombstone = encode_tombstone(origin, time.saturating_add(1));
+        match self.store(key, with_deletion(tombstone, deletions.last_time(&key))).await {
+            Err(BlobError::Full) => store.delete_action_result(key).await.map(drop),
+            Err(error) => Err(error),
+            Ok(()) => replicas.replicate(Vec::new(), Some(key), WaitFor::Nothing).await,
+        }
     }
 
     /// The result under this key, if the search is for it.
     async fn find(self, key: ResultKey, search: Search) -> Result<Option<(ResultKey, Bytes)>> {
-        let Some(stored) = self.cas.store.peek_action_result(key).await? else { return Ok(None) };
+        let Some(stored) = self.peek(key).await? else { return Ok(None) };
         let output = match search {
             Search::Naming(output) => output,
             Search::CopiesOf(wanted) => {

@@ -1,14 +1,18 @@
-//! Looks up a record:
-//!
-//! 1. On this node, if it is a replica of the record. Any other node may have an outdated copy.
-//! 2. At the replicas. The newer record wins, and is stored on this node.
-//! 3. Upstream, after a miss or to revalidate a hit (`upstream_lookup.rs`).
+//! Looks up a record. It reads this node's copy, and then gathers the facts that
+//! [`decide`] asks for: the replicas' record, the outputs, and the upstream's answer
+//! (`upstream_lookup.rs`).
 
-use super::stored_result::{decode_stored, has_action_size, is_from_upstream, without_origin};
+use super::{
+    hit_decision::{Facts, Outputs, Source, Step, UpstreamAnswer, decide},
+    stored_result::{
+        current_time, decode_stored, forget_older, has_action_size, is_from_upstream, is_newer,
+        without_origin, written_at,
+    },
+};
 use crate::{
-    ActionCache,
+    ActionCache, Cas,
     chunks::CHUNK_BYTES_MAX,
-    cluster::{Replicas, ResultKey},
+    cluster::{ResultKey, Role},
 };
 use base::{
     digest::{Digest, DigestFunction},
@@ -16,10 +20,7 @@ use base::{
 };
 use bytes::Bytes;
 use proto::reapi::ActionResult;
-use store::{blob::Result, shard::CompletenessMark};
-
-/// Set in the generation of a result with blobs on other nodes, and in none of the store's own.
-const CLUSTER_GENERATION: u64 = 1 << 62;
+use store::{blob::Result, shard::StoredActionResult};
 
 /// A result whose blobs are all available.
 #[derive(Clone, Debug, derive_more::From)]
@@ -42,29 +43,17 @@ impl CompleteResult {
     }
 }
 
-/// What the cluster has under a key.
-#[derive(Default)]
-pub(super) struct Found {
-    pub(super) stored: Option<Bytes>,
-    /// The stored result, if its blobs are available.
-    pub(super) hit: Option<CompleteResult>,
-    /// Whether the lookup has left those blobs without a lease.
-    pub(super) skipped_leases: bool,
-}
-
 /// Checks a result from the upstream, which no node has validated.
 pub(super) type Validator = fn(&ActionResult, DigestFunction) -> bool;
 
 /// Where the blobs of a result are.
 #[derive(PartialEq, Eq)]
-pub(super) enum Outputs {
+pub(super) enum Location {
+    /// All are on this node, and need no other.
     Local,
-    /// Some are only in other tiers.
     Remote,
     /// As `Remote`, and a node may have one as chunks, whose loss it does not announce.
     RemoteLarge,
-    /// Some are missing, or the result is malformed.
-    Incomplete,
 }
 
 impl ActionCache<'_> {
@@ -81,25 +70,22 @@ impl ActionCache<'_> {
         is_valid: Validator,
         inline: &InlineOutputs,
     ) -> Result<Option<CompleteResult>> {
-        let key = result_key(&self.cas.instance, action);
-        let replicas = self.cas.other_nodes();
-        // Read first: a concurrent revalidation may replace the record, and make its key fresh.
-        let is_fresh = self.cas.upstream().is_some_and(|upstream| upstream.fresh.contains(&key));
-        let mut found = Found::default();
-        if replicas.is_none_or(|replicas| replicas.has_newest_result(&key)) {
-            found = self.get_local(action, key).await?;
-        }
-        if let Some(replicas) = replicas.filter(|_| found.hit.is_none()) {
-            found = Box::pin(self.get_from_replicas(replicas, action, key)).await?;
-        }
-        match self.cas.upstream() {
-            Some(upstream) if self.needs_upstream(upstream, is_fresh, &found) => {
-                if found.hit.is_some() {
-                    self.revalidate_ahead(upstream, action, is_valid);
+        let mut lookup = Lookup::start(self.cas, action).await?;
+        // Each query settles its fact, and only a query makes the outputs unchecked again.
+        loop {
+            match decide(lookup.facts) {
+                Step::Serve => {
+                    debug_assert!(lookup.hit.is_some(), "available outputs come with their result");
+                    return Ok(lookup.hit);
                 }
-                Box::pin(self.get_from_upstream(upstream, action, found, is_valid, inline)).await
+                Step::Miss => return Ok(None),
+                Step::QueryReplicas => Box::pin(lookup.query_replicas()).await,
+                Step::CheckOutputs => lookup.check_outputs().await?,
+                Step::QueryUpstream => {
+                    lookup.revalidate_ahead(is_valid);
+                    Box::pin(lookup.query_upstream(is_valid, inline)).await?;
+                }
             }
-            _ => Ok(found.hit),
         }
     }
 
@@ -109,10 +95,10 @@ impl ActionCache<'_> {
         action: Digest,
         is_valid: Validator,
     ) -> Result<Option<ActionResult>> {
-        let hit = self.get(action, is_valid).await?.and_then(CompleteResult::into_message);
-        let key = result_key(&self.cas.instance, action);
-        let stored = self.cas.store.peek_action_result(key).await?;
-        Ok(hit.or_else(|| decode_stored(&stored?)))
+        match self.get(action, is_valid).await? {
+            Some(hit) => Ok(hit.into_message()),
+            None => Ok(self.find_stored(action).await?.as_ref().and_then(decode_stored)),
+        }
     }
 
     /// Looks up a record that is not an action result. `decode` returns `None` for another kind.
@@ -125,104 +111,164 @@ impl ActionCache<'_> {
         Ok(found.and_then(CompleteResult::into_message).and_then(decode))
     }
 
-    pub(super) async fn get_local(self, action: Digest, key: ResultKey) -> Result<Found> {
-        let store = &self.cas.store;
-        let Some(stored) = store.get_action_result(key).await? else { return Ok(Found::default()) };
-        let takes_leases = self.cas.takes_leases() && !self.is_leased_upstream(&stored.bytes);
-        // Read before the blobs are checked: a blob lost meanwhile makes the mark stale, not wrong.
-        let leased = store.loss_generation();
-        let generation = if takes_leases { leased } else { store.eviction_generation() };
-        let (mut is_checked, mut remote) =
-            ([leased, generation].contains(&stored.complete_at_generation), None);
-        if !is_checked && let Some(cluster) = self.cas.cluster_leases() {
-            // Both numbers only grow, so their sum changes with either.
-            let generation = (leased + cluster.generation) | CLUSTER_GENERATION;
-            is_checked = generation == stored.complete_at_generation;
-            remote = Some(CompletenessMark { generation, lease_seconds_max: cluster.seconds });
-        }
-        let (mut hit, skipped_leases) = (None, !takes_leases);
-        if is_checked
-            && let Some(result) = without_origin(&stored.bytes, &self.cas.instance, action)
-        {
-            hit = Some(CompleteResult::Encoded(result));
-        } else if let Some(result) = decode_for(action, &stored.bytes) {
-            if !is_checked {
-                let unleased = skipped_leases.then(|| Box::new(self.cas.clone().without_leases()));
-                let cache = unleased.as_deref().unwrap_or(self.cas).action_cache();
-                let mark = match Box::pin(cache.locate_outputs(action, &result)).await? {
-                    Outputs::Local => Some(CompletenessMark::local(generation)),
-                    Outputs::Remote => remote.filter(|_| takes_leases),
-                    Outputs::RemoteLarge => None,
-                    Outputs::Incomplete => {
-                        return Ok(Found { stored: Some(stored.bytes), hit, skipped_leases });
-                    }
-                };
-                mark.into_iter().for_each(|mark| store.mark_result_complete(key, &stored, mark));
-            }
-            hit = Some(result.into());
-        }
-        Ok(Found { stored: Some(stored.bytes), hit, skipped_leases })
-    }
-
-    async fn get_from_replicas(
-        self,
-        replicas: &dyn Replicas,
-        action: Digest,
-        key: ResultKey,
-    ) -> Result<Found> {
-        let Some(copy) = replicas.find_result(key).await else {
-            // The replicas may have evicted a result that replaced this node's copy. What came
-            // from the upstream is not replicated, and is revalidated there.
-            let own = self.get_local(action, key).await?;
-            let is_upstreams = own.stored.as_ref().is_some_and(is_from_upstream);
-            let is_served =
-                own.hit.is_some() && (is_upstreams || replicas.may_serve_own_result(key).await);
-            return Ok(Found { hit: own.hit.filter(|_| is_served), ..own });
-        };
-        // The replica that answered may have missed what this node has forwarded.
-        let copy = self.cas.tiers.unstored_records.newer_than(&key, &copy).unwrap_or(copy);
-        if let Err(error) = self.store_copy(key, copy.clone()).await {
-            // A full store is no reason to run the action again.
-            tracing::debug!(%action, %error, "a result from a replica was not stored");
-            let Some(result) = decode_for(action, &copy) else { return Ok(Found::default()) };
-            if self.locate_outputs(action, &result).await? != Outputs::Incomplete {
-                let hit = Some(result.into());
-                return Ok(Found { stored: Some(copy), hit, ..Found::default() });
-            }
-        }
-        self.get_local(action, key).await
-    }
-
-    /// Also fetches the outputs, if `backing.copy_outputs` is set.
+    /// `None` if an output is missing. Also fetches the outputs, if `backing.copy_outputs` is set.
     pub(super) async fn locate_outputs(
         self,
         action: Digest,
         result: &ActionResult,
-    ) -> Result<Outputs> {
-        let outputs = self.outputs(action.function(), result).await?;
-        let Some(outputs) = outputs else { return Ok(Outputs::Incomplete) };
+    ) -> Result<Option<Location>> {
+        let Some(outputs) = self.outputs(action.function(), result).await? else { return Ok(None) };
+        let mut queried = self.cas.owned_elsewhere(&outputs);
         let remote = self.cas.store.find_missing(outputs).await?;
-        if remote.is_empty() {
-            return Ok(Outputs::Local);
+        queried.extend(&remote);
+        queried.sort_unstable();
+        queried.dedup();
+        if queried.is_empty() {
+            return Ok(Some(Location::Local));
         }
-        if !self.cas.find_missing(remote.clone()).await?.is_empty() {
-            return Ok(Outputs::Incomplete);
+        if !self.cas.find_missing(queried).await?.is_empty() {
+            return Ok(None);
         }
         let has_large = remote.iter().any(|blob| blob.size() > CHUNK_BYTES_MAX);
-        if let Some(upstream) = self.cas.upstream() {
+        if let Some(upstream) = self.cas.upstream().filter(|_| !remote.is_empty()) {
             upstream.prefetch.start(self.cas, action, &remote);
+            // What cannot be copied stays upstream, and the next lookup tries again.
+            if upstream.config.copies_outputs
+                && let Err(error) = self.cas.fetch_missing(remote).await
+            {
+                tracing::warn!(%error, "can't copy the outputs of a result from the upstream");
+            }
         }
-        // What cannot be copied stays upstream, and the next lookup tries again.
-        if self.cas.upstream().is_some_and(|upstream| upstream.config.copies_outputs)
-            && let Err(error) = self.cas.fetch_missing(remote).await
-        {
-            tracing::warn!(%error, "can't copy the outputs of a result from the upstream");
-        }
-        Ok(if has_large { Outputs::RemoteLarge } else { Outputs::Remote })
+        Ok(Some(if has_large { Location::RemoteLarge } else { Location::Remote }))
     }
 }
 
-/// The stored result, unless it is a tombstone or belongs to an action of another size.
-fn decode_for(action: Digest, stored: &Bytes) -> Option<ActionResult> {
-    decode_stored(stored).filter(|_| has_action_size(stored, action))
+/// One lookup.
+pub(super) struct Lookup<'a> {
+    pub(super) cas: &'a Cas,
+    pub(super) action: Digest,
+    pub(super) key: ResultKey,
+    role: Role,
+    /// Whether the upstream had seen the key recently when the lookup began.
+    pub(super) is_fresh: bool,
+    /// This node's record, even if it is deleted or outdated.
+    pub(super) own: Option<Bytes>,
+    /// The same with the store's note of its last check.
+    marked: Option<StoredActionResult>,
+    /// The record that the facts are about, and its result once the outputs are available.
+    pub(super) record: Option<Bytes>,
+    pub(super) hit: Option<CompleteResult>,
+    pub(super) facts: Facts,
+}
+
+impl<'a> Lookup<'a> {
+    pub(super) async fn start(cas: &'a Cas, action: Digest) -> Result<Self> {
+        let key = result_key(&cas.instance, action);
+        // Read first: a concurrent revalidation may replace the record, and make its key fresh.
+        let is_fresh = cas.upstream().is_some_and(|upstream| upstream.fresh.contains(&key));
+        let role = cas.replicas().map_or(Role::Owner, |replicas| replicas.role(&key));
+        let (marked, own) = if role == Role::Other && cas.upstream().is_none() {
+            // A use would make rebalancing send a copy that may be outdated.
+            (None, cas.store.peek_action_result(key).await?)
+        } else {
+            let marked = cas.store.get_action_result(key).await?;
+            (marked.clone(), marked.map(|marked| marked.bytes))
+        };
+        let facts = Facts {
+            source: Source::Absent,
+            has_queried_replicas: cas.other_nodes().is_none(),
+            outputs: Outputs::Unchecked,
+            upstream: cas.upstream().map_or(UpstreamAnswer::Settled, |_| UpstreamAnswer::NotDue),
+            is_withdrawn: false,
+        };
+        let mut lookup =
+            Self { cas, action, key, role, is_fresh, own, marked, record: None, hit: None, facts };
+        if let Some(own) = lookup.own.clone().filter(|it| cas.tiers.deletions.may_serve(&key, it)) {
+            let source = match role {
+                Role::Owner => Source::Owner,
+                Role::Replica => Source::Replica,
+                Role::Other if is_from_upstream(&own) => Source::Upstream,
+                Role::Other => Source::Unconfirmed,
+            };
+            lookup.consider(own, source);
+        }
+        Ok(lookup)
+    }
+
+    fn consider(&mut self, record: Bytes, source: Source) {
+        self.facts = Facts { source, outputs: Outputs::Unchecked, ..self.facts };
+        self.note_revalidation(&record);
+        self.record = Some(record);
+    }
+
+    /// The newer record wins. Only a replica keeps it, because another node would never learn that
+    /// it was replaced.
+    async fn query_replicas(&mut self) {
+        let (cas, key) = (self.cas, self.key);
+        self.facts.has_queried_replicas = true;
+        let Some(replicas) = cas.other_nodes() else { return };
+        let copy = replicas.find_result(key).await;
+        let Some(copy) = copy.filter(|copy| !cas.tiers.deletions.voids(&key, copy)) else { return };
+        if self.record.as_ref().is_some_and(|own| *own == copy || !is_newer(&copy, own)) {
+            self.facts.source = Source::Replica;
+            return;
+        }
+        // This node's next write must be later, even if the last writer's clock is ahead.
+        let is_kept =
+            self.role != Role::Other || written_at(&copy) > current_time(replicas.clock());
+        let stored = match std::mem::replace(&mut self.own, is_kept.then(|| copy.clone())) {
+            _ if is_kept => cas.action_cache().store_copy(key, copy.clone()).await.map(drop),
+            Some(_) => forget_older(&cas.store, key, copy.clone()).await,
+            None => Ok(()),
+        };
+        if let Err(error) = stored {
+            tracing::debug!(action = %self.action, %error, "an older result was not replaced");
+        }
+        self.marked = None;
+        self.consider(copy, Source::Replica);
+    }
+
+    /// A check leases the outputs, so it is skipped for a part of the lease unless a blob is lost.
+    pub(super) async fn check_outputs(&mut self) -> Result<()> {
+        let (cas, action, store) = (self.cas, self.action, &self.cas.store);
+        let record = self.record.as_ref().expect("only a record has outputs");
+        let takes_leases = self.takes_leases();
+        // Read before the blobs are checked: a blob lost meanwhile makes the mark stale, not wrong.
+        let leased = store.loss_generation();
+        let generation = if takes_leases { leased } else { store.eviction_generation() };
+        let marked = self.marked.as_ref().map(|marked| marked.complete_at_generation);
+        let mut is_checked = marked.is_some_and(|marked| [leased, generation].contains(&marked));
+        let cluster = (!is_checked).then(|| cas.cluster_leases()).flatten();
+        let check = cluster.map(|cluster| (&record[..], leased, cluster.generation));
+        if let Some(cluster) = cluster {
+            is_checked = cas.tiers.checked_results.has_seen(check, cluster.check_seconds());
+        }
+        let encoded = is_checked.then(|| without_origin(record, &cas.instance, action)).flatten();
+        self.hit = encoded.map(CompleteResult::Encoded);
+        if self.hit.is_none()
+            && let Some(result) = decode_stored(record).filter(|_| has_action_size(record, action))
+        {
+            if !is_checked {
+                let unleased = (!takes_leases).then(|| Box::new(cas.clone().without_leases()));
+                let cache = unleased.as_deref().unwrap_or(cas).action_cache();
+                let location = Box::pin(cache.locate_outputs(action, &result)).await?;
+                is_checked = location.is_some();
+                match (location, &self.marked) {
+                    (Some(Location::Local), Some(marked)) => {
+                        store.mark_result_complete(self.key, marked, generation);
+                    }
+                    (Some(Location::Local | Location::Remote), _)
+                        if takes_leases && check.is_some() =>
+                    {
+                        cas.tiers.checked_results.insert(check);
+                    }
+                    _ => {}
+                }
+            }
+            self.hit = is_checked.then(|| result.into());
+        }
+        self.facts.outputs =
+            if self.hit.is_some() { Outputs::Available } else { Outputs::Incomplete };
+        Ok(())
+    }
 }

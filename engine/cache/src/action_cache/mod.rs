@@ -2,7 +2,7 @@
 //!
 //! | Record | Key | File |
 //! |---|---|---|
-//! | action result | instance and action | `lookup.rs`, `write.rs` |
+//! | action result | instance and action | `lookup.rs`, `hit_decision.rs`, `write.rs` |
 //! | raw entry of the HTTP cache | instance and path | `raw.rs` |
 //! | asset | instance, URI and qualifiers | `asset.rs` |
 //! | chunk list | blob and chunking function | `../chunks/chunk_list.rs` |
@@ -17,7 +17,9 @@
 mod asset;
 mod checked_hit;
 mod delete;
+mod deletion_set;
 mod events;
+mod hit_decision;
 mod lookup;
 pub(crate) mod lookup_order;
 pub(crate) mod output_prefetch;
@@ -26,7 +28,6 @@ mod raw;
 mod referenced_blobs;
 mod reuse;
 mod stored_result;
-pub(crate) mod unstored_records;
 mod upstream_lookup;
 mod write;
 
@@ -34,17 +35,18 @@ pub use self::{
     asset::{AssetKind, AssetRecord},
     checked_hit::add_confirmation,
     delete::ResultDeletion,
+    deletion_set::DeletionSet,
     events::{FinishedRun, ResultEvents, TEST_MNEMONIC},
     lookup::CompleteResult,
     provenance::{ResultRecord, UnusableRecord},
     raw::RawEntry,
     referenced_blobs::{TreeLimits, UnusableResult, directly_referenced_blobs},
     reuse::{command_key, reused_run, shared_original},
-    stored_result::{ACTION_SIZE_UNKNOWN, decode_stored, is_copy_for, is_newer, newer_than},
+    stored_result::{ACTION_SIZE_UNKNOWN, decode_stored, is_copy_for, is_newer},
 };
 pub(crate) use self::{
     referenced_blobs::add_tree,
-    stored_result::{stored_function, stored_origin},
+    stored_result::{current_time, stored_function, stored_origin, written_at},
 };
 
 use crate::Cas;

@@ -1,8 +1,11 @@
 //! Reads records together with their action, writer and time.
 
-use super::stored_result::{decode_stored, is_from_upstream, stored_origin};
-use crate::ActionCache;
-use base::{digest::Digest, tier::results::result_key};
+use super::stored_result::{decode_stored, is_from_upstream, is_newer, stored_origin};
+use crate::{
+    ActionCache,
+    cluster::{Replicas, ResultKey, Role},
+};
+use base::{blob_error::BlobError, digest::Digest, tier::results::result_key};
 use bytes::Bytes;
 use prost::Message;
 use proto::{
@@ -51,13 +54,35 @@ impl ResultRecord {
 }
 
 impl ActionCache<'_> {
-    /// The record of an action on this node, or else at its replicas. Its blobs may be missing.
+    /// The record of an action on this node or at its replicas. Its blobs may be missing.
     pub async fn find_record(self, action: Digest) -> Result<Option<ResultRecord>> {
+        Ok(self.find_stored(action).await?.and_then(|stored| ResultRecord::decode(&stored).ok()))
+    }
+
+    /// The same in its stored form.
+    pub(super) async fn find_stored(self, action: Digest) -> Result<Option<Bytes>> {
         let key = result_key(&self.cas.instance, action);
-        let mut stored = self.cas.store.peek_action_result(key).await?;
-        if let Some(replicas) = self.cas.other_nodes().filter(|_| stored.is_none()) {
-            stored = replicas.find_result(key).await;
+        let own = self.peek(key).await?;
+        let is_outdated = |all: &&dyn Replicas| own.is_none() || all.role(&key) != Role::Owner;
+        let Some(replicas) = self.cas.other_nodes().filter(is_outdated) else { return Ok(own) };
+        let copy = replicas.find_result(key).await;
+        let copy = copy.filter(|copy| !self.cas.tiers.deletions.voids(&key, copy));
+        Ok(copy.filter(|copy| own.as_ref().is_none_or(|own| is_newer(copy, own))).or(own))
+    }
+
+    /// This node's record, unless it is deleted. This does not count as a use.
+    pub(crate) async fn peek(self, key: ResultKey) -> Result<Option<Bytes>> {
+        let stored = self.cas.store.peek_action_result(key).await?;
+        Ok(stored.filter(|stored| !self.cas.tiers.deletions.voids(&key, stored)))
+    }
+
+    /// The same for a replica or the upstream, which would serve it. While this node may lack a
+    /// deletion of the record, this fails with an error that is retried.
+    pub(crate) async fn peek_to_send(self, key: ResultKey) -> Result<Option<Bytes>> {
+        let is_in_doubt = self.cas.tiers.deletions.is_in_doubt(&key);
+        match self.peek(key).await? {
+            Some(_) if is_in_doubt => Err(BlobError::Overloaded),
+            record => Ok(record),
         }
-        Ok(stored.and_then(|stored| ResultRecord::decode(&stored).ok()))
     }
 }

@@ -1,8 +1,8 @@
 //! The stored form of a record: an ActionResult, followed by its instance, action, writer and
 //! timestamp.
 //!
-//! In a cluster, the last write wins. A tombstone has a timestamp too, so older copies on other
-//! nodes cannot restore a deleted record. Tombstones are evicted in LRU order like any record.
+//! In a cluster, the last write wins. A tombstone has a timestamp too, and is evicted in LRU order
+//! like any record.
 
 use base::{
     clock::Clock,
@@ -30,6 +30,8 @@ const TIME_TAG: [u8; 2] = [0xc9, 0x3e];
 const WRITER_SIZE_BYTES: usize = WRITER_SIZE_TAG.len() + 4;
 const WRITER_SIZE_TAG: [u8; 2] = [0xdd, 0x3e];
 const WRITER_FIELD: u32 = 1002;
+/// The key of the field `after_deletion`, which has eight bytes too.
+const DELETION_TAG: [u8; 2] = [0xe9, 0x3e];
 /// The field `is_withdrawn`, which precedes the time.
 const WITHDRAWN: [u8; 3] = [0xe0, 0x3e, 1];
 /// The timestamp of a new record from the upstream. Any record that a client writes is newer.
@@ -84,9 +86,9 @@ fn encode_origin(origin: Option<(&str, Digest)>, written_at_micros: u64) -> Vec<
 }
 
 /// Encodes a tombstone. `origin` is the instance and action of the deleted record, if known.
-pub(crate) fn encode_tombstone(origin: Option<(&str, Digest)>, clock: Clock) -> Bytes {
+pub(crate) fn encode_tombstone(origin: Option<(&str, Digest)>, time: u64) -> Bytes {
     let mut bytes = tombstone_result().encode_to_vec();
-    bytes.extend(encode_origin(origin, current_time(clock)));
+    bytes.extend(encode_origin(origin, time));
     bytes.into()
 }
 
@@ -108,7 +110,7 @@ pub fn decode_stored(stored: &Bytes) -> Option<ActionResult> {
 }
 
 /// Microseconds since 1970.
-pub(super) fn current_time(clock: Clock) -> u64 {
+pub(crate) fn current_time(clock: Clock) -> u64 {
     let now = clock.wall_time().duration_since(SystemTime::UNIX_EPOCH);
     now.map_or(0, |now| u64::try_from(now.as_micros()).unwrap_or(u64::MAX))
 }
@@ -120,9 +122,23 @@ pub(super) fn without_origin(stored: &Bytes, instance: &str, action: Digest) -> 
     let time = stored.last_chunk().filter(|time: &&[u8; TIME_BYTES]| time.starts_with(&TIME_TAG));
     let untimed = &stored[..stored.len() - time.map_or(0, |time| time.len())];
     let origin = encode_origin(Some((instance, action)), 0);
-    let result = without_writer(untimed).and_then(|rest| rest.strip_suffix(&*origin));
-    let result = result.or_else(|| untimed.strip_suffix(&*origin))?;
-    Some(stored.slice(..result.len()))
+    let result_len = |rest: &[u8]| {
+        let result = without_writer(rest).and_then(|rest| rest.strip_suffix(&*origin));
+        result.or_else(|| rest.strip_suffix(&*origin)).map(<[u8]>::len)
+    };
+    let without_deletion = || {
+        let (rest, field) = untimed.split_last_chunk::<TIME_BYTES>()?;
+        result_len(Some(rest).filter(|_| field.starts_with(&DELETION_TAG))?)
+    };
+    Some(stored.slice(..result_len(untimed).or_else(without_deletion)?))
+}
+
+/// A new record that notes the last deletion of its key, unless that is 0.
+pub(super) fn with_deletion(record: Bytes, deletion: u64) -> Bytes {
+    match record.split_last_chunk::<TIME_BYTES>().filter(|_| deletion > 0) {
+        Some((rest, time)) => [rest, &DELETION_TAG, &deletion.to_le_bytes(), time].concat().into(),
+        None => record,
+    }
 }
 
 /// `None` unless the bytes end with a writer and its size.
@@ -184,16 +200,14 @@ fn keep_newer(result: Bytes, stored: &Bytes) -> Option<Bytes> {
     is_newer(&result, stored).then_some(result)
 }
 
-/// Replaces `known`, the local record at the time of the lookup, by a result from the upstream. A
-/// record that was written or deleted since then stays.
-pub(super) async fn store_from_upstream(
-    store: &Store,
-    (instance, action): (&str, Digest),
+/// The record for a result from the upstream that replaces `known`.
+pub(super) fn encode_from_upstream(
+    instance: &str,
+    action: Digest,
     result: &ActionResult,
-    known: Option<Bytes>,
-) -> Result<()> {
-    let record = encode_stored(instance, action, result, time_after(known.as_ref()));
-    replace_known(store, result_key(instance, action), known, record).await
+    known: Option<&Bytes>,
+) -> Bytes {
+    encode_stored(instance, action, result, time_after(known))
 }
 
 /// Stores a record, if the local one is still `known`. If that fails, an older record is deleted.
@@ -255,14 +269,18 @@ pub(crate) async fn store_as_newest(
     store.merge_action_result(key, result, make_newer).await
 }
 
-/// The result with a later time than that of `other`.
-#[must_use]
-pub fn newer_than(result: Bytes, other: &Bytes) -> Bytes {
-    let other_time = written_at(other);
-    if written_at(&result) > other_time {
+/// The result with a later time than that of `other`. It also follows the deletion that `other`
+/// follows, of which this node may not know yet.
+fn newer_than(mut result: Bytes, other: &Bytes) -> Bytes {
+    let [own, other] =
+        [&result, other].map(|it| StoredResult::decode(it.clone()).unwrap_or_default());
+    if own.after_deletion < other.after_deletion {
+        result = with_deletion(result, other.after_deletion);
+    }
+    if own.written_at_micros > other.written_at_micros {
         return result;
     }
-    with_time(&result, other_time.saturating_add(1))
+    with_time(&result, other.written_at_micros.saturating_add(1))
 }
 
 /// Replaces the timestamp of a record that has one.
@@ -271,7 +289,7 @@ fn with_time(result: &Bytes, time: u64) -> Bytes {
     [untimed, &TIME_TAG, &time.to_le_bytes()].concat().into()
 }
 
-pub(super) fn written_at(stored: &Bytes) -> u64 {
+pub(crate) fn written_at(stored: &Bytes) -> u64 {
     StoredResult::decode(stored.clone()).map_or(0, |stored| stored.written_at_micros)
 }
 
@@ -356,6 +374,19 @@ mod tests {
     }
 
     #[test]
+    fn the_last_deletion_is_stored_and_reaches_no_client() {
+        let result = ActionResult { exit_code: 3, ..ActionResult::default() };
+        let action = Digest::of(b"an action");
+        for writer in [None, Some(&ResultWriter::default())] {
+            let stored = with_deletion(encode_with_writer("main", action, &result, writer, 7), 5);
+            let fields = StoredResult::decode(stored.clone()).unwrap();
+            assert_eq!((fields.after_deletion, fields.written_at_micros), (5, 7));
+            assert_eq!(without_origin(&stored, "main", action).unwrap(), result.encode_to_vec());
+            assert!(is_withdrawn(&with_withdrawn(&stored, true).unwrap()));
+        }
+    }
+
+    #[test]
     fn a_withdrawal_changes_nothing_else_and_can_be_undone() {
         let (action, writer) = (Digest::of(b"an action"), ResultWriter::default());
         let result = ActionResult { exit_code: 3, ..ActionResult::default() };
@@ -366,7 +397,7 @@ mod tests {
         assert_eq!(without_origin(&withdrawn, "main", action), None);
         assert_eq!(with_withdrawn(&withdrawn, false), Some(at(7)));
         assert!(is_newer(&withdrawn, &at(7)) && is_newer(&at(8), &withdrawn));
-        for unchanged in [withdrawn, at(0), encode_tombstone(None, Clock::start())] {
+        for unchanged in [withdrawn, at(0), encode_tombstone(None, current_time(Clock::start()))] {
             assert_eq!(with_withdrawn(&unchanged, true), None);
         }
     }
@@ -384,7 +415,7 @@ mod tests {
             (at(1, 1), at(1, 2)),
             (without_time.clone(), at(1, 0)),
             (at(1, 9), at(current_time(Clock::start()), 0)),
-            (at(1, 9), encode_tombstone(Some(("main", action)), Clock::start())),
+            (at(1, 9), encode_tombstone(Some(("main", action)), current_time(Clock::start()))),
         ] {
             assert!(is_newer(&newer, &older) && !is_newer(&older, &newer), "{older:?} {newer:?}");
         }
@@ -405,7 +436,7 @@ mod tests {
     fn a_result_from_upstream_is_older_than_what_comes_meanwhile() {
         let action = Digest::of(b"an action");
         let at = |time| encode_stored("main", action, &ActionResult::default(), time);
-        let deletion = encode_tombstone(Some(("main", action)), Clock::start());
+        let deletion = encode_tombstone(Some(("main", action)), current_time(Clock::start()));
         for known in [None, Some(at(0)), Some(at(7))] {
             let from_upstream = at(time_after(known.as_ref()));
             assert!(known.is_none_or(|known| is_newer(&from_upstream, &known)));
@@ -418,7 +449,7 @@ mod tests {
         let action = Digest::of(b"an action");
         let key = result_key("main", action);
         for origin in [Some(("main", action)), None] {
-            let deletion = encode_tombstone(origin, Clock::start());
+            let deletion = encode_tombstone(origin, current_time(Clock::start()));
             assert_eq!(decode_stored(&deletion), None);
             assert!(is_copy_for(&deletion, &key));
             // Earlier versions find a result with a missing blob.

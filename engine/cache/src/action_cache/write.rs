@@ -1,7 +1,8 @@
 //! Writes a record: to this node, to its replicas, and to the upstream after its blobs.
 
 use super::stored_result::{
-    current_time, encode_with_writer, forget_older, newer_than, store_as_newest, store_copy,
+    current_time, encode_with_writer, forget_older, is_newer, store_as_newest, store_copy,
+    with_deletion,
 };
 use crate::{
     ActionCache,
@@ -22,8 +23,8 @@ use store::blob::Result;
 impl ActionCache<'_> {
     /// Stores a result whose blobs were written before, and replaces an earlier one.
     pub async fn put(self, action: Digest, result: &ActionResult) -> Result<()> {
-        let stored = self.store_result(action, result).await?;
-        self.publish_result(action, result, stored, Vec::new()).await?;
+        let key = self.store_result(action, result).await?;
+        self.publish_result(action, result, key, Vec::new()).await?;
         self.report_upload(action, result);
         Ok(())
     }
@@ -51,8 +52,8 @@ impl ActionCache<'_> {
         let written = match action {
             Some(action) => {
                 // The backlog cannot make up for a result that is stored nowhere.
-                let stored = self.store_result(action, result).await?;
-                self.publish_result(action, result, stored, outputs.clone()).await
+                let key = self.store_result(action, result).await?;
+                self.publish_result(action, result, key, outputs.clone()).await
             }
             None => self.cas.publish(outputs.clone()).await,
         };
@@ -72,7 +73,8 @@ impl ActionCache<'_> {
         action: Digest,
         result: &ActionResult,
     ) -> impl Future<Output = Result<()>> + Send + use<> {
-        let (key, encoded) = (result_key(&self.cas.instance, action), self.encode(action, result));
+        let key = result_key(&self.cas.instance, action);
+        let encoded = self.encode(action, &key, result);
         let cas = self.cas.clone();
         async move {
             cas.action_cache().store(key, encoded).await?;
@@ -84,33 +86,27 @@ impl ActionCache<'_> {
         }
     }
 
-    /// As [`Self::store`], for a result that a client or an executor has written. Returns its
-    /// key if this node has it.
-    async fn store_result(
-        self,
-        action: Digest,
-        result: &ActionResult,
-    ) -> Result<Option<ResultKey>> {
+    /// As [`Self::store`], for a result that a client or an executor has written.
+    async fn store_result(self, action: Digest, result: &ActionResult) -> Result<ResultKey> {
         let key = result_key(&self.cas.instance, action);
-        self.cas.upstream().inspect(|upstream| upstream.fresh.insert(&key));
-        Ok(self.store(key, self.encode(action, result)).await?.then_some(key))
+        self.cas.upstream().inspect(|upstream| upstream.fresh.insert(key));
+        self.store(key, self.encode(action, &key, result)).await.map(|()| key)
     }
 
-    /// Replicates a result together with `blobs`, and writes it upstream. `stored` is `None` if
-    /// only its replicas have it.
+    /// Replicates a result together with `blobs`, and writes it upstream.
     async fn publish_result(
         self,
         action: Digest,
         result: &ActionResult,
-        stored: Option<ResultKey>,
+        key: ResultKey,
         blobs: Vec<Digest>,
     ) -> Result<()> {
         let cas = self.cas;
-        cas.replicate(blobs, stored).await?;
+        cas.replicate(blobs, Some(key)).await?;
         let Some((upstream, mode)) = cas.written_upstream() else { return Ok(()) };
         // This also fetches the trees that only the upstream has, which the backlog reads.
         let outputs = self.outputs(action.function(), result).await?;
-        if mode == WriteMode::Async && stored.is_some() {
+        if mode == WriteMode::Async {
             return self.add_to_backlog(action).await;
         }
         // A result with missing blobs would never be a hit upstream.
@@ -122,71 +118,53 @@ impl ActionCache<'_> {
         }
     }
 
-    fn encode(self, action: Digest, result: &ActionResult) -> Bytes {
+    fn encode(self, action: Digest, key: &ResultKey, result: &ActionResult) -> Bytes {
         let clock = self.cas.replicas().map_or_else(Clock::start, Replicas::clock);
-        let writer = self.cas.writer.as_deref();
-        encode_with_writer(&self.cas.instance, action, result, writer, current_time(clock))
+        let (instance, writer) = (&self.cas.instance, self.cas.writer.as_deref());
+        let record = encode_with_writer(instance, action, result, writer, current_time(clock));
+        with_deletion(record, self.cas.tiers.deletions.last_time(key))
     }
 
-    /// Stores a record from another node, unless this node knows a newer one. A full node deletes
-    /// its older one instead.
-    pub(crate) async fn store_copy(self, key: ResultKey, copy: Bytes) -> Result<()> {
-        let unstored = &self.cas.tiers.unstored_records;
-        let copy = unstored.newer_than(&key, &copy).unwrap_or(copy);
-        match store_copy(&self.cas.store, key, copy.clone()).await {
-            Ok(None) => {}
-            Ok(Some(other)) => self.cas.tiers.events.report_pair(other, copy.clone()),
-            Err(BlobError::Full) => {
-                return self.note_unstored(key, copy).await.and(Err(BlobError::Full));
+    /// Stores a record from another node, unless it is deleted or this node has a newer one.
+    /// Returns whether it has replaced another. Without space, it deletes the older one.
+    pub(crate) async fn store_copy(self, key: ResultKey, copy: Bytes) -> Result<bool> {
+        let (store, deletions) = (&self.cas.store, &self.cas.tiers.deletions);
+        if deletions.voids(&key, &copy) {
+            return Ok(false);
+        }
+        deletions.remove_void(store, key).await?;
+        match store_copy(store, key, copy.clone()).await {
+            Ok(other) => {
+                let is_kept = other.as_ref().is_none_or(|other| is_newer(&copy, other));
+                if is_kept {
+                    deletions.note_write(key);
+                }
+                let Some(other) = other else { return Ok(false) };
+                self.cas.tiers.events.report_pair(other, copy);
+                Ok(is_kept)
             }
-            Err(error) => return Err(error),
-        }
-        unstored.remove_older(&key, &copy);
-        // A newer one may have been refused while this one waited for space.
-        match unstored.newer_than(&key, &copy) {
-            Some(newer) => forget_older(&self.cas.store, key, newer).await,
-            None => Ok(()),
+            Err(BlobError::Full) => forget_older(store, key, copy).await.and(Err(BlobError::Full)),
+            Err(error) => Err(error),
         }
     }
 
-    /// Keeps this node from serving earlier versions of a record for which it has no space.
-    async fn note_unstored(self, key: ResultKey, record: Bytes) -> Result<()> {
-        self.cas.tiers.unstored_records.insert(key, &record);
-        forget_older(&self.cas.store, key, record).await
-    }
-
-    /// Stores a record on this node, or at its replicas if this node is full. Returns whether this
-    /// node has it.
-    pub(super) async fn store(self, key: ResultKey, mut record: Bytes) -> Result<bool> {
-        let (store, unstored) = (&self.cas.store, &self.cas.tiers.unstored_records);
-        if let Some(earlier) = unstored.get(&key) {
-            record = newer_than(record, &earlier);
-        }
+    /// Stores a record on this node.
+    pub(super) async fn store(self, key: ResultKey, record: Bytes) -> Result<()> {
+        let store = &self.cas.store;
         let is_compared = self.cas.writer.as_ref().is_some_and(|one| one.kind() != Kind::Entry);
-        let stored = match self.cas.replicas() {
-            Some(_) => store_as_newest(store, key, record.clone()).await,
+        let earlier = match self.cas.replicas() {
+            Some(_) => store_as_newest(store, key, record.clone()).await?,
             // This reads nothing unless the action has a result already.
             None if is_compared => {
-                store.merge_action_result(key, record.clone(), |new, _| Some(new)).await
+                store.merge_action_result(key, record.clone(), |new, _| Some(new)).await?
             }
-            None => store.put_action_result(key, record.clone()).await.map(|()| None),
+            None => return store.put_action_result(key, record).await,
         };
-        let stored = stored.map(|earlier| {
-            unstored.remove_older(&key, &record);
-            if let Some(earlier) = earlier.filter(|_| is_compared) {
-                self.cas.tiers.events.report_pair(earlier, record.clone());
-            }
-        });
-        let (Err(BlobError::Full), Some(replicas)) = (&stored, self.cas.other_nodes()) else {
-            return stored.map(|()| true);
-        };
-        if let Some(earlier) = store.peek_action_result(key).await? {
-            record = newer_than(record, &earlier);
+        self.cas.tiers.deletions.note_write(key);
+        if let Some(earlier) = earlier.filter(|_| is_compared) {
+            self.cas.tiers.events.report_pair(earlier, record);
         }
-        let record = replicas.forward_result(key, record).await?;
-        self.note_unstored(key, record).await?;
-        // A replica that has missed it would go on serving the earlier version.
-        replicas.replicate(Vec::new(), Some(key), WaitFor::Nothing).await.map(|()| false)
+        Ok(())
     }
 
     async fn add_to_backlog(self, action: Digest) -> Result<()> {

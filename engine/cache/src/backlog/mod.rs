@@ -196,6 +196,13 @@ impl Backlog {
         Ok((Self { requests, queries, status_receiver }, writer))
     }
 
+    /// A backlog whose writer has ended.
+    #[cfg(any(test, feature = "simulation"))]
+    pub(crate) fn stopped() -> Self {
+        let status_receiver = watch::channel(PublishedStatus::default()).1;
+        Self { requests: mpsc::channel(1).0, queries: mpsc::channel(1).0, status_receiver }
+    }
+
     /// Adds items, and returns when the log has them. An item that is pending already is kept once.
     ///
     /// # Errors

@@ -87,7 +87,7 @@ impl BacklogSource for CasBacklogSource {
         instance: &str,
         action: Digest,
     ) -> Result<Option<ResultWithBlobs>> {
-        let stored = self.cas.store.peek_action_result(result_key(instance, action)).await?;
+        let stored = self.cas.action_cache().peek_to_send(result_key(instance, action)).await?;
         let Some(result) = stored.as_ref().and_then(decode_stored) else { return Ok(None) };
         let outputs = self.cas.action_cache().outputs(action.function(), &result).await?;
         Ok(outputs.map(|outputs| (result, outputs)))

@@ -9,6 +9,7 @@
 
 mod files;
 mod known_sizes;
+mod local_copies;
 mod pending_writes;
 mod read;
 mod spool;
@@ -81,6 +82,7 @@ pub struct Cas {
     peer: Option<(TierHandle, bool)>,
     bypass_absence_cache: bool,
     uses_cluster_leases: bool,
+    reports_unknown: bool,
     /// Replication reads the blobs of [`PendingWrites`], and must not wait for itself.
     waits_for_writes: bool,
     /// Stored with each record that this handle writes.
@@ -112,6 +114,7 @@ impl Cas {
             peer: None,
             bypass_absence_cache: false,
             uses_cluster_leases: true,
+            reports_unknown: false,
             waits_for_writes: !is_local && tiers.replicas.is_some(),
             writer: None,
         }
@@ -170,6 +173,13 @@ impl Cas {
     #[must_use]
     pub fn without_cluster_leases(self) -> Self {
         Self { uses_cluster_leases: false, ..self }
+    }
+
+    /// The same handle, whose [`Self::find_missing`] fails if no node responds for a blob. This
+    /// node may be cut off, and a client may be unable to upload what it is told is missing.
+    #[must_use]
+    pub fn with_unknown_as_error(self) -> Self {
+        Self { reports_unknown: true, ..self }
     }
 
     /// The same handle for this node alone. Outputs of an action are written this way, and then

@@ -17,7 +17,7 @@ use base::{
 };
 use bytes::Bytes;
 use futures_util::{
-    future::{BoxFuture, OptionFuture},
+    future::{BoxFuture, OptionFuture, join},
     stream::{self, StreamExt, TryStreamExt},
 };
 use runtime::Env;
@@ -237,12 +237,19 @@ impl Cas {
     }
 
     /// Returns the digests that no tier has, and renews the leases of the others. A tier that fails
-    /// counts as empty, so that the client uploads the blob again.
+    /// counts as empty, so that the client uploads the blob again, unless
+    /// [`Self::with_unknown_as_error`] applies.
     pub async fn find_missing(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
         // A peer may ask in order to replicate the same blob, so the two would wait for each other.
         let waits = self.other_nodes().is_some();
         let queried = if waits || self.upstream().is_some() { digests.clone() } else { Vec::new() };
-        let missing = self.find_missing_locally(digests).await?;
+        let mut copies = self.unconfirmed_copies(&digests);
+        let missing = self.store.find_missing(digests).await?;
+        if !copies.is_empty() {
+            let missing: foldhash::HashSet<&Digest> = missing.iter().collect();
+            copies.retain(|digest| !missing.contains(digest));
+        }
+        let missing = self.find_missing_as_chunks(missing).await?;
         if waits {
             self.wait_for_writes(&queried).await;
         }
@@ -250,11 +257,12 @@ impl Cas {
             let missing: HashSet<&Digest> = missing.iter().collect();
             upstream.renew(queried.iter().filter(|digest| !missing.contains(digest)));
         }
-        if missing.is_empty() || self.remote_tiers().next().is_none() {
+        if copies.is_empty() && missing.is_empty() || self.remote_tiers().next().is_none() {
             return Ok(missing);
         }
         let query = |tier, digests| self.find_missing_in(tier, digests);
-        Box::pin(search_tiers_for_missing(self.remote_tiers(), missing, query)).await
+        let search = search_tiers_for_missing(self.remote_tiers(), missing, query);
+        Box::pin(join(search, self.confirm_copies(copies))).await.0
     }
 
     async fn find_missing_in(
@@ -267,6 +275,7 @@ impl Cas {
                 self.repair_found(&digests, &missing);
                 Ok(missing)
             }
+            Err(error) if self.reports_unknown && tier.client().sharded().is_some() => Err(error),
             Err(error) => {
                 tracing::debug!(tier = tier.name(), %error, "a tier counts as empty");
                 Ok(digests)
@@ -276,7 +285,10 @@ impl Cas {
 
     /// Returns the digests that this node has neither whole nor as chunks.
     pub(crate) async fn find_missing_locally(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
-        let missing = self.store.find_missing(digests).await?;
+        self.find_missing_as_chunks(self.store.find_missing(digests).await?).await
+    }
+
+    async fn find_missing_as_chunks(&self, missing: Vec<Digest>) -> Result<Vec<Digest>> {
         match &self.tiers.chunks {
             Some(tier) if missing.iter().any(|digest| tier.may_have(digest)) => {
                 Box::pin(chunks::find_missing(&self.store, missing)).await

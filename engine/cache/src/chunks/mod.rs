@@ -291,7 +291,9 @@ mod tests {
     use store::sim::{scenario::Scenario, settings::LEASE};
 
     fn chunked(store: &Store) -> ChunkedBlobs {
-        ChunkedBlobs::new(Cache::simulated(store.clone()).cas("", Access::Client))
+        ChunkedBlobs::new(
+            Cache::simulated(store.clone(), base::clock::Clock::start()).cas("", Access::Client),
+        )
     }
 
     fn new_node() -> Scenario {

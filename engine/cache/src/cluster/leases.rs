@@ -24,3 +24,11 @@ pub struct ClusterLeases {
     /// The shortest lease among the storage nodes; 0 if one of them promises nothing.
     pub seconds: u32,
 }
+
+impl ClusterLeases {
+    /// How long a check that blobs are present holds. It leases them for one and a half leases, and
+    /// the check of a result may rely on that of a blob, so each gets a quarter.
+    pub(crate) const fn check_seconds(self) -> u32 {
+        self.seconds / 4
+    }
+}

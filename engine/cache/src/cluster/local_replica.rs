@@ -1,18 +1,23 @@
 //! [`LocalReplica`]: what replication may do with this node's data.
 
-use super::{ResultKey, arriving_blob::stream_arriving_blob};
+use super::{Replicas, ResultKey, Role, arriving_blob::stream_arriving_blob};
 use crate::{
     Cas, TierConfig, TierHandle,
-    action_cache::{decode_stored, stored_function},
+    action_cache::{DeletionSet, current_time, decode_stored, stored_function, written_at},
 };
 use base::{
     digest::Digest,
     tier::{BlobStream, Tier},
 };
 use bytes::Bytes;
+use proto::node::{Deletions, ShareDeletionsRequest, ShareDeletionsResponse};
 use std::{ops::Range, sync::Arc};
 use store::blob::{FillProgress, Result};
 use tokio::sync::watch;
+
+/// How long a node that is no replica of a record serves it to others. It stands in for a failed
+/// replica only until gossip has noticed, and gets no newer version afterward.
+const FALLBACK_MICROS_MAX: u64 = 30_000_000;
 
 /// This node as a replica. It never queries another node. Cheap to clone.
 #[derive(Clone)]
@@ -91,12 +96,6 @@ impl LocalReplica {
         self.0.store.list_action_results(shards, parts).await
     }
 
-    /// As [`Self::list_results`], for all records that this node was too full to store.
-    #[must_use]
-    pub fn list_unstored_results(&self) -> Vec<(ResultKey, u32)> {
-        self.0.tiers.unstored_records.list()
-    }
-
     /// Streams a blob while a client uploads it. The last piece follows the check of its digest.
     #[must_use]
     pub fn stream_arriving(
@@ -114,23 +113,54 @@ impl LocalReplica {
 
     /// The stored bytes of a record, for a lookup by another node.
     pub async fn get_result(&self, key: ResultKey) -> Result<Option<Bytes>> {
-        Ok(self.0.store.get_action_result(key).await?.map(|stored| stored.bytes))
+        let stored = self.0.store.get_action_result(key).await?.map(|stored| stored.bytes);
+        let is_outdated = |stored: &Bytes| {
+            let replicas =
+                self.0.tiers.replicas.as_ref().filter(|all| all.role(&key) == Role::Other);
+            let age =
+                |all: &Arc<dyn Replicas>| current_time(all.clock()).abs_diff(written_at(stored));
+            replicas.is_some_and(|all| age(all) > FALLBACK_MICROS_MAX)
+        };
+        Ok(stored.filter(|stored| self.deletions().may_serve(&key, stored) && !is_outdated(stored)))
     }
 
-    /// As [`Self::get_result`], without counting as a use.
+    /// The stored bytes of a record, unless it is deleted. This does not count as a use.
     pub async fn peek_result(&self, key: ResultKey) -> Result<Option<Bytes>> {
-        self.0.store.peek_action_result(key).await
+        self.0.action_cache().peek(key).await
     }
 
-    /// As [`Self::peek_result`], or the record that this node was too full to store.
+    /// The same for another node. It fails while this node may lack a deletion of the record.
     pub async fn result_to_replicate(&self, key: ResultKey) -> Result<Option<Bytes>> {
-        Ok(self.peek_result(key).await?.or_else(|| self.0.tiers.unstored_records.get(&key)))
+        self.0.action_cache().peek_to_send(key).await
     }
 
-    /// Stores a record from another node, unless this node has a newer one. A full node forgets its
-    /// older one.
+    /// Stores a record from another node, unless this node has a newer one. If that replaces a
+    /// record, the other replicas get it too: its writer may not reach them before it ends.
     pub async fn merge_result(&self, key: ResultKey, record: Bytes) -> Result<()> {
-        self.0.action_cache().store_copy(key, record).await
+        let is_replacement = self.0.action_cache().store_copy(key, record).await?;
+        if let Some(replicas) = self.0.tiers.replicas.as_ref().filter(|_| is_replacement) {
+            replicas.pass_on(key);
+        }
+        Ok(())
+    }
+
+    /// The results that were deleted in the cluster.
+    #[must_use]
+    pub fn deletions(&self) -> &DeletionSet {
+        &self.0.tiers.deletions
+    }
+
+    /// Adds the deletions of another node.
+    pub async fn merge_deletions(&self, deletions: Deletions) {
+        self.deletions().apply(&self.0.store, deletions).await;
+    }
+
+    /// Serves ShareDeletions. An error says why this node has not saved them.
+    pub async fn share_deletions(
+        &self,
+        request: ShareDeletionsRequest,
+    ) -> std::result::Result<ShareDeletionsResponse, String> {
+        self.deletions().respond(&self.0.store, request).await
     }
 
     /// The non-empty blobs that a record names. If this node lacks one of its trees, the files of

@@ -11,7 +11,7 @@ pub use self::{
     local_replica::LocalReplica,
     nodes::{
         BlobCopies, ClusterNodes, DirectQuery, NodeCache, NodeQueries, NodeQuery, ResultCopy,
-        ResultKey, SourceQuery, WriteCallback,
+        ResultKey, ShareError, SourceQuery, WriteCallback,
     },
 };
 
@@ -52,6 +52,17 @@ pub enum WaitFor {
     OtherNode,
 }
 
+/// What this node is for one record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// An owner, and no newer version can be on its way.
+    Owner,
+    /// Another node that lookups query: a substitute, a former replica, or an owner catching up.
+    Replica,
+    /// No lookup queries it, and no newer version is sent to it.
+    Other,
+}
+
 /// The other nodes of a cluster that shares its cache.
 #[async_trait]
 pub trait Replicas: Send + Sync {
@@ -73,11 +84,11 @@ pub trait Replicas: Send + Sync {
     /// The counters, for metrics.
     fn status(&self) -> ReplicationStatus;
 
-    /// Whether this node is a replica of a record, and no newer version can be on its way.
-    fn has_newest_result(&self, key: &ResultKey) -> bool;
+    /// What this node is for a record.
+    fn role(&self, key: &ResultKey) -> Role;
 
-    /// Whether this node is a replica of a record, or will replace them because all are down.
-    async fn may_serve_own_result(&self, key: ResultKey) -> bool;
+    /// Those of the non-empty blobs of which this node is no replica.
+    fn owned_elsewhere(&self, digests: &[Digest]) -> Vec<Digest>;
 
     /// Whether all nodes find a blob that only this node has.
     fn is_found_here(&self, digest: &Digest) -> bool;
@@ -116,9 +127,12 @@ pub trait Replicas: Send + Sync {
     /// replicas have it, and fails with `Full` only if a retry would not help.
     async fn forward_blobs(&self, blobs: Vec<(Digest, Bytes)>) -> Vec<Result<()>>;
 
-    /// As [`Self::forward_blobs`], for a record. It gets a later timestamp than those it replaces,
-    /// with which it is returned.
-    async fn forward_result(&self, key: ResultKey, result: Bytes) -> Result<Bytes>;
+    /// Sends a record that another node has written to its other replicas, without its blobs.
+    fn pass_on(&self, key: ResultKey);
+
+    /// Merges this node's deletions with those of `nodes`, in both directions. Returns the nodes
+    /// that may lack some.
+    async fn share_deletions(&self, nodes: Vec<Arc<str>>) -> Vec<(Arc<str>, ShareError)>;
 
     /// Redirects an upload that this node has refused to its replicas, and to `upstream`.
     fn forward_upload(

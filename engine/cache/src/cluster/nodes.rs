@@ -7,6 +7,7 @@ use base::{
     trace::SpanContext,
 };
 use bytes::Bytes;
+use proto::node::{ShareDeletionsRequest, ShareDeletionsResponse};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
@@ -33,6 +34,17 @@ pub struct SourceQuery {
     pub replicas: Vec<Arc<str>>,
     /// Whether the reader will not store the blob. Only the first reader then gets a source.
     pub is_proxy: bool,
+}
+
+/// Why deletions were not shared with a node.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ShareError {
+    /// It has an earlier version, or a separate cache.
+    #[error("it keeps no deletions")]
+    Unsupported,
+    /// The call has failed.
+    #[error("{0}")]
+    Failed(String),
 }
 
 /// The other nodes of the cluster, by name.
@@ -78,6 +90,12 @@ pub trait NodeCache: Send + Sync + 'static {
 
     /// Writes results. The node keeps its own if they are newer.
     async fn put_results(&self, results: Vec<ResultCopy>) -> TierResult<()>;
+
+    /// Exchanges some deletions.
+    async fn share_deletions(
+        &self,
+        request: ShareDeletionsRequest,
+    ) -> Result<ShareDeletionsResponse, ShareError>;
 }
 
 /// A query to one other node. It is dropped if there is no response.

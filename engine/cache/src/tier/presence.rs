@@ -79,15 +79,15 @@ pub(crate) async fn query_together(
             drop(query.reply.send(Ok(Vec::new())));
         }
     };
-    let mut outcome = Ok(());
-    if let Some(tier) = context.client.sharded() {
-        tier.find_each(&digests, &mut found).await;
+    let outcome = if let Some(tier) = context.client.sharded() {
+        let outcome = tier.find_each(&digests, &mut found).await;
+        outcome.map_err(|error| context.blob_error(digests[0], error))
     } else {
-        outcome = query(&context, digests.clone()).await.map(|missing| {
+        query(&context, digests.clone()).await.map(|missing| {
             let missing: HashSet<Digest> = missing.into_iter().collect();
             (0..digests.len()).filter(|at| !missing.contains(&digests[*at])).for_each(found);
-        });
-    }
+        })
+    };
     for PresenceQuery { digests, reply } in open.into_iter().flatten() {
         drop(reply.send(outcome.clone().map(|()| digests)));
     }

@@ -36,6 +36,7 @@ impl Roster {
                 Some(known) if known.member.started == entry.member.started => {
                     known.down_since = known.down_since.min(entry.down_since);
                     known.member.is_out |= entry.member.is_out;
+                    known.may_be_serving &= entry.may_be_serving;
                 }
                 Some(known) if known.member.started < entry.member.started => *known = entry,
                 None if has_capacity => {
@@ -59,7 +60,7 @@ fn encode<'a>(
     epochs: impl Iterator<Item = &'a Epoch>,
     now: Instant,
 ) -> node::Roster {
-    let entries = entries.map(|Entry { member, down_since, .. }| {
+    let entries = entries.map(|Entry { member, down_since, may_be_serving, .. }| {
         let down = now.duration_since(down_since.unwrap_or(now));
         RosterEntry {
             member: Some(encode_weight(&member.weight)),
@@ -67,6 +68,7 @@ fn encode<'a>(
             store_id: member.store_id,
             down_millis: millis(down),
             out: member.is_out,
+            may_be_serving: *may_be_serving,
         }
     });
     let (mut indexes, mut epoch_members) = (BTreeMap::new(), Vec::new());
@@ -103,5 +105,11 @@ fn decode_entry(entry: &RosterEntry, now: Instant) -> Option<Entry> {
         is_out: entry.out,
     };
     let down_since = now.checked_sub(Duration::from_millis(entry.down_millis))?;
-    Some(Entry { member, down_since: Some(down_since), is_older: false })
+    Some(Entry {
+        member,
+        down_since: Some(down_since),
+        is_older: false,
+        may_be_serving: entry.may_be_serving,
+        has_vanished: false,
+    })
 }

@@ -7,6 +7,8 @@
 //! 3. Whenever the set of nodes that accept replicas changes, the old set becomes a previous epoch.
 //! 4. Each storage node announces the view for which it has finished rebalancing. When all are up
 //!    and have finished for the current view, the previous epochs are retired.
+//! 5. This node is *isolated* while more storage nodes have vanished than it sees. One that becomes
+//!    out stops counting, unless this node is isolated by then.
 //!
 //! Nodes merge their rosters when they synchronize (`exchange.rs`), so a new node knows both the
 //! nodes that are down and the previous epochs. Rosters need not agree: the nodes that are down
@@ -63,6 +65,10 @@ struct Entry {
     down_since: Option<Instant>,
     /// The node's version announces no view.
     is_older: bool,
+    /// It has neither announced its stop nor was decommissioned.
+    may_be_serving: bool,
+    /// It counts toward this node's isolation.
+    has_vanished: bool,
 }
 
 /// The storage nodes that this node knows or has known. It gets the time from its caller, so that
@@ -77,6 +83,8 @@ pub struct Roster {
     changed_at: Instant,
     /// Whether clients may have written to this node as a member of a cluster, even a lone one.
     has_joined: bool,
+    /// False with `cluster.ready_when_isolated`.
+    detects_isolation: bool,
     /// The hashes of processes to decommission, each with the time of the last request.
     decommissions: BTreeMap<u64, Instant>,
     view: Arc<StorageView>,
@@ -96,6 +104,7 @@ impl Roster {
             previous,
             changed_at,
             has_joined,
+            detects_isolation: true,
             decommissions,
             view,
         }
@@ -112,6 +121,11 @@ impl Roster {
         self.has_joined = true;
     }
 
+    /// Makes this node never count as isolated.
+    pub const fn ignore_isolation(&mut self) {
+        self.detects_isolation = false;
+    }
+
     /// Applies the states of all live members, including this node, and the passage of time.
     pub fn update(&mut self, states: &[&NodeState], now: Instant) {
         self.update_entries(states, now);
@@ -126,6 +140,7 @@ impl Roster {
         }
         (view.pending, view.is_agreed) = progress(states, view.id);
         view.leases = leases(states);
+        self.update_absent(states, &mut view);
         let is_up = |member: &StorageMember| member.availability == Availability::Up;
         let is_old = now.duration_since(self.changed_at) >= EPOCH_LIFE_MIN;
         if is_old && !view.pending.any && view.members.iter().all(is_up) {
@@ -137,6 +152,24 @@ impl Roster {
         if view != *self.view {
             self.view = Arc::new(view);
         }
+    }
+
+    /// Step 5.
+    fn update_absent(&mut self, states: &[&NodeState], view: &mut StorageView) {
+        let storage = states.iter().filter(|state| state.cache.is_some());
+        let present: BTreeSet<&str> = storage.map(|state| &*state.node_id).collect();
+        let mut absent = Vec::new();
+        for (node_id, entry) in &mut self.entries {
+            let is_absent = !present.contains(&**node_id) && *node_id != self.own_id;
+            let counts = !entry.member.is_out || entry.has_vanished && view.is_isolated;
+            entry.has_vanished = is_absent && entry.may_be_serving && counts;
+            if is_absent && (entry.may_be_serving || !entry.member.is_out) {
+                absent.push(node_id.clone());
+            }
+        }
+        let vanished = self.entries.values().filter(|entry| entry.has_vanished).count();
+        view.is_isolated = self.detects_isolation && vanished > present.len();
+        view.absent = absent.into();
     }
 
     fn update_entries(&mut self, states: &[&NodeState], now: Instant) {
@@ -151,12 +184,12 @@ impl Roster {
                     recovering.extend(state.recovering.then_some(&*state.node_id));
                 }
                 // It has returned with another role.
-                (None, Some(entry)) => entry.member.is_out = true,
+                (None, Some(entry)) => (entry.member.is_out, entry.may_be_serving) = (true, false),
                 (None, None) => {}
             }
         }
         self.decommissions.retain(|_, at| now.duration_since(*at) < DECOMMISSION_ANNOUNCED);
-        for (node_id, Entry { member, down_since, .. }) in &mut self.entries {
+        for (node_id, Entry { member, down_since, may_be_serving, .. }) in &mut self.entries {
             if responsive.contains(&**node_id) {
                 (*down_since, member.is_out) = (None, false);
             } else {
@@ -168,7 +201,7 @@ impl Roster {
                     now.duration_since(*down_since.get_or_insert(now)) >= self.out_after;
             }
             if !decommissioned.is_empty() && decommissioned.contains(&process_hash(member)) {
-                member.is_out = true;
+                (member.is_out, *may_be_serving) = (true, false);
                 if *node_id == self.own_id {
                     // The node announces this itself for as long as it runs.
                     self.decommissions.insert(process_hash(member), now);
@@ -203,10 +236,17 @@ impl Roster {
             btree_map::Entry::Occupied(known) => {
                 let known = known.into_mut();
                 known.member = StorageMember { is_out: known.member.is_out, ..member };
-                known.is_older = is_older;
+                (known.is_older, known.may_be_serving) = (is_older, !is_stopping);
             }
             btree_map::Entry::Vacant(new) => {
-                new.insert(Entry { member, down_since: None, is_older });
+                let (may_be_serving, has_vanished) = (!is_stopping, false);
+                new.insert(Entry {
+                    member,
+                    down_since: None,
+                    is_older,
+                    may_be_serving,
+                    has_vanished,
+                });
             }
         }
     }

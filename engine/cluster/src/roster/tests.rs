@@ -199,3 +199,50 @@ fn impossible_decommissions_are_refused() {
         assert!(a.roster.decommissioned().is_empty());
     }
 }
+
+#[test]
+fn a_node_is_isolated_while_most_storage_nodes_have_vanished_together() {
+    // The nodes that it sees in turn. A dot is the time until a node is out.
+    for (history, is_isolated, absent) in [
+        ("abc ab", false, "c"),
+        ("abc a", true, "bc"),
+        ("abc a .", true, "bc"),
+        ("abc a . ab", false, "c"),
+        ("abc ab . a", false, "bc"),
+        ("abc ab a", true, "bc"),
+        ("abcd ab", false, "cd"),
+        ("ab a", false, "b"),
+    ] {
+        let (mut a, mut names) = (Observer::new("a"), "");
+        for step in history.split(' ') {
+            match step {
+                "." => a.now += OUT_AFTER,
+                _ => names = step,
+            }
+            a.sees(&storage(names));
+        }
+        let view = a.roster.view();
+        assert_eq!((view.is_isolated, &*view.absent.concat()), (is_isolated, absent), "{history}");
+    }
+}
+
+#[test]
+fn nodes_that_have_stopped_or_were_decommissioned_isolate_no_other() {
+    let (mut a, mut states) = (Observer::new("a"), storage("abc"));
+    states[1..].iter_mut().flat_map(|state| &mut state.cache).for_each(|it| it.stopping = true);
+    a.sees(&states);
+    assert!(!a.sees(&states[..1]).is_isolated);
+    a.now += OUT_AFTER;
+    assert!(a.sees(&states[..1]).absent.is_empty());
+
+    let mut states = storage("abc");
+    a.sees(&states);
+    assert!(a.sees(&states[..1]).is_isolated);
+    let mut restarted = Observer::new("a");
+    restarted.roster.merge(&a.roster.for_restart(a.now), restarted.now);
+    assert!(restarted.sees(&states[..1]).is_isolated);
+    a.roster.decommission(&["b".to_owned(), "c".to_owned()], a.now).unwrap();
+    states[0].decommissioned = a.roster.decommissioned();
+    let view = a.sees(&states[..1]);
+    assert!(!view.is_isolated && view.absent.is_empty());
+}

@@ -6,8 +6,10 @@
 //! [`Model`] knows what clients may expect. What was acknowledged with two copies survives the loss
 //! of any node. No client gets wrong bytes, a result that was never written, or one without its
 //! output. Every query ends. When nothing is left to copy, everything is at all its replicas, and
-//! all nodes have the same results.
+//! all nodes have the same results. `farm.rs` has histories with executors, frontends and an
+//! upstream.
 
+mod farm;
 mod membership_changes;
 mod model;
 mod network;
@@ -23,7 +25,6 @@ use super::{
     renewal::RENEWAL_INTERVAL,
 };
 use base::{
-    blob_error::BlobError,
     clock::{Clock, SimulatedTime},
     digest::{Digest, DigestFunction},
     random::SeededRandom,
@@ -32,11 +33,12 @@ use base::{
 use bytes::Bytes;
 use cache::{
     Access, Cache, Cas, MemoryDisk, TierConfig,
-    action_cache::{self, CompleteResult},
+    action_cache::{self, CompleteResult, DeletionSet},
     cluster::Replicas,
 };
-use cluster::{OwnCache, Roster};
+use cluster::{BlobLeases, OwnCache, Roster};
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use proto::{
     node::{self, CacheState, NodeState},
     reapi::{ActionResult, OutputFile},
@@ -63,6 +65,8 @@ const ACTIONS: usize = 5;
 const FAILURE_DETECTION: Duration = Duration::from_secs(4);
 /// `cluster.out_after`.
 const OUT_AFTER: Duration = Duration::from_secs(300);
+/// `store.lease`.
+const LEASE: Duration = Duration::from_secs(40);
 /// The time between two rounds of gossip.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(500);
 /// How far the clocks of two nodes may differ.
@@ -74,13 +78,25 @@ const TRIES: usize = 100;
 
 const NO_FAULTS: NetworkFaults = NetworkFaults { lost: 0, late: 0, repeated: 0 };
 
+const TIER_CONFIG: TierConfig =
+    TierConfig { jobs_max: 1000, absent_kept: Duration::ZERO, blob_bytes_max: 1 << 30 };
+
+async fn keep_saved(deletions: Arc<DeletionSet>, file: DeletionFile, all: Arc<DeletionSet>) {
+    let save = |content: Arc<[u8]>| {
+        assert!(all.load(&content));
+        *file.lock() = content;
+        std::future::ready(Ok(()))
+    };
+    deletions.keep_saved(save).await;
+}
+
 fn now() -> std::time::Instant {
     Instant::now().into_std()
 }
 
 /// Nodes with such names hold no replicas.
 fn is_executor(name: &str) -> bool {
-    name.starts_with("executor")
+    name.starts_with("executor") || name.starts_with("frontend")
 }
 
 fn action(number: usize) -> Digest {
@@ -98,13 +114,19 @@ struct DataDirectory {
     disk: MemoryDisk,
     roster: node::Roster,
     is_handed_off: bool,
+    deletions: DeletionFile,
 }
+
+type DeletionFile = Arc<Mutex<Arc<[u8]>>>;
 
 struct Node {
     disk: MemoryDisk,
     store_id: u64,
     roster: Roster,
     is_stalled: bool,
+    has_joined: bool,
+    deletions: Arc<DeletionSet>,
+    deletion_file: DeletionFile,
     blobs: Cas,
     cache: ClusterCache,
     placement: watch::Sender<Arc<Placement>>,
@@ -114,7 +136,7 @@ struct Node {
     /// The number of the process, over all nodes.
     started: u64,
     /// Ends with the node.
-    _tasks: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 impl Node {
@@ -133,7 +155,8 @@ impl Node {
 }
 
 fn own_cache(store_id: u64) -> OwnCache {
-    OwnCache { bytes_max: 1, store_id, ..OwnCache::default() }
+    let leases = BlobLeases { seconds: LEASE.as_secs() as u32, lost_blobs: 0 };
+    OwnCache { bytes_max: 1, store_id, leases, ..OwnCache::default() }
 }
 
 fn node_state(name: &str, started: u64, cache: OwnCache) -> NodeState {
@@ -147,8 +170,16 @@ struct Cluster {
     mode: CopyMode,
     /// Whether clocks differ.
     has_skew: bool,
-    /// The right time. It passes with each write.
+    /// Whether nodes write to the store that is connected as the upstream.
+    has_upstream: bool,
+    /// The right time, less the time since `began`. It grows with each write.
     time: Duration,
+    began: Instant,
+    /// What any node has saved.
+    all_deletions: Arc<DeletionSet>,
+    /// The writes of nodes that had missed a deletion. Each may displace a replica of a later
+    /// result, which the next lookup there restores.
+    void_writes: Vec<(&'static str, Digest)>,
     starts: u64,
     nodes: BTreeMap<&'static str, Node>,
     /// One side of a split network.
@@ -164,6 +195,13 @@ struct Cluster {
     model: Model,
     /// When the history began, if it is printed.
     printed_since: Option<Instant>,
+}
+
+impl Drop for Cluster {
+    /// The network and the caches refer to each other.
+    fn drop(&mut self) {
+        self.nodes.keys().for_each(|name| self.network.disconnect(name));
+    }
 }
 
 impl Cluster {
@@ -184,7 +222,11 @@ impl Cluster {
             network,
             mode,
             has_skew,
+            has_upstream: false,
             time,
+            began: Instant::now(),
+            all_deletions: Arc::default(),
+            void_writes: Vec::new(),
             starts,
             nodes,
             cut_off,
@@ -210,7 +252,7 @@ impl Cluster {
     }
 
     fn start_node(&mut self, name: &'static str) {
-        let DataDirectory { disk, roster: saved, is_handed_off } =
+        let DataDirectory { disk, roster: saved, is_handed_off, deletions: deletion_file } =
             self.disks.remove(name).unwrap_or_default();
         (self.starts, self.has_strangers) = (self.starts + 1, true);
         let store_id = if saved.store_id == 0 { self.starts } else { saved.store_id };
@@ -221,31 +263,67 @@ impl Cluster {
             self.model.node_has_returned_with_skew(&disk);
         }
         let (store, serve) = disk.open();
-        let (local, mut tasks) = (Cache::simulated(store), JoinSet::new());
-        let store = local.replica();
+        let most = if self.has_skew { CLOCK_DIFFERENCE_MAX } else { Duration::ZERO };
+        let ahead = self.random.duration_up_to(most);
+        let clock: &'static SimulatedTime = Box::leak(Box::default());
+        clock.set(self.time + self.began.elapsed() + ahead);
+        let (local, mut tasks) = (Cache::simulated(store, Clock::simulated(clock)), JoinSet::new());
+        let deletions = local.deletions().clone();
         tasks.spawn(serve);
+        deletions.load(&deletion_file.lock());
+        tasks.spawn(keep_saved(
+            deletions.clone(),
+            deletion_file.clone(),
+            self.all_deletions.clone(),
+        ));
         let holds_replicas = !is_executor(name);
         let config =
             PlacementConfig { node_id: name.into(), zone: "".into(), holds_replicas, copies: 2 };
         let alone = Placement::with_partitions(PARTITIONS, config, roster.view().clone());
         let (placement, receiver) = watch::channel(Arc::new(alone));
-        let peers = Peers::new(receiver, Arc::new(self.network.seen_by(name)));
-        let reader = Arc::new(ReplicaReader(peers.clone()));
-        let config =
-            TierConfig { jobs_max: 1000, absent_kept: Duration::ZERO, blob_bytes_max: 1 << 30 };
-        let (replicas, read) = store.open_tier(reader, config);
-        tasks.spawn(read);
-        let clock: &'static SimulatedTime = Box::leak(Box::default());
-        let most = if self.has_skew { CLOCK_DIFFERENCE_MAX } else { Duration::ZERO };
         let config = ClusterCacheConfig {
             mode: self.mode,
             rebalancing_bytes_per_second: self.random.choose(self.bandwidths),
             was_handed_off: is_handed_off,
             clock: Clock::simulated(clock),
         };
+        let (local, cache) = self.connect(name, local, config, receiver, &mut tasks);
+        let node = Node {
+            disk,
+            has_joined: false,
+            deletions,
+            deletion_file,
+            blobs: local.cas("", Access::Client),
+            cache,
+            placement,
+            clock,
+            ahead,
+            started: self.starts,
+            store_id,
+            roster,
+            is_stalled: false,
+            tasks,
+        };
+        self.note(format_args!("{name} starts, with a clock that is {:?} ahead", node.ahead));
+        self.nodes.insert(name, node);
+    }
+
+    /// Connects the cache of a node to the other nodes, and to the upstream.
+    fn connect(
+        &self,
+        name: &'static str,
+        local: Cache,
+        config: ClusterCacheConfig,
+        receiver: watch::Receiver<Arc<Placement>>,
+        tasks: &mut JoinSet<()>,
+    ) -> (Cache, ClusterCache) {
+        let (store, clock) = (local.replica(), config.clock);
+        let peers = Peers::new(receiver, Arc::new(self.network.seen_by(name)));
+        let reader = Arc::new(ReplicaReader(peers.clone()));
+        let (replicas, read) = store.open_tier(reader, TIER_CONFIG);
+        tasks.spawn(read);
         let (cache, copy) = ClusterCache::new(config, &store, replicas, peers);
         tasks.spawn(copy);
-        self.network.connect(name, store.clone());
         // Every other process replicates small blobs as a data core does.
         let mut replicas: Arc<dyn Replicas> = Arc::new(cache.clone());
         if self.starts.is_multiple_of(2) {
@@ -253,36 +331,39 @@ impl Cluster {
             tasks.spawn(self.network.seen_by(name).send_direct_writes(queries));
             replicas = for_core;
         }
-        let node = Node {
-            disk,
-            blobs: local.with_replicas(replicas).cas("", Access::Client),
-            cache,
-            placement,
-            clock,
-            ahead: self.random.duration_up_to(most),
-            started: self.starts,
-            store_id,
-            roster,
-            is_stalled: false,
-            _tasks: tasks,
-        };
-        self.note(format_args!("{name} starts, with a clock that is {:?} ahead", node.ahead));
-        self.nodes.insert(name, node);
+        let mut local = local.with_replicas(replicas);
+        self.network.connect(name, local.replica());
+        if self.has_upstream {
+            let client = self.network.seen_by(name).upstream();
+            let (cache, work) =
+                local.with_simulated_upstream(client, farm::upstream_config(), clock);
+            tasks.spawn(work);
+            local = cache;
+        }
+        (local, cache)
     }
 
     /// Ends a node, whose disk may be lost, too. The others do not know it yet.
     fn end_node(&mut self, name: &'static str, loses_disk: bool) {
         self.note(format_args!("{name} ends; it loses its disk: {loses_disk}"));
         // This ends its tasks.
-        let Node { disk, store_id, roster, cache, .. } = self.nodes.remove(name).expect("it runs");
+        let Node { disk, store_id, roster, cache, deletion_file: deletions, .. } =
+            self.nodes.remove(name).expect("it runs");
+        if !self.nodes.keys().any(|other| self.knows_all_deletions(other)) {
+            self.model.deletions_may_be_lost();
+        }
         self.network.disconnect(name);
         let has_drained = cache.counters().progress().borrow().is_stopping;
         self.model.node_has_gone(&disk, &self.alive_disks(), has_drained);
         if !loses_disk {
             let roster = node::Roster { store_id, ..roster.for_restart(now()) };
             let is_handed_off = cache.is_handed_off();
-            self.disks.insert(name, DataDirectory { disk, roster, is_handed_off });
+            self.disks.insert(name, DataDirectory { disk, roster, is_handed_off, deletions });
         }
+    }
+
+    fn knows_all_deletions(&self, name: &str) -> bool {
+        self.nodes[name].deletions.checksums().eq(self.all_deletions.checksums())
     }
 
     fn alive_disks(&self) -> Vec<MemoryDisk> {
@@ -314,6 +395,9 @@ impl Cluster {
                 if known.view() != view {
                     node.placement.send_replace(Arc::new(known.for_view(view.clone())));
                 }
+                if !std::mem::replace(&mut node.has_joined, true) {
+                    node.tasks.spawn(node.cache.follow_deletions());
+                }
             }
         }
         self.has_strangers = false;
@@ -325,7 +409,9 @@ impl Cluster {
             tokio::time::sleep(2 * GOSSIP_INTERVAL).await;
             self.publish_members();
             let is_busy = |node: &Node| {
-                node.cache.counters().uncopied() > 0 || node.roster.view().pending.any
+                node.cache.counters().uncopied() > 0
+                    || node.roster.view().pending.any
+                    || !*node.cache.has_deletions().borrow()
             };
             if !self.nodes.values().filter(|node| !node.is_stalled).any(is_busy) {
                 return;
@@ -350,7 +436,12 @@ impl Cluster {
     /// Lets the clocks go on, so that two writes never have the same time.
     fn next_time(&mut self) {
         self.time += Duration::from_millis(1);
-        self.nodes.values().for_each(|node| node.clock.set(self.time + node.ahead));
+        self.set_clocks();
+    }
+
+    fn set_clocks(&self) {
+        let time = self.time + self.began.elapsed();
+        self.nodes.values().for_each(|node| node.clock.set(time + node.ahead));
     }
 
     async fn put_blob(&mut self) {
@@ -377,12 +468,15 @@ impl Cluster {
     }
 
     async fn find_result(&self, node: &str, action: Digest) -> Option<i32> {
+        self.set_clocks();
         let result = find_result(&self.nodes[node].blobs, action).await?;
         assert!(self.model.was_written(&action, result.exit_code), "{result:?}");
+        assert!(!self.model.is_deleted(&action, result.exit_code), "{node} serves {result:?}");
         let outputs = action_cache::directly_referenced_blobs(DigestFunction::Sha256, &result);
         let disks = self.alive_disks();
-        let is_stored =
-            |output: &Digest| disks.iter().any(|disk| disk.lock().blob(output).is_some());
+        let is_stored = |output: &Digest| {
+            self.has_upstream || disks.iter().any(|disk| disk.lock().blob(output).is_some())
+        };
         assert!(outputs.is_some_and(|outputs| outputs.iter().all(is_stored)), "{result:?}");
         Some(result.exit_code)
     }
@@ -402,43 +496,57 @@ impl Cluster {
             ActionResult { exit_code: number, output_files: vec![output], ..Default::default() };
         self.next_time();
         self.model.result_is_sent(action, number);
+        let may_be_void = !self.knows_all_deletions(node);
+        self.void_writes.extend(may_be_void.then_some((node, action)));
         let written = self.nodes[node].blobs.action_cache().put(action, &result).await;
         self.note(format_args!("{node} replaces {found:?} of {action} by {number}: {written:?}"));
-        // With different clocks, a result is newer only than what its node has seen. A full one
-        // does not remember that, and has to ask again.
-        let may_not_know = self.nodes[node].disk.lock().is_full && self.network.loses_messages();
-        let is_newest = !self.has_skew || (self.model.is_surely(&action, found) && !may_not_know);
+        // With different clocks, a result is newer only than what its node has seen.
+        let is_newest = !may_be_void && (!self.has_skew || self.model.is_surely(&action, found));
         self.model.result_was_written(action, Some(number), written.is_ok() && is_newest);
     }
 
-    /// As a node does for a client: deletes a result here, and asks all others to do the same.
     async fn delete_result(&mut self) {
         let (action, first) = (self.random_action(), self.random_node());
+        match self.random.chance_per_mille(700) {
+            true => self.delete_everywhere(first, action).await,
+            false => self.delete_at_each_node(first, action).await,
+        }
+    }
+
+    /// As `ringforge delete`.
+    async fn delete_everywhere(&mut self, first: &'static str, action: Digest) {
+        let others = self.side(self.cut_off.contains(first)).filter(|(name, _)| *name != first);
+        let others = others.map(|(name, _)| name.into()).collect();
+        self.next_time();
+        let Node { blobs, roster, .. } = &self.nodes[first];
+        let deletion =
+            blobs.action_cache().delete_everywhere(vec![(String::new(), action)], others);
+        let failures = deletion.await.expect("the store answers").expect("all have sets").failures;
+        let absent = &roster.view().absent;
+        self.note(format_args!("{first} deletes the result of {action}: {failures:?} {absent:?}"));
+        if failures.is_empty() && absent.is_empty() {
+            self.model.deletion_has_succeeded(action);
+        }
+        self.model.result_was_written(action, None, self.knows_all_deletions(first));
+    }
+
+    /// As while a node has no deletion set: deletes a result here, and asks all others to.
+    async fn delete_at_each_node(&mut self, first: &'static str, action: Digest) {
         let reached = self.side(self.cut_off.contains(first)).map(|(name, _)| name);
         let others = reached.filter(|name| *name != first);
         let names: Vec<&'static str> = [first].into_iter().chain(others).collect();
         self.next_time();
-        let (mut is_deleted, mut reaches_all) = (false, names.len() == self.nodes.len());
+        let mut reaches_all = names.len() == self.nodes.len();
         for name in names {
             if name != first && self.random.chance_per_mille(200) {
                 reaches_all = false;
                 continue;
             }
-            let Node { blobs, disk, .. } = &self.nodes[name];
-            match blobs.action_cache().delete(action).await {
-                Ok(deletion) => {
-                    assert_eq!(deletion.failures, [""; 0]);
-                    is_deleted = true;
-                }
-                // No replica has taken what this node has no capacity for.
-                Err(BlobError::Full | BlobError::Upstream(_)) if disk.lock().is_full => {
-                    reaches_all = false;
-                }
-                Err(error) => panic!("{name}: {error}"),
-            }
+            let deletion = self.nodes[name].blobs.action_cache().delete(action).await;
+            assert_eq!(deletion.expect("the store answers").failures, [""; 0]);
         }
         self.note(format_args!("{first} deletes the result of {action}, at all: {reaches_all}"));
-        let is_newest = is_deleted && (reaches_all || !self.has_skew);
+        let is_newest = reaches_all || !self.has_skew;
         self.model.result_was_written(action, None, is_newest);
     }
 
@@ -704,9 +812,16 @@ impl Cluster {
         let ended = timeout(STEP_TIME_MAX, cluster.settle()).await;
         cluster.note(format_args!("the end"));
         assert!(ended.is_ok(), "copying does not end");
+        cluster.network.set_faults(NO_FAULTS);
+        // Each node shares its deletions with all others in this time.
+        tokio::time::sleep(Duration::from_secs(300)).await;
         if cluster.had_full_node {
-            cluster.network.set_faults(NO_FAULTS);
             tokio::time::sleep(2 * RENEWAL_INTERVAL).await;
+        }
+        for (node, action) in
+            cluster.void_writes.iter().filter(|(it, _)| cluster.nodes.contains_key(it))
+        {
+            cluster.find_result(node, *action).await;
         }
         cluster.check().await;
     }

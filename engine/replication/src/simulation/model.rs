@@ -27,6 +27,8 @@ struct ModelResult {
     newest: BTreeSet<Option<i32>>,
     /// What a node alone had when it went, as it is stored.
     unseen: BTreeSet<Bytes>,
+    /// Those from before a deletion that reported success. No node may ever serve them.
+    deleted: BTreeSet<i32>,
 }
 
 impl Model {
@@ -55,6 +57,22 @@ impl Model {
             newest.insert(None);
         }
         newest.insert(number);
+    }
+
+    pub(super) fn deletion_has_succeeded(&mut self, action: Digest) {
+        let result = self.results.entry(action).or_default();
+        result.deleted.clone_from(&result.written);
+    }
+
+    pub(super) fn is_deleted(&self, action: &Digest, number: i32) -> bool {
+        self.results.get(action).is_some_and(|result| result.deleted.contains(&number))
+    }
+
+    /// The only node that knew of a deletion has gone.
+    pub(super) fn deletions_may_be_lost(&mut self) {
+        for result in self.results.values_mut().filter(|result| !result.newest.is_empty()) {
+            result.newest.extend(result.written.iter().copied().map(Some).chain([None]));
+        }
     }
 
     pub(super) fn was_written(&self, action: &Digest, number: i32) -> bool {
@@ -110,6 +128,11 @@ impl Model {
                 result.newest.insert(decode_stored(&unseen).map(|result| result.exit_code));
             }
         }
+    }
+
+    /// Stores have evicted blobs, so none is promised any more.
+    pub(super) fn forget_blobs(&mut self) {
+        self.blobs.clear();
     }
 
     pub(super) fn random_blob(&self, random: &mut SeededRandom) -> Option<Digest> {

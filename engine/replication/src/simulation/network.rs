@@ -17,11 +17,14 @@ use cache::{
     action_cache,
     cluster::{
         ClusterNodes, DirectQuery, LocalReplica, NodeCache, NodeQueries, NodeQuery, ResultCopy,
-        ResultKey, SourceQuery,
+        ResultKey, ShareError, SourceQuery,
     },
 };
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use proto::reapi::ActionResult;
+use proto::{
+    node::{ShareDeletionsRequest, ShareDeletionsResponse},
+    reapi::ActionResult,
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
@@ -34,6 +37,9 @@ const DELAY_MAX: Duration = Duration::from_millis(20);
 const LATE_DELAY_MAX: Duration = Duration::from_secs(2);
 /// The longest time until a message arrives again.
 const REPEATED_AFTER_MAX: Duration = Duration::from_secs(20);
+
+/// The name of the upstream cache.
+pub(super) const UPSTREAM: &str = "upstream";
 
 /// After this time a data core gives up its request.
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -53,6 +59,8 @@ struct NetworkState {
     cut_off: BTreeSet<&'static str>,
     /// The nodes that never respond.
     frozen: BTreeSet<String>,
+    /// A node, and another one that it can't call.
+    blocked: Option<(&'static str, &'static str)>,
 }
 
 /// How many of a thousand messages have a fault.
@@ -65,8 +73,8 @@ pub(super) struct NetworkFaults {
 
 impl Network {
     pub(super) fn new(random: SeededRandom, faults: NetworkFaults) -> Self {
-        let (stores, cut_off, frozen) = Default::default();
-        let state = NetworkState { random, faults, stores, cut_off, frozen };
+        let (stores, cut_off, frozen, blocked) = Default::default();
+        let state = NetworkState { random, faults, stores, cut_off, frozen, blocked };
         Self { state: Arc::new(Mutex::new(state)), own_id: "" }
     }
 
@@ -78,6 +86,16 @@ impl Network {
     /// Cuts all links between these nodes and the others. An empty set heals them.
     pub(super) fn cut_off(&self, nodes: BTreeSet<&'static str>) {
         self.state(|state| state.cut_off = nodes);
+    }
+
+    /// Fails the calls of the first node to the second. Gossip does not notice.
+    pub(super) fn block(&self, link: Option<(&'static str, &'static str)>) {
+        self.state(|state| state.blocked = link);
+    }
+
+    /// The store that is connected as [`UPSTREAM`].
+    pub(super) fn upstream(&self) -> Arc<dyn Tier> {
+        Arc::new(RemoteStore { node: UPSTREAM.to_owned(), network: self.clone() })
     }
 
     pub(super) fn connect(&self, node: &str, store: LocalReplica) {
@@ -97,8 +115,9 @@ impl Network {
         });
     }
 
-    pub(super) fn set_faults(&self, faults: NetworkFaults) {
-        self.state(|state| state.faults = faults);
+    /// Returns the previous ones.
+    pub(super) fn set_faults(&self, faults: NetworkFaults) -> NetworkFaults {
+        self.state(|state| std::mem::replace(&mut state.faults, faults))
     }
 
     pub(super) fn loses_messages(&self) -> bool {
@@ -142,8 +161,9 @@ impl Network {
     }
 
     fn store_of(&self, node: &str) -> Option<LocalReplica> {
-        self.state(|NetworkState { stores, cut_off, .. }| {
-            let is_reached = cut_off.contains(node) == cut_off.contains(self.own_id);
+        self.state(|NetworkState { stores, cut_off, blocked, .. }| {
+            let is_reached = cut_off.contains(node) == cut_off.contains(self.own_id)
+                && *blocked != Some((self.own_id, node));
             stores.get(node).filter(|_| is_reached).cloned()
         })
     }
@@ -180,7 +200,8 @@ impl RemoteStore {
             BlobError::Full => no_capacity(),
             _ => lost(),
         })?;
-        if let Some(after) = self.network.draw_repetition() {
+        // The upstream's results have no timestamps, so a late write would win.
+        if let Some(after) = self.network.draw_repetition().filter(|_| self.node != UPSTREAM) {
             let (network, node) = (self.network.clone(), self.node.clone());
             tokio::spawn(async move {
                 tokio::time::sleep(after).await;
@@ -235,7 +256,7 @@ impl NodeCache for RemoteStore {
             async move {
                 let mut results = Vec::with_capacity(keys.len());
                 for key in keys {
-                    results.push(store.peek_result(key).await?);
+                    results.push(store.get_result(key).await?);
                 }
                 Ok(results)
             }
@@ -260,6 +281,17 @@ impl NodeCache for RemoteStore {
             error => error,
         })
     }
+
+    async fn share_deletions(
+        &self,
+        request: ShareDeletionsRequest,
+    ) -> Result<ShareDeletionsResponse, ShareError> {
+        let call = self.call(move |store| {
+            let request = request.clone();
+            async move { Ok(store.share_deletions(request).await.expect("the disk works")) }
+        });
+        call.await.map_err(|error| ShareError::Failed(error.to_string()))
+    }
 }
 
 #[async_trait]
@@ -269,7 +301,8 @@ impl Tier for RemoteStore {
     }
 
     fn properties(&self) -> TierProperties {
-        TierProperties::new(1000)
+        // Simulated stores cannot receive a stream from the upstream.
+        TierProperties::new(if self.node == UPSTREAM { 1 << 20 } else { 1000 })
     }
 
     async fn probe(&self) -> TierResult<()> {
@@ -330,13 +363,25 @@ impl Tier for RemoteStore {
     async fn get_action_result(
         &self,
         _: &str,
-        _: Digest,
+        action: Digest,
         _: Option<&InlineOutputs>,
     ) -> TierResult<Option<ActionResult>> {
-        unreachable!("nodes read results by get_result")
+        assert_eq!(self.node, UPSTREAM, "nodes read results by get_results");
+        self.call(move |store| async move { Ok(super::find_result(store.cas(), action).await) })
+            .await
     }
 
-    async fn put_action_result(&self, _: &str, _: Digest, _: ActionResult) -> TierResult<()> {
-        unreachable!("nodes write results by put_results")
+    async fn put_action_result(
+        &self,
+        _: &str,
+        action: Digest,
+        result: ActionResult,
+    ) -> TierResult<()> {
+        assert_eq!(self.node, UPSTREAM, "nodes write results by put_results");
+        self.call(move |store| {
+            let result = result.clone();
+            async move { store.cas().action_cache().put(action, &result).await }
+        })
+        .await
     }
 }

@@ -113,7 +113,7 @@ async fn writes_that_wait_for_all_copies_do_not_wait_for_a_full_replica() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_node_tells_silent_replicas_from_full_ones() {
-    let (bytes, result) = (Bytes::from_static(b"forwarded"), ActionResult::default());
+    let bytes = Bytes::from_static(b"forwarded");
     for mode in [CopyMode::Async, CopyMode::Sync] {
         for are_silent in [true, false] {
             let cluster = three_nodes(mode).await;
@@ -123,20 +123,17 @@ async fn a_full_node_tells_silent_replicas_from_full_ones() {
                 cluster.nodes[other].disk.lock().is_full = !are_silent;
             }
             let blobs = &cluster.nodes["a"].blobs;
-            let blob = blobs.put(Digest::of(&bytes), bytes.clone()).await;
-            for written in [blob, blobs.action_cache().put(action(0), &result).await] {
-                match written {
-                    Err(BlobError::Upstream(_)) if are_silent => {}
-                    Err(BlobError::Full) if !are_silent => {}
-                    other => panic!("{mode:?}, silent: {are_silent}: {other:?}"),
-                }
+            match blobs.put(Digest::of(&bytes), bytes.clone()).await {
+                Err(BlobError::Upstream(_)) if are_silent => {}
+                Err(BlobError::Full) if !are_silent => {}
+                other => panic!("{mode:?}, silent: {are_silent}: {other:?}"),
             }
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_has_missed_a_forwarded_result_gets_it_before_any_renewal() {
+async fn a_replica_that_has_missed_the_result_of_a_full_node_gets_it_before_any_renewal() {
     let mut cluster = three_nodes(CopyMode::Async).await;
     for (number, writer) in [(1, "b"), (2, "a")] {
         cluster.nodes["a"].disk.lock().is_full = number == 2;
@@ -178,7 +175,7 @@ async fn a_full_node_does_not_answer_with_results_that_were_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_copy_does_not_replace_the_result_that_a_full_replica_has_forwarded() {
+async fn a_late_copy_does_not_replace_the_result_of_a_full_replica() {
     let mut cluster = three_nodes(CopyMode::Sync).await;
     cluster.nodes["a"].disk.lock().is_full = true;
     put_results(&mut cluster, "b", 1).await;
@@ -189,7 +186,7 @@ async fn a_late_copy_does_not_replace_the_result_that_a_full_replica_has_forward
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_forwarded_result_survives_the_only_replica_that_had_space() {
+async fn the_result_of_a_full_node_survives_the_loss_of_another() {
     let mut cluster = three_nodes(CopyMode::Async).await;
     put_results(&mut cluster, "b", 1).await;
     cluster.settle().await;
@@ -204,32 +201,21 @@ async fn a_forwarded_result_survives_the_only_replica_that_had_space() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_forwarded_result_is_not_replicated_after_it_was_replaced() {
-    for writer in ["a", "b"] {
-        let mut cluster = three_nodes(CopyMode::Sync).await;
-        let disk = cluster.nodes["a"].disk.clone();
-        disk.lock().is_full = true;
-        put_results(&mut cluster, "a", 1).await;
-        disk.lock().is_full = false;
-        put_results(&mut cluster, writer, 2).await;
-        cluster.settle().await;
-        let replica = cluster.nodes["a"].cache.writer.sender.store.clone();
-        let keys = (0..30).map(|number| result_key("", action(number)));
-        let stored: Vec<_> = keys.filter(|key| disk.lock().result(key).is_some()).collect();
-        assert!(!stored.is_empty());
-        for key in stored {
-            disk.lock().evict(&key);
-            assert_eq!(replica.result_to_replicate(key).await.unwrap(), None, "{writer}");
-        }
-    }
+async fn a_replica_without_space_for_results_serves_no_replaced_one() {
+    let mut cluster = three_nodes(CopyMode::Sync).await;
+    put_results(&mut cluster, "b", 1).await;
+    cluster.nodes["a"].disk.lock().refuses_results = true;
+    put_results(&mut cluster, "b", 2).await;
+    assert_results(&cluster, 2).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_replaces_a_forwarded_result_whose_time_is_ahead() {
+async fn a_write_at_a_full_node_replaces_a_result_whose_time_is_ahead() {
     let mut cluster = three_nodes(CopyMode::Sync).await;
     cluster.nodes.get_mut("b").unwrap().ahead = Duration::from_secs(60);
     put_results(&mut cluster, "b", 1).await;
     for number in [2, 3] {
+        assert_results(&cluster, number - 1).await;
         cluster.nodes["a"].disk.lock().is_full = number == 2;
         put_results(&mut cluster, "a", number).await;
     }
@@ -285,7 +271,7 @@ fn first_of_three_nodes() -> (Arc<Writer>, [MemoryDisk; 2]) {
     let stores = disks.each_ref().map(|disk| {
         let (store, serve) = disk.open();
         tokio::spawn(serve);
-        Cache::simulated(store).replica()
+        Cache::simulated(store, base::clock::Clock::start()).replica()
     });
     names.iter().zip(&stores).for_each(|(name, store)| network.connect(name, store.clone()));
     let ([store, ..], [_, second, third]) = (stores, disks);
@@ -391,8 +377,23 @@ async fn a_replica_that_does_not_respond_is_not_an_absence() {
         let error = blobs.stream(digest).await.err().unwrap().to_string();
         assert!(error.contains("a replica") && !error.contains("upstream"), "{error}");
         assert_eq!(blobs.find_missing(vec![digest]).await.unwrap(), [digest]);
+        let for_client = blobs.clone().with_unknown_as_error().find_missing(vec![digest]).await;
+        assert_eq!(for_client.is_ok(), cluster.placement().is_own(digest.hash()));
         cluster.network.set_faults(NO_FAULTS);
         assert!(matches!(blobs.stream(digest).await, Err(BlobError::NotFound(_))));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_substitute_that_reaches_no_node_denies_no_blob() {
+    let mut cluster = three_nodes(CopyMode::Async).await;
+    cluster.end_node("b", false);
+    cluster.publish_members();
+    cluster.network.set_faults(NetworkFaults { lost: 1000, ..NO_FAULTS });
+    let blobs = cluster.nodes["a"].blobs.clone().with_unknown_as_error();
+    for digest in (0..20).map(action) {
+        let is_owner = cluster.placement().is_owner(digest.hash());
+        assert_eq!(blobs.find_missing(vec![digest]).await.is_ok(), is_owner, "{digest}");
     }
 }
 

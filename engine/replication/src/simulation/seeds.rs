@@ -1,4 +1,4 @@
-//! Plays many histories, one for each seed. `scripts/soak cluster` has all CPUs play.
+//! Plays many histories, two for each seed. `scripts/soak cluster` has all CPUs play.
 
 use super::Cluster;
 use std::{
@@ -19,8 +19,11 @@ fn play(seed: u64, is_printed: bool) -> bool {
         .start_paused(true)
         .build()
         .expect("a runtime");
-    let played =
-        catch_unwind(AssertUnwindSafe(|| runtime.block_on(Cluster::play(seed, is_printed))));
+    let histories = async {
+        Cluster::play(seed, is_printed).await;
+        super::farm::play(seed, is_printed).await;
+    };
+    let played = catch_unwind(AssertUnwindSafe(|| runtime.block_on(histories)));
     if played.is_err() {
         eprintln!("seed {seed} fails; scripts/soak cluster --seed {seed} plays it again");
     }

@@ -220,6 +220,7 @@ impl Dispatcher {
             Kind::Started(started) => self.start_run(node, started),
             Kind::Closed(run) => self.jobs.close(node, run),
             Kind::Ended(ended) => self.end_run(node, ended),
+            Kind::Strays(offer) => self.inherit(vec![offer], &[]),
         }
     }
 

@@ -2,12 +2,14 @@
 //!
 //! Nodes of earlier versions never report. A node of this version is a *stray* if it reports to
 //! another dispatcher, because it or a member of this one can't reach the queue's owner. The
-//! members may still reach the stray, and it starts their actions if it has a free slot.
+//! members may still reach the stray, and it starts their actions if it has a free slot. Its offer
+//! comes from the member to which it reports.
 
 use crate::{
     dispatcher::{Dispatcher, SILENCE_MAX},
     peer::{PeerId, PeerInfo},
 };
+use proto::node::SeenOffer;
 use std::{collections::BTreeMap, time::Duration};
 
 /// Nodes that a message names.
@@ -52,6 +54,18 @@ impl Dispatcher {
             executor.is_stray = peer.legacy.is_none();
         });
         self.update_forecasts(peer.id);
+    }
+
+    /// The offers of the executors that report here, for a node that does not own the queue.
+    pub(crate) fn stray_offers(&self) -> Vec<SeenOffer> {
+        let is_member = |node: &u64| PeerId(*node) != self.own && self.is_attached(PeerId(*node));
+        if self.members.keys().all(|node| *node == self.own) {
+            return Vec::new();
+        }
+        let mut offers = self.executors.seen_offers(self.now);
+        offers.iter_mut().for_each(|offer| offer.nodes.retain(is_member));
+        offers.retain(|offer| !offer.nodes.is_empty());
+        offers
     }
 
     /// Says which executors do not report here; `None` if all do.

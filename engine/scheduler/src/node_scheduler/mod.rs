@@ -314,6 +314,7 @@ impl Scheduler {
         let now = self.now;
         self.dispatcher.tick();
         self.link.request_heartbeat();
+        self.report_strays();
         self.release_unaccepted();
         let live = self.operations.iter();
         let abandoned: Vec<_> = live

@@ -55,6 +55,14 @@ impl Scheduler {
         self.link.outbox.take()
     }
 
+    /// Tells the owner of the queue about the executors that report to this node instead.
+    pub(super) fn report_strays(&mut self) {
+        if self.link.is_remote {
+            let offers = self.dispatcher.stray_offers();
+            offers.into_iter().for_each(|offer| self.link.report(Kind::Strays(offer)));
+        }
+    }
+
     /// Demand and capacity of the cluster. A peer's summary is up to a second old.
     pub(crate) fn summary(&mut self) -> QueueSummary {
         let summary = match self.link.is_remote {

@@ -46,23 +46,6 @@ pub struct StoredActionResult {
     pub(crate) record: (u32, u32),
 }
 
-/// Records that all blobs of a result are present.
-#[derive(Clone, Copy, Debug)]
-pub struct CompletenessMark {
-    /// Changes when one of the blobs may be lost, such as [`crate::Store::loss_generation`].
-    pub generation: u64,
-    /// The shortest lease of those blobs that other stores keep.
-    pub lease_seconds_max: u32,
-}
-
-impl CompletenessMark {
-    /// For blobs that are all in this store.
-    #[must_use]
-    pub const fn local(generation: u64) -> Self {
-        Self { generation, lease_seconds_max: u32::MAX }
-    }
-}
-
 impl StoredActionResult {
     /// The result of an entry that was just used.
     fn new(entry: &ActionResultEntry, bytes: Bytes) -> Self {
@@ -186,7 +169,7 @@ impl Shard {
         bytes: &[u8],
     ) -> Result<()> {
         let _share =
-            self.reserve_space(format::record_bytes_with_footer(bytes.len() as u64)).await?;
+            self.reserve_result_space(format::record_bytes_with_footer(bytes.len() as u64)).await?;
         let _writing = self.result_locks.lock_to_create(key).await;
         self.write_action_result(key, bytes).await
     }
@@ -199,7 +182,7 @@ impl Shard {
         update: &UpdateResult,
     ) -> Result<Option<Bytes>> {
         let _share =
-            self.reserve_space(format::record_bytes_with_footer(bytes.len() as u64)).await?;
+            self.reserve_result_space(format::record_bytes_with_footer(bytes.len() as u64)).await?;
         // The lock for removing is held by one request alone.
         let _merging = self.result_locks.lock_to_remove(key).await;
         let earlier = self.peek_action_result(key).await?;
@@ -233,14 +216,14 @@ impl Shard {
         &self,
         key: &[u8; HASH_BYTES],
         record: (u32, u32),
-        mark: CompletenessMark,
+        generation: u64,
     ) {
         if let Some(entry) = self.action_results.borrow_mut().get_mut(key)
             && (entry.location.segment, entry.location.offset) == record
         {
-            let lease = self.lease_seconds().min(mark.lease_seconds_max);
-            entry.complete_at_generation = mark.generation;
-            entry.complete_until = self.env.clock.seconds().saturating_add(lease / 2);
+            entry.complete_at_generation = generation;
+            entry.complete_until =
+                self.env.clock.seconds().saturating_add(self.lease_seconds() / 2);
         }
     }
 }

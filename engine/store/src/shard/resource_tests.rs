@@ -74,7 +74,8 @@ fn the_blobs_of_a_deleted_segment_become_misses() {
 
 #[test]
 fn an_index_at_its_limit_evicts_and_refuses_only_for_leases() {
-    for (lease, stored) in [(Duration::ZERO, 1000), (Duration::from_hours(1), 300)] {
+    // The last hundredth is for action results.
+    for (lease, stored) in [(Duration::ZERO, 1000), (Duration::from_hours(1), 297)] {
         let directory = tempfile::tempdir().unwrap();
         let context = small_segments(directory.path(), lease, index_for(300));
         with_shards(context, 1, true, async move |shards| {

@@ -87,6 +87,7 @@ pub struct LeaseSeconds {
 
 /// The settings that can change while the store runs. All clones change together.
 #[derive(Clone, Debug)]
+#[cfg_attr(feature = "simulation", derive(Default))]
 pub struct LiveSettings {
     shared: Arc<AtomicSettings>,
     /// The limit of one disk; 0 = the shared one.

@@ -278,6 +278,26 @@ fn a_blob_that_does_not_fit_is_refused_and_leaves_nothing() {
 }
 
 #[test]
+fn a_store_that_blobs_have_filled_still_accepts_results() {
+    let directory = tempfile::tempdir().unwrap();
+    let bounded = config_with(directory.path(), |settings| settings.bytes_max = 4_000_000);
+    with_shards(bounded, 1, true, async |shards| {
+        let mut size = 400_000;
+        while size > 10 {
+            let blob = test_blob(size);
+            size = match shards[0].put(Digest::of(&blob), BlobSource::Bytes(blob)).await {
+                Ok(_) => size - 1,
+                Err(BlobError::Full) => size / 4,
+                Err(error) => panic!("{error}"),
+            };
+        }
+        for key in 0..20 {
+            shards[0].put_action_result(&[key; 32], &[7; 500]).await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn segments_are_sealed_when_full_and_all_their_records_are_found() {
     let directory = tempfile::tempdir().unwrap();
     let blobs: Vec<Bytes> = (0..100).map(|at| test_blob(50_000 + at)).collect();
@@ -458,18 +478,14 @@ fn a_result_is_marked_complete_only_if_it_is_still_the_same() {
         shards[0].put_action_result(&key, b"first").await.unwrap();
         let first = shards[0].get_action_result(&key).await.unwrap().unwrap();
         shards[0].put_action_result(&key, b"second").await.unwrap();
-        shards[0].mark_result_complete(&key, first.record, CompletenessMark::local(7));
+        shards[0].mark_result_complete(&key, first.record, 7);
         let second = shards[0].get_action_result(&key).await.unwrap().unwrap();
         assert_eq!(second.complete_at_generation, 0);
-        shards[0].mark_result_complete(&key, second.record, CompletenessMark::local(7));
+        shards[0].mark_result_complete(&key, second.record, 7);
         assert_eq!(
             shards[0].get_action_result(&key).await.unwrap().unwrap().complete_at_generation,
             7
         );
-        let unleased = CompletenessMark { generation: 8, lease_seconds_max: 0 };
-        shards[0].mark_result_complete(&key, second.record, unleased);
-        let third = shards[0].get_action_result(&key).await.unwrap().unwrap();
-        assert_eq!(third.complete_at_generation, 0, "another store may have evicted a blob");
     });
 }
 

@@ -6,7 +6,7 @@ use crate::{
     blob::Result,
     disks::no_disk_error,
     shard::{
-        CompletenessMark, Shard, StoredActionResult,
+        Shard, StoredActionResult,
         index::{
             blob_entry::NO_SEGMENT,
             blob_index::{INDEX_PARTS, index_part},
@@ -111,14 +111,9 @@ impl ShardSet {
             .map_or(Some(Ok(None)), |home| home.shard.peek_cached_action_result(key))
     }
 
-    pub(crate) fn mark_result_complete(
-        &self,
-        key: &Key,
-        record: (u32, u32),
-        mark: CompletenessMark,
-    ) {
+    pub(crate) fn mark_result_complete(&self, key: &Key, record: (u32, u32), generation: u64) {
         if let Some(home) = self.home_of(index_part(key)) {
-            home.shard.mark_result_complete(key, record, mark);
+            home.shard.mark_result_complete(key, record, generation);
         }
     }
 

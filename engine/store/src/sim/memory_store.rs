@@ -24,8 +24,10 @@ const INBOX_LEN_MAX: usize = 500;
 /// What a store has, and since when, by the part in which it is listed.
 #[derive(Debug, Default)]
 pub struct StoreContents {
-    /// Whether it takes nothing more.
+    /// Whether it takes no more blobs.
     pub is_full: bool,
+    /// Whether the reserve for results is used up too.
+    pub refuses_results: bool,
     blobs: BTreeMap<usize, BTreeMap<Digest, (Bytes, Instant)>>,
     results: BTreeMap<usize, BTreeMap<[u8; HASH_BYTES], (Bytes, Instant)>>,
 }
@@ -141,7 +143,7 @@ impl StoreContents {
             Request::PeekActionResult { key, reply } => {
                 drop(reply.send(Ok(self.result(&key).cloned())));
             }
-            Request::PutActionResult { reply, .. } if self.is_full => {
+            Request::PutActionResult { reply, .. } if self.refuses_results => {
                 drop(reply.send(Err(BlobError::Full)));
             }
             Request::PutActionResult { key, bytes, update, reply } => {

@@ -2,7 +2,7 @@
 //! of them do the same.
 
 use crate::peers::{PeerConnection, PeerNetwork};
-use base::clock::unix_millis;
+use base::clock::{millis, unix_millis};
 use cluster::ClusterSnapshot;
 use futures_util::future::join_all;
 use proto::node::{CheckRequest, CheckResponse, PeerCheck, cluster_client::ClusterClient};
@@ -13,6 +13,7 @@ use std::{
     sync::Arc,
     time::{Duration, SystemTime},
 };
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 /// How far a check goes: the other nodes call each other, too.
@@ -21,8 +22,10 @@ const DEPTH_MAX: u32 = 2;
 const NODES_MAX: usize = 32;
 /// The time for a node to answer by itself.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause before the call that is timed.
+const PROBE_PAUSE: Duration = Duration::from_millis(150);
 /// The time for a node that calls all others before it answers.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl PeerNetwork {
     /// Calls all other nodes, and has them do the same if `depth` is more than 1.
@@ -64,14 +67,27 @@ impl PeerNetwork {
         // The peer may have answered at any moment of a slow call.
         let answered_at = time.clamp(sent_at, sent_at.max(unix_millis(SystemTime::now())));
         let clock_ahead_millis = time.wrapping_sub(answered_at).cast_signed();
+        // The first call may have had to connect, and has ended while a stalling node was running.
+        tokio::time::sleep(PROBE_PAUSE).await;
+        let round_trip_millis = Some(millis(self.round_trip(node).await));
+        let check = PeerCheck { clock_ahead_millis, round_trip_millis, ..check.clone() };
         if depth == 0 {
-            return PeerCheck { clock_ahead_millis, ..check };
+            return check;
         }
         match call_check(&peer, depth, CHECK_TIMEOUT).await {
             Ok(CheckResponse { peers, missing_seeds, tokens_checksum, .. }) => {
-                PeerCheck { clock_ahead_millis, peers, missing_seeds, tokens_checksum, ..check }
+                PeerCheck { peers, missing_seeds, tokens_checksum, ..check }
             }
             Err(status) => failed(error_text(&status)),
+        }
+    }
+
+    /// The duration of an empty call; [`ANSWER_TIMEOUT`] if it fails.
+    pub(super) async fn round_trip(&self, node: &str) -> Duration {
+        let (started, peer) = (Instant::now(), self.connection_to(node));
+        match peer {
+            Some(peer) if call_check(&peer, 0, ANSWER_TIMEOUT).await.is_ok() => started.elapsed(),
+            _ => ANSWER_TIMEOUT,
         }
     }
 

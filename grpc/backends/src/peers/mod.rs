@@ -19,6 +19,7 @@ pub(crate) mod peer_operations;
 pub mod queries;
 pub mod queue_session;
 pub mod remote_workers;
+pub mod succession;
 
 pub use crate::peers::peer_connection::PeerConnection;
 

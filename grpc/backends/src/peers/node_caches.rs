@@ -1,20 +1,20 @@
 //! The caches of the other nodes: blobs by the calls that clients use, action results, and which
 //! blobs there are, by `ringforge.v1.NodeCache`.
 
-use crate::peers::{PeerConnection, PeerNetwork};
+use crate::peers::{PeerConnection, PeerNetwork, link_check::error_text};
 use async_trait::async_trait;
 use base::{
     digest::Digest,
     tier::{Tier, TierError, TierResult},
 };
 use bytes::Bytes;
-use cache::cluster::{ClusterNodes, NodeCache, ResultCopy, ResultKey, SourceQuery};
+use cache::cluster::{ClusterNodes, NodeCache, ResultCopy, ResultKey, ShareError, SourceQuery};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use net::protocol::packed_digests::{PACKED_DIGESTS_MAX, pack_digests};
 use proto::node::{
     self, AssignSourceRequest, CopyLeasesRequest, FindBlobByHashRequest, FindBlobsRequest,
-    GetResultCopiesRequest, GetResultCopyRequest, PutResultCopiesRequest,
-    node_cache_client::NodeCacheClient,
+    GetResultCopiesRequest, GetResultCopyRequest, PutResultCopiesRequest, ShareDeletionsRequest,
+    ShareDeletionsResponse, node_cache_client::NodeCacheClient,
 };
 use protocol::connection::Disconnects;
 use remote::CallKind;
@@ -32,6 +32,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const READ_TERMS: (CallKind, Duration) = (CallKind::GetActionResult, CALL_TIMEOUT);
 /// The time for a presence query, for which the node may query its upstream cache.
 const FIND_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for a node to merge and save deletions.
+const DELETIONS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Calls at the same time to a node of an earlier version, for results that others answer in one.
 const SINGLE_CALLS_MAX: usize = 32;
 /// Bytes of the largest message: a result with inline outputs.
@@ -268,6 +270,22 @@ impl NodeCache for PeerConnection {
         let terms = (CallKind::PutActionResult, CALL_TIMEOUT);
         // A result that is too large for the other node would stop all copies behind it.
         self.call_node_cache(terms, call).await.map(drop)
+    }
+
+    /// It passes the circuit breaker, which would hide that the node is back.
+    async fn share_deletions(
+        &self,
+        request: ShareDeletionsRequest,
+    ) -> Result<ShareDeletionsResponse, ShareError> {
+        let time = if request.buckets.is_empty() { FIND_TIMEOUT } else { DELETIONS_TIMEOUT };
+        let mut client = self.node_cache_client();
+        let call = tokio::time::timeout(time * self.timeout_scale, client.share_deletions(request));
+        match call.await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Err(status)) if status.code() == Code::Unimplemented => Err(ShareError::Unsupported),
+            Ok(Err(status)) => Err(ShareError::Failed(error_text(&status))),
+            Err(_) => Err(ShareError::Failed("it does not respond".to_owned())),
+        }
     }
 }
 

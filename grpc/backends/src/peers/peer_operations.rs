@@ -15,12 +15,15 @@ use proto::{
     reapi::{WaitExecutionRequest, execution_client::ExecutionClient},
 };
 use protocol::error_status;
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 use tonic::{Code, Status};
 
 /// Messages of an operation that are buffered on this node.
 const MESSAGES_MAX: usize = 16;
+
+/// The time for a node to accept WaitExecution.
+const WAIT_CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Pieces of an action's output that are buffered for one reader.
 const PIECES_MAX: usize = 4;
@@ -42,10 +45,7 @@ impl PeerNetwork {
         operation: &str,
         head: RequestHead<'_>,
     ) -> Result<Option<Arc<PeerConnection>>, Status> {
-        let not_found = || {
-            let message = format!("no node has the operation {operation:?}; execute again");
-            Status::not_found(error_status::shorten_message(message))
-        };
+        let not_found = || operation_not_found(operation);
         match operation.split_once(':') {
             Some((node, _)) if node == &**self.node_id() => Ok(None),
             // The name is malformed, which this node reports itself.
@@ -55,7 +55,9 @@ impl PeerNetwork {
         }
     }
 
-    /// Follows an operation on another node, for WaitExecution.
+    /// Follows an operation on another node, for WaitExecution. If that node can't be called, the
+    /// operation is NOT_FOUND: the client then executes again, which joins the run. Its retries
+    /// would end before gossip drops the node.
     pub fn wait_execution_on_peer(
         &self,
         peer: &PeerConnection,
@@ -64,11 +66,17 @@ impl PeerNetwork {
         let (sender, receiver) = mpsc::channel(MESSAGES_MAX);
         let mut client =
             ExecutionClient::new(peer.connection.clone()).max_decoding_message_size(usize::MAX);
+        let patience = WAIT_CALL_TIMEOUT * self.config.timeout_scale;
         let relay = async move {
-            let request = WaitExecutionRequest { name };
-            let mut stream = match client.wait_execution(request).await {
+            let call = client.wait_execution(WaitExecutionRequest { name: name.clone() });
+            let response = tokio::time::timeout(patience, call).await;
+            let response = response.unwrap_or_else(|_| Err(Status::unavailable("")));
+            let mut stream = match response.map_err(|status| relay_status(&status)) {
                 Ok(response) => response.into_inner(),
-                Err(status) => return drop(sender.send(Err(relay_status(&status))).await),
+                Err(status) if matches!(status.code(), Code::Unavailable | Code::Cancelled) => {
+                    return drop(sender.send(Err(operation_not_found(&name))).await);
+                }
+                Err(status) => return drop(sender.send(Err(status)).await),
             };
             loop {
                 let message = match stream.message().await {
@@ -145,6 +153,11 @@ impl PeerNetwork {
             }
         }
     }
+}
+
+fn operation_not_found(operation: &str) -> Status {
+    let message = format!("no node has the operation {operation:?}; execute again");
+    Status::not_found(error_status::shorten_message(message))
 }
 
 /// Passes the status of another node to a client. A broken connection becomes UNAVAILABLE, which

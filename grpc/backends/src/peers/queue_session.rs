@@ -4,14 +4,11 @@
 //! that order that answers, and at the latest to itself, so it never depends on another node. It
 //! leaves a working session only when a better one has answered.
 
-use crate::peers::PeerNetwork;
+use crate::peers::{PeerNetwork, succession::succession};
 use base::backoff::Backoff;
-use cluster::ClusterSnapshot;
 use futures_util::stream;
 use prost::Message;
-use proto::node::{
-    NodeRole, NodeState, QueueEvent, QueueReport, QueueUpdate, queue_client::QueueClient,
-};
+use proto::node::{NodeState, QueueEvent, QueueReport, QueueUpdate, queue_client::QueueClient};
 use protocol::error_status::shorten_message;
 use scheduler::{Executions, QueueSession};
 use std::{collections::HashMap, sync::Arc, time::Duration};
@@ -33,18 +30,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A report is sent when it has this size. One event may add 256 KiB.
 const REPORT_BYTES: usize = 512 << 10;
 const UPDATE_BYTES_MAX: usize = 64 << 20;
-
-/// The nodes that can own the queue, this one included, in the order in which they do. Executors
-/// come and go, and a node that joins must not move the queue, so the oldest other node is first.
-pub fn succession(snapshot: &ClusterSnapshot) -> Vec<&NodeState> {
-    let peers = snapshot.peers.values().filter_map(|peer| peer.state.as_deref());
-    let mut states: Vec<_> = peers.chain([&*snapshot.own]).filter(|one| one.has_queue).collect();
-    states.sort_unstable_by_key(|state| {
-        let is_executor = state.role() == NodeRole::Executor;
-        (state.draining, state.stalled, is_executor, state.started, &state.node_id)
-    });
-    states
-}
 
 /// The session to a peer. Dropping it ends the session.
 struct Session {

@@ -2,8 +2,14 @@
 
 use crate::{BuildContext, results_client::call_peer};
 use base::digest::{Digest, DigestFunction};
-use cache::{Access, Cas, action_cache::shared_original};
-use futures_util::future::join_all;
+use cache::{
+    Access, Cas,
+    action_cache::{ResultDeletion, shared_original},
+};
+use futures_util::{
+    future::join_all,
+    stream::{self, StreamExt, TryStreamExt},
+};
 use proto::{
     node::{DeleteResultsRequest, DeleteResultsResponse},
     reapi,
@@ -17,6 +23,10 @@ use tonic::Status;
 
 /// How long another node may search its results.
 const PEER_TIMEOUT: Duration = Duration::from_secs(600);
+/// Results that are deleted concurrently if each takes its own calls.
+const CONCURRENT_DELETIONS: usize = 32;
+/// Failures in a response. Further ones probably have the same cause.
+const FAILURES_MAX: usize = 100;
 
 /// The request that deletes the result of one action.
 pub fn deletion_of(instance: &str, action: Digest) -> DeleteResultsRequest {
@@ -28,8 +38,8 @@ pub fn deletion_of(instance: &str, action: Digest) -> DeleteResultsRequest {
     }
 }
 
-/// As [`delete_results`]. If several actions share the result by reuse, it is deleted for all:
-/// first the original, so that no further copies are made.
+/// Deletes what a client has named, everywhere. If several actions share the result by reuse, it
+/// is deleted for all: first the original, so that no further copies are made.
 ///
 /// # Errors
 /// As [`delete_results`].
@@ -39,7 +49,7 @@ pub async fn delete_with_copies(
 ) -> Result<DeleteResultsResponse, Status> {
     let request = DeleteResultsRequest { only_copies: false, ..request };
     let (Some(named), None) = (&request.action_digest, &request.output_digest) else {
-        return delete_results(context, request, false).await;
+        return delete_in_cluster(context, request).await;
     };
     let instance = &request.instance_name;
     let cas = context.node.cache.cas(instance, Access::Operator).for_other_threads();
@@ -48,28 +58,91 @@ pub async fn delete_with_copies(
     // Copies may outlive their original.
     let reuses = context.node.executions.iter().any(|all| all.limits().reuses_results);
     let original = record.and_then(|record| shared_original(action, &record.result));
-    let Some(original) = original.or(reuses.then_some(action)) else {
-        return delete_results(context, request, false).await;
-    };
-    let search = DeleteResultsRequest { only_copies: true, ..deletion_of(instance, original) };
-    let first = (original != action).then(|| deletion_of(instance, original));
-    let runtime = &context.node.control_runtime;
-    let context = context.clone();
+    let original = original.or(reuses.then_some(action));
+    let (runtime, context, instance) =
+        (&context.node.control_runtime, context.clone(), instance.clone());
+    // It goes on if the client goes away.
     let delete = async move {
         let mut total = DeleteResultsResponse::default();
-        for request in first.into_iter().chain([request, search]) {
-            let mut response = delete_results(&context, request, false).await?;
-            response.failures.retain(|why| !total.failures.contains(why));
-            total.deleted += response.deleted;
-            total.failures.extend(response.failures);
+        for action in original.filter(|original| *original != action).into_iter().chain([action]) {
+            add_response(
+                &mut total,
+                delete_actions(&context, vec![(instance.clone(), action)]).await?,
+            );
+        }
+        if let Some(original) = original {
+            let search =
+                DeleteResultsRequest { only_copies: true, ..deletion_of(&instance, original) };
+            add_response(&mut total, delete_in_cluster(&context, search).await?);
         }
         Ok(total)
     };
     runtime.spawn(delete).await.map_err(|_| stopping_status())?
 }
 
-/// Deletes results for a caller who may do so. `is_from_peer`: the other nodes and the upstream
-/// cache are left to the node that sends the request.
+fn add_response(total: &mut DeleteResultsResponse, response: DeleteResultsResponse) {
+    total.deleted += response.deleted;
+    for why in response.failures {
+        if total.failures.len() < FAILURES_MAX && !total.failures.contains(&why) {
+            total.failures.push(why);
+        }
+    }
+}
+
+/// Deletes the results of actions, each named with its instance, everywhere.
+pub(super) async fn delete_actions(
+    context: &BuildContext,
+    actions: Vec<(String, Digest)>,
+) -> Result<DeleteResultsResponse, Status> {
+    let cas = context.node.cache.cas("", Access::Operator).for_other_threads();
+    let (mut total, is_batch) = (absent_nodes(context), actions.len() > 1);
+    let deletion = cas.action_cache().delete_everywhere(actions.clone(), live_nodes(context));
+    if let Some(ResultDeletion { deleted, failures, .. }) = deletion.await.map_err(blob_status)? {
+        add_response(&mut total, DeleteResultsResponse { deleted, failures });
+    } else {
+        let requests: Vec<_> = actions.iter().map(|(name, it)| deletion_of(name, *it)).collect();
+        let deletions = stream::iter(requests).map(|it| delete_results(context, it, false));
+        let mut deletions = deletions.buffer_unordered(CONCURRENT_DELETIONS);
+        while let Some(response) = deletions.try_next().await? {
+            let deleted = if is_batch { 1 } else { response.deleted };
+            add_response(&mut total, DeleteResultsResponse { deleted, ..response });
+        }
+    }
+    // A node may have failed meanwhile.
+    add_response(&mut total, absent_nodes(context));
+    Ok(total)
+}
+
+/// As [`delete_results`], and also names the storage nodes that it can't call.
+async fn delete_in_cluster(
+    context: &BuildContext,
+    request: DeleteResultsRequest,
+) -> Result<DeleteResultsResponse, Status> {
+    let mut total = absent_nodes(context);
+    add_response(&mut total, delete_results(context, request, false).await?);
+    Ok(total)
+}
+
+fn live_nodes(context: &BuildContext) -> Vec<Arc<str>> {
+    let snapshot = context.node.peers.0.as_ref().map(|network| network.peers().snapshot());
+    snapshot.iter().flat_map(|snapshot| snapshot.peers.keys().cloned()).collect()
+}
+
+/// A failure for each storage node that may be serving without contact to this one.
+fn absent_nodes(context: &BuildContext) -> DeleteResultsResponse {
+    let view = context.node.peers.0.as_ref().map(|it| it.peers().storage().borrow().clone());
+    let describe = |node| {
+        format!(
+            "{node}: it is down or cut off; repeat this when it is back, or after `ringforge \
+             decommission {node}`"
+        )
+    };
+    let failures = view.iter().flat_map(|view| view.absent.iter().map(describe)).collect();
+    DeleteResultsResponse { deleted: 0, failures }
+}
+
+/// Has each running node delete results by itself, for a caller who may do so. `is_from_peer`: the
+/// other nodes and the upstream cache are left to the node that sends the request.
 ///
 /// # Errors
 /// INVALID_ARGUMENT, and those of the store. Failures elsewhere are in the response.
@@ -102,13 +175,8 @@ pub async fn delete_results(
     let deletion = deletion.map_err(|_| stopping_status())?.map_err(blob_status)?;
     let mut response =
         DeleteResultsResponse { deleted: deletion.deleted, failures: deletion.failures };
-    if let Some(network) = context.node.peers.0.as_ref().filter(|_| !is_from_peer) {
-        // A node that is down gets the tombstone when it returns, but may have unknown copies.
-        let nodes = match only_copies {
-            true => context.node.peers.names().into_iter().collect(),
-            false => network.peers().snapshot().peers.keys().cloned().collect(),
-        };
-        delete_on_peers(context, nodes, &request, &mut response).await;
+    if !is_from_peer {
+        delete_on_peers(context, live_nodes(context), &request, &mut response).await;
         response.deleted = response.deleted.max(deletion.was_at_replica.into());
     }
     Ok(response)

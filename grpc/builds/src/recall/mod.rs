@@ -23,15 +23,12 @@ use self::inventory::Inventory;
 use crate::{
     BuildContext,
     calls::report::merge_records,
-    recall::deletion::{delete_results, deletion_of},
+    recall::deletion::delete_actions,
     results_client::{call_peer, call_peers},
 };
 use base::digest::{Digest, parse_digest_text};
 use cache::{Access, Cas};
-use futures_util::{
-    future::join,
-    stream::{self, StreamExt},
-};
+use futures_util::future::join;
 use proto::node::{
     BuildSummary, FindConsumersRequest, ListBuildsResponse, RecallRequest, RecallResponse,
     RecalledResult, StoredResultsCursor, recalled_result::Reason,
@@ -47,7 +44,6 @@ const LISTED_MAX: usize = 1_000;
 const GAPS_MAX: usize = 100;
 /// Repetitions of step 3.
 const ROUNDS_MAX: usize = 10;
-const CONCURRENT_DELETIONS: usize = 32;
 /// Actions in one request for consumers, which stays below 4 MiB.
 const ACTIONS_PER_REQUEST: usize = 40_000;
 const PEER_TIMEOUT: Duration = Duration::from_secs(120);
@@ -189,20 +185,18 @@ async fn delete_all(
     results: &[RecalledResult],
     gaps: &mut BTreeSet<String>,
 ) -> u64 {
-    let requests = results.iter().filter_map(|result| {
-        Some(deletion_of(&result.instance_name, parse_digest_text(&result.action)?))
-    });
-    let deletions = stream::iter(requests).map(|request| delete_results(context, request, false));
-    let (mut deletions, mut deleted) = (deletions.buffer_unordered(CONCURRENT_DELETIONS), 0);
-    while let Some(deletion) = deletions.next().await {
-        deleted += u64::from(deletion.is_ok());
-        let own = |status: Status| vec![format!("{}: {}", context.node.node_id, status.message())];
-        for why in deletion.map_or_else(own, |deletion| deletion.failures) {
-            if gaps.len() < GAPS_MAX {
-                gaps.insert(shorten_message(format!("results may remain on {why}")));
-            }
-        }
+    let name =
+        |it: &RecalledResult| Some((it.instance_name.clone(), parse_digest_text(&it.action)?));
+    let actions: Vec<_> = results.iter().filter_map(name).collect();
+    let count = actions.len() as u64;
+    if count == 0 {
+        return 0;
     }
+    let (deleted, failures) = match delete_actions(context, actions).await {
+        Ok(deletion) => (count, deletion.failures),
+        Err(status) => (0, vec![format!("{}: {}", context.node.node_id, status.message())]),
+    };
+    gaps.extend(failures.iter().map(|why| shorten_message(format!("results may remain on {why}"))));
     deleted
 }
 

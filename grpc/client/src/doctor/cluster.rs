@@ -20,6 +20,8 @@ use tonic::{Code, Status};
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Faults of one kind that are printed; further ones are likely the same.
 const FAULTS_MAX: usize = 10;
+/// Far more than any call within a region takes.
+const SLOW_CALL_MILLIS: u64 = 200;
 /// Clocks that differ by more are set wrongly, or not at all.
 const CLOCK_DIFFERENCE_MAX_MILLIS: u64 = 1000;
 
@@ -101,6 +103,7 @@ fn report_links(findings: &mut Findings, view: &ViewResponse, check: &CheckRespo
         let peers = peer.peers.iter();
         peers.map(move |other| (&*peer.node_id, other))
     }));
+    report_slow_nodes(findings, links.clone().map(|(_, to)| to));
     let broken: Vec<(&str, &PeerCheck)> = links.filter(|(_, to)| !to.error.is_empty()).collect();
     for (from, PeerCheck { node_id, error, .. }) in broken.iter().take(FAULTS_MAX) {
         let remedy = "make that node's server.listen reachable from its peers, or set \
@@ -115,6 +118,20 @@ fn report_links(findings: &mut Findings, view: &ViewResponse, check: &CheckRespo
             false => "all nodes can call each other".to_owned(),
         };
         findings.ok("links", text);
+    }
+}
+
+/// A node is slow if even its fastest caller waits. Otherwise the callers are slow or distant.
+fn report_slow_nodes<'a>(findings: &mut Findings, calls: impl Iterator<Item = &'a PeerCheck>) {
+    let mut fastest: BTreeMap<&str, u64> = BTreeMap::new();
+    for (node, millis) in calls.filter_map(|to| Some((&*to.node_id, to.round_trip_millis?))) {
+        fastest.entry(node).and_modify(|known| *known = millis.min(*known)).or_insert(millis);
+    }
+    fastest.retain(|_, millis| *millis >= SLOW_CALL_MILLIS);
+    for (node, millis) in fastest.into_iter().take(FAULTS_MAX) {
+        let text = format!("{node} takes {millis} ms or more for an empty call from another node");
+        let remedy = "check its network and CPUs, or stop it: every cache miss may wait for it";
+        findings.warning("links", text, remedy);
     }
 }
 
@@ -277,6 +294,7 @@ ok       copies    no entry has only one replica
         let seeds = vec!["10.0.0.4:7946".to_owned()];
         let late = PeerCheck {
             clock_ahead_millis: -90_000,
+            round_trip_millis: Some(900),
             missing_seeds: seeds.clone(),
             ..peer("n2", "", vec![peer("n3", "refused", Vec::new())])
         };
@@ -291,7 +309,8 @@ ok       copies    no entry has only one replica
             "warning  versions  0.1.0 (n1); 0.2.0 (n2)",
             "warning  copies    n2 does not share its cache",
             "warning  copies    blobs and action results that may have only one replica: 7 of n1",
-            "1 error, 5 warnings",
+            "warning  links     n2 takes 900 ms or more for an empty call",
+            "1 error, 6 warnings",
         ] {
             assert!(found.contains(expect), "{expect}\n{found}");
         }

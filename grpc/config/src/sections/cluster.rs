@@ -69,6 +69,8 @@ pub struct ClusterSettings {
     pub out_after: Duration,
     /// How long a starting node looks for peers before it serves alone.
     pub join_timeout: Duration,
+    /// Whether the node stays ready after most storage nodes have vanished.
+    pub ready_when_isolated: bool,
     /// The factor on all timeouts that detect failed nodes.
     pub timeout_scale: u32,
 }

@@ -212,6 +212,7 @@ pub const METHODS: &[(&str, RequiredPermission)] = {
         ("/ringforge.v1.NodeCache/PutResults", NodeWrite),
         ("/ringforge.v1.NodeCache/AssignSource", AnyPermission),
         ("/ringforge.v1.NodeCache/CopyLeases", AnyPermission),
+        ("/ringforge.v1.NodeCache/ShareDeletions", NodeWrite),
     ]
 };
 

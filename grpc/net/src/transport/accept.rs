@@ -52,6 +52,7 @@ struct ConnectionTotals {
     accepted: AtomicU64,
     refused: AtomicU64,
     failures: FailureLog,
+    is_shedding: watch::Sender<bool>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +68,15 @@ pub struct ConnectionCounts {
 }
 
 impl ConnectionBalancer {
+    /// While this is set, gRPC clients are asked to connect again, perhaps to another node.
+    pub fn set_shedding(&self, is_shedding: bool) {
+        self.totals.is_shedding.send_replace(is_shedding);
+    }
+
+    pub(crate) fn shedding(&self) -> watch::Receiver<bool> {
+        self.totals.is_shedding.subscribe()
+    }
+
     /// Returns the balancer and the queue of each core. The queues are unbounded because the number
     /// of open connections is limited, and that includes connections in a queue. HTTP/1 clients
     /// open a hundred connections at once.

@@ -52,6 +52,9 @@ const CLOSE_WAIT: Duration = Duration::from_secs(1);
 /// does not repeat large ones.
 const AGE_GRACE_MAX: Duration = Duration::from_secs(30);
 
+/// How long a connection lasts while the node sheds them. A load balancer may send the client back.
+const SHEDDING_DELAY: Duration = Duration::from_secs(2);
+
 /// How long a request waits for its end before the service sees it; timers round it up to a tick.
 const BODY_WAIT: Duration = Duration::from_millis(1);
 
@@ -74,7 +77,7 @@ impl PeerMark {
 enum Event {
     /// The node drains.
     Drain,
-    /// The connection has reached its maximum age.
+    /// The connection has reached its maximum age, or the node sheds it.
     Aged,
     /// The client had time to send the calls that it began before it learned of that.
     AgeGraceOver,
@@ -124,6 +127,8 @@ impl CoreBuffers {
 pub(crate) struct CoreResources<L> {
     pub timers: Timers,
     pub buffers: CoreBuffers,
+    /// See [`ConnectionBalancer::set_shedding`](super::ConnectionBalancer::set_shedding).
+    pub(crate) shedding: watch::Receiver<bool>,
     /// Gets the errors of the client.
     pub(crate) log_failure: L,
 }
@@ -134,8 +139,9 @@ pub(crate) async fn serve_grpc_connection<S: Service>(
     service: S,
     config: ConnectionConfig,
     draining: watch::Receiver<bool>,
-    CoreResources { timers, buffers, log_failure }: CoreResources<impl Fn(ConnectionFailure, &str)>,
+    resources: CoreResources<impl Fn(ConnectionFailure, &str)>,
 ) {
+    let CoreResources { timers, buffers, shedding, log_failure } = resources;
     let EstablishedConnection { socket, certificate, client_address, .. } = connection;
     let mut extensions = Extensions::new();
     extensions.insert(auth::ClientConnection::new(client_address));
@@ -153,7 +159,7 @@ pub(crate) async fn serve_grpc_connection<S: Service>(
     let mut connection = Connection::new(socket, service, http2_config, extensions);
     let mut server = GrpcConnection {
         connection: &mut connection,
-        events: first_events(&config, &timers, draining.clone()),
+        events: first_events(&config, &timers, draining.clone(), shedding),
         timers: &timers,
         is_aged: false,
         waits_for_bodies: false,
@@ -195,8 +201,14 @@ fn first_events(
     config: &ConnectionConfig,
     timers: &Timers,
     draining: watch::Receiver<bool>,
+    mut shedding: watch::Receiver<bool>,
 ) -> Events {
-    let events = Events::new();
+    let (events, own_timers) = (Events::new(), timers.clone());
+    events.push(Box::pin(async move {
+        // The balancer outlives its connections.
+        let _ = shedding.wait_for(|is_shedding| *is_shedding).await;
+        event_after(&own_timers, SHEDDING_DELAY, Event::Aged).await
+    }));
     events.push(drain_event(draining));
     if let Some(age) = config.jittered_age() {
         events.push(event_after(timers, age, Event::Aged));
@@ -273,11 +285,12 @@ impl<S: Service> GrpcConnection<'_, S> {
                     self.begin_shutdown(DRAIN_CLOSE_DELAY);
                     None
                 }
-                Event::Aged if self.peer_mark.is_set() => None,
+                Event::Aged if self.is_aged || self.peer_mark.is_set() => None,
                 Event::Aged => {
                     self.is_aged = true;
                     self.connection.announce_shutdown();
-                    Some((config.age_max.min(AGE_GRACE_MAX), Event::AgeGraceOver))
+                    let age_max = Some(config.age_max).filter(|age| !age.is_zero());
+                    Some((age_max.unwrap_or(AGE_GRACE_MAX).min(AGE_GRACE_MAX), Event::AgeGraceOver))
                 }
                 Event::AgeGraceOver => {
                     self.begin_shutdown(AGED_CLOSE_DELAY);

@@ -10,6 +10,8 @@ pub enum Readiness {
     /// It has not found its cluster yet.
     Joining,
     Serving,
+    /// Most storage nodes have vanished.
+    Isolated,
     /// Its disk does not respond.
     Stalled,
     /// It has received the signal to stop.
@@ -26,6 +28,7 @@ pub fn health_response(
         "/readyz" => Some(match *readiness.borrow() {
             Readiness::Serving => (StatusCode::OK, "serving\n"),
             Readiness::Joining => (StatusCode::SERVICE_UNAVAILABLE, "joining\n"),
+            Readiness::Isolated => (StatusCode::SERVICE_UNAVAILABLE, "isolated\n"),
             Readiness::Stalled => (StatusCode::SERVICE_UNAVAILABLE, "stalled\n"),
             Readiness::Draining => (StatusCode::SERVICE_UNAVAILABLE, "draining\n"),
         }),

@@ -23,7 +23,7 @@ use crate::{
         webdav::WebDavMethod,
     },
     metrics::{CoreHttpRequestMetrics, HttpKind, HttpReplyCounter},
-    services::ServiceContext,
+    services::{ServiceContext, failover::Isolation},
 };
 use base::{
     digest::DigestFunction,
@@ -148,6 +148,24 @@ impl HttpCacheService {
         Some(reply.map(|text| HttpReplyBody::Whole(with_body.then_some(text))))
     }
 
+    async fn answer_get(
+        &self,
+        parts: &Parts,
+        path: &CachePath,
+        access: &CacheAccess,
+    ) -> Result<Response<HttpReplyBody>, HttpCacheError> {
+        let with_body = parts.method == Method::GET;
+        let request = HttpGetRequest { headers: &parts.headers, with_body };
+        let reply = self.get(path, access, &request).await;
+        if let (HttpCacheEntry::Blob(_), Err(HttpCacheError::NotFound)) = (&path.entry, &reply) {
+            let head = RequestHead::new(&parts.headers, &parts.extensions);
+            self.context.check_isolation(head, Isolation::Lasting)?;
+        }
+        let (mut reply, kind) = (reply?, HeaderValue::from_static("application/octet-stream"));
+        reply.headers_mut().entry(CONTENT_TYPE).or_insert(kind);
+        Ok(reply)
+    }
+
     async fn answer_request(
         &self,
         parts: &mut Parts,
@@ -173,12 +191,7 @@ impl HttpCacheService {
         match parts.method {
             Method::GET | Method::HEAD => {
                 let access = self.authorize(parts, &path, Permission::Read, permit).await?;
-                let with_body = parts.method == Method::GET;
-                let request = HttpGetRequest { headers: &parts.headers, with_body };
-                let mut reply = self.get(&path, &access, &request).await?;
-                let kind = HeaderValue::from_static("application/octet-stream");
-                reply.headers_mut().entry(CONTENT_TYPE).or_insert(kind);
-                Ok(reply)
+                self.answer_get(parts, &path, &access).await
             }
             Method::PUT => {
                 let permission = match path.entry {

@@ -39,7 +39,7 @@ use builds::calls::{ActionEnd, BuildCall};
 use cache::{Cas, action_cache::CompleteResult};
 use config::grants::NamedPermission;
 use futures_util::{
-    future::select,
+    future::{OptionFuture, select},
     stream::{self, StreamExt},
 };
 use net::{
@@ -113,7 +113,12 @@ impl Execution for ExecutionService {
         let start = async move {
             let head = RequestHead::of(&metadata, &extensions);
             let started = service.start(head, &request, requester, operation, turn).await;
-            started.inspect_err(|status| service.record_refusal(head, &request, status))
+            if let Err(status) = &started {
+                service.record_refusal(head, &request, status);
+                let delay = service.context.failover_delay(is_peer, status);
+                OptionFuture::from(delay.map(|delay| service.context.sleep(delay))).await;
+            }
+            started
         };
         if is_peer {
             // A forwarding node takes the first operation to mean that the action is accepted. It
@@ -330,7 +335,10 @@ impl ExecutionService {
     async fn refusal_status(&self, error: ExecError, is_peer: bool) -> Status {
         match error {
             ExecError::Draining if !is_peer => status_after_drain(&self.context).await,
-            error => exec_status(error),
+            error => {
+                self.context.delay_missing_inputs(Some(&error).filter(|_| !is_peer)).await;
+                exec_status(error)
+            }
         }
     }
 

@@ -11,6 +11,7 @@ pub(crate) mod cas;
 mod chunks;
 pub(crate) mod cluster;
 pub(crate) mod execution;
+pub mod failover;
 pub(crate) mod fast_path;
 pub mod health;
 mod invocations;
@@ -84,6 +85,7 @@ pub struct ServiceContext {
     pub cache_only_reason: Arc<str>,
     /// True once the last action of a draining node has ended, and its connections close.
     pub closing: watch::Receiver<bool>,
+    pub isolation: watch::Receiver<failover::Isolation>,
     /// Runs futures that have to be `Send`, which those of data cores are not.
     pub control_runtime: tokio::runtime::Handle,
     /// `None` if the gRPC port serves no pages.
@@ -197,6 +199,10 @@ impl ServiceContext {
     ) -> Result<Cas, Status> {
         let caller = self.authorize(head, instance, permission)?;
         self.check_instance(instance)?;
+        if permission != Permission::Read {
+            // The client's next call may go to a node that can't read what this one stores.
+            self.check_isolation(head, failover::Isolation::Recent)?;
+        }
         let may = |permission| caller.has_permission(permission, instance);
         let access = if head.is_background() {
             Access::Background

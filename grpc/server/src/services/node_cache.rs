@@ -25,10 +25,10 @@ use proto::{
         FindBlobByHashRequest, FindBlobByHashResponse, FindBlobsRequest, FindBlobsResponse,
         GetResultCopiesRequest, GetResultCopiesResponse, GetResultCopyRequest,
         GetResultCopyResponse, PutResultCopiesRequest, PutResultCopiesResponse,
-        node_cache_server::NodeCache,
+        ShareDeletionsRequest, ShareDeletionsResponse, node_cache_server::NodeCache,
     },
 };
-use protocol::error_status::blob_status;
+use protocol::error_status::{blob_status, stopping_status};
 use std::collections::HashSet;
 use tonic::{Request, Response, Status};
 
@@ -151,6 +151,21 @@ impl NodeCache for NodeCacheService {
         Ok(Response::new(CopyLeasesResponse {}))
     }
 
+    async fn share_deletions(
+        &self,
+        request: Request<ShareDeletionsRequest>,
+    ) -> Result<Response<ShareDeletionsResponse>, Status> {
+        let (metadata, extensions, request) = request.into_parts();
+        let replica = replica_for(&self.context, RequestHead::of(&metadata, &extensions))?;
+        if self.context.cache.replicas().is_none() {
+            return Err(Status::unimplemented("this node has a separate cache (cluster.share)"));
+        }
+        // A large merge would delay the requests of this core.
+        let (replica, runtime) = (replica.for_background(), &self.context.control_runtime);
+        let shared = runtime.spawn(async move { replica.share_deletions(request).await }).await;
+        shared.map_err(|_| stopping_status())?.map(Response::new).map_err(Status::internal)
+    }
+
     async fn get_result(
         &self,
         request: Request<GetResultCopyRequest>,
@@ -185,7 +200,7 @@ impl NodeCache for NodeCacheService {
         while !copies.is_empty() {
             let batch = copies.split_off(copies.len().saturating_sub(RESULTS_TOGETHER_MAX));
             let writes = batch.into_iter().map(|(key, copy)| replica.merge_result(key, copy));
-            // A full node processes all of them, because it deletes its older results.
+            // A node without space processes all of them, because it deletes its older results.
             let stored = join_all(writes).await.into_iter();
             outcome = stored.fold(outcome, |outcome, stored| outcome.and(stored));
         }

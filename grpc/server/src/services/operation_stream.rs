@@ -132,6 +132,9 @@ pub(super) fn stream_operation(
         }
         if !client.is_peer {
             note_flakiness(context, &mut state).await;
+            context
+                .delay_missing_inputs(state.outcome.as_ref().and_then(|it| it.error.as_ref()))
+                .await;
         }
         let operation = make_operation(context, &state, &inline).await;
         client.permit = client.permit.filter(|_| state.stage == OperationStage::Queued);

@@ -169,5 +169,12 @@ async fn admit_and_serve<R: CallRequest>(
         call.hold_permit(permit);
         Some(caller)
     };
-    request.serve(router, route, caller, call).await
+    let is_peer = request.head().claims_to_be_peer();
+    let outcome = request.serve(router, route, caller, call).await;
+    if let Err(status) = &outcome
+        && let Some(delay) = router.byte_stream.context.failover_delay(is_peer, status)
+    {
+        router.start_deadline(delay).await;
+    }
+    outcome
 }

@@ -1,10 +1,14 @@
 //! Reserves disk space for writes, so that two writes never count on the same space. A write that
 //! finds the store full waits up to two seconds for eviction. If eviction frees nothing, because
 //! everything left is leased or nothing is left, the write is refused.
+//!
+//! Blobs leave a reserve to action results, so that leased blobs never make a node miss the result
+//! that replaces an older one: a hundredth of `store.bytes_max` and of the index's memory, and a
+//! quarter or more of `store.free_bytes_min`.
 
 use crate::{
     blob::Result,
-    disk_space_monitor::{EVICT_TO_PERCENT, level},
+    disk_space_monitor::{EVICT_TO_PERCENT, level, margin_bytes},
     shard::{Shard, space::usage::SpaceUsage},
 };
 use base::blob_error::BlobError;
@@ -21,6 +25,33 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Writes of one shard that may wait for space. Further ones fail at once, because they would take
 /// the places of reads among the requests in flight.
 const SPACE_WAITERS_MAX: usize = 256;
+/// Percentage of the limits up to which blobs are accepted.
+const BLOBS_PERCENT_MAX: u64 = 99;
+
+/// What a write stores.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Content {
+    Blob,
+    ActionResult,
+}
+
+impl Content {
+    /// The part of a limit that it may use.
+    fn share_of(self, limit: u64) -> u64 {
+        match self {
+            Self::Blob => level(limit, BLOBS_PERCENT_MAX),
+            Self::ActionResult => limit,
+        }
+    }
+
+    /// The bytes that it leaves free on the disk. Results stay above the margin of actions.
+    fn free_bytes_min(self, setting: u64) -> u64 {
+        match self {
+            Self::Blob => setting,
+            Self::ActionResult => setting.min(margin_bytes(setting) / 2 * 3),
+        }
+    }
+}
 
 /// The disk space as one shard sees it.
 pub(crate) struct ShardSpace {
@@ -185,8 +216,21 @@ impl Shard {
 
     /// Reserves `bytes` for a write. Waits a little if eviction may free them.
     pub(crate) async fn reserve_space(&self, bytes: u64) -> Result<SpaceReservation<'_>> {
-        let reserved = match self.try_reserve_space(bytes) {
-            Err(BlobError::Full) => self.wait_for_space(bytes).await,
+        self.reserve_space_for(Content::Blob, bytes).await
+    }
+
+    /// As [`Self::reserve_space`], and may use the reserve.
+    pub(crate) async fn reserve_result_space(&self, bytes: u64) -> Result<SpaceReservation<'_>> {
+        self.reserve_space_for(Content::ActionResult, bytes).await
+    }
+
+    async fn reserve_space_for(
+        &self,
+        content: Content,
+        bytes: u64,
+    ) -> Result<SpaceReservation<'_>> {
+        let reserved = match self.try_reserve(content, bytes) {
+            Err(BlobError::Full) => self.wait_for_space(content, bytes).await,
             other => other,
         };
         if matches!(reserved, Err(BlobError::Full)) {
@@ -199,12 +243,12 @@ impl Shard {
     /// count as a refused write, because some of the blobs may still fit.
     pub(crate) async fn reserve_space_for_batch(&self, bytes: u64) -> Result<SpaceReservation<'_>> {
         match self.try_reserve_space(bytes) {
-            Err(BlobError::Full) if bytes > 0 => self.wait_for_space(bytes).await,
+            Err(BlobError::Full) if bytes > 0 => self.wait_for_space(Content::Blob, bytes).await,
             other => other,
         }
     }
 
-    async fn wait_for_space(&self, bytes: u64) -> Result<SpaceReservation<'_>> {
+    async fn wait_for_space(&self, content: Content, bytes: u64) -> Result<SpaceReservation<'_>> {
         let space = &self.space;
         let size_max = self.size_max()?;
         // Without any room, the settings have to change, not the blob.
@@ -223,7 +267,7 @@ impl Shard {
             space.usage.request_space(space.shard);
             let pause = until.saturating_sub(self.env.clock.now()).min(RETRY_INTERVAL);
             select(pin!(space.space_freed.notified()), pin!(self.env.timers.sleep(pause))).await;
-            match self.try_reserve_space(bytes) {
+            match self.try_reserve(content, bytes) {
                 Err(BlobError::Full)
                     if self.env.clock.now() < until && !space.is_eviction_futile() => {}
                 other => return other,
@@ -251,12 +295,16 @@ impl Shard {
     fn size_max(&self) -> Result<u64> {
         let bytes_max = self.context.live_settings.bytes_max();
         let disk = self.env.disk.free_space(self.context.layout.root())?.total_bytes;
-        Ok(if bytes_max > 0 { bytes_max.min(disk) } else { disk })
+        Ok(if bytes_max > 0 { Content::Blob.share_of(bytes_max).min(disk) } else { disk })
     }
 
     /// Reserves `bytes` if they are free now.
     pub(crate) fn try_reserve_space(&self, bytes: u64) -> Result<SpaceReservation<'_>> {
-        self.check_room(bytes)?;
+        self.try_reserve(Content::Blob, bytes)
+    }
+
+    fn try_reserve(&self, content: Content, bytes: u64) -> Result<SpaceReservation<'_>> {
+        self.check_room_for(content, bytes)?;
         self.space.reserved_bytes.update(|reserved| reserved.saturating_add(bytes));
         Ok(SpaceReservation { space: &self.space, bytes })
     }
@@ -268,12 +316,16 @@ impl Shard {
 
     /// Fails unless `bytes` are free now.
     pub(crate) fn check_room(&self, bytes: u64) -> Result<()> {
-        if self.core_index_bytes() >= self.core_index_bytes_max() {
+        self.check_room_for(Content::Blob, bytes)
+    }
+
+    fn check_room_for(&self, content: Content, bytes: u64) -> Result<()> {
+        if self.core_index_bytes() >= content.share_of(self.core_index_bytes_max()) {
             return Err(BlobError::Full);
         }
         let space = &self.space;
         let reserved = space.reserved_bytes.get().saturating_add(bytes);
-        let bytes_max = self.context.live_settings.bytes_max();
+        let bytes_max = content.share_of(self.context.live_settings.bytes_max());
         // Without a limit, a write does not look at what other cores count.
         if bytes_max > 0 && space.usage.bytes_with_temporary().saturating_add(reserved) > bytes_max
         {
@@ -295,8 +347,8 @@ impl Shard {
             }
         };
         let taken = reserved.saturating_add(space.written_since_check.get());
-        if free.saturating_sub(taken) < self.context.live_settings.free_bytes_min() || taken > free
-        {
+        let free_min = content.free_bytes_min(self.context.live_settings.free_bytes_min());
+        if free.saturating_sub(taken) < free_min || taken > free {
             return Err(BlobError::Full);
         }
         Ok(())

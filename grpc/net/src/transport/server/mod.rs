@@ -144,10 +144,11 @@ async fn serve_grpc<S: http2::Service>(
 ) {
     let opening = wait_for_opening(&mut connection, &terms).await;
     let ConnectionTerms { config, mut draining, timers, buffers, balancer, pages } = terms;
+    let shedding = balancer.shedding();
     let log_failure = failure_logger(&connection, balancer);
     match (opening, pages) {
         (Opening::Http2, _) => {
-            let resources = CoreResources { timers: timers.alarms, buffers, log_failure };
+            let resources = CoreResources { timers: timers.alarms, buffers, shedding, log_failure };
             serve_grpc_connection(connection, service, config, draining, resources).await;
         }
         (Opening::Http1, Some(pages)) => {

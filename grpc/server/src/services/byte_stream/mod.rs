@@ -8,6 +8,7 @@ mod committed_size;
 pub(crate) mod compressed_read;
 pub(crate) mod upload;
 
+use crate::services::failover::Isolation;
 use crate::{
     metrics::LookupKind,
     services::{
@@ -175,6 +176,9 @@ impl ByteStreamService {
         };
         let first_read = first_read.await;
         let absent = matches!(first_read, Err(BlobError::NotFound(_)));
+        if absent {
+            self.context.check_isolation(head, Isolation::Lasting)?;
+        }
         let (found, absent) = (usize::from(first_read.is_ok()), usize::from(absent));
         self.context.lookups.add(LookupKind::Blob, name.instance, found, absent);
         let (blob, first) = first_read.map_err(read_status)?;

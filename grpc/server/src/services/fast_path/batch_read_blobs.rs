@@ -1,5 +1,6 @@
 //! BatchReadBlobs: the content of several small blobs.
 
+use crate::services::failover::Isolation;
 use crate::{
     metrics::LookupKind,
     services::{
@@ -70,6 +71,10 @@ pub(super) async fn serve(
     let read = blobs.get_many(digests).await.map_err(blob_status)?;
     let found = compressed.len() + read.iter().filter(|read| read.is_ok()).count();
     let absent = read.iter().filter(|read| matches!(read, Err(BlobError::NotFound(_)))).count();
+    context.check_batch(head, &read)?;
+    if absent > 0 {
+        context.check_isolation(head, Isolation::Lasting)?;
+    }
     context.lookups.add(LookupKind::Blob, &request.instance, found, absent);
     let batch = BatchCompressor::new(request.accepts_zstd);
     Ok(encode_response(&make_responses(requested, read, (compressed, batch)).await))

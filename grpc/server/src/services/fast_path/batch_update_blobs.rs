@@ -60,6 +60,7 @@ pub(super) async fn serve(
         }
     }
     let stored = blobs.put_many(uploads).await.map_err(blob_status)?;
+    context.check_batch(head, &stored)?;
     streams.retain(|(at, ..)| matches!(stored.get(*at), Some(Ok(()))));
     let kept = streams.iter();
     join_all(kept.map(|(_, digest, stream)| blobs.keep_whole_compressed(env, *digest, stream)))

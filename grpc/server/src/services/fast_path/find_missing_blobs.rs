@@ -1,6 +1,9 @@
 //! FindMissingBlobs: which blobs a client has to upload.
 
-use crate::{metrics::LookupKind, services::ServiceContext};
+use crate::{
+    metrics::LookupKind,
+    services::{ServiceContext, failover::Isolation},
+};
 use base::digest::{Digest, DigestFunction, HASH_BYTES};
 use bytes::Bytes;
 use net::{
@@ -37,7 +40,9 @@ pub(super) async fn serve(
              server.find_missing_digests_max, or send smaller requests"
         )));
     }
-    let missing = blobs.find_missing(digests?).await.map_err(blob_status)?;
+    let missing =
+        blobs.with_unknown_as_error().find_missing(digests?).await.map_err(blob_status)?;
+    context.check_isolation(head, Isolation::Recent)?;
     let (absent, found) = (missing.len(), count.saturating_sub(missing.len()));
     context.lookups.add(LookupKind::Presence, &instance, found, absent);
     Ok(encode_response(&missing))
