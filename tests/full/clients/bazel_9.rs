@@ -4,6 +4,7 @@ mod build_events;
 mod containers;
 mod explain;
 mod farm;
+mod faults;
 mod limits;
 mod monorepo;
 mod planted_causes;

@@ -63,7 +63,12 @@ impl Proxy {
     }
 
     /// `command` gets the file with `config` as its last argument.
-    fn start(name: &'static str, fixture: &Fixture, mut command: Command, config: &str) -> Self {
+    pub(super) fn start(
+        name: &'static str,
+        fixture: &Fixture,
+        mut command: Command,
+        config: &str,
+    ) -> Self {
         assert!(config.contains(ADDRESS_IN_DOCS), "{config}");
         let (address, file) = (free_address(), format!("{name}.conf"));
         fixture.write(&file, &config.replace(ADDRESS_IN_DOCS, &address));
