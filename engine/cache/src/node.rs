@@ -47,6 +47,8 @@ pub(crate) struct Tiers {
     pub(crate) checked_results: Arc<RecentSet>,
     /// Blobs of this node that were found and leased at their replicas.
     pub(crate) confirmed_blobs: Arc<RecentSet>,
+    /// The keys of the records that clients and other nodes have written here, in a cluster.
+    pub(crate) written_results: Arc<RecentSet>,
     pub(crate) missing_replicas: Arc<MissingReplicas>,
     pub(crate) pending_writes: Arc<PendingWrites>,
     pub(crate) events: Arc<ResultEvents>,
@@ -78,6 +80,7 @@ impl Cache {
             deletions: Arc::default(),
             checked_results: Arc::new(RecentSet::large(Clock::start())),
             confirmed_blobs: Arc::new(RecentSet::large(Clock::start())),
+            written_results: Arc::new(RecentSet::large(Clock::start())),
             missing_replicas: Arc::default(),
             pending_writes: Arc::default(),
             events: Arc::default(),
@@ -193,6 +196,7 @@ impl Cache {
         Self::of_store(store, Quotas::default(), Disks::default(), &limits).with_tiers(|tiers| {
             tiers.checked_results = Arc::new(RecentSet::small(clock));
             tiers.confirmed_blobs = Arc::new(RecentSet::small(clock));
+            tiers.written_results = Arc::new(RecentSet::small(clock));
         })
     }
 

@@ -153,7 +153,11 @@ impl ActionCache<'_> {
         let store = &self.cas.store;
         let is_compared = self.cas.writer.as_ref().is_some_and(|one| one.kind() != Kind::Entry);
         let earlier = match self.cas.replicas() {
-            Some(_) => store_as_newest(store, key, record.clone()).await?,
+            Some(_) => {
+                let earlier = store_as_newest(store, key, record.clone()).await?;
+                self.cas.tiers.written_results.insert(key);
+                earlier
+            }
             // This reads nothing unless the action has a result already.
             None if is_compared => {
                 store.merge_action_result(key, record.clone(), |new, _| Some(new)).await?

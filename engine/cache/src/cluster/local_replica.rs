@@ -1,9 +1,9 @@
 //! [`LocalReplica`]: what replication may do with this node's data.
 
-use super::{Replicas, ResultKey, Role, arriving_blob::stream_arriving_blob};
+use super::{ResultKey, Role, arriving_blob::stream_arriving_blob};
 use crate::{
     Cas, TierConfig, TierHandle,
-    action_cache::{DeletionSet, current_time, decode_stored, stored_function, written_at},
+    action_cache::{DeletionSet, decode_stored, stored_function},
 };
 use base::{
     digest::Digest,
@@ -15,9 +15,9 @@ use std::{ops::Range, sync::Arc};
 use store::blob::{FillProgress, Result};
 use tokio::sync::watch;
 
-/// How long a node that is no replica of a record serves it to others. It stands in for a failed
-/// replica only until gossip has noticed, and gets no newer version afterward.
-const FALLBACK_MICROS_MAX: u64 = 30_000_000;
+/// How long after a write a node that is no replica of the record serves it to others. It stands in
+/// for a failed replica only until gossip has noticed, and gets no newer version afterward.
+const FALLBACK_SECONDS: u32 = 30;
 
 /// This node as a replica. It never queries another node. Cheap to clone.
 #[derive(Clone)]
@@ -114,14 +114,10 @@ impl LocalReplica {
     /// The stored bytes of a record, for a lookup by another node.
     pub async fn get_result(&self, key: ResultKey) -> Result<Option<Bytes>> {
         let stored = self.0.store.get_action_result(key).await?.map(|stored| stored.bytes);
-        let is_outdated = |stored: &Bytes| {
-            let replicas =
-                self.0.tiers.replicas.as_ref().filter(|all| all.role(&key) == Role::Other);
-            let age =
-                |all: &Arc<dyn Replicas>| current_time(all.clock()).abs_diff(written_at(stored));
-            replicas.is_some_and(|all| age(all) > FALLBACK_MICROS_MAX)
-        };
-        Ok(stored.filter(|stored| self.deletions().may_serve(&key, stored) && !is_outdated(stored)))
+        let tiers = &self.0.tiers;
+        let has_authority = tiers.replicas.as_ref().is_none_or(|all| all.role(&key) != Role::Other)
+            || tiers.written_results.has_seen(key, FALLBACK_SECONDS);
+        Ok(stored.filter(|stored| has_authority && self.deletions().may_serve(&key, stored)))
     }
 
     /// The stored bytes of a record, unless it is deleted. This does not count as a use.
@@ -138,6 +134,7 @@ impl LocalReplica {
     /// record, the other replicas get it too: its writer may not reach them before it ends.
     pub async fn merge_result(&self, key: ResultKey, record: Bytes) -> Result<()> {
         let is_replacement = self.0.action_cache().store_copy(key, record).await?;
+        self.0.tiers.written_results.insert(key);
         if let Some(replicas) = self.0.tiers.replicas.as_ref().filter(|_| is_replacement) {
             replicas.pass_on(key);
         }

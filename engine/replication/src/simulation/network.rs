@@ -160,7 +160,7 @@ impl Network {
         })
     }
 
-    fn store_of(&self, node: &str) -> Option<LocalReplica> {
+    pub(super) fn store_of(&self, node: &str) -> Option<LocalReplica> {
         self.state(|NetworkState { stores, cut_off, blocked, .. }| {
             let is_reached = cut_off.contains(node) == cut_off.contains(self.own_id)
                 && *blocked != Some((self.own_id, node));

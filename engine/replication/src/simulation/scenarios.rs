@@ -384,6 +384,26 @@ async fn a_replica_that_does_not_respond_is_not_an_absence() {
     }
 }
 
+/// Lookups that lose their calls to both replicas go on to another node.
+#[tokio::test(start_paused = true)]
+async fn a_copy_that_a_lookup_has_left_is_not_served_to_other_nodes() {
+    let mut cluster = three_nodes(CopyMode::Sync).await;
+    let placement = cluster.placement();
+    let is_foreign = |action: &Digest| !placement.is_own(&result_key("", *action));
+    let action = (0..).map(action).find(is_foreign).unwrap();
+    cluster.nodes.get_mut("b").unwrap().ahead = Duration::from_secs(10);
+    cluster.set_clocks();
+    cluster.nodes["b"].blobs.action_cache().put(action, &ActionResult::default()).await.unwrap();
+    assert_eq!(
+        super::find_result(&cluster.nodes["a"].blobs, action).await,
+        Some(ActionResult::default())
+    );
+    let key = result_key("", action);
+    assert!(cluster.nodes["a"].disk.lock().result(&key).is_some(), "it keeps a later timestamp");
+    let replica = cluster.network.store_of("a").unwrap();
+    assert_eq!(replica.get_result(key).await.unwrap(), None);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_substitute_that_reaches_no_node_denies_no_blob() {
     let mut cluster = three_nodes(CopyMode::Async).await;
