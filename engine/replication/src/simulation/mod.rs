@@ -408,9 +408,12 @@ impl Cluster {
         loop {
             tokio::time::sleep(2 * GOSSIP_INTERVAL).await;
             self.publish_members();
+            // A node that can't catch up with deletions holds its results back until the cut heals.
+            let is_held = !self.cut_off.is_empty()
+                && self.nodes.values().any(|node| !node.deletions.is_current());
             let is_busy = |node: &Node| {
                 node.cache.counters().uncopied() > 0
-                    || node.roster.view().pending.any
+                    || node.roster.view().pending.any && !is_held
                     || !*node.cache.has_deletions().borrow()
             };
             if !self.nodes.values().filter(|node| !node.is_stalled).any(is_busy) {
