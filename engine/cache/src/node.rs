@@ -47,7 +47,7 @@ pub(crate) struct Tiers {
     pub(crate) checked_results: Arc<RecentSet>,
     /// Blobs of this node that were found and leased at their replicas.
     pub(crate) confirmed_blobs: Arc<RecentSet>,
-    /// The keys of the records that clients and other nodes have written here, in a cluster.
+    /// The keys that were written here in a cluster, each with whether another node has sent it.
     pub(crate) written_results: Arc<RecentSet>,
     pub(crate) missing_replicas: Arc<MissingReplicas>,
     pub(crate) pending_writes: Arc<PendingWrites>,

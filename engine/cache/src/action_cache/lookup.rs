@@ -12,7 +12,7 @@ use super::{
 use crate::{
     ActionCache, Cas,
     chunks::CHUNK_BYTES_MAX,
-    cluster::{ResultKey, Role},
+    cluster::{FALLBACK_SECONDS, ResultKey, Role},
 };
 use base::{
     digest::{Digest, DigestFunction},
@@ -187,6 +187,12 @@ impl<'a> Lookup<'a> {
             let source = match role {
                 Role::Owner => Source::Owner,
                 Role::Replica => Source::Replica,
+                // It has just stood in for a failed replica.
+                Role::Other
+                    if cas.tiers.written_results.has_seen((key, true), FALLBACK_SECONDS) =>
+                {
+                    Source::Replica
+                }
                 Role::Other if is_from_upstream(&own) => Source::Upstream,
                 Role::Other => Source::Unconfirmed,
             };

@@ -155,7 +155,7 @@ impl ActionCache<'_> {
         let earlier = match self.cas.replicas() {
             Some(_) => {
                 let earlier = store_as_newest(store, key, record.clone()).await?;
-                self.cas.tiers.written_results.insert(key);
+                self.cas.tiers.written_results.insert((key, false));
                 earlier
             }
             // This reads nothing unless the action has a result already.

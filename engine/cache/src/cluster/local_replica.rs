@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 /// How long after a write a node that is no replica of the record serves it to others. It stands in
 /// for a failed replica only until gossip has noticed, and gets no newer version afterward.
-const FALLBACK_SECONDS: u32 = 30;
+pub(crate) const FALLBACK_SECONDS: u32 = 30;
 
 /// This node as a replica. It never queries another node. Cheap to clone.
 #[derive(Clone)]
@@ -116,7 +116,9 @@ impl LocalReplica {
         let stored = self.0.store.get_action_result(key).await?.map(|stored| stored.bytes);
         let tiers = &self.0.tiers;
         let has_authority = tiers.replicas.as_ref().is_none_or(|all| all.role(&key) != Role::Other)
-            || tiers.written_results.has_seen(key, FALLBACK_SECONDS);
+            || [false, true]
+                .iter()
+                .any(|is_sent| tiers.written_results.has_seen((key, *is_sent), FALLBACK_SECONDS));
         Ok(stored.filter(|stored| has_authority && self.deletions().may_serve(&key, stored)))
     }
 
@@ -134,7 +136,7 @@ impl LocalReplica {
     /// record, the other replicas get it too: its writer may not reach them before it ends.
     pub async fn merge_result(&self, key: ResultKey, record: Bytes) -> Result<()> {
         let is_replacement = self.0.action_cache().store_copy(key, record).await?;
-        self.0.tiers.written_results.insert(key);
+        self.0.tiers.written_results.insert((key, true));
         if let Some(replicas) = self.0.tiers.replicas.as_ref().filter(|_| is_replacement) {
             replicas.pass_on(key);
         }

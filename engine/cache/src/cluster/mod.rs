@@ -6,6 +6,7 @@ mod leases;
 mod local_replica;
 mod nodes;
 
+pub(crate) use self::local_replica::FALLBACK_SECONDS;
 pub use self::{
     leases::{ClusterLeases, requests_take_leases, with_leases},
     local_replica::LocalReplica,

@@ -384,6 +384,18 @@ async fn a_replica_that_does_not_respond_is_not_an_absence() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_node_serves_what_it_has_accepted_for_a_replica_that_gossip_still_lists() {
+    let mut cluster = three_nodes(CopyMode::Sync).await;
+    let placement = cluster.placement();
+    let is_foreign = |action: &Digest| !placement.is_own(&result_key("", *action));
+    let (action, result) = ((0..).map(action).find(is_foreign).unwrap(), ActionResult::default());
+    cluster.end_node("c", false);
+    cluster.nodes["b"].blobs.action_cache().put(action, &result).await.unwrap();
+    cluster.end_node("b", false);
+    assert_eq!(super::find_result(&cluster.nodes["a"].blobs, action).await, Some(result));
+}
+
 /// Lookups that lose their calls to both replicas go on to another node.
 #[tokio::test(start_paused = true)]
 async fn a_copy_that_a_lookup_has_left_is_not_served_to_other_nodes() {
