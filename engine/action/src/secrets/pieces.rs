@@ -184,11 +184,7 @@ fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Ve
                 values.retain(|it| {
                     after.starts_with('=') || !it.contains(": ") && !it.ends_with(':')
                 });
-                values
-                    .iter()
-                    .flat_map(|it| assigned_values(it.trim_start_matches("- ")))
-                    .take(2)
-                    .collect()
+                values.iter().flat_map(|it| whole_values(it.trim_start_matches("- "))).collect()
             }
             Some(value) if is_yaml_block(value) => indented_lines(lines, index),
             Some(value) => assigned_values(value),
@@ -229,9 +225,14 @@ fn indented_lines(lines: &[&str], index: usize) -> Vec<String> {
 /// connection string.
 fn assigned_values(text: &str) -> Vec<String> {
     let first = text.split([';', '&', ',', ' ']).next().unwrap_or_default();
-    let written =
-        quoted(text).map_or_else(|| vec![text.to_owned(), first.to_owned()], |it| vec![it]);
-    written.into_iter().flat_map(|value| [unescape_backslashes(&value), value]).collect()
+    let field = quoted(text).is_none().then(|| whole_values(first));
+    whole_values(text).into_iter().chain(field.into_iter().flatten()).collect()
+}
+
+/// The readings of a value that ends with its line or its closing quote.
+fn whole_values(text: &str) -> [String; 2] {
+    let value = quoted(text).unwrap_or_else(|| text.to_owned());
+    [unescape_backslashes(&value), value]
 }
 
 /// What is between the quotes with which `text` begins. A doubled quote stands for one.
@@ -418,6 +419,7 @@ mod tests {
         for value in [
             "{{- if .Values.db }}\npassword: |\n  first\n  open-sesame\n{{- end }}",
             "{{- if .Values.db }}\npassword:\n  'open-sesame'\n{{- end }}",
+            "{{- if .Values.db }}\ntokens:\n  - first\n  - second\n  - open-sesame\n{{- end }}",
             "{{- if .Values.db }}\n- name: DB_PASSWORD\n  value: open-sesame\n{{- end }}",
             "cat <<EOF\ndb:\n  token: >-\n    open-sesame\nEOF",
             "<a></b>\n<password>\n  open-sesame\n</password>",
