@@ -119,6 +119,9 @@ def run(request):
                 target.write(b"x" * int(words[1]))
             # The command `spoil` of a later action writes to this file.
             OPEN_FILES.append(open(paths[0], "r+b"))
+        elif verb == "allocate":
+            # It hides the error.
+            os.system(f"touch {paths[0]}; fallocate -l {' '.join(words[1:])} {paths[0]} 2>/dev/null; rm {paths[0]}")
         elif verb == "spoil":
             for file in OPEN_FILES:
                 file.write(b"spoilt")

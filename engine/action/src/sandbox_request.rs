@@ -134,7 +134,7 @@ impl SandboxRequest {
             namespaces: containers
                 || (flag(NAMESPACES_PROPERTY)? == Some(true) && allowed.namespaces),
             containers,
-            unchecked_allocations: false,
+            unchecked_allocation_bytes: None,
         };
         Ok(Self {
             mode,

@@ -177,7 +177,7 @@ impl Worker {
             result: ActionResult::default(),
             note: String::new(),
             space: Default::default(),
-            has_unchecked_allocations: false,
+            unchecked_allocation_bytes: None,
             is_doubtful: false,
             secrets: None,
             reuse: reuse.as_ref(),

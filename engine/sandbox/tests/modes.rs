@@ -14,7 +14,7 @@ const ROOT: SandboxMode = SandboxMode {
     root_user: true,
     namespaces: false,
     containers: false,
-    unchecked_allocations: false,
+    unchecked_allocation_bytes: None,
 };
 const NAMESPACES: SandboxMode = SandboxMode { root_user: false, namespaces: true, ..ROOT };
 const BOTH: SandboxMode = SandboxMode { namespaces: true, ..ROOT };

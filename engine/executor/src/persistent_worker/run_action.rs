@@ -343,8 +343,7 @@ fn start_process(
     };
     workdir.update_to(files, &context.store, &context.trash, context.clock.wall_time())?;
     let mut spec = context.sandbox_spec(&root, prepared, owner);
-    // The init reports a refused or interrupted call only when the worker exits.
-    spec.mode.unchecked_allocations = true;
+    spec.mode.unchecked_allocation_bytes = Some(context.disk().safe_allocation_bytes());
     spec.arguments.clone_from(&action.program);
     spec.environment = worker_environment(prepared).cloned().collect();
     let stderr = context.create_output_file(owner)?;

@@ -44,7 +44,7 @@ impl ActionRun<'_> {
         let action = &*job.attempt.action;
         // It has its devices until this returns: then none of its processes is alive.
         let (mut spec, _devices) = context.sandbox_with_devices(slot, action)?;
-        spec.mode.unchecked_allocations = self.has_unchecked_allocations;
+        spec.mode.unchecked_allocation_bytes = self.unchecked_allocation_bytes;
         let cpus = context.take_cpus(action);
         spec.cpus.clone_from(&cpus.numbers);
         let owner = context.slot_owner(slot.number);

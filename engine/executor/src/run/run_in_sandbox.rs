@@ -50,6 +50,14 @@ pub(super) struct RunEnd {
     pub(super) rerun_cause: Option<RerunCause>,
 }
 
+impl RunEnd {
+    /// Whether a signal has interrupted the check of fallocate(2) in a run that had enough space.
+    const fn was_allocation_interrupted(&self) -> bool {
+        matches!(&self.outcome, Ok(WaitOutcome::Exited(report))
+            if report.space.was_allocation_interrupted && report.space.lacked_disk_bytes == 0)
+    }
+}
+
 /// An action that a worker runs, and what is known of it so far.
 pub(crate) struct ActionRun<'a> {
     pub(crate) context: &'a WorkerContext,
@@ -63,7 +71,7 @@ pub(crate) struct ActionRun<'a> {
     pub(crate) note: String,
     pub(crate) space: SpaceReport,
     /// Set for the run after one in which the check of fallocate(2) was interrupted.
-    pub(crate) has_unchecked_allocations: bool,
+    pub(crate) unchecked_allocation_bytes: Option<u64>,
     /// See [`ExecuteOutcome::is_doubtful`](action::ExecuteOutcome::is_doubtful).
     pub(crate) is_doubtful: bool,
     /// `None` if the action has none.
@@ -142,7 +150,7 @@ impl ActionRun<'_> {
                  property writable-inputs=true saves the first run"
             ));
         }
-        if self.has_unchecked_allocations {
+        if self.unchecked_allocation_bytes.is_some() {
             self.add_note(
                 "the action ran again, because a signal interrupted the check of fallocate",
             );
@@ -213,16 +221,18 @@ impl ActionRun<'_> {
                 lost_microseconds: lost.as_micros() as u64,
             });
         }
-        if let Ok(WaitOutcome::Exited(report)) = &end.outcome
-            && report.space.was_allocation_interrupted
-            && report.space.lacked_disk_bytes == 0
-        {
+        if end.was_allocation_interrupted() {
             tracing::info!(action = %action.digest, cause = "fallocate", "running an action again");
-            self.has_unchecked_allocations = true;
+            self.unchecked_allocation_bytes = Some(context.disk().safe_allocation_bytes());
             if staging == Staging::Overlay {
                 staging = Staging::PooledCopies;
             }
             (root, end, _) = self.run_again(slot, root, staging, output)?;
+            if end.was_allocation_interrupted() {
+                let why =
+                    "a signal interrupted the check of a fallocate that nearly fills the disk";
+                end.outcome = Err(ExecError::WorkerFailed(why.to_owned()));
+            }
         }
         Ok((root, end.outcome))
     }

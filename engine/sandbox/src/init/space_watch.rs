@@ -14,7 +14,11 @@ use std::{
     time::Duration,
 };
 
-use nix::libc;
+use nix::{
+    libc,
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use rustix::fs::{Stat, StatVfs};
 
 use crate::{
@@ -44,6 +48,8 @@ pub(crate) struct ShortageWatch<'a> {
     exec_root: PathBuf,
     disk_margin_bytes: u64,
     file_bytes_max: u64,
+    /// Whether a failed check kills the action. A persistent worker reports only at its end.
+    is_failure_fatal: bool,
     /// The last allowed call of each thread, while it may not have taken its space yet.
     allowed: Vec<AllowedCall>,
     pub(crate) report: SpaceReport,
@@ -82,6 +88,7 @@ impl<'a> ShortageWatch<'a> {
             exec_root: spec.visible_exec_root().to_owned(),
             disk_margin_bytes: spec.disk_margin_bytes,
             file_bytes_max: spec.limits.file_bytes_max,
+            is_failure_fatal: spec.mode.unchecked_allocation_bytes.is_some(),
             allowed: Vec::new(),
             report: SpaceReport::default(),
         }
@@ -108,11 +115,21 @@ impl<'a> ShortageWatch<'a> {
         let Some(listener) = self.allocations else { return };
         let Ok(call) = sys::receive_call(listener) else {
             self.report.was_allocation_interrupted = true;
-            return;
+            return self.kill_if_fatal();
         };
         let lacked = self.lacked_bytes(call.pid, &Allocation::of(&call.data)).unwrap_or(0);
         self.report.lacked_disk_bytes = self.report.lacked_disk_bytes.max(lacked);
+        if lacked > 0 {
+            self.kill_if_fatal();
+        }
         drop(sys::answer_call(listener, call.id, (lacked > 0).then_some(libc::ENOSPC)));
+    }
+
+    fn kill_if_fatal(&self) {
+        if self.is_failure_fatal {
+            // -1 means every process but the init. An error means that none is left.
+            let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
+        }
     }
 
     /// Finds the calls that were interrupted before the listener was seen readable. Call it when no
@@ -180,6 +197,7 @@ mod tests {
             exec_root: "/proc/self/absent".into(),
             disk_margin_bytes: 0,
             file_bytes_max: u64::MAX,
+            is_failure_fatal: false,
             allowed: Vec::new(),
             report: SpaceReport::default(),
         };

@@ -42,7 +42,9 @@ impl Allocation {
     }
 }
 
-pub(super) fn compile(abi: Option<CompatAbi>) -> Result<BpfProgram, String> {
+/// `unchecked_bytes` raises [`UNCHECKED_BYTES_MAX`].
+pub(super) fn compile(abi: Option<CompatAbi>, unchecked_bytes: u64) -> Result<BpfProgram, String> {
+    let unchecked_bytes = unchecked_bytes.max(UNCHECKED_BYTES_MAX);
     let verdicts = |number, long_lengths: Vec<Result<SeccompCondition, _>>| {
         let mode_bits = SeccompCmpOp::MaskedEq(FREEING_MODES as u64);
         let rule = |is_long| {
@@ -54,13 +56,13 @@ pub(super) fn compile(abi: Option<CompatAbi>) -> Result<BpfProgram, String> {
             .map(|it| Verdicts::from([(number, it)]))
     };
     let is_long =
-        SeccompCondition::new(3, SeccompCmpArgLen::Qword, SeccompCmpOp::Gt, UNCHECKED_BYTES_MAX);
+        SeccompCondition::new(3, SeccompCmpArgLen::Qword, SeccompCmpOp::Gt, unchecked_bytes);
     let mut sections =
         vec![(bpf::audit_arch(arch()?), verdicts(libc::SYS_fallocate, vec![is_long])?)];
     if let Some(abi) = abi {
         // The length is in two arguments, the low half first.
         let halves = vec![
-            argument_condition(4, SeccompCmpOp::Gt, UNCHECKED_BYTES_MAX),
+            argument_condition(4, SeccompCmpOp::Gt, unchecked_bytes.min(u32::MAX.into())),
             argument_condition(5, SeccompCmpOp::Ne, 0),
         ];
         sections.push((abi.audit_arch(), verdicts(abi.fallocate(), halves)?));

@@ -15,7 +15,7 @@ use seccompiler::{
 };
 
 use crate::{
-    sandbox_step::{SandboxStep, StepFailure},
+    sandbox_step::{SandboxStep, StepContext, StepFailure},
     seccomp::{bpf::CallVerdict, compat::CompatAbi},
     security_layer::SecurityLayer,
     spec::SandboxMode,
@@ -168,7 +168,7 @@ impl SeccompFilters {
             sandbox: for_sandbox(build_calls)?,
             sandbox_with_namespaces: for_sandbox(with_namespaces)?,
             sandbox_with_containers: for_sandbox(with_containers)?,
-            allocations: allocations::compile(abi)?,
+            allocations: allocations::compile(abi, 0)?,
             init_secret,
         })
     }
@@ -190,8 +190,15 @@ impl SeccompFilters {
             SandboxMode { namespaces: true, .. } => &self.sandbox_with_namespaces,
             _ => &self.sandbox,
         })?;
-        let is_unchecked = mode.containers || mode.unchecked_allocations;
-        if is_unchecked { Ok(None) } else { allocations::install(&self.allocations) }
+        match mode.unchecked_allocation_bytes {
+            _ if mode.containers => Ok(None),
+            None => allocations::install(&self.allocations),
+            Some(bytes) => {
+                let program = allocations::compile(CompatAbi::OF_THIS_MACHINE, bytes);
+                let program = program.map_err(std::io::Error::other).at(SandboxStep::Seccomp)?;
+                allocations::install(&program)
+            }
+        }
     }
 }
 
@@ -630,7 +637,7 @@ mod tests {
     fn only_a_long_allocation_waits_for_the_init() {
         let punch = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u64;
         for abi in [CompatAbi::I386, CompatAbi::Arm] {
-            let filter = allocations::compile(Some(abi)).unwrap();
+            let filter = allocations::compile(Some(abi), 0).unwrap();
             for (mode, length, expected) in [
                 (0, 1 << 16, ALLOW),
                 (0, (1 << 16) + 1, libc::SECCOMP_RET_USER_NOTIF),

@@ -1,6 +1,7 @@
 //! Actions on a node whose disks are full, unfit or lost.
 
 use super::*;
+use crate::executor::{persistent_workers::worker_job, usage::usage_of};
 use ringforge_tests::pause_point::{NETWORK, PausePoint};
 
 #[tokio::test]
@@ -86,6 +87,32 @@ async fn an_allocation_that_does_not_fit_decides_no_result_and_spares_its_neighb
     client.expect_success(&Job::shell("fallocate -l 12M a; fallocate -l 12M a")).await;
     drop(only_run);
     assert_eq!(execution.finish().await.unwrap().result.unwrap().exit_code, 0);
+}
+
+/// Neither can wait for the check of every call.
+#[tokio::test]
+async fn a_persistent_worker_and_a_repeated_run_do_not_hide_an_allocation_that_does_not_fit() {
+    require_root!();
+    let disk = Ext4Mount::new("256M", "4096");
+    let settings = [("STORE__FREE_BYTES_MIN", "1MiB"), ("EXECUTION__PERSISTENT_WORKERS_MAX", "1")];
+    let node = Node::start_with(&disk.directory, &settings);
+    let client = node.client().await;
+    // The measurements miss a call that takes no space, as on XFS. Here that is one beyond the
+    // largest file of ext4.
+    let interrupted = "import ctypes, os, signal\n\
+        signal.signal(signal.SIGALRM, lambda *_: None)\n\
+        signal.setitimer(signal.ITIMER_REAL, 1e-4, 1e-4)\n\
+        file, fallocate, long = open('a', 'w'), ctypes.CDLL(None).fallocate, ctypes.c_long\n\
+        fits = all(fallocate(file.fileno(), 0, long(0), long(1 << 17)) == 0 for _ in range(9999))\n\
+        signal.setitimer(signal.ITIMER_REAL, 0)\n\
+        if fits: fallocate(file.fileno(), 1, long(0), long(1 << 50))";
+    let in_worker = worker_job(&["allocate a 1P --keep-size"]);
+    for job in [Job::new(&["/usr/bin/python3", "-c", interrupted]), in_worker] {
+        let status = try_execute(&client, &job).await.unwrap_err();
+        assert!(status.message.contains("full"), "{status:?}");
+    }
+    let response = client.run(&worker_job(&["allocate a 20M"])).await;
+    assert!(usage_of(&response).worker.is_some(), "{response:?}");
 }
 
 #[tokio::test]
