@@ -6,6 +6,7 @@ use crate::{
     backlog::CasBacklogSource,
     cas::{KnownSizes, PendingWrites},
     chunks,
+    cluster::ResultKey,
     cluster::{LocalReplica, Replicas},
     recent_set::RecentSet,
     repair::MissingReplicas,
@@ -34,6 +35,10 @@ pub struct Cache {
     pub(crate) tiers: Arc<Tiers>,
 }
 
+/// How long after a write a node that is no replica of the record serves it. It stands in for a
+/// failed replica only until gossip has noticed, and gets no newer version afterward.
+const FALLBACK_SECONDS: u32 = 30;
+
 /// What all requests share besides the store.
 #[derive(Clone)]
 pub(crate) struct Tiers {
@@ -43,7 +48,9 @@ pub(crate) struct Tiers {
     pub(crate) upstream: Option<Upstream>,
     pub(crate) known_sizes: Arc<KnownSizes>,
     pub(crate) deletions: Arc<DeletionSet>,
-    /// Records whose outputs were found and leased in the cluster.
+    /// `None` for a simulated store.
+    pub(crate) store_settings: Option<LiveSettings>,
+    /// Records whose outputs were found and leased.
     pub(crate) checked_results: Arc<RecentSet>,
     /// Blobs of this node that were found and leased at their replicas.
     pub(crate) confirmed_blobs: Arc<RecentSet>,
@@ -61,13 +68,26 @@ pub(crate) struct Tiers {
     pub(crate) disks: Disks,
 }
 
+impl Tiers {
+    /// Whether another node has just sent this record here, in place of a failed replica.
+    pub(crate) fn is_fallback_for(&self, key: ResultKey) -> bool {
+        self.written_results.has_seen((key, true), FALLBACK_SECONDS)
+    }
+
+    /// Whether a client has just written this record here, so that its replicas may still lack it.
+    pub(crate) fn is_writer_of(&self, key: ResultKey) -> bool {
+        self.written_results.has_seen((key, false), FALLBACK_SECONDS)
+    }
+}
+
 impl Cache {
     /// A cache without tiers. It serves requests once the cores are started.
     #[must_use]
     pub fn new(context: &StoreContext, shards: u16, limits: &Limits) -> (Self, UnstartedCores) {
         let cores = store::prepare_cores(shards, limits);
         let cache =
-            Self::of_store(cores.store(), context.quotas.clone(), context.disks.clone(), limits);
+            Self::of_store(cores.store(), context.quotas.clone(), context.disks.clone(), limits)
+                .with_tiers(|tiers| tiers.store_settings = Some(context.live_settings.clone()));
         (cache, UnstartedCores { cores, limits: limits.clone() })
     }
 
@@ -78,6 +98,7 @@ impl Cache {
             upstream: None,
             known_sizes: Arc::default(),
             deletions: Arc::default(),
+            store_settings: None,
             checked_results: Arc::new(RecentSet::large(Clock::start())),
             confirmed_blobs: Arc::new(RecentSet::large(Clock::start())),
             written_results: Arc::new(RecentSet::large(Clock::start())),

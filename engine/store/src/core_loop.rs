@@ -270,9 +270,6 @@ impl CoreLoop {
             Request::ListActionResults { parts, reply } => {
                 answer(reply, shards.action_results_in_parts(parts));
             }
-            Request::MarkResultComplete { key, record, generation } => {
-                shards.mark_result_complete(&key, record, generation);
-            }
             request if !may_read => return Some(request),
             Request::Get { digest, reply } => match shards.get_cached(&digest) {
                 Some(content) => answer(reply, content),

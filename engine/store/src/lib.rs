@@ -43,7 +43,7 @@ pub use crate::{
     handle::Store,
     request::{CoreCounts, InboxCounts, RequestCounts},
     result_requests::ACTION_RESULT_PARTS,
-    shard::{MergeResults, StoredActionResult},
+    shard::MergeResults,
     start::{
         CoreContext, CoreFrontend, RunningCores, StartError, UnstartedCores, prepare_cores,
         start_cores,

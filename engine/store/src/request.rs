@@ -6,7 +6,7 @@ use crate::{
         source::{FillObserver, UploadChunk},
     },
     core_loop::CoreLoop,
-    shard::{MergeResults, ShardCounts, StoreUser, StoredActionResult, UpdateResult},
+    shard::{MergeResults, ShardCounts, StoreUser, UpdateResult},
     shard_set::ShardSet,
     upload_slots::UploadSlot,
 };
@@ -110,7 +110,7 @@ pub(crate) enum Request {
     },
     GetActionResult {
         key: ActionResultKey,
-        reply: Reply<Result<Option<StoredActionResult>>>,
+        reply: Reply<Result<Option<Bytes>>>,
     },
     PutActionResult {
         key: ActionResultKey,
@@ -135,11 +135,6 @@ pub(crate) enum Request {
     ListActionResults {
         parts: Range<usize>,
         reply: Reply<Vec<([u8; HASH_BYTES], u32)>>,
-    },
-    MarkResultComplete {
-        key: ActionResultKey,
-        record: (u32, u32),
-        generation: u64,
     },
     CoreCounts {
         reply: Reply<CoreCounts>,
@@ -291,7 +286,6 @@ impl Request {
             Self::PeekActionResult { .. } => "shard.peek_action",
             Self::DeleteActionResult { .. } => "shard.delete_action",
             Self::ListActionResults { .. } => "shard.list_actions",
-            Self::MarkResultComplete { .. } => "shard.complete_action",
             Self::CoreCounts { .. } => "shard.count",
         }
     }

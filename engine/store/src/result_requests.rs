@@ -6,7 +6,7 @@ use crate::{
     handle::Store,
     local_core::read_work,
     request::Request,
-    shard::{MergeResults, StoredActionResult, UpdateResult, index::blob_index::INDEX_PARTS},
+    shard::{MergeResults, UpdateResult, index::blob_index::INDEX_PARTS},
 };
 use base::digest::{HASH_BYTES, ShardId};
 use bytes::Bytes;
@@ -18,10 +18,7 @@ pub const ACTION_RESULT_PARTS: usize = INDEX_PARTS;
 
 impl Store {
     /// The action result under this key.
-    pub async fn get_action_result(
-        &self,
-        key: [u8; HASH_BYTES],
-    ) -> Result<Option<StoredActionResult>> {
+    pub async fn get_action_result(&self, key: [u8; HASH_BYTES]) -> Result<Option<Bytes>> {
         let owner = self.owner_of_hash(&key);
         let read = |core: &CoreLoop| core.shards().cached_action_result(&key);
         if let Some(answer) = self.call_directly(owner, read_work(1, 0), read) {
@@ -127,24 +124,5 @@ impl Store {
             self.send_request(shard, |reply| Request::ListActionResults { parts, reply })
         });
         Ok(try_join_all(lists).await?.concat())
-    }
-
-    /// Remembers that all blobs of this result were present.
-    pub fn mark_result_complete(
-        &self,
-        key: [u8; HASH_BYTES],
-        stored: &StoredActionResult,
-        generation: u64,
-    ) {
-        let (owner, record) = (self.owner_of_hash(&key), stored.record);
-        let set = |core: &CoreLoop| {
-            core.shards().mark_result_complete(&key, record, generation);
-            Some(())
-        };
-        if self.call_directly(owner, read_work(1, 0), set).is_none() {
-            let request = Request::MarkResultComplete { key: Box::new(key), record, generation };
-            // A full inbox loses the note, which only saves work.
-            drop(self.enqueue_request(owner, request));
-        }
     }
 }

@@ -4,15 +4,12 @@
 /// Who vouches for a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Source {
-    /// There is no record.
-    Absent,
     /// This node, to which every newer version is sent.
     Owner,
-    /// A replica that may have missed a newer version: this node, or the one that returned it.
-    Replica,
-    /// The upstream, from which this node has copied it.
-    Upstream,
-    /// This node, which is no replica. The replicas may have evicted a newer version.
+    /// A replica or the upstream. This node's copy of their record may lack a newer version.
+    Copy,
+    /// No one. There is no record, or only one on this node, which is no replica. The replicas may
+    /// have evicted a newer version.
     Unconfirmed,
 }
 
@@ -61,8 +58,7 @@ pub(super) enum Step {
 }
 
 pub(super) fn decide(facts: Facts) -> Step {
-    let has_authority = !matches!(facts.source, Source::Absent | Source::Unconfirmed);
-    let is_usable = has_authority && facts.outputs != Outputs::Incomplete;
+    let is_usable = facts.source != Source::Unconfirmed && facts.outputs != Outputs::Incomplete;
     let is_newest = is_usable && facts.source == Source::Owner;
     match facts.upstream {
         _ if !is_newest && !facts.has_queried_replicas => Step::QueryReplicas,
@@ -88,18 +84,17 @@ mod tests {
             (Owner, false, Available, Settled, false, Serve),
             (Owner, false, Incomplete, Settled, false, QueryReplicas),
             (Owner, true, Incomplete, Settled, false, Miss),
-            (Replica, false, Available, Settled, false, QueryReplicas),
-            (Replica, true, Available, Settled, false, Serve),
+            (Copy, false, Available, Settled, false, QueryReplicas),
+            (Copy, true, Available, Settled, false, Serve),
             (Unconfirmed, false, Unchecked, Settled, false, QueryReplicas),
             (Unconfirmed, true, Available, Settled, false, Miss),
             (Unconfirmed, true, Unchecked, NotDue, false, QueryUpstream),
             (Unconfirmed, true, Available, Failed, false, Miss),
-            (Absent, false, Unchecked, NotDue, false, QueryReplicas),
-            (Absent, true, Unchecked, NotDue, false, QueryUpstream),
-            (Absent, true, Unchecked, Failed, false, Miss),
-            (Upstream, false, Available, NotDue, false, QueryReplicas),
-            (Upstream, true, Available, NotDue, false, Serve),
-            (Upstream, true, Incomplete, NotDue, false, QueryUpstream),
+            (Unconfirmed, false, Unchecked, NotDue, false, QueryReplicas),
+            (Unconfirmed, true, Unchecked, Failed, false, Miss),
+            (Copy, false, Available, NotDue, false, QueryReplicas),
+            (Copy, true, Available, NotDue, false, Serve),
+            (Copy, true, Incomplete, NotDue, false, QueryUpstream),
             (Owner, false, Unchecked, Due, false, CheckOutputs),
             (Owner, false, Available, Due, true, QueryUpstream),
             (Owner, false, Available, UpstreamAnswer::Miss, false, Miss),
@@ -114,7 +109,7 @@ mod tests {
 
     #[test]
     fn only_a_confirmed_record_with_its_outputs_is_served_and_no_query_is_repeated() {
-        for source in [Owner, Replica, Upstream, Unconfirmed, Absent] {
+        for source in [Owner, Copy, Unconfirmed] {
             for outputs in [Unchecked, Available, Incomplete] {
                 for upstream in [Due, NotDue, Settled, Failed, UpstreamAnswer::Miss] {
                     for flags in 0..4 {
@@ -124,11 +119,11 @@ mod tests {
                         let is_allowed = match decide(facts) {
                             Serve => {
                                 outputs == Available
-                                    && !matches!(source, Unconfirmed | Absent)
+                                    && source != Unconfirmed
                                     && (source == Owner || has_queried_replicas)
                             }
                             QueryReplicas => !has_queried_replicas,
-                            CheckOutputs => outputs == Unchecked && source != Absent,
+                            CheckOutputs => outputs == Unchecked && source != Unconfirmed,
                             QueryUpstream => matches!(upstream, Due | NotDue),
                             Miss => true,
                         };

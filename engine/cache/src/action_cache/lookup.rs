@@ -12,7 +12,7 @@ use super::{
 use crate::{
     ActionCache, Cas,
     chunks::CHUNK_BYTES_MAX,
-    cluster::{FALLBACK_SECONDS, ResultKey, Role},
+    cluster::{ResultKey, Role},
 };
 use base::{
     digest::{Digest, DigestFunction},
@@ -20,7 +20,7 @@ use base::{
 };
 use bytes::Bytes;
 use proto::reapi::ActionResult;
-use store::{blob::Result, shard::StoredActionResult};
+use store::blob::Result;
 
 /// A result whose blobs are all available.
 #[derive(Clone, Debug, derive_more::From)]
@@ -45,16 +45,6 @@ impl CompleteResult {
 
 /// Checks a result from the upstream, which no node has validated.
 pub(super) type Validator = fn(&ActionResult, DigestFunction) -> bool;
-
-/// Where the blobs of a result are.
-#[derive(PartialEq, Eq)]
-pub(super) enum Location {
-    /// All are on this node, and need no other.
-    Local,
-    Remote,
-    /// As `Remote`, and a node may have one as chunks, whose loss it does not announce.
-    RemoteLarge,
-}
 
 impl ActionCache<'_> {
     /// The result of an action, if all its blobs are available. This leases them. A result from the
@@ -111,12 +101,13 @@ impl ActionCache<'_> {
         Ok(found.and_then(CompleteResult::into_message).and_then(decode))
     }
 
-    /// `None` if an output is missing. Also fetches the outputs, if `backing.copy_outputs` is set.
+    /// `None` if an output is missing, and otherwise whether this node would learn of the loss of
+    /// one. Also fetches the outputs, if `backing.copy_outputs` is set.
     pub(super) async fn locate_outputs(
         self,
         action: Digest,
         result: &ActionResult,
-    ) -> Result<Option<Location>> {
+    ) -> Result<Option<bool>> {
         let Some(outputs) = self.outputs(action.function(), result).await? else { return Ok(None) };
         let mut queried = self.cas.owned_elsewhere(&outputs);
         let remote = self.cas.store.find_missing(outputs).await?;
@@ -124,11 +115,12 @@ impl ActionCache<'_> {
         queried.sort_unstable();
         queried.dedup();
         if queried.is_empty() {
-            return Ok(Some(Location::Local));
+            return Ok(Some(true));
         }
         if !self.cas.find_missing(queried).await?.is_empty() {
             return Ok(None);
         }
+        // A node may have a large blob as chunks, whose loss it does not announce.
         let has_large = remote.iter().any(|blob| blob.size() > CHUNK_BYTES_MAX);
         if let Some(upstream) = self.cas.upstream().filter(|_| !remote.is_empty()) {
             upstream.prefetch.start(self.cas, action, &remote);
@@ -139,7 +131,7 @@ impl ActionCache<'_> {
                 tracing::warn!(%error, "can't copy the outputs of a result from the upstream");
             }
         }
-        Ok(Some(if has_large { Location::RemoteLarge } else { Location::Remote }))
+        Ok(Some(!has_large && self.cas.takes_leases() && self.cas.cluster_leases().is_some()))
     }
 }
 
@@ -153,8 +145,6 @@ pub(super) struct Lookup<'a> {
     pub(super) is_fresh: bool,
     /// This node's record, even if it is deleted or outdated.
     pub(super) own: Option<Bytes>,
-    /// The same with the store's note of its last check.
-    marked: Option<StoredActionResult>,
     /// The record that the facts are about, and its result once the outputs are available.
     pub(super) record: Option<Bytes>,
     pub(super) hit: Option<CompleteResult>,
@@ -167,34 +157,28 @@ impl<'a> Lookup<'a> {
         // Read first: a concurrent revalidation may replace the record, and make its key fresh.
         let is_fresh = cas.upstream().is_some_and(|upstream| upstream.fresh.contains(&key));
         let role = cas.replicas().map_or(Role::Owner, |replicas| replicas.role(&key));
-        let (marked, own) = if role == Role::Other && cas.upstream().is_none() {
+        let own = if role == Role::Other && cas.upstream().is_none() {
             // A use would make rebalancing send a copy that may be outdated.
-            (None, cas.store.peek_action_result(key).await?)
+            cas.store.peek_action_result(key).await?
         } else {
-            let marked = cas.store.get_action_result(key).await?;
-            (marked.clone(), marked.map(|marked| marked.bytes))
+            cas.store.get_action_result(key).await?
         };
         let facts = Facts {
-            source: Source::Absent,
+            source: Source::Unconfirmed,
             has_queried_replicas: cas.other_nodes().is_none(),
             outputs: Outputs::Unchecked,
             upstream: cas.upstream().map_or(UpstreamAnswer::Settled, |_| UpstreamAnswer::NotDue),
             is_withdrawn: false,
         };
         let mut lookup =
-            Self { cas, action, key, role, is_fresh, own, marked, record: None, hit: None, facts };
+            Self { cas, action, key, role, is_fresh, own, record: None, hit: None, facts };
         if let Some(own) = lookup.own.clone().filter(|it| cas.tiers.deletions.may_serve(&key, it)) {
             let source = match role {
                 Role::Owner => Source::Owner,
-                Role::Replica => Source::Replica,
-                // It has just stood in for a failed replica.
-                Role::Other
-                    if cas.tiers.written_results.has_seen((key, true), FALLBACK_SECONDS) =>
-                {
-                    Source::Replica
+                Role::Other if !cas.tiers.is_fallback_for(key) && !is_from_upstream(&own) => {
+                    Source::Unconfirmed
                 }
-                Role::Other if is_from_upstream(&own) => Source::Upstream,
-                Role::Other => Source::Unconfirmed,
+                Role::Replica | Role::Other => Source::Copy,
             };
             lookup.consider(own, source);
         }
@@ -216,7 +200,7 @@ impl<'a> Lookup<'a> {
         let copy = replicas.find_result(key).await;
         let Some(copy) = copy.filter(|copy| !cas.tiers.deletions.voids(&key, copy)) else { return };
         if self.record.as_ref().is_some_and(|own| *own == copy || !is_newer(&copy, own)) {
-            self.facts.source = Source::Replica;
+            self.facts.source = Source::Copy;
             return;
         }
         // This node's next write must be later, even if the last writer's clock is ahead.
@@ -230,48 +214,32 @@ impl<'a> Lookup<'a> {
         if let Err(error) = stored {
             tracing::debug!(action = %self.action, %error, "an older result was not replaced");
         }
-        self.marked = None;
-        self.consider(copy, Source::Replica);
+        self.consider(copy, Source::Copy);
     }
 
     /// A check leases the outputs, so it is skipped for a part of the lease unless a blob is lost.
     pub(super) async fn check_outputs(&mut self) -> Result<()> {
-        let (cas, action, store) = (self.cas, self.action, &self.cas.store);
+        let (cas, action, takes_leases) = (self.cas, self.action, self.takes_leases());
         let record = self.record.as_ref().expect("only a record has outputs");
-        let takes_leases = self.takes_leases();
-        // Read before the blobs are checked: a blob lost meanwhile makes the mark stale, not wrong.
-        let leased = store.loss_generation();
-        let generation = if takes_leases { leased } else { store.eviction_generation() };
-        let marked = self.marked.as_ref().map(|marked| marked.complete_at_generation);
-        let mut is_checked = marked.is_some_and(|marked| [leased, generation].contains(&marked));
-        let cluster = (!is_checked).then(|| cas.cluster_leases()).flatten();
-        let check = cluster.map(|cluster| (&record[..], leased, cluster.generation));
-        if let Some(cluster) = cluster {
-            is_checked = cas.tiers.checked_results.has_seen(check, cluster.check_seconds());
-        }
-        let encoded = is_checked.then(|| without_origin(record, &cas.instance, action)).flatten();
-        self.hit = encoded.map(CompleteResult::Encoded);
-        if self.hit.is_none()
-            && let Some(result) = decode_stored(record).filter(|_| has_action_size(record, action))
-        {
-            if !is_checked {
-                let unleased = (!takes_leases).then(|| Box::new(cas.clone().without_leases()));
-                let cache = unleased.as_deref().unwrap_or(cas).action_cache();
-                let location = Box::pin(cache.locate_outputs(action, &result)).await?;
-                is_checked = location.is_some();
-                match (location, &self.marked) {
-                    (Some(Location::Local), Some(marked)) => {
-                        store.mark_result_complete(self.key, marked, generation);
-                    }
-                    (Some(Location::Local | Location::Remote), _)
-                        if takes_leases && check.is_some() =>
-                    {
-                        cas.tiers.checked_results.insert(check);
-                    }
-                    _ => {}
-                }
+        // Read before the blobs are checked: a blob lost meanwhile makes the note stale, not wrong.
+        let leased = cas.store.loss_generation();
+        let generation = if takes_leases { leased } else { cas.store.eviction_generation() };
+        let (cluster_generation, seconds) = cas.output_check_validity();
+        let check = |generation: u64| (&record[..], generation, cluster_generation, seconds);
+        let was_checked = |it| cas.tiers.checked_results.has_seen(check(it), seconds);
+        let decode = || decode_stored(record).filter(|_| has_action_size(record, action));
+        self.hit = None;
+        if was_checked(leased) || !takes_leases && was_checked(generation) {
+            let encoded = without_origin(record, &cas.instance, action);
+            self.hit = encoded.map(CompleteResult::Encoded).or_else(|| decode().map(Into::into));
+        } else if let Some(result) = decode() {
+            let unleased = (!takes_leases).then(|| Box::new(cas.clone().without_leases()));
+            let cache = unleased.as_deref().unwrap_or(cas).action_cache();
+            let is_watched = Box::pin(cache.locate_outputs(action, &result)).await?;
+            if is_watched == Some(true) {
+                cas.tiers.checked_results.insert(check(generation));
             }
-            self.hit = is_checked.then(|| result.into());
+            self.hit = is_watched.map(|_| result.into());
         }
         self.facts.outputs =
             if self.hit.is_some() { Outputs::Available } else { Outputs::Incomplete };

@@ -94,7 +94,7 @@ impl Lookup<'_> {
             None => None,
         };
         if self.hit.is_some() {
-            self.facts.source = Source::Upstream;
+            self.facts.source = Source::Copy;
             self.facts.outputs = Outputs::Available;
             self.facts.upstream = UpstreamAnswer::Settled;
         } else {
@@ -142,7 +142,7 @@ impl Lookup<'_> {
         }
         // A client or another lookup may have replaced the record meanwhile.
         let own = cas.store.get_action_result(self.key).await?;
-        if own.map_or(!is_new, |own| is_same(&own.bytes)) {
+        if own.map_or(!is_new, |own| is_same(&own)) {
             upstream.fresh.insert(self.key);
         }
         upstream.lookup_order.lock().add(action);

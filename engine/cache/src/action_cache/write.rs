@@ -126,26 +126,27 @@ impl ActionCache<'_> {
     }
 
     /// Stores a record from another node, unless it is deleted or this node has a newer one.
-    /// Returns whether it has replaced another. Without space, it deletes the older one.
-    pub(crate) async fn store_copy(self, key: ResultKey, copy: Bytes) -> Result<bool> {
+    /// If it is stored, returns whether it has replaced another. Without space, it deletes the
+    /// older one.
+    pub(crate) async fn store_copy(self, key: ResultKey, copy: Bytes) -> Result<Option<bool>> {
         let (store, deletions) = (&self.cas.store, &self.cas.tiers.deletions);
         if deletions.voids(&key, &copy) {
-            return Ok(false);
+            return Ok(None);
         }
         deletions.remove_void(store, key).await?;
-        match store_copy(store, key, copy.clone()).await {
-            Ok(other) => {
-                let is_kept = other.as_ref().is_none_or(|other| is_newer(&copy, other));
-                if is_kept {
-                    deletions.note_write(key);
-                }
-                let Some(other) = other else { return Ok(false) };
-                self.cas.tiers.events.report_pair(other, copy);
-                Ok(is_kept)
+        let other = match store_copy(store, key, copy.clone()).await {
+            Err(BlobError::Full) => {
+                forget_older(store, key, copy.clone()).await.and(Err(BlobError::Full))?
             }
-            Err(BlobError::Full) => forget_older(store, key, copy).await.and(Err(BlobError::Full)),
-            Err(error) => Err(error),
+            other => other?,
+        };
+        let is_kept = other.as_ref().is_none_or(|other| is_newer(&copy, other));
+        if is_kept {
+            deletions.note_write(key);
         }
+        let Some(other) = other else { return Ok(Some(false)) };
+        self.cas.tiers.events.report_pair(other, copy);
+        Ok(is_kept.then_some(true))
     }
 
     /// Stores a record on this node.

@@ -254,6 +254,17 @@ impl Cas {
         Some(ClusterLeases { generation: generation + replicas.tier().failed_reads(), seconds })
     }
 
+    /// The generation of the other nodes' blobs, and for how many seconds a check of a result's
+    /// outputs holds. It leases them for one and a half leases, so a client still gets a whole one.
+    pub(crate) fn output_check_validity(&self) -> (Option<u64>, u32) {
+        match self.cluster_leases() {
+            Some(cluster) => (Some(cluster.generation), cluster.check_seconds()),
+            None => {
+                (None, self.tiers.store_settings.as_ref().map_or(0, |it| it.leases().lease / 2))
+            }
+        }
+    }
+
     pub(crate) fn upstream(&self) -> Option<&Upstream> {
         self.tiers.upstream.as_ref().filter(|_| self.write_mode.is_some())
     }

@@ -15,10 +15,6 @@ use std::{ops::Range, sync::Arc};
 use store::blob::{FillProgress, Result};
 use tokio::sync::watch;
 
-/// How long after a write a node that is no replica of the record serves it to others. It stands in
-/// for a failed replica only until gossip has noticed, and gets no newer version afterward.
-pub(crate) const FALLBACK_SECONDS: u32 = 30;
-
 /// This node as a replica. It never queries another node. Cheap to clone.
 #[derive(Clone)]
 pub struct LocalReplica(Cas);
@@ -113,12 +109,11 @@ impl LocalReplica {
 
     /// The stored bytes of a record, for a lookup by another node.
     pub async fn get_result(&self, key: ResultKey) -> Result<Option<Bytes>> {
-        let stored = self.0.store.get_action_result(key).await?.map(|stored| stored.bytes);
+        let stored = self.0.store.get_action_result(key).await?;
         let tiers = &self.0.tiers;
         let has_authority = tiers.replicas.as_ref().is_none_or(|all| all.role(&key) != Role::Other)
-            || [false, true]
-                .iter()
-                .any(|is_sent| tiers.written_results.has_seen((key, *is_sent), FALLBACK_SECONDS));
+            || tiers.is_fallback_for(key)
+            || tiers.is_writer_of(key);
         Ok(stored.filter(|stored| has_authority && self.deletions().may_serve(&key, stored)))
     }
 
@@ -135,7 +130,9 @@ impl LocalReplica {
     /// Stores a record from another node, unless this node has a newer one. If that replaces a
     /// record, the other replicas get it too: its writer may not reach them before it ends.
     pub async fn merge_result(&self, key: ResultKey, record: Bytes) -> Result<()> {
-        let is_replacement = self.0.action_cache().store_copy(key, record).await?;
+        let Some(is_replacement) = self.0.action_cache().store_copy(key, record).await? else {
+            return Ok(());
+        };
         self.0.tiers.written_results.insert((key, true));
         if let Some(replicas) = self.0.tiers.replicas.as_ref().filter(|_| is_replacement) {
             replicas.pass_on(key);

@@ -6,7 +6,6 @@ mod leases;
 mod local_replica;
 mod nodes;
 
-pub(crate) use self::local_replica::FALLBACK_SECONDS;
 pub use self::{
     leases::{ClusterLeases, requests_take_leases, with_leases},
     local_replica::LocalReplica,

@@ -417,6 +417,27 @@ async fn a_copy_that_a_lookup_has_left_is_not_served_to_other_nodes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_late_copy_gives_no_authority_to_the_record_that_a_node_keeps_instead() {
+    let cluster = three_nodes(CopyMode::Sync).await;
+    let placement = cluster.placement();
+    let is_foreign = |action: &Digest| !placement.is_own(&result_key("", *action));
+    let action = (0..).map(action).find(is_foreign).unwrap();
+    let (key, fallback) = (result_key("", action), cluster.network.store_of("a").unwrap());
+    let mut versions = Vec::new();
+    for exit_code in 0..2 {
+        let result = ActionResult { exit_code, ..ActionResult::default() };
+        cluster.nodes["b"].blobs.action_cache().put(action, &result).await.unwrap();
+        versions.push(cluster.nodes["b"].disk.lock().result(&key).cloned().unwrap());
+    }
+    fallback.merge_result(key, versions[1].clone()).await.unwrap();
+    assert_eq!(fallback.get_result(key).await.unwrap().as_ref(), Some(&versions[1]));
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    cluster.set_clocks();
+    fallback.merge_result(key, versions[0].clone()).await.unwrap();
+    assert_eq!(fallback.get_result(key).await.unwrap(), None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_substitute_that_reaches_no_node_denies_no_blob() {
     let mut cluster = three_nodes(CopyMode::Async).await;
     cluster.end_node("b", false);

@@ -35,48 +35,20 @@ impl UpdateResult {
     }
 }
 
-/// An encoded ActionResult from the store.
-#[derive(Clone, Debug)]
-pub struct StoredActionResult {
-    /// The encoded message.
-    pub bytes: Bytes,
-    /// The loss generation at which all blobs of the result were present; 0 = never checked.
-    pub complete_at_generation: u64,
-    /// Segment and offset of the record, which tell two results of one action apart.
-    pub(crate) record: (u32, u32),
-}
-
-impl StoredActionResult {
-    /// The result of an entry that was just used.
-    fn new(entry: &ActionResultEntry, bytes: Bytes) -> Self {
-        let is_complete = entry.last_use < entry.complete_until;
-        Self {
-            bytes,
-            complete_at_generation: if is_complete { entry.complete_at_generation } else { 0 },
-            record: (entry.location.segment, entry.location.offset),
-        }
-    }
-}
-
 impl Shard {
     /// The result under this key; `None` if there is none or its record is damaged.
-    pub(crate) async fn get_action_result(
-        &self,
-        key: &[u8; HASH_BYTES],
-    ) -> Result<Option<StoredActionResult>> {
+    pub(crate) async fn get_action_result(&self, key: &[u8; HASH_BYTES]) -> Result<Option<Bytes>> {
         let Some(entry) = self.use_action_result(key) else { return Ok(None) };
-        let bytes = self.read_action_result(&entry).await?;
-        Ok(bytes.map(|bytes| StoredActionResult::new(&entry, bytes)))
+        self.read_action_result(&entry).await
     }
 
     /// The same if it needs no waiting, because the result is in the page cache or there is none.
     pub(crate) fn cached_action_result(
         &self,
         key: &[u8; HASH_BYTES],
-    ) -> Option<Result<Option<StoredActionResult>>> {
+    ) -> Option<Result<Option<Bytes>>> {
         let Some(entry) = self.use_action_result(key) else { return Some(Ok(None)) };
-        let bytes = self.read_cached_result(&entry)?;
-        Some(Ok(Some(StoredActionResult::new(&entry, bytes))))
+        Some(Ok(Some(self.read_cached_result(&entry)?)))
     }
 
     /// The index entry of a result, which is used now.
@@ -207,23 +179,5 @@ impl Shard {
             self.segments.set.count_superseded(segment);
         }
         Ok(())
-    }
-
-    /// Remembers that all blobs of a result were present, if the result is still the same. Checking
-    /// them has renewed their leases to one and a half times the setting. So for half of that
-    /// setting, a client that gets the result can rely on full leases without another check.
-    pub(crate) fn mark_result_complete(
-        &self,
-        key: &[u8; HASH_BYTES],
-        record: (u32, u32),
-        generation: u64,
-    ) {
-        if let Some(entry) = self.action_results.borrow_mut().get_mut(key)
-            && (entry.location.segment, entry.location.offset) == record
-        {
-            entry.complete_at_generation = generation;
-            entry.complete_until =
-                self.env.clock.seconds().saturating_add(self.lease_seconds() / 2);
-        }
     }
 }

@@ -312,7 +312,7 @@ fn with_sealed_segments<F: Future<Output = ()> + 'static>(
 const RESULT_KEY: [u8; HASH_BYTES] = [5; HASH_BYTES];
 
 async fn check_result(shard: &Shard) {
-    assert_eq!(shard.get_action_result(&RESULT_KEY).await.unwrap().unwrap().bytes, "result");
+    assert_eq!(shard.get_action_result(&RESULT_KEY).await.unwrap().unwrap(), "result");
 }
 
 #[test]

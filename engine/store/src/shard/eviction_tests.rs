@@ -255,7 +255,7 @@ fn results_that_are_replaced_during_a_compaction_keep_their_latest_value() {
     let check = async move |shards: &[Rc<Shard>]| {
         for number in 0..RESULTS {
             let found = shards[0].get_action_result(&key(number)).await.unwrap().unwrap();
-            assert_eq!(found.bytes, if is_replaced(number) { "new" } else { "old" }, "{number}");
+            assert_eq!(found, if is_replaced(number) { "new" } else { "old" }, "{number}");
         }
     };
     let directory = tempfile::tempdir().unwrap();
@@ -304,11 +304,11 @@ fn a_superseded_result_never_comes_back() {
             }
         }
         let found = shard.get_action_result(&key).await.unwrap();
-        assert!(found.is_none_or(|found| found.bytes == "second"));
+        assert!(found.is_none_or(|found| found == "second"));
     });
     with_shards(config_without_leases(directory.path()), 1, true, async move |shards| {
         let found = shards[0].get_action_result(&key).await.unwrap();
-        assert!(found.is_none_or(|found| found.bytes == "second"));
+        assert!(found.is_none_or(|found| found == "second"));
         // Once the older result is gone, this one may be evicted.
         let shard = &shards[0];
         for _ in 0..2 {
@@ -471,7 +471,7 @@ impl RandomWorkload {
         check_present(&self.shard, &self.pool).await;
         for (key, value) in &self.results {
             if let Some(found) = self.shard.get_action_result(key).await.unwrap() {
-                assert_eq!(found.bytes, *value, "{:?}", self.position);
+                assert_eq!(found, *value, "{:?}", self.position);
             }
         }
         self.results

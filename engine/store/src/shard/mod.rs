@@ -31,7 +31,7 @@ pub(crate) mod write_batch;
 pub(crate) mod write_blob;
 
 pub use crate::shard::{
-    action_results::{MergeResults, StoredActionResult, UpdateResult},
+    action_results::{MergeResults, UpdateResult},
     disk_layout::{StoreLayout, StoreLock},
     eviction::evict::EvictionCounts,
     offline::{

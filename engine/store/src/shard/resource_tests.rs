@@ -47,7 +47,7 @@ fn few_segments_are_open_however_many_there_are() {
             assert!(shard.counts().segments > 20);
             assert_eq!(check_present(shard, &all).await, [true; 300]);
             let result = shard.get_action_result(&[1; HASH_BYTES]).await.unwrap();
-            assert_eq!(result.unwrap().bytes, "result");
+            assert_eq!(result.unwrap(), "result");
             // Each may have a second one for direct reads, and the active one has one for writes.
             assert!(descriptors_below(&segments) <= 2 * 3 + 1);
         });
@@ -131,7 +131,7 @@ fn the_newest_result_wins_whichever_thread_reads_its_segment() {
                 let shard = &shards[usize::from(owner_of_hash(&key, count).0)];
                 let found = shard.get_action_result(&key).await.unwrap();
                 let expected = version.checked_sub(1).map(|earlier| vec![earlier as u8; 900]);
-                assert_eq!(found.map(|result| result.bytes.to_vec()), expected, "{count}");
+                assert_eq!(found.map(|result| result.to_vec()), expected, "{count}");
                 shard.put_action_result(&key, &[version as u8; 900]).await.unwrap();
             }
         });

@@ -112,7 +112,7 @@ async fn check_test_blobs(shards: &[Rc<Shard>]) {
     }
     let key = [0x77; HASH_BYTES];
     let owner = &shards[usize::from(base::digest::owner_of_hash(&key, shards.len() as u16).0)];
-    assert_eq!(owner.get_action_result(&key).await.unwrap().unwrap().bytes, "second");
+    assert_eq!(owner.get_action_result(&key).await.unwrap().unwrap(), "second");
 }
 
 #[test]
@@ -471,25 +471,6 @@ fn live_bytes_are_counted_through_every_change() {
 }
 
 #[test]
-fn a_result_is_marked_complete_only_if_it_is_still_the_same() {
-    let directory = tempfile::tempdir().unwrap();
-    with_shards(config(directory.path()), 1, true, async |shards| {
-        let key = [0x11; HASH_BYTES];
-        shards[0].put_action_result(&key, b"first").await.unwrap();
-        let first = shards[0].get_action_result(&key).await.unwrap().unwrap();
-        shards[0].put_action_result(&key, b"second").await.unwrap();
-        shards[0].mark_result_complete(&key, first.record, 7);
-        let second = shards[0].get_action_result(&key).await.unwrap().unwrap();
-        assert_eq!(second.complete_at_generation, 0);
-        shards[0].mark_result_complete(&key, second.record, 7);
-        assert_eq!(
-            shards[0].get_action_result(&key).await.unwrap().unwrap().complete_at_generation,
-            7
-        );
-    });
-}
-
-#[test]
 fn an_upload_that_waits_for_more_needs_none_of_the_budget() {
     const PIECE_BYTES: usize = 100_000;
     let directory = tempfile::tempdir().unwrap();
@@ -527,7 +508,7 @@ fn results_that_come_together_are_merged_one_after_the_other() {
     });
     with_shards(config, 1, true, async move |shards| {
         let stored = shards[0].get_action_result(&key).await.unwrap().unwrap();
-        assert_eq!(stored.bytes[..], [9; 100]);
+        assert_eq!(stored[..], [9; 100]);
     });
 }
 

@@ -6,7 +6,7 @@ use crate::{
     blob::Result,
     disks::no_disk_error,
     shard::{
-        Shard, StoredActionResult,
+        Shard,
         index::{
             blob_entry::NO_SEGMENT,
             blob_index::{INDEX_PARTS, index_part},
@@ -98,10 +98,7 @@ impl ShardSet {
         self.disk_of(self.results.routes.borrow()[part].home.as_ref())
     }
 
-    pub(crate) fn cached_action_result(
-        &self,
-        key: &Key,
-    ) -> Option<Result<Option<StoredActionResult>>> {
+    pub(crate) fn cached_action_result(&self, key: &Key) -> Option<Result<Option<Bytes>>> {
         self.home_of(index_part(key))
             .map_or(Some(Ok(None)), |home| home.shard.cached_action_result(key))
     }
@@ -109,12 +106,6 @@ impl ShardSet {
     pub(crate) fn peek_cached_action_result(&self, key: &Key) -> Option<Result<Option<Bytes>>> {
         self.home_of(index_part(key))
             .map_or(Some(Ok(None)), |home| home.shard.peek_cached_action_result(key))
-    }
-
-    pub(crate) fn mark_result_complete(&self, key: &Key, record: (u32, u32), generation: u64) {
-        if let Some(home) = self.home_of(index_part(key)) {
-            home.shard.mark_result_complete(key, record, generation);
-        }
     }
 
     pub(crate) fn action_results_in_parts(&self, parts: Range<usize>) -> Vec<(Key, u32)> {

@@ -398,7 +398,7 @@ impl SimulatedClient {
             Ok(stored) => {
                 let number =
                     |bytes: Bytes| u64::from_le_bytes(bytes[..].try_into().expect("eight"));
-                let number = stored.map(|stored| number(stored.bytes));
+                let number = stored.map(number);
                 oracle.result_read(action, number, requested_at);
             }
             Err(error) => oracle.check_error(RequestKind::Read, &error),

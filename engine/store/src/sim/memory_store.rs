@@ -1,7 +1,7 @@
 //! A store in memory, which answers the requests that replication needs.
 
 use crate::{
-    ACTION_RESULT_PARTS, BLOB_PARTS, Store, StoredActionResult,
+    ACTION_RESULT_PARTS, BLOB_PARTS, Store,
     blob::BlobContent,
     request::{QueuedRequest, Request},
 };
@@ -132,15 +132,7 @@ impl StoreContents {
 
     fn answer_about_results(&mut self, request: Request) {
         match request {
-            Request::GetActionResult { key, reply } => {
-                let stored = |bytes: &Bytes| StoredActionResult {
-                    bytes: bytes.clone(),
-                    complete_at_generation: 0,
-                    record: (0, 0),
-                };
-                drop(reply.send(Ok(self.result(&key).map(stored))));
-            }
-            Request::PeekActionResult { key, reply } => {
+            Request::GetActionResult { key, reply } | Request::PeekActionResult { key, reply } => {
                 drop(reply.send(Ok(self.result(&key).cloned())));
             }
             Request::PutActionResult { reply, .. } if self.refuses_results => {
@@ -173,7 +165,6 @@ impl StoreContents {
                 let results = results.map(|(key, (_, since))| (*key, age_since(*since)));
                 drop(reply.send(results.collect()));
             }
-            Request::MarkResultComplete { .. } => {}
             _ => panic!("replication needs no such request"),
         }
     }

@@ -56,7 +56,7 @@ fn a_core_answers_its_own_connections_without_its_inbox() {
             assert_eq!(found.expect("at once").expect("it is served"), Some(digest));
             let result = store.get_action_result(key).now_or_never();
             let result = result.expect("at once").expect("it is served");
-            assert_eq!(result.expect("it is there").bytes, bytes);
+            assert_eq!(result.expect("it is there"), bytes);
         })
     });
 }

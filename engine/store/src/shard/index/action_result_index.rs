@@ -19,7 +19,7 @@ use futures_lite::future::yield_now;
 pub(crate) const DELETED_RESULT: &[u8] = &[0];
 
 /// Memory of an entry with its share of the table's tags and unused slots.
-pub(crate) const RESULT_ENTRY_MEMORY_BYTES: u64 = 82;
+pub(crate) const RESULT_ENTRY_MEMORY_BYTES: u64 = 69;
 
 /// For each part of the index, the first segment of a disk whose action results are valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,11 +53,6 @@ pub(crate) struct ActionResultEntry {
     pub(crate) key: [u8; HASH_BYTES],
     pub(crate) location: RecordLocation,
     pub(crate) length: u32,
-    /// The loss generation at which all its blobs were present; 0 = never.
-    pub(crate) complete_at_generation: u64,
-    /// Until this second of the core's clock, the leases of all its blobs last for at least the
-    /// configured time.
-    pub(crate) complete_until: u32,
     /// Seconds of the core's clock.
     pub(crate) last_use: u32,
     /// Segments with older results of the same key. While one of them exists, this result must
@@ -68,7 +63,7 @@ pub(crate) struct ActionResultEntry {
     is_hidden: bool,
 }
 
-const _: () = assert!(size_of::<ActionResultEntry>() <= 72);
+const _: () = assert!(size_of::<ActionResultEntry>() <= 60);
 
 impl TableEntry for ActionResultEntry {
     const BLANK: Self =
@@ -87,13 +82,10 @@ impl ActionResultEntry {
         length: u32,
         used: u32,
     ) -> Self {
-        let (complete_at, complete_until) = (0, 0);
         Self {
             key,
             location: place,
             length,
-            complete_at_generation: complete_at,
-            complete_until,
             last_use: used,
             superseded: SupersededSegments::None,
             is_hidden: false,

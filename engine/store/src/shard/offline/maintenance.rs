@@ -356,7 +356,7 @@ mod tests {
             assert!(shards[0].action_results_in_parts(2..3).is_empty());
             shards[0].put_action_result(&keys[1], &[9; 100]).await.unwrap();
             let stored = shards[0].get_action_result(&keys[1]).await.unwrap().unwrap();
-            assert_eq!(stored.bytes[..], [9; 100]);
+            assert_eq!(stored[..], [9; 100]);
             let listed = shards[0].action_results_in_parts(2..3).into_iter();
             assert_eq!(listed.map(|(key, _)| key).collect::<Vec<_>>(), [keys[1]]);
         });
@@ -417,7 +417,7 @@ mod tests {
         with_shards(config, 1, true, async move |shards| {
             for at in 0..40 {
                 let found = shards[0].get_action_result(&key(at)).await.unwrap().unwrap();
-                assert_eq!(found.bytes[..], [5; 3000]);
+                assert_eq!(found[..], [5; 3000]);
             }
         });
     }

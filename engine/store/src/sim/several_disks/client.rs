@@ -144,7 +144,7 @@ impl Client {
 
     pub(super) async fn read_result(&self, action: usize) -> Result<()> {
         let stored = self.session.store.get_action_result(action_key(action)).await?;
-        let number = stored.map(|it| u64::from_le_bytes(it.bytes[..].try_into().expect("eight")));
+        let number = stored.map(|it| u64::from_le_bytes(it[..].try_into().expect("eight")));
         self.rig.note(format_args!("read the result of {action}: {number:?}"));
         if !self.rig.is_halted() {
             self.rig.history.borrow().result_read(action, number);
