@@ -1,13 +1,14 @@
 //! `ringforge status`: the node that commands use, and what it lets this caller do.
 
 use crate::{
-    login::scope,
+    login::{cross_build::NO_EXECUTOR_LINE, scope},
     node_client::{
         self, NodeArguments,
         capabilities::{Capabilities, UNSETTLED_TEXT},
         credentials::connect_settings,
         identity::{Identity, latest_build, pages_url},
         saved_login::SavedLogin,
+        workspace::has_line,
     },
     output,
 };
@@ -45,7 +46,10 @@ pub(crate) fn run(arguments: &StatusArguments) -> anyhow::Result<()> {
     let NodeArguments { node, tls, .. } = &arguments.node;
     let url = hide_user(&connect_settings(node, tls)?.url);
     let calls = async |node| fetch(&node, arguments.node.instance_name(), url).await;
-    let login = match SavedLogin::for_node(node)? {
+    let saved = SavedLogin::for_node(node)?;
+    let settings = saved.as_ref().and_then(|login| login.bazel_file().ok());
+    let is_cache_only = settings.is_some_and(|file| has_line(&file, NO_EXECUTOR_LINE));
+    let login = match saved {
         Some(login) => format!("Bazel uses it {}", scope::describe(&login)),
         None => {
             let others =
@@ -59,12 +63,16 @@ pub(crate) fn run(arguments: &StatusArguments) -> anyhow::Result<()> {
         return output::print_text(&format!("{}\n", serde_json::to_string_pretty(&status)?));
     }
     let yes_or_no = |is_offered: bool| Some(if is_offered { "yes" } else { "no" }.to_owned());
+    let executes = match status.executes && is_cache_only {
+        true => Some("yes, but not in builds for this system: the executors run Linux".to_owned()),
+        false => yes_or_no(status.executes),
+    };
     let rows = [
         ("node", Some(status.node)),
         ("instance", Some(status.instance).filter(|name| !name.is_empty())),
         ("login", Some(login)),
         ("caller", status.caller),
-        ("remote execution", yes_or_no(status.executes)),
+        ("remote execution", executes),
         ("upload of local results", yes_or_no(status.stores_results)),
         ("pages", status.pages),
         ("your latest build", status.latest_build),

@@ -243,6 +243,19 @@ fn a_token_goes_only_to_its_node_and_each_failure_names_its_remedy() {
 }
 
 #[test]
+fn a_mac_gets_no_platform_that_no_executor_has() {
+    ringforge_tests::require_root!();
+    let team = Team::start(&[
+        ("EXECUTION__ENABLED", "true"),
+        ("EXECUTION__PLATFORM", "pool=large"),
+        ("EXECUTION__POOL_ONLY", "true"),
+    ]);
+    let output = team.shell.run("touch MODULE.bazel; ringforge login --system macos <admin");
+    assert!(output.contains("No executor took a test action"), "{output}");
+    team.shell.run("test ! -e .ringforge/BUILD.bazel");
+}
+
+#[test]
 fn each_workspace_uses_its_own_login() {
     let [first, second] = [(); 2].map(|()| Team::start(&[]));
     let laptop = &first.shell;
@@ -266,12 +279,15 @@ fn each_workspace_uses_its_own_login() {
         ("cd b; ringforge status", "Every other project", "ci two ci"),
         ("! ringforge login --bazelrc c/.bazelrc <two", "would override", "ci two ci"),
         ("cd a; ringforge login --this-project <~/one", "another checkout", "one two -"),
+        ("cd a; ringforge login <~/ci", "another checkout", "ci two -"),
+        ("cd a; ringforge login <~/one", "another checkout", "one two -"),
         (
             &format!("cd c; echo 6.5.0 >.bazelversion; ringforge login {address}"),
             "Bazel 6",
             "one two one",
         ),
         ("cd b; ringforge logout; ringforge logout", "not logged in", "one - one"),
+        ("ringforge login --bazelrc b/.bazelrc <two", "through", "one two one"),
     ] {
         let output = laptop.run(command);
         assert!(output.contains(printed), "{command}: {output}");

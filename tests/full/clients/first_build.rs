@@ -255,4 +255,6 @@ fn a_mac_uses_the_cache_and_builds_for_linux_on_request() {
     assert_contains(&on_laptop(build), &["1 remote cache hit"]);
     assert_contains(&on_laptop(&format!("{build} --config=ringforge-linux")), &["1 remote."]);
     assert!(!on_laptop(&format!("{build} --config=ringforge-offline")).contains("1 remote"));
+    on_laptop("bazel query --config=ringforge-linux --config=ringforge-offline //app:main");
+    assert_contains(&on_laptop("ringforge status"), &["not in builds for this system"]);
 }

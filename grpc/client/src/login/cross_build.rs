@@ -10,9 +10,11 @@ use crate::{
 use tonic::Code;
 
 /// For Bazel's `--config`.
-pub(super) const LINUX_CONFIG: &str = "ringforge-linux";
+const LINUX_CONFIG: &str = "ringforge-linux";
 /// The part of it that is among the settings of the login, and so ends with that.
 pub(super) const EXECUTOR_CONFIG: &str = "ringforge-executors";
+/// Among the settings of such a login, because the project may name an executor itself.
+pub(crate) const NO_EXECUTOR_LINE: &str = "build --remote_executor=";
 /// The platform in the file that [`ExecutorCpu::build_file`] makes.
 const PLATFORM_LABEL: &str = "//.ringforge:linux";
 
@@ -28,13 +30,17 @@ impl ExecutorCpu {
     const ARM64: Self = Self { isa: "arm-a64", constraint: "aarch64" };
 
     /// Nodes run on these two, and refuse an action immediately if no executor fits it. The
-    /// platform names the instruction set too, so after a wrong guess actions are refused.
-    pub(super) async fn of_node(node: &NodeClient) -> Self {
-        let properties = [("ISA", Self::X86_64.isa), ("OSFamily", "linux")];
-        match tokio::time::timeout(CONNECT_TIMEOUT, run_probe(node, &properties)).await {
-            Ok(Err(status)) if status.code() == Code::FailedPrecondition => Self::ARM64,
-            _ => Self::X86_64,
+    /// platform names the instruction set too, so after a wrong guess actions are refused. `None`
+    /// if both are refused, as in a farm whose executors all need a pool or an image.
+    pub(super) async fn of_node(node: &NodeClient) -> Option<Self> {
+        for cpu in [Self::X86_64, Self::ARM64] {
+            let properties = [("ISA", cpu.isa), ("OSFamily", "linux")];
+            match tokio::time::timeout(CONNECT_TIMEOUT, run_probe(node, &properties)).await {
+                Ok(Err(status)) if status.code() == Code::FailedPrecondition => {}
+                _ => return Some(cpu),
+            }
         }
+        None
     }
 
     /// `@@platforms` is visible also in a module that does not depend on it.
@@ -54,9 +60,25 @@ platform(
     }
 }
 
+/// Tells the user how to build on the executors.
+pub(super) fn advice(cpu: Option<ExecutorCpu>, is_for_workspace: bool) -> String {
+    match cpu {
+        None => format!(
+            "No executor took a test action. To build for Linux, define a platform with the \
+             properties that they need, and add --config={EXECUTOR_CONFIG}\n"
+        ),
+        Some(_) if is_for_workspace => {
+            format!("To build for Linux on them, add --config={LINUX_CONFIG}\n")
+        }
+        Some(_) => "To build for Linux on them, run `ringforge login --this-project` in a \
+                    workspace.\n"
+            .to_owned(),
+    }
+}
+
 /// The lines for the workspace's own file. Only there does the platform exist.
 pub(super) fn linux_config() -> String {
-    let line = |name| format!("build:{LINUX_CONFIG} --{name}={PLATFORM_LABEL}\n");
+    let line = |name| format!("common:{LINUX_CONFIG} --{name}={PLATFORM_LABEL}\n");
     let platforms = ["extra_execution_platforms", "platforms"].map(line).concat();
-    format!("{platforms}build:{LINUX_CONFIG} --config={EXECUTOR_CONFIG}\n")
+    format!("{platforms}common:{LINUX_CONFIG} --config={EXECUTOR_CONFIG}\n")
 }

@@ -8,7 +8,7 @@
 
 pub mod bazel_check;
 pub mod credential_helper;
-mod cross_build;
+pub(crate) mod cross_build;
 pub mod invitation;
 pub mod netrc;
 pub mod scope;
@@ -16,7 +16,7 @@ pub mod scope;
 use crate::{
     login::{
         bazel_check::find_bazel_problems,
-        cross_build::{EXECUTOR_CONFIG, ExecutorCpu, LINUX_CONFIG},
+        cross_build::{EXECUTOR_CONFIG, ExecutorCpu, NO_EXECUTOR_LINE},
         invitation::{InvitationArgument, fetch_ca, parse_invitation},
         scope::Scope,
     },
@@ -28,7 +28,7 @@ use crate::{
         identity::{Identity, pages_url},
         saved_login::{CA_FILE_PREFIX, SavedLogin, login_directory},
         status_text,
-        workspace::{bazel_path, bazel_word, find_workspace},
+        workspace::{WORKSPACE_BAZELRC, bazel_path, bazel_word, find_workspace},
     },
     output,
     private_files::{create_private_directory, rewrite_file},
@@ -61,7 +61,8 @@ const OFFLINE_CONFIG: &str = "ringforge-offline";
 #[command(
     after_help = "In a Bazel workspace, it sets up only that workspace. In another checkout, run \
     it with the node's HOST:PORT, or with nothing, in place of the invitation. Outside a \
-    workspace, and for the role ci, it sets up every project.\n\
+    workspace, and for the role ci in a workspace without a login, it sets up \
+    every project.\n\
     Stores one login for each node in ~/.config/ringforge (Windows: %LOCALAPPDATA%\\ringforge). \
     Bazel 7 or later gets the token from this binary, so no .bazelrc contains it."
 )]
@@ -98,8 +99,10 @@ struct Offer {
     /// `None` if the caller may not list builds.
     identity: Option<Identity>,
     round_trip: Duration,
-    /// Set if the executors have another system than this machine.
-    foreign_executors: Option<ExecutorCpu>,
+    /// Whether the executors have another system than this machine.
+    has_foreign_executors: bool,
+    /// Set for those, if one has taken an action.
+    executor_cpu: Option<ExecutorCpu>,
 }
 
 pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
@@ -110,14 +113,19 @@ pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
         (Some(file), _) => Scope::of_file(file)?,
         (_, None) if arguments.this_project => bail!("run this in a Bazel workspace"),
         (_, Some(root)) if arguments.this_project => Scope::Workspace(root),
-        (_, Some(root)) if !arguments.all_projects && !offer.is_for_ci() => Scope::Workspace(root),
+        (_, Some(root))
+            if !arguments.all_projects
+                && (!offer.is_for_ci() || root.join(WORKSPACE_BAZELRC).exists()) =>
+        {
+            Scope::Workspace(root)
+        }
         _ => Scope::AllProjects,
     };
     let earlier = SavedLogin::for_node(&login.node).ok().flatten();
     let has_new_token = earlier.as_ref().is_some_and(|earlier| earlier.token != login.token);
     login.bazelrcs = earlier.map(|earlier| earlier.bazelrcs).unwrap_or_default();
     let settings = bazel_settings(&login, &offer, arguments.system)?;
-    scope.save(&mut login, &settings, offer.foreign_executors)?;
+    scope.save(&mut login, &settings, offer.executor_cpu)?;
     if arguments.this_project {
         scope::narrow(&login)?;
     }
@@ -126,13 +134,9 @@ pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
     let mut text = format!("Logged in to {}{caller}.\n", login.node);
     text += &format!("Bazel uses it {}.\n", scope::describe(&login));
     text += &format!("To build without the node, add --config={OFFLINE_CONFIG}\n");
-    if offer.foreign_executors.is_some() {
-        text +=
-            "Its executors run Linux, so builds for this system use only its cache. To build for ";
-        text += &match scope {
-            Scope::Workspace(_) => format!("Linux on them, add --config={LINUX_CONFIG}\n"),
-            _ => "Linux on them, run `ringforge login --this-project` in a workspace.\n".to_owned(),
-        };
+    if offer.has_foreign_executors {
+        text += "Its executors run Linux, so builds for this system use only its cache. ";
+        text += &cross_build::advice(offer.executor_cpu, matches!(scope, Scope::Workspace(_)));
     }
     if offer.has_pages() {
         text += &format!("Your builds are at {}builds; ", pages_url(&login.node));
@@ -230,9 +234,16 @@ async fn fetch_offer(login: &SavedLogin, system: System) -> anyhow::Result<Offer
     }
     let stores_results = capabilities.may_store_results;
     let executes = capabilities.may_execute;
-    let is_foreign = executes && system != System::Linux;
-    let foreign_executors = if is_foreign { Some(ExecutorCpu::of_node(&node).await) } else { None };
-    Ok(Offer { round_trip, executes, stores_results, identity, foreign_executors })
+    let has_foreign_executors = executes && system != System::Linux;
+    let executor_cpu = if has_foreign_executors { ExecutorCpu::of_node(&node).await } else { None };
+    Ok(Offer {
+        round_trip,
+        executes,
+        stores_results,
+        identity,
+        has_foreign_executors,
+        executor_cpu,
+    })
 }
 
 impl Offer {
@@ -258,7 +269,7 @@ fn bazel_settings(login: &SavedLogin, offer: &Offer, system: System) -> anyhow::
         variable("CI").is_none() && (io::stdout().is_terminal() || !offer.stores_results);
     let flags = BazelFlags {
         url: login.node.clone(),
-        executes: offer.executes && offer.foreign_executors.is_none(),
+        executes: offer.executes && !offer.has_foreign_executors,
         instance: Some(login.instance.clone()).filter(|name| !name.is_empty()),
         is_read_only: !offer.stores_results,
         tls_files: files.map(|file| file.as_deref().map(bazel_path)),
@@ -278,17 +289,16 @@ fn bazel_settings(login: &SavedLogin, offer: &Offer, system: System) -> anyhow::
     for (command, flags) in [
         ("common", flags.speed()),
         ("build", [flags.remote(), events].concat()),
-        (&*format!("build:{OFFLINE_CONFIG}"), BazelFlags::offline()),
+        (&*format!("common:{OFFLINE_CONFIG}"), BazelFlags::offline()),
     ] {
         text.extend(flags.iter().map(|flag| format!("{command} {}\n", bazel_word(flag))));
     }
-    if offer.foreign_executors.is_some() {
-        // The project may name an executor itself.
-        text += "build --remote_executor=\n";
+    if offer.has_foreign_executors {
+        text += &format!("{NO_EXECUTOR_LINE}\n");
     }
     // Also for a role that may not execute, because other checkouts may refer to it.
     if system != System::Linux {
-        text += &format!("build:{EXECUTOR_CONFIG} --remote_executor={}\n", login.node);
+        text += &format!("common:{EXECUTOR_CONFIG} --remote_executor={}\n", login.node);
     }
     Ok(text)
 }

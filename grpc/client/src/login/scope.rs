@@ -112,6 +112,10 @@ impl Scope {
                 add_lines(&home_bazelrc()?, &[workspace_import()], &[])
             }
             Self::File(file) => {
+                // It is left from a login that has ended, and would hide this one from commands.
+                if let Some(root) = workspace_of(file) {
+                    ignore_absence(fs::remove_file(root.join(WORKSPACE_BAZELRC)))?;
+                }
                 let logins = SavedLogin::all();
                 let others =
                     logins.iter().flat_map(SavedLogin::bazel_file).map(|it| import_line(&it));
@@ -142,7 +146,8 @@ impl Scope {
             Self::File(file) => {
                 let Some(root) = workspace_of(file) else { return Ok(()) };
                 let is_overridden = general.is_some() && is_general_login_in_home()
-                    || root.join(WORKSPACE_BAZELRC).exists();
+                    || root.join(WORKSPACE_BAZELRC).exists()
+                        && SavedLogin::of_workspace(&root).is_some();
                 ensure!(
                     !is_overridden,
                     "another login would override that file: log in within {} without --bazelrc",
