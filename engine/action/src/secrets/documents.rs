@@ -19,41 +19,47 @@ pub(super) fn named_texts(value: &str) -> Vec<(String, String)> {
     if value.contains("</") {
         add_elements(value, &mut texts);
     }
+    if value.starts_with('<') {
+        // YAML would take a line with a colon for a field.
+        return texts;
+    }
     let json = serde_json::from_str(value).ok();
     let documents = json.or_else(|| toml::from_str(value).ok()).map(|document| vec![document]);
     let documents: Option<Vec<Value>> =
         documents.or_else(|| serde_saphyr::from_multiple(value).ok());
     let is_structured = |document: &&Value| document.is_object() || document.is_array();
     for document in documents.iter().flatten().filter(is_structured) {
-        add_fields("", document, &mut texts);
+        add_fields("", document, false, &mut texts);
     }
     texts
 }
 
-/// The parsers have limited the depth.
-fn add_fields(name: &str, value: &Value, texts: &mut Vec<(String, String)>) {
+/// `is_item`: whether the value is in a list. The parsers have limited the depth.
+fn add_fields(name: &str, value: &Value, is_item: bool, texts: &mut Vec<(String, String)>) {
     match value {
         Value::Object(fields) => {
             let entry = NAME_FIELDS.iter().find_map(|field| fields.get(*field)?.as_str());
             let entry = entry.filter(|_| fields.contains_key(VALUE_FIELDS[0]));
+            let has_entry_name = entry.is_some() || is_item || name.ends_with("KeyRef");
             for (field, value) in fields {
                 let name = match field.as_str() {
                     "value" => entry.unwrap_or(name),
                     // A word such as `dedicated` is the entry's name. Other keys may be secret.
-                    "key" if entry.is_some() && value.as_str().is_some_and(is_identifier) => "",
+                    "key" if has_entry_name && value.as_str().is_some_and(is_identifier) => "",
+                    _ if name == "passwords" && entry.is_none() => name,
                     field => field,
                 };
-                add_fields(name, value, texts);
+                add_fields(name, value, false, texts);
             }
         }
-        Value::Array(items) => items.iter().for_each(|item| add_fields(name, item, texts)),
+        Value::Array(items) => items.iter().for_each(|item| add_fields(name, item, true, texts)),
         Value::String(text) => texts.push((name.to_owned(), text.clone())),
         Value::Number(number) => texts.push((name.to_owned(), number.to_string())),
         _ => {}
     }
 }
 
-fn is_identifier(text: &str) -> bool {
+pub(super) fn is_identifier(text: &str) -> bool {
     text.chars().all(|char| char.is_ascii_alphabetic() || "-./_".contains(char))
 }
 

@@ -7,7 +7,7 @@
 //! * It looks random ([`looks_random`]).
 //! * It is one of these within base64, or the base64 of a password decodes to it.
 
-use crate::secrets::documents::{named_texts, unescape_xml};
+use crate::secrets::documents::{is_identifier, named_texts, unescape_xml};
 use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD};
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ const PUBLIC_STARTS: [&str; 3] = ["eyJhbGci", "eyJ0eXAi", "b3BlbnNzaC1rZXktdjE"]
 const PUBLIC_PASSWORDS: [&str; 5] =
     ["changeit", "changeme", "password", "postgres", "x-oauth-basic"];
 /// Ends of the names of fields that hold a secret, even if it looks like a word.
-const SECRET_NAMES: [&str; 14] = [
+const SECRET_NAMES: [&str; 15] = [
     "auth",
     "authorization",
     "key",
@@ -35,11 +35,40 @@ const SECRET_NAMES: [&str; 14] = [
     "passwords",
     "phrase",
     "psk",
+    "_pw",
     "pwd",
     "secret",
     "token",
     "tokens",
 ];
+
+/// A name also holds a secret if it has one of these before a qualifier, as in `DB_PASSWORD_PROD`.
+const QUALIFIED_NAMES: [&str; 5] = ["api_key", "apikey", "passwd", "password", "token"];
+/// Qualifiers that name a user, an environment or a version. Most others describe the secret, as in
+/// `password_file` and `token_uri`.
+const QUALIFIERS: [&str; 19] = [
+    "",
+    "admin",
+    "backup",
+    "ci",
+    "dev",
+    "live",
+    "new",
+    "old",
+    "prod",
+    "production",
+    "qa",
+    "release",
+    "ro",
+    "root",
+    "rw",
+    "stage",
+    "staging",
+    "test",
+    "user",
+];
+/// Ends of names that refer to a secret, or have nothing to do with one.
+const PUBLIC_NAMES: [&str; 5] = ["bypass", "existingsecret", "oldpwd", "topologykey", "pullsecret"];
 
 /// The parts of `value` that tools may print alone.
 pub(super) fn parts_of(value: &str) -> Vec<String> {
@@ -80,18 +109,26 @@ fn is_public(text: &str) -> bool {
         name.chars().all(is_in_name) && (path.is_empty() || path.starts_with('/'))
     });
     is_placeholder
+        || text.starts_with("{{") && text.ends_with("}}")
+        || text.starts_with("/path/to/")
         || PUBLIC_PASSWORDS.contains(&text)
         || !text.contains('.') && PUBLIC_STARTS.iter().any(|it| text.starts_with(it))
 }
 
 fn is_secret_name(name: &str) -> bool {
-    let name = name.to_ascii_lowercase();
+    let name = name.to_ascii_lowercase().replace(['-', '.'], "_");
+    let is_qualified = |secret: &&str| {
+        let rest = name.rsplit_once(secret).map(|(_, rest)| rest);
+        let is_padding = |char: char| char == '_' || char.is_ascii_digit();
+        rest.is_some_and(|rest| QUALIFIERS.contains(&rest.trim_matches(is_padding)))
+    };
     // The URL of a webhook is its credential.
     name.contains("hook_ur")
         || name.ends_with("webhook")
         || !name.contains("public")
-            && !name.ends_with("bypass")
-            && SECRET_NAMES.iter().any(|end| name.ends_with(end))
+            && !PUBLIC_NAMES.iter().any(|end| name.ends_with(end))
+            && (SECRET_NAMES.iter().any(|end| name.ends_with(end))
+                || QUALIFIED_NAMES.iter().any(is_qualified))
 }
 
 fn add_text(text: &str, parts: &mut Vec<String>) {
@@ -157,7 +194,7 @@ fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Ve
     let line = lines[index];
     let next = lines.get(index + 1).map_or("", |next| next.trim());
     let is_pair = line.split_whitespace().count() == 2 && !line.contains(['=', ':', '#', '<']);
-    let is_in_name = |char: char| char.is_ascii_alphanumeric() || char == '_';
+    let is_in_name = |char: char| char.is_ascii_alphanumeric() || "-._".contains(char);
     let mut rest = line;
     while let Some(start) = rest.find(is_in_name) {
         let length = rest[start..].find(|char| !is_in_name(char)).unwrap_or(rest.len() - start);
@@ -165,15 +202,18 @@ fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Ve
         let is_closing_tag = rest[..start].ends_with("</");
         rest = after;
         // These name a login as USER:PASSWORD, in the files of curl and Yarn.
-        let is_login = name == "user" || name.ends_with("AuthIdent");
+        let is_login =
+            name.rsplit(['-', '.']).next() == Some("user") || name.ends_with("AuthIdent");
         let entry_value = next.strip_prefix("value:").filter(|_| rest.trim_end().len() <= 1);
         if let Some(value) = entry_value.filter(|_| is_secret_name(name) && name != "key") {
             parts.extend(assigned_values(value.trim_start()));
         }
-        // In XML, and in YAML before `value`, `key` alone introduces the name of an entry.
-        let is_entry_name =
-            name == "key" && (line.trim_start().starts_with('<') || next.starts_with("value:"));
-        if !(is_secret_name(name) || is_login) || is_entry_name || is_closing_tag {
+        let is_directory = name == "PWD" && after.starts_with("=/");
+        if !(is_secret_name(name) || is_login)
+            || name == "key" && is_entry_name(lines, index)
+            || is_closing_tag
+            || is_directory
+        {
             continue;
         }
         let after = after.trim_start_matches(['"', '\'']).trim_start();
@@ -187,7 +227,11 @@ fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Ve
                 values.iter().flat_map(|it| whole_values(it.trim_start_matches("- "))).collect()
             }
             Some(value) if is_yaml_block(value) => indented_lines(lines, index),
-            Some(value) => assigned_values(value),
+            Some(value) if after.starts_with(':') && is_prose(line, value) => Vec::new(),
+            Some(value) => match value.strip_suffix('\\') {
+                Some(start) => whole_values(&format!("{start}{next}")).into(),
+                None => assigned_values(value),
+            },
             None if after.starts_with('>') => {
                 let content = after[1..].split('<').next().unwrap_or_default();
                 vec![unescape_xml(content.trim())]
@@ -205,6 +249,37 @@ fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Ve
             false => Some(value.clone()),
         }));
     }
+}
+
+/// Whether `key` in the line at `index` introduces the name of an entry, as in XML, in a list of
+/// YAML, or in a reference to a Kubernetes Secret.
+fn is_entry_name(lines: &[&str], index: usize) -> bool {
+    let line = lines[index].trim();
+    let next = lines.get(index + 1).map_or("", |next| next.trim());
+    let name = line.strip_prefix("- key: ");
+    line.starts_with('<')
+        || next.starts_with("value:")
+        || name.is_some_and(is_identifier)
+        || lines[index.saturating_sub(2)..index].iter().any(|it| it.trim().ends_with("KeyRef:"))
+}
+
+/// Whether a comment goes on with plain words, as in `# API key: optional`.
+fn is_prose(line: &str, value: &str) -> bool {
+    let is_comment = ["#", "//", ";"].iter().any(|it| line.trim_start().starts_with(it));
+    let first = value.split([' ', ',', ';']).next().unwrap_or_default().trim_end_matches('.');
+    (is_comment || line.contains("<!--")) && first.chars().all(|char| char.is_ascii_lowercase())
+}
+
+/// The literal in a template or an expression, such as `${NAME:-VALUE}`, `{{ "VALUE" | b64enc }}`
+/// and `getenv("NAME") ?: "VALUE"`.
+fn literal_within(text: &str) -> Option<String> {
+    let variable = text.trim_matches(['"', '\'']).strip_prefix("${");
+    if let Some((_, default)) = variable.and_then(|it| it.strip_suffix('}')?.split_once(':')) {
+        let is_message = default.starts_with('?');
+        return (!is_message).then(|| default.trim_start_matches(['-', '=']).to_owned());
+    }
+    let introductions = [" default ", "?:", "{{"].into_iter();
+    introductions.filter_map(|it| text.split_once(it)).find_map(|(_, it)| quoted(it.trim_start()))
 }
 
 /// Whether this is the header of a block scalar, such as `|` or `>-`.
@@ -226,7 +301,8 @@ fn indented_lines(lines: &[&str], index: usize) -> Vec<String> {
 fn assigned_values(text: &str) -> Vec<String> {
     let first = text.split([';', '&', ',', ' ']).next().unwrap_or_default();
     let field = quoted(text).is_none().then(|| whole_values(first));
-    whole_values(text).into_iter().chain(field.into_iter().flatten()).collect()
+    let readings = whole_values(text).into_iter().chain(field.into_iter().flatten());
+    readings.chain(literal_within(text)).collect()
 }
 
 /// The readings of a value that ends with its line or its closing quote.
@@ -429,6 +505,45 @@ mod tests {
         }
         assert_eq!(distinct_parts(r#"{"password": 4711081542}"#), ["4711081542"]);
         assert_eq!(distinct_parts(r#"{"key": "open sesame 7", "value": "a"}"#), ["open sesame 7"]);
+    }
+
+    #[test]
+    fn a_password_is_found_under_a_qualified_name_and_within_an_expression() {
+        for value in [
+            "A=b\nDB_PASSWORD_PROD=open-sesame",
+            "A=b\nDB_PASSWORD2=open-sesame",
+            "A=b\nDB_PW=open-sesame",
+            "a=b\ndb.password.prod=open-sesame",
+            r#"{"passwordProd": "open-sesame"}"#,
+            r#"{"passwords": {"admin": "open-sesame"}}"#,
+            "a=b\npassword=\\\n  open-sesame",
+            "a=b\n# password: open-sesame",
+            "password: ${DB_PASSWORD:open-sesame}",
+            "DB_PASSWORD=\"${DB_PASSWORD:-open-sesame}\"",
+            r#"password: {{ "open-sesame" | b64enc }}"#,
+            r#"password: {{ .Values.password | default "open-sesame" | quote }}"#,
+            r#"password = System.getenv("REPO_PASSWORD") ?: "open-sesame""#,
+        ] {
+            assert!(parts_of(value).contains(&"open-sesame".to_owned()), "{value}");
+        }
+    }
+
+    #[test]
+    fn prose_and_references_are_public() {
+        for value in [
+            "A=b\n# API key: optional\n# token: required for publishing",
+            "<a><!-- password: encrypted with the master password --></a>",
+            "<a><privateKey>/path/to/private/key</privateKey></a>",
+            "A=b\nPWD=/home/someone\nOLDPWD=/home/another",
+            "A=b\nPASSWORD_FILE=/run/secrets/db\nTOKEN_TYPE=personal",
+            "existingSecret: postgresql\ntopologyKey: topology.kubernetes.io/zone",
+            "tolerations:\n- key: dedicated\n  operator: Exists",
+            "valueFrom:\n  secretKeyRef:\n    name: db\n    key: postgres-password",
+            "token: {{ .Values.auth.token | quote }}",
+            "kind: Secret\nstringData:\n  username: administrator",
+        ] {
+            assert_eq!(distinct_parts(value), [""; 0], "{value}");
+        }
     }
 
     fn distinct_parts(value: &str) -> Vec<String> {
