@@ -5,6 +5,7 @@ many of them for what a worker should not do."""
 import base64
 import json
 import os
+import subprocess
 import sys
 import threading
 
@@ -16,6 +17,14 @@ CANCELLED = {}
 MEMORY = []
 OPEN_FILES = []
 BARRIER = threading.Barrier(2)
+INTERRUPTED_ALLOCATION = """
+import ctypes, signal, sys
+signal.signal(signal.SIGALRM, lambda *_: None)
+signal.setitimer(signal.ITIMER_REAL, 1e-4, 1e-4)
+file, fallocate, long = open(sys.argv[1], "w"), ctypes.CDLL(None).fallocate, ctypes.c_long
+any(fallocate(file.fileno(), 0, long(0), long(1 << 17)) for _ in range(1000000))
+signal.setitimer(signal.ITIMER_REAL, 0)
+"""
 
 
 def read_varint(stream):
@@ -122,6 +131,8 @@ def run(request):
         elif verb == "allocate":
             # It hides the error.
             os.system(f"touch {paths[0]}; fallocate -l {' '.join(words[1:])} {paths[0]} 2>/dev/null; rm {paths[0]}")
+        elif verb == "interrupt" and IS_WORKER:
+            subprocess.run([sys.executable, "-c", INTERRUPTED_ALLOCATION, paths[0]])
         elif verb == "spoil":
             for file in OPEN_FILES:
                 file.write(b"spoilt")

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
     sandbox_step::StepFailure,
-    spec::{ExitReport, InsideIds, ResourceUsage, SandboxSpec, SandboxTemplate},
+    spec::{ExitReport, InsideIds, ResourceUsage, SandboxSpec, SandboxTemplate, SpaceReport},
 };
 
 /// Largest spec, in bytes. execve(2) accepts at most 6 MiB of arguments and environment.
@@ -153,6 +153,8 @@ pub(crate) enum InitCommand {
     /// Run an action. Comes with the action's descriptors. The last one is its overlay if it has
     /// one.
     RunAction { has_overlay: bool },
+    /// From the node, on the report socket of a running action. Comes with a socket for the reply.
+    ReportSpace,
 }
 
 /// From the spawner or an init to the node.
@@ -168,6 +170,8 @@ pub(crate) enum SandboxNotice {
     RootMapped,
     /// The sandbox could not be built, or the action not started.
     Failed(StepFailure),
+    /// The reply to [`InitCommand::ReportSpace`].
+    Space(SpaceReport),
     /// The action has exited, and none of its processes is alive.
     Ended(ExitReport),
     /// Follows an exit: until when the sandbox can be used again. None if it cannot, because

@@ -88,8 +88,7 @@ pub struct SandboxMode {
     /// the program. It needs `root_user`, `namespaces`, a node that is root, and
     /// [`crate::CONTAINER_SCRATCH`]. It excludes `exec_root_is_root` and an overlay.
     pub containers: bool,
-    /// If set, only calls of fallocate(2) above this length wait for a check of the free space. One
-    /// that is refused or interrupted then kills the action.
+    /// If set, only calls of fallocate(2) above this length wait for a check of the free space.
     pub unchecked_allocation_bytes: Option<u64>,
 }
 

@@ -1,5 +1,6 @@
 //! The line with which the node explains that a command failed at a limit of its sandbox.
 
+use crate::executor::{persistent_workers::worker_job, usage::usage_of};
 use ringforge_tests::{
     action::Job, cache_servers::installed_program, connected_node::own_node, require_root,
 };
@@ -58,7 +59,8 @@ async fn a_success_that_hides_a_full_tmp_is_not_cached() {
 
 #[tokio::test]
 async fn no_result_has_an_allocation_that_a_signal_interrupted() {
-    let node = own_node(&[]).await;
+    let settings = [("STORE__FREE_BYTES_MIN", "1MiB"), ("EXECUTION__PERSISTENT_WORKERS_MAX", "1")];
+    let node = own_node(&settings).await;
     // Python's own function would retry. The signal comes about when the call begins.
     let program = "import ctypes, signal, sys\n\
         libc = ctypes.CDLL(None, use_errno=True)\n\
@@ -79,4 +81,7 @@ async fn no_result_has_an_allocation_that_a_signal_interrupted() {
     assert!(reruns > 0, "no call was interrupted");
     let response = node.run(&Job::shell("fallocate -l 1M a")).await;
     assert!(!response.message.contains("ran again"), "{}", response.message);
+    // The worker hides the error.
+    let response = node.run(&worker_job(&["interrupt a"])).await;
+    assert!(usage_of(&response).worker.is_none(), "{response:?}");
 }

@@ -29,7 +29,7 @@ use base::{
 use bytes::Bytes;
 use proto::{reapi::ActionResult, worker::WorkResponse};
 use rustix::fs::CWD;
-use sandbox::{KILLED_EXIT_CODE, LaunchOptions, NodeCgroups, SlotCgroup};
+use sandbox::{KILLED_EXIT_CODE, LaunchOptions, NodeCgroups, SlotCgroup, SpaceReport};
 use scheduler::{AttemptProgress, LiveOutput, OutputFiles, truncation_note};
 use std::{
     io::{self, Write},
@@ -215,6 +215,10 @@ fn run_and_measure(
     if may_have_lost_process && !matches!(response, Err(RequestError::Cancelled { .. })) {
         return Err(RequestError::Broken("a process was killed for lack of memory".to_owned()));
     }
+    if response.is_ok() && process.child.space_so_far() != Some(SpaceReport::default()) {
+        let why = "it may have lacked space, or seen an interrupted fallocate";
+        return Err(RequestError::Broken(why.to_owned()));
+    }
     // A multiplex worker's memory belongs to all of its actions.
     let sharers = process.slots_created.load(Ordering::Relaxed).max(1);
     let memory = MemorySample::take(process.child.as_fd(), process.cgroup.as_ref());
@@ -343,7 +347,6 @@ fn start_process(
     };
     workdir.update_to(files, &context.store, &context.trash, context.clock.wall_time())?;
     let mut spec = context.sandbox_spec(&root, prepared, owner);
-    spec.mode.unchecked_allocation_bytes = Some(context.disk().safe_allocation_bytes());
     spec.arguments.clone_from(&action.program);
     spec.environment = worker_environment(prepared).cloned().collect();
     let stderr = context.create_output_file(owner)?;

@@ -223,14 +223,15 @@ impl ActionRun<'_> {
         }
         if end.was_allocation_interrupted() {
             tracing::info!(action = %action.digest, cause = "fallocate", "running an action again");
-            self.unchecked_allocation_bytes = Some(context.disk().safe_allocation_bytes());
+            // A shorter call fails only within the margin, which the measurements notice.
+            self.unchecked_allocation_bytes = Some(context.disk().margin_bytes());
             if staging == Staging::Overlay {
                 staging = Staging::PooledCopies;
             }
             (root, end, _) = self.run_again(slot, root, staging, output)?;
             if end.was_allocation_interrupted() {
-                let why =
-                    "a signal interrupted the check of a fallocate that nearly fills the disk";
+                let why = "signals keep interrupting the check of a fallocate that is longer than \
+                           half of store.free_bytes_min";
                 end.outcome = Err(ExecError::WorkerFailed(why.to_owned()));
             }
         }

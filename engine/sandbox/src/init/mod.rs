@@ -145,7 +145,7 @@ struct BuiltSandbox {
     last_pid_file: Option<File>,
     /// Whether the last action had an overlay.
     has_overlay: bool,
-    /// See [`ShortageWatch::allocations`].
+    /// The listener for calls of fallocate(2), which [`ShortageWatch`] answers.
     allocations: Option<OwnedFd>,
     /// None in the default mode.
     single_use: Option<SingleUseSandbox>,
@@ -288,7 +288,8 @@ fn run_action(
         single_use.isolate_exec_root(sandbox.has_overlay)?;
         sandbox.allocations = context.filter.install_for_sandbox(single_use.mode)?;
     }
-    let mut space = ShortageWatch::new(&spec, &sandbox.scratch, sandbox.allocations.as_ref());
+    let mut space =
+        ShortageWatch::new(&spec, &sandbox.scratch, sandbox.allocations.as_ref(), &action.report);
     let started = SystemTime::now();
     // The init keeps no copy of the streams: who reads them sees at once when the action closes
     // them.

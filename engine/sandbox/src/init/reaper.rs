@@ -14,7 +14,6 @@ use nix::{
 
 use crate::{
     init::space_watch::ShortageWatch,
-    messages,
     spec::ResourceUsage,
     sys::{self, ReapedChild},
 };
@@ -45,16 +44,7 @@ impl Reaper {
                     return Ok(if signal == 0 { libc::WEXITSTATUS(status) } else { 128 + signal });
                 }
                 Ok(None) => {
-                    let pause = Some(space.measure_scratch());
-                    match space.allocations {
-                        Some(calls)
-                            if messages::wait_first_readable(calls, exits.as_fd(), pause)? =>
-                        {
-                            space.answer_allocation();
-                        }
-                        Some(_) => {}
-                        None => _ = messages::wait_readable(exits.as_fd(), pause)?,
-                    }
+                    space.wait(exits.as_fd())?;
                     exits.read_signal()?;
                 }
                 Ok(_) | Err(nix::Error::EINTR) => {}

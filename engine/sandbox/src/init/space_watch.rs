@@ -6,6 +6,7 @@
 //!   takes all free space, which fails the writes of other actions. On XFS it takes none, so no
 //!   measurement of the disk would show it. Calls of several threads count together.
 //! * A signal can interrupt a call that waits for this check. That is reported too.
+//! * A persistent worker does not end with its action, so the node asks for the report after each.
 
 use std::{
     io,
@@ -14,14 +15,15 @@ use std::{
     time::Duration,
 };
 
-use nix::{
-    libc,
-    sys::signal::{Signal, kill},
-    unistd::Pid,
+use nix::libc;
+use rustix::{
+    event::{PollFd, PollFlags, poll},
+    fs::{Stat, StatVfs},
+    io::Errno,
 };
-use rustix::fs::{Stat, StatVfs};
 
 use crate::{
+    messages::{self, InitCommand, SandboxNotice},
     seccomp::allocations::Allocation,
     spec::{BLOCK_BYTES, SandboxSpec, ScratchLimit, SpaceReport},
     sys,
@@ -44,12 +46,12 @@ const LISTEN_TIME_AGAIN: Duration = Duration::from_millis(1);
 pub(crate) struct ShortageWatch<'a> {
     scratch: Option<BorrowedFd<'a>>,
     /// Readable while a call of fallocate(2) waits. `None` where those are not stopped.
-    pub(crate) allocations: Option<BorrowedFd<'a>>,
+    allocations: Option<BorrowedFd<'a>>,
+    /// Readable when the node asks for the report. `None` once the node has closed it.
+    queries: Option<BorrowedFd<'a>>,
     exec_root: PathBuf,
     disk_margin_bytes: u64,
     file_bytes_max: u64,
-    /// Whether a failed check kills the action. A persistent worker reports only at its end.
-    is_failure_fatal: bool,
     /// The last allowed call of each thread, while it may not have taken its space yet.
     allowed: Vec<AllowedCall>,
     pub(crate) report: SpaceReport,
@@ -81,14 +83,15 @@ impl<'a> ShortageWatch<'a> {
         spec: &SandboxSpec,
         scratch: &'a [OwnedFd],
         allocations: Option<&'a OwnedFd>,
+        queries: &'a OwnedFd,
     ) -> Self {
         Self {
             scratch: scratch.first().map(AsFd::as_fd),
             allocations: allocations.map(AsFd::as_fd),
+            queries: Some(queries.as_fd()),
             exec_root: spec.visible_exec_root().to_owned(),
             disk_margin_bytes: spec.disk_margin_bytes,
             file_bytes_max: spec.limits.file_bytes_max,
-            is_failure_fatal: spec.mode.unchecked_allocation_bytes.is_some(),
             allowed: Vec::new(),
             report: SpaceReport::default(),
         }
@@ -110,38 +113,54 @@ impl<'a> ShortageWatch<'a> {
         Duration::from_micros(microseconds).clamp(PAUSE_MIN, PAUSE_MAX)
     }
 
+    /// Does the watch's next work, or returns when `other` is readable.
+    pub(crate) fn wait(&mut self, other: BorrowedFd<'_>) -> io::Result<()> {
+        let pause = messages::timespec(Some(self.measure_scratch()));
+        let sources = [self.allocations, self.queries, None].map(|fd| fd.unwrap_or(other));
+        let mut watched = sources.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
+        match poll(&mut watched, pause.as_ref()) {
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
+        }
+        let [has_call, has_query, _] = watched.map(|fd| !fd.revents().is_empty());
+        if let Some(listener) = self.allocations.filter(|_| has_call) {
+            match sys::receive_call(listener) {
+                Ok(call) => self.answer_allocation(listener, &call),
+                Err(_) => self.report.was_allocation_interrupted = true,
+            }
+        }
+        if let Some(socket) = self.queries.filter(|_| has_query) {
+            let Ok(Some((InitCommand::ReportSpace, reply))) = messages::receive(socket) else {
+                self.queries = None;
+                return Ok(());
+            };
+            self.find_interruptions()?;
+            let notice = SandboxNotice::Space(self.report);
+            reply.iter().for_each(|socket| messages::try_send(socket.as_fd(), &notice));
+        }
+        Ok(())
+    }
+
     /// Lets a waiting call continue, or fails it with `ENOSPC`.
-    pub(crate) fn answer_allocation(&mut self) {
-        let Some(listener) = self.allocations else { return };
-        let Ok(call) = sys::receive_call(listener) else {
-            self.report.was_allocation_interrupted = true;
-            return self.kill_if_fatal();
-        };
+    fn answer_allocation(&mut self, listener: BorrowedFd<'_>, call: &libc::seccomp_notif) {
         let lacked = self.lacked_bytes(call.pid, &Allocation::of(&call.data)).unwrap_or(0);
         self.report.lacked_disk_bytes = self.report.lacked_disk_bytes.max(lacked);
-        if lacked > 0 {
-            self.kill_if_fatal();
-        }
         drop(sys::answer_call(listener, call.id, (lacked > 0).then_some(libc::ENOSPC)));
     }
 
-    fn kill_if_fatal(&self) {
-        if self.is_failure_fatal {
-            // -1 means every process but the init. An error means that none is left.
-            let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
-        }
-    }
-
-    /// Finds the calls that were interrupted before the listener was seen readable. Call it when no
-    /// process of the action is left.
+    /// Finds the calls that were interrupted before the listener was seen readable.
     pub(crate) fn find_interruptions(&mut self) -> io::Result<()> {
         let Some(listener) = self.allocations else { return Ok(()) };
-        let is_gone = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
-        sys::with_interruptions(LISTEN_TIME, LISTEN_TIME_AGAIN, || {
-            while sys::receive_call(listener).is_err_and(is_gone) {
-                self.report.was_allocation_interrupted = true;
+        let receive = || sys::receive_call(listener);
+        loop {
+            match sys::with_interruptions(LISTEN_TIME, LISTEN_TIME_AGAIN, receive)? {
+                Ok(call) => self.answer_allocation(listener, &call),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    self.report.was_allocation_interrupted = true;
+                }
+                Err(_) => return Ok(()),
             }
-        })
+        }
     }
 
     /// How much more free space the disk needs to keep its margin after the call.
@@ -159,8 +178,9 @@ impl<'a> ShortageWatch<'a> {
         let free = |stat: StatVfs| stat.f_bavail.saturating_mul(stat.f_frsize);
         let is_on = |directory: Stat| file.is_none_or(|file| file.st_dev == directory.st_dev);
         // A disk that can't be measured has no space.
-        if needed > 0 && rustix::fs::stat(&self.exec_root).map_or(true, is_on) {
-            let mut wanted = needed.saturating_add(self.disk_margin_bytes);
+        if rustix::fs::stat(&self.exec_root).map_or(true, is_on) {
+            // XFS also needs free space for the part of the range that is allocated already.
+            let mut wanted = call.length.saturating_add(self.disk_margin_bytes);
             // Before the disk is measured, so that space which is taken in between counts twice.
             self.allowed.retain(|call| {
                 let pending = if call.thread == pid { 0 } else { call.pending_bytes() };
@@ -197,7 +217,7 @@ mod tests {
             exec_root: "/proc/self/absent".into(),
             disk_margin_bytes: 0,
             file_bytes_max: u64::MAX,
-            is_failure_fatal: false,
+            queries: None,
             allowed: Vec::new(),
             report: SpaceReport::default(),
         };

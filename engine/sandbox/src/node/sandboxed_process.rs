@@ -22,7 +22,7 @@ use crate::{
     messages::{self, InitCommand, SandboxKey, SandboxNotice},
     node::{reserved_sandbox::ReservedSandbox, spawner_handle::SpawnError},
     sandbox_step::{SandboxStep, StepFailure},
-    spec::{ExitReport, ResourceUsage},
+    spec::{ExitReport, ResourceUsage, SpaceReport},
 };
 
 /// How long the spawner may take to reap an init that has ended.
@@ -30,6 +30,9 @@ const REAP_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// How long an init may take to say whether its sandbox can be used again.
 const REUSE_CHECK_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// How long an init may take to report on the space of a running action.
+const SPACE_REPORT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A sandbox with a running action. Dropping it kills the action without waiting.
 #[derive(Debug)]
@@ -128,6 +131,19 @@ impl SandboxedProcess {
         self.usage_before = self.usage_before.merge(&self.usage.take().unwrap_or_default());
         self.is_idle = false;
         Ok(())
+    }
+
+    /// What the init has seen since the action started. None if the action has ended, or the init
+    /// does not reply.
+    pub fn space_so_far(&self) -> Option<SpaceReport> {
+        let ((own, theirs), report) = (messages::socket_pair().ok()?, self.report_socket.as_fd());
+        messages::send(report, &InitCommand::ReportSpace, &[theirs.as_fd()]).ok()?;
+        let time_max = Some(self.key.limit(SPACE_REPORT_TIME_MAX));
+        messages::wait_first_readable(own.as_fd(), report, time_max).ok()?;
+        match messages::try_receive(own.as_fd()).ok()?? {
+            (SandboxNotice::Space(space), _) => Some(space),
+            _ => None,
+        }
     }
 
     /// Marks the sandbox as one without an action.

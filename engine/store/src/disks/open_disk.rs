@@ -217,13 +217,6 @@ impl OpenDisk {
         margin_bytes(self.context.live_settings.free_bytes_min())
     }
 
-    /// A length that a call of fallocate(2) can take without a check: a quarter to a half of the
-    /// free space beyond the margin. It is a power of two, so that sandboxes can share a template.
-    #[must_use]
-    pub fn safe_allocation_bytes(&self) -> u64 {
-        self.usage.free_bytes().saturating_sub(self.margin_bytes()).next_power_of_two() / 4
-    }
-
     /// Evicts blobs until `lacked` more bytes are free, and returns whether they are. It gives up
     /// at once if that would take more than half of the store. Blocks.
     #[must_use]

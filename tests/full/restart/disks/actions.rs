@@ -85,11 +85,13 @@ async fn an_allocation_that_does_not_fit_decides_no_result_and_spares_its_neighb
         assert!(status.message.contains("full"), "{script}: {status:?}");
     }
     client.expect_success(&Job::shell("fallocate -l 12M a; fallocate -l 12M a")).await;
+    // XFS would refuse the second call.
+    let job = Job::shell("fallocate -l 30M a; fallocate -l 31M a || true; rm a");
+    assert!(try_execute(&client, &job).await.unwrap_err().message.contains("full"));
     drop(only_run);
     assert_eq!(execution.finish().await.unwrap().result.unwrap().exit_code, 0);
 }
 
-/// Neither can wait for the check of every call.
 #[tokio::test]
 async fn a_persistent_worker_and_a_repeated_run_do_not_hide_an_allocation_that_does_not_fit() {
     require_root!();
