@@ -147,7 +147,7 @@ impl ReapiClient {
     /// [`TierError::Refused`] where the server has no cache for SHA-256.
     pub(crate) async fn request_capabilities(&self) -> TierResult<ServerFeatures> {
         let request = GetCapabilitiesRequest { instance_name: self.settings.instance.clone() };
-        let mut client = CapabilitiesClient::new(self.shared.calls.clone())
+        let mut client = CapabilitiesClient::new(self.call_connection())
             .max_decoding_message_size(RECEIVED_MESSAGE_BYTES_MAX);
         let answer =
             self.await_response(client.get_capabilities(self.with_deadline(request))).await;

@@ -21,6 +21,7 @@ use crate::{
 use async_trait::async_trait;
 use base::{
     digest::Digest,
+    shared_lock::SharedLock,
     tier::{
         BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
         results::InlineOutputs, threads, transfer_time,
@@ -31,7 +32,10 @@ use proto::reapi::{
     ActionResult, content_addressable_storage_client::ContentAddressableStorageClient,
 };
 use std::{
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 use tonic::{Code, Request, Response, Status};
@@ -66,16 +70,18 @@ pub struct ReapiClient {
     name: String,
     settings: ReapiClientSettings,
     target: GrpcTarget,
-    /// Those of the tier thread.
-    shared: Connections,
-    /// A transfer thread opens its own when it first needs them.
-    by_thread: Box<[OnceLock<Connections>]>,
+    /// Those of the tier thread, then those of each transfer thread. Each opens its own.
+    connections: Box<[SharedLock<Option<Connections>>]>,
+    /// Grows when a call times out, which makes each thread connect again. A load balancer then
+    /// chooses another server, while TCP would stay with one that hangs.
+    generation: AtomicU64,
     capabilities: Arc<CapabilitiesCache>,
 }
 
 /// Connections to the server. The runtime in which they are created serves their sockets.
 #[derive(Debug)]
 struct Connections {
+    generation: u64,
     /// For calls with small responses.
     calls: GrpcConnection,
     /// Streams of blobs have connections of their own: one stream that stalls can use up the window
@@ -91,33 +97,39 @@ impl ReapiClient {
             "" => target.name().to_owned(),
             instance => format!("{}/{instance}", target.name()),
         };
-        Self {
-            name,
-            target: target.clone(),
-            shared: Connections {
-                calls: target.open(),
-                reads: target.open(),
-                writes: target.open(),
-            },
-            by_thread: (0..threads::THREADS_MAX).map(|_| OnceLock::new()).collect(),
-            capabilities: Arc::default(),
-            settings,
-        }
+        let connections = (0..=threads::THREADS_MAX).map(|_| SharedLock::default()).collect();
+        let (target, generation, capabilities) = (target.clone(), 0.into(), Arc::default());
+        let client = Self { name, settings, target, connections, generation, capabilities };
+        client.connection(None, |all| &all.calls);
+        client
     }
 
-    /// The connections of the calling thread. A transfer thread has no small calls that reads could
-    /// delay, and our window holds all streams that it reads, so those two share a connection.
-    fn connections(&self) -> &Connections {
-        let Some(thread) = threads::current_thread() else { return &self.shared };
-        self.by_thread[thread].get_or_init(|| {
+    /// A connection of the calling thread.
+    fn own_connection(&self, kind: fn(&Connections) -> &GrpcConnection) -> GrpcConnection {
+        self.connection(threads::current_thread(), kind)
+    }
+
+    /// A transfer thread has no small calls that reads could delay, and our window holds all
+    /// streams that it reads, so those two share a connection.
+    fn connection(
+        &self,
+        transfer_thread: Option<usize>,
+        kind: fn(&Connections) -> &GrpcConnection,
+    ) -> GrpcConnection {
+        let generation = self.generation.load(Relaxed);
+        let mut slot = self.connections[transfer_thread.map_or(0, |thread| thread + 1)].lock();
+        slot.take_if(|connections| connections.generation != generation);
+        let open = || {
             let reads = self.target.open();
-            Connections { calls: reads.clone(), reads, writes: self.target.open() }
-        })
+            let calls = if transfer_thread.is_some() { reads.clone() } else { self.target.open() };
+            Connections { generation, calls, reads, writes: self.target.open() }
+        };
+        kind(slot.get_or_insert_with(open)).clone()
     }
 
     /// The calling thread's connection for small calls.
     pub fn call_connection(&self) -> GrpcConnection {
-        self.connections().calls.clone()
+        self.own_connection(|all| &all.calls)
     }
 
     /// Makes a request with a deadline.
@@ -137,13 +149,16 @@ impl ReapiClient {
         &self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> TierResult<T> {
-        match tokio::time::timeout(self.settings.call_deadline, call).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => {
-                Err(self.capabilities.forget_if_unreachable(upstream_error(&status)))
-            }
-            Err(_) => Err(TierError::TimedOut),
+        let generation = self.generation.load(Relaxed);
+        let error = match tokio::time::timeout(self.settings.call_deadline, call).await {
+            Ok(Ok(response)) => return Ok(response.into_inner()),
+            Ok(Err(status)) => self.capabilities.forget_if_unreachable(upstream_error(&status)),
+            Err(_) => TierError::TimedOut,
+        };
+        if matches!(error, TierError::TimedOut) {
+            self.generation.fetch_max(generation + 1, Relaxed);
         }
+        Err(error)
     }
 
     /// Whether to compress a blob.
@@ -161,7 +176,7 @@ impl ReapiClient {
     }
 
     fn cas_client(&self) -> ContentAddressableStorageClient<GrpcConnection> {
-        ContentAddressableStorageClient::new(self.connections().calls.clone())
+        ContentAddressableStorageClient::new(self.call_connection())
             .max_decoding_message_size(RECEIVED_MESSAGE_BYTES_MAX)
     }
 }

@@ -228,7 +228,7 @@ impl ReapiClient {
     }
 
     fn action_cache_client(&self) -> ActionCacheClient<GrpcConnection> {
-        ActionCacheClient::new(self.connections().calls.clone())
+        ActionCacheClient::new(self.call_connection())
             .max_decoding_message_size(RECEIVED_MESSAGE_BYTES_MAX)
     }
 }

@@ -45,7 +45,7 @@ impl ReapiClient {
         let frames = messages.flat_map(|message| stream::iter(encode_write_request(message)));
         let mut body = Body::new(StreamBody::new(frames.map(Frame::data).map(Ok::<_, Status>)));
         let with_body = move |request: Request<Body>| request.map(|_| std::mem::take(&mut body));
-        let connection = self.connections().writes.clone().map_request(with_body);
+        let connection = self.own_connection(|all| &all.writes).map_request(with_body);
         let mut client = ByteStreamClient::new(connection);
         let writer = WriteMessages {
             name: self.upload_name(digest, compressed),

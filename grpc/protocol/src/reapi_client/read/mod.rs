@@ -76,7 +76,7 @@ impl ReapiClient {
         };
         let response = timeout(
             self.settings.call_deadline,
-            call_read(self.connections().reads.clone(), &request),
+            call_read(self.own_connection(|all| &all.reads), &request),
         );
         let response = response.await.map_err(|_| TierError::TimedOut)?;
         let response = response.map_err(|error| self.capabilities.forget_if_unreachable(error))?;

@@ -117,6 +117,18 @@ async fn wait_for_ping(listener: TcpListener) {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_connection_is_replaced_after_a_timeout() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = remote(&connect_settings(listener.local_addr().unwrap().port()));
+    let mut silent = Vec::new();
+    for _ in 0..2 {
+        let (answer, socket) = tokio::join!(client.probe(), listener.accept());
+        assert!(matches!(answer, Err(TierError::TimedOut)), "{answer:?}");
+        silent.push(socket.unwrap());
+    }
+}
+
 #[tokio::test]
 async fn only_nodes_get_pings() {
     let listen = || TcpListener::bind("127.0.0.1:0");
