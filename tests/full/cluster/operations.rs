@@ -2,17 +2,17 @@
 
 use proto::{
     longrunning::{CancelOperationRequest, GetOperationRequest, Operation},
-    reapi::{WaitExecutionRequest, execution_stage::Value as Stage},
+    reapi::{RequestMetadata, ToolDetails, WaitExecutionRequest, execution_stage::Value as Stage},
 };
 use ringforge_tests::{
     action::Job,
-    client::{Client, ExecutionStream},
+    client::{Client, ExecutionStream, add_request_metadata},
     cluster::{Cluster, assert_succeeded, current_worker, wait_for_workers, worker_of},
     count_sleep_processes, eventually,
     pause_point::PausePoint,
     require_root,
 };
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 
 async fn get(client: &Client, name: &str) -> Result<Operation, Status> {
     let request = GetOperationRequest { name: name.to_owned() };
@@ -106,4 +106,11 @@ async fn an_operation_of_an_unknown_node_is_not_found() {
         assert_eq!(waited.code(), Code::NotFound, "{name:?}");
         assert_eq!(cancel(&client, name).await.unwrap_err().code(), Code::NotFound, "{name:?}");
     }
+    // Pants executes again only after an operation that has failed.
+    let mut request = Request::new(WaitExecutionRequest { name: "n9:lost".to_owned() });
+    let tool_details = Some(ToolDetails { tool_name: "pants".to_owned(), ..Default::default() });
+    add_request_metadata(&mut request, &RequestMetadata { tool_details, ..Default::default() });
+    let stream = client.execution.clone().wait_execution(request).await.unwrap().into_inner();
+    let response = ExecutionStream::new(stream).await.unwrap().finish().await.unwrap();
+    assert_eq!(response.status.unwrap().code, Code::Unavailable as i32);
 }

@@ -48,15 +48,15 @@ use net::{
 };
 use proto::{
     any::any,
-    longrunning::Operation,
+    longrunning::{Operation, operation},
     node::build_action::Lookup,
     reapi::{
-        ExecuteOperationMetadata, ExecuteRequest, ExecutionPolicy, WaitExecutionRequest,
-        execution_server::Execution, execution_stage,
+        ExecuteOperationMetadata, ExecuteRequest, ExecuteResponse, ExecutionPolicy,
+        WaitExecutionRequest, execution_server::Execution, execution_stage,
     },
 };
 use protocol::{
-    error_status::{blob_status, shorten_message},
+    error_status::{blob_status, shorten_message, status_to_proto},
     reapi::{decode_binary_header, parse_digest, parse_digest_function},
 };
 use scheduler::{
@@ -153,9 +153,35 @@ impl Execution for ExecutionService {
     ) -> Result<Response<OperationStream>, Status> {
         let (metadata, extensions, WaitExecutionRequest { name }) = request.into_parts();
         let head = RequestHead::of(&metadata, &extensions);
+        let requester = head.request_metadata().map(|bytes| Requester::decode(&bytes));
+        let operations = self.wait(head, name.clone()).await;
+        if requester.is_none_or(|requester| requester.tool != "pants") {
+            return operations.map(Response::new);
+        }
+        let operations = operations.unwrap_or_else(|status| stream::iter([Err(status)]).boxed());
+        let operations = operations.map(move |operation| match operation {
+            Err(status) if status.code() == Code::NotFound => Ok(lost_operation(&name, &status)),
+            other => other,
+        });
+        Ok(Response::new(operations.boxed()))
+    }
+}
+
+/// Pants fails at the NOT_FOUND that REAPI prescribes, and executes again after this.
+fn lost_operation(name: &str, status: &Status) -> Operation {
+    let status = Some(status_to_proto(&Status::unavailable(status.message())));
+    let response = any(&ExecuteResponse { status, ..ExecuteResponse::default() });
+    let result = Some(operation::Result::Response(response));
+    let stage = execution_stage::Value::Completed.into();
+    let metadata = Some(any(&ExecuteOperationMetadata { stage, ..Default::default() }));
+    Operation { name: name.to_owned(), done: true, result, metadata }
+}
+
+impl ExecutionService {
+    async fn wait(&self, head: RequestHead<'_>, name: String) -> Result<OperationStream, Status> {
         if let Some((peers, connection)) = self.context.operation_node(&name, head)? {
             let operations = peers.wait_execution_on_peer(&connection, name);
-            return Ok(Response::new(with_heartbeat(operations, self.timer())));
+            return Ok(with_heartbeat(operations, self.timer()));
         }
         let watch = self.context.executions()?.watch_operation(&name).await;
         let watch = watch.map_err(exec_status)?;
@@ -171,11 +197,9 @@ impl Execution for ExecutionService {
         let client = StreamClient { is_peer, permit: None, build };
         let inline = InlineOutputs::default();
         let operations = stream_operation(self.context.clone(), watch, inline, client);
-        Ok(Response::new(with_heartbeat(operations, self.timer())))
+        Ok(with_heartbeat(operations, self.timer()))
     }
-}
 
-impl ExecutionService {
     /// Timers of the control runtime: those of a data core are not `Send`.
     fn timer(&self) -> impl Fn(Duration) -> tokio::time::Sleep + Send + use<> {
         let control = self.context.control_runtime.clone();
