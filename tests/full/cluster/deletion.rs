@@ -9,7 +9,7 @@ use proto::{
     reapi::{ActionResult, Digest, GetActionResultRequest, OutputDirectory, OutputFile, Tree},
 };
 use ringforge_tests::{
-    binary,
+    Node, binary,
     client::{Client, digest},
     cluster::Cluster,
     eventually,
@@ -59,10 +59,16 @@ async fn a_deleted_result_does_not_return_with_a_node_that_was_away() {
     }
     cluster.wait_until_copied().await;
     cluster.kill(3);
-    for action in &actions {
+    let url = format!("grpc://{}", cluster.node(1).address());
+    let edge = Node::temporary(&[("BACKING__URL", &url), ("EXECUTION__ENABLED", "false")]);
+    for action in &actions[..6] {
         let deletion = delete_action(&first, "main", action).await;
         assert!(deletion.deleted > 0);
         assert!(deletion.failures.iter().any(|why| why.starts_with("n3: ")), "{deletion:?}");
+    }
+    for action in &actions[6..] {
+        let deletion = delete_action(&edge.client().await, "main", action).await;
+        assert!(deletion.failures.iter().any(|why| why.contains("n3: ")), "{deletion:?}");
     }
     // Only the files have the deletions then.
     (1..=2).for_each(|node| cluster.kill(node));

@@ -2,6 +2,7 @@
 //!
 //! 1. Replace the record upstream by a tombstone: a result that names a blob which cannot exist.
 //!    Cache protocols have no deletion, but a result with a missing blob is a miss everywhere.
+//!    A ringforge upstream takes it for a deletion, and refuses it if it misses a node.
 //! 2. Delete it in the cluster. In the other order, a lookup could restore it from the upstream.
 //!
 //! [`ActionCache::delete_everywhere`] adds to the [`DeletionSet`](super::DeletionSet) of all nodes.
@@ -9,12 +10,12 @@
 //! raw entries, and clusters in which a node has no such set.
 
 use super::stored_result::{
-    current_time, decode_stored, encode_tombstone, stored_function, stored_origin,
-    tombstone_result, with_deletion, written_at,
+    current_time, decode_stored, deletion_request, encode_tombstone, stored_function,
+    stored_origin, tombstone_result, with_deletion, written_at,
 };
 use crate::{
     ActionCache,
-    action_cache::{ResultRecord, shared_original},
+    action_cache::{RawEntry, ResultRecord, shared_original},
     chunks::LISTS_INSTANCE,
     cluster::{ResultKey, ShareError, WaitFor},
 };
@@ -216,7 +217,8 @@ impl ActionCache<'_> {
         let Some(upstream) = upstream else { return Ok(false) };
         let found = upstream.tier.get_action_result(instance, action, None, None).await;
         let found = found.map_err(|error| error.to_string())?;
-        let is_found = found.is_some_and(|result| result != tombstone_result());
+        let found = found.filter(|it| ![tombstone_result(), deletion_request()].contains(it));
+        let is_found = found.is_some();
         if upstream.write_mode(instance) == WriteMode::LocalOnly {
             let name = upstream.tier.name();
             let why = format!("{name}: instance {instance:?} does not write there (backing.write)");
@@ -224,7 +226,9 @@ impl ActionCache<'_> {
         }
         // An upstream that lacks one of the result's blobs reports a miss, but the blob may return.
         if is_found || is_stored_here {
-            let tombstone = tombstone_result();
+            // Clients delete raw entries all the time, and would fill the upstream's deletion set.
+            let is_raw = found.as_ref().is_some_and(RawEntry::is_record);
+            let tombstone = if is_raw { tombstone_result() } else { deletion_request() };
             let replaced = upstream.tier.put_action_result(instance, action, &tombstone).await;
             replaced.map_err(|error| error.to_string())?;
         }

@@ -42,7 +42,7 @@ pub use self::{
     raw::RawEntry,
     referenced_blobs::{TreeLimits, UnusableResult, directly_referenced_blobs},
     reuse::{command_key, reused_run, shared_original},
-    stored_result::{ACTION_SIZE_UNKNOWN, decode_stored, is_copy_for, is_newer},
+    stored_result::{ACTION_SIZE_UNKNOWN, decode_stored, deletion_request, is_copy_for, is_newer},
 };
 pub(crate) use self::{
     referenced_blobs::add_tree,

@@ -25,6 +25,12 @@ impl RawEntry {
         Digest::of(&[b"ringforge: raw entry\0", name.as_bytes()].concat())
     }
 
+    /// Whether a record looks like one of an entry.
+    pub(super) fn is_record(result: &ActionResult) -> bool {
+        matches!(&result.output_files[..], [file] if file.path == CONTENT_PATH)
+            && result.execution_metadata.is_none()
+    }
+
     fn decode(result: ActionResult) -> Option<Self> {
         let file = result.output_files.into_iter().next()?;
         let digest = file.digest?;

@@ -101,6 +101,14 @@ pub(crate) fn tombstone_result() -> ActionResult {
     ActionResult { output_files: vec![output], ..ActionResult::default() }
 }
 
+/// A tombstone that also asks a ringforge upstream to delete the result on all its nodes.
+#[must_use]
+pub fn deletion_request() -> ActionResult {
+    let mut result = tombstone_result();
+    result.output_files[0].path += " everywhere";
+    result
+}
+
 /// The message of a stored record; `None` for a tombstone or a corrupt record.
 #[must_use]
 pub fn decode_stored(stored: &Bytes) -> Option<ActionResult> {

@@ -90,7 +90,10 @@ fn add_response(total: &mut DeleteResultsResponse, response: DeleteResultsRespon
 }
 
 /// Deletes the results of actions, each named with its instance, everywhere.
-pub(super) async fn delete_actions(
+///
+/// # Errors
+/// As [`delete_results`].
+pub async fn delete_actions(
     context: &BuildContext,
     actions: Vec<(String, Digest)>,
 ) -> Result<DeleteResultsResponse, Status> {

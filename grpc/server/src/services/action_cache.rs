@@ -12,11 +12,14 @@ use base::{
     reapi::{paths::resolve_output_path, requester::Requester},
     tier::results::InlineOutputs,
 };
-use builds::calls::{ActionEnd, BuildCall};
+use builds::{
+    calls::{ActionEnd, BuildCall},
+    recall::deletion::delete_actions,
+};
 use bytes::Bytes;
 use cache::{
     Cas,
-    action_cache::{ACTION_SIZE_UNKNOWN, CompleteResult},
+    action_cache::{ACTION_SIZE_UNKNOWN, CompleteResult, deletion_request},
 };
 use net::auth::{AuditEntry, Caller, Permission, RequestHead};
 use prost::Message;
@@ -25,7 +28,7 @@ use proto::{
     reapi::{ActionResult, UpdateActionResultRequest, action_cache_server::ActionCache},
 };
 use protocol::{
-    error_status::{blob_status, shorten_message, too_large_status},
+    error_status::{blob_status, shorten_message, stopping_status, too_large_status},
     reapi::{SentDigest, parse_digest, parse_digest_function},
 };
 use std::{
@@ -122,9 +125,23 @@ impl ActionCacheService {
             .ok_or_else(|| Status::invalid_argument("action_result is missing"))?;
         let action = request.action_digest.as_ref().map(SentDigest::from);
         let action = Self::action_to_update(&blobs, action, &result, function).await?;
+        if result.output_files.len() == 1 && result == deletion_request() {
+            return Box::pin(self.delete(request.instance_name, action)).await.map(|()| result);
+        }
         accept_uploaded_result(&self.context, &blobs, action, &result).await?;
         blobs.action_cache().put(action, &result).await.map_err(blob_status)?;
         Ok(result)
+    }
+
+    /// Deletes a result for an edge node, which may overwrite it anyway.
+    async fn delete(&self, instance: String, action: Digest) -> Result<(), Status> {
+        let builds = self.context.builds.clone();
+        let delete = async move { delete_actions(&builds, vec![(instance, action)]).await };
+        let deletion = self.context.control_runtime.spawn(delete).await;
+        match deletion.map_err(|_| stopping_status())??.failures.join("; ") {
+            failures if failures.is_empty() => Ok(()),
+            failures => Err(Status::failed_precondition(shorten_message(failures))),
+        }
     }
 }
 
