@@ -28,7 +28,9 @@ const TUN_DEVICE: &str = "/dev/net/tun";
 /// The name of the action's own node of that device, beside its exec root.
 const OWN_TUN_DEVICE: &str = "tun";
 const TUN_MODE: u32 = 0o666;
-const NAMESPACE_FILE: &str = "/run/engine/network";
+/// Debian's AppArmor profile for pasta admits namespaces only in a few directories.
+const NAMESPACE_DIRECTORY: &str = "/run/user/0";
+const NAMESPACE_FILE: &str = "/run/user/0/network";
 const RESOLVER_FILE: &str = "/etc/resolv.conf";
 const OWN_RESOLVER_FILE: &str = "/run/engine/resolv.conf";
 const START_RELAY: &str = include_str!("start_relay.sh");
@@ -66,6 +68,7 @@ pub(super) fn enter(spec: &SandboxSpec) -> Result<(), StepFailure> {
     if !spec.host_network {
         return create();
     }
+    fs::create_dir_all(NAMESPACE_DIRECTORY).at(STEP)?;
     File::create(NAMESPACE_FILE).at(STEP)?;
     // This process could not return to the host's network, where it has to start the relay.
     run_in_child(STEP, || {
