@@ -77,13 +77,25 @@ fn check_clock(findings: &mut Findings) {
     }
 }
 
-/// Near clients get cubic, and distant ones BBR. If that fails, they get the host's default.
+/// Distant clients get BBR, and near ones cubic in its place. If that fails, they get the default.
 fn check_congestion_control(findings: &mut Findings) {
     let algorithms = fs::read_to_string("/proc/sys/net/ipv4/tcp_available_congestion_control");
     let Ok(algorithms) = algorithms else { return };
     let text = format!("congestion control: {}", algorithms.trim());
     let has = |wanted: &str| algorithms.split_whitespace().any(|name| name == wanted);
-    if has("cubic") {
+    let setting =
+        |name| fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).unwrap_or_default();
+    let is_restricted = setting("tcp_congestion_control").starts_with("bbr")
+        && !setting("tcp_allowed_congestion_control").contains("cubic");
+    if has("cubic") && is_restricted {
+        let capabilities = rustix::thread::capabilities(None).map(|sets| sets.effective);
+        let text = format!("{text}; near clients keep the slower BBR without CAP_NET_ADMIN");
+        let remedy = "add cubic to net.ipv4.tcp_allowed_congestion_control";
+        match capabilities.is_ok_and(|set| set.contains(rustix::thread::CapabilitySet::NET_ADMIN)) {
+            true => findings.ok("tcp", format!("{text}, as in the packaged unit: {remedy}")),
+            false => findings.warning("tcp", text, remedy),
+        }
+    } else if has("cubic") {
         let advice = if has("bbr") { "" } else { "; `modprobe tcp_bbr` helps distant clients" };
         findings.ok("tcp", text + advice);
     } else {

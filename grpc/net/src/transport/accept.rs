@@ -186,6 +186,12 @@ pub async fn accept_connections(
 ) {
     let (listener, own_path) = match listen_socket {
         ListenSocket::Tcp(listener) => {
+            // BBR halves what one CPU can send on a fast network, and a connection that has begun
+            // with it stays paced. `ringforge doctor` reports if the kernel refuses this.
+            let socket = SockRef::from(&listener);
+            if socket.tcp_congestion().is_ok_and(|name| name.starts_with(b"bbr")) {
+                drop(socket.set_tcp_congestion(b"cubic"));
+            }
             (TcpListener::from_std(listener).map(AsyncListener::Tcp), None)
         }
         ListenSocket::Unix(listener, own_path) => {
@@ -221,12 +227,10 @@ fn set_socket_options(stream: &TcpStream, protocol: ListenerProtocol) -> io::Res
     if protocol == ListenerProtocol::Http {
         socket.set_tcp_user_timeout(Some(HTTP_SEND_TIMEOUT))?;
     }
-    // Cubic collapses on a long line that loses packets, and BBR halves what one CPU can send on a
-    // fast network. If the kernel refuses the choice, the host's default stays.
+    // Cubic collapses on a long line that loses packets. If the kernel refuses BBR, it stays.
     match round_trip_time(stream.as_fd()) {
-        Some(time) if time < NEAR_ROUND_TRIP_MAX => socket.set_tcp_congestion(b"cubic"),
-        Some(_) => socket.set_tcp_congestion(b"bbr"),
-        None => Ok(()),
+        Some(time) if time >= NEAR_ROUND_TRIP_MAX => socket.set_tcp_congestion(b"bbr"),
+        _ => Ok(()),
     }
 }
 
