@@ -743,8 +743,8 @@ config:
     # the same value on all nodes.
     out_after: 5m
     # How long a starting storage node that finds no peer stays unready before it serves alone.
-    # After `ringforge join`, only 0 lets it accept tokens before it has reached a serving node or
-    # all storage nodes.
+    # After `ringforge join`, it also waits this long for the tokens of the last missing storage
+    # node; with 0 it waits for none.
     join_timeout: 20s
     # Whether a node stays ready when most storage nodes vanish together. It can't tell whether it is
     # the last survivor or cut off, in which case it would report the cluster's blobs as missing.

@@ -134,6 +134,15 @@ impl ClusterPeers {
         self.storage.roster().for_restart(now())
     }
 
+    /// Whether the node is alive, or the roster still has it.
+    #[must_use]
+    pub fn knows(&self, node_id: &str) -> bool {
+        let snapshot = self.snapshot();
+        snapshot.own.node_id == node_id
+            || snapshot.peers.contains_key(node_id)
+            || self.storage.roster().contains(node_id)
+    }
+
     /// See [`Roster::decommission`].
     ///
     /// # Errors

@@ -107,6 +107,7 @@ fn view_json(view: &ViewResponse) -> Value {
         "node_id": view.node_id,
         "clustered": view.clustered,
         "down": view.down,
+        "missing_machines": view.missing_machines,
         "members": members.collect::<Vec<_>>(),
         "queue": view.queue.as_ref().map(queue_json),
         "workers": view.workers.iter().map(worker_json).collect::<Vec<_>>(),
@@ -121,6 +122,10 @@ fn view_table(view: &ViewResponse) -> String {
     let mut text = align_columns(&lines);
     if !view.down.is_empty() {
         text += &format!("storage nodes down or stalled: {}\n", printable(&view.down.join(", ")));
+    }
+    for name in view.missing_machines.iter().filter(|name| !view.down.contains(name)) {
+        let name = printable(name);
+        text += &format!("{name}: down, and a member until `ringforge decommission {name}`\n");
     }
     for member in &view.members {
         let cache = member.state.as_ref().and_then(|state| state.cache.as_ref());
@@ -238,6 +243,7 @@ mod tests {
             ..NodeState::default()
         };
         ViewResponse {
+            missing_machines: Vec::new(),
             workers: Vec::new(),
             workers_unknown: false,
             down: Vec::new(),

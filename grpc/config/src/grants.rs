@@ -137,6 +137,8 @@ const FORM: &str = "NAME INSTANCE PERMISSION+PERMISSION, as in \"ci main read+wr
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant {
+    /// As written, with single blanks between its parts.
+    text: String,
     subject: GrantSubject,
     instance: NamePattern,
     allowance: Allowance,
@@ -201,6 +203,10 @@ pub enum GrantError {
 }
 
 impl Grant {
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+
     pub fn is_for_anonymous(&self) -> bool {
         self.subject == GrantSubject::Anonymous
     }
@@ -233,11 +239,13 @@ impl FromStr for Grant {
         if subject.is_empty() {
             return Err(form());
         }
+        let text = format!("{subject} {instance} {permissions}");
         let instance = match instance {
             "''" | "\"\"" => NamePattern::new(""),
             name => NamePattern::new(name),
         };
         Ok(Self {
+            text,
             subject: GrantSubject::new(subject),
             instance,
             allowance: parse_allowance(permissions)?,

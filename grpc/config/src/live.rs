@@ -105,6 +105,13 @@ impl NodeSettings {
         self.non_defaults().count()
     }
 
+    /// The value of a setting in YAML, by SECTION.KEY. A secret is not hidden.
+    pub fn yaml_value(&self, name: &str) -> Option<String> {
+        let (section, key) = name.split_once('.')?;
+        let section = self.tree.entries().iter().find(|entry| entry.key == section)?;
+        Some(section.value.entries().iter().find(|entry| entry.key == key)?.value.to_string())
+    }
+
     /// Their keys, and their values in YAML. Secrets are not hidden.
     pub fn non_defaults(&self) -> impl Iterator<Item = (String, String)> {
         self.tree.entries().iter().flat_map(|section| {

@@ -22,7 +22,7 @@ use executor::{
     ReuseConfig, SandboxConfig,
 };
 use net::{
-    auth::shared_state::{SharedFile, SharedState},
+    auth::{shared_file::SharedFile, shared_state::SharedState},
     tls::Tls,
     transport::{
         ConnectionConfig, HandshakeConfig, PeerTimeouts, ServedPorts, page_gateway::PageGateway,

@@ -63,12 +63,16 @@ use crate::{
     upstream::OpenedUpstream,
 };
 use anyhow::Context;
-use backends::{joined::JoinedNode, peers::queries::Peers};
+use backends::{
+    joined::{JoinedNode, Renewal},
+    peers::queries::Peers,
+};
 use builds::{BuildContext, NodeParts, findings::Findings};
 use cache::{Access, Cache, ClaimedDisks, RecoveredDisks, StoreContext};
+use cluster::Membership;
 use config::{LogFormat, LogLevel, LogSettings, NodeSettings, SettingsArguments, StatusPageAccess};
 use fetch::assets::Downloads;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{FutureExt, LocalBoxFuture, OptionFuture};
 use net::{
     auth::Authenticator,
     tls::{CertificateReload, Tls},
@@ -92,7 +96,7 @@ use server::{
     metrics::RequestMetrics,
     services::{ServiceContext, failover::Isolation, health::health_service},
 };
-use std::{process::ExitCode, sync::Arc, time::Duration};
+use std::{process::ExitCode, rc::Rc, sync::Arc, time::Duration};
 use tokio::{
     runtime::Runtime,
     signal::unix::{Signal, SignalKind, signal},
@@ -140,6 +144,12 @@ fn serve_with(
 ) -> anyhow::Result<ExitCode> {
     settings.ignored_variables.iter().for_each(|text| tracing::warn!("{text}"));
     settings.cluster.secret_warning().inspect(|text| tracing::warn!("{text}"));
+    let renewal = Renewal::of(&settings, None);
+    if let Some(renewal) = &renewal {
+        // This runtime ends with its threads, before the node starts other processes.
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(renewal.renew_if_due());
+    }
     let tls = settings.tls.as_ref().map(Tls::open).transpose().context("tls")?;
     let (tls, certificate_reload) = tls.unzip();
     let mut report = StartupReport::new(version);
@@ -208,6 +218,7 @@ fn serve_with(
     report.append(addresses);
     let background_tasks: BackgroundTasks = [
         Box::pin(renew_certificates(certificate_reload, certificate_hangup)),
+        Box::pin(OptionFuture::from(renewal.map(Renewal::run)).map(drop)),
         Box::pin(auth_tasks.start(auth_hangup)?),
         Box::pin(notifier.clone().run(notifier_hangup)),
         Box::pin(log.report_suppressed()),
@@ -262,7 +273,7 @@ struct PreparedNode {
 
 /// Tasks that the control core runs as long as the node lives: certificates, authentication,
 /// systemd, the log.
-type BackgroundTasks = [LocalBoxFuture<'static, ()>; 4];
+type BackgroundTasks = [LocalBoxFuture<'static, ()>; 5];
 
 impl PreparedNode {
     /// Starts the threads, accepts connections, waits for a signal and stops everything.
@@ -270,6 +281,7 @@ impl PreparedNode {
     fn run(self, runtime: &Runtime) -> anyhow::Result<ExitCode> {
         let Self { settings, tls, store: store_context, placement, disks, mut listeners, .. } =
             self;
+        let settings = Arc::new(settings);
         let shard_count = placement.shards;
         let limits = Arc::new(engine_config::engine_limits(&settings, &self.memory));
         let (cache, cores) = Cache::new(&store_context, shard_count, &limits);
@@ -348,6 +360,7 @@ impl PreparedNode {
             request_limits: engine_config::request_limits(&settings.server),
             joined: JoinedNode::new(&settings, &self.authenticator),
             authenticator: self.authenticator,
+            settings: watch::Sender::new(settings.clone()),
             store_settings: store_context.live_settings.clone(),
             peering,
             lookups: request_metrics.lookups.on_core(0),
@@ -456,7 +469,9 @@ impl PreparedNode {
             }
             local.spawn_local(cluster.yield_copies_to_clients(cache.monitor()));
             if let Some(node) = context.joined.clone() {
-                local.spawn_local(node.run(cluster.peers.peers().clone()));
+                let (membership, settings) = (cluster.membership(), context.settings.clone());
+                local.spawn_local(update_seeds(node.is_current(), settings, membership));
+                local.spawn_local(node.run(cluster.peers.peers().clone(), cluster.peers.address()));
             }
             let attempt = introduction::wait_for_first_attempt(
                 &cluster.peers,
@@ -536,6 +551,21 @@ fn spawn_background_tasks(
     tasks.into_iter().for_each(|task| drop(local.spawn_local(task)));
     if let Some(cluster) = cluster {
         local.spawn_local(cluster.run(executions.cloned()));
+    }
+}
+
+/// A node that has caught up may know storage nodes that joined or moved while it was down.
+async fn update_seeds(
+    mut is_current: watch::Receiver<bool>,
+    settings: watch::Sender<Arc<NodeSettings>>,
+    membership: Rc<Membership>,
+) {
+    while is_current.changed().await.is_ok() {
+        if *is_current.borrow()
+            && let Ok(seeds) = engine_config::cluster_seeds(&settings.borrow())
+        {
+            membership.set_seeds(seeds);
+        }
     }
 }
 

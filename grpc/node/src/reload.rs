@@ -44,7 +44,7 @@ impl ReloadSources {
     pub(crate) fn start(
         self,
         local: &LocalSet,
-        current_settings: NodeSettings,
+        current_settings: Arc<NodeSettings>,
         targets: ReloadTargets,
         metrics: SettingsReloads,
     ) -> watch::Receiver<Duration> {
@@ -59,7 +59,7 @@ impl ReloadSources {
 /// The task that reloads, and the settings that are in effect.
 struct Reloader {
     settings: SettingsArguments,
-    current_settings: NodeSettings,
+    current_settings: Arc<NodeSettings>,
     log: LogControl,
     grace: watch::Sender<Duration>,
     targets: ReloadTargets,
@@ -100,7 +100,8 @@ impl Reloader {
         auth::check_auth_change(&self.current_settings, &next)?;
         let seeds = engine_config::cluster_seeds(&next)?;
         self.apply(&next, seeds);
-        self.current_settings = next;
+        self.current_settings = Arc::new(next);
+        self.targets.node.settings.send_replace(self.current_settings.clone());
         Ok(changes)
     }
 
@@ -120,6 +121,7 @@ impl Reloader {
         // Each change makes known callers prove their identity again.
         if (&auth.grants, auth.caller_limits()) != (&current.grants, current.caller_limits()) {
             targets.node.authenticator.apply_settings(&auth.grants, auth.caller_limits());
+            targets.node.joined.iter().for_each(|node| node.note_grants(&auth.grants));
         }
         if let Some(membership) = &targets.membership
             && self.current_settings.cluster.peers != next.cluster.peers

@@ -54,6 +54,11 @@ fn a_joined_cluster_of_1_1_0_keeps_its_tokens_and_its_workspace_login() {
         ringforge members | grep bob && exit 1
         ringforge invite carol | sed s/127.0.0.1/127.0.0.2/ >carol
         until ringforge login <carol | grep token:carol; do sleep 0.05; done
+        # BoringSSL refuses this CA's certificates that have an address.
+        hosts() { openssl s_client -connect 127.0.0.1:18980 "$@" </dev/null | openssl x509 -text; }
+        ringforge renew --host localhost
+        until hosts -servername localhost | grep 'DNS:localhost$'; do sleep 0.05; done
+        until hosts -noservername | grep 'DNS:localhost, IP Address:127'; do sleep 0.05; done
         cd project; ringforge logout; ! ringforge status | grep token:alice
     "#;
     Shell::default().run_in_own_network(&(unpack + script));

@@ -3,22 +3,8 @@
 
 use ringforge_tests::{docs::Shell, require_root};
 
+const FUNCTIONS: &str = include_str!("machines.sh");
 const SETUP: &str = r#"
-    set -E; trap 'echo "failed: $BASH_COMMAND"; tail -n 20 ~/*.log' ERR
-    export RINGFORGE__EXECUTION__ENABLED=false RINGFORGE__SERVER__GRACE=1s
-    on() (mkdir -p ~/$1; cd ~/$1; shift; exec ringforge "$@")
-    start() { rm -f $1.log; env -C $1 ringforge serve >$1.log 2>&1 & pid[$1]=$!; wait_for $1.log; }
-    stop() { kill -9 ${pid[$1]}; wait ${pid[$1]} || true; }
-    join() { on $1 join --listen 127.0.0.$1:8980 "${@:2}"; }
-    fails() { # TEXT COMMAND
-        local text; text=$(! "${@:2}" 2>&1) && [[ $text == *"$1"* && $text != *r[fm]_* ]] ||
-            { echo "$*: $text"; false; }
-    }
-    status() { # MACHINE INVITATION
-        RINGFORGE_TOKEN=$(sed 's,.*/,,' $2) ringforge status --node grpcs://127.0.0.$1:8980 \
-            --ca 1/ringforge-config/ca.pem
-    }
-    eventually() { until "$@" &>/dev/null; do sleep 0.1; done; }
     on 1 init --host cache.example --host 127.0.0.1 --listen 127.0.0.1:8980 >admin
     on 1 invite alice >alice
     cp 1/ringforge-config/tokens first-tokens
@@ -31,7 +17,7 @@ const SETUP: &str = r#"
 "#;
 
 fn run(script: &str) {
-    Shell::default().run_in_own_network(&[SETUP, script].concat());
+    Shell::default().run_in_own_network(&[FUNCTIONS, SETUP, script].concat());
 }
 
 #[test]
@@ -64,7 +50,8 @@ fn a_bad_invitation_changes_nothing_and_an_interrupted_join_can_be_repeated() {
         openssl verify -CAfile 1/*/ca.pem -verify_hostname two.cache.example 2/*/node.pem
         RINGFORGE__CLUSTER__SECRET=that-of-another-cluster fails 'different secrets' on 2 renew
 
-        fails two-2 on 1 revoke --machine two
+        fails 'at most 254' on 1 invite $(printf %0255d 0)
+        on 1 revoke --machine two
         on 1 revoke --machine two-2
         fails 'was revoked' join 4 <machine
     "#);
@@ -102,40 +89,114 @@ fn no_restart_and_no_old_copy_brings_a_revoked_token_back() {
 }
 
 #[test]
-fn a_majority_that_returns_alone_accepts_no_token_unless_the_operator_says_so() {
+fn a_cluster_returns_without_one_storage_node_but_not_from_backups_or_without_two() {
     require_root!();
     run(r#"
         export RINGFORGE__CLUSTER__JOIN_TIMEOUT=1s
-        join 4 --role executor <machine
-        stop 1; start 1
-        eventually status 1 alice
-        for n in 2 3; do join $n <machine; done
+        for n in 2 3; do join $n --name n$n <machine; start $n; eventually status $n alice; done
+        join 4 --name abandoned <machine
+        on 1 revoke --machine abandoned
+        for n in 1 2; do cp -a $n backup$n; done
+        on 2 revoke alice
+        for n in 1 2 3; do stop $n; done
+        start 1; start 2
+        for n in 1 2; do eventually fails 'token is unknown' status $n alice; status $n admin; done
+        eventually says 'without n3, `revoke` fails' admin 1 doctor
+        on 1 invite bob >bob
+        fails 'n3: ' on 1 revoke bob
+        stop 1; stop 2
+
+        start 3
+        eventually grep 'no token is accepted.*n2' 3.log
+        fails 'revoke --machine' status 3 admin
+        fails 'follow the advice' admin 3 doctor
+        stop 3
+
+        for n in 1 2; do rm -r $n; cp -a backup$n $n; start $n; done
+        for n in 1 2; do eventually grep 'no token is accepted' $n.log; done
+        fails 'storage nodes n3' status 1 alice
         stop 1
-        fails 'were not reached' on 2 revoke alice
-        start 3; start 1
-        eventually grep 'no token is accepted' 1.log
-        for n in 1 3; do fails 'waits for the tokens' status $n alice; done
-        start 2
-        eventually status 1 admin
-        fails 'token is unknown' status 1 alice
-        stop 1; stop 2; stop 3
         RINGFORGE__CLUSTER__JOIN_TIMEOUT=0s start 1
         eventually status 1 admin
+        start 3
+        for n in 1 2 3; do eventually fails 'token is unknown' status $n alice; done
     "#);
 }
 
 #[test]
-fn a_node_renews_a_certificate_that_expires_soon() {
+fn an_executor_without_storage_nodes_accepts_no_token_and_one_that_has_left_is_forgotten() {
     require_root!();
     run(r#"
-        join 2 <machine
-        openssl req -new -key 2/*/node.key -subj /CN=node -addext subjectAltName=IP:127.0.0.2 |
-            openssl x509 -req -copy_extensions copy -CA 1/*/ca.pem -CAkey 1/*/ca.key -out short
-        cat short 1/*/ca.pem >2/ringforge-config/node.pem
-        fails 'will expire' openssl x509 -checkend 30000000 -in 2/*/node.pem
+        for n in 2 3; do join $n --name e$n --role executor <machine; start $n; done
+        for n in 2 3; do eventually status $n alice; done
+        stop 3; stop 1
+        eventually fails 'waits for the tokens' status 2 alice
+        start 1
+        eventually status 2 alice
+        says 'accept no token; e3' on 1 revoke alice
+        fails 'token is unknown' status 2 alice
+        eventually grep '"is_removed": true' 1/*/tokens.shared
+        on 1 invite bob >bob
+        [[ $(on 1 revoke bob 2>&1) == 'revoked bob' && ! -e 2/ringforge-config/ca.key ]]
+        join 4 --name e3 --role executor <machine | grep -x 'joined as e3-2'
+    "#);
+}
+
+#[test]
+fn grants_are_shared_and_doctor_names_other_differences() {
+    require_root!();
+    run(r#"
+        on 1 invite rita --role reader >rita
+        join 2 --name n2 <machine
+        RINGFORGE__CLUSTER__POOL_WAIT=7m start 2
+        eventually status 2 rita
+        sed -i /role:reader/d 1/*/config.yaml; kill -HUP ${pid[1]}
+        eventually fails 'does not have' status 2 rita
+        eventually says '7m on n2' admin 1 doctor
+        ! says 'the grant' admin 1 doctor
+
+        stop 2
+        sed -i 's/role:ci/role:robot/' 2/*/config.yaml
         start 2
-        eventually grep 'reloaded the certificates' 2.log
-        openssl x509 -checkend 30000000 -in 2/*/node.pem
-        status 2 alice
+        eventually on 1 invite robby --role robot
+        for n in 1 2; do fails 'does not have' status $n rita; done
+        fails 'no role reader' on 2 invite ralf --role reader
+    "#);
+}
+
+#[test]
+fn a_year_of_random_changes() {
+    require_root!();
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u32>().unwrap());
+    let seed = number("RINGFORGE_YEAR_SEED").unwrap_or(1);
+    let steps = number("RINGFORGE_YEAR_STEPS").unwrap_or(6);
+    run(&format!("seed={seed} steps={steps}\n{}", include_str!("year.sh")));
+}
+
+#[test]
+fn a_node_renews_its_certificate_even_if_that_has_expired_or_the_first_machine_is_lost() {
+    require_root!();
+    run(r#"
+        is_renewed() { openssl x509 -checkend 30000000 -in $1/*/node.pem; }
+        join 2 --name n2 <machine; join 3 --role executor <machine
+        age_certificate 2 30; age_certificate 3 0
+        fails 'will expire' is_renewed 2
+        start 2
+        is_renewed 2
+        eventually status 2 alice
+        eventually says "the loss of any one machine; the CA's key is on" admin 2 doctor
+        age_certificate 2 9
+        says 'has not been renewed on n2' admin 1 doctor
+        stop 1
+        start 3
+        is_renewed 3
+        eventually status 3 alice
+        on 2 invite --machine | join 4
+
+        on 5 init --host 127.0.0.5 --listen 127.0.0.5:8980
+        cp 5/*/ca.* 1/ringforge-config
+        age_certificate 5 0
+        start 5
+        is_renewed 5
     "#);
 }

@@ -282,6 +282,10 @@ impl Roster {
         self.previous.push(epoch);
     }
 
+    pub(crate) fn contains(&self, node_id: &str) -> bool {
+        self.entries.contains_key(node_id)
+    }
+
     /// Starts or continues to decommission nodes. Returns whether the others have all their data.
     ///
     /// # Errors

@@ -1,5 +1,5 @@
-//! What the node with the CA's key does for other machines: it admits them, and issues their
-//! certificates.
+//! What a node with the CA's key does for other machines: it admits them, issues their
+//! certificates, and gives the key to storage nodes.
 
 use crate::joined::JoinedNode;
 use anyhow::{Context, ensure};
@@ -21,7 +21,7 @@ use tokio::task::spawn_blocking;
 use tonic::Status;
 
 /// Settings that all nodes need alike, and that name no file.
-const COMMON_SETTINGS: [&str; 20] = [
+pub(super) const COMMON_SETTINGS: [&str; 20] = [
     "auth.grants",
     "auth.jwt_audience",
     "auth.jwt_groups",
@@ -55,7 +55,7 @@ impl JoinedNode {
         if expiry_ms < Some(unix_millis(SystemTime::now())) {
             let why =
                 if expiry_ms.is_some() { "has expired" } else { "is unknown, or was revoked" };
-            let remedy = "run `ringforge invite --machine` on the first node";
+            let remedy = "run `ringforge invite --machine` on a storage node";
             return Err(Status::unauthenticated(format!("the invitation {why}: {remedy}")));
         }
         let node = self.clone();
@@ -70,9 +70,21 @@ impl JoinedNode {
         request: RenewCertificateRequest,
     ) -> Result<RenewCertificateResponse, Status> {
         self.machines.verify(&request.signature)?;
-        let request = request.certificate.unwrap_or_default();
-        let issue = move || self.machines.open_ca()?.issue(&request, SystemTime::now());
-        Ok(RenewCertificateResponse { chain: run_blocking(issue).await? })
+        let RenewCertificateRequest { certificate, ca_key_recipient: recipient, .. } = request;
+        run_blocking(move || {
+            let ca = self.machines.open_ca()?;
+            if recipient.is_empty() {
+                let chain = ca.issue(&certificate.unwrap_or_default(), SystemTime::now())?;
+                return Ok(RenewCertificateResponse { chain, ..Default::default() });
+            }
+            let state = self.authenticator.shared_state();
+            let is_storage = state.storage_machines().any(|(endpoint, _)| *endpoint == recipient);
+            ensure!(is_storage, "only storage nodes get the key of the CA");
+            tracing::info!(recipient, "gave the key of the CA to a storage node");
+            let ca_key = std::fs::read_to_string(self.machines.ca_key())?;
+            Ok(RenewCertificateResponse { ca_key, ..Default::default() })
+        })
+        .await
     }
 
     /// Changes nothing unless it succeeds.
@@ -80,7 +92,10 @@ impl JoinedNode {
         let role = request.role();
         let JoinRequest { certificate, mut node_id, endpoint, gossip_address, .. } = request;
         ensure!(parse_authority(&endpoint).is_some(), "the endpoint is invalid");
-        ensure!(endpoint != self.machines.own_endpoint, "{endpoint} is the first node's address");
+        ensure!(
+            endpoint != self.machines.own_endpoint,
+            "{endpoint} is the inviting node's address"
+        );
         ensure!(node_id.len() <= NAME_BYTES_MAX, "a name has at most {NAME_BYTES_MAX} letters");
         let gossip = gossip_address.parse().context("the gossip address")?;
         let mut certificate = certificate.unwrap_or_default();
@@ -102,8 +117,8 @@ impl JoinedNode {
         });
         let state = self.machines.file.update(|state| {
             node_id = unique_name(state, &node_id, &endpoint);
-            let holds_replicas = matches!(role, NodeRole::Both | NodeRole::Storage);
-            state.add_machine(endpoint, Machine::new(node_id.clone(), gossip, holds_replicas))
+            // This reserves the name. No node waits for the machine until it has started.
+            state.add_machine(&endpoint, Machine::new(node_id.clone(), gossip, false))
         })?;
         let response = JoinResponse {
             node_id,
@@ -118,8 +133,8 @@ impl JoinedNode {
 
 /// Machines from one image often have the same host name.
 fn unique_name(state: &SharedState, wanted: &str, endpoint: &str) -> String {
-    let is_free =
-        |name: &String| state.machines().all(|(at, it)| at == endpoint || it.name != *name);
+    let reserved = state.reserved_names(endpoint);
+    let is_free = |name: &String| !reserved.contains(&**name);
     let numbered = (2..=usize::MAX).map(|number| format!("{wanted}-{number}"));
     [wanted.to_owned()].into_iter().chain(numbered).find(is_free).unwrap_or_default()
 }

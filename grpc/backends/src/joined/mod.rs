@@ -1,24 +1,28 @@
 //! A cluster that `ringforge join` has set up (`docs/plan/0025-team-access.md`). `node.rs` keeps a
-//! node's tokens and certificate current, and `admission.rs` admits new machines.
+//! node's tokens current, `machine_list.rs` its machines, and `certificate.rs` its certificate.
+//! `admission.rs` admits new machines.
 //!
 //! This file has the calls to the machines. They need no gossip, so commands and starting nodes can
 //! make them.
 
 mod admission;
+mod certificate;
+mod facts;
+mod machine_list;
 mod node;
 
-pub use self::node::JoinedNode;
+pub use self::{
+    certificate::Renewal,
+    facts::node_facts,
+    node::{JoinedNode, LEASE},
+};
 
 use crate::peers::{link_check::error_text, peer_auth::ClusterSecret};
-use anyhow::{Context, anyhow, bail};
-use base::state_file::rewrite_private_file;
+use anyhow::{Context, anyhow};
 use config::{NodeSettings, TlsSettings};
 use futures_util::{StreamExt, stream};
-use net::{
-    auth::shared_state::{SharedFile, SharedState},
-    tls::issuer::{PrivateCa, ca_key_beside, renewal_request},
-};
-use proto::node::{RenewCertificateRequest, ShareStateRequest, cluster_client::ClusterClient};
+use net::auth::{shared_file::SharedFile, shared_state::SharedState};
+use proto::node::{ShareStateRequest, ShareStateResponse, cluster_client::ClusterClient};
 use protocol::connection::{ConnectSettings, GrpcConnection, GrpcTarget};
 use std::time::{Duration, SystemTime};
 use tonic::{Response, Status};
@@ -40,17 +44,22 @@ pub struct Machines {
 pub struct Exchange {
     /// The caller's state, merged with theirs.
     pub state: SharedState,
-    /// Whether one has responded that is not starting.
-    pub has_current: bool,
+    /// The last response from each endpoint, without its state.
+    responses: Vec<(String, ShareStateResponse)>,
     /// The endpoint of each that has failed, and the reason with its name.
     pub failures: Vec<(String, String)>,
 }
 
 impl Exchange {
-    /// Whether no storage machine has failed.
-    fn has_all_storage_machines(&self) -> bool {
-        let has_failed = |endpoint| self.failures.iter().any(|(failed, _)| failed == endpoint);
-        !self.state.storage_machines().any(|(endpoint, _)| has_failed(endpoint))
+    /// The responses of storage machines.
+    fn storage_responses(&self) -> impl Iterator<Item = &(String, ShareStateResponse)> {
+        let is_storage = |at: &String| self.state.storage_machines().any(|(it, _)| it == at);
+        self.responses.iter().filter(move |(endpoint, _)| is_storage(endpoint))
+    }
+
+    /// Whether a storage machine has responded that is not starting.
+    fn has_current(&self) -> bool {
+        self.storage_responses().any(|(_, response)| response.is_current)
     }
 }
 
@@ -77,15 +86,19 @@ impl Machines {
         let machines = state.machines().filter(|(endpoint, _)| is_called(endpoint));
         let calls = machines.map(|(endpoint, machine)| async move {
             let failure = |error| (endpoint.clone(), format!("{}: {error:#}", machine.name));
-            self.exchange_with(endpoint, state, digest).await.map_err(failure)
+            let outcome = self.exchange_with(endpoint, state, digest).await;
+            outcome.map(|(other, response)| (endpoint.clone(), other, response)).map_err(failure)
         });
+        // Without the list, the compiler can't prove that this future is `Send`.
+        let calls: Vec<_> = calls.collect();
         let mut outcomes = stream::iter(calls).buffer_unordered(CONCURRENT_CALLS);
-        let mut all = Exchange { state: state.clone(), has_current: false, failures: Vec::new() };
+        let mut all =
+            Exchange { state: state.clone(), responses: Vec::new(), failures: Vec::new() };
         while let Some(outcome) = outcomes.next().await {
             match outcome {
-                Ok((other, is_current)) => {
+                Ok((endpoint, other, response)) => {
                     other.iter().for_each(|other| all.state.merge(other));
-                    all.has_current |= is_current;
+                    all.responses.push((endpoint, response));
                 }
                 Err(failure) => all.failures.push(failure),
             }
@@ -93,60 +106,31 @@ impl Machines {
         all
     }
 
-    /// Returns the machine's state if that differed, and whether it is current.
+    /// Returns the machine's state if that differed, and the rest of its response.
     async fn exchange_with(
         &self,
         endpoint: &str,
         state: &SharedState,
         digest: &str,
-    ) -> anyhow::Result<(Option<SharedState>, bool)> {
+    ) -> anyhow::Result<(Option<SharedState>, ShareStateResponse)> {
         let mut client = self.connect(endpoint)?;
         let request =
             |state| ShareStateRequest { signature: self.sign(), digest: digest.to_owned(), state };
-        let response = call(client.share_state(request(String::new()))).await?;
+        let mut response = call(client.share_state(request(String::new()))).await?;
         if response.state.is_empty() {
-            return Ok((None, response.is_current));
+            return Ok((None, response));
         }
-        let other = SharedState::decode(&response.state)?;
+        let mut other = SharedState::decode(&std::mem::take(&mut response.state))?;
         let mut merged = other.clone();
         merged.merge(state);
         if merged != other {
-            call(client.share_state(request(state.encode()))).await?;
-        }
-        Ok((Some(other), response.is_current))
-    }
-
-    /// Replaces this machine's certificate by one from whichever machine has the CA's key.
-    pub async fn renew_certificate(&self, more_hosts: &[String]) -> anyhow::Result<()> {
-        let path = &self.tls.certificate;
-        let save = |chain: &str| {
-            rewrite_private_file(path, chain)
-                .with_context(|| format!("can't write {}", path.display()))
-        };
-        let mut request = renewal_request(path, &self.tls.key)?;
-        request.hosts.extend_from_slice(more_hosts);
-        if ca_key_beside(path).exists() {
-            return save(&self.open_ca()?.issue(&request, SystemTime::now())?);
-        }
-        let state = self.file.read()?;
-        let mut machines: Vec<_> = state.machines().collect();
-        machines.retain(|(endpoint, _)| **endpoint != self.own_endpoint);
-        machines.sort_by_key(|(_, machine)| !machine.holds_replicas);
-        let mut failures = String::new();
-        for (endpoint, machine) in machines {
-            let certificate = Some(request.clone());
-            let request = RenewCertificateRequest { signature: self.sign(), certificate };
-            match call(self.connect(endpoint)?.renew_certificate(request)).await {
-                Ok(response) => return save(&response.chain),
-                Err(error) => failures += &format!("; {}: {error}", machine.name),
+            // A machine that was added between the two calls may lack the change.
+            let later = call(client.share_state(request(state.encode()))).await?.state;
+            if !later.is_empty() {
+                other = SharedState::decode(&later)?;
             }
         }
-        bail!("no machine has issued the certificate{failures}")
-    }
-
-    fn open_ca(&self) -> anyhow::Result<PrivateCa> {
-        let chain = &self.tls.certificate;
-        PrivateCa::open(chain, &ca_key_beside(chain), SystemTime::now())
+        Ok((Some(other), response))
     }
 
     fn sign(&self) -> String {

@@ -1,137 +1,263 @@
-//! Keeps a node's shared state and certificate current. All of it runs on the control core.
+//! Keeps a node's shared state current. All of it runs on the control core.
 //!
-//! 1. A starting node accepts no token until a serving node, or all storage nodes, have sent their
-//!    state. Any one of those may be the only one that has a revocation.
-//! 2. Commands run on a storage node, and send each change to all nodes.
-//! 3. In case one was missed, each node compares its state with the live nodes in turn.
+//! 1. `revoke` succeeds once all storage nodes have saved the change, and the other nodes have it
+//!    too or their [`LEASE`] has ended.
+//! 2. So any storage node has all revocations, unless it was restored or has left the cluster. A
+//!    starting node accepts no token until it has heard from a serving one, or from all. After
+//!    `cluster.join_timeout`, a storage node does without as many as the data can.
+//! 3. Each node compares its state with the storage nodes in turn, which renews the lease.
 
-use crate::joined::Machines;
+use crate::joined::{Exchange, Machines, machine_list::MachineList};
 use cluster::ClusterPeers;
-use config::NodeSettings;
-use net::auth::{Authenticator, shared_state::SharedState};
+use config::{NodeSettings, grants::Grant};
+use net::auth::{
+    Authenticator,
+    shared_state::{Machine, SharedState},
+};
 use parking_lot::Mutex;
 use proto::node::{ShareStateRequest, ShareStateResponse};
-use protocol::pem_files::certificate_expiry;
-use std::{
-    path::PathBuf,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
     task::spawn_blocking,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout_at},
 };
 use tonic::Status;
 
+/// How long a node without replicas accepts tokens after it has heard from a storage node.
+pub const LEASE: Duration = Duration::from_secs(20);
 const START_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const COMPARE_INTERVAL: Duration = Duration::from_secs(3);
-const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
-const RENEWAL_BEFORE_EXPIRY: Duration = Duration::from_secs(120 * 24 * 60 * 60);
+/// How many machines without replicas a starting node asks for storage nodes.
+const OTHER_MACHINES_MAX: usize = 16;
+/// `ringforge doctor` looks for this text.
+const WAITING: &str = "this node waits for the tokens of the storage nodes";
 
 pub struct JoinedNode {
     pub(super) machines: Machines,
     pub(super) config_file: Option<PathBuf>,
     pub(super) authenticator: Authenticator,
+    name: String,
+    has_storage_role: bool,
     join_timeout: Duration,
-    /// Whether step 1 is over.
+    /// How many storage nodes the data can do without.
+    spare_nodes: usize,
+    /// Whether the file was the original when the node started.
+    was_original: bool,
+    /// Whether it accepts tokens.
     is_current: watch::Sender<bool>,
-    /// What the file was last known to have.
-    saved: Mutex<Arc<SharedState>>,
+    /// What the file was last known to have, and whether the node was current then.
+    saved: Mutex<(Arc<SharedState>, bool)>,
 }
 
 impl JoinedNode {
     pub fn new(settings: &NodeSettings, authenticator: &Authenticator) -> Option<Arc<Self>> {
         let machines = Machines::of(settings)?;
-        authenticator.set_tokens_outdated(true);
-        Some(Arc::new(Self {
+        authenticator.set_tokens_outdated(Some(WAITING));
+        let node = Self {
+            was_original: machines.file.is_original(),
             machines,
             config_file: settings.file.clone(),
             authenticator: authenticator.clone(),
+            name: settings.execution.node_id.clone(),
+            has_storage_role: settings.cluster.has_storage_role(),
             join_timeout: settings.cluster.join_timeout,
+            spare_nodes: settings.cluster.copies.saturating_sub(1).max(1),
             is_current: watch::Sender::new(false),
-            saved: Mutex::new(authenticator.shared_state()),
-        }))
+            saved: Mutex::new((authenticator.shared_state(), false)),
+        };
+        node.note_grants(&settings.auth.grants);
+        Some(Arc::new(node))
     }
 
     pub fn is_current(&self) -> watch::Receiver<bool> {
         self.is_current.subscribe()
     }
 
-    /// Never returns.
-    pub async fn run(self: Arc<Self>, peers: ClusterPeers) {
-        self.catch_up().await;
-        self.authenticator.set_tokens_outdated(false);
-        self.is_current.send_replace(true);
-        tokio::join!(self.compare_in_turn(&peers), self.keep_certificate());
+    /// Makes the changes of `auth.grants` since the last call those of the cluster. It blocks.
+    pub fn note_grants(&self, configured: &[Grant]) {
+        match self.machines.file.note_grants(configured) {
+            Ok(state) => self.authenticator.merge_shared_state(&state),
+            Err(error) => tracing::error!(error = format!("{error:#}"), "can't share the grants"),
+        }
     }
 
-    async fn catch_up(&self) {
-        let started = Instant::now();
-        let mut has_warned = false;
+    /// The storage machines that gossip lacks.
+    pub fn missing_machines(&self, peers: &ClusterPeers) -> Vec<String> {
+        let (state, snapshot) = (self.authenticator.shared_state(), peers.snapshot());
+        let names = state.storage_machines().map(|(_, machine)| machine.name.clone());
+        names.filter(|name| *name != self.name && !snapshot.peers.contains_key(&**name)).collect()
+    }
+
+    /// Stops waiting for these machines, on all storage nodes that respond.
+    pub async fn decommission(self: Arc<Self>, names: Vec<String>) -> Result<(), Status> {
+        let mut state = SharedState::clone(&self.authenticator.shared_state());
+        state.decommission(&names);
+        if state != *self.authenticator.shared_state() {
+            self.merge(&state).await.map_err(|error| Status::internal(format!("{error:#}")))?;
+            self.exchange_with_storage(|_| true).await;
+        }
+        Ok(())
+    }
+
+    /// Never returns. `gossip` is the address that this node announces.
+    pub async fn run(self: Arc<Self>, peers: ClusterPeers, gossip: SocketAddr) {
+        let mut list = MachineList {
+            own_endpoint: self.machines.own_endpoint.clone(),
+            own: Machine::new(self.name.clone(), gossip, self.has_storage_role),
+            absent_since: Default::default(),
+        };
         loop {
-            let state = self.authenticator.shared_state();
-            let is_other = |endpoint: &str| endpoint != self.machines.own_endpoint;
-            let exchange = self.machines.exchange(&state, is_other).await;
-            drop(self.merge(&exchange.state).await);
-            let is_late = started.elapsed() >= self.join_timeout;
-            // A new state may name further machines.
-            let is_known = exchange.has_current
-                || exchange.has_all_storage_machines() && exchange.state == *state;
-            if is_known || self.join_timeout.is_zero() {
-                return;
+            let mut renewed_at = self.catch_up(&list).await;
+            self.set_outdated(None);
+            let mut last = self.machines.own_endpoint.clone();
+            loop {
+                let has_lease = self.has_lease(&list);
+                let turn = self.take_turn(&peers, &mut list, &mut last, renewed_at);
+                let renewal = match has_lease {
+                    true => timeout_at(renewed_at + LEASE, turn).await,
+                    false => Ok(turn.await),
+                };
+                match renewal {
+                    Ok(time) => renewed_at = time.unwrap_or(renewed_at),
+                    Err(_) => break self.set_outdated(Some(WAITING)),
+                }
             }
-            if is_late && !std::mem::replace(&mut has_warned, true) {
-                tracing::error!(
-                    failures = ?exchange.failures,
-                    "no token is accepted until other storage nodes respond, which may have \
-                     revoked some; to serve without them, start one node with \
-                     cluster.join_timeout set to 0s"
+        }
+    }
+
+    fn has_lease(&self, list: &MachineList) -> bool {
+        !list.own.holds_replicas
+            && !self.join_timeout.is_zero()
+            && self.authenticator.shared_state().storage_machines().next().is_some()
+    }
+
+    fn set_outdated(&self, why: Option<&str>) {
+        self.authenticator.set_tokens_outdated(why);
+        self.is_current.send_replace(why.is_none());
+    }
+
+    /// Step 2. Returns when its last calls began.
+    async fn catch_up(&self, list: &MachineList) -> Instant {
+        let (started, mut has_warned, mut is_first_round) = (Instant::now(), false, true);
+        loop {
+            // Before this node accepts a token, `revoke` must be able to find it.
+            self.change(|state| state.add_machine(&list.own_endpoint, list.own.clone())).await;
+            let (called_at, state) = (Instant::now(), self.authenticator.shared_state());
+            let exchange = self.exchange_with_storage(|_| true).await;
+            let is_late = started.elapsed() >= self.join_timeout;
+            let missing = state.storage_machines().filter(|(endpoint, _)| {
+                exchange.failures.iter().any(|(failed, _)| failed == *endpoint)
+            });
+            let missing: Vec<&str> = missing.map(|(_, machine)| &*machine.name).collect();
+            let has_original = self.was_original
+                || exchange.storage_responses().any(|(_, response)| response.is_original);
+            let has_enough = is_late && has_original && missing.len() <= self.spare_nodes;
+            // A new state may name further machines.
+            let is_complete = exchange.state == *state && (missing.is_empty() || has_enough);
+            if exchange.has_current()
+                || is_complete && !self.has_lease(list)
+                || self.join_timeout.is_zero()
+            {
+                drop(self.save(true).await);
+                return called_at;
+            }
+            if !missing.is_empty() {
+                if is_late || std::mem::take(&mut is_first_round) {
+                    self.ask_other_machines().await;
+                }
+                let why = format!(
+                    "{WAITING} {}, which may have revoked some: start them; for one that will not \
+                     return, run `ringforge revoke --machine NAME` on a storage node",
+                    missing.join(", ")
                 );
+                if is_late && !std::mem::replace(&mut has_warned, true) {
+                    tracing::error!(failures = ?exchange.failures, "no token is accepted: {why}");
+                }
+                self.set_outdated(Some(&why));
             }
             sleep(if is_late { COMPARE_INTERVAL } else { START_RETRY_INTERVAL }).await;
         }
     }
 
-    async fn compare_in_turn(&self, peers: &ClusterPeers) {
-        let mut last = self.machines.own_endpoint.clone();
-        loop {
-            sleep(COMPARE_INTERVAL).await;
-            let state = self.authenticator.shared_state();
-            let snapshot = peers.snapshot();
-            let live =
-                snapshot.peers.values().filter_map(|peer| Some(&peer.state.as_ref()?.endpoint));
-            last = live.min_by_key(|one| (**one <= last, *one)).cloned().unwrap_or_default();
-            let exchange = self.machines.exchange(&state, |endpoint| endpoint == last).await;
-            drop(self.merge(&exchange.state).await);
-        }
+    /// They may know storage nodes that have joined since, or be such nodes by now.
+    async fn ask_other_machines(&self) {
+        let (state, own) = (self.authenticator.shared_state(), &self.machines.own_endpoint);
+        let others = state.machines().filter(|(at, it)| *at != own && !it.holds_replicas);
+        let others: Vec<&str> = others.map(|(at, _)| &**at).take(OTHER_MACHINES_MAX).collect();
+        let exchange = self.machines.exchange(&state, |at| others.contains(&at)).await;
+        drop(self.merge(&exchange.state).await);
     }
 
-    async fn keep_certificate(&self) {
-        loop {
-            let later = SystemTime::now() + RENEWAL_BEFORE_EXPIRY;
-            if certificate_expiry(&self.machines.tls.certificate, later).is_err()
-                && let Err(error) = self.machines.renew_certificate(&[]).await
-            {
-                tracing::warn!(error = format!("{error:#}"), "can't renew this node's certificate");
-            }
-            sleep(RENEWAL_CHECK_INTERVAL).await;
+    /// Step 3. `last` is the endpoint of the previous turn. Returns the start of a new lease.
+    async fn take_turn(
+        &self,
+        peers: &ClusterPeers,
+        list: &mut MachineList,
+        last: &mut String,
+        renewed_at: Instant,
+    ) -> Option<Instant> {
+        sleep(COMPARE_INTERVAL).await;
+        let (snapshot, view) = (peers.snapshot(), peers.storage().borrow().clone());
+        self.change(|state| list.update(state, &snapshot, &view)).await;
+        let state = self.authenticator.shared_state();
+        let live =
+            state.storage_machines().filter(|(_, it)| snapshot.peers.contains_key(&*it.name));
+        let next = live.map(|(endpoint, _)| endpoint).min_by_key(|it| (**it <= *last, *it));
+        *last = next.cloned().unwrap_or_default();
+        let calls_all = self.has_lease(list) && renewed_at.elapsed() > 2 * COMPARE_INTERVAL;
+        let called_at = Instant::now();
+        let exchange = self.exchange_with_storage(|endpoint| calls_all || endpoint == last).await;
+        // A storage node that is decommissioned starts with a whole lease.
+        (exchange.has_current() || list.own.holds_replicas).then_some(called_at)
+    }
+
+    /// Merges the state with that of other storage machines, in both directions.
+    async fn exchange_with_storage(&self, is_called: impl Fn(&str) -> bool) -> Exchange {
+        let (state, own) = (self.authenticator.shared_state(), &self.machines.own_endpoint);
+        let is_storage = |endpoint: &str| state.storage_machines().any(|(at, _)| at == endpoint);
+        let is_called = |at: &str| at != own && is_called(at) && is_storage(at);
+        let exchange = self.machines.exchange(&state, is_called).await;
+        drop(self.merge(&exchange.state).await);
+        let holder = exchange.responses.iter().find(|(_, response)| response.has_ca_key);
+        if let Some((endpoint, _)) = holder.filter(|_| is_storage(own) && self.has_storage_role)
+            && !self.machines.ca_key().exists()
+            && let Err(error) = self.machines.fetch_ca_key(endpoint).await
+        {
+            tracing::warn!(error = format!("{error:#}"), "can't copy the key of the CA");
+        }
+        exchange
+    }
+
+    async fn change(&self, change: impl FnOnce(&mut SharedState) -> anyhow::Result<()>) {
+        let mut state = SharedState::clone(&self.authenticator.shared_state());
+        match change(&mut state) {
+            Ok(()) => drop(self.merge(&state).await),
+            Err(error) => tracing::error!(%error, "can't change the list of machines"),
         }
     }
 
     /// A revocation takes effect even if it can't be saved. That is logged, and tried again.
     async fn merge(&self, other: &SharedState) -> anyhow::Result<()> {
         self.authenticator.merge_shared_state(other);
-        let state = self.authenticator.shared_state();
+        let is_current = *self.is_current.borrow();
+        self.save(is_current).await
+    }
+
+    async fn save(&self, is_current: bool) -> anyhow::Result<()> {
+        let (state, saved) = (self.authenticator.shared_state(), self.saved.lock().clone());
         // Each reload makes a new value, so an old copy of the file is repaired too.
-        if Arc::ptr_eq(&state, &self.saved.lock()) {
+        if Arc::ptr_eq(&state, &saved.0) && is_current == saved.1 {
             return Ok(());
         }
+        // `revoke` does not wait for other nodes to save a change.
+        let is_storage = state.storage_machines().any(|(at, _)| *at == self.machines.own_endpoint);
+        let is_original = if is_storage { is_current.then_some(true) } else { Some(false) };
         let (file, new) = (self.machines.file.clone(), state.clone());
-        spawn_blocking(move || file.merge(&new)).await?.inspect_err(|error| {
+        spawn_blocking(move || file.merge(&new, is_original)).await?.inspect_err(|error| {
             tracing::error!(error = format!("{error:#}"), "can't save the cluster's tokens");
         })?;
-        *self.saved.lock() = state;
+        *self.saved.lock() = (state, is_current);
         Ok(())
     }
 
@@ -140,15 +266,20 @@ impl JoinedNode {
         request: ShareStateRequest,
     ) -> Result<ShareStateResponse, Status> {
         self.machines.verify(&request.signature)?;
-        if !request.state.is_empty() {
-            let other = SharedState::decode(&request.state);
-            let other = other.map_err(|_| Status::invalid_argument("the state is malformed"))?;
-            self.merge(&other).await.map_err(|error| Status::internal(format!("{error:#}")))?;
-        }
+        let other = match request.state.as_str() {
+            "" => Ok(self.authenticator.shared_state()),
+            text => SharedState::decode(text).map(Arc::new),
+        };
+        let other = other.map_err(|_| Status::invalid_argument("the state is malformed"))?;
+        // Also if the states are equal: the caller takes a response for proof that it is saved.
+        let saved = self.merge(&other).await;
+        saved.map_err(|error| Status::internal(format!("{error:#}")))?;
         let state = self.authenticator.shared_state();
         Ok(ShareStateResponse {
             state: if state.digest() == request.digest { String::new() } else { state.encode() },
             is_current: *self.is_current.borrow(),
+            is_original: self.was_original,
+            has_ca_key: self.machines.ca_key().exists(),
         })
     }
 }

@@ -44,7 +44,7 @@ impl PeerNetwork {
                 unix_millis: unix_millis(SystemTime::now()),
                 peers,
                 missing_seeds,
-                tokens_checksum: None,
+                ..CheckResponse::default()
             }
         };
         // An error means that this node stops.
@@ -75,8 +75,8 @@ impl PeerNetwork {
             return check;
         }
         match call_check(&peer, depth, CHECK_TIMEOUT).await {
-            Ok(CheckResponse { peers, missing_seeds, tokens_checksum, .. }) => {
-                PeerCheck { peers, missing_seeds, tokens_checksum, ..check }
+            Ok(CheckResponse { peers, missing_seeds, tokens_checksum, facts, .. }) => {
+                PeerCheck { peers, missing_seeds, tokens_checksum, facts, ..check }
             }
             Err(status) => failed(error_text(&status)),
         }

@@ -2,7 +2,7 @@
 //! and time, share their caches, and have two replicas of everything.
 
 use crate::{
-    doctor::findings::Findings,
+    doctor::{findings::Findings, survival},
     node_client::{CONNECT_TIMEOUT, NodeClient, status_text},
 };
 use proto::node::{
@@ -28,8 +28,12 @@ const CLOCK_DIFFERENCE_MAX_MILLIS: u64 = 1000;
 /// Reports what is wrong with the cluster, if the node belongs to one and the caller may ask.
 pub(crate) async fn check(findings: &mut Findings, node: &NodeClient) {
     match ask(node).await {
-        Ok(Some((view, check))) => report(findings, &view, &check),
-        Ok(None) => {}
+        Ok((view, check)) => {
+            if view.clustered {
+                report(findings, &view, &check);
+            }
+            survival::report(findings, &view, &check);
+        }
         Err(status) => match status.code() {
             // Another make of server.
             Code::Unimplemented => {}
@@ -55,23 +59,23 @@ pub(crate) async fn waiting_reason(node: &NodeClient) -> Option<String> {
     Some(format!("{} queued in the default pool: {}", waiting.count, waiting.reason))
 }
 
-/// What the node knows of its cluster, and what all nodes find; `None` without a cluster.
-async fn ask(node: &NodeClient) -> Result<Option<(ViewResponse, CheckResponse)>, Status> {
+/// What the node knows of its cluster, and what all nodes find.
+async fn ask(node: &NodeClient) -> Result<(ViewResponse, CheckResponse), Status> {
     let late = |_| Status::deadline_exceeded("no response");
     let mut client = ClusterClient::new(node.connection.clone());
     let view = timeout(CONNECT_TIMEOUT, client.view(ViewRequest {})).await;
     let view = view.map_err(late)??.into_inner();
-    if !view.clustered {
-        return Ok(None);
-    }
     let check = timeout(CHECK_TIMEOUT, client.check(CheckRequest { depth: 2 })).await;
-    Ok(Some((view, check.map_err(late)??.into_inner())))
+    Ok((view, check.map_err(late)??.into_inner()))
 }
 
 fn report(findings: &mut Findings, view: &ViewResponse, check: &CheckResponse) {
     let names: Vec<&str> = view.members.iter().map(|member| &*member.node_id).collect();
     findings.ok("cluster", format!("{} nodes: {}", names.len(), names.join(", ")));
-    report_missing_nodes(findings, &view.node_id, check);
+    // The seeds of such a cluster are its machines, which `survival` reports.
+    if !check.facts.as_ref().is_some_and(|facts| facts.is_joined) {
+        report_missing_nodes(findings, &view.node_id, check);
+    }
     report_links(findings, view, check);
     report_clocks(findings, check);
     report_tokens(findings, &view.node_id, check);

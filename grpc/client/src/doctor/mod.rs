@@ -4,6 +4,7 @@ pub mod cluster;
 pub mod connection;
 pub mod findings;
 pub mod running_node;
+mod survival;
 
 use crate::{
     doctor::findings::Findings,

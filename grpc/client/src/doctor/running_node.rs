@@ -143,6 +143,9 @@ fn report_refusal(findings: &mut Findings, topic: &'static str, status: &Status)
         Code::InvalidArgument => {
             "use an instance that the node serves: --instance NAME (server.instances)"
         }
+        Code::Unavailable if status.message().contains("waits for the tokens") => {
+            "follow the advice in the message, or wait if the nodes are starting"
+        }
         Code::FailedPrecondition => "follow the advice in the message",
         Code::Unimplemented => {
             "use another host or port: the server speaks gRPC but does not implement this service"

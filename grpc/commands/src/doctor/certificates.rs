@@ -41,7 +41,7 @@ fn check_expiry(findings: &mut Findings, key: &'static str, file: &Path, now: Sy
     let (date, days) = (humantime::format_rfc3339_seconds(expiry), remaining.as_secs() / DAY);
     let text = format!("{}: the certificate expires at {date}", file.display());
     if remaining < ENDS_SOON {
-        let remedy = "renew it: the node reloads the file when it changes";
+        let remedy = "renew it, with `ringforge renew` if `ringforge init` issued it";
         findings.warning(key, format!("{text}, in {days} days"), remedy);
     } else {
         findings.ok(key, text);

@@ -68,6 +68,9 @@ pub(crate) fn run(arguments: &InitArguments) -> anyhow::Result<()> {
     let invitation = write_files(arguments, &mut files)?;
     output::print_text(&format!("{invitation}\n"))?;
     files.is_kept = true;
+    for host in arguments.host.iter().filter(|host| host.contains('_')) {
+        output::print_message(&format!("Bazel refuses a host name with an underscore: {host}"));
+    }
     output::print_message(&format!(
         "{}\n\
          the invitation above is the administrator's, and is not shown again: use it with \

@@ -49,7 +49,7 @@ type Settings = BTreeMap<String, String>;
 /// The arguments of `ringforge join`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: ringforge join INVITATION --role executor --pool gpu\n\
-    `ringforge invite --machine` prints the invitation on the first node.")]
+    `ringforge invite --machine` prints the invitation on a storage node.")]
 pub(crate) struct JoinArguments {
     #[command(flatten)]
     invitation: InvitationArgument,
@@ -101,7 +101,9 @@ pub(crate) fn run(arguments: &JoinArguments) -> anyhow::Result<()> {
     let executes = matches!(role, Some(NodeRole::Both | NodeRole::Executor));
     ensure!(executes || arguments.pool.is_none(), "only a node that executes actions has a pool");
     let mut files = open_directory(&arguments.directory)?;
-    let ca = block_on(fetch_ca(&invitation, fingerprint))?;
+    let restart = "if this is the first invitation, restart the node that has printed it";
+    let ca = block_on(fetch_ca(&invitation, fingerprint));
+    let ca = ca.map_err(|error| anyhow!("{error:#}; {restart}"))?;
     let addresses = find_addresses(arguments, &invitation)?;
     let mut settings = own_settings(arguments, &addresses, &files.directory);
     let config = files.write(UNFINISHED_CONFIG, &config_text(&settings))?;
@@ -136,7 +138,9 @@ pub(crate) fn run(arguments: &JoinArguments) -> anyhow::Result<()> {
     response.local_settings.retain(|key| !settings.contains_key(key));
     if !response.local_settings.is_empty() {
         let keys = response.local_settings.join(", ");
-        output::print_message(&format!("these settings of the first node were not copied: {keys}"));
+        output::print_message(&format!(
+            "these settings of the inviting node were not copied: {keys}"
+        ));
     }
     Ok(())
 }

@@ -18,10 +18,7 @@ use base::{clock::unix_millis, text::printable, text_file::read_text_file};
 use client::{output, private_files::rewrite_file};
 use config::{ClientAuth, NodeSettings, SettingsFlags};
 use net::{
-    auth::{
-        new_machine_token, new_token,
-        shared_state::{Machine, SharedFile},
-    },
+    auth::{new_machine_token, new_token, shared_file::SharedFile, shared_state::Machine},
     tls::issuer::{PrivateCa, ca_key_beside, renewal_request},
 };
 use std::{
@@ -58,7 +55,7 @@ pub(super) fn invite(config: &ConfigArgument, options: &MachineOptions) -> anyho
         "a new machine has no client certificate (tls.client_auth): {by_hand}"
     );
     let ca = PrivateCa::open(&tls.certificate, &ca_key_beside(&tls.certificate), SystemTime::now());
-    let ca = ca.context("only the node that has ca.key beside its certificate admits machines")?;
+    let ca = ca.context("only a node that has ca.key beside its certificate admits machines")?;
     let is_first = settings.cluster.listen.is_none();
     ensure!(is_first || options.gossip.is_none(), "the node has cluster.listen, so omit --gossip");
     if is_first {
@@ -124,11 +121,11 @@ fn start_cluster(
         rewrite_file(&ca_file, &ca.certificate.pem())?;
     }
     let name = settings.execution.node_id.clone();
-    let machine = Machine::new(name, gossip, settings.cluster.holds_replicas());
+    let machine = Machine::new(name, gossip, settings.cluster.has_storage_role());
     let moved: Vec<_> = TokenFile::open(settings)?.tokens().cloned().collect();
     let shared = SharedFile::beside(tokens);
     shared.update(|state| {
-        state.add_machine(endpoint, machine)?;
+        state.add_machine(&endpoint, machine)?;
         state.add_tokens(moved.clone())
     })?;
     // The node may run as another user than this command.
@@ -209,12 +206,15 @@ pub(super) fn remove(settings: &NodeSettings, name: &str) -> anyhow::Result<()> 
     machines.file.update(|state| {
         let others = state.machines().filter(|(endpoint, _)| **endpoint != machines.own_endpoint);
         let names: Vec<&str> = others.map(|(_, machine)| &*machine.name).collect();
+        let has_left = name != settings.execution.node_id && state.last_entry(name).is_some();
         ensure!(
-            names.contains(&name),
+            has_left || names.contains(&name),
             "{shown} is none of the other machines: {}",
             names.join(", ")
         );
-        state.remove_machine(name);
+        state.remove_machines(|_, machine| machine.name == name);
+        // It could join again with one.
+        state.end_invitations();
         Ok(())
     })?;
     output::print_text(&format!(

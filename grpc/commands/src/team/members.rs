@@ -3,7 +3,10 @@
 use crate::team::{
     ConfigArgument,
     machines::{self, MachineOptions},
-    token_files::{TokenFile, check_may_change, publish_change, share_with_cluster, valid_tokens},
+    token_files::{
+        TokenFile, check_may_change, effective_grants, publish_change, share_with_cluster,
+        valid_tokens,
+    },
 };
 use anyhow::{Context, bail, ensure};
 use base::text::{align_columns, printable};
@@ -13,7 +16,7 @@ use config::{
     grants::{Grant, NamedPermission, PermissionsByInstance},
 };
 use net::{
-    auth::{TokenLine, check_token_name, new_token, shared_state::SharedFile},
+    auth::{TokenLine, check_token_name, new_token, shared_file::SharedFile},
     tls::Tls,
 };
 use pages::ClientAccess;
@@ -60,7 +63,7 @@ pub(crate) struct MembersArguments {
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "A running node refuses the tokens within seconds, also on open connections. \
-    In a cluster of `ringforge join`, the exit status is 1 if a node was not reached."
+    In a cluster of `ringforge join`, the exit status is 1 if a storage node was not reached."
 )]
 pub(crate) struct RevokeArguments {
     /// Name whose tokens are removed
@@ -80,7 +83,8 @@ pub(crate) fn invite(arguments: &InviteArguments) -> anyhow::Result<()> {
     let settings = config.load()?;
     check_may_change(&settings)?;
     let mut file = TokenFile::open(&settings)?;
-    check_role(role, &settings.auth.grants)?;
+    let grants = effective_grants(&settings)?;
+    check_role(role, &grants)?;
     let taken = format!(
         "{name} already has a token: run `ringforge revoke {name}` first, or choose another name"
     );
@@ -97,10 +101,10 @@ pub(crate) fn invite(arguments: &InviteArguments) -> anyhow::Result<()> {
         file.lines.push((line.to_string(), None));
         file.save()?;
     }
-    publish_change(&settings)?.iter().for_each(|text| output::print_message(text));
+    publish_change(&settings)?.text().iter().for_each(|text| output::print_message(text));
     let printed = output::print_text(&format!("{invitation}\n"));
     printed.with_context(|| format!("the invitation is lost, so run `ringforge revoke {name}`"))?;
-    let granted = permissions(&line, &settings);
+    let granted = permissions(&line, &grants);
     let usage = match granted.has_any_named(NamedPermission::Worker) {
         true => "whose workers need the token in it",
         false => "who runs `ringforge login INVITATION`",
@@ -129,8 +133,8 @@ fn check_role(role: &str, grants: &[Grant]) -> anyhow::Result<()> {
 }
 
 /// By the role and by grants for the name.
-fn permissions(token: &TokenLine, settings: &NodeSettings) -> PermissionsByInstance {
-    PermissionsByInstance::from_grants(&token.identity(), &settings.auth.grants)
+fn permissions(token: &TokenLine, grants: &[Grant]) -> PermissionsByInstance {
+    PermissionsByInstance::from_grants(&token.identity(), grants)
 }
 
 /// `url` is `None` for the node's own address.
@@ -171,8 +175,9 @@ pub(super) fn new_invitation(
 
 pub(crate) fn list(arguments: &MembersArguments) -> anyhow::Result<()> {
     let settings = arguments.config.load()?;
+    let grants = effective_grants(&settings)?;
     let row = |token: &TokenLine| {
-        let granted = permissions(token, &settings).summary();
+        let granted = permissions(token, &grants).summary();
         [token.name.clone(), token.role.clone().unwrap_or_default(), granted]
     };
     let rows: Vec<_> = valid_tokens(&settings)?.iter().map(row).collect();
@@ -196,9 +201,11 @@ pub(crate) fn revoke(arguments: &RevokeArguments) -> anyhow::Result<()> {
         true => machines::remove(&settings, name)?,
         false => revoke_tokens(&settings, name)?,
     }
-    if let Some(text) = publish_change(&settings)? {
-        bail!("{text}\n`ringforge revoke --machine NAME` forgets one that is gone for good");
+    let unreached = publish_change(&settings)?;
+    if let Some(text) = unreached.text() {
+        bail!("{text}\n`ringforge decommission NAME` removes one that is gone for good");
     }
+    unreached.wait_for_leases();
     Ok(())
 }
 

@@ -1,11 +1,11 @@
 //! The tokens of this machine's node: those of `auth.tokens`, and those that its cluster shares.
 
 use anyhow::{Context, anyhow};
-use backends::joined::Machines;
+use backends::joined::{LEASE, Machines};
 use base::{text::printable, text_file::read_text_file};
 use client::{node_client::block_on, output, private_files::rewrite_file};
-use config::NodeSettings;
-use net::auth::{TokenLine, shared_state::SharedFile};
+use config::{NodeSettings, grants::Grant};
+use net::auth::{TokenLine, shared_file::SharedFile};
 use std::{
     collections::BTreeSet,
     fs::{self, File},
@@ -65,21 +65,55 @@ pub(super) fn valid_tokens(settings: &NodeSettings) -> anyhow::Result<Vec<TokenL
     Ok(tokens)
 }
 
-/// A node that returns waits only for the storage nodes, so a change has to begin at one of them.
+/// The grants that the node applies.
+pub(super) fn effective_grants(settings: &NodeSettings) -> anyhow::Result<Vec<Grant>> {
+    let state = SharedFile::find(&settings.auth).map(|file| file.read()).transpose()?;
+    Ok(state.unwrap_or_default().effective_grants(&settings.auth.grants))
+}
+
+/// Nodes compare their state only with storage nodes, so a change has to begin at one of them.
 pub(super) fn check_may_change(settings: &NodeSettings) -> anyhow::Result<()> {
     let Some(machines) = Machines::of(settings) else { return Ok(()) };
     let state = machines.file.read()?;
-    let storage: Vec<_> = state.storage_machines().collect();
-    let is_storage = storage.iter().any(|(endpoint, _)| **endpoint == machines.own_endpoint);
-    match storage.first().filter(|_| !is_storage) {
+    match state.storage_machines().next().filter(|_| !settings.cluster.has_storage_role()) {
         Some((_, other)) => Err(anyhow!("run this on a storage node, such as {}", other.name)),
         None => Ok(()),
     }
 }
 
-/// Exchanges the shared state with all machines. Returns a text about those that it can't reach.
-pub(super) fn share_with_cluster(settings: &NodeSettings) -> anyhow::Result<Option<String>> {
-    let Some(machines) = Machines::of(settings) else { return Ok(None) };
+/// The machines that an exchange has not reached.
+#[derive(Default)]
+pub(super) struct Unreached {
+    /// Why, for each storage node.
+    storage_nodes: Vec<String>,
+    /// The same for nodes that accept tokens only during a lease.
+    others: Vec<String>,
+}
+
+impl Unreached {
+    /// A text about the storage nodes, if there are any.
+    pub(super) fn text(&self) -> Option<String> {
+        let lines: String = self.storage_nodes.iter().flat_map(|why| ["\n  ", why]).collect();
+        let text = "these nodes were not reached, and get the change when they reach another node:";
+        (!lines.is_empty()).then(|| format!("{text}{lines}"))
+    }
+
+    /// Returns when the others have the change or accept no token.
+    pub(super) fn wait_for_leases(&self) {
+        if let Some(why) = self.others.first() {
+            let time = LEASE + LEASE / 10;
+            let count = self.others.len();
+            output::print_message(&format!(
+                "waiting {time:?} until unreached nodes ({count}) accept no token; {why}"
+            ));
+            std::thread::sleep(time);
+        }
+    }
+}
+
+/// Exchanges the shared state with all machines.
+pub(super) fn share_with_cluster(settings: &NodeSettings) -> anyhow::Result<Unreached> {
+    let Some(machines) = Machines::of(settings) else { return Ok(Unreached::default()) };
     let (mut called, mut failures) = (BTreeSet::<String>::new(), Vec::new());
     let mut state = machines.file.read()?;
     for _ in 0..ROUNDS_MAX {
@@ -92,16 +126,21 @@ pub(super) fn share_with_cluster(settings: &NodeSettings) -> anyhow::Result<Opti
         failures.extend(exchange.failures);
         state = exchange.state;
     }
-    machines.file.merge(&state)?;
+    machines.file.merge(&state, None)?;
     // This machine's node reads the file.
     failures.retain(|(endpoint, _)| *endpoint != machines.own_endpoint);
-    let lines: String = failures.iter().map(|(_, why)| format!("\n  {}", printable(why))).collect();
-    let text = "these nodes were not reached, and get the change when they reach another node:";
-    Ok((!lines.is_empty()).then(|| format!("{text}{lines}")))
+    let mut unreached = Unreached::default();
+    let storage: Vec<&String> = state.storage_machines().map(|(endpoint, _)| endpoint).collect();
+    for (endpoint, why) in failures {
+        let is_awaited = storage.is_empty() || storage.contains(&&endpoint);
+        let list = if is_awaited { &mut unreached.storage_nodes } else { &mut unreached.others };
+        list.push(printable(&why));
+    }
+    Ok(unreached)
 }
 
 /// As [`share_with_cluster`], after a change. In other clusters, the operator has to do it.
-pub(super) fn publish_change(settings: &NodeSettings) -> anyhow::Result<Option<String>> {
+pub(super) fn publish_change(settings: &NodeSettings) -> anyhow::Result<Unreached> {
     if let Some((_, path)) = settings.cluster.listen.zip(settings.auth.tokens.as_ref())
         && Machines::of(settings).is_none()
     {

@@ -88,7 +88,12 @@ pub enum ClusterRole {
 impl ClusterSettings {
     /// Whether the cluster's cache places replicas on this node.
     pub const fn holds_replicas(&self) -> bool {
-        self.share && matches!(self.role, ClusterRole::Both | ClusterRole::Storage)
+        self.share && self.has_storage_role()
+    }
+
+    /// Whether the node would hold replicas with `cluster.share`.
+    pub const fn has_storage_role(&self) -> bool {
+        matches!(self.role, ClusterRole::Both | ClusterRole::Storage)
     }
 
     /// A warning, if the secret is the placeholder from the manual of 1.0.0.

@@ -17,6 +17,7 @@ pub mod methods;
 pub(crate) mod recent_clients;
 pub(crate) mod reload;
 pub(crate) mod request_head;
+pub mod shared_file;
 pub mod shared_state;
 
 pub use config::grants::Permission;
@@ -128,13 +129,15 @@ pub(crate) struct AuthenticatorState {
 struct Credentials {
     /// Changes with every reload, which makes cached verdicts invalid.
     generation: u64,
+    configured_grants: Arc<[Grant]>,
+    /// Those with the changes in `shared`.
     grants: Arc<[Grant]>,
     /// Those of `auth.tokens` and of `shared`.
     tokens: Arc<BearerTokens>,
     /// It only grows, also if its file is replaced by an old copy.
     shared: Arc<SharedState>,
-    /// Whether tokens may have been revoked while this node was down.
-    are_tokens_outdated: bool,
+    /// Set while tokens may have been revoked without this node's knowledge. Clients get the text.
+    why_outdated: Option<Arc<str>>,
     htpasswd: Arc<Htpasswd>,
     keys: Option<Arc<ProviderKeys>>,
 }
@@ -423,9 +426,10 @@ impl AuthenticatorState {
         credentials: &Credentials,
     ) -> Result<Caller, AccessDenied> {
         let line = credentials.tokens.find(token.as_bytes());
-        if credentials.are_tokens_outdated && (line.is_some() || !looks_like_jwt(token)) {
-            let why = "this node is starting, and waits for the tokens of the other nodes";
-            return Err(AccessDenied::TryLater(why.to_owned()));
+        if let Some(why) = &credentials.why_outdated
+            && (line.is_some() || !looks_like_jwt(token))
+        {
+            return Err(AccessDenied::TryLater(why.to_string()));
         }
         if let Some(line) = line {
             let caller = self.caller_for(&line.identity(), None)?;

@@ -15,7 +15,8 @@ use crate::{
             tokens::BearerTokens,
         },
         recent_clients::RecentClients,
-        shared_state::{SharedFile, SharedState},
+        shared_file::SharedFile,
+        shared_state::SharedState,
     },
     tls::file_changes::FileWatcher,
 };
@@ -107,10 +108,11 @@ impl CredentialFiles {
         let provider_keys = self.jwks.as_deref().map(ProviderKeys::read).transpose()?;
         Ok(Credentials {
             generation: before.generation + 1,
-            grants: before.grants.clone(),
+            configured_grants: before.configured_grants.clone(),
+            grants: shared.effective_grants(&before.configured_grants).into(),
             tokens: Arc::new(tokens.unwrap_or_default().with_shared(&shared)),
             shared: Arc::new(shared),
-            are_tokens_outdated: before.are_tokens_outdated,
+            why_outdated: before.why_outdated.clone(),
             htpasswd: Arc::new(htpasswd.unwrap_or_default()),
             keys: provider_keys.map(Arc::new).or_else(|| before.keys.clone()),
         })
@@ -134,7 +136,7 @@ impl Authenticator {
     /// change.
     pub fn apply_settings(&self, grants: &[Grant], limits: CallerLimits) {
         self.state.caller_usages.set_limits(limits);
-        self.change_credentials(|credentials| credentials.grants = grants.into());
+        self.change_credentials(|credentials| credentials.configured_grants = grants.into());
     }
 
     pub fn shared_state(&self) -> Arc<SharedState> {
@@ -151,9 +153,16 @@ impl Authenticator {
         }
     }
 
-    /// While they are, a call with a token gets UNAVAILABLE.
-    pub fn set_tokens_outdated(&self, are_outdated: bool) {
-        self.change_credentials(|credentials| credentials.are_tokens_outdated = are_outdated);
+    /// While there is a reason, a call with a token gets UNAVAILABLE with it.
+    pub fn set_tokens_outdated(&self, why: Option<&str>) {
+        if self.state.current_credentials().why_outdated.as_deref() != why {
+            self.change_credentials(|credentials| credentials.why_outdated = why.map(Into::into));
+        }
+    }
+
+    /// The grants that apply.
+    pub fn grants(&self) -> Arc<[Grant]> {
+        self.state.current_credentials().grants.clone()
     }
 
     /// It is the same on nodes that accept the same tokens.
@@ -166,6 +175,8 @@ impl Authenticator {
             let credentials = Arc::make_mut(current);
             credentials.generation += 1;
             change(credentials);
+            credentials.grants =
+                credentials.shared.effective_grants(&credentials.configured_grants).into();
         });
     }
 }
@@ -179,7 +190,7 @@ pub(crate) fn open_authenticator(
     let files = CredentialFiles::new(settings);
     let watcher = FileWatcher::new(files.paths());
     let credentials = files.load(&Credentials {
-        grants: settings.grants.as_slice().into(),
+        configured_grants: settings.grants.as_slice().into(),
         ..Credentials::default()
     })?;
     let jwks_refresh = Arc::new(Notify::new());

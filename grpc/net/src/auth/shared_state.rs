@@ -1,25 +1,27 @@
-//! What the nodes share that `ringforge join` has set up: tokens, invitations and addresses. Each
-//! node has a replica in a file beside `auth.tokens`.
+//! What the nodes share that `ringforge join` has set up: tokens, changes of grants,
+//! invitations and machines. Each node has a replica ([`SharedFile`](super::shared_file)).
 //!
 //! Merging two replicas gives the same result in any order, and keeps all revocations. So no old
 //! replica brings a token back.
 
-use crate::auth::{
-    TokenLine,
-    credentials::files::{CredentialFileError, read_text},
-};
-use anyhow::{Context, ensure};
-use base::{digest::hex, state_file::rewrite_private_file};
-use config::AuthSettings;
+use crate::auth::TokenLine;
+use anyhow::ensure;
+use base::{clock::since_epoch, digest::hex};
+use config::grants::Grant;
 use protocol::token_format::sha256;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::File,
     net::SocketAddr,
-    path::{Path, PathBuf},
+    time::SystemTime,
 };
 
+/// How long the entry of an executor or frontend stays after its removal, and reserves its name.
+const REMOVED_ENTRY_SECONDS: u64 = 7 * 24 * 60 * 60;
+/// Version 1.1.0 counts revisions from 0, and later ones use Unix seconds.
+const FIRST_TIME_REVISION: u64 = 1 << 30;
+/// It matches no caller, because a role has no blanks.
+const EMPTY_GRANT: &str = "role:no one * read";
 /// Only revocations and merges may exceed it, so that the state fits a gRPC message.
 const BYTES_MAX: usize = 3 << 20;
 
@@ -30,8 +32,18 @@ pub struct SharedState {
     invitations: BTreeMap<String, u64>,
     /// Hashes of tokens of both kinds.
     revoked: BTreeSet<String>,
-    /// By `cluster.endpoint`.
+    /// By `cluster.endpoint`, as in 1.1.0. A name has at most one entry that is not removed.
     machines: BTreeMap<String, Machine>,
+    /// The grants that an operator has added to or removed from `auth.grants` on any node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    grants: BTreeMap<String, GrantChange>,
+}
+
+/// Of two versions, the greater one wins.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct GrantChange {
+    revision: u64,
+    is_removed: bool,
 }
 
 /// Of two versions, the greater one wins.
@@ -48,6 +60,21 @@ impl Machine {
     pub const fn new(name: String, gossip: SocketAddr, holds_replicas: bool) -> Self {
         Self { revision: 0, is_removed: false, name, gossip, holds_replicas }
     }
+
+    /// When the entry was written, in Unix seconds. `None` if version 1.1.0 has written it, which
+    /// also lists machines that never started or were decommissioned.
+    pub fn written_at(&self) -> Option<u64> {
+        (self.revision >= FIRST_TIME_REVISION).then_some(self.revision)
+    }
+
+    fn remove(&mut self) {
+        (self.is_removed, self.revision) = (true, next_revision(Some(self.revision)));
+    }
+}
+
+/// Clocks order changes on machines that have not seen each other's.
+fn next_revision(previous: Option<u64>) -> u64 {
+    since_epoch(SystemTime::now()).as_secs().max(previous.map_or(0, |it| it.saturating_add(1)))
 }
 
 impl SharedState {
@@ -70,6 +97,39 @@ impl SharedState {
         merge_greatest(&mut self.invitations, &other.invitations);
         self.invitations.retain(|hash, _| !self.revoked.contains(hash));
         merge_greatest(&mut self.machines, &other.machines);
+        merge_greatest(&mut self.grants, &other.grants);
+        // Autoscaling would fill the state.
+        let newest = self.machines.values().map(|machine| machine.revision).max().unwrap_or(0);
+        self.machines.retain(|_, machine| {
+            let is_old = machine.revision < newest.saturating_sub(REMOVED_ENTRY_SECONDS);
+            !(is_old
+                && machine.is_removed
+                && !machine.holds_replicas
+                && machine.written_at().is_some())
+        });
+    }
+
+    /// Records how a node's `auth.grants` has changed. A whole list would bring back the grants
+    /// that were removed on another node.
+    pub(super) fn change_grants(&mut self, before: &BTreeSet<String>, after: &BTreeSet<String>) {
+        for grant in before.symmetric_difference(after) {
+            let revision = next_revision(self.grants.get(grant).map(|change| change.revision));
+            let is_removed = before.contains(grant);
+            self.grants.insert(grant.clone(), GrantChange { revision, is_removed });
+        }
+    }
+
+    /// The grants that apply on a node with these in its configuration.
+    pub fn effective_grants(&self, configured: &[Grant]) -> Vec<Grant> {
+        let unchanged = configured.iter().filter(|it| !self.grants.contains_key(it.text()));
+        let added = self.grants.iter().filter(|(_, change)| !change.is_removed);
+        let added = added.filter_map(|(text, _)| text.parse().ok());
+        let mut grants: Vec<Grant> = unchanged.cloned().chain(added).collect();
+        // Without any grant, every token may do everything.
+        if grants.is_empty() && !configured.is_empty() {
+            grants.extend(EMPTY_GRANT.parse());
+        }
+        grants
     }
 
     pub fn tokens(&self) -> impl Iterator<Item = &TokenLine> {
@@ -107,18 +167,49 @@ impl SharedState {
         self.machines().filter(|(_, machine)| machine.holds_replicas)
     }
 
-    /// Replaces a machine that had this endpoint.
-    pub fn add_machine(&mut self, endpoint: String, machine: Machine) -> anyhow::Result<()> {
-        let revision = self.machines.get(&endpoint).map_or(0, |old| old.revision.saturating_add(1));
-        self.machines.insert(endpoint, Machine { revision, ..machine });
+    /// The latest entry with this name, even if it is removed.
+    pub fn last_entry(&self, name: &str) -> Option<&Machine> {
+        self.machines.values().filter(|machine| machine.name == name).max()
+    }
+
+    /// The names that a new machine at `endpoint` can't have. A stopped executor may return.
+    pub fn reserved_names(&self, endpoint: &str) -> BTreeSet<&str> {
+        let others = self.machines.iter().filter(|(at, _)| *at != endpoint).map(|(_, it)| it);
+        others.filter(|it| !it.is_removed || !it.holds_replicas).map(|it| &*it.name).collect()
+    }
+
+    /// Replaces the machines that had this endpoint or name, unless the entry is there already.
+    pub fn add_machine(&mut self, endpoint: &str, machine: Machine) -> anyhow::Result<()> {
+        let old = self.machines.get(endpoint);
+        let is_same = |old: &Machine| {
+            old.written_at().is_some()
+                && *old == Machine { revision: old.revision, ..machine.clone() }
+        };
+        let revision =
+            (!old.is_some_and(is_same)).then(|| next_revision(old.map(|it| it.revision)));
+        self.remove_machines(|at, other| at != endpoint && other.name == machine.name);
+        let Some(revision) = revision else { return Ok(()) };
+        self.machines.insert(endpoint.to_owned(), Machine { revision, ..machine });
         self.check_size()
     }
 
-    /// Also revokes all invitations for machines, with one of which it could join again.
-    pub fn remove_machine(&mut self, name: &str) {
-        for machine in self.machines.values_mut().filter(|machine| machine.name == name) {
-            machine.is_removed = true;
+    /// `is_selected` gets each machine with its endpoint.
+    pub fn remove_machines(&mut self, is_selected: impl Fn(&str, &Machine) -> bool) {
+        let listed = self.machines.iter_mut().filter(|(_, machine)| !machine.is_removed);
+        listed.filter(|(at, it)| is_selected(at, it)).for_each(|(_, machine)| machine.remove());
+    }
+
+    /// Notes that these machines are no storage nodes any more.
+    pub fn decommission(&mut self, names: &[String]) {
+        for machine in self.machines.values_mut().filter(|it| names.contains(&it.name)) {
+            if std::mem::take(&mut machine.holds_replicas) {
+                machine.revision = next_revision(Some(machine.revision));
+            }
         }
+    }
+
+    /// Revokes all invitations for machines.
+    pub fn end_invitations(&mut self) {
         self.revoked.extend(std::mem::take(&mut self.invitations).into_keys());
     }
 
@@ -141,57 +232,6 @@ fn merge_greatest<T: Ord + Clone>(own: &mut BTreeMap<String, T>, other: &BTreeMa
     }
 }
 
-/// A node's replica. Its functions block.
-#[derive(Clone)]
-pub struct SharedFile(pub PathBuf);
-
-impl SharedFile {
-    pub fn beside(tokens: &Path) -> Self {
-        Self(tokens.with_added_extension("shared"))
-    }
-
-    /// `None` if the operator manages the tokens of each node.
-    pub fn find(settings: &AuthSettings) -> Option<Self> {
-        settings.tokens.as_deref().map(Self::beside).filter(Self::exists)
-    }
-
-    pub(crate) fn exists(&self) -> bool {
-        self.0.try_exists().unwrap_or(true)
-    }
-
-    pub fn read(&self) -> Result<SharedState, CredentialFileError> {
-        SharedState::decode(&read_text(&self.0)?).map_err(|error| {
-            let why = "it is damaged: copy the file from another node".to_owned();
-            CredentialFileError::BadLine(self.0.clone(), error.line(), why)
-        })
-    }
-
-    pub fn merge(&self, other: &SharedState) -> anyhow::Result<SharedState> {
-        self.update(|stored| {
-            stored.merge(other);
-            Ok(())
-        })
-    }
-
-    /// Returns the new state. Commands and the node wait for each other here.
-    pub fn update(
-        &self,
-        change: impl FnOnce(&mut SharedState) -> anyhow::Result<()>,
-    ) -> anyhow::Result<SharedState> {
-        let failed = || format!("can't write {}", self.0.display());
-        let path = std::path::absolute(&self.0)?;
-        let directory = File::open(path.parent().unwrap_or(&path)).with_context(failed)?;
-        directory.lock().with_context(failed)?;
-        let old = self.exists().then(|| self.read()).transpose()?;
-        let mut state = old.clone().unwrap_or_default();
-        change(&mut state)?;
-        if old.as_ref() != Some(&state) {
-            rewrite_private_file(&path, &state.encode()).with_context(failed)?;
-        }
-        Ok(state)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -208,15 +248,17 @@ mod tests {
                 let name = below(6).to_string();
                 let line = TokenLine::new(&name, Some("ci"), &name);
                 let machine = Machine::new(name.clone(), ([127, 0, 0, 1], 1).into(), true);
-                match below(6) {
+                match below(8) {
                     0 => state.add_tokens([line]).unwrap(),
                     1 => {
                         state.revoke(&line);
                         revoked.push(line);
                     }
                     2 => state.add_invitation(&format!("m{name}"), below(9) as u64).unwrap(),
-                    3 => state.add_machine(below(3).to_string(), machine).unwrap(),
-                    4 => state.remove_machine(&name),
+                    3 => state.add_machine(&below(3).to_string(), machine).unwrap(),
+                    4 => state.remove_machines(|_, machine| machine.name == name),
+                    5 => state.end_invitations(),
+                    6 => state.change_grants(&[name].into(), &[below(6).to_string()].into()),
                     _ => state.merge(&history[below(history.len())]),
                 }
                 history.push(SharedState::decode(&state.encode()).unwrap());
@@ -227,5 +269,36 @@ mod tests {
             assert_eq!(forward, backward, "seed {seed}");
             assert!(forward.tokens().all(|line| !revoked.contains(line)), "seed {seed}");
         }
+    }
+
+    #[test]
+    fn an_edit_on_one_node_keeps_the_changes_of_another() {
+        let [read, write, admin] = ["a * read", "b * write", "c * all"];
+        let set = |texts: &[&str]| texts.iter().map(|text| text.to_string()).collect();
+        let effective = |state: &SharedState, configured: &[&str]| -> Vec<String> {
+            let configured: Vec<Grant> = configured.iter().map(|it| it.parse().unwrap()).collect();
+            state.effective_grants(&configured).iter().map(|it| it.text().to_owned()).collect()
+        };
+        let mut state = SharedState::default();
+        state.change_grants(&set(&[read, write]), &set(&[read]));
+        state.change_grants(&set(&[read, write]), &set(&[read, write, admin]));
+        assert_eq!(effective(&state, &[read]), [read, admin]);
+        assert_eq!(effective(&state, &[read, "b  *  write", admin]), [read, admin]);
+        state.change_grants(&set(&[read, admin]), &set(&[]));
+        assert_eq!(effective(&state, &[read]), [EMPTY_GRANT]);
+    }
+
+    #[test]
+    fn executors_that_have_left_do_not_fill_the_state() {
+        let mut state = SharedState::default();
+        for (name, holds_replicas) in [("storage", true), ("executor", false)] {
+            let machine = Machine::new(name.into(), ([127, 0, 0, 1], 1).into(), holds_replicas);
+            state.add_machine(name, machine).unwrap();
+        }
+        state.remove_machines(|_, _| true);
+        assert_eq!(state.reserved_names("other"), ["executor"].into());
+        state.machines.get_mut("storage").unwrap().revision += 2 * REMOVED_ENTRY_SECONDS;
+        state.merge(&SharedState::default());
+        assert_eq!(Vec::from_iter(state.machines.keys()), ["storage"]);
     }
 }

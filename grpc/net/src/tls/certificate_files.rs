@@ -4,6 +4,7 @@
 use crate::tls::{
     ALPN_HTTP, ALPN_HTTP1, NodeTls, TlsConfigs,
     client_certificates::{self, ClientCertificateChecker, HandshakeVerifier},
+    issuer::{name_chain_beside, name_chain_hosts},
     server_identity::ServerIdentity,
 };
 use base::clock::since_epoch;
@@ -20,7 +21,8 @@ use rustls::{
     client::{WebPkiServerVerifier, danger::ServerCertVerifier},
     crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime},
-    server::{NoServerSessionStorage, danger::ClientCertVerifier},
+    server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, danger::ClientCertVerifier},
+    sign::CertifiedKey,
 };
 use std::{
     path::{Path, PathBuf},
@@ -30,26 +32,34 @@ use std::{
 use x509_parser::x509::X509Version;
 
 /// The settings that name the files.
-pub struct CertificateFiles(TlsSettings);
+pub struct CertificateFiles {
+    settings: TlsSettings,
+    name_chain: PathBuf,
+}
 
 impl CertificateFiles {
     pub fn new(settings: &TlsSettings) -> Self {
-        Self(settings.clone())
+        Self { settings: settings.clone(), name_chain: name_chain_beside(&settings.certificate) }
     }
 
     pub(crate) fn paths(&self) -> impl Iterator<Item = &PathBuf> {
-        let TlsSettings { certificate, key, client_ca, node_ca, .. } = &self.0;
-        [certificate, key].into_iter().chain(client_ca).chain(node_ca)
+        let TlsSettings { certificate, key, client_ca, node_ca, .. } = &self.settings;
+        [certificate, key, &self.name_chain].into_iter().chain(client_ca).chain(node_ca)
     }
 
     pub fn load(&self, now: SystemTime) -> Result<TlsConfigs, CertificateFileError> {
-        let TlsSettings { certificate, key, client_ca, client_auth, node_ca } = &self.0;
+        let TlsSettings { certificate, key, client_ca, client_auth, node_ca } = &self.settings;
         let chain = read_chain(certificate)?;
         let expires = own_certificate_expiry(certificate, &chain, now)?;
         let identity = ServerIdentity::of(&parse_first(certificate, &chain)?);
         let ca = CaCertificate::of_chain(&chain);
-        let certificate_of_node =
-            OwnCertificate { file: certificate, key_file: key, key: read_private_key(key)?, chain };
+        let certificate_of_node = OwnCertificate {
+            file: certificate,
+            key_file: key,
+            key: read_private_key(key)?,
+            name_chain: read_name_chain(certificate, &chain, now),
+            chain,
+        };
         let roots = |file: &Option<PathBuf>| file.as_deref().map(read_authorities).transpose();
         let (clients, nodes) = (roots(client_ca)?, roots(node_ca)?);
         let server =
@@ -81,7 +91,34 @@ struct OwnCertificate<'a> {
     file: &'a Path,
     key_file: &'a Path,
     chain: Vec<CertificateDer<'static>>,
+    name_chain: Option<Vec<CertificateDer<'static>>>,
     key: PrivateKeyDer<'static>,
+}
+
+/// Gives a client that names a host the certificate without addresses, if there is one.
+#[derive(Debug)]
+struct ChainChoice {
+    general: Arc<CertifiedKey>,
+    by_name: Option<Arc<CertifiedKey>>,
+}
+
+impl ResolvesServerCert for ChainChoice {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(hello.server_name().and(self.by_name.as_ref()).unwrap_or(&self.general).clone())
+    }
+}
+
+/// The chain [for clients that name a host](name_chain_beside), if it is valid and fits `chain`.
+pub fn read_name_chain(
+    file: &Path,
+    chain: &[CertificateDer<'static>],
+    now: SystemTime,
+) -> Option<Vec<CertificateDer<'static>>> {
+    let hosts = |chain| Some(ServerIdentity::of(&parse_first(file, chain).ok()?).hosts);
+    let wanted = name_chain_hosts(chain, &hosts(chain)?);
+    let other = read_chain(&name_chain_beside(file)).ok()?;
+    let is_valid = own_certificate_expiry(file, &other, now).is_ok();
+    (is_valid && other.last() == chain.last() && hosts(&other)? == wanted).then(|| other.clone())
 }
 
 impl OwnCertificate<'_> {
@@ -116,8 +153,14 @@ impl OwnCertificate<'_> {
                     .with_client_cert_verifier(Arc::new(HandshakeVerifier::new(mode, authorities)))
             }
         };
-        let server = builder.with_single_cert(self.chain.clone(), self.key.clone_key());
-        let mut server = server.map_err(|error| self.describe_error(&error))?;
+        let certify = |chain: &Vec<_>| {
+            CertifiedKey::from_der(chain.clone(), self.key.clone_key(), &crypto_provider())
+                .map(Arc::new)
+        };
+        let mut server = builder.with_cert_resolver(Arc::new(ChainChoice {
+            general: certify(&self.chain).map_err(|error| self.describe_error(&error))?,
+            by_name: self.name_chain.as_ref().and_then(|chain| certify(chain).ok()),
+        }));
         server.session_storage = Arc::new(NoServerSessionStorage {});
         // Clients on rustls or OpenSSL list AES-256 first, and encryption dominates a large read.
         server.ignore_client_order = true;

@@ -1,21 +1,27 @@
 //! A private CA and the certificates of nodes, for `ringforge init`, `join` and `renew`.
+//!
+//! Only DNS names have name constraints, because BoringSSL refuses any chain with constraints on
+//! addresses if the node has one. The CA lists its networks as URIs, and [`PrivateCa::issue`]
+//! enforces them. A CA of 1.1.0 has such constraints, so its nodes also get a
+//! [certificate without addresses](name_chain_beside).
 
 use crate::tls::server_identity::ServerIdentity;
 use anyhow::{Context, anyhow, ensure};
+use ipnet::IpNet;
 use proto::node::CertificateRequest;
 use protocol::{
     pem_files::{crypto_provider, parse_first, read_chain, read_private_key},
     pinned_ca::CaCertificate,
 };
 use rcgen::{
-    BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    NameConstraints, PublicKeyData, SignatureAlgorithm,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
+    GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, PublicKeyData,
+    SanType, SignatureAlgorithm,
 };
 use rustls::{
     RootCertStore,
     client::verify_server_cert_signed_by_trust_anchor,
-    pki_types::{ServerName, UnixTime},
+    pki_types::{CertificateDer, ServerName, UnixTime},
     server::ParsedCertificate,
 };
 use std::{
@@ -24,7 +30,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 use uuid::Uuid;
-use x509_parser::{certificate::X509Certificate, prelude::FromDer};
+use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude::FromDer};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const CA_DAYS: u32 = 20 * 365;
@@ -43,6 +49,7 @@ const PRIVATE_HOSTS: [&str; 8] = [
     "::1",
     "fc00::/7",
 ];
+const NETWORK_URI_PREFIX: &str = "urn:ringforge:network:";
 const HOSTS_MAX: usize = 100;
 
 /// In PEM.
@@ -64,28 +71,26 @@ pub fn create_certificates(
     let ca_key = KeyPair::generate()?;
     let mut params = ca_params(&format!("{CA_NAME_PREFIX}{}", Uuid::new_v4().simple()), now)?;
     let names = hosts.iter().chain(permitted).map(String::as_str).chain(PRIVATE_HOSTS);
-    params.name_constraints = Some(NameConstraints {
-        permitted_subtrees: names.map(subtree).collect::<anyhow::Result<_>>()?,
-        excluded_subtrees: Vec::new(),
-    });
+    let (mut permitted_subtrees, mut networks) = (Vec::new(), Vec::new());
+    for name in names {
+        if let Ok(network) = name.parse().or_else(|_| name.parse::<IpAddr>().map(IpNet::from)) {
+            let uri = format!("{NETWORK_URI_PREFIX}{network}");
+            params.subject_alt_names.push(SanType::URI(uri.try_into()?));
+            networks.push(network);
+            continue;
+        }
+        let invalid = || anyhow!("{name} is neither a domain nor a network such as 203.0.113.0/24");
+        let domain = parse_host(name).map_err(|_| invalid())?;
+        permitted_subtrees.push(GeneralSubtree::DnsName(domain.trim_start_matches("*.").into()));
+    }
+    params.name_constraints =
+        Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
     let certificate = CaCertificate(params.self_signed(&ca_key)?.der().clone());
     let ca_key_text = ca_key.serialize_pem();
-    let ca = PrivateCa { certificate, issuer: Issuer::new(params, ca_key) };
+    let ca = PrivateCa { certificate, networks, issuer: Issuer::new(params, ca_key) };
     let (key, request) = create_key(hosts.to_vec())?;
     let chain = ca.issue(&request, now)?;
     Ok(NewCertificates { ca: ca.certificate.pem(), ca_key: ca_key_text, chain, key })
-}
-
-fn subtree(name: &str) -> anyhow::Result<GeneralSubtree> {
-    let invalid = || anyhow!("{name} is neither a domain nor a network such as 203.0.113.0/24");
-    let (address, bits) = name.split_once('/').map_or((name, None), |(ip, bits)| (ip, Some(bits)));
-    let Ok(address) = address.parse::<IpAddr>() else {
-        let domain = parse_host(name).map_err(|_| invalid())?;
-        return Ok(GeneralSubtree::DnsName(domain.trim_start_matches("*.").to_owned()));
-    };
-    let bits_max = if address.is_ipv4() { 32 } else { 128 };
-    let bits = bits.map_or(Ok(bits_max), str::parse).ok().filter(|bits| *bits <= bits_max);
-    Ok(GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(address, bits.ok_or_else(invalid)?)))
 }
 
 /// A new private key in PEM, and the request for its certificate.
@@ -103,6 +108,42 @@ pub fn renewal_request(chain: &Path, key: &Path) -> anyhow::Result<CertificateRe
 
 pub fn ca_key_beside(chain: &Path) -> PathBuf {
     chain.with_file_name(CA_KEY_FILE)
+}
+
+/// The file of the chain for clients that name a host, if [`name_chain_hosts`] has any.
+pub fn name_chain_beside(chain: &Path) -> PathBuf {
+    chain.with_added_extension("by-name")
+}
+
+/// The DNS names among `hosts`, if those include addresses and the chain's CA constrains them.
+pub fn name_chain_hosts(chain: &[CertificateDer<'static>], hosts: &[String]) -> Vec<String> {
+    let ca = chain.last().and_then(|ca| X509Certificate::from_der(ca).ok());
+    let is_old = |(_, ca): (_, X509Certificate<'_>)| {
+        let has_constraints = ca.name_constraints().is_ok_and(|it| it.is_some());
+        own_ca_name(&ca).is_some() && has_constraints && networks_of(&ca).is_empty()
+    };
+    let names: Vec<_> = hosts.iter().filter(|it| it.parse::<IpAddr>().is_err()).cloned().collect();
+    if names.len() < hosts.len() && ca.is_some_and(is_old) { names } else { Vec::new() }
+}
+
+/// Whether the chain ends with a CA of `ringforge init`.
+pub fn is_from_init(chain: &[CertificateDer<'static>]) -> bool {
+    let ca = chain.last().and_then(|ca| X509Certificate::from_der(ca).ok());
+    ca.is_some_and(|(_, ca)| own_ca_name(&ca).is_some())
+}
+
+fn own_ca_name<'a>(ca: &'a X509Certificate<'_>) -> Option<&'a str> {
+    let name = ca.subject().iter_common_name().find_map(|name| name.as_str().ok());
+    name.filter(|name| name.starts_with(CA_NAME_PREFIX))
+}
+
+fn networks_of(ca: &X509Certificate<'_>) -> Vec<IpNet> {
+    let names = ca.subject_alternative_name().ok().flatten();
+    let network = |name: &GeneralName<'_>| match name {
+        GeneralName::URI(uri) => uri.strip_prefix(NETWORK_URI_PREFIX)?.parse().ok(),
+        _ => None,
+    };
+    names.iter().flat_map(|names| &names.value.general_names).filter_map(network).collect()
 }
 
 struct PublicKey<'a>(&'a [u8], &'static SignatureAlgorithm);
@@ -133,6 +174,8 @@ impl PublicKeyData for PublicKey<'_> {
 /// A CA that [`create_certificates`] has made.
 pub struct PrivateCa {
     pub certificate: CaCertificate,
+    /// Empty if the certificate has constraints on addresses.
+    networks: Vec<IpNet>,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -146,8 +189,7 @@ impl PrivateCa {
         };
         let ca = CaCertificate::of_chain(&chain).ok_or_else(foreign)?;
         let (_, parsed_ca) = X509Certificate::from_der(&ca.0).map_err(|_| foreign())?;
-        let name = parsed_ca.subject().iter_common_name().find_map(|name| name.as_str().ok());
-        let name = name.filter(|name| name.starts_with(CA_NAME_PREFIX)).ok_or_else(foreign)?;
+        let name = own_ca_name(&parsed_ca).ok_or_else(foreign)?;
         let ca_end = u64::try_from(parsed_ca.validity().not_after.timestamp()).unwrap_or(0);
         ensure!(
             now + DAY * NODE_DAYS < UNIX_EPOCH + Duration::from_secs(ca_end),
@@ -161,7 +203,7 @@ impl PrivateCa {
             chain_file.display()
         );
         let issuer = Issuer::new(ca_params(name, now)?, ca_key);
-        Ok(Self { certificate: ca.clone(), issuer })
+        Ok(Self { certificate: ca.clone(), networks: networks_of(&parsed_ca), issuer })
     }
 
     /// A node's chain in PEM. Fails if clients would refuse it.
@@ -174,7 +216,9 @@ impl PrivateCa {
             let host = parse_host(host).map_err(|why| anyhow!(why))?;
             hosts.extend((!hosts.contains(&host)).then_some(host));
         }
-        let mut params = common_params(&hosts, "ringforge node", now, NODE_DAYS)?;
+        let mut params = common_params(&hosts, now, NODE_DAYS)?;
+        // GnuTLS would hold a common name against the constraints, if there is no DNS name.
+        params.distinguished_name.push(DnType::OrganizationName, "ringforge node");
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         // Nodes of a cluster are each other's clients.
@@ -191,7 +235,10 @@ impl PrivateCa {
             UnixTime::since_unix_epoch(now.duration_since(UNIX_EPOCH)?),
             crypto_provider().signature_verification_algorithms.all,
         );
-        verified.with_context(|| {
+        let is_permitted = |ip: IpAddr| self.networks.iter().any(|network| network.contains(&ip));
+        let mut addresses = hosts.iter().filter_map(|host| host.parse().ok());
+        let has_permitted_addresses = self.networks.is_empty() || addresses.all(is_permitted);
+        verified.ok().filter(|()| has_permitted_addresses).with_context(|| {
             format!(
                 "the CA can't certify all of {}: it is limited to private addresses, and to what \
                  `ringforge init` got as --host or --permit, with their subdomains",
@@ -220,7 +267,8 @@ fn read_key(file: &Path) -> anyhow::Result<KeyPair> {
 }
 
 fn ca_params(name: &str, now: SystemTime) -> anyhow::Result<CertificateParams> {
-    let mut params = common_params(&[], name, now, CA_DAYS)?;
+    let mut params = common_params(&[], now, CA_DAYS)?;
+    params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
@@ -228,13 +276,11 @@ fn ca_params(name: &str, now: SystemTime) -> anyhow::Result<CertificateParams> {
 
 fn common_params(
     hosts: &[String],
-    name: &str,
     now: SystemTime,
     days: u32,
 ) -> anyhow::Result<CertificateParams> {
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, name);
     // The default follows from the key, and Firefox refuses a serial number that it has seen.
     params.serial_number = Some(Uuid::new_v4().as_bytes().to_vec().into());
     let now = rcgen::date_time_ymd(1970, 1, 1) + now.duration_since(UNIX_EPOCH)?;

@@ -15,7 +15,10 @@ pub(crate) mod reload;
 pub(crate) mod server_identity;
 
 pub(crate) use crate::tls::client_certificates::ClientCertificateChecker;
-pub use crate::tls::{client_certificates::ClientCertificate, reload::CertificateReload};
+pub use crate::tls::{
+    certificate_files::read_name_chain, client_certificates::ClientCertificate,
+    reload::CertificateReload,
+};
 
 use crate::tls::{
     certificate_files::CertificateFiles, file_changes::FileWatcher, server_identity::ServerIdentity,

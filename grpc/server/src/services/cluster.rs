@@ -1,8 +1,13 @@
 //! `ringforge.v1.Cluster`: shows the cluster's nodes and queue, and admits and drains nodes.
 
 use crate::services::{ServiceContext, remote_workers::WORKER_PREFIX};
-use backends::{execution_status::exec_status, joined::JoinedNode, peers::PeerNetwork};
+use backends::{
+    execution_status::exec_status,
+    joined::{JoinedNode, node_facts},
+    peers::PeerNetwork,
+};
 use base::clock::millis;
+use builds::blocking::run_blocking;
 use net::auth::{AuditEntry, RequestHead};
 use proto::node::{
     CheckRequest, CheckResponse, DecommissionRequest, DecommissionResponse, DrainRequest,
@@ -39,9 +44,21 @@ impl Cluster for ClusterService {
         let standalone =
             || Status::failed_precondition("this node is not in a cluster (cluster.listen)");
         let network = self.context.peering.as_ref().ok_or_else(standalone)?;
-        let done = network.peers().decommission(&request.into_inner().node_ids);
+        let (node_ids, joined) = (request.into_inner().node_ids, self.context.joined.as_ref());
+        let state = self.context.authenticator.shared_state();
+        let is_listed = |name: &String| state.last_entry(name).is_some();
+        let mut remembered = node_ids.clone();
+        // The roster forgets a node that has been down for long. Its replicas were restored then.
+        remembered.retain(|name| network.peers().knows(name) || !is_listed(name));
+        let done = match remembered.is_empty() && !node_ids.is_empty() {
+            true => Ok(true),
+            false => network.peers().decommission(&remembered),
+        };
         let done =
             done.map_err(|error| Status::failed_precondition(shorten_message(error.to_string())))?;
+        if joined.is_some() {
+            self.call_joined(|node| node.decommission(node_ids)).await?;
+        }
         let done = done && self.context.builds.is_placed_everywhere().await;
         Ok(Response::new(DecommissionResponse { done }))
     }
@@ -62,7 +79,10 @@ impl Cluster for ClusterService {
         };
         let storage =
             self.context.peering.as_ref().map(|all| all.peers().storage().borrow().clone());
+        let joined = self.context.joined.as_ref().zip(self.context.peering.as_ref());
+        let missing = joined.map(|(node, network)| node.missing_machines(network.peers()));
         Ok(Response::new(ViewResponse {
+            missing_machines: missing.unwrap_or_default(),
             down: storage.iter().flat_map(|view| view.down()).map(ToString::to_string).collect(),
             queue,
             node_id: self.context.node_id.to_string(),
@@ -111,8 +131,13 @@ impl Cluster for ClusterService {
             Some(network) => network.check_links(depth).await,
             None => CheckResponse::default(),
         };
-        response.tokens_checksum =
-            (depth > 0).then(|| self.context.authenticator.tokens_checksum());
+        if depth > 0 {
+            let ServiceContext { authenticator, settings, control_runtime, .. } = &self.context;
+            response.tokens_checksum = Some(authenticator.tokens_checksum());
+            let (settings, authenticator) = (settings.borrow().clone(), authenticator.clone());
+            let facts = move || node_facts(&settings, &authenticator);
+            response.facts = run_blocking(control_runtime, facts).await;
+        }
         Ok(Response::new(response))
     }
 

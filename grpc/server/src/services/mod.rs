@@ -69,6 +69,8 @@ pub struct ServiceContext {
     pub limits: Arc<Limits>,
     pub request_limits: RequestLimits,
     pub authenticator: Authenticator,
+    /// The settings that are in effect.
+    pub settings: watch::Sender<Arc<config::NodeSettings>>,
     pub store_settings: LiveSettings,
     /// `None` outside of a cluster.
     pub peering: Option<Arc<PeerNetwork>>,

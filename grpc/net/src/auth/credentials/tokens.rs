@@ -19,6 +19,8 @@ use std::{
     path::Path,
 };
 
+/// As long as a mail address can be.
+const NEW_NAME_BYTES_MAX: usize = 254;
 const TOKENS_MAX: usize = 100_000;
 /// Optional before a hash.
 const HASH_PREFIX: &str = "sha256:";
@@ -171,6 +173,7 @@ pub fn check_token_name(name: &str) -> anyhow::Result<()> {
         bail!("a name must not contain spaces or begin with #");
     }
     ensure!(!name.contains(is_control), "a name must not contain control characters");
+    ensure!(name.len() <= NEW_NAME_BYTES_MAX, "a name has at most {NEW_NAME_BYTES_MAX} letters");
     Ok(())
 }
 

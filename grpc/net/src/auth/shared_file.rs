@@ -1,0 +1,120 @@
+//! A node's replica of the [`SharedState`], in `tokens.shared`, and what it knows about that file,
+//! in `tokens.stamp`. All functions block.
+
+use crate::auth::{
+    credentials::files::{CredentialFileError, read_text},
+    shared_state::SharedState,
+};
+use anyhow::Context;
+use base::state_file::rewrite_private_file;
+use config::{AuthSettings, grants::Grant};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+#[derive(Clone)]
+pub struct SharedFile(pub PathBuf);
+
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Stamp {
+    /// The inode and change time of the file while it had all revocations. No copy has them.
+    file_id: Option<(u64, i64, i64)>,
+    /// `auth.grants` as this node last saw it.
+    grants: Option<BTreeSet<String>>,
+}
+
+impl SharedFile {
+    pub fn beside(tokens: &Path) -> Self {
+        Self(tokens.with_added_extension("shared"))
+    }
+
+    /// `None` if the operator manages the tokens of each node.
+    pub fn find(settings: &AuthSettings) -> Option<Self> {
+        settings.tokens.as_deref().map(Self::beside).filter(Self::exists)
+    }
+
+    pub(crate) fn exists(&self) -> bool {
+        self.0.try_exists().unwrap_or(true)
+    }
+
+    pub fn read(&self) -> Result<SharedState, CredentialFileError> {
+        SharedState::decode(&read_text(&self.0)?).map_err(|error| {
+            let why = "it is damaged: copy the file from another node".to_owned();
+            CredentialFileError::BadLine(self.0.clone(), error.line(), why)
+        })
+    }
+
+    /// Whether the node has caught up as a storage node, and only ringforge has written the file
+    /// since. A restored backup may lack revocations that the node has acknowledged.
+    pub fn is_original(&self) -> bool {
+        self.read_stamp().file_id.is_some_and(|id| Some(id) == self.file_id())
+    }
+
+    fn file_id(&self) -> Option<(u64, i64, i64)> {
+        fs::metadata(&self.0).ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()))
+    }
+
+    fn read_stamp(&self) -> Stamp {
+        let bytes = fs::read(self.0.with_extension("stamp")).unwrap_or_default();
+        serde_json::from_slice(&bytes).unwrap_or_default()
+    }
+
+    /// `is_original` is the new value of [`Self::is_original`], if that changes.
+    pub fn merge(
+        &self,
+        other: &SharedState,
+        is_original: Option<bool>,
+    ) -> anyhow::Result<SharedState> {
+        self.update_with_stamp(|stored, stamp| {
+            stored.merge(other);
+            stamp.file_id = is_original.map_or(stamp.file_id, |it| it.then(Default::default));
+            Ok(())
+        })
+    }
+
+    /// Adds to the state how `configured` differs from the previous call's.
+    pub fn note_grants(&self, configured: &[Grant]) -> anyhow::Result<SharedState> {
+        let after: BTreeSet<String> = configured.iter().map(|it| it.text().to_owned()).collect();
+        self.update_with_stamp(|stored, stamp| {
+            stamp.grants.iter().for_each(|before| stored.change_grants(before, &after));
+            stamp.grants = Some(after);
+            Ok(())
+        })
+    }
+
+    /// Returns the new state.
+    pub fn update(
+        &self,
+        change: impl FnOnce(&mut SharedState) -> anyhow::Result<()>,
+    ) -> anyhow::Result<SharedState> {
+        self.update_with_stamp(|state, _| change(state))
+    }
+
+    /// Commands and the node wait for each other here. A stamp with a file ID gets the new one.
+    fn update_with_stamp(
+        &self,
+        change: impl FnOnce(&mut SharedState, &mut Stamp) -> anyhow::Result<()>,
+    ) -> anyhow::Result<SharedState> {
+        let failed = || format!("can't write {}", self.0.display());
+        let path = std::path::absolute(&self.0)?;
+        let directory = File::open(path.parent().unwrap_or(&path)).with_context(failed)?;
+        directory.lock().with_context(failed)?;
+        let (old, old_stamp) = (self.exists().then(|| self.read()).transpose()?, self.read_stamp());
+        let (mut state, mut stamp) = (old.clone().unwrap_or_default(), old_stamp.clone());
+        stamp.file_id = stamp.file_id.filter(|id| Some(*id) == self.file_id());
+        change(&mut state, &mut stamp)?;
+        if old.as_ref() != Some(&state) {
+            rewrite_private_file(&path, &state.encode()).with_context(failed)?;
+        }
+        stamp.file_id = stamp.file_id.and(self.file_id());
+        if stamp != old_stamp {
+            let text = serde_json::to_string(&stamp)?;
+            rewrite_private_file(&path.with_extension("stamp"), &text).with_context(failed)?;
+        }
+        Ok(state)
+    }
+}
