@@ -114,7 +114,7 @@ fn a_cluster_returns_without_one_storage_node_but_not_from_backups_or_without_tw
 
         for n in 1 2; do rm -r $n; cp -a backup$n $n; start $n; done
         for n in 1 2; do eventually grep 'no token is accepted' $n.log; done
-        fails 'storage nodes n3' status 1 alice
+        eventually fails 'storage nodes n3' status 1 alice
         stop 1
         RINGFORGE__CLUSTER__JOIN_TIMEOUT=0s start 1
         eventually status 1 admin
@@ -147,13 +147,14 @@ fn grants_are_shared_and_doctor_names_other_differences() {
     require_root!();
     run(r#"
         on 1 invite rita --role reader >rita
+        tar cf backup.tar --exclude tokens.stamp 1/ringforge-config
         join 2 --name n2 <machine
         RINGFORGE__CLUSTER__POOL_WAIT=7m start 2
         eventually status 2 rita
         sed -i /role:reader/d 1/*/config.yaml; kill -HUP ${pid[1]}
         eventually fails 'does not have' status 2 rita
         eventually says '7m on n2' admin 1 doctor
-        ! says 'the grant' admin 1 doctor
+        if says 'the grant' admin 1 doctor; then false; fi
 
         stop 2
         sed -i 's/role:ci/role:robot/' 2/*/config.yaml
@@ -161,6 +162,13 @@ fn grants_are_shared_and_doctor_names_other_differences() {
         eventually on 1 invite robby --role robot
         for n in 1 2; do fails 'does not have' status $n rita; done
         fails 'no role reader' on 2 invite ralf --role reader
+
+        on 2 revoke alice
+        stop 1
+        tar xf backup.tar
+        start 1
+        if status 1 alice; then false; fi
+        for n in 1 2; do eventually fails 'does not have' status $n rita; done
     "#);
 }
 

@@ -91,9 +91,10 @@ impl Renewal {
         let new_hosts = Vec::from_iter(host.filter(|host| !is_covered(host)));
         let lacks_name_chain = !name_chain_hosts(&chain, &own.hosts).is_empty()
             && read_name_chain(path, &chain, now).is_none();
+        let has_issuer = self.machines.is_some() || self.ca_key.exists();
         let is_due = certificate_expiry(path, now + RENEWAL_BEFORE_EXPIRY).is_err()
             || !new_hosts.is_empty()
-            || lacks_name_chain;
+            || lacks_name_chain && has_issuer;
         if !is_due || !is_from_init(&chain) {
             return;
         }

@@ -28,6 +28,8 @@ use tonic::Status;
 pub const LEASE: Duration = Duration::from_secs(20);
 const START_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const COMPARE_INTERVAL: Duration = Duration::from_secs(3);
+/// Two turns of a storage node whose calls time out.
+const RESTORED_WAIT_MIN: Duration = Duration::from_secs(12);
 /// How many machines without replicas a starting node asks for storage nodes.
 const OTHER_MACHINES_MAX: usize = 16;
 /// `ringforge doctor` looks for this text.
@@ -153,8 +155,13 @@ impl JoinedNode {
             let has_original = self.was_original
                 || exchange.storage_responses().any(|(_, response)| response.is_original);
             let has_enough = is_late && has_original && missing.len() <= self.spare_nodes;
+            // A backup may be older than all other machines, which then have to call this one.
+            let awaits_call = exchange.responses.is_empty()
+                && started.elapsed() < self.join_timeout.max(RESTORED_WAIT_MIN)
+                && self.machines.file.is_restored();
+            let has_all = missing.is_empty() && !awaits_call;
             // A new state may name further machines.
-            let is_complete = exchange.state == *state && (missing.is_empty() || has_enough);
+            let is_complete = self.authenticator.shared_state() == state && (has_all || has_enough);
             if exchange.has_current()
                 || is_complete && !self.has_lease(list)
                 || self.join_timeout.is_zero()
@@ -201,13 +208,17 @@ impl JoinedNode {
         let (snapshot, view) = (peers.snapshot(), peers.storage().borrow().clone());
         self.change(|state| list.update(state, &snapshot, &view)).await;
         let state = self.authenticator.shared_state();
-        let live =
-            state.storage_machines().filter(|(_, it)| snapshot.peers.contains_key(&*it.name));
-        let next = live.map(|(endpoint, _)| endpoint).min_by_key(|it| (**it <= *last, *it));
+        let (live, absent): (Vec<_>, Vec<_>) =
+            state.storage_machines().partition(|(_, it)| snapshot.peers.contains_key(&*it.name));
+        let next = live.iter().map(|(endpoint, _)| *endpoint).min_by_key(|it| (**it <= *last, *it));
         *last = next.cloned().unwrap_or_default();
-        let calls_all = self.has_lease(list) && renewed_at.elapsed() > 2 * COMPARE_INTERVAL;
+        // One that gossip lacks may have been restored, and know no other.
+        let is_absent = |endpoint: &str| absent.iter().any(|(at, _)| *at == endpoint);
+        let is_due = renewed_at.elapsed() > 2 * COMPARE_INTERVAL;
+        let has_lease = self.has_lease(list);
+        let is_called = |at: &str| at == last || if has_lease { is_due } else { is_absent(at) };
         let called_at = Instant::now();
-        let exchange = self.exchange_with_storage(|endpoint| calls_all || endpoint == last).await;
+        let exchange = self.exchange_with_storage(is_called).await;
         // A storage node that is decommissioned starts with a whole lease.
         (exchange.has_current() || list.own.holds_replicas).then_some(called_at)
     }

@@ -18,7 +18,11 @@ use base::{clock::unix_millis, text::printable, text_file::read_text_file};
 use client::{output, private_files::rewrite_file};
 use config::{ClientAuth, NodeSettings, SettingsFlags};
 use net::{
-    auth::{new_machine_token, new_token, shared_file::SharedFile, shared_state::Machine},
+    auth::{
+        new_machine_token, new_token,
+        shared_file::SharedFile,
+        shared_state::{Machine, SharedState},
+    },
     tls::issuer::{PrivateCa, ca_key_beside, renewal_request},
 };
 use std::{
@@ -132,6 +136,7 @@ fn start_cluster(
     let owner = tokens.metadata()?;
     chown(&shared.0, Some(owner.uid()), Some(owner.gid()))?;
     fs::set_permissions(&shared.0, owner.permissions())?;
+    shared.merge(&SharedState::default(), Some(true))?;
     let mut file = TokenFile::open(settings)?;
     file.lines.retain(|(_, token)| token.as_ref().is_none_or(|token| !moved.contains(token)));
     file.save()?;

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeSet,
     fs::{self, File},
-    os::unix::fs::MetadataExt,
+    os::unix::fs::{MetadataExt, chown},
     path::{Path, PathBuf},
 };
 
@@ -23,6 +23,8 @@ pub struct SharedFile(pub PathBuf);
 struct Stamp {
     /// The inode and change time of the file while it had all revocations. No copy has them.
     file_id: Option<(u64, i64, i64)>,
+    /// Whether the file was replaced, and the node has not caught up since.
+    is_restored: bool,
     /// `auth.grants` as this node last saw it.
     grants: Option<BTreeSet<String>>,
 }
@@ -54,6 +56,11 @@ impl SharedFile {
         self.read_stamp().file_id.is_some_and(|id| Some(id) == self.file_id())
     }
 
+    /// Whether the last change has found a copy in place of the file that the node wrote.
+    pub fn is_restored(&self) -> bool {
+        self.read_stamp().is_restored
+    }
+
     fn file_id(&self) -> Option<(u64, i64, i64)> {
         fs::metadata(&self.0).ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()))
     }
@@ -72,6 +79,7 @@ impl SharedFile {
         self.update_with_stamp(|stored, stamp| {
             stored.merge(other);
             stamp.file_id = is_original.map_or(stamp.file_id, |it| it.then(Default::default));
+            stamp.is_restored &= is_original.is_none();
             Ok(())
         })
     }
@@ -80,7 +88,10 @@ impl SharedFile {
     pub fn note_grants(&self, configured: &[Grant]) -> anyhow::Result<SharedState> {
         let after: BTreeSet<String> = configured.iter().map(|it| it.text().to_owned()).collect();
         self.update_with_stamp(|stored, stamp| {
-            stamp.grants.iter().for_each(|before| stored.change_grants(before, &after));
+            // A backup that was unpacked over the files is no edit.
+            if let Some(before) = stamp.grants.as_ref().filter(|_| !stamp.is_restored) {
+                stored.change_grants(before, &after);
+            }
             stamp.grants = Some(after);
             Ok(())
         })
@@ -105,7 +116,7 @@ impl SharedFile {
         directory.lock().with_context(failed)?;
         let (old, old_stamp) = (self.exists().then(|| self.read()).transpose()?, self.read_stamp());
         let (mut state, mut stamp) = (old.clone().unwrap_or_default(), old_stamp.clone());
-        stamp.file_id = stamp.file_id.filter(|id| Some(*id) == self.file_id());
+        stamp.is_restored |= stamp.file_id.take_if(|id| Some(*id) != self.file_id()).is_some();
         change(&mut state, &mut stamp)?;
         if old.as_ref() != Some(&state) {
             rewrite_private_file(&path, &state.encode()).with_context(failed)?;
@@ -113,7 +124,10 @@ impl SharedFile {
         stamp.file_id = stamp.file_id.and(self.file_id());
         if stamp != old_stamp {
             let text = serde_json::to_string(&stamp)?;
-            rewrite_private_file(&path.with_extension("stamp"), &text).with_context(failed)?;
+            let (stamp_path, owner) = (path.with_extension("stamp"), fs::metadata(&path)?);
+            rewrite_private_file(&stamp_path, &text).with_context(failed)?;
+            // A command may run as root, and the node as another user. Only root can do this.
+            drop(chown(stamp_path, Some(owner.uid()), Some(owner.gid())));
         }
         Ok(state)
     }
