@@ -148,7 +148,7 @@ fn serve_with(
     if let Some(renewal) = &renewal {
         // This runtime ends with its threads, before the node starts other processes.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(renewal.renew_if_due());
+        runtime.block_on(renewal.renew_at_start());
     }
     let tls = settings.tls.as_ref().map(Tls::open).transpose().context("tls")?;
     let (tls, certificate_reload) = tls.unzip();

@@ -121,7 +121,9 @@ impl Reloader {
         // Each change makes known callers prove their identity again.
         if (&auth.grants, auth.caller_limits()) != (&current.grants, current.caller_limits()) {
             targets.node.authenticator.apply_settings(&auth.grants, auth.caller_limits());
-            targets.node.joined.iter().for_each(|node| node.note_grants(&auth.grants));
+            if let Some(node) = targets.node.joined.clone() {
+                tokio::task::spawn_local(node.share_grants(auth.grants.clone()));
+            }
         }
         if let Some(membership) = &targets.membership
             && self.current_settings.cluster.peers != next.cluster.peers

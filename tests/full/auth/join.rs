@@ -164,10 +164,12 @@ fn grants_are_shared_and_doctor_names_other_differences() {
         fails 'no role reader' on 2 invite ralf --role reader
 
         on 2 revoke alice
-        stop 1
+        stop 1; stop 2
         tar xf backup.tar
-        start 1
-        if status 1 alice; then false; fi
+        RINGFORGE__CLUSTER__JOIN_TIMEOUT=1s start 1
+        eventually grep 'no token is accepted' 1.log
+        fails 'is a copy' status 1 alice
+        start 2
         for n in 1 2; do eventually fails 'does not have' status $n rita; done
     "#);
 }
@@ -195,9 +197,11 @@ fn a_node_renews_its_certificate_even_if_that_has_expired_or_the_first_machine_i
         eventually says "the loss of any one machine; the CA's key is on" admin 2 doctor
         age_certificate 2 9
         says 'has not been renewed on n2' admin 1 doctor
-        stop 1
-        start 3
-        is_renewed 3
+        stop 1; stop 2
+        env -C 3 ringforge serve >3.log 2>&1 &
+        eventually grep 'ringforge renew' 3.log
+        RINGFORGE__CLUSTER__JOIN_TIMEOUT=1s start 2
+        eventually is_renewed 3
         eventually status 3 alice
         on 2 invite --machine | join 4
 

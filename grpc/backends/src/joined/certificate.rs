@@ -15,7 +15,7 @@ use net::tls::{
 use proto::node::{CertificateRequest, RenewCertificateRequest};
 use protocol::{
     invitation::parse_authority,
-    pem_files::{certificate_expiry, read_chain},
+    pem_files::{CertificateFileError, certificate_expiry, read_chain},
 };
 use std::{
     path::{Path, PathBuf},
@@ -23,6 +23,8 @@ use std::{
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
+const START_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const START_ATTEMPTS_MAX: usize = 120;
 const RENEWAL_BEFORE_EXPIRY: Duration = Duration::from_secs(120 * 24 * 60 * 60);
 
 /// The renewal of one node's certificate.
@@ -76,7 +78,7 @@ impl Renewal {
     }
 
     /// Renews the certificate if it expires soon, or lacks the node's endpoint. Logs a failure.
-    pub async fn renew_if_due(&self) {
+    async fn renew_if_due(&self) {
         let (path, now) = (&self.tls.certificate, SystemTime::now());
         // Loading the files reports what is wrong with them.
         let (Ok(chain), Ok(own)) = (read_chain(path), renewal_request(path, &self.tls.key)) else {
@@ -104,6 +106,19 @@ impl Renewal {
                 error = format!("{error:#}"),
                 "can't renew this node's certificate; `ringforge renew` tries again"
             ),
+        }
+    }
+
+    /// For a starting node. After a long outage, the machines with the key may start later.
+    pub async fn renew_at_start(&self) {
+        for _ in 0..START_ATTEMPTS_MAX {
+            self.renew_if_due().await;
+            let expiry = certificate_expiry(&self.tls.certificate, SystemTime::now());
+            let is_expired = matches!(expiry, Err(CertificateFileError::Expired(..)));
+            if !is_expired || self.machines.is_none() || self.ca_key.exists() {
+                return;
+            }
+            tokio::time::sleep(START_RETRY_INTERVAL).await;
         }
     }
 

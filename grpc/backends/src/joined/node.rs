@@ -28,8 +28,6 @@ use tonic::Status;
 pub const LEASE: Duration = Duration::from_secs(20);
 const START_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const COMPARE_INTERVAL: Duration = Duration::from_secs(3);
-/// Two turns of a storage node whose calls time out.
-const RESTORED_WAIT_MIN: Duration = Duration::from_secs(12);
 /// How many machines without replicas a starting node asks for storage nodes.
 const OTHER_MACHINES_MAX: usize = 16;
 /// `ringforge doctor` looks for this text.
@@ -50,6 +48,21 @@ pub struct JoinedNode {
     is_current: watch::Sender<bool>,
     /// What the file was last known to have, and whether the node was current then.
     saved: Mutex<(Arc<SharedState>, bool)>,
+}
+
+/// `missing` is empty if the node was restored, and knows no other storage node.
+fn waiting_text(missing: &[&str]) -> String {
+    if missing.is_empty() {
+        return format!(
+            "{WAITING}, because tokens.shared is a copy that may lack revocations: start them; if \
+             there are none, start this one once with RINGFORGE__CLUSTER__JOIN_TIMEOUT=0s"
+        );
+    }
+    format!(
+        "{WAITING} {}, which may have revoked some: start them; for one that will not return, run \
+         `ringforge revoke --machine NAME` on a storage node",
+        missing.join(", ")
+    )
 }
 
 impl JoinedNode {
@@ -76,8 +89,16 @@ impl JoinedNode {
         self.is_current.subscribe()
     }
 
-    /// Makes the changes of `auth.grants` since the last call those of the cluster. It blocks.
-    pub fn note_grants(&self, configured: &[Grant]) {
+    /// Makes a change of `auth.grants` that of the cluster.
+    pub async fn share_grants(self: Arc<Self>, configured: Vec<Grant>) {
+        self.note_grants(&configured);
+        for (_, why) in self.exchange_with_storage(|_| true).await.failures {
+            tracing::warn!(why, "a storage node gets the changed grants only when it is back");
+        }
+    }
+
+    /// Records how they differ from those of the last call. It writes two small files.
+    fn note_grants(&self, configured: &[Grant]) {
         match self.machines.file.note_grants(configured) {
             Ok(state) => self.authenticator.merge_shared_state(&state),
             Err(error) => tracing::error!(error = format!("{error:#}"), "can't share the grants"),
@@ -156,9 +177,7 @@ impl JoinedNode {
                 || exchange.storage_responses().any(|(_, response)| response.is_original);
             let has_enough = is_late && has_original && missing.len() <= self.spare_nodes;
             // A backup may be older than all other machines, which then have to call this one.
-            let awaits_call = exchange.responses.is_empty()
-                && started.elapsed() < self.join_timeout.max(RESTORED_WAIT_MIN)
-                && self.machines.file.is_restored();
+            let awaits_call = exchange.responses.is_empty() && self.machines.file.is_restored();
             let has_all = missing.is_empty() && !awaits_call;
             // A new state may name further machines.
             let is_complete = self.authenticator.shared_state() == state && (has_all || has_enough);
@@ -169,19 +188,17 @@ impl JoinedNode {
                 drop(self.save(true).await);
                 return called_at;
             }
-            if !missing.is_empty() {
+            if !has_all {
                 if is_late || std::mem::take(&mut is_first_round) {
                     self.ask_other_machines().await;
                 }
-                let why = format!(
-                    "{WAITING} {}, which may have revoked some: start them; for one that will not \
-                     return, run `ringforge revoke --machine NAME` on a storage node",
-                    missing.join(", ")
-                );
+                let why = waiting_text(&missing);
                 if is_late && !std::mem::replace(&mut has_warned, true) {
                     tracing::error!(failures = ?exchange.failures, "no token is accepted: {why}");
                 }
                 self.set_outdated(Some(&why));
+            } else {
+                self.set_outdated(Some(WAITING));
             }
             sleep(if is_late { COMPARE_INTERVAL } else { START_RETRY_INTERVAL }).await;
         }

@@ -2,7 +2,7 @@
 //! and whether its nodes have the same grants and settings.
 
 use crate::doctor::findings::Findings;
-use proto::node::{CheckResponse, NodeFacts, ViewResponse};
+use proto::node::{CheckResponse, NodeFacts, NodeRole, ViewResponse};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A certificate from `ringforge init` is renewed well before this.
@@ -76,6 +76,13 @@ fn report_machines(findings: &mut Findings, view: &ViewResponse, nodes: &Nodes<'
     let holder_count = nodes.values().filter(|facts| facts.has_ca_key).count();
     // A large cluster is not checked whole.
     let has_seen_all = storage.iter().all(|name| nodes.contains_key(name));
+    let states = view.members.iter().filter_map(|member| member.state.as_ref());
+    for state in states.filter(|it| matches!(it.role(), NodeRole::Executor | NodeRole::Frontend)) {
+        if nodes.get(&*state.node_id).is_some_and(|facts| facts.has_ca_key) && holder_count > 1 {
+            let text = format!("{} has the CA's key, but is no storage node", state.node_id);
+            findings.warning("survival", text, "delete its ca.key");
+        }
+    }
     if !view.missing_machines.is_empty() {
         let text = format!(
             "without {}, `revoke` fails, and after a power cut the cluster may accept no token",

@@ -14,6 +14,7 @@ use std::{
     fs::{self, File},
     os::unix::fs::{MetadataExt, chown},
     path::{Path, PathBuf},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 #[derive(Clone)]
@@ -21,8 +22,10 @@ pub struct SharedFile(pub PathBuf);
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Stamp {
-    /// The inode and change time of the file while it had all revocations. No copy has them.
-    file_id: Option<(u64, i64, i64)>,
+    /// The birth and modification time of the file while it had all revocations. No copy has both.
+    file_id: Option<[SystemTime; 2]>,
+    /// The digest of the state that is about to replace that file.
+    next_digest: Option<String>,
     /// Whether the file was replaced, and the node has not caught up since.
     is_restored: bool,
     /// `auth.grants` as this node last saw it.
@@ -53,7 +56,13 @@ impl SharedFile {
     /// Whether the node has caught up as a storage node, and only ringforge has written the file
     /// since. A restored backup may lack revocations that the node has acknowledged.
     pub fn is_original(&self) -> bool {
-        self.read_stamp().file_id.is_some_and(|id| Some(id) == self.file_id())
+        let stamp = self.read_stamp();
+        stamp.file_id.is_some() && self.matches(&stamp)
+    }
+
+    fn matches(&self, stamp: &Stamp) -> bool {
+        let is_next = |digest: &String| self.read().is_ok_and(|state| state.digest() == *digest);
+        stamp.file_id == self.file_id() || stamp.next_digest.as_ref().is_some_and(is_next)
     }
 
     /// Whether the last change has found a copy in place of the file that the node wrote.
@@ -61,8 +70,11 @@ impl SharedFile {
         self.read_stamp().is_restored
     }
 
-    fn file_id(&self) -> Option<(u64, i64, i64)> {
-        fs::metadata(&self.0).ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()))
+    /// The change time stands in for a birth time, though `chown` changes it too.
+    fn file_id(&self) -> Option<[SystemTime; 2]> {
+        let file = fs::metadata(&self.0).ok()?;
+        let changed = UNIX_EPOCH + Duration::new(file.ctime() as u64, file.ctime_nsec() as u32);
+        Some([file.created().unwrap_or(changed), file.modified().ok()?])
     }
 
     fn read_stamp(&self) -> Stamp {
@@ -78,7 +90,7 @@ impl SharedFile {
     ) -> anyhow::Result<SharedState> {
         self.update_with_stamp(|stored, stamp| {
             stored.merge(other);
-            stamp.file_id = is_original.map_or(stamp.file_id, |it| it.then(Default::default));
+            stamp.file_id = is_original.map_or(stamp.file_id, |it| it.then_some([UNIX_EPOCH; 2]));
             stamp.is_restored &= is_original.is_none();
             Ok(())
         })
@@ -116,19 +128,57 @@ impl SharedFile {
         directory.lock().with_context(failed)?;
         let (old, old_stamp) = (self.exists().then(|| self.read()).transpose()?, self.read_stamp());
         let (mut state, mut stamp) = (old.clone().unwrap_or_default(), old_stamp.clone());
-        stamp.is_restored |= stamp.file_id.take_if(|id| Some(*id) != self.file_id()).is_some();
+        stamp.is_restored |= stamp.file_id.take_if(|_| !self.matches(&old_stamp)).is_some();
+        stamp.next_digest = None;
+        let was_original = stamp.file_id.is_some();
         change(&mut state, &mut stamp)?;
         if old.as_ref() != Some(&state) {
+            if was_original {
+                // A crash between the next two writes must not look like a restore.
+                let (file_id, next_digest) = (self.file_id(), Some(state.digest()));
+                self.write_stamp(&Stamp { file_id, next_digest, ..old_stamp.clone() })?;
+            }
             rewrite_private_file(&path, &state.encode()).with_context(failed)?;
         }
         stamp.file_id = stamp.file_id.and(self.file_id());
-        if stamp != old_stamp {
-            let text = serde_json::to_string(&stamp)?;
-            let (stamp_path, owner) = (path.with_extension("stamp"), fs::metadata(&path)?);
-            rewrite_private_file(&stamp_path, &text).with_context(failed)?;
-            // A command may run as root, and the node as another user. Only root can do this.
-            drop(chown(stamp_path, Some(owner.uid()), Some(owner.gid())));
+        if stamp != self.read_stamp() {
+            self.write_stamp(&stamp)?;
         }
         Ok(state)
+    }
+
+    fn write_stamp(&self, stamp: &Stamp) -> anyhow::Result<()> {
+        let (path, owner) = (self.0.with_extension("stamp"), fs::metadata(&self.0)?);
+        rewrite_private_file(&path, &serde_json::to_string(stamp)?)
+            .with_context(|| format!("can't write {}", path.display()))?;
+        // A command may run as root, and the node as another user. Only root can do this.
+        drop(chown(path, Some(owner.uid()), Some(owner.gid())));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_is_no_original_but_the_file_of_an_interrupted_change_is() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = SharedFile::beside(&directory.path().join("tokens"));
+        let mut state = file.merge(&SharedState::default(), Some(true)).unwrap();
+        let old = state.encode();
+        assert!(file.is_original());
+
+        state.add_invitation("token", 1).unwrap();
+        file.write_stamp(&Stamp { next_digest: Some(state.digest()), ..file.read_stamp() })
+            .unwrap();
+        rewrite_private_file(&file.0, &state.encode()).unwrap();
+        file.update(|_| Ok(())).unwrap();
+        assert!(file.is_original() && !file.is_restored());
+
+        fs::write(&file.0, old).unwrap();
+        File::open(&file.0).unwrap().set_modified(UNIX_EPOCH).unwrap();
+        file.merge(&state, None).unwrap();
+        assert!(!file.is_original() && file.is_restored());
     }
 }
