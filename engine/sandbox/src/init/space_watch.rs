@@ -143,7 +143,8 @@ impl<'a> ShortageWatch<'a> {
 
     /// Lets a waiting call continue, or fails it with `ENOSPC`.
     fn answer_allocation(&mut self, listener: BorrowedFd<'_>, call: &libc::seccomp_notif) {
-        let lacked = self.lacked_bytes(call.pid, &Allocation::of(&call.data)).unwrap_or(0);
+        let lacked =
+            self.lacked_bytes(call.pid, &Allocation::of(call.pid, &call.data)).unwrap_or(0);
         self.report.lacked_disk_bytes = self.report.lacked_disk_bytes.max(lacked);
         drop(sys::answer_call(listener, call.id, (lacked > 0).then_some(libc::ENOSPC)));
     }

@@ -1,7 +1,10 @@
 //! The filter that hands long calls of fallocate(2) to the init, which
-//! [checks that they fit](crate::init::space_watch). It stops no other call.
+//! [checks that they fit](crate::init::space_watch). It also stops the ioctls that preallocate.
 
-use std::os::fd::OwnedFd;
+use std::{
+    fs::File,
+    os::{fd::OwnedFd, unix::fs::FileExt},
+};
 
 use nix::libc;
 use seccompiler::{BpfProgram, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompRule};
@@ -21,6 +24,11 @@ const UNCHECKED_BYTES_MAX: u64 = 64 << 10;
 const FREEING_MODES: i32 =
     libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_COLLAPSE_RANGE | libc::FALLOC_FL_INSERT_RANGE;
 
+/// `FS_IOC_RESVSP`, `FS_IOC_RESVSP64` and `FS_IOC_ZERO_RANGE`, which `xfs_io` uses.
+const PREALLOCATING_IOCTLS: [u64; 3] = [0x4030_5828, 0x4030_582a, 0x4030_5839];
+/// The place of `l_len` in their argument.
+const IOCTL_LENGTH_OFFSET: u64 = 16;
+
 /// The arguments of a stopped call.
 pub(crate) struct Allocation {
     pub(crate) fd: u32,
@@ -30,8 +38,19 @@ pub(crate) struct Allocation {
 }
 
 impl Allocation {
-    pub(crate) fn of(call: &libc::seccomp_data) -> Self {
+    pub(crate) fn of(pid: u32, call: &libc::seccomp_data) -> Self {
         let [fd, mode, third, fourth, fifth, sixth] = call.args;
+        if i64::from(call.nr) == libc::SYS_ioctl {
+            // A length that can't be read fits no disk.
+            let mut length = i64::MAX.to_ne_bytes();
+            let place = third.saturating_add(IOCTL_LENGTH_OFFSET);
+            drop(
+                File::open(format!("/proc/{pid}/mem"))
+                    .and_then(|it| it.read_at(&mut length, place)),
+            );
+            let length = u64::from_ne_bytes(length);
+            return Self { fd: fd as u32, keeps_size: true, offset: 0, length };
+        }
         let join = |low: u64, high: u64| high << 32 | low & u64::from(u32::MAX);
         let (offset, length) = match CompatAbi::OF_THIS_MACHINE {
             Some(abi) if abi.audit_arch() == call.arch => (join(third, fourth), join(fifth, sixth)),
@@ -57,8 +76,15 @@ pub(super) fn compile(abi: Option<CompatAbi>, unchecked_bytes: u64) -> Result<Bp
     };
     let is_long =
         SeccompCondition::new(3, SeccompCmpArgLen::Qword, SeccompCmpOp::Gt, unchecked_bytes);
-    let mut sections =
-        vec![(bpf::audit_arch(arch()?), verdicts(libc::SYS_fallocate, vec![is_long])?)];
+    let mut native = verdicts(libc::SYS_fallocate, vec![is_long])?;
+    let is_request = |it| SeccompRule::new(vec![argument_condition(1, SeccompCmpOp::Eq, it)?]);
+    let ioctls = PREALLOCATING_IOCTLS.into_iter().map(is_request).collect::<Result<_, _>>();
+    let ioctls = ioctls.map_err(|error| error.to_string())?;
+    native.insert(
+        libc::SYS_ioctl,
+        compile_argument_rules(libc::SYS_ioctl, RuleEffect::Notify, ioctls)?,
+    );
+    let mut sections = vec![(bpf::audit_arch(arch()?), native)];
     if let Some(abi) = abi {
         // The length is in two arguments, the low half first.
         let halves = vec![

@@ -113,6 +113,16 @@ async fn a_persistent_worker_and_a_repeated_run_do_not_hide_an_allocation_that_d
         let status = try_execute(&client, &job).await.unwrap_err();
         assert!(status.message.contains("full"), "{status:?}");
     }
+    for (bits, fits) in [(20, true), (50, false)] {
+        let program = format!(
+            "import fcntl, struct\n\
+            range = struct.pack('qqq24x', 0, 0, 1 << {bits})\n\
+            try: fcntl.ioctl(open('a', 'w'), 0x4030582a, range)\n\
+            except OSError: pass"
+        );
+        let job = Job::new(&["/usr/bin/python3", "-c", &program]);
+        assert_eq!(try_execute(&client, &job).await.is_ok(), fits, "FS_IOC_RESVSP64");
+    }
     let response = client.run(&worker_job(&["allocate a 20M"])).await;
     assert!(usage_of(&response).worker.is_some(), "{response:?}");
 }
