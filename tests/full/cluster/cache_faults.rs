@@ -1,8 +1,7 @@
-//! Tests of the shared cache while the cluster is not well: a node joins under load, the network
-//! splits, a node hangs or is full.
+//! Tests of the shared cache while a node hangs or is full.
 
 use crate::cluster::shared_cache::{
-    BLOBS, CACHE_ONLY, assert_all_found, count_own, find_result, result_with, texts,
+    CACHE_ONLY, assert_all_found, find_result, result_with, texts,
     wait_until_shared,
 };
 use bytes::Bytes;
@@ -15,10 +14,8 @@ use ringforge_tests::{
     client::{Client, blob_name, digest, digest_by},
     cluster::{Cluster, Settings},
     eventually, free_address,
-    network::Network,
-    random_bytes, require_root,
+    random_bytes,
 };
-use tokio::sync::watch;
 
 /// Results that a test writes.
 const RESULTS: usize = 15;
@@ -29,101 +26,6 @@ fn cache_only() -> Settings {
 
 fn actions(of: &str) -> Vec<Digest> {
     texts(of).iter().take(RESULTS).map(|text| digest(text)).collect()
-}
-
-/// Writes through one node, and asserts that a client of another one finds all of it at once. Goes
-/// on until it is stopped, and returns what it has written.
-async fn write_and_find(
-    name: &str,
-    writer: Client,
-    reader: Client,
-    stopped: watch::Receiver<bool>,
-) -> Vec<Digest> {
-    let mut written = Vec::new();
-    for round in 0.. {
-        if *stopped.borrow() {
-            break;
-        }
-        let blobs = (0..8).map(|number| Bytes::from(format!("{name} {round} {number}")));
-        let digests = writer.put(blobs).await;
-        let action = digest(format!("an action of {name} {round}").as_bytes());
-        writer.update_result("", &action, result_with(&digests[0], round)).await.unwrap();
-        assert_eq!(find_result(&reader, "", &action).await, Some(round), "{name}");
-        assert_eq!(reader.find_missing(digests.clone()).await.unwrap(), [], "{name} {round}");
-        written.extend(digests);
-    }
-    written
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_joins_under_load_takes_its_part_and_nothing_is_missing_meanwhile() {
-    let mut cluster = Cluster::prepare(3, |_| cache_only());
-    cluster.restart(1);
-    cluster.restart(2);
-    wait_until_shared(&cluster).await;
-    let mut written = cluster.client(1).put(texts("before")).await;
-    let (stop, stopped) = watch::channel(false);
-    let clients = [("one", 1, 2), ("two", 2, 1)].map(|(name, writer, reader)| {
-        let (writer, reader) = (cluster.client(writer), cluster.client(reader));
-        tokio::spawn(write_and_find(name, writer, reader, stopped.clone()))
-    });
-    cluster.restart(3);
-    eventually("the new node has taken its part", async || {
-        count_own(&cluster.client(3), &written).await >= BLOBS as usize / 3
-    })
-    .await;
-    stop.send_replace(true);
-    for client in clients {
-        written.extend(client.await.expect("the client misses nothing"));
-    }
-    cluster.wait_until_copied().await;
-    for node in 1..=3 {
-        assert_eq!(cluster.client(node).find_missing(written.clone()).await.unwrap(), []);
-    }
-}
-
-#[test]
-fn both_sides_of_a_split_serve_and_the_newer_results_win_when_it_heals() {
-    require_root!();
-    let across = || [1, 2].into_iter().flat_map(|i| [3, 4, 5].map(|j| (i, j)));
-    let network = Network::new(5);
-    let settings = [&CACHE_ONLY[..], &[("CLUSTER__READY_WHEN_ISOLATED", "true")]].concat();
-    let cluster = Cluster::start_on_network_with(&network, 5, None, &settings);
-    network.client().run(async || {
-        wait_until_shared(&cluster).await;
-        across().for_each(|(i, j)| network.cut_pair(i, j));
-        cluster.wait_until_copied_among(&[1, 2]).await;
-        cluster.wait_until_copied_among(&[3, 4, 5]).await;
-        let sides = [cluster.client(1), cluster.client(3)];
-        let outputs = [sides[0].put(texts("one")).await, sides[1].put(texts("other")).await];
-        let actions = actions("action");
-        // Each side is the last to write every second result.
-        let last_writer = |number: usize| number % 2;
-        for (number, action) in actions.iter().enumerate() {
-            for side in [1 - last_writer(number), last_writer(number)] {
-                let result = result_with(&outputs[side][number], i32::try_from(side).unwrap());
-                sides[side].update_result("", action, result).await.unwrap();
-            }
-        }
-        for (side, node) in [(0, 2), (1, 4), (1, 5)] {
-            let client = cluster.client(node);
-            assert_all_found(&client, &outputs[side]).await;
-            for action in &actions {
-                let found = find_result(&client, "", action).await;
-                assert_eq!(found, i32::try_from(side).ok(), "n{node}");
-            }
-        }
-        across().for_each(|(i, j)| network.heal_pair(i, j));
-        cluster.wait_until_copied().await;
-        for node in 1..=5 {
-            let client = cluster.client(node);
-            assert_all_found(&client, &outputs.concat()).await;
-            for (number, action) in actions.iter().enumerate() {
-                let found = find_result(&client, "", action).await;
-                assert_eq!(found, i32::try_from(last_writer(number)).ok(), "n{node} {number}");
-            }
-        }
-    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

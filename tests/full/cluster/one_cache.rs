@@ -1,8 +1,8 @@
 //! Tests of `cluster.share`: the caches of all nodes are one. Blobs and results have replicas among
-//! the nodes, and stay available when a node is lost. Also of a common upstream.
+//! the nodes. Also of a common upstream.
 
 use crate::cluster::shared_cache::{
-    CACHE_ONLY, OUT_IMMEDIATELY, assert_all_found, find_result, result_with, texts,
+    CACHE_ONLY, assert_all_found, find_result, result_with, texts,
     wait_until_shared,
 };
 use bytes::Bytes;
@@ -66,59 +66,6 @@ async fn count_read_as_peer(client: &Client, digests: &[Digest]) -> usize {
         }
     }
     found
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_node_costs_no_hit() {
-    for write in ["async", "sync"] {
-        let settings = [&CACHE_ONLY[..], &[("CLUSTER__WRITE", write), OUT_IMMEDIATELY]].concat();
-        let mut cluster = Cluster::start(3, &settings);
-        wait_until_shared(&cluster).await;
-        let first = cluster.client(1);
-        let digests = first.put(texts(write)).await;
-        let actions = texts("action");
-        let actions: Vec<Digest> = actions.iter().take(15).map(|text| digest(text)).collect();
-        for (action, output) in actions.iter().zip(&digests) {
-            first.update_result("", action, result_with(output, 7)).await.unwrap();
-        }
-        if write == "async" {
-            cluster.wait_until_copied().await;
-        }
-        cluster.kill(1);
-        // At once, and after the others have noticed it.
-        for _ in 0..2 {
-            for node in [2, 3] {
-                let client = cluster.client(node);
-                for action in &actions {
-                    assert_eq!(find_result(&client, "", action).await, Some(7), "{write} {node}");
-                }
-                assert_all_found(&client, &digests).await;
-            }
-            cluster.wait_until_copied().await;
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_newer_result_wins_in_its_instance() {
-    let cluster = Cluster::start(3, &CACHE_ONLY);
-    wait_until_shared(&cluster).await;
-    let clients = [1, 2, 3].map(|node| cluster.client(node));
-    let output = clients[0].put([Bytes::from_static(b"an output")]).await.remove(0);
-    for (number, text) in (1..).zip(texts("action").iter().take(12)) {
-        let action = digest(text);
-        for (round, writer) in clients.iter().enumerate() {
-            let exit_code = number * 10 + i32::try_from(round).unwrap();
-            writer.update_result("main", &action, result_with(&output, exit_code)).await.unwrap();
-            for client in &clients {
-                eventually("the newer result is everywhere", async || {
-                    find_result(client, "main", &action).await == Some(exit_code)
-                })
-                .await;
-                assert_eq!(find_result(client, "other", &action).await, None);
-            }
-        }
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -17,8 +17,6 @@ pub(crate) const BLOBS: u32 = 60;
 /// Settings of nodes that share their caches and run no actions.
 pub(crate) const CACHE_ONLY: [(&str, &str); 2] =
     [("CLUSTER__SHARE", "true"), ("EXECUTION__ENABLED", "false")];
-/// Has the others replace a node as soon as they notice its loss.
-pub(crate) const OUT_IMMEDIATELY: (&str, &str) = ("CLUSTER__OUT_AFTER", "0s");
 
 /// Settings for [`Cluster::prepare`].
 pub(crate) fn settings(pairs: &[(&str, &str)]) -> Settings {

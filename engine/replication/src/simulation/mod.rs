@@ -9,6 +9,7 @@
 //! all nodes have the same results. `farm.rs` has histories with executors, frontends and an
 //! upstream.
 
+mod availability;
 mod farm;
 mod membership_changes;
 mod model;
@@ -119,6 +120,8 @@ struct Node {
     has_joined: bool,
     deletions: Arc<DeletionSet>,
     deletion_file: DeletionFile,
+    local: Cache,
+    /// The default instance of `local`.
     blobs: Cas,
     cache: ClusterCache,
     placement: watch::Sender<Arc<Placement>>,
@@ -451,6 +454,20 @@ impl Cluster {
         panic!("{node} does not find {digest}");
     }
 
+    fn cut(&mut self, cut_off: BTreeSet<&'static str>) {
+        self.note(format_args!("{cut_off:?} are cut off"));
+        self.network.cut_off(cut_off.clone());
+        self.cut_off = cut_off;
+    }
+
+    fn heal(&mut self) {
+        self.note(format_args!("the network heals"));
+        self.cut_off.clear();
+        self.network.cut_off(BTreeSet::new());
+        self.has_strangers = true;
+        self.publish_members();
+    }
+
     /// Splits the network for a while. Both sides go on with what they have.
     async fn split_network(&mut self) {
         let names: Vec<&'static str> = self.nodes.keys().copied().collect();
@@ -459,9 +476,7 @@ impl Cluster {
         if cut_off.is_empty() || cut_off.len() == names.len() {
             return;
         }
-        self.note(format_args!("{cut_off:?} are cut off"));
-        self.network.cut_off(cut_off.clone());
-        self.cut_off = cut_off;
+        self.cut(cut_off);
         // The nodes have not noticed it yet.
         self.put_blob().await;
         self.publish_members();
@@ -483,11 +498,7 @@ impl Cluster {
             // Each side takes the other one out.
             self.settle().await;
         }
-        self.note(format_args!("the network heals"));
-        self.cut_off.clear();
-        self.network.cut_off(BTreeSet::new());
-        self.has_strangers = true;
-        self.publish_members();
+        self.heal();
         if self.random.chance_per_mille(500) {
             self.settle().await;
         }

@@ -55,6 +55,7 @@ impl Cluster {
             deletions,
             deletion_file,
             blobs: local.cas("", Access::Client),
+            local,
             cache,
             placement,
             clock,

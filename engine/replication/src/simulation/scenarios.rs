@@ -67,12 +67,15 @@ async fn a_blob_whose_reads_were_lost_does_not_count_as_corrupt() {
     reader.blobs.read(digest, u64::MAX).await.unwrap();
 }
 
-/// Three nodes without faults.
 async fn three_nodes(mode: CopyMode) -> Cluster {
+    nodes_without_faults(3, mode).await
+}
+
+pub(super) async fn nodes_without_faults(count: usize, mode: CopyMode) -> Cluster {
     let mut cluster = Cluster::new(1);
     cluster.network = Network::new(SeededRandom::new(1), NO_FAULTS);
     (cluster.mode, cluster.has_skew) = (mode, false);
-    NODES[..3].iter().for_each(|name| cluster.start_node(name));
+    NODES[..count].iter().for_each(|name| cluster.start_node(name));
     cluster.settle().await;
     cluster
 }
