@@ -2,10 +2,8 @@
 //! the nodes. Also of a common upstream.
 
 use crate::cluster::shared_cache::{
-    CACHE_ONLY, assert_all_found, find_result, result_with, texts,
-    wait_until_shared,
+    CACHE_ONLY, assert_all_found, find_result, result_with, texts, wait_until_shared,
 };
-use bytes::Bytes;
 use proto::{
     bytestream::ReadRequest,
     reapi::{Digest, digest_function::Value as Function},
