@@ -1,6 +1,6 @@
 //! Reuse by observed inputs, and the features that it meets.
 
-use crate::executor::persistent_workers::worker_job;
+use crate::{cluster::shared_cache::count_own, executor::persistent_workers::worker_job};
 use proto::{
     any::of_any,
     node::ActionUsage,
@@ -15,9 +15,9 @@ use ringforge_tests::{
         Client, ExecutionStream, add_request_metadata, build_metadata, digest, get_request,
         result_with_files,
     },
-    cluster::Cluster,
+    cluster::{Cluster, wait_for_workers},
     connected_node::own_node,
-    eventually, http, require_root, rootless, status_and_output, until,
+    eventually, http, random_bytes, require_root, rootless, status_and_output, until,
 };
 use std::{fs, os::unix::fs::PermissionsExt, process::Command};
 use tonic::Request;
@@ -103,6 +103,30 @@ async fn a_reused_result_is_cached_shown_and_counted_also_after_a_restart() {
     assert!(node.metrics().value("ringforge_reuse_saved_seconds_total") >= Some(0.02));
     let (_, unused, _) = node.run("unused-inputs", &[]);
     assert!(unused.contains("pkg/<other>") && !unused.contains("pkg/used"), "{unused}");
+}
+
+#[tokio::test]
+async fn a_package_in_node_modules_is_observed_once_it_has_changed() {
+    require_root!();
+    let node = own_node(&SETTINGS).await;
+    let reader = Job::shell("sleep 0.02; cat node_modules/own/used >out").outputs(&["out"]);
+    let job = |used: &'static str, unused: &'static str| {
+        let own = InputTree::new().file("unused", unused).file("used", used);
+        let modules = (10..50).fold(InputTree::new().directory("own", own), |all, number| {
+            all.directory(&format!("p{number}"), InputTree::new().file("index", number.to_string()))
+        });
+        let inputs = InputTree::new().directory("node_modules", modules).file("other", "");
+        reader.clone().inputs(inputs)
+    };
+    for (used, unused, expected) in [
+        ("a", "1", false),
+        ("a", "2", false),
+        ("a", "3", true),
+        ("b", "3", false),
+        ("b", "4", true),
+    ] {
+        assert_eq!(node.run(&job(used, unused)).await.cached_result, expected, "{used} {unused}");
+    }
 }
 
 #[tokio::test]
@@ -216,6 +240,33 @@ async fn executors_share_runs_and_a_deletion_or_recall_reaches_every_copy() {
         }
         assert!(command == "delete" || output.contains("b2"), "a consumer is missing: {output}");
         assert!(!is_reused(&front, &job, 3).await);
+    }
+}
+
+#[tokio::test]
+async fn a_reused_action_fetches_no_inputs() {
+    require_root!();
+    let mut cluster = Cluster::prepare(3, |number| {
+        let own = match number {
+            1 => [("CLUSTER__ROLE", "storage")].to_vec(),
+            _ => [("CLUSTER__ROLE", "executor"), REUSE, SMALL_TOOLCHAIN, NO_LINKS].to_vec(),
+        };
+        own.into_iter().map(|(name, value)| (name.into(), value.into())).collect()
+    });
+    cluster.restart(1);
+    let (library, job) = (random_bytes("a library", 300_000), Job::shell("sleep 0.02; wc library"));
+    // One executor at a time, because the queue prefers the one that has the inputs.
+    for number in [2, 3] {
+        cluster.restart(number);
+        until("the toolchain is hashed", || cluster.node(number).log().contains("share observed"));
+        wait_for_workers(&cluster.client(1), 1).await;
+        let inputs = InputTree::new().file("library", library.clone());
+        let job = job.clone().inputs(inputs.file("x", number.to_string()));
+        let is_reused = cluster.client(1).run(&job).await.cached_result;
+        let copies = count_own(&cluster.client(number), &[digest(&library)]).await;
+        assert_eq!((is_reused, copies), (number == 3, usize::from(number == 2)));
+        cluster.wait_until_copied_among(&[1, number]).await;
+        assert!(cluster.stop(number).success());
     }
 }
 

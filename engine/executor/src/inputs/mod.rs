@@ -2,6 +2,7 @@
 //! pooled or new copies. `run::stage_inputs` has the steps.
 
 pub(crate) mod blob_pins;
+pub(crate) mod change_history;
 pub(crate) mod changed_files;
 pub(crate) mod counts;
 pub(crate) mod directories;

@@ -11,19 +11,14 @@ use crate::inputs::{
     tree::{Node, Tree, TreeSize},
     used_inputs::UsedInputs,
 };
+use base::digest::Digest;
+use foldhash::HashSet;
 use rustix::{
     fd::{AsFd, BorrowedFd, OwnedFd},
     fs::{Mode, OFlags},
     io::Errno,
 };
 use std::sync::Arc;
-
-/// Where package managers keep third-party code. Bazel's repositories have `+` or `~` in their
-/// names.
-const DEPENDENCY_DIRECTORIES: [&str; 3] = ["external", "node_modules", "site-packages"];
-/// Third-party code with more directories counts as used. It rarely changes, and would be most of
-/// the cost.
-const DEPENDENCY_DIRECTORIES_MAX: u64 = 32;
 
 /// One directory, as the action sees it and in the upper layer.
 #[derive(Clone, Copy)]
@@ -36,14 +31,15 @@ pub(crate) struct Layers<'a> {
 #[derive(Debug)]
 pub(crate) struct Observer {
     pub(crate) tree: Arc<Tree>,
-    includes_dependencies: bool,
+    /// The directories that count as used as a whole.
+    skipped: HashSet<Digest>,
     /// The action can't guess it, and so can't make another directory pass for an observed one.
     nonce: uuid::Uuid,
 }
 
 impl Observer {
-    pub(crate) fn new(tree: Arc<Tree>, includes_dependencies: bool) -> Self {
-        Self { tree, includes_dependencies, nonce: uuid::Uuid::new_v4() }
+    pub(crate) fn new(tree: Arc<Tree>, skipped: HashSet<Digest>) -> Self {
+        Self { tree, skipped, nonce: uuid::Uuid::new_v4() }
     }
 
     /// The entries and directories that it observes.
@@ -55,18 +51,15 @@ impl Observer {
         let mut size = TreeSize::EMPTY_DIRECTORY;
         for entry in &tree.entries {
             size.add_child(match &entry.node {
-                Node::Directory(child) if self.enters(&entry.name, child) => self.size_of(child),
+                Node::Directory(child) if self.enters(child) => self.size_of(child),
                 _ => TreeSize::ONE_ENTRY,
             });
         }
         size
     }
 
-    fn enters(&self, name: &str, directory: &Tree) -> bool {
-        let is_dependency = DEPENDENCY_DIRECTORIES.contains(&name) || name.contains(['+', '~']);
-        self.includes_dependencies
-            || !is_dependency
-            || directory.size.directories <= DEPENDENCY_DIRECTORIES_MAX
+    fn enters(&self, directory: &Tree) -> bool {
+        !self.skipped.contains(&directory.digest)
     }
 
     fn identity(&self, number: u64) -> String {
@@ -86,7 +79,7 @@ impl Observer {
                 Node::File(_) => {
                     are_all_absent &= sandbox::cache_absence(layers.upper, &entry.name)
                 }
-                Node::Directory(child) if self.enters(&entry.name, child) => {
+                Node::Directory(child) if self.enters(child) => {
                     let merged = open(layers.merged, &entry.name)?;
                     // This changes nothing, but makes the kernel copy the directory up.
                     rustix::fs::fchmod(&merged, Mode::from_raw_mode(DIRECTORY_MODE))?;
@@ -130,7 +123,7 @@ impl Observer {
                 {
                     has_unused = true;
                 }
-                Node::Directory(child) if self.enters(name, child) => {
+                Node::Directory(child) if self.enters(child) => {
                     match (open(merged, name), open(upper, name)) {
                         (Ok(merged), Ok(upper)) => {
                             let layers = Layers { merged: merged.as_fd(), upper: upper.as_fd() };

@@ -7,7 +7,7 @@ use base::digest::{Digest, HASH_BYTES};
 use compact_str::CompactString;
 use std::{
     cmp::Ordering,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
 };
 
 /// The unit in which file systems allocate space.
@@ -34,7 +34,9 @@ pub(crate) struct Tree {
     /// Whether an entry below it is a part.
     pub(crate) has_parts: bool,
     /// A hash of all but the contents of its files, once reuse has needed it.
-    pub(crate) shape: OnceLock<[u8; HASH_BYTES]>,
+    shape: OnceLock<[u8; HASH_BYTES]>,
+    /// Whether an action has begun to fetch its files from other machines.
+    pub(crate) is_fetched: AtomicBool,
 }
 
 #[derive(Clone, Debug)]
@@ -91,6 +93,7 @@ impl Tree {
             part_weight,
             has_parts,
             shape: OnceLock::new(),
+            is_fetched: AtomicBool::new(false),
         }
     }
 
@@ -112,6 +115,10 @@ impl Tree {
             *next += entry.node.directory().map_or(1, |child| child.size.entries);
             Some((number, entry))
         })
+    }
+
+    pub(crate) fn subdirectories(&self) -> impl Iterator<Item = (&str, &Arc<Self>)> {
+        self.entries.iter().filter_map(|entry| Some((&*entry.name, entry.node.directory()?)))
     }
 
     pub(crate) fn position(&self, name: &[u8]) -> Option<usize> {
@@ -138,6 +145,26 @@ impl Tree {
             Some((new.next_if(|_| order.is_le()), old.next_if(|_| order.is_ge())))
         })
     }
+}
+
+/// The hash of all names, modes and link targets. Each directory computes it once.
+pub(crate) fn shape(tree: &Tree) -> &[u8; HASH_BYTES] {
+    tree.shape.get_or_init(|| {
+        let mut bytes = Vec::new();
+        for entry in &tree.entries {
+            let (kind, detail): (u8, &[u8]) = match &entry.node {
+                Node::File(file) if file.is_executable => (b'x', &[]),
+                Node::File(_) => (b'f', &[]),
+                Node::Symlink(target) => (b'l', target.as_bytes()),
+                Node::Directory(child) => (b'd', shape(child)),
+            };
+            // Names and targets contain no NUL, and a hash has a fixed length.
+            for part in [entry.name.as_bytes(), &[0, kind], detail, &[0]] {
+                bytes.extend_from_slice(part);
+            }
+        }
+        *Digest::of(&bytes).hash()
+    })
 }
 
 impl Entry {

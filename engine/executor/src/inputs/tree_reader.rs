@@ -5,7 +5,8 @@
 //! 2. Assemble the [`Tree`] from the leaves up, and check its size before anything is created.
 //! 3. If messages are missing, report them together with all missing files, so that the client
 //!    uploads everything at once.
-//! 4. Otherwise fetch the files of the new directories that only other machines have, all at once.
+//!
+//! Files are fetched only when they are staged, because an action that is reused needs none.
 
 use crate::inputs::{
     input_cache::InputCache,
@@ -21,7 +22,7 @@ use cache::{Cas, action_cache::TreeLimits};
 use compact_str::CompactString;
 use foldhash::{HashMap, HashSet};
 use futures_lite::future::block_on;
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 /// Directories that are read with one request to the store.
 const DIRECTORY_BATCH_MAX: usize = 1000;
@@ -68,15 +69,27 @@ pub(crate) fn read_input_root(
         if let Some((cache, round)) = input_cache.zip(round) {
             cache.decoded().add_recent(round, reader.trees.values());
         }
-        let entries = reader.trees.values().flat_map(|tree| &tree.entries);
-        block_on(action.blobs.prefetch(entries.filter_map(|entry| match &entry.node {
-            Node::File(file) => Some(file.digest),
-            _ => None,
-        })));
         return Ok(tree);
     }
     reader.missing.extend(fetch_files(&tree, &action.blobs)?);
     Err(ExecError::MissingBlobs(reader.missing))
+}
+
+/// Fetches the files that only other machines have, all at once. It skips the directories for which
+/// an earlier action has done so. Staging reports what is missing.
+pub(crate) fn prefetch_files(tree: &Tree, blobs: &Cas) {
+    let mut pending = vec![tree];
+    let new_directories = std::iter::from_fn(|| {
+        let new =
+            std::iter::from_fn(|| pending.pop()).find(|it| !it.is_fetched.swap(true, Relaxed));
+        pending.extend(new?.subdirectories().map(|(_, child)| &**child));
+        new
+    });
+    let entries = new_directories.flat_map(|tree| &tree.entries);
+    block_on(blobs.prefetch(entries.filter_map(|entry| match &entry.node {
+        Node::File(file) => Some(file.digest),
+        _ => None,
+    })));
 }
 
 /// Makes sure that this node has every file of a tree, and renews the leases. Returns the files

@@ -1,10 +1,6 @@
 //! What two actions must have in common for one to get the result of the other: the command, the
 //! shape of the inputs, and the contents of the used ones.
 
-use crate::inputs::{
-    tree::{Node, Tree},
-    used_inputs::Hash,
-};
 use action::PreparedAction;
 use base::digest::Digest;
 use sandbox::{EXEC_ROOT, SandboxLimits};
@@ -26,24 +22,4 @@ pub(super) fn environment_hash(
         std::env::consts::ARCH,
     );
     Digest::of(&[text.as_bytes(), toolchain].concat()).hash().to_vec()
-}
-
-/// The hash of all names, modes and link targets. Each directory computes it once.
-pub(super) fn shape(tree: &Tree) -> &Hash {
-    tree.shape.get_or_init(|| {
-        let mut bytes = Vec::new();
-        for entry in &tree.entries {
-            let (kind, detail): (u8, &[u8]) = match &entry.node {
-                Node::File(file) if file.is_executable => (b'x', &[]),
-                Node::File(_) => (b'f', &[]),
-                Node::Symlink(target) => (b'l', target.as_bytes()),
-                Node::Directory(child) => (b'd', shape(child)),
-            };
-            // Names and targets contain no NUL, and a hash has a fixed length.
-            for part in [entry.name.as_bytes(), &[0, kind], detail, &[0]] {
-                bytes.extend_from_slice(part);
-            }
-        }
-        *Digest::of(&bytes).hash()
-    })
 }

@@ -20,13 +20,16 @@ pub(crate) mod toolchain_scan;
 
 use crate::{
     inputs::{
-        observer::Observer, staging_choice::Staging, tree::Tree, tree_reader::InputReader,
-        unused::InputSampler, used_inputs::UsedInputs,
+        change_history::ChangeHistory,
+        observer::Observer,
+        staging_choice::Staging,
+        tree::{Tree, shape},
+        tree_reader::InputReader,
+        unused::InputSampler,
+        used_inputs::UsedInputs,
     },
     reuse::{
-        budget::Budget,
-        key::{environment_hash, shape},
-        toolchain::HostToolchain,
+        budget::Budget, key::environment_hash, toolchain::HostToolchain,
         toolchain_scan::ToolchainScan,
     },
 };
@@ -68,6 +71,7 @@ pub(crate) struct Reuse {
     config: ReuseConfig,
     toolchain: Arc<HostToolchain>,
     budget: Budget,
+    changes: ChangeHistory,
     pub(crate) counters: Arc<ReuseCounters>,
 }
 
@@ -97,7 +101,8 @@ pub(crate) struct Candidate<'a> {
 
 impl Reuse {
     pub(crate) fn start(config: ReuseConfig, toolchain: Arc<HostToolchain>) -> Self {
-        Self { config, toolchain, budget: Budget::new(), counters: Arc::default() }
+        let changes = ChangeHistory::default();
+        Self { config, toolchain, budget: Budget::new(), changes, counters: Arc::default() }
     }
 
     fn count_observed(&self) {
@@ -212,7 +217,11 @@ impl Candidate<'_> {
             return None;
         }
         let is_sampled = self.context.input_sampler.iter().any(|it| it.is_sampled(self.action));
-        let observer = Observer::new(self.tree.clone(), is_sampled);
+        let mut stable = self.reuse.changes.stable_directories(&self.tree);
+        if is_sampled {
+            stable.clear();
+        }
+        let observer = Observer::new(self.tree.clone(), stable);
         let cost = budget::cost(observer.size());
         // One in 16 is observed anyway, because the command may have become slower.
         let is_too_short = self.last_run_time.is_some_and(|time| time < cost);

@@ -1,6 +1,7 @@
 //! Stages the inputs of one action.
 //!
-//! 1. Read the input root's messages, except those that the input cache has.
+//! 1. Read the input root's messages, except those that the input cache has, and fetch the files
+//!    that only other machines have.
 //! 2. Copy a small root into a plain directory: sharing would cost more.
 //! 3. If the action may have an overlay, let the input cache plan which cached directories it can
 //!    use. Write the rest into the diff layer, and mount the overlay. An overlay can't rename or
@@ -19,7 +20,7 @@ use crate::{
         input_cache::{InputCache, OverlayPlan, pool::InputPool},
         staging_choice::{InputSharing, Staging},
         tree::{BYTES_PER_WEIGHT, Tree},
-        tree_reader::{fetch_files, read_input_root},
+        tree_reader::{fetch_files, prefetch_files, read_input_root},
         tree_writer::TreeWriter,
     },
     reuse::Candidate,
@@ -62,6 +63,7 @@ impl InputStager<'_> {
             Some(candidate) => candidate.tree.clone(),
             None => read_input_root(action, &context.limits, input_cache)?,
         };
+        prefetch_files(&tree, &action.blobs);
         let observer = self.reuse.and_then(|candidate| candidate.observer(staging));
         self.counts.are_verified = tree.size.large_bytes == 0;
         let is_small =
