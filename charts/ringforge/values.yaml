@@ -496,9 +496,9 @@ config:
     tree_cache_entries_max: 1000000
     # Obsolete: has no effect. The input cache is on disk, and counts toward store.bytes_max.
     tree_cache_memory_bytes_max: 0
-    # Maximum Bazel persistent workers; 0 = disabled. An action may see state that earlier actions
-    # of the same caller left in its worker.
-    persistent_workers_max: 0
+    # Maximum Bazel persistent workers; 0 = disabled. They need root. An action may see state that
+    # earlier actions of the same caller left in its worker.
+    persistent_workers_max: 64
     # How long an idle persistent worker is kept.
     persistent_workers_idle: 5m
     # How long an operation continues without a client before it is abandoned.

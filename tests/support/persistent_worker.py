@@ -153,6 +153,8 @@ def run(request):
         elif verb == "stat":
             found = os.stat(paths[0])
             output.append(f"{found.st_mode:o} {found.st_size} {found.st_nlink} {found.st_uid == os.getuid()}")
+        elif verb == "time":
+            output.append(str(int(os.stat(paths[0]).st_mtime)))
         elif verb == "fail":
             return 1, "it fails"
         elif verb == "try":

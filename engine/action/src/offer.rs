@@ -87,6 +87,7 @@ impl Offer {
             pool_only: limits.is_pool_only,
             secrets: limits.secrets_directory.is_some(),
             worker: None,
+            persistent_workers: false,
         }
     }
 

@@ -17,6 +17,15 @@ pub struct PersistentWorkerRequest {
     pub supports_multiplex: bool,
 }
 
+/// The caller whose persistent workers may run an action. No other caller gets those processes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WorkerOwner {
+    /// Empty without authentication.
+    pub name: String,
+    /// Whether the caller may not store results, so that those of its workers are private.
+    pub is_private: bool,
+}
+
 /// How requests and responses are encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WorkerProtocol {

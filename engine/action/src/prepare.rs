@@ -8,7 +8,7 @@ use crate::{
     filesystem_root::{RootPlacement, may_have_mount_points},
     foreign_properties::native_spelling,
     offer::{Admitted, Offer, pool_of},
-    persistent_worker_request::{PersistentWorkerRequest, requested_worker},
+    persistent_worker_request::{PersistentWorkerRequest, WorkerOwner, requested_worker},
     platform_properties::{allows_reuse, is_network_allowed, wants_writable_inputs},
     prefetched_root::PrefetchedRoot,
     resource_limits::{self, ComputeResources},
@@ -18,7 +18,7 @@ use crate::{
 };
 use base::{
     blob_error::BlobError,
-    digest::{Digest, DigestFunction},
+    digest::{Digest, DigestFunction, HASH_BYTES},
     reapi::{
         message::{MESSAGE_BYTES_MAX, check_message_size, decode_message},
         paths::{PATH_BYTES_MAX, check_name, resolve_output_path},
@@ -26,12 +26,13 @@ use base::{
         stages::usage_from_metadata,
     },
     settings::platform_names::{IMAGE_PROPERTY, PERSISTENT_WORKER_PROPERTIES},
+    tier::results::result_key,
     trace::{self, SpanContext},
 };
 use bytes::Bytes;
 use cache::{
     Cas, OpenDisk,
-    action_cache::{command_key, reused_run},
+    action_cache::{command_key, private_owner, reused_run},
 };
 use futures_util::future::join;
 use prost::Message;
@@ -105,9 +106,10 @@ pub struct PreparedAction {
     pub secrets: Vec<String>,
     /// The persistent worker that may run it.
     pub persistent_worker: Option<PersistentWorkerRequest>,
-    /// The client that it runs for. Clients share no persistent worker; with `None`, the action
-    /// runs in its own sandbox.
-    pub caller: Option<Arc<str>>,
+    /// Whether it has a property for persistent workers, even if it can't run here.
+    pub asks_for_worker: bool,
+    /// With `None`, the action runs in its own sandbox.
+    pub worker_owner: Option<WorkerOwner>,
     /// Whether the client acts on each stage, and has to be told at once. Otherwise a short
     /// execution is reported once, with its end.
     pub immediate_updates: bool,
@@ -191,6 +193,20 @@ impl PreparedAction {
         self.caller_hash = Digest::of(name.as_bytes()).hash_prefix();
     }
 
+    /// Its caller, if its result may turn out to be private.
+    #[must_use]
+    pub fn private_owner(&self) -> Option<&str> {
+        self.worker_owner.as_ref().filter(|owner| owner.is_private).map(|owner| &*owner.name)
+    }
+
+    /// Equal for the actions that may share a run.
+    #[must_use]
+    pub fn run_key(&self) -> [u8; HASH_BYTES] {
+        let key = result_key(&self.instance, self.digest);
+        let of_owner = |owner: &str| *Digest::of(&[&key, owner.as_bytes()].concat()).hash();
+        self.private_owner().map_or(key, of_owner)
+    }
+
     /// The digest under which a result is cached; `None` if it must not be.
     pub fn cache_key(&self, result: &ActionResult) -> Option<Digest> {
         (result.exit_code == 0 && self.cacheable).then_some(self.digest)
@@ -204,7 +220,10 @@ impl PreparedAction {
             let node = metadata.worker.clone();
             writer = ResultWriter { caller: String::new(), build: run.build, node, ..writer };
         }
-        self.blobs.clone().with_writer(writer)
+        match private_owner(result) {
+            Some(_) => self.blobs.for_private_results().with_writer(writer),
+            None => self.blobs.clone().with_writer(writer),
+        }
     }
 
     /// Whether a copy of its image is or was on this disk.
@@ -314,6 +333,7 @@ pub async fn prepare_action(
     let platform_hash = hash_platform(&requested);
     // Their values differ often, and decide nothing about the node.
     let is_for_worker = |name: &str| PERSISTENT_WORKER_PROPERTIES.contains(&native_spelling(name));
+    let asks_for_worker = requested.properties.iter().any(|one| is_for_worker(&one.name));
     requested.properties.retain(|one| !is_for_worker(&one.name));
     let secrets = requested_secrets(&requested, &limits.platform_properties)?;
     let devices = limits.devices.requested(platform);
@@ -370,7 +390,8 @@ pub async fn prepare_action(
         sandbox,
         secrets,
         persistent_worker,
-        caller: None,
+        asks_for_worker,
+        worker_owner: None,
         immediate_updates: false,
         caller_hash: 0,
         written_by: Box::default(),

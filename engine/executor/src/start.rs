@@ -141,8 +141,12 @@ fn start_workers(
     workers: &mut Workers,
 ) -> io::Result<LocalExecutor> {
     let WorkerChannels { reporter, jobs, follower_inbox, clock } = channels;
-    let persistent_workers =
-        PersistentWorkerPool::open(config.persistent_workers, config.scheduler.slots, clock);
+    let persistent_workers = PersistentWorkerPool::open(
+        config.persistent_workers,
+        config.scheduler.slots,
+        config.scheduler.capacity.memory_bytes,
+        clock,
+    );
     let first_cpu = uuid::Uuid::new_v4().as_fields().0 as usize;
     let reuses = config.limits.reuses_results && sandboxes.input_sharing.can_observe();
     let start_toolchain = || {

@@ -168,10 +168,14 @@ impl Worker {
         if let Some(outcome) = reuse.as_mut().and_then(Candidate::reuse_result) {
             return outcome;
         }
+        let (pool, slot) = (self.persistent_workers.clone(), self.slot.number);
+        let set_memory = |bytes| pool.iter().for_each(|pool| pool.set_action_memory(slot, bytes));
+        let declared_bytes = job.attempt.action.reservation.memory_bytes;
         let mut run = ActionRun {
             context,
             job,
             report,
+            report_memory: &|bytes| set_memory(declared_bytes.max(bytes)),
             times: Timestamps::queued_at(job.attempt.queued),
             usage: MeasuredUsage { may_be_reused: context.reuse.is_some(), ..Default::default() },
             result: ActionResult::default(),
@@ -191,6 +195,7 @@ impl Worker {
         let generation = context.damage_generation();
         let space = context.disk().watch_space();
         let ended = run.read_secrets().and_then(|()| self.run_somewhere(&mut run, &mut borrowed));
+        set_memory(0);
         let ended = run.mask_messages(ended);
         let ended = self.check_disks(context, job, ended, run.result.exit_code);
         let ended = self.check_space(&run, &space, ended);

@@ -114,4 +114,6 @@ pub struct NodeLoad {
     pub forwards: bool,
     /// Whether any peer takes actions.
     pub has_executing_peers: bool,
+    /// Whether any executor has persistent workers.
+    pub has_persistent_workers: bool,
 }

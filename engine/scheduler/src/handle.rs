@@ -193,10 +193,15 @@ impl Executions {
     }
 
     /// Reports that a client has dropped its [`OperationWatch`], so that nothing starts for it.
-    pub fn note_listener_left(&self, name: OperationName) {
+    /// `has_cancelled`: it has ended the call itself, and has not lost its connection.
+    pub fn note_listener_left(&self, name: OperationName, has_cancelled: bool) {
         // A cancelled build drops thousands, which must not fill the inbox. A tick finds the rest.
         if self.requests.len() < REQUESTS_MAX / 2 {
-            drop(self.requests.try_send(Box::new(move |queue| queue.note_listener_left(&name))));
+            drop(
+                self.requests.try_send(Box::new(move |queue| {
+                    queue.note_listener_left(&name, has_cancelled)
+                })),
+            );
         }
     }
 

@@ -41,8 +41,7 @@ pub fn start_scheduler(
     let (requests, inbox) = async_channel::bounded(REQUESTS_MAX);
     let (jobs_sender, jobs) = job_queue(config.slots);
     let (followers, follower_inbox) = OutputFollowers::new();
-    let offer = start_executor.as_ref().map(|_| Offer::encode(&limits, config.capacity));
-    config.offer.clone_from(&offer);
+    let mut offer = start_executor.as_ref().map(|_| Offer::encode(&limits, config.capacity));
     if offer.is_none() {
         config.slots = 0;
         config.capacity = ComputeResources::default();
@@ -50,6 +49,8 @@ pub fn start_scheduler(
     let reporter = AttemptReporter(requests.clone());
     let channels = WorkerChannels { reporter, jobs, follower_inbox, clock };
     let executor = start_executor.map(|start| start(channels)).transpose()?.unwrap_or_default();
+    offer.iter_mut().for_each(|offer| offer.persistent_workers = executor.has_persistent_workers);
+    config.offer.clone_from(&offer);
     let (load_sender, load) = watch::channel(NodeLoad::default());
     let (forwarded_sender, forwarded_actions) = async_channel::bounded(FORWARDED_ACTIONS_MAX);
     let peers = PeerDispatch::new(forwarded_sender, requests.clone(), load_sender);

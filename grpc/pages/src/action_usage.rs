@@ -40,6 +40,9 @@ pub(crate) fn usage_json(usage: &ActionUsage) -> Value {
             "lost_microseconds": run.lost_microseconds,
         })),
         "image_digest": usage.image_digest,
-        "worker": usage.worker.map(|worker| json!({ "actions_before": worker.actions_before })),
+        "worker": usage.worker.as_ref().map(|worker| json!({
+            "actions_before": worker.actions_before,
+            "private_to": worker.private_to,
+        })),
     })
 }

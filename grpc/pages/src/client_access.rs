@@ -87,7 +87,8 @@ impl ClientAccess {
 
     /// All lines for `.bazelrc`, if the gRPC port serves the pages.
     pub fn bazelrc(&self, is_cache_only: Option<bool>) -> String {
-        let view = self.bazelrc_view(is_cache_only);
+        // A first build has to work with any version, and the flag for workers needs Bazel 6.
+        let view = self.bazelrc_view(is_cache_only, false);
         let [lines, events] = ["lines", "event_lines"].map(|key| view[key].as_str().unwrap_or(""));
         let note =
             is_cache_only.is_none().then(|| format!("# {}\n", UNKNOWN_EXECUTION_NOTE.trim_end()));
@@ -136,7 +137,11 @@ impl ClientAccess {
     }
 
     /// The lines for `.bazelrc`, and what to replace in them.
-    pub(crate) fn bazelrc_view(&self, is_cache_only: Option<bool>) -> Value {
+    pub(crate) fn bazelrc_view(
+        &self,
+        is_cache_only: Option<bool>,
+        has_persistent_workers: bool,
+    ) -> Value {
         let file = |is_needed: bool, name: &str| is_needed.then(|| name.to_owned());
         let flags = BazelFlags {
             url: self.url(),
@@ -148,6 +153,7 @@ impl ClientAccess {
                 file(self.needs_certificate(), "client.key"),
             ],
             token: (self.login == Login::Token).then(|| "TOKEN".to_owned()),
+            has_persistent_workers,
             ..BazelFlags::default()
         };
         let notes = [

@@ -36,7 +36,10 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
         "version": env!("CARGO_PKG_VERSION"),
         "started_ms": unix_ms(pages.started),
         "uptime_ms": pages.started.elapsed().unwrap_or_default().as_millis() as u64,
-        "bazelrc": pages.access.bazelrc_view(pages.context.is_cache_only()),
+        "bazelrc": pages.access.bazelrc_view(
+            pages.context.is_cache_only(),
+            pages.context.has_persistent_workers(),
+        ),
         "rates": pages.rates.borrow().graphs(&pages.requests),
         "builds": builds,
         "connections": snapshot.connections.iter().sum::<usize>(),

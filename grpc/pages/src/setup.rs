@@ -14,8 +14,9 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
     let may = |permission| request.caller.has_permission(permission, pages.access.instance());
     let is_cache_only =
         if may(Permission::Execute) { pages.context.is_cache_only() } else { Some(true) };
+    let has_workers = pages.context.has_persistent_workers();
     let view = json!({
-        "bazelrc": pages.access.with_token_in_url().bazelrc_view(is_cache_only),
+        "bazelrc": pages.access.with_token_in_url().bazelrc_view(is_cache_only, has_workers),
         "may_write_results": may(Permission::WriteAc),
         "has_ca": pages.access.private_ca().is_some(),
     });

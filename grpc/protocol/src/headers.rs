@@ -9,6 +9,8 @@ pub const CALLER_HEADER: &str = "ringforge-caller-bin";
 /// In the same response: the role of the caller's token, or nothing.
 pub const ROLE_HEADER: &str = "ringforge-role-bin";
 pub const PAGES_HEADER: &str = "ringforge-pages";
+/// In the same response: an executor has persistent workers.
+pub const PERSISTENT_WORKERS_HEADER: &str = "ringforge-persistent-workers";
 /// A trailer of GetCapabilities: the node offers execution, but knows no executor yet.
 pub const PROVISIONAL_HEADER: &str = "ringforge-provisional";
 

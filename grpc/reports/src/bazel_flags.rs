@@ -21,6 +21,9 @@ pub struct BazelFlags {
     pub pages_url: Option<String>,
     /// Needs Bazel 7.
     pub compresses: bool,
+    /// Whether the farm has persistent workers. Their flag changes the digests of actions, so a
+    /// client that only reads the cache needs it too.
+    pub has_persistent_workers: bool,
     /// Whether the Bazel server outlives its command, and so can send the last events afterwards.
     /// That of a CI job does not.
     pub sends_events_later: bool,
@@ -63,6 +66,8 @@ impl BazelFlags {
         let flags = [
             Some(format!("--jobs={JOBS}")),
             self.compresses.then(|| "--remote_cache_compression".to_owned()),
+            self.has_persistent_workers
+                .then(|| "--experimental_remote_mark_tool_inputs".to_owned()),
             flag("bes_upload_mode", self.sends_events_later.then_some("fully_async")),
         ];
         flags.into_iter().flatten().collect()

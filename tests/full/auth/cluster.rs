@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use tonic::{Code, Request};
 
 const SECRET: &str = "a secret that nodes share";
-const EXECUTE: &str = "/build.bazel.remote.execution.v2.Execution/Execute";
+pub(super) const EXECUTE: &str = "/build.bazel.remote.execution.v2.Execution/Execute";
 const UPDATE: &str = "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchUpdateBlobs";
 
 fn settings(fixture: &Fixture) -> Settings {

@@ -1,14 +1,29 @@
-//! Persistent workers keep state between actions, so each serves one caller, and none serves
-//! callers who may not write results.
+//! Persistent workers keep state between actions, so each serves one caller. If that caller may not
+//! store results, no other gets those of its workers.
 
-use crate::auth::{Fixture, bearer, caller::Caller, cluster::execute};
-use proto::{any, node::ActionUsage, reapi::ExecuteResponse};
+use crate::auth::{
+    Fixture, bearer,
+    caller::Caller,
+    cluster::{EXECUTE, execute, put},
+    token,
+};
+use prost::Message;
+use proto::{
+    any,
+    longrunning::Operation,
+    node::ActionUsage,
+    reapi::{ExecuteResponse, execution_stage::Value as Stage},
+};
 use ringforge_tests::{
     Node,
     action::{InputTree, Job},
+    binary,
+    build_tools::run_to_exit,
+    client::operation_metadata,
     cluster::Cluster,
-    require_root,
+    require_root, status_and_output,
 };
+use std::process::Command;
 
 fn worker_job(text: &str) -> Job {
     let tool = include_str!("../../support/persistent_worker.py");
@@ -23,18 +38,16 @@ fn actions_before(response: &ExecuteResponse) -> Option<u64> {
     usage.worker.map(|worker| worker.actions_before)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_persistent_worker_serves_one_caller_who_may_write_results() {
-    require_root!();
-    let fixture = Fixture::new();
-    let grants = "ci * read+write_cas+write_ac+execute, dev * read+write_cas+write_ac+execute, \
-                  guest * read+write_cas+execute";
+/// A node and a farm, in which `ci` and `ops` may store results, and `alice` and `bob` may not.
+fn start_team(fixture: &Fixture) -> (Node, Cluster) {
+    let grants = "ci * read+write_cas+write_ac+execute, ops * read+write_cas+write_ac+execute+admin, \
+                  alice * read+write_cas+execute, bob * read+write_cas+execute, \
+                  anonymous * read+write_cas+execute";
     let settings = [
-        ("AUTH__TOKENS", &*fixture.write_tokens(&["ci", "dev", "guest"])),
+        ("AUTH__TOKENS", &*fixture.write_tokens(&["ci", "ops", "alice", "bob"])),
         ("AUTH__GRANTS", grants),
-        ("EXECUTION__PERSISTENT_WORKERS_MAX", "4"),
+        ("EXECUTION__SLOTS", "4"),
     ];
-    let node = Node::temporary(&settings);
     let farm = Cluster::start_each(2, |i| {
         let role = ("CLUSTER__ROLE", if i == 1 { "storage" } else { "executor" });
         let cluster =
@@ -42,14 +55,107 @@ async fn a_persistent_worker_serves_one_caller_who_may_write_results() {
         let all = settings.iter().chain(&cluster);
         all.map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
     });
-    for address in [node.address(), farm.node(1).address()] {
-        for (name, expected) in
-            [("ci", Some(0)), ("dev", Some(0)), ("guest", None), ("ci", Some(1)), ("dev", Some(1))]
-        {
-            let caller = Caller::connect(&address, Some(&bearer(name))).await;
-            let response = execute(&caller, &worker_job(name)).await;
-            assert_eq!(actions_before(&response), expected, "{name} at {address}");
+    (Node::temporary(&settings), farm)
+}
+
+async fn execute_as(node: &Node, name: &str, job: &Job) -> ExecuteResponse {
+    let token = (name != "anonymous").then(|| bearer(name));
+    execute(&Caller::connect(&node.address(), token.as_deref()).await, job).await
+}
+
+/// Runs a command as `ops`, and returns its output.
+fn administer(fixture: &Fixture, node: &Node, command: &str, argument: &str) -> String {
+    let token_file = fixture.write_file("ops", &token("ops"));
+    let arguments = [command, argument, "--token-file", &token_file, "--node", &node.address()];
+    let (_, output, errors) =
+        status_and_output(&run_to_exit(Command::new(binary()).args(arguments)));
+    output + &errors
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_persistent_worker_serves_one_caller() {
+    require_root!();
+    let fixture = Fixture::new();
+    let (node, farm) = start_team(&fixture);
+    for node in [&node, farm.node(1)] {
+        for round in 0..2 {
+            for name in ["ci", "ops", "alice", "bob", "anonymous"] {
+                let response =
+                    execute_as(node, name, &worker_job(&format!("{name} {round}"))).await;
+                let expected = (name != "anonymous").then_some(round);
+                assert_eq!(actions_before(&response), expected, "{name} at {}", node.address());
+            }
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_result_from_the_worker_of_a_developer_is_cached_for_no_other_caller() {
+    require_root!();
+    let fixture = Fixture::new();
+    let (node, farm) = start_team(&fixture);
+    for node in [&node, farm.node(1)] {
+        let job = worker_job("shared");
+        let action = format!("{}/{}", job.digest().hash, job.digest().size_bytes);
+        for (step, (name, is_hit)) in [
+            ("alice", false),
+            ("alice", true),
+            ("bob", false),
+            ("bob", true),
+            ("delete", false),
+            ("bob", false),
+            ("recall", false),
+            ("bob", false),
+            ("ci", false),
+            ("alice", true),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            let output = match name {
+                "delete" => administer(&fixture, node, name, &action),
+                "recall" => administer(&fixture, node, name, "--caller=token:bob"),
+                _ => {
+                    let response = execute_as(node, name, &job).await;
+                    assert_eq!(response.cached_result, is_hit, "step {step}");
+                    continue;
+                }
+            };
+            assert!(output.contains('1') && !output.contains("private"), "{output}");
+        }
+        // It ran in its own sandbox after the worker had failed.
+        let job = worker_job("x\nfail-here");
+        assert_eq!(actions_before(&execute_as(node, "alice", &job).await), None);
+        assert!(execute_as(node, "ci", &job).await.cached_result);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_other_caller_joins_a_run_in_the_worker_of_a_developer() {
+    require_root!();
+    let fixture = Fixture::new();
+    let (node, farm) = start_team(&fixture);
+    for node in [&node, farm.node(1)] {
+        // These never end, so each caller either joins the run or starts another.
+        let job = worker_job("x\nhang");
+        let mut streams = Vec::new();
+        for name in ["alice", "ci", "bob", "alice"] {
+            let caller = Caller::connect(&node.address(), Some(&bearer(name))).await;
+            put(&caller, job.blobs()).await;
+            let mut stream =
+                caller.open_stream(EXECUTE, job.request().encode_to_vec().into()).await.unwrap();
+            let start = loop {
+                let operation = Operation::decode(stream.message().await.unwrap().unwrap());
+                let metadata = operation_metadata(&operation.unwrap());
+                if metadata.stage == Stage::Executing as i32 {
+                    break metadata.partial_execution_metadata.unwrap().worker_start_timestamp;
+                }
+            };
+            streams.push((start.unwrap(), stream, caller));
+        }
+        let starts: Vec<_> = streams.iter().map(|(start, ..)| *start).collect();
+        assert!(starts[0] != starts[1] && starts[0] != starts[2] && starts[1] != starts[2]);
+        assert_eq!(starts[0], starts[3]);
     }
 }
 

@@ -1,8 +1,7 @@
 //! Tests of the shared cache while a node hangs or is full.
 
 use crate::cluster::shared_cache::{
-    CACHE_ONLY, assert_all_found, find_result, result_with, texts,
-    wait_until_shared,
+    CACHE_ONLY, assert_all_found, find_result, result_with, texts, wait_until_shared,
 };
 use bytes::Bytes;
 use proto::{
@@ -13,8 +12,7 @@ use ringforge_tests::{
     Node,
     client::{Client, blob_name, digest, digest_by},
     cluster::{Cluster, Settings},
-    eventually, free_address,
-    random_bytes,
+    eventually, free_address, random_bytes,
 };
 
 /// Results that a test writes.

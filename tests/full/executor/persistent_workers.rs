@@ -78,7 +78,7 @@ async fn each_path_of_the_input_root_has_its_own_worker() {
 #[tokio::test]
 async fn a_worker_gives_the_same_results_as_separate_processes() {
     require_root!();
-    let (node, without_worker) = (node("1").await, own_node(&[]).await);
+    let (node, without_worker) = (node("1").await, node("0").await);
     let a = ["copy in/a o", "write new/deep/er x", "say first", "list"];
     let b = ["copy in/b o", "write left-behind x", "say second", "list"];
     for protocol in ["proto", "json"] {
@@ -140,6 +140,40 @@ async fn an_action_that_a_worker_fails_runs_without_it_and_the_worker_is_replace
         check(line).await;
     }
     assert!(node.process.log().contains("the worker exits now"));
+}
+
+#[tokio::test]
+async fn a_worker_never_sees_two_contents_with_one_size_and_second() {
+    require_root!();
+    let node = node("1").await;
+    let mut times = Vec::new();
+    for content in ["1", "2", "1", "3"] {
+        let inputs = inputs(TOOL, &["time source"]).file("source", content);
+        let job = Job::new(&["./tool", "@args"]).inputs(inputs).do_not_cache();
+        times.push(stderr_and_code(&node, &node.run(&with_worker_key(job, &[])).await).await.0);
+    }
+    assert_eq!(times, ["946684800", "946684801", "946684802", "946684803"]);
+}
+
+#[tokio::test]
+async fn an_idle_worker_gives_way_to_an_action_that_needs_its_memory() {
+    require_root!();
+    let node =
+        own_node(&[("EXECUTION__MEMORY_BYTES_MAX", "400MiB"), ("METRICS__LISTEN", "127.0.0.1:0")])
+            .await;
+    let hold = "python3 -c 'import os, time; m = b\"x\" * (300 << 20); time.sleep(1000)'";
+    assert_eq!(run_successfully(&node, &worker_job(&["keep 100"])).await, Some(0));
+    for (reserved, expected) in [("50MiB", 1), ("300MiB", 0)] {
+        node.expect_success(&Job::shell("true").platform(&[("reserved-memory", reserved)])).await;
+        let job =
+            worker_job(&["keep 100", &format!("say {reserved}")][usize::from(expected > 0)..]);
+        assert_eq!(run_successfully(&node, &job).await, Some(expected), "{reserved}");
+    }
+    // This one has declared nothing.
+    let job = Job::shell(hold);
+    node.put(job.blobs()).await;
+    let _running = node.start(job.request()).await.unwrap();
+    node.process.wait_for_metric("ringforge_persistent_workers", 0.0);
 }
 
 #[tokio::test]
@@ -286,7 +320,7 @@ async fn actions_with_another_tool_flag_or_limit_share_no_worker() {
 #[tokio::test]
 async fn actions_unfit_for_a_worker_run_without_one() {
     require_root!();
-    let node = node("1").await;
+    let (none, node) = (node("0").await, node("1").await);
     let with = |arguments: &[&str]| {
         with_worker_key(Job::new(arguments).inputs(inputs(TOOL, &["say x"])), &[])
     };
@@ -302,18 +336,13 @@ async fn actions_unfit_for_a_worker_run_without_one() {
     ] {
         assert_eq!(run_successfully(&node, &job).await, None, "{what}");
     }
-    let none = own_node(&[]).await;
-    assert_eq!(
-        run_successfully(&none, &worker_job(&["say x"])).await,
-        None,
-        "there are no workers by default"
-    );
+    assert_eq!(run_successfully(&none, &worker_job(&["say x"])).await, None, "they are off");
 }
 
 #[tokio::test]
 async fn a_worker_changes_inputs_as_copies_and_only_for_one_action() {
     require_root!();
-    let (node, without_worker) = (node("1").await, own_node(&[]).await);
+    let (node, without_worker) = (node("1").await, node("0").await);
     let tree = InputTree::new().file("a", "x").file("b", "x").executable("c", vec![7; 2 << 20]);
     let lines =
         ["stat d/a", "stat d/b", "stat d/c", "list", "try d/a", "write d/b y", "try d/c", "list"];

@@ -13,9 +13,13 @@ use proto::{
 use ringforge_tests::{
     TIME_LIMIT,
     action::Job,
-    client::{ExecutionStream, get_request, operation_metadata},
+    client::{Client, ExecutionStream, get_request, operation_metadata},
     connected_node::{ConnectedNode, own_node},
     eventually, require_root,
+};
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpListener, TcpStream},
 };
 use tonic::{Code, metadata::MetadataValue};
 
@@ -202,6 +206,33 @@ async fn cancelling_a_running_action_kills_all_its_processes() {
     let request = get_request(job.digest());
     let cached = node.action_cache.clone().get_action_result(request).await;
     assert_eq!(cached.unwrap_err().code(), Code::NotFound);
+}
+
+#[tokio::test]
+async fn a_cancelled_call_frees_its_slot_and_a_lost_connection_does_not() {
+    require_root!();
+    let settings = [("EXECUTION__ABANDON_AFTER", "1h"), ("EXECUTION__SLOTS", "2")];
+    let node = own_node(&settings).await;
+    let [lost, cancelled] = ["sleep 1000", "sleep 1001"].map(Job::shell);
+    node.put([lost.blobs(), cancelled.blobs()].concat()).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (relay_address, address) =
+        (listener.local_addr().unwrap().to_string(), node.process.address());
+    let relay = tokio::spawn(async move {
+        let (mut client, _) = listener.accept().await.unwrap();
+        copy_bidirectional(&mut client, &mut TcpStream::connect(address).await.unwrap()).await
+    });
+    let mut lost = Client::connect(&relay_address).await.start(lost.request()).await.unwrap();
+    let mut cancelled = node.start(cancelled.request()).await.unwrap();
+    lost.wait_for_stage(Stage::Executing).await;
+    cancelled.wait_for_stage(Stage::Executing).await;
+    relay.abort();
+    lost.next().await.unwrap_err();
+    drop(cancelled);
+    node.expect_success(&Job::shell("true")).await;
+    let listed = node.operations.clone().list_operations(ListOperationsRequest::default()).await;
+    let running = listed.unwrap().into_inner().operations.into_iter().filter(|one| !one.done);
+    assert_eq!(running.map(|one| one.name).collect::<Vec<_>>(), [lost.operation.name]);
 }
 
 #[tokio::test]

@@ -32,7 +32,7 @@ async fn an_idle_worker_is_ended_and_actions_and_failures_are_counted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn requests_for_disabled_workers_are_counted_and_logged_once() {
     require_root!();
-    let fixture = Fixture::start(&[]).await;
+    let fixture = Fixture::start(&[("EXECUTION__PERSISTENT_WORKERS_MAX", "0")]).await;
     let key = [("persistentWorkerKey", "key")];
     for (properties, count) in [(&[][..], 0.0), (&key, 1.0), (&key, 2.0)] {
         fixture.client.expect_success(&Job::shell("true").platform(properties)).await;

@@ -3,7 +3,7 @@
 //! A writer never waits: when a queue is full, the event is dropped and counted.
 
 use super::stored_result::current_time;
-use crate::ActionCache;
+use crate::{ActionCache, action_cache::is_private_instance};
 use base::{
     clock::Clock,
     digest::{Digest, DigestFunction},
@@ -115,6 +115,10 @@ impl ActionCache<'_> {
         timed_out: bool,
         is_cached_execution: bool,
     ) {
+        // Its caller could make any action look flaky.
+        if is_private_instance(&self.cas.instance) {
+            return;
+        }
         let writer = self.cas.writer.as_deref().cloned();
         let run = ActionRun {
             time_ms: (current_time(Clock::start()) / 1000).cast_signed(),

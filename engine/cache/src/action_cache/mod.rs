@@ -7,6 +7,7 @@
 //! | asset | instance, URI and qualifiers | `asset.rs` |
 //! | chunk list | blob and chunking function | `../chunks/chunk_list.rs` |
 //! | observed runs | instance and action, without its inputs | `reuse.rs` |
+//! | private result | instance and action | `private_results.rs` |
 //! | tombstone | that of the deleted record | `delete.rs` |
 //!
 //! Every record is encoded as an ActionResult that names its blobs as outputs (`stored_result.rs`),
@@ -23,6 +24,7 @@ mod hit_decision;
 mod lookup;
 pub(crate) mod lookup_order;
 pub(crate) mod output_prefetch;
+mod private_results;
 mod provenance;
 mod raw;
 mod referenced_blobs;
@@ -38,6 +40,7 @@ pub use self::{
     deletion_set::DeletionSet,
     events::{FinishedRun, ResultEvents, TEST_MNEMONIC},
     lookup::CompleteResult,
+    private_results::{client_instance, is_private_instance, private_instance, private_owner},
     provenance::{ResultRecord, UnusableRecord},
     raw::RawEntry,
     referenced_blobs::{TreeLimits, UnusableResult, directly_referenced_blobs},

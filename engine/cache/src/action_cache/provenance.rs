@@ -3,6 +3,7 @@
 use super::stored_result::{decode_stored, is_from_upstream, is_newer, stored_origin};
 use crate::{
     ActionCache,
+    action_cache::is_private_instance,
     cluster::{Replicas, ResultKey, Role},
 };
 use base::{blob_error::BlobError, digest::Digest, tier::results::result_key};
@@ -43,7 +44,7 @@ impl ResultRecord {
     pub fn decode(stored: &Bytes) -> std::result::Result<Self, UnusableRecord> {
         let result = decode_stored(stored).ok_or(UnusableRecord::NoResult)?;
         let (instance, action) = stored_origin(stored).ok_or(UnusableRecord::Unnamed)?;
-        if instance.starts_with('\0') {
+        if instance.starts_with('\0') && !is_private_instance(&instance) {
             return Err(UnusableRecord::NoResult);
         }
         let fields = StoredResult::decode(stored.clone()).unwrap_or_default();

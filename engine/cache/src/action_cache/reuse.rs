@@ -92,7 +92,7 @@ fn run_key(run: &ObservedRun) -> Digest {
     Digest::of(&[run.action.as_bytes(), &run.result].concat())
 }
 
-fn usage_of(result: &ActionResult) -> Option<ActionUsage> {
+pub(super) fn usage_of(result: &ActionResult) -> Option<ActionUsage> {
     result.execution_metadata.as_ref()?.auxiliary_metadata.iter().find_map(of_any)
 }
 

@@ -10,7 +10,8 @@ use crate::{
     persistent_worker::manifest::{ActionFiles, Manifest, ManifestEntry},
 };
 use action::{
-    ExecError, ExecLimits, PreparedAction, persistent_worker_request::PersistentWorkerRequest,
+    ExecError, ExecLimits, PreparedAction,
+    persistent_worker_request::{PersistentWorkerRequest, WorkerOwner},
 };
 use base::digest::Digest;
 use futures_lite::future::block_on;
@@ -45,10 +46,9 @@ impl WorkerAction {
     /// # Errors
     /// `NoWorker` for an action that has to run in its own sandbox; as [`read_input_root`].
     pub(crate) fn read(action: &PreparedAction, limits: &ExecLimits) -> Result<Self, ExecError> {
-        let (Some(requested), Some(caller)) = (&action.persistent_worker, &action.caller) else {
-            return Err(ExecError::NoWorker(
-                "the client is unidentified, or may not use persistent workers".to_owned(),
-            ));
+        let (Some(requested), Some(owner)) = (&action.persistent_worker, &action.worker_owner)
+        else {
+            return Err(ExecError::NoWorker("the client is unidentified".to_owned()));
         };
         let (mut program, files) = split_command_line(&action.arguments)?;
         program.push(PERSISTENT_WORKER_FLAG.to_owned());
@@ -69,7 +69,7 @@ impl WorkerAction {
         let mut requested = requested.clone();
         // Working directories of a multiplex worker lie in its root, and paths start there.
         requested.supports_multiplex &= action.working_directory.is_empty();
-        let key = worker_key(action, (&requested, caller), (&program, &contents.tools));
+        let key = worker_key(action, (&requested, owner), (&program, &contents.tools));
         Ok(Self { key, requested, program, arguments, files: contents })
     }
 }
@@ -159,7 +159,7 @@ fn resolve_path(directory: &str, path: &str) -> Option<String> {
 /// Hashes everything that a worker is made of, and the client that it works for.
 fn worker_key(
     action: &PreparedAction,
-    (requested, caller): (&PersistentWorkerRequest, &str),
+    (requested, owner): (&PersistentWorkerRequest, &WorkerOwner),
     (program, tools): (&[String], &Manifest),
 ) -> Digest {
     let mut text = Vec::new();
@@ -169,7 +169,8 @@ fn worker_key(
         text.extend_from_slice(part);
     };
     add(action.instance.as_bytes());
-    add(caller.as_bytes());
+    // With its rights: a caller who gets `write_ac` later must not keep its workers.
+    add(format!("{owner:?}").as_bytes());
     add(format!("{requested:?} {:?} {:?}", action.resource_limits, action.reservation).as_bytes());
     let image = action.image.as_ref().map(|image| (&image.current().root, &image.process));
     add(format!("{image:?} {} {:?}", action.network, action.sandbox.exec_root_path).as_bytes());

@@ -1,5 +1,8 @@
 //! The persistent workers of a node. An action gets one that was started for the same key. Workers
 //! are started and ended without the pool's lock.
+//!
+//! The scheduler gives all memory to actions. So idle workers may use only half of what running
+//! actions leave free, and end as those start or grow.
 
 use crate::persistent_worker::{
     failed_starts::{FailedStarts, SUSPENSION},
@@ -9,6 +12,7 @@ use base::{clock::Clock, digest::Digest};
 use parking_lot::Mutex;
 use scheduler::PersistentWorkerCounts;
 use std::{
+    cmp::Reverse,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -44,6 +48,9 @@ pub(crate) struct PersistentWorkerPool {
     slot_numbers: Arc<SlotNumbers>,
     processes: Mutex<Vec<PooledProcess>>,
     failed_starts: Mutex<FailedStarts>,
+    /// The memory for actions, and what the action of each slot has declared or uses.
+    memory_bytes: u64,
+    action_bytes: Box<[AtomicU64]>,
     pub(crate) counters: PersistentWorkerCounters,
 }
 
@@ -95,6 +102,7 @@ impl PersistentWorkerPool {
     pub(crate) fn open(
         config: PersistentWorkersConfig,
         slots: usize,
+        memory_bytes: u64,
         clock: Clock,
     ) -> Option<Arc<Self>> {
         if config.max == 0 || !rustix::process::geteuid().is_root() {
@@ -107,6 +115,8 @@ impl PersistentWorkerPool {
             slot_numbers: Arc::new(slot_numbers),
             processes: Mutex::default(),
             failed_starts: Mutex::default(),
+            memory_bytes,
+            action_bytes: (0..slots).map(|_| AtomicU64::new(0)).collect(),
             counters: PersistentWorkerCounters::default(),
         }))
     }
@@ -225,6 +235,36 @@ impl PersistentWorkerPool {
                 && (idle >= self.config.idle || !process.is_usable(process.generation))
         };
         let removed: Vec<PooledProcess> = self.processes.lock().extract_if(.., is_over).collect();
+        drop(removed);
+        self.free_memory();
+    }
+
+    /// Records the memory of a slot's action, and ends the idle workers that are in its way.
+    pub(crate) fn set_action_memory(&self, slot: usize, bytes: u64) {
+        if self.action_bytes[slot].swap(bytes, Ordering::Relaxed) < bytes {
+            self.free_memory();
+        }
+    }
+
+    /// Ends idle workers in LRU order, until they are within their share of the memory.
+    fn free_memory(&self) {
+        let bytes = |worker: &PooledProcess| worker.process.memory_bytes.load(Ordering::Relaxed);
+        let mut processes = self.processes.lock();
+        if processes.is_empty() {
+            return;
+        }
+        let actions = self.action_bytes.iter().map(|bytes| bytes.load(Ordering::Relaxed));
+        let busy = processes.iter().filter(|worker| worker.busy_slots > 0).map(bytes);
+        let share = actions.chain(busy).fold(self.memory_bytes, u64::saturating_sub) / 2;
+        processes.sort_by_key(|worker| Reverse(worker.last_used));
+        let mut idle_bytes = 0;
+        let is_excess = |worker: &mut PooledProcess| {
+            let is_idle = worker.busy_slots == 0;
+            idle_bytes += if is_idle { bytes(worker) } else { 0 };
+            is_idle && idle_bytes > share
+        };
+        let removed: Vec<PooledProcess> = processes.extract_if(.., is_excess).collect();
+        drop(processes);
         drop(removed);
     }
 

@@ -21,7 +21,7 @@ use std::{
     },
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -52,6 +52,10 @@ pub(crate) struct WorkerProcess {
     pub(crate) last_request: AtomicI32,
     /// Slots that it was given, for a multiplex worker.
     pub(crate) slots_created: AtomicU64,
+    /// Its memory at the end of its last action.
+    pub(crate) memory_bytes: AtomicU64,
+    /// How often the inputs of any of its slots were replaced.
+    pub(crate) updates: AtomicU32,
     pub(crate) trash: Arc<Trash>,
     /// The name of its execution root.
     pub(crate) root_name: String,

@@ -27,7 +27,7 @@ use base::{
     reapi::stages::{INPUTS_STAGE, OUTPUTS_STAGE},
 };
 use bytes::Bytes;
-use proto::{reapi::ActionResult, worker::WorkResponse};
+use proto::{node::ActionWorker, reapi::ActionResult, worker::WorkResponse};
 use rustix::fs::CWD;
 use sandbox::{KILLED_EXIT_CODE, LaunchOptions, NodeCgroups, SlotCgroup, SpaceReport};
 use scheduler::{AttemptProgress, LiveOutput, OutputFiles, truncation_note};
@@ -36,7 +36,7 @@ use std::{
     os::fd::AsFd,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering},
     },
 };
 
@@ -166,8 +166,8 @@ fn try_worker(
     let slot = worker.slot()?;
     let previous_inputs = slot.workdir.totals();
     slot.process.disk_watch.add_inputs(action.files.manifest.totals());
-    let now = context.clock.wall_time();
-    slot.workdir.update_to(action.files.manifest, &context.store, &slot.process.trash, now)?;
+    let update = slot.process.updates.fetch_add(1, Ordering::Relaxed);
+    slot.workdir.update_to(action.files.manifest, &context.store, &slot.process.trash, update)?;
     slot.process.disk_watch.remove_inputs(previous_inputs);
     run.usage.inputs = std::mem::take(&mut slot.workdir.counts);
     drop(span);
@@ -193,8 +193,14 @@ fn try_worker(
     run.times.output_upload_completed = run.now();
     let process = &worker.process;
     run.usage.resource_limits = process.cgroup.as_ref().map(SlotCgroup::limits).unwrap_or_default();
-    run.usage.persistent_worker_actions = Some(pool.record_success(process));
+    record_worker(run, pool.record_success(process));
     Ok(result)
+}
+
+/// Marks the result as one of a worker. This decides who gets it.
+fn record_worker(run: &mut ActionRun<'_>, actions_before: u64) {
+    let private_to = run.attempt().action.private_owner().unwrap_or_default().to_owned();
+    run.usage.persistent_worker = Some(ActionWorker { actions_before, private_to });
 }
 
 /// Sends the request and waits for the response. After a kill for lack of memory the response is
@@ -222,6 +228,7 @@ fn run_and_measure(
     // A multiplex worker's memory belongs to all of its actions.
     let sharers = process.slots_created.load(Ordering::Relaxed).max(1);
     let memory = MemorySample::take(process.child.as_fd(), process.cgroup.as_ref());
+    process.memory_bytes.store(memory.bytes(), Ordering::Relaxed);
     run.usage.peak_bytes = memory.bytes() / sharers;
     response
 }
@@ -240,7 +247,7 @@ fn end_after_timeout(
     // Without the outputs the action has timed out all the same.
     let result = stored.and_then(Result::ok).unwrap_or_default();
     run.result = ActionResult { exit_code: KILLED_EXIT_CODE, ..result };
-    run.usage.persistent_worker_actions = Some(process.actions_done.load(Ordering::Relaxed));
+    record_worker(run, process.actions_done.load(Ordering::Relaxed));
     run.note_timeout();
     ExecError::TimedOut
 }
@@ -345,7 +352,7 @@ fn start_process(
         true => action.files.tools.with_parents(SLOTS_DIR),
         false => action.files.manifest.clone(),
     };
-    workdir.update_to(files, &context.store, &context.trash, context.clock.wall_time())?;
+    workdir.update_to(files, &context.store, &context.trash, 0)?;
     let mut spec = context.sandbox_spec(&root, prepared, owner);
     spec.arguments.clone_from(&action.program);
     spec.environment = worker_environment(prepared).cloned().collect();
@@ -383,6 +390,8 @@ fn start_process(
         has_failed: AtomicBool::new(false),
         last_request: AtomicI32::new(0),
         slots_created: AtomicU64::new(0),
+        memory_bytes: AtomicU64::new(0),
+        updates: AtomicU32::new(0),
         trash: context.trash.clone(),
         root_name: root_name.to_owned(),
         root: workdir.root().try_clone()?,

@@ -1,8 +1,8 @@
 //! The working directory of a persistent worker's actions. Its inputs are copies that belong to the
 //! worker's user, as in the root of any other action.
 //!
-//! 1. Before an action, replace the inputs that differ from the previous action's. New files get
-//!    the current time, so that a worker which caches by modification time notices them.
+//! 1. Before an action, replace the inputs that differ from the previous action's. Tools take an
+//!    equal size and time for equal content, so new files are a second later with each action.
 //! 2. Afterwards, remove every entry that the action has created or changed. The next action gets
 //!    new copies of those that it needs.
 //!
@@ -14,7 +14,7 @@ use crate::{
         directories::{DIRECTORY_MODE, DirectoryOwner, create_directory},
         file_source::{FileContent, FileSource},
         trash::{Trash, TrashDir},
-        tree_writer::create_file,
+        tree_writer::{INPUT_TIME, INPUT_TIMES, create_file},
     },
     outputs::collector::join_paths,
     persistent_worker::manifest::{Manifest, ManifestEntry},
@@ -24,19 +24,14 @@ use base::digest::Digest;
 use cache::Cas;
 use rustix::{
     fd::{AsFd, OwnedFd},
-    fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat},
+    fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat, Timespec, Timestamps},
     io::Errno,
 };
 use std::{
     collections::{HashMap, HashSet},
     fs::File,
     io::{self, Write},
-    time::{Duration, SystemTime},
 };
-
-/// The kernel's clock for file times lags by up to this much. New inputs are dated earlier, so that
-/// every write changes their time, and every output is newer.
-const FILE_CLOCK_LAG_MAX: Duration = Duration::from_millis(20);
 
 /// A working directory, and the inputs in it.
 #[derive(Debug)]
@@ -112,7 +107,8 @@ impl Workdir {
         self.totals
     }
 
-    /// Replaces the inputs by those of `wanted`. After an error the contents are unknown.
+    /// Replaces the inputs by those of `wanted`. After an error the contents are unknown. `update`
+    /// is the number of earlier actions of the process.
     ///
     /// # Errors
     /// `MissingBlobs` where the store has evicted a blob, `Disk` where a file of the worker is in
@@ -122,8 +118,10 @@ impl Workdir {
         wanted: Manifest,
         store: &Cas,
         trash: &Trash,
-        now: SystemTime,
+        update: u32,
     ) -> Result<(), ExecError> {
+        let time = Timespec { tv_sec: INPUT_TIME.tv_sec + i64::from(update), ..INPUT_TIME };
+        let times = Timestamps { last_modification: time, ..INPUT_TIMES };
         self.remove_unwanted(&wanted, trash)?;
         let is_new =
             |path: &String, entry: &ManifestEntry| self.manifest.entries.get(path) != Some(entry);
@@ -139,7 +137,7 @@ impl Workdir {
                     ManifestEntry::File(digest, is_executable) => {
                         let file = create_file(&parent, name, *is_executable)?;
                         self.fill_file(&file, *digest, &mut source)?;
-                        file.set_modified(now - FILE_CLOCK_LAG_MAX)?;
+                        rustix::fs::futimens(&file, &times)?;
                     }
                     ManifestEntry::Symlink(target) => {
                         rustix::fs::symlinkat(target, &parent, name)?;
@@ -328,7 +326,7 @@ mod tests {
         ] {
             let wanted = manifest(entries);
             for (path, change) in wanted.entries.keys().flat_map(|p| changes.map(|c| (p, c))) {
-                workdir.update_to(wanted.clone(), &store, &trash, SystemTime::UNIX_EPOCH).unwrap();
+                workdir.update_to(wanted.clone(), &store, &trash, 0).unwrap();
                 assert_eq!(list(&root, ""), wanted.entries, "{entries:?} {path}");
                 // Not every change applies to every kind of entry.
                 let _ = change(&root.join(path));
@@ -337,11 +335,11 @@ mod tests {
             }
         }
         // A symlink that the worker puts in the place of a directory later is not followed.
-        workdir.update_to(manifest(&["d/"]), &store, &trash, SystemTime::UNIX_EPOCH).unwrap();
+        workdir.update_to(manifest(&["d/"]), &store, &trash, 0).unwrap();
         fs::remove_dir(root.join("d")).unwrap();
         symlink(parent.path(), root.join("d")).unwrap();
         let wanted = manifest(&["d/", "d/file"]);
-        let refused = workdir.update_to(wanted, &store, &trash, SystemTime::UNIX_EPOCH);
+        let refused = workdir.update_to(wanted, &store, &trash, 0);
         assert!(matches!(refused, Err(ExecError::Disk(_))), "{refused:?}");
         assert!(!parent.path().join("file").exists());
     }

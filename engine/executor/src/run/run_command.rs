@@ -138,8 +138,12 @@ impl ActionRun<'_> {
             if sample_start >= timeout {
                 return Ok(Some(Interruption::Timeout));
             }
-            memory
-                .add(|| MemorySample::take(child.as_fd(), cgroup), || context.oom_kills.refresh());
+            let take_sample = || {
+                let sample = MemorySample::take(child.as_fd(), cgroup);
+                (self.report_memory)(sample.bytes());
+                sample
+            };
+            memory.add(take_sample, || context.oom_kills.refresh());
             if let Some(cause) = overlay.and_then(|overlay| overlay.rerun_cause(true)) {
                 child.kill();
                 return Ok(Some(Interruption::Rerun(cause)));

@@ -64,6 +64,8 @@ pub(crate) struct ActionRun<'a> {
     pub(crate) job: &'a WorkerJob,
     /// Tells the queue how far the action is.
     pub(crate) report: &'a dyn Fn(AttemptProgress),
+    /// Tells the persistent workers how much memory the action needs.
+    pub(crate) report_memory: &'a dyn Fn(u64),
     pub(crate) times: Timestamps,
     pub(crate) usage: MeasuredUsage,
     pub(crate) result: ActionResult,
@@ -130,6 +132,7 @@ impl ActionRun<'_> {
         output: &mut Arc<OutputFiles>,
     ) -> Result<(), ExecError> {
         let action = &*self.job.attempt.action;
+        (self.report_memory)(0);
         let (mut root, ended) = self.run_faithfully(slot, output)?;
         let are_processes_dead = ended.is_ok();
         if let Ok(WaitOutcome::Exited(report)) = &ended {

@@ -32,8 +32,8 @@ pub(crate) struct MeasuredUsage {
     pub(crate) seems_oom_killed: bool,
     /// Set where the action was killed because it used too much disk.
     pub(crate) disk_excess: Option<DiskExcess>,
-    /// Set where a persistent worker ran the action: how many it had run before.
-    pub(crate) persistent_worker_actions: Option<u64>,
+    /// Set where a persistent worker ran the action.
+    pub(crate) persistent_worker: Option<ActionWorker>,
     /// Set if the command ran twice.
     pub(crate) discarded_run: Option<DiscardedRun>,
     pub(crate) may_be_reused: bool,
@@ -154,9 +154,7 @@ impl MeasuredUsage {
                 trees_laid_out: self.inputs.created_directories,
             }),
             bounds: (!self.resource_limits.is_unlimited()).then(|| self.limits_message()),
-            worker: self
-                .persistent_worker_actions
-                .map(|actions_before| ActionWorker { actions_before }),
+            worker: self.persistent_worker.clone(),
             image_digest: String::new(),
             discarded_run: self.discarded_run.clone(),
             may_be_reused: self.may_be_reused,

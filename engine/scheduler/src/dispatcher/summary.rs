@@ -64,9 +64,15 @@ impl Dispatcher {
             executors: Vec::new(),
             owner: self.node_id.to_string(),
             settled: self.is_settled(),
+            persistent_workers: self.has_persistent_workers(),
             pools: pools.into_iter().take(POOLS_MAX).map(name_pool).collect(),
             waiting: waiting.into_iter().take(WAITING_MAX).map(describe).collect(),
         }
+    }
+
+    /// Whether an executor has persistent workers, or had them when it left.
+    pub(crate) fn has_persistent_workers(&self) -> bool {
+        self.executors.groups.values().any(|group| group.encoded.persistent_workers)
     }
 
     /// An action that only names its operating system is demand for the pool of those workers.

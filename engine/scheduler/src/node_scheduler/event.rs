@@ -97,6 +97,8 @@ pub(crate) enum Event {
         /// Open Execute and WaitExecution streams.
         count: usize,
     },
+    /// A client has cancelled its call. Unlike one that has lost its connection, it rarely returns.
+    CallCancelled { operation: OperationId },
     /// A client has requested the state of an operation, and may do so again instead of listening.
     Polled { operation: OperationId },
     /// Has the scheduler check its time limits. To be sent about once a second.

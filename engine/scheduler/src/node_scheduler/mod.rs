@@ -56,6 +56,10 @@ use std::{
 /// How long a client counts as present after it has requested the state of its operation.
 pub(crate) const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
+/// How long a run whose call was cancelled keeps a slot that others need. A client whose deadline
+/// has passed cancels its call too, and then calls WaitExecution.
+const GIVEN_UP_GRACE: Duration = Duration::from_millis(500);
+
 /// Limits of the scheduler.
 #[derive(Clone, Debug)]
 pub struct SchedulerConfig {
@@ -162,6 +166,9 @@ impl Scheduler {
             Event::Peers { peers } => self.update_peers(&peers),
             Event::Cancel { operation } => self.cancel_operation(operation, FailReason::Cancelled),
             Event::Listeners { operation, count } => self.set_listeners(operation, count),
+            Event::CallCancelled { operation } => {
+                self.operations.entry(operation).and_modify(|it| it.is_given_up = true);
+            }
             Event::Polled { operation } => self.note_poll(operation),
             Event::Tick => self.tick(),
             Event::Drain => self.drain(),
@@ -297,6 +304,7 @@ impl Scheduler {
         let Some(operation) = self.operations.get_mut(&id) else { return };
         let since = operation.unwatched_since.unwrap_or(self.now);
         operation.unwatched_since = (count == 0).then_some(since);
+        operation.is_given_up &= count == 0;
         if !operation.has_client(self.now) {
             self.withdraw_ticket(id, Reason::Unused);
         } else if self.runs[&operation.run].needs_slot() {
@@ -316,9 +324,11 @@ impl Scheduler {
         self.link.request_heartbeat();
         self.report_strays();
         self.release_unaccepted();
+        let are_slots_needed = self.operations.values().any(|operation| operation.is_given_up)
+            && self.summary().pools.iter().any(|pool| pool.queued > 0);
         let live = self.operations.iter();
         let abandoned: Vec<_> = live
-            .filter(|(_, operation)| self.is_abandoned(operation, now))
+            .filter(|(_, operation)| self.is_abandoned(operation, are_slots_needed))
             .map(|(&id, _)| id)
             .collect();
         for operation in abandoned {
@@ -333,12 +343,15 @@ impl Scheduler {
 
     /// Whether the operation was without listeners for too long. With `finish_abandoned`, an action
     /// that runs goes on if its result can be cached: the next build may want it.
-    fn is_abandoned(&self, operation: &Operation, now: Duration) -> bool {
+    fn is_abandoned(&self, operation: &Operation, are_slots_needed: bool) -> bool {
         let Some(since) = operation.unwatched_since else { return false };
-        let has_begun = |run: &Run| run.joinable && run.location.attempt().is_some();
-        let goes_on =
-            self.config.finish_abandoned && self.runs.get(&operation.run).is_some_and(has_begun);
-        !goes_on && now.saturating_sub(since) >= self.config.abandon_after
+        let running = self.runs.get(&operation.run).filter(|run| run.location.attempt().is_some());
+        let goes_on = self.config.finish_abandoned && running.is_some_and(|run| run.joinable);
+        let mut patience = self.config.abandon_after;
+        if operation.is_given_up && running.is_some() && are_slots_needed {
+            patience = patience.min(GIVEN_UP_GRACE);
+        }
+        !goes_on && self.now.saturating_sub(since) >= patience
     }
 
     /// While the disk hangs, the runs in the slots can't end. They go to other nodes.

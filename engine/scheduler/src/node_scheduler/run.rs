@@ -28,6 +28,8 @@ pub(crate) struct Operation {
     /// Set while its run waits for a slot, and its client for the run.
     pub(crate) ticket: Option<u64>,
     pub(crate) unwatched_since: Option<Duration>,
+    /// Whether its last client has cancelled the call.
+    pub(crate) is_given_up: bool,
     /// Until then its client counts as present, even without a stream.
     pub(crate) polled_until: Duration,
     /// From then on its client would not call again if this node stopped.
@@ -46,6 +48,7 @@ impl Operation {
             arrived,
             ticket: None,
             unwatched_since: None,
+            is_given_up: false,
             polled_until: Duration::ZERO,
             retries_until: request.retries_for.map(|time| arrived + time),
         }

@@ -88,6 +88,13 @@ impl Scheduler {
         is_settled.then_some(true)
     }
 
+    /// Whether an executor of the cluster has persistent workers.
+    pub(crate) fn has_persistent_workers(&self) -> bool {
+        self.config.offer.iter().any(|offer| offer.persistent_workers)
+            || self.link.summary.iter().any(|summary| summary.persistent_workers)
+            || self.dispatcher.has_persistent_workers()
+    }
+
     /// Whether the runs of its clients may go to other executors. A standalone node has those once
     /// a remote worker has called.
     pub(crate) fn forwards(&self) -> bool {

@@ -95,6 +95,7 @@ impl SchedulerLoop {
             is_cache_only: self.scheduler.is_cache_only(),
             forwards: self.scheduler.forwards(),
             has_executing_peers: self.scheduler.has_executing_peers(),
+            has_persistent_workers: self.scheduler.has_persistent_workers(),
         };
         self.channels.peers.load.send_if_modified(|last| std::mem::replace(last, load) != load);
     }

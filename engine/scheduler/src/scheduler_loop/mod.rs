@@ -36,7 +36,6 @@ use action::{ExecError, ExecuteOutcome, PreparedAction, prepare::parse_digest};
 use base::{
     clock::Clock,
     reapi::{output_stream::OutputStream, stages::Timestamps},
-    tier::results::result_key,
 };
 use proto::node::{TicketRefusal, ticket_refusal::Reason};
 use rustix::{event::EventfdFlags, fd::OwnedFd};
@@ -222,8 +221,11 @@ impl SchedulerLoop {
         self.operations.values().map(|entry| entry.state.borrow().clone()).collect()
     }
 
-    pub(crate) fn note_listener_left(&mut self, name: &str) {
+    pub(crate) fn note_listener_left(&mut self, name: &str, has_cancelled: bool) {
         if let Some(&operation) = self.names.get(name) {
+            if has_cancelled {
+                self.apply_event(Event::CallCancelled { operation }, None);
+            }
             self.count_listeners(operation);
         }
     }
@@ -257,7 +259,7 @@ impl SchedulerLoop {
         self.last_operation += 1;
         let operation = OperationId(self.last_operation);
         let request = RunRequest {
-            action: ActionKey(result_key(&action.instance, action.digest)),
+            action: ActionKey(action.run_key()),
             instance: action.instance.clone(),
             hash_prefix: action.digest.hash_prefix(),
             priority: priority.saturating_sub(action.is_test_report().into()),

@@ -298,7 +298,7 @@ fn an_action_does_not_start_after_its_last_listener_has_left() {
     let mut rig = Rig::new(1);
     let (_running, _) = rig.execute(0);
     let name = rig.execute(1).0.borrow().name.clone();
-    rig.schedule.note_listener_left(&name);
+    rig.schedule.note_listener_left(&name, false);
     let attempt = rig.jobs.receive(None).unwrap().attempt.id;
     rig.finish(attempt);
     assert_eq!(rig.schedule.scheduler.counts().executing, 0);

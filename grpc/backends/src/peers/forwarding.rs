@@ -35,6 +35,8 @@ use tonic::{Streaming, metadata::MetadataValue};
 
 /// Names the caller whose persistent workers may run a forwarded action.
 pub const WORKER_OWNER_HEADER: &str = "ringforge-worker-owner-bin";
+/// The same for a caller who may not store results. Earlier versions give it no worker.
+pub const PRIVATE_WORKER_OWNER_HEADER: &str = "ringforge-private-worker-owner-bin";
 /// Names the authenticated client of a forwarded action, for the provenance of its result.
 pub const WRITER_HEADER: &str = "ringforge-writer-bin";
 /// Microseconds from the client's call until the action was forwarded. The executor counts them as
@@ -126,9 +128,12 @@ async fn request_with_headers(
             .metadata_mut()
             .insert_bin(REQUEST_METADATA_HEADER, MetadataValue::from_bytes(&metadata));
     }
-    if let Some(owner) = action.attempt.action.caller.as_ref().filter(|owner| !owner.is_empty()) {
-        let owner = MetadataValue::from_bytes(owner.as_bytes());
-        request.metadata_mut().insert_bin(WORKER_OWNER_HEADER, owner);
+    if let Some(owner) = &action.attempt.action.worker_owner
+        && !owner.name.is_empty()
+    {
+        let header =
+            if owner.is_private { PRIVATE_WORKER_OWNER_HEADER } else { WORKER_OWNER_HEADER };
+        request.metadata_mut().insert_bin(header, MetadataValue::from_bytes(owner.name.as_bytes()));
     }
     let writer = MetadataValue::from_bytes(action.attempt.action.written_by.as_bytes());
     request.metadata_mut().insert_bin(WRITER_HEADER, writer);

@@ -147,6 +147,9 @@ impl State {
             let [earlier, later] = if is_newer { [other, one] } else { [one, other] };
             let records = (ResultRecord::decode(&earlier), ResultRecord::decode(&later));
             let (Ok(earlier), Ok(later)) = records else { continue };
+            if cache::action_cache::is_private_instance(&later.instance) {
+                continue;
+            }
             if later.result.exit_code != 0 {
                 self.current_runs().count_replaced_pass(&earlier);
             } else if let Some(found) = difference::compare_results(&self.cas(""), earlier, later)

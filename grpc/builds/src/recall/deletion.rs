@@ -4,7 +4,7 @@ use crate::{BuildContext, results_client::call_peer};
 use base::digest::{Digest, DigestFunction};
 use cache::{
     Access, Cas,
-    action_cache::{ResultDeletion, shared_original},
+    action_cache::{ResultDeletion, is_private_instance, private_instance, shared_original},
 };
 use futures_util::{
     future::join_all,
@@ -65,10 +65,7 @@ pub async fn delete_with_copies(
     let delete = async move {
         let mut total = DeleteResultsResponse::default();
         for action in original.filter(|original| *original != action).into_iter().chain([action]) {
-            add_response(
-                &mut total,
-                delete_actions(&context, vec![(instance.clone(), action)]).await?,
-            );
+            add_response(&mut total, delete_action(&context, &instance, action).await?);
         }
         if let Some(original) = original {
             let search =
@@ -89,11 +86,27 @@ fn add_response(total: &mut DeleteResultsResponse, response: DeleteResultsRespon
     }
 }
 
+/// Deletes the result of an action everywhere, and also its private result.
+///
+/// # Errors
+/// As [`delete_results`].
+pub async fn delete_action(
+    context: &BuildContext,
+    instance: &str,
+    action: Digest,
+) -> Result<DeleteResultsResponse, Status> {
+    let mut total = DeleteResultsResponse::default();
+    for instance in [instance.to_owned(), private_instance(instance)] {
+        add_response(&mut total, delete_actions(context, vec![(instance, action)]).await?);
+    }
+    Ok(total)
+}
+
 /// Deletes the results of actions, each named with its instance, everywhere.
 ///
 /// # Errors
 /// As [`delete_results`].
-pub async fn delete_actions(
+pub(super) async fn delete_actions(
     context: &BuildContext,
     actions: Vec<(String, Digest)>,
 ) -> Result<DeleteResultsResponse, Status> {
@@ -178,7 +191,8 @@ pub async fn delete_results(
     let deletion = deletion.map_err(|_| stopping_status())?.map_err(blob_status)?;
     let mut response =
         DeleteResultsResponse { deleted: deletion.deleted, failures: deletion.failures };
-    if !is_from_peer {
+    // No request can name a private instance. Its tombstone reaches the replicas all the same.
+    if !is_from_peer && !is_private_instance(&request.instance_name) {
         delete_on_peers(context, live_nodes(context), &request, &mut response).await;
         response.deleted = response.deleted.max(deletion.was_at_replica.into());
     }

@@ -5,7 +5,7 @@ use super::{
     selection::{NameSearch, is_selected},
 };
 use base::digest::{Digest, parse_digest_text};
-use cache::Cas;
+use cache::{Cas, action_cache::client_instance};
 use prost::Message;
 use proto::node::{
     BuildSummary, ListStoredResultsResponse, ListedResult, RecallRequest, RecalledResult,
@@ -68,8 +68,8 @@ impl Inventory {
         let deleted = page.recalled.into_iter().map(|listed| (listed, true));
         for (listed, is_deleted) in page.results.into_iter().map(|one| (one, false)).chain(deleted)
         {
-            let is_wanted =
-                request.instance_name.as_ref().is_none_or(|one| *one == listed.instance_name);
+            let instance = client_instance(&listed.instance_name);
+            let is_wanted = request.instance_name.as_ref().is_none_or(|one| one == instance);
             let Some(action) = parse_digest_text(&listed.action).filter(|_| is_wanted) else {
                 continue;
             };
@@ -163,7 +163,7 @@ impl Inventory {
     /// The instance and action of each marked result, also of those that are deleted already.
     pub(super) fn marked(&self) -> Vec<(String, Digest)> {
         let marked = self.all().filter(|(_, item)| item.reason.is_some());
-        marked.map(|(action, item)| (item.instance.clone(), *action)).collect()
+        marked.map(|(action, item)| (client_instance(&item.instance).to_owned(), *action)).collect()
     }
 
     /// Marks the later results that can't be proved clean, or else reports them as a gap. Returns

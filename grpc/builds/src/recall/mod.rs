@@ -27,7 +27,7 @@ use crate::{
     results_client::{call_peer, call_peers},
 };
 use base::digest::{Digest, parse_digest_text};
-use cache::{Access, Cas};
+use cache::{Access, Cas, action_cache::client_instance};
 use futures_util::future::join;
 use proto::node::{
     BuildSummary, FindConsumersRequest, ListBuildsResponse, RecallRequest, RecallResponse,
@@ -95,6 +95,9 @@ pub async fn recall(
     let [selected, dependent, unchecked] =
         [Reason::Selected, Reason::Dependent, Reason::Unchecked].map(count);
     results.truncate(LISTED_MAX);
+    for result in &mut results {
+        result.instance_name = client_instance(&result.instance_name).to_owned();
+    }
     let more = (gaps.len() >= GAPS_MAX).then(|| "further gaps are not listed".to_owned());
     let gaps = gaps.into_iter().take(GAPS_MAX).chain(more).collect();
     Ok(RecallResponse { selected, dependent, unchecked, deleted, results, consumers, gaps })

@@ -105,14 +105,14 @@ pub(crate) async fn check(findings: &mut Findings, arguments: &NodeArguments) {
         }
         _ => {
             let identity = timeout(CALLS_TIMEOUT, Identity::fetch(&node.connection)).await;
-            let has_pages = matches!(identity, Ok(Ok(Identity { has_pages: true, .. })));
-            findings.ok("bazel", bazel_flags(arguments, executes && may_write, has_pages));
+            let identity = identity.ok().and_then(Result::ok);
+            findings.ok("bazel", bazel_flags(arguments, executes && may_write, identity.as_ref()));
         }
     }
 }
 
 /// The flags that Bazel needs for this node.
-fn bazel_flags(arguments: &NodeArguments, executes: bool, has_pages: bool) -> String {
+fn bazel_flags(arguments: &NodeArguments, executes: bool, identity: Option<&Identity>) -> String {
     let scheme = if arguments.node.contains("://") { "" } else { "grpc://" };
     let url = format!("{scheme}{}", hide_user(&arguments.node));
     let ClientTlsArguments { ca, cert, key, token_file } = &arguments.tls;
@@ -127,9 +127,10 @@ fn bazel_flags(arguments: &NodeArguments, executes: bool, has_pages: bool) -> St
         token: token_file.as_ref().map(|file| format!("$(cat {})", absolute(file))),
         pages_url: Some(pages_url(&url)),
         url,
+        has_persistent_workers: identity.is_some_and(|it| it.has_persistent_workers),
         ..BazelFlags::default()
     };
-    let events = if has_pages { flags.events() } else { Vec::new() };
+    let events = if identity.is_some_and(|it| it.has_pages) { flags.events() } else { Vec::new() };
     [flags.remote(), events, flags.speed()].concat().join(" ")
 }
 

@@ -281,6 +281,7 @@ fn bazel_settings(login: &SavedLogin, offer: &Offer, system: System) -> anyhow::
         )),
         pages_url: offer.has_pages().then(|| pages_url(&login.node)),
         compresses: offer.round_trip >= COMPRESSED_ROUND_TRIP_MIN,
+        has_persistent_workers: offer.identity.iter().any(|it| it.has_persistent_workers),
         sends_events_later: is_person && offer.identity.is_some(),
     };
     let events = if offer.identity.is_some() { flags.events() } else { Vec::new() };

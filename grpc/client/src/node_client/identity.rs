@@ -7,7 +7,7 @@ use proto::node::{
 };
 use protocol::{
     connection::GrpcConnection,
-    headers::{CALLER_HEADER, PAGES_HEADER, ROLE_HEADER},
+    headers::{CALLER_HEADER, PAGES_HEADER, PERSISTENT_WORKERS_HEADER, ROLE_HEADER},
 };
 use reports::summaries::gaps_text;
 use tonic::Status;
@@ -26,6 +26,7 @@ pub(crate) struct Identity {
     pub role: Option<String>,
     /// Whether the node's address serves pages too.
     pub has_pages: bool,
+    pub has_persistent_workers: bool,
 }
 
 impl Identity {
@@ -50,6 +51,7 @@ async fn list_builds(
         caller: text(CALLER_HEADER),
         role: text(ROLE_HEADER),
         has_pages: response.metadata().contains_key(PAGES_HEADER),
+        has_persistent_workers: response.metadata().contains_key(PERSISTENT_WORKERS_HEADER),
     };
     Ok((identity, response.into_inner()))
 }

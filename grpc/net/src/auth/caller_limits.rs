@@ -93,6 +93,8 @@ pub struct ClientConnection {
     pub activity: OnceLock<Arc<ConnectionActivity>>,
     /// Set by the first GetActionResult call.
     pub looks_up_results: OnceLock<()>,
+    /// Set before its remaining calls are dropped.
+    pub ended: OnceLock<()>,
 }
 
 impl ClientConnection {

@@ -22,7 +22,7 @@ pub mod shared_state;
 
 pub use config::grants::Permission;
 
-pub(crate) use crate::auth::caller_limits::ClientConnection;
+pub use crate::auth::caller_limits::ClientConnection;
 pub use crate::auth::{
     access_denied::{AccessDenied, DENIAL_REASONS},
     audit_log::AuditEntry,

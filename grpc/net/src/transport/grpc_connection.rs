@@ -144,7 +144,8 @@ pub(crate) async fn serve_grpc_connection<S: Service>(
     let CoreResources { timers, buffers, shedding, log_failure } = resources;
     let EstablishedConnection { socket, certificate, client_address, .. } = connection;
     let mut extensions = Extensions::new();
-    extensions.insert(auth::ClientConnection::new(client_address));
+    let client = auth::ClientConnection::new(client_address);
+    extensions.insert(client.clone());
     extensions.insert(CallOrder::default());
     let peer_mark = PeerMark::default();
     extensions.insert(peer_mark.clone());
@@ -180,6 +181,7 @@ pub(crate) async fn serve_grpc_connection<S: Service>(
         polled
     })
     .await;
+    client.ended.get_or_init(|| ());
     let is_aged = server.is_aged && ended.is_ok();
     match ended {
         Ok(()) => {}

@@ -14,7 +14,7 @@ use base::{
 };
 use builds::{
     calls::{ActionEnd, BuildCall},
-    recall::deletion::delete_actions,
+    recall::deletion::delete_action,
 };
 use bytes::Bytes;
 use cache::{
@@ -136,7 +136,7 @@ impl ActionCacheService {
     /// Deletes a result for an edge node, which may overwrite it anyway.
     async fn delete(&self, instance: String, action: Digest) -> Result<(), Status> {
         let builds = self.context.builds.clone();
-        let delete = async move { delete_actions(&builds, vec![(instance, action)]).await };
+        let delete = async move { delete_action(&builds, &instance, action).await };
         let deletion = self.context.control_runtime.spawn(delete).await;
         match deletion.map_err(|_| stopping_status())??.failures.join("; ") {
             failures if failures.is_empty() => Ok(()),

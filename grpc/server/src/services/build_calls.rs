@@ -9,7 +9,7 @@ use proto::node::{
     GetPlacedViewResponse, ListBuildsRequest, ListBuildsResponse, PutBuildRecordRequest,
     PutBuildRecordResponse, builds_server::Builds,
 };
-use protocol::headers::{CALLER_HEADER, PAGES_HEADER, ROLE_HEADER};
+use protocol::headers::{CALLER_HEADER, PAGES_HEADER, PERSISTENT_WORKERS_HEADER, ROLE_HEADER};
 use tonic::{Request, Response, Status, metadata::MetadataValue};
 
 #[derive(Clone)]
@@ -30,8 +30,12 @@ impl Builds for BuildsService {
         let mut response = Response::new(builds);
         response.metadata_mut().insert_bin(CALLER_HEADER, caller);
         response.metadata_mut().insert_bin(ROLE_HEADER, role);
-        if self.context.pages.is_some() {
-            response.metadata_mut().insert(PAGES_HEADER, MetadataValue::from_static("true"));
+        let features = [
+            (PAGES_HEADER, self.context.pages.is_some()),
+            (PERSISTENT_WORKERS_HEADER, self.context.has_persistent_workers()),
+        ];
+        for (header, _) in features.into_iter().filter(|(_, is_present)| *is_present) {
+            response.metadata_mut().insert(header, MetadataValue::from_static("true"));
         }
         Ok(response)
     }

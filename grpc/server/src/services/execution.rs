@@ -18,13 +18,13 @@ use crate::{
         },
     },
 };
-use action::{ExecError, ExecuteOutcome, PreparedAction};
+use action::{ExecError, ExecuteOutcome, PreparedAction, persistent_worker_request::WorkerOwner};
 use backends::{
     execution_status::exec_status,
     peers::{
         forwarding::{
-            ACCEPTS_REUSE_HEADER, SECRETS_GRANTED_HEADER, WAITED_HEADER, WORKER_OWNER_HEADER,
-            WRITER_HEADER,
+            ACCEPTS_REUSE_HEADER, PRIVATE_WORKER_OWNER_HEADER, SECRETS_GRANTED_HEADER,
+            WAITED_HEADER, WORKER_OWNER_HEADER, WRITER_HEADER,
         },
         input_hints::{INPUT_HINTS_HEADER, decode_input_hints},
     },
@@ -51,7 +51,7 @@ use proto::{
     longrunning::{Operation, operation},
     node::build_action::Lookup,
     reapi::{
-        ExecuteOperationMetadata, ExecuteRequest, ExecuteResponse, ExecutionPolicy,
+        ActionResult, ExecuteOperationMetadata, ExecuteRequest, ExecuteResponse, ExecutionPolicy,
         WaitExecutionRequest, execution_server::Execution, execution_stage,
     },
 };
@@ -194,7 +194,8 @@ impl ExecutionService {
         head.report_instance(&watch.borrow().instance);
         let build = WaitingBuild::of(head, None);
         build.iter().for_each(|build| build.call.begin_wait(watch.borrow().action, ""));
-        let client = StreamClient { is_peer, permit: None, build };
+        let client =
+            StreamClient { is_peer, permit: None, build, connection: head.extension().cloned() };
         let inline = InlineOutputs::default();
         let operations = stream_operation(self.context.clone(), watch, inline, client);
         Ok(with_heartbeat(operations, self.timer()))
@@ -245,11 +246,9 @@ impl ExecutionService {
         let lookup = self.count_lookup(head, request, action, cached.is_some());
         if let Some(state) = cached {
             drop(turn);
-            let operation = make_operation(&self.context, &state, &inline).await;
-            if let Some(build) = WaitingBuild::of(head, Some(lookup)) {
-                build.end_action(&state);
-            }
-            return Ok(stream::iter([Ok(operation)]).boxed());
+            return Ok(self
+                .stream_hit(&state, &inline, WaitingBuild::of(head, Some(lookup)))
+                .await);
         }
         let permit = head
             .caller()?
@@ -265,18 +264,35 @@ impl ExecutionService {
         self.authorize_action(head, &prepared, peer.is_some())?;
         prepared.set_requester(requester);
         set_client(&mut prepared, head, request, peer.is_some())?;
-        prepared.caller = self.persistent_worker_owner(head, instance, peer.is_some());
+        if prepared.asks_for_worker {
+            prepared.worker_owner = self.worker_owner(head, instance, peer.is_some());
+        }
+        let build = WaitingBuild::of(head, Some(lookup));
+        if let Some(owner) = prepared.private_owner().filter(|_| !request.skip_cache_lookup)
+            && let Some(result) = Box::pin(blobs.action_cache().get_private(action, owner))
+                .await
+                .map_err(blob_status)?
+        {
+            drop(turn);
+            let state = cached_state(&name, &blobs, action, result);
+            return Ok(self.stream_hit(&state, &inline, build).await);
+        }
         // A forwarding node has to know quickly whether the action is accepted. A limited caller
         // gets its place in the queue back when the action starts.
         prepared.immediate_updates = peer.is_some() || permit.is_some();
-        let build = WaitingBuild::of(head, Some(lookup)).map(|build| build.for_action(&prepared));
+        let build = build.map(|build| build.for_action(&prepared));
         self.wait_for_turn(turn).await;
         let call = describe_call(head, request, &prepared, called, peer.is_some());
         let watch = match executions.execute(name, prepared, call).await {
             Err(error) => return Err(self.refusal_status(error, peer.is_some()).await),
             Ok(watch) => watch,
         };
-        let client = StreamClient { is_peer: peer.is_some(), permit, build };
+        let client = StreamClient {
+            is_peer: peer.is_some(),
+            permit,
+            build,
+            connection: head.extension().cloned(),
+        };
         Ok(stream_operation(self.context.clone(), watch, inline, client))
     }
 
@@ -394,25 +410,44 @@ impl ExecutionService {
         }
     }
 
-    /// Whose persistent workers may run an action; `None` to run it without one. A worker keeps
-    /// state that can get into later results. Callers that may not write results therefore get no
-    /// worker.
-    fn persistent_worker_owner(
+    /// Whose persistent workers may run an action; `None` to run it without one.
+    fn worker_owner(
         &self,
         head: RequestHead<'_>,
         instance: &str,
         is_peer: bool,
-    ) -> Option<Arc<str>> {
-        if !self.context.authenticator.is_enforced() {
-            return Some("".into());
-        }
+    ) -> Option<WorkerOwner> {
         if is_peer {
             // The peer has authenticated the caller. Earlier versions name none.
-            let owner = decode_binary_header(head.header(WORKER_OWNER_HEADER)?)?;
-            return str::from_utf8(&owner).ok().map(Arc::from);
+            for (header, is_private) in
+                [(PRIVATE_WORKER_OWNER_HEADER, true), (WORKER_OWNER_HEADER, false)]
+            {
+                if let Some(name) = head.header(header) {
+                    let name = str::from_utf8(&decode_binary_header(name)?).ok()?.to_owned();
+                    return Some(WorkerOwner { name, is_private });
+                }
+            }
         }
-        let caller = head.caller().ok()?;
-        caller.has_permission(Permission::WriteAc, instance).then(|| caller.to_string().into())
+        if !self.context.authenticator.is_enforced() {
+            return Some(WorkerOwner { name: String::new(), is_private: false });
+        }
+        let caller = head.caller().ok().filter(|_| !is_peer)?;
+        let is_private = !caller.has_permission(Permission::WriteAc, instance);
+        // Anonymous clients can't be told apart.
+        let is_known = !is_private || !caller.is_anonymous();
+        is_known.then(|| WorkerOwner { name: caller.to_string(), is_private })
+    }
+
+    /// The only response to a call whose action has a cached result.
+    async fn stream_hit(
+        &self,
+        state: &OperationState,
+        inline: &InlineOutputs,
+        build: Option<WaitingBuild>,
+    ) -> OperationStream {
+        let operation = make_operation(&self.context, state, inline).await;
+        build.into_iter().for_each(|build| build.end_action(state));
+        stream::iter([Ok(operation)]).boxed()
     }
 
     /// A finished operation with the cached result, if there is one.
@@ -424,20 +459,26 @@ impl ExecutionService {
     ) -> Result<Option<OperationState>, Status> {
         let found = blobs.action_cache().get(action, is_valid_result).await.map_err(blob_status)?;
         let found = found.and_then(with_legacy_symlinks).and_then(CompleteResult::into_message);
-        Ok(found.map(|result| OperationState {
-            name: name.clone(),
-            action,
-            stage: OperationStage::Completed,
-            times: Default::default(),
-            peer: None,
-            instance: blobs.instance().into(),
-            output_operation: None,
-            outcome: Some(Arc::new(ExecuteOutcome {
-                result: Some(result),
-                cached: true,
-                ..ExecuteOutcome::default()
-            })),
-        }))
+        Ok(found.map(|result| cached_state(name, blobs, action, result)))
+    }
+}
+
+fn cached_state(
+    name: &OperationName,
+    blobs: &Cas,
+    action: Digest,
+    result: ActionResult,
+) -> OperationState {
+    let outcome = ExecuteOutcome { result: Some(result), cached: true, ..Default::default() };
+    OperationState {
+        name: name.clone(),
+        action,
+        stage: OperationStage::Completed,
+        times: Default::default(),
+        peer: None,
+        instance: blobs.instance().into(),
+        output_operation: None,
+        outcome: Some(Arc::new(outcome)),
     }
 }
 

@@ -282,6 +282,12 @@ impl ServiceContext {
         self.executions.as_ref().map_or(Some(true), Executions::is_cache_only)
     }
 
+    /// Whether any executor has persistent workers.
+    #[must_use]
+    pub fn has_persistent_workers(&self) -> bool {
+        self.executions.iter().any(|all| all.load().borrow().has_persistent_workers)
+    }
+
     /// # Errors
     /// UNIMPLEMENTED where neither this node nor its cluster executes actions.
     pub fn executions(&self) -> Result<&Executions, Status> {

@@ -12,7 +12,7 @@ use builds::{
 };
 use cache::{Access, action_cache::reused_run};
 use futures_util::stream::{self, StreamExt};
-use net::auth::{CallerPermit, RequestHead};
+use net::auth::{CallerPermit, ClientConnection, RequestHead};
 use proto::{
     any::any,
     longrunning::{Operation, operation},
@@ -35,6 +35,7 @@ pub(super) struct StreamClient {
     /// The caller's place in the queue; released when the action starts.
     pub(super) permit: Option<CallerPermit>,
     pub(super) build: Option<WaitingBuild>,
+    pub(super) connection: Option<Arc<ClientConnection>>,
 }
 
 /// The build that waits for an action, if the client names one.
@@ -88,7 +89,7 @@ impl WaitingBuild {
 }
 
 /// A client's watch of an operation. If the client goes while the action is queued, the scheduler
-/// learns of it before the action would start.
+/// learns of it before the action would start. It also learns whether the client has cancelled.
 struct Listener {
     /// Declared first: it has to be dropped before the scheduler counts the listeners.
     watch: OperationWatch,
@@ -97,14 +98,17 @@ struct Listener {
 
 struct Departure {
     context: ServiceContext,
-    /// The operation, while it is queued.
-    queued: Option<OperationName>,
+    /// `None` once it is done.
+    operation: Option<OperationName>,
+    /// `None` for a peer, which cancels the operation itself if no client wants it.
+    connection: Option<Arc<ClientConnection>>,
 }
 
 impl Drop for Departure {
     fn drop(&mut self) {
-        if let (Some(executions), Some(name)) = (&self.context.executions, self.queued.take()) {
-            executions.note_listener_left(name);
+        if let (Some(executions), Some(name)) = (&self.context.executions, self.operation.take()) {
+            let has_cancelled = self.connection.iter().any(|it| it.ended.get().is_none());
+            executions.note_listener_left(name, has_cancelled);
         }
     }
 }
@@ -114,19 +118,22 @@ pub(super) fn stream_operation(
     context: ServiceContext,
     watch: OperationWatch,
     inline: InlineOutputs,
-    client: StreamClient,
+    mut client: StreamClient,
 ) -> OperationStream {
-    let listener = Listener { watch, departure: Departure { context, queued: None } };
+    let connection = client.connection.take().filter(|_| !client.is_peer);
+    let listener =
+        Listener { watch, departure: Departure { context, operation: None, connection } };
     let start = Some((listener, inline, client, true));
     stream::unfold(start, async |state| {
         let (mut listener, inline, mut client, first) = state?;
-        let Listener { watch, departure: Departure { context, queued } } = &mut listener;
+        let Listener { watch, departure: Departure { context, operation: live, .. } } =
+            &mut listener;
         if !first && watch.changed().await.is_err() {
             let message = "the operation has expired; execute the action again".to_owned();
             return Some((Err(retryable_status(tonic::Code::Unavailable, message)), None));
         }
         let mut state = watch.borrow_and_update().clone();
-        *queued = (state.stage == OperationStage::Queued).then(|| state.name.clone());
+        *live = (state.stage != OperationStage::Completed).then(|| state.name.clone());
         if !client.is_peer && is_ended_by_drain(&state) {
             return Some((Err(status_after_drain(context).await), None));
         }

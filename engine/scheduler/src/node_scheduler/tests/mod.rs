@@ -536,6 +536,32 @@ fn a_running_action_goes_on_without_listeners_only_if_its_result_can_be_cached()
 }
 
 #[test]
+fn a_run_whose_call_was_cancelled_ends_as_soon_as_another_waits() {
+    // Whether the client has cancelled, whether it has returned since, and whether another waits.
+    for case @ (has_cancelled, has_returned, is_needed) in
+        [(true, false, true), (true, false, false), (false, false, true), (true, true, true)]
+    {
+        let mut bench = Bench::new(SchedulerConfig { finish_abandoned: false, ..config() });
+        bench.submit(1, A);
+        if has_cancelled {
+            bench.tell(Event::CallCancelled { operation: OperationId(1) });
+        }
+        bench.listeners(1, 0);
+        if has_returned {
+            bench.listeners(1, 1);
+            bench.listeners(1, 0);
+        }
+        if is_needed {
+            bench.submit(2, B);
+        }
+        assert_eq!(bench.tick_after(Duration::ZERO), [], "it may call WaitExecution");
+        let ends = case == (true, false, true);
+        let expected = if ends { vec![kill(1), fail(1, Abandoned)] } else { vec![] };
+        assert_eq!(bench.tick_after(SECOND), expected, "{case:?}");
+    }
+}
+
+#[test]
 fn a_run_with_one_listener_left_goes_on() {
     let mut bench = Bench::new(SchedulerConfig { finish_abandoned: false, ..config() });
     bench.submit(1, A);
