@@ -170,12 +170,12 @@ impl Worker {
         }
         let (pool, slot) = (self.persistent_workers.clone(), self.slot.number);
         let set_memory = |bytes| pool.iter().for_each(|pool| pool.set_action_memory(slot, bytes));
-        let declared_bytes = job.attempt.action.reservation.memory_bytes;
+        let action = &*job.attempt.action;
         let mut run = ActionRun {
             context,
             job,
             report,
-            report_memory: &|bytes| set_memory(declared_bytes.max(bytes)),
+            report_memory: &|bytes| set_memory(action.reservation.memory_bytes.max(bytes)),
             times: Timestamps::queued_at(job.attempt.queued),
             usage: MeasuredUsage { may_be_reused: context.reuse.is_some(), ..Default::default() },
             result: ActionResult::default(),
@@ -200,13 +200,11 @@ impl Worker {
         let ended = self.check_disks(context, job, ended, run.result.exit_code);
         let ended = self.check_space(&run, &space, ended);
         let is_intact = run.usage.inputs.are_verified || context.damage_generation() == generation;
-        let ended = match is_intact {
-            true => ended,
-            false => ended.and(Err(ExecError::WorkerFailed(DAMAGED_INPUTS.to_owned()))),
-        };
+        let damage = || ExecError::WorkerFailed(DAMAGED_INPUTS.to_owned());
+        let ended = ended.and(is_intact.then_some(()).ok_or_else(damage));
         run.times.worker_completed = run.now();
         let mut metadata = run.times.metadata(&context.node_id);
-        run.usage.add_to_metadata(job.attempt.action.image.as_deref(), &mut metadata);
+        run.usage.add_to_metadata(action.image.as_deref(), &mut metadata);
         run.result.execution_metadata = Some(metadata);
         let (start, end) = (run.times.execution_start, run.times.execution_completed);
         let duration = start.zip(end).and_then(|(start, end)| end.duration_since(start).ok());
@@ -221,10 +219,8 @@ impl Worker {
         };
         let observed = run.reuse.and_then(|it| it.observed_run(run.used_inputs, &outcome));
         let tree = run.reuse.map(|candidate| candidate.tree.clone());
-        let reuse = context.reuse.as_ref();
-        let inputs = context.input_reader();
-        EndedRun { reuse, inputs, action: &job.attempt.action, outcome: &outcome, tree, observed }
-            .record();
+        let (reuse, inputs) = (context.reuse.as_ref(), context.input_reader());
+        EndedRun { reuse, inputs, action, outcome: &outcome, tree, observed }.record();
         outcome
     }
 

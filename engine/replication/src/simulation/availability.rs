@@ -130,9 +130,9 @@ async fn both_sides_of_a_split_serve_and_the_newer_results_win_when_it_heals() {
     }
     // Each side is the last to write every second result.
     let last_writer = |number: usize| number % 2;
-    for number in 0..ENTRIES {
+    for (number, pair) in outputs[0].iter().zip(&outputs[1]).enumerate() {
         for side in [1 - last_writer(number), last_writer(number)] {
-            let result = result_with(&outputs[side][number], i32::try_from(side).unwrap());
+            let result = result_with([pair.0, pair.1][side], i32::try_from(side).unwrap());
             put_result(&mut cluster, writers[side], number, &result).await;
         }
     }

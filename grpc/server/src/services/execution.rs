@@ -244,30 +244,17 @@ impl ExecutionService {
             false => self.cached_operation(&name, &blobs, action).await?,
         };
         let lookup = self.count_lookup(head, request, action, cached.is_some());
+        let build = WaitingBuild::of(head, Some(lookup));
         if let Some(state) = cached {
             drop(turn);
-            return Ok(self
-                .stream_hit(&state, &inline, WaitingBuild::of(head, Some(lookup)))
-                .await);
+            return Ok(self.stream_hit(&state, &inline, build).await);
         }
         let permit = head
             .caller()?
             .reserve_queue_place()
             .map_err(|denied| self.context.denial_status(&denied))?;
-        prefetch_hinted(head, &blobs, action).await;
-        let instance = &request.instance_name;
-        let prepared = executions.prepare(&blobs, instance, action, peer.is_some()).await;
-        let mut prepared = match prepared {
-            Err(error) => return Err(self.refusal_status(error, peer.is_some()).await),
-            Ok(prepared) => prepared,
-        };
-        self.authorize_action(head, &prepared, peer.is_some())?;
+        let mut prepared = self.prepare(head, request, &blobs, action, peer.is_some()).await?;
         prepared.set_requester(requester);
-        set_client(&mut prepared, head, request, peer.is_some())?;
-        if prepared.asks_for_worker {
-            prepared.worker_owner = self.worker_owner(head, instance, peer.is_some());
-        }
-        let build = WaitingBuild::of(head, Some(lookup));
         if let Some(owner) = prepared.private_owner().filter(|_| !request.skip_cache_lookup)
             && let Some(result) = Box::pin(blobs.action_cache().get_private(action, owner))
                 .await
@@ -287,13 +274,32 @@ impl ExecutionService {
             Err(error) => return Err(self.refusal_status(error, peer.is_some()).await),
             Ok(watch) => watch,
         };
-        let client = StreamClient {
-            is_peer: peer.is_some(),
-            permit,
-            build,
-            connection: head.extension().cloned(),
-        };
+        let connection = head.extension().cloned();
+        let client = StreamClient { is_peer: peer.is_some(), permit, build, connection };
         Ok(stream_operation(self.context.clone(), watch, inline, client))
+    }
+
+    /// Reads an action, checks that its caller may run it, and records who that is.
+    async fn prepare(
+        &self,
+        head: RequestHead<'_>,
+        request: &ExecuteRequest,
+        blobs: &Cas,
+        action: Digest,
+        is_peer: bool,
+    ) -> Result<PreparedAction, Status> {
+        prefetch_hinted(head, blobs, action).await;
+        let (executions, instance) = (self.context.executions()?, &request.instance_name);
+        let mut prepared = match executions.prepare(blobs, instance, action, is_peer).await {
+            Err(error) => return Err(self.refusal_status(error, is_peer).await),
+            Ok(prepared) => prepared,
+        };
+        self.authorize_action(head, &prepared, is_peer)?;
+        set_client(&mut prepared, head, request, is_peer)?;
+        if prepared.asks_for_worker {
+            prepared.worker_owner = self.worker_owner(head, instance, is_peer);
+        }
+        Ok(prepared)
     }
 
     /// Checks the grants for an action's pool and secrets, before its caller starts or joins a run.
