@@ -40,7 +40,8 @@ fn actions_before(response: &ExecuteResponse) -> Option<u64> {
 
 /// A node and a farm, in which `ci` and `ops` may store results, and `alice` and `bob` may not.
 fn start_team(fixture: &Fixture) -> (Node, Cluster) {
-    let grants = "ci * read+write_cas+write_ac+execute, ops * read+write_cas+write_ac+execute+admin, \
+    let grants = "ci * read+write_cas+write_ac+execute, \
+                  ops * read+write_cas+write_ac+execute+admin, \
                   alice * read+write_cas+execute, bob * read+write_cas+execute, \
                   anonymous * read+write_cas+execute";
     let settings = [
