@@ -56,10 +56,15 @@ step_join_executor() {
 
 step_abandon_join() { join_new both; }
 
+# Files that were copied count as a restored backup, so the only storage node keeps its own.
 step_change_address() {
     pick "${storage[@]}" "${executors[@]}"
     stop "$chosen"
-    cp -a "$chosen" $((++count))
+    if [[ ${storage[*]} == "$chosen" ]]; then
+        mv "$chosen" $((++count)); cp -a $count "$chosen"
+    else
+        cp -a "$chosen" $((++count))
+    fi
     sed -i "s,127.0.0.$chosen:,127.0.0.$count:,; s,$HOME/$chosen/,$HOME/$count/," $count/*/config.yaml
     if is_storage "$chosen"; then storage+=("$count"); else executors+=("$count"); fi
     drop "$chosen"
