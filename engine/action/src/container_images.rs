@@ -175,9 +175,7 @@ impl ContainerImages {
     pub async fn restore(&self, image: &LocalImage, platform: &Platform) -> Result<(), ExecError> {
         let lost = image.current();
         let Some(source) = self.source.as_ref().filter(|_| lost.is_lost()) else { return Ok(()) };
-        let mut properties = platform.properties.iter();
-        let property = properties.find(|one| native_spelling(&one.name) == IMAGE_PROPERTY);
-        let name = property.map_or("", |property| strip_scheme(&property.value));
+        let name = requested_image(platform).unwrap_or_default();
         // Its tag may have moved.
         let name = format!("{}@{}", name.split('@').next().unwrap_or(name), lost.digest);
         let fetched = source.fetch(&name).await?.filter(|fetched| !fetched.is_lost());
@@ -185,6 +183,14 @@ impl ContainerImages {
         // Another worker may have been first.
         drop(lost.successor.set(fetched.ok_or_else(no_disk)?));
         Ok(())
+    }
+
+    /// Starts to fetch an image for which no action waits yet. The fetch logs its outcome.
+    pub fn prefetch(&self, name: &str) {
+        if let Some(source) = &self.source {
+            let request = ImageRequest { name: name.to_owned(), reply: oneshot::channel().0 };
+            drop(source.requests.try_send(request));
+        }
     }
 
     /// Ends the wait of all actions for images of registries, with `Draining`.
@@ -208,12 +214,20 @@ impl ImageNames {
     pub(crate) fn check(&self, platform: &Platform) -> Result<(), ExecError> {
         let Some(value) = property_value(Some(platform), IMAGE_PROPERTY) else { return Ok(()) };
         let name = strip_scheme(value);
-        let is_fetched = |image: ImageReference| {
+        let is_allowed = self.is_named(name) || self.is_fetched(name);
+        if is_allowed { Ok(()) } else { Err(self.unknown_image(value)) }
+    }
+
+    fn is_named(&self, name: &str) -> bool {
+        self.named.iter().any(|known| known == name)
+    }
+
+    /// Whether an image comes from a registry.
+    pub(crate) fn is_fetched(&self, name: &str) -> bool {
+        let is_listed = |image: ImageReference| {
             self.registries.iter().any(|registry| image.match_length(registry).is_some())
         };
-        let is_allowed = self.named.iter().any(|known| known == name)
-            || ImageReference::parse(name).is_some_and(is_fetched);
-        if is_allowed { Ok(()) } else { Err(self.unknown_image(value)) }
+        !self.is_named(name) && ImageReference::parse(name).is_some_and(is_listed)
     }
 
     fn unknown_image(&self, name: &str) -> ExecError {
@@ -245,6 +259,13 @@ impl ImageSource {
         })?;
         image.await.map_err(|_| ExecError::Draining)?
     }
+}
+
+/// The name of a platform's image, without `docker://`.
+pub(crate) fn requested_image(platform: &Platform) -> Option<&str> {
+    let mut properties = platform.properties.iter();
+    let property = properties.find(|one| native_spelling(&one.name) == IMAGE_PROPERTY)?;
+    Some(strip_scheme(&property.value))
 }
 
 fn strip_scheme(name: &str) -> &str {

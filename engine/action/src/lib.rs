@@ -16,6 +16,7 @@ pub mod persistent_worker_request;
 pub mod platform_properties;
 pub mod prefetched_root;
 pub mod prepare;
+pub mod recent_images;
 pub mod resource_limits;
 pub mod sandbox_request;
 pub mod secret_names;

@@ -146,6 +146,11 @@ impl Offer {
         }
     }
 
+    /// Whether its node gets this image from a registry.
+    pub(crate) fn pulls(&self, image: &str) -> bool {
+        self.images.is_fetched(image)
+    }
+
     pub const fn is_remote_worker(&self) -> bool {
         self.worker.is_some()
     }

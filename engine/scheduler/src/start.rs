@@ -8,10 +8,12 @@ use crate::{
     local_executor::{AttemptReporter, LocalExecutor, WorkerChannels},
     node_scheduler::SchedulerConfig,
     request::REQUESTS_MAX,
-    scheduler_loop::{SchedulerChannels, SchedulerLoop, forward::PeerDispatch},
+    scheduler_loop::{PullImages, SchedulerChannels, SchedulerLoop, forward::PeerDispatch},
     sizes::file::SizeFile,
 };
-use action::{ExecLimits, offer::Offer, resource_limits::ComputeResources};
+use action::{
+    ExecLimits, offer::Offer, recent_images::images_to_pull, resource_limits::ComputeResources,
+};
 use base::clock::Clock;
 use futures_util::future::BoxFuture;
 use std::{io, sync::Arc};
@@ -54,21 +56,28 @@ pub fn start_scheduler(
     let (load_sender, load) = watch::channel(NodeLoad::default());
     let (forwarded_sender, forwarded_actions) = async_channel::bounded(FORWARDED_ACTIONS_MAX);
     let peers = PeerDispatch::new(forwarded_sender, requests.clone(), load_sender);
-    let channels = SchedulerChannels { jobs: jobs_sender, peers, followers };
+    let decode = |encoded| {
+        let offer = Offer::decode(&encoded).ok_or_else(|| io::Error::other("execution.platform"));
+        offer.map(|offer| Arc::new((offer, encoded)))
+    };
+    let offer = offer.map(decode).transpose()?;
+    let pull_images = offer.clone().map(|offer| -> PullImages {
+        let images = limits.images.clone();
+        Box::new(move |recent| {
+            images_to_pull(&offer.0, recent).into_iter().for_each(|name| images.prefetch(name));
+        })
+    });
+    let channels = SchedulerChannels { jobs: jobs_sender, peers, followers, pull_images };
     let node_id = config.node_id.clone();
     let mut scheduler_loop = SchedulerLoop::new(config, channels, clock);
     scheduler_loop.keep_workers_on(size_file.0.clone());
     scheduler_loop.keep_sizes_in(size_file);
     scheduler_loop.publish_load();
-    let decode = |encoded| {
-        let offer = Offer::decode(&encoded).ok_or_else(|| io::Error::other("execution.platform"));
-        offer.map(|offer| Arc::new((offer, encoded)))
-    };
     let executions = Executions {
         requests,
         node_id,
         limits: Arc::new(limits),
-        offer: offer.map(decode).transpose()?,
+        offer,
         load,
         executor,
         disabled_worker_requests: Arc::default(),

@@ -1,21 +1,22 @@
 //! Tests of the cluster's queue: pools behind one address, one order, one run of each action, the
 //! loss of the queue's owner, executors that stall or can't fetch an image, and draining.
 
-use crate::cluster::shared_cache::settings;
+use crate::{cluster::shared_cache::settings, executor::image_registry::layers};
 use proto::reapi::{ExecuteRequest, ExecutionPolicy, execution_stage::Value as Stage};
 use ringforge_tests::{
     action::Job,
     binary,
     client::{Client, ExecutionStream},
     cluster::{
-        Cluster, OccupiedSlot, assert_succeeded, current_worker, execute_with_retries, worker_of,
+        Cluster, OccupiedSlot, assert_succeeded, current_worker, execute_with_retries,
+        wait_for_workers, worker_of,
     },
     eventually, free_address,
     network::Network,
     pause_point::{NETWORK, PausePoint},
     proxy::{Fault, FaultProxy},
     registry::Registry,
-    require_root,
+    require_root, until,
 };
 use serde_json::Value;
 use std::{
@@ -254,6 +255,26 @@ async fn an_executor_that_waits_for_an_image_runs_other_actions_and_its_error_na
     assert_eq!(worker_of(assert_succeeded(&client.run(&Job::shell("true")).await)), "n2");
     let (_, table) = command(&cluster, 1, &["cluster"]);
     assert!(table.contains("n2 has not accepted such an action yet"), "{table}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_executor_pulls_the_recent_images_before_an_action_asks() {
+    require_root!();
+    let registry = Registry::start();
+    registry.add_image("1", &layers());
+    let allowed = format!("{0}/team=http://{0}", registry.host());
+    let executor = [("SANDBOX__IMAGE_REGISTRIES", &*allowed)];
+    let mut cluster = prepare(&[&[FRONTEND], &executor, &executor]);
+    (1..=2).for_each(|i| cluster.restart(i));
+    wait_for_workers(&cluster.client(1), 1).await;
+    let image = format!("docker://{}/team/image:1", registry.host());
+    let job = || Job::shell("true").platform(&[("container-image", &image)]);
+    cluster.client(1).expect_success(&job()).await;
+    cluster.restart(3);
+    until("it has pulled the image", || cluster.node(3).log().contains("fetched an image"));
+    cluster.stop(2);
+    registry.fall_silent();
+    assert_eq!(worker_of(assert_succeeded(&cluster.client(1).run(&job()).await)), "n3");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

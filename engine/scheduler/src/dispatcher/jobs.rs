@@ -236,7 +236,9 @@ impl Dispatcher {
         }
         let capacity = executor.capacity;
         let slot_cpu_millis = executor.slot_cpu_millis();
-        let (action, _) = self.read_profile(started.action.unwrap_or_default(), None);
+        let profile = started.action.unwrap_or_default();
+        profile.platform.iter().for_each(|platform| self.recent_images.add(platform));
+        let (action, _) = self.read_profile(profile, None);
         let (key, is_joinable) = (action.key, action.is_joinable);
         let is_awaited = |job: &Job| job.executor == node && job.run.is_none();
         let granted = self.jobs.of_action(key).find(|(_, job)| is_awaited(job)).map(|(id, _)| id);

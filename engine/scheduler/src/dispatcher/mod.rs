@@ -42,6 +42,7 @@ use crate::{
     peer::PeerId,
     sizes::table::SizeTable,
 };
+use action::recent_images::RecentImages;
 use proto::node::{QueueEvent, QueueUpdate, SeenOffer, queue_event::Kind};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -127,6 +128,7 @@ pub(crate) struct Dispatcher {
     jobs: Jobs,
     shares: Shares,
     affinity: Affinity,
+    recent_images: RecentImages,
     pub(crate) sizes: SizeTable,
     updates: BTreeMap<PeerId, QueueUpdate>,
 }
@@ -158,6 +160,7 @@ impl Dispatcher {
             jobs: Jobs::default(),
             shares: Shares::default(),
             affinity: Affinity::default(),
+            recent_images: RecentImages::default(),
             sizes: SizeTable::new(),
             updates: BTreeMap::new(),
         }
@@ -178,7 +181,7 @@ impl Dispatcher {
         self.missing_executors.remove(&node);
         self.members.insert(node, Member { heard: self.now, ..Member::default() });
         // The member switches to this dispatcher when it gets its first update.
-        self.updates.entry(node).or_default();
+        self.updates.entry(node).or_default().recent_images = self.recent_images.platforms();
     }
 
     /// Forgets a node's tickets and slots. Its actions that run elsewhere keep their slots.

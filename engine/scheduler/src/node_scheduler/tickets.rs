@@ -159,7 +159,7 @@ impl Scheduler {
     }
 
     pub(super) fn apply_update(&mut self, update: QueueUpdate) {
-        let QueueUpdate { grants, refusals, summary, offers, sizes } = update;
+        let QueueUpdate { grants, refusals, summary, offers, sizes, recent_images: _ } = update;
         self.dispatcher.inherit(offers, &sizes);
         self.link.summary = summary.or(self.link.summary.take());
         grants.iter().for_each(|grant| self.apply_grant(grant));

@@ -37,7 +37,10 @@ use base::{
     clock::Clock,
     reapi::{output_stream::OutputStream, stages::Timestamps},
 };
-use proto::node::{TicketRefusal, ticket_refusal::Reason};
+use proto::{
+    node::{TicketRefusal, ticket_refusal::Reason},
+    reapi::Platform,
+};
 use rustix::{event::EventfdFlags, fd::OwnedFd};
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -106,7 +109,11 @@ pub(crate) struct SchedulerChannels {
     pub(crate) jobs: JobSender<WorkerJob>,
     pub(crate) peers: PeerDispatch,
     pub(crate) followers: OutputFollowers,
+    /// Gets the cluster's recent images, once. `None` on a node that runs no actions.
+    pub(crate) pull_images: Option<PullImages>,
 }
+
+pub(crate) type PullImages = Box<dyn FnOnce(&[Platform]) + Send>;
 
 /// The state behind [`Executions`](crate::handle::Executions).
 pub(crate) struct SchedulerLoop {

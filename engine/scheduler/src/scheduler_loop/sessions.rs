@@ -57,6 +57,10 @@ impl SchedulerLoop {
 
     pub(crate) fn receive_update(&mut self, session: SessionId, update: QueueUpdate) {
         if self.sessions.is_owner(session) {
+            let recent = &update.recent_images;
+            if let Some(pull) = self.channels.pull_images.take_if(|_| !recent.is_empty()) {
+                pull(recent);
+            }
             self.apply_event(Event::Update(update), None);
         }
     }

@@ -44,6 +44,7 @@ impl Rig {
             jobs: jobs_sender,
             peers: PeerDispatch::new(forwarded_sender, requests_sender, load_sender),
             followers: OutputFollowers::new().0,
+            pull_images: None,
         };
         let schedule = SchedulerLoop::new(config(queue_max), channels, Clock::start());
         Self { schedule, jobs, forwarded, requests, load }
