@@ -470,7 +470,7 @@ impl PreparedNode {
             local.spawn_local(cluster.yield_copies_to_clients(cache.monitor()));
             if let Some(node) = context.joined.clone() {
                 let (membership, settings) = (cluster.membership(), context.settings.clone());
-                local.spawn_local(update_seeds(node.is_current(), settings, membership));
+                local.spawn_local(update_seeds(node.saved_state(), settings, membership));
                 local.spawn_local(node.run(cluster.peers.peers().clone(), cluster.peers.address()));
             }
             let attempt = introduction::wait_for_first_attempt(
@@ -554,16 +554,14 @@ fn spawn_background_tasks(
     }
 }
 
-/// A node that has caught up may know storage nodes that joined or moved while it was down.
+/// A joined node learns of storage nodes that have joined or moved.
 async fn update_seeds(
-    mut is_current: watch::Receiver<bool>,
+    mut saved_state: watch::Receiver<impl Sized>,
     settings: watch::Sender<Arc<NodeSettings>>,
     membership: Rc<Membership>,
 ) {
-    while is_current.changed().await.is_ok() {
-        if *is_current.borrow()
-            && let Ok(seeds) = engine_config::cluster_seeds(&settings.borrow())
-        {
+    while saved_state.changed().await.is_ok() {
+        if let Ok(seeds) = engine_config::cluster_seeds(&settings.borrow()) {
             membership.set_seeds(seeds);
         }
     }

@@ -143,6 +143,21 @@ fn an_executor_without_storage_nodes_accepts_no_token_and_one_that_has_left_is_f
 }
 
 #[test]
+fn executors_follow_the_only_storage_node_to_another_address() {
+    require_root!();
+    run(r#"
+        for n in 2 3; do join $n --name e$n --role executor <machine; start $n; done
+        for n in 2 3; do eventually status $n alice; done
+        stop 3; stop 1
+        mv 1 4; cp -a 4 1
+        sed -i "s,127.0.0.1:,127.0.0.4:,; s,$HOME/1/,$HOME/4/," 4/*/config.yaml
+        start 4; start 3
+        for n in 2 3; do eventually grep "joined the cluster node=e$n" 4.log; done
+        for n in 2 3; do eventually status $n alice; done
+    "#);
+}
+
+#[test]
 fn grants_are_shared_and_doctor_names_other_differences() {
     require_root!();
     run(r#"

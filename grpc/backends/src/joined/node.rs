@@ -14,7 +14,6 @@ use net::auth::{
     Authenticator,
     shared_state::{Machine, SharedState},
 };
-use parking_lot::Mutex;
 use proto::node::{ShareStateRequest, ShareStateResponse};
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{
@@ -47,7 +46,7 @@ pub struct JoinedNode {
     /// Whether it accepts tokens.
     is_current: watch::Sender<bool>,
     /// What the file was last known to have, and whether the node was current then.
-    saved: Mutex<(Arc<SharedState>, bool)>,
+    saved: watch::Sender<(Arc<SharedState>, bool)>,
 }
 
 /// `missing` is empty if the node was restored, and knows no other storage node.
@@ -79,7 +78,7 @@ impl JoinedNode {
             join_timeout: settings.cluster.join_timeout,
             spare_nodes: settings.cluster.copies.saturating_sub(1).max(1),
             is_current: watch::Sender::new(false),
-            saved: Mutex::new((authenticator.shared_state(), false)),
+            saved: watch::Sender::new((authenticator.shared_state(), false)),
         };
         node.note_grants(&settings.auth.grants);
         Some(Arc::new(node))
@@ -87,6 +86,11 @@ impl JoinedNode {
 
     pub fn is_current(&self) -> watch::Receiver<bool> {
         self.is_current.subscribe()
+    }
+
+    /// Changes whenever the file was written.
+    pub fn saved_state(&self) -> watch::Receiver<(Arc<SharedState>, bool)> {
+        self.saved.subscribe()
     }
 
     /// Makes a change of `auth.grants` that of the cluster.
@@ -229,6 +233,11 @@ impl JoinedNode {
             state.storage_machines().partition(|(_, it)| snapshot.peers.contains_key(&*it.name));
         let next = live.iter().map(|(endpoint, _)| *endpoint).min_by_key(|it| (**it <= *last, *it));
         *last = next.cloned().unwrap_or_default();
+        // A storage node that is alone may have moved, and no other can tell the rest.
+        let is_lost = |it: &Machine| !it.holds_replicas && !snapshot.peers.contains_key(&*it.name);
+        if live.is_empty() && list.own.holds_replicas && state.machines().any(|it| is_lost(it.1)) {
+            self.ask_other_machines().await;
+        }
         // One that gossip lacks may have been restored, and know no other.
         let is_absent = |endpoint: &str| absent.iter().any(|(at, _)| *at == endpoint);
         let is_due = renewed_at.elapsed() > 2 * COMPARE_INTERVAL;
@@ -273,7 +282,7 @@ impl JoinedNode {
     }
 
     async fn save(&self, is_current: bool) -> anyhow::Result<()> {
-        let (state, saved) = (self.authenticator.shared_state(), self.saved.lock().clone());
+        let (state, saved) = (self.authenticator.shared_state(), self.saved.borrow().clone());
         // Each reload makes a new value, so an old copy of the file is repaired too.
         if Arc::ptr_eq(&state, &saved.0) && is_current == saved.1 {
             return Ok(());
@@ -285,7 +294,7 @@ impl JoinedNode {
         spawn_blocking(move || file.merge(&new, is_original)).await?.inspect_err(|error| {
             tracing::error!(error = format!("{error:#}"), "can't save the cluster's tokens");
         })?;
-        *self.saved.lock() = (state, is_current);
+        self.saved.send_replace((state, is_current));
         Ok(())
     }
 
