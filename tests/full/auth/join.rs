@@ -158,6 +158,21 @@ fn executors_follow_the_only_storage_node_to_another_address() {
 }
 
 #[test]
+fn a_restored_executor_finds_storage_nodes_that_its_backup_does_not_list() {
+    require_root!();
+    run(r#"
+        export RINGFORGE__CLUSTER__JOIN_TIMEOUT=2s
+        join 2 --name e2 --role executor <machine
+        join 3 --name n3 <machine; start 3
+        eventually status 3 alice
+        stop 1
+        [[ $(<2/ringforge-config/tokens.shared) != *127.0.0.3* ]]
+        RINGFORGE__CLUSTER__PEERS=127.0.0.3:7946 start 2
+        eventually status 2 alice
+    "#);
+}
+
+#[test]
 fn grants_are_shared_and_doctor_names_other_differences() {
     require_root!();
     run(r#"

@@ -82,10 +82,16 @@ impl Machines {
         state: &SharedState,
         is_called: impl Fn(&str) -> bool,
     ) -> Exchange {
-        let digest = &state.digest();
         let machines = state.machines().filter(|(endpoint, _)| is_called(endpoint));
-        let calls = machines.map(|(endpoint, machine)| async move {
-            let failure = |error| (endpoint.clone(), format!("{}: {error:#}", machine.name));
+        let machines: Vec<_> = machines.map(|(at, it)| (at.clone(), it.name.clone())).collect();
+        self.exchange_at(state, &machines).await
+    }
+
+    /// The same with these endpoints and names, which the state need not list.
+    async fn exchange_at(&self, state: &SharedState, machines: &[(String, String)]) -> Exchange {
+        let digest = &state.digest();
+        let calls = machines.iter().map(|(endpoint, name)| async move {
+            let failure = |error| (endpoint.clone(), format!("{name}: {error:#}"));
             let outcome = self.exchange_with(endpoint, state, digest).await;
             outcome.map(|(other, response)| (endpoint.clone(), other, response)).map_err(failure)
         });

@@ -27,7 +27,7 @@ use tonic::Status;
 pub const LEASE: Duration = Duration::from_secs(20);
 const START_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const COMPARE_INTERVAL: Duration = Duration::from_secs(3);
-/// How many machines without replicas a starting node asks for storage nodes.
+/// How many other machines a starting node asks for storage nodes.
 const OTHER_MACHINES_MAX: usize = 16;
 /// `ringforge doctor` looks for this text.
 const WAITING: &str = "this node waits for the tokens of the storage nodes";
@@ -135,7 +135,7 @@ impl JoinedNode {
             absent_since: Default::default(),
         };
         loop {
-            let mut renewed_at = self.catch_up(&list).await;
+            let mut renewed_at = self.catch_up(&peers, &list).await;
             self.set_outdated(None);
             let mut last = self.machines.own_endpoint.clone();
             loop {
@@ -165,7 +165,7 @@ impl JoinedNode {
     }
 
     /// Step 2. Returns when its last calls began.
-    async fn catch_up(&self, list: &MachineList) -> Instant {
+    async fn catch_up(&self, peers: &ClusterPeers, list: &MachineList) -> Instant {
         let (started, mut has_warned, mut is_first_round) = (Instant::now(), false, true);
         loop {
             // Before this node accepts a token, `revoke` must be able to find it.
@@ -194,7 +194,7 @@ impl JoinedNode {
             }
             if !has_all {
                 if is_late || std::mem::take(&mut is_first_round) {
-                    self.ask_other_machines().await;
+                    self.ask_other_machines(peers).await;
                 }
                 let why = waiting_text(&missing);
                 if is_late && !std::mem::replace(&mut has_warned, true) {
@@ -208,12 +208,18 @@ impl JoinedNode {
         }
     }
 
-    /// They may know storage nodes that have joined since, or be such nodes by now.
-    async fn ask_other_machines(&self) {
-        let (state, own) = (self.authenticator.shared_state(), &self.machines.own_endpoint);
-        let others = state.machines().filter(|(at, it)| *at != own && !it.holds_replicas);
-        let others: Vec<&str> = others.map(|(at, _)| &**at).take(OTHER_MACHINES_MAX).collect();
-        let exchange = self.machines.exchange(&state, |at| others.contains(&at)).await;
+    /// Merges the state with the peers that it does not list, and the machines without replicas.
+    /// They may know storage nodes that have joined or moved since, or be such nodes.
+    async fn ask_other_machines(&self, peers: &ClusterPeers) {
+        let (state, snapshot) = (self.authenticator.shared_state(), peers.snapshot());
+        let nodes = snapshot.peers.values().filter_map(|peer| peer.state.as_ref());
+        let unlisted = nodes.filter(|node| state.machines().all(|(at, _)| *at != node.endpoint));
+        let unlisted = unlisted.map(|node| (node.endpoint.clone(), node.node_id.clone()));
+        let own = &self.machines.own_endpoint;
+        let listed = state.machines().filter(|(at, it)| *at != own && !it.holds_replicas);
+        let listed = listed.map(|(at, it)| (at.clone(), it.name.clone()));
+        let others: Vec<_> = unlisted.chain(listed).take(OTHER_MACHINES_MAX).collect();
+        let exchange = self.machines.exchange_at(&state, &others).await;
         drop(self.merge(&exchange.state).await);
     }
 
@@ -236,7 +242,7 @@ impl JoinedNode {
         // A storage node that is alone may have moved, and no other can tell the rest.
         let is_lost = |it: &Machine| !it.holds_replicas && !snapshot.peers.contains_key(&*it.name);
         if live.is_empty() && list.own.holds_replicas && state.machines().any(|it| is_lost(it.1)) {
-            self.ask_other_machines().await;
+            self.ask_other_machines(peers).await;
         }
         // One that gossip lacks may have been restored, and know no other.
         let is_absent = |endpoint: &str| absent.iter().any(|(at, _)| *at == endpoint);
