@@ -1,5 +1,6 @@
 //! Parses a secret that is a JSON, YAML, TOML or XML document, and lists its texts by their names.
 
+use crate::secrets::names::{is_describing_name, is_secret_name};
 use quick_xml::{
     Reader,
     escape::unescape,
@@ -11,6 +12,8 @@ use serde_json::Value;
 const NAME_FIELDS: [&str; 2] = ["name", "key"];
 /// The fields and elements that take the name of their entry.
 const VALUE_FIELDS: [&str; 3] = ["value", "string", "data"];
+/// The name of the credentials in a Kubernetes Secret, whatever their keys.
+const SECRET_DATA: &str = "Kubernetes Secret";
 
 /// Each text of the document with its name. Empty if the value is no such document.
 pub(super) fn named_texts(value: &str) -> Vec<(String, String)> {
@@ -41,8 +44,14 @@ fn add_fields(name: &str, value: &Value, is_item: bool, texts: &mut Vec<(String,
             let entry = NAME_FIELDS.iter().find_map(|field| fields.get(*field)?.as_str());
             let entry = entry.filter(|_| fields.contains_key(VALUE_FIELDS[0]));
             let has_entry_name = entry.is_some() || is_item || name.ends_with("KeyRef");
+            let is_token_list = name != SECRET_DATA && is_secret_name(name);
+            let is_secret_object = fields.get("kind").is_some_and(|kind| kind == "Secret");
             for (field, value) in fields {
                 let name = match field.as_str() {
+                    "data" | "stringData" if is_secret_object => SECRET_DATA,
+                    _ if name == SECRET_DATA && is_credential(field, value) => name,
+                    // Composer lists its tokens by host.
+                    _ if field.contains('.') && value.is_string() && is_token_list => name,
                     "value" => entry.unwrap_or(name),
                     // A word such as `dedicated` is the entry's name. Other keys may be secret.
                     "key" if has_entry_name && value.as_str().is_some_and(is_identifier) => "",
@@ -57,6 +66,11 @@ fn add_fields(name: &str, value: &Value, is_item: bool, texts: &mut Vec<(String,
         Value::Number(number) => texts.push((name.to_owned(), number.to_string())),
         _ => {}
     }
+}
+
+/// Whether a value in a Kubernetes Secret is secret as a whole. A file is divided like any other.
+fn is_credential(key: &str, value: &Value) -> bool {
+    !is_describing_name(key) && value.as_str().is_none_or(|text| !text.trim().contains('\n'))
 }
 
 pub(super) fn is_identifier(text: &str) -> bool {

@@ -4,9 +4,9 @@
 //! Masking keeps the length, so that offsets into live and stored output agree.
 
 mod documents;
-mod pieces;
-
 mod matcher;
+mod names;
+mod pieces;
 
 use crate::{
     ExecError,

@@ -2,12 +2,15 @@
 //! fails its action, and a secret file is mostly public text, so each piece needs evidence:
 //!
 //! * It is the whole value.
-//! * It follows a name such as `password`, or is the password of a URL.
+//! * It follows a name such as `password`, is the password of a URL, or is in a Kubernetes Secret.
 //! * It is a line of a private key.
 //! * It looks random ([`looks_random`]).
 //! * It is one of these within base64, or the base64 of a password decodes to it.
 
-use crate::secrets::documents::{is_identifier, named_texts, unescape_xml};
+use crate::secrets::{
+    documents::{is_identifier, named_texts, unescape_xml},
+    names::is_secret_name,
+};
 use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD};
 use std::collections::BTreeSet;
 
@@ -23,53 +26,6 @@ const PUBLIC_STARTS: [&str; 3] = ["eyJhbGci", "eyJ0eXAi", "b3BlbnNzaC1rZXktdjE"]
 /// Defaults and fillers that many programs contain.
 const PUBLIC_PASSWORDS: [&str; 5] =
     ["changeit", "changeme", "password", "postgres", "x-oauth-basic"];
-/// Ends of the names of fields that hold a secret, even if it looks like a word.
-const SECRET_NAMES: [&str; 15] = [
-    "auth",
-    "authorization",
-    "key",
-    "key_base",
-    "pass",
-    "passwd",
-    "password",
-    "passwords",
-    "phrase",
-    "psk",
-    "_pw",
-    "pwd",
-    "secret",
-    "token",
-    "tokens",
-];
-
-/// A name also holds a secret if it has one of these before a qualifier, as in `DB_PASSWORD_PROD`.
-const QUALIFIED_NAMES: [&str; 5] = ["api_key", "apikey", "passwd", "password", "token"];
-/// Qualifiers that name a user, an environment or a version. Most others describe the secret, as in
-/// `password_file` and `token_uri`.
-const QUALIFIERS: [&str; 19] = [
-    "",
-    "admin",
-    "backup",
-    "ci",
-    "dev",
-    "live",
-    "new",
-    "old",
-    "prod",
-    "production",
-    "qa",
-    "release",
-    "ro",
-    "root",
-    "rw",
-    "stage",
-    "staging",
-    "test",
-    "user",
-];
-/// Ends of names that refer to a secret, or have nothing to do with one.
-const PUBLIC_NAMES: [&str; 5] = ["bypass", "existingsecret", "oldpwd", "topologykey", "pullsecret"];
-
 /// The parts of `value` that tools may print alone.
 pub(super) fn parts_of(value: &str) -> Vec<String> {
     let mut parts = Vec::new();
@@ -113,22 +69,6 @@ fn is_public(text: &str) -> bool {
         || text.starts_with("/path/to/")
         || PUBLIC_PASSWORDS.contains(&text)
         || !text.contains('.') && PUBLIC_STARTS.iter().any(|it| text.starts_with(it))
-}
-
-fn is_secret_name(name: &str) -> bool {
-    let name = name.to_ascii_lowercase().replace(['-', '.'], "_");
-    let is_qualified = |secret: &&str| {
-        let rest = name.rsplit_once(secret).map(|(_, rest)| rest);
-        let is_padding = |char: char| char == '_' || char.is_ascii_digit();
-        rest.is_some_and(|rest| QUALIFIERS.contains(&rest.trim_matches(is_padding)))
-    };
-    // The URL of a webhook is its credential.
-    name.contains("hook_ur")
-        || name.ends_with("webhook")
-        || !name.contains("public")
-            && !PUBLIC_NAMES.iter().any(|end| name.ends_with(end))
-            && (SECRET_NAMES.iter().any(|end| name.ends_with(end))
-                || QUALIFIED_NAMES.iter().any(is_qualified))
 }
 
 fn add_text(text: &str, parts: &mut Vec<String>) {
@@ -325,8 +265,19 @@ fn quoted(text: &str) -> Option<String> {
     Some(value)
 }
 
+/// Decodes `\\` and escapes such as `\u00e4`, and removes all other backslashes.
 fn unescape_backslashes(text: &str) -> String {
-    text.split("\\\\").map(|part| part.replace('\\', "")).collect::<Vec<_>>().join("\\")
+    let (mut units, mut rest) = (Vec::new(), text);
+    while let Some((before, after)) = rest.split_once('\\') {
+        units.extend(before.encode_utf16());
+        let digits = after.strip_prefix('u').and_then(|it| it.get(..4));
+        let unit = digits.and_then(|it| u16::from_str_radix(it, 16).ok());
+        let unit = unit.map(|it| (it, 5)).or(after.starts_with('\\').then_some((b'\\'.into(), 1)));
+        units.extend(unit.map(|(unit, _)| unit));
+        rest = &after[unit.map_or(0, |(_, length)| length)..];
+    }
+    units.extend(rest.encode_utf16());
+    String::from_utf16_lossy(&units)
 }
 
 fn decode_percents(text: &str) -> String {
@@ -529,6 +480,23 @@ mod tests {
     }
 
     #[test]
+    fn a_password_is_found_under_a_host_in_a_kubernetes_secret_and_behind_escapes() {
+        let encoded = BASE64_STANDARD_NO_PAD.encode("open-sesame");
+        for value in [
+            r#"{"github-oauth": {"github.com": "open-sesame"}}"#,
+            r#"{"bearer": {"repository.example": "open-sesame"}}"#,
+            "kind: Secret\nstringData:\n  mariadb-root: open-sesame",
+            &format!("kind: Secret\ndata:\n  license: {encoded}"),
+            &format!("kind: List\nitems:\n- kind: Secret\n  data:\n    DSN: {encoded}"),
+            "a=b\npassword=open\\u002dsesame",
+            "a=b\npassword=\\u006fpen\\-sesame",
+        ] {
+            assert!(parts_of(value).contains(&"open-sesame".to_owned()), "{value}");
+        }
+        assert_eq!(unescape_backslashes(r"\ud83d\ude00\\u0041\u00e\ä\"), "😀\\u0041u00eä");
+    }
+
+    #[test]
     fn prose_and_references_are_public() {
         for value in [
             "A=b\n# API key: optional\n# token: required for publishing",
@@ -540,7 +508,9 @@ mod tests {
             "tolerations:\n- key: dedicated\n  operator: Exists",
             "valueFrom:\n  secretKeyRef:\n    name: db\n    key: postgres-password",
             "token: {{ .Values.auth.token | quote }}",
-            "kind: Secret\nstringData:\n  username: administrator",
+            "kind: Secret\nstringData:\n  username: administrator\n  DB_HOST: db.example",
+            "kind: Secret\nstringData:\n  app.ini: |\n    [database]\n    driver = postgresql",
+            "kind: ConfigMap\ndata:\n  license: proprietary",
         ] {
             assert_eq!(distinct_parts(value), [""; 0], "{value}");
         }
