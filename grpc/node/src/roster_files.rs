@@ -1,17 +1,23 @@
 //! What a storage node remembers of its cluster across a restart.
 //!
 //! * `DATA/ROSTER` has the other storage nodes, the previous epochs, and the ID of this store.
-//!   Each disk has a copy. Without it, peers treat the store as new.
+//!   Each disk has a copy. Without it, or if it was restored from a backup, peers treat the
+//!   store as new, and send what it lacks.
 //! * `DATA/HANDED_OFF` exists between a shutdown that left nothing to replicate and the next start.
 //!   Without it, the node checks its whole store against the owners.
 
-use base::{random::SeededRandom, state_file::replace_file};
+use base::{digest::Digest, random::SeededRandom, state_file::replace_file_synced};
 use cache::{DiskRoot, Disks, StateDisk, StoreContext};
 use cluster::ClusterPeers;
 use futures_util::future::join_all;
 use prost::Message;
 use proto::node::Roster;
-use std::{fs, io, path::Path, time::Duration};
+use std::{
+    fs, io,
+    io::Write,
+    path::Path,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 /// How long the next save waits for a disk.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,7 +71,7 @@ impl RosterFiles {
                 let (root, roster) = (disk.root.clone(), roster.clone());
                 // Gossip runs on this thread, and must not wait for the disk.
                 tokio::task::spawn_blocking(move || {
-                    if let Err(error) = save(&root, &roster) {
+                    if let Err(error) = save(&root, roster) {
                         tracing::debug!(%error, "can't save the roster");
                     }
                 })
@@ -92,8 +98,27 @@ impl RosterFiles {
 
 /// `None` if the node has not held replicas, or the file is lost.
 pub(crate) fn read_roster<'a>(directories: impl Iterator<Item = &'a Path>) -> Option<Roster> {
-    let read = |directory: &Path| Roster::decode(&*fs::read(directory.join("ROSTER")).ok()?).ok();
+    let read = |directory: &Path| {
+        let path = directory.join("ROSTER");
+        let mut roster = Roster::decode(&*fs::read(&path).ok()?).ok()?;
+        if roster.file_id != 0 {
+            // A copy changes the ID of the store. Its members stay: they know of later deletions.
+            roster.store_id ^= roster.file_id ^ file_id(&fs::metadata(&path).ok()?);
+        }
+        Some(roster)
+    };
     directories.filter_map(read).find(|roster| roster.store_id != 0)
+}
+
+/// A copy of a file has another birth time. `touch` marks one that a snapshot has restored.
+fn file_id(file: &fs::Metadata) -> u64 {
+    let nanos = |time: io::Result<SystemTime>| {
+        time.ok()
+            .and_then(|time| time.duration_since(UNIX_EPOCH).ok())
+            .unwrap_or_default()
+            .as_nanos()
+    };
+    Digest::of(&(nanos(file.created()) + nanos(file.modified())).to_le_bytes()).hash_prefix()
 }
 
 /// The ID that peers see. When it changes, they send the store all that it lacks.
@@ -101,7 +126,12 @@ pub(crate) fn announced_store_id(store_id: u64, loss_id: u64) -> u64 {
     (store_id ^ loss_id).max(1)
 }
 
-/// The file is not synced: losing it in a crash only costs a check of the store.
-fn save(root: &DiskRoot, roster: &Roster) -> io::Result<()> {
-    root.with_path("ROSTER", |path| replace_file(path, &roster.encode_to_vec()))
+/// The file is synced, because a node that knows no others serves results that they have deleted.
+fn save(root: &DiskRoot, roster: Roster) -> io::Result<()> {
+    let write = |file: &mut fs::File| {
+        let empty = file.metadata()?;
+        file.write_all(&Roster { file_id: file_id(&empty), ..roster }.encode_to_vec())?;
+        file.set_modified(empty.modified()?)
+    };
+    root.with_path("ROSTER", |path| replace_file_synced(path, write))
 }

@@ -81,7 +81,7 @@ fn encode<'a>(
     let previous =
         epochs.map(|epoch| node::Epoch { members: epoch.iter().map(&mut index_of).collect() });
     let previous = previous.collect();
-    node::Roster { entries: entries.collect(), epoch_members, previous, store_id: 0 }
+    node::Roster { entries: entries.collect(), epoch_members, previous, ..Default::default() }
 }
 
 fn encode_weight(NodeWeight { node_id, zone, capacity }: &NodeWeight) -> EpochMember {
