@@ -15,7 +15,7 @@ use net::auth::{
     shared_state::{Machine, SharedState},
 };
 use proto::node::{ShareStateRequest, ShareStateResponse};
-use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::HashSet, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
     task::spawn_blocking,
@@ -27,7 +27,7 @@ use tonic::Status;
 pub const LEASE: Duration = Duration::from_secs(20);
 const START_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const COMPARE_INTERVAL: Duration = Duration::from_secs(3);
-/// How many other machines a starting node asks for storage nodes.
+/// How many unlisted peers, and how many listed machines, a node asks for storage nodes.
 const OTHER_MACHINES_MAX: usize = 16;
 /// `ringforge doctor` looks for this text.
 const WAITING: &str = "this node waits for the tokens of the storage nodes";
@@ -213,12 +213,14 @@ impl JoinedNode {
     async fn ask_other_machines(&self, peers: &ClusterPeers) {
         let (state, snapshot) = (self.authenticator.shared_state(), peers.snapshot());
         let nodes = snapshot.peers.values().filter_map(|peer| peer.state.as_ref());
-        let unlisted = nodes.filter(|node| state.machines().all(|(at, _)| *at != node.endpoint));
+        let known: HashSet<&String> = state.machines().map(|(endpoint, _)| endpoint).collect();
+        let unlisted = nodes.filter(|node| !known.contains(&node.endpoint));
         let unlisted = unlisted.map(|node| (node.endpoint.clone(), node.node_id.clone()));
         let own = &self.machines.own_endpoint;
         let listed = state.machines().filter(|(at, it)| *at != own && !it.holds_replicas);
         let listed = listed.map(|(at, it)| (at.clone(), it.name.clone()));
-        let others: Vec<_> = unlisted.chain(listed).take(OTHER_MACHINES_MAX).collect();
+        let others: Vec<_> =
+            unlisted.take(OTHER_MACHINES_MAX).chain(listed.take(OTHER_MACHINES_MAX)).collect();
         let exchange = self.machines.exchange_at(&state, &others).await;
         drop(self.merge(&exchange.state).await);
     }
