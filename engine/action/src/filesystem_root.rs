@@ -12,7 +12,7 @@
 //! The decision depends only on what the action's digest covers, never on request metadata.
 //! Otherwise one entry of the action cache would stand for two different executions.
 
-use crate::{ExecError, platform_properties::property_value, prepare::OutputSpec};
+use crate::{ExecError, output_spec::OutputSpec, platform_properties::property_value};
 use base::settings::platform_names::{
     IMAGE_PROPERTY, INPUT_ROOT_PROPERTY, ISA_PROPERTIES, OS_FAMILY_PROPERTY,
 };
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
     use crate::{
         for_tests::platform_of,
-        prepare::{OutputKind, OutputPath},
+        output_spec::{OutputKind, OutputPath},
     };
     use OutputDirectoryFormat::{DirectoryOnly, TreeOnly};
     use prost::Message;

@@ -4,9 +4,9 @@ use crate::{
     ExecLimits, PreparedAction,
     container_images::ContainerImages,
     devices::{OfferedDevices, RequestedDevices},
+    output_spec::OutputSpec,
     platform_properties::{NetworkAccess, PlatformProperties},
     prefetched_root::PrefetchedRoot,
-    prepare::OutputSpec,
     resource_limits::{ComputeResources, ResourceLimitSettings},
     sandbox_request::SandboxRequest,
 };
@@ -46,6 +46,7 @@ impl PreparedAction {
             secrets: Vec::new(),
             persistent_worker: None,
             asks_for_worker: false,
+            recycles_runner: false,
             worker_owner: None,
             immediate_updates: false,
             caller_hash: 0,

@@ -12,6 +12,7 @@ pub mod image_reference;
 pub mod input_directory;
 pub mod offer;
 pub mod outcome;
+pub mod output_spec;
 pub mod persistent_worker_request;
 pub mod platform_properties;
 pub mod prefetched_root;

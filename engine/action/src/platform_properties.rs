@@ -192,6 +192,13 @@ pub(crate) fn fingerprint_names(names: &[String]) -> u64 {
     }
 }
 
+/// Whether an action asks for the scratch directories of earlier ones. Elsewhere the property is a
+/// hint, because an executor that can't keep them runs the action just as correctly.
+pub(crate) fn wants_warm_state(platform: &Platform) -> bool {
+    let value = property_value(Some(platform), "recycle-runner");
+    value.and_then(sandbox_request::parse_boolean) == Some(true)
+}
+
 /// The value of the first property with this name.
 pub(crate) fn property_value<'a>(platform: Option<&'a Platform>, name: &str) -> Option<&'a str> {
     let property = platform?.properties.iter().find(|property| property.name == name)?;

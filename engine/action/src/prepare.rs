@@ -8,8 +8,11 @@ use crate::{
     filesystem_root::{RootPlacement, may_have_mount_points},
     foreign_properties::native_spelling,
     offer::{Admitted, Offer, pool_of},
+    output_spec::{OutputSpec, output_spec},
     persistent_worker_request::{PersistentWorkerRequest, WorkerOwner, requested_worker},
-    platform_properties::{allows_reuse, is_network_allowed, wants_writable_inputs},
+    platform_properties::{
+        allows_reuse, is_network_allowed, wants_warm_state, wants_writable_inputs,
+    },
     prefetched_root::PrefetchedRoot,
     resource_limits::{self, ComputeResources},
     sandbox_request::SandboxRequest,
@@ -21,7 +24,7 @@ use base::{
     digest::{Digest, DigestFunction, HASH_BYTES},
     reapi::{
         message::{MESSAGE_BYTES_MAX, check_message_size, decode_message},
-        paths::{PATH_BYTES_MAX, check_name, resolve_output_path},
+        paths::{PATH_BYTES_MAX, check_name},
         requester::{Requester, clean_text},
         stages::usage_from_metadata,
     },
@@ -38,9 +41,9 @@ use futures_util::future::join;
 use prost::Message;
 use proto::{
     node::{ResultWriter, result_writer::Kind},
-    reapi::{self, Action, ActionResult, Command, Platform, command::OutputDirectoryFormat},
+    reapi::{self, Action, ActionResult, Command, Platform},
 };
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 /// Fields of an Action or a Command, repetitions included.
 pub(crate) const MESSAGE_FIELDS_MAX: u64 = 500_000;
@@ -108,7 +111,9 @@ pub struct PreparedAction {
     pub persistent_worker: Option<PersistentWorkerRequest>,
     /// Whether it has a property for persistent workers, even if it can't run here.
     pub asks_for_worker: bool,
-    /// With `None`, the action runs in its own sandbox.
+    /// Whether it starts from the scratch directories that earlier actions have left.
+    pub recycles_runner: bool,
+    /// With `None`, the action gets no persistent worker, and saves no warm state.
     pub worker_owner: Option<WorkerOwner>,
     /// Whether the client acts on each stage, and has to be told at once. Otherwise a short
     /// execution is reported once, with its end.
@@ -162,6 +167,7 @@ impl PreparedAction {
             && !mode.containers
             && !mode.namespaces
             && self.persistent_worker.is_none()
+            && !self.recycles_runner
     }
 
     /// The pool of executors that it asks for.
@@ -196,7 +202,8 @@ impl PreparedAction {
     /// Its caller, if its result may turn out to be private.
     #[must_use]
     pub fn private_owner(&self) -> Option<&str> {
-        self.worker_owner.as_ref().filter(|owner| owner.is_private).map(|owner| &*owner.name)
+        let owner = self.worker_owner.as_ref().filter(|_| self.asks_for_worker);
+        owner.filter(|owner| owner.is_private).map(|owner| &*owner.name)
     }
 
     /// Equal for the actions that may share a run.
@@ -266,47 +273,6 @@ impl PreparedAction {
     }
 }
 
-/// The outputs that a command declares.
-#[derive(Clone, Debug)]
-pub struct OutputSpec {
-    pub paths: Vec<OutputPath>,
-    pub format: OutputDirectoryFormat,
-}
-
-/// A declared output.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct OutputPath {
-    /// As the command names it, from the working directory. The result repeats it. No two are the
-    /// same.
-    pub path: String,
-    /// The same place as a plain path from the execution root, which itself is `.`.
-    pub location: String,
-    pub kind: OutputKind,
-}
-
-impl OutputPath {
-    /// The directory that has to exist when the action starts: the parent, as REAPI wants it. An
-    /// entry of `output_directories` is created itself, which Bazel before version 5 expects, since
-    /// its local actions find their output directories too. Those of Pants do not.
-    pub fn directory_to_create(&self, requester: &Requester) -> &str {
-        match self.kind {
-            OutputKind::Directory if requester.tool != "pants" => &self.location,
-            _ => self.location.rsplit_once('/').map_or("", |(parent, _)| parent),
-        }
-    }
-}
-
-/// Which field of the Command declares the path. It decides how a symlink is reported.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum OutputKind {
-    /// `output_paths`: anything may lie there.
-    Any,
-    /// `output_files`, used by clients of API 2.0.
-    File,
-    /// `output_directories`, used by clients of API 2.0.
-    Directory,
-}
-
 /// Reads and checks an Action and its Command.
 ///
 /// # Errors
@@ -351,6 +317,8 @@ pub async fn prepare_action(
     // A persistent worker has an ordinary sandbox, and would keep devices and secrets.
     let fits_worker = devices.is_empty() && secrets.is_empty() && sandbox.is_ordinary();
     let persistent_worker = requested_worker(platform)?.filter(|_| fits_worker);
+    let recycles_runner =
+        wants_warm_state(&requested) && secrets.is_empty() && sandbox.can_keep_scratch();
     // Last, because it may take minutes. What was looked up before is too old then.
     let image = limits.images.find(platform).await?;
     if let Some(image) = &image {
@@ -391,6 +359,7 @@ pub async fn prepare_action(
         secrets,
         persistent_worker,
         asks_for_worker,
+        recycles_runner,
         worker_owner: None,
         immediate_updates: false,
         caller_hash: 0,
@@ -553,44 +522,6 @@ fn check_arguments(
     Ok(())
 }
 
-#[expect(deprecated, reason = "clients of API 2.0 name outputs by their kind")]
-fn output_spec(command: &Command, limits: &ExecLimits) -> Result<OutputSpec, ExecError> {
-    if let Some(property) = command.output_node_properties.first() {
-        let shown: String = property.chars().take(80).collect();
-        let message = format!("output node property {shown:?} is not supported");
-        return Err(ExecError::Invalid(message));
-    }
-    let declared = if command.output_paths.is_empty() {
-        let files = command.output_files.iter().map(|path| (path, OutputKind::File));
-        let directories =
-            command.output_directories.iter().map(|path| (path, OutputKind::Directory));
-        files.chain(directories).collect::<Vec<_>>()
-    } else {
-        command.output_paths.iter().map(|path| (path, OutputKind::Any)).collect()
-    };
-    if declared.len() > limits.output_files_max {
-        let bound = limits.output_files_max;
-        return Err(ExecError::Invalid(format!(
-            "the command declares more than {bound} outputs (execution.output_files_max)"
-        )));
-    }
-    let mut seen = BTreeSet::new();
-    let mut paths = Vec::with_capacity(declared.len());
-    for (path, kind) in declared {
-        let location = resolve_output_path(&command.working_directory, path)?;
-        if kind == OutputKind::File && path.split('/').all(|name| matches!(name, "" | ".")) {
-            return Err(ExecError::Invalid("an output file has no name".to_owned()));
-        }
-        // A Bazel client crashes on a result that has a path twice (duplicate map key).
-        if seen.insert(path.as_str()) {
-            paths.push(OutputPath { path: path.clone(), location, kind });
-        }
-    }
-    let format = OutputDirectoryFormat::try_from(command.output_directory_format)
-        .unwrap_or(OutputDirectoryFormat::TreeOnly);
-    Ok(OutputSpec { paths, format })
-}
-
 /// The working directory of an action; empty where this node does not know the action.
 pub async fn find_working_directory(blobs: &Cas, action: Digest) -> String {
     async fn read<M: Message + prost::Name + Default>(blobs: &Cas, digest: Digest) -> Option<M> {
@@ -647,30 +578,6 @@ mod tests {
     }
 
     #[test]
-    fn an_output_path_is_resolved_from_the_working_directory_and_stays_in_the_root() {
-        for (directory, path, expected) in [
-            ("", "", Some(".")),
-            ("", "a", Some("a")),
-            ("", "./a//b/", Some("a/b")),
-            ("w", ".", Some("w")),
-            ("w/x", "a", Some("w/x/a")),
-            ("w/x", "../a/b", Some("w/a/b")),
-            ("w/x", "./../../a", Some("a")),
-            ("w", "..", Some(".")),
-            ("w", "../../a", None),
-            ("w", "a/../b", None),
-            ("", "../a", None),
-            ("", "/a", None),
-            ("", "a\0", None),
-        ] {
-            let resolved = resolve_output_path(directory, path).ok();
-            assert_eq!(resolved.as_deref(), expected, "{directory:?} {path:?}");
-        }
-        assert!(resolve_output_path("", &"x".repeat(256)).is_err());
-        assert!(resolve_output_path("", &"x/".repeat(3000)).is_err());
-    }
-
-    #[test]
     fn a_command_line_above_the_kernels_limit_is_refused() {
         let pair = |length: usize| ("A".to_owned(), "v".repeat(length));
         let most = usize::try_from(ARGUMENTS_BYTES_MAX).unwrap();
@@ -686,25 +593,6 @@ mod tests {
             let (count, pairs) = (arguments.len(), environment.len());
             assert_eq!(checked.is_ok(), good, "{count} {pairs}");
         }
-    }
-
-    #[test]
-    fn output_paths_replace_the_older_fields_and_no_path_comes_twice() {
-        let limits = ExecLimits::for_tests();
-        #[expect(deprecated, reason = "what old clients send")]
-        let mut command = Command {
-            output_files: vec!["f".to_owned(), "f".to_owned()],
-            output_directories: vec!["f".to_owned(), "d".to_owned()],
-            ..Command::default()
-        };
-        let paths = |command: &Command| -> Vec<(String, OutputKind)> {
-            let outputs = output_spec(command, &limits).unwrap();
-            outputs.paths.into_iter().map(|output| (output.path, output.kind)).collect()
-        };
-        let by_kind = [("f".to_owned(), OutputKind::File), ("d".to_owned(), OutputKind::Directory)];
-        assert_eq!(paths(&command), by_kind);
-        command.output_paths = vec!["p".to_owned(), "p".to_owned()];
-        assert_eq!(paths(&command), [("p".to_owned(), OutputKind::Any)]);
     }
 
     #[test]

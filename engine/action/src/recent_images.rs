@@ -22,8 +22,9 @@ impl RecentImages {
     pub fn add(&mut self, platform: &Platform) {
         let Some(image) = requested_image(platform) else { return };
         let pool = pool_of(platform);
-        self.0.retain(|known| requested_image(known) != Some(image) || pool_of(known) != pool);
-        self.0.push_front(platform.clone());
+        let is_same = |it: &Platform| requested_image(it) == Some(image) && pool_of(it) == pool;
+        let known = self.0.iter().position(is_same).and_then(|position| self.0.remove(position));
+        self.0.push_front(known.unwrap_or_else(|| platform.clone()));
         self.0.truncate(REMEMBERED_MAX);
     }
 

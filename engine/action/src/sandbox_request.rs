@@ -4,7 +4,7 @@
 use crate::{ExecError, filesystem_root::FilesystemRoot, platform_properties::property_value};
 use base::settings::platform_names::NETWORK_PROPERTY;
 use proto::reapi::Platform;
-use sandbox::{InsideIds, InsideUser, SandboxMode};
+use sandbox::{InsideIds, InsideUser, KEPT_DIRECTORIES, SandboxMode};
 use std::path::PathBuf;
 
 /// `true` or `false`: whether the action is user and group 0.
@@ -134,7 +134,7 @@ impl SandboxRequest {
             namespaces: containers
                 || (flag(NAMESPACES_PROPERTY)? == Some(true) && allowed.namespaces),
             containers,
-            unchecked_allocation_bytes: None,
+            ..SandboxMode::default()
         };
         Ok(Self {
             mode,
@@ -152,6 +152,14 @@ impl SandboxRequest {
         let (uid, gid) = user.ids.get();
         let ids = InsideIds::new(self.uid.unwrap_or(uid), self.gid.unwrap_or(gid));
         InsideUser { ids: ids.unwrap_or(user.ids), ..user }
+    }
+
+    /// Whether the sandbox can have [`SandboxMode::keeps_scratch`].
+    pub(crate) fn can_keep_scratch(&self) -> bool {
+        let is_kept = |path: &PathBuf| KEPT_DIRECTORIES.iter().any(|(_, it)| path.starts_with(it));
+        !(self.mode.containers
+            || self.mode.exec_root_is_root
+            || self.exec_root_path.as_ref().is_some_and(is_kept))
     }
 }
 

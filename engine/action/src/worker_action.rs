@@ -1,9 +1,6 @@
 //! An action as a remote worker gets it, and the check of what the worker returns.
 
-use crate::{
-    ExecError, PreparedAction,
-    prepare::{OutputKind, parse_digest},
-};
+use crate::{ExecError, PreparedAction, output_spec::OutputKind, prepare::parse_digest};
 use base::{
     digest::{Digest, digest_message},
     reapi::paths::resolve_output_path,

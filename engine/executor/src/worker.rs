@@ -41,9 +41,6 @@ const RESERVED_TIME_MAX: Duration = Duration::from_secs(1);
 /// How often an idle worker looks whether it keeps files open on a disk that has left service.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Why an action runs again whose inputs may have changed.
-const DAMAGED_INPUTS: &str = "the store detected corruption while the action ran";
-
 /// What the worker does after some idle time.
 type IdleStep = fn(&WorkerContext, &mut WorkerSlot);
 
@@ -186,6 +183,8 @@ impl Worker {
             secrets: None,
             reuse: reuse.as_ref(),
             used_inputs: None,
+            warm: None,
+            new_state: None,
         };
         run.times.worker_start = started;
         run.times.input_fetch_start = started;
@@ -199,9 +198,8 @@ impl Worker {
         let ended = run.mask_messages(ended);
         let ended = self.check_disks(context, job, ended, run.result.exit_code);
         let ended = self.check_space(&run, &space, ended);
-        let is_intact = run.usage.inputs.are_verified || context.damage_generation() == generation;
-        let damage = || ExecError::WorkerFailed(DAMAGED_INPUTS.to_owned());
-        let ended = ended.and(is_intact.then_some(()).ok_or_else(damage));
+        let ended = ended.and(run.check_damage(generation));
+        let ended = ended.inspect(|()| run.save_warm_state());
         run.times.worker_completed = run.now();
         let mut metadata = run.times.metadata(&context.node_id);
         run.usage.add_to_metadata(action.image.as_deref(), &mut metadata);

@@ -46,7 +46,10 @@ use base::{
 };
 use bytes::Bytes;
 use proto::reapi::ActionResult;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 use tokio::time::Instant;
 
 /// The limits and timeouts for the calls to one tier.
@@ -238,6 +241,19 @@ impl Tier for ResilientClient {
     ) -> TierResult<()> {
         let call = self.gate.call((CallKind::PutActionResult, 0), |client| {
             client.put_action_result(instance, action, result.clone())
+        });
+        call.await.map(finish_call)
+    }
+
+    async fn put_delayed_result(
+        &self,
+        instance: &str,
+        action: Digest,
+        result: ActionResult,
+        written_at: SystemTime,
+    ) -> TierResult<()> {
+        let call = self.gate.call((CallKind::PutActionResult, 0), |client| {
+            client.put_delayed_result(instance, action, result.clone(), written_at)
         });
         call.await.map(finish_call)
     }

@@ -81,6 +81,13 @@ pub const SPAWNER_ARGUMENT: &str = "sandbox-spawner";
 /// The directories that an exec root must have to become `/`. The sandbox mounts its own over them.
 pub const ROOT_MOUNT_POINTS: [&str; 3] = ["dev", "proc", "tmp"];
 
+/// The directory beside an exec root that has the scratch directories which outlive an action.
+pub const KEPT_SCRATCH: &str = "scratch";
+
+/// Their names in it, and where the action sees them.
+pub const KEPT_DIRECTORIES: [(&str, &str); 3] =
+    [("home", DEFAULT_HOME), ("tmp", "/tmp"), ("var-tmp", "/var/tmp")];
+
 /// The directory in an overlay that is its action's exec root.
 pub const OVERLAY_ROOT: &str = "root";
 

@@ -88,6 +88,9 @@ pub struct SandboxMode {
     /// the program. It needs `root_user`, `namespaces`, a node that is root, and
     /// [`crate::CONTAINER_SCRATCH`]. It excludes `exec_root_is_root` and an overlay.
     pub containers: bool,
+    /// The action's [`crate::KEPT_DIRECTORIES`] are those in [`crate::KEPT_SCRATCH`], beside its
+    /// exec root. It excludes `exec_root_is_root`, `containers` and an overlay.
+    pub keeps_scratch: bool,
     /// If set, only calls of fallocate(2) above this length wait for a check of the free space.
     pub unchecked_allocation_bytes: Option<u64>,
 }
@@ -96,7 +99,7 @@ impl SandboxMode {
     /// Whether the sandbox runs only one action, and shares no namespace with others.
     #[must_use]
     pub const fn is_single_use(self) -> bool {
-        self.exec_root_is_root || self.root_user || self.namespaces
+        self.exec_root_is_root || self.root_user || self.namespaces || self.keeps_scratch
     }
 }
 

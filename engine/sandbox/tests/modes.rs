@@ -14,6 +14,7 @@ const ROOT: SandboxMode = SandboxMode {
     root_user: true,
     namespaces: false,
     containers: false,
+    keeps_scratch: false,
     unchecked_allocation_bytes: None,
 };
 const NAMESPACES: SandboxMode = SandboxMode { root_user: false, namespaces: true, ..ROOT };

@@ -1,4 +1,4 @@
-//! `DATA/DELETIONS` has the action results that were deleted in the cluster. Each disk has a copy.
+//! `DATA/DELETIONS` has the action results that were deleted. Each disk has a copy.
 
 use base::state_file::replace_file_synced;
 use cache::{DiskRoot, Disks, action_cache::DeletionSet};

@@ -317,9 +317,9 @@ impl PreparedNode {
         let cluster = local.block_on(runtime, join::join_cluster(join, tls.as_ref()))?;
         if let Some(shared) = cluster.as_ref().and_then(|cluster| cluster.cache.as_ref()) {
             cache = cache.with_replicas(Arc::new(shared.cache.clone()));
-            let (deletions, disks) = (cache.deletions().clone(), store_context.disks.clone());
-            local.spawn_local(deletion_files::keep_saved(deletions, disks));
         }
+        let deletions = cache.deletions().clone();
+        local.spawn_local(deletion_files::keep_saved(deletions, store_context.disks.clone()));
         let cluster_cache = cache.clone();
         let (cache, monitored_upstream) = upstream.add_upstream(cache, opened_upstream);
         upstream.runtime().spawn(cache.repair(&store_context));

@@ -40,6 +40,7 @@ pub(crate) fn usage_json(usage: &ActionUsage) -> Value {
             "lost_microseconds": run.lost_microseconds,
         })),
         "image_digest": usage.image_digest,
+        "warm_state_saves": usage.warm_state_saves,
         "worker": usage.worker.as_ref().map(|worker| json!({
             "actions_before": worker.actions_before,
             "private_to": worker.private_to,

@@ -19,6 +19,7 @@ mod provenance;
 mod remote_workers;
 mod team;
 mod tokens;
+mod warm_state;
 
 use caller::Caller;
 use ringforge_tests::{Node, binary};

@@ -39,7 +39,7 @@ fn actions_before(response: &ExecuteResponse) -> Option<u64> {
 }
 
 /// A node and a farm, in which `ci` and `ops` may store results, and `alice` and `bob` may not.
-fn start_team(fixture: &Fixture) -> (Node, Cluster) {
+pub(super) fn start_team(fixture: &Fixture) -> (Node, Cluster) {
     let grants = "ci * read+write_cas+write_ac+execute, \
                   ops * read+write_cas+write_ac+execute+admin, \
                   alice * read+write_cas+execute, bob * read+write_cas+execute, \
@@ -56,16 +56,22 @@ fn start_team(fixture: &Fixture) -> (Node, Cluster) {
         let all = settings.iter().chain(&cluster);
         all.map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
     });
-    (Node::temporary(&settings), farm)
+    (Node::temporary(&[&settings[..], &[("METRICS__LISTEN", "127.0.0.1:0")]].concat()), farm)
 }
 
-async fn execute_as(node: &Node, name: &str, job: &Job) -> ExecuteResponse {
+pub(super) async fn execute_as(node: &Node, name: &str, job: &Job) -> ExecuteResponse {
     let token = (name != "anonymous").then(|| bearer(name));
     execute(&Caller::connect(&node.address(), token.as_deref()).await, job).await
 }
 
+fn counted_hits(node: &Node) -> f64 {
+    node.metrics()
+        .value(r#"ringforge_lookups_total{instance="",asked="result",found="true"}"#)
+        .unwrap_or(0.0)
+}
+
 /// Runs a command as `ops`, and returns its output.
-fn administer(fixture: &Fixture, node: &Node, command: &str, argument: &str) -> String {
+pub(super) fn administer(fixture: &Fixture, node: &Node, command: &str, argument: &str) -> String {
     let token_file = fixture.write_file("ops", &token("ops"));
     let arguments = [command, argument, "--token-file", &token_file, "--node", &node.address()];
     let (_, output, errors) =
@@ -117,8 +123,10 @@ async fn a_result_from_the_worker_of_a_developer_is_cached_for_no_other_caller()
                 "delete" => administer(&fixture, node, name, &action),
                 "recall" => administer(&fixture, node, name, "--caller=token:bob"),
                 _ => {
+                    let hits_before = counted_hits(node);
                     let response = execute_as(node, name, &job).await;
                     assert_eq!(response.cached_result, is_hit, "step {step}");
+                    assert_eq!(counted_hits(node) > hits_before, is_hit, "step {step}");
                     continue;
                 }
             };

@@ -3,6 +3,7 @@
 use crate::cluster::shared_cache::{
     CACHE_ONLY, find_result, result_with, texts, wait_until_shared,
 };
+use crate::upstream::node::SHORT_PAUSES;
 use bytes::Bytes;
 use proto::{
     node::{DeleteResultsRequest, DeleteResultsResponse, results_client::ResultsClient},
@@ -13,6 +14,7 @@ use ringforge_tests::{
     client::{Client, digest},
     cluster::Cluster,
     eventually,
+    proxy::{Fault, FaultProxy},
 };
 use std::process::Command;
 use tonic::Code;
@@ -124,6 +126,73 @@ async fn a_decommissioned_node_does_not_take_an_erased_one_for_its_cluster() {
         let action = digest(format!("later at n{node}").as_bytes());
         client.update_result("main", &action, ActionResult::default()).await.unwrap();
         assert!(is_stored(&client, "main", &action).await, "n{node}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_backup_serves_no_deleted_result_and_gets_what_it_lacks() {
+    let mut cluster = Cluster::start(2, &CACHE_ONLY);
+    wait_until_shared(&cluster).await;
+    let (first, deleted, later) = (cluster.client(1), digest(b"deleted"), texts("later"));
+    first.update_result("main", &deleted, ActionResult::default()).await.unwrap();
+    cluster.wait_until_copied().await;
+    cluster.kill(2);
+    let (data, backup) = (cluster.data_directory(2), tempfile::tempdir().unwrap());
+    let backup = backup.path().join("data");
+    assert!(Command::new("cp").arg("-a").args([&data, &backup]).status().unwrap().success());
+    cluster.restart(2);
+    wait_until_shared(&cluster).await;
+    assert_eq!(delete_action(&first, "main", &deleted).await.failures, [""; 0]);
+    for text in &later {
+        first.update_result("main", &digest(text), ActionResult::default()).await.unwrap();
+    }
+    cluster.wait_until_copied().await;
+    let restore = |cluster: &mut Cluster| {
+        cluster.kill(2);
+        std::fs::remove_dir_all(&data).unwrap();
+        assert!(Command::new("cp").arg("-a").args([&backup, &data]).status().unwrap().success());
+    };
+    restore(&mut cluster);
+    cluster.restart(2);
+    let has_all =
+        async || cluster.node(2).metrics().sum("ringforge_core_results") >= later.len() as f64;
+    eventually("n1 has sent the later results", has_all).await;
+    restore(&mut cluster);
+    cluster.kill(1);
+    cluster.restart(2);
+    let has_decided = async || cluster.node(2).log().contains("those may know of deletions");
+    eventually("n2 has called all that it can", has_decided).await;
+    assert!(!is_stored(&cluster.client(2), "main", &deleted).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_queued_write_of_an_edge_does_not_undo_a_deletion() {
+    let cluster = Cluster::start(2, &CACHE_ONLY);
+    wait_until_shared(&cluster).await;
+    for upstream in [cluster.node(1), &Node::temporary(&[])] {
+        let proxy = FaultProxy::start(upstream.address().parse().unwrap());
+        proxy.set(Fault::Refuse);
+        let url = format!("grpc://{}", proxy.address());
+        let settings = [
+            ("BACKING__URL", &*url),
+            ("BACKING__WRITE", "async"),
+            ("METRICS__LISTEN", "127.0.0.1:0"),
+        ];
+        let edge = Node::temporary(&[&SHORT_PAUSES[..], &settings].concat());
+        let (at_edge, at_upstream) = (edge.client().await, upstream.client().await);
+        let [deleted, rebuilt] = [digest(b"deleted"), digest(b"rebuilt")];
+        for action in [&deleted, &rebuilt] {
+            for client in [&at_edge, &at_upstream] {
+                client.update_result("main", action, ActionResult::default()).await.unwrap();
+            }
+            assert_eq!(delete_action(&at_upstream, "main", action).await.failures, [""; 0]);
+        }
+        at_edge.update_result("main", &rebuilt, ActionResult::default()).await.unwrap();
+        proxy.set(Fault::None);
+        let is_sent = async || edge.metrics().sum("ringforge_backlog_results") == 0.0;
+        eventually("the edge has sent its writes", is_sent).await;
+        assert!(!is_stored(&at_upstream, "main", &deleted).await);
+        assert!(is_stored(&at_upstream, "main", &rebuilt).await);
     }
 }
 

@@ -5,7 +5,7 @@ mod authentication;
 mod contradictions;
 mod edge_hits;
 mod history;
-mod node;
+pub(crate) mod node;
 mod other_caches;
 mod outages;
 mod reads;

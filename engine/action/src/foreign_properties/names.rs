@@ -143,7 +143,7 @@ const MEANINGS: &[(&str, Meaning)] = &[
     ("debug-after-execution", NO_DEBUGGER),
 ];
 
-/// Properties that tune another server's performance, or ask for what every sandbox here has.
+/// Properties that only tune performance, or ask for what every sandbox here has.
 const HINTS: &[&str] = &[
     // BuildBuddy
     "EstimatedFreeDiskBytes",

@@ -17,7 +17,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use proto::reapi::ActionResult;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// The result of a call to a tier.
 pub type TierResult<T> = Result<T, TierError>;
@@ -208,6 +208,18 @@ pub trait Tier: Send + Sync + 'static {
     /// Stores the result of an action, and replaces an earlier one.
     async fn put_action_result(&self, _: &str, _: Digest, _: ActionResult) -> TierResult<()> {
         refuse_write()
+    }
+
+    /// Stores a result that a client wrote at `written_at`, by this node's clock. A ringforge
+    /// upstream drops it if the action was deleted since.
+    async fn put_delayed_result(
+        &self,
+        instance: &str,
+        action: Digest,
+        result: ActionResult,
+        _written_at: SystemTime,
+    ) -> TierResult<()> {
+        self.put_action_result(instance, action, result).await
     }
 }
 

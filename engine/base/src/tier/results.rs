@@ -15,6 +15,9 @@ pub struct InlineOutputs {
 
 /// Asks for the confirmation. Other servers and earlier versions ignore it.
 pub const EDGE_HEADER: &str = "ringforge-check-outputs";
+/// How many microseconds ago an edge accepted the result that it writes. Unlike a time, that does
+/// not depend on the two clocks agreeing.
+pub const RESULT_AGE_HEADER: &str = "ringforge-result-age";
 
 /// The key of a result in the store. Instances do not share results. The size of the action is not
 /// part of the key: some clients name an action by its hash alone.

@@ -10,12 +10,12 @@
 //! raw entries, and clusters in which a node has no such set.
 
 use super::stored_result::{
-    current_time, decode_stored, deletion_request, encode_tombstone, stored_function,
-    stored_origin, tombstone_result, with_deletion, written_at,
+    decode_stored, deletion_request, encode_tombstone, stored_function, stored_origin,
+    tombstone_result, with_deletion, written_at,
 };
 use crate::{
     ActionCache,
-    action_cache::{RawEntry, ResultRecord, shared_original},
+    action_cache::{RawEntry, ResultRecord, shared_original, warm_state_marker},
     chunks::LISTS_INSTANCE,
     cluster::{ResultKey, ShareError, WaitFor},
 };
@@ -95,8 +95,7 @@ impl ActionCache<'_> {
             let was_upstream = was_upstream.map_err(|why| deletion.add_failure(why)) == Ok(true);
             deletion.deleted += u64::from(is_stored || was_upstream);
         }
-        let time = current_time(replicas.clock());
-        self.cas.tiers.deletions.add(&self.cas.store, &keys, time, false).await;
+        self.cas.tiers.deletions.add(&self.cas.store, &keys, self.now(), false).await;
         unreached.extend(replicas.share_deletions(nodes).await);
         deletion.failures.extend(unreached.iter().map(|(node, error)| format!("{node}: {error}")));
         Ok(Some(self.save(deletion).await))
@@ -115,6 +114,14 @@ impl ActionCache<'_> {
         self.delete_stored(key, Some((instance, action))).await?;
         deletion.deleted = u64::from(was_here || was_upstream);
         Ok(self.save(deletion).await)
+    }
+
+    /// Whether the result of an action was deleted in the last `micros`.
+    #[must_use]
+    pub fn was_deleted_within(self, action: Digest, micros: u64) -> bool {
+        let deleted_at =
+            self.cas.tiers.deletions.last_time(&result_key(&self.cas.instance, action));
+        deleted_at > self.now().saturating_sub(micros)
     }
 
     async fn save(self, mut deletion: ResultDeletion) -> ResultDeletion {
@@ -165,17 +172,19 @@ impl ActionCache<'_> {
 
     async fn delete_stored(self, key: ResultKey, origin: Option<(&str, Digest)>) -> Result<()> {
         let (store, deletions) = (&self.cas.store, &self.cas.tiers.deletions);
-        let Some(replicas) = self.cas.replicas() else {
-            return store.delete_action_result(key).await.map(drop);
-        };
         let stored = self.peek(key).await?;
-        let time = current_time(replicas.clock()).max(stored.as_ref().map_or(0, written_at));
+        let time = self.now().max(stored.as_ref().map_or(0, written_at));
         // Clients delete raw entries all the time, and would fill the set.
         let is_result =
             |record: ResultRecord| record.writer.is_none_or(|it| it.kind() != Kind::Entry);
-        if stored.is_some_and(|stored| ResultRecord::decode(&stored).is_ok_and(is_result)) {
+        if origin == Some(warm_state_marker())
+            || stored.is_some_and(|stored| ResultRecord::decode(&stored).is_ok_and(is_result))
+        {
             deletions.add(store, &[key], time, true).await;
         }
+        let Some(replicas) = self.cas.replicas() else {
+            return store.delete_action_result(key).await.map(drop);
+        };
         let tombstone = encode_tombstone(origin, time.saturating_add(1));
         match self.store(key, with_deletion(tombstone, deletions.last_time(&key))).await {
             Err(BlobError::Full) => store.delete_action_result(key).await.map(drop),
@@ -213,8 +222,8 @@ impl ActionCache<'_> {
         is_stored_here: bool,
     ) -> std::result::Result<bool, String> {
         // The node's own instances, whose names no client can use, never reach the upstream.
-        let upstream = self.cas.upstream().filter(|_| !instance.starts_with('\0'));
-        let Some(upstream) = upstream else { return Ok(false) };
+        let is_own = instance.starts_with('\0') || (instance, action) == warm_state_marker();
+        let Some(upstream) = self.cas.upstream().filter(|_| !is_own) else { return Ok(false) };
         let found = upstream.tier.get_action_result(instance, action, None, None).await;
         let found = found.map_err(|error| error.to_string())?;
         let found = found.filter(|it| ![tombstone_result(), deletion_request()].contains(it));

@@ -31,6 +31,7 @@ mod referenced_blobs;
 mod reuse;
 mod stored_result;
 mod upstream_lookup;
+mod warm_state;
 mod write;
 
 pub use self::{
@@ -46,10 +47,11 @@ pub use self::{
     referenced_blobs::{TreeLimits, UnusableResult, directly_referenced_blobs},
     reuse::{command_key, reused_run, shared_original},
     stored_result::{ACTION_SIZE_UNKNOWN, decode_stored, deletion_request, is_copy_for, is_newer},
+    warm_state::warm_state_marker,
 };
 pub(crate) use self::{
     referenced_blobs::add_tree,
-    stored_result::{stored_function, stored_origin},
+    stored_result::{stored_function, stored_origin, written_at},
 };
 
 use crate::Cas;

@@ -75,7 +75,7 @@ impl ActionCache<'_> {
         self.put_observed_runs(command, &ObservedRuns { runs }).await
     }
 
-    fn internal(self, instance: &str) -> Cas {
+    pub(super) fn internal(self, instance: &str) -> Cas {
         self.cas.in_instance(instance).without_upstream()
     }
 }

@@ -118,10 +118,14 @@ impl ActionCache<'_> {
         }
     }
 
+    /// The timestamp of a record that is written now.
+    pub(super) fn now(self) -> u64 {
+        current_time(self.cas.replicas().map_or_else(Clock::start, Replicas::clock))
+    }
+
     fn encode(self, action: Digest, key: &ResultKey, result: &ActionResult) -> Bytes {
-        let clock = self.cas.replicas().map_or_else(Clock::start, Replicas::clock);
         let (instance, writer) = (&self.cas.instance, self.cas.writer.as_deref());
-        let record = encode_with_writer(instance, action, result, writer, current_time(clock));
+        let record = encode_with_writer(instance, action, result, writer, self.now());
         with_deletion(record, self.cas.tiers.deletions.last_time(key))
     }
 

@@ -3,18 +3,29 @@
 //! another.
 
 use super::BacklogItem;
-use crate::{BlobSource, Cas, TierHandle, action_cache::decode_stored};
+use crate::{
+    BlobSource, Cas, TierHandle,
+    action_cache::{decode_stored, written_at},
+};
 use async_trait::async_trait;
 use base::{digest::Digest, tier::results::result_key};
 use proto::reapi::ActionResult;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 use store::blob::Result;
 
 /// How long a lease protects a pending blob from eviction. The writer extends it in time.
 pub(super) const LEASE_DURATION: Duration = Duration::from_secs(180);
 
-/// An action result, and all blobs that it refers to.
-pub(super) type ResultWithBlobs = (ActionResult, Vec<Digest>);
+/// An action result that waits for its upload.
+pub(crate) struct PendingResult {
+    pub(super) result: ActionResult,
+    /// All blobs that it refers to.
+    pub(super) blobs: Vec<Digest>,
+    pub(super) written_at: SystemTime,
+}
 
 /// What the backlog needs of its node. Tests have a source that fails on command.
 #[async_trait]
@@ -37,7 +48,7 @@ pub(crate) trait BacklogSource: Send + Sync + 'static {
         &self,
         instance: &str,
         action: Digest,
-    ) -> Result<Option<ResultWithBlobs>>;
+    ) -> Result<Option<PendingResult>>;
 }
 
 /// The CAS as the source of a backlog.
@@ -86,10 +97,11 @@ impl BacklogSource for CasBacklogSource {
         &self,
         instance: &str,
         action: Digest,
-    ) -> Result<Option<ResultWithBlobs>> {
+    ) -> Result<Option<PendingResult>> {
         let stored = self.cas.action_cache().peek_to_send(result_key(instance, action)).await?;
         let Some(result) = stored.as_ref().and_then(decode_stored) else { return Ok(None) };
         let outputs = self.cas.action_cache().outputs(action.function(), &result).await?;
-        Ok(outputs.map(|outputs| (result, outputs)))
+        let written_at = UNIX_EPOCH + Duration::from_micros(stored.as_ref().map_or(0, written_at));
+        Ok(outputs.map(|blobs| PendingResult { result, blobs, written_at }))
     }
 }

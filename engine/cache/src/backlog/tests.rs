@@ -119,9 +119,10 @@ impl BacklogSource for FakeBackend {
         &self,
         _: &str,
         action: Digest,
-    ) -> Result<Option<(ActionResult, Vec<Digest>)>, BlobError> {
+    ) -> Result<Option<source::PendingResult>, BlobError> {
         let needed = self.with(|stores| stores.results.get(&action).cloned());
-        Ok(needed.map(|needed| (ActionResult::default(), needed)))
+        let (result, written_at) = (ActionResult::default(), std::time::UNIX_EPOCH);
+        Ok(needed.map(|blobs| source::PendingResult { result, blobs, written_at }))
     }
 }
 

@@ -1,7 +1,10 @@
 //! Uploads items of the backlog: blobs that the upstream lacks, and a result only after all blobs
 //! that it refers to. Each item gets an outcome; the queue decides what follows from it.
 
-use super::{BacklogItem, BacklogSource, log::NumberedItem, queue::event::UploadOutcome};
+use super::{
+    BacklogItem, BacklogSource, log::NumberedItem, queue::event::UploadOutcome,
+    source::PendingResult,
+};
 use crate::{
     Transfer, TransferReport,
     transfer_threads::{TransferKey, run_transfer},
@@ -67,14 +70,15 @@ impl BacklogUploader {
     ) -> Result<(), UploadOutcome> {
         let stored = self.source.read_action_result(instance, action).await;
         let stored = stored.map_err(|error| store_error_outcome(&error))?;
-        let (result, blobs) = stored.ok_or(UploadOutcome::MissingLocally)?;
+        let PendingResult { result, blobs, written_at } =
+            stored.ok_or(UploadOutcome::MissingLocally)?;
         for digests in blobs.chunks(UPLOAD_BATCH_LEN_MAX) {
             let outcomes = self.upload_blobs(digests).await;
             let outcomes = outcomes.map_err(|error| upstream_error_outcome(&error))?;
             let failure = outcomes.into_iter().find(|outcome| *outcome != UploadOutcome::Stored);
             failure.map_or(Ok(()), Err)?;
         }
-        let written = self.client.put_action_result(instance, action, result).await;
+        let written = self.client.put_delayed_result(instance, action, result, written_at).await;
         written.map_err(|error| upstream_error_outcome(&error))
     }
 

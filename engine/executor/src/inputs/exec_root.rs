@@ -24,8 +24,8 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
 };
 
-/// The execution root of an action with containers, in the directory of its own files.
-pub(crate) const ROOT_BESIDE_CONTAINERS: &str = "root";
+/// The execution root of an action with containers or warm state, among its own files.
+pub(crate) const NESTED_ROOT: &str = "root";
 
 /// An execution root with its inputs.
 #[derive(Debug)]
@@ -39,8 +39,8 @@ pub(crate) struct ExecRoot {
     pub(crate) overlay: Option<InputOverlay>,
     /// Whether it has only new copies, so that the slot can empty it for the next action.
     pub(crate) is_reusable: bool,
-    /// Set until its inputs go back to the pool.
-    pub(crate) pooled: Option<PooledRoot>,
+    /// Its inputs and its warm state, until they go back to the pool.
+    pub(crate) pooled: Vec<PooledRoot>,
     /// Set if the run is sampled for unused inputs.
     pub(crate) sample: Option<Sample>,
     /// Set if the run is observed for reuse, which then provides the sample.
@@ -90,7 +90,7 @@ impl ExecRoot {
             copied: Footprint::default(),
             overlay: None,
             is_reusable: false,
-            pooled: None,
+            pooled: Vec::new(),
             sample: None,
             observer: None,
         })
@@ -106,8 +106,8 @@ impl ExecRoot {
         owner: DirectoryOwner,
     ) -> Result<(), ExecError> {
         create_directory(&self.directory, sandbox::CONTAINER_SCRATCH, owner)?;
-        create_directory(&self.directory, ROOT_BESIDE_CONTAINERS, owner)?;
-        self.directory = open_directory(&self.directory, ROOT_BESIDE_CONTAINERS)?;
+        create_directory(&self.directory, NESTED_ROOT, owner)?;
+        self.directory = open_directory(&self.directory, NESTED_ROOT)?;
         Ok(())
     }
 

@@ -45,6 +45,16 @@ pub(crate) enum Staging {
     NewCopies,
 }
 
+impl Staging {
+    /// For a second run, which must not be void too.
+    pub(crate) const fn without_overlay(self) -> Self {
+        match self {
+            Self::Overlay | Self::PooledCopies => Self::PooledCopies,
+            Self::NewCopies => Self::NewCopies,
+        }
+    }
+}
+
 /// The commands that had to run again, and when by the node's clock.
 #[derive(Debug, Default)]
 pub(crate) struct LearnedStaging(Mutex<HashMap<u64, Duration>>);

@@ -40,7 +40,16 @@ pub(crate) fn read_input_root(
     limits: &ExecLimits,
     input_cache: Option<&InputCache>,
 ) -> Result<Arc<Tree>, ExecError> {
-    let root = action.input_root;
+    read_tree(action, action.input_root, limits, input_cache)
+}
+
+/// As [`read_input_root`], for any tree that the action needs.
+pub(crate) fn read_tree(
+    action: &PreparedAction,
+    root: Digest,
+    limits: &ExecLimits,
+    input_cache: Option<&InputCache>,
+) -> Result<Arc<Tree>, ExecError> {
     let mut reader = TreeReader::new(&action.blobs, limits);
     let mut level = vec![root];
     let mut round = None;

@@ -3,7 +3,7 @@
 //!
 //! * Every file has an inode of its own, with one link.
 //! * Files have mode 0644 or 0755, directories 0755.
-//! * Everything has the modification time [`INPUT_TIME`].
+//! * Everything has the same modification time, which is [`INPUT_TIME`] without warm state.
 //!
 //! Names are single path segments and unique in their directory, so no symlink is followed.
 
@@ -33,8 +33,20 @@ use std::{
 
 /// 2000-01-01 00:00:00 UTC. ZIP archives can't store times before 1980.
 pub(crate) const INPUT_TIME: Timespec = Timespec { tv_sec: 946_684_800, tv_nsec: 0 };
-pub(crate) const INPUT_TIMES: Timestamps =
-    Timestamps { last_access: INPUT_TIME, last_modification: INPUT_TIME };
+pub(crate) const INPUT_TIMES: Timestamps = InputTime::DEFAULT.timestamps();
+
+/// The time of staged entries, in Unix seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct InputTime(pub(crate) i64);
+
+impl InputTime {
+    pub(crate) const DEFAULT: Self = Self(INPUT_TIME.tv_sec);
+
+    pub(crate) const fn timestamps(self) -> Timestamps {
+        let time = Timespec { tv_sec: self.0, tv_nsec: 0 };
+        Timestamps { last_access: time, last_modification: time }
+    }
+}
 
 /// Writes one plan.
 pub(crate) struct TreeWriter<'a> {
@@ -43,6 +55,7 @@ pub(crate) struct TreeWriter<'a> {
     pub(crate) known_files: &'a [(Digest, Bytes)],
     /// The owner of all that is created.
     pub(crate) owner: HostUser,
+    pub(crate) time: InputTime,
     /// Set for a lower layer of an overlay, in which large files become stubs instead of copies.
     pub(crate) pins: Option<&'a mut BlobPins>,
     pub(crate) counts: &'a mut ActionInputCounts,
@@ -85,7 +98,7 @@ impl TreeWriter<'_> {
             rustix::fs::mkdirat(directory, *name, Mode::from_raw_mode(DIRECTORY_MODE))?;
             self.fill_directory(open_directory(directory, *name)?.as_fd(), plan, source, user)?;
         }
-        Ok(rustix::fs::futimens(directory, &INPUT_TIMES)?)
+        Ok(rustix::fs::futimens(directory, &self.time.timestamps())?)
     }
 
     /// Creates a symlink, or a file with the next content of `source`.
@@ -103,10 +116,15 @@ impl TreeWriter<'_> {
         if let Node::File(input) = node {
             let file = create_file(directory, name, input.is_executable)?;
             self.fill_file(&file, input, source, user)?;
-            rustix::fs::futimens(&file, &INPUT_TIMES)?;
+            rustix::fs::futimens(&file, &self.time.timestamps())?;
         } else if let Node::Symlink(target) = node {
             rustix::fs::symlinkat(target, directory, name)?;
-            rustix::fs::utimensat(directory, name, &INPUT_TIMES, AtFlags::SYMLINK_NOFOLLOW)?;
+            rustix::fs::utimensat(
+                directory,
+                name,
+                &self.time.timestamps(),
+                AtFlags::SYMLINK_NOFOLLOW,
+            )?;
         }
         Ok(())
     }
@@ -176,6 +194,7 @@ mod tests {
             blobs: &cache::Cache::stopped().cas("", cache::Access::Local),
             known_files: &[],
             owner: HostUser::of_this_process(),
+            time: InputTime::DEFAULT,
             pins: None,
             counts: &mut ActionInputCounts::default(),
         };

@@ -12,7 +12,7 @@ use crate::{
 };
 use action::{
     ExecError, ExecLimits, PreparedAction,
-    prepare::{OutputKind, OutputPath},
+    output_spec::{OutputKind, OutputPath},
 };
 use base::digest::{Digest, DigestFunction, HashedBlob, digest_message};
 use bytes::Bytes;

@@ -4,7 +4,7 @@ use crate::outputs::{
     collector::OutputCollector,
     store_file::{can_adopt, hash_with_checksums, seal_file},
 };
-use action::prepare::OutputPath;
+use action::output_spec::OutputPath;
 use base::{
     checksums::BlockChecksums,
     digest::{Digest, DigestFunction},

@@ -5,7 +5,7 @@ use crate::outputs::{
     hash_large_files::LARGE_FILE_BYTES_MIN,
     store_file::OutputContent,
 };
-use action::{ExecError, prepare::OutputKind};
+use action::{ExecError, output_spec::OutputKind};
 use base::digest::{Digest, HashedBlob, digest_message};
 use bytes::Bytes;
 use prost::Message;

@@ -7,7 +7,7 @@ use crate::{
     },
     outputs::collector::join_paths,
 };
-use action::{ExecError, PreparedAction, prepare::OutputPath};
+use action::{ExecError, PreparedAction, output_spec::OutputPath};
 use base::digest::Digest;
 use proto::worker::Input;
 use std::collections::BTreeMap;

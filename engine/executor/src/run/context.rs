@@ -5,7 +5,7 @@ use crate::{
         counts::InputCounters,
         directories::DirectoryOwner,
         directory_remover::DirectoryRemover,
-        exec_root::ROOT_BESIDE_CONTAINERS,
+        exec_root::NESTED_ROOT,
         input_cache::{InputCache, pool::InputPool},
         input_changes::differs_from_mark,
         staging_choice::{InputSharing, LearnedStaging},
@@ -132,17 +132,25 @@ impl WorkerContext {
         self.sandbox_config.user(if is_shared { 0 } else { slot })
     }
 
+    /// Whether the store may adopt the files of an action. Over the host's network it could pass one
+    /// to another action, and only root can take that file away from their user.
+    pub(crate) fn may_adopt_files_of(&self, action: &PreparedAction) -> bool {
+        !action.network || self.slot_owner(0).is_other_user()
+    }
+
     /// The sandbox of the slot's next action, and the devices that it has until they are dropped.
     pub(crate) fn sandbox_with_devices(
         &self,
         slot: &WorkerSlot,
         action: &PreparedAction,
+        keeps_scratch: bool,
     ) -> Result<(SandboxSpec, ActionDevices<'_>), ExecError> {
         let devices = self.devices.take(action.devices)?;
         let mut root = self.roots_dir.join(slot.root_name());
-        root.extend(action.sandbox.mode.containers.then_some(ROOT_BESIDE_CONTAINERS));
+        root.extend((action.sandbox.mode.containers || keeps_scratch).then_some(NESTED_ROOT));
         let mut spec = self.sandbox_spec(&root, action, self.slot_owner(slot.number));
         spec.devices.clone_from(&devices.paths);
+        spec.mode.keeps_scratch = keeps_scratch;
         if action.sandbox.mode.containers {
             spec.relay.is_optional = !action.sandbox.needs_relay;
             spec.relay.loopback_ports = self.limits.images.loopback_ports();

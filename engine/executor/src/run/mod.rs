@@ -18,3 +18,4 @@ pub(crate) mod slot;
 pub(crate) mod stage_inputs;
 mod store_outputs;
 pub(crate) mod usage;
+pub(crate) mod warm_state;

@@ -43,7 +43,8 @@ impl ActionRun<'_> {
         let (job, context) = (self.job, self.context);
         let action = &*job.attempt.action;
         // It has its devices until this returns: then none of its processes is alive.
-        let (mut spec, _devices) = context.sandbox_with_devices(slot, action)?;
+        let (mut spec, _devices) =
+            context.sandbox_with_devices(slot, action, self.warm.is_some())?;
         spec.mode.unchecked_allocation_bytes = self.unchecked_allocation_bytes;
         let cpus = context.take_cpus(action);
         spec.cpus.clone_from(&cpus.numbers);
@@ -74,7 +75,9 @@ impl ActionRun<'_> {
                 let copied = FileTotals { count: root.copied.entries, bytes: root.copied.bytes };
                 let watched = context.disk_watch.watch(&root.own_files, (owner, copied), &child);
                 watch = Some(watched.map_err(SpawnError::Socket)?);
-                spawner.build_ahead(&child);
+                if !spec.mode.keeps_scratch {
+                    spawner.build_ahead(&child);
+                }
                 let live_output = LiveOutput::Local(output.clone());
                 (self.report)(AttemptProgress::Executing(self.times, live_output));
                 let (cgroup, overlay) = (cgroup.as_deref(), root.overlay.as_ref());

@@ -5,7 +5,7 @@
 //! 3. Wait for its end, a cancellation, or too much disk use, and sample its memory meanwhile.
 //!    At its timeout ask it to end, and kill it after a grace period.
 //! 4. If the command has changed an input in place on an overlay, discard its run, and start it
-//!    again in a plain directory.
+//!    again in a plain directory. If it has failed with warm state, start it again without.
 //! 5. Store stdout, stderr and the declared outputs, also after a timeout: people look there for
 //!    the reason.
 //!
@@ -27,6 +27,7 @@ use crate::{
         slot::WorkerSlot,
         stage_inputs::InputStager,
         usage::{MeasuredUsage, end_to_result},
+        warm_state::{CollectedState, WarmRun},
     },
 };
 use action::{ExecError, secrets::SecretValues};
@@ -51,6 +52,13 @@ pub(super) struct RunEnd {
 }
 
 impl RunEnd {
+    const fn exit_code(&self) -> Option<i32> {
+        match &self.outcome {
+            Ok(WaitOutcome::Exited(report)) => Some(report.exit_code),
+            _ => None,
+        }
+    }
+
     /// Whether a signal has interrupted the check of fallocate(2) in a run that had enough space.
     const fn was_allocation_interrupted(&self) -> bool {
         matches!(&self.outcome, Ok(WaitOutcome::Exited(report))
@@ -82,6 +90,10 @@ pub(crate) struct ActionRun<'a> {
     pub(crate) reuse: Option<&'a Candidate<'a>>,
     /// Set after a run that was observed completely.
     pub(crate) used_inputs: Option<UsedInputs>,
+    /// `None` if the action has ordinary scratch directories.
+    pub(crate) warm: Option<WarmRun>,
+    /// To be saved if the result turns out to be valid.
+    pub(crate) new_state: Option<CollectedState>,
 }
 
 impl ActionRun<'_> {
@@ -133,6 +145,7 @@ impl ActionRun<'_> {
     ) -> Result<(), ExecError> {
         let action = &*self.job.attempt.action;
         (self.report_memory)(0);
+        self.warm = WarmRun::look_up(self.context, action);
         let (mut root, ended) = self.run_faithfully(slot, output)?;
         let are_processes_dead = ended.is_ok();
         if let Ok(WaitOutcome::Exited(report)) = &ended {
@@ -180,10 +193,11 @@ impl ActionRun<'_> {
         let is_alone = ended.is_ok() && !action.network && !action.sandbox.mode.containers;
         let stored = self.store_outputs(&root, output, ended);
         self.record_used_inputs(&mut root, stored.is_ok());
+        self.collect_warm_state(&root, stored.is_ok());
         root.release_layers();
-        let pooled =
-            self.context.input_pool().zip(root.pooled.take()).filter(|_| are_processes_dead);
-        slot.released_parts = pooled.map(|(pool, root)| pool.release(root));
+        if are_processes_dead {
+            self.context.release_to_pool(slot, &mut root);
+        }
         slot.engine_cgroup = None;
         (slot.previous_action.root, slot.previous_action.is_alone) = (Some(root), is_alone);
         stored
@@ -200,7 +214,7 @@ impl ActionRun<'_> {
         ExecError::NoWorker(format!("{} can't start dockerd: {cause}", self.context.node_id))
     }
 
-    /// Runs the command, and again if the sandbox may have changed what it did. Each of the two
+    /// Runs the command, and again if the sandbox may have changed what it did. Each of the
     /// causes occurs at most once. The execution stage covers all runs.
     fn run_faithfully(
         &mut self,
@@ -224,13 +238,25 @@ impl ActionRun<'_> {
                 lost_microseconds: lost.as_micros() as u64,
             });
         }
+        let has_failed = end.exit_code().is_some_and(|code| code != 0);
+        if let Some(warm) = self.warm.take_if(|warm| warm.state().is_some() && has_failed) {
+            self.warm = warm.cold(context, action);
+            staging = staging.without_overlay();
+            context.release_to_pool(slot, &mut root);
+            (root, end, _) = self.run_again(slot, root, staging, output)?;
+            if end.exit_code() == Some(0) {
+                tracing::info!(action = %action.digest, "dropping a warm state that failed a run");
+                warm.drop_state(action);
+            }
+        } else if let (Some(warm), Ok(WaitOutcome::TimedOut)) = (&self.warm, &end.outcome) {
+            // It may have waited for a stale lock, but a second run would take too long.
+            warm.drop_state(action);
+        }
         if end.was_allocation_interrupted() {
             tracing::info!(action = %action.digest, cause = "fallocate", "running an action again");
             // A shorter call fails only within the margin, which the measurements notice.
             self.unchecked_allocation_bytes = Some(context.disk().margin_bytes());
-            if staging == Staging::Overlay {
-                staging = Staging::PooledCopies;
-            }
+            staging = staging.without_overlay();
             (root, end, _) = self.run_again(slot, root, staging, output)?;
             if end.was_allocation_interrupted() {
                 let why = "signals keep interrupting the check of a fallocate that is longer than \
@@ -267,12 +293,38 @@ impl ActionRun<'_> {
         Ok((root, end, lost.unwrap_or_default()))
     }
 
+    fn collect_warm_state(&mut self, root: &ExecRoot, has_result: bool) {
+        let Some(warm) = &self.warm else { return };
+        self.usage.warm_state_saves = warm.saves();
+        if has_result && self.result.exit_code == 0 && !self.is_doubtful {
+            let run_time = self.run_time().unwrap_or_default();
+            self.new_state = warm.collect(self.context, self.job, root, run_time);
+        }
+    }
+
+    /// Call it only when nothing can discard the result any more.
+    pub(crate) fn save_warm_state(&self) {
+        if let Some((warm, state)) = self.warm.as_ref().zip(self.new_state.as_ref()) {
+            warm.save(&self.job.attempt.action, state);
+        }
+    }
+
+    /// Fails if the inputs may have changed since the store had this damage generation.
+    pub(crate) fn check_damage(&self, generation: u64) -> Result<(), ExecError> {
+        if self.usage.inputs.are_verified || self.context.damage_generation() == generation {
+            return Ok(());
+        }
+        Err(ExecError::WorkerFailed("the store detected corruption while the action ran".into()))
+    }
+
+    fn run_time(&self) -> Option<Duration> {
+        let times = self.times.execution_start.zip(self.times.execution_completed);
+        times.map(|(start, end)| end.duration_since(start).unwrap_or_default())
+    }
+
     /// Records which inputs the run has used. That includes those that became outputs.
     fn record_used_inputs(&mut self, root: &mut ExecRoot, has_result: bool) {
-        let times = self.times.execution_start.zip(self.times.execution_completed);
-        let run_time = times.map(|(start, end)| end.duration_since(start).unwrap_or_default());
-        let has_succeeded = has_result && self.result.exit_code == 0;
-        let run_time = run_time.filter(|_| has_succeeded);
+        let run_time = self.run_time().filter(|_| has_result && self.result.exit_code == 0);
         let action = &self.job.attempt.action;
         let sampler = self.context.input_sampler.as_ref();
         if let Some((tree, used)) = root.end_observation() {
@@ -295,8 +347,8 @@ impl ActionRun<'_> {
         let span = attempt.enter_stage_span(INPUTS_STAGE);
         self.usage.inputs = ActionInputCounts::default();
         let (action, counts) = (&*attempt.action, &mut self.usage.inputs);
-        let root =
-            InputStager { context, slot, action, counts, reuse: self.reuse }.stage(staging)?;
+        let (reuse, warm) = (self.reuse, self.warm.as_ref());
+        let root = InputStager { context, slot, action, counts, reuse, warm }.stage(staging)?;
         create_output_directories(&root.directory, action, context.slot_owner(slot.number))?;
         if !root.reads_store_files() {
             self.job.disks.retain(|disk| context.depends_on(disk, action));

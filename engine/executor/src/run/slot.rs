@@ -40,7 +40,7 @@ pub(crate) struct WorkerSlot {
     /// Started for the first action that needs it.
     pub(crate) mounter: Option<OverlayMounter>,
     /// Set from the end of an action until its result is reported.
-    pub(crate) released_parts: Option<ReleasedParts>,
+    pub(crate) released_parts: Vec<ReleasedParts>,
     used_roots: u64,
     pub(crate) previous_action: PreviousAction,
 }
@@ -91,7 +91,7 @@ impl WorkerSlot {
             reserved_sandbox: None,
             prepared_root: PreparedRoot::Missing,
             mounter: None,
-            released_parts: None,
+            released_parts: Vec::new(),
             used_roots: 0,
             previous_action: PreviousAction::default(),
         }
@@ -224,8 +224,15 @@ impl WorkerContext {
             Some(root) => slot.prepared_root = PreparedRoot::Used(root.directory),
             None => self.remove_root(slot),
         }
-        if let Some((pool, released)) = self.input_pool().zip(slot.released_parts.take()) {
-            pool.clean_up(&released);
+        for released in slot.released_parts.drain(..) {
+            self.input_pool().inspect(|pool| pool.clean_up(&released));
+        }
+    }
+
+    /// Offers the pooled copies of a root to other actions. No process may have any of them open.
+    pub(crate) fn release_to_pool(&self, slot: &mut WorkerSlot, root: &mut ExecRoot) {
+        if let Some(pool) = self.input_pool() {
+            slot.released_parts.extend(root.pooled.drain(..).map(|it| pool.release(it)));
         }
     }
 

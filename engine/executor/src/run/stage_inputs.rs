@@ -9,26 +9,32 @@
 //! 4. Otherwise assemble a plain directory from the pool, or else from new copies.
 //! 5. If the run is observed or sampled, watch which inputs it uses. Observing needs an overlay,
 //!    however small the root is.
+//!
+//! With warm state, the inputs and the state are two plain directories, each with its own time.
 
 use crate::{
     inputs::{
         blob_pins::BlobPins,
         counts::ActionInputCounts,
+        directories::{create_directory, open_directory},
         directory_plan::DirectoryPlan,
-        exec_root::{ExecRoot, OverlayInputs},
+        exec_root::{ExecRoot, NESTED_ROOT, OverlayInputs},
         footprint::Footprint,
         input_cache::{InputCache, OverlayPlan, pool::InputPool},
         staging_choice::{InputSharing, Staging},
         tree::{BYTES_PER_WEIGHT, Tree},
         tree_reader::{fetch_files, prefetch_files, read_input_root},
-        tree_writer::TreeWriter,
+        tree_writer::{InputTime, TreeWriter},
     },
     reuse::Candidate,
-    run::{context::WorkerContext, slot::WorkerSlot},
+    run::{context::WorkerContext, slot::WorkerSlot, warm_state::WarmRun},
 };
 use action::{ExecError, PreparedAction};
-use rustix::fd::AsFd;
-use sandbox::{OverlayMounter, OverlaySupport};
+use rustix::{
+    fd::AsFd,
+    fs::{AtFlags, Mode},
+};
+use sandbox::{KEPT_DIRECTORIES, KEPT_SCRATCH, OverlayMounter, OverlaySupport};
 use std::sync::{Arc, atomic::Ordering};
 
 /// Roots up to this size are copied: an overlay costs as much as a dozen copied files.
@@ -48,6 +54,7 @@ pub(crate) struct InputStager<'a> {
     pub(crate) action: &'a PreparedAction,
     pub(crate) counts: &'a mut ActionInputCounts,
     pub(crate) reuse: Option<&'a Candidate<'a>>,
+    pub(crate) warm: Option<&'a WarmRun>,
 }
 
 impl InputStager<'_> {
@@ -69,9 +76,10 @@ impl InputStager<'_> {
         let is_small =
             tree.size.entries <= SMALL_ROOT_ENTRIES_MAX && tree.size.bytes <= SMALL_ROOT_BYTES_MAX;
         let is_shared = observer.is_some() || !is_small && staging != Staging::NewCopies;
-        let staged = match input_cache.filter(|_| is_shared) {
-            Some(input_cache) => self.share(input_cache, &tree, staging, observer.is_some()),
-            None => self.copy(&tree),
+        let staged = match (self.warm, input_cache.filter(|_| is_shared)) {
+            (Some(warm), _) => self.stage_with_state(&tree, warm, staging),
+            (None, Some(cache)) => self.share(cache, &tree, staging, observer.is_some()),
+            (None, None) => self.copy(&tree),
         };
         let (counters, counts) = (&context.input_counters, &self.counts);
         let files = counts.linked.count + counts.copied.count;
@@ -88,7 +96,9 @@ impl InputStager<'_> {
                 if let Some(observer) = observer {
                     root.observe(observer);
                 }
-                let sampler = context.input_sampler.as_ref().filter(|_| root.observer.is_none());
+                // A warm tool may skip the inputs that it has read before.
+                let is_sampled = root.observer.is_none() && self.warm.is_none();
+                let sampler = context.input_sampler.as_ref().filter(|_| is_sampled);
                 let directory = root.directory.as_fd();
                 root.sample = sampler.and_then(|sampler| sampler.start(action, &tree, directory));
                 Ok(root)
@@ -127,6 +137,7 @@ impl InputStager<'_> {
             blobs: &self.action.blobs,
             known_files: &self.action.prefetched_root.files,
             owner: self.context.slot_owner(self.slot.number).host_user(),
+            time: InputTime::DEFAULT,
             pins,
             counts: self.counts,
         }
@@ -150,9 +161,66 @@ impl InputStager<'_> {
         self.context.discard_prepared_root(self.slot);
         let name = self.slot.root_name();
         let owner = self.context.slot_owner(self.slot.number);
-        let pooled = pool.assemble(&name, tree, owner, &self.action.blobs, self.counts)?;
+        let (time, blobs) = (InputTime::DEFAULT, &self.action.blobs);
+        let pooled = Vec::from_iter(pool.assemble(&name, tree, owner, time, blobs, self.counts)?);
         let root = ExecRoot::open(self.context.roots_dir.join(name))?;
         Ok(ExecRoot { copied: Footprint::of_copy(&tree.size), pooled, ..root })
+    }
+
+    fn stage_with_state(
+        &mut self,
+        inputs: &Arc<Tree>,
+        warm: &WarmRun,
+        staging: Staging,
+    ) -> Result<ExecRoot, ExecError> {
+        let owner = self.context.slot_owner(self.slot.number);
+        let pool = self.context.input_pool().filter(|_| staging != Staging::NewCopies);
+        let mut root = ExecRoot::open(self.context.create_root(self.slot)?)?;
+        if let Some(state) = warm.state() {
+            let staged = self.add_tree(&mut root, KEPT_SCRATCH, state, warm.state_time(), pool);
+            staged.map_err(|error| match error {
+                // The client can't upload them.
+                ExecError::MissingBlobs(_) => ExecError::WorkerFailed("warm state was lost".into()),
+                other => other,
+            })?;
+            *self.counts = ActionInputCounts::default();
+        } else {
+            create_directory(&root.directory, KEPT_SCRATCH, owner)?;
+        }
+        let scratch = open_directory(&root.directory, KEPT_SCRATCH)?;
+        for (name, target) in KEPT_DIRECTORIES {
+            if warm.state().is_none() {
+                create_directory(&scratch, name, owner)?;
+            }
+            if target.ends_with("/tmp") {
+                rustix::fs::chmodat(&scratch, name, Mode::from_raw_mode(0o1777), AtFlags::empty())?;
+            }
+        }
+        self.add_tree(&mut root, NESTED_ROOT, inputs, warm.input_time(), pool)?;
+        root.directory = open_directory(&root.directory, NESTED_ROOT)?;
+        Ok(root)
+    }
+
+    /// Creates the directory `name` in `root`, with copies of a tree.
+    fn add_tree(
+        &mut self,
+        root: &mut ExecRoot,
+        name: &str,
+        tree: &Arc<Tree>,
+        time: InputTime,
+        pool: Option<&InputPool>,
+    ) -> Result<(), ExecError> {
+        let owner = self.context.slot_owner(self.slot.number);
+        root.copied = root.copied.plus(Footprint::of_copy(&tree.size));
+        if let Some(pool) = pool {
+            let (path, blobs) = (format!("{}/{name}", self.slot.root_name()), &self.action.blobs);
+            root.pooled.extend(pool.assemble(&path, tree, owner, time, blobs, self.counts)?);
+            return Ok(());
+        }
+        create_directory(&root.directory, name, owner)?;
+        let directory = open_directory(&root.directory, name)?;
+        TreeWriter { time, ..self.writer(None) }
+            .fill(directory.as_fd(), &DirectoryPlan::whole(tree))
     }
 
     fn mount(

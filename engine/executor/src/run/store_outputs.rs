@@ -28,9 +28,7 @@ impl ActionRun<'_> {
         let (store, directories) = (&action.blobs.local(), (&root.directory, &*context.roots_dir));
         let mut collector = OutputCollector::new(store, &context.limits, directories, &job.cancel);
         (collector.function, collector.overlay) = (action.digest.function(), root.overlay.as_ref());
-        // Over the host's network the action could pass a file to another one. Only root can take
-        // that file away from their user.
-        collector.may_adopt = !action.network || context.slot_owner(0).is_other_user();
+        collector.may_adopt = context.may_adopt_files_of(action);
         collector.secrets =
             self.secrets.clone().map(|it| SecretGuard::new(context.input_reader(), job, it));
         let collected = match &ended {

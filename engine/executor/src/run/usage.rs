@@ -37,6 +37,7 @@ pub(crate) struct MeasuredUsage {
     /// Set if the command ran twice.
     pub(crate) discarded_run: Option<DiscardedRun>,
     pub(crate) may_be_reused: bool,
+    pub(crate) warm_state_saves: u32,
 }
 
 /// What the limits mean for an action's result.
@@ -158,6 +159,7 @@ impl MeasuredUsage {
             image_digest: String::new(),
             discarded_run: self.discarded_run.clone(),
             may_be_reused: self.may_be_reused,
+            warm_state_saves: self.warm_state_saves,
             reused: None,
         }
     }

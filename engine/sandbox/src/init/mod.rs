@@ -218,7 +218,10 @@ fn build_sandbox(context: &InitContext<'_>) -> Result<BuiltSandbox, StepFailure>
         nix::sched::unshare(CloneFlags::CLONE_NEWNS).at(SandboxStep::NewRoot)?;
     }
     let writable = WritableDirectories::plan(&template);
-    let scratch = mounts::mount_scratch(&template, &writable)?;
+    let mut scratch = mounts::mount_scratch(&template, &writable)?;
+    if template.mode.keeps_scratch {
+        scratch.extend(mounts::mount_kept_scratch(&template)?);
+    }
     mounts::mount_terminals()?;
     let last_pid_file = proc::open_last_pid_file();
     let single_use = SingleUseSandbox::prepare(&template)?;

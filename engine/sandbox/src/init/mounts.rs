@@ -23,7 +23,8 @@ use rustix::{
 };
 
 use crate::{
-    DEFAULT_HOME, EXEC_ROOT, EXEC_ROOT_LINK, OVERLAY_ROOT, containers,
+    DEFAULT_HOME, EXEC_ROOT, EXEC_ROOT_LINK, KEPT_DIRECTORIES, KEPT_SCRATCH, OVERLAY_ROOT,
+    containers,
     init::{
         image,
         writable_image::{RUN_DIRECTORIES, WritableDirectories},
@@ -270,6 +271,21 @@ pub(crate) fn mount_scratch(
     }
     writable.mount_originals().at(STEP)?;
     Ok(mounts)
+}
+
+/// Covers the scratch directories with those on the disk, and returns their mounts. An image's
+/// home directory has content of its own, so there only a new `.cache` is kept.
+pub(crate) fn mount_kept_scratch(template: &SandboxTemplate) -> Result<Vec<OwnedFd>, StepFailure> {
+    let cache = template.user.home.as_ref().map(|home| home.join(".cache"));
+    let cache = cache.filter(|cache| fs::create_dir(cache).is_ok());
+    let mount = |(name, target): (&str, &str)| {
+        let target = cache.as_deref().filter(|_| target == DEFAULT_HOME).unwrap_or(target.as_ref());
+        let source = Path::new(EXEC_ROOT).join(KEPT_SCRATCH).join(name);
+        let mount = clone_directory_mount(&source, 0)?;
+        attach_mount(mount.as_fd(), target).at_path(SandboxStep::PlaceMounts, target)?;
+        Ok(mount)
+    };
+    KEPT_DIRECTORIES.into_iter().map(mount).collect()
 }
 
 /// Mounts the sandbox's own pseudo-terminals. They have the mode and the group for which old

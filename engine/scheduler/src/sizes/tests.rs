@@ -7,7 +7,7 @@ use super::{
 use crate::{SizeFile, sizes::table::SizeTable};
 use action::{
     PreparedAction,
-    prepare::{OutputKind, OutputPath},
+    output_spec::{OutputKind, OutputPath},
     size::{ActionSize, SizeKeys},
 };
 use base::{digest::Digest, reapi::requester::Requester};

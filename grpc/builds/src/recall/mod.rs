@@ -7,7 +7,8 @@
 //!    selected ones through them (`inventory.rs`).
 //! 3. Ask every node for the builds that had a cache hit for one of them, and find the results that
 //!    can't be proved clean. If those are recalled too, repeat this.
-//! 4. Unless this is a dry run, record the results (`journal.rs`) and delete them.
+//! 4. Unless this is a dry run, record the results (`journal.rs`), and delete them and all warm
+//!    state.
 //! 5. Search once more, because builds had hits for those results until they were deleted.
 //!
 //! Whatever a step can't check is reported as a gap.
@@ -27,7 +28,10 @@ use crate::{
     results_client::{call_peer, call_peers},
 };
 use base::digest::{Digest, parse_digest_text};
-use cache::{Access, Cas, action_cache::client_instance};
+use cache::{
+    Access, Cas,
+    action_cache::{client_instance, warm_state_marker},
+};
 use futures_util::future::join;
 use proto::node::{
     BuildSummary, FindConsumersRequest, ListBuildsResponse, RecallRequest, RecallResponse,
@@ -190,11 +194,11 @@ async fn delete_all(
 ) -> u64 {
     let name =
         |it: &RecalledResult| Some((it.instance_name.clone(), parse_digest_text(&it.action)?));
-    let actions: Vec<_> = results.iter().filter_map(name).collect();
+    let mut actions: Vec<_> = results.iter().filter_map(name).collect();
     let count = actions.len() as u64;
-    if count == 0 {
-        return 0;
-    }
+    // Nothing tells which warm state has a trace of the selected writer.
+    let (instance, marker) = warm_state_marker();
+    actions.push((instance.to_owned(), marker));
     let (deleted, failures) = match delete_actions(context, actions).await {
         Ok(deletion) => (count, deletion.failures),
         Err(status) => (0, vec![format!("{}: {}", context.node.node_id, status.message())]),

@@ -36,7 +36,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 use tonic::{Code, Request, Response, Status};
 
@@ -235,7 +235,17 @@ impl Tier for ReapiClient {
         action: Digest,
         result: ActionResult,
     ) -> TierResult<()> {
-        self.store_action_result(instance, action, result).await
+        self.store_action_result(instance, action, result, None).await
+    }
+
+    async fn put_delayed_result(
+        &self,
+        instance: &str,
+        action: Digest,
+        result: ActionResult,
+        written_at: SystemTime,
+    ) -> TierResult<()> {
+        self.store_action_result(instance, action, result, Some(written_at)).await
     }
 }
 

@@ -19,7 +19,7 @@ use base::{
     digest::Digest,
     tier::{
         TierError, TierResult,
-        results::{EDGE_HEADER, InlineOutputs, result_key},
+        results::{EDGE_HEADER, InlineOutputs, RESULT_AGE_HEADER, result_key},
     },
 };
 use prost::Message;
@@ -27,6 +27,7 @@ use proto::reapi::{
     ActionResult, GetActionResultRequest, UpdateActionResultRequest,
     action_cache_client::ActionCacheClient,
 };
+use std::time::SystemTime;
 use tokio::time::timeout;
 
 /// An instance in which nobody stores results.
@@ -87,16 +88,17 @@ impl ReapiClient {
         instance: &str,
         action: Digest,
         result: ActionResult,
+        written_at: Option<SystemTime>,
     ) -> TierResult<()> {
         if !self.supports(action.function()).await {
             return Err(TierError::Unsupported(action.function()));
         }
         if instance == self.settings.default_instance {
-            return self.put_result(&self.settings.instance, action, result).await;
+            return self.put_result(&self.settings.instance, action, result, written_at).await;
         }
         let names = self.instance_names_for_write(instance).await?;
         let (name, key) = self.result_location(instance, action, names);
-        self.put_result(&name, key, result).await
+        self.put_result(&name, key, result, written_at).await
     }
 
     /// The instance and the digest under which a result is stored, if its instance is not the
@@ -146,7 +148,7 @@ impl ReapiClient {
         }
         let name = join_instances(&self.settings.instance, instance);
         let marker = ActionResult { stdout_raw: MARKER.into(), ..Default::default() };
-        match self.put_result(&name, Digest::of(MARKER), marker).await {
+        match self.put_result(&name, Digest::of(MARKER), marker, None).await {
             Ok(()) => self.find_out_by(Digest::of(MARKER)).await,
             // It refuses the result itself too, and says why.
             Err(TierError::Refused(_)) => Ok(known),
@@ -207,7 +209,13 @@ impl ReapiClient {
         }
     }
 
-    async fn put_result(&self, name: &str, action: Digest, result: ActionResult) -> TierResult<()> {
+    async fn put_result(
+        &self,
+        name: &str,
+        action: Digest,
+        result: ActionResult,
+        written_at: Option<SystemTime>,
+    ) -> TierResult<()> {
         let request = UpdateActionResultRequest {
             instance_name: name.to_owned(),
             action_digest: Some(digest_to_proto(&action)),
@@ -223,7 +231,13 @@ impl ReapiClient {
             )));
         }
         let mut client = self.action_cache_client();
-        let call = client.update_action_result(self.with_deadline(request));
+        let mut request = self.with_deadline(request);
+        if let Some(written_at) = written_at {
+            let micros = written_at.elapsed().unwrap_or_default().as_micros();
+            let micros = u64::try_from(micros).unwrap_or(u64::MAX);
+            request.metadata_mut().insert(RESULT_AGE_HEADER, micros.into());
+        }
+        let call = client.update_action_result(request);
         self.await_response(call).await.map(drop)
     }
 

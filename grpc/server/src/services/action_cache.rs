@@ -10,7 +10,7 @@ use backends::execution_status::message_status;
 use base::{
     digest::{Digest, DigestFunction, digest_from_proto},
     reapi::{paths::resolve_output_path, requester::Requester},
-    tier::results::InlineOutputs,
+    tier::results::{InlineOutputs, RESULT_AGE_HEADER},
 };
 use builds::{
     calls::{ActionEnd, BuildCall},
@@ -127,6 +127,11 @@ impl ActionCacheService {
         let action = Self::action_to_update(&blobs, action, &result, function).await?;
         if result.output_files.len() == 1 && result == deletion_request() {
             return Box::pin(self.delete(request.instance_name, action)).await.map(|()| result);
+        }
+        // An edge's queued write must not undo a deletion that came after it.
+        let age = head.header(RESULT_AGE_HEADER).and_then(|age| age.to_str().ok()?.parse().ok());
+        if age.is_some_and(|micros| blobs.action_cache().was_deleted_within(action, micros)) {
+            return Ok(result);
         }
         accept_uploaded_result(&self.context, &blobs, action, &result).await?;
         blobs.action_cache().put(action, &result).await.map_err(blob_status)?;

@@ -8,6 +8,7 @@ use crate::{
     services::{
         ServiceContext,
         action_cache::is_valid_result,
+        execution_caller::set_client,
         legacy_symlinks::with_legacy_symlinks,
         operation_heartbeat::{
             OperationStream, WITHHOLD_TIME_MAX, start_with_heartbeat, start_withheld,
@@ -18,14 +19,11 @@ use crate::{
         },
     },
 };
-use action::{ExecError, ExecuteOutcome, PreparedAction, persistent_worker_request::WorkerOwner};
+use action::{ExecError, ExecuteOutcome, PreparedAction};
 use backends::{
     execution_status::exec_status,
     peers::{
-        forwarding::{
-            ACCEPTS_REUSE_HEADER, PRIVATE_WORKER_OWNER_HEADER, SECRETS_GRANTED_HEADER,
-            WAITED_HEADER, WORKER_OWNER_HEADER, WRITER_HEADER,
-        },
+        forwarding::WAITED_HEADER,
         input_hints::{INPUT_HINTS_HEADER, decode_input_hints},
     },
 };
@@ -37,13 +35,12 @@ use base::{
 };
 use builds::calls::{ActionEnd, BuildCall};
 use cache::{Cas, action_cache::CompleteResult};
-use config::grants::NamedPermission;
 use futures_util::{
     future::{OptionFuture, select},
     stream::{self, StreamExt},
 };
 use net::{
-    auth::{Permission, RequestHead},
+    auth::{CallerPermit, Permission, RequestHead},
     protocol::call_order::{CallOrder, Turn},
 };
 use proto::{
@@ -70,17 +67,6 @@ use std::{
 };
 use tonic::{Code, Request, Response, Status};
 
-/// BuildBuddy changes the action by these headers. Ignoring one would cache a wrong result.
-const PLATFORM_HEADERS: [&str; 7] = [
-    "x-buildbuddy-platform.container-image",
-    "x-buildbuddy-platform.env-overrides",
-    "x-buildbuddy-platform.env-overrides-base64",
-    "x-buildbuddy-platform.extra-args",
-    "x-buildbuddy-platform.run-under",
-    "x-buildbuddy-platform.secret-env-overrides",
-    "x-buildbuddy-platform.secret-env-overrides-base64",
-];
-
 /// How long an action waits for the cache lookups of those that its client sent earlier.
 const ORDER_WAIT_MAX: Duration = Duration::from_millis(50);
 /// Buck2 repeats Execute only if it fails before the response headers, and has no WaitExecution.
@@ -91,6 +77,13 @@ const DRAIN_NOTICE_TIME: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct ExecutionService {
     pub context: ServiceContext,
+}
+
+/// What the action cache has for a call.
+enum Found {
+    Hit(Box<ActionResult>),
+    /// The action, and its caller's place in the queue.
+    Miss(Box<PreparedAction>, Option<CallerPermit>),
 }
 
 #[tonic::async_trait]
@@ -239,31 +232,23 @@ impl ExecutionService {
             _ => blobs,
         }
         .without_absence_cache();
-        let cached = match request.skip_cache_lookup {
-            true => None,
-            false => self.cached_operation(&name, &blobs, action).await?,
+        let earlier = match head.claims_to_be_peer() {
+            true => Some(true),
+            false => self.context.lookups.recent_misses().take(&request.instance_name, &action),
         };
-        let lookup = self.count_lookup(head, request, action, cached.is_some());
+        let found = self.find_or_prepare(head, request, &blobs, action, peer.is_some()).await;
+        let is_hit = matches!(found, Ok(Found::Hit(_)));
+        let lookup = self.count_lookup(head, request, action, is_hit, earlier);
         let build = WaitingBuild::of(head, Some(lookup));
-        if let Some(state) = cached {
-            drop(turn);
-            return Ok(self.stream_hit(&state, &inline, build).await);
-        }
-        let permit = head
-            .caller()?
-            .reserve_queue_place()
-            .map_err(|denied| self.context.denial_status(&denied))?;
-        let mut prepared = self.prepare(head, request, &blobs, action, peer.is_some()).await?;
+        let (mut prepared, permit) = match found? {
+            Found::Miss(prepared, permit) => (*prepared, permit),
+            Found::Hit(result) => {
+                drop(turn);
+                let state = cached_state(&name, &blobs, action, *result);
+                return Ok(self.stream_hit(&state, &inline, build).await);
+            }
+        };
         prepared.set_requester(requester);
-        if let Some(owner) = prepared.private_owner().filter(|_| !request.skip_cache_lookup)
-            && let Some(result) = Box::pin(blobs.action_cache().get_private(action, owner))
-                .await
-                .map_err(blob_status)?
-        {
-            drop(turn);
-            let state = cached_state(&name, &blobs, action, result);
-            return Ok(self.stream_hit(&state, &inline, build).await);
-        }
         // A forwarding node has to know quickly whether the action is accepted. A limited caller
         // gets its place in the queue back when the action starts.
         prepared.immediate_updates = peer.is_some() || permit.is_some();
@@ -277,6 +262,35 @@ impl ExecutionService {
         let connection = head.extension().cloned();
         let client = StreamClient { is_peer: peer.is_some(), permit, build, connection };
         Ok(stream_operation(self.context.clone(), watch, inline, client))
+    }
+
+    /// Looks up the shared result, and then the caller's private one.
+    async fn find_or_prepare(
+        &self,
+        head: RequestHead<'_>,
+        request: &ExecuteRequest,
+        blobs: &Cas,
+        action: Digest,
+        is_peer: bool,
+    ) -> Result<Found, Status> {
+        let cache = blobs.action_cache();
+        if !request.skip_cache_lookup
+            && let Some(found) = cache.get(action, is_valid_result).await.map_err(blob_status)?
+            && let Some(result) = with_legacy_symlinks(found).and_then(CompleteResult::into_message)
+        {
+            return Ok(Found::Hit(result.into()));
+        }
+        // The place also limits the actions that a caller prepares, which may pull images.
+        let permit = head.caller()?.reserve_queue_place();
+        let permit = permit.map_err(|denied| self.context.denial_status(&denied))?;
+        let prepared = Box::new(self.prepare(head, request, blobs, action, is_peer).await?);
+        if let Some(owner) = prepared.private_owner().filter(|_| !request.skip_cache_lookup)
+            && let Some(result) =
+                Box::pin(cache.get_private(action, owner)).await.map_err(blob_status)?
+        {
+            return Ok(Found::Hit(result.into()));
+        }
+        Ok(Found::Miss(prepared, permit))
     }
 
     /// Reads an action, checks that its caller may run it, and records who that is.
@@ -296,63 +310,27 @@ impl ExecutionService {
         };
         self.authorize_action(head, &prepared, is_peer)?;
         set_client(&mut prepared, head, request, is_peer)?;
-        if prepared.asks_for_worker {
+        if prepared.asks_for_worker || prepared.recycles_runner {
             prepared.worker_owner = self.worker_owner(head, instance, is_peer);
         }
         Ok(prepared)
     }
 
-    /// Checks the grants for an action's pool and secrets, before its caller starts or joins a run.
-    fn authorize_action(
-        &self,
-        head: RequestHead<'_>,
-        action: &PreparedAction,
-        is_peer: bool,
-    ) -> Result<(), Status> {
-        if is_peer && !action.secrets.is_empty() && head.header(SECRETS_GRANTED_HEADER).is_none() {
-            return Err(Status::failed_precondition(
-                "the client's node has not checked the grants for the action's secrets: update it, \
-                 and remove env-secrets from its execution.platform",
-            ));
-        }
-        if !is_peer && self.context.authenticator.is_pool_restricted(action.pool()) {
-            (head.caller()?)
-                .check_named_permission(NamedPermission::Pool, action.pool(), &action.instance)
-                .map_err(|denied| self.context.denial_status(&denied))?;
-        }
-        if let Some(name) = PLATFORM_HEADERS.iter().find(|name| head.header(name).is_some()) {
-            return Err(Status::failed_precondition(format!(
-                "the header {name} is not supported: use platform properties, and \"env-secrets\" \
-                 for secrets (execution.secrets)"
-            )));
-        }
-        for secret in action.secrets.iter().filter(|_| !is_peer) {
-            let digest = action.digest.to_string();
-            (self.context.authenticator)
-                .authorize_secret(head, secret, &action.instance, &digest)
-                .map_err(|denied| self.context.denial_status(&denied))?;
-        }
-        Ok(())
-    }
-
     /// Counts the cache lookup of an Execute call, unless GetActionResult or the forwarding node
-    /// has counted it already. Returns its outcome.
+    /// has counted it already. `earlier` is that count: whether it was also for the build.
     fn count_lookup(
         &self,
         head: RequestHead<'_>,
         request: &ExecuteRequest,
         action: Digest,
         is_hit: bool,
+        earlier: Option<bool>,
     ) -> Lookup {
         let (lookups, instance) = (&self.context.lookups, &request.instance_name);
         // In a cluster, GetActionResult may have gone to another node.
         let may_have_looked_up = self.context.peering.is_some()
             && !request.skip_cache_lookup
             && head.connection().is_some_and(|client| client.looks_up_results.get().is_some());
-        let earlier = match head.claims_to_be_peer() {
-            true => Some(true),
-            false => lookups.recent_misses().take(instance, &action),
-        };
         let is_counted = earlier.is_some() || may_have_looked_up;
         // siso names its build only in Execute.
         if let Some(build) = head.extension::<Arc<BuildCall>>()
@@ -416,34 +394,6 @@ impl ExecutionService {
         }
     }
 
-    /// Whose persistent workers may run an action; `None` to run it without one.
-    fn worker_owner(
-        &self,
-        head: RequestHead<'_>,
-        instance: &str,
-        is_peer: bool,
-    ) -> Option<WorkerOwner> {
-        if is_peer {
-            // The peer has authenticated the caller. Earlier versions name none.
-            for (header, is_private) in
-                [(PRIVATE_WORKER_OWNER_HEADER, true), (WORKER_OWNER_HEADER, false)]
-            {
-                if let Some(name) = head.header(header) {
-                    let name = str::from_utf8(&decode_binary_header(name)?).ok()?.to_owned();
-                    return Some(WorkerOwner { name, is_private });
-                }
-            }
-        }
-        if !self.context.authenticator.is_enforced() {
-            return Some(WorkerOwner { name: String::new(), is_private: false });
-        }
-        let caller = head.caller().ok().filter(|_| !is_peer)?;
-        let is_private = !caller.has_permission(Permission::WriteAc, instance);
-        // Anonymous clients can't be told apart.
-        let is_known = !is_private || !caller.is_anonymous();
-        is_known.then(|| WorkerOwner { name: caller.to_string(), is_private })
-    }
-
     /// The only response to a call whose action has a cached result.
     async fn stream_hit(
         &self,
@@ -454,18 +404,6 @@ impl ExecutionService {
         let operation = make_operation(&self.context, state, inline).await;
         build.into_iter().for_each(|build| build.end_action(state));
         stream::iter([Ok(operation)]).boxed()
-    }
-
-    /// A finished operation with the cached result, if there is one.
-    async fn cached_operation(
-        &self,
-        name: &OperationName,
-        blobs: &Cas,
-        action: Digest,
-    ) -> Result<Option<OperationState>, Status> {
-        let found = blobs.action_cache().get(action, is_valid_result).await.map_err(blob_status)?;
-        let found = found.and_then(with_legacy_symlinks).and_then(CompleteResult::into_message);
-        Ok(found.map(|result| cached_state(name, blobs, action, result)))
     }
 }
 
@@ -486,21 +424,6 @@ fn cached_state(
         output_operation: None,
         outcome: Some(Arc::new(outcome)),
     }
-}
-
-/// Notes who asks for an action, and which results that client accepts.
-fn set_client(
-    action: &mut PreparedAction,
-    head: RequestHead<'_>,
-    request: &ExecuteRequest,
-    is_peer: bool,
-) -> Result<(), Status> {
-    action.set_caller_name(&head.caller()?.to_string());
-    action.written_by = client_name(head, is_peer)?;
-    action.skips_cache = request.skip_cache_lookup;
-    let accepts_reuse = is_peer && head.header(ACCEPTS_REUSE_HEADER).is_some();
-    action.is_forced = request.skip_cache_lookup && !accepts_reuse;
-    Ok(())
 }
 
 /// What the queue needs to know of a call that arrived at `called`.
@@ -538,16 +461,6 @@ async fn prefetch_hinted(head: RequestHead<'_>, blobs: &Cas, action: Digest) {
             .prefetch(decode_input_hints(action.function(), &header).into_iter().chain([action]))
             .await;
     }
-}
-
-/// The authenticated client of an action. A peer has authenticated it, and passes its name on;
-/// earlier versions name none.
-fn client_name(head: RequestHead<'_>, is_peer: bool) -> Result<Box<str>, Status> {
-    if !is_peer {
-        return Ok(head.caller()?.to_string().into());
-    }
-    let name = head.header(WRITER_HEADER).and_then(decode_binary_header).unwrap_or_default();
-    Ok(String::from_utf8_lossy(&name).into())
 }
 
 /// What the client says about itself.

@@ -11,6 +11,7 @@ pub(crate) mod cas;
 mod chunks;
 pub(crate) mod cluster;
 pub(crate) mod execution;
+mod execution_caller;
 pub mod failover;
 pub(crate) mod fast_path;
 pub mod health;

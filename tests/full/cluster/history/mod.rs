@@ -53,7 +53,7 @@ impl Random {
         ((word ^ (word >> 31)) % limit as u64) as usize
     }
 
-    fn choose(&mut self, from: &[usize]) -> usize {
+    pub(crate) fn choose<T: Copy>(&mut self, from: &[T]) -> T {
         from[self.below(from.len())]
     }
 }

@@ -15,7 +15,7 @@ use crate::inputs::{
     footprint::Footprint,
     input_cache::{InputCacheContext, index::TreeId},
     tree::Tree,
-    tree_writer::TreeWriter,
+    tree_writer::{InputTime, TreeWriter},
 };
 use action::ExecError;
 use cache::{Cas, OpenDisk, SpaceUsage};
@@ -120,8 +120,14 @@ impl CachedTree {
             fs::DirBuilder::new().mode(DIRECTORY_MODE).create(&path)?;
         }
         let owner = HostUser::of_this_process();
-        let writer =
-            TreeWriter { blobs, known_files: &[], owner, pins: Some(&mut self.pins), counts };
+        let writer = TreeWriter {
+            blobs,
+            known_files: &[],
+            owner,
+            time: InputTime::DEFAULT,
+            pins: Some(&mut self.pins),
+            counts,
+        };
         writer.fill(open_directory(CWD, &path)?.as_fd(), &DirectoryPlan::whole(&self.root))
     }
 }

@@ -17,7 +17,7 @@ use crate::inputs::{
     trash::TrashDir,
     tree::{Entry, Node, Tree},
     tree_reader::renew_leases,
-    tree_writer::{INPUT_TIMES, TreeWriter},
+    tree_writer::{InputTime, TreeWriter},
 };
 use action::ExecError;
 use base::digest::Digest;
@@ -48,6 +48,7 @@ impl InputPool {
         name: &str,
         tree: &Arc<Tree>,
         owner: DirectoryOwner,
+        time: InputTime,
         blobs: &Cas,
         counts: &mut ActionInputCounts,
     ) -> Result<Option<PooledRoot>, ExecError> {
@@ -56,6 +57,7 @@ impl InputPool {
         let mut placement = Placement {
             pool: self,
             owner,
+            time,
             age: Age { created: now, leased: now },
             trash: self.trash.directory(),
             missing_files: Vec::new(),
@@ -74,14 +76,14 @@ impl InputPool {
         let root = open_directory(&self.exec_roots, name)?;
         let user = owner.host_user();
         let mut completion = Completion {
-            writer: TreeWriter { blobs, known_files: &[], owner: user, pins: None, counts },
+            writer: TreeWriter { blobs, known_files: &[], owner: user, time, pins: None, counts },
             source: FileSource::new(blobs, missing_files, &[]),
             user: FileUser::switch_to(user),
         };
         completion.directory(&root, tree, &mut record)?;
-        let has_advanced = wait_for_later_time(&root, record.stamp)?;
+        let has_advanced = wait_for_later_time(&root, time, record.stamp)?;
         let name = name.to_owned();
-        let pooled = PooledRoot { name, tree: tree.clone(), record, owner, age, generation };
+        let pooled = PooledRoot { name, tree: tree.clone(), record, owner, time, age, generation };
         Ok(has_advanced.then_some(pooled))
     }
 }
@@ -90,6 +92,7 @@ impl InputPool {
 struct Placement<'a> {
     pool: &'a InputPool,
     owner: DirectoryOwner,
+    time: InputTime,
     age: Age,
     trash: TrashDir<'a>,
     missing_files: Vec<Digest>,
@@ -105,9 +108,9 @@ impl Placement<'_> {
         wanted: &Node,
     ) -> Option<(Node, Record)> {
         let candidates = std::iter::from_fn(|| self.pool.take(wanted, self.owner));
-        let (record, part) = candidates
-            .take(CANDIDATES_MAX)
-            .find_map(|part| Some((part.move_to(self.pool, self.owner, parent, name)?, part)))?;
+        let (record, part) = candidates.take(CANDIDATES_MAX).find_map(|part| {
+            Some((part.move_to(self.pool, self.owner, self.time, parent, name)?, part))
+        })?;
         self.age.created = self.age.created.min(part.age.created);
         self.age.leased = self.age.leased.min(part.age.leased);
         Some((part.node.clone(), Record { is_reused: true, ..record }))
@@ -227,22 +230,22 @@ impl Completion<'_> {
                 }
             }
         }
-        record.stamp = set_times(directory)?;
+        record.stamp = set_times(directory, self.writer.time)?;
         record.is_incomplete = false;
         Ok(())
     }
 }
 
-fn set_times(directory: &OwnedFd) -> Result<Stamp, ExecError> {
-    rustix::fs::futimens(directory, &INPUT_TIMES)?;
+fn set_times(directory: &OwnedFd, time: InputTime) -> Result<Stamp, ExecError> {
+    rustix::fs::futimens(directory, &time.timestamps())?;
     Ok(Stamp::of(&rustix::fs::fstat(directory)?))
 }
 
 /// Waits until the file system's clock has passed the latest stamp, which is that of the root.
 /// Returns false if its times are too coarse for that.
-fn wait_for_later_time(root: &OwnedFd, latest: Stamp) -> Result<bool, ExecError> {
+fn wait_for_later_time(root: &OwnedFd, time: InputTime, latest: Stamp) -> Result<bool, ExecError> {
     for _ in 0..TICK_POLLS_MAX {
-        if set_times(root)?.changed > latest.changed {
+        if set_times(root, time)?.changed > latest.changed {
             return Ok(true);
         }
         thread::sleep(TICK_POLL_INTERVAL);

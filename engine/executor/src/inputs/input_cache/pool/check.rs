@@ -18,11 +18,12 @@ use crate::inputs::{
     reused_inodes::InodeState,
     trash::TrashDir,
     tree::{Node, Tree},
+    tree_writer::InputTime,
 };
 use action::ExecError;
 use rustix::{
     fd::{AsFd, BorrowedFd, OwnedFd},
-    fs::Dir,
+    fs::{AtFlags, Dir},
 };
 
 /// A directory keeps the size that the entries of an action have given it. It is not used again if
@@ -34,22 +35,25 @@ const DIRECTORY_BYTES_PER_ENTRY_MAX: i64 = 1024;
 pub(super) struct Check<'a> {
     pool: &'a InputPool,
     new_owner: Option<DirectoryOwner>,
+    new_time: Option<InputTime>,
     trash: TrashDir<'a>,
 }
 
 impl<'a> Check<'a> {
-    /// Checks the part `name`, and gives what remains to `new_owner`. Returns whether it is usable.
+    /// Checks the part `name`, and changes the owner and time of what remains. Returns whether it is
+    /// usable.
     ///
     /// # Errors
     /// As the system calls. The part is unusable then.
     pub(super) fn run(
         pool: &'a InputPool,
         new_owner: Option<DirectoryOwner>,
+        new_time: Option<InputTime>,
         name: &str,
         node: &Node,
         record: &mut Record,
     ) -> Result<bool, ExecError> {
-        let mut check = Self { pool, new_owner, trash: pool.trash.directory() };
+        let mut check = Self { pool, new_owner, new_time, trash: pool.trash.directory() };
         check.entry(pool.directory.as_fd(), name, node, record)
     }
 
@@ -68,8 +72,11 @@ impl<'a> Check<'a> {
                 Err(_) => false,
             },
         };
-        if let Some(owner) = self.new_owner.filter(|_| is_intact) {
-            owner.chown_entry(parent, name)?;
+        if is_intact && (self.new_owner.is_some() || self.new_time.is_some()) {
+            self.new_owner.iter().try_for_each(|owner| owner.chown_entry(parent, name))?;
+            if let Some(time) = self.new_time {
+                rustix::fs::utimensat(parent, name, &time.timestamps(), AtFlags::SYMLINK_NOFOLLOW)?;
+            }
             record.stamp = Stamp::at(parent, name)?;
         }
         Ok(is_intact)

@@ -5,6 +5,7 @@ use crate::inputs::{
     footprint::Footprint,
     input_cache::pool::{InputPool, check::Check},
     tree::{Node, Tree},
+    tree_writer::InputTime,
 };
 use action::ExecError;
 use parking_lot::Mutex;
@@ -79,6 +80,7 @@ pub(super) struct Part {
     pub(super) id: u64,
     pub(super) node: Node,
     pub(super) owner: DirectoryOwner,
+    pub(super) time: InputTime,
     pub(super) footprint: Footprint,
     pub(super) age: Age,
     pub(super) released: Duration,
@@ -94,20 +96,21 @@ impl Part {
     /// Removes the changes of the last action, unless another thread is working on the part.
     pub(super) fn check_unless_busy(&self, pool: &InputPool) {
         if let Some(mut record) = self.record.try_lock() {
-            self.check(&mut record, pool, self.owner);
+            self.check(&mut record, pool, self.owner, self.time);
         }
     }
 
-    /// Checks the part, gives it to `owner` and renames it. `None` if it turns out to be unusable.
+    /// Checks the part, gives it `owner` and `time`, and renames it. `None` if it is unusable.
     pub(super) fn move_to(
         &self,
         pool: &InputPool,
         owner: DirectoryOwner,
+        time: InputTime,
         parent: BorrowedFd<'_>,
         name: &str,
     ) -> Option<Record> {
         let mut record = self.record.lock();
-        self.check(&mut record, pool, owner);
+        self.check(&mut record, pool, owner, time);
         record.as_ref()?;
         if rustix::fs::renameat(&pool.directory, self.id.to_string(), parent, name).is_err() {
             self.delete(&mut record, pool);
@@ -120,13 +123,22 @@ impl Part {
     }
 
     /// Discards the part if it is unusable or can't be checked.
-    fn check(&self, record: &mut Option<Record>, pool: &InputPool, owner: DirectoryOwner) {
+    fn check(
+        &self,
+        record: &mut Option<Record>,
+        pool: &InputPool,
+        owner: DirectoryOwner,
+        time: InputTime,
+    ) {
+        let new_time = Some(time).filter(|time| *time != self.time);
         let new_owner = Some(owner).filter(|owner| owner.uid != self.owner.uid);
         if let Some(staged) = record
-            && (new_owner.is_some() || !self.is_checked.load(Ordering::Relaxed))
+            && (new_owner.is_some()
+                || new_time.is_some()
+                || !self.is_checked.load(Ordering::Relaxed))
         {
             let name = self.id.to_string();
-            match Check::run(pool, new_owner, &name, &self.node, staged) {
+            match Check::run(pool, new_owner, new_time, &name, &self.node, staged) {
                 Ok(true) => self.is_checked.store(true, Ordering::Relaxed),
                 // An action may be waiting for the lock, so delete the files in the background.
                 Ok(false) | Err(_) => {

@@ -12,6 +12,7 @@ use crate::inputs::{
         part::{Age, Part, Record, Stamp},
     },
     tree::{Node, Tree},
+    tree_writer::InputTime,
 };
 use rustix::fd::{AsFd, BorrowedFd};
 use std::sync::{
@@ -29,6 +30,7 @@ pub(crate) struct PooledRoot {
     pub(super) tree: Arc<Tree>,
     pub(super) record: Record,
     pub(super) owner: DirectoryOwner,
+    pub(super) time: InputTime,
     pub(super) age: Age,
     /// How often the store had lost a blob when the inputs were staged.
     pub(super) generation: u64,
@@ -44,8 +46,8 @@ pub(crate) struct ReleasedParts {
 impl InputPool {
     /// Offers the inputs of an ended action to others. No process may have any of them open.
     pub(crate) fn release(&self, root: PooledRoot) -> ReleasedParts {
-        let PooledRoot { name, tree, record, owner, age, generation } = root;
-        let mut release = Release { pool: self, owner, age, parts: Vec::new() };
+        let PooledRoot { name, tree, record, owner, time, age, generation } = root;
+        let mut release = Release { pool: self, owner, time, age, parts: Vec::new() };
         let node = Node::Directory(tree);
         release.entry(self.exec_roots.as_fd(), &name, &node, &mut Some(record), false);
         ReleasedParts {
@@ -65,6 +67,7 @@ impl InputPool {
 struct Release<'a> {
     pool: &'a InputPool,
     owner: DirectoryOwner,
+    time: InputTime,
     age: Age,
     parts: Vec<Arc<Part>>,
 }
@@ -130,6 +133,7 @@ impl Release<'_> {
             id,
             node: node.clone(),
             owner: self.owner,
+            time: self.time,
             footprint,
             age: self.age,
             released: self.pool.clock.now(),

@@ -1,0 +1,301 @@
+//! Warm state: the home and temporary directories that actions with `recycle-runner` pass on. A
+//! state is a tree in the CAS, so it is staged, replicated and evicted like any other.
+//!
+//! 1. Find the state that the same command has left, or else the shared one of its platform.
+//! 2. If the inputs [conflict](InputVersions) with those that the state has seen, all of them get a
+//!    later time. Equal times keep `make` from regenerating.
+//! 3. Stage the state beside the inputs, with an earlier time than theirs, and run the command.
+//! 4. If the run has succeeded and changed the state, and its caller may store results, save it.
+//!    What other callers leave is discarded, so their results can be shared.
+//!
+//! After any error here, the action runs cold, or saves nothing.
+
+use crate::{
+    inputs::{
+        directories::open_directory,
+        exec_root::ExecRoot,
+        input_versions::{InputVersions, VERSION_BYTES},
+        tree::Tree,
+        tree_reader::{fetch_files, read_tree},
+        tree_writer::InputTime,
+    },
+    outputs::collector::{OutputCollector, OutputLocation},
+    run::context::WorkerContext,
+};
+use action::{
+    ExecError, PreparedAction,
+    output_spec::{OutputKind, OutputPath},
+    prepare::parse_digest,
+};
+use base::{
+    clock::unix_ms,
+    digest::{Digest, digest_message},
+};
+use futures_lite::future::block_on;
+use prost::Message;
+use proto::{
+    any::{any, of_any},
+    node::WarmState,
+    reapi::{ActionResult, ExecutedActionMetadata, OutputFile, command::OutputDirectoryFormat},
+};
+use rustix::{
+    fd::OwnedFd,
+    fs::{AtFlags, CWD, Dir, FileType},
+};
+use sandbox::{KEPT_DIRECTORIES, KEPT_SCRATCH};
+use scheduler::WorkerJob;
+use std::{sync::Arc, thread, time::Duration};
+
+/// 1990-01-01. Each save adds a second, so a rewritten file never has the time of its predecessor.
+const STATE_TIME_FIRST: i64 = 631_152_000;
+/// The limits of one state. It also takes at most this fraction of its disk's store.
+const ENTRIES_MAX: u64 = 50_000;
+const BYTES_MAX: u64 = 2 << 30;
+const STORE_DIVISOR: u64 = 32;
+const DEPTH_MAX: usize = 64;
+const VERSIONS_BYTES_MAX: u64 = 1_000_000 * VERSION_BYTES as u64;
+/// Every new command stages the shared state, so beyond this size only a long run adds to it.
+const SHARED_ENTRIES_MAX: u64 = 8192;
+const LONG_RUN_MIN: Duration = Duration::from_secs(10);
+/// File times lag behind the clock by up to a tick of the kernel.
+const TICK_MS: i64 = 20;
+/// A longer wait for the next second means that the clocks of two nodes differ.
+const WAIT_MS_MAX: u64 = 2000;
+
+/// The state that a run starts from.
+struct FoundState {
+    key: Digest,
+    tree: Arc<Tree>,
+    facts: WarmState,
+}
+
+/// A run whose scratch directories are staged.
+pub(crate) struct WarmRun {
+    command_key: Digest,
+    shared_key: Digest,
+    may_save: bool,
+    /// `None` if the directories are empty.
+    found: Option<FoundState>,
+    /// Seconds that are added to the time of the inputs.
+    input_shift: u32,
+    /// All that the state has seen with this time, including this run's inputs.
+    versions: InputVersions,
+}
+
+/// A state whose blobs are in the store.
+pub(crate) struct CollectedState {
+    record: ActionResult,
+    bytes: u64,
+    is_for_all: bool,
+}
+
+impl WarmRun {
+    /// Steps 1 and 2. `None` if the action gets an ordinary sandbox.
+    pub(crate) fn look_up(context: &WorkerContext, action: &PreparedAction) -> Option<Self> {
+        let cache = action.blobs.action_cache();
+        let epoch = action.recycles_runner.then(|| cache.warm_state_epoch())??;
+        let inputs = context.input_reader().read(action).ok()?;
+        let mut run = Self {
+            command_key: state_key(action, epoch, action.command_digest.hash()),
+            shared_key: state_key(action, epoch, &[]),
+            may_save: action.worker_owner.as_ref().is_some_and(|owner| !owner.is_private),
+            found: None,
+            input_shift: 0,
+            versions: InputVersions::of(&inputs),
+        };
+        let mut keys = [run.command_key, run.shared_key].into_iter();
+        if let Some((found, seen)) = keys.find_map(|key| read_state(context, action, key)) {
+            run.input_shift = found.facts.input_shift;
+            run.found = Some(found);
+            if run.versions.conflicts_with(&seen) {
+                run.input_shift += 1;
+            } else {
+                run.versions = run.versions.union(seen);
+            }
+        }
+        (run.may_save || run.found.is_some()).then_some(run)
+    }
+
+    /// The same run without its state.
+    pub(crate) fn cold(&self, context: &WorkerContext, action: &PreparedAction) -> Option<Self> {
+        let inputs = self.may_save.then(|| context.input_reader().read(action).ok())??;
+        Some(Self { found: None, input_shift: 0, versions: InputVersions::of(&inputs), ..*self })
+    }
+
+    pub(crate) fn state(&self) -> Option<&Arc<Tree>> {
+        self.found.as_ref().map(|found| &found.tree)
+    }
+
+    /// How many runs have made its state; 0 without one.
+    pub(crate) fn saves(&self) -> u32 {
+        self.found.as_ref().map_or(0, |found| found.facts.saves)
+    }
+
+    pub(crate) fn input_time(&self) -> InputTime {
+        InputTime(InputTime::DEFAULT.0 + i64::from(self.input_shift))
+    }
+
+    pub(crate) fn state_time(&self) -> InputTime {
+        InputTime(STATE_TIME_FIRST + i64::from(self.saves()))
+    }
+
+    /// Ends the use of the state that this run started from.
+    pub(crate) fn drop_state(&self, action: &PreparedAction) {
+        if let Some(found) = &self.found {
+            put_record(action, found.key, &ActionResult::default());
+        }
+    }
+
+    /// Stores the files of the new state, if there is one to save. No process may be alive.
+    pub(crate) fn collect(
+        &self,
+        context: &WorkerContext,
+        job: &WorkerJob,
+        root: &ExecRoot,
+        run_time: Duration,
+    ) -> Option<CollectedState> {
+        let action = &*job.attempt.action;
+        let parent = self.may_save.then(|| open_directory(CWD, &root.own_files).ok())??;
+        let mut scan = Scan { time: self.state_time(), entries: 0, bytes: 0, is_new: false };
+        scan.add(&open_directory(&parent, KEPT_SCRATCH).ok()?, 0).ok()?;
+        let Scan { entries, bytes, .. } = scan;
+        let versions = self.versions.encode();
+        if entries > ENTRIES_MAX
+            || bytes > BYTES_MAX.min(context.disk().limit() / STORE_DIVISOR)
+            || versions.len() as u64 > VERSIONS_BYTES_MAX
+        {
+            tracing::info!(action = %action.digest, entries, bytes, "a warm state is too large");
+            // Its earlier state would never get any newer.
+            put_record(action, self.command_key, &ActionResult::default());
+            return None;
+        }
+        // Neither count includes the root. A new state has the three directories.
+        let staged = self.state().map_or(KEPT_DIRECTORIES.len() as u64, |it| it.size.entries - 1);
+        let store = (scan.is_new || entries != staged).then(|| action.blobs.local())?;
+        let directories = (&parent, &*context.roots_dir);
+        let mut collector = OutputCollector::new(&store, &context.limits, directories, &job.cancel);
+        collector.function = action.digest.function();
+        collector.may_adopt = context.may_adopt_files_of(action);
+        let facts = WarmState {
+            saves: self.saves() + 1,
+            input_shift: self.input_shift,
+            ended_ms: unix_ms(context.clock.wall_time()),
+            bytes,
+        };
+        let record = store_state(&mut collector, versions, &facts).ok()?;
+        let is_for_all = entries <= SHARED_ENTRIES_MAX || run_time >= LONG_RUN_MIN;
+        Some(CollectedState { record, bytes, is_for_all })
+    }
+
+    /// Step 4. The shared state is replaced by its own successor, or by a larger one.
+    pub(crate) fn save(&self, action: &PreparedAction, state: &CollectedState) {
+        put_record(action, self.command_key, &state.record);
+        let replaces = |(_, shared): (ActionResult, WarmState)| {
+            shared.bytes <= state.bytes || self.found.as_ref().is_some_and(|it| it.facts == shared)
+        };
+        if state.is_for_all && get_record(action, self.shared_key).is_none_or(replaces) {
+            put_record(action, self.shared_key, &state.record);
+        }
+    }
+}
+
+/// `command` is empty for the shared state. The key has the digest function of the state's blobs.
+fn state_key(action: &PreparedAction, epoch: u64, command: &[u8]) -> Digest {
+    let image = action.image.as_ref().map_or("", |image| &image.digest);
+    let place = format!("{epoch} {:?}", [&action.instance, image, &action.working_directory]);
+    let platform = action.platform.encode_length_delimited_to_vec();
+    action.digest.function().digest(&[place.as_bytes(), &platform, command].concat())
+}
+
+fn get_record(action: &PreparedAction, key: Digest) -> Option<(ActionResult, WarmState)> {
+    let record = block_on(action.blobs.action_cache().get_warm_state(key)).ok()??;
+    let facts = record.execution_metadata.as_ref()?.auxiliary_metadata.iter().find_map(of_any)?;
+    Some((record, facts))
+}
+
+fn put_record(action: &PreparedAction, key: Digest, record: &ActionResult) {
+    if let Err(error) = block_on(action.blobs.action_cache().put_warm_state(key, record)) {
+        tracing::warn!(action = %action.digest, %error, "can't replace a warm state");
+    }
+}
+
+/// A state whose files are on this node, and the inputs that it has seen.
+fn read_state(
+    context: &WorkerContext,
+    action: &PreparedAction,
+    key: Digest,
+) -> Option<(FoundState, InputVersions)> {
+    let (record, facts) = get_record(action, key)?;
+    let parse = |digest: &Option<_>| parse_digest(key.function(), digest.as_ref(), "").ok();
+    let root = parse(&record.output_directories.first()?.root_directory_digest)?;
+    let versions = parse(&record.output_files.first()?.digest)?;
+    let versions = block_on(action.blobs.read(versions, VERSIONS_BYTES_MAX)).ok()?;
+    let tree = read_tree(action, root, &context.limits, context.input_cache.as_ref()).ok()?;
+    fetch_files(&tree, &action.blobs).ok().filter(Vec::is_empty)?;
+    // A file that the action writes must not get a second that the state has seen.
+    let next_second = (facts.ended_ms / 1000 + 1) * 1000 + TICK_MS;
+    let wait = u64::try_from(next_second - unix_ms(context.clock.wall_time())).unwrap_or(0);
+    thread::sleep((wait <= WAIT_MS_MAX).then(|| Duration::from_millis(wait))?);
+    Some((FoundState { key, tree, facts }, InputVersions::decode(&versions)))
+}
+
+/// Stores the blobs of a state, and returns its record.
+fn store_state(
+    collector: &mut OutputCollector<'_>,
+    versions: Vec<u8>,
+    facts: &WarmState,
+) -> Result<ActionResult, ExecError> {
+    let path = KEPT_SCRATCH.to_owned();
+    let output = OutputPath { location: path.clone(), path, kind: OutputKind::Directory };
+    let location = OutputLocation { parent: collector.root, name: KEPT_SCRATCH, output: &output };
+    let tree = collector.collect_directory(&location, OutputDirectoryFormat::TreeAndDirectory)?;
+    let digest = Some(digest_message(&collector.store_bytes(versions.into())?));
+    collector.flush()?;
+    let auxiliary_metadata = vec![any(facts)];
+    let metadata = ExecutedActionMetadata { auxiliary_metadata, ..Default::default() };
+    Ok(ActionResult {
+        output_directories: vec![tree],
+        output_files: vec![OutputFile {
+            path: "versions".to_owned(),
+            digest,
+            ..Default::default()
+        }],
+        execution_metadata: Some(metadata),
+        ..ActionResult::default()
+    })
+}
+
+/// Measures the scratch directories after a run, without reading any file.
+struct Scan {
+    /// That of the staged files.
+    time: InputTime,
+    entries: u64,
+    bytes: u64,
+    /// Whether a file was written. Directories do not tell: a temporary file changes their time.
+    is_new: bool,
+}
+
+impl Scan {
+    /// Stops soon after [`ENTRIES_MAX`].
+    fn add(&mut self, directory: &OwnedFd, depth: usize) -> Result<(), ExecError> {
+        for entry in Dir::read_from(directory)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            if depth > DEPTH_MAX || self.entries > ENTRIES_MAX {
+                self.entries = ENTRIES_MAX + 1;
+                break;
+            } else if name == c"." || name == c".." {
+                continue;
+            }
+            let stat = rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
+            self.entries += 1;
+            if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
+                self.add(&open_directory(directory, name)?, depth + 1)?;
+            } else {
+                self.bytes = self.bytes.saturating_add(stat.st_size.unsigned_abs());
+                self.is_new |= stat.st_mtime != self.time.0;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,176 @@
+//! With `recycle-runner`, an action starts from the scratch directories that a caller with
+//! `write_ac` has left.
+
+use crate::auth::{
+    Fixture,
+    caller::Caller,
+    cluster::execute,
+    persistent_workers::{administer, execute_as, start_team},
+};
+use crate::cluster::history::{Random, seeds};
+use proto::{any, node::ActionUsage, reapi::ExecuteResponse};
+use ringforge_tests::{
+    Node,
+    action::{InputTree, Job},
+    client::digest,
+    require_root,
+};
+use std::time::Duration;
+
+const RECYCLE: (&str, &str) = ("recycle-runner", "true");
+
+/// Prints each source through a cache that trusts its path, size and time, as Python does. It also
+/// reads a directory, a symlink, a file of the state and a new file in that way.
+const CACHING_TOOL: &str = r#"
+cached() {
+  entry=$HOME/$(stat -L -c '%n %s %Y' $2 | tr / _)
+  if [ -e "$entry" ]; then echo hit >&2; else $1 $2 >"$entry"; fi
+  cat "$entry"
+}
+cat /tmp/taint 2>/dev/null
+cached cat src/a; cached cat src/b; cached cat src/link; cached ls src/more
+[ "$(stat -c %Y src src/a src/b heavy heavy/1 | uniq | wc -l)" = 1 ] || echo make regenerates
+[ /tmp/kept -nt src/a ] && echo make takes an old output
+[ -e /tmp/kept ] && [ "$(cached cat /tmp/kept)" != "$(cat /tmp/kept)" ] && echo stale state
+cat src/a >/tmp/kept
+cat src/b >/tmp/new; cached cat /tmp/new; rm /tmp/new
+[ -s taint ] && cat taint >/tmp/taint
+exit 0
+"#;
+
+fn job(script: &str) -> Job {
+    Job::new(&["/bin/sh", "-c", script]).platform(&[RECYCLE])
+}
+
+fn saves(response: &ExecuteResponse) -> u32 {
+    let metadata = response.result.as_ref().unwrap().execution_metadata.as_ref().unwrap();
+    let usage: ActionUsage = metadata.auxiliary_metadata.iter().find_map(any::of_any).unwrap();
+    usage.warm_state_saves
+}
+
+fn assert_printed(response: &ExecuteResponse, expected: &str, step: &str) {
+    let result = response.result.as_ref().unwrap();
+    let expected = (!expected.is_empty()).then(|| digest(expected.as_bytes()));
+    assert_eq!((result.exit_code, &result.stdout_digest), (0, &expected), "{step}: {response:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn developers_start_from_what_ci_has_left_until_a_recall() {
+    require_root!();
+    let fixture = Fixture::new();
+    let (node, farm) = start_team(&fixture);
+    let write = |text: &str| format!("echo {text} | tee $HOME/a /tmp/b /var/tmp/c >/dev/null");
+    let read = "cat $HOME/a /tmp/b /var/tmp/c; stat -c %a /tmp";
+    for node in [&node, farm.node(1)] {
+        for (step, (name, script, expected, warmth)) in [
+            ("alice", &*write("alice"), "", 0),
+            ("ci", read, "1777\n", 0),
+            ("ci", &write("ci"), "", 0),
+            ("alice", &write("alice"), "", 1),
+            ("anonymous", &write("anonymous"), "", 1),
+            ("alice", read, "ci\nci\nci\n1777\n", 1),
+            ("ops", read, "ci\nci\nci\n1777\n", 1),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            let response = execute_as(node, name, &job(script)).await;
+            assert_printed(&response, expected, &format!("step {step}"));
+            assert_eq!(saves(&response), warmth, "step {step}");
+        }
+        let shared = job(read);
+        assert!(!execute_as(node, "alice", &shared).await.cached_result);
+        assert!(execute_as(node, "bob", &shared).await.cached_result);
+        let other_platform = job(read).platform(&[RECYCLE, ("runner-recycling-key", "other")]);
+        for cold in [
+            other_platform,
+            job(read).platform(&[]),
+            job(read).working_directory("w").outputs(&["o"]),
+        ] {
+            assert_printed(&execute_as(node, "bob", &cold).await, "1777\n", "elsewhere");
+        }
+        administer(&fixture, node, "recall", "--caller=token:ci");
+        assert_printed(&execute_as(node, "bob", &job(read)).await, "1777\n", "after the recall");
+    }
+}
+
+#[tokio::test]
+async fn a_state_that_fails_an_action_is_dropped() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    let look = async || client.stdout(&job("ls /tmp")).await;
+    client.expect_success(&job("touch /tmp/lock")).await;
+    let failed = client.run(&job("touch /tmp/of-a-failure; exit 3")).await;
+    assert_eq!(failed.result.unwrap().exit_code, 3);
+    assert_eq!(look().await, "lock\n", "it fails without the state too");
+    assert_eq!(client.stdout(&job("echo run; ! [ -e /tmp/lock ]")).await, "run\n");
+    assert_eq!(look().await, "");
+
+    client.expect_success(&job("touch /tmp/lock")).await;
+    let waiting = job("while [ -e /tmp/lock ]; do sleep 1; done");
+    client.expect_failure(&waiting.timeout(Duration::from_millis(100))).await;
+    assert_eq!(look().await, "");
+}
+
+#[tokio::test]
+async fn no_state_is_kept_beyond_its_limit_or_from_an_action_with_a_secret() {
+    require_root!();
+    let fixture = Fixture::new();
+    fixture.write_file("KEY", "a value of the secret");
+    let secrets = fixture.path("");
+    let settings =
+        [("EXECUTION__SECRETS", secrets.to_str().unwrap()), ("STORE__BYTES_MAX", "1GiB")];
+    let node = Node::temporary(&settings);
+    let caller = Caller::connect(&node.address(), None).await;
+    for (script, secrets, expected) in [
+        ("echo $KEY >/tmp/key", "KEY", ""),
+        ("truncate -s 100M /tmp/large", "", ""),
+        ("head -c 3000000 /dev/urandom >/tmp/small; mkfifo /tmp/pipe", "", "small\n"),
+    ] {
+        for (script, expected) in [(script, ""), ("ls /tmp", expected)] {
+            let job = job(script).platform(&[RECYCLE, ("env-secrets", secrets)]);
+            assert_printed(&execute(&caller, &job).await, expected, script);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_caller_gets_a_stale_or_tainted_output() {
+    require_root!();
+    for seed in seeds() {
+        run_random_edits(seed).await;
+    }
+}
+
+async fn run_random_edits(seed: u64) {
+    let (mut random, fixture) = (Random(seed), Fixture::new());
+    let (node, farm) = start_team(&fixture);
+    let node = random.choose(&[&node, farm.node(1)]);
+    // Enough files for the pool to pass them on, with their times.
+    let heavy = (0..200).fold(InputTree::new(), |tree, name| tree.file(&name.to_string(), ""));
+    let (mut a, mut b, mut link, mut more, mut hits) = ("1\n", "2\n", "a", "x", 0);
+    for step in 0..40 {
+        match random.below(6) {
+            0 => a = random.choose(&["1\n", "2\n", "11\n"]),
+            1 => b = random.choose(&["1\n", "2\n", "22\n"]),
+            2 => link = random.choose(&["a", "b"]),
+            3 => more = random.choose(&["x", "y"]),
+            _ => {}
+        }
+        let name = random.choose(&["ci", "ci", "ops", "alice", "bob", "anonymous"]);
+        let taint = if matches!(name, "ci" | "ops") { "" } else { name };
+        let sources = InputTree::new().file("a", a).file("b", b).symlink("link", link);
+        let inputs = InputTree::new()
+            .directory("src", sources.directory("more", InputTree::new().file(more, "")))
+            .directory("heavy", heavy.clone())
+            .file("taint", taint);
+        let script = format!("{CACHING_TOOL}# command {}", random.below(3));
+        let response = execute_as(node, name, &job(&script).inputs(inputs)).await;
+        let linked = if link == "a" { a } else { b };
+        let expected = format!("{a}{b}{linked}{more}\n{b}");
+        assert_printed(&response, &expected, &format!("seed {seed}, step {step}, {name}"));
+        hits += u32::from(response.result.unwrap().stderr_digest.is_some());
+    }
+    assert!(hits >= 5, "the tool's cache was used in only {hits} runs");
+}
