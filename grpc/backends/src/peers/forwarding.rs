@@ -128,9 +128,7 @@ async fn request_with_headers(
             .metadata_mut()
             .insert_bin(REQUEST_METADATA_HEADER, MetadataValue::from_bytes(&metadata));
     }
-    if let Some(owner) = &action.attempt.action.worker_owner
-        && !owner.name.is_empty()
-    {
+    if let Some(owner) = &action.attempt.action.worker_owner {
         let header =
             if owner.is_private { PRIVATE_WORKER_OWNER_HEADER } else { WORKER_OWNER_HEADER };
         request.metadata_mut().insert_bin(header, MetadataValue::from_bytes(owner.name.as_bytes()));

@@ -65,7 +65,7 @@ impl ExecutionService {
         is_peer: bool,
     ) -> Option<WorkerOwner> {
         if is_peer {
-            // The peer has authenticated the caller. Earlier versions name none.
+            // The peer has authenticated the caller. It names none that it can't tell from others.
             for (header, is_private) in
                 [(PRIVATE_WORKER_OWNER_HEADER, true), (WORKER_OWNER_HEADER, false)]
             {
@@ -74,11 +74,12 @@ impl ExecutionService {
                     return Some(WorkerOwner { name, is_private });
                 }
             }
+            return None;
         }
         if !self.context.authenticator.is_enforced() {
             return Some(WorkerOwner { name: String::new(), is_private: false });
         }
-        let caller = head.caller().ok().filter(|_| !is_peer)?;
+        let caller = head.caller().ok()?;
         let is_private = !caller.has_permission(Permission::WriteAc, instance);
         // Anonymous clients can't be told apart.
         let is_known = !is_private || !caller.is_anonymous();
