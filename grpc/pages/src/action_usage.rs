@@ -40,7 +40,11 @@ pub(crate) fn usage_json(usage: &ActionUsage) -> Value {
             "lost_microseconds": run.lost_microseconds,
         })),
         "image_digest": usage.image_digest,
-        "warm_state_saves": usage.warm_state_saves,
+        "warm_start": usage.warm_start.as_ref().map(|start| json!({
+            "saves": start.saves,
+            "has_failed_warm": start.has_failed_warm,
+            "not_saved": start.not_saved,
+        })),
         "worker": usage.worker.as_ref().map(|worker| json!({
             "actions_before": worker.actions_before,
             "private_to": worker.private_to,

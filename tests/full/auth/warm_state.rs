@@ -8,11 +8,16 @@ use crate::auth::{
     persistent_workers::{administer, execute_as, start_team},
 };
 use crate::cluster::history::{Random, seeds};
-use proto::{any, node::ActionUsage, reapi::ExecuteResponse};
+use proto::{
+    any,
+    node::{ActionUsage, WarmStart},
+    reapi::ExecuteResponse,
+};
 use ringforge_tests::{
     Node,
     action::{InputTree, Job},
     client::digest,
+    cluster::Cluster,
     require_root,
 };
 use std::time::Duration;
@@ -42,10 +47,10 @@ fn job(script: &str) -> Job {
     Job::new(&["/bin/sh", "-c", script]).platform(&[RECYCLE])
 }
 
-fn saves(response: &ExecuteResponse) -> u32 {
+fn warm_start(response: &ExecuteResponse) -> WarmStart {
     let metadata = response.result.as_ref().unwrap().execution_metadata.as_ref().unwrap();
     let usage: ActionUsage = metadata.auxiliary_metadata.iter().find_map(any::of_any).unwrap();
-    usage.warm_state_saves
+    usage.warm_start.unwrap()
 }
 
 fn assert_printed(response: &ExecuteResponse, expected: &str, step: &str) {
@@ -76,7 +81,7 @@ async fn developers_start_from_what_ci_has_left_until_a_recall() {
         {
             let response = execute_as(node, name, &job(script)).await;
             assert_printed(&response, expected, &format!("step {step}"));
-            assert_eq!(saves(&response), warmth, "step {step}");
+            assert_eq!(warm_start(&response).saves, warmth, "step {step}");
         }
         let shared = job(read);
         assert!(!execute_as(node, "alice", &shared).await.cached_result);
@@ -94,6 +99,30 @@ async fn developers_start_from_what_ci_has_left_until_a_recall() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_executor_without_authentication_does_not_trust_a_forwarded_caller() {
+    require_root!();
+    let fixture = Fixture::new();
+    let tokens = fixture.write_tokens(&["ci"]);
+    let grants = "ci * read+write_cas+write_ac+execute, anonymous * read+write_cas+execute";
+    let farm = Cluster::start_each(2, |i| {
+        let own = match i {
+            1 => vec![
+                ("CLUSTER__ROLE", "storage"),
+                ("AUTH__TOKENS", &tokens),
+                ("AUTH__GRANTS", grants),
+            ],
+            _ => vec![("CLUSTER__ROLE", "executor")],
+        };
+        let all = [("CLUSTER__SECRET", "a secret that nodes share"), ("CLUSTER__POOLS", "default")];
+        own.iter().chain(&all).map(|(key, value)| ((*key).into(), (*value).into())).collect()
+    });
+    for (name, expected) in [("anonymous", ""), ("ci", "ci\n")] {
+        execute_as(farm.node(1), name, &job(&format!("touch /tmp/{name}"))).await;
+        assert_printed(&execute_as(farm.node(1), "ci", &job("ls /tmp")).await, expected, name);
+    }
+}
+
 #[tokio::test]
 async fn a_state_that_fails_an_action_is_dropped() {
     require_root!();
@@ -107,10 +136,48 @@ async fn a_state_that_fails_an_action_is_dropped() {
     assert_eq!(client.stdout(&job("echo run; ! [ -e /tmp/lock ]")).await, "run\n");
     assert_eq!(look().await, "");
 
-    client.expect_success(&job("touch /tmp/lock")).await;
-    let waiting = job("while [ -e /tmp/lock ]; do sleep 1; done");
-    client.expect_failure(&waiting.timeout(Duration::from_millis(100))).await;
+    // This command has a state of its own, and the shared one has the lock too.
+    let locking = "while [ -e /tmp/lock ]; do sleep 1; done; touch /tmp/lock";
+    client.expect_success(&job(locking)).await;
+    client.expect_failure(&job(locking).timeout(Duration::from_millis(100))).await;
     assert_eq!(look().await, "");
+    assert_eq!(warm_start(&client.run(&job(locking)).await).saves, 0);
+}
+
+#[tokio::test]
+async fn no_state_is_kept_from_a_run_whose_files_a_tool_could_mistake() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    let inputs = InputTree::new().file("a", "1").directory("d", InputTree::new().file("b", "2"));
+    for (script, is_saved) in [
+        ("touch -d 2010-01-01 m", false),
+        ("touch -d 2110-01-01 /tmp/m", false),
+        ("cp -p a $HOME/m", false),
+        ("mv d/b a", false),
+        ("mv d e", false),
+        ("ln -s d current", false),
+        ("ln -s $PWD/a /tmp/m", false),
+        ("ln -s ../..$PWD/a /var/tmp/m", false),
+        ("cp a m; cp -r d /tmp; ln -s ../a /tmp/d/l; ln -s /bin/sh /tmp/d $HOME", true),
+        ("chmod 600 /tmp/d/b; cp -p /tmp/d/b m; mv /tmp/d /tmp/e", true),
+    ] {
+        let job = job(&format!("set -e; {script}; echo >>/tmp/cache")).inputs(inputs.clone());
+        let response = client.run(&job).await;
+        assert_printed(&response, "", script);
+        assert_eq!(warm_start(&response).not_saved.is_empty(), is_saved, "{script}: {response:?}");
+    }
+    assert_eq!(client.stdout(&job("wc -l </tmp/cache")).await, "2\n");
+}
+
+#[tokio::test]
+async fn a_run_that_trims_its_cache_leaves_the_shared_state_whole() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    client.expect_success(&job("truncate -s 2M /tmp/old")).await;
+    client.expect_success(&job("touch /tmp/new; find /tmp -type f -mtime +5 -delete")).await;
+    assert_eq!(client.stdout(&job("ls /tmp")).await, "old\n");
 }
 
 #[tokio::test]
@@ -127,6 +194,8 @@ async fn no_state_is_kept_beyond_its_limit_or_from_an_action_with_a_secret() {
         ("echo $KEY >/tmp/key", "KEY", ""),
         ("truncate -s 100M /tmp/large", "", ""),
         ("head -c 3000000 /dev/urandom >/tmp/small; mkfifo /tmp/pipe", "", "small\n"),
+        ("truncate -s 20M /tmp/large", "", "large\nsmall\n"),
+        ("truncate -s 20M /tmp/more", "", ""),
     ] {
         for (script, expected) in [(script, ""), ("ls /tmp", expected)] {
             let job = job(script).platform(&[RECYCLE, ("env-secrets", secrets)]);

@@ -8,6 +8,7 @@ pub(crate) mod disk_contexts;
 mod disk_probe;
 pub(crate) mod disk_watch;
 mod host_files;
+mod leftover_scan;
 pub(crate) mod memory_watch;
 pub(crate) mod process_tree;
 pub(crate) mod refusals;

@@ -146,6 +146,7 @@ impl ActionRun<'_> {
         let action = &*self.job.attempt.action;
         (self.report_memory)(0);
         self.warm = WarmRun::look_up(self.context, action);
+        self.usage.warm_start = action.recycles_runner.then(Default::default);
         let (mut root, ended) = self.run_faithfully(slot, output)?;
         let are_processes_dead = ended.is_ok();
         if let Ok(WaitOutcome::Exited(report)) = &ended {
@@ -241,6 +242,7 @@ impl ActionRun<'_> {
         let has_failed = end.exit_code().is_some_and(|code| code != 0);
         if let Some(warm) = self.warm.take_if(|warm| warm.state().is_some() && has_failed) {
             self.warm = warm.cold(context, action);
+            self.usage.warm_start.get_or_insert_default().has_failed_warm = true;
             staging = staging.without_overlay();
             context.release_to_pool(slot, &mut root);
             (root, end, _) = self.run_again(slot, root, staging, output)?;
@@ -250,7 +252,7 @@ impl ActionRun<'_> {
             }
         } else if let (Some(warm), Ok(WaitOutcome::TimedOut)) = (&self.warm, &end.outcome) {
             // It may have waited for a stale lock, but a second run would take too long.
-            warm.drop_state(action);
+            warm.drop_all_states(action);
         }
         if end.was_allocation_interrupted() {
             tracing::info!(action = %action.digest, cause = "fallocate", "running an action again");
@@ -295,10 +297,14 @@ impl ActionRun<'_> {
 
     fn collect_warm_state(&mut self, root: &ExecRoot, has_result: bool) {
         let Some(warm) = &self.warm else { return };
-        self.usage.warm_state_saves = warm.saves();
+        let run_time = self.run_time().unwrap_or_default();
+        let start = self.usage.warm_start.get_or_insert_default();
+        start.saves = warm.saves();
         if has_result && self.result.exit_code == 0 && !self.is_doubtful {
-            let run_time = self.run_time().unwrap_or_default();
-            self.new_state = warm.collect(self.context, self.job, root, run_time);
+            match warm.collect(self.context, self.job, root, run_time) {
+                Ok(state) => self.new_state = state,
+                Err(error) => start.not_saved = error.to_string(),
+            }
         }
     }
 

@@ -7,7 +7,7 @@ use action::{
 use base::settings::platform_names::{MEMORY_PROPERTY, PROCESSES_PROPERTY};
 use proto::{
     any,
-    node::{ActionBounds, ActionInputs, ActionUsage, ActionWorker, DiscardedRun},
+    node::{ActionBounds, ActionInputs, ActionUsage, ActionWorker, DiscardedRun, WarmStart},
     reapi::ExecutedActionMetadata,
 };
 use sandbox::{CgroupLimits, CgroupUsage, ExitReport, KILLED_EXIT_CODE, SandboxStep, WaitOutcome};
@@ -37,7 +37,8 @@ pub(crate) struct MeasuredUsage {
     /// Set if the command ran twice.
     pub(crate) discarded_run: Option<DiscardedRun>,
     pub(crate) may_be_reused: bool,
-    pub(crate) warm_state_saves: u32,
+    /// Set if the action has asked for warm state.
+    pub(crate) warm_start: Option<WarmStart>,
 }
 
 /// What the limits mean for an action's result.
@@ -159,7 +160,7 @@ impl MeasuredUsage {
             image_digest: String::new(),
             discarded_run: self.discarded_run.clone(),
             may_be_reused: self.may_be_reused,
-            warm_state_saves: self.warm_state_saves,
+            warm_start: self.warm_start.clone(),
             reused: None,
         }
     }

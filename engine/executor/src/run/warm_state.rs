@@ -6,7 +6,8 @@
 //!    later time. Equal times keep `make` from regenerating.
 //! 3. Stage the state beside the inputs, with an earlier time than theirs, and run the command.
 //! 4. If the run has succeeded and changed the state, and its caller may store results, save it.
-//!    What other callers leave is discarded, so their results can be shared.
+//!    What other callers leave is discarded, so their results can be shared. So is the state of a
+//!    run that has made [ambiguous entries](super::leftover_scan).
 //!
 //! After any error here, the action runs cold, or saves nothing.
 
@@ -20,7 +21,10 @@ use crate::{
         tree_writer::InputTime,
     },
     outputs::collector::{OutputCollector, OutputLocation},
-    run::context::WorkerContext,
+    run::{
+        context::WorkerContext,
+        leftover_scan::{LeftoverScan, Leftovers, change_time},
+    },
 };
 use action::{
     ExecError, PreparedAction,
@@ -38,10 +42,7 @@ use proto::{
     node::WarmState,
     reapi::{ActionResult, ExecutedActionMetadata, OutputFile, command::OutputDirectoryFormat},
 };
-use rustix::{
-    fd::OwnedFd,
-    fs::{AtFlags, CWD, Dir, FileType},
-};
+use rustix::fs::CWD;
 use sandbox::{KEPT_DIRECTORIES, KEPT_SCRATCH};
 use scheduler::WorkerJob;
 use std::{sync::Arc, thread, time::Duration};
@@ -52,11 +53,14 @@ const STATE_TIME_FIRST: i64 = 631_152_000;
 const ENTRIES_MAX: u64 = 50_000;
 const BYTES_MAX: u64 = 2 << 30;
 const STORE_DIVISOR: u64 = 32;
-const DEPTH_MAX: usize = 64;
 const VERSIONS_BYTES_MAX: u64 = 1_000_000 * VERSION_BYTES as u64;
+/// Entries beside its inputs that are checked in an execution root.
+const ROOT_ENTRIES_ADDED_MAX: u64 = 1_000_000;
 /// Every new command stages the shared state, so beyond this size only a long run adds to it.
 const SHARED_ENTRIES_MAX: u64 = 8192;
 const LONG_RUN_MIN: Duration = Duration::from_secs(10);
+/// A run may remove this much from the shared state. Go removes all old files that it has not used.
+const SHARED_LOSS_BYTES_MAX: u64 = 1 << 20;
 /// File times lag behind the clock by up to a tick of the kernel.
 const TICK_MS: i64 = 20;
 /// A longer wait for the next second means that the clocks of two nodes differ.
@@ -146,52 +150,95 @@ impl WarmRun {
         }
     }
 
-    /// Stores the files of the new state, if there is one to save. No process may be alive.
+    /// The same after a timeout. No second run tells the cause, and the next must not repeat it.
+    pub(crate) fn drop_all_states(&self, action: &PreparedAction) {
+        for key in [self.command_key, self.shared_key].into_iter().filter(|_| self.found.is_some())
+        {
+            put_record(action, key, &ActionResult::default());
+        }
+    }
+
+    /// Stores the files of the new state, if there is one to save. No process may be alive. The
+    /// error says why it is not saved.
     pub(crate) fn collect(
         &self,
         context: &WorkerContext,
         job: &WorkerJob,
         root: &ExecRoot,
         run_time: Duration,
-    ) -> Option<CollectedState> {
-        let action = &*job.attempt.action;
-        let parent = self.may_save.then(|| open_directory(CWD, &root.own_files).ok())??;
-        let mut scan = Scan { time: self.state_time(), entries: 0, bytes: 0, is_new: false };
-        scan.add(&open_directory(&parent, KEPT_SCRATCH).ok()?, 0).ok()?;
-        let Scan { entries, bytes, .. } = scan;
-        let versions = self.versions.encode();
-        if entries > ENTRIES_MAX
-            || bytes > BYTES_MAX.min(context.disk().limit() / STORE_DIVISOR)
-            || versions.len() as u64 > VERSIONS_BYTES_MAX
-        {
-            tracing::info!(action = %action.digest, entries, bytes, "a warm state is too large");
-            // Its earlier state would never get any newer.
-            put_record(action, self.command_key, &ActionResult::default());
-            return None;
+    ) -> Result<Option<CollectedState>, ExecError> {
+        if !self.may_save {
+            return Ok(None);
         }
+        let (action, parent) = (&*job.attempt.action, open_directory(CWD, &root.own_files)?);
+        let ended_ms = unix_ms(context.clock.wall_time());
+        // Staging has changed this directory last.
+        let staged_at = change_time(&rustix::fs::fstat(&parent)?);
+        let scan = LeftoverScan {
+            staged_at,
+            run_times: staged_at.0..=ended_ms / 1000,
+            state_time: self.state_time(),
+            is_of_exec_root: false,
+            exec_root: action.sandbox.exec_root_path.as_deref(),
+            entries_max: ENTRIES_MAX,
+        };
+        let state = scan.run(&open_directory(&parent, KEPT_SCRATCH)?)?;
         // Neither count includes the root. A new state has the three directories.
         let staged = self.state().map_or(KEPT_DIRECTORIES.len() as u64, |it| it.size.entries - 1);
-        let store = (scan.is_new || entries != staged).then(|| action.blobs.local())?;
-        let directories = (&parent, &*context.roots_dir);
+        if !state.has_new_file && state.entries == staged {
+            return Ok(None);
+        }
+        let versions = self.versions.encode();
+        self.check_size(context, action, &state, &versions)?;
+        let entries_max = context.limits.input_files_max.saturating_add(ROOT_ENTRIES_ADDED_MAX);
+        let in_root =
+            LeftoverScan { is_of_exec_root: true, entries_max, ..scan }.run(&root.directory)?;
+        if let Some(name) = state.ambiguous.or(in_root.ambiguous) {
+            let why = format!("{name:?} has an old time or is a symlink, so a tool may mistake it");
+            return Err(ExecError::InvalidOutput(why));
+        } else if in_root.entries > entries_max {
+            return Err(ExecError::TooLarge("the action has left too many files".to_owned()));
+        }
+        let (store, directories) = (action.blobs.local(), (&parent, &*context.roots_dir));
         let mut collector = OutputCollector::new(&store, &context.limits, directories, &job.cancel);
         collector.function = action.digest.function();
         collector.may_adopt = context.may_adopt_files_of(action);
-        let facts = WarmState {
-            saves: self.saves() + 1,
-            input_shift: self.input_shift,
-            ended_ms: unix_ms(context.clock.wall_time()),
-            bytes,
+        let (input_shift, bytes) = (self.input_shift, state.bytes);
+        let facts = WarmState { saves: self.saves() + 1, input_shift, ended_ms, bytes };
+        let record = store_state(&mut collector, versions, &facts)?;
+        let is_for_all = state.entries <= SHARED_ENTRIES_MAX || run_time >= LONG_RUN_MIN;
+        Ok(Some(CollectedState { record, bytes, is_for_all }))
+    }
+
+    fn check_size(
+        &self,
+        context: &WorkerContext,
+        action: &PreparedAction,
+        state: &Leftovers,
+        versions: &[u8],
+    ) -> Result<(), ExecError> {
+        let bytes_max = BYTES_MAX.min(context.disk().limit() / STORE_DIVISOR);
+        let exceeds = |entries: u64, bytes: u64| {
+            entries > ENTRIES_MAX || bytes > bytes_max || versions.len() as u64 > VERSIONS_BYTES_MAX
         };
-        let record = store_state(&mut collector, versions, &facts).ok()?;
-        let is_for_all = entries <= SHARED_ENTRIES_MAX || run_time >= LONG_RUN_MIN;
-        Some(CollectedState { record, bytes, is_for_all })
+        if !exceeds(state.entries, state.bytes) {
+            return Ok(());
+        }
+        // Otherwise a nearly full state would keep all its successors from being saved.
+        if self.state().is_some_and(|start| exceeds(2 * start.size.entries, 2 * start.size.bytes)) {
+            self.drop_state(action);
+        }
+        Err(ExecError::TooLarge(format!(
+            "it exceeds {ENTRIES_MAX} entries or {bytes_max} bytes, or has seen too many inputs"
+        )))
     }
 
     /// Step 4. The shared state is replaced by its own successor, or by a larger one.
     pub(crate) fn save(&self, action: &PreparedAction, state: &CollectedState) {
         put_record(action, self.command_key, &state.record);
         let replaces = |(_, shared): (ActionResult, WarmState)| {
-            shared.bytes <= state.bytes || self.found.as_ref().is_some_and(|it| it.facts == shared)
+            let is_successor = self.found.as_ref().is_some_and(|it| it.facts == shared);
+            shared.bytes <= state.bytes + if is_successor { SHARED_LOSS_BYTES_MAX } else { 0 }
         };
         if state.is_for_all && get_record(action, self.shared_key).is_none_or(replaces) {
             put_record(action, self.shared_key, &state.record);
@@ -263,39 +310,4 @@ fn store_state(
         execution_metadata: Some(metadata),
         ..ActionResult::default()
     })
-}
-
-/// Measures the scratch directories after a run, without reading any file.
-struct Scan {
-    /// That of the staged files.
-    time: InputTime,
-    entries: u64,
-    bytes: u64,
-    /// Whether a file was written. Directories do not tell: a temporary file changes their time.
-    is_new: bool,
-}
-
-impl Scan {
-    /// Stops soon after [`ENTRIES_MAX`].
-    fn add(&mut self, directory: &OwnedFd, depth: usize) -> Result<(), ExecError> {
-        for entry in Dir::read_from(directory)? {
-            let entry = entry?;
-            let name = entry.file_name();
-            if depth > DEPTH_MAX || self.entries > ENTRIES_MAX {
-                self.entries = ENTRIES_MAX + 1;
-                break;
-            } else if name == c"." || name == c".." {
-                continue;
-            }
-            let stat = rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
-            self.entries += 1;
-            if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
-                self.add(&open_directory(directory, name)?, depth + 1)?;
-            } else {
-                self.bytes = self.bytes.saturating_add(stat.st_size.unsigned_abs());
-                self.is_new |= stat.st_mtime != self.time.0;
-            }
-        }
-        Ok(())
-    }
 }
