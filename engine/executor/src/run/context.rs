@@ -132,8 +132,8 @@ impl WorkerContext {
         self.sandbox_config.user(if is_shared { 0 } else { slot })
     }
 
-    /// Whether the store may adopt the files of an action. Over the host's network it could pass one
-    /// to another action, and only root can take that file away from their user.
+    /// Whether the store may adopt the files of an action. Over the host's network it could pass
+    /// one to another action, and only root can take that file away from their user.
     pub(crate) fn may_adopt_files_of(&self, action: &PreparedAction) -> bool {
         !action.network || self.slot_owner(0).is_other_user()
     }

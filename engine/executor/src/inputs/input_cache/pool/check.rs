@@ -40,8 +40,7 @@ pub(super) struct Check<'a> {
 }
 
 impl<'a> Check<'a> {
-    /// Checks the part `name`, and changes the owner and time of what remains. Returns whether it is
-    /// usable.
+    /// Checks the part `name`, and sets the new owner and time. Returns whether it is usable.
     ///
     /// # Errors
     /// As the system calls. The part is unusable then.
