@@ -82,12 +82,16 @@ pub(crate) fn fork_and_exec(
     streams: [BorrowedFd<'_>; 3],
     report: BorrowedFd<'_>,
 ) -> Result<Pid, StepFailure> {
-    let started = sys::vfork_with_stack(stack, || {
+    let become_program = || -> ! {
         let prepared = action::prepare_process(setup);
         let outcome = prepared.and_then(|prepared| prepared.exec_program(spec, streams));
         report_failure(report, outcome)
-    });
-    started.at(SandboxStep::Fork)
+    };
+    if spec.mode.containers {
+        // vfork(2) would stop the init until the engine has started, which may need its checks.
+        return Ok(sys::fork().at(SandboxStep::Fork)?.unwrap_or_else(|| become_program()));
+    }
+    sys::vfork_with_stack(stack, || become_program()).at(SandboxStep::Fork)
 }
 
 fn wait_and_exec(

@@ -26,6 +26,7 @@ pub(crate) mod network;
 pub(crate) mod proc;
 pub(crate) mod reaper;
 pub(crate) mod single_use;
+pub(crate) mod space_claims;
 pub(crate) mod space_watch;
 pub(crate) mod writable_image;
 
@@ -54,7 +55,7 @@ use crate::{
     cgroup,
     init::{
         etc_files::EtcFiles, leftovers::CleanState, mounts::HostMounts, reaper::Reaper,
-        single_use::SingleUseSandbox, space_watch::ShortageWatch,
+        single_use::SingleUseSandbox, space_claims::SpaceClaims, space_watch::ShortageWatch,
         writable_image::WritableDirectories,
     },
     messages::{self, CgroupJoin, InitCommand, MonotonicInstant, SandboxNotice},
@@ -93,6 +94,7 @@ pub(crate) struct InitContext<'a> {
     pub(crate) command_socket: BorrowedFd<'a>,
     /// Pidfd of the spawner: readable once the spawner has ended.
     pub(crate) spawner_pidfd: BorrowedFd<'a>,
+    pub(crate) space_claims: SpaceClaims<'a>,
     pub(crate) filter: &'a SeccompFilters,
     pub(crate) template: &'a [u8],
     /// Until when an action may start with the mounts that this init has of the host.
@@ -291,8 +293,9 @@ fn run_action(
         single_use.isolate_exec_root(sandbox.has_overlay)?;
         sandbox.allocations = context.filter.install_for_sandbox(single_use.mode)?;
     }
+    let (allocations, claims) = (sandbox.allocations.as_ref(), context.space_claims);
     let mut space =
-        ShortageWatch::new(&spec, &sandbox.scratch, sandbox.allocations.as_ref(), &action.report);
+        ShortageWatch::new(&spec, &sandbox.scratch, allocations, claims, &action.report);
     let started = SystemTime::now();
     // The init keeps no copy of the streams: who reads them sees at once when the action closes
     // them.
@@ -415,7 +418,11 @@ fn close_inherited(context: &InitContext<'_>) -> io::Result<()> {
     rustix::stdio::dup2_stderr(&dev_null)?;
     // `close_descriptors_except` closes it.
     let _ = dev_null.into_raw_fd();
-    close_descriptors_except(&[context.command_socket, context.spawner_pidfd])
+    close_descriptors_except(&[
+        context.command_socket,
+        context.spawner_pidfd,
+        context.space_claims.0,
+    ])
 }
 
 /// Closes all descriptors but the standard streams and `kept`.

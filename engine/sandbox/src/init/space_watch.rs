@@ -4,7 +4,7 @@
 //!   temporary files when a write fails, so a look at the end would miss that.
 //! * Each long fallocate(2) is checked before the kernel makes it. On ext4, one that does not fit
 //!   takes all free space, which fails the writes of other actions. On XFS it takes none, so no
-//!   measurement of the disk would show it. Calls of several threads count together.
+//!   measurement of the disk would show it. The unfinished calls of all actions count together.
 //! * A signal can interrupt a call that waits for this check. That is reported too.
 //! * A persistent worker does not end with its action, so the node asks for the report after each.
 
@@ -18,11 +18,12 @@ use std::{
 use nix::libc;
 use rustix::{
     event::{PollFd, PollFlags, poll},
-    fs::{Stat, StatVfs},
+    fs::{Stat, StatFs, StatVfs},
     io::Errno,
 };
 
 use crate::{
+    init::space_claims::SpaceClaims,
     messages::{self, InitCommand, SandboxNotice},
     seccomp::allocations::Allocation,
     spec::{BLOCK_BYTES, SandboxSpec, ScratchLimit, SpaceReport},
@@ -54,6 +55,7 @@ pub(crate) struct ShortageWatch<'a> {
     file_bytes_max: u64,
     /// The last allowed call of each thread, while it may not have taken its space yet.
     allowed: Vec<AllowedCall>,
+    claims: SpaceClaims<'a>,
     pub(crate) report: SpaceReport,
 }
 
@@ -62,6 +64,7 @@ struct AllowedCall {
     thread: u32,
     /// The path of its file in /proc.
     file: String,
+    inode: Option<u64>,
     /// The bytes that the file will occupy.
     target_bytes: u64,
 }
@@ -69,8 +72,8 @@ struct AllowedCall {
 impl AllowedCall {
     /// 0 once the file is closed.
     fn pending_bytes(&self) -> u64 {
-        let pending = |file| self.target_bytes.saturating_sub(allocated_bytes(&file));
-        rustix::fs::stat(&self.file).map_or(0, pending)
+        let file = rustix::fs::stat(&self.file).ok().filter(|file| Some(file.st_ino) == self.inode);
+        file.map_or(0, |file| self.target_bytes.saturating_sub(allocated_bytes(&file)))
     }
 }
 
@@ -83,6 +86,7 @@ impl<'a> ShortageWatch<'a> {
         spec: &SandboxSpec,
         scratch: &'a [OwnedFd],
         allocations: Option<&'a OwnedFd>,
+        claims: SpaceClaims<'a>,
         queries: &'a OwnedFd,
     ) -> Self {
         Self {
@@ -93,6 +97,7 @@ impl<'a> ShortageWatch<'a> {
             disk_margin_bytes: spec.disk_margin_bytes,
             file_bytes_max: spec.limits.file_bytes_max,
             allowed: Vec::new(),
+            claims,
             report: SpaceReport::default(),
         }
     }
@@ -115,7 +120,8 @@ impl<'a> ShortageWatch<'a> {
 
     /// Does the watch's next work, or returns when `other` is readable.
     pub(crate) fn wait(&mut self, other: BorrowedFd<'_>) -> io::Result<()> {
-        let pause = messages::timespec(Some(self.measure_scratch()));
+        let pause = self.measure_scratch();
+        let pause = messages::timespec(Some(if self.keep_claim() { PAUSE_MIN } else { pause }));
         let sources = [self.allocations, self.queries, None].map(|fd| fd.unwrap_or(other));
         let mut watched = sources.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
         match poll(&mut watched, pause.as_ref()) {
@@ -139,6 +145,15 @@ impl<'a> ShortageWatch<'a> {
             reply.iter().for_each(|socket| messages::try_send(socket.as_fd(), &notice));
         }
         Ok(())
+    }
+
+    /// Releases the claim once the allowed calls have their space. Returns whether it remains.
+    fn keep_claim(&mut self) -> bool {
+        if !self.allowed.is_empty() && self.allowed.iter().all(|call| call.pending_bytes() == 0) {
+            self.allowed.clear();
+            self.claims.release();
+        }
+        !self.allowed.is_empty()
     }
 
     /// Lets a waiting call continue, or fails it with `ENOSPC`.
@@ -176,34 +191,64 @@ impl<'a> ShortageWatch<'a> {
         let file = rustix::fs::stat(&path).ok();
         let allocated = file.as_ref().map_or(0, allocated_bytes);
         let needed = call.length.min(end.saturating_sub(allocated));
-        let free = |stat: StatVfs| stat.f_bavail.saturating_mul(stat.f_frsize);
         let is_on = |directory: Stat| file.is_none_or(|file| file.st_dev == directory.st_dev);
-        // A disk that can't be measured has no space.
-        if rustix::fs::stat(&self.exec_root).map_or(true, is_on) {
+        // Overlays and bind mounts of the disk have devices of their own.
+        let is_memory = |stat: StatFs| stat.f_type == libc::TMPFS_MAGIC;
+        if !rustix::fs::statfs(&path).is_ok_and(is_memory)
+            || rustix::fs::stat(&self.exec_root).map_or(true, is_on)
+        {
+            let (inode, target_bytes) =
+                (file.map(|it| it.st_ino), allocated.saturating_add(needed));
+            let allowed = AllowedCall { thread: pid, file: path, inode, target_bytes };
             // XFS also needs free space for the part of the range that is allocated already.
-            let mut wanted = call.length.saturating_add(self.disk_margin_bytes);
-            // Before the disk is measured, so that space which is taken in between counts twice.
-            self.allowed.retain(|call| {
-                let pending = if call.thread == pid { 0 } else { call.pending_bytes() };
-                wanted = wanted.saturating_add(pending);
-                pending > 0
-            });
-            let lacked =
-                wanted.saturating_sub(rustix::fs::statvfs(&self.exec_root).map_or(0, free));
-            if lacked == 0 {
-                let target_bytes = allocated.saturating_add(needed);
-                self.allowed.push(AllowedCall { thread: pid, file: path, target_bytes });
-            }
-            return Some(lacked);
+            return Some(self.admit(allowed, call.length));
         }
         let scratch = self.scratch?;
         if is_on(rustix::fs::fstat(scratch).ok()?)
-            && needed > free(rustix::fs::fstatvfs(scratch).ok()?)
+            && needed > free_bytes(&rustix::fs::fstatvfs(scratch).ok()?)
         {
             self.report.scratch_limit = Some(ScratchLimit::Bytes);
         }
         None
     }
+
+    /// Claims `bytes` of the disk for a call. Returns how many bytes the disk lacks.
+    fn admit(&mut self, call: AllowedCall, mut bytes: u64) -> u64 {
+        // Before the disk is measured, so that space which is taken in between counts twice.
+        self.allowed.retain(|earlier| {
+            let pending = if earlier.thread == call.thread { 0 } else { earlier.pending_bytes() };
+            bytes = bytes.saturating_add(pending);
+            pending > 0
+        });
+        let lacked = |bytes: u64| {
+            // A disk that can't be measured has no space.
+            let free = rustix::fs::statvfs(&self.exec_root).as_ref().map_or(0, free_bytes);
+            bytes.saturating_add(self.disk_margin_bytes).saturating_sub(free)
+        };
+        // The claim of a call that fits no disk would make those of other actions fail.
+        let lacked = match lacked(bytes) {
+            0 => self.claims.claim(bytes.max(1)).map_or(bytes, lacked),
+            alone => alone,
+        };
+        if lacked == 0 {
+            self.allowed.push(call);
+        } else if self.allowed.is_empty() {
+            self.claims.release();
+        }
+        lacked
+    }
+}
+
+impl Drop for ShortageWatch<'_> {
+    fn drop(&mut self) {
+        if !self.allowed.is_empty() {
+            self.claims.release();
+        }
+    }
+}
+
+const fn free_bytes(stat: &StatVfs) -> u64 {
+    stat.f_bavail.saturating_mul(stat.f_frsize)
 }
 
 #[cfg(test)]
@@ -212,7 +257,9 @@ mod tests {
 
     #[test]
     fn an_allocation_is_refused_if_the_disk_cannot_be_measured() {
+        let claims = crate::init::space_claims::create_file().unwrap();
         let mut watch = ShortageWatch {
+            claims: SpaceClaims(claims.as_fd()),
             scratch: None,
             allocations: None,
             exec_root: "/proc/self/absent".into(),

@@ -179,8 +179,7 @@ impl SeccompFilters {
     }
 
     /// Installs the additional filter that an init and all its processes have. Returns the
-    /// listener for [`allocations`]. Containers get none: the init can't answer while their engine
-    /// starts, and a container may need a listener of its own.
+    /// listener for [`allocations`].
     pub(crate) fn install_for_sandbox(
         &self,
         mode: SandboxMode,
@@ -191,7 +190,6 @@ impl SeccompFilters {
             _ => &self.sandbox,
         })?;
         match mode.unchecked_allocation_bytes {
-            _ if mode.containers => Ok(None),
             None => allocations::install(&self.allocations),
             Some(bytes) => {
                 let program = allocations::compile(CompatAbi::OF_THIS_MACHINE, bytes);

@@ -96,6 +96,7 @@ pub(crate) struct InitBuilder<'a> {
     pub(crate) key: &'a SandboxKey,
     pub(crate) filter: &'a SeccompFilters,
     pub(crate) spawner_pidfd: BorrowedFd<'a>,
+    pub(crate) space_claims: BorrowedFd<'a>,
     /// Until when an action may use the init's mounts of the host.
     pub(crate) good_until: Instant,
     /// The cgroup (version 2) into which the init is cloned.
@@ -277,8 +278,8 @@ impl InitBuilder<'_> {
         // The result if that process is killed before it clones the init.
         let mut cloned = Err(Errno::CHILD.into());
         let vforked = sys::vfork_sharing_descriptors(stack, || {
-            let needed = [Some(command_socket), Some(self.spawner_pidfd), cgroup];
-            let needed: Vec<_> = needed.into_iter().flatten().collect();
+            let needed = [command_socket, self.spawner_pidfd, self.space_claims];
+            let needed: Vec<_> = needed.into_iter().chain(cgroup).collect();
             let entered = namespaces.enter().map_err(std::io::Error::from);
             let unshared = entered.and_then(|()| init::unshare_descriptors_except(&needed));
             cloned = unshared.and_then(|()| sys::clone_sibling(private_namespaces(), cgroup));
@@ -306,6 +307,7 @@ impl InitBuilder<'_> {
         init::run(&InitContext {
             command_socket,
             spawner_pidfd: self.spawner_pidfd,
+            space_claims: init::space_claims::SpaceClaims(self.space_claims),
             filter: self.filter,
             template: &self.key.template,
             good_until: self.good_until,

@@ -37,6 +37,7 @@ use rustix::{
 
 use crate::{
     init,
+    init::space_claims,
     messages::{
         self, ACTION_DESCRIPTORS, CgroupJoin, InitCommand, SandboxKey, SandboxNotice, SlotId,
         SpawnerRequest,
@@ -106,6 +107,8 @@ struct SpawnerServer {
     /// Pidfd of this process, by which an init sees that the spawner has ended. A pipe would not
     /// do: each new init holds both of its ends for a moment.
     spawner_pidfd: OwnedFd,
+    /// The file of [`space_claims`].
+    space_claims: OwnedFd,
     /// Inits that have an action or are reserved for one, until they are reaped.
     live: BTreeMap<Pid, LiveSandbox>,
     /// Mount namespaces whose actions have ended.
@@ -171,6 +174,7 @@ impl SpawnerServer {
             _filter_memory: sys::keep_filter_memory().ok(),
             signals: SignalFd::with_flags(&children, flags)?,
             spawner_pidfd: pidfd_open(rustix::process::getpid(), PidfdFlags::empty())?,
+            space_claims: space_claims::create_file()?,
             live: BTreeMap::new(),
             stale_mounts: Vec::new(),
             stale_since: None,
@@ -395,6 +399,7 @@ impl SpawnerServer {
             key,
             filter: &self.filter,
             spawner_pidfd: self.spawner_pidfd.as_fd(),
+            space_claims: self.space_claims.as_fd(),
             good_until: mounts_since.unwrap_or(now) + key.limit(HOST_MOUNTS_TIME_MAX),
             cgroup,
             is_awaited: awaited.is_some(),

@@ -150,6 +150,60 @@ async fn allocations_of_several_threads_count_together() {
 }
 
 #[tokio::test]
+async fn an_allocation_is_checked_in_every_directory_and_kind_of_sandbox() {
+    require_root!();
+    let disk = Ext4Mount::new("256M", "4096");
+    let settings = [("STORE__FREE_BYTES_MIN", "1MiB"), ("SANDBOX__CONTAINERS_ON_REQUEST", "true")];
+    let node = Node::start_with(&disk.directory, &settings);
+    let client = node.client().await;
+    let engine = "#!/bin/sh\nfallocate -l 1M /run/a && echo API listen on; exec sleep 1000";
+    // Enough for an overlay, whose device is not the disk's.
+    let inputs = (0..100).fold(InputTree::new(), |tree, at| tree.file(&format!("{at}"), "input"));
+    let inputs = inputs.executable("dockerd", engine);
+    for (property, directory) in
+        [("init-dockerd", "."), ("init-dockerd", "/var/lib/docker"), ("recycle-runner", "/tmp")]
+    {
+        for (length, fits) in [("1M", true), ("1P", false)] {
+            // ext4 refuses the long call at once, so no measurement shows it.
+            let job =
+                Job::shell(&format!("cd {directory}; touch a; fallocate -nl {length} a || true"));
+            let job = job.inputs(inputs.clone()).variable("PATH", "/exec:/usr/bin:/usr/sbin");
+            let result = try_execute(&client, &job.platform(&[(property, "true")])).await;
+            let is_full = result.as_ref().is_err_and(|status| status.message.contains("full"));
+            assert!(result.is_ok() == fits && is_full != fits, "{directory}: {result:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn allocations_of_several_actions_count_together() {
+    require_root!();
+    let (disk, pause) = (Ext4Mount::new("1G", "4096"), PausePoint::new());
+    let slots = [("EXECUTION__SLOTS", "2"), ("EXECUTION__CPUS_MAX", "2"), NETWORK];
+    let node = Node::start_with(
+        &disk.directory,
+        &[&slots[..], &[("STORE__FREE_BYTES_MIN", "100MiB")]].concat(),
+    );
+    let client = node.client().await;
+    // The kernel refuses it for a file that is open for reading, so this call never gets its space.
+    let program = "import ctypes, os, sys\n\
+        file, long = os.open('a', os.O_CREAT), ctypes.c_long\n\
+        ctypes.CDLL(None).fallocate(file, 0, long(0), long(600 << 20))\n\
+        os.spawnv(os.P_WAIT, sys.argv[1], sys.argv[1:])";
+    let command = pause.command("", "");
+    let arguments = ["/usr/bin/python3", "-c", program].into_iter();
+    let unfinished = Job::new(&Vec::from_iter(arguments.chain(command.iter().map(String::as_str))));
+    client.put(unfinished.blobs()).await;
+    let execution = client.start(unfinished.request()).await.unwrap();
+    let paused = pause.wait();
+    let job = Job::shell("fallocate -l 600M a");
+    assert!(try_execute(&client, &job).await.unwrap_err().message.contains("full"));
+    drop(paused);
+    assert_eq!(execution.finish().await.unwrap().result.unwrap().exit_code, 0);
+    client.expect_success(&job).await;
+}
+
+#[tokio::test]
 async fn blobs_are_evicted_for_an_allocation() {
     require_root!();
     let disk = Ext4Mount::new("256M", "4096");
