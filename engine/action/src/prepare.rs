@@ -256,7 +256,7 @@ impl PreparedAction {
             image_digest: usage.map(|usage| usage.image_digest).unwrap_or_default(),
             target: self.requester.target.clone(),
             mnemonic: self.requester.mnemonic.clone(),
-            worker_caller: String::new(),
+            ..ResultWriter::default()
         }
     }
 

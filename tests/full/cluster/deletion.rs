@@ -169,16 +169,24 @@ async fn a_restored_backup_serves_no_deleted_result_and_gets_what_it_lacks() {
 async fn the_queued_write_of_an_edge_does_not_undo_a_deletion() {
     let cluster = Cluster::start(2, &CACHE_ONLY);
     wait_until_shared(&cluster).await;
-    for upstream in [cluster.node(1), &Node::temporary(&[])] {
-        let proxy = FaultProxy::start(upstream.address().parse().unwrap());
+    let start_edge = |address: String, mode| {
+        let url = format!("grpc://{address}");
+        let settings =
+            [("BACKING__URL", &*url), ("BACKING__WRITE", mode), ("METRICS__LISTEN", "127.0.0.1:0")];
+        Node::temporary(&[&SHORT_PAUSES[..], &settings].concat())
+    };
+    let single = [(); 3].map(|()| Node::temporary(&[]));
+    for (upstream, middle_mode) in [
+        (cluster.node(1), None),
+        (&single[0], None),
+        (&single[1], Some("sync")),
+        (&single[2], Some("async")),
+    ] {
+        let middle = middle_mode.map(|mode| start_edge(upstream.address().to_string(), mode));
+        let proxy =
+            FaultProxy::start(middle.as_ref().unwrap_or(upstream).address().parse().unwrap());
         proxy.set(Fault::Refuse);
-        let url = format!("grpc://{}", proxy.address());
-        let settings = [
-            ("BACKING__URL", &*url),
-            ("BACKING__WRITE", "async"),
-            ("METRICS__LISTEN", "127.0.0.1:0"),
-        ];
-        let edge = Node::temporary(&[&SHORT_PAUSES[..], &settings].concat());
+        let edge = start_edge(proxy.address().to_string(), "async");
         let (at_edge, at_upstream) = (edge.client().await, upstream.client().await);
         let [deleted, rebuilt] = [digest(b"deleted"), digest(b"rebuilt")];
         for action in [&deleted, &rebuilt] {
@@ -189,9 +197,11 @@ async fn the_queued_write_of_an_edge_does_not_undo_a_deletion() {
         }
         at_edge.update_result("main", &rebuilt, ActionResult::default()).await.unwrap();
         proxy.set(Fault::None);
-        let is_sent = async || edge.metrics().sum("ringforge_backlog_results") == 0.0;
-        eventually("the edge has sent its writes", is_sent).await;
-        assert!(!is_stored(&at_upstream, "main", &deleted).await);
+        for edge in [Some(&edge), middle.as_ref()].into_iter().flatten() {
+            let is_sent = async || edge.metrics().sum("ringforge_backlog_results") == 0.0;
+            eventually("the edge has sent its writes", is_sent).await;
+        }
+        assert!(!is_stored(&at_upstream, "main", &deleted).await, "{middle_mode:?}");
         assert!(is_stored(&at_upstream, "main", &rebuilt).await);
     }
 }

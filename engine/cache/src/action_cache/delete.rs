@@ -238,7 +238,8 @@ impl ActionCache<'_> {
             // Clients delete raw entries all the time, and would fill the upstream's deletion set.
             let is_raw = found.as_ref().is_some_and(RawEntry::is_record);
             let tombstone = if is_raw { tombstone_result() } else { deletion_request() };
-            let replaced = upstream.tier.put_action_result(instance, action, &tombstone).await;
+            let replaced =
+                upstream.tier.put_action_result(instance, action, &tombstone, None).await;
             replaced.map_err(|error| error.to_string())?;
         }
         Ok(is_found)

@@ -51,7 +51,7 @@ pub use self::{
 };
 pub(crate) use self::{
     referenced_blobs::add_tree,
-    stored_result::{stored_function, stored_origin, written_at},
+    stored_result::{client_write_time, stored_function, stored_origin},
 };
 
 use crate::Cas;

@@ -16,7 +16,7 @@ use proto::{
     node::{ResultOrigin, ResultWriter, StoredResult},
     reapi::{ActionResult, Digest as WireDigest, OutputFile},
 };
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use store::{Store, blob::Result};
 
 /// The size in an action digest whose size is not known, as with HTTP clients. Some upstreams
@@ -299,6 +299,13 @@ fn with_time(result: &Bytes, time: u64) -> Bytes {
 
 pub(crate) fn written_at(stored: &Bytes) -> u64 {
     StoredResult::decode(stored.clone()).map_or(0, |stored| stored.written_at_micros)
+}
+
+/// When a client wrote a record, which may have waited at edges since.
+pub(crate) fn client_write_time(stored: &Bytes) -> SystemTime {
+    let fields = StoredResult::decode(stored.clone()).unwrap_or_default();
+    let delay = fields.writer.map_or(0, |writer| writer.delay_micros);
+    SystemTime::UNIX_EPOCH + Duration::from_micros(fields.written_at_micros.saturating_sub(delay))
 }
 
 /// Whether `result` is newer than `other`. Equal timestamps are ordered by bytes, so that all nodes

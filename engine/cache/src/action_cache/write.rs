@@ -18,6 +18,7 @@ use base::{
 };
 use bytes::Bytes;
 use proto::{node::result_writer::Kind, reapi::ActionResult};
+use std::time::{Duration, UNIX_EPOCH};
 use store::blob::Result;
 
 impl ActionCache<'_> {
@@ -102,6 +103,9 @@ impl ActionCache<'_> {
         blobs: Vec<Digest>,
     ) -> Result<()> {
         let cas = self.cas;
+        let delay = cas.writer.as_ref().map(|writer| writer.delay_micros).filter(|it| *it > 0);
+        let written_at =
+            delay.map(|it| UNIX_EPOCH + Duration::from_micros(self.now().saturating_sub(it)));
         cas.replicate(blobs, Some(key)).await?;
         let Some((upstream, mode)) = cas.written_upstream() else { return Ok(()) };
         // This also fetches the trees that only the upstream has, which the backlog reads.
@@ -112,7 +116,9 @@ impl ActionCache<'_> {
         // A result with missing blobs would never be a hit upstream.
         let Some(outputs) = outputs else { return Ok(()) };
         match cas.write_upstream(outputs).await {
-            Ok(()) => upstream.tier.put_action_result(&cas.instance, action, result).await,
+            Ok(()) => {
+                upstream.tier.put_action_result(&cas.instance, action, result, written_at).await
+            }
             Err(BlobError::NotFound(_)) => Ok(()),
             Err(error) => Err(error),
         }

@@ -5,7 +5,7 @@
 use super::BacklogItem;
 use crate::{
     BlobSource, Cas, TierHandle,
-    action_cache::{decode_stored, written_at},
+    action_cache::{client_write_time, decode_stored},
 };
 use async_trait::async_trait;
 use base::{digest::Digest, tier::results::result_key};
@@ -101,7 +101,7 @@ impl BacklogSource for CasBacklogSource {
         let stored = self.cas.action_cache().peek_to_send(result_key(instance, action)).await?;
         let Some(result) = stored.as_ref().and_then(decode_stored) else { return Ok(None) };
         let outputs = self.cas.action_cache().outputs(action.function(), &result).await?;
-        let written_at = UNIX_EPOCH + Duration::from_micros(stored.as_ref().map_or(0, written_at));
+        let written_at = stored.as_ref().map_or(UNIX_EPOCH, client_write_time);
         Ok(outputs.map(|blobs| PendingResult { result, blobs, written_at }))
     }
 }

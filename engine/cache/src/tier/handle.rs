@@ -27,7 +27,10 @@ use base::{
 use bytes::Bytes;
 use futures_util::future::join4;
 use proto::reapi::ActionResult;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 use store::{
     PartialBlob, Store, blob::Result, shard::StoreUser, streams::unstored_blob::UnstoredBlob,
 };
@@ -442,17 +445,24 @@ impl TierHandle {
         result.await.map_err(|_| BlobError::Stopped)?
     }
 
-    /// Stores the result of an action. The tier must have its blobs already.
+    /// Stores the result of an action. The tier must have its blobs already. `written_at` is the
+    /// time of the client's write, if that has waited at an edge.
     pub async fn put_action_result(
         &self,
         instance: &str,
         action: Digest,
         result: &ActionResult,
+        written_at: Option<SystemTime>,
     ) -> Result<()> {
         let (instance, result) = (instance.to_owned(), result.clone());
         let span = self.start_span("tier.put_action", 1);
         let stored = self.run(TransferKey::SMALL, span.as_ref(), |tier| async move {
-            match tier.context.client.put_action_result(&instance, action, result).await {
+            let client = &tier.context.client;
+            let stored = match written_at {
+                Some(time) => client.put_delayed_result(&instance, action, result, time).await,
+                None => client.put_action_result(&instance, action, result).await,
+            };
+            match stored {
                 Err(TierError::Unsupported(_)) => Ok(()),
                 stored => stored.map_err(|error| tier.context.blob_error(action, error)),
             }

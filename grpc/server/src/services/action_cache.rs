@@ -129,8 +129,9 @@ impl ActionCacheService {
             return Box::pin(self.delete(request.instance_name, action)).await.map(|()| result);
         }
         // An edge's queued write must not undo a deletion that came after it.
-        let age = head.header(RESULT_AGE_HEADER).and_then(|age| age.to_str().ok()?.parse().ok());
-        if age.is_some_and(|micros| blobs.action_cache().was_deleted_within(action, micros)) {
+        if result_age(head)
+            .is_some_and(|micros| blobs.action_cache().was_deleted_within(action, micros))
+        {
             return Ok(result);
         }
         accept_uploaded_result(&self.context, &blobs, action, &result).await?;
@@ -177,8 +178,14 @@ pub(super) fn uploader(
         node: context.node_id.to_string(),
         target,
         mnemonic,
+        delay_micros: result_age(head).unwrap_or(0),
         ..ResultWriter::default()
     }
+}
+
+/// For a write from an edge: the microseconds since its client made it.
+fn result_age(head: RequestHead<'_>) -> Option<u64> {
+    head.header(RESULT_AGE_HEADER)?.to_str().ok()?.parse().ok()
 }
 
 /// An action of which the client knows the hash alone.
