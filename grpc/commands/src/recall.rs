@@ -89,6 +89,9 @@ fn response_text(response: &RecallResponse, is_dry_run: bool) -> String {
     };
     text +=
         &format!(": {selected} selected, {dependent} built from them, {unchecked} unchecked.\n");
+    if !is_dry_run {
+        text += "Actions with recycle-runner start cold again.\n";
+    }
     let results = response.results.iter().take(RESULTS_SHOWN_MAX).map(|result| {
         let target =
             result.writer.as_ref().map(|writer| &writer.target).filter(|one| !one.is_empty());

@@ -12,7 +12,7 @@
 
 use crate::inputs::{
     tree::{Node, Tree},
-    tree_writer::INPUT_TIME,
+    tree_writer::InputTime,
 };
 use base::digest::{Digest, DigestFunction};
 use foldhash::HashMap;
@@ -87,7 +87,7 @@ pub(crate) fn mark_of(digest: Digest) -> InputMark {
 
 /// Whether the bytes of an input that was open for writing have changed.
 pub(crate) fn differs_from_mark(file: BorrowedFd<'_>, mark: InputMark) -> io::Result<bool> {
-    if rustix::fs::fstat(file)?.st_mtime == INPUT_TIME.tv_sec {
+    if rustix::fs::fstat(file)?.st_mtime == InputTime::DEFAULT.0 {
         return Ok(false);
     }
     let function = if mark[0] == 0 { DigestFunction::Sha256 } else { DigestFunction::Blake3 };

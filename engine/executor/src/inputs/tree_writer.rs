@@ -3,7 +3,7 @@
 //!
 //! * Every file has an inode of its own, with one link.
 //! * Files have mode 0644 or 0755, directories 0755.
-//! * Everything has the same modification time, which is [`INPUT_TIME`] without warm state.
+//! * Everything has the same modification time, which is [`InputTime::DEFAULT`] without warm state.
 //!
 //! Names are single path segments and unique in their directory, so no symlink is followed.
 
@@ -31,16 +31,13 @@ use std::{
     path::Path,
 };
 
-/// 2000-01-01 00:00:00 UTC. ZIP archives can't store times before 1980.
-pub(crate) const INPUT_TIME: Timespec = Timespec { tv_sec: 946_684_800, tv_nsec: 0 };
-pub(crate) const INPUT_TIMES: Timestamps = InputTime::DEFAULT.timestamps();
-
 /// The time of staged entries, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct InputTime(pub(crate) i64);
 
 impl InputTime {
-    pub(crate) const DEFAULT: Self = Self(INPUT_TIME.tv_sec);
+    /// 2000-01-01 00:00:00 UTC. ZIP archives can't store times before 1980.
+    pub(crate) const DEFAULT: Self = Self(946_684_800);
 
     pub(crate) const fn timestamps(self) -> Timestamps {
         let time = Timespec { tv_sec: self.0, tv_nsec: 0 };

@@ -14,7 +14,7 @@ use crate::{
         directories::{DIRECTORY_MODE, DirectoryOwner, create_directory},
         file_source::{FileContent, FileSource},
         trash::{Trash, TrashDir},
-        tree_writer::{INPUT_TIME, INPUT_TIMES, create_file},
+        tree_writer::{InputTime, create_file},
     },
     outputs::collector::join_paths,
     persistent_worker::manifest::{Manifest, ManifestEntry},
@@ -24,7 +24,7 @@ use base::digest::Digest;
 use cache::Cas;
 use rustix::{
     fd::{AsFd, OwnedFd},
-    fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat, Timespec, Timestamps},
+    fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat},
     io::Errno,
 };
 use std::{
@@ -120,8 +120,7 @@ impl Workdir {
         trash: &Trash,
         update: u32,
     ) -> Result<(), ExecError> {
-        let time = Timespec { tv_sec: INPUT_TIME.tv_sec + i64::from(update), ..INPUT_TIME };
-        let times = Timestamps { last_modification: time, ..INPUT_TIMES };
+        let times = InputTime(InputTime::DEFAULT.0 + i64::from(update)).timestamps();
         self.remove_unwanted(&wanted, trash)?;
         let is_new =
             |path: &String, entry: &ManifestEntry| self.manifest.entries.get(path) != Some(entry);

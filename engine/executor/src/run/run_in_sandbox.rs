@@ -241,7 +241,7 @@ impl ActionRun<'_> {
         }
         let has_failed = end.exit_code().is_some_and(|code| code != 0);
         if let Some(warm) = self.warm.take_if(|warm| warm.state().is_some() && has_failed) {
-            self.warm = warm.cold(context, action);
+            self.warm = warm.cold();
             self.usage.warm_start.get_or_insert_default().has_failed_warm = true;
             staging = staging.without_overlay();
             context.release_to_pool(slot, &mut root);

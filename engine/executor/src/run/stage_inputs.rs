@@ -66,9 +66,10 @@ impl InputStager<'_> {
     pub(crate) fn stage(mut self, staging: Staging) -> Result<ExecRoot, ExecError> {
         let (context, action) = (self.context, self.action);
         let input_cache = context.input_cache.as_ref();
-        let tree = match self.reuse {
-            Some(candidate) => candidate.tree.clone(),
-            None => read_input_root(action, &context.limits, input_cache)?,
+        let tree = match (self.reuse, self.warm) {
+            (Some(candidate), _) => candidate.tree.clone(),
+            (None, Some(warm)) => warm.inputs.clone(),
+            (None, None) => read_input_root(action, &context.limits, input_cache)?,
         };
         prefetch_files(&tree, &action.blobs);
         let observer = self.reuse.and_then(|candidate| candidate.observer(staging));
@@ -183,7 +184,8 @@ impl InputStager<'_> {
                 ExecError::MissingBlobs(_) => ExecError::WorkerFailed("warm state was lost".into()),
                 other => other,
             })?;
-            *self.counts = ActionInputCounts::default();
+            // The counts cover only the inputs. A damaged blob of the state matters all the same.
+            *self.counts = ActionInputCounts { are_verified: false, ..Default::default() };
         } else {
             create_directory(&root.directory, KEPT_SCRATCH, owner)?;
         }

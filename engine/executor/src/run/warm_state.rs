@@ -78,6 +78,7 @@ pub(crate) struct WarmRun {
     command_key: Digest,
     shared_key: Digest,
     may_save: bool,
+    pub(crate) inputs: Arc<Tree>,
     /// `None` if the directories are empty.
     found: Option<FoundState>,
     /// Seconds that are added to the time of the inputs.
@@ -98,17 +99,26 @@ impl WarmRun {
     pub(crate) fn look_up(context: &WorkerContext, action: &PreparedAction) -> Option<Self> {
         let cache = action.blobs.action_cache();
         let epoch = action.recycles_runner.then(|| cache.warm_state_epoch())??;
+        let command_key = state_key(action, epoch, action.command_digest.hash());
+        let shared_key = state_key(action, epoch, &[]);
+        let may_save = action.worker_owner.as_ref().is_some_and(|owner| !owner.is_private);
+        let stored =
+            [command_key, shared_key].into_iter().find_map(|key| read_state(context, action, key));
+        if !may_save && stored.is_none() {
+            return None;
+        }
         let inputs = context.input_reader().read(action).ok()?;
+        let versions = InputVersions::of(&inputs);
         let mut run = Self {
-            command_key: state_key(action, epoch, action.command_digest.hash()),
-            shared_key: state_key(action, epoch, &[]),
-            may_save: action.worker_owner.as_ref().is_some_and(|owner| !owner.is_private),
+            command_key,
+            shared_key,
+            may_save,
+            inputs,
             found: None,
             input_shift: 0,
-            versions: InputVersions::of(&inputs),
+            versions,
         };
-        let mut keys = [run.command_key, run.shared_key].into_iter();
-        if let Some((found, seen)) = keys.find_map(|key| read_state(context, action, key)) {
+        if let Some((found, seen)) = stored {
             run.input_shift = found.facts.input_shift;
             run.found = Some(found);
             if run.versions.conflicts_with(&seen) {
@@ -117,13 +127,14 @@ impl WarmRun {
                 run.versions = run.versions.union(seen);
             }
         }
-        (run.may_save || run.found.is_some()).then_some(run)
+        Some(run)
     }
 
     /// The same run without its state.
-    pub(crate) fn cold(&self, context: &WorkerContext, action: &PreparedAction) -> Option<Self> {
-        let inputs = self.may_save.then(|| context.input_reader().read(action).ok())??;
-        Some(Self { found: None, input_shift: 0, versions: InputVersions::of(&inputs), ..*self })
+    pub(crate) fn cold(&self) -> Option<Self> {
+        let inputs = self.may_save.then(|| self.inputs.clone())?;
+        let versions = InputVersions::of(&inputs);
+        Some(Self { inputs, found: None, input_shift: 0, versions, ..*self })
     }
 
     pub(crate) fn state(&self) -> Option<&Arc<Tree>> {
